@@ -79,7 +79,7 @@ pub(crate) fn run(
         let mut watches = Vec::new();
         for connection in &connections {
             // A linearizable read: a member that is behind would tell its watch of the objects' creation.
-            page(connection, None).await?;
+            page(connection, None, false).await?;
             watches.push(follow(connection).await?);
         }
         let mut tasks = JoinSet::new();
@@ -145,7 +145,7 @@ async fn client(
             update(&connection, &mut objects[at]).await?;
             written = objects[at].revision;
         } else {
-            next_page = page(&connection, next_page).await?;
+            next_page = page(&connection, next_page, operation == LoadOperation::Keys).await?;
         }
         let now = Instant::now();
         if now >= begin && now < end {
@@ -214,9 +214,14 @@ fn noise(seed: i64) -> Vec<u8> {
 }
 
 /// Reads a page, the first one unless `request` is given. Returns the request for the next one, at the same revision.
-async fn page(connection: &Connection, request: Option<RangeRequest>) -> Result<Option<RangeRequest>> {
+async fn page(
+    connection: &Connection,
+    request: Option<RangeRequest>,
+    keys_only: bool,
+) -> Result<Option<RangeRequest>> {
     let (key, range_end) = (PREFIX.into(), PREFIX_END.into());
-    let request = request.unwrap_or(RangeRequest { key, range_end, limit: PAGE, ..RangeRequest::default() });
+    let request =
+        request.unwrap_or(RangeRequest { key, range_end, limit: PAGE, keys_only, ..RangeRequest::default() });
     let answer: RangeResponse = call(connection, "/etcdserverpb.KV/Range", &request).await?;
     ensure!(i64::try_from(answer.kvs.len()) == Ok(PAGE), "a page has {} objects", answer.kvs.len());
     let Some(last) = answer.kvs.last().filter(|_| answer.more) else { return Ok(None) };

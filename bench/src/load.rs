@@ -35,6 +35,8 @@ pub(crate) enum LoadOperation {
     Update,
     /// Read a page of a list (Kubernetes only).
     List,
+    /// The same without the values.
+    Keys,
 }
 
 /// The result of one measurement.
@@ -169,7 +171,7 @@ fn request(operation: LoadOperation, connection: usize, key: usize, target: Sock
             )
         }
         LoadOperation::Get => format!("GET {path} HTTP/1.1\r\nHost: {target}\r\n\r\n"),
-        LoadOperation::QuorumGet | LoadOperation::List => {
+        LoadOperation::QuorumGet | LoadOperation::List | LoadOperation::Keys => {
             format!("GET {path}?quorum=true HTTP/1.1\r\nHost: {target}\r\n\r\n")
         }
     };

@@ -134,7 +134,9 @@ pub(crate) async fn connect(target: SocketAddr) -> Result<SendRequest<Bytes>> {
 fn path(operation: LoadOperation) -> &'static str {
     match operation {
         LoadOperation::Put | LoadOperation::Watch | LoadOperation::Update => "/etcdserverpb.KV/Put",
-        LoadOperation::Get | LoadOperation::QuorumGet | LoadOperation::List => "/etcdserverpb.KV/Range",
+        LoadOperation::Get | LoadOperation::QuorumGet | LoadOperation::List | LoadOperation::Keys => {
+            "/etcdserverpb.KV/Range"
+        }
     }
 }
 
@@ -157,7 +159,7 @@ fn requests(operation: LoadOperation, client: usize) -> Vec<Bytes> {
                 let value = vec![b'v'; VALUE_BYTES].into();
                 frame(&PutRequest { key, value, ..PutRequest::default() })
             }
-            LoadOperation::Get | LoadOperation::QuorumGet | LoadOperation::List => {
+            LoadOperation::Get | LoadOperation::QuorumGet | LoadOperation::List | LoadOperation::Keys => {
                 let serializable = operation == LoadOperation::Get;
                 frame(&RangeRequest { key, serializable, ..RangeRequest::default() })
             }

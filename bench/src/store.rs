@@ -22,13 +22,14 @@ use crate::report::{BenchMachine, BenchReport, median};
 
 const WARM_UP: Duration = Duration::from_millis(500);
 const STOP_LIMIT: Duration = Duration::from_secs(30);
-const OPERATIONS: [(LoadOperation, &str); 6] = [
+const OPERATIONS: [(LoadOperation, &str); 7] = [
     (LoadOperation::Put, "put"),
     (LoadOperation::Get, "get"),
     (LoadOperation::QuorumGet, "quorum get"),
     (LoadOperation::Watch, "put to watch"),
     (LoadOperation::Update, "guarded update"),
     (LoadOperation::List, "page of a list"),
+    (LoadOperation::Keys, "page of keys alone"),
 ];
 
 const PEAK: &str = "at its peak";
@@ -99,7 +100,9 @@ impl StoreLoad {
                 self != StoreLoad::Kubernetes
             }
             LoadOperation::Watch => self == StoreLoad::V3,
-            LoadOperation::Update | LoadOperation::List => self == StoreLoad::Kubernetes,
+            LoadOperation::Update | LoadOperation::List | LoadOperation::Keys => {
+                self == StoreLoad::Kubernetes
+            }
         }
     }
 
@@ -205,7 +208,10 @@ struct Resident {
 /// When a program is missing, a cluster does not start, or a request fails.
 pub(crate) fn run(args: &StoreBenchArgs) -> Result<BenchReport> {
     let is_possible = args.only.iter().all(|operation| args.api.has(*operation));
-    ensure!(is_possible, "--only: watch needs --api v3; update and list are all that --api kubernetes has");
+    ensure!(
+        is_possible,
+        "--only: watch needs --api v3; update, list and keys are all that --api kubernetes has"
+    );
     let sides = args.sides();
     let mut measured = Vec::new();
     let mut resident = Vec::new();
@@ -299,7 +305,7 @@ fn one_turn(
         note_memory(IDLE)?;
     }
     if side.server == Server::Weft {
-        // Not killed: a build that records a profile writes it when it ends (`bench/tune`).
+        // Not killed: a build that records a profile writes it when it ends (`packaging/build`).
         for member in &mut cluster.members {
             member.process()?.terminate(STOP_LIMIT)?;
         }

@@ -112,8 +112,9 @@ fn cli_kube_changes_only_the_images_of_every_installation() -> Result<()> {
             .to_string()
             .replace("flannel:1", "weft:1")
             .replace("flannel-cni-plugin:1", "weft:1");
+        let wanted: Value = serde_json::from_str(&wanted)?;
         let printed = printed["items"].as_array().and_then(|all| all.last()).context("no objects")?;
-        ensure!([&get(&set)?, printed].iter().all(|it| it["spec"].to_string() == wanted), "{}", get(&set)?);
+        ensure!([&get(&set)?, printed].iter().all(|it| it["spec"] == wanted), "{}", get(&set)?);
         run(install, 0, &["nothing to do"])?;
         run(
             "kube install --image weft:2 --datapath rust --no-wait --yes",
@@ -218,12 +219,10 @@ fn every_kubeconfig_works(fabric: &Fabric, api: &ApiServer<'_>) -> Result<()> {
     Ok(())
 }
 
+/// Runs flannel's DaemonSet on two Nodes, beside a dead one, and returns it.
+///
 /// The hosts also have one address in common, as Vagrant's do, and the rights of flannel's manifest with a config that asks for more.
-#[test]
-fn cli_kube_checks_each_node_and_goes_back() -> Result<()> {
-    let fabric = Fabric::new(&HOSTS[..2])?;
-    let api = ApiServer::new(&fabric)?;
-    let _controller = api.start_controller("daemonset")?;
+fn start_nodes<'a, 'f>(fabric: &Fabric, api: &'a ApiServer<'f>) -> Result<(Kubelets<'a, 'f>, Value)> {
     let config = NET_CONF.replace(r#""vxlan""#, r#""vxlan", "Datapath": "rust""#);
     let mut nodes = BTreeMap::new();
     for (at, name) in ["a", "b"].into_iter().enumerate() {
@@ -238,8 +237,8 @@ fn cli_kube_checks_each_node_and_goes_back() -> Result<()> {
         "/api/v1/nodes/dead/status",
         &json!({"status": {"conditions": [{"type": "Ready", "status": "Unknown"}]}}),
     )?;
-    let flannel = add_flannel(&api, "kube-flannel", Shape::Release, &config)?;
-    let kubelets = &mut Kubelets::new(&api, nodes);
+    let flannel = add_flannel(api, "kube-flannel", Shape::Release, &config)?;
+    let mut kubelets = Kubelets::new(api, nodes);
     wait_for("the Nodes to announce their own addresses", LONG, || {
         kubelets.step()?;
         let nodes = api.request("GET", "/api/v1/nodes", &Value::Null)?.to_string();
@@ -249,6 +248,15 @@ fn cli_kube_checks_each_node_and_goes_back() -> Result<()> {
         );
         kubelets.nodes.values().try_for_each(|node| node.is_ready(true))
     })?;
+    Ok((kubelets, flannel))
+}
+
+#[test]
+fn cli_kube_checks_each_node_and_goes_back() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let api = ApiServer::new(&fabric)?;
+    let _controller = api.start_controller("daemonset")?;
+    let (mut kubelets, flannel) = start_nodes(&fabric, &api)?;
 
     // Returns the daemons that have started. The command is killed when one with the image `until` has.
     let mut run = |words: &str, until: &str, code, texts: &[&str]| {

@@ -177,8 +177,20 @@ impl H2 {
     /// # Errors
     /// When the server has closed the connection.
     pub fn call(&mut self, path: &str, body: &[u8]) -> Result<u32> {
+        self.send_call(path, body, END_STREAM)
+    }
+
+    /// The same, but the rest of the body never comes.
+    ///
+    /// # Errors
+    /// As [`Self::call`].
+    pub fn begin_call(&mut self, path: &str, body: &[u8]) -> Result<u32> {
+        self.send_call(path, body, 0)
+    }
+
+    fn send_call(&mut self, path: &str, body: &[u8], flags: u8) -> Result<u32> {
         let (stream, mut bytes) = self.request("POST", path, &[("content-type", "application/grpc")], false);
-        bytes.extend(frame(DATA, END_STREAM, stream, body));
+        bytes.extend(frame(DATA, flags, stream, body));
         self.send(&bytes)?;
         Ok(stream)
     }

@@ -25,6 +25,7 @@
 //! | [`tutorial`], [`systemd`] | the hand-installation guide's files, and what systemd would run for them |
 //! | [`nodes`] | overlay nodes with any flags and one store, for the data path's tests and measurements |
 //! | [`kube`] | a kube-apiserver on our store, and overlayd as in flannel's pod |
+//! | [`leases`] | clients that check the revisions in the answers about v3 leases |
 //! | [`kubelet`] | runs the pods of that API server's DaemonSet |
 //! | [`scene`] | such nodes with containers that reach each other |
 //! | [`trips`] | Services, published ports and the other ways to and from a container of a scene |
@@ -62,6 +63,7 @@ pub mod keepalive;
 pub mod kube;
 pub mod kubelet;
 pub mod large_answers;
+pub mod leases;
 pub mod load;
 pub mod machine;
 pub mod memory_group;

@@ -60,11 +60,11 @@ fn streams_and_windows_are_few_and_calls_that_time_out_do_no_harm() -> Result<()
     let (mut cluster, endpoint) = single(None)?;
     let mut client = H2::open(endpoint.address, USUAL)?;
     let said = settings(&client.wait(LIMIT, |frame| frame.kind == h2::SETTINGS && frame.flags == 0)?)?;
-    for wanted in [(3, 4096), (4, 64 << 10), (6, 128 << 10)] {
+    for wanted in [(3, 4096), (4, 256 << 10), (6, 128 << 10)] {
         ensure!(said.contains(&wanted), "{wanted:?} in {said:?}");
     }
     let more = client.wait(LIMIT, |frame| frame.is(h2::WINDOW_UPDATE, 0))?;
-    ensure!(more.payload == ((4 << 20) - 65_535_u32).to_be_bytes(), "{more:?}");
+    ensure!(more.payload == ((16 << 20) - 65_535_u32).to_be_bytes(), "{more:?}");
 
     let streams: Vec<u32> = (0..4097).map(|_| client.put_head("/v2/keys/slow")).collect::<Result<_>>()?;
     let refused = client.wait(LIMIT, |frame| frame.kind == h2::RST_STREAM)?;

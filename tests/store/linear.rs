@@ -33,6 +33,7 @@ use weft_tests::follow::{Follower, FollowerEvents as Followed, check_followers};
 use weft_tests::history::{self, Record, RequestOutcome};
 use weft_tests::keepalive::{KeepAliveConnection, NoAnswer};
 use weft_tests::key_model::{Ask, SeenValue, StoreAnswer};
+use weft_tests::leases::LeaseClients;
 use weft_tests::load::{DIRECTORY, Load};
 use weft_tests::transfers;
 use weft_tests::tutorial::make_certificates;
@@ -135,7 +136,7 @@ fn run(
     let from = sides.iter().map(|side| Ok(victim.wait_level(side.api)? + 1)).collect::<Result<Vec<u64>>>()?;
     let (ended, endpoints) = (AtomicBool::new(false), &endpoints);
     let stopped = || ended.load(Ordering::Relaxed);
-    let stopped = &stopped;
+    let (stopped, leasing) = (&stopped, &LeaseClients::default());
     std::thread::scope(|scope| {
         let mut clients = Vec::new();
         let mut following = Vec::new();
@@ -154,6 +155,8 @@ fn run(
             scope
                 .spawn(move || transfers::client(endpoints, seed ^ (n + 1) << 40, || sides[1].load.stopped()))
         });
+        let leasing = [3, 4]
+            .map(|n| scope.spawn(move || leasing.run(endpoints, seed ^ n << 40, || sides[1].load.stopped())));
         let suffered = faults(victim, sides, seed, rounds);
         for side in sides {
             side.load.stop();
@@ -168,7 +171,10 @@ fn run(
         let moved = transferring.into_iter().map(|client| client.join().map_err(panicked)?);
         let moved = moved.sum::<Result<usize>>()?;
         ensure!(moved > 0, "no transfer was acknowledged");
-        println!("{moved} transfers between two keys");
+        let lives =
+            leasing.into_iter().map(|client| client.join().map_err(panicked)?).sum::<Result<usize>>()?;
+        ensure!(lives > 0, "no lease was followed to its end");
+        println!("{moved} transfers between two keys, {lives} leases");
         // What a follower has found wrong comes first: it is why the others have waited for it.
         let followed =
             followed.into_iter().map(|side| side.into_iter().map(|seen| seen.map_err(panicked)?).collect());

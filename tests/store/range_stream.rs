@@ -170,3 +170,27 @@ fn a_large_list_that_nobody_reads_keeps_no_other_waiting() -> Result<()> {
         Ok(())
     })
 }
+
+#[test]
+fn a_large_write_waits_for_memory_and_holds_up_no_small_one() -> Result<()> {
+    let (cluster, client) = lone_member()?;
+    let put = |bytes| {
+        client.put(PutRequest { key: "k".into(), value: vec![0; bytes].into(), ..PutRequest::default() })
+    };
+    // 64 calls announce 1 MiB each, and send none of it: that is all the memory of this address.
+    let mut greedy = H2::open(cluster.members[0].endpoint().address, 65_535)?;
+    for _ in 0..64 {
+        greedy.begin_call("/etcdserverpb.KV/Put", &[0, 0, 16, 0, 0])?;
+    }
+    let last = greedy.call("/etcdserverpb.KV/Range", &framed_list()?)?;
+    greedy.wait(PATIENCE, |frame| frame.is(DATA, last))?;
+    run(async {
+        let mut large = std::pin::pin!(put(1 << 20));
+        tokio::select! {
+            early = &mut large => anyhow::bail!("it has not waited: {early:?}"),
+            small = async { for _ in 0..20 { put(10).await?; } anyhow::Ok(()) } => small?,
+        }
+        drop(greedy);
+        Ok(large.await.map(drop)?)
+    })
+}

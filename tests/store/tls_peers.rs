@@ -16,6 +16,8 @@ use weft_tests::cluster::{Cluster, Member, Server};
 use weft_tests::command;
 use weft_tests::fabric::Fabric;
 use weft_tests::http::{self, Request};
+use weft_tests::ports::free_addresses;
+use weft_tests::process::Process;
 use weft_tests::programs;
 use weft_tests::wait::{PATIENCE, wait_for};
 
@@ -427,6 +429,40 @@ fn the_check_of_a_diallers_address_can_be_turned_off() -> Result<()> {
     cluster.start()?;
     cluster.members[2].endpoint().set("/x", "1")?;
     cluster.members[0].process()?.wait_for_log("can act as any member", PATIENCE).map(drop)
+}
+
+/// They find each other in a store whose certificate they cannot verify.
+#[test]
+#[ignore = "needs openssl: tests/run"]
+fn members_without_a_ca_file_trust_the_systems() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    make_ca(dir.path())?;
+    make_server(dir.path(), dir.path(), "IP:127.0.0.1", BOTH_USAGES, false)?;
+    let [registry, addresses @ ..] = free_addresses::<6>()?;
+    let start = |name: &str, client: String, peer, more: &str| {
+        let flags = format!(
+            "--name={name} --listen-client-urls={client} --advertise-client-urls=https://{registry} --listen-peer-urls=https://{peer} \
+             --initial-advertise-peer-urls=https://{peer} --peer-cert-file=server.pem --peer-key-file=server-key.pem {more}"
+        );
+        let mut store = Command::new(programs::ours("store")?);
+        store.current_dir(dir.path()).env("SSL_CERT_FILE", "ca.pem").args(flags.split(' '));
+        Process::spawn(name, store, &dir.path().join(format!("{name}.log")))
+    };
+    let mut other = start("other", format!("https://{registry},unix:other"), addresses[0], "--auto-tls")?;
+    other.wait_for_log("ready to serve", PATIENCE)?;
+    let mut size = Command::new(programs::ours("cli")?);
+    size.current_dir(dir.path())
+        .args("--endpoints unix:other kv put /_etcd/registry/t/_config/size 2".split(' '));
+    command::run(&mut size)?.ok()?;
+    let found = format!(
+        "--discovery-token=t --discovery-endpoints=https://{registry} --discovery-insecure-skip-tls-verify"
+    );
+    let member =
+        |name, at: usize| start(name, format!("http://{}", addresses[at]), addresses[at + 1], &found);
+    for member in &mut [member("a", 1)?, member("b", 3)?] {
+        member.wait_for_log("ready to serve", PATIENCE)?;
+    }
+    Ok(())
 }
 
 /// As in etcd: only `--peer-client-cert-auth` asks for a certificate that is good for clients too.

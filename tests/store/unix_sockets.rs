@@ -1,4 +1,4 @@
-//! Clients on Unix sockets: etcdctl, curl and `cli`, with TLS and without it.
+//! Members and clients on Unix sockets: etcdctl, curl and `cli`, with TLS and without it.
 
 use std::path::Path;
 use std::process::Command;
@@ -8,7 +8,7 @@ use weft_tests::command::{self, Output};
 use weft_tests::ports::free_addresses;
 use weft_tests::process::Process;
 use weft_tests::programs;
-use weft_tests::wait::PATIENCE;
+use weft_tests::wait::{PATIENCE, wait_for};
 
 const READY: &str = "ready to serve client requests";
 
@@ -99,5 +99,54 @@ fn members_with_one_socket_path_are_not_taken_for_each_other() -> Result<()> {
     let out = cli("health")?;
     ensure!(out.ok()?.contains("1 of 2 members are healthy, and 1 could not be asked from here"), "{out}");
     start("proxy", "--proxy=on")?.wait_for_log("advertises only Unix sockets", PATIENCE)?;
+    Ok(())
+}
+
+#[test]
+fn members_on_unix_sockets_keep_a_leases_time_across_leaders() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let start = |name: &str| {
+        let mut store = Command::new(programs::ours("store")?);
+        let flags = format!(
+            "--name={name} --listen-client-urls=unix:{name} --advertise-client-urls=unix:{name} --listen-peer-urls=unix://{name}:1 \
+             --initial-advertise-peer-urls=unix://{name}:1 --initial-cluster=a=unix://a:1,b=unix://b:1,c=unix://c:1 \
+             --feature-gates=LeaseCheckpoint=true"
+        );
+        store.current_dir(dir.path()).args(flags.split(' '));
+        Process::spawn(name, store, &dir.path().join(format!("{name}.log")))
+    };
+    let mut members = [start("a")?, start("b")?, start("c")?];
+    for member in &mut members {
+        member.wait_for_log(READY, PATIENCE)?;
+    }
+    let cli = |args: &str| {
+        run(dir.path(), &programs::ours("cli")?, &format!("--endpoints unix:a,unix:b,unix:c {args}"))
+    };
+    let id = cli("lease grant 1000")?.ok()?.split(' ').nth(1).unwrap_or_default().to_owned();
+    let left = || -> Result<u32> {
+        let said = cli(&format!("lease timetolive {id}"))?;
+        Ok(said
+            .ok()?
+            .split("remaining(")
+            .nth(1)
+            .and_then(|it| it.split('s').next())
+            .unwrap_or_default()
+            .parse()?)
+    };
+    wait_for("time to pass", PATIENCE, || {
+        ensure!(left()? < 989);
+        Ok(())
+    })?;
+    let status = cli("endpoint status")?;
+    let leader = status
+        .ok()?
+        .lines()
+        .position(|line| line.contains(", true, "))
+        .ok_or_else(|| anyhow::anyhow!("{status}"))?;
+    members[leader].kill9()?;
+    for _ in 0..2 {
+        wait_for("another leader", PATIENCE, || cli("kv put k v")?.ok().map(drop))?;
+    }
+    ensure!((900..996).contains(&left()?), "{} s are left", left()?);
     Ok(())
 }

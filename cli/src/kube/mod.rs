@@ -86,7 +86,7 @@ struct InstallArgs {
     /// Weft's image, as the Nodes find it
     #[arg(long, value_parser = image)]
     image: String,
-    /// The data path; rust has the shortcut, and gets CAP_BPF and two mounts for it [default: as it is]
+    /// The data path; rust has the shortcut, and gets a capability and two mounts for it [default: as it is]
     #[arg(long, value_name = "PATH", value_parser = ["rust", "kernel"])]
     datapath: Option<String>,
     /// The pods' range, for a cluster without a network; both families with a comma [default: the control plane's]

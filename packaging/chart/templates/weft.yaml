@@ -11,7 +11,7 @@
   {{- $_ := merge $config (dict "EnableIPv6" true "IPv6Network" .) }}
 {{- end }}
 {{- range .Files.Get "kube-weft.yml" | replace "namespace: kube-flannel" (print "namespace: " (quote .Release.Namespace)) | splitList "\n---\n" }}
-  {{- $object := fromYaml . }}
+  {{- $object := fromYaml (print . "\n") }}
   {{- $_ := set $object.metadata "labels" (dict "app.kubernetes.io/name" "weft") }}
   {{- if eq $object.kind "ConfigMap" }}
     {{- $_ := set $object.data "net-conf.json" (print (toJson $config) "\n") }}

@@ -73,6 +73,7 @@ pub(super) struct Dialer {
     timeout: Duration,
     /// What leads to every endpoint.
     proxy: Option<HttpProxy>,
+    is_unverified: bool,
 }
 
 /// An HTTP proxy.
@@ -107,7 +108,11 @@ impl HttpProxy {
 
 impl Dialer {
     pub(super) fn new(tls: CurrentConfigs, timeout: Duration) -> Self {
-        Self { tls: Arc::new(tls), timeout, proxy: None }
+        Self { tls: Arc::new(tls), timeout, proxy: None, is_unverified: false }
+    }
+
+    pub(super) fn unverified(self) -> Self {
+        Self { is_unverified: true, ..self }
     }
 
     pub(super) fn through(self, proxy: HttpProxy) -> Self {
@@ -139,7 +144,9 @@ impl Dialer {
         }
         let Some(Configs { http1, http2 }) = self.tls.current() else { return Err(NO_CA.to_owned()) };
         let is_http2 = protocol == HttpVersion::Http2;
-        let stream = secure(socket, endpoint, if is_http2 { http2 } else { http1 }).await?;
+        let config = if is_http2 { http2 } else { http1 };
+        let config = if self.is_unverified { tls::unverified(&config) } else { config };
+        let stream = secure(socket, endpoint, config).await?;
         if is_http2 && stream.get_ref().1.alpn_protocol() != Some(tls::HTTP2) {
             return Err(NO_HTTP2.to_owned());
         }
@@ -176,8 +183,7 @@ impl Dialer {
     ) -> Result<Vec<CertificateDer<'static>>, String> {
         let Some(configs) = self.tls.current().filter(|_| endpoint.https) else { return Ok(vec![]) };
         let inspect = async {
-            let stream =
-                secure(self.reach(endpoint).await?, endpoint, tls::for_inspection(&configs.http1)).await;
+            let stream = secure(self.reach(endpoint).await?, endpoint, tls::unverified(&configs.http1)).await;
             let mut stream = stream?;
             let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
             let _ = stream.shutdown().await;

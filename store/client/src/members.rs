@@ -74,6 +74,10 @@ pub fn peer_urls(urls: &[String]) -> Result<Vec<String>, ClientError> {
     let mut checked = Vec::new();
     for url in urls.iter().map(|url| url.trim()) {
         let shown = without_login(url);
+        if url::socket_path(url).is_some_and(|path| path.starts_with('/')) {
+            checked.push(url.to_owned());
+            continue;
+        }
         let Some((scheme @ ("http" | "https" | "unix" | "unixs"), address, path)) = url::parts(url) else {
             return Err(bad(format!("URL scheme must be http, https, unix, or unixs: {shown}")));
         };

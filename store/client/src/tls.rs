@@ -116,9 +116,8 @@ fn client_config(files: &TlsFiles, is_https: bool) -> Result<Option<ClientConfig
 const HTTP1: &[u8] = b"http/1.1";
 pub(super) const HTTP2: &[u8] = b"h2";
 
-/// The same configuration for connections that only look at the server's certificate, which may be expired. Nothing may be
-/// sent over them.
-pub(super) fn for_inspection(config: &ClientConfig) -> Arc<ClientConfig> {
+/// The same configuration, taking any certificate of the server.
+pub(super) fn unverified(config: &ClientConfig) -> Arc<ClientConfig> {
     let mut config = config.clone();
     config.dangerous().set_certificate_verifier(Arc::new(AnyCertificate::new()));
     // A resumed session shows the certificate of the first one.

@@ -55,6 +55,10 @@ pub enum NodeRefusal {
         "a node may only advertise an address that its certificate has, or that it connects from: give it a certificate with this address"
     )]
     Address,
+    #[error(
+        "a node may only advertise an IPv6 address that no other host's lease has: give it another, or remove that host with `cli cluster remove`"
+    )]
+    TakenAddress,
 }
 
 /// A client with a node's certificate.
@@ -184,6 +188,7 @@ impl Node<'_> {
                 if !address.is_unspecified() {
                     self.check_address(address)?;
                 }
+                self.check_ipv6(&put.value, keyspace)?;
                 // A subnet without a lease is a reservation, which never expires.
                 if put.lease == 0 {
                     return Ok(());
@@ -270,6 +275,32 @@ impl Node<'_> {
             || address().or_else(|| lost(&subnet.value)).is_some_and(is_certified)
     }
 
+    /// Checks a subnet's second address. A dual-stack node connects by IPv4, and its certificate may have no IPv6 address. It may then
+    /// advertise one that no other host does.
+    fn check_ipv6(self, value: &[u8], keyspace: &Keyspace) -> Result<(), NodeRefusal> {
+        let address = match field(value, "PublicIPv6").ok_or(NodeRefusal::Address)? {
+            Value::Null => return Ok(()),
+            given => {
+                given.as_str().and_then(|text| text.parse::<IpAddr>().ok()).ok_or(NodeRefusal::Address)?
+            }
+        };
+        if address.is_unspecified() || self.check_address(address).is_ok() {
+            return Ok(());
+        }
+        if address.to_canonical().is_ipv4() || self.host.addresses.iter().any(IpAddr::is_ipv6) {
+            return Err(NodeRefusal::Address);
+        }
+        let all = read(keyspace, format!("{NETWORK}/subnets/").into(), format!("{NETWORK}/subnets0").into())?;
+        let has_it = |subnet: &&KeyValue| {
+            field(&subnet.value, "PublicIPv6").and_then(|it| it.as_str()?.parse().ok()) == Some(address)
+        };
+        all.iter()
+            .filter(has_it)
+            .all(|subnet| self.owns(subnet))
+            .then_some(())
+            .ok_or(NodeRefusal::TakenAddress)
+    }
+
     fn check_address(self, address: IpAddr) -> Result<(), NodeRefusal> {
         (address == self.from || self.host.addresses.contains(&address))
             .then_some(())
@@ -304,13 +335,18 @@ fn holder(subnet: &str, keyspace: &Keyspace) -> Result<Option<KeyValue>, NodeRef
     Ok(keys.into_iter().min_by_key(|kv| kv.create_revision))
 }
 
-/// The address that a subnet's value advertises. flannel and overlayd ignore the case of field names, so the field must appear only
-/// once.
+/// The address that a subnet's value advertises.
 fn advertised(value: &[u8]) -> Option<IpAddr> {
+    field(value, "PublicIP")?.as_str()?.parse().ok()
+}
+
+/// A field of a subnet's value, which is `null` if it is missing. flannel and overlayd ignore the case of field names, so it is `None` if
+/// it appears twice.
+fn field(value: &[u8], wanted: &str) -> Option<Value> {
     let fields: Map<String, Value> = serde_json::from_slice(value).ok()?;
-    let mut named = fields.iter().filter(|(name, _)| name.eq_ignore_ascii_case("PublicIP"));
-    let (_, address) = named.next().filter(|_| named.next().is_none())?;
-    address.as_str()?.parse().ok()
+    let mut named = fields.into_iter().filter(|(name, _)| name.eq_ignore_ascii_case(wanted));
+    let first = named.next().map(|(_, value)| value);
+    named.next().is_none().then(|| first.unwrap_or_default())
 }
 
 /// The last address of a host that advertises none now.

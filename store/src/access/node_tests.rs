@@ -230,3 +230,29 @@ fn a_node_publishes_names_for_its_own_subnet_only() {
         assert!(ask(at(&one, 1), &mut keyspace, always(op)).is_err());
     }
 }
+
+#[test]
+fn a_node_advertises_no_ipv6_address_of_another_host() {
+    let (mut keyspace, ids) = keyspace();
+    let (first, mut second) = (host(1), host(2));
+    let mut lease = |host: &HostIdentity, at_lease: usize, subnet, value| {
+        let last = u8::try_from(at_lease + 1).unwrap();
+        ask(at(host, last), &mut keyspace, when(subnet, 0, put(subnet, value, ids[at_lease])))
+    };
+    assert_eq!(lease(&first, 0, "subnets/a", r#"{"PublicIP":"10.0.0.1","PublicIPv6":"fd00::1"}"#), Ok(true));
+    assert_eq!(lease(&first, 0, "subnets/b", r#"{"PublicIP":"10.0.0.1","PublicIPv6":"fd00::1"}"#), Ok(true));
+    for (value, refusal) in [
+        (r#"{"PublicIP":"10.0.0.2","PublicIPv6":"fd00:0::1"}"#, NodeRefusal::TakenAddress),
+        (r#"{"PublicIP":"0.0.0.0","publicipv6":"fd00::1"}"#, NodeRefusal::TakenAddress),
+        (r#"{"PublicIP":"10.0.0.2","PublicIPv6":"fd00::2","publicipv6":"fd00::1"}"#, NodeRefusal::Address),
+        (r#"{"PublicIP":"10.0.0.2","PublicIPv6":"::ffff:10.0.0.1"}"#, NodeRefusal::Address),
+    ] {
+        assert_eq!(lease(&second, 1, "subnets/c", value), Err(refusal), "{value}");
+    }
+    second.addresses.push("fd00::2".parse().unwrap());
+    assert_eq!(
+        lease(&second, 1, "subnets/c", r#"{"PublicIP":"10.0.0.2","PublicIPv6":"fd00::3"}"#),
+        Err(NodeRefusal::Address)
+    );
+    assert_eq!(lease(&second, 1, "subnets/c", r#"{"PublicIP":"10.0.0.2","PublicIPv6":"fd00::2"}"#), Ok(true));
+}

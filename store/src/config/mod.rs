@@ -138,6 +138,8 @@ pub struct Config {
     pub snapshot_count: u64,
     /// How often members compare their states; `None` for never.
     pub check_period: Option<Duration>,
+    /// Whether leases keep their remaining time when the leader changes.
+    pub lease_checkpoints: bool,
     /// Whether there is a v2 API.
     pub v2: V2Support,
     /// Settings of the v3 API.
@@ -339,7 +341,6 @@ impl Config {
         check_scheme(&listen_client, &client_tls, "client", "--cert-file, --key-file", &mut notes)?;
         check_scheme(&listen_metrics, &client_tls, "metrics", "--cert-file, --key-file", &mut Vec::new())?;
         check_scheme(&listen_peer, &peer_tls, "peer", "--peer-cert-file, --peer-key-file", &mut notes)?;
-        check_peer_ca(&listen_peer, &peer_tls)?;
         notes.extend(security_warnings(&listen_peer, &client_tls, &peer_tls));
         let log_outputs = log_outputs(parsed)?;
         let snapshot_count = number(parsed, "snapshot-count")?;
@@ -368,6 +369,7 @@ impl Config {
             snapshot_count,
             check_period: Some(duration(parsed, "experimental-corrupt-check-time")?)
                 .filter(|period| !period.is_zero()),
+            lease_checkpoints: lease_checkpoints(parsed, &mut notes),
             v2: v2_support(parsed)?,
             v3: v3(parsed)?,
             mirror: mirror(parsed)?,
@@ -394,7 +396,7 @@ impl Config {
     /// Checks that this member can verify its peers. Restoring a data directory from a backup does not need that yet.
     ///
     /// # Errors
-    /// The peers have `https` URLs, and no CA is given for them.
+    /// The peers have `https` URLs, and neither a CA nor a certificate is given.
     pub fn check_others(&self) -> Result<(), ConfigError> {
         check_peer_ca(self.initial_cluster.values().flatten(), &self.peer_tls)
     }
@@ -444,11 +446,23 @@ fn value(name: &'static str, why: String) -> ConfigError {
     ConfigError::Value { name, why }
 }
 
+fn lease_checkpoints(parsed: &Parsed, notes: &mut Vec<Note>) -> bool {
+    let mut is_on = parsed.bool("experimental-enable-lease-checkpoint");
+    for gate in list(parsed, "feature-gates") {
+        match gate.split_once('=') {
+            Some(("LeaseCheckpoint", value)) => is_on = value.eq_ignore_ascii_case("true"),
+            _ => notes.push(Note::Warn(format!(
+                "--feature-gates: {gate} has no effect: this store has no such part"
+            ))),
+        }
+    }
+    is_on
+}
+
 fn urls(parsed: &Parsed, name: &'static str) -> Result<Vec<Url>, ConfigError> {
-    let parse = if name.ends_with("-peer-urls") { Url::parse } else { Url::parse_for_clients };
     let mut urls = Vec::new();
     for text in parsed.value(name).unwrap_or_default().split(',') {
-        urls.push(parse(text.trim()).map_err(|error| value(name, error.to_string()))?);
+        urls.push(Url::parse(text.trim()).map_err(|error| value(name, error.to_string()))?);
     }
     urls.sort_by(|a, b| a.text().cmp(b.text()));
     Ok(urls)

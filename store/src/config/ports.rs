@@ -79,8 +79,7 @@ mod tests {
     use super::*;
 
     fn wrong(peer: &str, client: &str) -> Option<String> {
-        let urls =
-            |text: &str| text.split(' ').map(|url| Url::parse_for_clients(url).unwrap()).collect::<Vec<_>>();
+        let urls = |text: &str| text.split(' ').map(|url| Url::parse(url).unwrap()).collect::<Vec<_>>();
         let (peer, client) = (urls(peer), urls(client));
         let peer = Listens { flag: "peer", urls: &peer, may_share: false };
         let client = Listens { flag: "client", urls: &client, may_share: true };

@@ -18,6 +18,8 @@ pub struct Registry {
     pub token: String,
     /// How to reach it.
     pub client: client::Config,
+    /// Whether any certificate of that store will do.
+    pub is_unverified: bool,
 }
 
 /// Reads the flags. `has_other_source` says whether another flag names the first members.
@@ -58,7 +60,12 @@ pub(super) fn registry(
     let request_timeout = Some(dial_timeout.saturating_add(duration(parsed, "discovery-request-timeout")?));
     let endpoints = list(parsed, "discovery-endpoints").map(url).collect();
     let client = client::Config { endpoints, tls, username, password, dial_timeout, request_timeout };
-    Ok(Some(Registry { token, client }))
+    let is_unverified = parsed.bool("discovery-insecure-skip-tls-verify");
+    if is_unverified {
+        let text = "--discovery-insecure-skip-tls-verify: whoever is on the way to --discovery-endpoints can choose this cluster's members";
+        notes.push(Note::Warn(text.to_owned()));
+    }
+    Ok(Some(Registry { token, client, is_unverified }))
 }
 
 /// The name and the password, if there is a user.

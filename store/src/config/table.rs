@@ -120,13 +120,15 @@ pub(super) const FLAGS: &[FlagRow] = &[
     ("quota-backend-bytes", Kind::Value, "0", Full, "Size limit of the v3 keyspace on disk, in bytes; 0 for none."),
     ("auto-compaction-retention", Kind::Value, "0", Full, "How much v3 history is kept: hours, a duration such as 5m, or revisions; 0 keeps all."),
     ("auto-compaction-mode", Kind::Value, "periodic", Full, "'periodic' or 'revision': what --auto-compaction-retention counts."),
+    ("experimental-enable-lease-checkpoint", Kind::Bool, "false", Full, "Leases keep their remaining time when the leader changes."),
+    ("feature-gates", Kind::Value, "", Full, "LeaseCheckpoint=true does the same; other gates have no effect."),
     ("grpc-keepalive-min-time", Kind::Value, "5s", PINGS, ""),
     ("grpc-keepalive-interval", Kind::Value, "2h", PINGS, ""),
     ("grpc-keepalive-timeout", Kind::Value, "20s", PINGS, ""),
     ("discovery-keepalive-time", Kind::Value, "2s", POLLS, ""),
     ("discovery-keepalive-timeout", Kind::Value, "6s", POLLS, ""),
 
-    ("discovery-insecure-skip-tls-verify", Kind::Bool, "false", Only("false", "name the CA of --discovery-endpoints in --discovery-cacert"), "Must be false."),
+    ("discovery-insecure-skip-tls-verify", Kind::Bool, "false", Full, "Take any certificate from --discovery-endpoints."),
     ("experimental-enable-v2v3", Kind::Value, "", Only("", "the v2 API has keys of its own"), "Not supported."),
     ("experimental-peer-skip-client-san-verification", Kind::Bool, "false", Full, "Take any certificate of the peers' CA from a member that connects, whichever host it names."),
     ("proxy-write-timeout", Kind::Value, "5000", NoEffect("TCP finds members that take nothing"), ""),
@@ -172,10 +174,8 @@ const WITHOUT_EFFECT: &[(&str, bool)] = &[
     ("distributed-tracing-service-name", true),
     ("downgrade-check-time", true),
     ("enable-distributed-tracing", false),
-    ("enable-lease-checkpoint", false),
     ("enable-lease-checkpoint-persist", false),
     ("enable-log-rotation", false),
-    ("feature-gates", true),
     ("initial-corrupt-check", false),
     ("log-rotation-config-json", true),
     ("max-concurrent-streams", true),
@@ -195,8 +195,9 @@ const WITHOUT_EFFECT: &[(&str, bool)] = &[
 /// The prefix of etcd's flags before they become stable.
 const NEW: &str = "experimental-";
 /// Flags of ours that have lost that in etcd 3.6.
-const SETTLED: [&str; 4] = [
+const SETTLED: [&str; 5] = [
     "corrupt-check-time",
+    "enable-lease-checkpoint",
     "max-learners",
     "peer-skip-client-san-verification",
     "watch-progress-notify-interval",

@@ -133,11 +133,6 @@ fn what_does_not_work_together_is_said_in_etcds_words() {
             "TLS key/cert (--peer-cert-file, --peer-key-file) must be provided for peer url https://127.0.0.1:2380 \
              with HTTPs scheme",
         ),
-        (
-            &["--listen-peer-urls=https://127.0.0.1:2380", "--peer-cert-file=a", "--peer-key-file=b"],
-            "--peer-trusted-ca-file must be provided for peer url https://127.0.0.1:2380: members verify each \
-             other's certificates",
-        ),
         (&["--cert-file=a"], "--cert-file is given without --key-file; both are needed"),
         (
             &["--client-cert-auth"],
@@ -163,15 +158,12 @@ fn what_does_not_work_together_is_said_in_etcds_words() {
 }
 
 #[test]
-fn unix_sockets_are_for_clients_only() {
+fn a_url_may_name_a_unix_socket() {
     let config =
         read(&["--listen-client-urls=unix://a:1", "--advertise-client-urls=unix://a:1"], &[]).unwrap();
     assert_eq!(config.listen_client[0].socket(), Some(std::path::Path::new("a:1")));
     assert!(config.hosts.is_empty(), "{:?}", config.hosts);
     for (flag, says) in [
-        ("--listen-peer-urls=unix://a:1", "for clients only"),
-        ("--listen-peer-urls=unix:/a", "for clients only"),
-        ("--initial-advertise-peer-urls=unix://a:1", "for clients only"),
         ("--listen-metrics-urls=unix://", "must name the socket's file"),
         ("--listen-metrics-urls=unixs:///a", "--cert-file"),
     ] {

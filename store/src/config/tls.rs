@@ -234,6 +234,10 @@ pub(super) fn security_warnings(listen_peer: &[Url], client_tls: &Tls, peer_tls:
              'cli pki init' makes certificates that they can verify"
         )
     });
+    let has_no_ca = peer_tls.made_for.is_none() && peer_tls.trusted_ca.is_none();
+    let without_ca = open(Scheme::Https).filter(|_| has_no_ca).map(|url| {
+        format!("--listen-peer-urls: everybody who can reach {url} can change all keys, because nobody is verified without --peer-trusted-ca-file")
+    });
     let names_nobody = client_tls.trusted_ca.is_some() && !client_tls.cert_auth;
     let without_auth = names_nobody.then(|| {
         "--trusted-ca-file does not restrict clients without --client-cert-auth: they need no certificate"
@@ -242,17 +246,24 @@ pub(super) fn security_warnings(listen_peer: &[Url], client_tls: &Tls, peer_tls:
     let any_host = peer_tls.takes_any_host.then(|| {
         "--peer-skip-client-san-verification: whoever has a certificate of the peers' CA can act as any member".to_owned()
     });
-    plain.into_iter().chain(any_host).chain(unverified).chain(without_auth).map(Note::Warn).collect()
+    plain
+        .into_iter()
+        .chain(any_host)
+        .chain(unverified)
+        .chain(without_ca)
+        .chain(without_auth)
+        .map(Note::Warn)
+        .collect()
 }
 
-/// Members always verify each other under TLS, and only against a CA that was named.
+/// A member without any file for TLS cannot be meant for a cluster that has it.
 pub(super) fn check_peer_ca<'a>(
     urls: impl IntoIterator<Item = &'a Url>,
     tls: &Tls,
 ) -> Result<(), ConfigError> {
     let https = urls.into_iter().find(|url| url.scheme() == Scheme::Https);
     match (https, &tls.trusted_ca) {
-        (Some(url), None) if tls.made_for.is_none() => Err(ConfigError::Conflict(format!(
+        (Some(url), None) if tls.cert.is_none() => Err(ConfigError::Conflict(format!(
             "--peer-trusted-ca-file must be provided for peer url {url}: members verify each other's certificates"
         ))),
         _ => Ok(()),

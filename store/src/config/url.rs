@@ -1,5 +1,4 @@
-//! The URLs that a member listens on and advertises: scheme, host and port, as etcd takes them. A URL for clients may name a Unix socket
-//! instead.
+//! The URLs that a member listens on and advertises: scheme, host and port, as etcd takes them. A URL may name a Unix socket instead.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -29,9 +28,6 @@ pub enum UrlError {
     /// Another scheme, or none.
     #[error("URL must begin with http:// or https://: {0}")]
     Scheme(String),
-    /// A Unix socket as a peer URL.
-    #[error("{0}: Unix sockets are for clients only; use http or https between members")]
-    Unix(String),
     /// A Unix socket without a file name.
     #[error("URL must name the socket's file, as in unix:///run/store.sock: {0}")]
     SocketPath(String),
@@ -52,8 +48,8 @@ impl Url {
     /// # Errors
     /// [`UrlError`].
     pub fn parse(text: &str) -> Result<Url, UrlError> {
-        if url::socket_path(text).is_some() {
-            return Err(UrlError::Unix(text.to_owned()));
+        if let Some(path) = url::socket_path(text) {
+            return Url::of_socket(text, path);
         }
         let (name, authority, path) = url::parts(text).ok_or_else(|| UrlError::Scheme(text.to_owned()))?;
         let scheme = match name {
@@ -73,12 +69,7 @@ impl Url {
         Ok(Url { text: format!("{name}://{address}"), scheme, address, port })
     }
 
-    /// Reads a URL for clients, which may name a Unix socket.
-    ///
-    /// # Errors
-    /// [`UrlError`].
-    pub fn parse_for_clients(text: &str) -> Result<Url, UrlError> {
-        let Some(path) = url::socket_path(text) else { return Url::parse(text) };
+    fn of_socket(text: &str, path: &str) -> Result<Url, UrlError> {
         if path.is_empty() || path.ends_with('/') {
             return Err(UrlError::SocketPath(text.to_owned()));
         }

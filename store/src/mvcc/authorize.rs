@@ -26,9 +26,12 @@ impl Users {
                 self.check_lease(name, KeyAccess::Write, *id, leases)
             }
             V3Op::GrantLease(_) => self.check_known(name),
-            V3Op::Compact(_) | V3Op::Users(_) | V3Op::EndLeases(_) | V3Op::RestartLeases(()) => {
-                self.check_root(name)
-            }
+            V3Op::Compact(_)
+            | V3Op::Users(_)
+            | V3Op::EndLeases(_)
+            | V3Op::RestartLeases(())
+            | V3Op::CheckpointLeases(())
+            | V3Op::ResumeLeases(_) => self.check_root(name),
         }
     }
 

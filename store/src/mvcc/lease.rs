@@ -1,7 +1,8 @@
 //! Leases: each ends at some moment unless it is renewed, and takes its keys with it.
 //!
 //! The moments are those of the leader's clock, which comes with the requests. A new leader starts the time of every lease
-//! anew ([`Op::RestartLeases`](super::request::V3Op::RestartLeases)), so clocks of different members are never compared.
+//! anew ([`Op::RestartLeases`](super::request::V3Op::RestartLeases)), so clocks of different members are never compared. With
+//! checkpoints it gives each lease what that had left when the former leader last noted its clock.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -70,6 +71,8 @@ pub struct V3Leases {
     sum: u64,
     /// The leases that were granted, renewed or ended since [`V3Leases::take_changed`].
     changed: BTreeSet<i64>,
+    /// The last checkpoint. It is not stored, and applying does not depend on it: it only tells a new leader what to propose.
+    checkpoint_ns: Option<i64>,
 }
 
 impl V3Leases {
@@ -97,6 +100,20 @@ impl V3Leases {
         self.by_end.first().map(|(ends_ns, _)| *ends_ns)
     }
 
+    /// A moment that the clock of all leases has reached, if a leader has noted one.
+    pub fn checkpoint(&self) -> Option<i64> {
+        self.checkpoint_ns
+    }
+
+    pub(super) fn note_checkpoint(&mut self, now_ns: i64) {
+        self.checkpoint_ns = Some(now_ns);
+    }
+
+    /// A time before the checkpoint is of another leader's clock, by which the checkpoint would cut that lease short.
+    fn note_time(&mut self, now_ns: i64) {
+        self.checkpoint_ns = self.checkpoint_ns.map(|checkpoint_ns| checkpoint_ns.min(now_ns));
+    }
+
     /// Takes the ids of those that were granted, renewed or have ended since the last call.
     pub fn take_changed(&mut self) -> BTreeSet<i64> {
         std::mem::take(&mut self.changed)
@@ -119,6 +136,7 @@ impl V3Leases {
         if self.by_id.contains_key(&id) {
             return Err(V3Refusal::LeaseExists);
         }
+        self.note_time(now_ns);
         self.set(id, V3Lease { ttl_s, ends_ns: end(now_ns, ttl_s), keys: BTreeSet::new() });
         Ok(())
     }
@@ -128,6 +146,7 @@ impl V3Leases {
         let mut lease = self.take(id)?;
         let ttl_s = lease.ttl_s;
         lease.ends_ns = end(now_ns, ttl_s);
+        self.note_time(now_ns);
         self.set(id, lease);
         Some(ttl_s)
     }
@@ -137,6 +156,18 @@ impl V3Leases {
         for id in ids {
             self.renew(id, now_ns);
         }
+        self.checkpoint_ns = None;
+    }
+
+    /// Gives each, from `now_ns` on, the time that it had left at `until_ns`.
+    pub(super) fn resume_all(&mut self, until_ns: i64, now_ns: i64) {
+        let ids: Vec<i64> = self.by_id.keys().copied().collect();
+        for id in ids {
+            let Some(mut lease) = self.take(id) else { continue };
+            lease.ends_ns = now_ns.saturating_add(lease.left_ns(until_ns));
+            self.set(id, lease);
+        }
+        self.checkpoint_ns = Some(now_ns);
     }
 
     /// The lease that ends first, if that is not after `now_ns`.
@@ -193,5 +224,28 @@ mod tests {
         assert_eq!(longest.left_ns(now_ns + 7) / SECOND_NS, MAX_TTL_S);
         // By a clock that is behind.
         assert_eq!(lease(now_ns + 61 * SECOND_NS).left_ns(now_ns), 60 * SECOND_NS);
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod checkpoint_tests {
+    use super::*;
+
+    #[test]
+    fn a_new_leaders_clock_shortens_no_lease() {
+        let at = |seconds: i64| (1_000_000 + seconds) * SECOND_NS;
+        // The new leader's clock is behind or ahead, and it renews one lease before it resumes all.
+        for new in [-500, 500] {
+            let mut leases = V3Leases::default();
+            for id in [1, 2] {
+                leases.grant(id, 60, at(0)).unwrap();
+            }
+            leases.note_checkpoint(at(40));
+            leases.renew(2, at(new));
+            leases.resume_all(leases.checkpoint().unwrap(), at(new + 1));
+            let left = [1, 2].map(|id| leases.get(id).unwrap().left_ns(at(new + 1)) / SECOND_NS);
+            assert_eq!(left, [if new < 0 { 60 } else { 20 }, 60]);
+        }
     }
 }

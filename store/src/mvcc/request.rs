@@ -17,7 +17,7 @@ pub struct V3Request {
     /// The leader's clock when it took the request, in nanoseconds; 0 where the time does not matter.
     #[prost(sfixed64, tag = "1")]
     pub now_ns: i64,
-    #[prost(oneof = "V3Op", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 12")]
+    #[prost(oneof = "V3Op", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 12, 13, 14")]
     pub op: Option<V3Op>,
     /// The user who wants it; empty for a client that gives no name, and `None` for the store itself.
     #[prost(string, optional, tag = "11")]
@@ -61,6 +61,12 @@ pub enum V3Op {
     /// Change users or roles.
     #[prost(message, tag = "12")]
     Users(users::change::UserChange),
+    /// The leader notes its clock, for its successor.
+    #[prost(message, tag = "13")]
+    CheckpointLeases(()),
+    /// A new leader: give each lease the time that it had left at this moment of the former leader's clock.
+    #[prost(sfixed64, tag = "14")]
+    ResumeLeases(i64),
 }
 
 /// A lease to be granted.
@@ -85,6 +91,7 @@ impl V3Op {
             V3Op::GrantLease(_) => "LeaseGrant",
             V3Op::RevokeLease(_) | V3Op::EndLeases(_) => "LeaseRevoke",
             V3Op::RenewLease(_) | V3Op::RestartLeases(()) => "LeaseRenew",
+            V3Op::CheckpointLeases(()) | V3Op::ResumeLeases(_) => "LeaseCheckpoint",
             V3Op::Users(change) => change.name(),
         }
     }
@@ -99,7 +106,12 @@ impl V3Op {
             | V3Op::Compact(_)
             | V3Op::GrantLease(_)
             | V3Op::RevokeLease(_) => true,
-            V3Op::RenewLease(_) | V3Op::EndLeases(_) | V3Op::RestartLeases(()) | V3Op::Users(_) => false,
+            V3Op::RenewLease(_)
+            | V3Op::EndLeases(_)
+            | V3Op::RestartLeases(())
+            | V3Op::CheckpointLeases(())
+            | V3Op::ResumeLeases(_)
+            | V3Op::Users(_) => false,
         }
     }
 
@@ -107,7 +119,12 @@ impl V3Op {
     pub fn needs_time(&self) -> bool {
         matches!(
             self,
-            V3Op::GrantLease(_) | V3Op::RenewLease(_) | V3Op::EndLeases(_) | V3Op::RestartLeases(())
+            V3Op::GrantLease(_)
+                | V3Op::RenewLease(_)
+                | V3Op::EndLeases(_)
+                | V3Op::RestartLeases(())
+                | V3Op::CheckpointLeases(())
+                | V3Op::ResumeLeases(_)
         )
     }
 }

@@ -78,6 +78,14 @@ impl Keyspace {
                 self.leases.renew_all(now_ns);
                 Ok(V3Answer::Done)
             }
+            V3Op::CheckpointLeases(()) => {
+                self.leases.note_checkpoint(now_ns);
+                Ok(V3Answer::Done)
+            }
+            V3Op::ResumeLeases(until_ns) => {
+                self.leases.resume_all(until_ns, now_ns);
+                Ok(V3Answer::Done)
+            }
             V3Op::Users(change) => {
                 if self.users.change(change).map_err(V3Refusal::from)? {
                     self.put_users();

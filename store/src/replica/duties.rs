@@ -14,6 +14,8 @@ const SYNC_PERIOD: Duration = Duration::from_millis(500);
 /// The most nodes that one `Expire` entry removes. Applying that takes some 10 ms, during which the state is
 /// locked.
 pub const EXPIRE_MOST: u32 = 1000;
+/// How often the leader notes its clock for the leases, if it is to. A change of leader adds at most that to a lease.
+const CHECKPOINT_PERIOD: Duration = Duration::from_secs(5);
 /// How often a member proposes an alarm until the applied state shows it.
 const ALARM_PERIOD: Duration = Duration::from_secs(1);
 
@@ -29,6 +31,10 @@ pub(super) struct Duties {
     /// The version that this leader has proposed, or found.
     version: ClusterApi,
     leases: LeaseProposals,
+    has_checkpoints: bool,
+    last_checkpoint: Instant,
+    /// A moment before this term began.
+    before_term: Instant,
     /// The index of the last entry with a secret for tokens.
     secret: u64,
 }
@@ -67,13 +73,17 @@ impl Duties {
             last_alarm: now,
             version: ClusterApi::Undecided,
             leases: LeaseProposals::default(),
+            has_checkpoints: settings.lease_checkpoints,
+            last_checkpoint: now,
+            before_term: now,
             secret: 0,
         }
     }
 
     /// Resets what was proposed, for a new term or leader: those entries may never be committed. `last` is the last entry of the
-    /// log.
-    pub(super) fn reset(&mut self, last: u64) {
+    /// log, and `before` a moment of the previous term.
+    pub(super) fn reset(&mut self, last: u64, before: Instant) {
+        self.before_term = before;
         self.version = ClusterApi::Undecided;
         self.expiry = None;
         self.secret = last;
@@ -110,8 +120,15 @@ impl Duties {
         self.expiry.is_some()
     }
 
-    /// The lease operations that are due, to be proposed together and in this order. `next` is when the next lease expires.
-    pub(super) fn leases(&mut self, now: Now, applied: u64, next: Option<i64>) -> Vec<V3Op> {
+    /// The lease operations that are due, to be proposed together and in this order. `next` is when the next lease expires,
+    /// and `checkpoint` the last one. A first checkpoint is made only once `all_can_apply` it.
+    pub(super) fn leases(
+        &mut self,
+        now: Now,
+        applied: u64,
+        (next, checkpoint): (Option<i64>, Option<i64>),
+        all_can_apply: impl FnOnce() -> bool,
+    ) -> Vec<V3Op> {
         if applied < self.leases.begin.max(self.leases.proposed) {
             return Vec::new();
         }
@@ -120,8 +137,20 @@ impl Duties {
             self.leases.promised.clear();
             return Vec::new();
         };
+        let checkpoint = checkpoint.filter(|_| self.has_checkpoints);
         if !self.leases.is_restarted {
-            return vec![V3Op::RestartLeases(())];
+            // Renewals of this term may be on their way, with times of this clock. They must not count as older than the checkpoint.
+            let term_ns = i64::try_from((now.monotonic - self.before_term).as_nanos()).unwrap_or(i64::MAX);
+            let began_ns = now.steady_ns.saturating_sub(term_ns);
+            return vec![
+                checkpoint.map_or(V3Op::RestartLeases(()), |at_ns| V3Op::ResumeLeases(at_ns.min(began_ns))),
+            ];
+        }
+        if self.has_checkpoints && now.monotonic - self.last_checkpoint >= CHECKPOINT_PERIOD {
+            self.last_checkpoint = now.monotonic;
+            if checkpoint.is_some() || all_can_apply() {
+                return vec![V3Op::CheckpointLeases(())];
+            }
         }
         let end = (ends_ns <= now.steady_ns).then_some(V3Op::EndLeases(self.expire_most));
         self.leases.promised.iter().copied().map(V3Op::RenewLease).chain(end).collect()
@@ -136,10 +165,12 @@ impl Duties {
     }
 
     /// Promises to renew a lease before any lease is ended. `ends_ns` is its expiry time in the applied state. Returns `false` if an
-    /// entry that is already in the log may end it, from this leader or an earlier one.
+    /// entry that is already in the log may end it, from this leader or an earlier one. With checkpoints nothing is promised, because the
+    /// next leader would not make up for a lost renewal.
     pub(super) fn promise(&mut self, lease: i64, ends_ns: i64, applied: u64) -> bool {
         let ending = self.leases.ending.as_ref().filter(|_| applied < self.leases.proposed);
-        let may_end = applied < self.leases.begin
+        let may_end = self.has_checkpoints
+            || applied < self.leases.begin
             || ending.is_some_and(|(now_ns, renewed)| ends_ns <= *now_ns && !renewed.contains(&lease));
         if !may_end {
             self.leases.promised.insert(lease);

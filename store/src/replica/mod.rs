@@ -88,6 +88,8 @@ pub struct ReplicaSettings {
     pub strict_removals: bool,
     /// The most nodes that one `Expire` entry removes: [`duties::EXPIRE_MOST`].
     pub expire_most: u32,
+    /// Whether leases keep their remaining time when this member becomes the leader.
+    pub lease_checkpoints: bool,
 }
 
 /// Entries kept in the log after a compaction, as etcd: see [`ReplicaSettings::catch_up_entries`].
@@ -133,6 +135,11 @@ pub trait Surroundings {
 
     /// When the next lease ends, in nanoseconds by the leader's steady clock; `None` if there is no lease. Must not block.
     fn next_lease_end(&self) -> Option<i64>;
+
+    /// The last checkpoint of the leases in the applied state, by that clock. Must not block.
+    fn lease_checkpoint(&self) -> Option<i64> {
+        None
+    }
 
     /// The times of the lease in the applied state, if it exists and the user may renew it.
     ///
@@ -613,7 +620,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         let changed = new != self.leadership;
         if changed {
             self.leadership = new;
-            self.duties.reset(self.core.last_index());
+            self.duties.reset(self.core.last_index(), self.now);
             self.renewals.reset();
             self.removal = Removal::default();
             if new.leads {
@@ -680,7 +687,12 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         if !self.core.leadership().leads || self.is_behind() || around.api() != ClusterApi::V3 {
             return;
         }
-        let ops = self.duties.leases(now, self.applied, around.next_lease_end());
+        let all_can_apply = || {
+            common_level(&self.core.voters(), self.settings.member, &self.levels)
+                >= Some(raft_message::LEASE_CHECKPOINTS)
+        };
+        let times = (around.next_lease_end(), around.lease_checkpoint());
+        let ops = self.duties.leases(now, self.applied, times, all_can_apply);
         let Some(last) = ops.last() else { return };
         let ends_ns = matches!(last, mvcc::request::V3Op::EndLeases(_)).then_some(now.steady_ns);
         let entry = |op| own_entry(Command::V3(Box::new(mvcc::request::V3Request::own(now.steady_ns, op))));
@@ -754,7 +766,7 @@ fn own_entry(command: Command) -> Entry {
 /// The lowest feature level of the members other than `me`. `None` while some have not answered a heartbeat, unless one is known to be
 /// of the first release.
 fn common_level(voters: &Voters, me: u64, levels: &BTreeMap<u64, u64>) -> Option<u64> {
-    let mut common = Some(raft_message::SECRETS);
+    let mut common = Some(raft_message::OWN_LEVEL);
     for id in voters.voters.union(&voters.learners).filter(|id| **id != me) {
         match levels.get(id) {
             Some(0) => return Some(0),
@@ -769,7 +781,7 @@ fn complete(messages: &mut [Message], wall_ns: i64) {
     for message in messages {
         match message.get_msg_type() {
             MessageType::MsgHeartbeat => raft_message::set_clock(message, wall_ns),
-            MessageType::MsgHeartbeatResponse => raft_message::set_level(message, raft_message::SECRETS),
+            MessageType::MsgHeartbeatResponse => raft_message::set_level(message, raft_message::OWN_LEVEL),
             _ => {}
         }
     }

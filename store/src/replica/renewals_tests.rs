@@ -89,6 +89,7 @@ impl TestCluster {
             let config = CoreConfig { id, election_ticks: 10, heartbeat_ticks: 1, fixed_election_ticks };
             let core = Core::new(&config, vec![1, 2, 3], machine.applied, MemLog::default()).unwrap();
             let settings = ReplicaSettings {
+                lease_checkpoints: false,
                 member: id,
                 tick: TICK,
                 start: 7,

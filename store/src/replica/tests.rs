@@ -140,6 +140,7 @@ impl TestReplica {
             core.campaign();
         }
         let settings = ReplicaSettings {
+            lease_checkpoints: false,
             member: 1,
             tick: TICK,
             start: 7,

@@ -71,19 +71,26 @@ async fn open_unix(path: &Path, url: &Url, flag: &str) -> anyhow::Result<Listene
     })
 }
 
-/// Listens at the URLs of a flag, each at a port of its own.
+async fn listen(url: &Url, flag: &str) -> anyhow::Result<Listener> {
+    match url.socket() {
+        Some(path) => open_unix(path, url, flag).await,
+        None => open(url, flag).await.map(Listener::Tcp),
+    }
+}
+
+/// Listens at the URLs of a flag, each at a socket of its own.
 ///
 /// # Errors
 /// The URL at fault, and why.
-pub(super) async fn bind(urls: Vec<Url>, flag: &'static str) -> anyhow::Result<Vec<(TcpListener, Url)>> {
+pub(super) async fn bind(urls: Vec<Url>, flag: &'static str) -> anyhow::Result<Vec<(Listener, Url)>> {
     let mut listeners = Vec::new();
     for url in urls {
-        listeners.push((open(&url, flag).await?, url));
+        listeners.push((listen(&url, flag).await?, url));
     }
     Ok(listeners)
 }
 
-/// The same for clients. Their URLs may name Unix sockets, and those of one address share a listener, such as one with `http` and
+/// The same for clients. Their URLs of one address share a listener, such as one with `http` and
 /// one with `https`.
 ///
 /// # Errors
@@ -98,11 +105,7 @@ pub(super) async fn bind_shared(
             urls.push(url);
             continue;
         }
-        let listener = match url.socket() {
-            Some(path) => open_unix(path, &url, flag).await?,
-            None => Listener::Tcp(open(&url, flag).await?),
-        };
-        listeners.push((listener, vec![url]));
+        listeners.push((listen(&url, flag).await?, vec![url]));
     }
     Ok(listeners)
 }

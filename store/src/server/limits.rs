@@ -55,6 +55,9 @@ pub(super) const MAX_STREAMS: u32 = 4096;
 /// h2 closes a connection whose unread small frames, counted as 256 bytes each, take more than half of its window. A client may fill a
 /// stream's window with lease renewals, each in a frame of 8 bytes or more. The assertion below checks that these fit.
 pub(super) const WINDOW_BYTES: (u32, u32) = (64 << 10, 4 << 20);
+/// While half of the memory for windows is free, a connection gets both so many times as large. A request of 1 MB then takes four round
+/// trips instead of sixteen.
+pub(super) const WIDEST: u32 = 4;
 /// The window of a connection when the windows of the others add up to an eighth of the host's memory.
 pub(super) const NARROW_WINDOW_BYTES: u32 = 128 << 10;
 const _: () = assert!(WINDOW_BYTES.0 / 8 * (256 - 8) <= WINDOW_BYTES.1 / 2);

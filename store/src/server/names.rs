@@ -59,6 +59,11 @@ pub(super) async fn are_same(a: &[Url], b: &[Url]) -> anyhow::Result<bool> {
     if without_hosts(a) != without_hosts(b) {
         return Ok(false);
     }
+    let sockets =
+        |urls: &[Url]| urls.iter().filter_map(|url| Some(url.socket()?.to_owned())).collect::<Vec<_>>();
+    if sockets(a) != sockets(b) {
+        return Ok(false);
+    }
     let (a, b) = (resolve_different(a, b).await?, resolve_different(b, a).await?);
     Ok(are_among(&a, &b) && are_among(&b, &a))
 }

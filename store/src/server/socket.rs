@@ -1,4 +1,4 @@
-//! The sockets that clients connect to: TCP ports and Unix sockets, behind one type.
+//! The sockets that clients and members connect to: TCP ports and Unix sockets, behind one type.
 
 use std::fs;
 use std::io;

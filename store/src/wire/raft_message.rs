@@ -51,6 +51,10 @@ const LEVEL: u32 = 1001;
 pub const V3: u64 = 1;
 /// And changes of the secret for tokens.
 pub const SECRETS: u64 = 2;
+/// And checkpoints of leases.
+pub const LEASE_CHECKPOINTS: u64 = 3;
+/// The level of this release.
+pub const OWN_LEVEL: u64 = LEASE_CHECKPOINTS;
 
 /// Says in a message what this member can apply.
 pub fn set_level(message: &mut Message, level: u64) {

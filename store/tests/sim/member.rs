@@ -187,6 +187,7 @@ impl RunningMember {
             core.campaign();
         }
         let settings = ReplicaSettings {
+            lease_checkpoints: false,
             member: start.id,
             tick: Duration::from_nanos(TICK),
             start: start.drawn,

@@ -104,6 +104,14 @@ impl Client {
         Ok(Self { http, links, login, request_timeout })
     }
 
+    /// The same client, which takes any certificate from a server. Whoever is on the way can then read and change all that passes.
+    #[must_use]
+    pub fn unverified(mut self) -> Self {
+        let dialer = self.http.pool.dialer.clone().unverified();
+        self.http.pool = Arc::new(super::Pool::new(dialer.clone()));
+        Self { links: Arc::new(Links::new(dialer)), ..self }
+    }
+
     /// Asks for a snapshot of all keys, which comes in pieces. A store whose v2 API has users gives it to the root of that API only, who
     /// is then the user of `v2`.
     ///

@@ -17,8 +17,8 @@ use crate::replica::compaction::{CHECKPOINT_BYTES, HELD_BYTES};
 use crate::server::clock::now;
 use crate::server::host_memory;
 use crate::server::limits::{
-    FORM_MEMORY, HEAD_BYTES, LARGE_GETS, MAX_PROPOSALS, MAX_TURNED_AWAY, MAX_UNREAD_BYTES, RESPONSE_MEMORY,
-    WINDOW_BYTES,
+    FORM_MEMORY, HEAD_BYTES, LARGE_GETS, MAX_PROPOSALS, MAX_TURNED_AWAY, MAX_UNREAD_BYTES,
+    NARROW_WINDOW_BYTES, RESPONSE_MEMORY, WIDEST, WINDOW_BYTES,
 };
 use crate::server::shared::event_queue::UnreadEvents;
 
@@ -75,6 +75,7 @@ pub struct Admission {
     pub(super) renewals: Semaphore,
     /// HTTP/2 connections whose clients may send much before it is read.
     pub(super) wide: Arc<Semaphore>,
+    max_wide: usize,
     /// Events that watchers have not read yet.
     pub(super) unread: Arc<UnreadEvents>,
     /// Memory for the bodies of requests.
@@ -126,11 +127,21 @@ impl Admission {
             max_watches,
             renewals: Semaphore::new(MAX_PROPOSALS / 4),
             wide: Arc::new(Semaphore::new(wide(host_memory::bytes()))),
+            max_wide: wide(host_memory::bytes()),
             unread: Arc::new(UnreadEvents::new(host_memory::within(MAX_UNREAD_BYTES))),
             forms: pool(&FORM_MEMORY),
             answers: pool(&RESPONSE_MEMORY),
             large_gets: LargeGets::new(&LARGE_GETS),
             log_throttle: Mutex::new(LogThrottle::new()),
+        }
+    }
+
+    /// The HTTP/2 windows of a new connection, for a stream and in all, with the memory for them.
+    pub(super) fn windows(&self) -> (Option<OwnedSemaphorePermit>, (u32, u32)) {
+        let times = if self.wide.available_permits() > self.max_wide / 2 { WIDEST } else { 1 };
+        match Arc::clone(&self.wide).try_acquire_many_owned(times) {
+            Ok(memory) => (Some(memory), (times * WINDOW_BYTES.0, times * WINDOW_BYTES.1)),
+            Err(_) => (None, (WINDOW_BYTES.0, NARROW_WINDOW_BYTES)),
         }
     }
 

@@ -29,6 +29,10 @@ impl RequestBody {
         state.activity.lock().set_has_body(!body.is_end_stream());
         RequestBody { body, state }
     }
+
+    pub(super) fn connection(&self) -> &ConnectionState {
+        &self.state
+    }
 }
 
 impl Body for RequestBody {

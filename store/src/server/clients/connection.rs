@@ -32,10 +32,7 @@ use super::route;
 use super::slots::{ConnectionState, Slot};
 use super::stream::{ClientStream, send_and_close, tune_client};
 use crate::server::clock::now;
-use crate::server::limits::{
-    HEAD_BYTES, HEAD_TIMEOUT, IDLE_TIMEOUT, MAX_PENDING_RESETS, MAX_STREAMS, NARROW_WINDOW_BYTES,
-    WINDOW_BYTES,
-};
+use crate::server::limits::{HEAD_BYTES, HEAD_TIMEOUT, IDLE_TIMEOUT, MAX_PENDING_RESETS, MAX_STREAMS};
 use crate::server::socket::Socket;
 use crate::server::tls::{self, Guarded, ServerTls, TlsStream};
 
@@ -216,13 +213,13 @@ impl ClientConnection {
 
     async fn http2<S: AsyncRead + AsyncWrite + Unpin>(&mut self, stream: S) -> Result<(), ConnectionEnd> {
         self.slot.state.activity.lock().set_http2();
-        let wide = Arc::clone(&self.api.admission.wide).try_acquire_owned().ok();
-        let window = if wide.is_some() { WINDOW_BYTES.1 } else { NARROW_WINDOW_BYTES };
+        let (_memory, (stream_window, window)) = self.api.admission.windows();
+        self.slot.state.waiting.add_permits((window / stream_window * 3 / 4) as usize);
         let new = NewRequests::default();
         let mut builder = http2::Builder::new(new.clone());
         builder
             .max_concurrent_streams(MAX_STREAMS)
-            .initial_stream_window_size(WINDOW_BYTES.0)
+            .initial_stream_window_size(stream_window)
             .initial_connection_window_size(window)
             .max_header_list_size(u32::try_from(HEAD_BYTES).unwrap_or(u32::MAX))
             .max_pending_accept_reset_streams(MAX_PENDING_RESETS)

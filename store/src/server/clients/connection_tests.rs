@@ -5,6 +5,7 @@ use super::*;
 use crate::log_capture::LogCapture;
 use crate::server::clients::activity::Activity;
 use crate::server::clients::testing;
+use crate::server::limits::{NARROW_WINDOW_BYTES, WIDEST, WINDOW_BYTES};
 
 /// Bytes that a client may send on any connection before it is told more (RFC 9113 section 6.9.2).
 const FIRST_WINDOW_BYTES: u32 = 65_535;
@@ -73,7 +74,7 @@ async fn only_so_many_clients_may_send_much_before_it_is_read() {
     assert_eq!(first.window().await, WINDOW_BYTES.1);
     assert_eq!(Http2::connect(&api).await.window().await, NARROW_WINDOW_BYTES);
     drop(others);
-    assert_eq!(Http2::connect(&api).await.window().await, WINDOW_BYTES.1);
+    assert_eq!(Http2::connect(&api).await.window().await, WIDEST * WINDOW_BYTES.1);
 }
 
 /// GET, http, `/version`

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
 
 use super::activity::Activity;
 
@@ -23,6 +23,8 @@ pub(super) struct ConnectionState {
     pub(super) activity: Mutex<Activity>,
     /// Notified when it must close.
     pub(super) evicted: Notify,
+    /// For the calls that wait for memory. What their client has sent stays unread, and must not fill the connection's window.
+    pub(super) waiting: Semaphore,
 }
 
 /// The slots of all client connections.
@@ -88,7 +90,11 @@ impl Slots {
         }
         let id = inner.next;
         inner.next += 1;
-        let state = Arc::new(ConnectionState { activity: Mutex::new(activity), evicted: Notify::new() });
+        let state = Arc::new(ConnectionState {
+            activity: Mutex::new(activity),
+            evicted: Notify::new(),
+            waiting: Semaphore::new(0),
+        });
         inner.open.insert(id, Arc::clone(&state));
         Some((Slot { slots: Arc::clone(self), id, state }, gone))
     }

@@ -10,7 +10,6 @@ use parking_lot::Mutex;
 use raft::eraftpb::{Message, MessageType};
 use rustls::pki_types::CertificateDer;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
@@ -31,6 +30,7 @@ use crate::config::Url;
 use crate::log_throttle::{Admitted, LogThrottle};
 use crate::server::host::canonical;
 use crate::server::shared::inputs::Input;
+use crate::server::socket::{Listener, Socket};
 use crate::wire::peer::{HELLO_BYTES, Hello, HelloReply, LinkPurpose, PeerError, PeerFrameKind};
 use crate::wire::raft_message;
 
@@ -141,7 +141,7 @@ impl Acceptor {
 }
 
 /// Accepts peers on one listener for ever; inside TLS if `tls` is there.
-pub async fn accept(listener: TcpListener, tls: Option<ServerTls>, acceptor: Arc<Acceptor>) {
+pub async fn accept(listener: Listener, tls: Option<ServerTls>, acceptor: Arc<Acceptor>) {
     let mut complaints = LogThrottle::new();
     loop {
         let (tcp, from) = match listener.accept().await {
@@ -159,7 +159,9 @@ pub async fn accept(listener: TcpListener, tls: Option<ServerTls>, acceptor: Arc
         if let Some(leaving) = leaving {
             leaving.until_left().await;
         }
-        tune(&tcp);
+        if let Socket::Tcp(tcp) = &tcp {
+            tune(tcp);
+        }
         let (tls, acceptor) = (tls.clone(), Arc::clone(&acceptor));
         tokio::spawn(async move {
             let mut id = None;
@@ -172,7 +174,7 @@ pub async fn accept(listener: TcpListener, tls: Option<ServerTls>, acceptor: Arc
 }
 
 async fn serve(
-    tcp: TcpStream,
+    tcp: Socket,
     from: SocketAddr,
     tls: Option<ServerTls>,
     acceptor: &Acceptor,
@@ -272,13 +274,13 @@ struct Greeted {
 
 /// TLS if it is on, the hello and the verdict. `None` if it was welcome and is already done.
 async fn greet(
-    tcp: TcpStream,
+    tcp: Socket,
     from: SocketAddr,
     tls: Option<ServerTls>,
     acceptor: &Acceptor,
     id: &mut Option<u64>,
 ) -> Result<Option<Greeted>, LinkError> {
-    let (mut unfit, mut certificate) = (None, None);
+    let (mut unfit, mut certificate, has_address) = (None, None, matches!(tcp, Socket::Tcp(_)));
     let mut stream: Box<dyn PeerStream> = match tls {
         None => Box::new(tcp),
         Some(side) => {
@@ -287,8 +289,10 @@ async fn greet(
             let shown = session.peer_certificates().filter(|_| !side.takes_any_host);
             certificate = shown.and_then(|shown| shown.first().cloned());
             let address = from.ip().to_canonical();
-            unfit =
-                certificate.as_ref().and_then(|certificate| tls::is_valid_for(certificate, address).err());
+            unfit = certificate
+                .as_ref()
+                .filter(|_| has_address)
+                .and_then(|certificate| tls::is_valid_for(certificate, address).err());
             let guard = side.guard(session, None)?;
             Box::new(Guarded::new(stream, guard))
         }
@@ -352,8 +356,8 @@ async fn answer(stream: &mut Box<dyn PeerStream>, verdict: HelloReply) -> Result
 /// is unread is reset, and what was sent last may be lost with it.
 async fn handshake(
     config: Arc<rustls::ServerConfig>,
-    tcp: TcpStream,
-) -> Result<tokio_rustls::server::TlsStream<TcpStream>, LinkError> {
+    tcp: Socket,
+) -> Result<tokio_rustls::server::TlsStream<Socket>, LinkError> {
     match TlsAcceptor::from(config).accept(tcp).into_fallible().await {
         Ok(stream) => Ok(stream),
         Err((error, mut tcp)) => {

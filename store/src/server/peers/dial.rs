@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 
 use super::super::tls::{self, ClientTls};
@@ -13,6 +13,7 @@ use super::spool::SpoolError;
 use super::{DIAL_TIMEOUT, SILENCE};
 use crate::config::{Scheme, Url};
 use crate::server::shared::stats::PeerStats;
+use crate::server::socket::Socket;
 use crate::wire::peer::{Hello, HelloReply, LinkPurpose, PeerError, VERDICT_BYTES};
 use crate::wire::transfer::{SnapshotRefusal, TransferError};
 
@@ -112,8 +113,10 @@ async fn dial_one(
     purpose: LinkPurpose,
 ) -> Result<Box<dyn PeerStream>, LinkError> {
     url.check_reachable().map_err(|error| LinkError::Io(error.to_string()))?;
-    let tcp = TcpStream::connect((url.host(), url.port())).await?;
-    tune(&tcp);
+    let tcp = match url.socket() {
+        Some(path) => Socket::Unix(UnixStream::connect(path).await?),
+        None => Socket::Tcp(TcpStream::connect((url.host(), url.port())).await.inspect(tune)?),
+    };
     let mut stream: Box<dyn PeerStream> = match (url.scheme(), &dialler.tls) {
         (Scheme::Http, _) => Box::new(tcp),
         (Scheme::Https, None) => {

@@ -70,7 +70,7 @@ async fn stage(relays: &'static [RelayFault]) -> SnapshotTransfer {
     table.follow(&members);
     let spool = Spool::open(dir.path(), 0).unwrap();
     let acceptor = Acceptor::new(Arc::clone(&shared), Arc::new(table), sender, spool);
-    tokio::spawn(accept(listener, None, Arc::new(acceptor)));
+    tokio::spawn(accept(crate::server::socket::Listener::Tcp(listener), None, Arc::new(acceptor)));
 
     let passed = Arc::default();
     let url = Url::parse(&format!("http://{}", relay(address, relays, Arc::clone(&passed)).await)).unwrap();

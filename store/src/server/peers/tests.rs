@@ -60,7 +60,7 @@ async fn stage_with_room(hosts: &[&str], bytes: usize) -> ListeningMember {
     let members = Arc::new(table);
     let mut acceptor = Acceptor::new(Arc::clone(&shared), Arc::clone(&members), sender.clone(), spool);
     acceptor.inbox = inbox::Inbox::new(sender, bytes);
-    tokio::spawn(accept(listener, None, Arc::new(acceptor)));
+    tokio::spawn(accept(crate::server::socket::Listener::Tcp(listener), None, Arc::new(acceptor)));
     ListeningMember { shared, inputs, address, ids, members, _dir: dir }
 }
 
@@ -291,7 +291,7 @@ async fn a_listener_that_cannot_accept_says_so_once() {
     let (sender, _inputs) = sync_channel(1);
     let spool = Spool::open(dir.path(), 0).unwrap();
     let acceptor = Acceptor::new(Arc::clone(&stage.shared), Arc::new(table), sender, spool);
-    let accepting = accept(listener, None, Arc::new(acceptor));
+    let accepting = accept(crate::server::socket::Listener::Tcp(listener), None, Arc::new(acceptor));
     assert!(timeout(4 * REDIAL, accepting).await.is_err());
     assert_eq!(told.times("cannot accept a peer"), 1);
 }

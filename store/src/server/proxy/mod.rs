@@ -70,7 +70,7 @@ pub(in crate::server) fn has_run(config: &Config) -> bool {
 }
 
 fn parse<'a>(urls: impl IntoIterator<Item = &'a String>) -> Vec<Url> {
-    urls.into_iter().filter_map(|url| Url::parse(url).ok()).collect()
+    urls.into_iter().filter_map(|url| Url::parse(url).ok()).filter(|url| url.socket().is_none()).collect()
 }
 
 fn keep(path: &Path, urls: &[Url]) -> anyhow::Result<()> {

@@ -103,6 +103,8 @@ pub struct SharedState {
     unwritten: AtomicU64,
     /// When the next lease ends; `i64::MAX` for never: see [`SharedState::next_lease_end`].
     next_lease_end: AtomicI64,
+    /// The last checkpoint of the leases; 0 for none.
+    lease_checkpoint: AtomicI64,
     /// When the next key expires, in nanoseconds of Unix time; `i64::MAX` for never: see [`SharedState::next_expiry`].
     next_expiry: AtomicI64,
     /// The leader, and since when it leads.
@@ -149,6 +151,7 @@ impl SharedState {
             is_stalled: AtomicBool::default(),
             unwritten: AtomicU64::default(),
             next_lease_end: AtomicI64::default(),
+            lease_checkpoint: AtomicI64::default(),
             next_expiry: AtomicI64::default(),
             members: watch::Sender::default(),
             applied: AtomicU64::default(),
@@ -208,6 +211,7 @@ impl SharedState {
         self.is_corrupt.store(machine.alarms.any(AlarmKind::Corrupt), Ordering::Release);
         self.next_lease_end
             .store(machine.keyspace.leases().next_end().unwrap_or(i64::MAX), Ordering::Release);
+        self.lease_checkpoint.store(machine.keyspace.leases().checkpoint().unwrap_or(0), Ordering::Release);
         self.next_expiry.store(machine.tree.next_expiry().unwrap_or(i64::MAX), Ordering::Release);
         self.applied.store(machine.applied.index, Ordering::SeqCst);
     }
@@ -246,6 +250,11 @@ impl SharedState {
     /// When the next lease ends by the leader's steady clock, if there is any.
     pub fn next_lease_end(&self) -> Option<i64> {
         Some(self.next_lease_end.load(Ordering::Acquire)).filter(|at| *at < i64::MAX)
+    }
+
+    /// The last checkpoint of the leases, by the clock of the leader that made it.
+    pub fn lease_checkpoint(&self) -> Option<i64> {
+        Some(self.lease_checkpoint.load(Ordering::Acquire)).filter(|at| *at != 0)
     }
 
     /// Which API all members can serve.

@@ -25,6 +25,7 @@ pub(super) async fn members(
     registry: &Registry,
 ) -> anyhow::Result<(Discovered, InitialMembers)> {
     let store = Client::new(registry.client.clone())?;
+    let store = if registry.is_unverified { store.unverified() } else { store };
     let directory = path::clean(&format!("/_etcd/registry/{}", registry.token)).into_owned();
     let size = size(&store, &format!("{directory}/_config/size")).await?;
     let prefix = format!("{directory}/members/");

@@ -406,6 +406,7 @@ fn start_threads(
         request_timeout: request_timeout(config.election),
         strict_removals: config.strict_reconfig,
         expire_most: EXPIRE_MOST,
+        lease_checkpoints: config.lease_checkpoints,
     };
     let driver = Driver::new(core, input_queue, peers, tasks, Arc::clone(shared), settings);
     let applier = Applier {

@@ -92,6 +92,10 @@ impl Surroundings for DriverSurroundings<'_> {
         self.shared.next_lease_end()
     }
 
+    fn lease_checkpoint(&self) -> Option<i64> {
+        self.shared.lease_checkpoint()
+    }
+
     fn renewable(&self, renewal: &Renewal) -> Result<Option<LeaseTimes>, StateBusy> {
         Ok(renewal.look_up(&*self.machine()?))
     }

@@ -26,7 +26,6 @@ use rustls::{
     CertificateError, ClientConfig, CommonState, ProtocolVersion, ServerConfig, SignatureScheme,
     SupportedCipherSuite, SupportedProtocolVersion,
 };
-use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use self::open::OpenCertificates;
@@ -39,6 +38,7 @@ use crate::client::pem::{self, FileError};
 use crate::client::{AnyCertificate, FromFiles};
 use crate::config::{Tls, Url};
 use crate::flags::url;
+use tokio::io::{AsyncRead, AsyncWrite};
 
 /// The protocols of clients, as TLS names them.
 pub(in crate::server) const HTTP1: &[u8] = b"http/1.1";
@@ -114,11 +114,11 @@ impl ClientTls {
     ///
     /// # Errors
     /// Those of the connection and of TLS.
-    pub(in crate::server) async fn connect(
+    pub(in crate::server) async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         name: ServerName<'static>,
-        tcp: TcpStream,
-    ) -> io::Result<Guarded<tokio_rustls::client::TlsStream<TcpStream>>> {
+        tcp: S,
+    ) -> io::Result<Guarded<tokio_rustls::client::TlsStream<S>>> {
         let stream = TlsConnector::from(Arc::clone(&self.config)).connect(name.clone(), tcp).await?;
         let guard = self.guard(stream.get_ref().1, Some(name))?;
         Ok(Guarded::new(stream, guard))
@@ -276,7 +276,10 @@ pub fn client_config(tls: &Tls, revoked: &Arc<RevocationList>) -> Result<Option<
     let verifier: Arc<dyn ServerCertVerifier> = match trust.clone() {
         Some(trust) => trust,
         None if tls.made_for.is_some() => Arc::new(AnyCertificate::new()),
-        None => return Ok(None),
+        None => match &tls.cert {
+            Some(cert) => by_the_system(cert)?,
+            None => return Ok(None),
+        },
     };
     let builder = ClientConfig::builder_with_provider(provider(tls))
         .with_protocol_versions(&versions(tls))
@@ -293,6 +296,20 @@ pub fn client_config(tls: &Tls, revoked: &Arc<RevocationList>) -> Result<Option<
     // As on the other side: every link verifies anew.
     config.resumption = Resumption::disabled();
     Ok(Some(TlsSide::new(config, trust, own)))
+}
+
+/// Verifies members by the system's CAs, as etcd does without a CA file.
+fn by_the_system(cert: &Path) -> Result<Arc<dyn ServerCertVerifier>, FileError> {
+    let wrong = |why| {
+        FileError::new(
+            cert,
+            format!("is given without --peer-trusted-ca-file, and the system's CAs cannot be used: {why}"),
+        )
+    };
+    let roots = Arc::new(pem::system_roots().map_err(wrong)?);
+    let verifier =
+        rustls::client::WebPkiServerVerifier::builder_with_provider(roots, pem::provider()).build();
+    Ok(verifier.map_err(|error| wrong(error.to_string()))?)
 }
 
 /// The name to verify for a host of a URL.

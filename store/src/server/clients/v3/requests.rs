@@ -76,7 +76,7 @@ impl RequestFrames {
     }
 
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, GrpcStatus> {
-        let begun = now();
+        let mut begun = now();
         loop {
             if let Some(message) = self.take()? {
                 // From here on its memory is counted elsewhere.
@@ -85,6 +85,9 @@ impl RequestFrames {
                     received.add(message.len());
                 }
                 return Ok(Some(message));
+            }
+            if self.reserve().await? {
+                begun = now();
             }
             let read = self.whole.len() + self.partial.len();
             let late =
@@ -103,24 +106,33 @@ impl RequestFrames {
             };
             let gone = |error: hyper::Error| GrpcStatus::new(GrpcCode::Cancelled, error.to_string());
             if let Ok(data) = frame.map_err(gone)?.into_data() {
-                self.add(data)?;
+                self.add(data);
             }
         }
     }
 
-    fn add(&mut self, data: Bytes) -> Result<(), GrpcStatus> {
+    /// Reserves the memory for a message that has begun, all at once: calls that each had a part could wait for each other. Returns whether
+    /// it has waited.
+    async fn reserve(&mut self) -> Result<bool, GrpcStatus> {
+        let read: &[u8] = if self.partial.is_empty() { &self.whole } else { &self.partial };
+        let Some(length) = message_length(read, self.most)? else { return Ok(false) };
+        if self.memory.grow(&mut self.share, length) {
+            return Ok(false);
+        }
+        let busy = "etcdserver: too many requests: too many large requests arrive at the same time";
+        let place = self.body.connection().waiting.try_acquire();
+        let _place = place.map_err(|_| GrpcStatus::new(GrpcCode::ResourceExhausted, busy))?;
+        self.share = self.memory.reserve(length).await;
+        Ok(true)
+    }
+
+    fn add(&mut self, data: Bytes) {
         if self.whole.is_empty() && self.partial.is_empty() {
             self.whole = data;
-            return Ok(());
+        } else {
+            self.partial.extend_from_slice(&std::mem::take(&mut self.whole));
+            self.partial.extend_from_slice(&data);
         }
-        let bytes = self.whole.len() + self.partial.len() + data.len();
-        if !self.memory.grow(&mut self.share, bytes) {
-            let busy = "etcdserver: too many requests: too many large requests arrive at the same time";
-            return Err(GrpcStatus::new(GrpcCode::ResourceExhausted, busy));
-        }
-        self.partial.extend_from_slice(&std::mem::take(&mut self.whole));
-        self.partial.extend_from_slice(&data);
-        Ok(())
     }
 
     /// The next message, if all of it has been read.

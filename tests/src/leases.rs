@@ -1,0 +1,142 @@
+//! Clients that take v3 leases through their lives, and check that every answer names the revision of its own moment: the revisions in
+//! the headers, in the keys and in the events of a watch must tell one story, in the order of real time.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::{Value, json};
+
+use crate::api::{encoded, number, post};
+use crate::dice::Dice;
+use crate::http::Exchange;
+use crate::keepalive::KeepAliveConnection;
+use crate::v2::MemberEndpoint;
+
+/// How long a client waits for an answer.
+const PATIENCE: Duration = Duration::from_millis(1500);
+/// No lease expires in a test, so only its client ends it.
+const TTL_S: u64 = 100_000;
+
+/// What all clients know together.
+#[derive(Debug, Default)]
+pub struct LeaseClients {
+    /// The highest revision in an answer that has arrived. No later call may be answered with a lower one.
+    newest: AtomicU64,
+}
+
+struct Client<'a> {
+    all: &'a LeaseClients,
+    endpoints: &'a [MemberEndpoint<'a>],
+    connections: Vec<KeepAliveConnection<'a>>,
+    dice: Dice,
+}
+
+impl LeaseClients {
+    /// Goes through all members until it is `stopped`. Returns how many lives it has checked to their ends.
+    ///
+    /// # Errors
+    /// When two answers contradict each other.
+    pub fn run(
+        &self,
+        endpoints: &[MemberEndpoint<'_>],
+        seed: u64,
+        stopped: impl Fn() -> bool,
+    ) -> Result<usize> {
+        let connections = endpoints.iter().map(|it| KeepAliveConnection::new(it.ns, it.address)).collect();
+        let (mut client, mut lives) =
+            (Client { all: self, endpoints, connections, dice: Dice::new(seed) }, 0);
+        for number in (0..u64::MAX).take_while(|_| !stopped()) {
+            std::thread::sleep(Duration::from_millis(client.dice.roll(30)));
+            match client.life(&format!("/leased/{seed}/{number}")) {
+                Err(error) if error.is::<Unanswered>() => {}
+                outcome => lives += outcome.map(|()| 1)?,
+            }
+        }
+        Ok(lives)
+    }
+}
+
+/// A fault has hit a call, so the rest of this lease's life is unknown.
+#[derive(Debug)]
+struct Unanswered;
+
+impl std::fmt::Display for Unanswered {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("no answer")
+    }
+}
+
+impl Client<'_> {
+    /// Returns the answer of any member, and the revision in its header.
+    fn call(&mut self, path: &str, request: &Value) -> Result<(Value, u64)> {
+        let known = self.all.newest.load(Ordering::SeqCst);
+        let connection = &mut self.connections[self.dice.index(self.endpoints.len())];
+        let reply = connection.send(&post(path, &request.to_string()), PATIENCE).ok().context(Unanswered)?;
+        ensure!(reply.status == 200 || reply.status >= 408, "{path} {request}: {}", reply.text());
+        let answer = (reply.status == 200).then_some(reply).context(Unanswered)?.json()?;
+        let revision = number(&answer["header"]["revision"]).with_context(|| format!("{path}: {answer}"))?;
+        ensure!(
+            revision >= known,
+            "{path} {request} names revision {revision}, after another answer has named {known}"
+        );
+        self.all.newest.fetch_max(revision, Ordering::SeqCst);
+        Ok((answer, revision))
+    }
+
+    fn life(&mut self, key: &str) -> Result<()> {
+        let key = encoded(key);
+        let (granted, began) = self.call("/v3/lease/grant", &json!({"TTL": TTL_S}))?;
+        let id = &granted["ID"];
+        let (_, put) = self.call("/v3/kv/put", &json!({"key": key, "lease": id}))?;
+        ensure!(put > began, "the lease was granted at revision {began}, and its key put at {put}");
+        let (alive, _) = self.call("/v3/lease/timetolive", &json!({"ID": id, "keys": true}))?;
+        ensure!(alive["keys"] == json!([key]) && number(&alive["grantedTTL"]) == Some(TTL_S), "{alive}");
+        let (_, revoked) = self.call("/v3/lease/revoke", &json!({"ID": id}))?;
+        let (ended, _) = self.call("/v3/lease/timetolive", &json!({"ID": id}))?;
+        ensure!(ended["TTL"] == "-1", "a revoked lease lives: {ended}");
+        for (revision, written) in [(revoked - 1, Some(put)), (revoked, None)] {
+            let (read, _) = self.call("/v3/kv/range", &json!({"key": key, "revision": revision}))?;
+            let found = number(&read["kvs"][0]["mod_revision"]);
+            ensure!(
+                found == written,
+                "put at {put} and revoked at {revoked}, but at {revision} the key is {}",
+                read["kvs"]
+            );
+        }
+        let told = self.watch(&key, began + 1)?;
+        ensure!(
+            told == [(false, put), (true, revoked)],
+            "put at {put} and revoked at {revoked}, but a watch tells {told:?}"
+        );
+        Ok(())
+    }
+
+    /// The first two events of a key: whether each is a deletion, and its revision.
+    fn watch(&mut self, key: &str, from: u64) -> Result<Vec<(bool, u64)>> {
+        let endpoint = &self.endpoints[self.dice.index(self.endpoints.len())];
+        let body = json!({"create_request": {"key": key, "start_revision": from}}).to_string();
+        let watch = Exchange::start(endpoint.ns, endpoint.address, &post("/v3/watch", &body), PATIENCE);
+        let (mut watch, mut known, mut told) = (watch.ok().context(Unanswered)?, 0, Vec::new());
+        while told.len() < 2 {
+            let lines = watch
+                .wait_lines(known, PATIENCE)
+                .ok()
+                .filter(|lines| lines.len() > known)
+                .context(Unanswered)?;
+            for line in &lines[known..] {
+                let result = &serde_json::from_str::<Value>(line)?["result"];
+                for event in result["events"].as_array().into_iter().flatten() {
+                    let revision = number(&event["kv"]["mod_revision"]);
+                    ensure!(
+                        revision <= number(&result["header"]["revision"]),
+                        "an event is ahead of its header: {line}"
+                    );
+                    told.push((event["type"] == "DELETE", revision.unwrap_or_default()));
+                }
+            }
+            known = lines.len();
+        }
+        Ok(told)
+    }
+}
