@@ -115,7 +115,10 @@ fn cli_kube_changes_only_the_images_of_every_installation() -> Result<()> {
         let wanted: Value = serde_json::from_str(&wanted)?;
         let printed = printed["items"].as_array().and_then(|all| all.last()).context("no objects")?;
         ensure!([&get(&set)?, printed].iter().all(|it| it["spec"] == wanted), "{}", get(&set)?);
+        let owners = get(&set)?["metadata"]["managedFields"].to_string();
+        ensure!(!owners.contains("weft"), "Helm's next upgrade would meet a conflict: {owners}");
         run(install, 0, &["nothing to do"])?;
+        run("kube install --image typo --yes", 3, &["nothing can be checked"])?;
         run(
             "kube install --image weft:2 --datapath rust --no-wait --yes",
             0,

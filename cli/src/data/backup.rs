@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 use std::fs::{self, File};
-use std::io::{self, BufWriter, Write};
+use std::io::{self, BufWriter, Read as _, Write};
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -209,6 +209,19 @@ pub(crate) async fn receive(
     out.write_all(&end).and_then(|()| out.flush()).context("cannot write the backup")?;
     out.get_ref().sync_all().context("cannot write the backup")?;
     Ok(bytes)
+}
+
+/// Whether a backup's file still ends with its checksum.
+pub(super) fn is_whole(path: &Path) -> io::Result<bool> {
+    let mut file = File::open(path)?;
+    let Some(bytes) = file.metadata()?.len().checked_sub(SUM_BYTES as u64) else { return Ok(false) };
+    let (mut sum, mut data, mut piece) = (Context::new(&SHA256), (&mut file).take(bytes), vec![0; 1 << 20]);
+    while let read @ 1.. = data.read(&mut piece)? {
+        sum.update(&piece[..read]);
+    }
+    let mut end = [0; SUM_BYTES];
+    file.read_exact(&mut end)?;
+    Ok(sum.finish().as_ref() == end)
 }
 
 fn failed(why: &str) -> anyhow::Error {

@@ -108,14 +108,19 @@ pub(super) async fn rotate(folder: &Path, keep: usize, min_age: Duration, all: &
     let mut saved = list(folder)?;
     // Those of a clock that was ahead go first, and do not count as new.
     saved.sort_by_key(|it| it.unix_s <= now.unix_timestamp());
+    // So do damaged ones after the newest whole one, which is the one that must stay.
+    let whole = saved.iter().rposition(|it| backup::is_whole(&it.path).unwrap_or(false));
+    let damaged = whole.map_or(0, |at| saved.len() - 1 - at);
+    saved.rotate_right(damaged);
     let is_new = |it: &&Saved| {
         u64::try_from(now.unix_timestamp() - it.unix_s).is_ok_and(|age| age < min_age.as_secs().max(1))
     };
-    let (newest, done) = if let Some(newest) = saved.last().filter(is_new) {
+    let (newest, done) = if let Some(newest) = saved.last().filter(|_| whole.is_some()).filter(is_new) {
         (newest.clone(), format!("{} is new enough", newest.path.display()))
     } else {
         let (part, path) = (folder.join(PART), folder.join(now.format(NAME)?));
         let bytes = save(&store, &part, &mut saved).await.inspect_err(|_| drop(fs::remove_file(&part)))?;
+        saved.retain(|it| it.path != path);
         fs::rename(&part, &path).and_then(|()| lock.sync_all()).with_context(name)?;
         delete(&saved[..(saved.len() + 1).saturating_sub(keep)])?;
         let done = format!("Saved {bytes} bytes in {}", path.display());
@@ -139,7 +144,7 @@ async fn save(store: &Client, part: &Path, saved: &mut Vec<Saved>) -> Result<u64
         let free = statvfs(part).map(|disk| disk.blocks_available() * disk.fragment_size())?;
         let count = in_the_way(saved, free, size).with_context(|| {
             let [size, free, reserve] = [size, free, size.max(RESERVE)].map(|bytes| bytes.div_ceil(1 << 20));
-            format!("a backup of {size} MiB must leave {reserve} MiB for the store, and {free} MiB are free: make room on this disk")
+            format!("a backup takes {size} MiB and must leave {reserve} MiB for the store, but only {free} MiB are free: make room on this disk")
         })?;
         delete(&saved.drain(..count).collect::<Vec<_>>())
     };

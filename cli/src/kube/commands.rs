@@ -252,6 +252,10 @@ impl Session<'_> {
                 several(down.iter().map(|it| &*it.name))
             ));
         }
+        ensure!(
+            !up.is_empty(),
+            "no Node that is up runs the DaemonSet, so nothing can be checked. --no-wait writes it all the same"
+        );
         let first = self.args.node.as_ref();
         up.sort_by_key(|it| (Some(&it.name) != first, it.has_control_plane));
         if let Some(first) = first {
@@ -360,6 +364,13 @@ impl Session<'_> {
             format!("The DaemonSet is written. Follow it with: kubectl rollout status -n {namespace} daemonset/{set}")
         });
         if let Manager::Helm { namespace, release } = &installed.manager {
+            if !wanted.runs_weft(installed.daemon) {
+                // As values, flannel's present images would outlast an upgrade of the chart that needs newer ones.
+                return self.screen.print(&format!(
+                    "If you have given Weft's image to Helm, take it out of what `helm get values {release} -n {namespace} -o yaml` prints, \
+                     and give that to `helm upgrade --reset-values -f`."
+                ));
+            }
             self.screen.print(&format!(
                 "Helm does not know of this, and its next upgrade would undo it. Tell it, with your chart and its version:\n  \
                  helm upgrade {release} CHART -n {namespace} --reuse-values --set-string {}",

@@ -12,7 +12,7 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use futures_util::{StreamExt as _, TryStreamExt as _, future::join_all, stream};
 use hyper::Method;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -134,10 +134,26 @@ impl Rollout<'_> {
                 // Its status changes all the time.
                 Err(KubeError::Api(error)) if error.code() == Some(409) => sleep(PAUSE / 10).await,
                 written => {
-                    *self.set.borrow_mut() = written?;
+                    let written = written?;
+                    self.disown(&written).await;
+                    *self.set.borrow_mut() = written;
                     return Ok(());
                 }
             }
+        }
+    }
+
+    /// The API server notes who has set each field, and refuses another's server-side apply of it. That would be Helm's next upgrade.
+    async fn disown(&self, set: &Value) {
+        let mut others: Vec<Value> = items(&set["metadata"]["managedFields"]).to_vec();
+        others.retain(|entry| entry["manager"] != "weft");
+        // An empty list would change nothing.
+        others.extend(others.is_empty().then(|| json!({})));
+        let patch = json!({"metadata": {"managedFields": others}});
+        if let Err(error) = self.api.send(Method::PATCH, &path(set), Some(&patch)).await {
+            self.screen.step(&format!(
+                "a later `helm upgrade` or server-side apply may need --force-conflicts: {error}"
+            ));
         }
     }
 

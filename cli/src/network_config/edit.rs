@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result, bail, ensure};
 use overlay::{
     api::{config::NetworkConfig, wire::config_keys::unknown_keys},
-    types::Wrapping,
+    types::{DatapathChoice, Family, Subnet, Wrapping},
 };
 use serde_json::{Map, Value, json};
 
@@ -91,7 +91,40 @@ pub(crate) fn edit(text: &str, settings: &[Setting]) -> Result<Edited> {
         let said = unknown_keys(&alone(&key, &config)).into_iter().map(|unknown| unknown.to_string());
         bail!("{}", said.collect::<String>().replacen(" is ignored", " would be ignored", 1));
     }
-    between(text, &new_text)
+    let edited = between(text, &new_text)?;
+    // A fault that the config has already must not keep anything else from being set.
+    if check_usable(text).is_ok() {
+        check_usable(&new_text)?;
+    }
+    Ok(edited)
+}
+
+/// Checks what overlayd would find only when it makes its device, or would pass over.
+fn check_usable(text: &str) -> Result<()> {
+    let config = NetworkConfig::parse(text)?;
+    let mtu = value(text, "Backend.MTU").and_then(|mtu| mtu.as_u64()).filter(|mtu| *mtu > 0);
+    for family in config.networks().map(Subnet::family) {
+        let least = if family == Family::V6 { 1280 } else { 576 }
+            + config.backend.below_mtu_option(family).unwrap_or(0);
+        ensure!(
+            mtu.is_none_or(|mtu| mtu >= least.into()),
+            "{family} needs an MTU of {least} between the hosts: set a higher one"
+        );
+        if let Some(why) = config.backend.lacks(family) {
+            bail!("{why}");
+        }
+    }
+    for key in ["Backend.GBP", "Backend.Learning"] {
+        ensure!(
+            config.datapath != Some(DatapathChoice::Rust) || value(text, key) != Some(true.into()),
+            "{key} needs the kernel's data path: also set Backend.Datapath=kernel"
+        );
+    }
+    ensure!(
+        value(text, "IPv6Network").is_none() || value(text, "EnableIPv6").is_some(),
+        "IPv6Network has no effect alone: also set EnableIPv6=true"
+    );
+    Ok(())
 }
 
 /// What it takes to go from one config to another.
@@ -282,5 +315,26 @@ mod tests {
             shown.unwrap(),
             json!({"Network": "10.5.0.0/16", "PKS": "***", "Backend": {"Type": "wireguard", "psk": "***"}})
         );
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod usable_tests {
+    use super::*;
+
+    #[test]
+    fn what_would_stop_overlayd_is_refused() {
+        let config = r#"{"Network": "10.1.0.0/16", "Backend": {"Type": "vxlan", "Datapath": "rust"}}"#;
+        for (words, why) in [
+            ("EnableIPv6=true IPv6Network=fd00::/48 Backend.MTU=1300", "IPv6 needs an MTU of 1350"),
+            ("Backend.MTU=140", "IPv4 needs an MTU of 626"),
+            ("Backend.GBP=true", "Datapath=kernel"),
+            ("IPv6Network=fd00::/48", "EnableIPv6=true"),
+        ] {
+            let settings: Vec<Setting> = words.split(' ').map(|word| Setting::parse(word).unwrap()).collect();
+            let error = edit(config, &settings).unwrap_err().to_string();
+            assert!(error.contains(why), "{error}");
+        }
     }
 }

@@ -41,4 +41,17 @@ fn rotation_keeps_the_newest_backups_and_nobody_elses_files_go() {
         health.contains("backups: the newest is ") && health.contains(&format!("{}), no problems", kept[1])),
         "{health}"
     );
+
+    // A damaged backup is neither new enough, nor does it push a whole one out.
+    let whole = folder.path().join("store-2021-01-01-000000.db");
+    fs::copy(folder.path().join(&kept[1]), &whole).unwrap();
+    fs::remove_file(folder.path().join(&kept[1])).unwrap();
+    fs::write(folder.path().join("store-2022-01-01-000000.db"), "cut short").unwrap();
+    assert!(
+        cli(&rotate).stdout.starts_with("Saved ") && whole.exists() && names().len() == 3,
+        "{:?}",
+        names()
+    );
+    fs::write(folder.path().join(&names()[1]), "").unwrap();
+    assert!(!cli(&rotate).stdout.contains("new enough"));
 }

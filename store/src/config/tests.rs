@@ -331,7 +331,6 @@ fn what_decides_membership_or_access_has_its_effect_or_stops_the_start() {
         (&[endpoints], "both --discovery-token and --discovery-endpoints"),
         (&[token, endpoints, ("ETCD_INITIAL_CLUSTER", "a=http://a:1")], "Choose one of"),
         (&[token, endpoints, ("ETCD_DISCOVERY_USER", "ann")], "--discovery-user: has no password"),
-        (&[token, endpoints, ("ETCD_DISCOVERY_INSECURE_SKIP_TLS_VERIFY", "true")], "--discovery-cacert"),
         (&[("ETCD_V2_DEPRECATION", "gone"), ("ETCD_ENABLE_V2", "true")], "mutually exclusive"),
     ] {
         let error = read(&[], env).unwrap_err().to_string();

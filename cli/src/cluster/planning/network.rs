@@ -111,20 +111,7 @@ impl Wanted {
             set("Backend.Datapath", datapath.as_str().into());
         }
         settings.extend(self.mtu.map(|mtu| Setting("Backend.MTU".to_owned(), (mtu > 0).then(|| mtu.into()))));
-        let edited = edit::edit(text, &settings)?;
-        let new = NetworkConfig::parse(&edited.text)?;
-        for family in new.networks().map(Subnet::family) {
-            let least = if family == Family::V6 { 1280 } else { 576 }
-                + new.backend.below_mtu_option(family).unwrap_or(0);
-            let mtu =
-                edit::value(&edited.text, "Backend.MTU").and_then(|mtu| mtu.as_u64()).filter(|mtu| *mtu > 0);
-            ensure!(
-                mtu.is_none_or(|mtu| mtu >= least.into()),
-                "{family} needs an MTU of {least} between the hosts: raise it with --mtu"
-            );
-            new.backend.lacks(family).map_or(Ok(()), |why| Err(anyhow::anyhow!(why)))?;
-        }
-        Ok(edited)
+        edit::edit(text, &settings)
     }
 
     /// The config of a new network. `path_mtu` was measured.
