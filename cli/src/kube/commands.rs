@@ -33,6 +33,8 @@ use crate::{
 
 /// How many Nodes of a new network are waited for at a time.
 const AT_ONCE: usize = 50;
+/// How long a Node may be without a podCIDR. A controller manager that has just started takes some seconds.
+const POD_CIDR_S: u64 = 30;
 
 pub(super) struct Session<'a> {
     pub(super) api: &'a Api,
@@ -94,7 +96,7 @@ impl Installed {
 
 impl Session<'_> {
     pub(super) async fn run(&self, install: Option<&InstallArgs>) -> Result<()> {
-        let nodes = self.api.list("/api/v1/nodes", &[], |node| Some(KubeNode::read(node))).await?;
+        let nodes = self.nodes().await?;
         let sets = self.api.list("/apis/apps/v1/daemonsets", &[], |set| Some(set.clone())).await?;
         self.tell(&format!("Kubernetes at {}: {}", self.api.client.server(), count(nodes.len(), "Node")));
         let found = found::daemon_set(&sets, &nodes, self.args.daemonset.as_deref())?;
@@ -423,8 +425,25 @@ impl Session<'_> {
         Baseline::take(probes, nodes, failed).await
     }
 
+    /// Scripts come right after `kubeadm join`, when the controller manager has not given every Node its podCIDR yet.
+    async fn with_pod_cidrs(&self, mut nodes: Vec<KubeNode>) -> Result<Vec<KubeNode>> {
+        for _ in 0..self.args.timeout.min(POD_CIDR_S) {
+            if fresh::check_pod_cidrs(&[], &nodes).is_ok() {
+                break;
+            }
+            self.screen.wait("waiting for the Nodes' podCIDRs");
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            nodes = self.nodes().await?;
+        }
+        fresh::check_pod_cidrs(&[], &nodes).map(|()| nodes)
+    }
+
+    async fn nodes(&self) -> Result<Vec<KubeNode>> {
+        Ok(self.api.list("/api/v1/nodes", &[], |node| Some(KubeNode::read(node))).await?)
+    }
+
     async fn install_anew(&self, args: &InstallArgs, nodes: &[KubeNode]) -> Result<()> {
-        fresh::check_pod_cidrs(&[], nodes)?;
+        let nodes = &self.with_pod_cidrs(nodes.to_vec()).await?;
         let (networks, source) = if args.network.is_empty() {
             let managers = [("labelSelector", "component=kube-controller-manager")];
             let pods = self

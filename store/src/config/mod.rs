@@ -101,6 +101,7 @@ pub enum LogOutput {
 }
 
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub struct Config {
     /// This member's name.
     pub name: String,
