@@ -347,8 +347,8 @@ pub(super) fn without_ignored(args: &[String]) -> (Vec<String>, Vec<Note>) {
         let Some((takes_value, note)) = ignored(name) else {
             kept.push(if SETTLED.contains(&name) {
                 word.replacen(name, &format!("{NEW}{name}"), 1)
-            } else if name == "experimental-v2-deprecation" {
-                // Released builds took this spelling too.
+            } else if ["experimental-v2-deprecation", "experimental-feature-gates"].contains(&name) {
+                // Released builds took these spellings too.
                 word.replacen(NEW, "", 1)
             } else {
                 word.clone()
