@@ -19,7 +19,7 @@ use crate::wait::{PATIENCE, wait_for};
 pub struct Root {
     dir: TempDir,
     /// What the machine has written.
-    _changes: TempDir,
+    changes: TempDir,
 }
 
 /// A machine that runs.
@@ -84,7 +84,7 @@ impl Root {
             [ ! -e "$1/usr/bin/docker" ] || mount --bind --mkdir docker "$1/var/lib/docker""#;
         let mut mount = Command::new("sh");
         mount.args(["-ec", script]).arg(from).arg(dir.path()).current_dir(changes.path());
-        let root = Self { dir, _changes: changes };
+        let root = Self { dir, changes };
         command::run(&mut mount)?.ok()?;
         Ok(root)
     }
@@ -125,12 +125,8 @@ impl Root {
         nspawn.env("SYSTEMD_NSPAWN_API_VFS_WRITABLE", "network");
         nspawn.args(["--quiet", "--register=no", "--keep-unit", "--console=pipe", "--capability=all"]);
         // For the data path of overlayd, which has a BPF program, and for Docker.
-        nspawn.args([
-            "--bind=/dev/net/tun",
-            "--system-call-filter=bpf add_key keyctl",
-            "--boot",
-            "--directory",
-        ]);
+        nspawn.arg(format!("--bind={}:/dev/net/tun", self.tun()?.display()));
+        nspawn.args(["--system-call-filter=bpf add_key keyctl", "--boot", "--directory"]);
         nspawn.arg(self.dir.path()).arg(format!("--network-namespace-path={}", network.path().display()));
         let console = self.dir.path().join("console.log");
         let mut nspawn = Process::spawn("systemd-nspawn", nspawn, &console)?;
@@ -149,15 +145,23 @@ impl Root {
             machine.run("systemctl is-active systemd-user-sessions")?.ok()?;
             Ok(())
         })?;
-        // On a host udev lets every user open it, and the kernel decides who may do what with it.
-        machine.run("umount /dev/net/tun; rm /dev/net/tun; mknod -m 666 /dev/net/tun c 10 200")?.ok()?;
         Ok(machine)
+    }
+
+    /// A `/dev/net/tun` that every user may open, as udev makes it on a host. Services use it from the boot on.
+    fn tun(&self) -> Result<PathBuf> {
+        // The directory for temporary files may allow no devices.
+        let script =
+            "[ -e dev/tun ] || { mkdir dev; mount -t tmpfs dev dev; mknod -m 666 dev/tun c 10 200; }";
+        command::run(Command::new("sh").args(["-ec", script]).current_dir(self.changes.path()))?.ok()?;
+        Ok(self.changes.path().join("dev/tun"))
     }
 }
 
 impl Drop for Root {
     fn drop(&mut self) {
-        command::run(Command::new("umount").arg("--lazy").arg(self.dir.path())).ok();
+        let mounts = [self.dir.path(), &self.changes.path().join("dev")];
+        command::run(Command::new("umount").arg("--lazy").args(mounts)).ok();
         // systemd-nspawn does not dare to remove this where /run is on a disk.
         let name = self.dir.path().file_name().unwrap_or_default();
         std::fs::remove_dir(Path::new("/run/systemd/nspawn/propagate").join(name)).ok();
