@@ -12,7 +12,7 @@ use crate::{
     connect::StoreArgs,
     data::{backup, migrate, store},
     demo,
-    diagnose::{containers, datapath, health, ping_mesh},
+    diagnose::{containers, datapath, health, ping_mesh, reach},
     etcdctl::{v2, v3},
     on_host::{cni_list, docker_opts, env_file, give_keys, watch_containers},
     pki,
@@ -33,6 +33,7 @@ pub(crate) enum Command {
     Health(health::HealthArgs),
     PingMesh(ping_mesh::PingMeshArgs),
     Containers(containers::ContainersArgs),
+    Reach(reach::ReachArgs),
     Drain(containers::drain::DrainArgs),
     Cluster(cluster::ClusterArgs),
     Kube(crate::kube::KubeCommandArgs),
@@ -104,6 +105,7 @@ impl Command {
             Command::Health(args) => Some(&mut args.store),
             Command::PingMesh(args) => Some(&mut args.store),
             Command::Containers(args) => Some(&mut args.store),
+            Command::Reach(args) => Some(&mut args.store),
             Command::Drain(args) => Some(&mut args.store),
             Command::Overlay(OverlayCommandArgs { command: OverlayCommand::Config(args), .. }) => {
                 Some(&mut args.store)

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | [`cluster`] | `cli cluster`: installs and maintains a cluster over SSH |
 //! | [`kube`] | `cli kube`: installs the overlay in Kubernetes |
-//! | [`diagnose`] | `health`, `ping-mesh`, `containers`, `drain`, `overlay datapath` |
+//! | [`diagnose`] | `health`, `ping-mesh`, `containers`, `reach`, `drain`, `overlay datapath` |
 //! | [`etcdctl`] | the commands of etcdctl, for the v2 and the v3 API |
 //! | [`data`] | `backup`, `migrate`, `store` |
 //! | [`on_host`] | what systemd units and container runtimes run on a host |
@@ -50,7 +50,7 @@ use common::{
 };
 use connect::login::Api;
 use data::{backup, migrate, store};
-use diagnose::{containers, datapath, health, ping_mesh};
+use diagnose::{containers, datapath, health, ping_mesh, reach};
 use etcdctl::{v2, v3};
 use on_host::{cni_list, docker_opts, env_file, flannel_plugin, give_keys, network, watch_containers};
 
@@ -172,6 +172,7 @@ fn dispatch(mut command: Command) -> anyhow::Result<ExitCode> {
             with_runtime(args.store.debug, ping_mesh::run(&args, &mut out, &mut err))??
         }
         Command::Containers(args) => with_runtime(args.store.debug, containers::run(&args, &mut out))??,
+        Command::Reach(args) => with_runtime(args.store.debug, reach::run(&args, &mut out))??,
         Command::Drain(args) => with_runtime(args.store.debug, containers::drain::run(&args, &mut out))??,
         Command::Key(mut command) => {
             let mut stdin = io::stdin();

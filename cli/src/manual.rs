@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 
 /// No topic has the name of a command, whose help `cli help` prints too.
-const PAGES: [(&str, &str); 15] = [
+const PAGES: [(&str, &str); 16] = [
     ("application", include_str!("../../docs/application.md")),
     ("by-hand", include_str!("../../docs/install/manual.md")),
     ("compose", include_str!("../../docs/compose.md")),
@@ -18,6 +18,7 @@ const PAGES: [(&str, &str); 15] = [
     ("problems", include_str!("../../docs/problems.md")),
     ("recovery", include_str!("../../docs/recovery.md")),
     ("security", include_str!("../../docs/security.md")),
+    ("separation", include_str!("../../docs/separation.md")),
     ("users", include_str!("../../docs/users.md")),
 ];
 

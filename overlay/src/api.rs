@@ -12,8 +12,8 @@ pub mod config {
 pub mod containers {
     pub use crate::names::containers::file::{Writer, leaving_file};
     pub use crate::names::containers::{
-        Compose, Container, Health, List, LocalNames, MOST_CONTAINERS, Name, Network, RESOLV_CONF, Runtime,
-        Text, UNIT,
+        ALLOW, Compose, Container, Health, Label, List, LocalNames, MOST_CONTAINERS, Name, Network,
+        RESOLV_CONF, Runtime, Text, UNIT,
     };
 }
 
@@ -51,6 +51,7 @@ pub mod leases {
 
 pub mod leftovers {
     pub use crate::daemon::leftovers::{remove, remove_filter};
+    pub use crate::separation::remove as remove_separation;
 }
 
 pub mod mailbox {
@@ -80,7 +81,7 @@ pub mod runtimes {
 }
 
 pub mod status_socket {
-    pub use crate::diagnosis::status_socket::client::{CaptureStream, Client};
+    pub use crate::diagnosis::status_socket::client::{CaptureStream, Client, ClientError};
     pub use crate::diagnosis::status_socket::server::LONGEST_PAUSE;
 }
 

@@ -39,6 +39,7 @@ mod host;
 mod leases;
 mod names;
 mod problem;
+mod separation;
 mod wire;
 
 // Crates of their own, so that only the data path is compiled as one unit.

@@ -32,7 +32,7 @@ pub mod host {
 }
 
 pub mod kube {
-    pub use crate::leases::kube::{NodeEvent, WatchLine};
+    pub use crate::leases::kube::{WatchEvent, WatchLine, Watched};
 }
 
 pub mod leases {

@@ -278,6 +278,14 @@ impl Host {
     /// # Errors
     /// When `ip` fails.
     pub fn add_neighbour(&self, first: &Container) -> Result<Container> {
+        self.add_neighbour_at(first, 1)
+    }
+
+    /// The same so many addresses after its own.
+    ///
+    /// # Errors
+    /// When `ip` fails.
+    pub fn add_neighbour_at(&self, first: &Container, after: u8) -> Result<Container> {
         let bridge: Value = serde_json::from_str(&self.ns.ip("-j link show docker0")?)?;
         // Or the bridge would take the new port's address, if that is lower.
         self.ns.ip(&format!(
@@ -286,10 +294,11 @@ impl Host {
         ))?;
         let mtu = bridge[0]["mtu"].as_u64().context("no MTU")?.try_into()?;
         let [gateway, address] =
-            [first.address.to_bits() - 1, first.address.to_bits() + 1].map(Ipv4Addr::from);
+            [first.address.to_bits() - 1, first.address.to_bits() + u32::from(after)].map(Ipv4Addr::from);
         let mut next = self.add_container_at("neighbour", &format!("{gateway}/24"), mtu, address)?;
         if let Some(first) = first.ipv6 {
-            let [gateway, address] = [first.to_bits() - 1, first.to_bits() + 1].map(Ipv6Addr::from);
+            let [gateway, address] =
+                [first.to_bits() - 1, first.to_bits() + u128::from(after)].map(Ipv6Addr::from);
             next.ns.ip(&format!("address add {address}/64 dev eth0"))?;
             next.ns.ip(&format!("-6 route add default via {gateway}"))?;
             next.ipv6 = Some(address);

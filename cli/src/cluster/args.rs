@@ -250,6 +250,7 @@ pub(crate) struct ChangeArgs {
 
 /// The containers' network.
 #[derive(Debug, Args)]
+#[allow(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub(crate) struct NetworkArgs {
     /// Addresses for containers, such as 10.77.0.0/16; without it, a network that no host uses
     #[arg(long, value_name = "NETWORK", value_parser = files::ipv4_network)]
@@ -269,6 +270,12 @@ pub(crate) struct NetworkArgs {
     /// The data path; rust has the shortcut
     #[arg(long, value_name = "PATH", value_parser = ["rust", "kernel", "auto"])]
     datapath: Option<String>,
+    /// Let a container without the label weft.allow admit only its own Compose project
+    #[arg(long)]
+    isolate: bool,
+    /// Let it admit all again
+    #[arg(long, conflicts_with = "isolate")]
+    no_isolate: bool,
 }
 
 impl NetworkArgs {
@@ -279,6 +286,7 @@ impl NetworkArgs {
             encrypt: (self.encrypt || self.no_encrypt).then_some(self.encrypt),
             mtu: self.mtu,
             datapath: self.datapath.clone(),
+            isolate: (self.isolate || self.no_isolate).then_some(self.isolate),
         }
     }
 }

@@ -9,4 +9,5 @@ pub(crate) mod kube;
 mod picture;
 pub(crate) mod ping_mesh;
 mod problem;
+pub(crate) mod reach;
 pub(crate) mod section;

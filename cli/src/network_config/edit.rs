@@ -12,8 +12,9 @@ type Object = Map<String, Value>;
 const BACKEND: &str = "Backend";
 const HIDDEN: &str = "***";
 /// The keys whose change leaves the containers' addresses and MTU as they are.
-const ONLY_OVERLAYD: [&str; 11] = [
+const ONLY_OVERLAYD: [&str; 12] = [
     "EnableNFTables",
+    "Isolate",
     "Backend.Datapath",
     "Backend.DirectRouting",
     "Backend.GBP",

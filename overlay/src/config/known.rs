@@ -65,6 +65,12 @@ pub(crate) const FLAGS: &[Flag] = &[
         "with -kube-subnet-mgr: set the Node's condition NetworkUnavailable to False",
     ),
     flag(
+        "network-policy",
+        Kind::Bool,
+        "false",
+        "with -kube-subnet-mgr: enforce the cluster's NetworkPolicies",
+    ),
+    flag(
         "ip-blackhole-route",
         Kind::Bool,
         "false",

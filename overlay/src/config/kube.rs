@@ -8,8 +8,8 @@ use flags::url::HostPort;
 use super::{FLAGS, UsageError, text, value};
 
 /// The flags that mean something only with `-kube-subnet-mgr`.
-const ONLY_WITH_IT: [&str; 4] =
-    ["kube-api-url", "kubeconfig-file", "kube-annotation-prefix", "net-config-path"];
+const ONLY_WITH_IT: [&str; 5] =
+    ["network-policy", "kube-api-url", "kubeconfig-file", "kube-annotation-prefix", "net-config-path"];
 
 /// How subnets are taken from Kubernetes.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,6 +23,7 @@ pub struct KubeOptions {
     pub prefix: Prefix,
     /// Whether the Node's condition `NetworkUnavailable` is set to `False`.
     pub sets_condition: bool,
+    pub enforces_policies: bool,
     pub node: NodeName,
 }
 
@@ -76,6 +77,7 @@ pub(super) fn options(
         net_config: PathBuf::from(text(parsed, "net-config-path")),
         prefix,
         sets_condition: parsed.bool("set-node-network-unavailable"),
+        enforces_policies: parsed.bool("network-policy"),
         node,
     }))
 }

@@ -6,7 +6,7 @@
 //! 3. wait for the network config in the store; if that is away after a reboot, write `subnet.env` as it was and set the packet
 //!    filter rules, if the lease is still valid
 //! 4. open the status socket and the device, lease a subnet, set the source check, give the device its address
-//! 5. set the packet filter rules, write `subnet.env`
+//! 5. set the packet filter rules and those that separate applications, write `subnet.env`
 //! 6. program the peers, then tell systemd that the service is ready
 //!
 //! The daemon goes through these steps again, in the same process, when the host's underlay address changes, or when a new

@@ -118,6 +118,16 @@ impl Start<'_> {
         Ok(Node { endpoint, upkeep, name, stacks, probed, env, source })
     }
 
+    /// Sets the rules that separate applications, before any container can start.
+    pub(super) async fn separate(&self, node: &Node, tasks: &mut JoinSet<()>) {
+        self.separation.configure(&self.network, &node.env.render()).await;
+        for context in &node.probed {
+            tasks.spawn(
+                self.separation.clone().follow_hosts(context.wanted.subnet.family(), context.targets.clone()),
+            );
+        }
+    }
+
     /// Writes `subnet.env` and the CNI list. Returns the name of the bridge that the container runtime will create.
     pub(super) fn offer_subnet(&self, node: &Node, tasks: &mut JoinSet<()>) -> Result<String, DaemonError> {
         let (file, backend, env) = (&self.config.subnet_file, &self.network.backend, &node.env);
@@ -168,7 +178,7 @@ impl Start<'_> {
             tasks.spawn(watch_kernel(devices, device_changed.clone()));
         }
         let (asked, is_asked) = watch::channel(0);
-        tasks.spawn(probe::serve(self.exchange.clone(), probers, asked));
+        tasks.spawn(probe::serve(self.exchange.clone(), probers, self.separation.clone(), asked));
         let reporter = Reporter {
             exchange: self.exchange.clone(),
             me: identities[0].clone(),
@@ -176,6 +186,7 @@ impl Start<'_> {
             mtu: env.mtu,
             netlink: Netlink::open()?.of(self.family()),
             external: endpoint.external,
+            separation: self.separation.clone(),
             renew_margin: config.renew_margin,
             certificate: config.tls.cert.clone(),
             compare: device_changed,

@@ -29,6 +29,7 @@ use crate::host::watch::HostWatch;
 use crate::host::{HostError, cni, saved_subnet};
 use crate::leases::source::{self, Connected, LeaseSource, Leases, SourceError};
 use crate::names::Names;
+use crate::separation::{self, Separation};
 use crate::types::Family;
 use crate::wire::env::Previous;
 use crate::wire::saved_subnet::SavedSubnet;
@@ -47,6 +48,7 @@ pub(super) struct Start<'a> {
     pub(super) config: &'a Config,
     pub(super) netlink: Netlink,
     pub(super) filter: TunnelFilter,
+    pub(super) separation: Separation,
     pub(super) leases: Box<dyn Leases>,
     pub(super) network: NetworkConfig,
     pub(super) backend: Box<dyn Backend>,
@@ -73,7 +75,8 @@ pub(super) async fn start(
 ) -> Result<(), DaemonError> {
     let netlink = Netlink::open()?;
     let filter = TunnelFilter::resume(config).await?;
-    let last_vni = read_config(&config.kept("config.json")).map(|last| last.backend.vni());
+    let last = read_config(&config.kept("config.json"));
+    let last_vni = last.as_ref().map(|last| last.backend.vni());
     let mut until_set_up = JoinSet::new();
     if let Some(vni) = last_vni {
         until_set_up.spawn(source_check::prolong(vni));
@@ -87,6 +90,11 @@ pub(super) async fn start(
     let saved = saved_subnet::from_before_reboot(config, endpoint.public_ip);
     let left = saved.as_ref().map_or_else(|| left_in(&config.subnet_file), |saved| saved.subnet_env.clone());
     protect_host_routes(&netlink, &host_watch, &left).await;
+    let separation = Separation::start(config, names, source.kubernetes(), tasks);
+    if let Some(last) = &last {
+        // Containers may start before the store answers.
+        separation.configure(last, &left).await;
+    }
     let (ready, is_ready) = watch::channel(false);
     let (carries, carrying) = watch::channel(None);
     let (reports, reporter) = watch::channel(None);
@@ -106,6 +114,7 @@ pub(super) async fn start(
         config,
         netlink,
         filter,
+        separation,
         leases,
         network,
         backend,
@@ -130,10 +139,15 @@ pub(super) async fn start(
         for family in Family::ALL {
             leftovers::remove_source_check(family, vni);
         }
+        separation::remove(vni).unwrap_or_else(|error| {
+            warn!("the rules that separate applications stay for VNI {vni}: {error}");
+        });
     }
+    start.separate(&node, tasks).await;
     let bridge = start.offer_subnet(&node, tasks)?;
     // Dropping this removes the socket.
-    let _status = status.map(|status| status.serve(Arc::clone(&node.source)));
+    let _status =
+        status.map(|status| status.serve_with(Arc::clone(&node.source), Some(start.separation.clone())));
 
     if let (Some(names), Some(client), Some((_, prefix))) = (names, source.store(), start.leases.keys()) {
         tasks.spawn(node.share_names(names, client, &prefix));

@@ -23,6 +23,7 @@ use crate::host::runtimes::Runtime;
 use crate::host::runtimes::slices::{self, DOCKER_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE};
 use crate::host::underlay::iface::External;
 use crate::problem::{self, Code};
+use crate::separation::Separation;
 use crate::types::{Family, Mtu};
 use crate::wire::mesh::node_report::{Containers, NodeReport, REPORT_TTL_S, Warning};
 use crate::wire::problem::Severity;
@@ -44,6 +45,7 @@ pub(crate) struct Reporter {
     pub(crate) mtu: Mtu,
     pub(crate) netlink: Netlink,
     pub(crate) external: External,
+    pub(crate) separation: Separation,
     pub(crate) renew_margin: Duration,
     /// The file with the client certificate for the store.
     pub(crate) certificate: Option<PathBuf>,
@@ -172,6 +174,7 @@ impl Reporter {
             encryption,
             renew_margin_s: self.renew_margin.as_secs(),
             certificate: self.certificate.as_deref().and_then(pem::shown_certificate),
+            separation: self.separation.summary(),
         }
     }
 }

@@ -108,6 +108,13 @@ pub fn decide(query: &Query, client: IpAddr, table: &Table, search: &[String]) -
     })
 }
 
+/// The addresses that `client` gets for a container's name. `None` if the name is the outside's.
+pub(crate) fn addresses(name: &str, client: IpAddr, table: &Table) -> Option<Vec<IpAddr>> {
+    let found =
+        below(name, ZONE).map_or_else(|| table.lookup_short(name, client), |name| table.lookup(name, client));
+    Some(found?.addresses)
+}
+
 /// The reply to another host, which asks whether a container of this one still has its address.
 pub(super) fn tell_other_host(query: &Query, table: &Table) -> Vec<u8> {
     match below(&query.name, ZONE).map(|id| table.own_addresses(id)) {

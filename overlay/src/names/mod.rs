@@ -52,7 +52,7 @@ mod tests;
 pub(crate) use self::listener::Role;
 pub use self::listener::free_port;
 pub use self::records::HostContainers;
-pub(crate) use self::service::Names;
+pub(crate) use self::service::{LocalList, Names};
 pub use self::store::{Published, Publisher, change_drain, follow, forget, forget_host, read};
 pub(crate) use crate::wire::dns::{PORT, server_address};
 

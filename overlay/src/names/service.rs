@@ -48,7 +48,7 @@ const STORE_PATIENCE: Duration = Duration::from_secs(10);
 
 /// What is known of this host's containers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-enum LocalList {
+pub(crate) enum LocalList {
     /// overlayd has only just started, and so may the list's writer.
     #[default]
     Awaited,
@@ -152,6 +152,11 @@ impl Names {
             };
             tokio::join!(render, publish, keep, subscribe);
         }
+    }
+
+    /// The containers of this host, and of all hosts.
+    pub(crate) fn subscribe(&self) -> (watch::Receiver<LocalList>, watch::Receiver<Table>) {
+        (self.list.clone(), self.server.table.subscribe())
     }
 
     /// Saves the table. The records stay in the store, and the sockets with the service manager, for the next start.
@@ -263,7 +268,7 @@ impl HostFiles {
         before != self.withdrawn
     }
 
-    /// Returns whether the list has changed.
+    /// Returns whether there is a new list.
     fn poll_list(&mut self) -> bool {
         // Before the list, because systemd deletes this file when the list's writer has ended.
         let is_leaving = leaving_file(&self.options.containers_file).exists();
@@ -284,7 +289,10 @@ impl HostFiles {
                 Some(LocalList::Missing)
             }
         };
-        list.filter(|list| *list != self.read).map(|list| self.read = list).is_some()
+        // A list that is written again may look the same: a container has restarted.
+        list.filter(|list| *list != self.read || *list != LocalList::Missing)
+            .map(|list| self.read = list)
+            .is_some()
     }
 
     fn read_resolvers(&mut self, own: Option<SocketAddr>) {

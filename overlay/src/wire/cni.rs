@@ -4,6 +4,7 @@
 //! `ipMasq` stays off: the bridge plugin spares only packets within the host's own subnet, so other hosts would see the address of this
 //! host's `flannel.1` instead of the container's. overlayd masquerades what leaves the overlay (`-ip-masq`).
 
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
@@ -33,6 +34,42 @@ pub fn roots_list(file: &Path, own: &Path) -> Value {
         {"type": "portmap", "capabilities": {"portMappings": true}},
     ]);
     json!({"cniVersion": "0.4.0", "name": if name.is_empty() { PLUGIN } else { name }, "plugins": plugins})
+}
+
+/// What the plugin tells overlayd before a pod's containers start. The kubelet publishes the addresses only after that.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct NewPod {
+    pub namespace: String,
+    pub name: String,
+    /// Empty if the runtime does not tell it.
+    pub uid: String,
+    pub addresses: Vec<IpAddr>,
+}
+
+impl NewPod {
+    /// At the status socket.
+    pub(crate) const PATH: &str = "/v1/pod";
+
+    pub(crate) fn request(&self) -> String {
+        let mut query = form_urlencoded::Serializer::new(String::new());
+        query.extend_pairs([("namespace", &self.namespace), ("name", &self.name), ("uid", &self.uid)]);
+        query.extend_pairs(self.addresses.iter().map(|address| ("address", address.to_string())));
+        format!("{}?{}", Self::PATH, query.finish())
+    }
+
+    pub(crate) fn parse(query: &str) -> Option<Self> {
+        let mut pod = Self::default();
+        for (key, value) in form_urlencoded::parse(query.as_bytes()) {
+            match &*key {
+                "namespace" => pod.namespace = value.into(),
+                "name" => pod.name = value.into(),
+                "uid" => pod.uid = value.into(),
+                "address" => pod.addresses.push(value.parse().ok()?),
+                _ => {}
+            }
+        }
+        Some(pod)
+    }
 }
 
 /// What a runtime is told about this host's part of an overlay network.
@@ -74,10 +111,9 @@ impl CniNetwork {
         let Self { subnet, ipv6, mtu, .. } = self;
         let ipv6 = ipv6.map_or_else(String::new, |ipv6| format!(", [{{\"subnet\": \"{ipv6}\"}}]"));
         // `cli ping-mesh` sends its probes from the last address, which in IPv6 no container ever gets.
-        let last =
-            probe_address(*subnet).filter(std::net::IpAddr::is_ipv4).map_or_else(String::new, |probe| {
-                format!(", \"rangeEnd\": \"{}\"", subnet.family().address(number(probe) - 1))
-            });
+        let last = probe_address(*subnet).filter(IpAddr::is_ipv4).map_or_else(String::new, |probe| {
+            format!(", \"rangeEnd\": \"{}\"", subnet.family().address(number(probe) - 1))
+        });
         let (name, bridge) = (self.name(), self.bridge());
         format!(
             r#"{{

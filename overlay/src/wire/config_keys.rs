@@ -19,6 +19,7 @@ const AT_THE_TOP: &[&str] = &[
     "EnableIPv4",
     "EnableIPv6",
     "EnableNFTables",
+    "Isolate",
     "Backend",
 ];
 

@@ -5,11 +5,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// From the bottom up. A subject may use only those of lower levels.
-const LEVELS: [&[&str]; 7] = [
+const LEVELS: [&[&str]; 8] = [
     &["wire"],
     &["config", "problem"],
     &["host"],
     &["backend", "cloud", "filter", "leases", "names"],
+    &["separation"],
     &["diagnosis"],
     &["daemon"],
     &["api", "testing", "lib", "main"],

@@ -18,7 +18,7 @@ use overlay::datapath::capture::recording::Limits;
 use overlay::datapath::status::Report as DatapathReport;
 use overlay::testing::annotations::of_lease;
 use overlay::testing::diagnosis::ProbeRound;
-use overlay::testing::kube::{NodeEvent, WatchLine};
+use overlay::testing::kube::{WatchEvent, WatchLine};
 use overlay::testing::names::{Decision, Query, Table, Transport, decide};
 use overlay::testing::records;
 use overlay::testing::wire::handover::Handover;
@@ -273,7 +273,7 @@ fn names_record(data: &[u8]) {
 
 /// Whatever a Node announces: the lease lies in its podCIDR, and the same host is read from what we would write for it.
 fn node_event(data: &[u8]) {
-    let Ok(WatchLine::Event { event: NodeEvent::Put(mut node), version }) = WatchLine::parse(data) else {
+    let Ok(WatchLine::Event { event: WatchEvent::Put(mut node), version }) = <WatchLine>::parse(data) else {
         return;
     };
     assert!(!version.is_empty());

@@ -102,6 +102,16 @@ impl<R: Remote> Cluster<'_, R> {
         )
     }
 
+    /// Says which open connections isolation would cut, or why that is not known.
+    pub(crate) async fn cut_by_isolation(&self) -> Vec<String> {
+        let why = match self.diagnose(Diagnosis::IfIsolated).await {
+            Ok(said) if said.code == Some(0) => return said.stdout.lines().map(to_line).collect(),
+            Ok(said) => last_line(&said.stderr),
+            Err(error) => with_causes(&error),
+        };
+        vec![format!("it is not known which open connections isolation cuts: {why}")]
+    }
+
     async fn replace_config(&self, from: &str, to: &str) -> Result<()> {
         let is_done = self
             .change_store(StoreChange::ReplaceNetwork { from: from.to_owned(), to: to.to_owned() })

@@ -88,6 +88,10 @@ pub(crate) async fn run<R: Remote>(
             Ok(plan) => plan,
             Err(exit) => return Ok(exit),
         };
+        if plan.layout.change.as_ref().is_some_and(|change| change.isolation.is_some()) {
+            let cut = Cluster::new(session.remote, session.screen, &plan.layout).cut_by_isolation().await;
+            plan.layout.change.iter_mut().for_each(|change| change.isolation = Some(cut.clone()));
+        }
         if let Some(exit) = confirm(session, &mut plan, &args.consent)? {
             if features.metrics == Some(true) && plan::is_empty(&plan.layout) {
                 show_prometheus_settings(session, &plan.layout);

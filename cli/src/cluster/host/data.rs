@@ -87,6 +87,7 @@ pub(super) async fn put_all_aside() -> Result<Missing> {
         leftovers::remove(&netlink, family, &left, Vni::DEFAULT, false).await?;
         leftovers::remove_filter(family).await?;
     }
+    leftovers::remove_separation(Vni::DEFAULT)?;
     let missing = docker::release().await?;
     try_stdout(&["systemctl", "stop", "overlayd-filter", "overlayd-names"]).await;
     let _ = fs::remove_dir_all(Path::new(files::SUBNET_ENV).with_file_name(""));

@@ -54,9 +54,10 @@ fn client(endpoints: Vec<String>) -> Result<Client> {
 
 /// Runs the host's own `cli`, which is of the release of its overlayd.
 pub(super) async fn diagnose(endpoints: &[String], what: Diagnosis) -> Result<Output> {
-    let (name, is_json) = match what {
-        Diagnosis::Health { is_json } => ("health", is_json),
-        Diagnosis::Mesh { is_json } => ("ping-mesh", is_json),
+    let (words, is_json) = match what {
+        Diagnosis::Health { is_json } => (&["health"][..], is_json),
+        Diagnosis::Mesh { is_json } => (&["ping-mesh"][..], is_json),
+        Diagnosis::IfIsolated => (&["reach", "--if-isolated"][..], false),
         Diagnosis::StoreLog => {
             return Ok(Output {
                 stdout: super::system::last_log_line("store").await.unwrap_or_default(),
@@ -67,7 +68,7 @@ pub(super) async fn diagnose(endpoints: &[String], what: Diagnosis) -> Result<Ou
     let settings = files::cli_settings(endpoints.join(",")).map(|(name, value)| format!("{name}={value}"));
     let mut command = vec!["/usr/bin/env"];
     command.extend(settings.iter().map(String::as_str));
-    command.extend([files::CLI, name, "-o", if is_json { "json" } else { "simple" }]);
+    command.extend([&[files::CLI], words, &["-o", if is_json { "json" } else { "simple" }]].concat());
     run::output(&command, STEP).await
 }
 

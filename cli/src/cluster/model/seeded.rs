@@ -196,7 +196,7 @@ impl Scene {
                     "--encrypt --metrics",
                     "--no-encrypt",
                     "--mtu 1400",
-                    "--datapath kernel",
+                    "--datapath kernel --isolate",
                     "--no-metrics",
                 ];
                 format!("up{contact} {}", flags[any - 1])

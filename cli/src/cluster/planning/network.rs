@@ -33,6 +33,7 @@ pub(crate) struct Wanted {
     /// Between the hosts. 0 is that of each interface.
     pub(crate) mtu: Option<u16>,
     pub(crate) datapath: Option<String>,
+    pub(crate) isolate: Option<bool>,
 }
 
 /// From one host's address to another's.
@@ -63,6 +64,8 @@ pub(crate) struct Change {
     pub(crate) concerns_containers: bool,
     pub(crate) added_ipv6: Option<Subnet>,
     ends_encryption: bool,
+    /// If it turns `Isolate` on, what that does to the open connections. Only the hosts can say that.
+    pub(crate) isolation: Option<Vec<String>>,
 }
 
 fn wrappings(config: &NetworkConfig) -> Vec<Wrapping> {
@@ -110,6 +113,8 @@ impl Wanted {
         if let Some(datapath) = &self.datapath {
             set("Backend.Datapath", datapath.as_str().into());
         }
+        let isolate = self.isolate.filter(|isolate| *isolate != present.is_isolated);
+        settings.extend(isolate.map(|isolate| Setting("Isolate".to_owned(), isolate.then(|| true.into()))));
         settings.extend(self.mtu.map(|mtu| Setting("Backend.MTU".to_owned(), (mtu > 0).then(|| mtu.into()))));
         edit::edit(text, &settings)
     }
@@ -195,6 +200,7 @@ fn change(layout: &mut Layout, wanted: &Wanted, stored: &str) -> Result<Option<C
         lines: differences.changes,
         added_ipv6: new.ipv6.map(|(network, _)| network).filter(|_| old.ipv6.is_none()),
         ends_encryption,
+        isolation: (new.is_isolated && !old.is_isolated).then(Vec::new),
         before: before.clone(),
     };
     let found = [lacking(layout, Some(&change.working), text), obstacles(layout, &change, wanted)].concat();
@@ -276,6 +282,9 @@ impl Change {
         }
         for line in &self.lines {
             let _ = writeln!(text, "  network config: {line}");
+        }
+        for line in self.isolation.iter().flatten() {
+            let _ = writeln!(text, "  {line}");
         }
         if self.ends_encryption {
             text += "  containers' packets are no longer encrypted\n";

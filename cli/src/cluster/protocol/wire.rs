@@ -41,6 +41,8 @@ pub(crate) enum Diagnosis {
     Health { is_json: bool },
     /// What `cli ping-mesh` says.
     Mesh { is_json: bool },
+    /// What `cli reach --if-isolated` says.
+    IfIsolated,
     /// The last log line of the host's member.
     StoreLog,
 }

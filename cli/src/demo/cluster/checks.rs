@@ -91,12 +91,18 @@ impl DemoCluster {
     /// Runs `cli COMMAND` on the first host with the options that reach the stores; returns its standard
     /// output, or an error with everything that it printed.
     fn run_cli(&self, command: &str) -> Result<String> {
+        self.run_cli_for(0, command)
+    }
+
+    /// The same for a command that is to end with this exit code.
+    pub(super) fn run_cli_for(&self, code: i32, command: &str) -> Result<String> {
         let namespace = &self.network.hosts[0].namespace;
-        let args = [&[command.to_owned()], &store_options(&self.paths)[..]].concat();
+        let args: Vec<String> =
+            command.split(' ').map(str::to_owned).chain(store_options(&self.paths)).collect();
         self.trace_command(namespace.name(), &self.plan.cli, &args);
         let output = run_in(namespace, &mut clean_command(&self.plan.cli, &args))?;
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
-        if !output.status.success() {
+        if output.status.code() != Some(code) {
             let stderr = String::from_utf8_lossy(&output.stderr);
             let printed = format!("{stdout}{stderr}");
             bail!("`cli {}` ended with {}\n{}", args.join(" "), output.status, printed.trim_end());

@@ -1,7 +1,7 @@
 //! The demo's cluster, step by step as in the tutorial: certificates, stores, network configuration, overlay,
 //! containers, and then the checks that all of it works.
 //!
-//! [`DemoCluster::run`] lists the steps. Those in [`setup`] build the cluster, those in [`checks`] test it, [`names`] resolves names, and
+//! [`DemoCluster::run`] lists the steps. Those in [`setup`] build the cluster, those in [`checks`] test it, [`names`] tries names and labels, and
 //! [`shortcut`] measures. A step that fails quotes the logs of the programs that may have caused it.
 
 mod checks;
@@ -93,6 +93,10 @@ impl DemoCluster {
             .step("TCP round trips, with the shortcut through the hosts and without", || {
                 with_logs(self.measure_shortcut(&bridges), &self.overlayds)
             })?;
+        progress.step("a label refuses a stranger", || {
+            let outcome = self.refuse_stranger(&bridges);
+            with_logs(outcome, &self.overlayds)
+        })?;
         Ok((bridges.iter().map(|bridge| bridge.container().address).collect(), measured))
     }
 

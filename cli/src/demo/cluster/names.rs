@@ -1,39 +1,76 @@
-//! The step in which a container finds another by its name.
+//! The steps in which a container finds another by its name, and a label refuses one.
+
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use overlay::api::containers::{Container, Health, List, LocalNames, Network, Runtime, Text, Writer};
+use overlay::api::containers::{ALLOW, Container, Health, List, LocalNames, Network, Runtime, Text, Writer};
 use overlay::api::names::DnsClient;
 
 use super::DemoCluster;
 use super::checks::{TRAFFIC_TIMEOUT, retry_for};
 use crate::demo::network::hosts::DockerBridge;
+use crate::demo::network::probe::tcp_exchange;
 
 impl DemoCluster {
     /// Writes each host's list of containers, as `cli watch-containers` does where there is a runtime to ask.
     pub(super) fn list_containers(&mut self, bridges: &[DockerBridge]) -> Result<()> {
-        for (node, bridge) in self.network.hosts.iter().zip(bridges) {
-            let (name, addresses) =
-                (Text::lossy(node.host.container), vec![bridge.container().address.into()]);
-            let container = Container {
-                id: name.clone(),
-                runtime: Runtime::Other,
-                name: Some(name),
-                compose: None,
-                health: Health::Unchecked,
-                is_withdrawn: false,
-                is_temporary: false,
-                asks_overlayd: false,
-                local: LocalNames::default(),
-                networks: vec![Network { name: Text::lossy("bridge"), addresses, aliases: Vec::new() }],
-            };
+        for (place, node) in self.network.hosts.iter().enumerate() {
             let file = self.paths.containers(&node.host);
             let mut writer = Writer::new(&file).with_context(|| file.display().to_string())?;
-            writer
-                .write(&List::new(vec![container], Vec::new()))
-                .with_context(|| file.display().to_string())?;
+            writer.write(&self.list(place, bridges, None)).with_context(|| file.display().to_string())?;
             self.lists.push(writer);
         }
         Ok(())
+    }
+
+    /// The list of the host at this place, whose container has the label `allow`.
+    fn list(&self, place: usize, bridges: &[DockerBridge], allow: Option<&str>) -> List {
+        let name = Text::lossy(self.network.hosts[place].host.container);
+        let addresses = vec![bridges[place].container().address.into()];
+        let container = Container {
+            id: name.clone(),
+            runtime: Runtime::Other,
+            name: Some(name),
+            compose: None,
+            health: Health::Unchecked,
+            is_withdrawn: false,
+            is_temporary: false,
+            asks_overlayd: false,
+            allow: allow.map(|label| label.to_owned().into()),
+            local: LocalNames::default(),
+            networks: vec![Network { name: Text::lossy("bridge"), addresses, aliases: Vec::new() }],
+        };
+        List::new(vec![container], Vec::new())
+    }
+
+    /// Has the third container admit only the first for a moment, and shows that the second is refused.
+    pub(super) fn refuse_stranger(&mut self, bridges: &[DockerBridge]) -> Result<()> {
+        let [friend, stranger, server] = [0, 1, 2].map(|place| self.network.hosts[place].host.container);
+        let (address, labelled) = (bridges[2].container().address, self.list(2, bridges, Some(friend)));
+        self.lists[2].write(&labelled)?;
+        self.progress.detail(&format!("{server} gets the label {ALLOW}={friend}"));
+        let hosts = &self.network.hosts;
+        let connect = |from: usize| {
+            tcp_exchange(&hosts[2].container, &hosts[from].container, address, 1, Duration::from_secs(1))
+        };
+        let said = retry_for(TRAFFIC_TIMEOUT, || {
+            let said = self.run_cli_for(1, &format!("reach {stranger} {server}:80"))?;
+            ensure!(
+                said.contains(": unknown") || said.contains("refused by") && connect(1).is_err(),
+                "{said}"
+            );
+            Ok(said)
+        })?;
+        retry_for(TRAFFIC_TIMEOUT, || connect(0))?;
+        // A kernel without nftables refuses nobody, and the text says so.
+        self.progress.detail(&format!("{friend} connects. cli reach {stranger} {server}:80 says:\n{said}"));
+        let plain = self.list(2, bridges, None);
+        self.lists[2].write(&plain)?;
+        let hosts = &self.network.hosts;
+        retry_for(TRAFFIC_TIMEOUT, || {
+            tcp_exchange(&hosts[2].container, &hosts[1].container, address, 1, Duration::from_secs(1))
+        })
+        .map(drop)
     }
 
     /// Has every container ask its host for the container of the next one.

@@ -2,12 +2,13 @@
 //!
 //! This file reads the store. [`inventory`] joins lists and leases, [`findings`] reports what is missing or surprising, also for `cli
 //! health`, [`shadowed`] finds names that resolve to the wrong container, [`forget`] chooses what `--forget` ends, and [`show`]
-//! prints. [`drain`] is the command of that name.
+//! prints. [`drain`] is the command of that name, and [`reach`] a part of one.
 
 pub(crate) mod drain;
 pub(crate) mod findings;
 mod forget;
 mod inventory;
+pub(super) mod reach;
 mod shadowed;
 mod show;
 #[cfg(test)]
@@ -21,7 +22,7 @@ use overlay::api::{
     config::EtcdApi,
     containers::Name,
     names,
-    registry::{self, Registry},
+    registry::{self, Keys, Registry},
     wire::lease::Lease,
 };
 use store_client::{Printable, v3::Client};
@@ -64,6 +65,7 @@ pub(crate) struct ContainersArgs {
 pub(crate) struct Network {
     store: Client,
     pub(crate) registry: Registry,
+    keys: Keys,
     prefix: String,
     limit: Duration,
 }
@@ -87,7 +89,8 @@ impl Network {
         let found = found.with_context(|| format!("cannot read the leases under {prefix}/subnets"))?;
         Ok(Some(Self {
             store,
-            registry: Registry::new(found.keys, &found.prefix),
+            registry: Registry::new(found.keys.clone(), &found.prefix),
+            keys: found.keys,
             prefix: found.prefix,
             limit,
         }))

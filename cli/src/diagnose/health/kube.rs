@@ -11,6 +11,7 @@ use super::{
     clocks::{self, Clocks},
     nodes::{self, Hosts, Nodes},
     overlay::judge,
+    separation::Asked,
 };
 use crate::{
     common::{
@@ -82,7 +83,10 @@ pub(super) async fn run(
 
 async fn gather(args: &HealthArgs) -> Result<Report, KubeError> {
     let cluster = Cluster::read(&args.kube, connect::total_timeout(&args.store)).await?;
-    let (overlay, names) = (judge(&cluster.picture), &cluster.picture.names);
+    let (mut overlay, names) = (judge(&cluster.picture), &cluster.picture.names);
+    // A user who may not list them is told nothing about them.
+    let policies = cluster.api.list("/apis/networking.k8s.io/v1/networkpolicies", &[], |_| Some(())).await;
+    overlay.needs.separation = Asked::Policies(policies.map_or(0, |policies| policies.len()));
     let hosts = overlay.in_use.iter().map(|lease| lease.subnet).collect();
     let (fetched, pods) =
         tokio::join!(kube::ask::ask(&cluster, None, &hosts), pods::without_network(&cluster.api));

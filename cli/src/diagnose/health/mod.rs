@@ -17,6 +17,7 @@ mod nodes;
 mod overlay;
 mod renewal;
 mod report;
+pub(super) mod separation;
 
 use std::{
     io::{self, Write},

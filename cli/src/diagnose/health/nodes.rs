@@ -26,6 +26,7 @@ use super::{
     certificates::{CertificateUse, HOST},
     clocks::ClockOffset,
     encryption::EncryptedPaths,
+    separation,
 };
 use crate::{
     common::output::{self, quoted},
@@ -130,10 +131,18 @@ impl<'a> Hosts<'a> {
         let named: Vec<_> = self.reports().map(|(_, report)| (self.name(report), report)).collect();
         let keys: Vec<_> =
             named.iter().map(|(name, report)| (name.as_str(), &report.encryption[..])).collect();
+        let separating: Vec<_> =
+            named.iter().map(|(name, report)| (name.clone(), report.separation)).collect();
+        let (hints, faults): (Vec<_>, Vec<_>) = separation::judge(needs.separation, &separating)
+            .into_iter()
+            .partition(|it| it.1.severity() == Severity::Warning);
+        let mut warnings = self.warnings();
+        warnings.add_each(hints);
+        found.add_each(faults);
         Nodes {
             by_subnet: self.leases.iter().map(state).collect(),
             problems: found,
-            warnings: self.warnings(),
+            warnings,
             encryption: EncryptedPaths::of(&keys, self.leases.len(), needs.is_encrypted),
         }
     }

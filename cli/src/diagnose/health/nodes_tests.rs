@@ -39,6 +39,7 @@ fn report(n: u8) -> NodeReport {
         encryption: vec![],
         renew_margin_s: 3600,
         certificate: None,
+        separation: None,
     }
 }
 

@@ -36,21 +36,26 @@ pub(crate) async fn ask(
     probes: Option<&ProbeRequest>,
     hosts: &BTreeSet<Subnet>,
 ) -> Result<BTreeMap<Subnet, Fetched>, KubeError> {
+    let duration = probes.map(ProbeRequest::duration).unwrap_or_default();
+    exchange(cluster, probes.and_then(|probes| serde_json::to_value(probes).ok()), duration, hosts).await
+}
+
+/// The same for any request, which takes the Nodes at most this `duration`.
+pub(super) async fn exchange(
+    cluster: &Cluster,
+    probes: Option<serde_json::Value>,
+    duration: Duration,
+    hosts: &BTreeSet<Subnet>,
+) -> Result<BTreeMap<Subnet, Fetched>, KubeError> {
     let (api, names) = (&cluster.api, &cluster.members.names);
     // The same one each time, so that a request that was left behind is overwritten.
     let Some(carrier) = names.values().min() else { return Ok(BTreeMap::new()) };
     let id = mesh::format_id(rand::random());
-    let request =
-        NodeRequest { id: id.clone(), probes: probes.and_then(|probes| serde_json::to_value(probes).ok()) };
+    let request = NodeRequest { id: id.clone(), probes };
     let annotation = |value| BTreeMap::from([(ANNOTATION.to_owned(), value)]);
     let (asking, done) = (annotation(serde_json::to_string(&request).ok()), annotation(None));
     api.in_time(true, || api.client.annotate(carrier, &asking)).await?;
-    let asked = Asked {
-        api,
-        id,
-        since: Instant::now(),
-        duration: probes.map(ProbeRequest::duration).unwrap_or_default(),
-    };
+    let asked = Asked { api, id, since: Instant::now(), duration };
     let fetches: Vec<_> = names
         .iter()
         .filter(|(subnet, _)| hosts.contains(subnet))

@@ -7,11 +7,13 @@
 //! | [`nodes`] | which Nodes are in the network, and why the others are not |
 //! | [`ask`] | asks the Nodes' overlayd, as [`overlay::api::mailbox`] describes |
 //! | [`pods`] | why pods get no network |
+//! | [`reach`] | the pods and Services of `cli reach` |
 
 mod api;
 pub(crate) mod ask;
 pub(crate) mod nodes;
 pub(crate) mod pods;
+pub(super) mod reach;
 
 use std::{path::PathBuf, time::Duration};
 

@@ -38,13 +38,16 @@ pub(super) async fn last_reports(keys: &Keys, prefix: &str) -> Vec<NodeReport> {
     nodes.into_iter().filter_map(|node| read_json(&node.value?, "certificate").ok()).collect()
 }
 
+/// What the hosts have written, or why one that has begun has not.
+type Texts = BTreeMap<Subnet, Result<String, String>>;
+
 /// The hosts of a network in the store.
-pub(super) struct StoreHosts<'a> {
-    pub(super) keys: &'a Keys,
-    pub(super) prefix: &'a str,
+pub(crate) struct StoreHosts<'a> {
+    pub(crate) keys: &'a Keys,
+    pub(crate) prefix: &'a str,
     /// Those whose overlayd runs, for all that their last reports say, and how long these may take.
-    pub(super) running: BTreeSet<Subnet>,
-    pub(super) limit: Duration,
+    pub(crate) running: BTreeSet<Subnet>,
+    pub(crate) limit: Duration,
 }
 
 impl StoreHosts<'_> {
@@ -54,28 +57,31 @@ impl StoreHosts<'_> {
         request: &ProbeRequest,
         hosts: &BTreeSet<Subnet>,
     ) -> Result<Reports, ClientError> {
+        let texts = self
+            .exchange(serde_json::to_string(request).unwrap_or_default(), request.duration(), hosts)
+            .await?;
+        Ok(texts.into_iter().map(|(host, text)| (host, text.and_then(|text| parse_report(&text)))).collect())
+    }
+
+    /// The same for any request, which takes the hosts at most this `duration`.
+    pub(crate) async fn exchange(
+        &self,
+        request: String,
+        duration: Duration,
+        hosts: &BTreeSet<Subnet>,
+    ) -> Result<Texts, ClientError> {
         let (Self { keys, prefix, limit, .. }, id) = (self, mesh::format_id(rand::random()));
         let (key, results) = (mesh::request_key(prefix, &id), mesh::results_dir(prefix, &id));
         let answered = async {
             let latest = Instant::now() + Duration::from_secs(mesh::TTL_S - 2);
             keys.make_dir(&results, mesh::TTL_S).await?;
-            keys.put(
-                &key,
-                serde_json::to_string(request).unwrap_or_default(),
-                Some(mesh::TTL_S),
-                Condition::Always,
-            )
-            .await?;
+            keys.put(&key, request, Some(mesh::TTL_S), Condition::Always).await?;
             let patience = |host: &Subnet| {
                 if self.running.contains(host) { REPORT_TIMEOUT.max(*limit) } else { REPORT_TIMEOUT }
             };
             let missing = hosts.iter().map(|host| (*host, patience(host))).collect();
-            let mut awaited = Results {
-                missing,
-                probed: Instant::now() + request.duration(),
-                latest,
-                reports: Reports::new(),
-            };
+            let mut awaited =
+                Results { missing, probed: Instant::now() + duration, latest, reports: Texts::new() };
             collect(keys, &results, *limit, &mut awaited).await.map(|()| awaited.reports)
         }
         .await;
@@ -93,7 +99,7 @@ struct Results {
     probed: Instant,
     /// Before the keys expire.
     latest: Instant,
-    reports: Reports,
+    reports: Texts,
 }
 
 impl Awaited for Results {
@@ -105,7 +111,7 @@ impl Awaited for Results {
             self.reports.insert(subnet, Err(why.to_owned()));
         } else if let Some(subnet) = parse_subnet_key(&node.key) {
             self.missing.remove(&subnet);
-            self.reports.insert(subnet, parse_report(&node.value.unwrap_or_default()));
+            self.reports.insert(subnet, Ok(node.value.unwrap_or_default()));
         }
     }
 
@@ -137,7 +143,7 @@ mod tests {
     fn a_host_that_has_begun_is_waited_for_and_not_called_silent() {
         let (probed, missing) = (Instant::now(), [(subnet(1), REPORT_TIMEOUT)].into());
         let mut awaited =
-            Results { missing, probed, latest: probed + 2 * STARTED_TIMEOUT, reports: Reports::new() };
+            Results { missing, probed, latest: probed + 2 * STARTED_TIMEOUT, reports: Texts::new() };
         assert_eq!(awaited.deadline(), Some(probed + REPORT_TIMEOUT));
         awaited.add(Node { key: mesh::started_key("/p", "id", subnet(1)), ..Node::default() });
         assert_eq!(awaited.deadline(), Some(probed + STARTED_TIMEOUT));

@@ -16,6 +16,7 @@ use overlay::{
 };
 
 use crate::common::output::quoted;
+use crate::diagnose::health::separation::Asked;
 
 /// What overlayd says of how long a command counts, before the command.
 const LASTING: [&str; 7] = [
@@ -43,6 +44,7 @@ pub(crate) struct Needs {
     pub(super) keepalive_turn: Option<Duration>,
     /// Whether the subnets are the podCIDRs of Kubernetes, where some cures are others.
     pub(crate) is_kubernetes: bool,
+    pub(crate) separation: Asked,
 }
 
 impl Needs {
@@ -55,6 +57,7 @@ impl Needs {
             is_one_flow: backend.is_one_flow(),
             keepalive_turn: backend.keepalive_turn(),
             is_kubernetes: false,
+            separation: if config.is_isolated { Asked::Isolation } else { Asked::Labels },
         }
     }
 

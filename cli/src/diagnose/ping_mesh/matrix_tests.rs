@@ -284,6 +284,7 @@ fn hosts_that_are_gone_are_named_with_the_reason_that_they_gave() {
         encryption: vec![],
         renew_margin_s: 3600,
         certificate: None,
+        separation: None,
     };
     // With a flannel, which is reached and never says anything.
     let reports = [report(1, vec![probe(2, 3, 3)])].into();

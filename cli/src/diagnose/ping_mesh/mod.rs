@@ -5,7 +5,7 @@
 //! [`matrix`] combines leases and reports, [`way`] locates the
 //! fault between two nodes, [`problems`] and [`notes`] describe it, and [`cure`] and [`config`] suggest commands that fix it.
 
-mod ask;
+pub(super) mod ask;
 mod config;
 pub(crate) mod cure;
 #[cfg(test)]

@@ -6,7 +6,9 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use overlay::api::host::{EarlierAddress, Netlink, NetlinkError, STOP_CONTAINERS};
-use overlay::api::wire::cni::WAIT_FOR;
+use overlay::api::status_socket::{Client, ClientError};
+use overlay::api::wire::cni::{NewPod, WAIT_FOR};
+use overlay::api::wire::env::beside;
 use serde_json::{Value, json};
 
 use super::DATA_DIR;
@@ -21,6 +23,7 @@ use super::reservations::Reservations;
 use super::result::{Expected, chain, convert, own_part};
 use super::state::{Attachment, State, is_name};
 use super::version::{WITH_CHECK, WITH_LISTS, WITH_STATUS_AND_GC};
+use crate::common::runtime::with_runtime;
 
 const SUBNET_FILE: &str = "/run/flannel/subnet.env";
 /// How long `ADD` waits for overlayd after a boot. podman starts its containers only once.
@@ -78,7 +81,9 @@ impl Network {
                 return Err(failure);
             }
         };
-        self.state.keep(attachment, &delegate, Some(&Note::of_call(attachment, &delegate, &result)))?;
+        let note = Note::of_call(attachment, &delegate, &result);
+        self.state.keep(attachment, &delegate, Some(&note))?;
+        note.pod().into_iter().for_each(|pod| self.announce(&pod));
         let subnet_env = fs::read_to_string(self.subnet_file()).unwrap_or_default();
         name_dns_server(&mut result, &delegate, &subnet_env);
         let version = self.config.cni_version.as_str();
@@ -87,6 +92,16 @@ impl Network {
             Some(previous) => convert(chain(previous, result), version),
             None => convert(result, version),
         })
+    }
+
+    /// Waits until overlayd has set the pod's NetworkPolicies. If that fails, the pod starts all the same: it is closed until they stand.
+    fn announce(&self, pod: &NewPod) {
+        let client = Client::new(&beside(Path::new(self.subnet_file()), "sock"));
+        if let Ok(Err(ClientError::Refused { status: 503, text, .. })) =
+            with_runtime(false, client.announce(pod))
+        {
+            log(&Failure::new(TRY_LATER, text));
+        }
     }
 
     pub(super) fn delete(&self, attachment: &Attachment) -> Result<(), Failure> {

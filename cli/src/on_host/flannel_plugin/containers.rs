@@ -10,6 +10,7 @@ use std::{env, fs};
 use overlay::api::containers::{Container, Health, LocalNames, Network, Runtime, Text};
 use overlay::api::engine::FullId;
 use overlay::api::names::ENV_VARIABLE;
+use overlay::api::wire::cni::NewPod;
 use overlay::api::wire::env::variables;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -33,18 +34,32 @@ impl Note {
         Self { container, netns: text("CNI_NETNS").into() }
     }
 
+    /// The pod of this call, if it is one.
+    pub(super) fn pod(&self) -> Option<NewPod> {
+        let args = env::var("CNI_ARGS").ok()?;
+        let args = arguments(&args);
+        let [namespace, name, uid] = ["NAMESPACE", "NAME", "UID"]
+            .map(|it| args.get(&*format!("K8S_POD_{it}")).map(ToString::to_string));
+        Some(NewPod {
+            namespace: namespace?,
+            name: name?,
+            uid: uid.unwrap_or_default(),
+            addresses: self.container.addresses().collect(),
+        })
+    }
+
     /// Only who may trace a process can see its namespace.
     fn has_ended(&self) -> bool {
         fs::metadata(&self.netns).is_err_and(|error| error.kind() == ErrorKind::NotFound)
     }
 }
 
+fn arguments(args: &str) -> BTreeMap<&str, &str> {
+    args.split(';').filter_map(|pair| pair.split_once('=')).filter(|(_, value)| !value.is_empty()).collect()
+}
+
 fn describe(id: &str, args: &str, delegate: &Value, result: &Value) -> Container {
-    let args: BTreeMap<&str, &str> = args
-        .split(';')
-        .filter_map(|pair| pair.split_once('='))
-        .filter(|(_, value)| !value.is_empty())
-        .collect();
+    let args = arguments(args);
     let name = match (args.get("K8S_POD_NAME"), args.get("K8S_POD_NAMESPACE")) {
         // podman gives the container's name as both.
         (Some(pod), Some(namespace)) if pod != namespace => Some(format!("{pod}.{namespace}")),
@@ -76,6 +91,7 @@ fn describe(id: &str, args: &str, delegate: &Value, result: &Value) -> Container
         is_withdrawn: false,
         is_temporary: false,
         asks_overlayd: false,
+        allow: None,
         local: LocalNames::default(),
         networks,
     }

@@ -36,6 +36,8 @@ pub struct NetworkConfig {
     pub is_backend_missing: bool,
     /// `EnableNFTables`: keep the packet filter rules with nftables even where `iptables` is installed.
     pub nftables: bool,
+    /// `Isolate`: a container without the label `weft.allow` admits only its own project.
+    pub is_isolated: bool,
 }
 
 impl NetworkConfig {
@@ -104,6 +106,7 @@ impl NetworkConfig {
         let ipv4 = gojson::boolean(&map, "EnableIPv4")?.unwrap_or(true);
         let ipv6 = gojson::boolean(&map, "EnableIPv6")?.unwrap_or(false);
         let nftables = gojson::boolean(&map, "EnableNFTables")?.unwrap_or(false);
+        let is_isolated = gojson::boolean(&map, "Isolate")?.unwrap_or(false);
 
         let ipv4 = ipv4.then(|| of_ipv4.check()).transpose()?;
         let ipv6 = ipv6.then(|| of_ipv6.check()).transpose()?;
@@ -114,7 +117,7 @@ impl NetworkConfig {
         };
         let is_backend_missing = gojson::field(&map, "Backend").is_none();
         let (backend, datapath) = backend(&map)?;
-        Ok(Self { network, range, ipv6, backend, datapath, is_backend_missing, nftables })
+        Ok(Self { network, range, ipv6, backend, datapath, is_backend_missing, nftables, is_isolated })
     }
 }
 

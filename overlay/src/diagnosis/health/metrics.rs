@@ -92,6 +92,13 @@ pub(crate) fn add_certificate(text: &mut String, expiry_s: Option<i64>) {
     add(text, "certificate_expiry_timestamp_seconds", help, expiry_s.map(|end| ("", end)));
 }
 
+/// What labels and policies have refused, at the receiver and at the sender.
+pub(crate) fn add_refusals(text: &mut String, packets: [u64; 2]) {
+    let samples =
+        ["ingress", "egress"].map(|direction| label("direction", direction)).into_iter().zip(packets);
+    add(text, "refused_packets_total", "Packets that labels or NetworkPolicies have refused.", samples);
+}
+
 /// Every code that was found, with its number.
 pub(crate) fn add_problems(text: &mut String, found: &[Code]) {
     let sample = |code: &Code| {

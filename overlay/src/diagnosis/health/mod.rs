@@ -19,7 +19,7 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tracing::debug;
 
-use self::metrics::{add_certificate, add_problems, render};
+use self::metrics::{add_certificate, add_problems, add_refusals, render};
 use super::Reporter;
 use crate::datapath::status::Source;
 use crate::host::kernel::netlink::Netlink;
@@ -87,6 +87,9 @@ async fn metrics(
     );
     if let Some(file) = reporter.as_ref().and_then(|reporter| reporter.certificate.as_deref()) {
         add_certificate(&mut text, store_client::pem::expiries(file).into_iter().min());
+    }
+    if let Some(reporter) = &reporter {
+        add_refusals(&mut text, reporter.separation.refused().await);
     }
     let codes = match reporter {
         Some(reporter) => reporter.report().await.all_codes(),

@@ -29,7 +29,7 @@ use crate::diagnosis::explain::{legacy, rule};
 use crate::diagnosis::rounds::frames::least;
 use crate::filter::rules::sources::SPOOFED;
 use crate::host::kernel::bridge::Bridge;
-use crate::host::kernel::nftables::SOURCES;
+use crate::host::kernel::nftables::{SEPARATION, SOURCES};
 use crate::host::kernel::sysctl;
 use crate::host::kernel::trace::{TraceScope, Tracing};
 use crate::host::kernel::traced::{RuleId, TraceEvent};
@@ -111,6 +111,8 @@ impl Prober {
         let is_lost = were_lost || lost.echoes || lost.containers || lost.unsent;
         // The source check is meant to drop the probes of hosts without a lease.
         drops.retain(|rule, _| !rule.table.starts_with(SOURCES) || is_lost && rule.chain == SPOOFED);
+        // And labels and policies are meant to drop those to containers.
+        drops.retain(|rule, _| !rule.table.starts_with(SEPARATION));
         let is_unprobed = stand_in.is_none() && !self.bridge(None).await.is_empty();
         if (is_lost || is_unprobed)
             && let Some(faults) =

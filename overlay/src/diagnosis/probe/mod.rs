@@ -52,7 +52,9 @@ use crate::host::kernel::netlink::{Netlink, NetlinkError};
 use crate::host::system::mutex::lock;
 use crate::host::underlay::networks::is_overlay_device;
 use crate::problem::{log_warn, should_log};
+use crate::separation::Separation;
 use crate::types::{DeviceName, Mtu, Routing, Subnet, Vni, Wrapping};
+use crate::wire::mesh::reach::Inquiry;
 use crate::wire::mesh::step::Step;
 use crate::wire::mesh::{
     self, ECHO_BYTES, Echo, HostState, PORT, Probe, ProbeReport, ProbeRequest, ProbeTarget, VERSION,
@@ -196,7 +198,12 @@ pub(crate) struct ProbeContext {
 
 /// Serves the requests of `cli` until the task is aborted. A dual-stack network has a second prober, for IPv6. The number of
 /// each request for a [`crate::wire::mesh::node_report`] is sent to `asked`.
-pub(crate) async fn serve(exchange: Exchange, probers: Vec<Arc<Prober>>, asked: Sender<u64>) {
+pub(crate) async fn serve(
+    exchange: Exchange,
+    probers: Vec<Arc<Prober>>,
+    separation: Separation,
+    asked: Sender<u64>,
+) {
     // Before the leases are known a report would be empty.
     for prober in &probers {
         if prober.context.targets.clone().wait_for(Option::is_some).await.is_err() {
@@ -224,6 +231,17 @@ pub(crate) async fn serve(exchange: Exchange, probers: Vec<Arc<Prober>>, asked: 
             while running.try_join_next().is_some() {}
             if running.len() >= ACCEPTED {
                 log_warn(&format!("ignoring a request of `cli ping-mesh`: {ACCEPTED} others are under way"));
+                continue;
+            }
+            if let Ok(Inquiry { hosts, question, .. }) = serde_json::from_str(&text) {
+                let (exchange, separation, own) =
+                    (exchange.clone(), separation.clone(), probers[0].me.subnet);
+                running.spawn(async move {
+                    if hosts.is_empty() || hosts.contains(&own) {
+                        let reply = serde_json::to_string(&separation.answer(question).await);
+                        exchange.result(id, own, reply.unwrap_or_default()).await;
+                    }
+                });
                 continue;
             }
             running.spawn(carry_out(

@@ -16,6 +16,7 @@ use tokio::time::timeout;
 
 use crate::datapath::capture::recording::Limits;
 use crate::datapath::status::Report;
+use crate::wire::cni::NewPod;
 
 /// How long overlayd may take to answer, or to begin to.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -121,6 +122,15 @@ impl Client {
         let path = format!("/v1/datapath/pause?ms={}", time.as_millis());
         let slow = |_| ClientError::Slow(self.path.clone());
         timeout(PATIENCE, self.ask(Method::POST, &path)).await.map_err(slow)?.map(drop)
+    }
+
+    /// Tells of a new pod, and waits until its rules stand.
+    ///
+    /// # Errors
+    /// When there is no answer, or they do not stand.
+    pub async fn announce(&self, pod: &NewPod) -> Result<(), ClientError> {
+        let slow = |_| ClientError::Slow(self.path.clone());
+        timeout(PATIENCE, self.ask(Method::POST, &pod.request())).await.map_err(slow)?.map(drop)
     }
 
     /// The response to a request that was granted.

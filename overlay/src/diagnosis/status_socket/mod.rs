@@ -5,6 +5,7 @@
 //! | `GET /v1/datapath` | a [`Report`](crate::datapath::status::Report), as JSON |
 //! | `GET /v1/datapath/pcap?packets=N&bytes=N&seconds=N&snaplen=N` | a capture as a pcapng stream, see [`crate::datapath::recording`] |
 //! | `POST /v1/datapath/pause?ms=N` | a line of text, once the shortcut is paused for so long; 0 ends a pause |
+//! | `POST /v1/pod?namespace=N&name=N&uid=U&address=A` | a line of text, once the rules for a [new pod](crate::wire::cni::NewPod) stand |
 
 pub(crate) mod client;
 pub(crate) mod server;

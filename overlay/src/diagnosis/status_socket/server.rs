@@ -36,6 +36,8 @@ use crate::datapath::capture::recording::{Limits, Recording};
 use crate::datapath::status::Source;
 use crate::host::system::file::Directory;
 use crate::problem::log_warn;
+use crate::separation::Separation;
+use crate::wire::cni::NewPod;
 
 /// Connections served at the same time; more wait.
 const CONNECTIONS: usize = 16;
@@ -113,7 +115,12 @@ impl StatusServer {
 
     /// Serves until the returned value is dropped.
     pub fn serve(self, source: Arc<dyn Source>) -> Serving {
-        Serving { task: tokio::spawn(accept(self.listener, source)), _place: self.place }
+        self.serve_with(source, None)
+    }
+
+    /// The same, and takes the CNI plugin's word of new pods.
+    pub(crate) fn serve_with(self, source: Arc<dyn Source>, separation: Option<Separation>) -> Serving {
+        Serving { task: tokio::spawn(accept(self.listener, source, separation)), _place: self.place }
     }
 }
 
@@ -172,7 +179,7 @@ fn listen(path: &Path) -> nix::Result<OwnedFd> {
     Ok(listener)
 }
 
-async fn accept(listener: UnixListener, source: Arc<dyn Source>) {
+async fn accept(listener: UnixListener, source: Arc<dyn Source>, separation: Option<Separation>) {
     let slots = Arc::new(Semaphore::new(CONNECTIONS));
     let mut connections = JoinSet::new();
     loop {
@@ -187,21 +194,29 @@ async fn accept(listener: UnixListener, source: Arc<dyn Source>) {
             }
         };
         while connections.try_join_next().is_some() {}
-        let source = source.clone();
+        let (source, separation) = (source.clone(), separation.clone());
         connections.spawn(async move {
-            converse(stream, &*source).await;
+            converse(stream, &*source, separation.as_ref()).await;
             drop(slot);
         });
     }
 }
 
 /// One connection: one request, one answer.
-async fn converse(stream: UnixStream, source: &dyn Source) {
+async fn converse(stream: UnixStream, source: &dyn Source, separation: Option<&Separation>) {
     let (extend, deadline) = watch::channel(Instant::now() + PATIENCE);
     let service = service_fn(|request: Request<Incoming>| {
         let (response, time) = respond(&request, source);
         extend.send_replace(Instant::now() + time + PATIENCE);
-        async move { Ok::<_, Infallible>(response) }
+        let is_pod = request.method() == Method::POST && request.uri().path() == NewPod::PATH;
+        let pod = separation.filter(|_| is_pod).zip(request.uri().query().and_then(NewPod::parse));
+        async move {
+            let Some((separation, pod)) = pod else { return Ok::<_, Infallible>(response) };
+            Ok(match separation.admit(pod).await {
+                Ok(()) => text(StatusCode::OK, "the pod's rules stand".to_owned()),
+                Err(why) => text(StatusCode::SERVICE_UNAVAILABLE, why.to_string()),
+            })
+        }
     });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())

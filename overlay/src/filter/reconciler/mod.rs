@@ -21,7 +21,9 @@ use crate::problem::{Code, Problems, log_info};
 pub(super) const SPACING: Duration = Duration::from_millis(200);
 
 /// Rules that are kept together.
-pub(super) trait Subject {
+pub(crate) trait Subject {
+    /// The minimum time between a check and one that [`Self::changed`] causes.
+    const WISH_SPACING: Duration = SPACING;
     /// How long to wait after the kernel has reported a change, so that a burst of changes is checked at once.
     const CHANGE_DELAY: Duration = Duration::ZERO;
     /// The minimum time between a check and one that such a report causes.
@@ -38,7 +40,7 @@ pub(super) trait Subject {
 
 /// Checks the rules now, at this interval, when others are wanted, and whenever the kernel reports a change to
 /// nftables, on which today's `iptables` is built.
-pub(super) async fn keep<S: Subject>(mut subject: S, every: Duration) {
+pub(crate) async fn keep<S: Subject>(mut subject: S, every: Duration) {
     let (reporter, mut reports) = mpsc::channel(1);
     let checking = async {
         let (mut is_reported, mut due) = (false, Instant::now());
@@ -54,7 +56,7 @@ pub(super) async fn keep<S: Subject>(mut subject: S, every: Duration) {
                 Some(()) = reports.recv() => true,
             };
             let settled = (begin + S::CHANGE_SPACING).max(Instant::now() + S::CHANGE_DELAY);
-            sleep_until(if is_reported { settled } else { begin + SPACING }).await;
+            sleep_until(if is_reported { settled } else { begin + S::WISH_SPACING }).await;
         }
     };
     tokio::join!(hooks::watch(reporter), checking);
@@ -62,7 +64,7 @@ pub(super) async fn keep<S: Subject>(mut subject: S, every: Duration) {
 
 /// What a check has done.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub(crate) enum Outcome {
     Unchanged,
     Written,
     /// Written because somebody else had changed or removed the rules.
@@ -71,17 +73,21 @@ pub(super) enum Outcome {
 
 /// Logs and counts repairs, and keeps a warning up while the rules cannot be set.
 #[derive(Debug)]
-pub(super) struct Record(Problems);
+pub(crate) struct Record(Problems);
 
 impl Default for Record {
     fn default() -> Self {
-        Self(Problems::new(Code::OwnRules))
+        Self::of(Code::OwnRules)
     }
 }
 
 impl Record {
+    pub(crate) fn of(code: Code) -> Self {
+        Self(Problems::new(code))
+    }
+
     /// Takes the result of a check, whose error is the warning. The other two are lines for the log.
-    pub(super) fn note(&mut self, result: Result<Outcome, String>, repaired: &str, recovered: &str) {
+    pub(crate) fn note(&mut self, result: Result<Outcome, String>, repaired: &str, recovered: &str) {
         if result == Ok(Outcome::Repaired) {
             stats::count_repair("rule");
             log_info(repaired);

@@ -9,7 +9,7 @@ use crate::host::kernel::nftables::expression::Expression::{
     Accept, Count, Drop, Goto, In, Is, IsLaterFragment, IsNot, IsUdp, NotIn,
 };
 use crate::host::kernel::nftables::expression::Field;
-use crate::host::kernel::nftables::table::{Element, SetKind, TableChange};
+use crate::host::kernel::nftables::table::{Element, Hook, SetKind, TableChange};
 use crate::types::{Family, Octets, Vni, VtepMac, VxlanPeer};
 
 /// The set of the peers' addresses, each with the MAC.
@@ -62,7 +62,7 @@ pub(crate) struct Sources {
 
 impl Sources {
     /// Replaces the table. Its counters begin at `drops`. It drops nothing before the last change.
-    pub(crate) fn table(&self, drops: &Drops) -> Vec<TableChange> {
+    pub(crate) fn table(&self, drops: &Drops) -> Vec<TableChange<'static>> {
         let sender = || vec![Field::Source(self.family), Field::InnerSourceMac];
         let (port, vni) = (self.port.to_be_bytes().to_vec(), self.vni.get().to_be_bytes()[1..].to_vec());
         let check = |comment, expressions| TableChange::Rule { chain: "check", expressions, comment };
@@ -78,9 +78,9 @@ impl Sources {
                 key: vec![Field::DestinationPort],
                 kind: SetKind::WithTimeouts,
             },
-            TableChange::Chain { name: "input", input_priority: Some(PRIORITY) },
-            TableChange::Chain { name: "check", input_priority: None },
-            TableChange::Chain { name: SPOOFED, input_priority: None },
+            TableChange::Chain { name: "input", hook: Some((Hook::Input, PRIORITY)) },
+            TableChange::Chain { name: "check", hook: None },
+            TableChange::Chain { name: SPOOFED, hook: None },
             TableChange::Rule { chain: "input", expressions: to_tunnel, comment: "the tunnel" },
             // The rules name what passes. IPv6 is reassembled only after this hook, and a first fragment that
             // ends before the VNI or the MAC would get past a rule that names what is dropped.
@@ -107,7 +107,11 @@ impl Sources {
     }
 
     /// Brings the sets from the peers of `before` to ours.
-    pub(crate) fn changes_since(&self, before: &BTreeSet<VxlanPeer>, drops: &Drops) -> Vec<TableChange> {
+    pub(crate) fn changes_since(
+        &self,
+        before: &BTreeSet<VxlanPeer>,
+        drops: &Drops,
+    ) -> Vec<TableChange<'static>> {
         let macs = |peers: &BTreeSet<VxlanPeer>| peers.iter().map(mac_key).collect::<BTreeSet<_>>();
         let mut changes = vec![
             TableChange::Remove(PEERS, before.difference(&self.peers).map(peer_key).map(element).collect()),
@@ -122,7 +126,7 @@ impl Sources {
 }
 
 /// Adds peers to the sets. Elements that are there already stay as they are.
-pub(crate) fn additions(peers: &BTreeSet<VxlanPeer>, drops: &Drops) -> [TableChange; 2] {
+pub(crate) fn additions(peers: &BTreeSet<VxlanPeer>, drops: &Drops) -> [TableChange<'static>; 2] {
     let counting = |peer: &VxlanPeer| {
         let packets = drops.in_name_of.get(&peer.mac).copied().unwrap_or(0);
         Element { packets: Some(packets), ..element(mac_key(peer)) }
@@ -134,11 +138,11 @@ pub(crate) fn additions(peers: &BTreeSet<VxlanPeer>, drops: &Drops) -> [TableCha
 }
 
 /// Puts off the lapse. Older kernels do not renew the timeout of an element that is added again.
-pub(crate) fn renewal(port: Vec<u8>) -> [TableChange; 2] {
+pub(crate) fn renewal(port: Vec<u8>) -> [TableChange<'static>; 2] {
     [TableChange::Empty(ENFORCED), enforcement(port)]
 }
 
-fn enforcement(port: Vec<u8>) -> TableChange {
+fn enforcement(port: Vec<u8>) -> TableChange<'static> {
     TableChange::Add(ENFORCED, vec![Element { timeout: Some(LAPSE), ..element(port) }])
 }
 

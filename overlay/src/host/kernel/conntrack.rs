@@ -1,6 +1,7 @@
-//! Changes connection tracking's entries of TCP connections. The numbers of messages and attributes are those of
+//! Lists and changes connection tracking's entries. The numbers of messages and attributes are those of
 //! `linux/netfilter/nfnetlink_conntrack.h`.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
@@ -34,6 +35,7 @@ const COPIED: [u16; 9] = [ORIGINAL, STATUS, TIMEOUT, 5, 8, 15, 16, 18, 22];
 
 /// Bits of the status.
 const IS_RELATED: u32 = 1;
+const HAS_REPLY: u32 = 2;
 const HAS_SOURCE_NAT: u32 = 0x10;
 const HAS_DESTINATION_NAT: u32 = 0x20;
 
@@ -78,6 +80,42 @@ pub(crate) fn close(connections: &[[SocketAddr; 2]]) -> io::Result<()> {
 pub(super) fn keep_masqueraded(source: IpAddr) -> io::Result<()> {
     let family = code(Family::of(source));
     send(&ask(&Socket::new(PROTOCOL)?, LIST, family, &[], |entry| replacement(entry, source))?)
+}
+
+/// The connections that are open and have had a reply, each with its protocol, client and server. Those to a translated destination are
+/// left out.
+///
+/// # Errors
+/// When the kernel cannot be asked.
+pub(crate) fn open_connections() -> io::Result<Vec<(u8, [SocketAddr; 2])>> {
+    ask(&Socket::new(PROTOCOL)?, LIST, 0, &[], |entry| {
+        let listed = |kind| answers::attribute(entry, 4, kind);
+        let status = u32::from_be_bytes(listed(STATUS)?.try_into().ok()?);
+        let tcp_state =
+            listed(STATE).and_then(|state| answers::attribute(answers::attribute(state, 0, 1)?, 0, 1));
+        let is_open = tcp_state.is_none_or(|state| state == [ESTABLISHED]);
+        (is_open && status & (HAS_REPLY | HAS_DESTINATION_NAT) == HAS_REPLY).then_some(())?;
+        Some((protocol(listed(ORIGINAL)?)?, ends(listed(ORIGINAL)?)?))
+    })
+}
+
+/// Deletes the entries of these addresses' datagrams, which would pass for their next holder's. Those of TCP cannot: it has other sequence
+/// numbers.
+///
+/// # Errors
+/// When the kernel cannot be asked.
+pub(crate) fn forget_datagrams(addresses: &BTreeSet<IpAddr>) -> io::Result<()> {
+    send(&ask(&Socket::new(PROTOCOL)?, LIST, 0, &[], |entry| {
+        let listed = |kind| answers::attribute(entry, 4, kind);
+        let original = listed(ORIGINAL).filter(|tuple| protocol(tuple) != Some(TCP))?;
+        let ([client, _], [server, _]) = (ends(original)?, ends(listed(REPLY)?)?);
+        let is_theirs = addresses.contains(&client.ip()) || addresses.contains(&server.ip());
+        is_theirs.then(|| message(DELETE, client.ip(), &[nested(ORIGINAL, &[original.to_vec()])]))
+    })?)
+}
+
+fn protocol(tuple: &[u8]) -> Option<u8> {
+    answers::attribute(answers::attribute(tuple, 0, 2)?, 0, 1)?.first().copied()
 }
 
 /// The messages that replace a listed entry, if it is an established connection with this translated source.

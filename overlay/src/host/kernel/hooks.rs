@@ -9,7 +9,7 @@ use tracing::debug;
 
 use super::answers::{AnswerMessage, attribute, messages};
 use super::nftables::batch::{DELETE_ELEMENTS, NEW_ELEMENTS};
-use super::nftables::{PROBES, PROTOCOL, SOURCES, TABLE};
+use super::nftables::{PROBES, PROTOCOL, SEPARATION, SOURCES, TABLE};
 use super::notifications::notify;
 
 /// `NFNLGRP_NFTABLES` of `linux/netfilter/nfnetlink.h`: the group that hears of changes.
@@ -43,14 +43,15 @@ async fn listen(changed: &Sender<()>) -> io::Result<()> {
 }
 
 /// The tables that trace probes drop nothing, whichever overlayd has made them. A change is a reason to probe, so two on one host would
-/// otherwise keep each other probing. The sets of the source check change with every lease and every renewal.
+/// otherwise keep each other probing. The sets of the source check change with every lease and every renewal, and those that separate
+/// applications with every container.
 fn is_change(message: AnswerMessage<'_>) -> bool {
     let is_in = |start: &str| {
         attribute(message.body, 4, TABLE).is_some_and(|table| table.starts_with(start.as_bytes()))
     };
     match message.kind {
         END => false,
-        NEW_ELEMENTS | DELETE_ELEMENTS => !is_in(SOURCES),
+        NEW_ELEMENTS | DELETE_ELEMENTS => !is_in(SOURCES) && !is_in(SEPARATION),
         _ => !is_in(PROBES),
     }
 }

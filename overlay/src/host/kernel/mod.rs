@@ -31,6 +31,7 @@ mod probe_table;
 mod requests;
 pub(crate) mod rule_effects;
 pub(crate) mod state;
+pub(crate) mod stations;
 pub(crate) mod sysctl;
 pub(crate) mod trace;
 mod trace_events;

@@ -54,6 +54,12 @@ pub(crate) fn bridges_call_filter(family: Family) -> (&'static str, Option<bool>
     (parameter, value.ok().map(|text| text.trim() != "0"))
 }
 
+/// Keeps bridged packets from the packet filter, except at the bridges that ask for it.
+pub(super) fn leave_bridges_alone() -> io::Result<()> {
+    let turn_off = |tables| write(&format!("/proc/sys/net/bridge/bridge-nf-call-{tables}"), "0");
+    ["iptables", "ip6tables", "arptables"].into_iter().try_for_each(turn_off)
+}
+
 /// Whether the kernel has next hop objects (Linux 5.3), and shows gateway and interface of the routes that use them.
 pub(crate) fn shows_next_hops() -> bool {
     fs::read_to_string("/proc/sys/net/ipv4/nexthop_compat_mode").is_ok_and(|text| text.trim() == "1")

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::error::Error;
+use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,12 +19,12 @@ use tokio::time::timeout;
 use super::access::{Access, AccessError, Login};
 use super::connection;
 use super::login::Granted;
-use super::node::{Node, NodeEvent, Page, WatchLine, message};
+use super::node::{Node, Page, WatchEvent, WatchLine, Watched, message};
 use crate::host::system::http_client::innermost;
 
 /// How long a request may take. The API server's own limit is a minute.
 const ANSWER: Duration = Duration::from_secs(65);
-/// Nodes in one page of a list.
+/// Objects in one page of a list.
 const PAGE: usize = 500;
 /// The largest answer that is read.
 const ANSWER_BYTES: usize = 64 << 20;
@@ -148,12 +149,12 @@ impl Client {
         node.ok_or_else(|| ApiError::Unreadable(format!("the pod {namespace}/{name} has no spec.nodeName")))
     }
 
-    /// Passes all Nodes to `each`, as they are at one moment, which is not in the past. Returns the version of that moment.
+    /// Passes all objects of a kind to `each`, as they are at one moment, which is not in the past. Returns the version of that moment.
     ///
     /// # Errors
     /// As [`Self::get`]; `each` may have had some of them.
-    pub async fn list_nodes(&self, mut each: impl FnMut(Node)) -> Result<String, ApiError> {
-        let first = format!("/api/v1/nodes?limit={PAGE}");
+    pub async fn list<T: Watched>(&self, mut each: impl FnMut(T)) -> Result<String, ApiError> {
+        let first = format!("{}?limit={PAGE}", T::PATH);
         let mut path = first.clone();
         loop {
             let Page { metadata, items } = self.get(&path).await?;
@@ -165,25 +166,27 @@ impl Client {
         }
     }
 
-    /// Watches for what happens after `version` to all Nodes, or `only` to one.
+    /// Watches for what happens after `version` to all objects of a kind, or `only` to one.
     ///
     /// # Errors
     /// As [`Self::request`].
-    pub async fn watch_nodes(&self, version: &str, only: Option<&str>) -> Result<NodeWatch, ApiError> {
+    pub async fn watch<T: Watched>(&self, version: &str, only: Option<&str>) -> Result<Watch<T>, ApiError> {
         let selector = only.map(|name| format!("&fieldSelector=metadata.name%3D{}", escape(name)));
         let path = format!(
-            "/api/v1/nodes?watch=1&allowWatchBookmarks=true&resourceVersion={}&timeoutSeconds={}{}",
+            "{}?watch=1&allowWatchBookmarks=true&resourceVersion={}&timeoutSeconds={}{}",
+            T::PATH,
             escape(version),
             rand::random_range(WATCH_S),
             selector.unwrap_or_default()
         );
         let body = self.in_time(self.open(Method::GET, &path, None)).await?;
-        Ok(NodeWatch {
+        Ok(Watch {
             client: self.clone(),
             body,
             version: version.to_owned(),
             unread: Bytes::new(),
             line: Vec::new(),
+            kind: PhantomData,
         })
     }
 
@@ -288,7 +291,7 @@ fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
 
 /// A running watch. It ends when it is dropped.
 #[derive(Debug)]
-pub struct NodeWatch {
+pub struct Watch<T = Node> {
     client: Client,
     body: Incoming,
     version: String,
@@ -296,9 +299,10 @@ pub struct NodeWatch {
     unread: Bytes,
     /// The beginning of the next line.
     line: Vec<u8>,
+    kind: PhantomData<fn() -> T>,
 }
 
-impl NodeWatch {
+impl<T: Watched> Watch<T> {
     /// Where the next watch goes on.
     pub fn version(&self) -> &str {
         &self.version
@@ -308,7 +312,7 @@ impl NodeWatch {
     ///
     /// # Errors
     /// When the connection breaks or the server sends an error, which has the code 410 if the version is too old.
-    pub async fn next(&mut self) -> Result<Option<NodeEvent>, ApiError> {
+    pub async fn next(&mut self) -> Result<Option<WatchEvent<T>>, ApiError> {
         let Some(line) = self.next_line().await? else { return Ok(None) };
         match WatchLine::parse(&line).map_err(ApiError::Unreadable)? {
             WatchLine::Event { event, version } => {

@@ -30,11 +30,11 @@ pub(super) mod table;
 
 pub use self::access::{Access, AccessError, Search};
 pub use self::annotations::Families;
-pub(crate) use self::client::NodeWatch;
+pub(crate) use self::client::Watch;
 pub use self::client::{ApiError, Client, escape};
 pub use self::kubeconfig::documents;
 pub use self::network::network_config;
-pub use self::node::{Node, NodeEvent, WatchLine};
+pub use self::node::{Node, WatchEvent, WatchLine, Watched};
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
@@ -39,6 +40,22 @@ impl Node {
 
     pub(crate) fn internal_ip(&self, family: Family) -> Option<IpAddr> {
         self.internal_ips.iter().copied().find(|address| Family::of(*address) == family)
+    }
+}
+
+/// A kind of object that is listed and watched. A bookmark reads as one that has only a version.
+pub trait Watched: DeserializeOwned {
+    /// Where the API has all of them.
+    const PATH: &str;
+
+    fn version(&self) -> &str;
+}
+
+impl Watched for Node {
+    const PATH: &str = "/api/v1/nodes";
+
+    fn version(&self) -> &str {
+        &self.version
     }
 }
 
@@ -121,9 +138,9 @@ impl From<Object> for Node {
 
 /// One page of a list. Both fields are required, so that another server's JSON does not pass for a cluster without Nodes.
 #[derive(Deserialize)]
-pub(super) struct Page {
+pub(super) struct Page<T = Node> {
     pub(super) metadata: Metadata,
-    pub(super) items: Vec<Node>,
+    pub(super) items: Vec<T>,
 }
 
 /// The words of a refusal, if `body` is a `Status`.
@@ -132,33 +149,33 @@ pub(super) fn message(body: &[u8]) -> Option<String> {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum NodeEvent {
-    /// A Node is new, or has changed.
-    Put(Node),
-    Deleted(Node),
+pub enum WatchEvent<T = Node> {
+    /// An object is new, or has changed.
+    Put(T),
+    Deleted(T),
     /// Nothing has happened.
     Bookmark,
 }
 
 /// One line of a watch.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum WatchLine {
+pub enum WatchLine<T = Node> {
     /// `version` is where a later watch goes on.
-    Event { event: NodeEvent, version: String },
+    Event { event: WatchEvent<T>, version: String },
     /// The watch ends. With the code 410 the server no longer has the changes since its version.
     Error { code: u16, message: String },
 }
 
-impl WatchLine {
+impl<T: Watched> WatchLine<T> {
     /// # Errors
     /// What is wrong with the line.
     pub fn parse(line: &[u8]) -> Result<Self, String> {
         #[derive(Deserialize)]
-        struct Line<T> {
+        struct Line<O> {
             r#type: String,
-            object: T,
+            object: O,
         }
-        let Line { r#type, object } = match serde_json::from_slice::<Line<Object>>(line) {
+        let Line { r#type, object } = match serde_json::from_slice::<Line<T>>(line) {
             Ok(read) if read.r#type != "ERROR" => read,
             read => {
                 return match serde_json::from_slice::<Line<Refusal>>(line) {
@@ -169,12 +186,12 @@ impl WatchLine {
                 };
             }
         };
-        let version = object.metadata.resource_version.clone();
+        let version = object.version().to_owned();
         let event = match r#type.as_str() {
             _ if version.is_empty() => return Err("an event has no resourceVersion".to_owned()),
-            "ADDED" | "MODIFIED" => NodeEvent::Put(object.into()),
-            "DELETED" => NodeEvent::Deleted(object.into()),
-            "BOOKMARK" => NodeEvent::Bookmark,
+            "ADDED" | "MODIFIED" => WatchEvent::Put(object),
+            "DELETED" => WatchEvent::Deleted(object),
+            "BOOKMARK" => WatchEvent::Bookmark,
             other => return Err(format!("an event has the unknown type {other:?}")),
         };
         Ok(Self::Event { event, version })

@@ -124,18 +124,18 @@ fn the_lines_of_a_watch_are_read() {
         Node { uid: "u".into(), version: "7".into(), created_s: 60, ..node("a", &["10.244.1.5/24"]) };
     assert_eq!(expected.subnet(Family::V4), "10.244.1.0/24".parse().ok());
     assert_eq!(
-        WatchLine::parse(added),
-        Ok(WatchLine::Event { event: NodeEvent::Put(expected), version: "7".into() })
+        WatchLine::<Node>::parse(added),
+        Ok(WatchLine::Event { event: WatchEvent::Put(expected), version: "7".into() })
     );
     let bookmark = br#"{"type":"BOOKMARK","object":{"metadata":{"resourceVersion":"9","creationTimestamp":null},"spec":{}}}"#;
     assert_eq!(
-        WatchLine::parse(bookmark),
-        Ok(WatchLine::Event { event: NodeEvent::Bookmark, version: "9".into() })
+        WatchLine::<Node>::parse(bookmark),
+        Ok(WatchLine::Event { event: WatchEvent::Bookmark, version: "9".into() })
     );
     let gone = br#"{"type":"ERROR","object":{"kind":"Status","metadata":{},"status":"Failure","message":"too old","code":410}}"#;
-    assert_eq!(WatchLine::parse(gone), Ok(WatchLine::Error { code: 410, message: "too old".into() }));
+    assert_eq!(WatchLine::<Node>::parse(gone), Ok(WatchLine::Error { code: 410, message: "too old".into() }));
     for wrong in ["", "{}", r#"{"type":"ADDED","object":{}}"#] {
-        assert!(WatchLine::parse(wrong.as_bytes()).is_err(), "{wrong}");
+        assert!(WatchLine::<Node>::parse(wrong.as_bytes()).is_err(), "{wrong}");
     }
 }
 

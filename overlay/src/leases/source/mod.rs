@@ -5,7 +5,7 @@
 
 pub(super) mod duplicate;
 mod error;
-mod kube;
+pub(crate) mod kube;
 mod network_config;
 mod store;
 mod store_upkeep;
@@ -54,6 +54,11 @@ pub(crate) trait LeaseSource: Send + Sync {
 
     /// The store's client, if the source is the store.
     fn store(&self) -> Option<Client> {
+        None
+    }
+
+    /// The API server's client, if the source is Kubernetes.
+    fn kubernetes(&self) -> Option<super::kube::Client> {
         None
     }
 

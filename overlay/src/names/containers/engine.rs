@@ -11,7 +11,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::{
-    Compose, Container, Health, LocalNames, Name, Network, RESOLV_CONF, Runtime, Text, looks_generated,
+    ALLOW, Compose, Container, Health, LocalNames, Name, Network, RESOLV_CONF, Runtime, Text, looks_generated,
 };
 
 /// The newest version of the API that this module was written for: that of Docker 29.0.
@@ -182,7 +182,8 @@ pub fn inspected(json: &[u8], runtime: Runtime) -> Result<Option<Running>, Inval
         serde_json::Value::Number(number) => signal(&number.to_string()),
         _ => Some(libc::SIGTERM),
     };
-    let (name, compose) = (name.trim_start_matches('/'), compose(&labels.unwrap_or_default()));
+    let mut labels = labels.unwrap_or_default();
+    let (name, compose) = (name.trim_start_matches('/'), compose(&labels));
     let automatic = [name, id.short(), compose.as_ref().map_or("", |compose| compose.service.as_str())];
     let HostConfig { network_mode, auto_remove, restart_policy } = host_config.unwrap_or_default();
     let restarts = restart_policy["Name"].as_str().is_some_and(|policy| !["", "no"].contains(&policy));
@@ -219,6 +220,7 @@ pub fn inspected(json: &[u8], runtime: Runtime) -> Result<Option<Running>, Inval
             is_withdrawn: state.status == "stopping",
             is_temporary,
             asks_overlayd,
+            allow: labels.remove(ALLOW).map(Into::into),
             local,
             networks,
         },

@@ -18,13 +18,16 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-pub use self::text::{Name, Text};
+pub use self::text::{Label, Name, Text};
 
 /// The systemd unit that writes the list.
 pub const UNIT: &str = "weft-containers.service";
 
 /// The file that makes a container ask overlayd alone, if it is mounted as its `/etc/resolv.conf`.
 pub const RESOLV_CONF: &str = "/etc/weft/resolv.conf";
+
+/// The label that says who may connect to a container.
+pub const ALLOW: &str = "weft.allow";
 
 /// Containers in the list of one host.
 pub const MOST_CONTAINERS: usize = 2000;
@@ -84,6 +87,9 @@ pub struct Container {
     /// Whether it has mounted [`RESOLV_CONF`].
     #[serde(default, skip_serializing_if = "is_default")]
     pub asks_overlayd: bool,
+    /// Its label [`ALLOW`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub allow: Option<Label>,
     /// What else the runtime's own DNS server knows of it.
     #[serde(flatten)]
     pub local: LocalNames,

@@ -39,6 +39,32 @@ pub struct Text(String);
 #[serde(try_from = "String")]
 pub struct Name(String);
 
+/// The value of a container's label, in printable ASCII. Any other character is a `?`, and so is the end of a value that is too long. It
+/// cannot be read then, so it never means less than was written.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(from = "String")]
+pub struct Label(String);
+
+impl Label {
+    pub const LONGEST: usize = 2000;
+
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl From<String> for Label {
+    fn from(text: String) -> Self {
+        let safe = |(place, character): (usize, char)| match character {
+            _ if place == Self::LONGEST => '?',
+            '\t' | '\n' | '\r' | ' ' => ' ',
+            '!'..='~' => character,
+            _ => '?',
+        };
+        Self(text.chars().take(Self::LONGEST + 1).enumerate().map(safe).collect())
+    }
+}
+
 fn is_in_label(character: char) -> bool {
     character.is_ascii_alphanumeric() || matches!(character, '-' | '_')
 }

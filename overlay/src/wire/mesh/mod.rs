@@ -1,4 +1,4 @@
-//! The messages of `cli ping-mesh`. [`node_report`] has those of `cli health`. No I/O.
+//! The messages of `cli ping-mesh`. [`node_report`] has those of `cli health`, and [`reach`] those of `cli reach`. No I/O.
 //!
 //! 1. `cli` writes a [`ProbeRequest`] to `<prefix>/mesh/requests/<id>` (id: 16 hex digits; TTL [`TTL_S`]).
 //! 2. Every daemon sees it, sends an [`Echo`] over the overlay to the device address (the subnet base) of every other
@@ -19,6 +19,7 @@
 mod echo;
 mod host;
 pub mod node_report;
+pub mod reach;
 pub mod step;
 pub mod turns;
 

@@ -64,6 +64,16 @@ pub struct NodeReport {
     /// The certificate that overlayd shows to the store, in DER and base64.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificate: Option<String>,
+    /// `None` if its overlayd reads neither labels nor NetworkPolicies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub separation: Option<Separating>,
+}
+
+/// How a host separates applications. If it fails to, it complains.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Separating {
+    /// How many of its addresses a label or a policy guards.
+    pub guarded: usize,
 }
 
 impl NodeReport {

@@ -12,8 +12,11 @@ const END: u16 = 0x11;
 pub(crate) const NEW_TABLE: u16 = 10 << 8;
 pub(crate) const DELETE_TABLE: u16 = (10 << 8) | 2;
 pub(crate) const NEW_CHAIN: u16 = (10 << 8) | 3;
+pub(crate) const DELETE_CHAIN: u16 = (10 << 8) | 5;
 pub(crate) const NEW_RULE: u16 = (10 << 8) | 6;
+pub(crate) const DELETE_RULES: u16 = (10 << 8) | 8;
 pub(crate) const NEW_SET: u16 = (10 << 8) | 9;
+pub(crate) const DELETE_SET: u16 = (10 << 8) | 0xb;
 pub(crate) const NEW_ELEMENTS: u16 = (10 << 8) | 0xc;
 pub(crate) const DELETE_ELEMENTS: u16 = (10 << 8) | 0xe;
 
@@ -21,7 +24,7 @@ pub(crate) const DELETE_ELEMENTS: u16 = (10 << 8) | 0xe;
 pub(crate) fn commit(socket: &Socket, changes: &[u8]) -> io::Result<()> {
     let [begin, end] = [BEGIN, END].map(|kind| message(kind, 0, &[]));
     socket.send_to(&[&begin, changes, &end].concat(), &SocketAddr::new(0, 0), 0)?;
-    // The kernel has done it when the call returns, and has answered for each change. Traces may be in between.
+    // The kernel has done it when the call returns, and has answered if it refuses. Traces may be in between.
     let mut outcome = Ok(());
     loop {
         let mut answer = Vec::with_capacity(8192);
@@ -60,15 +63,15 @@ pub(crate) fn expression(name: &str, data: &[Vec<u8>]) -> Vec<u8> {
     nested(1, &[text(1, name), nested(2, data)])
 }
 
-/// `struct nlmsghdr` and `struct nfgenmsg` with attributes. All but the two ends of a batch are answered.
+/// `struct nlmsghdr` and `struct nfgenmsg` with attributes. It asks for no acknowledgement: those of a large batch would not fit
+/// into the socket.
 pub(crate) fn message(kind: u16, family: u8, attributes: &[Vec<u8>]) -> Vec<u8> {
-    /// `NLM_F_REQUEST`; with `NLM_F_ACK`; with `NLM_F_CREATE` and `NLM_F_APPEND`.
+    /// `NLM_F_REQUEST`; with `NLM_F_CREATE` and `NLM_F_APPEND`.
     const PLAIN: u16 = 1;
-    const ANSWERED: u16 = 5;
-    const MAKE: u16 = 0xc05;
+    const MAKE: u16 = 0xc01;
     let (flags, subsystem) = match kind {
         BEGIN | END => (PLAIN, 10_u16),
-        DELETE_TABLE | DELETE_ELEMENTS => (ANSWERED, 0),
+        DELETE_TABLE | DELETE_CHAIN | DELETE_RULES | DELETE_SET | DELETE_ELEMENTS => (PLAIN, 0),
         _ => (MAKE, 0),
     };
     let body = attributes.concat();

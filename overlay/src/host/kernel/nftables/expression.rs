@@ -7,77 +7,138 @@ use crate::types::Family;
 /// `NFT_REG32_00`, the first of the registers of 4 bytes.
 const REGISTER: u32 = 8;
 
-/// Bytes of a packet. A rule does not match a packet that is too short for one of its fields.
-#[derive(Debug, Clone, Copy)]
+/// Bytes of a packet, or what the kernel knows of it. A rule does not match a packet that lacks one of its fields.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Field {
     Source(Family),
+    Destination(Family),
+    SourcePort,
     DestinationPort,
+    IcmpType,
+    TcpFlags,
     /// The VNI of a VXLAN datagram (RFC 7348 section 5).
     Vni,
     /// The source of the Ethernet frame in it.
     InnerSourceMac,
+    /// The EtherType on the wire, which is that of the VLAN tag if there is one.
+    FrameType,
+    /// The address that an ARP packet claims.
+    ArpSender,
+    /// The EtherType after a VLAN tag.
+    PacketType,
+    /// `NFPROTO_IPV4` or `NFPROTO_IPV6`.
+    Family,
+    /// TCP, UDP and so on.
+    Protocol,
+    /// The names of the devices; in a table of bridges those of the ports.
+    Arrives,
+    Leaves,
+    /// What connection tracking knows: bits, 1 for a reply, and bits.
+    State,
+    Direction,
+    Status,
+    /// `RTN_LOCAL` if the source is an address of this host.
+    SourceKind,
 }
 
-#[derive(Debug)]
-pub(crate) enum Expression {
+/// Where the kernel has a field.
+enum Place {
+    /// The header (0 for Ethernet, 1 for IP, 2 for UDP), and the offset in it.
+    Packet(u32, u32),
+    Meta(u32),
+    Connection(u32),
+    Routes,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) enum Expression<'a> {
     IsUdp,
     /// A fragment of an IPv6 packet, other than the first.
     IsLaterFragment,
     Is(Field, Vec<u8>),
     IsNot(Field, Vec<u8>),
+    /// Both bounds are included.
+    Between(Field, Vec<u8>, Vec<u8>),
+    Outside(Field, Vec<u8>, Vec<u8>),
+    /// One of these bits is set.
+    Has(Field, Vec<u8>),
     /// The fields, each padded to 4 bytes if there are several, are a key of this set.
-    In(Vec<Field>, &'static str),
-    NotIn(Vec<Field>, &'static str),
+    In(Vec<Field>, &'a str),
+    NotIn(Vec<Field>, &'a str),
+    /// Goes to the chain that this map has for the field.
+    GotoBy(Field, &'a str),
     /// Counts packets from this number on.
     Count(u64),
     Accept,
     Drop,
-    Goto(&'static str),
+    /// Drops a TCP packet, and tells its sender.
+    Reset,
+    Goto(&'a str),
+    Jump(&'a str),
+    Return,
+    /// What [`Self::encode`] has made of others.
+    Encoded(&'a [u8]),
 }
 
 impl Field {
-    /// The header (1 for IP, 2 for UDP), and the offset and length in bytes.
-    fn place(self) -> [u32; 3] {
+    /// With its length in bytes, and the number by which `nft` knows its type if a set can have it.
+    fn place(self) -> (Place, u32, u32) {
         match self {
-            Self::Source(Family::V4) => [1, 12, 4],
-            Self::Source(Family::V6) => [1, 8, 16],
-            Self::DestinationPort => [2, 2, 2],
-            Self::Vni => [2, 8 + 4, 3],
-            Self::InnerSourceMac => [2, 8 + 8 + 6, 6],
+            Self::Source(Family::V4) => (Place::Packet(1, 12), 4, 7),
+            Self::Source(Family::V6) => (Place::Packet(1, 8), 16, 8),
+            Self::Destination(Family::V4) => (Place::Packet(1, 16), 4, 7),
+            Self::Destination(Family::V6) => (Place::Packet(1, 24), 16, 8),
+            Self::SourcePort => (Place::Packet(2, 0), 2, 13),
+            Self::DestinationPort => (Place::Packet(2, 2), 2, 13),
+            Self::IcmpType => (Place::Packet(2, 0), 1, 0),
+            Self::TcpFlags => (Place::Packet(2, 13), 1, 0),
+            Self::Vni => (Place::Packet(2, 8 + 4), 3, 4),
+            Self::InnerSourceMac => (Place::Packet(2, 8 + 8 + 6), 6, 9),
+            Self::FrameType => (Place::Packet(0, 12), 2, 0),
+            Self::ArpSender => (Place::Packet(1, 14), 4, 7),
+            Self::PacketType => (Place::Meta(1), 2, 0),
+            Self::Family => (Place::Meta(15), 1, 0),
+            Self::Protocol => (Place::Meta(16), 1, 12),
+            Self::Arrives => (Place::Meta(6), 16, 41),
+            Self::Leaves => (Place::Meta(7), 16, 41),
+            Self::State => (Place::Connection(0), 4, 0),
+            Self::Direction => (Place::Connection(1), 1, 0),
+            Self::Status => (Place::Connection(2), 4, 0),
+            Self::SourceKind => (Place::Routes, 4, 0),
         }
     }
 
     fn registers(self) -> u32 {
-        self.place()[2].div_ceil(4)
-    }
-
-    /// The number by which `nft` knows `ipv4_addr`, `ipv6_addr`, `inet_service`, `integer` or `ether_addr`.
-    fn data_type(self) -> u32 {
-        match self {
-            Self::Source(Family::V4) => 7,
-            Self::Source(Family::V6) => 8,
-            Self::DestinationPort => 13,
-            Self::Vni => 4,
-            Self::InnerSourceMac => 9,
-        }
+        self.place().1.div_ceil(4)
     }
 
     /// How `nft` stores the field after `typeof`: its numbers for the protocol and the field, or two zeros and
-    /// the place in bits.
-    fn type_of(self) -> Vec<u8> {
-        let [header, offset, length] = self.place();
-        let numbers = match self {
-            Self::Source(Family::V4) => vec![12, 11],
-            Self::Source(Family::V6) => vec![13, 8],
-            Self::DestinationPort => vec![6, 2],
-            Self::Vni | Self::InnerSourceMac => vec![0, 0, header + 1, 8 * offset, 8 * length],
+    /// the place in bits. Only keys with raw bytes need that, and those beside them.
+    fn type_of(self) -> Option<Vec<u8>> {
+        let numbers = match (self, self.place()) {
+            (Self::Source(Family::V4), _) => vec![12, 11],
+            (Self::Source(Family::V6), _) => vec![13, 8],
+            (Self::DestinationPort, _) => vec![6, 2],
+            (Self::Vni | Self::InnerSourceMac, (Place::Packet(header, offset), length, _)) => {
+                vec![0, 0, header + 1, 8 * offset, 8 * length]
+            }
+            _ => return None,
         };
         // `EXPR_PAYLOAD`.
-        expression_note(7, numbers.into_iter().map(|number: u32| number.to_ne_bytes().to_vec()))
+        Some(expression_note(7, numbers.into_iter().map(|number: u32| number.to_ne_bytes().to_vec())))
     }
 }
 
-impl Expression {
+/// `NFT_GOTO`.
+pub(super) const GOTO: i32 = -4;
+
+/// A verdict, as an attribute of a rule or of an element of a map.
+pub(super) fn verdict(code: i32, chain: Option<&str>) -> Vec<u8> {
+    let chain = chain.map(|chain| text(2, chain)).unwrap_or_default();
+    nested(2, &[nested(2, &[number(1, code.cast_unsigned()), chain])])
+}
+
+impl Expression<'_> {
     pub(super) fn encode(&self) -> Vec<u8> {
         let data = |kind, value: &[u8]| nested(kind, &[attribute(1, value)]);
         let compare = |differs: bool, value: &[u8]| {
@@ -86,27 +147,43 @@ impl Expression {
         let look_up = |is_missing: bool, set| {
             expression("lookup", &[text(1, set), number(2, REGISTER), number(5, is_missing.into())])
         };
-        let verdict = |code: i32, chain: Vec<u8>| {
-            let verdict = nested(2, &[number(1, code.cast_unsigned()), chain]);
-            expression("immediate", &[number(1, 0), nested(2, &[verdict])])
+        let decide = |code, chain| expression("immediate", &[number(1, 0), verdict(code, chain)]);
+        let has = |mask: &[u8]| {
+            let (none, length) = (vec![0; mask.len()], u32::try_from(mask.len()).unwrap_or(0));
+            let masked =
+                [number(1, REGISTER), number(2, REGISTER), number(3, length), data(4, mask), data(5, &none)];
+            [expression("bitwise", &masked), compare(true, &none)].concat()
+        };
+        let range = |field, is_outside: bool, first, last| {
+            let bounds = [number(1, REGISTER), number(2, is_outside.into()), data(3, first), data(4, last)];
+            [load(&[field]), expression("range", &bounds)].concat()
         };
         match self {
             Self::IsUdp => is(UDP),
             Self::IsLaterFragment => {
                 // The upper 13 bits of bytes 2 and 3 in the extension header 44 (RFC 8200 section 4.5).
                 let offset = [number(1, REGISTER), attribute(2, &[44]), number(3, 2), number(4, 2)];
-                let in_place = [number(1, REGISTER), number(2, REGISTER), number(3, 2)].concat();
-                let mask = [in_place, data(4, &[0xff, 0xf8]), data(5, &[0, 0])];
-                [expression("exthdr", &offset), expression("bitwise", &mask), compare(true, &[0, 0])].concat()
+                [expression("exthdr", &offset), has(&[0xff, 0xf8])].concat()
             }
             Self::Is(field, value) => [load(&[*field]), compare(false, value)].concat(),
             Self::IsNot(field, value) => [load(&[*field]), compare(true, value)].concat(),
             Self::In(fields, set) => [load(fields), look_up(false, set)].concat(),
             Self::NotIn(fields, set) => [load(fields), look_up(true, set)].concat(),
             Self::Count(packets) => counter(1, *packets),
-            Self::Accept => verdict(1, Vec::new()),
-            Self::Drop => verdict(0, Vec::new()),
-            Self::Goto(chain) => verdict(-4, text(2, chain)),
+            Self::Between(field, first, last) => range(*field, false, first, last),
+            Self::Outside(field, first, last) => range(*field, true, first, last),
+            Self::Has(field, bits) => [load(&[*field]), has(bits)].concat(),
+            Self::GotoBy(field, map) => {
+                [load(&[*field]), expression("lookup", &[text(1, map), number(2, REGISTER), number(3, 0)])]
+                    .concat()
+            }
+            Self::Accept => decide(1, None),
+            Self::Drop => decide(0, None),
+            Self::Reset => expression("reject", &[number(1, 1)]),
+            Self::Jump(chain) => decide(-3, Some(chain)),
+            Self::Goto(chain) => decide(GOTO, Some(chain)),
+            Self::Return => decide(-5, None),
+            Self::Encoded(code) => code.to_vec(),
         }
     }
 }
@@ -115,9 +192,16 @@ impl Expression {
 fn load(fields: &[Field]) -> Vec<u8> {
     let (mut bytes, mut register) = (Vec::new(), REGISTER);
     for field in fields {
-        let [header, offset, length] = field.place();
-        let place = [number(1, register), number(2, header), number(3, offset), number(4, length)];
-        bytes.extend(expression("payload", &place));
+        let to = number(1, register);
+        bytes.extend(match field.place() {
+            (Place::Packet(header, offset), length, _) => {
+                expression("payload", &[to, number(2, header), number(3, offset), number(4, length)])
+            }
+            (Place::Meta(key), ..) => expression("meta", &[to, number(2, key)]),
+            (Place::Connection(key), ..) => expression("ct", &[to, number(2, key)]),
+            // `NFT_FIB_RESULT_ADDRTYPE` of `NFTA_FIB_F_SADDR`.
+            (Place::Routes, ..) => expression("fib", &[to, number(2, 3), number(3, 1)]),
+        });
         register += field.registers();
     }
     bytes
@@ -133,15 +217,21 @@ pub(super) fn counter(kind: u16, packets: u64) -> Vec<u8> {
 /// understand it list the key by its data type.
 pub(super) fn key_type(fields: &[Field]) -> Vec<u8> {
     let (length, byte_order, type_of) = if let [field] = fields {
-        // `BYTEORDER_BIG_ENDIAN`.
-        (field.place()[2], 2_u32, field.type_of())
+        // `BYTEORDER_HOST_ENDIAN` or `BYTEORDER_BIG_ENDIAN`.
+        (
+            field.place().1,
+            if matches!(field, Field::Arrives | Field::Leaves) { 1 } else { 2_u32 },
+            field.type_of(),
+        )
     } else {
         let length = fields.iter().map(|field| 4 * field.registers()).sum();
+        let parts: Option<Vec<_>> = fields.iter().map(|field| field.type_of()).collect();
         // `EXPR_CONCAT`.
-        (length, 0, expression_note(13, fields.iter().map(|field| field.type_of())))
+        (length, 0, parts.map(|parts| expression_note(13, parts.into_iter())))
     };
-    let data_type = fields.iter().fold(0, |all, field| all << 6 | field.data_type());
-    let notes = [note(0, &byte_order.to_ne_bytes()), note(3, &type_of)].concat();
+    let data_type = fields.iter().fold(0, |all, field| all << 6 | field.place().2);
+    let notes =
+        [note(0, &byte_order.to_ne_bytes()), type_of.map(|it| note(3, &it)).unwrap_or_default()].concat();
     [number(4, data_type), number(5, length), attribute(13, &notes)].concat()
 }
 

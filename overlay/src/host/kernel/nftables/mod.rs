@@ -1,4 +1,4 @@
-//! Asks the kernel which rules of nftables there are. [`table`] keeps a table of ours.
+//! Asks the kernel which rules of nftables there are. [`table`] writes and reads a table of ours, and [`layout`] keeps one as it should be.
 //!
 //! ```text
 //! request   nlmsghdr 16 | nfgenmsg: family u8, version u8, resource u16      NFT_MSG_GETRULE
@@ -7,6 +7,7 @@
 
 pub(super) mod batch;
 pub(crate) mod expression;
+pub(crate) mod layout;
 pub(crate) mod table;
 
 use std::io;
@@ -28,9 +29,11 @@ pub(super) const TABLE: u16 = 1;
 pub(super) const PROBES: &str = "overlayd-probes-";
 /// The same for the tables of the source check.
 pub(crate) const SOURCES: &str = "overlayd-sources-";
+/// The same for those that separate applications.
+pub(crate) const SEPARATION: &str = "overlayd-separation-";
 
 /// `NFPROTO_INET` of `linux/netfilter.h`.
-pub(super) const INET: u8 = 1;
+pub(crate) const INET: u8 = 1;
 /// `NFPROTO_IPV4`.
 pub(super) const IPV4: u8 = 2;
 /// `NFPROTO_ARP`.
@@ -38,7 +41,7 @@ pub(super) const ARP: u8 = 3;
 /// `NFPROTO_NETDEV`.
 pub(super) const DEVICE: u8 = 5;
 /// `NFPROTO_BRIDGE`.
-pub(super) const BRIDGE: u8 = 7;
+pub(crate) const BRIDGE: u8 = 7;
 /// `NFPROTO_IPV6`.
 const IPV6: u8 = 10;
 

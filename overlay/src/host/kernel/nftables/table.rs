@@ -10,10 +10,10 @@ use nix::libc;
 use nix::sys::socket::{getsockopt, setsockopt, sockopt};
 
 use super::batch::{
-    DELETE_ELEMENTS, DELETE_TABLE, NEW_CHAIN, NEW_ELEMENTS, NEW_RULE, NEW_SET, NEW_TABLE, attribute, commit,
-    message, nested, number, text,
+    DELETE_CHAIN, DELETE_ELEMENTS, DELETE_RULES, DELETE_SET, DELETE_TABLE, NEW_CHAIN, NEW_ELEMENTS, NEW_RULE,
+    NEW_SET, NEW_TABLE, attribute, commit, message, nested, number, text,
 };
-use super::expression::{Expression, Field, counter, key_type, note};
+use super::expression::{Expression, Field, GOTO, counter, key_type, note, verdict};
 use super::{ALL, GET_RULE, IPV4, IPV6, ONE, PROTOCOL, TABLE, ask};
 use crate::host::kernel::answers::{self, attributes};
 use crate::types::Family;
@@ -23,13 +23,25 @@ const GET_ELEMENTS: u16 = 0xa0d;
 /// An attribute holds less than 64 KiB.
 const ELEMENTS_PER_MESSAGE: usize = 512;
 /// The longest transaction, if the kernel grants such a buffer.
-const TRANSACTION_BYTES: usize = 4 << 20;
+const TRANSACTION_BYTES: usize = 64 << 20;
 
-#[derive(Debug)]
+/// Where packets pass a chain.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Hook {
+    Prerouting,
+    Input,
+    Forward,
+    Output,
+    Postrouting,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SetKind {
     Plain,
     WithCounters,
     WithTimeouts,
+    /// A map to chains.
+    WithChains,
 }
 
 /// An element of a set.
@@ -40,36 +52,42 @@ pub(crate) struct Element {
     pub packets: Option<u64>,
     /// When the kernel is to remove it.
     pub timeout: Option<Duration>,
+    pub chain: Option<String>,
 }
 
 #[derive(Debug)]
-pub(crate) enum TableChange {
+pub(crate) enum TableChange<'a> {
     /// Does nothing if the table exists.
     Create,
     Delete,
-    /// With a priority, packets for this host pass the chain.
+    /// With a hook and a priority, packets pass the chain.
     Chain {
-        name: &'static str,
-        input_priority: Option<i32>,
+        name: &'a str,
+        hook: Option<(Hook, i32)>,
     },
     Set {
-        name: &'static str,
+        name: &'a str,
         key: Vec<Field>,
         kind: SetKind,
     },
     Rule {
-        chain: &'static str,
-        expressions: Vec<Expression>,
-        comment: &'static str,
+        chain: &'a str,
+        expressions: Vec<Expression<'a>>,
+        comment: &'a str,
     },
-    Add(&'static str, Vec<Element>),
-    Remove(&'static str, Vec<Element>),
-    Empty(&'static str),
+    Add(&'a str, Vec<Element>),
+    Remove(&'a str, Vec<Element>),
+    Empty(&'a str),
+    DeleteRules(&'a str),
+    DeleteChain(&'a str),
+    DeleteSet(&'a str),
 }
 
 /// A rule as the kernel lists it.
 #[derive(Debug)]
 pub(crate) struct ListedRule {
+    pub chain: String,
+    pub comment: String,
     /// Its expressions, without the counter.
     pub code: Vec<u8>,
     pub packets: Option<u64>,
@@ -84,6 +102,11 @@ pub(crate) struct NetlinkTable {
 
 impl NetlinkTable {
     pub(crate) fn open(family: Family, name: String) -> io::Result<Self> {
+        Self::of(if family == Family::V4 { IPV4 } else { IPV6 }, name)
+    }
+
+    /// In any family of nftables.
+    pub(crate) fn of(family: u8, name: String) -> io::Result<Self> {
         let mut socket = Socket::new(PROTOCOL)?;
         socket.bind_auto()?;
         // The kernel answers while it is asked, so nothing is ever waited for.
@@ -92,11 +115,11 @@ impl NetlinkTable {
         // A user namespace may not exceed the host's limit.
         setsockopt(&socket, sockopt::SndBufForce, &TRANSACTION_BYTES)
             .or_else(|_| setsockopt(&socket, sockopt::SndBuf, &TRANSACTION_BYTES))?;
-        Ok(Self { socket, family: if family == Family::V4 { IPV4 } else { IPV6 }, name })
+        Ok(Self { socket, family, name })
     }
 
     /// Makes the changes in their order, and in one transaction unless they exceed the socket's buffer.
-    pub(crate) fn change(&self, changes: &[TableChange]) -> io::Result<()> {
+    pub(crate) fn change(&self, changes: &[TableChange<'_>]) -> io::Result<()> {
         // The kernel reports twice the size that was asked for.
         let limit = getsockopt(&self.socket, sockopt::SndBuf)? / 2;
         let mut batch = Vec::new();
@@ -109,7 +132,7 @@ impl NetlinkTable {
         commit(&self.socket, &batch)
     }
 
-    fn messages(&self, change: &TableChange) -> Vec<Vec<u8>> {
+    fn messages(&self, change: &TableChange<'_>) -> Vec<Vec<u8>> {
         let make =
             |kind, rest: &[Vec<u8>]| message(kind, self.family, &[text(TABLE, &self.name), rest.concat()]);
         let of_elements = |kind, set, elements: &[Element]| {
@@ -122,9 +145,9 @@ impl NetlinkTable {
         vec![match change {
             TableChange::Create => make(NEW_TABLE, &[]),
             TableChange::Delete => make(DELETE_TABLE, &[]),
-            TableChange::Chain { name, input_priority: None } => make(NEW_CHAIN, &[text(3, name)]),
-            TableChange::Chain { name, input_priority: Some(priority) } => {
-                let hook = nested(4, &[number(1, 1), number(2, priority.cast_unsigned())]);
+            TableChange::Chain { name, hook: None } => make(NEW_CHAIN, &[text(3, name)]),
+            TableChange::Chain { name, hook: Some((hook, priority)) } => {
+                let hook = nested(4, &[number(1, *hook as u32), number(2, priority.cast_unsigned())]);
                 make(NEW_CHAIN, &[text(3, name), hook, text(7, "filter")])
             }
             TableChange::Set { name, key, kind } => {
@@ -132,18 +155,24 @@ impl NetlinkTable {
                     SetKind::Plain => Vec::new(),
                     SetKind::WithCounters => counter(17, 0),
                     SetKind::WithTimeouts => number(3, 0x10),
+                    // `NFT_SET_MAP` to `NFT_DATA_VERDICT`.
+                    SetKind::WithChains => [number(3, 8), number(6, 0xffff_ff00)].concat(),
                 };
                 // The kernel demands an id, but finds the set by its name.
                 make(NEW_SET, &[text(2, name), kind, key_type(key), number(10, 1)])
             }
             TableChange::Rule { chain, expressions, comment } => {
                 let expressions: Vec<Vec<u8>> = expressions.iter().map(Expression::encode).collect();
-                let comment = attribute(7, &note(0, &[comment.as_bytes(), &[0]].concat()));
-                make(NEW_RULE, &[text(2, chain), nested(4, &expressions), comment])
+                let comment = (!comment.is_empty())
+                    .then(|| attribute(7, &note(0, &[comment.as_bytes(), &[0]].concat())));
+                make(NEW_RULE, &[text(2, chain), nested(4, &expressions), comment.unwrap_or_default()])
             }
             TableChange::Add(set, elements) => return of_elements(NEW_ELEMENTS, set, elements),
             TableChange::Remove(set, elements) => return of_elements(DELETE_ELEMENTS, set, elements),
             TableChange::Empty(set) => make(DELETE_ELEMENTS, &[text(2, set)]),
+            TableChange::DeleteRules(chain) => make(DELETE_RULES, &[text(2, chain)]),
+            TableChange::DeleteChain(chain) => make(DELETE_CHAIN, &[text(3, chain)]),
+            TableChange::DeleteSet(set) => make(DELETE_SET, &[text(2, set)]),
         }]
     }
 
@@ -178,15 +207,33 @@ impl NetlinkTable {
             let list = answers::attribute(rule, 4, 4)?;
             let expressions = || attributes(list, 0).map(|(_, expression)| expression);
             let code = expressions().filter(|it| counted(it).is_none()).flatten().copied().collect();
-            Some(ListedRule { code, packets: expressions().find_map(counted) })
+            let chain = super::text(answers::attribute(rule, 4, 2)?);
+            // After the kind and the length of the note.
+            let comment = answers::attribute(rule, 4, 7).and_then(|notes| notes.get(2..));
+            let comment = comment.map(super::text).unwrap_or_default();
+            Some(ListedRule { chain, comment, code, packets: expressions().find_map(counted) })
         })
     }
 
     /// The keys of a set, each with the packets that it has counted.
     pub(crate) fn elements(&self, set: &str) -> io::Result<BTreeMap<Vec<u8>, u64>> {
+        self.elements_with(set, |element| answers::attribute(element, 0, 7).and_then(counted).unwrap_or(0))
+    }
+
+    /// The keys of a set, each with its chain if it is a map.
+    pub(super) fn chains_in(&self, set: &str) -> io::Result<BTreeMap<Vec<u8>, Option<String>>> {
+        self.elements_with(set, |element| {
+            [2, 2, 2]
+                .into_iter()
+                .try_fold(element, |outer, kind| answers::attribute(outer, 0, kind))
+                .map(super::text)
+        })
+    }
+
+    fn elements_with<T>(&self, set: &str, value: impl Fn(&[u8]) -> T) -> io::Result<BTreeMap<Vec<u8>, T>> {
         let read = |(_, element): (u16, &[u8])| {
             let key = answers::attribute(answers::attribute(element, 0, 1)?, 0, 1)?;
-            Some((key.to_vec(), answers::attribute(element, 0, 7).and_then(counted).unwrap_or(0)))
+            Some((key.to_vec(), value(element)))
         };
         let lists = self.ask([GET_ELEMENTS, ALL], Some(set), |body| {
             Some(attributes(answers::attribute(body, 4, 3)?, 0).filter_map(read).collect::<Vec<_>>())
@@ -200,6 +247,7 @@ impl Element {
         let mut parts = vec![nested(1, &[attribute(1, &self.key)])];
         parts.extend(self.timeout.map(|timeout| attribute(4, &(timeout.as_secs() * 1000).to_be_bytes())));
         parts.extend(self.packets.map(|packets| counter(7, packets)));
+        parts.extend(self.chain.as_deref().map(|chain| verdict(GOTO, Some(chain))));
         nested(1, &parts)
     }
 }

@@ -12,8 +12,8 @@
 mod host;
 mod kept;
 mod own;
-mod peers;
-mod retry;
+pub(crate) mod peers;
+pub(crate) mod retry;
 
 use std::net::IpAddr;
 use std::sync::atomic::AtomicBool;
@@ -137,6 +137,10 @@ impl Kubernetes {
 impl LeaseSource for Kubernetes {
     fn endpoints(&self) -> Vec<String> {
         vec![self.client.server().to_owned()]
+    }
+
+    fn kubernetes(&self) -> Option<Client> {
+        Some(self.client.clone())
     }
 
     fn adjust<'a>(&'a self, config: &'a Config) -> BoxFuture<'a, Config> {

@@ -21,19 +21,19 @@ use tracing::debug;
 use super::Cluster;
 use super::retry::Retry;
 use crate::leases::kube::table::NodeTable;
-use crate::leases::kube::{ApiError, Node, NodeEvent, NodeWatch};
+use crate::leases::kube::{ApiError, Node, Watch, WatchEvent};
 use crate::leases::registry::Update;
 use crate::problem::log_info;
 use crate::problem::stats;
 use crate::types::Subnet;
 
 /// How long a watch may be silent. Bookmarks come about once a minute.
-const SILENCE: Duration = Duration::from_secs(150);
+pub(crate) const SILENCE: Duration = Duration::from_secs(150);
 /// All Nodes are listed again after a random number of seconds in this range, because a restored store may have passed our
 /// resource version unnoticed.
-const RELIST_S: std::ops::Range<u64> = 1800..3600;
+pub(crate) const RELIST_S: std::ops::Range<u64> = 1800..3600;
 /// The least time from one watch to the next, whatever the server does.
-const SPACING: Duration = Duration::from_secs(1);
+pub(crate) const SPACING: Duration = Duration::from_secs(1);
 
 /// All Nodes, as of a version.
 pub(super) struct Listed {
@@ -59,7 +59,7 @@ impl Cluster {
                     own = Some(node);
                 }
             };
-            match self.client.list_nodes(each).await {
+            match self.client.list(each).await {
                 Ok(version) => return Listed { table, pod_cidrs, version, own },
                 Err(error) => self.fail(retry, "the Nodes cannot be listed", &error).await,
             }
@@ -95,7 +95,7 @@ impl Cluster {
     ) -> Result<(), ApiError> {
         let relist = Instant::now() + Duration::from_secs(rand::random_range(RELIST_S));
         while Instant::now() < relist {
-            let mut watch = self.client.watch_nodes(&listed.version, None).await?;
+            let mut watch = self.client.watch(&listed.version, None).await?;
             let opened = Instant::now();
             self.set_watching(true);
             if retry.succeeded() {
@@ -119,7 +119,7 @@ impl Cluster {
     /// Passes on the events of one watch.
     async fn forward(
         &self,
-        watch: &mut NodeWatch,
+        watch: &mut Watch,
         table: &mut NodeTable,
         updates: &mpsc::Sender<Update>,
     ) -> Result<End, ApiError> {
@@ -128,9 +128,9 @@ impl Cluster {
             let Some(event) = event? else { return Ok(End::Closed) };
             stats::heard();
             let (changes, node, is_there) = match event {
-                NodeEvent::Put(node) => (table.put(&node), node, true),
-                NodeEvent::Deleted(node) => (table.remove(&node.name), node, false),
-                NodeEvent::Bookmark => continue,
+                WatchEvent::Put(node) => (table.put(&node), node, true),
+                WatchEvent::Deleted(node) => (table.remove(&node.name), node, false),
+                WatchEvent::Bookmark => continue,
             };
             self.notice(&node);
             if node.name == self.own.name {

@@ -18,7 +18,7 @@ const LONGEST_ASKED_S: u64 = 300;
 
 /// The warning stands until this is dropped or [`Retry::succeeded`] is called.
 #[derive(Debug)]
-pub(super) struct Retry {
+pub(crate) struct Retry {
     pause: Duration,
     good_since: Option<Instant>,
     warning: Problems,
@@ -32,7 +32,7 @@ impl Default for Retry {
 
 impl Retry {
     /// Waits after a failed request, longer each time.
-    pub(super) async fn after(&mut self, what: &str, error: &ApiError) {
+    pub(crate) async fn after(&mut self, what: &str, error: &ApiError) {
         self.warning.warn(&format!("{what}, trying again: {error}"));
         if let ApiError::Status { retry_after_s: Some(asked_s), .. } = error {
             sleep(Duration::from_secs(LONGEST_ASKED_S.min(*asked_s))).await;
@@ -41,7 +41,7 @@ impl Retry {
     }
 
     /// The same without a warning.
-    pub(super) async fn pause(&mut self) {
+    pub(crate) async fn pause(&mut self) {
         self.wait(LONGEST).await;
     }
 
@@ -52,7 +52,7 @@ impl Retry {
     }
 
     /// Returns whether something had failed before.
-    pub(super) fn succeeded(&mut self) -> bool {
+    pub(crate) fn succeeded(&mut self) -> bool {
         self.good_since.get_or_insert_with(Instant::now);
         self.warning.resolve()
     }

@@ -1,0 +1,226 @@
+//! The part of [`cli reach`](crate::diagnose::reach) that knows containers, and asks their hosts through the store.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use overlay::{
+    api::{
+        containers::ALLOW,
+        wire::mesh::reach::{Inquiry, Port, Question},
+    },
+    types::Subnet,
+};
+use serde::Serialize;
+
+use super::{
+    Network,
+    inventory::{Entry, Host, Inventory},
+};
+use crate::{
+    connect::StoreArgs,
+    diagnose::{
+        ping_mesh::ask::StoreHosts,
+        reach::{self, Case, End, Hosts, Replies},
+        section::{count, several},
+    },
+};
+
+/// How many replicas of a service are asked about as clients. They have the same rights.
+const MOST_CLIENTS: usize = 8;
+
+pub(crate) struct Containers {
+    network: Network,
+    inventory: Inventory,
+}
+
+/// `None` after wrong usage, which it has reported.
+pub(crate) async fn open(args: &StoreArgs, prefix: &str) -> Result<Option<Containers>> {
+    let Some(network) = Network::open(args, prefix).await? else { return Ok(None) };
+    Ok(Some(Containers { inventory: network.read().await?, network }))
+}
+
+/// What `Isolate` would do to the connections that are open.
+#[derive(Debug, Default, Serialize)]
+pub(crate) struct Cut {
+    connections: BTreeSet<CutConnection>,
+    /// The hosts of which that is not fully known, and why.
+    unseen: Vec<String>,
+}
+
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+struct CutConnection {
+    to: String,
+    from: String,
+    port: String,
+    /// A label that admits the client, as far as a label can.
+    label: Option<String>,
+}
+
+impl Cut {
+    pub(crate) fn lines(&self) -> Vec<String> {
+        let line = |CutConnection { to, from, port, label }: &CutConnection| {
+            let cure = label.as_ref().map(|label| format!("; to keep it, give {to} the label {label}"));
+            format!("  {from} -> {to}, port {port}{}", cure.unwrap_or_default())
+        };
+        let heading = match self.connections.len() {
+            0 => "no open connection is seen that isolation would cut".to_owned(),
+            number => format!("isolation cuts {} open now:", count(number, "connection")),
+        };
+        [heading].into_iter().chain(self.connections.iter().map(line)).chain(self.unseen.clone()).collect()
+    }
+}
+
+/// What a label calls a container: its service if it has one.
+fn label_name(entry: &Entry<'_>) -> String {
+    entry
+        .container
+        .compose
+        .as_ref()
+        .map_or_else(|| entry.name().to_owned(), |it| format!("{}.{}", it.service, it.project))
+}
+
+/// The label that `server` needs in order to admit `client` as well.
+fn label(server: &Entry<'_>, client: &str, port: Port) -> String {
+    let own = server.container.compose.as_ref().map(|compose| compose.project.as_str());
+    let present =
+        server.container.allow.as_ref().map(|label| label.as_str().trim_matches([' ', ','])).or(own);
+    let present = present.filter(|it| !it.is_empty()).map(|it| format!("{it}, ")).unwrap_or_default();
+    format!("{ALLOW}=\"{present}{client}:{port}\"")
+}
+
+impl Containers {
+    fn holder(&self, address: IpAddr) -> Option<Entry<'_>> {
+        self.inventory.entries().into_iter().find(|entry| entry.addresses().contains(&address))
+    }
+
+    fn end(&self, address: IpAddr) -> End {
+        let has_it =
+            |host: &&Host| host.lease.ipv6().into_iter().chain([host.subnet]).any(|it| it.contains(address));
+        let host = self.inventory.hosts.iter().find(has_it);
+        let name = self.holder(address).map_or_else(|| address.to_string(), |entry| entry.name().to_owned());
+        End { name, address, host: host.map(|it| it.name.clone()), subnet: host.map(|it| it.subnet) }
+    }
+
+    /// The addresses that the client's own host would give it.
+    async fn resolve(&self, client: &Entry<'_>, name: &str) -> Result<Vec<IpAddr>> {
+        if let Ok(address) = name.parse() {
+            return Ok(vec![address]);
+        }
+        let (host, question) =
+            (client.host.subnet, Question::Resolve { client: client.addresses()[0], name: name.to_owned() });
+        let reply = self.ask(&Inquiry::new(vec![host], question), &[host].into()).await?.remove(&host);
+        let reply = reply
+            .transpose()
+            .map_err(|why| anyhow!("{} cannot say what {name} is: {why}", client.host.name))?;
+        reply.and_then(|reply| reply.addresses).with_context(|| {
+            format!("for {}, {name} is no container's name; `cli containers` lists those. Labels never limit the way to the outside", client.name())
+        })
+    }
+
+    pub(crate) async fn cut_by_isolation(&self) -> Result<Cut> {
+        let all = self.inventory.hosts.iter().map(|host| host.subnet).collect();
+        let (mut replies, mut cut) =
+            (self.ask(&Inquiry::new(Vec::new(), Question::IfIsolated), &all).await?, Cut::default());
+        let mut doubts = BTreeMap::<String, Vec<&str>>::new();
+        let entries = self.inventory.entries();
+        let holders: BTreeMap<IpAddr, &Entry<'_>> = entries
+            .iter()
+            .flat_map(|entry| entry.addresses().into_iter().map(move |it| (it, entry)))
+            .collect();
+        let is_host = |address| {
+            self.inventory
+                .hosts
+                .iter()
+                .any(|it| [it.address, it.subnet.base(), it.subnet.first_host()].contains(&address))
+        };
+        for host in &self.inventory.hosts {
+            let (flows, doubt) = match replies.remove(&host.subnet) {
+                Some(Ok(reply)) => (reply.cut, reply.doubt),
+                other => (Vec::new(), other.and_then(Result::err)),
+            };
+            if let Some(why) = doubt {
+                doubts.entry(why).or_default().push(&host.name);
+            }
+            for flow in flows {
+                let (client, server) = (holders.get(&flow.client), holders.get(&flow.server));
+                let from = client
+                    .map(|it| label_name(it))
+                    .or_else(|| is_host(flow.client).then(|| "hosts".to_owned()));
+                cut.connections.insert(CutConnection {
+                    to: server.map_or_else(|| flow.server.to_string(), |it| label_name(it)),
+                    label: server.zip(from.as_ref()).map(|(server, from)| label(server, from, flow.port)),
+                    from: from.unwrap_or_else(|| flow.client.to_string()),
+                    port: flow.port.to_string(),
+                });
+            }
+        }
+        cut.unseen = doubts.into_iter().map(|(why, hosts)| format!("{}: {why}", several(hosts))).collect();
+        Ok(cut)
+    }
+}
+
+impl Hosts for Containers {
+    async fn cases(&self, from: &str, to: &str, port: Port) -> Result<(String, Vec<Case>)> {
+        let is_it = |entry: &Entry<'_>| {
+            let called =
+                entry.names().into_iter().chain([entry.name().to_owned(), entry.container.id.to_string()]);
+            called
+                .chain(entry.addresses().iter().map(IpAddr::to_string))
+                .any(|it| it.eq_ignore_ascii_case(from))
+        };
+        let clients =
+            self.inventory.entries().into_iter().filter(|entry| entry.inside.is_some() && is_it(entry));
+        let (mut said, mut cases) = (BTreeSet::new(), Vec::new());
+        for client in clients.take(MOST_CLIENTS) {
+            let servers = self.resolve(&client, to).await?;
+            let listed: Vec<String> = servers.iter().map(IpAddr::to_string).collect();
+            let meaning = if listed.is_empty() {
+                "a service without an address now".to_owned()
+            } else {
+                several(listed.iter().map(String::as_str))
+            };
+            said.insert(format!("for {}, {to} is {meaning}", label_name(&client)));
+            for server in servers {
+                let Some(address) =
+                    client.addresses().into_iter().find(|it| it.is_ipv4() == server.is_ipv4())
+                else {
+                    continue;
+                };
+                let cure = self.holder(server).map(|it| {
+                    format!(
+                        "recreate {} with the label {}",
+                        label_name(&it),
+                        label(&it, &label_name(&client), port)
+                    )
+                });
+                cases.push(Case {
+                    from: self.end(address),
+                    to: self.end(server),
+                    port,
+                    cures: [cure.unwrap_or_default(), String::new()],
+                });
+            }
+        }
+        ensure!(
+            !said.is_empty(),
+            "no container in the overlay is called {from}; `cli containers` lists them"
+        );
+        Ok((Vec::from_iter(said).join("; "), cases))
+    }
+
+    async fn ask(&self, inquiry: &Inquiry, hosts: &BTreeSet<Subnet>) -> Result<Replies> {
+        let Network { keys, prefix, limit, .. } = &self.network;
+        let running =
+            self.inventory.hosts.iter().filter(|it| it.published.is_some()).map(|it| it.subnet).collect();
+        let store = StoreHosts { keys, prefix, running, limit: *limit };
+        let fetched = store.exchange(serde_json::to_string(inquiry)?, Duration::ZERO, hosts).await;
+        Ok(reach::replies(
+            hosts,
+            fetched.with_context(|| format!("cannot ask the hosts by the keys under {prefix}/mesh"))?,
+        ))
+    }
+}

@@ -1,0 +1,228 @@
+//! A table as it should be, and the changes that lead there from another one. Only [`KeptTable`] does I/O.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use super::expression::{Expression, Field};
+use super::table::{Element, Hook, NetlinkTable, SetKind, TableChange};
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Layout {
+    chains: BTreeMap<String, Chain>,
+    sets: BTreeMap<String, Set>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Chain {
+    hook: Option<(Hook, i32)>,
+    /// Each with its comment.
+    rules: Vec<(Vec<u8>, String)>,
+}
+
+/// Keys, each with its chain in a map.
+type Elements = BTreeMap<Vec<u8>, Option<String>>;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Set {
+    key: Vec<Field>,
+    kind: SetKind,
+    elements: Elements,
+}
+
+impl Chain {
+    pub(crate) fn rule<'a>(&mut self, parts: impl IntoIterator<Item = Expression<'a>>) -> &mut Self {
+        self.rules.push((parts.into_iter().flat_map(|part| part.encode()).collect(), String::new()));
+        self
+    }
+
+    /// Gives the last rule a comment. `nft` loads only short ones without quotes.
+    pub(crate) fn comment(&mut self, text: &str) -> &mut Self {
+        if let Some((_, comment)) = self.rules.last_mut() {
+            *comment = text.chars().filter(|it| (' '..='~').contains(it) && *it != '"').take(120).collect();
+        }
+        self
+    }
+}
+
+impl Layout {
+    /// The chain of this name, which is made if there is none.
+    pub(crate) fn chain(&mut self, name: &str) -> &mut Chain {
+        self.chains.entry(name.to_owned()).or_default()
+    }
+
+    pub(crate) fn hooked(&mut self, name: &str, hook: Hook, priority: i32) -> &mut Chain {
+        let chain = self.chain(name);
+        chain.hook = Some((hook, priority));
+        chain
+    }
+
+    pub(crate) fn has_chain(&self, name: &str) -> bool {
+        self.chains.contains_key(name)
+    }
+
+    /// Adds a set, unless there is one of this name.
+    pub(crate) fn set(&mut self, name: &str, key: &[Field], keys: impl Iterator<Item = Vec<u8>>) {
+        let set = || Set {
+            key: key.to_vec(),
+            kind: SetKind::Plain,
+            elements: keys.map(|key| (key, None)).collect(),
+        };
+        self.sets.entry(name.to_owned()).or_insert_with(set);
+    }
+
+    pub(crate) fn map(&mut self, name: &str, key: Field, chains: Vec<(Vec<u8>, String)>) {
+        let elements = chains.into_iter().map(|(key, chain)| (key, Some(chain))).collect();
+        self.sets.insert(name.to_owned(), Set { key: vec![key], kind: SetKind::WithChains, elements });
+    }
+
+    /// Makes things before others refer to them, and deletes them afterwards. A name never changes its hook or its kind of key.
+    fn changes_since<'a>(&'a self, old: &'a Self) -> Vec<TableChange<'a>> {
+        let (mut changes, none) = (Vec::new(), Elements::new());
+        for (name, chain) in self.chains.iter().filter(|(name, _)| !old.chains.contains_key(*name)) {
+            changes.push(TableChange::Chain { name, hook: chain.hook });
+        }
+        for (name, set) in &self.sets {
+            let before = old.sets.get(name).map(|old| &old.elements);
+            if before.is_none() {
+                changes.push(TableChange::Set { name, key: set.key.clone(), kind: set.kind });
+            }
+            let before = before.unwrap_or(&none);
+            if *before != set.elements {
+                let gone = only_in(before, &set.elements).map(|it| Element { chain: None, ..it });
+                changes.push(TableChange::Remove(name, gone.collect()));
+                changes.push(TableChange::Add(name, only_in(&set.elements, before).collect()));
+            }
+        }
+        let mut changed: Vec<_> =
+            self.chains.iter().filter(|(name, it)| old.chains.get(*name) != Some(it)).collect();
+        // A transaction that is too long is divided, and packets must not meet half a chain then.
+        changed.sort_by_key(|(_, chain)| chain.hook.is_some());
+        for (chain, Chain { rules, .. }) in changed {
+            changes.extend(old.chains.contains_key(chain).then_some(TableChange::DeleteRules(chain)));
+            changes.extend(rules.iter().map(|(code, comment)| TableChange::Rule {
+                chain,
+                expressions: vec![Expression::Encoded(code)],
+                comment,
+            }));
+        }
+        let chains = || old.chains.keys().filter(|name| !self.chains.contains_key(*name));
+        let sets = old.sets.keys().filter(|name| !self.sets.contains_key(*name));
+        changes.extend(chains().map(|name| TableChange::DeleteRules(name)));
+        changes.extend(sets.map(|name| TableChange::DeleteSet(name)));
+        changes.extend(chains().map(|name| TableChange::DeleteChain(name)));
+        changes
+    }
+}
+
+fn only_in<'a>(one: &'a Elements, other: &'a Elements) -> impl Iterator<Item = Element> {
+    let only = one.iter().filter(|(key, chain)| other.get(*key) != Some(chain));
+    only.map(|(key, chain)| Element { key: key.clone(), chain: chain.clone(), ..Element::default() })
+}
+
+/// Keeps a table equal to a [`Layout`]. The table stays when this is dropped.
+pub(crate) struct KeptTable {
+    table: NetlinkTable,
+    /// `None` until it is written, and after a failure.
+    written: Option<Layout>,
+}
+
+impl KeptTable {
+    pub(crate) fn open(family: u8, name: String) -> io::Result<Self> {
+        Ok(Self { table: NetlinkTable::of(family, name)?, written: None })
+    }
+
+    pub(crate) fn exists(&self) -> bool {
+        matches!(self.table.is_awake(), Ok(Some(_)))
+    }
+
+    pub(crate) fn is_written(&self) -> bool {
+        self.written.is_some()
+    }
+
+    /// As [`NetlinkTable::generation`].
+    pub(crate) fn generation(&self) -> Option<u32> {
+        self.table.generation().ok()
+    }
+
+    /// Sends the differences, or else replaces the table. Returns whether the kernel was changed.
+    pub(crate) fn write(&mut self, wanted: Layout) -> io::Result<bool> {
+        let changed = self.written.take().and_then(|old| {
+            let changes = wanted.changes_since(&old);
+            (changes.is_empty() || self.table.change(&changes).is_ok()).then_some(!changes.is_empty())
+        });
+        if changed.is_none() {
+            let nothing = Layout::default();
+            let mut changes = vec![TableChange::Create, TableChange::Delete, TableChange::Create];
+            changes.extend(wanted.changes_since(&nothing));
+            self.table.change(&changes)?;
+        }
+        self.written = Some(wanted);
+        Ok(changed.unwrap_or(true))
+    }
+
+    /// Reads the table back. Returns whether it is as written, if it was. Otherwise the next [`Self::write`] replaces it.
+    pub(crate) fn verify(&mut self) -> bool {
+        // Twice, because the kernel's listing may skip elements while it resizes a set.
+        let is_right = self.written.as_ref().is_none_or(|it| (0..2).any(|_| self.has(it).unwrap_or(false)));
+        self.written.take_if(|_| !is_right);
+        is_right
+    }
+
+    /// The kernel lists rules in other words than it takes them, so they are compared by their places and comments.
+    fn has(&self, layout: &Layout) -> io::Result<bool> {
+        let mut listed = self.table.rules()?;
+        listed.sort_by(|one, other| one.chain.cmp(&other.chain));
+        let wanted =
+            layout.chains.iter().flat_map(|(name, it)| it.rules.iter().map(move |rule| (name, &rule.1)));
+        let mut is_right = self.table.is_awake()? == Some(true)
+            && listed.iter().map(|rule| (&rule.chain, &rule.comment)).eq(wanted);
+        for (name, set) in &layout.sets {
+            is_right = is_right && self.table.chains_in(name)? == set.elements;
+        }
+        Ok(is_right)
+    }
+
+    /// The packets that the rules with each of these comments have counted.
+    pub(crate) fn counted<const N: usize>(&self, comments: [&str; N]) -> [u64; N] {
+        let rules = self.table.rules().unwrap_or_default();
+        comments
+            .map(|comment| rules.iter().filter(|it| it.comment == comment).filter_map(|it| it.packets).sum())
+    }
+
+    pub(crate) fn remove(&mut self) -> io::Result<()> {
+        self.written = None;
+        if self.exists() { self.table.change(&[TableChange::Delete]) } else { Ok(()) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::Family;
+
+    #[test]
+    fn a_new_address_is_one_change_and_a_chain_goes_after_what_leads_to_it() {
+        let layout = |last: u8, chain: &str| {
+            let (mut layout, key) = (Layout::default(), Field::Source(Family::V4));
+            layout.set("all", &[key], (0..last).map(|last| vec![10, 0, 0, last]));
+            layout.map("map", key, vec![(vec![10, 0, 0, 1], chain.to_owned())]);
+            layout.chain(chain).rule([Expression::Drop]);
+            layout
+        };
+        let (old, longer, other) = (layout(200, "a"), layout(201, "a"), layout(200, "b"));
+        assert!(old.changes_since(&old).is_empty());
+        assert!(matches!(&longer.changes_since(&old)[..],
+            [TableChange::Remove(_, gone), TableChange::Add("all", new)] if gone.is_empty() && new.len() == 1));
+        assert!(matches!(
+            other.changes_since(&old)[..],
+            [
+                TableChange::Chain { name: "b", .. },
+                TableChange::Remove("map", _),
+                TableChange::Add("map", _),
+                TableChange::Rule { chain: "b", .. },
+                TableChange::DeleteRules("a"),
+                TableChange::DeleteChain("a")
+            ]
+        ));
+    }
+}

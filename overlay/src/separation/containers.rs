@@ -1,0 +1,147 @@
+//! Takes the containers from the lists that [`crate::names`] follows, and keeps in a file what a restart could not take from there.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tracing::debug;
+
+use super::census::{Census, Moment};
+use super::labels;
+use super::rules::Rules;
+use crate::host::kernel::stations::Stations;
+use crate::host::system::file;
+use crate::names::containers::Text;
+use crate::names::table::Table;
+use crate::names::{HostContainers, LocalList, answer, records};
+use crate::problem::{Code, Problems};
+use crate::types::{Family, Subnet};
+
+pub(super) struct Containers {
+    list: watch::Receiver<LocalList>,
+    table: watch::Receiver<Table>,
+    pub(super) census: Census,
+    /// The other hosts' addresses on the underlay.
+    pub(super) hosts: BTreeMap<Family, Vec<IpAddr>>,
+    /// Beside `subnet.env`, so that it goes with the containers at a reboot.
+    file: PathBuf,
+    saved: Census,
+    started: Instant,
+    lists: u64,
+    /// The table's version when it was searched for a label last, and whether it had one.
+    searched: Option<(u64, bool)>,
+    faults: [Problems; 2],
+}
+
+impl Containers {
+    pub(super) fn new(
+        (list, table): (watch::Receiver<LocalList>, watch::Receiver<Table>),
+        file: PathBuf,
+    ) -> Self {
+        let saved: Census =
+            file::read(&file, true).ok().and_then(|it| serde_json::from_str(&it).ok()).unwrap_or_default();
+        let (census, faults) =
+            (saved.clone(), [Code::LabelUnreadable, Code::LabelUnmatched].map(Problems::new));
+        Self {
+            list,
+            table,
+            census,
+            hosts: BTreeMap::new(),
+            file,
+            saved,
+            started: Instant::now(),
+            lists: 0,
+            searched: None,
+            faults,
+        }
+    }
+
+    /// Whether this host's list, or its lack, and the other hosts' records are known.
+    pub(super) fn is_complete(&self) -> bool {
+        *self.list.borrow() != LocalList::Awaited && self.table.borrow().is_complete()
+    }
+
+    /// Whether this host's list has all its containers.
+    pub(super) fn has_whole_list(&self) -> bool {
+        matches!(&*self.list.borrow(), LocalList::Present(list) if list.unreachable.is_empty() && list.left_out == 0)
+    }
+
+    /// Whether any container may have a label. It costs little, because most clusters have none.
+    pub(super) fn has_labels(&mut self) -> bool {
+        let table = self.table.borrow();
+        let search =
+            || (table.version(), table.records().values().any(|record| record.contains("\"allow\":")));
+        let searched = self.searched.filter(|it| it.0 == table.version()).unwrap_or_else(search);
+        self.searched = Some(searched);
+        searched.1
+            || self.census.entries().any(|entry| entry.container.allow.is_some())
+            || matches!(&*self.list.borrow(), LocalList::Present(list) if list.containers.iter().any(|it| it.allow.is_some()))
+    }
+
+    /// Whether this host has a new list since the last call. [`Self::update`] uses what was there then.
+    pub(super) fn take_list(&mut self) -> (bool, LocalList) {
+        let list = self.list.borrow_and_update();
+        self.lists += u64::from(list.has_changed());
+        (list.has_changed(), list.clone())
+    }
+
+    /// Brings the census up to date.
+    pub(super) fn update(&mut self, own: &[Subnet], list: LocalList, stations: &Stations) {
+        let now = Moment {
+            ms: self.started.elapsed().as_millis().try_into().unwrap_or(u64::MAX),
+            lists: self.lists,
+        };
+        let (records, peers, is_complete) = {
+            let table = self.table.borrow();
+            (table.records().clone(), table.peers().clone(), table.is_complete())
+        };
+        let silent = |subnet| HostContainers { subnet, ipv6: None, hostname: Text::lossy(""), list: None };
+        let mut hosts: BTreeMap<Subnet, HostContainers> =
+            self.census.0.keys().map(|it| (*it, silent(*it))).collect();
+        hosts.extend(records::hosts(&records).into_iter().map(|host| (host.subnet, host)));
+        hosts.retain(|subnet, _| peers.contains(subnet) || !is_complete);
+        let list = if let LocalList::Present(list) = list { Some(list) } else { None };
+        hosts.insert(own[0], HostContainers { ipv6: own.get(1).copied(), list, ..silent(own[0]) });
+        self.census.0.retain(|subnet, _| hosts.contains_key(subnet));
+        for host in hosts.values() {
+            self.census.take(host, now.ms);
+        }
+        self.census.compare(own[0], |address| stations.holder(address), now);
+        let found = labels::faults(self.census.0[&own[0]].values(), &self.census);
+        self.faults.iter_mut().zip(found).for_each(|(problems, texts)| problems.set(texts));
+        self.save(self.census.worth_saving(own[0]));
+    }
+
+    pub(super) fn compile(&self, rules: Rules) -> Rules {
+        let in_overlay = self
+            .table
+            .borrow()
+            .peers()
+            .iter()
+            .flat_map(|it| [it.base(), it.first_host()])
+            .collect::<Vec<_>>();
+        let hosts: BTreeSet<IpAddr> = self.hosts.values().flatten().copied().chain(in_overlay).collect();
+        labels::compile(rules, &self.census, &hosts)
+    }
+
+    /// Nothing is to be separated.
+    pub(super) fn clear(&mut self) {
+        self.census = Census::default();
+        self.faults.iter_mut().for_each(|problems| problems.set(None));
+        self.save(Census::default());
+    }
+
+    fn save(&mut self, census: Census) {
+        if census != self.saved {
+            let written = file::write_secret(&self.file, &serde_json::to_string(&census).unwrap_or_default());
+            written.unwrap_or_else(|error| debug!("{} cannot be written: {error}", self.file.display()));
+            self.saved = census;
+        }
+    }
+
+    pub(super) fn resolve(&self, name: &str, client: IpAddr) -> Option<Vec<IpAddr>> {
+        answer::addresses(name, client, &self.table.borrow())
+    }
+}

@@ -1,0 +1,145 @@
+//! Reads the label `weft.allow`, and makes [`Rules`] of all containers' labels. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use super::census::{Census, Entry};
+use super::rules::{Id, Peers, Policy, Ports, Rules, id};
+use crate::names::containers::{ALLOW, Compose, Container, Label, Name};
+use crate::wire::mesh::reach::{InvalidPort, Port, Side};
+
+/// Whom an entry of a label admits.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(super) enum Who {
+    Everybody,
+    Hosts,
+    /// A project, a service such as `web.shop`, or a container.
+    Named(Name),
+    /// Only the project of this name.
+    Project(String),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(super) enum InvalidLabel {
+    #[error("it has more than {} characters", Label::LONGEST)]
+    TooLong,
+    #[error("{0:?} is no project, service or container; put commas between them")]
+    Name(String),
+    #[error("in {0:?}, {InvalidPort}")]
+    Port(String),
+}
+
+/// Reads `shop, traefik.edge:8080, monitor:9100-9110/udp`.
+pub(super) fn parse(label: &Label) -> Result<Vec<(Who, Ports)>, InvalidLabel> {
+    let entry = |text: &str| {
+        let (name, ports) = text.split_once(':').map_or((text, None), |(name, ports)| (name, Some(ports)));
+        let who = match name {
+            "*" => Who::Everybody,
+            "hosts" => Who::Hosts,
+            _ if name.parse::<IpAddr>().is_ok() => return Err(InvalidLabel::Name(name.to_owned())),
+            _ => Who::Named(name.parse().map_err(|_| InvalidLabel::Name(name.to_owned()))?),
+        };
+        let ports =
+            ports.map_or(Some(Ports::All), range).ok_or_else(|| InvalidLabel::Port(text.to_owned()))?;
+        Ok((who, ports))
+    };
+    if label.as_str().len() > Label::LONGEST {
+        return Err(InvalidLabel::TooLong);
+    }
+    label.as_str().split(',').map(str::trim).filter(|text| !text.is_empty()).map(entry).collect()
+}
+
+fn range(text: &str) -> Option<Ports> {
+    let (first, last) = text.split_once('-').map_or((None, text), |(first, last)| (Some(first), last));
+    let Port { protocol, number: last } = last.parse().ok()?;
+    let first = first.map_or(Some(last), |first| first.parse().ok())?;
+    (1..=last).contains(&first).then_some(Ports::Range(protocol, first, last))
+}
+
+/// All that a label can call a container.
+fn names(container: &Container) -> impl Iterator<Item = Who> {
+    let compose = container.compose.as_ref();
+    // Also for a container of `compose run`, which does its service's work.
+    let service = compose.and_then(|it| format!("{}.{}", it.service, it.project).parse().ok());
+    let named = [container.own_name(), compose.and_then(Compose::project_name), service];
+    named.into_iter().flatten().map(Who::Named).chain(compose.map(|it| Who::Project(it.project.to_string())))
+}
+
+/// The name of a container's policy and whom it admits; `None` if it is open.
+fn admitted(container: &Container, is_isolated: bool) -> Option<(String, Vec<(Who, Ports)>)> {
+    Some(match (&container.allow, &container.compose) {
+        (Some(label), _) => match parse(label) {
+            Ok(entries) => (format!("the label {ALLOW}={}", label.as_str()), entries),
+            Err(_) => (format!("a label {ALLOW} that cannot be read"), Vec::new()),
+        },
+        (None, _) if !is_isolated => return None,
+        (None, Some(compose)) => (
+            format!("the isolation of the project {}", compose.project),
+            vec![(Who::Project(compose.project.to_string()), Ports::All)],
+        ),
+        (None, None) => ("the isolation of a container without a project".to_owned(), Vec::new()),
+    })
+}
+
+/// Completes `rules`, which have this host's subnets. `hosts` are the addresses from which the other hosts themselves connect.
+pub(super) fn compile(mut rules: Rules, census: &Census, hosts: &BTreeSet<IpAddr>) -> Rules {
+    let mut places: BTreeMap<String, usize> = BTreeMap::new();
+    for Entry { container, is_listed, doubted, .. } in census.entries() {
+        let guard = admitted(container, rules.closes_unknown);
+        if doubted.is_some() {
+            rules.doubted.extend(container.addresses().filter(|_| guard.is_some()));
+            continue;
+        }
+        rules.holders.extend(container.addresses().map(|address| (address, id(&container.id))));
+        // Another host's address may be a new container's by now, and that host knows.
+        let is_certain = *is_listed || container.addresses().any(|address| rules.is_own(address));
+        let Some((name, entries)) = guard.filter(|_| is_certain) else { continue };
+        let place = *places.entry(name.clone()).or_insert_with(|| {
+            let allows = entries.iter().map(|(who, ports)| (group(&mut rules.groups, who), *ports)).collect();
+            rules.policies.push(Policy { name, allows });
+            rules.policies.len() - 1
+        });
+        rules.guards.extend(container.addresses().map(|address| ((Side::Ingress, address), vec![place])));
+    }
+    rules.groups.entry(id(&Who::Hosts)).and_modify(|group| group.extend(hosts));
+    for Entry { container, .. } in census.entries().filter(|entry| entry.doubted.is_none()) {
+        for who in names(container) {
+            rules.groups.entry(id(&who)).and_modify(|group| group.extend(container.addresses()));
+        }
+    }
+    rules
+}
+
+fn group(groups: &mut BTreeMap<Id, BTreeSet<IpAddr>>, who: &Who) -> Peers {
+    if *who == Who::Everybody {
+        return Peers::All;
+    }
+    groups.entry(id(who)).or_default();
+    Peers::Group(id(who))
+}
+
+/// What is wrong with the labels of these containers: those that cannot be read, and those that most likely mean something else.
+pub(super) fn faults<'a>(local: impl Iterator<Item = &'a Entry>, census: &Census) -> [Vec<String>; 2] {
+    let known: BTreeSet<Id> =
+        census.entries().flat_map(|it| names(&it.container)).map(|who| id(&who)).collect();
+    let (mut unreadable, mut unmatched) = (Vec::new(), Vec::new());
+    for container in local.map(|entry| &entry.container) {
+        let name = container.name.as_ref().unwrap_or(&container.id);
+        let entries = container.allow.as_ref().map_or(Ok(Vec::new()), parse).unwrap_or_else(|why| {
+            unreadable.push(format!(
+                "the container {name} admits nobody, because its label {ALLOW} cannot be read: {why}. Correct it, and recreate the container"
+            ));
+            Vec::new()
+        });
+        for (who, _) in entries.iter().filter(|(who, _)| !known.contains(&id(who))) {
+            let (Who::Named(word), Some(compose)) = (who, &container.compose) else { continue };
+            let service = format!("{word}.{}", compose.project);
+            if service.parse().is_ok_and(|service| known.contains(&id(&Who::Named(service)))) {
+                unmatched.push(format!(
+                    "the label {ALLOW} of {name} names {word}, which is no project or container: for the service, write {service}"
+                ));
+            }
+        }
+    }
+    [unreadable, unmatched]
+}

@@ -1,0 +1,295 @@
+//! Separates applications: by the label `weft.allow` of containers, or by the NetworkPolicies of Kubernetes. `docs/dev/separation.md`
+//! explains the design.
+//!
+//! | file | job | pure |
+//! |---|---|---|
+//! | `rules` | who may connect to whom | yes |
+//! | `census`, `labels` | which container has which address; rules from their labels | yes |
+//! | `objects`, `policies` | what is read from Kubernetes; rules from that | yes |
+//! | `tables` | the rules as tables of nftables | yes |
+//! | `containers`, `watching` | follow the containers' lists; follow the API server | |
+//! | `keeper` | writes the tables, and reads them back | |
+//! | this one | decides when | |
+
+mod census;
+mod containers;
+mod keeper;
+mod labels;
+mod objects;
+mod policies;
+mod rules;
+mod tables;
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests;
+mod watching;
+
+use std::future::pending;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{Mutex, Notify, watch};
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tracing::debug;
+
+use self::containers::Containers;
+use self::keeper::{Keeper, Scope, Source, Tables};
+use self::watching::Watched;
+use crate::config::Config;
+use crate::config::network::NetworkConfig;
+use crate::filter::reconciler::{self, Subject};
+use crate::host::kernel::conntrack;
+use crate::host::kernel::notifications::WiringChanges;
+use crate::leases::kube::Client;
+use crate::names::Names;
+use crate::types::{Family, Vni};
+use crate::wire::cni::NewPod;
+use crate::wire::env::Previous;
+use crate::wire::mesh::ProbeTarget;
+use crate::wire::mesh::node_report::Separating;
+use crate::wire::mesh::reach::{Question, Reply};
+
+/// How long a new pod may take to appear in the watch.
+const POD_PATIENCE: Duration = Duration::from_secs(3);
+/// The time between two checks while time alone changes the rules.
+const TICK: Duration = Duration::from_millis(census::LINGERS_MS / 4);
+
+/// Why a new pod has no rules yet. It stays closed until it has.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum NotAdmitted {
+    #[error("the Kubernetes API has not told overlayd of the pod yet")]
+    Unknown,
+    #[error("overlayd cannot set the pod's rules: see its log")]
+    NoRules,
+}
+
+/// The separation of one network's applications. Its rules stay in the kernel when this is dropped.
+#[derive(Clone)]
+pub(crate) struct Separation(Arc<Shared>);
+
+struct Shared {
+    keeper: Arc<Mutex<Keeper>>,
+    watched: Option<Arc<Watched>>,
+    /// Asks for a check.
+    wake: Notify,
+    /// Asks for the entries of given-up addresses to be deleted.
+    sweep: Notify,
+    /// As of the last check.
+    summary: watch::Sender<Option<Separating>>,
+}
+
+impl Separation {
+    /// Follows what the flags ask for. Nothing is written before [`Self::configure`].
+    pub(crate) fn start(
+        config: &Config,
+        names: Option<&Names>,
+        api: Option<Client>,
+        tasks: &mut JoinSet<()>,
+    ) -> Self {
+        let api = api.filter(|_| config.kube.as_ref().is_some_and(|kube| kube.enforces_policies));
+        let watched = api.as_ref().map(|_| Arc::new(Watched::default()));
+        let source = match (&watched, names) {
+            (Some(watched), _) => Source::Pods(Arc::clone(watched)),
+            (None, Some(names)) => Source::Containers(Box::new(Containers::new(
+                names.subscribe(),
+                config.beside("separation.json"),
+            ))),
+            (None, None) => Source::Nowhere,
+        };
+        let (keeper, summary) = (Arc::new(Mutex::new(Keeper::new(source))), watch::Sender::new(None));
+        let this =
+            Self(Arc::new(Shared { keeper, watched, wake: Notify::new(), sweep: Notify::new(), summary }));
+        if let Some((watched, api)) = this.0.watched.clone().zip(api) {
+            tasks.spawn(this.clone().wake_at(watched.changes.subscribe()));
+            tasks.spawn(async move { watched.follow(&api).await });
+        } else if let Some((list, table)) = names.map(Names::subscribe) {
+            tasks.spawn(this.clone().wake_at(list));
+            tasks.spawn(this.clone().wake_at(table));
+        } else {
+            return this;
+        }
+        let wiring =
+            WiringChanges::open().inspect_err(|error| debug!("new ports are found late: {error}")).ok();
+        let checks = Checks {
+            separation: this.clone(),
+            wiring,
+            rested: Instant::now(),
+            is_waiting: false,
+            has_cause: false,
+            has_new_wiring: false,
+        };
+        tasks.spawn(reconciler::keep(checks, config.iptables_resync));
+        tasks.spawn(this.clone().sweep());
+        this
+    }
+
+    /// Sets the rules for the subnets of this `subnet.env`, if it has them all.
+    pub(crate) async fn configure(&self, network: &NetworkConfig, subnet_env: &str) {
+        let networks: Vec<_> = network.networks().collect();
+        let own = networks.iter().map(|it| Previous::of(it.family(), subnet_env).subnet).collect();
+        let Some(own) = own else { return };
+        let backend = &network.backend;
+        let mut tunnels: Vec<_> = networks
+            .iter()
+            .filter(|_| !backend.is_encrypted())
+            .map(|it| backend.wrapping(it.family()))
+            .collect();
+        tunnels.dedup();
+        let scope = Scope { vni: backend.vni(), networks, own, tunnels, is_isolated: network.is_isolated };
+        self.with(move |keeper| {
+            keeper.configure(scope);
+            keeper.check();
+        })
+        .await;
+    }
+
+    /// Follows the other hosts' addresses on the underlay, from which they connect where there is no tunnel.
+    pub(crate) async fn follow_hosts(
+        self,
+        family: Family,
+        mut targets: watch::Receiver<Option<Vec<ProbeTarget>>>,
+    ) {
+        loop {
+            let peers = targets
+                .borrow_and_update()
+                .iter()
+                .flatten()
+                .filter(|it| it.skip.is_none())
+                .map(|it| it.public_ip)
+                .collect();
+            let mut keeper = self.0.keeper.lock().await;
+            let Source::Containers(containers) = &mut keeper.source else { return };
+            containers.hosts.insert(family, peers);
+            drop(keeper);
+            self.0.wake.notify_one();
+            // Thousands of hosts may join at once.
+            sleep(TICK).await;
+            if targets.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Sets the rules of a pod whose addresses the kubelet has not published yet.
+    pub(crate) async fn admit(&self, pod: NewPod) -> Result<(), NotAdmitted> {
+        let Some(watched) = &self.0.watched else { return Ok(()) };
+        let mut uid = None;
+        let is_decided = watched.until(|cluster| {
+            uid = cluster.announce(&pod);
+            uid.is_some() || cluster.has_policies() == Some(false)
+        });
+        timeout(POD_PATIENCE, is_decided).await.map_err(|_| NotAdmitted::Unknown)?;
+        let stand = self.with(move |keeper| {
+            keeper.has_new_wiring = true;
+            keeper.check();
+            uid.is_none() || keeper.rules.is_some()
+        });
+        stand.await.then_some(()).ok_or(NotAdmitted::NoRules)
+    }
+
+    pub(crate) async fn answer(&self, question: Question) -> Reply {
+        self.with(|keeper| keeper.answer(question)).await
+    }
+
+    /// As [`Keeper::refused`].
+    pub(crate) async fn refused(&self) -> [u64; 2] {
+        self.with(|keeper| keeper.refused()).await
+    }
+
+    /// `None` if the flags ask for none.
+    pub(crate) fn summary(&self) -> Option<Separating> {
+        *self.0.summary.borrow()
+    }
+
+    /// Lets the keeper work on a thread that may block.
+    async fn with<T: Default + Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut Keeper) -> T + Send + 'static,
+    ) -> T {
+        let (mut keeper, shared) = (Arc::clone(&self.0.keeper).lock_owned().await, Arc::clone(&self.0));
+        let working = spawn_blocking(move || {
+            let outcome = work(&mut keeper);
+            shared.summary.send_replace(keeper.summary());
+            if !keeper.given_up.is_empty() {
+                shared.sweep.notify_one();
+            }
+            outcome
+        });
+        working.await.unwrap_or_default()
+    }
+
+    async fn wake_at<T>(self, mut changes: watch::Receiver<T>) {
+        while changes.changed().await.is_ok() {
+            self.0.wake.notify_one();
+        }
+    }
+
+    /// Keeps an address's next holder from the datagrams of its last one. That reads all of connection tracking, so it takes at most a
+    /// tenth of the time.
+    async fn sweep(self) {
+        loop {
+            self.0.sweep.notified().await;
+            let (addresses, begin) =
+                (std::mem::take(&mut self.0.keeper.lock().await.given_up), Instant::now());
+            if let Ok(Err(error)) = spawn_blocking(move || conntrack::forget_datagrams(&addresses)).await {
+                debug!("connection tracking keeps the entries of addresses that were given up: {error}");
+            }
+            sleep(begin.elapsed() * 9).await;
+        }
+    }
+}
+
+/// Removes a network's rules, if there are any.
+///
+/// # Errors
+/// When the kernel refuses. One that cannot be asked has none.
+pub fn remove(vni: Vni) -> io::Result<()> {
+    Tables::open(vni).map_or(Ok(()), |mut tables| tables.remove())
+}
+
+struct Checks {
+    separation: Separation,
+    wiring: Option<WiringChanges>,
+    /// Until then the keeper rests, so that constant changes take at most a quarter of a processor.
+    rested: Instant,
+    is_waiting: bool,
+    /// Whether something has changed. Otherwise the next check is the periodic one.
+    has_cause: bool,
+    has_new_wiring: bool,
+}
+
+impl Subject for Checks {
+    const WISH_SPACING: Duration = Duration::from_millis(10);
+
+    async fn changed(&mut self) {
+        let wiring = async {
+            match &self.wiring {
+                Some(wiring) => wiring.next().await,
+                None => pending().await,
+            }
+        };
+        tokio::select! {
+            () = self.separation.0.wake.notified() => {}
+            () = wiring => self.has_new_wiring = true,
+            () = sleep(TICK), if self.is_waiting => {}
+        }
+        self.has_cause = true;
+    }
+
+    async fn check(&mut self, is_reported: bool) {
+        sleep_until(self.rested).await;
+        let is_periodic = !std::mem::take(&mut self.has_cause) && !is_reported;
+        let looks = std::mem::take(&mut self.has_new_wiring) || is_periodic;
+        self.wiring.iter().filter(|_| looks).for_each(WiringChanges::forget);
+        let begin = Instant::now();
+        let check = move |keeper: &mut Keeper| {
+            keeper.has_new_wiring |= looks;
+            keeper.check();
+            keeper.is_waiting()
+        };
+        self.is_waiting = self.separation.with(check).await;
+        self.rested = Instant::now() + (begin.elapsed() * 3).min(Duration::from_secs(1));
+    }
+}

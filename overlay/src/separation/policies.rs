@@ -1,0 +1,187 @@
+//! Makes [`Rules`] of the NetworkPolicies that select this host's pods. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use super::objects::{Block, Key, Labels, NumberOrName, Peer, Pod, PolicyPort, PolicySpec, Rule};
+use super::rules::{Peers, Policy, Ports, Rules, id};
+use crate::types::{Subnet, number};
+use crate::wire::cni::NewPod;
+use crate::wire::mesh::reach::Side;
+
+/// All objects of a kind, once they are listed.
+pub(super) type Listed<T> = Option<BTreeMap<Key, T>>;
+
+#[derive(Debug, Default)]
+pub(super) struct Cluster {
+    pub policies: Listed<PolicySpec>,
+    pub pods: Listed<Pod>,
+    pub namespaces: Listed<Labels>,
+    /// The addresses that the CNI plugin has given to this host's pods, with their UIDs. They count before those of the API.
+    announced: BTreeMap<Key, (String, Vec<IpAddr>)>,
+}
+
+/// By their namespaces.
+type Addressed<'a> = BTreeMap<&'a str, Vec<(IpAddr, &'a Pod)>>;
+
+impl Cluster {
+    /// Whether there are policies; `None` until that is known.
+    pub(super) fn has_policies(&self) -> Option<bool> {
+        self.policies.as_ref().map(|policies| !policies.is_empty())
+    }
+
+    pub(super) fn is_complete(&self) -> bool {
+        self.policies.is_some() && self.pods.is_some() && self.namespaces.is_some()
+    }
+
+    /// Takes the plugin's word, and returns the pod's UID. `None` while the pod or its namespace is unknown.
+    pub(super) fn announce(&mut self, new: &NewPod) -> Option<String> {
+        let key = (new.namespace.clone(), new.name.clone());
+        self.namespaces.as_ref()?.get(&(new.namespace.clone(), String::new()))?;
+        let pods = self.pods.as_ref()?;
+        let pod = pods.get(&key).filter(|pod| new.uid.is_empty() || pod.uid == new.uid)?;
+        self.announced.retain(|key, (uid, addresses)| {
+            pods.get(key).is_some_and(|pod| pod.uid == *uid)
+                && !addresses.iter().any(|it| new.addresses.contains(it))
+        });
+        self.announced.insert(key, (pod.uid.clone(), new.addresses.clone()));
+        Some(pod.uid.clone())
+    }
+
+    /// Each address with its pod. If several pods show one, the plugin's word counts, and then the youngest.
+    fn addressed(&self) -> Addressed<'_> {
+        let mut holders: BTreeMap<IpAddr, (bool, &str, &Pod)> = BTreeMap::new();
+        for (key, pod) in self.pods.iter().flatten() {
+            let announced = self.announced.get(key).filter(|(uid, _)| *uid == pod.uid).map(|it| &it.1);
+            for address in announced.unwrap_or(&pod.addresses) {
+                let rank = (announced.is_some(), &pod.created);
+                if holders
+                    .get(address)
+                    .is_none_or(|(is_announced, _, other)| (*is_announced, &other.created) < rank)
+                {
+                    holders.insert(*address, (rank.0, &key.0, pod));
+                }
+            }
+        }
+        let mut addressed = Addressed::new();
+        for (address, (_, namespace, pod)) in holders {
+            addressed.entry(namespace).or_default().push((address, pod));
+        }
+        addressed
+    }
+
+    /// Completes `rules`, which have this host's subnets.
+    pub(super) fn compile(&self, mut rules: Rules) -> Rules {
+        let all = self.addressed();
+        rules.holders = all.values().flatten().map(|(address, pod)| (*address, id(&pod.uid))).collect();
+        let mut local = all.clone();
+        for pods in local.values_mut() {
+            pods.retain(|(address, _)| rules.is_own(*address));
+        }
+        let mut compiler = Compiler { rules, namespaces: self.namespaces.as_ref(), all: &all, local: &local };
+        for ((namespace, name), spec) in self.policies.iter().flatten() {
+            let here = local.get(namespace.as_str()).into_iter().flatten();
+            let selected: Vec<IpAddr> =
+                here.filter(|it| spec.pod_selector.matches(&it.1.labels)).map(|it| it.0).collect();
+            for &side in spec.policy_types.iter().filter(|_| !selected.is_empty()) {
+                let of_side = if side == Side::Ingress { &spec.ingress } else { &spec.egress };
+                let allows = of_side.iter().flat_map(|rule| compiler.allows(rule, namespace, side)).collect();
+                let Rules { guards, policies, .. } = &mut compiler.rules;
+                for address in &selected {
+                    guards.entry((side, *address)).or_default().push(policies.len());
+                }
+                policies.push(Policy { name: format!("the NetworkPolicy {namespace}/{name}"), allows });
+            }
+        }
+        compiler.rules
+    }
+}
+
+struct Compiler<'a> {
+    rules: Rules,
+    namespaces: Option<&'a BTreeMap<Key, Labels>>,
+    all: &'a Addressed<'a>,
+    local: &'a Addressed<'a>,
+}
+
+impl Compiler<'_> {
+    /// An empty list stands for all.
+    fn allows(&mut self, rule: &Rule, namespace: &str, side: Side) -> Vec<(Peers, Ports)> {
+        let mut peers: Vec<Peers> = rule.peers.iter().flat_map(|peer| self.peers(peer, namespace)).collect();
+        peers.extend(rule.peers.is_empty().then_some(Peers::All));
+        let mut ports: Vec<Ports> = rule.ports.iter().map(|port| self.ports(port, side)).collect();
+        ports.extend(rule.ports.is_empty().then_some(Ports::All));
+        peers.into_iter().flat_map(|peers| ports.iter().map(move |ports| (peers, *ports))).collect()
+    }
+
+    fn peers(&mut self, Peer { pod_selector, namespace_selector, ip_block }: &Peer, own: &str) -> Vec<Peers> {
+        // A kind of peer that a later Kubernetes adds admits nobody.
+        if pod_selector.is_none() && namespace_selector.is_none() {
+            return ip_block.as_ref().and_then(ranges).unwrap_or_default();
+        }
+        let group = id(&(pod_selector, namespace_selector.as_ref().ok_or(own)));
+        self.rules.groups.entry(group).or_insert_with(|| {
+            let namespaces: Vec<&str> = namespace_selector.as_ref().map_or(vec![own], |selector| {
+                let all = self.namespaces.into_iter().flatten();
+                all.filter(|(_, labels)| selector.matches(labels)).map(|(key, _)| key.0.as_str()).collect()
+            });
+            let pods = namespaces.into_iter().filter_map(|namespace| self.all.get(namespace)).flatten();
+            let chosen =
+                pods.filter(|(_, pod)| pod_selector.as_ref().is_none_or(|it| it.matches(&pod.labels)));
+            chosen.map(|it| it.0).collect()
+        });
+        vec![Peers::Group(group)]
+    }
+
+    fn ports(&mut self, &PolicyPort { protocol, ref port, end_port }: &PolicyPort, side: Side) -> Ports {
+        let name = match port {
+            None => return Ports::Range(protocol, 0, u16::MAX),
+            Some(NumberOrName::Number(first)) => {
+                return Ports::Range(protocol, *first, end_port.unwrap_or(*first));
+            }
+            Some(NumberOrName::Name(name)) => name,
+        };
+        // Each server has its own number for the name.
+        let (servers, group) =
+            (if side == Side::Ingress { self.local } else { self.all }, id(&(name, protocol, side)));
+        self.rules.named_ports.entry(group).or_insert_with(|| {
+            let mut found = BTreeSet::new();
+            for (address, pod) in servers.values().flatten() {
+                let its =
+                    pod.named_ports.iter().filter(|(its, port)| its == name && port.protocol == protocol);
+                found.extend(its.map(|(_, port)| (*address, *port)));
+            }
+            found
+        });
+        Ports::Named(group)
+    }
+}
+
+/// What is left of a block without its exceptions. They narrow only this block, so they are no rules of their own.
+fn ranges(block: &Block) -> Option<Vec<Peers>> {
+    let whole = subnet(&block.cidr)?;
+    let mut holes: Vec<Subnet> = block.except.iter().map(|text| subnet(text)).collect::<Option<_>>()?;
+    holes.retain(|hole| hole.overlaps(whole));
+    holes.sort_by_key(|hole| hole.base());
+    let address = |number| whole.family().address(number);
+    let (mut ranges, mut next) = (Vec::new(), Some(number(whole.base())));
+    for hole in holes {
+        let before = next.filter(|next| *next < number(hole.base()));
+        ranges.extend(before.map(|first| Peers::Block(address(first), address(number(hole.base()) - 1))));
+        next = next.zip(number(hole.last()).checked_add(1)).map(|(next, after)| next.max(after));
+    }
+    ranges.extend(
+        next.filter(|next| *next <= number(whole.last())).map(|it| Peers::Block(address(it), whole.last())),
+    );
+    Some(ranges)
+}
+
+/// The API server keeps host bits and leading zeros, which it reads as decimal.
+fn subnet(text: &str) -> Option<Subnet> {
+    let (address, len) = text.split_once('/')?;
+    let with_zeros = || {
+        let octets: Vec<u8> = address.split('.').map(|part| part.parse().ok()).collect::<Option<_>>()?;
+        <[u8; 4]>::try_from(octets).ok().map(IpAddr::from)
+    };
+    Subnet::containing(address.parse().ok().or_else(with_zeros)?, len.parse().ok()?)
+}

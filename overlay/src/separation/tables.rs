@@ -1,0 +1,344 @@
+//! [`Rules`] as tables of nftables. The one of the family `inet` judges connections by their addresses. The one of the family `bridge` sees
+//! to it that those are true. Pure.
+//!
+//! Every packet is judged, a reply with its addresses swapped. So a change of the rules stops a running flow in both directions, without
+//! a mark and without a change to connection tracking.
+
+use std::net::IpAddr;
+
+use super::rules::{Kind, Peers, Policy, Ports, Rules, id};
+use crate::host::kernel::nftables::expression::Expression::{
+    Accept, Between, Count, Drop, Goto, GotoBy, Has, In, Is, IsUdp, Jump, NotIn, Outside, Reset, Return,
+};
+use crate::host::kernel::nftables::expression::{Expression, Field};
+use crate::host::kernel::nftables::layout::{Chain, Layout};
+use crate::host::kernel::nftables::table::Hook;
+use crate::host::kernel::stations::Stations;
+use crate::types::{Family, Octets, Subnet, Wrapping};
+use crate::wire::mesh::reach::{Protocol, Side};
+
+/// After the host's firewall, so that only packets that would have got in are counted, and before IPVS changes a reply's source.
+const PRIORITY: i32 = 20;
+/// After IPVS has taken the packets for Services. They come back with their real destination, as if from this host.
+const INPUT_PRIORITY: i32 = 120;
+/// Before `br_netfilter`.
+const BRIDGE_PRIORITY: i32 = -200;
+
+const IS_RELATED: u32 = 4;
+const IS_EXPECTED: u32 = 1;
+const HAS_DESTINATION_NAT: u32 = 0x20;
+const ARP: [u8; 2] = [8, 6];
+/// Types of ICMPv6: solicitations and advertisements of neighbours, and reports of multicast listeners.
+const NEIGHBOURS: [u8; 2] = [135, 136];
+const LISTENERS: [u8; 2] = [131, 143];
+
+/// One side's rules, for the packets of one direction.
+#[derive(Clone, Copy)]
+struct View {
+    side: Side,
+    is_reply: bool,
+}
+
+impl View {
+    fn name(self) -> String {
+        format!("{}{}", self.side, if self.is_reply { "_replies" } else { "" })
+    }
+
+    /// The fields with the addresses of the client and of the server.
+    fn ends(self, family: Family) -> [Field; 2] {
+        let [from, to] = [Field::Source(family), Field::Destination(family)];
+        if self.is_reply { [to, from] } else { [from, to] }
+    }
+
+    /// Those of the guarded end, and of the other one.
+    fn subject_and_peer(self, family: Family) -> [Field; 2] {
+        let [client, server] = self.ends(family);
+        if self.side == Side::Ingress { [server, client] } else { [client, server] }
+    }
+
+    fn port(self) -> Field {
+        if self.is_reply { Field::SourcePort } else { Field::DestinationPort }
+    }
+}
+
+fn bytes(address: IpAddr) -> Vec<u8> {
+    Octets::of(address).to_vec()
+}
+
+fn keys(family: Family, addresses: impl Iterator<Item = IpAddr>) -> impl Iterator<Item = Vec<u8>> {
+    addresses.filter(move |address| Family::of(*address) == family).map(bytes)
+}
+
+/// A set's name with its family.
+fn named(name: &str, family: Family) -> String {
+    format!("{name}_{}", if family == Family::V4 { "v4" } else { "v6" })
+}
+
+fn is_of(family: Family) -> Expression<'static> {
+    Is(Field::Family, vec![if family == Family::V4 { 2 } else { 10 }])
+}
+
+fn is_in(field: Field, subnet: Subnet) -> Expression<'static> {
+    Between(field, bytes(subnet.base()), bytes(subnet.last()))
+}
+
+fn has(field: Field, bits: u32) -> Expression<'static> {
+    Has(field, bits.to_ne_bytes().to_vec())
+}
+
+fn accept_icmpv6(chain: &mut Chain, is_ipv6: &Expression<'_>, types: [u8; 2]) {
+    for kind in types {
+        chain.rule([is_ipv6.clone(), Is(Field::Protocol, vec![58]), Is(Field::IcmpType, vec![kind]), Accept]);
+    }
+}
+
+/// The table that judges connections. Its counters have the names of the sides as their comments. `networks` are the overlay's, one
+/// for each of this host's subnets, and `tunnels` are those that believe any sender.
+pub(super) fn connections(rules: &Rules, networks: &[Subnet], tunnels: &[Wrapping]) -> Layout {
+    let mut layout = Layout::default();
+    close_tunnels(&mut layout, rules, networks, tunnels);
+    for family in rules.own.iter().map(|own| own.family()) {
+        let (from, to) = (Field::Source(family), Field::Destination(family));
+        let known = rules.local().chain(rules.spared.iter().copied());
+        layout.set(&named("known", family), &[from], keys(family, known));
+        layout.set(&named("doubted", family), &[from], keys(family, rules.doubted.iter().copied()));
+        layout.set(&named("itself", family), &[from, to], keys(family, rules.local()).map(|it| it.repeat(2)));
+    }
+    add_hooks(&mut layout, rules);
+    for &side in rules.kind.sides() {
+        add_refusals(&mut layout, rules, side);
+        for is_reply in [true, false] {
+            add_guards(&mut layout, rules, View { side, is_reply });
+        }
+    }
+    layout
+}
+
+/// A container could otherwise wrap a packet with any source, and send it to a host's end of the tunnel.
+fn close_tunnels(layout: &mut Layout, rules: &Rules, networks: &[Subnet], tunnels: &[Wrapping]) {
+    for (own, network) in rules.own.iter().zip(networks) {
+        let (family, from) = (own.family(), Field::Source(own.family()));
+        for tunnel in tunnels {
+            let is_tunnel = match tunnel {
+                Wrapping::Udp(port) => vec![IsUdp, Is(Field::DestinationPort, port.to_be_bytes().to_vec())],
+                Wrapping::IpInIp => vec![Is(Field::Protocol, vec![4])],
+                Wrapping::Bare => continue,
+            };
+            let leaves = Outside(Field::Destination(family), bytes(network.base()), bytes(network.last()));
+            let ways = [
+                ("forward", Hook::Forward, PRIORITY, vec![is_in(from, *own), leaves]),
+                ("input", Hook::Input, INPUT_PRIORITY, vec![is_in(from, *network)]),
+            ];
+            for (chain, hook, priority, way) in ways {
+                let rule = [&[is_of(family)][..], &is_tunnel, &way, &[Drop]].concat();
+                layout
+                    .hooked(chain, hook, priority)
+                    .rule(rule)
+                    .comment("a container's packet for the tunnel");
+            }
+        }
+    }
+}
+
+fn add_hooks(layout: &mut Layout, rules: &Rules) {
+    let (is_local, is_reply) =
+        (Is(Field::SourceKind, 2_u32.to_ne_bytes().to_vec()), Is(Field::Direction, vec![1]));
+    let forward = layout.hooked("forward", Hook::Forward, PRIORITY);
+    if rules.kind == Kind::Containers {
+        forward.rule([has(Field::Status, HAS_DESTINATION_NAT), Accept]).comment("a published port");
+    }
+    forward.rule([Goto("judge")]);
+    if rules.kind == Kind::Pods {
+        let output = layout.hooked("output", Hook::Output, PRIORITY);
+        output.rule([is_local.clone(), Accept]).rule([Goto("judge")]).comment("IPVS passes it on");
+        let input = layout.hooked("input", Hook::Input, INPUT_PRIORITY);
+        input.rule([is_reply, Accept]).rule([is_local, Accept]).rule([Goto("egress")]);
+    }
+    let judge = layout.chain("judge");
+    for side in rules.kind.sides() {
+        judge.rule([Jump(&side.to_string())]);
+    }
+}
+
+/// Adds the chains in which packets end that no rule allows. What must always pass is looked for only there, which spares all others.
+fn add_refusals(layout: &mut Layout, rules: &Rules, side: Side) {
+    let (name, exempt) = (side.to_string(), "exempt");
+    if !layout.has_chain(exempt) {
+        let chain = layout.chain(exempt);
+        chain.rule([has(Field::State, IS_RELATED), Accept]).rule([has(Field::Status, IS_EXPECTED), Accept]);
+        accept_icmpv6(chain, &is_of(Family::V6), NEIGHBOURS);
+        for family in rules.own.iter().map(|own| own.family()) {
+            let ends = vec![Field::Source(family), Field::Destination(family)];
+            chain.rule([is_of(family), In(ends, &named("itself", family)), Accept]);
+        }
+    }
+    let refuse = layout.chain(&format!("refuse_{side}")).rule([Jump(exempt)]);
+    // Other clients may only be too new to be known here, and TCP tries again after silence.
+    for family in rules.own.iter().map(|own| own.family()).filter(|_| rules.kind == Kind::Containers) {
+        let known = named("known", family);
+        let is_known = [is_of(family), In(vec![Field::Source(family)], &known)];
+        let is_syn = [Is(Field::Protocol, vec![Protocol::Tcp as u8]), Has(Field::TcpFlags, vec![2])];
+        refuse.rule(is_known.into_iter().chain(is_syn).chain([Count(0), Reset])).comment(&name);
+    }
+    refuse.rule([Count(0), Drop]).comment(&name);
+    layout.chain(&format!("closed_{side}")).rule([Jump(exempt)]).rule([Count(0), Drop]).comment(&name);
+}
+
+/// Adds the chain that finds an address's guard, and the guards' chains. A packet that returns from them is allowed.
+fn add_guards(layout: &mut Layout, rules: &Rules, view: View) {
+    let (name, closed) = (view.name(), format!("closed_{}", view.side));
+    if !view.is_reply {
+        let replies = View { is_reply: true, ..view }.name();
+        layout.chain(&name).rule([Is(Field::Direction, vec![1]), Goto(&replies)]);
+    }
+    for own in &rules.own {
+        let (family, mut chains) = (own.family(), Vec::new());
+        let all = Subnet::all(family);
+        for ((_, address), guard) in rules.guards.range((view.side, all.base())..=(view.side, all.last())) {
+            let policies: Vec<&Policy> = guard.iter().map(|place| &rules.policies[*place]).collect();
+            let chain = named(&format!("{name}_{:x}", id(&policies)), family);
+            if !layout.has_chain(&chain) {
+                for policy in policies {
+                    add_policy(layout, rules, (&chain, view, family), policy);
+                }
+                layout.chain(&chain).rule([Goto(&format!("refuse_{}", view.side))]);
+            }
+            chains.push((bytes(*address), chain));
+        }
+        let ([subject, _], map) = (view.subject_and_peer(family), named(&name, family));
+        layout.map(&map, subject, chains);
+        let chain = layout.chain(&name);
+        chain.rule([is_of(family), GotoBy(subject, &map)]);
+        if rules.closes_unknown {
+            let known = named("known", family);
+            chain.rule([is_of(family), is_in(subject, *own), NotIn(vec![subject], &known), Goto(&closed)]);
+        } else {
+            chain.rule([is_of(family), In(vec![subject], &named("doubted", family)), Goto(&closed)]);
+        }
+    }
+}
+
+fn add_policy(
+    layout: &mut Layout,
+    rules: &Rules,
+    (chain, view, family): (&str, View, Family),
+    policy: &Policy,
+) {
+    let ([_, peer], [_, server]) = (view.subject_and_peer(family), view.ends(family));
+    for (peers, ports) in &policy.allows {
+        let (mut rule, group, named_port) =
+            (vec![is_of(family)], set_of("peers", peers, family), set_of("ports", ports, family));
+        match *peers {
+            Peers::All => {}
+            Peers::Group(id) => {
+                layout.set(&group, &[Field::Source(family)], keys(family, rules.groups[&id].iter().copied()));
+                rule.push(In(vec![peer], &group));
+            }
+            Peers::Block(first, _) if Family::of(first) != family => continue,
+            Peers::Block(first, last) => rule.push(Between(peer, bytes(first), bytes(last))),
+        }
+        match *ports {
+            Ports::All => {}
+            Ports::Range(protocol, first, last) => rule.extend([
+                Is(Field::Protocol, vec![protocol as u8]),
+                Between(view.port(), first.to_be_bytes().to_vec(), last.to_be_bytes().to_vec()),
+            ]),
+            Ports::Named(id) => {
+                let key = vec![server, Field::Protocol, view.port()];
+                let of_family = rules.named_ports[&id].iter().filter(|it| Family::of(it.0) == family);
+                let elements = of_family.map(|(address, port)| {
+                    let [high, low] = port.number.to_be_bytes();
+                    [&bytes(*address)[..], &[port.protocol as u8, 0, 0, 0, high, low, 0, 0]].concat()
+                });
+                layout.set(&named_port, &key, elements);
+                rule.push(In(key, &named_port));
+            }
+        }
+        layout.chain(chain).rule(rule.into_iter().chain([Return])).comment(&policy.name);
+    }
+}
+
+fn set_of(kind: &str, what: &impl std::hash::Hash, family: Family) -> String {
+    named(&format!("{kind}_{:x}", id(what)), family)
+}
+
+fn port_key(name: impl AsRef<str>) -> Vec<u8> {
+    name.as_ref().bytes().chain(std::iter::repeat(0)).take(16).collect()
+}
+
+/// The table that ties containers' addresses to their ports.
+pub(super) fn ports(rules: &Rules, networks: &[Subnet], stations: &Stations) -> Layout {
+    let mut layout = Layout::default();
+    let bound = || rules.local().filter_map(|address| Some((address, stations.by_address.get(&address)?)));
+    layout.set("ports", &[Field::Arrives], stations.ports.iter().map(port_key));
+    let is_guarded = |side, address| rules.guards.contains_key(&(side, address));
+    for (name, side, port) in
+        [("guarded", Side::Ingress, Field::Leaves), ("confined", Side::Egress, Field::Arrives)]
+    {
+        let with_guard = bound().filter(|(address, _)| is_guarded(side, *address));
+        layout.set(name, &[Field::Arrives], with_guard.flat_map(|it| &it.1.ports).map(port_key));
+        // Only what the other table judges gets through: no link-local address, broadcast or VLAN tag.
+        let chain = layout.chain(name);
+        for family in rules.own.iter().map(|own| own.family()) {
+            let address =
+                if side == Side::Ingress { Field::Destination(family) } else { Field::Source(family) };
+            chain.rule([
+                Is(Field::FrameType, ether_type(family)),
+                In(vec![port, address], &named("bound", family)),
+                Accept,
+            ]);
+        }
+        chain.rule([Is(Field::FrameType, ARP.to_vec()), Accept]);
+        let is_ipv6 = Is(Field::FrameType, ether_type(Family::V6));
+        accept_icmpv6(chain, &is_ipv6, NEIGHBOURS);
+        if side == Side::Egress {
+            accept_icmpv6(chain, &is_ipv6, LISTENERS);
+        }
+        chain.rule([Drop]);
+    }
+    for (own, network) in rules.own.iter().zip(networks) {
+        let family = own.family();
+        let (from, claimed, tied) = (Field::Source(family), named("claimed", family), named("bound", family));
+        layout.set(&claimed, &[from], keys(family, bound().map(|it| it.0)));
+        let pairs = bound().filter(|it| Family::of(it.0) == family).flat_map(|(address, station)| {
+            station
+                .ports
+                .iter()
+                .chain(&station.other_ports)
+                .map(move |port| [port_key(port), bytes(address)].concat())
+        });
+        layout.set(&tied, &[Field::Arrives, from], pairs);
+        let is_ip = Is(Field::PacketType, ether_type(family));
+        let strays = |port, address| [In(vec![address], &claimed), NotIn(vec![port, address], &tied), Drop];
+        let leaving = layout.hooked("postrouting", Hook::Postrouting, BRIDGE_PRIORITY);
+        leaving.rule([is_ip.clone()].into_iter().chain(strays(Field::Leaves, Field::Destination(family))));
+        let arriving = layout.hooked("prerouting", Hook::Prerouting, BRIDGE_PRIORITY);
+        arriving
+            .rule([is_ip.clone()].into_iter().chain(strays(Field::Arrives, from)))
+            .comment("a neighbour's address");
+        if family == Family::V4 {
+            arriving.rule(
+                [Is(Field::PacketType, ARP.to_vec())]
+                    .into_iter()
+                    .chain(strays(Field::Arrives, Field::ArpSender)),
+            );
+        }
+        let is_foreign = [is_in(from, *network), Outside(from, bytes(own.base()), bytes(own.last()))];
+        let from_port = [is_ip, In(vec![Field::Arrives], "ports")];
+        arriving
+            .rule(from_port.into_iter().chain(is_foreign).chain([Drop]))
+            .comment("another host's address");
+    }
+    layout.chain("prerouting").rule([In(vec![Field::Arrives], "confined"), Goto("confined")]);
+    let forward = layout.hooked("forward", Hook::Forward, BRIDGE_PRIORITY);
+    forward.rule([In(vec![Field::Leaves], "guarded"), Goto("guarded")]);
+    if rules.closes_unknown {
+        let is_new = [In(vec![Field::Arrives], "ports"), NotIn(vec![Field::Leaves], "ports")];
+        forward.rule(is_new.into_iter().chain([Goto("guarded")])).comment("a new port");
+    }
+    layout
+}
+
+fn ether_type(family: Family) -> Vec<u8> {
+    if family == Family::V4 { vec![8, 0] } else { vec![0x86, 0xdd] }
+}

@@ -1,0 +1,295 @@
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use proptest::prelude::*;
+use serde_json::{Value, json};
+
+use super::census::{Census, Moment};
+use super::labels::{self, InvalidLabel};
+use super::objects::{Kept, Key, Namespace, NetworkPolicy, WholePod};
+use super::policies::Cluster;
+use super::rules::{Kind, Rules};
+use crate::names::HostContainers;
+use crate::names::containers::{Container, Label, List, Runtime, Text};
+use crate::types::Subnet;
+use crate::wire::cni::NewPod;
+use crate::wire::mesh::reach::Flow;
+
+/// `1.2` is 10.0.1.2, and this host has 10.0.1.0/24.
+fn ip(short: &str) -> IpAddr {
+    short.parse().or_else(|_| format!("10.0.{short}").parse()).unwrap()
+}
+
+fn subnet(host: u8) -> Subnet {
+    format!("10.0.{host}.0/24").parse().unwrap()
+}
+
+fn passes(rules: &Rules, client: &str, server: &str, port: &str) -> bool {
+    let flow = Flow { client: ip(client), server: ip(server), port: port.parse().unwrap() };
+    rules.judge(flow).iter().all(|decision| decision.is_allowed)
+}
+
+/// `name` is `SERVICE.PROJECT`, or that of a container without a project.
+fn container(name: &str, address: &str, allow: Option<&str>) -> Container {
+    let compose =
+        name.split_once('.').map(|(service, project)| json!({"project": project, "service": service}));
+    let (name, networks) = (name.replace('.', "-"), json!([{"name": "weft", "addresses": [ip(address)]}]));
+    let fields = json!({"id": name, "name": name, "runtime": "docker", "compose": compose, "allow": allow, "networks": networks});
+    serde_json::from_value(fields).unwrap()
+}
+
+fn host(number: u8, containers: Option<&[Container]>) -> HostContainers {
+    let list = containers.map(|it| List::new(it.to_vec(), Vec::new()));
+    HostContainers { subnet: subnet(number), ipv6: None, hostname: Text::lossy("host"), list }
+}
+
+fn by_labels(census: &Census, is_isolated: bool) -> Rules {
+    let rules = Rules { own: vec![subnet(1)], closes_unknown: is_isolated, ..Rules::default() };
+    labels::compile(rules, census, &BTreeSet::from([ip("2.0")]))
+}
+
+#[test]
+fn a_label_admits_projects_services_containers_and_hosts_at_its_ports() {
+    let mut census = Census::default();
+    let label = "Shop, traefik.edge:8080, backup:5000-5001/udp, hosts:22, *:443,";
+    census.take(
+        &host(1, Some(&[container("db.shop", "1.2", Some(label)), container("db.blog", "1.3", None)])),
+        0,
+    );
+    let others = [
+        ("web.shop", "2.2"),
+        ("traefik.edge", "2.3"),
+        ("cron.edge", "2.4"),
+        ("backup", "2.5"),
+        ("blog", "2.6"),
+        ("web.blog", "2.7"),
+    ];
+    census.take(&host(2, Some(&others.map(|(name, address)| container(name, address, None)))), 0);
+    let (rules, isolated) = (by_labels(&census, false), by_labels(&census, true));
+    for (client, allowed, refused) in [
+        ("2.2", &["1", "9/sctp"][..], &[][..]),
+        ("2.3", &["8080"], &["8080/udp", "8081"]),
+        ("2.4", &["443"], &["8080"]),
+        ("2.5", &["5000/udp", "5001/udp"], &["5000", "5002/udp"]),
+        ("2.0", &["22"], &["23"]),
+    ] {
+        for rules in [&rules, &isolated] {
+            assert!(allowed.iter().all(|port| passes(rules, client, "1.2", port)), "{client}");
+            assert!(!refused.iter().any(|port| passes(rules, client, "1.2", port)), "{client}");
+        }
+    }
+    // Without a label; a container with the project's name is not of it. Then an unknown address here, and one elsewhere.
+    for (client, server, is_kept) in [
+        ("2.7", "1.3", true),
+        ("2.6", "1.3", false),
+        ("1.3", "2.5", false),
+        ("2.2", "1.9", false),
+        ("1.3", "3.2", true),
+    ] {
+        assert!(passes(&rules, client, server, "80"));
+        assert_eq!(passes(&isolated, client, server, "80"), is_kept, "{client} to {server}");
+    }
+}
+
+#[test]
+fn a_label_that_cannot_be_read_closes_its_container_and_is_named() {
+    let long = "shop,".repeat(500);
+    for wrong in [
+        "shop web",
+        "shop:",
+        "shop:0",
+        "shop:80/icmp",
+        "shop:9-8",
+        "shop;blog",
+        "sh\u{f6}p",
+        "10.0.2.2",
+        "[shop]",
+        &long,
+    ] {
+        let mut census = Census::default();
+        let label = format!("blog, {wrong}");
+        census.take(
+            &host(1, Some(&[container("db", "1.2", Some(&label)), container("web.blog", "1.3", None)])),
+            0,
+        );
+        assert!(!passes(&by_labels(&census, false), "1.3", "1.2", "80"), "{wrong}");
+        assert_eq!(labels::faults(census.entries(), &census)[0].len(), 1, "{wrong}");
+    }
+    assert_eq!(labels::parse(&Label::from(long)), Err(InvalidLabel::TooLong));
+    let mut census = Census::default();
+    census.take(
+        &host(
+            1,
+            Some(&[container("db.shop", "1.2", Some("web, later")), container("web.shop", "1.3", None)]),
+        ),
+        0,
+    );
+    let [_, unmatched] = labels::faults(census.entries(), &census);
+    assert!(matches!(&unmatched[..], [line] if line.ends_with("write web.shop")), "{unmatched:?}");
+}
+
+#[test]
+fn a_client_outlasts_its_hosts_list_but_not_its_address() {
+    let (mut census, web) = (Census::default(), [container("web.shop", "2.2", None)]);
+    census.take(&host(1, Some(&[container("db.shop", "1.2", Some("shop"))])), 0);
+    let mut unreachable = host(2, Some(&[]));
+    unreachable.list.as_mut().unwrap().unreachable.push(Runtime::Docker);
+    for (said, now_ms, is_admitted) in [
+        (host(2, Some(&web)), 0, true),
+        (host(2, None), 60_000, true),
+        (unreachable, 120_000, true),
+        (host(2, Some(&[])), 180_000, true),
+        (host(2, Some(&[])), 181_000, false),
+        (host(2, Some(&web)), 182_000, true),
+        (host(2, Some(&[container("web.blog", "2.2", None)])), 182_001, false),
+    ] {
+        census.take(&said, now_ms);
+        // As after a restart.
+        let saved: Census = serde_json::from_str(&json!(census.worth_saving(subnet(1))).to_string()).unwrap();
+        assert!(saved.0.contains_key(&subnet(2)) || ![60_000, 120_000].contains(&now_ms));
+        assert_eq!(passes(&by_labels(&census, false), "2.2", "1.2", "80"), is_admitted, "at {now_ms}");
+    }
+}
+
+#[test]
+fn an_address_at_another_port_counts_only_after_a_new_list() {
+    let (mut census, both) =
+        (Census::default(), [container("db.shop", "1.2", Some("shop")), container("web.shop", "1.3", None)]);
+    for (list, station, lists, is_admitted) in [
+        (Some(&both[..]), 7, 1, true),
+        (Some(&both), 8, 1, false),
+        (Some(&both), 8, 1, false),
+        (Some(&both), 8, 2, true),
+        (None, 8, 3, true),
+        (None, 9, 3, false),
+        (None, 9, 4, false),
+    ] {
+        census.take(&host(1, list), 0);
+        census.compare(
+            subnet(1),
+            |address| Some(if address == ip("1.3") { station } else { 1 }),
+            Moment { ms: 0, lists },
+        );
+        assert_eq!(passes(&by_labels(&census, false), "1.3", "1.2", "80"), is_admitted, "{station} {lists}");
+    }
+}
+
+fn listed<T: Kept>(objects: impl IntoIterator<Item = Value>) -> BTreeMap<Key, T::Value> {
+    let split = objects.into_iter().map(|object| serde_json::from_value::<T>(object).unwrap().split());
+    split.filter_map(|(key, value)| Some((key, value?))).collect()
+}
+
+/// `name` is `NAMESPACE/APP`. The port `http` is 8000 and the last number of its address.
+fn pod(name: &str, address: &str) -> Value {
+    let (namespace, app) = name.split_once('/').unwrap();
+    let ports = json!([{"name": "http", "containerPort": 8000 + address.rsplit('.').next().unwrap().parse::<u16>().unwrap()}]);
+    json!({
+        "metadata": {"namespace": namespace, "name": app, "uid": name, "labels": {"app": app}},
+        "spec": {"containers": null, "initContainers": [{"restartPolicy": "Always", "ports": ports}]},
+        "status": {"podIPs": [{"ip": ip(address)}]},
+    })
+}
+
+/// With one policy, in the namespace `shop`.
+fn cluster(spec: &Value) -> Cluster {
+    let mut finished = pod("shop/job", "2.4");
+    finished["status"]["phase"] = "Succeeded".into();
+    let pods = [pod("shop/db", "1.2"), pod("shop/web", "2.2"), pod("blog/web", "2.3"), finished];
+    let mut cluster = Cluster::default();
+    cluster.pods = Some(listed::<WholePod>(pods));
+    cluster.namespaces = Some(listed::<Namespace>(
+        ["shop", "blog"].map(|it| json!({"metadata": {"name": it, "labels": {it: ""}}})),
+    ));
+    cluster.policies = Some(listed::<NetworkPolicy>([
+        json!({"metadata": {"namespace": "shop", "name": "one"}, "spec": spec}),
+    ]));
+    cluster
+}
+
+fn by_policies(cluster: &Cluster) -> Rules {
+    cluster.compile(Rules {
+        kind: Kind::Pods,
+        own: vec![subnet(1)],
+        closes_unknown: true,
+        ..Rules::default()
+    })
+}
+
+#[test]
+fn peers_and_ports_mean_what_kubernetes_says() {
+    let web = json!({"matchLabels": {"app": "web"}});
+    let not_shop = json!({"matchExpressions": [{"key": "shop", "operator": "NotIn", "values": [""]}]});
+    for (rule, clients) in [
+        (json!({}), &["2.2", "2.3", "2.4"][..]),
+        (json!({"from": [{"podSelector": {}}]}), &["2.2"]),
+        (json!({"from": [{"namespaceSelector": {}}]}), &["2.2", "2.3"]),
+        (json!({"from": [{"podSelector": web, "namespaceSelector": not_shop}]}), &["2.3"]),
+        (json!({"from": [{"podSelector": {"matchLabels": {"app": "nobody"}}}, {"later": {}}]}), &[]),
+        (json!({"from": [{"ipBlock": {"cidr": "010.0.2.5/24", "except": ["10.0.2.2/31"]}}]}), &["2.4"]),
+        (json!({"from": [{"ipBlock": {"cidr": "::/0"}}]}), &[]),
+        (json!({"ports": [{"protocol": "SCTP"}, {"port": "none"}, {"port": 8000, "endPort": 8001}]}), &[]),
+        (json!({"ports": [{"port": "http"}], "from": [{"podSelector": web}]}), &["2.2"]),
+    ] {
+        let rules =
+            by_policies(&cluster(&json!({"policyTypes": ["Ingress"], "ingress": [rule], "egress": []})));
+        let admitted: Vec<&str> =
+            ["2.2", "2.3", "2.4"].into_iter().filter(|it| passes(&rules, it, "1.2", "8002")).collect();
+        assert_eq!(admitted, clients, "{rule}");
+        assert!(passes(&rules, "1.2", "2.3", "80") && passes(&rules, "1.2", "1.2", "80"));
+    }
+    let rules =
+        by_policies(&cluster(&json!({"policyTypes": ["Egress"], "egress": [{"ports": [{"port": "http"}]}]})));
+    assert!(
+        passes(&rules, "1.2", "2.3", "8003")
+            && !passes(&rules, "1.2", "2.3", "8002")
+            && passes(&rules, "2.3", "1.2", "1")
+    );
+}
+
+#[test]
+fn a_pod_is_closed_until_it_is_known_and_the_plugins_word_counts_before_the_apis() {
+    let mut cluster =
+        cluster(&json!({"podSelector": {"matchLabels": {"app": "db"}}, "policyTypes": ["Ingress"]}));
+    let before = by_policies(&cluster);
+    assert!(
+        !passes(&before, "2.2", "1.9", "80")
+            && !passes(&before, "1.9", "2.2", "80")
+            && !passes(&before, "2.2", "1.2", "80")
+    );
+    let new = NewPod {
+        namespace: "blog".into(),
+        name: "web".into(),
+        uid: String::new(),
+        addresses: vec![ip("1.2")],
+    };
+    assert_eq!(cluster.announce(&NewPod { uid: "its successor".into(), ..new.clone() }), None);
+    assert!(cluster.announce(&NewPod::parse(new.request().split_once('?').unwrap().1).unwrap()).is_some());
+    let after = by_policies(&cluster);
+    assert!(passes(&after, "2.2", "1.2", "80"));
+    assert_eq!(after.given_up_since(&before).collect::<Vec<_>>(), [ip("1.2"), ip("2.3")]);
+}
+
+proptest! {
+    #[test]
+    fn a_block_has_all_its_addresses_but_the_exceptions(
+        blocks in prop::collection::vec((any::<u8>(), 0..=8_u8), 1..6),
+        family in prop::sample::select(&[("255.255.255.", 24), ("ffff:ffff:ffff:ffff:ffff:ffff:255.255.255.", 120), ("0.0.0.", 24)][..]),
+    ) {
+        let (start, bits) = family;
+        let address = |last: u8| format!("{start}{last}");
+        let texts: Vec<String> = blocks.iter().map(|(last, len)| format!("{}/{}", address(*last), bits + len)).collect();
+        let from = json!([{"ipBlock": {"cidr": texts[0], "except": texts[1..]}}]);
+        let rules = by_policies(&cluster(&json!({"policyTypes": ["Ingress"], "ingress": [{"from": from}]})));
+        for last in 0..=u8::MAX {
+            let has = |(base, len): &(u8, u8)| u16::from(base ^ last) >> (8 - len) == 0;
+            prop_assert_eq!(passes(&rules, &address(last), "1.2", "80"), has(&blocks[0]) && !blocks[1..].iter().any(has));
+        }
+    }
+
+    #[test]
+    fn any_label_is_printable_and_is_read_or_refused(text in "[a-z0-9*,:/. \\-\u{1b}\u{e9}]{0,30}") {
+        let label = Label::from(text);
+        prop_assert!(label.as_str().bytes().all(|byte| (b' '..=b'~').contains(&byte)));
+        prop_assert!(labels::parse(&label).is_err() || !label.as_str().contains('?'));
+    }
+}

@@ -1,0 +1,334 @@
+//! The label `weft.allow` and `Isolate`, with real packets: overlayd with lists of containers that the test writes.
+
+#![expect(clippy::disallowed_methods, reason = "times real datagrams")]
+
+use std::io::ErrorKind;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use overlay::api::containers::{List, Writer};
+use serde_json::json;
+use weft_tests::command::{self, Output};
+use weft_tests::fabric::{Container, Fabric, HOSTS, ROUTER};
+use weft_tests::flows::Path;
+use weft_tests::flows::connection::Connection;
+use weft_tests::flows::stamped::{Stamped, arrive};
+use weft_tests::nodes::{Node, Overlay};
+use weft_tests::ns::Namespace;
+use weft_tests::programs;
+use weft_tests::scene::{A, B, DUAL_STACK, HOST_GW, VXLAN, WIREGUARD};
+use weft_tests::shortcut::{in_a_second, received_by, sent_by, wait_taken};
+use weft_tests::wait::{PATIENCE, wait_for};
+
+/// How long a connection is tried that is to fail. The same one has worked before, or does afterwards.
+const SILENCE: Duration = Duration::from_millis(500);
+const TABLE: &str = "inet overlayd-separation-1";
+
+/// Host `A` has `db.shop`, `web.shop` and `web.blog`; host `B` the same two `web`.
+struct Scene<'f> {
+    nodes: Vec<Node<'f>>,
+    lists: Vec<Option<Writer>>,
+    boxes: [Vec<Container>; 2],
+    overlay: Overlay<'f>,
+    fabric: &'f Fabric,
+}
+
+fn path<'a>(from: &'a Container, to: &'a Container) -> Path<'a> {
+    Path { from: &from.ns, to: &to.ns, address: to.address.into() }
+}
+
+fn addresses(container: &Container) -> impl Iterator<Item = IpAddr> + use<> {
+    [container.address.into()].into_iter().chain(container.ipv6.map(IpAddr::from))
+}
+
+fn connect(from: &Namespace, to: &Namespace, target: SocketAddr) -> Result<std::io::Result<()>> {
+    let _listener = to.enter(|| TcpListener::bind(target))??;
+    from.enter(|| TcpStream::connect_timeout(&target, SILENCE).map(drop))
+}
+
+/// Waits until it is so in both families.
+fn reaches(from: &Namespace, to: &Container, port: u16, is_expected: bool) -> Result<()> {
+    addresses(to).try_for_each(|address| {
+        wait_for(&format!("{} to {address}, port {port}: {is_expected}", from.name()), PATIENCE, || {
+            let outcome = connect(from, &to.ns, (address, port).into())?;
+            ensure!(outcome.is_ok() == is_expected, "{outcome:?}");
+            Ok(())
+        })
+    })
+}
+
+/// Whether a datagram arrives that `from` sends with this source. A container needs only `NET_RAW` for that.
+fn arrives(from: &Namespace, source: IpAddr, to: &Namespace, target: &str) -> Result<bool> {
+    let receiver = to.enter(|| UdpSocket::bind("[::]:7000"))??;
+    receiver.set_read_timeout(Some(SILENCE))?;
+    let script = "import socket, sys
+target = socket.getaddrinfo(sys.argv[2], 7000, type=socket.SOCK_DGRAM)[0]
+sender = socket.socket(target[0], socket.SOCK_DGRAM)
+sender.setsockopt(socket.SOL_IP, socket.IP_TRANSPARENT, 1)
+sender.bind((sys.argv[1], 0))
+sender.sendto(b'x', target[4])";
+    command::run(from.command("python3")?.args(["-c", script, &source.to_string(), target]))?.ok()?;
+    Ok(receiver.recv(&mut [0; 8]).is_ok())
+}
+
+impl<'f> Scene<'f> {
+    fn new(fabric: &'f Fabric, backend: &str) -> Result<Self> {
+        fabric.add_ipv6()?;
+        let overlay = Overlay::new(fabric, &DUAL_STACK.replace(VXLAN, backend))?;
+        let mut scene =
+            Self { nodes: Vec::new(), lists: Vec::new(), boxes: Default::default(), overlay, fabric };
+        for host in [A, B] {
+            // As with Docker 28, which leaves bridged packets alone.
+            for tables in ["iptables", "ip6tables"] {
+                fabric.hosts[host].ns.sysctl(&format!("net/bridge/bridge-nf-call-{tables}"), "0")?;
+            }
+            let file = scene.overlay.file(&format!("list-{host}"));
+            scene.lists.push(Some(Writer::new(&file)?));
+            scene.list(host, None)?;
+            let saved =
+                format!("-saved-subnet-file={}", scene.overlay.file(&format!("saved-{host}.env")).display());
+            let list = format!("-containers-file={}", file.display());
+            let node = scene
+                .overlay
+                .node(host, &["-names", "-datapath=rust", "-healthz-port=8081", &list, &saved])?;
+            scene.boxes[host].push(node.container("first")?);
+            scene.nodes.push(node);
+            (0..2 - host).try_for_each(|_| scene.add(host))?;
+            scene.list(host, None)?;
+        }
+        Ok(scene)
+    }
+
+    fn add(&mut self, host: usize) -> Result<()> {
+        let last = self.boxes[host].last().context("a first container")?;
+        let next =
+            self.fabric.hosts[host].add_neighbour_at(&self.boxes[host][0], last.address.octets()[3] - 1)?;
+        self.boxes[host].push(next);
+        Ok(())
+    }
+
+    /// Writes a host's list, in which the first container has this label.
+    fn list(&mut self, host: usize, label: Option<&str>) -> Result<()> {
+        let names = &[("db", "shop"), ("web", "shop"), ("web", "blog")][host..];
+        let describe = |(place, ((service, project), container)): (usize, (&(&str, &str), &Container))| {
+            let name = format!("{project}-{service}-{host}");
+            serde_json::from_value(json!({
+                "id": name, "name": name, "runtime": "docker", "allow": label.filter(|_| place == 0),
+                "compose": {"project": project, "service": service, "replica": 1},
+                "networks": [{"name": "weft", "addresses": addresses(container).collect::<Vec<_>>()}],
+            }))
+        };
+        let containers =
+            names.iter().zip(&self.boxes[host]).enumerate().map(describe).collect::<Result<_, _>>()?;
+        Ok(self.lists[host].as_mut().context("no writer")?.write(&List::new(containers, Vec::new()))?)
+    }
+
+    fn db(&self) -> &Container {
+        &self.boxes[A][0]
+    }
+
+    /// `web.shop` and `web.blog` of a host.
+    fn clients(&self, host: usize) -> [&Container; 2] {
+        [&self.boxes[host][1 - host], &self.boxes[host][2 - host]]
+    }
+
+    fn only_shop_gets_in(&self) -> Result<()> {
+        [A, B].map(|host| self.clients(host)).into_iter().try_for_each(|[shop, blog]| {
+            reaches(&blog.ns, self.db(), 5432, false)?;
+            reaches(&shop.ns, self.db(), 5432, true)
+        })
+    }
+
+    fn cli(&self, words: &str) -> Result<Output> {
+        let mut cli = self.fabric.outside.command(programs::ours("cli")?)?;
+        command::run(cli.env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379")).args(words.split(' ')))
+    }
+
+    fn says(&self, words: &str, code: i32, text: &str) -> Result<()> {
+        wait_for(words, PATIENCE, || {
+            let said = self.cli(words)?;
+            ensure!(said.code == Some(code) && said.stdout.contains(text), "no `{text}` in {said}");
+            Ok(())
+        })
+    }
+}
+
+#[test]
+fn a_label_holds_with_every_backend_and_keeps_the_shortcut() -> Result<()> {
+    for backend in [VXLAN, HOST_GW, WIREGUARD] {
+        let fabric = Fabric::new(&HOSTS[..2])?;
+        let mut scene = Scene::new(&fabric, backend)?;
+        reaches(&scene.clients(B)[1].ns, scene.db(), 5432, true)?;
+        ensure!(
+            !fabric.hosts[A].ns.run("nft", "list tables")?.ok()?.contains(TABLE),
+            "a table without any label"
+        );
+        let strangers = [A, B].map(|host| Stamped::start(path(scene.clients(host)[1], scene.db())));
+        let strangers = strangers.into_iter().collect::<Result<Vec<_>>>()?;
+        let allowed = [Stamped::start(path(scene.clients(B)[0], scene.db()))?];
+        wait_taken(&[sent_by(&scene.nodes[B]), received_by(&scene.nodes[A])], || {
+            arrive(&allowed).and_then(|()| arrive(&strangers))
+        })?;
+
+        let before = Instant::now();
+        scene.list(A, Some("shop, web.blog:8080, hosts:22"))?;
+        scene.only_shop_gets_in().context(backend)?;
+        strangers.iter().try_for_each(|flow| flow.is_stopped_after(in_a_second()))?;
+        drop(strangers);
+        allowed[0].is_whole_since(before)?;
+        wait_taken(&[sent_by(&scene.nodes[B]), received_by(&scene.nodes[A])], || arrive(&allowed))?;
+        reaches(&scene.clients(B)[1].ns, scene.db(), 8080, true)?;
+        reaches(&scene.db().ns, scene.clients(B)[1], 80, true)?;
+        for (host, port, is_admitted) in [(A, 5432, true), (B, 22, true), (B, 5432, false)] {
+            reaches(&fabric.hosts[host].ns, scene.db(), port, is_admitted).context(backend)?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_label_is_not_got_around_and_outlasts_what_fails() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let (mut scene, host) = (Scene::new(&fabric, VXLAN)?, &fabric.hosts[A].ns);
+    let ([shop, blog], db) = (scene.clients(A), scene.db());
+    let link_local = format!("{}%eth0", link_local(&db.ns)?);
+    let ways = [
+        (shop.address.into(), db.address.to_string()),
+        (scene.clients(B)[0].address.into(), db.address.to_string()),
+        (shop.ipv6.context("IPv6")?.into(), db.ipv6.context("IPv6")?.to_string()),
+        (IpAddr::from([0_u16; 8]), link_local),
+    ];
+    let forges = |blog: &Container, db: &Container, gets_in: bool| {
+        ways.iter().try_for_each(|(source, target)| {
+            wait_for(target, PATIENCE, || {
+                // It knows the way by its own address.
+                drop(connect(&blog.ns, &db.ns, (addresses(db).last().context("none")?, 1).into())?);
+                ensure!(
+                    arrives(&blog.ns, *source, &db.ns, target)? == gets_in,
+                    "from {source}: not {gets_in}"
+                );
+                Ok(())
+            })
+        })
+    };
+    reaches(&blog.ns, db, 5432, true)?;
+    forges(blog, db, true)?;
+    scene.list(A, Some("shop"))?;
+    scene.only_shop_gets_in()?;
+    forges(scene.clients(A)[1], scene.db(), false)?;
+    for from in [A, B] {
+        wait_for("a quick refusal", PATIENCE, || {
+            let outcome =
+                connect(&scene.clients(from)[1].ns, &scene.db().ns, (scene.db().address, 1).into())?;
+            ensure!(outcome.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused));
+            Ok(())
+        })?;
+    }
+    let db = scene.db().address;
+    for tunnel in [HOSTS[A], HOSTS[B], scene.nodes[A].env.base] {
+        let ends = [&fabric.hosts[A].ns, &fabric.hosts[B].ns];
+        let count = "add table ip t; flush table ip t; add chain ip t in { type filter hook input priority 200; }; add rule ip t in udp sport 7 counter";
+        ends.iter().try_for_each(|end| end.nft(count))?;
+        let sender = scene.clients(B)[1].ns.enter(|| UdpSocket::bind("0.0.0.0:7"))??;
+        [8472, 8471].into_iter().try_for_each(|port| sender.send_to(b"wrapped", (tunnel, port)).map(drop))?;
+        wait_for("only the datagram beside the tunnel's port", PATIENCE, || {
+            let counted = ends[0].counted("ip t")? + ends[1].counted("ip t")?;
+            ensure!(counted == 1, "{counted} at {tunnel}");
+            Ok(())
+        })?;
+    }
+    host.nft(&format!("add table ip p; add chain ip p in {{ type nat hook prerouting priority -100; }}; add rule ip p in tcp dport 81 dnat to {db}:80"))?;
+    let _published = scene.db().ns.enter(|| TcpListener::bind((db, 80)))??;
+    fabric.outside.enter(|| TcpStream::connect_timeout(&(HOSTS[A], 81).into(), PATIENCE))??;
+
+    scene.says("reach web.shop db:5432", 0, "allowed by the label weft.allow=shop")?;
+    scene.says("reach blog-web-1 db.shop:53/udp", 1, "weft.allow=\"shop, web.blog:53/udp\"")?;
+    scene.says("ping-mesh", 0, "mesh is complete")?;
+    let metrics = host.run("curl", "--silent --noproxy * http://127.0.0.1:8081/metrics")?;
+    ensure!(
+        metrics.ok()?.contains("refused_packets_total{direction=\"ingress\"} ")
+            && !metrics.stdout.contains("\"ingress\"} 0")
+    );
+
+    // A firewall is saved, flushed, and loaded.
+    let saved = host.run("nft", &format!("list table {TABLE}"))?.ok()?.to_owned()
+        + host.run("nft", "list ruleset bridge")?.ok()?;
+    Namespace::new("saved")?.nft(&saved)?;
+    host.nft("flush ruleset")?;
+    scene.only_shop_gets_in()?;
+
+    // The other host's list is lost, then the store, and both daemons start again.
+    let (flow, before) = (Stamped::start(path(scene.clients(B)[0], scene.db()))?, Instant::now());
+    scene.lists[B] = None;
+    scene.says("containers", 0, "weft-containers")?;
+    scene.overlay.store.members[0].kill9()?;
+    scene.nodes.iter_mut().try_for_each(Node::kill9)?;
+    scene.only_shop_gets_in()?;
+    // Another container has the address of `web.shop` meanwhile.
+    let (old, last) = (scene.clients(A)[0].port(), scene.clients(A)[0].address.octets()[3]);
+    host.ip(&format!("link delete {old}"))?;
+    let heir = fabric.hosts[A].add_neighbour_at(scene.db(), 100)?;
+    let address = Ipv4Addr::from_bits(db.to_bits() - 2 + u32::from(last));
+    heir.ns.ip(&format!("address add {address}/24 dev eth0"))?;
+    ensure!(!arrives(&heir.ns, address.into(), &scene.db().ns, &db.to_string())?, "the heir has got in");
+    scene.nodes.iter_mut().try_for_each(Node::spawn)?;
+    scene.overlay.store.start()?;
+    scene.says("reach shop-db-0 shop-db-0:1", 0, "allowed")?;
+    flow.is_whole_since(before)?;
+
+    scene.list(A, Some("shop blog"))?;
+    scene.says("health --strict", 1, "[label-unreadable]")?;
+    reaches(&scene.clients(B)[0].ns, scene.db(), 5432, false)?;
+    scene.list(A, None)?;
+    reaches(&scene.clients(B)[1].ns, scene.db(), 5432, true)
+}
+
+fn link_local(ns: &Namespace) -> Result<String> {
+    let shown = ns.ip("-6 -brief address show dev eth0 scope link")?;
+    Ok(shown
+        .split_whitespace()
+        .last()
+        .and_then(|it| it.split('/').next())
+        .context("no link-local address")?
+        .to_owned())
+}
+
+#[test]
+fn isolation_names_what_it_cuts_and_keeps_a_container_closed_until_it_is_known() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let mut scene = Scene::new(&fabric, VXLAN)?;
+    reaches(&scene.clients(B)[1].ns, scene.db(), 5432, true)?;
+    let [kept, cut] = scene.clients(B).map(|client| Connection::open(path(client, scene.db())));
+    let (kept, cut) = (kept?, cut?);
+    let port = cut.far.local_addr()?.port();
+    scene.says(
+        "reach --if-isolated",
+        0,
+        &format!("1 connection open now:\n  web.blog -> db.shop, port {port}; to keep it"),
+    )?;
+
+    scene.cli("overlay config Isolate=true")?.ok()?;
+    scene.says("health --strict", 1, "[config-differs]")?;
+    for node in &mut scene.nodes {
+        node.stop()?;
+        node.start()?;
+    }
+    scene.only_shop_gets_in()?;
+    kept.exchange(1000)?;
+    scene.says("ping-mesh", 0, "mesh is complete")?;
+    reaches(&scene.clients(A)[1].ns, scene.clients(B)[1], 80, true)?;
+
+    // It starts while overlayd is stopped, and no list ever has it.
+    scene.nodes[B].stop()?;
+    scene.add(B)?;
+    let new = scene.boxes[B].last().context("a container")?;
+    reaches(&fabric.hosts[B].ns, new, 80, true)?;
+    for host in [A, B] {
+        reaches(&scene.clients(host)[0].ns, new, 80, false)?;
+    }
+
+    scene.cli("overlay config Isolate=false")?.ok()?;
+    scene.nodes[B].start()?;
+    reaches(&scene.clients(B)[0].ns, &scene.boxes[B][2], 80, true)
+}
