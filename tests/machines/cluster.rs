@@ -212,10 +212,10 @@ fn restores_a_backup(web1: &Machine, site: &Site<'_>) -> Result<()> {
     // The timer's service saves one whenever it is due, and any host's can be restored.
     web1.run("systemctl is-active weft-backup.timer && rm /var/backups/weft/store-*.db && systemctl start weft-backup")?.ok()?;
     says(&site.asks("cli health")?, " min old (web1:/var/backups/weft/store-")?;
-    says(
-        &site.asks("cli kv put shop later; cli cluster restore web1: --yes")?,
-        "serves the keys of web1:/var/backups/weft/",
-    )?;
+    web1.run("echo cut short >/var/backups/weft/store-2999-01-01-000000.db")?.ok()?;
+    let restored = site.asks("cli kv put shop later; cli cluster restore web1: --yes")?;
+    says(&restored, "web1:/var/backups/weft/store-2999-01-01-000000.db is passed over")?;
+    says(&restored, "serves the keys of web1:/var/backups/weft/")?;
     says(&site.asks("cli kv get shop")?, "shop\nsaved")?;
     web1.run("docker exec hello hostname")?.ok().map(drop)
 }

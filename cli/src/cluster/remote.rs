@@ -124,7 +124,7 @@ pub(crate) trait Remote {
     /// Saves the store's keys in an existing file on this machine. Returns whether a majority confirmed that they are current.
     async fn fetch_backup(&self, through: &InspectedHost, endpoints: &[String], file: &Path) -> Result<bool>;
 
-    /// Copies a host's backup, or else its newest daily one, into an existing file on this machine. Returns its path on the host.
+    /// Copies a host's backup, or else its newest whole daily one, into an existing file on this machine. Returns its path on the host.
     async fn copy_backup(&self, from: &InspectedHost, path: Option<&Path>, file: &Path) -> Result<String>;
 
     /// Reads a whole backup on this machine, and verifies its checksum.

@@ -77,6 +77,31 @@ pub(crate) fn list(folder: &Path) -> Result<Vec<Saved>> {
     Ok(all)
 }
 
+/// Sorts the backups of a [`list`] so that the best comes last: the newest whole one. Returns whether there is one.
+fn rank(saved: &mut [Saved], now: OffsetDateTime) -> bool {
+    // Those of a clock that was ahead go first, and do not count as new.
+    saved.sort_by_key(|it| it.unix_s <= now.unix_timestamp());
+    // So do damaged ones after the newest whole one, which is the one that must stay.
+    let whole = saved.iter().rposition(|it| backup::is_whole(&it.path).unwrap_or(false));
+    saved.rotate_right(whole.map_or(0, |at| saved.len() - 1 - at));
+    whole.is_some()
+}
+
+/// The newest whole backup in a directory, and a line for each later one that says why it is passed over.
+pub(crate) fn newest_whole(folder: &Path, now: OffsetDateTime) -> Result<(PathBuf, Vec<String>)> {
+    let mut saved = list(folder).unwrap_or_default();
+    let has_whole = rank(&mut saved, now);
+    let best = saved.pop().with_context(|| format!("it has no backup in {}", folder.display()))?;
+    ensure!(has_whole, "all its backups in {} are damaged: name another host", folder.display());
+    saved.retain(|it| it.unix_s > best.unix_s);
+    let line = |it: &Saved| {
+        let is_ahead = it.unix_s > now.unix_timestamp();
+        let why = if is_ahead { "its time is in the future" } else { "it is damaged" };
+        format!("{} is passed over: {why}", it.path.display())
+    };
+    Ok((best.path, saved.iter().map(line).collect()))
+}
+
 /// How many of the oldest backups must go before one of `size` bytes fits. `None` if it never does: the newest one always stays.
 fn in_the_way(saved: &[Saved], mut free: u64, size: u64) -> Option<usize> {
     let needed = size.saturating_add(size.max(RESERVE));
@@ -106,16 +131,11 @@ pub(super) async fn rotate(folder: &Path, keep: usize, min_age: Duration, all: &
 
     let now = OffsetDateTime::now_utc();
     let mut saved = list(folder)?;
-    // Those of a clock that was ahead go first, and do not count as new.
-    saved.sort_by_key(|it| it.unix_s <= now.unix_timestamp());
-    // So do damaged ones after the newest whole one, which is the one that must stay.
-    let whole = saved.iter().rposition(|it| backup::is_whole(&it.path).unwrap_or(false));
-    let damaged = whole.map_or(0, |at| saved.len() - 1 - at);
-    saved.rotate_right(damaged);
+    let has_whole = rank(&mut saved, now);
     let is_new = |it: &&Saved| {
         u64::try_from(now.unix_timestamp() - it.unix_s).is_ok_and(|age| age < min_age.as_secs().max(1))
     };
-    let (newest, done) = if let Some(newest) = saved.last().filter(|_| whole.is_some()).filter(is_new) {
+    let (newest, done) = if let Some(newest) = saved.last().filter(|_| has_whole).filter(is_new) {
         (newest.clone(), format!("{} is new enough", newest.path.display()))
     } else {
         let (part, path) = (folder.join(PART), folder.join(now.format(NAME)?));
@@ -161,8 +181,28 @@ async fn save(store: &Client, part: &Path, saved: &mut Vec<Saved>) -> Result<u64
 }
 
 #[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
+    use aws_lc_rs::digest::{SHA256, digest};
+    use time::macros::datetime;
+
     use super::*;
+
+    #[test]
+    fn a_restore_gets_the_newest_whole_backup_and_hears_of_later_ones() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = |year: u16| folder.path().join(format!("store-{year}-01-01-000000.db"));
+        let choose = || newest_whole(folder.path(), datetime!(2025-01-01 0:00 UTC));
+        assert!(choose().unwrap_err().to_string().contains("no backup"));
+        fs::write(file(2022), "cut short").unwrap();
+        assert!(choose().unwrap_err().to_string().contains("are damaged"));
+        for year in [2020, 2021, 2999] {
+            fs::write(file(year), [b"keys", digest(&SHA256, b"keys").as_ref()].concat()).unwrap();
+        }
+        let lines = [(2022, "it is damaged"), (2999, "its time is in the future")]
+            .map(|(year, why)| format!("{} is passed over: {why}", file(year).display()));
+        assert_eq!(choose().unwrap(), (file(2021), lines.into()));
+    }
 
     #[test]
     fn old_backups_make_room_but_never_the_newest() {

@@ -107,7 +107,7 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &ChangeArgs, 
     rest.map(|_| Exit::Failure)
 }
 
-/// Copies a backup from a host into a private file, and says where it is there. An empty `path` means its newest daily one. `None` if it is
+/// Copies a backup from a host into a private file, and says where it is there. An empty `path` means its newest whole one. `None` if it is
 /// unclear which cluster is meant.
 async fn copy_from<R: Remote>(
     session: &Session<'_, R>,

@@ -35,7 +35,7 @@ use crate::{
     cluster::protocol::{
         files,
         store_wire::{Enforces, Member, StoreChange, StoreState},
-        wire::{Diagnosis, STEP},
+        wire::{Diagnosis, OpenedBackup, STEP},
     },
     common::run::{self, Output},
     data::{
@@ -164,15 +164,16 @@ impl Backup {
         Ok(is_current)
     }
 
-    /// Opens a file, or else the newest daily backup. Returns its path.
-    pub(super) fn open(&mut self, path: Option<PathBuf>) -> Result<PathBuf> {
+    /// Opens a file, or else the newest daily backup that is whole.
+    pub(super) fn open(&mut self, path: Option<PathBuf>) -> Result<OpenedBackup> {
         let folder = Path::new(rotation::FOLDER);
-        let newest = || Some(rotation::list(folder).ok()?.pop()?.path);
-        let path = folder
-            .join(path.or_else(newest).with_context(|| format!("it has no backup in {}", rotation::FOLDER))?);
+        let (path, passed_over) = match path {
+            Some(path) => (folder.join(path), Vec::new()),
+            None => rotation::newest_whole(folder, OffsetDateTime::now_utc())?,
+        };
         anyhow::ensure!(path.is_file(), "it has no file {}", path.display());
         self.0 = Some(File::open(&path).with_context(|| path.display().to_string())?);
-        Ok(path)
+        Ok(OpenedBackup { path: path.display().to_string(), passed_over })
     }
 
     /// The backup's next bytes as base64, or an empty string at the end.

@@ -113,7 +113,7 @@ pub(crate) enum Request {
     SaveBackup { endpoints: Vec<String> },
     /// Saves the store's keys in a new file that stays on the host (`Said`: its path).
     KeepBackup { endpoints: Vec<String> },
-    /// Opens a backup on the host, or else its newest daily one (`Said`: its path).
+    /// Opens a backup on the host, or else its newest daily one that is whole (`OpenedBackup`).
     OpenBackup { path: Option<PathBuf> },
     /// The next part of the backup that was saved or opened (base64, which is empty at the end).
     ReadBackup,
@@ -128,6 +128,7 @@ impl Request {
             Self::ConfigureDocker { .. } | Self::StartNames { .. } | Self::PutAllAside => 9 * STEP,
             Self::SaveBackup { .. }
             | Self::KeepBackup { .. }
+            | Self::OpenBackup { .. }
             | Self::StageBackup { .. }
             | Self::StartBackups => BACKUP_STEP + STEP,
             Self::CompleteInstallation { .. } | Self::PutDataAside | Self::Diagnose { .. } => 2 * STEP,
@@ -276,6 +277,16 @@ pub(crate) struct Working(#[serde(deserialize_with = "checked::line")] pub(crate
 /// A line of text, if there is something to say.
 #[derive(Debug, Deserialize)]
 pub(crate) struct Said(#[serde(deserialize_with = "checked::optional_line")] pub(crate) Option<String>);
+
+/// A backup on a host that is ready to be read.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct OpenedBackup {
+    #[serde(deserialize_with = "checked::line")]
+    pub(crate) path: String,
+    /// A line for each later one.
+    #[serde(deserialize_with = "checked::lines")]
+    pub(crate) passed_over: Vec<String>,
+}
 
 /// A line for each thing that a step has left undone, such as a container that has not come back.
 #[derive(Debug, Default, Serialize, Deserialize)]

@@ -32,7 +32,7 @@ use crate::{
         planning::{inspected::InspectedHost, ports::ProbeResult},
         protocol::{
             store_wire::{StoreChange, StoreState},
-            wire::{Diagnosis, Facts, Port, Reached, Request, Said, Target},
+            wire::{Diagnosis, Facts, OpenedBackup, Port, Reached, Request, Said, Target},
         },
         remote::{BackupSummary, Operation, Remote},
         screen::Screen,
@@ -219,9 +219,13 @@ impl Remote for OverSsh<'_> {
     }
 
     async fn copy_backup(&self, from: &InspectedHost, path: Option<&Path>, file: &Path) -> Result<String> {
-        let from = &mut self.login(&from.ssh).await?.connection;
-        let Said(path) = from.ask(Request::OpenBackup { path: path.map(Path::to_owned) }).await?;
-        download(from, file).await.map(|()| path.unwrap_or_default())
+        let to = &mut self.login(&from.ssh).await?.connection;
+        let OpenedBackup { path, passed_over } =
+            to.ask(Request::OpenBackup { path: path.map(Path::to_owned) }).await?;
+        for line in passed_over {
+            self.screen.print(&format!("{}:{line}", from.facts.name));
+        }
+        download(to, file).await.map(|()| path)
     }
 
     fn check_backup(&self, file: &Path) -> Result<BackupSummary> {
