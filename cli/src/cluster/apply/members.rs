@@ -176,7 +176,8 @@ impl<R: Remote> Cluster<'_, R> {
         let start = async |target: &mut Target| target.apply(remote, Operation::StartBackups).await;
         let count = self.each(|target| target.work.upkeep.backups, start).await?;
         if count > 0 {
-            self.screen.step(&format!("backups: every day on {}", on_hosts(count)));
+            // A first backup that has failed has its own line.
+            self.screen.step(&format!("backups: the timer runs on {}", on_hosts(count)));
         }
         Ok(())
     }

@@ -97,8 +97,13 @@ impl<R: Remote> Cluster<'_, R> {
             harm.join("\n  ")
         );
         self.change_store(StoreChange::NetworkBefore { json: None }).await?;
+        let seen = if self.targets.len() < 2 {
+            "overlayd has started with it. There is no other host to probe"
+        } else {
+            "hosts that reached each other do so again"
+        };
         bail!(
-            "the network is as it was before, and works. Run the same command again when the fault above is fixed"
+            "the network is as it was before, and {seen}. Run the same command again when the fault above is fixed"
         )
     }
 

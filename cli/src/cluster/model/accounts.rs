@@ -216,7 +216,7 @@ fn nodes_of_the_earlier_release_get_limited_rights() {
     scene.world().computers[4].is_on = false;
     scene.expect(1, "upgrade", Failure, "not reached: web5");
     scene.expect(1, "remove web5 --ignore rights", Failure, "run: cli cluster renew --new-ca");
-    scene.expect(0, "up --ignore rights --ignore names", Success, "backups: every day on 3 hosts");
+    scene.expect(0, "up --ignore rights --ignore names", Success, "backups: the timer runs on 3 hosts");
     scene.expect(0, "up --ignore rights --ignore names", Success, "nothing to do");
     scene.expect(0, "up --ignore rights", Success, "web1, web2, web3, web4: names and the network weft");
     scene.expect(0, "up", Success, "web4 may only do what overlayd needs. Its old key is revoked");
