@@ -45,7 +45,7 @@ pub mod leases {
     use crate::leases::KeeperSettings;
     pub use crate::leases::lease::alloc::choose;
     use crate::leases::registry::Registry;
-    use crate::leases::source::Leases as _;
+    use crate::leases::source::{Leases as _, StoredNetwork};
     use crate::types::{HostId, Subnet, VtepMac};
     use crate::wire::lease::LeaseValue;
 
@@ -72,7 +72,8 @@ pub mod leases {
             renew_margin: Duration::from_secs(3600),
             seed: rand::random(),
         };
-        Ok(registry.acquire(config, settings).await?.0.subnet)
+        let stored = StoredNetwork { registry: registry.clone(), in_use: network.clone() };
+        Ok(stored.acquire(config, settings).await?.0.subnet)
     }
 }
 

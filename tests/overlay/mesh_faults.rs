@@ -503,6 +503,9 @@ fn different_ports_and_networks_of_the_tunnel_are_named() -> Result<()> {
     pair.cli(&["set", "/coreos.com/network/config", config])?.ok()?;
     let restart = |node: &mut Node<'_>| node.kill9().and_then(|()| node.start());
     restart(&mut pair.nodes[1])?;
+    pair.says_in_health(&format!("({A}): \"overlayd runs with another network config"))?;
+    let strict = pair.cli(&["health", "--strict"])?;
+    ensure!(strict.code == Some(1) && strict.stdout.contains("2 report, 1 problem"), "{strict}");
     let cure = "to have both take the port of the network config, run on both: systemctl restart overlayd";
     let unreachable = "unreachable: none of 3 probes answered";
     pair.told(&[
@@ -512,6 +515,7 @@ fn different_ports_and_networks_of_the_tunnel_are_named() -> Result<()> {
     ])?;
     restart(&mut pair.nodes[0])?;
     pair.whole()?;
+    pair.says_in_health("hosts: 2 of 2 report, no problems")?;
 
     let config = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan", "Port": 4789, "VNI": 5}}"#;
     pair.cli(&["set", "/coreos.com/network/config", config])?.ok()?;

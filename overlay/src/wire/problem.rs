@@ -60,6 +60,7 @@ codes! {
     StoreAway Error "overlayd gets no answer from the store or the Kubernetes API, or lacks something there." => "Bring that back. Existing routes keep working.",
     ConfigInvalid Error "The network config is missing or invalid." => "Correct it. Hosts keep the last valid one.",
     ConfigUnknownKey Error "A key of the network config has no effect." => "Correct or remove it.",
+    ConfigDiffers Error "A host runs with another network config than the store has." => "Restart overlayd there, or take the change back.",
     BackendDiffers Error "Hosts use another backend than the network config's." => "Restart overlayd on them.",
     LeaseIgnored Error "Hosts ignore a lease, so they do not reach its containers." => "Restart overlayd on its host. Delete it if no host needs it.",
     LeaseNotRenewed Error "A lease is about to expire." => "Read `journalctl -u overlayd` on its host.",

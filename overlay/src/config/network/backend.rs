@@ -17,7 +17,7 @@ use crate::wire::mesh::turns::{IPIP_TURN, wireguard_turn};
 const UDP_PORT: u16 = 8285;
 
 /// A backend with its options in the network config.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BackendConfig {
     Vxlan(VxlanConfig),
     WireGuard(WireGuardConfig),
@@ -37,7 +37,7 @@ pub enum BackendConfig {
 }
 
 /// The cloud whose routers carry the packets.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CloudConfig {
     /// `aws-vpc`, with the route tables in `RouteTableID`.
     Aws {

@@ -21,7 +21,7 @@ use crate::wire::gojson;
 pub(crate) use crate::wire::gojson::JsonError;
 
 /// The checked configuration of the whole overlay network.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NetworkConfig {
     /// The IPv4 network; the IPv6 network if there is only that.
     pub network: Subnet,

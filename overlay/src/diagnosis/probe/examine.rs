@@ -392,7 +392,9 @@ impl Prober {
 /// The oldest of overlayd's problems that can cost packets, as a fault.
 fn complaints(is_guess: bool) -> Vec<Fault> {
     let of_names = [Code::NamesNoList, Code::NamesList, Code::NamesStore, Code::NamesServer];
-    let errors = problem::errors().into_iter().filter(|it| !of_names.contains(&it.code));
+    // Probes show for themselves whether a difference of the config matters.
+    let is_suspect = |it: &Problem| !of_names.contains(&it.code) && it.code != Code::ConfigDiffers;
+    let errors = problem::errors().into_iter().filter(is_suspect);
     errors
         .take(1)
         .map(|Problem { code, text, .. }| Fault { code, what: text, is_guess, ..Fault::default() })

@@ -20,6 +20,7 @@ use tokio::sync::mpsc;
 
 use self::duplicate::Claim;
 pub(crate) use self::error::SourceError;
+pub(crate) use self::store::StoredNetwork;
 use super::lease::peers::Skipped;
 use super::lease::{Held, KeeperSettings};
 use super::registry::{Keys, Update};

@@ -1,4 +1,4 @@
-//! Reads the network config from the store, and keeps the last valid one.
+//! Reads the network config from the store, keeps the last valid one, and notices when the store gets another.
 
 use std::time::Duration;
 
@@ -12,10 +12,14 @@ use crate::config::Config;
 use crate::config::network::NetworkConfig;
 use crate::host::saved_config::read_config;
 use crate::host::system::file::write_secret;
-use crate::leases::registry::{self, FoundNetwork, Keys, Registry, RegistryError};
+use crate::leases::registry::{self, FoundNetwork, Keys, Registry, RegistryError, is_gap};
 use crate::problem::{Code, Problems, log_only};
 
 const CONFIG_RETRY: Duration = Duration::from_secs(1);
+/// How long [`compare_config`] waits after an error. Nothing depends on it, so it leaves a store that comes back to the leases.
+const COMPARE_RETRY: Duration = Duration::from_secs(10);
+/// How long it trusts a silent watch, whose member may hang.
+const COMPARE_AGAIN: Duration = Duration::from_secs(300);
 
 pub(crate) fn client(config: &Config) -> Result<Client, SourceError> {
     let mut endpoints = config.endpoints.clone();
@@ -86,6 +90,40 @@ async fn network_config(
     Ok((registry, config))
 }
 
+/// Lists a problem for as long as the store has another config than the one `in_use`. Never ends.
+pub(super) async fn compare_config(registry: Registry, in_use: NetworkConfig) {
+    let (keys, key) = (registry.keys(), format!("{}/config", registry.prefix()));
+    let mut differs = Problems::new(Code::ConfigDiffers);
+    loop {
+        let (text, index) = match keys.get(&key).await {
+            Ok(response) => (response.node.and_then(|node| node.value), response.etcd_index),
+            Err(ClientError::Api { code: 100, index, .. }) => (None, index),
+            // The watch of the leases reports a store that is away.
+            Err(_) => {
+                tokio::time::sleep(COMPARE_RETRY).await;
+                continue;
+            }
+        };
+        differs.set(text.and_then(|text| difference(&in_use, &text)).map(str::to_owned));
+        let changed = tokio::time::timeout(COMPARE_AGAIN, keys.watch(&key, index).next()).await;
+        if matches!(changed, Ok(Err(error)) if !is_gap(&error)) {
+            tokio::time::sleep(COMPARE_RETRY).await;
+        }
+    }
+}
+
+/// What to say if the `stored` config means something else than the one `in_use`.
+fn difference(in_use: &NetworkConfig, stored: &str) -> Option<&'static str> {
+    let Ok(stored) = NetworkConfig::parse(stored) else {
+        return Some(
+            "overlayd runs with the last valid network config: correct the store's with `cli overlay config`",
+        );
+    };
+    (NetworkConfig { is_backend_missing: in_use.is_backend_missing, ..stored } != *in_use).then_some(
+        "overlayd runs with another network config than the store has: restart overlayd, or take the change back",
+    )
+}
+
 fn log_keyspace(found: &FoundNetwork) {
     let (api, other) = if matches!(found.keys, Keys::V2(_)) { (2, 3) } else { (3, 2) };
     if found.is_in_both {
@@ -95,5 +133,22 @@ fn log_keyspace(found: &FoundNetwork) {
         );
     } else {
         info!("using etcd's v{api} API, which has the network config");
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_config_differs_by_its_meaning_and_not_by_its_text() {
+        let in_use = NetworkConfig::parse(r#"{"Network":"10.3.0.0/16"}"#).unwrap();
+        let with = |backend: &str| {
+            difference(&in_use, &format!(r#"{{ "backend": {backend}, "Network": "10.3.0.0/16" }}"#))
+        };
+        assert_eq!(with(r#"{"Type": "vxlan", "VNI": 1}"#), None);
+        assert!(with(r#"{"Type": "vxlan", "Port": 4789}"#).unwrap().contains("restart overlayd"));
+        assert!(with(r#"{"Type": "vxlna"}"#).unwrap().contains("the last valid"));
     }
 }

@@ -6,10 +6,11 @@ use tokio::sync::mpsc;
 use tracing::info;
 
 use super::duplicate::{self, Claim, DuplicateError};
-use super::network_config::{client, wait_for_config};
+use super::network_config::{client, compare_config, wait_for_config};
 use super::store_upkeep::StoreUpkeep;
 use super::{Acquired, Connected, LeaseSource, Leases, OnAnnotations, SourceError};
 use crate::config::Config;
+use crate::config::network::NetworkConfig;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::saved_subnet;
 use crate::leases::lease::{KeeperSettings, peers};
@@ -44,22 +45,28 @@ impl LeaseSource for Store {
         Box::pin(async move {
             info!("reading {}/config from {}", config.prefix, config.endpoints.join(","));
             let (registry, network) = wait_for_config(&self.client, config).await?;
-            Ok((Box::new(registry) as Box<dyn Leases>, network))
+            Ok((Box::new(StoredNetwork { registry, in_use: network.clone() }) as Box<dyn Leases>, network))
         })
     }
 }
 
-impl Leases for Registry {
+/// A network in the store, and the config with which this host has started.
+pub(crate) struct StoredNetwork {
+    pub registry: Registry,
+    pub in_use: NetworkConfig,
+}
+
+impl Leases for StoredNetwork {
     fn name(&self) -> &str {
-        self.prefix()
+        self.registry.prefix()
     }
 
     fn endpoints(&self) -> Vec<String> {
-        Registry::keys(self).endpoints()
+        self.registry.keys().endpoints()
     }
 
     fn keys(&self) -> Option<(Keys, String)> {
-        Some((Registry::keys(self).clone(), self.prefix().to_owned()))
+        Some((self.registry.keys().clone(), self.name().to_owned()))
     }
 
     fn shortest_prefix(&self, network: Subnet) -> u8 {
@@ -74,7 +81,8 @@ impl Leases for Registry {
     ) -> BoxFuture<'a, Result<bool, SourceError>> {
         Box::pin(async move {
             let settled =
-                duplicate::check_duplicates(self, netlink, claim, &config.kept("refused.json")).await;
+                duplicate::check_duplicates(&self.registry, netlink, claim, &config.kept("refused.json"))
+                    .await;
             if let Err(DuplicateError::SamePublicIp { .. } | DuplicateError::Neighbour { .. }) = &settled {
                 // This host has no lease, and its saved subnet may belong to the other host.
                 saved_subnet::forget(config);
@@ -88,10 +96,16 @@ impl Leases for Registry {
         _: &'a Config,
         settings: KeeperSettings,
     ) -> BoxFuture<'a, Result<Acquired, SourceError>> {
-        Box::pin(async move { Ok(StoreUpkeep::acquire(settings, self.clone()).await?) })
+        Box::pin(async move { Ok(StoreUpkeep::acquire(settings, self.registry.clone()).await?) })
     }
 
     fn watch(&self, updates: mpsc::Sender<Update>) -> BoxFuture<'static, ()> {
-        Box::pin(Registry::watch(self.clone(), updates))
+        let (registry, in_use) = (self.registry.clone(), self.in_use.clone());
+        Box::pin(async move {
+            tokio::select! {
+                () = registry.clone().watch(updates) => {}
+                () = compare_config(registry, in_use) => {}
+            }
+        })
     }
 }
