@@ -211,7 +211,9 @@ fn restores_a_backup(web1: &Machine, site: &Site<'_>) -> Result<()> {
     says(&site.asks("cli ping-mesh")?, "mesh is complete: 3 hosts, 6 of 6 paths")?;
     // The timer's service saves one whenever it is due, and any host's can be restored.
     web1.run("systemctl is-active weft-backup.timer && rm /var/backups/weft/store-*.db && systemctl start weft-backup")?.ok()?;
-    says(&site.asks("cli health")?, " min old (web1:/var/backups/weft/store-")?;
+    let health = site.asks("cli health")?;
+    says(&health, " min old (web1:/var/backups/weft/store-")?;
+    says(&health, ".db), no problems")?;
     web1.run("echo cut short >/var/backups/weft/store-2999-01-01-000000.db")?.ok()?;
     let restored = site.asks("cli kv put shop later; cli cluster restore web1: --yes")?;
     says(&restored, "web1:/var/backups/weft/store-2999-01-01-000000.db is passed over")?;

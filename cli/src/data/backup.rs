@@ -58,7 +58,7 @@ Examples:
   cli backup rotate --keep 24 /srv/hourly
 
 The files are called store-DATE-TIME.db, and no others are deleted. A backup leaves 512 MiB free, or its own size if that is more. Older \
-backups give way for that, except the newest. It takes a majority of the members. The key /weft/backup tells `cli health` about the newest.
+backups give way for that, except the newest. It takes a majority of the members. The keys /weft/backup and /weft/backup/HOST tell `cli health` about the newest.
 
 Exit codes: 0 saved, or not due; 1 failed; 2 usage")]
     Rotate {

@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use etcd_proto::etcdserverpb::PutRequest;
+use etcd_proto::etcdserverpb::{PutRequest, RangeRequest};
 use nix::{
     fcntl::{Flock, FlockArg},
     sys::statvfs::statvfs,
@@ -25,7 +25,7 @@ use crate::common::{output::last_line, replace::create_private};
 
 /// Where `weft-backup.service` keeps its backups.
 pub(crate) const FOLDER: &str = "/var/backups/weft";
-/// The key with the [`Newest`] backup. Members read it for `/metrics`.
+/// The key with the [`Newest`] backup. Members read it for `/metrics`. Below it is a key for each host, with that host's newest.
 const KEY: &str = "/weft/backup";
 /// Only files with such names are ever deleted. The time is UTC.
 const NAME: &[BorrowedFormatItem<'_>] =
@@ -36,7 +36,7 @@ const RESERVE: u64 = 512 << 20;
 /// Reading all keys of a backup takes its size in memory. Beyond this, only its checksum is compared.
 const READ_WHOLE: u64 = 256 << 20;
 
-/// The newest backup of any host.
+/// The newest backup of the cluster, or of one host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct Newest {
     /// Seconds since 1970.
@@ -47,11 +47,26 @@ pub(crate) struct Newest {
 
 impl Newest {
     pub(crate) async fn read(store: &Client) -> Result<Option<Self>> {
-        let answer = tokio::time::timeout(member::QUESTION, store.range(member::range(KEY, true))).await??;
-        Ok(answer.kvs.first().and_then(|found| {
-            let (saved_s, place) = std::str::from_utf8(&found.value).ok()?.split_once(' ')?;
+        Ok(Self::read_all(store, member::range(KEY, true)).await?.pop())
+    }
+
+    /// The newest backup of each host that has saved one.
+    pub(crate) async fn of_each_host(store: &Client) -> Result<Vec<Self>> {
+        let below = member::range(&format!("{KEY}/"), true);
+        Self::read_all(store, RangeRequest { range_end: format!("{KEY}0").into(), ..below }).await
+    }
+
+    async fn read_all(store: &Client, keys: RangeRequest) -> Result<Vec<Self>> {
+        let answer = tokio::time::timeout(member::QUESTION, store.range(keys)).await??;
+        let parse = |value: &[u8]| {
+            let (saved_s, place) = std::str::from_utf8(value).ok()?.split_once(' ')?;
             Some(Self { saved_s: saved_s.parse().ok()?, place: place.to_owned() })
-        }))
+        };
+        Ok(answer.kvs.iter().filter_map(|found| parse(&found.value)).collect())
+    }
+
+    pub(crate) fn host(&self) -> &str {
+        self.place.split(':').next().unwrap_or_default()
     }
 }
 
@@ -148,11 +163,14 @@ pub(super) async fn rotate(folder: &Path, keep: usize, min_age: Duration, all: &
     };
     // Also without a new backup, because a restore takes this key back.
     let noted = Newest::read(&store).await?;
-    if noted.is_none_or(|noted| !(newest.unix_s..=now.unix_timestamp() + 3600).contains(&noted.saved_s)) {
-        let value =
-            format!("{} {}:{}", newest.unix_s, overlay::api::sysctl::hostname(), newest.path.display());
-        let put = store.put(PutRequest { key: KEY.into(), value: value.into(), ..PutRequest::default() });
-        put.await.with_context(|| format!("{done}, but the store does not take the note in {KEY}"))?;
+    let is_newest =
+        noted.is_none_or(|noted| !(newest.unix_s..=now.unix_timestamp() + 3600).contains(&noted.saved_s));
+    let host = overlay::api::sysctl::hostname();
+    for key in is_newest.then(|| KEY.to_owned()).into_iter().chain([format!("{KEY}/{host}")]) {
+        let value = format!("{} {host}:{}", newest.unix_s, newest.path.display());
+        let put =
+            store.put(PutRequest { key: key.clone().into(), value: value.into(), ..PutRequest::default() });
+        put.await.with_context(|| format!("{done}, but the store does not take the note in {key}"))?;
     }
     Ok(done)
 }

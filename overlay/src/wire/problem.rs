@@ -53,6 +53,7 @@ codes! {
     Alarm Error "The store has raised an alarm." => "Free disk space for NOSPACE. For CORRUPT, see `cli help consistency`.",
     SlowDisk Error "A member's disk takes 30 ms or more to save a write." => "Find what keeps it busy, or use a faster disk.",
     BackupOld Error "The newest daily backup is more than two days old." => "Read `journalctl -u weft-backup` on the members' hosts.",
+    BackupMissed Warning "The store has daily backups, but none of the last two days from one member's host." => "Read `journalctl -u weft-backup` there.",
     NoBackup Warning "A cluster of `cli cluster` has saved no daily backup." => "Run `cli cluster up`, or read `journalctl -u weft-backup`.",
     Certificate Error "A certificate is not valid, or expires within 30 days." => "Run `cli cluster renew`, or the printed command.",
     Clock Error "A clock is off by 10 s or more." => "Run `timedatectl set-ntp true` there.",

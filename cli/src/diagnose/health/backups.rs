@@ -1,4 +1,4 @@
-//! Says how old the newest daily backup is. Pure.
+//! Says how old the newest daily backup is, and which hosts save none. Pure.
 
 use std::io::{self, Write};
 
@@ -9,6 +9,7 @@ use crate::{
     common::output::short,
     data::rotation::Newest,
     diagnose::problem::{Code, Problems},
+    hosts::Host,
 };
 
 /// Every host has then missed a whole day. The alert `WeftBackupOld` has the same limit.
@@ -46,6 +47,18 @@ pub(super) fn judge(newest: Option<Newest>, is_expected: bool, now: OffsetDateTi
 }
 
 impl Backups {
+    /// Adds the members' `hosts` that have no recent backup among the `noted` ones, unless the whole cluster lacks one.
+    pub(super) fn add_missed(&mut self, hosts: &[Host], noted: &[Newest], now: OffsetDateTime) {
+        if !self.problems.is_empty() {
+            return;
+        }
+        let is_recent = |it: &&Newest| now.unix_timestamp().saturating_sub(it.saved_s) < OLD_H * 3600;
+        let has_one = |host: &Host| noted.iter().filter(is_recent).any(|it| it.host() == host.name);
+        let text = "the store knows no backup of the last two days from there: read `journalctl -u weft-backup` there";
+        let missed = hosts.iter().filter(|host| host.is_store && !has_one(host));
+        self.problems.add_each(missed.map(|host| (host.name.clone(), Code::BackupMissed, text.to_owned())));
+    }
+
     pub(super) fn print_text(&self, out: &mut dyn Write) -> io::Result<()> {
         let heading = self.newest.as_ref().zip(self.age_s).map_or("none".to_owned(), |(newest, age_s)| {
             let age = match age_s / 3600 {
@@ -63,6 +76,18 @@ impl Backups {
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
+
+    #[test]
+    fn one_hosts_backups_do_not_hide_that_another_saves_none() {
+        let hosts =
+            crate::hosts::parse("a 10.0.0.1 store\nb 10.0.0.2 store\nc 10.0.0.3 store\nd 10.0.0.4").unwrap();
+        let noted = [("a", 1), ("b", 72), ("removed", 900)]
+            .map(|(host, age_h)| Newest { saved_s: -age_h * 3600, place: format!("{host}:/a.db") });
+        let mut backups = judge(Some(noted[0].clone()), true, OffsetDateTime::UNIX_EPOCH).unwrap();
+        backups.add_missed(&hosts, &noted, OffsetDateTime::UNIX_EPOCH);
+        let lines = backups.problems.lines();
+        assert!(lines.len() == 1 && lines[0].starts_with("b and c: "), "{lines:?}");
+    }
 
     #[test]
     fn a_backup_is_old_when_a_day_is_missed() {

@@ -173,10 +173,7 @@ pub(crate) async fn run(
         certificates: certificates::judge(&uses, &ca_file, &urls, is_managed(), OffsetDateTime::now_utc()),
         clocks: clocks::judge(compared),
         disks: disks::judge(checks.iter().filter_map(disk).collect()),
-        backups: Newest::read(&store)
-            .await
-            .ok()
-            .and_then(|it| backups::judge(it, !listed.is_empty(), OffsetDateTime::now_utc())),
+        backups: read_backups(&store, &listed).await,
     };
     match args.store.output {
         OutputFormat::Json => report::print_json(out, &checks, &extras)?,
@@ -192,6 +189,19 @@ pub(crate) async fn run(
         report::is_healthy(&checks),
         [&report::member_problems(&checks)].into_iter().chain(extras.problems()),
     ))
+}
+
+/// Reads and judges the notes of the daily backups. Only a cluster of `cli cluster` has `listed` hosts, and must have backups.
+async fn read_backups(
+    store: &store_client::v3::Client,
+    listed: &[crate::hosts::Host],
+) -> Option<backups::Backups> {
+    let now = OffsetDateTime::now_utc();
+    let mut found = backups::judge(Newest::read(store).await.ok()?, !listed.is_empty(), now)?;
+    if let Ok(noted) = Newest::of_each_host(store).await {
+        found.add_missed(listed, &noted, now);
+    }
+    Some(found)
 }
 
 /// Finds the network's keys, and judges them. There is no report if there is no overlay network, and none `is_expected`.
