@@ -95,6 +95,13 @@ fn stream_flows(app: &Application<'_>) -> Result<f64> {
     })
 }
 
+/// On how many hosts overlayd has the shortcut, which only the data path `rust` has.
+fn shortcuts(app: &Application<'_>) -> Result<usize> {
+    let has_one =
+        |at| Ok(usize::from(app.machine(at)?.run("cli overlay datapath")?.ok()?.contains("\n  shortcut ")));
+    (0..HOSTS.len()).map(has_one).sum()
+}
+
 #[test]
 #[expect(clippy::print_stdout, reason = "a test's output")]
 fn the_network_changes_while_the_application_runs() -> Result<()> {
@@ -143,13 +150,21 @@ fn the_network_changes_while_the_application_runs() -> Result<()> {
         );
         Ok(())
     })?;
+    survives(app, "another data path", |app| {
+        app.types("cli cluster up --datapath kernel --yes")?.ok().map(drop)
+    })?;
+    ensure!(shortcuts(app)? == 0, "a host keeps the data path rust");
     stream_flows(app)?;
     ensure!(started(app)? == before, "a container was restarted");
 
     fabric.add_ipv6()?;
     let asked = app.types("cli cluster up --ipv6-network fd00:17::/48 --yes")?;
     says(&asked, "containers are stopped only if --restart-docker")?;
-    app.types("cli cluster up --ipv6-network fd00:17::/48 --mtu 1400 --yes --restart-docker")?.ok()?;
+    app.types(
+        "cli cluster up --ipv6-network fd00:17::/48 --mtu 1400 --datapath rust --yes --restart-docker",
+    )?
+    .ok()?;
+    ensure!(shortcuts(app)? == HOSTS.len(), "a host keeps the data path kernel");
     let address = app.machine(1)?.run(
         "docker inspect --format '{{.NetworkSettings.GlobalIPv6Address}}' $(docker run --detach busybox busybox sleep 600)",
     )?;
