@@ -19,7 +19,7 @@ use super::{
     found::{self, KubeNode, Manager, containers, full_name, words},
     fresh, items, name, path,
     probe::{Outcome, Probes},
-    rollout::{Baseline, Rollout},
+    rollout::{AT_ONCE, Baseline, Rollout},
     text,
 };
 use crate::{
@@ -31,8 +31,6 @@ use crate::{
     },
 };
 
-/// How many Nodes of a new network are waited for at a time.
-const AT_ONCE: usize = 50;
 /// How long a Node may be without a podCIDR. A controller manager that has just started takes some seconds.
 const POD_CIDR_S: u64 = 30;
 
@@ -378,12 +376,7 @@ impl Session<'_> {
                  helm upgrade {release} CHART -n {namespace} --reuse-values --set-string {}",
                 values.join(",")
             ));
-            if installed
-                .now
-                .differences(wanted)
-                .iter()
-                .any(|line| line.contains("add") && line.contains("CAP_BPF"))
-            {
+            if wanted.has_bpf(installed.daemon) && !installed.now.has_bpf(installed.daemon) {
                 self.screen.print(
                     "flannel's chart has no value for CAP_BPF: after each upgrade, run this command again.",
                 );
@@ -394,14 +387,13 @@ impl Session<'_> {
     /// Runs a pod with the new image on every Node, before anything is changed.
     async fn baseline<'p>(&self, probes: &'p mut Probes<'_>, nodes: &[&str]) -> Result<Baseline<'p>> {
         let baseline = self.probe(probes, nodes).await?;
-        let lines = |wanted: &dyn Fn(&str, &Outcome) -> bool| baseline.faults(wanted).join("\n  ");
-        let without_image = lines(&|_, outcome| matches!(outcome, Outcome::NoImage(_)));
+        let lines = |wanted: &dyn Fn(&Outcome) -> bool| baseline.faults(wanted).join("\n  ");
+        let without_image = lines(&|outcome| matches!(outcome, Outcome::NoImage(_)));
         ensure!(
             without_image.is_empty(),
             "not every Node can run the image. Correct --image, or import it there:\n  {without_image}"
         );
-        let (working, faults) =
-            (nodes.iter().filter(|node| baseline.works(node)).count(), lines(&|_, _| true));
+        let (working, faults) = (nodes.iter().filter(|node| baseline.works(node)).count(), lines(&|_| true));
         ensure!(
             working > 0,
             "pods do not reach each other now, so the switch cannot be checked. --no-wait makes it without checks.\n  {faults}"
@@ -486,7 +478,7 @@ impl Session<'_> {
             let faults = rollout.wait_for(&up, &rollout.revision().await?, AT_ONCE).await?;
             ensure!(faults.is_empty(), "{stays}:\n  {}", faults.join("\n  "));
             self.screen.step(&format!("the daemon runs on {}", count(up.len(), "Node")));
-            let faults = self.probe(&mut probes, &up).await?.faults(|_, _| true);
+            let faults = self.probe(&mut probes, &up).await?.faults(|_| true);
             ensure!(
                 faults.is_empty(),
                 "{stays}. `cli ping-mesh --kube` says more.\n  {}",

@@ -133,12 +133,16 @@ impl State {
         }
     }
 
+    /// Whether the container at `daemon` may load BPF programs.
+    pub(super) fn has_bpf(&self, daemon: usize) -> bool {
+        let security = &containers(&self.template)[daemon]["securityContext"];
+        security["privileged"] == true || items(&security["capabilities"]["add"]).contains(&json!("BPF"))
+    }
+
     /// Adds what the Rust data path needs and the daemon lacks.
     pub(super) fn allow_shortcut(&mut self, daemon: usize) {
         let container = containers(&self.template)[daemon].clone();
-        let security = &container["securityContext"];
-        if security["privileged"] != true && !items(&security["capabilities"]["add"]).contains(&json!("BPF"))
-        {
+        if !self.has_bpf(daemon) {
             self.add(daemon, "securityContext/capabilities/add", json!("BPF"));
         }
         for (name, on_host, inside) in MOUNTS {

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, anyhow, bail, ensure};
 use overlay::{
-    api::kube::{documents, network_config},
+    api::kube::{Node, documents, network_config},
     types::{Family, Subnet},
 };
 use serde_json::{Value, json};
@@ -74,13 +74,8 @@ pub(super) fn pod_range(
         nodes.iter().filter_map(|node| node.k3s.as_ref()).find(|line| line.iter().any(|it| it == "server"));
     let of_k3s = server.map(|line| flag(line, "--cluster-cidr").unwrap_or("10.42.0.0/16").to_owned());
     let said = [(of_manager, "kube-controller-manager"), (of_kubeadm, "kubeadm"), (of_k3s, "k3s")];
-    said.into_iter().find_map(|(text, who)| Some((text?.split(',').map(subnet).collect::<Option<_>>()?, who)))
-}
-
-/// Kubernetes passes over host bits.
-fn subnet(text: &str) -> Option<Subnet> {
-    let (address, len) = text.trim().split_once('/')?;
-    Subnet::containing(address.parse().ok()?, len.parse().ok()?)
+    said.into_iter()
+        .find_map(|(text, who)| Some((text?.split(',').map(Node::parse_cidr).collect::<Option<_>>()?, who)))
 }
 
 /// Checks that every Node has a podCIDR in each of the `networks`.
@@ -94,7 +89,7 @@ pub(super) fn check_pod_cidrs(networks: &[Subnet], nodes: &[KubeNode]) -> Result
         several(without.iter().copied())
     );
     for network in networks {
-        let is_inside = |cidr: &String| subnet(cidr).is_some_and(|it| network.contains_subnet(it));
+        let is_inside = |cidr: &String| Node::parse_cidr(cidr).is_some_and(|it| network.contains_subnet(it));
         if let Some(KubeNode { name, pod_cidrs, .. }) = nodes().find(|it| !it.pod_cidrs.iter().any(is_inside))
         {
             bail!(

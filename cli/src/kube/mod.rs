@@ -36,7 +36,7 @@ use crate::{
         exit::Exit,
         output::{OutputFormat, say, with_causes},
     },
-    diagnose::kube::Api,
+    diagnose::kube::{Api, text},
 };
 
 /// How long one request may take.
@@ -164,11 +164,6 @@ pub(crate) async fn run(args: &KubeCommandArgs) -> Result<u8> {
             Ok(Exit::Unchanged.code())
         }
     }
-}
-
-/// A string of an object; empty if there is none.
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
 }
 
 /// A list of an object; empty if there is none.

@@ -32,7 +32,7 @@ use crate::{
 };
 
 /// The most Nodes that are worked on at a time.
-const AT_ONCE: usize = 50;
+pub(super) const AT_ONCE: usize = 50;
 /// How long a probe tries before the switch, and after it.
 const PATIENCE: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(20)];
 const REVISION: &str = "controller-revision-hash";
@@ -41,9 +41,14 @@ const TOLD: usize = 5;
 
 const UNFINISHED: &str = "the switch is not finished, and goes on when you run the same command again";
 
+/// How many of so many Nodes may be without their daemon at a time.
+fn largest_group(nodes: usize) -> usize {
+    (nodes / 10).clamp(1, AT_ONCE)
+}
+
 /// The sizes of the groups for so many Nodes: one, and then twice as many each time, up to a tenth of all.
 pub(super) fn groups(nodes: usize) -> impl Iterator<Item = usize> {
-    let most = (nodes / 10).clamp(1, AT_ONCE);
+    let most = largest_group(nodes);
     std::iter::successors(Some(1), move |size| Some(most.min(2 * size)))
 }
 
@@ -75,8 +80,8 @@ impl<'a> Baseline<'a> {
     }
 
     /// A line for each of the first Nodes whose outcome is `wanted` and no full success.
-    pub(super) fn faults(&self, wanted: impl Fn(&str, &Outcome) -> bool) -> Vec<String> {
-        let outcomes = self.outcomes.iter().filter(|(node, outcome)| wanted(node, outcome));
+    pub(super) fn faults(&self, wanted: impl Fn(&Outcome) -> bool) -> Vec<String> {
+        let outcomes = self.outcomes.iter().filter(|(_, outcome)| wanted(outcome));
         let mut lines: Vec<String> =
             outcomes.filter_map(|(node, it)| Some(format!("{node}: {}", fault(it)?))).collect();
         if lines.len() > TOLD {
@@ -298,7 +303,7 @@ impl Rollout<'_> {
         // The last ones first: they are the ones that fail.
         let due: Vec<&str> =
             nodes.iter().rev().copied().filter(|node| now.get(*node) != Some(&revision)).collect();
-        let faults = self.wait_for(&due, &revision, (nodes.len() / 10).clamp(1, AT_ONCE)).await?;
+        let faults = self.wait_for(&due, &revision, largest_group(nodes.len())).await?;
         self.write(before, None).await?;
         if !faults.is_empty() {
             bail!(

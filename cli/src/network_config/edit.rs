@@ -135,12 +135,9 @@ pub(crate) fn between(text: &str, new_text: &str) -> Result<Edited> {
     let (before, old) = (read(text)?, NetworkConfig::parse(text).ok());
     let new = NetworkConfig::parse(new_text).context("the network config would be invalid")?;
     let changed = differences(&before, &read(new_text)?);
-    let wrappings = |config: &NetworkConfig| -> Vec<Wrapping> {
-        config.networks().map(|network| config.backend.wrapping(network.family())).collect()
-    };
-    let mut added = wrappings(&new);
+    let mut added = new.wrappings();
     added.dedup();
-    added.retain(|wrapping| old.as_ref().is_none_or(|old| !wrappings(old).contains(wrapping)));
+    added.retain(|wrapping| old.as_ref().is_none_or(|old| !old.wrappings().contains(wrapping)));
     let words = |wrapping| match wrapping {
         Wrapping::Udp(port) => format!("UDP port {port}"),
         Wrapping::IpInIp => "IP protocol 4".to_owned(),

@@ -11,7 +11,7 @@ use overlay::{
     api::{containers::RESOLV_CONF, host::Netlink, leftovers},
     types::{Family, Vni},
 };
-use time::{OffsetDateTime, macros::format_description};
+use time::OffsetDateTime;
 
 use super::{
     docker,
@@ -29,10 +29,6 @@ use crate::{
 /// Where restored data is kept until it is used.
 const STAGED: &str = "/var/lib/weft/restored";
 
-fn stamp() -> Result<String> {
-    Ok(OffsetDateTime::now_utc().format(format_description!("[year][month][day]-[hour][minute][second]"))?)
-}
-
 /// Appends `stamp` to the name of a file or directory, if there is one.
 fn put_aside(path: &str, stamp: &str) -> Result<Option<String>> {
     if fs::symlink_metadata(path).is_err() {
@@ -47,7 +43,7 @@ fn put_aside(path: &str, stamp: &str) -> Result<Option<String>> {
 pub(super) async fn put_data_aside() -> Result<Option<String>> {
     services::stop_member().await?;
     let has_data = fs::read_dir(files::DATA).is_ok_and(|mut entries| entries.next().is_some());
-    if has_data { put_aside(files::DATA, &stamp()?) } else { Ok(None) }
+    if has_data { put_aside(files::DATA, &files::stamp(OffsetDateTime::now_utc())) } else { Ok(None) }
 }
 
 /// Restores [`files::RESTORE`] into a staging directory, as the data of a single member.
@@ -91,7 +87,7 @@ pub(super) async fn put_all_aside() -> Result<Missing> {
     try_stdout(&["systemctl", "stop", "overlayd-filter", "overlayd-names"]).await;
     let _ = fs::remove_dir_all(Path::new(files::SUBNET_ENV).with_file_name(""));
 
-    let stamp = stamp()?;
+    let stamp = files::stamp(OffsetDateTime::now_utc());
     // Otherwise the next cluster's backups would push them out. The directory itself may be a mount point.
     let folder = Path::new(rotation::FOLDER);
     for saved in rotation::list(folder).unwrap_or_default() {

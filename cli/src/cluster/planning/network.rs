@@ -65,10 +65,6 @@ pub(crate) struct Change {
     ends_encryption: bool,
 }
 
-fn wrappings(config: &NetworkConfig) -> Vec<Wrapping> {
-    config.networks().map(|network| config.backend.wrapping(network.family())).collect()
-}
-
 /// The config with which a host's overlayd runs.
 pub(crate) fn in_use(machine: &InspectedHost) -> Option<&str> {
     machine.file(files::CONFIG_IN_USE).filter(|_| machine.runs("overlayd"))
@@ -94,7 +90,7 @@ impl Wanted {
         let is_encrypted = self.encrypt.unwrap_or(was_encrypted);
         if is_encrypted != was_encrypted {
             set("Backend.Type", if is_encrypted { "wireguard" } else { "vxlan" }.into());
-            if !matches!(wrappings(&present)[..], [Wrapping::Udp(_), ..]) {
+            if !matches!(present.wrappings()[..], [Wrapping::Udp(_), ..]) {
                 set("Backend.ListenPort", ports::USUAL_TUNNEL.into());
             }
         }
@@ -142,7 +138,7 @@ pub(crate) fn plan(layout: &mut Layout, wanted: Option<&Wanted>) {
     let ports_of = |text: &str| {
         let udp = |wrapping| if let Wrapping::Udp(port) = wrapping { Some(Port::Udp(port)) } else { None };
         Some(
-            wrappings(&NetworkConfig::parse(text).ok()?).into_iter().filter_map(udp).collect::<BTreeSet<_>>(),
+            NetworkConfig::parse(text).ok()?.wrappings().into_iter().filter_map(udp).collect::<BTreeSet<_>>(),
         )
     };
     let text = layout.change.as_ref().map(|change| &change.wanted).or(stored.as_ref());
@@ -180,7 +176,7 @@ fn change(layout: &mut Layout, wanted: &Wanted, stored: &str) -> Result<Option<C
         "the hosts encrypt their packets, and the config in the store no longer says so: add --encrypt or --no-encrypt"
     );
     let tunnel = |config: &NetworkConfig| {
-        (config.backend.lease_type(), wrappings(config).first().copied(), config.backend.vni())
+        (config.backend.lease_type(), config.wrappings().first().copied(), config.backend.vni())
     };
     let differences = edit::between(working, text)?;
     let change = Change {

@@ -169,10 +169,15 @@ pub(crate) fn certificates_of(host: &Host) -> &'static [&'static str] {
     if host.is_store { &CERTIFICATES } else { &["overlay"] }
 }
 
+/// A time as a part of a file's name.
+pub(crate) fn stamp(now: OffsetDateTime) -> String {
+    let (hour, minute, second) = now.to_hms();
+    format!("{}-{hour:02}{minute:02}{second:02}", now.date())
+}
+
 /// The name of a backup that is saved now.
 pub(crate) fn backup_name(now: OffsetDateTime) -> PathBuf {
-    let (hour, minute, second) = now.to_hms();
-    format!("weft-{}-{hour:02}{minute:02}{second:02}.db", now.date()).into()
+    format!("weft-{}.db", stamp(now)).into()
 }
 
 /// The key with the network's configuration.

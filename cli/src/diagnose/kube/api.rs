@@ -114,7 +114,7 @@ impl Api {
             let items =
                 page["items"].as_array().ok_or_else(|| ApiError::Unreadable(format!("{path} is no list")))?;
             all.extend(items.iter().filter_map(&read));
-            next = text(&page["metadata"]["continue"]);
+            text(&page["metadata"]["continue"]).clone_into(&mut next);
             if next.is_empty() {
                 return Ok(all);
             }

@@ -118,8 +118,8 @@ async fn network_config(api: &Api) -> Result<String, KubeError> {
 }
 
 /// A string of an object; empty if there is none.
-fn text(value: &Value) -> String {
-    value.as_str().unwrap_or_default().to_owned()
+pub(crate) fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
 }
 
 /// The condition of this type in the status of a Node or a pod; `null` if there is none.

@@ -39,12 +39,12 @@ impl ListedNode {
     pub(crate) fn read(object: &Value) -> Option<Self> {
         let (ready, network) = (condition(object, "Ready"), condition(object, "NetworkUnavailable"));
         let not_ready = (!ready.is_null() && ready["status"] != "True")
-            .then(|| format!("not ready: {}", quoted(&text(&ready["message"]))));
+            .then(|| format!("not ready: {}", quoted(text(&ready["message"]))));
         let unavailable = (network["status"] == "True").then(|| {
             format!(
                 "no pods are scheduled there, because another program has set its condition NetworkUnavailable ({}): stop that, as with \
                  --configure-cloud-routes=false of the controller manager, and restart overlayd there",
-                quoted(&text(&network["reason"]))
+                quoted(text(&network["reason"]))
             )
         });
         Some(Self {

@@ -20,8 +20,12 @@ struct Failure {
 /// The names of the Nodes on which a pod still waits for its sandbox, each with the latest reason.
 pub(crate) async fn without_network(api: &Api) -> Result<BTreeMap<String, String>, KubeError> {
     let read = |event: &Value| {
-        let pod_uid = text(&event["involvedObject"]["uid"]);
-        Some(Failure { pod_uid, time: text(&event["lastTimestamp"]), message: text(&event["message"]) })
+        let pod_uid = text(&event["involvedObject"]["uid"]).to_owned();
+        Some(Failure {
+            pod_uid,
+            time: text(&event["lastTimestamp"]).to_owned(),
+            message: text(&event["message"]).to_owned(),
+        })
     };
     let mut failures =
         api.list("/api/v1/events", &[("fieldSelector", "reason=FailedCreatePodSandBox")], read).await?;
@@ -31,9 +35,9 @@ pub(crate) async fn without_network(api: &Api) -> Result<BTreeMap<String, String
     // Events stay for an hour after the fault is mended.
     let failed: BTreeSet<String> = failures.iter().map(|failure| failure.pod_uid.clone()).collect();
     let read = |pod: &Value| {
-        let uid = text(&pod["metadata"]["uid"]);
+        let uid = text(&pod["metadata"]["uid"]).to_owned();
         let waits = failed.contains(&uid) && condition(pod, "PodReadyToStartContainers")["status"] != "True";
-        waits.then(|| (uid, text(&pod["spec"]["nodeName"])))
+        waits.then(|| (uid, text(&pod["spec"]["nodeName"]).to_owned()))
     };
     let nodes: BTreeMap<String, String> = api
         .list("/api/v1/pods", &[("fieldSelector", "status.phase=Pending")], read)

@@ -50,7 +50,7 @@ impl Needs {
         let backend = &config.backend;
         Self {
             networks: config.networks().collect(),
-            wrappings: config.networks().map(|network| backend.wrapping(network.family())).collect(),
+            wrappings: config.wrappings(),
             is_encrypted: backend.is_encrypted(),
             is_one_flow: backend.is_one_flow(),
             keepalive_turn: backend.keepalive_turn(),

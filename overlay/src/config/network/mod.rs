@@ -16,7 +16,7 @@ use serde_json::{Map, Value};
 
 pub(crate) use self::backend::{BackendConfig, CloudConfig};
 use self::options::BackendError;
-use crate::types::{DatapathChoice, Family, Subnet, TypeError, number};
+use crate::types::{DatapathChoice, Family, Subnet, TypeError, Wrapping, number};
 use crate::wire::gojson;
 pub(crate) use crate::wire::gojson::JsonError;
 
@@ -42,6 +42,11 @@ impl NetworkConfig {
     /// The networks of both families.
     pub fn networks(&self) -> impl Iterator<Item = Subnet> {
         [Some(self.network), self.ipv6.map(|(network, _)| network)].into_iter().flatten()
+    }
+
+    /// How packets travel between the hosts, for each of the [networks](Self::networks).
+    pub fn wrappings(&self) -> Vec<Wrapping> {
+        self.networks().map(|network| self.backend.wrapping(network.family())).collect()
     }
 }
 

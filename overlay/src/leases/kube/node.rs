@@ -28,13 +28,18 @@ pub struct Node {
 }
 
 impl Node {
-    /// Its podCIDR of this family. Kubernetes passes over host bits.
+    /// Reads a range of pods' addresses as Kubernetes does, which passes over host bits.
+    pub fn parse_cidr(text: &str) -> Option<Subnet> {
+        let (address, len) = text.trim().split_once('/')?;
+        Subnet::containing(address.parse().ok()?, len.parse().ok()?)
+    }
+
+    /// Its podCIDR of this family.
     pub fn subnet(&self, family: Family) -> Option<Subnet> {
-        let read = |text: &String| {
-            let (address, len) = text.split_once('/')?;
-            Subnet::containing(address.parse().ok()?, len.parse().ok()?)
-        };
-        self.pod_cidrs.iter().filter_map(read).find(|subnet| subnet.family() == family)
+        self.pod_cidrs
+            .iter()
+            .filter_map(|text| Self::parse_cidr(text))
+            .find(|subnet| subnet.family() == family)
     }
 
     pub(crate) fn internal_ip(&self, family: Family) -> Option<IpAddr> {
