@@ -305,11 +305,17 @@ fn cli_kube_checks_each_node_and_goes_back() -> Result<()> {
         &["b: \"ImagePullBackOff", "when they are back: dead"],
     )?;
     ensure!(started.is_empty(), "{started}");
+    let told = ["reaches a pod on its own Node, on 1 of 2", "--node b: a new pod fails there now"];
+    run("install --image weft:evicted --node b", "", Some(3), &told)?;
     let started = run(
         "install --image weft:cuts",
         "",
         Some(1),
-        &["a: a new pod there does not reach", "as it was before"],
+        &[
+            "a: a new pod there does not reach",
+            "a new pod reaches others again on 1 Node",
+            "as it was before",
+        ],
     )?;
     ensure!(started == "a weft:cuts, a flannel:1", "{started}");
     is_flannel()?;

@@ -1,8 +1,8 @@
 //! Stands in for scheduler and kubelets, which need control groups v1 here: `tests/kubernetes` has the real ones. The DaemonSet's controller,
 //! the daemons and the probes' packets are real.
 //!
-//! Every image runs overlayd and `cli`. Its tag chooses a fault: `missing` is not on the last Node, `crashes` ends its daemon there, and
-//! with `cuts` a Node forwards nothing.
+//! Every image runs overlayd and `cli`. Its tag chooses a fault: `missing` is not on the last Node, `crashes` ends its daemon there,
+//! `evicted` ends its probes there, and with `cuts` a Node forwards nothing.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -90,6 +90,8 @@ impl<'a, 'f> Kubelets<'a, 'f> {
             json!({"waiting": {"reason": "ImagePullBackOff"}})
         } else if image.ends_with(":crashes") && is_last && is_daemon {
             ended(Some(1))
+        } else if image.ends_with(":evicted") && is_last && !is_daemon {
+            ended(Some(137))
         } else {
             if !self.running.contains_key(name) {
                 let started = if is_daemon {

@@ -320,9 +320,7 @@ impl Session<'_> {
                 None
             };
             let mut order = order.clone();
-            order.sort_by_key(|node| {
-                self.args.node.as_deref() != Some(node) && baseline.as_ref().is_some_and(|it| !it.works(node))
-            });
+            order.sort_by_key(|node| baseline.as_ref().is_some_and(|it| !it.works(node)));
             for object in &role {
                 self.ensure(object).await?;
             }
@@ -347,7 +345,7 @@ impl Session<'_> {
         }
         ensure!(
             is_done,
-            "the cluster is as it was before. Run the same command again when the fault above is fixed"
+            "the DaemonSet is as it was before. Run the same command again when the fault above is fixed"
         );
         self.conclude(installed, wanted, !order.is_empty(), &values);
         Ok(())
@@ -393,15 +391,23 @@ impl Session<'_> {
             without_image.is_empty(),
             "not every Node can run the image. Correct --image, or import it there:\n  {without_image}"
         );
-        let (working, faults) = (nodes.iter().filter(|node| baseline.works(node)).count(), lines(&|_| true));
+        let working: Vec<&str> = nodes.iter().copied().filter(|node| baseline.works(node)).collect();
+        let faults = lines(&|_| true);
         ensure!(
-            working > 0,
+            !working.is_empty(),
             "pods do not reach each other now, so the switch cannot be checked. --no-wait makes it without checks.\n  {faults}"
         );
         self.screen.step(&format!(
-            "the image runs, and its pod reaches others, on {working} of {}",
+            "the image runs, and its pod reaches {}, on {} of {}",
+            baseline.reached(&working),
+            working.len(),
             count(nodes.len(), "Node")
         ));
+        if let Some(first) = self.args.node.as_ref().filter(|node| !baseline.works(node)) {
+            bail!(
+                "--node {first}: a new pod fails there now, so it cannot show whether the switch works. Name another Node, or none.\n  {faults}"
+            );
+        }
         if !faults.is_empty() {
             self.screen
                 .print(&format!("This fails before the switch, and is no reason to go back:\n  {faults}"));
@@ -478,13 +484,14 @@ impl Session<'_> {
             let faults = rollout.wait_for(&up, &rollout.revision().await?, AT_ONCE).await?;
             ensure!(faults.is_empty(), "{stays}:\n  {}", faults.join("\n  "));
             self.screen.step(&format!("the daemon runs on {}", count(up.len(), "Node")));
-            let faults = self.probe(&mut probes, &up).await?.faults(|_| true);
+            let probed = self.probe(&mut probes, &up).await?;
+            let faults = probed.faults(|_| true);
             ensure!(
                 faults.is_empty(),
                 "{stays}. `cli ping-mesh --kube` says more.\n  {}",
                 faults.join("\n  ")
             );
-            self.screen.step("a new pod on each reaches others");
+            self.screen.step(&format!("a new pod on each reaches {}", probed.reached(&up)));
             Ok(())
         };
         let outcome = interruptible(check).await;

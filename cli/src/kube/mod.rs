@@ -41,6 +41,7 @@ use crate::{
 
 /// How long one request may take.
 const REQUEST: Duration = Duration::from_secs(30);
+const IF_SLOW: &str = "see whether it is reached and not overloaded, and run the same command again";
 
 const EXIT_CODES: &str = "Exit codes: 0 done; 1 it has failed, and says in what state the cluster is; 2 usage; 3 nothing was changed";
 
@@ -147,7 +148,8 @@ pub(crate) async fn run(args: &KubeCommandArgs) -> Result<u8> {
         KubeCommand::Install(install) => (&install.common, Some(install)),
         KubeCommand::Uninstall(common) => (common, None),
     };
-    let api = match Api::open(common.kubeconfig.as_deref(), common.context.as_deref(), REQUEST).await {
+    let api = match Api::open(common.kubeconfig.as_deref(), common.context.as_deref(), REQUEST, IF_SLOW).await
+    {
         Ok(api) => api,
         Err(error) => {
             say(format_args!("Error:  {error}"));

@@ -79,6 +79,16 @@ impl<'a> Baseline<'a> {
         matches!(self.outcomes.get(node), Some(Outcome::Ran { reached, .. }) if !reached.is_empty())
     }
 
+    /// In words, whom the new pods on these Nodes have reached. A Node that has the only pod that answers has probed itself.
+    pub(super) fn reached(&self, nodes: &[&str]) -> &'static str {
+        let has_left = |node: &&&str| matches!(self.outcomes.get(**node), Some(Outcome::Ran { reached, .. }) if reached.iter().any(|(at, _)| at != **node));
+        match nodes.iter().filter(has_left).count() {
+            0 => "a pod on its own Node",
+            count if count == nodes.len() => "others",
+            _ => "another pod",
+        }
+    }
+
     /// A line for each of the first Nodes whose outcome is `wanted` and no full success.
     pub(super) fn faults(&self, wanted: impl Fn(&Outcome) -> bool) -> Vec<String> {
         let outcomes = self.outcomes.iter().filter(|(_, outcome)| wanted(outcome));
@@ -115,6 +125,17 @@ fn fault(outcome: &Outcome) -> Option<String> {
         }
         Outcome::NoImage(why) | Outcome::NoPod(why) => Some(why.clone()),
     }
+}
+
+/// Runs `check` for these Nodes, so many `at_once`. Returns a line for each of the first that fail.
+async fn faults_of(
+    nodes: &[&str],
+    at_once: usize,
+    check: impl AsyncFn(&str) -> Result<Option<String>>,
+) -> Result<Vec<String>> {
+    let line = async |node: &&str| anyhow::Ok(check(node).await?.map(|why| format!("{node}: {why}")));
+    let faults: Vec<_> = stream::iter(nodes.iter().map(line)).buffer_unordered(at_once).try_collect().await?;
+    Ok(faults.into_iter().flatten().take(TOLD).collect())
 }
 
 pub(super) struct Rollout<'a> {
@@ -245,7 +266,7 @@ impl Rollout<'_> {
             return self.write(wanted, None).await.context(UNFINISHED).map(|()| true);
         }
         self.screen.step(&format!("this does not work, and is taken back:\n  {}", faults.join("\n  ")));
-        self.go_back(before, nodes).await.context("going back has failed").map(|()| false)
+        self.go_back(before, nodes, baseline).await.context("going back has failed").map(|()| false)
     }
 
     /// Stops at the first group in which Nodes fail, and returns a line for each.
@@ -281,14 +302,17 @@ impl Rollout<'_> {
                 return Ok(faults);
             }
             rest = later;
-            let done = group.iter().copied().filter(|node| !gone.contains(node));
-            let is_probed = baseline.is_some_and(|it| done.clone().all(|node| it.works(node)));
-            let seen =
-                if is_probed { "the daemon runs, and a new pod reaches others" } else { "the daemon runs" };
-            if done.clone().next().is_some() {
+            let done: Vec<&str> = group.iter().copied().filter(|node| !gone.contains(node)).collect();
+            let seen = match baseline.filter(|it| done.iter().all(|node| it.works(node))) {
+                Some(baseline) => {
+                    format!("the daemon runs, and a new pod reaches {}", baseline.reached(&done))
+                }
+                None => "the daemon runs".to_owned(),
+            };
+            if !done.is_empty() {
                 self.screen.step(&format!(
                     "{}: {seen} ({} of {})",
-                    several(done),
+                    several(done.iter().copied()),
                     nodes.len() - rest.len(),
                     nodes.len()
                 ));
@@ -297,7 +321,7 @@ impl Rollout<'_> {
         Ok(Vec::new())
     }
 
-    async fn go_back(&self, before: &State, nodes: &[&str]) -> Result<()> {
+    async fn go_back(&self, before: &State, nodes: &[&str], baseline: Option<&Baseline<'_>>) -> Result<()> {
         self.write(before, Some(before)).await?;
         let (revision, now) = (self.revision().await?, self.nodes().await?);
         // The last ones first: they are the ones that fail.
@@ -312,6 +336,19 @@ impl Rollout<'_> {
             );
         }
         self.screen.step(&format!("the earlier daemon runs again on {}", count(due.len(), "Node")));
+        let probed: Vec<&str> =
+            due.into_iter().filter(|node| baseline.is_some_and(|it| it.works(node))).collect();
+        let Some(baseline) = baseline.filter(|_| !probed.is_empty()) else { return Ok(()) };
+        // Only now, because a probe also fails for a Node at its other end that has not gone back.
+        self.screen.wait("testing whether new pods reach each other again");
+        let faults = faults_of(&probed, AT_ONCE, async |node| baseline.harm(node).await).await?;
+        ensure!(
+            faults.is_empty(),
+            "the DaemonSet is as it was, but pods do not reach all that they did. `cli ping-mesh --kube` says more.\n  {}",
+            faults.join("\n  ")
+        );
+        let reached = baseline.reached(&probed);
+        self.screen.step(&format!("a new pod reaches {reached} again on {}", count(probed.len(), "Node")));
         Ok(())
     }
 
@@ -322,12 +359,7 @@ impl Rollout<'_> {
         revision: &str,
         at_once: usize,
     ) -> Result<Vec<String>> {
-        let replace = async |node: &&str| {
-            anyhow::Ok(self.replace(node, revision).await?.map(|why| format!("{node}: {why}")))
-        };
-        let faults: Vec<_> =
-            stream::iter(nodes.iter().map(replace)).buffer_unordered(at_once).try_collect().await?;
-        Ok(faults.into_iter().flatten().take(TOLD).collect())
+        faults_of(nodes, at_once, async |node| self.replace(node, revision).await).await
     }
 
     async fn node(&self, name: &str) -> Result<Value> {

@@ -22,6 +22,8 @@ const PAUSE: Duration = Duration::from_secs(1);
 pub(crate) struct Api {
     pub(crate) client: Client,
     pub(super) limit: Duration,
+    /// What helps if that is not enough. Not every command has an option for it.
+    if_slow: &'static str,
     /// Until it has, a failure is more likely a wrong setting than a restart.
     has_answered: AtomicBool,
 }
@@ -32,6 +34,7 @@ impl Api {
         kubeconfig: Option<&Path>,
         context: Option<&str>,
         limit: Duration,
+        if_slow: &'static str,
     ) -> Result<Self, KubeError> {
         let mut search = Search { context: context.map(str::to_owned), ..Search::default() };
         search.files.extend(kubeconfig.map(PathBuf::from));
@@ -45,7 +48,7 @@ impl Api {
         }
         let client = Client::new(Access::find(&search)?)?;
         client.log_in().await?;
-        Ok(Self { client, limit, has_answered: AtomicBool::new(false) })
+        Ok(Self { client, limit, if_slow, has_answered: AtomicBool::new(false) })
     }
 
     /// Repeats a request while the server is overloaded. One that `is_harmless` to repeat also outlasts a restart of the server.
@@ -55,7 +58,11 @@ impl Api {
         request: impl Fn() -> F,
     ) -> Result<T, KubeError> {
         let end = Instant::now() + self.limit;
-        let slow = |_| KubeError::Slow { server: self.client.server().to_owned(), limit: self.limit };
+        let slow = |_| KubeError::Slow {
+            server: self.client.server().to_owned(),
+            limit: self.limit,
+            cure: self.if_slow,
+        };
         loop {
             let answer = timeout_at(end, request()).await.map_err(slow)?;
             let pause = match &answer {

@@ -75,8 +75,8 @@ pub(crate) enum KubeError {
     File { path: PathBuf, source: std::io::Error },
     #[error(transparent)]
     Api(#[from] ApiError),
-    #[error("the Kubernetes API at {server} has not answered within {limit:?}")]
-    Slow { server: String, limit: Duration },
+    #[error("the Kubernetes API at {server} has not answered within {limit:?}; {cure}")]
+    Slow { server: String, limit: Duration, cure: &'static str },
     #[error(
         "there is no ConfigMap {CONFIG_MAP} with a net-conf.json: run `cli kube install`, or name overlayd's network config with --net-config-path"
     )]
@@ -139,7 +139,8 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Each request may take `limit`.
     pub(crate) async fn read(args: &KubeArgs, limit: Duration) -> Result<Self, KubeError> {
-        let api = Api::open(args.kubeconfig.as_deref(), args.context.as_deref(), limit).await?;
+        let if_slow = "raise --total-timeout to wait longer";
+        let api = Api::open(args.kubeconfig.as_deref(), args.context.as_deref(), limit, if_slow).await?;
         let written = match &args.net_config_path {
             Some(path) => std::fs::read_to_string(path)
                 .map_err(|source| KubeError::File { path: path.clone(), source })?,
