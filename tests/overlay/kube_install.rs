@@ -180,6 +180,27 @@ fn the_chart_makes_the_same(fabric: &Fabric, api: &ApiServer<'_>) -> Result<()> 
     Ok(())
 }
 
+/// Makes an `https://` proxy of tinyproxy, which has no TLS. It prefers HTTP/2, as such proxies may.
+const TLS_BEFORE_PROXY: &str = "
+import asyncio, ssl, sys
+async def copy(reader, writer):
+    while data := await reader.read(65536):
+        writer.write(data)
+    writer.close()
+async def serve(reader, writer):
+    assert writer.get_extra_info('ssl_object').selected_alpn_protocol() != 'h2'
+    answers, requests = await asyncio.open_connection('127.0.0.1', 3128)
+    await asyncio.gather(copy(reader, requests), copy(answers, writer))
+async def main():
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain('ssl/server.pem', 'ssl/server-key.pem')
+    tls.set_alpn_protocols(['h2', 'http/1.1'])
+    server = await asyncio.start_server(serve, sys.argv[1], 3129, ssl=tls)
+    print('listening')
+    await server.serve_forever()
+asyncio.run(main())
+";
+
 fn every_kubeconfig_works(fabric: &Fabric, api: &ApiServer<'_>) -> Result<()> {
     let script = "openssl req -new -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout old.key -subj /O=system:masters/CN=a | \
                   openssl x509 -req -CA ssl/ca.pem -CAkey ssl/ca-key.pem -out old.pem";
@@ -189,6 +210,11 @@ fn every_kubeconfig_works(fabric: &Fabric, api: &ApiServer<'_>) -> Result<()> {
     proxy.args(["-d", "-c"]).arg(api.file("proxy.conf"));
     let mut proxy = Process::spawn("tinyproxy", proxy, &api.file("proxy.log"))?;
     proxy.wait_for_log("Accepting connections", PATIENCE)?;
+    let mut front = fabric.outside.command(programs::tool("python3")?)?;
+    front.args(["-uc", TLS_BEFORE_PROXY, &ROUTER.to_string()]).current_dir(api.file(""));
+    let mut front = Process::spawn("python3", front, &api.file("front.log"))?;
+    front.wait_for_log("listening", PATIENCE)?;
+    let with_tls = format!("https://me:made-up@{ROUTER}:3129");
     let (token, ca) = (json!({"token": ADMIN_TOKEN}), json!({"certificate-authority": "ssl/ca.pem"}));
     let exec = |command: &str| json!({"exec": {"command": command, "args": [json!({"status": token}).to_string()], "installHint": "get it"}});
     let through = |url: &str| json!({"certificate-authority": "ssl/ca.pem", "proxy-url": url});
@@ -207,7 +233,14 @@ fn every_kubeconfig_works(fabric: &Fabric, api: &ApiServer<'_>) -> Result<()> {
             "not valid for name",
         ),
         (through("http://me:made-up@127.0.0.1:3128"), token.clone(), 3, works),
-        (through("http://127.0.0.1:3128"), token.clone(), 3, "the proxy 127.0.0.1: it answers 407"),
+        (through("http://127.0.0.1:3128"), token.clone(), 3, " 407 Proxy Authentication Required"),
+        (through(&with_tls), token.clone(), 3, works),
+        (
+            json!({"certificate-authority": "ssl/admin.pem", "proxy-url": with_tls}),
+            token.clone(),
+            3,
+            &format!("the proxy {ROUTER}: invalid peer certificate"),
+        ),
     ] {
         cluster["server"] = format!("https://{ROUTER}:6443").into();
         let config = json!({

@@ -1,6 +1,5 @@
 //! Requests to a cloud's API and metadata service.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use http_body_util::{BodyExt, Full, Limited};
@@ -8,16 +7,11 @@ use hyper::body::Bytes;
 use hyper::header::{HeaderValue, USER_AGENT};
 use hyper::{Method, Request, Uri};
 use hyper_util::client::proxy::matcher::Matcher;
-use rustls::ClientConfig;
-use rustls_pki_types::ServerName;
-use store_client::pem;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::OnceCell;
 use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
 
 use super::{CloudError, variable};
-use crate::host::system::http_client::{Failure, connect, host_and_port, innermost, send_http1};
+use crate::host::system::http_client::{Failure, Tls, connect, host_and_port, innermost, send_http1};
 
 const ANSWER: Duration = Duration::from_secs(30);
 const ANSWER_BYTES: usize = 32 << 20;
@@ -108,7 +102,7 @@ impl Endpoint {
         let uri = request.uri().clone();
         let (host, port) = host_and_port(&uri);
         let proxy = (!self.is_metadata).then(|| Matcher::from_env().intercept(&uri)).flatten();
-        exchange(connect(host, port, proxy.as_ref()).await?, request).await
+        exchange(connect(host, port, proxy.as_ref(), None).await?, request).await
     }
 }
 
@@ -116,26 +110,15 @@ async fn exchange(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     request: Request<Full<Bytes>>,
 ) -> Result<Answer, Failure> {
-    static TLS: OnceCell<TlsConnector> = OnceCell::const_new();
     let answer = if request.uri().scheme_str() == Some("https") {
-        let name = ServerName::try_from(host_and_port(request.uri()).0.to_owned())?;
-        let tls = TLS.get_or_try_init(async || connector()).await?;
-        send_http1(tls.connect(name, stream).await?, request).await?
+        let stream = Tls::of_system().await?.begin(host_and_port(request.uri()).0, stream).await?;
+        send_http1(stream, request).await?
     } else {
         send_http1(stream, request).await?
     };
     let status = answer.status().as_u16();
     let body = Limited::new(answer.into_body(), ANSWER_BYTES).collect().await?.to_bytes();
     Ok(Answer { status, text: String::from_utf8_lossy(&body).into_owned() })
-}
-
-fn connector() -> Result<TlsConnector, Failure> {
-    let roots = pem::system_roots().map_err(|why| {
-        format!("the system's CAs cannot be used ({why}): install the package ca-certificates")
-    })?;
-    let config =
-        ClientConfig::builder_with_provider(pem::provider()).with_safe_default_protocol_versions()?;
-    Ok(Arc::new(config.with_root_certificates(roots).with_no_client_auth()).into())
 }
 
 /// The start of a cloud's message, without `secrets`: some messages repeat the request.

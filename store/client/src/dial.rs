@@ -161,7 +161,10 @@ impl Dialer {
         let at = self.proxy.as_ref().map_or(endpoint, |proxy| &proxy.endpoint);
         let mut tcp = dial(at, self.timeout).await?;
         if let Some(proxy) = self.proxy.as_ref().filter(|_| endpoint.https) {
-            let opening = timeout(PROXY_TIMEOUT, open_tunnel(&mut tcp, endpoint, proxy.login.as_ref()));
+            let opening = timeout(
+                PROXY_TIMEOUT,
+                open_tunnel(&mut tcp, &endpoint.host, endpoint.port, proxy.login.as_ref()),
+            );
             let opened = opening.await.unwrap_or_else(|_| Err("does not answer".to_owned()));
             opened.map_err(|why| format!("proxy {}: {why}", at.url))?;
         }
@@ -267,25 +270,31 @@ impl AsyncWrite for Secured {
     }
 }
 
-/// Has an HTTP proxy pass everything on to an endpoint from now on (RFC 9110 section 9.3.6).
-async fn open_tunnel(
-    tcp: &mut TcpStream,
-    endpoint: &Endpoint,
+/// Has the HTTP proxy at the other end of `stream` pass everything on to a server from now on (RFC 9110 section 9.3.6).
+///
+/// # Errors
+/// What is wrong, in words that follow the proxy's name.
+pub async fn open_tunnel(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    host: &str,
+    port: u16,
     login: Option<&HeaderValue>,
 ) -> Result<(), String> {
-    let to = HostPort::new(&endpoint.host, endpoint.port);
+    let to = HostPort::new(host, port);
     let mut ask = format!("CONNECT {to} HTTP/1.1\r\nHost: {to}\r\n").into_bytes();
     if let Some(login) = login {
         ask.extend_from_slice(&[b"Proxy-Authorization: ", login.as_bytes(), b"\r\n"].concat());
     }
     ask.extend_from_slice(b"\r\n");
-    tcp.write_all(&ask).await.map_err(|error| go_words(&error))?;
-    // The server says nothing before it is spoken to, so nothing but the answer's head comes.
-    let mut head = Vec::new();
+    stream.write_all(&ask).await.map_err(|error| go_words(&error))?;
+    stream.flush().await.map_err(|error| go_words(&error))?;
+    // Byte by byte, because the page of a refusal may follow the head.
+    let (mut head, mut byte) = (Vec::new(), [0]);
     while !head.ends_with(b"\r\n\r\n") {
-        if head.len() > PROXY_HEAD_BYTES || tcp.read_buf(&mut head).await.map_err(|e| go_words(&e))? == 0 {
+        if head.len() > PROXY_HEAD_BYTES || stream.read(&mut byte).await.map_err(|e| go_words(&e))? == 0 {
             return Err("does not answer as an HTTP proxy".to_owned());
         }
+        head.extend(byte);
     }
     let line = String::from_utf8_lossy(&head).lines().next().unwrap_or_default().to_owned();
     if line.split(' ').nth(1).is_some_and(|status| status.starts_with('2')) {

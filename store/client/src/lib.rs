@@ -63,7 +63,7 @@ use dial::{Dialer, HttpProxy};
 use url::Endpoint;
 
 pub use any_certificate::AnyCertificate;
-pub use dial::connect_any;
+pub use dial::{connect_any, open_tunnel};
 pub use error::ClientError;
 pub use files::FromFiles;
 pub use members::peer_urls;

@@ -1,19 +1,25 @@
 //! One HTTP request on a connection of its own, for servers that overlayd asks rarely.
 
 use std::error::Error;
+use std::sync::Arc;
 use std::time::Duration;
 
-use flags::url::HostPort;
 use http_body_util::Full;
 use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http1;
-use hyper::header::{HOST, HeaderValue, PROXY_AUTHORIZATION};
+use hyper::header::{HOST, HeaderValue};
 use hyper::{Request, Response, Uri};
 use hyper_util::client::proxy::matcher::Intercept;
 use hyper_util::rt::TokioIo;
+use rustls::ClientConfig;
+use rustls_pki_types::ServerName;
+use store_client::{open_tunnel, pem};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpStream, lookup_host};
+use tokio::sync::OnceCell;
 use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 
 /// How long connecting may take.
 pub(crate) const CONNECT: Duration = Duration::from_secs(10);
@@ -23,16 +29,52 @@ pub(crate) type Failure = Box<dyn Error + Send + Sync>;
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// Connects to a server, through `proxy` if there is one.
+/// Whom a client trusts, and how it shows who it is.
+#[derive(Clone)]
+pub(crate) struct Tls {
+    pub config: Arc<ClientConfig>,
+    /// The name that certificates must have, in place of the host's.
+    pub name: Option<String>,
+}
+
+impl Tls {
+    /// Trusts the system's CAs, and has no certificate.
+    pub(crate) async fn of_system() -> Result<&'static Self, Failure> {
+        static TLS: OnceCell<Tls> = OnceCell::const_new();
+        let read = async || {
+            let roots = pem::system_roots().map_err(|why| {
+                format!("the system's CAs cannot be used ({why}): install the package ca-certificates")
+            })?;
+            let config =
+                ClientConfig::builder_with_provider(pem::provider()).with_safe_default_protocol_versions()?;
+            Ok(Self {
+                config: Arc::new(config.with_root_certificates(roots).with_no_client_auth()),
+                name: None,
+            })
+        };
+        TLS.get_or_try_init(read).await
+    }
+
+    /// Makes the handshake with `host`.
+    pub(crate) async fn begin<S: Stream>(&self, host: &str, stream: S) -> Result<TlsStream<S>, Failure> {
+        let name = self.name.as_deref().unwrap_or(flags::url::without_zone(host));
+        let name = ServerName::try_from(name.to_owned())?;
+        Ok(TlsConnector::from(Arc::clone(&self.config)).connect(name, stream).await?)
+    }
+}
+
+/// Connects to a server, through `proxy` if there is one. As in Go, an `https` proxy is checked with the server's `tls`, or else with the
+/// system's CAs.
 pub(crate) async fn connect(
     host: &str,
     port: u16,
     proxy: Option<&Intercept>,
+    tls: Option<&Tls>,
 ) -> Result<Box<dyn Stream>, Failure> {
     let opening = async {
         let Some(proxy) = proxy else { return Ok(Box::new(dial(host, port).await?) as Box<dyn Stream>) };
         let name = host_and_port(proxy.uri()).0;
-        through(proxy, host, port)
+        through(proxy, tls, host, port)
             .await
             .map_err(|error| format!("the proxy {name}: {}", innermost(&*error)).into())
     };
@@ -64,31 +106,32 @@ async fn dial(host: &str, port: u16) -> Result<TcpStream, Failure> {
     Ok(tcp)
 }
 
-async fn through(proxy: &Intercept, host: &str, port: u16) -> Result<Box<dyn Stream>, Failure> {
+async fn through(
+    proxy: &Intercept,
+    tls: Option<&Tls>,
+    host: &str,
+    port: u16,
+) -> Result<Box<dyn Stream>, Failure> {
     let (proxy_host, proxy_port) = host_and_port(proxy.uri());
-    match proxy.uri().scheme_str() {
-        Some("http") => {
-            let mut tunnel = Request::connect(HostPort::new(host, port).to_string());
-            if let Some(login) = proxy.basic_auth() {
-                tunnel = tunnel.header(PROXY_AUTHORIZATION, login);
-            }
-            let answer =
-                send_http1(dial(proxy_host, proxy_port).await?, tunnel.body(Full::default())?).await?;
-            if !answer.status().is_success() {
-                return Err(format!("it answers {}", answer.status()).into());
-            }
-            Ok(Box::new(TokioIo::new(hyper::upgrade::on(answer).await?)))
+    let mut stream: Box<dyn Stream> = match proxy.uri().scheme_str() {
+        Some("http") => Box::new(dial(proxy_host, proxy_port).await?),
+        Some("https") => {
+            let mut tls = if let Some(tls) = tls { tls } else { Tls::of_system().await? }.clone();
+            // The tunnel is asked for in HTTP/1.1.
+            Arc::make_mut(&mut tls.config).alpn_protocols.clear();
+            Box::new(tls.begin(proxy_host, dial(proxy_host, proxy_port).await?).await?)
         }
         Some("socks5" | "socks5h") => {
             let mut tcp = dial(proxy_host, proxy_port).await?;
             socks(&mut tcp, proxy.raw_auth(), host, port).await?;
-            Ok(Box::new(tcp))
+            return Ok(Box::new(tcp));
         }
         _ => {
-            Err("only http:// and socks5:// are supported: correct its URL, or add the server to NO_PROXY"
-                .into())
+            return Err("only http://, https:// and socks5:// are supported: correct its URL, or add the server to NO_PROXY".into());
         }
-    }
+    };
+    open_tunnel(&mut stream, host, port, proxy.basic_auth()).await?;
+    Ok(stream)
 }
 
 /// RFC 1928, and RFC 1929 for the login. The proxy looks up the name, as with Go's client.
@@ -136,7 +179,7 @@ pub(crate) async fn send_http1(
         *request.uri_mut() = Uri::from(path);
     }
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    tokio::spawn(connection.with_upgrades());
+    tokio::spawn(connection);
     Ok(sender.send_request(request).await?)
 }
 
@@ -174,7 +217,7 @@ mod tests {
                 tcp.write_all(answer).await.unwrap();
             }
         };
-        let (stream, ()) = tokio::join!(connect("api", 443, Some(&proxy)), serve);
+        let (stream, ()) = tokio::join!(connect("api", 443, Some(&proxy), None), serve);
         assert_eq!(stream.unwrap().read_u8().await.unwrap(), b'!');
     }
 }

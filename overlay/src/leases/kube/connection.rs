@@ -20,10 +20,9 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use store_client::trust::{self, CertificateRole};
 use store_client::{AnyCertificate, pem};
 use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
 
 use super::access::{Access, AccessError, Credential, Login};
-use crate::host::system::http_client::{CONNECT, Failure, connect, send_http1};
+use crate::host::system::http_client::{CONNECT, Failure, Tls, connect, send_http1};
 
 /// After this much silence the server is pinged, and it has as long to answer. A watch cannot tell a dead server otherwise.
 const PING: Duration = Duration::from_secs(10);
@@ -149,10 +148,10 @@ pub(super) async fn send(
 ) -> Result<Response<Incoming>, Failure> {
     let address = &access.server.address;
     let port = address.port().unwrap_or(if tls.is_some() { 443 } else { 80 });
-    let tcp = connect(address.host(), port, access.proxy.as_ref()).await?;
+    let tls = tls.map(|config| Tls { config: Arc::new(config), name: access.server_name.clone() });
+    let tcp = connect(address.host(), port, access.proxy.as_ref(), tls.as_ref()).await?;
     let Some(tls) = tls else { return send_http1(tcp, request).await };
-    let name = access.server_name.as_deref().unwrap_or(flags::url::without_zone(address.host()));
-    let handshake = TlsConnector::from(Arc::new(tls)).connect(ServerName::try_from(name.to_owned())?, tcp);
+    let handshake = tls.begin(address.host(), tcp);
     let stream = timeout(CONNECT, handshake).await.map_err(|_| "the TLS handshake has timed out")??;
     if stream.get_ref().1.alpn_protocol() != Some(HTTP2) {
         return send_http1(stream, request).await;

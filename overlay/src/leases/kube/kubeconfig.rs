@@ -1,19 +1,22 @@
 //! Reads kubeconfig files and merges them, as kubectl does. Pure. No error shows a secret.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use hyper_util::client::proxy::matcher::Matcher;
-use serde_json::Value;
+use serde_json::{Map, Value};
 use yaml_rust2::parser::{Event, Parser};
-use yaml_rust2::{Yaml, YamlLoader};
+use yaml_rust2::{ScanError, Yaml, YamlLoader};
 
 use super::access::{Access, Credential, Login, Server};
 use super::login::Program;
 
 /// How deep a document may nest. The YAML loader recurses.
 const DEPTH: usize = 32;
+/// How much its aliases may repeat. A few lines of them could fill the memory.
+const COPIED_BYTES: usize = 16 << 20;
 
 /// Files, each with the directory to which its paths are relative.
 #[derive(Default)]
@@ -38,7 +41,7 @@ impl Kubeconfig {
         let proxy = string(cluster, "proxy-url").map(|proxy| {
             let found =
                 server.url.parse().ok().and_then(|url| Matcher::builder().all(proxy).build().intercept(&url));
-            found.ok_or("its proxy-url is neither http://HOST:PORT nor socks5://HOST:PORT")
+            found.ok_or("its proxy-url is not HOST:PORT after http://, https:// or socks5://")
         });
         let mut access = Access {
             proxy: proxy.transpose()?,
@@ -122,29 +125,70 @@ fn decode(bytes: &[u8]) -> Result<String, &'static str> {
     text.ok_or("it is no text in UTF-8 or UTF-16")
 }
 
-/// The documents of a YAML text. Aliases are refused, because a few lines of them can fill the memory.
+/// The documents of a YAML text, with its aliases and merge keys resolved.
 ///
 /// # Errors
 /// What is wrong with the text.
 pub fn documents(text: &str) -> Result<Vec<Value>, String> {
-    let invalid =
-        |error: yaml_rust2::ScanError| format!("it is no valid YAML, see line {}", error.marker().line());
-    let (mut parser, mut depth) = (Parser::new_from_str(text), 0_usize);
+    check_size(text)?;
+    Ok(YamlLoader::load_from_str(text).map_err(|error| invalid(&error))?.into_iter().map(as_json).collect())
+}
+
+fn invalid(error: &ScanError) -> String {
+    format!("it is no valid YAML, see line {}", error.marker().line())
+}
+
+/// What a value takes once it is loaded.
+#[derive(Clone, Copy)]
+struct Size {
+    bytes: usize,
+    /// How many lists and maps lie inside each other.
+    depth: usize,
+}
+
+/// Refuses a text before the loader can exhaust the stack or the memory: it copies a value for its anchor, and again for each alias.
+fn check_size(text: &str) -> Result<(), String> {
+    const EMPTY: Size = Size { bytes: size_of::<Yaml>(), depth: 0 };
+    const NO_ANCHOR: usize = 0;
+    let too_deep = || format!("it is nested more than {DEPTH} deep");
+    let (mut parser, mut anchored, mut copied) = (Parser::new_from_str(text), BTreeMap::new(), 0);
+    // The lists and maps that have not ended, each with its anchor.
+    let mut open: Vec<(usize, Size)> = Vec::new();
     loop {
-        match parser.next_token().map_err(invalid)?.0 {
-            Event::StreamEnd => break,
-            Event::Alias(_) => {
-                return Err("it has YAML aliases: use what `kubectl config view --raw` prints".to_owned());
+        let (event, place) = parser.next_token().map_err(|error| invalid(&error))?;
+        let (anchor, size) = match event {
+            Event::StreamEnd => return Ok(()),
+            Event::SequenceStart(..) | Event::MappingStart(..) if open.len() == DEPTH => {
+                return Err(too_deep());
             }
-            Event::SequenceStart(..) | Event::MappingStart(..) if depth == DEPTH => {
-                return Err(format!("it is nested more than {DEPTH} deep"));
+            Event::SequenceStart(anchor, _) | Event::MappingStart(anchor, _) => {
+                open.push((anchor, Size { depth: 1, ..EMPTY }));
+                continue;
             }
-            Event::SequenceStart(..) | Event::MappingStart(..) => depth += 1,
-            Event::SequenceEnd | Event::MappingEnd => depth = depth.saturating_sub(1),
-            _ => {}
+            Event::SequenceEnd | Event::MappingEnd => open.pop().unwrap_or((NO_ANCHOR, EMPTY)),
+            Event::Scalar(text, _, anchor, _) => (anchor, Size { bytes: EMPTY.bytes + text.len(), ..EMPTY }),
+            Event::Alias(anchor) => {
+                let inside_itself = || format!("the alias in line {} is inside its own anchor", place.line());
+                let size: Size = *anchored.get(&anchor).ok_or_else(inside_itself)?;
+                copied += size.bytes;
+                (NO_ANCHOR, size)
+            }
+            _ => continue,
+        };
+        if anchor != NO_ANCHOR {
+            anchored.insert(anchor, size);
+            copied += size.bytes;
+        }
+        if copied > COPIED_BYTES {
+            return Err(format!("its YAML aliases repeat more than {} MiB: use fewer", COPIED_BYTES >> 20));
+        }
+        if open.len() + size.depth > DEPTH {
+            return Err(too_deep());
+        }
+        if let Some((_, outer)) = open.last_mut() {
+            *outer = Size { bytes: outer.bytes + size.bytes, depth: outer.depth.max(size.depth + 1) };
         }
     }
-    Ok(YamlLoader::load_from_str(text).map_err(invalid)?.into_iter().map(as_json).collect())
 }
 
 fn as_json(yaml: Yaml) -> Value {
@@ -154,7 +198,19 @@ fn as_json(yaml: Yaml) -> Value {
         Yaml::Boolean(is_true) => is_true.into(),
         Yaml::Array(list) => list.into_iter().map(as_json).collect(),
         Yaml::Hash(map) => {
-            map.into_iter().filter_map(|(key, value)| Some((key.into_string()?, as_json(value)))).collect()
+            let mut own: Map<String, Value> = map
+                .into_iter()
+                .filter_map(|(key, value)| Some((key.into_string()?, as_json(value))))
+                .collect();
+            // `<<` adds the keys of one map or of several. The first to have a key counts.
+            let merged = match own.remove("<<") {
+                Some(Value::Array(several)) => several,
+                one => Vec::from_iter(one),
+            };
+            for (key, value) in merged.iter().filter_map(Value::as_object).flatten() {
+                own.entry(key).or_insert_with(|| value.clone());
+            }
+            own.into()
         }
         Yaml::Alias(_) | Yaml::Null | Yaml::BadValue => Value::Null,
     }

@@ -171,16 +171,29 @@ fn a_kubeconfig_is_read_as_by_kubectl() {
     for (old, new, why) in [
         ("current-context: b", "", "no current-context"),
         ("current-context: b", "current-context: a", "no cluster with the name \"none\""),
-        ("server:", "proxy-url: ftp://me:secret@host\n    server:", "proxy-url is neither"),
+        ("server:", "proxy-url: ftp://me:secret@host\n    server:", "proxy-url is not"),
         ("client-key: /keys/me.pem", "", "both a client-certificate and a client-key"),
         ("Y2E=", "secret!", "certificate-authority-data is no base64"),
         ("https://", "https://me:secret@", "neither a login nor a query"),
         ("token: secret", "token: \"secret", "no valid YAML"),
-        ("token: secret", "a: &a [1]\n    b: *a", "aliases"),
+        ("token: secret", "a: &a [secret, *a]", "inside its own anchor"),
         ("secret", &format!("{}{}", "[".repeat(40), "]".repeat(40)), "nested more than 32 deep"),
     ] {
         let error = read(&KUBECONFIG.replace(old, new), None).unwrap_err();
         assert!(error.contains(why) && !error.contains("secret"), "{new}: {error}");
+    }
+}
+
+#[test]
+fn aliases_are_resolved_unless_they_multiply_or_nest_without_end() {
+    let text = "{a: &a {x: 1, y: 1}, b: &b {y: 2, z: &z 2}, c: {x: *z, <<: [*a, *b]}, d: {<<: *b}}";
+    let read = documents(text).unwrap().remove(0);
+    assert_eq!((&read["c"], &read["d"]), (&json!({"x": 2, "y": 1, "z": 2}), &read["b"]));
+    for (copies, why) in [(9, "repeat more than 16 MiB"), (1, "nested more than 32 deep")] {
+        let line = |at: usize| format!("- &a{at} [{}]", format!("*a{},", at - 1).repeat(copies));
+        let lines: Vec<String> = (1..40).map(line).collect();
+        let error = documents(&format!("- &a0 x\n{}", lines.join("\n"))).unwrap_err();
+        assert!(error.contains(why), "{error}");
     }
 }
 
