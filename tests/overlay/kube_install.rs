@@ -1,5 +1,6 @@
 //! `cli kube` and the chart, against a real API server.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fs;
 use std::process::Command;
@@ -294,6 +295,9 @@ fn cli_kube_checks_each_node_and_goes_back() -> Result<()> {
     let _controller = api.start_controller("daemonset")?;
     let (mut kubelets, flannel) = start_nodes(&fabric, &api)?;
 
+    let patch = |spec| api.request("PATCH", &daemon_set("kube-flannel"), &json!({"spec": spec}));
+    // Somebody else's change of the DaemonSet, when the first daemon has started. No probe runs before the next step, so the command waits.
+    let edit = Cell::new(None);
     // Returns the daemons that have started. The command is killed when one with the image `until` has.
     let mut run = |words: &str, until: &str, code, texts: &[&str]| {
         kubelets.started.clear();
@@ -305,6 +309,9 @@ fn cli_kube_checks_each_node_and_goes_back() -> Result<()> {
         )?;
         while process.is_running()? && kubelets.started.iter().all(|(_, image)| image != until) {
             kubelets.step()?;
+            if !kubelets.started.is_empty() {
+                edit.take().map(patch).transpose()?;
+            }
         }
         let status = if until.is_empty() {
             process.wait_exit(PATIENCE)?.code()
@@ -361,18 +368,23 @@ fn cli_kube_checks_each_node_and_goes_back() -> Result<()> {
     )?;
     ensure!(started == "b flannel:1, a flannel:1", "{started}");
     is_flannel()?;
-    let started = run(
-        "install --image weft:1 --node b",
-        "",
-        Some(0),
-        &["a: the daemon runs, and a new pod reaches others (2 of 2)"],
-    )?;
-    ensure!(started == "b weft:1, a weft:1", "{started}");
+    edit.set(Some(json!({"revisionHistoryLimit": 5})));
+    let install = "install --image weft:1 --node b";
+    let started = run(install, "", Some(1), &["somebody else has changed the DaemonSet"])?;
+    ensure!(started == "b weft:1", "{started}");
+    let started = run(install, "", Some(0), &["a: the daemon runs, and a new pod reaches others (2 of 2)"])?;
+    ensure!(started == "a weft:1" && patch(json!({}))?["spec"]["revisionHistoryLimit"] == 5, "{started}");
+    patch(json!({"revisionHistoryLimit": flannel["spec"]["revisionHistoryLimit"]}))?;
     let started = run("uninstall", "", Some(0), &["flannel runs"])?;
     ensure!(started == "a flannel:1, b flannel:1", "{started}");
     is_flannel()?;
+    nothing_is_left(&fabric, &api, &mut kubelets)
+}
+
+/// Neither the rights for the data path `rust`, nor a probe.
+fn nothing_is_left(fabric: &Fabric, api: &ApiServer<'_>, kubelets: &mut Kubelets<'_, '_>) -> Result<()> {
     says(
-        command::run(&mut cli(&fabric, &api, "health --kube")?)?,
+        command::run(&mut cli(fabric, api, "health --kube")?)?,
         1,
         &["the data path is kernel, although rust was asked for"],
     )?;

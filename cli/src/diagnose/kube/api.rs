@@ -51,7 +51,7 @@ impl Api {
         Ok(Self { client, limit, if_slow, has_answered: AtomicBool::new(false) })
     }
 
-    /// Repeats a request while the server is overloaded. One that `is_harmless` to repeat also outlasts a restart of the server.
+    /// Repeats a request while the server is overloaded, and once if a login has expired. One that `is_harmless` to repeat also outlasts a restart of the server.
     pub(super) async fn in_time<T, F: Future<Output = Result<T, ApiError>>>(
         &self,
         is_harmless: bool,
@@ -63,12 +63,15 @@ impl Api {
             limit: self.limit,
             cure: self.if_slow,
         };
+        let mut may_log_in = self.has_answered.load(Ordering::Relaxed);
         loop {
             let answer = timeout_at(end, request()).await.map_err(slow)?;
             let pause = match &answer {
                 Err(ApiError::Status { code: 429, retry_after_s, .. }) => {
                     retry_after_s.map_or(PAUSE, |seconds| Duration::from_secs(seconds.max(1)))
                 }
+                // The client has dropped the login that was refused, and asks its program for another.
+                Err(ApiError::Status { code: 401, .. }) if std::mem::take(&mut may_log_in) => Duration::ZERO,
                 Err(ApiError::Unreachable { .. } | ApiError::Status { code: 500.., .. })
                     if is_harmless && self.has_answered.load(Ordering::Relaxed) =>
                 {
@@ -126,5 +129,84 @@ impl Api {
                 return Ok(all);
             }
         }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use std::{cell::Cell, future::pending};
+
+    use tokio::{
+        io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
+        net::TcpListener,
+    };
+
+    use super::*;
+
+    const OK: &str = "200 OK";
+    const BUSY: &str = "429 Too Many Requests\r\nRetry-After: 1";
+    const EXPIRED: &str = "401 Unauthorized";
+    /// The connection ends without an answer, as in a restart.
+    const GONE: &str = "";
+
+    async fn api(limit: Duration) -> (Api, TcpListener) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = Some(format!("http://{}", listener.local_addr().unwrap()));
+        let client = Client::new(Access::find(&Search { url, ..Search::default() }).unwrap()).unwrap();
+        (Api { client, limit, if_slow: "wait longer", has_answered: AtomicBool::new(false) }, listener)
+    }
+
+    /// Sends a request to a server with these `answers`, and then [`OK`]. Returns whether it has succeeded, and in how many tries.
+    async fn send((api, listener): &(Api, TcpListener), method: Method, answers: &[&str]) -> (bool, usize) {
+        let tries = Cell::new(0);
+        let serve = async {
+            loop {
+                let (mut tcp, _) = listener.accept().await.unwrap();
+                let mut head = BufReader::new(&mut tcp).lines();
+                while head.next_line().await.unwrap().is_some_and(|line| !line.is_empty()) {}
+                let answer = *answers.get(tries.replace(tries.get() + 1)).unwrap_or(&OK);
+                if answer != GONE {
+                    let whole = format!("HTTP/1.1 {answer}\r\nContent-Length: 2\r\n\r\n{{}}");
+                    tcp.write_all(whole.as_bytes()).await.unwrap();
+                }
+            }
+        };
+        tokio::select! {
+            answer = api.send(method, "/a", None) => (answer.is_ok(), tries.get()),
+            never = serve => never,
+        }
+    }
+
+    #[tokio::test]
+    async fn an_overloaded_server_is_asked_again_unless_its_pause_is_too_long() {
+        let server = api(Duration::from_secs(600)).await;
+        assert_eq!(send(&server, Method::POST, &[BUSY]).await, (true, 2));
+        assert_eq!(send(&server, Method::GET, &[&format!("{BUSY}000")]).await, (false, 1));
+    }
+
+    #[tokio::test]
+    async fn a_harmless_request_outlasts_the_restart_of_a_server_that_has_answered() {
+        let server = api(Duration::from_secs(600)).await;
+        assert_eq!(send(&server, Method::GET, &[GONE]).await, (false, 1));
+        assert_eq!(send(&server, Method::GET, &[]).await, (true, 1));
+        assert_eq!(send(&server, Method::GET, &[GONE, "503 Starting"]).await, (true, 3));
+        assert_eq!(send(&server, Method::POST, &[GONE]).await, (false, 1), "it may have been carried out");
+    }
+
+    #[tokio::test]
+    async fn a_login_that_has_worked_gets_one_more_try() {
+        let server = api(Duration::from_secs(600)).await;
+        assert_eq!(send(&server, Method::GET, &[EXPIRED]).await, (false, 1));
+        assert_eq!(send(&server, Method::GET, &[]).await, (true, 1));
+        assert_eq!(send(&server, Method::POST, &[EXPIRED]).await, (true, 2));
+        assert_eq!(send(&server, Method::GET, &[EXPIRED, EXPIRED]).await, (false, 2));
+    }
+
+    #[tokio::test]
+    async fn a_silent_server_is_named_with_the_cure() {
+        let (api, _) = api(Duration::ZERO).await;
+        let error = api.in_time::<(), _>(true, pending).await.unwrap_err();
+        assert!(error.to_string().ends_with("; wait longer"), "{error}");
     }
 }

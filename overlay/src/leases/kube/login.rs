@@ -93,3 +93,50 @@ fn granted(printed: &[u8]) -> Option<Granted> {
         string(status, "expirationTimestamp").and_then(|text| OffsetDateTime::parse(text, &Rfc3339).ok());
     (login != Login::default()).then(|| Granted { login, until: until.map(SystemTime::from) })
 }
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+    use tokio::net::TcpListener;
+
+    use super::super::access::{Access, Server};
+    use super::super::client::Client;
+    use super::*;
+
+    /// The tokens of requests that get these `statuses`. The login program counts its runs, and its tokens last `until` then.
+    async fn tokens(until: &str, statuses: &[u16]) -> Vec<String> {
+        let (listener, folder) =
+            (TcpListener::bind("127.0.0.1:0").await.unwrap(), tempfile::tempdir().unwrap());
+        let script = r#"printf x >>"$0"; read -r runs <"$0"; printf '{"status": {"token": "%s", "expirationTimestamp": "%s"}}' $runs $1"#;
+        let exec = json!({"command": "sh", "args": ["-c", script, folder.path().join("runs"), until], "interactiveMode": "Never"});
+        let server = Server::parse(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
+        let program = Program::read(&exec, folder.path(), Value::Null).ok();
+        let client = Client::new(Access { program, ..Access::at(server) }).unwrap();
+        let mut tokens = Vec::new();
+        for status in statuses {
+            let serve = async {
+                let (mut tcp, _) = listener.accept().await.unwrap();
+                let mut head = BufReader::new(&mut tcp).lines();
+                while let Some(line) = head.next_line().await.unwrap().filter(|line| !line.is_empty()) {
+                    tokens.extend(line.strip_prefix("authorization: Bearer ").map(str::to_owned));
+                }
+                let answer = format!("HTTP/1.1 {status} X\r\nContent-Length: 2\r\n\r\n{{}}");
+                tcp.write_all(answer.as_bytes()).await.unwrap();
+                std::future::pending().await
+            };
+            let answer = tokio::select! {
+                answer = client.get::<Value>("/a") => answer,
+                never = serve => never,
+            };
+            assert_eq!(answer.map_or_else(|error| error.code(), |_| Some(200)), Some(*status));
+        }
+        tokens
+    }
+
+    #[tokio::test]
+    async fn the_program_runs_again_when_its_token_has_expired_or_is_refused() {
+        assert_eq!(tokens("2000-01-01T00:00:00Z", &[200, 200]).await, ["x", "xx"]);
+        assert_eq!(tokens("2999-01-01T00:00:00Z", &[200, 403, 401, 200]).await, ["x", "x", "x", "xx"]);
+    }
+}
