@@ -1,5 +1,6 @@
 //! `cli kube` and the chart, against a real API server.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fs;
 use std::process::Command;
@@ -180,6 +181,27 @@ fn the_chart_makes_the_same(fabric: &Fabric, api: &ApiServer<'_>) -> Result<()> 
     Ok(())
 }
 
+/// Makes an `https://` proxy of tinyproxy, which has no TLS. It prefers HTTP/2, as such proxies may.
+const TLS_BEFORE_PROXY: &str = "
+import asyncio, ssl, sys
+async def copy(reader, writer):
+    while data := await reader.read(65536):
+        writer.write(data)
+    writer.close()
+async def serve(reader, writer):
+    assert writer.get_extra_info('ssl_object').selected_alpn_protocol() != 'h2'
+    answers, requests = await asyncio.open_connection('127.0.0.1', 3128)
+    await asyncio.gather(copy(reader, requests), copy(answers, writer))
+async def main():
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain('ssl/server.pem', 'ssl/server-key.pem')
+    tls.set_alpn_protocols(['h2', 'http/1.1'])
+    server = await asyncio.start_server(serve, sys.argv[1], 3129, ssl=tls)
+    print('listening')
+    await server.serve_forever()
+asyncio.run(main())
+";
+
 fn every_kubeconfig_works(fabric: &Fabric, api: &ApiServer<'_>) -> Result<()> {
     let script = "openssl req -new -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout old.key -subj /O=system:masters/CN=a | \
                   openssl x509 -req -CA ssl/ca.pem -CAkey ssl/ca-key.pem -out old.pem";
@@ -189,6 +211,11 @@ fn every_kubeconfig_works(fabric: &Fabric, api: &ApiServer<'_>) -> Result<()> {
     proxy.args(["-d", "-c"]).arg(api.file("proxy.conf"));
     let mut proxy = Process::spawn("tinyproxy", proxy, &api.file("proxy.log"))?;
     proxy.wait_for_log("Accepting connections", PATIENCE)?;
+    let mut front = fabric.outside.command(programs::tool("python3")?)?;
+    front.args(["-uc", TLS_BEFORE_PROXY, &ROUTER.to_string()]).current_dir(api.file(""));
+    let mut front = Process::spawn("python3", front, &api.file("front.log"))?;
+    front.wait_for_log("listening", PATIENCE)?;
+    let with_tls = format!("https://me:made-up@{ROUTER}:3129");
     let (token, ca) = (json!({"token": ADMIN_TOKEN}), json!({"certificate-authority": "ssl/ca.pem"}));
     let exec = |command: &str| json!({"exec": {"command": command, "args": [json!({"status": token}).to_string()], "installHint": "get it"}});
     let through = |url: &str| json!({"certificate-authority": "ssl/ca.pem", "proxy-url": url});
@@ -207,7 +234,14 @@ fn every_kubeconfig_works(fabric: &Fabric, api: &ApiServer<'_>) -> Result<()> {
             "not valid for name",
         ),
         (through("http://me:made-up@127.0.0.1:3128"), token.clone(), 3, works),
-        (through("http://127.0.0.1:3128"), token.clone(), 3, "the proxy 127.0.0.1: it answers 407"),
+        (through("http://127.0.0.1:3128"), token.clone(), 3, " 407 Proxy Authentication Required"),
+        (through(&with_tls), token.clone(), 3, works),
+        (
+            json!({"certificate-authority": "ssl/admin.pem", "proxy-url": with_tls}),
+            token.clone(),
+            3,
+            &format!("the proxy {ROUTER}: invalid peer certificate"),
+        ),
     ] {
         cluster["server"] = format!("https://{ROUTER}:6443").into();
         let config = json!({
@@ -261,6 +295,9 @@ fn cli_kube_checks_each_node_and_goes_back() -> Result<()> {
     let _controller = api.start_controller("daemonset")?;
     let (mut kubelets, flannel) = start_nodes(&fabric, &api)?;
 
+    let patch = |spec| api.request("PATCH", &daemon_set("kube-flannel"), &json!({"spec": spec}));
+    // Somebody else's change of the DaemonSet, when the first daemon has started. No probe runs before the next step, so the command waits.
+    let edit = Cell::new(None);
     // Returns the daemons that have started. The command is killed when one with the image `until` has.
     let mut run = |words: &str, until: &str, code, texts: &[&str]| {
         kubelets.started.clear();
@@ -272,6 +309,9 @@ fn cli_kube_checks_each_node_and_goes_back() -> Result<()> {
         )?;
         while process.is_running()? && kubelets.started.iter().all(|(_, image)| image != until) {
             kubelets.step()?;
+            if !kubelets.started.is_empty() {
+                edit.take().map(patch).transpose()?;
+            }
         }
         let status = if until.is_empty() {
             process.wait_exit(PATIENCE)?.code()
@@ -305,11 +345,17 @@ fn cli_kube_checks_each_node_and_goes_back() -> Result<()> {
         &["b: \"ImagePullBackOff", "when they are back: dead"],
     )?;
     ensure!(started.is_empty(), "{started}");
+    let told = ["reaches a pod on its own Node, on 1 of 2", "--node b: a new pod fails there now"];
+    run("install --image weft:evicted --node b", "", Some(3), &told)?;
     let started = run(
         "install --image weft:cuts",
         "",
         Some(1),
-        &["a: a new pod there does not reach", "as it was before"],
+        &[
+            "a: a new pod there does not reach",
+            "a new pod reaches others again on 1 Node",
+            "as it was before",
+        ],
     )?;
     ensure!(started == "a weft:cuts, a flannel:1", "{started}");
     is_flannel()?;
@@ -322,18 +368,23 @@ fn cli_kube_checks_each_node_and_goes_back() -> Result<()> {
     )?;
     ensure!(started == "b flannel:1, a flannel:1", "{started}");
     is_flannel()?;
-    let started = run(
-        "install --image weft:1 --node b",
-        "",
-        Some(0),
-        &["a: the daemon runs, and a new pod reaches others (2 of 2)"],
-    )?;
-    ensure!(started == "b weft:1, a weft:1", "{started}");
+    edit.set(Some(json!({"revisionHistoryLimit": 5})));
+    let install = "install --image weft:1 --node b";
+    let started = run(install, "", Some(1), &["somebody else has changed the DaemonSet"])?;
+    ensure!(started == "b weft:1", "{started}");
+    let started = run(install, "", Some(0), &["a: the daemon runs, and a new pod reaches others (2 of 2)"])?;
+    ensure!(started == "a weft:1" && patch(json!({}))?["spec"]["revisionHistoryLimit"] == 5, "{started}");
+    patch(json!({"revisionHistoryLimit": flannel["spec"]["revisionHistoryLimit"]}))?;
     let started = run("uninstall", "", Some(0), &["flannel runs"])?;
     ensure!(started == "a flannel:1, b flannel:1", "{started}");
     is_flannel()?;
+    nothing_is_left(&fabric, &api, &mut kubelets)
+}
+
+/// Neither the rights for the data path `rust`, nor a probe.
+fn nothing_is_left(fabric: &Fabric, api: &ApiServer<'_>, kubelets: &mut Kubelets<'_, '_>) -> Result<()> {
     says(
-        command::run(&mut cli(&fabric, &api, "health --kube")?)?,
+        command::run(&mut cli(fabric, api, "health --kube")?)?,
         1,
         &["the data path is kernel, although rust was asked for"],
     )?;

@@ -16,12 +16,12 @@ use serde_json::{Map, Value};
 
 pub(crate) use self::backend::{BackendConfig, CloudConfig};
 use self::options::BackendError;
-use crate::types::{DatapathChoice, Family, Subnet, TypeError, number};
+use crate::types::{DatapathChoice, Family, Subnet, TypeError, Wrapping, number};
 use crate::wire::gojson;
 pub(crate) use crate::wire::gojson::JsonError;
 
 /// The checked configuration of the whole overlay network.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NetworkConfig {
     /// The IPv4 network; the IPv6 network if there is only that.
     pub network: Subnet,
@@ -44,6 +44,11 @@ impl NetworkConfig {
     /// The networks of both families.
     pub fn networks(&self) -> impl Iterator<Item = Subnet> {
         [Some(self.network), self.ipv6.map(|(network, _)| network)].into_iter().flatten()
+    }
+
+    /// How packets travel between the hosts, for each of the [networks](Self::networks).
+    pub fn wrappings(&self) -> Vec<Wrapping> {
+        self.networks().map(|network| self.backend.wrapping(network.family())).collect()
     }
 }
 
