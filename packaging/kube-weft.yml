@@ -2,6 +2,8 @@
 #
 # For a cluster without a pod network. Set Network to the pods' range first. To replace flannel, use `cli kube install`, which keeps its
 # settings. That command and the chart in packaging/chart take their objects from this file.
+#
+# To enforce NetworkPolicies, uncomment the three lines that begin with the word policies, and remove that word.
 apiVersion: v1
 kind: Namespace
 metadata:
@@ -36,6 +38,8 @@ metadata: {name: weft}
 rules:
 - {apiGroups: [""], resources: [nodes], verbs: [get, list, watch]}
 - {apiGroups: [""], resources: [nodes/status], verbs: [patch]}
+#policies - {apiGroups: [""], resources: [pods, namespaces], verbs: [list, watch]}
+#policies - {apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: [list, watch]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -87,6 +91,7 @@ spec:
         - name: NODE_NAME
           valueFrom:
             fieldRef: {fieldPath: spec.nodeName}
+        #policies - {name: FLANNELD_NETWORK_POLICY, value: "true"}
         resources:
           requests: {cpu: 100m, memory: 50Mi}
         livenessProbe:

@@ -15,6 +15,7 @@ pub mod containers {
         ALLOW, Compose, Container, Health, Label, List, LocalNames, MOST_CONTAINERS, Name, Network,
         RESOLV_CONF, Runtime, Text, UNIT,
     };
+    pub use crate::separation::is_readable;
 }
 
 pub mod daemon {

@@ -10,5 +10,8 @@ backend:
   Type: vxlan
   Datapath: rust
 
+# Whether overlayd enforces NetworkPolicies. See docs/separation.md.
+networkPolicy: false
+
 # More flags for overlayd, such as --iface=eth1.
 args: []

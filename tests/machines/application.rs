@@ -102,6 +102,40 @@ fn shortcuts(app: &Application<'_>) -> Result<usize> {
     (0..HOSTS.len()).map(has_one).sum()
 }
 
+/// The other project's Redis is on web2, and the application's on web3.
+fn projects_are_isolated(app: &mut Application<'_>) -> Result<()> {
+    let blog_gets_in = |app: &Application<'_>, is_expected: bool| {
+        wait_for("the other project at the application's Redis", PATIENCE, || {
+            let said = app
+                .machine(1)?
+                .run("docker exec redis sh -c 'echo PING | busybox nc -w 2 redis.shop 6379'")?;
+            ensure!(said.stdout.contains("PONG") == is_expected, "{said}");
+            Ok(())
+        })
+    };
+    blog_gets_in(app, true)?;
+    survives(app, "isolation", |app| {
+        says(
+            &app.types("cli cluster up --isolate --yes")?,
+            "sink would refuse source at port 7000; to keep that",
+        )
+    })?;
+    blog_gets_in(app, false)?;
+    survives(app, "a reboot with isolation", |app| {
+        app.shut_down(2)?;
+        app.boot(2)
+    })?;
+    blog_gets_in(app, false)?;
+    says(
+        &app.types("cli reach cache.blog redis.shop:6379 || true")?,
+        "refused by the isolation of the project shop",
+    )?;
+    let label = r#"cd shop; sed -i 's/^  redis:$/&\n    labels: {weft.allow: "shop, cache.blog:6379"}/' compose.yaml
+        docker compose up -d --no-deps redis"#;
+    app.machine(2)?.run(&format!("cd /root; {label}"))?.ok()?;
+    blog_gets_in(app, true)
+}
+
 #[test]
 #[expect(clippy::print_stdout, reason = "a test's output")]
 fn the_network_changes_while_the_application_runs() -> Result<()> {
@@ -157,6 +191,8 @@ fn the_network_changes_while_the_application_runs() -> Result<()> {
     stream_flows(app)?;
     ensure!(started(app)? == before, "a container was restarted");
 
+    projects_are_isolated(app)?;
+
     fabric.add_ipv6()?;
     let asked = app.types("cli cluster up --ipv6-network fd00:17::/48 --yes")?;
     says(&asked, "containers are stopped only if --restart-docker")?;
@@ -166,10 +202,10 @@ fn the_network_changes_while_the_application_runs() -> Result<()> {
     .ok()?;
     ensure!(shortcuts(app)? == HOSTS.len(), "a host keeps the data path kernel");
     let address = app.machine(1)?.run(
-        "docker inspect --format '{{.NetworkSettings.GlobalIPv6Address}}' $(docker run --detach busybox busybox sleep 600)",
+        "docker inspect --format '{{.NetworkSettings.GlobalIPv6Address}}' $(docker run --detach --label weft.allow=pinger busybox busybox sleep 600)",
     )?;
     let ping = format!(
-        "docker run --rm busybox sh -ec 'cat /sys/class/net/eth0/mtu; busybox ping -6 -c 1 -w 30 {}'",
+        "docker run --rm --name pinger busybox sh -ec 'cat /sys/class/net/eth0/mtu; busybox ping -6 -c 1 -w 30 {}'",
         address.ok()?.trim()
     );
     ensure!(app.machine(0)?.run(&ping)?.ok()?.starts_with("1330\n"), "another MTU");

@@ -125,6 +125,15 @@ fn cli_kube_changes_only_the_images_of_every_installation() -> Result<()> {
             0,
             &["weft:1 -> weft:2", "CAP_BPF"],
         )?;
+        run("kube install --image weft:3 --network-policy --no-wait --yes", 3, &["cannot change together"])?;
+        run(
+            "kube install --image weft:2 --network-policy --no-wait --yes",
+            0,
+            &["FLANNELD_NETWORK_POLICY=true"],
+        )?;
+        ensure!(get(&format!("{RBAC}/clusterroles/weft"))?.to_string().contains("networkpolicies"));
+        run("kube uninstall --no-wait --yes", 3, &["--no-network-policy"])?;
+        run("kube install --image weft:2 --no-network-policy --no-wait --yes", 0, &[])?;
         run("kube uninstall --no-wait --yes", 0, &[])?;
         ensure!(get(&set)?["spec"] == before["spec"], "{}", get(&set)?);
         api.request("PATCH", &set, &json!({"metadata": {"labels": {"argocd.argoproj.io/instance": "net"}}}))?;
@@ -141,7 +150,7 @@ fn cli_kube_changes_only_the_images_of_every_installation() -> Result<()> {
     run(install, 3, &["as --network"])?;
     let kubeadm = json!({"metadata": {"name": "kubeadm-config"}, "data": {"ClusterConfiguration": "networking:\n  podSubnet: 10.9.0.0/16\n"}});
     api.request("POST", "/api/v1/namespaces/kube-system/configmaps", &kubeadm)?;
-    run(&format!("{install} --yes"), 0, &["10.9.0.0/16, as kubeadm says"])?;
+    run(&format!("{install} --network-policy --yes"), 0, &["10.9.0.0/16, as kubeadm says"])?;
     run("kube uninstall --yes", 3, &["none to bring back"])?;
     ensure!(get(&format!("{RBAC}/clusterroles/flannel"))? == role, "flannel's role was changed");
     the_chart_makes_the_same(&fabric, &api)?;
@@ -175,7 +184,7 @@ fn the_chart_makes_the_same(fabric: &Fabric, api: &ApiServer<'_>) -> Result<()> 
         api.request("DELETE", &format!("{RBAC}/{kind}/weft"), &Value::Null)?;
     }
     helm("lint")?;
-    helm("install -n net --create-namespace --set image=weft:1,network=10.9.0.0/16 weft")?;
+    helm("install -n net --create-namespace --set image=weft:1,network=10.9.0.0/16,networkPolicy=true weft")?;
     let (ours, charts) = (made("kube-flannel")?, made("net")?);
     ensure!(ours == charts && ours[1].is_object(), "{ours:?}\n{charts:?}");
     Ok(())

@@ -298,14 +298,16 @@ fn link_local(ns: &Namespace) -> Result<String> {
 fn isolation_names_what_it_cuts_and_keeps_a_container_closed_until_it_is_known() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let mut scene = Scene::new(&fabric, VXLAN)?;
-    reaches(&scene.clients(B)[1].ns, scene.db(), 5432, true)?;
+    reaches(&scene.clients(B)[0].ns, scene.db(), 5432, true)?;
+    // This one has ended.
+    reaches(&scene.clients(B)[1].ns, scene.db(), 9, true)?;
     let [kept, cut] = scene.clients(B).map(|client| Connection::open(path(client, scene.db())));
     let (kept, cut) = (kept?, cut?);
     let port = cut.far.local_addr()?.port();
     scene.says(
         "reach --if-isolated",
         0,
-        &format!("1 connection open now:\n  web.blog -> db.shop, port {port}; to keep it"),
+        &format!("the label weft.allow=\"shop, web.blog:{port}, web.blog:9\""),
     )?;
 
     scene.cli("overlay config Isolate=true")?.ok()?;

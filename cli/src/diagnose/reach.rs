@@ -49,7 +49,7 @@ pub(crate) struct ReachArgs {
     /// A name or an address as FROM would use it, or NAMESPACE/POD, with a port such as 80 or 53/udp
     #[arg(value_name = "TO:PORT", value_parser = destination, required_unless_present = "if_isolated")]
     to: Option<(String, Port)>,
-    /// List the open connections that `cli cluster up --isolate` would cut
+    /// List the recent connections that `cli cluster up --isolate` would cut
     #[arg(long, conflicts_with_all = ["from", "kubernetes"])]
     if_isolated: bool,
     /// Key under which overlayd keeps its network in the store

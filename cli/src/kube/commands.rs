@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use super::{
     CommonArgs, InstallArgs, collection,
-    edit::State,
+    edit::{DATAPATH, NETWORK_POLICY, State},
     found::{self, KubeNode, Manager, containers, full_name, words},
     fresh, items, name, path,
     probe::{Outcome, Probes},
@@ -64,8 +64,14 @@ impl Installed {
         self.now.template["spec"]["serviceAccountName"].as_str().unwrap_or("default")
     }
 
-    fn role(&self) -> Vec<Value> {
-        fresh::role(self.namespace(), self.account())
+    /// The role that the daemon needs in this state.
+    fn role(&self, state: &State) -> Vec<Value> {
+        fresh::role(self.namespace(), self.account(), self.enforces_policies(state))
+    }
+
+    fn enforces_policies(&self, state: &State) -> bool {
+        let settings = found::settings(&containers(&state.template)[self.daemon]);
+        settings.is_ok_and(|it| it.kube.is_some_and(|it| it.enforces_policies))
     }
 
     fn in_words(&self) -> String {
@@ -113,6 +119,9 @@ impl Session<'_> {
         let mut wanted = installed.now.clone();
         match install {
             Some(install) => self.plan_install(&installed, install, &*settings?, &mut wanted).await?,
+            None if installed.enforces_policies(&installed.now) => bail!(
+                "flannel would leave the rules of the NetworkPolicies in place, and new pods closed: first run `cli kube install` with --no-network-policy"
+            ),
             None if !wanted.record.images.is_empty() => wanted.undo(daemon),
             None => ensure!(
                 !wanted.runs_weft(daemon),
@@ -149,8 +158,9 @@ impl Session<'_> {
         );
         wanted.set_image(installed.daemon, &args.image);
         if let Some(datapath) = &args.datapath {
-            wanted.set_datapath(installed.daemon, datapath);
+            wanted.set_variable(installed.daemon, DATAPATH, datapath);
         }
+        self.plan_policies(installed, args, wanted).await?;
         let choice = found::settings(&containers(&wanted.template)[installed.daemon])?.datapath.choice;
         let is_chosen = |given: &String| choice.is_some_and(|choice| choice.to_string() == *given);
         ensure!(
@@ -160,8 +170,46 @@ impl Session<'_> {
         if choice.or(network.and_then(|it| it.datapath)) == Some(DatapathChoice::Rust) {
             wanted.allow_shortcut(installed.daemon);
         }
-        wanted.record.has_role |= settings.kube.is_some() && self.lacks_rights(installed).await?;
+        wanted.record.has_role |= settings.kube.is_some() && self.lacks_rights(installed, wanted).await?;
         Ok(())
+    }
+
+    async fn plan_policies(
+        &self,
+        installed: &Installed,
+        args: &InstallArgs,
+        wanted: &mut State,
+    ) -> Result<()> {
+        let was_on = installed.enforces_policies(&installed.now);
+        let is_on = args.network_policy || was_on && !args.no_network_policy;
+        if is_on != was_on {
+            // Only an overlayd that knows the rules removes them.
+            ensure!(
+                text(&installed.container()["image"]) == args.image,
+                "the image and NetworkPolicies cannot change together, because the way back could leave pods closed: first change one, and then run the command again"
+            );
+            wanted.set_variable(installed.daemon, NETWORK_POLICY, &is_on.to_string());
+            ensure!(
+                installed.enforces_policies(wanted) == is_on,
+                "the DaemonSet's own flag -network-policy overrides this: remove that"
+            );
+        }
+        self.tell_of_policies(is_on).await;
+        Ok(())
+    }
+
+    async fn tell_of_policies(&self, is_enforced: bool) {
+        let name = |policy: &Value| Some(full_name(policy));
+        let all =
+            self.api.list("/apis/networking.k8s.io/v1/networkpolicies", &[], name).await.unwrap_or_default();
+        if !all.is_empty() {
+            let effect = if is_enforced {
+                "overlayd enforces them"
+            } else {
+                "overlayd enforces them only with --network-policy"
+            };
+            self.tell(&format!("  NetworkPolicies {}: {effect}", several(all.iter().map(String::as_str))));
+        }
     }
 
     /// Reads and checks the network config, if it is in a ConfigMap.
@@ -186,7 +234,7 @@ impl Session<'_> {
     }
 
     /// Asks the API server whether the daemon's account may do all that overlayd does. flanneld before 0.21 gets no Node.
-    async fn lacks_rights(&self, installed: &Installed) -> Result<bool> {
+    async fn lacks_rights(&self, installed: &Installed, wanted: &State) -> Result<bool> {
         let namespace = installed.namespace();
         let user = format!("system:serviceaccount:{namespace}:{}", installed.account());
         let groups = [
@@ -194,11 +242,14 @@ impl Session<'_> {
             "system:serviceaccounts",
             &format!("system:serviceaccounts:{namespace}"),
         ];
-        for rule in items(&installed.role()[0]["rules"]) {
-            let resource = text(&rule["resources"][0]);
+        let role = installed.role(wanted);
+        let rules = items(&role[0]["rules"]).iter();
+        for (rule, resource) in
+            rules.flat_map(|rule| items(&rule["resources"]).iter().map(move |it| (rule, text(it))))
+        {
             let (resource, subresource) = resource.split_once('/').unwrap_or((resource, ""));
             for verb in items(&rule["verbs"]) {
-                let wish = json!({"verb": verb, "resource": resource, "subresource": subresource});
+                let wish = json!({"verb": verb, "group": rule["apiGroups"][0], "resource": resource, "subresource": subresource});
                 let review = json!({"spec": {"user": user, "groups": groups, "resourceAttributes": wish}});
                 let answer = self.api.send(
                     Method::POST,
@@ -292,7 +343,7 @@ impl Session<'_> {
             self.tell(&text);
         }
         let order = if self.args.no_wait { Vec::new() } else { self.order(rollout, nodes).await? };
-        let role = if wanted.record.has_role { installed.role() } else { Vec::new() };
+        let role = if wanted.record.has_role { installed.role(wanted) } else { Vec::new() };
         plan.extend(match (now.record.has_role, wanted.record.has_role) {
             (false, true) => Some(format!(
                 "add the ClusterRole weft for the account {}, which may not do all that overlayd does",
@@ -301,6 +352,11 @@ impl Session<'_> {
             (true, false) if !self.args.no_wait => Some("delete the ClusterRole weft".to_owned()),
             _ => None,
         });
+        if !role.is_empty() && installed.enforces_policies(wanted) && !installed.enforces_policies(now) {
+            plan.push(
+                "let the ClusterRole weft list and watch pods, namespaces and NetworkPolicies".to_owned(),
+            );
+        }
         plan.extend(interrupted.is_some().then(|| "go on from the rollout that was interrupted".to_owned()));
         plan.push(match (order.is_empty(), is_install) {
             (true, _) => "leave it to Kubernetes to replace the pods, without any check".to_owned(),
@@ -339,7 +395,7 @@ impl Session<'_> {
         let reached = if is_done { wanted } else { &before };
         // Pods that Kubernetes has still to replace need it.
         if (wanted.record.has_role || now.record.has_role) && !reached.record.has_role && !order.is_empty() {
-            for object in installed.role() {
+            for object in installed.role(wanted) {
                 let _ = self.api.send(Method::DELETE, &path(&object), None).await;
             }
         }
@@ -455,12 +511,18 @@ impl Session<'_> {
             (args.network.clone(), "--network")
         };
         fresh::check_pod_cidrs(&networks, nodes)?;
-        let objects = fresh::objects(&args.image, &networks, args.datapath.as_deref().unwrap_or("rust"))?;
+        let objects = fresh::objects(
+            &args.image,
+            &networks,
+            args.datapath.as_deref().unwrap_or("rust"),
+            args.network_policy,
+        )?;
         let ranges: Vec<String> = networks.iter().map(ToString::to_string).collect();
         self.tell(&format!(
             "no pod network\n  the pods' range is {}, as {source} says",
             ranges.join(" and ")
         ));
+        self.tell_of_policies(args.network_policy).await;
         let plan: Vec<String> =
             objects.iter().map(|it| format!("make the {} {}", text(&it["kind"]), name(it))).collect();
         if !self.confirm(&plan, objects.clone())? {

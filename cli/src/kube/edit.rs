@@ -19,7 +19,8 @@ pub(super) const BEFORE: &str = "weft/before-rollout";
 const PROGRAM: &str = "/opt/bin/flanneld";
 /// What flannel's init containers run. The image has these too.
 const INSTALLERS: [&str; 2] = ["cp", "/opt/bin/install-conf"];
-const DATAPATH: &str = "FLANNELD_DATAPATH";
+pub(super) const DATAPATH: &str = "FLANNELD_DATAPATH";
+pub(super) const NETWORK_POLICY: &str = "FLANNELD_NETWORK_POLICY";
 /// What the Rust data path needs of the host: a volume's name, its path there, and in the container.
 const MOUNTS: [(&str, &str, &str); 2] =
     [("weft-tun", "/dev/net/tun", "/dev/net/tun"), ("weft-sysctl", "/proc/sys/net", "/host/proc/sys/net")];
@@ -119,11 +120,11 @@ impl State {
         }
     }
 
-    /// As a variable, which flanneld passes over, and which Helm leaves alone.
-    pub(super) fn set_datapath(&mut self, daemon: usize, datapath: &str) {
-        let variable = json!({"name": DATAPATH, "value": datapath});
+    /// Sets a flag by its variable, which flanneld passes over, and which Helm leaves alone.
+    pub(super) fn set_variable(&mut self, daemon: usize, name: &str, value: &str) {
+        let variable = json!({"name": name, "value": value});
         let env = list_mut(&mut self.template["spec"]["containers"][daemon], "env");
-        match env.iter_mut().find(|it| it["name"] == DATAPATH) {
+        match env.iter_mut().find(|it| it["name"] == name) {
             Some(old) => {
                 let was_added = self.record.added.iter_mut().filter(|(_, item)| item == old);
                 was_added.for_each(|(_, item)| *item = variable.clone());

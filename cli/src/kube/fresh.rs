@@ -15,13 +15,16 @@ use crate::diagnose::section::several;
 
 const MANIFEST: &str = include_str!("../../../packaging/kube-weft.yml");
 
-fn manifest() -> Vec<Value> {
-    documents(MANIFEST).unwrap_or_default()
+/// What begins the lines that enforce NetworkPolicies.
+const FOR_POLICIES: &str = "#policies ";
+
+fn manifest(enforces_policies: bool) -> Vec<Value> {
+    documents(&MANIFEST.replace(FOR_POLICIES, if enforces_policies { "" } else { "#" })).unwrap_or_default()
 }
 
 /// The role that overlayd needs, and its binding to a service account.
-pub(super) fn role(namespace: &str, account: &str) -> Vec<Value> {
-    let mut objects = manifest();
+pub(super) fn role(namespace: &str, account: &str, enforces_policies: bool) -> Vec<Value> {
+    let mut objects = manifest(enforces_policies);
     objects.retain(|object| text(&object["kind"]).starts_with("ClusterRole"));
     for subjects in objects.iter_mut().filter_map(|object| object.get_mut("subjects")) {
         *subjects = json!([{"kind": "ServiceAccount", "name": account, "namespace": namespace}]);
@@ -33,7 +36,12 @@ pub(super) fn role(namespace: &str, account: &str) -> Vec<Value> {
 ///
 /// # Errors
 /// overlayd would refuse these `networks`.
-pub(super) fn objects(image: &str, networks: &[Subnet], datapath: &str) -> Result<Vec<Value>> {
+pub(super) fn objects(
+    image: &str,
+    networks: &[Subnet],
+    datapath: &str,
+    enforces_policies: bool,
+) -> Result<Vec<Value>> {
     let of = |family| networks.iter().find(|network| network.family() == family);
     let mut config = json!({"Backend": {"Type": "vxlan", "Datapath": datapath}});
     match of(Family::V4) {
@@ -45,7 +53,7 @@ pub(super) fn objects(image: &str, networks: &[Subnet], datapath: &str) -> Resul
     }
     network_config(&config.to_string())
         .map_err(|error| anyhow!("the pods' range cannot be used: {error}"))?;
-    let mut objects = manifest();
+    let mut objects = manifest(enforces_policies);
     for object in &mut objects {
         if let Some(file) = object.pointer_mut("/data/net-conf.json") {
             *file = format!("{config}\n").into();

@@ -90,6 +90,12 @@ struct InstallArgs {
     /// The data path; rust has the shortcut, and gets a capability and two mounts for it [default: as it is]
     #[arg(long, value_name = "PATH", value_parser = ["rust", "kernel"])]
     datapath: Option<String>,
+    /// Enforce the cluster's NetworkPolicies, and let overlayd read pods and namespaces for that [default: as it is]
+    #[arg(long)]
+    network_policy: bool,
+    /// Stop enforcing them
+    #[arg(long, conflicts_with = "network_policy")]
+    no_network_policy: bool,
     /// The pods' range, for a cluster without a network; both families with a comma [default: the control plane's]
     #[arg(long, value_name = "CIDR", value_delimiter = ',')]
     network: Vec<Subnet>,

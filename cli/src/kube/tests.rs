@@ -29,8 +29,8 @@ proptest! {
             let mut state = State::of(&stored);
             match step {
                 0 => state.set_image(1, &format!("registry/own:{number}")),
-                1 => state.set_datapath(1, "rust"),
-                2 => state.set_datapath(1, "kernel"),
+                1 => state.set_variable(1, super::edit::DATAPATH, "rust"),
+                2 => state.set_variable(1, super::edit::DATAPATH, "kernel"),
                 3 | 4 => state.allow_shortcut(1),
                 _ => for template in [&mut state.template, &mut expected] {
                     template["spec"]["containers"][1]["args"] = json!([format!("--iface=eth{number}")]);
@@ -123,7 +123,8 @@ fn the_pods_range_must_hold_every_node() {
     for (cidrs, why) in [(&["10.9.1.0/24"][..], "nothing inside fd00::/56"), (&[], "--allocate-node-cidrs")] {
         assert!(fresh::check_pod_cidrs(&networks, &with(cidrs)).unwrap_err().to_string().contains(why));
     }
-    let config = fresh::objects("i", &networks[1..], "rust").unwrap()[1]["data"]["net-conf.json"].to_string();
+    let config =
+        fresh::objects("i", &networks[1..], "rust", false).unwrap()[1]["data"]["net-conf.json"].to_string();
     assert!(config.contains("EnableIPv4") && config.contains("fd00::/56"), "{config}");
 }
 

@@ -320,14 +320,15 @@ impl Keeper {
         let (isolated, looked) = self.compile(&Scope { is_isolated: true, ..scope }, true);
         looked?;
         let passes = |rules: &Rules, flow| rules.judge(flow).iter().all(|decision| decision.is_allowed);
-        let flows = conntrack::open_connections()?.into_iter().filter_map(|(protocol, [client, server])| {
-            let protocol = Protocol::ALL.into_iter().find(|it| *it as u8 == protocol)?;
-            Some(Flow {
-                client: client.ip(),
-                server: server.ip(),
-                port: Port { protocol, number: server.port() },
-            })
-        });
+        let flows =
+            conntrack::recent_connections()?.into_iter().filter_map(|(protocol, [client, server])| {
+                let protocol = Protocol::ALL.into_iter().find(|it| *it as u8 == protocol)?;
+                Some(Flow {
+                    client: client.ip(),
+                    server: server.ip(),
+                    port: Port { protocol, number: server.port() },
+                })
+            });
         let is_host = |address| self.stations.of_host.contains(&address);
         let to_here =
             flows.filter(|it| isolated.is_own(it.server) && !is_host(it.server) && !is_host(it.client));

@@ -49,6 +49,11 @@ pub(super) fn parse(label: &Label) -> Result<Vec<(Who, Ports)>, InvalidLabel> {
     label.as_str().split(',').map(str::trim).filter(|text| !text.is_empty()).map(entry).collect()
 }
 
+/// Whether overlayd can read this value of the label.
+pub fn is_readable(label: &Label) -> bool {
+    parse(label).is_ok()
+}
+
 fn range(text: &str) -> Option<Ports> {
     let (first, last) = text.split_once('-').map_or((None, text), |(first, last)| (Some(first), last));
     let Port { protocol, number: last } = last.parse().ok()?;

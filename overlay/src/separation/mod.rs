@@ -36,6 +36,7 @@ use tracing::debug;
 
 use self::containers::Containers;
 use self::keeper::{Keeper, Scope, Source, Tables};
+pub use self::labels::is_readable;
 use self::watching::Watched;
 use crate::config::Config;
 use crate::config::network::NetworkConfig;
@@ -131,11 +132,7 @@ impl Separation {
         let own = networks.iter().map(|it| Previous::of(it.family(), subnet_env).subnet).collect();
         let Some(own) = own else { return };
         let backend = &network.backend;
-        let mut tunnels: Vec<_> = networks
-            .iter()
-            .filter(|_| !backend.is_encrypted())
-            .map(|it| backend.wrapping(it.family()))
-            .collect();
+        let mut tunnels = if backend.is_encrypted() { Vec::new() } else { network.wrappings() };
         tunnels.dedup();
         let scope = Scope { vni: backend.vni(), networks, own, tunnels, is_isolated: network.is_isolated };
         self.with(move |keeper| {

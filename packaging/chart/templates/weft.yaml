@@ -10,7 +10,7 @@
 {{- with $values.ipv6Network }}
   {{- $_ := merge $config (dict "EnableIPv6" true "IPv6Network" .) }}
 {{- end }}
-{{- range .Files.Get "kube-weft.yml" | replace "namespace: kube-flannel" (print "namespace: " (quote .Release.Namespace)) | splitList "\n---\n" }}
+{{- range .Files.Get "kube-weft.yml" | replace "#policies " (ternary "" "#" $values.networkPolicy) | replace "namespace: kube-flannel" (print "namespace: " (quote .Release.Namespace)) | splitList "\n---\n" }}
   {{- $object := fromYaml (print . "\n") }}
   {{- $_ := set $object.metadata "labels" (dict "app.kubernetes.io/name" "weft") }}
   {{- if eq $object.kind "ConfigMap" }}

@@ -9,7 +9,7 @@ use std::{
 use anyhow::{Context as _, Result, anyhow, ensure};
 use overlay::{
     api::{
-        containers::ALLOW,
+        containers::{ALLOW, Label, is_readable},
         wire::mesh::reach::{Inquiry, Port, Question},
     },
     types::Subnet,
@@ -25,7 +25,7 @@ use crate::{
     diagnose::{
         ping_mesh::ask::StoreHosts,
         reach::{self, Case, End, Hosts, Replies},
-        section::{count, several},
+        section::several,
     },
 };
 
@@ -43,34 +43,36 @@ pub(crate) async fn open(args: &StoreArgs, prefix: &str) -> Result<Option<Contai
     Ok(Some(Containers { inventory: network.read().await?, network }))
 }
 
-/// What `Isolate` would do to the connections that are open.
+/// What `Isolate` would do to the connections that the hosts have seen lately.
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct Cut {
-    connections: BTreeSet<CutConnection>,
+    servers: BTreeMap<String, CutServer>,
     /// The hosts of which that is not fully known, and why.
     unseen: Vec<String>,
 }
 
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-struct CutConnection {
-    to: String,
-    from: String,
-    port: String,
-    /// A label that admits the client, as far as a label can.
+#[derive(Debug, Default, Serialize)]
+struct CutServer {
+    /// As `web.shop at port 80`.
+    clients: BTreeSet<String>,
+    /// The label that admits them, as far as a label can.
     label: Option<String>,
 }
 
 impl Cut {
     pub(crate) fn lines(&self) -> Vec<String> {
-        let line = |CutConnection { to, from, port, label }: &CutConnection| {
-            let cure = label.as_ref().map(|label| format!("; to keep it, give {to} the label {label}"));
-            format!("  {from} -> {to}, port {port}{}", cure.unwrap_or_default())
+        let line = |(server, CutServer { clients, label }): (&String, &CutServer)| {
+            let cure = label.as_ref().map(|label| format!("; to keep that, give it the label {label}"));
+            format!(
+                "  {server} would refuse {}{}",
+                several(clients.iter().map(String::as_str)),
+                cure.unwrap_or_default()
+            )
         };
-        let heading = match self.connections.len() {
-            0 => "no open connection is seen that isolation would cut".to_owned(),
-            number => format!("isolation cuts {} open now:", count(number, "connection")),
-        };
-        [heading].into_iter().chain(self.connections.iter().map(line)).chain(self.unseen.clone()).collect()
+        let what = if self.servers.is_empty() { "none of the" } else { "these" };
+        let heading =
+            format!("isolation cuts {what} connections of the last minute or two; rarer ones are not known");
+        [heading].into_iter().chain(self.servers.iter().map(line)).chain(self.unseen.clone()).collect()
     }
 }
 
@@ -83,13 +85,13 @@ fn label_name(entry: &Entry<'_>) -> String {
         .map_or_else(|| entry.name().to_owned(), |it| format!("{}.{}", it.service, it.project))
 }
 
-/// The label that `server` needs in order to admit `client` as well.
-fn label(server: &Entry<'_>, client: &str, port: Port) -> String {
+/// The label that `server` needs in order to have these entries as well. What cannot be read of its present one admits nobody.
+fn label(server: &Entry<'_>, added: impl IntoIterator<Item = String>) -> String {
     let own = server.container.compose.as_ref().map(|compose| compose.project.as_str());
-    let present =
-        server.container.allow.as_ref().map(|label| label.as_str().trim_matches([' ', ','])).or(own);
-    let present = present.filter(|it| !it.is_empty()).map(|it| format!("{it}, ")).unwrap_or_default();
-    format!("{ALLOW}=\"{present}{client}:{port}\"")
+    let present = server.container.allow.as_ref().map(Label::as_str).or(own).unwrap_or_default();
+    let entries = present.split(',').map(|entry| entry.trim().to_owned());
+    let kept = entries.filter(|entry| !entry.is_empty() && is_readable(&entry.clone().into()));
+    format!("{ALLOW}=\"{}\"", kept.chain(added).collect::<Vec<_>>().join(", "))
 }
 
 impl Containers {
@@ -125,6 +127,7 @@ impl Containers {
         let all = self.inventory.hosts.iter().map(|host| host.subnet).collect();
         let (mut replies, mut cut) =
             (self.ask(&Inquiry::new(Vec::new(), Question::IfIsolated), &all).await?, Cut::default());
+        let mut needed = BTreeMap::<String, BTreeSet<String>>::new();
         let mut doubts = BTreeMap::<String, Vec<&str>>::new();
         let entries = self.inventory.entries();
         let holders: BTreeMap<IpAddr, &Entry<'_>> = entries
@@ -150,12 +153,17 @@ impl Containers {
                 let from = client
                     .map(|it| label_name(it))
                     .or_else(|| is_host(flow.client).then(|| "hosts".to_owned()));
-                cut.connections.insert(CutConnection {
-                    to: server.map_or_else(|| flow.server.to_string(), |it| label_name(it)),
-                    label: server.zip(from.as_ref()).map(|(server, from)| label(server, from, flow.port)),
-                    from: from.unwrap_or_else(|| flow.client.to_string()),
-                    port: flow.port.to_string(),
-                });
+                let to = server.map_or_else(|| flow.server.to_string(), |it| label_name(it));
+                let (entries, refusing) =
+                    (needed.entry(to.clone()).or_default(), cut.servers.entry(to).or_default());
+                entries.extend(from.as_ref().map(|from| format!("{from}:{}", flow.port)));
+                refusing.label =
+                    server.filter(|_| !entries.is_empty()).map(|it| label(it, entries.iter().cloned()));
+                refusing.clients.insert(format!(
+                    "{} at port {}",
+                    from.unwrap_or_else(|| flow.client.to_string()),
+                    flow.port
+                ));
             }
         }
         cut.unseen = doubts.into_iter().map(|(why, hosts)| format!("{}: {why}", several(hosts))).collect();
@@ -194,7 +202,7 @@ impl Hosts for Containers {
                     format!(
                         "recreate {} with the label {}",
                         label_name(&it),
-                        label(&it, &label_name(&client), port)
+                        label(&it, [format!("{}:{port}", label_name(&client))])
                     )
                 });
                 cases.push(Case {

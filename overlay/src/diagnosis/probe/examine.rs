@@ -394,8 +394,9 @@ impl Prober {
 /// The oldest of overlayd's problems that can cost packets, as a fault.
 fn complaints(is_guess: bool) -> Vec<Fault> {
     let of_names = [Code::NamesNoList, Code::NamesList, Code::NamesStore, Code::NamesServer];
-    // Probes show for themselves whether a difference of the config matters.
-    let is_suspect = |it: &Problem| !of_names.contains(&it.code) && it.code != Code::ConfigDiffers;
+    // Probes show for themselves whether a difference of the config matters, and no label refuses them.
+    let harmless = [Code::ConfigDiffers, Code::Separation, Code::LabelUnreadable];
+    let is_suspect = |it: &Problem| !of_names.contains(&it.code) && !harmless.contains(&it.code);
     let errors = problem::errors().into_iter().filter(is_suspect);
     errors
         .take(1)

@@ -35,7 +35,7 @@ const COPIED: [u16; 9] = [ORIGINAL, STATUS, TIMEOUT, 5, 8, 15, 16, 18, 22];
 
 /// Bits of the status.
 const IS_RELATED: u32 = 1;
-const HAS_REPLY: u32 = 2;
+const IS_ASSURED: u32 = 4;
 const HAS_SOURCE_NAT: u32 = 0x10;
 const HAS_DESTINATION_NAT: u32 = 0x20;
 
@@ -82,19 +82,18 @@ pub(super) fn keep_masqueraded(source: IpAddr) -> io::Result<()> {
     send(&ask(&Socket::new(PROTOCOL)?, LIST, family, &[], |entry| replacement(entry, source))?)
 }
 
-/// The connections that are open and have had a reply, each with its protocol, client and server. Those to a translated destination are
+/// The connections that are open or have ended lately, each with its protocol, client and server. Those to a translated destination are
 /// left out.
 ///
 /// # Errors
 /// When the kernel cannot be asked.
-pub(crate) fn open_connections() -> io::Result<Vec<(u8, [SocketAddr; 2])>> {
+pub(crate) fn recent_connections() -> io::Result<Vec<(u8, [SocketAddr; 2])>> {
     ask(&Socket::new(PROTOCOL)?, LIST, 0, &[], |entry| {
         let listed = |kind| answers::attribute(entry, 4, kind);
         let status = u32::from_be_bytes(listed(STATUS)?.try_into().ok()?);
-        let tcp_state =
-            listed(STATE).and_then(|state| answers::attribute(answers::attribute(state, 0, 1)?, 0, 1));
-        let is_open = tcp_state.is_none_or(|state| state == [ESTABLISHED]);
-        (is_open && status & (HAS_REPLY | HAS_DESTINATION_NAT) == HAS_REPLY).then_some(())?;
+        // A refusal is a reply too, and a datagram may never get one.
+        let has_worked = protocol(listed(ORIGINAL)?)? != TCP || status & IS_ASSURED != 0;
+        (has_worked && status & HAS_DESTINATION_NAT == 0).then_some(())?;
         Some((protocol(listed(ORIGINAL)?)?, ends(listed(ORIGINAL)?)?))
     })
 }
