@@ -61,7 +61,9 @@ pub fn main(version: &'static str) -> ExitCode {
     match (program_name(&words), api.as_str()) {
         (Some("etcdctl"), "3") => v3::etcdctl(&words),
         (Some("etcdutl"), _) => v3::etcdutl(&words),
-        (Some("flannel" | "weft"), _) => flannel_plugin::main(),
+        // Runtimes give a plugin no arguments.
+        (Some("flannel"), _) => flannel_plugin::main(),
+        (Some("weft"), _) if words.len() == 1 => flannel_plugin::main(),
         (Some("etcdctl"), "") | (_, "2") => run(&words, Api::V2, version),
         (Some("etcdctl"), _) => {
             let _ = writeln!(io::stderr(), "ETCDCTL_API={api}: unsupported API version: set it to 2 or 3");

@@ -3,6 +3,7 @@
 //! Exit codes: 0 after SIGTERM or SIGINT, 1 when something failed or the lease was lost, 2 when a flag or variable is
 //! wrong.
 
+use std::ffi::OsString;
 use std::process::ExitCode;
 
 use overlay::api::config::{self, Command, Config};
@@ -19,7 +20,16 @@ fn main() -> ExitCode {
 
 /// Does what the flags and variables ask for.
 fn dispatch() -> ExitCode {
-    let args: Vec<String> = std::env::args().skip(1).collect();
+    let args: Vec<String> = match std::env::args_os().skip(1).map(OsString::into_string).collect() {
+        Ok(args) => args,
+        Err(wrong) => {
+            eprintln!(
+                "overlayd: the argument {} is not UTF-8: rename the file, or link to it",
+                wrong.to_string_lossy().escape_debug()
+            );
+            return ExitCode::from(2);
+        }
+    };
     let (config, is_names_only) = match config::parse(&args, &|name| std::env::var(name).ok()) {
         Ok(Command::Run(config)) => (*config, false),
         Ok(Command::AnswerNames(config)) => (*config, true),

@@ -1,6 +1,7 @@
 //! The program `store`: reads flags, starts a member, and turns its end into an exit code.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::io::{self, Write as _};
 use std::process::ExitCode;
 
@@ -17,7 +18,17 @@ use tracing_subscriber::EnvFilter;
 const OWN_THREADS: usize = 2;
 
 fn main() -> ExitCode {
-    let args: Vec<String> = std::env::args().skip(1).collect();
+    let args: Vec<String> = match std::env::args_os().skip(1).map(OsString::into_string).collect() {
+        Ok(args) => args,
+        Err(wrong) => {
+            let _ = writeln!(
+                io::stderr(),
+                "store: the argument {} is not UTF-8: rename the file, or link to it",
+                wrong.to_string_lossy().escape_debug()
+            );
+            return ExitCode::from(2);
+        }
+    };
     let env: BTreeMap<String, String> = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect();
