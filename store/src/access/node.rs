@@ -280,6 +280,8 @@ impl Node<'_> {
     fn check_ipv6(self, value: &[u8], keyspace: &Keyspace) -> Result<(), NodeRefusal> {
         let address = match field(value, "PublicIPv6").ok_or(NodeRefusal::Address)? {
             Value::Null => return Ok(()),
+            // flanneld may write this for a host that has none.
+            Value::String(text) if text.is_empty() => return Ok(()),
             given => {
                 given.as_str().and_then(|text| text.parse::<IpAddr>().ok()).ok_or(NodeRefusal::Address)?
             }

@@ -256,3 +256,17 @@ fn a_node_advertises_no_ipv6_address_of_another_host() {
     );
     assert_eq!(lease(&second, 1, "subnets/c", r#"{"PublicIP":"10.0.0.2","PublicIPv6":"fd00::2"}"#), Ok(true));
 }
+
+#[test]
+fn a_node_may_advertise_no_ipv6_address() {
+    for (value, allowed) in [
+        (r#"{"PublicIP":"10.0.0.1","PublicIPv6":""}"#, Ok(true)),
+        (r#"{"PublicIP":"10.0.0.1","PublicIPv6":null}"#, Ok(true)),
+        (r#"{"PublicIP":"10.0.0.1","PublicIPv6":" "}"#, Err(NodeRefusal::Address)),
+        (r#"{"PublicIP":"10.0.0.1","PublicIPv6":"","publicipv6":"fd00::1"}"#, Err(NodeRefusal::Address)),
+    ] {
+        let (mut keyspace, ids) = keyspace();
+        let txn = when("subnets/a", 0, put("subnets/a", value, ids[0]));
+        assert_eq!(ask(at(&host(1), 1), &mut keyspace, txn), allowed, "{value}");
+    }
+}
