@@ -339,7 +339,13 @@ pub fn read(database: &Bolt, keep: &mut Keep<'_>) -> Result<Restored, BackupErro
         }
         Ok::<_, BackupError>(())
     })?;
-    let summary = KeyspaceSummary { index: 0, revision: 0, compacted, digest: Digest::default() };
+    let summary = KeyspaceSummary {
+        index: 0,
+        revision: 0,
+        compacted,
+        digest: Digest::default(),
+        lease_checkpoint: None,
+    };
     let (mut restoring, mut last) =
         (Restoring::new(&summary, &leases), Keyspace::default().revision().max(compacted));
     database.for_each("key", &mut |key, value| {

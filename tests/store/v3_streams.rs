@@ -10,14 +10,14 @@ use store_client::v3::proto::etcdserverpb::lease_client::LeaseClient;
 use store_client::v3::proto::etcdserverpb::watch_client::WatchClient;
 use store_client::v3::proto::etcdserverpb::watch_request::RequestUnion;
 use store_client::v3::proto::etcdserverpb::{
-    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest, WatchCreateRequest,
-    WatchRequest,
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest,
+    WatchCreateRequest, WatchRequest,
 };
 use store_client::v3::proto::v3electionpb::election_client::ElectionClient;
 use store_client::v3::proto::v3electionpb::{CampaignRequest, LeaderRequest, ProclaimRequest};
 use tonic::Request;
 use weft_tests::cluster::{Cluster, Server};
-use weft_tests::wait::PATIENCE;
+use weft_tests::wait::{PATIENCE, wait_for};
 
 const TTL_S: i64 = 60;
 
@@ -155,4 +155,49 @@ fn a_revoked_lease_names_the_revision_that_has_deleted_its_key() -> Result<()> {
         }
         Ok(())
     })
+}
+
+#[test]
+fn a_lease_with_checkpoints_keeps_its_time_when_all_members_restart() -> Result<()> {
+    const LONG_TTL_S: i64 = 3600;
+    let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
+    cluster.members[0].push_flag("--experimental-enable-lease-checkpoint");
+    cluster.start()?;
+    let runtime = tokio::runtime::Runtime::new()?;
+    let grant = LeaseGrantRequest { id: 1, ttl: LONG_TTL_S };
+    runtime.block_on(async { anyhow::Ok(client(&cluster)?.lease_grant(grant).await?) })?;
+    let left_s = |cluster: &Cluster<'_>| {
+        runtime.block_on(async {
+            let mut leases = LeaseClient::new(client(cluster)?.channel());
+            anyhow::Ok(
+                leases
+                    .lease_time_to_live(LeaseTimeToLiveRequest { id: 1, keys: false })
+                    .await?
+                    .into_inner()
+                    .ttl,
+            )
+        })
+    };
+    let applied = |cluster: &Cluster<'_>| -> Result<u64> {
+        let reply = cluster.members[0].endpoint().get("/v2/keys/")?;
+        Ok(reply.header("X-Raft-Index").context("X-Raft-Index")?.parse()?)
+    };
+    let entry_after = |cluster: &Cluster<'_>, index| {
+        wait_for("an entry", PATIENCE, || {
+            Some(applied(cluster)?).filter(|now| *now > index).context("none yet")
+        })
+    };
+    // Nothing but checkpoints is written, so the next entry is one.
+    let passed_s = wait_for("some time to pass", PATIENCE, || {
+        Some(left_s(&cluster)?).filter(|left_s| *left_s < LONG_TTL_S - 3).context("not yet")
+    })?;
+    let index = entry_after(&cluster, applied(&cluster)?)?;
+    // After a clean stop, no checkpoint is applied again from the log.
+    cluster.members[0].process()?.terminate(PATIENCE)?;
+    cluster.start()?;
+    // The first entry of the term, the member's URLs, and the leases' new times.
+    entry_after(&cluster, index + 2)?;
+    let now_s = left_s(&cluster)?;
+    ensure!((1..=passed_s).contains(&now_s), "{now_s} s are left, and {passed_s} s were");
+    Ok(())
 }

@@ -36,7 +36,13 @@ impl ArchiveFiller {
             return Ok(());
         }
         // Index 0 marks it as incomplete for a later start.
-        let unfinished = KeyspaceSummary { index: 0, revision: 0, compacted: 0, digest: Digest::default() };
+        let unfinished = KeyspaceSummary {
+            index: 0,
+            revision: 0,
+            compacted: 0,
+            digest: Digest::default(),
+            lease_checkpoint: None,
+        };
         self.write(&unfinished, &LeaseChanges::new())
     }
 

@@ -10,12 +10,11 @@
 //! | 1 record | [`stored::encode`] |
 //! | 2 removed | `main:u64 sub:u32`, repeated: records that are gone, in this segment or an older one |
 //! | 3 leases | those that were granted, renewed or have ended; postcard |
-//! | 4 commit | [`KeyspaceSummary`]; postcard |
+//! | 4 commit | [`KeyspaceSummary`]; postcard. Then `checkpoint:i64` of the leases, if they have one |
 //!
 //! A commit makes the frames before it valid, atomically.
 
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 
 use crate::log::disk::Disk;
 use crate::mvcc::records::{KeyRecord, Revision};
@@ -52,9 +51,18 @@ impl ArchiveFrame<'_> {
         self.body.as_chunks::<12>().0.iter().filter_map(|one| stored::revision(one))
     }
 
-    /// The content of [`FrameKind::Leases`] or [`FrameKind::Commit`].
-    pub(super) fn content<T: DeserializeOwned>(&self) -> Option<T> {
+    /// The content of [`FrameKind::Leases`].
+    pub(super) fn leases(&self) -> Option<LeaseChanges> {
         postcard::from_bytes(self.body).ok()
+    }
+
+    /// The content of [`FrameKind::Commit`].
+    pub(super) fn summary(&self) -> Option<KeyspaceSummary> {
+        let (summary, rest) = postcard::take_from_bytes(self.body).ok()?;
+        Some(KeyspaceSummary {
+            lease_checkpoint: rest.first_chunk().copied().map(i64::from_be_bytes),
+            ..summary
+        })
     }
 }
 
@@ -104,7 +112,10 @@ impl FrameBuffer {
     }
 
     pub(super) fn commit(&mut self, summary: &KeyspaceSummary) {
-        self.push(FrameKind::Commit, |body| body.extend(encode(summary)));
+        self.push(FrameKind::Commit, |body| {
+            body.extend(encode(summary));
+            body.extend(summary.lease_checkpoint.into_iter().flat_map(i64::to_be_bytes));
+        });
     }
 }
 

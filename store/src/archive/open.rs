@@ -145,8 +145,8 @@ impl<D: Disk> DiskArchive<D> {
                     removed.extend(frame.revisions());
                     Some(())
                 }
-                FrameKind::Leases => frame.content().map(|changes| changed.push(changes)),
-                FrameKind::Commit => frame.content().map(|summary| {
+                FrameKind::Leases => frame.leases().map(|changes| changed.push(changes)),
+                FrameKind::Commit => frame.summary().map(|summary| {
                     committed = Some((summary, frame.next));
                     whole.entries.append(&mut written.entries);
                     whole.removals.append(&mut written.removals);

@@ -279,3 +279,24 @@ fn the_keyspace_in_use_is_the_one_that_the_state_has_reached() {
     let said = home.open(300).err().unwrap().to_string();
     assert!(said.contains("member has been using it"), "{said}");
 }
+
+#[test]
+fn a_start_finds_the_checkpoint_of_the_leases_and_an_earlier_release_passes_it_over() {
+    let dir = temp_dir();
+    let mut stage = TestArchive::new(OsDisk, dir.path());
+    stage.apply(V3Op::GrantLease(GrantLease { id: 1, ttl_s: 60 }));
+    for (op, checkpoint) in [(V3Op::CheckpointLeases(()), Some(2)), (V3Op::RestartLeases(()), None)] {
+        stage.apply(op);
+        stage.write().unwrap();
+        stage.archive.defragment().unwrap();
+        let OpenedArchive { keyspace, summary, .. } = DiskArchive::open(OsDisk, dir.path()).unwrap().unwrap();
+        assert_eq!(keyspace.leases().checkpoint(), checkpoint);
+
+        let mut frames = FrameBuffer::default();
+        frames.commit(&summary);
+        // As those releases read a commit.
+        let read: (u64, i64, i64, crate::tree::Digest) =
+            postcard::from_bytes(&frames.0[HEAD_BYTES..]).unwrap();
+        assert_eq!(read, (summary.index, summary.revision, summary.compacted, summary.digest));
+    }
+}

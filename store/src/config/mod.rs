@@ -452,6 +452,8 @@ fn lease_checkpoints(parsed: &Parsed, notes: &mut Vec<Note>) -> bool {
     for gate in list(parsed, "feature-gates") {
         match gate.split_once('=') {
             Some(("LeaseCheckpoint", value)) => is_on = value.eq_ignore_ascii_case("true"),
+            // Checkpoints always outlast a restart.
+            Some(("LeaseCheckpointPersist", value)) if value.eq_ignore_ascii_case("true") => {}
             _ => notes.push(Note::Warn(format!(
                 "--feature-gates: {gate} has no effect: this store has no such part"
             ))),

@@ -120,7 +120,7 @@ pub(super) const FLAGS: &[FlagRow] = &[
     ("quota-backend-bytes", Kind::Value, "0", Full, "Size limit of the v3 keyspace on disk, in bytes; 0 for none."),
     ("auto-compaction-retention", Kind::Value, "0", Full, "How much v3 history is kept: hours, a duration such as 5m, or revisions; 0 keeps all."),
     ("auto-compaction-mode", Kind::Value, "periodic", Full, "'periodic' or 'revision': what --auto-compaction-retention counts."),
-    ("experimental-enable-lease-checkpoint", Kind::Bool, "false", Full, "Leases keep their remaining time when the leader changes."),
+    ("experimental-enable-lease-checkpoint", Kind::Bool, "false", Full, "Leases keep their remaining time when the leader changes or all members restart."),
     ("feature-gates", Kind::Value, "", Full, "LeaseCheckpoint=true does the same; other gates have no effect."),
     ("grpc-keepalive-min-time", Kind::Value, "5s", PINGS, ""),
     ("grpc-keepalive-interval", Kind::Value, "2h", PINGS, ""),
@@ -331,6 +331,8 @@ fn ignored(name: &str) -> Option<(bool, String)> {
     let (_, takes_value) = WITHOUT_EFFECT.iter().find(|(known, _)| *known == settled)?;
     let why = if settled.contains("log-rotation") {
         "rotate the files of --log-outputs with logrotate and its copytruncate, or they grow without end"
+    } else if settled == "enable-lease-checkpoint-persist" {
+        "with --experimental-enable-lease-checkpoint, checkpoints always outlast a restart, as in etcd 3.6"
     } else {
         "this store has no such part"
     };

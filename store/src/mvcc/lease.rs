@@ -71,7 +71,7 @@ pub struct V3Leases {
     sum: u64,
     /// The leases that were granted, renewed or ended since [`V3Leases::take_changed`].
     changed: BTreeSet<i64>,
-    /// The last checkpoint. It is not stored, and applying does not depend on it: it only tells a new leader what to propose.
+    /// The last checkpoint. Applying does not depend on it, so members may differ in it: it only tells a new leader what to propose.
     checkpoint_ns: Option<i64>,
 }
 

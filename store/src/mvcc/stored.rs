@@ -29,6 +29,10 @@ pub struct KeyspaceSummary {
     pub compacted: i64,
     /// [`Keyspace::digest`].
     pub digest: Digest,
+    /// [`V3Leases::checkpoint`]. A segment has it after the other fields, where earlier releases do not look. A snapshot has none,
+    /// because the leader's next checkpoint follows in seconds.
+    #[serde(skip)]
+    pub lease_checkpoint: Option<i64>,
 }
 
 /// Leases by their ids.
@@ -48,7 +52,13 @@ pub struct UnsavedChanges {
 impl Keyspace {
     /// A description of the keyspace, to which the entries up to raft index `index` are applied.
     pub fn summary(&self, index: u64) -> KeyspaceSummary {
-        KeyspaceSummary { index, revision: self.revision, compacted: self.compacted, digest: self.digest() }
+        KeyspaceSummary {
+            index,
+            revision: self.revision,
+            compacted: self.compacted,
+            digest: self.digest(),
+            lease_checkpoint: self.leases.checkpoint(),
+        }
     }
 
     /// Takes what the archive lacks. The records can still be read until [`super::records::Records::forget_written`], and are in the
@@ -183,6 +193,9 @@ impl Restoring {
         let mut leases = V3Leases::default();
         for (id, LeaseTimes { ttl_s, ends_ns }) in stored {
             leases.restore(*id, *ttl_s, *ends_ns);
+        }
+        if let Some(at_ns) = summary.lease_checkpoint {
+            leases.note_checkpoint(at_ns);
         }
         let (revision, compacted) = (summary.revision, summary.compacted);
         Restoring { keyspace: Keyspace { leases, revision, compacted, ..Keyspace::default() }, users: None }

@@ -40,6 +40,9 @@ impl Surroundings for State {
     fn next_lease_end(&self) -> Option<i64> {
         self.machine.keyspace.leases().next_end()
     }
+    fn lease_checkpoint(&self) -> Option<i64> {
+        self.machine.keyspace.leases().checkpoint()
+    }
     fn renewable(&self, renewal: &Renewal) -> Result<Option<LeaseTimes>, StateBusy> {
         Ok(renewal.look_up(&self.machine))
     }
@@ -76,11 +79,17 @@ struct TestCluster {
     not_applying: Option<u64>,
     /// The leader is of a release that knows no questions about renewals.
     has_earlier_leader: bool,
+    /// The member of a release that cannot apply checkpoints of leases.
+    without_checkpoints: Option<u64>,
 }
 
 impl TestCluster {
     /// Three members, of which the first leads, and the leases 1 and 2.
     fn new() -> TestCluster {
+        TestCluster::with_checkpoints(false)
+    }
+
+    fn with_checkpoints(lease_checkpoints: bool) -> TestCluster {
         let begin = crate::server::clock::now();
         let member = |id| {
             let listed = Member::bootstrap("n1", &["http://localhost:2380".to_owned()], "t");
@@ -89,7 +98,7 @@ impl TestCluster {
             let config = CoreConfig { id, election_ticks: 10, heartbeat_ticks: 1, fixed_election_ticks };
             let core = Core::new(&config, vec![1, 2, 3], machine.applied, MemLog::default()).unwrap();
             let settings = ReplicaSettings {
-                lease_checkpoints: false,
+                lease_checkpoints,
                 member: id,
                 tick: TICK,
                 start: 7,
@@ -113,6 +122,7 @@ impl TestCluster {
             cut_off: None,
             not_applying: None,
             has_earlier_leader: false,
+            without_checkpoints: None,
         };
         cluster.pass(20);
         assert!(cluster.leads(0));
@@ -191,9 +201,13 @@ impl TestCluster {
         }
         self.answers.extend(answers.into_iter().filter(|(number, _)| state.awaited.remove(number)));
         let has_sent = !result.messages.is_empty();
-        for message in result.messages {
+        for mut message in result.messages {
             if self.cut_off.is_some_and(|id| id == me || id == message.to) {
                 continue;
+            }
+            if self.without_checkpoints == Some(me) && raft_message::level(&message) > 0 {
+                message.unknown_fields = protobuf::UnknownFields::new();
+                raft_message::set_level(&mut message, raft_message::SECRETS);
             }
             let to = &mut self.members[usize::try_from(message.to).unwrap() - 1].0;
             if self.has_earlier_leader && message.get_msg_type() == MessageType::MsgReadIndex {
@@ -328,4 +342,32 @@ fn a_pause_of_the_process_does_not_count_as_waiting_for_the_disk() {
     cluster.members[0].0.step(heartbeat, now);
     cluster.round(0);
     assert!(cluster.members[0].0.core.is_silenced() && !cluster.members[0].0.is_stalled());
+}
+
+#[test]
+fn leases_keep_their_time_only_once_every_member_can_apply_a_checkpoint() {
+    let mut cluster = TestCluster::with_checkpoints(true);
+    cluster.without_checkpoints = Some(3);
+    cluster.request(0, V3Op::GrantLease(GrantLease { id: 3, ttl_s: 100 }));
+    // Lets 20 s pass, and cuts off the leader until another one leads. Returns the seconds that the lease has left then.
+    let change_leader = |cluster: &mut TestCluster| {
+        cluster.pass(200);
+        let former = ALL.into_iter().find(|member| cluster.leads(*member)).unwrap();
+        cluster.cut_off = Some(former as u64 + 1);
+        cluster.pass(40);
+        cluster.cut_off = None;
+        cluster.pass(5);
+        assert!(!cluster.leads(former) && !cluster.leads(2));
+        let lease = cluster.members[0].1.machine.keyspace.leases().get(3).unwrap();
+        lease.left_ns(cluster.now().steady_ns) / 1_000_000_000
+    };
+    let checkpoints = |cluster: &TestCluster| ALL.map(|member| cluster.members[member].1.lease_checkpoint());
+    cluster.pass(200);
+    assert_eq!(checkpoints(&cluster), [None; 3]);
+    assert!(change_leader(&mut cluster) >= 95);
+    assert_eq!(checkpoints(&cluster), [None; 3]);
+
+    cluster.without_checkpoints = None;
+    assert!((70..=83).contains(&change_leader(&mut cluster)));
+    assert!(checkpoints(&cluster).iter().all(Option::is_some));
 }
