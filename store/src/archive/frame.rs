@@ -131,14 +131,17 @@ pub(super) struct FrameReader<'a, D: Disk> {
     length: u64,
     /// Bytes to read at a time.
     ahead: usize,
+    /// It never shrinks, so that it is not filled with zeros again for each read.
     block: Vec<u8>,
+    /// Bytes of `block` that were read.
+    filled: usize,
     /// Where `block` begins in the file.
     start: u64,
 }
 
 impl<'a, D: Disk> FrameReader<'a, D> {
     pub(super) fn new(disk: &'a D, file: &'a D::File, length: u64, ahead: usize) -> FrameReader<'a, D> {
-        FrameReader { disk, file, length, ahead, block: Vec::new(), start: 0 }
+        FrameReader { disk, file, length, ahead, block: Vec::new(), filled: 0, start: 0 }
     }
 
     /// The frame at `offset`; `None` if no whole one is there.
@@ -163,6 +166,11 @@ impl<'a, D: Disk> FrameReader<'a, D> {
         }))
     }
 
+    /// Sets how many bytes are read at a time from here on.
+    pub(super) fn read_ahead(&mut self, bytes: usize) {
+        self.ahead = bytes;
+    }
+
     /// Whether the file begins as a segment does.
     pub(super) fn has_magic(&mut self) -> std::io::Result<bool> {
         Ok(self.bytes(0, MAGIC.len())?.is_some_and(|found| found == MAGIC))
@@ -174,13 +182,16 @@ impl<'a, D: Disk> FrameReader<'a, D> {
         if end > self.length {
             return Ok(None);
         }
-        if offset < self.start || end > self.start + self.block.len() as u64 {
+        if offset < self.start || end > self.start + self.filled as u64 {
             let left = usize::try_from(self.length - offset).unwrap_or(usize::MAX);
-            self.block.resize(count.max(self.ahead).min(left), 0);
-            let read = self.disk.read_at(self.file, &mut self.block, offset)?;
-            self.block.truncate(read);
-            self.start = offset;
-            if read < count {
+            let wanted = count.max(self.ahead).min(left);
+            if self.block.len() < wanted {
+                self.block = vec![0; wanted];
+            }
+            // Nothing of it is valid if the read fails.
+            (self.start, self.filled) = (offset, 0);
+            self.filled = self.disk.read_at(self.file, &mut self.block[..wanted], offset)?;
+            if self.filled < count {
                 return Ok(None);
             }
         }

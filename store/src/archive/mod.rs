@@ -57,6 +57,8 @@ const PIECE_BYTES: usize = 1 << 20;
 const AHEAD_BYTES: usize = 256 << 10;
 /// The size of the first read for a record; most records are shorter.
 const GUESS_BYTES: u64 = 4 << 10;
+/// Records with at most so many bytes between them are read with one call: copying those costs about as much as another call.
+const GAP_BYTES: u64 = 4 << 10;
 /// The temporary name of a segment that is being written.
 const NEW: &str = "new";
 
@@ -442,6 +444,19 @@ fn read<D: Disk>(
     record.ok_or_else(|| damaged(&segment.path, format!("the record at byte {offset} is damaged")))
 }
 
+/// How many bytes to read at `start` for these records, each an offset and an extent: for the first, and those that follow it closely.
+fn neighbours_bytes(start: u64, places: impl Iterator<Item = (u64, u64)>) -> usize {
+    let mut end = start;
+    for (offset, extent) in places {
+        if end > start && (offset > end + GAP_BYTES || offset + extent > start + AHEAD_BYTES as u64) {
+            break;
+        }
+        end = offset + extent;
+    }
+    // An extent includes whatever frames follow the record.
+    usize::try_from(end - start).map_or(AHEAD_BYTES, |bytes| bytes.min(AHEAD_BYTES))
+}
+
 impl<D: Disk> Archive for SegmentsView<D> {
     fn get(&self, at: Revision) -> Result<Option<KeyRecord>, ArchiveError> {
         let Some(number) = covering(&self.segments, at) else { return Ok(None) };
@@ -450,6 +465,41 @@ impl<D: Disk> Archive for SegmentsView<D> {
         let ahead = usize::try_from(extent.min(GUESS_BYTES)).unwrap_or(HEAD_BYTES);
         let mut reader = FrameReader::new(&*self.disk, &*segment.file, segment.length, ahead);
         Ok(Some(read(&mut reader, segment, offset)?.1))
+    }
+
+    fn get_each(
+        &self,
+        revisions: &[Revision],
+        take: &mut dyn FnMut(Option<KeyRecord>),
+    ) -> Result<(), ArchiveError> {
+        let mut rest = revisions;
+        while let Some(first) = rest.first() {
+            let Some(number) = covering(&self.segments, *first) else {
+                take(None);
+                rest = &rest[1..];
+                continue;
+            };
+            let segment = &self.segments[number];
+            let next = self.segments[number + 1..].iter().find_map(Segment::first);
+            let these;
+            (these, rest) = rest.split_at(rest.partition_point(|at| next.is_none_or(|next| *at < next)));
+            let places: Vec<_> = these.iter().map(|at| segment.place(*at)).collect();
+            let mut reader = FrameReader::new(&*self.disk, &*segment.file, segment.length, 0);
+            let mut read_until = 0;
+            for (number, place) in places.iter().enumerate() {
+                let Some((offset, _)) = *place else {
+                    take(None);
+                    continue;
+                };
+                if offset >= read_until {
+                    let bytes = neighbours_bytes(offset, places[number..].iter().flatten().copied());
+                    reader.read_ahead(bytes);
+                    read_until = offset + bytes as u64;
+                }
+                take(Some(read(&mut reader, segment, offset)?.1));
+            }
+        }
+        Ok(())
     }
 
     fn scan(

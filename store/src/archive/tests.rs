@@ -300,3 +300,32 @@ fn a_start_finds_the_checkpoint_of_the_leases_and_an_earlier_release_passes_it_o
         assert_eq!(read, (summary.index, summary.revision, summary.compacted, summary.digest));
     }
 }
+
+#[test]
+fn neighbours_are_read_together() {
+    let bytes = |places: &[(u64, u64)]| neighbours_bytes(places[0].0, places.iter().copied());
+    assert_eq!(bytes(&[(8, 100), (108, 100), (1000, 8), (9000, 100)]), 1000);
+    assert_eq!(bytes(&[(8, 200 << 10), (8 + (200 << 10), 200 << 10)]), 200 << 10);
+    assert_eq!(bytes(&[(8, 1 << 20)]), AHEAD_BYTES);
+}
+
+#[test]
+fn records_that_are_read_together_are_those_that_are_read_one_by_one() {
+    let dir = temp_dir();
+    let (mut stage, mut draw) = (TestArchive::new(OsDisk, dir.path()), Draw(2));
+    for round in 0..30 {
+        for _ in 0..30 {
+            stage.step(&mut draw);
+        }
+        let value = vec![b'v'; if round % 10 == 0 { AHEAD_BYTES } else { 5000 }].into();
+        stage.apply(V3Op::Put(PutRequest { key: name(draw.below(40)), value, ..PutRequest::default() }));
+        stage.write().unwrap();
+        stage.archive.clean().unwrap();
+        let all =
+            (0..stage.keyspace.revision() + 2).flat_map(|main| [0, 1].map(|sub| Revision { main, sub }));
+        let wanted: Vec<Revision> = all.filter(|_| draw.below(3) > 0).collect();
+        let (view, mut found) = (stage.archive.view(), Vec::new());
+        view.get_each(&wanted, &mut |record| found.push(record)).unwrap();
+        assert!(found.into_iter().eq(wanted.iter().map(|at| view.get(*at).unwrap())), "round {round}");
+    }
+}

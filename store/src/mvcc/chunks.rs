@@ -11,7 +11,7 @@ use etcd_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use etcd_proto::mvccpb::KeyValue;
 
 use super::index::KeyRange;
-use super::read::{LoadCost, SelectedRecord, listed_bytes, needs_all};
+use super::read::{LoadCost, SelectedRecord, listed_bytes, load_all, needs_all};
 use super::records::{Archive, ArchiveError};
 use super::{Keyspace, V3Refusal};
 
@@ -153,8 +153,7 @@ impl ChunkSelection {
     /// [`ArchiveError`].
     pub fn load(&self) -> Result<(RangeResponse, Option<RangeCursor>), ArchiveError> {
         let cursor = &self.cursor;
-        let kvs = self.rows.iter().map(|row| row.load(self.archive.as_deref(), cursor.keys_only));
-        let kvs = kvs.collect::<Result<Vec<_>, _>>()?;
+        let kvs = load_all(&self.rows, self.archive.as_deref(), cursor.keys_only)?;
         let left = cursor.left - kvs.len();
         if let Some(last) = kvs.last().filter(|_| left > 0) {
             let rest = RangeCursor { key: [&last.key[..], &[0]].concat().into(), left, ..cursor.clone() };

@@ -73,6 +73,8 @@ impl std::iter::Sum for LoadCost {
 #[derive(Debug)]
 pub(super) enum SelectedRecord {
     Loaded(Arc<KeyRecord>),
+    /// A key without its value, from the index. It is no record, which would cost two allocations more.
+    Bare(KeyValue),
     /// With about how many bytes it has in the answer.
     Archived(Revision, usize),
 }
@@ -83,29 +85,49 @@ impl SelectedRecord {
             SelectedRecord::Loaded(record) => {
                 LoadCost { bytes: listed_bytes(record.kv.encoded_len()), reads: 0 }
             }
+            SelectedRecord::Bare(kv) => LoadCost { bytes: listed_bytes(kv.encoded_len()), reads: 0 },
             SelectedRecord::Archived(_, bytes) => LoadCost { bytes: listed_bytes(*bytes), reads: 1 },
         }
     }
+}
 
-    /// `is_bare` leaves out the value.
-    pub(super) fn load(
-        &self,
-        archive: Option<&dyn Archive>,
-        is_bare: bool,
-    ) -> Result<KeyValue, ArchiveError> {
-        let kv = match self {
-            SelectedRecord::Loaded(record) => record.kv.clone(),
-            SelectedRecord::Archived(at, _) => {
-                let read = archive.map(|archive| archive.get(*at)).transpose()?.flatten();
-                let missing = || ArchiveError(format!("the record of revision {} is missing", at.main));
-                read.ok_or_else(missing)?.kv
-            }
-        };
-        if is_bare && !kv.value.is_empty() {
-            // The key shares its buffer with the value.
-            return Ok(KeyValue { key: Bytes::copy_from_slice(&kv.key), value: Bytes::new(), ..kv });
+/// The keys and values of these records. `is_bare` leaves out the values.
+pub(super) fn load_all(
+    rows: &[SelectedRecord],
+    archive: Option<&dyn Archive>,
+    is_bare: bool,
+) -> Result<Vec<KeyValue>, ArchiveError> {
+    let wanted = |kv: KeyValue| {
+        if !is_bare || kv.value.is_empty() {
+            return kv;
         }
-        Ok(kv)
+        // The key shares its buffer with the value.
+        KeyValue { key: Bytes::copy_from_slice(&kv.key), value: Bytes::new(), ..kv }
+    };
+    let (mut kvs, mut archived) = (Vec::with_capacity(rows.len()), Vec::new());
+    for row in rows {
+        kvs.push(match row {
+            SelectedRecord::Loaded(record) => wanted(record.kv.clone()),
+            SelectedRecord::Bare(kv) => kv.clone(),
+            SelectedRecord::Archived(at, _) => {
+                archived.push((*at, kvs.len()));
+                KeyValue::default()
+            }
+        });
+    }
+    // In the order of the archive, which reads neighbours together.
+    archived.sort_unstable();
+    let revisions: Vec<Revision> = archived.iter().map(|(at, _)| *at).collect();
+    let (mut places, mut missing) = (archived.into_iter(), None);
+    if let Some(archive) = archive {
+        archive.get_each(&revisions, &mut |record| match (places.next(), record) {
+            (Some((_, place)), Some(record)) => kvs[place] = wanted(record.kv),
+            (place, _) => missing = missing.or(place),
+        })?;
+    }
+    match missing.or_else(|| places.next()) {
+        Some((at, _)) => Err(ArchiveError(format!("the record of revision {} is missing", at.main))),
+        None => Ok(kvs),
     }
 }
 
@@ -160,10 +182,10 @@ impl Keyspace {
                 let archived = SelectedRecord::Archived(found, key.len() + NUMBERS_BYTES);
                 return Some(self.records.in_memory(found).map_or(archived, SelectedRecord::Loaded));
             };
-            let (key, value) = (Bytes::copy_from_slice(key), Bytes::new());
+            let (key, value) = (Bytes::from_owner(Arc::clone(key)), Bytes::new());
             let kv =
                 KeyValue { key, create_revision: created, mod_revision: found.main, version, value, lease };
-            Some(SelectedRecord::Loaded(Arc::new(KeyRecord { kv, is_delete: false })))
+            Some(SelectedRecord::Bare(kv))
         })
     }
 
@@ -258,10 +280,7 @@ impl Selection {
     pub fn load(&self, request: &RangeRequest) -> Result<RangeResponse, ArchiveError> {
         let Selection { revision, count, rows, archive } = self;
         let (revision, count) = (*revision, *count);
-        let mut kvs = Vec::with_capacity(rows.len());
-        for row in rows {
-            kvs.push(row.load(archive.as_deref(), is_bare(request))?);
-        }
+        let mut kvs = load_all(rows, archive.as_deref(), is_bare(request))?;
         let within = |number: i64, least: i64, most: i64| {
             (least == 0 || number >= least) && (most == 0 || number <= most)
         };

@@ -49,6 +49,18 @@ pub trait Archive: Debug + Send + Sync {
     /// [`ArchiveError`].
     fn get(&self, at: Revision) -> Result<Option<KeyRecord>, ArchiveError>;
 
+    /// Gives `take` the records of these revisions, which ascend, as [`Archive::get`] would: one call for each, in their order.
+    ///
+    /// # Errors
+    /// [`ArchiveError`].
+    fn get_each(
+        &self,
+        revisions: &[Revision],
+        take: &mut dyn FnMut(Option<KeyRecord>),
+    ) -> Result<(), ArchiveError> {
+        revisions.iter().try_for_each(|at| self.get(*at).map(&mut *take))
+    }
+
     /// The records from `from` on, in order, until `take` returns `false`.
     ///
     /// # Errors
