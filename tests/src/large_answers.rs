@@ -22,7 +22,7 @@ pub const DIRECTORY_MIB: usize = 20;
 /// Returns how long the fastest large read and the slowest small one took.
 ///
 /// # Errors
-/// When an answer is neither whole nor a refusal, or all are refusals.
+/// When an answer is not whole.
 pub fn read_beside(endpoint: MemberEndpoint<'_>) -> Result<(Duration, Duration)> {
     let value = encoded(&"v".repeat(MIB));
     for n in 0..DIRECTORY_MIB {
@@ -39,9 +39,8 @@ pub fn read_beside(endpoint: MemberEndpoint<'_>) -> Result<(Duration, Duration)>
         left.fetch_sub(1, Ordering::Relaxed);
         let reply = reply?;
         let is_whole = reply.status == 200 && reply.body.len() > DIRECTORY_MIB * MIB;
-        let is_refused = reply.status == 429 && reply.text().contains("etcdserver: too many requests: ");
-        ensure!(is_whole || is_refused, "status {}, {} bytes", reply.status, reply.body.len());
-        Ok(is_whole.then_some(took))
+        ensure!(is_whole, "status {}, {} bytes", reply.status, reply.body.len());
+        Ok(took)
     };
     thread::scope(|scope| {
         let reading: Vec<_> = (0..readers).map(|_| scope.spawn(read)).collect();
@@ -54,6 +53,6 @@ pub fn read_beside(endpoint: MemberEndpoint<'_>) -> Result<(Duration, Duration)>
         let took =
             reading.into_iter().map(|reader| reader.join().map_err(|_| anyhow!("a reader panicked"))?);
         let took = took.collect::<Result<Vec<_>>>()?;
-        Ok((took.into_iter().flatten().min().context("all were refused")?, slowest))
+        Ok((took.into_iter().min().context("no readers")?, slowest))
     })
 }

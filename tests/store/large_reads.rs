@@ -22,7 +22,6 @@ const READS: usize = 30;
 #[derive(Default)]
 struct Reads {
     answered: AtomicUsize,
-    refused: AtomicUsize,
     stop: AtomicBool,
 }
 
@@ -35,9 +34,6 @@ impl Reads {
             match reply.status {
                 200 if reply.body.len() > DIRECTORY_MIB * MIB => {
                     self.answered.fetch_add(1, Ordering::Relaxed)
-                }
-                503 if reply.text().contains("etcdserver: too many requests: ") => {
-                    self.refused.fetch_add(1, Ordering::Relaxed)
                 }
                 status => bail!("status {status}, {} bytes: {:.200}", reply.body.len(), reply.text()),
             };
@@ -63,8 +59,7 @@ fn write_meanwhile(endpoint: &MemberEndpoint<'_>, reads: &Reads, term_before: u6
         if answered >= READS {
             break;
         }
-        let refused = reads.refused.load(Ordering::Relaxed);
-        ensure!(begun.elapsed() < PATIENCE, "{answered} large reads answered and {refused} refused");
+        ensure!(begun.elapsed() < PATIENCE, "{answered} large reads answered");
     }
     Ok(())
 }
@@ -94,7 +89,7 @@ fn large_reads_do_not_depose_the_leader() -> Result<()> {
 }
 
 #[test]
-fn large_answers_as_json_are_whole_or_refused_and_others_are_answered() -> Result<()> {
+fn large_answers_as_json_are_whole_and_others_are_answered() -> Result<()> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
     cluster.start()?;
     large_answers::read_beside(cluster.members[0].endpoint()).map(drop)

@@ -16,7 +16,7 @@ use weft_tests::process::raise_files;
 use weft_tests::raw::{Ended, Raw};
 use weft_tests::tutorial::make_certificates;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{self, wait_for};
 
 /// For what must happen before the member's own timeouts end a connection.
 const LIMIT: Duration = Duration::from_secs(10);
@@ -85,11 +85,12 @@ fn ten_thousand_watches_wait_and_take_little_memory() -> Result<()> {
     Ok(())
 }
 
-/// A thousand of the requests that would take most, at once: parts that are much larger once they are parsed, and large values.
+/// The requests that would take most, at once: parts that are much larger once they are parsed, and large values. Together they are
+/// more than twice the memory, and each has its turn.
 #[test]
 #[ignore = "needs root: tests/run"]
 fn a_member_with_little_memory_survives_the_worst_requests() -> Result<()> {
-    const EACH: usize = 250;
+    const EACH: usize = 40;
     raise_files()?;
     let dir = tempfile::tempdir()?;
     let group = MemoryGroup::new(256 << 20)?;
@@ -182,6 +183,8 @@ fn who_dribbles_is_dropped_in_time_and_nobody_else_notices() -> Result<()> {
     let plain = endpoint.address;
     let half_hello = b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03".as_slice();
     let body = put_head("slow", 100_000);
+    let mut call = H2::open(plain, 65_535)?;
+    let unfinished = call.begin_call("/etcdserverpb.KV/Put", &[0, 0, 0, 0, 9])?;
     let closed = |address, first: &[u8], drip: &[u8]| Raw::open(address, first)?.until_closed(drip, PATIENCE);
     let (stopped, ends) = std::thread::scope(|scope| {
         let silent = Raw::open(plain, b"");
@@ -209,6 +212,7 @@ fn who_dribbles_is_dropped_in_time_and_nobody_else_notices() -> Result<()> {
         (stopped, threads.map(|(what, status, thread)| (what, status, thread.join())))
     });
     stopped?;
+    call.wait(PATIENCE, |frame| frame.is(h2::HEADERS, unfinished)).context("a call of gRPC that stops")?;
     for (what, status, ended) in ends {
         let ended = ended.map_err(|_| anyhow::anyhow!("panic"))?.context(what)?;
         ended_within(what, &ended, 9..20)?;
@@ -389,31 +393,7 @@ fn what_is_left_of_a_refused_request_is_passed_over() -> Result<()> {
     Ok(())
 }
 
-/// Of the room for forms one address has 64 MiB: six of ten and some.
-#[test]
-fn large_forms_that_do_not_end_have_a_room_of_their_own() -> Result<()> {
-    let (mut cluster, endpoint) = single()?;
-    let mut forms = Vec::new();
-    for _ in 0..8 {
-        let mut form = Raw::open(endpoint.address, put_head("large", 10 << 20).as_bytes())?;
-        // One that is refused may not be sent to its end.
-        form.send(&vec![b'v'; 9 << 20]).ok();
-        forms.push(form);
-    }
-    wait_for("one to be refused", LIMIT, || {
-        let said = forms.iter().map(Raw::peek).collect::<Result<Vec<_>>>()?;
-        let refused = said.iter().find(|said| !said.is_empty()).context("none yet")?;
-        ensure!(refused.starts_with("HTTP/1.1 503") && refused.contains("too many large forms"), "{refused}");
-        Ok(())
-    })?;
-    endpoint.set("/small", &"v".repeat(10 << 10)).context("small ones go on")?;
-    cluster.members[0].process()?.wait_for_log("too many large forms", LIMIT)?;
-    drop(forms);
-    wait_for("room for a large one", LIMIT, || endpoint.set("/large", &"v".repeat(1 << 20)))?;
-    Ok(())
-}
-
-/// Answers of 33 MiB, of which 48 MiB may be on the way to one address: the rest is told so, and small ones do not wait.
+/// Answers of 33 MiB, of which 48 MiB may be on the way to one address: the rest waits, and small ones do not.
 #[test]
 fn large_answers_that_nobody_reads_share_a_room_of_their_own() -> Result<()> {
     let (mut cluster, endpoint) = single()?;
@@ -427,23 +407,25 @@ fn large_answers_that_nobody_reads_share_a_room_of_their_own() -> Result<()> {
     let readers: Vec<Raw> =
         (0..8).map(|_| Raw::open(endpoint.address, request.as_bytes())).collect::<Result<_>>()?;
     // Only looked at, not read.
-    wait_for("one to be refused", PATIENCE, || {
+    let begun = || -> Result<Vec<String>> {
         let said = readers.iter().map(Raw::peek).collect::<Result<Vec<_>>>()?;
-        let refused = said.iter().find(|said| said.starts_with("HTTP/1.1 503")).context("none yet")?;
-        ensure!(refused.contains("no room for an answer of"), "{refused}");
-        Ok(())
-    })?;
+        Ok(said.into_iter().filter(|said| !said.is_empty()).collect())
+    };
+    wait_for("an answer", wait::PATIENCE, || begun()?.pop().context("none yet"))?;
     ensure!(endpoint.value("/small", false)? == "v", "small ones go on");
+    // Who reads nothing for twenty seconds makes room for the next.
+    cluster.members[0].process()?.wait_for_log("it does not read what it asked for", wait::PATIENCE)?;
     let grown = cluster.members[0].process()?.resident_kib()?.saturating_sub(before) / 1024;
     ensure!(grown < 600, "{grown} MiB more");
-    // Who reads nothing for twenty seconds makes room again.
-    wait_for("room for a large answer", PATIENCE, || {
-        let large = Request { target: "/v2/keys/large?recursive=true", ..Request::default() };
-        let reply = http::send(endpoint.ns, endpoint.address, &large, PATIENCE)?;
-        ensure!(reply.status == 200 && reply.body.len() > 32 << 20, "{}", reply.status);
-        Ok(())
-    })?;
-    cluster.members[0].process()?.wait_for_log("it does not read what it asked for", LIMIT)?;
+    let said = begun()?;
+    ensure!(
+        said.len() < readers.len() && said.iter().all(|said| said.starts_with("HTTP/1.1 200")),
+        "{said:?}"
+    );
+    drop(readers);
+    let large = Request { target: "/v2/keys/large?recursive=true", ..Request::default() };
+    let reply = http::send(endpoint.ns, endpoint.address, &large, wait::PATIENCE)?;
+    ensure!(reply.status == 200 && reply.body.len() > 32 << 20, "{}", reply.status);
     Ok(())
 }
 
@@ -471,6 +453,7 @@ fn proposals_that_nobody_can_carry_out_are_bounded() -> Result<()> {
     for writer in &mut writers {
         writer.send(request.as_bytes())?;
     }
+    ensure!(endpoint.get("/v2/keys/")?.status == 200, "a read that needs no leader goes on");
     let mut refused = 0;
     for writer in &mut writers {
         let said = writer.read_until(PATIENCE, |said| said.ends_with(b"}\n"))?;

@@ -9,7 +9,7 @@ use weft_tests::h2::{self, H2, Http2Frame};
 use weft_tests::http::{self, Request};
 use weft_tests::raw::Raw;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::wait_for;
+use weft_tests::wait::{self, wait_for};
 
 /// For what must happen before the member's own timeouts end a connection.
 const LIMIT: Duration = Duration::from_secs(10);
@@ -102,18 +102,16 @@ fn requests_beyond_those_that_are_answered_leave_nothing_behind() -> Result<()> 
         })
     })?;
     (0..50).try_for_each(|_| ask(&mut client))?;
-    let refused = endpoint.get("/v2/keys/")?;
-    ensure!(
-        refused.status == 503 && refused.text().contains("answers as many as it can"),
-        "{}",
-        refused.text()
-    );
+    ensure!(endpoint.get("/v2/keys/")?.status == 200, "every connection may have one request");
     cluster.members[0]
         .process()?
         .wait_for_log("stream reset: this member answers as many as it can", LIMIT)?;
     drop(client);
-    wait_for("a request", LIMIT, || {
-        ensure!(endpoint.get("/v2/keys/")?.status == 200);
+    let mut client = H2::open(endpoint.address, USUAL)?;
+    wait_for("a second request on a connection", LIMIT, || {
+        client.put_head("/v2/keys/slow")?;
+        let stream = client.get("/v2/keys/")?;
+        ensure!(client.wait(LIMIT, |frame| frame.stream == stream)?.status()? == 200);
         Ok(())
     })
 }
@@ -147,13 +145,9 @@ fn what_is_not_taken_is_closed_in_time_and_keeps_nobody_else_waiting() -> Result
     }
     endpoint.set("/event", "v")?;
 
-    // The large one goes alone, so another waits as long as any request. Nothing else notices.
-    let refused = endpoint.get("/v2/keys/large?recursive=true")?;
-    ensure!(
-        refused.status == 503 && refused.text().contains("no room for an answer of"),
-        "{}",
-        refused.status
-    );
+    // The large one goes alone, so another waits until that is closed. Nothing else notices.
+    let large = Request { target: "/v2/keys/large?recursive=true", ..Request::default() };
+    let waiting = std::thread::spawn(move || http::send(None, endpoint.address, &large, wait::PATIENCE));
     ensure!(endpoint.value("/middle", false)?.len() == 20_000);
     endpoint.set("/other", &"v".repeat(20_000))?;
 
@@ -161,45 +155,12 @@ fn what_is_not_taken_is_closed_in_time_and_keeps_nobody_else_waiting() -> Result
         let after = client.until_closed(PATIENCE).with_context(|| path.clone())?;
         ensure!(after.as_secs() >= 19, "{path}: closed after {after:?}");
     }
-    let large = Request { target: "/v2/keys/large?recursive=true", ..Request::default() };
-    let reply = http::send(endpoint.ns, endpoint.address, &large, PATIENCE)?;
+    let reply = waiting.join().expect("it does not panic")?;
     ensure!(reply.status == 200 && reply.body.len() > 54 << 20, "{}", reply.status);
     for told in ["it does not read what it asked for", "it reads its answer too slowly"] {
         cluster.members[0].process()?.wait_for_log(told, LIMIT)?;
     }
     wait_watchers(&endpoint, 0)
-}
-
-/// With all of an address' room for middling answers taken, a write from there is still done, and says so in time.
-#[test]
-fn a_write_that_finds_no_room_for_its_answer_is_answered_without_the_value() -> Result<()> {
-    let (_cluster, endpoint) = single(None)?;
-    put(&endpoint, "/middle", &"v".repeat(900 << 10))?;
-    let mut client = H2::open(endpoint.address, 0)?;
-    // 18 of them leave some 100 KiB of 16 MiB.
-    let streams: Vec<u32> = (0..18).map(|_| client.get("/v2/keys/middle")).collect::<Result<_>>()?;
-    // In any order.
-    for _ in &streams {
-        let status = client.wait(LIMIT, |frame| frame.kind == h2::HEADERS)?.status()?;
-        ensure!(status == 200, "{status}");
-    }
-    let form = format!("value={}", "v".repeat(200_000));
-    let put = format!(
-        "PUT /v2/keys/written HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/x-www-form-urlencoded\r\n\
-         Content-Length: {}\r\n\r\n{form}",
-        form.len()
-    );
-    let mut writer = Raw::open(endpoint.address, put.as_bytes())?;
-    let said = writer.read_until(PATIENCE, |said| said.ends_with(b"}\n"))?;
-    let said = String::from_utf8_lossy(&said[..said.len().min(1000)]);
-    let answered =
-        said.contains("\r\n\r\n{\"action\":\"set\",\"node\":{\"key\":\"/written\",\"modifiedIndex\":");
-    ensure!(said.starts_with("HTTP/1.1 201") && answered, "{said}");
-    drop(client);
-    wait_for("room", LIMIT, || {
-        ensure!(endpoint.value("/written", false)?.len() == 200_000);
-        Ok(())
-    })
 }
 
 /// Watches of old events, each begun when the history was another one: if each kept what it was to be given, they

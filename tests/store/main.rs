@@ -18,6 +18,7 @@ mod members;
 mod metrics;
 mod metrics_names;
 mod migrate;
+mod neighbours;
 mod range_stream;
 mod replace;
 mod revocations;

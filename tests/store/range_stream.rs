@@ -1,7 +1,6 @@
 //! `RangeStream`: a large list arrives in chunks, all of one revision, and the member does not hold it.
 
 use anyhow::{Context, Result, ensure};
-use prost_reflect::prost::Message as _;
 use store_client::Config;
 use store_client::v3::proto::etcdserverpb::kv_client::KvClient;
 use store_client::v3::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -45,8 +44,7 @@ fn list() -> RangeRequest {
 
 /// As gRPC sends it.
 fn framed_list() -> Result<Vec<u8>> {
-    let request = list().encode_to_vec();
-    Ok([&[0][..], &u32::try_from(request.len())?.to_be_bytes(), &request].concat())
+    crate::neighbours::framed(&list())
 }
 
 async fn open(client: &Client, request: RangeRequest) -> Result<Streaming<RangeStreamResponse>, Status> {
@@ -177,7 +175,7 @@ fn a_large_write_waits_for_memory_and_holds_up_no_small_one() -> Result<()> {
     let put = |bytes| {
         client.put(PutRequest { key: "k".into(), value: vec![0; bytes].into(), ..PutRequest::default() })
     };
-    // 64 calls announce 1 MiB each, and send none of it: that is all the memory of this address.
+    // 64 calls announce 1 MiB each, and send none of it: that is more than the memory of this address.
     let mut greedy = H2::open(cluster.members[0].endpoint().address, 65_535)?;
     for _ in 0..64 {
         greedy.begin_call("/etcdserverpb.KV/Put", &[0, 0, 16, 0, 0])?;

@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 
 use super::clock::now;
 use super::host_memory;
-use super::limits::{MAX_PROPOSAL_BYTES, MAX_PROPOSALS};
+use super::limits::{MAX_PROPOSAL_BYTES, MAX_PROPOSALS, UNCOUNTED_BYTES};
 use super::shared::read_group::{ReadGroup, ReadTicket};
 use super::shared::{ProposalResult, SharedState};
 use crate::machine::{CommandAnswer, MemberChange, MemberRefusal};
@@ -295,7 +295,10 @@ impl CountedCommand {
     fn pack(data: Vec<u8>, total: &Arc<AtomicUsize>) -> Option<Bytes> {
         let counted = CountedCommand { data, total: Arc::clone(total) };
         let before = total.fetch_add(counted.weight(), Ordering::Relaxed);
-        let fits = before + counted.weight() <= host_memory::within(MAX_PROPOSAL_BYTES);
+        let most = host_memory::within(MAX_PROPOSAL_BYTES);
+        // Large writes leave room for small ones.
+        let most = if counted.data.len() > UNCOUNTED_BYTES { most - most / 16 } else { most };
+        let fits = before + counted.weight() <= most;
         // If it does not fit, dropping it subtracts its size again.
         fits.then(|| Bytes::from_owner(counted))
     }
@@ -406,6 +409,14 @@ mod tests {
         assert!(early.iter().all(|ticket| *ticket.borrow()) && !*late.borrow());
         drop(queue);
         assert!(late.has_changed().is_err(), "it ends with the raft thread");
+    }
+
+    #[test]
+    fn large_writes_leave_room_for_small_ones() {
+        let total = Arc::default();
+        let large = || CountedCommand::pack(vec![0; (1 << 20) - COMMAND_BYTES], &total);
+        let held: Vec<Bytes> = std::iter::from_fn(large).collect();
+        assert!(!held.is_empty() && CountedCommand::pack(vec![7; UNCOUNTED_BYTES], &total).is_some());
     }
 
     #[test]

@@ -30,9 +30,10 @@ pub(super) const MAX_JSON_BYTES: usize = 1 << 20;
 pub(super) const MAX_JSON_VALUES: usize = 10_000;
 /// The size up to which a form or response is not counted against the memory limits.
 pub(super) const UNCOUNTED_BYTES: usize = 16 << 10;
-/// Memory for receiving forms over [`UNCOUNTED_BYTES`]: the largest form, and the total.
-pub(super) const FORM_MEMORY: [(usize, usize); 1] = [(MAX_FORM_BYTES, 256 << 20)];
-/// The same for unsent responses and events. There are two size classes, so that a list of a thousand keys does not wait for a client
+/// Memory for requests over [`UNCOUNTED_BYTES`]: three quarters for them as they arrive, and a quarter for their parts once they are
+/// parsed. These are apart because a request holds the first while it waits for the second.
+pub(super) const REQUEST_MEMORY: usize = 256 << 20;
+/// Memory for unsent responses and events: the largest one, and the total. There are two size classes, so that a list of a thousand keys does not wait for a client
 /// that fetches everything.
 pub(super) const RESPONSE_MEMORY: [(usize, usize); 2] = [(1 << 20, 64 << 20), (48 << 20, 192 << 20)];
 /// A response to GET up to this size is encoded by the task that serves the client, in less than a millisecond.

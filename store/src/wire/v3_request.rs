@@ -131,7 +131,11 @@ impl Iterator for JsonRequests {
             (objects.next(), objects.byte_offset())
         };
         let parsed = match found {
-            None => return is_first.then(|| Ok(Bytes::new())),
+            None => {
+                // White space would keep the body's memory for as long as a stream lasts.
+                self.rest = Bytes::new();
+                return is_first.then(|| Ok(Bytes::new()));
+            }
             Some(Ok(_)) => {
                 let object = self.rest.split_to(end);
                 self.parse(&object)

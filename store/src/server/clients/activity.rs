@@ -200,6 +200,11 @@ impl Activity {
         self.requests == 0 && !self.has_body
     }
 
+    /// Whether it has one request, and nothing is left of earlier ones.
+    pub(super) fn has_one_request(&self) -> bool {
+        self.requests == 1 && self.answers.is_empty()
+    }
+
     /// Whether the client has taken all answers so far.
     pub(super) fn has_sent_all(&self) -> bool {
         self.blocked.is_none() && self.answers.is_empty()

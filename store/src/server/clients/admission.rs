@@ -1,5 +1,5 @@
-//! Admission control: the connections, requests, watches and memory that clients hold. Beyond the [limits](crate::server::limits) more
-//! is refused, and the log names the client.
+//! Admission control: the connections, requests, watches and memory that clients hold. Beyond the [limits](crate::server::limits) they
+//! wait for memory and are refused anything else, and the log names the client.
 
 use std::borrow::Cow;
 use std::net::{IpAddr, SocketAddr};
@@ -9,18 +9,19 @@ use nix::sys::resource::{Resource, getrlimit, rlim_t, setrlimit};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::memory::{ClientMemory, MemoryPool};
-use super::slots::{MAX_CLOSING, Slots};
+use super::memory::{ClientMemory, MemoryPool, Reservation};
+use super::slots::{ConnectionState, MAX_CLOSING, Slots};
 use crate::log::engine::Sizes;
 use crate::log_throttle::{Admitted, LogThrottle};
 use crate::replica::compaction::{CHECKPOINT_BYTES, HELD_BYTES};
 use crate::server::clock::now;
 use crate::server::host_memory;
 use crate::server::limits::{
-    FORM_MEMORY, HEAD_BYTES, LARGE_GETS, MAX_PROPOSALS, MAX_TURNED_AWAY, MAX_UNREAD_BYTES,
-    NARROW_WINDOW_BYTES, RESPONSE_MEMORY, WIDEST, WINDOW_BYTES,
+    HEAD_BYTES, LARGE_GETS, MAX_FORM_BYTES, MAX_PROPOSALS, MAX_TURNED_AWAY, MAX_UNREAD_BYTES,
+    NARROW_WINDOW_BYTES, REQUEST_MEMORY, RESPONSE_MEMORY, UNCOUNTED_BYTES, WIDEST, WINDOW_BYTES,
 };
 use crate::server::shared::event_queue::UnreadEvents;
+use crate::wire::v2::ApiError;
 
 /// Connections of clients at one time, if there are descriptors for them, on any host: 10,000 watches, and a third as many for requests.
 /// One with more memory takes more.
@@ -80,6 +81,8 @@ pub struct Admission {
     pub(super) unread: Arc<UnreadEvents>,
     /// Memory for the bodies of requests.
     forms: Arc<MemoryPool>,
+    /// Memory for the parts of parsed requests.
+    parts: Arc<MemoryPool>,
     /// Memory for answers that clients have not taken yet.
     answers: Arc<MemoryPool>,
     /// Large GETs that are encoded.
@@ -120,6 +123,7 @@ impl Admission {
             let within = |&(largest, bytes): &(usize, usize)| (largest, host_memory::within(bytes));
             MemoryPool::new(&classes.iter().map(within).collect::<Vec<_>>())
         };
+        let quarter = host_memory::within(REQUEST_MEMORY) / 4;
         Admission {
             slots: Slots::new(clients),
             requests: Arc::new(Semaphore::new(2 * clients)),
@@ -129,7 +133,8 @@ impl Admission {
             wide: Arc::new(Semaphore::new(wide(host_memory::bytes()))),
             max_wide: wide(host_memory::bytes()),
             unread: Arc::new(UnreadEvents::new(host_memory::within(MAX_UNREAD_BYTES))),
-            forms: pool(&FORM_MEMORY),
+            forms: MemoryPool::new(&[(MAX_FORM_BYTES, 3 * quarter)]),
+            parts: MemoryPool::new(&[(MAX_FORM_BYTES, quarter)]),
             answers: pool(&RESPONSE_MEMORY),
             large_gets: LargeGets::new(&LARGE_GETS),
             log_throttle: Mutex::new(LogThrottle::new()),
@@ -148,6 +153,36 @@ impl Admission {
     /// Memory for forms from this client.
     pub(super) fn forms(&self, from: SocketAddr) -> ClientMemory {
         self.forms.of(from.ip())
+    }
+
+    /// Makes `share` the memory for a request of `bytes` that has begun to arrive, and waits in turn if need be. It takes all at once:
+    /// requests that each had a part could wait for each other. Returns whether it has waited.
+    ///
+    /// # Errors
+    /// Too many requests of this connection wait.
+    pub(super) async fn reserve_request(
+        &self,
+        from: SocketAddr,
+        connection: &ConnectionState,
+        share: &mut Reservation,
+        bytes: usize,
+    ) -> Result<bool, ApiError> {
+        const BUSY: &str = "too many large requests arrive at the same time";
+        if bytes <= UNCOUNTED_BYTES || self.forms(from).grow(share, bytes) {
+            return Ok(false);
+        }
+        let Ok(_place) = connection.waiting.try_acquire() else {
+            self.log_limit(from, BUSY);
+            return Err(ApiError::busy(BUSY));
+        };
+        self.log_limit(from, "a large request waits for memory");
+        *share = self.forms(from).reserve(bytes).await;
+        Ok(true)
+    }
+
+    /// Memory for the parsed parts of requests from this client.
+    pub(super) fn parts(&self, from: SocketAddr) -> ClientMemory {
+        self.parts.of(from.ip())
     }
 
     /// Memory for responses and events to this client.
@@ -254,7 +289,6 @@ fn watches(clients: usize) -> usize {
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
-    use crate::wire::v2::ApiError;
 
     #[test]
     fn the_member_keeps_its_own_descriptors() {
@@ -270,6 +304,15 @@ mod tests {
     #[test]
     fn what_wide_connections_hold_is_a_part_of_the_hosts_memory() {
         assert_eq!([0, 1 << 30, 16 << 30, u64::MAX].map(wide), [16, 21, 341, MAX_CLIENTS]);
+    }
+
+    #[test]
+    fn connections_that_have_all_windows_leave_a_narrow_one_to_the_next() {
+        let admission = Admission::new(16);
+        let wide: Vec<_> = std::iter::from_fn(|| admission.windows().0).collect();
+        assert_eq!(admission.windows().1, (WINDOW_BYTES.0, NARROW_WINDOW_BYTES));
+        drop(wide);
+        assert_eq!(admission.windows().1, (WIDEST * WINDOW_BYTES.0, WIDEST * WINDOW_BYTES.1));
     }
 
     #[test]

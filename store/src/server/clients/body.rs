@@ -30,8 +30,8 @@ impl RequestBody {
         RequestBody { body, state }
     }
 
-    pub(super) fn connection(&self) -> &ConnectionState {
-        &self.state
+    pub(super) fn connection(&self) -> Arc<ConnectionState> {
+        Arc::clone(&self.state)
     }
 }
 

@@ -214,7 +214,8 @@ impl ClientConnection {
     async fn http2<S: AsyncRead + AsyncWrite + Unpin>(&mut self, stream: S) -> Result<(), ConnectionEnd> {
         self.slot.state.activity.lock().set_http2();
         let (_memory, (stream_window, window)) = self.api.admission.windows();
-        self.slot.state.waiting.add_permits((window / stream_window * 3 / 4) as usize);
+        // It has one place already.
+        self.slot.state.waiting.add_permits((window / stream_window * 3 / 4 - 1) as usize);
         let new = NewRequests::default();
         let mut builder = http2::Builder::new(new.clone());
         builder
@@ -258,6 +259,8 @@ impl ClientConnection {
             }
             let api = Arc::clone(&api);
             let asked = ActiveRequest::new(Arc::clone(&state), is_http2);
+            // Every connection may have one request, so that a few with many streams do not shut out all others.
+            let is_one_of_many = is_http2 && !state.activity.lock().has_one_request();
             let body = RequestBody::new(body, Arc::clone(&state));
             let place = parking
                 .as_ref()
@@ -265,16 +268,13 @@ impl ClientConnection {
                 .map(|place| (place.clone(), Arc::clone(&state)));
             Box::pin(async move {
                 let turn = Arc::clone(&api.admission.requests).try_acquire_owned();
-                let answer = match &turn {
-                    Ok(_) => route::route(&api, from, &parts, body).await,
-                    // A refusal in a response would take memory until the client reads it. `REFUSED_STREAM` takes none, and tells the
-                    // client that it can safely retry, here or elsewhere (RFC 9113 section 8.7).
-                    Err(_) if is_http2 => {
-                        api.admission.log_limit(from, "stream reset: this member answers as many as it can");
-                        return Err(h2::Reason::REFUSED_STREAM.into());
-                    }
-                    Err(_) => route::too_many_requests(&api, from),
-                };
+                // A refusal in a response would take memory until the client reads it. `REFUSED_STREAM` takes none, and tells the
+                // client that it can safely retry, here or elsewhere (RFC 9113 section 8.7).
+                if turn.is_err() && is_one_of_many {
+                    api.admission.log_limit(from, "stream reset: this member answers as many as it can");
+                    return Err(h2::Reason::REFUSED_STREAM.into());
+                }
+                let answer = route::route(&api, from, &parts, body).await;
                 let answer = answer.map(|answer| TrackedBody::new(answer, asked, turn.ok()));
                 if let Some((place, state)) = place
                     && answer.body().is_waiting_watch()

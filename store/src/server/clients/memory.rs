@@ -130,6 +130,20 @@ impl ClientMemory {
         true
     }
 
+    /// Gives back what a reservation has beyond `bytes`, unless those belong to another size class.
+    pub(super) fn shrink(&self, share: &mut Reservation, bytes: usize) {
+        let Some((number, units)) = self.pool.class(bytes) else {
+            *share = Reservation { held: None, bytes };
+            return;
+        };
+        if let Some(held) = share.held.as_mut().filter(|held| held.class == number && held.units > units) {
+            let (all, own) = self.pool.classes[number].permits(units);
+            drop(held.of_class.split(held.of_class.num_permits() - all as usize));
+            drop(held.of_address.split(held.of_address.num_permits() - own as usize));
+            (held.units, share.bytes) = (units, bytes);
+        }
+    }
+
     /// Waits until `bytes` can be reserved.
     pub(super) async fn reserve(&self, bytes: usize) -> Reservation {
         let Some((number, units)) = self.pool.class(bytes) else { return Reservation { held: None, bytes } };

@@ -22,11 +22,6 @@ use crate::wire::v2::ApiError;
 /// Where the keys of the v2 API are.
 const KEYS: &str = "/v2/keys";
 
-/// The response when too many requests are in progress.
-pub(super) fn too_many_requests(api: &ApiContext, from: SocketAddr) -> Response<ResponseBody> {
-    keys::api_error(api, from, &ApiError::busy("this member answers as many as it can"))
-}
-
 /// Handles a request from the client at `from`, over HTTP/1 or HTTP/2.
 pub(super) async fn route(
     api: &Arc<ApiContext>,

@@ -23,7 +23,8 @@ pub(super) struct ConnectionState {
     pub(super) activity: Mutex<Activity>,
     /// Notified when it must close.
     pub(super) evicted: Notify,
-    /// For the calls that wait for memory. What their client has sent stays unread, and must not fill the connection's window.
+    /// For the requests that wait for memory: one with HTTP/1. What their client has sent stays unread, and must not fill the window of an
+    /// HTTP/2 connection.
     pub(super) waiting: Semaphore,
 }
 
@@ -93,7 +94,7 @@ impl Slots {
         let state = Arc::new(ConnectionState {
             activity: Mutex::new(activity),
             evicted: Notify::new(),
-            waiting: Semaphore::new(0),
+            waiting: Semaphore::new(1),
         });
         inner.open.insert(id, Arc::clone(&state));
         Some((Slot { slots: Arc::clone(self), id, state }, gone))

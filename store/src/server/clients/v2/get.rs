@@ -9,11 +9,9 @@
 use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
 
 use crate::server::clients::api::ApiContext;
 use crate::server::clients::memory::{ClientMemory, Reservation, holding_memory};
-use crate::server::clock::{now, time_until};
 use crate::server::handle::MemberHandle;
 use crate::server::limits::INLINE_GET_BYTES;
 use crate::tree::FrozenNode;
@@ -23,17 +21,16 @@ use crate::wire::v2_request::Get;
 /// The tree's index and the body of the answer, or the bytes that have to be reserved for it.
 type BodyOrSize = Result<(u64, Bytes), usize>;
 
-/// The tree's index and the response body, which keeps its reservation in `memory`.
+/// The tree's index and the response body, which keeps its reservation in `memory`. A large one waits in turn, until its client gives up.
 ///
 /// # Errors
-/// The tree's; 503 if a large one gets no permit or no memory within the request timeout.
+/// The tree's.
 pub(in crate::server::clients) async fn encode_node(
     api: &ApiContext,
     memory: &ClientMemory,
     get: &Get,
 ) -> Result<(u64, Bytes), ApiError> {
     let (handle, large_gets) = (&api.handle, &api.admission.large_gets);
-    let by = now() + handle.timeout();
     let mut share = Reservation::default();
     loop {
         let (index, node) = handle.read_node(get)?;
@@ -42,19 +39,14 @@ pub(in crate::server::clients) async fn encode_node(
             make((index, &node), size, handle.shared().leader_now_ns(), memory, share)
         } else {
             drop(node);
-            let turn = timeout(time_until(by), large_gets.take(size.unwrap_or(usize::MAX))).await;
-            let turn =
-                turn.map_err(|_| ApiError::busy("too many large answers are made at the same time"))?;
+            let turn = large_gets.take(size.unwrap_or(usize::MAX)).await;
             make_apart(handle.clone(), memory.clone(), get.clone(), share, turn).await?
         };
         let needed = match made {
             Ok(made) => return Ok(made),
             Err(needed) => needed,
         };
-        share = timeout(time_until(by), memory.reserve(needed)).await.map_err(|_| {
-            let what = format!("no room for an answer of {needed} bytes beside the others");
-            ApiError::busy_with("no room for an answer", what)
-        })?;
+        share = memory.reserve(needed).await;
     }
 }
 

@@ -1,8 +1,9 @@
 //! `/v2/keys`: turns an HTTP request into a [`V2Request`], carries it out, and builds the HTTP response.
 
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt;
@@ -14,14 +15,17 @@ use serde::de::DeserializeOwned;
 
 use super::get;
 use super::watch::V2Watch;
+use crate::server::clients::admission::Admission;
 use crate::server::clients::api::ApiContext;
 use crate::server::clients::body::{RequestBody, ResponseBody};
-use crate::server::clients::memory::{ClientMemory, Reservation, in_memory};
+use crate::server::clients::memory::{Reservation, in_memory};
 use crate::server::clients::permit::{Reach, is_file};
 use crate::server::clients::response::{cluster_id, json_type};
+use crate::server::clients::slots::ConnectionState;
 use crate::server::clock::{now, now_ns, time_until, within};
-use crate::server::limits::{MAX_FORM_BYTES, MAX_JSON_BYTES, MAX_JSON_VALUES, form_time};
+use crate::server::limits::{MAX_FORM_BYTES, MAX_JSON_BYTES, MAX_JSON_VALUES, UNCOUNTED_BYTES, form_time};
 use crate::server::shared::stats::OperationKind;
+use crate::tree::Event;
 use crate::wire::command::Command;
 use crate::wire::json::count_values;
 use crate::wire::v2::{self, ApiError};
@@ -84,11 +88,11 @@ async fn try_answer(
     body: RequestBody,
     counted: &mut Option<&'static str>,
 ) -> Result<Response<ResponseBody>, ApiError> {
-    let request = {
-        // The form's memory is given back before the request is carried out.
-        let form = read_form(&api.admission.forms(from), method, &parts.headers, body).await?;
+    // A write keeps the memory of its form, so that the next ones wait and are not refused as too many pending writes.
+    let (request, share) = {
+        let (form, share) = read_form(api, from, method, &parts.headers, body).await?.unzip();
         let query = parts.uri.query().unwrap_or_default();
-        v2_request::parse(method, key, query, form.as_ref().map(|(form, _)| &**form))?
+        (v2_request::parse(method, key, query, form.as_deref())?, share.unwrap_or_default())
     };
     api.handle.shared().metrics.http.received(counted.insert(name(method, &request)));
     match request {
@@ -129,19 +133,32 @@ async fn try_answer(
             let body = if no_value {
                 v2::action_body(&event).into()
             } else {
-                let make = || v2::event_body(&event, api.handle.shared().leader_now_ns());
-                let memory = api.admission.answers(from);
-                // The write is done and cannot be refused any more. Without memory the response leaves out the value.
-                let limit = || time_until(by).max(LEAST_WAIT);
-                within(limit, in_memory(&memory, v2::event_size(&event), make)).await.unwrap_or_else(|_| {
-                    v2::short_event_body(&event, api.handle.shared().leader_now_ns()).into()
-                })
+                event_body(api, from, &event, by, share).await
             };
             let status = if event.is_creation() { StatusCode::CREATED } else { StatusCode::OK };
             let mut response = json_response(api, status, event.index(), ResponseBody::full(body));
             add_raft_headers(api, response.headers_mut());
             Ok(response)
         }
+    }
+}
+
+/// The response to a completed write, which cannot be refused any more. It waits in turn for memory. From `by` on it does so only if
+/// `share`, the memory of its request, can be made to count the event too. Otherwise it leaves out the values.
+async fn event_body(
+    api: &ApiContext,
+    from: SocketAddr,
+    event: &Event,
+    by: Instant,
+    mut share: Reservation,
+) -> Bytes {
+    let (memory, size) = (api.admission.answers(from), v2::event_size(event));
+    let now_ns = || api.handle.shared().leader_now_ns();
+    let mut whole = pin!(in_memory(&memory, size, || v2::event_body(event, now_ns())));
+    match within(|| time_until(by).max(LEAST_WAIT), &mut whole).await {
+        Ok(body) => body,
+        Err(_) if api.admission.forms(from).grow(&mut share, size) => whole.await,
+        Err(_) => v2::short_event_body(event, now_ns()).into(),
     }
 }
 
@@ -190,7 +207,8 @@ fn add_raft_headers(api: &ApiContext, headers: &mut HeaderMap) {
 
 /// The body, if it is a form and the method takes one. Any other body is ignored, as in etcd.
 async fn read_form(
-    memory: &ClientMemory,
+    api: &ApiContext,
+    from: SocketAddr,
     method: Method,
     headers: &HeaderMap,
     body: RequestBody,
@@ -202,7 +220,7 @@ async fn read_form(
     if !is_form || !matches!(method, Method::Put | Method::Post) {
         return Ok(None);
     }
-    read_body(memory, body, MAX_FORM_BYTES).await.map(Some)
+    read_body(api, from, body, MAX_FORM_BYTES).await.map(Some)
 }
 
 /// Reads a body and parses it as JSON.
@@ -214,7 +232,7 @@ pub(in crate::server::clients) async fn read_json<T: DeserializeOwned>(
     from: SocketAddr,
     body: RequestBody,
 ) -> Result<T, String> {
-    let read = read_body(&api.admission.forms(from), body, MAX_JSON_BYTES).await;
+    let read = read_body(api, from, body, MAX_JSON_BYTES).await;
     let (read, _share) = read.map_err(|error| error.cause)?;
     if count_values(&read) > MAX_JSON_VALUES {
         return Err(format!("more than {MAX_JSON_VALUES} values"));
@@ -222,9 +240,20 @@ pub(in crate::server::clients) async fn read_json<T: DeserializeOwned>(
     serde_json::from_slice(&read).map_err(|error| error.to_string())
 }
 
-/// Reads a whole body of at most `most` bytes. Returns it with its memory reservation.
-pub(in crate::server::clients) async fn read_body<B>(
-    memory: &ClientMemory,
+/// Reads a whole body of at most `most` bytes; a large one waits in turn for memory. Returns it with its reservation.
+pub(in crate::server::clients) async fn read_body(
+    api: &ApiContext,
+    from: SocketAddr,
+    body: RequestBody,
+    most: usize,
+) -> Result<(Bytes, Reservation), ApiError> {
+    join_frames(&api.admission, from, &body.connection(), body, most).await
+}
+
+async fn join_frames<B>(
+    admission: &Admission,
+    from: SocketAddr,
+    connection: &ConnectionState,
     mut body: B,
     most: usize,
 ) -> Result<(Bytes, Reservation), ApiError>
@@ -232,12 +261,22 @@ where
     B: Body<Data = Bytes> + Unpin,
     B::Error: std::fmt::Display,
 {
-    let (begun, mut read, mut share) = (now(), BytesMut::new(), Reservation::default());
+    let (mut begun, mut read, mut share) = (now(), BytesMut::new(), Reservation::default());
+    let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
     // Refused by its announced length, before the client sends it.
-    if body.size_hint().lower() > most as u64 {
+    if announced > most {
         return Err(ApiError::too_large());
     }
     loop {
+        // One that has not said how long it is may be as long as any.
+        let needed = if read.len() > announced.max(UNCOUNTED_BYTES) { most } else { announced };
+        // Boxed, so that the futures of small requests stay small.
+        if needed > UNCOUNTED_BYTES
+            && Box::pin(admission.reserve_request(from, connection, &mut share, needed)).await?
+        {
+            // The wait is not the client's fault.
+            begun = now();
+        }
         let limit = || time_until(begun + form_time(read.len()));
         let Ok(frame) = within(limit, body.frame()).await else {
             return Err(ApiError::late(format!(
@@ -246,17 +285,19 @@ where
                 form_time(read.len()).as_secs()
             )));
         };
-        let Some(frame) = frame else { return Ok((read.freeze(), share)) };
+        let Some(frame) = frame else {
+            if !share.is_none() {
+                admission.forms(from).shrink(&mut share, read.len());
+            }
+            return Ok((read.freeze(), share));
+        };
         let frame = frame.map_err(|error| ApiError::new(210, error.to_string()))?;
         let Ok(data) = frame.into_data() else { continue };
         let bytes = read.len() + data.len();
         if bytes > most {
             return Err(ApiError::too_large());
         }
-        if !memory.grow(&mut share, bytes) {
-            return Err(ApiError::busy("too many large forms arrive at the same time"));
-        }
-        if read.is_empty() && body.is_end_stream() {
+        if bytes == announced && read.is_empty() && body.is_end_stream() {
             return Ok((data, share));
         }
         read.extend_from_slice(&data);

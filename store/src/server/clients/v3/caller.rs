@@ -237,17 +237,13 @@ impl Caller {
         }
     }
 
-    /// Memory for what the client has sent.
-    ///
-    /// # Errors
-    /// Others hold too much.
-    pub(super) fn hold(&self, bytes: usize) -> Result<Reservation, GrpcStatus> {
-        let mut share = Reservation::default();
-        if self.api.admission.forms(self.from).grow(&mut share, bytes) {
-            return Ok(share);
+    /// Waits in turn for memory for a request that has arrived and is to be parsed.
+    pub(super) async fn hold(&self, bytes: usize) -> Reservation {
+        if bytes <= UNCOUNTED_BYTES {
+            return Reservation::default();
         }
-        let busy = "etcdserver: too many requests: too many large requests are under way at the same time";
-        Err(GrpcStatus::new(GrpcCode::ResourceExhausted, busy))
+        // Boxed, so that the futures of small calls stay small.
+        Box::pin(self.api.admission.parts(self.from).reserve(bytes)).await
     }
 
     /// As which user the client acts now: its token may have ended since the call began. `is_in_use` keeps it from being idle.

@@ -80,20 +80,21 @@ async fn call(
     let caller = Caller::admit(api, from, rpc, parts).await?;
     let method = method(rpc.path).expect("a test finds every one");
     let output = method.output();
-    let (read, share) =
-        read_body(&api.admission.forms(from), body, json_bytes(api.v3.max_request_bytes)).await?;
-    let mut requests = JsonRequests::new(method.input(), holding_memory(read, share), api.v3.max_txn_ops);
+    let (read, share) = read_body(api, from, body, json_bytes(api.v3.max_request_bytes)).await?;
+    let parse = |read| JsonRequests::new(method.input(), read, api.v3.max_txn_ops);
     if !rpc.is_stream {
+        let mut requests = parse(read);
         let request = requests.next().transpose()?.unwrap_or_default();
         // No further request is expected, but trailing garbage is an error.
         drop(requests.next().transpose()?);
         drop(requests);
         let caller = Caller { json: Some(output), ..caller };
-        return match services::unary(&caller, rpc, request).await? {
+        return match services::unary(&caller, rpc, request, share).await? {
             UnaryAnswer::Whole(text) => Ok(json(StatusCode::OK, text)),
             UnaryAnswer::InPieces(..) => Err(super::kv::unexpected_result()),
         };
     }
+    let requests = parse(holding_memory(read, share));
     let messages = services::stream(&caller, rpc, CallRequests::Json(Box::new(requests)))?;
     let lines = unfold((output, Some(messages)), |(output, messages)| async move {
         let mut messages = messages?;

@@ -78,11 +78,11 @@ async fn call(caller: &Caller, rpc: &'static Rpc, body: RequestBody) -> Result<R
         return Ok(ResponseBody::Stream(Box::new(MessageStream::new(messages).counted(&caller.api, rpc))));
     }
     let missing = || GrpcStatus::new(GrpcCode::Internal, "grpc: the call has no request");
-    let request = frames.next().await?.ok_or_else(missing)?;
+    let (request, share) = frames.next().await?.ok_or_else(missing)?;
     // Further data from the client is not buffered while the call is served.
     drop(frames);
     calls.received(path, request.len());
-    let (bytes, body) = match services::unary(caller, rpc, request).await? {
+    let (bytes, body) = match services::unary(caller, rpc, request, share).await? {
         UnaryAnswer::Whole(message) => (message.len(), ResponseBody::Message(Some(message))),
         UnaryAnswer::InPieces(bytes, pieces) => {
             (bytes, ResponseBody::Stream(Box::new(MessageStream::new(pieces))))

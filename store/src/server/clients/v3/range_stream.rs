@@ -44,8 +44,10 @@ struct StreamedRange {
 
 impl StreamedRange {
     async fn open(caller: Caller, requests: CallRequests) -> Result<StreamedRange, GrpcStatus> {
-        let request = only_request(&caller, requests).await?;
-        let memory = caller.hold(request.len() + parsed_bytes(PATH, &request, caller.api.v3.max_txn_ops)?)?;
+        let (request, arrived) = only_request(&caller, requests).await?;
+        let memory =
+            caller.hold(request.len() + parsed_bytes(PATH, &request, caller.api.v3.max_txn_ops)?).await;
+        drop(arrived);
         let request = decode(request)?;
         check::range(&request)?;
         check_streamable(&request)?;
@@ -128,9 +130,13 @@ async fn load<M: Message + Clone + 'static>(
 }
 
 /// The request of the call. Other streams may wait for theirs without a limit.
-async fn only_request(caller: &Caller, mut requests: CallRequests) -> Result<Bytes, GrpcStatus> {
+async fn only_request(
+    caller: &Caller,
+    mut requests: CallRequests,
+) -> Result<(Bytes, Reservation), GrpcStatus> {
     let late = |_| GrpcStatus::new(GrpcCode::DeadlineExceeded, "grpc: the request did not arrive in time");
-    let request = timeout(form_time(caller.api.v3.max_request_bytes), requests.next()).await.map_err(late)?;
+    let request =
+        timeout(form_time(caller.api.v3.max_request_bytes), requests.next_counted()).await.map_err(late)?;
     request?.ok_or_else(|| GrpcStatus::new(GrpcCode::Internal, "grpc: the call has no request"))
 }
 

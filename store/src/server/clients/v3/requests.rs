@@ -1,16 +1,20 @@
 //! The requests of a call: messages with their length before them, or JSON.
 
+use std::net::SocketAddr;
+use std::sync::Arc;
+
 use bytes::{Buf, Bytes, BytesMut};
 use http_body_util::BodyExt;
 use prost::Message;
 
 use super::caller::Caller;
 use super::messages::PREFIX_BYTES;
+use crate::server::clients::admission::Admission;
 use crate::server::clients::body::RequestBody;
 use crate::server::clients::grpc_status::{GrpcCode, GrpcStatus};
-use crate::server::clients::memory::{ClientMemory, Reservation};
+use crate::server::clients::memory::Reservation;
 use crate::server::clock::{now, time_until, within};
-use crate::server::limits::{GRPC_OVERHEAD_BYTES, form_time};
+use crate::server::limits::{GRPC_OVERHEAD_BYTES, UNCOUNTED_BYTES, form_time};
 use crate::server::metrics::calls::CallTraffic;
 use crate::wire::v3_request::JsonRequests;
 
@@ -25,9 +29,16 @@ pub(super) enum CallRequests {
 impl CallRequests {
     /// The next one; `None` when there are no more. Can be dropped while it waits, and loses nothing.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, GrpcStatus> {
+        Ok(self.next_counted().await?.map(|(request, _)| request))
+    }
+
+    /// The same with its memory, for a request that may have to wait.
+    pub(super) async fn next_counted(&mut self) -> Result<Option<(Bytes, Reservation)>, GrpcStatus> {
         match self {
             CallRequests::Frames(frames) => frames.next().await,
-            CallRequests::Json(requests) => Ok(requests.next().transpose()?),
+            CallRequests::Json(requests) => {
+                Ok(requests.next().transpose()?.map(|request| (request, Reservation::default())))
+            }
         }
     }
 }
@@ -61,7 +72,8 @@ pub(super) struct RequestFrames {
     most: usize,
     /// Whether there may be any number of messages.
     is_stream: bool,
-    memory: ClientMemory,
+    admission: Arc<Admission>,
+    from: SocketAddr,
     share: Reservation,
     /// Counts them, if there may be any number.
     pub(super) received: Option<CallTraffic>,
@@ -70,21 +82,20 @@ pub(super) struct RequestFrames {
 impl RequestFrames {
     pub(super) fn new(body: RequestBody, caller: &Caller, is_stream: bool) -> RequestFrames {
         let most = caller.api.v3.max_request_bytes + GRPC_OVERHEAD_BYTES;
-        let memory = caller.api.admission.forms(caller.from);
+        let (admission, from) = (Arc::clone(&caller.api.admission), caller.from);
         let (whole, partial, share) = (Bytes::new(), BytesMut::new(), Reservation::default());
-        RequestFrames { body, whole, partial, most, is_stream, memory, share, received: None }
+        RequestFrames { body, whole, partial, most, is_stream, admission, from, share, received: None }
     }
 
-    pub(super) async fn next(&mut self) -> Result<Option<Bytes>, GrpcStatus> {
+    /// The next message with its memory; `None` when there are no more.
+    pub(super) async fn next(&mut self) -> Result<Option<(Bytes, Reservation)>, GrpcStatus> {
         let mut begun = now();
         loop {
             if let Some(message) = self.take()? {
-                // From here on its memory is counted elsewhere.
-                self.share = Reservation::default();
                 if let Some(received) = &self.received {
                     received.add(message.len());
                 }
-                return Ok(Some(message));
+                return Ok(Some((message, std::mem::take(&mut self.share))));
             }
             if self.reserve().await? {
                 begun = now();
@@ -111,19 +122,14 @@ impl RequestFrames {
         }
     }
 
-    /// Reserves the memory for a message that has begun, all at once: calls that each had a part could wait for each other. Returns whether
-    /// it has waited.
+    /// Reserves the memory for a message that has begun. Returns whether it has waited.
     async fn reserve(&mut self) -> Result<bool, GrpcStatus> {
         let read: &[u8] = if self.partial.is_empty() { &self.whole } else { &self.partial };
-        let Some(length) = message_length(read, self.most)? else { return Ok(false) };
-        if self.memory.grow(&mut self.share, length) {
-            return Ok(false);
-        }
-        let busy = "etcdserver: too many requests: too many large requests arrive at the same time";
-        let place = self.body.connection().waiting.try_acquire();
-        let _place = place.map_err(|_| GrpcStatus::new(GrpcCode::ResourceExhausted, busy))?;
-        self.share = self.memory.reserve(length).await;
-        Ok(true)
+        let length = message_length(read, self.most)?.filter(|length| *length > UNCOUNTED_BYTES);
+        let Some(length) = length else { return Ok(false) };
+        let connection = self.body.connection();
+        // Boxed, so that the futures of small calls stay small.
+        Ok(Box::pin(self.admission.reserve_request(self.from, &connection, &mut self.share, length)).await?)
     }
 
     fn add(&mut self, data: Bytes) {

@@ -10,6 +10,7 @@ use super::{
 };
 use crate::access::Rpc;
 use crate::server::clients::grpc_status::{GrpcCode, GrpcStatus};
+use crate::server::clients::memory::Reservation;
 use crate::wire::v3_request::parsed_bytes;
 
 /// Serves a streaming call.
@@ -42,14 +43,23 @@ fn open(caller: &Caller, path: &str, requests: CallRequests) -> Result<EncodedAn
     }
 }
 
-/// Serves a unary call, and returns the encoded response.
+/// Serves a unary call, and returns the encoded response. `share` is the memory with which the request has arrived.
 ///
 /// # Errors
 /// [`GrpcStatus`].
-pub(super) async fn unary(caller: &Caller, rpc: &Rpc, request: Bytes) -> Result<UnaryAnswer, GrpcStatus> {
+pub(super) async fn unary(
+    caller: &Caller,
+    rpc: &Rpc,
+    request: Bytes,
+    share: Reservation,
+) -> Result<UnaryAnswer, GrpcStatus> {
     let path = rpc.path;
-    let _memory = caller.hold(parsed_bytes(path, &request, caller.api.v3.max_txn_ops)?)?;
-    if !path.starts_with("/etcdserverpb.KV/") {
+    let _memory = caller.hold(parsed_bytes(path, &request, caller.api.v3.max_txn_ops)?).await;
+    let is_kv = path.starts_with("/etcdserverpb.KV/");
+    // While a write keeps its share, the next ones wait and are not refused as too many pending writes. But few gRPC calls can wait on
+    // a connection, and a call for a lock may last for ever.
+    let _share = (is_kv && caller.json.is_some()).then_some(share);
+    if !is_kv {
         return Box::pin(other_unary(caller, path, request)).await.map(UnaryAnswer::Whole);
     }
     caller.check_capable()?;
