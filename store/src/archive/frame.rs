@@ -10,12 +10,11 @@
 //! | 1 record | [`stored::encode`] |
 //! | 2 removed | `main:u64 sub:u32`, repeated: records that are gone, in this segment or an older one |
 //! | 3 leases | those that were granted, renewed or have ended; postcard |
-//! | 4 commit | [`KeyspaceSummary`]; postcard |
+//! | 4 commit | [`KeyspaceSummary`]; postcard. Then `checkpoint:i64` of the leases, if they have one |
 //!
 //! A commit makes the frames before it valid, atomically.
 
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 
 use crate::log::disk::Disk;
 use crate::mvcc::records::{KeyRecord, Revision};
@@ -52,9 +51,18 @@ impl ArchiveFrame<'_> {
         self.body.as_chunks::<12>().0.iter().filter_map(|one| stored::revision(one))
     }
 
-    /// The content of [`FrameKind::Leases`] or [`FrameKind::Commit`].
-    pub(super) fn content<T: DeserializeOwned>(&self) -> Option<T> {
+    /// The content of [`FrameKind::Leases`].
+    pub(super) fn leases(&self) -> Option<LeaseChanges> {
         postcard::from_bytes(self.body).ok()
+    }
+
+    /// The content of [`FrameKind::Commit`].
+    pub(super) fn summary(&self) -> Option<KeyspaceSummary> {
+        let (summary, rest) = postcard::take_from_bytes(self.body).ok()?;
+        Some(KeyspaceSummary {
+            lease_checkpoint: rest.first_chunk().copied().map(i64::from_be_bytes),
+            ..summary
+        })
     }
 }
 
@@ -104,7 +112,10 @@ impl FrameBuffer {
     }
 
     pub(super) fn commit(&mut self, summary: &KeyspaceSummary) {
-        self.push(FrameKind::Commit, |body| body.extend(encode(summary)));
+        self.push(FrameKind::Commit, |body| {
+            body.extend(encode(summary));
+            body.extend(summary.lease_checkpoint.into_iter().flat_map(i64::to_be_bytes));
+        });
     }
 }
 
@@ -120,14 +131,17 @@ pub(super) struct FrameReader<'a, D: Disk> {
     length: u64,
     /// Bytes to read at a time.
     ahead: usize,
+    /// It never shrinks, so that it is not filled with zeros again for each read.
     block: Vec<u8>,
+    /// Bytes of `block` that were read.
+    filled: usize,
     /// Where `block` begins in the file.
     start: u64,
 }
 
 impl<'a, D: Disk> FrameReader<'a, D> {
     pub(super) fn new(disk: &'a D, file: &'a D::File, length: u64, ahead: usize) -> FrameReader<'a, D> {
-        FrameReader { disk, file, length, ahead, block: Vec::new(), start: 0 }
+        FrameReader { disk, file, length, ahead, block: Vec::new(), filled: 0, start: 0 }
     }
 
     /// The frame at `offset`; `None` if no whole one is there.
@@ -152,6 +166,11 @@ impl<'a, D: Disk> FrameReader<'a, D> {
         }))
     }
 
+    /// Sets how many bytes are read at a time from here on.
+    pub(super) fn read_ahead(&mut self, bytes: usize) {
+        self.ahead = bytes;
+    }
+
     /// Whether the file begins as a segment does.
     pub(super) fn has_magic(&mut self) -> std::io::Result<bool> {
         Ok(self.bytes(0, MAGIC.len())?.is_some_and(|found| found == MAGIC))
@@ -163,13 +182,16 @@ impl<'a, D: Disk> FrameReader<'a, D> {
         if end > self.length {
             return Ok(None);
         }
-        if offset < self.start || end > self.start + self.block.len() as u64 {
+        if offset < self.start || end > self.start + self.filled as u64 {
             let left = usize::try_from(self.length - offset).unwrap_or(usize::MAX);
-            self.block.resize(count.max(self.ahead).min(left), 0);
-            let read = self.disk.read_at(self.file, &mut self.block, offset)?;
-            self.block.truncate(read);
-            self.start = offset;
-            if read < count {
+            let wanted = count.max(self.ahead).min(left);
+            if self.block.len() < wanted {
+                self.block = vec![0; wanted];
+            }
+            // Nothing of it is valid if the read fails.
+            (self.start, self.filled) = (offset, 0);
+            self.filled = self.disk.read_at(self.file, &mut self.block[..wanted], offset)?;
+            if self.filled < count {
                 return Ok(None);
             }
         }
