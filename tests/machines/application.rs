@@ -205,7 +205,7 @@ fn the_network_changes_while_the_application_runs() -> Result<()> {
         "docker inspect --format '{{.NetworkSettings.GlobalIPv6Address}}' $(docker run --detach --label weft.allow=pinger busybox busybox sleep 600)",
     )?;
     let ping = format!(
-        "docker run --rm --name pinger busybox sh -ec 'cat /sys/class/net/eth0/mtu; busybox ping -6 -c 1 -w 30 {}'",
+        "docker run --rm --name pinger busybox sh -ec 'cat /sys/class/net/eth0/mtu; for try in $(busybox seq 30); do busybox ping -6 -c 1 -w 1 {} && exit; done; false'",
         address.ok()?.trim()
     );
     ensure!(app.machine(0)?.run(&ping)?.ok()?.starts_with("1330\n"), "another MTU");

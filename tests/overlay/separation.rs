@@ -321,6 +321,21 @@ fn isolation_names_what_it_cuts_and_keeps_a_container_closed_until_it_is_known()
     scene.says("ping-mesh", 0, "mesh is complete")?;
     reaches(&scene.clients(A)[1].ns, scene.clients(B)[1], 80, true)?;
 
+    // A second network becomes the way out, and the runtime masquerades it.
+    let (host, [shop, blog]) = (&fabric.hosts[B].ns, scene.clients(B));
+    host.sh("ip link add private up type bridge; ip address add 172.20.0.1/16 dev private")?;
+    host.nft("add table ip d; add chain ip d out { type nat hook postrouting priority 100; }; add rule ip d out ip saddr 172.20.0.0/16 masquerade")?;
+    for (client, last, is_admitted) in [(shop, 2, true), (blog, 3, false)] {
+        client.ns.ip(&format!("link add eth1 up type veth peer name second{last} netns {}", host.name()))?;
+        client.ns.sh(&format!(
+            "ip address add 172.20.0.{last}/16 dev eth1; ip route replace default via 172.20.0.1"
+        ))?;
+        host.ip(&format!("link set second{last} master private up"))?;
+        reaches(&client.ns, scene.clients(A)[usize::from(!is_admitted)], 80, true)?;
+        reaches(&client.ns, scene.db(), 5432, is_admitted)?;
+    }
+    Namespace::new("saved")?.nft(host.run("nft", &format!("list table {TABLE}"))?.ok()?)?;
+
     // It starts while overlayd is stopped, and no list ever has it.
     scene.nodes[B].stop()?;
     scene.add(B)?;

@@ -119,7 +119,7 @@ impl Session<'_> {
         let mut wanted = installed.now.clone();
         match install {
             Some(install) => self.plan_install(&installed, install, &*settings?, &mut wanted).await?,
-            None if installed.enforces_policies(&installed.now) => bail!(
+            None if installed.enforces_policies(&installed.now) && !wanted.record.images.is_empty() => bail!(
                 "flannel would leave the rules of the NetworkPolicies in place, and new pods closed: first run `cli kube install` with --no-network-policy"
             ),
             None if !wanted.record.images.is_empty() => wanted.undo(daemon),

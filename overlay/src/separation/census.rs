@@ -15,8 +15,8 @@ use crate::types::Subnet;
 
 /// How long a container outlasts a complete list that lacks it. A long list comes in several parts.
 pub(super) const LINGERS_MS: u64 = 1000;
-/// After so long a list that still counts is newer than the loss of a port, because its writer lives.
-const OUTDATED_MS: u64 = 6000;
+/// A writer that lives has heard of a container's end after so long. If its list stays the same, only the port was made anew.
+const HEARD_MS: u64 = 1000;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Entry {
@@ -78,10 +78,17 @@ impl Census {
     }
 
     /// Compares this host's containers with the stations that hold their addresses.
-    pub(super) fn compare(&mut self, own: Subnet, holder: impl Fn(IpAddr) -> Option<u32>, now: Moment) {
+    pub(super) fn compare(
+        &mut self,
+        own: Subnet,
+        holder: impl Fn(IpAddr) -> Option<u32>,
+        now: Moment,
+        has_writer: impl Fn() -> bool,
+    ) {
         self.0.entry(own).or_default().retain(|_, entry| {
             let station = entry.container.addresses().find_map(&holder);
-            let is_confirmed = |since: Moment| now.lists > since.lists || now.ms >= since.ms + OUTDATED_MS;
+            let is_confirmed =
+                |since: Moment| now.lists > since.lists || now.ms >= since.ms + HEARD_MS && has_writer();
             if entry.station.is_none()
                 || station.is_some() && entry.is_listed && entry.doubted.is_some_and(is_confirmed)
             {

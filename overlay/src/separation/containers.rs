@@ -14,6 +14,7 @@ use super::rules::Rules;
 use crate::host::kernel::stations::Stations;
 use crate::host::system::file;
 use crate::names::containers::Text;
+use crate::names::containers::file::Follower;
 use crate::names::table::Table;
 use crate::names::{HostContainers, LocalList, answer, records};
 use crate::problem::{Code, Problems};
@@ -21,6 +22,7 @@ use crate::types::{Family, Subnet};
 
 pub(super) struct Containers {
     list: watch::Receiver<LocalList>,
+    list_file: PathBuf,
     table: watch::Receiver<Table>,
     pub(super) census: Census,
     /// The other hosts' addresses on the underlay.
@@ -38,6 +40,7 @@ pub(super) struct Containers {
 impl Containers {
     pub(super) fn new(
         (list, table): (watch::Receiver<LocalList>, watch::Receiver<Table>),
+        list_file: PathBuf,
         file: PathBuf,
     ) -> Self {
         let saved: Census =
@@ -46,6 +49,7 @@ impl Containers {
             (saved.clone(), [Code::LabelUnreadable, Code::LabelUnmatched].map(Problems::new));
         Self {
             list,
+            list_file,
             table,
             census,
             hosts: BTreeMap::new(),
@@ -108,7 +112,9 @@ impl Containers {
         for host in hosts.values() {
             self.census.take(host, now.ms);
         }
-        self.census.compare(own[0], |address| stations.holder(address), now);
+        // A list counts for some seconds after its writer has ended.
+        let has_writer = || Follower::new(&self.list_file).poll().is_ok();
+        self.census.compare(own[0], |address| stations.holder(address), now, has_writer);
         let found = labels::faults(self.census.0[&own[0]].values(), &self.census);
         self.faults.iter_mut().zip(found).for_each(|(problems, texts)| problems.set(texts));
         self.save(self.census.worth_saving(own[0]));

@@ -230,7 +230,8 @@ impl Keeper {
     fn compile(&mut self, scope: &Scope, is_complete: bool) -> (Rules, io::Result<()>) {
         // `cli ping-mesh` probes from the last address of the subnet, and of docker0's slice of it.
         let slices = |own: &Subnet| [0, 1, 2].map(|more| Subnet::containing(own.base(), own.len() + more));
-        let spared = scope.own.iter().flat_map(slices).filter_map(|slice| probe_address(slice?)).collect();
+        let probes = scope.own.iter().flat_map(slices).filter_map(|slice| probe_address(slice?));
+        let spared = probes.chain(scope.own.iter().map(|own| own.base())).collect();
         let rules =
             Rules { own: scope.own.clone(), closes_unknown: scope.is_isolated, spared, ..Rules::default() };
         let mut look = |is_due: bool| {
@@ -248,7 +249,15 @@ impl Keeper {
                 let (is_new, list) = containers.take_list();
                 let looked = look(is_new);
                 containers.update(&scope.own, list, &self.stations);
-                (containers.compile(rules), looked)
+                let mut rules = containers.compile(rules);
+                let stations = rules
+                    .local()
+                    .filter_map(|address| Some((address, self.stations.by_address.get(&address)?)));
+                let pairs = stations
+                    .flat_map(|(address, it)| it.other_addresses.iter().map(move |other| (*other, address)));
+                rules.aliases =
+                    pairs.filter(|(other, address)| other.is_ipv4() == address.is_ipv4()).collect();
+                (rules, looked)
             }
             Source::Pods(watched) => {
                 let rules = Rules { kind: Kind::Pods, closes_unknown: true, ..rules };

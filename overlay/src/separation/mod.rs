@@ -91,12 +91,12 @@ impl Separation {
     ) -> Self {
         let api = api.filter(|_| config.kube.as_ref().is_some_and(|kube| kube.enforces_policies));
         let watched = api.as_ref().map(|_| Arc::new(Watched::default()));
-        let source = match (&watched, names) {
+        let source = match (&watched, names.zip(config.names.as_ref())) {
             (Some(watched), _) => Source::Pods(Arc::clone(watched)),
-            (None, Some(names)) => Source::Containers(Box::new(Containers::new(
-                names.subscribe(),
-                config.beside("separation.json"),
-            ))),
+            (None, Some((names, options))) => {
+                let (list, saved) = (options.containers_file.clone(), config.beside("separation.json"));
+                Source::Containers(Box::new(Containers::new(names.subscribe(), list, saved)))
+            }
             (None, None) => Source::Nowhere,
         };
         let (keeper, summary) = (Arc::new(Mutex::new(Keeper::new(source))), watch::Sender::new(None));

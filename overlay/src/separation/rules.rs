@@ -66,6 +66,8 @@ pub(super) struct Rules {
     pub own: Vec<Subnet>,
     /// The addresses of all hosts' containers, each with its holder.
     pub holders: BTreeMap<IpAddr, Id>,
+    /// The addresses that this host's containers have in other networks, each with the one in the overlay.
+    pub aliases: BTreeMap<IpAddr, IpAddr>,
     /// Whether this host's other addresses are closed.
     pub closes_unknown: bool,
     /// Those that stay open all the same.

@@ -9,6 +9,7 @@ use std::net::IpAddr;
 use super::rules::{Kind, Peers, Policy, Ports, Rules, id};
 use crate::host::kernel::nftables::expression::Expression::{
     Accept, Between, Count, Drop, Goto, GotoBy, Has, In, Is, IsUdp, Jump, NotIn, Outside, Reset, Return,
+    SourceNat,
 };
 use crate::host::kernel::nftables::expression::{Expression, Field};
 use crate::host::kernel::nftables::layout::{Chain, Layout};
@@ -21,6 +22,8 @@ use crate::wire::mesh::reach::{Protocol, Side};
 const PRIORITY: i32 = 20;
 /// After IPVS has taken the packets for Services. They come back with their real destination, as if from this host.
 const INPUT_PRIORITY: i32 = 120;
+/// Before the runtimes masquerade.
+const NAT_PRIORITY: i32 = 90;
 /// Before `br_netfilter`.
 const BRIDGE_PRIORITY: i32 = -200;
 
@@ -82,6 +85,10 @@ fn is_in(field: Field, subnet: Subnet) -> Expression<'static> {
     Between(field, bytes(subnet.base()), bytes(subnet.last()))
 }
 
+fn is_outside(field: Field, subnet: Subnet) -> Expression<'static> {
+    Outside(field, bytes(subnet.base()), bytes(subnet.last()))
+}
+
 fn has(field: Field, bits: u32) -> Expression<'static> {
     Has(field, bits.to_ne_bytes().to_vec())
 }
@@ -105,6 +112,9 @@ pub(super) fn connections(rules: &Rules, networks: &[Subnet], tunnels: &[Wrappin
         layout.set(&named("itself", family), &[from, to], keys(family, rules.local()).map(|it| it.repeat(2)));
     }
     add_hooks(&mut layout, rules);
+    if rules.kind == Kind::Containers {
+        add_other_networks(&mut layout, rules, networks);
+    }
     for &side in rules.kind.sides() {
         add_refusals(&mut layout, rules, side);
         for is_reply in [true, false] {
@@ -124,7 +134,7 @@ fn close_tunnels(layout: &mut Layout, rules: &Rules, networks: &[Subnet], tunnel
                 Wrapping::IpInIp => vec![Is(Field::Protocol, vec![4])],
                 Wrapping::Bare => continue,
             };
-            let leaves = Outside(Field::Destination(family), bytes(network.base()), bytes(network.last()));
+            let leaves = is_outside(Field::Destination(family), *network);
             let ways = [
                 ("forward", Hook::Forward, PRIORITY, vec![is_in(from, *own), leaves]),
                 ("input", Hook::Input, INPUT_PRIORITY, vec![is_in(from, *network)]),
@@ -140,6 +150,31 @@ fn close_tunnels(layout: &mut Layout, rules: &Rules, networks: &[Subnet], tunnel
     }
 }
 
+/// What another network of this host sends to another host is masqueraded, so it is judged there, by the address that it gets. A container
+/// that is in the overlay too may send through either network, and gets its own.
+fn add_other_networks(layout: &mut Layout, rules: &Rules, networks: &[Subnet]) {
+    for (own, network) in rules.own.iter().zip(networks) {
+        let family = own.family();
+        for view in [true, false].map(|is_reply| View { side: Side::Ingress, is_reply }) {
+            let [client, server] = view.ends(family);
+            let direction = Is(Field::Direction, vec![view.is_reply.into()]);
+            let rule =
+                [is_of(family), is_outside(client, *network), is_outside(server, *own), direction, Accept];
+            layout.chain(&view.name()).rule(rule);
+        }
+        for (other, address) in rules.aliases.iter().filter(|it| Family::of(*it.0) == family) {
+            let (from, to) =
+                (Is(Field::Source(family), bytes(*other)), is_in(Field::Destination(family), *network));
+            layout.hooked("aliases", Hook::SourceNat, NAT_PRIORITY).rule([
+                is_of(family),
+                from,
+                to,
+                SourceNat(*address),
+            ]);
+        }
+    }
+}
+
 fn add_hooks(layout: &mut Layout, rules: &Rules) {
     let (is_local, is_reply) =
         (Is(Field::SourceKind, 2_u32.to_ne_bytes().to_vec()), Is(Field::Direction, vec![1]));
@@ -150,6 +185,10 @@ fn add_hooks(layout: &mut Layout, rules: &Rules) {
     forward.rule([Goto("judge")]);
     if rules.kind == Kind::Pods {
         let output = layout.hooked("output", Hook::Output, PRIORITY);
+        // The lowest address of an IPv6 subnet is the tunnel's, but the routes call it anycast.
+        for own in rules.own.iter().filter(|own| own.family() == Family::V6) {
+            output.rule([is_of(Family::V6), Is(Field::Source(Family::V6), bytes(own.base())), Accept]);
+        }
         output.rule([is_local.clone(), Accept]).rule([Goto("judge")]).comment("IPVS passes it on");
         let input = layout.hooked("input", Hook::Input, INPUT_PRIORITY);
         input.rule([is_reply, Accept]).rule([is_local, Accept]).rule([Goto("egress")]);
@@ -269,7 +308,13 @@ fn port_key(name: impl AsRef<str>) -> Vec<u8> {
 /// The table that ties containers' addresses to their ports.
 pub(super) fn ports(rules: &Rules, networks: &[Subnet], stations: &Stations) -> Layout {
     let mut layout = Layout::default();
-    let bound = || rules.local().filter_map(|address| Some((address, stations.by_address.get(&address)?)));
+    let all = || {
+        rules
+            .local()
+            .map(|address| (address, address))
+            .chain(rules.aliases.iter().map(|(other, own)| (*other, *own)))
+    };
+    let bound = || all().filter_map(|(address, own)| Some((address, stations.by_address.get(&own)?)));
     layout.set("ports", &[Field::Arrives], stations.ports.iter().map(port_key));
     let is_guarded = |side, address| rules.guards.contains_key(&(side, address));
     for (name, side, port) in
@@ -279,11 +324,13 @@ pub(super) fn ports(rules: &Rules, networks: &[Subnet], stations: &Stations) -> 
         layout.set(name, &[Field::Arrives], with_guard.flat_map(|it| &it.1.ports).map(port_key));
         // Only what the other table judges gets through: no link-local address, broadcast or VLAN tag.
         let chain = layout.chain(name);
-        for family in rules.own.iter().map(|own| own.family()) {
+        for own in &rules.own {
+            let family = own.family();
             let address =
                 if side == Side::Ingress { Field::Destination(family) } else { Field::Source(family) };
             chain.rule([
                 Is(Field::FrameType, ether_type(family)),
+                is_in(address, *own),
                 In(vec![port, address], &named("bound", family)),
                 Accept,
             ]);
@@ -323,7 +370,7 @@ pub(super) fn ports(rules: &Rules, networks: &[Subnet], stations: &Stations) -> 
                     .chain(strays(Field::Arrives, Field::ArpSender)),
             );
         }
-        let is_foreign = [is_in(from, *network), Outside(from, bytes(own.base()), bytes(own.last()))];
+        let is_foreign = [is_in(from, *network), is_outside(from, *own)];
         let from_port = [is_ip, In(vec![Field::Arrives], "ports")];
         arriving
             .rule(from_port.into_iter().chain(is_foreign).chain([Drop]))

@@ -155,22 +155,25 @@ fn a_client_outlasts_its_hosts_list_but_not_its_address() {
 fn an_address_at_another_port_counts_only_after_a_new_list() {
     let (mut census, both) =
         (Census::default(), [container("db.shop", "1.2", Some("shop")), container("web.shop", "1.3", None)]);
-    for (list, station, lists, is_admitted) in [
-        (Some(&both[..]), 7, 1, true),
-        (Some(&both), 8, 1, false),
-        (Some(&both), 8, 1, false),
-        (Some(&both), 8, 2, true),
-        (None, 8, 3, true),
-        (None, 9, 3, false),
-        (None, 9, 4, false),
+    for (list, station, [lists, ms], has_writer, is_admitted) in [
+        (Some(&both[..]), 6, [1, 0], true, true),
+        (Some(&both), 7, [1, 0], true, false),
+        (Some(&both), 7, [2, 0], true, true),
+        (Some(&both), 8, [2, 0], true, false),
+        (Some(&both), 8, [2, 1000], false, false),
+        (Some(&both), 8, [2, 1000], true, true),
+        (None, 8, [3, 2000], false, true),
+        (None, 9, [3, 2000], false, false),
+        (None, 9, [4, 9000], false, false),
     ] {
-        census.take(&host(1, list), 0);
-        census.compare(
-            subnet(1),
-            |address| Some(if address == ip("1.3") { station } else { 1 }),
-            Moment { ms: 0, lists },
+        census.take(&host(1, list), ms);
+        let holder = |address| Some(if address == ip("1.3") { station } else { 1 });
+        census.compare(subnet(1), holder, Moment { ms, lists }, || has_writer);
+        assert_eq!(
+            passes(&by_labels(&census, false), "1.3", "1.2", "80"),
+            is_admitted,
+            "{station} {lists} {ms}"
         );
-        assert_eq!(passes(&by_labels(&census, false), "1.3", "1.2", "80"), is_admitted, "{station} {lists}");
     }
 }
 

@@ -126,7 +126,10 @@ impl LeaseValue {
     pub fn parse(text: &str) -> Result<Self, LeaseValueError> {
         let map = gojson::object(text)?;
         let data = |name| gojson::field(&map, name).cloned();
-        let (ipv4, ipv6) = (gojson::ipv4(&map, "PublicIP")?, gojson::ipv6(&map, "PublicIPv6")?);
+        let ipv4 = gojson::ipv4(&map, "PublicIP")?;
+        // Go writes an address that is not set as empty text.
+        let is_unset = data("PublicIPv6") == Some("".into());
+        let ipv6 = if is_unset { None } else { gojson::ipv6(&map, "PublicIPv6")? };
         let backend_type = gojson::string(&map, "BackendType")?.unwrap_or_default();
         let backend_data = data("BackendData");
         let half = Ipv6Half { public_ip: ipv6.map(IpAddr::from), backend_data: data("BackendV6Data") };
@@ -262,7 +265,7 @@ mod tests {
         let newer = r#"{"PublicIP":"10.99.0.2","PublicIPv6":null,"BackendType":"vxlan","BackendData":{"VNI":1,"VtepMAC":"62:3b:27:aa:b8:86"},"BackendV6Data":{}}"#;
         let lower =
             r#"{"publicip":"10.99.0.2","backendtype":"vxlan","BACKENDDATA":{"vtepmac":"62:3b:27:aa:b8:86"}}"#;
-        for text in [newer, lower] {
+        for text in [newer, &newer.replace("null", "\"\""), lower] {
             let value = LeaseValue::parse(text).unwrap();
             assert_eq!(value.vtep_mac().unwrap().to_string(), "62:3b:27:aa:b8:86");
         }

@@ -10,6 +10,7 @@ use netlink_sys::protocols::NETLINK_ROUTE;
 
 use super::answers::{self, address, number};
 use super::bulk::{ALL, ONE, ask};
+use super::netlink::is_made_by_itself;
 use super::nftables::batch::{self, attribute, nested, text};
 use super::nftables::expression::Expression;
 use super::nftables::table::{NetlinkTable, TableChange};
@@ -32,6 +33,8 @@ pub(crate) struct Station {
     pub ports: Vec<String>,
     /// Those at other bridges. Its packets may leave by any.
     pub other_ports: Vec<String>,
+    /// Its addresses there.
+    pub other_addresses: Vec<IpAddr>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -51,6 +54,8 @@ struct Link {
     name: String,
     bridge: Option<u32>,
     namespace: Option<u32>,
+    /// The index of its other end there.
+    peer: Option<u32>,
     /// Of a bridge.
     unfiltered: Vec<Family>,
 }
@@ -75,21 +80,27 @@ impl Stations {
         let ours: BTreeSet<u32> = of_host.iter().filter(|it| is_own(&it.1)).map(|it| it.0).collect();
         let mut found = Self { of_host: of_host.iter().map(|it| it.1).collect(), ..Self::default() };
         let mut stations: BTreeMap<u32, Station> = BTreeMap::new();
-        for Link { index, name, bridge, namespace, unfiltered } in links {
+        let mut other_ends = BTreeSet::new();
+        for Link { index, name, bridge, namespace, peer, unfiltered } in links {
             if ours.contains(&index) && !unfiltered.is_empty() {
                 found.unfiltered.insert(index, unfiltered);
             }
             let Some(is_ours) = bridge.map(|bridge| ours.contains(&bridge)) else { continue };
             found.ports.extend(is_ours.then(|| name.clone()));
             let Some(station) = namespace.map(|it| stations.entry(it).or_default()) else { continue };
+            other_ends.extend(namespace.zip(peer).filter(|_| !is_ours));
             if is_ours && station.ports.is_empty() {
                 station.id = index;
             }
             if is_ours { &mut station.ports } else { &mut station.other_ports }.push(name);
         }
-        for (namespace, station) in stations.into_iter().filter(|(_, it)| !it.ports.is_empty()) {
+        for (namespace, mut station) in stations.into_iter().filter(|(_, it)| !it.ports.is_empty()) {
             // It may have ended meanwhile.
             let inside = addresses(&socket, Some(namespace)).unwrap_or_default();
+            let others = inside
+                .iter()
+                .filter(|it| other_ends.contains(&(namespace, it.0)) && !is_made_by_itself(it.1));
+            station.other_addresses = others.map(|it| it.1).collect();
             for address in inside.into_iter().map(|it| it.1).filter(is_own) {
                 let rank = |it: &Station| (before.holder(address) == Some(it.id), it.id);
                 if found.by_address.get(&address).is_none_or(|other| rank(other) < rank(&station)) {
@@ -138,6 +149,7 @@ fn link(body: &[u8], own: &[Subnet]) -> Option<Link> {
         name: nftables::text(field(3)?),
         bridge: field(10).and_then(|value| number(value, 0)),
         namespace: field(37).and_then(|value| number(value, 0)),
+        peer: field(5).and_then(|value| number(value, 0)),
         unfiltered: own.iter().map(|subnet| subnet.family()).filter(is_off).collect(),
     })
 }

@@ -1,8 +1,10 @@
 //! The parts of a rule for [`super::table`], encoded as `nft` encodes them, so that it can list them. No I/O.
 
+use std::net::IpAddr;
+
 use super::batch::{attribute, expression, is, nested, number, text};
 use crate::host::kernel::traced::UDP;
-use crate::types::Family;
+use crate::types::{Family, Octets};
 
 /// `NFT_REG32_00`, the first of the registers of 4 bytes.
 const REGISTER: u32 = 8;
@@ -73,6 +75,8 @@ pub(crate) enum Expression<'a> {
     Drop,
     /// Drops a TCP packet, and tells its sender.
     Reset,
+    /// Gives the connection this source.
+    SourceNat(IpAddr),
     Goto(&'a str),
     Jump(&'a str),
     Return,
@@ -180,6 +184,12 @@ impl Expression<'_> {
             Self::Accept => decide(1, None),
             Self::Drop => decide(0, None),
             Self::Reset => expression("reject", &[number(1, 1)]),
+            Self::SourceNat(address) => {
+                let family = if address.is_ipv4() { super::IPV4 } else { super::IPV6 };
+                let value = expression("immediate", &[number(1, REGISTER), data(2, &Octets::of(*address))]);
+                [value, expression("nat", &[number(1, 0), number(2, family.into()), number(3, REGISTER)])]
+                    .concat()
+            }
             Self::Jump(chain) => decide(-3, Some(chain)),
             Self::Goto(chain) => decide(GOTO, Some(chain)),
             Self::Return => decide(-5, None),

@@ -33,6 +33,8 @@ pub(crate) enum Hook {
     Forward,
     Output,
     Postrouting,
+    /// The same place, for the first packet of a connection and a change of its source.
+    SourceNat,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -147,8 +149,10 @@ impl NetlinkTable {
             TableChange::Delete => make(DELETE_TABLE, &[]),
             TableChange::Chain { name, hook: None } => make(NEW_CHAIN, &[text(3, name)]),
             TableChange::Chain { name, hook: Some((hook, priority)) } => {
-                let hook = nested(4, &[number(1, *hook as u32), number(2, priority.cast_unsigned())]);
-                make(NEW_CHAIN, &[text(3, name), hook, text(7, "filter")])
+                let (hook, kind) =
+                    if *hook == Hook::SourceNat { (Hook::Postrouting, "nat") } else { (*hook, "filter") };
+                let hook = nested(4, &[number(1, hook as u32), number(2, priority.cast_unsigned())]);
+                make(NEW_CHAIN, &[text(3, name), hook, text(7, kind)])
             }
             TableChange::Set { name, key, kind } => {
                 let kind = match kind {
