@@ -505,6 +505,11 @@ fn members_start_on_what_etcds_own_tool_has_restored() -> Result<()> {
             let words = ["snapshot", "restore", &file].into_iter().chain(flags.iter().map(String::as_str));
             etcdctl(None, &words.collect::<Vec<_>>())?;
         }
+        if let Some(second) = new.members.get_mut(1) {
+            let log = second.data_dir.with_file_name("wal");
+            std::fs::rename(second.data_dir.join("member/wal"), &log)?;
+            second.push_flag(&format!("--wal-dir={}", log.display()));
+        }
         // As after a crash in the middle.
         if let Some(last) = new.members.get(2) {
             std::fs::rename(last.data_dir.join("member"), last.data_dir.join("member.etcd-restoring"))?;

@@ -13,6 +13,9 @@ use store_client::v3::proto::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest,
     WatchCreateRequest, WatchRequest,
 };
+use store_client::v3::proto::health::HealthCheckRequest;
+use store_client::v3::proto::health::health_check_response::ServingStatus;
+use store_client::v3::proto::health::health_client::HealthClient;
 use store_client::v3::proto::v3electionpb::election_client::ElectionClient;
 use store_client::v3::proto::v3electionpb::{CampaignRequest, LeaderRequest, ProclaimRequest};
 use tonic::Request;
@@ -88,6 +91,8 @@ fn a_stream_of_renewals_that_needs_a_leader_ends_without_one() -> Result<()> {
             cluster.members[2].kill9()?;
             let ended = answers.message().await.err().context("it goes on")?;
             ensure!(ended.message() == "etcdserver: no leader", "{server:?}: {ended}");
+            let health = HealthClient::new(client.channel()).check(HealthCheckRequest::default()).await?;
+            ensure!(health.get_ref().status() == ServingStatus::Serving, "{server:?}: {health:?}");
             Ok(())
         })?;
     }

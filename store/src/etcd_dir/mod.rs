@@ -149,9 +149,9 @@ pub struct RestoredMember {
 
 /// The members of the new cluster, if `etcdutl snapshot restore` has made this directory and no etcd has run on it. Then the log only adds
 /// them, and a snapshot covers it. A leader would have added an entry of its own.
-pub fn restored_members(dir: &Path) -> Option<Vec<RestoredMember>> {
+pub fn restored_members(dir: &Path, wal_dir: &Path) -> Option<Vec<RestoredMember>> {
     let member = member_dir(dir);
-    let [file] = <[PathBuf; 1]>::try_from(files(&member.join("wal"), "wal").ok()?).ok()?;
+    let [file] = <[PathBuf; 1]>::try_from(files(wal_dir, "wal").ok()?).ok()?;
     let (mut log, (_, applied)) = (WalContent::default(), snapshot(&member.join("snap")).ok()?);
     log.read(&fs::read(file).ok()?, true).ok()?;
     if log.entries.last()?.index != applied || log.entries.len() as u64 != applied {

@@ -4,7 +4,7 @@
 //! none has to send it to another.
 
 use std::fs::{self, Permissions};
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -68,9 +68,10 @@ pub(super) fn take_over(config: &Config) -> anyhow::Result<()> {
     let (dir, member_dir) = (&config.data_dir, config.data_dir.join("member"));
     let (taking, is_made) = (dir.join(TAKING), data_dir::has_member(config));
     let etcds = if taking.exists() { &taking } else { &member_dir };
-    let Some(members) =
-        Some(etcds).filter(|dir| etcd_dir::is_one(dir)).and_then(|dir| etcd_dir::restored_members(dir))
-    else {
+    let usual_log = etcds.join("wal");
+    let other_log = config.wal_dir.as_ref().filter(|_| !usual_log.exists());
+    let restored = |dir| etcd_dir::restored_members(dir, other_log.unwrap_or(&usual_log));
+    let Some(members) = Some(etcds.as_path()).filter(|dir| etcd_dir::is_one(dir)).and_then(restored) else {
         return Ok(());
     };
     let about = || format!("--data-dir: {}", etcds.display());
@@ -79,6 +80,9 @@ pub(super) fn take_over(config: &Config) -> anyhow::Result<()> {
             bail!("--wal-dir: {} has the raft log of an earlier member; move it away", log.display());
         }
         let founder = founder(config, members)?;
+        if let Some(log) = other_log {
+            std::path::absolute(log).and_then(|log| symlink(log, &usual_log)).with_context(about)?;
+        }
         let source = EtcdSource::open(etcds, true).with_context(about)?;
         make_member(config, dir, |new| {
             fill(founder, source, 0, new).with_context(about)?;

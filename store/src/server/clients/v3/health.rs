@@ -20,8 +20,9 @@ pub(super) async fn check(
     Ok(answer(serves(caller)))
 }
 
+/// As in etcd, also without a leader: a probe that restarted members for that would only delay the election.
 fn serves(caller: &Caller) -> bool {
-    caller.shared().leadership.borrow().0.leader != 0 && !caller.shared().is_stalled()
+    !caller.shared().is_stalled()
 }
 
 fn answer(serves: bool) -> HealthCheckResponse {
