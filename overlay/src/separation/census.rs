@@ -95,7 +95,9 @@ impl Census {
                 entry.station = station;
             }
             entry.doubted = (entry.station != station).then(|| entry.doubted.unwrap_or(now));
-            entry.is_listed || entry.doubted.is_none()
+            // It may only have restarted, with its label, while no list can say so.
+            let stays_closed = entry.container.allow.is_some() && entry.missing.is_none();
+            entry.is_listed || entry.doubted.is_none() || stays_closed
         });
     }
 

@@ -13,8 +13,8 @@ use super::labels;
 use super::rules::Rules;
 use crate::host::kernel::stations::Stations;
 use crate::host::system::file;
-use crate::names::containers::Text;
 use crate::names::containers::file::Follower;
+use crate::names::containers::{Text, UNIT};
 use crate::names::table::Table;
 use crate::names::{HostContainers, LocalList, answer, records};
 use crate::problem::{Code, Problems};
@@ -34,7 +34,7 @@ pub(super) struct Containers {
     lists: u64,
     /// The table's version when it was searched for a label last, and whether it had one.
     searched: Option<(u64, bool)>,
-    faults: [Problems; 2],
+    faults: [Problems; 3],
 }
 
 impl Containers {
@@ -45,8 +45,10 @@ impl Containers {
     ) -> Self {
         let saved: Census =
             file::read(&file, true).ok().and_then(|it| serde_json::from_str(&it).ok()).unwrap_or_default();
-        let (census, faults) =
-            (saved.clone(), [Code::LabelUnreadable, Code::LabelUnmatched].map(Problems::new));
+        let (census, faults) = (
+            saved.clone(),
+            [Code::LabelUnreadable, Code::LabelUnmatched, Code::Separation].map(Problems::new),
+        );
         Self {
             list,
             list_file,
@@ -106,7 +108,11 @@ impl Containers {
             self.census.0.keys().map(|it| (*it, silent(*it))).collect();
         hosts.extend(records::hosts(&records).into_iter().map(|host| (host.subnet, host)));
         hosts.retain(|subnet, _| peers.contains(subnet) || !is_complete);
+        let mut unread = Vec::from_iter((list == LocalList::Missing).then(|| {
+            format!("the labels of new containers are not known, because there is no list of containers: start {UNIT}")
+        }));
         let list = if let LocalList::Present(list) = list { Some(list) } else { None };
+        unread.extend(list.iter().flat_map(|list| &list.containers).filter_map(labels::without_effect));
         hosts.insert(own[0], HostContainers { ipv6: own.get(1).copied(), list, ..silent(own[0]) });
         self.census.0.retain(|subnet, _| hosts.contains_key(subnet));
         for host in hosts.values() {
@@ -115,8 +121,11 @@ impl Containers {
         // A list counts for some seconds after its writer has ended.
         let has_writer = || Follower::new(&self.list_file).poll().is_ok();
         self.census.compare(own[0], |address| stations.holder(address), now, has_writer);
-        let found = labels::faults(self.census.0[&own[0]].values(), &self.census);
-        self.faults.iter_mut().zip(found).for_each(|(problems, texts)| problems.set(texts));
+        let [unreadable, unmatched] = labels::faults(self.census.0[&own[0]].values(), &self.census);
+        self.faults
+            .iter_mut()
+            .zip([unreadable, unmatched, unread])
+            .for_each(|(problems, texts)| problems.set(texts));
         self.save(self.census.worth_saving(own[0]));
     }
 

@@ -339,8 +339,7 @@ impl Keeper {
                 })
             });
         let is_host = |address| self.stations.of_host.contains(&address);
-        let to_here =
-            flows.filter(|it| isolated.is_own(it.server) && !is_host(it.server) && !is_host(it.client));
+        let to_here = flows.filter(|it| self.stations.holder(it.server).is_some() && !is_host(it.client));
         let cut = to_here
             .filter(|it| !passes(&isolated, *it) && self.rules.as_ref().is_none_or(|now| passes(now, *it)));
         Ok(cut.collect::<BTreeSet<_>>().into_iter().take(MOST).collect())

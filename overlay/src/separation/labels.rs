@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use super::census::{Census, Entry};
 use super::rules::{Id, Peers, Policy, Ports, Rules, id};
+use crate::names::ZONE;
 use crate::names::containers::{ALLOW, Compose, Container, Label, Name};
 use crate::wire::mesh::reach::{InvalidPort, Port, Side};
 
@@ -33,6 +34,7 @@ pub(super) enum InvalidLabel {
 pub(super) fn parse(label: &Label) -> Result<Vec<(Who, Ports)>, InvalidLabel> {
     let entry = |text: &str| {
         let (name, ports) = text.split_once(':').map_or((text, None), |(name, ports)| (name, Some(ports)));
+        let name = name.strip_suffix(ZONE).and_then(|name| name.strip_suffix('.')).unwrap_or(name);
         let who = match name {
             "*" => Who::Everybody,
             "hosts" => Who::Hosts,
@@ -66,7 +68,12 @@ fn names(container: &Container) -> impl Iterator<Item = Who> {
     let compose = container.compose.as_ref();
     // Also for a container of `compose run`, which does its service's work.
     let service = compose.and_then(|it| format!("{}.{}", it.service, it.project).parse().ok());
-    let named = [container.own_name(), compose.and_then(Compose::project_name), service];
+    let named = [
+        container.own_name(),
+        compose.and_then(Compose::project_name),
+        service,
+        compose.and_then(Compose::replica_name),
+    ];
     named.into_iter().flatten().map(Who::Named).chain(compose.map(|it| Who::Project(it.project.to_string())))
 }
 
@@ -121,6 +128,18 @@ fn group(groups: &mut BTreeMap<Id, BTreeSet<IpAddr>>, who: &Who) -> Peers {
     }
     groups.entry(id(who)).or_default();
     Peers::Group(id(who))
+}
+
+/// Says so if this container has a label, and no address that it could guard.
+pub(super) fn without_effect(container: &Container) -> Option<String> {
+    let name = container.name.as_ref().unwrap_or(&container.id);
+    let is_shared = container.networks.iter().all(|network| network.name.as_str() == "host");
+    (container.allow.is_some() && is_shared).then(|| {
+        format!(
+            "the label {ALLOW} of {name} has no effect, because it has no network of its own: put the label on the container or pod whose \
+             network it uses, or remove it"
+        )
+    })
 }
 
 /// What is wrong with the labels of these containers: those that cannot be read, and those that most likely mean something else.

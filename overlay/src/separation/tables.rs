@@ -184,14 +184,24 @@ fn add_hooks(layout: &mut Layout, rules: &Rules) {
     }
     forward.rule([Goto("judge")]);
     if rules.kind == Kind::Pods {
-        let output = layout.hooked("output", Hook::Output, PRIORITY);
+        // Most packets here are the tunnel's, and asking the routes about them would cost more.
+        for own in &rules.own {
+            let [from, to] =
+                [Field::Source, Field::Destination].map(|field| is_outside(field(own.family()), *own));
+            layout.hooked("input", Hook::Input, INPUT_PRIORITY).rule([
+                is_of(own.family()),
+                from.clone(),
+                Accept,
+            ]);
+            layout.hooked("output", Hook::Output, PRIORITY).rule([is_of(own.family()), from, to, Accept]);
+        }
+        let output = layout.chain("output");
         // The lowest address of an IPv6 subnet is the tunnel's, but the routes call it anycast.
         for own in rules.own.iter().filter(|own| own.family() == Family::V6) {
             output.rule([is_of(Family::V6), Is(Field::Source(Family::V6), bytes(own.base())), Accept]);
         }
         output.rule([is_local.clone(), Accept]).rule([Goto("judge")]).comment("IPVS passes it on");
-        let input = layout.hooked("input", Hook::Input, INPUT_PRIORITY);
-        input.rule([is_reply, Accept]).rule([is_local, Accept]).rule([Goto("egress")]);
+        layout.chain("input").rule([is_reply, Accept]).rule([is_local, Accept]).rule([Goto("egress")]);
     }
     let judge = layout.chain("judge");
     for side in rules.kind.sides() {

@@ -51,7 +51,7 @@ fn by_labels(census: &Census, is_isolated: bool) -> Rules {
 #[test]
 fn a_label_admits_projects_services_containers_and_hosts_at_its_ports() {
     let mut census = Census::default();
-    let label = "Shop, traefik.edge:8080, backup:5000-5001/udp, hosts:22, *:443,";
+    let label = "Shop, traefik.edge.weft.internal:8080, backup:5000-5001/udp, hosts:22, *:443,";
     census.take(
         &host(1, Some(&[container("db.shop", "1.2", Some(label)), container("db.blog", "1.3", None)])),
         0,
@@ -175,6 +175,19 @@ fn an_address_at_another_port_counts_only_after_a_new_list() {
             "{station} {lists} {ms}"
         );
     }
+}
+
+#[test]
+fn a_label_that_cannot_hold_leaves_nothing_open_in_silence() {
+    let (mut census, mut db) = (Census::default(), container("db.shop", "1.2", Some("shop")));
+    for (list, station) in [(Some(&[db.clone()][..]), 1), (None, 2)] {
+        census.take(&host(1, list), 0);
+        census.compare(subnet(1), |_| Some(station), Moment::default(), || false);
+        assert!(!passes(&by_labels(&census, false), "2.9", "1.2", "80"), "after a restart without a list");
+    }
+    assert_eq!(labels::without_effect(&db), None);
+    db.networks.clear();
+    assert!(labels::without_effect(&db).is_some());
 }
 
 fn listed<T: Kept>(objects: impl IntoIterator<Item = Value>) -> BTreeMap<Key, T::Value> {
