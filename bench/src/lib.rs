@@ -8,6 +8,7 @@
 //! | `hosts` | `cli ping-mesh` over all paths of 100 daemons with its sample, and how long 1,000 hosts take to lease at once |
 //! | `names` | what the names of 10,000 containers cost, and the time of an answer with that of Docker's own DNS |
 //! | `nodes` | the same for the Nodes of Kubernetes, with how long its API server takes to list them |
+//! | `policies` | packets under 1,000 network policies with packets under none; also times a new pod's rules |
 //! | `datapath` | `-datapath=rust` with flannel's set-up and with the hosts alone, on hosts with Docker's rules |
 //! | `application` | the failed requests of an application during deploys and power cuts with those on Docker Swarm |
 //! | `waits` | requests beside a stalled disk or large reads with those without; also times `cli` and a restart of overlayd |
@@ -28,6 +29,7 @@ mod load_v3;
 mod names;
 mod nodes;
 mod overlay;
+mod policies;
 mod report;
 mod store;
 mod traffic;
@@ -65,6 +67,8 @@ enum Benchmark {
     Leases(leases::LeasesArgs),
     /// The same with thousands of Nodes in Kubernetes, and what their updates cost (needs root and strace).
     Nodes(nodes::NodesArgs),
+    /// What 1,000 network policies and 10,000 pods cost a new pod, overlayd and a packet (needs root).
+    Policies(policies::PoliciesArgs),
     /// How long ping-mesh takes to name one closed firewall among many hosts, and many hosts to lease at once (needs root).
     Hosts(hosts::HostsArgs),
     /// The cost of containers' names in a large cluster, and answers beside Docker's DNS (needs root and dockerd).
@@ -95,6 +99,7 @@ pub fn main() -> anyhow::Result<()> {
         Benchmark::Hosts(args) => hosts::run(&args)?,
         Benchmark::Names(args) => names::run(&args)?,
         Benchmark::Nodes(args) => nodes::run(&args)?,
+        Benchmark::Policies(args) => policies::run(&args)?,
         Benchmark::Datapath(args) => datapath::run(&args)?,
         Benchmark::Application => application::run()?,
         Benchmark::Waits(args) => waits::run(&args)?,

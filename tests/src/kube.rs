@@ -234,6 +234,32 @@ impl<'f> ApiServer<'f> {
         self.request("POST", &format!("{RBAC}/clusterrolebindings"), &binding).map(drop)
     }
 
+    /// Gives the daemons' account what `--network-policy` needs beyond flannel's role.
+    ///
+    /// # Errors
+    /// As [`Self::request`].
+    pub fn let_daemons_read_policies(&self) -> Result<()> {
+        const ROLE: &str = "/apis/rbac.authorization.k8s.io/v1/clusterroles/flannel";
+        let mut role = self.request("GET", ROLE, &Value::Null)?;
+        role["rules"].as_array_mut().context("no rules")?.extend([
+            json!({"apiGroups": [""], "resources": ["pods", "namespaces"], "verbs": ["list", "watch"]}),
+            json!({"apiGroups": ["networking.k8s.io"], "resources": ["networkpolicies"], "verbs": ["list", "watch"]}),
+        ]);
+        self.request("PUT", ROLE, &role).map(drop)
+    }
+
+    /// Makes a namespace, and the service account without which it takes no pods. Returns the namespace.
+    ///
+    /// # Errors
+    /// As [`Self::request`].
+    pub fn add_namespace(&self, name: &str, labels: &Value) -> Result<Value> {
+        let namespace = json!({"metadata": {"name": name, "labels": labels}});
+        let namespace = self.request("POST", "/api/v1/namespaces", &namespace)?;
+        let account = json!({"metadata": {"name": "default"}});
+        self.request("POST", &format!("/api/v1/namespaces/{name}/serviceaccounts"), &account)?;
+        Ok(namespace)
+    }
+
     /// The daemon's pod on a host whose Node is, or will be, called `node`. Nothing runs yet.
     ///
     /// # Errors
@@ -301,6 +327,35 @@ impl Pod<'_> {
             .env("EVENT_QUEUE_DEPTH", "5000");
         command.env_remove("NODE_NAME");
         Process::spawn(&self.name, command, &self.dir.join("overlayd.log"))
+    }
+
+    /// Starts overlayd with the shortcut, which the manifest's capabilities do not allow: on the host itself, with this kubeconfig.
+    ///
+    /// # Errors
+    /// As [`Self::start`].
+    pub fn start_with_shortcut(&self, kubeconfig: &Path, flags: &[&str]) -> Result<Process> {
+        let mut command = self.host.ns.command(programs::ours("overlayd")?)?;
+        command.args(["--ip-masq", "--kube-subnet-mgr", "--healthz-port=8081", "--datapath=rust"]);
+        command.arg("--kubeconfig-file").arg(kubeconfig);
+        command.arg("--net-config-path").arg(self.dir.join("net-conf.json"));
+        command.arg("--subnet-file").arg(self.dir.join("run/subnet.env")).args(flags);
+        command.env("POD_NAME", &self.name).env("POD_NAMESPACE", "kube-flannel").env_remove("NODE_NAME");
+        Process::spawn(&self.name, command, &self.dir.join("overlayd.log"))
+    }
+
+    /// Tells overlayd the addresses of a pod of the API server, as the CNI plugin does. Returns when its rules stand.
+    ///
+    /// # Errors
+    /// When overlayd does not confirm that.
+    pub fn announce(&self, pod: &Value, addresses: &[std::net::IpAddr]) -> Result<()> {
+        let field = |key| format!("{key}={}", pod["metadata"][key].as_str().unwrap_or_default());
+        let mut query = ["namespace", "name", "uid"].map(field).to_vec();
+        query.extend(addresses.iter().map(|address| format!("address={address}")));
+        let target = format!("/v1/pod?{}", query.join("&"));
+        let request = crate::http::Request { method: "POST", target: &target, ..Default::default() };
+        let reply = crate::http::send_unix(&self.dir.join("run/overlayd.sock"), &request, crate::wait::SOON)?;
+        ensure!(reply.status == 200, "POST {target}: {} {}", reply.status, reply.text());
+        Ok(())
     }
 
     /// Checks what `/readyz` says.

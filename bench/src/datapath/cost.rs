@@ -27,7 +27,7 @@ const MOST_CONNECTIONS: u32 = 3000;
 
 /// What is repeated.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Exchange {
+pub(crate) enum Exchange {
     /// 64 bytes of TCP, there and back.
     RoundTrip,
     /// 60 KiB of TCP, one way.
@@ -43,7 +43,7 @@ pub(super) enum Exchange {
 ///
 /// # Errors
 /// When a socket cannot be made, or a packet is lost.
-pub(super) fn microseconds<'p>(
+pub(crate) fn microseconds<'p>(
     paths: [(&str, Path<'p>); 3],
     exchange: Exchange,
     clock: ClockId,

@@ -6,7 +6,7 @@
 //! | [`testbed`] | no | the hosts, daemons and containers |
 //! | [`cost`] | no | the processor time of one exchange |
 
-mod cost;
+pub(crate) mod cost;
 mod metric;
 mod testbed;
 

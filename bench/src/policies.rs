@@ -1,0 +1,248 @@
+//! Measures `overlayd --network-policy` in a large cluster on a real API server: how soon a new pod is allowed, its memory, and what the
+//! rules cost a packet. Two Nodes enforce the policies, and two others beside them do not.
+
+#![expect(clippy::disallowed_methods, reason = "measures time")]
+
+use std::io::{BufRead, BufReader};
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+use std::process::Stdio;
+use std::sync::mpsc::channel;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use clap::Args;
+use nix::time::ClockId;
+use serde_json::{Value, json};
+use weft_tests::fabric::{Container, Fabric, HOSTS, ROUTER};
+use weft_tests::flows::{Path, udp::SocketPair};
+use weft_tests::kube::{ADMIN_TOKEN, ApiServer, PORT, Pod};
+use weft_tests::programs;
+use weft_tests::wait::{PATIENCE, wait_for};
+
+use crate::datapath::cost::{Exchange, microseconds};
+use crate::report::{BenchMachine, BenchReport, median};
+
+const NET_CONF: &str = r#"{"Network":"10.0.0.0/8","Backend":{"Type":"vxlan"}}"#;
+/// The applications of a namespace, each with a policy, and the pods of an application.
+const APPS: u32 = 10;
+const PODS: u32 = APPS * APPS;
+const NEW_PODS: &str = "/api/v1/namespaces/ns-0/pods";
+
+/// What to measure.
+#[derive(Debug, Args)]
+pub(crate) struct PoliciesArgs {
+    /// Number of namespaces, each with 10 policies and 100 pods. Each Node has one pod of each.
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=150))]
+    namespaces: u32,
+    /// How often each figure is measured.
+    #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(u8).range(1..=40))]
+    rounds: u8,
+}
+
+/// Runs the measurement.
+///
+/// # Errors
+/// When not root, or a pod is not allowed or refused as the policies say.
+pub(crate) fn run(args: &PoliciesArgs) -> Result<BenchReport> {
+    let fabric = Fabric::new(&[HOSTS[0], HOSTS[1], HOSTS[2], Ipv4Addr::new(192, 168, 31, 67)])?;
+    let api = ApiServer::new(&fabric)?;
+    fill(&api, args.namespaces)?;
+    let (mut nodes, mut daemons, mut pods) = (Vec::new(), Vec::new(), Vec::new());
+    for (at, host) in fabric.hosts.iter().enumerate() {
+        let (name, bip) = (format!("node-{at}"), format!("10.0.{at}.1/24"));
+        api.add_node(&name, host.address, &[&format!("10.0.{at}.0/24")])?;
+        host.add_docker0(&bip, 1450)?;
+        host.ns.ip(&format!("link set docker0 address 02:00:00:00:00:0{at}"))?;
+        pods.push(host.add_container("pod", &bip, 1450)?);
+        nodes.push(api.pod(at, &name, NET_CONF)?);
+        let flags: &[&str] = if at < 2 { &["--network-policy"] } else { &[] };
+        daemons.push(nodes[at].start_with_shortcut(&api.admin_kubeconfig()?, flags)?);
+    }
+    let paths = [
+        ("policies", path(&pods[0], &pods[1])),
+        ("none", path(&pods[2], &pods[3])),
+        ("again", path(&pods[3], &pods[2])),
+    ];
+    wait_for("the policies", PATIENCE, || {
+        ensure!(SocketPair::new(path(&pods[2], &pods[1]))?.exchange([64]).is_err(), "a refused flow passes");
+        paths.iter().try_for_each(|(_, path)| SocketPair::new(*path)?.exchange([64]))
+    })?;
+
+    eprintln!("measuring packets");
+    let (mut rows, mut costs) = (Vec::new(), Vec::new());
+    for (name, exchange) in
+        [("a round trip of TCP", Exchange::RoundTrip), ("a short connection", Exchange::Connection)]
+    {
+        let round =
+            |_| microseconds(paths, exchange, ClockId::CLOCK_THREAD_CPUTIME_ID, Duration::from_millis(100));
+        let rounds = (0..args.rounds).map(round).collect::<Result<Vec<_>>>()?;
+        rows.push(row(
+            &format!("cost of {name}, with policies to without"),
+            rounds.iter().map(|it| it[0] / it[1]),
+            2,
+        ));
+        rows.push(row("  without to without", rounds.iter().map(|it| it[2] / it[1]), 2));
+        costs.push(rounds);
+    }
+    eprintln!("adding pods");
+    let (mut remote_ms, mut local_ms, mut cpu_ms) = (Vec::new(), Vec::new(), Vec::new());
+    for round in 0..args.rounds {
+        // The last pod's events are over by then.
+        std::thread::sleep(Duration::from_secs(2));
+        let before = daemons[1].cpu_time()?;
+        remote_ms.push(remote_pod_ms(&api, &fabric, &nodes[2], &pods[1], 200 + round)?);
+        cpu_ms.push(daemons[1].cpu_time()?.saturating_sub(before).as_secs_f64() * 1e3);
+        local_ms.push(local_pod_ms(&api, &nodes[0], &pods[1], 200 + round)?);
+    }
+    rows.push(row(
+        "from the event of another Node's pod until it is allowed, ms",
+        remote_ms.iter().copied(),
+        0,
+    ));
+    rows.push(row("  overlayd's processor time for that pod, ms", cpu_ms.iter().copied(), 0));
+    rows.push(row("from the CNI plugin's request until the rules stand, ms", local_ms.iter().copied(), 0));
+    let peaks_mib = daemons.iter().map(|it| Ok(f64::from(u32::try_from(it.peak_kib()?)?) / 1024.0));
+    let peaks_mib = peaks_mib.collect::<Result<Vec<_>>>()?;
+    rows.push(row("overlayd's peak memory, MiB", peaks_mib[..2].iter().copied(), 0));
+    rows.push(row("  without the flag", peaks_mib[2..].iter().copied(), 0));
+    let (policies, all_pods) = (args.namespaces * APPS, args.namespaces * PODS);
+    Ok(BenchReport {
+        method: vec![
+            format!("kube-apiserver with {policies} policies and {all_pods} pods, {} on each Node; {} rounds", args.namespaces, args.rounds),
+            "cost is the processor time of one thread that plays both ends, between two Nodes with the shortcut".to_owned(),
+        ],
+        machine: BenchMachine::here(),
+        columns: ["", "median", "lowest", "highest"].map(str::to_owned).to_vec(),
+        rows,
+        rounds: json!({"cost_us": costs, "remote_ms": remote_ms, "cpu_ms": cpu_ms, "local_ms": local_ms, "peak_mib": peaks_mib}),
+    })
+}
+
+fn row(name: &str, values: impl Iterator<Item = f64> + Clone, digits: usize) -> Vec<String> {
+    let figures = [
+        median(values.clone()),
+        values.clone().fold(f64::INFINITY, f64::min),
+        values.fold(f64::NEG_INFINITY, f64::max),
+    ];
+    [name.to_owned()].into_iter().chain(figures.map(|figure| format!("{figure:.digits$}"))).collect()
+}
+
+fn path<'a>(from: &'a Container, to: &'a Container) -> Path<'a> {
+    Path { from: &from.ns, to: &to.ns, address: to.address.into() }
+}
+
+/// Each application may call the next one of its namespace, and every pod of the cluster may ask it at one port. A namespace's pod `n` is on
+/// Node `n`, so in `ns-0`, whose pods are the first of their Nodes, Node 0 has `app-0` and Node 1 has `app-1`.
+fn fill(api: &ApiServer<'_>, namespaces: u32) -> Result<()> {
+    eprintln!("making {} policies and {} pods", namespaces * APPS, namespaces * PODS);
+    let app = |n: u32| json!({"matchLabels": {"app": format!("app-{}", n % APPS)}});
+    for space in 0..namespaces {
+        api.add_namespace(&format!("ns-{space}"), &json!({"team": format!("team-{}", space % 10)}))?;
+        let policy = |n| {
+            let team = json!({"namespaceSelector": {"matchLabels": {"team": format!("team-{}", (space + 1) % 10)}}, "podSelector": app(n)});
+            let spec = json!({
+                "podSelector": app(n),
+                "ingress": [
+                    {"from": [{"namespaceSelector": {}}], "ports": [{"port": "metrics"}]},
+                    {"from": [team, {"podSelector": app(n + APPS - 1)}]},
+                ],
+                "egress": [
+                    {"to": [{"ipBlock": {"cidr": "0.0.0.0/0", "except": ["10.0.0.0/8"]}}], "ports": [{"port": 443}]},
+                    {"to": [{"podSelector": app(n + 1)}]},
+                ],
+            });
+            let policy = json!({"metadata": {"name": format!("app-{n}")}, "spec": spec});
+            ("POST", format!("/apis/networking.k8s.io/v1/namespaces/ns-{space}/networkpolicies"), policy)
+        };
+        let pods = format!("/api/v1/namespaces/ns-{space}/pods");
+        let new = (0..PODS).map(|n| ("POST", pods.clone(), pod(&format!("pod-{n}"), n % APPS, n)));
+        api.request_all(new.chain((0..APPS).map(policy)))?;
+        let report =
+            |n| ("PATCH", format!("{pods}/pod-{n}/status"), running(&format!("10.0.{n}.{}", space + 2)));
+        api.request_all((0..PODS).map(report))?;
+    }
+    Ok(())
+}
+
+fn pod(name: &str, app: u32, node: u32) -> Value {
+    let container = json!({"name": "main", "image": "example.com/app:1", "ports": [{"name": "metrics", "containerPort": 9090}]});
+    json!({"metadata": {"name": name, "labels": {"app": format!("app-{app}")}}, "spec": {"nodeName": format!("node-{node}"), "containers": [container]}})
+}
+
+fn running(address: &str) -> Value {
+    json!({"status": {"phase": "Running", "podIP": address, "podIPs": [{"ip": address}]}})
+}
+
+/// A new pod of Node 2 sends to `server` every millisecond. Returns how long after a watch has told its address the first datagram arrives,
+/// which is negative if overlayd was faster than that watch.
+fn remote_pod_ms(
+    api: &ApiServer<'_>,
+    fabric: &Fabric,
+    node: &Pod<'_>,
+    server: &Container,
+    last: u8,
+) -> Result<f64> {
+    let (name, address) = (format!("remote-{last}"), Ipv4Addr::new(10, 0, 2, last));
+    let client = node.host.add_container_at("new", "10.0.2.1/24", 1450, address)?;
+    SocketPair::new(Path { from: &client.ns, to: &node.host.ns, address: [10, 0, 2, 1].into() })?
+        .exchange([64])?;
+    let SocketPair { near, far } = SocketPair::new(path(&client, server))?;
+    api.request("POST", NEW_PODS, &pod(&name, 0, 2))?;
+    let mut curl = fabric.outside.command(programs::tool("curl")?)?;
+    curl.args([
+        "--silent",
+        "--no-buffer",
+        "--noproxy",
+        "*",
+        "--max-time",
+        "60",
+        "--oauth2-bearer",
+        ADMIN_TOKEN,
+        "--cacert",
+    ]);
+    curl.arg(api.file("ssl/ca.pem"))
+        .arg(format!("https://{ROUTER}:{PORT}{NEW_PODS}?watch=1&fieldSelector=metadata.name={name}"));
+    let mut curl = curl.stdout(Stdio::piped()).spawn()?;
+    let (lines, (tell, events)) = (BufReader::new(curl.stdout.take().context("no pipe")?).lines(), channel());
+    std::thread::spawn(move || lines.map_while(Result::ok).try_for_each(|_| tell.send(Instant::now())));
+    let times = std::thread::scope(|scope| {
+        events.recv().context("the watch did not list the pod")?;
+        let arrival = scope.spawn(|| first_arrival(&near, &far));
+        std::thread::sleep(Duration::from_millis(500));
+        ensure!(!arrival.is_finished(), "an unknown pod is allowed");
+        api.request("PATCH", &format!("{NEW_PODS}/{name}/status"), &running(&address.to_string()))?;
+        let event = events.recv().context("the watch did not tell the address")?;
+        Ok((event, arrival.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?))
+    });
+    curl.kill()?;
+    curl.wait()?;
+    let (event, arrival) = times?;
+    Ok((arrival.duration_since(event).as_secs_f64() - event.duration_since(arrival).as_secs_f64()) * 1e3)
+}
+
+fn first_arrival(near: &UdpSocket, far: &UdpSocket) -> Result<Instant> {
+    let start = Instant::now();
+    far.set_nonblocking(true)?;
+    loop {
+        near.send(b"now?")?;
+        if far.recv(&mut [0; 4]).is_ok() {
+            return Ok(Instant::now());
+        }
+        ensure!(start.elapsed() < PATIENCE, "the new pod is not allowed");
+        std::thread::sleep(Duration::from_millis(1));
+    }
+}
+
+/// How long overlayd takes to answer the CNI plugin about a new pod of Node 0.
+fn local_pod_ms(api: &ApiServer<'_>, node: &Pod<'_>, server: &Container, last: u8) -> Result<f64> {
+    let (name, address) = (format!("local-{last}"), Ipv4Addr::new(10, 0, 0, last));
+    let new = api.request("POST", NEW_PODS, &pod(&name, 0, 0))?;
+    let client = node.host.add_container_at("new", "10.0.0.1/24", 1450, address)?;
+    let start = Instant::now();
+    node.announce(&new, &[IpAddr::V4(address)])?;
+    let took = start.elapsed();
+    api.request("PATCH", &format!("{NEW_PODS}/{name}/status"), &running(&address.to_string()))?;
+    let SocketPair { near, far } = SocketPair::new(path(&client, server))?;
+    first_arrival(&near, &far)?;
+    Ok(took.as_secs_f64() * 1e3)
+}

@@ -1,0 +1,875 @@
+//! Network policies from a real API server, and real packets between pods. Seeded policies are judged by network-config-analyzer;
+//! `WEFT_FAULT_SEED` chooses them. One test, because the server takes long to start.
+//!
+//! Node `a` runs overlayd as flannel's pod does, and its bridges bypass the packet filter at first. Node `b` has the shortcut.
+
+#![expect(clippy::disallowed_methods, reason = "packets travel in real time")]
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use nix::net::if_::if_nametoindex;
+use nix::sys::socket::{self, AddressFamily, SockFlag, SockProtocol, SockType, SockaddrStorage};
+use serde_json::{Value, json};
+use weft_tests::dice::Dice;
+use weft_tests::fabric::{Fabric, HOSTS};
+use weft_tests::flows::{Path, stamped::Stamped, udp::SocketPair};
+use weft_tests::kube::{ApiServer, Pod};
+use weft_tests::nodes::datapath_status;
+use weft_tests::ns::Namespace;
+use weft_tests::process::{Process, raise_files};
+use weft_tests::scene::{A, B};
+use weft_tests::wait::{PATIENCE, SOON, wait_for};
+use weft_tests::{command, prepared, programs};
+
+const NET_CONF: &str = r#"{"Network": "10.244.0.0/16", "EnableIPv6": true, "IPv6Network": "fd00:244::/48", "Backend": {"Type": "vxlan"}}"#;
+const NODES: [&str; 2] = ["a", "b"];
+const ENFORCE: &[&str] = &["--network-policy"];
+const NAMESPACES: [&str; 3] = ["shop", "edge", "lab"];
+/// The name, which is also the label `app`, the namespace and the Node.
+const PODS: [(&str, &str, usize); 8] = [
+    ("web", "shop", A),
+    ("db", "shop", A),
+    ("api", "shop", B),
+    ("proxy", "edge", A),
+    ("cache", "edge", B),
+    ("tool", "lab", A),
+    ("job", "lab", B),
+    ("cron", "lab", B),
+];
+/// The last numbers of the addresses outside of the cluster.
+const OUTSIDE: [u8; 3] = [1, 129, 193];
+const PORTS: [&str; 8] = ["TCP 80", "TCP 81", "TCP 82", "UDP 80", "UDP 81", "UDP 82", "SCTP 80", "SCTP 82"];
+const ROUNDS: usize = 8;
+
+#[test]
+fn pods_reach_what_the_policies_allow() -> Result<()> {
+    raise_files()?;
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let spaces = (0..PODS.len() + 2).map(|_| Namespace::new("pod")).collect::<Result<Vec<_>>>()?;
+    let mut cluster = Cluster::new(&fabric, &spaces)?;
+    let cases: [fn(&mut _) -> Result<()>; 10] = [
+        Cluster::health_names_who_does_not_enforce,
+        Cluster::seeded_policies_mean_what_the_judge_says,
+        Cluster::where_the_judge_departs,
+        Cluster::nodes_and_services,
+        Cluster::a_revoked_flow_stops,
+        Cluster::a_pod_has_only_its_own_addresses,
+        Cluster::a_reused_address_inherits_nothing,
+        Cluster::rules_outlast_daemons_and_a_flush,
+        Cluster::refusals_are_explained,
+        Cluster::without_policies_all_is_open,
+    ];
+    for case in cases {
+        case(&mut cluster).with_context(|| cluster.daemons.each_ref().map(Process::log_tail).join("\n"))?;
+    }
+    Ok(())
+}
+
+/// Something that sends and receives. Callers use `dialled`, which differs for a Service.
+#[derive(Clone)]
+struct End<'f> {
+    ns: &'f Namespace,
+    addresses: Vec<IpAddr>,
+    dialled: Vec<IpAddr>,
+}
+
+/// One attempt to connect, in one family.
+struct Probe<'f> {
+    /// `FROM TO PROTOCOL PORT [SOURCE_PORT]`, by the names of the ends.
+    text: String,
+    from: &'f Namespace,
+    to: &'f Namespace,
+    protocol: SockProtocol,
+    source: SocketAddr,
+    target: SocketAddr,
+    dialled: SocketAddr,
+    is_allowed: bool,
+}
+
+/// A link-local address is one of `eth0` in the current namespace.
+fn scoped(mut address: SocketAddr) -> Result<SockaddrStorage> {
+    if let SocketAddr::V6(address) = &mut address
+        && address.ip().is_unicast_link_local()
+    {
+        address.set_scope_id(if_nametoindex("eth0")?);
+    }
+    Ok(address.into())
+}
+
+/// A socket of the current namespace that does not block. That of SCTP is raw, since not every kernel has others.
+fn open(protocol: SockProtocol, address: SocketAddr) -> Result<OwnedFd> {
+    let kind = match protocol {
+        SockProtocol::Tcp => SockType::Stream,
+        SockProtocol::Udp => SockType::Datagram,
+        _ => SockType::Raw,
+    };
+    let family = if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
+    let opened = socket::socket(family, kind, SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC, protocol)?;
+    socket::setsockopt(&opened, socket::sockopt::ReuseAddr, &true)?;
+    socket::setsockopt(&opened, socket::sockopt::RcvBufForce, &(1 << 20))?;
+    socket::bind(opened.as_raw_fd(), &scoped(address)?).context(address)?;
+    Ok(opened)
+}
+
+/// The first packet of an association of SCTP. Probes of UDP carry the same bytes, which end with `tag`.
+fn sctp_init(tag: u32, port: u16) -> Vec<u8> {
+    let [.., high, low] = (tag | 0x8000).to_be_bytes();
+    let chunk =
+        [&[1, 0, 0, 20][..], &[0, 0, 0, 1], &[0, 1, 0, 0], &[0, 1, 0, 1], &tag.to_be_bytes()].concat();
+    let mut packet = [&[high, low][..], &port.to_be_bytes(), &[0; 8], &chunk].concat();
+    let bit = |crc: u32, _| (crc >> 1) ^ ((crc & 1) * 0x82f6_3b78);
+    let crc32c = !packet.iter().fold(!0, |crc, &byte| (0..8).fold(crc ^ u32::from(byte), bit));
+    packet[8..12].copy_from_slice(&crc32c.to_le_bytes());
+    packet
+}
+
+/// Sends all probes at once. Returns those that got through although refused, and those that are allowed and got no answer.
+fn look(probes: &[Probe<'_>], first_tag: u32) -> Result<[Vec<String>; 2]> {
+    let (mut listeners, mut receivers, mut senders) = (Vec::new(), Vec::new(), Vec::new());
+    let targets: BTreeMap<_, _> = probes.iter().map(|it| ((it.target, it.protocol as i32), it)).collect();
+    for probe in targets.values() {
+        let opened = probe.to.enter(|| open(probe.protocol, probe.target))??;
+        if probe.protocol == SockProtocol::Tcp {
+            socket::listen(&opened, socket::Backlog::MAXCONN)?;
+            listeners.push(TcpListener::from(opened));
+        } else {
+            receivers.push((UdpSocket::from(opened), probe.protocol == SockProtocol::Udp));
+        }
+    }
+    let mut tags = first_tag..;
+    for group in probes.chunk_by(|one, next| one.from.name() == next.from.name()) {
+        let send = |(probe, tag): (&Probe<'_>, u32)| {
+            let opened = open(probe.protocol, probe.source)?;
+            // Whatever fails here shows as a probe that did not arrive.
+            socket::connect(opened.as_raw_fd(), &scoped(probe.dialled)?).ok();
+            if probe.protocol != SockProtocol::Tcp {
+                nix::unistd::write(&opened, &sctp_init(tag, probe.dialled.port())).ok();
+            }
+            senders.push((TcpStream::from(opened), tag));
+            anyhow::Ok(())
+        };
+        group[0].from.enter(|| group.iter().zip(&mut tags).try_for_each(send))??;
+    }
+    let (mut arrived, mut buffer, mut faults) = (BTreeSet::new(), [0; 128], [Vec::new(), Vec::new()]);
+    for turn in 0..20 {
+        std::thread::sleep(Duration::from_millis(25));
+        for (receiver, answers) in &receivers {
+            while let Ok((length, from)) = receiver.recv_from(&mut buffer) {
+                arrived.extend(buffer[..length].last_chunk().copied().map(u32::from_be_bytes));
+                answers.then(|| receiver.send_to(b"answer", from));
+            }
+        }
+        faults = [Vec::new(), Vec::new()];
+        for (probe, (sender, tag)) in probes.iter().zip(&senders) {
+            let is_answered = match probe.protocol {
+                SockProtocol::Tcp => sender.peer_addr().is_ok(),
+                SockProtocol::Udp => sender.peek(&mut buffer).is_ok(),
+                _ => arrived.contains(tag),
+            };
+            if if probe.is_allowed { !is_answered } else { is_answered || arrived.contains(tag) } {
+                faults[usize::from(probe.is_allowed)].push(format!(
+                    "{} to {}",
+                    probe.text,
+                    probe.dialled.ip()
+                ));
+            }
+        }
+        if turn >= 3 && faults[1].is_empty() {
+            break;
+        }
+    }
+    Ok(faults)
+}
+
+fn pick<T: Clone>(dice: &mut Dice, items: &[T]) -> T {
+    items[dice.index(items.len())].clone()
+}
+
+/// A selector of up to two requirements, with the first so many operators.
+fn any_selector(dice: &mut Dice, key: &str, values: &[&str], operators: usize) -> Value {
+    let [one, other] = [(); 2].map(|()| pick(dice, values));
+    let expressions = [
+        json!({"key": key, "operator": "In", "values": [one, other]}),
+        json!({"key": key, "operator": "NotIn", "values": [other]}),
+        json!({"key": key, "operator": "Exists"}),
+        json!({"key": key, "operator": "DoesNotExist"}),
+    ];
+    match dice.roll(8) {
+        0 | 1 => json!({}),
+        2 => json!({"matchLabels": {key: one}}),
+        3 => json!({"matchLabels": {key: one}, "matchExpressions": [pick(dice, &expressions[..operators])]}),
+        _ => json!({"matchExpressions": [pick(dice, &expressions[..operators])]}),
+    }
+}
+
+fn any_rule(dice: &mut Dice, side: &str) -> Value {
+    let peer = |dice: &mut Dice| {
+        let pods = any_selector(dice, "tier", &["front", "back", "nobody"], 4);
+        // The judge applies `Exists` and `DoesNotExist` only to the pods of the policy's own namespace.
+        let far_pods = any_selector(dice, "tier", &["front", "back"], 2);
+        let namespaces = any_selector(dice, "team", &["red", "blue"], 4);
+        let blocks = [
+            json!({"cidr": "198.51.100.0/24", "except": ["198.51.100.128/26"]}),
+            json!({"cidr": "198.51.100.128/25"}),
+            json!({"cidr": "2001:db8::/64", "except": ["2001:db8::/120", "2001:db8::190/124"]}),
+            json!({"cidr": "2001:db8::/32", "except": ["2001:db8::129/128"]}),
+        ];
+        match dice.roll(5) {
+            0 => json!({"podSelector": pods}),
+            1 => json!({"namespaceSelector": namespaces}),
+            2 => json!({"podSelector": far_pods, "namespaceSelector": namespaces}),
+            _ => json!({"ipBlock": pick(dice, &blocks)}),
+        }
+    };
+    let port = |dice: &mut Dice| {
+        let (protocol, number) = (pick(dice, &["TCP", "UDP", "SCTP"]), 80 + dice.roll(3));
+        match dice.roll(6) {
+            0 => json!({"protocol": protocol}),
+            1 => json!({"protocol": protocol, "port": number - 1, "endPort": number}),
+            2 => json!({"protocol": protocol, "port": number}),
+            3 => json!({"protocol": protocol, "port": pick(dice, &["main", "other", "unknown"])}),
+            _ => pick(
+                dice,
+                &[json!({"protocol": "TCP", "port": "main"}), json!({"protocol": "UDP", "port": "other"})],
+            ),
+        }
+    };
+    let peers: Vec<_> = (0..dice.roll(4)).map(|_| peer(dice)).collect();
+    json!({side: peers, "ports": (0..dice.roll(3)).map(|_| port(dice)).collect::<Vec<_>>()})
+}
+
+fn any_policy(dice: &mut Dice, number: u64) -> Value {
+    let types = pick(dice, &[&["Ingress"][..], &["Egress"], &["Ingress", "Egress"]]);
+    let selector = any_selector(dice, "tier", &["front", "back"], 4);
+    let mut spec = json!({"podSelector": selector, "policyTypes": types});
+    for &direction in types {
+        let side = if direction == "Ingress" { "from" } else { "to" };
+        spec[direction.to_lowercase()] = (0..dice.roll(4)).map(|_| any_rule(dice, side)).collect();
+    }
+    policy(pick(dice, &NAMESPACES), &format!("seeded-{number}"), &spec)
+}
+
+fn policy(namespace: &str, name: &str, spec: &Value) -> Value {
+    json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"namespace": namespace, "name": name}, "spec": spec})
+}
+
+/// Isolates all pods of `shop` in one direction, with these rules.
+fn shop(direction: &str, rules: &Value) -> Value {
+    let name = direction.to_lowercase();
+    policy("shop", &name, &json!({"podSelector": {}, "policyTypes": [direction], &name: rules}))
+}
+
+fn app(name: &str) -> Value {
+    json!({"namespaceSelector": {}, "podSelector": {"matchLabels": {"app": name}}})
+}
+
+fn deny_all(namespace: &str) -> Value {
+    policy(namespace, "deny-all", &json!({"podSelector": {}, "policyTypes": ["Ingress", "Egress"]}))
+}
+
+/// Whether a line of the judge covers the probe, such as `10.0.0.0-10.0.0.9 => shop/db[Pod] : {protocols:TCP,UDP,dst_ports:80-82,90}`.
+fn covers(line: &str, probe: &Probe<'_>) -> Option<bool> {
+    let (from, rest) = line.split_once(" => ")?;
+    let (to, connections) = rest.split_once(" : ")?;
+    let words: Vec<_> = probe.text.split(' ').collect();
+    let within = |range: &str, address: IpAddr| {
+        let (first, last) = range.split_once('-').unwrap_or((range, range));
+        Some((first.parse::<IpAddr>().ok()?..=last.parse().ok()?).contains(&address))
+    };
+    let is = |peer: &str, name: &str, address: SocketAddr| match peer.strip_suffix("[Pod]") {
+        Some(pod) => pod.ends_with(&format!("/{name}")),
+        None => name.starts_with("outside") && within(peer, address.ip()) == Some(true),
+    };
+    let connections = connections.trim_matches(['{', '}']);
+    let (protocols, ports) = connections.split_once("dst_ports:").unwrap_or((connections, "1-65535"));
+    let has_port = |range: &str| {
+        let (first, last) = range.split_once('-').unwrap_or((range, range));
+        (first.parse().ok()..=last.parse().ok()).contains(&Some(probe.target.port()))
+    };
+    let has_protocol = connections == "All connections" || protocols.contains(words[2]);
+    Some(
+        is(from, words[0], probe.source)
+            && is(to, words[1], probe.target)
+            && has_protocol
+            && ports.split(',').any(has_port),
+    )
+}
+
+/// The two addresses with this last number in a Node's subnets.
+fn addresses(node: usize, last: usize) -> Result<Vec<IpAddr>> {
+    Ok(vec![format!("10.244.{node}.{last}").parse()?, format!("fd00:244:0:{node}::{last}").parse()?])
+}
+
+fn path(object: &Value) -> String {
+    let text = |key| object["metadata"][key].as_str().unwrap_or_default();
+    let (group, kind) =
+        if object["kind"] == "Pod" { ("api", "pods") } else { ("apis/networking.k8s.io", "networkpolicies") };
+    format!("/{group}/v1/namespaces/{}/{kind}/{}", text("namespace"), text("name"))
+}
+
+struct Cluster<'f> {
+    daemons: [Process; 2],
+    nodes: [Pod<'f>; 2],
+    api: ApiServer<'f>,
+    fabric: &'f Fabric,
+    /// For the pods that come and go.
+    spare: &'f [Namespace],
+    ends: BTreeMap<String, End<'f>>,
+    /// The namespaces and pods, for the judge.
+    objects: Vec<Value>,
+    /// The paths of the policies.
+    policies: BTreeSet<String>,
+    /// Whether each probe has ever got through. The refusal of one that never does proves nothing.
+    has_passed: BTreeMap<String, bool>,
+    next_tag: u32,
+}
+
+impl<'f> Cluster<'f> {
+    /// The daemons do not enforce policies yet.
+    fn new(fabric: &'f Fabric, spaces: &'f [Namespace]) -> Result<Self> {
+        fabric.add_ipv6()?;
+        let api = ApiServer::new(fabric)?;
+        api.let_daemons_read_policies()?;
+        let config = json!({"metadata": {"name": "kube-flannel-cfg"}, "data": {"net-conf.json": NET_CONF}});
+        api.request("POST", "/api/v1/namespaces/kube-flannel/configmaps", &config)?;
+        let labels = [json!({"team": "red"}), json!({"team": "blue"}), json!({})];
+        let objects = NAMESPACES.iter().zip(&labels).map(|(name, labels)| api.add_namespace(name, labels));
+        let objects = objects.collect::<Result<_>>()?;
+        for (at, host) in fabric.hosts.iter().enumerate() {
+            let (ipv4, ipv6) = (format!("10.244.{at}.0/24"), format!("fd00:244:0:{at}::/64"));
+            api.add_node(NODES[at], host.address, &[&ipv4, &ipv6])?;
+            host.add_docker0(&format!("10.244.{at}.1/24"), 1430)?;
+            host.ns.sh(&format!(
+                "ip link set docker0 address 02:00:00:00:00:0{at}; ip address add fd00:244:0:{at}::1/64 dev docker0
+                 for family in ip ip6; do echo {at} >/proc/sys/net/bridge/bridge-nf-call-${{family}}tables; done"
+            ))?;
+            let (address, last) = (host.address, host.address.octets()[3]);
+            fabric
+                .outside
+                .sh(&format!("ip route add {ipv4} via {address}; ip route add {ipv6} via fd99::{last}"))?;
+        }
+        let nodes = [api.pod(A, NODES[A], NET_CONF)?, api.pod(B, NODES[B], NET_CONF)?];
+        let daemons = [nodes[A].start(&[])?, nodes[B].start(&[])?];
+        let (ends, policies, has_passed) = Default::default();
+        let spare = &spaces[PODS.len()..];
+        let mut cluster =
+            Self { daemons, nodes, api, fabric, spare, ends, objects, policies, has_passed, next_tag: 0 };
+        for (at, host) in fabric.hosts.iter().enumerate() {
+            let own = vec![host.address.into(), format!("fd99::{}", host.address.octets()[3]).parse()?];
+            cluster.name(&format!("node-{}", NODES[at]), &host.ns, own);
+            cluster.name(&format!("bridge-{}", NODES[at]), &host.ns, addresses(at, 1)?);
+            cluster.name(&format!("tunnel-{}", NODES[at]), &host.ns, addresses(at, 0)?);
+        }
+        for last in OUTSIDE {
+            let both = [format!("198.51.100.{last}"), format!("2001:db8::{last}")];
+            fabric
+                .outside
+                .sh(&format!("ip address add {} dev br0; ip address add {} dev br0", both[0], both[1]))?;
+            cluster.name(
+                &format!("outside{last}"),
+                &fabric.outside,
+                vec![both[0].parse()?, both[1].parse()?],
+            );
+        }
+        for (at, (name, namespace, node)) in PODS.into_iter().enumerate() {
+            cluster.plug(name, &spaces[at], node, 10 + at)?;
+            let labels = [
+                json!({"app": name, "tier": "front"}),
+                json!({"app": name, "tier": "back"}),
+                json!({"app": name}),
+            ];
+            let ports = json!([{"name": "main", "containerPort": 80 + at % 3}, {"name": "other", "containerPort": 80 + at % 2, "protocol": "UDP"}]);
+            let spec = json!({"nodeName": NODES[node], "containers": [{"name": "main", "image": "none", "ports": ports}]});
+            let pod = cluster.add_pod(namespace, name, &labels[at % 3], &spec)?;
+            cluster.report(&pod, name, "Running")?;
+            cluster.objects.push(pod);
+        }
+        Ok(cluster)
+    }
+
+    fn name(&mut self, name: &str, ns: &'f Namespace, addresses: Vec<IpAddr>) {
+        self.ends.insert(name.to_owned(), End { ns, dialled: addresses.clone(), addresses });
+    }
+
+    /// Attaches a namespace to the Node's bridge, in place of the end of this name. Each port has a new name, as with CNI.
+    fn plug(&mut self, name: &str, ns: &'f Namespace, node: usize, last: usize) -> Result<()> {
+        if let Some(old) = self.ends.get(name) {
+            old.ns.ip("link delete eth0")?;
+        }
+        self.name(name, ns, addresses(node, last)?);
+        let port = format!("veth{last}-{}", self.next_tag);
+        self.fabric.hosts[node].ns.sh(&format!(
+            "ip link add {port} mtu 1430 type veth peer name eth0 mtu 1430 address 02:00:00:00:0{node}:{last} netns {}
+             ip link set {port} master docker0 up; bridge link set dev {port} hairpin on",
+            ns.name()
+        ))?;
+        ns.sh(&format!(
+            "ip link set eth0 up; ip address add 10.244.{node}.{last}/24 dev eth0; ip route add default via 10.244.{node}.1
+             ip address add fd00:244:0:{node}::{last}/64 dev eth0; ip route add default via fd00:244:0:{node}::1"
+        ))
+    }
+
+    fn add_pod(&self, namespace: &str, name: &str, labels: &Value, spec: &Value) -> Result<Value> {
+        let pod = json!({"metadata": {"name": name, "labels": labels}, "spec": spec});
+        self.api.request("POST", &format!("/api/v1/namespaces/{namespace}/pods"), &pod)
+    }
+
+    /// Gives the pod the addresses of an end, as its kubelet would.
+    fn report(&self, pod: &Value, end: &str, phase: &str) -> Result<()> {
+        let all: Vec<_> = self.ends[end].addresses.iter().map(|ip| json!({"ip": ip})).collect();
+        let status = json!({"status": {"phase": phase, "podIP": all[0]["ip"], "podIPs": all}});
+        self.api.request("PATCH", &format!("{}/status", path(pod)), &status).map(drop)
+    }
+
+    fn restart(&mut self, node: usize, flags: &[&str]) -> Result<()> {
+        if self.daemons[node].is_running()? {
+            self.daemons[node].terminate(PATIENCE)?;
+        }
+        self.daemons[node] = match node {
+            A => self.nodes[A].start(flags)?,
+            _ => self.nodes[B].start_with_shortcut(&self.api.admin_kubeconfig()?, flags)?,
+        };
+        Ok(())
+    }
+
+    /// Makes these the only policies. One that has the name of an earlier one changes that.
+    fn apply(&mut self, policies: &[Value]) -> Result<()> {
+        let old = std::mem::replace(&mut self.policies, policies.iter().map(path).collect());
+        self.api.request_all(
+            policies
+                .iter()
+                .map(|policy| match path(policy) {
+                    path if old.contains(&path) => ("PUT", path, policy.clone()),
+                    path => ("POST", path.rsplit_once('/').unwrap_or_default().0.to_owned(), policy.clone()),
+                })
+                .chain(old.difference(&self.policies).map(|path| ("DELETE", path.clone(), Value::Null))),
+        )
+    }
+
+    /// The probes of a list with commas, in each family that both ends have. Without a protocol, it is all three at port 80.
+    fn probes(&self, list: &str, is_allowed: bool) -> Result<Vec<Probe<'f>>> {
+        let mut probes = Vec::new();
+        for text in list.split_terminator(',').map(str::trim) {
+            let words: Vec<_> = text.split(' ').collect();
+            let [from, to, protocol, port, source @ ..] = &words[..] else {
+                probes.extend(
+                    self.probes(&format!("{text} TCP 80, {text} UDP 80, {text} SCTP 80"), is_allowed)?,
+                );
+                continue;
+            };
+            let protocol = match *protocol {
+                "TCP" => SockProtocol::Tcp,
+                "UDP" => SockProtocol::Udp,
+                _ => SockProtocol::Sctp,
+            };
+            let (from, to, port) = (&self.ends[*from], &self.ends[*to], port.parse()?);
+            for (&target, &dialled) in to.addresses.iter().zip(&to.dialled) {
+                let Some(&own) = from.addresses.iter().find(|it| it.is_ipv4() == target.is_ipv4()) else {
+                    continue;
+                };
+                let (source, text) = ((own, source.first().unwrap_or(&"0").parse()?).into(), text.to_owned());
+                let [target, dialled] = [target, dialled].map(|address| (address, port).into());
+                probes.push(Probe {
+                    text,
+                    from: from.ns,
+                    to: to.ns,
+                    protocol,
+                    source,
+                    target,
+                    dialled,
+                    is_allowed,
+                });
+            }
+        }
+        Ok(probes)
+    }
+
+    /// Waits until exactly the allowed probes pass. If the rules stand already, no other may pass meanwhile.
+    fn wait_for_probes(&mut self, probes: &[Probe<'_>], rules_stand: bool) -> Result<()> {
+        for probe in probes {
+            *self.has_passed.entry(probe.text.clone()).or_default() |= probe.is_allowed;
+        }
+        wait_for("the allowed probes to pass, and no others", SOON, || {
+            let [passed, lost] = look(probes, self.next_tag)?;
+            self.next_tag += u32::try_from(probes.len())?;
+            let faults = anyhow::anyhow!("refused, but passed: {passed:?}\nallowed, but lost: {lost:?}");
+            match (passed.is_empty(), lost.is_empty()) {
+                (true, true) => Ok(Ok(())),
+                (false, _) if rules_stand => Ok(Err(faults)),
+                _ => Err(faults),
+            }
+        })?
+    }
+
+    fn expect(&mut self, allowed: &str, refused: &str, rules_stand: bool) -> Result<()> {
+        let mut probes = self.probes(refused, false)?;
+        probes.extend(self.probes(allowed, true)?);
+        self.wait_for_probes(&probes, rules_stand)
+            .with_context(|| format!("allowed: {allowed}; refused: {refused}"))
+    }
+
+    fn becomes(&mut self, allowed: &str, refused: &str) -> Result<()> {
+        self.expect(allowed, refused, false)
+    }
+
+    fn stays(&mut self, allowed: &str, refused: &str) -> Result<()> {
+        self.expect(allowed, refused, true)
+    }
+
+    /// Waits until `cli` ends with this code, if one is given, and says this.
+    fn says(&self, line: &str, code: Option<i32>, text: &str) -> Result<()> {
+        wait_for(&format!("cli {line} to say {text}"), SOON, || {
+            let mut cli = self.fabric.outside.command(programs::ours("cli")?)?;
+            let out = command::run(
+                cli.args(line.split(' ')).arg("--kubeconfig").arg(self.api.admin_kubeconfig()?),
+            )?;
+            ensure!(code.is_none_or(|code| out.code == Some(code)), "{out}");
+            ensure!(out.stdout.contains(text) || out.stderr.contains(text), "{out}");
+            Ok(())
+        })
+    }
+
+    fn wait_for_tables(&self, node: usize, count: usize) -> Result<()> {
+        wait_for(&format!("{count} tables of policies"), SOON, || {
+            let tables = self.fabric.hosts[node].ns.run("nft", "list tables")?;
+            ensure!(tables.ok()?.matches("overlayd-separation-1").count() == count, "{tables}");
+            Ok(())
+        })
+    }
+
+    fn health_names_who_does_not_enforce(&mut self) -> Result<()> {
+        self.apply(&NAMESPACES.map(deny_all))?;
+        self.says("health", None, "[policies-not-enforced]")?;
+        self.stays("web db, web api, api job", "")?;
+        self.says("ping-mesh", Some(0), "mesh is complete: 2 hosts")?;
+        self.restart(A, ENFORCE)?;
+        self.says("health", None, "[separation]")?;
+        self.restart(B, ENFORCE)?;
+        self.becomes("", "web db, web api, api job")?;
+        self.says("health", Some(0), "hosts: 2 of 2 report, no problems")?;
+        self.says("ping-mesh", Some(0), "mesh is complete: 2 hosts")
+    }
+
+    fn seeded_policies_mean_what_the_judge_says(&mut self) -> Result<()> {
+        let seed = std::env::var("WEFT_FAULT_SEED").map_or(Ok(1), |text| text.parse())?;
+        let (mut dice, python, file) =
+            (Dice::new(seed), prepared::python("policies")?, self.api.file("objects.json"));
+        let names =
+            PODS.map(|pod| pod.0.to_owned()).into_iter().chain(OUTSIDE.map(|last| format!("outside{last}")));
+        let (names, mut probes): (Vec<_>, _) = (names.collect(), Vec::new());
+        for (from, to) in names.iter().flat_map(|from| names.iter().map(move |to| (from, to))) {
+            if from != to && !(from.starts_with("outside") && to.starts_with("outside")) {
+                probes.extend(self.probes(&PORTS.map(|port| format!("{from} {to} {port}")).join(","), true)?);
+            }
+        }
+        self.apply(&[])?;
+        self.wait_for_probes(&probes, true)?;
+        for round in 0..ROUNDS {
+            let policies: Vec<_> =
+                (0..3 + dice.roll(6)).map(|number| any_policy(&mut dice, number)).collect();
+            self.apply(&policies)?;
+            let items = [&self.objects[..], &policies].concat();
+            std::fs::write(&file, json!({"apiVersion": "v1", "kind": "List", "items": items}).to_string())?;
+            let mut judge = self.fabric.outside.command(&python)?;
+            let out = command::run(
+                judge
+                    .args(["-m", "nca", "--connectivity", "--print_ipv6", "-o", "txt_no_fw_rules", "-r"])
+                    .arg(&file),
+            )?;
+            let lines: Vec<_> = out.ok()?.lines().collect();
+            for probe in &mut probes {
+                probe.is_allowed = lines.iter().any(|line| covers(line, probe) == Some(true));
+            }
+            self.wait_for_probes(&probes, false)
+                .with_context(|| format!("WEFT_FAULT_SEED={seed}, round {round}: {}", json!(policies)))?;
+        }
+        Ok(())
+    }
+
+    fn where_the_judge_departs(&mut self) -> Result<()> {
+        // Blocks match pods.
+        let blocks = json!([{"ipBlock": {"cidr": "10.244.0.0/16", "except": ["10.244.1.14/32"]}},
+            {"ipBlock": {"cidr": "fd00:244::/48", "except": ["fd00:244:0:1::14/128"]}}]);
+        self.apply(&[shop("Ingress", &json!([{"from": blocks}]))])?;
+        self.becomes("tool db, job db, job api", "cache db, cache api, outside1 db")?;
+        self.apply(&[shop("Egress", &json!([{"to": blocks}]))])?;
+        self.becomes("db tool, db job, api job", "db cache, api cache, db outside1")?;
+
+        // A pod in its Node's network is neither selected nor a peer.
+        let spec =
+            json!({"nodeName": "b", "hostNetwork": true, "containers": [{"name": "main", "image": "none"}]});
+        let agent = self.add_pod("shop", "agent", &json!({"app": "tool"}), &spec)?;
+        self.report(&agent, "node-b", "Running")?;
+        self.apply(&[shop("Ingress", &json!([])), shop("Egress", &json!([{"to": [app("tool")]}]))])?;
+        self.becomes(
+            "web tool, node-b outside1, outside1 node-b, job node-b",
+            "web node-b, web job, job api",
+        )?;
+
+        // `Exists` and `DoesNotExist` hold in other namespaces too. Rules of a direction that the policy does not list mean nothing.
+        for (operator, allowed, refused) in [
+            ("Exists", "proxy db, cache api, db job", "tool db"),
+            ("DoesNotExist", "tool db", "proxy db, cache api"),
+        ] {
+            let peer = json!({"namespaceSelector": {}, "podSelector": {"matchExpressions": [{"key": "tier", "operator": operator}]}});
+            let mut ingress = shop("Ingress", &json!([{"from": [peer]}]));
+            ingress["spec"]["egress"] = json!([{"to": [app("nobody")]}]);
+            self.apply(&[ingress])?;
+            self.becomes(allowed, refused)?;
+        }
+
+        // An empty list of egress rules does not make a policy one of egress.
+        self.apply(&[policy("shop", "untyped", &json!({"podSelector": {}, "egress": []}))])?;
+        self.becomes("web job, api job, web outside1", "job web, job api")
+    }
+
+    fn nodes_and_services(&mut self) -> Result<()> {
+        self.apply(&[deny_all("shop")])?;
+        self.becomes(
+            "bridge-a web, node-a web, bridge-b api, node-b api, tunnel-a job, tunnel-b tool",
+            "tunnel-b web, bridge-b web, web node-a, web bridge-a, api bridge-b",
+        )?;
+        let node = json!([{"ipBlock": {"cidr": "192.168.31.63/32"}}, {"ipBlock": {"cidr": "fd99::63/128"}}]);
+        self.apply(&[shop("Egress", &json!([{"to": node, "ports": [{"port": 80}]}]))])?;
+        self.becomes("web node-a TCP 80", "web node-a TCP 81, web node-a UDP 80, web bridge-a")?;
+
+        // Services as kube-proxy makes them, with one endpoint each.
+        for (at, name) in ["db", "api"].into_iter().enumerate() {
+            let dialled: Vec<IpAddr> =
+                vec![format!("10.96.0.1{at}").parse()?, format!("fd00:96::1{at}").parse()?];
+            for ((family, service), pod) in ["ip", "ip6"].iter().zip(&dialled).zip(&self.ends[name].addresses)
+            {
+                let rules = format!(
+                    "table {family} services {{
+                        chain in {{ type nat hook prerouting priority dstnat; {family} daddr {service} dnat to {pod}; }}
+                        chain out {{ type nat hook postrouting priority 99; {family} saddr {pod} {family} daddr {pod} masquerade; }}
+                    }}"
+                );
+                self.fabric.hosts.iter().try_for_each(|host| host.ns.nft(&rules))?;
+            }
+            self.ends.insert(format!("{name}-service"), End { dialled, ..self.ends[name].clone() });
+        }
+        let ingress = shop("Ingress", &json!([{"from": [app("web"), app("job")]}]));
+        self.apply(&[ingress, shop("Egress", &json!([{"to": [app("db")]}]))])?;
+        self.becomes(
+            "web db-service, job db-service, job api-service, db db-service, api api-service",
+            "web api-service, tool db-service, cron db-service, cron api-service",
+        )?;
+        self.apply(&[shop("Ingress", &json!([{}]))])?;
+        self.becomes("web api-service, tool db-service, cron db-service, cron api-service", "")
+    }
+
+    fn paths(&self, from: &str, to: &str) -> Vec<Path<'f>> {
+        let (from, to) = (&self.ends[from], &self.ends[to]);
+        to.addresses.iter().map(|&address| Path { from: from.ns, to: to.ns, address }).collect()
+    }
+
+    /// Both ends are isolated, so that no answer counts as a new flow. Answers go first, because they alone must not keep a flow alive.
+    fn a_revoked_flow_stops(&mut self) -> Result<()> {
+        let closed = policy("lab", "closed", &json!({"podSelector": {}}));
+        self.apply(&[closed.clone(), shop("Ingress", &json!([{"from": [app("tool"), app("job")]}]))])?;
+        self.becomes("tool db, job db, tool api, job api", "db tool, api job")?;
+        let paths =
+            ["tool", "job"].map(|from| ["db", "api"].map(|to| self.paths(from, to)).concat()).concat();
+        let flows = paths.into_iter().map(SocketPair::new).collect::<Result<Vec<_>>>()?;
+        let shortcuts = || {
+            anyhow::Ok(datapath_status(&self.nodes[B].dir.join("run/overlayd.sock"))?["shortcut"]["sent"]["shortcut"].as_u64())
+        };
+        let before = shortcuts()?.unwrap_or(0);
+        wait_for("allowed flows to take the shortcut", SOON, || {
+            flows.iter().try_for_each(|flow| flow.exchange([64; 50]))?;
+            ensure!(shortcuts()? > Some(before + 100), "too few packets did");
+            Ok(())
+        })?;
+        self.apply(&[closed, shop("Ingress", &json!([]))])?;
+        for is_answer in [true, false] {
+            let ends =
+                flows.iter().map(|it| if is_answer { (&it.far, &it.near) } else { (&it.near, &it.far) });
+            wait_for("the flows to stop", SOON, || {
+                for (from, to) in ends.clone() {
+                    to.set_nonblocking(true)?;
+                    from.send_to(b"more", to.local_addr()?)?;
+                }
+                std::thread::sleep(Duration::from_millis(200));
+                let is_silent =
+                    |got: io::Result<usize>| got.is_err_and(|it| it.kind() == ErrorKind::WouldBlock);
+                let running: Vec<_> =
+                    ends.clone().filter(|(_, to)| !is_silent(to.recv(&mut [0; 64]))).collect();
+                ensure!(running.is_empty(), "{running:?}");
+                Ok(())
+            })?;
+        }
+        Ok(())
+    }
+
+    /// A probe of SCTP needs no answer, which would go to the address's owner.
+    fn a_pod_has_only_its_own_addresses(&mut self) -> Result<()> {
+        for (forger, owner, target) in [("tool", "web", "db"), ("cron", "job", "api")] {
+            let (ns, stolen) = (self.ends[forger].ns, self.ends[owner].addresses.clone());
+            self.name("forger", ns, stolen.clone());
+            for (name, last) in [(forger, 1), (target, 2)] {
+                self.ends[name].ns.ip(&format!("address add fe80::{last}/64 dev eth0"))?;
+                self.name(
+                    &format!("{name}-link"),
+                    self.ends[name].ns,
+                    vec![format!("fe80::{last}").parse()?],
+                );
+            }
+            self.apply(&[])?;
+            self.becomes(&format!("{forger} db, {forger} api"), "")?;
+            ns.sysctl("net/ipv4/conf/all/arp_ignore", "8")?;
+            ns.sh(&format!(
+                "for address in {} {}; do ip address add $address dev eth0; done",
+                stolen[0], stolen[1]
+            ))?;
+            let tricks = format!(
+                "forger db SCTP 80, forger api SCTP 80, {forger}-link {target}-link, {forger}-link {target}, {forger} {target}-link"
+            );
+            self.becomes(&tricks, "")?;
+            self.apply(&[shop("Ingress", &json!([{"from": [app(owner)]}]))])?;
+            self.becomes(&format!("{owner} {target} SCTP 80"), &tricks)?;
+            ns.sh(&format!(
+                "ip address delete {}/32 dev eth0; ip address delete {}/128 dev eth0",
+                stolen[0], stolen[1]
+            ))?;
+            ns.sysctl("net/ipv4/conf/all/arp_ignore", "0")?;
+        }
+        [A, B]
+            .iter()
+            .try_for_each(|&node| self.fabric.hosts[node].ns.ip("neighbour flush dev docker0").map(drop))?;
+        self.ends.values().try_for_each(|end| end.ns.sh("ip neighbour flush dev eth0 || true"))
+    }
+
+    /// The heir has its predecessor's addresses, hardware address and UDP ports.
+    fn a_reused_address_inherits_nothing(&mut self) -> Result<()> {
+        const FLOWS: &str = "new db, new api, new db UDP 80 5000, new api UDP 80 5000";
+        self.apply(&[shop("Ingress", &json!([{"from": [app("trusted")]}]))])?;
+        self.becomes("tool job", "tool db, tool api")?;
+        let spec = json!({"nodeName": "a", "containers": [{"name": "main", "image": "none"}]});
+        for (last, is_stopped) in [(30, false), (31, true)] {
+            let old = self.add_pod("lab", &format!("old{last}"), &json!({"app": "trusted"}), &spec)?;
+            self.plug("new", &self.spare[0], A, last)?;
+            self.stays("tool job", "new tool, tool new, new job, job new, new outside1, new db")?;
+            self.nodes[A].announce(&old, &self.ends["new"].addresses)?;
+            // What it has not done before its answer, it does not do now.
+            self.daemons[A].signal(nix::sys::signal::SIGSTOP)?;
+            self.stays("new tool, tool new, new job, job new, new outside1, new db", "")?;
+            self.daemons[A].signal(nix::sys::signal::SIGCONT)?;
+            self.report(&old, "new", "Running")?;
+            self.becomes(FLOWS, "")?;
+
+            if is_stopped {
+                self.daemons[A].kill9()?;
+            }
+            self.plug("new", &self.spare[1], A, last)?;
+            if is_stopped {
+                self.stays("tool job", FLOWS)?;
+            }
+            self.report(&old, "new", "Succeeded")?;
+            let heir = self.add_pod("lab", &format!("heir{last}"), &json!({}), &spec)?;
+            if is_stopped {
+                self.restart(A, ENFORCE)?;
+            } else {
+                self.nodes[A].announce(&heir, &self.ends["new"].addresses)?;
+                self.stays("new tool", "new db, new db UDP 80 5000")?;
+            }
+            self.report(&heir, "new", "Running")?;
+            self.becomes("new tool, new job", FLOWS)?;
+        }
+        Ok(())
+    }
+
+    fn rules_outlast_daemons_and_a_flush(&mut self) -> Result<()> {
+        const ALLOWED: &str = "tool db, tool api, job db, job api";
+        const REFUSED: &str = "proxy db, proxy api, cache db, cache api";
+        let from_lab = shop("Ingress", &json!([{"from": [app("tool"), app("job")]}]));
+        self.apply(std::slice::from_ref(&from_lab))?;
+        self.becomes(ALLOWED, REFUSED)?;
+        let paths = [self.paths("tool", "db"), self.paths("tool", "api"), self.paths("job", "db")].concat();
+        let (start, flows) =
+            (Instant::now(), paths.into_iter().map(Stamped::start).collect::<Result<Vec<_>>>()?);
+        self.daemons.iter_mut().try_for_each(Process::kill9)?;
+        self.api.kill9()?;
+        self.stays(ALLOWED, REFUSED)?;
+        for node in [A, B] {
+            self.restart(node, ENFORCE)?;
+            self.daemons[node].wait_until("/readyz", PATIENCE, |_| self.nodes[node].is_ready(false))?;
+        }
+        self.stays(ALLOWED, REFUSED)?;
+        self.api.start()?;
+        self.apply(&[from_lab, deny_all("edge")])?;
+        self.stays(ALLOWED, REFUSED)?;
+        self.becomes(ALLOWED, "proxy outside1, cache outside1")?;
+        flows.into_iter().try_for_each(|flow| flow.is_whole_since(start))?;
+
+        for (node, host) in self.fabric.hosts.iter().enumerate() {
+            host.ns.nft("flush ruleset")?;
+            self.wait_for_tables(node, 2)?;
+        }
+        self.becomes(ALLOWED, REFUSED)?;
+        // As `nftables.service` loads what somebody has saved.
+        for host in &self.fabric.hosts {
+            host.ns.nft(&format!("flush ruleset\n{}", host.ns.run("nft", "list ruleset")?.ok()?))?;
+        }
+        self.becomes(ALLOWED, REFUSED)
+    }
+
+    fn refusals_are_explained(&mut self) -> Result<()> {
+        let ingress =
+            json!([{"from": [app("web")], "ports": [{"port": "main"}, {"port": 82, "protocol": "SCTP"}]}]);
+        self.apply(&[
+            policy("shop", "from-web", &json!({"podSelector": {}, "ingress": ingress})),
+            deny_all("edge"),
+        ])?;
+        self.becomes("web db TCP 81, web db SCTP 82", "web db UDP 81, proxy tool")?;
+        let ns = &self.fabric.hosts[A].ns;
+        for (direction, refused) in [("ingress", "tool db"), ("egress", "proxy tool")] {
+            let count = || -> Result<u64> {
+                let out = ns.run("curl", "--silent --noproxy * http://127.0.0.1:8081/metrics")?;
+                let name = format!("overlayd_refused_packets_total{{direction=\"{direction}\"}} ");
+                Ok(out.ok()?.lines().find_map(|line| line.strip_prefix(&name)).context(name)?.parse()?)
+            };
+            let before = wait_for("the metric", SOON, count)?;
+            self.stays("", refused)?;
+            wait_for("six more refusals", SOON, || {
+                (count()? >= before + 6).then_some(()).context(direction)
+            })?;
+        }
+
+        let service = json!({"metadata": {"name": "db"}, "spec": {"ports": [{"name": "sql", "port": 5432, "targetPort": "main"}]}});
+        self.api.request("POST", "/api/v1/namespaces/shop/services", &service)?;
+        let slice = json!({
+            "metadata": {"name": "db", "labels": {"kubernetes.io/service-name": "db"}}, "addressType": "IPv4", "ports": [{"name": "sql", "port": 81}],
+            "endpoints": [{"addresses": ["10.244.0.11"], "targetRef": {"kind": "Pod", "namespace": "shop", "name": "db"}}],
+        });
+        self.api.request("POST", "/apis/discovery.k8s.io/v1/namespaces/shop/endpointslices", &slice)?;
+        for (question, code, text) in [
+            ("shop/web shop/db:81", 0, "from-web"),
+            ("shop/web shop/db:81/udp", 1, "from-web"),
+            ("shop/web 10.244.0.11:82/sctp", 0, "from-web"),
+            ("shop/web db:5432", 0, "from-web"),
+            ("lab/job db.shop:5432", 1, "from-web"),
+            ("lab/job 198.51.100.1:80", 0, ""),
+            ("edge/proxy 198.51.100.1:80", 1, "deny-all"),
+            ("shop/web shop/nobody:80", 1, "nobody"),
+        ] {
+            self.says(&format!("reach {question}"), Some(code), text)?;
+        }
+        Ok(())
+    }
+
+    fn without_policies_all_is_open(&mut self) -> Result<()> {
+        self.restart(A, &[])?;
+        self.wait_for_tables(A, 0)?;
+        self.wait_for_tables(B, 2)?;
+        self.apply(&[])?;
+        self.wait_for_tables(B, 0)?;
+        let unproven = self.has_passed.iter().filter(|(_, has_passed)| !**has_passed);
+        self.stays(&unproven.map(|(text, _)| text.as_str()).collect::<Vec<_>>().join(","), "")
+    }
+}
