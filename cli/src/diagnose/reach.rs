@@ -29,7 +29,7 @@ use crate::{
     connect::StoreArgs,
 };
 
-/// Says whether a container or pod may connect to another, by which label or policy, and what to add if not
+/// Says whether a container or pod may connect to another, and why
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

@@ -87,6 +87,8 @@ async fn renew(
     let V3Answer::Renewed(ttl) = caller.propose(V3Op::RenewLease(id)).await? else {
         return Err(unexpected_result());
     };
+    // Nor gone at one that still has it.
+    let header = if ttl > 0 { header } else { caller.header_now() };
     Ok(LeaseKeepAliveResponse { header, id, ttl })
 }
 
