@@ -269,6 +269,8 @@ fn a_label_is_not_got_around_and_outlasts_what_fails() -> Result<()> {
     let (old, last) = (scene.clients(A)[0].port(), scene.clients(A)[0].address.octets()[3]);
     host.ip(&format!("link delete {old}"))?;
     let heir = fabric.hosts[A].add_neighbour_at(scene.db(), 100)?;
+    // podman gives it the port's name too.
+    host.sh(&format!("ip link set {0} down; ip link set {0} name {old} up", heir.port()))?;
     let address = Ipv4Addr::from_bits(db.to_bits() - 2 + u32::from(last));
     heir.ns.ip(&format!("address add {address}/24 dev eth0"))?;
     ensure!(!arrives(&heir.ns, address.into(), &scene.db().ns, &db.to_string())?, "the heir has got in");

@@ -341,7 +341,7 @@ pub(super) fn ports(rules: &Rules, networks: &[Subnet], stations: &Stations) -> 
             chain.rule([
                 Is(Field::FrameType, ether_type(family)),
                 is_in(address, *own),
-                In(vec![port, address], &named("bound", family)),
+                In(tie(port, address), &named("bound", family)),
                 Accept,
             ]);
         }
@@ -359,14 +359,13 @@ pub(super) fn ports(rules: &Rules, networks: &[Subnet], stations: &Stations) -> 
         layout.set(&claimed, &[from], keys(family, bound().map(|it| it.0)));
         let pairs = bound().filter(|it| Family::of(it.0) == family).flat_map(|(address, station)| {
             station
-                .ports
+                .ways
                 .iter()
-                .chain(&station.other_ports)
-                .map(move |port| [port_key(port), bytes(address)].concat())
+                .map(move |(port, mac)| [&port_key(port)[..], mac, &[0; 2], &bytes(address)].concat())
         });
-        layout.set(&tied, &[Field::Arrives, from], pairs);
+        layout.set(&tied, &tie(Field::Arrives, from), pairs);
         let is_ip = Is(Field::PacketType, ether_type(family));
-        let strays = |port, address| [In(vec![address], &claimed), NotIn(vec![port, address], &tied), Drop];
+        let strays = |port, address| [In(vec![address], &claimed), NotIn(tie(port, address), &tied), Drop];
         let leaving = layout.hooked("postrouting", Hook::Postrouting, BRIDGE_PRIORITY);
         leaving.rule([is_ip.clone()].into_iter().chain(strays(Field::Leaves, Field::Destination(family))));
         let arriving = layout.hooked("prerouting", Hook::Prerouting, BRIDGE_PRIORITY);
@@ -394,6 +393,11 @@ pub(super) fn ports(rules: &Rules, networks: &[Subnet], stations: &Stations) -> 
         forward.rule(is_new.into_iter().chain([Goto("guarded")])).comment("a new port");
     }
     layout
+}
+
+/// The key by which an address is tied to the port that a packet arrives at, or leaves by.
+fn tie(port: Field, address: Field) -> Vec<Field> {
+    vec![port, if port == Field::Arrives { Field::SourceMac } else { Field::DestinationMac }, address]
 }
 
 fn ether_type(family: Family) -> Vec<u8> {

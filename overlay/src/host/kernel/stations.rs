@@ -31,9 +31,10 @@ pub(crate) struct Station {
     pub id: u32,
     /// Its ports at the bridges of the overlay.
     pub ports: Vec<String>,
-    /// Those at other bridges. Its packets may leave by any.
-    pub other_ports: Vec<String>,
-    /// Its addresses there.
+    /// Its ports at any bridge, each with the hardware address behind it. Its packets may leave by any. A later station may get a
+    /// port's name, as with podman, or its hardware address, as with Docker, but not both.
+    pub ways: Vec<(String, [u8; 6])>,
+    /// Its addresses at the other bridges.
     pub other_addresses: Vec<IpAddr>,
 }
 
@@ -80,7 +81,7 @@ impl Stations {
         let ours: BTreeSet<u32> = of_host.iter().filter(|it| is_own(&it.1)).map(|it| it.0).collect();
         let mut found = Self { of_host: of_host.iter().map(|it| it.1).collect(), ..Self::default() };
         let mut stations: BTreeMap<u32, Station> = BTreeMap::new();
-        let mut other_ends = BTreeSet::new();
+        let (mut other_ends, mut all_ports) = (BTreeSet::new(), BTreeMap::new());
         for Link { index, name, bridge, namespace, peer, unfiltered } in links {
             if ours.contains(&index) && !unfiltered.is_empty() {
                 found.unfiltered.insert(index, unfiltered);
@@ -92,10 +93,19 @@ impl Stations {
             if is_ours && station.ports.is_empty() {
                 station.id = index;
             }
-            if is_ours { &mut station.ports } else { &mut station.other_ports }.push(name);
+            station.ports.extend(is_ours.then(|| name.clone()));
+            all_ports.extend(namespace.zip(peer).map(|end| (end, name)));
         }
         for (namespace, mut station) in stations.into_iter().filter(|(_, it)| !it.ports.is_empty()) {
             // It may have ended meanwhile.
+            let devices = hardware_addresses(&socket, namespace).unwrap_or_default();
+            station.ways = devices
+                .into_iter()
+                .filter_map(|(index, mac)| Some((all_ports.remove(&(namespace, index))?, mac)))
+                .collect();
+            if station.ways.is_empty() {
+                continue;
+            }
             let inside = addresses(&socket, Some(namespace)).unwrap_or_default();
             let others = inside
                 .iter()
@@ -151,6 +161,14 @@ fn link(body: &[u8], own: &[Subnet]) -> Option<Link> {
         namespace: field(37).and_then(|value| number(value, 0)),
         peer: field(5).and_then(|value| number(value, 0)),
         unfiltered: own.iter().map(|subnet| subnet.family()).filter(is_off).collect(),
+    })
+}
+
+/// Those of another namespace, each with its device.
+fn hardware_addresses(socket: &Socket, namespace: u32) -> io::Result<Vec<(u32, [u8; 6])>> {
+    let request = [&[0; 12], &attribute(46, &namespace.to_ne_bytes())[..]].concat();
+    ask(socket, LINKS, 0, &request, |body| {
+        Some((number(body, 4)?, answers::attribute(body, 16, 1)?.try_into().ok()?))
     })
 }
 

@@ -22,6 +22,8 @@ pub(crate) enum Field {
     Vni,
     /// The source of the Ethernet frame in it.
     InnerSourceMac,
+    SourceMac,
+    DestinationMac,
     /// The EtherType on the wire, which is that of the VLAN tag if there is one.
     FrameType,
     /// The address that an ARP packet claims.
@@ -98,6 +100,8 @@ impl Field {
             Self::TcpFlags => (Place::Packet(2, 13), 1, 0),
             Self::Vni => (Place::Packet(2, 8 + 4), 3, 4),
             Self::InnerSourceMac => (Place::Packet(2, 8 + 8 + 6), 6, 9),
+            Self::SourceMac => (Place::Packet(0, 6), 6, 9),
+            Self::DestinationMac => (Place::Packet(0, 0), 6, 9),
             Self::FrameType => (Place::Packet(0, 12), 2, 0),
             Self::ArpSender => (Place::Packet(1, 14), 4, 7),
             Self::PacketType => (Place::Meta(1), 2, 0),
