@@ -1,7 +1,6 @@
 //! `/v2/keys`: turns an HTTP request into a [`V2Request`], carries it out, and builds the HTTP response.
 
 use std::net::SocketAddr;
-use std::pin::pin;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -18,7 +17,7 @@ use super::watch::V2Watch;
 use crate::server::clients::admission::Admission;
 use crate::server::clients::api::ApiContext;
 use crate::server::clients::body::{RequestBody, ResponseBody};
-use crate::server::clients::memory::{Reservation, in_memory};
+use crate::server::clients::memory::{Reservation, holding_memory, in_memory};
 use crate::server::clients::permit::{Reach, is_file};
 use crate::server::clients::response::{cluster_id, json_type};
 use crate::server::clients::slots::ConnectionState;
@@ -143,8 +142,8 @@ async fn try_answer(
     }
 }
 
-/// The response to a completed write, which cannot be refused any more. It waits in turn for memory. From `by` on it does so only if
-/// `share`, the memory of its request, can be made to count the event too. Otherwise it leaves out the values.
+/// The response to a completed write, which cannot be refused any more. It waits in turn for memory, but only until `by`: its client would
+/// take the write for failed. Then `share`, the memory of its request, counts it. If that is short too, it leaves out the values.
 async fn event_body(
     api: &ApiContext,
     from: SocketAddr,
@@ -154,11 +153,14 @@ async fn event_body(
 ) -> Bytes {
     let (memory, size) = (api.admission.answers(from), v2::event_size(event));
     let now_ns = || api.handle.shared().leader_now_ns();
-    let mut whole = pin!(in_memory(&memory, size, || v2::event_body(event, now_ns())));
-    match within(|| time_until(by).max(LEAST_WAIT), &mut whole).await {
-        Ok(body) => body,
-        Err(_) if api.admission.forms(from).grow(&mut share, size) => whole.await,
-        Err(_) => v2::short_event_body(event, now_ns()).into(),
+    let make = || v2::event_body(event, now_ns());
+    if let Ok(body) = within(|| time_until(by).max(LEAST_WAIT), in_memory(&memory, size, make)).await {
+        return body;
+    }
+    let requests = api.admission.forms(from);
+    match requests.grow(&mut share, size).then(make).filter(|body| requests.grow(&mut share, body.len())) {
+        Some(body) => holding_memory(body, share),
+        None => v2::short_event_body(event, now_ns()).into(),
     }
 }
 

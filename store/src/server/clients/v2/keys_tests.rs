@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 
 use futures_util::FutureExt as _;
@@ -85,7 +85,7 @@ async fn a_form_of_unknown_length_keeps_only_the_memory_that_it_has_needed() {
 }
 
 #[tokio::test]
-async fn the_answer_to_a_write_waits_as_long_as_its_event_can_be_counted() {
+async fn the_answer_to_a_write_does_not_wait_long_for_those_who_read_nothing() {
     let (mut machine, value) = (testing::machine(), "v".repeat(100 << 10));
     let set = TreeOp::Set { path: "/1/a".to_owned(), dir: false, value, expires_ns: None, refresh: false };
     let event = machine.tree.apply(&set).unwrap().event;
@@ -98,8 +98,6 @@ async fn the_answer_to_a_write_waits_as_long_as_its_event_can_be_counted() {
     let (answers, forms) = (fill(api.admission.answers(FROM)), fill(api.admission.forms(FROM)));
     assert!(answer().await.starts_with(br#"{"action":"set","node":{"key":"/a","modifiedIndex":"#));
     drop(forms);
-    let mut waiting = pin!(answer());
-    assert!(within(|| 2 * LEAST_WAIT, &mut waiting).await.is_err());
+    assert!(answer().await.len() > 100 << 10);
     drop(answers);
-    assert!(waiting.await.len() > 100 << 10);
 }
