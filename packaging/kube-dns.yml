@@ -1,4 +1,4 @@
-# CoreDNS at 10.96.0.10, for the cluster that docs/kubernetes.md sets up by hand. kubeadm brings its own.
+# CoreDNS at 10.96.0.10, for the cluster that docs/guides/kubernetes.md sets up by hand. kubeadm brings its own.
 apiVersion: v1
 kind: ServiceAccount
 metadata: {name: coredns, namespace: kube-system}

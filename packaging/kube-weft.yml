@@ -1,4 +1,4 @@
-# overlayd on every node of a Kubernetes cluster, with the image of packaging/image. See docs/kubernetes.md.
+# overlayd on every node of a Kubernetes cluster, with the image of packaging/image. See docs/guides/kubernetes.md.
 #
 # For a cluster without a pod network. Set Network to the pods' range first. To replace flannel, use `cli kube install`, which keeps its
 # settings. That command and the chart in packaging/chart take their objects from this file.

@@ -66,7 +66,7 @@ jobs:
       - uses: actions/download-artifact@v4
         with:
           name: release
-      - run: gh release create "$GITHUB_REF_NAME" weft-*/* --draft --verify-tag --notes "Before you upgrade, read docs/upgrading.md."
+      - run: gh release create "$GITHUB_REF_NAME" weft-*/* --draft --verify-tag --notes "Before you upgrade, read docs/guides/upgrading.md."
         env:
           GH_REPO: ${{ github.repository }}
           GH_TOKEN: ${{ github.token }}

@@ -4,22 +4,22 @@ use std::ffi::OsString;
 
 /// No topic has the name of a command, whose help `cli help` prints too.
 const PAGES: [(&str, &str); 16] = [
-    ("application", include_str!("../../docs/application.md")),
+    ("application", include_str!("../../docs/start/application.md")),
     ("by-hand", include_str!("../../docs/install/manual.md")),
-    ("compose", include_str!("../../docs/compose.md")),
-    ("consistency", include_str!("../../docs/consistency.md")),
-    ("disk", include_str!("../../docs/disk.md")),
+    ("compose", include_str!("../../docs/guides/compose.md")),
+    ("consistency", include_str!("../../docs/troubleshooting/consistency.md")),
+    ("disk", include_str!("../../docs/troubleshooting/disk.md")),
     ("install", include_str!("../../docs/install/README.md")),
-    ("kubernetes", include_str!("../../docs/kubernetes.md")),
-    ("monitoring", include_str!("../../docs/monitoring.md")),
+    ("kubernetes", include_str!("../../docs/guides/kubernetes.md")),
+    ("monitoring", include_str!("../../docs/guides/monitoring.md")),
     ("moving", include_str!("../../docs/install/moving.md")),
-    ("names", include_str!("../../docs/names.md")),
-    ("overlayd", include_str!("../../docs/overlay.md")),
-    ("problems", include_str!("../../docs/problems.md")),
-    ("recovery", include_str!("../../docs/recovery.md")),
-    ("security", include_str!("../../docs/security.md")),
-    ("separation", include_str!("../../docs/separation.md")),
-    ("users", include_str!("../../docs/users.md")),
+    ("names", include_str!("../../docs/concepts/names.md")),
+    ("overlayd", include_str!("../../docs/guides/overlay.md")),
+    ("problems", include_str!("../../docs/troubleshooting/problems.md")),
+    ("recovery", include_str!("../../docs/guides/recovery.md")),
+    ("security", include_str!("../../docs/concepts/security.md")),
+    ("separation", include_str!("../../docs/guides/separation.md")),
+    ("users", include_str!("../../docs/guides/users.md")),
 ];
 
 /// The page that this command line asks for.

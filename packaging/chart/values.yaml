@@ -5,12 +5,12 @@ imagePullSecrets: []
 network: 10.244.0.0/16
 ipv6Network: ""
 
-# Backend of net-conf.json. See docs/overlay.md.
+# Backend of net-conf.json. See docs/guides/overlay.md.
 backend:
   Type: vxlan
   Datapath: rust
 
-# Whether overlayd enforces NetworkPolicies. See docs/separation.md.
+# Whether overlayd enforces NetworkPolicies. See docs/guides/separation.md.
 networkPolicy: false
 
 # More flags for overlayd, such as --iface=eth1.

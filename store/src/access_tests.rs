@@ -18,7 +18,7 @@ const ORDER: [(Who, &str); 9] = [
     (Who::RootOfBoth, "root of each API that has users"),
 ];
 
-/// The table of `docs/security.md`.
+/// The table of `docs/concepts/security.md`.
 fn shown() -> String {
     let mut table = "| who, once there are users | paths | calls of the v3 API |\n|---|---|---|\n".to_owned();
     for (who, words) in ORDER {
@@ -57,8 +57,8 @@ fn shown() -> String {
 
 #[test]
 fn the_manual_has_the_same_table() {
-    let manual = include_str!("../../docs/security.md");
-    assert!(manual.contains(&shown()), "docs/security.md must have this table:\n{}", shown());
+    let manual = include_str!("../../docs/concepts/security.md");
+    assert!(manual.contains(&shown()), "docs/concepts/security.md must have this table:\n{}", shown());
 }
 
 #[test]
@@ -68,8 +68,8 @@ fn the_manual_names_all_that_a_node_may_ask_for() {
     let (paths, calls) = (paths.collect::<Vec<_>>().join(", "), calls.collect::<Vec<_>>().join(", "));
     let row = format!("| ask for | reading {paths}; the calls {calls} |");
     assert!(
-        include_str!("../../docs/security.md").contains(&row),
-        "docs/security.md must have this row:\n{row}"
+        include_str!("../../docs/concepts/security.md").contains(&row),
+        "docs/concepts/security.md must have this row:\n{row}"
     );
 }
 

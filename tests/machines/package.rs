@@ -160,7 +160,7 @@ fn the_programs_explain_themselves_where_a_host_looks_for_it() -> Result<()> {
             echo \"${COMPREPLY[@]}\"'
         head -n 1 /usr/share/zsh/vendor-completions/_cli
         grep -q ping-mesh /usr/share/fish/vendor_completions.d/cli.fish";
-    root.run("test -s /usr/share/doc/weft/docs/recovery.md")?.ok()?;
+    root.run("test -s /usr/share/doc/weft/docs/guides/recovery.md")?.ok()?;
     let completed = root.run(completed)?;
     ensure!(completed.ok()?.starts_with("ping-mesh\n#compdef cli\n"), "{completed}");
     Ok(())
@@ -583,9 +583,9 @@ fn start_pod(machine: &Machine, subnet: &str, number: u8) -> Result<String> {
     Ok(call("DEL"))
 }
 
-/// The commands of docs/overlay.md.
+/// The commands of docs/guides/overlay.md.
 fn a_second_network_shares_the_port(machine: &Machine) -> Result<()> {
-    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/overlay.md");
+    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/guides/overlay.md");
     let page = std::fs::read_to_string(page)?;
     let commands =
         page.split("```sh\n").find(|block| block.contains("/etc/weft/blue.env")).context("the commands")?;

@@ -16,7 +16,7 @@ use weft_tests::{prepared, programs};
 const FOURTH: Ipv4Addr = Ipv4Addr::new(192, 168, 31, 67);
 const UP: &str = "cluster up --yes root@192.168.31.63 root@192.168.31.65 root@192.168.31.66";
 
-/// The users of docs/users.md in both APIs, and `shop`, who logs in with a password.
+/// The users of docs/guides/users.md in both APIs, and `shop`, who logs in with a password.
 const USERS: &str = "
     for user in root shop; do echo secret | cli user add $user; done
     for user in admin overlay; do cli user add $user --no-password; done
@@ -74,7 +74,7 @@ fn upgrade(machines: &[Machine], types: &impl Fn(&str) -> Result<Output>) -> Res
     start_traffic(machines)?;
     nothing_is_lost(machines, "before")?;
 
-    // `up` adds what a new cluster would have, as docs/upgrading.md tells.
+    // `up` adds what a new cluster would have, as docs/guides/upgrading.md tells.
     for command in ["upgrade", "up"] {
         let done = types(&format!("{WRITER}\n$new/cli cluster {command} --yes"))?;
         println!("{done}");

@@ -1,4 +1,4 @@
-//! The application of `docs/application.md` on three booted machines, with a load of requests and the events that it should survive.
+//! The application of `docs/start/application.md` on three booted machines, with a load of requests and the events that it should survive.
 //!
 //! | web1 | web2 | web3 |
 //! |---|---|---|
@@ -25,7 +25,7 @@ use crate::operator::{Operator, boot, boot_again, host_disks};
 use crate::wait::{LONG, PATIENCE, wait_for};
 use crate::{prepared, programs};
 
-const GUIDE: &str = include_str!("../../docs/application.md");
+const GUIDE: &str = include_str!("../../docs/start/application.md");
 /// Between two requests.
 const SPACING: Duration = Duration::from_millis(100);
 /// After this a request has failed.

@@ -3,7 +3,7 @@
 //!
 //! Indices, keys and errors must be equal as they are (both count from the same start). Replaced before the
 //! comparison are only what names the server or the moment: cluster and member ids, times of day, raft's own
-//! index and term. Debian's etcd is 3.4, and docs/etcd-v2.md describes 3.2; answers that changed in between are checked
+//! index and term. Debian's etcd is 3.4, and docs/reference/etcd-v2.md describes 3.2; answers that changed in between are checked
 //! in their own tests below.
 
 use std::fmt::Write as _;

@@ -13,7 +13,7 @@ use weft_tests::process::Process;
 use weft_tests::programs;
 use weft_tests::wait::PATIENCE;
 
-/// What etcd counts and this store does not have: the list in docs/store.md. A name that ends in `*` stands for all that begin so.
+/// What etcd counts and this store does not have: the list in docs/reference/store.md. A name that ends in `*` stands for all that begin so.
 const LEFT_OUT: &[&str] = &[
     "go_*",
     "promhttp_*",
@@ -160,9 +160,13 @@ fn every_name_of_etcds_is_there_but_for_a_short_list() -> Result<()> {
         let start = left.trim_end_matches('*');
         ensure!(theirs.iter().any(|found| found.starts_with(start)), "etcd shows no {left}");
     }
-    let manual = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/store.md"))?;
+    let manual =
+        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/store.md"))?;
     for left in LEFT_OUT {
-        ensure!(manual.contains(&format!("`{left}`")), "docs/store.md does not say that {left} is left out");
+        ensure!(
+            manual.contains(&format!("`{left}`")),
+            "docs/reference/store.md does not say that {left} is left out"
+        );
     }
     Ok(())
 }

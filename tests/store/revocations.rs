@@ -107,7 +107,7 @@ impl Stage {
         Ok(Client::new(Config { endpoints, tls, request_timeout: Some(PATIENCE), ..Config::default() })?)
     }
 
-    /// The revocation of a certificate's key, by the command of `docs/security.md`.
+    /// The revocation of a certificate's key, by the command of `docs/concepts/security.md`.
     fn key_of(&self, name: &str) -> Result<String> {
         let hash = format!(
             "openssl x509 -in {name}.pem -noout -pubkey | openssl pkey -pubin -outform DER | sha256sum"

@@ -321,7 +321,7 @@ fn write_until_links_are_renewed(cluster: &mut Cluster<'_>) -> Result<()> {
     })?
 }
 
-/// The order of steps is that of docs/pki.md: both CAs are trusted, then the certificates change, then the old CA goes.
+/// The order of steps is that of docs/reference/pki.md: both CAs are trusted, then the certificates change, then the old CA goes.
 #[test]
 #[ignore = "needs openssl: tests/run"]
 fn the_ca_of_a_live_cluster_changes_without_a_failed_request() -> Result<()> {

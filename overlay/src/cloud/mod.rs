@@ -1,4 +1,4 @@
-//! Keeps this host's route in a cloud's route table, for the backends `aws-vpc` and `gce`. `docs/clouds.md` describes them.
+//! Keeps this host's route in a cloud's route table, for the backends `aws-vpc` and `gce`. `docs/guides/clouds.md` describes them.
 //!
 //! The keeper works in rounds: it reads the routes, lets [`plan`] decide, and makes the changes. Nothing waits for it, so the
 //! host keeps working while the cloud's API is away.

@@ -232,10 +232,10 @@ fn the_password_is_not_in_the_log_line() {
 
 #[test]
 fn the_manual_names_every_flag() {
-    let manual = include_str!("../../../docs/overlay.md");
+    let manual = include_str!("../../../docs/guides/overlay.md");
     let supported = FLAGS.iter().map(|flag| flag.name).filter(|name| *name != "v");
     for name in supported.chain(REFUSED.iter().map(|(name, ..)| *name)) {
-        assert!(manual.contains(&format!("`{name}`")), "docs/overlay.md says nothing of -{name}");
+        assert!(manual.contains(&format!("`{name}`")), "docs/guides/overlay.md says nothing of -{name}");
     }
 }
 

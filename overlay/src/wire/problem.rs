@@ -1,4 +1,4 @@
-//! The kinds of problems that overlayd and `cli` report. The log, `cli health`, `cli ping-mesh`, `/metrics` and `docs/problems.md` all
+//! The kinds of problems that overlayd and `cli` report. The log, `cli health`, `cli ping-mesh`, `/metrics` and `docs/troubleshooting/problems.md` all
 //! take their codes from this table. A released code keeps its name and its meaning.
 
 use std::fmt;
@@ -145,8 +145,8 @@ mod tests {
         };
         let table: String = Code::ALL.iter().map(row).collect();
         assert!(
-            include_str!("../../../docs/problems.md").ends_with(&table),
-            "docs/problems.md must end with:\n{table}"
+            include_str!("../../../docs/troubleshooting/problems.md").ends_with(&table),
+            "docs/troubleshooting/problems.md must end with:\n{table}"
         );
     }
 

@@ -7,7 +7,7 @@ use tonic::Code;
 /// An error of a client, of either API.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ClientError {
-    /// The store answered with one of the v2 API's own errors (docs/etcd-v2.md, "Errors").
+    /// The store answered with one of the v2 API's own errors (docs/reference/etcd-v2.md, "Errors").
     ///
     /// Shown as etcd's clients show it: `100: Key not found (/nokey) [20]`.
     #[error("{code}: {message} ({cause}) [{index}]")]

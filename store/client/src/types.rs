@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 
-/// An answer about keys (docs/etcd-v2.md, "Answers").
+/// An answer about keys (docs/reference/etcd-v2.md, "Answers").
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Response {
     /// `get`, `set`, `create`, `update`, `delete`, `expire`, `compareAndSwap` or `compareAndDelete`.
@@ -41,7 +41,7 @@ pub struct Node {
     pub created_index: u64,
 }
 
-/// A member of the cluster (docs/etcd-v2.md, "Members").
+/// A member of the cluster (docs/reference/etcd-v2.md, "Members").
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Member {

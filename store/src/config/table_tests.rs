@@ -1,4 +1,4 @@
-//! `docs/store.md` has every working flag, with the default that the table has. Those without effect stand in `--help` only.
+//! `docs/reference/store.md` has every working flag, with the default that the table has. Those without effect stand in `--help` only.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{FLAGS, FlagRow, Support, WITHOUT_EFFECT};
 use crate::config::{Config, Invocation, Url};
 
-const MANUAL: &str = include_str!("../../../docs/store.md");
+const MANUAL: &str = include_str!("../../../docs/reference/store.md");
 
 /// Defaults that are made of other settings. The table has none for them.
 const MADE: [(&str, &str); 3] =
@@ -50,9 +50,9 @@ fn the_manual_has_every_flag_with_its_default() {
     let wrong: Vec<_> = once.difference(&wanted).collect();
     assert!(
         missing.is_empty() && wrong.is_empty(),
-        "the tables in docs/store.md differ from store/src/config/table.rs. Add {missing:?}, and remove {wrong:?}"
+        "the tables in docs/reference/store.md differ from store/src/config/table.rs. Add {missing:?}, and remove {wrong:?}"
     );
-    assert_eq!(documented.len(), once.len(), "docs/store.md has a flag twice");
+    assert_eq!(documented.len(), once.len(), "docs/reference/store.md has a flag twice");
 }
 
 #[test]

@@ -2,7 +2,7 @@
 //!
 //! Everything here is decided from values: events, the time, and what the applied state returns. There is no
 //! socket, clock, thread or randomness, so the same inputs give the same outputs, and the simulator
-//! (docs/simulation.md) can run whole clusters of replicas on virtual time. The shells are
+//! (docs/dev/simulation.md) can run whole clusters of replicas on virtual time. The shells are
 //! [`crate::server::threads::driver`] and [`crate::server::threads::apply`].
 //!
 //! | module | decides |

@@ -51,7 +51,7 @@ pub struct TreeError {
     pub index: u64,
 }
 
-/// The error codes that the tree itself gives (docs/etcd-v2.md, "Errors").
+/// The error codes that the tree itself gives (docs/reference/etcd-v2.md, "Errors").
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TreeErrorCode {
     /// 100: there is no such key.

@@ -1,4 +1,4 @@
-//! The errors of the v2 API, in etcd's format (docs/etcd-v2.md, "Errors"). The bodies of successful responses
+//! The errors of the v2 API, in etcd's format (docs/reference/etcd-v2.md, "Errors"). The bodies of successful responses
 //! are in [`super::v2_body`].
 
 use std::fmt::Write as _;

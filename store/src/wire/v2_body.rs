@@ -1,6 +1,6 @@
 //! The bodies of the v2 API's successful answers as JSON, with the seconds that a key has left.
 //!
-//! Field order, omissions and escapes are etcd's (docs/etcd-v2.md, "Answers").
+//! Field order, omissions and escapes are etcd's (docs/reference/etcd-v2.md, "Answers").
 
 use std::fmt::Write as _;
 

@@ -1,6 +1,6 @@
 //! Parses the query and form of a request to `/v2/keys` into a [`V2Request`], in etcd's order of checks.
 //!
-//! docs/etcd-v2.md has the rules, under "Parameters" and "Operations"; tests/store/compat.rs compares with etcd 3.4.
+//! docs/reference/etcd-v2.md has the rules, under "Parameters" and "Operations"; tests/store/compat.rs compares with etcd 3.4.
 
 use super::v2::{ApiError, full_path};
 use crate::flags::parse_bool;

@@ -15,7 +15,7 @@ fn op(method: Method, query: &str, form: &str) -> TreeOp {
     }
 }
 
-/// etcd's table of checks (docs/etcd-v2.md, "Order of checks"), in its order.
+/// etcd's table of checks (docs/reference/etcd-v2.md, "Order of checks"), in its order.
 #[test]
 fn failed_checks_return_etcds_code_and_cause() {
     use Method::{Delete, Get, Head, Post, Put};
@@ -64,7 +64,7 @@ fn a_key_that_is_too_deep_is_refused_before_it_is_replicated() {
     }
 }
 
-/// etcd's table of dispatch (docs/etcd-v2.md, "Operations").
+/// etcd's table of dispatch (docs/reference/etcd-v2.md, "Operations").
 #[test]
 fn requests_become_the_same_operations_as_in_etcd() {
     use Method::{Delete, Get, Post, Put};

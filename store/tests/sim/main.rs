@@ -1,6 +1,6 @@
 //! The deterministic simulation: whole clusters on virtual time, network and disks, all from one seed.
 //!
-//! docs/simulation.md says what is simulated, what may go wrong, what is checked and how to run it.
+//! docs/dev/simulation.md says what is simulated, what may go wrong, what is checked and how to run it.
 
 #![allow(clippy::print_stdout, reason = "seeds and what they met are for people")]
 

@@ -1,5 +1,5 @@
 //! The shortcut through the host: BPF programs observe what the host does with a flow's packet, and for a second do the same
-//! to its next packets. `docs/shortcut.md` describes it for users.
+//! to its next packets. `docs/concepts/shortcut.md` describes it for users.
 //!
 //! | file | holds |
 //! |---|---|
