@@ -1,14 +1,17 @@
 //! `cli health` and `cli ping-mesh` with a kubeconfig alone, against a real API server. overlayd has the rights of flannel's stock manifest.
 
+use std::fs;
 use std::net::Ipv4Addr;
+use std::path::Path;
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 use weft_tests::command::{self, Output};
 use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::kube::ApiServer;
-use weft_tests::programs;
+use weft_tests::process::Process;
 use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::{prepared, programs};
 
 const NET_CONF: &str = r#"{"Network": "10.244.0.0/16", "Backend": {"Type": "vxlan"}}"#;
 const PODS: &str = "/api/v1/namespaces/kube-flannel/pods";
@@ -96,4 +99,55 @@ fn cli_examines_the_nodes_through_the_api_server() -> Result<()> {
     api.request("PATCH", &format!("{PODS}/web/status"), &json!({"status": {"phase": "Running"}}))?;
     says("health", 1, &["2 Nodes, no problems", "hosts: 1 of 2 report", "node-b: unseen: it runs flanneld"])?;
     Ok(())
+}
+
+/// An OpenID provider that takes each refresh token once, and hands out the token in the file `$1`.
+const PROVIDER: &str = r#"import http.server, json, sys, urllib.parse
+class Provider(http.server.BaseHTTPRequestHandler):
+    valid = "first"
+    def answer(self, status, body):
+        self.send_response(status); self.send_header("Content-Type", "application/json"); self.end_headers()
+        self.wfile.write(json.dumps(body).encode())
+    def do_GET(self):
+        self.answer(200, {"token_endpoint": "http://127.0.0.1:5556/token"})
+    def do_POST(self):
+        form = urllib.parse.parse_qs(self.rfile.read(int(self.headers["Content-Length"])).decode())
+        if form["refresh_token"] != [Provider.valid]:
+            return self.answer(400, {"error": "invalid_grant"})
+        Provider.valid += "+"
+        self.answer(200, {"access_token": "a", "refresh_token": Provider.valid, "id_token": open(sys.argv[1]).read()})
+server = http.server.HTTPServer(("127.0.0.1", 5556), Provider)
+print("ready", flush=True)
+server.serve_forever()"#;
+
+#[test]
+fn the_expired_token_of_an_auth_provider_is_renewed_and_stays_good_for_kubectl() -> Result<()> {
+    /// With the claim `{"exp":1000}`.
+    const EXPIRED: &str = "e30.eyJleHAiOjEwMDB9.x";
+    let fabric = Fabric::new(&HOSTS[..1])?;
+    let api = ApiServer::new(&fabric)?;
+    let mut python = fabric.outside.command("python3")?;
+    python.args(["-c", PROVIDER]).arg(api.file("account/token"));
+    let mut provider = Process::spawn("provider", python, &api.file("provider.log"))?;
+    provider.wait_for_log("ready", PATIENCE)?;
+    let (file, with_kubectl) = (api.admin_kubeconfig()?, prepared::directory("kubernetes")?.join("bin"));
+    let mut config: Value = serde_json::from_slice(&fs::read(&file)?)?;
+    let settings = json!({"idp-issuer-url": "http://127.0.0.1:5556", "client-id": "c", "id-token": EXPIRED, "refresh-token": "first"});
+    config["users"][0]["user"] = json!({"auth-provider": {"name": "oidc", "config": settings}});
+    fs::write(&file, config.to_string())?;
+    let says = |path: &Path, text: &str| {
+        let mut cli = fabric.outside.command(programs::ours("cli")?)?;
+        cli.args(["health", "--kubeconfig"]).arg(&file).env("PATH", path).env("HOME", api.file(""));
+        let out = command::run(&mut cli)?;
+        ensure!(out.to_string().contains(text), "no `{text}` in {out}");
+        Ok(())
+    };
+    // Only a known user is refused with 403, and by its name.
+    let known = "system:serviceaccount:kube-flannel:flannel";
+    says(Path::new("/nowhere"), "put kubectl on the PATH")?;
+    says(&with_kubectl, known)?;
+    ensure!(fs::read_to_string(&file)?.contains("first+"), "the new refresh token is not saved");
+    says(Path::new("/nowhere"), known)?;
+    fs::write(&file, config.to_string())?;
+    says(&with_kubectl, "log in at the provider again")
 }

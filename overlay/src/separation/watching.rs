@@ -1,15 +1,12 @@
 //! Follows the NetworkPolicies, and while there are any, all pods and namespaces. What is known stays while the API server is away.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use tokio::sync::{Mutex, watch};
-use tokio::time::{Instant, sleep_until, timeout};
 
 use super::objects::{Kept, Namespace, NetworkPolicy, WholePod};
 use super::policies::{Cluster, Listed};
-use crate::leases::kube::{ApiError, Client, WatchEvent};
-use crate::leases::source::kube::peers::{RELIST_S, SILENCE, SPACING};
+use crate::leases::kube::{ApiError, Change, Changes, Client, WatchEvent};
 use crate::leases::source::kube::retry::Retry;
 
 #[derive(Debug, Default)]
@@ -45,7 +42,6 @@ impl Watched {
         }
     }
 
-    /// Lists and watches as [`crate::leases::source::kube::peers`] does with the Nodes.
     async fn follow_kind<T: Kept>(&self, client: &Client, place: Place<T>) {
         let mut retry = Retry::default();
         loop {
@@ -72,32 +68,27 @@ impl Watched {
             let (key, value) = object.split();
             all.extend(value.map(|value| (key, value)));
         };
-        let mut version = client.list(keep).await?;
+        let version = client.list(keep).await?;
         *place(&mut *self.cluster.lock().await) = Some(all);
         self.changes.send_replace(());
-        let relist = Instant::now() + Duration::from_secs(rand::random_range(RELIST_S));
-        while Instant::now() < relist {
-            let (mut watch, opened) = (client.watch::<T>(&version, None).await?, Instant::now());
-            retry.succeeded();
-            loop {
-                let (key, value) = match timeout(SILENCE, watch.next()).await {
-                    Err(_) => return Ok(()),
-                    Ok(Ok(None) | Err(ApiError::Unreachable { .. })) => break,
-                    Ok(Err(error)) => return Err(error),
-                    Ok(Ok(Some(WatchEvent::Bookmark))) => continue,
-                    Ok(Ok(Some(WatchEvent::Put(object)))) => object.split(),
-                    Ok(Ok(Some(WatchEvent::Deleted(object)))) => (object.split().0, None),
-                };
-                let mut cluster = self.cluster.lock().await;
-                let all = place(&mut cluster).get_or_insert_default();
-                if all.get(&key) != value.as_ref() {
-                    all.remove(&key);
-                    all.extend(value.map(|value| (key, value)));
-                    self.changes.send_replace(());
+        let mut changes = Changes::<T>::after(client, version);
+        while let Some(change) = changes.next().await? {
+            let (key, value) = match change {
+                Change::Opened => {
+                    retry.succeeded();
+                    continue;
                 }
+                Change::Broken(_) | Change::Event(WatchEvent::Bookmark) => continue,
+                Change::Event(WatchEvent::Put(object)) => object.split(),
+                Change::Event(WatchEvent::Deleted(object)) => (object.split().0, None),
+            };
+            let mut cluster = self.cluster.lock().await;
+            let all = place(&mut cluster).get_or_insert_default();
+            if all.get(&key) != value.as_ref() {
+                all.remove(&key);
+                all.extend(value.map(|value| (key, value)));
+                self.changes.send_replace(());
             }
-            watch.version().clone_into(&mut version);
-            sleep_until(opened + SPACING).await;
         }
         Ok(())
     }

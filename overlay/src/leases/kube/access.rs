@@ -7,7 +7,7 @@ use flags::url::{self, HostPort};
 use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 
 use super::kubeconfig::Kubeconfig;
-use super::login::Program;
+use super::login::Renewal;
 
 /// Where the kubelet puts a pod's token and the cluster's CA.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
@@ -103,8 +103,8 @@ pub struct Access {
     pub(super) server_name: Option<String>,
     pub(super) is_unverified: bool,
     pub(super) login: Login,
-    /// What gives the login, if the kubeconfig has none.
-    pub(super) program: Option<Program>,
+    /// What gives the login, if the kubeconfig has none that lasts.
+    pub(super) renewal: Option<Renewal>,
     /// The headers that ask to act as another user.
     pub(super) acting_as: Vec<(&'static str, String)>,
 }
@@ -139,6 +139,9 @@ impl Access {
             }
             config.access(context.as_deref(), url.as_deref()).map_err(|why| wrong(files, why))?
         };
+        if let Some(Renewal::Provider(way)) = &mut access.renewal {
+            way.clone_from(search);
+        }
         access.proxy = access.proxy.or_else(|| proxy_for(&access.server, &|name| std::env::var(name).ok()));
         Ok(access)
     }
@@ -154,8 +157,8 @@ impl Access {
     }
 
     pub(super) fn at(server: Server) -> Self {
-        let (proxy, ca, server_name, is_unverified, login, program, acting_as) = Default::default();
-        Self { server, proxy, ca, server_name, is_unverified, login, program, acting_as }
+        let (proxy, ca, server_name, is_unverified, login, renewal, acting_as) = Default::default();
+        Self { server, proxy, ca, server_name, is_unverified, login, renewal, acting_as }
     }
 
     fn without_kubeconfig(url: Option<&str>, in_cluster: Option<&str>) -> Result<Self, AccessError> {

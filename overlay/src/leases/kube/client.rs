@@ -97,11 +97,11 @@ impl Client {
     }
 
     async fn login(&self) -> Result<Login, AccessError> {
-        let Some(program) = &self.access.program else { return Ok(self.access.login.clone()) };
+        let Some(renewal) = &self.access.renewal else { return Ok(self.access.login.clone()) };
         let mut last = self.granted.lock().await;
         let granted = match last.take().filter(Granted::is_valid) {
             Some(granted) => granted,
-            None => program.run().await?,
+            None => renewal.run().await?,
         };
         Ok(last.insert(granted).login.clone())
     }

@@ -10,8 +10,8 @@ use serde_json::{Map, Value};
 use yaml_rust2::parser::{Event, Parser};
 use yaml_rust2::{ScanError, Yaml, YamlLoader};
 
-use super::access::{Access, Credential, Login, Server};
-use super::login::Program;
+use super::access::{Access, Credential, Login, Search, Server};
+use super::login::{Program, Renewal};
 
 /// How deep a document may nest. The YAML loader recurses.
 const DEPTH: usize = 32;
@@ -56,7 +56,10 @@ impl Kubeconfig {
         // As kubectl, which sends none in the clear.
         if access.server.is_tls {
             if login == Login::default() && user["exec"].is_object() {
-                access.program = Some(Program::read(&user["exec"], directory, told_of(cluster))?);
+                access.renewal =
+                    Some(Renewal::Program(Program::read(&user["exec"], directory, told_of(cluster))?));
+            } else if is_renewable(user) {
+                access.renewal = Some(Renewal::Provider(Search::default()));
             }
             access.login = login;
         }
@@ -93,10 +96,19 @@ fn login(user: &Value, directory: &Path) -> Result<Login, String> {
     let inline = inline.map(|token| Credential::Inline("token".to_owned(), token.into()));
     let token = string(user, "tokenFile").map(|file| Credential::File(directory.join(file))).or(inline);
     let login = Login { identity, token };
-    if login == Login::default() && (provider.is_object() || string(user, "username").is_some()) {
+    if login == Login::default()
+        && !is_renewable(user)
+        && (provider.is_object() || string(user, "username").is_some())
+    {
         return Err("its user has a password or an auth-provider, and no token: give a token, a client-certificate or exec".to_owned());
     }
     Ok(login)
+}
+
+/// Whether the user's only token is that of an `auth-provider`, which can give a new one.
+fn is_renewable(user: &Value) -> bool {
+    string(&user["auth-provider"]["config"], "refresh-token").is_some()
+        && string(user, "token").or(string(user, "tokenFile")).is_none()
 }
 
 /// What a login program may ask to know of the cluster.

@@ -1,4 +1,5 @@
 //! Runs the program that a kubeconfig names with `exec`, which prints a token or a certificate. Clouds and single sign-on log in so.
+//! Older kubeconfigs have an `auth-provider`, whose token kubectl renews.
 
 #![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
 
@@ -6,15 +7,34 @@ use std::fmt;
 use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
+use base64::Engine as _;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use serde_json::{Value, json};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use tokio::process::Command;
 
-use super::access::{AccessError, Credential, Login};
+use super::access::{Access, AccessError, Credential, Login, Search};
 use super::kubeconfig::string;
+
+/// What gives a login that expires.
+#[derive(Debug, Clone)]
+pub(super) enum Renewal {
+    Program(Program),
+    /// With the way to the kubeconfig.
+    Provider(Search),
+}
+
+impl Renewal {
+    pub(super) async fn run(&self) -> Result<Granted, AccessError> {
+        match self {
+            Self::Program(program) => program.run().await,
+            Self::Provider(search) => of_provider(search).await,
+        }
+    }
+}
 
 #[derive(Clone)]
 pub(super) struct Program {
@@ -53,7 +73,7 @@ impl Program {
     }
 
     /// It may talk to the user, through standard input and standard error.
-    pub(super) async fn run(&self) -> Result<Granted, AccessError> {
+    async fn run(&self) -> Result<Granted, AccessError> {
         let exec = &self.exec;
         let wrong = |why: &dyn fmt::Display| AccessError(format!("{self:?}: {why}"));
         let is_interactive = exec["interactiveMode"] != "Never" && io::stdin().is_terminal();
@@ -83,6 +103,41 @@ impl Program {
     }
 }
 
+/// The login of a user with an `auth-provider`. Once its token has expired, kubectl renews it: most providers take a refresh token only once,
+/// so the new one must go into the kubeconfig, under kubectl's lock.
+async fn of_provider(search: &Search) -> Result<Granted, AccessError> {
+    let read = || Access::find(search).map(|it| Granted { until: expiry(&it.login), login: it.login });
+    let before = read()?;
+    if before.is_valid() {
+        return Ok(before);
+    }
+    let wrong = |why: &dyn fmt::Display| {
+        AccessError(format!(
+            "the token of the kubeconfig's auth-provider has expired, and kubectl cannot renew it: {why}"
+        ))
+    };
+    let mut kubectl = Command::new("kubectl");
+    kubectl.args(["get", "--raw=/version", "--request-timeout=30s"]);
+    kubectl.args(search.context.iter().map(|context| format!("--context={context}")));
+    kubectl.args(search.url.iter().map(|url| format!("--server={url}")));
+    kubectl.env("KUBECONFIG", std::env::join_paths(&search.files).map_err(|error| wrong(&error))?);
+    let ended = kubectl.stdin(Stdio::null()).stdout(Stdio::null()).kill_on_drop(true).status().await;
+    ended.map_err(|error| wrong(&format_args!("{error}; put kubectl on the PATH")))?;
+    // The request itself may have failed for another reason, which ours will show.
+    let after = read()?;
+    if after.login == before.login { Err(wrong(&"log in at the provider again")) } else { Ok(after) }
+}
+
+/// When kubectl takes a JSON Web Token for expired. `None` for any other token.
+fn expiry(login: &Login) -> Option<SystemTime> {
+    const MARGIN_S: u64 = 10;
+    let Some(token) = &login.token else { return Some(SystemTime::UNIX_EPOCH) };
+    let claims =
+        BASE64_URL_SAFE_NO_PAD.decode(token.read().ok()?.split(|byte| *byte == b'.').nth(1)?).ok()?;
+    let seconds = serde_json::from_slice::<Value>(&claims).ok()?["exp"].as_u64()?;
+    SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds.saturating_sub(MARGIN_S)))
+}
+
 fn granted(printed: &[u8]) -> Option<Granted> {
     let status = &serde_json::from_slice::<Value>(printed).ok()?["status"];
     let field =
@@ -100,7 +155,7 @@ mod tests {
     use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
     use tokio::net::TcpListener;
 
-    use super::super::access::{Access, Server};
+    use super::super::access::Server;
     use super::super::client::Client;
     use super::*;
 
@@ -111,8 +166,8 @@ mod tests {
         let script = r#"printf x >>"$0"; read -r runs <"$0"; printf '{"status": {"token": "%s", "expirationTimestamp": "%s"}}' $runs $1"#;
         let exec = json!({"command": "sh", "args": ["-c", script, folder.path().join("runs"), until], "interactiveMode": "Never"});
         let server = Server::parse(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
-        let program = Program::read(&exec, folder.path(), Value::Null).ok();
-        let client = Client::new(Access { program, ..Access::at(server) }).unwrap();
+        let renewal = Program::read(&exec, folder.path(), Value::Null).ok().map(Renewal::Program);
+        let client = Client::new(Access { renewal, ..Access::at(server) }).unwrap();
         let mut tokens = Vec::new();
         for status in statuses {
             let serve = async {

@@ -6,19 +6,21 @@
 //! |---|---|
 //! | `access` | where the API server is and how to log in, from a kubeconfig or a pod's service account |
 //! | `kubeconfig` | reads and merges kubeconfig files |
-//! | `login` | runs a kubeconfig's `exec` program |
+//! | `login` | runs a kubeconfig's `exec` program, or has kubectl renew a token |
 //! | `connection` | one HTTP request, with TLS |
 //! | `client` | get, list, watch and patch |
+//! | `changes` | one watch after the other |
 //! | `node` | what is read of a Node and of a watch's lines |
 //! | [`annotations`] | a lease as flanneld's annotations |
 //! | `network` | `net-conf.json` |
 //! | [`table`] | which changes of Nodes are changes of leases |
 //! | [`own_node`] | what this host's Node needs |
 //!
-//! Only `login`, `connection` and `client` do I/O, and `access` reads files.
+//! Only `login`, `connection`, `client` and `changes` do I/O, and `access` reads files.
 
 mod access;
 pub(crate) mod annotations;
+mod changes;
 mod client;
 mod connection;
 mod kubeconfig;
@@ -30,7 +32,7 @@ pub(super) mod table;
 
 pub use self::access::{Access, AccessError, Search};
 pub use self::annotations::Families;
-pub(crate) use self::client::Watch;
+pub(crate) use self::changes::{Change, Changes};
 pub use self::client::{ApiError, Client, escape};
 pub use self::kubeconfig::documents;
 pub use self::network::network_config;

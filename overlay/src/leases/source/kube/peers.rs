@@ -1,39 +1,21 @@
 //! Follows all Nodes: lists them, watches from there, and lists again whenever a change may have been missed.
 //!
-//! | what happens to the watch | next step |
-//! |---|---|
-//! | the server ends it | watch on from the last version |
-//! | its connection breaks, or answers no ping | not ready; watch on from the last version |
-//! | that version is too old (410) | list again |
-//! | not even a bookmark comes, as after a restore of the cluster's store | list again |
-//! | it cannot be opened, or brings another error | not ready; list again after a pause |
-//!
 //! The routes stay as they are until a list is complete.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep_until, timeout};
 use tracing::debug;
 
 use super::Cluster;
 use super::retry::Retry;
 use crate::leases::kube::table::NodeTable;
-use crate::leases::kube::{ApiError, Node, Watch, WatchEvent};
+use crate::leases::kube::{ApiError, Change, Changes, Node, WatchEvent};
 use crate::leases::registry::Update;
 use crate::problem::log_info;
 use crate::problem::stats;
 use crate::types::Subnet;
-
-/// How long a watch may be silent. Bookmarks come about once a minute.
-pub(crate) const SILENCE: Duration = Duration::from_secs(150);
-/// All Nodes are listed again after a random number of seconds in this range, because a restored store may have passed our
-/// resource version unnoticed.
-pub(crate) const RELIST_S: std::ops::Range<u64> = 1800..3600;
-/// The least time from one watch to the next, whatever the server does.
-pub(crate) const SPACING: Duration = Duration::from_secs(1);
 
 /// All Nodes, as of a version.
 pub(super) struct Listed {
@@ -93,53 +75,39 @@ impl Cluster {
         updates: &mpsc::Sender<Update>,
         retry: &mut Retry,
     ) -> Result<(), ApiError> {
-        let relist = Instant::now() + Duration::from_secs(rand::random_range(RELIST_S));
-        while Instant::now() < relist {
-            let mut watch = self.client.watch(&listed.version, None).await?;
-            let opened = Instant::now();
-            self.set_watching(true);
-            if retry.succeeded() {
-                log_info("the Kubernetes API reports changes of Nodes again");
-            }
-            match self.forward(&mut watch, &mut listed.table, updates).await {
-                Ok(End::Silent) => return Ok(()),
-                Ok(End::Closed) => {}
-                Err(error @ ApiError::Unreachable { .. }) => {
+        let mut changes = Changes::after(&self.client, listed.version);
+        while let Some(change) = changes.next().await? {
+            match change {
+                Change::Opened => {
+                    self.set_watching(true);
+                    if retry.succeeded() {
+                        log_info("the Kubernetes API reports changes of Nodes again");
+                    }
+                }
+                Change::Event(event) => self.forward(event, &mut listed.table, updates).await,
+                Change::Broken(error) => {
                     debug!("the watch of the Nodes has broken: {error}");
                     self.set_watching(false);
                 }
-                Err(error) => return Err(error),
             }
-            watch.version().clone_into(&mut listed.version);
-            sleep_until(opened + SPACING).await;
         }
         Ok(())
     }
 
-    /// Passes on the events of one watch.
-    async fn forward(
-        &self,
-        watch: &mut Watch,
-        table: &mut NodeTable,
-        updates: &mpsc::Sender<Update>,
-    ) -> Result<End, ApiError> {
-        loop {
-            let Ok(event) = timeout(SILENCE, watch.next()).await else { return Ok(End::Silent) };
-            let Some(event) = event? else { return Ok(End::Closed) };
-            stats::heard();
-            let (changes, node, is_there) = match event {
-                WatchEvent::Put(node) => (table.put(&node), node, true),
-                WatchEvent::Deleted(node) => (table.remove(&node.name), node, false),
-                WatchEvent::Bookmark => continue,
-            };
-            self.notice(&node);
-            if node.name == self.own.name {
-                self.node.send_replace(is_there.then_some(node));
-            }
-            for change in changes {
-                // `follow` notices that the receiver is gone.
-                let _ = updates.send(Update::One(change, 0)).await;
-            }
+    async fn forward(&self, event: WatchEvent, table: &mut NodeTable, updates: &mpsc::Sender<Update>) {
+        stats::heard();
+        let (changes, node, is_there) = match event {
+            WatchEvent::Put(node) => (table.put(&node), node, true),
+            WatchEvent::Deleted(node) => (table.remove(&node.name), node, false),
+            WatchEvent::Bookmark => return,
+        };
+        self.notice(&node);
+        if node.name == self.own.name {
+            self.node.send_replace(is_there.then_some(node));
+        }
+        for change in changes {
+            // `follow` notices that the receiver is gone.
+            let _ = updates.send(Update::One(change, 0)).await;
         }
     }
 
@@ -163,10 +131,4 @@ impl Cluster {
             std::mem::replace(&mut status.is_watching, is_watching) != is_watching
         });
     }
-}
-
-/// How a watch has ended without an error.
-enum End {
-    Closed,
-    Silent,
 }
