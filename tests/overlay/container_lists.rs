@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use overlay::api::containers::Container;
 use overlay::testing::containers::{Follower, NoList};
 use tempfile::TempDir;
 use weft_tests::command;
@@ -83,6 +84,10 @@ impl Host {
                 words.extend(container.is_withdrawn.then(|| "withdrawn".to_owned()));
                 words.extend(container.addresses().map(|address| address.to_string()));
             }
+            let name = |it: &Container| it.own_name().map(|name| name.to_string()).unwrap_or_default();
+            words.extend(
+                list.guests().into_iter().map(|(owner, guest)| format!("{} in {}", name(guest), name(owner))),
+            );
             words.sort();
             ensure!(words.join(", ") == wanted, "it has {words:?}, not {wanted}");
             Ok(())
@@ -101,6 +106,9 @@ impl Host {
         self.has("10.1.2.7, 10.1.2.8, kv, my_db, web")?;
         self.run("$client rename My_DB cache; $client kill web")?;
         self.has("10.1.2.7, cache, kv")?;
+        self.run("$client run -d --name side --network container:cache box /bin/sleep 600")?;
+        self.has("10.1.2.7, cache, kv, side, side in cache")?;
+        self.run("$client kill side; $client rm side")?;
         // As its first process, `sleep` ignores the signal.
         self.run("$client start web")?;
         self.has("10.1.2.7, 10.1.2.8, cache, kv, web")?;
@@ -114,7 +122,7 @@ impl Host {
 impl Drop for Host {
     /// Their control groups would outlive them.
     fn drop(&mut self) {
-        self.run("$client kill cache web || :; $client rm -f cache web").ok();
+        self.run("$client kill side cache web || :; $client rm -f side cache web").ok();
     }
 }
 

@@ -124,6 +124,16 @@ impl<'f> Scene<'f> {
         Ok(self.lists[host].as_mut().context("no writer")?.write(&List::new(containers, Vec::new()))?)
     }
 
+    /// Lists only the first container of `A`, as a pod whose member has this label.
+    fn list_as_pod(&mut self, label: &str) -> Result<()> {
+        let networks = json!([{"name": "weft", "addresses": addresses(self.db()).collect::<Vec<_>>()}]);
+        let pod = serde_json::from_value(json!([
+            {"id": "1", "name": "pod-infra", "runtime": "podman", "networks": networks},
+            {"id": "2", "name": "member", "runtime": "podman", "network_of": "1", "allow": label},
+        ]))?;
+        Ok(self.lists[A].as_mut().context("no writer")?.write(&List::new(pod, Vec::new()))?)
+    }
+
     fn db(&self) -> &Container {
         &self.boxes[A][0]
     }
@@ -278,6 +288,14 @@ fn a_label_is_not_got_around_and_outlasts_what_fails() -> Result<()> {
     scene.overlay.store.start()?;
     scene.says("reach shop-db-0 shop-db-0:1", 0, "allowed")?;
     flow.is_whole_since(before)?;
+
+    scene.list_as_pod("blog")?;
+    reaches(&scene.clients(B)[0].ns, scene.db(), 5432, false)?;
+    scene.says(
+        &format!("reach member {db}:1"),
+        1,
+        "recreate member with the label weft.allow=\"blog, member:1\"",
+    )?;
 
     scene.list(A, Some("shop blog"))?;
     scene.says("health --strict", 1, "[label-unreadable]")?;

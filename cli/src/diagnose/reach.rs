@@ -8,7 +8,7 @@ use std::{
     net::IpAddr,
 };
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use clap::Args;
 use overlay::{
     api::wire::mesh::reach::{Decision, Flow, Inquiry, Port, Question, Reply, Side},
@@ -28,6 +28,9 @@ use crate::{
     },
     connect::StoreArgs,
 };
+
+/// The replies about so many connections fit into the annotations of a Node.
+const ASKED_AT_ONCE: usize = 200;
 
 /// Says whether a container or pod may connect to another, and why
 #[derive(Debug, Args)]
@@ -61,10 +64,10 @@ pub(crate) struct ReachArgs {
     kube: KubeArgs,
 }
 
-fn destination(text: &str) -> Result<(String, Port), String> {
-    let (name, port) = text.rsplit_once(':').ok_or("add a port, as in db:5432")?;
+fn destination(text: &str) -> Result<(String, Port)> {
+    let (name, port) = text.rsplit_once(':').context("add a port, as in db:5432")?;
     let name = name.trim_start_matches('[').trim_end_matches([']', '.']).to_ascii_lowercase();
-    Ok((name, port.parse().map_err(|error| format!("{error}"))?))
+    Ok((name, port.parse()?))
 }
 
 /// One end of a connection.
@@ -159,16 +162,17 @@ async fn explain(
     out: &mut dyn Write,
 ) -> Result<Exit> {
     let (resolved, cases) = hosts.cases(from, to, *port).await?;
-    let flows = cases
-        .iter()
-        .map(|it| Flow { client: it.from.address, server: it.to.address, port: it.port })
-        .collect();
-    let asked: BTreeSet<Subnet> =
-        cases.iter().flat_map(|it| [it.from.subnet, it.to.subnet]).flatten().collect();
-    let inquiry = Inquiry::new(asked.iter().copied().collect(), Question::Judge(flows));
-    let replies = if asked.is_empty() { Replies::new() } else { hosts.ask(&inquiry, &asked).await? };
-    let judged: Vec<Judged> =
-        cases.into_iter().enumerate().map(|(place, case)| judge(case, place, &replies)).collect();
+    let (mut cases, mut judged) = (cases.into_iter().peekable(), Vec::new());
+    while cases.peek().is_some() {
+        let cases = Vec::from_iter(cases.by_ref().take(ASKED_AT_ONCE));
+        let flows =
+            cases.iter().map(|it| Flow { client: it.from.address, server: it.to.address, port: it.port });
+        let asked: BTreeSet<Subnet> =
+            cases.iter().flat_map(|it| [it.from.subnet, it.to.subnet]).flatten().collect();
+        let inquiry = Inquiry::new(asked.iter().copied().collect(), Question::Judge(flows.collect()));
+        let replies = if asked.is_empty() { Replies::new() } else { hosts.ask(&inquiry, &asked).await? };
+        judged.extend(cases.into_iter().enumerate().map(|(place, case)| judge(case, place, &replies)));
+    }
     let is_allowed = !judged.is_empty() && judged.iter().all(|it| it.status == Status::Allowed);
     if is_json {
         print_json(

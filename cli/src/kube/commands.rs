@@ -200,15 +200,18 @@ impl Session<'_> {
 
     async fn tell_of_policies(&self, is_enforced: bool) {
         let name = |policy: &Value| Some(full_name(policy));
-        let all =
-            self.api.list("/apis/networking.k8s.io/v1/networkpolicies", &[], name).await.unwrap_or_default();
-        if !all.is_empty() {
-            let effect = if is_enforced {
-                "overlayd enforces them"
-            } else {
-                "overlayd enforces them only with --network-policy"
-            };
-            self.tell(&format!("  NetworkPolicies {}: {effect}", several(all.iter().map(String::as_str))));
+        let effect = if is_enforced {
+            "overlayd will be told to enforce them"
+        } else {
+            "overlayd enforces them only with --network-policy"
+        };
+        match self.api.list("/apis/networking.k8s.io/v1/networkpolicies", &[], name).await {
+            Ok(all) if all.is_empty() => {}
+            Ok(all) => {
+                self.tell(&format!("  NetworkPolicies {}: {effect}", several(all.iter().map(String::as_str))))
+            }
+            Err(error) => self
+                .tell(&format!("  NetworkPolicies cannot be listed ({error}). If there are any, {effect}")),
         }
     }
 

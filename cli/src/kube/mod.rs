@@ -36,7 +36,7 @@ use crate::{
         exit::Exit,
         output::{OutputFormat, say, with_causes},
     },
-    diagnose::kube::{Api, text},
+    diagnose::kube::{Api, items, text},
 };
 
 /// How long one request may take.
@@ -172,11 +172,6 @@ pub(crate) async fn run(args: &KubeCommandArgs) -> Result<u8> {
             Ok(Exit::Unchanged.code())
         }
     }
-}
-
-/// A list of an object; empty if there is none.
-fn items(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
 }
 
 fn name(object: &Value) -> &str {

@@ -61,6 +61,7 @@ impl Host {
         }
         let running = self.containers.iter().filter(|(_, runs)| **runs).map(|(service, _)| Container {
             asks_overlayd: number != 3,
+            network_of: None,
             id: Text::lossy(&format!("{}{}{number}", service.0, service.1)),
             ..replica(service.0, service.1, 1, &self.address(number, *service))
         });

@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::names::HostContainers;
-use crate::names::containers::{Container, Text};
+use crate::names::containers::{Container, List, Text};
 use crate::types::Subnet;
 
 /// How long a container outlasts a complete list that lacks it. A long list comes in several parts.
@@ -22,6 +22,9 @@ const HEARD_MS: u64 = 1000;
 pub(super) struct Entry {
     /// With only its addresses in the overlay.
     pub container: Container,
+    /// The containers that use its network, as the members of a pod do.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub guests: Vec<Container>,
     pub is_listed: bool,
     /// Its [station](crate::host::kernel::stations::Station), on this host.
     station: Option<u32>,
@@ -31,6 +34,17 @@ pub(super) struct Entry {
     /// The moment at which its addresses were found to have left that station.
     #[serde(skip)]
     pub doubted: Option<Moment>,
+}
+
+impl Entry {
+    /// All containers that have its addresses.
+    pub(super) fn containers(&self) -> impl Iterator<Item = &Container> {
+        std::iter::once(&self.container).chain(&self.guests)
+    }
+
+    pub(super) fn has_label(&self) -> bool {
+        self.containers().any(|it| it.allow.is_some())
+    }
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -61,8 +75,13 @@ impl Census {
             let (station, doubted) = old.map(|old| (old.station, old.doubted)).unwrap_or_default();
             entries.insert(
                 container.id.clone(),
-                Entry { container, is_listed: true, station, missing: None, doubted },
+                Entry { container, guests: Vec::new(), is_listed: true, station, missing: None, doubted },
             );
+        }
+        for (owner, guest) in host.list.iter().flat_map(List::guests) {
+            if let Some(entry) = entries.get_mut(&owner.id).filter(|entry| entry.is_listed) {
+                entry.guests.push(guest.clone());
+            }
         }
         entries.retain(|_, entry| {
             let Entry { container, is_listed, missing, .. } = entry;
@@ -96,7 +115,7 @@ impl Census {
             }
             entry.doubted = (entry.station != station).then(|| entry.doubted.unwrap_or(now));
             // It may only have restarted, with its label, while no list can say so.
-            let stays_closed = entry.container.allow.is_some() && entry.missing.is_none();
+            let stays_closed = entry.has_label() && entry.missing.is_none();
             entry.is_listed || entry.doubted.is_none() || stays_closed
         });
     }

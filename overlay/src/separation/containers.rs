@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::debug;
 
-use super::census::{Census, Moment};
+use super::census::{Census, Entry, Moment};
 use super::labels;
 use super::rules::Rules;
 use crate::host::kernel::stations::Stations;
@@ -82,7 +82,7 @@ impl Containers {
         let searched = self.searched.filter(|it| it.0 == table.version()).unwrap_or_else(search);
         self.searched = Some(searched);
         searched.1
-            || self.census.entries().any(|entry| entry.container.allow.is_some())
+            || self.census.entries().any(Entry::has_label)
             || matches!(&*self.list.borrow(), LocalList::Present(list) if list.containers.iter().any(|it| it.allow.is_some()))
     }
 
@@ -112,7 +112,7 @@ impl Containers {
             format!("the labels of new containers are not known, because there is no list of containers: start {UNIT}")
         }));
         let list = if let LocalList::Present(list) = list { Some(list) } else { None };
-        unread.extend(list.iter().flat_map(|list| &list.containers).filter_map(labels::without_effect));
+        unread.extend(list.iter().flat_map(labels::without_effect));
         hosts.insert(own[0], HostContainers { ipv6: own.get(1).copied(), list, ..silent(own[0]) });
         self.census.0.retain(|subnet, _| hosts.contains_key(subnet));
         for host in hosts.values() {

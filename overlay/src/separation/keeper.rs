@@ -306,11 +306,7 @@ impl Keeper {
                 (reply.decisions, reply.doubt) = (flows.into_iter().map(judge).collect(), self.doubt.clone());
             }
             (Question::IfIsolated, Source::Containers(_)) => match self.cut_by_isolation() {
-                Ok(cut) => {
-                    reply.cut = cut;
-                    let why = "connections between containers on one bridge are not tracked there, and may be cut too";
-                    reply.doubt = (!self.stations.are_filtered()).then(|| why.to_owned());
-                }
+                Ok(cut) => reply = Reply::of_cut(cut, self.stations.are_filtered()),
                 Err(error) => reply.doubt = Some(format!("its connections cannot be listed: {error}")),
             },
             _ => {
@@ -321,10 +317,8 @@ impl Keeper {
         reply
     }
 
-    fn cut_by_isolation(&mut self) -> io::Result<Vec<Flow>> {
-        /// So many fit into a key of the store.
-        const MOST: usize = 2000;
-        let Some(scope) = self.scope.clone() else { return Ok(Vec::new()) };
+    fn cut_by_isolation(&mut self) -> io::Result<BTreeSet<Flow>> {
+        let Some(scope) = self.scope.clone() else { return Ok(BTreeSet::new()) };
         self.has_new_wiring = true;
         let (isolated, looked) = self.compile(&Scope { is_isolated: true, ..scope }, true);
         looked?;
@@ -342,6 +336,6 @@ impl Keeper {
         let to_here = flows.filter(|it| self.stations.holder(it.server).is_some() && !is_host(it.client));
         let cut = to_here
             .filter(|it| !passes(&isolated, *it) && self.rules.as_ref().is_none_or(|now| passes(now, *it)));
-        Ok(cut.collect::<BTreeSet<_>>().into_iter().take(MOST).collect())
+        Ok(cut.collect())
     }
 }

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use super::census::{Census, Entry};
 use super::rules::{Id, Peers, Policy, Ports, Rules, id};
 use crate::names::ZONE;
-use crate::names::containers::{ALLOW, Compose, Container, Label, Name};
+use crate::names::containers::{ALLOW, Compose, Container, Label, List, Name};
 use crate::wire::mesh::reach::{InvalidPort, Port, Side};
 
 /// Whom an entry of a label admits.
@@ -96,27 +96,35 @@ fn admitted(container: &Container, is_isolated: bool) -> Option<(String, Vec<(Wh
 /// Completes `rules`, which have this host's subnets. `hosts` are the addresses from which the other hosts themselves connect.
 pub(super) fn compile(mut rules: Rules, census: &Census, hosts: &BTreeSet<IpAddr>) -> Rules {
     let mut places: BTreeMap<String, usize> = BTreeMap::new();
-    for Entry { container, is_listed, doubted, .. } in census.entries() {
-        let guard = admitted(container, rules.closes_unknown);
+    for entry @ Entry { container, is_listed, doubted, .. } in census.entries() {
+        // Containers with one address admit whom any of their labels names. One without a label opens nothing for the others.
+        let deciding = entry.containers().filter(|it| it.allow.is_some() == entry.has_label());
+        let guards = Vec::from_iter(deciding.filter_map(|it| admitted(it, rules.closes_unknown)));
         if doubted.is_some() {
-            rules.doubted.extend(container.addresses().filter(|_| guard.is_some()));
+            rules.doubted.extend(container.addresses().filter(|_| !guards.is_empty()));
             continue;
         }
         rules.holders.extend(container.addresses().map(|address| (address, id(&container.id))));
         // Another host's address may be a new container's by now, and that host knows.
         let is_certain = *is_listed || container.addresses().any(|address| rules.is_own(address));
-        let Some((name, entries)) = guard.filter(|_| is_certain) else { continue };
-        let place = *places.entry(name.clone()).or_insert_with(|| {
-            let allows = entries.iter().map(|(who, ports)| (group(&mut rules.groups, who), *ports)).collect();
-            rules.policies.push(Policy { name, allows });
-            rules.policies.len() - 1
-        });
-        rules.guards.extend(container.addresses().map(|address| ((Side::Ingress, address), vec![place])));
+        if guards.is_empty() || !is_certain {
+            continue;
+        }
+        let place = |(name, entries): (String, Vec<(Who, Ports)>)| {
+            *places.entry(name.clone()).or_insert_with(|| {
+                let allows =
+                    entries.iter().map(|(who, ports)| (group(&mut rules.groups, who), *ports)).collect();
+                rules.policies.push(Policy { name, allows });
+                rules.policies.len() - 1
+            })
+        };
+        let own = Vec::from_iter(guards.into_iter().map(place).collect::<BTreeSet<_>>());
+        rules.guards.extend(container.addresses().map(|address| ((Side::Ingress, address), own.clone())));
     }
     rules.groups.entry(id(&Who::Hosts)).and_modify(|group| group.extend(hosts));
-    for Entry { container, .. } in census.entries().filter(|entry| entry.doubted.is_none()) {
-        for who in names(container) {
-            rules.groups.entry(id(&who)).and_modify(|group| group.extend(container.addresses()));
+    for entry in census.entries().filter(|entry| entry.doubted.is_none()) {
+        for who in entry.containers().flat_map(names) {
+            rules.groups.entry(id(&who)).and_modify(|group| group.extend(entry.container.addresses()));
         }
     }
     rules
@@ -130,24 +138,29 @@ fn group(groups: &mut BTreeMap<Id, BTreeSet<IpAddr>>, who: &Who) -> Peers {
     Peers::Group(id(who))
 }
 
-/// Says so if this container has a label, and no address that it could guard.
-pub(super) fn without_effect(container: &Container) -> Option<String> {
-    let name = container.name.as_ref().unwrap_or(&container.id);
-    let is_shared = container.networks.iter().all(|network| network.name.as_str() == "host");
-    (container.allow.is_some() && is_shared).then(|| {
+/// Names the containers that have a label, and no address that it could guard.
+pub(super) fn without_effect(list: &List) -> Vec<String> {
+    let owners: BTreeMap<_, _> = list.guests().into_iter().map(|(owner, guest)| (&guest.id, owner)).collect();
+    let has_network = |container: &Container| {
+        let owner = owners.get(&container.id).copied().unwrap_or(container);
+        owner.networks.iter().any(|network| network.name.as_str() != "host")
+    };
+    let say = |container: &Container| {
+        let name = container.name.as_ref().unwrap_or(&container.id);
         format!(
-            "the label {ALLOW} of {name} has no effect, because it has no network of its own: put the label on the container or pod whose \
-             network it uses, or remove it"
+            "the label {ALLOW} of {name} has no effect, because it uses the host's network or that of a container that does not run: give \
+             it a network, or remove the label"
         )
-    })
+    };
+    list.containers.iter().filter(|it| it.allow.is_some() && !has_network(it)).map(say).collect()
 }
 
 /// What is wrong with the labels of these containers: those that cannot be read, and those that most likely mean something else.
 pub(super) fn faults<'a>(local: impl Iterator<Item = &'a Entry>, census: &Census) -> [Vec<String>; 2] {
     let known: BTreeSet<Id> =
-        census.entries().flat_map(|it| names(&it.container)).map(|who| id(&who)).collect();
+        census.entries().flat_map(Entry::containers).flat_map(names).map(|who| id(&who)).collect();
     let (mut unreadable, mut unmatched) = (Vec::new(), Vec::new());
-    for container in local.map(|entry| &entry.container) {
+    for container in local.flat_map(Entry::containers) {
         let name = container.name.as_ref().unwrap_or(&container.id);
         let entries = container.allow.as_ref().map_or(Ok(Vec::new()), parse).unwrap_or_else(|why| {
             unreadable.push(format!(

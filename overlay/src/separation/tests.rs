@@ -13,7 +13,7 @@ use crate::names::HostContainers;
 use crate::names::containers::{Container, Label, List, Runtime, Text};
 use crate::types::Subnet;
 use crate::wire::cni::NewPod;
-use crate::wire::mesh::reach::Flow;
+use crate::wire::mesh::reach::{Flow, Reply};
 
 /// `1.2` is 10.0.1.2, and this host has 10.0.1.0/24.
 fn ip(short: &str) -> IpAddr {
@@ -185,9 +185,59 @@ fn a_label_that_cannot_hold_leaves_nothing_open_in_silence() {
         census.compare(subnet(1), |_| Some(station), Moment::default(), || false);
         assert!(!passes(&by_labels(&census, false), "2.9", "1.2", "80"), "after a restart without a list");
     }
-    assert_eq!(labels::without_effect(&db), None);
+    let without_effect =
+        |db: &Container| labels::without_effect(&List::new(vec![db.clone()], Vec::new())).len();
+    assert_eq!(without_effect(&db), 0);
     db.networks.clear();
-    assert!(labels::without_effect(&db).is_some());
+    assert_eq!(without_effect(&db), 1);
+}
+
+#[test]
+fn containers_in_one_network_namespace_share_their_labels_and_their_rights() {
+    let guest = |name, owner, allow| Container {
+        network_of: Some(Text::lossy(owner)),
+        networks: Vec::new(),
+        ..container(name, "1.2", allow)
+    };
+    let rules = |db, exporter, is_isolated| {
+        let here = [
+            container("infra", "1.2", None),
+            guest("db.shop", "infra", db),
+            guest("exporter", "db-shop", exporter),
+        ];
+        let there = [container("web.shop", "2.2", None), container("monitor", "2.3", Some("exporter"))];
+        let mut census = Census::default();
+        census.take(&host(1, Some(&here)), 0);
+        census.take(&host(2, Some(&there)), 0);
+        assert!(labels::without_effect(&List::new(here.to_vec(), Vec::new())).is_empty());
+        by_labels(&census, is_isolated)
+    };
+    for (db, exporter, is_isolated, web, monitor) in [
+        (None, None, false, true, true),
+        (None, None, true, true, false),
+        (Some("shop"), None, false, true, false),
+        (None, Some("monitor"), true, false, true),
+        (Some("shop"), Some("monitor"), false, true, true),
+        (Some("no list"), None, false, false, false),
+    ] {
+        let rules = rules(db, exporter, is_isolated);
+        let gets_in = ["2.2", "2.3"].map(|client| passes(&rules, client, "1.2", "80"));
+        assert_eq!(gets_in, [web, monitor], "{db:?} {exporter:?} {is_isolated}");
+        assert!(passes(&rules, "1.2", "2.3", "80") && !passes(&rules, "2.2", "2.3", "80"));
+    }
+}
+
+#[test]
+fn a_list_of_cut_connections_that_is_too_long_names_each_server_and_counts_the_rest() {
+    let flow = |client: u32, server| Flow {
+        client: IpAddr::from(client.to_be_bytes()),
+        server: ip(server),
+        port: "80".parse().unwrap(),
+    };
+    let reply =
+        Reply::of_cut((0..2500).map(|client| flow(client, "1.2")).chain([flow(9000, "1.3")]).collect(), true);
+    assert!(reply.cut.len() == 2000 && reply.cut.contains(&flow(9000, "1.3")));
+    assert!(reply.doubt.unwrap().starts_with("501 more connections"));
 }
 
 fn listed<T: Kept>(objects: impl IntoIterator<Item = Value>) -> BTreeMap<Key, T::Value> {

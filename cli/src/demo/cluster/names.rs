@@ -36,6 +36,7 @@ impl DemoCluster {
             is_withdrawn: false,
             is_temporary: false,
             asks_overlayd: false,
+            network_of: None,
             allow: allow.map(|label| label.to_owned().into()),
             local: LocalNames::default(),
             networks: vec![Network { name: Text::lossy("bridge"), addresses, aliases: Vec::new() }],

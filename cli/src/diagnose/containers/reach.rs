@@ -1,7 +1,10 @@
 //! The part of [`cli reach`](crate::diagnose::reach) that knows containers, and asks their hosts through the store.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{
+        BTreeMap, BTreeSet,
+        btree_map::Entry::{Occupied, Vacant},
+    },
     net::IpAddr,
     time::Duration,
 };
@@ -9,7 +12,7 @@ use std::{
 use anyhow::{Context as _, Result, anyhow, ensure};
 use overlay::{
     api::{
-        containers::{ALLOW, Label, is_readable},
+        containers::{ALLOW, Label, List, is_readable},
         wire::mesh::reach::{Inquiry, Port, Question},
     },
     types::Subnet,
@@ -28,9 +31,6 @@ use crate::{
         section::several,
     },
 };
-
-/// How many replicas of a service are asked about as clients. They have the same rights.
-const MOST_CLIENTS: usize = 8;
 
 pub(crate) struct Containers {
     network: Network,
@@ -69,9 +69,14 @@ impl Cut {
                 cure.unwrap_or_default()
             )
         };
-        let what = if self.servers.is_empty() { "none of the" } else { "these" };
+        let what = match (self.servers.is_empty(), self.unseen.is_empty()) {
+            (true, true) => "cuts none of the",
+            (true, false) => "may cut, on the hosts below,",
+            (false, true) => "cuts these",
+            (false, false) => "cuts at least these",
+        };
         let heading =
-            format!("isolation cuts {what} connections of the last minute or two; rarer ones are not known");
+            format!("isolation {what} connections of the last minute or two; rarer ones are not known");
         [heading].into_iter().chain(self.servers.iter().map(line)).chain(self.unseen.clone()).collect()
     }
 }
@@ -94,26 +99,50 @@ fn label(server: &Entry<'_>, added: impl IntoIterator<Item = String>) -> String 
     format!("{ALLOW}=\"{}\"", kept.chain(added).collect::<Vec<_>>().join(", "))
 }
 
+/// Of the containers that share an address, the one whose label to change: one that has a label, and a pod's member rather than podman's own
+/// container in it.
+fn holders<'a, 'b>(users: &'a [(Entry<'b>, Vec<IpAddr>)]) -> BTreeMap<IpAddr, &'a Entry<'b>> {
+    let mut users = Vec::from_iter(users);
+    users.sort_by_key(|(it, _)| {
+        (it.container.allow.is_some(), !it.name().ends_with("-infra"), it.inside.is_some())
+    });
+    users.into_iter().flat_map(|(entry, addresses)| addresses.iter().map(move |it| (*it, entry))).collect()
+}
+
 impl Containers {
-    fn holder(&self, address: IpAddr) -> Option<Entry<'_>> {
-        self.inventory.entries().into_iter().find(|entry| entry.addresses().contains(&address))
+    /// The containers in the overlay with their addresses, also those that use another's network.
+    fn users(&self) -> Vec<(Entry<'_>, Vec<IpAddr>)> {
+        let entries = self.inventory.entries();
+        let own: BTreeMap<_, _> =
+            entries.iter().map(|it| ((it.host.subnet, &it.container.id), it.addresses())).collect();
+        let guests = self.inventory.hosts.iter().flat_map(|host| {
+            let guests = host.list().into_iter().flat_map(List::guests);
+            guests.map(|(owner, guest)| ((host.subnet, &guest.id), (host.subnet, &owner.id)))
+        });
+        let owners: BTreeMap<_, _> = guests.collect();
+        let with_addresses = entries.into_iter().filter_map(|entry| {
+            let key = (entry.host.subnet, &entry.container.id);
+            let addresses = own.get(owners.get(&key).unwrap_or(&key)).filter(|it| !it.is_empty())?;
+            Some((entry, addresses.clone()))
+        });
+        with_addresses.collect()
     }
 
-    fn end(&self, address: IpAddr) -> End {
+    fn end(&self, address: IpAddr, holder: Option<&Entry<'_>>) -> End {
         let has_it =
             |host: &&Host| host.lease.ipv6().into_iter().chain([host.subnet]).any(|it| it.contains(address));
         let host = self.inventory.hosts.iter().find(has_it);
-        let name = self.holder(address).map_or_else(|| address.to_string(), |entry| entry.name().to_owned());
+        let name = holder.map_or_else(|| address.to_string(), |entry| entry.name().to_owned());
         End { name, address, host: host.map(|it| it.name.clone()), subnet: host.map(|it| it.subnet) }
     }
 
     /// The addresses that the client's own host would give it.
-    async fn resolve(&self, client: &Entry<'_>, name: &str) -> Result<Vec<IpAddr>> {
+    async fn resolve(&self, client: &Entry<'_>, asker: IpAddr, name: &str) -> Result<Vec<IpAddr>> {
         if let Ok(address) = name.parse() {
             return Ok(vec![address]);
         }
         let (host, question) =
-            (client.host.subnet, Question::Resolve { client: client.addresses()[0], name: name.to_owned() });
+            (client.host.subnet, Question::Resolve { client: asker, name: name.to_owned() });
         let reply = self.ask(&Inquiry::new(vec![host], question), &[host].into()).await?.remove(&host);
         let reply = reply
             .transpose()
@@ -129,11 +158,8 @@ impl Containers {
             (self.ask(&Inquiry::new(Vec::new(), Question::IfIsolated), &all).await?, Cut::default());
         let mut needed = BTreeMap::<String, BTreeSet<String>>::new();
         let mut doubts = BTreeMap::<String, Vec<&str>>::new();
-        let entries = self.inventory.entries();
-        let holders: BTreeMap<IpAddr, &Entry<'_>> = entries
-            .iter()
-            .flat_map(|entry| entry.addresses().into_iter().map(move |it| (it, entry)))
-            .collect();
+        let users = self.users();
+        let holders = holders(&users);
         let is_host = |address| {
             self.inventory
                 .hosts
@@ -173,41 +199,46 @@ impl Containers {
 
 impl Hosts for Containers {
     async fn cases(&self, from: &str, to: &str, port: Port) -> Result<(String, Vec<Case>)> {
-        let is_it = |entry: &Entry<'_>| {
-            let called =
-                entry.names().into_iter().chain([entry.name().to_owned(), entry.container.id.to_string()]);
+        let is_it = |(entry, _): &&(Entry<'_>, _)| {
+            let names = entry.inside.as_ref().unwrap_or(entry.container).names().into_keys();
+            let called = names
+                .map(|name| name.to_string())
+                .chain([entry.name().to_owned(), entry.container.id.to_string()]);
             called
                 .chain(entry.addresses().iter().map(IpAddr::to_string))
                 .any(|it| it.eq_ignore_ascii_case(from))
         };
-        let clients =
-            self.inventory.entries().into_iter().filter(|entry| entry.inside.is_some() && is_it(entry));
-        let (mut said, mut cases) = (BTreeSet::new(), Vec::new());
-        for client in clients.take(MOST_CLIENTS) {
-            let servers = self.resolve(&client, to).await?;
+        let users = self.users();
+        let holders = holders(&users);
+        let (mut said, mut cases, mut resolved) = (BTreeSet::new(), Vec::new(), BTreeMap::new());
+        for (client, addresses) in users.iter().filter(is_it) {
+            // A host gives all replicas of a service the same answer.
+            let servers = match resolved.entry((client.host.subnet, label_name(client))) {
+                Occupied(known) => known.into_mut(),
+                Vacant(new) => new.insert(self.resolve(client, addresses[0], to).await?),
+            };
             let listed: Vec<String> = servers.iter().map(IpAddr::to_string).collect();
             let meaning = if listed.is_empty() {
                 "a service without an address now".to_owned()
             } else {
                 several(listed.iter().map(String::as_str))
             };
-            said.insert(format!("for {}, {to} is {meaning}", label_name(&client)));
-            for server in servers {
-                let Some(address) =
-                    client.addresses().into_iter().find(|it| it.is_ipv4() == server.is_ipv4())
-                else {
+            said.insert(format!("for {}, {to} is {meaning}", label_name(client)));
+            for &server in &*servers {
+                let Some(&address) = addresses.iter().find(|it| it.is_ipv4() == server.is_ipv4()) else {
                     continue;
                 };
-                let cure = self.holder(server).map(|it| {
+                let holder = holders.get(&server).copied();
+                let cure = holder.map(|it| {
                     format!(
                         "recreate {} with the label {}",
-                        label_name(&it),
-                        label(&it, [format!("{}:{port}", label_name(&client))])
+                        label_name(it),
+                        label(it, [format!("{}:{port}", label_name(client))])
                     )
                 });
                 cases.push(Case {
-                    from: self.end(address),
-                    to: self.end(server),
+                    from: self.end(address, Some(client)),
+                    to: self.end(server, holder),
                     port,
                     cures: [cure.unwrap_or_default(), String::new()],
                 });

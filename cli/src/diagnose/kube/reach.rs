@@ -12,7 +12,7 @@ use overlay::{
 };
 use serde_json::{Value, json};
 
-use super::{Cluster, KubeArgs, ask};
+use super::{Cluster, KubeArgs, ask, items, text};
 use crate::{
     connect::{self, StoreArgs},
     diagnose::{
@@ -31,16 +31,8 @@ pub(crate) async fn open(args: &KubeArgs, store: &StoreArgs) -> Result<Cluster> 
 /// An address to connect to, with its pod if it is one's.
 type Server = (IpAddr, Port, Option<Value>);
 
-fn list(value: &Value) -> impl Iterator<Item = &Value> {
-    value.as_array().into_iter().flatten()
-}
-
-fn word(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
-}
-
 fn addresses(pod: &Value) -> impl Iterator<Item = IpAddr> {
-    list(&pod["status"]["podIPs"]).filter_map(|it| word(&it["ip"]).parse().ok())
+    items(&pod["status"]["podIPs"]).iter().filter_map(|it| text(&it["ip"]).parse().ok())
 }
 
 /// The rule of a NetworkPolicy that admits this peer. `key` is `from` or `to`.
@@ -65,7 +57,7 @@ impl Cluster {
             self.api.find(&format!("/api/v1/namespaces/{}/pods/{}", escape(namespace), escape(pod))).await?;
         let is_running = |pod: &Value| {
             addresses(pod).next().is_some()
-                && !["Succeeded", "Failed"].contains(&word(&pod["status"]["phase"]))
+                && !["Succeeded", "Failed"].contains(&text(&pod["status"]["phase"]))
         };
         found.filter(is_running).with_context(|| format!("there is no running pod {name} with an address"))
     }
@@ -75,7 +67,7 @@ impl Cluster {
         let lease =
             self.members.leases.iter().find(|it| has_it(it.subnet) || it.name().ipv6().is_some_and(has_it));
         let name = |pod: &Value| {
-            format!("{}/{}", word(&pod["metadata"]["namespace"]), word(&pod["metadata"]["name"]))
+            format!("{}/{}", text(&pod["metadata"]["namespace"]), text(&pod["metadata"]["name"]))
         };
         End {
             name: pod.map_or_else(|| address.to_string(), name),
@@ -95,7 +87,8 @@ impl Cluster {
             ));
         }
         let service = if let Ok(address) = to.parse() {
-            let has_it = |it: &Value| list(&it["spec"]["clusterIPs"]).any(|it| it == to).then(|| it.clone());
+            let has_it =
+                |it: &Value| items(&it["spec"]["clusterIPs"]).iter().any(|it| it == to).then(|| it.clone());
             let Some(service) = self.api.list("/api/v1/services", &[], has_it).await?.pop() else {
                 return Ok(("an address".to_owned(), vec![(address, port, None)]));
             };
@@ -112,24 +105,26 @@ impl Cluster {
 
     /// Policies see the ports of the pods, and not those of the Service.
     async fn endpoints(&self, service: &Value, port: Port) -> Result<(String, Vec<Server>)> {
-        let [namespace, name] = ["namespace", "name"].map(|key| word(&service["metadata"][key]));
+        let [namespace, name] = ["namespace", "name"].map(|key| text(&service["metadata"][key]));
         let is_it = |it: &&Value| {
             it["port"] == port.number
-                && word(&it["protocol"]).eq_ignore_ascii_case(&port.protocol.to_string())
+                && text(&it["protocol"]).eq_ignore_ascii_case(&port.protocol.to_string())
         };
         let (its, is_headless) =
-            (list(&service["spec"]["ports"]).find(is_it), service["spec"]["clusterIP"] == "None");
+            (items(&service["spec"]["ports"]).iter().find(is_it), service["spec"]["clusterIP"] == "None");
         ensure!(its.is_some() || is_headless, "the Service {namespace}/{name} has no port {port}");
         let path = format!("/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices");
         let selector = format!("kubernetes.io/service-name={name}");
         let mut servers = Vec::new();
         for slice in self.api.list(&path, &[("labelSelector", &selector)], |it| Some(it.clone())).await? {
-            let target = list(&slice["ports"])
-                .find(|it| its.is_some_and(|its| word(&its["name"]) == word(&it["name"])));
+            let target = items(&slice["ports"])
+                .iter()
+                .find(|it| its.is_some_and(|its| text(&its["name"]) == text(&it["name"])));
             let target = target.and_then(|it| u16::try_from(it["port"].as_u64()?).ok());
             let Some(number) = is_headless.then_some(port.number).or(target) else { continue };
-            for endpoint in list(&slice["endpoints"]).filter(|it| it["conditions"]["ready"] != false) {
-                let Ok(address) = word(&endpoint["addresses"][0]).parse() else { continue };
+            for endpoint in items(&slice["endpoints"]).iter().filter(|it| it["conditions"]["ready"] != false)
+            {
+                let Ok(address) = text(&endpoint["addresses"][0]).parse() else { continue };
                 let pod = match endpoint["targetRef"]["name"].as_str() {
                     Some(pod) => self.pod(&format!("{namespace}/{pod}")).await.ok(),
                     None => None,
@@ -151,7 +146,7 @@ impl Hosts for Cluster {
             client["spec"]["hostNetwork"] != true,
             "{from} is in its host's network, so it counts as its Node: no policy selects it"
         );
-        let (meaning, servers) = self.servers(word(&client["metadata"]["namespace"]), to, port).await?;
+        let (meaning, servers) = self.servers(text(&client["metadata"]["namespace"]), to, port).await?;
         let case = |(server, port, pod): Server| {
             let address = addresses(&client).find(|it| it.is_ipv4() == server.is_ipv4())?;
             let cures = [

@@ -91,6 +91,7 @@ fn describe(id: &str, args: &str, delegate: &Value, result: &Value) -> Container
         is_withdrawn: false,
         is_temporary: false,
         asks_overlayd: false,
+        network_of: None,
         allow: None,
         local: LocalNames::default(),
         networks,

@@ -158,6 +158,7 @@ mod tests {
             is_withdrawn: false,
             is_temporary: false,
             asks_overlayd: false,
+            network_of: None,
             allow: None,
             local: LocalNames::default(),
             networks: vec![],

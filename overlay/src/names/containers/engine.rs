@@ -190,7 +190,11 @@ pub fn inspected(json: &[u8], runtime: Runtime) -> Result<Option<Running>, Inval
     let is_temporary = auto_remove || compose.is_none() && !restarts && looks_generated(name);
     // podman shows the other container's networks and aliases.
     let mode = network_mode.unwrap_or_default();
-    let endpoints = network_settings.and_then(|all| all.networks).filter(|_| !mode.starts_with("container:"));
+    let network_of = mode.strip_prefix("container:").map(|owner| match FullId::try_from(owner.to_owned()) {
+        Ok(id) => Text::lossy(id.short()),
+        Err(_) => Text::lossy(owner),
+    });
+    let endpoints = network_settings.and_then(|all| all.networks).filter(|_| network_of.is_none());
     let endpoints = endpoints.unwrap_or_default();
     let has_address = endpoints.values().any(|endpoint| endpoint.addresses().next().is_some());
     let local = LocalNames {
@@ -221,6 +225,7 @@ pub fn inspected(json: &[u8], runtime: Runtime) -> Result<Option<Running>, Inval
             is_temporary,
             asks_overlayd,
             allow: labels.remove(ALLOW).map(Into::into),
+            network_of,
             local,
             networks,
         },

@@ -90,6 +90,9 @@ pub struct Container {
     /// Its label [`ALLOW`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allow: Option<Label>,
+    /// The ID or name of the container whose network namespace it uses, as the members of a pod do.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub network_of: Option<Text>,
     /// What else the runtime's own DNS server knows of it.
     #[serde(flatten)]
     pub local: LocalNames,
@@ -226,6 +229,25 @@ impl List {
         at_most(list.stopped.len(), MOST_CONTAINERS, "stopped containers")?;
         list.containers.iter().try_for_each(Container::check_limits)?;
         Ok(list)
+    }
+
+    /// The containers that use another's network namespace, each after the one that owns it.
+    pub fn guests(&self) -> Vec<(&Container, &Container)> {
+        /// A guest may name another guest.
+        const MOST_STEPS: usize = 8;
+        let guests = Vec::from_iter(self.containers.iter().filter(|it| it.network_of.is_some()));
+        let all = self.containers.iter().filter(|_| !guests.is_empty());
+        let by_name: BTreeMap<_, _> = all
+            .flat_map(|it| it.name.iter().chain([&it.id]).map(move |name| ((it.runtime, name), it)))
+            .collect();
+        let owner = |guest| {
+            std::iter::successors(Some::<&Container>(guest), |it| {
+                by_name.get(&(it.runtime, it.network_of.as_ref()?)).copied()
+            })
+            .take(MOST_STEPS)
+            .find(|it| it.network_of.is_none())
+        };
+        guests.iter().filter_map(|guest| Some((owner(*guest)?, *guest))).collect()
     }
 
     pub fn to_json(&self) -> String {

@@ -1,5 +1,6 @@
 //! What `cli reach` asks the hosts, and their replies. They travel as the requests and reports of [probes](super) do. No I/O.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -136,4 +137,32 @@ pub struct Reply {
     pub cut: Vec<Flow>,
     /// Why the reply cannot be relied on.
     pub doubt: Option<String>,
+}
+
+impl Reply {
+    /// So many flows fit into a key of the store.
+    const MOST_CUT: usize = 2000;
+
+    /// The reply to [`Question::IfIsolated`]. If not all flows fit, each server's port is named before any is named again.
+    pub(crate) fn of_cut(all: BTreeSet<Flow>, are_bridges_tracked: bool) -> Self {
+        let mut seen = BTreeSet::new();
+        let (mut cut, again): (Vec<_>, Vec<_>) =
+            all.into_iter().partition(|flow| seen.insert((flow.server, flow.port)));
+        cut.extend(again);
+        let more = cut.len().saturating_sub(Self::MOST_CUT);
+        cut.truncate(Self::MOST_CUT);
+        let untracked =
+            "connections between containers on one bridge are not tracked there, and may be cut too";
+        let doubts = [
+            (more > 0).then(|| {
+                format!(
+                    "{more} more connections would be cut there than the {} that are listed",
+                    Self::MOST_CUT
+                )
+            }),
+            (!are_bridges_tracked).then(|| untracked.to_owned()),
+        ];
+        let doubt = doubts.into_iter().flatten().reduce(|first, second| format!("{first}; {second}"));
+        Self { cut, doubt, ..Self::default() }
+    }
 }
