@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 
 /// No topic has the name of a command, whose help `cli help` prints too.
-const PAGES: [(&str, &str); 16] = [
+const PAGES: [(&str, &str); 17] = [
     ("application", include_str!("../../docs/start/application.md")),
     ("by-hand", include_str!("../../docs/install/manual.md")),
     ("compose", include_str!("../../docs/guides/compose.md")),
@@ -19,6 +19,7 @@ const PAGES: [(&str, &str); 16] = [
     ("recovery", include_str!("../../docs/guides/recovery.md")),
     ("security", include_str!("../../docs/concepts/security.md")),
     ("separation", include_str!("../../docs/guides/separation.md")),
+    ("troubleshooting", include_str!("../../docs/troubleshooting/network.md")),
     ("users", include_str!("../../docs/guides/users.md")),
 ];
 

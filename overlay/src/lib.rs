@@ -5,8 +5,9 @@
 //!
 //! | level | folder | subject |
 //! |---|---|---|
-//! | 6 | `daemon` | the start, the main loop, and the wiring between the subjects |
-//! | 5 | `diagnosis` | what overlayd reports: to `cli`, on the health port and in its log |
+//! | 7 | `daemon` | the start, the main loop, and the wiring between the subjects |
+//! | 6 | `diagnosis` | what overlayd reports: to `cli`, on the health port and in its log |
+//! | 5 | `separation` | who may connect to whom |
 //! | 4 | `leases` | which subnet this host has, and which hosts are its peers |
 //! | 4 | `backend` | how packets get to the peers |
 //! | 4 | `cloud` | this host's route in the route table of AWS or GCE |

@@ -4,4 +4,5 @@ mod cargo_install;
 mod demo;
 mod docs;
 mod limited;
+mod reference;
 mod runner;

@@ -231,15 +231,6 @@ fn the_password_is_not_in_the_log_line() {
 }
 
 #[test]
-fn the_manual_names_every_flag() {
-    let manual = include_str!("../../../docs/guides/overlay.md");
-    let supported = FLAGS.iter().map(|flag| flag.name).filter(|name| *name != "v");
-    for name in supported.chain(REFUSED.iter().map(|(name, ..)| *name)) {
-        assert!(manual.contains(&format!("`{name}`")), "docs/guides/overlay.md says nothing of -{name}");
-    }
-}
-
-#[test]
 fn each_network_has_a_saved_subnet_of_its_own_in_a_directory() {
     let saved = |line: &str| {
         let c = config(line, &[]);

@@ -1,0 +1,65 @@
+//! The manual's pages of commands and flags are what the programs say with `--help`. `WEFT_WRITE_REFERENCE=1` writes them anew.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::path::Path;
+use std::process::Command;
+use std::{env, fs};
+
+use anyhow::{Result, ensure};
+use weft_tests::{command, programs};
+
+const NOTE: &str =
+    "<!-- Do not edit. `WEFT_WRITE_REFERENCE=1 cargo test --test project reference` writes this page. -->";
+/// A group of options of at least so many lines is shown only with the first command that has it.
+const SHARED_LINES: usize = 6;
+
+#[derive(Default)]
+struct Page {
+    text: String,
+    /// The groups of options so far, each with the first command that has it.
+    groups: BTreeMap<String, String>,
+}
+
+impl Page {
+    /// Adds a command, and the commands that its help lists.
+    fn add(&mut self, line: &str) -> Result<()> {
+        let words: Vec<&str> = line.split(' ').collect();
+        let said = command::run(Command::new(programs::ours(words[0])?).args(&words[1..]).arg("--help"))?;
+        let help = format!("{}{}", said.ok()?, said.stderr);
+        let (mut own, mut links, mut inner) = (Vec::new(), String::new(), Vec::new());
+        for group in help.trim_end().split("\n\n") {
+            let heading = group.lines().next().unwrap_or_default();
+            if heading.starts_with("Commands") {
+                let names = group.lines().filter_map(|it| it.strip_prefix("  ")?.split(' ').next());
+                inner.extend(names.filter(|name| !["", "help"].contains(name)));
+            }
+            let is_shared = heading.ends_with(" options:") && group.lines().count() >= SHARED_LINES;
+            let first = self.groups.entry(group.to_owned()).or_insert_with(|| line.to_owned());
+            if is_shared && first != line {
+                writeln!(links, "\n{heading} as for [`{first}`](#{}).", first.replace(' ', "-"))?;
+            } else {
+                own.extend(group.lines().map(str::trim_end).chain([""]));
+            }
+        }
+        let level = "#".repeat(words.len());
+        write!(self.text, "\n{level} {line}\n\n```text\n{}```\n{links}", own.join("\n"))?;
+        inner.into_iter().try_for_each(|name| self.add(&format!("{line} {name}")))
+    }
+}
+
+#[test]
+fn the_reference_is_what_the_programs_say() -> Result<()> {
+    let folder = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/generated"));
+    let store = ["store", "store dump", "store restore", "store status", "store gateway start"];
+    for lines in [&["cli"][..], &["overlayd"], &store] {
+        let (mut page, file) = (Page::default(), folder.join(format!("{}.md", lines[0])));
+        lines.iter().try_for_each(|line| page.add(line))?;
+        let text = format!("{NOTE}\n{}", page.text);
+        if env::var_os("WEFT_WRITE_REFERENCE").is_some() {
+            fs::write(&file, &text)?;
+        }
+        ensure!(fs::read_to_string(&file)? == text, "{} is out of date: see its first line", file.display());
+    }
+    Ok(())
+}
