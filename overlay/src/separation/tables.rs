@@ -257,7 +257,9 @@ fn add_guards(layout: &mut Layout, rules: &Rules, view: View) {
         let ([subject, _], map) = (view.subject_and_peer(family), named(&name, family));
         layout.map(&map, subject, chains);
         let chain = layout.chain(&name);
-        chain.rule([is_of(family), GotoBy(subject, &map)]);
+        // Only this host's pods have guards, and comparing an address costs less than looking it up.
+        let is_here = (rules.kind == Kind::Pods).then(|| is_in(subject, *own));
+        chain.rule([is_of(family)].into_iter().chain(is_here).chain([GotoBy(subject, &map)]));
         if rules.closes_unknown {
             let known = named("known", family);
             chain.rule([is_of(family), is_in(subject, *own), NotIn(vec![subject], &known), Goto(&closed)]);
@@ -366,9 +368,20 @@ pub(super) fn ports(rules: &Rules, networks: &[Subnet], stations: &Stations) -> 
         layout.set(&tied, &tie(Field::Arrives, from), pairs);
         let is_ip = Is(Field::PacketType, ether_type(family));
         let strays = |port, address| [In(vec![address], &claimed), NotIn(tie(port, address), &tied), Drop];
+        // Nearly all packets are of a container at its own port. One look-up decides that no rule below drops them.
+        let is_sound = |port, address| {
+            [
+                Is(Field::FrameType, ether_type(family)),
+                is_in(address, *own),
+                In(tie(port, address), &tied),
+                Accept,
+            ]
+        };
         let leaving = layout.hooked("postrouting", Hook::Postrouting, BRIDGE_PRIORITY);
+        leaving.rule(is_sound(Field::Leaves, Field::Destination(family)));
         leaving.rule([is_ip.clone()].into_iter().chain(strays(Field::Leaves, Field::Destination(family))));
         let arriving = layout.hooked("prerouting", Hook::Prerouting, BRIDGE_PRIORITY);
+        arriving.rule(is_sound(Field::Arrives, from));
         arriving
             .rule([is_ip.clone()].into_iter().chain(strays(Field::Arrives, from)))
             .comment("a neighbour's address");
