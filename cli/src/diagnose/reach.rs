@@ -164,7 +164,7 @@ async fn explain(
     let (resolved, cases) = hosts.cases(from, to, *port).await?;
     let (mut cases, mut judged) = (cases.into_iter().peekable(), Vec::new());
     while cases.peek().is_some() {
-        let cases = Vec::from_iter(cases.by_ref().take(ASKED_AT_ONCE));
+        let cases: Vec<Case> = cases.by_ref().take(ASKED_AT_ONCE).collect();
         let flows =
             cases.iter().map(|it| Flow { client: it.from.address, server: it.to.address, port: it.port });
         let asked: BTreeSet<Subnet> =

@@ -99,7 +99,7 @@ pub(super) fn compile(mut rules: Rules, census: &Census, hosts: &BTreeSet<IpAddr
     for entry @ Entry { container, is_listed, doubted, .. } in census.entries() {
         // Containers with one address admit whom any of their labels names. One without a label opens nothing for the others.
         let deciding = entry.containers().filter(|it| it.allow.is_some() == entry.has_label());
-        let guards = Vec::from_iter(deciding.filter_map(|it| admitted(it, rules.closes_unknown)));
+        let guards: Vec<_> = deciding.filter_map(|it| admitted(it, rules.closes_unknown)).collect();
         if doubted.is_some() {
             rules.doubted.extend(container.addresses().filter(|_| !guards.is_empty()));
             continue;

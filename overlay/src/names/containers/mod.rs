@@ -235,7 +235,7 @@ impl List {
     pub fn guests(&self) -> Vec<(&Container, &Container)> {
         /// A guest may name another guest.
         const MOST_STEPS: usize = 8;
-        let guests = Vec::from_iter(self.containers.iter().filter(|it| it.network_of.is_some()));
+        let guests: Vec<_> = self.containers.iter().filter(|it| it.network_of.is_some()).collect();
         let all = self.containers.iter().filter(|_| !guests.is_empty());
         let by_name: BTreeMap<_, _> = all
             .flat_map(|it| it.name.iter().chain([&it.id]).map(move |name| ((it.runtime, name), it)))
