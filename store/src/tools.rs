@@ -14,6 +14,7 @@ use crate::client::Printable;
 use crate::config::{self, Invocation};
 use crate::dump::{self, DumpError, KeyFormat};
 use crate::flags::help::Help;
+use crate::flags::progress::Progress;
 use crate::flags::{self, Flag, FlagError, Kind, Parsed};
 use crate::server::clock;
 use crate::server::data_dir::{offline, restore};
@@ -69,7 +70,7 @@ const STATUS_FLAGS: &[Flag] = &[
         name: "output",
         kind: Kind::Value,
         default: "text",
-        help: "'text', or 'json' for what etcdctl tells of a snapshot. `etcdctl snapshot status` of `cli` asks for it.",
+        help: "'text', 'summary' for the same as JSON, or 'json' for what etcdctl tells of a snapshot.",
     },
     Flag {
         name: "key",
@@ -346,7 +347,9 @@ fn restore(args: &[String], env: &BTreeMap<String, String>, out: &mut impl Write
             writeln!(io::stderr(), "--initial-memory-map-size has no effect: this store has no such part");
     }
     Builder::new_current_thread().enable_time().build()?.block_on(names::match_own_urls(&mut config))?;
+    let progress = Progress::start("restoring the backup");
     restore::restore(&config, file, args.is_checked(), skipped)?;
+    drop(progress);
     let same = if skipped == 0 { "" } else { " and with the same --bump-revision" };
     writeln!(
         out,
@@ -368,9 +371,22 @@ fn status(args: &[String], out: &mut impl Write) -> anyhow::Result<()> {
         let found = json!({ "hash": hash, "revision": revision, "totalKey": keys, "totalSize": bytes });
         return Ok(writeln!(out, "{found}")?);
     }
+    let progress = Progress::start("reading the backup");
     let found = restore::status(file, is_checked, args.own.value("key").unwrap_or_default())?;
+    drop(progress);
+    let is_checked = is_checked && !file.is_dir();
+    if args.own.value("output") == Some("summary") {
+        let summary = json!({
+            "bytes": found.bytes,
+            "checksum_compared": is_checked,
+            "v3": {"keys": found.v3.0, "revision": found.v3.1},
+            "v2": found.v2.map(|(keys, index)| json!({"keys": keys, "index": index})),
+            "revoked": found.revoked.iter().map(ToString::to_string).collect::<Vec<_>>(),
+        });
+        return Ok(writeln!(out, "{summary}")?);
+    }
     writeln!(out, "size      {} bytes", found.bytes)?;
-    writeln!(out, "checksum  {}", if is_checked && !file.is_dir() { "right" } else { "not looked at" })?;
+    writeln!(out, "checksum  {}", if is_checked { "right" } else { "not looked at" })?;
     writeln!(out, "v3 API    {} keys at revision {}", found.v3.0, found.v3.1)?;
     match found.v2 {
         Some((keys, index)) => writeln!(out, "v2 API    {keys} keys and directories at index {index}")?,

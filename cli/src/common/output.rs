@@ -28,6 +28,13 @@ pub(crate) enum OutputFormat {
     Json,
 }
 
+/// The formats of a command that has no options for the store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum TextOrJson {
+    Text,
+    Json,
+}
+
 /// Prints `value` as one JSON object on one line.
 ///
 /// # Errors

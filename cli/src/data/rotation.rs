@@ -20,7 +20,7 @@ use time::{
     OffsetDateTime, PrimitiveDateTime, format_description::BorrowedFormatItem, macros::format_description,
 };
 
-use super::{backup, member, store::run_store};
+use super::{backup_file, member, store::run_store};
 use crate::common::{output::last_line, replace::create_private};
 
 /// Where `weft-backup.service` keeps its backups.
@@ -97,7 +97,7 @@ fn rank(saved: &mut [Saved], now: OffsetDateTime) -> bool {
     // Those of a clock that was ahead go first, and do not count as new.
     saved.sort_by_key(|it| it.unix_s <= now.unix_timestamp());
     // So do damaged ones after the newest whole one, which is the one that must stay.
-    let whole = saved.iter().rposition(|it| backup::is_whole(&it.path).unwrap_or(false));
+    let whole = saved.iter().rposition(|it| backup_file::is_whole(&it.path).unwrap_or(false));
     saved.rotate_right(whole.map_or(0, |at| saved.len() - 1 - at));
     whole.is_some()
 }
@@ -186,7 +186,7 @@ async fn save(store: &Client, part: &Path, saved: &mut Vec<Saved>) -> Result<u64
         })?;
         delete(&saved.drain(..count).collect::<Vec<_>>())
     };
-    let bytes = backup::receive(file, store, store.v2(), make_room).await?;
+    let bytes = backup_file::receive(file, store, store.v2(), make_room).await?;
     if bytes <= READ_WHOLE {
         let read = run_store(&["status".into(), "--".into(), part.into()], Stdio::piped())?;
         ensure!(

@@ -8,7 +8,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
 use anyhow::{Context, Result};
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, Subcommand};
+
+use crate::common::output::TextOrJson;
 
 /// Looks into the data directory of a store
 #[derive(Debug, Args)]
@@ -39,24 +41,18 @@ Exit codes: 0 printed; 1 failed; 2 usage")]
         wal_dir: Option<PathBuf>,
         /// Output format: text, or one JSON object a line
         #[arg(short, long, value_enum, default_value = "text")]
-        output: DumpFormat,
+        output: TextOrJson,
         /// Print only hidden v2 keys, whose names begin with _. DIR can also be the data directory of an etcd
         #[arg(long, conflicts_with = "output")]
         hidden: bool,
     },
 }
 
-#[derive(Debug, Clone, Copy, ValueEnum)]
-enum DumpFormat {
-    Text,
-    Json,
-}
-
 pub(crate) fn run(args: StoreCommandArgs) -> Result<Infallible> {
     let StoreCommand::Dump { dir, wal_dir, output, hidden } = args.command;
     let output = match output {
-        DumpFormat::Text => "--output=text",
-        DumpFormat::Json => "--output=json",
+        TextOrJson::Text => "--output=text",
+        TextOrJson::Json => "--output=json",
     };
     let mut words: Vec<OsString> = vec!["dump".into(), output.into()];
     if hidden {

@@ -55,3 +55,22 @@ fn rotation_keeps_the_newest_backups_and_nobody_elses_files_go() {
     fs::write(folder.path().join(&names()[1]), "").unwrap();
     assert!(!cli(&rotate).stdout.contains("new enough"));
 }
+
+#[test]
+fn what_lists_something_prints_json_when_asked() {
+    let (store, folder) = (SingleEtcd::start_store(), tempfile::tempdir().unwrap());
+    let file = folder.path().join("store.db");
+    let json = |line: &str| {
+        let said = run(&cli(), &store, &line.split(' ').chain(["-o", "json"]).collect::<Vec<_>>());
+        serde_json::from_str::<serde_json::Value>(&said.stdout).unwrap_or_else(|_| panic!("{line}: {said:?}"))
+    };
+    let saved = run(&cli(), &store, &["backup", "save", file.to_str().unwrap(), "--endpoints", "{}"]);
+    assert_eq!(saved.stderr, "", "progress is only for a terminal");
+    assert_eq!(json(&format!("backup status {}", file.display()))["v3"]["keys"], 0);
+    assert_eq!(json("member list --endpoints {}")["members"][0]["isLeader"], true);
+    for line in
+        ["user list", "role list", "lease list", "alarm list", "endpoint status", "ls", "kv get a", "health"]
+    {
+        json(&format!("{line} --endpoints {{}}"));
+    }
+}

@@ -8,6 +8,7 @@
 
 pub mod duration;
 pub mod help;
+pub mod progress;
 pub mod text;
 pub mod url;
 

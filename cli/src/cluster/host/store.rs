@@ -39,7 +39,7 @@ use crate::{
     },
     common::run::{self, Output},
     data::{
-        backup,
+        backup_file,
         member::{QUESTION, first_answer, range, roster_at},
         rotation,
     },
@@ -88,7 +88,7 @@ pub(super) async fn keep_backup(endpoints: Vec<String>) -> Result<PathBuf> {
     // The name is unique: a command holds the host's lock, and takes longer than a second.
     let file = Path::new("/var/backups").join(files::backup_name(OffsetDateTime::now_utc()));
     let store = client(endpoints)?;
-    backup::save(&file, &store, store.v2()).await.map(|_| file)
+    backup_file::save(&file, &store, store.v2()).await.map(|_| file)
 }
 
 /// Asks the store, and each of its members.
@@ -159,7 +159,7 @@ impl Backup {
         };
         // /tmp may be in memory.
         let mut file = tempfile::tempfile_in("/var/lib").context("/var/lib")?;
-        backup::receive(file.try_clone()?, &member, member.v2(), |_| Ok(())).await?;
+        backup_file::receive(file.try_clone()?, &member, member.v2(), |_| Ok(())).await?;
         file.rewind()?;
         self.0 = Some(file);
         Ok(is_current)

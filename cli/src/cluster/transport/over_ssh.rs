@@ -16,6 +16,7 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
+use flags::progress::Progress;
 use futures_util::{StreamExt as _, stream};
 use overlay::types::Subnet;
 use tokio::sync::{Mutex, OwnedMutexGuard};
@@ -99,12 +100,15 @@ fn unix_ms() -> i64 {
 /// Copies the backup that a host has saved or opened.
 async fn download(from: &mut Connection, file: &Path) -> Result<()> {
     let mut out = File::options().write(true).truncate(true).open(file)?;
+    let progress = Progress::start("fetching the backup");
     loop {
         let chunk: String = from.ask(Request::ReadBackup).await?;
         if chunk.is_empty() {
             return Ok(());
         }
-        out.write_all(&BASE64_STANDARD.decode(chunk)?).context("cannot write the backup on this machine")?;
+        let bytes = BASE64_STANDARD.decode(chunk)?;
+        progress.add(bytes.len());
+        out.write_all(&bytes).context("cannot write the backup on this machine")?;
     }
 }
 

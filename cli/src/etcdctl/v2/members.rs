@@ -2,11 +2,15 @@
 
 use std::io::Write;
 
+use serde_json::{Value, json};
 use store_client::{Client, ClientError, Member};
 
 use super::{StoreError, args::MemberArgs};
 use crate::{
-    common::command_line::program_name,
+    common::{
+        command_line::program_name,
+        output::{OutputFormat, print_json},
+    },
     connect::{self, ConnectError},
     etcdctl::v3::MemberCommand,
 };
@@ -66,7 +70,7 @@ pub(crate) async fn run_member(args: &MemberArgs, out: &mut (dyn Write + Send)) 
     let work = async {
         let client = connect::synced_client(&args.store).await?;
         match change {
-            None => list(&client, out).await,
+            None => list(&client, args.store.output, out).await,
             Some(V2MemberChange::Add { name, url }) => add(&client, name, url, out).await,
             Some(V2MemberChange::Remove { id }) => remove(&client, id, out).await,
             Some(V2MemberChange::Update { id, urls }) => {
@@ -78,9 +82,13 @@ pub(crate) async fn run_member(args: &MemberArgs, out: &mut (dyn Write + Send)) 
     tokio::time::timeout(limit, work).await.unwrap_or(Err(StoreError::TotalTimeout(limit)))
 }
 
-async fn list(client: &Client, out: &mut (dyn Write + Send)) -> Result<(), StoreError> {
+async fn list(client: &Client, format: OutputFormat, out: &mut (dyn Write + Send)) -> Result<(), StoreError> {
     let members = client.members().await.map_err(ConnectError::Sync)?;
     let leader = client.leader().await.map_err(StoreError::NoLeader)?;
+    if format == OutputFormat::Json {
+        let fields = |it: &Member| json!({"id": it.id, "name": it.name, "peerURLs": it.peer_urls, "clientURLs": it.client_urls, "isLeader": it.id == leader.id});
+        return Ok(print_json(out, &json!({"members": members.iter().map(fields).collect::<Value>()}))?);
+    }
     for member in members {
         let peers = member.peer_urls.join(",");
         if member.name.is_empty() {

@@ -14,6 +14,7 @@ use store_client::{Client, ClientError, UsersRequest};
 use super::StoreError;
 use crate::{
     common::command_line::parse,
+    common::output::{OutputFormat, print_json},
     connect::{self, StoreArgs, login::Api},
     etcdctl::{
         unprotected_api,
@@ -169,6 +170,11 @@ async fn run(
 ) -> Result<(), StoreError> {
     let store = connect::synced_store(&line.store).await?;
     let client = store.v2().clone();
+    if line.store.output == OutputFormat::Json
+        && let Some(path) = line.command.listed()?
+    {
+        return Ok(print_json(out, &ask(&client, &path, UsersRequest::Get).await?)?);
+    }
     let text = match &line.command {
         V2Command::User(command) => user(&client, command, password).await?,
         V2Command::Role(command) => role(&client, command).await?,
@@ -195,6 +201,19 @@ async fn ask(client: &Client, path: &[&str], request: UsersRequest) -> Result<Va
 
 fn wrong<T>(text: &str) -> Result<T, StoreError> {
     Err(StoreError::Users(text.to_owned()))
+}
+
+impl V2Command {
+    /// Where the store has what this command shows, if it only shows something.
+    fn listed(&self) -> Result<Option<Vec<&str>>, StoreError> {
+        Ok(match self {
+            Self::User(V2UserCommand::List) => Some(vec!["users"]),
+            Self::User(V2UserCommand::Get(name)) => Some(vec!["users", name.user()?]),
+            Self::Role(V2RoleCommand::List) => Some(vec!["roles"]),
+            Self::Role(V2RoleCommand::Get(name)) => Some(vec!["roles", name.role()?]),
+            _ => None,
+        })
+    }
 }
 
 impl NameArg {

@@ -44,7 +44,7 @@ use store_client::{ClientError, v3::Client};
 use crate::{
     common::{command_line::parse, exit::Exit, output::say},
     connect::{self, StoreArgs},
-    data::{backup, store},
+    data::{backup_file, store},
 };
 use args::{CheckCommand, EtcdctlCommand, EtcdutlCommand, KvCommand, SnapshotCommand};
 use error::V3CommandError;
@@ -209,7 +209,7 @@ async fn execute(
         EtcdctlCommand::Auth(command) => session.auth(command).await,
         EtcdctlCommand::MoveLeader(args) => session.move_leader(&args).await,
         EtcdctlCommand::Snapshot(SnapshotCommand::Save { file }) => {
-            let saved = backup::save(&file, &session.client, session.client.v2()).await;
+            let saved = backup_file::save(&file, &session.client, session.client.v2()).await;
             saved.map_err(|error| V3CommandError::Snapshot(format!("{error:#}")))?;
             Ok(writeln!(session.out, "Snapshot saved at {}", file.display())?)
         }

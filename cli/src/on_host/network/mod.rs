@@ -30,13 +30,14 @@ use overlay::{
     api::{host::Netlink, runtimes::Slice},
     types::Subnet,
 };
+use serde_json::json;
 
 pub(crate) use self::keeper::keep_while_on;
 use self::settings::{Layout, Settings};
 use crate::{
     common::{
         exit::Exit,
-        output::{say, with_causes},
+        output::{TextOrJson, print_json, say, with_causes},
     },
     on_host::runtime_api::docker::SOCKET,
 };
@@ -59,7 +60,11 @@ Examples:
   cli network show
 
 Exit codes: 0 the network is as it should be; 1 it is not; 2 usage")]
-    Show,
+    Show {
+        /// Output format
+        #[arg(short, long, value_enum, default_value = "text", value_name = "FORMAT")]
+        output: TextOrJson,
+    },
     /// Prints the override file that brings a Compose project into the overlay
     #[command(after_help = "\
 Examples:
@@ -85,7 +90,7 @@ pub(crate) async fn run(command: &NetworkCommand, out: &mut dyn Write) -> Result
     let is_allowed = geteuid().is_root() || matches!(command, NetworkCommand::Compose(_));
     ensure!(is_allowed, "only root sees the runtimes' networks: run it with sudo");
     match command {
-        NetworkCommand::Show => return show(&read_layout()?, out).await,
+        NetworkCommand::Show { output } => return show(&read_layout()?, *output, out).await,
         NetworkCommand::Compose(args) => compose::run(args, out)?,
         NetworkCommand::Keep => keeper::keep(&Netlink::open()?, Path::new(SOCKET), || true).await,
         NetworkCommand::Remove => remove(None).await?,
@@ -142,27 +147,34 @@ async fn check(layout: &Layout, asks_docker: bool) -> Result<Vec<Checked>> {
     Ok(found)
 }
 
-async fn show(layout: &Layout, out: &mut dyn Write) -> Result<Exit> {
-    let mut exit = Exit::Success;
+async fn show(layout: &Layout, format: TextOrJson, out: &mut dyn Write) -> Result<Exit> {
+    let (mut lines, mut networks, mut problems) = (Vec::new(), Vec::new(), Vec::new());
     for (runtime, found) in check(layout, true).await? {
         match found {
             Ok(slices) => {
                 for slice in slices {
-                    let ([first, last], [from, to]) = (slice.automatic_range(), slice.fixed_range());
-                    writeln!(
-                        out,
-                        "{runtime}: {NAME} has {}: automatic addresses {first} to {last}, fixed ones {from} to {to}",
-                        slice.subnet
-                    )?;
+                    let (subnet, automatic, fixed) =
+                        (slice.subnet, slice.automatic_range(), slice.fixed_range());
+                    networks.push(
+                        json!({"runtime": runtime, "subnet": subnet, "automatic": automatic, "fixed": fixed}),
+                    );
+                    let ([first, last], [from, to]) = (automatic, fixed);
+                    lines.push(format!(
+                        "{runtime}: {NAME} has {subnet}: automatic addresses {first} to {last}, fixed ones {from} to {to}"
+                    ));
                 }
             }
             Err(error) => {
-                writeln!(out, "{runtime}: {}", with_causes(&error))?;
-                exit = Exit::Failure;
+                lines.push(format!("{runtime}: {}", with_causes(&error)));
+                problems.extend(lines.last().cloned());
             }
         }
     }
-    Ok(exit)
+    match format {
+        TextOrJson::Text => lines.iter().try_for_each(|line| writeln!(out, "{line}"))?,
+        TextOrJson::Json => print_json(out, &json!({"networks": networks, "problems": problems}))?,
+    }
+    Ok(if problems.is_empty() { Exit::Success } else { Exit::Failure })
 }
 
 /// Makes Docker's network as it should be now, if the host is to have it.
