@@ -362,6 +362,10 @@ fn restore(args: &[String], env: &BTreeMap<String, String>, out: &mut impl Write
 
 fn status(args: &[String], out: &mut impl Write) -> anyhow::Result<()> {
     let args = BackupArgs::read(STATUS_FLAGS, args, &BTreeMap::new())?;
+    if args.for_member.iter().any(|word| ["help", "h"].contains(&word.trim_start_matches('-'))) {
+        let about = "Checks a backup, and shows what is in it.";
+        return Ok(write_help(out, "store status [FLAGS] FILE", about, "", STATUS_FLAGS)?);
+    }
     if let Some(word) = args.for_member.first() {
         bail!("{word} is not understood here");
     }

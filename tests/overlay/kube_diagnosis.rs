@@ -101,7 +101,7 @@ fn cli_examines_the_nodes_through_the_api_server() -> Result<()> {
     Ok(())
 }
 
-/// An OpenID provider that takes each refresh token once, and hands out the token in the file `$1`.
+/// A provider of single sign-on that takes each refresh token once, and hands out the token in the file `$1`.
 const PROVIDER: &str = r#"import http.server, json, sys, urllib.parse
 class Provider(http.server.BaseHTTPRequestHandler):
     valid = "first"

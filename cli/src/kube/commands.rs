@@ -208,7 +208,10 @@ impl Session<'_> {
         match self.api.list("/apis/networking.k8s.io/v1/networkpolicies", &[], name).await {
             Ok(all) if all.is_empty() => {}
             Ok(all) => {
-                self.tell(&format!("  NetworkPolicies {}: {effect}", several(all.iter().map(String::as_str))))
+                self.tell(&format!(
+                    "  NetworkPolicies {}: {effect}",
+                    several(all.iter().map(String::as_str))
+                ));
             }
             Err(error) => self
                 .tell(&format!("  NetworkPolicies cannot be listed ({error}). If there are any, {effect}")),
