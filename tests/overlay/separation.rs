@@ -254,6 +254,17 @@ fn a_label_is_not_got_around_and_outlasts_what_fails() -> Result<()> {
 
     scene.says("reach web.shop db:5432", 0, "allowed by the label weft.allow=shop")?;
     scene.says("reach blog-web-1 db.shop:53/udp", 1, "weft.allow=\"shop, web.blog:53/udp\"")?;
+    scene.list_as_pod("blog")?;
+    reaches(&scene.clients(B)[0].ns, scene.db(), 5432, false)?;
+    reaches(&scene.clients(B)[1].ns, scene.db(), 5432, true)?;
+    scene.says(
+        &format!("reach web.shop {db}:1"),
+        1,
+        "recreate member with the label weft.allow=\"blog, web.shop:1\"",
+    )?;
+    scene.says("reach member web.blog:1", 0, &format!("member ({db} on "))?;
+    scene.list(A, Some("shop"))?;
+    scene.only_shop_gets_in()?;
     scene.says("ping-mesh", 0, "mesh is complete")?;
     let metrics = host.run("curl", "--silent --noproxy * http://127.0.0.1:8081/metrics")?;
     ensure!(
@@ -288,14 +299,6 @@ fn a_label_is_not_got_around_and_outlasts_what_fails() -> Result<()> {
     scene.overlay.store.start()?;
     scene.says("reach shop-db-0 shop-db-0:1", 0, "allowed")?;
     flow.is_whole_since(before)?;
-
-    scene.list_as_pod("blog")?;
-    reaches(&scene.clients(B)[0].ns, scene.db(), 5432, false)?;
-    scene.says(
-        &format!("reach member {db}:1"),
-        1,
-        "recreate member with the label weft.allow=\"blog, member:1\"",
-    )?;
 
     scene.list(A, Some("shop blog"))?;
     scene.says("health --strict", 1, "[label-unreadable]")?;

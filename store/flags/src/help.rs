@@ -18,7 +18,7 @@ pub struct Help<'a> {
     pub about: &'a str,
     /// The forms of its command line.
     pub usage: &'a [&'a str],
-    /// The prefix of the variables that stand in for flags.
+    /// The prefix of the variables that stand in for flags; empty if none do.
     pub env_prefix: &'a str,
     /// Shell commands and comments, a line each. Do not indent continuation lines: help2man would take them for flags.
     pub examples: &'a [&'a str],
@@ -34,7 +34,7 @@ impl fmt::Display for Help<'_> {
         writeln!(f, "{}\n\nUsage: {}\n", self.about, self.usage.join("\n  or:  "))?;
         let mut flags: Vec<&Flag> =
             self.flags.iter().filter(|flag| !self.without_effect.contains(&flag.name)).collect();
-        if let Some(flag) = flags.first() {
+        if let Some(flag) = flags.first().filter(|_| !self.env_prefix.is_empty()) {
             let (name, variable) = (flag.name, flag.variable(self.env_prefix));
             let syntax = format!(
                 "Flags are written -flag=value or -flag value, with one or two dashes. Each can be given as a variable: \
