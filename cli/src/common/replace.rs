@@ -5,6 +5,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown};
 use std::path::Path;
 
+use flags::file::{self, Writers};
 use nix::unistd::geteuid;
 
 /// The mode of a new file.
@@ -31,22 +32,14 @@ pub(crate) fn replace(path: &Path, text: &str) -> io::Result<()> {
     if before.as_ref().is_some_and(|found| !found.is_file()) {
         return OpenOptions::new().write(true).open(path)?.write_all(text.as_bytes());
     }
-    let folder = match target.parent() {
-        Some(folder) if !folder.as_os_str().is_empty() => folder,
-        _ => Path::new("."),
+    let finish = |file: &File| {
+        if let Some(before) = &before {
+            let _ = fchown(file, Some(before.uid()), Some(before.gid()));
+        }
+        file.set_permissions(Permissions::from_mode(before.map_or(MODE, |found| found.mode())))?;
+        file.sync_all()
     };
-    // Otherwise the next line would fail with the name of a temporary file.
-    fs::metadata(folder)?;
-    let mut file = tempfile::Builder::new().prefix(".cli").tempfile_in(folder)?;
-    file.write_all(text.as_bytes())?;
-    if let Some(before) = &before {
-        let _ = fchown(file.as_file(), Some(before.uid()), Some(before.gid()));
-    }
-    let mode = before.map_or(MODE, |found| found.permissions().mode());
-    file.as_file().set_permissions(Permissions::from_mode(mode))?;
-    file.as_file().sync_all()?;
-    file.persist(&target)?;
-    Ok(())
+    file::replace(&target, text.as_bytes(), Writers::Several, 0o600, finish).map(drop)
 }
 
 /// Creates a file that only its owner may read. An existing file or link is removed first, because others may be able to read it, or have

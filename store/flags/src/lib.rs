@@ -1,5 +1,5 @@
 //! What people write for the programs: Go's command-line flags, as etcd and flanneld take them, Go's [durations](duration),
-//! [hosts and ports](url), and [text files](text) in any encoding.
+//! [hosts and ports](url), and [text files](text) in any encoding. All programs also [replace files](mod@file) through this crate.
 //!
 //! `-name`, `--name`, `-name=value` and `-name value` are all accepted; a boolean takes a value only after `=`. Parsing
 //! stops at the first word that is not a flag, or after `--`. A variable `PREFIX_SOME_FLAG` stands in for a flag that is
@@ -7,6 +7,7 @@
 //! standard library, as etcd 3.4 and flanneld 0.10 use it.
 
 pub mod duration;
+pub mod file;
 pub mod help;
 pub mod text;
 pub mod url;

@@ -26,6 +26,7 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, Subcommand};
+use flags::file::{self, Writers};
 use nix::{
     errno::Errno,
     fcntl::{Flock, FlockArg},
@@ -207,14 +208,13 @@ async fn answer(
 fn write(path: &Path, mode: u32, contents: &[u8]) -> Result<()> {
     let folder = path.parent().context("it has no directory")?;
     std::fs::create_dir_all(folder)?;
-    let mut file = tempfile::Builder::new().prefix(".weft").tempfile_in(folder)?;
-    file.write_all(contents)?;
-    if let Ok(before) = std::fs::metadata(path) {
-        fchown(file.as_file(), Some(before.uid()), Some(before.gid()))?;
-    }
-    file.as_file().set_permissions(Permissions::from_mode(mode))?;
-    file.as_file().sync_all()?;
-    file.persist(path)?;
+    file::replace(path, contents, Writers::Several, 0o600, |file| {
+        if let Ok(before) = std::fs::metadata(path) {
+            fchown(file, Some(before.uid()), Some(before.gid()))?;
+        }
+        file.set_permissions(Permissions::from_mode(mode))?;
+        file.sync_all()
+    })?;
     File::open(folder)?.sync_all()?;
     Ok(())
 }

@@ -7,10 +7,11 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Write as _};
+use std::io::ErrorKind;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
+use flags::file::{self, Writers};
 use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -85,14 +86,9 @@ impl State {
     ) -> Result<(), Failure> {
         let path = self.file(attachment);
         let kept = json!({"bootId": self.boot, "delegate": delegate, "note": note});
-        let write = || -> io::Result<()> {
-            let mut file = tempfile::NamedTempFile::new_in(&self.dir)?;
-            file.write_all(kept.to_string().as_bytes())?;
-            file.as_file().sync_all()?;
-            file.persist(&path)?;
-            Ok(())
-        };
-        write().map_err(|error| Failure::io(&path, &error))
+        let written =
+            file::replace(&path, kept.to_string().as_bytes(), Writers::Several, 0o600, File::sync_all);
+        written.map(drop).map_err(|error| Failure::io(&path, &error))
     }
 
     /// The notes of all networks' attachments since this host has booted.

@@ -6,13 +6,14 @@
 use std::collections::VecDeque;
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Read as _};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Component, Path, PathBuf};
 
+use flags::file::{Writers, replace_at};
 use flags::text;
 use nix::errno::Errno;
-use nix::fcntl::{AT_FDCWD, AtFlags, OFlag, openat, readlinkat, renameat};
+use nix::fcntl::{AT_FDCWD, AtFlags, OFlag, openat, readlinkat};
 use nix::sys::stat::{FileStat, Mode, SFlag, fstat, fstatat, mkdirat};
 use nix::unistd::{UnlinkatFlags, geteuid, unlinkat};
 
@@ -41,16 +42,8 @@ pub(crate) fn write_secret(file: &Path, text: &str) -> io::Result<()> {
 
 fn write(file: &Path, text: &str, mode: Mode) -> io::Result<()> {
     let (directory, name) = Directory::make_for(file)?;
-    // Not with the file's own ending, by which container runtimes find their configuration.
-    let mut beside = OsString::from(".");
-    beside.push(&name);
-    beside.push("~");
-    directory.remove(&beside)?; // left by a process that was killed, or planted
-    let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-    let made = openat(&directory.file, beside.as_os_str(), flags, mode)?;
-    File::from(made).write_all(text.as_bytes())?;
-    renameat(&directory.file, beside.as_os_str(), &directory.file, name.as_os_str())?;
-    Ok(())
+    replace_at(&directory.file, Path::new(&name), text.as_bytes(), Writers::One, mode.bits(), |_| Ok(()))
+        .map(drop)
 }
 
 /// Reads a file that is no link and no pipe. With `trusted` also only one that nobody but root and our own user can have

@@ -4,10 +4,11 @@
 //! process, however that ends. Only who may write the file can take such a lock, and readers take none.
 
 use std::fs::{self, File, Permissions};
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Read as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
+use flags::file::{Writers, replace};
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 
@@ -56,14 +57,11 @@ impl Writer {
     /// # Errors
     /// When the system refuses. The old list is then still in place.
     pub fn write(&mut self, list: &List) -> io::Result<()> {
-        let beside = self.path.with_extension("new");
-        let _ = fs::remove_file(&beside); // left by a process that was killed
         // Nobody else can open it before it is locked, and so keep the lock from us.
-        let mut file = File::options().write(true).create_new(true).mode(0o600).open(&beside)?;
-        fcntl(&file, FcntlArg::F_OFD_SETLK(&whole_file(libc::F_WRLCK)))?;
-        file.write_all(list.to_json().as_bytes())?;
-        file.set_permissions(Permissions::from_mode(0o644))?;
-        fs::rename(&beside, &self.path)?;
+        let file = replace(&self.path, list.to_json().as_bytes(), Writers::One, 0o600, |file| {
+            fcntl(file, FcntlArg::F_OFD_SETLK(&whole_file(libc::F_WRLCK)))?;
+            file.set_permissions(Permissions::from_mode(0o644))
+        })?;
         *self = Self { path: self.path.clone(), _locked: Some(file) };
         Ok(())
     }

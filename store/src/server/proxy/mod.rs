@@ -28,6 +28,7 @@ use super::peers::{self, Dialler};
 use super::socket::{Listener, Socket};
 use super::tls::{self, Guard, Guarded, RevocationList, ServerTls};
 use crate::config::{Config, Scheme, Url};
+use crate::flags::file::{self, Writers};
 use crate::flags::url::socket_path;
 use crate::log_throttle::{Admitted, LogThrottle};
 use crate::membership::Member;
@@ -77,8 +78,7 @@ fn keep(path: &Path, urls: &[Url]) -> anyhow::Result<()> {
     let dir = path.parent().context("a directory")?;
     dirs::make_dirs(dir, "data-dir")?;
     let known = SavedMembers { peer_urls: urls.iter().map(|url| url.text().to_owned()).collect() };
-    let new = path.with_extension("new");
-    fs::write(&new, serde_json::to_vec(&known)?).and_then(|()| fs::rename(&new, path))?;
+    file::replace(path, &serde_json::to_vec(&known)?, Writers::One, 0o666, |_| Ok(()))?;
     Ok(())
 }
 

@@ -1,0 +1,69 @@
+//! Replaces a file atomically: a reader sees the old contents or the new ones, never a part.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::hash::{BuildHasher as _, RandomState};
+use std::io::{self, Write as _};
+use std::os::fd::AsFd;
+use std::path::Path;
+
+use nix::errno::Errno;
+use nix::fcntl::{AT_FDCWD, OFlag, openat, renameat};
+use nix::sys::stat::Mode;
+use nix::unistd::{UnlinkatFlags, unlinkat};
+
+/// How many may replace the file at once.
+#[derive(Debug, Clone, Copy)]
+pub enum Writers {
+    /// The temporary file always has the same name, so a process that is killed leaves at most one.
+    One,
+    /// Each has its own temporary file. The last one to finish wins.
+    Several,
+}
+
+/// Writes a new file beside `path`, renames it, and returns it. It is created with `mode`, less the umask. A link at `path` is replaced,
+/// not followed. `finish` runs just before the rename, to set the owner or the exact mode, take a lock, or sync.
+///
+/// # Errors
+/// When the system refuses, or `finish` fails. The old file is then still in place.
+pub fn replace(
+    path: &Path,
+    contents: &[u8],
+    writers: Writers,
+    mode: u32,
+    finish: impl FnOnce(&File) -> io::Result<()>,
+) -> io::Result<File> {
+    replace_at(AT_FDCWD, path, contents, writers, mode, finish)
+}
+
+/// The same for a path that is relative to an open directory.
+///
+/// # Errors
+/// As [`replace`].
+pub fn replace_at(
+    directory: impl AsFd,
+    path: &Path,
+    contents: &[u8],
+    writers: Writers,
+    mode: u32,
+    finish: impl FnOnce(&File) -> io::Result<()>,
+) -> io::Result<File> {
+    // Hidden, and not with the file's own ending, by which container runtimes find their configuration.
+    let mut name = OsString::from(".");
+    match writers {
+        Writers::One => name.push(path.file_name().unwrap_or_default()),
+        Writers::Several => name.push(format!("weft{:016x}", RandomState::new().hash_one(()))),
+    }
+    name.push("~");
+    let beside = path.with_file_name(name);
+    let remove = || unlinkat(&directory, &beside, UnlinkatFlags::NoRemoveDir);
+    // It may be left by a process that was killed, or planted.
+    remove().or_else(|errno| if errno == Errno::ENOENT { Ok(()) } else { Err(errno) })?;
+    let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
+    let mut file = File::from(openat(&directory, &beside, flags, Mode::from_bits_truncate(mode))?);
+    file.write_all(contents)
+        .and_then(|()| finish(&file))
+        .and_then(|()| Ok(renameat(&directory, &beside, &directory, path)?))
+        .inspect_err(|_| _ = remove())?;
+    Ok(file)
+}
