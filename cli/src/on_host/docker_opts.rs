@@ -10,7 +10,8 @@ use std::{collections::BTreeMap, fs, io, path::PathBuf, process::Command};
 
 use clap::Args;
 use flags::text;
-use overlay::api::wire::shell;
+use overlay::api::wire::{env::SubnetFile, shell};
+use overlay::types::Family;
 
 use crate::common::exit::Exit;
 use crate::common::replace::replace;
@@ -155,17 +156,17 @@ fn render(
     }
     let mut all = environment;
     all.extend(read.variables);
-    let flannel = |name: &str| all.get(name).filter(|value| !value.is_empty()).cloned();
-    let subnet = flannel("FLANNEL_SUBNET").map(|subnet| ("BIP", format!("--bip={subnet}")));
+    let file = SubnetFile(all.clone());
+    let subnet = file.subnet(Family::V4).value.map(|subnet| ("BIP", format!("--bip={subnet}")));
     let ipv6 =
-        flannel("FLANNEL_IPV6_SUBNET").map(|subnet| ("IPV6", format!("--ipv6 --fixed-cidr-v6={subnet}")));
-    let mtu = flannel("FLANNEL_MTU").map(|mtu| ("MTU", format!("--mtu={mtu}")));
-    let ip_masq = match flannel("FLANNEL_IPMASQ").filter(|_| wanted.ip_masq) {
+        file.subnet(Family::V6).value.map(|subnet| ("IPV6", format!("--ipv6 --fixed-cidr-v6={subnet}")));
+    let mtu = file.mtu().value.map(|mtu| ("MTU", format!("--mtu={mtu}")));
+    let ip_masq = match file.ip_masq().value.filter(|_| wanted.ip_masq) {
         None => None,
-        Some(value) => match flags::parse_bool(&value) {
+        Some(value) => match flags::parse_bool(value) {
             // Either overlayd masquerades or Docker does, not both.
             Some(masquerades) => Some(("IPMASQ", format!("--ip-masq={}", !masquerades))),
-            None => return Err(DockerOptsError::IpMasq(value, input_name.to_owned())),
+            None => return Err(DockerOptsError::IpMasq(value.to_owned(), input_name.to_owned())),
         },
     };
     let mark = format!("{ACCEPT_MARK}={MARK}");

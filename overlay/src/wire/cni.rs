@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
-use super::env::{Previous, variables};
+use super::env::{Previous, SubnetFile};
 use super::mesh::probe_address;
 use crate::types::{Family, Mtu, Subnet, Vni, number};
 
@@ -87,7 +87,7 @@ impl CniNetwork {
     pub fn of(subnet_env: &str, vni: Vni) -> Option<Self> {
         let mut subnets =
             Family::ALL.into_iter().filter_map(|family| Previous::of(family, subnet_env).subnet);
-        let mtu = variables(subnet_env).get("FLANNEL_MTU")?.parse::<u64>().ok()?.try_into().ok()?;
+        let mtu = SubnetFile::parse(subnet_env).mtu().parse::<u64>()?.try_into().ok()?;
         Some(Self { subnet: subnets.next()?, ipv6: subnets.next(), mtu, vni })
     }
 

@@ -16,11 +16,15 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
+use std::str::FromStr;
 
 use super::shell;
 use crate::types::{Family, Mtu, Subnet};
 
-/// The contents of `subnet.env`.
+const MTU: &str = "FLANNEL_MTU";
+const IP_MASQ: &str = "FLANNEL_IPMASQ";
+
+/// What overlayd writes to `subnet.env`. [`SubnetFile`] reads it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SubnetEnv {
     pub network: Subnet,
@@ -41,8 +45,8 @@ impl SubnetEnv {
             let _ = writeln!(text, "{of_network}={network}");
             let _ = writeln!(text, "{of_subnet}={}/{}", subnet.first_host(), subnet.len());
         }
-        let _ = writeln!(text, "FLANNEL_MTU={}", self.mtu);
-        let _ = writeln!(text, "FLANNEL_IPMASQ={}", self.ip_masq);
+        let _ = writeln!(text, "{MTU}={}", self.mtu);
+        let _ = writeln!(text, "{IP_MASQ}={}", self.ip_masq);
         text
     }
 }
@@ -70,6 +74,56 @@ fn names(family: Family) -> [&'static str; 2] {
     }
 }
 
+/// The variables of a `subnet.env`. Any may be missing or invalid, because flanneld, scripts and people write the file too.
+#[derive(Debug)]
+pub struct SubnetFile(pub BTreeMap<String, String>);
+
+/// One of them, with its name for messages.
+#[derive(Debug, Clone, Copy)]
+pub struct Variable<'a> {
+    pub name: &'static str,
+    /// `None` if it is missing or empty.
+    pub value: Option<&'a str>,
+}
+
+impl Variable<'_> {
+    /// `None` also if the value is invalid.
+    pub fn parse<T: FromStr>(self) -> Option<T> {
+        self.value?.parse().ok()
+    }
+}
+
+impl SubnetFile {
+    pub fn parse(text: &str) -> Self {
+        Self(variables(text))
+    }
+
+    pub fn network(&self, family: Family) -> Variable<'_> {
+        self.get(names(family)[0])
+    }
+
+    /// The bridge's address, with the length of the host's subnet.
+    pub fn subnet(&self, family: Family) -> Variable<'_> {
+        self.get(names(family)[1])
+    }
+
+    pub fn has_ipv6(&self) -> bool {
+        self.subnet(Family::V6).value.is_some()
+    }
+
+    pub fn mtu(&self) -> Variable<'_> {
+        self.get(MTU)
+    }
+
+    pub fn ip_masq(&self) -> Variable<'_> {
+        self.get(IP_MASQ)
+    }
+
+    fn get(&self, name: &'static str) -> Variable<'_> {
+        Variable { name, value: self.0.get(name).map(String::as_str).filter(|value| !value.is_empty()) }
+    }
+}
+
 /// What an earlier run left of a family in `subnet.env`, as far as it is of use.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Previous {
@@ -85,11 +139,12 @@ impl Previous {
 
     /// The same for any family.
     pub fn of(family: Family, text: &str) -> Self {
-        let variables = variables(text);
-        let subnet = |name: &str| variables.get(name).and_then(|v| v.parse::<Subnet>().ok());
-        let from_bip = || variables.values().find_map(|v| bip(v));
-        let [network, own] = names(family).map(subnet);
-        Self { network, subnet: own.or_else(from_bip).filter(|subnet| subnet.family() == family) }
+        let file = SubnetFile::parse(text);
+        let subnet = file.subnet(family).parse::<Subnet>().or_else(|| file.0.values().find_map(|v| bip(v)));
+        Self {
+            network: file.network(family).parse(),
+            subnet: subnet.filter(|subnet| subnet.family() == family),
+        }
     }
 }
 

@@ -2,7 +2,10 @@
 
 use anyhow::{Context as _, Result};
 use futures_util::future::join_all;
-use overlay::{api::config::NetworkConfig, types::Subnet};
+use overlay::{
+    api::{config::NetworkConfig, wire::env::SubnetFile},
+    types::{Family, Subnet},
+};
 
 use super::{new_address, session::Session, survey};
 use crate::{
@@ -192,7 +195,7 @@ async fn plan<R: Remote>(
 fn ipv4_network(layout: &Layout, asked: &Wanted) -> Result<Subnet, Finding> {
     let stored = layout.store.network.as_deref().and_then(|config| NetworkConfig::parse(config).ok());
     let used = layout.targets.iter().find_map(|target| {
-        files::variable(target.machine.file(files::SUBNET_ENV)?, "FLANNEL_NETWORK")?.parse().ok()
+        SubnetFile::parse(target.machine.file(files::SUBNET_ENV)?).network(Family::V4).parse()
     });
     let present = stored.map(|config| config.network).or(used);
     present.map_or_else(|| checks::network(&layout.machines(), asked.network), Ok)

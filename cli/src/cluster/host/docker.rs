@@ -4,8 +4,12 @@ use std::{collections::BTreeMap, fs, io, net::Ipv4Addr, os::unix::fs::symlink, p
 
 use anyhow::{Context as _, Result, bail, ensure};
 use overlay::{
-    api::{host::Netlink, runtimes::NAMED_BRIDGE, wire::env::variables},
-    types::Subnet,
+    api::{
+        host::Netlink,
+        runtimes::NAMED_BRIDGE,
+        wire::env::{SubnetFile, variables},
+    },
+    types::{Family, Subnet},
 };
 use serde_json::Value;
 
@@ -312,8 +316,7 @@ pub(super) async fn configure(is_to_restart: bool, new_settings: Option<&str>) -
 pub(super) async fn release() -> Result<Missing> {
     let (running, netlink) = (Running::now().await.context("Docker")?, Netlink::open()?);
     // The first is for docker0. The overlay's addresses stay free, so that the host can join again.
-    let overlay: Option<Subnet> =
-        variables(&text(files::SUBNET_ENV)).get("FLANNEL_NETWORK").and_then(|it| it.parse().ok());
+    let overlay: Option<Subnet> = SubnetFile::parse(&text(files::SUBNET_ENV)).network(Family::V4).parse();
     let mut spare = free_networks(&netlink).await.into_iter().skip(1);
     names::release(spare.find(|network| overlay.is_none_or(|overlay| !overlay.overlaps(*network)))).await?;
     if fs::symlink_metadata(DROP_IN).is_err() {

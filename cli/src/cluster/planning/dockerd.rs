@@ -6,13 +6,12 @@
 
 use std::net::Ipv4Addr;
 
-use crate::cluster::protocol::{
-    files,
-    wire::{Docker, DockerOption},
-};
+use overlay::{api::wire::env::SubnetFile, types::Family};
+
+use crate::cluster::protocol::wire::{Docker, DockerOption};
 use crate::on_host::network::settings::{Layout, Settings};
 
-/// The first drop-in: a link to [`files::DOCKER_CONF`].
+/// The first drop-in: a link to `files::DOCKER_CONF`.
 pub(crate) const DROP_IN: &str = "/etc/systemd/system/docker.service.d/weft.conf";
 /// The second drop-in. systemd reads drop-ins in the order of their names, and the last command line wins.
 pub(crate) const COMMAND_DROP_IN: &str = "/etc/systemd/system/docker.service.d/zz-weft.conf";
@@ -94,7 +93,7 @@ pub(crate) fn place(option: &DockerOption) -> &str {
 
 /// The option that conflicts with the subnet.
 fn conflict<'a>(docker: &'a Docker, subnet_env: &str) -> Option<&'a DockerOption> {
-    let is_dual_stack = files::variable(subnet_env, "FLANNEL_IPV6_SUBNET").is_some();
+    let is_dual_stack = SubnetFile::parse(subnet_env).has_ipv6();
     docker.options.iter().find(|DockerOption { name, value, file }| {
         // An empty `bip` in the file still collides with the flag.
         let is_given = !value.is_empty() || name == "bip";
@@ -105,7 +104,7 @@ fn conflict<'a>(docker: &'a Docker, subnet_env: &str) -> Option<&'a DockerOption
 
 /// The address that docker0 is to have.
 pub(crate) fn gateway(subnet_env: &str) -> Option<Ipv4Addr> {
-    files::variable(subnet_env, "FLANNEL_SUBNET")?.split('/').next()?.parse().ok()
+    SubnetFile::parse(subnet_env).subnet(Family::V4).value?.split('/').next()?.parse().ok()
 }
 
 /// Whether docker0 has the subnet's gateway address.
@@ -124,7 +123,7 @@ pub(crate) fn follows(docker: &Docker, settings: Settings, subnet_env: &str) -> 
 
 /// Whether Docker has started before the overlay got its present MTU.
 pub(crate) fn has_other_mtu(docker: &Docker, subnet_env: &str) -> bool {
-    let wanted = files::variable(subnet_env, "FLANNEL_MTU").and_then(|mtu| mtu.parse::<u16>().ok());
+    let wanted = SubnetFile::parse(subnet_env).mtu().parse::<u16>();
     docker.option("mtu").is_none() && docker.mtu.zip(wanted).is_some_and(|(its, wanted)| its != wanted)
 }
 
@@ -146,8 +145,7 @@ pub(crate) fn warnings(docker: &Docker, subnet_env: &str) -> Vec<String> {
     } else if !docker.is_running {
         found.push(format!("Docker does not run: systemctl status {unit}"));
     }
-    let most =
-        files::variable(subnet_env, "FLANNEL_MTU").and_then(|mtu| mtu.parse().ok()).unwrap_or(USUAL_MTU);
+    let most = SubnetFile::parse(subnet_env).mtu().parse().unwrap_or(USUAL_MTU);
     let mtu = docker.option("mtu").and_then(|option| option.value.parse::<u32>().ok());
     if let Some(mtu) = mtu.filter(|mtu| *mtu > most) {
         found.push(format!(

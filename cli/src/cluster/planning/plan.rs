@@ -2,7 +2,10 @@
 
 use std::fmt::Write as _;
 
-use overlay::{api::config::NetworkConfig, types::Subnet};
+use overlay::{
+    api::{config::NetworkConfig, wire::env::SubnetFile},
+    types::Subnet,
+};
 
 use super::{
     docker,
@@ -120,7 +123,7 @@ pub(crate) fn assign_docker_restarts(layout: &mut Layout, may_stop: bool, wants_
         else {
             continue;
         };
-        let lacks_ipv6 = !docker.has_ipv6 && (wants_ipv6 || subnet_env.contains("FLANNEL_IPV6_SUBNET"));
+        let lacks_ipv6 = !docker.has_ipv6 && (wants_ipv6 || SubnetFile::parse(subnet_env).has_ipv6());
         let is_late = is_resumed && super::network::in_use(machine) != layout.store.network.as_deref();
         let is_behind = is_changing || is_late || lacks_ipv6 || dockerd::has_other_mtu(docker, subnet_env);
         if !is_behind || !matches!(Setup::of(docker, subnet_env), Setup::DropIns(_)) {

@@ -3,6 +3,8 @@
 
 use std::net::Ipv4Addr;
 
+use overlay::api::wire::env::SubnetFile;
+
 use crate::{
     cluster::protocol::{
         files,
@@ -23,7 +25,7 @@ pub(crate) fn is_left_alone(host: &Host, facts: &Facts) -> bool {
     is_other(IFACE, host.address)
         || is_other(PUBLIC_IP, host.reached_at())
         || value("FLANNELD_IFACE_REGEX").or(value("FLANNELD_IFACE_CAN_REACH")).is_some()
-        || facts.weft.file(files::SUBNET_ENV).contains("FLANNEL_IPV6_SUBNET") && lacks_ipv6(host, facts)
+        || SubnetFile::parse(facts.weft.file(files::SUBNET_ENV)).has_ipv6() && lacks_ipv6(host, facts)
 }
 
 fn interface<'a>(host: &Host, facts: &'a Facts) -> Option<&'a String> {

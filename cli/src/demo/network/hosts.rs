@@ -3,6 +3,8 @@
 use std::net::Ipv4Addr;
 
 use anyhow::{Context, Result, ensure};
+use overlay::api::wire::env::{SubnetFile, Variable};
+use overlay::types::Family;
 
 use super::device::Cidr;
 
@@ -91,13 +93,12 @@ impl DockerBridge {
     /// # Errors
     /// When `FLANNEL_SUBNET` or `FLANNEL_MTU` is missing or cannot be read.
     pub(crate) fn from_subnet_env(text: &str) -> Result<Self> {
-        let variable = |name: &str| {
-            let found = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
-            found.with_context(|| format!("it has no {name}"))
-        };
-        let address: Cidr = variable("FLANNEL_SUBNET")?.parse().context("FLANNEL_SUBNET")?;
+        let file = SubnetFile::parse(text);
+        let [subnet, mtu] = [file.subnet(Family::V4), file.mtu()]
+            .map(|Variable { name, value }| value.with_context(|| format!("it has no {name}")));
+        let address: Cidr = subnet?.parse().context("FLANNEL_SUBNET")?;
         ensure!(address.prefix_len <= 30, "FLANNEL_SUBNET={address} has no address left for a container");
-        let mtu = variable("FLANNEL_MTU")?;
+        let mtu = mtu?;
         let mtu = mtu.parse().with_context(|| format!("FLANNEL_MTU={mtu} is not a number"))?;
         Ok(Self { address, mtu })
     }

@@ -2,7 +2,10 @@
 
 use std::net::IpAddr;
 
-use overlay::{api::wire::env::variables, types::Subnet};
+use overlay::{
+    api::wire::env::{SubnetFile, Variable},
+    types::{Family, Subnet},
+};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
@@ -162,34 +165,32 @@ impl HostSubnet {
     }
 
     fn parse(text: &str) -> Result<Self, DelegateError> {
-        let variables = variables(text);
-        let get = |name: &str| variables.get(name).map(String::as_str).filter(|value| !value.is_empty());
-        let all = |[v4, v6]: [&'static str; 2]| -> Result<Vec<String>, DelegateError> {
-            let given = [v4, v6].into_iter().filter_map(|name| Some((name, get(name)?)));
+        let file = SubnetFile::parse(text);
+        let all = |families: [Variable<'_>; 2]| -> Result<Vec<String>, DelegateError> {
+            let given = families.into_iter().filter_map(|Variable { name, value }| Some((name, value?)));
             let each = given.flat_map(|(name, list)| list.split(',').map(move |one| (name, one.trim())));
             each.map(|(name, one)| network(one).ok_or_else(|| wrong(name, one, "an address/length")))
                 .collect()
         };
-        let networks = all(["FLANNEL_NETWORK", "FLANNEL_IPV6_NETWORK"])?;
-        let subnets = all(["FLANNEL_SUBNET", "FLANNEL_IPV6_SUBNET"])?;
-        let (mtu, ip_masq) = (get("FLANNEL_MTU"), get("FLANNEL_IPMASQ"));
+        let networks = all(Family::ALL.map(|family| file.network(family)))?;
+        let subnets = all(Family::ALL.map(|family| file.subnet(family)))?;
+        let (mtu, ip_masq) = (file.mtu(), file.ip_masq());
         let missing = [
-            ("FLANNEL_NETWORK", networks.is_empty()),
-            ("FLANNEL_SUBNET", subnets.is_empty()),
-            ("FLANNEL_MTU", mtu.is_none()),
-            ("FLANNEL_IPMASQ", ip_masq.is_none()),
+            (file.network(Family::V4).name, networks.is_empty()),
+            (file.subnet(Family::V4).name, subnets.is_empty()),
+            (mtu.name, mtu.value.is_none()),
+            (ip_masq.name, ip_masq.value.is_none()),
         ];
         let missing: Vec<&str> = missing.iter().filter(|(_, is)| *is).map(|(name, _)| *name).collect();
-        let (Some(mtu), Some(ip_masq), true) = (mtu, ip_masq, missing.is_empty()) else {
+        let (Some(bytes), Some(is_on), true) = (mtu.value, ip_masq.value, missing.is_empty()) else {
             return Err(DelegateError::Missing(missing.join(", ")));
         };
         Ok(Self {
             networks,
             ranges: subnets.iter().map(|subnet| json!([{"subnet": subnet}])).collect(),
             bridge: None,
-            mtu: mtu.parse().map_err(|_| wrong("FLANNEL_MTU", mtu, "a number"))?,
-            ip_masq: flags::parse_bool(ip_masq)
-                .ok_or_else(|| wrong("FLANNEL_IPMASQ", ip_masq, "true or false"))?,
+            mtu: mtu.parse().ok_or_else(|| wrong(mtu.name, bytes, "a number"))?,
+            ip_masq: flags::parse_bool(is_on).ok_or_else(|| wrong(ip_masq.name, is_on, "true or false"))?,
         })
     }
 

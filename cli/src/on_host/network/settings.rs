@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, bail};
 use overlay::{
     api::{
         runtimes::{Runtimes, Slice, Slices},
-        wire::env::{Previous, variables},
+        wire::env::{Previous, SubnetFile, variables},
     },
     types::{Family, Subnet},
 };
@@ -84,7 +84,7 @@ impl Layout {
             anyhow::Ok(DividedSubnet { subnet, slices })
         };
         let [ipv4, ipv6] = [Family::V4, Family::V6].map(|family| Previous::of(family, subnet_env).subnet);
-        let mtu = variables(subnet_env).get("FLANNEL_MTU").and_then(|mtu| mtu.parse().ok());
+        let mtu = SubnetFile::parse(subnet_env).mtu().parse();
         let (ipv4, mtu) =
             ipv4.zip(mtu).context("this host has no IPv4 subnet: see `journalctl -u overlayd`")?;
         Ok(Self { settings, ipv4: divided(ipv4)?, ipv6: ipv6.map(divided).transpose()?, mtu })
