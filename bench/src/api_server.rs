@@ -19,8 +19,8 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use crate::grpc::{call, connect};
 use crate::load::{LoadOperation, LoadResult, REQUEST_LIMIT, summary};
-use crate::load_v3::{call, connect};
 use crate::watcher::BenchWatcher;
 
 pub(crate) const OBJECTS: usize = 5000;

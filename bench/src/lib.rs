@@ -22,6 +22,7 @@ mod application;
 mod by_hand;
 mod datapath;
 mod entries;
+mod grpc;
 mod hosts;
 mod leases;
 mod load;

@@ -6,23 +6,19 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
-use bytes::{BufMut, Bytes, BytesMut};
+use anyhow::{Context, Result};
+use bytes::Bytes;
 use etcd_proto::etcdserverpb::{PutRequest, RangeRequest};
 use h2::client::SendRequest;
-use http::Request;
-use prost::Message;
-use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout_at;
 
+use crate::grpc::{ask, connect, frame};
 use crate::load::{KEYS, LoadOperation, LoadResult, REQUEST_LIMIT, VALUE_BYTES, summary};
-use crate::watcher::{BenchWatcher, PREFIX_BYTES};
+use crate::watcher::BenchWatcher;
 
 /// Clients on one connection, where there are more than 64.
 const SHARING: usize = 10;
-/// This leaves the server no reason to wait.
-const WINDOW_BYTES: u32 = 16 << 20;
 
 /// Writes every key that [`run`] reads with the same number of clients.
 ///
@@ -120,17 +116,6 @@ where
     })
 }
 
-/// Opens a connection, which lasts as long as the runtime.
-pub(crate) async fn connect(target: SocketAddr) -> Result<SendRequest<Bytes>> {
-    let stream = TcpStream::connect(target).await?;
-    stream.set_nodelay(true)?;
-    let mut builder = h2::client::Builder::new();
-    builder.initial_window_size(WINDOW_BYTES).initial_connection_window_size(WINDOW_BYTES);
-    let (sender, connection) = builder.handshake::<_, Bytes>(stream).await?;
-    tokio::spawn(connection);
-    Ok(sender)
-}
-
 fn path(operation: LoadOperation) -> &'static str {
     match operation {
         LoadOperation::Put | LoadOperation::Watch | LoadOperation::Update => "/etcdserverpb.KV/Put",
@@ -138,16 +123,6 @@ fn path(operation: LoadOperation) -> &'static str {
             "/etcdserverpb.KV/Range"
         }
     }
-}
-
-/// A message as gRPC sends it.
-pub(crate) fn frame(message: &impl Message) -> Bytes {
-    let length = message.encoded_len();
-    let mut frame = BytesMut::with_capacity(5 + length);
-    frame.put_u8(0);
-    frame.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
-    message.encode(&mut frame).expect("a buffer grows");
-    frame.freeze()
 }
 
 /// The requests of one client, one for each of its keys.
@@ -166,61 +141,4 @@ fn requests(operation: LoadOperation, client: usize) -> Vec<Bytes> {
         }
     };
     (0..KEYS).map(request).collect()
-}
-
-/// The head of a call.
-pub(crate) fn post(path: &str) -> http::Result<Request<()>> {
-    Request::post(format!("http://bench{path}"))
-        .header("content-type", "application/grpc")
-        .header("te", "trailers")
-        .body(())
-}
-
-/// Makes a call and decodes its answer.
-pub(crate) async fn call<A: Message + Default>(
-    connection: &SendRequest<Bytes>,
-    path: &str,
-    request: &impl Message,
-) -> Result<A> {
-    let mut pieces = Vec::new();
-    exchange(connection, path, frame(request), |piece| pieces.push(piece)).await?;
-    Ok(A::decode(Bytes::from(pieces.concat()).slice(PREFIX_BYTES..))?)
-}
-
-/// Sends a request, of whose answer only the success matters.
-async fn ask(connection: &SendRequest<Bytes>, path: &str, frame: Bytes) -> Result<()> {
-    exchange(connection, path, frame, drop).await
-}
-
-/// Sends a request and hands over the pieces of its answer, which must be a success.
-async fn exchange(
-    connection: &SendRequest<Bytes>,
-    path: &str,
-    frame: Bytes,
-    mut take: impl FnMut(Bytes),
-) -> Result<()> {
-    let mut connection = connection.clone().ready().await?;
-    let (answer, mut stream) = connection.send_request(post(path)?, false)?;
-    stream.send_data(frame, true)?;
-    let answer = answer.await?;
-    let status = |headers: &http::HeaderMap| {
-        let text =
-            |name| headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
-        text("grpc-status").map(|status| (status, text("grpc-message").unwrap_or_default()))
-    };
-    let mut ended = status(answer.headers());
-    let mut body = answer.into_body();
-    let mut bytes = 0;
-    while let Some(data) = body.data().await {
-        let data = data?;
-        bytes += data.len();
-        body.flow_control().release_capacity(data.len())?;
-        take(data);
-    }
-    if let Some(trailers) = body.trailers().await? {
-        ended = status(&trailers);
-    }
-    let Some((status, message)) = ended else { bail!("an answer without a status") };
-    ensure!(status == "0" && bytes > 5, "refused: status {status}, {message}");
-    Ok(())
 }

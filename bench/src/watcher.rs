@@ -8,10 +8,7 @@ use h2::client::SendRequest;
 use h2::{RecvStream, SendStream};
 use prost::Message;
 
-use crate::load_v3::{frame, post};
-
-/// A byte that says whether a message is compressed, and its length.
-pub(crate) const PREFIX_BYTES: usize = 5;
+use crate::grpc::{PREFIX_BYTES, frame, post};
 
 /// One watch, alone on its stream.
 pub(crate) struct BenchWatcher {

@@ -7,8 +7,8 @@ use overlay::types::Subnet;
 
 use super::{
     planning::{
+        change::Wanted,
         finding::{self, Finding},
-        network::Wanted,
     },
     protocol::files,
 };

@@ -9,7 +9,8 @@ use super::steps::{Cluster, on_hosts};
 use crate::{
     cluster::{
         planning::{
-            network::{self, Before, Change, Mesh, Path, Verdict},
+            change::{Before, Change, Path},
+            network::{self, Mesh, Verdict},
             target::Target,
         },
         protocol::{store_wire::StoreChange, wire::Diagnosis},

@@ -14,12 +14,12 @@ use crate::{
         args::{ChangeArgs, ConsentArgs, UpArgs},
         authority::Authority,
         planning::{
+            change::Wanted,
             checks,
             finding::Finding,
             layout::{Departure, DesiredChange, Layout, Status},
             names::{self, Scope},
-            network::{self, Wanted},
-            obstacles,
+            network, obstacles,
             plan::{self, OptionalFeatures, VERSION},
             recognize::is_at,
             target::Target,
@@ -163,7 +163,8 @@ async fn plan<R: Remote>(
             found.extend(checks::versions(&layout.machines(), VERSION, false));
         }
         found.extend(network::notes(&layout));
-        found.extend(upkeep::obstacles(&layout));
+        let opening = layout.targets.iter().filter(|target| target.work.upkeep.opens_metrics);
+        found.extend(opening.flat_map(|target| upkeep::obstacles(&target.host, &target.machine)));
         found.extend(obstacles::lost_data(&layout));
         found.extend(obstacles::leftovers(&layout));
         found.extend(match obstacles::leaving(&layout, departure.is_some_and(|it| it.is_replaced)) {

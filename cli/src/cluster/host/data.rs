@@ -16,6 +16,7 @@ use time::OffsetDateTime;
 use super::{
     docker,
     services::{self, systemctl},
+    system,
 };
 use crate::{
     cluster::protocol::{
@@ -64,7 +65,7 @@ pub(super) async fn stage_backup(name: &str, url: &str, token: &str, bump: i64) 
         "--mark-compacted",
     ];
     let restored = stdout(&command, BACKUP_STEP).await;
-    docker::remove(files::RESTORE)?;
+    system::remove(files::RESTORE)?;
     restored.map(drop)
 }
 

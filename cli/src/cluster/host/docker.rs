@@ -15,7 +15,8 @@ use serde_json::Value;
 
 use super::{
     containers::{self, Running},
-    names, system,
+    names::{self, set_settings},
+    system::{self, remove},
 };
 use crate::{
     cluster::{
@@ -202,18 +203,6 @@ pub(super) async fn inspect() -> Option<Docker> {
 
 async fn succeed(command: &[&str]) -> Result<()> {
     stdout(command, STEP).await.map(drop)
-}
-
-/// Writes `network.env`, unless `text` is `None`.
-pub(super) fn set_settings(text: Option<&str>) -> Result<()> {
-    text.map_or(Ok(()), |text| replace(Path::new(settings::FILE), text).context(settings::FILE))
-}
-
-pub(super) fn remove(path: &str) -> Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error).context(path.to_owned()),
-        _ => Ok(()),
-    }
 }
 
 /// Creates or removes the first drop-in, which is a link. Writes the second one, or removes it if `second` is empty.

@@ -161,7 +161,7 @@ async fn answer(
             input.read_exact(&mut contents).await?;
             json(write(&path, mode, &contents).with_context(|| path.display().to_string())?)
         }
-        Request::Delete { path } => json(docker::remove(&path)?),
+        Request::Delete { path } => json(system::remove(&path)?),
         Request::CompleteInstallation { systemd, sums } => {
             json(services::complete_installation(systemd, &sums).await?)
         }

@@ -7,7 +7,7 @@ use overlay::api::{config::DEFAULT_CONTAINER_LIST, host::Netlink, runtimes::PODM
 use overlay::types::Subnet;
 use tokio::net::UdpSocket;
 
-use super::{docker, system};
+use super::system;
 use crate::{
     cluster::{
         planning::{
@@ -112,6 +112,11 @@ async fn ask(server: Ipv4Addr) -> Result<()> {
     Ok(())
 }
 
+/// Writes `network.env`, unless `text` is `None`.
+pub(super) fn set_settings(text: Option<&str>) -> Result<()> {
+    text.map_or(Ok(()), |text| replace(Path::new(settings::FILE), text).context(settings::FILE))
+}
+
 /// Sets up a host of `cli cluster pack`, which could not be inspected beforehand. overlayd and Docker read the settings when they start.
 pub(super) async fn set_up(facts: Facts) -> Result<()> {
     let inspected = InspectedHost { facts, ..InspectedHost::default() };
@@ -121,7 +126,7 @@ pub(super) async fn set_up(facts: Facts) -> Result<()> {
         work.serve.then(|| (SERVE, true.to_string())).into_iter().chain(inspected.cni_setting()).collect();
     let text = files::with_variables(inspected.facts.weft.file(files::OVERLAYD_ENV), "", &variables);
     replace(Path::new(files::OVERLAYD_ENV), &text).context(files::OVERLAYD_ENV)?;
-    docker::set_settings(work.settings.map(settings::Settings::render).as_deref())?;
+    set_settings(work.settings.map(settings::Settings::render).as_deref())?;
     for service in work.start {
         stdout(&["systemctl", "enable", "--now", service], 6 * LIMIT).await.context(service)?;
     }
@@ -138,5 +143,5 @@ pub(super) async fn release(spare: Option<Subnet>) -> Result<()> {
     ensure!(left.is_empty(), "{} does not stop", left.join(" and "));
     try_stdout(&["systemctl", "stop", "weft-drain"]).await;
     network::remove(spare).await?;
-    docker::remove(settings::FILE)
+    system::remove(settings::FILE)
 }

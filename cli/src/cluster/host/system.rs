@@ -1,11 +1,12 @@
-//! Asks systemd and /proc about this host's services, processes and sockets.
+//! Asks systemd and /proc about this host's services, processes and sockets. Also reads and removes files.
 
 use std::{
-    fs,
+    fs, io,
     net::Ipv4Addr,
     path::{Path, PathBuf},
 };
 
+use anyhow::{Context as _, Result};
 use overlay::datapath::kernel::socket_holder::{SocketHolder, of_inode};
 
 use crate::{
@@ -15,6 +16,14 @@ use crate::{
 
 pub(super) fn text(path: &str) -> String {
     fs::read_to_string(path).unwrap_or_default().trim().to_owned()
+}
+
+/// Removes a file, if it is there.
+pub(super) fn remove(path: &str) -> Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error).context(path.to_owned()),
+        _ => Ok(()),
+    }
 }
 
 /// Those of these services that run.

@@ -11,7 +11,7 @@ use overlay::{api::wire::env::SubnetFile, types::Family};
 use crate::cluster::protocol::wire::{Docker, DockerOption};
 use crate::on_host::network::settings::{Layout, Settings};
 
-/// The first drop-in: a link to `files::DOCKER_CONF`.
+/// The first drop-in: a link to [`DOCKER_CONF`](crate::cluster::protocol::files::DOCKER_CONF).
 pub(crate) const DROP_IN: &str = "/etc/systemd/system/docker.service.d/weft.conf";
 /// The second drop-in. systemd reads drop-ins in the order of their names, and the last command line wins.
 pub(crate) const COMMAND_DROP_IN: &str = "/etc/systemd/system/docker.service.d/zz-weft.conf";

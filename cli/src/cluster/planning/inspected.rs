@@ -5,7 +5,7 @@ use std::{net::Ipv4Addr, time::Duration};
 use pki::inspect::{self, Item};
 use time::OffsetDateTime;
 
-use super::ports::TunnelPorts;
+use super::tunnel::TunnelPorts;
 use crate::{
     cluster::protocol::{
         files,

@@ -6,10 +6,10 @@ use pki::identity::HostId;
 
 use super::{
     address,
+    change::{Change, Wanted},
     credentials::{Credentials, TrustedCas},
     finding::Finding,
     inspected::InspectedHost,
-    network::{Change, Wanted},
     recognize::{Machine, Match, Relation, Survey, is_at, member_on},
     target::Target,
 };

@@ -4,11 +4,12 @@
 //! | question | modules |
 //! |---|---|
 //! | which machine is which host | [`inspected`], [`recognize`], [`credentials`] |
-//! | what the cluster is to become | [`layout`], [`address`], [`network`], [`journal`] |
+//! | what the cluster is to become | [`layout`], [`address`], [`change`], [`network`], [`journal`] |
 //! | what prevents it | [`checks`], [`obstacles`], [`ports`], [`dockerd`], [`finding`] |
 //! | what is left to do on a host | [`plan`], [`target`], [`docker`], [`names`], [`tunnel`], [`upkeep`] |
 
 pub(super) mod address;
+pub(super) mod change;
 pub(super) mod checks;
 pub(super) mod credentials;
 pub(super) mod docker;

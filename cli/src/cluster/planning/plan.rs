@@ -221,7 +221,9 @@ fn completion_work(
         backups: backups && (is_offered || !is_member),
         // A restart must not take the last spare member.
         compaction: to_all && is_member && layout.store.members.iter().all(|member| member.is_serving),
-        metrics: metrics.or((is_joining && upkeep::has_metrics(layout)).then_some(true)),
+        metrics: metrics
+            .or((is_joining && layout.targets.iter().any(|it| upkeep::has_metrics(&it.machine)))
+                .then_some(true)),
     };
     let upkeep = upkeep::Work::new(host, machine, offer);
     Work {
@@ -395,7 +397,7 @@ pub(crate) fn in_words(layout: &Layout, network: &str) -> String {
             let _ = writeln!(text, "  {}: {}", host.name, ports::opening_in_words(firewall, &work.open));
         }
     }
-    text.extend(layout.change.as_ref().map(super::network::Change::in_words));
+    text.extend(layout.change.as_ref().map(super::change::Change::in_words));
     for Target { host, work, .. } in &layout.targets {
         text += &work.docker.in_words(&host.name);
     }

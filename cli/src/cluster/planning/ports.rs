@@ -7,7 +7,7 @@ use std::{
 
 use overlay::{api::wire::mesh, types::Subnet};
 
-use super::{finding::Finding, inspected::InspectedHost};
+use super::{finding::Finding, inspected::InspectedHost, tunnel::OVERLAY};
 use crate::{
     cluster::protocol::wire::{Firewall, Opening, Port, Reached},
     hosts::Host,
@@ -18,26 +18,9 @@ const SAFE_MTU: u16 = 1280;
 
 /// The store's client and peer ports, and the overlay's port.
 pub(crate) const ALL: [Port; 3] = [Port::Tcp(2379), Port::Tcp(2380), OVERLAY];
-pub(crate) const OVERLAY: Port = Port::Udp(USUAL_TUNNEL);
-/// The port of a new network's tunnel.
-pub(crate) const USUAL_TUNNEL: u16 = 8472;
 pub(crate) const STORE_METRICS: u16 = 2381;
 pub(crate) const OVERLAYD_METRICS: u16 = 2382;
 pub(crate) const METRICS: [Port; 2] = [Port::Tcp(STORE_METRICS), Port::Tcp(OVERLAYD_METRICS)];
-
-/// The ports that the network config gives the tunnel.
-#[derive(Debug, Clone)]
-pub(crate) struct TunnelPorts {
-    pub(crate) ports: Vec<Port>,
-    /// Whether the host's overlayd runs, and is about to use one that it does not use yet.
-    pub(crate) is_new: bool,
-}
-
-impl Default for TunnelPorts {
-    fn default() -> Self {
-        Self { ports: vec![OVERLAY], is_new: false }
-    }
-}
 
 /// The ports at which others must reach a host.
 pub(crate) fn of(host: &Host, machine: &InspectedHost) -> Vec<Port> {

@@ -1,5 +1,5 @@
 //! overlayd's settings for the address that was chosen for a host, and whether its tunnel uses that. Without them overlayd takes the interface
-//! of the default route, which may be a public one. Pure.
+//! of the default route, which may be a public one. Also the tunnel's ports. Pure.
 
 use std::net::Ipv4Addr;
 
@@ -8,10 +8,28 @@ use overlay::api::wire::env::SubnetFile;
 use crate::{
     cluster::protocol::{
         files,
-        wire::{Facts, Tunnel},
+        wire::{Facts, Port, Tunnel},
     },
     hosts::Host,
 };
+
+pub(crate) const OVERLAY: Port = Port::Udp(USUAL_TUNNEL);
+/// The port of a new network's tunnel.
+pub(crate) const USUAL_TUNNEL: u16 = 8472;
+
+/// The ports that the network config gives the tunnel.
+#[derive(Debug, Clone)]
+pub(crate) struct TunnelPorts {
+    pub(crate) ports: Vec<Port>,
+    /// Whether the host's overlayd runs, and is about to use one that it does not use yet.
+    pub(crate) is_new: bool,
+}
+
+impl Default for TunnelPorts {
+    fn default() -> Self {
+        Self { ports: vec![OVERLAY], is_new: false }
+    }
+}
 
 const IFACE: &str = "FLANNELD_IFACE";
 const PUBLIC_IP: &str = "FLANNELD_PUBLIC_IP";

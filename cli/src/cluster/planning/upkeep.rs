@@ -5,7 +5,6 @@ use std::fmt::Write as _;
 use super::{
     finding::Finding,
     inspected::InspectedHost,
-    layout::Layout,
     ports::{OVERLAYD_METRICS, STORE_METRICS},
 };
 use crate::{
@@ -84,12 +83,9 @@ fn overlayd_metrics(host: &Host, machine: &InspectedHost, is_on: bool) -> Variab
     }
 }
 
-/// Whether `--metrics` was given to a host of this cluster. Hosts that join then get them too.
-pub(crate) fn has_metrics(layout: &Layout) -> bool {
-    layout
-        .targets
-        .iter()
-        .any(|it| setting(&it.machine, Service::Overlayd, HEALTH_PORT) == OVERLAYD_METRICS.to_string())
+/// Whether `--metrics` was given to this host. Hosts that join its cluster then get them too.
+pub(crate) fn has_metrics(machine: &InspectedHost) -> bool {
+    setting(machine, Service::Overlayd, HEALTH_PORT) == OVERLAYD_METRICS.to_string()
 }
 
 /// The ports at which Prometheus reaches a host.
@@ -155,29 +151,25 @@ impl Work {
 }
 
 /// Reports what keeps Prometheus from the metrics that are to be opened. A service whose port is taken would not start.
-pub(crate) fn obstacles(layout: &Layout) -> Vec<Finding> {
-    let mut found = Vec::new();
-    for target in layout.targets.iter().filter(|target| target.work.upkeep.opens_metrics) {
-        let (name, machine) = (&target.host.name, &target.machine);
-        let ports = metrics_ports(&target.host, machine);
-        for (port, program) in &machine.facts.taken {
-            if ports.iter().any(|ours| Port::Tcp(*ours) == *port)
-                && !["store", "overlayd"].contains(&program.as_str())
-            {
-                found.push(Finding::problem(
-                    "taken",
-                    name,
-                    format!("{program} uses port {port}, which the metrics need: stop that"),
-                ));
-            }
-        }
-        if let Some(port) = own_port(machine) {
-            found.push(Finding::note(
-                "ports",
+pub(crate) fn obstacles(host: &Host, machine: &InspectedHost) -> Vec<Finding> {
+    let (name, ports, mut found) = (&host.name, metrics_ports(host, machine), Vec::new());
+    for (port, program) in &machine.facts.taken {
+        if ports.iter().any(|ours| Port::Tcp(*ours) == *port)
+            && !["store", "overlayd"].contains(&program.as_str())
+        {
+            found.push(Finding::problem(
+                "taken",
                 name,
-                format!("overlayd keeps its {HEALTH_PORT}={port}, and its {HEALTH_IP}"),
+                format!("{program} uses port {port}, which the metrics need: stop that"),
             ));
         }
+    }
+    if let Some(port) = own_port(machine) {
+        found.push(Finding::note(
+            "ports",
+            name,
+            format!("overlayd keeps its {HEALTH_PORT}={port}, and its {HEALTH_IP}"),
+        ));
     }
     found
 }

@@ -12,7 +12,7 @@ use crate::{
             address::{outward, own, typed},
             inspected::InspectedHost,
             ports::{self, ProbeResult},
-            tunnel,
+            tunnel::{self, OVERLAY},
         },
         protocol::wire::{Facts, Port, Reached, Request, Target, Tunnel},
     },
@@ -98,9 +98,9 @@ pub(crate) async fn find_nat(mut hosts: Vec<(&mut InspectedHost, &mut Connection
         let addresses: Vec<Ipv4Addr> =
             addresses.filter(|ip| others().all(|other| own(&other.facts, *ip).is_none())).collect();
         // Also probe port 22, which a closed firewall usually leaves open.
-        let to = |&address: &Ipv4Addr| [ports::OVERLAY, Port::Tcp(22)].map(|port| Target { address, port });
+        let to = |&address: &Ipv4Addr| [OVERLAY, Port::Tcp(22)].map(|port| Target { address, port });
         let targets: Vec<Target> = addresses.iter().flat_map(to).collect();
-        hosts[at].1.ask::<Vec<Port>>(Request::Answer { ports: vec![ports::OVERLAY] }).await?;
+        hosts[at].1.ask::<Vec<Port>>(Request::Answer { ports: vec![OVERLAY] }).await?;
         let senders = hosts.iter_mut().enumerate().filter(|(other, _)| *other != at);
         let sent = try_join_all(senders.map(|(_, (_, from))| reach(from, targets.clone()))).await?;
         hosts[at].1.ask::<Vec<Port>>(Request::Answer { ports: Vec::new() }).await?;

@@ -27,7 +27,7 @@ use crate::{
     connect::StoreArgs,
     diagnose::{
         ping_mesh::ask::StoreHosts,
-        reach::{self, Case, End, Hosts, Replies},
+        reach::case::{self, Case, End, Hosts, Replies},
         section::several,
     },
 };
@@ -257,7 +257,7 @@ impl Hosts for Containers {
             self.inventory.hosts.iter().filter(|it| it.published.is_some()).map(|it| it.subnet).collect();
         let store = StoreHosts { keys, prefix, running, limit: *limit };
         let fetched = store.exchange(serde_json::to_string(inquiry)?, Duration::ZERO, hosts).await;
-        Ok(reach::replies(
+        Ok(case::replies(
             hosts,
             fetched.with_context(|| format!("cannot ask the hosts by the keys under {prefix}/mesh"))?,
         ))

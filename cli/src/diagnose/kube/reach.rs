@@ -16,7 +16,7 @@ use super::{Cluster, KubeArgs, ask, items, text};
 use crate::{
     connect::{self, StoreArgs},
     diagnose::{
-        reach::{self, Case, End, Hosts, Replies},
+        reach::case::{self, Case, End, Hosts, Replies},
         section::count,
     },
 };
@@ -166,6 +166,6 @@ impl Hosts for Cluster {
     async fn ask(&self, inquiry: &Inquiry, hosts: &BTreeSet<Subnet>) -> Result<Replies> {
         let fetched =
             ask::exchange(self, Some(serde_json::to_value(inquiry)?), Duration::ZERO, hosts).await?;
-        Ok(reach::replies(hosts, fetched.into_iter().map(|(host, it)| (host, it.map(|it| it.0))).collect()))
+        Ok(case::replies(hosts, fetched.into_iter().map(|(host, it)| (host, it.map(|it| it.0))).collect()))
     }
 }

@@ -8,12 +8,9 @@ use nix::fcntl::{Flock, FlockArg};
 use serde_json::Value;
 
 use super::failure::Failure;
-use super::state::{is_name, names, remove};
+use super::state::{Holder, is_name, names, remove};
 
 const DIR: &str = "/var/lib/cni/networks";
-
-/// A container, with its interface if `host-local` has noted that.
-pub(super) type Holder = (String, Option<String>);
 
 /// Those of one network, if it uses `host-local`.
 pub(super) struct Reservations(Option<PathBuf>);

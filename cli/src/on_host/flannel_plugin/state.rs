@@ -17,12 +17,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::failure::Failure;
-use super::reservations::Holder;
 
 /// No container's name begins like this.
 pub(super) const NETWORKS: &str = "_networks";
 /// What runtimes call a container's first interface.
 const FIRST_INTERFACE: &str = "eth0";
+
+/// A container, with its interface if `host-local` has noted that.
+pub(super) type Holder = (String, Option<String>);
 
 /// An interface of a container.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]

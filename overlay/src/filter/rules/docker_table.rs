@@ -17,8 +17,9 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::FirewallConfig;
-use super::nftables::{self, rules};
 use super::rule::Rule;
+use super::rule::nft_family;
+use super::table::nft_rules;
 use super::table::{Chain, Table};
 use crate::host::underlay::networks::is_overlay_device;
 use crate::types::{DeviceName, Family, Subnet};
@@ -51,7 +52,7 @@ pub(crate) struct Mark {
 impl Mark {
     /// The one that dockerd was given, if it was given one, in its table as `nft list` prints it.
     pub(crate) fn accepted(listing: &str) -> Option<Self> {
-        let chains = rules(listing);
+        let chains = nft_rules(listing);
         let mut rules =
             chains.iter().filter(|(chain, _)| chain.starts_with(FORWARD_IN)).flat_map(|(_, rules)| rules);
         rules.find_map(|rule| Self::of_rule(rule))
@@ -78,7 +79,7 @@ impl Mark {
 pub(crate) fn table(wanted: &FirewallConfig, mark: Option<Mark>) -> Table {
     let FirewallConfig { network, subnet, vni, .. } = *wanted;
     let family = network.family();
-    let (ip, elsewhere, length) = (nftables::family(family), elsewhere(family), subnet.len());
+    let (ip, elsewhere, length) = (nft_family(family), elsewhere(family), subnet.len());
     let chain = |name, priority, devices: &[String], rest: String| {
         let from = Rule::new().nft_only(format!("iifname {{ \"{}\" }}", devices.join("\", \"")));
         let rule = from.source(network).nft_only(rest).comment(purpose(wanted, mark));
@@ -129,7 +130,7 @@ fn purpose(wanted: &FirewallConfig, mark: Option<Mark>) -> String {
 /// chain too.
 pub(crate) fn docker_changes(wanted: &FirewallConfig, listing: &str) -> String {
     let FirewallConfig { network, subnet, .. } = wanted;
-    let ip = nftables::family(network.family());
+    let ip = nft_family(network.family());
     let accept = |rule: Rule| rule.source(*network).destination(*subnet).accept().for_nft();
     let of = |device: DeviceName| accept(Rule::new().input(device.as_str()));
     let to_another = |bridge: &&str| accept(Rule::new().input(bridge).not_output(bridge));
@@ -142,7 +143,7 @@ pub(crate) fn docker_changes(wanted: &FirewallConfig, listing: &str) -> String {
     };
     let is_needed = wanted.docker && Mark::accepted(listing).is_none();
     let mut changes = String::new();
-    for (chain, rules) in rules(listing) {
+    for (chain, rules) in nft_rules(listing) {
         let is_needed = is_needed && chain == FORWARD;
         // Other networks' rules of this kind may come first as well.
         let first = rules.iter().map(|line| without_handle(line).0).take_while(|rule| lets_in(rule));

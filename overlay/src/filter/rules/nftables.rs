@@ -1,18 +1,9 @@
 //! Our rules as a table of nftables.
 
-use std::collections::BTreeMap;
-
 use super::FirewallConfig;
+use super::rule::nft_family;
 use super::table::{Chain, Listed, Table};
 use crate::types::{Family, Vni};
-
-/// The family of our table as `nft` calls it.
-pub(crate) fn family(family: Family) -> &'static str {
-    match family {
-        Family::V4 => "ip",
-        Family::V6 => "ip6",
-    }
-}
 
 /// Our table. Each network of a host has its own; the default network's have the names of newer flannels'.
 pub(crate) fn table(wanted: &FirewallConfig) -> Table {
@@ -27,27 +18,6 @@ pub(crate) fn table(wanted: &FirewallConfig) -> Table {
 
 /// Whether the default network's table holds this other network's rules, as it did in earlier versions.
 pub(crate) fn is_outdated(wanted: &FirewallConfig, listed: &Listed) -> bool {
-    let start = format!("{} saddr {} ", family(wanted.network.family()), wanted.network);
+    let start = format!("{} saddr {} ", nft_family(wanted.network.family()), wanted.network);
     wanted.vni != Vni::DEFAULT && listed.rules.values().flatten().any(|rule| rule.starts_with(&start))
-}
-
-/// The rules of each chain in what `nft list table` prints.
-pub(super) fn rules(listing: &str) -> BTreeMap<&str, Vec<&str>> {
-    let mut chains: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    let mut current = None;
-    for line in listing.lines().map(str::trim) {
-        let opening = line.strip_prefix("chain ").and_then(|rest| rest.split_once(" {"));
-        if let Some((name, _)) = opening {
-            current = Some(name);
-            chains.insert(name, vec![]);
-        } else if line == "}" {
-            current = None;
-        } else if let Some(rules) = current.and_then(|name| chains.get_mut(name)) {
-            // The hook is printed in other words than it was given in, and cannot be changed in place.
-            if !line.is_empty() && !line.starts_with("type ") {
-                rules.push(line);
-            }
-        }
-    }
-    chains
 }

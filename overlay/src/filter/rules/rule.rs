@@ -1,7 +1,14 @@
 //! One packet filter rule, and how `iptables` and `nft` spell it.
 
-use super::nftables;
-use crate::types::Subnet;
+use crate::types::{Family, Subnet};
+
+/// A family as `nft` calls it.
+pub(crate) fn nft_family(family: Family) -> &'static str {
+    match family {
+        Family::V4 => "ip",
+        Family::V6 => "ip6",
+    }
+}
 
 /// What a packet must be like. `iptables -S` prints conditions in the order of these variants.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -141,7 +148,7 @@ impl Rule {
 
     /// As `nft` reads it.
     pub(crate) fn for_nft(&self) -> String {
-        let ip = |addresses: &Subnet| nftables::family(addresses.family());
+        let ip = |addresses: &Subnet| nft_family(addresses.family());
         let conditions = self.conditions.iter().map(|(condition, holds)| {
             let not = if *holds { "" } else { "!= " };
             match condition {

@@ -5,8 +5,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use super::nftables;
-use super::rule::Rule;
+use super::rule::{Rule, nft_family};
 use crate::types::Family;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -75,7 +74,7 @@ impl Table {
         if listing.contains("flags dormant") || !self.chains.iter().all(is_hooked) {
             return listed;
         }
-        for (chain, rules) in nftables::rules(listing) {
+        for (chain, rules) in nft_rules(listing) {
             for rule in rules {
                 match rule.split_once("counter packets ") {
                     Some((condition, counted)) if counted.ends_with(" drop") => {
@@ -157,7 +156,7 @@ impl Table {
 /// The family and the name, as `nft` takes them.
 impl std::fmt::Display for Table {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} {}", nftables::family(self.family), self.name)
+        write!(f, "{} {}", nft_family(self.family), self.name)
     }
 }
 
@@ -172,4 +171,25 @@ fn saved_rules<'a>(saved: &'a str, chain: &'a str) -> impl Iterator<Item = (u64,
         let rule = rule.strip_prefix(chain)?.strip_prefix(' ')?;
         Some((counters.split(':').next()?.parse().ok()?, rule.trim_end()))
     })
+}
+
+/// The rules of each chain in what `nft list table` prints.
+pub(super) fn nft_rules(listing: &str) -> BTreeMap<&str, Vec<&str>> {
+    let mut chains: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    let mut current = None;
+    for line in listing.lines().map(str::trim) {
+        let opening = line.strip_prefix("chain ").and_then(|rest| rest.split_once(" {"));
+        if let Some((name, _)) = opening {
+            current = Some(name);
+            chains.insert(name, vec![]);
+        } else if line == "}" {
+            current = None;
+        } else if let Some(rules) = current.and_then(|name| chains.get_mut(name)) {
+            // The hook is printed in other words than it was given in, and cannot be changed in place.
+            if !line.is_empty() && !line.starts_with("type ") {
+                rules.push(line);
+            }
+        }
+    }
+    chains
 }

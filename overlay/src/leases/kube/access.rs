@@ -5,9 +5,7 @@ use std::path::{Path, PathBuf};
 
 use flags::url::{self, HostPort};
 use hyper_util::client::proxy::matcher::{Intercept, Matcher};
-
-use super::kubeconfig::Kubeconfig;
-use super::login::Renewal;
+use serde_json::Value;
 
 /// Where the kubelet puts a pod's token and the cluster's CA.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
@@ -116,52 +114,39 @@ pub(super) struct Login {
     pub(super) token: Option<Credential>,
 }
 
+/// What gives a login that expires.
+#[derive(Debug, Clone)]
+pub(super) enum Renewal {
+    Program(Program),
+    /// With the way to the kubeconfig.
+    Provider(Search),
+}
+
+#[derive(Clone)]
+pub(super) struct Program {
+    pub(super) path: PathBuf,
+    /// The kubeconfig's `exec`.
+    pub(super) exec: Value,
+    pub(super) cluster: Value,
+}
+
+/// Its arguments and variables may be secrets.
+impl fmt::Debug for Program {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the login program {}", self.path.display())
+    }
+}
+
 impl Access {
-    /// Without a kubeconfig, a pod logs in with its service account; other programs do not log in.
-    ///
-    /// # Errors
-    /// When nothing names a server, or a file cannot be used.
-    pub fn find(search: &Search) -> Result<Self, AccessError> {
-        let Search { files, context, url, in_cluster } = search;
-        let mut access = if files.is_empty() {
-            Self::without_kubeconfig(url.as_deref(), in_cluster.as_deref())?
-        } else {
-            let wrong = |files: &[PathBuf], why: String| {
-                let files: Vec<_> = files.iter().map(|file| file.to_string_lossy()).collect();
-                AccessError(format!("the kubeconfig {}: {why}", files.join(":")))
-            };
-            let mut config = Kubeconfig::default();
-            for file in files {
-                let bytes = std::fs::read(file).map_err(|error| error.to_string());
-                let added =
-                    bytes.and_then(|bytes| config.add(&bytes, file.parent().unwrap_or(Path::new(""))));
-                added.map_err(|why| wrong(std::slice::from_ref(file), why))?;
-            }
-            config.access(context.as_deref(), url.as_deref()).map_err(|why| wrong(files, why))?
-        };
-        if let Some(Renewal::Provider(way)) = &mut access.renewal {
-            way.clone_from(search);
-        }
-        access.proxy = access.proxy.or_else(|| proxy_for(&access.server, &|name| std::env::var(name).ok()));
-        Ok(access)
-    }
-
-    /// Reads one kubeconfig, whose paths are relative to `directory`. Reads no file.
-    ///
-    /// # Errors
-    /// What is wrong with it.
-    pub fn of_kubeconfig(text: &str, directory: &Path, url: Option<&str>) -> Result<Self, String> {
-        let mut config = Kubeconfig::default();
-        config.add(text.as_bytes(), directory)?;
-        config.access(None, url)
-    }
-
     pub(super) fn at(server: Server) -> Self {
         let (proxy, ca, server_name, is_unverified, login, renewal, acting_as) = Default::default();
         Self { server, proxy, ca, server_name, is_unverified, login, renewal, acting_as }
     }
 
-    fn without_kubeconfig(url: Option<&str>, in_cluster: Option<&str>) -> Result<Self, AccessError> {
+    pub(super) fn without_kubeconfig(
+        url: Option<&str>,
+        in_cluster: Option<&str>,
+    ) -> Result<Self, AccessError> {
         let nowhere = "no API server is known: name a kubeconfig, or run in a pod, which has KUBERNETES_SERVICE_HOST and \
                        KUBERNETES_SERVICE_PORT";
         let server = url.or(in_cluster).ok_or_else(|| nowhere.to_owned());

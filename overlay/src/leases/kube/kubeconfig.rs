@@ -1,4 +1,4 @@
-//! Reads kubeconfig files and merges them, as kubectl does. Pure. No error shows a secret.
+//! Reads kubeconfig files and merges them, as kubectl does. No error shows a secret.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -10,13 +10,53 @@ use serde_json::{Map, Value};
 use yaml_rust2::parser::{Event, Parser};
 use yaml_rust2::{ScanError, Yaml, YamlLoader};
 
-use super::access::{Access, Credential, Login, Search, Server};
-use super::login::{Program, Renewal};
+use super::access::{Access, AccessError, Credential, Login, Program, Renewal, Search, Server, proxy_for};
 
 /// How deep a document may nest. The YAML loader recurses.
 const DEPTH: usize = 32;
 /// How much its aliases may repeat. A few lines of them could fill the memory.
 const COPIED_BYTES: usize = 16 << 20;
+
+impl Access {
+    /// Without a kubeconfig, a pod logs in with its service account; other programs do not log in.
+    ///
+    /// # Errors
+    /// When nothing names a server, or a file cannot be used.
+    pub fn find(search: &Search) -> Result<Self, AccessError> {
+        let Search { files, context, url, in_cluster } = search;
+        let mut access = if files.is_empty() {
+            Self::without_kubeconfig(url.as_deref(), in_cluster.as_deref())?
+        } else {
+            let wrong = |files: &[PathBuf], why: String| {
+                let files: Vec<_> = files.iter().map(|file| file.to_string_lossy()).collect();
+                AccessError(format!("the kubeconfig {}: {why}", files.join(":")))
+            };
+            let mut config = Kubeconfig::default();
+            for file in files {
+                let bytes = std::fs::read(file).map_err(|error| error.to_string());
+                let added =
+                    bytes.and_then(|bytes| config.add(&bytes, file.parent().unwrap_or(Path::new(""))));
+                added.map_err(|why| wrong(std::slice::from_ref(file), why))?;
+            }
+            config.access(context.as_deref(), url.as_deref()).map_err(|why| wrong(files, why))?
+        };
+        if let Some(Renewal::Provider(way)) = &mut access.renewal {
+            way.clone_from(search);
+        }
+        access.proxy = access.proxy.or_else(|| proxy_for(&access.server, &|name| std::env::var(name).ok()));
+        Ok(access)
+    }
+
+    /// Reads one kubeconfig, whose paths are relative to `directory`. Reads no file.
+    ///
+    /// # Errors
+    /// What is wrong with it.
+    pub fn of_kubeconfig(text: &str, directory: &Path, url: Option<&str>) -> Result<Self, String> {
+        let mut config = Kubeconfig::default();
+        config.add(text.as_bytes(), directory)?;
+        config.access(None, url)
+    }
+}
 
 /// Files, each with the directory to which its paths are relative.
 #[derive(Default)]
@@ -56,8 +96,11 @@ impl Kubeconfig {
         // As kubectl, which sends none in the clear.
         if access.server.is_tls {
             if login == Login::default() && user["exec"].is_object() {
-                access.renewal =
-                    Some(Renewal::Program(Program::read(&user["exec"], directory, told_of(cluster))?));
+                let exec = user["exec"].clone();
+                let command = string(&exec, "command").ok_or("its user's exec has no command")?;
+                // A command without a slash is looked for in `PATH`.
+                let path = if command.contains('/') { directory.join(command) } else { command.into() };
+                access.renewal = Some(Renewal::Program(Program { path, exec, cluster: told_of(cluster) }));
             } else if is_renewable(user) {
                 access.renewal = Some(Renewal::Provider(Search::default()));
             }

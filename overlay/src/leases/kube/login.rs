@@ -5,7 +5,6 @@
 
 use std::fmt;
 use std::io::{self, IsTerminal as _};
-use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, SystemTime};
 
@@ -16,16 +15,8 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use tokio::process::Command;
 
-use super::access::{Access, AccessError, Credential, Login, Search};
+use super::access::{Access, AccessError, Credential, Login, Program, Renewal, Search};
 use super::kubeconfig::string;
-
-/// What gives a login that expires.
-#[derive(Debug, Clone)]
-pub(super) enum Renewal {
-    Program(Program),
-    /// With the way to the kubeconfig.
-    Provider(Search),
-}
 
 impl Renewal {
     pub(super) async fn run(&self) -> Result<Granted, AccessError> {
@@ -33,21 +24,6 @@ impl Renewal {
             Self::Program(program) => program.run().await,
             Self::Provider(search) => of_provider(search).await,
         }
-    }
-}
-
-#[derive(Clone)]
-pub(super) struct Program {
-    path: PathBuf,
-    /// The kubeconfig's `exec`.
-    exec: Value,
-    cluster: Value,
-}
-
-/// Its arguments and variables may be secrets.
-impl fmt::Debug for Program {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the login program {}", self.path.display())
     }
 }
 
@@ -65,13 +41,6 @@ impl Granted {
 }
 
 impl Program {
-    /// A command with a slash is relative to `directory`; others are looked for in `PATH`.
-    pub(super) fn read(exec: &Value, directory: &Path, cluster: Value) -> Result<Self, &'static str> {
-        let command = string(exec, "command").ok_or("its user's exec has no command")?;
-        let path = if command.contains('/') { directory.join(command) } else { command.into() };
-        Ok(Self { path, exec: exec.clone(), cluster })
-    }
-
     /// It may talk to the user, through standard input and standard error.
     async fn run(&self) -> Result<Granted, AccessError> {
         let exec = &self.exec;
@@ -166,7 +135,7 @@ mod tests {
         let script = r#"printf x >>"$0"; read -r runs <"$0"; printf '{"status": {"token": "%s", "expirationTimestamp": "%s"}}' $runs $1"#;
         let exec = json!({"command": "sh", "args": ["-c", script, folder.path().join("runs"), until], "interactiveMode": "Never"});
         let server = Server::parse(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
-        let renewal = Program::read(&exec, folder.path(), Value::Null).ok().map(Renewal::Program);
+        let renewal = Some(Renewal::Program(Program { path: "sh".into(), exec, cluster: Value::Null }));
         let client = Client::new(Access { renewal, ..Access::at(server) }).unwrap();
         let mut tokens = Vec::new();
         for status in statuses {

@@ -16,7 +16,7 @@
 //! | [`table`] | which changes of Nodes are changes of leases |
 //! | [`own_node`] | what this host's Node needs |
 //!
-//! Only `login`, `connection`, `client` and `changes` do I/O, and `access` reads files.
+//! Only `login`, `connection`, `client` and `changes` do I/O, and `access` and `kubeconfig` read files.
 
 mod access;
 pub(crate) mod annotations;

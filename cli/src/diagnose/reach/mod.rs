@@ -2,21 +2,23 @@
 //!
 //! [`super::containers::reach`] finds the two ends through the store, and [`super::kube::reach`] through Kubernetes.
 
+pub(super) mod case;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::Write,
-    net::IpAddr,
 };
 
 use anyhow::{Context as _, Result};
 use clap::Args;
 use overlay::{
-    api::wire::mesh::reach::{Decision, Flow, Inquiry, Port, Question, Reply, Side},
+    api::wire::mesh::reach::{Decision, Flow, Inquiry, Port, Question, Side},
     types::Subnet,
 };
 use serde::Serialize;
 use store_client::Printable;
 
+use self::case::{Case, End, Hosts, Replies};
 use super::{
     containers,
     kube::{self, KubeArgs},
@@ -24,7 +26,7 @@ use super::{
 use crate::{
     common::{
         exit::Exit,
-        output::{OutputFormat, print_json, read_json},
+        output::{OutputFormat, print_json},
     },
     connect::StoreArgs,
 };
@@ -70,28 +72,6 @@ fn destination(text: &str) -> Result<(String, Port)> {
     Ok((name, port.parse()?))
 }
 
-/// One end of a connection.
-#[derive(Debug, Clone, Serialize)]
-pub(super) struct End {
-    pub(super) name: String,
-    pub(super) address: IpAddr,
-    /// Its host's name, if it is in the overlay.
-    pub(super) host: Option<String>,
-    #[serde(skip)]
-    pub(super) subnet: Option<Subnet>,
-}
-
-/// A connection to ask about.
-#[derive(Debug, Serialize)]
-pub(super) struct Case {
-    pub(super) from: End,
-    pub(super) to: End,
-    pub(super) port: Port,
-    /// What would let it through the rules of the server, and of the client.
-    #[serde(skip)]
-    pub(super) cures: [String; 2],
-}
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum Status {
@@ -107,30 +87,6 @@ struct Judged {
     status: Status,
     reasons: Vec<String>,
     cures: BTreeSet<String>,
-}
-
-/// The hosts' replies, or why there is none.
-pub(super) type Replies = BTreeMap<Subnet, Result<Reply, String>>;
-
-/// Reads what was fetched from these hosts.
-pub(super) fn replies(
-    hosts: &BTreeSet<Subnet>,
-    mut fetched: BTreeMap<Subnet, Result<String, String>>,
-) -> Replies {
-    let silent = || {
-        Err("it has not answered: its overlayd is stopped or busy, or is flanneld or an earlier release"
-            .to_owned())
-    };
-    let read = |json: String| read_json(&json, "").map_err(|_| "its reply cannot be read".to_owned());
-    hosts.iter().map(|host| (*host, fetched.remove(host).unwrap_or_else(silent).and_then(read))).collect()
-}
-
-/// Where the containers or pods are known.
-pub(super) trait Hosts {
-    /// What `to` stands for, in words, and the connections that `from` would make.
-    async fn cases(&self, from: &str, to: &str, port: Port) -> Result<(String, Vec<Case>)>;
-
-    async fn ask(&self, inquiry: &Inquiry, hosts: &BTreeSet<Subnet>) -> Result<Replies>;
 }
 
 pub(crate) async fn run(args: &ReachArgs, out: &mut (dyn Write + Send)) -> Result<Exit> {
@@ -246,6 +202,8 @@ fn judge(case: Case, place: usize, replies: &Replies) -> Judged {
 
 #[cfg(test)]
 mod tests {
+    use overlay::api::wire::mesh::reach::Reply;
+
     use super::*;
     use crate::diagnose::ping_mesh::fixtures::subnet;
 

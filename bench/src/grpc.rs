@@ -1,0 +1,93 @@
+//! gRPC calls directly on HTTP/2, so that a request can be encoded once and sent many times.
+
+use std::net::SocketAddr;
+
+use anyhow::{Result, bail, ensure};
+use bytes::{BufMut, Bytes, BytesMut};
+use h2::client::SendRequest;
+use http::Request;
+use prost::Message;
+use tokio::net::TcpStream;
+
+/// This leaves the server no reason to wait.
+const WINDOW_BYTES: u32 = 16 << 20;
+/// A byte that says whether a message is compressed, and its length.
+pub(crate) const PREFIX_BYTES: usize = 5;
+
+/// Opens a connection, which lasts as long as the runtime.
+pub(crate) async fn connect(target: SocketAddr) -> Result<SendRequest<Bytes>> {
+    let stream = TcpStream::connect(target).await?;
+    stream.set_nodelay(true)?;
+    let mut builder = h2::client::Builder::new();
+    builder.initial_window_size(WINDOW_BYTES).initial_connection_window_size(WINDOW_BYTES);
+    let (sender, connection) = builder.handshake::<_, Bytes>(stream).await?;
+    tokio::spawn(connection);
+    Ok(sender)
+}
+
+/// A message as gRPC sends it.
+pub(crate) fn frame(message: &impl Message) -> Bytes {
+    let length = message.encoded_len();
+    let mut frame = BytesMut::with_capacity(5 + length);
+    frame.put_u8(0);
+    frame.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
+    message.encode(&mut frame).expect("a buffer grows");
+    frame.freeze()
+}
+
+/// The head of a call.
+pub(crate) fn post(path: &str) -> http::Result<Request<()>> {
+    Request::post(format!("http://bench{path}"))
+        .header("content-type", "application/grpc")
+        .header("te", "trailers")
+        .body(())
+}
+
+/// Makes a call and decodes its answer.
+pub(crate) async fn call<A: Message + Default>(
+    connection: &SendRequest<Bytes>,
+    path: &str,
+    request: &impl Message,
+) -> Result<A> {
+    let mut pieces = Vec::new();
+    exchange(connection, path, frame(request), |piece| pieces.push(piece)).await?;
+    Ok(A::decode(Bytes::from(pieces.concat()).slice(PREFIX_BYTES..))?)
+}
+
+/// Sends a request, of whose answer only the success matters.
+pub(crate) async fn ask(connection: &SendRequest<Bytes>, path: &str, frame: Bytes) -> Result<()> {
+    exchange(connection, path, frame, drop).await
+}
+
+/// Sends a request and hands over the pieces of its answer, which must be a success.
+async fn exchange(
+    connection: &SendRequest<Bytes>,
+    path: &str,
+    frame: Bytes,
+    mut take: impl FnMut(Bytes),
+) -> Result<()> {
+    let mut connection = connection.clone().ready().await?;
+    let (answer, mut stream) = connection.send_request(post(path)?, false)?;
+    stream.send_data(frame, true)?;
+    let answer = answer.await?;
+    let status = |headers: &http::HeaderMap| {
+        let text =
+            |name| headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
+        text("grpc-status").map(|status| (status, text("grpc-message").unwrap_or_default()))
+    };
+    let mut ended = status(answer.headers());
+    let mut body = answer.into_body();
+    let mut bytes = 0;
+    while let Some(data) = body.data().await {
+        let data = data?;
+        bytes += data.len();
+        body.flow_control().release_capacity(data.len())?;
+        take(data);
+    }
+    if let Some(trailers) = body.trailers().await? {
+        ended = status(&trailers);
+    }
+    let Some((status, message)) = ended else { bail!("an answer without a status") };
+    ensure!(status == "0" && bytes > 5, "refused: status {status}, {message}");
+    Ok(())
+}
