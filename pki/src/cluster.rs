@@ -1,4 +1,4 @@
-//! Makes every certificate of a cluster, as the tutorial lists them.
+//! Makes every certificate of a cluster.
 //!
 //! | name | for | usable as |
 //! |---|---|---|
@@ -24,7 +24,7 @@ use crate::request::{CaOptions, CertRequest, Subject};
 use crate::serial::{NoRandomness, Serial};
 use crate::usage::{CLIENT_AUTH, SERVER_AUTH, Usages};
 
-/// Ten years, as in the tutorial.
+/// Ten years.
 pub const EXPIRY: Duration = Duration::from_secs(87_600 * 3_600);
 
 /// What the certificates are for.
@@ -209,8 +209,7 @@ pub(crate) fn key_usages(key: KeySpec) -> Vec<KeyUsagePurpose> {
     }
 }
 
-/// The hosts, and the names and addresses of the local machine, because the tutorial's unit also listens on
-/// 127.0.0.1.
+/// The hosts, and the names and addresses of the local machine, because a member often listens on 127.0.0.1 too.
 fn server_hosts(hosts: &[Host]) -> Vec<Host> {
     let mut all = hosts.to_vec();
     for local in [

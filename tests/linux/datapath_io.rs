@@ -20,7 +20,7 @@ use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::socket::{setsockopt, sockopt};
 use overlay::datapath::engine::Queue;
 use overlay::datapath::engine::packet_io::Sockets;
-use overlay::datapath::kernel::left::{self, Expected};
+use overlay::datapath::kernel::handover::{self, Expected};
 use overlay::datapath::kernel::socket::{
     self, DATAGRAM_BUFFER_BYTES, Message, Receive, SENDERS, SendRefusal, SocketError, Transmit,
 };
@@ -655,11 +655,11 @@ fn wait_in_files(loopback: IpAddr) {
         }
     }
     let wanted = Expected { device: "flannel.1", queues: QUEUES, local: loopback, port: PORT, vni: vni(1) };
-    let (taps, offloads, mut sockets) = left::adopt(files, wanted).unwrap();
+    let (taps, offloads, mut sockets) = handover::adopt(files, wanted).unwrap();
     assert_eq!((taps.len(), offloads > TapOffloads::Nothing), (QUEUES, true));
     assert_eq!((received(&mut sockets), received(&mut other)), ([0, EACH, 0, 0], [0, 0, EACH, 0]));
     // What does not fit is closed.
-    let refusal = left::adopt(left(taps, sockets), Expected { queues: 1, ..wanted }).unwrap_err();
+    let refusal = handover::adopt(left(taps, sockets), Expected { queues: 1, ..wanted }).unwrap_err();
     assert!(refusal.contains("1 queues of flannel.1 at port 8472 were wanted"), "{refusal}");
     assert!(sh("ip -d link show flannel.1").contains("numqueues 0"));
     open(1, 1);

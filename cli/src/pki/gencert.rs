@@ -100,7 +100,7 @@ impl GencertArgs {
         self.signer.ca().map(|_| "-initca makes a new CA, but -ca names an existing one: give one of them")
     }
 
-    /// The name of the files: `server` for `server-csr.json`, as in the tutorial.
+    /// The name of the files: `server` for `server-csr.json`.
     fn file_name(&self) -> anyhow::Result<String> {
         if let Some(name) = &self.name {
             return Ok(name.clone());

@@ -44,7 +44,7 @@ pub(crate) use self::error::DaemonError;
 use self::start::start;
 use crate::backend::vxlan::waiting::Waiting;
 use crate::config::Config;
-use crate::datapath::kernel::left;
+use crate::datapath::kernel::handover;
 use crate::diagnosis::last_report;
 pub use crate::filter::tunnel_filter::set_saved_filter;
 use crate::host::system::service_manager::tell;
@@ -65,7 +65,7 @@ const TIDYING: Duration = Duration::from_secs(5);
 /// Any fatal error. Its text names the flag, key or device at fault, and what to do.
 pub async fn run(config: Config) -> Result<(), DaemonError> {
     // Take the descriptors from systemd before starting any child process, which would inherit them.
-    let mut files = left::inherited().unwrap_or_else(|error| {
+    let mut files = handover::inherited().unwrap_or_else(|error| {
         debug!("the files of the service manager cannot be used: {error}");
         Vec::new()
     });

@@ -103,7 +103,9 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &ChangeArgs, 
     if is_verified && matches!(rest, Ok(Exit::Success)) {
         return Ok(Exit::Success);
     }
-    session.screen.print("The keys are restored, and need not be again. `cli cluster up` does what is left.");
+    session
+        .screen
+        .print("The keys are restored. Do not repeat the restore: `cli cluster up` does what is left.");
     rest.map(|_| Exit::Failure)
 }
 

@@ -1,16 +1,14 @@
-//! The command lines of `store`, `overlayd` and `cli`, and the network configuration: the tutorial's, with the
-//! demo's addresses and files filled in.
+//! The command lines of `store`, `overlayd` and `cli`, and the network configuration, with the demo's addresses and files.
 
 use crate::demo::network::hosts::{CLIENT_PORT, DemoHost, HOSTS, endpoints};
 use crate::demo::plan::{Datapath, Paths};
 
-/// The network configuration that the tutorial writes, byte for byte.
+/// A plain VXLAN network in Docker's usual address range.
 pub(super) const NETWORK_CONFIG: &str = r#"{ "Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#;
 /// The key that holds the network configuration.
 pub(super) const CONFIG_KEY: &str = "/coreos.com/network/config";
 
-/// The arguments of the store on `host`: those of the tutorial's unit file, and `--client-cert-auth`, so that
-/// clients need a certificate as well.
+/// The arguments of the store on `host`. With `--client-cert-auth`, clients need a certificate as well.
 pub(super) fn store_args(host: &DemoHost, paths: &Paths) -> Vec<String> {
     let cluster: Vec<String> =
         HOSTS.iter().map(|host| format!("{}={}", host.member, host.peer_url())).collect();
@@ -36,8 +34,7 @@ pub(super) fn store_args(host: &DemoHost, paths: &Paths) -> Vec<String> {
     ]
 }
 
-/// The arguments of overlayd on `host`: the tutorial's, with a client certificate of its own in place of the
-/// server's, and with names.
+/// The arguments of overlayd on `host`. It has its own client certificate, and answers for containers' names.
 pub(super) fn overlayd_args(
     host: &DemoHost,
     paths: &Paths,

@@ -1,4 +1,4 @@
-//! The demo's cluster, step by step as in the tutorial: certificates, stores, network configuration, overlay,
+//! The demo's cluster, step by step: certificates, stores, network configuration, overlay,
 //! containers, and then the checks that all of it works.
 //!
 //! [`DemoCluster::run`] lists the steps. Those in [`setup`] build the cluster, those in [`checks`] test it, [`names`] tries names and labels, and

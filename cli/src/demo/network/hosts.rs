@@ -1,4 +1,4 @@
-//! Names and addresses of the demo's network, as values: the tutorial's three machines and their bridges.
+//! Names and addresses of the demo's network, as values: three machines and their bridges.
 
 use std::net::Ipv4Addr;
 
@@ -52,7 +52,7 @@ impl DemoHost {
     }
 }
 
-/// The tutorial's three machines. The tutorial runs flannel on the last two; the demo runs overlayd on all three.
+/// Each runs a member of the store, overlayd and one container.
 pub(crate) const HOSTS: [DemoHost; 3] = [
     DemoHost {
         name: "host1",

@@ -1,7 +1,7 @@
 //! BPF programs, TAP devices, UDP sockets, and the system calls below them. What happens to a packet is decided in
 //! [`overlay_bpf`] and [`crate::packet`].
 
-pub mod left;
+pub mod handover;
 pub(crate) mod message;
 pub mod observer;
 mod port;

@@ -6,7 +6,7 @@ use super::waiting::Waiting;
 use crate::backend::device::DeviceError;
 use crate::datapath::engine::Queue;
 use crate::datapath::engine::packet_io::Sockets;
-use crate::datapath::kernel::left::{self, Expected};
+use crate::datapath::kernel::handover::{self, Expected};
 use crate::datapath::kernel::socket::{self, SocketError};
 use crate::datapath::kernel::tap::{self, TapError, TapOffloads};
 use crate::datapath::status::Feature;
@@ -39,7 +39,7 @@ impl OpenQueues {
     ) -> Result<Self, DeviceError> {
         let Vtep { vni, port, local } = vtep;
         let wanted = Expected { device, queues, local, port, vni };
-        let adopted = waiting.take(|files| left::adopt(files, wanted));
+        let adopted = waiting.take(|files| handover::adopt(files, wanted));
         let (taps, offloads, sockets) = if let Some(adopted) = adopted {
             adopted
         } else {
