@@ -149,17 +149,13 @@ struct ComparedCluster {
     program: Option<PathBuf>,
 }
 
-fn connections(text: &str) -> Result<usize, String> {
-    match text.parse() {
-        Ok(n) if (1..=1024).contains(&n) => Ok(n),
-        _ => Err("a number from 1 to 1024".to_owned()),
-    }
+fn connections(text: &str) -> Result<usize> {
+    text.parse().ok().filter(|n| (1..=1024).contains(n)).context("a number from 1 to 1024")
 }
 
 /// Checks the program's path before the first round starts.
-fn program(path: &str) -> Result<PathBuf, String> {
-    let path = PathBuf::from(path);
-    if path.is_file() { Ok(path) } else { Err("there is no such program".to_owned()) }
+fn program(path: &str) -> Result<PathBuf> {
+    Some(PathBuf::from(path)).filter(|path| path.is_file()).context("there is no such program")
 }
 
 /// Writes a script in `dir` that runs a program with syncs that take so much longer.

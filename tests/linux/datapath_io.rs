@@ -659,7 +659,8 @@ fn wait_in_files(loopback: IpAddr) {
     assert_eq!((taps.len(), offloads > TapOffloads::Nothing), (QUEUES, true));
     assert_eq!((received(&mut sockets), received(&mut other)), ([0, EACH, 0, 0], [0, 0, EACH, 0]));
     // What does not fit is closed.
-    let refusal = handover::adopt(left(taps, sockets), Expected { queues: 1, ..wanted }).unwrap_err();
+    let refusal =
+        handover::adopt(left(taps, sockets), Expected { queues: 1, ..wanted }).unwrap_err().to_string();
     assert!(refusal.contains("1 queues of flannel.1 at port 8472 were wanted"), "{refusal}");
     assert!(sh("ip -d link show flannel.1").contains("numqueues 0"));
     open(1, 1);

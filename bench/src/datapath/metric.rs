@@ -1,5 +1,6 @@
 //! The rows of the table, and their medians over all rounds. Pure.
 
+use anyhow::{Result, anyhow};
 use clap::ValueEnum;
 use serde::Serialize;
 
@@ -100,10 +101,10 @@ pub(super) struct Row {
 }
 
 impl Row {
-    pub(super) fn parse(text: &str) -> Result<Self, String> {
-        fn one_of<T: ValueEnum>(word: &str) -> Result<T, String> {
+    pub(super) fn parse(text: &str) -> Result<Self> {
+        fn one_of<T: ValueEnum>(word: &str) -> Result<T> {
             let names: Vec<_> = T::value_variants().iter().map(name).collect();
-            T::from_str(word, false).map_err(|_| format!("{word} is none of {}", names.join(", ")))
+            T::from_str(word, false).map_err(|_| anyhow!("{word} is none of {}", names.join(", ")))
         }
         let (metric, route) = text.split_once('@').unwrap_or((text, "direct"));
         Ok(Self { metric: one_of(metric)?, route: one_of(route)? })

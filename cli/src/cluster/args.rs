@@ -2,6 +2,7 @@
 
 use std::{net::Ipv4Addr, path::PathBuf};
 
+use anyhow::{Context as _, Result, anyhow, ensure};
 use clap::{Args, Subcommand, builder::PossibleValuesParser};
 use overlay::types::Subnet;
 
@@ -333,12 +334,10 @@ pub(crate) struct PackArgs {
     pub(crate) ca: Option<PathBuf>,
 }
 
-pub(crate) fn host(text: &str) -> Result<Host, String> {
-    let (name, address) = text.split_once('=').ok_or("write it as web1=192.168.31.63")?;
-    if !hosts::is_name(name) {
-        return Err(format!("{name:?} is no name of a host"));
-    }
-    let address: Ipv4Addr = address.parse().map_err(|_| format!("{address:?} is no IPv4 address"))?;
+pub(crate) fn host(text: &str) -> Result<Host> {
+    let (name, address) = text.split_once('=').context("write it as web1=192.168.31.63")?;
+    ensure!(hosts::is_name(name), "{name:?} is no name of a host");
+    let address: Ipv4Addr = address.parse().map_err(|_| anyhow!("{address:?} is no IPv4 address"))?;
     Ok(Host { name: name.to_owned(), address, public: None, is_store: false, ssh: address.to_string() })
 }
 

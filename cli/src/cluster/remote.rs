@@ -88,7 +88,7 @@ impl fmt::Display for BackupSummary {
 /// Access to the hosts, and through them to the store. All methods except [`Self::inspect`] take hosts that have been inspected.
 pub(crate) trait Remote {
     /// Logs in to these hosts if necessary, and inspects them. An error is a message for the operator.
-    async fn inspect(&self, destinations: &[String]) -> Vec<Result<InspectedHost, String>>;
+    async fn inspect(&self, destinations: &[String]) -> Vec<Result<InspectedHost>>;
 
     /// Finds out which of these machines are behind NAT.
     async fn find_nat(&self, machines: Vec<&mut InspectedHost>) -> Result<()>;

@@ -61,12 +61,10 @@ pub(crate) struct StoreArgs {
 }
 
 /// A duration in Go's notation, as etcdctl takes it. With zero every request would time out.
-pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    match pki::duration::parse(text) {
-        Ok(Duration::ZERO) => Err("must be longer than zero".to_owned()),
-        Ok(span) => Ok(span),
-        Err(error) => Err(error.to_string()),
-    }
+pub(crate) fn duration(text: &str) -> anyhow::Result<Duration> {
+    let span = pki::duration::parse(text)?;
+    anyhow::ensure!(!span.is_zero(), "must be longer than zero");
+    Ok(span)
 }
 
 /// Why no client for the store could be made.

@@ -3,6 +3,7 @@
 
 use std::net::Ipv4Addr;
 
+use anyhow::{Result, anyhow, bail, ensure};
 use serde::{Deserialize, Serialize};
 
 /// The number of members, if the cluster has enough hosts.
@@ -59,34 +60,29 @@ pub(crate) fn is_destination(destination: &str) -> bool {
 ///
 /// # Errors
 /// The line that is wrong, and why.
-pub(crate) fn parse(text: &str) -> Result<Vec<Host>, String> {
+pub(crate) fn parse(text: &str) -> Result<Vec<Host>> {
     let mut hosts: Vec<Host> = Vec::new();
     for (number, line) in (1..).zip(text.lines()) {
         let line = line.trim();
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
-        let host = host(line).map_err(|why| format!("line {number}: {why}"))?;
+        let host = host(line).map_err(|why| anyhow!("line {number}: {why}"))?;
         if let Some(other) = host.same_among(&hosts) {
-            return Err(format!(
-                "line {number}: {} has the same name or address: remove one of the two lines",
-                other.name
-            ));
+            bail!("line {number}: {} has the same name or address: remove one of the two lines", other.name);
         }
         hosts.push(host);
     }
     Ok(hosts)
 }
 
-fn host(line: &str) -> Result<Host, String> {
+fn host(line: &str) -> Result<Host> {
     let mut words = line.split_whitespace();
     let (name, address) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
     let address = address.parse().map_err(|_| {
-        format!("{address:?} is no IPv4 address; a line has a name and an address, as in `web1 192.168.31.63 store`")
+        anyhow!("{address:?} is no IPv4 address; a line has a name and an address, as in `web1 192.168.31.63 store`")
     })?;
-    if !is_name(name) {
-        return Err(format!("{name:?} is no name of a host"));
-    }
+    ensure!(is_name(name), "{name:?} is no name of a host");
     let mut host =
         Host { name: name.to_owned(), address, public: None, is_store: false, ssh: address.to_string() };
     for word in words {
@@ -96,13 +92,9 @@ fn host(line: &str) -> Result<Host, String> {
                 destination.clone_into(&mut host.ssh);
             }
             Some(("public", public)) => {
-                host.public = Some(public.parse().map_err(|_| format!("{public:?} is no IPv4 address"))?);
+                host.public = Some(public.parse().map_err(|_| anyhow!("{public:?} is no IPv4 address"))?);
             }
-            _ => {
-                return Err(format!(
-                    "{word:?} is neither `store` nor `public=ADDRESS` nor `ssh=DESTINATION`"
-                ));
-            }
+            _ => bail!("{word:?} is neither `store` nor `public=ADDRESS` nor `ssh=DESTINATION`"),
         }
     }
     Ok(host)
@@ -173,7 +165,7 @@ mod tests {
             ("a 10.0.0.1 ssh=-oProxyCommand=x", "line 1: \"ssh=-oProxyCommand=x\" is neither"),
             ("a 10.0.0.1\nb 10.0.0.1", "line 2: a has the same name or address"),
         ] {
-            let error = parse(text).unwrap_err();
+            let error = parse(text).unwrap_err().to_string();
             assert!(error.starts_with(why), "{error}");
         }
     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use anyhow::{Result, bail, ensure};
 use aws_lc_rs::digest;
 use pki::identity::{HostId, KeyHash, Revocation};
 use serde::{Deserialize, Serialize};
@@ -68,18 +69,17 @@ impl Roster {
     ///
     /// # Errors
     /// What is wrong with it.
-    pub(crate) fn parse(json: &str) -> Result<Self, String> {
+    pub(crate) fn parse(json: &str) -> Result<Self> {
         #[derive(Deserialize)]
         struct Format {
             format: u32,
         }
-        let Format { format } = serde_json::from_str(json).map_err(|error| error.to_string())?;
-        if format != FORMAT {
-            return Err(format!(
-                "it has the format {format} of a later release: run the `cli` of that release"
-            ));
-        }
-        let Stored::<Self> { roster, .. } = serde_json::from_str(json).map_err(|error| error.to_string())?;
+        let Format { format } = serde_json::from_str(json)?;
+        ensure!(
+            format == FORMAT,
+            "it has the format {format} of a later release: run the `cli` of that release"
+        );
+        let Stored::<Self> { roster, .. } = serde_json::from_str(json)?;
         roster.check().map(|()| roster)
     }
 
@@ -91,27 +91,24 @@ impl Roster {
     ///
     /// # Errors
     /// The host that is at fault, and why.
-    pub(crate) fn check(&self) -> Result<(), String> {
+    pub(crate) fn check(&self) -> Result<()> {
         let all = self.hosts.iter().chain(self.leaving.iter().map(|leaver| &leaver.entry));
         for Host { name, ssh, .. } in all.map(|entry| &entry.host) {
-            if !is_name(name) {
-                return Err(format!("{name:?} is no name of a host"));
-            }
-            if !is_destination(ssh) {
-                return Err(format!(
-                    "{ssh:?} cannot stand in a list of hosts: give it a plain name in ~/.ssh/config"
-                ));
-            }
+            ensure!(is_name(name), "{name:?} is no name of a host");
+            ensure!(
+                is_destination(ssh),
+                "{ssh:?} cannot stand in a list of hosts: give it a plain name in ~/.ssh/config"
+            );
         }
         if let Some(name) = self.unrevoked.iter().find(|name| !is_name(name)) {
-            return Err(format!("{name:?} is no name of a host"));
+            bail!("{name:?} is no name of a host");
         }
         let hosts = self.list();
         for (at, host) in hosts.iter().enumerate() {
             if let Some(other) = host.same_among(&hosts[..at]) {
                 let [this, other] =
                     [host, other].map(|host| format!("{} ({})", host.name, host.reached_at()));
-                return Err(format!("{this} has the name or the address of {other}"));
+                bail!("{this} has the name or the address of {other}");
             }
         }
         Ok(())
@@ -160,14 +157,14 @@ mod tests {
             Roster { hosts: hosts.into_iter().map(Entry::founding).collect(), ..Roster::default() };
         roster.leaving.push(Leaver { entry: roster.hosts[0].clone(), member: Some(u64::MAX) });
         let json = roster.to_json();
-        assert_eq!(Roster::parse(&json), Ok(roster));
+        assert_eq!(Roster::parse(&json).unwrap(), roster);
         for (from, to, why) in [
             ("\"format\":1", "\"format\":2", "of a later release"),
             ("\"web2\"", "\"../x\"", "is no name of a host"),
             ("\"web2\"", "\"web1\"", "has the name or the address of web1 (10.0.0.1)"),
             ("\"ssh\":\"10.0.0.2\"", "\"ssh\":\"-oProxyCommand=x\"", "cannot stand in a list"),
         ] {
-            let error = Roster::parse(&json.replace(from, to)).unwrap_err();
+            let error = Roster::parse(&json.replace(from, to)).unwrap_err().to_string();
             assert!(error.contains(why), "{error}");
         }
     }

@@ -33,12 +33,10 @@ pub(crate) struct Setting(pub(crate) String, pub(crate) Option<Value>);
 
 impl Setting {
     /// Reads `KEY=VALUE`. A value that is no JSON is text.
-    pub(crate) fn parse(word: &str) -> Result<Self, String> {
-        let (key, value) = word.split_once('=').ok_or("write KEY=VALUE, such as Backend.MTU=1400")?;
+    pub(crate) fn parse(word: &str) -> Result<Self> {
+        let (key, value) = word.split_once('=').context("write KEY=VALUE, such as Backend.MTU=1400")?;
         let value = serde_json::from_str(value).unwrap_or_else(|_| Value::from(value));
-        if value.is_object() {
-            return Err("set one key at a time, such as Backend.Type=vxlan".to_owned());
-        }
+        ensure!(!value.is_object(), "set one key at a time, such as Backend.Type=vxlan");
         Ok(Self(key.to_owned(), Some(value)))
     }
 }

@@ -46,18 +46,16 @@ struct ApiServer {
 }
 
 impl ApiServer {
-    fn parse(text: &str) -> Result<ApiServer, String> {
+    fn parse(text: &str) -> anyhow::Result<ApiServer> {
         const FORM: &str = "write https://HOST or https://HOST:PORT, as in https://lb.example:6443";
         // Clients would speak plain HTTP to an address without a scheme.
         let text = &if text.contains("://") { text.to_owned() } else { format!("https://{text}") };
-        let Some(("https" | "http", address, path)) = url::parts(text) else { return Err(FORM.to_owned()) };
+        let Some(("https" | "http", address, path)) = url::parts(text) else { bail!(FORM) };
         let is_plain =
             |text: &str, signs: &str| text.chars().all(|c| c.is_ascii_alphanumeric() || signs.contains(c));
-        if !is_plain(address, "-._:[]") || address.ends_with(':') || !is_plain(path, "-._~/") {
-            return Err(FORM.to_owned());
-        }
-        let address = HostPort::parse(address).map_err(|error| format!("{error}: {FORM}"))?;
-        let host = Host::parse(address.host()).map_err(|error| error.to_string())?;
+        ensure!(is_plain(address, "-._:[]") && !address.ends_with(':') && is_plain(path, "-._~/"), FORM);
+        let address = HostPort::parse(address).map_err(|error| anyhow!("{error}: {FORM}"))?;
+        let host = Host::parse(address.host())?;
         Ok(ApiServer { url: text.clone(), host })
     }
 
@@ -78,33 +76,27 @@ impl ApiServer {
     }
 }
 
-fn parse_node(text: &str) -> Result<Node, String> {
+fn parse_node(text: &str) -> anyhow::Result<Node> {
     let (name, address) = text.split_once('=').map_or((text, None), |(name, ip)| (name, Some(ip)));
     let is_name = !name.is_empty()
         && name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || "-.".contains(c));
     if url::ip(name).is_some_and(|ip| ip.is_ipv6()) {
-        return Err(format!("a node cannot have the name {name}: write NAME={name}"));
+        bail!("a node cannot have the name {name}: write NAME={name}");
     }
-    if !is_name {
-        return Err(format!(
-            "{name:?} is not the name of a node: it has small letters, digits, - and . only"
-        ));
-    }
-    if NAMES.contains(&name) {
-        return Err(format!("{name:?} is the name of another file"));
-    }
+    ensure!(is_name, "{name:?} is not the name of a node: it has small letters, digits, - and . only");
+    ensure!(!NAMES.contains(&name), "{name:?} is the name of another file");
     let address: Option<IpAddr> =
-        address.map(|ip| url::ip(ip).ok_or_else(|| format!("{ip:?} is not an address"))).transpose()?;
+        address.map(|ip| url::ip(ip).with_context(|| format!("{ip:?} is not an address"))).transpose()?;
     Ok(Node { name: name.to_owned(), address })
 }
 
 /// The address of the service `kubernetes`: the first one of the network, or of the first of two networks.
-fn first_service(networks: &str) -> Result<IpAddr, String> {
+fn first_service(networks: &str) -> anyhow::Result<IpAddr> {
     let first = networks.split(',').next().unwrap_or_default();
     let network = first.parse::<Subnet>().ok().filter(|network| *network != Subnet::host(network.base()));
     network
         .map(Subnet::first_host)
-        .ok_or_else(|| format!("{first:?} is not a network, such as 10.96.0.0/12 or fd00:10:96::/112"))
+        .with_context(|| format!("{first:?} is not a network, such as 10.96.0.0/12 or fd00:10:96::/112"))
 }
 
 pub(super) fn run(
@@ -194,8 +186,8 @@ mod tests {
             ("http://127.0.0.1:8001", "127.0.0.1"),
         ] {
             assert_eq!(
-                ApiServer::parse(url),
-                Ok(ApiServer { url: url.to_owned(), host: Host::parse(host).unwrap() })
+                ApiServer::parse(url).unwrap(),
+                ApiServer { url: url.to_owned(), host: Host::parse(host).unwrap() }
             );
         }
         assert_eq!(ApiServer::parse("lb:6443").unwrap().url, "https://lb:6443");
@@ -225,6 +217,6 @@ mod tests {
             let address = address.map(|address| address.parse().unwrap());
             assert_eq!(parse_node(text).unwrap(), Node { name: name.to_owned(), address });
         }
-        assert!(parse_node("fd00::65").unwrap_err().ends_with("write NAME=fd00::65"));
+        assert!(parse_node("fd00::65").unwrap_err().to_string().ends_with("write NAME=fd00::65"));
     }
 }

@@ -3,10 +3,10 @@
 use super::*;
 use crate::types::DatapathChoice;
 
-fn run(line: &str, env: &[(&str, &str)]) -> Result<Command, String> {
+fn run(line: &str, env: &[(&str, &str)]) -> Result<Command, UsageError> {
     let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
     let env = |name: &str| env.iter().find(|(n, _)| *n == name).map(|(_, v)| (*v).to_owned());
-    parse(&args, &env).map_err(|e| e.to_string())
+    parse(&args, &env)
 }
 
 fn config(line: &str, env: &[(&str, &str)]) -> Config {
@@ -18,7 +18,7 @@ fn config(line: &str, env: &[(&str, &str)]) -> Config {
 }
 
 fn error(line: &str) -> String {
-    run(line, &[]).err().unwrap_or_else(|| panic!("{line} was accepted"))
+    run(line, &[]).err().unwrap_or_else(|| panic!("{line} was accepted")).to_string()
 }
 
 #[test]

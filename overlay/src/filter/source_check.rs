@@ -122,7 +122,7 @@ impl State {
                 Some(libc::EPERM) => format!("end the program that owns the table {}", table_name(vni)),
                 _ => "run `modprobe nf_tables`".to_owned(),
             };
-            format!(
+            anyhow::anyhow!(
                 "anybody who reaches UDP port {port} by {family} can send packets to containers, because the source check \
                  cannot be set in nftables: {error}; {cure}, or give -datapath-source-check=false"
             )

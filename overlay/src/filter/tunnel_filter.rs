@@ -35,7 +35,7 @@ const LOOKUP: Duration = Duration::from_secs(30);
 pub enum FilterError {
     /// The packet filter of an encrypted network cannot be installed.
     #[error("{0}")]
-    Install(String),
+    Install(anyhow::Error),
     #[error(transparent)]
     Netlink(#[from] NetlinkError),
 }
@@ -110,14 +110,16 @@ impl Kept {
 
     /// Sets the filter, and warns if it has dropped packets since the last call. The error is a sentence with the
     /// cause and the cure.
-    async fn ensure(&mut self) -> Result<Outcome, String> {
+    async fn ensure(&mut self) -> anyhow::Result<Outcome> {
         let network = self.filter.network;
         let before = [("postrouting", "leaving packets for"), ("prerouting", "arriving packets from")]
             .map(|(chain, packets)| (chain, packets, self.installer.dropped(chain)));
         let outcome = self.installer.ensure(&self.filter.table()).await.map_err(|error| {
             let why =
                 if matches!(error, FirewallError::NoProgram) { "" } else { "its filter cannot be set: " };
-            format!("packets of {network} can leave and enter this host unencrypted, because {why}{error}")
+            anyhow::anyhow!(
+                "packets of {network} can leave and enter this host unencrypted, because {why}{error}"
+            )
         })?;
         for (chain, packets, dropped) in before {
             // No complaint, because dropping may be just what the filter is for. Without the counts it stays one

@@ -90,18 +90,18 @@ async fn keep(own: PathBuf, text: String) {
         sleep(CHECK).await;
         match repair(&own, &text) {
             Ok(()) => drop(failing.resolve()),
-            Err(why) => failing.warn(&why),
+            Err(why) => failing.warn(&why.to_string()),
         }
     }
 }
 
-fn repair(own: &Path, text: &str) -> Result<(), String> {
+fn repair(own: &Path, text: &str) -> anyhow::Result<()> {
     if read(own, false).is_ok_and(|found| found == text) {
         return Ok(());
     }
     let path = own.display();
     write_atomically(own, text).map_err(|error| {
-        format!("the CNI list {path} is missing or changed, and cannot be written: {error}")
+        anyhow::anyhow!("the CNI list {path} is missing or changed, and cannot be written: {error}")
     })?;
     log_warn(&format!("the CNI list {path} was missing or changed: wrote it again"));
     Ok(())

@@ -183,7 +183,7 @@ impl Cluster {
     }
 
     /// Asks all those questions. Returns how many got no address.
-    fn ask(&mut self) -> Result<usize, String> {
+    fn ask(&mut self) -> anyhow::Result<usize> {
         let mut without_address = 0;
         for (number, client, service @ (project, word)) in self.questions() {
             // An address of a host that is off leads nowhere.
@@ -198,7 +198,7 @@ impl Cluster {
                 let told = a(self.hosts[&number].table.as_ref().unwrap(), &client, &asked);
                 without_address += usize::from(told == "NoError");
                 if told != "NoError" && !told.split(' ').all(|address| is_harmless(self, address)) {
-                    return Err(format!("on host {number}, {asked} leads {client} of {project} to {told}"));
+                    anyhow::bail!("on host {number}, {asked} leads {client} of {project} to {told}");
                 }
             }
         }

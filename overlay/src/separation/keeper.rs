@@ -134,10 +134,10 @@ impl Keeper {
         let Some(scope) = self.scope.clone() else { return };
         self.doubt = None;
         let result = self.ensure(&scope).map_err(|error| {
-            format!("applications are not separated as they should be, because nftables refuses the rules: {error}; run `modprobe nf_tables`")
+            anyhow::anyhow!("applications are not separated as they should be, because nftables refuses the rules: {error}; run `modprobe nf_tables`")
         });
         if let Err(why) = &result {
-            (self.doubt, self.rules) = (Some(why.clone()), None);
+            (self.doubt, self.rules) = (Some(why.to_string()), None);
         }
         let what = "the rules that separate applications";
         self.record.note(

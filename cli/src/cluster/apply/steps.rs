@@ -63,7 +63,7 @@ impl Target {
     /// The host as it is now.
     pub(crate) async fn inspect_again(&self, remote: &impl Remote) -> Result<InspectedHost> {
         let inspected = remote.inspect(std::slice::from_ref(&self.machine.ssh)).await.pop();
-        inspected.context("it was not inspected")?.map_err(|why| anyhow!(why))
+        inspected.context("it was not inspected")?
     }
 
     /// Removes the cluster's services and files from the host, and verifies that.

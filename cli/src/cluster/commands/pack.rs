@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, ensure};
 
 use crate::{
     cluster::{
@@ -59,7 +59,7 @@ pub(crate) async fn run(args: &PackArgs) -> Result<Exit> {
     hosts::choose_stores(&mut all, |_| true);
     let mut roster =
         Roster { hosts: all.iter().cloned().map(Entry::founding).collect(), ..Roster::default() };
-    roster.check().map_err(|why| anyhow!(why))?;
+    roster.check()?;
     let folders = CaFolders::of_user();
     let earlier = if args.ca.is_some() { None } else { folders.with_first_host(&all[0])? };
     let authority = folders.for_new_cluster(&all[0], args.ca.as_deref().or(earlier.as_deref()))?;

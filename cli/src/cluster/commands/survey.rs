@@ -143,7 +143,7 @@ async fn log_in(remote: &impl Remote, survey: &mut Survey, wanted: Vec<String>) 
     for (inspected, destination) in remote.inspect(&destinations).await.into_iter().zip(destinations) {
         match inspected {
             Ok(inspected) => reached.push(inspected),
-            Err(why) => drop(survey.failures.insert(destination, why)),
+            Err(why) => drop(survey.failures.insert(destination, why.to_string())),
         }
     }
     let mut all: Vec<InspectedHost> = survey.machines.drain(..).map(|machine| machine.inspected).collect();

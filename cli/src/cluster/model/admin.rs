@@ -12,7 +12,7 @@ use std::{
     task::{Context, Poll, Waker},
 };
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use clap::{Args as _, FromArgMatches as _};
 use rand::RngExt as _;
 use tempfile::TempDir;
@@ -187,19 +187,18 @@ impl Simulated {
 }
 
 impl Remote for Simulated {
-    async fn inspect(&self, destinations: &[String]) -> Vec<Result<InspectedHost, String>> {
+    async fn inspect(&self, destinations: &[String]) -> Vec<Result<InspectedHost>> {
         wait_for_turn().await;
         let world = &mut *self.world.borrow_mut();
         let inspect = |destination: &String| {
             let at = world.computers.iter().position(|computer| computer.destination() == *destination);
-            let at = at.ok_or("No route to host")?;
+            let at = at.context("No route to host")?;
             let computer = &mut world.computers[at];
-            if !computer.is_on || !computer.has_ssh {
-                return Err("Connection timed out".to_owned());
-            }
-            if *computer.login.get_or_insert(self.id) != self.id {
-                return Err("another `cli cluster` works on this host".to_owned());
-            }
+            ensure!(computer.is_on && computer.has_ssh, "Connection timed out");
+            ensure!(
+                *computer.login.get_or_insert(self.id) == self.id,
+                "another `cli cluster` works on this host"
+            );
             Ok(InspectedHost { ssh: destination.clone(), facts: world.facts(at), ..InspectedHost::default() })
         };
         destinations.iter().map(inspect).collect()

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use pki::identity::HostId;
 
 use super::{
@@ -85,7 +86,7 @@ impl Layout {
     ///
     /// # Errors
     /// A name on the command line matches no host, or several.
-    pub(crate) fn new(survey: Survey, desired: DesiredChange<'_>, seed: &[u8]) -> Result<Self, String> {
+    pub(crate) fn new(survey: Survey, desired: DesiredChange<'_>, seed: &[u8]) -> Result<Self> {
         let roster = survey.present_roster();
         let mut matches = survey.recognize(&roster);
         let mut layout = Self {
@@ -180,7 +181,7 @@ impl Layout {
         &mut self,
         Departure { name, is_replaced }: Departure<'_>,
         matches: &mut Vec<Match>,
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         let machine_of = |id| matches.iter().position(|one: &Match| one.host == Some(id));
         let calls_itself = |entry: &Entry| {
             machine_of(entry.id).is_some_and(|at| matches[at].machine.inspected.facts.name == name)
@@ -202,12 +203,12 @@ impl Layout {
                 return if is_leaving || is_in_place || is_unknown {
                     Ok(())
                 } else {
-                    Err(hosts::unknown(name, &self.roster.list()))
+                    Err(anyhow!(hosts::unknown(name, &self.roster.list())))
                 };
             }
             [first, second, ..] => {
                 let [first, second] = [first, second].map(|entry| entry.host.reached_at());
-                return Err(format!("two hosts are or were called {name}: name {first} or {second} instead"));
+                bail!("two hosts are or were called {name}: name {first} or {second} instead");
             }
         };
         let at = machine_of(entry.id);
@@ -435,7 +436,7 @@ impl Layout {
         self.roster.hosts.push(entry);
     }
 
-    fn choose_stores(&mut self, chosen: &[String], present: &[HostId]) -> Result<(), String> {
+    fn choose_stores(&mut self, chosen: &[String], present: &[HostId]) -> Result<()> {
         let mut hosts = self.roster.list();
         let target =
             |host: &Host| self.targets.iter().find(|target| target.host.reached_at() == host.reached_at());
@@ -447,7 +448,7 @@ impl Layout {
         }
         for name in chosen {
             let host = hosts.iter_mut().find(|host| host.is_called(name));
-            host.ok_or_else(|| format!("--store {name}: no host is called like that"))?.is_store = true;
+            host.with_context(|| format!("--store {name}: no host is called like that"))?.is_store = true;
         }
         for (entry, host) in self.roster.hosts.iter_mut().zip(hosts) {
             entry.host = host;
@@ -456,7 +457,7 @@ impl Layout {
     }
 
     /// Takes the members from these hosts. Others get one where the store would otherwise be too small.
-    fn take_stores_from(&mut self, names: &[String]) -> Result<(), String> {
+    fn take_stores_from(&mut self, names: &[String]) -> Result<()> {
         if names.is_empty() {
             return Ok(());
         }
@@ -467,7 +468,7 @@ impl Layout {
                     "--no-store {name}: no host of that name was reached. If it is one of the cluster and is dead, use `cli cluster replace`"
                 )
             };
-            target.ok_or_else(unknown)?.gives_up_member = true;
+            target.with_context(unknown)?.gives_up_member = true;
         }
         let target = |host: &Host| self.targets.iter().find(|it| it.host.reached_at() == host.reached_at());
         let mut hosts = self.roster.list();
@@ -477,12 +478,10 @@ impl Layout {
         hosts::choose_stores(&mut hosts, |host| target(host).is_some_and(|target| !target.gives_up_member));
         let mut enough = hosts.clone();
         hosts::choose_stores(&mut enough, |_| true);
-        if enough != hosts {
-            return Err(
-                "--no-store: the store would have too few members. Add a host that can take one over"
-                    .to_owned(),
-            );
-        }
+        ensure!(
+            enough == hosts,
+            "--no-store: the store would have too few members. Add a host that can take one over"
+        );
         for (entry, host) in self.roster.hosts.iter_mut().zip(hosts) {
             entry.host = host;
         }

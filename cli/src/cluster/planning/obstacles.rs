@@ -26,7 +26,9 @@ pub(crate) fn identities(layout: &Layout) -> Vec<Finding> {
     let mut found =
         clones(&all.filter(is_wanted).filter(|inspected| !is_leaving(inspected)).collect::<Vec<_>>());
     if found.is_empty() {
-        found.extend(layout.roster.check().err().map(|why| Finding::problem("clones", "all hosts", why)));
+        found.extend(
+            layout.roster.check().err().map(|why| Finding::problem("clones", "all hosts", why.to_string())),
+        );
     }
     found
 }

@@ -9,10 +9,7 @@ use std::{
 };
 
 use aws_lc_rs::digest;
-use overlay::{
-    api::config::NetworkConfig,
-    types::{Subnet, TypeError},
-};
+use overlay::{api::config::NetworkConfig, types::Subnet};
 
 use time::OffsetDateTime;
 
@@ -187,24 +184,18 @@ pub(crate) const CONFIG_KEY: &str = "/coreos.com/network/config";
 pub(crate) const BEFORE_KEY: &str = "/weft/network-before";
 
 /// Parses the containers' IPv4 network.
-pub(crate) fn ipv4_network(text: &str) -> Result<Subnet, String> {
-    let network = text.parse().map_err(|error: TypeError| error.to_string())?;
-    valid(&network_config(network, None, None, false)).map(|()| network)
+pub(crate) fn ipv4_network(text: &str) -> anyhow::Result<Subnet> {
+    let network = text.parse()?;
+    NetworkConfig::parse(&network_config(network, None, None, false))?;
+    Ok(network)
 }
 
 /// Parses the containers' IPv6 network.
-pub(crate) fn ipv6_network(text: &str) -> Result<Subnet, String> {
-    let network = text.parse().map_err(|error: TypeError| error.to_string())?;
-    valid(&network_config(Subnet::ANY, Some(network), None, false).replacen(
-        '{',
-        "{\"EnableIPv4\": false, ",
-        1,
-    ))
-    .map(|()| network)
-}
-
-fn valid(config: &str) -> Result<(), String> {
-    NetworkConfig::parse(config).map(drop).map_err(|error| error.to_string())
+pub(crate) fn ipv6_network(text: &str) -> anyhow::Result<Subnet> {
+    let network = text.parse()?;
+    let config = network_config(Subnet::ANY, Some(network), None, false);
+    NetworkConfig::parse(&config.replacen('{', "{\"EnableIPv4\": false, ", 1))?;
+    Ok(network)
 }
 
 /// The configuration of a new network. `mtu` is the path MTU between its hosts, if that is unusually small. WireGuard uses VXLAN's port, so
@@ -351,7 +342,10 @@ mod tests {
         assert_eq!((config.network, config.ipv6.unwrap().0), (network, ipv6));
         assert_eq!(config.backend.wrapping(ipv6.family()).port(), 8472);
         assert_eq!(config.backend.underlays_of_ipv6(), [network.family()]);
-        assert_eq!((ipv4_network("172.17.0.0/16"), ipv6_network("fd00:17::/48")), (Ok(network), Ok(ipv6)));
+        assert_eq!(
+            (ipv4_network("172.17.0.0/16").unwrap(), ipv6_network("fd00:17::/48").unwrap()),
+            (network, ipv6)
+        );
         for wrong in ["fd00:17::/48", "10.0.0.0/30", "10.0.0.0"] {
             ipv4_network(wrong).unwrap_err();
         }

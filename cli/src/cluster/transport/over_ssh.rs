@@ -130,7 +130,7 @@ fn summary(status: &str) -> Option<BackupSummary> {
 }
 
 impl Remote for OverSsh<'_> {
-    async fn inspect(&self, destinations: &[String]) -> Vec<Result<InspectedHost, String>> {
+    async fn inspect(&self, destinations: &[String]) -> Vec<Result<InspectedHost>> {
         let attempts = destinations.iter().map(|destination| self.inspect_one(destination));
         let mut all: Vec<_> = stream::iter(attempts).buffered(LOGINS).collect().await;
         // Hosts for which `ssh` needs to prompt get the terminal, one at a time.
@@ -142,7 +142,7 @@ impl Remote for OverSsh<'_> {
                 *inspected = self.inspect_one(destination).await;
             }
         }
-        all.into_iter().map(|inspected| inspected.map_err(|refusal| refusal.to_string())).collect()
+        all.into_iter().map(|inspected| Ok(inspected?)).collect()
     }
 
     async fn find_nat(&self, machines: Vec<&mut InspectedHost>) -> Result<()> {

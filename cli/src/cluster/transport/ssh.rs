@@ -254,7 +254,6 @@ impl Ssh {
         );
         let program = File::open(cli).with_context(|| cli.display().to_string())?;
         path_of_copy(&self.script(destination, &script, program.into(), COPY).await?)
-            .map_err(LoginError::Host)
     }
 
     async fn serve(
@@ -378,9 +377,9 @@ fn why_not_root(said: &str) -> String {
 }
 
 /// Parses the output of the script that copies `cli`. Only the random letters of the path are taken from the host.
-fn path_of_copy(said: &str) -> Result<String, String> {
+fn path_of_copy(said: &str) -> Result<String, LoginError> {
     let words: Vec<&str> = said.split_whitespace().collect();
-    Err(match words[..] {
+    Err(LoginError::Host(match words[..] {
         ["copied", at, letters, ..] => {
             let directory = at.parse::<usize>().ok().and_then(|at| DIRECTORIES.get(at.checked_sub(1)?));
             match directory
@@ -402,7 +401,7 @@ fn path_of_copy(said: &str) -> Result<String, String> {
             None => format!("this program does not run there: {}", to_line(&words[1..].join(" "))),
         },
         _ => "the connection was lost while this program was copied there".to_owned(),
-    })
+    }))
 }
 
 /// The version in `/lib/libc.so.6: version 'GLIBC_2.34' not found`.
@@ -425,7 +424,9 @@ mod tests {
             path_of_copy(wrong).unwrap_err();
         }
         let said = "fails /tmp/x: /lib/x86_64-linux-gnu/libc.so.6: version `GLIBC_2.34' not found (required by /tmp/x)";
-        assert!(path_of_copy(said).unwrap_err().starts_with("its C library is older than glibc 2.34"));
+        assert!(
+            path_of_copy(said).unwrap_err().to_string().starts_with("its C library is older than glibc 2.34")
+        );
     }
 
     #[tokio::test]

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use pki::cluster::{self, ClusterSpec};
 use pki::disk;
 use pki::key::{KeySpec, RsaSize};
@@ -82,7 +82,7 @@ impl DemoCluster {
 
     /// The packet filter program that works here; or why there is none, in which case overlayd runs without
     /// masquerading.
-    pub(super) fn find_packet_filter(&self) -> Result<&'static str, String> {
+    pub(super) fn find_packet_filter(&self) -> Result<&'static str> {
         let mut problems = Vec::new();
         for (program, args) in [("iptables", ["-t", "nat", "-S"]), ("nft", ["-a", "list", "tables"])] {
             let mut command = clean_command(Path::new(program), &args.map(String::from));
@@ -95,11 +95,11 @@ impl DemoCluster {
                 Err(_) => problems.push(format!("{program} is not found in PATH")),
             }
         }
-        Err(problems.join(" and "))
+        bail!(problems.join(" and "))
     }
 
     /// Starts overlayd on every host and waits until all are ready; with `--ip-masq` if there is a packet filter.
-    pub(super) fn start_overlayds(&mut self, packet_filter: &Result<&'static str, String>) -> Result<()> {
+    pub(super) fn start_overlayds(&mut self, packet_filter: &Result<&'static str>) -> Result<()> {
         if let Err(why) = packet_filter {
             self.progress.detail(&format!("without --ip-masq, because {why}"));
         }

@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use anyhow::{anyhow, bail, ensure};
 use etcd_proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, HashKvRequest, Member, MemberListRequest, RangeRequest,
     alarm_request::AlarmAction,
@@ -181,25 +182,23 @@ impl V3Session<'_> {
 #[expect(clippy::disallowed_methods, reason = "it measures the time of an answer")]
 async fn health(client: &Client, (endpoint, url): &NamedEndpoint) -> EndpointHealth {
     let start = Instant::now();
-    let error = problem(client, url).await.err();
+    let error = problem(client, url).await.err().map(|error| error.to_string());
     EndpointHealth { endpoint: endpoint.clone(), took: start.elapsed(), error }
 }
 
-async fn problem(client: &Client, url: &str) -> Result<(), String> {
-    let only = client.with_endpoints(&[url.to_owned()]).map_err(|error| error.to_string())?;
+async fn problem(client: &Client, url: &str) -> anyhow::Result<()> {
+    let only = client.with_endpoints(&[url.to_owned()])?;
     let request = RangeRequest { key: "health".into(), ..RangeRequest::default() };
     match only.range(request).await {
         // Who may not read a key learns this from a majority, too.
-        Err(error) if !error.is_permission_denied() => return Err(why(&error)),
+        Err(error) if !error.is_permission_denied() => bail!(why(&error)),
         _ => {}
     }
     let answer = client.alarm(url, AlarmRequest::default()).await;
-    let alarms = answer.map_err(|_| "Unable to fetch the alarm list".to_owned())?.alarms;
-    if alarms.is_empty() {
-        return Ok(());
-    }
+    let alarms = answer.map_err(|_| anyhow!("Unable to fetch the alarm list"))?.alarms;
     let names: Vec<_> = alarms.iter().map(|alarm| alarm.alarm().as_str_name()).collect();
-    Err(format!("Active Alarm(s): {}", names.join(" ")))
+    ensure!(names.is_empty(), "Active Alarm(s): {}", names.join(" "));
+    Ok(())
 }
 
 /// An error of one endpoint, without the words for a cluster.

@@ -42,7 +42,7 @@ impl V3Session<'_> {
         let [id] = args.words.as_slice() else {
             return Err(V3CommandError::Arguments("move-leader command needs 1 argument".to_owned()));
         };
-        let target_id = read_id(id).map_err(V3CommandError::Arguments)?;
+        let target_id = read_id(id)?;
         for url in &self.settings.client.endpoints {
             let status = self.client.status(url).await?;
             if status.header.is_some_and(|header| header.member_id == status.leader) {
@@ -111,13 +111,13 @@ fn parse_id(words: &[String]) -> Result<u64, V3CommandError> {
 }
 
 /// A number in hexadecimal. What is wrong with it is said in the words of Go's library, which etcdctl prints.
-fn read_id(text: &str) -> Result<u64, String> {
+fn read_id(text: &str) -> Result<u64, V3CommandError> {
     u64::from_str_radix(text, 16).map_err(|error| {
         let why = match error.kind() {
             std::num::IntErrorKind::PosOverflow => "value out of range",
             _ => "invalid syntax",
         };
-        format!("strconv.ParseUint: parsing {text:?}: {why}")
+        V3CommandError::Arguments(format!("strconv.ParseUint: parsing {text:?}: {why}"))
     })
 }
 

@@ -359,9 +359,14 @@ mod tests {
         }
     }
 
-    fn plan(members: &[Member], working: &[u64], old: &str, url: &str) -> Result<ReplacePlan, String> {
+    fn plan(
+        members: &[Member],
+        working: &[u64],
+        old: &str,
+        url: &str,
+    ) -> Result<ReplacePlan, V3CommandError> {
         let working = working.iter().copied().collect();
-        ReplacePlan::new(members, &working, &asked(old, &[url])).map_err(|error| error.to_string())
+        ReplacePlan::new(members, &working, &asked(old, &[url]))
     }
 
     #[test]
@@ -415,7 +420,7 @@ mod tests {
             (3, &[1, 2, 3], "etcd2 (2) still answers: stop it first"),
         ] {
             let old = if size == 1 { "etcd1" } else { "etcd2" };
-            let error = plan(&cluster(size), working, old, NEW).unwrap_err();
+            let error = plan(&cluster(size), working, old, NEW).unwrap_err().to_string();
             assert!(error.contains(says), "{size} {working:?}: {error}");
         }
         assert_eq!(plan(&cluster(5), &[1, 3, 4], "etcd2", NEW).unwrap().down[0].id, 5);
@@ -470,13 +475,13 @@ mod tests {
             ("etcd7", &[1, 2, 3], NEW, "run `cli member add etcd7 --peer-urls=https://10.0.0.9:2380`"),
             ("etcd2", &[1, 3], "https://10.0.0.3:2380", "https://10.0.0.3:2380 belongs to etcd3 (3)"),
         ] {
-            let error = plan(&members, working, old, url).unwrap_err();
+            let error = plan(&members, working, old, url).unwrap_err().to_string();
             assert!(error.contains(says), "{error}");
         }
         // A new disk in the old host.
         plan(&members, &[1, 3], "etcd2", "https://10.0.0.2:2380").unwrap();
         members[1].name = "etcd1".to_owned();
-        let error = plan(&members, &[1, 3], "etcd1", NEW).unwrap_err();
+        let error = plan(&members, &[1, 3], "etcd1", NEW).unwrap_err().to_string();
         assert!(error.contains("several members are called etcd1: etcd1 (1), etcd1 (2)"), "{error}");
     }
 }

@@ -224,9 +224,9 @@ mod tests {
 
     const SUBNET_ENV: &str = "FLANNEL_NETWORK=172.17.0.0/16\nFLANNEL_SUBNET=172.17.43.1/24\nFLANNEL_MTU=1450\nFLANNEL_IPMASQ=true\n";
 
-    fn delegate(config: Value, subnet_env: &str) -> Result<Value, String> {
+    fn delegate(config: Value, subnet_env: &str) -> Result<Value, DelegateError> {
         let config: NetworkConfig = serde_json::from_value(config).unwrap();
-        config.delegate(subnet_env).map(Value::Object).map_err(|error| error.to_string())
+        config.delegate(subnet_env).map(Value::Object)
     }
 
     /// The plugin's part of flannel's `kube-flannel.yml`, with what containerd adds.
@@ -326,7 +326,7 @@ mod tests {
                 "'delegate' dictionary must not have 'ipam' field",
             ),
         ] {
-            let found = delegate(config, text).unwrap_err();
+            let found = delegate(config, text).unwrap_err().to_string();
             assert!(found.starts_with(error), "{found}");
         }
     }

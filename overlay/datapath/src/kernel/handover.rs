@@ -7,9 +7,9 @@ use std::os::fd::{AsFd as _, OwnedFd};
 
 use overlay_types::{Family, Vni};
 
-use super::socket::{self, Receive, Transmit};
+use super::socket::{self, Receive, SocketError, Transmit};
 use super::sys;
-use super::tap::{self, Tap, TapOffloads};
+use super::tap::{self, Tap, TapError, TapOffloads};
 
 /// Queues that were taken over, and the sockets of each.
 pub type Adopted = (Vec<Tap>, TapOffloads, Vec<(Receive, Vec<Transmit>)>);
@@ -25,11 +25,22 @@ pub struct Expected<'a> {
     pub vni: Vni,
 }
 
+/// Why the files cannot be taken over.
+#[derive(Debug, thiserror::Error)]
+pub enum AdoptError {
+    #[error("{queues} queues of {device} at port {port} were wanted, and {found:?} are there")]
+    Others { device: String, queues: usize, port: u16, found: (usize, usize) },
+    #[error(transparent)]
+    Tap(#[from] TapError),
+    #[error(transparent)]
+    Socket(#[from] SocketError),
+}
+
 /// Takes over these files, in any order.
 ///
 /// # Errors
 /// They are another device's, port's or number of queues; or the kernel refuses something. All are closed then.
-pub fn adopt(files: Vec<OwnedFd>, wanted: Expected<'_>) -> Result<Adopted, String> {
+pub fn adopt(files: Vec<OwnedFd>, wanted: Expected<'_>) -> Result<Adopted, AdoptError> {
     let Expected { device, queues, local, port, vni } = wanted;
     let (taps, others): (Vec<_>, Vec<_>) =
         files.into_iter().partition(|file| tap::is_queue(file.as_fd(), device));
@@ -37,12 +48,10 @@ pub fn adopt(files: Vec<OwnedFd>, wanted: Expected<'_>) -> Result<Adopted, Strin
         others.into_iter().partition(|file| socket::is_receiver(file.as_fd(), (Family::of(local), port)));
     if (taps.len(), sockets.len()) != (queues, queues) {
         let found = (taps.len(), sockets.len());
-        return Err(format!(
-            "{queues} queues of {device} at port {port} were wanted, and {found:?} are there"
-        ));
+        return Err(AdoptError::Others { device: device.to_owned(), queues, port, found });
     }
-    let (taps, offloads) = tap::adopt(device, taps).map_err(|error| error.to_string())?;
-    let sockets = socket::adopt(local, port, vni, sockets, maps).map_err(|error| error.to_string())?;
+    let (taps, offloads) = tap::adopt(device, taps)?;
+    let sockets = socket::adopt(local, port, vni, sockets, maps)?;
     Ok((taps, offloads, sockets))
 }
 

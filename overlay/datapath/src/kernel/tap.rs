@@ -365,9 +365,9 @@ fn refused(name: &str, source: io::Error) -> TapError {
 ///
 /// # Errors
 /// Why it may not.
-pub fn usable() -> Result<(), String> {
+pub fn usable() -> io::Result<()> {
     let opened = File::options().read(true).write(true).open(DEVICE_FILE);
-    opened.map(drop).map_err(|error| format!("{DEVICE_FILE}: {error}"))
+    opened.map(drop).map_err(|error| io::Error::new(error.kind(), format!("{DEVICE_FILE}: {error}")))
 }
 
 /// Makes a TUN device, which carries IP packets and no frames, and goes with the file. `%d` in its name stands for a number. Returns the name as

@@ -83,7 +83,7 @@ impl Others {
     ///
     /// # Errors
     /// Why that may be any flow.
-    pub(super) fn helper_ports(&self) -> Result<HelperPorts, String> {
+    pub(super) fn helper_ports(&self) -> anyhow::Result<HelperPorts> {
         let mut ports = BTreeSet::from(USUAL_HELPER_PORTS);
         for (effect, chain) in &self.rules.rules {
             let what = match effect {
@@ -97,7 +97,7 @@ impl Others {
                 }
                 Effect::Copies => "copies packets",
             };
-            return Err(format!("a rule {what}: see `nft list chain {}`", chain.escape_debug()));
+            anyhow::bail!("a rule {what}: see `nft list chain {}`", chain.escape_debug());
         }
         Ok(HelperPorts::new(ports))
     }

@@ -204,14 +204,13 @@ impl Keeper {
         (device, side): (u32, Side),
         program: Program,
         hook: Hook,
-    ) -> Result<Option<OwnedFd>, String> {
+    ) -> anyhow::Result<Option<OwnedFd>> {
         if hook == Hook::Filter {
-            let added = self.netlink.add_filter(device, side, self.slot, self.programs.file(program)).await;
-            return added.map(|()| None).map_err(|error| error.to_string());
+            self.netlink.add_filter(device, side, self.slot, self.programs.file(program)).await?;
+            return Ok(None);
         }
         let programs = Arc::clone(&self.programs);
-        let link = spawn_blocking(move || programs.link(program, device, side == Side::Leaving)).await;
-        link.map_err(|error| error.to_string())?.map(Some).map_err(|error| error.to_string())
+        Ok(Some(spawn_blocking(move || programs.link(program, device, side == Side::Leaving)).await??))
     }
 
     /// Publishes the current findings to the programs and the status.

@@ -21,6 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
+use anyhow::{anyhow, bail};
 use overlay_bpf::vxlan::End;
 
 use self::keeper::{Keeper, Seen};
@@ -97,7 +98,7 @@ pub(crate) fn start(
                         "there is no shortcut, so all packets pass the host's bridge, packet filter and routing: {why}"
                     ),
                 );
-                switch.turn_off(&why);
+                switch.turn_off(&why.to_string());
                 remove(netlink, vni).await;
             }
         }
@@ -105,9 +106,9 @@ pub(crate) fn start(
     (source, keeping)
 }
 
-async fn prepare(reach: Reach) -> Result<(Arc<Programs>, Option<End>, WiringChanges), String> {
+async fn prepare(reach: Reach) -> anyhow::Result<(Arc<Programs>, Option<End>, WiringChanges)> {
     let (tunnel, peers) = match reach {
-        Reach::Nowhere(why) => return Err(why.to_owned()),
+        Reach::Nowhere(why) => bail!(why),
         Reach::Device => (None, None),
         Reach::Uplink { end, peers } => (Some(end), Some(peers)),
     };
@@ -116,10 +117,10 @@ async fn prepare(reach: Reach) -> Result<(Arc<Programs>, Option<End>, WiringChan
         Programs::load(peers)
     });
     let programs = loading.await.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(|error| {
-        format!("the kernel does not take its programs, which need Linux 5.10 or later, and root or CAP_BPF: {error}")
+        anyhow!("the kernel does not take its programs, which need Linux 5.10 or later, and root or CAP_BPF: {error}")
     })?;
     let changes =
-        WiringChanges::open().map_err(|error| format!("the kernel does not report new ports: {error}"))?;
+        WiringChanges::open().map_err(|error| anyhow!("the kernel does not report new ports: {error}"))?;
     Ok((Arc::new(programs), tunnel, changes))
 }
 

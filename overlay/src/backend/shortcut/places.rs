@@ -72,7 +72,7 @@ impl Places {
         };
         match facts.others.helper_ports() {
             Ok(ports) => places.helper_ports = ports,
-            Err(why) => places.obstacle = Some(why),
+            Err(why) => places.obstacle = Some(why.to_string()),
         }
         for bridge in devices.iter().filter(is_ours) {
             places.bridges.push(bridge.index);

@@ -14,6 +14,7 @@ use std::os::fd::AsFd as _;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use anyhow::{anyhow, ensure};
 use futures_util::future::BoxFuture;
 use nix::errno::Errno;
 use overlay_bpf::vxlan::End;
@@ -41,6 +42,8 @@ use crate::host::underlay::iface::External;
 use crate::problem::{log_info, should_log};
 use crate::types::vxlan::LINUX_PORT;
 use crate::types::{Family, Mtu, Peer, Subnet, Vni, VtepMac, VxlanPeer};
+
+pub(super) const NO_DEVICES: &str = "the kernel has no VXLAN devices (module vxlan missing?)";
 
 /// A `flannel.<VNI>` device with its routes and entries.
 pub struct KernelVxlan {
@@ -128,15 +131,13 @@ impl KernelVxlan {
     ///
     /// # Errors
     /// The reason why this host cannot run them.
-    pub async fn programs(place: &Place) -> Result<Tunnel, String> {
-        if !place.netlink.has_vxlan().await.map_err(|error| error.to_string())? {
-            return Err("the kernel has no VXLAN devices (module vxlan missing?)".to_owned());
-        }
+    pub async fn programs(place: &Place) -> anyhow::Result<Tunnel> {
+        ensure!(place.netlink.has_vxlan().await?, NO_DEVICES);
         Tunnel::load().map_err(|error| match error.kind() {
             std::io::ErrorKind::PermissionDenied => {
-                format!("BPF: {error}; run overlayd as root or with CAP_BPF, and before Linux 5.11 with `ulimit -l unlimited`")
+                anyhow!("BPF: {error}; run overlayd as root or with CAP_BPF, and before Linux 5.11 with `ulimit -l unlimited`")
             }
-            _ => format!("BPF: {error}"),
+            _ => anyhow!("BPF: {error}"),
         })
     }
 

@@ -135,7 +135,9 @@ pub async fn open(
             Code::SlowPath,
             &format!("overlayd carries the packets itself, which takes more processor time: {why}"),
         );
-        let vxlan = UserspaceVxlan::open(netlink, config, external, local, random, (resumed, why)).await?;
+        let vxlan =
+            UserspaceVxlan::open(netlink, config, external, local, random, (resumed, why.to_string()))
+                .await?;
         info!(device = vxlan.device(), "data path rust ({wanted} was asked for)");
         return Ok(Box::new(vxlan));
     }
@@ -156,7 +158,7 @@ async fn choose(
     place: &Place,
     config: &VxlanConfig,
     local: &HostOptions,
-) -> Result<(DatapathChoice, Option<Result<Tunnel, String>>), DeviceError> {
+) -> Result<(DatapathChoice, Option<anyhow::Result<Tunnel>>), DeviceError> {
     let wanted = local.options.choice.or(config.datapath).unwrap_or_default();
     let programs = match wanted {
         DatapathChoice::Kernel => None,
@@ -173,9 +175,7 @@ async fn choose(
         },
         // Check before changing the device, which may be the previous run's.
         DatapathChoice::Auto if place.netlink.has_vxlan().await? => None,
-        DatapathChoice::Auto => {
-            Some(Err("the kernel has no VXLAN devices (module vxlan missing?)".to_owned()))
-        }
+        DatapathChoice::Auto => Some(Err(anyhow::anyhow!(kernel::NO_DEVICES))),
     };
     Ok((wanted, programs))
 }

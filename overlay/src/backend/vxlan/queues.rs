@@ -39,7 +39,7 @@ impl OpenQueues {
     ) -> Result<Self, DeviceError> {
         let Vtep { vni, port, local } = vtep;
         let wanted = Expected { device, queues, local, port, vni };
-        let adopted = waiting.take(|files| handover::adopt(files, wanted));
+        let adopted = waiting.take(|files| Ok(handover::adopt(files, wanted)?));
         let (taps, offloads, sockets) = if let Some(adopted) = adopted {
             adopted
         } else {

@@ -102,7 +102,7 @@ impl Waiting {
 
     /// Has `adopt` take over what was left. If there is nothing, or it is too old or does not fit, the device and the port are free when
     /// this returns.
-    pub(super) fn take<T>(&self, adopt: impl FnOnce(Vec<OwnedFd>) -> Result<T, String>) -> Option<T> {
+    pub(super) fn take<T>(&self, adopt: impl FnOnce(Vec<OwnedFd>) -> anyhow::Result<T>) -> Option<T> {
         let mut state = lock(&self.0);
         let adopted = state.left.take_if(|left| !left.is_too_old()).map(|left| adopt(left.files));
         match adopted {
@@ -226,7 +226,9 @@ mod tests {
         let _fresh = leave(Duration::from_secs(1));
         assert_eq!(waiting.take(|files| Ok(files.len())), Some(1));
         assert_eq!(waiting.take(|files| Ok(files.len())), None, "once");
-        for (age, adopted) in [(TOO_OLD * 2, Ok(())), (Duration::ZERO, Err("it does not fit".to_owned()))] {
+        for (age, adopted) in
+            [(TOO_OLD * 2, Ok(())), (Duration::ZERO, Err(anyhow::anyhow!("it does not fit")))]
+        {
             let mut read = leave(age);
             assert_eq!(waiting.take(|_| adopted), None);
             let end = std::io::Read::read(&mut read, &mut [0]).expect("the end of the pipe");

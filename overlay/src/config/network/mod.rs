@@ -270,8 +270,7 @@ fn backend(map: &Map<String, Value>) -> Result<(BackendConfig, Option<DatapathCh
         .unwrap_or_default()
         .to_lowercase();
     let backend = BackendConfig::read(&kind, options)?;
-    let datapath = options::datapath(options).map_err(|why| BackendError::Options { backend: "the", why })?;
-    Ok((backend, datapath))
+    Ok((backend, options::datapath(options, "the")?))
 }
 
 /// Where subnets may be leased: bases from `min` to `max` (both included), all of prefix length `len`.

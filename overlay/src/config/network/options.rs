@@ -32,8 +32,12 @@ fn advice(given: &str) -> String {
 ///
 /// # Errors
 /// When the value is invalid.
-pub(super) fn datapath(options: &Map<String, Value>) -> Result<Option<DatapathChoice>, String> {
-    let text = gojson::string(options, "Datapath").map_err(|error| error.to_string())?;
+pub(super) fn datapath(
+    options: &Map<String, Value>,
+    backend: &'static str,
+) -> Result<Option<DatapathChoice>, BackendError> {
+    let wrong = |why| BackendError::Options { backend, why };
+    let text = gojson::string(options, "Datapath").map_err(|error| wrong(error.to_string()))?;
     let choice = text.filter(|text| !text.is_empty()).map(|text| text.parse()).transpose();
-    choice.map_err(|error: TypeError| format!("Datapath: {error}"))
+    choice.map_err(|error: TypeError| wrong(format!("Datapath: {error}")))
 }

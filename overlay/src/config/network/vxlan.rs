@@ -67,7 +67,7 @@ impl VxlanConfig {
             .map_err(|_| wrong(&"Port: must be 0 to 65535"))?;
         let mtu =
             unsigned("MTU")?.filter(|m| *m > 0).map(Mtu::try_from).transpose().map_err(|e| wrong(&e))?;
-        let datapath = datapath(options).map_err(|e| wrong(&e))?;
+        let datapath = datapath(options, "VXLAN")?;
         Ok(Self {
             vni,
             port: port.filter(|p| *p > 0),

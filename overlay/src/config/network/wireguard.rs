@@ -101,9 +101,8 @@ pub(crate) enum Mode {
 pub(crate) mod tests {
     use super::*;
 
-    fn read(options: &str) -> Result<WireGuardConfig, String> {
-        let options = serde_json::from_str(options).unwrap();
-        WireGuardConfig::read(&options).map_err(|error| error.to_string())
+    fn read(options: &str) -> Result<WireGuardConfig, BackendError> {
+        WireGuardConfig::read(&serde_json::from_str(options).unwrap())
     }
 
     /// What a config without options comes to.
@@ -138,7 +137,7 @@ pub(crate) mod tests {
             ),
             (r#"{"Mode":"Auto"}"#, r#"Mode: "Auto" is not "separate", "ipv4", "ipv6" or "auto""#),
         ] {
-            let error = read(options).unwrap_err();
+            let error = read(options).unwrap_err().to_string();
             assert!(error.contains(words) && !error.contains("secret"), "{error}");
         }
     }

@@ -88,8 +88,9 @@ impl Subject for Kept {
             firewall.previous = None;
         }
         let every = self.every.as_secs();
-        let warning =
-            |error| format!("the packet filter rules cannot be set, trying again every {every} s: {error}");
+        let warning = |error| {
+            anyhow::anyhow!("the packet filter rules cannot be set, trying again every {every} s: {error}")
+        };
         let repaired = "repairing the packet filter rules: some were missing, or not in their places";
         self.record.note(result.map_err(warning), repaired, "packet filter rules are in place again");
     }

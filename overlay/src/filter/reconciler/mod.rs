@@ -87,15 +87,15 @@ impl Record {
     }
 
     /// Takes the result of a check, whose error is the warning. The other two are lines for the log.
-    pub(crate) fn note(&mut self, result: Result<Outcome, String>, repaired: &str, recovered: &str) {
-        if result == Ok(Outcome::Repaired) {
+    pub(crate) fn note(&mut self, result: anyhow::Result<Outcome>, repaired: &str, recovered: &str) {
+        if matches!(result, Ok(Outcome::Repaired)) {
             stats::count_repair("rule");
             log_info(repaired);
         }
         match result {
             Ok(_) if self.0.resolve() => log_info(recovered),
             Ok(_) => {}
-            Err(warning) => self.0.warn(&warning),
+            Err(warning) => self.0.warn(&warning.to_string()),
         }
     }
 }

@@ -3,6 +3,8 @@
 use std::fs;
 use std::io::{self, Write as _};
 
+use anyhow::{Context as _, bail};
+
 use crate::types::Family;
 
 /// Writes a parameter. In a container `/proc/sys` is read-only and nothing may be mounted over it, so a manifest that lets overlayd change
@@ -114,11 +116,11 @@ pub(crate) fn accept_local(device: &str) -> io::Result<()> {
 /// # Errors
 /// Names the parameter that cannot be written. One that this kernel is too old for is no error. A missing module is one:
 /// the rule that loads it would meet the default values, and break connections.
-pub(crate) fn track_sampled_connections() -> Result<Vec<String>, String> {
+pub(crate) fn track_sampled_connections() -> anyhow::Result<Vec<String>> {
     let path = |name| format!("/proc/sys/net/netfilter/nf_conntrack_tcp_{name}");
     let read = |name| fs::read_to_string(path(name)).ok()?.trim().parse::<u64>().ok();
     let established = read("timeout_established")
-        .ok_or("connection tracking is not loaded, and so cannot be set up: run `modprobe nf_conntrack`")?;
+        .context("connection tracking is not loaded, and so cannot be set up: run `modprobe nf_conntrack`")?;
     let least = [
         // A packet outside the window that it remembers would be INVALID, and so would a reset.
         ("be_liberal", 1),
@@ -131,7 +133,7 @@ pub(crate) fn track_sampled_connections() -> Result<Vec<String>, String> {
         let setting = format!("net.netfilter.nf_conntrack_tcp_{name}={value}");
         match write(&path(name), &value.to_string()) {
             Ok(()) => Ok(setting),
-            Err(error) => Err(format!("overlayd cannot set {setting} ({error}): set it with sysctl")),
+            Err(error) => bail!("overlayd cannot set {setting} ({error}): set it with sysctl"),
         }
     };
     too_low.map(raise).collect()

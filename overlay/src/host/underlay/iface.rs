@@ -45,6 +45,21 @@ pub struct External {
     pub address: IpAddr,
 }
 
+/// Why one way of choosing gives no interface.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Mismatch {
+    #[error("no route leads there")]
+    Route,
+    #[error("no interface has this address")]
+    Address,
+    #[error("there is no such interface")]
+    Name,
+    #[error("no address and no name matches")]
+    Regex,
+    #[error("{0} has no {1} address")]
+    Unnumbered(String, Family),
+}
+
 /// Why no interface could be chosen.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InterfaceError {
@@ -55,7 +70,7 @@ pub enum InterfaceError {
     NoDefaultRoute(Family),
     /// The default route's interface has no usable address.
     #[error("the interface of the default route cannot be used: {0}; name another one with -iface")]
-    Default(String),
+    Default(Mismatch),
     /// Nothing that was asked for exists. Holds why, one entry for each wish.
     #[error("no interface can be used: {}", .0.join("; "))]
     NoMatch(Vec<String>),
@@ -95,7 +110,7 @@ pub fn select(
     let reached = choice.can_reach.iter().map(|ip| {
         // To an address of its own the host's route leads through `lo`.
         let own = interfaces.iter().find(|i| i.addresses.contains(ip));
-        let found = own.or_else(|| reach.and_then(by_index)).ok_or_else(|| "no route leads there".to_owned());
+        let found = own.or_else(|| reach.and_then(by_index)).ok_or(Mismatch::Route);
         (ip.to_string(), found.and_then(|i| best_address(i, family).map(|a| (i, a))))
     });
     for (wish, found) in names.chain(regexes).chain(reached) {
@@ -107,17 +122,17 @@ pub fn select(
     Err(InterfaceError::NoMatch(misses))
 }
 
-type FoundInterface<'a> = Result<(&'a Interface, IpAddr), String>;
+type FoundInterface<'a> = Result<(&'a Interface, IpAddr), Mismatch>;
 
 fn by_name<'a>(interfaces: &'a [Interface], family: Family, wish: &str) -> FoundInterface<'a> {
     if let Ok(address) = wish.parse::<IpAddr>() {
         let carrier = interfaces.iter().find(|i| i.addresses.contains(&address));
-        let carrier = carrier.ok_or_else(|| "no interface has this address".to_owned())?;
+        let carrier = carrier.ok_or(Mismatch::Address)?;
         let address = if Family::of(address) == family { address } else { best_address(carrier, family)? };
         return Ok((carrier, address));
     }
     let interface = interfaces.iter().find(|i| i.name == wish);
-    let interface = interface.ok_or_else(|| "there is no such interface".to_owned())?;
+    let interface = interface.ok_or(Mismatch::Name)?;
     best_address(interface, family).map(|address| (interface, address))
 }
 
@@ -132,13 +147,13 @@ fn by_regex<'a>(interfaces: &'a [Interface], family: Family, regex: &regex::Rege
         };
     }
     let interface = interfaces.iter().find(|i| regex.is_match(&i.name));
-    let interface = interface.ok_or_else(|| "no address and no name matches".to_owned())?;
+    let interface = interface.ok_or(Mismatch::Regex)?;
     best_address(interface, family).map(|address| (interface, address))
 }
 
 /// The first global unicast address, else the last link-local one of IPv4; never a loopback address. Those of IPv6 say nothing without an
 /// interface, which each host would have to know of its own.
-fn best_address(interface: &Interface, family: Family) -> Result<IpAddr, String> {
+fn best_address(interface: &Interface, family: Family) -> Result<IpAddr, Mismatch> {
     let is_link_local = |address: &IpAddr| match address {
         IpAddr::V4(ip) => ip.is_link_local(),
         IpAddr::V6(ip) => ip.is_unicast_link_local(),
@@ -150,7 +165,7 @@ fn best_address(interface: &Interface, family: Family) -> Result<IpAddr, String>
     global
         .or_else(|| usable.last().filter(|_| family == Family::V4))
         .copied()
-        .ok_or_else(|| format!("{} has no {family} address", interface.name))
+        .ok_or_else(|| Mismatch::Unnumbered(interface.name.clone(), family))
 }
 
 /// `interface`, for packets from `address`.

@@ -57,10 +57,11 @@ pub(super) struct Server {
 
 impl Server {
     /// Without a scheme it is `https`.
-    pub(super) fn parse(text: &str) -> Result<Self, String> {
+    pub(super) fn parse(text: &str) -> Result<Self, AccessError> {
         let whole = if text.contains("://") { text.to_owned() } else { format!("https://{text}") };
         let wrong = |why: &dyn fmt::Display| {
-            format!("the API server's URL {:?} cannot be used: {why}", store_client::without_login(&whole))
+            let url = store_client::without_login(&whole);
+            AccessError(format!("the API server's URL {url:?} cannot be used: {why}"))
         };
         let Some((scheme @ ("http" | "https"), address, path)) = url::parts(&whole) else {
             return Err(wrong(&"it must begin with https:// or http://"));
@@ -149,8 +150,7 @@ impl Access {
     ) -> Result<Self, AccessError> {
         let nowhere = "no API server is known: name a kubeconfig, or run in a pod, which has KUBERNETES_SERVICE_HOST and \
                        KUBERNETES_SERVICE_PORT";
-        let server = url.or(in_cluster).ok_or_else(|| nowhere.to_owned());
-        let server = server.and_then(Server::parse).map_err(AccessError)?;
+        let server = Server::parse(url.or(in_cluster).ok_or_else(|| AccessError(nowhere.to_owned()))?)?;
         let is_pod = in_cluster.is_some() && server.is_tls;
         let file = |name| is_pod.then(|| Credential::File(Path::new(SERVICE_ACCOUNT).join(name)));
         Ok(Self {

@@ -314,7 +314,7 @@ impl<T: Watched> Watch<T> {
     /// When the connection breaks or the server sends an error, which has the code 410 if the version is too old.
     pub async fn next(&mut self) -> Result<Option<WatchEvent<T>>, ApiError> {
         let Some(line) = self.next_line().await? else { return Ok(None) };
-        match WatchLine::parse(&line).map_err(ApiError::Unreadable)? {
+        match WatchLine::parse(&line).map_err(|error| ApiError::Unreadable(error.to_string()))? {
             WatchLine::Event { event, version } => {
                 self.version = version;
                 Ok(Some(event))

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context as _, Error, Result, anyhow, bail, ensure};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use hyper_util::client::proxy::matcher::Matcher;
@@ -27,13 +28,13 @@ impl Access {
         let mut access = if files.is_empty() {
             Self::without_kubeconfig(url.as_deref(), in_cluster.as_deref())?
         } else {
-            let wrong = |files: &[PathBuf], why: String| {
+            let wrong = |files: &[PathBuf], why: Error| {
                 let files: Vec<_> = files.iter().map(|file| file.to_string_lossy()).collect();
                 AccessError(format!("the kubeconfig {}: {why}", files.join(":")))
             };
             let mut config = Kubeconfig::default();
             for file in files {
-                let bytes = std::fs::read(file).map_err(|error| error.to_string());
+                let bytes = std::fs::read(file).map_err(Error::from);
                 let added =
                     bytes.and_then(|bytes| config.add(&bytes, file.parent().unwrap_or(Path::new(""))));
                 added.map_err(|why| wrong(std::slice::from_ref(file), why))?;
@@ -51,7 +52,7 @@ impl Access {
     ///
     /// # Errors
     /// What is wrong with it.
-    pub fn of_kubeconfig(text: &str, directory: &Path, url: Option<&str>) -> Result<Self, String> {
+    pub fn of_kubeconfig(text: &str, directory: &Path, url: Option<&str>) -> Result<Self> {
         let mut config = Kubeconfig::default();
         config.add(text.as_bytes(), directory)?;
         config.access(None, url)
@@ -64,24 +65,24 @@ pub(super) struct Kubeconfig(Vec<(Value, PathBuf)>);
 
 impl Kubeconfig {
     /// Adds a file, in YAML or JSON. What earlier ones have stays.
-    pub(super) fn add(&mut self, bytes: &[u8], directory: &Path) -> Result<(), String> {
+    pub(super) fn add(&mut self, bytes: &[u8], directory: &Path) -> Result<()> {
         let first = documents(&decode(bytes)?)?.into_iter().next();
         self.0.push((first.unwrap_or_default(), directory.to_owned()));
         Ok(())
     }
 
     /// What `context` or else the current one says, with the server at `url` if that is given.
-    pub(super) fn access(&self, context: Option<&str>, url: Option<&str>) -> Result<Access, String> {
+    pub(super) fn access(&self, context: Option<&str>, url: Option<&str>) -> Result<Access> {
         let current = context
             .or_else(|| self.0.iter().find_map(|(config, _)| string(config, "current-context")))
-            .ok_or("it has no current-context: choose one with `kubectl config use-context`")?;
+            .context("it has no current-context: choose one with `kubectl config use-context`")?;
         let (context, _) = self.entry("context", current)?;
         let (cluster, directory) = self.entry("cluster", string(context, "cluster").unwrap_or_default())?;
-        let server = Server::parse(url.or(string(cluster, "server")).ok_or("its cluster has no server")?)?;
+        let server = Server::parse(url.or(string(cluster, "server")).context("its cluster has no server")?)?;
         let proxy = string(cluster, "proxy-url").map(|proxy| {
             let found =
                 server.url.parse().ok().and_then(|url| Matcher::builder().all(proxy).build().intercept(&url));
-            found.ok_or("its proxy-url is not HOST:PORT after http://, https:// or socks5://")
+            found.context("its proxy-url is not HOST:PORT after http://, https:// or socks5://")
         });
         let mut access = Access {
             proxy: proxy.transpose()?,
@@ -97,7 +98,7 @@ impl Kubeconfig {
         if access.server.is_tls {
             if login == Login::default() && user["exec"].is_object() {
                 let exec = user["exec"].clone();
-                let command = string(&exec, "command").ok_or("its user's exec has no command")?;
+                let command = string(&exec, "command").context("its user's exec has no command")?;
                 // A command without a slash is looked for in `PATH`.
                 let path = if command.contains('/') { directory.join(command) } else { command.into() };
                 access.renewal = Some(Renewal::Program(Program { path, exec, cluster: told_of(cluster) }));
@@ -119,20 +120,20 @@ impl Kubeconfig {
     }
 
     /// The context, cluster or user of this name.
-    fn entry(&self, kind: &str, name: &str) -> Result<(&Value, &Path), String> {
+    fn entry(&self, kind: &str, name: &str) -> Result<(&Value, &Path)> {
         let found = self.0.iter().find_map(|(config, directory)| {
             let entry = config[format!("{kind}s")].as_array()?.iter().find(|entry| entry["name"] == name)?;
             Some((&entry[kind], directory.as_path()))
         });
-        found.ok_or_else(|| format!("it has no {kind} with the name {name:?}"))
+        found.with_context(|| format!("it has no {kind} with the name {name:?}"))
     }
 }
 
-fn login(user: &Value, directory: &Path) -> Result<Login, String> {
+fn login(user: &Value, directory: &Path) -> Result<Login> {
     let identity = match (pem(user, "client-certificate", directory)?, pem(user, "client-key", directory)?) {
         (Some(certificate), Some(key)) => Some((certificate, key)),
         (None, None) => None,
-        _ => return Err("its user needs both a client-certificate and a client-key".to_owned()),
+        _ => bail!("its user needs both a client-certificate and a client-key"),
     };
     let provider = &user["auth-provider"];
     let inline = string(user, "token").or(string(&provider["config"], "id-token"));
@@ -143,7 +144,9 @@ fn login(user: &Value, directory: &Path) -> Result<Login, String> {
         && !is_renewable(user)
         && (provider.is_object() || string(user, "username").is_some())
     {
-        return Err("its user has a password or an auth-provider, and no token: give a token, a client-certificate or exec".to_owned());
+        bail!(
+            "its user has a password or an auth-provider, and no token: give a token, a client-certificate or exec"
+        );
     }
     Ok(login)
 }
@@ -168,7 +171,7 @@ fn told_of(cluster: &Value) -> Value {
 }
 
 /// PowerShell writes UTF-16.
-fn decode(bytes: &[u8]) -> Result<String, &'static str> {
+fn decode(bytes: &[u8]) -> Result<String> {
     let wide = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
         String::from_utf16(&rest.chunks_exact(2).map(|it| unit([it[0], it[1]])).collect::<Vec<_>>()).ok()
     };
@@ -177,20 +180,20 @@ fn decode(bytes: &[u8]) -> Result<String, &'static str> {
         [0xfe, 0xff, rest @ ..] => wide(rest, u16::from_be_bytes),
         [0xef, 0xbb, 0xbf, rest @ ..] | rest => String::from_utf8(rest.to_vec()).ok(),
     };
-    text.ok_or("it is no text in UTF-8 or UTF-16")
+    text.context("it is no text in UTF-8 or UTF-16")
 }
 
 /// The documents of a YAML text, with its aliases and merge keys resolved.
 ///
 /// # Errors
 /// What is wrong with the text.
-pub fn documents(text: &str) -> Result<Vec<Value>, String> {
+pub fn documents(text: &str) -> Result<Vec<Value>> {
     check_size(text)?;
     Ok(YamlLoader::load_from_str(text).map_err(|error| invalid(&error))?.into_iter().map(as_json).collect())
 }
 
-fn invalid(error: &ScanError) -> String {
-    format!("it is no valid YAML, see line {}", error.marker().line())
+fn invalid(error: &ScanError) -> Error {
+    anyhow!("it is no valid YAML, see line {}", error.marker().line())
 }
 
 /// What a value takes once it is loaded.
@@ -202,10 +205,10 @@ struct Size {
 }
 
 /// Refuses a text before the loader can exhaust the stack or the memory: it copies a value for its anchor, and again for each alias.
-fn check_size(text: &str) -> Result<(), String> {
+fn check_size(text: &str) -> Result<()> {
     const EMPTY: Size = Size { bytes: size_of::<Yaml>(), depth: 0 };
     const NO_ANCHOR: usize = 0;
-    let too_deep = || format!("it is nested more than {DEPTH} deep");
+    let too_deep = || anyhow!("it is nested more than {DEPTH} deep");
     let (mut parser, mut anchored, mut copied) = (Parser::new_from_str(text), BTreeMap::new(), 0);
     // The lists and maps that have not ended, each with its anchor.
     let mut open: Vec<(usize, Size)> = Vec::new();
@@ -224,7 +227,7 @@ fn check_size(text: &str) -> Result<(), String> {
             Event::Scalar(text, _, anchor, _) => (anchor, Size { bytes: EMPTY.bytes + text.len(), ..EMPTY }),
             Event::Alias(anchor) => {
                 let inside_itself = || format!("the alias in line {} is inside its own anchor", place.line());
-                let size: Size = *anchored.get(&anchor).ok_or_else(inside_itself)?;
+                let size: Size = *anchored.get(&anchor).with_context(inside_itself)?;
                 copied += size.bytes;
                 (NO_ANCHOR, size)
             }
@@ -235,11 +238,9 @@ fn check_size(text: &str) -> Result<(), String> {
             copied += size.bytes;
         }
         if copied > COPIED_BYTES {
-            return Err(format!("its YAML aliases repeat more than {} MiB: use fewer", COPIED_BYTES >> 20));
+            bail!("its YAML aliases repeat more than {} MiB: use fewer", COPIED_BYTES >> 20);
         }
-        if open.len() + size.depth > DEPTH {
-            return Err(too_deep());
-        }
+        ensure!(open.len() + size.depth <= DEPTH, too_deep());
         if let Some((_, outer)) = open.last_mut() {
             *outer = Size { bytes: outer.bytes + size.bytes, depth: outer.depth.max(size.depth + 1) };
         }
@@ -276,12 +277,12 @@ pub(super) fn string<'a>(map: &'a Value, field: &str) -> Option<&'a str> {
 }
 
 /// What `FIELD-data` holds, or else the file that `FIELD` names.
-fn pem(map: &Value, field: &str, directory: &Path) -> Result<Option<Credential>, String> {
+fn pem(map: &Value, field: &str, directory: &Path) -> Result<Option<Credential>> {
     let inline = format!("{field}-data");
     let Some(text) = string(map, &inline) else {
         return Ok(string(map, field).map(|file| Credential::File(directory.join(file))));
     };
     let text: String = text.split_ascii_whitespace().collect();
-    let bytes = BASE64_STANDARD.decode(text).map_err(|_| format!("its {inline} is no base64"))?;
+    let bytes = BASE64_STANDARD.decode(text).map_err(|_| anyhow!("its {inline} is no base64"))?;
     Ok(Some(Credential::Inline(inline, bytes)))
 }

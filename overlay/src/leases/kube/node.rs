@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, Error};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
@@ -174,7 +174,7 @@ pub enum WatchLine<T = Node> {
 impl<T: Watched> WatchLine<T> {
     /// # Errors
     /// What is wrong with the line.
-    pub fn parse(line: &[u8]) -> Result<Self, String> {
+    pub fn parse(line: &[u8]) -> serde_json::Result<Self> {
         #[derive(Deserialize)]
         struct Line<O> {
             r#type: String,
@@ -187,17 +187,17 @@ impl<T: Watched> WatchLine<T> {
                     Ok(Line { r#type, object: Refusal { code, message } }) if r#type == "ERROR" => {
                         Ok(Self::Error { code, message })
                     }
-                    other => Err(read.err().or(other.err()).map(|it| it.to_string()).unwrap_or_default()),
+                    other => Err(read.err().or(other.err()).unwrap_or_else(|| Error::custom(""))),
                 };
             }
         };
         let version = object.version().to_owned();
         let event = match r#type.as_str() {
-            _ if version.is_empty() => return Err("an event has no resourceVersion".to_owned()),
+            _ if version.is_empty() => return Err(Error::custom("an event has no resourceVersion")),
             "ADDED" | "MODIFIED" => WatchEvent::Put(object),
             "DELETED" => WatchEvent::Deleted(object),
             "BOOKMARK" => WatchEvent::Bookmark,
-            other => return Err(format!("an event has the unknown type {other:?}")),
+            other => return Err(Error::custom(format!("an event has the unknown type {other:?}"))),
         };
         Ok(Self::Event { event, version })
     }

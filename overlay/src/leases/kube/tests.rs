@@ -124,16 +124,19 @@ fn the_lines_of_a_watch_are_read() {
         Node { uid: "u".into(), version: "7".into(), created_s: 60, ..node("a", &["10.244.1.5/24"]) };
     assert_eq!(expected.subnet(Family::V4), "10.244.1.0/24".parse().ok());
     assert_eq!(
-        WatchLine::<Node>::parse(added),
-        Ok(WatchLine::Event { event: WatchEvent::Put(expected), version: "7".into() })
+        WatchLine::<Node>::parse(added).unwrap(),
+        WatchLine::Event { event: WatchEvent::Put(expected), version: "7".into() }
     );
     let bookmark = br#"{"type":"BOOKMARK","object":{"metadata":{"resourceVersion":"9","creationTimestamp":null},"spec":{}}}"#;
     assert_eq!(
-        WatchLine::<Node>::parse(bookmark),
-        Ok(WatchLine::Event { event: WatchEvent::Bookmark, version: "9".into() })
+        WatchLine::<Node>::parse(bookmark).unwrap(),
+        WatchLine::Event { event: WatchEvent::Bookmark, version: "9".into() }
     );
     let gone = br#"{"type":"ERROR","object":{"kind":"Status","metadata":{},"status":"Failure","message":"too old","code":410}}"#;
-    assert_eq!(WatchLine::<Node>::parse(gone), Ok(WatchLine::Error { code: 410, message: "too old".into() }));
+    assert_eq!(
+        WatchLine::<Node>::parse(gone).unwrap(),
+        WatchLine::Error { code: 410, message: "too old".into() }
+    );
     for wrong in ["", "{}", r#"{"type":"ADDED","object":{}}"#] {
         assert!(WatchLine::<Node>::parse(wrong.as_bytes()).is_err(), "{wrong}");
     }
@@ -179,7 +182,7 @@ fn a_kubeconfig_is_read_as_by_kubectl() {
         ("token: secret", "a: &a [secret, *a]", "inside its own anchor"),
         ("secret", &format!("{}{}", "[".repeat(40), "]".repeat(40)), "nested more than 32 deep"),
     ] {
-        let error = read(&KUBECONFIG.replace(old, new), None).unwrap_err();
+        let error = read(&KUBECONFIG.replace(old, new), None).unwrap_err().to_string();
         assert!(error.contains(why) && !error.contains("secret"), "{new}: {error}");
     }
 }
@@ -192,7 +195,7 @@ fn aliases_are_resolved_unless_they_multiply_or_nest_without_end() {
     for (copies, why) in [(9, "repeat more than 16 MiB"), (1, "nested more than 32 deep")] {
         let line = |at: usize| format!("- &a{at} [{}]", format!("*a{},", at - 1).repeat(copies));
         let lines: Vec<String> = (1..40).map(line).collect();
-        let error = documents(&format!("- &a0 x\n{}", lines.join("\n"))).unwrap_err();
+        let error = documents(&format!("- &a0 x\n{}", lines.join("\n"))).unwrap_err().to_string();
         assert!(error.contains(why), "{error}");
     }
 }
@@ -214,7 +217,9 @@ fn of_several_kubeconfigs_the_first_entry_counts_with_its_own_directory() {
         );
         assert_eq!(access.acting_as, [("Impersonate-User", "me".to_owned())]);
     }
-    assert!(config.access(Some("z"), None).unwrap_err().contains("no context with the name \"z\""));
+    assert!(
+        config.access(Some("z"), None).unwrap_err().to_string().contains("no context with the name \"z\"")
+    );
 }
 
 #[test]

@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
 
+use anyhow::{Result, anyhow, bail, ensure};
+
 use crate::host::underlay::networks::HostNetworks;
 use crate::types::{HostId, Peer, Subnet, not_of_a_host};
 use crate::wire::lease::{Lease, LeaseName, VXLAN};
@@ -181,7 +183,7 @@ impl Judgement {
             },
             Err(why) => {
                 let is_our_original = self.is_our_original(lease);
-                self.verdict.skipped.push(Skipped { subnet, why, is_our_original });
+                self.verdict.skipped.push(Skipped { subnet, why: why.to_string(), is_our_original });
             }
         }
     }
@@ -257,7 +259,7 @@ impl Accepted {
     }
 
     /// Accepts a lease as a peer, or says why not.
-    fn take(&mut self, lease: &Lease) -> Result<Peer, String> {
+    fn take(&mut self, lease: &Lease) -> Result<Peer> {
         let peer = self.peer(lease)?;
         let holder = Claimant { subnet: lease.subnet, public_ip: Some(peer.public_ip), is_self: false };
         self.insert(holder, peer.id);
@@ -265,44 +267,40 @@ impl Accepted {
     }
 
     /// The peer that a lease describes, or why there can be none beside those that were accepted.
-    fn peer(&self, lease: &Lease) -> Result<Peer, String> {
+    fn peer(&self, lease: &Lease) -> Result<Peer> {
         let Lease { subnet, value, .. } = lease;
         let public_ip = value.public_ip;
         if value.backend_type != self.backend {
             let (ours, theirs) = (self.backend, &value.backend_type);
-            return Err(match ours {
-                "" => format!("is of another backend: its BackendType is {theirs:?}"),
-                _ => format!("is no {ours} lease: its BackendType is {theirs:?}"),
-            });
+            ensure!(!ours.is_empty(), "is of another backend: its BackendType is {theirs:?}");
+            bail!("is no {ours} lease: its BackendType is {theirs:?}");
         }
-        if !self.network.contains_subnet(*subnet) {
-            return Err(format!("is outside the overlay network {}", self.network));
-        }
+        ensure!(self.network.contains_subnet(*subnet), "is outside the overlay network {}", self.network);
         let Self { network, shortest, .. } = *self;
-        if !(shortest..=longest(network)).contains(&subnet.len()) {
-            return Err(format!(
-                "is no host's subnet: those of {network} are between /{shortest} and /{}",
-                longest(network)
-            ));
-        }
-        if value.has_no_address() {
-            return Err("belongs to a host that has lost its address, and has no other one yet".to_owned());
-        }
+        ensure!(
+            (shortest..=longest(network)).contains(&subnet.len()),
+            "is no host's subnet: those of {network} are between /{shortest} and /{}",
+            longest(network)
+        );
+        ensure!(
+            !value.has_no_address(),
+            "belongs to a host that has lost its address, and has no other one yet"
+        );
         if let Some(what) = not_of_a_host(public_ip) {
-            return Err(format!("has the PublicIP {public_ip}, which is {what}"));
+            bail!("has the PublicIP {public_ip}, which is {what}");
         }
         let id = value.host_id().map_err(|e| match self.backend {
-            VXLAN => format!("has no usable VTEP address: {e}"),
-            _ => format!("has no usable key: {e}"),
+            VXLAN => anyhow!("has no usable VTEP address: {e}"),
+            _ => anyhow!("has no usable key: {e}"),
         })?;
         if let Some(other) = self.overlapping(*subnet) {
-            return Err(format!("overlaps {other}"));
+            bail!("overlaps {other}");
         }
         if self.public_ips.get(&public_ip).is_some_and(|other| other.is_self) {
-            return Err(format!(
+            bail!(
                 "has this host's own PublicIP {public_ip}: it is an earlier lease of this host, or two hosts advertise \
                  one address"
-            ));
+            );
         }
         if let Some(other) = self.ids.get(&id).filter(|other| other.public_ip != Some(public_ip)) {
             let whose = match other.public_ip {
@@ -310,17 +308,17 @@ impl Accepted {
                 Some(ip) => format!("the {id} of {} at {ip}", other.subnet),
                 None => format!("the {id} of {}", other.subnet),
             };
-            return Err(format!(
+            bail!(
                 "carries {whose}: one of the two hosts is a copy of the other; restart overlayd on {public_ip}, and \
                  it takes another one"
-            ));
+            );
         }
         // A route to such a subnet would lead the packets between the hosts into the overlay itself.
         if let Some((ip, other)) = self.public_ips.range(subnet.base()..=subnet.last()).next() {
-            return Err(format!("contains {ip}, the PublicIP of {other}"));
+            bail!("contains {ip}, the PublicIP of {other}");
         }
         if let Some(other) = self.overlapping(Subnet::host(public_ip)) {
-            return Err(format!("has the PublicIP {public_ip}, which lies in {other}"));
+            bail!("has the PublicIP {public_ip}, which lies in {other}");
         }
         Ok(Peer { id, public_ip, port: value.port() })
     }
