@@ -4,6 +4,7 @@ use std::{fs, io, path::Path};
 
 use anyhow::{Context as _, Result, ensure};
 
+use super::system;
 use crate::{
     cluster::{
         planning::ports,
@@ -61,8 +62,5 @@ pub(super) async fn close() -> Result<Missing> {
             }
         }
     }
-    match fs::remove_file(OPENED) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error).context(OPENED),
-        _ => Ok(Missing(failed)),
-    }
+    system::remove(OPENED).map(|()| Missing(failed))
 }
