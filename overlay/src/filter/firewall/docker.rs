@@ -4,7 +4,7 @@ use tracing::info;
 
 use super::{Firewall, FirewallError, Outcome, remove_table, run};
 use crate::filter::rules::docker_table::{self, DOCKER_TABLE, Mark};
-use crate::filter::rules::rule::nft_family;
+use crate::filter::rules::nftables;
 use crate::problem::{log_info, should_log};
 
 impl Firewall {
@@ -14,7 +14,7 @@ impl Firewall {
     /// When `nft` cannot be run or refuses.
     pub(super) async fn pass_docker_table(&mut self) -> Result<(), FirewallError> {
         let Some(program) = &self.nft else { return Ok(()) };
-        let (wanted, ip) = (&self.wanted, nft_family(self.wanted.network.family()));
+        let (wanted, ip) = (&self.wanted, nftables::family(self.wanted.network.family()));
         let tables = run(program, &["list", "tables", ip], None).await?;
         let is_there =
             |table: &str| tables.lines().any(|line| line.trim_end() == format!("table {ip} {table}"));

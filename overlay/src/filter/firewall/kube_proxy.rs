@@ -4,14 +4,14 @@
 use std::path::Path;
 
 use crate::filter::reconciler::program::run;
-use crate::filter::rules::rule::nft_family;
+use crate::filter::rules::nftables;
 use crate::host::kernel::sysctl;
 use crate::problem::Problems;
 use crate::types::Family;
 
 /// Whether the host has the rules of kube-proxy, in any of its modes.
 async fn has_rules(family: Family, iptables: Option<&Path>, nft: Option<&Path>) -> bool {
-    let table = ["list", "table", nft_family(family), "kube-proxy"];
+    let table = ["list", "table", nftables::family(family), "kube-proxy"];
     let chain = ["--wait", "-t", "nat", "-S", "KUBE-POSTROUTING"];
     for (program, args) in [(nft, &table[..]), (iptables, &chain[..])] {
         if let Some(program) = program

@@ -8,7 +8,7 @@ use tracing::debug;
 
 use super::Outcome;
 use super::program::{FirewallError, find, iptables_name, run};
-use crate::filter::rules::rule::nft_family;
+use crate::filter::rules::nftables;
 use crate::filter::rules::table::{Listed, Table};
 
 /// Keeps one table in the kernel.
@@ -104,7 +104,7 @@ impl Tool {
     /// Empty after a failure: most likely the table is missing, and writing it shows any other cause.
     async fn list(&self, Table { family, name, .. }: &Table) -> String {
         let listing = match self {
-            Self::Nft(nft) => run(nft, &["list", "table", nft_family(*family), name], None).await,
+            Self::Nft(nft) => run(nft, &["list", "table", nftables::family(*family), name], None).await,
             Self::Iptables { save, .. } => run(save, &["-c", "-t", "mangle"], None).await,
         };
         listing.unwrap_or_default()

@@ -17,8 +17,8 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::FirewallConfig;
+use super::nftables;
 use super::rule::Rule;
-use super::rule::nft_family;
 use super::table::nft_rules;
 use super::table::{Chain, Table};
 use crate::host::underlay::networks::is_overlay_device;
@@ -79,7 +79,7 @@ impl Mark {
 pub(crate) fn table(wanted: &FirewallConfig, mark: Option<Mark>) -> Table {
     let FirewallConfig { network, subnet, vni, .. } = *wanted;
     let family = network.family();
-    let (ip, elsewhere, length) = (nft_family(family), elsewhere(family), subnet.len());
+    let (ip, elsewhere, length) = (nftables::family(family), elsewhere(family), subnet.len());
     let chain = |name, priority, devices: &[String], rest: String| {
         let from = Rule::new().nft_only(format!("iifname {{ \"{}\" }}", devices.join("\", \"")));
         let rule = from.source(network).nft_only(rest).comment(purpose(wanted, mark));
@@ -130,7 +130,7 @@ fn purpose(wanted: &FirewallConfig, mark: Option<Mark>) -> String {
 /// chain too.
 pub(crate) fn docker_changes(wanted: &FirewallConfig, listing: &str) -> String {
     let FirewallConfig { network, subnet, .. } = wanted;
-    let ip = nft_family(network.family());
+    let ip = nftables::family(network.family());
     let accept = |rule: Rule| rule.source(*network).destination(*subnet).accept().for_nft();
     let of = |device: DeviceName| accept(Rule::new().input(device.as_str()));
     let to_another = |bridge: &&str| accept(Rule::new().input(bridge).not_output(bridge));

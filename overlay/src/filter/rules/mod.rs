@@ -74,7 +74,7 @@ mod basis_tests;
 pub(crate) mod docker_table;
 pub(super) mod iptables;
 pub(crate) mod nftables;
-pub(crate) mod rule;
+mod rule;
 pub(crate) mod sources;
 pub(super) mod table;
 #[cfg(test)]

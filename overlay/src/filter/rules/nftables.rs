@@ -1,7 +1,7 @@
 //! Our rules as a table of nftables.
 
 use super::FirewallConfig;
-use super::rule::nft_family;
+pub(crate) use super::rule::nft_family as family;
 use super::table::{Chain, Listed, Table};
 use crate::types::{Family, Vni};
 
@@ -18,6 +18,6 @@ pub(crate) fn table(wanted: &FirewallConfig) -> Table {
 
 /// Whether the default network's table holds this other network's rules, as it did in earlier versions.
 pub(crate) fn is_outdated(wanted: &FirewallConfig, listed: &Listed) -> bool {
-    let start = format!("{} saddr {} ", nft_family(wanted.network.family()), wanted.network);
+    let start = format!("{} saddr {} ", family(wanted.network.family()), wanted.network);
     wanted.vni != Vni::DEFAULT && listed.rules.values().flatten().any(|rule| rule.starts_with(&start))
 }
