@@ -9,6 +9,7 @@
 pub mod duration;
 pub mod file;
 pub mod help;
+pub mod progress;
 pub mod text;
 pub mod url;
 
