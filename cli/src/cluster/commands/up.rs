@@ -2,7 +2,10 @@
 
 use anyhow::{Context as _, Result};
 use futures_util::future::join_all;
-use overlay::{api::config::NetworkConfig, types::Subnet};
+use overlay::{
+    api::{config::NetworkConfig, wire::env::SubnetFile},
+    types::{Family, Subnet},
+};
 
 use super::{new_address, session::Session, survey};
 use crate::{
@@ -11,12 +14,12 @@ use crate::{
         args::{ChangeArgs, ConsentArgs, UpArgs},
         authority::Authority,
         planning::{
+            change::Wanted,
             checks,
             finding::Finding,
             layout::{Departure, DesiredChange, Layout, Status},
             names::{self, Scope},
-            network::{self, Wanted},
-            obstacles,
+            network, obstacles,
             plan::{self, OptionalFeatures, VERSION},
             recognize::is_at,
             target::Target,
@@ -160,7 +163,8 @@ async fn plan<R: Remote>(
             found.extend(checks::versions(&layout.machines(), VERSION, false));
         }
         found.extend(network::notes(&layout));
-        found.extend(upkeep::obstacles(&layout));
+        let opening = layout.targets.iter().filter(|target| target.work.upkeep.opens_metrics);
+        found.extend(opening.flat_map(|target| upkeep::obstacles(&target.host, &target.machine)));
         found.extend(obstacles::lost_data(&layout));
         found.extend(obstacles::leftovers(&layout));
         found.extend(match obstacles::leaving(&layout, departure.is_some_and(|it| it.is_replaced)) {
@@ -192,7 +196,7 @@ async fn plan<R: Remote>(
 fn ipv4_network(layout: &Layout, asked: &Wanted) -> Result<Subnet, Finding> {
     let stored = layout.store.network.as_deref().and_then(|config| NetworkConfig::parse(config).ok());
     let used = layout.targets.iter().find_map(|target| {
-        files::variable(target.machine.file(files::SUBNET_ENV)?, "FLANNEL_NETWORK")?.parse().ok()
+        SubnetFile::parse(target.machine.file(files::SUBNET_ENV)?).network(Family::V4).parse()
     });
     let present = stored.map(|config| config.network).or(used);
     present.map_or_else(|| checks::network(&layout.machines(), asked.network), Ok)

@@ -2,7 +2,10 @@
 
 use std::fmt::Write as _;
 
-use overlay::{api::config::NetworkConfig, types::Subnet};
+use overlay::{
+    api::{config::NetworkConfig, wire::env::SubnetFile},
+    types::Subnet,
+};
 
 use super::{
     docker,
@@ -120,7 +123,7 @@ pub(crate) fn assign_docker_restarts(layout: &mut Layout, may_stop: bool, wants_
         else {
             continue;
         };
-        let lacks_ipv6 = !docker.has_ipv6 && (wants_ipv6 || subnet_env.contains("FLANNEL_IPV6_SUBNET"));
+        let lacks_ipv6 = !docker.has_ipv6 && (wants_ipv6 || SubnetFile::parse(subnet_env).has_ipv6());
         let is_late = is_resumed && super::network::in_use(machine) != layout.store.network.as_deref();
         let is_behind = is_changing || is_late || lacks_ipv6 || dockerd::has_other_mtu(docker, subnet_env);
         if !is_behind || !matches!(Setup::of(docker, subnet_env), Setup::DropIns(_)) {
@@ -218,7 +221,9 @@ fn completion_work(
         backups: backups && (is_offered || !is_member),
         // A restart must not take the last spare member.
         compaction: to_all && is_member && layout.store.members.iter().all(|member| member.is_serving),
-        metrics: metrics.or((is_joining && upkeep::has_metrics(layout)).then_some(true)),
+        metrics: metrics
+            .or((is_joining && layout.targets.iter().any(|it| upkeep::has_metrics(&it.machine)))
+                .then_some(true)),
     };
     let upkeep = upkeep::Work::new(host, machine, offer);
     Work {
@@ -392,7 +397,7 @@ pub(crate) fn in_words(layout: &Layout, network: &str) -> String {
             let _ = writeln!(text, "  {}: {}", host.name, ports::opening_in_words(firewall, &work.open));
         }
     }
-    text.extend(layout.change.as_ref().map(super::network::Change::in_words));
+    text.extend(layout.change.as_ref().map(super::change::Change::in_words));
     for Target { host, work, .. } in &layout.targets {
         text += &work.docker.in_words(&host.name);
     }

@@ -1,8 +1,10 @@
-//! Names and addresses of the demo's network, as values: the tutorial's three machines and their bridges.
+//! Names and addresses of the demo's network, as values: three machines and their bridges.
 
 use std::net::Ipv4Addr;
 
 use anyhow::{Context, Result, ensure};
+use overlay::api::wire::env::{SubnetFile, Variable};
+use overlay::types::Family;
 
 use super::device::Cidr;
 
@@ -50,7 +52,7 @@ impl DemoHost {
     }
 }
 
-/// The tutorial's three machines. The tutorial runs flannel on the last two; the demo runs overlayd on all three.
+/// Each runs a member of the store, overlayd and one container.
 pub(crate) const HOSTS: [DemoHost; 3] = [
     DemoHost {
         name: "host1",
@@ -91,13 +93,12 @@ impl DockerBridge {
     /// # Errors
     /// When `FLANNEL_SUBNET` or `FLANNEL_MTU` is missing or cannot be read.
     pub(crate) fn from_subnet_env(text: &str) -> Result<Self> {
-        let variable = |name: &str| {
-            let found = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
-            found.with_context(|| format!("it has no {name}"))
-        };
-        let address: Cidr = variable("FLANNEL_SUBNET")?.parse().context("FLANNEL_SUBNET")?;
+        let file = SubnetFile::parse(text);
+        let [subnet, mtu] = [file.subnet(Family::V4), file.mtu()]
+            .map(|Variable { name, value }| value.with_context(|| format!("it has no {name}")));
+        let address: Cidr = subnet?.parse().context("FLANNEL_SUBNET")?;
         ensure!(address.prefix_len <= 30, "FLANNEL_SUBNET={address} has no address left for a container");
-        let mtu = variable("FLANNEL_MTU")?;
+        let mtu = mtu?;
         let mtu = mtu.parse().with_context(|| format!("FLANNEL_MTU={mtu} is not a number"))?;
         Ok(Self { address, mtu })
     }
