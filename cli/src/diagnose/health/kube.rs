@@ -84,12 +84,14 @@ pub(super) async fn run(
 async fn gather(args: &HealthArgs) -> Result<Report, KubeError> {
     let cluster = Cluster::read(&args.kube, connect::total_timeout(&args.store)).await?;
     let (mut overlay, names) = (judge(&cluster.picture), &cluster.picture.names);
-    // A user who may not list them is told nothing about them.
-    let policies = cluster.api.list("/apis/networking.k8s.io/v1/networkpolicies", &[], |_| Some(())).await;
-    overlay.needs.separation = Asked::Policies(policies.map_or(0, |policies| policies.len()));
     let hosts = overlay.in_use.iter().map(|lease| lease.subnet).collect();
-    let (fetched, pods) =
-        tokio::join!(kube::ask::ask(&cluster, None, &hosts), pods::without_network(&cluster.api));
+    let (fetched, pods, policies) = tokio::join!(
+        kube::ask::ask(&cluster, None, &hosts),
+        pods::without_network(&cluster.api),
+        cluster.api.list("/apis/networking.k8s.io/v1/networkpolicies", &[], |_| Some(()))
+    );
+    let server = cluster.api.client.server().to_owned();
+    overlay.needs.separation = Asked::Policies(count_policies(policies, &server, &mut overlay.problems));
     let mut answers = Answers::default();
     for (subnet, fetched) in fetched? {
         match fetched.and_then(|(json, read)| Ok((report_of(subnet, &json)?, read))) {
@@ -103,7 +105,7 @@ async fn gather(args: &HealthArgs) -> Result<Report, KubeError> {
     }
     let hosts = Hosts::new(&overlay.in_use, answers, &[], names);
     let (nodes, clocks) = (hosts.judge(&overlay.needs), clocks::judge(hosts.clocks().collect()));
-    let (server, mut problems) = (cluster.api.client.server().to_owned(), overlay.problems);
+    let mut problems = overlay.problems;
     if cluster.nodes.is_empty() {
         problems.add(Code::NoLease, [&server], "no Node has joined yet".to_owned());
     }
@@ -128,6 +130,19 @@ async fn gather(args: &HealthArgs) -> Result<Report, KubeError> {
     Ok(Report { findings: findings(report.problems()), ..report })
 }
 
+/// How many `NetworkPolicies` are known. If the list has failed, that is added to the `problems`.
+fn count_policies(listed: Result<Vec<()>, KubeError>, server: &str, problems: &mut Problems) -> usize {
+    match listed {
+        Ok(policies) => return policies.len(),
+        // flannel's role may not list them, and a server without that API has none.
+        Err(KubeError::Api(error)) if matches!(error.code(), Some(403 | 404)) => {}
+        Err(error) => {
+            problems.add(Code::Unread, [server], format!("cannot list the NetworkPolicies: {error}"));
+        }
+    }
+    0
+}
+
 fn report_of(subnet: Subnet, json: &str) -> Result<NodeReport, String> {
     match ask::read(json) {
         Some(report) if report.subnet == subnet => Ok(report),
@@ -135,5 +150,32 @@ fn report_of(subnet: Subnet, json: &str) -> Result<NodeReport, String> {
             Err(format!("unseen: the overlayd at its address has the subnet {}, not {subnet}", report.subnet))
         }
         None => Err("unseen: its report cannot be read: use the same release of cli and overlayd".to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use overlay::api::kube::ApiError;
+
+    use super::*;
+
+    #[test]
+    fn a_failed_list_of_policies_is_not_taken_for_an_empty_one() {
+        let counted = |listed| {
+            let mut problems = Problems::default();
+            (count_policies(listed, "api", &mut problems), problems.lines().concat(), problems.is_serious())
+        };
+        let status =
+            |code| Err(ApiError::Status { code, message: "no".to_owned(), retry_after_s: None }.into());
+        assert_eq!(counted(Ok(vec![(); 2])), (2, String::new(), false));
+        for code in [403, 404] {
+            assert_eq!(counted(status(code)), (0, String::new(), false));
+        }
+        let line = "cannot list the NetworkPolicies: the Kubernetes API answers 500: no";
+        assert_eq!(counted(status(500)), (0, line.to_owned(), true));
+        let slow = KubeError::Slow { server: "api".to_owned(), limit: Duration::from_secs(5), cure: "wait" };
+        assert!(counted(Err(slow)).1.contains("has not answered within 5s"));
     }
 }
