@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 
 use overlay::{api::wire::lease::Lease, types::Subnet};
 
+use super::section::tally;
 use crate::hosts::Host;
 
 /// The names of the hosts that have one, by their subnets.
@@ -23,10 +24,7 @@ pub(crate) fn of<'a>(
         Some((lease.subnet, name))
     };
     let names: BTreeMap<Subnet, &str> = leases.iter().filter_map(name).collect();
-    let mut holders: BTreeMap<&str, usize> = BTreeMap::new();
-    for name in names.values() {
-        *holders.entry(*name).or_default() += 1;
-    }
+    let holders = tally(names.values().copied());
     let unique = names.into_iter().filter(|(_, name)| holders[name] == 1);
     unique.map(|(subnet, name)| (subnet, name.to_owned())).collect()
 }

@@ -140,11 +140,7 @@ fn refused(leases: &[Lease], node: &Node) -> Option<(String, String)> {
         return None;
     }
     let left = node.ttl.and_then(|ttl| u64::try_from(ttl).ok()).unwrap_or_default();
-    let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
-    let also = match several(addresses.iter().map(String::as_str)) {
-        addresses if addresses.is_empty() => addresses,
-        addresses => format!(" (also {addresses})"),
-    };
+    let also = if addresses.is_empty() { String::new() } else { format!(" (also {})", several(&addresses)) };
     let why = match neighbour {
         Some(card) => format!(
             "another machine in its LAN, with the MAC address {}, has the same address {public_ip}; give one of the two another address",

@@ -9,7 +9,7 @@ pub(crate) use overlay::api::wire::problem::{Code, Severity};
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
-use super::section::{count, several};
+use super::section::{count, grouped, several};
 
 /// A list with more lines than this shows only the first `OF_A_CODE` of each code.
 const MOST_LINES: usize = 20;
@@ -36,21 +36,16 @@ impl Problems {
         subjects: impl IntoIterator<Item = impl ToString>,
         line: String,
     ) {
-        self.0.push(Problem {
-            code,
-            subjects: subjects.into_iter().map(|it| it.to_string()).collect(),
-            line,
-        });
+        let subjects = subjects.into_iter().map(|it| it.to_string()).collect();
+        self.0.push(Problem { code, subjects, line });
     }
 
     /// Adds problems as a subject, a code and a text each. Subjects with the same one share a line.
     pub(crate) fn add_each(&mut self, found: impl IntoIterator<Item = (String, Code, String)>) {
-        let mut subjects: BTreeMap<(String, Code), BTreeSet<String>> = BTreeMap::new();
-        for (subject, code, text) in found {
-            subjects.entry((text, code)).or_default().insert(subject);
-        }
+        let subjects: BTreeMap<_, BTreeSet<_>> =
+            grouped(found.into_iter().map(|(subject, code, text)| ((text, code), subject)));
         for ((text, code), subjects) in subjects {
-            self.add(code, &subjects, format!("{}: {text}", several(subjects.iter().map(String::as_str))));
+            self.add(code, &subjects, format!("{}: {text}", several(&subjects)));
         }
     }
 
@@ -88,14 +83,9 @@ impl Problems {
             }
         }
         for (code, alike) in by_code.iter().filter(|(_, alike)| alike.len() > most) {
-            let subjects: BTreeSet<&str> =
-                alike[most..].iter().flat_map(|it| &it.subjects).map(String::as_str).collect();
-            writeln!(
-                out,
-                "{indent}[{code}] and {} more, of {}; -o json has them all",
-                alike.len() - most,
-                several(subjects)
-            )?;
+            let rest = &alike[most..];
+            let subjects = several(rest.iter().flat_map(|it| &it.subjects).collect::<BTreeSet<_>>());
+            writeln!(out, "{indent}[{code}] and {} more, of {subjects}; -o json has them all", rest.len())?;
         }
         Ok(())
     }

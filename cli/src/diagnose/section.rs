@@ -1,4 +1,26 @@
-//! Numbers and lists of names, in words.
+//! Groups and counts findings, and puts numbers and lists of names into words.
+
+use std::collections::BTreeMap;
+
+/// The values of each key, in a list or a set.
+pub(super) fn grouped<K: Ord, V, C: Default + Extend<V>>(
+    pairs: impl IntoIterator<Item = (K, V)>,
+) -> BTreeMap<K, C> {
+    let mut groups: BTreeMap<K, C> = BTreeMap::new();
+    for (key, value) in pairs {
+        groups.entry(key).or_default().extend([value]);
+    }
+    groups
+}
+
+/// How often each key occurs.
+pub(super) fn tally<K: Ord>(keys: impl IntoIterator<Item = K>) -> BTreeMap<K, usize> {
+    let mut counts = BTreeMap::new();
+    for key in keys {
+        *counts.entry(key).or_default() += 1;
+    }
+    counts
+}
 
 /// `no leases`, `1 lease`, `2 leases`.
 pub(crate) fn count(number: usize, what: &str) -> String {
@@ -10,9 +32,9 @@ pub(crate) fn count(number: usize, what: &str) -> String {
 }
 
 /// The first names, and how many there are beside them.
-pub(crate) fn several<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
+pub(crate) fn several(names: impl IntoIterator<Item = impl ToString>) -> String {
     const NAMED: usize = 3;
-    let mut names: Vec<String> = names.into_iter().map(str::to_owned).collect();
+    let mut names: Vec<String> = names.into_iter().map(|name| name.to_string()).collect();
     if names.len() > NAMED + 1 {
         let more = format!("{} more", names.len() - NAMED);
         names.truncate(NAMED);

@@ -128,11 +128,7 @@ pub(crate) async fn run(args: &DrainArgs, out: &mut (dyn Write + Send)) -> Resul
         writeln!(out, "{}: {} drained", host.name, count(containers.len(), "container"))?;
     }
     if !last.is_empty() {
-        writeln!(
-            out,
-            "  no other container is ready for {}, so clients still go there",
-            several(last.iter().map(Name::as_str))
-        )?;
+        writeln!(out, "  no other container is ready for {}, so clients still go there", several(&last))?;
     }
     Ok(Exit::Success)
 }

@@ -10,7 +10,7 @@ use serde::Serialize;
 use super::inventory::{Entry, Host, Inventory, is_in};
 use super::shadowed::shadowed;
 use crate::diagnose::problem::{Code, Problems};
-use crate::diagnose::section::{count, several};
+use crate::diagnose::section::{count, grouped, several};
 
 /// How many notes are printed at most. The JSON has all.
 const MOST_LINES: usize = 20;
@@ -68,10 +68,8 @@ impl Findings {
 
 /// Hosts with the same finding share a line.
 fn with_hosts<'a>(findings: impl IntoIterator<Item = (String, &'a Host)>) -> Vec<String> {
-    let mut found: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
-    for (finding, host) in findings {
-        found.entry(finding).or_default().insert(&host.name);
-    }
+    let found: BTreeMap<_, BTreeSet<_>> =
+        grouped(findings.into_iter().map(|(text, host)| (text, &host.name)));
     found.into_iter().map(|(finding, hosts)| format!("{}: {finding}", several(hosts))).collect()
 }
 
@@ -140,15 +138,10 @@ fn stranded<'a>(entries: &[Entry<'a>], is_managed: bool) -> Vec<(String, &'a Hos
 
 /// An internal network has no way to overlayd. The list does not say which networks are internal.
 fn may_lack_a_server<'a>(entry: &Entry<'a>) -> Option<(String, &'a Host)> {
-    (entry.container.asks_overlayd && entry.is_stranded()).then(|| {
-        let name = entry.name();
-        (
-            format!(
-                "{name} finds no names if its networks are internal: then remove its volume {RESOLV_CONF}"
-            ),
-            entry.host,
-        )
-    })
+    let name = (entry.container.asks_overlayd && entry.is_stranded()).then(|| entry.name())?;
+    let line =
+        format!("{name} finds no names if its networks are internal: then remove its volume {RESOLV_CONF}");
+    Some((line, entry.host))
 }
 
 /// How to bring a container into the overlay. A host without the network `weft` has its whole subnet on Docker's default network.
@@ -180,13 +173,11 @@ fn cure(container: &Container, has_weft: bool) -> &'static str {
 }
 
 fn drained(host: &Host) -> Option<(String, &Host)> {
-    let line = || {
-        format!(
-            "drained, so names prefer other hosts' containers: `cli drain --undo {}` ends that",
-            host.name
-        )
-    };
-    host.is_drained().then(|| (line(), host))
+    let name = host.is_drained().then_some(&host.name)?;
+    Some((
+        format!("drained, so names prefer other hosts' containers: `cli drain --undo {name}` ends that"),
+        host,
+    ))
 }
 
 /// A line for each set of hosts that run the same services. `depends_on` starts a second database just as it does a replica.
@@ -194,7 +185,7 @@ fn services_of_several_hosts(entries: &[Entry<'_>]) -> Vec<String> {
     let service =
         |inside: &Container| Vec::from_iter(inside.compose.as_ref().and_then(Compose::service_name));
     let line = |(hosts, names): (String, Vec<Name>)| {
-        let names = several(names.iter().map(Name::as_str));
+        let names = several(&names);
         format!(
             "{hosts} each run {names}, and share the clients. If `depends_on` has started one by mistake, remove it, and use `up --no-deps`"
         )
@@ -204,17 +195,13 @@ fn services_of_several_hosts(entries: &[Entry<'_>]) -> Vec<String> {
 
 /// The sets of several hosts, each with the names that `names` gives for containers of all of them.
 fn in_common(entries: &[Entry<'_>], names: impl Fn(&Container) -> Vec<Name>) -> BTreeMap<String, Vec<Name>> {
-    let mut users: BTreeMap<Name, BTreeSet<&str>> = BTreeMap::new();
-    for entry in entries {
-        for name in entry.inside.iter().flat_map(&names) {
-            users.entry(name).or_default().insert(&entry.host.name);
-        }
-    }
-    let mut common: BTreeMap<String, Vec<Name>> = BTreeMap::new();
-    for (name, hosts) in users.into_iter().filter(|(_, hosts)| hosts.len() > 1) {
-        common.entry(several(hosts)).or_default().push(name);
-    }
-    common
+    let users: BTreeMap<_, BTreeSet<_>> = grouped(
+        entries
+            .iter()
+            .flat_map(|entry| entry.inside.iter().flat_map(&names).map(|name| (name, &entry.host.name))),
+    );
+    let shared = users.into_iter().filter(|(_, hosts)| hosts.len() > 1);
+    grouped(shared.map(|(name, hosts)| (several(hosts), name)))
 }
 
 /// A line for each set of hosts that have other names in common than those of their replicas.
@@ -227,7 +214,7 @@ fn names_of_several_hosts(entries: &[Entry<'_>]) -> Vec<String> {
     };
     let line = |(hosts, names): (String, Vec<Name>)| {
         let (what, each) = if let [name] = &names[..] { ("name", name.as_str()) } else { ("names", "NAME") };
-        let names = several(names.iter().map(Name::as_str));
+        let names = several(&names);
         format!("{hosts} use the {what} {names}: {each}.{ZONE} leads to the containers of all of them")
     };
     in_common(entries, names).into_iter().map(line).collect()

@@ -44,11 +44,9 @@ impl Inventory {
     pub(super) fn new(leases: &[Lease], published: Published, listed: &[hosts::Host]) -> Self {
         let mut services: BTreeMap<Name, BTreeSet<String>> = BTreeMap::new();
         for host in published.services.values() {
+            let name = host.hostname.as_ref().map(ToString::to_string);
             for service in host.all() {
-                services
-                    .entry(service.clone())
-                    .or_default()
-                    .extend(host.hostname.iter().map(ToString::to_string));
+                services.entry(service.clone()).or_default().extend(name.clone());
             }
         }
         let (drains, lasting) = (published.drains, published.services);

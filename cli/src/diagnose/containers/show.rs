@@ -25,7 +25,7 @@ pub(super) fn text(out: &mut dyn Write, inventory: &Inventory) -> io::Result<()>
         writeln!(out, "names without an address, which `cli containers --forget NAME` ends for good:")?;
     }
     for (service, hosts) in down {
-        writeln!(out, "  {service} has run on {}", several(hosts.iter().map(String::as_str)))?;
+        writeln!(out, "  {service} has run on {}", several(hosts))?;
     }
     if inventory.hosts.is_empty() {
         return writeln!(out, "no containers: no host has a lease under this --prefix");

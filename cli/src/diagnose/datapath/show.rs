@@ -249,11 +249,7 @@ fn drops(out: &mut dyn Write, total: &Snapshot) -> io::Result<()> {
     if dropped == 0 {
         return writeln!(out, "  no packet was dropped");
     }
-    writeln!(
-        out,
-        "  {} dropped:",
-        if dropped == 1 { "1 packet".into() } else { format!("{dropped} packets") }
-    )?;
+    writeln!(out, "  {} dropped:", count(dropped, "packet"))?;
     let found: Vec<_> = total.drops.iter().filter(|(_, packets)| **packets > 0).collect();
     let name_width = found.iter().map(|(name, _)| name.len()).max().unwrap_or_default();
     let width = found.iter().map(|(_, packets)| packets.to_string().len()).max().unwrap_or_default();

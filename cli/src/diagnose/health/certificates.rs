@@ -86,7 +86,7 @@ pub(super) fn judge(
                 return Some(format!(
                     "the certificate {subject} of {} is not valid before {not_before}: the clock of this machine is wrong, or that of \
                      the machine where it was made; run `timedatectl set-ntp true` on both",
-                    several(users.iter().copied())
+                    several(users)
                 ));
             }
             Status::Expired => "has expired".to_owned(),
@@ -95,7 +95,7 @@ pub(super) fn judge(
         };
         let is_read_at_start = users.iter().any(|user| user.starts_with(HOST));
         let restart = if is_read_at_start { "; then `systemctl restart overlayd` on the hosts" } else { "" };
-        let users = several(users.iter().copied());
+        let users = several(users);
         let cure = renewal.of(certificate);
         Some(format!("the certificate {subject} of {users} {what} ({not_after}): {cure}{restart}"))
     };

@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use crate::diagnose::ping_mesh::NOT_ENCRYPTED;
 use crate::diagnose::problem::{Code, Problems};
-use crate::diagnose::section::several;
+use crate::diagnose::section::{grouped, several};
 
 /// WireGuard uses no key for longer than this, in seconds.
 const KEY_LIFETIME_S: u64 = 180;
@@ -44,10 +44,9 @@ impl EncryptedPaths {
         };
         let paths_seen = hosts.iter().filter_map(|(_, families)| families.iter().map(seen).min()).sum();
         let open = hosts.iter().filter(|(_, families)| !families.iter().all(is_filtered));
-        let (text, mut problems) = (
-            "no packet filter keeps packets in the tunnel: run `journalctl -u overlayd` there to see why",
-            Problems::default(),
-        );
+        let text =
+            "no packet filter keeps packets in the tunnel: run `journalctl -u overlayd` there to see why";
+        let mut problems = Problems::default();
         problems.add_each(open.map(|(name, _)| ((*name).to_owned(), Code::Encryption, text.to_owned())));
         problems.add_each(different_psks(by_psk));
         let ages = hosts.iter().flat_map(|(_, families)| *families).map(|family| family.oldest_handshake_s);
@@ -81,13 +80,8 @@ impl EncryptedPaths {
 
 /// The names of the hosts that tell which preshared key they have, by its fingerprint.
 fn hosts_by_psk<'a>(hosts: &[(&'a str, &[Encryption])]) -> BTreeMap<u32, Vec<&'a str>> {
-    let mut by_psk = BTreeMap::<_, Vec<_>>::new();
-    for (name, families) in hosts {
-        if let Some(psk) = families.iter().find_map(|family| family.psk_fingerprint) {
-            by_psk.entry(psk).or_default().push(*name);
-        }
-    }
-    by_psk
+    let psk = |families: &[Encryption]| families.iter().find_map(|family| family.psk_fingerprint);
+    grouped(hosts.iter().filter_map(|(name, families)| Some((psk(families)?, *name))))
 }
 
 /// The hosts whose key is not that of most.

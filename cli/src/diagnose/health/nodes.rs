@@ -37,7 +37,7 @@ use crate::{
             end_in_words,
         },
         problem::{Code, Problems, Severity},
-        section::{count, several},
+        section::{count, grouped, several},
     },
     hosts::Host,
 };
@@ -161,32 +161,24 @@ impl<'a> Hosts<'a> {
         for ((text, code), hosts) in found {
             let age_s = hosts.values().copied().min().flatten();
             let when = age_s.map_or_else(String::new, |age_s| format!(", {age_s} s ago"));
-            warnings.add(
-                code,
-                hosts.keys(),
-                format!("{}{when}: {}", several(hosts.keys().map(String::as_str)), quoted(text)),
-            );
+            warnings.add(code, hosts.keys(), format!("{}{when}: {}", several(hosts.keys()), quoted(text)));
         }
         warnings
     }
 
     /// The lines about the hosts that sent no report, one for each reason.
     fn no_reports(&self) -> Problems {
-        let (mut silent, mut problems): (BTreeMap<_, Vec<&Lease>>, _) =
-            (BTreeMap::new(), Problems::default());
+        const SILENT: &str = "overlayd has stopped there, cannot reach the store";
         let Answers { fresh, unseen, .. } = &self.answers;
-        for lease in self
-            .leases
-            .iter()
-            .filter(|it| !fresh.contains_key(&it.subnet) && !unseen.contains_key(&it.subnet))
-        {
-            let why = match self.answers.earlier_of(lease).map(end_in_words) {
-                Some(Some(end)) => (end, Code::OverlaydStopped),
-                Some(None) => ("overlayd has stopped there, cannot reach the store, or needs longer than --total-timeout".to_owned(), Code::NoReport),
-                None => ("overlayd has stopped there, cannot reach the store, or is a flanneld or an earlier release".to_owned(), Code::NoReport),
-            };
-            silent.entry(why).or_default().push(lease);
-        }
+        let why = |lease| match self.answers.earlier_of(lease).map(end_in_words) {
+            Some(Some(end)) => (end, Code::OverlaydStopped),
+            Some(None) => (format!("{SILENT}, or needs longer than --total-timeout"), Code::NoReport),
+            None => (format!("{SILENT}, or is a flanneld or an earlier release"), Code::NoReport),
+        };
+        let is_silent = |it: &&Lease| !fresh.contains_key(&it.subnet) && !unseen.contains_key(&it.subnet);
+        let silent: BTreeMap<_, Vec<_>> =
+            grouped(self.leases.iter().filter(is_silent).map(|it| (why(it), it)));
+        let mut problems = Problems::default();
         let name = |subnet: &Subnet| {
             self.names.get(subnet).map_or_else(|| subnet.to_string(), |name| output::name(name).into_owned())
         };
@@ -202,7 +194,6 @@ impl<'a> Hosts<'a> {
             let name = self.names.get(&lease.subnet).map_or_else(String::new, |name| format!("{name} at "));
             format!("{name}{} ({})", lease.value.public_ip, lease.subnet)
         };
-        let names: Vec<String> = silent.iter().map(name).collect();
         let first = silent.iter().filter_map(|lease| lease.ttl_s).min();
         let end = first.map_or_else(String::new, |left_s| {
             let until = if left_s < 2 * 3600 {
@@ -213,7 +204,7 @@ impl<'a> Hosts<'a> {
             let lease = if silent.len() == 1 { "its lease" } else { "the first of their leases" };
             format!("; {lease} expires in {until}")
         });
-        let names = several(names.iter().map(String::as_str));
+        let names = several(silent.iter().map(name));
         format!("no report from {names}: {why}; run `systemctl status overlayd` there{end}")
     }
 }

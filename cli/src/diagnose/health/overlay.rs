@@ -5,7 +5,6 @@
 use std::{
     collections::BTreeMap,
     io::{self, Write},
-    net::IpAddr,
     time::Duration,
 };
 
@@ -17,7 +16,7 @@ use overlay::{
             lease::{Lease, VXLAN},
         },
     },
-    types::{HostId, Subnet},
+    types::Subnet,
 };
 use serde::Serialize;
 use store_client::ClientError;
@@ -28,7 +27,7 @@ use crate::{
         picture::Picture,
         ping_mesh::cure::Needs,
         problem::{Code, Problems},
-        section::{count, several},
+        section::{count, grouped, several},
     },
 };
 
@@ -127,7 +126,7 @@ fn add_other_backends(picture: &Picture, leases: &[&Lease], problems: &mut Probl
     if !names.is_empty() {
         let line = format!(
             "hosts use another backend than the network config's, so {readable}those with that one ignore their leases: {restart} on {}",
-            several(names.iter().map(String::as_str))
+            several(&names)
         );
         problems.add(Code::BackendDiffers, &names, line);
     }
@@ -135,21 +134,16 @@ fn add_other_backends(picture: &Picture, leases: &[&Lease], problems: &mut Probl
 
 /// Adds the lines about different hosts with the same public address. In the store, a host may still have an earlier lease with its id.
 fn add_shared_addresses(picture: &Picture, problems: &mut Problems) {
-    let mut holders: BTreeMap<IpAddr, BTreeMap<(HostId, Option<&String>), &Lease>> = BTreeMap::new();
-    for lease in picture.leases.iter().filter(|lease| !lease.value.has_no_address()) {
-        if let Ok(id) = lease.value.host_id() {
-            holders
-                .entry(lease.value.public_ip)
-                .or_default()
-                .insert((id, picture.names.get(&lease.subnet)), lease);
-        }
-    }
+    let leases = picture.leases.iter().filter(|lease| !lease.value.has_no_address());
+    let holders: BTreeMap<_, BTreeMap<_, &Lease>> = grouped(leases.filter_map(|lease| {
+        let holder = (lease.value.host_id().ok()?, picture.names.get(&lease.subnet));
+        Some((lease.value.public_ip, (holder, lease)))
+    }));
     for (ip, holders) in holders.into_iter().filter(|(_, holders)| holders.len() > 1) {
-        let subnets: Vec<String> = holders.values().map(|lease| lease.subnet.to_string()).collect();
         let line = format!(
             "the leases {} have the same PublicIP {ip}: either all but one are old, or several hosts advertise that address; give each \
              host its own with overlayd's -iface or -public-ip",
-            several(subnets.iter().map(String::as_str))
+            several(holders.values().map(|lease| lease.subnet))
         );
         problems.add(Code::SameAddress, holders.values().map(|lease| picture.holder(lease)), line);
     }

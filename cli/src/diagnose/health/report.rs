@@ -219,13 +219,10 @@ pub(super) fn print_text(out: &mut dyn Write, checks: &[MemberCheck], with_names
         }
     }
     for wanted in [Code::MemberUnhealthy, Code::MemberUnreachable].into_iter().filter(|_| with_names) {
-        let names: Vec<String> = checks
-            .iter()
-            .filter(|it| code(&it.status) == Some(wanted) && !it.was_not_asked())
-            .map(MemberCheck::name)
-            .collect();
+        let has_it = |check: &&MemberCheck| code(&check.status) == Some(wanted) && !check.was_not_asked();
+        let names = several(checks.iter().filter(has_it).map(MemberCheck::name));
         if !names.is_empty() {
-            writeln!(out, "  [{wanted}] {}: {}", several(names.iter().map(String::as_str)), wanted.cure())?;
+            writeln!(out, "  [{wanted}] {names}: {}", wanted.cure())?;
         }
     }
     for alarm in alarms(checks) {

@@ -19,7 +19,7 @@ use overlay::{
 
 use crate::{
     common::output,
-    diagnose::{host_names::HostNames, problem::Problems},
+    diagnose::{host_names::HostNames, problem::Problems, section::tally},
     hosts::Host,
 };
 
@@ -228,10 +228,7 @@ impl Mesh {
         let mut leases: Vec<&Lease> = leases.iter().collect();
         leases.sort_by_key(|lease| (lease.value.public_ip, lease.subnet));
         leases.dedup_by_key(|lease| lease.subnet);
-        let mut holders: BTreeMap<IpAddr, usize> = BTreeMap::new();
-        for lease in &leases {
-            *holders.entry(lease.value.public_ip).or_default() += 1;
-        }
+        let holders = tally(leases.iter().map(|lease| lease.value.public_ip));
         let mut nodes: Vec<MeshNode> =
             leases.iter().map(|lease| node(lease, reports, &holders, names)).collect();
         leave_out_earlier_stand_ins(&mut nodes);

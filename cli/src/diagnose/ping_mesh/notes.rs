@@ -1,6 +1,6 @@
 //! What there is to say of a mesh besides its problems: what was seen encrypted, and what could not be tested. Pure.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use overlay::api::wire::mesh::HostState;
 use overlay::api::wire::mesh::turns::UNTIL_SEEN_S;
@@ -9,6 +9,7 @@ use super::{
     matrix::{Mesh, MeshNode},
     words::{NOT_ENCRYPTED, some},
 };
+use crate::diagnose::section::grouped;
 
 impl Mesh {
     /// A line for each.
@@ -25,9 +26,8 @@ impl Mesh {
     }
 
     fn names(&self, which: impl Fn(&MeshNode) -> bool) -> Option<String> {
-        let names: Vec<&str> =
-            self.nodes.iter().filter(|node| which(node)).map(|node| node.name.as_str()).collect();
-        (!names.is_empty()).then(|| some(&names))
+        let names = some(self.nodes.iter().filter(|node| which(node)).map(|node| &node.name));
+        (!names.is_empty()).then_some(names)
     }
 
     /// On how many paths packets were seen encrypted, and why not on the others.
@@ -100,7 +100,7 @@ impl Mesh {
         if ends.is_empty() {
             return Vec::new();
         }
-        let names = some(&ends.iter().map(|to| self.nodes[*to].name.as_str()).collect::<Vec<_>>());
+        let names = some(ends.iter().map(|to| &self.nodes[*to].name));
         let traffic = if self.needs.is_encrypted { "probes or containers' packets" } else { "probes" };
         vec![format!(
             "not seen yet whether keepalives hold the way to {names} open when it is idle: ask again after {UNTIL_SEEN_S} s without {traffic}; \
@@ -110,17 +110,15 @@ impl Mesh {
 
     /// Where the containers' bridge takes shorter packets than the overlay, one line for each MTU.
     fn small_bridges(&self) -> Vec<String> {
-        let mut notes: BTreeMap<(u16, u16), Vec<&str>> = BTreeMap::new();
-        for node in &self.nodes {
-            if let Some(HostState { mtu, bridge_mtu: Some(bridge_mtu), .. }) = &node.host {
-                notes.entry((*bridge_mtu, *mtu)).or_default().push(&node.name);
-            }
-        }
+        let notes = grouped(self.nodes.iter().filter_map(|node| {
+            let host = node.host.as_ref()?;
+            Some(((host.bridge_mtu?, host.mtu), node.name.as_str()))
+        }));
         let line = |((bridge_mtu, mtu), names): ((u16, u16), Vec<&str>)| {
             format!(
                 "no packets of more than {bridge_mtu} bytes probed at {}: that is the MTU of the containers' bridge there, and the overlay \
                  has {mtu}",
-                some(&names)
+                some(names)
             )
         };
         notes.into_iter().map(line).collect()
@@ -128,16 +126,14 @@ impl Mesh {
 
     /// Why containers' packets were not probed where they were not, one line for each reason.
     fn unprobed(&self) -> Vec<String> {
-        let mut notes: BTreeMap<(&str, String), Vec<&str>> = BTreeMap::new();
         let nodes = self.nodes.iter().map(|node| ("", node));
         let of_ipv6 = self.ipv6_nodes().filter(|node| node.host.is_some()).map(|node| ("IPv6 ", node));
-        for (family, node) in nodes.chain(of_ipv6).filter(|(_, node)| node.no_report.is_none()) {
-            if let Some(why) = node.unprobed(self.needs.is_kubernetes) {
-                notes.entry((family, why)).or_default().push(&node.name);
-            }
-        }
+        let reported = nodes.chain(of_ipv6).filter(|(_, node)| node.no_report.is_none());
+        let notes = grouped(reported.filter_map(|(family, node)| {
+            Some(((family, node.unprobed(self.needs.is_kubernetes)?), node.name.as_str()))
+        }));
         let line = |((family, why), names): ((&str, String), Vec<&str>)| {
-            format!("no container's {family}packets probed at {}: {why}", some(&names))
+            format!("no container's {family}packets probed at {}: {why}", some(names))
         };
         notes.into_iter().map(line).collect()
     }

@@ -1,9 +1,5 @@
 //! The lines below the matrix: what is wrong at which host and on which path, and what mends it. Pure.
 
-use std::collections::BTreeMap;
-
-use overlay::types::Subnet;
-
 use super::{
     config::StoredConfig,
     matrix::{Doubt, Mesh, MeshNode, PathResult},
@@ -12,7 +8,10 @@ use super::{
 };
 use crate::{
     common::output,
-    diagnose::problem::{Code, Problems},
+    diagnose::{
+        problem::{Code, Problems},
+        section::tally,
+    },
 };
 
 /// More hosts than this with the same fault share a line.
@@ -87,28 +86,19 @@ impl Mesh {
     /// each node and code has a line: one node that nobody reaches would have hundreds.
     pub(super) fn all_problems(&self, is_short: bool) -> Problems {
         let mut problems = self.problems_of_nodes();
-        let mut counts: BTreeMap<Subnet, usize> = BTreeMap::new();
         let broken = || self.pairs().filter(|(.., path)| !path.is_sound() && **path != PathResult::NoReport);
-        for node in broken().flat_map(|(from, to, _)| [from, to]) {
-            *counts.entry(node.subnet).or_default() += 1;
-        }
-        let hub = |from: &MeshNode, to: &MeshNode| {
-            if counts[&to.subnet] > counts[&from.subnet] { (to.subnet, false) } else { (from.subnet, true) }
-        };
-        let mut alike: BTreeMap<(Subnet, Code), usize> = BTreeMap::new();
-        for (from, to, path) in broken().filter(|_| is_short) {
-            *alike.entry((hub(from, to).0, path.code())).or_default() += 1;
-        }
-        for (from, to, path) in broken() {
-            let (node, is_sender) = hub(from, to);
-            let more = match alike.remove(&(node, path.code())) {
+        let counts = tally(broken().flat_map(|(from, to, _)| [from.subnet, to.subnet]));
+        // A path counts for the end that has more broken paths.
+        let has_more = |to: &MeshNode, from: &MeshNode| counts[&to.subnet] > counts[&from.subnet];
+        let with_hubs =
+            || broken().map(|(from, to, path)| (from, to, path, if has_more(to, from) { to } else { from }));
+        let mut alike =
+            tally(with_hubs().filter(|_| is_short).map(|(.., path, hub)| (hub.subnet, path.code())));
+        for (from, to, path, hub) in with_hubs() {
+            let more = match alike.remove(&(hub.subnet, path.code())) {
                 None if is_short => continue,
                 None | Some(..2) => String::new(),
-                Some(all) => format!(
-                    "; and {} more paths from or to {}",
-                    all - 1,
-                    if is_sender { &from.name } else { &to.name }
-                ),
+                Some(all) => format!("; and {} more paths from or to {}", all - 1, hub.name),
             };
             let (name, what) = (format!("{} -> {}", from.name, to.name), self.trouble(from, to, path));
             problems.add(path.code(), [&name], format!("{name}: {what}{more}"));
@@ -129,10 +119,8 @@ impl Mesh {
             Some((hostname + &node.whole_name(), code, node.no_report.clone()?))
         }));
         let nodes = || self.nodes.iter().chain(self.ipv6_nodes());
-        let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
-        for fault in nodes().filter_map(|node| node.host.as_ref()).flat_map(|host| &host.faults) {
-            *counts.entry(&fault.what).or_default() += 1;
-        }
+        let faults = nodes().filter_map(|node| node.host.as_ref()).flat_map(|host| &host.faults);
+        let counts = tally(faults.map(|fault| fault.what.as_str()));
         problems.add_each(
             nodes().flat_map(|node| node.faults(&self.needs, |fault| counts[fault.what.as_str()] > FEW)),
         );

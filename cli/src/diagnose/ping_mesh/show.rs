@@ -20,7 +20,10 @@ use super::{
 };
 use crate::{
     common::output,
-    diagnose::problem::{Problems, findings},
+    diagnose::{
+        problem::{Problems, findings},
+        section::tally,
+    },
 };
 
 /// The most nodes of which all are in the matrix, how many are in that of a larger mesh. `-o json` has everything.
@@ -87,14 +90,11 @@ fn worst(mesh: &Mesh) -> Vec<usize> {
     if mesh.nodes.len() <= NODES {
         return (0..mesh.nodes.len()).collect();
     }
-    let mut problems: Vec<(usize, usize)> = (0..mesh.nodes.len()).map(|node| (0, node)).collect();
-    for ((from, to), _) in mesh.paths.iter().filter(|(_, path)| !path.is_sound()) {
-        problems[*from].0 += 1;
-        problems[*to].0 += 1;
-    }
-    problems.sort_by_key(|(count, node)| (Reverse(*count), *node));
-    let worst = problems.iter().filter(|(count, _)| *count > 0).take(WORST);
-    let mut worst: Vec<usize> = worst.map(|(_, node)| *node).collect();
+    let unsound = mesh.paths.iter().filter(|(_, path)| !path.is_sound());
+    let counts = tally(unsound.flat_map(|((from, to), _)| [*from, *to]));
+    let mut worst: Vec<usize> = counts.keys().copied().collect();
+    worst.sort_by_key(|node| Reverse(counts[node]));
+    worst.truncate(WORST);
     worst.sort_unstable();
     worst
 }

@@ -21,7 +21,7 @@ use super::{
     matrix::{Doubt, Mesh, Pairs, PathResult},
     way::PathFault,
 };
-use crate::diagnose::host_names::HostNames;
+use crate::diagnose::{host_names::HostNames, section::tally};
 
 /// In one step a host probes so many hosts before it in the ring, and as many after it. In a sample that is `SAMPLE`.
 const WIDTH: usize = 8;
@@ -77,12 +77,8 @@ impl<'a, E, Ask: AsyncFnMut(&ProbeRequest, &BTreeSet<Subnet>) -> Result<Reports,
         let pairs = Vec::from_iter(first.doubtful());
         for (session, pairs) in (seed..).zip(pairs.chunks(MOST_PAIRS.min(WIDTH * hosts.len().max(1)))) {
             let presence = self.try_again(session, pairs).await?;
-            doubts.extend(
-                pairs
-                    .iter()
-                    .flat_map(|(a, b)| [(*a, *b), (*b, *a)])
-                    .map(|(a, b)| ((a, b), [presence[&a], presence[&b]])),
-            );
+            let paths = pairs.iter().flat_map(|(a, b)| [(*a, *b), (*b, *a)]);
+            doubts.extend(paths.map(|(a, b)| ((a, b), [presence[&a], presence[&b]])));
         }
         let mut mesh = self.mesh(&names(&self.reports));
         mesh.set_aside(|from, to, path| doubt(first.path(from, to), path, doubts.get(&(from, to)).copied()));
@@ -96,10 +92,7 @@ impl<'a, E, Ask: AsyncFnMut(&ProbeRequest, &BTreeSet<Subnet>) -> Result<Reports,
     /// Has the hosts with the most losses probe more peers.
     async fn look_closer(&mut self, ring: &[Subnet]) -> Result<(), E> {
         let doubtful = self.mesh(&HostNames::new()).doubtful();
-        let mut losses: BTreeMap<Subnet, usize> = BTreeMap::new();
-        for host in doubtful.iter().flat_map(|(a, b)| [a, b]) {
-            *losses.entry(*host).or_default() += 1;
-        }
+        let losses = tally(doubtful.iter().flat_map(|(a, b)| [*a, *b]));
         let is_worse =
             |(host, other): &(Subnet, Subnet)| losses[host] >= losses[other] && !self.silent.contains(host);
         let suspects = doubtful.iter().flat_map(|(a, b)| [(*a, *b), (*b, *a)]).filter(is_worse);

@@ -27,8 +27,9 @@ pub(crate) const NOT_ENCRYPTED: &str =
     "not covered: published ports, and other packets to or from addresses outside the leased subnets";
 
 /// The first few names, and how many more there are.
-pub(super) fn some(names: &[&str]) -> String {
+pub(super) fn some(names: impl IntoIterator<Item = impl ToString>) -> String {
     const NAMED: usize = 5;
+    let names: Vec<String> = names.into_iter().map(|name| name.to_string()).collect();
     match names.len().checked_sub(NAMED) {
         Some(more @ 1..) => format!("{} and {more} more", names[..NAMED].join(", ")),
         _ => names.join(", "),
@@ -61,9 +62,7 @@ impl MeshNode {
         let elsewhere = host.unprobed.iter().filter_map(|unprobed| match unprobed {
             Unprobed::OtherAddress { bridge, addresses } => {
                 let wanted = self.subnet.first_host();
-                let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
-                let addresses: Vec<&str> = addresses.iter().map(String::as_str).collect();
-                let has = if addresses.is_empty() { "no address".to_owned() } else { some(&addresses) };
+                let has = if addresses.is_empty() { "no address".to_owned() } else { some(addresses) };
                 let cure = match Runtime::of_bridge(bridge) { Runtime::Docker => {
                     let host = &self.name;
                     format!("let docker take its options from subnet.env, and run on {host}: systemctl restart docker")
