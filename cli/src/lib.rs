@@ -167,12 +167,9 @@ fn dispatch(mut command: Command) -> anyhow::Result<ExitCode> {
         connect::ask_missing_password(store, connect::PASSWORD)?;
     }
     let mut out = io::stdout();
-    let mut err = io::stderr();
     let exit = match command {
-        Command::Health(args) => with_runtime(args.store.debug, health::run(&args, &mut out, &mut err))??,
-        Command::PingMesh(args) => {
-            with_runtime(args.store.debug, ping_mesh::run(&args, &mut out, &mut err))??
-        }
+        Command::Health(args) => with_runtime(args.store.debug, health::run(&args, &mut out))??,
+        Command::PingMesh(args) => with_runtime(args.store.debug, ping_mesh::run(&args, &mut out))??,
         Command::Containers(args) => with_runtime(args.store.debug, containers::run(&args, &mut out))??,
         Command::Reach(args) => with_runtime(args.store.debug, reach::run(&args, &mut out))??,
         Command::Drain(args) => with_runtime(args.store.debug, containers::drain::run(&args, &mut out))??,
@@ -202,7 +199,7 @@ fn dispatch(mut command: Command) -> anyhow::Result<ExitCode> {
                 with_runtime(args.store.debug, network_config::run(&args, &mut out))??
             }
             OverlayCommand::Datapath(args) => {
-                with_runtime(false, datapath::run(&args, output.into(), &mut out, &mut err))??
+                with_runtime(false, datapath::run(&args, output.into(), &mut out))??
             }
         },
         Command::Store(args) => match store::run(args)? {},

@@ -11,6 +11,8 @@ use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 use store_client::{Printable, printable};
 
+use super::exit::Exit;
+
 /// The most characters to print of a text from the store, where any client could have written megabytes.
 pub(crate) const MAX_TEXT: usize = 1000;
 /// How many characters are printed of an error, which may list every endpoint.
@@ -89,6 +91,12 @@ pub(crate) fn key_output(out: impl Write + Send + 'static) -> Box<dyn Write + Se
 /// Prints an error, a warning or a note to standard error. It is sanitized, because it may quote untrusted text.
 pub(crate) fn say(text: impl Display) {
     let _ = writeln!(Printable::text(io::stderr()), "{}", short_error(&text.to_string()));
+}
+
+/// Prints what is wrong with the command line or the settings, and returns the exit code for that.
+pub(crate) fn wrong_usage(why: impl Display) -> Exit {
+    say(format_args!("Error:  {why}"));
+    Exit::Usage
 }
 
 /// Reads JSON from the store. Its texts are cut to [`MAX_TEXT`], except for the field `whole`.

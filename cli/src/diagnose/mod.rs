@@ -6,6 +6,7 @@ pub(crate) mod datapath;
 pub(crate) mod health;
 pub(crate) mod host_names;
 pub(crate) mod kube;
+pub(crate) mod network;
 mod picture;
 pub(crate) mod ping_mesh;
 mod problem;

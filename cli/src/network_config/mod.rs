@@ -17,7 +17,7 @@ use crate::{
         output::{OutputFormat, print_json},
     },
     connect::StoreArgs,
-    diagnose::containers::Network,
+    diagnose::network::Network,
 };
 
 /// Shows the network config, or changes single keys of it

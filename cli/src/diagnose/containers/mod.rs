@@ -16,25 +16,19 @@ mod tests;
 
 use std::{io::Write, time::Duration};
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result};
 use clap::Args;
-use overlay::api::{
-    config::EtcdApi,
-    containers::Name,
-    names,
-    registry::{self, Keys, Registry},
-    wire::lease::Lease,
-};
+use overlay::api::{containers::Name, names, wire::lease::Lease};
 use store_client::{Printable, v3::Client};
 
 use self::{findings::Findings, inventory::Inventory};
-use super::problem::Code;
+use super::{network::Network, problem::Code};
 use crate::{
     common::{
         exit::Exit,
-        output::{OutputFormat, print_json, say},
+        output::{OutputFormat, print_json},
     },
-    connect::{self, ConnectError, StoreArgs},
+    connect::StoreArgs,
     hosts,
 };
 
@@ -61,45 +55,7 @@ pub(crate) struct ContainersArgs {
     pub(crate) store: StoreArgs,
 }
 
-/// A network in the store.
-pub(crate) struct Network {
-    store: Client,
-    pub(crate) registry: Registry,
-    keys: Keys,
-    prefix: String,
-    limit: Duration,
-}
-
 impl Network {
-    /// `None` after wrong usage, which it has reported.
-    pub(crate) async fn open(args: &StoreArgs, prefix: &str) -> Result<Option<Self>> {
-        if args.output == OutputFormat::Extended {
-            say("Error:  --output extended is for key commands; this one has simple and json");
-            return Ok(None);
-        }
-        let (limit, prefix) = (connect::total_timeout(args), prefix.trim_end_matches('/'));
-        let store = match in_time(limit, connect::synced_store(args)).await? {
-            Err(error @ ConnectError::Settings(_)) => {
-                say(format_args!("Error:  {error}"));
-                return Ok(None);
-            }
-            store => store?,
-        };
-        let found = in_time(limit, registry::find(&store, prefix, EtcdApi::Auto)).await?;
-        let found = found.with_context(|| format!("cannot read the leases under {prefix}/subnets"))?;
-        Ok(Some(Self {
-            store,
-            registry: Registry::new(found.keys.clone(), &found.prefix),
-            keys: found.keys,
-            prefix: found.prefix,
-            limit,
-        }))
-    }
-
-    pub(crate) fn in_time<T>(&self, work: impl Future<Output = T>) -> impl Future<Output = Result<T>> {
-        in_time(self.limit, Box::pin(work))
-    }
-
     async fn read(&self) -> Result<Inventory> {
         let Self { store, registry, prefix, .. } = self;
         let leases = self.in_time(registry.list()).await?;
@@ -108,11 +64,6 @@ impl Network {
         let published = published.with_context(|| format!("cannot read the v3 keys under {prefix}/names"))?;
         Ok(Inventory::new(&leases, published, &hosts::of_cluster(store, prefix).await))
     }
-}
-
-async fn in_time<T>(limit: Duration, work: impl Future<Output = T>) -> Result<T> {
-    let slow = |_| anyhow!("no answer from the store within {limit:?}; raise --total-timeout to wait longer");
-    tokio::time::timeout(limit, work).await.map_err(slow)
 }
 
 pub(crate) async fn run(args: &ContainersArgs, out: &mut (dyn Write + Send)) -> Result<Exit> {

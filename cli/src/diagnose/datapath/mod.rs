@@ -8,13 +8,14 @@ mod pcap;
 mod show;
 mod watch;
 
-use std::io::{self, Write};
+use std::io::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use anyhow::Result;
 use clap::{Args, ValueEnum};
 use overlay::api::status_socket::Client;
-use overlay::datapath::recording::Limits;
+use overlay::datapath::recording::{LimitError, Limits};
 use overlay::datapath::status::DEFAULT_SOCKET;
 use store_client::Printable;
 
@@ -96,8 +97,8 @@ struct LimitArgs {
     snaplen: Option<u64>,
 }
 
-fn limit(name: &'static str) -> impl Fn(&str) -> Result<u64, String> + Clone {
-    move |text| Limits::value(name, text).map_err(|error| error.to_string())
+fn limit(name: &'static str) -> impl Fn(&str) -> Result<u64, LimitError> + Clone {
+    move |text| Limits::value(name, text)
 }
 
 impl LimitArgs {
@@ -113,35 +114,23 @@ impl LimitArgs {
 }
 
 /// Runs `cli overlay datapath`.
-///
-/// # Errors
-/// Those of `out` and `err`. Any other error is printed and gives the exit code.
-pub(crate) async fn run(
-    datapath: &DatapathArgs,
-    format: ReportFormat,
-    out: &mut (dyn Write + Send),
-    err: &mut (dyn Write + Send),
-) -> io::Result<Exit> {
+pub(crate) async fn run(datapath: &DatapathArgs, format: ReportFormat, out: &mut dyn Write) -> Result<Exit> {
     let client = Client::new(&datapath.socket);
-    let err = &mut Printable::text(err);
     if let Some(file) = &datapath.pcap {
         let options = pcap::CaptureOptions { file, limits: datapath.limits.limits(), force: datapath.force };
-        return pcap::save(&client, &options, format, out, err).await;
+        return pcap::save(&client, &options, format, out).await;
     }
     let out = &mut Printable::lines(out);
     if let Some(time) = datapath.pause {
-        return pause::ask(&client, time, format, out, err).await;
+        return pause::ask(&client, time, format, out).await;
     }
     if let Some(seconds) = datapath.watch {
         return tokio::select! {
-            ended = watch::follow(&client, Duration::from_secs(seconds), format, out, err) => ended,
+            ended = watch::follow(&client, Duration::from_secs(seconds), format, out) => ended,
             _ = tokio::signal::ctrl_c() => Ok(Exit::Success),
         };
     }
-    let report = match client.report().await {
-        Ok(report) => report,
-        Err(error) => return failed(err, &error),
-    };
+    let report = client.report().await?;
     match format {
         ReportFormat::Json => print_json(out, &report)?,
         ReportFormat::Text => show::text(out, &report)?,
@@ -149,10 +138,4 @@ pub(crate) async fn run(
     // overlayd restarts a data path that has stopped, or ends; a script learns of it from the exit code.
     let works = report.engine.as_ref().is_none_or(|engine| engine.running);
     Ok(if works { Exit::Success } else { Exit::Failure })
-}
-
-/// Prints an error; returns the exit code for it.
-fn failed(err: &mut dyn Write, error: &dyn std::fmt::Display) -> io::Result<Exit> {
-    writeln!(err, "Error:  {error}")?;
-    Ok(Exit::Failure)
 }

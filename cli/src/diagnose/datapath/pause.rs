@@ -1,37 +1,32 @@
 //! `cli overlay datapath --pause`: has all packets take the ordinary way through the host for a while.
 
-use std::io::{self, Write};
+use std::io::Write;
 use std::time::Duration;
 
+use anyhow::{Context as _, Result};
 use overlay::api::status_socket::{Client, LONGEST_PAUSE};
 use serde_json::json;
 
+use super::ReportFormat;
 use super::number::span;
-use super::{ReportFormat, failed};
 use crate::common::exit::Exit;
 use crate::common::output::print_json;
 
 /// Reads the option's value: seconds as in the command's other options, or a time with units.
-pub(super) fn time(text: &str) -> Result<Duration, String> {
+pub(super) fn time(text: &str) -> Result<Duration> {
     let time = text.parse().map(Duration::from_secs).or_else(|_| pki::duration::parse(text));
     let time = time.ok().filter(|time| *time <= LONGEST_PAUSE);
-    time.ok_or_else(|| format!("must be a time such as 30s or 5m, at most {} s", LONGEST_PAUSE.as_secs()))
+    time.with_context(|| format!("must be a time such as 30s or 5m, at most {} s", LONGEST_PAUSE.as_secs()))
 }
 
 /// Asks for the pause, and says what overlayd has granted.
-///
-/// # Errors
-/// Those of `out` and `err`.
 pub(super) async fn ask(
     client: &Client,
     time: Duration,
     format: ReportFormat,
-    out: &mut (dyn Write + Send),
-    err: &mut (dyn Write + Send),
-) -> io::Result<Exit> {
-    if let Err(error) = client.pause_shortcut(time).await {
-        return failed(err, &error);
-    }
+    out: &mut dyn Write,
+) -> Result<Exit> {
+    client.pause_shortcut(time).await?;
     match format {
         ReportFormat::Json => print_json(out, &json!({"paused_ms": time.as_millis()}))?,
         ReportFormat::Text if time.as_millis() == 0 => writeln!(out, "the shortcut is not paused any more")?,

@@ -7,20 +7,23 @@ use std::io::{self, ErrorKind, IsTerminal as _, Write};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
+use anyhow::{Result, anyhow};
 use overlay::api::status_socket::{CaptureStream, Client};
 use overlay::datapath::pcapng::Scanner;
 use overlay::datapath::recording::Limits;
 use serde::Serialize;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
+use super::ReportFormat;
 use super::number::{bytes, count};
-use super::{ReportFormat, failed};
 use crate::common::exit::Exit;
-use crate::common::output::print_json;
+use crate::common::output::{print_json, say, wrong_usage};
 use crate::common::replace::create_private;
 
 /// The mode of a new file: readable by its owner alone, because it holds the traffic of every container.
 const MODE: u32 = 0o600;
+
+const EXISTS: &str = "the file exists: choose another name, or replace it with --force";
 
 /// Which capture to save, and where.
 pub(super) struct CaptureOptions<'a> {
@@ -63,32 +66,28 @@ struct Saved {
 }
 
 /// Saves a capture and prints how much was saved: to stderr, or with `-o json` and a file to stdout.
-///
-/// # Errors
-/// Those of `out` and `err`.
 pub(super) async fn save(
     client: &Client,
     options: &CaptureOptions<'_>,
     format: ReportFormat,
-    out: &mut (dyn Write + Send),
-    err: &mut (dyn Write + Send),
-) -> io::Result<Exit> {
+    out: &mut dyn Write,
+) -> Result<Exit> {
     if options.is_stdout() && io::stdout().is_terminal() {
-        writeln!(
-            err,
-            "Error:  --pcap -: standard output is a terminal; add `| tcpdump -n -r -`, or name a file"
-        )?;
-        return Ok(Exit::Usage);
+        return Ok(wrong_usage(
+            "--pcap -: standard output is a terminal; add `| tcpdump -n -r -`, or name a file",
+        ));
     }
+    let file = options.file.display().to_string();
+    let of_file = |error: io::Error| match error.kind() {
+        ErrorKind::AlreadyExists => anyhow!("--pcap {file}: {EXISTS}"),
+        _ => anyhow!("--pcap {file}: {error}"),
+    };
     if !options.force && !options.is_stdout() && options.file.symlink_metadata().is_ok() {
-        return failed(err, &already_exists(options.file));
+        return Err(of_file(ErrorKind::AlreadyExists.into()));
     }
     let mut interrupted = signal(SignalKind::interrupt())?;
     // The file is made only after overlayd has accepted the capture.
-    let mut stream = match client.capture(options.limits).await {
-        Ok(stream) => stream,
-        Err(error) => return failed(err, &error),
-    };
+    let mut stream = client.capture(options.limits).await?;
     let (scanner, bytes, end) = if options.is_stdout() {
         match copy(&mut stream, &mut interrupted, out).await {
             // The reader has closed the pipe: it needs no more.
@@ -96,35 +95,22 @@ pub(super) async fn save(
             (scanner, bytes, end) => (scanner, bytes, end?),
         }
     } else {
-        let mut file = match create(options) {
-            Ok(file) => file,
-            Err(error) if error.kind() == ErrorKind::AlreadyExists => {
-                return failed(err, &already_exists(options.file));
-            }
-            Err(error) => return failed(err, &format_args!("--pcap {}: {error}", options.file.display())),
-        };
+        let mut file = create(options).map_err(of_file)?;
         let (scanner, bytes, end) = copy(&mut stream, &mut interrupted, &mut file).await;
-        let failure =
-            |error: io::Error| CaptureEnd::Failed(format!("--pcap {}: {error}", options.file.display()));
-        (scanner, bytes, end.unwrap_or_else(failure))
+        (scanner, bytes, end.unwrap_or_else(|error| CaptureEnd::Failed(of_file(error).to_string())))
     };
     let Scanner { packets, missing, .. } = scanner;
     let complete = end == CaptureEnd::Limit;
-    let file = options.file.display().to_string();
-    let name = if options.is_stdout() { "standard output".to_owned() } else { file.clone() };
-    let summary = summary(&name, packets, bytes, missing, &end);
+    let name = if options.is_stdout() { "standard output" } else { &file };
+    let summary = summary(name, packets, bytes, missing, &end);
     let error = if let CaptureEnd::Failed(error) = end { Some(error) } else { None };
     let exit = if error.is_some() { Exit::Failure } else { Exit::Success };
     if format == ReportFormat::Json && !options.is_stdout() {
         print_json(out, &Saved { file, packets, bytes, missing, complete, error })?;
     } else {
-        writeln!(err, "{summary}")?;
+        say(summary);
     }
     Ok(exit)
-}
-
-fn already_exists(file: &Path) -> String {
-    format!("--pcap {}: the file exists: choose another name, or replace it with --force", file.display())
 }
 
 fn create(options: &CaptureOptions<'_>) -> io::Result<File> {
@@ -138,7 +124,7 @@ fn create(options: &CaptureOptions<'_>) -> io::Result<File> {
 async fn copy(
     stream: &mut CaptureStream,
     interrupted: &mut Signal,
-    out: &mut (dyn Write + Send),
+    out: &mut dyn Write,
 ) -> (Scanner, u64, io::Result<CaptureEnd>) {
     let (mut scanner, mut bytes, mut blocks) = (Scanner::default(), 0, Vec::new());
     let end = loop {

@@ -1,14 +1,15 @@
 //! `cli overlay datapath --watch`: prints a line with rates for each interval.
 
-use std::io::{self, Write};
+use std::io::Write;
 use std::time::Duration;
 
+use anyhow::{Result, ensure};
 use overlay::api::status_socket::Client;
 use overlay::datapath::status::{Engine, Report, Share, ShortcutReport};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
+use super::ReportFormat;
 use super::number::{bit_rate, per_second, percent, ratio, share};
-use super::{ReportFormat, failed};
 use crate::common::exit::Exit;
 use crate::common::output::print_json;
 
@@ -16,38 +17,29 @@ use crate::common::output::print_json;
 const LINES_PER_HEAD: u64 = 20;
 
 /// Prints until overlayd no longer answers.
-///
-/// # Errors
-/// Those of `out` and `err`.
 pub(super) async fn follow(
     client: &Client,
     every: Duration,
     format: ReportFormat,
-    out: &mut (dyn Write + Send),
-    err: &mut (dyn Write + Send),
-) -> io::Result<Exit> {
+    out: &mut dyn Write,
+) -> Result<Exit> {
     let mut ticks = interval(every);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut before: Option<(Report, Instant)> = None;
     let mut lines = 0;
     loop {
         ticks.tick().await;
-        let report = match client.report().await {
-            Ok(report) => report,
-            Err(error) => return failed(err, &error),
-        };
+        let report = client.report().await?;
         if format == ReportFormat::Json {
             print_json(out, &report)?;
             out.flush()?;
             continue;
         }
-        if report.engine.is_none() && report.shortcut.is_none() {
-            let instead = format!(
-                "the kernel carries the packets: watch them with `ip -s link show {}`",
-                report.device
-            );
-            return failed(err, &instead);
-        }
+        ensure!(
+            report.engine.is_some() || report.shortcut.is_some(),
+            "the kernel carries the packets: watch them with `ip -s link show {}`",
+            report.device
+        );
         let now = Instant::now();
         if let Some((before, then)) = &before {
             if lines % LINES_PER_HEAD == 0 {

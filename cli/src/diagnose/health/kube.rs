@@ -55,15 +55,11 @@ struct ClusterReport {
     problems: Problems,
 }
 
-pub(super) async fn run(
-    args: &HealthArgs,
-    out: &mut (dyn Write + Send),
-    err: &mut (dyn Write + Send),
-) -> io::Result<Exit> {
+pub(super) async fn run(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Exit> {
     let report = match gather(args).await {
         Ok(report) => report,
         Err(error) => {
-            writeln!(err, "Error:  {}", output::short_error(&error.to_string()))?;
+            output::say(format_args!("Error:  {error}"));
             return Ok(error.exit());
         }
     };

@@ -44,7 +44,10 @@ use self::{
     report::Extras,
 };
 use crate::{
-    common::{exit::Exit, output::OutputFormat},
+    common::{
+        exit::Exit,
+        output::{OutputFormat, wrong_usage},
+    },
     connect::{self, StoreArgs},
     data::rotation::Newest,
     diagnose::{
@@ -90,25 +93,17 @@ pub(crate) struct HealthArgs {
 ///
 /// # Errors
 /// Those of `out`; everything about the store is in the report and the exit code.
-pub(crate) async fn run(
-    args: &HealthArgs,
-    out: &mut (dyn Write + Send),
-    err: &mut (dyn Write + Send),
-) -> io::Result<Exit> {
-    let (out, err) = (&mut Printable::lines(out), &mut Printable::text(err));
+pub(crate) async fn run(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Exit> {
+    let out = &mut Printable::lines(out);
     if args.store.output == OutputFormat::Extended {
-        writeln!(err, "Error:  --output extended is for key commands; health has simple and json")?;
-        return Ok(Exit::Usage);
+        return Ok(wrong_usage("--output extended is for key commands; health has simple and json"));
     }
     if args.kube.is_given() {
-        return kube::run(args, out, err).await;
+        return kube::run(args, out).await;
     }
     let store = match connect::store(&args.store) {
         Ok(store) => store,
-        Err(error) => {
-            writeln!(err, "Error:  {error}")?;
-            return Ok(Exit::Usage);
-        }
+        Err(error) => return Ok(wrong_usage(error)),
     };
     let client = store.v2();
     let limit = connect::total_timeout(&args.store);
@@ -121,7 +116,7 @@ pub(crate) async fn run(
         Err(why) => {
             // The certificates may be why no member answers.
             let certificates = certificates_without_members(client, &args.store).await;
-            return report::print_no_members(&why, certificates, args.store.output, out, err);
+            return report::print_no_members(&why, certificates, args.store.output, out);
         }
     };
     let mut checks = join_all(members.into_iter().map(|member| member::check(client, member))).await;

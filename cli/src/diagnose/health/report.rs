@@ -10,7 +10,7 @@ use std::{
 };
 
 use serde::Serialize;
-use store_client::Alarm;
+use store_client::{Alarm, Printable};
 
 use super::{
     backups::Backups,
@@ -283,8 +283,7 @@ pub(super) fn print_no_members(
     why: &str,
     certificates: Option<Certificates>,
     format: OutputFormat,
-    out: &mut (dyn Write + Send),
-    err: &mut (dyn Write + Send),
+    out: &mut dyn Write,
 ) -> io::Result<Exit> {
     if format == OutputFormat::Json {
         let (error, mut problems) = (format!("failed to list members: {why}"), Problems::default());
@@ -307,7 +306,13 @@ pub(super) fn print_no_members(
         writeln!(out, "cluster may be unhealthy: failed to list members")?;
         let problems = certificates.filter(|certificates| !certificates.problems.is_empty());
         problems.iter().try_for_each(|problems| certificates::print_text(out, problems))?;
-        writeln!(err, "Error:  {}{}", output::short_error(why), connect::cure(why))?;
+        // Only the error is cut, so that the cure stays.
+        writeln!(
+            Printable::text(io::stderr()),
+            "Error:  {}{}",
+            output::short_error(why),
+            connect::cure(why)
+        )?;
     }
     Ok(Exit::Failure)
 }

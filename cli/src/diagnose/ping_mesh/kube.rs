@@ -5,10 +5,11 @@ use std::{
     net::IpAddr,
 };
 
+use anyhow::{Result, ensure};
 use overlay::{api::wire::mesh::ProbeRequest, types::Subnet};
 
 use super::{
-    MeshError, PingMeshArgs, Reports,
+    PingMeshArgs, Reports,
     ask::parse_report,
     examine,
     matrix::{Mesh, MeshNode, PathResult},
@@ -25,12 +26,14 @@ use crate::{
 const RESTART: &str = "where overlayd runs as a DaemonSet, this restarts it: kubectl rollout restart -n kube-flannel daemonset/kube-flannel-ds";
 
 /// Has the Nodes probe each other, and returns what they found.
-pub(super) async fn gather(args: &PingMeshArgs, request: &ProbeRequest) -> Result<Mesh, MeshError> {
+pub(super) async fn gather(args: &PingMeshArgs, request: &ProbeRequest) -> Result<Mesh> {
     let cluster = Cluster::read(&args.kube, connect::total_timeout(&args.store)).await?;
     let Members { leases, names, outside, overwrites, .. } = &cluster.members;
-    if leases.len() < 2 {
-        return Err(MeshError::FewNodes { inside: leases.len(), all: cluster.nodes.len() });
-    }
+    let (inside, all) = (leases.len(), cluster.nodes.len());
+    ensure!(
+        inside > 1,
+        "there is no mesh: {inside} of {all} Nodes are in the network; `cli health --kube` says why a Node is not"
+    );
     let ask = async |request: &ProbeRequest, hosts: &BTreeSet<Subnet>| {
         let fetched = ask(&cluster, Some(request), hosts).await?.into_iter();
         let read =

@@ -26,16 +26,13 @@ use std::{
     time::Duration,
 };
 
+use anyhow::{Context as _, Result};
 use clap::Args;
 use overlay::{
-    api::{
-        config::EtcdApi,
-        registry,
-        wire::mesh::{self, ProbeReport, ProbeRequest},
-    },
+    api::wire::mesh::{self, ProbeReport, ProbeRequest},
     types::Subnet,
 };
-use store_client::{ClientError, Printable};
+use store_client::Printable;
 
 use self::{
     ask::{StoreHosts, last_reports},
@@ -47,12 +44,13 @@ pub(crate) use self::{silence::end_in_words, words::NOT_ENCRYPTED};
 use crate::{
     common::{
         exit::Exit,
-        output::{OutputFormat, short_error},
+        output::{OutputFormat, say, with_causes, wrong_usage},
     },
-    connect::{self, ConnectError, StoreArgs},
+    connect::StoreArgs,
     diagnose::{
         host_names::{self, HostNames},
         kube::{KubeArgs, KubeError},
+        network::Network,
         picture::Picture,
     },
     hosts,
@@ -111,40 +109,32 @@ const SAMPLE_ABOVE: usize = 256;
 /// The nodes' reports by their subnets; an error if a report cannot be read.
 type Reports = BTreeMap<Subnet, Result<ProbeReport, String>>;
 
-/// Why there are no results.
-#[derive(Debug, thiserror::Error)]
-enum MeshError {
-    #[error("{0}")]
-    Arguments(String),
-    #[error(transparent)]
-    Connect(#[from] ConnectError),
-    #[error("{what}: {source}")]
-    Store { what: String, source: ClientError },
-    #[error("{what}: no answer within {limit:?}; see `cli health`, or raise --total-timeout")]
-    Slow { what: String, limit: Duration },
-    #[error(transparent)]
-    Kube(#[from] KubeError),
-    #[error(
-        "there is no mesh: {inside} of {all} Nodes are in the network; `cli health --kube` says why a Node is not"
-    )]
-    FewNodes { inside: usize, all: usize },
-}
-
 /// Runs `cli ping-mesh`.
 ///
 /// # Errors
-/// Those of `out` and `err`. Any other error is printed and gives the exit code.
-pub(crate) async fn run(
-    args: &PingMeshArgs,
-    out: &mut (dyn Write + Send),
-    err: &mut (dyn Write + Send),
-) -> io::Result<Exit> {
-    let (out, err) = (&mut Printable::lines(out), &mut Printable::text(err));
-    let Some(seconds) = args.watch else { return once(args, out, err).await };
+/// Those of `out`. Any other error is printed and gives the exit code.
+pub(crate) async fn run(args: &PingMeshArgs, out: &mut dyn Write) -> io::Result<Exit> {
+    let request = &ProbeRequest {
+        version: mesh::VERSION,
+        count: args.count,
+        interval_ms: args.interval_ms,
+        timeout_ms: args.timeout_ms,
+        only: None,
+        containers: true,
+        step: None,
+    };
+    if let Err(error) = request.check() {
+        return Ok(wrong_usage(format_args!("--count, --interval-ms, --timeout-ms: {error}")));
+    }
+    if args.store.output == OutputFormat::Extended {
+        return Ok(wrong_usage("--output extended is for key commands; ping-mesh has simple and json"));
+    }
+    let out = &mut Printable::lines(out);
+    let Some(seconds) = args.watch else { return once(args, request, out).await };
     let rounds = async {
         loop {
             let next = tokio::time::Instant::now() + Duration::from_secs(seconds);
-            if let Exit::Usage = once(args, out, err).await? {
+            if let Exit::Usage = once(args, request, out).await? {
                 return Ok(Exit::Usage);
             }
             tokio::time::sleep_until(next).await;
@@ -160,23 +150,13 @@ pub(crate) async fn run(
 }
 
 /// Probes and prints once.
-async fn once(
-    args: &PingMeshArgs,
-    out: &mut (dyn Write + Send),
-    err: &mut (dyn Write + Send),
-) -> io::Result<Exit> {
-    let (mesh, prefix) = match gather(args).await {
-        Ok(found) => found,
+async fn once(args: &PingMeshArgs, request: &ProbeRequest, out: &mut dyn Write) -> io::Result<Exit> {
+    let (mesh, prefix) = match Box::pin(gather(args, request)).await {
+        Ok(Some(found)) => found,
+        Ok(None) => return Ok(Exit::Usage),
         Err(error) => {
-            writeln!(err, "Error:  {}", short_error(&error.to_string()))?;
-            return Ok(match error {
-                MeshError::Arguments(_) | MeshError::Connect(ConnectError::Settings(_)) => Exit::Usage,
-                MeshError::Connect(ConnectError::Sync(_))
-                | MeshError::Store { .. }
-                | MeshError::FewNodes { .. }
-                | MeshError::Slow { .. } => Exit::Failure,
-                MeshError::Kube(error) => error.exit(),
-            });
+            say(format_args!("Error:  {}", with_causes(&error)));
+            return Ok(error.downcast_ref().map_or(Exit::Failure, KubeError::exit));
         }
     };
     match args.store.output {
@@ -188,50 +168,19 @@ async fn once(
 }
 
 /// Reads the leases, has the nodes probe each other, and returns what they found, and the prefix of the network's keys.
-async fn gather(args: &PingMeshArgs) -> Result<(Mesh, String), MeshError> {
-    let request = ProbeRequest {
-        version: mesh::VERSION,
-        count: args.count,
-        interval_ms: args.interval_ms,
-        timeout_ms: args.timeout_ms,
-        only: None,
-        containers: true,
-        step: None,
-    };
-    request
-        .check()
-        .map_err(|e| MeshError::Arguments(format!("--count, --interval-ms, --timeout-ms: {e}")))?;
-    if args.store.output == OutputFormat::Extended {
-        let text = "--output extended is for key commands; ping-mesh has simple and json";
-        return Err(MeshError::Arguments(text.to_owned()));
-    }
+/// `None` after wrong usage, which it has reported.
+async fn gather(args: &PingMeshArgs, request: &ProbeRequest) -> Result<Option<(Mesh, String)>> {
     if args.kube.is_given() {
-        return Ok((kube::gather(args, &request).await?, String::new()));
+        return Ok(Some((kube::gather(args, request).await?, String::new())));
     }
-    gather_from_store(args, &request).await
-}
-
-async fn gather_from_store(args: &PingMeshArgs, request: &ProbeRequest) -> Result<(Mesh, String), MeshError> {
-    let limit = connect::total_timeout(&args.store);
-    let slow = |what: String| MeshError::Slow { what, limit };
-    let store = match tokio::time::timeout(limit, connect::synced_store(&args.store)).await {
-        Ok(store) => store?,
-        Err(_) => return Err(slow("the list of members".to_owned())),
-    };
-    let what = format!("the leases under {}/subnets", args.prefix.trim_end_matches('/'));
-    let read = async {
-        let found = registry::find(&store, args.prefix.trim_end_matches('/'), EtcdApi::Auto).await?;
-        Ok((Box::pin(Picture::read(&found.keys, &found.prefix, false)).await?, found.keys, found.prefix))
-    };
-    let (picture, keys, prefix) = match tokio::time::timeout(limit, Box::pin(read)).await {
-        Ok(Ok(found)) => found,
-        Ok(Err(source)) => return Err(MeshError::Store { what, source }),
-        Err(_) => return Err(slow(what)),
-    };
-    let last = tokio::time::timeout(limit, last_reports(&keys, &prefix)).await.unwrap_or_default();
-    let listed = hosts::of_cluster(&store, &prefix).await;
+    let Some(network) = Network::open(&args.store, &args.prefix).await? else { return Ok(None) };
+    let Network { store, keys, prefix, limit, .. } = &network;
+    let picture = network.in_time(Picture::read(keys, prefix, false)).await?;
+    let picture = picture.with_context(|| format!("cannot read the leases under {prefix}/subnets"))?;
+    let last = network.in_time(last_reports(keys, prefix)).await.unwrap_or_default();
+    let listed = hosts::of_cluster(store, prefix).await;
     let running = last.iter().filter(|report| !report.is_last()).map(|report| report.subnet).collect();
-    let hosts = StoreHosts { keys: &keys, prefix: &prefix, running, limit };
+    let hosts = StoreHosts { keys, prefix, running, limit: *limit };
     let before: BTreeMap<_, _> =
         last.iter().map(|it| ((it.subnet, it.public_ip), it.hostname.as_str())).collect();
     let names = |reports: &Reports| {
@@ -246,11 +195,10 @@ async fn gather_from_store(args: &PingMeshArgs, request: &ProbeRequest) -> Resul
     let write = format!("cli overlay config{of_prefix}");
     let ask = async |request: &ProbeRequest, awaited: &BTreeSet<Subnet>| hosts.ask(request, awaited).await;
     let mesh = examine(args, request, (&picture, Some(write)), names, ask).await;
-    let what = format!("the probes' request and reports under {prefix}/mesh");
-    let mut mesh = mesh.map_err(|source| MeshError::Store { what, source })?;
+    let mut mesh = mesh.with_context(|| format!("the probes' request and reports under {prefix}/mesh"))?;
     mesh.add_last_reports(&last);
     mesh.add_absent(&listed);
-    Ok((mesh, prefix))
+    Ok(Some((mesh, prefix.clone())))
 }
 
 /// Has the hosts of either source probe each other. `write` is the command that changes the network config, if one does.

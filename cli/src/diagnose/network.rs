@@ -1,0 +1,56 @@
+//! Finds a network in the store, for the commands that need one.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow};
+use overlay::api::{
+    config::EtcdApi,
+    registry::{self, Keys, Registry},
+};
+use store_client::v3::Client;
+
+use crate::{
+    common::output::{OutputFormat, wrong_usage},
+    connect::{self, ConnectError, StoreArgs},
+};
+
+/// A network in the store.
+pub(crate) struct Network {
+    pub(super) store: Client,
+    pub(crate) registry: Registry,
+    pub(super) keys: Keys,
+    pub(super) prefix: String,
+    pub(super) limit: Duration,
+}
+
+impl Network {
+    /// `None` after wrong usage, which it has reported.
+    pub(crate) async fn open(args: &StoreArgs, prefix: &str) -> Result<Option<Self>> {
+        if args.output == OutputFormat::Extended {
+            wrong_usage("--output extended is for key commands; this one has simple and json");
+            return Ok(None);
+        }
+        let (limit, prefix) = (connect::total_timeout(args), prefix.trim_end_matches('/'));
+        let store = match in_time(limit, connect::synced_store(args)).await? {
+            Err(error @ ConnectError::Settings(_)) => {
+                wrong_usage(error);
+                return Ok(None);
+            }
+            // Its text has its cause and a cure. As a chain it would repeat the cause.
+            store => store.map_err(|error| anyhow!("{error}"))?,
+        };
+        let found = in_time(limit, registry::find(&store, prefix, EtcdApi::Auto)).await?;
+        let found = found.with_context(|| format!("cannot read the leases under {prefix}/subnets"))?;
+        let registry = Registry::new(found.keys.clone(), &found.prefix);
+        Ok(Some(Self { store, registry, keys: found.keys, prefix: found.prefix, limit }))
+    }
+
+    pub(crate) fn in_time<T>(&self, work: impl Future<Output = T>) -> impl Future<Output = Result<T>> {
+        in_time(self.limit, Box::pin(work))
+    }
+}
+
+async fn in_time<T>(limit: Duration, work: impl Future<Output = T>) -> Result<T> {
+    let slow = |_| anyhow!("no answer from the store within {limit:?}; raise --total-timeout to wait longer");
+    tokio::time::timeout(limit, work).await.map_err(slow)
+}
