@@ -8,9 +8,10 @@ use serde::Serialize;
 use super::{
     HealthArgs,
     ask::{self, Answers},
-    clocks::{self, Clocks},
-    nodes::{self, Hosts, Nodes},
+    clocks,
+    nodes::Hosts,
     overlay::judge,
+    report::Extras,
     separation::Asked,
 };
 use crate::{
@@ -31,18 +32,14 @@ struct Report {
     /// Whether every Node has reported, and nothing is wrong.
     healthy: bool,
     kubernetes: ClusterReport,
-    nodes: Nodes,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    clocks: Option<Clocks>,
+    #[serde(flatten)]
+    extras: Extras,
     findings: Vec<serde_json::Value>,
 }
 
 impl Report {
     fn problems(&self) -> impl Iterator<Item = &Problems> {
-        [&self.kubernetes.problems]
-            .into_iter()
-            .chain(self.nodes.all_problems())
-            .chain(self.clocks.as_ref().map(|it| &it.problems))
+        [&self.kubernetes.problems].into_iter().chain(self.extras.problems())
     }
 }
 
@@ -67,12 +64,9 @@ pub(super) async fn run(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Ex
         output::print_json(out, &report)?;
     } else {
         let ClusterReport { server, network, nodes, problems } = &report.kubernetes;
-        problems.print_section(
-            out,
-            &format!("overlay {network} of Kubernetes at {server}: {}", count(*nodes, "Node")),
-        )?;
-        nodes::print_text(out, &report.nodes)?;
-        report.clocks.iter().try_for_each(|clocks| clocks::print_text(out, clocks))?;
+        let heading = format!("overlay {network} of Kubernetes at {server}: {}", count(*nodes, "Node"));
+        problems.print_section(out, &heading)?;
+        report.extras.print(out)?;
     }
     Ok(args.exit(report.healthy, report.problems()))
 }
@@ -91,11 +85,10 @@ async fn gather(args: &HealthArgs) -> Result<Report, KubeError> {
     let mut answers = Answers::default();
     for (subnet, fetched) in fetched? {
         match fetched.and_then(|(json, read)| Ok((report_of(subnet, &json)?, read))) {
-            Ok((report, read)) => drop(
-                answers
-                    .fresh
-                    .insert(subnet, (NodeReport { hostname: names[&subnet].clone(), ..report }, read)),
-            ),
+            Ok((mut report, read)) => {
+                report.hostname.clone_from(&names[&subnet]);
+                answers.fresh.insert(subnet, (report, read));
+            }
             Err(why) => drop(answers.unseen.insert(subnet, why)),
         }
     }
@@ -116,13 +109,10 @@ async fn gather(args: &HealthArgs) -> Result<Report, KubeError> {
         ),
     }
     let healthy = problems.is_empty() && nodes.problems.is_empty();
-    let kubernetes = ClusterReport {
-        server,
-        network: overlay.network.unwrap_or(Subnet::ANY),
-        nodes: cluster.nodes.len(),
-        problems,
-    };
-    let report = Report { healthy, kubernetes, nodes, clocks, findings: Vec::new() };
+    let network = overlay.network.unwrap_or(Subnet::ANY);
+    let kubernetes = ClusterReport { server, network, nodes: cluster.nodes.len(), problems };
+    let extras = Extras { nodes: Some(nodes), clocks, ..Extras::default() };
+    let report = Report { healthy, kubernetes, extras, findings: Vec::new() };
     Ok(Report { findings: findings(report.problems()), ..report })
 }
 

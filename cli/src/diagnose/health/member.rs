@@ -3,7 +3,7 @@
 use store_client::{Alarm, Client, ClientError, Member};
 use time::OffsetDateTime;
 
-use super::clocks;
+use super::{certificates::CertificateUse, clocks};
 use crate::{common::output, connect};
 
 /// Why a URL was left alone.
@@ -22,18 +22,19 @@ pub(super) fn is_not_asked(why: &str) -> bool {
 }
 
 /// Whether a member is healthy.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) enum MemberHealth {
     /// The member reported that it is healthy, at this URL.
     Healthy(String),
     /// The member reported that it is not healthy, at this URL.
     Unhealthy(String),
     /// No URL answered, or the member advertises none because it has not started yet.
+    #[default]
     Unreachable,
 }
 
 /// What one member answered.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct MemberCheck {
     pub(super) member: Member,
     pub(super) status: MemberHealth,
@@ -58,31 +59,33 @@ pub(super) struct MemberCheck {
 impl MemberCheck {
     /// The member before it has answered.
     pub(super) fn new(member: Member) -> Self {
-        Self {
-            member,
-            status: MemberHealth::Unreachable,
-            alarms: vec![],
-            reason: String::new(),
-            failures: vec![],
-            healthy_instead: None,
-            certificates: vec![],
-            peer_certificate: None,
-            ahead_s: None,
-            save_time_ms: None,
-        }
+        Self { member, ..Self::default() }
     }
 
     /// Whether none of its URLs can be used from here, so that nothing is known about its health.
     pub(super) fn was_not_asked(&self) -> bool {
+        self.has_only_failed_by(is_not_asked)
+    }
+
+    /// Whether it is unreachable, and each of its URLs for such a reason.
+    pub(super) fn has_only_failed_by(&self, is_such: impl Fn(&str) -> bool) -> bool {
         self.status == MemberHealth::Unreachable
             && !self.failures.is_empty()
-            && self.failures.iter().all(|(_, why)| is_not_asked(why))
+            && self.failures.iter().all(|(_, why)| is_such(why))
     }
 
     /// The member as it is named in the report.
     pub(super) fn name(&self) -> String {
         let Member { id, name, .. } = &self.member;
         format!("member {}", output::name(if name.is_empty() { id } else { name }))
+    }
+
+    /// Its certificates for clients, and that for its peers if it is another one.
+    pub(super) fn certificates(&self) -> impl Iterator<Item = CertificateUse> {
+        let used = |port, der: &Vec<u8>| CertificateUse { by: self.name() + port, der: der.clone() };
+        let other = self.peer_certificate.as_ref().filter(|der| !self.certificates.contains(der));
+        let other = other.map(|der| used(" (peer port)", der));
+        self.certificates.iter().map(move |der| used("", der)).chain(other)
     }
 
     /// A member keeps its name when its host is renamed, and the other lines speak of the host.
@@ -162,7 +165,7 @@ pub(super) async fn check(client: &Client, member: Member) -> MemberCheck {
 }
 
 /// The error without the URL, which is printed beside it.
-fn reason(error: ClientError) -> String {
+pub(super) fn reason(error: ClientError) -> String {
     match error {
         ClientError::Unavailable { attempts } => {
             attempts.into_iter().map(|(_, why)| why).collect::<Vec<_>>().join("; ")
@@ -171,12 +174,6 @@ fn reason(error: ClientError) -> String {
             "the CA that signed the server's certificate is not known: name its file with --ca-file"
                 .to_owned()
         }
-        other @ (ClientError::Api { .. }
-        | ClientError::Rpc { .. }
-        | ClientError::WentBack { .. }
-        | ClientError::Unanswered { .. }
-        | ClientError::Http { .. }
-        | ClientError::Decode { .. }
-        | ClientError::Config { .. }) => other.to_string(),
+        other => other.to_string(),
     }
 }

@@ -130,15 +130,7 @@ pub(crate) async fn run(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Ex
         (Keys::V2(client.clone()), args.prefix.clone(), None)
     };
     let (mut uses, ca_file) = own_certificates(&args.store);
-    for check in &checks {
-        uses.extend(
-            check.certificates.iter().map(|der| CertificateUse { by: check.name(), der: der.clone() }),
-        );
-        let other = check.peer_certificate.as_ref().filter(|der| !check.certificates.contains(der));
-        uses.extend(
-            other.map(|der| CertificateUse { by: format!("{} (peer port)", check.name()), der: der.clone() }),
-        );
-    }
+    uses.extend(checks.iter().flat_map(MemberCheck::certificates));
     let disk =
         |check: &MemberCheck| Some(DiskLatency { of: check.name(), save_time_ms: check.save_time_ms? });
     let clock = |check: &MemberCheck| Some(ClockOffset { of: check.name(), ahead_s: check.ahead_s? });
@@ -178,13 +170,11 @@ pub(crate) async fn run(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Ex
                 check.take_name_of_host(&listed);
             }
             report::print_text(out, &checks, !args.as_etcdctl)?;
-            print_extras(out, &extras)?;
+            extras.print(out)?;
         }
     }
-    Ok(args.exit(
-        report::is_healthy(&checks),
-        [&report::member_problems(&checks)].into_iter().chain(extras.problems()),
-    ))
+    let of_members = report::member_problems(&checks);
+    Ok(args.exit(report::is_healthy(&checks), extras.problems().chain([&of_members])))
 }
 
 /// Reads and judges the notes of the daily backups. Only a cluster of `cli cluster` has `listed` hosts, and must have backups.
@@ -215,11 +205,9 @@ async fn read_overlay(
         Ok(Ok((mut picture, found))) => {
             if is_expected && picture.is_empty() {
                 let key = format!("{prefix}/config");
-                picture.problems.add(
-                    Code::ConfigInvalid,
-                    [&key],
-                    format!("there is no network config: write it to the key {key}, or correct --prefix"),
-                );
+                let line =
+                    format!("there is no network config: write it to the key {key}, or correct --prefix");
+                picture.problems.add(Code::ConfigInvalid, [key], line);
             }
             return (found.keys, found.prefix, (!picture.is_empty()).then(|| overlay::judge(&picture)));
         }
@@ -231,23 +219,9 @@ async fn read_overlay(
 
 impl HealthArgs {
     fn exit<'a>(&self, is_healthy: bool, mut problems: impl Iterator<Item = &'a Problems>) -> Exit {
-        if is_healthy && !(self.strict && problems.any(Problems::is_serious)) {
-            Exit::Success
-        } else {
-            Exit::Failure
-        }
+        let fails = !is_healthy || self.strict && problems.any(Problems::is_serious);
+        if fails { Exit::Failure } else { Exit::Success }
     }
-}
-
-fn print_extras(out: &mut dyn Write, extras: &Extras) -> io::Result<()> {
-    let Extras { overlay, nodes, containers, certificates, clocks, disks, backups } = extras;
-    overlay.iter().try_for_each(|overlay| overlay::print_text(out, overlay))?;
-    nodes.iter().try_for_each(|nodes| nodes::print_text(out, nodes))?;
-    containers.iter().try_for_each(|containers| containers.print(out))?;
-    certificates.iter().try_for_each(|certificates| certificates::print_text(out, certificates))?;
-    clocks.iter().try_for_each(|clocks| clocks::print_text(out, clocks))?;
-    backups.iter().try_for_each(|backups| backups.print_text(out))?;
-    disks.iter().try_for_each(|disks| disks::print_text(out, disks))
 }
 
 /// Whether this is a host of a cluster that `cli cluster` has made.

@@ -51,13 +51,7 @@ pub(super) struct OverlayReport {
 
 /// The report if there may be a network, but its keys cannot be read. Without `error` there was no answer.
 pub(super) fn unread(prefix: &str, error: Option<ClientError>, limit: Duration) -> OverlayReport {
-    let why = match error {
-        Some(ClientError::Unavailable { attempts }) => {
-            attempts.into_iter().map(|(_, why)| why).collect::<Vec<_>>().join("; ")
-        }
-        Some(error) => error.to_string(),
-        None => format!("no answer within {limit:?}"),
-    };
+    let why = error.map_or_else(|| format!("no answer within {limit:?}"), super::member::reason);
     let mut report = OverlayReport::default();
     report.problems.add(Code::Unread, [prefix], format!("cannot read {prefix}: {}", short(&why)));
     report

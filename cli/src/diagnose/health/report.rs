@@ -10,16 +10,16 @@ use std::{
 };
 
 use serde::Serialize;
-use store_client::{Alarm, Printable};
+use store_client::{Alarm, Member, Printable};
 
 use super::{
     backups::Backups,
     certificates::{self, Certificates},
-    clocks::Clocks,
-    disks::Disks,
+    clocks::{self, Clocks},
+    disks::{self, Disks},
     member::{MemberCheck, MemberHealth, is_not_asked},
-    nodes::Nodes,
-    overlay::OverlayReport,
+    nodes::{self, Nodes},
+    overlay::{self, OverlayReport},
 };
 use crate::{
     common::{
@@ -63,11 +63,19 @@ impl Extras {
             disks.as_ref().map(|it| &it.problems),
             backups.as_ref().map(|it| &it.problems),
         ];
-        overlay
-            .iter()
-            .map(|it| &it.problems)
-            .chain(nodes.iter().flat_map(Nodes::all_problems))
-            .chain(others.into_iter().flatten())
+        let nodes = nodes.iter().flat_map(Nodes::all_problems);
+        overlay.iter().map(|it| &it.problems).chain(nodes).chain(others.into_iter().flatten())
+    }
+
+    pub(super) fn print(&self, out: &mut dyn Write) -> io::Result<()> {
+        let Self { overlay, nodes, containers, certificates, clocks, disks, backups } = self;
+        overlay.iter().try_for_each(|overlay| overlay::print_text(out, overlay))?;
+        nodes.iter().try_for_each(|nodes| nodes::print_text(out, nodes))?;
+        containers.iter().try_for_each(|containers| containers.print(out))?;
+        certificates.iter().try_for_each(|certificates| certificates::print_text(out, certificates))?;
+        clocks.iter().try_for_each(|clocks| clocks::print_text(out, clocks))?;
+        backups.iter().try_for_each(|backups| backups.print_text(out))?;
+        disks.iter().try_for_each(|disks| disks::print_text(out, disks))
     }
 }
 
@@ -82,11 +90,9 @@ fn code(status: &MemberHealth) -> Option<Code> {
 /// What is wrong with the members. The text has etcdctl's lines for that.
 pub(super) fn member_problems(checks: &[MemberCheck]) -> Problems {
     let mut problems = Problems::default();
-    problems.add_each(
-        checks
-            .iter()
-            .filter_map(|check| Some((check.name(), code(&check.status)?, member_json(check).reason?))),
-    );
+    let problem =
+        |check: &MemberCheck| Some((check.name(), code(&check.status)?, member_json(check).reason?));
+    problems.add_each(checks.iter().filter_map(problem));
     for alarm in alarms(checks) {
         problems.add(Code::Alarm, ["the store"], format!("{alarm}: {}", advice(&alarm)));
     }
@@ -106,6 +112,23 @@ struct ReportJson<'a> {
     findings: Vec<serde_json::Value>,
     #[serde(flatten)]
     extras: &'a Extras,
+}
+
+impl<'a> ReportJson<'a> {
+    /// `problems` are those of the store itself.
+    fn new(checks: &'a [MemberCheck], problems: &Problems, extras: &'a Extras) -> Self {
+        let with_advice = |alarm: String| AlarmJson { advice: advice(&alarm), alarm };
+        Self {
+            healthy: is_healthy(checks),
+            members_total: checks.len(),
+            members_healthy: healthy_count(checks),
+            members: checks.iter().map(member_json).collect(),
+            alarms: alarms(checks).into_iter().map(with_advice).collect(),
+            error: None,
+            findings: findings([problems].into_iter().chain(extras.problems())),
+            extras,
+        }
+    }
 }
 
 #[derive(Serialize)]
@@ -242,11 +265,8 @@ pub(super) fn print_text(out: &mut dyn Write, checks: &[MemberCheck], with_names
     }
     let answering = checks.iter().filter(|check| !matches!(check.status, MemberHealth::Unreachable)).count();
     // One that we do not trust, or that does not trust us, is running.
-    let is_left_out = |check: &MemberCheck| {
-        matches!(check.status, MemberHealth::Unreachable)
-            && !check.failures.is_empty()
-            && check.failures.iter().all(|(_, why)| is_not_asked(why) || why.starts_with("TLS: "))
-    };
+    let is_left_out =
+        |check: &MemberCheck| check.has_only_failed_by(|why| is_not_asked(why) || why.starts_with("TLS: "));
     if total > 0 && !is_any_healthy(checks) && answering * 2 <= total && !checks.iter().any(is_left_out) {
         writeln!(
             out,
@@ -259,23 +279,7 @@ pub(super) fn print_text(out: &mut dyn Write, checks: &[MemberCheck], with_names
 
 /// Prints the report as one JSON object on one line.
 pub(super) fn print_json(out: &mut dyn Write, checks: &[MemberCheck], extras: &Extras) -> io::Result<()> {
-    let members = checks.iter().map(member_json).collect();
-    output::print_json(
-        out,
-        &ReportJson {
-            healthy: is_healthy(checks),
-            members_total: checks.len(),
-            members_healthy: healthy_count(checks),
-            members,
-            alarms: alarms(checks)
-                .into_iter()
-                .map(|alarm| AlarmJson { advice: advice(&alarm), alarm })
-                .collect(),
-            error: None,
-            findings: findings([&member_problems(checks)].into_iter().chain(extras.problems())),
-            extras,
-        },
-    )
+    output::print_json(out, &ReportJson::new(checks, &member_problems(checks), extras))
 }
 
 /// Prints that the members could not be listed, and which certificates are a problem.
@@ -291,16 +295,7 @@ pub(super) fn print_no_members(
         let extras = &Extras { certificates, ..Extras::default() };
         output::print_json(
             out,
-            &ReportJson {
-                healthy: false,
-                members_total: 0,
-                members_healthy: 0,
-                members: vec![],
-                alarms: vec![],
-                error: Some(error),
-                findings: findings([&problems].into_iter().chain(extras.problems())),
-                extras,
-            },
+            &ReportJson { error: Some(error), ..ReportJson::new(&[], &problems, extras) },
         )?;
     } else {
         writeln!(out, "cluster may be unhealthy: failed to list members")?;
@@ -331,22 +326,13 @@ fn member_json(check: &MemberCheck) -> MemberJson<'_> {
         }
         MemberHealth::Unreachable => ("unreachable", None, Some(failures())),
     };
-    let member = &check.member;
-    MemberJson {
-        id: &member.id,
-        name: &member.name,
-        client_urls: &member.client_urls,
-        status,
-        answered,
-        reason,
-    }
+    let Member { id, name, client_urls, .. } = &check.member;
+    MemberJson { id, name, client_urls, status, answered, reason }
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests")]
-    use store_client::Member;
-
     use super::super::member::{NOT_ASKED, SOCKET_NOT_ASKED};
     use super::*;
 
