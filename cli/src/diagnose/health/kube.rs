@@ -1,6 +1,7 @@
 //! `cli health --kubeconfig`: says what is wrong with the Nodes of a Kubernetes cluster, by the API server and by their reports.
 
 use std::io::{self, Write};
+use std::time::Duration;
 
 use overlay::{api::wire::mesh::node_report::NodeReport, types::Subnet};
 use serde::Serialize;
@@ -76,7 +77,7 @@ async fn gather(args: &HealthArgs) -> Result<Report, KubeError> {
     let (mut overlay, names) = (judge(&cluster.picture), &cluster.picture.names);
     let hosts = overlay.in_use.iter().map(|lease| lease.subnet).collect();
     let (fetched, pods, policies) = tokio::join!(
-        kube::ask::ask(&cluster, None, &hosts),
+        kube::ask::exchange(&cluster, None, Duration::ZERO, &hosts),
         pods::without_network(&cluster.api),
         cluster.api.list("/apis/networking.k8s.io/v1/networkpolicies", &[], |_| Some(()))
     );
@@ -141,8 +142,6 @@ fn report_of(subnet: Subnet, json: &str) -> Result<NodeReport, String> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use overlay::api::kube::ApiError;
 
     use super::*;

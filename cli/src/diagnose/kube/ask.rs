@@ -10,7 +10,7 @@ use overlay::{
     api::{
         kube::{ApiError, escape},
         mailbox::{ANNOTATION, Answer, NodeRequest, PORT},
-        wire::mesh::{self, ProbeRequest},
+        wire::mesh,
     },
     types::Subnet,
 };
@@ -30,18 +30,9 @@ const WORKING: Duration = Duration::from_secs(30);
 /// A report's JSON and when it was read, or why there is none.
 pub(crate) type Fetched = Result<(String, OffsetDateTime), String>;
 
-/// Asks the Nodes with these subnets for `probes`, or else for their node reports. Returns the outcomes by the Nodes' subnets.
-pub(crate) async fn ask(
-    cluster: &Cluster,
-    probes: Option<&ProbeRequest>,
-    hosts: &BTreeSet<Subnet>,
-) -> Result<BTreeMap<Subnet, Fetched>, KubeError> {
-    let duration = probes.map(ProbeRequest::duration).unwrap_or_default();
-    exchange(cluster, probes.and_then(|probes| serde_json::to_value(probes).ok()), duration, hosts).await
-}
-
-/// The same for any request, which takes the Nodes at most this `duration`.
-pub(super) async fn exchange(
+/// Asks the Nodes with these subnets for `probes`, which take them at most this `duration`, or else for their node reports. Returns the
+/// outcomes by the Nodes' subnets.
+pub(crate) async fn exchange(
     cluster: &Cluster,
     probes: Option<serde_json::Value>,
     duration: Duration,

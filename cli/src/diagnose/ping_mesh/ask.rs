@@ -11,7 +11,7 @@ use overlay::{
         wire::{
             lease::parse_subnet_key,
             mesh::{
-                self, ProbeReport, ProbeRequest,
+                self, ProbeReport,
                 node_report::{NodeReport, reports_dir},
             },
         },
@@ -21,7 +21,6 @@ use overlay::{
 use store_client::{ClientError, Node};
 use tokio::time::{Instant, timeout};
 
-use super::Reports;
 use crate::{
     common::output::{quoted, read_json},
     diagnose::collect::{Awaited, collect},
@@ -39,7 +38,7 @@ pub(super) async fn last_reports(keys: &Keys, prefix: &str) -> Vec<NodeReport> {
 }
 
 /// What the hosts have written, or why one that has begun has not.
-type Texts = BTreeMap<Subnet, Result<String, String>>;
+pub(crate) type Texts = BTreeMap<Subnet, Result<String, String>>;
 
 /// The hosts of a network in the store.
 pub(crate) struct StoreHosts<'a> {
@@ -51,19 +50,8 @@ pub(crate) struct StoreHosts<'a> {
 }
 
 impl StoreHosts<'_> {
-    /// Writes the request, and collects reports until these `hosts` have written theirs or the time is up.
-    pub(super) async fn ask(
-        &self,
-        request: &ProbeRequest,
-        hosts: &BTreeSet<Subnet>,
-    ) -> Result<Reports, ClientError> {
-        let texts = self
-            .exchange(serde_json::to_string(request).unwrap_or_default(), request.duration(), hosts)
-            .await?;
-        Ok(texts.into_iter().map(|(host, text)| (host, text.and_then(|text| parse_report(&text)))).collect())
-    }
-
-    /// The same for any request, which takes the hosts at most this `duration`.
+    /// Writes the request, which takes the `hosts` at most this `duration`, and collects reports until they have written theirs or the
+    /// time is up.
     pub(crate) async fn exchange(
         &self,
         request: String,
@@ -123,14 +111,12 @@ impl Awaited for Results {
 pub(super) fn parse_report(text: &str) -> Result<ProbeReport, String> {
     let report: ProbeReport = read_json(text, "")
         .map_err(|error| format!("its report cannot be read: {}", quoted(&error.to_string())))?;
-    if report.version == mesh::VERSION {
-        Ok(report)
-    } else {
-        Err(format!(
-            "its report has version {}, not {}: use the same release of cli and overlayd",
-            report.version,
+    match report.version {
+        mesh::VERSION => Ok(report),
+        other => Err(format!(
+            "its report has version {other}, not {}: use the same release of cli and overlayd",
             mesh::VERSION
-        ))
+        )),
     }
 }
 

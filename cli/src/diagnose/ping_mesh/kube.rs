@@ -9,15 +9,13 @@ use anyhow::{Result, ensure};
 use overlay::{api::wire::mesh::ProbeRequest, types::Subnet};
 
 use super::{
-    PingMeshArgs, Reports,
-    ask::parse_report,
-    examine,
+    PingMeshArgs, examine,
     matrix::{Mesh, MeshNode, PathResult},
 };
 use crate::{
     connect,
     diagnose::{
-        kube::{Cluster, KubeError, ask::ask, nodes::Members},
+        kube::{Cluster, KubeError, ask::exchange, nodes::Members},
         problem::Code,
     },
 };
@@ -35,10 +33,9 @@ pub(super) async fn gather(args: &PingMeshArgs, request: &ProbeRequest) -> Resul
         "there is no mesh: {inside} of {all} Nodes are in the network; `cli health --kube` says why a Node is not"
     );
     let ask = async |request: &ProbeRequest, hosts: &BTreeSet<Subnet>| {
-        let fetched = ask(&cluster, Some(request), hosts).await?.into_iter();
-        let read =
-            fetched.map(|(subnet, fetched)| (subnet, fetched.and_then(|(json, _)| parse_report(&json))));
-        Ok::<Reports, KubeError>(read.collect())
+        let fetched =
+            exchange(&cluster, serde_json::to_value(request).ok(), request.duration(), hosts).await?;
+        Ok::<_, KubeError>(fetched.into_iter().map(|(host, it)| (host, it.map(|(json, _)| json))).collect())
     };
     let mut mesh = examine(args, request, (&cluster.picture, None), |_| names.clone(), ask).await?;
     mesh.missing = outside.iter().map(|(name, why)| (name.clone(), format!("{name}: {why}"))).collect();

@@ -35,7 +35,7 @@ use overlay::{
 use store_client::Printable;
 
 use self::{
-    ask::{StoreHosts, last_reports},
+    ask::{StoreHosts, Texts, last_reports, parse_report},
     config::StoredConfig,
     matrix::Mesh,
     survey::Survey,
@@ -193,7 +193,9 @@ async fn gather(args: &PingMeshArgs, request: &ProbeRequest) -> Result<Option<(M
     let of_prefix =
         if prefix == "/coreos.com/network" { String::new() } else { format!(" --prefix {prefix}") };
     let write = format!("cli overlay config{of_prefix}");
-    let ask = async |request: &ProbeRequest, awaited: &BTreeSet<Subnet>| hosts.ask(request, awaited).await;
+    let ask = async |request: &ProbeRequest, awaited: &BTreeSet<Subnet>| {
+        hosts.exchange(serde_json::to_string(request).unwrap_or_default(), request.duration(), awaited).await
+    };
     let mesh = examine(args, request, (&picture, Some(write)), names, ask).await;
     let mut mesh = mesh.with_context(|| format!("the probes' request and reports under {prefix}/mesh"))?;
     mesh.add_last_reports(&last);
@@ -207,8 +209,12 @@ async fn examine<E>(
     request: &ProbeRequest,
     (picture, write): (&Picture, Option<String>),
     names: impl Fn(&Reports) -> HostNames,
-    ask: impl AsyncFnMut(&ProbeRequest, &BTreeSet<Subnet>) -> Result<Reports, E>,
+    fetch: impl AsyncFn(&ProbeRequest, &BTreeSet<Subnet>) -> Result<Texts, E>,
 ) -> Result<Mesh, E> {
+    let ask = async |request: &ProbeRequest, hosts: &BTreeSet<Subnet>| {
+        let texts = fetch(request, hosts).await?.into_iter();
+        Ok(texts.map(|(host, text)| (host, text.and_then(|text| parse_report(&text)))).collect())
+    };
     let is_sample = args.sample || picture.leases.len() > SAMPLE_ABOVE && !args.all;
     let seed = rand::random::<u32>().into();
     let mut mesh = Box::pin(Survey::new(&picture.leases, request, ask).run(is_sample, seed, names)).await?;
