@@ -13,7 +13,6 @@ use tracing::{debug, warn};
 use super::exchange::Exchange;
 use super::probe::examine::connections;
 use super::probe::forwarding::shut_devices;
-use super::probe::watch::in_words;
 use super::probe::{Identity, encryption};
 use crate::host::claim::is_of_another_network;
 use crate::host::kernel::bridge::Bridge;
@@ -145,7 +144,7 @@ impl Reporter {
         let of_named = self.faults_of_named_networks(bridge.as_ref()).await.unwrap_or_else(unread);
         found.extend(of_named.into_iter().map(|text| (Code::BridgeAddress, text)));
         let shut = shut_devices(&self.netlink, &self.me).await;
-        found.extend(shut.iter().chain(&connections()).map(|fault| (fault.code, in_words(fault))));
+        found.extend(shut.iter().chain(&connections()).map(|fault| (fault.code, fault.in_words())));
         let (codes, complaints) = found.into_iter().unzip();
         let warning = |it: problem::Problem| Warning {
             age_s: it.age().map(|age| age.as_secs()),

@@ -92,10 +92,7 @@ pub(crate) fn complaint(text: &str, host: &str, needs: &Needs) -> String {
 
 /// The same of a fault that a node has found.
 pub(super) fn fault(fault: &Fault, host: &str, needs: &Needs) -> String {
-    if fault.cure.is_empty() {
-        return complaint(&fault.what, host, needs);
-    }
-    complaint(&format!("{}; {}", fault.what, with_purpose(FIX, &fault.cure)), host, needs)
+    complaint(&fault.in_words(), host, needs)
 }
 
 /// The command at the end of a text, with the host and how long it counts, and what stands before that.

@@ -10,7 +10,7 @@ use overlay::{
     api::wire::{
         lease::Lease,
         mesh::{
-            HostState, Probe, ProbeReport, Rtt, Unprobed,
+            HostState, PathDetails, Probe, ProbeReport, Rtt, Unprobed,
             node_report::{ENDED, NodeReport},
         },
     },
@@ -90,6 +90,11 @@ impl PathResult {
         matches!(self, Self::Reached { sent, received, .. } if received >= sent)
     }
 
+    /// Whether the sender has reported that probes were lost or not sent.
+    pub(super) fn has_losses(&self) -> bool {
+        !self.is_sound() && *self != Self::NoReport
+    }
+
     /// The probes that were sent, and answered.
     pub(super) fn counts(&self) -> (u32, u32) {
         match *self {
@@ -105,6 +110,15 @@ impl PathResult {
         matches!(self, Self::Cut { .. } | Self::Unreachable { .. } | Self::NotProbed)
     }
 
+    /// The length of the longest packet that passes, if longer ones are lost and it was found.
+    pub(super) fn longest(&self) -> Option<u16> {
+        if let PathFault::Length { longest: longest @ 1.., .. } = self.fault()? {
+            Some(longest)
+        } else {
+            None
+        }
+    }
+
     /// What does not work, as far as that is known.
     pub(super) fn fault(&self) -> Option<PathFault> {
         match self {
@@ -116,7 +130,7 @@ impl PathResult {
 }
 
 /// The whole mesh.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Mesh {
     pub(super) nodes: Vec<MeshNode>,
     /// The places of the nodes, by their subnets.
@@ -169,12 +183,8 @@ impl Mesh {
             halves.iter().filter_map(|(subnet, half)| Some((half.subnet, names.get(subnet)?.clone())));
         let half = |(from, to): &(Subnet, Subnet)| Some((halves.get(from)?.subnet, halves.get(to)?.subnet));
         let sample: Option<Pairs> = sample.map(|pairs| pairs.iter().filter_map(half).collect());
-        let ipv6 = Self::of_one_family(
-            &halves.values().cloned().collect::<Vec<_>>(),
-            &reports,
-            &names.collect(),
-            sample.as_ref(),
-        );
+        let leases: Vec<Lease> = halves.values().cloned().collect();
+        let ipv6 = Self::of_one_family(&leases, &reports, &names.collect(), sample.as_ref());
         for node in &mut mesh.nodes {
             node.ipv6 = halves.get(&node.subnet).map(|half| ipv6.places[&half.subnet]);
         }
@@ -241,27 +251,21 @@ impl Mesh {
                 .flat_map(|from| (0..nodes.len()).filter(move |to| *to != from).map(move |to| (from, to)))
                 .collect(),
         };
-        let paths =
-            ends.iter().map(|&(from, to)| ((from, to), path(&nodes[from], &nodes[to], reports))).collect();
-        let paths_with = |has: fn(&MeshNode, &MeshNode, &Reports) -> bool| {
-            ends.iter().copied().filter(|(from, to)| has(&nodes[*from], &nodes[*to], reports)).collect()
-        };
-        let (encrypted, unseen_when_idle) = (paths_with(is_encrypted), paths_with(is_unseen_when_idle));
-        let (is_sample, (needs, cures, missing)) = (sample.is_some(), Default::default());
-        let mut mesh = Self {
-            nodes,
-            places,
-            paths,
-            is_sample,
-            ipv6: None,
-            encrypted,
-            unseen_when_idle,
-            needs,
-            cures,
-            missing,
-        };
-        mesh.unseen_when_idle
-            .retain(|ends| matches!(mesh.paths[ends], PathResult::Reached { .. } | PathResult::NoReport));
+        let mut mesh = Self { nodes, places, is_sample: sample.is_some(), ..Self::default() };
+        for ends in ends {
+            let (from, to) = (&mesh.nodes[ends.0], &mesh.nodes[ends.1]);
+            let (path, probe) = (path(from, to, reports), probe_of(reports, from, to));
+            if probe.is_some_and(|probe| is_encrypted(from, probe)) {
+                mesh.encrypted.insert(ends);
+            }
+            let way = probe.and_then(|probe| probe.way).unwrap_or_default();
+            if matches!(path, PathResult::Reached { .. } | PathResult::NoReport)
+                && is_unseen_when_idle(from, to, way)
+            {
+                mesh.unseen_when_idle.insert(ends);
+            }
+            mesh.paths.insert(ends, path);
+        }
         // Where every probe passes, only rules against single containers can be in the way, or what is at hosts whose containers
         // could not be probed.
         if mesh.pairs().all(|(_, _, path)| matches!(path, PathResult::Reached { .. })) {
@@ -280,7 +284,7 @@ impl Mesh {
 
     /// The pairs of hosts between which probes were lost or not sent, each once.
     pub(super) fn doubtful(&self) -> Pairs {
-        let pairs = self.pairs().filter(|(.., path)| !path.is_sound() && **path != PathResult::NoReport);
+        let pairs = self.pairs().filter(|(.., path)| path.has_losses());
         pairs.map(|(from, to, _)| (from.subnet.min(to.subnet), from.subnet.max(to.subnet))).collect()
     }
 
@@ -310,33 +314,30 @@ impl Mesh {
                 (node.no_report, node.has_ended) = (Some(format!("no report: {end}")), true);
             }
         }
-        // One that has started again may have another subnet or address.
-        let is_here = |report: &NodeReport| {
-            self.nodes.iter().any(|node| {
-                node.public_ip == report.public_ip || node.hostname.as_ref() == Some(&report.hostname)
-            })
-        };
         let has_failed = |report: &NodeReport| report.complaints.iter().any(|why| why.starts_with(ENDED));
-        let missing = last.iter().filter(|report| has_failed(report) && !is_here(report));
-        self.missing = missing
-            .map(|report| {
-                let (name, end) = (output::name(&report.hostname), end_in_words(report).unwrap_or_default());
-                (
-                    report.public_ip.to_string(),
-                    format!("{name} at {} has no lease any more: {end}", report.public_ip),
-                )
-            })
-            .collect();
+        for report @ NodeReport { public_ip, hostname, .. } in last {
+            // One that has started again may have another subnet or address.
+            if has_failed(report) && !self.has_node(*public_ip, hostname) {
+                let (name, end) = (output::name(hostname), end_in_words(report).unwrap_or_default());
+                self.missing.insert(
+                    public_ip.to_string(),
+                    format!("{name} at {public_ip} has no lease any more: {end}"),
+                );
+            }
+        }
+    }
+
+    /// Whether a node has this address or this name.
+    fn has_node(&self, address: IpAddr, name: &str) -> bool {
+        self.nodes.iter().any(|node| node.public_ip == address || node.hostname.as_deref() == Some(name))
     }
 
     /// Adds the hosts that are `listed` as those of the cluster and have no lease, unless they have said why.
     pub(super) fn add_absent(&mut self, listed: &[Host]) {
-        let is_here = |host: &&Host| {
-            self.nodes.iter().any(|node| {
-                node.public_ip == IpAddr::from(host.address) || node.hostname.as_ref() == Some(&host.name)
-            })
-        };
-        for Host { name, address, .. } in listed.iter().filter(|host| !is_here(host)) {
+        for Host { name, address, .. } in listed {
+            if self.has_node((*address).into(), name) {
+                continue;
+            }
             self.missing.entry(address.to_string()).or_insert_with(|| {
                 format!(
                     "{name} at {address} has no lease, so no container there is reached: run `cli cluster up`, which starts overlayd there, or \
@@ -348,9 +349,7 @@ impl Mesh {
 
     /// Leaves out what a node only guesses, unless one of its paths is broken and neither end of that has found the reason.
     fn leave_out_guesses(&mut self) {
-        let knows = |node: &MeshNode| {
-            node.host.as_ref().is_some_and(|host| host.faults.iter().any(|fault| !fault.is_guess))
-        };
+        let knows = |node: &MeshNode| node.found().any(|fault| !fault.is_guess);
         let unexplained = self
             .pairs()
             .filter(|(from, to, path)| {
@@ -375,12 +374,9 @@ impl Mesh {
 
     /// Whether anything was seen to be wrong. If not, a mesh that is not complete is only not fully tested.
     pub(super) fn is_broken(&self) -> bool {
+        let mut nodes = self.nodes.iter().chain(self.ipv6_nodes());
         self.paths.values().any(PathResult::fails)
-            || self
-                .nodes
-                .iter()
-                .chain(self.ipv6_nodes())
-                .any(|node| node.has_ended || node.has_found_a_fault())
+            || nodes.any(|node| node.has_ended || node.has_found_a_fault())
             || !self.missing.is_empty()
     }
 
@@ -406,12 +402,8 @@ impl Mesh {
 
     /// The length of the longest packet that all hosts' containers can send each other, for each family where that is too short.
     pub(super) fn longest(&self) -> Vec<(Family, u16)> {
-        let lengths = self.pairs().filter_map(|(from, _, path)| match path {
-            PathResult::Cut { fault: PathFault::Length { longest: longest @ 1.., .. }, .. } => {
-                Some((from.subnet.family(), *longest))
-            }
-            _ => None,
-        });
+        let lengths =
+            self.pairs().filter_map(|(from, _, path)| Some((from.subnet.family(), path.longest()?)));
         let own = lengths.min_by_key(|(_, longest)| *longest);
         own.into_iter().chain(self.ipv6.iter().flat_map(|ipv6| ipv6.longest())).collect()
     }
@@ -462,9 +454,10 @@ fn leave_out_earlier_stand_ins(nodes: &mut [MeshNode]) {
 }
 
 fn path(from: &MeshNode, to: &MeshNode, reports: &Reports) -> PathResult {
-    let Some(Ok(report)) = reports.get(&from.subnet) else { return PathResult::NoReport };
-    let Some(probe) = probe_of(report, to) else { return PathResult::NotProbed };
-    let back = reports.get(&to.subnet).and_then(|report| probe_of(report.as_ref().ok()?, from));
+    let Some(probe) = probe_of(reports, from, to) else {
+        return if from.no_report.is_some() { PathResult::NoReport } else { PathResult::NotProbed };
+    };
+    let back = probe_of(reports, to, from);
     let side = PathSide::new(from.host.as_ref(), Some(probe));
     let fault = side.and_then(|side| first_fault(probe, side, PathSide::new(to.host.as_ref(), back)));
     let Probe { sent, received, rtt_us, error, way, .. } = probe;
@@ -490,22 +483,15 @@ fn path(from: &MeshNode, to: &MeshNode, reports: &Reports) -> PathResult {
 }
 
 /// Whether probes were answered while WireGuard carried packets both ways, and the sender's packet filter left them no other way.
-fn is_encrypted(from: &MeshNode, to: &MeshNode, reports: &Reports) -> bool {
-    let keys = from.host.as_ref().and_then(|host| host.encryption);
-    let probe = keys.and_then(|_| probe_of(reports.get(&from.subnet)?.as_ref().ok()?, to));
-    let is_seen = |probe: &Probe| {
-        let way = probe.way.unwrap_or_default();
-        way.is_encrypted && (probe.received > 0 || way.containers.is_some_and(|it| it.longest > 0))
-    };
-    keys.is_some_and(|keys| keys.is_tunnel_only == Some(true)) && probe.is_some_and(is_seen)
+fn is_encrypted(from: &MeshNode, probe: &Probe) -> bool {
+    let way = probe.way.unwrap_or_default();
+    let is_answered = probe.received > 0 || way.containers.is_some_and(|it| it.longest > 0);
+    let is_tunnel_only = from.host.as_ref().and_then(|host| host.encryption?.is_tunnel_only);
+    way.is_encrypted && is_answered && is_tunnel_only == Some(true)
 }
 
 /// Whether only keepalives can show that the path is open, with IP in IP or behind a closed port, and have not done so yet.
-fn is_unseen_when_idle(from: &MeshNode, to: &MeshNode, reports: &Reports) -> bool {
-    let way = reports
-        .get(&from.subnet)
-        .and_then(|report| probe_of(report.as_ref().ok()?, to)?.way)
-        .unwrap_or_default();
+fn is_unseen_when_idle(from: &MeshNode, to: &MeshNode, way: PathDetails) -> bool {
     let has_no_ports = [from, to].iter().filter_map(|node| node.host.as_ref()).any(|host| host.is_ip_in_ip);
     let is_held_open =
         |host: &HostState| host.answers_port_test == Some(true) && host.has_wireguard_keepalives();
@@ -514,8 +500,9 @@ fn is_unseen_when_idle(from: &MeshNode, to: &MeshNode, reports: &Reports) -> boo
 }
 
 /// A report's probes are sorted.
-fn probe_of<'r>(report: &'r ProbeReport, to: &MeshNode) -> Option<&'r Probe> {
-    report.probes.get(report.probes.binary_search_by_key(&to.subnet, |probe| probe.subnet).ok()?)
+fn probe_of<'r>(reports: &'r Reports, from: &MeshNode, to: &MeshNode) -> Option<&'r Probe> {
+    let probes = &reports.get(&from.subnet)?.as_ref().ok()?.probes;
+    probes.get(probes.binary_search_by_key(&to.subnet, |probe| probe.subnet).ok()?)
 }
 
 #[cfg(test)]

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use overlay::api::wire::mesh::HostState;
-use overlay::api::wire::mesh::turns::UNTIL_SEEN_S;
+use overlay::api::wire::mesh::{HostState, turns::UNTIL_SEEN_S};
 
 use super::{
     matrix::{Mesh, MeshNode},
@@ -14,15 +13,9 @@ use crate::diagnose::section::grouped;
 impl Mesh {
     /// A line for each.
     pub(super) fn notes(&self) -> Vec<String> {
-        [
-            self.encryption(),
-            self.untested_ports(),
-            self.other_keepalives(),
-            self.unseen_when_idle(),
-            self.unprobed(),
-            self.small_bridges(),
-        ]
-        .concat()
+        let ports = [self.untested_ports(), self.other_keepalives(), self.unseen_when_idle()];
+        [self.encryption(), ports.into_iter().flatten().collect(), self.unprobed(), self.small_bridges()]
+            .concat()
     }
 
     fn names(&self, which: impl Fn(&MeshNode) -> bool) -> Option<String> {
@@ -64,10 +57,10 @@ impl Mesh {
     }
 
     /// Where the probes may have opened a stateful firewall for each other.
-    fn untested_ports(&self) -> Vec<String> {
+    fn untested_ports(&self) -> Option<String> {
         let mut hosts = self.nodes.iter().filter_map(|node| node.host.as_ref());
         if !hosts.any(|host| host.answers_port_test.is_some() || host.encryption.is_some()) {
-            return Vec::new();
+            return None;
         }
         let is_untested = |node: &MeshNode| {
             let needs_test = |host: &HostState| match host.answers_port_test {
@@ -76,36 +69,29 @@ impl Mesh {
             };
             !node.has_lost_overlayd() && node.host.as_ref().is_none_or(needs_test)
         };
-        let line = |names| {
-            format!(
-                "not tested whether the tunnel's port lets in what others begin at {names}: that takes an overlayd of this release with \
-                 CAP_NET_RAW"
-            )
-        };
-        self.names(is_untested).map(line).into_iter().collect()
+        let names = self.names(is_untested)?;
+        Some(format!(
+            "not tested whether the tunnel's port lets in what others begin at {names}: that takes an overlayd of this release with \
+             CAP_NET_RAW"
+        ))
     }
 
-    fn other_keepalives(&self) -> Vec<String> {
-        let line = |names| {
-            format!(
-                "the network config has another PersistentKeepaliveInterval than {names}; to apply it, run there: systemctl restart overlayd"
-            )
-        };
-        self.names(|node| node.has_other_keepalives(&self.needs)).map(line).into_iter().collect()
+    fn other_keepalives(&self) -> Option<String> {
+        let names = self.names(|node| node.has_other_keepalives(&self.needs))?;
+        Some(format!(
+            "the network config has another PersistentKeepaliveInterval than {names}; to apply it, run there: systemctl restart overlayd"
+        ))
     }
 
     /// Where probes pass, but a firewall that lets in only replies may still cut idle containers off.
-    fn unseen_when_idle(&self) -> Vec<String> {
-        let ends: BTreeSet<usize> = self.unseen_when_idle.iter().map(|(_, to)| *to).collect();
-        if ends.is_empty() {
-            return Vec::new();
-        }
-        let names = some(ends.iter().map(|to| &self.nodes[*to].name));
+    fn unseen_when_idle(&self) -> Option<String> {
+        let ends: BTreeSet<_> = self.unseen_when_idle.iter().map(|(_, to)| self.nodes[*to].subnet).collect();
+        let names = self.names(|node| ends.contains(&node.subnet))?;
         let traffic = if self.needs.is_encrypted { "probes or containers' packets" } else { "probes" };
-        vec![format!(
+        Some(format!(
             "not seen yet whether keepalives hold the way to {names} open when it is idle: ask again after {UNTIL_SEEN_S} s without {traffic}; \
              paths from flanneld or earlier releases stay untested"
-        )]
+        ))
     }
 
     /// Where the containers' bridge takes shorter packets than the overlay, one line for each MTU.

@@ -86,7 +86,7 @@ impl Mesh {
     /// each node and code has a line: one node that nobody reaches would have hundreds.
     pub(super) fn all_problems(&self, is_short: bool) -> Problems {
         let mut problems = self.problems_of_nodes();
-        let broken = || self.pairs().filter(|(.., path)| !path.is_sound() && **path != PathResult::NoReport);
+        let broken = || self.pairs().filter(|(.., path)| path.has_losses());
         let counts = tally(broken().flat_map(|(from, to, _)| [from.subnet, to.subnet]));
         // A path counts for the end that has more broken paths.
         let has_more = |to: &MeshNode, from: &MeshNode| counts[&to.subnet] > counts[&from.subnet];
@@ -119,8 +119,7 @@ impl Mesh {
             Some((hostname + &node.whole_name(), code, node.no_report.clone()?))
         }));
         let nodes = || self.nodes.iter().chain(self.ipv6_nodes());
-        let faults = nodes().filter_map(|node| node.host.as_ref()).flat_map(|host| &host.faults);
-        let counts = tally(faults.map(|fault| fault.what.as_str()));
+        let counts = tally(nodes().flat_map(MeshNode::found).map(|fault| fault.what.as_str()));
         problems.add_each(
             nodes().flat_map(|node| node.faults(&self.needs, |fault| counts[fault.what.as_str()] > FEW)),
         );
@@ -157,7 +156,6 @@ impl Mesh {
                 config.keepalive().filter(|_| is_closed && is_applied && self.needs.is_encrypted),
             ),
         ];
-        self.cures = Problems::default();
         for (code, cure) in cures.into_iter().filter_map(|(code, cure)| Some((code, cure?))) {
             self.cures.add(code, ["the network config"], cure);
         }

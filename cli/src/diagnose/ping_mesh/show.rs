@@ -2,7 +2,6 @@
 
 use std::{
     cmp::Reverse,
-    collections::BTreeSet,
     io::{self, Write},
     iter::once,
     net::IpAddr,
@@ -67,9 +66,7 @@ pub(super) fn text(out: &mut dyn Write, mesh: &Mesh, prefix: &str) -> io::Result
     let sample =
         if mesh.is_sample { format!(" in a sample of all {}", hosts * (hosts - 1)) } else { String::new() };
     let failed = mesh.paths.values().filter(|path| path.fails()).count();
-    let is_lossy =
-        |path: &&PathResult| matches!(path, PathResult::Reached { sent, received, .. } if received < sent);
-    let lossy = mesh.paths.values().filter(is_lossy).count();
+    let lossy = mesh.paths.values().filter(|path| path.has_losses()).count();
     let (verdict, but) = match (mesh.is_complete(), mesh.is_broken(), mesh.paths.len() - reached - failed) {
         (true, ..) if lossy > 0 => ("complete", format!(", but {lossy} with lost probes")),
         (true, ..) if mesh.unseen_when_idle.is_empty() => ("complete", String::new()),
@@ -120,19 +117,15 @@ fn cell(path: Option<&PathResult>) -> String {
                 percent => format!("{time} {percent}% lost"),
             }
         }
-        Some(PathResult::Cut { fault: PathFault::Length { longest: 0, .. }, .. }) => {
-            "full size lost".to_owned()
-        }
-        Some(PathResult::Cut { fault: PathFault::Length { longest, .. }, .. }) => {
-            format!(">{longest} bytes lost")
-        }
-        Some(PathResult::Cut { fault: PathFault::Shortcut { .. }, .. }) => "shortcut broken".to_owned(),
-        Some(PathResult::Cut { fault: PathFault::Ipv6, .. }) => "IPv4 only".to_owned(),
-        Some(PathResult::Cut { fault: PathFault::OnlyAnswers { wrapping: Wrapping::IpInIp }, .. }) => {
-            "replies only".to_owned()
-        }
-        Some(PathResult::Cut { fault: PathFault::OnlyAnswers { .. }, .. }) => "port closed".to_owned(),
-        Some(PathResult::Cut { .. }) => "not forwarded".to_owned(),
+        Some(PathResult::Cut { fault, .. }) => match fault {
+            PathFault::Length { longest: 0, .. } => "full size lost".to_owned(),
+            PathFault::Length { longest, .. } => format!(">{longest} bytes lost"),
+            PathFault::Shortcut { .. } => "shortcut broken".to_owned(),
+            PathFault::Ipv6 => "IPv4 only".to_owned(),
+            PathFault::OnlyAnswers { wrapping: Wrapping::IpInIp } => "replies only".to_owned(),
+            PathFault::OnlyAnswers { .. } => "port closed".to_owned(),
+            _ => "not forwarded".to_owned(),
+        },
         Some(PathResult::Unreachable { .. }) => "unreachable".to_owned(),
         Some(PathResult::NotProbed) => "not probed".to_owned(),
         Some(PathResult::NoReport) => "no report".to_owned(),
@@ -213,10 +206,8 @@ pub(super) fn json(out: &mut dyn Write, mesh: &Mesh) -> io::Result<()> {
         host: node.host.as_ref(),
         ipv6_host: mesh.ipv6.as_ref().zip(node.ipv6).and_then(|(ipv6, at)| ipv6.nodes[at].host.as_ref()),
     });
-    let subnets = |(from, to): &(usize, usize)| (mesh.nodes[*from].subnet, mesh.nodes[*to].subnet);
-    let encrypted: BTreeSet<(Subnet, Subnet)> = mesh.encrypted.iter().map(subnets).collect();
-    let unseen: BTreeSet<(Subnet, Subnet)> = mesh.unseen_when_idle.iter().map(subnets).collect();
-    let paths = mesh.pairs().map(|(from, to, path)| {
+    let paths = mesh.paths.iter().map(|(ends, path)| {
+        let (from, to) = (&mesh.nodes[ends.0], &mesh.nodes[ends.1]);
         let (sent, received) = path.counts();
         let (status, rtt_us, error) = match path {
             PathResult::Reached { rtt, .. } => ("reached", *rtt, None),
@@ -238,12 +229,9 @@ pub(super) fn json(out: &mut dyn Write, mesh: &Mesh) -> io::Result<()> {
             rtt_us,
             error,
             fault: path.fault().map(|fault| fault.code().to_string().replace("path-", "")),
-            encrypted: encrypted.contains(&(from.subnet, to.subnet)),
-            untested_when_idle: unseen.contains(&(from.subnet, to.subnet)),
-            longest_packet: match path.fault() {
-                Some(PathFault::Length { longest: longest @ 1.., .. }) => Some(longest),
-                _ => None,
-            },
+            encrypted: mesh.encrypted.contains(ends),
+            untested_when_idle: mesh.unseen_when_idle.contains(ends),
+            longest_packet: path.longest(),
         }
     });
     let problems = mesh.all_problems(false);

@@ -52,45 +52,46 @@ impl MeshNode {
         needs: &Needs,
         is_common: impl Fn(&Fault) -> bool,
     ) -> Vec<(String, Code, String)> {
-        let Some(host) = &self.host else { return Vec::new() };
-        let found = host.faults.iter().map(|fault| {
-            (
-                fault.code,
-                cure::fault(fault, if is_common(fault) { "each of them" } else { &self.name }, needs),
-            )
+        let found = self.found().map(|fault| {
+            let host = if is_common(fault) { "each of them" } else { &self.name };
+            (fault.code, cure::fault(fault, host, needs))
         });
-        let elsewhere = host.unprobed.iter().filter_map(|unprobed| match unprobed {
-            Unprobed::OtherAddress { bridge, addresses } => {
-                let wanted = self.subnet.first_host();
-                let has = if addresses.is_empty() { "no address".to_owned() } else { some(addresses) };
-                let cure = match Runtime::of_bridge(bridge) { Runtime::Docker => {
-                    let host = &self.name;
-                    format!("let docker take its options from subnet.env, and run on {host}: systemctl restart docker")
-                }
-                    other => other.new_subnet().to_owned(),
-                };
-                let bridge = output::name(bridge);
-                Some(format!(
-                    "{bridge} has {has} and not {wanted}, so no container there is reached; to fix that, {cure}"
-                ))
-            }
-            _ => None,
-        });
-        let elsewhere = elsewhere.map(|what| (Code::BridgeAddress, what));
-        elsewhere.chain(found).map(|(code, what)| (self.whole_name(), code, what)).collect()
+        let elsewhere = self.other_address().map(|what| (Code::BridgeAddress, what));
+        elsewhere.into_iter().chain(found).map(|(code, what)| (self.whole_name(), code, what)).collect()
+    }
+
+    /// The faults in its report.
+    pub(super) fn found(&self) -> impl Iterator<Item = &Fault> {
+        self.host.iter().flat_map(|host| &host.faults)
+    }
+
+    /// What to say if its containers' bridge is not in its subnet.
+    fn other_address(&self) -> Option<String> {
+        let Unprobed::OtherAddress { bridge, addresses } = self.host.as_ref()?.unprobed.as_ref()? else {
+            return None;
+        };
+        let has = if addresses.is_empty() { "no address".to_owned() } else { some(addresses) };
+        let cure = match Runtime::of_bridge(bridge) {
+            Runtime::Docker => format!(
+                "let docker take its options from subnet.env, and run on {}: systemctl restart docker",
+                self.name
+            ),
+            other => other.new_subnet().to_owned(),
+        };
+        let (bridge, wanted) = (output::name(bridge), self.subnet.first_host());
+        Some(format!(
+            "{bridge} has {has} and not {wanted}, so no container there is reached; to fix that, {cure}"
+        ))
     }
 
     /// Whether it has found out for certain that something keeps packets from passing there.
     pub(super) fn has_found_a_fault(&self) -> bool {
-        self.host.as_ref().is_some_and(|host| {
-            matches!(host.unprobed, Some(Unprobed::OtherAddress { .. }))
-                || host.faults.iter().any(|fault| !fault.is_guess)
-        })
+        self.other_address().is_some() || self.found().any(|fault| !fault.is_guess)
     }
 
     /// Whether something keeps packets from some containers there, which no probe would show.
     pub(super) fn is_cut_off_in_part(&self) -> bool {
-        self.host.as_ref().is_some_and(|host| host.faults.iter().any(|fault| fault.concerns_some))
+        self.found().any(|fault| fault.concerns_some)
     }
 
     /// Whether its overlayd has been there, and does not answer.
@@ -136,6 +137,7 @@ impl MeshNode {
 /// What is wrong on the way between two nodes, and what to do about it if neither node has found that out.
 pub(super) fn fault_in_words(fault: PathFault, from: &MeshNode, to: &MeshNode) -> String {
     let is_explained = [from, to].iter().any(|node| node.has_found_a_fault());
+    let direction = |is_back| if is_back { [to, from] } else { [from, to] };
     match fault {
         // An earlier release does not tell how its host is.
         PathFault::Down if to.no_report.is_none() => String::new(),
@@ -170,10 +172,9 @@ pub(super) fn fault_in_words(fault: PathFault, from: &MeshNode, to: &MeshNode) -
             )
         }
         PathFault::OtherLan => format!("{} is not in the LAN of {}, and the backend has no tunnel", to.name, from.name),
-        PathFault::NoRoute { is_back: true, is_in_lan } => no_route(to, from, is_in_lan),
-        PathFault::NoRoute { is_back: false, is_in_lan } => no_route(from, to, is_in_lan),
+        PathFault::NoRoute { is_back, is_in_lan } => no_route(direction(is_back), is_in_lan),
         PathFault::Cloud { is_back } => {
-            let (sender, receiver) = if is_back { (to, from) } else { (from, to) };
+            let [sender, receiver] = direction(is_back);
             format!(
                 "the cloud does not carry packets from {} to {}; `cli health` says if a route is missing. Otherwise let the cloud's \
                  firewall admit the overlay network, and with aws-vpc name the route tables of all hosts in Backend.RouteTableID",
@@ -184,8 +185,7 @@ pub(super) fn fault_in_words(fault: PathFault, from: &MeshNode, to: &MeshNode) -
                             minutes; if the network config has changed, run on both: systemctl restart overlayd"
             .to_owned(),
         PathFault::Port { wrapping, is_back, no_ping } => {
-            let (sender, receiver) = if is_back { (to, from) } else { (from, to) };
-            let (sender, receiver) = (&sender.name, &receiver.name);
+            let [sender, receiver] = direction(is_back).map(|node| &node.name);
             let address = format!(
                 "; pings are not answered either, so if {receiver} has several networks, make sure that this is its address in \
                  the right one (overlayd's -iface there)"
@@ -204,9 +204,8 @@ pub(super) fn fault_in_words(fault: PathFault, from: &MeshNode, to: &MeshNode) -
         }
         PathFault::Tunnel => String::new(),
         PathFault::Forwarding { is_back } => {
-            let (lost, direction) =
-                if is_back { ("answers are", [to, from]) } else { ("packets are", [from, to]) };
-            let [sender, receiver] = direction.map(|node| &node.name);
+            let lost = if is_back { "answers are" } else { "packets are" };
+            let [sender, receiver] = direction(is_back).map(|node| &node.name);
             format!("containers cannot reach each other: their {lost} lost from {sender} to {receiver}")
         }
         PathFault::Told => "containers cannot reach each other".to_owned(),
@@ -228,7 +227,7 @@ pub(super) fn fault_in_words(fault: PathFault, from: &MeshNode, to: &MeshNode) -
 }
 
 /// What to do where the operator's routes do not take the packets of `sender` to the subnet of `receiver`.
-fn no_route(sender: &MeshNode, receiver: &MeshNode, is_in_lan: bool) -> String {
+fn no_route([sender, receiver]: [&MeshNode; 2], is_in_lan: bool) -> String {
     let (host, subnet, address) = (&sender.name, receiver.subnet, receiver.public_ip);
     let cure = if is_in_lan {
         format!(

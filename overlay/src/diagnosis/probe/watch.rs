@@ -12,7 +12,7 @@ use super::prober::{Prober, choose};
 use crate::diagnosis::rounds::obstacles::{DELAY, Look, Obstacles};
 use crate::host::kernel::hooks;
 use crate::problem::{self, Code, Problems};
-use crate::wire::mesh::{FIX, Fault, ProbeTarget, with_purpose};
+use crate::wire::mesh::{Fault, ProbeTarget};
 
 /// Looks until the task is aborted.
 pub(crate) async fn watch(prober: Arc<Prober>) {
@@ -66,12 +66,6 @@ async fn look(prober: &Prober, peers: &[ProbeTarget]) -> Look {
     let known = problem::errors();
     let is_new = |fault: &&Fault| !fault.is_guess && known.iter().all(|it| it.text != fault.what);
     Look::NotPassed(
-        findings.faults.iter().filter(is_new).map(|fault| (fault.code, in_words(fault))).collect(),
+        findings.faults.iter().filter(is_new).map(|fault| (fault.code, fault.in_words())).collect(),
     )
-}
-
-/// A fault with what mends it, as in the log.
-pub(crate) fn in_words(fault: &Fault) -> String {
-    let Fault { what, cure, .. } = fault;
-    if cure.is_empty() { what.clone() } else { format!("{what}; {}", with_purpose(FIX, cure)) }
 }

@@ -114,6 +114,12 @@ pub struct Fault {
 }
 
 impl Fault {
+    /// What it is and what mends it, as in the log.
+    pub fn in_words(&self) -> String {
+        let Self { what, cure, .. } = self;
+        if cure.is_empty() { what.clone() } else { format!("{what}; {}", with_purpose(FIX, cure)) }
+    }
+
     /// Whether it keeps all containers' packets from passing, also where the tunnel works.
     pub(crate) fn cuts_containers_off(&self) -> bool {
         !(self.concerns_some || self.is_guess || self.concerns_tunnel)
