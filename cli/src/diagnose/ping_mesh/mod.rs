@@ -29,7 +29,7 @@ use std::{
 use anyhow::{Context as _, Result};
 use clap::Args;
 use overlay::{
-    api::wire::mesh::{self, ProbeReport, ProbeRequest},
+    api::wire::mesh::{ProbeReport, ProbeRequest},
     types::Subnet,
 };
 use store_client::Printable;
@@ -115,13 +115,8 @@ type Reports = BTreeMap<Subnet, Result<ProbeReport, String>>;
 /// Those of `out`. Any other error is printed and gives the exit code.
 pub(crate) async fn run(args: &PingMeshArgs, out: &mut dyn Write) -> io::Result<Exit> {
     let request = &ProbeRequest {
-        version: mesh::VERSION,
-        count: args.count,
-        interval_ms: args.interval_ms,
-        timeout_ms: args.timeout_ms,
-        only: None,
         containers: true,
-        step: None,
+        ..ProbeRequest::new(args.count, args.interval_ms, args.timeout_ms)
     };
     if let Err(error) = request.check() {
         return Ok(wrong_usage(format_args!("--count, --interval-ms, --timeout-ms: {error}")));

@@ -35,7 +35,7 @@ use crate::host::kernel::trace::{TraceScope, Tracing};
 use crate::host::kernel::traced::{RuleId, TraceEvent};
 use crate::problem::{self, Code, Problem};
 use crate::types::{Family, Routing, Subnet, VtepMac, number};
-use crate::wire::mesh::{Fault, ProbeRequest, ProbeTarget, VERSION};
+use crate::wire::mesh::{Fault, ProbeRequest, ProbeTarget};
 
 /// The timeout for answers.
 const PATIENCE: Duration = Duration::from_millis(300);
@@ -45,6 +45,8 @@ const PASSAGE: Duration = Duration::from_millis(30);
 const PEERS_TURN: Duration = Duration::from_millis(500);
 /// How many datagrams are sent to the tunnel's port during that wait.
 const KNOCKS: u32 = 5;
+/// The host's own echoes: two, 50 ms apart. Their answers may take 250 ms.
+static ECHOES: ProbeRequest = ProbeRequest::new(2, 50, 250);
 /// How many of the host's containers are probed at most.
 const CONTAINERS: usize = 32;
 /// How many trace events are kept at most.
@@ -211,15 +213,6 @@ impl Prober {
         // No request has an id below 65536. Each id selects a port of its own.
         let [host, leaving, arriving, to_containers] =
             std::array::from_fn(|_| u64::from(rand::random::<u16>()));
-        let request = ProbeRequest {
-            version: VERSION,
-            count: 2,
-            interval_ms: 50,
-            timeout_ms: 250,
-            only: None,
-            containers: false,
-            step: None,
-        };
         let to: BTreeMap<Subnet, IpAddr> =
             peers.iter().map(|peer| (peer.subnet, peer.subnet.base())).collect();
         let (tunnel, least) = (self.context.wanted.device, least(self.me.subnet.family()));
@@ -265,7 +258,7 @@ impl Prober {
                 outside.send(*container, *peer, to_containers);
             }
         }
-        let (echoes, containers) = tokio::join!(probe(&self.me, host, &request, peers.to_vec()), containers);
+        let (echoes, containers) = tokio::join!(probe(&self.me, host, &ECHOES, peers.to_vec()), containers);
         if !single.is_empty() {
             sleep(PASSAGE).await;
         }

@@ -10,18 +10,10 @@ use super::encryption::Sessions;
 use super::{Prober, echoes};
 use crate::diagnosis::rounds::keepalive::{ID, STEP};
 use crate::host::system::mutex::lock;
-use crate::wire::mesh::{ProbeRequest, VERSION};
+use crate::wire::mesh::ProbeRequest;
 
-/// Five echoes, so that a lossy network is not taken for a firewall.
-const KEEPALIVE: ProbeRequest = ProbeRequest {
-    version: VERSION,
-    count: 5,
-    interval_ms: 50,
-    timeout_ms: 2000,
-    only: None,
-    containers: false,
-    step: None,
-};
+/// Five echoes 50 ms apart, so that a lossy network is not taken for a firewall. Answers may take 2 s.
+const KEEPALIVE: ProbeRequest = ProbeRequest::new(5, 50, 2000);
 
 /// Sends keepalives until the task is aborted, if the backend needs them.
 pub(crate) async fn send_keepalives(prober: Arc<Prober>) {

@@ -212,8 +212,8 @@ pub(crate) async fn serve(
     }
     let (received, mut requests) = mpsc::channel(1);
     let mut known: VecDeque<u64> = VecDeque::new();
-    let (mut running, attendance) = (JoinSet::new(), Arc::new(Attendance::default()));
-    let turns = Arc::new(Semaphore::new(CONCURRENT));
+    let (mut running, turns) = (JoinSet::new(), Semaphore::new(CONCURRENT));
+    let server = Arc::new(Server { exchange, probers, separation, attendance: Attendance::default(), turns });
     let performing = async {
         while let Some(request) = requests.recv().await {
             let (id, text) = match request {
@@ -233,55 +233,43 @@ pub(crate) async fn serve(
                 log_warn(&format!("ignoring a request of `cli ping-mesh`: {ACCEPTED} others are under way"));
                 continue;
             }
-            if let Ok(Inquiry { hosts, question, .. }) = serde_json::from_str(&text) {
-                let (exchange, separation, own) =
-                    (exchange.clone(), separation.clone(), probers[0].me.subnet);
-                running.spawn(async move {
-                    if hosts.is_empty() || hosts.contains(&own) {
-                        let reply = serde_json::to_string(&separation.answer(question).await);
-                        exchange.result(id, own, reply.unwrap_or_default()).await;
-                    }
-                });
-                continue;
-            }
-            running.spawn(carry_out(
-                exchange.clone(),
-                probers.clone(),
-                Arc::clone(&attendance),
-                Arc::clone(&turns),
-                id,
-                text,
-            ));
+            running.spawn(carry_out(Arc::clone(&server), id, text));
         }
     };
-    tokio::join!(Box::pin(exchange.receive(received)), performing);
+    tokio::join!(Box::pin(server.exchange.receive(received)), performing);
 }
 
-async fn carry_out(
+/// What all requests share.
+struct Server {
     exchange: Exchange,
     probers: Vec<Arc<Prober>>,
-    attendance: Arc<Attendance>,
-    turns: Arc<Semaphore>,
-    id: u64,
-    text: String,
-) {
+    separation: Separation,
+    attendance: Attendance,
+    turns: Semaphore,
+}
+
+async fn carry_out(server: Arc<Server>, id: u64, text: String) {
+    let Server { exchange, probers, separation, attendance, turns } = &*server;
     let name = mesh::format_id(id);
     let Some(first) = probers.first() else { return };
     let me = &first.me;
+    if let Ok(Inquiry { hosts, question, .. }) = serde_json::from_str(&text) {
+        if hosts.is_empty() || hosts.contains(&me.subnet) {
+            let reply = serde_json::to_string(&separation.answer(question).await);
+            exchange.result(id, me.subnet, reply.unwrap_or_default()).await;
+        }
+        return;
+    }
     let (request, mut was_steady) = (ProbeRequest::parse(&text), None);
     let others = first.targets().into_iter().map(|target| target.host);
-    let chosen = match request
-        .as_ref()
-        .ok()
-        .and_then(|request| request.step.as_ref())
-        .map(|step| step.peers(me.subnet, others))
-    {
-        Some(None) => return,
-        chosen => chosen.flatten(),
-    };
+    let step = request.as_ref().ok().and_then(|request| request.step.as_ref());
+    let chosen = step.and_then(|step| step.peers(me.subnet, others));
+    if step.is_some() && chosen.is_none() {
+        return;
+    }
     let found = match request {
         Ok(ProbeRequest { step: Some(Step::Attend { session, .. }), .. }) => {
-            attendance.attend(session, &probers).await;
+            attendance.attend(session, probers).await;
             vec![]
         }
         Ok(ProbeRequest { step: Some(Step::Release { session, .. }), .. }) => {
@@ -329,11 +317,10 @@ async fn carry_out(
         ipv6_host,
         was_steady,
     };
-    let value = match serde_json::to_string(&report) {
-        Ok(value) => value,
-        Err(error) => return warn!(id = name, "mesh report: {error}"),
-    };
-    exchange.result(id, me.subnet, value).await;
+    match serde_json::to_string(&report) {
+        Ok(value) => exchange.result(id, me.subnet, value).await,
+        Err(error) => warn!(id = name, "mesh report: {error}"),
+    }
 }
 
 /// Probes the `chosen` hosts, or else all others, in one address family.

@@ -42,13 +42,9 @@ pub(crate) async fn watch(prober: Arc<Prober>) {
                 info!("nothing is in the way of the overlay's packets any more");
             }
             let confirmed = obstacles.confirmed();
-            problems.extend(
-                confirmed
-                    .iter()
-                    .filter(|(code, _)| !problems.contains_key(code))
-                    .map(|(code, _)| (*code, Problems::new(*code)))
-                    .collect::<Vec<_>>(),
-            );
+            for (code, _) in confirmed {
+                problems.entry(*code).or_insert_with(|| Problems::new(*code));
+            }
             for (code, problems) in &mut problems {
                 problems.set(confirmed.iter().filter(|(of, _)| of == code).map(|(_, text)| text.clone()));
             }

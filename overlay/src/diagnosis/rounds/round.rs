@@ -94,21 +94,11 @@ impl ProbeRound {
     /// The result for every target, by subnet.
     pub fn finish(self) -> Vec<Probe> {
         let Self { targets, mut tallies, .. } = self;
-        let mut probes: Vec<Probe> = targets
-            .into_iter()
-            .map(|target| match target.skip {
-                Some(why) => Probe {
-                    subnet: target.subnet,
-                    public_ip: target.public_ip,
-                    sent: 0,
-                    received: 0,
-                    rtt_us: None,
-                    error: Some(why),
-                    way: None,
-                },
-                None => probe(&target, tallies.remove(&target.subnet.base()).unwrap_or_default()),
-            })
-            .collect();
+        let result = |target: &ProbeTarget| match &target.skip {
+            Some(why) => probe(target, ProbeTally { error: Some(why.clone()), ..ProbeTally::default() }),
+            None => probe(target, tallies.remove(&target.subnet.base()).unwrap_or_default()),
+        };
+        let mut probes: Vec<Probe> = targets.iter().map(result).collect();
         probes.sort_by_key(|p| p.subnet);
         probes
     }

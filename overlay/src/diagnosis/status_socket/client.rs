@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http1;
@@ -11,7 +12,7 @@ use hyper::header::HOST;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use tokio::net::UnixStream;
-use tokio::task::JoinHandle;
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::datapath::capture::recording::Limits;
@@ -72,15 +73,8 @@ pub struct CaptureStream {
     _connection: Connection,
 }
 
-/// The task that moves the bytes.
-#[derive(Debug)]
-struct Connection(JoinHandle<()>);
-
-impl Drop for Connection {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
+/// The task that moves the bytes. Dropping it aborts the task.
+type Connection = JoinSet<()>;
 
 impl Client {
     /// A client of the overlayd that listens on this socket.
@@ -98,7 +92,7 @@ impl Client {
             let body = Limited::new(response.into_body(), MAX_REPORT_BYTES).collect().await;
             Ok(body.map_err(|error| self.broken(error))?.to_bytes())
         };
-        let body = timeout(PATIENCE, asking).await.map_err(|_| ClientError::Slow(self.path.clone()))??;
+        let body = self.in_time(asking).await?;
         serde_json::from_slice(&body).map_err(|error| ClientError::Report { path: self.path.clone(), error })
     }
 
@@ -108,9 +102,7 @@ impl Client {
     /// When there is no answer, another capture is running, or the kernel carries the packets.
     pub async fn capture(&self, limits: Limits) -> Result<CaptureStream, ClientError> {
         let path = format!("/v1/datapath/pcap?{}", limits.query());
-        let slow = |_| ClientError::Slow(self.path.clone());
-        let (response, connection) =
-            timeout(PATIENCE, self.ask(Method::GET, &path)).await.map_err(slow)??;
+        let (response, connection) = self.in_time(self.ask(Method::GET, &path)).await?;
         Ok(CaptureStream { path: self.path.clone(), body: response.into_body(), _connection: connection })
     }
 
@@ -120,8 +112,7 @@ impl Client {
     /// When there is no answer or no shortcut, or the time is longer than [`super::server::LONGEST_PAUSE`].
     pub async fn pause_shortcut(&self, time: Duration) -> Result<(), ClientError> {
         let path = format!("/v1/datapath/pause?ms={}", time.as_millis());
-        let slow = |_| ClientError::Slow(self.path.clone());
-        timeout(PATIENCE, self.ask(Method::POST, &path)).await.map_err(slow)?.map(drop)
+        self.in_time(self.ask(Method::POST, &path)).await.map(drop)
     }
 
     /// Tells of a new pod, and waits until its rules stand.
@@ -129,8 +120,14 @@ impl Client {
     /// # Errors
     /// When there is no answer, or they do not stand.
     pub async fn announce(&self, pod: &NewPod) -> Result<(), ClientError> {
-        let slow = |_| ClientError::Slow(self.path.clone());
-        timeout(PATIENCE, self.ask(Method::POST, &pod.request())).await.map_err(slow)?.map(drop)
+        self.in_time(self.ask(Method::POST, &pod.request())).await.map(drop)
+    }
+
+    async fn in_time<T>(
+        &self,
+        asking: impl Future<Output = Result<T, ClientError>>,
+    ) -> Result<T, ClientError> {
+        timeout(PATIENCE, asking).await.map_err(|_| ClientError::Slow(self.path.clone()))?
     }
 
     /// The response to a request that was granted.
@@ -138,17 +135,16 @@ impl Client {
         let stream = UnixStream::connect(&self.path).await.map_err(|error| self.unreachable(error))?;
         let handshake = http1::handshake(TokioIo::new(stream)).await;
         let (mut sender, connection) = handshake.map_err(|error| self.broken(error))?;
-        let connection = Connection(tokio::spawn(async move {
-            // Errors also appear where the answer is read.
-            let _ = connection.await;
-        }));
+        let mut task = Connection::new();
+        // Errors also appear where the answer is read.
+        task.spawn(connection.map(drop));
         let request =
             Request::builder().method(method).uri(path).header(HOST, "overlayd").body(Empty::<Bytes>::new());
         let request = request.map_err(|error| self.broken(error))?;
         let response = sender.send_request(request).await.map_err(|error| self.broken(error))?;
         let status = response.status();
         if status == StatusCode::OK {
-            return Ok((response, connection));
+            return Ok((response, task));
         }
         let body = Limited::new(response.into_body(), 64 << 10).collect().await;
         let body = body.map_err(|error| self.broken(error))?.to_bytes();

@@ -86,17 +86,14 @@ pub enum RequestError {
 }
 
 impl ProbeRequest {
+    /// Asks every daemon for echoes to all others.
+    pub const fn new(count: u32, interval_ms: u64, timeout_ms: u64) -> Self {
+        Self { version: VERSION, count, interval_ms, timeout_ms, only: None, containers: false, step: None }
+    }
+
     /// Asks the daemon that holds `subnet` whether it is alive.
     pub fn to_one(subnet: Subnet) -> Self {
-        Self {
-            version: VERSION,
-            count: 1,
-            interval_ms: 0,
-            timeout_ms: 0,
-            only: Some(subnet),
-            containers: false,
-            step: None,
-        }
+        Self { only: Some(subnet), ..Self::new(1, 0, 0) }
     }
 
     /// Parses and checks a request.
