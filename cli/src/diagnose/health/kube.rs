@@ -1,6 +1,7 @@
 //! `cli health --kubeconfig`: says what is wrong with the Nodes of a Kubernetes cluster, by the API server and by their reports.
 
 use std::io::{self, Write};
+use std::time::Duration;
 
 use overlay::{api::wire::mesh::node_report::NodeReport, types::Subnet};
 use serde::Serialize;
@@ -8,9 +9,10 @@ use serde::Serialize;
 use super::{
     HealthArgs,
     ask::{self, Answers},
-    clocks::{self, Clocks},
-    nodes::{self, Hosts, Nodes},
+    clocks,
+    nodes::Hosts,
     overlay::judge,
+    report::Extras,
     separation::Asked,
 };
 use crate::{
@@ -31,18 +33,14 @@ struct Report {
     /// Whether every Node has reported, and nothing is wrong.
     healthy: bool,
     kubernetes: ClusterReport,
-    nodes: Nodes,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    clocks: Option<Clocks>,
+    #[serde(flatten)]
+    extras: Extras,
     findings: Vec<serde_json::Value>,
 }
 
 impl Report {
     fn problems(&self) -> impl Iterator<Item = &Problems> {
-        [&self.kubernetes.problems]
-            .into_iter()
-            .chain(self.nodes.all_problems())
-            .chain(self.clocks.as_ref().map(|it| &it.problems))
+        [&self.kubernetes.problems].into_iter().chain(self.extras.problems())
     }
 }
 
@@ -55,15 +53,11 @@ struct ClusterReport {
     problems: Problems,
 }
 
-pub(super) async fn run(
-    args: &HealthArgs,
-    out: &mut (dyn Write + Send),
-    err: &mut (dyn Write + Send),
-) -> io::Result<Exit> {
+pub(super) async fn run(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Exit> {
     let report = match gather(args).await {
         Ok(report) => report,
         Err(error) => {
-            writeln!(err, "Error:  {}", output::short_error(&error.to_string()))?;
+            output::say(format_args!("Error:  {error}"));
             return Ok(error.exit());
         }
     };
@@ -71,12 +65,9 @@ pub(super) async fn run(
         output::print_json(out, &report)?;
     } else {
         let ClusterReport { server, network, nodes, problems } = &report.kubernetes;
-        problems.print_section(
-            out,
-            &format!("overlay {network} of Kubernetes at {server}: {}", count(*nodes, "Node")),
-        )?;
-        nodes::print_text(out, &report.nodes)?;
-        report.clocks.iter().try_for_each(|clocks| clocks::print_text(out, clocks))?;
+        let heading = format!("overlay {network} of Kubernetes at {server}: {}", count(*nodes, "Node"));
+        problems.print_section(out, &heading)?;
+        report.extras.print(out)?;
     }
     Ok(args.exit(report.healthy, report.problems()))
 }
@@ -84,26 +75,27 @@ pub(super) async fn run(
 async fn gather(args: &HealthArgs) -> Result<Report, KubeError> {
     let cluster = Cluster::read(&args.kube, connect::total_timeout(&args.store)).await?;
     let (mut overlay, names) = (judge(&cluster.picture), &cluster.picture.names);
-    // A user who may not list them is told nothing about them.
-    let policies = cluster.api.list("/apis/networking.k8s.io/v1/networkpolicies", &[], |_| Some(())).await;
-    overlay.needs.separation = Asked::Policies(policies.map_or(0, |policies| policies.len()));
     let hosts = overlay.in_use.iter().map(|lease| lease.subnet).collect();
-    let (fetched, pods) =
-        tokio::join!(kube::ask::ask(&cluster, None, &hosts), pods::without_network(&cluster.api));
+    let (fetched, pods, policies) = tokio::join!(
+        kube::ask::exchange(&cluster, None, Duration::ZERO, &hosts),
+        pods::without_network(&cluster.api),
+        cluster.api.list("/apis/networking.k8s.io/v1/networkpolicies", &[], |_| Some(()))
+    );
+    let server = cluster.api.client.server().to_owned();
+    overlay.needs.separation = Asked::Policies(count_policies(policies, &server, &mut overlay.problems));
     let mut answers = Answers::default();
     for (subnet, fetched) in fetched? {
         match fetched.and_then(|(json, read)| Ok((report_of(subnet, &json)?, read))) {
-            Ok((report, read)) => drop(
-                answers
-                    .fresh
-                    .insert(subnet, (NodeReport { hostname: names[&subnet].clone(), ..report }, read)),
-            ),
+            Ok((mut report, read)) => {
+                report.hostname.clone_from(&names[&subnet]);
+                answers.fresh.insert(subnet, (report, read));
+            }
             Err(why) => drop(answers.unseen.insert(subnet, why)),
         }
     }
     let hosts = Hosts::new(&overlay.in_use, answers, &[], names);
     let (nodes, clocks) = (hosts.judge(&overlay.needs), clocks::judge(hosts.clocks().collect()));
-    let (server, mut problems) = (cluster.api.client.server().to_owned(), overlay.problems);
+    let mut problems = overlay.problems;
     if cluster.nodes.is_empty() {
         problems.add(Code::NoLease, [&server], "no Node has joined yet".to_owned());
     }
@@ -118,14 +110,24 @@ async fn gather(args: &HealthArgs) -> Result<Report, KubeError> {
         ),
     }
     let healthy = problems.is_empty() && nodes.problems.is_empty();
-    let kubernetes = ClusterReport {
-        server,
-        network: overlay.network.unwrap_or(Subnet::ANY),
-        nodes: cluster.nodes.len(),
-        problems,
-    };
-    let report = Report { healthy, kubernetes, nodes, clocks, findings: Vec::new() };
+    let network = overlay.network.unwrap_or(Subnet::ANY);
+    let kubernetes = ClusterReport { server, network, nodes: cluster.nodes.len(), problems };
+    let extras = Extras { nodes: Some(nodes), clocks, ..Extras::default() };
+    let report = Report { healthy, kubernetes, extras, findings: Vec::new() };
     Ok(Report { findings: findings(report.problems()), ..report })
+}
+
+/// How many `NetworkPolicies` are known. If the list has failed, that is added to the `problems`.
+fn count_policies(listed: Result<Vec<()>, KubeError>, server: &str, problems: &mut Problems) -> usize {
+    match listed {
+        Ok(policies) => return policies.len(),
+        // flannel's role may not list them, and a server without that API has none.
+        Err(KubeError::Api(error)) if matches!(error.code(), Some(403 | 404)) => {}
+        Err(error) => {
+            problems.add(Code::Unread, [server], format!("cannot list the NetworkPolicies: {error}"));
+        }
+    }
+    0
 }
 
 fn report_of(subnet: Subnet, json: &str) -> Result<NodeReport, String> {
@@ -135,5 +137,30 @@ fn report_of(subnet: Subnet, json: &str) -> Result<NodeReport, String> {
             Err(format!("unseen: the overlayd at its address has the subnet {}, not {subnet}", report.subnet))
         }
         None => Err("unseen: its report cannot be read: use the same release of cli and overlayd".to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay::api::kube::ApiError;
+
+    use super::*;
+
+    #[test]
+    fn a_failed_list_of_policies_is_not_taken_for_an_empty_one() {
+        let counted = |listed| {
+            let mut problems = Problems::default();
+            (count_policies(listed, "api", &mut problems), problems.lines().concat(), problems.is_serious())
+        };
+        let status =
+            |code| Err(ApiError::Status { code, message: "no".to_owned(), retry_after_s: None }.into());
+        assert_eq!(counted(Ok(vec![(); 2])), (2, String::new(), false));
+        for code in [403, 404] {
+            assert_eq!(counted(status(code)), (0, String::new(), false));
+        }
+        let line = "cannot list the NetworkPolicies: the Kubernetes API answers 500: no";
+        assert_eq!(counted(status(500)), (0, line.to_owned(), true));
+        let slow = KubeError::Slow { server: "api".to_owned(), limit: Duration::from_secs(5), cure: "wait" };
+        assert!(counted(Err(slow)).1.contains("has not answered within 5s"));
     }
 }

@@ -5,18 +5,17 @@ use std::{
     net::IpAddr,
 };
 
+use anyhow::{Result, ensure};
 use overlay::{api::wire::mesh::ProbeRequest, types::Subnet};
 
 use super::{
-    MeshError, PingMeshArgs, Reports,
-    ask::parse_report,
-    examine,
+    PingMeshArgs, examine,
     matrix::{Mesh, MeshNode, PathResult},
 };
 use crate::{
     connect,
     diagnose::{
-        kube::{Cluster, KubeError, ask::ask, nodes::Members},
+        kube::{Cluster, KubeError, ask::exchange, nodes::Members},
         problem::Code,
     },
 };
@@ -25,17 +24,18 @@ use crate::{
 const RESTART: &str = "where overlayd runs as a DaemonSet, this restarts it: kubectl rollout restart -n kube-flannel daemonset/kube-flannel-ds";
 
 /// Has the Nodes probe each other, and returns what they found.
-pub(super) async fn gather(args: &PingMeshArgs, request: &ProbeRequest) -> Result<Mesh, MeshError> {
+pub(super) async fn gather(args: &PingMeshArgs, request: &ProbeRequest) -> Result<Mesh> {
     let cluster = Cluster::read(&args.kube, connect::total_timeout(&args.store)).await?;
     let Members { leases, names, outside, overwrites, .. } = &cluster.members;
-    if leases.len() < 2 {
-        return Err(MeshError::FewNodes { inside: leases.len(), all: cluster.nodes.len() });
-    }
+    let (inside, all) = (leases.len(), cluster.nodes.len());
+    ensure!(
+        inside > 1,
+        "there is no mesh: {inside} of {all} Nodes are in the network; `cli health --kube` says why a Node is not"
+    );
     let ask = async |request: &ProbeRequest, hosts: &BTreeSet<Subnet>| {
-        let fetched = ask(&cluster, Some(request), hosts).await?.into_iter();
-        let read =
-            fetched.map(|(subnet, fetched)| (subnet, fetched.and_then(|(json, _)| parse_report(&json))));
-        Ok::<Reports, KubeError>(read.collect())
+        let fetched =
+            exchange(&cluster, serde_json::to_value(request).ok(), request.duration(), hosts).await?;
+        Ok::<_, KubeError>(fetched.into_iter().map(|(host, it)| (host, it.map(|(json, _)| json))).collect())
     };
     let mut mesh = examine(args, request, (&cluster.picture, None), |_| names.clone(), ask).await?;
     mesh.missing = outside.iter().map(|(name, why)| (name.clone(), format!("{name}: {why}"))).collect();

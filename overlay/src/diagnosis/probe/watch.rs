@@ -12,7 +12,7 @@ use super::prober::{Prober, choose};
 use crate::diagnosis::rounds::obstacles::{DELAY, Look, Obstacles};
 use crate::host::kernel::hooks;
 use crate::problem::{self, Code, Problems};
-use crate::wire::mesh::{FIX, Fault, ProbeTarget, with_purpose};
+use crate::wire::mesh::{Fault, ProbeTarget};
 
 /// Looks until the task is aborted.
 pub(crate) async fn watch(prober: Arc<Prober>) {
@@ -42,13 +42,9 @@ pub(crate) async fn watch(prober: Arc<Prober>) {
                 info!("nothing is in the way of the overlay's packets any more");
             }
             let confirmed = obstacles.confirmed();
-            problems.extend(
-                confirmed
-                    .iter()
-                    .filter(|(code, _)| !problems.contains_key(code))
-                    .map(|(code, _)| (*code, Problems::new(*code)))
-                    .collect::<Vec<_>>(),
-            );
+            for (code, _) in confirmed {
+                problems.entry(*code).or_insert_with(|| Problems::new(*code));
+            }
             for (code, problems) in &mut problems {
                 problems.set(confirmed.iter().filter(|(of, _)| of == code).map(|(_, text)| text.clone()));
             }
@@ -66,12 +62,6 @@ async fn look(prober: &Prober, peers: &[ProbeTarget]) -> Look {
     let known = problem::errors();
     let is_new = |fault: &&Fault| !fault.is_guess && known.iter().all(|it| it.text != fault.what);
     Look::NotPassed(
-        findings.faults.iter().filter(is_new).map(|fault| (fault.code, in_words(fault))).collect(),
+        findings.faults.iter().filter(is_new).map(|fault| (fault.code, fault.in_words())).collect(),
     )
-}
-
-/// A fault with what mends it, as in the log.
-pub(crate) fn in_words(fault: &Fault) -> String {
-    let Fault { what, cure, .. } = fault;
-    if cure.is_empty() { what.clone() } else { format!("{what}; {}", with_purpose(FIX, cure)) }
 }
