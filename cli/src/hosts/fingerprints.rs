@@ -77,7 +77,7 @@ mod tests {
         known.add([ours]);
         let text = known.written_into(list);
         assert_eq!(text, format!("{PREFIX} aaaaaaaaaaaaaaaa\n{list}"));
-        assert_eq!(parse(&text), parse(list));
+        assert_eq!(parse(&text).unwrap(), parse(list).unwrap());
         assert_eq!(Fingerprints::read(&text), known);
         assert_eq!(Fingerprints::default().written_into(&text), list);
         assert_eq!(Fingerprints::read(&known.written_into("")), Fingerprints::default());
