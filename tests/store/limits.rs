@@ -288,7 +288,7 @@ fn what_is_too_large_is_refused_with_etcds_words_where_it_has_any() -> Result<()
     // So many frames for one head that it is no mistake.
     h2.get_with_header("/version", 400 << 10)?;
     ensure!(h2.wait(LIMIT, |frame| frame.kind == h2::GOAWAY)?.code()? == h2::ENHANCE_YOUR_CALM);
-    Ok(())
+    endpoint.set("/small", "v").map(drop)
 }
 
 /// 372 descriptors leave 44 connections for clients and 33 watches among them.
@@ -447,9 +447,9 @@ fn proposals_that_nobody_can_carry_out_are_bounded() -> Result<()> {
         Ok(())
     })?;
 
-    // 4096 are held.
+    // One address may have 2,048. Further ones do not wait, because there is no leader.
     let request = format!("{}value=v", put_head("a", 7));
-    let mut writers: Vec<Raw> = (0..4300).map(|_| Raw::open(endpoint.address, b"")).collect::<Result<_>>()?;
+    let mut writers: Vec<Raw> = (0..2200).map(|_| Raw::open(endpoint.address, b"")).collect::<Result<_>>()?;
     for writer in &mut writers {
         writer.send(request.as_bytes())?;
     }
@@ -462,7 +462,7 @@ fn proposals_that_nobody_can_carry_out_are_bounded() -> Result<()> {
         refused += usize::from(said.contains("\"etcdserver: too many requests\""));
         ensure!(said.contains("too many requests") || said.contains("timed out"), "{said}");
     }
-    ensure!((1..=4300 - 4096).contains(&refused), "{refused} were refused");
+    ensure!((1..=2200 - 2048).contains(&refused), "{refused} were refused");
 
     cluster.members[0].process()?.wait_for_log("too many requests", LIMIT)?;
     // They are dropped when their time is over, and what comes then is held again.

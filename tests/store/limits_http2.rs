@@ -69,6 +69,7 @@ fn streams_and_windows_are_few_and_calls_that_time_out_do_no_harm() -> Result<()
     let streams: Vec<u32> = (0..4097).map(|_| client.put_head("/v2/keys/slow")).collect::<Result<_>>()?;
     let refused = client.wait(LIMIT, |frame| frame.kind == h2::RST_STREAM)?;
     ensure!((refused.stream, refused.code()?) == (streams[4096], h2::REFUSED_STREAM), "{refused:?}");
+    ensure!(endpoint.get("/v2/keys/")?.status == 200, "other connections are served");
 
     let mut client = H2::open(endpoint.address, USUAL)?;
     client.open_and_reset("/v2/keys/a?wait=true", 200)?;
@@ -80,36 +81,30 @@ fn streams_and_windows_are_few_and_calls_that_time_out_do_no_harm() -> Result<()
     Ok(())
 }
 
-/// So few files leave 16 connections, and 32 requests on all of them.
+/// So few files leave 16 connections, and 32 requests on all of them. One connection may have 21, and the last 8 are for those with few.
 #[test]
 fn requests_beyond_those_that_are_answered_leave_nothing_behind() -> Result<()> {
     let (mut cluster, endpoint) = single(Some(280))?;
-    let mut client = H2::open(endpoint.address, USUAL)?;
-    for _ in 0..32 {
-        client.put_head("/v2/keys/slow")?;
-    }
-    let ask = |client: &mut H2| {
+    let mut clients = [H2::open(endpoint.address, USUAL)?, H2::open(endpoint.address, USUAL)?];
+    for client in &mut clients {
+        (0..20).try_for_each(|_| client.put_head("/v2/keys/slow").map(drop))?;
+        // Its requests are under way when this one has ended.
         let stream = client.get("/v2/keys/")?;
-        let frame = client.wait(LIMIT, |frame| frame.stream == stream)?;
+        client.wait(LIMIT, |frame| frame.stream == stream)?;
+    }
+    for _ in 0..50 {
+        let stream = clients[1].get("/v2/keys/")?;
+        let frame = clients[1].wait(LIMIT, |frame| frame.stream == stream)?;
         ensure!(frame.kind == h2::RST_STREAM && frame.code()? == h2::REFUSED_STREAM, "{frame:?}");
-        Ok(())
-    };
-    wait_for("all of them to be under way", LIMIT, || {
-        ask(&mut client).or_else(|error| {
-            // It may have come before one of them, which was refused for it.
-            client.put_head("/v2/keys/slow")?;
-            Err(error)
-        })
-    })?;
-    (0..50).try_for_each(|_| ask(&mut client))?;
-    ensure!(endpoint.get("/v2/keys/")?.status == 200, "every connection may have one request");
+    }
+    ensure!(endpoint.get("/v2/keys/")?.status == 200, "other connections are served");
     cluster.members[0]
         .process()?
         .wait_for_log("stream reset: this member answers as many as it can", LIMIT)?;
-    drop(client);
-    let mut client = H2::open(endpoint.address, USUAL)?;
-    wait_for("a second request on a connection", LIMIT, || {
-        client.put_head("/v2/keys/slow")?;
+    drop(clients);
+    wait_for("as many requests on a new connection", LIMIT, || {
+        let mut client = H2::open(endpoint.address, USUAL)?;
+        (0..20).try_for_each(|_| client.put_head("/v2/keys/slow").map(drop))?;
         let stream = client.get("/v2/keys/")?;
         ensure!(client.wait(LIMIT, |frame| frame.stream == stream)?.status()? == 200);
         Ok(())

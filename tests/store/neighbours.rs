@@ -5,15 +5,22 @@
 use std::any::Any;
 
 use anyhow::{Context, Result, ensure};
+use futures_util::future::try_join_all;
 use futures_util::stream::{self, StreamExt as _};
+use nix::sys::signal::Signal;
 use prost_reflect::prost::Message;
 use serde_json::json;
 use store_client::Config;
 use store_client::v3::Client;
+use store_client::v3::proto::etcdserverpb::kv_client::KvClient;
+use store_client::v3::proto::etcdserverpb::lease_client::LeaseClient;
 use store_client::v3::proto::etcdserverpb::watch_client::WatchClient;
 use store_client::v3::proto::etcdserverpb::watch_request::RequestUnion;
-use store_client::v3::proto::etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest, WatchResponse};
+use store_client::v3::proto::etcdserverpb::{
+    LeaseKeepAliveRequest, PutRequest, WatchCreateRequest, WatchRequest, WatchResponse,
+};
 use tokio::runtime::Runtime;
+use tokio::task::JoinHandle;
 use tonic::Streaming;
 use weft_tests::api::{encoded, post};
 use weft_tests::cluster::{Cluster, Server};
@@ -21,11 +28,14 @@ use weft_tests::h2::{self, H2};
 use weft_tests::http::Request;
 use weft_tests::raw::Raw;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::PATIENCE;
+use weft_tests::wait::{PATIENCE, wait_for};
+
+use crate::metrics::metrics;
 
 const FORM: &str = "application/x-www-form-urlencoded";
 const PUT: &str = "/etcdserverpb.KV/Put";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
+const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 /// Enough to be counted, and little enough for the kernel to take while the member does not read.
 const LARGE: usize = 20 << 10;
 /// Leaves 696 connections, 522 streams of watches and 1,392 requests.
@@ -37,7 +47,7 @@ type Held = Box<dyn Any>;
 type Greedy = fn(&mut Scene) -> Result<Held>;
 
 /// Each limit, a client that reaches it, and whether large requests have to wait for that client.
-const LIMITS: [(&str, Greedy, bool); 8] = [
+const LIMITS: [(&str, Greedy, bool); 10] = [
     ("the size of a request", too_large, false),
     ("memory for requests", unfinished_forms, true),
     ("waiting requests on a connection", too_many_waiting, false),
@@ -46,6 +56,8 @@ const LIMITS: [(&str, Greedy, bool); 8] = [
     ("streams", too_many_streams, false),
     ("v3 watches", too_many_watches, false),
     ("unread changes", unread_changes, false),
+    ("unread events", unread_events, false),
+    ("pending renewals", unread_renewals, false),
 ];
 
 #[test]
@@ -61,8 +73,10 @@ fn beside(greedy: Greedy, holds_up: bool) -> Result<()> {
     let (endpoint, large) = (scene.endpoint, "v".repeat(LARGE));
     endpoint.set("/large", &large)?;
     scene.put("large", LARGE)?;
-    let (writer, watcher) = (scene.client()?, scene.client()?);
-    let mut watch = scene.watch(&watcher, [b"small".to_vec()])?;
+    scene.put("replaced", LARGE)?;
+    // Like etcd's clients, it uses one connection for everything.
+    let healthy = scene.client()?;
+    let mut watch = scene.watch(&healthy, [b"small".to_vec()])?;
     ensure!(scene.next(&mut watch)?.created);
 
     let held = greedy(&mut scene)?;
@@ -86,14 +100,24 @@ fn beside(greedy: Greedy, holds_up: bool) -> Result<()> {
     let open = |request: &String| Raw::open(endpoint.address, request.as_bytes());
     let mut waiting = writes.iter().chain(&reads).map(open).collect::<Result<Vec<_>>>()?;
 
+    let mut v2_watch = open(&request("GET /v2/keys/small?wait=true", ""))?;
+    ensure!(v2_watch.head(PATIENCE)?.starts_with("HTTP/1.1 200"));
     endpoint.set("/small", "v")?;
+    v2_watch.read_until(PATIENCE, |said| said.ends_with(b"\r\n0\r\n\r\n"))?;
     ensure!(endpoint.value("/small", true)? == "v");
     // It is small until it is parsed.
     let txn = endpoint.send(&post("/v3/kv/txn", &json!({"success": puts}).to_string()))?;
     ensure!(txn.status == 200, "{}", txn.text());
-    scene
-        .run(async { Ok(writer.put(PutRequest { key: "small".into(), ..PutRequest::default() }).await?) })?;
-    ensure!(scene.next(&mut watch)?.events.len() == 1);
+    let mut new_watch = scene.watch(&healthy, [b"small".to_vec()])?;
+    ensure!(!scene.next(&mut new_watch)?.canceled);
+    scene.run(scene.puts(&healthy, "small", 1, 1))???;
+    ensure!(scene.next(&mut watch)?.events.len() == 1 && scene.next(&mut new_watch)?.events.len() == 1);
+    scene.renew(&healthy)?;
+    // A completed write is answered, even if its answer is large.
+    let replace = PutRequest { key: "replaced".into(), prev_kv: true, ..PutRequest::default() };
+    let replaced = scene.run(KvClient::new(healthy.channel()).put(replace))??.into_inner();
+    ensure!(replaced.prev_kv.is_some_and(|before| before.value.len() == LARGE));
+    scene.closed_nobody()?;
     for write in waiting.iter().take(writes.len()).filter(|_| holds_up) {
         ensure!(write.is_quiet()?, "a large write has not waited: {}", write.peek()?);
     }
@@ -104,6 +128,78 @@ fn beside(greedy: Greedy, holds_up: bool) -> Result<()> {
         ensure!(head.starts_with("HTTP/1.1 20"), "{head}");
     }
     Ok(())
+}
+
+/// No write completes while the follower is stopped. One address may have 2,048 small writes pending, and 48 MiB of large ones.
+#[test]
+fn writes_beyond_the_limit_wait_and_small_ones_pass_large_ones() -> Result<()> {
+    const PENDING: &str = "etcd_server_proposals_pending";
+    let mut cluster = Cluster::on_loopback(Server::Weft, 2)?;
+    // The leader stays for so long without its follower.
+    cluster.members.iter_mut().for_each(|member| member.push_flag("--election-timeout=30000"));
+    cluster.start()?;
+    let leader = cluster.wait_leader(&[0, 1])?;
+    let mut scene = Scene { endpoint: cluster.members[leader].endpoint(), cluster, runtime: Runtime::new()? };
+    wait_for("the v3 API", PATIENCE, || scene.put("first", 1))?;
+    let endpoint = scene.endpoint;
+    let pending = |count: u32| {
+        wait_for(&format!("{count} pending writes"), PATIENCE, || {
+            let now = metrics(&endpoint)?[PENDING];
+            ensure!(now.total_cmp(&count.into()).is_eq(), "{now}");
+            Ok(())
+        })
+    };
+    let (greedy, healthy) = (scene.client()?, scene.client()?);
+    scene.cluster.members[1 - leader].process()?.signal(Signal::SIGSTOP)?;
+
+    let large = scene.puts(&greedy, "large", 56, (1 << 20) - 100);
+    pending(48)?;
+    scene.cluster.members[leader].process()?.wait_for_log("a write waits for earlier ones", PATIENCE)?;
+    let passing = scene.puts(&healthy, "healthy", 1, 1);
+    pending(48 + 1)?;
+    let small = scene.puts(&greedy, "small", 3000, 1);
+    pending(48 + 2048)?;
+    let waiting = [1, LARGE].map(|bytes| scene.puts(&healthy, "healthy", 1, bytes));
+    let mut v2 = Raw::open(endpoint.address, request("PUT /v2/keys/healthy", "value=v").as_bytes())?;
+    ensure!(endpoint.get("/v2/keys/")?.status == 200, "reads go on");
+
+    scene.cluster.members[1 - leader].process()?.signal(Signal::SIGCONT)?;
+    ensure!(scene.run(passing)??? < scene.run(large)???, "a small write has waited for large ones");
+    for writes in waiting.into_iter().chain([small]) {
+        scene.run(writes)???;
+    }
+    ensure!(v2.head(PATIENCE)?.starts_with("HTTP/1.1 201"));
+    Ok(())
+}
+
+/// In one queue for all, the greedy connection's reads would come first, and would hold the memory until it is closed.
+#[test]
+fn connections_that_wait_take_turns() -> Result<()> {
+    let mut scene = Scene::new()?;
+    // Small enough to be encoded inline, so that a read is in the queue before the next request is answered.
+    scene.endpoint.set("/read", &"v".repeat(60 << 10))?;
+    let held = unread_answers(&mut scene)?;
+    let waiting = |reads: usize| {
+        let mut client = H2::open(scene.endpoint.address, 0)?;
+        (0..reads).try_for_each(|_| client.get("/v2/keys/read").map(drop))?;
+        let last = client.get("/version")?;
+        client.wait(PATIENCE, |frame| frame.is(h2::HEADERS, last))?;
+        anyhow::Ok(client)
+    };
+    let (_greedy, mut healthy) = (waiting(400)?, waiting(1)?);
+    drop(held);
+    ensure!(healthy.wait(PATIENCE, |frame| frame.kind == h2::HEADERS)?.status()? == 200);
+    scene.closed_nobody()
+}
+
+/// A connection may have 928 streams here. Its client sends the other calls when those have ended.
+#[test]
+fn a_client_with_more_calls_than_places_is_not_refused() -> Result<()> {
+    let scene = Scene::new()?;
+    let client = scene.client()?;
+    // It has the member's settings after this.
+    scene.run(scene.puts(&client, "a", 1, 1))???;
+    scene.run(scene.puts(&client, "a", 3000, 1))??.map(drop)
 }
 
 fn too_large(scene: &mut Scene) -> Result<Held> {
@@ -159,7 +255,12 @@ fn too_many_waiting(scene: &mut Scene) -> Result<Held> {
     let answer = client.wait(PATIENCE, |frame| frame.kind == h2::HEADERS)?;
     ensure!(answer.stream == small, "{answer:?}");
     client.wait(PATIENCE, |frame| frame.is(h2::DATA, small))?;
-    Ok(Box::new((forms, client)))
+    // Calls of 20 KiB take less of the window, so more of them may wait.
+    let mut modest = H2::open(scene.endpoint.address, 65_535)?;
+    (0..500).try_for_each(|_| modest.begin_call(PUT, &[0, 0, 0, 80, 0]).map(drop))?;
+    let last = modest.get("/version")?;
+    ensure!(modest.wait(PATIENCE, |frame| frame.kind == h2::HEADERS)?.stream == last);
+    Ok(Box::new((forms, client, modest)))
 }
 
 /// One address has 16 MiB for answers of this size, which 18 of them take.
@@ -176,12 +277,15 @@ fn unread_answers(scene: &mut Scene) -> Result<Held> {
 }
 
 fn too_many_requests(scene: &mut Scene) -> Result<Held> {
-    let mut client = H2::open(scene.endpoint.address, 65_535)?;
-    for _ in 0..1500 {
-        client.put_head("/v2/keys/greedy")?;
-    }
-    ensure!(client.wait(PATIENCE, |frame| frame.kind == h2::RST_STREAM)?.code()? == h2::REFUSED_STREAM);
-    Ok(Box::new(client))
+    let greedy = |_| {
+        let mut client = H2::open(scene.endpoint.address, 65_535)?;
+        (0..1500).try_for_each(|_| client.put_head("/v2/keys/greedy").map(drop))?;
+        ensure!(client.wait(PATIENCE, |frame| frame.kind == h2::RST_STREAM)?.code()? == h2::REFUSED_STREAM);
+        Ok(client)
+    };
+    let clients = (0..2).map(greedy).collect::<Result<Vec<_>>>()?;
+    scene.logs("stream reset: this member answers as many as it can")?;
+    Ok(Box::new(clients))
 }
 
 fn too_many_streams(scene: &mut Scene) -> Result<Held> {
@@ -194,17 +298,16 @@ fn too_many_streams(scene: &mut Scene) -> Result<Held> {
     Ok(Box::new(client))
 }
 
-/// Their keys count towards the 128 MiB.
+/// Their keys count towards the 128 MiB. Ever shorter ones take what is left, each size on a stream of its own.
 fn too_many_watches(scene: &mut Scene) -> Result<Held> {
-    let client = scene.client()?;
-    let mut watches = scene.watch(&client, (0..129).map(|n| vec![n; 1 << 20]))?;
-    loop {
-        let answer = scene.next(&mut watches)?;
-        if answer.canceled {
-            ensure!(answer.cancel_reason.ends_with("cannot serve more watches"), "{answer:?}");
-            return Ok(Box::new((client, watches)));
-        }
+    let (client, mut streams) = (scene.client()?, Vec::new());
+    for (count, bytes) in [(129, 1 << 20), (300, 4 << 10), (20, 1)] {
+        let mut watches = scene.watch(&client, (0..count).map(move |_| vec![b'k'; bytes]))?;
+        let answers = (0..count).map(|_| scene.next(&mut watches)).collect::<Result<Vec<_>>>()?;
+        ensure!(answers[count - 1].cancel_reason.ends_with("cannot serve more watches"), "{bytes}");
+        streams.push(watches);
     }
+    Ok(Box::new((client, streams)))
 }
 
 /// A stream may have 4 MiB of them.
@@ -213,6 +316,34 @@ fn unread_changes(scene: &mut Scene) -> Result<Held> {
     let stream = client.begin_call(WATCH, &framed(&create_watch(b"greedy".to_vec()))?)?;
     client.wait(PATIENCE, |frame| frame.is(h2::DATA, stream))?;
     (0..8).try_for_each(|_| scene.put("greedy", 1 << 20))?;
+    Ok(Box::new(client))
+}
+
+/// A v2 watcher may have 100 of them. Then its watch ends.
+fn unread_events(scene: &mut Scene) -> Result<Held> {
+    let mut client = H2::open(scene.endpoint.address, 0)?;
+    let stream = client.get("/v2/keys/greedy?wait=true&stream=true")?;
+    client.wait(PATIENCE, |frame| frame.is(h2::HEADERS, stream))?;
+    (0..110).try_for_each(|_| scene.endpoint.set("/greedy", "v").map(drop))?;
+    wait_for("its watch to end", PATIENCE, || {
+        ensure!(scene.endpoint.get("/v2/stats/store")?.json()?["watchers"] == 0);
+        Ok(())
+    })?;
+    Ok(Box::new(client))
+}
+
+/// Each stream has 256 under way, and one address may have 1,024. They end although nobody reads their answers.
+fn unread_renewals(scene: &mut Scene) -> Result<Held> {
+    const APPLIED: &str = "etcd_server_proposals_applied_total";
+    let before = metrics(&scene.endpoint)?[APPLIED];
+    let mut client = H2::open(scene.endpoint.address, 0)?;
+    let renewals = framed(&LeaseKeepAliveRequest { id: 1 })?.repeat(300);
+    (0..20).try_for_each(|_| client.begin_call(KEEP_ALIVE, &renewals).map(drop))?;
+    wait_for("its renewals", PATIENCE, || {
+        let applied = metrics(&scene.endpoint)?[APPLIED] - before;
+        ensure!(applied >= 20.0 * 256.0, "{applied}");
+        Ok(())
+    })?;
     Ok(Box::new(client))
 }
 
@@ -231,12 +362,19 @@ impl Scene {
         Ok(Scene { endpoint: cluster.members[0].endpoint(), cluster, runtime: Runtime::new()? })
     }
 
-    fn run<T>(&self, step: impl Future<Output = Result<T>>) -> Result<T> {
-        self.runtime.block_on(async { tokio::time::timeout(PATIENCE, step).await? })
+    fn run<T>(&self, step: impl Future<Output = T>) -> Result<T> {
+        Ok(self.runtime.block_on(async { tokio::time::timeout(PATIENCE, step).await })?)
     }
 
     fn logs(&mut self, text: &str) -> Result<()> {
         self.cluster.members[0].process()?.wait_for_log(text, PATIENCE).map(drop)
+    }
+
+    /// Checks that the healthy client was not served only because the member has closed the greedy one.
+    fn closed_nobody(&mut self) -> Result<()> {
+        let log = self.cluster.members[0].process()?.log();
+        ensure!(!log.contains("closed: it"), "{log}");
+        Ok(())
     }
 
     /// A client of gRPC, with a connection of its own.
@@ -246,8 +384,35 @@ impl Scene {
     }
 
     fn put(&self, key: &'static str, bytes: usize) -> Result<()> {
+        self.run(self.puts(&self.client()?, key, 1, bytes))??.map(drop)
+    }
+
+    /// Starts `count` puts at once, none of which is tried again. They yield the last revision.
+    fn puts(
+        &self,
+        client: &Client,
+        key: &'static str,
+        count: usize,
+        bytes: usize,
+    ) -> JoinHandle<Result<i64>> {
         let put = PutRequest { key: key.into(), value: vec![b'v'; bytes].into(), ..PutRequest::default() };
-        self.run(async { Ok(self.client()?.put(put).await.map(drop)?) })
+        let puts = vec![(KvClient::new(client.channel()), put); count];
+        self.runtime.spawn(async {
+            let answers =
+                try_join_all(puts.into_iter().map(|(mut kv, put)| async move { kv.put(put).await })).await?;
+            answers
+                .iter()
+                .filter_map(|answer| Some(answer.get_ref().header?.revision))
+                .max()
+                .context("no revision")
+        })
+    }
+
+    fn renew(&self, client: &Client) -> Result<()> {
+        let mut leases = LeaseClient::new(client.channel());
+        let renewal = stream::iter([LeaseKeepAliveRequest { id: 1 }]);
+        let mut answers = self.run(leases.lease_keep_alive(renewal))??.into_inner();
+        self.run(answers.message())??.map(drop).context("no answer to a renewal")
     }
 
     /// Opens a stream with a watch for each key.
@@ -257,11 +422,11 @@ impl Scene {
         keys: impl IntoIterator<Item = Vec<u8>, IntoIter: Send + 'static>,
     ) -> Result<Streaming<WatchResponse>> {
         let requests = stream::iter(keys).map(create_watch).chain(stream::pending());
-        self.run(async { Ok(WatchClient::new(client.channel()).watch(requests).await?.into_inner()) })
+        Ok(self.run(WatchClient::new(client.channel()).watch(requests))??.into_inner())
     }
 
     fn next(&self, watch: &mut Streaming<WatchResponse>) -> Result<WatchResponse> {
-        self.run(async { watch.message().await?.context("the watch has ended") })
+        self.run(watch.message())??.context("the watch has ended")
     }
 }
 

@@ -15,6 +15,7 @@
 mod notice;
 mod ranges;
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -55,6 +56,8 @@ pub struct Watches<S> {
     /// The memory of all watches, and its limit.
     bytes: usize,
     most_bytes: usize,
+    /// The memory of the watches of each connection that has any.
+    connection_bytes: BTreeMap<u64, usize>,
 }
 
 #[derive(Debug)]
@@ -147,6 +150,7 @@ impl<S: NoticeSink> Watches<S> {
             revision: 0,
             bytes: 0,
             most_bytes,
+            connection_bytes: BTreeMap::new(),
         }
     }
 
@@ -191,8 +195,12 @@ impl<S: NoticeSink> Watches<S> {
     /// Creates a watch. `revision` is that of the keyspace when the client asked.
     pub fn create(&mut self, stream: u64, request: &WatchCreateRequest, revision: i64) {
         let bytes = WATCH_BYTES + request.key.len() + request.range_end.len();
-        let is_full = self.bytes + bytes > self.most_bytes;
         let Some(opened) = self.streams.get_mut(&stream) else { return };
+        let connection = opened.sink.connection();
+        let held = self.connection_bytes.get(&connection).unwrap_or(&0) + bytes;
+        // A watch may stay for ever, so nobody waits for memory. Instead, the last eighth is kept for connections that have little.
+        let kept = self.most_bytes / 8;
+        let is_full = self.bytes + bytes > self.most_bytes - if held > kept / 64 { kept } else { 0 };
         let id = opened.free_id(request.watch_id);
         // An empty key stands for the first one.
         let key = if request.key.is_empty() { Bytes::from_static(&[0]) } else { request.key.clone() };
@@ -212,6 +220,7 @@ impl<S: NoticeSink> Watches<S> {
         };
         let has = |filter: FilterType| request.filters.contains(&(filter as i32));
         self.bytes += bytes;
+        self.connection_bytes.insert(connection, held);
         let watch = V3Watch {
             stream,
             bytes,
@@ -498,6 +507,12 @@ impl<S: NoticeSink> Watches<S> {
         let is_late = watch.place != WatchState::Current;
         if let Some(stream) = self.streams.get_mut(&watch.stream) {
             stream.late -= usize::from(is_late);
+            if let Entry::Occupied(mut held) = self.connection_bytes.entry(stream.sink.connection()) {
+                *held.get_mut() -= watch.bytes;
+                if *held.get() == 0 {
+                    held.remove();
+                }
+            }
         }
         if is_late || self.progress_due.get(&watch.stream) == Some(&watch.least_progress()) {
             self.settle(watch.stream);

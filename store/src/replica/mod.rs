@@ -55,7 +55,7 @@ use compaction::LogSizes;
 use duties::Duties;
 use membership::Removal;
 use proposals::Proposals;
-pub use proposals::{Proposal, TooManyWait};
+pub use proposals::{Proposal, ProposalMemory, TooManyWait};
 use reads::QuorumReads;
 pub use reads::ReadWaiter;
 use renewals::Renewals;

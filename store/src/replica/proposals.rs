@@ -1,6 +1,8 @@
 //! The queue of entries to propose: which go into one message, which wait for a leader, and which are
 //! refused.
 
+use std::any::Any;
+use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -18,6 +20,12 @@ const MAX_PROPOSAL_BYTES: usize = 1 << 20;
 /// The most bytes of forwarded entries that wait here. The server limits what clients have sent to this member.
 const MAX_FORWARDED_BYTES: u64 = 16 << 20;
 
+/// What counts a client's proposal towards the limit on pending writes, until it is dropped; `None` for the store's own proposals.
+///
+/// It is dropped when raft takes the entry, because raft's queues have limits of their own. It must not follow the entry into the log: the
+/// log's cache keeps entries until newer ones come, and those would wait for this memory.
+pub type ProposalMemory = Option<Arc<dyn Any + Send + Sync>>;
+
 /// An entry to replicate, for a client that waits for the result.
 #[derive(Debug)]
 pub struct Proposal {
@@ -32,6 +40,8 @@ pub struct Proposal {
     pub deadline: Instant,
     /// Set if the command is a client's lease renewal. A [`Promise`](super::Promise) may answer that before it is applied.
     pub renewal: Option<Renewal>,
+    /// Kept while the entry is queued, even if its client has gone.
+    pub memory: ProposalMemory,
 }
 
 /// An entry was not proposed, because too many wait for a leader. It has no effect, now or later.
@@ -44,6 +54,7 @@ struct WaitingEntry {
     deadline: Instant,
     /// The client's request; `None` for an entry that another member has forwarded.
     number: Option<u64>,
+    _memory: ProposalMemory,
 }
 
 impl WaitingEntry {
@@ -64,27 +75,29 @@ pub(super) struct Proposals {
 
 impl Proposals {
     pub(super) fn take(&mut self, proposal: Proposal) {
-        let Proposal { number, data, ttl_ns, deadline, .. } = proposal;
+        let Proposal { number, data, ttl_ns, deadline, memory, .. } = proposal;
         self.fresh.push(WaitingEntry {
             entry: time_to_live::entry(data, ttl_ns),
             deadline,
             number: Some(number),
+            _memory: memory,
         });
     }
 
     /// Takes entries that another member has forwarded. If this one no longer leads, or does not know yet who does, they wait
     /// as if a client had sent them here.
     pub(super) fn take_forwarded(&mut self, entries: impl IntoIterator<Item = Entry>, deadline: Instant) {
-        let waiting = |entry| WaitingEntry { entry, deadline, number: None };
+        let waiting = |entry| WaitingEntry { entry, deadline, number: None, _memory: None };
         self.fresh.extend(entries.into_iter().map(waiting));
     }
 
     /// Keeps the queue while applying is behind. Of what other members forward, the latest is dropped beyond a limit, as if lost
     /// on the network; a member that no longer leads passes it on.
     pub(super) fn wait<L: LogStore>(&mut self, core: &mut Core<L>, now: Now, around: &impl Surroundings) {
+        self.fresh.retain(|waiting| waiting.deadline > now.monotonic);
         if core.leadership().leads {
             let mut room = MAX_FORWARDED_BYTES;
-            self.fresh.retain(|waiting| waiting.deadline > now.monotonic && take_room(&mut room, waiting));
+            self.fresh.retain(|waiting| take_room(&mut room, waiting));
             return;
         }
         let fresh = std::mem::take(&mut self.fresh);
@@ -132,7 +145,7 @@ impl Proposals {
         }
         let Leadership { leader, leads, .. } = core.leadership();
         if !leads && !around.reaches(leader) {
-            return self.hold(waiting.into_iter());
+            return self.hold(waiting.into_iter(), MAX_HELD);
         }
         let entry = |waiting: &WaitingEntry| {
             let mut entry = waiting.entry.clone();
@@ -155,17 +168,18 @@ impl Proposals {
             rest = others;
         }
         let taken = waiting.len() - rest.len();
-        self.hold(waiting.into_iter().skip(taken))
+        // A leader is only busy, so none is refused then. Their memory limits their number.
+        self.hold(waiting.into_iter().skip(taken), if leader == 0 { MAX_HELD } else { usize::MAX })
     }
 
-    fn hold(&mut self, dropped: impl Iterator<Item = WaitingEntry>) -> Vec<u64> {
+    fn hold(&mut self, dropped: impl Iterator<Item = WaitingEntry>, most: usize) -> Vec<u64> {
         let held: u64 = self.held.iter().map(WaitingEntry::forwarded_bytes).sum();
         let mut room = MAX_FORWARDED_BYTES.saturating_sub(held);
         let mut own = self.held.iter().filter(|waiting| waiting.number.is_some()).count();
         let mut refused = Vec::new();
         for waiting in dropped {
             own += usize::from(waiting.number.is_some());
-            if own <= MAX_HELD && take_room(&mut room, &waiting) {
+            if own <= most && take_room(&mut room, &waiting) {
                 self.held.push(waiting);
             } else {
                 refused.extend(waiting.number);

@@ -162,7 +162,7 @@ impl TestCluster {
         let (id, renewal) = (RequestId { member: replica.settings.member, number }, Renewal::of(&command));
         let data = CommandWithId { id, command }.encode().into();
         state.awaited.insert(number);
-        replica.propose(Proposal { number, data, ttl_ns: Some(0), deadline, renewal });
+        replica.propose(Proposal { number, data, ttl_ns: Some(0), deadline, renewal, memory: None });
         number
     }
 

@@ -177,7 +177,7 @@ impl TestReplica {
     fn propose(&mut self, number: u64, deadline_millis: u64) {
         let data = TestReplica::command(number, "x").into();
         let deadline = self.now + Duration::from_millis(deadline_millis);
-        self.replica.propose(Proposal { number, data, ttl_ns: None, deadline, renewal: None });
+        self.replica.propose(Proposal { number, data, ttl_ns: None, deadline, renewal: None, memory: None });
     }
 
     fn command(number: u64, text: &str) -> Vec<u8> {
@@ -330,6 +330,27 @@ fn proposals_beyond_the_limit_are_refused() {
     (0..4100).for_each(|number| stage.propose(number, 1000));
     let refused = stage.round().refused;
     assert_eq!(refused, [4096, 4097, 4098, 4099]);
+}
+
+#[test]
+fn a_proposal_gives_up_its_memory_when_it_enters_the_log() {
+    let mut stage = TestReplica::new(&[1]);
+    stage.round();
+    let memory = std::sync::Arc::new(());
+    let (id, command) = (RequestId { member: 1, number: 1 }, Command::Check(None));
+    let (data, deadline) =
+        (CommandWithId { id, command }.encode().into(), stage.now + Duration::from_secs(1));
+    stage.replica.propose(Proposal {
+        number: 1,
+        data,
+        ttl_ns: None,
+        deadline,
+        renewal: None,
+        memory: Some(memory.clone()),
+    });
+    assert_eq!(std::sync::Arc::strong_count(&memory), 2);
+    stage.round();
+    assert_eq!(std::sync::Arc::strong_count(&memory), 1, "new writes would wait for the log's cache");
 }
 
 #[test]

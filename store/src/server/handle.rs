@@ -1,23 +1,20 @@
 //! The client port's handle to the member: it proposes commands, makes reads linearizable, and reads keys.
 
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, TrySendError};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::clock::now;
-use super::host_memory;
-use super::limits::{MAX_PROPOSAL_BYTES, MAX_PROPOSALS, UNCOUNTED_BYTES};
 use super::shared::read_group::{ReadGroup, ReadTicket};
 use super::shared::{ProposalResult, SharedState};
 use crate::machine::{CommandAnswer, MemberChange, MemberRefusal};
 use crate::mvcc;
 use crate::mvcc::request::V3Op;
-use crate::replica::{Proposal, Renewal, TooManyWait};
+use crate::replica::{Proposal, ProposalMemory, Renewal, TooManyWait};
 use crate::server::shared::inputs::Input;
 use crate::tree::{Event, FrozenNode, TreeError};
 use crate::wire::command::{Command, CommandWithId, RequestId};
@@ -27,6 +24,8 @@ use crate::wire::v2_request::Get;
 /// The refusal of writes to the v3 keyspace while there is the alarm `CORRUPT`. The words are etcd's.
 pub const CORRUPT: &str = "etcdserver: corrupt cluster";
 const ANOTHER_ANSWER: &str = "etcdserver: the answer is another request's";
+/// The most unused capacity that an encoded command keeps.
+const SPARE_BYTES: usize = 1 << 10;
 
 /// The member as the API sees it; cheap to clone.
 #[derive(Clone)]
@@ -87,8 +86,9 @@ impl MemberHandle {
         &self,
         command: Command,
         ttl_ns: Option<i64>,
+        memory: ProposalMemory,
     ) -> Result<Option<Arc<Event>>, ApiError> {
-        match self.replicate(command, ttl_ns).await? {
+        match self.replicate(command, ttl_ns, memory).await? {
             CommandAnswer::V2(answer) => Ok(answer?),
             CommandAnswer::V3(_) | CommandAnswer::Members(_) => Err(ApiError::raft(ANOTHER_ANSWER)),
         }
@@ -102,6 +102,7 @@ impl MemberHandle {
         &self,
         op: V3Op,
         user: Option<String>,
+        memory: ProposalMemory,
     ) -> Result<Result<mvcc::request::V3Answer, mvcc::V3Refusal>, ApiError> {
         // Checked before proposing, because members of earlier releases apply whatever is in the log.
         if user.is_some() && op.needs_equal_members() && self.shared.is_corrupt() {
@@ -110,7 +111,7 @@ impl MemberHandle {
         let ttl_ns = op.needs_time().then_some(0);
         let request = mvcc::request::V3Request { user, ..mvcc::request::V3Request::own(0, op) };
         let command = Command::V3(Box::new(request));
-        match self.replicate(command, ttl_ns).await? {
+        match self.replicate(command, ttl_ns, memory).await? {
             CommandAnswer::V3(answer) => Ok(answer),
             CommandAnswer::V2(_) | CommandAnswer::Members(_) => Err(ApiError::raft(ANOTHER_ANSWER)),
         }
@@ -120,8 +121,12 @@ impl MemberHandle {
     ///
     /// # Errors
     /// Those of [`MemberHandle::replicate`]; the refusal of the change is inside.
-    pub async fn change_members(&self, change: MemberChange) -> Result<Result<(), MemberRefusal>, ApiError> {
-        match self.replicate(Command::Members(change), None).await? {
+    pub async fn change_members(
+        &self,
+        change: MemberChange,
+        memory: ProposalMemory,
+    ) -> Result<Result<(), MemberRefusal>, ApiError> {
+        match self.replicate(Command::Members(change), None, memory).await? {
             CommandAnswer::Members(answer) => Ok(answer),
             CommandAnswer::V2(_) | CommandAnswer::V3(_) => Err(ApiError::raft(ANOTHER_ANSWER)),
         }
@@ -136,9 +141,10 @@ impl MemberHandle {
         &self,
         command: Command,
         ttl_ns: Option<i64>,
+        memory: ProposalMemory,
     ) -> impl Future<Output = Result<CommandAnswer, ApiError>> + use<'_> {
         // Outside the future, so that the future does not hold the command.
-        let pending = self.begin(command, ttl_ns);
+        let pending = self.begin(command, ttl_ns, memory);
         async move {
             let answer = match pending {
                 Ok(pending) => self.answer(pending).await,
@@ -163,31 +169,41 @@ impl MemberHandle {
     }
 
     /// Registers a waiter, and sends the command to the raft thread.
-    fn begin(&self, command: Command, ttl_ns: Option<i64>) -> Result<PendingCommand<'_>, ApiError> {
+    fn begin(
+        &self,
+        command: Command,
+        ttl_ns: Option<i64>,
+        memory: ProposalMemory,
+    ) -> Result<PendingCommand<'_>, ApiError> {
         if let Some(why) = self.shared.disk.refuses(&command) {
             return Err(ApiError::raft(&*why));
         }
         let begun = now();
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         let (sender, receiver) = oneshot::channel();
-        {
-            let mut waiters = self.shared.waiters.lock();
-            if waiters.len() >= MAX_PROPOSALS {
-                return Err(ApiError::raft(TOO_MANY_REQUESTS));
-            }
-            waiters.insert(number, sender);
-        }
-        let pending = PendingCommand { shared: &self.shared, number, receiver, begun, is_answered: false };
+        self.shared.waiters.lock().insert(number, sender);
+        let pending = PendingCommand {
+            shared: &self.shared,
+            number,
+            receiver,
+            begun,
+            is_answered: false,
+            _memory: memory.clone(),
+        };
         let id = RequestId { member: self.shared.member_id, number };
         let renewal = Renewal::of(&command);
-        let data = CountedCommand::pack(CommandWithId { id, command }.encode(), &self.shared.waiting_bytes)
-            .ok_or_else(|| ApiError::raft(TOO_MANY_REQUESTS))?;
+        let mut data = CommandWithId { id, command }.encode();
+        // Only its length is counted.
+        if data.capacity() - data.len() > SPARE_BYTES {
+            data.shrink_to_fit();
+        }
         self.input(Input::Propose(Proposal {
             number,
-            data,
+            data: data.into(),
             ttl_ns,
             deadline: begun + self.timeout,
             renewal,
+            memory,
         }))?;
         Ok(pending)
     }
@@ -270,6 +286,8 @@ struct PendingCommand<'a> {
     begun: Instant,
     /// The thread that answered has already removed the waiter.
     is_answered: bool,
+    /// Kept until the answer, so that a follower does not forward writes faster than the cluster applies them.
+    _memory: ProposalMemory,
 }
 
 impl Drop for PendingCommand<'_> {
@@ -277,46 +295,6 @@ impl Drop for PendingCommand<'_> {
         if !self.is_answered {
             self.shared.waiters.lock().remove(&self.number);
         }
-    }
-}
-
-/// An encoded command that counts towards the limit on proposals until it is dropped. A client that disconnects does not take its
-/// command out of the queues, so it must keep counting.
-struct CountedCommand {
-    data: Vec<u8>,
-    total: Arc<AtomicUsize>,
-}
-
-/// The memory of a queued command, without its bytes.
-const COMMAND_BYTES: usize = 256;
-
-impl CountedCommand {
-    /// Wraps the command as `Bytes`; `None` if it would exceed the limit.
-    fn pack(data: Vec<u8>, total: &Arc<AtomicUsize>) -> Option<Bytes> {
-        let counted = CountedCommand { data, total: Arc::clone(total) };
-        let before = total.fetch_add(counted.weight(), Ordering::Relaxed);
-        let most = host_memory::within(MAX_PROPOSAL_BYTES);
-        // Large writes leave room for small ones.
-        let most = if counted.data.len() > UNCOUNTED_BYTES { most - most / 16 } else { most };
-        let fits = before + counted.weight() <= most;
-        // If it does not fit, dropping it subtracts its size again.
-        fits.then(|| Bytes::from_owner(counted))
-    }
-
-    fn weight(&self) -> usize {
-        self.data.capacity() + COMMAND_BYTES
-    }
-}
-
-impl AsRef<[u8]> for CountedCommand {
-    fn as_ref(&self) -> &[u8] {
-        &self.data
-    }
-}
-
-impl Drop for CountedCommand {
-    fn drop(&mut self) {
-        self.total.fetch_sub(self.weight(), Ordering::Relaxed);
     }
 }
 
@@ -331,39 +309,23 @@ mod tests {
     use crate::state::MemberIdentity;
     use crate::tree::TreeOp;
 
-    #[test]
-    fn a_command_weighs_until_the_last_holder_lets_go_of_it() {
-        let total = Arc::default();
-        let data = CountedCommand::pack(vec![7; 1000], &total).unwrap();
-        let held = data.slice(..1);
-        drop(data);
-        assert_eq!(total.load(Ordering::Relaxed), 1000 + COMMAND_BYTES);
-        drop(held);
-        assert_eq!(total.load(Ordering::Relaxed), 0);
-    }
-
     #[tokio::test]
-    async fn who_disconnects_does_not_take_his_command_back() {
+    async fn a_queued_command_keeps_its_memory_when_its_client_disconnects() {
         let member = Member::bootstrap("n1", &["http://localhost:2380".to_owned()], "t");
         let machine = Machine::bootstrap(Membership::bootstrap(vec![member]));
         let identity = MemberIdentity { cluster_id: 1, member_id: 2 };
         let shared = Arc::new(SharedState::new(identity, "test".to_owned(), machine));
         let (inputs, queue) = std::sync::mpsc::sync_channel(16);
         let handle = MemberHandle::new(Arc::clone(&shared), inputs, 1, Duration::from_secs(1));
-        shared.waiting_bytes.store(MAX_PROPOSAL_BYTES - 1500, Ordering::Relaxed);
-        // Asks, and is gone before there is an answer.
-        let ask = || {
-            let op = TreeOp::Delete { path: "/1/a".to_owned(), dir: false, recursive: false };
-            let asked = std::pin::pin!(handle.propose(Command::V2(op), None));
-            asked.poll(&mut Context::from_waker(Waker::noop()))
-        };
-        let refused: Vec<_> = std::iter::repeat_with(ask).take(8).filter(Poll::is_ready).collect();
-        assert!((1..8).contains(&refused.len()), "{refused:?}");
-        let Poll::Ready(Err(error)) = &refused[0] else { panic!("{refused:?}") };
-        assert_eq!(error.cause, TOO_MANY_REQUESTS);
+        let memory = Arc::new(());
+        let op = TreeOp::Delete { path: "/1/a".to_owned(), dir: false, recursive: false };
+        let mut asked = Box::pin(handle.propose(Command::V2(op), None, Some(memory.clone())));
+        assert!(asked.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+        drop(asked);
         assert!(shared.waiters.lock().is_empty());
+        assert_eq!(Arc::strong_count(&memory), 2);
         queue.try_iter().for_each(drop);
-        assert!(ask().is_pending());
+        assert_eq!(Arc::strong_count(&memory), 1);
     }
 
     #[tokio::test]
@@ -380,7 +342,7 @@ mod tests {
         let (inputs, _queue) = std::sync::mpsc::sync_channel(16);
         let handle = MemberHandle::new(shared, inputs, 1, Duration::from_secs(1));
         let refusal = |op, user: Option<&str>| {
-            let asked = std::pin::pin!(handle.propose_v3(op, user.map(str::to_owned)));
+            let asked = std::pin::pin!(handle.propose_v3(op, user.map(str::to_owned), None));
             match asked.poll(&mut Context::from_waker(Waker::noop())) {
                 Poll::Ready(Err(error)) => Some(error.cause),
                 _ => None,
@@ -409,21 +371,5 @@ mod tests {
         assert!(early.iter().all(|ticket| *ticket.borrow()) && !*late.borrow());
         drop(queue);
         assert!(late.has_changed().is_err(), "it ends with the raft thread");
-    }
-
-    #[test]
-    fn large_writes_leave_room_for_small_ones() {
-        let total = Arc::default();
-        let large = || CountedCommand::pack(vec![0; (1 << 20) - COMMAND_BYTES], &total);
-        let held: Vec<Bytes> = std::iter::from_fn(large).collect();
-        assert!(!held.is_empty() && CountedCommand::pack(vec![7; UNCOUNTED_BYTES], &total).is_some());
-    }
-
-    #[test]
-    fn what_is_too_much_weighs_nothing() {
-        let total = Arc::new(AtomicUsize::new(MAX_PROPOSAL_BYTES - 1000));
-        assert!(CountedCommand::pack(vec![7; 1000], &total).is_none());
-        assert!(CountedCommand::pack(vec![7; 1000 - COMMAND_BYTES], &total).is_some());
-        assert_eq!(total.load(Ordering::Relaxed), MAX_PROPOSAL_BYTES - 1000);
     }
 }

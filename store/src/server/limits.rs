@@ -36,6 +36,8 @@ pub(super) const REQUEST_MEMORY: usize = 256 << 20;
 /// Memory for unsent responses and events: the largest one, and the total. There are two size classes, so that a list of a thousand keys does not wait for a client
 /// that fetches everything.
 pub(super) const RESPONSE_MEMORY: [(usize, usize); 2] = [(1 << 20, 64 << 20), (48 << 20, 192 << 20)];
+/// The least time that the response to a completed write waits for that memory, before the memory for requests counts it.
+pub(super) const LEAST_WAIT: Duration = Duration::from_millis(500);
 /// A response to GET up to this size is encoded by the task that serves the client, in less than a millisecond.
 pub(super) const INLINE_GET_BYTES: usize = 64 << 10;
 /// How many larger responses are encoded at one time, for each size class: its largest size, and the number.
@@ -84,10 +86,13 @@ pub(super) const GRPC_OVERHEAD_BYTES: usize = 512 << 10;
 /// Bytes of all events that some watcher has not read; each event counts once. A single event may be larger.
 pub(super) const MAX_UNREAD_BYTES: usize = 256 << 20;
 
-/// Requests waiting for consensus at one time; more are refused.
-pub(super) const MAX_PROPOSALS: usize = 16 * 1024;
-/// Bytes of queued proposals, including those whose client has gone; more are refused.
-pub(super) const MAX_PROPOSAL_BYTES: usize = 256 << 20;
+/// Memory for writes that wait for consensus, including those whose client has gone: an eighth for small ones, which count 4 KiB or more
+/// each, an eighth for lease renewals, and the rest for large ones.
+pub(super) const WRITE_MEMORY: usize = 256 << 20;
+/// The memory of a queued lease renewal.
+pub(super) const RENEWAL_BYTES: usize = 512;
+/// Lease renewals whose client waits for consensus. With the small writes, they must fit into the raft thread's queue.
+pub(super) const MAX_RENEWALS: usize = 4096;
 
 /// TCP keepalive: idle time before the first probe, interval, and number of unanswered probes.
 pub(super) const KEEPALIVE: (Duration, Duration, u32) = (Duration::from_secs(15), Duration::from_secs(5), 3);

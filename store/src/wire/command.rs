@@ -170,6 +170,11 @@ pub enum DecodeError {
 /// The initial buffer for a command, large enough for most, so that it rarely has to grow.
 const USUAL_BYTES: usize = 256;
 
+/// About how many bytes a part of a command takes in the log.
+pub fn encoded_len(part: &impl Serialize) -> usize {
+    postcard::experimental::serialized_size(part).expect("a command has no length that postcard cannot write")
+}
+
 impl CommandWithId {
     /// Encodes the data of an entry.
     pub fn encode(&self) -> Vec<u8> {

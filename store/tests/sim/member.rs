@@ -257,7 +257,14 @@ impl RunningMember {
         if let Some(op) = op {
             self.body.waiters.insert(number, op);
         }
-        self.inputs.push_back(SimInput::Propose(Proposal { number, data, ttl_ns, deadline, renewal }));
+        self.inputs.push_back(SimInput::Propose(Proposal {
+            number,
+            data,
+            ttl_ns,
+            deadline,
+            renewal,
+            memory: None,
+        }));
         id
     }
 

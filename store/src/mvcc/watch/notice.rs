@@ -77,6 +77,11 @@ pub trait NoticeSink {
     /// Queues a notice. Returns `false` if the queue is too full for its events; [`Watches::resume`](super::Watches::resume) must be
     /// called when there is room again. Other notices are always accepted, and so are events while no others wait.
     fn send(&self, notice: Notice) -> bool;
+
+    /// The connection that the stream belongs to.
+    fn connection(&self) -> u64 {
+        0
+    }
 }
 
 impl WatchEvent {

@@ -155,14 +155,14 @@ impl Mirror {
     /// Carries out a command. Returns whether it applied.
     async fn write(&self, write: MirrorWrite) -> Result<bool, String> {
         match write {
-            MirrorWrite::V2(op, ttl_ns) => match self.handle.propose(Command::V2(op), ttl_ns).await {
+            MirrorWrite::V2(op, ttl_ns) => match self.handle.propose(Command::V2(op), ttl_ns, None).await {
                 Ok(_) => Ok(true),
                 // Not found, compare failed, already exists.
                 Err(error) if matches!(error.code, 100 | 101 | 105) => Ok(false),
                 Err(error) => Err(format!("{}: {}", error.message(), error.cause)),
             },
             MirrorWrite::V3(op) => {
-                match self.handle.propose_v3(op, None).await.map_err(|error| error.cause)? {
+                match self.handle.propose_v3(op, None, None).await.map_err(|error| error.cause)? {
                     Ok(V3Answer::Txn(answer)) => Ok(answer.succeeded),
                     // A refusal says that a lease has ended, or that its id is taken.
                     answer => Ok(answer.is_ok()),
@@ -187,7 +187,7 @@ impl PrefixWatch {
         let sender = EventSender::new(&queue, &Arc::new(UnreadEvents::new(WATCHER_BACKLOG_BYTES)));
         let request = WatchRequest { path: path.clone(), recursive: true, stream: true, since: 0 };
         let id = shared.hub.lock().add(request, sender);
-        let stream = WatchStream::open(&shared.watches);
+        let stream = WatchStream::open(&shared.watches, WatchStream::OWN);
         let (key, range_end) = prefix.v3_range();
         stream.create(WatchCreateRequest { key, range_end, ..WatchCreateRequest::default() });
         PrefixWatch { shared: Arc::clone(shared), path, id, queue, stream }

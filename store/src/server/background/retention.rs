@@ -19,7 +19,7 @@ pub(in crate::server) async fn keep(handle: MemberHandle, retention: Retention) 
         let leads = handle.shared().leadership.borrow().0.leads && handle.shared().api() == ClusterApi::V3;
         if let Some(revision) = compactor.next(now(), revision, compacted).filter(|_| leads) {
             match handle
-                .propose_v3(V3Op::Compact(CompactionRequest { revision, physical: false }), None)
+                .propose_v3(V3Op::Compact(CompactionRequest { revision, physical: false }), None, None)
                 .await
             {
                 Ok(Ok(_)) => tracing::info!(revision, "compacted the history of the v3 keyspace"),

@@ -200,9 +200,9 @@ impl Activity {
         self.requests == 0 && !self.has_body
     }
 
-    /// Whether it has one request, and nothing is left of earlier ones.
-    pub(super) fn has_one_request(&self) -> bool {
-        self.requests == 1 && self.answers.is_empty()
+    /// About how many places for requests it holds. An answer that is not sent yet may outlast its request.
+    pub(super) fn places(&self) -> usize {
+        self.requests.max(self.answers.len())
     }
 
     /// Whether the client has taken all answers so far.

@@ -1,27 +1,33 @@
 //! Admission control: the connections, requests, watches and memory that clients hold. Beyond the [limits](crate::server::limits) they
-//! wait for memory and are refused anything else, and the log names the client.
+//! wait in turn for memory and are refused anything else, and the log names the client.
 
 use std::borrow::Cow;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use nix::sys::resource::{Resource, getrlimit, rlim_t, setrlimit};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::memory::{ClientMemory, MemoryPool, Reservation};
+use super::memory::{ClientMemory, MemoryPool, Reservation, UNIT};
+use super::places::Places;
 use super::slots::{ConnectionState, MAX_CLOSING, Slots};
 use crate::log::engine::Sizes;
 use crate::log_throttle::{Admitted, LogThrottle};
+use crate::replica::ProposalMemory;
 use crate::replica::compaction::{CHECKPOINT_BYTES, HELD_BYTES};
 use crate::server::clock::now;
 use crate::server::host_memory;
 use crate::server::limits::{
-    HEAD_BYTES, LARGE_GETS, MAX_FORM_BYTES, MAX_PROPOSALS, MAX_TURNED_AWAY, MAX_UNREAD_BYTES,
-    NARROW_WINDOW_BYTES, REQUEST_MEMORY, RESPONSE_MEMORY, UNCOUNTED_BYTES, WIDEST, WINDOW_BYTES,
+    HEAD_BYTES, LARGE_GETS, MAX_FORM_BYTES, MAX_RENEWALS, MAX_STREAMS, MAX_TURNED_AWAY, MAX_UNREAD_BYTES,
+    NARROW_WINDOW_BYTES, RENEWAL_BYTES, REQUEST_MEMORY, RESPONSE_MEMORY, UNCOUNTED_BYTES, WIDEST,
+    WINDOW_BYTES, WRITE_MEMORY,
 };
+use crate::server::shared::SharedState;
 use crate::server::shared::event_queue::UnreadEvents;
-use crate::wire::v2::ApiError;
+use crate::server::shared::inputs::INPUT_QUEUE;
+use crate::wire::v2::{ApiError, TOO_MANY_REQUESTS};
 
 /// Connections of clients at one time, if there are descriptors for them, on any host: 10,000 watches, and a third as many for requests.
 /// One with more memory takes more.
@@ -36,6 +42,8 @@ const FEW_FILES: usize = 1024;
 const STRANGERS: usize = 64;
 /// And for each other member: eight connections, sixteen more that have not said hello, ours to it, a snapshot.
 const MEMBER_FILES: usize = 32;
+
+const _: () = assert!(WRITE_MEMORY / 8 / UNIT + MAX_RENEWALS < INPUT_QUEUE);
 
 /// Permits for encoding large responses to GET, by size: a list of a thousand keys does not wait for a client that
 /// fetches everything.
@@ -68,12 +76,15 @@ pub struct Admission {
     /// The slots for connections.
     pub(super) slots: Arc<Slots>,
     /// Requests under way, on all streams of all connections.
-    pub(super) requests: Arc<Semaphore>,
-    pub(super) watches: Arc<Semaphore>,
-    /// How many watches there may be.
-    pub(super) max_watches: usize,
-    /// Permits for pending lease renewals.
-    pub(super) renewals: Semaphore,
+    pub(super) requests: Places,
+    /// Watches of the v2 API, and streams of the v3 API.
+    pub(super) watches: Places,
+    /// Memory for pending writes.
+    writes: Arc<MemoryPool>,
+    /// One unit for each lease renewal whose client waits.
+    renewals: Arc<MemoryPool>,
+    /// Permits for renewals in the queues. While the disk stalls, they stay there long after a promise has answered them.
+    queued_renewals: Arc<Semaphore>,
     /// HTTP/2 connections whose clients may send much before it is read.
     pub(super) wide: Arc<Semaphore>,
     max_wide: usize,
@@ -102,7 +113,7 @@ impl Admission {
             }
         };
         let admission = Admission::new(clients(descriptors, reserved(others), host_memory::bytes()));
-        let (clients, watches) = (admission.slots.places(), admission.max_watches);
+        let (clients, watches) = (admission.slots.places(), admission.watches.all());
         if clients < MAX_CLIENTS {
             tracing::warn!(
                 descriptors,
@@ -118,18 +129,19 @@ impl Admission {
 
     /// Allows this number of connections.
     pub(super) fn new(clients: usize) -> Admission {
-        let max_watches = watches(clients);
         let pool = |classes: &[(usize, usize)]| {
             let within = |&(largest, bytes): &(usize, usize)| (largest, host_memory::within(bytes));
             MemoryPool::new(&classes.iter().map(within).collect::<Vec<_>>())
         };
         let quarter = host_memory::within(REQUEST_MEMORY) / 4;
+        let eighth = host_memory::within(WRITE_MEMORY) / 8;
         Admission {
             slots: Slots::new(clients),
-            requests: Arc::new(Semaphore::new(2 * clients)),
-            watches: Arc::new(Semaphore::new(max_watches)),
-            max_watches,
-            renewals: Semaphore::new(MAX_PROPOSALS / 4),
+            requests: Places::new(2 * clients),
+            watches: Places::new(watches(clients)),
+            writes: MemoryPool::counting_from(1, &[(UNCOUNTED_BYTES, eighth), (usize::MAX, 6 * eighth)]),
+            renewals: MemoryPool::counting_from(1, &[(UNIT, MAX_RENEWALS * UNIT)]),
+            queued_renewals: Arc::new(Semaphore::new(eighth / RENEWAL_BYTES)),
             wide: Arc::new(Semaphore::new(wide(host_memory::bytes()))),
             max_wide: wide(host_memory::bytes()),
             unread: Arc::new(UnreadEvents::new(host_memory::within(MAX_UNREAD_BYTES))),
@@ -150,9 +162,57 @@ impl Admission {
         }
     }
 
+    /// The streams of one HTTP/2 connection. They are fewer than the places that it can get, so its client waits and is not refused.
+    pub(super) fn max_streams(&self) -> u32 {
+        u32::try_from(self.requests.all() * 2 / 3).unwrap_or(u32::MAX).min(MAX_STREAMS)
+    }
+
+    /// Waits in turn for the memory of a write of `bytes`.
+    ///
+    /// # Errors
+    /// It would have to wait, and this member has no leader or is stalled. Its client should try another member.
+    pub(super) async fn reserve_write(
+        &self,
+        from: SocketAddr,
+        shared: &SharedState,
+        bytes: usize,
+    ) -> Result<ProposalMemory, ApiError> {
+        let (memory, mut share, bytes) = (self.writes.of(from), Reservation::default(), bytes.max(1));
+        if !memory.grow(&mut share, bytes) {
+            // Boxed, so that the futures of writes stay small.
+            share = Box::pin(self.wait_for_write(from, shared, &memory, bytes)).await?;
+        }
+        Ok(Some(Arc::new(share)))
+    }
+
+    async fn wait_for_write(
+        &self,
+        from: SocketAddr,
+        shared: &SharedState,
+        memory: &ClientMemory,
+        bytes: usize,
+    ) -> Result<Reservation, ApiError> {
+        self.log_limit(from, "a write waits for earlier ones");
+        let mut leadership = shared.leadership.subscribe();
+        tokio::select! {
+            biased;
+            share = memory.reserve(bytes) => Ok(share),
+            _ = leadership.wait_for(|(now, _)| now.leader == 0 || shared.is_stalled()) => {
+                shared.metrics.failed_writes.inc();
+                Err(ApiError::raft(TOO_MANY_REQUESTS))
+            }
+        }
+    }
+
+    /// Waits for the turn of a lease renewal, which must be kept until its answer. Renewals and writes do not wait for each other.
+    pub(super) async fn reserve_renewal(&self, from: SocketAddr) -> (Reservation, ProposalMemory) {
+        let turn = self.renewals.of(from).reserve(UNIT).await;
+        (turn, Some(Arc::new(Arc::clone(&self.queued_renewals).acquire_owned().await)))
+    }
+
     /// Memory for forms from this client.
     pub(super) fn forms(&self, from: SocketAddr) -> ClientMemory {
-        self.forms.of(from.ip())
+        self.forms.of(from)
     }
 
     /// Makes `share` the memory for a request of `bytes` that has begun to arrive, and waits in turn if need be. It takes all at once:
@@ -171,7 +231,9 @@ impl Admission {
         if bytes <= UNCOUNTED_BYTES || self.forms(from).grow(share, bytes) {
             return Ok(false);
         }
-        let Ok(_place) = connection.waiting.try_acquire() else {
+        let window = connection.stream_window.load(Ordering::Relaxed);
+        let unread = u32::try_from(bytes).unwrap_or(u32::MAX).min(window);
+        let Ok(_unread) = connection.unread.try_acquire_many(unread) else {
             self.log_limit(from, BUSY);
             return Err(ApiError::busy(BUSY));
         };
@@ -182,12 +244,12 @@ impl Admission {
 
     /// Memory for the parsed parts of requests from this client.
     pub(super) fn parts(&self, from: SocketAddr) -> ClientMemory {
-        self.parts.of(from.ip())
+        self.parts.of(from)
     }
 
     /// Memory for responses and events to this client.
     pub(super) fn answers(&self, from: SocketAddr) -> ClientMemory {
-        self.answers.of(from.ip())
+        self.answers.of(from)
     }
 
     /// Logs that a client has reached a limit; repeated messages are held back.

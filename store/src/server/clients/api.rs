@@ -1,13 +1,16 @@
 //! The state that all handlers share: the member, the counters of its peers, and admission control.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::admission::Admission;
 use super::browser::Browsers;
 use super::identity::Identities;
+use crate::replica::ProposalMemory;
 use crate::server::handle::MemberHandle;
 use crate::server::peers::PeerTable;
+use crate::wire::v2::ApiError;
 
 /// The version of etcd whose API this store serves; clients parse it. kubeadm refuses an external etcd before 3.5.24. From 3.5.13
 /// on, Kubernetes serves consistent reads from its cache, and relies on the answers to progress requests of watches for that.
@@ -58,4 +61,15 @@ pub struct ApiContext {
     pub is_for_metrics: bool,
     /// Whether clients and members on other hosts have to show a certificate.
     pub demands_certificates: bool,
+}
+
+impl ApiContext {
+    /// [`Admission::reserve_write`] at this member.
+    pub(super) fn reserve_write(
+        &self,
+        from: SocketAddr,
+        bytes: usize,
+    ) -> impl Future<Output = Result<ProposalMemory, ApiError>> {
+        self.admission.reserve_write(from, self.handle.shared(), bytes)
+    }
 }

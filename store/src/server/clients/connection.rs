@@ -8,6 +8,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -32,7 +33,7 @@ use super::route;
 use super::slots::{ConnectionState, Slot};
 use super::stream::{ClientStream, send_and_close, tune_client};
 use crate::server::clock::now;
-use crate::server::limits::{HEAD_BYTES, HEAD_TIMEOUT, IDLE_TIMEOUT, MAX_PENDING_RESETS, MAX_STREAMS};
+use crate::server::limits::{HEAD_BYTES, HEAD_TIMEOUT, IDLE_TIMEOUT, MAX_PENDING_RESETS};
 use crate::server::socket::Socket;
 use crate::server::tls::{self, Guarded, ServerTls, TlsStream};
 
@@ -214,12 +215,12 @@ impl ClientConnection {
     async fn http2<S: AsyncRead + AsyncWrite + Unpin>(&mut self, stream: S) -> Result<(), ConnectionEnd> {
         self.slot.state.activity.lock().set_http2();
         let (_memory, (stream_window, window)) = self.api.admission.windows();
-        // It has one place already.
-        self.slot.state.waiting.add_permits((window / stream_window * 3 / 4 - 1) as usize);
+        self.slot.state.unread.add_permits((window / 4 * 3) as usize);
+        self.slot.state.stream_window.store(stream_window, Ordering::Relaxed);
         let new = NewRequests::default();
         let mut builder = http2::Builder::new(new.clone());
         builder
-            .max_concurrent_streams(MAX_STREAMS)
+            .max_concurrent_streams(self.api.admission.max_streams())
             .initial_stream_window_size(stream_window)
             .initial_connection_window_size(window)
             .max_header_list_size(u32::try_from(HEAD_BYTES).unwrap_or(u32::MAX))
@@ -258,24 +259,23 @@ impl ClientConnection {
                 parts.extensions.insert(Arc::clone(certificate));
             }
             let api = Arc::clone(&api);
+            let held = if is_http2 { state.activity.lock().places() } else { 0 };
             let asked = ActiveRequest::new(Arc::clone(&state), is_http2);
-            // Every connection may have one request, so that a few with many streams do not shut out all others.
-            let is_one_of_many = is_http2 && !state.activity.lock().has_one_request();
             let body = RequestBody::new(body, Arc::clone(&state));
             let place = parking
                 .as_ref()
                 .filter(|_| Parking::suits(&parts))
                 .map(|place| (place.clone(), Arc::clone(&state)));
             Box::pin(async move {
-                let turn = Arc::clone(&api.admission.requests).try_acquire_owned();
+                let turn = api.admission.requests.take(held);
                 // A refusal in a response would take memory until the client reads it. `REFUSED_STREAM` takes none, and tells the
-                // client that it can safely retry, here or elsewhere (RFC 9113 section 8.7).
-                if turn.is_err() && is_one_of_many {
+                // client that it can safely retry, here or elsewhere (RFC 9113 section 8.7). Every connection may have one request.
+                if turn.is_none() && held > 0 {
                     api.admission.log_limit(from, "stream reset: this member answers as many as it can");
                     return Err(h2::Reason::REFUSED_STREAM.into());
                 }
                 let answer = route::route(&api, from, &parts, body).await;
-                let answer = answer.map(|answer| TrackedBody::new(answer, asked, turn.ok()));
+                let answer = answer.map(|answer| TrackedBody::new(answer, asked, turn));
                 if let Some((place, state)) = place
                     && answer.body().is_waiting_watch()
                     && state.activity.lock().has_sent_all()

@@ -41,7 +41,7 @@ pub(super) async fn log(api: &ApiContext, from: SocketAddr, body: RequestBody) -
     struct LogLevelBody {
         level: String,
     }
-    let Ok(LogLevelBody { level }) = read_json(api, from, body).await else {
+    let Ok((LogLevelBody { level }, _)) = read_json(api, from, body).await else {
         return message(StatusCode::BAD_REQUEST, "Invalid json body");
     };
     let lower = level.to_lowercase();

@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use pki::identity::{CertificateIdentity, HostIdentity};
 use tokio::sync::Semaphore;
 
-use super::host_shares::HostShares;
+use super::shares::Shares;
 use crate::access::node::Node;
 use crate::config::Jwt;
 use crate::server::clock::{now, now_ns};
@@ -70,13 +70,13 @@ pub struct Identities {
     key: Key,
     turns: Arc<Semaphore>,
     /// One permit to hash for each host.
-    turns_of_hosts: HostShares,
+    turns_of_hosts: Shares,
 }
 
 /// The credentials that a client sends with a request.
 #[derive(Clone)]
 pub(super) struct Credentials {
-    from: IpAddr,
+    pub(super) from: SocketAddr,
     /// The header `token`, which clients of gRPC send.
     token: Option<HeaderValue>,
     /// A token, from clients of the JSON gateway; or a name and a password.
@@ -88,7 +88,7 @@ impl Credentials {
     /// Extracts the credentials from a request of the client at `from`.
     pub(super) fn new(from: SocketAddr, parts: &Parts) -> Credentials {
         Credentials {
-            from: from.ip(),
+            from,
             token: parts.headers.get("token").cloned(),
             authorization: parts.headers.get(AUTHORIZATION).cloned(),
             certificate: ClientCertificate::of(parts).cloned(),
@@ -102,7 +102,7 @@ impl Credentials {
 
     /// The client as a node, if it has a node's certificate. No token or password lifts a node's limits.
     pub(super) fn node(&self) -> Option<Node<'_>> {
-        Some(Node { host: self.certificate.as_ref()?.node()?, from: self.from })
+        Some(Node { host: self.certificate.as_ref()?.node()?, from: self.from.ip() })
     }
 
     fn certificate_name(&self) -> Option<&str> {
@@ -130,7 +130,7 @@ impl Identities {
             passwords: Mutex::default(),
             key: Key::new(HMAC_SHA256, &rand::random::<[u8; 32]>()),
             turns: Arc::new(Semaphore::new(HASHED_AT_ONCE)),
-            turns_of_hosts: HostShares::new(1),
+            turns_of_hosts: Shares::new(1),
         }
     }
 
@@ -285,7 +285,7 @@ impl Identities {
         let (name, password) = shown.password()?;
         let hash = |users: &Users| users.users.get(&name).map(|user| user.password.clone());
         let hash = hash(shared.machine.read().keyspace.users()).filter(|hash| !hash.is_empty());
-        self.fits(shown.from, &password, hash.as_deref()).await.then_some(name)
+        self.fits(shown.from.ip(), &password, hash.as_deref()).await.then_some(name)
     }
 
     /// Authenticates a client of the v2 API, while that has authentication enabled.
@@ -297,7 +297,7 @@ impl Identities {
         let Some((name, password)) = shown.password() else { return V2Client::Impostor };
         let user = find(&name);
         let hash = user.as_ref().map(|user| &*user.password);
-        let fits = self.fits(shown.from, &password, hash).await;
+        let fits = self.fits(shown.from.ip(), &password, hash).await;
         user.filter(|_| fits).map_or(V2Client::Impostor, V2Client::User)
     }
 }

@@ -11,6 +11,7 @@ use crate::server::clients::grpc_status::GrpcStatus;
 use crate::server::clients::permit::{NotConfirmed, Permit};
 use crate::server::clock::now_ns;
 use crate::server::shared::MemberView;
+use crate::wire::command::encoded_len;
 use crate::wire::v2::ApiError;
 
 /// The error for a change that a member of the first release could not apply.
@@ -106,13 +107,13 @@ async fn change(api: &ApiContext, permit: Permit<'_>, change: MemberChange) -> R
     if api.handle.shared().api() != ClusterApi::V3 {
         return Err(MembershipError::NotCapable);
     }
-    permit.confirm(api).await?;
+    let memory = permit.confirm(api, encoded_len(&change)).await?;
     if matches!(change, MemberChange::Add { stays_learner: true, .. })
         && api.max_learners.is_some_and(|most| learners(api) >= most)
     {
         return Err(MemberRefusal::TooManyLearners.into());
     }
-    Ok(api.handle.change_members(change).await??)
+    Ok(api.handle.change_members(change, memory).await??)
 }
 
 /// How many members wait to be promoted.

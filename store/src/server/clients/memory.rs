@@ -1,26 +1,30 @@
-//! Memory for the large forms and responses of all clients together.
+//! Memory for the large forms, large responses and pending writes of all clients together.
 //!
 //! Two divisions keep one client from taking all of it. By size: small bodies have a size class of their own and do not
 //! wait for large ones. By address: no address gets a whole size class. A body larger than every size class has the
 //! last class, which holds one at a time.
+//!
+//! Connections that wait take turns: only one request of each is in the queue of a size class, and its others wait behind that one.
 
-use std::net::IpAddr;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::host_shares::HostShares;
+use super::shares::Shares;
 use crate::server::host::host;
 use crate::server::limits::UNCOUNTED_BYTES;
 
 /// The unit in which memory is counted.
-const UNIT: usize = 4 << 10;
+pub(super) const UNIT: usize = 4 << 10;
 
 /// Memory that clients share.
 #[derive(Debug)]
 pub(super) struct MemoryPool {
     classes: Vec<SizeClass>,
+    /// The smallest size that is counted.
+    smallest: usize,
 }
 
 /// The memory for bodies up to some size.
@@ -30,14 +34,16 @@ struct SizeClass {
     units: Arc<Semaphore>,
     limit: usize,
     /// The share of each address.
-    addresses: HostShares,
+    addresses: Shares,
+    /// For each connection, the right to be in the queue. The clients of a Unix socket have one address, so they share it.
+    turns: Shares<SocketAddr>,
 }
 
 /// A [`MemoryPool`] as one client sees it.
 #[derive(Debug, Clone)]
 pub(super) struct ClientMemory {
     pool: Arc<MemoryPool>,
-    address: IpAddr,
+    from: SocketAddr,
 }
 
 /// A part of a [`MemoryPool`], given back when dropped.
@@ -66,20 +72,25 @@ impl MemoryPool {
     /// Creates a pool. Each class has a largest size and a total in bytes; the smaller class comes first. A body above the last size is
     /// admitted only alone.
     pub(super) fn new(classes: &[(usize, usize)]) -> Arc<MemoryPool> {
+        MemoryPool::counting_from(UNCOUNTED_BYTES + 1, classes)
+    }
+
+    /// Creates a pool in which small sizes count too, from `smallest` on.
+    pub(super) fn counting_from(smallest: usize, classes: &[(usize, usize)]) -> Arc<MemoryPool> {
         let alone = SizeClass::new(usize::MAX, 1, 1);
         let class =
             |&(largest, bytes): &(usize, usize)| SizeClass::new(largest, bytes / UNIT, bytes / UNIT / 4);
-        Arc::new(MemoryPool { classes: classes.iter().map(class).chain([alone]).collect() })
+        Arc::new(MemoryPool { classes: classes.iter().map(class).chain([alone]).collect(), smallest })
     }
 
-    /// The pool as the client at `address` may use it.
-    pub(super) fn of(self: &Arc<MemoryPool>, address: IpAddr) -> ClientMemory {
-        ClientMemory { pool: Arc::clone(self), address: host(address) }
+    /// The pool as the client at `from` may use it.
+    pub(super) fn of(self: &Arc<MemoryPool>, from: SocketAddr) -> ClientMemory {
+        ClientMemory { pool: Arc::clone(self), from }
     }
 
     /// The class for `bytes`, and how much they count there; `None` for small bodies, which are not counted.
     fn class(&self, bytes: usize) -> Option<(usize, usize)> {
-        if bytes <= UNCOUNTED_BYTES {
+        if bytes < self.smallest {
             return None;
         }
         // The last one takes all.
@@ -91,7 +102,7 @@ impl MemoryPool {
 impl SizeClass {
     fn new(largest: usize, limit: usize, each: usize) -> SizeClass {
         let units = Arc::new(Semaphore::new(limit));
-        SizeClass { largest, units, limit, addresses: HostShares::new(each) }
+        SizeClass { largest, units, limit, addresses: Shares::new(each), turns: Shares::new(1) }
     }
 
     /// Units of the class as units of one address: no more than it may have, so that each can have any one thing.
@@ -111,7 +122,8 @@ impl ClientMemory {
                 _ => (0, None),
             };
             let ((all, own), (had, had_own)) = (class.permits(units), class.permits(has));
-            let Ok(of_address) = class.addresses.of(self.address).try_acquire_many_owned(own - had_own)
+            let Ok(of_address) =
+                class.addresses.of(host(self.from.ip())).try_acquire_many_owned(own - had_own)
             else {
                 return false;
             };
@@ -144,13 +156,18 @@ impl ClientMemory {
         }
     }
 
-    /// Waits until `bytes` can be reserved.
+    /// Waits in turn until `bytes` can be reserved.
     pub(super) async fn reserve(&self, bytes: usize) -> Reservation {
-        let Some((number, units)) = self.pool.class(bytes) else { return Reservation { held: None, bytes } };
+        let mut share = Reservation::default();
+        if self.grow(&mut share, bytes) {
+            return share;
+        }
+        let Some((number, units)) = self.pool.class(bytes) else { return share };
         let class = &self.pool.classes[number];
         let (all, own) = class.permits(units);
-        // The address's share first, so that a client over its share does not block others. Neither semaphore is ever closed.
-        let of_address = class.addresses.of(self.address).acquire_many_owned(own).await;
+        let _turn = class.turns.of(self.from).acquire_owned().await;
+        // The address's share first, so that a client over its share does not block others. No semaphore is ever closed.
+        let of_address = class.addresses.of(host(self.from.ip())).acquire_many_owned(own).await;
         let of_class = Arc::clone(&class.units).acquire_many_owned(all).await;
         let held = of_address.ok().zip(of_class.ok());
         let held = held.map(|(of_address, of_class)| Permits { class: number, units, of_class, of_address });
@@ -197,8 +214,10 @@ pub(super) async fn in_memory(pool: &ClientMemory, estimate: usize, make: impl F
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
-    use std::net::Ipv4Addr;
     use std::task::{Context, Waker};
+
+    use futures_util::stream::FuturesUnordered;
+    use futures_util::{FutureExt as _, StreamExt as _};
 
     use super::*;
 
@@ -210,7 +229,7 @@ mod tests {
     }
 
     fn client(pool: &Arc<MemoryPool>, number: u8) -> ClientMemory {
-        pool.of(IpAddr::V4(Ipv4Addr::new(192, 0, 2, number)))
+        pool.of(([192, 0, 2, number], 1).into())
     }
 
     fn taken(client: &ClientMemory, bytes: usize) -> Option<Reservation> {
@@ -248,7 +267,7 @@ mod tests {
             drop(taken(&client(&pool, number), 32 * KIB).unwrap());
         }
         assert_eq!(pool.classes[0].addresses.known(), 1);
-        let v6 = |text: &str| pool.of(text.parse().unwrap());
+        let v6 = |text: &str| pool.of(SocketAddr::new(text.parse().unwrap(), 1));
         let held = taken(&v6("2001:db8::1"), 20 * KIB).unwrap();
         assert!(taken(&v6("2001:db8::2"), 20 * KIB).is_none(), "the same network");
         assert!(taken(&v6("2001:db8:0:1::1"), 20 * KIB).is_some());
@@ -289,9 +308,23 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn connections_of_one_address_take_turns() {
+        let pool = pool();
+        let held = taken(&client(&pool, 1), 32 * KIB);
+        let ask = |port: u16| {
+            let memory = pool.of(([192, 0, 2, 1], port).into());
+            async move { (port, memory.reserve(32 * KIB).await) }
+        };
+        let mut waiting: FuturesUnordered<_> = [1, 1, 1, 1, 2].map(ask).into_iter().collect();
+        assert!(waiting.next().now_or_never().is_none());
+        drop(held);
+        assert_eq!(waiting.map(|(port, _)| port).collect::<Vec<_>>().await, [1, 2, 1, 1, 1]);
+    }
+
+    #[tokio::test]
     async fn a_body_that_turns_out_larger_waits_again() {
         let pool = MemoryPool::new(&[(64 << 10, 64 << 10)]);
-        let [one, other] = [[192, 0, 2, 1], [192, 0, 2, 2]].map(|address| pool.of(address.into()));
+        let [one, other] = [[192, 0, 2, 1], [192, 0, 2, 2]].map(|address| pool.of((address, 1).into()));
         let held = other.reserve(32 << 10).await;
         let make = || "<".repeat(60 << 10);
         let mut fitting = std::pin::pin!(in_memory(&one, 20 << 10, make));

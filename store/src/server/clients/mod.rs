@@ -18,7 +18,8 @@
 //! | `response`, `body`, `grpc_status` | build responses, and track which are not sent yet; gRPC's codes with etcd's messages |
 //!
 //! They use [`api`] (the state that all handlers share) and [`admission`] (the resources that clients hold, within the
-//! [limits](super::limits)) with its parts: `slots` for connections, `activity` for timeouts, `memory` for large bodies.
+//! [limits](super::limits)) with its parts: `slots` for connections, `activity` for timeouts, `memory` for large bodies and
+//! pending writes, `places` for requests and streams.
 //!
 //! Another API gets a folder beside `v2` and `v3`, and its paths in [`crate::access`] and `route`.
 
@@ -32,7 +33,6 @@ mod debug;
 mod first_line;
 mod grpc_status;
 mod health;
-mod host_shares;
 pub mod http2;
 pub mod identity;
 pub mod listen;
@@ -41,9 +41,11 @@ mod memory;
 mod metrics;
 mod parked;
 mod permit;
+mod places;
 mod response;
 mod revocations;
 mod route;
+mod shares;
 mod slots;
 pub(super) mod stream;
 #[cfg(test)]

@@ -15,6 +15,7 @@ use super::grpc_status::{GrpcCode, GrpcStatus};
 use super::identity::{ClientCertificate, Credentials, V2Client};
 use crate::access::node::{self, NodeRefusal};
 use crate::access::{Api, Proof, RouteAccess, Who};
+use crate::replica::ProposalMemory;
 use crate::tree::{Tree, path};
 use crate::users::v2::{self, Use};
 use crate::users::{UserRefusal, Users};
@@ -50,7 +51,7 @@ pub(super) struct Permit<'a> {
 pub(super) enum NotConfirmed {
     /// The client may not make it.
     Denied(GrpcStatus),
-    /// No quorum has answered in time.
+    /// There is no leader, or no quorum has answered in time.
     Failed(ApiError),
 }
 
@@ -69,16 +70,24 @@ impl Permit<'_> {
     ///
     /// It cannot be checked where it is applied: members of earlier releases apply whatever is in the log, and would diverge.
     ///
+    /// Returns the memory for a change of `bytes`. It waits for that first, so that the check is not stale when the change is proposed.
+    ///
     /// # Errors
     /// [`NotConfirmed`].
-    pub(super) async fn confirm(self, api: &ApiContext) -> Result<(), NotConfirmed> {
+    pub(super) async fn confirm(
+        self,
+        api: &ApiContext,
+        bytes: usize,
+    ) -> Result<ProposalMemory, NotConfirmed> {
+        let memory = api.reserve_write(self.shown.from, bytes).await.map_err(NotConfirmed::Failed)?;
         api.handle.linearize(None).await.map_err(NotConfirmed::Failed)?;
         let user = match self.asked {
             Api::V2 => Ok(String::new()),
             Api::V3 => api.identities.v3_user(api.handle.shared(), self.shown),
         };
         let user = user.map_err(|refusal| NotConfirmed::Denied(refusal.into()))?;
-        self.check(api, &user).await.map_err(NotConfirmed::Denied)
+        self.check(api, &user).await.map_err(NotConfirmed::Denied)?;
+        Ok(memory)
     }
 
     /// Checks the client against the state of this member. `user` is its name in a call of the v3 API.

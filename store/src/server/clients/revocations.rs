@@ -36,8 +36,8 @@ pub(super) async fn answer(
             "this would revoke the certificate that the request comes with, for ever: ask with another one";
         return message(StatusCode::CONFLICT, why);
     }
-    let proposed = match (Permit { shown: &shown, asked: Api::V2, who }).confirm(api).await {
-        Ok(()) => api.handle.propose(revocations::command(revocation), None).await,
+    let proposed = match (Permit { shown: &shown, asked: Api::V2, who }).confirm(api, name.len()).await {
+        Ok(memory) => api.handle.propose(revocations::command(revocation), None, memory).await,
         Err(NotConfirmed::Failed(error)) => Err(error),
         Err(NotConfirmed::Denied(_)) => {
             return message(StatusCode::UNAUTHORIZED, &permit::v2_refusal(api, who));

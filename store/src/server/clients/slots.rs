@@ -7,11 +7,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 
 use super::activity::Activity;
+use super::places::StreamCount;
 
 /// Connections that may be closing at one time.
 pub(super) const MAX_CLOSING: usize = 64;
@@ -19,13 +21,31 @@ pub(super) const MAX_CLOSING: usize = 64;
 /// The state of a connection that others see.
 #[derive(Debug)]
 pub(super) struct ConnectionState {
+    /// No other connection of this process has the same.
+    pub(super) id: u64,
     /// What it is doing.
     pub(super) activity: Mutex<Activity>,
     /// Notified when it must close.
     pub(super) evicted: Notify,
-    /// For the requests that wait for memory: one with HTTP/1. What their client has sent stays unread, and must not fill the window of an
-    /// HTTP/2 connection.
-    pub(super) waiting: Semaphore,
+    /// The bytes that may stay unread while their requests wait for memory. They must not fill the window of an HTTP/2 connection: then
+    /// the requests that have memory could not arrive, and would never give it back.
+    pub(super) unread: Semaphore,
+    /// The most that a client can send of a request that is not read. 0 with HTTP/1, where no other request suffers from it.
+    pub(super) stream_window: AtomicU32,
+    pub(super) streams: StreamCount,
+}
+
+impl ConnectionState {
+    pub(super) fn new(id: u64, activity: Activity) -> Arc<ConnectionState> {
+        Arc::new(ConnectionState {
+            id,
+            activity: Mutex::new(activity),
+            evicted: Notify::new(),
+            unread: Semaphore::new(0),
+            stream_window: AtomicU32::new(0),
+            streams: StreamCount::default(),
+        })
+    }
 }
 
 /// The slots of all client connections.
@@ -48,7 +68,6 @@ struct OpenSlots {
 #[derive(Debug)]
 pub(super) struct Slot {
     slots: Arc<Slots>,
-    id: u64,
     /// The connection that has it.
     pub(super) state: Arc<ConnectionState>,
 }
@@ -91,13 +110,9 @@ impl Slots {
         }
         let id = inner.next;
         inner.next += 1;
-        let state = Arc::new(ConnectionState {
-            activity: Mutex::new(activity),
-            evicted: Notify::new(),
-            waiting: Semaphore::new(1),
-        });
+        let state = ConnectionState::new(id, activity);
         inner.open.insert(id, Arc::clone(&state));
-        Some((Slot { slots: Arc::clone(self), id, state }, gone))
+        Some((Slot { slots: Arc::clone(self), state }, gone))
     }
 }
 
@@ -124,8 +139,8 @@ impl OpenSlots {
 impl Drop for Slot {
     fn drop(&mut self) {
         let mut inner = self.slots.inner.lock();
-        if inner.open.remove(&self.id).is_none() {
-            inner.closing.remove(&self.id);
+        if inner.open.remove(&self.state.id).is_none() {
+            inner.closing.remove(&self.state.id);
         }
         drop(inner);
         self.slots.left.notify_waiters();
@@ -152,7 +167,7 @@ mod tests {
     }
 
     fn is_told(slot: &Slot) -> bool {
-        slot.slots.inner.lock().closing.contains_key(&slot.id)
+        slot.slots.inner.lock().closing.contains_key(&slot.state.id)
     }
 
     #[test]

@@ -13,7 +13,7 @@ pub mod watch_totals;
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, Ordering};
 use std::time::{Instant, SystemTime};
 
 use hyper::header::HeaderValue;
@@ -125,8 +125,6 @@ pub struct SharedState {
     pub stats: StoreStats,
     /// Counters for Prometheus.
     pub metrics: Metrics,
-    /// Bytes of queued proposals, including those whose client has gone.
-    pub waiting_bytes: Arc<AtomicUsize>,
 }
 
 impl SharedState {
@@ -170,7 +168,6 @@ impl SharedState {
             archive: Mutex::default(),
             stats: StoreStats::default(),
             metrics: Metrics::default(),
-            waiting_bytes: Arc::default(),
         };
         shared.show_members(&shared.machine.read());
         shared.note(&shared.machine.read());

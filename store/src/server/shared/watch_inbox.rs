@@ -191,9 +191,13 @@ pub(in crate::server) struct WatchStream {
 }
 
 impl WatchStream {
-    /// A stream without watches.
-    pub(in crate::server) fn open(inbox: &Arc<WatchInbox>) -> WatchStream {
-        let outbox = Arc::new(StreamOutbox { queue: Mutex::default(), totals: Arc::clone(&inbox.totals) });
+    /// Stands for the connection of the store's own streams.
+    pub(in crate::server) const OWN: u64 = u64::MAX;
+
+    /// A stream without watches, on the connection with this id.
+    pub(in crate::server) fn open(inbox: &Arc<WatchInbox>, connection: u64) -> WatchStream {
+        let outbox =
+            Arc::new(StreamOutbox { connection, queue: Mutex::default(), totals: Arc::clone(&inbox.totals) });
         inbox.totals.streams.fetch_add(1, Ordering::Relaxed);
         let number = {
             let mut inner = inbox.inner.lock();
@@ -261,6 +265,7 @@ impl Drop for WatchStream {
 /// The notices that wait for one client.
 #[derive(Debug)]
 pub(in crate::server) struct StreamOutbox {
+    connection: u64,
     queue: Mutex<NoticeQueue>,
     /// Counts the notices of all clients.
     totals: Arc<Totals>,
@@ -314,6 +319,10 @@ fn events(notice: &Notice) -> usize {
 }
 
 impl NoticeSink for Arc<StreamOutbox> {
+    fn connection(&self) -> u64 {
+        self.connection
+    }
+
     fn send(&self, notice: Notice) -> bool {
         let mut queue = self.queue.lock();
         if matches!(notice.content, NoticeContent::Canceled(0)) && queue.bytes > STREAM_NOTICE_BYTES / 4 {

@@ -574,7 +574,7 @@ async fn publish(config: &Config, handle: &MemberHandle) {
             }
         };
         tokio::select! {
-            answer = handle.propose(command, None) => match answer {
+            answer = handle.propose(command, None, None) => match answer {
                 Ok(_) => return,
                 Err(error) => {
                     if let Some(Admitted { held_back }) = should_log(&error.cause) {

@@ -48,7 +48,7 @@ impl TestWatchThread {
     }
 
     fn watch(&self, start_revision: i64) -> WatchStream {
-        let stream = WatchStream::open(&self.inbox);
+        let stream = WatchStream::open(&self.inbox, WatchStream::OWN);
         stream.create(WatchCreateRequest { key: "k".into(), start_revision, ..Default::default() });
         stream
     }

@@ -1,6 +1,6 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 use std::pin::pin;
 use std::sync::mpsc::Receiver;
 use std::task::{Context, Poll, Waker};
@@ -32,7 +32,7 @@ fn get(path: &str) -> Get {
 
 fn memory(bytes: usize) -> ClientMemory {
     // One address may have a quarter of a size class, or all of it for one body.
-    MemoryPool::new(&[(64 << 20, bytes)]).of(IpAddr::V4(Ipv4Addr::LOCALHOST))
+    MemoryPool::new(&[(64 << 20, bytes)]).of((Ipv4Addr::LOCALHOST, 1).into())
 }
 
 #[tokio::test]

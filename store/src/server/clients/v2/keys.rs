@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt;
@@ -22,16 +22,15 @@ use crate::server::clients::permit::{Reach, is_file};
 use crate::server::clients::response::{cluster_id, json_type};
 use crate::server::clients::slots::ConnectionState;
 use crate::server::clock::{now, now_ns, time_until, within};
-use crate::server::limits::{MAX_FORM_BYTES, MAX_JSON_BYTES, MAX_JSON_VALUES, UNCOUNTED_BYTES, form_time};
+use crate::server::limits::{
+    LEAST_WAIT, MAX_FORM_BYTES, MAX_JSON_BYTES, MAX_JSON_VALUES, UNCOUNTED_BYTES, form_time,
+};
 use crate::server::shared::stats::OperationKind;
 use crate::tree::Event;
-use crate::wire::command::Command;
+use crate::wire::command::{Command, encoded_len};
 use crate::wire::json::count_values;
 use crate::wire::v2::{self, ApiError};
 use crate::wire::v2_request::{self, Get, Method, V2Request};
-
-/// The least time that the response to a completed write waits for memory, however long the write took.
-const LEAST_WAIT: Duration = Duration::from_millis(500);
 
 const ETCD_INDEX: HeaderName = HeaderName::from_static("x-etcd-index");
 const RAFT_INDEX: HeaderName = HeaderName::from_static("x-raft-index");
@@ -87,7 +86,8 @@ async fn try_answer(
     body: RequestBody,
     counted: &mut Option<&'static str>,
 ) -> Result<Response<ResponseBody>, ApiError> {
-    // A write keeps the memory of its form, so that the next ones wait and are not refused as too many pending writes.
+    let connection = body.connection();
+    // A write keeps the memory of its form, which counts it while it waits for its turn.
     let (request, share) = {
         let (form, share) = read_form(api, from, method, &parts.headers, body).await?.unzip();
         let query = parts.uri.query().unwrap_or_default();
@@ -105,7 +105,7 @@ async fn try_answer(
         }
         V2Request::Watch { path, recursive, since, stream } => {
             api.handle.shared().metrics.v2_watches.inc();
-            let watch = V2Watch::start(api, from, (path, reach), recursive, since, stream)?;
+            let watch = V2Watch::start(api, (from, &connection), (path, reach), recursive, since, stream)?;
             let mut response =
                 json_response(api, StatusCode::OK, watch.index, ResponseBody::Watch(Box::new(watch)));
             add_raft_headers(api, response.headers_mut());
@@ -113,6 +113,9 @@ async fn try_answer(
         }
         V2Request::Write { write, no_value } => {
             let by = now() + api.handle.timeout();
+            let ttl_ns = write.ttl_ns();
+            let op = write.into_op(now_ns());
+            let memory = api.reserve_write(from, encoded_len(&op)).await?;
             if reach == Reach::Content {
                 // The form may have taken long to arrive, or this member may be behind.
                 api.handle.linearize(None).await?;
@@ -120,10 +123,8 @@ async fn try_answer(
                     return Err(ApiError::no_credentials());
                 }
             }
-            let ttl_ns = write.ttl_ns();
-            let op = write.into_op(now_ns());
             let kind = OperationKind::from(&op);
-            let result = api.handle.propose(Command::V2(op), ttl_ns).await;
+            let result = api.handle.propose(Command::V2(op), ttl_ns, memory).await;
             // Successes are counted on every member, where they are applied.
             if result.is_err() {
                 api.handle.shared().stats.count(kind, false);
@@ -225,7 +226,7 @@ async fn read_form(
     read_body(api, from, body, MAX_FORM_BYTES).await.map(Some)
 }
 
-/// Reads a body and parses it as JSON.
+/// Reads a body and parses it as JSON. Returns it with its reservation.
 ///
 /// # Errors
 /// Why it cannot be read.
@@ -233,13 +234,13 @@ pub(in crate::server::clients) async fn read_json<T: DeserializeOwned>(
     api: &ApiContext,
     from: SocketAddr,
     body: RequestBody,
-) -> Result<T, String> {
+) -> Result<(T, Reservation), String> {
     let read = read_body(api, from, body, MAX_JSON_BYTES).await;
-    let (read, _share) = read.map_err(|error| error.cause)?;
+    let (read, share) = read.map_err(|error| error.cause)?;
     if count_values(&read) > MAX_JSON_VALUES {
         return Err(format!("more than {MAX_JSON_VALUES} values"));
     }
-    serde_json::from_slice(&read).map_err(|error| error.to_string())
+    Ok((serde_json::from_slice(&read).map_err(|error| error.to_string())?, share))
 }
 
 /// Reads a whole body of at most `most` bytes; a large one waits in turn for memory. Returns it with its reservation.

@@ -86,7 +86,7 @@ async fn peer_urls(
         return Err(message(StatusCode::UNSUPPORTED_MEDIA_TYPE, &text));
     }
     let bad = |why: &str| message(StatusCode::BAD_REQUEST, why);
-    let asked: MemberBody = read_json(api, from, body).await.map_err(|why| bad(&why))?;
+    let (asked, _): (MemberBody, _) = read_json(api, from, body).await.map_err(|why| bad(&why))?;
     Ok(asked.peer_urls)
 }
 

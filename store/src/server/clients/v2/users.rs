@@ -9,6 +9,7 @@ use serde_json::json;
 
 use super::keys::read_json;
 use crate::access::{Api, Who};
+use crate::replica::ProposalMemory;
 use crate::server::clients::api::ApiContext;
 use crate::server::clients::body::{RequestBody, ResponseBody};
 use crate::server::clients::identity::Credentials;
@@ -16,7 +17,7 @@ use crate::server::clients::permit::{NotConfirmed, Permit, v2_refusal};
 use crate::server::clients::response::{cluster_id, json, json_type, message, not_allowed, not_found};
 use crate::tree::TreeOp;
 use crate::users::v2::{V2Role, V2User, V2UserRefusal, V2Users};
-use crate::wire::command::Command;
+use crate::wire::command::{Command, encoded_len};
 use crate::wire::v2::ApiError;
 
 /// How often a change is tried when it conflicts with a concurrent one.
@@ -79,12 +80,13 @@ async fn change<T>(
 ) -> Result<T, V2UserRefusal> {
     let failed = |why: String| V2UserRefusal { status: 500, why };
     for _ in 0..TRIES {
-        permit.confirm(api).await.map_err(|why| match why {
+        let bytes = read_users(api, &make).map_or(0, |(ops, _)| encoded_len(&ops));
+        let memory = permit.confirm(api, bytes).await.map_err(|why| match why {
             NotConfirmed::Denied(_) => V2UserRefusal { status: 401, why: v2_refusal(api, permit.who) },
             NotConfirmed::Failed(error) => failed(error.cause),
         })?;
         let (ops, changed) = read_users(api, &make)?;
-        match carry_out(api, ops).await {
+        match carry_out(api, ops, memory).await {
             Ok(()) => return Ok(changed),
             // The entry was created, changed or removed meanwhile.
             Err(error) if matches!(error.code, 100 | 101 | 105) => {}
@@ -94,9 +96,9 @@ async fn change<T>(
     Err(failed("auth: others change the same at the same time; try again".to_owned()))
 }
 
-async fn carry_out(api: &ApiContext, ops: Vec<TreeOp>) -> Result<(), ApiError> {
+async fn carry_out(api: &ApiContext, ops: Vec<TreeOp>, memory: ProposalMemory) -> Result<(), ApiError> {
     for op in ops {
-        api.handle.propose(Command::V2(op), None).await?;
+        api.handle.propose(Command::V2(op), None, memory.clone()).await?;
     }
     Ok(())
 }
@@ -173,7 +175,7 @@ async fn user(
             Ok(show(StatusCode::OK, &found))
         }
         Method::PUT => {
-            let mut asked: V2User = read_json(api, from, body).await.map_err(invalid)?;
+            let (mut asked, _share): (V2User, _) = read_json(api, from, body).await.map_err(invalid)?;
             if asked.user != name {
                 return Err(refused("User JSON name does not match the name in the URL"));
             }
@@ -212,7 +214,7 @@ async fn role(
     match *method {
         Method::GET => Ok(show(StatusCode::OK, &read_users(api, |users| users.role(name))?)),
         Method::PUT => {
-            let asked: V2Role = read_json(api, from, body).await.map_err(invalid)?;
+            let (asked, _share): (V2Role, _) = read_json(api, from, body).await.map_err(invalid)?;
             if asked.role != name {
                 return Err(refused("Role JSON name does not match the name in the URL"));
             }

@@ -9,13 +9,14 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use tokio::sync::OwnedSemaphorePermit;
 
 use crate::server::clients::admission::Admission;
 use crate::server::clients::api::ApiContext;
 use crate::server::clients::body::WatchBody;
 use crate::server::clients::memory::{ClientMemory, Reservation, holding_memory};
 use crate::server::clients::permit::Reach;
+use crate::server::clients::places::StreamPlace;
+use crate::server::clients::slots::ConnectionState;
 use crate::server::shared::SharedState;
 use crate::server::shared::event_queue::{
     EventQueue, EventSender, NextEvent, QueuedEvent, UnreadEvents, fits,
@@ -98,7 +99,7 @@ pub(crate) struct V2Watch {
     admission: Arc<Admission>,
     from: SocketAddr,
     _guard: Option<WatchGuard>,
-    _place: OwnedSemaphorePermit,
+    _place: StreamPlace,
 }
 
 impl V2Watch {
@@ -108,15 +109,15 @@ impl V2Watch {
     /// Code 401 if the history no longer reaches back that far; too many watches.
     pub(crate) fn start(
         api: &ApiContext,
-        from: SocketAddr,
+        (from, connection): (SocketAddr, &ConnectionState),
         (path, reach): (String, Reach),
         recursive: bool,
         since: u64,
         stream: bool,
     ) -> Result<V2Watch, ApiError> {
         let (shared, admission) = (api.handle.shared(), &api.admission);
-        let place = Arc::clone(&admission.watches).try_acquire_owned().map_err(|_| {
-            let what = format!("{} watches are the most that this member takes", admission.max_watches);
+        let place = connection.streams.take(&admission.watches).ok_or_else(|| {
+            let what = format!("{} watches are the most that this member takes", admission.watches.all());
             ApiError::busy_with("watches", what)
         })?;
         let machine = shared.machine.read();

@@ -22,8 +22,9 @@ use crate::users::{ROOT, UserRefusal, Users};
 
 /// Replicates a change, which only root may make once users are required.
 async fn change(caller: &Caller, kind: UserChangeKind) -> Result<Option<ResponseHeader>, GrpcStatus> {
-    caller.permit().confirm(&caller.api).await?;
-    caller.propose(V3Op::Users(UserChange { kind: Some(kind) })).await?;
+    let op = V3Op::Users(UserChange { kind: Some(kind) });
+    let memory = caller.permit().confirm(&caller.api, caller.checked_len(&op)?).await?;
+    caller.propose_with(op, memory).await?;
     Ok(caller.header_now())
 }
 

@@ -12,8 +12,7 @@ use futures_util::stream::unfold;
 use hyper::http::request::Parts;
 use prost::Message;
 use prost_reflect::MessageDescriptor;
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::large::make_apart;
 use super::messages::{EncodedAnswers, encode, to_json};
@@ -22,12 +21,15 @@ use crate::access::{Api, Rpc, Who};
 use crate::machine::OVER_QUOTA;
 use crate::membership::ClusterApi;
 use crate::mvcc::request::{V3Answer, V3Op};
+use crate::replica::ProposalMemory;
 use crate::server::clients::api::ApiContext;
 use crate::server::clients::grpc_status::{GrpcCode, GrpcStatus};
 use crate::server::clients::identity::Credentials;
 use crate::server::clients::memory::{Reservation, holding_memory};
 use crate::server::clients::permit::{Permit, node_refusal};
-use crate::server::limits::{INLINE_GET_BYTES, UNCOUNTED_BYTES};
+use crate::server::clients::places::StreamPlace;
+use crate::server::clients::slots::ConnectionState;
+use crate::server::limits::{INLINE_GET_BYTES, LEAST_WAIT, MAX_FORM_BYTES, UNCOUNTED_BYTES};
 use crate::server::shared::SharedState;
 use crate::users::UserRefusal;
 
@@ -36,6 +38,7 @@ use crate::users::UserRefusal;
 pub(super) struct Caller {
     pub(super) api: Arc<ApiContext>,
     pub(super) from: SocketAddr,
+    pub(super) connection: Arc<ConnectionState>,
     /// Its credentials.
     pub(super) shown: Credentials,
     /// As which user it acts; empty if it gives no name, or none is needed. Each watch asks anew: [`Caller::user_now`].
@@ -56,6 +59,7 @@ impl Caller {
     pub(super) async fn admit(
         api: &Arc<ApiContext>,
         from: SocketAddr,
+        connection: Arc<ConnectionState>,
         rpc: &Rpc,
         parts: &Parts,
     ) -> Result<Caller, GrpcStatus> {
@@ -68,8 +72,16 @@ impl Caller {
         let user =
             if is_open { String::new() } else { api.identities.v3_user(api.handle.shared(), &shown)? };
         let needs_leader = parts.headers.get("hasleader").is_some_and(|value| value == "true");
-        let caller =
-            Caller { api: Arc::clone(api), from, shown, user, who: rpc.who, needs_leader, json: None };
+        let caller = Caller {
+            api: Arc::clone(api),
+            from,
+            connection,
+            shown,
+            user,
+            who: rpc.who,
+            needs_leader,
+            json: None,
+        };
         caller.check_may(rpc.who).await?;
         if needs_leader && caller.shared().leadership.borrow().0.leader == 0 {
             return Err(GrpcStatus::no_leader());
@@ -103,9 +115,9 @@ impl Caller {
     ///
     /// # Errors
     /// There are too many.
-    pub(super) fn take_stream(&self) -> Result<OwnedSemaphorePermit, GrpcStatus> {
+    pub(super) fn take_stream(&self) -> Result<StreamPlace, GrpcStatus> {
         let admission = &self.api.admission;
-        Arc::clone(&admission.watches).try_acquire_owned().map_err(|_| {
+        self.connection.streams.take(&admission.watches).ok_or_else(|| {
             let limit = "too many requests: this member cannot serve more streams and watches";
             admission.log_limit(self.from, limit);
             GrpcStatus::new(GrpcCode::ResourceExhausted, format!("etcdserver: {limit}"))
@@ -183,7 +195,7 @@ impl Caller {
         let alarm = shared.disk.pending_alarm(shared.member_id, &shared.machine.read().alarms);
         if let Some(alarm) = alarm {
             // The write is refused in any case, and the member proposes the alarm again until it is raised.
-            let _ = self.api.handle.propose(alarm, None).await;
+            let _ = self.api.handle.propose(alarm, None, None).await;
         }
     }
 
@@ -226,9 +238,11 @@ impl Caller {
     pub(super) fn anonymous(api: ApiContext, from: SocketAddr) -> Caller {
         let (parts, ()) = hyper::Request::new(()).into_parts();
         let shown = Credentials::new(from, &parts);
+        let activity = crate::server::clients::activity::Activity::new(crate::server::clock::now(), false);
         Caller {
             api: Arc::new(api),
             from,
+            connection: ConnectionState::new(0, activity),
             shown,
             user: String::new(),
             who: Who::Anybody,
@@ -254,18 +268,39 @@ impl Caller {
         self.api.identities.v3_user_of_stream(self.shared(), &self.shown, is_in_use)
     }
 
-    /// Replicates a request.
+    /// Replicates a request, when it is its turn.
     ///
     /// # Errors
     /// It is too large, the keyspace's refusal, or replication failed.
     pub(super) async fn propose(&self, op: V3Op) -> Result<V3Answer, GrpcStatus> {
-        if op.encoded_len() > self.api.v3.max_request_bytes {
+        let memory = self.api.reserve_write(self.from, self.checked_len(&op)?).await;
+        // The member may have stalled meanwhile.
+        self.check_not_stalled()?;
+        self.propose_with(op, memory?).await
+    }
+
+    /// The size of a write that can be proposed.
+    ///
+    /// # Errors
+    /// It is too large, or this member is stalled.
+    pub(super) fn checked_len(&self, op: &V3Op) -> Result<usize, GrpcStatus> {
+        let bytes = op.encoded_len();
+        if bytes > self.api.v3.max_request_bytes {
             return Err(GrpcStatus::too_large());
         }
-        if !matches!(op, V3Op::RenewLease(_)) {
-            self.check_not_stalled()?;
-        }
-        Ok(self.api.handle.propose_v3(op, Some(self.user.clone())).await??)
+        self.check_not_stalled().map(|()| bytes)
+    }
+
+    /// Replicates a request that has its memory.
+    ///
+    /// # Errors
+    /// The keyspace's refusal, or replication failed.
+    pub(super) async fn propose_with(
+        &self,
+        op: V3Op,
+        memory: ProposalMemory,
+    ) -> Result<V3Answer, GrpcStatus> {
+        Ok(self.api.handle.propose_v3(op, Some(self.user.clone()), memory).await??)
     }
 
     /// Returns once this member has everything that was acknowledged before.
@@ -301,6 +336,36 @@ impl Caller {
         }
         let reserved = self.api.admission.answers(self.from).reserve(bytes).await;
         Ok(holding_memory(self.write(message)?, reserved))
+    }
+
+    /// The answer to a completed write as it is sent. Clients that read nothing may hold all memory for answers, and its client would take
+    /// the write for failed. So after a short wait, the memory for requests may count it instead.
+    ///
+    /// # Errors
+    /// Those of [`Caller::write`].
+    pub(super) async fn encode_written<M: Message + Clone + 'static>(
+        &self,
+        message: &M,
+    ) -> Result<Bytes, GrpcStatus> {
+        let bytes = message.encoded_len();
+        if bytes <= UNCOUNTED_BYTES {
+            return self.write(message);
+        }
+        let as_request = async move {
+            sleep(LEAST_WAIT).await;
+            // Base64 adds a third.
+            let bytes = if self.json.is_some() { bytes / 3 * 4 } else { bytes };
+            self.api.admission.forms(self.from).reserve(bytes).await
+        };
+        let either = async move {
+            tokio::select! {
+                biased;
+                sent = self.encode(message) => sent,
+                share = as_request, if bytes <= MAX_FORM_BYTES => Ok(holding_memory(self.write(message)?, share)),
+            }
+        };
+        // Boxed, so that the futures of small writes stay small.
+        Box::pin(either).await
     }
 
     /// An answer as it is sent, whatever memory it takes. A large one takes a while as JSON.
@@ -360,7 +425,7 @@ mod tests {
         assert!(caller.propose(V3Op::RevokeLease(1)).await.is_err_and(is_sent_away));
         assert_eq!(queue.try_iter().count(), 0);
         assert!(renewals.next().now_or_never().is_none());
-        assert!(caller.propose(V3Op::RenewLease(1)).now_or_never().is_none());
+        assert!(caller.propose_with(V3Op::RenewLease(1), None).now_or_never().is_none());
         assert_eq!(queue.try_iter().count(), 1);
     }
 }

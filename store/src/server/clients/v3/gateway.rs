@@ -77,7 +77,7 @@ async fn call(
     parts: &Parts,
     body: RequestBody,
 ) -> Result<Response<ResponseBody>, GrpcStatus> {
-    let caller = Caller::admit(api, from, rpc, parts).await?;
+    let caller = Caller::admit(api, from, body.connection(), rpc, parts).await?;
     let method = method(rpc.path).expect("a test finds every one");
     let output = method.output();
     let (read, share) = read_body(api, from, body, json_bytes(api.v3.max_request_bytes)).await?;

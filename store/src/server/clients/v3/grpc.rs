@@ -43,7 +43,7 @@ pub(in crate::server::clients) async fn answer(
     let client = parts.headers.get(CLIENT_VERSION).and_then(|version| version.to_str().ok());
     calls.started(label, is_stream, client);
     let answered = match found {
-        Some(found) => match Caller::admit(api, from, found, parts).await {
+        Some(found) => match Caller::admit(api, from, body.connection(), found, parts).await {
             Ok(caller) => call(&caller, found, body).await,
             Err(status) => Err(status),
         },

@@ -104,7 +104,7 @@ pub(super) async fn txn(caller: &Caller, mut request: TxnRequest) -> Result<Byte
     }
     let Some(reads) = check::reads(&request) else {
         let answer = write_txn(caller, request).await?;
-        return caller.encode(&answer).await;
+        return caller.encode_written(&answer).await;
     };
     check::txn(&request, caller.api.v3.max_txn_ops)?;
     if !reads.are_serializable {

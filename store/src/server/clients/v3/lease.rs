@@ -7,7 +7,8 @@ use etcd_proto::etcdserverpb::{
     LeaseTimeToLiveResponse,
 };
 use futures_util::StreamExt;
-use futures_util::stream::unfold;
+use futures_util::stream::{poll_fn, unfold};
+use tokio::sync::mpsc;
 
 use super::caller::Caller;
 use super::kv::unexpected_result;
@@ -59,19 +60,34 @@ pub(super) async fn revoke(
 
 /// Starts the time of leases anew, one for each request. Answers come in the order of the requests.
 pub(super) fn keep_alive(caller: &Caller, requests: CallRequests) -> Result<EncodedAnswers, GrpcStatus> {
-    let state = (caller.clone(), Some(requests), caller.take_stream()?);
-    let renewals = unfold(state, |(caller, requests, place)| async move {
+    let place = caller.take_stream()?;
+    let (answers, mut answered) = mpsc::channel(RENEWALS);
+    let state = (caller.clone(), Some(requests), answers.clone());
+    let renewals = unfold(state, |(caller, requests, answers)| async move {
         let mut requests = requests?;
+        let room = answers.clone().reserve_owned().await.ok()?;
         let request = read(&caller, "lease-keepalive", requests.next().await).transpose()?;
         // After an error there is nothing more to read.
         let requests = request.is_ok().then_some(requests);
         let renewal = {
             let caller = caller.clone();
-            async move { Ok::<_, GrpcStatus>(encode(&renew(&caller, request?).await?)) }
+            async move { (room, async { Ok::<_, GrpcStatus>(encode(&renew(&caller, request?).await?)) }.await) }
         };
-        Some((renewal, (caller, requests, place)))
+        Some((renewal, (caller, requests, answers)))
     });
-    Ok(Box::pin(renewals.buffered(RENEWALS)))
+    // In a task of their own, and each with room for its answer: if the client reads nothing, they must still end and give up their turns.
+    tokio::spawn(async move {
+        let _place = place;
+        let renewing = renewals.buffered(RENEWALS).for_each(|(room, answer)| {
+            room.send(answer);
+            std::future::ready(())
+        });
+        tokio::select! {
+            () = renewing => {}
+            () = answers.closed() => {}
+        }
+    });
+    Ok(Box::pin(poll_fn(move |cx| answered.poll_recv(cx))))
 }
 
 async fn renew(
@@ -82,9 +98,8 @@ async fn renew(
     caller.check_node(|node| node.check_lease(id))?;
     // From before the renewal: a client may not see a lease alive at a revision that has ended it.
     let header = caller.header_now();
-    // Limited, so that renewals leave room for writes.
-    let _turn = caller.api.admission.renewals.acquire().await;
-    let V3Answer::Renewed(ttl) = caller.propose(V3Op::RenewLease(id)).await? else {
+    let (_turn, memory) = caller.api.admission.reserve_renewal(caller.from).await;
+    let V3Answer::Renewed(ttl) = caller.propose_with(V3Op::RenewLease(id), memory).await? else {
         return Err(unexpected_result());
     };
     // Nor gone at one that still has it.
@@ -129,38 +144,4 @@ pub(super) async fn leases(
     leases.iter().try_for_each(|(id, _)| users.check_lease(&caller.user, KeyAccess::Read, id, leases))?;
     let leases = leases.iter().map(|(id, _)| LeaseStatus { id }).collect();
     Ok(LeaseLeasesResponse { header: caller.header(machine.keyspace.revision()), leases })
-}
-
-#[cfg(test)]
-#[allow(clippy::unwrap_used, reason = "tests")]
-mod tests {
-    use std::net::SocketAddr;
-    use std::task::{Context, Waker};
-
-    use super::*;
-    use crate::server::clients::testing;
-    use crate::server::limits::MAX_PROPOSALS;
-    use crate::wire::v3_request::{JsonRequests, method};
-
-    #[tokio::test]
-    async fn renewals_leave_room_for_writes() {
-        let (api, queue) = testing::member(testing::machine());
-        let from = SocketAddr::from(([192, 0, 2, 1], 1));
-        let caller = Caller::anonymous(api, from);
-        let turns = &caller.api.admission.renewals;
-        let all = turns.available_permits();
-        assert!(2 * all <= MAX_PROPOSALS, "{all}");
-        let others = turns.try_acquire_many(u32::try_from(all - 2).unwrap()).unwrap();
-        let requests = r#"{"ID":1} {"ID":2} {"ID":3} {"ID":4} {"ID":5}"#;
-        let kind = method("/etcdserverpb.Lease/LeaseKeepAlive").unwrap().input();
-        let requests = JsonRequests::new(kind, requests.into(), 1);
-        let mut answers = keep_alive(&caller, CallRequests::Json(Box::new(requests))).unwrap();
-        let mut proposed = || {
-            assert!(answers.poll_next_unpin(&mut Context::from_waker(Waker::noop())).is_pending());
-            queue.try_iter().count()
-        };
-        assert_eq!(proposed(), 2);
-        drop(others);
-        assert_eq!(proposed(), 3);
-    }
 }

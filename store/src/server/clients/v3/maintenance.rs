@@ -17,7 +17,7 @@ use crate::machine::{AlarmKind, Alarms, BY_CLIENT, OF_NO_MEMBER};
 use crate::server::clients::api::ETCD_VERSION;
 use crate::server::clients::grpc_status::{GrpcCode, GrpcStatus};
 use crate::server::shared::SharedState;
-use crate::wire::command::Command;
+use crate::wire::command::{Command, encoded_len};
 
 /// How long a defragmentation waits for a compaction to get here and to disk: less than etcdctl waits for its end.
 const COMPACTED_SOON: Duration = Duration::from_secs(3);
@@ -81,7 +81,7 @@ pub(super) async fn alarm(caller: &Caller, request: AlarmRequest) -> Result<Alar
                 return Err(GrpcStatus::new(GrpcCode::NotFound, "etcdserver: member not found"));
             }
             let command = Command::Alarm { member, kind, raise: true, text: text.to_owned() };
-            caller.api.handle.propose(command, None).await?;
+            propose(caller, command).await?;
             let raised = AlarmMember { member_id, alarm };
             Ok(AlarmResponse { header: caller.header_now(), alarms: vec![raised] })
         }
@@ -89,11 +89,17 @@ pub(super) async fn alarm(caller: &Caller, request: AlarmRequest) -> Result<Alar
             let ended = ended_by(found, member_id, kind);
             for &RaisedAlarm { member, kind, .. } in &ended {
                 let command = Command::Alarm { member, kind, raise: false, text: String::new() };
-                caller.api.handle.propose(command, None).await?;
+                propose(caller, command).await?;
             }
             Ok(AlarmResponse { header: caller.header_now(), alarms: told(&ended) })
         }
     }
+}
+
+async fn propose(caller: &Caller, command: Command) -> Result<(), GrpcStatus> {
+    let memory = caller.api.reserve_write(caller.from, encoded_len(&command)).await?;
+    caller.api.handle.propose(command, None, memory).await?;
+    Ok(())
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -91,7 +91,7 @@ impl QueuedKey {
                 filters: vec![FilterType::Noput as i32],
                 ..WatchCreateRequest::default()
             };
-            let stream = WatchStream::open(&self.caller.shared().watches);
+            let stream = WatchStream::open(&self.caller.shared().watches, self.caller.connection.id);
             stream.create(watch);
             while matches!(poll_fn(|cx| stream.poll_next(cx)).await.content, NoticeContent::Created) {}
         }

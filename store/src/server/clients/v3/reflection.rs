@@ -17,14 +17,14 @@ use crate::wire::v3_request::POOL;
 
 /// Answers questions about services and messages.
 pub(super) fn info(caller: &Caller, requests: CallRequests) -> Result<EncodedAnswers, GrpcStatus> {
-    let place = caller.take_stream()?;
-    Ok(Box::pin(unfold((requests, place), |(mut requests, place)| async move {
+    let permit = caller.take_stream()?;
+    Ok(Box::pin(unfold((requests, permit), |(mut requests, permit)| async move {
         let answer = match requests.next().await {
             Ok(None) => return None,
             Ok(Some(request)) => decode(request).map(|request| encode(&answer(request))),
             Err(status) => Err(status),
         };
-        Some((answer, (requests, place)))
+        Some((answer, (requests, permit)))
     })))
 }
 

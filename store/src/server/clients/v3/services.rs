@@ -10,7 +10,7 @@ use super::{
 };
 use crate::access::Rpc;
 use crate::server::clients::grpc_status::{GrpcCode, GrpcStatus};
-use crate::server::clients::memory::Reservation;
+use crate::server::clients::memory::{Reservation, holding_memory};
 use crate::wire::v3_request::parsed_bytes;
 
 /// Serves a streaming call.
@@ -55,23 +55,23 @@ pub(super) async fn unary(
 ) -> Result<UnaryAnswer, GrpcStatus> {
     let path = rpc.path;
     let _memory = caller.hold(parsed_bytes(path, &request, caller.api.v3.max_txn_ops)?).await;
-    let is_kv = path.starts_with("/etcdserverpb.KV/");
-    // While a write keeps its share, the next ones wait and are not refused as too many pending writes. But few gRPC calls can wait on
-    // a connection, and a call for a lock may last for ever.
-    let _share = (is_kv && caller.json.is_some()).then_some(share);
-    if !is_kv {
+    if !path.starts_with("/etcdserverpb.KV/") {
+        let may_last_for_ever = matches!(path, "/v3lockpb.Lock/Lock" | "/v3electionpb.Election/Campaign");
+        let _share = (!may_last_for_ever).then_some(share);
         return Box::pin(other_unary(caller, path, request)).await.map(UnaryAnswer::Whole);
     }
+    // Keys and values are slices of the request. So a write keeps its share while it waits for its turn, and no longer.
+    let request = holding_memory(request, share);
     caller.check_capable()?;
     let whole = match path {
         "/etcdserverpb.KV/Range" => return kv::range(caller, decode(request)?).await,
         "/etcdserverpb.KV/Put" => {
             let answer = kv::put(caller, decode(request)?).await?;
-            caller.encode(&answer).await
+            caller.encode_written(&answer).await
         }
         "/etcdserverpb.KV/DeleteRange" => {
             let answer = kv::delete_range(caller, decode(request)?).await?;
-            caller.encode(&answer).await
+            caller.encode_written(&answer).await
         }
         "/etcdserverpb.KV/Txn" => kv::txn(caller, decode(request)?).await,
         "/etcdserverpb.KV/Compact" => {

@@ -12,7 +12,6 @@ use etcd_proto::mvccpb;
 use etcd_proto::mvccpb::event::EventType;
 use futures_util::FutureExt as _;
 use futures_util::stream::unfold;
-use tokio::sync::OwnedSemaphorePermit;
 
 use super::caller::Caller;
 use super::messages::EncodedAnswers;
@@ -20,6 +19,7 @@ use super::requests::{CallRequests, read};
 use crate::access::node;
 use crate::mvcc::watch::{Notice, NoticeContent, WatchEvent};
 use crate::server::clients::grpc_status::GrpcStatus;
+use crate::server::clients::places::StreamPlace;
 use crate::server::shared::watch_inbox::WatchStream;
 use crate::users::permission::KeyAccess;
 
@@ -41,7 +41,7 @@ struct Watching {
     stream: WatchStream,
     /// Parts of a revision that is sent in several answers.
     parts: std::vec::IntoIter<WatchResponse>,
-    _place: OwnedSemaphorePermit,
+    _place: StreamPlace,
 }
 
 /// Serves a stream of watches.
@@ -52,7 +52,7 @@ pub(super) fn watch(caller: &Caller, requests: CallRequests) -> Result<EncodedAn
         has_ended: false,
         ahead: 0,
         has_user: caller.user_now(false).is_ok_and(|user| !user.is_empty()),
-        stream: WatchStream::open(&caller.shared().watches),
+        stream: WatchStream::open(&caller.shared().watches, caller.connection.id),
         parts: Vec::new().into_iter(),
         _place: caller.take_stream()?,
     };
