@@ -2,9 +2,10 @@
 
 use std::sync::OnceLock;
 
+use anyhow::{Result, bail};
 use tracing_subscriber::filter::LevelFilter;
 
-type ChangeLevel = dyn Fn(&str) -> Result<(), String> + Send + Sync;
+type ChangeLevel = dyn Fn(&str) -> Result<()> + Send + Sync;
 
 static CHANGE: OnceLock<Box<ChangeLevel>> = OnceLock::new();
 
@@ -13,12 +14,12 @@ static CHANGE: OnceLock<Box<ChangeLevel>> = OnceLock::new();
 ///
 /// # Errors
 /// It is one word and no level. As a filter it would be the name of a module, and all others would log nothing.
-pub fn filter(level: &str) -> Result<&str, String> {
+pub fn filter(level: &str) -> Result<&str> {
     match level {
         "dpanic" | "panic" | "fatal" => Ok("error"),
         "warning" => Ok("warn"),
         _ if level.contains(['=', ',', '[']) || level.parse::<LevelFilter>().is_ok() => Ok(level),
-        _ => Err(format!("\"{level}\" is not one of error, warn, info, debug and trace")),
+        _ => bail!("\"{level}\" is not one of error, warn, info, debug and trace"),
     }
 }
 
@@ -38,7 +39,7 @@ pub fn of_etcd(level: &str) -> Option<&str> {
 }
 
 /// Registers the function that changes the log's filter.
-pub fn install(change: impl Fn(&str) -> Result<(), String> + Send + Sync + 'static) {
+pub fn install(change: impl Fn(&str) -> Result<()> + Send + Sync + 'static) {
     // There is one log.
     let _ = CHANGE.set(Box::new(change));
 }
@@ -47,7 +48,7 @@ pub fn install(change: impl Fn(&str) -> Result<(), String> + Send + Sync + 'stat
 ///
 /// # Errors
 /// It is none.
-pub fn change(level: &str) -> Result<(), String> {
+pub fn change(level: &str) -> Result<()> {
     CHANGE.get().map_or(Ok(()), |change| change(level))
 }
 
@@ -61,7 +62,7 @@ mod tests {
             [("critical", "error"), ("notice", "info"), ("0", "error"), ("t", "trace"), ("debug", "debug")]
         {
             assert_eq!(of_etcd(etcds), Some(ours));
-            assert_eq!(filter(ours), Ok(ours));
+            assert_eq!(filter(ours).ok(), Some(ours));
         }
         assert_eq!(of_etcd(""), None);
     }
@@ -69,11 +70,11 @@ mod tests {
     #[test]
     fn a_word_that_is_no_level_silences_nobody() {
         for level in ["info", "WARN", "off", "info,raft=debug", "store::server=trace"] {
-            assert_eq!(filter(level), Ok(level));
+            assert_eq!(filter(level).ok(), Some(level));
         }
-        assert_eq!((filter("fatal"), filter("warning")), (Ok("error"), Ok("warn")));
+        assert_eq!((filter("fatal").ok(), filter("warning").ok()), (Some("error"), Some("warn")));
         for wrong in ["warnings", "verbose", "raft"] {
-            assert!(filter(wrong).is_err_and(|why| why.contains(wrong)), "{wrong}");
+            assert!(filter(wrong).is_err_and(|why| why.to_string().contains(wrong)), "{wrong}");
         }
     }
 }

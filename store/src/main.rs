@@ -99,9 +99,7 @@ fn print(text: &str) -> ExitCode {
 }
 
 fn start_log(config: &Config) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    let parse = |level: &str| {
-        EnvFilter::builder().parse(store::log_level::filter(level)?).map_err(|error| error.to_string())
-    };
+    let parse = |level: &str| anyhow::Ok(EnvFilter::builder().parse(store::log_level::filter(level)?)?);
     let level = store::log_level::filter(&config.log_level).unwrap_or_else(|why| {
         // The first release took any word here, so none may keep a member from starting.
         let _ = writeln!(Printable::text(io::stderr()), "store: --log-level: {why}; the level is info now");
@@ -120,7 +118,7 @@ fn start_log(config: &Config) -> Result<(), Box<dyn std::error::Error + Send + S
         ($builder:expr) => {{
             let builder = $builder.with_filter_reloading();
             let filter = builder.reload_handle();
-            let change = move |level: &str| filter.reload(parse(level)?).map_err(|error| error.to_string());
+            let change = move |level: &str| Ok(filter.reload(parse(level)?)?);
             store::log_level::install(change);
             builder.try_init()
         }};

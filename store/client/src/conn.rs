@@ -19,7 +19,7 @@ use tokio::{
 };
 
 use super::{
-    dial::{Dialer, HttpVersion, StoreStream, reason},
+    dial::{DialError, Dialer, HttpVersion, StoreStream, reason},
     url::Endpoint,
 };
 
@@ -106,7 +106,7 @@ impl Pool {
         let unsent = |why| NoResponse { sent: false, why };
         let sender =
             before(deadline, self.connect(endpoint)).await.ok_or_else(|| unsent("timed out".into()))?;
-        let (sender, connection) = sender.map_err(unsent)?;
+        let (sender, connection) = sender.map_err(|error| unsent(error.to_string()))?;
         match self.send(endpoint, sender, request, patience, deadline).await {
             Ok(answer) => Ok(answer),
             // The server ended the connection before it took the request. Only the connection knows why: it may have refused our
@@ -173,14 +173,14 @@ impl Pool {
         let (parts, body) = response.into_parts();
         let body = match before(deadline, read(body)).await {
             None => return Err((LostRequest::late(), None)),
-            Some(Err(why)) => return Err((LostRequest { sent: true, timed_out: false, why }, None)),
+            Some(Err(lost)) => return Err((lost, None)),
             Some(Ok(body)) => body,
         };
         self.put_idle(endpoint, sender);
         Ok(HttpResponse { status: parts.status.as_u16(), headers: parts.headers, body })
     }
 
-    async fn connect(&self, endpoint: &Endpoint) -> Result<(RequestSender, ConnectionTask), String> {
+    async fn connect(&self, endpoint: &Endpoint) -> Result<(RequestSender, ConnectionTask), DialError> {
         handshake(self.dialer.open(endpoint, HttpVersion::Http1).await?).await
     }
 }
@@ -212,13 +212,17 @@ pub(super) async fn before<T>(deadline: Option<Instant>, future: impl Future<Out
     }
 }
 
-async fn handshake(stream: StoreStream) -> Result<(RequestSender, ConnectionTask), String> {
-    let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(|e| e.to_string())?;
+async fn handshake(stream: StoreStream) -> Result<(RequestSender, ConnectionTask), DialError> {
+    let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(DialError::setup)?;
     // Ends when the sender is dropped or the server closes; its error also reaches the exchange under way.
     Ok((sender, tokio::spawn(connection)))
 }
 
-async fn read(body: Incoming) -> Result<Bytes, String> {
+async fn read(body: Incoming) -> Result<Bytes, LostRequest> {
     let collected = Limited::new(body, BODY_LIMIT_BYTES).collect().await;
-    collected.map(http_body_util::Collected::to_bytes).map_err(|e| format!("the answer broke off: {e}"))
+    collected.map(http_body_util::Collected::to_bytes).map_err(|e| LostRequest {
+        sent: true,
+        timed_out: false,
+        why: format!("the answer broke off: {e}"),
+    })
 }

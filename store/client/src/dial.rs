@@ -48,6 +48,35 @@ pub(super) const NO_CA: &str = "https needs a CA file to verify the server, and 
 /// What to say about a server that answers in another protocol than gRPC's.
 pub(super) const NO_HTTP2: &str = "the server does not speak HTTP/2, which etcd's v3 API needs";
 
+/// Why no connection was made. Each message is a sentence that names its cause, in Go's words where Go has some.
+#[derive(Debug, Clone, thiserror::Error)]
+pub(super) enum DialError {
+    #[error("{NO_CA}")]
+    NoCa,
+    #[error("{NO_HTTP2}")]
+    NoHttp2,
+    #[error("dial tcp: lookup {host}: {why}")]
+    Lookup { host: String, why: String },
+    /// The network and address, such as `tcp 192.0.2.1:2379`.
+    #[error("dial {0}: i/o timeout")]
+    Timeout(String),
+    #[error("dial {0}: connect: {why}", why = go_words(.1))]
+    Connect(String, Arc<io::Error>),
+    #[error("proxy {url}: {why}")]
+    Proxy { url: String, why: String },
+    #[error("TLS: handshake timeout")]
+    TlsTimeout,
+    /// The socket was connected, but could not be set up for TLS or HTTP.
+    #[error("{0}")]
+    Setup(String),
+}
+
+impl DialError {
+    pub(super) fn setup(why: impl std::fmt::Display) -> DialError {
+        DialError::Setup(why.to_string())
+    }
+}
+
 /// A connection, with TLS or without.
 pub(super) type StoreStream = Box<dyn Io>;
 
@@ -132,29 +161,29 @@ impl Dialer {
         self.tls.current().is_some()
     }
 
-    /// Opens a connection. An error is a sentence that names its cause.
+    /// Opens a connection.
     pub(super) async fn open(
         &self,
         endpoint: &Endpoint,
         protocol: HttpVersion,
-    ) -> Result<StoreStream, String> {
+    ) -> Result<StoreStream, DialError> {
         let socket = self.reach(endpoint).await?;
         if !endpoint.https {
             return Ok(socket);
         }
-        let Some(Configs { http1, http2 }) = self.tls.current() else { return Err(NO_CA.to_owned()) };
+        let Some(Configs { http1, http2 }) = self.tls.current() else { return Err(DialError::NoCa) };
         let is_http2 = protocol == HttpVersion::Http2;
         let config = if is_http2 { http2 } else { http1 };
         let config = if self.is_unverified { tls::unverified(&config) } else { config };
         let stream = secure(socket, endpoint, config).await?;
         if is_http2 && stream.get_ref().1.alpn_protocol() != Some(tls::HTTP2) {
-            return Err(NO_HTTP2.to_owned());
+            return Err(DialError::NoHttp2);
         }
         Ok(Box::new(Secured(stream)))
     }
 
     /// A connection to an endpoint, or to the proxy that passes on what comes.
-    async fn reach(&self, endpoint: &Endpoint) -> Result<Box<dyn Socket>, String> {
+    async fn reach(&self, endpoint: &Endpoint) -> Result<Box<dyn Socket>, DialError> {
         if let Some(path) = &endpoint.socket {
             return Ok(Box::new(dial_unix(path, self.timeout).await?));
         }
@@ -166,15 +195,15 @@ impl Dialer {
                 open_tunnel(&mut tcp, &endpoint.host, endpoint.port, proxy.login.as_ref()),
             );
             let opened = opening.await.unwrap_or_else(|_| Err("does not answer".to_owned()));
-            opened.map_err(|why| format!("proxy {}: {why}", at.url))?;
+            opened.map_err(|why| DialError::Proxy { url: at.url.clone(), why })?;
         }
         // Requests are small and written whole; waiting to fill a segment would only add delay.
-        tcp.set_nodelay(true).map_err(|e| e.to_string())?;
+        tcp.set_nodelay(true).map_err(DialError::setup)?;
         let keepalive = socket2::TcpKeepalive::new()
             .with_time(KEEPALIVE_INTERVAL)
             .with_interval(KEEPALIVE_INTERVAL)
             .with_retries(KEEPALIVE_PROBES);
-        socket2::SockRef::from(&tcp).set_tcp_keepalive(&keepalive).map_err(|e| e.to_string())?;
+        socket2::SockRef::from(&tcp).set_tcp_keepalive(&keepalive).map_err(DialError::setup)?;
         Ok(Box::new(tcp))
     }
 
@@ -183,7 +212,7 @@ impl Dialer {
     pub(super) async fn certificates(
         &self,
         endpoint: &Endpoint,
-    ) -> Result<Vec<CertificateDer<'static>>, String> {
+    ) -> Result<Vec<CertificateDer<'static>>, DialError> {
         let Some(configs) = self.tls.current().filter(|_| endpoint.https) else { return Ok(vec![]) };
         let inspect = async {
             let stream = secure(self.reach(endpoint).await?, endpoint, tls::unverified(&configs.http1)).await;
@@ -192,7 +221,7 @@ impl Dialer {
             let _ = stream.shutdown().await;
             Ok(certificates)
         };
-        timeout(self.timeout, inspect).await.unwrap_or_else(|_| Err("TLS: handshake timeout".to_owned()))
+        timeout(self.timeout, inspect).await.unwrap_or(Err(DialError::TlsTimeout))
     }
 }
 
@@ -201,12 +230,12 @@ async fn secure(
     socket: Box<dyn Socket>,
     endpoint: &Endpoint,
     config: Arc<ClientConfig>,
-) -> Result<TlsStream<Box<dyn Socket>>, String> {
+) -> Result<TlsStream<Box<dyn Socket>>, DialError> {
     let name = without_zone(&endpoint.host).to_owned();
-    let name = ServerName::try_from(name).map_err(|e| format!("{}: {e}", endpoint.host))?;
+    let name = ServerName::try_from(name).map_err(|e| DialError::Setup(format!("{}: {e}", endpoint.host)))?;
     match timeout(TLS_HANDSHAKE_TIMEOUT, TlsConnector::from(config).connect(name, socket)).await {
-        Err(_) => Err("TLS: handshake timeout".to_owned()),
-        Ok(outcome) => outcome.map_err(|e| reason(&e, endpoint)),
+        Err(_) => Err(DialError::TlsTimeout),
+        Ok(outcome) => outcome.map_err(|e| DialError::Setup(reason(&e, endpoint))),
     }
 }
 
@@ -303,15 +332,15 @@ pub async fn open_tunnel(
     Err(format!("does not lead to {to}: {line}"))
 }
 
-async fn dial(endpoint: &Endpoint, limit: Duration) -> Result<TcpStream, String> {
+async fn dial(endpoint: &Endpoint, limit: Duration) -> Result<TcpStream, DialError> {
     let by = Instant::now() + limit;
-    let failed = |why: &str| format!("dial tcp: lookup {}: {why}", endpoint.host);
+    let failed = |why: &str| DialError::Lookup { host: endpoint.host.clone(), why: why.to_owned() };
     let found = timeout_at(by, lookup_host((endpoint.host.as_str(), endpoint.port))).await;
     let addresses: Vec<SocketAddr> =
         found.map_err(|_| failed("i/o timeout"))?.map_err(|error| failed(&error.to_string()))?.collect();
-    let late = |_| format!("dial tcp {}: i/o timeout", HostPort::new(&endpoint.host, endpoint.port));
+    let late = |_| DialError::Timeout(format!("tcp {}", HostPort::new(&endpoint.host, endpoint.port)));
     timeout_at(by, connect_any(addresses)).await.map_err(late)?.map_err(|refusal| match refusal {
-        Some((address, error)) => format!("dial tcp {address}: connect: {}", go_words(&error)),
+        Some((address, error)) => DialError::Connect(format!("tcp {address}"), error.into()),
         None => failed("no address"),
     })
 }
@@ -341,7 +370,7 @@ pub async fn connect_any(
     }
 }
 
-async fn dial_unix(path: &str, limit: Duration) -> Result<UnixStream, String> {
+async fn dial_unix(path: &str, limit: Duration) -> Result<UnixStream, DialError> {
     let connect = async {
         loop {
             match UnixStream::connect(path).await {
@@ -351,8 +380,8 @@ async fn dial_unix(path: &str, limit: Duration) -> Result<UnixStream, String> {
             }
         }
     };
-    let connected = timeout(limit, connect).await.map_err(|_| format!("dial unix {path}: i/o timeout"))?;
-    connected.map_err(|error| format!("dial unix {path}: connect: {}", go_words(&error)))
+    let connected = timeout(limit, connect).await.map_err(|_| DialError::Timeout(format!("unix {path}")))?;
+    connected.map_err(|error| DialError::Connect(format!("unix {path}"), error.into()))
 }
 
 /// The system's message as Go prints it: lower case, without Rust's error number.

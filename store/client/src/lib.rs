@@ -377,7 +377,7 @@ impl Client {
         let endpoint = self.endpoint(client_url)?;
         match self.pool.dialer.certificates(&endpoint).await {
             Ok(certificates) => Ok(certificates.into_iter().map(|der| der.to_vec()).collect()),
-            Err(why) => Err(ClientError::Unavailable { attempts: vec![(endpoint.url, why)] }),
+            Err(why) => Err(ClientError::Unavailable { attempts: vec![(endpoint.url, why.to_string())] }),
         }
     }
 

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 
+use anyhow::{Context as _, bail};
 use yaml_rust2::{Yaml, YamlLoader};
 
 use super::{Config, ConfigError, Invocation, Note, table, value};
@@ -72,8 +73,8 @@ struct FileSettings {
 }
 
 impl FileSettings {
-    fn read(content: &str) -> Result<FileSettings, String> {
-        let documents = YamlLoader::load_from_str(content).map_err(|error| error.to_string())?;
+    fn read(content: &str) -> anyhow::Result<FileSettings> {
+        let documents = YamlLoader::load_from_str(content)?;
         let mut read = FileSettings::default();
         for (name, value) in documents.first().map(settings).transpose()?.unwrap_or_default() {
             if name == DISCOVERY {
@@ -94,7 +95,7 @@ impl FileSettings {
     }
 
     /// Adds the settings of [`DISCOVERY`], or of a group inside it.
-    fn add_discovery(&mut self, group: &str, yaml: &Yaml) -> Result<(), String> {
+    fn add_discovery(&mut self, group: &str, yaml: &Yaml) -> anyhow::Result<()> {
         for (name, value) in settings(yaml)? {
             let shown = format!("{group}.{name}");
             match (name, value) {
@@ -107,13 +108,13 @@ impl FileSettings {
     }
 
     /// Adds the setting of a flag. `shown` is what the file calls it.
-    fn add(&mut self, flag: &str, shown: &str, value: &Yaml) -> Result<(), String> {
+    fn add(&mut self, flag: &str, shown: &str, value: &Yaml) -> anyhow::Result<()> {
         if table::is_known(flag) {
             self.args.extend(argument(flag, value)?);
         } else if is_decisive(flag) && !matches!(argument(flag, value), Ok(None)) {
-            return Err(format!(
+            bail!(
                 "{shown} is not supported, and ignoring it could change who is let in: correct its name, or remove it"
-            ));
+            );
         } else {
             self.unknown.push(shown.to_owned());
         }
@@ -126,19 +127,19 @@ fn is_decisive(flag: &str) -> bool {
     flag.starts_with("discovery-") || flag.starts_with("initial-cluster") || flag.contains("-allowed-")
 }
 
-fn settings(yaml: &Yaml) -> Result<Vec<(&str, &Yaml)>, String> {
+fn settings(yaml: &Yaml) -> anyhow::Result<Vec<(&str, &Yaml)>> {
     match yaml {
         Yaml::Null => Ok(Vec::new()),
         Yaml::Hash(settings) => {
             let named = settings.iter().map(|(name, value)| Some((name.as_str()?, value)));
-            named.collect::<Option<_>>().ok_or_else(|| "the name of a setting is not text".to_owned())
+            named.collect::<Option<_>>().context("the name of a setting is not text")
         }
-        _ => Err("it should have lines such as `name: value`".to_owned()),
+        _ => bail!("it should have lines such as `name: value`"),
     }
 }
 
 /// A setting as a flag; none if it has no value.
-fn argument(name: &str, value: &Yaml) -> Result<Option<String>, String> {
+fn argument(name: &str, value: &Yaml) -> anyhow::Result<Option<String>> {
     let value = match value {
         Yaml::Null => return Ok(None),
         Yaml::Boolean(false) if name == OFF.0 => OFF.1.to_owned(),
@@ -146,9 +147,9 @@ fn argument(name: &str, value: &Yaml) -> Result<Option<String>, String> {
         Yaml::Integer(number) if table::is_duration(name) => format!("{number}ns"),
         Yaml::Array(several) => {
             let several: Option<Vec<String>> = several.iter().map(scalar).collect();
-            several.ok_or_else(|| format!("{name} should be a list of values"))?.join(",")
+            several.with_context(|| format!("{name} should be a list of values"))?.join(",")
         }
-        one => scalar(one).ok_or_else(|| format!("{name} should be one value"))?,
+        one => scalar(one).with_context(|| format!("{name} should be one value"))?,
     };
     Ok((!value.is_empty()).then(|| format!("--{name}={value}")))
 }

@@ -3,6 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use anyhow::{Context as _, Result, bail, ensure};
+
 use crate::flags::duration;
 
 /// How long a token lasts if nothing is said, as in etcd.
@@ -22,37 +24,31 @@ pub struct Jwt {
 }
 
 /// Reads `simple` (none of these), or `jwt` with its options.
-pub(super) fn parse(text: &str) -> Result<Option<Jwt>, String> {
+pub(super) fn parse(text: &str) -> Result<Option<Jwt>> {
     let mut parts = text.split(',').map(str::trim);
     match parts.next() {
         Some("" | "simple") => return Ok(None),
         Some("jwt") => {}
-        _ => return Err(format!("\"{text}\" is neither simple nor jwt with its options")),
+        _ => bail!("\"{text}\" is neither simple nor jwt with its options"),
     }
     let mut jwt = Jwt { method: String::new(), public_key: None, private_key: None, ttl: TTL };
     for part in parts {
-        let (name, given) = part.split_once('=').ok_or_else(|| format!("\"{part}\" is not option=value"))?;
+        let (name, given) =
+            part.split_once('=').with_context(|| format!("\"{part}\" is not option=value"))?;
         match name {
             "sign-method" => given.clone_into(&mut jwt.method),
             "pub-key" => jwt.public_key = Some(given.into()),
             "priv-key" => jwt.private_key = Some(given.into()),
             "ttl" => {
                 jwt.ttl = duration::parse(given)
-                    .map_err(|_| format!("ttl={given} is not a duration, such as 10m"))?;
+                    .with_context(|| format!("ttl={given} is not a duration, such as 10m"))?;
             }
-            _ => {
-                return Err(format!(
-                    "jwt has no option {name}: there are sign-method, pub-key, priv-key and ttl"
-                ));
-            }
+            _ => bail!("jwt has no option {name}: there are sign-method, pub-key, priv-key and ttl"),
         }
     }
-    if jwt.method.is_empty() {
-        return Err("jwt needs sign-method, such as sign-method=RS256".to_owned());
-    }
-    if jwt.public_key.is_none() && jwt.private_key.is_none() {
-        return Err("jwt needs priv-key to sign tokens, or pub-key to check them".to_owned());
-    }
+    ensure!(!jwt.method.is_empty(), "jwt needs sign-method, such as sign-method=RS256");
+    let has_key = jwt.public_key.is_some() || jwt.private_key.is_some();
+    ensure!(has_key, "jwt needs priv-key to sign tokens, or pub-key to check them");
     Ok(Some(jwt))
 }
 
@@ -63,7 +59,7 @@ mod tests {
 
     #[test]
     fn options_are_those_of_etcd() {
-        assert_eq!(parse("simple"), Ok(None));
+        assert_eq!(parse("simple").unwrap(), None);
         let jwt = parse("jwt,pub-key=/a.pem,priv-key=/b.pem,sign-method=PS256,ttl=10m").unwrap().unwrap();
         assert_eq!((jwt.method.as_str(), jwt.ttl), ("PS256", Duration::from_secs(600)));
         assert_eq!((jwt.public_key, jwt.private_key), (Some("/a.pem".into()), Some("/b.pem".into())));
@@ -75,7 +71,7 @@ mod tests {
             ("jwt,sign-method=RS256,key=/b", "no option key"),
             ("jwt,RS256", "option=value"),
         ] {
-            let error = parse(wrong).unwrap_err();
+            let error = parse(wrong).unwrap_err().to_string();
             assert!(error.contains(why), "{wrong}: {error}");
         }
     }

@@ -380,7 +380,7 @@ impl Config {
             peer_tls,
             strict_reconfig: parsed.bool("strict-reconfig-check"),
             max_learners: parsed.value(LEARNERS).map(|_| size(parsed, LEARNERS)).transpose()?,
-            jwt: jwt::parse(&text("auth-token")).map_err(|why| value("auth-token", why))?,
+            jwt: jwt::parse(&text("auth-token")).map_err(|why| value("auth-token", why.to_string()))?,
             log_level: if parsed.bool("debug") { "debug".to_owned() } else { text("log-level") },
             log_format: log_format(parsed)?,
             log_outputs,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::{Result, anyhow};
 use serde::Deserialize;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -28,12 +29,12 @@ struct EtcdNode {
 }
 
 /// When a node expires. Go's zero time, long ago, is for never.
-fn expires_ns(text: &str) -> Result<Option<i64>, String> {
-    let at = OffsetDateTime::parse(text, &Rfc3339).map_err(|error| format!("its time {text:?}: {error}"))?;
+fn expires_ns(text: &str) -> Result<Option<i64>> {
+    let at = OffsetDateTime::parse(text, &Rfc3339).map_err(|error| anyhow!("its time {text:?}: {error}"))?;
     Ok(i64::try_from(at.unix_timestamp_nanos()).ok().filter(|ns| *ns > 0))
 }
 
-fn collect(node: EtcdNode, at: &str, into: &mut Vec<(String, StoredNode)>) -> Result<(), String> {
+fn collect(node: EtcdNode, at: &str, into: &mut Vec<(String, StoredNode)>) -> Result<()> {
     if at != "/" {
         let stored = StoredNode {
             created: node.created_index,
@@ -49,10 +50,10 @@ fn collect(node: EtcdNode, at: &str, into: &mut Vec<(String, StoredNode)>) -> Re
         .try_for_each(|(name, child)| collect(child, &path::join(at, &name), into))
 }
 
-pub(super) fn read(json: &[u8]) -> Result<Tree, String> {
+pub(super) fn read(json: &[u8]) -> Result<Tree> {
     let store: EtcdStore =
-        serde_json::from_slice(json).map_err(|error| format!("its keys cannot be read: {error}"))?;
+        serde_json::from_slice(json).map_err(|error| anyhow!("its keys cannot be read: {error}"))?;
     let mut nodes = Vec::new();
     collect(store.root, "/", &mut nodes)?;
-    Tree::from_stored(store.current_index, nodes, []).map_err(|error| error.to_string())
+    Ok(Tree::from_stored(store.current_index, nodes, [])?)
 }

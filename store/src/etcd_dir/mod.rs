@@ -105,7 +105,7 @@ fn snapshot(dir: &Path) -> Result<(Tree, u64), EtcdDirError> {
         };
         match unwrap() {
             Some((Ok(tree), index)) => return Ok((tree, index)),
-            Some((Err(why), _)) => damaged = Some(EtcdDirError::File(path, why)),
+            Some((Err(why), _)) => damaged = Some(EtcdDirError::File(path, why.to_string())),
             None => damaged = Some(EtcdDirError::File(path, "it is damaged".to_owned())),
         }
     }

@@ -101,7 +101,7 @@ fn lose(durable: &FileContents, now: &FileContents, loss: PowerLoss, coin: &mut 
 }
 
 /// Opens and loads the image in `content`.
-fn start(content: &FileContents) -> Result<Vec<u8>, String> {
+fn start(content: &FileContents) -> Result<Vec<u8>, super::StateError> {
     let dir = tempfile::tempdir().unwrap();
     for (path, bytes) in content {
         let path = dir.path().join(path);
@@ -109,7 +109,7 @@ fn start(content: &FileContents) -> Result<Vec<u8>, String> {
         std::fs::write(path, bytes).unwrap();
     }
     let found = SledState::open(dir.path()).and_then(|state| state.load());
-    found.map(|found| found.expect("an image").1.snapshot()).map_err(|error| error.to_string())
+    found.map(|found| found.expect("an image").1.snapshot())
 }
 
 fn fresh() -> Machine {
@@ -181,7 +181,7 @@ fn a_power_loss_leaves_the_old_image_or_the_new() {
     let image = Image::make(dir.path(), 2, IDENTITY, &live.freeze()).unwrap();
     for loss in [PowerLoss::Growth, PowerLoss::Blocks, PowerLoss::Blocks, PowerLoss::Blocks] {
         let found = start(&lose(&durable, &content(dir.path()), loss, &mut coin));
-        assert!(found.as_ref() == Ok(&before), "{loss:?}");
+        assert!(found.is_ok_and(|found| found == before), "{loss:?}");
     }
     // `current` names the new image, which was synced before. The new content of `current` may or may not be
     // on disk.

@@ -51,25 +51,24 @@ pub enum Unusable {
 /// Both halves of a private key.
 type KeyPair = (EncodingKey, DecodingKey);
 
-fn rsa(pem: &[u8]) -> Result<KeyPair, String> {
-    let pair = match PrivateKeyDer::from_pem_slice(pem).map_err(|error| error.to_string())? {
+fn rsa(pem: &[u8]) -> anyhow::Result<KeyPair> {
+    let pair = match PrivateKeyDer::from_pem_slice(pem)? {
         PrivateKeyDer::Pkcs8(der) => RsaKeyPair::from_pkcs8(der.secret_pkcs8_der()),
         other => RsaKeyPair::from_der(other.secret_der()),
     };
-    let pair = pair.map_err(|error| error.to_string())?;
-    let private = EncodingKey::from_rsa_pem(pem).map_err(|error| error.to_string())?;
+    let pair = pair?;
+    let private = EncodingKey::from_rsa_pem(pem)?;
     Ok((private, DecodingKey::from_rsa_der(pair.public_key().as_ref())))
 }
 
-fn elliptic(pem: &[u8], algorithm: Algorithm) -> Result<KeyPair, String> {
+fn elliptic(pem: &[u8], algorithm: Algorithm) -> anyhow::Result<KeyPair> {
     let signing = match algorithm {
         Algorithm::ES256 => &ECDSA_P256_SHA256_FIXED_SIGNING,
         _ => &ECDSA_P384_SHA384_FIXED_SIGNING,
     };
-    let der = PrivateKeyDer::from_pem_slice(pem).map_err(|error| error.to_string())?;
-    let pair =
-        EcdsaKeyPair::from_private_key_der(signing, der.secret_der()).map_err(|error| error.to_string())?;
-    let private = pair.to_pkcs8v1().map_err(|error| error.to_string())?;
+    let der = PrivateKeyDer::from_pem_slice(pem)?;
+    let pair = EcdsaKeyPair::from_private_key_der(signing, der.secret_der())?;
+    let private = pair.to_pkcs8v1()?;
     Ok((EncodingKey::from_ec_der(private.as_ref()), DecodingKey::from_ec_der(pair.public_key().as_ref())))
 }
 
@@ -87,16 +86,12 @@ impl Tokens {
         let algorithm: Algorithm = method.parse().map_err(|_| Unusable::Method(method.to_owned()))?;
         let family = algorithm.family();
         let pair = private.map(|pem| match family {
-            AlgorithmFamily::Hmac => {
-                let both =
-                    EncodingKey::from_secret(pem).and_then(|one| Ok((one, DecodingKey::from_secret(pem)?)));
-                both.map_err(|error| error.to_string())
-            }
+            AlgorithmFamily::Hmac => Ok((EncodingKey::from_secret(pem)?, DecodingKey::from_secret(pem)?)),
             AlgorithmFamily::Rsa => rsa(pem),
             AlgorithmFamily::Ec => elliptic(pem, algorithm),
-            AlgorithmFamily::Ed => Err("it has no such keys".to_owned()),
+            AlgorithmFamily::Ed => anyhow::bail!("it has no such keys"),
         });
-        let pair = pair.transpose().map_err(|why| Unusable::Private(algorithm, why))?;
+        let pair = pair.transpose().map_err(|why| Unusable::Private(algorithm, why.to_string()))?;
         let given = public.filter(|_| family != AlgorithmFamily::Hmac).map(|pem| match family {
             AlgorithmFamily::Rsa => DecodingKey::from_rsa_pem(pem),
             _ => DecodingKey::from_ec_pem(pem),

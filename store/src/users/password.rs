@@ -1,5 +1,7 @@
 //! Passwords, as bcrypt hashes: etcd has them so in both of its APIs, and users can move from one to the other.
 
+use anyhow::anyhow;
+
 /// As in etcd: `--bcrypt-cost`.
 pub const DEFAULT_COST: u32 = 10;
 /// The longest password: bcrypt uses only 72 bytes, including a terminating zero.
@@ -14,10 +16,10 @@ pub const SALT_BYTES: usize = 16;
 ///
 /// # Errors
 /// A password of more than [`MAX_BYTES`].
-pub fn hash(password: &str, cost: u32) -> Result<String, String> {
+pub fn hash(password: &str, cost: u32) -> anyhow::Result<String> {
     bcrypt::non_truncating_hash(password, cost).map_err(|error| match error {
-        bcrypt::BcryptError::Truncation(_) => format!("the password has more than {MAX_BYTES} bytes"),
-        other => other.to_string(),
+        bcrypt::BcryptError::Truncation(_) => anyhow!("the password has more than {MAX_BYTES} bytes"),
+        other => other.into(),
     })
 }
 
@@ -58,6 +60,9 @@ mod tests {
     #[test]
     fn a_password_that_would_be_cut_is_refused() {
         assert!(hash(&"a".repeat(MAX_BYTES), 4).is_ok());
-        assert_eq!(hash(&"a".repeat(MAX_BYTES + 1), 4).unwrap_err(), "the password has more than 71 bytes");
+        assert_eq!(
+            hash(&"a".repeat(MAX_BYTES + 1), 4).unwrap_err().to_string(),
+            "the password has more than 71 bytes"
+        );
     }
 }

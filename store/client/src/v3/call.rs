@@ -178,7 +178,7 @@ impl Client {
         let unsent = |why| FailedCall::Unanswered(NoResponse { sent: false, why });
         match before(deadline, channel.connect()).await {
             None => return Err(unsent("timed out".to_owned())),
-            Some(connected) => connected.map_err(unsent)?,
+            Some(connected) => connected.map_err(|error| unsent(error.to_string()))?,
         }
         let (mut may_renew, mut login) = (self.login.as_ref(), None);
         loop {

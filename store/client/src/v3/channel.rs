@@ -30,7 +30,7 @@ use tonic::{Status, body::Body, codegen::Service};
 use super::login::TokenLogin;
 use crate::{
     conn::NoResponse,
-    dial::{Dialer, HttpVersion, NO_HTTP2, StoreStream, reason},
+    dial::{DialError, Dialer, HttpVersion, NO_HTTP2, StoreStream, reason},
     url::Endpoint,
 };
 
@@ -53,7 +53,7 @@ pub(super) struct Links {
 #[derive(Default)]
 struct EndpointSlot {
     link: Option<V3Connection>,
-    failed: Option<(Instant, String)>,
+    failed: Option<(Instant, DialError)>,
 }
 
 #[derive(Clone)]
@@ -76,7 +76,7 @@ impl Links {
     }
 
     /// The connection to an endpoint, and whether it was made for this call.
-    async fn to(&self, endpoint: &Endpoint) -> Result<(V3Connection, bool), String> {
+    async fn to(&self, endpoint: &Endpoint) -> Result<(V3Connection, bool), DialError> {
         let asked = Instant::now();
         let slot = self.slot(endpoint);
         let mut slot = slot.lock().await;
@@ -104,7 +104,7 @@ impl Links {
         self.slot(endpoint).lock().await.link = None;
     }
 
-    async fn connect(&self, endpoint: &Endpoint) -> Result<V3Connection, String> {
+    async fn connect(&self, endpoint: &Endpoint) -> Result<V3Connection, DialError> {
         let stream = self.dialer.open(endpoint, HttpVersion::Http2).await?;
         let fault = FirstFault::default();
         let stream =
@@ -117,7 +117,7 @@ impl Links {
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .handshake(TokioIo::new(stream))
             .await
-            .map_err(|error| reason(&error, endpoint))?;
+            .map_err(|error| DialError::Setup(reason(&error, endpoint)))?;
         // Ends when the senders are dropped or the server closes; its error also reaches the calls under way.
         tokio::spawn(async move {
             let _ = connection.await;
@@ -168,7 +168,7 @@ impl Channel {
     }
 
     /// Makes sure that there is a connection to its first endpoint.
-    pub(super) async fn connect(&self) -> Result<(), String> {
+    pub(super) async fn connect(&self) -> Result<(), DialError> {
         match self.endpoints.first() {
             Some(endpoint) => self.links.to(endpoint).await.map(|_| ()),
             None => Ok(()),
@@ -230,7 +230,7 @@ impl Channel {
         loop {
             let (mut link, is_new) = match self.links.to(endpoint).await {
                 Ok(link) => link,
-                Err(why) => return Err(unsent(why, request)),
+                Err(why) => return Err(unsent(why.to_string(), request)),
             };
             let mut error = match link.sender.try_send_request(request).await {
                 Ok(answer) => {

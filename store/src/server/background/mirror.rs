@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use anyhow::{Result, anyhow, bail};
 use etcd_proto::etcdserverpb::WatchCreateRequest;
 use futures_util::{StreamExt as _, stream};
 use tokio::time::timeout;
@@ -71,7 +72,8 @@ impl Mirror {
                 match self.pass().await {
                     Ok(None) => {}
                     Ok(Some(pause)) => has_ended = timeout(pause, changes.next()).await == Ok(false),
-                    Err(why) => {
+                    Err(error) => {
+                        let why = error.to_string();
                         if let Some(Admitted { held_back }) = should_log(&why) {
                             tracing::warn!(why, held_back, "cannot mirror the overlay's keys, trying again");
                         }
@@ -83,7 +85,7 @@ impl Mirror {
     }
 
     /// Makes one step with every key that needs one. Returns how long there is nothing to do, if there was nothing.
-    async fn pass(&mut self) -> Result<Option<Duration>, String> {
+    async fn pass(&mut self) -> Result<Option<Duration>> {
         let view = self.read_keys().await?;
         self.warn_of_open_api();
         for (name, why) in view.left_out.iter().filter(|(name, _)| !self.left_out.contains_key(*name)) {
@@ -118,22 +120,21 @@ impl Mirror {
     }
 
     /// Reads both keyspaces as the majority knows them.
-    async fn read_keys(&self) -> Result<OverlayKeys, String> {
-        self.handle.linearize(None).await.map_err(|error| error.cause)?;
+    async fn read_keys(&self) -> Result<OverlayKeys> {
+        self.handle.linearize(None).await.map_err(|error| anyhow!(error.cause))?;
         let shared = self.handle.shared();
         let unread = {
             let machine = shared.machine.read();
-            UnreadKeys::take(&self.prefix, &machine.tree, &machine.keyspace)
-                .map_err(|refusal| refusal.to_string())?
+            UnreadKeys::take(&self.prefix, &machine.tree, &machine.keyspace)?
         };
         let loaded = tokio::task::spawn_blocking(move || unread.load()).await;
-        let mut view = loaded.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
+        let mut view = loaded??;
         view.set_times(shared.machine.read().keyspace.leases(), now_ns(), steady_ns());
         Ok(view)
     }
 
     /// Carries out a step. If the key has changed meanwhile nothing happens, and the next look sees it.
-    async fn carry_out(&self, name: String, step: MirrorStep) -> Result<(), String> {
+    async fn carry_out(&self, name: String, step: MirrorStep) -> Result<()> {
         let key = format_args!("{}/{name}", self.prefix.as_str()).to_string();
         tracing::debug!(key, ?step, "mirroring");
         let taken_in = match step {
@@ -153,16 +154,16 @@ impl Mirror {
     }
 
     /// Carries out a command. Returns whether it applied.
-    async fn write(&self, write: MirrorWrite) -> Result<bool, String> {
+    async fn write(&self, write: MirrorWrite) -> Result<bool> {
         match write {
             MirrorWrite::V2(op, ttl_ns) => match self.handle.propose(Command::V2(op), ttl_ns, None).await {
                 Ok(_) => Ok(true),
                 // Not found, compare failed, already exists.
                 Err(error) if matches!(error.code, 100 | 101 | 105) => Ok(false),
-                Err(error) => Err(format!("{}: {}", error.message(), error.cause)),
+                Err(error) => bail!("{}: {}", error.message(), error.cause),
             },
             MirrorWrite::V3(op) => {
-                match self.handle.propose_v3(op, None, None).await.map_err(|error| error.cause)? {
+                match self.handle.propose_v3(op, None, None).await.map_err(|error| anyhow!(error.cause))? {
                     Ok(V3Answer::Txn(answer)) => Ok(answer.succeeded),
                     // A refusal says that a lease has ended, or that its id is taken.
                     answer => Ok(answer.is_ok()),

@@ -162,14 +162,14 @@ impl Identities {
     ///
     /// # Errors
     /// The password cannot be hashed.
-    pub(super) async fn hash(&self, from: IpAddr, password: String) -> Result<String, String> {
+    pub(super) async fn hash(&self, from: IpAddr, password: String) -> anyhow::Result<String> {
         let (turn, cost) = (self.turn(from).await, self.cost);
         let hashing = tokio::task::spawn_blocking(move || {
             // Held until the hash is done, even if the client has gone.
             let _turn = turn;
             password::hash(&password, cost)
         });
-        hashing.await.map_err(|error| error.to_string())?
+        hashing.await?
     }
 
     /// Whether a password matches a hash. Without a hash the result is `false`, and takes just as long.

@@ -67,7 +67,7 @@ impl Acceptor {
     }
 
     /// Whether a certificate is that of the member that says hello.
-    fn identify(&self, certificate: &CertificateDer<'_>, hello: &Hello) -> Result<(), String> {
+    fn identify(&self, certificate: &CertificateDer<'_>, hello: &Hello) -> anyhow::Result<()> {
         if hello.purpose == LinkPurpose::Join {
             return Ok(());
         }
@@ -292,7 +292,8 @@ async fn greet(
             unfit = certificate
                 .as_ref()
                 .filter(|_| has_address)
-                .and_then(|certificate| tls::is_valid_for(certificate, address).err());
+                .and_then(|certificate| tls::is_valid_for(certificate, address).err())
+                .map(|unfit| LinkError::Io(unfit.to_string()));
             let guard = side.guard(session, None)?;
             Box::new(Guarded::new(stream, guard))
         }
@@ -300,12 +301,12 @@ async fn greet(
     let mut bytes = [0; HELLO_BYTES];
     let hello = match stream.read_exact(&mut bytes).await {
         Ok(_) => Hello::decode(&bytes),
-        Err(error) => return Err(unfit.map_or_else(|| error.into(), LinkError::Io)),
+        Err(error) => return Err(unfit.unwrap_or_else(|| error.into())),
     };
     *id = hello.as_ref().ok().map(|hello| hello.from).filter(|id| acceptor.members.get(*id).is_some());
     // TLS is up, so the reply can say what is wrong with the other side's certificate.
     let refused = match (unfit, &hello) {
-        (Some(unfit), _) => Some((HelloReply::BadCertificateName, LinkError::Io(unfit))),
+        (Some(unfit), _) => Some((HelloReply::BadCertificateName, unfit)),
         (None, Err(error @ PeerError::Version(_))) => Some((HelloReply::OtherVersion, (*error).into())),
         (None, Err(error)) => return Err((*error).into()),
         (None, Ok(hello)) => {
@@ -313,7 +314,7 @@ async fn greet(
             let identified = judged.and_then(|()| match &certificate {
                 Some(certificate) => acceptor
                     .identify(certificate, hello)
-                    .map_err(|unfit| (HelloReply::BadCertificateName, LinkError::Io(unfit))),
+                    .map_err(|unfit| (HelloReply::BadCertificateName, LinkError::Io(unfit.to_string()))),
                 None => Ok(()),
             });
             identified.err()

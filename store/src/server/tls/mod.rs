@@ -321,14 +321,14 @@ pub fn server_name(host: &str) -> Option<ServerName<'static>> {
 ///
 /// # Errors
 /// What is wrong with it, for the log.
-pub fn belongs_to(certificate: &CertificateDer<'_>, peer_urls: &[Url]) -> Result<(), String> {
-    let parsed = webpki::EndEntityCert::try_from(certificate).map_err(|error| error.to_string())?;
+pub fn belongs_to(certificate: &CertificateDer<'_>, peer_urls: &[Url]) -> anyhow::Result<()> {
+    let parsed = webpki::EndEntityCert::try_from(certificate)?;
     let names = peer_urls.iter().filter_map(|url| server_name(url.host()));
     if names.into_iter().any(|name| parsed.verify_is_valid_for_subject_name(&name).is_ok()) {
         return Ok(());
     }
     let urls: Vec<&str> = peer_urls.iter().map(Url::text).collect();
-    Err(format!(
+    Err(anyhow::anyhow!(
         "its certificate is not that of this member: it is valid for none of its peer URLs ({}); reissue it with the host \
          of one among its hosts",
         urls.join(", ")
@@ -340,8 +340,8 @@ pub fn belongs_to(certificate: &CertificateDer<'_>, peer_urls: &[Url]) -> Result
 ///
 /// # Errors
 /// What is wrong with it, for the log.
-pub fn is_valid_for(certificate: &CertificateDer<'_>, from: IpAddr) -> Result<(), String> {
-    let parsed = webpki::EndEntityCert::try_from(certificate).map_err(|error| error.to_string())?;
+pub fn is_valid_for(certificate: &CertificateDer<'_>, from: IpAddr) -> anyhow::Result<()> {
+    let parsed = webpki::EndEntityCert::try_from(certificate)?;
     let name = ServerName::from(from);
     match parsed.verify_is_valid_for_subject_name(&name) {
         Ok(()) => Ok(()),
@@ -350,13 +350,13 @@ pub fn is_valid_for(certificate: &CertificateDer<'_>, from: IpAddr) -> Result<()
             if context.presented.iter().any(|name| !name.contains("IpAddress") && !name.contains("weft://")) {
                 return Ok(());
             }
-            Err(format!(
+            Err(anyhow::anyhow!(
                 "its certificate is not valid for {from}, where it dials from (names: {}): SAN missing; reissue it \
                  with this address among its hosts",
                 if context.presented.is_empty() { "none".to_owned() } else { context.presented.join(", ") }
             ))
         }
-        Err(other) => Err(other.to_string()),
+        Err(other) => Err(other.into()),
     }
 }
 

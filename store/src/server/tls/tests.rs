@@ -179,8 +179,8 @@ fn each_side_says_which_cause_it_was() {
 fn a_dialling_address_must_be_in_the_certificate() {
     let dir = files(&[("both", BOTH)]);
     let certificate = CertificateDer::from_pem_file(dir.path().join("both.pem")).unwrap();
-    assert_eq!(is_valid_for(&certificate, "127.0.0.1".parse().unwrap()), Ok(()));
-    let error = is_valid_for(&certificate, "127.0.0.2".parse().unwrap()).unwrap_err();
+    is_valid_for(&certificate, "127.0.0.1".parse().unwrap()).unwrap();
+    let error = is_valid_for(&certificate, "127.0.0.2".parse().unwrap()).unwrap_err().to_string();
     assert!(error.contains("127.0.0.2") && error.contains("SAN missing"), "{error}");
 }
 
@@ -190,8 +190,8 @@ fn a_certificate_belongs_to_the_member_whose_url_it_names() {
     let certificate = CertificateDer::from_pem_file(dir.path().join("both.pem")).unwrap();
     let url = |text: &str| Url::parse(text).unwrap();
     let (own, other) = (url("https://127.0.0.1:2380"), url("https://192.0.2.2:2380"));
-    assert_eq!(belongs_to(&certificate, &[other.clone(), own]), Ok(()));
-    let error = belongs_to(&certificate, &[other]).unwrap_err();
+    belongs_to(&certificate, &[other.clone(), own]).unwrap();
+    let error = belongs_to(&certificate, &[other]).unwrap_err().to_string();
     assert!(error.contains("none of its peer URLs (https://192.0.2.2:2380)"), "{error}");
     assert_eq!(common_name(&certificate).as_deref(), Some("rcgen self signed cert"));
 }

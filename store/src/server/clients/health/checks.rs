@@ -3,6 +3,7 @@
 
 use std::fmt::Write as _;
 
+use anyhow::{Result, anyhow, bail};
 use hyper::StatusCode;
 
 use super::{HEALTH_TIMEOUT, Query};
@@ -38,11 +39,11 @@ impl Check {
 
     /// # Errors
     /// What is wrong.
-    async fn run(self, api: &ApiContext) -> Result<(), String> {
+    async fn run(self, api: &ApiContext) -> Result<()> {
         let shared = api.handle.shared();
         match self {
             Check::DataCorruption if shared.machine.read().alarms.any(AlarmKind::Corrupt) => {
-                Err(format!("alarm activated: {}", AlarmKind::Corrupt))
+                bail!("alarm activated: {}", AlarmKind::Corrupt)
             }
             // A state that is locked for good never answers, which a probe takes for a failure as well.
             Check::DataCorruption | Check::SerializableRead => {
@@ -50,10 +51,10 @@ impl Check {
                 Ok(())
             }
             Check::LinearizableRead => {
-                api.handle.linearize(Some(HEALTH_TIMEOUT)).await.map_err(|error| error.cause)
+                api.handle.linearize(Some(HEALTH_TIMEOUT)).await.map_err(|error| anyhow!(error.cause))
             }
             Check::NonLearner if shared.members.borrow().voters.learners.contains(&shared.member_id) => {
-                Err("not supported for learner".to_owned())
+                bail!("not supported for learner")
             }
             Check::NonLearner => Ok(()),
         }
@@ -101,7 +102,7 @@ impl PathChecks {
 }
 
 /// Builds the response. Passed checks are listed only with `verbose`, or if another check has failed.
-fn report(results: &[(&str, Result<(), String>)], is_verbose: bool) -> (StatusCode, String) {
+fn report(results: &[(&str, Result<()>)], is_verbose: bool) -> (StatusCode, String) {
     let mut lines = String::new();
     for (name, result) in results {
         let _ = match result {
@@ -140,7 +141,7 @@ mod tests {
     #[test]
     fn the_answers_are_etcds() {
         let fine = ("a", Ok(()));
-        let bad = ("b", Err("why".to_owned()));
+        let bad = ("b", Err(anyhow!("why")));
         assert_eq!(report(std::slice::from_ref(&fine), false), (StatusCode::OK, "ok\n".to_owned()));
         assert_eq!(report(std::slice::from_ref(&fine), true), (StatusCode::OK, "[+]a ok\nok\n".to_owned()));
         assert_eq!(

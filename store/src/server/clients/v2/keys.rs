@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
+use anyhow::{anyhow, ensure};
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt;
 use hyper::body::Body;
@@ -234,13 +235,11 @@ pub(in crate::server::clients) async fn read_json<T: DeserializeOwned>(
     api: &ApiContext,
     from: SocketAddr,
     body: RequestBody,
-) -> Result<(T, Reservation), String> {
+) -> anyhow::Result<(T, Reservation)> {
     let read = read_body(api, from, body, MAX_JSON_BYTES).await;
-    let (read, share) = read.map_err(|error| error.cause)?;
-    if count_values(&read) > MAX_JSON_VALUES {
-        return Err(format!("more than {MAX_JSON_VALUES} values"));
-    }
-    Ok((serde_json::from_slice(&read).map_err(|error| error.to_string())?, share))
+    let (read, share) = read.map_err(|error| anyhow!(error.cause))?;
+    ensure!(count_values(&read) <= MAX_JSON_VALUES, "more than {MAX_JSON_VALUES} values");
+    Ok((serde_json::from_slice(&read)?, share))
 }
 
 /// Reads a whole body of at most `most` bytes; a large one waits in turn for memory. Returns it with its reservation.

@@ -86,7 +86,8 @@ async fn peer_urls(
         return Err(message(StatusCode::UNSUPPORTED_MEDIA_TYPE, &text));
     }
     let bad = |why: &str| message(StatusCode::BAD_REQUEST, why);
-    let (asked, _): (MemberBody, _) = read_json(api, from, body).await.map_err(|why| bad(&why))?;
+    let (asked, _): (MemberBody, _) =
+        read_json(api, from, body).await.map_err(|why| bad(&why.to_string()))?;
     Ok(asked.peer_urls)
 }
 

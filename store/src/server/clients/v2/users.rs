@@ -181,7 +181,7 @@ async fn user(
             }
             if !asked.password.is_empty() {
                 let hashed = api.identities.hash(from.ip(), std::mem::take(&mut asked.password)).await;
-                asked.password = hashed.map_err(|why| refused(&why))?;
+                asked.password = hashed.map_err(|why| refused(&why.to_string()))?;
             }
             let make = |users: V2Users<'_>| {
                 users.put_user(&asked).map(|(op, user, is_new)| (vec![op], (user, is_new)))
@@ -236,6 +236,6 @@ fn refused(why: &str) -> V2UserRefusal {
 }
 
 /// In etcd's words, whatever is wrong with it.
-fn invalid(_why: String) -> V2UserRefusal {
+fn invalid(_why: anyhow::Error) -> V2UserRefusal {
     refused("Invalid JSON in request body.")
 }
