@@ -158,7 +158,8 @@ fn users_come_back_and_are_required_again() {
     assert_eq!((&users.users, &users.roles), (&before.users, &before.roles));
     assert_eq!((users.is_enabled, users.revision), (true, 5));
     // Whoever has the backup can make no token: the members draw another secret.
-    assert!(users.needs_secret() && users.token("u", 1) == Err(UserRefusal::NoSecret));
+    assert_eq!(users.token_secret(), crate::users::token::TokenSecret::Missing);
+    assert_eq!(users.token("u", 1), Err(UserRefusal::NoSecret));
     assert!(users.check_token(&before.token("u", 1).unwrap()).is_none());
     // Without a word about it, they are in what other members get.
     assert_eq!(machine.keyspace.freeze(0).thaw().unwrap().users(), before);

@@ -7,6 +7,7 @@ use etcd_proto::etcdserverpb::{
 };
 
 use super::password::LOCKED;
+use super::token::TokenSecret;
 use super::{ROOT, Role, User, UserRefusal, Users};
 
 /// A change, as it is in the raft log.
@@ -115,7 +116,7 @@ impl Users {
                 (self.is_enabled, self.secret) = (true, secret);
             }
             // Users were switched off meanwhile.
-            UserChangeKind::RenewSecret(_) if !self.needs_secret() => return Ok(false),
+            UserChangeKind::RenewSecret(_) if self.token_secret() == TokenSecret::Sound => return Ok(false),
             UserChangeKind::RenewSecret(secret) => self.secret = secret,
             UserChangeKind::Disable(()) if !self.is_enabled => return Ok(false),
             UserChangeKind::Disable(()) => self.is_enabled = false,

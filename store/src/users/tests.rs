@@ -12,7 +12,7 @@ use proptest::prelude::*;
 use super::change::{NewUser, UserChange, UserChangeKind};
 use super::password::LOCKED;
 use super::permission::KeyAccess;
-use super::token::SECRET_BYTES;
+use super::token::{SECRET_BYTES, TokenSecret};
 use super::{ROOT, UserRefusal, Users};
 use crate::mvcc::lease::V3Leases;
 use crate::mvcc::request::V3Op;
@@ -176,14 +176,14 @@ fn a_token_is_good_until_the_password_changes() {
 fn a_secret_is_missing_until_the_members_have_drawn_one() {
     let mut users = users();
     let token = users.token("u", 12).unwrap();
-    assert!(users.needs_secret(), "the release before drew shorter ones");
+    assert_eq!(users.token_secret(), TokenSecret::Short, "the release before drew shorter ones");
     assert_eq!(change(&mut users, UserChangeKind::RenewSecret(vec![1; SECRET_BYTES])), Ok(true));
-    assert!(!users.needs_secret() && users.check_token(&token).is_none());
+    assert!(users.token_secret() == TokenSecret::Sound && users.check_token(&token).is_none());
     let token = users.token("u", 12).unwrap();
     assert_eq!(change(&mut users, UserChangeKind::RenewSecret(vec![2; SECRET_BYTES])), Ok(false));
     assert!(users.check_token(&token).is_some(), "another leader has drawn one too");
     change(&mut users, UserChangeKind::Disable(())).unwrap();
-    assert!(!users.needs_secret());
+    assert!(users.token_secret() == TokenSecret::Sound);
 }
 
 #[test]

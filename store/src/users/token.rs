@@ -34,15 +34,24 @@ fn key(secret: &[u8]) -> Key {
     Key::new(HMAC_SHA256, secret)
 }
 
-impl Users {
-    /// Whether the leader has to draw a secret.
-    pub fn needs_secret(&self) -> bool {
-        self.is_enabled && self.secret.len() < SECRET_BYTES
-    }
+/// The state of the secret that signs tokens.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TokenSecret {
+    /// It is long enough, or none is needed.
+    Sound,
+    /// An earlier release drew a shorter one. The leader has to draw another.
+    Short,
+    /// No token can be issued until the leader has drawn one. That is the state after a restore.
+    Missing,
+}
 
-    /// Whether there is no secret at all, so that no token can be issued. That is the state after a restore by this release.
-    pub fn lacks_secret(&self) -> bool {
-        self.is_enabled && self.secret.is_empty()
+impl Users {
+    pub fn token_secret(&self) -> TokenSecret {
+        match self.secret.len() {
+            0 if self.is_enabled => TokenSecret::Missing,
+            1..SECRET_BYTES if self.is_enabled => TokenSecret::Short,
+            _ => TokenSecret::Sound,
+        }
     }
 
     /// A token for a user whose password was right.

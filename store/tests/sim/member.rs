@@ -23,7 +23,7 @@ use store::replica::{
 };
 use store::state::Delta;
 use store::tree::Hub;
-use store::users::token::SECRET_BYTES;
+use store::users::token::{SECRET_BYTES, TokenSecret};
 use store::voters::{RoleChange, Voters};
 use store::wire::command::{Command, CommandWithId, RequestId};
 
@@ -416,10 +416,9 @@ impl Surroundings for Body {
     }
 
     fn missing_secret(&self) -> Option<MissingSecret> {
-        let users = self.machine.keyspace.users();
-        users
-            .needs_secret()
-            .then(|| MissingSecret { new: vec![1; SECRET_BYTES], is_urgent: users.lacks_secret() })
+        let secret = self.machine.keyspace.users().token_secret();
+        (secret != TokenSecret::Sound)
+            .then(|| MissingSecret { new: vec![1; SECRET_BYTES], is_urgent: secret == TokenSecret::Missing })
     }
 
     fn api(&self) -> ClusterApi {

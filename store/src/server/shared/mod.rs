@@ -38,6 +38,7 @@ use crate::replica::TooManyWait;
 use crate::snapshot::Snapshot;
 use crate::state::MemberIdentity;
 use crate::tree::Hub;
+use crate::users::token::TokenSecret;
 use crate::users::v2;
 use crate::voters::{RoleChange, Voters};
 
@@ -90,9 +91,9 @@ pub struct SharedState {
     api: AtomicU8,
     /// See [`SharedState::requires_users`] and [`SharedState::requires_v2_users`].
     requires_users: AtomicBool,
-    needs_secret: AtomicBool,
-    lacks_secret: AtomicBool,
     requires_v2_users: AtomicBool,
+    /// See [`SharedState::token_secret`].
+    token_secret: AtomicU8,
     /// See [`SharedState::is_over_quota`].
     is_over_quota: AtomicBool,
     /// See [`SharedState::is_corrupt`].
@@ -141,8 +142,7 @@ impl SharedState {
             reads_wait: AtomicBool::new(false),
             api: AtomicU8::default(),
             requires_users: AtomicBool::default(),
-            needs_secret: AtomicBool::default(),
-            lacks_secret: AtomicBool::default(),
+            token_secret: AtomicU8::default(),
             requires_v2_users: AtomicBool::default(),
             is_over_quota: AtomicBool::default(),
             is_corrupt: AtomicBool::default(),
@@ -200,9 +200,7 @@ impl SharedState {
         self.note_unwritten(machine.keyspace.records().unwritten_bytes());
         self.api.store(machine.membership.api() as u8, Ordering::Release);
         self.requires_users.store(machine.keyspace.users().is_enabled, Ordering::Release);
-        let users = machine.keyspace.users();
-        self.needs_secret.store(users.needs_secret(), Ordering::Release);
-        self.lacks_secret.store(users.lacks_secret(), Ordering::Release);
+        self.token_secret.store(machine.keyspace.users().token_secret() as u8, Ordering::Release);
         self.requires_v2_users.store(v2::V2Users(&machine.tree).are_enabled(), Ordering::Release);
         self.is_over_quota.store(machine.alarms.is_over_quota(), Ordering::Release);
         self.is_corrupt.store(machine.alarms.any(AlarmKind::Corrupt), Ordering::Release);
@@ -265,14 +263,10 @@ impl SharedState {
         self.requires_users.load(Ordering::Acquire)
     }
 
-    /// Whether the members still have to generate a secret for tokens that only they know.
-    pub fn needs_secret(&self) -> bool {
-        self.needs_secret.load(Ordering::Acquire)
-    }
-
-    /// Whether there is no secret at all, so that nobody can log in.
-    pub fn lacks_secret(&self) -> bool {
-        self.lacks_secret.load(Ordering::Acquire)
+    /// The state of the secret for tokens.
+    pub fn token_secret(&self) -> TokenSecret {
+        let is = |secret: &TokenSecret| *secret as u8 == self.token_secret.load(Ordering::Acquire);
+        [TokenSecret::Short, TokenSecret::Missing].into_iter().find(is).unwrap_or(TokenSecret::Sound)
     }
 
     /// Whether the v3 keyspace of some member exceeds its quota.

@@ -85,7 +85,7 @@ impl StoreStats {
         }
     }
 
-    /// As [`StoreStats::counts`], by etcd's names of the actions, where looks for whole directories are apart.
+    /// As [`StoreStats::counts`], by etcd's names of the actions, where recursive reads count separately.
     pub fn by_action(&self) -> Vec<(&'static str, [u64; 2])> {
         let recursive = self.recursive.each_ref().map(|count| count.load(Ordering::Relaxed));
         let mut all = vec![("getRecursive", recursive)];
@@ -174,18 +174,24 @@ impl RecentAppends {
         self.0.push_back((now, bytes));
     }
 
-    /// Appends and bytes in a second.
     #[expect(clippy::cast_precision_loss, reason = "a rate needs no more digits")]
-    fn rate(&self, now: Instant) -> [f64; 2] {
+    fn rate(&self, now: Instant) -> Rate {
         let (Some((first, before)), Some((last, after))) = (self.0.front(), self.0.back()) else {
-            return [0.0; 2];
+            return Rate::default();
         };
         let took = last.duration_since(*first).as_secs_f64();
         if took == 0.0 || now.duration_since(*last) > Self::SILENCE {
-            return [0.0; 2];
+            return Rate::default();
         }
-        [self.0.len() as f64 / took, after.saturating_sub(*before) as f64 / took]
+        Rate { appends: self.0.len() as f64 / took, bytes: after.saturating_sub(*before) as f64 / took }
     }
+}
+
+/// What passes a link in a second, in one direction.
+#[derive(Debug, Default, Clone, Copy, PartialEq)]
+pub struct Rate {
+    pub appends: f64,
+    pub bytes: f64,
 }
 
 /// Milliseconds between an append and its answer.
@@ -276,10 +282,12 @@ impl PeerStats {
         counts.receiving.add(now, bytes);
     }
 
-    /// Appends and bytes that are sent in a second, and the same for what comes.
-    pub fn rates(&self) -> [[f64; 2]; 2] {
-        let (now, counts) = (now(), self.inner.lock());
-        [counts.sending.rate(now), counts.receiving.rate(now)]
+    pub fn send_rate(&self) -> Rate {
+        self.inner.lock().sending.rate(now())
+    }
+
+    pub fn receive_rate(&self) -> Rate {
+        self.inner.lock().receiving.rate(now())
     }
 
     /// How many appends were sent, and how many have come.
@@ -351,12 +359,12 @@ mod tests {
     fn a_rate_is_that_of_the_last_appends_until_they_end() {
         let (start, mut recent) = (now(), RecentAppends::default());
         let at = |ms| start + Duration::from_millis(ms);
-        let is_silent = |recent: &RecentAppends, now| recent.rate(now).iter().all(|rate| *rate == 0.0);
+        let is_silent = |recent: &RecentAppends, now| recent.rate(now) == Rate::default();
         assert!(is_silent(&recent, start));
         for n in 0..1000 {
             recent.add(at(10 * n), 500 * n);
         }
-        let [appends, bytes] = recent.rate(at(10_000));
+        let Rate { appends, bytes } = recent.rate(at(10_000));
         assert!(
             (100.0..101.0).contains(&appends) && (50_000.0..50_001.0).contains(&bytes),
             "{appends} {bytes}"

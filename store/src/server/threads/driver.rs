@@ -28,7 +28,7 @@ use crate::server::peers::{PeerTable, Peers};
 use crate::server::shared::inputs::{Input, ReceivedState};
 use crate::server::shared::read_group::ReadGroup;
 use crate::server::shared::{MemberView, ProposalResult, SharedState};
-use crate::users::token::SECRET_BYTES;
+use crate::users::token::{SECRET_BYTES, TokenSecret};
 use crate::voters::RoleChange;
 use crate::wire::command::Command;
 
@@ -105,9 +105,10 @@ impl Surroundings for DriverSurroundings<'_> {
     }
 
     fn missing_secret(&self) -> Option<MissingSecret> {
-        self.shared.needs_secret().then(|| MissingSecret {
+        let secret = self.shared.token_secret();
+        (secret != TokenSecret::Sound).then(|| MissingSecret {
             new: rand::random::<[u8; SECRET_BYTES]>().to_vec(),
-            is_urgent: self.shared.lacks_secret(),
+            is_urgent: secret == TokenSecret::Missing,
         })
     }
 

@@ -73,7 +73,8 @@ fn self_body(shared: &SharedState, peers: &[(u64, Arc<PeerStats>)]) -> String {
         let (peer_sent, peer_received) = peer.appends();
         sent += peer_sent;
         received += peer_received;
-        for (sum, rate) in rates.iter_mut().zip(peer.rates().as_flattened()) {
+        let (send, receive) = (peer.send_rate(), peer.receive_rate());
+        for (sum, rate) in rates.iter_mut().zip([send.appends, send.bytes, receive.appends, receive.bytes]) {
             *sum += rate;
         }
     }
