@@ -119,27 +119,6 @@ pub struct Membership {
     pub voters: Voters,
 }
 
-/// The stored format of earlier releases, which had no [`Voters`]: all members vote.
-#[derive(Serialize, Deserialize)]
-pub struct AllVote {
-    cluster_id: u64,
-    version: String,
-    members: BTreeMap<u64, Member>,
-}
-
-impl From<AllVote> for Membership {
-    fn from(AllVote { cluster_id, version, members }: AllVote) -> Membership {
-        let voters = Voters::from(members.keys().copied().collect::<Vec<_>>());
-        Membership { cluster_id, version, members, voters }
-    }
-}
-
-impl From<Membership> for AllVote {
-    fn from(Membership { cluster_id, version, members, .. }: Membership) -> AllVote {
-        AllVote { cluster_id, version, members }
-    }
-}
-
 impl Membership {
     /// A new cluster of these members.
     pub fn bootstrap(members: Vec<Member>) -> Membership {

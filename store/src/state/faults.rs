@@ -29,7 +29,7 @@ impl Faults {
     }
 
     pub(super) fn version(&self, found: u8) -> StateError {
-        self.damaged(format!("version {found}, this program reads 1 to {VERSION}"))
+        self.damaged(format!("version {found}, this program reads {VERSION}"))
     }
 
     /// Runs `work` and turns a panic into an error: sled 0.34 panics on files that it does not expect, which

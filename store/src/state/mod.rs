@@ -9,7 +9,6 @@ mod delta;
 mod faults;
 mod files;
 pub mod mem;
-mod old;
 mod record;
 pub mod room;
 mod seal;
@@ -22,8 +21,7 @@ use crate::machine::Machine;
 use crate::snapshot::Snapshot;
 use crate::tree::Digest;
 
-/// The version of the image that this build writes. Versions 1 and 2 are read by `old` and rewritten in the
-/// current format.
+/// The version of the image that all releases write. No release wrote versions 1 and 2.
 const VERSION: u8 = 3;
 /// The database key of everything beside nodes and events, in all versions.
 const KEY_META: &[u8] = b"m";

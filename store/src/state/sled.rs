@@ -21,7 +21,7 @@ use super::files::{self, Files, NotSet};
 use super::room::{self, KEEP_FREE};
 use super::seal::{seal, unseal};
 use super::tail::ChangesTail;
-use super::{Delta, ImageSpace, KEY_META, MemberIdentity, StateError, StateStore, VERSION, old};
+use super::{Delta, ImageSpace, KEY_META, MemberIdentity, StateError, StateStore, VERSION};
 use crate::damage::ADVICE;
 use crate::machine::{Alarms, Machine, Position};
 use crate::membership::Membership;
@@ -86,8 +86,8 @@ struct Database {
 }
 
 impl SledState {
-    /// Opens the image in `dir`, and creates the directory if it does not exist. An image of an earlier
-    /// version is rewritten. Otherwise nothing is changed or removed before [`SledState::accept`].
+    /// Opens the image in `dir`, and creates the directory if it does not exist. Nothing is changed
+    /// or removed before [`SledState::accept`].
     ///
     /// # Errors
     /// [`StateError`] if the image cannot be read or part of it is missing.
@@ -97,7 +97,11 @@ impl SledState {
             SledState { dir: dir.to_owned(), image: None, leaked: 0, free_bytes: room::free_bytes };
         match files::current(dir)? {
             Some(number) => state.image = Some(Image::open(dir, number)?),
-            None if old::is_there(dir) => state.upgrade()?,
+            None if has_unreleased_image(dir) => {
+                let what =
+                    "it is from before the first release: start it once with that release, which rewrites it";
+                return Err(Faults::of(dir).damaged(what));
+            }
             None => {}
         }
         Ok(state)
@@ -147,16 +151,13 @@ impl SledState {
 
     /// Whether there is an image in `dir`, or something that may have been one.
     pub fn is_in(dir: &Path) -> bool {
-        old::is_there(dir) || (dir.exists() && !matches!(files::current(dir), Ok(None)))
+        has_unreleased_image(dir) || (dir.exists() && !matches!(files::current(dir), Ok(None)))
     }
+}
 
-    /// Rewrites an image of an earlier version in the current format.
-    fn upgrade(&mut self) -> Result<(), StateError> {
-        let found = with_database(&self.dir, |database| old::load(&database.db, &database.faults))?;
-        let Some((identity, machine)) = found else { return Ok(()) };
-        tracing::info!(dir = %self.dir.display(), "rewriting the image of an earlier version in the current format");
-        self.replace(identity, &machine.freeze())
-    }
+/// Whether `dir` has an image from before the first release. It must not be taken for an empty directory.
+fn has_unreleased_image(dir: &Path) -> bool {
+    dir.join("db").exists()
 }
 
 impl StateStore for SledState {

@@ -1,7 +1,5 @@
-//! State written to sled is read back unchanged, after a restart and from earlier versions.
+//! State written to sled is read back unchanged after a restart.
 #![allow(clippy::unwrap_used, reason = "tests")]
-
-//! What is written to sled is what is read again, after a restart and from an earlier version.
 
 use std::sync::Arc;
 
@@ -103,75 +101,12 @@ fn the_history_is_stored() {
     }
 }
 
-/// An image as an earlier version wrote it. In version 2 it has a large write that a crash interrupted after
-/// its journal was written.
-fn write_old(dir: &Path, version: u8, live: &mut Machine) {
-    let db = sled::Config::new().path(dir).flush_every_ms(None).open().unwrap();
-    let meta = |live: &Machine, version| {
-        encode(&old::OldMeta {
-            version,
-            identity: IDENTITY,
-            applied: live.applied,
-            index: live.tree.index(),
-            membership: live.membership.clone().into(),
-            nodes: live.tree.len() as u64,
-        })
-    };
-    for (path, node) in live.tree.stored_nodes() {
-        db.insert(node_key(&path), encode(&node)).unwrap();
-    }
-    db.insert(KEY_META, meta(live, version)).unwrap();
-    if version == 2 {
-        let mut journal: Vec<(Vec<u8>, Option<Vec<u8>>)> = vec![(node_key("/1/gone"), None)];
-        db.insert(node_key("/1/gone"), vec![]).unwrap();
-        for n in 0..600 {
-            live.tree.apply(&set(format!("/1/later{n}"), "v".to_owned())).unwrap();
-        }
-        for (path, node) in live.tree.stored_nodes() {
-            journal.push((node_key(&path), Some(encode(&node))));
-        }
-        for (n, record) in journal.chunks(100).enumerate() {
-            db.insert([b"j", &u32::try_from(n).unwrap().to_be_bytes()[..]].concat(), encode(&record))
-                .unwrap();
-        }
-        db.insert(KEY_META, meta(live, version)).unwrap();
-    }
-    for event in live.tree.history().iter() {
-        db.insert(event_key(event.index()), encode(&**event)).unwrap();
-    }
-    db.flush().unwrap();
-}
-
 #[test]
-fn images_of_earlier_versions_are_read_and_rewritten() {
-    for version in [1, 2] {
-        let dir = tempfile::tempdir().unwrap();
-        let mut live = machine();
-        change(&mut live, 700);
-        write_old(dir.path(), version, &mut live);
-        let mut state = open(dir.path());
-        assert_eq!(state.load().unwrap().unwrap().1.snapshot(), live.snapshot(), "version {version}");
-        live.tree.take_dirty();
-        for times in [1, 400, 2000] {
-            state.write(&change(&mut live, times)).unwrap();
-        }
-        state.sync().unwrap();
-        drop(state);
-        let (who, loaded) = open(dir.path()).load().unwrap().unwrap();
-        assert_eq!((who, loaded.snapshot()), (IDENTITY, live.snapshot()));
-        assert!(
-            !dir.path().join("db").exists() && !dir.path().join("blobs").exists(),
-            "the old files are gone"
-        );
-    }
-}
-
-#[test]
-fn images_of_later_versions_are_refused() {
+fn images_of_other_versions_are_refused() {
     let dir = tempfile::tempdir().unwrap();
-    write_old(dir.path(), 9, &mut machine());
+    std::fs::write(dir.path().join("db"), "").unwrap();
     let refused = SledState::open(dir.path()).err().unwrap().to_string();
-    assert!(refused.contains("version 9, this program reads 1 to 3"), "{refused}");
+    assert!(SledState::is_in(dir.path()) && refused.contains("before the first release"), "{refused}");
     let dir = tempfile::tempdir().unwrap();
     let mut state = open(dir.path());
     state.replace(IDENTITY, &machine().freeze()).unwrap();
@@ -182,7 +117,7 @@ fn images_of_later_versions_are_refused() {
     })
     .unwrap();
     let refused = state.load().unwrap_err().to_string();
-    assert!(refused.contains("version 4, this program reads 1 to 3"), "{refused}");
+    assert!(refused.contains("version 4, this program reads 3"), "{refused}");
 }
 
 /// A member was killed while sled opened the image. The unfinished snapshot of the index must not be taken
