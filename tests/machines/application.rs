@@ -4,6 +4,7 @@ use anyhow::{Context as _, Result, ensure};
 use weft_tests::application::Application;
 use weft_tests::command::Output;
 use weft_tests::fabric::{Fabric, HOSTS};
+use weft_tests::manual::block;
 use weft_tests::wait::{PATIENCE, wait_for};
 
 /// The containers that run on a host, with their addresses.
@@ -102,6 +103,29 @@ fn shortcuts(app: &Application<'_>) -> Result<usize> {
     (0..HOSTS.len()).map(has_one).sum()
 }
 
+/// The examples that follow the installation. The images are stand-ins, and lack `redis-cli`.
+fn the_first_containers_find_each_other(app: &Application<'_>) -> Result<()> {
+    let on = |at, line: &str| app.machine(at)?.run(line);
+    let answers = |at, line: &str| wait_for("an answer from db", PATIENCE, || says(&on(at, line)?, "PONG"));
+    let ping = "sh -c 'echo PING | busybox nc -w 2 db 6379'";
+    let [db, client] = block("docs/install/README.md#installing-weft-on-hosts", 1)?
+        .with("redis-cli -h db ping", ping)?
+        .commands()?;
+    on(0, &db)?.ok()?;
+    answers(1, &client)?;
+    on(0, "docker rm --force db")?.ok()?;
+
+    let [db, web] = block("README.md#three-hosts", 1)?
+        .with(" postgres", " redis")?
+        .with(" adminer", " my-shop")?
+        .commands()?;
+    on(0, &db)?.ok()?;
+    on(2, &web)?.ok()?;
+    answers(2, &format!("docker exec web {ping}"))?;
+    on(0, "docker rm --force db")?.ok()?;
+    on(2, "docker rm --force web")?.ok().map(drop)
+}
+
 /// The other project's Redis is on web2, and the application's on web3.
 fn projects_are_isolated(app: &mut Application<'_>) -> Result<()> {
     let blog_gets_in = |app: &Application<'_>, is_expected: bool| {
@@ -115,10 +139,8 @@ fn projects_are_isolated(app: &mut Application<'_>) -> Result<()> {
     };
     blog_gets_in(app, true)?;
     survives(app, "isolation", |app| {
-        says(
-            &app.types("cli cluster up --isolate --yes")?,
-            "sink would refuse source at port 7000; to keep that",
-        )
+        let isolate = block("docs/start/application.md#separate-it", 0)?.command()?;
+        says(&app.types(&format!("{isolate} --yes"))?, "sink would refuse source at port 7000; to keep that")
     })?;
     blog_gets_in(app, false)?;
     survives(app, "a reboot with isolation", |app| {
@@ -151,16 +173,21 @@ fn the_network_changes_while_the_application_runs() -> Result<()> {
     let before = started(app)?;
 
     survives(app, "encryption", |app| {
-        let done = app.types("cli cluster up --encrypt --yes")?;
+        let encrypt = block("docs/start/application.md#encrypt-the-network", 0)?.command()?;
+        let done = app.types(&format!("{encrypt} --yes"))?;
         println!("{done}");
         done.ok().map(drop)
     })?;
     println!("the stream has paused for {:.1} s", stream_flows(app)?);
     says(&app.types("cli ping-mesh")?, "packets were seen encrypted on 6 of 6 paths")?;
-    survives(app, "the way back, and metrics", |app| {
-        let done =
-            app.types("cli cluster up --no-encrypt --metrics --yes >said || { cat said; false; }; cat said")?;
-        says(&done, "containers' packets are no longer encrypted")?;
+    the_first_containers_find_each_other(app)?;
+    survives(app, "metrics, and the way back", |app| {
+        let metrics = block("docs/guides/monitoring.md#monitoring", 0)?.command()?;
+        app.types(&format!("{metrics} --yes >said || {{ cat said; false; }}"))?.ok()?;
+        says(
+            &app.types("cli cluster up --no-encrypt --yes")?,
+            "containers' packets are no longer encrypted",
+        )?;
         let check = r"ssh root@web2 cat /usr/share/weft/monitoring/weft-alerts.yml >weft-alerts.yml
             sed -n '/^rule_files/,$p' said >prometheus.yml; promtool check config prometheus.yml
             for target in $(grep -o '192[0-9.]*:238[12]' prometheus.yml); do curl -fsS --noproxy '*' $target/metrics; done";

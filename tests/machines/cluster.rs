@@ -6,6 +6,7 @@ use anyhow::{Context, Result, ensure};
 use weft_tests::command::Output;
 use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::machine::{Machine, Root};
+use weft_tests::manual::block;
 use weft_tests::operator::{Operator, boot, cut_power, host_disks};
 use weft_tests::programs;
 use weft_tests::wait::{LONG, PATIENCE, SOON, wait_for};
@@ -38,9 +39,16 @@ pub(crate) fn on_hosts(count: usize, test: fn(&Site<'_>, &mut Vec<Machine>) -> R
 }
 
 /// The first command of the installation's page.
-fn up() -> Result<&'static str> {
-    let page = include_str!("../../docs/install/README.md");
-    page.split("```sh\n").nth(1).and_then(|rest| rest.lines().next()).context("the first command")
+fn up() -> Result<String> {
+    block("docs/install/README.md#installing-weft-on-hosts", 0)?.command()
+}
+
+/// The command with which two pages replace web3.
+fn replace(user: &str) -> Result<String> {
+    let page = block("docs/install/README.md#a-store-host-that-is-lost", 0)?;
+    let guide = block("docs/start/application.md#recover-from-a-lost-host", 0)?;
+    ensure!(guide.command()? == page.command()?, "{guide}is not {page}");
+    page.with("root@192.168.31.70", &format!("{user}@{SPARE}"))?.command()
 }
 
 impl Site<'_> {
@@ -72,10 +80,13 @@ impl Site<'_> {
         self.goes_on_after(command, &mut |_| Ok(()))
     }
 
-    /// Makes a cluster of three hosts, of which web2 has a firewall.
+    /// Makes an encrypted cluster of three hosts, of which web2 has a firewall.
     fn make_cluster(&self, machines: &[Machine]) -> Result<()> {
         machines[1].run(FIREWALL)?.ok()?;
-        self.types(&format!("{} --open-ports", up()?))?.ok().map(drop)
+        for disk in &self.disks {
+            std::fs::copy(programs::tool("wireguard-go")?, disk.file("/usr/bin/wireguard-go"))?;
+        }
+        self.types(&format!("{} --open-ports --encrypt", up()?))?.ok().map(drop)
     }
 }
 
@@ -85,10 +96,17 @@ fn run_hello(host: &Machine) -> Result<String> {
     Ok(host.run(run)?.ok()?.trim().to_owned())
 }
 
+fn reaches_hello(client: &Machine, is_expected: bool) -> Result<()> {
+    wait_for("the fate of a ping to hello", PATIENCE, || {
+        let words = if is_expected { "1 packets received" } else { "0 packets received" };
+        says(&client.run("docker run --rm busybox ping -c 1 -w 1 hello")?, words)
+    })
+}
+
 #[test]
 fn one_command_makes_a_cluster_of_bare_hosts() -> Result<()> {
     on_hosts(3, |site, machines| {
-        let up = up()?;
+        let up = &up()?;
         names_what_is_in_the_way(site.fabric, machines, &|flags| site.types(&format!("{up} {flags}")))?;
 
         // Containers are stopped only by those who say so.
@@ -140,9 +158,15 @@ fn containers_outlast_a_restore_new_certificates_and_an_upgrade() -> Result<()> 
         site.goes_on("cli cluster renew --new-ca")?;
 
         site.asks(NEW_PROGRAMS)?.ok()?;
-        let upgraded = site.goes_on("cli cluster upgrade --programs new")?;
+        let [upgrade, up] = block("docs/guides/upgrading.md#upgrading", 0)?.commands()?;
+        let upgraded = site.goes_on(&format!("{upgrade} --programs new"))?;
         says(&upgraded, "the store's keys are saved in web1:/var/backups/weft-")?;
         says(&machines[0].run("cat /proc/$(pidof store)/exe | tail -c 1 | od -A n -t x1")?, "0a")?;
+        site.types(&format!("new/{up}"))?.ok()?;
+        enables_users(site)?;
+        reaches_hello(&machines[1], true)?;
+        site.types(&block("docs/guides/separation.md#only-my-own-project", 0)?.command()?)?.ok()?;
+        reaches_hello(&machines[1], false)?;
         machines[0].run("docker exec hello hostname")?.ok().map(drop)
     })
 }
@@ -152,6 +176,7 @@ fn hosts_are_replaced_come_back_and_leave() -> Result<()> {
     on_hosts(4, |site, machines| {
         machines[1].run("ufw allow 2379/tcp comment mine")?.ok()?;
         site.make_cluster(machines)?;
+        run_hello(&machines[0])?;
         // A list that misses a host takes nobody out.
         let old = site.types("sed -i /web3/d weft.hosts; cli cluster up root@192.168.31.66")?;
         says(&old, "nothing to do")?;
@@ -166,17 +191,18 @@ fn hosts_are_replaced_come_back_and_leave() -> Result<()> {
         says(&upgraded, "not reached: web3")?;
         // Not before the store takes changes.
         machines[0].run("systemctl stop store")?.ok()?;
-        let early = site.types(&format!("cli cluster replace web3 root@{SPARE}"))?;
+        let early = site.types(&replace("root")?)?;
         ensure!(early.code == Some(3), "{early}");
         says(&early, "web3: without it, the store takes no changes")?;
         machines[0].run("systemctl start store")?.ok()?;
-        let replace =
-            format!("PATH={}:$PATH cli cluster replace web3 ops@{SPARE}", programs::directory()?.display());
+        let replace = replace("ops")?;
+        let replace = format!("PATH={}:$PATH {replace}", programs::directory()?.display());
         let answers = [("password for sudo", "wrong"), ("password for sudo", "secret"), ("Go on?", "y")];
         let replaced = site.operator.answers(&replace, &answers, LONG)?;
         ensure!(replaced.code == Some(0), "{replaced}");
         says(&replaced, "3 of 3 members are healthy")?;
         says(&replaced, "mesh is complete: 3 hosts, 6 of 6 paths")?;
+        reaches_hello(&machines[2], true)?;
         site.types("sed -i s/ops@/root@/ weft.hosts; cli cluster renew --new-ca")?.ok()?;
         machines.push(site.disks[2].boot(&site.fabric.hosts[2].ns)?);
         let back = site.types("cli cluster up root@192.168.31.66 --restart-docker")?;
@@ -201,10 +227,14 @@ fn hosts_are_replaced_come_back_and_leave() -> Result<()> {
 
 /// The operator, whose `cli` finds the store beside `weft.hosts`, undoes a change. Containers run on.
 fn restores_a_backup(web1: &Machine, site: &Site<'_>) -> Result<()> {
-    let saved =
-        site.asks("set -e; cli kv put shop saved; cli cluster backup shop.db; cli kv put shop later")?;
-    says(&saved, "shop.db is saved and checked")?;
-    let restored = site.asks("cli cluster restore shop.db --yes")?;
+    let backups = block("docs/guides/recovery.md#backups", 0)?;
+    let [from_file, newest, older] = block("docs/guides/recovery.md#restore-a-cluster", 0)?
+        .with("weft-2026-12-19-031500", "weft-*")?
+        .commands()?;
+    let saved = site.asks(&format!("set -e; cli kv put shop saved\n{backups}cli kv put shop later"))?;
+    saved.ok()?;
+    says(&saved, ".db is saved and checked")?;
+    let restored = site.types(&from_file)?;
     ensure!(!restored.ok()?.contains("the backup has no list"), "{restored}");
     says(&restored, "3 of 3 members are healthy")?;
     says(&site.asks("cli kv get shop")?, "shop\nsaved")?;
@@ -215,11 +245,28 @@ fn restores_a_backup(web1: &Machine, site: &Site<'_>) -> Result<()> {
     says(&health, " min old (web1:/var/backups/weft/store-")?;
     says(&health, ".db), no problems")?;
     web1.run("echo cut short >/var/backups/weft/store-2999-01-01-000000.db")?.ok()?;
-    let restored = site.asks("cli kv put shop later; cli cluster restore web1: --yes")?;
+    let restored = site.types(&format!("cli kv put shop later; {newest}"))?;
     says(&restored, "web1:/var/backups/weft/store-2999-01-01-000000.db is passed over")?;
     says(&restored, "serves the keys of web1:/var/backups/weft/")?;
     says(&site.asks("cli kv get shop")?, "shop\nsaved")?;
+    site.asks(
+        "cli kv put shop later; scp store.db root@192.168.31.63:/var/backups/weft/store-2026-12-19-031500.db",
+    )?
+    .ok()?;
+    site.types(&older)?.ok()?;
+    says(&site.asks("cli kv get shop")?, "shop\nsaved")?;
     web1.run("docker exec hello hostname")?.ok().map(drop)
+}
+
+/// In both APIs. The page's last commands check that the cluster still works.
+fn enables_users(site: &Site<'_>) -> Result<()> {
+    let v3 = block("docs/guides/users.md#v3-keys", 0)?;
+    let v2 = block("docs/guides/users.md#v2-keys", 0)?.with("-u root", "-u root:secret")?;
+    let done =
+        site.asks(&format!("set -e; cli() {{ command cli \"$@\" <<<secret; }}\n{v3}{v2}cli auth status"))?;
+    done.ok()?;
+    says(&done, "mesh is complete: 3 hosts, 6 of 6 paths")?;
+    says(&done, "Authentication Status: true")
 }
 
 /// From docker0 and from the network `weft`, through the host's firewall. A prune has removed that network first.
@@ -304,12 +351,16 @@ fn names_what_is_in_the_way(
 
 /// Without ssh web2 gets an encrypted cluster of its own, whose filter ends with it.
 fn becomes_a_cluster_of_its_own((web2, disk): (&Machine, &Root), site: &Site<'_>) -> Result<()> {
-    let pack = "cli cluster pack web2=192.168.31.65 --encrypt";
-    std::fs::copy(programs::tool("wireguard-go")?, disk.file("/usr/bin/wireguard-go"))?;
+    let pack = block("docs/install/README.md#without-ssh", 0)?
+        .with(" web1=192.168.31.63", "")?
+        .with("web3=192.168.31.66", "--encrypt")?
+        .command()?;
+    let unpack = block("docs/install/README.md#without-ssh", 1)?.with("web1", "web2")?;
     let packed = site.asks(&format!("{pack}; {pack}; ls ~/.config/weft"))?;
     ensure!(!packed.ok()?.contains("web2-2"), "the files of both times do not fit each other: {packed}");
     std::fs::copy(site.operator.directory().join("web2.weft"), disk.file("/root/web2.weft"))?;
-    let unpacked = web2.run("sh /root/web2.weft; cat /run/flannel/subnet.env; bash -lc 'cli health'")?;
+    let unpacked =
+        web2.run(&format!("cd /root\n{unpack}cat /run/flannel/subnet.env; bash -lc 'cli health'"))?;
     says(&unpacked, "FLANNEL_NETWORK=172.17.0.0/16")?;
     says(&unpacked, "cluster is healthy")?;
     let has_filter = || Ok::<_, anyhow::Error>(web2.run("iptables-save")?.ok()?.contains("OVERLAYD-TUNNEL"));
@@ -324,7 +375,11 @@ fn becomes_a_cluster_of_its_own((web2, disk): (&Machine, &Root), site: &Site<'_>
     let units =
         web2.run("systemctl is-active overlayd-filter || true; systemctl is-enabled overlayd || true")?;
     says(&units, "inactive\ndisabled")?;
-    has_nothing_left(web2)
+    has_nothing_left(web2)?;
+    web2.run(&format!("bash -e <<'TYPED'\n{}TYPED", block("docs/install/README.md#later", 0)?))?.ok()?;
+    let left = web2.run("find /etc /usr /var -xdev -name '*weft*' -o -name 'overlayd*'; grep weft /etc/passwd /etc/group || true")?;
+    ensure!(left.ok()?.is_empty(), "{left}");
+    Ok(())
 }
 
 /// On web3, a service that fails again and again does not run, and says why.

@@ -1,53 +1,94 @@
-//! The commands of `docs/install/manual.md`, as they stand there, on three Debian machines.
+//! The manual's commands for hosts that are installed by hand, as they stand there, on three Debian machines.
 
-use std::fmt::Write as _;
+use std::fmt::Display;
+use std::fs;
 use std::os::unix::fs::symlink;
 
 use anyhow::{Context, Result, ensure};
-use weft_tests::fabric::Fabric;
+use weft_tests::cluster::Server;
+use weft_tests::command::Output;
+use weft_tests::fabric::{Fabric, HOSTS};
+use weft_tests::machine::Machine;
+use weft_tests::manual::{Block, block};
 use weft_tests::operator::{Operator, boot, host_disks};
-use weft_tests::wait::LONG;
+use weft_tests::tutorial::{self, Installation};
+use weft_tests::wait::{LONG, PATIENCE, wait_for};
 use weft_tests::{prepared, programs};
 
-const GUIDE: &str = include_str!("../../docs/install/manual.md");
+const HELLO: &str = "docker run --detach --restart always --stop-timeout 0 --name hello busybox sleep 9999";
 
-/// The commands below this heading.
-fn commands(heading: &str) -> Result<Vec<&'static str>> {
-    let (_, text) = GUIDE.split_once(&format!("\n{heading}")).with_context(|| format!("no {heading}"))?;
-    let text = text.split("\n## ").next().unwrap_or(text);
-    let blocks: Vec<&str> =
-        text.split("\n```sh\n").skip(1).filter_map(|rest| rest.split("\n```").next()).collect();
-    ensure!(!blocks.is_empty(), "no commands below {heading}");
-    Ok(blocks)
+/// A reader, and three hosts. The last two have containers.
+struct Site<'f> {
+    reader: Operator<'f>,
+    machines: Vec<Machine>,
 }
 
-/// What a reader types, in one shell. Commands of `cli` are typed on the first host.
-fn typed(headings: &[&str]) -> Result<String> {
-    let mut script = String::from("set -e\n");
-    for heading in headings {
-        for block in commands(heading)? {
-            if block.starts_with("cli ") {
-                // A reader who is as fast as this has to try again.
-                writeln!(
-                    script,
-                    "for i in $(seq 60); do\nssh root@$a bash -l <<'TYPED' && break\n{block}\nTYPED"
-                )?;
-                writeln!(script, "sleep 1; test $i != 60\ndone")?;
-            } else {
-                writeln!(script, "{block}")?;
-            }
-        }
+impl Site<'_> {
+    /// Types on the reader's machine, until a command fails.
+    fn types(&self, lines: impl Display) -> Result<Output> {
+        let path = programs::directory()?.display();
+        let done = self.reader.types(&format!("set -e; PATH={path}:$PATH\n{lines}"), LONG)?;
+        done.ok()?;
+        Ok(done)
     }
-    Ok(script)
+
+    /// Types on the first host, where `cli` is set up.
+    fn on_first(&self, lines: impl Display) -> Result<Output> {
+        let done = self.machines[0].run(&format!("cd /root; . /etc/profile.d/weft-cli.sh\n{lines}"))?;
+        done.ok()?;
+        Ok(done)
+    }
+
+    /// Types on each host with containers.
+    fn on_both(&self, lines: impl Display) -> Result<()> {
+        // systemd starts Docker only three times a minute.
+        let script = format!("systemctl reset-failed docker\n{lines}");
+        self.machines[1..].iter().try_for_each(|machine| machine.run(&script)?.ok().map(drop))
+    }
+
+    /// Waits until the third host's containers reach `hello` on the second one. `target` is a word for that host's shell.
+    fn reaches(&self, target: &str) -> Result<()> {
+        wait_for("an echo from hello", PATIENCE, || {
+            let target = self.machines[1].run(&format!("echo {target}"))?;
+            let ping = format!("docker run --rm busybox ping -c 1 -w 2 {}", target.ok()?);
+            self.machines[2].run(&ping)?.ok().map(drop)
+        })
+    }
+
+    fn reaches_its(&self, address: &str) -> Result<()> {
+        self.reaches(&format!("$(docker inspect --format '{{{{.NetworkSettings.{address}}}}}' hello)"))
+    }
+
+    /// Waits until all members work, and the hosts' containers reach each other through an encrypted tunnel.
+    fn works(&self) -> Result<()> {
+        wait_for("a cluster that works", PATIENCE, || {
+            let health = self.on_first("cli health")?;
+            ensure!(health.stdout.matches("got healthy result").count() == 3, "{health}");
+            says(&self.on_first("cli ping-mesh")?, "packets were seen encrypted on 2 of 2 paths")
+        })?;
+        self.reaches_its("IPAddress")
+    }
+
+    /// Adds what the services have said last to a failure.
+    fn with_journals(&self, result: Result<()>) -> Result<()> {
+        let last = "journalctl -u store -u overlayd -u etcd -u flanneld -u docker -u 'weft-*' -n 20";
+        let journals = self.machines.iter().filter_map(|machine| machine.run(last).ok());
+        result.with_context(|| journals.map(|said| said.stdout).collect::<String>())
+    }
+}
+
+fn says(output: &Output, words: &str) -> Result<()> {
+    ensure!(output.stdout.contains(words), "no `{words}` in {output}");
+    Ok(())
 }
 
 /// The reader's source directory, with a package that is built already.
 fn source(reader: &Operator<'_>) -> Result<()> {
     let file = |path: &str| reader.directory().join(path);
-    std::fs::create_dir_all(file("packaging"))?;
-    std::fs::create_dir_all(file("target/packages"))?;
+    fs::create_dir_all(file("packaging"))?;
+    fs::create_dir_all(file("target/packages"))?;
     let deb = prepared::package()?.deb;
-    std::fs::copy(&deb, file("target/packages").join(deb.file_name().context("the package's name")?))?;
+    fs::copy(&deb, file("target/packages").join(deb.file_name().context("the package's name")?))?;
     symlink(programs::directory()?, file("target/packages/bin"))?;
     symlink("/bin/true", file("packaging/package"))?;
     Ok(())
@@ -59,19 +100,181 @@ fn a_reader_who_copies_every_command_has_a_cluster() -> Result<()> {
     let reader = Operator::new(&fabric)?;
     source(&reader)?;
     let disks = host_disks(&reader, &["debian-docker"; 3])?;
-    let machines = boot(&fabric, &disks)?;
+    for disk in &disks {
+        fs::copy(programs::tool("wireguard-go")?, disk.file("/usr/bin/wireguard-go"))?;
+    }
+    let site = Site { machines: boot(&fabric, &disks)?, reader };
+    let steps = || {
+        installs(&site)?;
+        site.machines[1].run(HELLO)?.ok()?;
+        encrypts(&site).context("encryption")?;
+        adds_names_and_ipv6(&site, &fabric).context("names and IPv6")?;
+        // With the same package nothing is new but the restarts, one host after the other.
+        site.types(block("docs/install/manual.md#later", 0)?)?;
+        says(&site.on_first("cli health")?, "cluster is healthy")?;
+        replaces_lost_keys(&site).context("lost keys")?;
+        restores_a_backup(&site).context("a restore")?;
+        replaces_a_member(&site).context("a lost member")?;
+        site.works()
+    };
+    site.with_journals(steps())
+}
 
-    let done = reader.types(&typed(&["## 1.", "## 2.", "## 3.", "## 4."])?, LONG)?;
-    done.ok()?;
+fn installs(site: &Site<'_>) -> Result<()> {
+    // A reader who is as fast as this has to try again.
+    let on_first = |block: Block| {
+        format!(
+            "for i in $(seq 60); do\nssh root@$a bash -l <<'TYPED' && break\n{block}TYPED\nsleep 1; test $i != 60\ndone\n"
+        )
+    };
+    let script = [
+        block("docs/install/manual.md#1-package-and-certificates", 0)?.to_string(),
+        block("docs/install/manual.md#2-store", 0)?.to_string(),
+        on_first(block("docs/install/manual.md#2-store", 1)?),
+        on_first(block("docs/install/manual.md#3-overlay-and-docker", 0)?),
+        on_first(block("docs/reference/overlayd.md#reserved-subnets", 0)?.with("kv put", "set")?),
+        block("docs/install/manual.md#3-overlay-and-docker", 1)?.to_string(),
+        on_first(block("docs/install/manual.md#4-container-to-container", 0)?),
+        block("docs/install/manual.md#4-container-to-container", 1)?.to_string(),
+    ];
+    let done = site.types(script.concat())?;
     for words in ["cluster is healthy", "mesh is complete: 2 hosts", "3 packets received"] {
-        ensure!(done.stdout.contains(words), "no `{words}` in {done}");
+        says(&done, words)?;
     }
     // The service's few rights are enough for that.
     let unprobed = "no container's packets probed";
     ensure!(!done.stdout.contains(unprobed), "{unprobed} in {done}");
-    // With the same package nothing is new but the restarts, one host after the other.
-    let done = reader.types(&typed(&["**A new version**"])?, LONG)?;
-    let healthy = machines[0].run("bash -lc 'cli health'")?;
-    ensure!(healthy.ok()?.contains("cluster is healthy"), "{done}\n{healthy}");
+    says(&site.machines[1].run("cat /run/flannel/subnet.env")?, "FLANNEL_SUBNET=172.17.71.1/24")
+}
+
+fn encrypts(site: &Site<'_>) -> Result<()> {
+    let [config, overlayd, docker] =
+        block("docs/guides/overlay.md#encryption-and-other-backends", 0)?.commands()?;
+    site.on_first(config)?;
+    site.on_both(overlayd)?;
+    site.on_both(docker)?;
+    site.works()
+}
+
+fn adds_names_and_ipv6(site: &Site<'_>, fabric: &Fabric) -> Result<()> {
+    site.on_both(block("docs/guides/compose.md#on-hosts-that-were-installed-by-hand", 0)?)?;
+    site.reaches("hello")?;
+    wait_for("the network weft", PATIENCE, || site.on_both("docker network inspect weft"))?;
+    site.on_both(block("docs/guides/compose.md#on-hosts-that-were-installed-by-hand", 1)?)?;
+    site.on_both("! docker network inspect weft")?;
+
+    fabric.add_ipv6()?;
+    let [config, overlayd, docker] = block("docs/guides/ipv6.md#ipv6-for-containers", 0)?.commands()?;
+    site.on_first(config)?;
+    site.on_both(format!("{overlayd}\n{docker}"))?;
+    site.reaches_its("GlobalIPv6Address")
+}
+
+fn replaces_lost_keys(site: &Site<'_>) -> Result<()> {
+    let is_refused = || {
+        let get = format!(
+            "cd ~/weft-ssl; cli get /coreos.com/network/config --endpoints https://{}:2379 \
+                --ca-file ca.pem --cert-file overlay.pem --key-file overlay-key.pem",
+            HOSTS[0]
+        );
+        site.types(get).is_err()
+    };
+    ensure!(!is_refused(), "the key does not work to begin with");
+    site.types(block("docs/concepts/security.md#a-key-is-lost", 0)?)?;
+    ensure!(is_refused(), "the revoked key works");
+    site.types(block("docs/concepts/security.md#a-key-is-lost", 1)?)?;
+    site.works()?;
+    ensure!(!is_refused(), "the new key does not work");
     Ok(())
+}
+
+fn restores_a_backup(site: &Site<'_>) -> Result<()> {
+    site.on_first("cli set /shop saved; cli backup save store.db; cli set /shop later")?;
+    let [a, b, c] = HOSTS;
+    site.types(format!(
+        "scp root@{a}:store.db .; for host in {a} {b} {c}; do scp store.db root@$host:; ssh -n root@$host systemctl stop store; done"
+    ))?;
+    for (number, (machine, address)) in (1..).zip(site.machines.iter().zip(HOSTS)) {
+        let restore = block("docs/guides/recovery.md#restore-by-hand", 0)?
+            .with("--name=etcd01", &format!("--name=etcd0{number}"))?
+            .with("urls=https://192.168.31.63", &format!("urls=https://{address}"))?;
+        machine.run(&format!("cd /root\n{restore}"))?.ok()?;
+    }
+    site.works()?;
+    says(&site.on_first("cli get /shop")?, "saved")
+}
+
+/// The second host has lost its member's data, and takes its own place.
+fn replaces_a_member(site: &Site<'_>) -> Result<()> {
+    site.machines[1].run("systemctl stop store; mv /var/lib/weft/store /root")?.ok()?;
+    let replace = block("docs/install/manual.md#a-store-host-that-is-lost", 0)?;
+    site.types(replace.with("192.168.31.67", &HOSTS[1].to_string())?)?;
+    says(&site.on_first(format!("cli get /shop --endpoints https://{}:2379", HOSTS[1]))?, "saved")
+}
+
+/// The hosts have Debian's etcd. overlayd stands in for flanneld, which Debian lacks.
+#[test]
+fn a_reader_moves_from_etcd_and_back() -> Result<()> {
+    let fabric = Fabric::tutorial()?;
+    let reader = Operator::new(&fabric)?;
+    let disks = host_disks(&reader, &["debian-docker"; 3])?;
+    tutorial::make_certificates(&reader.directory())?;
+    let package = prepared::package()?;
+    for (number, (host, disk)) in (1..).zip(fabric.hosts.iter().zip(&disks)) {
+        Installation::new(host, &disk.file("/"), number, &reader.directory(), Server::Debian)?;
+        fs::write(disk.file("/etc/systemd/system/etcd.service"), tutorial::ETCD_UNIT)?;
+        fs::write(disk.file("/etc/systemd/system/flanneld.service"), tutorial::FLANNELD_UNIT)?;
+        fs::copy(&package.deb, disk.file("/root/weft.deb"))?;
+    }
+    let site = Site { machines: boot(&fabric, &disks)?, reader };
+    site.with_journals(starts_etcd_and_flanneld(&site).and_then(|()| moves_and_goes_back(&site)))
+}
+
+/// For the etcd or the store on the same host.
+const ETCDCTL: &str = "ETCDCTL_API=2 /opt/etcd/bin/etcdctl --no-sync";
+
+fn starts_etcd_and_flanneld(site: &Site<'_>) -> Result<()> {
+    // Since 3.4, etcd refuses a setting that comes both as a flag and as a variable.
+    let etcd = r#"cp /root/weft.deb /tmp; cd /opt/etcd/bin; mv etcd real
+        printf '#!/bin/sh\nexec env -i NOTIFY_SOCKET=$NOTIFY_SOCKET /opt/etcd/bin/real --enable-v2 "$@"\n' >etcd; chmod +x etcd
+        systemctl start --no-block etcd"#;
+    site.machines.iter().try_for_each(|machine| machine.run(etcd)?.ok().map(drop))?;
+    let config = format!("{ETCDCTL} set /coreos.com/network/config '{}'", tutorial::NETWORK_CONFIG);
+    wait_for("etcd", PATIENCE, || site.machines[0].run(&config)?.ok().map(drop))?;
+    site.on_both(
+        r"systemctl start flanneld; cd /etc/systemd/system; mkdir docker.service.d
+        printf '[Service]\nEnvironmentFile=/run/flannel/subnet.env\nExecStart=\nExecStart=/usr/sbin/dockerd -H fd:// $DOCKER_NETWORK_OPTIONS\n' \
+            >docker.service.d/flannel.conf
+        systemctl daemon-reload; systemctl restart docker",
+    )?;
+    site.machines[1].run(HELLO)?.ok()?;
+    site.reaches_its("IPAddress")
+}
+
+fn moves_and_goes_back(site: &Site<'_>) -> Result<()> {
+    let on_all =
+        |lines: &str| site.machines.iter().try_for_each(|machine| machine.run(lines)?.ok().map(drop));
+    let runs = |unit: &str, program: &str| {
+        format!("test /proc/$(systemctl show --value --property=MainPID {unit})/exe -ef {program}")
+    };
+    let has_the_keys = |program: &str| {
+        let leases = format!("{ETCDCTL} ls --quorum /coreos.com/network/subnets | wc -l | grep -x 2");
+        wait_for(program, PATIENCE, || on_all(&format!("{}; {leases}", runs("etcd", program))))
+    };
+    site.types(block("docs/install/moving.md#1-keep-the-keys", 0)?)?;
+    on_all(&block("docs/install/moving.md#2-switch", 0)?.to_string())?;
+    has_the_keys("/usr/bin/store")?;
+    wait_for("a healthy store", PATIENCE, || {
+        says(&site.machines[0].run("cli health --ca-file /opt/etcd/ssl/ca.pem")?, "cluster is healthy")
+    })?;
+    site.on_both(block("docs/install/moving.md#2-switch", 1)?)?;
+    site.on_both(runs("flanneld", "/usr/bin/overlayd"))?;
+    site.reaches_its("IPAddress")?;
+
+    let [etcd @ .., flanneld] = block("docs/install/moving.md#the-way-back", 0)?.commands::<5>()?;
+    on_all(&etcd.join("\n"))?;
+    has_the_keys("/opt/etcd/bin/real")?;
+    site.on_both(flanneld)?;
+    site.on_both(format!("! {}", runs("flanneld", "/usr/bin/overlayd")))?;
+    site.reaches_its("IPAddress")
 }

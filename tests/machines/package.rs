@@ -8,13 +8,23 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use weft_tests::command::{self, Output};
 use weft_tests::machine::{Machine, Root};
+use weft_tests::manual::block;
 use weft_tests::ns::Namespace;
 use weft_tests::wait::{PATIENCE, wait_for};
 use weft_tests::{prepared, programs};
 
 /// Where Debian has the CNI plugins.
 const PLUGINS: &str = "/usr/lib/cni";
-const USE_CNI: &str = "echo FLANNELD_CNI_CONF=/etc/cni/net.d/10-weft.conflist >>/etc/weft/overlayd.env; systemctl restart overlayd";
+/// Makes the installed files those of a store with one member.
+const SET_UP: &str = "cli pki init --hosts 192.168.31.63 --out /root/ssl
+    cp /root/ssl/* /etc/weft/ssl/
+    sed -i 's/^ETCD_INITIAL_CLUSTER=.*/ETCD_INITIAL_CLUSTER=etcd01=https:\\/\\/192.168.31.63:2380/' /etc/weft/store.env
+    sed -i 's/,.*/\"/' /etc/weft/overlayd.env
+    sed -i 's/^#export/export/; s/,.*//' /etc/profile.d/weft-cli.sh";
+
+fn use_cni() -> Result<String> {
+    Ok(block("docs/guides/runtimes.md#containerd-podman-and-others", 0)?.commands::<3>()?.join("; "))
+}
 
 /// A new Debian with the package in `/root/weft.deb`.
 fn root_with_package() -> Result<Root> {
@@ -217,23 +227,37 @@ fn monos_program_of_the_same_name_stays() -> Result<()> {
     Ok(())
 }
 
-/// The commands of docs/install for systems without `dpkg`.
+fn root_with_tarball() -> Result<Root> {
+    let root = Root::new()?;
+    std::fs::copy(prepared::package()?.tarball, root.file("/root/weft-0.tar.xz"))?;
+    Ok(root)
+}
+
 #[test]
 fn the_tarball_installs_the_same() -> Result<()> {
-    let root = Root::new()?;
-    std::fs::copy(prepared::package()?.tarball, root.file("/root/weft.tar.xz"))?;
+    let (root, network) = (root_with_tarball()?, network()?);
+    let machine = root.boot(&network)?;
     let modes = "stat -c '%a %U %n' / /usr /usr/bin /etc /lib";
-    let before = root.run(modes)?;
-    let script = "tar -C / -xf /root/weft.tar.xz usr
-        tar -C / --skip-old-files -xf /root/weft.tar.xz etc
-        systemd-sysusers weft.conf
-        systemd-tmpfiles --create weft.conf
-        store --version && overlayd -version && cli --version
+    let before = machine.run(modes)?;
+    machine.run(&format!("cd /root\n{}", block("docs/install/manual.md#other-systems", 0)?))?.ok()?;
+    let script = "store --version && overlayd -version && cli --version
         systemd-analyze --man=no verify store.service overlayd.service overlayd-cni.service overlayd-filter.service overlayd-names.service weft-backup.service weft-backup.timer weft-containers.service weft-drain.service weft-network.service
         ls -ld /etc/weft/ssl";
-    says(&root.run(script)?, "drwxr-x--- 2 root weft")?;
-    ensure!(root.run(modes)?.stdout == before.stdout, "unpacking has changed the system's directories");
+    says(&machine.run(script)?, "drwxr-x--- 2 root weft")?;
+    ensure!(machine.run(modes)?.stdout == before.stdout, "unpacking has changed the system's directories");
     Ok(())
+}
+
+#[test]
+fn the_tarball_works_without_the_tools_of_a_newer_systemd() -> Result<()> {
+    let (root, network) = (root_with_tarball()?, network()?);
+    let [programs, settings, ..] = block("docs/install/manual.md#other-systems", 0)?.commands::<5>()?;
+    let units = block("docs/install/manual.md#other-systems", 1)?;
+    let machine = root.boot(&network)?;
+    machine
+        .run(&format!("cd /root; {programs}; {settings}\n{units}{SET_UP}; systemctl start store"))?
+        .ok()?;
+    says(&machine.run(". /etc/profile.d/weft-cli.sh; cli health")?, "cluster is healthy")
 }
 
 /// How far each service is shut in, by systemd's own measure of 0 (safe) to 10.
@@ -333,13 +357,7 @@ fn the_services_work_with_the_rights_they_have() -> Result<()> {
     let root = with_package(Root::prepared("debian-cni")?)?;
     let network = network()?;
     let machine = root.boot(&network)?;
-    let install = "dpkg -i /root/weft.deb
-        cli pki init --hosts 192.168.31.63 --out /root/ssl
-        cp /root/ssl/* /etc/weft/ssl/
-        sed -i 's/^ETCD_INITIAL_CLUSTER=.*/ETCD_INITIAL_CLUSTER=etcd01=https:\\/\\/192.168.31.63:2380/' /etc/weft/store.env
-        sed -i 's/,.*/\"/' /etc/weft/overlayd.env
-        sed -i 's/^#export/export/; s/,.*//' /etc/profile.d/weft-cli.sh";
-    machine.run(install)?.ok()?;
+    machine.run(&format!("dpkg -i /root/weft.deb; {SET_UP}"))?.ok()?;
     let active = machine.run("systemctl is-active store overlayd || true")?;
     ensure!(active.stdout == "inactive\ninactive\n", "installing has started something: {active}");
     machine.run("systemctl start store")?.ok()?;
@@ -414,7 +432,7 @@ fn the_services_work_with_the_rights_they_have() -> Result<()> {
     machine.run("systemctl restart store overlayd")?.ok()?;
 
     // The store is away after a reboot, the lease is still valid: containers get their subnet all the same.
-    machine.run(&format!("{USE_CNI}; systemctl enable overlayd"))?.ok()?;
+    machine.run(&format!("{}; systemctl enable overlayd", use_cni()?))?.ok()?;
     start_pod(&machine, &subnet, 3)?;
     // And the network was encrypted, as an earlier release has saved that.
     machine.run("sed -i s/vxlan/wireguard/ /var/lib/weft/overlay/overlayd.config.json")?.ok()?;
@@ -525,7 +543,7 @@ fn a_rule_in_the_way_is_named(machine: &Machine, network: &Namespace, subnet: &s
 fn container_runtimes_get_the_subnet(machine: &Machine, subnet: &str) -> Result<()> {
     let dir = "/etc/cni/net.d";
     // As containerd makes it.
-    machine.run(&format!("mkdir -p {dir}; chmod 700 {dir}; {USE_CNI}; rm {dir}/*"))?.ok()?;
+    machine.run(&format!("mkdir -p {dir}; chmod 700 {dir}; {}; rm {dir}/*", use_cni()?))?.ok()?;
     let is_back = || {
         wait_for("the list to come back", PATIENCE, || {
             says(
@@ -583,16 +601,11 @@ fn start_pod(machine: &Machine, subnet: &str, number: u8) -> Result<String> {
     Ok(call("DEL"))
 }
 
-/// The commands of docs/guides/overlay.md.
 fn a_second_network_shares_the_port(machine: &Machine) -> Result<()> {
-    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/guides/overlay.md");
-    let page = std::fs::read_to_string(page)?;
-    let commands =
-        page.split("```sh\n").find(|block| block.contains("/etc/weft/blue.env")).context("the commands")?;
-    let commands = commands.split("```").next().unwrap_or_default();
+    let commands = block("docs/guides/overlay.md#several-networks-on-a-host", 0)?;
     let config = "{\"Network\": \"172.21.0.0/16\", \"Backend\": {\"Type\": \"vxlan\", \"VNI\": 2}}";
     machine.run(&format!(". /etc/profile.d/weft-cli.sh; cli set /blue/network/config '{config}'"))?.ok()?;
-    machine.run(commands)?.ok()?;
+    machine.run(&commands.to_string())?.ok()?;
     wait_for("two tunnels at the port", PATIENCE, || {
         // Debian 11's `ip` does not print the port of such a device. A second one can be up only if they share it.
         let found = machine.run("ip -brief link show up type vxlan | wc -l")?;

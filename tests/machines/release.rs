@@ -8,6 +8,7 @@ use anyhow::{Context, Result, ensure};
 use weft_tests::command::Output;
 use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::machine::Machine;
+use weft_tests::manual::block;
 use weft_tests::operator::{Operator, boot, host_disks};
 use weft_tests::wait::{LONG, PATIENCE, wait_for};
 use weft_tests::{prepared, programs};
@@ -166,9 +167,7 @@ fn the_tarball_makes_a_cluster() -> Result<()> {
     std::fs::copy(&package.tarball, disks[1].file("/root/weft-0.tar.xz"))?;
     let machines = boot(&fabric, &disks)?;
     machines[0].run("dpkg -i /root/weft.deb")?.ok()?;
-    let manual = include_str!("../../docs/install/manual.md");
-    let unpack = manual.split("```sh\n").find(|block| block.starts_with("tar ")).context("the commands")?;
-    machines[1].run(&format!("cd /root\n{}", unpack.split("```").next().unwrap_or_default()))?.ok()?;
+    machines[1].run(&format!("cd /root\n{}", block("docs/install/manual.md#other-systems", 0)?))?.ok()?;
 
     let up = format!("tar -xf {} && usr/bin/cli {UP}", package.tarball.display());
     says(&operator.types(&up, LONG)?, "mesh is complete: 3 hosts, 6 of 6 paths")?;

@@ -11,13 +11,14 @@ use weft_tests::command::{self, Output};
 use weft_tests::fabric::{Fabric, HOSTS, ROUTER};
 use weft_tests::kube::{ADMIN_TOKEN, ApiServer};
 use weft_tests::kubelet::Kubelets;
+use weft_tests::manual::block;
 use weft_tests::process::Process;
 use weft_tests::wait::{LONG, PATIENCE, wait_for};
 use weft_tests::{prepared, programs};
 
 const NET_CONF: &str = r#"{"Network": "10.244.0.0/16", "Backend": {"Type": "vxlan"}}"#;
 const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
-const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../packaging/chart");
+const SOURCE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 
 /// How flannel was installed.
 #[derive(Clone, Copy, PartialEq)]
@@ -77,6 +78,13 @@ fn cli(fabric: &Fabric, api: &ApiServer<'_>, words: &str) -> Result<Command> {
     Ok(cli)
 }
 
+/// The arguments of a command of the manual, with this image, and without waiting for pods.
+fn arguments(command: &str, image: &str) -> String {
+    let words =
+        command.split(' ').skip(1).map(|word| if word.starts_with("localhost/weft:") { image } else { word });
+    words.chain(["--no-wait"]).collect::<Vec<_>>().join(" ")
+}
+
 fn says(out: Output, code: i32, texts: &[&str]) -> Result<Output> {
     out.exits(code)?;
     ensure!(
@@ -93,8 +101,10 @@ fn cli_kube_changes_only_the_images_of_every_installation() -> Result<()> {
     let run =
         |words: &str, code, texts: &[&str]| says(command::run(&mut cli(&fabric, &api, words)?)?, code, texts);
     let get = |path: &str| api.request("GET", path, &Value::Null);
-    let (role, install) =
-        (get(&format!("{RBAC}/clusterroles/flannel"))?, "kube install --image weft:1 --no-wait");
+    let role = get(&format!("{RBAC}/clusterroles/flannel"))?;
+    let [install, _health, _ping_mesh] = block("docs/guides/kubernetes.md#the-daemonset", 0)?.commands()?;
+    let install = &arguments(&install, "weft:1");
+    let policies = arguments(&block("docs/guides/separation.md#kubernetes", 0)?.command()?, "weft:2");
     for (namespace, shape, told) in [
         ("kube-system", Shape::Early, "add the ClusterRole weft"),
         ("kube-flannel", Shape::Release, "kube-flannel: image flannel:1 -> weft:1"),
@@ -126,11 +136,7 @@ fn cli_kube_changes_only_the_images_of_every_installation() -> Result<()> {
             &["weft:1 -> weft:2", "CAP_BPF"],
         )?;
         run("kube install --image weft:3 --network-policy --no-wait --yes", 3, &["cannot change together"])?;
-        run(
-            "kube install --image weft:2 --network-policy --no-wait --yes",
-            0,
-            &["FLANNELD_NETWORK_POLICY=true"],
-        )?;
+        run(&format!("{policies} --yes"), 0, &["FLANNELD_NETWORK_POLICY=true"])?;
         ensure!(get(&format!("{RBAC}/clusterroles/weft"))?.to_string().contains("networkpolicies"));
         run("kube uninstall --no-wait --yes", 3, &["--no-network-policy"])?;
         run("kube install --image weft:2 --no-network-policy --no-wait --yes", 0, &[])?;
@@ -153,20 +159,32 @@ fn cli_kube_changes_only_the_images_of_every_installation() -> Result<()> {
     run(&format!("{install} --network-policy --yes"), 0, &["10.9.0.0/16, as kubeadm says"])?;
     run("kube uninstall --yes", 3, &["none to bring back"])?;
     ensure!(get(&format!("{RBAC}/clusterroles/flannel"))? == role, "flannel's role was changed");
-    the_chart_makes_the_same(&fabric, &api)?;
-    every_kubeconfig_works(&fabric, &api)
+    let [manifest, chart] = block("docs/guides/kubernetes.md#the-daemonset", 1)?
+        .with("-n kube-flannel", "-n net")?
+        .with("network=10.244.0.0/16", "image=weft:1,network=10.9.0.0/16,networkPolicy=true")?
+        .commands()?;
+    the_chart_makes_the_same(&fabric, &api, &chart)?;
+    every_kubeconfig_works(&fabric, &api)?;
+    // No controller runs that would finish the deletion.
+    api.request("PATCH", &daemon_set("kube-flannel"), &json!({"metadata": {"finalizers": null}}))?;
+    in_source(&fabric, &api, &manifest)?;
+    ensure!(get(&daemon_set("kube-flannel"))?["spec"].to_string().contains("localhost/weft:"));
+    Ok(())
+}
+
+/// Runs a command of `kubectl` or `helm` in the source directory.
+fn in_source(fabric: &Fabric, api: &ApiServer<'_>, line: &str) -> Result<()> {
+    let (program, words) = line.split_once(' ').context("a command")?;
+    let mut tool = fabric.outside.command(prepared::directory("kubernetes")?.join("bin").join(program))?;
+    tool.args(words.split(' '))
+        .current_dir(SOURCE)
+        .env("KUBECONFIG", api.admin_kubeconfig()?)
+        .env("HOME", api.file("home"));
+    command::run(&mut tool)?.ok().map(drop)
 }
 
 /// After `cli kube install` has made the objects.
-fn the_chart_makes_the_same(fabric: &Fabric, api: &ApiServer<'_>) -> Result<()> {
-    let helm = |words: &str| {
-        let mut helm = fabric.outside.command(prepared::directory("kubernetes")?.join("bin/helm"))?;
-        helm.args(words.split(' '))
-            .arg(CHART)
-            .env("KUBECONFIG", api.admin_kubeconfig()?)
-            .env("HOME", api.file("helm"));
-        command::run(&mut helm)?.ok().map(drop)
-    };
+fn the_chart_makes_the_same(fabric: &Fabric, api: &ApiServer<'_>, install: &str) -> Result<()> {
     let made = |namespace: &str| {
         let map = api.request(
             "GET",
@@ -183,8 +201,8 @@ fn the_chart_makes_the_same(fabric: &Fabric, api: &ApiServer<'_>) -> Result<()> 
     for kind in ["clusterroles", "clusterrolebindings"] {
         api.request("DELETE", &format!("{RBAC}/{kind}/weft"), &Value::Null)?;
     }
-    helm("lint")?;
-    helm("install -n net --create-namespace --set image=weft:1,network=10.9.0.0/16,networkPolicy=true weft")?;
+    in_source(fabric, api, "helm lint packaging/chart")?;
+    in_source(fabric, api, install)?;
     let (ours, charts) = (made("kube-flannel")?, made("net")?);
     ensure!(ours == charts && ours[1].is_object(), "{ours:?}\n{charts:?}");
     Ok(())

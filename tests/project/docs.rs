@@ -1,10 +1,12 @@
-//! Checks the manual: every link leads to a file or heading, the README names every page, and translations have the same commands.
+//! Checks the manual: every link leads to a file or heading, the contents name every page, translations have the same commands,
+//! and tests run the commands.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Component, Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
+use weft_tests::manual::{self, anchor};
 
 /// The root of the repository.
 fn root() -> &'static Path {
@@ -18,19 +20,25 @@ const CHINESE: &str = ".zh.md";
 fn pages() -> Result<Vec<PathBuf>> {
     let mut pages =
         ["README.md", "README.zh.md", "CONTRIBUTING.md", "SECURITY.md"].map(PathBuf::from).to_vec();
-    let mut dirs = vec![PathBuf::from("docs")];
+    pages.extend(files("docs", "md")?);
+    pages.sort();
+    Ok(pages)
+}
+
+/// The files with this extension below a directory.
+fn files(top: &str, extension: &str) -> Result<Vec<PathBuf>> {
+    let (mut files, mut dirs) = (Vec::new(), vec![PathBuf::from(top)]);
     while let Some(dir) = dirs.pop() {
         for entry in fs::read_dir(root().join(&dir)).with_context(|| dir.display().to_string())? {
             let path = dir.join(entry?.file_name());
             if root().join(&path).is_dir() {
                 dirs.push(path);
-            } else if path.extension().is_some_and(|extension| extension == "md") {
-                pages.push(path);
+            } else if path.extension().is_some_and(|it| it == extension) {
+                files.push(path);
             }
         }
     }
-    pages.sort();
-    Ok(pages)
+    Ok(files)
 }
 
 fn read(page: &Path) -> Result<String> {
@@ -75,13 +83,6 @@ fn anchors(text: &str) -> BTreeSet<String> {
     prose(text).filter(|(_, line)| line.starts_with('#')).map(|(_, line)| anchor(line)).collect()
 }
 
-/// The name that GitHub gives a heading: `## What /health says` is `what-health-says`.
-fn anchor(heading: &str) -> String {
-    let kept = |letter: &char| letter.is_alphanumeric() || matches!(letter, ' ' | '-' | '_');
-    let name: String = heading.trim_start_matches('#').trim().chars().filter(kept).collect();
-    name.to_lowercase().replace(' ', "-")
-}
-
 /// The file that a link on `page` names, from the root of the repository.
 fn target_of(page: &Path, link: &str) -> PathBuf {
     let mut path = page.parent().unwrap_or(Path::new("")).to_owned();
@@ -117,23 +118,14 @@ fn links_lead_somewhere() -> Result<()> {
     Ok(())
 }
 
-/// A folder that the README names stands for the pages in it.
 #[test]
-fn the_readme_names_every_page() -> Result<()> {
-    let readme = Path::new("README.md");
-    let text = read(readme)?;
-    let named: Vec<PathBuf> =
-        links(&text).map(|(_, link)| target_of(readme, link.split('#').next().unwrap_or(link))).collect();
-    let is_named = |page: &Path| {
-        let folders = page.ancestors().skip(1).filter(|dir| dir.components().count() > 1);
-        std::iter::once(page).chain(folders).any(|path| named.iter().any(|named| named == path))
-    };
-    let missing: Vec<String> = pages()?
-        .iter()
-        .filter(|page| *page != readme && !is_chinese(page) && !is_named(page))
-        .map(|page| page.display().to_string())
-        .collect();
-    ensure!(missing.is_empty(), "README.md has no link to\n{}", missing.join("\n"));
+fn the_contents_name_every_page() -> Result<()> {
+    let contents = Path::new("docs/SUMMARY.md");
+    let text = read(contents)?;
+    let named: BTreeSet<PathBuf> = links(&text).map(|(_, link)| target_of(contents, link)).collect();
+    let mut missing = pages()?;
+    missing.retain(|page| page.starts_with("docs") && page != contents && !named.contains(page));
+    ensure!(missing.is_empty(), "docs/SUMMARY.md has no link to {missing:?}");
     Ok(())
 }
 
@@ -155,5 +147,80 @@ fn both_languages_have_the_same_commands() -> Result<()> {
             bail!("{} has {ours:?} where {} has {theirs:?}", page.display(), english.display());
         }
     }
+    Ok(())
+}
+
+/// Blocks that change no cluster, by their heading and index: they read, or write files of the reader's own.
+const READ_ONLY: &[(&str, usize)] = &[
+    ("docs/guides/kubernetes.md#moving-an-api-server-from-etcd", 0),
+    ("docs/reference/cli.md#where-the-store-is", 0),
+    ("docs/reference/cli.md#is-the-cluster-healthy", 0),
+    ("docs/reference/pki.md#all-at-once", 0),
+    ("docs/reference/pki.md#kubernetes", 0),
+    ("docs/reference/pki.md#replacing-certificates", 0),
+    ("docs/reference/pki.md#from-cfssls-files", 0),
+    ("docs/troubleshooting/network.md#containers-names-and-connections", 0),
+];
+
+/// Blocks that `tests/kubernetes` takes from the page. It is run by hand.
+const RUN_BY_HAND: &[(&str, usize)] = &[
+    ("docs/guides/kubernetes.md#from-flanneld-and-back", 0),
+    ("docs/guides/kubernetes.md#a-cluster-by-hand", 0),
+    ("docs/guides/kubernetes.md#containers", 0),
+    ("docs/guides/kubernetes.md#programs", 0),
+    ("docs/guides/kubernetes.md#certificates", 0),
+    ("docs/guides/kubernetes.md#control-plane", 0),
+    ("docs/guides/kubernetes.md#nodes", 0),
+    ("docs/guides/kubernetes.md#pods", 0),
+    ("docs/guides/kubernetes.md#pods", 1),
+];
+
+/// Blocks that no test takes from the page yet.
+const NOT_RUN_YET: &[(&str, usize)] = &[
+    // They build the programs, and run the tests. `demo.rs` types `cli demo` itself.
+    ("README.md#weft", 0),
+    ("docs/start/demo.md#the-demo", 0),
+    // It needs an address that the demo prints. `demo.rs` types `--keep` and `--down` itself.
+    ("docs/start/demo.md#a-cluster-to-play-with", 0),
+    // It builds a release for 20 minutes. `tests/machines/image.rs` makes and imports an image of the tested programs.
+    ("docs/guides/kubernetes.md#the-image", 0),
+];
+
+/// The arguments of each call of [`manual::block`] in the tests.
+fn taken_blocks() -> Result<Vec<(String, usize)>> {
+    let mut taken = Vec::new();
+    for dir in ["tests/src", "tests/machines", "tests/overlay", "tests/store"] {
+        for file in files(dir, "rs")? {
+            let code: String = read(&file)?.split_whitespace().collect();
+            let calls =
+                code.split("block(\"").skip(1).filter_map(|rest| rest.split_once(')')?.0.split_once("\","));
+            for (place, index) in calls.filter(|(place, _)| place.contains(".md#")) {
+                taken
+                    .push((place.to_owned(), index.trim_end_matches(',').parse().context(place.to_owned())?));
+            }
+        }
+    }
+    Ok(taken)
+}
+
+#[test]
+fn tests_take_the_commands_from_the_pages() -> Result<()> {
+    let mut blocks = BTreeSet::new();
+    for page in pages()?.iter().filter(|page| !is_chinese(page)) {
+        let page = page.to_string_lossy();
+        let for_developers = ["CONTRIBUTING.md", "docs/dev/", "docs/adr/", "docs/reference/performance.md"];
+        if !for_developers.iter().any(|start| page.starts_with(start)) {
+            let commands = manual::blocks(&page)?.into_iter().filter(|block| block.language == "sh");
+            blocks.extend(commands.map(|block| (block.place, block.index)));
+        }
+    }
+    let listed = [READ_ONLY, RUN_BY_HAND, NOT_RUN_YET].concat();
+    let listed: BTreeSet<_> = listed.into_iter().map(|(place, index)| (place.to_owned(), index)).collect();
+    let taken: BTreeSet<_> = taken_blocks()?.into_iter().collect();
+    let known = &listed | &taken;
+    let (gone, missed, both) = (&known - &blocks, &blocks - &known, &listed & &taken);
+    ensure!(gone.is_empty(), "the tests name blocks that the pages do not have: {gone:?}");
+    ensure!(missed.is_empty(), "run these with `manual::block`, or list them in {}: {missed:?}", file!());
+    ensure!(both.is_empty(), "tests run these, so remove them from the lists in {}: {both:?}", file!());
     Ok(())
 }

@@ -21,11 +21,12 @@ use anyhow::{Context as _, Result, ensure};
 use crate::command::Output;
 use crate::fabric::{Fabric, HOSTS};
 use crate::machine::{Machine, Root};
+use crate::manual::{self, block};
 use crate::operator::{Operator, boot, boot_again, host_disks};
 use crate::wait::{LONG, PATIENCE, wait_for};
 use crate::{prepared, programs};
 
-const GUIDE: &str = include_str!("../../docs/start/application.md");
+const PROJECT: &str = "docs/start/application.md#the-project";
 /// Between two requests.
 const SPACING: Duration = Duration::from_millis(100);
 /// After this a request has failed.
@@ -67,15 +68,6 @@ pub struct Application<'f> {
     machines: Vec<Option<Machine>>,
     disks: Vec<Root>,
     is_on_swarm: bool,
-}
-
-/// The first block of the guide that has this text.
-fn block(text: &str) -> Result<&'static str> {
-    let mut blocks = GUIDE.split("```").skip(1).step_by(2).filter_map(|block| block.split_once('\n'));
-    blocks
-        .find(|(_, lines)| lines.contains(text))
-        .map(|it| it.1)
-        .with_context(|| format!("a block with {text}"))
 }
 
 fn request() -> Answer {
@@ -120,10 +112,10 @@ impl<'f> Application<'f> {
             .iter()
             .try_for_each(|machine| machine.run(&format!("cd /root; {IMAGES}"))?.ok().map(drop))?;
         let (shop, blog) = (operator.directory().join("shop"), operator.directory().join("blog"));
-        let nginx =
-            block("resolver")?.lines().filter(|line| retries || !line.contains("proxy_connect_timeout"));
+        let nginx = manual::file(PROJECT, "nginx")?;
+        let nginx = nginx.lines().filter(|line| retries || !line.contains("proxy_connect_timeout"));
         [&shop, &blog].into_iter().try_for_each(fs::create_dir)?;
-        fs::write(shop.join("compose.yaml"), block("services:")?)?;
+        fs::write(shop.join("compose.yaml"), manual::file(PROJECT, "yaml")?)?;
         fs::write(shop.join("nginx.conf"), nginx.collect::<Vec<_>>().join("\n"))?;
         fs::write(blog.join("compose.yaml"), BLOG)?;
         let machines = machines.into_iter().map(Some).collect();
@@ -161,14 +153,17 @@ impl<'f> Application<'f> {
     /// # Errors
     /// When a command fails.
     pub fn start_on_weft(&self) -> Result<()> {
-        let hosts = HOSTS.map(|address| format!("root@{address}")).join(" ");
-        self.types(&format!("cli cluster up {hosts} --yes"))?.ok()?;
-        let convert = block("cli network compose")?;
-        self.types(&format!("{convert}{}", convert.replace("shop", "blog")))?.ok()?;
-        let start = block("scp")?.replace("web1 web2", "web1 web2 web3").replace("redis web proxy", "proxy");
-        let more = "ssh root@web3 'cd shop && docker compose up -d --no-deps redis web'
-            scp -r blog root@web2:; ssh root@web2 'cd blog && docker compose up -d'";
-        self.types(&format!("{start}{more}"))?.ok()?;
+        let [_install, up] = block("README.md#three-hosts", 0)?.commands()?;
+        self.types(&format!("{up} --yes"))?.ok()?;
+        let convert = block("docs/start/application.md#split-it", 0)?;
+        let start = block("docs/start/application.md#split-it", 1)?
+            .with("web1 web2", "web1 web2 web3")?
+            .with("redis web proxy", "proxy")?;
+        let more =
+            "ssh root@web3 'cd shop && docker compose up -d --no-deps redis web'; scp -r blog root@web2:";
+        self.types(&format!("{convert}{start}{more}"))?.ok()?;
+        let blog = block("docs/guides/compose.md#compose-podman-and-the-network-weft", 0)?;
+        self.machine(1)?.run(&format!("cd /root/blog\n{blog}"))?.ok()?;
         self.wait_for_both_replicas()
     }
 
@@ -214,7 +209,10 @@ impl<'f> Application<'f> {
     /// When a command fails.
     pub fn deploy_again(&self) -> Result<()> {
         let swarm = "ssh root@web1 docker service update --quiet --no-resolve-image --force web";
-        let weft = block("cli drain $host")?.replace("web1 web2", "web2 web3").replace("break", "exit");
+        let weft = block("docs/start/application.md#deploy-it-again", 0)?
+            .with("web1 web2", "web2 web3")?
+            .with("break", "exit")?
+            .to_string();
         self.types(if self.is_on_swarm { swarm } else { &weft })?.ok().map(drop)
     }
 

@@ -39,6 +39,7 @@
 //! | [`machine`] | Debian machines that boot |
 //! | [`emulated`] | a machine with a kernel of its own |
 //! | [`operator`] | somebody who logs in to such machines and types commands |
+//! | [`manual`] | the manual's blocks of commands |
 //! | [`demo`] | `cli demo`: who runs it, and what it leaves |
 //! | [`pki`] | certificates for any hosts, by `cli pki` |
 //! | [`prepared`] | what is made once for all tests: Debian roots, clients, the package |
@@ -66,6 +67,7 @@ pub mod large_answers;
 pub mod leases;
 pub mod load;
 pub mod machine;
+pub mod manual;
 pub mod memory_group;
 pub mod nodes;
 pub mod notify;

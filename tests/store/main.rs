@@ -14,6 +14,7 @@ mod large_reads;
 mod limits;
 mod limits_http2;
 mod linear;
+mod manual;
 mod members;
 mod metrics;
 mod metrics_names;

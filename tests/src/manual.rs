@@ -1,0 +1,105 @@
+//! The manual's blocks of code, for tests that run them. `tests/project/docs.rs` looks for the calls of [`block`], and fails if a block
+//! of commands has none. So write their arguments as literals.
+
+use std::path::Path;
+use std::{fmt, fs};
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+
+/// A fenced block of a page.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Block {
+    /// The page and the heading above the block, as in a link from the root of the repository.
+    pub place: String,
+    /// How many blocks of its language come before it below that heading.
+    pub index: usize,
+    pub language: String,
+    text: String,
+}
+
+/// The name that GitHub gives a heading: `## What /health says` is `what-health-says`.
+pub fn anchor(heading: &str) -> String {
+    let kept = |letter: &char| letter.is_alphanumeric() || matches!(letter, ' ' | '-' | '_');
+    let name: String = heading.trim_start_matches('#').trim().chars().filter(kept).collect();
+    name.to_lowercase().replace(' ', "-")
+}
+
+/// All blocks of a page.
+///
+/// # Errors
+/// When the page cannot be read.
+pub fn blocks(page: &str) -> Result<Vec<Block>> {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(page);
+    let text = fs::read_to_string(path).context(page.to_owned())?;
+    let (mut all, mut place, mut lines) = (Vec::<Block>::new(), page.to_owned(), text.lines());
+    while let Some(line) = lines.next() {
+        if line.starts_with('#') {
+            place = format!("{page}#{}", anchor(line));
+        } else if let Some((indent, language)) = line.split_once("```").filter(|it| it.0.trim().is_empty()) {
+            let code = lines.by_ref().take_while(|line| line.trim() != "```");
+            let text = code.flat_map(|line| [line.strip_prefix(indent).unwrap_or(line), "\n"]).collect();
+            let index = all.iter().filter(|it| it.place == place && it.language == language).count();
+            all.push(Block { place: place.clone(), index, language: language.to_owned(), text });
+        }
+    }
+    Ok(all)
+}
+
+fn find(place: &str, language: &str, index: usize) -> Result<Block> {
+    let page = place.split('#').next().unwrap_or(place);
+    let is_it = |it: &Block| it.place == place && it.language == language && it.index == index;
+    blocks(page)?.into_iter().find(is_it).with_context(|| format!("{place} has no {language} block {index}"))
+}
+
+/// The `sh` block with this index below a heading, such as `docs/guides/users.md#v3-keys`.
+///
+/// # Errors
+/// When there is none.
+pub fn block(place: &str, index: usize) -> Result<Block> {
+    find(place, "sh", index)
+}
+
+/// The first block of this language below a heading.
+///
+/// # Errors
+/// When there is none.
+pub fn file(place: &str, language: &str) -> Result<String> {
+    Ok(find(place, language, 0)?.text)
+}
+
+impl Block {
+    /// Replaces a text wherever the block has it.
+    ///
+    /// # Errors
+    /// When the block does not have it.
+    pub fn with(self, from: &str, to: &str) -> Result<Self> {
+        ensure!(self.text.contains(from), "{} has no `{from}` in\n{self}", self.place);
+        Ok(Self { text: self.text.replace(from, to), ..self })
+    }
+
+    /// Its commands without comments, for a test that runs them one by one. Only `\` continues a line.
+    ///
+    /// # Errors
+    /// When it has another number of them, so that no new command is missed.
+    pub fn commands<const N: usize>(&self) -> Result<[String; N]> {
+        let joined = self.text.replace("\\\n", "");
+        let lines = joined.lines().map(|line| line.split(" # ").next().unwrap_or(line).trim());
+        let commands: Vec<String> = lines.filter(|line| !line.is_empty()).map(str::to_owned).collect();
+        commands.try_into().map_err(|_| anyhow!("{} does not have {N} commands in\n{self}", self.place))
+    }
+
+    /// Its only command.
+    ///
+    /// # Errors
+    /// When it has several.
+    pub fn command(&self) -> Result<String> {
+        self.commands().map(|[command]| command)
+    }
+}
+
+/// Its lines, each with its line end.
+impl fmt::Display for Block {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.text)
+    }
+}
