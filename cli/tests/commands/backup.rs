@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::support::{SingleEtcd, cli, run};
+use crate::support::{Link, SingleEtcd, cli, run};
 
 #[test]
 fn rotation_keeps_the_newest_backups_and_nobody_elses_files_go() {
@@ -68,6 +68,8 @@ fn what_lists_something_prints_json_when_asked() {
     assert_eq!(saved.stderr, "", "progress is only for a terminal");
     assert_eq!(json(&format!("backup status {}", file.display()))["v3"]["keys"], 0);
     assert_eq!(json("member list --endpoints {}")["members"][0]["isLeader"], true);
+    let as_etcdctl = run(&Link::new().path(), &store, &["-o", "json", "--endpoints", "{}", "member", "list"]);
+    assert!(as_etcdctl.stdout.ends_with("isLeader=true\n"), "{as_etcdctl:?}");
     for line in
         ["user list", "role list", "lease list", "alarm list", "endpoint status", "ls", "kv get a", "health"]
     {

@@ -125,7 +125,6 @@ const COMMANDS: &[&[&str]] = &[
     &["watch", "-r", "--after-index", "5", "/q"],
     &["-o", "extended", "watch", "/gone", "--after-index", "5"],
     &["member", "list"],
-    &["-o", "json", "member", "list"],
     &["cluster-health"],
     &["--no-sync", "get", "/n"],
     &["--endpoints", "http://127.0.0.1:1,{}", "get", "/n"],

@@ -2,7 +2,11 @@
 
 use clap::{Args, Subcommand};
 
-use crate::{connect::StoreArgs, etcdctl::v3::MemberCommand};
+use crate::{
+    common::{command_line::program_name, output::OutputFormat},
+    connect::StoreArgs,
+    etcdctl::v3::MemberCommand,
+};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum KeyCommand {
@@ -222,4 +226,10 @@ pub(crate) struct MemberArgs {
     pub(crate) command: MemberCommand,
     #[command(flatten)]
     pub(crate) store: StoreArgs,
+}
+
+/// Whether members, users and roles are listed as JSON. etcdctl ignores `-o json` for them, and scripts that call it expect the text.
+pub(super) fn lists_as_json(store: &StoreArgs) -> bool {
+    let words: Vec<_> = std::env::args_os().collect();
+    store.output == OutputFormat::Json && program_name(&words) != Some("etcdctl")
 }

@@ -5,12 +5,12 @@ use std::io::Write;
 use serde_json::{Value, json};
 use store_client::{Client, ClientError, Member};
 
-use super::{StoreError, args::MemberArgs};
+use super::{
+    StoreError,
+    args::{MemberArgs, lists_as_json},
+};
 use crate::{
-    common::{
-        command_line::program_name,
-        output::{OutputFormat, print_json},
-    },
+    common::{command_line::program_name, output::print_json},
     connect::{self, ConnectError},
     etcdctl::v3::MemberCommand,
 };
@@ -70,7 +70,7 @@ pub(crate) async fn run_member(args: &MemberArgs, out: &mut (dyn Write + Send)) 
     let work = async {
         let client = connect::synced_client(&args.store).await?;
         match change {
-            None => list(&client, args.store.output, out).await,
+            None => list(&client, lists_as_json(&args.store), out).await,
             Some(V2MemberChange::Add { name, url }) => add(&client, name, url, out).await,
             Some(V2MemberChange::Remove { id }) => remove(&client, id, out).await,
             Some(V2MemberChange::Update { id, urls }) => {
@@ -82,10 +82,10 @@ pub(crate) async fn run_member(args: &MemberArgs, out: &mut (dyn Write + Send)) 
     tokio::time::timeout(limit, work).await.unwrap_or(Err(StoreError::TotalTimeout(limit)))
 }
 
-async fn list(client: &Client, format: OutputFormat, out: &mut (dyn Write + Send)) -> Result<(), StoreError> {
+async fn list(client: &Client, is_json: bool, out: &mut (dyn Write + Send)) -> Result<(), StoreError> {
     let members = client.members().await.map_err(ConnectError::Sync)?;
     let leader = client.leader().await.map_err(StoreError::NoLeader)?;
-    if format == OutputFormat::Json {
+    if is_json {
         let fields = |it: &Member| json!({"id": it.id, "name": it.name, "peerURLs": it.peer_urls, "clientURLs": it.client_urls, "isLeader": it.id == leader.id});
         return Ok(print_json(out, &json!({"members": members.iter().map(fields).collect::<Value>()}))?);
     }

@@ -11,10 +11,10 @@ use clap::{Args, Parser, Subcommand};
 use serde_json::{Value, json};
 use store_client::{Client, ClientError, UsersRequest};
 
-use super::StoreError;
+use super::{StoreError, args::lists_as_json};
 use crate::{
     common::command_line::parse,
-    common::output::{OutputFormat, print_json},
+    common::output::print_json,
     connect::{self, StoreArgs, login::Api},
     etcdctl::{
         unprotected_api,
@@ -170,7 +170,7 @@ async fn run(
 ) -> Result<(), StoreError> {
     let store = connect::synced_store(&line.store).await?;
     let client = store.v2().clone();
-    if line.store.output == OutputFormat::Json
+    if lists_as_json(&line.store)
         && let Some(path) = line.command.listed()?
     {
         return Ok(print_json(out, &ask(&client, &path, UsersRequest::Get).await?)?);
