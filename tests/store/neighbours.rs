@@ -3,6 +3,7 @@
 //! Small requests are answered while the greedy client holds what it has got. Large ones may wait for it, and are never refused.
 
 use std::any::Any;
+use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use futures_util::future::try_join_all;
@@ -26,6 +27,7 @@ use weft_tests::api::{encoded, post};
 use weft_tests::cluster::{Cluster, Server};
 use weft_tests::h2::{self, H2};
 use weft_tests::http::Request;
+use weft_tests::memory_group::MemoryGroup;
 use weft_tests::raw::Raw;
 use weft_tests::v2::MemberEndpoint;
 use weft_tests::wait::{PATIENCE, wait_for};
@@ -63,13 +65,23 @@ const LIMITS: [(&str, Greedy, bool); 10] = [
 #[test]
 fn a_healthy_client_is_served_beside_a_greedy_one() -> Result<()> {
     for (limit, greedy, holds_up) in LIMITS {
-        beside(greedy, holds_up).with_context(|| format!("at the limit on {limit}"))?;
+        beside(Scene::new()?, greedy, holds_up).with_context(|| format!("at the limit on {limit}"))?;
     }
     Ok(())
 }
 
-fn beside(greedy: Greedy, holds_up: bool) -> Result<()> {
-    let mut scene = Scene::new()?;
+/// With 256 MiB, a member keeps 32 MiB for all watchers of an API together.
+#[test]
+#[ignore = "needs root: tests/run"]
+fn a_healthy_client_is_served_beside_watchers_that_fill_all_queues() -> Result<()> {
+    for greedy in [all_unread_changes, all_unread_events] {
+        let (group, dir) = (MemoryGroup::new(256 << 20)?, tempfile::tempdir()?);
+        beside(Scene::of(group.program(&Server::Weft.program()?, dir.path())?)?, greedy, false)?;
+    }
+    Ok(())
+}
+
+fn beside(mut scene: Scene, greedy: Greedy, holds_up: bool) -> Result<()> {
     let (endpoint, large) = (scene.endpoint, "v".repeat(LARGE));
     endpoint.set("/large", &large)?;
     scene.put("large", LARGE)?;
@@ -332,6 +344,49 @@ fn unread_events(scene: &mut Scene) -> Result<Held> {
     Ok(Box::new(client))
 }
 
+/// A key for each greedy watcher. With 3 MiB each, none reaches its own limit.
+const KEYS: [&str; 16] = ["A", "B", "C", "D", "E", "F", "G", "H", "I", "J", "K", "L", "M", "N", "O", "P"];
+
+/// Watches that get no room fall behind, and go on from the history.
+fn all_unread_changes(scene: &mut Scene) -> Result<Held> {
+    let mut client = H2::open(scene.endpoint.address, 0)?;
+    for key in KEYS {
+        let stream = client.begin_call(WATCH, &framed(&create_watch(key.into()))?)?;
+        client.wait(PATIENCE, |frame| frame.is(h2::HEADERS, stream))?;
+    }
+    let watches = |kind: &str| {
+        anyhow::Ok(metrics(&scene.endpoint)?[format!("etcd_debugging_mvcc_{kind}_total").as_str()])
+    };
+    wait_for("its watches", PATIENCE, || {
+        ensure!(watches("watcher")? > 16.0);
+        Ok(())
+    })?;
+    for key in KEYS {
+        scene.run(scene.puts(&scene.client()?, key, 3, 1 << 20))???;
+    }
+    wait_for("one to fall behind", PATIENCE, || {
+        ensure!(watches("slow_watcher")? > 0.0);
+        Ok(())
+    })?;
+    Ok(Box::new(client))
+}
+
+/// They get 48 MiB in all, so the oldest are dropped.
+fn all_unread_events(scene: &mut Scene) -> Result<Held> {
+    let (mut client, value) = (H2::open(scene.endpoint.address, 0)?, "v".repeat(1 << 20));
+    for key in KEYS {
+        let stream = client.get(&format!("/v2/keys/{key}?wait=true&stream=true&recursive=true"))?;
+        client.wait(PATIENCE, |frame| frame.is(h2::HEADERS, stream))?;
+    }
+    for key in KEYS {
+        // An answer with the value would wait for the memory that these watchers hold.
+        (0..3).try_for_each(|n| {
+            scene.endpoint.set(&format!("/{key}/{n}?noValueOnSuccess=true"), &value).map(drop)
+        })?;
+    }
+    Ok(Box::new(client))
+}
+
 /// Each stream has 256 under way, and one address may have 1,024. They end although nobody reads their answers.
 fn unread_renewals(scene: &mut Scene) -> Result<Held> {
     const APPLIED: &str = "etcd_server_proposals_applied_total";
@@ -356,7 +411,12 @@ struct Scene {
 
 impl Scene {
     fn new() -> Result<Scene> {
+        Scene::of(Server::Weft.program()?)
+    }
+
+    fn of(program: PathBuf) -> Result<Scene> {
         let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
+        cluster.members[0].set_program(program);
         cluster.members[0].limit_files(FILES);
         cluster.start()?;
         Ok(Scene { endpoint: cluster.members[0].endpoint(), cluster, runtime: Runtime::new()? })
