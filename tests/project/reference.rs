@@ -25,7 +25,8 @@ impl Page {
     /// Adds a command, and the commands that its help lists.
     fn add(&mut self, line: &str) -> Result<()> {
         let words: Vec<&str> = line.split(' ').collect();
-        let said = command::run(Command::new(programs::ours(words[0])?).args(&words[1..]).arg("--help"))?;
+        let mut program = Command::new(programs::ours(words[0])?);
+        let said = command::run(program.args(&words[1..]).arg("--help").env("COLUMNS", "100"))?;
         let help = format!("{}{}", said.ok()?, said.stderr);
         let (mut own, mut links, mut inner) = (Vec::new(), String::new(), Vec::new());
         for group in help.trim_end().split("\n\n") {
