@@ -60,6 +60,7 @@ pub fn run(script: &str, files: &[(&str, &str)]) -> Result<String> {
     qemu.arg("-kernel").arg(kernel.join("vmlinuz"));
     // At random addresses, a program would be translated anew each time it starts.
     qemu.args(["-initrd", "disk", "-append", "console=ttyS0 quiet norandmaps panic=-1"]);
-    let out = command::run_with(qemu.current_dir(dir.path()), b"", LONG)?;
+    // It gets only a share of a processor, and its longest script has taken 850 s on a slow machine.
+    let out = command::run_with(qemu.current_dir(dir.path()), b"", 2 * LONG)?;
     Ok(out.ok()?.replace('\r', ""))
 }
