@@ -468,22 +468,24 @@ fn two_hosts_counts_tell_what_is_lost_between_them() -> Result<()> {
 fn counts_tell(fabric: &Fabric, scene: &Scene<'_>) -> Result<()> {
     let [from, to] = [&fabric.hosts[A].ns, &fabric.hosts[B].ns];
     let (a, b) = (scene.nodes[A].env.base, scene.nodes[B].env.base);
-    let lost = || -> Result<u64> {
+    let lost = || -> Result<i128> {
         // What was sent is read last, so that it is never behind.
         let received = metric(to, &format!("overlayd_peer_received_packets_total{{peer=\"{a}/24\"}}"))?;
         let sent = metric(from, &format!("overlayd_peer_sent_packets_total{{peer=\"{b}/24\"}}"))?;
-        sent.checked_sub(received).context("more has come than was sent")
+        Ok(i128::from(sent) - i128::from(received))
     };
     let (near, far) = (&scene.boxes[A], &scene.boxes[B]);
-    // In super-frames, which count as the packets in them.
-    tcp_exchange(&near.ns, &far.ns, far.address)?;
-    wait_for("equal counts", SOON, || {
-        let lost = lost()?;
-        ensure!(lost == 0, "{lost} packets are lost");
-        Ok(())
+    // Packets may really be lost while the hosts start, and the counts keep that. So only what an exchange adds is compared.
+    let before = wait_for("an exchange that adds the same to both counts", PATIENCE, || {
+        let before = lost()?;
+        // In super-frames, which count as the packets in them.
+        tcp_exchange(&near.ns, &far.ns, far.address)?;
+        let after = lost()?;
+        ensure!(after == before, "{before} packets were lost before it, and {after} after it");
+        Ok(after)
     })?;
     to.run("iptables", "-I INPUT -p udp --dport 8472 -j DROP")?.ok()?;
     near.ns.run("ping", &format!("-n -c 5 -i 0.05 -W 1 {}", far.address))?;
-    ensure!(lost()? >= 5, "{} packets are lost", lost()?);
+    ensure!(lost()? >= before + 5, "{} packets are lost, and {before} were before", lost()?);
     Ok(())
 }
