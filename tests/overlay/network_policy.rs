@@ -748,10 +748,16 @@ impl<'f> Cluster<'f> {
     /// The heir has its predecessor's addresses, hardware address and UDP ports.
     fn a_reused_address_inherits_nothing(&mut self) -> Result<()> {
         const FLOWS: &str = "new db, new api, new db UDP 80 5000, new api UDP 80 5000";
-        self.apply(&[shop("Ingress", &json!([{"from": [app("trusted")]}]))])?;
-        self.becomes("tool job", "tool db, tool api")?;
+        for host in &self.fabric.hosts {
+            // The flows' entries must outlast the test, however slow it is.
+            for timeout in ["udp_timeout", "udp_timeout_stream"] {
+                host.ns.sysctl(&format!("net/netfilter/nf_conntrack_{timeout}"), "3600")?;
+            }
+        }
         let spec = json!({"nodeName": "a", "containers": [{"name": "main", "image": "none"}]});
         for (last, is_stopped) in [(30, false), (31, true)] {
+            self.apply(&[shop("Ingress", &json!([{"from": [app("trusted")]}]))])?;
+            self.becomes("tool job, db tool, api job", "tool db, tool api")?;
             let old = self.add_pod("lab", &format!("old{last}"), &json!({"app": "trusted"}), &spec)?;
             self.plug("new", &self.spare[0], A, last)?;
             self.stays("tool job", "new tool, tool new, new job, job new, new outside1, new db")?;
@@ -780,6 +786,14 @@ impl<'f> Cluster<'f> {
             }
             self.report(&heir, "new", "Running")?;
             self.becomes("new tool, new job", FLOWS)?;
+            // Late answers would start flows in the other direction, and the heir's packets would be replies.
+            self.becomes("", "db new UDP 5000 80, api new UDP 5000 80")?;
+            self.stays("", FLOWS)?;
+            if !is_stopped {
+                // An heir that may connect gets no replies before it has.
+                self.apply(&[policy("lab", "closed", &json!({"podSelector": {}}))])?;
+                self.becomes("new db", "db new, db new UDP 5000 80")?;
+            }
         }
         Ok(())
     }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use tracing::{debug, info};
 
 use super::containers::Containers;
+use super::leftovers::{Leftovers, flow_of};
 use super::rules::{Kind, Rules};
 use super::tables;
 use super::watching::Watched;
@@ -20,7 +21,7 @@ use crate::problem::{Code, Problems};
 use crate::types::{Subnet, Vni, Wrapping};
 use crate::wire::mesh::node_report::Separating;
 use crate::wire::mesh::probe_address;
-use crate::wire::mesh::reach::{Flow, Port, Protocol, Question, Reply};
+use crate::wire::mesh::reach::{Flow, Question, Reply};
 
 /// Where the rules come from.
 pub(super) enum Source {
@@ -81,8 +82,7 @@ pub(super) struct Keeper {
     pub(super) has_new_wiring: bool,
     /// What ran before there were any rules, by address and station. It stays open for as long as it is not known what it is.
     earlier: BTreeMap<IpAddr, u32>,
-    /// Addresses whose entries in connection tracking are to go.
-    pub(super) given_up: BTreeSet<IpAddr>,
+    pub(super) leftovers: Leftovers,
     /// Whether the rules were written before all was known. Any others stay while it is not.
     is_provisional: bool,
     has_tried_module: bool,
@@ -102,7 +102,7 @@ impl Keeper {
             stations: Stations::default(),
             has_new_wiring: true,
             earlier: BTreeMap::new(),
-            given_up: BTreeSet::new(),
+            leftovers: Leftovers::default(),
             is_provisional: false,
             has_tried_module: false,
             doubt: None,
@@ -139,6 +139,7 @@ impl Keeper {
         if let Err(why) = &result {
             (self.doubt, self.rules) = (Some(why.to_string()), None);
         }
+        self.leftovers.delete_allowed(self.rules.as_ref());
         let what = "the rules that separate applications";
         self.record.note(
             result,
@@ -220,7 +221,7 @@ impl Keeper {
             .or((!is_complete).then(|| "overlayd has not read all that the rules depend on".to_owned()));
         self.gaps.set(forgeable.into_iter().chain(unfiltered));
         if let Some(before) = self.rules.as_ref().filter(|_| is_complete) {
-            self.given_up.extend(rules.given_up_since(before));
+            self.leftovers.given_up.extend(rules.given_up_since(before));
         }
         (self.rules, self.is_provisional) = (Some(rules), !is_complete);
         Ok(if is_right { Outcome::Unchanged } else { Outcome::Repaired })
@@ -322,20 +323,12 @@ impl Keeper {
         self.has_new_wiring = true;
         let (isolated, looked) = self.compile(&Scope { is_isolated: true, ..scope }, true);
         looked?;
-        let passes = |rules: &Rules, flow| rules.judge(flow).iter().all(|decision| decision.is_allowed);
-        let flows =
-            conntrack::recent_connections()?.into_iter().filter_map(|(protocol, [client, server])| {
-                let protocol = Protocol::ALL.into_iter().find(|it| *it as u8 == protocol)?;
-                Some(Flow {
-                    client: client.ip(),
-                    server: server.ip(),
-                    port: Port { protocol, number: server.port() },
-                })
-            });
+        let entries = conntrack::list(|entry| entry.has_worked && !entry.is_translated)?;
+        let flows = entries.iter().filter_map(flow_of);
         let is_host = |address| self.stations.of_host.contains(&address);
         let to_here = flows.filter(|it| self.stations.holder(it.server).is_some() && !is_host(it.client));
         let cut = to_here
-            .filter(|it| !passes(&isolated, *it) && self.rules.as_ref().is_none_or(|now| passes(now, *it)));
+            .filter(|it| !isolated.allows(*it) && self.rules.as_ref().is_none_or(|now| now.allows(*it)));
         Ok(cut.collect())
     }
 }

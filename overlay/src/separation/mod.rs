@@ -9,12 +9,14 @@
 //! | `tables` | the rules as tables of nftables | yes |
 //! | `containers`, `watching` | follow the containers' lists; follow the API server | |
 //! | `keeper` | writes the tables, and reads them back | |
+//! | `leftovers` | what connection tracking still has of an address's last holder | |
 //! | this one | decides when | |
 
 mod census;
 mod containers;
 mod keeper;
 mod labels;
+mod leftovers;
 mod objects;
 mod policies;
 mod rules;
@@ -41,7 +43,6 @@ use self::watching::Watched;
 use crate::config::Config;
 use crate::config::network::NetworkConfig;
 use crate::filter::reconciler::{self, Subject};
-use crate::host::kernel::conntrack;
 use crate::host::kernel::notifications::WiringChanges;
 use crate::leases::kube::Client;
 use crate::names::Names;
@@ -75,7 +76,7 @@ struct Shared {
     watched: Option<Arc<Watched>>,
     /// Asks for a check.
     wake: Notify,
-    /// Asks for the entries of given-up addresses to be deleted.
+    /// Asks for a search for the entries of given-up addresses.
     sweep: Notify,
     /// As of the last check.
     summary: watch::Sender<Option<Separating>>,
@@ -209,7 +210,7 @@ impl Separation {
         let working = spawn_blocking(move || {
             let outcome = work(&mut keeper);
             shared.summary.send_replace(keeper.summary());
-            if !keeper.given_up.is_empty() {
+            if !keeper.leftovers.given_up.is_empty() {
                 shared.sweep.notify_one();
             }
             outcome
@@ -228,10 +229,9 @@ impl Separation {
     async fn sweep(self) {
         loop {
             self.0.sweep.notified().await;
-            let (addresses, begin) =
-                (std::mem::take(&mut self.0.keeper.lock().await.given_up), Instant::now());
-            if let Ok(Err(error)) = spawn_blocking(move || conntrack::forget_datagrams(&addresses)).await {
-                debug!("connection tracking keeps the entries of addresses that were given up: {error}");
+            let (search, begin) = (self.0.keeper.lock().await.leftovers.search(), Instant::now());
+            if let Ok(Some(kept)) = spawn_blocking(search).await {
+                self.with(|keeper| keeper.leftovers.keep(kept, keeper.rules.as_ref())).await;
             }
             sleep(begin.elapsed() * 9).await;
         }

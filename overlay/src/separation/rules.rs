@@ -101,6 +101,10 @@ impl Rules {
         self.kind.sides().iter().filter_map(|side| self.judge_side(*side, flow)).collect()
     }
 
+    pub(super) fn allows(&self, flow: Flow) -> bool {
+        self.judge(flow).iter().all(|decision| decision.is_allowed)
+    }
+
     fn judge_side(&self, side: Side, Flow { client, server, port }: Flow) -> Option<Decision> {
         let (subject, peer) = if side == Side::Ingress { (server, client) } else { (client, server) };
         let Some(guard) = self.guards.get(&(side, subject)) else {

@@ -26,7 +26,7 @@ fn subnet(host: u8) -> Subnet {
 
 fn passes(rules: &Rules, client: &str, server: &str, port: &str) -> bool {
     let flow = Flow { client: ip(client), server: ip(server), port: port.parse().unwrap() };
-    rules.judge(flow).iter().all(|decision| decision.is_allowed)
+    rules.allows(flow)
 }
 
 /// `name` is `SERVICE.PROJECT`, or that of a container without a project.

@@ -1,7 +1,6 @@
 //! Lists and changes connection tracking's entries. The numbers of messages and attributes are those of
 //! `linux/netfilter/nfnetlink_conntrack.h`.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
@@ -82,35 +81,43 @@ pub(super) fn keep_masqueraded(source: IpAddr) -> io::Result<()> {
     send(&ask(&Socket::new(PROTOCOL)?, LIST, family, &[], |entry| replacement(entry, source))?)
 }
 
-/// The connections that are open or have ended lately, each with its protocol, client and server. Those to a translated destination are
-/// left out.
+/// A connection that is open or has ended lately.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Entry {
+    pub protocol: u8,
+    pub client: SocketAddr,
+    /// The one that answers.
+    pub server: SocketAddr,
+    /// Whether the client has dialled another one.
+    pub is_translated: bool,
+    /// Whether TCP's handshake has succeeded. A datagram may never get a reply, so it always counts.
+    pub has_worked: bool,
+    /// The tuple by which the kernel finds it.
+    original: Vec<u8>,
+}
+
+/// Lists the wanted entries of protocols with ports.
 ///
 /// # Errors
 /// When the kernel cannot be asked.
-pub(crate) fn recent_connections() -> io::Result<Vec<(u8, [SocketAddr; 2])>> {
+pub(crate) fn list(is_wanted: impl Fn(&Entry) -> bool) -> io::Result<Vec<Entry>> {
     ask(&Socket::new(PROTOCOL)?, LIST, 0, &[], |entry| {
         let listed = |kind| answers::attribute(entry, 4, kind);
-        let status = u32::from_be_bytes(listed(STATUS)?.try_into().ok()?);
-        // A refusal is a reply too, and a datagram may never get one.
-        let has_worked = protocol(listed(ORIGINAL)?)? != TCP || status & IS_ASSURED != 0;
-        (has_worked && status & HAS_DESTINATION_NAT == 0).then_some(())?;
-        Some((protocol(listed(ORIGINAL)?)?, ends(listed(ORIGINAL)?)?))
+        let (original, status) = (listed(ORIGINAL)?, u32::from_be_bytes(listed(STATUS)?.try_into().ok()?));
+        let (protocol, [client, _], [server, _]) =
+            (protocol(original)?, ends(original)?, ends(listed(REPLY)?)?);
+        let (is_translated, has_worked) =
+            (status & HAS_DESTINATION_NAT != 0, protocol != TCP || status & IS_ASSURED != 0);
+        Some(Entry { protocol, client, server, is_translated, has_worked, original: original.to_vec() })
+            .filter(&is_wanted)
     })
 }
 
-/// Deletes the entries of these addresses' datagrams, which would pass for their next holder's. Those of TCP cannot: it has other sequence
-/// numbers.
-///
 /// # Errors
-/// When the kernel cannot be asked.
-pub(crate) fn forget_datagrams(addresses: &BTreeSet<IpAddr>) -> io::Result<()> {
-    send(&ask(&Socket::new(PROTOCOL)?, LIST, 0, &[], |entry| {
-        let listed = |kind| answers::attribute(entry, 4, kind);
-        let original = listed(ORIGINAL).filter(|tuple| protocol(tuple) != Some(TCP))?;
-        let ([client, _], [server, _]) = (ends(original)?, ends(listed(REPLY)?)?);
-        let is_theirs = addresses.contains(&client.ip()) || addresses.contains(&server.ip());
-        is_theirs.then(|| message(DELETE, client.ip(), &[nested(ORIGINAL, &[original.to_vec()])]))
-    })?)
+/// When the kernel cannot be asked. It is not looked at whether it still had these entries.
+pub(crate) fn delete(entries: Vec<Entry>) -> io::Result<()> {
+    let deletion = |entry: Entry| message(DELETE, entry.client.ip(), &[nested(ORIGINAL, &[entry.original])]);
+    send(&entries.into_iter().map(deletion).collect::<Vec<_>>())
 }
 
 fn protocol(tuple: &[u8]) -> Option<u8> {
