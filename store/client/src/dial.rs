@@ -194,8 +194,8 @@ impl Dialer {
                 PROXY_TIMEOUT,
                 open_tunnel(&mut tcp, &endpoint.host, endpoint.port, proxy.login.as_ref()),
             );
-            let opened = opening.await.unwrap_or_else(|_| Err("does not answer".to_owned()));
-            opened.map_err(|why| DialError::Proxy { url: at.url.clone(), why })?;
+            let opened = opening.await.unwrap_or_else(|_| Err(io::Error::other("does not answer")));
+            opened.map_err(|error| DialError::Proxy { url: at.url.clone(), why: go_words(&error) })?;
         }
         // Requests are small and written whole; waiting to fill a segment would only add delay.
         tcp.set_nodelay(true).map_err(DialError::setup)?;
@@ -308,20 +308,20 @@ pub async fn open_tunnel(
     host: &str,
     port: u16,
     login: Option<&HeaderValue>,
-) -> Result<(), String> {
+) -> io::Result<()> {
     let to = HostPort::new(host, port);
     let mut ask = format!("CONNECT {to} HTTP/1.1\r\nHost: {to}\r\n").into_bytes();
     if let Some(login) = login {
         ask.extend_from_slice(&[b"Proxy-Authorization: ", login.as_bytes(), b"\r\n"].concat());
     }
     ask.extend_from_slice(b"\r\n");
-    stream.write_all(&ask).await.map_err(|error| go_words(&error))?;
-    stream.flush().await.map_err(|error| go_words(&error))?;
+    stream.write_all(&ask).await?;
+    stream.flush().await?;
     // Byte by byte, because the page of a refusal may follow the head.
     let (mut head, mut byte) = (Vec::new(), [0]);
     while !head.ends_with(b"\r\n\r\n") {
-        if head.len() > PROXY_HEAD_BYTES || stream.read(&mut byte).await.map_err(|e| go_words(&e))? == 0 {
-            return Err("does not answer as an HTTP proxy".to_owned());
+        if head.len() > PROXY_HEAD_BYTES || stream.read(&mut byte).await? == 0 {
+            return Err(io::Error::other("does not answer as an HTTP proxy"));
         }
         head.extend(byte);
     }
@@ -329,7 +329,7 @@ pub async fn open_tunnel(
     if line.split(' ').nth(1).is_some_and(|status| status.starts_with('2')) {
         return Ok(());
     }
-    Err(format!("does not lead to {to}: {line}"))
+    Err(io::Error::other(format!("does not lead to {to}: {line}")))
 }
 
 async fn dial(endpoint: &Endpoint, limit: Duration) -> Result<TcpStream, DialError> {

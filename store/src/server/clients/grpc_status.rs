@@ -76,6 +76,11 @@ impl GrpcStatus {
         GrpcStatus::new(GrpcCode::Unavailable, "etcdserver: no leader")
     }
 
+    /// The result belongs to another kind of request.
+    pub(super) fn unexpected_result() -> GrpcStatus {
+        GrpcStatus::new(GrpcCode::Internal, "etcdserver: the answer is another request's")
+    }
+
     /// Nothing can be added.
     pub(super) fn no_space() -> GrpcStatus {
         GrpcStatus::new(GrpcCode::ResourceExhausted, "etcdserver: mvcc: database space exceeded")

@@ -20,6 +20,7 @@ use crate::access::node::{Node, NodeRefusal};
 use crate::access::{Api, Rpc, Who};
 use crate::machine::OVER_QUOTA;
 use crate::membership::ClusterApi;
+use crate::mvcc::read::LoadCost;
 use crate::mvcc::request::{V3Answer, V3Op};
 use crate::replica::ProposalMemory;
 use crate::server::clients::api::ApiContext;
@@ -32,6 +33,9 @@ use crate::server::clients::slots::ConnectionState;
 use crate::server::limits::{INLINE_GET_BYTES, LEAST_WAIT, MAX_FORM_BYTES, UNCOUNTED_BYTES};
 use crate::server::shared::SharedState;
 use crate::users::UserRefusal;
+
+/// The most keys that the client's own task reads from disk. Larger reads move to another thread.
+const INLINE_READS: usize = 16;
 
 /// The client of a call.
 #[derive(Clone)]
@@ -336,6 +340,23 @@ impl Caller {
         }
         let reserved = self.api.admission.answers(self.from).reserve(bytes).await;
         Ok(holding_memory(self.write(message)?, reserved))
+    }
+
+    /// Loads the values that a read has selected. Returns the answer as it is sent.
+    ///
+    /// # Errors
+    /// Those of `load`, and of [`Caller::write`].
+    pub(super) async fn encode_loaded<M: Message + Clone + 'static>(
+        &self,
+        work: LoadCost,
+        load: impl Fn(&Caller) -> Result<M, GrpcStatus> + Send + Sync + 'static,
+    ) -> Result<Bytes, GrpcStatus> {
+        if work.bytes <= INLINE_GET_BYTES && work.reads <= INLINE_READS {
+            return self.encode(&load(self)?).await;
+        }
+        let making = self.clone();
+        // Boxed, so that the futures of small reads stay small.
+        Box::pin(make_apart(&self.api, self.from, work.bytes, move || making.write(&load(&making)?))).await
     }
 
     /// The answer to a completed write as it is sent. Clients that read nothing may hold all memory for answers, and its client would take

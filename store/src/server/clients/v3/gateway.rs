@@ -91,7 +91,7 @@ async fn call(
         let caller = Caller { json: Some(output), ..caller };
         return match services::unary(&caller, rpc, request, share).await? {
             UnaryAnswer::Whole(text) => Ok(json(StatusCode::OK, text)),
-            UnaryAnswer::InPieces(..) => Err(super::kv::unexpected_result()),
+            UnaryAnswer::InPieces(..) => Err(GrpcStatus::unexpected_result()),
         };
     }
     let requests = parse(holding_memory(read, share));

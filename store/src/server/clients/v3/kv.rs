@@ -5,23 +5,17 @@ use etcd_proto::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
     RangeRequest, TxnRequest, TxnResponse,
 };
-use prost::Message;
 
 use super::caller::Caller;
-use super::large::make_apart;
 use super::messages::UnaryAnswer;
 use super::range_stream;
 use crate::access::node;
 use crate::mvcc::check;
-use crate::mvcc::read::LoadCost;
 use crate::mvcc::request::{V3Answer, V3Op};
-use crate::server::clients::grpc_status::{GrpcCode, GrpcStatus};
+use crate::server::clients::grpc_status::GrpcStatus;
 use crate::server::clock::now;
-use crate::server::limits::{INLINE_GET_BYTES, WHOLE_LIST_BYTES};
+use crate::server::limits::WHOLE_LIST_BYTES;
 use crate::users::permission::KeyAccess;
-
-/// The most keys that the client's own task reads from disk. Larger reads move to another thread.
-const INLINE_READS: usize = 16;
 
 /// Reads keys. Returns the encoded response.
 pub(super) async fn range(caller: &Caller, request: RangeRequest) -> Result<UnaryAnswer, GrpcStatus> {
@@ -51,34 +45,21 @@ async fn read_range(caller: &Caller, request: RangeRequest) -> Result<UnaryAnswe
         machine.keyspace.select(&request)?
     };
     caller.shared().metrics.keyspace.read();
-    answer(caller, selection.work(), move |caller| {
-        let mut answer = selection.load(&request)?;
-        caller.complete(&mut answer.header);
-        Ok(answer)
-    })
-    .await
-    .map(UnaryAnswer::Whole)
-}
-
-/// Loads the values that a read has selected. Returns the encoded response.
-pub(super) async fn answer<M: Message + Clone + 'static>(
-    caller: &Caller,
-    work: LoadCost,
-    load: impl Fn(&Caller) -> Result<M, GrpcStatus> + Send + Sync + 'static,
-) -> Result<Bytes, GrpcStatus> {
-    if work.bytes <= INLINE_GET_BYTES && work.reads <= INLINE_READS {
-        return caller.encode(&load(caller)?).await;
-    }
-    let making = caller.clone();
-    // Boxed, so that the futures of small reads stay small.
-    Box::pin(make_apart(&caller.api, caller.from, work.bytes, move || making.write(&load(&making)?))).await
+    caller
+        .encode_loaded(selection.work(), move |caller| {
+            let mut answer = selection.load(&request)?;
+            caller.complete(&mut answer.header);
+            Ok(answer)
+        })
+        .await
+        .map(UnaryAnswer::Whole)
 }
 
 pub(super) async fn put(caller: &Caller, request: PutRequest) -> Result<PutResponse, GrpcStatus> {
     check::put(&request)?;
     caller.check_quota().await?;
     let V3Answer::Put(mut answer) = caller.propose(V3Op::Put(request)).await? else {
-        return Err(unexpected_result());
+        return Err(GrpcStatus::unexpected_result());
     };
     caller.complete(&mut answer.header);
     Ok(answer)
@@ -90,7 +71,7 @@ pub(super) async fn delete_range(
 ) -> Result<DeleteRangeResponse, GrpcStatus> {
     check::delete_range(&request)?;
     let V3Answer::DeleteRange(mut answer) = caller.propose(V3Op::DeleteRange(request)).await? else {
-        return Err(unexpected_result());
+        return Err(GrpcStatus::unexpected_result());
     };
     caller.complete(&mut answer.header);
     Ok(answer)
@@ -117,12 +98,13 @@ pub(super) async fn txn(caller: &Caller, mut request: TxnRequest) -> Result<Byte
         keyspace.select_txn(&request)?
     };
     caller.shared().metrics.keyspace.read_txn(selection.ranges());
-    answer(caller, selection.work(), move |caller| {
-        let mut answer = selection.load(&request)?;
-        caller.complete(&mut answer.header);
-        Ok(answer)
-    })
-    .await
+    caller
+        .encode_loaded(selection.work(), move |caller| {
+            let mut answer = selection.load(&request)?;
+            caller.complete(&mut answer.header);
+            Ok(answer)
+        })
+        .await
 }
 
 /// Checks a node's transaction before it is proposed, because members of earlier releases apply whatever is in the log.
@@ -139,7 +121,7 @@ pub(super) async fn write_txn(caller: &Caller, request: TxnRequest) -> Result<Tx
         caller.check_quota().await?;
     }
     let V3Answer::Txn(mut answer) = caller.propose(V3Op::Txn(request)).await? else {
-        return Err(unexpected_result());
+        return Err(GrpcStatus::unexpected_result());
     };
     caller.complete(&mut answer.header);
     Ok(answer)
@@ -152,12 +134,7 @@ pub(super) async fn compact(
     request: CompactionRequest,
 ) -> Result<CompactionResponse, GrpcStatus> {
     let V3Answer::Compacted(revision) = caller.propose(V3Op::Compact(request)).await? else {
-        return Err(unexpected_result());
+        return Err(GrpcStatus::unexpected_result());
     };
     Ok(CompactionResponse { header: caller.header(revision) })
-}
-
-/// The internal error for a result that belongs to another kind of request.
-pub(super) fn unexpected_result() -> GrpcStatus {
-    GrpcStatus::new(GrpcCode::Internal, "etcdserver: the answer is another request's")
 }

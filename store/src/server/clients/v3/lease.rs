@@ -11,7 +11,6 @@ use futures_util::stream::{poll_fn, unfold};
 use tokio::sync::mpsc;
 
 use super::caller::Caller;
-use super::kv::unexpected_result;
 use super::messages::{EncodedAnswers, encode};
 use super::requests::{CallRequests, read};
 use crate::access::node::NodeRefusal;
@@ -41,7 +40,7 @@ pub(super) async fn grant(
     let ttl_s = request.ttl.max(caller.api.v3.min_ttl_s);
     let granted = caller.propose(V3Op::GrantLease(GrantLease { id, ttl_s })).await?;
     let V3Answer::Granted { ttl_s: ttl, revision } = granted else {
-        return Err(unexpected_result());
+        return Err(GrpcStatus::unexpected_result());
     };
     Ok(LeaseGrantResponse { header: caller.header(revision), id, ttl, error: String::new() })
 }
@@ -53,7 +52,7 @@ pub(super) async fn revoke(
 ) -> Result<LeaseRevokeResponse, GrpcStatus> {
     caller.check_node(|node| node.check_lease(request.id))?;
     let V3Answer::Revoked(revision) = caller.propose(V3Op::RevokeLease(request.id)).await? else {
-        return Err(unexpected_result());
+        return Err(GrpcStatus::unexpected_result());
     };
     Ok(LeaseRevokeResponse { header: caller.header(revision) })
 }
@@ -100,7 +99,7 @@ async fn renew(
     let header = caller.header_now();
     let (_turn, memory) = caller.api.admission.reserve_renewal(caller.from).await;
     let V3Answer::Renewed(ttl) = caller.propose_with(V3Op::RenewLease(id), memory).await? else {
-        return Err(unexpected_result());
+        return Err(GrpcStatus::unexpected_result());
     };
     // Nor gone at one that still has it.
     let header = if ttl > 0 { header } else { caller.header_now() };

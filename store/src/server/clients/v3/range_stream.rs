@@ -14,7 +14,6 @@ use prost::Message;
 use tokio::time::timeout;
 
 use super::caller::Caller;
-use super::kv;
 use super::messages::{EncodedAnswers, PREFIX_BYTES, UnaryAnswer, encode_start};
 use super::requests::{CallRequests, decode};
 use crate::mvcc::chunks::{ChunkSelection, MeasuredRange, RangeCursor};
@@ -105,7 +104,7 @@ pub(super) fn in_pieces(caller: &Caller, range: MeasuredRange) -> Result<UnaryAn
             |_: &Caller, chunk: RangeResponse| RangeResponse { kvs: chunk.kvs, ..RangeResponse::default() };
         let (chunk, rest) = load(&caller, selection, only_keys).await?;
         let piece = chunk.slice(PREFIX_BYTES..);
-        let left = left.checked_sub(piece.len()).ok_or_else(kv::unexpected_result)?;
+        let left = left.checked_sub(piece.len()).ok_or_else(GrpcStatus::unexpected_result)?;
         Ok::<_, GrpcStatus>(Some((piece, (caller, rest, left))))
     });
     Ok(UnaryAnswer::InPieces(length, Box::pin(once(std::future::ready(Ok(start))).chain(pieces))))
@@ -120,12 +119,13 @@ async fn load<M: Message + Clone + 'static>(
     // A chunk is loaded again if there was no memory for it, and then ends at the same key.
     let rest = Arc::new(OnceLock::new());
     let found_rest = Arc::clone(&rest);
-    let chunk = kv::answer(caller, selection.work(), move |caller| {
-        let (chunk, rest) = selection.load()?;
-        drop(found_rest.set(rest));
-        Ok(message(caller, chunk))
-    })
-    .await?;
+    let chunk = caller
+        .encode_loaded(selection.work(), move |caller| {
+            let (chunk, rest) = selection.load()?;
+            drop(found_rest.set(rest));
+            Ok(message(caller, chunk))
+        })
+        .await?;
     Ok((chunk, rest.get().cloned().flatten()))
 }
 
