@@ -108,7 +108,7 @@ fn a_reader_who_copies_every_command_has_a_cluster() -> Result<()> {
         installs(&site)?;
         site.machines[1].run(HELLO)?.ok()?;
         encrypts(&site).context("encryption")?;
-        adds_names_and_ipv6(&site, &fabric).context("names and IPv6")?;
+        adds_ipv6_and_names(&site, &fabric).context("IPv6 and names")?;
         // With the same package nothing is new but the restarts, one host after the other.
         site.types(block("docs/install/manual.md#later", 0)?)?;
         says(&site.on_first("cli health")?, "cluster is healthy")?;
@@ -156,17 +156,19 @@ fn encrypts(site: &Site<'_>) -> Result<()> {
     site.works()
 }
 
-fn adds_names_and_ipv6(site: &Site<'_>, fabric: &Fabric) -> Result<()> {
+fn adds_ipv6_and_names(site: &Site<'_>, fabric: &Fabric) -> Result<()> {
+    fabric.add_ipv6()?;
+    let [config, overlayd, docker] = block("docs/guides/ipv6.md#ipv6-for-containers", 0)?.commands()?;
+    site.on_first(config)?;
+    site.on_both(format!("{overlayd}\n{docker}"))?;
+    site.reaches_its("GlobalIPv6Address")?;
+
+    // Both ways change the length of docker0's prefixes.
     site.on_both(block("docs/guides/compose.md#on-hosts-that-were-installed-by-hand", 0)?)?;
     site.reaches("hello")?;
     wait_for("the network weft", PATIENCE, || site.on_both("docker network inspect weft"))?;
     site.on_both(block("docs/guides/compose.md#on-hosts-that-were-installed-by-hand", 1)?)?;
     site.on_both("! docker network inspect weft")?;
-
-    fabric.add_ipv6()?;
-    let [config, overlayd, docker] = block("docs/guides/ipv6.md#ipv6-for-containers", 0)?.commands()?;
-    site.on_first(config)?;
-    site.on_both(format!("{overlayd}\n{docker}"))?;
     site.reaches_its("GlobalIPv6Address")
 }
 

@@ -238,6 +238,11 @@ async fn restart() -> Result<()> {
     if succeed(&["systemctl", "restart", "docker"]).await.is_ok() {
         return Ok(());
     }
+    // `packaging/docker.conf` says why the first start can fail with IPv6.
+    let has_ipv6 = SubnetFile::parse(&text(files::SUBNET_ENV)).subnet(Family::V6).value.is_some();
+    if has_ipv6 && succeed(&["systemctl", "start", "docker"]).await.is_ok() {
+        return Ok(());
+    }
     // If dockerd was never started, its last line is from its previous clean shutdown.
     match system::last_log_line("docker").await {
         Some(line) if !line.contains("level=info") => {
