@@ -7,7 +7,7 @@ use clap::{
 
 use crate::{
     cluster,
-    common::output::OutputFormat,
+    common::output::{OutputFormat, TextOrJson},
     complete::CompletionShell,
     connect::StoreArgs,
     data::{backup, migrate, store},
@@ -86,8 +86,8 @@ pub(crate) struct OverlayCommandArgs {
     // It has the type that the store's options give it, because clap shares its value with them.
     #[arg(long, short, global = true, default_value = "text", value_name = "FORMAT")]
     #[arg(value_parser = EnumValueParser::new().map(|format| match format {
-        datapath::ReportFormat::Text => OutputFormat::Simple,
-        datapath::ReportFormat::Json => OutputFormat::Json,
+        TextOrJson::Text => OutputFormat::Simple,
+        TextOrJson::Json => OutputFormat::Json,
     }))]
     pub(crate) output: OutputFormat,
 }

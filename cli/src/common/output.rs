@@ -33,8 +33,15 @@ pub(crate) enum OutputFormat {
 /// The formats of a command that has no options for the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum TextOrJson {
+    #[value(alias = "simple")]
     Text,
     Json,
+}
+
+impl From<OutputFormat> for TextOrJson {
+    fn from(format: OutputFormat) -> Self {
+        if format == OutputFormat::Json { Self::Json } else { Self::Text }
+    }
 }
 
 /// Prints `value` as one JSON object on one line.

@@ -13,31 +13,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Result;
-use clap::{Args, ValueEnum};
+use clap::Args;
 use overlay::api::status_socket::Client;
 use overlay::datapath::recording::{LimitError, Limits};
 use overlay::datapath::status::DEFAULT_SOCKET;
 use store_client::Printable;
 
 use crate::common::exit::Exit;
-use crate::common::output::{OutputFormat, print_json};
-
-/// How a report is printed.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
-pub(crate) enum ReportFormat {
-    /// Tables
-    #[default]
-    #[value(alias = "simple")]
-    Text,
-    /// One JSON object on one line
-    Json,
-}
-
-impl From<OutputFormat> for ReportFormat {
-    fn from(format: OutputFormat) -> Self {
-        if format == OutputFormat::Json { Self::Json } else { Self::Text }
-    }
-}
+use crate::common::output::{TextOrJson, print_json};
 
 /// Shows which packets this host's overlayd carries and drops, or captures them
 #[derive(Debug, Args)]
@@ -114,7 +97,7 @@ impl LimitArgs {
 }
 
 /// Runs `cli overlay datapath`.
-pub(crate) async fn run(datapath: &DatapathArgs, format: ReportFormat, out: &mut dyn Write) -> Result<Exit> {
+pub(crate) async fn run(datapath: &DatapathArgs, format: TextOrJson, out: &mut dyn Write) -> Result<Exit> {
     let client = Client::new(&datapath.socket);
     if let Some(file) = &datapath.pcap {
         let options = pcap::CaptureOptions { file, limits: datapath.limits.limits(), force: datapath.force };
@@ -132,8 +115,8 @@ pub(crate) async fn run(datapath: &DatapathArgs, format: ReportFormat, out: &mut
     }
     let report = client.report().await?;
     match format {
-        ReportFormat::Json => print_json(out, &report)?,
-        ReportFormat::Text => show::text(out, &report)?,
+        TextOrJson::Json => print_json(out, &report)?,
+        TextOrJson::Text => show::text(out, &report)?,
     }
     // overlayd restarts a data path that has stopped, or ends; a script learns of it from the exit code.
     let works = report.engine.as_ref().is_none_or(|engine| engine.running);

@@ -7,10 +7,9 @@ use anyhow::{Context as _, Result};
 use overlay::api::status_socket::{Client, LONGEST_PAUSE};
 use serde_json::json;
 
-use super::ReportFormat;
 use super::number::span;
 use crate::common::exit::Exit;
-use crate::common::output::print_json;
+use crate::common::output::{TextOrJson, print_json};
 
 /// Reads the option's value: seconds as in the command's other options, or a time with units.
 pub(super) fn time(text: &str) -> Result<Duration> {
@@ -23,14 +22,14 @@ pub(super) fn time(text: &str) -> Result<Duration> {
 pub(super) async fn ask(
     client: &Client,
     time: Duration,
-    format: ReportFormat,
+    format: TextOrJson,
     out: &mut dyn Write,
 ) -> Result<Exit> {
     client.pause_shortcut(time).await?;
     match format {
-        ReportFormat::Json => print_json(out, &json!({"paused_ms": time.as_millis()}))?,
-        ReportFormat::Text if time.as_millis() == 0 => writeln!(out, "the shortcut is not paused any more")?,
-        ReportFormat::Text => {
+        TextOrJson::Json => print_json(out, &json!({"paused_ms": time.as_millis()}))?,
+        TextOrJson::Text if time.as_millis() == 0 => writeln!(out, "the shortcut is not paused any more")?,
+        TextOrJson::Text => {
             let time = span(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX));
             writeln!(out, "all packets take the ordinary way for {time}; --pause 0 ends that sooner")?;
         }

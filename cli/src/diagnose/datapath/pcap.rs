@@ -14,10 +14,9 @@ use overlay::datapath::recording::Limits;
 use serde::Serialize;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use super::ReportFormat;
 use super::number::{bytes, count};
 use crate::common::exit::Exit;
-use crate::common::output::{print_json, say, wrong_usage};
+use crate::common::output::{TextOrJson, print_json, say, wrong_usage};
 use crate::common::replace::create_private;
 
 /// The mode of a new file: readable by its owner alone, because it holds the traffic of every container.
@@ -69,7 +68,7 @@ struct Saved {
 pub(super) async fn save(
     client: &Client,
     options: &CaptureOptions<'_>,
-    format: ReportFormat,
+    format: TextOrJson,
     out: &mut dyn Write,
 ) -> Result<Exit> {
     if options.is_stdout() && io::stdout().is_terminal() {
@@ -105,7 +104,7 @@ pub(super) async fn save(
     let summary = summary(name, packets, bytes, missing, &end);
     let error = if let CaptureEnd::Failed(error) = end { Some(error) } else { None };
     let exit = if error.is_some() { Exit::Failure } else { Exit::Success };
-    if format == ReportFormat::Json && !options.is_stdout() {
+    if format == TextOrJson::Json && !options.is_stdout() {
         print_json(out, &Saved { file, packets, bytes, missing, complete, error })?;
     } else {
         say(summary);

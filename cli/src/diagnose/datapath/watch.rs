@@ -8,10 +8,9 @@ use overlay::api::status_socket::Client;
 use overlay::datapath::status::{Engine, Report, Share, ShortcutReport};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use super::ReportFormat;
 use super::number::{bit_rate, per_second, percent, ratio, share};
 use crate::common::exit::Exit;
-use crate::common::output::print_json;
+use crate::common::output::{TextOrJson, print_json};
 
 /// The number of lines after which the column titles are repeated.
 const LINES_PER_HEAD: u64 = 20;
@@ -20,7 +19,7 @@ const LINES_PER_HEAD: u64 = 20;
 pub(super) async fn follow(
     client: &Client,
     every: Duration,
-    format: ReportFormat,
+    format: TextOrJson,
     out: &mut dyn Write,
 ) -> Result<Exit> {
     let mut ticks = interval(every);
@@ -30,7 +29,7 @@ pub(super) async fn follow(
     loop {
         ticks.tick().await;
         let report = client.report().await?;
-        if format == ReportFormat::Json {
+        if format == TextOrJson::Json {
             print_json(out, &report)?;
             out.flush()?;
             continue;
