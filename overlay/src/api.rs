@@ -1,7 +1,9 @@
 //! What the programs use: `daemon` and `config` are for overlayd's `main`, the rest and `config` for `cli`.
 
 pub mod annotations {
-    pub use crate::leases::kube::annotations::{lease, node_public_ip, node_public_ip_key, overwrite};
+    pub use crate::leases::kube::annotations::{
+        AnnotationError, lease, node_public_ip, node_public_ip_key, overwrite,
+    };
 }
 
 pub mod config {

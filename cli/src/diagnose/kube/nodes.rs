@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 
 use overlay::{
     api::{
-        annotations,
+        annotations::{self, AnnotationError},
         config::{NetworkConfig, Prefix},
         kube::{Families, Node},
         wire::lease::Lease,
@@ -26,6 +26,32 @@ use crate::{
 /// Where to look if a Node's overlayd does not do its work.
 pub(crate) const LOOK_AT_POD: &str =
     "`kubectl get pods -n kube-flannel -o wide` shows its pod, whose log says more";
+
+/// Why a Node is not in the network, and what to do.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Outside {
+    #[error(
+        "no {family} podCIDR is assigned: start kube-controller-manager with --allocate-node-cidrs and with {network} in --cluster-cidr \
+         (kubeadm: podSubnet)"
+    )]
+    NoPodCidr { family: Family, network: Subnet },
+    #[error(
+        "it has no {family} podCIDR, and a Node's podCIDRs never change: turn {family} off in net-conf.json, or add {network} to \
+         --cluster-cidr of kube-controller-manager (kubeadm: podSubnet), delete the Node and restart its kubelet"
+    )]
+    OtherFamily { family: Family, network: Subnet },
+    #[error(
+        "its podCIDR {subnet} is outside the network {network}: set the network in net-conf.json to the --cluster-cidr of \
+         kube-controller-manager (kubeadm: podSubnet), and restart overlayd on all Nodes"
+    )]
+    OtherNetwork { subnet: Subnet, network: Subnet },
+    #[error("the other Nodes ignore it: {}", quoted(&.0.to_string()))]
+    Ignored(#[from] AnnotationError),
+    #[error("neither overlayd nor flanneld has announced it to the other Nodes: {LOOK_AT_POD}")]
+    Unannounced,
+    #[error("its podCIDR {subnet} is that of {holder}: delete one of the two Nodes")]
+    Taken { subnet: Subnet, holder: String },
+}
 
 /// A Node with what its kubelet says of it.
 #[derive(Debug)]
@@ -61,7 +87,7 @@ pub(crate) struct Members {
     /// The names of the Nodes that hold them.
     pub(crate) names: HostNames,
     /// The names of the other Nodes, each with the reason and what to do.
-    pub(crate) outside: BTreeMap<String, String>,
+    pub(crate) outside: BTreeMap<String, Outside>,
     /// What else is wrong with Nodes, by their names.
     faults: Vec<(String, Code, String)>,
     /// The addresses that Nodes announce in place of their own, each with the name of the annotation.
@@ -93,7 +119,7 @@ impl Members {
     }
 
     pub(crate) fn problems(&self) -> Problems {
-        let outside = self.outside.iter().map(|(name, why)| (name.clone(), Code::NoLease, why.clone()));
+        let outside = self.outside.iter().map(|(name, why)| (name.clone(), Code::NoLease, why.to_string()));
         let mut problems = Problems::default();
         problems.add_each(
             outside
@@ -123,38 +149,23 @@ impl Members {
         }
     }
 
-    fn lease(&self, node: &Node, config: &NetworkConfig, prefix: &Prefix) -> Result<Lease, String> {
+    fn lease(&self, node: &Node, config: &NetworkConfig, prefix: &Prefix) -> Result<Lease, Outside> {
         config.networks().try_for_each(|network| check_pod_cidr(node, network))?;
-        let lease = annotations::lease(node, prefix, Families::of(config))
-            .map_err(|why| format!("the other Nodes ignore it: {}", quoted(&why)))?
-            .ok_or_else(|| {
-                format!("neither overlayd nor flanneld has announced it to the other Nodes: {LOOK_AT_POD}")
-            })?;
+        let lease = annotations::lease(node, prefix, Families::of(config))?.ok_or(Outside::Unannounced)?;
         match self.names.get(&lease.subnet) {
-            Some(other) => {
-                Err(format!("its podCIDR {} is that of {other}: delete one of the two Nodes", lease.subnet))
-            }
+            Some(holder) => Err(Outside::Taken { subnet: lease.subnet, holder: holder.clone() }),
             None => Ok(lease),
         }
     }
 }
 
-fn check_pod_cidr(node: &Node, network: Subnet) -> Result<(), String> {
+fn check_pod_cidr(node: &Node, network: Subnet) -> Result<(), Outside> {
     let family = network.family();
     match node.subnet(family) {
         Some(subnet) if network.contains_subnet(subnet) => Ok(()),
-        Some(subnet) => Err(format!(
-            "its podCIDR {subnet} is outside the network {network}: set the network in net-conf.json to the --cluster-cidr of \
-             kube-controller-manager (kubeadm: podSubnet), and restart overlayd on all Nodes"
-        )),
-        None if !node.pod_cidrs.is_empty() => Err(format!(
-            "it has no {family} podCIDR, and a Node's podCIDRs never change: turn {family} off in net-conf.json, or add {network} to \
-             --cluster-cidr of kube-controller-manager (kubeadm: podSubnet), delete the Node and restart its kubelet"
-        )),
-        None => Err(format!(
-            "no {family} podCIDR is assigned: start kube-controller-manager with --allocate-node-cidrs and with {network} in --cluster-cidr \
-             (kubeadm: podSubnet)"
-        )),
+        Some(subnet) => Err(Outside::OtherNetwork { subnet, network }),
+        None if node.pod_cidrs.is_empty() => Err(Outside::NoPodCidr { family, network }),
+        None => Err(Outside::OtherFamily { family, network }),
     }
 }
 
@@ -197,7 +208,7 @@ mod tests {
             ("six", "delete the Node and restart its kubelet"),
             ("silent", "has announced it"),
         ] {
-            assert!(members.outside[name].contains(why), "{members:?}");
+            assert!(members.outside[name].to_string().contains(why), "{members:?}");
         }
     }
 }

@@ -25,6 +25,19 @@ use crate::wire::lease::{Ipv6Half, Lease, LeaseName, LeaseValue, VXLAN};
 const MANAGED: &str = "kube-subnet-manager";
 const BACKEND_TYPE: &str = "backend-type";
 
+/// Why what a Node announces, or what the user has written there, cannot be used.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum AnnotationError {
+    #[error("it has no {0} podCIDR")]
+    NoPodCidr(Family),
+    #[error("it has no annotation {0}")]
+    Missing(String),
+    #[error("its annotation {key} is no {family} address")]
+    NoAddress { key: String, family: Family },
+    #[error("its annotation {key} is no JSON: {why}")]
+    NoJson { key: String, why: String },
+}
+
 /// The names of one family's annotations.
 struct Names {
     public_ip: &'static str,
@@ -55,16 +68,16 @@ impl Prefix {
         node.annotations.get(&self.key(name)).map(String::as_str).filter(|value| !value.is_empty())
     }
 
-    fn address(&self, node: &Node, name: &str, family: Family) -> Result<Option<IpAddr>, String> {
+    fn address(&self, node: &Node, name: &str, family: Family) -> Result<Option<IpAddr>, AnnotationError> {
         let Some(text) = self.get(node, name) else { return Ok(None) };
         let address = text.parse().ok().filter(|address| Family::of(*address) == family);
-        address.map(Some).ok_or_else(|| format!("its annotation {} is no {family} address", self.key(name)))
+        address.map(Some).ok_or_else(|| AnnotationError::NoAddress { key: self.key(name), family })
     }
 
-    fn data(&self, node: &Node, family: Family) -> Result<Option<Value>, String> {
+    fn data(&self, node: &Node, family: Family) -> Result<Option<Value>, AnnotationError> {
         let name = names(family).data;
         let data = serde_json::from_str(self.get(node, name).unwrap_or("null"));
-        data.map_err(|error| format!("its annotation {} is no JSON: {error}", self.key(name)))
+        data.map_err(|error| AnnotationError::NoJson { key: self.key(name), why: error.to_string() })
     }
 }
 
@@ -90,15 +103,15 @@ impl Families {
 ///
 /// # Errors
 /// Why what is announced is no lease.
-pub fn lease(node: &Node, prefix: &Prefix, families: Families) -> Result<Option<Lease>, String> {
+pub fn lease(node: &Node, prefix: &Prefix, families: Families) -> Result<Option<Lease>, AnnotationError> {
     if prefix.get(node, MANAGED) != Some("true") {
         return Ok(None);
     }
     let family = if families.ipv4 { Family::V4 } else { Family::V6 };
-    let subnet = node.subnet(family).ok_or_else(|| format!("it has no {family} podCIDR"))?;
+    let subnet = node.subnet(family).ok_or(AnnotationError::NoPodCidr(family))?;
     let name = names(family).public_ip;
     let public_ip = prefix.address(node, name, family)?;
-    let public_ip = public_ip.ok_or_else(|| format!("it has no annotation {}", prefix.key(name)))?;
+    let public_ip = public_ip.ok_or_else(|| AnnotationError::Missing(prefix.key(name)))?;
     let second = node.subnet(Family::V6).filter(|_| families.ipv4 && families.ipv6).and_then(|subnet| {
         let public_ip = prefix.address(node, names(Family::V6).public_ip, Family::V6).ok()??;
         let public_ip = Some(public_ip).filter(|address| !address.is_unspecified());
@@ -177,7 +190,7 @@ pub(crate) fn own_address(node: &Node, prefix: &Prefix, family: Family) -> Optio
 }
 
 /// What is wrong with the annotations that the user has written. These count as absent.
-pub(crate) fn mistakes(node: &Node, prefix: &Prefix) -> Vec<String> {
+pub(crate) fn mistakes(node: &Node, prefix: &Prefix) -> Vec<AnnotationError> {
     let of_family = |family| {
         let Names { node_public_ip, overwrite, .. } = names(family);
         [node_public_ip, overwrite].map(|name| prefix.address(node, name, family).err())

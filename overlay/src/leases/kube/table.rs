@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 
 use tracing::warn;
 
-use super::{Families, Node, annotations};
+use super::annotations::{self, AnnotationError};
+use super::{Families, Node};
 use crate::config::Prefix;
 use crate::leases::lease::events::{LeaseEvent, Listing};
 use crate::wire::lease::{Lease, LeaseName};
@@ -18,7 +19,7 @@ pub(crate) struct NodeTable {
     prefix: Prefix,
     families: Families,
     /// By the Node's name: its lease, or why what it announces is none.
-    nodes: BTreeMap<String, Result<Lease, String>>,
+    nodes: BTreeMap<String, Result<Lease, AnnotationError>>,
 }
 
 impl NodeTable {
@@ -79,7 +80,7 @@ impl NodeTable {
         with_it.min_by_key(|&(name, lease)| self.rank(name, lease))
     }
 
-    fn replace(&mut self, name: &str, now: Option<Result<Lease, String>>) -> Option<Lease> {
+    fn replace(&mut self, name: &str, now: Option<Result<Lease, AnnotationError>>) -> Option<Lease> {
         if let Some(Err(why)) = &now {
             warn!("ignoring the Node {name}: {why}");
         }
@@ -90,7 +91,7 @@ impl NodeTable {
         before?.ok()
     }
 
-    fn change(&mut self, name: &str, now: Option<Result<Lease, String>>) -> Vec<LeaseEvent> {
+    fn change(&mut self, name: &str, now: Option<Result<Lease, AnnotationError>>) -> Vec<LeaseEvent> {
         if self.nodes.get(name) == now.as_ref() {
             return Vec::new();
         }

@@ -94,13 +94,14 @@ fn a_node_that_is_no_peer_says_why() {
     let read = |name: &str, value: &str| {
         let mut node = good.clone();
         node.annotations.extend(annotated(&[(name, value)]));
-        annotations::lease(&node, &Prefix::default(), IPV4)
+        annotations::lease(&node, &Prefix::default(), IPV4).map_err(|error| error.to_string())
     };
     assert_eq!(read("kube-subnet-manager", "True"), Ok(None));
     assert!(read("public-ip", "").unwrap_err().contains("no annotation flannel.alpha.coreos.com/public-ip"));
     assert!(read("public-ip", "fd99::1").unwrap_err().contains("public-ip is no IPv4 address"));
     assert!(read("backend-data", "{").unwrap_err().contains("backend-data is no JSON"));
-    assert_eq!(annotations::lease(&good, &Prefix::default(), IPV6), Err("it has no IPv6 podCIDR".to_owned()));
+    let without_cidr = annotations::lease(&good, &Prefix::default(), IPV6).unwrap_err();
+    assert_eq!(without_cidr.to_string(), "it has no IPv6 podCIDR");
     let mac = |family| annotations::former_mac(&good, &Prefix::default(), family);
     assert_eq!(Family::ALL.map(mac), [MAC.parse().ok(), None]);
 }
