@@ -1,5 +1,6 @@
 //! The commands that show the state of a cluster and say what is wrong with it. They change nothing that lasts.
 
+mod answer;
 mod collect;
 pub(crate) mod containers;
 pub(crate) mod datapath;

@@ -169,7 +169,7 @@ impl Containers {
         for host in &self.inventory.hosts {
             let (flows, doubt) = match replies.remove(&host.subnet) {
                 Some(Ok(reply)) => (reply.cut, reply.doubt),
-                other => (Vec::new(), other.and_then(Result::err)),
+                other => (Vec::new(), other.and_then(Result::err).map(|why| why.to_string())),
             };
             if let Some(why) = doubt {
                 doubts.entry(why).or_default().push(&host.name);

@@ -18,7 +18,10 @@ use tokio::time::Instant;
 
 use crate::{
     common::output::read_json,
-    diagnose::collect::{Awaited, collect},
+    diagnose::{
+        answer::Silence,
+        collect::{Awaited, collect},
+    },
 };
 
 /// How long to wait for a host that has never reported, as flanneld does not, or whose overlayd has ended.
@@ -34,7 +37,7 @@ pub(super) struct Answers {
     /// What the other hosts have written before, or as they ended.
     pub(super) earlier: BTreeMap<Subnet, NodeReport>,
     /// Why a host has sent none, where that is known.
-    pub(super) unseen: BTreeMap<Subnet, String>,
+    pub(super) unseen: BTreeMap<Subnet, Silence>,
 }
 
 impl Answers {

@@ -22,6 +22,7 @@ use crate::{
     },
     connect,
     diagnose::{
+        answer::Unseen,
         kube::{self, Cluster, KubeError, pods},
         problem::{Code, Problems, findings},
         section::count,
@@ -130,13 +131,12 @@ fn count_policies(listed: Result<Vec<()>, KubeError>, server: &str, problems: &m
     0
 }
 
-fn report_of(subnet: Subnet, json: &str) -> Result<NodeReport, String> {
-    match ask::read(json) {
-        Some(report) if report.subnet == subnet => Ok(report),
-        Some(report) => {
-            Err(format!("unseen: the overlayd at its address has the subnet {}, not {subnet}", report.subnet))
-        }
-        None => Err("unseen: its report cannot be read: use the same release of cli and overlayd".to_owned()),
+fn report_of(wanted: Subnet, json: &str) -> Result<NodeReport, Unseen> {
+    let report = ask::read(json).ok_or(Unseen::Unreadable)?;
+    if report.subnet == wanted {
+        Ok(report)
+    } else {
+        Err(Unseen::OtherSubnet { found: report.subnet, wanted })
     }
 }
 

@@ -31,11 +31,9 @@ use super::{
 use crate::{
     common::output::{self, quoted},
     diagnose::{
+        answer::end_in_words,
         host_names::{self, HostNames},
-        ping_mesh::{
-            cure::{self, Needs},
-            end_in_words,
-        },
+        ping_mesh::cure::{self, Needs},
         problem::{Code, Problems, Severity},
         section::{count, grouped, several},
     },
@@ -185,7 +183,7 @@ impl<'a> Hosts<'a> {
         for ((why, code), leases) in silent {
             problems.add(code, leases.iter().map(|lease| name(&lease.subnet)), self.no_report(&leases, &why));
         }
-        problems.add_each(unseen.iter().map(|(subnet, why)| (name(subnet), Code::NoReport, why.clone())));
+        problems.add_each(unseen.iter().map(|(subnet, why)| (name(subnet), Code::NoReport, why.to_string())));
         problems
     }
 

@@ -17,8 +17,8 @@ use overlay::{
 use time::OffsetDateTime;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{Api, Cluster, KubeError, nodes::LOOK_AT_POD};
-use crate::common::output::quoted;
+use super::{Api, Cluster, KubeError};
+use crate::diagnose::answer::{Fetched, Unseen, Written};
 
 /// How many Nodes are asked at a time.
 const AT_ONCE: usize = 64;
@@ -27,9 +27,6 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// How long a Node may take beyond its probes, once it has said that it works.
 const WORKING: Duration = Duration::from_secs(30);
 
-/// A report's JSON and when it was read, or why there is none.
-pub(crate) type Fetched = Result<(String, OffsetDateTime), String>;
-
 /// Asks the Nodes with these subnets for `probes`, which take them at most this `duration`, or else for their node reports. Returns the
 /// outcomes by the Nodes' subnets.
 pub(crate) async fn exchange(
@@ -37,21 +34,18 @@ pub(crate) async fn exchange(
     probes: Option<serde_json::Value>,
     duration: Duration,
     hosts: &BTreeSet<Subnet>,
-) -> Result<BTreeMap<Subnet, Fetched>, KubeError> {
+) -> Result<Fetched, KubeError> {
     let (api, names) = (&cluster.api, &cluster.members.names);
     // The same one each time, so that a request that was left behind is overwritten.
-    let Some(carrier) = names.values().min() else { return Ok(BTreeMap::new()) };
+    let Some(carrier) = names.values().min() else { return Ok(Fetched::new()) };
     let id = mesh::format_id(rand::random());
     let request = NodeRequest { id: id.clone(), probes };
     let annotation = |value| BTreeMap::from([(ANNOTATION.to_owned(), value)]);
     let (asking, done) = (annotation(serde_json::to_string(&request).ok()), annotation(None));
     api.in_time(true, || api.client.annotate(carrier, &asking)).await?;
     let asked = Asked { api, id, since: Instant::now(), duration };
-    let fetches: Vec<_> = names
-        .iter()
-        .filter(|(subnet, _)| hosts.contains(subnet))
-        .map(|(subnet, name)| asked.fetch(*subnet, name))
-        .collect();
+    let wanted = names.iter().filter(|(subnet, _)| hosts.contains(subnet));
+    let fetches: Vec<_> = wanted.map(|(subnet, name)| asked.fetch(*subnet, name)).collect();
     let fetched = stream::iter(fetches).buffer_unordered(AT_ONCE).try_collect().await;
     // If it stays, each overlayd only answers it once more when it starts.
     let _ = api.in_time(true, || api.client.annotate(carrier, &done)).await;
@@ -69,55 +63,35 @@ struct Asked<'a> {
 
 impl Asked<'_> {
     /// Fails only if no other Node could be asked either.
-    async fn fetch(&self, subnet: Subnet, name: &str) -> Result<(Subnet, Fetched), KubeError> {
+    async fn fetch(&self, subnet: Subnet, name: &str) -> Result<(Subnet, Written), KubeError> {
         let path = format!("/api/v1/nodes/{}:{PORT}/proxy/{}", escape(name), self.id);
         let forgotten = self.since + Duration::from_secs(mesh::TTL_S - 2);
         let mut end = forgotten.min(Instant::now() + self.api.limit);
-        let mut why = if Instant::now() < forgotten {
-            format!(
-                "the API server gets no answer from its TCP port {PORT}: the Node is down, or a firewall is in the way"
-            )
-        } else {
-            "it was not asked, because the other Nodes have taken too long".to_owned()
-        };
+        let mut why = if Instant::now() < forgotten { Unseen::NoAnswer } else { Unseen::NotAsked };
         while let Ok(answer) = timeout_at(end, self.api.client.get(&path)).await {
-            match answer {
+            why = match answer {
                 Ok(Answer::Done { report }) => return Ok((subnet, Ok((report, OffsetDateTime::now_utc())))),
                 Ok(Answer::Working) => {
                     end = end.max(forgotten.min(self.since + self.duration + WORKING));
-                    why = format!("overlayd there has the request and has not finished: {LOOK_AT_POD}");
+                    Unseen::Unfinished
                 }
-                Ok(Answer::Unknown) => {
-                    why = format!(
-                        "overlayd runs there, but its watch of Nodes has not brought it the request: {LOOK_AT_POD}"
-                    );
-                }
-                Err(ApiError::Status { code: 429, .. }) => {
-                    "the API server is overloaded".clone_into(&mut why);
-                }
+                Ok(Answer::Unknown) => Unseen::NoRequest,
+                Err(ApiError::Status { code: 429, .. }) => Unseen::Overloaded,
                 Err(ApiError::Status { code, message, .. }) if !matches!(code, 401 | 403) => {
-                    why = unreached(&message);
-                    break;
+                    if message.contains("connection refused") {
+                        Unseen::Refused
+                    } else {
+                        Unseen::Unreached(message)
+                    }
                 }
-                Err(ApiError::Unreadable(_)) => {
-                    why = format!("another program than overlayd answers at its TCP port {PORT}");
-                    break;
-                }
+                Err(ApiError::Unreadable(_)) => Unseen::OtherProgram,
                 Err(error) => return Err(error.into()),
+            };
+            if !matches!(why, Unseen::Unfinished | Unseen::NoRequest | Unseen::Overloaded) {
+                break;
             }
             sleep(PAUSE.max(self.since.elapsed() / 8)).await;
         }
-        Ok((subnet, Err(format!("unseen: {why}"))))
-    }
-}
-
-/// What it means that the proxy refuses with this `message`.
-fn unreached(message: &str) -> String {
-    if message.contains("connection refused") {
-        format!(
-            "it runs flanneld, which does not report, or overlayd does not run there, or a firewall refuses TCP port {PORT}"
-        )
-    } else {
-        format!("the API server does not reach its TCP port {PORT}: {}", quoted(message))
+        Ok((subnet, Err(why.into())))
     }
 }

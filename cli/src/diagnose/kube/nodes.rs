@@ -18,14 +18,11 @@ use super::{condition, text};
 use crate::{
     common::output::{self, quoted},
     diagnose::{
+        answer::LOOK_AT_POD,
         host_names::HostNames,
         problem::{Code, Problems},
     },
 };
-
-/// Where to look if a Node's overlayd does not do its work.
-pub(crate) const LOOK_AT_POD: &str =
-    "`kubectl get pods -n kube-flannel -o wide` shows its pod, whose log says more";
 
 /// Why a Node is not in the network, and what to do.
 #[derive(Debug, thiserror::Error)]

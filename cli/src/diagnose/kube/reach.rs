@@ -166,6 +166,6 @@ impl Hosts for Cluster {
     async fn ask(&self, inquiry: &Inquiry, hosts: &BTreeSet<Subnet>) -> Result<Replies> {
         let fetched =
             ask::exchange(self, Some(serde_json::to_value(inquiry)?), Duration::ZERO, hosts).await?;
-        Ok(case::replies(hosts, fetched.into_iter().map(|(host, it)| (host, it.map(|it| it.0))).collect()))
+        Ok(case::replies(hosts, fetched))
     }
 }

@@ -19,11 +19,15 @@ use overlay::{
     types::Subnet,
 };
 use store_client::{ClientError, Node};
+use time::OffsetDateTime;
 use tokio::time::{Instant, timeout};
 
 use crate::{
-    common::output::{quoted, read_json},
-    diagnose::collect::{Awaited, collect},
+    common::output::read_json,
+    diagnose::{
+        answer::{Fetched, Silence, Written},
+        collect::{Awaited, collect},
+    },
 };
 
 /// How long to wait for reports after the last probe can have been answered: for any host, and for one that has said that it probes.
@@ -36,9 +40,6 @@ pub(super) async fn last_reports(keys: &Keys, prefix: &str) -> Vec<NodeReport> {
     let nodes = listing.ok().and_then(|listing| listing.node).unwrap_or_default().nodes;
     nodes.into_iter().filter_map(|node| read_json(&node.value?, "certificate").ok()).collect()
 }
-
-/// What the hosts have written, or why one that has begun has not.
-pub(crate) type Texts = BTreeMap<Subnet, Result<String, String>>;
 
 /// The hosts of a network in the store.
 pub(crate) struct StoreHosts<'a> {
@@ -57,7 +58,7 @@ impl StoreHosts<'_> {
         request: String,
         duration: Duration,
         hosts: &BTreeSet<Subnet>,
-    ) -> Result<Texts, ClientError> {
+    ) -> Result<Fetched, ClientError> {
         let (Self { keys, prefix, limit, .. }, id) = (self, mesh::format_id(rand::random()));
         let (key, results) = (mesh::request_key(prefix, &id), mesh::results_dir(prefix, &id));
         let answered = async {
@@ -69,7 +70,7 @@ impl StoreHosts<'_> {
             };
             let missing = hosts.iter().map(|host| (*host, patience(host))).collect();
             let mut awaited =
-                Results { missing, probed: Instant::now() + duration, latest, reports: Texts::new() };
+                Results { missing, probed: Instant::now() + duration, latest, reports: Fetched::new() };
             collect(keys, &results, *limit, &mut awaited).await.map(|()| awaited.reports)
         }
         .await;
@@ -87,7 +88,7 @@ struct Results {
     probed: Instant,
     /// Before the keys expire.
     latest: Instant,
-    reports: Texts,
+    reports: Fetched,
 }
 
 impl Awaited for Results {
@@ -95,11 +96,10 @@ impl Awaited for Results {
         if let Some(subnet) = mesh::parse_started_key(&node.key) {
             let Some(patience) = self.missing.get_mut(&subnet) else { return };
             *patience = STARTED_TIMEOUT.max(*patience);
-            let why = "overlayd there has begun to probe and has not finished: the host is overloaded, or overlayd has ended since";
-            self.reports.insert(subnet, Err(why.to_owned()));
+            self.reports.insert(subnet, Err(Silence::Unfinished));
         } else if let Some(subnet) = parse_subnet_key(&node.key) {
             self.missing.remove(&subnet);
-            self.reports.insert(subnet, Ok(node.value.unwrap_or_default()));
+            self.reports.insert(subnet, Ok((node.value.unwrap_or_default(), OffsetDateTime::now_utc())));
         }
     }
 
@@ -108,16 +108,11 @@ impl Awaited for Results {
     }
 }
 
-pub(super) fn parse_report(text: &str) -> Result<ProbeReport, String> {
-    let report: ProbeReport = read_json(text, "")
-        .map_err(|error| format!("its report cannot be read: {}", quoted(&error.to_string())))?;
-    match report.version {
-        mesh::VERSION => Ok(report),
-        other => Err(format!(
-            "its report has version {other}, not {}: use the same release of cli and overlayd",
-            mesh::VERSION
-        )),
-    }
+pub(super) fn parse_report(written: Written) -> Result<ProbeReport, Silence> {
+    let (json, _) = written?;
+    let report: ProbeReport =
+        read_json(&json, "").map_err(|error| Silence::UnreadableReport(error.to_string()))?;
+    if report.version == mesh::VERSION { Ok(report) } else { Err(Silence::Version(report.version)) }
 }
 
 #[cfg(test)]
@@ -129,10 +124,10 @@ mod tests {
     fn a_host_that_has_begun_is_waited_for_and_not_called_silent() {
         let (probed, missing) = (Instant::now(), [(subnet(1), REPORT_TIMEOUT)].into());
         let mut awaited =
-            Results { missing, probed, latest: probed + 2 * STARTED_TIMEOUT, reports: Texts::new() };
+            Results { missing, probed, latest: probed + 2 * STARTED_TIMEOUT, reports: Fetched::new() };
         assert_eq!(awaited.deadline(), Some(probed + REPORT_TIMEOUT));
         awaited.add(Node { key: mesh::started_key("/p", "id", subnet(1)), ..Node::default() });
         assert_eq!(awaited.deadline(), Some(probed + STARTED_TIMEOUT));
-        assert!(awaited.reports[&subnet(1)].as_ref().is_err_and(|why| why.contains("has begun to probe")));
+        assert_eq!(awaited.reports[&subnet(1)], Err(Silence::Unfinished));
     }
 }

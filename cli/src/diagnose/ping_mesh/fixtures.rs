@@ -11,7 +11,7 @@ use overlay::{
     types::{Subnet, VtepMac},
 };
 
-use crate::hosts::Host;
+use crate::{diagnose::answer::Silence, hosts::Host};
 
 pub(crate) fn lease(number: u8) -> Lease {
     Lease {
@@ -37,7 +37,7 @@ pub(crate) fn probe(to: u8, sent: u32, received: u32) -> Probe {
     Probe { subnet: subnet(to), public_ip: ip(to), sent, received, rtt_us, error: None, way: None }
 }
 
-pub(crate) fn report(from: u8, probes: Vec<Probe>) -> (Subnet, Result<ProbeReport, String>) {
+pub(crate) fn report(from: u8, probes: Vec<Probe>) -> (Subnet, Result<ProbeReport, Silence>) {
     let report = ProbeReport {
         version: 1,
         subnet: subnet(from),

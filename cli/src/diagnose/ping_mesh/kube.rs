@@ -15,7 +15,7 @@ use super::{
 use crate::{
     connect,
     diagnose::{
-        kube::{Cluster, KubeError, ask::exchange, nodes::Members},
+        kube::{Cluster, ask::exchange, nodes::Members},
         problem::Code,
     },
 };
@@ -33,9 +33,7 @@ pub(super) async fn gather(args: &PingMeshArgs, request: &ProbeRequest) -> Resul
         "there is no mesh: {inside} of {all} Nodes are in the network; `cli health --kube` says why a Node is not"
     );
     let ask = async |request: &ProbeRequest, hosts: &BTreeSet<Subnet>| {
-        let fetched =
-            exchange(&cluster, serde_json::to_value(request).ok(), request.duration(), hosts).await?;
-        Ok::<_, KubeError>(fetched.into_iter().map(|(host, it)| (host, it.map(|(json, _)| json))).collect())
+        exchange(&cluster, serde_json::to_value(request).ok(), request.duration(), hosts).await
     };
     let mut mesh = examine(args, request, (&cluster.picture, None), |_| names.clone(), ask).await?;
     mesh.missing = outside.iter().map(|(name, why)| (name.clone(), format!("{name}: {why}"))).collect();

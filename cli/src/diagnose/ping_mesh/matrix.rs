@@ -19,16 +19,23 @@ use overlay::{
 
 use crate::{
     common::output,
-    diagnose::{host_names::HostNames, problem::Problems, section::tally},
+    diagnose::{
+        answer::{Silence, end_in_words},
+        host_names::HostNames,
+        problem::Problems,
+        section::tally,
+    },
     hosts::Host,
 };
 
 use super::{
     Reports,
     cure::Needs,
-    silence::{EARLIER_RELEASE, NO_REPORT, end_in_words},
     way::{PathFault, PathSide, first_fault},
 };
+
+/// Why no container's packets were probed at a node that does not say why.
+pub(super) const EARLIER_RELEASE: &str = "overlayd there is of an earlier release";
 
 /// A node: the holder of a lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,9 +51,7 @@ pub(super) struct MeshNode {
     /// From the node's report, or the last one of a node that does not answer.
     pub(super) hostname: Option<String>,
     /// Why there is no report of this node.
-    pub(super) no_report: Option<String>,
-    /// Whether its overlayd has said that it ends.
-    pub(super) has_ended: bool,
+    pub(super) no_report: Option<Silence>,
     /// The host's state; `None` without a report, or with one of an earlier release.
     pub(super) host: Option<HostState>,
 }
@@ -305,14 +310,12 @@ impl Mesh {
 
     /// Adds what the hosts that do not answer have said `last`, as long as the store has it: their names, and why their overlayd has ended.
     pub(super) fn add_last_reports(&mut self, last: &[NodeReport]) {
-        for node in self.nodes.iter_mut().filter(|node| node.no_report.as_deref() == Some(NO_REPORT)) {
+        for node in self.nodes.iter_mut().filter(|node| node.no_report == Some(Silence::NoReport)) {
             let is_of_node =
                 |report: &&NodeReport| (report.subnet, report.public_ip) == (node.subnet, node.public_ip);
             let Some(report) = last.iter().find(is_of_node) else { continue };
             node.hostname = Some(report.hostname.clone());
-            if let Some(end) = end_in_words(report) {
-                (node.no_report, node.has_ended) = (Some(format!("no report: {end}")), true);
-            }
+            node.no_report = Some(end_in_words(report).map_or(Silence::NoReport, Silence::Ended));
         }
         let has_failed = |report: &NodeReport| report.complaints.iter().any(|why| why.starts_with(ENDED));
         for report @ NodeReport { public_ip, hostname, .. } in last {
@@ -376,7 +379,7 @@ impl Mesh {
     pub(super) fn is_broken(&self) -> bool {
         let mut nodes = self.nodes.iter().chain(self.ipv6_nodes());
         self.paths.values().any(PathResult::fails)
-            || nodes.any(|node| node.has_ended || node.has_found_a_fault())
+            || nodes.any(|node| node.has_ended() || node.has_found_a_fault())
             || !self.missing.is_empty()
     }
 
@@ -410,33 +413,25 @@ impl Mesh {
 }
 
 fn node(lease: &Lease, reports: &Reports, holders: &BTreeMap<IpAddr, usize>, names: &HostNames) -> MeshNode {
-    let report = reports.get(&lease.subnet);
+    let report = reports.get(&lease.subnet).map_or(Err(&Silence::NoReport), Result::as_ref);
     let public_ip = lease.value.lost_address().unwrap_or(lease.value.public_ip);
     let name = match (holders.get(&lease.value.public_ip), report) {
         // People may not find it by an address that it has no more.
-        (_, Some(Ok(report))) if lease.value.has_no_address() => {
+        (_, Ok(report)) if lease.value.has_no_address() => {
             format!("{} ({public_ip})", output::name(&report.hostname))
         }
         (Some(2..), _) => format!("{public_ip} ({})", lease.subnet),
         _ => public_ip.to_string(),
     };
-    let no_report = match report {
-        Some(Ok(_)) => None,
-        Some(Err(why)) => Some(why.clone()),
-        None => Some(NO_REPORT.to_owned()),
-    };
-    let report = report.and_then(|report| report.as_ref().ok());
-    let hostname = report.map(|report| report.hostname.clone());
     MeshNode {
         subnet: lease.subnet,
         ipv6: None,
         public_ip,
         name: names.get(&lease.subnet).cloned().unwrap_or(name),
         is_named: names.contains_key(&lease.subnet),
-        hostname,
-        no_report,
-        has_ended: false,
-        host: report.and_then(|r| r.host.clone()),
+        hostname: report.ok().map(|report| report.hostname.clone()),
+        no_report: report.err().cloned(),
+        host: report.ok().and_then(|report| report.host.clone()),
     }
 }
 

@@ -13,7 +13,7 @@ use crate::diagnose::ping_mesh::config::StoredConfig;
 use crate::diagnose::ping_mesh::fixtures::{host, ip, lease, probe, report, subnet};
 
 /// The report of a host whose probes have all been answered.
-fn reported(from: u8, to: u8, host: HostState, way: PathDetails) -> (Subnet, Result<ProbeReport, String>) {
+fn reported(from: u8, to: u8, host: HostState, way: PathDetails) -> (Subnet, Result<ProbeReport, Silence>) {
     let (subnet, told) = report(from, vec![Probe { way: Some(way), ..probe(to, 3, 3) }]);
     (subnet, told.map(|told| ProbeReport { host: Some(host), ..told }))
 }
@@ -252,12 +252,12 @@ fn a_host_that_leaves_out_a_lease_is_named_and_no_firewall() {
 #[test]
 fn silence_and_unreadable_reports_and_unknown_leases_are_told_apart() {
     let reports =
-        [report(1, vec![probe(2, 3, 3)]), (subnet(2), Err("its report cannot be read: x".to_owned()))].into();
+        [report(1, vec![probe(2, 3, 3)]), (subnet(2), Err(Silence::UnreadableReport("x".to_owned())))].into();
     let mesh = Mesh::new(&[lease(1), lease(2), lease(3)], &reports);
     assert!(!mesh.is_complete());
     let problems = mesh.problems();
     assert_eq!(problems.len(), 3, "{problems:?}");
-    assert_eq!(problems[0], "192.168.31.2 (172.17.2.0/24): its report cannot be read: x");
+    assert_eq!(problems[0], "192.168.31.2 (172.17.2.0/24): its report cannot be read: \"x\"");
     assert!(problems[1].starts_with("192.168.31.3 (172.17.3.0/24): no report: overlayd is down"));
     assert_eq!(
         problems[2],

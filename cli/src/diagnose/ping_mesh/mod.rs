@@ -15,7 +15,6 @@ mod matrix;
 mod notes;
 mod problems;
 mod show;
-mod silence;
 mod survey;
 mod way;
 mod words;
@@ -34,13 +33,13 @@ use overlay::{
 };
 use store_client::Printable;
 
+pub(crate) use self::words::NOT_ENCRYPTED;
 use self::{
-    ask::{StoreHosts, Texts, last_reports, parse_report},
+    ask::{StoreHosts, last_reports, parse_report},
     config::StoredConfig,
     matrix::Mesh,
     survey::Survey,
 };
-pub(crate) use self::{silence::end_in_words, words::NOT_ENCRYPTED};
 use crate::{
     common::{
         exit::Exit,
@@ -48,6 +47,7 @@ use crate::{
     },
     connect::StoreArgs,
     diagnose::{
+        answer::{Fetched, Silence},
         host_names::{self, HostNames},
         kube::{KubeArgs, KubeError},
         network::Network,
@@ -107,7 +107,7 @@ pub(crate) struct PingMeshArgs {
 const SAMPLE_ABOVE: usize = 256;
 
 /// The nodes' reports by their subnets; an error if a report cannot be read.
-type Reports = BTreeMap<Subnet, Result<ProbeReport, String>>;
+type Reports = BTreeMap<Subnet, Result<ProbeReport, Silence>>;
 
 /// Runs `cli ping-mesh`.
 ///
@@ -204,11 +204,11 @@ async fn examine<E>(
     request: &ProbeRequest,
     (picture, write): (&Picture, Option<String>),
     names: impl Fn(&Reports) -> HostNames,
-    fetch: impl AsyncFn(&ProbeRequest, &BTreeSet<Subnet>) -> Result<Texts, E>,
+    fetch: impl AsyncFn(&ProbeRequest, &BTreeSet<Subnet>) -> Result<Fetched, E>,
 ) -> Result<Mesh, E> {
     let ask = async |request: &ProbeRequest, hosts: &BTreeSet<Subnet>| {
-        let texts = fetch(request, hosts).await?.into_iter();
-        Ok(texts.map(|(host, text)| (host, text.and_then(|text| parse_report(&text)))).collect())
+        let fetched = fetch(request, hosts).await?;
+        Ok(fetched.into_iter().map(|(host, written)| (host, parse_report(written))).collect())
     };
     let is_sample = args.sample || picture.leases.len() > SAMPLE_ABOVE && !args.all;
     let seed = rand::random::<u32>().into();

@@ -115,8 +115,8 @@ impl Mesh {
             let hostname = node.hostname.as_ref().filter(|_| !node.is_named);
             let hostname =
                 hostname.map(|hostname| format!("{} at ", output::name(hostname))).unwrap_or_default();
-            let code = if node.has_ended { Code::OverlaydStopped } else { Code::NoReport };
-            Some((hostname + &node.whole_name(), code, node.no_report.clone()?))
+            let code = if node.has_ended() { Code::OverlaydStopped } else { Code::NoReport };
+            Some((hostname + &node.whole_name(), code, node.no_report.as_ref()?.to_string()))
         }));
         let nodes = || self.nodes.iter().chain(self.ipv6_nodes());
         let counts = tally(nodes().flat_map(MeshNode::found).map(|fault| fault.what.as_str()));

@@ -151,7 +151,7 @@ fn lost_percent(sent: u32, received: u32) -> u32 {
 struct MeshJson<'a> {
     complete: bool,
     nodes: Vec<NodeJson<'a>>,
-    paths: Vec<PathJson<'a>>,
+    paths: Vec<PathJson>,
     /// Whether `paths` has only some of them.
     sample: bool,
     findings: Vec<serde_json::Value>,
@@ -174,7 +174,7 @@ struct NodeJson<'a> {
 }
 
 #[derive(Serialize)]
-struct PathJson<'a> {
+struct PathJson {
     from: IpAddr,
     from_subnet: Subnet,
     to: IpAddr,
@@ -184,7 +184,7 @@ struct PathJson<'a> {
     received: u32,
     lost_percent: u32,
     rtt_us: Option<Rtt>,
-    error: Option<&'a str>,
+    error: Option<String>,
     /// What does not work: `underlay`, `tunnel`, `forwarding`, `length`, `shortcut` or `ipv6`.
     fault: Option<String>,
     longest_packet: Option<u16>,
@@ -211,10 +211,12 @@ pub(super) fn json(out: &mut dyn Write, mesh: &Mesh) -> io::Result<()> {
         let (sent, received) = path.counts();
         let (status, rtt_us, error) = match path {
             PathResult::Reached { rtt, .. } => ("reached", *rtt, None),
-            PathResult::Cut { rtt, .. } => ("unreachable", *rtt, Some("containers' packets are lost")),
-            PathResult::Unreachable { why, .. } => ("unreachable", None, why.as_deref()),
+            PathResult::Cut { rtt, .. } => {
+                ("unreachable", *rtt, Some("containers' packets are lost".to_owned()))
+            }
+            PathResult::Unreachable { why, .. } => ("unreachable", None, why.clone()),
             PathResult::NotProbed => ("not probed", None, None),
-            PathResult::NoReport => ("no report", None, from.no_report.as_deref()),
+            PathResult::NoReport => ("no report", None, from.no_report.as_ref().map(ToString::to_string)),
             PathResult::NotTested { .. } => ("not tested", None, None),
         };
         PathJson {

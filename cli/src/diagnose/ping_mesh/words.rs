@@ -13,13 +13,12 @@ use overlay::{
 
 use super::{
     cure::{self, Needs},
-    matrix::MeshNode,
-    silence::EARLIER_RELEASE,
+    matrix::{EARLIER_RELEASE, MeshNode},
     way::PathFault,
 };
 use crate::{
     common::output::{self, quoted},
-    diagnose::problem::Code,
+    diagnose::{answer::Silence, problem::Code},
 };
 
 /// What is said wherever "encrypted" is.
@@ -92,6 +91,11 @@ impl MeshNode {
     /// Whether something keeps packets from some containers there, which no probe would show.
     pub(super) fn is_cut_off_in_part(&self) -> bool {
         self.found().any(|fault| fault.concerns_some)
+    }
+
+    /// Whether its overlayd has said that it ends.
+    pub(super) fn has_ended(&self) -> bool {
+        matches!(self.no_report, Some(Silence::Ended(_)))
     }
 
     /// Whether its overlayd has been there, and does not answer.

@@ -12,7 +12,10 @@ use overlay::{
 };
 use serde::Serialize;
 
-use crate::common::output::read_json;
+use crate::{
+    common::output::read_json,
+    diagnose::answer::{Fetched, Silence},
+};
 
 /// One end of a connection.
 #[derive(Debug, Clone, Serialize)]
@@ -37,19 +40,15 @@ pub(crate) struct Case {
 }
 
 /// The hosts' replies, or why there is none.
-pub(crate) type Replies = BTreeMap<Subnet, Result<Reply, String>>;
+pub(crate) type Replies = BTreeMap<Subnet, Result<Reply, Silence>>;
 
 /// Reads what was fetched from these hosts.
-pub(crate) fn replies(
-    hosts: &BTreeSet<Subnet>,
-    mut fetched: BTreeMap<Subnet, Result<String, String>>,
-) -> Replies {
-    let silent = || {
-        Err("it has not answered: its overlayd is stopped or busy, or is flanneld or an earlier release"
-            .to_owned())
+pub(crate) fn replies(hosts: &BTreeSet<Subnet>, mut fetched: Fetched) -> Replies {
+    let mut reply = |host| {
+        let (json, _) = fetched.remove(host).ok_or(Silence::NoReply)??;
+        read_json(&json, "").map_err(|_| Silence::UnreadableReply)
     };
-    let read = |json: String| read_json(&json, "").map_err(|_| "its reply cannot be read".to_owned());
-    hosts.iter().map(|host| (*host, fetched.remove(host).unwrap_or_else(silent).and_then(read))).collect()
+    hosts.iter().map(|host| (*host, reply(host))).collect()
 }
 
 /// Where the containers or pods are known.

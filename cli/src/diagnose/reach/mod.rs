@@ -160,8 +160,8 @@ fn judge(case: Case, place: usize, replies: &Replies) -> Judged {
     let ends = [&case.from, &case.to].into_iter().filter_map(|end| Some((end.subnet?, end.host.as_deref()?)));
     for (subnet, host) in ends.collect::<BTreeMap<_, _>>() {
         let (decisions, doubt) = match replies.get(&subnet) {
-            Some(Ok(reply)) => (reply.decisions.get(place).map(Vec::as_slice), reply.doubt.as_ref()),
-            other => (None, other.and_then(|it| it.as_ref().err())),
+            Some(Ok(reply)) => (reply.decisions.get(place).map(Vec::as_slice), reply.doubt.clone()),
+            other => (None, other.and_then(|it| it.as_ref().err()).map(ToString::to_string)),
         };
         is_known &= decisions.is_some() && doubt.is_none();
         reasons.extend(doubt.map(|why| format!("{host}: {why}")));
@@ -205,7 +205,7 @@ mod tests {
     use overlay::api::wire::mesh::reach::Reply;
 
     use super::*;
-    use crate::diagnose::ping_mesh::fixtures::subnet;
+    use crate::diagnose::{answer::Silence, ping_mesh::fixtures::subnet};
 
     #[test]
     fn a_silent_host_allows_nothing_and_one_refusal_is_enough() {
@@ -222,9 +222,9 @@ mod tests {
         let doubtful = says(true).map(|reply| Reply { doubt: Some("no br_netfilter".to_owned()), ..reply });
         for (first, second, status) in [
             (says(true), says(true), Status::Allowed),
-            (says(true), Err("silent".to_owned()), Status::Unknown),
+            (says(true), Err(Silence::NoReply), Status::Unknown),
             (says(true), doubtful, Status::Unknown),
-            (says(false), Err("silent".to_owned()), Status::Refused),
+            (says(false), Err(Silence::NoReply), Status::Refused),
         ] {
             let port = Port { protocol: overlay::api::wire::mesh::reach::Protocol::Tcp, number: 80 };
             let case = Case { from: end(1), to: end(2), port, cures: Default::default() };
