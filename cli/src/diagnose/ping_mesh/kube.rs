@@ -35,10 +35,9 @@ pub(super) async fn gather(args: &PingMeshArgs, request: &ProbeRequest) -> Resul
     let ask = async |request: &ProbeRequest, hosts: &BTreeSet<Subnet>| {
         exchange(&cluster, serde_json::to_value(request).ok(), request.duration(), hosts).await
     };
-    let mut mesh = examine(args, request, (&cluster.picture, None), |_| names.clone(), ask).await?;
+    let mut mesh = examine(args, request, &cluster.picture, |_| names.clone(), ask).await?;
     mesh.missing = outside.iter().map(|(name, why)| (name.clone(), format!("{name}: {why}"))).collect();
-    let families = [Some(&mesh), mesh.ipv6.as_deref()].into_iter().flatten();
-    for (name, line) in families.flat_map(|mesh| doubted(mesh, overwrites)).collect::<Vec<_>>() {
+    for (name, line) in mesh.families().flat_map(|mesh| doubted(mesh, overwrites)).collect::<Vec<_>>() {
         mesh.cures.add(Code::NodeAnnotation, [name], line);
     }
     if mesh.all_problems(true).lines().iter().any(|problem| problem.contains("restart overlayd")) {

@@ -10,7 +10,7 @@ use overlay::{
     api::wire::{
         lease::Lease,
         mesh::{
-            HostState, PathDetails, Probe, ProbeReport, Rtt, Unprobed,
+            HostState, PathDetails, Probe, Rtt, Unprobed,
             node_report::{ENDED, NodeReport},
         },
     },
@@ -40,9 +40,9 @@ pub(super) const EARLIER_RELEASE: &str = "overlayd there is of an earlier releas
 /// A node: the holder of a lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct MeshNode {
+    /// The subnet by which its host is known in requests and reports: that of IPv4, also for a node of [`Mesh::ipv6`].
+    pub(super) id: Subnet,
     pub(super) subnet: Subnet,
-    /// The place of a dual-stack host among the nodes of [`Mesh::ipv6`].
-    pub(super) ipv6: Option<usize>,
     pub(super) public_ip: IpAddr,
     /// The name to print: the host's own, or else the public address, with the subnet if several leases have the same address.
     pub(super) name: String,
@@ -86,7 +86,7 @@ pub(super) enum Doubt {
     Differs,
 }
 
-/// Paths, by the subnets of their senders and receivers.
+/// Paths, by the [ids](MeshNode::id) of their senders and receivers.
 pub(super) type Pairs = BTreeSet<(Subnet, Subnet)>;
 
 impl PathResult {
@@ -138,7 +138,7 @@ impl PathResult {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Mesh {
     pub(super) nodes: Vec<MeshNode>,
-    /// The places of the nodes, by their subnets.
+    /// The places of the nodes, by their ids.
     places: BTreeMap<Subnet, usize>,
     /// By the places of the sender and the receiver.
     pub(super) paths: BTreeMap<(usize, usize), PathResult>,
@@ -146,10 +146,10 @@ pub(super) struct Mesh {
     pub(super) is_sample: bool,
     /// The same for the IPv6 subnets of a dual-stack network. Only where it differs is it shown.
     pub(super) ipv6: Option<Box<Mesh>>,
-    /// The paths on which packets were seen encrypted, from one place among the nodes to another.
-    pub(super) encrypted: BTreeSet<(usize, usize)>,
+    /// The paths on which packets were seen encrypted.
+    pub(super) encrypted: Pairs,
     /// The paths of which nobody has seen whether they can be begun after a silence, and which rely on keepalives for that.
-    pub(super) unseen_when_idle: BTreeSet<(usize, usize)>,
+    pub(super) unseen_when_idle: Pairs,
     /// What the network config asks for.
     pub(super) needs: Needs,
     /// The changes to it that would mend paths.
@@ -168,86 +168,70 @@ impl Mesh {
     /// The mesh with its nodes in the order of their public addresses, then of their subnets. Every loss counts, until it is
     /// [set aside](Self::set_aside).
     pub(super) fn of(leases: &[Lease], reports: &Reports, names: &HostNames, sample: Option<&Pairs>) -> Self {
-        let mut mesh = Self::of_one_family(leases, reports, names, sample);
+        let whole = leases.iter().map(|lease| (lease.subnet, lease.clone()));
+        let mut mesh = Self::of_one_family(whole.collect(), reports, names, sample);
         let halves: BTreeMap<Subnet, Lease> =
             leases.iter().filter_map(|lease| Some((lease.subnet, lease.of_ipv6()?))).collect();
-        if halves.is_empty() {
-            return mesh;
+        if !halves.is_empty() {
+            mesh.add_ipv6(Self::of_one_family(Vec::from_iter(halves), reports, names, sample));
         }
-        let of_ipv6 = |(subnet, half): (&Subnet, &Lease)| {
-            let report = reports.get(subnet)?.clone();
-            let half_of = |whole: ProbeReport| ProbeReport {
-                probes: whole.ipv6.clone(),
-                host: whole.ipv6_host.clone(),
-                ..whole
-            };
-            Some((half.subnet, report.map(half_of)))
-        };
-        let reports = halves.iter().filter_map(of_ipv6).collect();
-        let names =
-            halves.iter().filter_map(|(subnet, half)| Some((half.subnet, names.get(subnet)?.clone())));
-        let half = |(from, to): &(Subnet, Subnet)| Some((halves.get(from)?.subnet, halves.get(to)?.subnet));
-        let sample: Option<Pairs> = sample.map(|pairs| pairs.iter().filter_map(half).collect());
-        let leases: Vec<Lease> = halves.values().cloned().collect();
-        let ipv6 = Self::of_one_family(&leases, &reports, &names.collect(), sample.as_ref());
-        for node in &mut mesh.nodes {
-            node.ipv6 = halves.get(&node.subnet).map(|half| ipv6.places[&half.subnet]);
-        }
-        mesh.add_ipv6(ipv6);
         mesh
     }
 
     /// Marks paths that carry only IPv4 as broken. What a host says of both families is kept once.
     fn add_ipv6(&mut self, mut ipv6: Self) {
         for ((from, to), path) in &mut self.paths {
-            let (node, to) = (&self.nodes[*from], &self.nodes[*to]);
-            let by_ipv6 = node.ipv6.zip(to.ipv6).and_then(|ends| ipv6.paths.get(&ends));
+            let (from, to) = (&self.nodes[*from], &self.nodes[*to]);
             if let PathResult::Reached { sent, received, rtt } = *path
-                && let Some(PathResult::Cut { .. } | PathResult::Unreachable { .. }) = by_ipv6
+                && let Some(by_ipv6 @ (PathResult::Cut { .. } | PathResult::Unreachable { .. })) =
+                    ipv6.path(from.id, to.id)
             {
                 // Where one device carries both families, its port is closed for both.
                 let shared =
-                    node.host.as_ref().map(|host| PathFault::OnlyAnswers { wrapping: host.wrapping() });
-                let fault = by_ipv6.and_then(PathResult::fault).filter(|fault| Some(*fault) == shared);
+                    from.host.as_ref().map(|host| PathFault::OnlyAnswers { wrapping: host.wrapping() });
+                let fault = by_ipv6.fault().filter(|fault| Some(*fault) == shared);
                 *path = PathResult::Cut { sent, received, rtt, fault: fault.unwrap_or(PathFault::Ipv6) };
             }
         }
-        for node in &self.nodes {
-            let Some(from) = node.ipv6 else { continue };
+        for half in &mut ipv6.nodes {
+            let Some(node) = self.node(half.id) else { continue };
             // People know a host by one name.
-            ipv6.nodes[from].name.clone_from(&node.name);
-            if let Some((first, second)) = node.host.as_ref().zip(ipv6.nodes[from].host.as_mut()) {
+            half.name.clone_from(&node.name);
+            if let Some((first, second)) = node.host.as_ref().zip(half.host.as_mut()) {
                 second.faults.retain(|fault| !first.faults.contains(fault));
                 let why = first.unprobed.as_ref().map(discriminant);
                 second.unprobed.take_if(|also| why == Some(discriminant(also)));
             }
         }
-        self.encrypted.retain(|(from, to)| {
-            let by_ipv6 = self.nodes[*from].ipv6.zip(self.nodes[*to].ipv6);
-            by_ipv6.is_none_or(|path| ipv6.encrypted.contains(&path))
-        });
-        let in_ipv4: BTreeMap<usize, usize> =
-            self.nodes.iter().zip(0..).filter_map(|(node, place)| Some((node.ipv6?, place))).collect();
-        let unseen = ipv6.unseen_when_idle.iter();
-        self.unseen_when_idle
-            .extend(unseen.filter_map(|(from, to)| Some((*in_ipv4.get(from)?, *in_ipv4.get(to)?))));
+        self.encrypted.retain(|ids| ipv6.path(ids.0, ids.1).is_none() || ipv6.encrypted.contains(ids));
+        self.unseen_when_idle.extend(&ipv6.unseen_when_idle);
         self.ipv6 = Some(Box::new(ipv6));
     }
 
-    /// The nodes of a dual-stack network in its second family.
-    pub(super) fn ipv6_nodes(&self) -> impl Iterator<Item = &MeshNode> {
-        self.ipv6.iter().flat_map(|ipv6| &ipv6.nodes)
+    /// This mesh, and that of IPv6 in a dual-stack network.
+    pub(super) fn families(&self) -> impl Iterator<Item = &Self> {
+        [self].into_iter().chain(self.ipv6.as_deref())
     }
 
-    fn of_one_family(leases: &[Lease], reports: &Reports, names: &HostNames, sample: Option<&Pairs>) -> Self {
-        let mut leases: Vec<&Lease> = leases.iter().collect();
-        leases.sort_by_key(|lease| (lease.value.public_ip, lease.subnet));
-        leases.dedup_by_key(|lease| lease.subnet);
-        let holders = tally(leases.iter().map(|lease| lease.value.public_ip));
+    /// The nodes of both families.
+    pub(super) fn all_nodes(&self) -> impl Iterator<Item = &MeshNode> {
+        self.families().flat_map(|mesh| &mesh.nodes)
+    }
+
+    /// Each of the `leases` comes with the id of its node.
+    fn of_one_family(
+        mut leases: Vec<(Subnet, Lease)>,
+        reports: &Reports,
+        names: &HostNames,
+        sample: Option<&Pairs>,
+    ) -> Self {
+        leases.sort_by_key(|(_, lease)| (lease.value.public_ip, lease.subnet));
+        leases.dedup_by_key(|(id, _)| *id);
+        let holders = tally(leases.iter().map(|(_, lease)| lease.value.public_ip));
         let mut nodes: Vec<MeshNode> =
-            leases.iter().map(|lease| node(lease, reports, &holders, names)).collect();
+            leases.iter().map(|(id, lease)| node(*id, lease, reports, &holders, names)).collect();
         leave_out_earlier_stand_ins(&mut nodes);
-        let places: BTreeMap<Subnet, usize> = nodes.iter().map(|node| node.subnet).zip(0..).collect();
+        let places: BTreeMap<Subnet, usize> = nodes.iter().map(|node| node.id).zip(0..).collect();
         let ends: Vec<(usize, usize)> = match sample {
             Some(pairs) => {
                 pairs.iter().filter_map(|(from, to)| Some((*places.get(from)?, *places.get(to)?))).collect()
@@ -261,13 +245,13 @@ impl Mesh {
             let (from, to) = (&mesh.nodes[ends.0], &mesh.nodes[ends.1]);
             let (path, probe) = (path(from, to, reports), probe_of(reports, from, to));
             if probe.is_some_and(|probe| is_encrypted(from, probe)) {
-                mesh.encrypted.insert(ends);
+                mesh.encrypted.insert((from.id, to.id));
             }
             let way = probe.and_then(|probe| probe.way).unwrap_or_default();
             if matches!(path, PathResult::Reached { .. } | PathResult::NoReport)
                 && is_unseen_when_idle(from, to, way)
             {
-                mesh.unseen_when_idle.insert(ends);
+                mesh.unseen_when_idle.insert((from.id, to.id));
             }
             mesh.paths.insert(ends, path);
         }
@@ -283,6 +267,10 @@ impl Mesh {
         mesh
     }
 
+    pub(super) fn node(&self, id: Subnet) -> Option<&MeshNode> {
+        Some(&self.nodes[*self.places.get(&id)?])
+    }
+
     pub(super) fn path(&self, from: Subnet, to: Subnet) -> Option<&PathResult> {
         self.paths.get(&(*self.places.get(&from)?, *self.places.get(&to)?))
     }
@@ -290,18 +278,20 @@ impl Mesh {
     /// The pairs of hosts between which probes were lost or not sent, each once.
     pub(super) fn doubtful(&self) -> Pairs {
         let pairs = self.pairs().filter(|(.., path)| path.has_losses());
-        pairs.map(|(from, to, _)| (from.subnet.min(to.subnet), from.subnet.max(to.subnet))).collect()
+        pairs.map(|(from, to, _)| (from.id.min(to.id), from.id.max(to.id))).collect()
     }
 
     /// Counts the failed paths as not tested for which there is a `doubt`.
     pub(super) fn set_aside(&mut self, doubt: impl Fn(Subnet, Subnet, &PathResult) -> Option<Doubt>) {
         for ((from, to), path) in self.paths.iter_mut().filter(|(_, path)| path.fails()) {
-            let (from, to) = (&self.nodes[*from], &self.nodes[*to]);
-            let Some(doubt) = doubt(from.subnet, to.subnet, path) else { continue };
+            let (from, to) = (self.nodes[*from].id, self.nodes[*to].id);
+            let Some(doubt) = doubt(from, to, path) else { continue };
             let (sent, received) = path.counts();
             *path = PathResult::NotTested { sent, received, doubt };
-            if let Some((ipv6, ends)) = self.ipv6.as_mut().zip(from.ipv6.zip(to.ipv6)) {
-                ipv6.paths.insert(ends, path.clone());
+            if let Some(ipv6) = &mut self.ipv6
+                && let Some((from, to)) = ipv6.places.get(&from).zip(ipv6.places.get(&to))
+            {
+                ipv6.paths.insert((*from, *to), path.clone());
             }
         }
         self.leave_out_guesses();
@@ -370,16 +360,14 @@ impl Mesh {
     pub(super) fn is_complete(&self) -> bool {
         self.nodes.len() > 1
             && self.passes().all(|passes| passes)
-            && !self.nodes.iter().any(|node| node.is_cut_off_in_part() || node.has_lost_overlayd())
-            && !self.ipv6_nodes().any(MeshNode::is_cut_off_in_part)
+            && !self.all_nodes().any(|node| node.is_cut_off_in_part() || node.has_lost_overlayd())
             && self.missing.is_empty()
     }
 
     /// Whether anything was seen to be wrong. If not, a mesh that is not complete is only not fully tested.
     pub(super) fn is_broken(&self) -> bool {
-        let mut nodes = self.nodes.iter().chain(self.ipv6_nodes());
         self.paths.values().any(PathResult::fails)
-            || nodes.any(|node| node.has_ended() || node.has_found_a_fault())
+            || self.all_nodes().any(|node| node.has_ended() || node.has_found_a_fault())
             || !self.missing.is_empty()
     }
 
@@ -412,8 +400,14 @@ impl Mesh {
     }
 }
 
-fn node(lease: &Lease, reports: &Reports, holders: &BTreeMap<IpAddr, usize>, names: &HostNames) -> MeshNode {
-    let report = reports.get(&lease.subnet).map_or(Err(&Silence::NoReport), Result::as_ref);
+fn node(
+    id: Subnet,
+    lease: &Lease,
+    reports: &Reports,
+    holders: &BTreeMap<IpAddr, usize>,
+    names: &HostNames,
+) -> MeshNode {
+    let report = reports.get(&id).map_or(Err(&Silence::NoReport), Result::as_ref);
     let public_ip = lease.value.lost_address().unwrap_or(lease.value.public_ip);
     let name = match (holders.get(&lease.value.public_ip), report) {
         // People may not find it by an address that it has no more.
@@ -423,15 +417,17 @@ fn node(lease: &Lease, reports: &Reports, holders: &BTreeMap<IpAddr, usize>, nam
         (Some(2..), _) => format!("{public_ip} ({})", lease.subnet),
         _ => public_ip.to_string(),
     };
+    let host =
+        report.ok().and_then(|it| if id == lease.subnet { it.host.clone() } else { it.ipv6_host.clone() });
     MeshNode {
+        id,
         subnet: lease.subnet,
-        ipv6: None,
         public_ip,
-        name: names.get(&lease.subnet).cloned().unwrap_or(name),
-        is_named: names.contains_key(&lease.subnet),
+        name: names.get(&id).cloned().unwrap_or(name),
+        is_named: names.contains_key(&id),
         hostname: report.ok().map(|report| report.hostname.clone()),
         no_report: report.err().cloned(),
-        host: report.ok().and_then(|report| report.host.clone()),
+        host,
     }
 }
 
@@ -496,7 +492,8 @@ fn is_unseen_when_idle(from: &MeshNode, to: &MeshNode, way: PathDetails) -> bool
 
 /// A report's probes are sorted.
 fn probe_of<'r>(reports: &'r Reports, from: &MeshNode, to: &MeshNode) -> Option<&'r Probe> {
-    let probes = &reports.get(&from.subnet)?.as_ref().ok()?.probes;
+    let report = reports.get(&from.id)?.as_ref().ok()?;
+    let probes = if from.id == from.subnet { &report.probes } else { &report.ipv6 };
     probes.get(probes.binary_search_by_key(&to.subnet, |probe| probe.subnet).ok()?)
 }
 

@@ -3,7 +3,7 @@
 
 use overlay::api::wire::{
     lease::{Ipv6Half, LeaseValue},
-    mesh::{Crossing, Encryption, PathDetails, node_report::STOPPED},
+    mesh::{Crossing, Encryption, PathDetails, ProbeReport, node_report::STOPPED},
 };
 use proptest::prelude::*;
 use serde_json::json;

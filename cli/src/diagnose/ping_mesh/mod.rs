@@ -185,24 +185,21 @@ async fn gather(args: &PingMeshArgs, request: &ProbeRequest) -> Result<Option<(M
             now.or(before.get(&(lease.subnet, lease.value.public_ip)).copied())
         })
     };
-    let of_prefix =
-        if prefix == "/coreos.com/network" { String::new() } else { format!(" --prefix {prefix}") };
-    let write = format!("cli overlay config{of_prefix}");
     let ask = async |request: &ProbeRequest, awaited: &BTreeSet<Subnet>| {
         hosts.exchange(serde_json::to_string(request).unwrap_or_default(), request.duration(), awaited).await
     };
-    let mesh = examine(args, request, (&picture, Some(write)), names, ask).await;
+    let mesh = examine(args, request, &picture, names, ask).await;
     let mut mesh = mesh.with_context(|| format!("the probes' request and reports under {prefix}/mesh"))?;
     mesh.add_last_reports(&last);
     mesh.add_absent(&listed);
     Ok(Some((mesh, prefix.clone())))
 }
 
-/// Has the hosts of either source probe each other. `write` is the command that changes the network config, if one does.
+/// Has the hosts of either source probe each other.
 async fn examine<E>(
     args: &PingMeshArgs,
     request: &ProbeRequest,
-    (picture, write): (&Picture, Option<String>),
+    picture: &Picture,
     names: impl Fn(&Reports) -> HostNames,
     fetch: impl AsyncFn(&ProbeRequest, &BTreeSet<Subnet>) -> Result<Fetched, E>,
 ) -> Result<Mesh, E> {
@@ -214,6 +211,11 @@ async fn examine<E>(
     let seed = rand::random::<u32>().into();
     let mut mesh = Box::pin(Survey::new(&picture.leases, request, ask).run(is_sample, seed, names)).await?;
     mesh.needs = picture.needs();
+    // No command changes the network config of Kubernetes.
+    let write = picture.prefix.as_deref().map(|prefix| match prefix {
+        hosts::NETWORK_PREFIX => "cli overlay config".to_owned(),
+        other => format!("cli overlay config --prefix {other}"),
+    });
     if let Some(config) = picture.config_text.as_ref().and_then(|text| StoredConfig::new(text, write)) {
         mesh.add_cures(&config);
     }

@@ -85,8 +85,8 @@ impl Mesh {
 
     /// Where probes pass, but a firewall that lets in only replies may still cut idle containers off.
     fn unseen_when_idle(&self) -> Option<String> {
-        let ends: BTreeSet<_> = self.unseen_when_idle.iter().map(|(_, to)| self.nodes[*to].subnet).collect();
-        let names = self.names(|node| ends.contains(&node.subnet))?;
+        let ends: BTreeSet<_> = self.unseen_when_idle.iter().map(|(_, to)| *to).collect();
+        let names = self.names(|node| ends.contains(&node.id))?;
         let traffic = if self.needs.is_encrypted { "probes or containers' packets" } else { "probes" };
         Some(format!(
             "not seen yet whether keepalives hold the way to {names} open when it is idle: ask again after {UNTIL_SEEN_S} s without {traffic}; \
@@ -112,10 +112,9 @@ impl Mesh {
 
     /// Why containers' packets were not probed where they were not, one line for each reason.
     fn unprobed(&self) -> Vec<String> {
-        let nodes = self.nodes.iter().map(|node| ("", node));
-        let of_ipv6 = self.ipv6_nodes().filter(|node| node.host.is_some()).map(|node| ("IPv6 ", node));
-        let reported = nodes.chain(of_ipv6).filter(|(_, node)| node.no_report.is_none());
-        let notes = grouped(reported.filter_map(|(family, node)| {
+        let notes = grouped(self.all_nodes().filter(|node| node.no_report.is_none()).filter_map(|node| {
+            // What is said of an earlier release holds for both families.
+            let family = if node.id == node.subnet { "" } else { node.host.as_ref().and(Some("IPv6 "))? };
             Some(((family, node.unprobed(self.needs.is_kubernetes)?), node.name.as_str()))
         }));
         let line = |((family, why), names): ((&str, String), Vec<&str>)| {

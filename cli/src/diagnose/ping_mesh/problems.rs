@@ -29,18 +29,17 @@ impl PathResult {
         }
     }
 
-    /// What there is to say about it, if it leads `from` one node `to` another.
-    fn trouble(&self, from: &MeshNode, to: &MeshNode) -> Option<String> {
-        Some(match self {
-            Self::NoReport => return None,
-            Self::Reached { sent, received, .. } if received >= sent => return None,
+    /// What there is to say about one that [has losses](Self::has_losses), and leads `from` one node `to` another.
+    fn trouble(&self, from: &MeshNode, to: &MeshNode) -> String {
+        match self {
+            Self::NoReport => String::new(),
             Self::Reached { sent, received, .. } => {
                 let or_not = if to.no_report.is_some() {
                     ", or its kernel answers only a few in a second"
                 } else {
                     ""
                 };
-                format!("{} of {sent} probes lost{or_not}", sent - received)
+                format!("{} of {sent} probes lost{or_not}", sent.saturating_sub(*received))
             }
             Self::Cut { fault, .. } => fault_in_words(*fault, from, to),
             Self::Unreachable { sent: 0, why, .. } => {
@@ -72,7 +71,7 @@ impl PathResult {
             Self::NotProbed => {
                 format!("not probed: overlayd on {} does not know the lease of {}", from.name, to.subnet)
             }
-        })
+        }
     }
 }
 
@@ -118,10 +117,10 @@ impl Mesh {
             let code = if node.has_ended() { Code::OverlaydStopped } else { Code::NoReport };
             Some((hostname + &node.whole_name(), code, node.no_report.as_ref()?.to_string()))
         }));
-        let nodes = || self.nodes.iter().chain(self.ipv6_nodes());
-        let counts = tally(nodes().flat_map(MeshNode::found).map(|fault| fault.what.as_str()));
+        let counts = tally(self.all_nodes().flat_map(MeshNode::found).map(|fault| fault.what.as_str()));
         problems.add_each(
-            nodes().flat_map(|node| node.faults(&self.needs, |fault| counts[fault.what.as_str()] > FEW)),
+            self.all_nodes()
+                .flat_map(|node| node.faults(&self.needs, |fault| counts[fault.what.as_str()] > FEW)),
         );
         problems.append(self.cures.clone());
         problems
@@ -129,18 +128,17 @@ impl Mesh {
 
     /// What there is to say of a path, with the reason if it carries only IPv4.
     fn trouble(&self, from: &MeshNode, to: &MeshNode, path: &PathResult) -> String {
-        let what = path.trouble(from, to).unwrap_or_default();
-        let ipv6 =
-            self.ipv6.as_ref().zip(from.ipv6.zip(to.ipv6)).filter(|_| path.fault() == Some(PathFault::Ipv6));
+        let what = path.trouble(from, to);
+        let ipv6 = self.ipv6.as_ref().filter(|_| path.fault() == Some(PathFault::Ipv6));
         let why =
-            ipv6.and_then(|(mesh, (a, b))| mesh.paths.get(&(a, b))?.trouble(&mesh.nodes[a], &mesh.nodes[b]));
+            ipv6.and_then(|it| Some(it.path(from.id, to.id)?.trouble(it.node(from.id)?, it.node(to.id)?)));
         why.map_or_else(|| what.clone(), |why| format!("{what}: {why}"))
     }
 
     /// Adds the changes of the network config that would mend paths.
     pub(super) fn add_cures(&mut self, config: &StoredConfig) {
         let has = |wanted: fn(PathFault, &MeshNode) -> bool| {
-            let mut pairs = self.pairs().chain(self.ipv6.iter().flat_map(|ipv6| ipv6.pairs()));
+            let mut pairs = self.families().flat_map(Self::pairs);
             pairs.any(|(_, to, path)| path.fault().is_some_and(|fault| wanted(fault, to)))
         };
         let is_far = has(|fault, _| fault == PathFault::OtherLan);

@@ -204,10 +204,9 @@ pub(super) fn json(out: &mut dyn Write, mesh: &Mesh) -> io::Result<()> {
         hostname: node.hostname.as_deref(),
         reported: node.no_report.is_none(),
         host: node.host.as_ref(),
-        ipv6_host: mesh.ipv6.as_ref().zip(node.ipv6).and_then(|(ipv6, at)| ipv6.nodes[at].host.as_ref()),
+        ipv6_host: mesh.ipv6.as_ref().and_then(|ipv6| ipv6.node(node.id)?.host.as_ref()),
     });
-    let paths = mesh.paths.iter().map(|(ends, path)| {
-        let (from, to) = (&mesh.nodes[ends.0], &mesh.nodes[ends.1]);
+    let paths = mesh.pairs().map(|(from, to, path)| {
         let (sent, received) = path.counts();
         let (status, rtt_us, error) = match path {
             PathResult::Reached { rtt, .. } => ("reached", *rtt, None),
@@ -231,8 +230,8 @@ pub(super) fn json(out: &mut dyn Write, mesh: &Mesh) -> io::Result<()> {
             rtt_us,
             error,
             fault: path.fault().map(|fault| fault.code().to_string().replace("path-", "")),
-            encrypted: mesh.encrypted.contains(ends),
-            untested_when_idle: mesh.unseen_when_idle.contains(ends),
+            encrypted: mesh.encrypted.contains(&(from.id, to.id)),
+            untested_when_idle: mesh.unseen_when_idle.contains(&(from.id, to.id)),
             longest_packet: path.longest(),
         }
     });
