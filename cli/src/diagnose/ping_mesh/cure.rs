@@ -1,16 +1,16 @@
 //! What nodes say of their faults, and the commands that mend them. Pure.
 //!
 //! People run these commands as root, and whoever may write to the store can write a report. So the words of a report are only quoted. A
-//! command among them is read, and shown only if it lets the overlay's packets through and does nothing else: what is shown is made here,
-//! of the values in it. A network, port or protocol must be one that the network config names.
+//! command among them is shown only if it has one of the forms in [`COMMANDS`], which let the overlay's packets through and do nothing
+//! else. A network, port or protocol must be one that the network config names.
 
-use std::time::Duration;
+use std::{str::FromStr, time::Duration};
 
 use overlay::{
     api::{
         config::NetworkConfig,
         runtimes::RUNTIME_BRIDGES,
-        wire::mesh::{FIX, Fault, PORT, UNTIL_BOOT, with_purpose},
+        wire::mesh::{FIX, PORT, UNTIL_BOOT, with_purpose},
     },
     types::{Subnet, Wrapping},
 };
@@ -30,6 +30,41 @@ const LASTING: [&str; 7] = [
 ];
 /// What it says that a cure is for. Those of earlier releases say it in other words.
 const PURPOSES: [&str; 3] = [FIX, "to let their packets through", "to mend that"];
+
+/// The commands of overlayd, also those of earlier releases, which name no senders. `(a|b)` is a choice, and `<kind>` a value that
+/// [`Needs::admits`]. `IPTABLES` and `NFT` stand for the beginnings below.
+const COMMANDS: [&str; 24] = [
+    "sysctl -w net.ipv4.ip_forward=1",
+    "sysctl -w net.ipv6.conf.all.forwarding=1",
+    "sysctl -w net.ipv4.conf.(<bridge>|<sysctl tunnel>).forwarding=1",
+    // From strict to loose, for one interface.
+    "sysctl -w net.ipv4.conf.<sysctl device>.rp_filter=2",
+    "ip link set <bridge> up",
+    "chgrp <number> /proc/net/(ip|ip6)_tables_names",
+    "IPTABLES (-i|-o) <tunnel> -j ACCEPT",
+    "IPTABLES -s <network> -d <network> -j ACCEPT",
+    "IPTABLES -p ipv6-icmp -j ACCEPT",
+    "IPTABLES (|-s <sender> )-p (udp --dport <port>|<ipip>) -j ACCEPT",
+    "NFT (iifname|oifname) <tunnel> accept",
+    "NFT (ip saddr <network> ip|ip6 saddr <network> ip6) daddr <network> accept",
+    "NFT (ether type arp|arp ptype ip) accept",
+    "NFT (|ip saddr <sender> |ip6 saddr <sender> )udp dport <port> accept",
+    "NFT (|ip saddr <sender> |ip6 saddr <sender> )meta l4proto (ipv6-icmp|<ipip>) accept",
+    // Questions for hardware addresses alone.
+    "nft (insert|add) rule arp <name> <name>(| position <handle>) (iifname|oifname) <name> accept",
+    "ufw (|prepend |delete )allow (in|out) <port>/udp",
+    "ufw (|prepend |delete )allow in proto udp from <sender> to any port <port>",
+    "ufw route (|prepend |delete )allow (in|out) on <tunnel>",
+    "ufw route (|prepend |delete )allow from <network> to <network>",
+    "firewall-cmd --permanent --zone=trusted --add-source=<network>",
+    "firewall-cmd --permanent (--add-port=<port>/udp|--add-protocol=<ipip>)",
+    "firewall-cmd --permanent --add-rich-rule='rule family=(ipv4|ipv6) source address=<sender> \
+     (port port=<port> protocol=udp|protocol value=<ipip>) accept'",
+    "firewall-cmd --reload",
+];
+const IPTABLES: &str =
+    "(iptables|ip6tables)(|-legacy|-nft)(| -t raw| -t mangle| -t security) (-I|-A) <name>(| <number>)";
+const NFT: &str = "nft (insert|add) rule <name> <name> <name>(| position <handle>)";
 
 /// Less than any kernel's limit on connections.
 const FEWEST_CONNECTIONS: u32 = 1024;
@@ -66,17 +101,33 @@ impl Needs {
         Self { is_kubernetes: true, ..self }
     }
 
-    fn network(&self, text: &str) -> Option<Subnet> {
-        text.parse().ok().filter(|network| self.networks.contains(network))
-    }
-
-    /// The UDP port of the tunnel, or of the probes.
-    fn port(&self, text: &str) -> Option<u16> {
-        text.parse().ok().filter(|port| *port == PORT || self.wrappings.contains(&Wrapping::Udp(*port)))
-    }
-
-    fn has_protocol(&self, text: &str) -> bool {
-        text == "ipv6-icmp" || text == "4" && self.wrappings.contains(&Wrapping::IpInIp)
+    /// Whether `value` may stand for this `kind` in a `command`.
+    fn admits(&self, kind: &str, value: &str, command: &str) -> bool {
+        // sysctl takes a slash for the dot in a name.
+        let dotted = || Some(value.replace('/', ".")).filter(|_| !value.contains('.'));
+        match kind {
+            "name" => is_name(value),
+            "number" => exactly::<u32>(value).is_some(),
+            "handle" => exactly::<u64>(value).is_some(),
+            "bridge" => RUNTIME_BRIDGES.contains(&value),
+            "tunnel" => is_tunnel(value),
+            "sysctl tunnel" => dotted().is_some_and(|device| is_tunnel(&device)),
+            "sysctl device" => dotted().is_some_and(|device| {
+                is_name(&device) && !device.starts_with('.') && !["all", "default"].contains(&value)
+            }),
+            // The same one all through the command.
+            "network" => {
+                let mut networks = self.networks.iter().map(Subnet::to_string);
+                networks.find(|network| command.contains(network)).is_some_and(|network| network == value)
+            }
+            // Any network will do, because a sender only narrows what a command opens.
+            "sender" => exactly::<Subnet>(value).is_some(),
+            // That of the tunnel, or of the probes.
+            "port" => exactly(value)
+                .is_some_and(|port| port == PORT || self.wrappings.contains(&Wrapping::Udp(port))),
+            "ipip" => value == "4" && self.wrappings.contains(&Wrapping::IpInIp),
+            _ => false,
+        }
     }
 }
 
@@ -90,208 +141,67 @@ pub(crate) fn complaint(text: &str, host: &str, needs: &Needs) -> String {
     format!("{}; {}", quoted(what), with_purpose(purpose.unwrap_or(FIX), &cure))
 }
 
-/// The same of a fault that a node has found.
-pub(super) fn fault(fault: &Fault, host: &str, needs: &Needs) -> String {
-    complaint(&fault.in_words(), host, needs)
-}
-
 /// The command at the end of a text, with the host and how long it counts, and what stands before that.
 fn cure<'a>(text: &'a str, host: &str, needs: &Needs) -> Option<(&'a str, String)> {
     let (before, commands) = text.rsplit_once("run: ")?;
     let commands = commands.split(" && ").map(|text| command(text, needs)).collect::<Option<Vec<_>>>()?;
     // A rule is deleted only to be put first.
-    let is_put_back = |(at, command): (usize, &String)| {
+    let is_put_back = |(at, command): (usize, &&str)| {
         !command.contains(" delete ")
-            || commands.get(at + 1) == Some(&command.replace(" delete ", " prepend "))
+            || commands.get(at + 1).is_some_and(|next| *next == command.replace(" delete ", " prepend "))
     };
     let commands = commands.iter().enumerate().all(is_put_back).then(|| commands.join(" && "))?;
     let lasting = LASTING.into_iter().find(|lasting| before.ends_with(lasting)).unwrap_or_default();
     Some((before.strip_suffix(lasting)?, format!("{lasting}run on {host}: {commands}")))
 }
 
-/// A command of overlayd's, made anew of the values in it; `None` for any other.
-fn command(text: &str, needs: &Needs) -> Option<String> {
-    const FIXED: [&str; 3] = [
-        "sysctl -w net.ipv4.ip_forward=1",
-        "sysctl -w net.ipv6.conf.all.forwarding=1",
-        "firewall-cmd --reload",
-    ];
-    const IPTABLES: [&str; 6] =
-        ["iptables", "iptables-legacy", "iptables-nft", "ip6tables", "ip6tables-legacy", "ip6tables-nft"];
-    let words: Vec<&str> = text.split(' ').collect();
-    Some(match words.as_slice() {
-        _ if FIXED.contains(&text) => text.to_owned(),
-        ["sysctl", "-w", setting] if setting.starts_with("net.netfilter.nf_conntrack_max=") => {
-            setting.rsplit_once('=')?.1.parse::<u32>().ok().filter(|most| *most >= FEWEST_CONNECTIONS)?;
-            // Only the host knows whether a number is more than it has.
-            "sysctl -w net.netfilter.nf_conntrack_max=$((2 * $(sysctl -n net.netfilter.nf_conntrack_max)))"
-                .to_owned()
-        }
-        // From strict to loose, for one interface.
-        ["sysctl", "-w", setting] if setting.ends_with(".rp_filter=2") => {
-            let dotted =
-                setting.strip_prefix("net.ipv4.conf.")?.strip_suffix(".rp_filter=2")?.replace('/', ".");
-            let device =
-                name(&dotted).filter(|name| !["all", "default"].contains(name) && !name.starts_with('.'))?;
-            format!("sysctl -w net.ipv4.conf.{}.rp_filter=2", device.replace('.', "/"))
-        }
-        ["sysctl", "-w", setting] => {
-            let device = setting.strip_prefix("net.ipv4.conf.")?.strip_suffix(".forwarding=1")?;
-            // sysctl takes a slash for the dot in a name.
-            let dotted = device.replace('/', ".");
-            let device = runtime_bridge(device).or_else(|| tunnel(&dotted))?.replace('.', "/");
-            format!("sysctl -w net.ipv4.conf.{device}.forwarding=1")
-        }
-        ["ip", "link", "set", bridge, "up"] => format!("ip link set {} up", runtime_bridge(bridge)?),
-        ["chgrp", group, file @ ("/proc/net/ip_tables_names" | "/proc/net/ip6_tables_names")] => {
-            format!("chgrp {} {file}", group.parse::<u32>().ok()?)
-        }
-        [program, rest @ .., "-j", "ACCEPT"] if IPTABLES.contains(program) => {
-            let (table, rest) = match rest {
-                ["-t", table @ ("raw" | "mangle" | "security"), rest @ ..] => (format!(" -t {table}"), rest),
-                rest => (String::new(), rest),
-            };
-            let [verb @ ("-I" | "-A"), chain, rest @ ..] = rest else { return None };
-            let (number, rest) = match rest {
-                [number, rest @ ..] if !number.starts_with('-') => {
-                    (format!(" {}", number.parse::<u32>().ok()?), rest)
-                }
-                rest => (String::new(), rest),
-            };
-            let packets = match rest {
-                [way @ ("-i" | "-o"), device] => format!("{way} {}", tunnel(device)?),
-                ["-s", from, "-d", to] if from == to => format!("-s {0} -d {0}", needs.network(from)?),
-                ["-p", protocol] if needs.has_protocol(protocol) => rest.join(" "),
-                ["-p", "udp", "--dport", port] => format!("-p udp --dport {}", needs.port(port)?),
-                ["-s", from, "-p", "4"] if needs.has_protocol("4") => format!("-s {} -p 4", sender(from)?),
-                ["-s", from, "-p", "udp", "--dport", port] => {
-                    format!("-s {} -p udp --dport {}", sender(from)?, needs.port(port)?)
-                }
-                _ => return None,
-            };
-            format!("{program}{table} {verb} {}{number} {packets} -j ACCEPT", name(chain)?)
-        }
-        ["nft", verb @ ("insert" | "add"), "rule", family, table, chain, rest @ .., "accept"] => {
-            let (position, rest) = match rest {
-                ["position", handle, rest @ ..] => {
-                    (format!(" position {}", handle.parse::<u64>().ok()?), rest)
-                }
-                rest => (String::new(), rest),
-            };
-            let (position, rest) = match rest {
-                [ip @ ("ip" | "ip6"), "saddr", from, rest @ ..] if matches!(rest, ["udp" | "meta", ..]) => {
-                    (format!("{position} {ip} saddr {}", sender(from)?), rest)
-                }
-                rest => (position, rest),
-            };
-            let packets = match rest {
-                // Questions for hardware addresses alone.
-                [way @ ("iifname" | "oifname"), device] if *family == "arp" => {
-                    format!("{way} {}", name(device)?)
-                }
-                [way @ ("iifname" | "oifname"), device] => format!("{way} {}", tunnel(device)?),
-                [ip @ ("ip" | "ip6"), "saddr", from, again, "daddr", to] if (ip, from) == (again, to) => {
-                    format!("{ip} saddr {0} {ip} daddr {0}", needs.network(from)?)
-                }
-                ["ether", "type", "arp"] | ["arp", "ptype", "ip"] => rest.join(" "),
-                ["meta", "l4proto", protocol] if needs.has_protocol(protocol) => rest.join(" "),
-                ["udp", "dport", port] => format!("udp dport {}", needs.port(port)?),
-                _ => return None,
-            };
-            format!(
-                "nft {verb} rule {} {} {}{position} {packets} accept",
-                name(family)?,
-                name(table)?,
-                name(chain)?
-            )
-        }
-        ["ufw", rest @ ..] => ufw(rest, needs)?,
-        ["firewall-cmd", "--permanent", rest @ ..] => {
-            format!("firewall-cmd --permanent {}", firewalld(rest, needs)?)
-        }
-        _ => return None,
-    })
+/// What to show for a command of overlayd's; `None` for any other.
+fn command<'a>(text: &'a str, needs: &Needs) -> Option<&'a str> {
+    if let Some(most) = text.strip_prefix("sysctl -w net.netfilter.nf_conntrack_max=") {
+        most.parse::<u32>().ok().filter(|most| *most >= FEWEST_CONNECTIONS)?;
+        // Only the host knows whether a number is more than it has.
+        return Some(
+            "sysctl -w net.netfilter.nf_conntrack_max=$((2 * $(sysctl -n net.netfilter.nf_conntrack_max)))",
+        );
+    }
+    let mut forms = COMMANDS.iter().map(|form| form.replace("IPTABLES", IPTABLES).replace("NFT", NFT));
+    forms.any(|form| fits(&form, text, &|kind, value| needs.admits(kind, value, text))).then_some(text)
 }
 
-/// The same for the options of `firewall-cmd`. Earlier releases name no senders.
-fn firewalld(words: &[&str], needs: &Needs) -> Option<String> {
-    Some(match words {
-        ["--zone=trusted", source] => {
-            format!("--zone=trusted --add-source={}", needs.network(source.strip_prefix("--add-source=")?)?)
-        }
-        ["--add-protocol=4"] if needs.has_protocol("4") => words.concat(),
-        [port] => {
-            format!("--add-port={}/udp", needs.port(port.strip_prefix("--add-port=")?.strip_suffix("/udp")?)?)
-        }
-        [
-            "--add-rich-rule='rule",
-            family @ ("family=ipv4" | "family=ipv6"),
-            "source",
-            from,
-            packets @ ..,
-            "accept'",
-        ] => {
-            let packets = match packets {
-                ["port", port, "protocol=udp"] => {
-                    format!("port port={} protocol=udp", needs.port(port.strip_prefix("port=")?)?)
-                }
-                ["protocol", "value=4"] if needs.has_protocol("4") => packets.join(" "),
-                _ => return None,
-            };
-            let from = sender(from.strip_prefix("address=")?)?;
-            format!("--add-rich-rule='rule {family} source address={from} {packets} accept'")
-        }
-        _ => return None,
-    })
-}
-
-/// The same for the words of a command of ufw.
-fn ufw(words: &[&str], needs: &Needs) -> Option<String> {
-    let (kind, words) = words.strip_prefix(&["route"]).map_or(("", words), |rest| (" route", rest));
-    let (verb, words) = match words {
-        [verb @ ("prepend" | "delete"), "allow", rest @ ..] => (format!(" {verb}"), rest),
-        ["allow", rest @ ..] => (String::new(), rest),
-        _ => return None,
+/// Whether all of `text` has this `form`, with values that the caller `admits` for their kinds.
+fn fits(form: &str, text: &str, admits: &impl Fn(&str, &str) -> bool) -> bool {
+    let Some((literal, form)) = form.find(['(', '<']).map(|at| form.split_at(at)) else {
+        return form == text;
     };
-    let packets = match (kind, words) {
-        ("", [way @ ("in" | "out"), port]) => {
-            format!("{way} {}/udp", needs.port(port.strip_suffix("/udp")?)?)
-        }
-        ("", ["in", "proto", "udp", "from", from, "to", "any", "port", port]) => {
-            format!("in proto udp from {} to any port {}", sender(from)?, needs.port(port)?)
-        }
-        (" route", [way @ ("in" | "out"), "on", device]) => format!("{way} on {}", tunnel(device)?),
-        (" route", ["from", from, "to", to]) if from == to => {
-            format!("from {0} to {0}", needs.network(from)?)
-        }
-        _ => return None,
-    };
-    Some(format!("ufw{kind}{verb} allow {packets}"))
+    let Some(text) = text.strip_prefix(literal) else { return false };
+    if let Some((choices, rest)) = form.strip_prefix('(').and_then(|form| form.split_once(')')) {
+        return choices.split('|').any(|choice| fits(&format!("{choice}{rest}"), text, admits));
+    }
+    let Some((kind, rest)) = form[1..].split_once('>') else { return false };
+    // A value is a word, or the beginning of one.
+    let mut splits = (1..=text.find(' ').unwrap_or(text.len())).filter_map(|end| text.split_at_checked(end));
+    splits.any(|(value, after)| fits(rest, after, admits) && admits(kind, value))
 }
 
-/// Any network will do, because a sender only narrows what a command opens.
-fn sender(text: &str) -> Option<Subnet> {
-    text.parse().ok()
+/// The value, if it is written as overlayd writes it. Another program may read any other spelling differently.
+fn exactly<T: FromStr + ToString>(text: &str) -> Option<T> {
+    text.parse().ok().filter(|value: &T| value.to_string() == text)
 }
 
-/// A bridge that a container runtime makes.
-fn runtime_bridge(name: &str) -> Option<&'static str> {
-    RUNTIME_BRIDGES.into_iter().find(|bridge| *bridge == name)
+/// Whether it is the device of a backend.
+fn is_tunnel(device: &str) -> bool {
+    is_name(device) && device.starts_with("flannel")
 }
 
-/// The device of a backend.
-fn tunnel(device: &str) -> Option<&str> {
-    name(device).filter(|device| device.starts_with("flannel"))
-}
-
-/// A word that neither a shell nor a program takes for something else.
-fn name(word: &str) -> Option<&str> {
-    let is_plain = |b: u8| b.is_ascii_alphanumeric() || b"_.-".contains(&b);
-    (!word.starts_with('-') && !word.is_empty() && word.bytes().all(is_plain)).then_some(word)
+/// Whether neither a shell nor a program takes the word for something else.
+fn is_name(word: &str) -> bool {
+    !word.starts_with('-') && word.bytes().all(|b| b.is_ascii_alphanumeric() || b"_.-".contains(&b))
 }
 
 #[cfg(test)]
 mod tests {
+    use overlay::api::wire::mesh::Fault;
+
     use super::*;
 
     fn needs() -> Needs {
@@ -305,7 +215,7 @@ mod tests {
     }
 
     fn fault(fault: &Fault, host: &str) -> String {
-        super::fault(fault, host, &needs())
+        complaint(&fault.in_words(), host)
     }
 
     #[test]
@@ -402,6 +312,9 @@ mod tests {
             "firewall-cmd --permanent --add-port=8472/udp --zone=public;reboot",
             "firewall-cmd --permanent --zone=trusted --add-source=0.0.0.0/0",
             "firewall-cmd --permanent --direct",
+            "iptables -I FORWARD -s 172.17.0.0/16 -d fd00:17::/48 -j ACCEPT",
+            "iptables -I INPUT -p udp --dport 08472 -j ACCEPT",
+            "sysctl -w net.ipv4.conf.//all.rp_filter=2",
             "ufw disable",
             "ufw prepend allow in any",
             "ufw route prepend allow in on eth0",

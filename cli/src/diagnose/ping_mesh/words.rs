@@ -53,7 +53,7 @@ impl MeshNode {
     ) -> Vec<(String, Code, String)> {
         let found = self.found().map(|fault| {
             let host = if is_common(fault) { "each of them" } else { &self.name };
-            (fault.code, cure::fault(fault, host, needs))
+            (fault.code, cure::complaint(&fault.in_words(), host, needs))
         });
         let elsewhere = self.other_address().map(|what| (Code::BridgeAddress, what));
         elsewhere.into_iter().chain(found).map(|(code, what)| (self.whole_name(), code, what)).collect()
