@@ -55,54 +55,44 @@ impl Counts {
 
 /// The table of connections, if it is full.
 pub(crate) fn full_table(count: u64, most: u64) -> Option<Fault> {
-    (count >= most).then(|| Fault {
-        code: Code::KernelDrops,
-        what: format!(
-            "its table of connections (conntrack) is full with {most}, so the kernel drops new ones"
-        ),
-        cure: format!("{UNTIL_BOOT}run: sysctl -w net.netfilter.nf_conntrack_max={}", most.saturating_mul(2)),
-        ..Fault::default()
-    })
+    let what =
+        format!("its table of connections (conntrack) is full with {most}, so the kernel drops new ones");
+    let cure =
+        format!("{UNTIL_BOOT}run: sysctl -w net.netfilter.nf_conntrack_max={}", most.saturating_mul(2));
+    (count >= most).then(|| Fault::new(Code::KernelDrops, what, cure))
 }
 
 /// What explains lost packets, given the counters before and after, the tunnel's device and the one that its packets go through.
 pub(crate) fn explain(before: &Counts, after: &Counts, tunnel: &str, uplink: &str) -> Option<Fault> {
-    let has_risen = |name: &str| after.has_risen(before, name);
-    let fault = |what: String, cure: &str| {
-        Some(Fault { code: Code::KernelDrops, what, cure: cure.to_owned(), ..Fault::default() })
+    let fault = |counter: &str, what: &str, cure: &str| {
+        after.has_risen(before, counter).then(|| Fault::new(Code::KernelDrops, what, cure))
     };
-    if has_risen("connections") {
-        return fault(
-            "the kernel drops packets because it cannot keep track of more connections (conntrack)"
-                .to_owned(),
+    let of_protocols = [
+        fault(
+            "connections",
+            "the kernel drops packets because it cannot keep track of more connections (conntrack)",
             "raise net.netfilter.nf_conntrack_max",
-        );
-    }
-    if has_risen("TcpExtIPReversePathFilter") {
-        return fault(
-            "the kernel drops packets whose answers would leave through another device (rp_filter)"
-                .to_owned(),
+        ),
+        fault(
+            "TcpExtIPReversePathFilter",
+            "the kernel drops packets whose answers would leave through another device (rp_filter)",
             &format!("set rp_filter to 2 for {tunnel} and {uplink}, or correct the routes"),
-        );
-    }
-    if has_risen("UdpInCsumErrors") {
-        return fault(
-            "packets arrive with a wrong checksum".to_owned(),
+        ),
+        fault(
+            "UdpInCsumErrors",
+            "packets arrive with a wrong checksum",
             &format!(
                 "turn off the checksums of the network card on the hosts that send: `ethtool -K {uplink} tx off`"
             ),
-        );
-    }
-    if has_risen("UdpRcvbufErrors") {
-        return fault("a queue for UDP packets is full".to_owned(), "raise net.core.rmem_max");
-    }
-    [tunnel, uplink].into_iter().find_map(|device| {
-        let way = ["in", "out"].into_iter().find(|way| has_risen(&format!("{way} {device}")))?;
-        fault(
-            format!("{device} drops packets on their way {way}"),
-            &format!("look at `ip -s link show {device}`"),
-        )
-    })
+        ),
+        fault("UdpRcvbufErrors", "a queue for UDP packets is full", "raise net.core.rmem_max"),
+    ];
+    let of_devices =
+        [(tunnel, "in"), (tunnel, "out"), (uplink, "in"), (uplink, "out")].map(|(device, way)| {
+            let what = format!("{device} drops packets on their way {way}");
+            fault(&format!("{way} {device}"), &what, &format!("look at `ip -s link show {device}`"))
+        });
+    of_protocols.into_iter().chain(of_devices).flatten().next()
 }
 
 #[cfg(test)]

@@ -62,6 +62,12 @@ pub(super) struct Findings {
     pub(super) has_passed: bool,
 }
 
+impl Findings {
+    fn of(faults: impl IntoIterator<Item = Fault>) -> Self {
+        Self { faults: faults.into_iter().collect(), ..Self::default() }
+    }
+}
+
 /// Which probes got no answer.
 #[derive(Debug, Default)]
 struct Lost {
@@ -120,12 +126,11 @@ impl Prober {
             && let Some(faults) =
                 self.found_in_the_hosts_state(&lost, if is_lost { peers } else { &[] }).await
         {
-            return Findings { faults, ..Findings::default() };
+            return Findings::of(faults);
         }
-        let (found, drops_echoes) =
-            self.found_in_the_trace(&drops, stand_in.is_none().then_some(&*lost.tried)).await;
-        if !found.is_empty() || !is_lost && !is_unprobed {
-            return Findings { has_passed: found.is_empty(), faults: found, drops_echoes };
+        let traced = self.found_in_the_trace(&drops, stand_in.is_none().then_some(&*lost.tried)).await;
+        if !traced.has_passed || !is_lost && !is_unprobed {
+            return traced;
         }
         if !is_lost {
             // Nothing was lost, but iptables-legacy may drop what goes to containers. Its counters do not tell to which.
@@ -134,29 +139,21 @@ impl Prober {
                 self.send_probes(peers, None, 0).await;
             }
             let dropped = self.dropped_by_legacy(Stage::Containers, &saved).await;
-            let faults = dropped.filter(|(chain, _)| !["INPUT", "OUTPUT"].contains(&chain.as_str()));
-            return Findings {
-                faults: faults.into_iter().map(|(_, fault)| fault).collect(),
-                ..Findings::default()
-            };
+            let forwarding = dropped.filter(|(chain, _)| !["INPUT", "OUTPUT"].contains(&chain.as_str()));
+            return Findings::of(forwarding.map(|(_, fault)| fault));
         }
         let route = if lost.echoes { self.found_in_the_underlay(peers).await } else { None };
-        if let Some(certain) = route.as_ref().filter(|route| !route.is_guess) {
-            return Findings { faults: vec![certain.clone()], ..Findings::default() };
+        if route.as_ref().is_some_and(|route| !route.is_guess) {
+            return Findings::of(route);
         }
         let stage = match (lost.echoes, lost.containers) {
             (true, _) => Stage::Arriving,
             (false, true) => Stage::Containers,
             (false, false) => Stage::Echoes,
         };
-        let faults = match self.found_in_counters(stage, &counted, saved).await {
-            Some((fault, drops_echoes)) => {
-                return Findings { faults: vec![fault], drops_echoes, has_passed: false };
-            }
-            // For example a device that overlayd cannot create. Such complaints include their cure.
-            None => route.map_or_else(|| complaints(true), |route| vec![route]),
-        };
-        Findings { faults, ..Findings::default() }
+        let counted = self.found_in_counters(stage, &counted, saved).await;
+        // For example a device that overlayd cannot create. Such complaints include their cure.
+        counted.unwrap_or_else(|| Findings::of(route.or_else(|| complaint(true))))
     }
 
     /// Waits while the peers probe. If the tunnel hides probes from the trace, sends datagrams to its port, so that the
@@ -286,9 +283,8 @@ impl Prober {
 
     /// Checks for devices that are down, forwarding that is off, and foreign routes to these peers.
     async fn found_in_the_hosts_state(&self, lost: &Lost, peers: &[ProbeTarget]) -> Option<Vec<Fault>> {
-        let complaints = complaints(false);
-        if lost.unsent && !complaints.is_empty() {
-            return Some(complaints);
+        if let Some(complaint) = complaint(false).filter(|_| lost.unsent) {
+            return Some(vec![complaint]);
         }
         let family = self.me.subnet.family();
         if sysctl::forwards(family) == Some(false) {
@@ -319,13 +315,13 @@ impl Prober {
         found.into_iter().min_by_key(|fault| fault.is_guess)
     }
 
-    /// The rules that dropped packets at the earliest stage of their path, and whether only echoes to overlayd itself were
-    /// dropped. `tried` has the containers that were probed if there is no stand-in.
+    /// The rules that dropped packets at the earliest stage of their path. `tried` has the containers that were probed if
+    /// there is no stand-in.
     async fn found_in_the_trace(
         &self,
         drops: &BTreeMap<RuleId, BTreeSet<Stage>>,
         tried: Option<&[IpAddr]>,
-    ) -> (Vec<Fault>, bool) {
+    ) -> Findings {
         let mut found = Vec::new();
         for (id, stages) in drops {
             let rule = named::rule(id).await;
@@ -335,31 +331,32 @@ impl Prober {
             }
         }
         let first = found.iter().map(|(first, _)| *first).min();
-        found.retain(|(stage, _)| Some(*stage) == first);
-        (found.into_iter().map(|(_, fault)| fault).collect(), first == Some(Stage::Echoes))
+        let faults = found.into_iter().filter(|(stage, _)| Some(*stage) == first).map(|(_, fault)| fault);
+        Findings {
+            faults: faults.collect(),
+            drops_echoes: first == Some(Stage::Echoes),
+            has_passed: first.is_none(),
+        }
     }
 
-    /// A counter of the kernel or of a rule that rose while probes were lost, and whether only echoes to overlayd itself
-    /// were dropped.
+    /// A counter of the kernel or of a rule that rose while probes were lost.
     async fn found_in_counters(
         &self,
         stage: Stage,
         before: &Counts,
         saved: Result<String, Fault>,
-    ) -> Option<(Fault, bool)> {
-        let wanted = &self.context.wanted;
-        if let Some(full) = connections() {
-            return Some((full, false));
-        }
-        let saved = match saved {
-            Ok(saved) => saved,
-            Err(unread) => return Some((unread, false)),
+    ) -> Option<Findings> {
+        let saved = match (connections(), saved) {
+            (Some(fault), _) | (None, Err(fault)) => return Some(Findings::of([fault])),
+            (None, Ok(saved)) => saved,
         };
         if let Some((chain, fault)) = self.dropped_by_legacy(stage, &saved).await {
-            return Some((fault, stage == Stage::Echoes && chain != "FORWARD"));
+            let drops_echoes = stage == Stage::Echoes && chain != "FORWARD";
+            return Some(Findings { drops_echoes, ..Findings::of([fault]) });
         }
-        explain(before, &counts(self.me.subnet.family()), wanted.device.as_str(), &self.context.uplink)
-            .map(|fault| (fault, false))
+        let after = counts(self.me.subnet.family());
+        let fault = explain(before, &after, self.context.wanted.device.as_str(), &self.context.uplink)?;
+        Some(Findings::of([fault]))
     }
 
     /// The `iptables-legacy` rule that has dropped packets since the counters were `saved`, with its chain.
@@ -373,28 +370,20 @@ impl Prober {
     }
 
     fn fault_of(&self, rule: &rule::Rule, stages: &BTreeSet<Stage>) -> Fault {
-        let peers: Vec<IpAddr> =
-            self.context.targets.borrow().iter().flatten().map(|it| it.public_ip).collect();
-        rule::fault(
-            rule,
-            stages,
-            &self.context.wanted,
-            rule::Tunnel { wrapping: self.me.wrapping, peers: &peers },
-        )
+        let peers: Vec<IpAddr> = self.targets().iter().map(|it| it.public_ip).collect();
+        let tunnel = rule::Tunnel { wrapping: self.me.wrapping, peers: &peers };
+        rule::fault(rule, stages, &self.context.wanted, tunnel)
     }
 }
 
 /// The oldest of overlayd's problems that can cost packets, as a fault.
-fn complaints(is_guess: bool) -> Vec<Fault> {
+fn complaint(is_guess: bool) -> Option<Fault> {
     let of_names = [Code::NamesNoList, Code::NamesList, Code::NamesStore, Code::NamesServer];
     // Probes show for themselves whether a difference of the config matters, and no label refuses them.
     let harmless = [Code::ConfigDiffers, Code::Separation, Code::LabelUnreadable];
     let is_suspect = |it: &Problem| !of_names.contains(&it.code) && !harmless.contains(&it.code);
-    let errors = problem::errors().into_iter().filter(is_suspect);
-    errors
-        .take(1)
-        .map(|Problem { code, text, .. }| Fault { code, what: text, is_guess, ..Fault::default() })
-        .collect()
+    let Problem { code, text, .. } = problem::errors().into_iter().find(is_suspect)?;
+    Some(Fault { is_guess, ..Fault::new(code, text, "") })
 }
 
 /// A fault if the conntrack table is full.

@@ -19,12 +19,8 @@ use crate::wire::mesh::{Fault, UNTIL_BOOT};
 /// What there is to say where the kernel forwards nothing.
 pub(super) fn not_forwarding(family: Family) -> Fault {
     let parameter = sysctl::forwarding(family);
-    Fault {
-        code: Code::IpForward,
-        what: format!("it forwards no packets of containers: {parameter} is 0"),
-        cure: format!("{UNTIL_BOOT}run: sysctl -w {parameter}=1"),
-        ..Fault::default()
-    }
+    let what = format!("it forwards no packets of containers: {parameter} is 0");
+    Fault::new(Code::IpForward, what, format!("{UNTIL_BOOT}run: sysctl -w {parameter}=1"))
 }
 
 /// Devices on the way of this host's containers that are down or from which nothing is forwarded. `net.ipv4.ip_forward`, which is
@@ -33,37 +29,27 @@ pub(crate) async fn shut_devices(netlink: &Netlink, me: &Identity) -> Vec<Fault>
     let bridges = netlink.bridges().await.unwrap_or_default();
     let bridge = Bridge::of_containers(&bridges, me.subnet).map_or(me.bridge.as_str(), |bridge| &bridge.name);
     let mut faults = Vec::new();
+    let mut add = |what: String, cure: &str| {
+        faults.push(Fault::new(Code::IpForward, what + ", so containers cannot reach other hosts", cure));
+    };
     if netlink.link(bridge).await.is_ok_and(|link| link.is_some_and(|link| !link.up)) {
-        faults.push(Fault {
-            code: Code::IpForward,
-            what: format!("{bridge} is down, so containers cannot reach other hosts"),
-            // Whoever makes the bridge at the next boot brings it up.
-            cure: if is_runtime_bridge(bridge) {
-                format!("run: ip link set {bridge} up")
-            } else {
-                "bring it up there".to_owned()
-            },
-            ..Fault::default()
-        });
+        // Whoever makes the bridge at the next boot brings it up.
+        let command = format!("run: ip link set {bridge} up");
+        add(
+            format!("{bridge} is down"),
+            if is_runtime_bridge(bridge) { &command } else { "bring it up there" },
+        );
     }
     if me.subnet.family() == Family::V4 && sysctl::forwards(Family::V4) == Some(true) {
-        let tunnel = me.device;
-        let shut = [bridge, tunnel.as_str()]
-            .into_iter()
-            .filter(|device| sysctl::forwards_from(device) == Some(false));
-        faults.extend(shut.map(|device| Fault {
-            code: Code::IpForward,
-            what: format!(
-                "nothing that comes from {device} is forwarded, so containers cannot reach other hosts"
-            ),
-            cure: if device == tunnel.as_str() || is_runtime_bridge(device) {
-                // sysctl takes a slash for the dot in a name.
-                format!("{UNTIL_BOOT}run: sysctl -w net.ipv4.conf.{}.forwarding=1", device.replace('.', "/"))
-            } else {
-                "turn on its forwarding there".to_owned()
-            },
-            ..Fault::default()
-        }));
+        let tunnel = me.device.as_str();
+        for device in [bridge, tunnel].into_iter().filter(|it| sysctl::forwards_from(it) == Some(false)) {
+            // sysctl takes a slash for the dot in a name.
+            let command =
+                format!("{UNTIL_BOOT}run: sysctl -w net.ipv4.conf.{}.forwarding=1", device.replace('.', "/"));
+            let is_known = device == tunnel || is_runtime_bridge(device);
+            let cure = if is_known { &command } else { "turn on its forwarding there" };
+            add(format!("nothing that comes from {device} is forwarded"), cure);
+        }
     }
     faults
 }
@@ -106,34 +92,21 @@ pub(super) async fn detour(netlink: &Netlink, context: &ProbeContext, subnet: Su
     let tunnel = wanted.device;
     let is_right =
         |name: &str| [Some(tunnel), wanted.uplink].into_iter().flatten().any(|it| it.as_str() == name);
-    let found = async {
-        let towards = netlink.interface_towards(subnet.base()).await?;
-        let interfaces = netlink.interfaces().await?;
-        Ok::<_, NetlinkError>(
-            towards.and_then(|index| interfaces.into_iter().find(|interface| interface.index == index)),
-        )
-    }
-    .await;
-    let way = match found {
-        Ok(Some(interface)) if is_right(&interface.name) => return None,
-        Ok(Some(interface)) => format!("through {}", interface.name),
-        Ok(None) => "nowhere".to_owned(),
-        Err(error) => {
-            debug!("looking for the way to {subnet}: {error}");
-            return None;
-        }
+    let unread = |error: &NetlinkError| debug!("looking for the way to {subnet}: {error}");
+    let towards = netlink.interface_towards(subnet.base()).await.inspect_err(unread).ok()?;
+    let interfaces = netlink.interfaces().await.inspect_err(unread).ok()?;
+    let way = match interfaces.iter().find(|interface| Some(interface.index) == towards) {
+        Some(interface) if is_right(&interface.name) => return None,
+        Some(interface) => format!("through {}", interface.name),
+        None => "nowhere".to_owned(),
     };
-    Some(Fault {
-        code: Code::Routes,
-        what: format!("packets to {subnet} go {way} and not through {tunnel}"),
-        cure: if context.routing == Routing::Cloud {
-            format!("add a route to {} through the gateway of {tunnel}", wanted.network)
-        } else {
-            format!(
-                "take away what another program (a VPN, for example) has added there: `ip rule` and `ip route get {}` show it",
-                subnet.base()
-            )
-        },
-        ..Fault::default()
-    })
+    let cure = if context.routing == Routing::Cloud {
+        format!("add a route to {} through the gateway of {tunnel}", wanted.network)
+    } else {
+        format!(
+            "take away what another program (a VPN, for example) has added there: `ip rule` and `ip route get {}` show it",
+            subnet.base()
+        )
+    };
+    Some(Fault::new(Code::Routes, format!("packets to {subnet} go {way} and not through {tunnel}"), cure))
 }

@@ -78,13 +78,10 @@ async fn iptables(family: Family, wanted: Variant) -> Option<(&'static str, Path
 /// The rule that the kernel has named.
 pub(crate) async fn rule(id: &RuleId) -> Rule {
     let RuleId { family, table, chain, handle } = id;
-    let place = async || match handle {
-        Some(handle) => nftables::place(family, table, chain, *handle),
-        None => Some(0),
-    };
+    let place = handle.map_or(Some(0), |handle| nftables::place(family, table, chain, handle));
     if let Some(family) = Family::ALL.into_iter().find(|of| rules::nftables::family(*of) == *family)
         && TABLES.contains(&table.as_str())
-        && let Some(number) = place().await
+        && let Some(number) = place
         && let Some(rule) = of_iptables(family, Variant::Nft, table, chain, number).await
     {
         return rule;
@@ -100,10 +97,9 @@ pub(crate) async fn rule(id: &RuleId) -> Rule {
         }
         (Some(handle), None) => format!("rule with the handle {handle}"),
     };
-    let is_first = place().await == Some(1);
     let (table, chain) = (table.clone(), chain.clone());
     Rule {
-        handle: handle.filter(|_| !is_first),
+        handle: handle.filter(|_| place != Some(1)),
         program: "nft",
         family,
         table,

@@ -114,6 +114,11 @@ pub struct Fault {
 }
 
 impl Fault {
+    /// One that is certain, and concerns all containers.
+    pub(crate) fn new(code: Code, what: impl Into<String>, cure: impl Into<String>) -> Self {
+        Self { code, what: what.into(), cure: cure.into(), ..Self::default() }
+    }
+
     /// What it is and what mends it, as in the log.
     pub fn in_words(&self) -> String {
         let Self { what, cure, .. } = self;
