@@ -14,7 +14,7 @@ use crate::cloud::{self, CloudHost};
 use crate::config::Config;
 use crate::config::network::{BackendConfig, NetworkConfig};
 use crate::datapath::status::Source;
-use crate::diagnosis::probe::{ProbeContext, SharedSenders};
+use crate::diagnosis::probe::ProbeContext;
 use crate::filter::{Basis, BasisChoice, Firewall, FirewallConfig};
 use crate::host::kernel::bridge::Bridge;
 use crate::host::kernel::netlink::Netlink;
@@ -91,7 +91,6 @@ impl StackSetup<'_> {
             ));
         }
         let context = ProbeContext {
-            heard: SharedSenders::default(),
             wanted,
             uplink: external.name.clone(),
             address: external.address,

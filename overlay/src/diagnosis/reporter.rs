@@ -62,10 +62,7 @@ impl Reporter {
             compared.mark_unchanged();
             let _ = self.compare.try_send(());
             let _ = tokio::time::timeout(COMPARISON, compared.changed()).await;
-            let value = match serde_json::to_string(&self.report().await) {
-                Ok(value) => value,
-                Err(error) => return warn!("node report: {error}"),
-            };
+            let value = serde_json::to_string(&self.report().await).unwrap_or_default();
             let next = match self.exchange.report(self.me.subnet, value).await {
                 Ok(()) => {
                     was_refused = false;

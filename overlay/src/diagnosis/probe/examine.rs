@@ -21,7 +21,7 @@ use tracing::debug;
 use super::forwarding::{detour, not_forwarding, other_interface, shut_devices};
 use super::outside::Outside;
 use super::prober::Prober;
-use super::stand_in::{self, StandIn, StandIns};
+use super::stand_in::{Place, StandIn, StandIns};
 use super::{named, probe, underlay};
 use crate::diagnosis::explain::counters::{Counts, explain, full_table};
 use crate::diagnosis::explain::drops::{ProbingHost, Stage, drops};
@@ -178,7 +178,7 @@ impl Prober {
         station: Option<IpAddr>,
     ) -> (Lost, Vec<TraceEvent>) {
         let mut probes = pin!(probes);
-        let (tunnel, port) = (self.context.wanted.device, stand_in::device(&self.me));
+        let (tunnel, port) = (self.context.wanted.device, Place::Last.device(&self.me));
         let devices = [self.context.uplink.as_str(), tunnel.as_str(), &port];
         let devices = &devices[..if station.is_some() { 3 } else { 2 }];
         let wanted = TraceScope {
@@ -221,9 +221,7 @@ impl Prober {
             for peer in to.values() {
                 stand_in.connect(*peer, 0xc000 | rand::random::<u16>());
             }
-            let leaves = stand_in.probe(leaving, least, &to, PATIENCE, |to, id, length| {
-                stand_in.send_echo(to, id, length);
-            });
+            let leaves = stand_in.cross(leaving, least, &to, PATIENCE);
             let arrives = async {
                 let Some(outside) = &outside else { return BTreeMap::new() };
                 let known = to.iter().filter(|(_, peer)| outside.knows(**peer));

@@ -27,7 +27,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
@@ -44,7 +44,6 @@ pub(crate) use self::keepalive::send_keepalives;
 pub(crate) use self::prober::Prober;
 pub(crate) use self::watch::watch;
 use super::exchange::{Exchange, Request};
-use super::rounds::heard::Senders;
 use super::rounds::round::ProbeRound;
 use crate::datapath::rate_limit::RateLimit;
 use crate::filter::rules::FirewallConfig;
@@ -105,16 +104,6 @@ impl Identity {
     }
 }
 
-/// Who has sent echoes to this host. [`respond`] counts them, and [`serve`] reports them.
-#[derive(Clone, Default)]
-pub(crate) struct SharedSenders(Arc<Mutex<Senders>>);
-
-impl SharedSenders {
-    fn with<T>(&self, act: impl FnOnce(&mut Senders) -> T) -> T {
-        act(&mut lock(&self.0))
-    }
-}
-
 /// Answers echoes until the task is aborted. Binds again when the device's address was removed and added.
 pub(crate) async fn respond(prober: Arc<Prober>) {
     let address = SocketAddr::new(prober.me.subnet.base(), PORT);
@@ -167,7 +156,7 @@ async fn answer(socket: &UdpSocket, prober: &Prober) -> io::Result<()> {
         if !limit.take(Instant::now()) {
             continue;
         }
-        prober.context.heard.with(|senders| senders.count(echo.id, from.ip()));
+        lock(&prober.heard).count(echo.id, from.ip());
         if let Some(keepalives) = &prober.keepalives {
             lock(keepalives).heard(echo.id, from.ip(), subnet.base(), Instant::now());
         }
@@ -180,7 +169,6 @@ async fn answer(socket: &UdpSocket, prober: &Prober) -> io::Result<()> {
 
 /// What [`serve`] needs to find out why packets do not arrive.
 pub(crate) struct ProbeContext {
-    pub heard: SharedSenders,
     /// The overlay, as packet filter rules see it.
     pub wanted: FirewallConfig,
     /// The interface that the tunnel's packets go through.
@@ -317,10 +305,7 @@ async fn carry_out(server: Arc<Server>, id: u64, text: String) {
         ipv6_host,
         was_steady,
     };
-    match serde_json::to_string(&report) {
-        Ok(value) => exchange.result(id, me.subnet, value).await,
-        Err(error) => warn!(id = name, "mesh report: {error}"),
-    }
+    exchange.result(id, me.subnet, serde_json::to_string(&report).unwrap_or_default()).await;
 }
 
 /// Probes the `chosen` hosts, or else all others, in one address family.

@@ -10,6 +10,7 @@ use super::port_check::Listeners;
 use super::stand_in::{Place, StandIns};
 use super::{Identity, ProbeContext};
 use crate::datapath::status::Source;
+use crate::diagnosis::rounds::heard::Senders;
 use crate::diagnosis::rounds::keepalive::Keepalives;
 use crate::types::Family;
 use crate::wire::mesh::ProbeTarget;
@@ -27,6 +28,8 @@ pub(crate) struct Prober {
     /// For docker0, where the other one is at the bridge of the network `weft`.
     pub(super) first_stand_ins: StandIns,
     pub(super) listeners: Listeners,
+    /// Who has sent echoes to this host.
+    pub(super) heard: std::sync::Mutex<Senders>,
     /// Held while a path is examined, because the kernel's counters are for all.
     pub(super) examining: Mutex<()>,
     /// `None` if the backend needs none.
@@ -45,11 +48,18 @@ impl Prober {
     ) -> Self {
         let is_second = first
             .is_some_and(|first| first.me.device == me.device && first.context.address == context.address);
-        let (stand_ins, listeners) = (StandIns::default(), Listeners::default());
-        let first_stand_ins = StandIns::at(Place::First);
-        let examining = Mutex::default();
-        let keepalives = context.keepalive_turn.map(|turn| Keepalives::new(turn).into());
-        Self { me, context, status, stand_ins, first_stand_ins, listeners, examining, keepalives, is_second }
+        Self {
+            stand_ins: StandIns::at(Place::Last),
+            first_stand_ins: StandIns::at(Place::First),
+            listeners: Listeners::default(),
+            heard: std::sync::Mutex::default(),
+            examining: Mutex::default(),
+            keepalives: context.keepalive_turn.map(|turn| Keepalives::new(turn).into()),
+            me,
+            context,
+            status,
+            is_second,
+        }
     }
 
     /// Whether this prober tests the tunnel to the peer. One device may carry both, and two tests of one flow would disturb each other.

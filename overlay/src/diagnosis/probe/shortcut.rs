@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::prober::Prober;
-use super::stand_in::{self, StandIn};
+use super::stand_in::{Place, StandIn};
 use crate::types::Subnet;
 use crate::wire::mesh::Crossing;
 
@@ -20,7 +20,7 @@ const CHECK: Duration = Duration::from_millis(25);
 impl Prober {
     /// Waits until the stand-in's port has the shortcut. Returns whether it has.
     pub(super) async fn stand_in_has_shortcut(&self) -> bool {
-        let (port, end) = (stand_in::device(&self.me), Instant::now() + ATTACHING);
+        let (port, end) = (Place::Last.device(&self.me), Instant::now() + ATTACHING);
         while let Some(shortcut) = self.status.report().shortcut.filter(|shortcut| shortcut.on) {
             if shortcut.ports.contains(&port) {
                 return true;

@@ -72,6 +72,7 @@ pub(super) struct StandIn {
     state: Mutex<StandInState>,
 }
 
+#[derive(Default)]
 struct StandInState {
     rounds: BTreeMap<u64, Crossings>,
     trains: BTreeMap<u64, PacketTrains>,
@@ -139,9 +140,11 @@ impl Place {
         }
     }
 
-    fn device(self, me: &Identity) -> String {
+    /// The device of the stand-in there, for a network and family.
+    pub(super) fn device(self, me: &Identity) -> String {
         match (self, me.subnet.family()) {
-            (Self::Last, _) => device(me),
+            (Self::Last, Family::V4) => format!("mesh.{}", me.vni),
+            (Self::Last, Family::V6) => format!("mesh.6.{}", me.vni),
             (Self::First, Family::V4) => format!("mesh.a{}", me.vni),
             (Self::First, Family::V6) => format!("mesh.b{}", me.vni),
         }
@@ -171,11 +174,7 @@ impl StandIn {
             reason = "its successor is unsafe, for files that are closed too early; this one stays"
         )]
         let tap = AsyncFd::new(tap).map_err(failed)?;
-        let until = Some(now() + time);
-        let (rounds, heard) = (BTreeMap::new(), Senders::default());
-        let (trains, hops) = (BTreeMap::new(), TtlChooser::default());
-        let state =
-            StandInState { rounds, trains, hops, heard, has_duplicate: false, is_settled: false, until };
+        let state = StandInState { until: Some(now() + time), ..StandInState::default() };
         Ok(Self { tap, station, bridge, network: me.network, state: Mutex::new(state) })
     }
 
@@ -299,7 +298,7 @@ impl StandIn {
     }
 
     /// Sends an echo as a container does.
-    pub(super) fn send_echo(&self, to: IpAddr, id: u64, length: u16) {
+    fn send_echo(&self, to: IpAddr, id: u64, length: u16) {
         let echo = Echo { reply: false, id, sequence: u32::from(length) };
         self.send_to(to, &echo, length);
     }
@@ -331,6 +330,19 @@ impl StandIn {
             sleep(CHECK).await;
         }
         self.with(|state| state.trains.remove(&id)).map(PacketTrains::finish).unwrap_or_default()
+    }
+
+    /// [Probes](Self::probe) as a container does, with packets of up to `mtu` bytes.
+    pub(super) async fn cross(
+        &self,
+        id: u64,
+        mtu: u16,
+        stations: &BTreeMap<Subnet, IpAddr>,
+        time: Duration,
+    ) -> BTreeMap<Subnet, Crossing> {
+        // The answer to a longer one would not fit the bridge. A container's peer is told so, and sends shorter ones.
+        let full = mtu.min(self.bridge_mtu());
+        self.probe(id, full, stations, time, |to, id, length| self.send_echo(to, id, length)).await
     }
 
     /// Has `send` send echoes to these `stations`, given the address, the echo's number and its length, until all that can be known is
@@ -404,14 +416,6 @@ async fn open(name: &str) -> Result<File, TapError> {
             Err(TapError::OtherKind(_)) if now() < end => sleep(CHECK).await,
             opened => return opened,
         }
-    }
-}
-
-/// The device of the stand-in for a network and family.
-pub(super) fn device(me: &Identity) -> String {
-    match me.subnet.family() {
-        Family::V4 => format!("mesh.{}", me.vni),
-        Family::V6 => format!("mesh.6.{}", me.vni),
     }
 }
 

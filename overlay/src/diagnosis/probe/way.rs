@@ -95,7 +95,7 @@ impl Prober {
         let mut peers: Vec<&ProbeTarget> = targets.iter().filter(|target| target.skip.is_none()).collect();
         let station = |peer: &&ProbeTarget| Some((peer.subnet, StandInAddress::of(peer.subnet)?.ip));
         let stations: BTreeMap<Subnet, IpAddr> = peers.iter().filter_map(station).collect();
-        let heard = |peer: IpAddr| self.context.heard.with(|senders| senders.of(id, peer));
+        let heard = |peer: IpAddr| lock(&self.heard).of(id, peer);
         let stand_in: OnceLock<Arc<StandIn>> = OnceLock::new();
         // A peer listens for the port test before it sends anything.
         let is_listening = |peer: IpAddr| {
@@ -108,6 +108,11 @@ impl Prober {
             let own = self.stand_ins.get(&self.me, time + DELAY).await?;
             Ok::<_, Unprobed>(self.cross(stand_in.get_or_init(|| own), id, &stations, time, end).await)
         };
+        // From docker0 as well, if the host's subnet is divided.
+        let from_first = async {
+            let own = self.first_stand_ins.get(&self.me, time + DELAY).await.ok()?;
+            Some(own.cross(id, self.me.mtu.get(), &stations, time).await)
+        };
         // Also where all is well: rules may be against single containers, which the other probes do not meet.
         let (some, (examines, examines_loss)) = (choose(targets), Step::examines(request.step.as_ref()));
         let examining =
@@ -117,7 +122,7 @@ impl Prober {
             self.test_ports(id, &peers, &before, end, is_listening),
             echoes,
             crossings,
-            self.cross_from_first(id, &stations, time),
+            from_first,
             examining
         );
         let bridge_mtu = stand_in.get().map(|own| own.bridge_mtu()).filter(|mtu| *mtu < self.me.mtu.get());
@@ -127,8 +132,8 @@ impl Prober {
             Ok(crossings) => (crossings, None),
             Err(unprobed) => (BTreeMap::new(), Some(unprobed)),
         };
-        let suspect =
-            if take_worse(&mut crossings, &from_first) { &self.first_stand_ins } else { &self.stand_ins };
+        let is_worse = from_first.is_some_and(|from_first| take_worse(&mut crossings, &from_first));
+        let suspect = if is_worse { &self.first_stand_ins } else { &self.stand_ins };
 
         let is_lost = |probe: &Probe| {
             let peer = probe.subnet.base();
@@ -179,30 +184,13 @@ impl Prober {
         time: Duration,
         end: Instant,
     ) -> BTreeMap<Subnet, Crossing> {
-        let send = |to, id, length| stand_in.send_echo(to, id, length);
-        // The answer to a longer one would not fit the bridge. A container's peer is told so, and sends shorter ones.
-        let full = self.me.mtu.get().min(stand_in.bridge_mtu());
-        let (mut crossings, has_shortcut) =
-            tokio::join!(stand_in.probe(id, full, stations, time, send), self.stand_in_has_shortcut());
+        let crossing = stand_in.cross(id, self.me.mtu.get(), stations, time);
+        let (mut crossings, has_shortcut) = tokio::join!(crossing, self.stand_in_has_shortcut());
         if has_shortcut {
             self.probe_shortcut(stand_in, id, stations, &mut crossings).await;
         }
         stand_in.count_heard(id, stations, &mut crossings, end.into_std()).await;
         crossings
-    }
-
-    /// Probes from docker0 as well, if the host's subnet is divided.
-    async fn cross_from_first(
-        &self,
-        id: u64,
-        stations: &BTreeMap<Subnet, IpAddr>,
-        time: Duration,
-    ) -> BTreeMap<Subnet, Crossing> {
-        let Ok(stand_in) = self.first_stand_ins.get(&self.me, time + DELAY).await else {
-            return BTreeMap::new();
-        };
-        let full = self.me.mtu.get().min(stand_in.bridge_mtu());
-        stand_in.probe(id, full, stations, time, |to, id, length| stand_in.send_echo(to, id, length)).await
     }
 
     /// Takes part in the port test until `end`, if the backend needs one.

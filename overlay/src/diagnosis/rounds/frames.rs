@@ -5,7 +5,7 @@
 //! request's own ([`ports`]), with the DF bit in IPv4, followed by zeros up to the length that is to be tried. Their `sequence` is the
 //! length of the IP packet.
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use etherparse::icmpv4::DestUnreachableHeader;
 use etherparse::icmpv6::NeighborAdvertisementHeader;
@@ -72,7 +72,7 @@ impl StandInAddress {
 
     /// Asks who has the address, without claiming it (RFC 5227 section 2.1.1, RFC 4862 section 5.4.2).
     pub(crate) fn question(&self) -> Vec<u8> {
-        let IpAddr::V6(own) = self.ip else { return self.ask([0; 4]) };
+        let IpAddr::V6(own) = self.ip else { return self.arp([Ipv4Addr::UNSPECIFIED, ipv4(self.ip)], None) };
         let group = Ipv6Addr::from_bits(ASKED.to_bits() | own.to_bits() & 0xff_ffff);
         self.discovery([Ipv6Addr::UNSPECIFIED, group], None, Icmpv6Type::NeighborSolicitation, &own.octets())
     }
@@ -84,7 +84,7 @@ impl StandInAddress {
     /// whose own addresses the kernel uses only a second or two after the first port has come.
     pub(crate) fn announcement(&self) -> Vec<u8> {
         match self.ip {
-            IpAddr::V4(own) => self.ask(own.octets()),
+            IpAddr::V4(own) => self.arp([own, own], None),
             IpAddr::V6(own) => {
                 let option = [&[1, 1][..], &self.mac].concat();
                 self.discovery([own, ALL_ROUTERS], None, Icmpv6Type::RouterSolicitation, &option)
@@ -117,15 +117,20 @@ impl StandInAddress {
         }
     }
 
-    fn ask(&self, sender_ipv4: [u8; 4]) -> Vec<u8> {
+    /// A message of ARP: an answer to the station with this hardware address, or else a question to all.
+    fn arp(&self, [from, to]: [Ipv4Addr; 2], mac: Option<[u8; 6]>) -> Vec<u8> {
         let packet = ArpEthIpv4Packet {
-            operation: ArpOperation::REQUEST,
+            operation: if mac.is_some() { ArpOperation::REPLY } else { ArpOperation::REQUEST },
             sender_mac: self.mac,
-            sender_ipv4,
-            target_mac: [0; 6],
-            target_ipv4: ipv4(self.ip).octets(),
+            sender_ipv4: from.octets(),
+            target_mac: mac.unwrap_or_default(),
+            target_ipv4: to.octets(),
         };
-        arp(BROADCAST, packet)
+        let mut frame = Vec::new();
+        // Writing to a vector does not fail.
+        let _ =
+            PacketBuilder::ethernet2(self.mac, mac.unwrap_or(BROADCAST)).arp(packet.into()).write(&mut frame);
+        frame
     }
 
     /// An echo to another stand-in in an IP packet of `length` bytes, [`least`] or more, by way of the bridge.
@@ -235,18 +240,8 @@ impl StandInAddress {
         }
         // Probes are answered too: whoever wants the address has to know that it is taken.
         let is_question = packet.operation == ArpOperation::REQUEST && packet.target_ipv4 == own.octets();
-        is_question.then(|| FrameMeaning::Question {
-            answer: arp(
-                packet.sender_mac,
-                ArpEthIpv4Packet {
-                    operation: ArpOperation::REPLY,
-                    sender_mac: self.mac,
-                    sender_ipv4: own.octets(),
-                    target_mac: packet.sender_mac,
-                    target_ipv4: packet.sender_ipv4,
-                },
-            ),
-        })
+        let answer = || self.arp([own, packet.sender_ipv4.into()], Some(packet.sender_mac));
+        is_question.then(|| FrameMeaning::Question { answer: answer() })
     }
 }
 
@@ -258,13 +253,6 @@ fn ports(echo: &Echo) -> (u16, u16) {
     // One of the ports for that purpose (RFC 6335 section 6).
     let own = u16::from_be_bytes([high, low]) | 0xc000;
     if echo.reply { (PORT, own) } else { (own, PORT) }
-}
-
-fn arp(to: [u8; 6], packet: ArpEthIpv4Packet) -> Vec<u8> {
-    let mut frame = Vec::new();
-    // Writing to a vector does not fail.
-    let _ = PacketBuilder::ethernet2(packet.sender_mac, to).arp(packet.into()).write(&mut frame);
-    frame
 }
 
 /// What it means that a packet was too long, given its beginning, which the error quotes (RFC 792, RFC 4443 section 3.2).
