@@ -5,10 +5,12 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use tokio::sync::MutexGuard;
 use tracing::{debug, info};
 
 use super::containers::Containers;
 use super::leftovers::{Leftovers, flow_of};
+use super::policies::Cluster;
 use super::rules::{Kind, Rules};
 use super::tables;
 use super::watching::Watched;
@@ -93,7 +95,7 @@ pub(super) struct Keeper {
 }
 
 impl Keeper {
-    pub(super) fn new(source: Source) -> Self {
+    pub(super) fn new(source: Source, leftovers: Leftovers) -> Self {
         Self {
             source,
             scope: None,
@@ -102,7 +104,7 @@ impl Keeper {
             stations: Stations::default(),
             has_new_wiring: true,
             earlier: BTreeMap::new(),
-            leftovers: Leftovers::default(),
+            leftovers,
             is_provisional: false,
             has_tried_module: false,
             doubt: None,
@@ -149,16 +151,15 @@ impl Keeper {
     }
 
     fn ensure(&mut self, scope: &Scope) -> io::Result<Outcome> {
-        let (is_wanted, is_complete) = match &mut self.source {
-            Source::Nowhere => (false, true),
-            Source::Containers(containers) => {
+        let watched = if let Source::Pods(watched) = &self.source { Some(Arc::clone(watched)) } else { None };
+        // Locked until the rules are made: the pods are forgotten with the last policy, and rules without them would close all.
+        let cluster = watched.as_ref().map(|watched| watched.cluster.blocking_lock());
+        let (is_wanted, is_complete) = match (&mut self.source, &cluster) {
+            (Source::Containers(containers), _) => {
                 (scope.is_isolated || containers.has_labels(), containers.is_complete())
             }
-            Source::Pods(watched) => {
-                let cluster = watched.cluster.blocking_lock();
-                let has_none = cluster.has_policies() == Some(false);
-                (!has_none, has_none || cluster.is_complete())
-            }
+            (_, Some(cluster)) if cluster.has_policies() != Some(false) => (true, cluster.is_complete()),
+            _ => (false, true),
         };
         let mut tables = match self.tables.take().map_or_else(|| Tables::open(scope.vni), Ok) {
             // A kernel without nftables has no tables either.
@@ -170,7 +171,7 @@ impl Keeper {
                 Some("overlayd keeps its earlier rules until it has read all that they depend on".to_owned());
             Ok(Outcome::Unchanged)
         } else if is_wanted {
-            self.write(scope, &mut tables, is_complete)
+            self.write(scope, &mut tables, is_complete, cluster.filter(|_| is_complete))
         } else {
             self.clear();
             tables.remove().map(|()| Outcome::Unchanged)
@@ -182,16 +183,23 @@ impl Keeper {
     fn clear(&mut self) {
         (self.rules, self.has_new_wiring) = (None, true);
         self.gaps.set(None);
+        self.leftovers.clear();
         if let Source::Containers(containers) = &mut self.source {
             containers.clear();
         }
     }
 
-    fn write(&mut self, scope: &Scope, tables: &mut Tables, is_complete: bool) -> io::Result<Outcome> {
+    fn write(
+        &mut self,
+        scope: &Scope,
+        tables: &mut Tables,
+        is_complete: bool,
+        cluster: Option<MutexGuard<'_, Cluster>>,
+    ) -> io::Result<Outcome> {
         let is_first =
             !tables.connections.is_written() && self.rules.is_none() && !tables.connections.exists();
         let is_right = tables.verify();
-        let (mut rules, looked) = self.compile(scope, is_complete);
+        let (mut rules, looked) = self.compile(scope, cluster);
         if is_first {
             info!("separating applications, by the nftables tables {SEPARATION}{}", scope.vni);
             self.earlier =
@@ -220,15 +228,19 @@ impl Keeper {
             .clone()
             .or((!is_complete).then(|| "overlayd has not read all that the rules depend on".to_owned()));
         self.gaps.set(forgeable.into_iter().chain(unfiltered));
-        if let Some(before) = self.rules.as_ref().filter(|_| is_complete) {
-            self.leftovers.given_up.extend(rules.given_up_since(before));
+        if is_complete {
+            self.leftovers.follow(&rules);
         }
         (self.rules, self.is_provisional) = (Some(rules), !is_complete);
         Ok(if is_right { Outcome::Unchanged } else { Outcome::Repaired })
     }
 
-    /// The rules as they should be now, and whether the stations could be read.
-    fn compile(&mut self, scope: &Scope, is_complete: bool) -> (Rules, io::Result<()>) {
+    /// The rules as they should be now, and whether the stations could be read. Pods have no `cluster` while it is not complete.
+    fn compile(
+        &mut self,
+        scope: &Scope,
+        cluster: Option<MutexGuard<'_, Cluster>>,
+    ) -> (Rules, io::Result<()>) {
         // `cli ping-mesh` probes from the last address of the subnet, and of docker0's slice of it.
         let slices = |own: &Subnet| [0, 1, 2].map(|more| Subnet::containing(own.base(), own.len() + more));
         let probes = scope.own.iter().flat_map(slices).filter_map(|slice| probe_address(slice?));
@@ -260,9 +272,9 @@ impl Keeper {
                     pairs.filter(|(other, address)| other.is_ipv4() == address.is_ipv4()).collect();
                 (rules, looked)
             }
-            Source::Pods(watched) => {
+            Source::Pods(_) => {
                 let rules = Rules { kind: Kind::Pods, closes_unknown: true, ..rules };
-                let rules = if is_complete { watched.cluster.blocking_lock().compile(rules) } else { rules };
+                let rules = if let Some(cluster) = cluster { cluster.compile(rules) } else { rules };
                 let holders =
                     |rules: &Rules| rules.local().map(|it| (it, rules.holders[&it])).collect::<Vec<_>>();
                 let looked = look(self.rules.as_ref().map(holders) != Some(holders(&rules)));
@@ -321,7 +333,7 @@ impl Keeper {
     fn cut_by_isolation(&mut self) -> io::Result<BTreeSet<Flow>> {
         let Some(scope) = self.scope.clone() else { return Ok(BTreeSet::new()) };
         self.has_new_wiring = true;
-        let (isolated, looked) = self.compile(&Scope { is_isolated: true, ..scope }, true);
+        let (isolated, looked) = self.compile(&Scope { is_isolated: true, ..scope }, None);
         looked?;
         let entries = conntrack::list(|entry| entry.has_worked && !entry.is_translated)?;
         let flows = entries.iter().filter_map(flow_of);

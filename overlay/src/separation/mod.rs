@@ -39,6 +39,7 @@ use tracing::debug;
 use self::containers::Containers;
 use self::keeper::{Keeper, Scope, Source, Tables};
 pub use self::labels::is_readable;
+use self::leftovers::Leftovers;
 use self::watching::Watched;
 use crate::config::Config;
 use crate::config::network::NetworkConfig;
@@ -100,7 +101,8 @@ impl Separation {
             }
             (None, None) => Source::Nowhere,
         };
-        let (keeper, summary) = (Arc::new(Mutex::new(Keeper::new(source))), watch::Sender::new(None));
+        let keeper = Keeper::new(source, Leftovers::new(config.beside("holders.json")));
+        let (keeper, summary) = (Arc::new(Mutex::new(keeper)), watch::Sender::new(None));
         let this =
             Self(Arc::new(Shared { keeper, watched, wake: Notify::new(), sweep: Notify::new(), summary }));
         if let Some((watched, api)) = this.0.watched.clone().zip(api) {
@@ -210,7 +212,7 @@ impl Separation {
         let working = spawn_blocking(move || {
             let outcome = work(&mut keeper);
             shared.summary.send_replace(keeper.summary());
-            if !keeper.leftovers.given_up.is_empty() {
+            if keeper.leftovers.is_search_due {
                 shared.sweep.notify_one();
             }
             outcome
@@ -224,7 +226,7 @@ impl Separation {
         }
     }
 
-    /// Keeps an address's next holder from the datagrams of its last one. That reads all of connection tracking, so it takes at most a
+    /// Keeps an address's next holder from the datagrams of its last one. That may read all of connection tracking, so it takes at most a
     /// tenth of the time.
     async fn sweep(self) {
         loop {

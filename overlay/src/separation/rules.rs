@@ -92,8 +92,8 @@ impl Rules {
     }
 
     /// The addresses that had a holder `before`, and no longer have that one.
-    pub(super) fn given_up_since(&self, before: &Self) -> impl Iterator<Item = IpAddr> {
-        before.holders.iter().filter(|(address, id)| self.holders.get(*address) != Some(id)).map(|it| *it.0)
+    pub(super) fn given_up_since(&self, before: &BTreeMap<IpAddr, Id>) -> impl Iterator<Item = IpAddr> {
+        before.iter().filter(|(address, id)| self.holders.get(*address) != Some(id)).map(|it| *it.0)
     }
 
     /// What this host does with a connection that it forwards. [`super::tables`] says the same to the kernel.
