@@ -755,9 +755,11 @@ impl<'f> Cluster<'f> {
             }
         }
         let spec = json!({"nodeName": "a", "containers": [{"name": "main", "image": "none"}]});
+        let trusted = shop("Ingress", &json!([{"from": [app("trusted")]}]));
+        let closed = policy("lab", "closed", &json!({"podSelector": {}}));
         for (last, is_stopped) in [(30, false), (31, true)] {
-            self.apply(&[shop("Ingress", &json!([{"from": [app("trusted")]}]))])?;
-            self.becomes("tool job, db tool, api job", "tool db, tool api")?;
+            self.apply(std::slice::from_ref(&trusted))?;
+            self.becomes("tool job, db tool, api job", "tool db, tool api, job db, job api")?;
             let old = self.add_pod("lab", &format!("old{last}"), &json!({"app": "trusted"}), &spec)?;
             self.plug("new", &self.spare[0], A, last)?;
             self.stays("tool job", "new tool, tool new, new job, job new, new outside1, new db")?;
@@ -770,6 +772,10 @@ impl<'f> Cluster<'f> {
             self.becomes(FLOWS, "")?;
 
             if is_stopped {
+                wait_for("overlayd to save who has the addresses", SOON, || {
+                    let saved = std::fs::read_to_string(self.nodes[A].dir.join("run/overlayd.holders.json"))?;
+                    saved.contains(&format!("\"10.244.0.{last}\"")).then_some(()).context(saved)
+                })?;
                 self.daemons[A].kill9()?;
             }
             self.plug("new", &self.spare[1], A, last)?;
@@ -789,11 +795,22 @@ impl<'f> Cluster<'f> {
             // Late answers would start flows in the other direction, and the heir's packets would be replies.
             self.becomes("", "db new UDP 5000 80, api new UDP 5000 80")?;
             self.stays("", FLOWS)?;
-            if !is_stopped {
-                // An heir that may connect gets no replies before it has.
-                self.apply(&[policy("lab", "closed", &json!({"podSelector": {}}))])?;
-                self.becomes("new db", "db new, db new UDP 5000 80")?;
-            }
+
+            // An heir that may connect gets no replies before it has.
+            self.apply(&[trusted.clone(), closed.clone()])?;
+            self.becomes("", "db new")?;
+            self.apply(std::slice::from_ref(&closed))?;
+            self.becomes("new db", "")?;
+            wait_for("the predecessor's entries to go", SOON, || {
+                let entries = self.fabric.hosts[A].ns.run("conntrack", "-L -p udp --sport 5000")?;
+                let db = self.ends["db"].addresses.iter();
+                ensure!(
+                    !db.map(|it| format!("dst={it} ")).any(|it| entries.stdout.contains(&it)),
+                    "{entries}"
+                );
+                entries.ok().map(drop)
+            })?;
+            self.stays("", "db new UDP 5000 80")?;
         }
         Ok(())
     }
@@ -828,7 +845,11 @@ impl<'f> Cluster<'f> {
         self.becomes(ALLOWED, REFUSED)?;
         // As `nftables.service` loads what somebody has saved.
         for host in &self.fabric.hosts {
-            host.ns.nft(&format!("flush ruleset\n{}", host.ns.run("nft", "list ruleset")?.ok()?))?;
+            let saved = wait_for("the end of a trace, whose tables only overlayd may touch", SOON, || {
+                let saved = host.ns.run("nft", "list ruleset")?.ok()?.to_owned();
+                (!saved.contains("overlayd-probes")).then_some(saved).context("they are there")
+            })?;
+            host.ns.nft(&format!("flush ruleset\n{saved}"))?;
         }
         self.becomes(ALLOWED, REFUSED)
     }
@@ -840,7 +861,7 @@ impl<'f> Cluster<'f> {
             policy("shop", "from-web", &json!({"podSelector": {}, "ingress": ingress})),
             deny_all("edge"),
         ])?;
-        self.becomes("web db TCP 81, web db SCTP 82", "web db UDP 81, proxy tool")?;
+        self.becomes("web db TCP 81, web db SCTP 82", "web db UDP 81, proxy tool, tool db")?;
         let ns = &self.fabric.hosts[A].ns;
         for (direction, refused) in [("ingress", "tool db"), ("egress", "proxy tool")] {
             let count = || -> Result<u64> {

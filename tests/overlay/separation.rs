@@ -322,16 +322,14 @@ fn isolation_names_what_it_cuts_and_keeps_a_container_closed_until_it_is_known()
     let fabric = Fabric::new(&HOSTS[..2])?;
     let mut scene = Scene::new(&fabric, VXLAN)?;
     reaches(&scene.clients(B)[0].ns, scene.db(), 5432, true)?;
-    // This one has ended.
-    reaches(&scene.clients(B)[1].ns, scene.db(), 9, true)?;
     let [kept, cut] = scene.clients(B).map(|client| Connection::open(path(client, scene.db())));
     let (kept, cut) = (kept?, cut?);
-    let port = cut.far.local_addr()?.port();
-    scene.says(
-        "reach --if-isolated",
-        0,
-        &format!("the label weft.allow=\"shop, web.blog:{port}, web.blog:9\""),
-    )?;
+    // It ends in order. The kernel would forget it ten seconds after a reset.
+    let ended = Connection::open(path(scene.clients(B)[1], scene.db()))?.far.local_addr()?.port();
+    let open = cut.far.local_addr()?.port();
+    let label =
+        format!("the label weft.allow=\"shop, web.blog:{}, web.blog:{}\"", open.min(ended), open.max(ended));
+    scene.says("reach --if-isolated", 0, &label)?;
 
     scene.cli("overlay config Isolate=true")?.ok()?;
     scene.says("health --strict", 1, "[config-differs]")?;
