@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use nix::errno::Errno;
 use nix::ifaddrs::getifaddrs;
-use nix::sys::socket::{LinkAddr, bind, recvfrom};
+use nix::sys::socket::{LinkAddr, MsgFlags, bind, recv, recvfrom};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::capture::{Capture, Direction};
@@ -22,6 +22,8 @@ const OUTGOING: u8 = 4;
 const LOOK: Duration = Duration::from_millis(200);
 /// Room for the longest super-frame.
 const FRAME_BYTES: usize = 65_536 + 22;
+/// More frames than a socket holds with the kernel's default buffer.
+const EARLY_FRAMES: usize = 1024;
 
 /// Gives `capture` copies of all frames at the device until it is over, on a thread of its own.
 ///
@@ -36,6 +38,12 @@ pub fn observe(device: &str, capture: Arc<Capture>) -> io::Result<()> {
     let socket = Socket::new(Domain::PACKET, Type::RAW.cloexec(), Some(all))?;
     socket.set_read_timeout(Some(LOOK))?;
     bind(socket.as_raw_fd(), &link)?;
+    // The socket receives nothing during `bind`, so a gap would follow the frames that it has from before.
+    for _ in 0..EARLY_FRAMES {
+        if recv(socket.as_raw_fd(), &mut [0], MsgFlags::MSG_DONTWAIT).is_err() {
+            break;
+        }
+    }
     let copy = move || {
         let mut frame = vec![0; FRAME_BYTES];
         while capture.is_on() {
