@@ -4,6 +4,7 @@
 
 use std::any::Any;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use futures_util::future::try_join_all;
@@ -49,7 +50,7 @@ type Held = Box<dyn Any>;
 type Greedy = fn(&mut Scene) -> Result<Held>;
 
 /// Each limit, a client that reaches it, and whether large requests have to wait for that client.
-const LIMITS: [(&str, Greedy, bool); 10] = [
+const LIMITS: [(&str, Greedy, bool); 11] = [
     ("the size of a request", too_large, false),
     ("memory for requests", unfinished_forms, true),
     ("waiting requests on a connection", too_many_waiting, false),
@@ -60,6 +61,7 @@ const LIMITS: [(&str, Greedy, bool); 10] = [
     ("unread changes", unread_changes, false),
     ("unread events", unread_events, false),
     ("pending renewals", unread_renewals, false),
+    ("resets", endless_resets, false),
 ];
 
 #[test]
@@ -70,11 +72,11 @@ fn a_healthy_client_is_served_beside_a_greedy_one() -> Result<()> {
     Ok(())
 }
 
-/// With 256 MiB, a member keeps 32 MiB for all watchers of an API together.
+/// With 256 MiB, a member keeps 32 MiB for all watchers of an API together, and has large HTTP/2 windows for 16 connections.
 #[test]
 #[ignore = "needs root: tests/run"]
-fn a_healthy_client_is_served_beside_watchers_that_fill_all_queues() -> Result<()> {
-    for greedy in [all_unread_changes, all_unread_events] {
+fn a_healthy_client_is_served_beside_those_that_fill_all_queues_and_windows() -> Result<()> {
+    for greedy in [all_unread_changes, all_unread_events, all_windows] {
         let (group, dir) = (MemoryGroup::new(256 << 20)?, tempfile::tempdir()?);
         beside(Scene::of(group.program(&Server::Weft.program()?, dir.path())?)?, greedy, false)?;
     }
@@ -298,6 +300,31 @@ fn too_many_requests(scene: &mut Scene) -> Result<Held> {
     let clients = (0..2).map(greedy).collect::<Result<Vec<_>>>()?;
     scene.logs("stream reset: this member answers as many as it can")?;
     Ok(Box::new(clients))
+}
+
+fn all_windows(scene: &mut Scene) -> Result<Held> {
+    let (mut clients, mut added) = (Vec::new(), Vec::new());
+    for _ in 0..17 {
+        let mut client = H2::open(scene.endpoint.address, 65_535)?;
+        client.get("/version")?;
+        added = client.wait(PATIENCE, |frame| frame.is(h2::WINDOW_UPDATE, 0))?.payload;
+        clients.push(client);
+    }
+    ensure!(added == ((128 << 10) - 65_535_u32).to_be_bytes(), "the last window grows by {added:?}");
+    // A new connection has the narrow window too.
+    scene.put("narrow", 1 << 20)?;
+    Ok(Box::new(clients))
+}
+
+/// The member may end its connection, if it falls behind.
+fn endless_resets(scene: &mut Scene) -> Result<Held> {
+    let (mut client, held) = (H2::open(scene.endpoint.address, 65_535)?, Arc::new(()));
+    let wish = Arc::downgrade(&held);
+    client.open_and_reset("/version", 4096)?;
+    std::thread::spawn(
+        move || while wish.strong_count() > 0 && client.open_and_reset("/version", 5000).is_ok() {},
+    );
+    Ok(Box::new(held))
 }
 
 fn too_many_streams(scene: &mut Scene) -> Result<Held> {
