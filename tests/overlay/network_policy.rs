@@ -769,13 +769,9 @@ impl<'f> Cluster<'f> {
             self.stays("new tool, tool new, new job, job new, new outside1, new db", "")?;
             self.daemons[A].signal(nix::sys::signal::SIGCONT)?;
             self.report(&old, "new", "Running")?;
-            self.becomes(FLOWS, "")?;
+            self.becomes(&format!("{FLOWS}, db new UDP 81 5001, api new UDP 81 5001"), "")?;
 
             if is_stopped {
-                wait_for("overlayd to save who has the addresses", SOON, || {
-                    let saved = std::fs::read_to_string(self.nodes[A].dir.join("run/overlayd.holders.json"))?;
-                    saved.contains(&format!("\"10.244.0.{last}\"")).then_some(()).context(saved)
-                })?;
                 self.daemons[A].kill9()?;
             }
             self.plug("new", &self.spare[1], A, last)?;
@@ -795,6 +791,14 @@ impl<'f> Cluster<'f> {
             // Late answers would start flows in the other direction, and the heir's packets would be replies.
             self.becomes("", "db new UDP 5000 80, api new UDP 5000 80")?;
             self.stays("", FLOWS)?;
+            // Nor can it answer its predecessor's clients.
+            self.becomes("", "new db UDP 5001 81, new api UDP 5001 81")?;
+            if is_stopped {
+                self.restart(A, ENFORCE)?;
+            } else {
+                self.while_nftables_refuses()?;
+            }
+            self.becomes("new tool", "db new UDP 5000 80, new db UDP 80 5000")?;
 
             // An heir that may connect gets no replies before it has.
             self.apply(&[trusted.clone(), closed.clone()])?;
@@ -813,6 +817,19 @@ impl<'f> Cluster<'f> {
             self.stays("", "db new UDP 5000 80")?;
         }
         Ok(())
+    }
+
+    /// Another program takes the table from Node `a`, until `health` has said so.
+    fn while_nftables_refuses(&self) -> Result<()> {
+        // Only the process that has made such a table may change it.
+        let script =
+            "mkfifo $0; exec <>$0; echo \"delete table $1; add table $1 { flags owner; }\" >$0; exec nft -i";
+        let mut shell = self.fabric.hosts[A].ns.command("sh")?;
+        shell.args(["-ec", script]).arg(self.api.file("commands")).arg("inet overlayd-separation-1");
+        let owner = Process::spawn("nft", shell, &self.api.file("nft.log"))?;
+        self.says("health", None, "nftables refuses the rules")?;
+        drop(owner);
+        self.says("health", Some(0), "hosts: 2 of 2 report, no problems")
     }
 
     fn rules_outlast_daemons_and_a_flush(&mut self) -> Result<()> {

@@ -141,7 +141,6 @@ impl Keeper {
         if let Err(why) = &result {
             (self.doubt, self.rules) = (Some(why.to_string()), None);
         }
-        self.leftovers.delete_allowed(self.rules.as_ref());
         let what = "the rules that separate applications";
         self.record.note(
             result,
@@ -210,6 +209,9 @@ impl Keeper {
         self.earlier
             .retain(|address, station| !knows_all && self.stations.holder(*address) == Some(*station));
         rules.spared.extend(self.earlier.keys());
+        if is_complete {
+            self.leftovers.follow(&rules);
+        }
 
         // The ports first, so that no address is allowed before it is tied to its own.
         let ports = tables.ports.write(tables::ports(&rules, &scope.networks, &self.stations));
@@ -229,7 +231,7 @@ impl Keeper {
             .or((!is_complete).then(|| "overlayd has not read all that the rules depend on".to_owned()));
         self.gaps.set(forgeable.into_iter().chain(unfiltered));
         if is_complete {
-            self.leftovers.follow(&rules);
+            self.leftovers.delete_allowed(&rules);
         }
         (self.rules, self.is_provisional) = (Some(rules), !is_complete);
         Ok(if is_right { Outcome::Unchanged } else { Outcome::Repaired })

@@ -9,100 +9,145 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
 
-use tracing::debug;
+use serde::{Deserialize, Serialize};
 
 use super::rules::{Id, Kind, Rules, id};
 use crate::host::kernel::conntrack::{self, Entry};
 use crate::host::system::file;
+use crate::problem::{Code, Problems};
 use crate::wire::mesh::reach::{Flow, Port, Protocol};
 
 /// Its id is saved with the holders, whose ids mean nothing to a build that hashes in another way.
 const SAMPLE: &str = "holders";
 
-pub(super) struct Leftovers {
+type Holders = BTreeMap<IpAddr, Id>;
+
+/// All that the next process needs to go on.
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+struct State {
+    sample: Id,
     /// As the last rules had them.
-    holders: Arc<BTreeMap<IpAddr, Id>>,
-    /// Keeps them for the next process. It is beside `subnet.env`, so that it goes with connection tracking at a reboot.
-    file: PathBuf,
-    /// Whether they have changed since the last search.
-    pub(super) is_search_due: bool,
-    /// Addresses whose entries are yet to be found.
-    given_up: BTreeSet<IpAddr>,
+    holders: Holders,
+    /// Addresses whose entries are yet to be found, each with its last holder.
+    given_up: Holders,
     /// The entries of clients that are gone.
     kept: BTreeSet<Entry>,
+}
+
+pub(super) struct Leftovers {
+    state: State,
+    /// It is beside `subnet.env`, so that it goes with connection tracking at a reboot.
+    file: PathBuf,
+    unsaved: Problems,
+    undeleted: Problems,
+}
+
+/// The entries that clients with these addresses have left, and those from earlier searches that have not expired.
+pub(super) struct Found {
+    searched: Holders,
+    entries: Vec<Entry>,
 }
 
 impl Leftovers {
     pub(super) fn new(file: PathBuf) -> Self {
         let saved = file::read(&file, true).ok().and_then(|text| serde_json::from_str(&text).ok());
-        let saved = saved.filter(|(sample, _): &(Id, _)| *sample == id(&SAMPLE));
-        let holders = Arc::new(saved.map(|it| it.1).unwrap_or_default());
-        Self { holders, file, is_search_due: false, given_up: BTreeSet::new(), kept: BTreeSet::new() }
+        let mut state: State = saved.unwrap_or_default();
+        if state.sample != id(&SAMPLE) {
+            state.holders.clear();
+        }
+        let [unsaved, undeleted] = [Code::Separation; 2].map(Problems::new);
+        Self { state, file, unsaved, undeleted }
     }
 
-    /// Takes note of the addresses that have changed hands, by rules that are complete.
+    /// Takes note of the addresses that have changed hands, by rules that are complete. To be called before the kernel gets them, so that
+    /// no holder has had rights of which the next process does not know.
     pub(super) fn follow(&mut self, rules: &Rules) {
-        if *self.holders != rules.holders {
-            self.given_up.extend(rules.given_up_since(&self.holders));
-            (self.holders, self.is_search_due) = (Arc::new(rules.holders.clone()), true);
+        if self.state.holders != rules.holders {
+            self.state.given_up.extend(rules.given_up_since(&self.state.holders));
+            self.state.holders.clone_from(&rules.holders);
+            self.save();
+        } else if self.unsaved.is_standing() {
+            self.save();
         }
     }
 
     /// Nothing is to be separated.
     pub(super) fn clear(&mut self) {
-        if !std::mem::take(&mut self.holders).is_empty() {
-            file::remove(&self.file).unwrap_or_else(complain);
+        let state = std::mem::take(&mut self.state);
+        if state != State::default() {
+            // They would do no harm, and expire.
+            conntrack::delete(state.kept.into_iter().collect()).ok();
+            file::remove(&self.file).ok();
+        }
+        self.unsaved.set(None);
+        self.undeleted.set(None);
+    }
+
+    pub(super) fn is_search_due(&self) -> bool {
+        !self.state.given_up.is_empty()
+    }
+
+    /// The work that the keeper must not wait for: it reads all of connection tracking. It deletes the entries of servers that are gone.
+    pub(super) fn search(&self) -> Option<impl FnOnce() -> io::Result<Found> + use<>> {
+        let (searched, kept) =
+            self.is_search_due().then(|| (self.state.given_up.clone(), self.state.kept.clone()))?;
+        Some(move || {
+            let is_of_server = |entry: &Entry| searched.contains_key(&entry.server.ip());
+            let is_left = |entry: &Entry| {
+                entry.protocol != Protocol::Tcp as u8
+                    && (is_of_server(entry)
+                        || searched.contains_key(&entry.client.ip())
+                        || kept.contains(entry))
+            };
+            let (of_servers, entries) = conntrack::list(is_left)?.into_iter().partition(is_of_server);
+            conntrack::delete(of_servers)?;
+            Ok(Found { searched, entries })
+        })
+    }
+
+    /// Takes the result of a search. After a failure it is still due.
+    pub(super) fn keep(&mut self, found: io::Result<Found>, rules: Option<&Rules>) {
+        self.undeleted.set(found.as_ref().err().map(|error| {
+            format!(
+                "a container may get the datagrams of its address's last holder, because connection tracking cannot be read: {error}; run \
+                 `modprobe nf_conntrack_netlink`"
+            )
+        }));
+        let Ok(Found { searched, entries }) = found else { return };
+        self.state.given_up.retain(|address, holder| searched.get(address) != Some(holder));
+        self.state.kept = entries.into_iter().collect();
+        if !rules.is_some_and(|rules| self.delete_allowed(rules)) {
+            self.save();
         }
     }
 
-    /// The work that the keeper must not wait for: it may read all of connection tracking. It deletes the entries of servers that are gone,
-    /// and returns those of clients for [`Self::keep`], if it has looked.
-    pub(super) fn search(&mut self) -> impl FnOnce() -> Option<Vec<Entry>> + use<> {
-        self.is_search_due = false;
-        let (addresses, kept) = (std::mem::take(&mut self.given_up), self.kept.clone());
-        let (file, holders) = (self.file.clone(), Arc::clone(&self.holders));
-        move || {
-            let found =
-                if addresses.is_empty() { None } else { find(&addresses, &kept).map_err(complain).ok() };
-            let text = serde_json::to_string(&(id(&SAMPLE), &*holders)).unwrap_or_default();
-            file::write_secret(&file, &text).unwrap_or_else(complain);
-            found
-        }
-    }
-
-    /// Takes the result of a search. What it lacks has expired.
-    pub(super) fn keep(&mut self, entries: Vec<Entry>, rules: Option<&Rules>) {
-        self.kept = entries.into_iter().collect();
-        self.delete_allowed(rules);
-    }
-
-    /// To be called whenever the rules have changed.
-    pub(super) fn delete_allowed(&mut self, rules: Option<&Rules>) {
-        let is_refused = |entry: &Entry| {
-            rules.zip(flow_of(entry)).is_some_and(|(rules, flow)| {
-                let is_published = entry.is_translated && rules.kind == Kind::Containers;
-                !is_published && !rules.allows(flow)
-            })
+    /// To be called whenever the kernel has got new rules. Returns whether there were any such entries, and then has saved the rest.
+    pub(super) fn delete_allowed(&mut self, rules: &Rules) -> bool {
+        let is_allowed = |entry: &&Entry| {
+            let is_published = entry.is_translated && rules.kind == Kind::Containers;
+            is_published || flow_of(entry).is_none_or(|flow| rules.allows(flow))
         };
-        let allowed: Vec<_> = self.kept.iter().filter(|entry| !is_refused(entry)).cloned().collect();
-        if !allowed.is_empty() {
-            self.kept.retain(is_refused);
-            conntrack::delete(allowed).unwrap_or_else(complain);
+        let allowed: Vec<_> = self.state.kept.iter().filter(is_allowed).cloned().collect();
+        // After a failure they are tried again.
+        if allowed.is_empty() || conntrack::delete(allowed.clone()).is_err() {
+            return false;
         }
+        self.state.kept.retain(|entry| allowed.binary_search(entry).is_err());
+        self.save();
+        true
     }
-}
 
-fn find(given_up: &BTreeSet<IpAddr>, kept: &BTreeSet<Entry>) -> io::Result<Vec<Entry>> {
-    let is_of_server = |entry: &Entry| given_up.contains(&entry.server.ip());
-    let is_left = |entry: &Entry| {
-        entry.protocol != Protocol::Tcp as u8
-            && (is_of_server(entry) || given_up.contains(&entry.client.ip()) || kept.contains(entry))
-    };
-    let (of_servers, of_clients) = conntrack::list(is_left)?.into_iter().partition(is_of_server);
-    conntrack::delete(of_servers)?;
-    Ok(of_clients)
+    fn save(&mut self) {
+        self.state.sample = id(&SAMPLE);
+        let text = serde_json::to_string(&self.state).unwrap_or_default();
+        self.unsaved.set(file::write_secret(&self.file, &text).err().map(|error| {
+            format!(
+                "overlayd will not notice addresses that change hands while it is stopped, because it cannot write {}: {error}",
+                self.file.display()
+            )
+        }));
+    }
 }
 
 /// `None` for a protocol that rules cannot name.
@@ -112,7 +157,64 @@ pub(super) fn flow_of(entry: &Entry) -> Option<Flow> {
     Some(Flow { client: entry.client.ip(), server: entry.server.ip(), port })
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "for `unwrap_or_else`")]
-fn complain(error: io::Error) {
-    debug!("connection tracking may keep the entries of addresses that were given up: {error}");
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 2));
+
+    fn held_by(holder: Id) -> Rules {
+        Rules { holders: [(ADDRESS, holder)].into(), ..Rules::default() }
+    }
+
+    #[expect(clippy::unnecessary_wraps, reason = "as a search returns it")]
+    fn nothing_of(holder: Id) -> io::Result<Found> {
+        Ok(Found { searched: held_by(holder).holders, entries: Vec::new() })
+    }
+
+    #[test]
+    fn a_search_is_due_until_it_has_succeeded_for_the_last_holder() {
+        let dir = tempfile::tempdir().unwrap();
+        let start = || Leftovers::new(dir.path().join("holders.json"));
+        start().follow(&held_by(1));
+        start().follow(&held_by(1));
+        assert!(!start().is_search_due());
+        start().follow(&held_by(2));
+
+        let mut leftovers = start();
+        leftovers.keep(Err(io::ErrorKind::Unsupported.into()), None);
+        assert!(leftovers.undeleted.is_standing() && leftovers.is_search_due() && start().is_search_due());
+        leftovers.follow(&held_by(3));
+        leftovers.keep(nothing_of(1), None);
+        assert!(!leftovers.undeleted.is_standing() && leftovers.is_search_due());
+        leftovers.keep(nothing_of(2), None);
+        assert!(!leftovers.is_search_due() && !start().is_search_due());
+    }
+
+    #[test]
+    fn a_file_that_cannot_be_used_is_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("holders.json");
+        let of_another_build = r#"{"sample":1,"holders":{"10.0.0.2":7},"given_up":{},"kept":[]}"#;
+        for text in ["", "{\"sample\":", of_another_build] {
+            file::write_secret(&path, text).unwrap();
+            Leftovers::new(path.clone()).follow(&held_by(1));
+            let next = Leftovers::new(path.clone());
+            assert!(!next.is_search_due() && next.state.holders == held_by(1).holders, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_file_that_cannot_be_written_is_a_problem_until_it_can() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("holders.json");
+        std::fs::create_dir(&path).unwrap();
+        let mut leftovers = Leftovers::new(path.clone());
+        leftovers.follow(&held_by(1));
+        assert!(leftovers.unsaved.is_standing());
+        std::fs::remove_dir(&path).unwrap();
+        leftovers.follow(&held_by(1));
+        assert!(!leftovers.unsaved.is_standing() && path.is_file());
+    }
 }

@@ -58,6 +58,8 @@ use crate::wire::mesh::reach::{Question, Reply};
 const POD_PATIENCE: Duration = Duration::from_secs(3);
 /// The time between two checks while time alone changes the rules.
 const TICK: Duration = Duration::from_millis(census::LINGERS_MS / 4);
+/// The pause after connection tracking could not be read.
+const SEARCH_RETRY: Duration = Duration::from_secs(5);
 
 /// Why a new pod has no rules yet. It stays closed until it has.
 #[derive(Debug, thiserror::Error)]
@@ -212,7 +214,7 @@ impl Separation {
         let working = spawn_blocking(move || {
             let outcome = work(&mut keeper);
             shared.summary.send_replace(keeper.summary());
-            if keeper.leftovers.is_search_due {
+            if keeper.leftovers.is_search_due() {
                 shared.sweep.notify_one();
             }
             outcome
@@ -231,11 +233,12 @@ impl Separation {
     async fn sweep(self) {
         loop {
             self.0.sweep.notified().await;
-            let (search, begin) = (self.0.keeper.lock().await.leftovers.search(), Instant::now());
-            if let Ok(Some(kept)) = spawn_blocking(search).await {
-                self.with(|keeper| keeper.leftovers.keep(kept, keeper.rules.as_ref())).await;
-            }
-            sleep(begin.elapsed() * 9).await;
+            let Some(search) = self.0.keeper.lock().await.leftovers.search() else { continue };
+            let begin = Instant::now();
+            let found = spawn_blocking(search).await.unwrap_or_else(|panic| Err(panic.into()));
+            let pause = if found.is_ok() { begin.elapsed() * 9 } else { SEARCH_RETRY };
+            self.with(|keeper| keeper.leftovers.keep(found, keeper.rules.as_ref())).await;
+            sleep(pause).await;
         }
     }
 }

@@ -91,9 +91,9 @@ impl Rules {
         self.own.iter().flat_map(|own| self.holders.range(own.base()..=own.last())).map(|it| *it.0)
     }
 
-    /// The addresses that had a holder `before`, and no longer have that one.
-    pub(super) fn given_up_since(&self, before: &BTreeMap<IpAddr, Id>) -> impl Iterator<Item = IpAddr> {
-        before.iter().filter(|(address, id)| self.holders.get(*address) != Some(id)).map(|it| *it.0)
+    /// Those of the holders `before` that no longer have their address.
+    pub(super) fn given_up_since(&self, before: &BTreeMap<IpAddr, Id>) -> impl Iterator<Item = (IpAddr, Id)> {
+        before.iter().map(|(address, id)| (*address, *id)).filter(|it| self.holders.get(&it.0) != Some(&it.1))
     }
 
     /// What this host does with a connection that it forwards. [`super::tables`] says the same to the kernel.

@@ -332,7 +332,10 @@ fn a_pod_is_closed_until_it_is_known_and_the_plugins_word_counts_before_the_apis
     assert!(cluster.announce(&NewPod::parse(new.request().split_once('?').unwrap().1).unwrap()).is_some());
     let after = by_policies(&cluster);
     assert!(passes(&after, "2.2", "1.2", "80"));
-    assert_eq!(after.given_up_since(&before.holders).collect::<Vec<_>>(), [ip("1.2"), ip("2.3")]);
+    assert_eq!(
+        after.given_up_since(&before.holders).map(|it| it.0).collect::<Vec<_>>(),
+        [ip("1.2"), ip("2.3")]
+    );
 }
 
 proptest! {

@@ -5,6 +5,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use netlink_sys::Socket;
+use serde::{Deserialize, Serialize};
 
 use super::answers::{self, address};
 use super::bulk::{ALL, ONE, ask, request};
@@ -82,7 +83,7 @@ pub(super) fn keep_masqueraded(source: IpAddr) -> io::Result<()> {
 }
 
 /// A connection that is open or has ended lately.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Entry {
     pub protocol: u8,
     pub client: SocketAddr,
