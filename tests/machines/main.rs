@@ -8,3 +8,4 @@ mod install_guide;
 mod kernel_modules;
 mod package;
 mod release;
+mod store_timers;

@@ -29,7 +29,8 @@ pub const REFUSED_STREAM: u32 = 7;
 /// The code for a client that overdoes it.
 pub const ENHANCE_YOUR_CALM: u32 = 11;
 
-const END_STREAM: u8 = 1;
+/// The flag of the last frame of a request or an answer.
+pub const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
 /// The largest frame without asking.
 const FRAME: usize = 16 << 10;

@@ -401,9 +401,10 @@ fn all_unread_changes(scene: &mut Scene) -> Result<Held> {
 /// They get 48 MiB in all, so the oldest are dropped.
 fn all_unread_events(scene: &mut Scene) -> Result<Held> {
     let (mut client, value) = (H2::open(scene.endpoint.address, 0)?, "v".repeat(1 << 20));
+    let mut streams = Vec::new();
     for key in KEYS {
         let stream = client.get(&format!("/v2/keys/{key}?wait=true&stream=true&recursive=true"))?;
-        client.wait(PATIENCE, |frame| frame.is(h2::HEADERS, stream))?;
+        streams.push(client.wait(PATIENCE, |frame| frame.is(h2::HEADERS, stream))?.stream);
     }
     for key in KEYS {
         // An answer with the value would wait for the memory that these watchers hold.
@@ -411,6 +412,9 @@ fn all_unread_events(scene: &mut Scene) -> Result<Held> {
             scene.endpoint.set(&format!("/{key}/{n}?noValueOnSuccess=true"), &value).map(drop)
         })?;
     }
+    [0, streams[0]].into_iter().try_for_each(|stream| client.make_room(stream, 4 << 20))?;
+    let is_end = |frame: &h2::Http2Frame| frame.is(h2::DATA, streams[0]) && frame.flags & h2::END_STREAM != 0;
+    client.wait(PATIENCE, is_end).context("the end of the first watch")?;
     Ok(Box::new(client))
 }
 

@@ -1,4 +1,4 @@
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::*;
@@ -12,13 +12,22 @@ const FIRST_WINDOW_BYTES: u32 = 65_535;
 const FRAME_HEAD_BYTES: usize = 9;
 const HEADERS: u8 = 1;
 const RST_STREAM: u8 = 3;
-const SETTINGS: u8 = 4;
+const GOAWAY: u8 = 7;
 const WINDOW_UPDATE: u8 = 8;
+/// The preface, and empty settings.
+const BEGINNING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
 /// A client that has begun with HTTP/2, and what ends its connection.
-struct Http2 {
-    stream: TcpStream,
+struct Http2<S = TcpStream> {
+    stream: S,
     _end: watch::Sender<bool>,
+}
+
+/// The member's side of a connection, and what ends it.
+fn admit(api: &Arc<ApiContext>, from: SocketAddr) -> (ClientConnection, watch::Sender<bool>) {
+    let (slot, _) = api.admission.slots.take(Activity::new(now(), false)).unwrap();
+    let (end, stop) = watch::channel(false);
+    (ClientConnection { api: Arc::clone(api), from, certificate: None, slot, stop }, end)
 }
 
 impl Http2 {
@@ -26,15 +35,14 @@ impl Http2 {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (tcp, from) = listener.accept().await.unwrap();
-        let (slot, _) = api.admission.slots.take(Activity::new(now(), false)).unwrap();
-        let (end, stop) = watch::channel(false);
-        let connection = ClientConnection { api: Arc::clone(api), from, certificate: None, slot, stop };
+        let (connection, end) = admit(api, from);
         tokio::spawn(connection.serve(Socket::Tcp(tcp), None));
-        let settings = [0, 0, 0, SETTINGS, 0, 0, 0, 0, 0];
-        client.write_all(&[&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &settings].concat()).await.unwrap();
+        client.write_all(BEGINNING).await.unwrap();
         Http2 { stream: client, _end: end }
     }
+}
 
+impl<S: AsyncRead + AsyncWrite + Unpin> Http2<S> {
     /// The kind and the payload of the next frame that is of one of these kinds.
     async fn next_of(&mut self, kinds: &[u8]) -> (u8, Vec<u8>) {
         loop {
@@ -104,4 +112,29 @@ async fn a_request_that_is_reset_for_its_form_is_logged() {
     let without_method = &GET_VERSION[1..];
     assert!(!client.is_answered(3, without_method).await);
     assert!(log.times(MALFORMED) == 1 && log.text().contains("PROTOCOL_ERROR"), "{}", log.text());
+}
+
+/// Over TCP, so many frames arrive at once only by chance.
+#[tokio::test]
+async fn too_many_resets_at_once_end_only_that_connection() {
+    let (api, _queue) = testing::member(testing::machine());
+    let api = Arc::new(api);
+    let mut healthy = Http2::connect(&api).await;
+    for (resets, expected, next) in [(MAX_PENDING_RESETS, HEADERS, 1), (MAX_PENDING_RESETS + 1, GOAWAY, 3)] {
+        let mut frames = BEGINNING.to_vec();
+        for (count, stream) in (0..=resets).zip((1_u32..).step_by(2).map(u32::to_be_bytes)) {
+            frames.extend([&[0, 0, 12, HEADERS, 5], &stream[..], GET_VERSION].concat());
+            if count < resets {
+                frames.extend([&[0, 0, 4, RST_STREAM, 0], &stream[..], &[0, 0, 0, 8]].concat());
+            }
+        }
+        let (mut stream, served) = duplex(frames.len());
+        stream.write_all(&frames).await.unwrap();
+        let (mut connection, end) = admit(&api, healthy.stream.local_addr().unwrap());
+        tokio::spawn(async move { connection.http2(served).await.is_ok() });
+        let (kind, body) = Http2 { stream, _end: end }.next_of(&[HEADERS, GOAWAY]).await;
+        assert_eq!(kind, expected, "after {resets} resets");
+        assert!(kind != GOAWAY || body.ends_with(b"too_many_resets"), "{body:?}");
+        assert!(healthy.is_answered(next, GET_VERSION).await);
+    }
 }

@@ -13,6 +13,7 @@ use tokio::time::timeout;
 use weft_test_support::held_port::HeldPort;
 
 use super::dial::{LinkError, dial};
+use super::frames::send_frame;
 use super::*;
 use crate::config::Url;
 use crate::machine::Machine;
@@ -210,7 +211,8 @@ async fn a_snapshot_among_messages_ends_the_connection() {
 
 #[tokio::test]
 async fn a_member_may_have_several_connections_and_no_more() {
-    let stage = stage(&["127.0.0.1:9"]).await;
+    use protobuf::Message as _;
+    let stage = stage(&["127.0.0.1:9", "127.0.0.1:10"]).await;
     let mut links = Vec::new();
     for _ in 0..8 {
         links.push(stage.dial(1, false).await.unwrap());
@@ -221,6 +223,13 @@ async fn a_member_may_have_several_connections_and_no_more() {
     waits.write_all(&hello.encode()).await.unwrap();
     let mut verdict = [0; VERDICT_BYTES];
     assert!(timeout(Duration::from_millis(300), waits.read_exact(&mut verdict)).await.is_err());
+
+    // Another member at the same address is heard meanwhile.
+    let mut message = Message { from: stage.ids[2], to, ..Message::default() };
+    message.set_msg_type(MessageType::MsgHeartbeat);
+    let mut healthy = stage.dial(2, false).await.unwrap();
+    send_frame(&mut healthy, PeerFrameKind::Raft, &[&message.write_to_bytes().unwrap()]).await.unwrap();
+    assert!(matches!(stage.next_input().await, Input::Peer(got) if got.message.from == message.from));
     links.pop();
     timeout(SOON, waits.read_exact(&mut verdict)).await.unwrap().unwrap();
     assert_eq!(HelloReply::decode(&verdict), Ok(HelloReply::Welcome));
