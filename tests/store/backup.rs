@@ -8,12 +8,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use nix::sys::signal::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 use weft_tests::api::post;
 use weft_tests::cluster::{Cluster, Member, Server};
 use weft_tests::command::{self, Output};
 use weft_tests::http::Request;
+use weft_tests::process::Process;
 use weft_tests::programs;
 use weft_tests::wait::{PATIENCE, wait_for};
 
@@ -448,6 +450,36 @@ fn restored_files_are_the_owners_alone() -> Result<()> {
     let wanted = [format!("d 700 {NOBODY}:{NOBODY}"), format!("f 600 {NOBODY}:{NOBODY}")];
     ensure!(found.ok()?.contains(&wanted[0]) && found.stdout.contains(&wanted[1]), "{found}");
     ensure!(found.stdout.lines().all(|line| wanted.iter().any(|wanted| wanted == line)), "{found}");
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs script: tests/run"]
+fn a_slow_backup_shows_its_progress_only_on_a_terminal() -> Result<()> {
+    let (mut cluster, dir) = (Cluster::on_loopback(Server::Weft, 1)?, TempDir::new()?);
+    cluster.start()?;
+    let (cli, address) = (programs::ours("cli")?, cluster.members[0].endpoint().address);
+    let save = |name: &str, shell: &[&str]| {
+        let line = format!(
+            "{} backup save {name}.db --endpoints http://{address} --timeout 1m --total-timeout 1m",
+            cli.display()
+        );
+        let mut command = Command::new(programs::tool(shell[0])?);
+        command.args(&shell[1..]).arg(line).current_dir(dir.path());
+        Process::spawn(name, command, &dir.path().join(name))
+    };
+    let member = cluster.members[0].process()?;
+    member.signal(Signal::SIGSTOP)?;
+    let mut saving = [save("log", &["sh", "-c"])?, save("terminal", &["script", "-qef", "/dev/null", "-c"])?];
+    saving[1].wait_for_log("saving the backup: 2 s", PATIENCE)?;
+    member.signal(Signal::SIGCONT)?;
+    for cli in &mut saving {
+        ensure!(cli.wait_exit(PATIENCE)?.success(), "{}", cli.log());
+    }
+    let [log, terminal] = saving.each_ref().map(Process::log);
+    ensure!(!log.contains("saving the backup"), "{log}");
+    let last = terminal.rsplit("\r\x1b[K").next().unwrap_or_default();
+    ensure!(last.contains("terminal.db") && !last.contains("saving the backup"), "{terminal:?}");
     Ok(())
 }
 
