@@ -3,8 +3,10 @@
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
+use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use weft_tests::application::Application;
 use weft_tests::command::Output;
 use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::machine::Machine;
@@ -49,11 +51,14 @@ const WRITER: &str = "
     done </dev/null &
     trap 'touch stop; wait' EXIT";
 
+fn old_programs() -> Result<String> {
+    std::env::var("WEFT_OLD_BIN_DIR").context("WEFT_OLD_BIN_DIR: the programs of the previous release")
+}
+
 #[test]
 #[ignore = "needs the programs of the previous release in WEFT_OLD_BIN_DIR"]
 fn an_upgrade_loses_no_key_and_no_packet() -> Result<()> {
-    let old = std::env::var("WEFT_OLD_BIN_DIR")
-        .context("WEFT_OLD_BIN_DIR: the programs of the previous release")?;
+    let old = old_programs()?;
     let fabric = Fabric::new(&[&HOSTS[..], &[FOURTH]].concat())?;
     let operator = Operator::new(&fabric)?;
     let disks = host_disks(&operator, &["debian-docker"; 4])?;
@@ -72,7 +77,7 @@ fn upgrade(machines: &[Machine], types: &impl Fn(&str) -> Result<Output>) -> Res
     says(&types(&format!("$old/cli {UP} root@{FOURTH} --encrypt"))?, "mesh is complete: 4 hosts")?;
     machines[0].run(&format!(". /etc/profile.d/weft-cli.sh\n{USERS}"))?.ok()?;
     types(CLIENT)?.ok()?;
-    start_traffic(machines)?;
+    start_traffic(&machines.iter().collect::<Vec<_>>())?;
     nothing_is_lost(machines, "before")?;
 
     // `up` adds what a new cluster would have, as docs/guides/upgrading.md tells.
@@ -102,8 +107,62 @@ fn upgrade(machines: &[Machine], types: &impl Fn(&str) -> Result<Output>) -> Res
     Ok(())
 }
 
+#[test]
+#[ignore = "needs the programs of the previous release in WEFT_OLD_BIN_DIR"]
+fn the_application_outlasts_an_upgrade_with_encryption() -> Result<()> {
+    upgrade_under_the_application("--encrypt --datapath kernel")
+}
+
+#[test]
+#[ignore = "needs the programs of the previous release in WEFT_OLD_BIN_DIR"]
+fn the_application_outlasts_an_upgrade_with_the_rust_data_path() -> Result<()> {
+    upgrade_under_the_application("--datapath rust")
+}
+
+/// Prints how many requests have failed, and for how long packets have paused.
+fn upgrade_under_the_application(options: &str) -> Result<()> {
+    let (old, fabric) = (old_programs()?, Fabric::new(&HOSTS)?);
+    let app = &mut Application::new(&fabric, true)?;
+    let types = |app: &Application<'_>, script: &str| app.types(&format!("old={old}\n{script}"));
+    says(&types(app, &format!("$old/cli {UP} {options}"))?, "mesh is complete: 3 hosts")?;
+    app.machine(0)?.run(&format!(". /etc/profile.d/weft-cli.sh\n{USERS}"))?.ok()?;
+    types(app, CLIENT)?.ok()?;
+    app.start_projects(Path::new(&old))?;
+    start_traffic(&[app.machine(0)?, app.machine(1)?, app.machine(2)?])?;
+
+    for command in block("docs/guides/upgrading.md#upgrading", 0)?.commands::<2>()? {
+        let outcome = app.under_load(|app| {
+            let done = types(app, &format!("{WRITER}\n{command} --yes"))?;
+            println!("{done}");
+            done.ok().map(drop)
+        })?;
+        println!("{command}: {outcome:?}");
+        ensure!(outcome.wrong == 0, "{command}: {outcome:?}");
+        no_key_is_lost(&|script| types(app, script))?;
+        for at in 0..HOSTS.len() {
+            println!("{command}: web{}: {}", at + 1, pauses(app.machine(at)?)?);
+        }
+    }
+    app.wait_for_both_replicas()?;
+    says(&app.types("cli cluster check")?, "cluster is healthy")?;
+    says(&app.types("cli health --strict")?, "no problems")
+}
+
+/// The longest gap in the echoes of [`start_traffic`] so far, and the slowest echo. Checks that its TCP connection still carries lines.
+fn pauses(machine: &Machine) -> Result<String> {
+    let lines = || anyhow::Ok(machine.run("docker logs sink")?.ok()?.lines().count());
+    let before = lines()?;
+    wait_for("more lines at `sink`", PATIENCE, || (lines()? > before).then_some(()).context("none"))?;
+    let log = machine.run("docker logs ping")?;
+    let values = |name| log.stdout.split_whitespace().filter_map(move |word| word.strip_prefix(name));
+    let numbers = Vec::from_iter(values("seq=").map(str::parse).collect::<Result<BTreeSet<u32>, _>>()?);
+    let gap = numbers.windows(2).map(|pair| pair[1] - pair[0] - 1).max().context("no echoes")?;
+    let slowest = values("time=").filter_map(|it| it.parse().ok()).fold(0.0, f64::max);
+    Ok(format!("at most {gap} echoes in a row were lost, 20 ms apart; the slowest took {slowest} ms"))
+}
+
 /// On each host, `ping` and `source` send numbered echoes and lines of one TCP connection to `sink` on the next host.
-fn start_traffic(machines: &[Machine]) -> Result<()> {
+fn start_traffic(machines: &[&Machine]) -> Result<()> {
     for (server, client) in machines.iter().zip(machines.iter().cycle().skip(1)) {
         let sink = "docker run --detach --interactive --name sink busybox busybox nc -l -p 7000 >/dev/null
             docker exec sink hostname -i";
