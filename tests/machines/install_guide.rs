@@ -108,6 +108,7 @@ fn a_reader_who_copies_every_command_has_a_cluster() -> Result<()> {
         installs(&site)?;
         site.machines[1].run(HELLO)?.ok()?;
         encrypts(&site).context("encryption")?;
+        changes_beside_the_containers(&site).context("small changes")?;
         adds_ipv6_and_names(&site, &fabric).context("IPv6 and names")?;
         // With the same package nothing is new but the restarts, one host after the other.
         site.types(block("docs/install/manual.md#later", 0)?)?;
@@ -154,6 +155,27 @@ fn encrypts(site: &Site<'_>) -> Result<()> {
     site.on_both(overlayd)?;
     site.on_both(docker)?;
     site.works()
+}
+
+/// Other tests check what these blocks do. Here they must leave the encrypted network alone.
+fn changes_beside_the_containers(site: &Site<'_>) -> Result<()> {
+    let reserve = block("docs/reference/overlayd.md#reserved-subnets", 0)?.with("kv put", "set")?;
+    site.on_first(reserve.with("71.0", "72.0")?.with(".65", ".67")?)?;
+    let compact = block("docs/troubleshooting/disk.md#a-quota-that-is-reached", 0)?;
+    let cli = format!(r#"cli() {{ ssh -n root@{} ". /etc/profile.d/weft-cli.sh; cli $*"; }}"#, HOSTS[0]);
+    site.types(format!("{cli}\ncli kv put old 1\n{compact}"))?;
+
+    let config = block("docs/guides/overlay.md#several-networks-on-a-host", 0)?;
+    site.on_first(config)?;
+    let units = block("docs/guides/overlay.md#several-networks-on-a-host", 1)?;
+    site.on_both(units.with("/etc/cni/net.d/20-blue.conflist", "")?)?;
+    wait_for("the second network", PATIENCE, || {
+        let mesh = site.on_first("cli ping-mesh --prefix /blue/network")?;
+        says(&mesh, "mesh is complete: 2 hosts")
+    })?;
+    site.on_first("cli rm /coreos.com/network/subnets/172.17.72.0-24")?;
+    site.works()?;
+    site.on_both("systemctl disable --now overlayd-blue")
 }
 
 fn adds_ipv6_and_names(site: &Site<'_>, fabric: &Fabric) -> Result<()> {

@@ -602,7 +602,7 @@ fn start_pod(machine: &Machine, subnet: &str, number: u8) -> Result<String> {
 }
 
 fn a_second_network_shares_the_port(machine: &Machine) -> Result<()> {
-    let commands = block("docs/guides/overlay.md#several-networks-on-a-host", 0)?;
+    let commands = block("docs/guides/overlay.md#several-networks-on-a-host", 1)?;
     let config = "{\"Network\": \"172.21.0.0/16\", \"Backend\": {\"Type\": \"vxlan\", \"VNI\": 2}}";
     machine.run(&format!(". /etc/profile.d/weft-cli.sh; cli set /blue/network/config '{config}'"))?.ok()?;
     machine.run(&commands.to_string())?.ok()?;

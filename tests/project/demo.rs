@@ -8,6 +8,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use weft_tests::demo::{DemoScene, NOBODY};
+use weft_tests::manual::block;
 use weft_tests::older_kernel::without_tunnel_programs;
 use weft_tests::process::Process;
 use weft_tests::wait::{PATIENCE, wait_for};
@@ -138,8 +139,12 @@ fn a_kept_demo_stays_up_until_it_is_taken_down() -> Result<()> {
     let named: Vec<String> = ns::names().into_iter().filter(|name| name.starts_with("weft-demo-")).collect();
     ensure!(named.len() == 7, "the fabric, three hosts and three containers have names: {named:?}");
     kept.look_around()?;
+    let page = block("docs/start/demo.md#a-cluster-to-play-with", 0)?.with("172.17.34.2", kept.pinged()?)?;
+    let [keep, route, ping, down] = page.commands()?;
+    kept.typed(&format!("{route} && {ping} -c 1 -W 5"))?.ok()?;
+    let cli = |line: &str| scene.cli(&line.split(' ').skip(1).collect::<Vec<_>>());
 
-    refused(scene.cli(&["demo", "--keep"])?, &["a demo is still up", "cli demo --down"])?;
+    refused(cli(&keep)?, &["a demo is still up", "cli demo --down"])?;
     // One that does not stay up runs beside it, and the first is left alone.
     let mut second = scene.start()?;
     let status = second.wait_exit(PATIENCE)?;
@@ -150,7 +155,7 @@ fn a_kept_demo_stays_up_until_it_is_taken_down() -> Result<()> {
     let out = kept.take_down()?;
     ensure!(out.ok()?.contains("Nothing is left"), "{out}");
     scene.nothing_is_left()?;
-    refused(scene.cli(&["demo", "--down"])?, &["no demo is up", "cli demo --keep"])
+    refused(cli(&down)?, &["no demo is up", "cli demo --keep"])
 }
 
 #[test]

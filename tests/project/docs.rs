@@ -175,21 +175,15 @@ const RUN_BY_HAND: &[(&str, usize)] = &[
     ("docs/guides/kubernetes.md#pods", 1),
 ];
 
-/// Blocks that no test takes from the page yet.
-const NOT_RUN_YET: &[(&str, usize)] = &[
-    // They build the programs, and run the tests. `demo.rs` types `cli demo` itself.
-    ("README.md#weft", 0),
-    ("docs/start/demo.md#the-demo", 0),
-    // It needs an address that the demo prints. `demo.rs` types `--keep` and `--down` itself.
-    ("docs/start/demo.md#a-cluster-to-play-with", 0),
-    // It builds a release for 20 minutes. `tests/machines/image.rs` makes and imports an image of the tested programs.
-    ("docs/guides/kubernetes.md#the-image", 0),
-];
+/// Blocks that build the programs or an image, and change no cluster. `demo.rs` runs the demo, and `tests/machines/image.rs` makes and
+/// imports an image of the tested programs.
+const BUILDS: &[(&str, usize)] =
+    &[("README.md#weft", 0), ("docs/start/demo.md#the-demo", 0), ("docs/guides/kubernetes.md#the-image", 0)];
 
 /// The arguments of each call of [`manual::block`] in the tests.
 fn taken_blocks() -> Result<Vec<(String, usize)>> {
     let mut taken = Vec::new();
-    for dir in ["tests/src", "tests/machines", "tests/overlay", "tests/store"] {
+    for dir in ["tests/src", "tests/machines", "tests/overlay", "tests/project", "tests/store"] {
         for file in files(dir, "rs")? {
             let code: String = read(&file)?.split_whitespace().collect();
             let calls =
@@ -214,7 +208,7 @@ fn tests_take_the_commands_from_the_pages() -> Result<()> {
             blocks.extend(commands.map(|block| (block.place, block.index)));
         }
     }
-    let listed = [READ_ONLY, RUN_BY_HAND, NOT_RUN_YET].concat();
+    let listed = [READ_ONLY, RUN_BY_HAND, BUILDS].concat();
     let listed: BTreeSet<_> = listed.into_iter().map(|(place, index)| (place.to_owned(), index)).collect();
     let taken: BTreeSet<_> = taken_blocks()?.into_iter().collect();
     let known = &listed | &taken;

@@ -257,6 +257,15 @@ impl Kept<'_> {
         Ok(())
     }
 
+    /// The address that the printed `ping` has.
+    ///
+    /// # Errors
+    /// When there is no such line.
+    pub fn pinged(&self) -> Result<&str> {
+        let lines = self.printed("Look around:")?;
+        lines.into_iter().find_map(|line| Some(line.split_once(" ping ")?.1)).context("no ping was printed")
+    }
+
     /// Types the printed line that takes it down.
     ///
     /// # Errors
@@ -276,7 +285,10 @@ impl Kept<'_> {
     }
 
     /// Runs a printed line in a shell, as its user would.
-    fn typed(&self, line: &str) -> Result<Output> {
+    ///
+    /// # Errors
+    /// When it does not end.
+    pub fn typed(&self, line: &str) -> Result<Output> {
         let mut shell = self.scene.command("/bin/sh");
         shell.args(["-c", line]).env("PATH", "/usr/bin:/bin:/usr/sbin:/sbin");
         command::run_with(&mut shell, b"", PATIENCE)
