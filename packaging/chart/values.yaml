@@ -1,4 +1,4 @@
-image: localhost/weft:0.2.0
+image: localhost/weft:0.3.0
 imagePullSecrets: []
 
 # The pods' range: --cluster-cidr of kube-controller-manager. One of the two may be empty.
