@@ -16,6 +16,7 @@ use tokio::net::UnixListener;
 use tokio::task::JoinSet;
 use tracing::warn;
 
+use super::runtimes::slices::DOCKER_BRIDGE;
 use super::system::retry::retry_while_taken;
 use super::underlay::iface::Interface;
 use crate::datapath::kernel::shared_files;
@@ -115,16 +116,22 @@ pub(crate) fn of_other_networks(own: Vni, interfaces: &[Interface]) -> Vec<&Inte
 }
 
 fn served<'i>(own: Vni, interfaces: &'i [Interface], sockets: &str) -> impl Iterator<Item = &'i Interface> {
-    let own = own.to_string();
-    interfaces.iter().filter(move |device| {
-        let vni = device.name.strip_prefix("flannel.").filter(|vni| *vni != own);
-        let lock = vni.map(|vni| format!("@{}", lock_name(vni)));
-        lock.is_some_and(|lock| sockets.lines().any(|line| line.ends_with(&lock)))
-    })
+    let is_served = move |vni| is_anothers(vni, own, sockets);
+    interfaces.iter().filter(move |device| device.name.strip_prefix("flannel.").is_some_and(is_served))
+}
+
+fn is_anothers(vni: &str, own: Vni, sockets: &str) -> bool {
+    let lock = format!("@{}", lock_name(vni));
+    vni != own.to_string() && sockets.lines().any(|line| line.ends_with(&lock))
 }
 
 fn serves_another(bridge: &str, own: Vni, interfaces: &[Interface], sockets: &str) -> bool {
     let Some(bridge) = interfaces.iter().find(|interface| interface.name == bridge) else { return false };
+    // Every backend but `vxlan` counts as VNI 1, and need not have a device that shows its subnet. Docker uses the first network by default.
+    let has_first_device = interfaces.iter().any(|device| device.name == "flannel.1");
+    if bridge.name == DOCKER_BRIDGE && !has_first_device && is_anothers("1", own, sockets) {
+        return true;
+    }
     // The first address of a subnet is the device's, the second one the bridge's.
     let mut others = served(own, interfaces, sockets).flat_map(|device| &device.addresses);
     others.any(|base| {
@@ -195,6 +202,11 @@ mod tests {
         assert!(!serves_another("docker0", vni(1), &interfaces, sockets), "it is ours");
         assert!(!serves_another("docker0", vni(2), &interfaces, ""), "docker has to start anew");
         assert!(!serves_another("docker0", vni(2), &interfaces[..2], sockets), "there is none");
+        assert!(
+            serves_another("docker0", vni(2), &interfaces[1..], sockets),
+            "the first has another backend"
+        );
+        assert!(!serves_another("docker0", vni(1), &interfaces[1..], sockets), "we have another backend");
     }
 
     /// A child of another test would hold copies of the sockets until its `exec`.
