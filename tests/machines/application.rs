@@ -5,7 +5,6 @@ use weft_tests::application::Application;
 use weft_tests::command::Output;
 use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::manual::block;
-use weft_tests::programs;
 use weft_tests::wait::{PATIENCE, wait_for};
 
 /// The containers that run on a host, with their addresses.
@@ -183,7 +182,7 @@ fn the_network_changes_while_the_application_runs() -> Result<()> {
     says(&app.types("cli ping-mesh")?, "packets were seen encrypted on 6 of 6 paths")?;
     the_first_containers_find_each_other(app)?;
     survives(app, "a deploy with encryption", |app| {
-        app.start_projects(programs::directory()?)?;
+        app.start_projects()?;
         app.deploy_again()
     })?;
     survives(app, "metrics, and the way back", |app| {

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
-use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use weft_tests::application::Application;
@@ -110,13 +109,14 @@ fn upgrade(machines: &[Machine], types: &impl Fn(&str) -> Result<Output>) -> Res
 #[test]
 #[ignore = "needs the programs of the previous release in WEFT_OLD_BIN_DIR"]
 fn the_application_outlasts_an_upgrade_with_encryption() -> Result<()> {
-    upgrade_under_the_application("--encrypt --datapath kernel")
+    upgrade_under_the_application("--encrypt")
 }
 
 #[test]
 #[ignore = "needs the programs of the previous release in WEFT_OLD_BIN_DIR"]
 fn the_application_outlasts_an_upgrade_with_the_rust_data_path() -> Result<()> {
-    upgrade_under_the_application("--datapath rust")
+    // `cli cluster up` chooses it.
+    upgrade_under_the_application("")
 }
 
 /// Prints how many requests have failed, and for how long packets have paused.
@@ -127,7 +127,11 @@ fn upgrade_under_the_application(options: &str) -> Result<()> {
     says(&types(app, &format!("$old/cli {UP} {options}"))?, "mesh is complete: 3 hosts")?;
     app.machine(0)?.run(&format!(". /etc/profile.d/weft-cli.sh\n{USERS}"))?.ok()?;
     types(app, CLIENT)?.ok()?;
-    app.start_projects(Path::new(&old))?;
+    // The hosts' `cli` may have no `network compose` yet.
+    let blog = "cd blog; cli network compose >compose.override.yaml; scp -r ../blog root@web2:
+        ssh root@web2 'cd blog && docker compose up -d'";
+    app.types(blog)?.ok()?;
+    app.start_shop()?;
     start_traffic(&[app.machine(0)?, app.machine(1)?, app.machine(2)?])?;
 
     for command in block("docs/guides/upgrading.md#upgrading", 0)?.commands::<2>()? {

@@ -11,7 +11,6 @@
 use std::fmt::Write as _;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
-use std::path::Path;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -156,23 +155,31 @@ impl<'f> Application<'f> {
     pub fn start_on_weft(&self) -> Result<()> {
         let [_install, up] = block("README.md#three-hosts", 0)?.commands()?;
         self.types(&format!("{up} --yes"))?.ok()?;
-        self.start_projects(programs::directory()?)
+        self.start_projects()
     }
 
-    /// Starts both projects on a cluster, with the `cli` in this directory.
+    /// Starts both projects on a cluster.
     ///
     /// # Errors
     /// When a command fails.
-    pub fn start_projects(&self, programs: &Path) -> Result<()> {
+    pub fn start_projects(&self) -> Result<()> {
+        self.types("scp -r blog root@web2:")?.ok()?;
+        let blog = block("docs/guides/compose.md#compose-podman-and-the-network-weft", 0)?;
+        self.machine(1)?.run(&format!("cd /root/blog\n{blog}"))?.ok()?;
+        self.start_shop()
+    }
+
+    /// Starts only the application.
+    ///
+    /// # Errors
+    /// When a command fails.
+    pub fn start_shop(&self) -> Result<()> {
         let convert = block("docs/start/application.md#split-it", 0)?;
         let start = block("docs/start/application.md#split-it", 1)?
             .with("web1 web2", "web1 web2 web3")?
             .with("redis web proxy", "proxy")?;
-        let more =
-            "ssh root@web3 'cd shop && docker compose up -d --no-deps redis web'; scp -r blog root@web2:";
-        self.types(&format!("PATH={}:$PATH\n{convert}{start}{more}", programs.display()))?.ok()?;
-        let blog = block("docs/guides/compose.md#compose-podman-and-the-network-weft", 0)?;
-        self.machine(1)?.run(&format!("cd /root/blog\n{blog}"))?.ok()?;
+        let third = "ssh root@web3 'cd shop && docker compose up -d --no-deps redis web'";
+        self.types(&format!("{convert}{start}{third}"))?.ok()?;
         self.wait_for_both_replicas()
     }
 
