@@ -197,6 +197,8 @@ fn wireguard_encrypts_also_where_the_kernel_has_none() {
     let (first, again) = hosts.ready(0, &args);
     assert_eq!((again, hosts.get(&format!("subnets/{a}-24")).unwrap()), (a.clone(), lease.clone()));
     assert_eq!(pings.received(), 300);
+    let is_slow = hosts.ip(0, &["-d", "link", "show", "flannel-wg"]).contains("tun type tun");
+    assert_eq!(first.log().contains("the program wireguard-go encrypts"), is_slow, "{}", first.log());
 
     let first = takes_a_new_key_without_loss(&hosts, first, &args, &kept.join("overlayd.wgkey"));
     drop((first, second));

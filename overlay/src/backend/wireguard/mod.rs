@@ -64,6 +64,13 @@ impl WireGuard {
         let family = place.network.family();
         let (name, port) = self.config.device(family);
         make(&place.netlink, &tunnel::link(name, KindSpec::WireGuard, mtu)).await?;
+        // wireguard-go may also have outlasted the last overlayd.
+        if place.netlink.link(name).await?.is_some_and(|link| link.kind.name() == "tun") {
+            log_lasting(
+                Code::SlowPath,
+                "the kernel has no WireGuard, so the program wireguard-go encrypts the packets, which takes more processor time",
+            );
+        }
         let tunnel = Tunnel::open(&place, WIREGUARD, (name, KindSpec::WireGuard), mtu, port).await?;
         // Set a new key before the lease announces it. The device then holds packets back until the peers know the key; with
         // the old key it would send them, and they would be dropped. If this fails, the first sync fails too, and is
@@ -217,13 +224,7 @@ async fn make(netlink: &Netlink, link: &LinkSpec) -> Result<(), DeviceError> {
     }
     let started = tokio::process::Command::new("wireguard-go").arg(&link.name).output().await;
     match started {
-        Ok(output) if output.status.success() => {
-            log_lasting(
-                Code::SlowPath,
-                "the kernel has no WireGuard, so the program wireguard-go encrypts the packets, which takes more processor time",
-            );
-            Ok(())
-        }
+        Ok(output) if output.status.success() => Ok(()),
         Ok(output) => {
             // Its output includes a banner about WireGuard in the kernel, which is not the error.
             let said = String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned();
