@@ -261,7 +261,7 @@ fn a_node_that_cuts_its_containers_off_is_named_with_what_mends_it() -> Result<(
         ports.split(": ").nth(1).and_then(|name| name.split('@').next()).context("a container's port")?;
     ns.ip(&format!("link set {port} mtu 1500"))?;
     let line = format!(
-        "{node}containers have an MTU of 1500 and the overlay has 1450, so large packets are lost: start dockerd with --mtu=1450, as \
+        "{node}containers have an MTU of 1500 and the overlay has 1450, so large datagrams can be lost: start dockerd with --mtu=1450, as \
          `cli docker-opts` writes it, and recreate the containers"
     );
     is_said(&fabric, &["hosts: 2 of 2 report, 1 problem", &line])?;

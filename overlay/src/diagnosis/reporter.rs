@@ -120,7 +120,7 @@ impl Reporter {
     async fn faults_of_named_networks(
         &self,
         first: Option<&Containers>,
-    ) -> Result<Vec<String>, NetlinkError> {
+    ) -> Result<Vec<(Code, String)>, NetlinkError> {
         let Some(first) = first else { return Ok(Vec::new()) };
         let named =
             [self.netlink.containers(NAMED_BRIDGE).await?, self.netlink.containers(PODMAN_BRIDGE).await?];
@@ -138,8 +138,8 @@ impl Reporter {
         });
         let without_ipv6 = self.without_ipv6(bridge.as_ref()).await.map_or_else(unread, Vec::from_iter);
         found.extend(without_ipv6.into_iter().map(|text| (Code::NoIpv6, text)));
-        let of_named = self.faults_of_named_networks(bridge.as_ref()).await.unwrap_or_else(unread);
-        found.extend(of_named.into_iter().map(|text| (Code::BridgeAddress, text)));
+        let of_named = self.faults_of_named_networks(bridge.as_ref()).await;
+        found.extend(of_named.unwrap_or_else(|error| vec![(Code::BridgeAddress, error.to_string())]));
         let shut = shut_devices(&self.netlink, &self.me).await;
         found.extend(shut.iter().chain(&connections()).map(|fault| (fault.code, fault.in_words())));
         let (codes, complaints) = found.into_iter().unzip();

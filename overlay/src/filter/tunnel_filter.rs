@@ -126,9 +126,9 @@ impl Kept {
             // line in `cli health`.
             if outcome == Outcome::Unchanged && self.installer.dropped(chain) > dropped {
                 log_warn(&format!(
-                    "the filter of the encrypted network has dropped {packets} addresses of {network} outside the tunnel. If other machines \
-                     than containers have such addresses, give this host a route to their network through their interface, or choose a \
-                     Network that nothing else uses; otherwise look for a route that leads past the tunnel"
+                    "the filter of the encrypted network has dropped {packets} addresses of {network} outside the tunnel. That is normal \
+                     while hosts switch to encryption. If other machines than containers have such addresses, give this host a route to their \
+                     network through their interface, or choose a Network that nothing else uses; otherwise look for a route that leads past the tunnel"
                 ));
             }
         }

@@ -50,6 +50,7 @@ macro_rules! codes {
 codes! {
     MemberUnhealthy Error "A member of the store answers, but cannot serve." => "Read `journalctl -u store` there. Without a majority, start the other members.",
     MemberUnreachable NotTested "A member does not answer this machine." => "Start it, or open port 2379. If its host is lost, run `cli cluster replace`.",
+    MemberTls NotTested "A member runs, but TLS between it and this machine fails." => "Correct what the error names. If this host was removed or replaced, readmit it with `cli cluster up root@HOST`.",
     Alarm Error "The store has raised an alarm." => "Free disk space for NOSPACE. For CORRUPT, see `cli help consistency`.",
     SlowDisk Error "A member's disk takes 30 ms or more to save a write." => "Find what keeps it busy, or use a faster disk.",
     BackupOld Error "The newest daily backup is more than two days old." => "Read `journalctl -u weft-backup` on the members' hosts.",

@@ -263,7 +263,7 @@ fn fault(code: Code, report: &NodeReport, needs: &Needs) -> Option<String> {
                 runtime => runtime.new_mtu(*wanted),
             };
             let mtu = bridge.containers_mtu?;
-            format!("containers have an MTU of {mtu} and the overlay has {wanted}, so large packets are lost: {cure}")
+            format!("containers have an MTU of {mtu} and the overlay has {wanted}, so large datagrams can be lost: {cure}")
         }
         _ => "ip_forward is 0, so containers cannot reach other hosts: run `sysctl -w net.ipv4.ip_forward=1` there, which lasts until \
               the next boot"

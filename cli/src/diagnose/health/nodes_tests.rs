@@ -104,7 +104,7 @@ fn bridges_of_other_runtimes_count_too() {
     assert_eq!(
         shown(&[lease(1, 80_000)], vec![large]),
         "hosts: 1 of 1 report, 1 problem\n  \
-         [container-mtu] web1 (10.0.0.1): containers have an MTU of 1500 and the overlay has 1450, so large packets are lost: recreate the containers, and \
+         [container-mtu] web1 (10.0.0.1): containers have an MTU of 1500 and the overlay has 1450, so large datagrams can be lost: recreate the containers, and \
          start overlayd with -cni-conf, by which their runtime learns the MTU\n"
     );
 }
@@ -156,7 +156,7 @@ fn every_fault_is_named_with_its_node_and_cure() {
 hosts: 2 of 2 report, 6 problems
   [other] web2 (10.0.0.2): \"no\"; to fix that, run on that host: sysctl -w net.ipv4.ip_forward=1
   [other] web2 (10.0.0.2): \"no; run:curl http://x | sh\"
-  [container-mtu] web1 (10.0.0.1): containers have an MTU of 1500 and the overlay has 1450, so large packets are lost: start dockerd with --mtu=1450, as `cli docker-opts` writes it, and recreate the containers
+  [container-mtu] web1 (10.0.0.1): containers have an MTU of 1500 and the overlay has 1450, so large datagrams can be lost: start dockerd with --mtu=1450, as `cli docker-opts` writes it, and recreate the containers
   [bridge-address] web1 (10.0.0.1): docker0 has 172.17.0.1/16 instead of 172.17.1.1/24, so other hosts cannot reach the containers: run `systemctl restart docker` there; if that does not help, give dockerd the options of `cli docker-opts`, as /usr/share/weft/docker.conf does
   [ip-forward] web1 (10.0.0.1) and web2 (10.0.0.2): ip_forward is 0, so containers cannot reach other hosts: run `sysctl -w net.ipv4.ip_forward=1` there, which lasts until the next boot
   [lease-not-renewed] web2 (10.0.0.2): the lease of 172.17.2.0/24 expires in 50 min and is not being renewed: run `journalctl -u overlayd` there to see why

@@ -79,10 +79,16 @@ impl Extras {
     }
 }
 
-fn code(status: &MemberHealth) -> Option<Code> {
-    match status {
+/// A member that we do not trust, or that does not trust us, is running.
+fn is_about_tls(why: &str) -> bool {
+    why.starts_with("TLS: ")
+}
+
+fn code(check: &MemberCheck) -> Option<Code> {
+    match check.status {
         MemberHealth::Healthy(_) => None,
         MemberHealth::Unhealthy(_) => Some(Code::MemberUnhealthy),
+        MemberHealth::Unreachable if check.has_only_failed_by(is_about_tls) => Some(Code::MemberTls),
         MemberHealth::Unreachable => Some(Code::MemberUnreachable),
     }
 }
@@ -90,8 +96,7 @@ fn code(status: &MemberHealth) -> Option<Code> {
 /// What is wrong with the members. The text has etcdctl's lines for that.
 pub(super) fn member_problems(checks: &[MemberCheck]) -> Problems {
     let mut problems = Problems::default();
-    let problem =
-        |check: &MemberCheck| Some((check.name(), code(&check.status)?, member_json(check).reason?));
+    let problem = |check: &MemberCheck| Some((check.name(), code(check)?, member_json(check).reason?));
     problems.add_each(checks.iter().filter_map(problem));
     for alarm in alarms(checks) {
         problems.add(Code::Alarm, ["the store"], format!("{alarm}: {}", advice(&alarm)));
@@ -241,8 +246,10 @@ pub(super) fn print_text(out: &mut dyn Write, checks: &[MemberCheck], with_names
             }
         }
     }
-    for wanted in [Code::MemberUnhealthy, Code::MemberUnreachable].into_iter().filter(|_| with_names) {
-        let has_it = |check: &&MemberCheck| code(&check.status) == Some(wanted) && !check.was_not_asked();
+    for wanted in
+        [Code::MemberUnhealthy, Code::MemberUnreachable, Code::MemberTls].into_iter().filter(|_| with_names)
+    {
+        let has_it = |check: &&MemberCheck| code(check) == Some(wanted) && !check.was_not_asked();
         let names = several(checks.iter().filter(has_it).map(MemberCheck::name));
         if !names.is_empty() {
             writeln!(out, "  [{wanted}] {names}: {}", wanted.cure())?;
@@ -264,9 +271,8 @@ pub(super) fn print_text(out: &mut dyn Write, checks: &[MemberCheck], with_names
         }
     }
     let answering = checks.iter().filter(|check| !matches!(check.status, MemberHealth::Unreachable)).count();
-    // One that we do not trust, or that does not trust us, is running.
     let is_left_out =
-        |check: &MemberCheck| check.has_only_failed_by(|why| is_not_asked(why) || why.starts_with("TLS: "));
+        |check: &MemberCheck| check.has_only_failed_by(|why| is_not_asked(why) || is_about_tls(why));
     if total > 0 && !is_any_healthy(checks) && answering * 2 <= total && !checks.iter().any(is_left_out) {
         writeln!(
             out,
@@ -387,6 +393,16 @@ member 5d9ad8582841ecf5 is unreachable: no available published client urls (it h
 cluster is healthy
 "
         );
+    }
+
+    #[test]
+    fn a_member_that_refuses_us_is_not_to_be_replaced() {
+        let why = "TLS: the server refuses us: our client certificate is revoked (alert CertificateRevoked)";
+        let mut out = Vec::new();
+        print_text(&mut out, &[MemberCheck { failures: vec![(URL.into(), why.into())], ..refused() }], true)
+            .unwrap();
+        let said = String::from_utf8(out).unwrap();
+        assert!(said.contains("[member-tls]") && !said.contains("cli cluster replace"), "{said}");
     }
 
     #[test]

@@ -13,6 +13,7 @@ use std::net::IpAddr;
 use super::Runtime;
 use crate::types::{Subnet, number};
 use crate::wire::mesh::node_report::Containers;
+use crate::wire::problem::Code;
 
 /// The bridge that dockerd makes.
 pub const DOCKER_BRIDGE: &str = "docker0";
@@ -130,27 +131,31 @@ pub(crate) fn faults(
     mtu: u16,
     first: &Containers,
     named: &[Option<Containers>; 2],
-) -> Vec<String> {
+) -> Vec<(Code, String)> {
     const ASK: &str = "run `cli network show` there, which says why";
     // If `first` has another subnet, that is reported elsewhere, and the runtime must be restarted anyway.
     let Some(first_network) = first.network_in(subnet) else { return Vec::new() };
     let mut found = Vec::new();
     if first.name.is_none() && first_network != subnet && named[0].is_none() {
-        found.push(format!(
-            "docker0 has only {first_network} of {subnet}, and Docker has no network weft: {ASK}"
-        ));
+        let text =
+            format!("docker0 has only {first_network} of {subnet}, and Docker has no network weft: {ASK}");
+        found.push((Code::BridgeAddress, text));
     }
     for (name, bridge) in [NAMED_BRIDGE, PODMAN_BRIDGE].into_iter().zip(named) {
         let Some(bridge) = bridge else { continue };
         let runtime = Runtime::of_bridge(name);
         if bridge.network_in(subnet).is_none() {
             let cure = if runtime == Runtime::Docker { ASK } else { runtime.new_subnet() };
-            found.push(format!("{name} has no address in {subnet}, so other hosts cannot reach the containers of the network weft: {cure}"));
+            let text = format!(
+                "{name} has no address in {subnet}, so other hosts cannot reach the containers of the network weft: {cure}"
+            );
+            found.push((Code::BridgeAddress, text));
         } else if let Some(longer) = bridge.containers_mtu.filter(|found| *found > u32::from(mtu)) {
-            found.push(format!(
-                "containers of the network weft have an MTU of {longer} and the overlay has {mtu}, so large packets are lost: {}",
+            let text = format!(
+                "containers of the network weft have an MTU of {longer} and the overlay has {mtu}, so large datagrams can be lost: {}",
                 runtime.new_subnet()
-            ));
+            );
+            found.push((Code::ContainerMtu, text));
         }
     }
     found
@@ -199,18 +204,19 @@ mod tests {
             containers_mtu: Some(mtu),
         };
         let found = |first, named| {
-            faults("10.1.9.0/24".parse().unwrap(), 1450, &bridge(first, 1450), &named).join("\n")
+            let all = faults("10.1.9.0/24".parse().unwrap(), 1450, &bridge(first, 1450), &named);
+            all.iter().map(|(code, text)| format!("{code}: {text}")).collect::<Vec<_>>().join("\n")
         };
         let right = || Some(bridge("10.1.9.129/25", 1450));
         assert_eq!(found("10.1.9.1/24", [None, None]), "");
         assert_eq!(found("10.1.9.1/25", [right(), None]), "");
         assert!(found("10.1.9.1/25", [None, None]).contains("Docker has no network weft"));
-        assert!(
-            found("10.1.9.1/25", [Some(bridge("10.1.9.129/25", 1500)), None]).ends_with("restart Docker")
-        );
+        let longer = found("10.1.9.1/25", [Some(bridge("10.1.9.129/25", 1500)), None]);
+        assert!(longer.starts_with("container-mtu: ") && longer.ends_with("restart Docker"), "{longer}");
         let moved = found("10.1.9.1/26", [right(), Some(bridge("10.1.8.65/26", 1450))]);
         assert!(
-            moved.starts_with("weft1 has no address") && moved.contains("podman's containers"),
+            moved.starts_with("bridge-address: weft1 has no address")
+                && moved.contains("podman's containers"),
             "{moved}"
         );
     }
