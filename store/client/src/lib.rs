@@ -20,7 +20,6 @@
 
 #![warn(missing_docs)]
 
-mod any_certificate;
 mod call;
 mod conn;
 mod dial;
@@ -37,6 +36,7 @@ mod types;
 mod url;
 mod users;
 pub mod v3;
+mod verifier;
 
 #[cfg(test)]
 mod tests;
@@ -62,7 +62,6 @@ use conn::{HttpResponse, Patience, Pool};
 use dial::{Dialer, HttpProxy};
 use url::Endpoint;
 
-pub use any_certificate::AnyCertificate;
 pub use dial::{connect_any, open_tunnel};
 pub use error::ClientError;
 pub use files::FromFiles;
@@ -73,6 +72,7 @@ pub use tls::TlsFiles;
 pub use types::{Alarm, DeleteOptions, GetOptions, Health, Identity, Member, Node, PutOptions, Response};
 pub use url::{escape_path, without_login};
 pub use users::UsersRequest;
+pub use verifier::{AnyCertificate, ServerCheck, ServerVerifier};
 
 /// How to reach a store.
 #[derive(Clone)]

@@ -8,11 +8,11 @@ use rustls::{AlertDescription, CertificateError, ClientConfig, OtherError, clien
 
 use super::{
     ClientError,
-    any_certificate::AnyCertificate,
     files::FromFiles,
     pem::{self, FileError},
     trust::{CaNotForServers, ServerTrust},
     url::Endpoint,
+    verifier::{AnyCertificate, ServerVerifier},
 };
 
 /// PEM files for `https` endpoints. Renewed ones are used from the next connection on.
@@ -93,7 +93,7 @@ fn client_config(files: &TlsFiles, is_https: bool) -> Result<Option<ClientConfig
         .with_safe_default_protocol_versions()
         .map_err(|e| config("tls", format!("TLS cannot be set up: {e}")))?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(servers));
+        .with_custom_certificate_verifier(Arc::new(ServerVerifier(Arc::new(servers))));
     let config = match identity {
         None => builder.with_no_client_auth(),
         Some((cert, key)) => builder

@@ -7,10 +7,10 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::danger::ServerCertVerifier as _;
 use rustls::client::{WebPkiServerVerifier, verify_server_name};
 use rustls::server::ParsedCertificate;
-use rustls::{CertificateError, DigitallySignedStruct, Error, OtherError, RootCertStore, SignatureScheme};
+use rustls::{CertificateError, Error, OtherError, RootCertStore};
 use rustls_pki_types::{
     AlgorithmIdentifier, CertificateDer, InvalidSignature, ServerName, SignatureVerificationAlgorithm,
     UnixTime,
@@ -22,6 +22,7 @@ use webpki::{
 use x509_parser::extensions::ParsedExtension;
 
 use super::pem;
+use super::verifier::ServerCheck;
 
 /// What to say about a certificate that is marked as a CA.
 pub const MARKED_CA: &str = "the other side shows a certificate that is marked as a CA (CA:TRUE), so its key may sign others that are \
@@ -148,7 +149,7 @@ pub fn verify(
 ) -> Result<(), Error> {
     let unmarked = Unmarked::of(certificate);
     let unmarked = unmarked.as_ref();
-    let known = pem::provider().signature_verification_algorithms.all.iter();
+    let known = pem::algorithms().all.iter();
     let known: Vec<AsSigned<'_>> = known.map(|&algorithm| AsSigned { algorithm, unmarked }).collect();
     let algorithms: Vec<&dyn SignatureVerificationAlgorithm> =
         known.iter().map(|algorithm| algorithm as _).collect();
@@ -249,16 +250,15 @@ impl ServerTrust {
     }
 }
 
-impl ServerCertVerifier for ServerTrust {
-    fn verify_server_cert(
+impl ServerCheck for ServerTrust {
+    fn check(
         &self,
         certificate: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
-        ocsp: &[u8],
         now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        let verified = self.strict.verify_server_cert(certificate, intermediates, name, ocsp, now);
+    ) -> Result<(), Error> {
+        let verified = self.strict.verify_server_cert(certificate, intermediates, name, &[], now).map(drop);
         let Err(refusal) = &verified else { return verified };
         let verify = || verify(certificate, intermediates, &self.roots, &[], now, &[CertificateRole::Server]);
         let Some(warning) = weakness(refusal, certificate, verify)? else {
@@ -273,28 +273,6 @@ impl ServerCertVerifier for ServerTrust {
         if !self.has_warned.swap(true, Ordering::Relaxed) {
             tracing::warn!("{warning}");
         }
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.strict.verify_tls12_signature(message, certificate, signature)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.strict.verify_tls13_signature(message, certificate, signature)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.strict.supported_verify_schemes()
+        Ok(())
     }
 }

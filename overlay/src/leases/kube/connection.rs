@@ -8,17 +8,15 @@ use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http2;
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::danger::ServerCertVerifier;
 use rustls::client::verify_server_name;
 use rustls::server::ParsedCertificate;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, InconsistentKeys, RootCertStore, SignatureScheme,
-};
+use rustls::{CertificateError, ClientConfig, InconsistentKeys, RootCertStore};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use store_client::trust::{self, CertificateRole};
-use store_client::{AnyCertificate, pem};
+use store_client::{AnyCertificate, ServerCheck, ServerVerifier, pem};
 use tokio::time::timeout;
 
 use super::access::{Access, AccessError, Credential, Login};
@@ -39,7 +37,7 @@ pub(super) fn tls(access: &Access, login: &Login) -> Result<Option<ClientConfig>
     let verifier: Arc<dyn ServerCertVerifier> = if access.is_unverified {
         Arc::new(AnyCertificate::new())
     } else {
-        Arc::new(Trust::of(access.ca.as_ref())?)
+        Arc::new(ServerVerifier(Arc::new(Trust::of(access.ca.as_ref())?)))
     };
     let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
     let mut config = match &login.identity {
@@ -76,67 +74,41 @@ fn identity(certificate: &Credential, key: &Credential) -> Result<CertifiedKey, 
 struct Trust {
     roots: RootCertStore,
     pinned: Vec<CertificateDer<'static>>,
-    signatures: AnyCertificate,
 }
 
 impl Trust {
     fn of(ca: Option<&Credential>) -> Result<Self, AccessError> {
-        let signatures = AnyCertificate::new();
         let Some(ca) = ca else {
             let roots = pem::system_roots().map_err(|why| {
                 AccessError(format!(
                     "no certificate-authority is given, and the system's CAs cannot be used: {why}"
                 ))
             })?;
-            return Ok(Self { roots, pinned: Vec::new(), signatures });
+            return Ok(Self { roots, pinned: Vec::new() });
         };
         let (mut roots, pinned) = (RootCertStore::empty(), certificates(ca)?);
         for certificate in pinned.clone() {
             roots.add(certificate).map_err(|error| ca.wrong(format_args!("not usable as a CA: {error}")))?;
         }
-        Ok(Self { roots, pinned, signatures })
+        Ok(Self { roots, pinned })
     }
 }
 
-impl ServerCertVerifier for Trust {
-    fn verify_server_cert(
+impl ServerCheck for Trust {
+    fn check(
         &self,
         certificate: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
-        _: &[u8],
         now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
+    ) -> Result<(), rustls::Error> {
         match trust::verify(certificate, intermediates, &self.roots, &[], now, &[CertificateRole::Server]) {
             // Its times and purposes are checked before its issuer is looked for.
             Err(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer))
                 if self.pinned.contains(certificate) => {}
             outcome => outcome?,
         }
-        verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.signatures.verify_tls12_signature(message, certificate, signed)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.signatures.verify_tls13_signature(message, certificate, signed)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.signatures.supported_verify_schemes()
+        verify_server_name(&ParsedCertificate::try_from(certificate)?, name)
     }
 }
 

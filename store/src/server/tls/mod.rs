@@ -35,7 +35,7 @@ pub use self::revoked::RevocationList;
 pub(in crate::server) use self::stream::TlsStream;
 use self::trust::{CertificateOwner, Trust};
 use crate::client::pem::{self, FileError};
-use crate::client::{AnyCertificate, FromFiles};
+use crate::client::{AnyCertificate, FromFiles, ServerVerifier};
 use crate::config::{Tls, Url};
 use crate::flags::url;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -274,7 +274,7 @@ pub fn client_config(tls: &Tls, revoked: &Arc<RevocationList>) -> Result<Option<
     let trust = tls.trusted_ca.as_ref().map(|ca| Trust::open(ca, tls, CertificateOwner::Members, revoked));
     let trust = trust.transpose()?.map(Arc::new);
     let verifier: Arc<dyn ServerCertVerifier> = match trust.clone() {
-        Some(trust) => trust,
+        Some(trust) => Arc::new(ServerVerifier(trust)),
         None if tls.made_for.is_some() => Arc::new(AnyCertificate::new()),
         None => match &tls.cert {
             Some(cert) => by_the_system(cert)?,

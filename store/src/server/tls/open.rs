@@ -14,7 +14,6 @@ use std::time::Duration;
 use aws_lc_rs::digest;
 use parking_lot::Mutex;
 use pki::identity::CertificateIdentity;
-use rustls::client::danger::ServerCertVerifier as _;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier as _;
 use rustls::{CertificateError, CommonState};
@@ -25,6 +24,7 @@ use tokio::time::timeout;
 use super::OwnCertificate;
 use super::revoked::RevocationList;
 use super::trust::{Trust, identity};
+use crate::client::ServerCheck as _;
 
 /// How often the files are checked for changes.
 const FILES_INTERVAL: Duration = Duration::from_secs(1);
@@ -84,7 +84,7 @@ impl OpenCertificate {
     fn verify_again(&self, trust: &Trust) -> Result<(), rustls::Error> {
         let (own, others) = self.chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
         match &self.dialled {
-            Some(name) => trust.verify_server_cert(own, others, name, &[], self.accepted_at).map(drop),
+            Some(name) => trust.check(own, others, name, self.accepted_at),
             None => trust.verify_client_cert(own, others, self.accepted_at).map(drop),
         }
     }

@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 use pki::identity::CertificateIdentity;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerifier as _};
 use rustls::client::{WebPkiServerVerifier, verify_server_name};
-use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -23,11 +23,11 @@ use webpki::{CertRevocationList, OwnedCertRevocationList};
 
 use super::revoked::RevocationList;
 use super::{common_name, server_name, version_1};
-use crate::client::FromFiles;
-use crate::client::pem::{self, FileError};
+use crate::client::pem::{self, FileError, algorithms};
 use crate::client::trust::{
     self, CertificateRole, FOR_ALL, MARKED_CA, is_marked_ca, lacks_purpose, weakness,
 };
+use crate::client::{FromFiles, ServerCheck};
 use crate::config::Tls;
 
 /// Verifies certificates of the other side.
@@ -120,10 +120,6 @@ impl Verifiers {
     ) -> Result<(), Error> {
         trust::verify(certificate, intermediates, &self.roots, &self.revoked, now, purposes)
     }
-}
-
-fn algorithms() -> WebPkiSupportedAlgorithms {
-    pem::provider().signature_verification_algorithms
 }
 
 /// Reads the lists of revoked certificates in a file: PEM, or one in DER.
@@ -309,18 +305,18 @@ impl ClientCertVerifier for Trust {
     }
 }
 
-impl ServerCertVerifier for Trust {
-    fn verify_server_cert(
+impl ServerCheck for Trust {
+    fn check(
         &self,
         certificate: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
-        ocsp: &[u8],
         now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
+    ) -> Result<(), Error> {
         self.admits(certificate)?;
         let trusted = self.verifiers.current();
-        let verified = trusted.servers.verify_server_cert(certificate, intermediates, name, ocsp, now);
+        let verified =
+            trusted.servers.verify_server_cert(certificate, intermediates, name, &[], now).map(drop);
         let Err(refusal) = &verified else { return verified };
         let warning = if matches!(refusal, Error::InvalidCertificate(_)) && trusted.lists(certificate, now) {
             Some(OWN_CA)
@@ -331,28 +327,6 @@ impl ServerCertVerifier for Trust {
         let Some(warning) = warning else { return verified };
         verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
         self.warn(warning);
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, certificate, signature, &algorithms())
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signature, &algorithms())
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        algorithms().supported_schemes()
+        Ok(())
     }
 }

@@ -4,7 +4,7 @@
 //! CA file has signed them [itself](verify).
 
 use rustls::client::danger::HandshakeSignatureValid;
-use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key};
+use rustls::crypto::verify_tls13_signature_with_raw_key;
 use rustls::pki_types::{CertificateDer, SignatureVerificationAlgorithm, SubjectPublicKeyInfoDer, UnixTime};
 use rustls::{CertificateError, DigitallySignedStruct, Error};
 use webpki::{CertRevocationList, RawPublicKeyEntity};
@@ -12,13 +12,9 @@ use x509_parser::asn1_rs::{FromDer, Sequence};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::x509::X509Version;
 
-use crate::client::pem;
+use crate::client::pem::algorithms;
 
 type Algorithm = &'static dyn SignatureVerificationAlgorithm;
-
-fn algorithms() -> WebPkiSupportedAlgorithms {
-    pem::provider().signature_verification_algorithms
-}
 
 /// A certificate, if it is of version 1.
 fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
