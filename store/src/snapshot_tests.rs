@@ -34,7 +34,7 @@ fn a_snapshot_gives_the_same_machine() {
     assert_eq!(copy.snapshot(), machine.snapshot());
     assert_eq!(copy.digest(), machine.digest());
     assert_eq!(copy.tree.history().first_index(), machine.tree.history().first_index());
-    assert_eq!(copy.tree.has_expiries(), machine.tree.has_expiries());
+    assert_eq!(copy.tree.next_expiry(), machine.tree.next_expiry());
 }
 
 #[test]

@@ -112,11 +112,6 @@ impl Parsed {
         self.values.get(name).map(|(source, _)| *source)
     }
 
-    /// Names of the flags that were given, on the command line or in the environment, in order of name.
-    pub fn given_names(&self) -> impl Iterator<Item = &'static str> + '_ {
-        self.values.keys().copied()
-    }
-
     /// Variables that were set while the command line gave the flag as well.
     pub fn shadowed(&self) -> &[String] {
         &self.shadowed

@@ -177,11 +177,6 @@ impl Tree {
         &self.history
     }
 
-    /// Whether any key has an expiry time.
-    pub fn has_expiries(&self) -> bool {
-        !self.expiries.is_empty()
-    }
-
     /// When the next key expires, in nanoseconds of Unix time, if any does.
     pub fn next_expiry(&self) -> Option<i64> {
         self.expiries.first().map(|(at, _)| *at)

@@ -168,7 +168,7 @@ fn updating_a_directory_shows_an_index_that_it_does_not_keep() {
         TreeOp::Update { path: "/1/d".into(), value: String::new(), expires_ns: Some(9), refresh: false };
     assert_eq!(tree.apply(&update).unwrap().event.node.modified, 2);
     assert_eq!(view_of(&tree, "/1/d", false).modified, 1);
-    assert!(tree.has_expiries());
+    assert!(tree.next_expiry().is_some());
 }
 
 /// Sets an empty node that expires.
@@ -189,7 +189,7 @@ fn expiry_goes_by_time_and_takes_a_directory_in_one_event() {
     assert_eq!(gone, ["/1/early", "/1/d"]);
     assert_eq!(tree.index(), 6);
     tree.apply(&set("/1/late", "stays")).unwrap();
-    assert!(!tree.has_expiries() && tree.expire(i64::MAX, usize::MAX).is_empty());
+    assert!(tree.next_expiry().is_none() && tree.expire(i64::MAX, usize::MAX).is_empty());
     assert_eq!(tree.next_expiry(), None);
 }
 
@@ -432,7 +432,7 @@ proptest! {
             }
             prop_assert_eq!(tree.digest(), hash::tests::walked(&tree));
             prop_assert_eq!(&flatten(&tree), &model);
-            prop_assert_eq!(tree.has_expiries(), model.values().any(|(_, expires)| expires.is_some()));
+            prop_assert_eq!(tree.next_expiry().is_some(), model.values().any(|(_, expires)| expires.is_some()));
             let dirty = if is_written || at == last { tree.take_dirty() } else { Vec::new() };
             for path in dirty {
                 match tree.stored_node(&path) {
@@ -447,7 +447,7 @@ proptest! {
         let events = tree.history().iter().map(|event| (**event).clone());
         let copy = Tree::from_stored(tree.index(), stored, events).unwrap();
         prop_assert_eq!(copy.stored_nodes(), tree.stored_nodes());
-        prop_assert_eq!(copy.has_expiries(), tree.has_expiries());
+        prop_assert_eq!(copy.next_expiry(), tree.next_expiry());
         prop_assert_eq!(copy.len(), tree.len());
         prop_assert_eq!(copy.digest(), tree.digest());
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use overlay::api::containers::{ALLOW, Container, Health, List, LocalNames, Network, Runtime, Text, Writer};
+use overlay::api::containers::{ALLOW, Container, List, Network, Runtime, Text, Writer};
 use overlay::api::names::DnsClient;
 
 use super::DemoCluster;
@@ -27,20 +27,9 @@ impl DemoCluster {
     fn list(&self, place: usize, bridges: &[DockerBridge], allow: Option<&str>) -> List {
         let name = Text::lossy(self.network.hosts[place].host.container);
         let addresses = vec![bridges[place].container().address.into()];
-        let container = Container {
-            id: name.clone(),
-            runtime: Runtime::Other,
-            name: Some(name),
-            compose: None,
-            health: Health::Unchecked,
-            is_withdrawn: false,
-            is_temporary: false,
-            asks_overlayd: false,
-            network_of: None,
-            allow: allow.map(|label| label.to_owned().into()),
-            local: LocalNames::default(),
-            networks: vec![Network { name: Text::lossy("bridge"), addresses, aliases: Vec::new() }],
-        };
+        let networks = vec![Network { name: Text::lossy("bridge"), addresses, aliases: Vec::new() }];
+        let mut container = Container::new(name.clone(), Runtime::Other, Some(name), networks);
+        container.allow = allow.map(|label| label.to_owned().into());
         List::new(vec![container], Vec::new())
     }
 

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
-use overlay::api::containers::{Container, Health, LocalNames, Network, Runtime, Text};
+use overlay::api::containers::{Container, Network, Runtime, Text};
 use overlay::api::engine::FullId;
 use overlay::api::names::ENV_VARIABLE;
 use overlay::api::wire::cni::NewPod;
@@ -81,21 +81,7 @@ fn describe(id: &str, args: &str, delegate: &Value, result: &Value) -> Container
             .collect(),
         aliases: chosen.filter_map(|alias| alias.parse().ok()).collect(),
     }];
-    let name = name.as_deref().map(Text::lossy);
-    Container {
-        id,
-        runtime: Runtime::Cni,
-        name,
-        compose: None,
-        health: Health::Unchecked,
-        is_withdrawn: false,
-        is_temporary: false,
-        asks_overlayd: false,
-        network_of: None,
-        allow: None,
-        local: LocalNames::default(),
-        networks,
-    }
+    Container::new(id, Runtime::Cni, name.as_deref().map(Text::lossy), networks)
 }
 
 /// Names overlayd's DNS server in a result that has none, if `subnet.env` has one. That file is not root's, so it can only choose an

@@ -143,26 +143,13 @@ fn merge(parts: &Parts) -> List {
 
 #[cfg(test)]
 mod tests {
-    use overlay::api::containers::{Health, LocalNames, Text};
+    use overlay::api::containers::Text;
 
     use super::*;
 
     #[test]
     fn a_container_that_two_sources_know_is_listed_once_and_a_silent_runtime_is_named() {
-        let container = |runtime| Container {
-            id: Text::lossy("0123456789ab"),
-            runtime,
-            name: None,
-            compose: None,
-            health: Health::Unchecked,
-            is_withdrawn: false,
-            is_temporary: false,
-            asks_overlayd: false,
-            network_of: None,
-            allow: None,
-            local: LocalNames::default(),
-            networks: vec![],
-        };
+        let container = |runtime| Container::new(Text::lossy("0123456789ab"), runtime, None, vec![]);
         let part = |runtime| Some(Part { containers: vec![container(runtime)], ..Part::default() });
         let list = merge(&[part(Runtime::Podman), None, part(Runtime::Cni)]);
         assert_eq!(list, List::new(vec![container(Runtime::Podman)], vec![Runtime::Docker]));

@@ -4,19 +4,15 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
-use http_body_util::{BodyExt as _, Empty, Limited};
+use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::{Bytes, Incoming};
-use hyper::client::conn::http1;
-use hyper::header::HOST;
 use hyper::{Method, Request, Response, StatusCode};
-use hyper_util::rt::TokioIo;
 use tokio::net::UnixStream;
-use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::datapath::capture::recording::Limits;
 use crate::datapath::status::Report;
+use crate::host::system::http_client::{innermost, send_http1};
 use crate::wire::cni::NewPod;
 
 /// How long overlayd may take to answer, or to begin to.
@@ -42,21 +38,10 @@ pub enum ClientError {
     Slow(PathBuf),
     #[error("{}: {text}", path.display())]
     Refused { path: PathBuf, status: u16, text: String },
-    #[error("{}: {}", path.display(), chain(&**error))]
+    #[error("{}: {}", path.display(), innermost(&**error))]
     Broken { path: PathBuf, error: Box<dyn std::error::Error + Send + Sync> },
     #[error("{}: its report cannot be read: {error}; use the same release of cli and overlayd", path.display())]
     Report { path: PathBuf, error: serde_json::Error },
-}
-
-/// An error and what it comes from; hyper's say little alone.
-fn chain(error: &(dyn std::error::Error + Send + Sync)) -> String {
-    let mut text = error.to_string();
-    let mut next = error.source();
-    while let Some(source) = next {
-        text = format!("{text}: {source}");
-        next = source.source();
-    }
-    text
 }
 
 /// Asks one overlayd. Each question is a connection of its own.
@@ -70,11 +55,7 @@ pub struct Client {
 pub struct CaptureStream {
     path: PathBuf,
     body: Incoming,
-    _connection: Connection,
 }
-
-/// The task that moves the bytes. Dropping it aborts the task.
-type Connection = JoinSet<()>;
 
 impl Client {
     /// A client of the overlayd that listens on this socket.
@@ -88,7 +69,7 @@ impl Client {
     /// When there is no answer, or one that is no report.
     pub async fn report(&self) -> Result<Report, ClientError> {
         let asking = async {
-            let (response, _connection) = self.ask(Method::GET, "/v1/datapath").await?;
+            let response = self.ask(Method::GET, "/v1/datapath").await?;
             let body = Limited::new(response.into_body(), MAX_REPORT_BYTES).collect().await;
             Ok(body.map_err(|error| self.broken(error))?.to_bytes())
         };
@@ -102,8 +83,8 @@ impl Client {
     /// When there is no answer, another capture is running, or the kernel carries the packets.
     pub async fn capture(&self, limits: Limits) -> Result<CaptureStream, ClientError> {
         let path = format!("/v1/datapath/pcap?{}", limits.query());
-        let (response, connection) = self.in_time(self.ask(Method::GET, &path)).await?;
-        Ok(CaptureStream { path: self.path.clone(), body: response.into_body(), _connection: connection })
+        let response = self.in_time(self.ask(Method::GET, &path)).await?;
+        Ok(CaptureStream { path: self.path.clone(), body: response.into_body() })
     }
 
     /// Has all packets take the ordinary way through the host for this long, in the place of an earlier pause. Zero ends a pause.
@@ -131,20 +112,14 @@ impl Client {
     }
 
     /// The response to a request that was granted.
-    async fn ask(&self, method: Method, path: &str) -> Result<(Response<Incoming>, Connection), ClientError> {
+    async fn ask(&self, method: Method, path: &str) -> Result<Response<Incoming>, ClientError> {
         let stream = UnixStream::connect(&self.path).await.map_err(|error| self.unreachable(error))?;
-        let handshake = http1::handshake(TokioIo::new(stream)).await;
-        let (mut sender, connection) = handshake.map_err(|error| self.broken(error))?;
-        let mut task = Connection::new();
-        // Errors also appear where the answer is read.
-        task.spawn(connection.map(drop));
-        let request =
-            Request::builder().method(method).uri(path).header(HOST, "overlayd").body(Empty::<Bytes>::new());
-        let request = request.map_err(|error| self.broken(error))?;
-        let response = sender.send_request(request).await.map_err(|error| self.broken(error))?;
+        let request = Request::builder().method(method).uri(format!("http://overlayd{path}"));
+        let request = request.body(Full::default()).map_err(|error| self.broken(error))?;
+        let response = send_http1(stream, request).await.map_err(|error| self.broken(error))?;
         let status = response.status();
         if status == StatusCode::OK {
-            return Ok((response, task));
+            return Ok(response);
         }
         let body = Limited::new(response.into_body(), 64 << 10).collect().await;
         let body = body.map_err(|error| self.broken(error))?.to_bytes();

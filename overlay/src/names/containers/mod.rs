@@ -256,6 +256,24 @@ impl List {
 }
 
 impl Container {
+    /// One of which nothing else is known.
+    pub fn new(id: Text, runtime: Runtime, name: Option<Text>, networks: Vec<Network>) -> Self {
+        Self {
+            id,
+            runtime,
+            name,
+            compose: None,
+            health: Health::Unchecked,
+            is_withdrawn: false,
+            is_temporary: false,
+            asks_overlayd: false,
+            allow: None,
+            network_of: None,
+            local: LocalNames::default(),
+            networks,
+        }
+    }
+
     pub fn withdraw(&mut self) {
         (self.is_withdrawn, self.health) = (true, Health::Unhealthy);
     }
