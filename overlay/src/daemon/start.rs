@@ -126,9 +126,10 @@ pub(super) async fn start(
     };
 
     let host = start.survey(host_watch, endpoint, resumed, *mac).await?;
-    let (status, _vni) = start.claim_files_and_vni().await?;
+    let (status, mut claim) = start.claim_files_and_vni().await?;
     start.filter.configure(&start.network, config.kube.is_some()).await;
     let leased = Box::pin(start.lease(host, mac)).await?;
+    claim.show(leased.name.subnet);
 
     let node = start.set_up(leased, tasks).await?;
     drop(until_set_up);

@@ -16,15 +16,16 @@ use tokio::net::UnixListener;
 use tokio::task::JoinSet;
 use tracing::warn;
 
-use super::runtimes::slices::DOCKER_BRIDGE;
 use super::system::retry::retry_while_taken;
 use super::underlay::iface::Interface;
 use crate::datapath::kernel::shared_files;
 use crate::datapath::kernel::socket_holder::{self, SocketHolder};
-use crate::types::{Vni, number};
+use crate::types::{Subnet, Vni, number};
 
 /// Longest name of an abstract socket.
 const NAME_BYTES: usize = 107;
+/// Begins the name that has a VNI and its subnet on this host.
+const SUBNETS: &str = "weft/subnet/";
 
 /// Another process has the VNI.
 #[derive(Debug, PartialEq, Eq)]
@@ -59,7 +60,8 @@ impl fmt::Display for VniTaken {
 /// The right to use a VNI on this host, while it lives.
 #[derive(Debug)]
 pub(crate) struct VniClaim {
-    _name: Option<UnixDatagram>,
+    vni: Vni,
+    names: Vec<UnixDatagram>,
     _lock: JoinSet<()>,
 }
 
@@ -72,6 +74,11 @@ impl VniClaim {
         retry_while_taken(|| Self::try_take(vni, network), |_| true).await
     }
 
+    /// Tells the overlayds of other networks which subnet this one has. Not every backend has a device that shows it.
+    pub(crate) fn show(&mut self, subnet: Subnet) {
+        self.names.extend(bind(&format!("{SUBNETS}{}/{subnet}", self.vni)).ok());
+    }
+
     /// As [`Self::take`], without waiting for the other process to end.
     pub(crate) fn try_take(vni: Vni, network: &str) -> Result<Self, VniTaken> {
         // The name first, so that whoever is refused can read it.
@@ -81,13 +88,13 @@ impl VniClaim {
         match listen(&lock) {
             Ok(listener) => {
                 tasks.spawn(answer(listener));
-                Ok(Self { _name: named, _lock: tasks })
+                Ok(Self { vni, names: Vec::from_iter(named), _lock: tasks })
             }
             Err(error) if error.kind() == ErrorKind::AddrInUse => {
                 let holder = socket_holder::of_abstract_socket(&lock);
                 if !shared_files::is_ours(&lock) {
                     warn!("{holder} claims the VNI {vni} without being root: ignoring it");
-                    return Ok(Self { _name: named, _lock: tasks });
+                    return Ok(Self { vni, names: Vec::from_iter(named), _lock: tasks });
                 }
                 let names = fs::read_to_string("/proc/thread-self/net/unix").unwrap_or_default();
                 let network = network.to_owned();
@@ -97,7 +104,7 @@ impl VniClaim {
             }
             Err(error) => {
                 warn!("cannot check whether another network of this host uses the VNI {vni}: {error}");
-                Ok(Self { _name: named, _lock: tasks })
+                Ok(Self { vni, names: Vec::from_iter(named), _lock: tasks })
             }
         }
     }
@@ -127,12 +134,12 @@ fn is_anothers(vni: &str, own: Vni, sockets: &str) -> bool {
 
 fn serves_another(bridge: &str, own: Vni, interfaces: &[Interface], sockets: &str) -> bool {
     let Some(bridge) = interfaces.iter().find(|interface| interface.name == bridge) else { return false };
-    // Every backend but `vxlan` counts as VNI 1, and need not have a device that shows its subnet. Docker uses the first network by default.
-    let has_first_device = interfaces.iter().any(|device| device.name == "flannel.1");
-    if bridge.name == DOCKER_BRIDGE && !has_first_device && is_anothers("1", own, sockets) {
+    let has_address_in = |subnet: Subnet| bridge.addresses.iter().any(|address| subnet.contains(*address));
+    let mut shown = sockets.lines().filter_map(|line| line.split_once(SUBNETS)?.1.split_once('/'));
+    if shown.any(|(vni, subnet)| is_anothers(vni, own, sockets) && subnet.parse().is_ok_and(has_address_in)) {
         return true;
     }
-    // The first address of a subnet is the device's, the second one the bridge's.
+    // Release 0.2.0 shows no subnet. The first address of one is its device's, the second one the bridge's.
     let mut others = served(own, interfaces, sockets).flat_map(|device| &device.addresses);
     others.any(|base| {
         bridge.addresses.iter().any(|address| number(*address).checked_sub(1) == Some(number(*base)))
@@ -202,11 +209,14 @@ mod tests {
         assert!(!serves_another("docker0", vni(1), &interfaces, sockets), "it is ours");
         assert!(!serves_another("docker0", vni(2), &interfaces, ""), "docker has to start anew");
         assert!(!serves_another("docker0", vni(2), &interfaces[..2], sockets), "there is none");
-        assert!(
-            serves_another("docker0", vni(2), &interfaces[1..], sockets),
-            "the first has another backend"
-        );
-        assert!(!serves_another("docker0", vni(1), &interfaces[1..], sockets), "we have another backend");
+        // The first network has a backend without such a device.
+        let is_of_first = |own, subnet| {
+            let sockets =
+                format!("{sockets}0: 00000002 00000000 00000000 0002 01 9 @weft/subnet/1/{subnet}\n");
+            serves_another("docker0", vni(own), &interfaces[1..], &sockets)
+        };
+        assert!(is_of_first(2, "172.17.5.0/24") && !is_of_first(1, "172.17.5.0/24"));
+        assert!(!is_of_first(2, "172.17.6.0/24"), "docker has to start anew");
     }
 
     /// A child of another test would hold copies of the sockets until its `exec`.
