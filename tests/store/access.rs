@@ -29,7 +29,7 @@ use weft_tests::ports::free_addresses;
 use weft_tests::process::Process;
 use weft_tests::programs;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{PATIENCE, SOON, patient_etcdctl, wait_for};
 
 /// What every hidden name and value begins with: in the clear, and as JSON has it.
 const HIDDEN: [&str; 2] = ["hidden", "aGlkZGVu"];
@@ -163,12 +163,18 @@ fn curl(configs: &[String]) -> Result<()> {
     })
 }
 
-/// Makes all requests as a client, and returns the answers with their headers.
-fn ask(client: &AccessClient, asked: &[AccessRequest], dir: &Path) -> Result<Vec<String>> {
+/// Makes all requests as a client, and returns the answers with their headers. A stream that it `may` open need not end by itself, and is
+/// cut short. For any other the refusal is awaited.
+fn ask(
+    client: &AccessClient,
+    asked: &[AccessRequest],
+    may: impl Fn(&AccessRequest) -> bool,
+    dir: &Path,
+) -> Result<Vec<String>> {
     let answer = |number: usize| dir.join(format!("answer-{number}"));
     // Calls of gRPC go on connections of their own, and the others by HTTP/1: curl 7 may lose an answer that comes before it has sent all.
     let (mut together, mut alone) = (String::new(), Vec::new());
-    for (number, AccessRequest { path, method, is_stream, body, .. }) in asked.iter().enumerate() {
+    for (number, one @ AccessRequest { path, method, is_stream, body, .. }) in asked.iter().enumerate() {
         let mut config =
             format!("url = \"{}{path}\"\noutput = \"{}\"\n", client.url, answer(number).display());
         config += "path-as-is\ninclude\nsilent\nlocation\n";
@@ -192,8 +198,8 @@ fn ask(client: &AccessClient, asked: &[AccessRequest], dir: &Path) -> Result<Vec
             writeln!(config, "header = \"content-type: application/grpc\"\n{how}")?;
         }
         if *is_stream || is_grpc {
-            // Streams that are not refused do not end by themselves.
-            config += if *is_stream { "max-time = 1\n" } else { "max-time = 9\n" };
+            // A call without any answer is made again.
+            writeln!(config, "max-time = {}", if *is_stream && may(one) { 1 } else { SOON.as_secs() })?;
             alone.push((number, config));
         } else {
             together += &config;
@@ -245,6 +251,7 @@ fn nobody_gets_in_without_a_right() -> Result<()> {
         format!("--key-file={}", file("server-key.pem")),
         format!("--trusted-ca-file={ca}"),
         "--client-cert-auth=true".to_owned(),
+        "--bcrypt-cost=4".to_owned(),
         format!("--client-crl-file={}", file("crl.pem")),
         format!("--listen-metrics-urls=http://127.0.0.1:{metrics},https://127.0.0.1:{secure_metrics}"),
     ] {
@@ -310,7 +317,7 @@ fn nobody_gets_in_without_a_right() -> Result<()> {
     let (last, first): (Vec<AccessRequest>, Vec<AccessRequest>) =
         asked.into_iter().partition(|one| one.path.contains("isable") || one.path == "/v2/auth/enable");
     for asked in [first, last] {
-        for (asked, answer) in asked.iter().zip(ask(&root, &asked, dir.path())?) {
+        for (asked, answer) in asked.iter().zip(ask(&root, &asked, |_| true, dir.path())?) {
             let is_refused = REFUSALS.iter().any(|refusal| answer.contains(refusal));
             ensure!(!is_refused, "root: {} {}: {answer}", asked.method, asked.path);
         }
@@ -320,13 +327,14 @@ fn nobody_gets_in_without_a_right() -> Result<()> {
 
 /// Makes all requests as a client that is not root: it is refused what it has no right to, and is told nothing hidden.
 fn check(client: &AccessClient, asked: &[AccessRequest], dir: &Path) -> Result<()> {
-    for (asked, answer) in asked.iter().zip(ask(client, asked, dir)?) {
-        let may = match asked.who {
-            _ if client.name.ends_with("metrics") => asked.is_for_metrics,
-            Who::Anybody => true,
-            Who::User => client.name == "ann",
-            _ => false,
-        };
+    let is_allowed = |asked: &AccessRequest| match asked.who {
+        _ if client.name.ends_with("metrics") => asked.is_for_metrics,
+        Who::Anybody => true,
+        Who::User => client.name == "ann",
+        _ => false,
+    };
+    for (asked, answer) in asked.iter().zip(ask(client, asked, is_allowed, dir)?) {
+        let may = is_allowed(asked);
         let what = format!("{}: {} {}: {answer}", client.name, asked.method, asked.path);
         let is_refused = REFUSALS.iter().any(|refusal| answer.contains(refusal));
         // HEAD has only the status.
@@ -351,14 +359,14 @@ fn check_node(url: &str, headers: &[&String], asked: &[AccessRequest], dir: &Pat
     let [cert, key] = ["node.pem", "node-key.pem"].map(|name| dir.join(name).display().to_string());
     let headers = headers.iter().map(ToString::to_string).collect();
     let node = AccessClient { name: "a node", url: url.to_owned(), headers, files: Some((cert, key)) };
-    for (AccessRequest { path, method, .. }, answer) in asked.iter().zip(ask(&node, asked, dir)?) {
-        let may = match *method {
-            "GET" | "HEAD" => READS.split(' ').any(|read| read == path),
-            _ => CALLS.split(' ').any(|call| path.ends_with(call)),
-        };
+    let may = |AccessRequest { path, method, .. }: &AccessRequest| match *method {
+        "GET" | "HEAD" => READS.split(' ').any(|read| read == path),
+        _ => CALLS.split(' ').any(|call| path.ends_with(call)),
+    };
+    for (one @ AccessRequest { path, method, .. }, answer) in asked.iter().zip(ask(&node, asked, may, dir)?) {
         let is_refused =
             answer.contains("a node's certificate may only") || *method == "HEAD" && answer.contains(" 403 ");
-        ensure!(is_refused != may, "a node: {method} {path}: {answer}");
+        ensure!(is_refused != may(one), "a node: {method} {path}: {answer}");
     }
     Ok(())
 }
@@ -402,7 +410,8 @@ fn users(url: &str) -> Result<[String; 3]> {
         let mut etcdctl = Command::new(programs::tool("etcdctl")?);
         // It would ask at the address that the member names.
         let stay = (api == "2").then_some("--no-sync");
-        etcdctl.env("ETCDCTL_API", api).args(["--endpoints", url]).args(stay).args(args);
+        etcdctl.env("ETCDCTL_API", api).args(patient_etcdctl(api));
+        etcdctl.args(["--endpoints", url]).args(stay).args(args);
         let output = command::run(&mut etcdctl)?;
         Ok(output.ok()?.to_owned())
     };
@@ -505,7 +514,7 @@ fn open_to_stranger(member: &MemberEndpoint<'_>, asked: &[AccessRequest], dir: &
     let headers = token.into_iter().chain([format!("authorization: {}", basic_login("root:mine"))]).collect();
     let stranger =
         AccessClient { name: "a stranger", url: format!("http://{}", member.address), headers, files: None };
-    let answers = asked.iter().zip(ask(&stranger, asked, dir)?);
+    let answers = asked.iter().zip(ask(&stranger, asked, |_| false, dir)?);
     let open = answers.filter(|(_, answer)| !REFUSALS.iter().any(|refusal| answer.contains(refusal)));
     Ok(open.map(|(asked, _)| format!("{} {}", asked.method, asked.path)).collect())
 }

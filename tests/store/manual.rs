@@ -136,10 +136,11 @@ fn the_examples_of_the_reference_work() -> Result<()> {
     let _store = reader.starts("n1", &store)?;
     let [set, wait] = block("docs/reference/etcd-v2.md#the-v2-api", 0)?.commands()?;
     reader.sees(&set, r#""value":"hello""#)?;
-    let mut waiting = reader.starts("wait", &wait)?;
-    waiting.wait_until("the next change", PATIENCE, |process| {
+    // It ends when it has printed the change.
+    let waiting = reader.starts("wait", &wait)?;
+    wait_for("the next change", PATIENCE, || {
         reader.types(&set)?;
-        ensure!(process.log().contains("prevNode"));
+        ensure!(waiting.log().contains("prevNode"), "{}", waiting.log());
         Ok(())
     })?;
     reader.types(block("docs/reference/etcd-v3.md#the-v3-api", 0)?)?;

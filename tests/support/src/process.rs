@@ -108,10 +108,17 @@ impl Process {
     /// # Errors
     /// As [`Self::wait_until`].
     pub fn wait_for_log(&mut self, text: &str, limit: Duration) -> Result<String> {
-        self.wait_until(&format!("`{text}` in the log"), limit, |p| {
-            let log = p.log();
-            log.lines().find(|l| l.contains(text)).map(str::to_owned).context("not in the log")
-        })
+        let find = |process: &Self| {
+            process
+                .log()
+                .lines()
+                .find(|line| line.contains(text))
+                .map(str::to_owned)
+                .context("not in the log")
+        };
+        // That may have been its last line.
+        self.wait_until(&format!("`{text}` in the log"), limit, find)
+            .or_else(|error| find(self).or(Err(error)))
     }
 
     /// Waits for the process to end by itself.

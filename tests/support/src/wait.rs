@@ -15,6 +15,15 @@ pub const SOON: Duration = Duration::from_secs(55);
 /// The deadline for a whole script, an installation or a download.
 pub const LONG: Duration = Duration::from_secs(1000);
 
+/// Options that let `cli` wait for a store that stalls. By itself it gives up after 2 s, or 5 s for the whole command. A minute leaves
+/// a wait time for another try.
+pub const PATIENT_CLI: [&str; 2] = ["--timeout=1m", "--total-timeout=1m"];
+
+/// The same for etcdctl with this `ETCDCTL_API`, to stand before its command. Its 2 s for a connection include the check of a password.
+pub fn patient_etcdctl(api: &str) -> [&'static str; 2] {
+    if api == "3" { ["--dial-timeout=1m", "--command-timeout=1m"] } else { PATIENT_CLI }
+}
+
 /// The shortest and the longest pause between two looks at a condition.
 const PAUSES: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(200)];
 
