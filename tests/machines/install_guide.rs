@@ -8,14 +8,17 @@ use anyhow::{Context, Result, ensure};
 use weft_tests::cluster::Server;
 use weft_tests::command::Output;
 use weft_tests::fabric::{Fabric, HOSTS};
-use weft_tests::machine::Machine;
+use weft_tests::machine::{Machine, Root};
 use weft_tests::manual::{Block, block};
 use weft_tests::operator::{Operator, boot, host_disks};
 use weft_tests::tutorial::{self, Installation};
 use weft_tests::wait::{LONG, PATIENCE, wait_for};
 use weft_tests::{prepared, programs};
 
+use super::package::{PLUGINS, start_pod};
+
 const HELLO: &str = "docker run --detach --restart always --stop-timeout 0 --name hello busybox sleep 9999";
+const ENCRYPTED: &str = "packets were seen encrypted on 2 of 2 paths";
 
 /// A reader, and three hosts. The last two have containers.
 struct Site<'f> {
@@ -64,7 +67,7 @@ impl Site<'_> {
         wait_for("a cluster that works", PATIENCE, || {
             let health = self.on_first("cli health")?;
             ensure!(health.stdout.matches("got healthy result").count() == 3, "{health}");
-            says(&self.on_first("cli ping-mesh")?, "packets were seen encrypted on 2 of 2 paths")
+            says(&self.on_first("cli ping-mesh")?, ENCRYPTED)
         })?;
         self.reaches_its("IPAddress")
     }
@@ -94,15 +97,27 @@ fn source(reader: &Operator<'_>) -> Result<()> {
     Ok(())
 }
 
+/// The hosts' disks, with what the tests cannot download there.
+fn disks(reader: &Operator<'_>) -> Result<Vec<Root>> {
+    let disks = host_disks(reader, &["debian-docker"; 3])?;
+    for disk in &disks {
+        fs::copy(programs::tool("wireguard-go")?, disk.file("/usr/bin/wireguard-go"))?;
+    }
+    fs::copy(prepared::package()?.tarball, disks[1].file("/root/weft-0.tar.xz"))?;
+    fs::create_dir(disks[2].file("/root/cni"))?;
+    for plugin in ["bridge", "host-local", "portmap"] {
+        let installed = prepared::directory("debian-cni")?.join(&PLUGINS[1..]).join(plugin);
+        fs::copy(installed, disks[2].file("/root/cni").join(plugin))?;
+    }
+    Ok(disks)
+}
+
 #[test]
 fn a_reader_who_copies_every_command_has_a_cluster() -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let reader = Operator::new(&fabric)?;
     source(&reader)?;
-    let disks = host_disks(&reader, &["debian-docker"; 3])?;
-    for disk in &disks {
-        fs::copy(programs::tool("wireguard-go")?, disk.file("/usr/bin/wireguard-go"))?;
-    }
+    let disks = disks(&reader)?;
     let site = Site { machines: boot(&fabric, &disks)?, reader };
     let steps = || {
         installs(&site)?;
@@ -116,7 +131,9 @@ fn a_reader_who_copies_every_command_has_a_cluster() -> Result<()> {
         replaces_lost_keys(&site).context("lost keys")?;
         restores_a_backup(&site).context("a restore")?;
         replaces_a_member(&site).context("a lost member")?;
-        site.works()
+        site.works()?;
+        upgrades_from_the_tarball(&site).context("the tarball")?;
+        changes_to_cni(&site).context("CNI")
     };
     site.with_journals(steps())
 }
@@ -236,12 +253,33 @@ fn replaces_a_member(site: &Site<'_>) -> Result<()> {
     says(&site.on_first(format!("cli get /shop --endpoints https://{}:2379", HOSTS[1]))?, "saved")
 }
 
-/// The hosts have Debian's etcd. overlayd stands in for flanneld, which Debian lacks.
+fn upgrades_from_the_tarball(site: &Site<'_>) -> Result<()> {
+    let unpack = block("docs/install/manual.md#other-systems", 0)?;
+    site.machines[1].run(&format!("cd /root\n{unpack}systemctl restart store overlayd"))?.ok()?;
+    site.works()
+}
+
+/// The third host gives up Docker for a runtime with CNI.
+fn changes_to_cni(site: &Site<'_>) -> Result<()> {
+    let host = &site.machines[2];
+    let commands = block("docs/guides/runtimes.md#containerd-podman-and-others", 0)?
+        .with("apt-get install containernetworking-plugins", &format!("mv /root/cni {PLUGINS}"))?;
+    host.run(&format!("systemctl stop docker.socket docker; ip link delete docker0\n{commands}"))?.ok()?;
+    start_pod(host, host.run("cat /run/flannel/subnet.env")?.ok()?, 2)?;
+    let hello = site.machines[1].run("docker inspect --format '{{.NetworkSettings.IPAddress}}' hello")?;
+    let ping = format!("ip netns exec pod busybox ping -c 1 -w 2 {}", hello.ok()?);
+    wait_for("an echo from hello", PATIENCE, || {
+        host.run(&ping)?.ok()?;
+        says(&site.on_first("cli ping-mesh")?, ENCRYPTED)
+    })
+}
+
+/// The hosts have Debian's etcd, and an encrypted network. overlayd stands in for flanneld, which Debian lacks.
 #[test]
 fn a_reader_moves_from_etcd_and_back() -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let reader = Operator::new(&fabric)?;
-    let disks = host_disks(&reader, &["debian-docker"; 3])?;
+    let disks = disks(&reader)?;
     tutorial::make_certificates(&reader.directory())?;
     let package = prepared::package()?;
     for (number, (host, disk)) in (1..).zip(fabric.hosts.iter().zip(&disks)) {
@@ -263,7 +301,8 @@ fn starts_etcd_and_flanneld(site: &Site<'_>) -> Result<()> {
         printf '#!/bin/sh\nexec env -i NOTIFY_SOCKET=$NOTIFY_SOCKET /opt/etcd/bin/real --enable-v2 "$@"\n' >etcd; chmod +x etcd
         systemctl start --no-block etcd"#;
     site.machines.iter().try_for_each(|machine| machine.run(etcd)?.ok().map(drop))?;
-    let config = format!("{ETCDCTL} set /coreos.com/network/config '{}'", tutorial::NETWORK_CONFIG);
+    let config = tutorial::NETWORK_CONFIG.replace("vxlan", "wireguard");
+    let config = format!("{ETCDCTL} set /coreos.com/network/config '{config}'");
     wait_for("etcd", PATIENCE, || site.machines[0].run(&config)?.ok().map(drop))?;
     site.on_both(
         r"systemctl start flanneld; cd /etc/systemd/system; mkdir docker.service.d
@@ -294,6 +333,9 @@ fn moves_and_goes_back(site: &Site<'_>) -> Result<()> {
     site.on_both(block("docs/install/moving.md#2-switch", 1)?)?;
     site.on_both(runs("flanneld", "/usr/bin/overlayd"))?;
     site.reaches_its("IPAddress")?;
+    wait_for("encryption", PATIENCE, || {
+        says(&site.machines[0].run("cli ping-mesh --ca-file /opt/etcd/ssl/ca.pem")?, ENCRYPTED)
+    })?;
 
     let [etcd @ .., flanneld] = block("docs/install/moving.md#the-way-back", 0)?.commands::<5>()?;
     on_all(&etcd.join("\n"))?;

@@ -14,7 +14,7 @@ use weft_tests::wait::{PATIENCE, wait_for};
 use weft_tests::{prepared, programs};
 
 /// Where Debian has the CNI plugins.
-const PLUGINS: &str = "/usr/lib/cni";
+pub(super) const PLUGINS: &str = "/usr/lib/cni";
 /// Makes the installed files those of a store with one member.
 const SET_UP: &str = "cli pki init --hosts 192.168.31.63 --out /root/ssl
     cp /root/ssl/* /etc/weft/ssl/
@@ -580,7 +580,7 @@ fn container_runtimes_get_the_subnet(machine: &Machine, subnet: &str) -> Result<
 }
 
 /// Connects a namespace, which must get the address with this `number` in the subnet. Returns the command that undoes it.
-fn start_pod(machine: &Machine, subnet: &str, number: u8) -> Result<String> {
+pub(super) fn start_pod(machine: &Machine, subnet: &str, number: u8) -> Result<String> {
     let list: Value = serde_json::from_str(machine.run("cat /etc/cni/net.d/*")?.ok()?)?;
     let mut config = list["plugins"][0].clone();
     for key in ["name", "cniVersion"] {
