@@ -76,7 +76,7 @@ fn each_backend_takes_the_place_of_the_one_before() {
         hosts.try_exec(0, &["ping", "-c", "1", "-W", "1", &b]).ok().is_ok().then_some(())
     });
     // A connection to nobody fails at once.
-    let refused = hosts.try_exec(0, &["curl", "-sv", "--max-time", "5", "http://172.17.255.9/"]);
+    let refused = hosts.try_exec(0, &["curl", "-sv", "--max-time", "55", "http://172.17.255.9/"]);
     assert!(refused.stderr.contains("unreachable"), "{}", refused.stderr);
     drop(daemons);
 

@@ -266,11 +266,15 @@ async fn share_a_port(has_vxlan: bool) {
             assert_eq!((&buffer[..length], from.ip()), (&b"hello"[..], *other), "{last_up}");
             inner.set_nonblocking(true).unwrap();
             assert!(inner.recv(&mut buffer).is_err(), "{last_up}: one of them was not the host's");
-            let engine = status.report().engine.unwrap();
-            let drops = ["spoofed_source", "unknown_source"].map(|reason| engine.total.drops[reason]);
-            let received = engine.peers[0].counters.received_frames;
             let count = u64::try_from(round).unwrap() + 1;
-            assert_eq!((drops, received), ([count, count], count), "{last_up}");
+            // A worker may count a frame after it has passed it on.
+            let counted = eventually("the counts", SOON, || {
+                let engine = status.report().engine.unwrap();
+                let drops = ["spoofed_source", "unknown_source"].map(|reason| engine.total.drops[reason]);
+                let received = engine.peers[0].counters.received_frames;
+                (received >= count && drops.iter().all(|it| *it >= count)).then_some((drops, received))
+            });
+            assert_eq!(counted, ([count, count], count), "{last_up}");
         }
     }
     // A frame for one half that comes in a datagram of the other family meets the other half's check.

@@ -16,10 +16,12 @@ use nix::sys::signal::Signal;
 use weft_test_support::command::{self, Output};
 use weft_test_support::process::Process;
 use weft_test_support::programs;
-use weft_test_support::wait::{PATIENCE, SOON, eventually};
+use weft_test_support::wait::{PATIENCE, PATIENT_CLI, SOON, eventually};
 
 pub(crate) const STORE: &str = "http://10.99.0.2:2379";
 pub(crate) const PREFIX: &str = "/coreos.com/network";
+/// By itself etcdctl gives up after 2 s, which a write to a busy disk can take.
+const ETCDCTL: [&str; 5] = ["etcdctl", PATIENT_CLI[0], PATIENT_CLI[1], "--endpoints", STORE];
 
 /// Runs a program to its end and returns its standard output; panics with everything it said if it fails.
 pub(crate) fn run(args: &[&str]) -> String {
@@ -161,7 +163,7 @@ impl Hosts {
 
     /// etcdctl, API version 2.
     pub(crate) fn etcdctl(&self, args: &[&str]) -> String {
-        self.exec(0, &[&["etcdctl", "--endpoints", STORE], args].concat())
+        self.exec(0, &[ETCDCTL.as_slice(), args].concat())
     }
 
     pub(crate) fn set(&self, key: &str, value: &str) {
@@ -169,7 +171,8 @@ impl Hosts {
     }
 
     pub(crate) fn get(&self, key: &str) -> Option<String> {
-        let out = self.try_exec(0, &["etcdctl", "--endpoints", STORE, "get", &format!("{PREFIX}/{key}")]);
+        let key = format!("{PREFIX}/{key}");
+        let out = self.try_exec(0, &[ETCDCTL.as_slice(), &["get", key.as_str()]].concat());
         out.ok().ok().map(|value| value.trim_end().to_owned())
     }
 
@@ -259,8 +262,9 @@ impl Hosts {
         Ping(self.start(host, &args, &[], &log))
     }
 
+    /// Sends one echo request, which must be answered.
     pub(crate) fn ping(&self, host: usize, to: &str) {
-        self.exec(host, &["ping", "-c", "1", "-W", "2", to]);
+        self.exec(host, &["ping", "-c", "1", "-W", &SOON.as_secs().to_string(), to]);
     }
 }
 

@@ -172,7 +172,7 @@ fn the_hosts_own_networks_pass_and_an_old_route_to_containers_does_not() {
         1,
         "ip rule del pref 52; ip route add 172.17.8.0/22 via 10.99.0.2; ip route add 172.17.9.0/24 via 10.99.0.2",
     );
-    assert!(reaches(hosts, 1, "172.17.9.2"));
+    hosts.ping(1, "172.17.9.2");
     let daemon = scene.start();
     // A LAN that comes later.
     hosts.second_cable(["172.17.200.2/24", "172.17.200.3/24"]);

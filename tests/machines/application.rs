@@ -179,7 +179,9 @@ fn the_network_changes_while_the_application_runs() -> Result<()> {
         done.ok().map(drop)
     })?;
     println!("the stream has paused for {:.1} s", stream_flows(app)?);
-    says(&app.types("cli ping-mesh")?, "packets were seen encrypted on 6 of 6 paths")?;
+    wait_for("a whole mesh", PATIENCE, || {
+        says(&app.types("cli ping-mesh")?, "packets were seen encrypted on 6 of 6 paths")
+    })?;
     the_first_containers_find_each_other(app)?;
     survives(app, "a deploy with encryption", |app| {
         app.start_projects()?;

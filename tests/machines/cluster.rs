@@ -58,7 +58,18 @@ impl Site<'_> {
         self.operator.types(&format!("PROGRAMS={path}; export PATH=$PROGRAMS:$PATH; {command}"), LONG)
     }
 
-    /// The same with `--yes`.
+    /// Repeats a line that changes nothing, until it succeeds and says all of this. On a busy machine a member or a host can take longer
+    /// than the commands wait.
+    pub(crate) fn comes_to_say(&self, command: &str, all: &[&str]) -> Result<Output> {
+        wait_for(command, PATIENCE, || {
+            let said = self.asks(command)?;
+            said.ok()?;
+            all.iter().try_for_each(|words| says(&said, words))?;
+            Ok(said)
+        })
+    }
+
+    /// Runs a line of the operator with `--yes`.
     fn types(&self, command: &str) -> Result<Output> {
         self.asks(&format!("{command} --yes"))
     }
@@ -124,11 +135,10 @@ fn one_command_makes_a_cluster_of_bare_hosts() -> Result<()> {
         says(&machines[0].run("cat /run/flannel/subnet.env")?, "FLANNEL_MTU=1350")?;
         // Any host has the list.
         says(&site.types("rm weft.hosts; cli cluster up root@192.168.31.65")?, "3 hosts reached")?;
-        let checked =
-            site.types("cat weft.hosts; cli cluster up -o json; cli cluster check -o json; true")?;
-        says(&checked, "web3 192.168.31.66 store ssh=root@192.168.31.66")?;
-        says(&checked, "\"to_do\":[]")?;
-        says(&checked, "\"healthy\":true")?;
+        let checked = site.comes_to_say(
+            "cat weft.hosts; cli cluster up -o json; cli cluster check -o json; true",
+            &["web3 192.168.31.66 store ssh=root@192.168.31.66", "\"to_do\":[]", "\"healthy\":true"],
+        )?;
         // systemd keeps a copy of overlayd's socket.
         ensure!(!checked.stdout.contains("has port 53"), "{checked}");
         names_services_that_fail(&machines[2], site)?;
@@ -238,12 +248,10 @@ fn restores_a_backup(web1: &Machine, site: &Site<'_>) -> Result<()> {
     ensure!(!restored.ok()?.contains("the backup has no list"), "{restored}");
     says(&restored, "3 of 3 members are healthy")?;
     says(&site.asks("cli kv get shop")?, "shop\nsaved")?;
-    says(&site.asks("cli ping-mesh")?, "mesh is complete: 3 hosts, 6 of 6 paths")?;
+    site.comes_to_say("cli ping-mesh", &["mesh is complete: 3 hosts, 6 of 6 paths"])?;
     // The timer's service saves one whenever it is due, and any host's can be restored.
     web1.run("systemctl is-active weft-backup.timer && rm /var/backups/weft/store-*.db && systemctl start weft-backup")?.ok()?;
-    let health = site.asks("cli health")?;
-    says(&health, " min old (web1:/var/backups/weft/store-")?;
-    says(&health, ".db), no problems")?;
+    site.comes_to_say("cli health", &[" min old (web1:/var/backups/weft/store-", ".db), no problems"])?;
     web1.run("echo cut short >/var/backups/weft/store-2999-01-01-000000.db")?.ok()?;
     let restored = site.types(&format!("cli kv put shop later; {newest}"))?;
     says(&restored, "web1:/var/backups/weft/store-2999-01-01-000000.db is passed over")?;

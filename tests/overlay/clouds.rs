@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use weft_tests::fabric::{Fabric, HOSTS, ROUTER, ping, tcp_exchange};
+use weft_tests::fabric::{Fabric, HOSTS, ROUTER, ping_patiently, tcp_exchange};
 use weft_tests::nodes::{Node, Overlay};
 use weft_tests::process::Process;
 use weft_tests::wait::{PATIENCE, SOON, wait_for};
@@ -176,7 +176,7 @@ fn routes_follow_the_leases(backend: &'static str) -> Result<()> {
         ensure!(checks(&mut pair.nodes[0])? >= before + 2);
         Ok(())
     })?;
-    ping(&pair.boxes[0].ns, pair.boxes[1].address, 56)?;
+    ping_patiently(&pair.boxes[0].ns, pair.boxes[1].address, 56)?;
     pair.cli(&["rm", &format!("/coreos.com/network/subnets/{}", second.replace('/', "-"))])?.ok()?;
     cloud.wait_route(&second, Value::Null)?;
     cloud.call("route", &json!(["172.17.9.0/24", STRANGER]))?;
@@ -242,7 +242,7 @@ fn problems_have_cures(backend: &'static str, refusals: [(&str, &str); 2]) -> Re
     for (fault, words) in [("throttle", "asks for fewer requests"), ("odd", "(hidden)")] {
         cloud.set("fault", fault)?;
         pair.says_in_health(words)?;
-        ping(&pair.boxes[0].ns, pair.boxes[1].address, 56)?;
+        ping_patiently(&pair.boxes[0].ns, pair.boxes[1].address, 56)?;
         cloud.check_manners(&mut pair)?;
     }
     cloud.set("fault", Value::Null)?;

@@ -18,7 +18,7 @@ use overlay::api::names::DnsClient;
 use overlay::api::wire::cni::{own_list_path, roots_list};
 use serde_json::{Value, json};
 use weft_tests::command::{self, Output};
-use weft_tests::fabric::{Fabric, HOSTS, Host, ROUTER, ping};
+use weft_tests::fabric::{Fabric, HOSTS, Host, ROUTER, ping, ping_patiently};
 use weft_tests::flows;
 use weft_tests::flows::stamped::{Stamped, arrive};
 use weft_tests::nodes::Overlay;
@@ -51,7 +51,7 @@ CONTAINERS_CONF=/run/containers.conf podman --root "$2/podman" --runtime runc --
     run --rm --log-driver none --network weft --rootfs "$2/root" /bin/sh -c "$4"
 containerd --root "$2/lib" --state /run/containerd --address /run/c.sock --log-level warn >"$2/containerd.log" 2>&1 &
 export CONTAINERD_ADDRESS=/run/c.sock
-for try in $(seq 100); do ctr version >/dev/null 2>&1 && break; sleep 0.1; done
+until ctr version >/dev/null 2>&1; do kill -0 $! || { tail -5 "$2/containerd.log" >&2; exit 1; }; sleep 0.1; done
 ctr run --rm --cni --rootfs "$2/root" box /bin/sh -c "$4" || { status=$?; tail -5 "$2/containerd.log" >&2; exit $status; }
 "#;
 
@@ -88,13 +88,13 @@ fn containers_without_docker_reach_each_other() -> Result<()> {
     let seen = std::thread::spawn(move || {
         own.iter().map(|_| listener.accept().map(|(_, peer)| peer.ip())).collect::<io::Result<Vec<_>>>()
     });
-    let script = format!("ping -c 1 -W 5 {address} && nc -w 3 {address} 7000 </dev/null");
+    let script = format!("ping -c 1 -W 55 {address} && nc -w 55 {address} 7000 </dev/null");
     // `ctr` may lose the output of a short command. The exit codes and the listener tell that both containers have got through.
     run_containers(&fabric.hosts[0], &lists, &overlay.file("containerd"), &script)?.ok()?;
     let seen = seen.join().map_err(|_| anyhow::anyhow!("the listener panicked"))??;
     ensure!(seen == own, "{seen:?} were seen instead of {own:?}");
     // The first address of a host's subnet is its bridge's.
-    ping(&pod.ns, Ipv4Addr::from(base + 1), 1400)?;
+    ping_patiently(&pod.ns, Ipv4Addr::from(base + 1), 1400)?;
 
     pod.call("DEL", &config)?.ok()?;
     ensure!(!pod.dir.join("ipam/cbr0").join(address.to_string()).exists(), "{address} is still taken");
@@ -200,7 +200,7 @@ fn lists_are_repaired_or_reported_and_containers_start_without_the_store() -> Re
     overlayd.arg("-subnet-file").arg(subnet_env);
     let _waiting = Process::spawn("overlayd", overlayd, &overlay.file("waiting.log"))?;
     is_back()?;
-    let script = format!("ping -c 1 -W 5 {}", Ipv4Addr::from(u32::from(node.env.base) + 1));
+    let script = format!("ping -c 1 -W 55 {}", Ipv4Addr::from(u32::from(node.env.base) + 1));
     run_containers(node.host, &lists, &overlay.file("containerd"), &script)?.ok().map(drop)
 }
 

@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use anyhow::{Context, Result, ensure};
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::Pid;
-use weft_tests::fabric::{Fabric, HOSTS, ping};
+use weft_tests::fabric::{Fabric, HOSTS, keep_pinging, ping_patiently};
 use weft_tests::flannel;
 use weft_tests::flows::Path;
 use weft_tests::flows::tcp::{Flow, both_ways, reordered, transfer};
@@ -15,6 +15,7 @@ use weft_tests::ns::Namespace;
 use weft_tests::scene::{A, B, K, KERNEL, PORTABLE, Scene, on_each_data_path};
 use weft_tests::tcpdump::PacketWatch;
 use weft_tests::vxlan::{self, InnerPacket, put_on_device};
+use weft_tests::wait::SOON;
 
 /// What an overlay on an underlay of 1500 has room for.
 const MTU: u32 = 1450;
@@ -27,6 +28,8 @@ const A_LITTLE: u64 = 4 << 20;
 /// Reorderings from which on the data path is to blame. On two busy processors the kernel's own device has up to 20 in one transfer of
 /// [`BULK`], which is at least 512 large segments. `segments_keep_their_order` allows none.
 const REORDERINGS: u64 = 100;
+/// How many seconds `ping` waits for an answer that must come.
+const WAIT: u64 = SOON.as_secs();
 
 #[test]
 fn tcp_arrives_unchanged_with_and_without_offloads() -> Result<()> {
@@ -106,7 +109,7 @@ fn jumbo_frames_fill_an_underlay_of_9000() -> Result<()> {
         let fits = usize::try_from(mtu - HEADERS)?;
         for (from, to) in [(A, B), (A, K), (K, A)] {
             let path = scene.path(from, to);
-            ping(path.from, path.address, mtu - HEADERS).context("a full-sized packet")?;
+            ping_patiently(path.from, path.address, mtu - HEADERS).context("a full-sized packet")?;
             datagrams(path, [1, fits, fits + 1, 40_000])?;
             segmented_datagrams(path, u16::try_from(fits)?, 7)?;
         }
@@ -120,7 +123,7 @@ fn what_does_not_fit_is_refused_with_the_mtu() -> Result<()> {
     on_each_data_path(1500, |_, scene| {
         for (from, to) in [(A, B), (A, K), (K, A)] {
             let path = scene.path(from, to);
-            ping(path.from, path.address, MTU - HEADERS).context("the largest packet that fits")?;
+            ping_patiently(path.from, path.address, MTU - HEADERS).context("the largest packet that fits")?;
             let refused = format!("-n -M do -c 1 -W 2 -s {} {}", MTU - HEADERS + 1, path.address);
             let out = path.from.run("ping", &refused)?;
             ensure!(format!("{out}").contains("message too long, mtu=1450"), "{out}");
@@ -128,12 +131,12 @@ fn what_does_not_fit_is_refused_with_the_mtu() -> Result<()> {
             let port = format!("veth{}", scene.boxes[from].address.octets()[3]);
             scene.nodes[from].host.ns.ip(&format!("link set {port} mtu 1500"))?;
             path.from.ip("link set eth0 mtu 1500")?;
-            let too_big = format!("-n -M do -c 1 -W 2 -s {} {}", 1500 - HEADERS, path.address);
+            let too_big = format!("-n -M do -c 1 -W {WAIT} -s {} {}", 1500 - HEADERS, path.address);
             let out = path.from.run("ping", &too_big)?;
             ensure!(format!("{out}").contains("Frag needed and DF set (mtu = 1450)"), "{out}");
             // What may be cut is cut on the way; TCP learns what fits.
             path.from.ip("route flush cache")?;
-            let uncut = format!("-n -M dont -c 2 -i 0.05 -W 2 -s {} {}", 1500 - HEADERS, path.address);
+            let uncut = format!("-n -M dont -c 2 -i 0.05 -W {WAIT} -s {} {}", 1500 - HEADERS, path.address);
             path.from.run("ping", &uncut)?.ok()?;
             transfer(path, A_LITTLE).context("path MTU discovery")?;
             path.from.ip(&format!("link set eth0 mtu {MTU}"))?;
@@ -151,13 +154,15 @@ fn congestion_marks_vlans_and_captures_are_what_users_expect() -> Result<()> {
                 let path = scene.path(from, to);
                 let inner = format!("icmp[icmptype] == icmp-echo and ip[1] & 3 == {mark}");
                 let inner = PacketWatch::start(path.to, "eth0", &inner, 2)?;
-                path.from.run("ping", &format!("-n -c 2 -i 0.05 -W 2 -Q {mark} {}", path.address))?.ok()?;
+                path.from
+                    .run("ping", &format!("-n -c 2 -i 0.05 -W {WAIT} -Q {mark} {}", path.address))?
+                    .ok()?;
                 inner.seen().with_context(|| format!("{name} from {from} to {to}"))?;
             }
             let path = scene.path(from, to);
             let outer = format!("src host {} and udp port 8472 and ip[1] & 3 == 2", HOSTS[from]);
             let outer = PacketWatch::start(&fabric.hosts[to].ns, "eth0", &outer, 2)?;
-            path.from.run("ping", &format!("-n -c 2 -i 0.05 -W 2 -Q 2 {}", path.address))?.ok()?;
+            path.from.run("ping", &format!("-n -c 2 -i 0.05 -W {WAIT} -Q 2 {}", path.address))?.ok()?;
             outer.seen().with_context(|| format!("ECT(0) on the underlay from {from} to {to}"))?;
         }
         for node in [A, B] {
@@ -166,7 +171,7 @@ fn congestion_marks_vlans_and_captures_are_what_users_expect() -> Result<()> {
             let (requests, replies) = (watch("icmp-echo")?, watch("icmp-echoreply")?);
             let path = scene.path(A, B);
             // The first ones may still leave without passing the device.
-            path.from.run("ping", &format!("-n -c 20 -i 0.05 -W 2 {}", path.address))?.ok()?;
+            let _pings = keep_pinging(path.from, path.address)?;
             requests.seen()?;
             replies.seen()?;
         }
@@ -213,7 +218,7 @@ fn ipv6_crosses() -> Result<()> {
         for (from, to) in [(A, B), (A, K), (K, A)] {
             let (from, to, address) = (&fabric.hosts[from].ns, &fabric.hosts[to].ns, address(to).into());
             let path = Path { from, to, address };
-            ping(from, address, MTU - 48).context("the largest packet that fits")?;
+            ping_patiently(from, address, MTU - 48).context("the largest packet that fits")?;
             transfer(path, A_LITTLE)?;
             datagrams(path, [1, 1000, 1402, 1403, 9000])?;
             segmented_datagrams(path, 1000, 30)?;

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use weft_tests::fabric::{Fabric, HOSTS, ping};
+use weft_tests::fabric::{Fabric, HOSTS, ping, ping_patiently};
 use weft_tests::flannel;
 use weft_tests::flows::Path;
 use weft_tests::flows::tcp::{Flow, both_ways, transfer};
@@ -38,7 +38,7 @@ fn a_rule_holds(trio: &[&[&str]; 3]) -> Result<()> {
             ensure!(ping(&a.ns, b.address, 56).is_err(), "{rule}: packets still pass");
             Ok(())
         })?;
-        ping(&k.ns, b.address, 56).context("the rule is not against this host")?;
+        ping_patiently(&k.ns, b.address, 56).context("the rule is not against this host")?;
         ns.run("iptables", &format!("-D {rule}"))?.ok()?;
         wait_for("packets to pass again", SOON, || ping(&a.ns, b.address, 56))?;
     }
@@ -159,8 +159,8 @@ fn strangers(flags: &[&str]) -> Result<()> {
     inject(stranger, HOSTS[A], 0, &to_a(macs[B], "known MAC from an unknown address"))?;
     inject(peer, HOSTS[A], 0, &to_a(other, "known MAC from another peer's address"))?;
     inject(peer, HOSTS[A], 0, &to_a(macs[B], "genuine"))?;
-    let first = mailbox.next()?;
-    ensure!(first.as_deref() == Some("genuine"), "let in: {first:?}");
+    let first = mailbox.wait()?;
+    ensure!(first == "genuine", "let in: {first:?}");
     // A program may let the last one in before a worker has dropped the others.
     wait_for("the counts of what was dropped", SOON, || {
         let after = counts()?;
@@ -181,8 +181,8 @@ fn strangers(flags: &[&str]) -> Result<()> {
         payload: b"from a stranger",
     };
     inject(stranger, HOSTS[B], 0, &to_b)?;
-    let first = mailbox.next()?;
-    ensure!(first.as_deref() == Some("from a stranger"), "not let in without the check: {first:?}");
+    let first = mailbox.wait()?;
+    ensure!(first == "from a stranger", "not let in without the check: {first:?}");
     Ok(())
 }
 
@@ -227,7 +227,7 @@ fn containers_are_replaced_under_traffic_and_get_only_what_is_theirs() -> Result
                     let mailbox = Mailbox::open_at(&container.ns, (*target, PORT))?;
                     let mut last = None;
                     for _ in 0..READ {
-                        let got = mailbox.next()?.context("nothing comes to a new container")?;
+                        let got = mailbox.wait().context("nothing comes to a new container")?;
                         let (address, number) = got.split_once(' ').context("a mark")?;
                         ensure!(address == target.to_string(), "{target} got what is for {address}");
                         let number: u64 = number.parse()?;

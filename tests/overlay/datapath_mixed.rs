@@ -5,7 +5,7 @@ use std::net::UdpSocket;
 
 use anyhow::{Context, Result, ensure};
 use weft_tests::command::{self, Output};
-use weft_tests::fabric::{Fabric, HOSTS, ping};
+use weft_tests::fabric::{Fabric, HOSTS, keep_pinging, ping, ping_patiently};
 use weft_tests::flows::tcp::both_ways;
 use weft_tests::flows::udp::Mailbox;
 use weft_tests::process::Process;
@@ -55,7 +55,7 @@ fn marked_datagrams(scene: &Scene<'_>) -> Result<()> {
         let mut wanted: BTreeSet<String> =
             others(place).flat_map(|from| (0..MARKED).map(move |n| marked(from, place, n))).collect();
         while !wanted.is_empty() {
-            let come = mail[place].next()?.with_context(|| format!("missing at {place}: {wanted:?}"))?;
+            let come = mail[place].wait().with_context(|| format!("missing at {place}: {wanted:?}"))?;
             ensure!(wanted.remove(&come), "at {place}, and not for it, or twice: {come}");
         }
     }
@@ -75,7 +75,7 @@ fn rules_ports_and_captures_of_the_user_hold() -> Result<()> {
     host.run("iptables", &format!("-I {rule}"))?.ok()?;
     ensure!(ping(&from.ns, to.address, 56).is_err(), "a rule in FORWARD is passed by");
     host.run("iptables", &format!("-D {rule}"))?.ok()?;
-    ping(&from.ns, to.address, 56)?;
+    ping_patiently(&from.ns, to.address, 56)?;
 
     // As `docker run --publish 7001:7000/udp`, asked for at the address that the host has in the overlay.
     let published = Mailbox::open_at(&to.ns, (to.address, PORT))?;
@@ -131,10 +131,10 @@ fn captures_have_both_directions() -> Result<()> {
         let dir = scene.overlay.file(&host.address.to_string());
         let file = dir.join("capture.pcapng");
         let mut cli = host.ns.command(programs::ours("cli")?)?;
-        cli.args(["overlay", "datapath", "--packets=20", "--seconds=10", "--socket"]);
+        cli.args(["overlay", "datapath", "--packets=20", "--seconds=3600", "--socket"]);
         cli.arg(dir.join("overlayd.sock")).arg("--pcap").arg(&file);
         let mut cli = Process::spawn("cli", cli, &dir.join("cli.log"))?;
-        scene.boxes[A].ns.run("ping", &format!("-n -c 40 -i 0.05 -W 2 {}", scene.boxes[B].address))?.ok()?;
+        let _pings = keep_pinging(&scene.boxes[A].ns, scene.boxes[B].address)?;
         let ended = cli.wait_exit(SOON)?;
         ensure!(ended.success(), "{ended}: {}", cli.log());
         let seen = host.ns.run("tcpdump", &format!("-n -r {}", file.display()))?;
@@ -157,7 +157,7 @@ fn bpf_programs_that_somebody_removes_come_back() -> Result<()> {
             }
             Ok(())
         })?;
-        ping(&scene.boxes[A].ns, scene.boxes[B].address, 56)?;
+        ping_patiently(&scene.boxes[A].ns, scene.boxes[B].address, 56)?;
     }
     Ok(())
 }

@@ -4,7 +4,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use weft_tests::fabric::{Fabric, HOSTS, ping};
+use weft_tests::fabric::{Fabric, HOSTS, ping_patiently};
 use weft_tests::flannel;
 use weft_tests::flows::connection::Connection;
 use weft_tests::flows::numbered::Numbered;
@@ -199,10 +199,10 @@ fn packets_pass_while_overlayd_is_away() -> Result<()> {
             scene.nodes[A].kill9()?;
         }
         let (a, b) = (&scene.boxes[A], &scene.boxes[B]);
-        ping(&a.ns, b.address, 56)?;
-        ping(&b.ns, a.address, 56)?;
+        ping_patiently(&a.ns, b.address, 56)?;
+        ping_patiently(&b.ns, a.address, 56)?;
         scene.nodes[A].start()?;
-        ping(&scene.boxes[A].ns, scene.boxes[B].address, 56)?;
+        ping_patiently(&scene.boxes[A].ns, scene.boxes[B].address, 56)?;
     }
     Ok(())
 }

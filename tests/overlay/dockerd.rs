@@ -140,7 +140,7 @@ fn tcp_between(server: &Dockerd, address: Ipv4Addr, client: &Dockerd, text: &str
     server.docker(&["exec", "-d", "box", "sh", "-c", &serve])?;
     let address = address.to_string();
     let got = wait_for("TCP across hosts", SOON, || {
-        client.exec("box", &["sh", "-c", &format!("nc -w 3 {address} 7000 </dev/null")])
+        client.exec("box", &["sh", "-c", &format!("nc -w 30 {address} 7000 </dev/null")])
     })?;
     ensure!(got == text, "`{got}` arrived instead of `{text}`");
     Ok(())

@@ -195,8 +195,11 @@ fn a_drop_of_iptables_nft_is_named_where_iptables_is_the_older_one() -> Result<(
     let second = with_files(&[(set, links.as_path())], || overlay.node(1, &[]))?;
     let mut nodes = [overlay.node(0, &[])?, second];
     let boxes = [nodes[0].container("box0")?, nodes[1].container("box1")?];
-    let ours = fabric.hosts[1].ns.run("iptables-legacy", "-S FORWARD")?;
-    ensure!(ours.ok()?.contains("-A FORWARD -s 172.17.0.0/16 -j ACCEPT"), "{ours}");
+    wait_for("overlayd's rules", SOON, || {
+        let ours = fabric.hosts[1].ns.run("iptables-legacy", "-S FORWARD")?;
+        ensure!(ours.ok()?.contains("-A FORWARD -s 172.17.0.0/16 -j ACCEPT"), "{ours}");
+        Ok(())
+    })?;
     let cure = told(&mut nodes[1], "iptables-nft", "FORWARD policy DROP`")?;
     is_cut_off(&boxes[0].ns, &boxes[1])?;
     ensure!(cure == format!("until the next boot, run: iptables-nft -A FORWARD {ALL}"), "{cure}");

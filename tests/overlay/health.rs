@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use weft_tests::cluster::{Cluster, Server, set_clock};
 use weft_tests::command::{self, Output};
-use weft_tests::fabric::{Fabric, HOSTS as ADDRESSES, ROUTER, ping, tcp_exchange};
+use weft_tests::fabric::{Fabric, HOSTS as ADDRESSES, ROUTER, ping_patiently, tcp_exchange};
 use weft_tests::flannel;
 use weft_tests::nodes::{CONFIG_KEY, Overlay};
 use weft_tests::ns::Namespace;
@@ -15,7 +15,7 @@ use weft_tests::pki;
 use weft_tests::process::Process;
 use weft_tests::programs;
 use weft_tests::scene::{A, B, KERNEL, RUST, Scene};
-use weft_tests::wait::{PATIENCE, SOON, wait_for};
+use weft_tests::wait::{PATIENCE, PATIENT_CLI, SOON, wait_for};
 
 const HOSTS: &str = "192.168.31.63,192.168.31.65,192.168.31.66";
 
@@ -29,7 +29,7 @@ fn cli(fabric: &Fabric, certs: &Path, args: &[&str]) -> Result<Output> {
     let file = |name: &str| certs.join(name);
     cli.env("WEFT_ENDPOINTS", "https://192.168.31.66:2379").env("WEFT_CA_FILE", file("ca.pem"));
     cli.env("WEFT_CERT_FILE", file("admin.pem")).env("WEFT_KEY_FILE", file("admin-key.pem"));
-    command::run(cli.args(args))
+    command::run(cli.args(args).args(PATIENT_CLI))
 }
 
 /// What is printed behind the verdict that the cluster is healthy. At its end may be something about disks, which other programs keep busy.
@@ -188,6 +188,11 @@ fn health_outside(fabric: &Fabric, args: &[&str]) -> Result<Output> {
     command::run(cli.arg("health").args(args).env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379")))
 }
 
+/// The same for a single run, while all daemons run.
+fn health_patiently(fabric: &Fabric, args: &[&str]) -> Result<Output> {
+    health_outside(fabric, &[args, &PATIENT_CLI[..]].concat())
+}
+
 /// What `cli health` says of the nodes.
 fn nodes(fabric: &Fabric) -> Result<Vec<String>> {
     let said = sections(&health_outside(fabric, &[])?)?;
@@ -209,7 +214,7 @@ fn a_node_that_cuts_its_containers_off_is_named_with_what_mends_it() -> Result<(
     let mut scene = Scene::new(&fabric, &[KERNEL, KERNEL])?;
     let sound = ["hosts: 2 of 2 report, no problems"];
     is_said(&fabric, &sound)?;
-    let json: serde_json::Value = serde_json::from_str(health_outside(&fabric, &["-o", "json"])?.ok()?)?;
+    let json: serde_json::Value = serde_json::from_str(health_patiently(&fabric, &["-o", "json"])?.ok()?)?;
     let node = &json["nodes"]["by_subnet"][format!("{}/24", scene.nodes[B].env.base)];
     let report = &node["report"];
     ensure!(node["lease_age_s"].as_u64().is_some_and(|age| age < 600), "{json}");
@@ -225,7 +230,7 @@ fn a_node_that_cuts_its_containers_off_is_named_with_what_mends_it() -> Result<(
         "{node}ip_forward is 0, so containers cannot reach other hosts: run `{cure}` there, which lasts until the next boot"
     );
     is_said(&fabric, &["hosts: 2 of 2 report, 1 problem", &line])?;
-    let strict = health_outside(&fabric, &["--strict", "-o", "json"])?;
+    let strict = health_patiently(&fabric, &["--strict", "-o", "json"])?;
     let json: serde_json::Value = serde_json::from_str(strict.exits(1)?)?;
     let findings = json["findings"].as_array().context("findings")?;
     ensure!(findings.iter().any(|it| it["code"] == "ip-forward" && it["severity"] == "error"), "{json}");
@@ -292,7 +297,7 @@ fn a_node_that_cuts_its_containers_off_is_named_with_what_mends_it() -> Result<(
     let slow = scene.nodes[B].process()?;
     slow.signal(Signal::SIGSTOP)?;
     let out = std::thread::scope(|scope| {
-        let asked = scope.spawn(|| health_outside(&fabric, &["--total-timeout", "40s"]));
+        let asked = scope.spawn(|| health_outside(&fabric, &["--timeout", "40s", "--total-timeout", "40s"]));
         std::thread::sleep(Duration::from_secs(2));
         slow.signal(Signal::SIGCONT)?;
         asked.join().ok().context("cli health")?
@@ -333,13 +338,13 @@ fn lost_names_show_in_the_log_the_metrics_and_the_strict_exit_code() -> Result<(
         ensure!(out.code == Some(0) || out.stdout.contains("[slow-disk]"), "{out}");
         Ok(())
     })?;
-    let out = health_outside(&fabric, &["--strict", "--prefix", "/typo"])?;
+    let out = health_patiently(&fabric, &["--strict", "--prefix", "/typo"])?;
     ensure!(out.exits(1)?.contains("[config-invalid] there is no network config"), "{out}");
     let list = format!("-containers-file={}", overlay.file("missing.json").display());
     let mut node = overlay.node(0, &["-names", &list, "-healthz-ip=127.0.0.1", "-healthz-port=8089"])?;
     node.process()?.wait_for_log("[names-no-list] ", PATIENCE)?;
-    ensure!(metric(&node.host.ns, r#"overlayd_problems{code="names-no-list",severity="error"}"#)? == 1);
     wait_for("the problem", SOON, || {
+        ensure!(metric(&node.host.ns, r#"overlayd_problems{code="names-no-list",severity="error"}"#)? == 1);
         health_outside(&fabric, &[])?.ok()?;
         let out = health_outside(&fabric, &["--strict"])?;
         ensure!(out.exits(1)?.contains("\n  [names-no-list] "), "{out}");
@@ -404,9 +409,12 @@ fn what_overlayd_repairs_is_logged_once_and_counted() -> Result<()> {
     ] {
         ns.run(tool, &args)?.ok()?;
         // Who asks for the node's state has it put right first.
-        nodes(&fabric)?;
+        health_patiently(&fabric, &[])?.ok()?;
         repaired(what, 1)?;
-        let (log, line) = (scene.nodes[B].process()?.log(), format!("repairing flannel.1: {line}"));
+        // A repair may be counted before it is logged.
+        let line = format!("repairing flannel.1: {line}");
+        scene.nodes[B].process()?.wait_for_log(&line, SOON)?;
+        let log = scene.nodes[B].process()?.log();
         ensure!(log.matches(&line).count() == 1, "{line:?} is not there once in\n{log}");
     }
     // At whatever moment of a comparison it comes.
@@ -416,11 +424,12 @@ fn what_overlayd_repairs_is_logged_once_and_counted() -> Result<()> {
     }
     ns.run("iptables", "-D FORWARD -s 172.17.0.0/16 -j ACCEPT")?.ok()?;
     repaired("rule", 1)?;
+    scene.nodes[B].process()?.wait_for_log("repairing the packet filter rules", SOON)?;
     let log = scene.nodes[B].process()?.log();
     ensure!(log.matches("repairing the packet filter rules").count() == 1, "{log}");
     // The same again is counted, and the log says no more of it for a while.
     ns.ip(&format!("route del {a}/24"))?;
-    nodes(&fabric)?;
+    health_patiently(&fabric, &[])?.ok()?;
     repaired("route", 2)?;
     let log = scene.nodes[B].process()?.log();
     ensure!(log.matches("repairing flannel.1: set the route").count() == 1, "{log}");
@@ -436,7 +445,7 @@ fn what_overlayd_repairs_is_logged_once_and_counted() -> Result<()> {
         names.flatten().map(|name| metric(ns, &name)).collect()
     };
     let before = carried()?;
-    ping(&scene.boxes[A].ns, scene.boxes[B].address, 56)?;
+    ping_patiently(&scene.boxes[A].ns, scene.boxes[B].address, 56)?;
     let more: Vec<u64> = carried()?.iter().zip(before).map(|(now, before)| now - before).collect();
     // Three echoes of 98 bytes, and whatever else was under way.
     let (packets, bytes) = more.split_at(4);

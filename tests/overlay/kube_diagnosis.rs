@@ -137,7 +137,10 @@ fn the_expired_token_of_an_auth_provider_is_renewed_and_stays_good_for_kubectl()
     fs::write(&file, config.to_string())?;
     let says = |path: &Path, text: &str| {
         let mut cli = fabric.outside.command(programs::ours("cli")?)?;
-        cli.args(["health", "--kubeconfig"]).arg(&file).env("PATH", path).env("HOME", api.file(""));
+        cli.args(["health", "--total-timeout=60s", "--kubeconfig"])
+            .arg(&file)
+            .env("PATH", path)
+            .env("HOME", api.file(""));
         let out = command::run(&mut cli)?;
         ensure!(out.to_string().contains(text), "no `{text}` in {out}");
         Ok(())

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, Result, ensure};
 use weft_tests::command::{self, Output};
-use weft_tests::fabric::{Fabric, HOSTS, ROUTER, ping};
+use weft_tests::fabric::{Fabric, HOSTS, ROUTER, ping, ping_patiently};
 use weft_tests::flannel;
 use weft_tests::nodes::{CONFIG_KEY, Overlay};
 use weft_tests::ns::Namespace;
@@ -16,7 +16,7 @@ use weft_tests::programs;
 use weft_tests::relay::Relay;
 use weft_tests::scene::{A, B, KERNEL, Scene};
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::{SOON, wait_for};
+use weft_tests::wait::{PATIENT_CLI, SOON, wait_for};
 
 const CONFIG: &str =
     r#"{"Network": "172.17.0.0/16", "SubnetMin": "172.17.100.0", "Backend": {"Type": "vxlan"}}"#;
@@ -36,7 +36,12 @@ fn cli(fabric: &Fabric, args: &str) -> Result<Output> {
 
 /// What `cli health` says of the overlay; the store's verdict stays as it is.
 fn overlay_health(fabric: &Fabric) -> Result<Vec<String>> {
-    let out = cli(fabric, "health")?.without_codes();
+    // With longer limits it would wait that long for the daemons that were killed.
+    let out = wait_for("an answer of the store", SOON, || {
+        let out = cli(fabric, "health")?.without_codes();
+        ensure!(!out.ok()?.contains("cannot read /coreos.com/network:"), "{out}");
+        Ok(out)
+    })?;
     let (store, overlay) = out.ok()?.split_once("cluster is healthy\n").with_context(|| out.to_string())?;
     ensure!(store.lines().count() == 1, "{out}");
     Ok(overlay.lines().take_while(|line| !line.starts_with("hosts: ")).map(str::to_owned).collect())
@@ -89,7 +94,7 @@ fn bad_leases_take_nothing_away_and_are_named() -> Result<()> {
     })?;
     let now: Vec<String> = routes()?.lines().filter(|l| l.trim() != good).map(str::to_owned).collect();
     ensure!(now == before.lines().collect::<Vec<_>>(), "{now:#?} instead of\n{before}");
-    ping(&scene.boxes[A].ns, container, 56)?;
+    ping_patiently(&scene.boxes[A].ns, container, 56)?;
 
     let log = scene.nodes[A].process()?.log();
     for words in [
@@ -119,7 +124,8 @@ fn bad_leases_take_nothing_away_and_are_named() -> Result<()> {
     ] {
         ensure!(told.contains(&line), "no {line:?} in {told:#?}");
     }
-    let json = cli(&fabric, "health -o json")?;
+    let patient = PATIENT_CLI.join(" ");
+    let json = cli(&fabric, &format!("health -o json {patient}"))?;
     let json: serde_json::Value = serde_json::from_str(json.ok()?)?;
     ensure!(json["healthy"] == true && json["overlay"]["leases"] == 12, "{json}");
     ensure!(json["overlay"]["problems"].as_array().is_some_and(|p| p.len() == 8), "{json}");
@@ -135,7 +141,7 @@ fn bad_leases_take_nothing_away_and_are_named() -> Result<()> {
     let planted = r#"{"PublicIP":"10.9.8.7\nall is well\u001b[2J","BackendType":"vxlan"}"#;
     store.set(&format!("{SUBNETS}/172.17.211.0-24"), planted)?;
     scene.nodes[A].process()?.wait_for_log("all is well", SOON)?;
-    let (log, health) = (scene.nodes[A].process()?.log(), cli(&fabric, "health")?);
+    let (log, health) = (scene.nodes[A].process()?.log(), cli(&fabric, &format!("health {patient}"))?);
     for text in [&log, health.ok()?] {
         ensure!(
             text.contains("all is well") && !text.contains("\nall is well") && !text.contains('\u{1b}'),
@@ -147,7 +153,7 @@ fn bad_leases_take_nothing_away_and_are_named() -> Result<()> {
     scene.nodes[A].kill9()?;
     scene.nodes[A].start()?;
     ensure!(scene.nodes[A].env.base == a, "{:?}", scene.nodes[A].env);
-    ping(&scene.boxes[B].ns, scene.boxes[A].address, 56)
+    ping_patiently(&scene.boxes[B].ns, scene.boxes[A].address, 56)
 }
 
 #[test]
@@ -174,7 +180,7 @@ fn a_spoilt_network_config_is_refused_and_the_last_good_one_goes_on() -> Result<
     );
     ensure!(log.contains(&words), "no {words:?} in\n{log}");
     for (from, to) in [(A, B), (B, A)] {
-        ping(&scene.boxes[from].ns, scene.boxes[to].address, 56)?;
+        ping_patiently(&scene.boxes[from].ns, scene.boxes[to].address, 56)?;
     }
     let told = overlay_health(&fabric)?;
     let expected = [

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use weft_tests::cluster::Server;
 use weft_tests::fabric::Fabric;
 use weft_tests::stage::Stage;
-use weft_tests::wait::{PATIENCE, SOON, wait_for};
+use weft_tests::wait::{PATIENCE, PATIENT_CLI, SOON, wait_for};
 
 #[test]
 fn ping_mesh_shows_what_works_and_what_does_not() -> Result<()> {
@@ -35,10 +35,10 @@ fn ping_mesh_shows_what_works_and_what_does_not() -> Result<()> {
     // One direction of one path loses everything: 63 can no longer send to 66 over the overlay.
     let rule = "OUTPUT -p udp --dport 8472 -d 192.168.31.66 -j DROP";
     fabric.hosts[0].ns.run("iptables", &format!("-I {rule}"))?.ok()?;
-    let out = stage.cli(1, &["ping-mesh"])?;
+    let out = stage.cli(1, &["ping-mesh", PATIENT_CLI[0], PATIENT_CLI[1]])?;
     let text = out.exits(1)?;
     ensure!(text.contains("192.168.31.63") && text.contains("192.168.31.66"), "{out}");
-    let out = stage.cli(1, &["ping-mesh", "-o", "json"])?;
+    let out = stage.cli(1, &["ping-mesh", "-o", "json", PATIENT_CLI[0], PATIENT_CLI[1]])?;
     let report: serde_json::Value =
         serde_json::from_str(out.exits(1)?).context("-o json of a broken mesh")?;
     ensure!(!report.is_null());
@@ -48,7 +48,7 @@ fn ping_mesh_shows_what_works_and_what_does_not() -> Result<()> {
     // Daemons that are gone send no report; their leases and devices are still there, and what they have said last.
     overlays[2].process.kill9()?;
     overlays[0].process.terminate(SOON)?;
-    let out = stage.cli(1, &["ping-mesh"])?.without_codes();
+    let out = stage.cli(1, &["ping-mesh", PATIENT_CLI[0]])?.without_codes();
     // Nor is that a reason to call the way there broken: their kernels answer, as flannel's do.
     ensure!(!out.exits(1)?.contains("unreachable"), "{out}");
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname")?;

@@ -219,7 +219,7 @@ fn encrypted_is_said_when_the_hosts_encrypt_and_not_when_the_config_does() -> Re
         "{text}"
     );
     pair.says_in_health("encryption: seen on 2 of 2 paths; not covered: published ports")?;
-    ensure!(is_encrypted(&pair)?);
+    wait_for("the same in JSON", SOON, || is_encrypted(&pair)?.then_some(()).context("not encrypted"))?;
 
     // The session outlives a new PSK on one side, so only the keys show that the tunnel is about to end.
     let psk = r#""wireguard","PSK":"AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE=""#;

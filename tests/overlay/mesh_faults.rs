@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use weft_tests::command;
-use weft_tests::fabric::{Fabric, HOSTS, Host, ping};
+use weft_tests::fabric::{Fabric, HOSTS, Host, ping_patiently};
 use weft_tests::nodes::{Node, Overlay};
 use weft_tests::process::Process;
 use weft_tests::scene::DUAL_STACK;
@@ -504,8 +504,11 @@ fn different_ports_and_networks_of_the_tunnel_are_named() -> Result<()> {
     let restart = |node: &mut Node<'_>| node.kill9().and_then(|()| node.start());
     restart(&mut pair.nodes[1])?;
     pair.says_in_health(&format!("({A}): \"overlayd runs with another network config"))?;
-    let strict = pair.cli(&["health", "--strict"])?;
-    ensure!(strict.code == Some(1) && strict.stdout.contains("2 report, 1 problem"), "{strict}");
+    wait_for("the strict exit code", SOON, || {
+        let strict = pair.cli(&["health", "--strict"])?;
+        ensure!(strict.code == Some(1) && strict.stdout.contains("2 report, 1 problem"), "{strict}");
+        Ok(())
+    })?;
     let cure = "to have both take the port of the network config, run on both: systemctl restart overlayd";
     let unreachable = "unreachable: none of 3 probes answered";
     pair.told(&[
@@ -547,9 +550,12 @@ fn a_network_that_drops_long_packets_is_named() -> Result<()> {
         &format!("{B} -> {A}: {lost}"),
         "mesh is broken: 2 hosts, 0 of 2 paths",
     ])?;
-    let report: Value = serde_json::from_str(pair.cli(&["ping-mesh", "-o", "json"])?.exits(1)?)?;
-    let path = &report["paths"][0];
-    ensure!(path["fault"] == "length" && path["longest_packet"] == 1354, "{report}");
+    wait_for("the length in JSON", SOON, || {
+        let report: Value = serde_json::from_str(pair.cli(&["ping-mesh", "-o", "json"])?.exits(1)?)?;
+        let path = &report["paths"][0];
+        ensure!(path["fault"] == "length" && path["longest_packet"] == 1354, "{report}");
+        Ok(())
+    })?;
     pair.cli(&command.split(' ').skip(1).collect::<Vec<_>>())?.ok()?;
     for node in &mut pair.nodes {
         node.kill9()?;
@@ -570,7 +576,12 @@ fn a_rule_against_the_port_of_another_backend_is_named() -> Result<()> {
         1,
         &format!("{B} (<S>): \"iptables drops what other hosts send through the tunnel: `{rule}`\""),
     )?;
-    pair.mend(&pair.cli(&["ping-mesh"])?)
+    let out = wait_for("the cure", SOON, || {
+        let out = pair.cli(&["ping-mesh"])?;
+        ensure!(out.stdout.contains(&format!("run on {B}: ")), "{out}");
+        Ok(out)
+    })?;
+    pair.mend(&out)
 }
 
 #[test]
@@ -677,7 +688,7 @@ fn a_path_on_which_only_the_shortcut_is_broken_is_named() -> Result<()> {
     };
     let out = told(&pair, B)?;
     ensure!(out.stdout.matches("shortcut broken").count() == 2, "{out}");
-    ping(&pair.boxes[0].ns, pair.boxes[1].address, 56).context("a ping does not notice it")?;
+    ping_patiently(&pair.boxes[0].ns, pair.boxes[1].address, 56).context("a ping does not notice it")?;
 
     pair.nodes[0].stop()?;
     pair.nodes[0].start_with(&["-datapath=rust"])?;

@@ -7,7 +7,7 @@ use weft_tests::command::{self, Output};
 use weft_tests::fabric::{Container, Fabric, Host, ROUTER, ping};
 use weft_tests::nodes::{Node, Overlay};
 use weft_tests::programs;
-use weft_tests::wait::{SOON, wait_for};
+use weft_tests::wait::{PATIENT_CLI, SOON, wait_for};
 
 pub(crate) const CONFIG: &str = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#;
 pub(crate) const A: &str = "192.168.31.63";
@@ -46,6 +46,10 @@ impl<'f> ContainerPair<'f> {
     pub(crate) fn command(&self, args: &[&str]) -> Result<Command> {
         let mut command = self.fabric.outside.command(programs::ours("cli")?)?;
         command.args(args).env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379"));
+        // These two are repeated instead: they would wait that long for a host that is gone.
+        if !matches!(args, ["health" | "ping-mesh", ..]) {
+            command.args(PATIENT_CLI);
+        }
         Ok(command)
     }
 

@@ -8,7 +8,7 @@ use weft_tests::http::Request;
 use weft_tests::nodes::{CONFIG_KEY, Overlay};
 use weft_tests::programs;
 use weft_tests::scene::{A, B};
-use weft_tests::wait::{SOON, wait_for};
+use weft_tests::wait::{SOON, patient_etcdctl, wait_for};
 
 const CONFIG: &str = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#;
 
@@ -57,6 +57,7 @@ fn hosts_of_both_apis_share_a_network_and_the_mirror_moves_with_the_leader() -> 
         } else {
             let mut etcdctl = fabric.outside.command(programs::tool("etcdctl")?)?;
             let endpoint = format!("--endpoints=http://{}", endpoint.address);
+            etcdctl.args(patient_etcdctl("3"));
             let out = command::run(etcdctl.env("ETCDCTL_API", "3").args([&endpoint, "del", &key]))?;
             ensure!(out.ok()?.trim() == "1", "{key}: {out}");
         }

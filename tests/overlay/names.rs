@@ -15,7 +15,7 @@ use weft_tests::nodes::{Node, Overlay};
 use weft_tests::ns::Namespace;
 use weft_tests::process::Process;
 use weft_tests::scene::{A, B, K};
-use weft_tests::wait::{SOON, wait_for};
+use weft_tests::wait::{PATIENT_CLI, SOON, wait_for};
 use weft_tests::{command, programs};
 
 const CONFIG: &str = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#;
@@ -141,7 +141,8 @@ fn name_server(overlay: &Overlay<'_>, on: &Namespace, args: &str) -> Result<Proc
 
 fn cli(fabric: &Fabric, args: &[&str]) -> Result<String> {
     let mut cli = fabric.outside.command(programs::ours("cli")?)?;
-    Ok(command::run(cli.env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379")).args(args))?.ok()?.to_owned())
+    cli.env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379")).args(args).args(PATIENT_CLI);
+    Ok(command::run(&mut cli)?.ok()?.to_owned())
 }
 
 #[test]
@@ -173,8 +174,11 @@ fn glibc_and_musl_find_containers_of_other_hosts_and_the_outside() -> Result<()>
     b.run(&swapped.chain(replicas.iter().map(|(name, n)| (name.as_str(), *n))).collect::<Vec<_>>())?;
     resolvers.wait_for(&web.ns, "db", &b.address(3))?;
     resolvers.wait_for(&web.ns, "cache", &"unknown")?;
-    let [glibc, musl] = resolvers.resolve(&web.ns, "worker")?.map(|found| found.split(' ').count());
-    ensure!(glibc == 40 && musl >= 28, "glibc finds {glibc} replicas, musl {musl}");
+    wait_for("all replicas", SOON, || {
+        let [glibc, musl] = resolvers.resolve(&web.ns, "worker")?.map(|found| found.split(' ').count());
+        ensure!(glibc == 40 && musl >= 28, "glibc finds {glibc} replicas, musl {musl}");
+        Ok(())
+    })?;
 
     // A bridge outside the overlay may ask, and another host may not.
     let host = &fabric.hosts[A].ns;
@@ -214,7 +218,7 @@ fn glibc_and_musl_find_containers_of_other_hosts_and_the_outside() -> Result<()>
         format!("nameserver {}\nnameserver 127.0.0.54\nnameserver 127.0.0.53\n", a.address(1)),
     )?;
     resolvers.wait_for(&web.ns, "wiki", &"192.0.2.3")?;
-    let looped = a.lookup("example.org");
+    let looped = a.client(host, SOON)?.lookup("example.org");
     ensure!(looped.as_ref().is_err_and(|error| error.to_string().contains("ServerFailure")), "{looped:?}");
     Ok(())
 }

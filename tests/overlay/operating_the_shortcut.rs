@@ -57,8 +57,12 @@ fn is_shown_and_paused(backend: &str) -> Result<()> {
 
     let watching = Process::spawn("cli", command(&["--watch"])?, &overlay.file("watch.log"))?;
     wait_for("packets on the shortcut", SOON, || transfer(true))?;
-    says(&[], "\n  shortcut on at ")?;
-    ensure!(metric("shortcut_on")? == 1 && metric(r#"packets_total{direction="sent"}"#)? > 0);
+    // It is off for a moment after overlayd has had to wait for a processor.
+    wait_for("the shortcut to be shown", SOON, || {
+        says(&[], "\n  shortcut on at ")?;
+        ensure!(metric("shortcut_on")? == 1 && metric(r#"packets_total{direction="sent"}"#)? > 0);
+        Ok(())
+    })?;
 
     says(&["--pause", "10m"], "the ordinary way for 10 min")?;
     transfer(false)?;

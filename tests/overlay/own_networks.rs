@@ -10,7 +10,7 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use anyhow::{Result, ensure};
-use weft_tests::fabric::{Container, Fabric, HOSTS, Host, ROUTER, ping, tcp_exchange};
+use weft_tests::fabric::{Container, Fabric, HOSTS, Host, ROUTER, ping_patiently, tcp_exchange};
 use weft_tests::nodes::Overlay;
 use weft_tests::ns::Namespace;
 use weft_tests::wait::{SOON, wait_for};
@@ -141,7 +141,7 @@ fn a_lan_inside_the_network_is_left_alone() -> Result<()> {
         host.ns.ip(&format!("link del lan{number}"))?;
     }
     flannels_rules(host)?;
-    ping(&boxes[0].ns, boxes[1].address, 56)
+    ping_patiently(&boxes[0].ns, boxes[1].address, 56)
 }
 
 /// What containers send and get.

@@ -6,7 +6,7 @@ use weft_tests::cluster::Server;
 use weft_tests::fabric::Fabric;
 use weft_tests::flannel::{self};
 use weft_tests::stage::Stage;
-use weft_tests::wait::{PATIENCE, SOON, wait_for};
+use weft_tests::wait::{PATIENCE, PATIENT_CLI, SOON, wait_for};
 
 #[test]
 fn the_overlay_runs_on_debians_etcd() -> Result<()> {
@@ -20,7 +20,7 @@ fn the_overlay_runs_on_debians_etcd() -> Result<()> {
         Ok(())
     })?;
     // Our operator tool sees what etcdctl sees.
-    let out = stage.cli(0, &["health"])?;
+    let out = stage.cli(0, &["health", PATIENT_CLI[0], PATIENT_CLI[1]])?;
     ensure!(out.ok()?.contains("member b46624837acedac9 is healthy"), "{out}");
 
     stage.write_network_config()?;

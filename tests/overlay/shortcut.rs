@@ -87,7 +87,7 @@ pub(crate) fn carries(path: Path<'_>, passages: &[Passage<'_>], mtu: u32) -> Res
 
 /// UDP and TCP between these ports take the shortcut in these passages. Returns whom the receiver sees.
 pub(crate) fn carries_at(path: Path<'_>, ports: Ports, passages: &[Passage<'_>]) -> Result<IpAddr> {
-    let pair = SocketPair::at(path, ports)?;
+    let pair = SocketPair::at(path, ports)?.patient()?;
     wait_taken(passages, || pair.exchange([1300, 0, 1, 17, 64, 513].repeat(10))).context("UDP")?;
     // No router cuts IPv6, so fragments from the outside would be too long.
     pair.exchange([64, 5000, 64].into_iter().filter(|bytes| *bytes < 1300 || path.address.is_ipv4()))

@@ -12,7 +12,7 @@ use weft_tests::cluster::Server;
 use weft_tests::fabric::Fabric;
 use weft_tests::flannel;
 use weft_tests::stage::{Stage, SubnetEnv};
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{PATIENCE, PATIENT_CLI, wait_for};
 
 #[test]
 fn every_step_of_the_guide_works() -> Result<()> {
@@ -79,7 +79,7 @@ fn docker_options(stage: &Stage<'_>, envs: &[SubnetEnv; 2]) -> Result<()> {
 
 /// Our own operator tools on the same cluster.
 fn operator_commands(stage: &Stage<'_>) -> Result<()> {
-    let out = stage.cli(0, &["health"])?;
+    let out = stage.cli(0, &["health", PATIENT_CLI[0], PATIENT_CLI[1]])?;
     ensure!(out.ok()?.lines().any(|line| line == "cluster is healthy"), "{out}");
     let out = wait_for("a whole mesh", PATIENCE, || {
         let out = stage.cli(0, &["ping-mesh"])?;
@@ -90,8 +90,10 @@ fn operator_commands(stage: &Stage<'_>) -> Result<()> {
     for host in ["192.168.31.65", "192.168.31.66"] {
         ensure!(text.contains(host), "no {host} in the matrix: {out}");
     }
-    let out = stage.cli(0, &["ping-mesh", "-o", "json"])?;
-    let report: serde_json::Value = serde_json::from_str(out.ok()?).context("ping-mesh -o json")?;
+    let report: serde_json::Value = wait_for("a whole mesh in JSON", PATIENCE, || {
+        let out = stage.cli(0, &["ping-mesh", "-o", "json"])?;
+        serde_json::from_str(out.ok()?).context("ping-mesh -o json")
+    })?;
     ensure!(report.is_object() || report.is_array(), "{report}");
     Ok(())
 }

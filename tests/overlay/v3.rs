@@ -11,14 +11,15 @@ use store_client::v3::{Client, proto::etcdserverpb::CompactionRequest};
 use store_client::{ClientError, Config};
 use weft_tests::cluster::{Cluster, Server};
 use weft_tests::command::{self, Output};
-use weft_tests::fabric::{Fabric, HOSTS, ROUTER, ping};
+use weft_tests::fabric::{Fabric, HOSTS, ROUTER, ping, ping_patiently};
 use weft_tests::flannel;
 use weft_tests::nodes::{CONFIG_KEY, Node, Overlay};
 use weft_tests::ports::free_addresses;
+use weft_tests::process::Process;
 use weft_tests::programs;
 use weft_tests::relay::Relay;
 use weft_tests::scene::{A, B};
-use weft_tests::wait::{PATIENCE, SOON, wait_for};
+use weft_tests::wait::{PATIENT_CLI, SOON, patient_etcdctl, wait_for};
 
 const CONFIG: &str =
     r#"{"Network": "172.17.0.0/16", "SubnetMax": "172.17.190.0", "Backend": {"Type": "vxlan"}}"#;
@@ -27,6 +28,7 @@ const SUBNETS: &str = "/coreos.com/network/subnets";
 /// `etcdctl ARGS` with the v3 API on the router.
 fn etcdctl(fabric: &Fabric, args: &[&str]) -> Result<String> {
     let mut command = fabric.outside.command(programs::tool("etcdctl")?)?;
+    command.args(patient_etcdctl("3"));
     command.env("ETCDCTL_API", "3").arg(format!("--endpoints=http://{ROUTER}:2379")).args(args);
     Ok(command::run(&mut command)?.ok()?.trim_end().to_owned())
 }
@@ -178,7 +180,7 @@ fn hosts_share_a_network(fabric: &Fabric, mut overlay: Overlay<'_>) -> Result<()
         ensure!(routes.contains("172.17.210.0/24"), "{routes}");
         Ok(())
     })?;
-    ping(&boxes[A].ns, boxes[B].address, 56)
+    ping_patiently(&boxes[A].ns, boxes[B].address, 56)
 }
 
 #[test]
@@ -242,9 +244,11 @@ fn a_lease_is_kept_and_lost_as_with_v2() -> Result<()> {
     };
     let error = format!("{error:#}");
     ensure!(error.contains("another host advertises this host's public address 192.168.31.63"), "{error}");
-    let out = cli(&fabric, "health")?;
-    ensure!(out.ok()?.contains("got no lease"), "{out}");
-    Ok(())
+    wait_for("the refusal in cli health", SOON, || {
+        let out = cli(&fabric, "health")?;
+        ensure!(out.ok()?.contains("got no lease"), "{out}");
+        Ok(())
+    })
 }
 
 #[test]
@@ -262,17 +266,20 @@ fn the_keyspace_is_found_or_chosen() -> Result<()> {
     first.process()?.wait_exit(SOON)?;
     let dir = overlay.file("v2");
     std::fs::create_dir(&dir)?;
-    let run = |flag: &str, limit: &str| {
-        let mut command = fabric.hosts[B].ns.command(programs::tool("timeout")?)?;
-        command.arg(limit).arg(programs::ours("overlayd")?).args(["-iface=eth0", flag]);
+    let start = |flag: &str, log: &str| {
+        let mut command = fabric.hosts[B].ns.command(programs::ours("overlayd")?)?;
+        command.args(["-iface=eth0", flag]);
         command.arg(format!("-etcd-endpoints=http://{ROUTER}:2379"));
         command.arg(format!("-subnet-file={}", dir.join("subnet.env").display()));
-        command::run_with(&mut command, b"", PATIENCE)
+        Process::spawn("overlayd", command, &overlay.file(log))
     };
-    let out = run("-etcd-api=2", "8")?;
-    ensure!(out.stderr.contains("using etcd's v2 API"), "{out}");
-    let out = run("-etcd-api=auto", "8")?;
-    ensure!(out.stderr.contains("in each of etcd's APIs: this host uses v2"), "{out}");
+    let mut chosen = start("-etcd-api=2", "chosen.log")?;
+    chosen.wait_for_log("using etcd's v2 API", SOON)?;
+    // Its lease decides the next time.
+    chosen.wait_for_log(": ready subnet=", SOON)?;
+    chosen.terminate(SOON)?;
+    let mut found = start("-etcd-api=auto", "found.log")?;
+    found.wait_for_log("in each of etcd's APIs: this host uses v2", SOON)?;
     Ok(())
 }
 
@@ -338,7 +345,8 @@ fn both_apis_answer_alike(server: Server) -> Result<()> {
             ("ping-mesh", format!("no lease under {found}/subnets")),
         ] {
             let mut cli = Command::new(programs::ours("cli")?);
-            let out = command::run(cli.args([command, "--prefix", given, "--endpoints", &endpoints[0]]))?;
+            cli.args([command, "--prefix", given, "--endpoints", &endpoints[0]]).args(PATIENT_CLI);
+            let out = command::run(&mut cli)?;
             ensure!(out.stdout.contains(&says), "{command} does not say `{says}`: {out}");
         }
     }

@@ -201,8 +201,11 @@ impl<'f> Cluster<'f> {
     /// # Errors
     /// As [`Self::start`].
     pub fn wait_healthy(&mut self) -> Result<()> {
-        for member in self.members.iter_mut().filter(|m| m.process.is_some()) {
-            member.wait_healthy(PATIENCE)?;
+        // A member serves once it has published its name and URLs. Asked again, the first ones have applied those of the last.
+        for _ in 0..self.members.len().min(2) {
+            for member in self.members.iter_mut().filter(|m| m.process.is_some()) {
+                member.wait_healthy(PATIENCE)?;
+            }
         }
         Ok(())
     }

@@ -19,7 +19,9 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
 use crate::ns::Namespace;
-use crate::wait::wait_for;
+use crate::process::Process;
+use crate::programs;
+use crate::wait::{SOON, wait_for};
 
 /// The underlay's router, which is the bridge itself.
 pub const ROUTER: Ipv4Addr = Ipv4Addr::new(192, 168, 31, 1);
@@ -321,20 +323,42 @@ impl Host {
     }
 }
 
-/// Pings `to` from inside `from`: echoes with the DF bit set, all of which must be answered within 2 s.
+/// Pings `to` from inside `from`: echoes with the DF bit set, all of which must be answered within 2 s. For the looks of a wait, and
+/// for paths that must be shut.
 ///
 /// # Errors
 /// When an echo is lost: `ping`'s output.
 pub fn ping(from: &Namespace, to: impl Into<IpAddr>, payload_bytes: u32) -> Result<()> {
-    let to = to.into();
+    ping_within(from, to.into(), payload_bytes, 2)
+}
+
+/// The same for a path that must work already: no echo is sent again, but its answer may be late.
+///
+/// # Errors
+/// As [`ping`].
+pub fn ping_patiently(from: &Namespace, to: impl Into<IpAddr>, payload_bytes: u32) -> Result<()> {
+    ping_within(from, to.into(), payload_bytes, SOON.as_secs())
+}
+
+fn ping_within(from: &Namespace, to: IpAddr, payload_bytes: u32, seconds: u64) -> Result<()> {
     // The first one alone: while the connection table does not know the identifier, it drops all but one of those that arrive together.
     // Then all at once: for the last one `ping` waits as long as between two others, once any is answered.
-    for count in ["-c 1", "-c 3 -l 3 -i 2"] {
-        let out = from.run("ping", &format!("-n -e 7 -M do {count} -W 2 -s {payload_bytes} {to}"))?;
+    for count in ["-c 1", &format!("-c 3 -l 3 -i {seconds}")] {
+        let out = from.run("ping", &format!("-n -e 7 -M do {count} -W {seconds} -s {payload_bytes} {to}"))?;
         let text = out.ok()?;
         ensure!(text.contains(" 0% packet loss"), "{out}");
     }
     Ok(())
+}
+
+/// Pings `to` until the process is dropped, so that a capture has packets however late it begins.
+///
+/// # Errors
+/// When `ping` cannot be started.
+pub fn keep_pinging(from: &Namespace, to: impl Into<IpAddr>) -> Result<Process> {
+    let mut command = from.command(programs::tool("ping")?)?;
+    command.args(["-n", "-q", "-i", "0.05"]).arg(to.into().to_string());
+    Process::spawn("ping", command, Path::new("/dev/null"))
 }
 
 /// Sends 1 MiB over TCP from `client` to a server inside `server` at `address`, which sends its length back.

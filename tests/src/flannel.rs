@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
-use crate::fabric::{Container, Fabric, ROUTER, ping, tcp_exchange};
+use crate::fabric::{Container, Fabric, ROUTER, ping, ping_patiently, tcp_exchange};
 use crate::ns::Namespace;
 use crate::stage::{Stage, SubnetEnv};
 use crate::wait::{SOON, wait_for};
@@ -161,9 +161,13 @@ pub fn rules_are_flannels(fabric: &Fabric, host: usize, env: &SubnetEnv) -> Resu
     for (table, chain, expected) in
         [("nat", "-A POSTROUTING", &nat[..]), ("filter", "-A FORWARD", &filter[..])]
     {
-        let out = fabric.hosts[host].ns.run("iptables-save", &format!("-t {table}"))?;
-        let got: Vec<&str> = out.ok()?.lines().filter(|l| l.starts_with(chain)).collect();
-        ensure!(got == expected, "{table} rules: {got:#?} instead of {expected:#?}");
+        // overlayd is ready before they are set.
+        wait_for("flannel's rules", SOON, || {
+            let out = fabric.hosts[host].ns.run("iptables-save", &format!("-t {table}"))?;
+            let got: Vec<&str> = out.ok()?.lines().filter(|l| l.starts_with(chain)).collect();
+            ensure!(got == expected, "{table} rules: {got:#?} instead of {expected:#?}");
+            Ok(())
+        })?;
     }
     Ok(())
 }
@@ -182,12 +186,13 @@ pub fn containers_reach_each_other(fabric: &Fabric, envs: &[SubnetEnv; 2]) -> Re
     for (from, to) in [(a, b), (b, a)] {
         wait_for("the first echo", SOON, || ping(&from.ns, to.address, 56))?;
         // The largest packet that fits the overlay's MTU: 1450 less 20 (IP) and 8 (ICMP).
-        ping(&from.ns, to.address, 1422).context("a full-sized packet")?;
+        ping_patiently(&from.ns, to.address, 1422).context("a full-sized packet")?;
         let seen = tcp_exchange(&from.ns, &to.ns, to.address)?;
         ensure!(seen == IpAddr::V4(from.address), "inside the overlay {} appears as {seen}", from.address);
     }
     let other_bridge: Ipv4Addr = envs[1].bip.split('/').next().unwrap_or_default().parse()?;
-    ping(&fabric.hosts[1].ns, other_bridge, 56).context("the guide's ping of the other node's docker0")?;
+    ping_patiently(&fabric.hosts[1].ns, other_bridge, 56)
+        .context("the guide's ping of the other node's docker0")?;
     let seen = tcp_exchange(&a.ns, &fabric.outside, ROUTER).context("from a container to the outside")?;
     ensure!(seen == IpAddr::V4(fabric.hosts[1].address), "ip-masq: the outside sees {seen}");
     Ok(())

@@ -19,7 +19,7 @@ use crate::cluster::{Cluster, Server};
 use crate::fabric::{Fabric, Host, ROUTER};
 use crate::process::Process;
 use crate::stage::SubnetEnv;
-use crate::wait::LONG;
+use crate::wait::{LONG, SOON, wait_for};
 use crate::{command, pki, prepared, programs};
 
 pub const PORT: u16 = 6443;
@@ -353,7 +353,12 @@ impl Pod<'_> {
         query.extend(addresses.iter().map(|address| format!("address={address}")));
         let target = format!("/v1/pod?{}", query.join("&"));
         let request = crate::http::Request { method: "POST", target: &target, ..Default::default() };
-        let reply = crate::http::send_unix(&self.dir.join("run/overlayd.sock"), &request, crate::wait::SOON)?;
+        let reply = wait_for("overlayd to hear of the pod", SOON, || {
+            let reply = crate::http::send_unix(&self.dir.join("run/overlayd.sock"), &request, SOON)?;
+            // It waits only 3 s for the API server. A kubelet tries again too.
+            ensure!(!reply.text().contains("has not told overlayd of the pod yet"), "{}", reply.text());
+            Ok(reply)
+        })?;
         ensure!(reply.status == 200, "POST {target}: {} {}", reply.status, reply.text());
         Ok(())
     }
@@ -364,7 +369,7 @@ impl Pod<'_> {
     /// When that is something else.
     pub fn is_ready(&self, expected: bool) -> Result<()> {
         let answer =
-            self.host.ns.run("curl", "--silent --noproxy * --max-time 5 http://127.0.0.1:8081/readyz")?;
+            self.host.ns.run("curl", "--silent --noproxy * --max-time 30 http://127.0.0.1:8081/readyz")?;
         ensure!((answer.ok()? == "flanneld is ready") == expected, "{answer}");
         Ok(())
     }

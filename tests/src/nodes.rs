@@ -8,7 +8,6 @@
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use serde_json::Value;
@@ -191,7 +190,7 @@ impl Node<'_> {
 /// As [`Node::datapath_status`].
 pub fn datapath_status(socket: &Path) -> Result<Value> {
     let request = http::Request { target: "/v1/datapath", ..Default::default() };
-    let reply = http::send_unix(socket, &request, Duration::from_secs(5))?;
+    let reply = http::send_unix(socket, &request, PATIENCE)?;
     anyhow::ensure!(reply.status == 200, "GET /v1/datapath: {} {}", reply.status, reply.text());
     reply.json()
 }

@@ -17,14 +17,14 @@ use weft_tests::command::{self, Output};
 use weft_tests::http::Request;
 use weft_tests::process::Process;
 use weft_tests::programs;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{PATIENCE, PATIENT_CLI, patient_etcdctl, wait_for};
 
 const KEYS: usize = 60;
 const NOBODY: u32 = 65534;
 
 fn etcdctl(member: Option<&Member<'_>>, args: &[&str]) -> Result<String> {
     let mut command = Command::new(programs::tool("etcdctl")?);
-    command.env("ETCDCTL_API", "3").args(args);
+    command.env("ETCDCTL_API", "3").args(patient_etcdctl("3")).args(args);
     if let Some(member) = member {
         command.arg(format!("--endpoints=http://{}", member.endpoint().address));
     }
@@ -32,7 +32,13 @@ fn etcdctl(member: Option<&Member<'_>>, args: &[&str]) -> Result<String> {
 }
 
 fn cli(args: &[&str]) -> Result<String> {
-    Ok(command::run(Command::new(programs::ours("cli")?).args(args))?.ok()?.to_owned())
+    let mut cli = Command::new(programs::ours("cli")?);
+    cli.args(args);
+    // The commands for files have no such options.
+    if args.contains(&"--endpoints") {
+        cli.args(PATIENT_CLI);
+    }
+    Ok(command::run(&mut cli)?.ok()?.to_owned())
 }
 
 /// Keys with a history, one with a lease.
@@ -294,8 +300,7 @@ fn users_that_only_the_log_of_an_etcd_has_are_taken() -> Result<()> {
     let ask = |member: &Member<'_>, api: &str, args: &[&str], input: &str| -> Result<Output> {
         let mut etcdctl = Command::new(programs::tool("etcdctl")?);
         let endpoint = format!("--endpoints=http://{}", member.endpoint().address);
-        // Its 2 s for a connection include the check of the password.
-        etcdctl.env("ETCDCTL_API", api).env("ETCDCTL_DIAL_TIMEOUT", "30s").arg(endpoint).args(args);
+        etcdctl.env("ETCDCTL_API", api).args(patient_etcdctl(api)).arg(endpoint).args(args);
         command::run_with(&mut etcdctl, input.as_bytes(), PATIENCE)
     };
     let (root, user) = ("--user=root:x", "--user=u:new");

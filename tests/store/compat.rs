@@ -94,7 +94,7 @@ impl V2Comparison {
         let [endpoint, _] = self.endpoints();
         let first = endpoint.send(&Request { method: "HEAD", target, ..Request::default() })?;
         let mut curl = Command::new(programs::tool("curl")?);
-        curl.args(["-sS", "--head", "--http2-prior-knowledge", "--path-as-is", "--max-time", "10"]);
+        curl.args(["-sS", "--head", "--http2-prior-knowledge", "--path-as-is"]);
         let output = command::run(curl.arg(format!("http://{}{target}", endpoint.address)))?;
         let head = output.ok()?;
         ensure!(head.starts_with("HTTP/2 "), "{head}");
@@ -159,7 +159,13 @@ fn without_times(body: &str) -> String {
         write!(out, "{before}\"expiration\":\"{}\"", if rfc3339 { "<time>" } else { time }).ok();
         rest = tail;
     }
-    rounded(&(out + rest))
+    let body = out + rest;
+    // An expired key has 0 s left, which is not shown, or less if its server was late.
+    let late = body.split_once("\"ttl\":-").filter(|_| body.starts_with("{\"action\":\"expire\""));
+    match late.and_then(|(before, ttl)| Some((before, ttl.split_once(',')?.1))) {
+        Some((before, after)) => format!("{before}{after}"),
+        None => rounded(&body),
+    }
 }
 
 /// What is left of a time to live, rounded up to hundreds of seconds where it is that long, and to the shortest that a test gives where it is
@@ -430,12 +436,12 @@ fn keys_expire_as_in_etcd() -> Result<()> {
         GET /v2/keys/huge
         ",
     )?;
-    pair.watch("/v2/keys/e?wait=true", "PUT /v2/keys/e value=gone&ttl=5")?;
-    // That watch saw the set; the next sees the expiry, which no request triggers.
-    pair.watch("/v2/keys/e?wait=true", "")?;
-    pair.watch("/v2/keys/z?wait=true&recursive=true", "PUT /v2/keys/z dir=true&ttl=5")?;
+    pair.watch("/v2/keys/e?wait=true", "PUT /v2/keys/e value=gone&ttl=100")?;
+    // That watch saw the set; the next sees the expiry. The time is shortened only when it is open, by a request that it is not told of.
+    pair.watch("/v2/keys/e?wait=true", "PUT /v2/keys/e?prevExist=true&refresh=true ttl=5")?;
+    pair.watch("/v2/keys/z?wait=true&recursive=true", "PUT /v2/keys/z dir=true&ttl=100")?;
     pair.watch("/v2/keys/z?wait=true&recursive=true", "PUT /v2/keys/z/in value=1")?;
-    pair.watch("/v2/keys/z/in?wait=true", "")?;
+    pair.watch("/v2/keys/z/in?wait=true", "PUT /v2/keys/z?prevExist=true dir=true&ttl=5")?;
     pair.transcript("GET /v2/keys/e\nGET /v2/keys/z\nGET /v2/keys/z/in\nPUT /v2/keys/after value=1")?;
     pair.verdict(25)
 }

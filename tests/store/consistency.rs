@@ -10,7 +10,7 @@ use store::state::sled::SledState;
 use store::tree::Tree;
 use weft_tests::api::post;
 use weft_tests::cluster::{Cluster, Server};
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{PATIENCE, PATIENT_CLI, wait_for};
 use weft_tests::{command, programs};
 
 const ALL: [usize; 3] = [0, 1, 2];
@@ -42,8 +42,14 @@ fn a_state_that_was_altered_on_disk_raises_an_alarm_that_every_member_tells() ->
         cluster.members[leader].endpoint().set(if n == 7 { "/altered" } else { "/other" }, &n.to_string())?;
     }
     // As long as nothing is wrong the checks leave the body as it is in etcd.
-    let body = cluster.members[good].endpoint().get("/health")?;
-    ensure!(body.status == 200 && body.text() == "{\"health\":\"true\"}", "{}", body.text());
+    // It is unhealthy for a moment if its read through a quorum takes a second.
+    wait_for("a healthy answer without an alarm", PATIENCE, || {
+        let body = cluster.members[good].endpoint().get("/health")?;
+        ensure!(body.status == 200 && body.text() == "{\"health\":\"true\"}", "{}", body.text());
+        Ok(())
+    })?;
+    // The other two were enough for the writes.
+    wait_for("the key at the third", PATIENCE, || cluster.members[bad].endpoint().value("/altered", false))?;
 
     // Its image is written when it stops.
     cluster.members[bad].process()?.terminate(PATIENCE)?;
@@ -71,8 +77,11 @@ fn a_state_that_was_altered_on_disk_raises_an_alarm_that_every_member_tells() ->
     ensure!(put.text().contains(r#""etcdserver: corrupt cluster""#) && put.status == 500, "{}", put.text());
     ensure!(endpoint.send(&post("/v3/kv/range", r#"{"key":"YQ=="}"#))?.status == 200);
     endpoint.set("/other", "goes on")?;
-    let own = cluster.members[bad].endpoint().get("/health")?;
-    ensure!(own.status == 503 && own.json()?["health"] == "false", "{}", own.text());
+    wait_for("the alarm at the altered member", PATIENCE, || {
+        let own = cluster.members[bad].endpoint().get("/health")?;
+        ensure!(own.status == 503 && own.json()?["health"] == "false", "{}", own.text());
+        Ok(())
+    })?;
     let log = cluster.members[bad].process()?.wait_for_log("state differs from the leader's", PATIENCE)?;
     ensure!(log.contains("own_digest") && log.contains("leader_digest"), "both digests: {log}");
 
@@ -81,7 +90,8 @@ fn a_state_that_was_altered_on_disk_raises_an_alarm_that_every_member_tells() ->
         [("simple", "cluster is unhealthy"), ("json", "\"alarms\":[{\"alarm\":\"ALARM CORRUPT")]
     {
         let mut cli = Command::new(programs::ours("cli")?);
-        let output = command::run(cli.args(["health", "--endpoints", &endpoint, "-o", format]))?;
+        let output =
+            command::run(cli.args(["health", "--endpoints", &endpoint, "-o", format]).args(PATIENT_CLI))?;
         let text = output.exits(1)?;
         ensure!(text.contains(wanted) && text.contains("`cli help consistency`"), "{text}");
     }

@@ -16,7 +16,7 @@ use weft_tests::ns::Namespace;
 use weft_tests::ports::free_addresses;
 use weft_tests::process::Process;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{PATIENCE, PATIENT_CLI, patient_etcdctl, wait_for};
 use weft_tests::{command, programs};
 
 const IPV6: IpAddr = IpAddr::V6(Ipv6Addr::LOCALHOST);
@@ -47,7 +47,8 @@ fn members_find_each_other_in_a_directory_and_a_proxy_finds_them() -> Result<()>
     ensure!(put(&proxy, "/v2/keys/a")? == 201);
     ensure!(cluster.members[1].endpoint().value("/a", true)? == "1");
     let mut etcdctl = Command::new(programs::tool("etcdctl")?);
-    etcdctl.env("ETCDCTL_API", "3").arg(format!("--endpoints={}", proxy.address)).args(["put", "b", "1"]);
+    etcdctl.env("ETCDCTL_API", "3").args(patient_etcdctl("3"));
+    etcdctl.arg(format!("--endpoints={}", proxy.address)).args(["put", "b", "1"]);
     ensure!(command::run(&mut etcdctl)?.ok()? == "OK\n");
 
     // The proxy remembers its members, also those whose URL no flag has named, and needs the directory no longer.
@@ -149,6 +150,10 @@ fn a_gateway_leads_to_whoever_answers() -> Result<()> {
     let mut cluster = Cluster::in_namespace(&ns, Server::Weft, IPV6, 3)?;
     cluster.start()?;
     cluster.members[0].endpoint().set("/a", "1")?;
+    // The plain reads below find only what a member has applied.
+    for member in &cluster.members {
+        wait_for("the key at every member", PATIENCE, || member.endpoint().value("/a", false))?;
+    }
     let address = SocketAddr::from((IPV6, 23790));
     let endpoints: Vec<String> =
         cluster.members.iter().map(|member| member.endpoint().address.to_string()).collect();
@@ -296,7 +301,9 @@ fn a_member_knows_itself_by_another_name_for_its_address() -> Result<()> {
         }
         Process::spawn(name, store, &dir.path().join(format!("{name}.log")))
     };
-    let cli = |args: &str| command::run(ns.command(programs::ours("cli")?)?.args(args.split(' ')));
+    let cli = |args: &str| {
+        command::run(ns.command(programs::ours("cli")?)?.args(args.split(' ')).args(PATIENT_CLI))
+    };
     let cluster = "--initial-cluster=a=http://m.example.test:2380";
     let mut first = start("a", 2379, &format!("{cluster} --initial-advertise-peer-urls=http://m:2380"))?;
     first.wait_for_log("cannot look up http://m.example.test:2380", PATIENCE)?;

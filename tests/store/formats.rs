@@ -7,6 +7,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use weft_tests::cluster::{Cluster, Server};
 use weft_tests::v2::MemberEndpoint;
+use weft_tests::wait::patient_etcdctl;
 use weft_tests::{command, programs};
 
 /// The member that wrote the directories.
@@ -30,7 +31,7 @@ fn v3(endpoint: &MemberEndpoint<'_>, credentials: &[&str]) -> Result<Value> {
     let etcdctl = |args: &[&str]| -> Result<Value> {
         let mut etcdctl = Command::new(programs::tool("etcdctl")?);
         etcdctl.env("ETCDCTL_API", "3").arg("--endpoints").arg(endpoint.address.to_string());
-        etcdctl.args(credentials);
+        etcdctl.args(patient_etcdctl("3")).args(credentials);
         Ok(serde_json::from_str(command::run(etcdctl.args(args).args(["-w", "json"]))?.ok()?)?)
     };
     let mut keys = etcdctl(&["get", "", "--prefix"])?;

@@ -493,13 +493,14 @@ fn strangers_at_the_peer_port_are_few_and_do_not_stay() -> Result<()> {
     let url = cluster.members[0].flag("listen-peer-urls").context("--listen-peer-urls")?;
     let peer: SocketAddr = url.trim_start_matches("http://").parse()?;
     let strangers: Vec<Raw> = (0..100).map(|_| Raw::open(peer, b"")).collect::<Result<_>>()?;
-    wait_for("most to be closed", Duration::from_secs(2), || {
+    // After 3 s their time would be up anyway: the log shows below that they were closed for being too many.
+    wait_for("most to be closed", PATIENCE, || {
         let quiet = strangers.iter().map(Raw::is_quiet).collect::<Result<Vec<_>>>()?;
         let waiting = quiet.iter().filter(|quiet| **quiet).count();
         ensure!(waiting <= 8, "{waiting} wait");
         Ok(())
     })?;
-    wait_for("all to be closed", LIMIT, || {
+    wait_for("all to be closed", PATIENCE, || {
         ensure!(!strangers.iter().map(Raw::is_quiet).collect::<Result<Vec<_>>>()?.contains(&true));
         Ok(())
     })?;

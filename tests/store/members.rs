@@ -18,7 +18,7 @@ use weft_tests::load::{DIRECTORY, Load};
 use weft_tests::pki;
 use weft_tests::programs;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{PATIENCE, patient_etcdctl, wait_for};
 
 /// The default election timeout.
 const ELECTION: Duration = Duration::from_secs(1);
@@ -374,7 +374,8 @@ fn etcdctl_moves_the_leader_and_adds_a_learner_and_promotes_it() -> Result<()> {
         cluster.members[..3].iter().map(|member| member.endpoint().address.to_string()).collect();
     let etcdctl = |args: &[&str]| {
         let mut etcdctl = Command::new(programs::tool("etcdctl")?);
-        etcdctl.env("ETCDCTL_API", "3").args(["--endpoints", &endpoints.join(",")]).args(args);
+        etcdctl.env("ETCDCTL_API", "3").args(patient_etcdctl("3"));
+        etcdctl.args(["--endpoints", &endpoints.join(",")]).args(args);
         Ok(command::run(&mut etcdctl)?.ok()?.to_owned())
     };
     let target = (cluster.wait_leader(&[0, 1, 2])? + 1) % 3;
@@ -400,7 +401,8 @@ fn etcdctl_moves_the_leader_and_adds_a_learner_and_promotes_it() -> Result<()> {
     let address = &endpoints[0];
     let etcdctl = |args: &[&str]| {
         let mut etcdctl = Command::new(programs::tool("etcdctl")?);
-        etcdctl.env("ETCDCTL_API", "2").arg(format!("--endpoints=http://{address}")).args(args);
+        etcdctl.env("ETCDCTL_API", "2").args(patient_etcdctl("2"));
+        etcdctl.arg(format!("--endpoints=http://{address}")).args(args);
         Ok::<_, anyhow::Error>(command::run(&mut etcdctl)?.ok()?.to_owned())
     };
     let said = etcdctl(&["member", "update", &added, &peer_url(&cluster.members[3])?])?;
@@ -438,10 +440,8 @@ fn from_the_last_disk_of_three_a_cluster_goes_on_with_everything() -> Result<()>
     }
     cluster.wait_healthy()?;
     let endpoints: Vec<MemberEndpoint<'_>> = cluster.members.iter().map(Member::endpoint).collect();
-    let last = (cluster.wait_leader(&[0, 1, 2])? + 1) % 3;
-    let [one, other] = [0, 1, 2].into_iter().filter(|n| *n != last).collect::<Vec<_>>()[..] else {
-        unreachable!()
-    };
+    let one = cluster.wait_leader(&[0, 1, 2])?;
+    let [last, other] = [(one + 1) % 3, (one + 2) % 3];
     for n in 0..150 {
         endpoints[one].set(&format!("/kept/{n}"), &n.to_string())?;
     }
@@ -455,10 +455,12 @@ fn from_the_last_disk_of_three_a_cluster_goes_on_with_everything() -> Result<()>
     let v3 = |n: usize, call: &str, body: &str| -> Result<Value> {
         endpoints[n].send(&post(&format!("/v3/kv/{call}"), body))?.json()
     };
+    // Without this one a write is answered only when the last disk has it, and all before it.
+    cluster.members[other].kill9()?;
     v3(one, "put", r#"{"key":"YQ==","value":"Yg=="}"#)?;
-    // All at once, so that this one never hears that the end of its log is committed.
-    for member in &mut cluster.members[..3] {
-        member.kill9()?;
+    // Both at once, so that the last never hears that the end of its log is committed.
+    for n in [one, last] {
+        cluster.members[n].kill9()?;
     }
     dump_has_everything(&cluster.members[last])?;
     cluster.members[one].lose_disk()?;

@@ -11,7 +11,7 @@ use weft_tests::http::Request;
 use weft_tests::prepared;
 use weft_tests::process::Process;
 use weft_tests::programs;
-use weft_tests::wait::PATIENCE;
+use weft_tests::wait::{PATIENCE, patient_etcdctl};
 
 /// What etcd counts and this store does not have: the list in docs/reference/store.md. A name that ends in `*` stands for all that begin so.
 const LEFT_OUT: &[&str] = &[
@@ -50,7 +50,8 @@ fn names(member: &Member<'_>) -> Result<BTreeSet<String>> {
 fn etcdctl(members: &[Member<'_>], args: &[&str]) -> Result<Command> {
     let endpoints: Vec<String> = members.iter().map(|member| member.endpoint().address.to_string()).collect();
     let mut etcdctl = Command::new(programs::tool("etcdctl")?);
-    etcdctl.env("ETCDCTL_API", "3").args(["--endpoints", &endpoints.join(",")]).args(args);
+    etcdctl.env("ETCDCTL_API", "3").args(patient_etcdctl("3"));
+    etcdctl.args(["--endpoints", &endpoints.join(",")]).args(args);
     Ok(etcdctl)
 }
 
@@ -104,7 +105,7 @@ fn used(cluster: &mut Cluster<'_>, dir: &Path) -> Result<BTreeSet<String>> {
         for path in ["Watch/Watch", "Lease/LeaseKeepAlive"] {
             let url = format!("http://{}/etcdserverpb.{path}", member.endpoint().address);
             let mut curl = Command::new(programs::tool("curl")?);
-            curl.args(["-sS", "--max-time", "10", "--http2-prior-knowledge", "-H", "TE: trailers"]);
+            curl.args(["-sS", "--http2-prior-knowledge", "-H", "TE: trailers"]);
             curl.args(["-H", "Content-Type: application/grpc", "--data-binary"]);
             command::run(curl.arg(format!("@{}", garbage.display())).arg(url))?.ok()?;
         }

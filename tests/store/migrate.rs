@@ -13,7 +13,7 @@ use weft_tests::api::{encoded, post};
 use weft_tests::cluster::{Cluster, Member, Server};
 use weft_tests::process::Process;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{PATIENCE, PATIENT_CLI, patient_etcdctl, wait_for};
 use weft_tests::{command, programs};
 
 /// More than a transaction takes.
@@ -21,7 +21,7 @@ const MANY: usize = 3000;
 
 fn etcdctl(member: Option<&Member<'_>>, args: &[&str]) -> Result<String> {
     let mut command = Command::new(programs::tool("etcdctl")?);
-    command.env("ETCDCTL_API", "3").args(args);
+    command.env("ETCDCTL_API", "3").args(patient_etcdctl("3")).args(args);
     if let Some(member) = member {
         command.arg(format!("--endpoints={}", url(member)));
     }
@@ -116,7 +116,13 @@ fn restore(file: &Path, cluster: &Cluster<'_>, server: Server) -> Result<()> {
 }
 
 fn cli(args: &[&str]) -> Result<command::Output> {
-    command::run(Command::new(programs::ours("cli")?).args(args))
+    let mut cli = Command::new(programs::ours("cli")?);
+    cli.args(args);
+    // The commands for files have no such options.
+    if args.contains(&"--endpoints") {
+        cli.args(PATIENT_CLI);
+    }
+    command::run(&mut cli)
 }
 
 fn save(member: &Member<'_>, file: &Path) -> Result<()> {
@@ -292,7 +298,11 @@ fn move_to_store(
     for (name, member) in [("old", member), ("new", &new.members[1])] {
         let mut watching = watch(dir, name, member, since - 50)?;
         call(&member.endpoint(), "kv/put", &put("the end", ""))?;
-        watching.wait_for_log("the end", PATIENCE)?;
+        // The key and its empty value are printed one after the other.
+        watching.wait_until("the last event", PATIENCE, |watching| {
+            ensure!(watching.log().contains("the end\n\n"), "not in the log");
+            Ok(())
+        })?;
         told.push(watching.log());
     }
     ensure!(told[0] == told[1], "watchers are told something else");
@@ -397,14 +407,7 @@ fn what_does_not_belong_together_is_refused() -> Result<()> {
     put_old("a", "1")?;
     save(member, &file)?;
     put_old("b", "1")?;
-    command::run(Command::new(programs::tool("etcdctl")?).env("ETCDCTL_API", "2").args([
-        "--endpoints",
-        &url(member),
-        "set",
-        "/v2",
-        "1",
-    ]))?
-    .ok()?;
+    endpoint.set("/v2", "1")?;
     let says = |text: &str, parts: &[&str]| -> Result<()> {
         ensure!(parts.iter().all(|part| text.contains(part)), "{parts:?} is not in: {text}");
         Ok(())

@@ -16,7 +16,7 @@ use weft_tests::pki::{self, host_id};
 use weft_tests::ports::free_addresses;
 use weft_tests::process::Process;
 use weft_tests::programs;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{PATIENCE, PATIENT_CLI, wait_for};
 
 /// A watch of each API: over HTTP/1, and over HTTP/2.
 const WATCHES: [(&str, &[&str]); 2] = [
@@ -220,11 +220,12 @@ fn a_revocation_outlives_snapshots_crashes_and_backups() -> Result<()> {
     let (early, late) = (stage.key_of("kube-proxy")?, stage.key_of("overlay")?);
     revoke(first, &early)?;
     let (dir, plain) = (stage.dir.path(), format!("--endpoints=http://{}", first.endpoint().address));
-    cli(dir, &["backup", "save", "backup.db", &plain])?;
+    let ask = |args: &[&str]| cli(dir, &[args, &[plain.as_str()], &PATIENT_CLI].concat());
+    ask(&["backup", "save", "backup.db"])?;
 
     // A new member begins with a snapshot.
     let peer = flag(second, "initial-advertise-peer-urls")?;
-    cli(dir, &["member", "add", "m1", &format!("--peer-urls={peer}"), &plain])?;
+    ask(&["member", "add", "m1", &format!("--peer-urls={peer}")])?;
     second.set_flag("initial-cluster-state", "existing")?;
     second.start()?;
     second.wait_healthy(PATIENCE)?;

@@ -8,10 +8,20 @@ use weft_tests::command::{self, Output};
 use weft_tests::fabric::Fabric;
 use weft_tests::http::Request;
 use weft_tests::ns::Namespace;
+use weft_tests::process::Process;
 use weft_tests::programs;
 use weft_tests::tutorial::make_certificates;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::PATIENCE;
+use weft_tests::wait::{PATIENCE, PATIENT_CLI, patient_etcdctl};
+
+/// Runs overlayd until the store has answered that it has no network config, for which it would wait. Returns its log.
+fn log_without_config(overlayd: Command) -> Result<String> {
+    let dir = tempfile::tempdir()?;
+    let mut overlayd = Process::spawn("overlayd", overlayd, &dir.path().join("log"))?;
+    overlayd.wait_for_log("Key not found", PATIENCE)?;
+    overlayd.terminate(PATIENCE)?;
+    Ok(overlayd.log())
+}
 
 /// Weft's own clients without a CA file: the system's certificates count, which a variable replaces here.
 #[test]
@@ -24,23 +34,23 @@ fn without_a_ca_file_the_systems_certificates_count() -> Result<()> {
     let mut cluster = Cluster::on_fabric(&fabric, Server::Weft, certs.path())?;
     cluster.start()?;
     let ns = &fabric.hosts[2].ns;
-    let run = |program: &str, ca: &std::path::Path, args: &[&str]| {
-        // overlayd waits for its network config until it is told to end.
-        let mut command = ns.command(programs::tool("timeout")?)?;
-        command.arg("10").arg(programs::ours(program)?).args(args).env("SSL_CERT_FILE", ca);
-        command::run(&mut command)
+    let cli = |ca: &std::path::Path, args: &[&str]| {
+        let mut cli = ns.command(programs::ours("cli")?)?;
+        command::run(cli.args(args).args(PATIENT_CLI).env("SSL_CERT_FILE", ca))
     };
     let (known, unknown) = (certs.path().join("ca.pem"), foreign.path().join("ca.pem"));
     let endpoint = "https://192.168.31.63:2379";
-    let out = run("cli", &known, &["--endpoints", endpoint, "set", "/a", "1"])?;
+    let out = cli(&known, &["--endpoints", endpoint, "set", "/a", "1"])?;
     ensure!(out.ok()? == "1\n", "{out}");
-    let out = run("cli", &unknown, &["--endpoints", endpoint, "get", "/a"])?;
+    let out = cli(&unknown, &["--endpoints", endpoint, "get", "/a"])?;
     ensure!(out.stderr.contains("TLS: wrong CA") && out.stderr.contains("with --ca-file"), "{out}");
 
     let subnet_file = certs.path().join("subnet.env").display().to_string();
-    let out = run("overlayd", &known, &["-etcd-endpoints", endpoint, "-subnet-file", &subnet_file])?;
-    ensure!(out.stderr.contains("Couldn't fetch network config: "), "{out}");
-    ensure!(out.stderr.contains("/coreos.com/network/config") && !out.stderr.contains("TLS"), "{out}");
+    let mut overlayd = ns.command(programs::ours("overlayd")?)?;
+    overlayd.args(["-etcd-endpoints", endpoint, "-subnet-file", &subnet_file]).env("SSL_CERT_FILE", &known);
+    let log = log_without_config(overlayd)?;
+    ensure!(log.contains("Couldn't fetch network config: "), "{log}");
+    ensure!(log.contains("/coreos.com/network/config") && !log.contains("TLS"), "{log}");
     Ok(())
 }
 
@@ -48,7 +58,7 @@ const URL: &str = "https://192.168.31.63:2379/version";
 
 fn curl(ns: &Namespace, args: &[&str]) -> Result<Output> {
     let mut curl = ns.command(programs::tool("curl")?)?;
-    command::run(curl.args(["-sS", "--max-time", "10", "-w", "\n%{http_code} %{http_version}"]).args(args))
+    command::run(curl.args(["-sS", "-w", "\n%{http_code} %{http_version}"]).args(args))
 }
 
 #[test]
@@ -83,7 +93,9 @@ fn client_cert_auth_lets_in_who_has_a_certificate() -> Result<()> {
 
     let mut etcdctl = ns.command(programs::tool("etcdctl")?)?;
     etcdctl.env("ETCDCTL_API", "3").args(["--endpoints", "https://192.168.31.63:2379", "--cacert", &ca]);
-    let out = command::run(etcdctl.args(["--cert", &cert, "--key", &key, "put", "a", "1"]))?;
+    let out = command::run(
+        etcdctl.args(patient_etcdctl("3")).args(["--cert", &cert, "--key", &key, "put", "a", "1"]),
+    )?;
     ensure!(out.ok()? == "OK\n", "gRPC: {out}");
 
     for command in
@@ -195,18 +207,19 @@ fn certificates_that_are_marked_as_a_ca_will_do() -> Result<()> {
         ] {
             let mut client = ns.command(&program)?;
             client.env("ETCDCTL_API", "3").args(args).args(["--endpoints", &endpoint]);
+            client.args(if flags == ours { PATIENT_CLI } else { patient_etcdctl("3") });
             for (flag, name) in flags.into_iter().zip(["ca.pem", "server.pem", "server-key.pem"]) {
                 client.args([flag, &file(name)]);
             }
             command::run(&mut client)?.ok()?;
         }
-        let mut overlayd = ns.command(programs::tool("timeout")?)?;
-        overlayd.arg("10").arg(programs::ours("overlayd")?).args(["-etcd-endpoints", &endpoint]);
+        let mut overlayd = ns.command(programs::ours("overlayd")?)?;
+        overlayd.args(["-etcd-endpoints", &endpoint]);
         overlayd.args(["-etcd-cafile", &file("ca.pem"), "-etcd-certfile", &file("server.pem")]);
         overlayd.args(["-etcd-keyfile", &file("server-key.pem"), "-subnet-file", &file("subnet.env")]);
-        let out = command::run(&mut overlayd)?;
-        ensure!(out.stderr.contains("/coreos.com/network/config"), "{out}");
-        ensure!(out.stderr.contains("marked as a CA (CA:TRUE)") && !out.stderr.contains("TLS"), "{out}");
+        let log = log_without_config(overlayd)?;
+        ensure!(log.contains("/coreos.com/network/config"), "{log}");
+        ensure!(log.contains("marked as a CA (CA:TRUE)") && !log.contains("TLS"), "{log}");
         if matches!(server, Server::Weft) {
             cluster.members[0].process()?.wait_for_log("marked as a CA (CA:TRUE)", PATIENCE)?;
         }

@@ -8,7 +8,7 @@ use weft_tests::command::{self, Output};
 use weft_tests::ports::free_addresses;
 use weft_tests::process::Process;
 use weft_tests::programs;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{PATIENCE, PATIENT_CLI, patient_etcdctl, wait_for};
 
 const READY: &str = "ready to serve client requests";
 
@@ -21,7 +21,13 @@ fn store(dir: &Path, name: &str, listen: &str, more: &[&str]) -> Result<Process>
 }
 
 fn run(dir: &Path, program: &Path, args: &str) -> Result<Output> {
-    command::run(Command::new(program).current_dir(dir).env("ETCDCTL_API", "3").args(args.split(' ')))
+    let mut client = Command::new(program);
+    if program.ends_with("cli") {
+        client.args(PATIENT_CLI);
+    } else if program.ends_with("etcdctl") {
+        client.args(patient_etcdctl("3"));
+    }
+    command::run(client.current_dir(dir).env("ETCDCTL_API", "3").args(args.split(' ')))
 }
 
 #[test]

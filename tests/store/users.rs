@@ -8,7 +8,7 @@ use weft_tests::command::{self, Output};
 use weft_tests::fabric::Fabric;
 use weft_tests::programs;
 use weft_tests::tutorial::make_certificates;
-use weft_tests::wait::PATIENCE;
+use weft_tests::wait::{PATIENCE, PATIENT_CLI, patient_etcdctl};
 
 const DENIED: &str = "etcdserver: permission denied";
 const ROOT: &str = "--user=root:secret";
@@ -27,9 +27,8 @@ fn a_change_of_users_holds_on_every_member() -> Result<()> {
         let file = |name: &str| certs.path().join(name).display().to_string();
         let endpoint = format!("https://{}:2379", fabric.hosts[host].address);
         etcdctl.env("ETCDCTL_API", "3").args(["--endpoints", &endpoint, "--cacert", &file("ca.pem")]);
-        command::run(
-            etcdctl.args(["--cert", &file("server.pem"), "--key", &file("server-key.pem")]).args(args),
-        )
+        etcdctl.args(["--cert", &file("server.pem"), "--key", &file("server-key.pem")]);
+        command::run(etcdctl.args(patient_etcdctl("3")).args(args))
     };
     for args in [
         ["user", "add", "root:secret"].as_slice(),
@@ -68,11 +67,8 @@ fn a_change_of_users_holds_on_every_member() -> Result<()> {
         let file = |name: &str| certs.path().join(name).display().to_string();
         let endpoint = format!("https://{}:2379", fabric.hosts[1].address);
         etcdctl.env("ETCDCTL_API", "2").args(["--endpoints", &endpoint, "--ca-file", &file("ca.pem")]);
-        command::run(
-            etcdctl
-                .args(["--cert-file", &file("server.pem"), "--key-file", &file("server-key.pem")])
-                .args(args),
-        )
+        etcdctl.args(["--cert-file", &file("server.pem"), "--key-file", &file("server-key.pem")]);
+        command::run(etcdctl.args(patient_etcdctl("2")).args(args))
     };
     for args in [
         ["user", "add", "root:secret"].as_slice(),
@@ -117,13 +113,14 @@ fn a_snapshot_shows_v2_keys_to_nobody_else() -> Result<()> {
     let etcdctl = |api: &str, args: &[&str]| -> Result<Output> {
         let mut etcdctl = std::process::Command::new(programs::tool("etcdctl")?);
         let endpoint = if api == "2" { format!("http://{endpoint}") } else { endpoint.clone() };
-        command::run(etcdctl.env("ETCDCTL_API", api).args(["--endpoints", &endpoint]).args(args))
+        etcdctl.env("ETCDCTL_API", api).args(patient_etcdctl(api));
+        command::run(etcdctl.args(["--endpoints", &endpoint]).args(args))
     };
     let file = dir.path().join("a.db").display().to_string();
     let save = |args: &[&str]| -> Result<Output> {
         let mut cli = std::process::Command::new(programs::ours("cli")?);
         let url = format!("http://{endpoint}");
-        command::run(cli.args(["backup", "save", &file, "--endpoints", &url]).args(args))
+        command::run(cli.args(["backup", "save", &file, "--endpoints", &url]).args(PATIENT_CLI).args(args))
     };
     etcdctl("2", &["set", "/secret", "x"])?.ok()?;
     for args in
@@ -147,7 +144,7 @@ fn a_snapshot_shows_v2_keys_to_nobody_else() -> Result<()> {
     ensure!(refused.stderr.contains("v2 API has users"), "{refused}");
     let mut cli = std::process::Command::new(programs::ours("cli")?);
     cli.env("ETCDCTL_API", "3").args(update).args(["--endpoints", &format!("http://{endpoint}")]);
-    command::run(cli.arg("--username=root:secret"))?.ok()?;
+    command::run(cli.args(PATIENT_CLI).arg("--username=root:secret"))?.ok()?;
 
     // Now root of both is needed, and each may have a password of its own.
     for args in [["user", "add", "root:another"].as_slice(), &["auth", "enable"]] {
@@ -155,7 +152,7 @@ fn a_snapshot_shows_v2_keys_to_nobody_else() -> Result<()> {
         ensure!(refused.stderr.contains("v2 API has users"), "{refused}");
         let mut cli = std::process::Command::new(programs::ours("cli")?);
         cli.env("ETCDCTL_API", "3").args(args).args(["--endpoints", &format!("http://{endpoint}")]);
-        command::run(cli.arg("--user=root:secret"))?.ok()?;
+        command::run(cli.args(PATIENT_CLI).arg("--user=root:secret"))?.ok()?;
     }
     for args in [&["--username=root:another"][..], &["--v2-username=root:secret"]] {
         let refused = save(args)?;
@@ -185,7 +182,8 @@ fn users_get_json_web_tokens() -> Result<()> {
     let ask = |args: &[&str]| -> Result<Output> {
         let mut etcdctl = std::process::Command::new(programs::tool("etcdctl")?);
         let endpoint = cluster.members[0].endpoint().address.to_string();
-        command::run(etcdctl.env("ETCDCTL_API", "3").args(["--endpoints", &endpoint]).args(args))
+        etcdctl.env("ETCDCTL_API", "3").args(patient_etcdctl("3"));
+        command::run(etcdctl.args(["--endpoints", &endpoint]).args(args))
     };
     ask(&["user", "add", "root:secret"])?.ok()?;
     let send =
@@ -219,7 +217,7 @@ fn users_get_json_web_tokens() -> Result<()> {
 
     let mut change = std::process::Command::new(programs::tool("etcdctl")?);
     let endpoint = cluster.members[0].endpoint().address.to_string();
-    change.env("ETCDCTL_API", "3").args(["--endpoints", &endpoint, ROOT]);
+    change.env("ETCDCTL_API", "3").args(patient_etcdctl("3")).args(["--endpoints", &endpoint, ROOT]);
     change.args(["user", "passwd", "root", "--interactive=false"]);
     command::run_with(&mut change, b"another-one\n", PATIENCE)?.ok()?;
     let refused = ask(&[ROOT, "put", "a", "3"])?;

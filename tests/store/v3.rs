@@ -15,14 +15,15 @@ use weft_tests::command::{self, Output};
 use weft_tests::http::{Exchange, Request};
 use weft_tests::process::{Process, raise_files};
 use weft_tests::programs;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{PATIENCE, patient_etcdctl, wait_for};
 
 /// `etcdctl` for some members, with arguments that have no spaces in them.
 fn etcdctl<'a>(members: impl IntoIterator<Item = &'a Member<'static>>, args: &str) -> Result<Command> {
     let addresses: Vec<String> =
         members.into_iter().map(|member| member.endpoint().address.to_string()).collect();
     let mut command = Command::new(programs::tool("etcdctl")?);
-    command.env("ETCDCTL_API", "3").arg("--endpoints").arg(addresses.join(",")).args(args.split(' '));
+    command.env("ETCDCTL_API", "3").args(patient_etcdctl("3"));
+    command.arg("--endpoints").arg(addresses.join(",")).args(args.split(' '));
     Ok(command)
 }
 
@@ -44,13 +45,13 @@ fn etcdctl_reads_and_writes_through_every_member() -> Result<()> {
     }
     let got = run(&cluster.members[1], "get --prefix key --keys-only", "")?;
     ensure!(got.ok()?.split_whitespace().eq(["key0", "key1", "key2"]), "{got:?}");
-    let granted = run(&cluster.members[2], "lease grant 60", "")?;
+    let granted = run(&cluster.members[2], "lease grant 600", "")?;
     let lease = granted.ok()?.split(' ').nth(1).context("lease")?.to_owned();
     run(&cluster.members[0], &format!("put --lease={lease} leased 1"), "")?.ok()?;
     for member in &cluster.members {
         let left = run(member, &format!("lease timetolive --keys {lease}"), "")?;
         let text = left.ok()?;
-        ensure!(text.contains("granted with TTL(60s), remaining(5") && text.contains("[leased]"), "{text}");
+        ensure!(text.contains("granted with TTL(600s), remaining(5") && text.contains("[leased]"), "{text}");
         ensure!(run(member, "endpoint health", "")?.ok().is_ok());
         // With a scheme the client names the server by its whole URL.
         let url = format!("endpoint status --endpoints http://{}", member.endpoint().address);
@@ -370,10 +371,16 @@ fn curl_reads_writes_and_watches_by_json() -> Result<()> {
         ensure!(kv["value"] == value && kv["version"] == written, "{got}");
     }
     let watch = json!({"create_request": {"key": key, "start_revision": "2"}});
-    let told = curl("-sSN --max-time 5", "v3/watch", &watch)?;
-    // It goes on until curl gives up.
-    let events = told.exits(28)?.matches("\"kv\"").count();
-    ensure!(events == 3, "{told}");
+    let (mut watching, dir) = (Command::new(programs::tool("curl")?), tempfile::tempdir()?);
+    watching.args(["-sSN", &format!("http://{address}/v3/watch"), "-d", &watch.to_string()]);
+    let mut watching = Process::spawn("curl", watching, &dir.path().join("watch"))?;
+    watching.wait_for_log(&BASE64_STANDARD.encode("v3alpha"), PATIENCE)?;
+    // It goes on after the events of the past.
+    let later = BASE64_STANDARD.encode("later");
+    curl("-sSf", "v3/kv/put", &json!({"key": key, "value": later}))?.ok()?;
+    watching.wait_for_log(&later, PATIENCE)?;
+    let told = watching.log();
+    ensure!(told.matches("\"kv\"").count() == 4, "{told}");
     Ok(())
 }
 

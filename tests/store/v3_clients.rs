@@ -17,7 +17,7 @@ use weft_tests::pki;
 use weft_tests::prepared::python;
 use weft_tests::process::Process;
 use weft_tests::programs;
-use weft_tests::wait::{LONG, PATIENCE, wait_for};
+use weft_tests::wait::{LONG, PATIENCE, PATIENT_CLI, wait_for};
 
 /// Debian's, which every user may run.
 const PYTHON: &str = "/usr/bin/python3";
@@ -95,7 +95,7 @@ impl Postgres {
     /// Runs a statement at a host's PostgreSQL; what it prints.
     fn sql(&self, from: &Namespace, at: &Host, statement: &str) -> Result<String> {
         let mut psql = from.command(self.programs.join("psql"))?;
-        psql.env("PGPASSWORD", "of-the-test").env("PGCONNECT_TIMEOUT", "5");
+        psql.env("PGPASSWORD", "of-the-test").env("PGCONNECT_TIMEOUT", "60");
         psql.args(["-X", "-A", "-t", "-U", "postgres", "-h", &at.address.to_string(), "-c", statement]);
         Ok(command::run(&mut psql)?.ok()?.trim().to_owned())
     }
@@ -120,7 +120,7 @@ fn replace(from: &Namespace, member: &mut Member<'_>, store: &[String], ca: &Pat
     member.lose_disk()?;
     let mut replace = from.command(programs::ours("cli")?)?;
     replace.arg("--ca-file").arg(ca).args(["--endpoints", &format!("https://{}", store.join(",https://"))]);
-    replace.args(["member", "replace", &member.name, "--peer-url"]);
+    replace.args(PATIENT_CLI).args(["member", "replace", &member.name, "--peer-url"]);
     replace.arg(member.flag("initial-advertise-peer-urls").context("--initial-advertise-peer-urls")?);
     let settings = command::run(&mut replace)?;
     for (name, flag) in

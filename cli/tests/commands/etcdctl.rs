@@ -4,6 +4,8 @@
 //!
 //! Needs Debian's packages `etcd-server` and `etcd-client`; without them the tests fail.
 
+use weft_test_support::wait::PATIENT_CLI;
+
 use crate::support;
 use crate::support::{CommandResult, Link, SingleEtcd, cli, run, run_program, run_with_stdin};
 
@@ -227,9 +229,10 @@ fn a_password_that_is_missing_is_asked_for_and_never_shown() {
     for args in [&["user", "add", "root:secret"][..], &["auth", "enable"]] {
         assert_eq!(run(&cli(), &store, args).code, 0, "{args:?}");
     }
+    let options = format!("--endpoints {} {}", store.url, PATIENT_CLI.join(" "));
     for program in [cli().as_str(), "etcdctl"] {
         // On a terminal.
-        let line = format!("ETCDCTL_API=2 {program} --endpoints {} --debug -u root user get root", store.url);
+        let line = format!("ETCDCTL_API=2 {program} {options} --debug -u root user get root");
         let shown = run_program("script", &["-qec", &line, "/dev/null"], "secret\n");
         assert!(shown.stdout.contains("Password: ") && shown.stdout.contains("User: root"), "{shown:?}");
         assert_eq!(shown.code, 0, "{shown:?}");
@@ -244,8 +247,8 @@ fn a_password_that_is_missing_is_asked_for_and_never_shown() {
 #[ignore = "needs script: tests/run"]
 fn every_command_asks_for_a_missing_password() {
     let store = SingleEtcd::start_store();
-    let v3 = |args: &str| format!("ETCDCTL_API=3 {} --endpoints {} {args}", cli(), store.url);
-    let v2 = |args: &str| format!("{} --endpoints {} {args}", cli(), store.url);
+    let v2 = |args: &str| format!("{} --endpoints {} {} {args}", cli(), store.url, PATIENT_CLI.join(" "));
+    let v3 = |args: &str| format!("ETCDCTL_API=3 {}", v2(args));
     let folder = tempfile::tempdir().unwrap();
     let save = |name: &str, options: &str| {
         v2(&format!("backup save {} {options}", folder.path().join(name).display()))

@@ -347,6 +347,8 @@ fn users_are_managed_as_by_etcdctl() {
 fn the_state_of_a_member_is_shown_as_by_etcdctl() {
     let (link, etcd) = (Link::new(), start());
     assert_eq!(run(&link.path(), &etcd, &["put", "a", "b"]).code, 0);
+    // etcd would write its database a moment later, which changes the size between two answers.
+    assert_eq!(run("etcdctl", &etcd, &["defrag"]).code, 0);
     let members = ["member", "list", "-w", "table"];
     assert_eq!(run(&link.path(), &etcd, &members), run("etcdctl", &etcd, &members));
     for command in ["status", "hashkv"] {

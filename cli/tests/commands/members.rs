@@ -95,8 +95,10 @@ const V3: &[&[&str]] = &[
     &["member", "add", "n5", "--peer-urls=http://127.0.0.5:1"],
 ];
 
-/// The same for etcdctl's v2 mode.
+/// The same for etcdctl's v2 mode, beginning with a learner that has not started.
 const V2: &[&[&str]] = &[
+    &["member", "list"],
+    &["member", "remove", "NEW"],
     &["member", "add"],
     &["member", "add", "n2"],
     &["member", "add", "n2", "foo"],
@@ -113,7 +115,6 @@ const V2: &[&[&str]] = &[
     &["member", "update", "1", "http://127.0.0.2:1"],
     &["member", "update", "1", "foo"],
     &["member", "add", "n2", "http://127.0.0.2:1"],
-    &["member", "list"],
 ];
 
 #[test]
@@ -127,11 +128,14 @@ fn every_command_prints_and_exits_as_etcdctl() {
         if api == "2" {
             servers.push(("etcdctl".to_owned(), SingleEtcd::start_store()));
         }
-        // Each server gets all of them before the next one: with a second member that never starts it soon has no leader, and
-        // lists nobody any more.
         let sides = servers.into_iter().map(|(program, mut etcd)| {
             etcd.api = api;
             let (peer, mut new) = (members(&etcd).swap_remove(0)[3].clone(), String::new());
+            if api == "2" {
+                // With a second voter that never starts, etcd has no leader a second later, and lists nobody any more.
+                let learner = ["member", "add", "n1", "--learner", "--peer-urls=http://127.0.0.6:1"];
+                assert_eq!(run(&cli(), &etcd, &learner).code, 0);
+            }
             let outcomes = commands.iter().map(|args| {
                 if args.contains(&"NEW") && new.is_empty() {
                     new = members(&etcd).into_iter().find(|member| member[1] == "unstarted").unwrap()[0]

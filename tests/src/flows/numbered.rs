@@ -12,7 +12,7 @@ use nix::sys::socket::{setsockopt, sockopt};
 
 use super::Path;
 use super::udp::SocketPair;
-use crate::wait::{PATIENCE, wait_for};
+use crate::wait::{PATIENCE, SOON, wait_for};
 
 const INTERVAL: Duration = Duration::from_millis(1);
 /// With so many under way they are sent more slowly, so that no queue on the way overflows however long a machine takes.
@@ -20,7 +20,7 @@ const UNDER_WAY: u64 = 300;
 const SLOWLY: Duration = Duration::from_millis(50);
 /// A receiver's buffer has room for all of them at once.
 const RECEIVER_BYTES: usize = 4 << 20;
-/// What has not come so long after the last one was sent is lost.
+/// What is still missing so long after the last one has come is lost.
 const LOST: Duration = Duration::from_secs(3);
 
 /// What became of the datagrams of a path.
@@ -106,8 +106,11 @@ impl Numbered {
                     last = Instant::now();
                 }
                 Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
-                    let all = self.received.load(Ordering::Relaxed) == self.sent.load(Ordering::Relaxed);
-                    if stop.load(Ordering::Relaxed) && (all || last.elapsed() > LOST) {
+                    let sent = self.sent.load(Ordering::Relaxed);
+                    let all = self.received.load(Ordering::Relaxed) == sent;
+                    // Until the last one is here, the others may wait with it for a daemon that has stalled.
+                    let limit = if self.reached.load(Ordering::Relaxed) == sent { LOST } else { SOON };
+                    if stop.load(Ordering::Relaxed) && (all || last.elapsed() > limit) {
                         return;
                     }
                 }

@@ -12,6 +12,7 @@ use nix::sys::socket::{setsockopt, sockopt};
 
 use super::{Path, Ports, pattern};
 use crate::ns::Namespace;
+use crate::wait::{SOON, wait_for};
 
 /// After this a datagram is lost.
 const LOST: Duration = Duration::from_secs(2);
@@ -48,6 +49,18 @@ impl SocketPair {
         Ok(Self { near, far })
     }
 
+    /// The same sockets for a path that must work already: a datagram may be late, as when a daemon that carries it waits for a
+    /// processor.
+    ///
+    /// # Errors
+    /// When the kernel refuses.
+    pub fn patient(self) -> Result<Self> {
+        for socket in [&self.near, &self.far] {
+            socket.set_read_timeout(Some(SOON))?;
+        }
+        Ok(self)
+    }
+
     /// Sends one datagram of each size to and fro, and checks its bytes on both sides. Nothing else is under way
     /// meanwhile, so not one may be lost.
     ///
@@ -74,7 +87,7 @@ impl SocketPair {
 /// # Errors
 /// As that.
 pub fn datagrams(path: Path<'_>, sizes: impl IntoIterator<Item = usize>) -> Result<()> {
-    SocketPair::new(path)?.exchange(sizes)
+    SocketPair::new(path)?.patient()?.exchange(sizes)
 }
 
 /// Sets an option that nix lacks.
@@ -101,7 +114,7 @@ pub fn segmented_datagrams(path: Path<'_>, segment: u16, count: usize) -> Result
 /// # Errors
 /// As [`segmented_datagrams`].
 pub fn segmented_flow(path: Path<'_>, segment: u16, count: usize, times: usize) -> Result<()> {
-    let pair = SocketPair::new(path)?;
+    let pair = SocketPair::new(path)?.patient()?;
     setsockopt(&pair.near, sockopt::UdpGsoSegment, &i32::from(segment)).context("UDP_SEGMENT")?;
     let (size, mut buffer) = (usize::from(segment), vec![0_u8; 65_536]);
     // The last one is shorter, as the end of a message is.
@@ -153,6 +166,14 @@ impl Mailbox {
     /// When the kernel does not tell.
     pub fn address(&self) -> Result<SocketAddr> {
         Ok(self.socket.local_addr()?)
+    }
+
+    /// The next datagram, which must come, as text.
+    ///
+    /// # Errors
+    /// When none comes.
+    pub fn wait(&self) -> Result<String> {
+        wait_for("a datagram", SOON, || self.next()?.context("none has come"))
     }
 
     /// The next datagram, as text; `None` when none comes within 2 s.
