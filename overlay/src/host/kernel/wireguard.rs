@@ -112,7 +112,8 @@ fn at_device<T>(
     program: impl FnOnce(UnixStream) -> io::Result<T>,
     kernel: impl FnOnce() -> io::Result<T>,
 ) -> io::Result<T> {
-    match UnixStream::connect(format!("/run/wireguard/{device}.sock")) {
+    // That is where wireguard-go listens. In a container it need not be /run.
+    match UnixStream::connect(format!("/var/run/wireguard/{device}.sock")) {
         Ok(stream) => program(stream),
         Err(refused) if refused.kind() != io::ErrorKind::NotFound && !is_in_kernel() => Err(refused),
         Err(_) => kernel(),
