@@ -396,12 +396,6 @@ fn go_words(error: &std::io::Error) -> String {
 
 /// The sentence for an error of the connection: TLS if it was that, else the innermost cause.
 pub(super) fn reason(error: &(dyn std::error::Error + 'static), endpoint: &Endpoint) -> String {
-    if let Some(text) = tls::explain(error, endpoint) {
-        return text;
-    }
-    let mut deepest = error;
-    while let Some(source) = deepest.source() {
-        deepest = source;
-    }
-    deepest.to_string()
+    let innermost = std::iter::successors(Some(error), |error| (*error).source()).last().unwrap_or(error);
+    tls::explain(error, endpoint).unwrap_or_else(|| innermost.to_string())
 }

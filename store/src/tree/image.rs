@@ -65,11 +65,6 @@ impl Tree {
         nodes
     }
 
-    /// The node at a clean path in its stored form; `None` if there is none.
-    pub fn stored_node(&self, path: &str) -> Option<StoredNode> {
-        self.find(path).ok().map(StoredNode::from)
-    }
-
     /// Returns the paths of all nodes that changed since the last call, in order.
     pub fn take_dirty(&mut self) -> Vec<Arc<str>> {
         let mut paths: Vec<_> = std::mem::take(&mut self.dirty).into_iter().collect();

@@ -435,7 +435,7 @@ proptest! {
             prop_assert_eq!(tree.next_expiry().is_some(), model.values().any(|(_, expires)| expires.is_some()));
             let dirty = if is_written || at == last { tree.take_dirty() } else { Vec::new() };
             for path in dirty {
-                match tree.stored_node(&path) {
+                match tree.find(&path).ok().map(image::StoredNode::from) {
                     Some(node) => { image.insert(path.to_string(), node); }
                     None => { image.remove(&*path); }
                 }

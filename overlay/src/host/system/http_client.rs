@@ -184,11 +184,8 @@ pub(crate) async fn send_http1(
 }
 
 /// The first cause of an error: hyper's own words say only at which step it was.
-pub(crate) fn innermost(mut error: &(dyn Error + 'static)) -> String {
-    while let Some(source) = error.source() {
-        error = source;
-    }
-    error.to_string()
+pub(crate) fn innermost(error: &(dyn Error + 'static)) -> String {
+    error.source().map_or_else(|| error.to_string(), innermost)
 }
 
 #[cfg(test)]
