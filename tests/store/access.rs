@@ -29,7 +29,7 @@ use weft_tests::ports::free_addresses;
 use weft_tests::process::Process;
 use weft_tests::programs;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::{PATIENCE, SOON, patient_etcdctl, wait_for};
+use weft_tests::wait::{PATIENCE, patient_etcdctl, wait_for};
 
 /// What every hidden name and value begins with: in the clear, and as JSON has it.
 const HIDDEN: [&str; 2] = ["hidden", "aGlkZGVu"];
@@ -151,20 +151,21 @@ fn table(dir: &Path) -> Result<Vec<AccessRequest>> {
     Ok(asked)
 }
 
-/// Runs a curl for each configuration, all at once.
-fn curl(configs: &[String]) -> Result<()> {
+/// Runs a curl for each configuration, all at once. Says of each whether its time has run out.
+fn curl(configs: &[String]) -> Result<Vec<bool>> {
+    const TIMED_OUT: i32 = 28;
     std::thread::scope(|scope| {
         let run = |config: &String| {
             let mut curl = Command::new(programs::tool("curl")?);
-            run_with(curl.args(["-K", "-"]), config.as_bytes(), PATIENCE)
+            Ok(run_with(curl.args(["-K", "-"]), config.as_bytes(), PATIENCE)?.code == Some(TIMED_OUT))
         };
         let curls: Vec<_> = configs.iter().map(|config| scope.spawn(move || run(config))).collect();
-        curls.into_iter().try_for_each(|curl| curl.join().expect("it does not panic").map(drop))
+        curls.into_iter().map(|curl| curl.join().expect("it does not panic")).collect()
     })
 }
 
-/// Makes all requests as a client, and returns the answers with their headers. A stream that it `may` open need not end by itself, and is
-/// cut short. For any other the refusal is awaited.
+/// Makes all requests as a client, and returns the answers with their headers. A stream that it `may` open need not say anything.
+/// Of any other, headers alone are no answer yet.
 fn ask(
     client: &AccessClient,
     asked: &[AccessRequest],
@@ -174,7 +175,7 @@ fn ask(
     let answer = |number: usize| dir.join(format!("answer-{number}"));
     // Calls of gRPC go on connections of their own, and the others by HTTP/1: curl 7 may lose an answer that comes before it has sent all.
     let (mut together, mut alone) = (String::new(), Vec::new());
-    for (number, one @ AccessRequest { path, method, is_stream, body, .. }) in asked.iter().enumerate() {
+    for (number, AccessRequest { path, method, is_stream, body, .. }) in asked.iter().enumerate() {
         let mut config =
             format!("url = \"{}{path}\"\noutput = \"{}\"\n", client.url, answer(number).display());
         config += "path-as-is\ninclude\nsilent\nlocation\n";
@@ -198,8 +199,6 @@ fn ask(
             writeln!(config, "header = \"content-type: application/grpc\"\n{how}")?;
         }
         if *is_stream || is_grpc {
-            // A call without any answer is made again.
-            writeln!(config, "max-time = {}", if *is_stream && may(one) { 1 } else { SOON.as_secs() })?;
             alone.push((number, config));
         } else {
             together += &config;
@@ -207,10 +206,25 @@ fn ask(
         }
     }
     curl(&[together])?;
+    // Streams need not end, and a curl that has lost its answer hangs. The limit grows, because the member may just be slow.
+    let mut seconds = 1;
     wait_for("all answers", PATIENCE, || {
-        alone.retain(|(number, _)| !answer(*number).exists());
-        curl(&alone.iter().map(|(_, config)| config.clone()).collect::<Vec<_>>())?;
-        ensure!(alone.iter().all(|(number, _)| answer(*number).exists()));
+        let limited = |(number, config): &(usize, String)| {
+            format!("{config}max-time = {}\n", if asked[*number].is_stream { seconds } else { seconds + 8 })
+        };
+        let mut were_cut = curl(&alone.iter().map(limited).collect::<Vec<_>>())?.into_iter();
+        seconds = (2 * seconds).min(16);
+        alone.retain(|&(number, _)| {
+            let (one, was_cut) = (&asked[number], were_cut.next() == Some(true));
+            let Ok(said) = std::fs::read(answer(number)) else { return true };
+            let said = String::from_utf8_lossy(&said);
+            // A watch is refused by a message, and stays open.
+            let has_spoken = said.contains("grpc-status:") || !said.ends_with("\r\n\r\n");
+            let is_answered = !was_cut || has_spoken || one.is_stream && may(one);
+            !is_answered
+        });
+        let open: Vec<_> = alone.iter().map(|(number, _)| &asked[*number].path).collect();
+        ensure!(open.is_empty(), "{}: no answer to {open:?}", client.name);
         Ok(())
     })?;
     let read = |number: usize| {
