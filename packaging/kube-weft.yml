@@ -1,7 +1,7 @@
 # overlayd on every node of a Kubernetes cluster, with the image of packaging/image. See docs/guides/kubernetes.md.
 #
-# For a cluster without a pod network. Set Network to the pods' range first. To replace flannel, use `cli kube install`, which keeps its
-# settings. That command and the chart in packaging/chart take their objects from this file.
+# For a cluster without a pod network. Set Network to the pods' range first. To replace flannel or to upgrade, use `cli kube install`, which
+# keeps the settings. That command and the chart in packaging/chart take their objects from this file.
 #
 # To enforce NetworkPolicies, uncomment the three lines that begin with the word policies, and remove that word.
 apiVersion: v1

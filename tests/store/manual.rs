@@ -1,4 +1,5 @@
-//! The manual's commands that concern only the store, on real members at the manual's addresses, without TLS.
+//! The manual's commands for the store, on real members at the manual's addresses, without TLS. The store has an encrypted network with
+//! containers.
 
 use std::fmt::Display;
 use std::process::Command;
@@ -7,32 +8,34 @@ use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use tempfile::TempDir;
 use weft_tests::cluster::{Cluster, Server};
+use weft_tests::fabric::{Container, Fabric, HOSTS, ping};
 use weft_tests::manual::{Block, block};
-use weft_tests::ns::Namespace;
+use weft_tests::nodes::{CONFIG_KEY, Node, Overlay};
 use weft_tests::process::Process;
+use weft_tests::scene::WIREGUARD;
 use weft_tests::wait::{PATIENCE, wait_for};
 use weft_tests::{command, programs};
 
 const OURS: &str = "192.168.31.63";
 const OTHER: &str = "192.168.31.10";
 
-/// A host with both addresses, on which `cli` is set up for the first.
+/// A host with both addresses, on which `cli` is set up for the first, and two hosts for containers.
 struct Reader {
-    ns: Namespace,
+    fabric: Fabric,
     dir: TempDir,
 }
 
 impl Reader {
     fn new() -> Result<Self> {
-        let ns = Namespace::new("reader")?;
+        let fabric = Fabric::new(&HOSTS[1..])?;
         for address in [OURS, OTHER] {
-            ns.ip(&format!("address add {address}/32 dev lo"))?;
+            fabric.outside.ip(&format!("address add {address}/32 dev br0"))?;
         }
-        Ok(Self { ns, dir: TempDir::new()? })
+        Ok(Self { fabric, dir: TempDir::new()? })
     }
 
     fn shell(&self, lines: impl Display) -> Result<Command> {
-        let mut bash = self.ns.command(programs::tool("bash")?)?;
+        let mut bash = self.fabric.outside.command(programs::tool("bash")?)?;
         let path = programs::directory()?.display();
         bash.args(["-ec", &format!("PATH={path}:$PATH\n{lines}")]).current_dir(self.dir.path());
         bash.env("WEFT_ENDPOINTS", format!("http://{OURS}:2379")).env("no_proxy", "*");
@@ -64,23 +67,63 @@ fn without_tls(block: Block) -> Result<Block> {
     block.with("https:", "http:")
 }
 
-/// Ends `cli migrate` as the page says.
-fn finish(mut migrating: Process) -> Result<()> {
-    migrating.wait_for_log("Following the changes of the old store", PATIENCE)?;
-    migrating.signal(Signal::SIGINT)?;
-    let status = migrating.wait_exit(PATIENCE)?;
-    ensure!(status.success() && migrating.log().contains("Everything is copied"), "{}", migrating.log());
-    Ok(())
+/// The store's clients: two hosts with WireGuard, and a container on each.
+struct Network<'r> {
+    reader: &'r Reader,
+    /// Where the hosts find the store.
+    address: &'static str,
+    nodes: [Node<'r>; 2],
+    containers: [Container; 2],
+    overlay: Overlay<'r>,
+}
+
+fn endpoints(address: &str) -> String {
+    format!("-etcd-endpoints=http://{address}:2379")
+}
+
+impl<'r> Network<'r> {
+    fn start(reader: &'r Reader, mut store: Cluster<'r>, address: &'static str) -> Result<Self> {
+        store.start()?;
+        let config = format!(r#"{{"Network": "172.17.0.0/16", "Backend": {WIREGUARD}}}"#);
+        reader
+            .sees(&format!("cli --endpoints http://{address}:2379 kv put {CONFIG_KEY} '{config}'"), "OK")?;
+        let overlay = Overlay::with_store(&reader.fabric, store)?;
+        let flag = endpoints(address);
+        let nodes = [overlay.node(0, &[&flag])?, overlay.node(1, &[&flag])?];
+        let containers = [nodes[0].container("box0")?, nodes[1].container("box1")?];
+        let network = Self { reader, address, nodes, containers, overlay };
+        network.works().map(|()| network)
+    }
+
+    fn works(&self) -> Result<()> {
+        let [from, to] = &self.containers;
+        wait_for("an echo between containers", PATIENCE, || ping(&from.ns, to.address, 56))?;
+        let mesh = format!("cli ping-mesh --endpoints http://{}:2379", self.address);
+        self.reader.sees(&mesh, "packets were seen encrypted on 2 of 2 paths")
+    }
+
+    /// Ends `cli migrate` as the page says, and starts the clients with the store at `address`.
+    fn switch(&mut self, mut migrating: Process, address: &'static str) -> Result<()> {
+        migrating.wait_for_log("Following the changes of the old store", PATIENCE)?;
+        self.nodes.iter_mut().try_for_each(Node::stop)?;
+        migrating.signal(Signal::SIGINT)?;
+        let status = migrating.wait_exit(PATIENCE)?;
+        ensure!(status.success() && migrating.log().contains("Everything is copied"), "{}", migrating.log());
+        self.address = address;
+        self.nodes.iter_mut().try_for_each(|node| node.start_with(&[&endpoints(address)]))?;
+        self.works()
+    }
 }
 
 #[test]
-#[ignore = "needs root and etcd: tests/run"]
+#[ignore = "needs root, etcd and wireguard-go: tests/run"]
 fn a_reader_copies_a_running_etcd_and_goes_back() -> Result<()> {
     let reader = Reader::new()?;
-    let mut old = Cluster::single(&reader.ns, Server::Debian, OTHER)?;
-    let mut ours = Cluster::single(&reader.ns, Server::Weft, OURS)?;
+    let old = Cluster::single(&reader.fabric.outside, Server::Debian, OTHER)?;
+    let old_data = old.members[0].data_dir.display().to_string();
+    let mut ours = Cluster::single(&reader.fabric.outside, Server::Weft, OURS)?;
     let etcd = format!("cli --endpoints http://{OTHER}:2379");
-    old.start()?;
+    let mut network = Network::start(&reader, old, OTHER)?;
     reader.types(format!("{etcd} kv put early 1"))?;
     let flag = |name| anyhow::Ok(format!("--{name}={} ", ours.members[0].flag(name).context(name)?));
     let flags = ["name", "data-dir", "initial-advertise-peer-urls", "initial-cluster"].map(flag);
@@ -92,19 +135,20 @@ fn a_reader_copies_a_running_etcd_and_goes_back() -> Result<()> {
     let mut migrating = reader.starts("migrate", &migrate)?;
     migrating.wait_for_log("waiting for it", PATIENCE)?;
     ours.start()?;
-    finish(migrating)?;
+    // The clients stay with etcd, so that the next block can copy again.
+    network.switch(migrating, OTHER)?;
     reader.sees("cli kv get '' --prefix", "early\n1\nlate\n2\n")?;
 
     reader.types(format!("{etcd} set /_registry/a 3; {etcd} set /jobs/_locks/b 4"))?;
     let [dump, migrate] = without_tls(block("docs/install/migrate.md#v2-keys", 0)?)?
-        .with("/var/lib/etcd/default", &old.members[0].data_dir.display().to_string())?
+        .with("/var/lib/etcd/default", &old_data)?
         .commands()?;
     reader.sees(&dump, "/jobs/_locks")?;
-    finish(reader.starts("hidden", &migrate)?)?;
+    network.switch(reader.starts("hidden", &migrate)?, OURS)?;
     reader.sees("cli get /_registry/a; cli get /jobs/_locks/b", "3\n4\n")?;
 
-    drop(old);
-    let mut new = Cluster::single(&reader.ns, Server::Debian, OTHER)?;
+    network.overlay.store.members[0].kill9()?;
+    let mut new = Cluster::single(&reader.fabric.outside, Server::Debian, OTHER)?;
     let [save, restore, migrate] = without_tls(block("docs/guides/recovery.md#from-etcd-and-back", 0)?)?
         .with("etcd01", &new.members[0].name)?
         .with("/var/lib/etcd/default", &new.members[0].data_dir.display().to_string())?
@@ -112,7 +156,7 @@ fn a_reader_copies_a_running_etcd_and_goes_back() -> Result<()> {
     reader.types(format!("cli set /v2 5\n{save}\n{restore}\ncli kv put last 6"))?;
     let migrating = reader.starts("back", &migrate)?;
     new.start()?;
-    finish(migrating)?;
+    network.switch(migrating, OTHER)?;
     reader.sees(&format!("{etcd} kv get '' --prefix; {etcd} get /v2"), "early\n1\nlast\n6\nlate\n2\n5\n")
 }
 
@@ -120,7 +164,7 @@ fn a_reader_copies_a_running_etcd_and_goes_back() -> Result<()> {
 #[ignore = "needs root and jq: tests/run"]
 fn a_reader_ends_the_alarm_of_the_quota() -> Result<()> {
     let reader = Reader::new()?;
-    let mut cluster = Cluster::in_namespace(&reader.ns, Server::Weft, OURS, 3)?;
+    let mut cluster = Cluster::in_namespace(&reader.fabric.outside, Server::Weft, OURS, 3)?;
     cluster.members.iter_mut().for_each(|member| member.push_flag("--quota-backend-bytes=1000000"));
     cluster.start()?;
     reader.sees("cli kv put a $(printf %0100000d 0) || true; cli alarm list", "NOSPACE")?;
@@ -129,11 +173,17 @@ fn a_reader_ends_the_alarm_of_the_quota() -> Result<()> {
 }
 
 #[test]
-#[ignore = "needs root, curl and etcdctl: tests/run"]
+#[ignore = "needs root, curl, etcdctl and wireguard-go: tests/run"]
 fn the_examples_of_the_reference_work() -> Result<()> {
     let reader = Reader::new()?;
     let store = block("docs/reference/store.md#store", 0)?.with("/var/lib/store", "n1")?.command()?;
-    let _store = reader.starts("n1", &store)?;
+    let store = reader.starts("n1", &store)?;
+    reader.sees("cli health --endpoints http://localhost:2379", "cluster is healthy")?;
+    drop(store);
+
+    let mut cluster = Cluster::single(&reader.fabric.outside, Server::Weft, OURS)?;
+    cluster.members[0].set_flag("listen-client-urls", "http://0.0.0.0:2379")?;
+    let network = Network::start(&reader, cluster, OURS)?;
     let [set, wait] = block("docs/reference/etcd-v2.md#the-v2-api", 0)?.commands()?;
     reader.sees(&set, r#""value":"hello""#)?;
     // It ends when it has printed the change.
@@ -146,15 +196,16 @@ fn the_examples_of_the_reference_work() -> Result<()> {
     reader.types(block("docs/reference/etcd-v3.md#the-v3-api", 0)?)?;
     let [range, watch] = block("docs/reference/etcd-v3.md#json-over-http", 0)?.commands()?;
     reader.sees(&range, r#""value":"aGVsbG8=""#)?;
-    reader.starts("watch", &watch)?.wait_for_log(r#""created":true"#, PATIENCE).map(drop)
+    reader.starts("watch", &watch)?.wait_for_log(r#""created":true"#, PATIENCE)?;
+    network.works()
 }
 
 #[test]
-#[ignore = "needs root: tests/run"]
+#[ignore = "needs root and wireguard-go: tests/run"]
 fn members_find_each_other_as_the_reference_says() -> Result<()> {
     let reader = Reader::new()?;
-    let mut directory = Cluster::single(&reader.ns, Server::Weft, OTHER)?;
-    directory.start()?;
+    let network =
+        Network::start(&reader, Cluster::single(&reader.fabric.outside, Server::Weft, OTHER)?, OTHER)?;
     let page = block("docs/reference/store.md#members-that-find-each-other", 0)?;
     let [size, _] = page.commands()?;
     reader.types(size)?;
@@ -168,5 +219,6 @@ fn members_find_each_other_as_the_reference_says() -> Result<()> {
         reader.starts(&format!("m{number}"), &store)
     };
     let _members = (0..3).map(start).collect::<Result<Vec<_>>>()?;
-    reader.sees("cli health | grep -c 'got healthy result'", "3")
+    reader.sees("cli health | grep -c 'got healthy result'", "3")?;
+    network.works()
 }
