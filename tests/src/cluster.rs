@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use tempfile::TempDir;
 
+use crate::api::post;
 use crate::fabric::Fabric;
 use crate::ns::Namespace;
 use crate::ports;
@@ -194,6 +195,31 @@ impl<'f> Cluster<'f> {
             member.start()?;
         }
         self.wait_healthy()
+    }
+
+    /// Starts the first three members of our store with a leader that stays although a member stalls for some seconds. Returns its index.
+    ///
+    /// A long election timeout for all would delay the first election as much. So the first member keeps its short one until it is started
+    /// again: it is elected, and hands over to the second. It cannot depose that one, because the others refuse their votes.
+    ///
+    /// # Errors
+    /// As [`Self::start`].
+    pub fn start_with_lasting_leader(&mut self) -> Result<usize> {
+        const LEADER: usize = 1;
+        self.members[0].start()?;
+        self.members[..3].iter_mut().for_each(|member| member.push_flag("--election-timeout=30000"));
+        self.members[1..3].iter_mut().try_for_each(Member::start)?;
+        self.wait_healthy()?;
+        wait_for("the second member to lead", PATIENCE, || {
+            let status =
+                self.members[LEADER].endpoint().send(&post("/v3/maintenance/status", "{}"))?.json()?;
+            let target = format!(r#"{{"targetID":{}}}"#, status["header"]["member_id"]);
+            let leader = self.members[self.wait_leader(&[0, 1, 2])?].endpoint();
+            let reply = leader.send(&post("/v3/maintenance/transfer-leadership", &target))?;
+            ensure!(reply.status == 200, "{}", reply.text());
+            Ok(())
+        })?;
+        self.wait_leader(&[0, 1, 2])
     }
 
     /// Waits until every running member is healthy.

@@ -9,6 +9,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 
+use crate::wait::SOON;
+
 /// Kinds of frames (section 6).
 pub const DATA: u8 = 0;
 /// Header fields of a stream.
@@ -123,9 +125,9 @@ impl H2 {
     /// # Errors
     /// When nothing listens there.
     pub fn open(address: SocketAddr, window: u32) -> Result<Self> {
-        let tcp = TcpStream::connect_timeout(&address, Duration::from_secs(10))
-            .with_context(|| format!("connecting to {address}"))?;
-        tcp.set_write_timeout(Some(Duration::from_secs(10)))?;
+        let tcp =
+            TcpStream::connect_timeout(&address, SOON).with_context(|| format!("connecting to {address}"))?;
+        tcp.set_write_timeout(Some(SOON))?;
         let mut h2 = Self { tcp, begun: Instant::now(), next: 1, read: Vec::new() };
         let mut settings = Vec::new();
         // SETTINGS_HEADER_TABLE_SIZE, so that no header refers to an earlier one, and SETTINGS_INITIAL_WINDOW_SIZE.

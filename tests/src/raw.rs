@@ -9,6 +9,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use nix::sys::socket::{setsockopt, sockopt};
 
+use crate::wait::SOON;
+
 /// A pause between two looks or two dribbled bytes.
 const STEP: Duration = Duration::from_millis(500);
 
@@ -43,10 +45,10 @@ impl Raw {
     /// # Errors
     /// When nothing listens there.
     pub fn open(address: SocketAddr, bytes: &[u8]) -> Result<Self> {
-        let stream = TcpStream::connect_timeout(&address, Duration::from_secs(10))
-            .with_context(|| format!("connecting to {address}"))?;
+        let stream =
+            TcpStream::connect_timeout(&address, SOON).with_context(|| format!("connecting to {address}"))?;
         let begun = Instant::now();
-        stream.set_write_timeout(Some(Duration::from_secs(10)))?;
+        stream.set_write_timeout(Some(SOON))?;
         setsockopt(&stream, sockopt::RcvBuf, &UNREAD)?;
         let mut raw = Self { stream, begun };
         raw.send(bytes)?;

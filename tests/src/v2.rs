@@ -1,17 +1,13 @@
 //! The few calls to the v2 API that tests make, over plain HTTP.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
 
 use crate::http::{self, Reply, Request};
 use crate::ns::Namespace;
-
-/// Longer than etcd's own request timeout (7 s), so that its answer and not ours is seen. A wait that asks
-/// a stopped member must get another try before its own deadline.
-const LIMIT: Duration = Duration::from_secs(30);
+use crate::wait::SOON;
 
 /// A member's plain client URL, reached from inside a namespace.
 #[derive(Debug, Clone, Copy)]
@@ -27,7 +23,8 @@ impl MemberEndpoint<'_> {
     /// # Errors
     /// When there is no answer.
     pub fn send(&self, request: &Request<'_>) -> Result<Reply> {
-        http::send(self.ns, self.address, request, LIMIT)
+        // Longer than etcd's own request timeout, and so short that a wait which asks a stopped member gets another try.
+        http::send(self.ns, self.address, request, SOON)
     }
 
     /// GET of `target`, any status.

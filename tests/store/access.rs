@@ -29,7 +29,9 @@ use weft_tests::ports::free_addresses;
 use weft_tests::process::Process;
 use weft_tests::programs;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::{PATIENCE, patient_etcdctl, wait_for};
+use weft_tests::wait::{PATIENCE, wait_for};
+
+use crate::tools::etcdctl_command;
 
 /// What every hidden name and value begins with: in the clear, and as JSON has it.
 const HIDDEN: [&str; 2] = ["hidden", "aGlkZGVu"];
@@ -421,13 +423,10 @@ fn early_client(dir: &Path, url: &str) -> Result<impl Fn() -> Result<()> + use<>
 /// been deleted since.
 fn users(url: &str) -> Result<[String; 3]> {
     let etcdctl = |api: &str, args: &[&str]| -> Result<String> {
-        let mut etcdctl = Command::new(programs::tool("etcdctl")?);
         // It would ask at the address that the member names.
         let stay = (api == "2").then_some("--no-sync");
-        etcdctl.env("ETCDCTL_API", api).args(patient_etcdctl(api));
-        etcdctl.args(["--endpoints", url]).args(stay).args(args);
-        let output = command::run(&mut etcdctl)?;
-        Ok(output.ok()?.to_owned())
+        let out = command::run(etcdctl_command(None, api)?.args(["--endpoints", url]).args(stay).args(args))?;
+        Ok(out.ok()?.to_owned())
     };
     for args in [
         &["user", "add", "root:secret"][..],

@@ -17,29 +17,12 @@ use weft_tests::command::{self, Output};
 use weft_tests::http::Request;
 use weft_tests::process::Process;
 use weft_tests::programs;
-use weft_tests::wait::{PATIENCE, PATIENT_CLI, patient_etcdctl, wait_for};
+use weft_tests::wait::{PATIENCE, wait_for};
+
+use crate::tools::{cli, etcdctl, etcdctl_command, v3};
 
 const KEYS: usize = 60;
 const NOBODY: u32 = 65534;
-
-fn etcdctl(member: Option<&Member<'_>>, args: &[&str]) -> Result<String> {
-    let mut command = Command::new(programs::tool("etcdctl")?);
-    command.env("ETCDCTL_API", "3").args(patient_etcdctl("3")).args(args);
-    if let Some(member) = member {
-        command.arg(format!("--endpoints=http://{}", member.endpoint().address));
-    }
-    Ok(command::run(&mut command)?.ok()?.to_owned())
-}
-
-fn cli(args: &[&str]) -> Result<String> {
-    let mut cli = Command::new(programs::ours("cli")?);
-    cli.args(args);
-    // The commands for files have no such options.
-    if args.contains(&"--endpoints") {
-        cli.args(PATIENT_CLI);
-    }
-    Ok(command::run(&mut cli)?.ok()?.to_owned())
-}
 
 /// Keys with a history, one with a lease.
 fn fill_v3(member: &Member<'_>) -> Result<()> {
@@ -51,14 +34,6 @@ fn fill_v3(member: &Member<'_>) -> Result<()> {
     let lease = granted.split_whitespace().nth(1).context("a lease")?;
     etcdctl(Some(member), &["put", "leased", "x", "--lease", lease])?;
     Ok(())
-}
-
-/// What a member has in its v3 keyspace.
-fn v3(member: &Member<'_>) -> Result<Vec<String>> {
-    let keys = etcdctl(Some(member), &["get", "", "--prefix", "-w", "fields"])?;
-    let header = ["\"ClusterID\"", "\"MemberID\"", "\"RaftTerm\""];
-    let lines = keys.lines().filter(|line| !header.iter().any(|name| line.starts_with(name)));
-    Ok(lines.map(str::to_owned).collect())
 }
 
 /// The flags that say who the members of a new cluster are.
@@ -298,10 +273,8 @@ fn users_that_only_the_log_of_an_etcd_has_are_taken() -> Result<()> {
     theirs.members[0].push_flag("--backend-batch-interval=1h");
     theirs.start()?;
     let ask = |member: &Member<'_>, api: &str, args: &[&str], input: &str| -> Result<Output> {
-        let mut etcdctl = Command::new(programs::tool("etcdctl")?);
         let endpoint = format!("--endpoints=http://{}", member.endpoint().address);
-        etcdctl.env("ETCDCTL_API", api).args(patient_etcdctl(api)).arg(endpoint).args(args);
-        command::run_with(&mut etcdctl, input.as_bytes(), PATIENCE)
+        command::run_with(etcdctl_command(None, api)?.arg(endpoint).args(args), input.as_bytes(), PATIENCE)
     };
     let (root, user) = ("--user=root:x", "--user=u:new");
     // etcd writes its database when users become required, and not after that.

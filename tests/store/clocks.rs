@@ -26,10 +26,9 @@ fn left_s(endpoint: &MemberEndpoint<'_>, key: &str) -> Result<Option<i64>> {
 #[ignore = "needs faketime: tests/run"]
 fn a_time_to_live_counts_from_the_leaders_clock() -> Result<()> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 3)?;
-    cluster.start()?;
-    let leader = cluster.wait_leader(&[0, 1, 2])?;
+    let leader = cluster.start_with_lasting_leader()?;
     let followers: Vec<usize> = (0..3).filter(|n| *n != leader).collect();
-    for (follower, ahead_s) in followers.iter().zip([-120, 120]) {
+    for (follower, ahead_s) in followers.iter().zip([-3600, 3600]) {
         let member = &mut cluster.members[*follower];
         member.kill9()?;
         member.set_clock(ahead_s);
@@ -40,12 +39,12 @@ fn a_time_to_live_counts_from_the_leaders_clock() -> Result<()> {
 
     for asked in 0..3 {
         let key = format!("k{asked}");
-        let reply = put(&cluster.members[asked].endpoint(), &key, 100)?;
+        let reply = put(&cluster.members[asked].endpoint(), &key, 1000)?;
         // A slow disk takes its time.
         let ttl = reply.json()?["node"]["ttl"].as_i64();
-        ensure!(ttl.is_some_and(|ttl| (50..=100).contains(&ttl)), "{}", reply.text());
+        ensure!(ttl.is_some_and(|ttl| (500..=1000).contains(&ttl)), "{}", reply.text());
     }
-    // Those of the slow member would be gone by now, and those of the fast one stay for minutes.
+    // Those of the slow member would be gone by now, and those of the fast one stay for an hour.
     let brief: Vec<String> = (0..3).map(|asked| format!("brief{asked}")).collect();
     for (asked, key) in brief.iter().enumerate() {
         put(&cluster.members[asked].endpoint(), key, 3)?;
@@ -61,7 +60,7 @@ fn a_time_to_live_counts_from_the_leaders_clock() -> Result<()> {
         for key in ["k0", "k1", "k2"] {
             let left = left_s(&member.endpoint(), key)?;
             ensure!(
-                left.is_some_and(|left| (50..100).contains(&left)),
+                left.is_some_and(|left| (500..1000).contains(&left)),
                 "member {asked}: {key} has {left:?} s left"
             );
         }

@@ -5,7 +5,6 @@ use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
@@ -16,8 +15,10 @@ use weft_tests::ns::Namespace;
 use weft_tests::ports::free_addresses;
 use weft_tests::process::Process;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::{PATIENCE, PATIENT_CLI, patient_etcdctl, wait_for};
+use weft_tests::wait::{PATIENCE, PATIENT_CLI, wait_for};
 use weft_tests::{command, programs};
+
+use crate::tools::etcdctl_command;
 
 const IPV6: IpAddr = IpAddr::V6(Ipv6Addr::LOCALHOST);
 
@@ -46,10 +47,8 @@ fn members_find_each_other_in_a_directory_and_a_proxy_finds_them() -> Result<()>
     let proxy = late.members[0].endpoint();
     ensure!(put(&proxy, "/v2/keys/a")? == 201);
     ensure!(cluster.members[1].endpoint().value("/a", true)? == "1");
-    let mut etcdctl = Command::new(programs::tool("etcdctl")?);
-    etcdctl.env("ETCDCTL_API", "3").args(patient_etcdctl("3"));
-    etcdctl.arg(format!("--endpoints={}", proxy.address)).args(["put", "b", "1"]);
-    ensure!(command::run(&mut etcdctl)?.ok()? == "OK\n");
+    let endpoint = format!("--endpoints={}", proxy.address);
+    ensure!(command::run(etcdctl_command(None, "3")?.arg(endpoint).args(["put", "b", "1"]))?.ok()? == "OK\n");
 
     // The proxy remembers its members, also those whose URL no flag has named, and needs the directory no longer.
     late.members[0].kill9()?;

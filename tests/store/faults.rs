@@ -338,11 +338,14 @@ fn keys_expire_under_a_new_leader_and_sigterm_hands_over() -> Result<()> {
     let (mut cluster, _certs) = started(&fabric)?;
     let leader = cluster.wait_leader(&ALL)?;
     let rest: Vec<usize> = ALL.into_iter().filter(|&n| n != leader).collect();
-    let form = Some(("application/x-www-form-urlencoded", "value=1&ttl=10"));
+    let form = Some(("application/x-www-form-urlencoded", "value=1&ttl=1000"));
     let set = Request { method: "PUT", target: "/v2/keys/load/short", body: form, ..Request::default() };
     ensure!(cluster.members[leader].endpoint().send(&set)?.status == 201);
     let before = cluster.members[rest[0]].endpoint().get("/v2/keys/load/short?quorum=true")?;
     ensure!(before.status == 200, "{}", before.text());
+    // Its time is shortened only now, so that it cannot end before it was seen.
+    let form = Some(("application/x-www-form-urlencoded", "value=1&ttl=10"));
+    ensure!(cluster.members[leader].endpoint().send(&Request { body: form, ..set })?.status == 200);
 
     cluster.members[leader].process()?.terminate(PATIENCE).context("SIGTERM to the leader")?;
     let next = cluster.wait_leader(&rest)?;

@@ -7,8 +7,9 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use weft_tests::cluster::{Cluster, Server};
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::patient_etcdctl;
 use weft_tests::{command, programs};
+
+use crate::tools::etcdctl_command;
 
 /// The member that wrote the directories.
 const PEER_URL: &str = "http://127.0.0.1:24380";
@@ -29,9 +30,8 @@ fn keys(endpoint: &MemberEndpoint<'_>) -> Result<Value> {
 /// The v3 keys with all that is known of each, and the leases.
 fn v3(endpoint: &MemberEndpoint<'_>, credentials: &[&str]) -> Result<Value> {
     let etcdctl = |args: &[&str]| -> Result<Value> {
-        let mut etcdctl = Command::new(programs::tool("etcdctl")?);
-        etcdctl.env("ETCDCTL_API", "3").arg("--endpoints").arg(endpoint.address.to_string());
-        etcdctl.args(patient_etcdctl("3")).args(credentials);
+        let mut etcdctl = etcdctl_command(None, "3")?;
+        etcdctl.arg("--endpoints").arg(endpoint.address.to_string()).args(credentials);
         Ok(serde_json::from_str(command::run(etcdctl.args(args).args(["-w", "json"]))?.ok()?)?)
     };
     let mut keys = etcdctl(&["get", "", "--prefix"])?;

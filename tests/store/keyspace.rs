@@ -3,14 +3,15 @@
 
 use std::fmt::Write as _;
 use std::path::Path;
-use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
 use weft_tests::cluster::{Cluster, Member, Server};
+use weft_tests::command;
 use weft_tests::wait::{PATIENCE, wait_for};
-use weft_tests::{command, programs};
+
+use crate::tools::etcdctl_command;
 
 const ALL: [usize; 3] = [0, 1, 2];
 /// Members that are ended and started again.
@@ -21,8 +22,8 @@ const LARGE: usize = 200;
 
 /// `etcdctl ARGS` on these members, with `input`.
 fn etcdctl(members: &str, args: &[&str], input: &[u8]) -> Result<String> {
-    let mut etcdctl = Command::new(programs::tool("etcdctl")?);
-    etcdctl.env("ETCDCTL_API", "3").args(["--endpoints", members, "--command-timeout=20s"]).args(args);
+    let mut etcdctl = etcdctl_command(None, "3")?;
+    etcdctl.args(["--endpoints", members]).args(args);
     Ok(command::run_with(&mut etcdctl, input, PATIENCE)?.ok()?.to_owned())
 }
 

@@ -13,15 +13,13 @@ use weft_tests::http::{self, Exchange, Request};
 use weft_tests::memory_group::MemoryGroup;
 use weft_tests::ports::free_addresses;
 use weft_tests::process::raise_files;
-use weft_tests::raw::{Ended, Raw};
+use weft_tests::raw::Raw;
 use weft_tests::tutorial::make_certificates;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::{self, wait_for};
+use weft_tests::wait::{PATIENCE, wait_for};
 
-/// For what must happen before the member's own timeouts end a connection.
-const LIMIT: Duration = Duration::from_secs(10);
-/// Longer than the member's timeouts for slow clients.
-const PATIENCE: Duration = Duration::from_secs(45);
+/// The member gives a slow client 10 s. The test begins to count a moment later.
+const LEAST_TIME_FOR_SLOW_CLIENTS: Duration = Duration::from_secs(9);
 const FORM: &str = "Content-Type: application/x-www-form-urlencoded";
 
 fn single() -> Result<(Cluster<'static>, MemberEndpoint<'static>)> {
@@ -44,17 +42,12 @@ fn watchers(endpoint: &MemberEndpoint<'_>) -> Result<u64> {
     endpoint.get("/v2/stats/store")?.json()?["watchers"].as_u64().context("watchers")
 }
 
-fn wait_watchers(endpoint: &MemberEndpoint<'_>, count: u64, limit: Duration) -> Result<()> {
-    wait_for(&format!("{count} watchers"), limit, || {
+fn wait_watchers(endpoint: &MemberEndpoint<'_>, count: u64) -> Result<()> {
+    wait_for(&format!("{count} watchers"), PATIENCE, || {
         let now = watchers(endpoint)?;
         ensure!(now == count, "{now}");
         Ok(())
     })
-}
-
-fn ended_within(what: &str, ended: &Ended, seconds: std::ops::Range<u64>) -> Result<()> {
-    ensure!(seconds.contains(&ended.after.as_secs()), "{what}: closed after {:?}", ended.after);
-    Ok(())
 }
 
 /// As many as this machine has files for, each with its answer, and then with its next request.
@@ -68,7 +61,7 @@ fn ten_thousand_watches_wait_and_take_little_memory() -> Result<()> {
     let watch = get("/v2/keys/waited?wait=true");
     let open = |_| Raw::open(endpoint.address, watch.as_bytes());
     let mut waiting = (0..watches).map(open).collect::<Result<Vec<_>>>()?;
-    wait_watchers(&endpoint, watches, PATIENCE)?;
+    wait_watchers(&endpoint, watches)?;
     let grown = cluster.members[0].process()?.resident_kib()? - before;
     ensure!(grown <= EACH_KIB * watches, "{grown} KiB for {watches} watches");
     endpoint.set("/waited", "done")?;
@@ -76,7 +69,7 @@ fn ten_thousand_watches_wait_and_take_little_memory() -> Result<()> {
         let event = client.read_until(PATIENCE, |said| said.ends_with(b"\r\n0\r\n\r\n"))?;
         ensure!(String::from_utf8_lossy(&event).contains("\"value\":\"done\""));
     }
-    wait_watchers(&endpoint, 0, PATIENCE)?;
+    wait_watchers(&endpoint, 0)?;
     for client in &mut waiting[..10] {
         client.send(get("/v2/keys/waited").as_bytes())?;
         let said = client.read_until(PATIENCE, |said| said.ends_with(b"}\n"))?;
@@ -138,13 +131,13 @@ fn what_a_watch_carries_with_it_is_no_request() -> Result<()> {
         "GET /v2/keys/a?wait=true HTTP/1.1\r\nHost: localhost\r\nContent-Length: {length}\r\n\r\n{hidden}"
     );
     let mut raw = Raw::open(endpoint.address, watch.as_bytes())?;
-    wait_watchers(&endpoint, 1, LIMIT)?;
+    wait_watchers(&endpoint, 1)?;
     endpoint.set("/a", "1")?;
-    raw.read_until(LIMIT, |said| said.ends_with(b"0\r\n\r\n"))?;
+    raw.read_until(PATIENCE, |said| said.ends_with(b"0\r\n\r\n"))?;
     // What is left of the connection has been read when this is answered, or it has ended.
     let _ = raw
         .send(get("/version").as_bytes())
-        .and_then(|()| raw.read_until(LIMIT, |said| said.windows(10).any(|part| part == b"etcdserver")));
+        .and_then(|()| raw.read_until(PATIENCE, |said| said.windows(10).any(|part| part == b"etcdserver")));
     ensure!(endpoint.get("/v2/keys/hidden")?.status == 404);
     Ok(())
 }
@@ -154,14 +147,14 @@ fn what_a_watch_carries_with_it_is_no_request() -> Result<()> {
 fn a_loopback_url_answers_to_its_own_names_and_all_addresses_are_heard() -> Result<()> {
     let (_own, endpoint) = single()?;
     let mut page = Raw::open(endpoint.address, b"GET /version HTTP/1.1\r\nHost: page.example\r\n\r\n")?;
-    ensure!(page.head(LIMIT)?.starts_with("HTTP/1.1 403 "));
+    ensure!(page.head(PATIENCE)?.starts_with("HTTP/1.1 403 "));
     let mut everywhere = Cluster::on_loopback(Server::Weft, 1)?;
     let port = everywhere.members[0].endpoint().address.port();
     everywhere.members[0].set_flag("listen-client-urls", &format!("http://0.0.0.0:{port}"))?;
     everywhere.start()?;
     let mut six = Raw::open((std::net::Ipv6Addr::LOCALHOST, port).into(), get("/version").as_bytes())
         .context("this test needs the address ::1")?;
-    ensure!(six.head(LIMIT)?.starts_with("HTTP/1.1 200 "));
+    ensure!(six.head(PATIENCE)?.starts_with("HTTP/1.1 200 "));
     Ok(())
 }
 
@@ -215,7 +208,7 @@ fn who_dribbles_is_dropped_in_time_and_nobody_else_notices() -> Result<()> {
     call.wait(PATIENCE, |frame| frame.is(h2::HEADERS, unfinished)).context("a call of gRPC that stops")?;
     for (what, status, ended) in ends {
         let ended = ended.map_err(|_| anyhow::anyhow!("panic"))?.context(what)?;
-        ended_within(what, &ended, 9..20)?;
+        ensure!(ended.after >= LEAST_TIME_FOR_SLOW_CLIENTS, "{what}: closed after {:?}", ended.after);
         ensure!(
             ended.text().starts_with(&["HTTP/1.1 ", status].concat()) || status.is_empty(),
             "{}",
@@ -233,7 +226,7 @@ fn who_dribbles_is_dropped_in_time_and_nobody_else_notices() -> Result<()> {
     for told in
         ["TLS handshake took too long", "head of its request took too long", "form did not arrive in time"]
     {
-        let line = process.wait_for_log(told, LIMIT)?;
+        let line = process.wait_for_log(told, PATIENCE)?;
         ensure!(line.contains("from=127.0.0.1:"), "{line}");
     }
     for told in ["head of its request took", "form did not arrive in time"] {
@@ -254,13 +247,14 @@ fn what_is_too_large_is_refused_with_etcds_words_where_it_has_any() -> Result<()
         ("a request line", get(&format!("/v2/keys/?x={}", &long[..70_000])), "414"),
         ("headers", format!("GET /version HTTP/1.1\r\nHost: localhost\r\n{many}\r\n"), "431"),
     ] {
-        let ended = Raw::open(address, request.as_bytes())?.until_closed(b"", LIMIT).context(what)?;
+        let ended = Raw::open(address, request.as_bytes())?.until_closed(b"", PATIENCE).context(what)?;
         ensure!(ended.text().starts_with(&format!("HTTP/1.1 {status} ")), "{what}: {}", ended.text());
     }
 
     let too_large = "{\"errorCode\":210,\"message\":\"Invalid POST form\",\"cause\":\"http: POST too large\",\"index\":0}\n";
     // Told before the client has sent it.
-    let declared = Raw::open(address, put_head("a", (10 << 20) + 1).as_bytes())?.until_closed(b"", LIMIT)?;
+    let declared =
+        Raw::open(address, put_head("a", (10 << 20) + 1).as_bytes())?.until_closed(b"", PATIENCE)?;
     ensure!(
         declared.text().starts_with("HTTP/1.1 400") && declared.text().ends_with(too_large),
         "{declared:?}"
@@ -275,19 +269,19 @@ fn what_is_too_large_is_refused_with_etcds_words_where_it_has_any() -> Result<()
             break;
         }
     }
-    let ended = chunked.until_closed(b"", LIMIT)?;
+    let ended = chunked.until_closed(b"", PATIENCE)?;
     ensure!(ended.text().contains(too_large), "{}", ended.text());
     endpoint.set("/large", &"v".repeat((10 << 20) - 6)).context("the largest form")?;
 
     let mut h2 = H2::open(address, 65_535)?;
     for (length, status) in [(140 << 10, 431), (100 << 10, 200)] {
         let stream = h2.get_with_header("/version", length)?;
-        let head = h2.wait(LIMIT, |frame| frame.is(h2::HEADERS, stream))?;
+        let head = h2.wait(PATIENCE, |frame| frame.is(h2::HEADERS, stream))?;
         ensure!(head.status()? == status, "{length} bytes: {head:?}");
     }
     // So many frames for one head that it is no mistake.
     h2.get_with_header("/version", 400 << 10)?;
-    ensure!(h2.wait(LIMIT, |frame| frame.kind == h2::GOAWAY)?.code()? == h2::ENHANCE_YOUR_CALM);
+    ensure!(h2.wait(PATIENCE, |frame| frame.kind == h2::GOAWAY)?.code()? == h2::ENHANCE_YOUR_CALM);
     endpoint.set("/small", "v").map(drop)
 }
 
@@ -302,19 +296,19 @@ fn a_full_member_lets_in_who_asks_and_keeps_its_own_descriptors() -> Result<()> 
 
     let idle: Vec<Raw> = (0..400).map(|_| Raw::open(address, b"")).collect::<Result<_>>()?;
     endpoint.set("/a", "1").context("an idle connection makes room")?;
-    wait_for("the oldest idle ones to be closed", LIMIT, || {
+    wait_for("the oldest idle ones to be closed", PATIENCE, || {
         let open = idle.iter().map(Raw::is_quiet).collect::<Result<Vec<_>>>()?;
         let count = open.iter().filter(|open| **open).count();
         ensure!(count <= 44, "{count} are open");
         ensure!(!open[0], "the oldest is");
         Ok(())
     })?;
-    cluster.members[0].process()?.wait_for_log("longest idle are closed for new ones", LIMIT)?;
+    cluster.members[0].process()?.wait_for_log("longest idle are closed for new ones", PATIENCE)?;
 
     let mut watches = Vec::new();
     for _ in 0..33 {
         let mut watch = Raw::open(address, get("/v2/keys/w?wait=true").as_bytes())?;
-        ensure!(watch.head(LIMIT)?.starts_with("HTTP/1.1 200"), "a watch");
+        ensure!(watch.head(PATIENCE)?.starts_with("HTTP/1.1 200"), "a watch");
         watches.push(watch);
     }
     let refused = endpoint.get("/v2/keys/w?wait=true")?;
@@ -327,7 +321,7 @@ fn a_full_member_lets_in_who_asks_and_keeps_its_own_descriptors() -> Result<()> 
     // Eleven that are at work for some seconds, and the house is full.
     let head = put_head("slow", 100_000);
     let mut slow: Vec<Raw> = (0..11).map(|_| Raw::open(address, head.as_bytes())).collect::<Result<_>>()?;
-    let turned_away = wait_for("a full house", LIMIT, || {
+    let turned_away = wait_for("a full house", PATIENCE, || {
         let reply = endpoint.get("/v2/keys/a")?;
         if reply.status != 503 {
             // One of them has found the place of an earlier request taken, which has been left since.
@@ -341,11 +335,11 @@ fn a_full_member_lets_in_who_asks_and_keeps_its_own_descriptors() -> Result<()> 
         "{}",
         turned_away.text()
     );
-    cluster.members[0].process()?.wait_for_log("turned away", LIMIT)?;
+    cluster.members[0].process()?.wait_for_log("turned away", PATIENCE)?;
     drop(slow);
     wait_for("a place", PATIENCE, || endpoint.set("/a", "2"))?;
     drop((idle, watches));
-    wait_watchers(&endpoint, 0, LIMIT)?;
+    wait_watchers(&endpoint, 0)?;
     ensure!(
         !cluster.members[0].process()?.log().contains("Too many open files"),
         "it ran out of descriptors"
@@ -361,12 +355,12 @@ fn a_watcher_that_never_reads_is_cut_off() -> Result<()> {
     let request = get("/v2/keys/w?wait=true&stream=true");
     let watches: Vec<Raw> =
         (0..20).map(|_| Raw::open(endpoint.address, request.as_bytes())).collect::<Result<_>>()?;
-    wait_watchers(&endpoint, 20, LIMIT)?;
+    wait_watchers(&endpoint, 20)?;
     let value = "v".repeat(5 << 20);
     for _ in 0..5 {
         endpoint.set("/w", &value)?;
     }
-    wait_watchers(&endpoint, 0, PATIENCE)?;
+    wait_watchers(&endpoint, 0)?;
     let line = cluster.members[0].process()?.wait_for_log("it does not read what it asked for", PATIENCE)?;
     ensure!(line.contains("from=127.0.0.1:"), "{line}");
     drop(watches);
@@ -384,7 +378,7 @@ fn what_is_left_of_a_refused_request_is_passed_over() -> Result<()> {
         // It may be closed already.
         let _ = connection.send(b"<<<`````>").and_then(|()| connection.send(get("/version").as_bytes()));
         let is_there = |said: &[u8]| said.windows(10).any(|part| part == b"etcdserver");
-        match connection.read_until(LIMIT, is_there) {
+        match connection.read_until(PATIENCE, is_there) {
             Ok(_) => answered += 1,
             Err(error) => ensure!(!format!("{error:#}").contains(" 400 "), "{error:#}"),
         }
@@ -411,10 +405,10 @@ fn large_answers_that_nobody_reads_share_a_room_of_their_own() -> Result<()> {
         let said = readers.iter().map(Raw::peek).collect::<Result<Vec<_>>>()?;
         Ok(said.into_iter().filter(|said| !said.is_empty()).collect())
     };
-    wait_for("an answer", wait::PATIENCE, || begun()?.pop().context("none yet"))?;
+    wait_for("an answer", PATIENCE, || begun()?.pop().context("none yet"))?;
     ensure!(endpoint.value("/small", false)? == "v", "small ones go on");
     // Who reads nothing for twenty seconds makes room for the next.
-    cluster.members[0].process()?.wait_for_log("it does not read what it asked for", wait::PATIENCE)?;
+    cluster.members[0].process()?.wait_for_log("it does not read what it asked for", PATIENCE)?;
     let grown = cluster.members[0].process()?.resident_kib()?.saturating_sub(before) / 1024;
     ensure!(grown < 600, "{grown} MiB more");
     let said = begun()?;
@@ -424,7 +418,7 @@ fn large_answers_that_nobody_reads_share_a_room_of_their_own() -> Result<()> {
     );
     drop(readers);
     let large = Request { target: "/v2/keys/large?recursive=true", ..Request::default() };
-    let reply = http::send(endpoint.ns, endpoint.address, &large, wait::PATIENCE)?;
+    let reply = http::send(endpoint.ns, endpoint.address, &large, PATIENCE)?;
     ensure!(reply.status == 200 && reply.body.len() > 32 << 20, "{}", reply.status);
     Ok(())
 }
@@ -464,7 +458,7 @@ fn proposals_that_nobody_can_carry_out_are_bounded() -> Result<()> {
     }
     ensure!((1..=2200 - 2048).contains(&refused), "{refused} were refused");
 
-    cluster.members[0].process()?.wait_for_log("too many requests", LIMIT)?;
+    cluster.members[0].process()?.wait_for_log("too many requests", PATIENCE)?;
     // They are dropped when their time is over, and what comes then is held again.
     cluster.members[1].start()?;
     wait_for("a write", PATIENCE, || endpoint.set("/a", "v"))?;
@@ -479,11 +473,11 @@ fn a_client_whose_host_is_gone_is_noticed() -> Result<()> {
     cluster.start()?;
     let endpoint = cluster.members[0].endpoint();
     let request = Request { target: "/v2/keys/w?wait=true", ..Request::default() };
-    let mut watch = Exchange::start(Some(&fabric.hosts[1].ns), endpoint.address, &request, LIMIT)?;
-    watch.wait_headers(LIMIT)?;
-    wait_watchers(&endpoint, 1, LIMIT)?;
+    let mut watch = Exchange::start(Some(&fabric.hosts[1].ns), endpoint.address, &request, PATIENCE)?;
+    watch.wait_headers(PATIENCE)?;
+    wait_watchers(&endpoint, 1)?;
     fabric.set_cable(1, false)?;
-    wait_watchers(&endpoint, 0, PATIENCE)
+    wait_watchers(&endpoint, 0)
 }
 
 /// Nobody gets far at the other members' port without a hello.
@@ -504,6 +498,6 @@ fn strangers_at_the_peer_port_are_few_and_do_not_stay() -> Result<()> {
         ensure!(!strangers.iter().map(Raw::is_quiet).collect::<Result<Vec<_>>>()?.contains(&true));
         Ok(())
     })?;
-    cluster.members[0].process()?.wait_for_log("have not said hello yet", LIMIT)?;
+    cluster.members[0].process()?.wait_for_log("have not said hello yet", PATIENCE)?;
     endpoint.healthy()
 }

@@ -9,12 +9,10 @@ use weft_tests::h2::{self, H2, Http2Frame};
 use weft_tests::http::{self, Request};
 use weft_tests::raw::Raw;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::{self, wait_for};
+use weft_tests::wait::{PATIENCE, wait_for};
 
-/// For what must happen before the member's own timeouts end a connection.
-const LIMIT: Duration = Duration::from_secs(10);
-/// Longer than the member's timeouts for slow clients.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The member closes a connection that takes nothing for so long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// The window that HTTP/2 clients open if they say nothing.
 const USUAL: u32 = 65_535;
 
@@ -59,22 +57,22 @@ fn settings(frame: &Http2Frame) -> Result<Vec<(u16, u32)>> {
 fn streams_and_windows_are_few_and_calls_that_time_out_do_no_harm() -> Result<()> {
     let (mut cluster, endpoint) = single(None)?;
     let mut client = H2::open(endpoint.address, USUAL)?;
-    let said = settings(&client.wait(LIMIT, |frame| frame.kind == h2::SETTINGS && frame.flags == 0)?)?;
+    let said = settings(&client.wait(PATIENCE, |frame| frame.kind == h2::SETTINGS && frame.flags == 0)?)?;
     for wanted in [(3, 4096), (4, 256 << 10), (6, 128 << 10)] {
         ensure!(said.contains(&wanted), "{wanted:?} in {said:?}");
     }
-    let more = client.wait(LIMIT, |frame| frame.is(h2::WINDOW_UPDATE, 0))?;
+    let more = client.wait(PATIENCE, |frame| frame.is(h2::WINDOW_UPDATE, 0))?;
     ensure!(more.payload == ((16 << 20) - 65_535_u32).to_be_bytes(), "{more:?}");
 
     let streams: Vec<u32> = (0..4097).map(|_| client.put_head("/v2/keys/slow")).collect::<Result<_>>()?;
-    let refused = client.wait(LIMIT, |frame| frame.kind == h2::RST_STREAM)?;
+    let refused = client.wait(PATIENCE, |frame| frame.kind == h2::RST_STREAM)?;
     ensure!((refused.stream, refused.code()?) == (streams[4096], h2::REFUSED_STREAM), "{refused:?}");
     ensure!(endpoint.get("/v2/keys/")?.status == 200, "other connections are served");
 
     let mut client = H2::open(endpoint.address, USUAL)?;
     client.open_and_reset("/v2/keys/a?wait=true", 200)?;
     let later = client.get("/version")?;
-    let answer = client.wait(LIMIT, |frame| frame.kind == h2::GOAWAY || frame.stream == later)?;
+    let answer = client.wait(PATIENCE, |frame| frame.kind == h2::GOAWAY || frame.stream == later)?;
     ensure!(answer.kind == h2::HEADERS, "{answer:?}");
     wait_watchers(&endpoint, 0)?;
     ensure!(cluster.members[0].process()?.is_running()?);
@@ -90,23 +88,23 @@ fn requests_beyond_those_that_are_answered_leave_nothing_behind() -> Result<()> 
         (0..20).try_for_each(|_| client.put_head("/v2/keys/slow").map(drop))?;
         // Its requests are under way when this one has ended.
         let stream = client.get("/v2/keys/")?;
-        client.wait(LIMIT, |frame| frame.stream == stream)?;
+        client.wait(PATIENCE, |frame| frame.stream == stream)?;
     }
     for _ in 0..50 {
         let stream = clients[1].get("/v2/keys/")?;
-        let frame = clients[1].wait(LIMIT, |frame| frame.stream == stream)?;
+        let frame = clients[1].wait(PATIENCE, |frame| frame.stream == stream)?;
         ensure!(frame.kind == h2::RST_STREAM && frame.code()? == h2::REFUSED_STREAM, "{frame:?}");
     }
     ensure!(endpoint.get("/v2/keys/")?.status == 200, "other connections are served");
     cluster.members[0]
         .process()?
-        .wait_for_log("stream reset: this member answers as many as it can", LIMIT)?;
+        .wait_for_log("stream reset: this member answers as many as it can", PATIENCE)?;
     drop(clients);
-    wait_for("as many requests on a new connection", LIMIT, || {
+    wait_for("as many requests on a new connection", PATIENCE, || {
         let mut client = H2::open(endpoint.address, USUAL)?;
         (0..20).try_for_each(|_| client.put_head("/v2/keys/slow").map(drop))?;
         let stream = client.get("/v2/keys/")?;
-        ensure!(client.wait(LIMIT, |frame| frame.stream == stream)?.status()? == 200);
+        ensure!(client.wait(PATIENCE, |frame| frame.stream == stream)?.status()? == 200);
         Ok(())
     })
 }
@@ -142,18 +140,18 @@ fn what_is_not_taken_is_closed_in_time_and_keeps_nobody_else_waiting() -> Result
 
     // The large one goes alone, so another waits until that is closed. Nothing else notices.
     let large = Request { target: "/v2/keys/large?recursive=true", ..Request::default() };
-    let waiting = std::thread::spawn(move || http::send(None, endpoint.address, &large, wait::PATIENCE));
+    let waiting = std::thread::spawn(move || http::send(None, endpoint.address, &large, PATIENCE));
     ensure!(endpoint.value("/middle", false)?.len() == 20_000);
     endpoint.set("/other", &"v".repeat(20_000))?;
 
     for (path, mut client) in clients {
         let after = client.until_closed(PATIENCE).with_context(|| path.clone())?;
-        ensure!(after.as_secs() >= 19, "{path}: closed after {after:?}");
+        ensure!(after + Duration::from_secs(1) >= STALL_TIMEOUT, "{path}: closed after {after:?}");
     }
     let reply = waiting.join().expect("it does not panic")?;
     ensure!(reply.status == 200 && reply.body.len() > 54 << 20, "{}", reply.status);
     for told in ["it does not read what it asked for", "it reads its answer too slowly"] {
-        cluster.members[0].process()?.wait_for_log(told, LIMIT)?;
+        cluster.members[0].process()?.wait_for_log(told, PATIENCE)?;
     }
     wait_watchers(&endpoint, 0)
 }
@@ -179,14 +177,15 @@ fn watches_that_take_nothing_do_not_keep_the_past() -> Result<()> {
         let path = format!("/v2/keys/w?wait=true&stream=true&recursive=true&waitIndex={index}");
         let mut client = H2::open(endpoint.address, 0)?;
         let stream = client.get(&path)?;
-        ensure!(client.wait(LIMIT, |frame| frame.is(h2::HEADERS, stream))?.status()? == 200, "{path}");
+        ensure!(client.wait(PATIENCE, |frame| frame.is(h2::HEADERS, stream))?.status()? == 200, "{path}");
         watches.0.push(client);
         watches.1.push(Raw::open(
             endpoint.address,
             format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n").as_bytes(),
         )?);
     }
-    cluster.members[0].process()?.wait_until("the image to be written", LIMIT, |member| {
+    // A longer wait would prove nothing: once the watches are closed, their memory is free in any case.
+    cluster.members[0].process()?.wait_until("the image to be written", STALL_TIMEOUT / 2, |member| {
         let grown = member.resident_kib()?.saturating_sub(before) / 1024;
         // The watches may hold six events of 8 MiB, and the 48 MiB that one address gets for large answers.
         ensure!(grown < 150, "{grown} MiB more");

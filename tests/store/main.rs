@@ -26,6 +26,7 @@ mod revocations;
 mod snapshots;
 mod tls_clients;
 mod tls_peers;
+mod tools;
 mod unix_sockets;
 mod users;
 mod v2_clients;

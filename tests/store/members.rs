@@ -18,10 +18,12 @@ use weft_tests::load::{DIRECTORY, Load};
 use weft_tests::pki;
 use weft_tests::programs;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::{PATIENCE, patient_etcdctl, wait_for};
+use weft_tests::wait::{PATIENCE, wait_for};
 
-/// The default election timeout.
-const ELECTION: Duration = Duration::from_secs(1);
+use crate::tools::etcdctl_command;
+
+/// The members' heartbeat interval.
+const TICK: Duration = Duration::from_millis(50);
 const CLIENTS: usize = 4;
 /// Steps that the checker may take for one key.
 const CHECK_STEPS: u64 = 20_000_000;
@@ -286,6 +288,13 @@ fn ask_to_remove(endpoint: &MemberEndpoint<'_>, id: &str) -> Result<Reply> {
     endpoint.send(&Request { method: "DELETE", target: &format!("/v2/members/{id}"), ..Request::default() })
 }
 
+/// Members count ticks, and do not make up for those that they miss. So a stall of the machine must count as one tick here too.
+fn let_ticks_pass(ticks: usize) {
+    for _ in 0..ticks {
+        std::thread::sleep(TICK);
+    }
+}
+
 /// Also not later, when somebody is back.
 #[test]
 fn a_removal_that_leaves_no_majority_is_refused_for_good() -> Result<()> {
@@ -297,13 +306,13 @@ fn a_removal_that_leaves_no_majority_is_refused_for_good() -> Result<()> {
     let id = id(&asked, &cluster.members[gone].name)?;
     // Its connections stay, so only the leader finds out, and only when the removal is in the list of members.
     cluster.members[absent].process()?.signal(Signal::SIGSTOP)?;
-    std::thread::sleep(3 * ELECTION);
+    let_ticks_pass(60);
     let reply = ask_to_remove(&asked, &id)?;
     ensure!(reply.status == 412 && reply.text().contains("unhealthy cluster"), "{}", reply.text());
     cluster.members[absent].process()?.signal(Signal::SIGCONT)?;
     cluster.members[absent].wait_healthy(PATIENCE)?;
     // The leader compares the list with raft's configuration several times a second.
-    std::thread::sleep(2 * ELECTION);
+    let_ticks_pass(40);
     let left = members(&asked)?.len();
     ensure!(left == 3, "{left} members");
 
@@ -365,22 +374,19 @@ fn a_member_moves_to_another_address_and_one_that_nobody_added_is_refused() -> R
 #[ignore = "needs etcdctl: tests/run"]
 fn etcdctl_moves_the_leader_and_adds_a_learner_and_promotes_it() -> Result<()> {
     let mut cluster = cluster(4)?;
-    for member in &mut cluster.members[..3] {
-        member.start()?;
-    }
-    cluster.wait_healthy()?;
+    cluster.start_with_lasting_leader()?;
     let endpoint = cluster.members[0].endpoint();
     let endpoints: Vec<String> =
         cluster.members[..3].iter().map(|member| member.endpoint().address.to_string()).collect();
     let etcdctl = |args: &[&str]| {
-        let mut etcdctl = Command::new(programs::tool("etcdctl")?);
-        etcdctl.env("ETCDCTL_API", "3").args(patient_etcdctl("3"));
-        etcdctl.args(["--endpoints", &endpoints.join(",")]).args(args);
-        Ok(command::run(&mut etcdctl)?.ok()?.to_owned())
+        let mut etcdctl = etcdctl_command(None, "3")?;
+        Ok(command::run(etcdctl.args(["--endpoints", &endpoints.join(",")]).args(args))?.ok()?.to_owned())
     };
-    let target = (cluster.wait_leader(&[0, 1, 2])? + 1) % 3;
+    // Its election timeout is long too, so it stays the leader.
+    let target = 2;
     let next = id(&endpoint, &cluster.members[target].name)?;
-    let said = etcdctl(&["move-leader", &next])?;
+    // A member that waits for its disk does not take over.
+    let said = wait_for("the move", PATIENCE, || etcdctl(&["move-leader", &next]))?;
     ensure!(said.ends_with(&format!(" to {next}\n")), "{said}");
     ensure!(cluster.wait_leader(&[0, 1, 2])? == target);
     let said = etcdctl(&["move-leader", &next])?;
@@ -400,8 +406,7 @@ fn etcdctl_moves_the_leader_and_adds_a_learner_and_promotes_it() -> Result<()> {
     // The same by the v2 API.
     let address = &endpoints[0];
     let etcdctl = |args: &[&str]| {
-        let mut etcdctl = Command::new(programs::tool("etcdctl")?);
-        etcdctl.env("ETCDCTL_API", "2").args(patient_etcdctl("2"));
+        let mut etcdctl = etcdctl_command(None, "2")?;
         etcdctl.arg(format!("--endpoints=http://{address}")).args(args);
         Ok::<_, anyhow::Error>(command::run(&mut etcdctl)?.ok()?.to_owned())
     };

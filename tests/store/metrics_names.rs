@@ -11,7 +11,9 @@ use weft_tests::http::Request;
 use weft_tests::prepared;
 use weft_tests::process::Process;
 use weft_tests::programs;
-use weft_tests::wait::{PATIENCE, patient_etcdctl};
+use weft_tests::wait::PATIENCE;
+
+use crate::tools::etcdctl_command;
 
 /// What etcd counts and this store does not have: the list in docs/reference/store.md. A name that ends in `*` stands for all that begin so.
 const LEFT_OUT: &[&str] = &[
@@ -49,8 +51,7 @@ fn names(member: &Member<'_>) -> Result<BTreeSet<String>> {
 
 fn etcdctl(members: &[Member<'_>], args: &[&str]) -> Result<Command> {
     let endpoints: Vec<String> = members.iter().map(|member| member.endpoint().address.to_string()).collect();
-    let mut etcdctl = Command::new(programs::tool("etcdctl")?);
-    etcdctl.env("ETCDCTL_API", "3").args(patient_etcdctl("3"));
+    let mut etcdctl = etcdctl_command(None, "3")?;
     etcdctl.args(["--endpoints", &endpoints.join(",")]).args(args);
     Ok(etcdctl)
 }

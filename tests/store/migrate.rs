@@ -12,21 +12,16 @@ use tempfile::TempDir;
 use weft_tests::api::{encoded, post};
 use weft_tests::cluster::{Cluster, Member, Server};
 use weft_tests::process::Process;
+use weft_tests::programs;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::{PATIENCE, PATIENT_CLI, patient_etcdctl, wait_for};
-use weft_tests::{command, programs};
+use weft_tests::wait::{PATIENCE, wait_for};
+
+use crate::tools::{cli, etcdctl, etcdctl_command, run_cli, v3};
 
 /// More than a transaction takes.
 const MANY: usize = 3000;
-
-fn etcdctl(member: Option<&Member<'_>>, args: &[&str]) -> Result<String> {
-    let mut command = Command::new(programs::tool("etcdctl")?);
-    command.env("ETCDCTL_API", "3").args(patient_etcdctl("3")).args(args);
-    if let Some(member) = member {
-        command.arg(format!("--endpoints={}", url(member)));
-    }
-    Ok(command::run(&mut command)?.ok()?.to_owned())
-}
+/// The time to live of the leases that end by themselves. The test waits for so long, and a stall of the machine must be shorter.
+const ENDING_TTL_S: i64 = 20;
 
 fn url(member: &Member<'_>) -> String {
     format!("http://{}", member.endpoint().address)
@@ -45,14 +40,6 @@ fn call(endpoint: &MemberEndpoint<'_>, name: &str, request: &Value) -> Result<Va
 
 fn put(key: &str, value: &str) -> Value {
     json!({"key": encoded(key), "value": encoded(value)})
-}
-
-/// What a member has in its v3 keyspace: each key with its revisions, version, lease and value, and the store's revision.
-fn v3(member: &Member<'_>) -> Result<Vec<String>> {
-    let keys = etcdctl(Some(member), &["get", "", "--prefix", "-w", "fields"])?;
-    let header = ["\"ClusterID\"", "\"MemberID\"", "\"RaftTerm\""];
-    let lines = keys.lines().filter(|line| !header.iter().any(|name| line.starts_with(name)));
-    Ok(lines.map(str::to_owned).collect())
 }
 
 fn revision(member: &Member<'_>) -> Result<i64> {
@@ -108,25 +95,15 @@ fn restore(file: &Path, cluster: &Cluster<'_>, server: Server) -> Result<()> {
         }
         let words: Vec<&str> = words.iter().map(String::as_str).collect();
         match server {
-            Server::Weft => cli(&words)?.ok()?.to_owned(),
+            Server::Weft => cli(&words)?,
             Server::Debian => etcdctl(None, &words)?,
         };
     }
     Ok(())
 }
 
-fn cli(args: &[&str]) -> Result<command::Output> {
-    let mut cli = Command::new(programs::ours("cli")?);
-    cli.args(args);
-    // The commands for files have no such options.
-    if args.contains(&"--endpoints") {
-        cli.args(PATIENT_CLI);
-    }
-    command::run(&mut cli)
-}
-
 fn save(member: &Member<'_>, file: &Path) -> Result<()> {
-    cli(&["backup", "save", &file.display().to_string(), "--endpoints", &url(member)])?.ok()?;
+    cli(&["backup", "save", &file.display().to_string(), "--endpoints", &url(member)])?;
     Ok(())
 }
 
@@ -139,7 +116,7 @@ fn migrate(dir: &Path, old: &Cluster<'_>, new: &Cluster<'_>, flags: &[&str]) -> 
 /// Runs `cli migrate`, which must fail. Returns what it says.
 fn refusal(old: &Cluster<'_>, new: &Cluster<'_>, flags: &[&str]) -> Result<String> {
     let words = ["migrate", "--from", &urls(old), "--endpoints", &urls(new), "--once"];
-    let refused = cli(&[&words, flags].concat())?;
+    let refused = run_cli(&[&words, flags].concat())?;
     refused.exits(1)?;
     Ok(refused.stderr)
 }
@@ -177,8 +154,8 @@ fn first_difference(before: &[String], found: &[String]) -> String {
 
 /// A watch from `revision` on, whose lines are in its log.
 fn watch(dir: &Path, name: &str, member: &Member<'_>, revision: i64) -> Result<Process> {
-    let mut command = Command::new(programs::tool("etcdctl")?);
-    command.env("ETCDCTL_API", "3").args(["watch", "", "--prefix", "--prev-kv"]);
+    let mut command = etcdctl_command(None, "3")?;
+    command.args(["watch", "", "--prefix", "--prev-kv"]);
     command.args([format!("--rev={revision}"), format!("--endpoints={}", url(member))]);
     Process::spawn(name, command, &dir.join(name))
 }
@@ -186,7 +163,7 @@ fn watch(dir: &Path, name: &str, member: &Member<'_>, revision: i64) -> Result<P
 /// Does all that changes keys, again and again.
 fn write(endpoint: &MemberEndpoint<'_>, is_over: &AtomicBool) -> Result<()> {
     // It ends with the writer.
-    let renewed = grant(endpoint, 20)?;
+    let renewed = grant(endpoint, ENDING_TTL_S)?;
     for n in 0.. {
         if is_over.load(Ordering::Relaxed) {
             break;
@@ -208,7 +185,7 @@ fn write(endpoint: &MemberEndpoint<'_>, is_over: &AtomicBool) -> Result<()> {
         call(endpoint, "lease/keepalive", &json!({"ID": renewed}))?;
         if n % 10 == 0 {
             // One that is revoked with its keys, and one that ends by itself.
-            for (ttl, is_revoked) in [(600, true), (8, false)] {
+            for (ttl, is_revoked) in [(600, true), (ENDING_TTL_S, false)] {
                 let lease = grant(endpoint, ttl)?;
                 put_bound(endpoint, &format!("l/a{ttl}/{n}"), &value, &lease)?;
                 put_bound(endpoint, &format!("l/b{ttl}/{n}"), &value, &lease)?;
@@ -474,5 +451,5 @@ fn what_does_not_belong_together_is_refused() -> Result<()> {
         "--once",
         "--from-username=root:secret",
     ];
-    says(cli(&words)?.ok()?, &["users and roles", "up to revision 5"])
+    says(&cli(&words)?, &["users and roles", "up to revision 5"])
 }

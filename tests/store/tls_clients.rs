@@ -14,6 +14,8 @@ use weft_tests::tutorial::make_certificates;
 use weft_tests::v2::MemberEndpoint;
 use weft_tests::wait::{PATIENCE, PATIENT_CLI, patient_etcdctl};
 
+use crate::tools::etcdctl_command;
+
 /// Runs overlayd until the store has answered that it has no network config, for which it would wait. Returns its log.
 fn log_without_config(overlayd: Command) -> Result<String> {
     let dir = tempfile::tempdir()?;
@@ -91,11 +93,9 @@ fn client_cert_auth_lets_in_who_has_a_certificate() -> Result<()> {
     let out = curl(ns, &["--tls-max", "1.1", "--cacert", &ca, "--cert", &cert, "--key", &key, URL])?;
     ensure!(out.code != Some(0), "TLS 1.1 must be refused: {out}");
 
-    let mut etcdctl = ns.command(programs::tool("etcdctl")?)?;
-    etcdctl.env("ETCDCTL_API", "3").args(["--endpoints", "https://192.168.31.63:2379", "--cacert", &ca]);
-    let out = command::run(
-        etcdctl.args(patient_etcdctl("3")).args(["--cert", &cert, "--key", &key, "put", "a", "1"]),
-    )?;
+    let mut etcdctl = etcdctl_command(Some(ns), "3")?;
+    etcdctl.args(["--endpoints", "https://192.168.31.63:2379", "--cacert", &ca]);
+    let out = command::run(etcdctl.args(["--cert", &cert, "--key", &key, "put", "a", "1"]))?;
     ensure!(out.ok()? == "OK\n", "gRPC: {out}");
 
     for command in

@@ -8,7 +8,9 @@ use weft_tests::command::{self, Output};
 use weft_tests::fabric::Fabric;
 use weft_tests::programs;
 use weft_tests::tutorial::make_certificates;
-use weft_tests::wait::{PATIENCE, PATIENT_CLI, patient_etcdctl};
+use weft_tests::wait::{PATIENCE, PATIENT_CLI};
+
+use crate::tools::etcdctl_command;
 
 const DENIED: &str = "etcdserver: permission denied";
 const ROOT: &str = "--user=root:secret";
@@ -23,12 +25,12 @@ fn a_change_of_users_holds_on_every_member() -> Result<()> {
     cluster.members.iter_mut().for_each(|member| member.push_flag("--client-cert-auth"));
     cluster.start()?;
     let ask = |host: usize, args: &[&str]| -> Result<Output> {
-        let mut etcdctl = fabric.hosts[host].ns.command(programs::tool("etcdctl")?)?;
+        let mut etcdctl = etcdctl_command(Some(&fabric.hosts[host].ns), "3")?;
         let file = |name: &str| certs.path().join(name).display().to_string();
         let endpoint = format!("https://{}:2379", fabric.hosts[host].address);
-        etcdctl.env("ETCDCTL_API", "3").args(["--endpoints", &endpoint, "--cacert", &file("ca.pem")]);
+        etcdctl.args(["--endpoints", &endpoint, "--cacert", &file("ca.pem")]);
         etcdctl.args(["--cert", &file("server.pem"), "--key", &file("server-key.pem")]);
-        command::run(etcdctl.args(patient_etcdctl("3")).args(args))
+        command::run(etcdctl.args(args))
     };
     for args in [
         ["user", "add", "root:secret"].as_slice(),
@@ -63,12 +65,12 @@ fn a_change_of_users_holds_on_every_member() -> Result<()> {
 
     // The v2 API has users of its own, who are known by their certificates as well.
     let ask_v2 = |args: &[&str]| -> Result<Output> {
-        let mut etcdctl = fabric.hosts[1].ns.command(programs::tool("etcdctl")?)?;
+        let mut etcdctl = etcdctl_command(Some(&fabric.hosts[1].ns), "2")?;
         let file = |name: &str| certs.path().join(name).display().to_string();
         let endpoint = format!("https://{}:2379", fabric.hosts[1].address);
-        etcdctl.env("ETCDCTL_API", "2").args(["--endpoints", &endpoint, "--ca-file", &file("ca.pem")]);
+        etcdctl.args(["--endpoints", &endpoint, "--ca-file", &file("ca.pem")]);
         etcdctl.args(["--cert-file", &file("server.pem"), "--key-file", &file("server-key.pem")]);
-        command::run(etcdctl.args(patient_etcdctl("2")).args(args))
+        command::run(etcdctl.args(args))
     };
     for args in [
         ["user", "add", "root:secret"].as_slice(),
@@ -111,10 +113,8 @@ fn a_snapshot_shows_v2_keys_to_nobody_else() -> Result<()> {
     cluster.start()?;
     let endpoint = cluster.members[0].endpoint().address.to_string();
     let etcdctl = |api: &str, args: &[&str]| -> Result<Output> {
-        let mut etcdctl = std::process::Command::new(programs::tool("etcdctl")?);
         let endpoint = if api == "2" { format!("http://{endpoint}") } else { endpoint.clone() };
-        etcdctl.env("ETCDCTL_API", api).args(patient_etcdctl(api));
-        command::run(etcdctl.args(["--endpoints", &endpoint]).args(args))
+        command::run(etcdctl_command(None, api)?.args(["--endpoints", &endpoint]).args(args))
     };
     let file = dir.path().join("a.db").display().to_string();
     let save = |args: &[&str]| -> Result<Output> {
@@ -180,10 +180,8 @@ fn users_get_json_web_tokens() -> Result<()> {
         .push_flag(&format!("--auth-token=jwt,sign-method=RS256,priv-key={private},pub-key={public},ttl=5m"));
     cluster.start()?;
     let ask = |args: &[&str]| -> Result<Output> {
-        let mut etcdctl = std::process::Command::new(programs::tool("etcdctl")?);
         let endpoint = cluster.members[0].endpoint().address.to_string();
-        etcdctl.env("ETCDCTL_API", "3").args(patient_etcdctl("3"));
-        command::run(etcdctl.args(["--endpoints", &endpoint]).args(args))
+        command::run(etcdctl_command(None, "3")?.args(["--endpoints", &endpoint]).args(args))
     };
     ask(&["user", "add", "root:secret"])?.ok()?;
     let send =
@@ -215,9 +213,9 @@ fn users_get_json_web_tokens() -> Result<()> {
     let refused = ask(&["put", "a", "2"])?;
     ensure!(refused.ok().is_err(), "{refused}");
 
-    let mut change = std::process::Command::new(programs::tool("etcdctl")?);
+    let mut change = etcdctl_command(None, "3")?;
     let endpoint = cluster.members[0].endpoint().address.to_string();
-    change.env("ETCDCTL_API", "3").args(patient_etcdctl("3")).args(["--endpoints", &endpoint, ROOT]);
+    change.args(["--endpoints", &endpoint, ROOT]);
     change.args(["user", "passwd", "root", "--interactive=false"]);
     command::run_with(&mut change, b"another-one\n", PATIENCE)?.ok()?;
     let refused = ask(&[ROOT, "put", "a", "3"])?;

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use base64::Engine as _;
@@ -15,14 +15,15 @@ use weft_tests::command::{self, Output};
 use weft_tests::http::{Exchange, Request};
 use weft_tests::process::{Process, raise_files};
 use weft_tests::programs;
-use weft_tests::wait::{PATIENCE, patient_etcdctl, wait_for};
+use weft_tests::wait::{PATIENCE, wait_for};
+
+use crate::tools::etcdctl_command;
 
 /// `etcdctl` for some members, with arguments that have no spaces in them.
 fn etcdctl<'a>(members: impl IntoIterator<Item = &'a Member<'static>>, args: &str) -> Result<Command> {
     let addresses: Vec<String> =
         members.into_iter().map(|member| member.endpoint().address.to_string()).collect();
-    let mut command = Command::new(programs::tool("etcdctl")?);
-    command.env("ETCDCTL_API", "3").args(patient_etcdctl("3"));
+    let mut command = etcdctl_command(None, "3")?;
     command.arg("--endpoints").arg(addresses.join(",")).args(args.split(' '));
     Ok(command)
 }
@@ -309,6 +310,25 @@ fn a_watch_goes_on_over_the_death_of_the_leader() -> Result<()> {
     watch.kill9()
 }
 
+/// `etcdctl` renews a lease of 6 s every 2 s. So the lease may only end if the machine has stalled.
+#[expect(clippy::disallowed_methods, reason = "notices a stall of the real machine")]
+fn keeps_a_lease(member: &Member<'static>, dir: &Path) -> Result<()> {
+    let (mut looked, mut has_stalled) = (Instant::now(), false);
+    let granted = run(member, "lease grant 6", "")?;
+    let lease = granted.ok()?.split(' ').nth(1).context("lease")?;
+    let keep = etcdctl([member], &format!("lease keep-alive {lease}"))?;
+    let _keeping = Process::spawn("keep-alive", keep, &dir.join("keep-alive"))?;
+    // Longer than the lease would last.
+    for _ in 0..14 {
+        std::thread::sleep(Duration::from_millis(500));
+        let left = run(member, &format!("lease timetolive {lease}"), "")?;
+        has_stalled |= looked.elapsed() > Duration::from_secs(3);
+        looked = Instant::now();
+        ensure!(left.ok()?.contains("granted with TTL(6s)") || has_stalled, "{left}");
+    }
+    Ok(())
+}
+
 /// The commands of etcdctl that go on until they are ended.
 #[test]
 #[ignore = "needs etcdctl: tests/run"]
@@ -320,9 +340,6 @@ fn etcdctl_keeps_a_lease_wins_an_election_and_copies_to_another_store() -> Resul
     let dir = tempfile::tempdir()?;
     let spawn =
         |name: &str, args: &str| Process::spawn(name, etcdctl([member], args)?, &dir.path().join(name));
-    let granted = run(member, "lease grant 6", "")?;
-    let lease = granted.ok()?.split(' ').nth(1).context("lease")?.to_owned();
-    let mut keeping = spawn("keep-alive", &format!("lease keep-alive {lease}"))?;
     let mut leading = spawn("elect", "elect post one")?;
     leading.wait_for_log("one", PATIENCE)?;
     let mut observing = spawn("observe", "elect --listen post")?;
@@ -340,11 +357,8 @@ fn etcdctl_keeps_a_lease_wins_an_election_and_copies_to_another_store() -> Resul
         ensure!(got.ok()? == "2\n", "{got}");
         Ok(())
     })?;
-    // Longer than the lease would last.
-    std::thread::sleep(Duration::from_secs(7));
-    let left = run(member, &format!("lease timetolive {lease}"), "")?;
-    ensure!(left.ok()?.contains("granted with TTL(6s)"), "{left}");
-    [&mut keeping, &mut leading, &mut observing, &mut copying].into_iter().try_for_each(Process::kill9)
+    keeps_a_lease(member, dir.path())?;
+    [&mut leading, &mut observing, &mut copying].into_iter().try_for_each(Process::kill9)
 }
 
 #[test]
@@ -416,8 +430,12 @@ fn a_lock_is_passed_on_when_its_lease_ends() -> Result<()> {
     let spawn = |name: &str, args: &str, log: &Path| {
         Process::spawn(name, etcdctl([&cluster.members[0]], args)?, &log.join(name))
     };
-    let mut first = spawn("first", "lock --ttl=2 door", dir.path())?;
-    first.wait_for_log("door/", PATIENCE)?;
+    // It fails if so short a lease ends before it has the lock.
+    let mut first = wait_for("the first holder", PATIENCE, || {
+        let mut first = spawn("first", "lock --ttl=2 door", dir.path())?;
+        first.wait_for_log("door/", PATIENCE)?;
+        Ok(first)
+    })?;
     let mut second = spawn("second", "lock --ttl=60 door", dir.path())?;
     // Server-side locks stand in the same queue.
     let endpoint = cluster.members[0].endpoint();

@@ -1,20 +1,18 @@
 //! `etcdctl check`: its load and its requests are carried out. Whether it is content depends on the machine, and is not looked at.
 
-use std::process::Command;
-
 use anyhow::{Result, anyhow, ensure};
 use weft_tests::cluster::{Cluster, Server};
 use weft_tests::command;
-use weft_tests::programs;
 use weft_tests::wait::LONG;
+
+use crate::tools::etcdctl_command;
 
 fn check(what: &str, finds: &str) -> Result<()> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
     cluster.start()?;
     let url = format!("http://{}", cluster.members[0].endpoint().address);
-    let mut etcdctl = Command::new(programs::tool("etcdctl")?);
-    etcdctl.env("ETCDCTL_API", "3").args(["--endpoints", &url, "check", what]);
-    let out = command::run_with(&mut etcdctl, b"", LONG)?;
+    let out =
+        command::run_with(etcdctl_command(None, "3")?.args(["--endpoints", &url, "check", what]), b"", LONG)?;
     let said = out.to_string();
     ensure!(said.contains(finds) && !said.contains("too many errors"), "{said}");
     Ok(())
