@@ -6,10 +6,11 @@
 use std::path::Path;
 use std::time::Duration;
 
+use nix::sys::signal::Signal;
 use weft_test_support::process::Process;
 use weft_test_support::wait::{SOON, eventually};
 
-use crate::support::{Hosts, Ping, exit_code, run};
+use crate::support::{Hosts, exit_code, freeze, run};
 
 fn config(backend: &str) -> String {
     format!(r#"{{"Network":"172.17.0.0/16","Backend":{backend}}}"#)
@@ -104,25 +105,66 @@ fn each_backend_takes_the_place_of_the_one_before() {
     assert!(routes.contains("172.20.9.0/24 via 10.99.0.9"), "{routes}");
 }
 
-/// Who deletes the first host's key gets a new one, and packets wait until the other host knows it. Returns the new daemon.
-fn takes_a_new_key_without_loss(hosts: &Hosts, mut daemon: Process, args: &[&str], key: &Path) -> Process {
-    let [a, b] = [0, 1].map(|host| hosts.subnet(host));
-    let lease = || hosts.get(&format!("subnets/{a}-24")).unwrap();
-    let mut received = Vec::new();
-    // Only 128 packets wait, which may be too few where other tests keep the machine busy.
-    while received.len() < 4 {
-        let before = lease();
-        let pings = [hosts.background_ping(0, &b, 200), hosts.background_ping(1, &a, 200)];
+/// Starts to send so many echo requests, and no more, at intervals of 10 ms.
+fn send_echoes(hosts: &Hosts, from: usize, count: u32) -> Process {
+    let (count, to) = (count.to_string(), hosts.subnet(1 - from));
+    let ping = ["ping", "-q", "-i", "0.01", "-W", "0.1", "-c", &count, &to];
+    hosts.start(from, &ping, &[], &format!("echoes{from}.log"))
+}
+
+/// One of the kernel's counters on a host.
+fn counter(hosts: &Hosts, host: usize, name: &str) -> u32 {
+    let text = hosts.exec(host, &["nstat", "-asz", name]);
+    text.split_whitespace().skip_while(|word| *word != name).nth(1).unwrap().parse().unwrap()
+}
+
+/// Who deletes the first host's key gets a new one, and packets wait until the other host knows it. Takes and returns both daemons.
+///
+/// WireGuard holds 128 packets, so fewer are sent, and the change may take any time. The kernel counts the answers, because `ping` does not
+/// wait for late ones.
+fn takes_a_new_key_without_loss(
+    hosts: &Hosts,
+    [daemon, other]: [Process; 2],
+    args: &[&str],
+    key: &Path,
+) -> [Process; 2] {
+    let lease_key = format!("subnets/{}-24", hosts.subnet(0));
+    let with_new_key = |daemon: Process| {
+        let before = hosts.get(&lease_key).unwrap();
         drop(daemon);
         std::fs::remove_file(key).unwrap();
-        daemon = hosts.ready(0, args).0;
-        assert_ne!(lease(), before);
-        received.push(pings.map(Ping::received));
-        if received.last() == Some(&[200, 200]) {
-            return daemon;
-        }
+        let daemon = hosts.ready(0, args).0;
+        assert_ne!(hosts.get(&lease_key).unwrap(), before);
+        daemon
+    };
+    let answers = || [0, 1].map(|host| counter(hosts, host, "IcmpInEchoReps"));
+    let wait_for_answers = |expected: [u32; 2]| {
+        eventually(&format!("{expected:?} answers in all"), SOON, || (answers() == expected).then_some(()));
+    };
+    // Its answer comes after all that are still on their way.
+    hosts.ping(1, &hosts.subnet(0));
+    let [a, b] = answers();
+
+    // The host sends throughout, and never with a key that the other one has dropped.
+    let mut ping = send_echoes(hosts, 0, 100);
+    let daemon = with_new_key(daemon);
+    ping.wait_exit(SOON).unwrap();
+    wait_for_answers([a + 100, b]);
+
+    // Both send while the other host has yet to learn of the key.
+    freeze(&other);
+    let daemon = with_new_key(daemon);
+    let asked = counter(hosts, 0, "IcmpInEchos");
+    for mut ping in [0, 1].map(|from| send_echoes(hosts, from, 40)) {
+        ping.wait_exit(SOON).unwrap();
     }
-    panic!("of 200 echoes each way, these were answered: {received:?}");
+    eventually("the other host's echoes", SOON, || {
+        (counter(hosts, 0, "IcmpInEchos") == asked + 40).then_some(())
+    });
+    assert_eq!(answers(), [a + 100, b], "the old key is still in use");
+    other.signal(Signal::SIGCONT).unwrap();
+    wait_for_answers([a + 140, b + 40]);
+    [daemon, other]
 }
 
 /// Whether packets that reach an address can be read between the hosts.
@@ -171,7 +213,7 @@ fn wireguard_encrypts_also_where_the_kernel_has_none() {
     }
     let (first, a) = hosts.ready(0, &args);
     drop(second);
-    let second = hosts.ready(1, &["--ip-masq"]);
+    let (second, _) = hosts.ready(1, &["--ip-masq"]);
     eventually("the hosts know each other's keys", SOON, || {
         hosts.try_exec(0, &["ping", "-c", "1", "-W", "1", &b]).ok().is_ok().then_some(())
     });
@@ -200,8 +242,7 @@ fn wireguard_encrypts_also_where_the_kernel_has_none() {
     let is_slow = hosts.ip(0, &["-d", "link", "show", "flannel-wg"]).contains("tun type tun");
     assert_eq!(first.log().contains("the program wireguard-go encrypts"), is_slow, "{}", first.log());
 
-    let first = takes_a_new_key_without_loss(&hosts, first, &args, &kept.join("overlayd.wgkey"));
-    drop((first, second));
+    drop(takes_a_new_key_without_loss(&hosts, [first, second], &args, &kept.join("overlayd.wgkey")));
 
     // After a reboot containers start before the store answers, but nothing they send leaves for the router.
     hosts.ip(0, &["link", "delete", "flannel-wg"]);

@@ -4,9 +4,10 @@
 #![allow(clippy::disallowed_methods, reason = "a test")]
 
 use std::os::unix::net::UnixDatagram;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use nix::sys::signal::Signal;
+use overlay::api::wire::mesh::{Probe, ProbeReport};
 use weft_test_support::wait::{SOON, eventually};
 
 use crate::support::{Hosts, PREFIX, exit_code, freeze, lines};
@@ -123,49 +124,69 @@ fn two_hosts_are_left_as_flannel_leaves_them() {
     assert!(!second.log().contains("peer changed"), "{}", second.log());
 }
 
+/// What a report says of the host with this last byte in its address.
+fn probe_of(report: &str, host: u8) -> Option<Probe> {
+    let report: ProbeReport = serde_json::from_str(report).unwrap();
+    report.probes.into_iter().find(|probe| overlay::types::ipv4(probe.public_ip).octets()[3] == host)
+}
+
 #[test]
 fn the_mesh_is_probed_on_request() {
+    /// Nearly the longest wait that a request may ask for. It ends with the last answer.
+    const PATIENT: &str = r#"{"version":1,"count":3,"interval_ms":20,"timeout_ms":45000}"#;
+    const BRIEF: &str = r#"{"version":1,"count":3,"interval_ms":20,"timeout_ms":500}"#;
     let hosts = Hosts::new(CONFIG);
-    let (_first, a) = hosts.ready(0, &[]);
-    // Its log names each request, not only the first in half a minute.
-    let (second, b) = hosts.ready(1, &["-log-level=debug"]);
-    hosts.set("subnets/172.17.45.0-24", &peer(44));
-    eventually("all peers programmed", SOON, || {
-        (hosts.routes(0).len() == 2 && hosts.routes(1).len() == 2).then_some(())
-    });
+    // Its log tells of a report that it does not write.
+    let (first, a) = hosts.ready(0, &["-log-level=debug"]);
+    let (second, b) = hosts.ready(1, &[]);
+    let wait_for_peers = |count: usize| {
+        eventually("all peers programmed", SOON, || {
+            (hosts.routes(0).len() == count && hosts.routes(1).len() == count).then_some(())
+        });
+    };
     let ask = |id: &str, request: &str| {
         hosts.set(&format!("mesh/requests/{id}"), request);
         [&a, &b]
             .map(|subnet| eventually("report", SOON, || hosts.get(&format!("mesh/results/{id}/{subnet}-24"))))
     };
-    for report in ask("0123456789abcdef", r#"{"version":1,"count":3,"interval_ms":20,"timeout_ms":3000}"#) {
-        let report: overlay::api::wire::mesh::ProbeReport = serde_json::from_str(&report).unwrap();
-        let (dead, alive) = (
-            report.probes.iter().find(|p| overlay::types::ipv4(p.public_ip).octets()[3] == 44),
-            report.probes.iter().find(|p| overlay::types::ipv4(p.public_ip).octets()[3] != 44),
-        );
-        let (dead, alive) = (dead.unwrap(), alive.unwrap());
+    // A dead host takes the whole wait, so the wait is brief, and an answer of the living one may miss it.
+    hosts.set("subnets/172.17.45.0-24", &peer(44));
+    wait_for_peers(2);
+    let mut id = 0_u64;
+    let dead = eventually("reports that tell the dead host from the living one", SOON, || {
+        id += 1;
+        let [of_a, of_b] = ask(&format!("{id:016x}"), BRIEF);
+        let dead = [probe_of(&of_a, 44)?, probe_of(&of_b, 44)?];
+        (probe_of(&of_a, 3)?.received == 3 && probe_of(&of_b, 2)?.received == 3).then_some(dead)
+    });
+    for dead in dead {
+        assert_eq!((dead.sent, dead.received, dead.rtt_us), (3, 0, None));
+        assert!(dead.error.is_some());
+    }
+    // With time enough no answer is missing.
+    hosts.etcdctl(&["rm", &format!("{PREFIX}/subnets/172.17.45.0-24")]);
+    wait_for_peers(1);
+    for (report, other) in ask("0123456789abcdef", PATIENT).iter().zip([3, 2]) {
+        let alive = probe_of(report, other).unwrap();
         assert_eq!((alive.sent, alive.received, &alive.error), (3, 3, &None));
         let rtt = alive.rtt_us.unwrap();
         assert!(0 < rtt.min && rtt.min <= rtt.median && rtt.median <= rtt.max, "{rtt:?}");
-        assert_eq!((dead.sent, dead.received, dead.rtt_us), (3, 0, None));
-        assert!(dead.error.is_some());
     }
     // What is not understood is answered with the reason, not ignored.
     for report in ask("0123456789abcdee", r#"{"version":9,"count":3,"interval_ms":20,"timeout_ms":300}"#) {
         assert!(report.contains("a request has version 9, and overlayd knows 1"), "{report}");
     }
-    // Who asked has cleared up before the report was due: nothing is left behind.
+    // Who asked has cleared up before the report was due: nothing is left behind. It is due when the second daemon goes on and answers.
     let late = "0123456789abcdec";
-    hosts.set(
-        &format!("mesh/requests/{late}"),
-        r#"{"version":1,"count":1,"interval_ms":0,"timeout_ms":6000}"#,
-    );
-    eventually("the probing", SOON, || second.log().contains(late).then_some(()));
+    let results = || hosts.etcdctl(&["ls", &format!("{PREFIX}/mesh/results")]);
+    freeze(&second);
+    hosts.set(&format!("mesh/requests/{late}"), PATIENT);
+    eventually("the note that a report will come", SOON, || results().contains(late).then_some(()));
     hosts.etcdctl(&["rm", &format!("{PREFIX}/mesh/requests/{late}")]);
-    // Longer than the daemons wait for the answer of the one who is not there.
-    std::thread::sleep(Duration::from_secs(8));
-    let left = hosts.etcdctl(&["ls", &format!("{PREFIX}/mesh/results")]);
+    hosts.etcdctl(&["rm", "--recursive", &format!("{PREFIX}/mesh/results/{late}")]);
+    second.signal(Signal::SIGCONT).unwrap();
+    eventually("the end of the probing", SOON, || first.log().contains("the request is gone").then_some(()));
+    let left = results();
     assert!(!left.contains(late), "{left}");
     // A daemon that does not answer shows as such.
     freeze(&second);

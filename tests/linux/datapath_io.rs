@@ -95,7 +95,7 @@ fn eventually<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
         if let Some(value) = condition() {
             return value;
         }
-        assert!(Instant::now() < deadline, "not within 30 s: {what}");
+        assert!(Instant::now() < deadline, "not within {SOON:?}: {what}");
         std::thread::yield_now();
     }
 }
@@ -565,23 +565,26 @@ fn a_port_that_is_taken_is_named_with_its_holder() {
     });
 }
 
-/// How many of the datagrams that are sent here, some to each VNI from different ports, come to these sockets, by VNI.
-fn received(sockets: &mut [(Receive, Vec<Transmit>)]) -> [usize; 4] {
-    let mut counts = [0; 4];
+/// Waits for all datagrams that were `sent`. Returns how many of them have come to each network's sockets, by VNI.
+fn received<const N: usize>(
+    mut networks: [&mut Vec<(Receive, Vec<Transmit>)>; N],
+    sent: usize,
+) -> [[usize; 4]; N] {
+    let mut counts = [[0_usize; 4]; N];
     let mut buffers = vec![vec![0u8; DATAGRAM_BUFFER_BYTES].into_boxed_slice(); 8];
     let mut out = Vec::new();
-    // On a busy machine some are still on their way.
-    for _ in 0..3 {
-        std::thread::sleep(Duration::from_millis(20));
-        for (receive, _) in &mut *sockets {
-            while receive.receive(&mut buffers, &mut out).unwrap() > 0 {
-                for buffer in buffers.iter().take(out.len()) {
-                    counts[usize::from(buffer[6])] += 1;
+    eventually("all datagrams", || {
+        for (sockets, by_vni) in networks.iter_mut().zip(&mut counts) {
+            for (receive, _) in &mut **sockets {
+                while receive.receive(&mut buffers, &mut out).unwrap() > 0 {
+                    for buffer in buffers.iter().take(out.len()) {
+                        by_vni[usize::from(buffer[6])] += 1;
+                    }
                 }
             }
         }
-    }
-    counts
+        (counts.iter().flatten().sum::<usize>() >= sent).then_some(counts)
+    })
 }
 
 #[test]
@@ -606,11 +609,11 @@ fn share_a_port(loopback: IpAddr) {
     };
     let mut first = open(1, 1);
     send();
-    assert_eq!(received(&mut first), [0, EACH, EACH, EACH], "alone");
+    assert_eq!(received([&mut first], 3 * EACH), [[0, EACH, EACH, EACH]], "alone");
     let mut second = open(2, 3);
     for restarted in ["nobody", "the first", "the second"] {
         send();
-        let (one, two) = (received(&mut first), received(&mut second));
+        let [one, two] = received([&mut first, &mut second], 3 * EACH);
         assert_eq!((one[1], one[2], two[1], two[2]), (EACH, 0, 0, EACH), "{restarted} has been restarted");
         assert_eq!(one[3] + two[3], EACH, "what is nobody's comes to somebody, who counts it");
         if restarted == "nobody" {
@@ -657,7 +660,7 @@ fn wait_in_files(loopback: IpAddr) {
     let wanted = Expected { device: "flannel.1", queues: QUEUES, local: loopback, port: PORT, vni: vni(1) };
     let (taps, offloads, mut sockets) = handover::adopt(files, wanted).unwrap();
     assert_eq!((taps.len(), offloads > TapOffloads::Nothing), (QUEUES, true));
-    assert_eq!((received(&mut sockets), received(&mut other)), ([0, EACH, 0, 0], [0, 0, EACH, 0]));
+    assert_eq!(received([&mut sockets, &mut other], 2 * EACH), [[0, EACH, 0, 0], [0, 0, EACH, 0]]);
     // What does not fit is closed.
     let refusal =
         handover::adopt(left(taps, sockets), Expected { queues: 1, ..wanted }).unwrap_err().to_string();

@@ -8,6 +8,7 @@
 //! When dropped, it ends its processes by their ids and removes its namespaces by name. Without root these tests fail;
 //! they are not skipped.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -254,12 +255,13 @@ impl Hosts {
         self.listed(host, &["bridge", "fdb", "show", "dev", "flannel.1"])
     }
 
-    /// Starts to send `count` echo requests at intervals of 10 ms.
+    /// Starts to send echo requests at intervals of 10 ms, until `count` are answered.
     pub(crate) fn background_ping(&self, host: usize, to: &str, count: u32) -> Ping {
         let log = format!("ping{}.log", NEXT.fetch_add(1, Ordering::Relaxed));
-        let count = count.to_string();
-        let args = ["ping", "-q", "-i", "0.01", "-W", "1", "-c", &count, to];
-        Ping(self.start(host, &args, &[], &log))
+        // Without a deadline `ping` would wait as little as 10 ms for the last answer.
+        let (wanted, deadline) = (count.to_string(), SOON.as_secs().to_string());
+        let args = ["ping", "-n", "-i", "0.01", "-w", &deadline, "-c", &wanted, to];
+        Ping { process: self.start(host, &args, &[], &log), count }
     }
 
     /// Sends one echo request, which must be answered.
@@ -269,16 +271,20 @@ impl Hosts {
 }
 
 /// A ping at work.
-pub(crate) struct Ping(Process);
+pub(crate) struct Ping {
+    process: Process,
+    count: u32,
+}
 
 impl Ping {
-    /// Waits for its end and returns how many answers came.
-    pub(crate) fn received(mut self) -> u32 {
-        self.0.wait_exit(PATIENCE).unwrap();
-        let log = self.0.log();
-        let words: Vec<&str> = log.split_whitespace().collect();
-        let at = words.iter().position(|word| *word == "received,").unwrap_or_else(|| panic!("{log}"));
-        words[at - 1].parse().unwrap()
+    /// Waits for its end and returns how many of the first `count` requests were answered. A later one does not make up for one that is lost.
+    pub(crate) fn received(mut self) -> usize {
+        self.process.wait_exit(PATIENCE).unwrap();
+        let log = self.process.log();
+        let answers = log.lines().filter(|line| line.contains(" bytes from "));
+        let numbers =
+            answers.filter_map(|line| line.split_once("icmp_seq=")?.1.split(' ').next()?.parse().ok());
+        numbers.collect::<BTreeSet<u32>>().range(..=self.count).count()
     }
 }
 

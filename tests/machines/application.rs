@@ -237,11 +237,14 @@ fn the_network_changes_while_the_application_runs() -> Result<()> {
     let address = app.machine(1)?.run(
         "docker inspect --format '{{.NetworkSettings.GlobalIPv6Address}}' $(docker run --detach --label weft.allow=pinger busybox busybox sleep 600)",
     )?;
-    let ping = format!(
-        "docker run --rm --name pinger busybox sh -ec 'cat /sys/class/net/eth0/mtu; for try in $(busybox seq 30); do busybox ping -6 -c 1 -w 1 {} && exit; done; false'",
-        address.ok()?.trim()
-    );
-    ensure!(app.machine(0)?.run(&ping)?.ok()?.starts_with("1330\n"), "another MTU");
+    // One container for all looks: the other host lets it in only once it has learned its name.
+    let on_web1 = |line: &str| anyhow::Ok(app.machine(0)?.run(line)?.ok()?.to_owned());
+    on_web1("docker run --detach --name pinger busybox busybox sleep 600")?;
+    let mtu = on_web1("docker exec pinger busybox cat /sys/class/net/eth0/mtu")?;
+    ensure!(mtu == "1330\n", "the MTU is {mtu}");
+    let ping = format!("docker exec pinger busybox ping -6 -c 1 -w 1 {}", address.ok()?.trim());
+    wait_for("an echo by IPv6", PATIENCE, || on_web1(&ping))?;
+    on_web1("docker rm --force pinger")?;
     app.wait_for_both_replicas()?;
     says(&app.types("cli cluster up --ipv6-network fd00:17::/48 --metrics --yes")?, "nothing to do")
 }

@@ -139,10 +139,11 @@ fn a_reader_who_copies_every_command_has_a_cluster() -> Result<()> {
 }
 
 fn installs(site: &Site<'_>) -> Result<()> {
-    // A reader who is as fast as this has to try again.
+    // A reader who is as fast as this has to wait.
     let on_first = |block: Block| {
+        let limit = PATIENCE.as_secs();
         format!(
-            "for i in $(seq 60); do\nssh root@$a bash -l <<'TYPED' && break\n{block}TYPED\nsleep 1; test $i != 60\ndone\n"
+            "end=$((SECONDS + {limit}))\nuntil ssh root@$a bash -l <<'TYPED'\n{block}TYPED\ndo sleep 1; test $SECONDS -lt $end; done\n"
         )
     };
     let script = [

@@ -108,10 +108,10 @@ ip netns exec b sh -ec 'iptables -A INPUT -m conntrack --ctstate ESTABLISHED -j 
 # The machine skips the time in which it is idle.
 until sleep 45; ip netns exec a cli ping-mesh --timeout-ms 12000 --total-timeout 30s >/mesh && ! grep 'not seen yet' /mesh; do :; done
 ip netns exec b iptables -D INPUT 1
-for _ in 1 2 3 4 5; do
+cure=
+until [ -n "$cure" ]; do
     ip netns exec a cli ping-mesh --timeout-ms 12000 --total-timeout 60s >/mesh || true
     cure=$(sed -n 's/.*run on [^ ]*: //p' /mesh)
-    [ -z "$cure" ] || break
 done
 cat /mesh
 ip netns exec b sh -ec "$cure"; reach

@@ -318,7 +318,7 @@ fn docker_subnet(machine: &Machine) -> Result<String> {
         std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../packaging/docker.conf"))?;
     let wait = weft_tests::systemd::values(&drop_in, "ExecStartPre");
     let wait = wait.first().context("ExecStartPre= in docker.conf")?;
-    machine.run(&format!("timeout 60 {wait}"))?.ok()?;
+    machine.run(wait)?.ok()?;
     Ok(machine.run("cat /run/docker-subnet.env")?.ok()?.to_owned())
 }
 

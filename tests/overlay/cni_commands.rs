@@ -11,7 +11,7 @@ use overlay::types::Vni;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use weft_tests::ns::Namespace;
-use weft_tests::wait::PATIENCE;
+use weft_tests::wait::{PATIENCE, SOON};
 use weft_tests::{command, programs};
 
 use crate::cni::PLUGINS;
@@ -192,7 +192,7 @@ fn a_new_subnet_is_used_when_the_containers_of_the_old_one_are_gone() -> Result<
     host.ok("STATUS", new, &config)?;
     host.ok("ADD", new, &config)?;
     ensure!(host.taken(1) == ["10.1.8.2"], "{:?}", host.taken(1));
-    new.1.run("ping", "-c 1 -w 30 10.1.8.1")?.ok().map(drop)
+    new.1.run("ping", &format!("-c 1 -w {} 10.1.8.1", SOON.as_secs()))?.ok().map(drop)
 }
 
 #[test]

@@ -297,7 +297,7 @@ fn a_node_that_cuts_its_containers_off_is_named_with_what_mends_it() -> Result<(
     let slow = scene.nodes[B].process()?;
     slow.signal(Signal::SIGSTOP)?;
     let out = std::thread::scope(|scope| {
-        let asked = scope.spawn(|| health_outside(&fabric, &["--timeout", "40s", "--total-timeout", "40s"]));
+        let asked = scope.spawn(|| health_patiently(&fabric, &[]));
         std::thread::sleep(Duration::from_secs(2));
         slow.signal(Signal::SIGCONT)?;
         asked.join().ok().context("cli health")?

@@ -268,7 +268,7 @@ fn names_go_with_a_dead_host_and_outlast_restarts_and_the_store() -> Result<()> 
     a.node.spawn()?;
     a.wait_for("db", &[b.address(2)])?;
     away.join().expect("it does not panic");
-    ensure!(a.lookup("db")? == [b.address(2)]);
+    ensure!(a.client(&fabric.hosts[A].ns, SOON)?.lookup("db")? == [b.address(2)]);
     overlay.store.start()?;
     b.wait_for("web", &[a.address(2)])?;
     ensure!(published()? == before);

@@ -10,7 +10,7 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use anyhow::{Result, ensure};
-use weft_tests::fabric::{Container, Fabric, HOSTS, Host, ROUTER, ping_patiently, tcp_exchange};
+use weft_tests::fabric::{Container, Fabric, HOSTS, Host, ROUTER, ping_patiently, try_tcp_exchange};
 use weft_tests::nodes::Overlay;
 use weft_tests::ns::Namespace;
 use weft_tests::wait::{SOON, wait_for};
@@ -34,7 +34,7 @@ fn lan(host: &Host, number: u8) -> Result<Container> {
 /// Makes sure that `to` is reached, and sees this address.
 fn seen_as(from: &Namespace, to: &Namespace, address: Ipv4Addr, expected: Ipv4Addr) -> Result<()> {
     wait_for("a connection", SOON, || {
-        let seen = tcp_exchange(from, to, address)?;
+        let seen = try_tcp_exchange(from, to, address)?;
         ensure!(seen == IpAddr::V4(expected), "{address} sees {seen} and not {expected}");
         Ok(())
     })

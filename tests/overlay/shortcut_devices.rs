@@ -46,7 +46,8 @@ fn sieves_hold<T>(
     let fabric = Fabric::new(&HOSTS[..2])?;
     let scene = Scene::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
     let (host, port) = (&fabric.hosts[A].ns, scene.boxes[A].port());
-    let (leaving, coming) = (SocketPair::new(scene.path(A, B))?, SocketPair::new(scene.path(B, A))?);
+    let (leaving, coming) =
+        (SocketPair::new(scene.path(A, B))?.patient()?, SocketPair::new(scene.path(B, A))?.patient()?);
     for side in ["ingress", "egress"] {
         for (device, faces_containers) in
             [(&*port, true), ("flannel.1", false), ("docker0", true), ("eth0", false)]

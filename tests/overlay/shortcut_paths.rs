@@ -95,7 +95,7 @@ fn datagrams_that_a_switch_spoils_do_not_arrive() -> Result<()> {
     ))?;
     // Without a checksum of their own they have only the tunnel's.
     for unsummed in [0, 1] {
-        let pair = SocketPair::new(scene.path(A, B))?;
+        let pair = SocketPair::new(scene.path(A, B))?.patient()?;
         set_option(&pair.near, libc::SOL_SOCKET, libc::SO_NO_CHECK, unsummed)?;
         for_a_second(|| sieve::holds(&pair)).with_context(|| format!("SO_NO_CHECK {unsummed}"))?;
     }
@@ -125,7 +125,7 @@ fn a_flow_stays_in_one_queue_of_the_uplink() -> Result<()> {
         let (socket, before) = (scene.boxes[A].ns.enter(|| UdpSocket::bind("0.0.0.0:0"))??, counts()?);
         let send = |_| {
             socket.send_to(&[0; 1000], mailbox.address()?)?;
-            mailbox.next()?.map(drop).context("a datagram is lost")
+            mailbox.wait().map(drop)
         };
         wait_taken(&[sent_by(&scene.nodes[A])], || (0..ENOUGH).try_for_each(send))?;
         let after = counts()?;

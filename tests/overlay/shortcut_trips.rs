@@ -251,7 +251,7 @@ fn the_share_counts_each_packet_of_the_containers_once() -> Result<()> {
         let (path, ports) = trips.open(trip, family)?;
         let times = if matches!(trip, Local | LocalService | Hairpin) { 2 } else { 1 };
         are_counted(&format!("{trip:?}, {family:?}"), times, &|| {
-            SocketPair::at(path, ports)?.exchange([64; PACKETS])
+            SocketPair::at(path, ports)?.patient()?.exchange([64; PACKETS])
         })?;
     }
     let own = &trips.scene.boxes[A].ns;

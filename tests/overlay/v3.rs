@@ -296,7 +296,7 @@ fn a_store_without_the_api_that_is_asked_for_is_told_from_one_that_waits() -> Re
     let words = "the server has no v2 API (etcd 3.6 has none, 3.4 and 3.5 have it with --enable-v2); use the v3 API: give \
                  -etcd-api 3, and write the network config with `cli kv put`";
     ensure!(out.code == Some(1) && out.stderr.contains(words), "{out}");
-    let out = cli(&fabric, "get /a")?;
+    let out = cli(&fabric, &format!("get /a {}", PATIENT_CLI.join(" ")))?;
     ensure!(out.code != Some(0) && out.stderr.contains("use the v3 API: `cli kv get`"), "{out}");
     Ok(())
 }

@@ -2,10 +2,9 @@
 
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use weft_tests::wait::PATIENCE;
+use weft_tests::wait::{LONG, PATIENCE};
 use weft_tests::{command, prepared, programs};
 
 /// `cargo install` moves its programs out of target/debug, where the README and the scripts expect those of `cargo build`.
@@ -34,7 +33,7 @@ fn one_command_installs_three_programs_that_run_the_demo() -> Result<()> {
     let mut install = prepared::online(programs::tool("cargo")?)?;
     install.args(["install", "--locked", "--debug", "--git"]).arg(format!("file://{}", root.display()));
     install.arg("--root").arg(prefix.path()).arg("--target-dir").arg(programs::target_dir()?);
-    keeping_the_built_programs(|| command::run_with(&mut install, b"", Duration::from_secs(1800)))?.ok()?;
+    keeping_the_built_programs(|| command::run_with(&mut install, b"", LONG))?.ok()?;
 
     let bin = prefix.path().join("bin");
     let mut installed: Vec<String> = std::fs::read_dir(&bin)?

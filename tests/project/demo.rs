@@ -11,7 +11,7 @@ use weft_tests::demo::{DemoScene, NOBODY};
 use weft_tests::manual::block;
 use weft_tests::older_kernel::without_tunnel_programs;
 use weft_tests::process::Process;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{PATIENCE, SOON, wait_for};
 use weft_tests::{command, ns, programs};
 
 /// Starts a demo and waits until it is half way: the stores are up, which is when there is most to be torn down.
@@ -141,7 +141,7 @@ fn a_kept_demo_stays_up_until_it_is_taken_down() -> Result<()> {
     kept.look_around()?;
     let page = block("docs/start/demo.md#a-cluster-to-play-with", 0)?.with("172.17.34.2", kept.pinged()?)?;
     let [keep, route, ping, down] = page.commands()?;
-    kept.typed(&format!("{route} && {ping} -c 1 -W 5"))?.ok()?;
+    kept.typed(&format!("{route} && {ping} -c 1 -W {}", SOON.as_secs()))?.ok()?;
     let cli = |line: &str| scene.cli(&line.split(' ').skip(1).collect::<Vec<_>>());
 
     refused(cli(&keep)?, &["a demo is still up", "cli demo --down"])?;

@@ -17,7 +17,7 @@ use crate::command::{self, Output};
 use crate::ns;
 use crate::process::Process;
 use crate::programs;
-use crate::wait::{PATIENCE, wait_for};
+use crate::wait::{PATIENCE, SOON, wait_for};
 
 /// A user who is nobody in particular, and the group of the same number.
 pub const NOBODY: u32 = 65534;
@@ -237,7 +237,9 @@ impl Kept<'_> {
             let (line, what, shown) = match line {
                 _ if line.ends_with("ip addr") => (line.to_owned(), "addresses", "192.168.31.63/24"),
                 _ if line.ends_with("ip route") => (line.to_owned(), "routes", "dev flannel.1"),
-                _ if line.contains(" ping ") => (format!("{line} -c 1 -W 5"), "ping", " 1 received"),
+                _ if line.contains(" ping ") => {
+                    (format!("{line} -c 1 -W {}", SOON.as_secs()), "ping", " 1 received")
+                }
                 // With limits behind the test's own, so that a step that waits for the end of its time is noticed.
                 _ if line.contains("cli health ") => {
                     (format!("{line} --timeout=1m --total-timeout=1m"), "health", "cluster is healthy")

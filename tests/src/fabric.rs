@@ -365,34 +365,54 @@ pub fn keep_pinging(from: &Namespace, to: impl Into<IpAddr>) -> Result<Process> 
 /// Returns whom the server saw.
 ///
 /// # Errors
-/// When the connection or the transfer fails within 10 s.
+/// When the connection or the transfer fails, or stalls for [`SOON`].
 pub fn tcp_exchange(client: &Namespace, server: &Namespace, address: Ipv4Addr) -> Result<IpAddr> {
+    exchange_within(client, server, address, SOON)
+}
+
+/// The same for the looks of a wait: it gives up connecting after 2 s. A connection that began before a NAT rule was there never gets that
+/// rule, so only a new one can succeed.
+///
+/// # Errors
+/// As [`tcp_exchange`].
+pub fn try_tcp_exchange(client: &Namespace, server: &Namespace, address: Ipv4Addr) -> Result<IpAddr> {
+    exchange_within(client, server, address, Duration::from_secs(2))
+}
+
+fn exchange_within(
+    client: &Namespace,
+    server: &Namespace,
+    address: Ipv4Addr,
+    connecting: Duration,
+) -> Result<IpAddr> {
     const SIZE: usize = 1 << 20;
-    let limit = Duration::from_secs(10);
     let listener = server.enter(|| TcpListener::bind((address, 0)))??;
     listener.set_nonblocking(true)?;
     let target = listener.local_addr()?;
+    // Before the server waits, so that a refusal is told at once.
+    let connected = client
+        .enter(|| TcpStream::connect_timeout(&target, connecting))?
+        .with_context(|| format!("connecting to {target}"))?;
     std::thread::scope(|scope| {
         let serving = scope.spawn(move || -> Result<IpAddr> {
-            let (mut stream, peer) = wait_for("a TCP connection", limit, || Ok(listener.accept()?))?;
+            let (mut stream, peer) = wait_for("a TCP connection", SOON, || Ok(listener.accept()?))?;
             stream.set_nonblocking(false)?;
-            stream.set_read_timeout(Some(limit))?;
+            stream.set_read_timeout(Some(SOON))?;
             let mut got = vec![0_u8; SIZE];
             stream.read_exact(&mut got).context("reading on the server")?;
             ensure!(got.iter().all(|&b| b == 0x5a), "the bytes arrived changed");
             stream.write_all(&u32::try_from(got.len())?.to_be_bytes())?;
             Ok(peer.ip())
         });
-        let answer = client.enter(|| -> Result<u32> {
-            let mut stream = TcpStream::connect_timeout(&target, limit)
-                .with_context(|| format!("connecting to {target}"))?;
-            stream.set_read_timeout(Some(limit))?;
-            stream.set_write_timeout(Some(limit))?;
+        let send = |mut stream: TcpStream| -> Result<u32> {
+            stream.set_read_timeout(Some(SOON))?;
+            stream.set_write_timeout(Some(SOON))?;
             stream.write_all(&vec![0x5a; SIZE]).context("sending")?;
             let mut length = [0_u8; 4];
             stream.read_exact(&mut length).context("reading the answer")?;
             Ok(u32::from_be_bytes(length))
-        })?;
+        };
+        let answer = send(connected);
         let seen = serving.join().map_err(|_| anyhow::anyhow!("the TCP server panicked"))?;
         let answer = answer.with_context(|| format!("TCP to {target}"))?;
         ensure!(usize::try_from(answer)? == SIZE, "the server counted {answer} bytes of {SIZE}");

@@ -170,6 +170,7 @@ mod tests {
 
     use super::*;
     use crate::ports::free_addresses;
+    use crate::wait::PATIENCE;
 
     #[test]
     fn it_stops_and_goes_on() -> Result<()> {
@@ -187,7 +188,7 @@ mod tests {
         server.write_all(&[9])?;
         client.read_exact(&mut got[..1])?;
         relay.open();
-        server.set_read_timeout(Some(Duration::from_secs(20)))?;
+        server.set_read_timeout(Some(PATIENCE))?;
         server.read_exact(&mut got[..1])?;
         ensure!(got[0] == 8);
         drop(relay);

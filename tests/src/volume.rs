@@ -147,12 +147,10 @@ fn sweep() -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use anyhow::Context;
 
     use super::*;
-    use crate::wait::wait_for;
+    use crate::wait::{PATIENCE, wait_for};
 
     fn is_mounted(path: &Path) -> Result<bool> {
         Ok(std::fs::read_to_string("/proc/self/mounts")?.contains(&path.display().to_string()))
@@ -173,9 +171,7 @@ mod tests {
         ensure!(is_mounted(left.path())? && writer.try_wait()?.is_none());
 
         sweep()?;
-        wait_for("the end of who wrote there", Duration::from_secs(20), || {
-            writer.try_wait()?.context("it still waits")
-        })?;
+        wait_for("the end of who wrote there", PATIENCE, || writer.try_wait()?.context("it still waits"))?;
         ensure!(!is_mounted(left.path())?, "{} is still mounted", left.path().display());
         ensure!(!dir.exists(), "{} is still there", dir.display());
         ensure!(is_mounted(mine.path())?, "one that is in use was taken away");
