@@ -61,12 +61,14 @@ fn what_lists_something_prints_json_when_asked() {
     let (store, folder) = (SingleEtcd::start_store(), tempfile::tempdir().unwrap());
     let file = folder.path().join("store.db");
     let json = |line: &str| {
-        let said = run(&cli(), &store, &line.split(' ').chain(["-o", "json"]).collect::<Vec<_>>());
+        // The path may have spaces.
+        let words = line.split(' ').map(|word| if word == "FILE" { file.to_str().unwrap() } else { word });
+        let said = run(&cli(), &store, &words.chain(["-o", "json"]).collect::<Vec<_>>());
         serde_json::from_str::<serde_json::Value>(&said.stdout).unwrap_or_else(|_| panic!("{line}: {said:?}"))
     };
     let saved = run(&cli(), &store, &["backup", "save", file.to_str().unwrap(), "--endpoints", "{}"]);
     assert_eq!(saved.stderr, "", "progress is only for a terminal");
-    assert_eq!(json(&format!("backup status {}", file.display()))["v3"]["keys"], 0);
+    assert_eq!(json("backup status FILE")["v3"]["keys"], 0);
     assert_eq!(json("member list --endpoints {}")["members"][0]["isLeader"], true);
     let as_etcdctl = run(&Link::new().path(), &store, &["-o", "json", "--endpoints", "{}", "member", "list"]);
     assert!(as_etcdctl.stdout.ends_with("isLeader=true\n"), "{as_etcdctl:?}");
