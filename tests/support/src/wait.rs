@@ -15,6 +15,11 @@ pub const SOON: Duration = Duration::from_secs(55);
 /// The deadline for a whole script, an installation or a download.
 pub const LONG: Duration = Duration::from_secs(1000);
 
+/// How long one try waits for its answer, where another follows or a history notes the silence. Its end fails no test.
+pub const ONE_TRY: Duration = Duration::from_secs(2);
+/// How long a test listens for what must not come. A slow machine can hide a fault here, but cannot fail the test.
+pub const SILENCE: Duration = Duration::from_millis(500);
+
 /// Options that let `cli` wait for a store that stalls. By itself it gives up after 2 s, or 5 s for the whole command. A minute leaves
 /// a wait time for another try.
 pub const PATIENT_CLI: [&str; 2] = ["--timeout=1m", "--total-timeout=1m"];
