@@ -212,7 +212,7 @@ fn harmless_input_is_accepted_with_a_warning() {
         ),
         (format!("{sign} gap.json"), "warning: gap.json: hosts: an empty host is ignored; is a variable not set?\n"),
         (
-            format!("{sign} -hostname=10.0.0.2, gap.json 2> >(tail -n 2 >&2); sleep 0.1"),
+            format!("{sign} -hostname=10.0.0.2, gap.json 2>&1 >/dev/null | tail -n 2 >&2"),
             "warning: -hostname: an empty host is ignored; is a variable not set?\n",
         ),
     ] {

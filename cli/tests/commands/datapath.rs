@@ -86,6 +86,11 @@ impl Daemon {
         self.start_words(&format!("overlay datapath --socket s.sock {line}"))
     }
 
+    /// Starts a capture that outlasts the test, so that its time limit cannot be what ends it.
+    fn start_capture(&self, line: &str) -> Child {
+        self.start(&format!("{line} --seconds 3600"))
+    }
+
     fn start_words(&self, line: &str) -> Child {
         let mut command = Command::new(ours("cli").unwrap());
         command.args(line.split_whitespace()).current_dir(self.folder.path());
@@ -219,7 +224,7 @@ fn a_daemon_that_is_not_there_and_words_that_make_no_sense() {
 #[ignore = "needs tcpdump: tests/run"]
 fn a_capture_is_what_tcpdump_reads() {
     let daemon = Daemon::running();
-    let child = daemon.start("--pcap x.pcapng --packets 3");
+    let child = daemon.start_capture("--pcap x.pcapng --packets 3");
     daemon.offer(5);
     let (code, out, err) = ended(child);
     assert_eq!((code, out.as_str()), (0, ""), "{err}");
@@ -246,7 +251,7 @@ fn a_file_that_is_there_is_kept_unless_forced() {
     assert_eq!(code, 1);
     assert!(err.contains("--pcap x.pcapng: the file exists") && err.contains("--force"), "{err}");
     assert_eq!(fs::read_to_string(daemon.file()).unwrap(), "precious");
-    let child = daemon.start("--pcap x.pcapng --force --packets 1 -o json");
+    let child = daemon.start_capture("--pcap x.pcapng --force --packets 1 -o json");
     daemon.offer(1);
     let (code, out, err) = ended(child);
     assert_eq!((code, err.as_str()), (0, ""));
@@ -277,7 +282,7 @@ fn a_busy_daemon_and_a_folder_that_is_not_there() {
 #[ignore = "needs tcpdump: tests/run"]
 fn tcpdump_reads_a_capture_as_it_comes() {
     let daemon = Daemon::running();
-    let mut child = daemon.start("--pcap - --seconds 3600");
+    let mut child = daemon.start_capture("--pcap -");
     let out = child.stdout.take().unwrap();
     let reading = thread::spawn(move || tcpdump("-n -c 2 -r -", out.into()));
     daemon.offer(2);
@@ -308,7 +313,7 @@ fn packets_in(file: &Path) -> usize {
 #[ignore = "needs tcpdump: tests/run"]
 fn an_interrupted_capture_is_a_file_all_the_same() {
     let daemon = Daemon::running();
-    let child = daemon.start("--pcap x.pcapng --seconds 3600");
+    let child = daemon.start_capture("--pcap x.pcapng");
     daemon.offer(4);
     wait_until("four frames", || packets_in(&daemon.file()) == 4);
     kill(Pid::from_raw(i32::try_from(child.id()).unwrap()), Signal::SIGINT).unwrap();
@@ -323,7 +328,7 @@ fn an_interrupted_capture_is_a_file_all_the_same() {
 #[ignore = "needs tcpdump: tests/run"]
 fn a_daemon_that_ends_meanwhile_is_an_error_and_what_came_is_kept() {
     let mut daemon = Daemon::running();
-    let child = daemon.start("--pcap x.pcapng --seconds 3600");
+    let child = daemon.start_capture("--pcap x.pcapng");
     daemon.offer(4);
     wait_until("four frames", || packets_in(&daemon.file()) == 4);
     drop(daemon.serving.take());

@@ -55,7 +55,6 @@ const COMMANDS: &[&[&str]] = &[
     &["mk", "/m", "1"],
     &["-o", "extended", "mk", "/m2", "1"],
     &["-o", "json", "mk", "/m3", "1", "--ttl", "5000"],
-    // Directly after the key was made, within a second: the output has the remaining time to live.
     &["-o", "json", "rm", "/m3"],
     &["mk", "/q", "1", "--in-order"],
     &["-o", "json", "mk", "--in-order", "/q", "2"],
@@ -312,7 +311,7 @@ fn without_a_server_the_exit_codes_are_etcdctls() {
         &["--no-sync", "rm", "/a"],
         &["member", "list"],
     ] {
-        let (cli, etcdctl) = both(&nobody, &nobody, args, "");
+        let (cli, etcdctl) = both(&nobody, &nobody, &[&PATIENT_CLI[..], args].concat(), "");
         assert_eq!(cli.code, etcdctl.code, "{args:?}: {cli:?} {etcdctl:?}");
         if args.contains(&"rm") {
             // etcdctl tries only one endpoint here, and prints no list of them.
@@ -325,7 +324,7 @@ fn without_a_server_the_exit_codes_are_etcdctls() {
         // etcdctl prints the list a second time.
         assert_eq!(cli.stderr.lines().next(), etcdctl.stderr.lines().next(), "{args:?}");
     }
-    let health = run(&cli(), &nobody, &["health"]);
+    let health = run(&cli(), &nobody, &[&PATIENT_CLI[..], &["health"]].concat());
     assert_eq!(
         (health.code, health.stdout.as_str()),
         (1, "cluster may be unhealthy: failed to list members\n")

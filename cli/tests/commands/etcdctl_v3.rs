@@ -4,6 +4,8 @@
 //!
 //! Needs Debian's packages `etcd-server` and `etcd-client`; without them the tests fail.
 
+use weft_test_support::wait::PATIENT_CLI;
+
 use crate::support::{
     CommandResult, Link, RunningCommand, SingleEtcd, cli, run, run_program, run_with_stdin, wait_for,
 };
@@ -453,7 +455,7 @@ fn locks_and_elections_are_shared_with_etcdctl() {
     let keys = |name: &str| {
         run("etcdctl", &etcd, &["get", "--prefix", name, "--keys-only"]).stdout.lines().count() / 2
     };
-    for (command, value) in [(["lock", "l"].as_slice(), ""), (&["elect", "e", "me"], "me")] {
+    for (command, value) in [(["lock", "l", "--ttl=1000"].as_slice(), ""), (&["elect", "e", "me"], "me")] {
         let name = format!("{}/", command[1]);
         let mut holder = RunningCommand::start("etcdctl", &etcd, command);
         let line = holder.lines(2);
@@ -481,9 +483,9 @@ fn locks_and_elections_are_shared_with_etcdctl() {
 fn a_lock_is_held_while_a_command_runs() {
     let (link, etcd) = (Link::new(), start());
     let script = "echo $ETCD_LOCK_KEY; exit 3";
-    let outcome = run(&link.path(), &etcd, &["lock", "l", "--ttl=5", "--", "sh", "-c", script]);
+    let outcome = run(&link.path(), &etcd, &["lock", "l", "--ttl=1000", "--", "sh", "-c", script]);
     assert_eq!((outcome.code, outcome.stdout.starts_with("l/")), (3, true), "{outcome:?}");
-    let outcome = run(&link.path(), &etcd, &["lock", "l", "no-such-program"]);
+    let outcome = run(&link.path(), &etcd, &["lock", "l", "--ttl=1000", "no-such-program"]);
     assert_eq!((outcome.code, outcome.stderr.contains("no-such-program")), (1, true), "{outcome:?}");
     assert_eq!(run("etcdctl", &etcd, &["get", "--prefix", "l/"]).stdout, "");
 }
@@ -523,7 +525,7 @@ fn the_variable_decides_between_the_two_apis() {
     assert_eq!(run(&link, &etcd, &["put", "/a", "v3"]).stdout, "OK\n");
     assert_eq!(run(&link, &etcd, &["get", "/a"]).stdout, "/a\nv3\n");
     // Under its own name, the program does not look at the variable.
-    assert_eq!(run(&cli(), &etcd, &["get", "/a"]).stdout, "v2\n");
+    assert_eq!(run(&cli(), &etcd, &[&PATIENT_CLI[..], &["get", "/a"]].concat()).stdout, "v2\n");
     assert_eq!(
         run(&cli(), &etcd, &["-w", "json", "kv", "get", "/a"]).stdout,
         run("etcdctl", &etcd, &["get", "/a", "-w=json"]).stdout
@@ -586,11 +588,12 @@ fn a_value_is_whole_for_a_program_and_harmless_on_a_terminal() {
     let message = ["get", "a", "-w", "protobuf"];
     assert_eq!(run(&Link::new().path(), &etcd, &message), run("etcdctl", &etcd, &message));
     // `script` gives the command a terminal.
-    let command = format!("{} --endpoints {} {}", cli(), etcd.url, args.join(" "));
+    let program = format!("{} --endpoints {} {}", cli(), etcd.url, PATIENT_CLI.join(" "));
+    let command = format!("{program} {}", args.join(" "));
     let shown = run_program("script", &["-qec", &command, "/dev/null"], "");
     assert_eq!(shown.stdout.replace('\r', ""), "one\ttwo\n\\u001b]0;title\\u0007\n");
     // As `expect` types a password.
-    let command = format!("{} --endpoints {} user add typed --interactive=false", cli(), etcd.url);
+    let command = format!("{program} user add typed --interactive=false");
     let shown = run_program("script", &["-qec", &command, "/dev/null"], "secret\n");
     assert!(shown.stdout.contains("User typed created") && !shown.stdout.contains("assword"), "{shown:?}");
 }

@@ -2,6 +2,8 @@
 //!
 //! Needs Debian's packages `etcd-server` and `etcd-client`; without them the tests fail.
 
+use weft_test_support::wait::LONG;
+
 use crate::support::{RunningCommand, SingleEtcd, cli, run, run_program, wait_for};
 
 /// All keys of a store with their values, as etcdctl prints them.
@@ -25,7 +27,7 @@ fn keys_move_and_changes_follow_until_the_switch() {
     at(&old, &["set", "/coreos.com/network/config", "{\"Network\": \"172.17.0.0/16\"}"]);
     at(&old, &["set", "/odd key/ü", "two\nlines"]);
     at(&old, &["mkdir", "/empty"]);
-    at(&old, &["set", "/short", "lived", "--ttl", "600"]);
+    at(&old, &["set", "/short", "lived", "--ttl", "100000"]);
     for n in ["1", "2", "3"] {
         assert!(old.post("/v2/keys/queue?value=x", "").contains(" 201 "), "{n}");
     }
@@ -38,8 +40,8 @@ fn keys_move_and_changes_follow_until_the_switch() {
     assert_eq!(keys(&new), keys(&old));
     let lives_on = |store: &SingleEtcd, key| {
         let shown = at(store, &["-o", "extended", "get", key]);
-        let ttl = shown.lines().find_map(|line| line.strip_prefix("TTL: ")).unwrap().parse::<u32>();
-        assert!((500..=600).contains(&ttl.unwrap()), "{shown}");
+        let ttl = shown.lines().find_map(|line| line.strip_prefix("TTL: ")).unwrap().parse::<u64>();
+        assert!((100_000 - LONG.as_secs()..=100_000).contains(&ttl.unwrap()), "{shown}");
     };
     lives_on(&new, "/short");
     // The next name in order comes after those that were copied.
@@ -65,7 +67,7 @@ fn keys_move_and_changes_follow_until_the_switch() {
     assert_eq!(following.interrupt(), Some(0));
 
     // The way back.
-    at(&new, &["set", "/written/here", "2", "--ttl", "600"]);
+    at(&new, &["set", "/written/here", "2", "--ttl", "100000"]);
     at(&new, &["rm", "/later"]);
     let back = run(&cli(), &old, &["migrate", "--from", &new.url, "--once", "--overwrite"]);
     assert!(back.code == 0 && back.stdout.contains("Copied "), "{back:?}");

@@ -1,5 +1,8 @@
 //! Text that other hosts put into the store cannot rewrite the terminal or forge a line, and programs get every byte.
 
+use overlay::api::wire::mesh::MAX_DURATION;
+use weft_test_support::wait::PATIENT_CLI;
+
 use crate::support::{SingleEtcd, cli, run, run_program, wait_for};
 
 const PREFIX: &str = "/coreos.com/network";
@@ -14,8 +17,9 @@ fn a_report_cannot_fake_a_whole_mesh() {
     for host in [5, 6] {
         set(&format!("subnets/172.17.{host}.0-24"), &format!(r#"{{"PublicIP":"10.0.0.{host}"}}"#));
     }
-    // So long may the reports below take on a busy machine.
-    let args = ["ping-mesh", "--count", "1", "--timeout-ms", "30000"];
+    // The longest that ping-mesh can wait for the reports below.
+    let longest = MAX_DURATION.as_millis().to_string();
+    let args = ["ping-mesh", "--count", "1", "--interval-ms", "0", "--timeout-ms", &longest];
     let outcome = std::thread::scope(|scope| {
         let asked = scope.spawn(|| run(&cli(), &etcd, &args));
         let mut id = String::new();
@@ -62,7 +66,7 @@ fn a_value_is_whole_for_a_program_and_harmless_on_a_terminal() {
     assert_eq!((piped.stdout, piped.code), (format!("{value}\n"), 0));
 
     // `script` gives the command a terminal.
-    let command = format!("{} --endpoints {} get /a", cli(), etcd.url);
+    let command = format!("{} --endpoints {} {} get /a", cli(), etcd.url, PATIENT_CLI.join(" "));
     let shown = run_program("script", &["-qec", &command, "/dev/null"], "");
     assert_eq!(shown.stdout.replace('\r', ""), "one\ttwo\n\\u001b]0;title\\u0007\\u009b2Jthree\n");
 }

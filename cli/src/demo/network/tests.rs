@@ -9,11 +9,11 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 use futures_util::TryStreamExt;
 use netlink_packet_route::address::AddressAttribute;
 use netlink_packet_route::link::{LinkAttribute, LinkMessage};
+use weft_test_support::wait::{LONG, ONE_TRY, PATIENCE, SILENCE, eventually};
 
 use super::DemoNetwork;
 use super::device::Cidr;
@@ -24,14 +24,11 @@ use crate::demo::leftovers::processes_in;
 
 const A: Ipv4Addr = Ipv4Addr::new(10, 9, 0, 1);
 const B: Ipv4Addr = Ipv4Addr::new(10, 9, 0, 2);
-const SECOND: Duration = Duration::from_secs(1);
-/// For what must come.
-const SOON: Duration = Duration::from_secs(20);
 
 /// Waits until echoes come back: a bridge forwards to a new port only after a moment.
 fn reach(net: &DemoNamespace, to: Ipv4Addr) {
-    let answers = || net.run(|| ping(to, 1, 8, SECOND)).unwrap().unwrap().complete();
-    assert!((0..20).any(|_| answers()), "nothing comes back from {to}");
+    let answers = || net.run(|| ping(to, 1, 8, ONE_TRY)).unwrap().unwrap().complete();
+    eventually(&format!("an echo from {to}"), PATIENCE, || answers().then_some(()));
 }
 
 fn pair() -> (DemoNamespace, DemoNamespace, DemoNamespace) {
@@ -55,9 +52,9 @@ fn two_namespaces_reach_each_other_over_a_bridge_and_the_host_sees_nothing_of_it
     let (hub, a, b) = pair();
     let full = usize::from(1400_u16 - 28);
     reach(&a, B);
-    let echoes = a.run(|| ping(B, 3, full, SOON)).unwrap().unwrap();
+    let echoes = a.run(|| ping(B, 3, full, PATIENCE)).unwrap().unwrap();
     assert!(echoes.complete(), "{echoes:?}");
-    tcp_exchange(&b, &a, B, 300_000, SOON).unwrap();
+    tcp_exchange(&b, &a, B, 300_000, PATIENCE).unwrap();
     let device = device(&a, "eth0");
     assert_eq!((device.mtu, device.addresses), (1400, vec![Cidr { address: A, prefix_len: 24 }]));
     let names: Vec<String> = devices(&hub).into_iter().map(|device| device.name).collect();
@@ -72,11 +69,11 @@ fn two_namespaces_reach_each_other_over_a_bridge_and_the_host_sees_nothing_of_it
 fn silence_and_refusal_are_told_apart_from_an_answer() {
     let (_hub, a, b) = pair();
     let nobody = Ipv4Addr::new(10, 9, 0, 77);
-    let echoes = a.run(|| ping(nobody, 1, 8, Duration::from_millis(100))).unwrap().unwrap();
+    let echoes = a.run(|| ping(nobody, 1, 8, SILENCE)).unwrap().unwrap();
     assert_eq!((echoes.sent, echoes.median()), (1, None));
-    let unreachable = a.run(|| ping(Ipv4Addr::new(192, 0, 2, 1), 1, 8, SECOND)).unwrap();
+    let unreachable = a.run(|| ping(Ipv4Addr::new(192, 0, 2, 1), 1, 8, PATIENCE)).unwrap();
     assert!(unreachable.is_err(), "no route, yet {unreachable:?}");
-    let refused = tcp_exchange(&b, &a, A, 1, SECOND).unwrap_err();
+    let refused = tcp_exchange(&b, &a, A, 1, PATIENCE).unwrap_err();
     assert!(format!("{refused:#}").contains("listen on 10.9.0.1"), "{refused:#}");
 }
 
@@ -97,7 +94,8 @@ fn errors_name_the_namespace_and_the_device() {
 fn a_process_lives_where_it_was_started_and_nothing_holds_the_namespace_after_it() {
     let net = DemoNamespace::new("host").unwrap();
     let inode = BTreeSet::from([net.to_ref().unwrap().inode]);
-    let mut child = net.spawn(Command::new("sleep").arg("60").stdin(Stdio::null())).unwrap();
+    let mut child =
+        net.spawn(Command::new("sleep").arg(LONG.as_secs().to_string()).stdin(Stdio::null())).unwrap();
     let found = processes_in(&inode);
     assert!(found.iter().any(|process| process.starts_with(&format!("{} ", child.id()))), "{found:?}");
     child.kill().unwrap();
@@ -123,8 +121,7 @@ fn the_lab_joins_hosts_to_the_fabric_and_containers_to_their_hosts() {
     let uplink = first.host.address;
     reach(&first.container, uplink);
     // Without an overlay the fabric knows no way back to a container.
-    let lost =
-        first.container.run(|| ping(GATEWAY.address, 1, 8, Duration::from_millis(200))).unwrap().unwrap();
+    let lost = first.container.run(|| ping(GATEWAY.address, 1, 8, SILENCE)).unwrap().unwrap();
     assert_eq!(lost.median(), None);
 }
 

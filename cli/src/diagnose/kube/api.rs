@@ -141,6 +141,7 @@ mod tests {
         io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
         net::TcpListener,
     };
+    use weft_test_support::wait::PATIENCE;
 
     use super::*;
 
@@ -180,14 +181,14 @@ mod tests {
 
     #[tokio::test]
     async fn an_overloaded_server_is_asked_again_unless_its_pause_is_too_long() {
-        let server = api(Duration::from_secs(600)).await;
+        let server = api(PATIENCE).await;
         assert_eq!(send(&server, Method::POST, &[BUSY]).await, (true, 2));
         assert_eq!(send(&server, Method::GET, &[&format!("{BUSY}000")]).await, (false, 1));
     }
 
     #[tokio::test]
     async fn a_harmless_request_outlasts_the_restart_of_a_server_that_has_answered() {
-        let server = api(Duration::from_secs(600)).await;
+        let server = api(PATIENCE).await;
         assert_eq!(send(&server, Method::GET, &[GONE]).await, (false, 1));
         assert_eq!(send(&server, Method::GET, &[]).await, (true, 1));
         assert_eq!(send(&server, Method::GET, &[GONE, "503 Starting"]).await, (true, 3));
@@ -196,7 +197,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_login_that_has_worked_gets_one_more_try() {
-        let server = api(Duration::from_secs(600)).await;
+        let server = api(PATIENCE).await;
         assert_eq!(send(&server, Method::GET, &[EXPIRED]).await, (false, 1));
         assert_eq!(send(&server, Method::GET, &[]).await, (true, 1));
         assert_eq!(send(&server, Method::POST, &[EXPIRED]).await, (true, 2));

@@ -80,7 +80,7 @@ impl Waiting {
             state.hand_over();
         }
         // This process may never come to open the device.
-        if state.left.as_ref().is_some_and(Left::is_too_old) {
+        if state.left.as_ref().is_some_and(|left| left.is_too_old(SystemTime::now())) {
             state.close();
         }
         Self(Arc::new(Mutex::new(state)))
@@ -103,8 +103,16 @@ impl Waiting {
     /// Has `adopt` take over what was left. If there is nothing, or it is too old or does not fit, the device and the port are free when
     /// this returns.
     pub(super) fn take<T>(&self, adopt: impl FnOnce(Vec<OwnedFd>) -> anyhow::Result<T>) -> Option<T> {
+        self.take_at(SystemTime::now(), adopt)
+    }
+
+    fn take_at<T>(
+        &self,
+        now: SystemTime,
+        adopt: impl FnOnce(Vec<OwnedFd>) -> anyhow::Result<T>,
+    ) -> Option<T> {
         let mut state = lock(&self.0);
-        let adopted = state.left.take_if(|left| !left.is_too_old()).map(|left| adopt(left.files));
+        let adopted = state.left.take_if(|left| !left.is_too_old(now)).map(|left| adopt(left.files));
         match adopted {
             Some(Ok(adopted)) => {
                 info!("carrying the packets that have waited during the restart");
@@ -125,7 +133,11 @@ impl Waiting {
 
     /// Closes what was left once it is too old: other networks of this host may need the port.
     pub async fn close_when_too_old(self) {
-        tokio::time::sleep(TOO_OLD).await;
+        self.close_after(TOO_OLD).await;
+    }
+
+    async fn close_after(&self, time: Duration) {
+        tokio::time::sleep(time).await;
         let mut state = lock(&self.0);
         if state.left.is_some() {
             state.close();
@@ -175,9 +187,9 @@ impl WaitingState {
 }
 
 impl Left {
-    fn is_too_old(&self) -> bool {
+    fn is_too_old(&self, now: SystemTime) -> bool {
         // Also when the clock was set back.
-        self.since.elapsed().map_or(true, |age| age > TOO_OLD)
+        now.duration_since(self.since).map_or(true, |age| age > TOO_OLD)
     }
 }
 
@@ -217,20 +229,20 @@ mod tests {
 
     #[test]
     fn what_has_waited_too_long_is_closed() {
-        let waiting = Waiting::default();
+        let (waiting, now) = (Waiting::default(), SystemTime::now());
         let leave = |age| {
             let (read, write) = pipe().expect("a pipe");
-            lock(&waiting.0).left = Some(Left { files: vec![write.into()], since: SystemTime::now() - age });
+            lock(&waiting.0).left = Some(Left { files: vec![write.into()], since: now - age });
             read
         };
         let _fresh = leave(Duration::from_secs(1));
-        assert_eq!(waiting.take(|files| Ok(files.len())), Some(1));
-        assert_eq!(waiting.take(|files| Ok(files.len())), None, "once");
+        assert_eq!(waiting.take_at(now, |files| Ok(files.len())), Some(1));
+        assert_eq!(waiting.take_at(now, |files| Ok(files.len())), None, "once");
         for (age, adopted) in
             [(TOO_OLD * 2, Ok(())), (Duration::ZERO, Err(anyhow::anyhow!("it does not fit")))]
         {
             let mut read = leave(age);
-            assert_eq!(waiting.take(|_| adopted), None);
+            assert_eq!(waiting.take_at(now, |_| adopted), None);
             let end = std::io::Read::read(&mut read, &mut [0]).expect("the end of the pipe");
             assert_eq!(end, 0, "somebody has it open");
         }
@@ -242,7 +254,7 @@ mod tests {
         let waiting = Waiting::default();
         let (mut read, write) = pipe().expect("a pipe");
         waiting.leave(vec![write.into()]);
-        waiting.clone().close_when_too_old().await;
+        waiting.close_after(Duration::ZERO).await;
         assert_eq!(std::io::Read::read(&mut read, &mut [0]).expect("the end of the pipe"), 0);
     }
 }

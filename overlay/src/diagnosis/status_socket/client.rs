@@ -48,6 +48,7 @@ pub enum ClientError {
 #[derive(Debug, Clone)]
 pub struct Client {
     path: PathBuf,
+    pub(super) patience: Duration,
 }
 
 /// A capture as it comes. Dropping it ends it.
@@ -60,7 +61,7 @@ pub struct CaptureStream {
 impl Client {
     /// A client of the overlayd that listens on this socket.
     pub fn new(path: &Path) -> Self {
-        Self { path: path.to_owned() }
+        Self { path: path.to_owned(), patience: PATIENCE }
     }
 
     /// The data path's report.
@@ -108,7 +109,7 @@ impl Client {
         &self,
         asking: impl Future<Output = Result<T, ClientError>>,
     ) -> Result<T, ClientError> {
-        timeout(PATIENCE, asking).await.map_err(|_| ClientError::Slow(self.path.clone()))?
+        timeout(self.patience, asking).await.map_err(|_| ClientError::Slow(self.path.clone()))?
     }
 
     /// The response to a request that was granted.

@@ -22,7 +22,7 @@ use hyper::header::{ALLOW, CONTENT_TYPE, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::TokioIo;
 use nix::errno::Errno;
 use nix::sys::socket::{self, AddressFamily, Backlog, SockFlag, SockType, UnixAddr};
 use nix::sys::stat::{Mode, fchmod};
@@ -43,7 +43,7 @@ use crate::wire::cni::NewPod;
 const CONNECTIONS: usize = 16;
 
 /// How long a client may take over its request, and over reading the answer once all of it is there.
-const PATIENCE: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 5 });
+const PATIENCE: [Duration; 2] = [Duration::from_secs(5); 2];
 
 /// The longest pause of the shortcut. One that is forgotten ends by itself.
 pub const LONGEST_PAUSE: Duration = Duration::from_secs(3600);
@@ -68,6 +68,7 @@ pub enum StatusError {
 pub struct StatusServer {
     listener: UnixListener,
     place: SocketFile,
+    patience: [Duration; 2],
 }
 
 /// A server at work. Dropping it ends the server, with all connections and captures, and removes the socket.
@@ -110,7 +111,7 @@ impl StatusServer {
         let identity = directory.identity(&name).map_err(failed("listening"))?;
         let place = SocketFile { path: path.to_owned(), directory, name, identity };
         let listener = UnixListener::from_std(StdListener::from(socket)).map_err(failed("listening"))?;
-        Ok(Self { listener, place })
+        Ok(Self { listener, place, patience: PATIENCE })
     }
 
     /// Serves until the returned value is dropped.
@@ -120,7 +121,8 @@ impl StatusServer {
 
     /// The same, and takes the CNI plugin's word of new pods.
     pub(crate) fn serve_with(self, source: Arc<dyn Source>, separation: Option<Separation>) -> Serving {
-        Serving { task: tokio::spawn(accept(self.listener, source, separation)), _place: self.place }
+        let task = tokio::spawn(accept(self.listener, self.patience, source, separation));
+        Serving { task, _place: self.place }
     }
 }
 
@@ -179,7 +181,12 @@ fn listen(path: &Path) -> nix::Result<OwnedFd> {
     Ok(listener)
 }
 
-async fn accept(listener: UnixListener, source: Arc<dyn Source>, separation: Option<Separation>) {
+async fn accept(
+    listener: UnixListener,
+    patience: [Duration; 2],
+    source: Arc<dyn Source>,
+    separation: Option<Separation>,
+) {
     let slots = Arc::new(Semaphore::new(CONNECTIONS));
     let mut connections = JoinSet::new();
     loop {
@@ -196,18 +203,23 @@ async fn accept(listener: UnixListener, source: Arc<dyn Source>, separation: Opt
         while connections.try_join_next().is_some() {}
         let (source, separation) = (source.clone(), separation.clone());
         connections.spawn(async move {
-            converse(stream, &*source, separation.as_ref()).await;
+            converse(stream, patience, &*source, separation.as_ref()).await;
             drop(slot);
         });
     }
 }
 
 /// One connection: one request, one answer.
-async fn converse(stream: UnixStream, source: &dyn Source, separation: Option<&Separation>) {
-    let (extend, deadline) = watch::channel(Instant::now() + PATIENCE);
+async fn converse(
+    stream: UnixStream,
+    [for_request, for_answer]: [Duration; 2],
+    source: &dyn Source,
+    separation: Option<&Separation>,
+) {
+    let (extend, deadline) = watch::channel(Instant::now() + for_request);
     let service = service_fn(|request: Request<Incoming>| {
         let (response, time) = respond(&request, source);
-        extend.send_replace(Instant::now() + time + PATIENCE);
+        extend.send_replace(Instant::now() + time + for_answer);
         let is_pod = request.method() == Method::POST && request.uri().path() == NewPod::PATH;
         let pod = separation.filter(|_| is_pod).zip(request.uri().query().and_then(NewPod::parse));
         async move {
@@ -218,8 +230,9 @@ async fn converse(stream: UnixStream, source: &dyn Source, separation: Option<&S
             })
         }
     });
+    // The deadline covers the head of the request too.
     let connection = http1::Builder::new()
-        .timer(TokioTimer::new())
+        .header_read_timeout(None)
         .keep_alive(false)
         .serve_connection(TokioIo::new(stream), service);
     tokio::select! {

@@ -7,6 +7,7 @@ use std::time::UNIX_EPOCH;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
+use weft_test_support::wait::{LONG, PATIENCE};
 
 use super::super::client::{CaptureStream, Client, ClientError};
 use super::super::doubles::{Fixed, kernel};
@@ -15,8 +16,8 @@ use crate::datapath::capture::pcapng::Scanner;
 use crate::datapath::capture::{Capture, Direction};
 use crate::datapath::status::{Kind, Report};
 
-/// Longest wait for anything.
-const LIMIT: Duration = Duration::from_secs(20);
+/// The patience of a server that must lose it.
+const SHORT: Duration = Duration::from_millis(100);
 
 struct Bench {
     folder: tempfile::TempDir,
@@ -27,14 +28,23 @@ struct Bench {
 impl Bench {
     /// A server with an engine's source.
     fn new() -> Self {
-        let capture = Arc::new(Capture::new());
-        let report = Report { datapath: Kind::Rust, ..kernel() };
-        Self::with(report, Some(capture.clone()), capture)
+        Self::with_patience([LONG; 2])
     }
 
-    fn with(report: Report, offered: Option<Arc<Capture>>, capture: Arc<Capture>) -> Self {
+    fn with_patience(patience: [Duration; 2]) -> Self {
+        let capture = Arc::new(Capture::new());
+        let report = Report { datapath: Kind::Rust, ..kernel() };
+        Self::with(report, Some(capture.clone()), capture, patience)
+    }
+
+    fn with(
+        report: Report,
+        offered: Option<Arc<Capture>>,
+        capture: Arc<Capture>,
+        patience: [Duration; 2],
+    ) -> Self {
         let mut bench = Self { folder: tempfile::tempdir().unwrap(), capture, serving: None };
-        let status = StatusServer::bind(&bench.path()).unwrap();
+        let status = StatusServer { patience, ..StatusServer::bind(&bench.path()).unwrap() };
         bench.serving = Some(status.serve(Arc::new(Fixed { report, capture: offered })));
         bench
     }
@@ -44,7 +54,7 @@ impl Bench {
     }
 
     fn client(&self) -> Client {
-        Client::new(&self.path())
+        client_of(&self.path())
     }
 
     async fn capture(&self, query: &str) -> Result<CaptureStream, ClientError> {
@@ -53,6 +63,15 @@ impl Bench {
 
     async fn connect(&self) -> UnixStream {
         UnixStream::connect(self.path()).await.unwrap()
+    }
+
+    /// As many connections as the server takes at once.
+    async fn occupy(&self) -> Vec<UnixStream> {
+        let mut streams = Vec::new();
+        for _ in 0..CONNECTIONS {
+            streams.push(self.connect().await);
+        }
+        streams
     }
 
     /// Sends a request as it is and reads until the server has done with the connection.
@@ -73,26 +92,32 @@ impl Bench {
     }
 }
 
+fn client_of(path: &Path) -> Client {
+    let mut client = Client::new(path);
+    client.patience = PATIENCE;
+    client
+}
+
 async fn wait_until(mut condition: impl FnMut() -> bool) {
     let waiting = async {
         while !condition() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(LIMIT, waiting).await.unwrap();
+    timeout(PATIENCE, waiting).await.unwrap();
 }
 
 async fn read_all(stream: &mut UnixStream) -> String {
     let mut text = Vec::new();
     // A server that leaves resets the connection if there was more to read for it.
-    let _ = timeout(LIMIT, stream.read_to_end(&mut text)).await.unwrap();
+    let _ = timeout(PATIENCE, stream.read_to_end(&mut text)).await.unwrap();
     String::from_utf8_lossy(&text).into_owned()
 }
 
 async fn scan(stream: &mut CaptureStream, packets: u64) -> Scanner {
     let mut scanner = Scanner::default();
     while scanner.packets < packets
-        && let Some(piece) = timeout(LIMIT, stream.next()).await.unwrap()
+        && let Some(piece) = timeout(PATIENCE, stream.next()).await.unwrap()
     {
         scanner.feed(&piece.unwrap(), &mut Vec::new()).unwrap();
     }
@@ -101,7 +126,7 @@ async fn scan(stream: &mut CaptureStream, packets: u64) -> Scanner {
 
 #[tokio::test]
 async fn the_report_is_the_sources_and_the_socket_roots_while_it_is_there() {
-    let mut bench = Bench::with(kernel(), None, Arc::default());
+    let mut bench = Bench::with(kernel(), None, Arc::default(), [LONG; 2]);
     let mode = fs::metadata(bench.path()).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
     assert_eq!(bench.client().report().await.unwrap(), kernel());
@@ -120,10 +145,10 @@ async fn a_live_socket_is_refused_and_a_dead_one_replaced() {
 
     let path = bench.folder.path().join("dead.sock");
     drop(StdListener::bind(&path).unwrap());
-    assert!(matches!(Client::new(&path).report().await, Err(ClientError::Dead(_))));
-    let replaced = StatusServer::bind(&path).unwrap();
+    assert!(matches!(client_of(&path).report().await, Err(ClientError::Dead(_))));
+    let replaced = StatusServer { patience: [LONG; 2], ..StatusServer::bind(&path).unwrap() };
     let _serving = replaced.serve(Arc::new(Fixed { report: kernel(), capture: None }));
-    Client::new(&path).report().await.unwrap();
+    client_of(&path).report().await.unwrap();
 }
 
 #[tokio::test]
@@ -210,7 +235,7 @@ async fn wrong_requests_are_told_what_is_right() {
 
 #[tokio::test]
 async fn the_kernels_packets_are_captured_elsewhere() {
-    let bench = Bench::with(kernel(), None, Arc::default());
+    let bench = Bench::with(kernel(), None, Arc::default(), [LONG; 2]);
     match bench.capture("").await {
         Err(ClientError::Refused { status: 501, text, .. }) => {
             assert!(text.contains("`tcpdump -i flannel.1 -w FILE`"), "{text}");
@@ -222,7 +247,7 @@ async fn the_kernels_packets_are_captured_elsewhere() {
 #[tokio::test]
 async fn a_capture_comes_while_it_runs_and_ends_at_its_limit() {
     let bench = Bench::new();
-    let mut stream = bench.capture("packets=5").await.unwrap();
+    let mut stream = bench.capture("packets=5&seconds=3600").await.unwrap();
     assert!(bench.capture.is_on());
     bench.offer(60);
     bench.offer(70_000);
@@ -260,10 +285,13 @@ async fn a_capture_ends_with_its_client() {
 
 #[tokio::test]
 async fn a_capture_ends_although_its_client_does_not_read() {
-    let bench = Bench::new();
+    let bench = Bench::with_patience([LONG, SHORT]);
     let mut client = bench.connect().await;
     client.write_all(b"GET /v1/datapath/pcap?seconds=1 HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
-    wait_until(|| bench.capture.is_on()).await;
+    // The answer shows that the capture has begun, even if it is over by now.
+    let mut status = [0; 12];
+    timeout(PATIENCE, client.read_exact(&mut status)).await.unwrap().unwrap();
+    assert_eq!(&status, b"HTTP/1.1 200");
     for _ in 0..100 {
         bench.offer(60_000);
     }
@@ -277,19 +305,27 @@ async fn a_capture_ends_with_the_server() {
     drop(bench.serving.take());
     bench.wait_until_off().await;
     let broken = async { while stream.next().await.is_some_and(|piece| piece.is_ok()) {} };
-    timeout(LIMIT, broken).await.unwrap();
+    timeout(PATIENCE, broken).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_client_that_waits_is_served_when_another_goes() {
+    let bench = Bench::new();
+    let mut silent = bench.occupy().await;
+    let mut waiting = bench.connect().await;
+    waiting.write_all(b"GET /v1/datapath HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
+    drop(silent.pop());
+    let answer = read_all(&mut waiting).await;
+    assert!(answer.starts_with("HTTP/1.1 200 OK"), "{answer}");
 }
 
 #[tokio::test]
 async fn silent_clients_are_left_and_others_get_their_turn() {
-    let bench = Bench::new();
-    let mut silent = Vec::new();
-    for _ in 0..CONNECTIONS {
-        silent.push(bench.connect().await);
-    }
+    let bench = Bench::with_patience([SHORT, LONG]);
+    let mut silent = bench.occupy().await;
+    // It is one too many, so it can be left only after it has got its turn.
     let mut half = bench.connect().await;
     half.write_all(b"GET /v1/datapath HTTP/1.1\r\nHost:").await.unwrap();
-    bench.client().report().await.unwrap();
     for stream in &mut silent {
         let _ = read_all(stream).await;
     }

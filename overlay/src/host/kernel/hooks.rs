@@ -60,11 +60,11 @@ fn is_change(message: AnswerMessage<'_>) -> bool {
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use std::process::Command;
-    use std::time::Duration;
 
     use nix::sched::{CloneFlags, unshare};
     use tokio::sync::mpsc;
     use tokio::time::timeout;
+    use weft_test_support::wait::{PATIENCE, SILENCE};
 
     use super::*;
     use crate::host::kernel::trace::{TraceScope, Tracing};
@@ -85,9 +85,9 @@ mod tests {
             );
             nft("add table inet overlayd-probes-2 { chain in { udp dport 8473 meta nftrace set 1; }; }");
             nft("delete table inet overlayd-probes-2");
-            assert!(timeout(Duration::from_millis(200), changes.recv()).await.is_err());
+            assert!(timeout(SILENCE, changes.recv()).await.is_err());
             nft("add table inet filter");
-            assert_eq!(timeout(Duration::from_secs(10), changes.recv()).await, Ok(Some(())));
+            assert_eq!(timeout(PATIENCE, changes.recv()).await, Ok(Some(())));
         };
         let in_a_namespace = || {
             unshare(CloneFlags::CLONE_NEWNET).expect("a namespace (these tests need root)");

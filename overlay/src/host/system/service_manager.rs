@@ -63,9 +63,9 @@ fn send(path: &Path, text: &str, files: &[BorrowedFd<'_>], is_deaf: &AtomicBool)
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests")]
+#[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
-    use std::time::Instant;
+    use weft_test_support::wait::{self, eventually};
 
     use super::*;
 
@@ -74,10 +74,15 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("notify");
         let manager = UnixDatagram::bind(&path).unwrap();
-        let is_deaf = AtomicBool::new(false);
-        let begun = Instant::now();
-        let sent = (0..2000).filter(|_| send(&path, "READY=1\n", &[], &is_deaf).is_ok()).count();
-        assert!(sent < 2000 && begun.elapsed() < PATIENCE * 10, "{sent} in {:?}", begun.elapsed());
+        // To wait for each of these would take far longer than the deadline.
+        let sending = std::thread::spawn(move || {
+            let is_deaf = AtomicBool::new(false);
+            let sent = (0..2000).filter(|_| send(&path, "READY=1\n", &[], &is_deaf).is_ok()).count();
+            (sent, path, is_deaf)
+        });
+        eventually("the last message", wait::PATIENCE, || sending.is_finished().then_some(()));
+        let (sent, path, is_deaf) = sending.join().unwrap();
+        assert!(sent < 2000);
         // It reads again.
         let mut text = [0; 64];
         for _ in 0..sent {

@@ -4,7 +4,9 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use store_client::Client;
+use store_client::{Client, Config};
+use tokio::time::timeout;
+use weft_test_support::wait::{LONG, ONE_TRY, PATIENCE};
 
 use super::*;
 use crate::host::system::lookup::addresses;
@@ -40,13 +42,14 @@ fn serve(stream: &TcpStream, answer: &impl Fn(&str) -> Option<(u64, &'static str
     }
 }
 
-fn registry(endpoints: Vec<String>) -> Registry {
-    let request_timeout = Some(Duration::from_secs(3));
-    let config = store_client::Config { endpoints, request_timeout, ..Default::default() };
-    Registry {
-        quiet: Duration::from_millis(300),
-        ..Registry::new(Keys::V2(Client::new(config).unwrap()), "/n")
-    }
+/// Its watch does not ask for the store's index, however long it is quiet.
+fn registry(endpoints: Vec<String>, limit: Duration) -> Registry {
+    let config = Config { endpoints, dial_timeout: limit, request_timeout: Some(limit), ..Config::default() };
+    Registry { quiet: LONG, ..Registry::new(Keys::V2(Client::new(config).unwrap()), "/n") }
+}
+
+async fn next(updates: &mut mpsc::Receiver<Update>) -> Update {
+    timeout(PATIENCE, updates.recv()).await.unwrap().unwrap()
 }
 
 const EMPTY: &str = r#"{"errorCode":100,"message":"Key not found","cause":"/n/subnets","index":11}"#;
@@ -75,8 +78,7 @@ async fn a_start_reads_the_leases_once() {
             Some((11, EMPTY))
         }
     });
-    // After a while without an event the watch asks for the store's index, which would count as well.
-    let registry = Registry { quiet: Duration::from_secs(3600), ..registry(vec![store]) };
+    let registry = registry(vec![store], PATIENCE);
     let own = "172.17.9.0/24".parse().unwrap();
     let value = LeaseValue::parse(r#"{"PublicIP":"10.0.0.9"}"#).unwrap();
     registry.list_and_keep().await.unwrap();
@@ -88,7 +90,7 @@ async fn a_start_reads_the_leases_once() {
     assert!(matches!(written, Reply::Written { modified_index: 12, .. }), "{written:?}");
     let (updates, mut received) = mpsc::channel(8);
     let watching = tokio::spawn(registry.clone().watch(updates));
-    let Some(Update::All(listing)) = received.recv().await else { panic!("no listing") };
+    let Update::All(listing) = next(&mut received).await else { panic!("no listing") };
     assert_eq!((listing.index, listing.leases[0].subnet, listing.leases[0].modified_index), (11, own, 12));
     assert_eq!(lists.load(Ordering::Relaxed), 1);
     // Whoever lists again, after a conflict, gets news.
@@ -107,12 +109,21 @@ async fn a_member_that_freezes_is_left_and_nothing_is_missed() {
         _ => None,
     });
     let (updates, mut received) = mpsc::channel(8);
-    let watching = tokio::spawn(registry(vec![frozen, other]).watch(updates));
-    let limit = Duration::from_secs(20);
-    let first = tokio::time::timeout(limit, received.recv()).await.unwrap().unwrap();
+    let registry = Registry { quiet: Duration::from_millis(300), ..registry(vec![frozen, other], ONE_TRY) };
+    let watching = tokio::spawn(registry.watch(updates));
+    let first = next(&mut received).await;
     assert!(matches!(first, Update::All(Listing { index: 11, .. })), "{first:?}");
-    let second = tokio::time::timeout(limit, received.recv()).await.unwrap().unwrap();
-    assert!(matches!(&second, Update::One(LeaseEvent::Put(_), 12)), "{second:?}");
+    // If the other answers late, the watch lists again. That leads it back to the frozen member, so it cannot bring the event.
+    let event = async {
+        loop {
+            match received.recv().await {
+                Some(Update::All(Listing { index: 11, .. })) => {}
+                update => break update,
+            }
+        }
+    };
+    let event = timeout(PATIENCE, event).await.unwrap();
+    assert!(matches!(&event, Some(Update::One(LeaseEvent::Put(_), 12))), "{event:?}");
     watching.abort();
 }
 
@@ -130,11 +141,11 @@ async fn a_store_that_went_back_is_read_anew() {
         _ => Some((11, EMPTY)),
     });
     let (updates, mut received) = mpsc::channel(8);
-    let registry = Registry { quiet: Duration::from_millis(100), ..registry(vec![store]) };
+    let registry = Registry { quiet: Duration::from_millis(100), ..registry(vec![store], PATIENCE) };
     let watching = tokio::spawn(registry.watch(updates));
     for _ in 0..2 {
-        let update = tokio::time::timeout(Duration::from_secs(20), received.recv()).await.unwrap();
-        assert!(matches!(update, Some(Update::All(_))), "{update:?}");
+        let update = next(&mut received).await;
+        assert!(matches!(update, Update::All(_)), "{update:?}");
     }
     assert!((polls.load(Ordering::Relaxed) as usize) < RESYNC, "only found by the resync that comes anyway");
     watching.abort();
@@ -150,15 +161,15 @@ async fn a_watch_that_is_behind_brings_every_change_once_and_in_order() {
         Some((30, LEASE.replace("12", &index.to_string()).leak()))
     });
     let (updates, mut received) = mpsc::channel(8);
-    let watching = tokio::spawn(registry(vec![store]).watch(updates));
+    let watching = tokio::spawn(registry(vec![store], PATIENCE).watch(updates));
     let mut seen = Vec::new();
     while seen.len() < CHANGES.len() {
-        match tokio::time::timeout(Duration::from_secs(20), received.recv()).await.unwrap() {
-            Some(Update::One(LeaseEvent::Put(lease), index)) if lease.modified_index == index => {
+        match next(&mut received).await {
+            Update::One(LeaseEvent::Put(lease), index) if lease.modified_index == index => {
                 seen.push(index);
             }
-            Some(Update::All(_)) => {}
-            other => panic!("{other:?}"),
+            Update::All(_) => {}
+            other @ Update::One(..) => panic!("{other:?}"),
         }
     }
     assert_eq!(seen, CHANGES);

@@ -178,6 +178,7 @@ mod tests {
     use std::net::TcpListener;
 
     use store_client::{Client, Config};
+    use weft_test_support::wait::PATIENCE;
 
     use super::*;
     use crate::config::network::Range;
@@ -190,7 +191,13 @@ mod tests {
     async fn the_lease_is_renewed_while_the_kernel_does_not_answer() {
         let store = TcpListener::bind("127.0.0.1:0").unwrap();
         let endpoints = vec![format!("http://{}", store.local_addr().unwrap())];
-        let client = Client::new(Config { endpoints, ..Config::default() }).unwrap();
+        let config = Config {
+            endpoints,
+            dial_timeout: PATIENCE,
+            request_timeout: Some(PATIENCE),
+            ..Config::default()
+        };
+        let client = Client::new(config).unwrap();
         let registry = Registry::new(Keys::V2(client), "/n");
         let first_line = tokio::task::spawn_blocking(move || {
             BufReader::new(store.accept().unwrap().0).lines().next().unwrap().unwrap()
@@ -209,11 +216,12 @@ mod tests {
             renew_margin: Duration::from_secs(3600),
             seed: 0,
         });
-        // One second from now is the earliest that a lease is renewed.
+        // A lease is renewed one second after it was written, at the earliest.
+        let written = Instant::now().checked_sub(Duration::from_secs(1)).unwrap();
         let listed = Reply::Listed { leases: Vec::new(), claimed: Vec::new() };
         for reply in [listed, Reply::Written { modified_index: 7, ttl_s: Some(60) }] {
             keeper.poll_request().unwrap();
-            keeper.handle_reply(reply, Instant::now()).unwrap();
+            keeper.handle_reply(reply, written).unwrap();
         }
 
         let upkeep: &mut dyn Upkeep = &mut StoreUpkeep::new(keeper, registry);
