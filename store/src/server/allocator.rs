@@ -68,7 +68,8 @@ mod glibc {
 mod tests {
     use std::fs::File;
     use std::os::unix::fs::FileExt as _;
-    use std::time::Duration;
+
+    use weft_test_support::wait::{PATIENCE, eventually};
 
     /// Whether the page with this address is in memory (`proc_pid_pagemap(5)`).
     fn is_resident(pages: &File, address: usize) -> bool {
@@ -87,10 +88,9 @@ mod tests {
         let mut blocks: Vec<_> = (0..32).map(|_| std::hint::black_box(vec![1_u8; BYTES])).collect();
         let freed = blocks.iter_mut().step_by(2).map(std::mem::take);
         let middles: Vec<usize> = freed.map(|block| block.as_ptr().addr() + BYTES / 2).collect();
-        let has_gone = (0..600).any(|_| {
-            std::thread::sleep(Duration::from_millis(100));
-            middles.iter().filter(|middle| is_resident(&pages, **middle)).count() < middles.len() / 2
+        eventually("the freed pages to go back", PATIENCE, || {
+            let resident = middles.iter().filter(|middle| is_resident(&pages, **middle)).count();
+            (resident < middles.len() / 2).then_some(())
         });
-        assert!(has_gone);
     }
 }

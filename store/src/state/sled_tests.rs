@@ -3,6 +3,8 @@
 
 use std::sync::Arc;
 
+use weft_test_support::wait::PATIENCE;
+
 use super::*;
 use crate::membership::Member;
 use crate::small_disk::on_tmpfs;
@@ -393,7 +395,7 @@ fn a_flipped_bit_gives_an_existing_state_or_an_error() {
             });
             let _ = sender.send(loaded.map(|found| found.map(|(_, machine)| machine.snapshot())));
         });
-        let loaded = receiver.recv_timeout(std::time::Duration::from_secs(60));
+        let loaded = receiver.recv_timeout(PATIENCE);
         let what = format!("bit {bit} of {}", file.display());
         match loaded.unwrap_or_else(|error| panic!("{what}: {error}")) {
             Ok(found) => {

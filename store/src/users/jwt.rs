@@ -154,8 +154,11 @@ impl Tokens {
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384, PKCS_RSA_SHA256};
+    use weft_test_support::wait::LONG;
 
     use super::*;
+
+    const TTL_S: u64 = LONG.as_secs();
 
     fn now_s() -> u64 {
         jsonwebtoken::get_current_timestamp()
@@ -173,20 +176,20 @@ mod tests {
             [("RS256", &rsa), ("PS512", &rsa), ("ES256", &p256), ("ES384", &p384)]
         {
             let (private, public) = (private.as_bytes(), public.as_bytes());
-            let signs = Tokens::new(method, None, Some(private), 60).unwrap();
-            let checks = Tokens::new(method, Some(public), None, 60).unwrap();
+            let signs = Tokens::new(method, None, Some(private), TTL_S).unwrap();
+            let checks = Tokens::new(method, Some(public), None, TTL_S).unwrap();
             let mut users = Users { revision: 3, ..Users::default() };
             let token = signs.issue(&users, "root", now_s()).unwrap();
             assert_eq!(checks.check(&users, &token), Ok("root".to_owned()), "{method}");
             assert_eq!(checks.issue(&users, "root", now_s()), None);
             users.revision += 1;
             assert_eq!(checks.check(&users, &token), Err(UserRefusal::InvalidToken));
-            let old = signs.issue(&users, "root", now_s() - 61).unwrap();
+            let old = signs.issue(&users, "root", now_s() - TTL_S - 1).unwrap();
             assert_eq!(checks.check(&users, &old), Err(UserRefusal::InvalidToken));
         }
-        let secret = Tokens::new("HS256", None, Some(b"secret"), 60).unwrap();
+        let secret = Tokens::new("HS256", None, Some(b"secret"), TTL_S).unwrap();
         let token = secret.issue(&Users::default(), "root", now_s()).unwrap();
-        let other = Tokens::new("HS256", None, Some(b"another"), 60).unwrap();
+        let other = Tokens::new("HS256", None, Some(b"another"), TTL_S).unwrap();
         assert_eq!(other.check(&Users::default(), &token), Err(UserRefusal::InvalidToken));
     }
 
@@ -195,7 +198,7 @@ mod tests {
         let key = || KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
         let (one, other) = (key().serialize_pem(), key().public_key_pem());
         let error = |method, public: Option<&str>, private: Option<&str>| {
-            let made = Tokens::new(method, public.map(str::as_bytes), private.map(str::as_bytes), 60);
+            let made = Tokens::new(method, public.map(str::as_bytes), private.map(str::as_bytes), TTL_S);
             made.map(drop).unwrap_err().to_string()
         };
         assert!(error("none", None, Some("x")).contains("sign-method=none"));

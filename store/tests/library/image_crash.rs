@@ -10,6 +10,7 @@ use store::membership::{Member, Membership};
 use store::state::sled::SledState;
 use store::state::{Delta, MemberIdentity, StateStore};
 use store::tree::TreeOp;
+use weft_test_support::wait::{PATIENCE, wait_for};
 
 /// Tells the second half of this test that it is the one to be killed, and where to write.
 const IDENTITY: MemberIdentity = MemberIdentity { cluster_id: 1, member_id: 2 };
@@ -81,19 +82,33 @@ fn sigkill_leaves_a_state_that_there_has_been() {
     let dir = tempfile::tempdir().unwrap();
     let mut expected = fresh();
     let begun = expected.applied.index;
+    let read_durable = || -> u64 {
+        std::fs::read_to_string(dir.path().join("durable")).map_or(0, |note| note.parse().unwrap())
+    };
     for kill in 0..KILLS {
+        let before = read_durable();
         let mut child = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "image_crash::writes_until_it_is_killed"])
             .env(DIR_VARIABLE, dir.path())
             .stdout(Stdio::null())
             .spawn()
             .unwrap();
-        // No condition to wait for: any moment will do, and different ones are wanted.
-        std::thread::sleep(Duration::from_millis(150 + kill * 37 % 200));
+        // Any moment will do, and different ones are wanted. Some are counted from a write, so that on a slow machine not all are
+        // within the start.
+        let (has_begun, pause_ms) = if kill % 4 == 3 {
+            let written = wait_for("a durable write", PATIENCE, || {
+                anyhow::ensure!(read_durable() > before, "still at {before}");
+                Ok(())
+            });
+            (written, 0)
+        } else {
+            (Ok(()), 150)
+        };
+        std::thread::sleep(Duration::from_millis(pause_ms + kill * 37 % 200));
         child.kill().unwrap();
         child.wait().unwrap();
-        let durable = std::fs::read_to_string(dir.path().join("durable")).unwrap_or_default();
-        let durable: u64 = durable.parse().unwrap_or(0);
+        has_begun.unwrap();
+        let durable = read_durable();
         let image = dir.path().join("image");
         let Some((_, found)) = open(&image).load().unwrap() else {
             assert_eq!(durable, 0, "kill {kill}: everything is lost");

@@ -236,11 +236,13 @@ async fn reading<S: AsyncRead + AsyncWrite + Unpin>(
 
 #[cfg(test)]
 mod tests {
+    use weft_test_support::wait::LONG;
+
     use super::*;
 
     #[test]
     fn each_connection_begins_with_another_server_and_avoids_those_that_failed() {
-        let targets = Targets::new(None, Duration::from_secs(1), Duration::from_secs(60));
+        let targets = Targets::new(None, Duration::from_secs(1), LONG);
         let target = |port| ProxyTarget { host: "h".to_owned(), port, is_https: false };
         assert!(targets.in_turn().is_empty());
         assert!(targets.set(vec![target(1), target(2), target(3)]));

@@ -7,6 +7,7 @@ use std::thread;
 
 use etcd_proto::etcdserverpb::{PutRequest, WatchCreateRequest};
 use tokio::time::timeout;
+use weft_test_support::wait::{PATIENCE, eventually};
 
 use super::*;
 use crate::membership::{Member, Membership};
@@ -14,8 +15,6 @@ use crate::mvcc::request::{V3Op, V3Request};
 use crate::mvcc::watch::NoticeContent;
 use crate::server::limits::STREAM_NOTICE_BYTES;
 use crate::server::shared::watch_inbox::WatchStream;
-
-const LIMIT: Duration = Duration::from_secs(30);
 
 struct TestWatchThread {
     inbox: Arc<WatchInbox>,
@@ -65,7 +64,7 @@ impl Drop for TestWatchThread {
 async fn told(stream: &WatchStream, last: i64) -> Vec<i64> {
     let mut told = Vec::new();
     while told.last() != Some(&last) {
-        let notice = timeout(LIMIT, poll_fn(|cx| stream.poll_next(cx))).await.unwrap();
+        let notice = timeout(PATIENCE, poll_fn(|cx| stream.poll_next(cx))).await.unwrap();
         if let NoticeContent::Events { events, .. } = notice.content {
             told.extend(events.iter().map(|event| event.change.at.main));
         }
@@ -86,11 +85,9 @@ async fn who_reads_late_is_told_everything_and_little_waits_for_him() {
     assert!(world.inbox.totals().bytes.load(Ordering::Relaxed) <= STREAM_NOTICE_BYTES + (64 << 10));
     assert_eq!(told(&late, last).await, (2..=last).collect::<Vec<_>>());
     drop((late, early));
-    let begun = now();
-    while world.inbox.totals().bytes.load(Ordering::Relaxed) > 0 || world.inbox.is_watched() {
-        assert!(begun.elapsed() < LIMIT, "what nobody waits for is still there");
-        tokio::task::yield_now().await;
-    }
+    eventually("the notices that nobody reads to be dropped", PATIENCE, || {
+        (world.inbox.totals().bytes.load(Ordering::Relaxed) == 0 && !world.inbox.is_watched()).then_some(())
+    });
 }
 
 #[tokio::test]
@@ -114,7 +111,7 @@ async fn the_backlog_of_a_canceled_watch_is_dropped() {
     // The thread works in order, so it has canceled that watch when it tells of this.
     world.put(b"v", true);
     told(&other, 66).await;
-    let next = async || timeout(LIMIT, poll_fn(|cx| late.poll_next(cx))).await.unwrap().content;
+    let next = async || timeout(PATIENCE, poll_fn(|cx| late.poll_next(cx))).await.unwrap().content;
     assert!(matches!(next().await, NoticeContent::Created));
     assert!(matches!(next().await, NoticeContent::Canceled(0)));
     assert_eq!(world.inbox.totals().bytes.load(Ordering::Relaxed), 0);

@@ -366,6 +366,15 @@ fn the_chain_of_a_marked_certificate_is_verified_like_any_other() {
     assert!(said.contains("revoked"), "{said}");
 }
 
+/// Versions of a file are told apart by their times, and the kernel may give two quick writes the same.
+fn write_newer(path: &Path, text: &str) {
+    let before = fs::metadata(path).and_then(|meta| meta.modified());
+    fs::write(path, text).unwrap();
+    if let Ok(before) = before {
+        fs::File::open(path).unwrap().set_modified(before + std::time::Duration::from_secs(1)).unwrap();
+    }
+}
+
 /// Both CAs in the file, then the new certificates, then the new CA alone: no handshake fails on the way.
 #[test]
 fn the_ca_is_replaced_without_a_restart() {
@@ -379,11 +388,7 @@ fn the_ca_is_replaced_without_a_restart() {
     let can_talk = || handshake(&client, &server, "127.0.0.1").map(drop);
     let knows_later = || handshake(&later, &server, "127.0.0.1").is_ok();
     assert!(can_talk().is_ok() && !knows_later());
-    let write = |name: &str, text: String| {
-        fs::write(old.join(name), text).unwrap();
-        // Files are told apart by their times.
-        std::thread::sleep(std::time::Duration::from_millis(20));
-    };
+    let write = |name: &str, text: String| write_newer(&old.join(name), &text);
     let read = |dir: &Path, name: &str| fs::read_to_string(dir.join(name)).unwrap();
     write("ca.pem", read(old, "ca.pem") + &read(new, "ca.pem"));
     can_talk().unwrap();
@@ -420,8 +425,7 @@ fn write_crl(dir: &Path, ca: &Ca, names: &[&str]) {
         revoked_certs: names.iter().map(serial).map(revoked).collect(),
         key_identifier_method: rcgen::KeyIdMethod::Sha256,
     };
-    fs::write(dir.join("crl.pem"), list.signed_by(ca).unwrap().pem().unwrap()).unwrap();
-    std::thread::sleep(std::time::Duration::from_millis(20));
+    write_newer(&dir.join("crl.pem"), &list.signed_by(ca).unwrap().pem().unwrap());
 }
 
 #[test]

@@ -7,6 +7,9 @@ use std::io::ErrorKind;
 use std::sync::atomic::AtomicBool;
 use std::sync::mpsc::sync_channel;
 
+use weft_test_support::wait::{LONG, PATIENCE, eventually};
+
+use super::pause::MIN_PAUSE;
 use super::*;
 use crate::machine::{Machine, Position};
 use crate::membership::{Member, Membership};
@@ -215,12 +218,15 @@ fn a_full_disk_loses_nothing_and_is_over_when_there_is_room() {
     stage.imager.checkpoint();
     assert_eq!(stage.told(), [("durable", before)], "what is written is made durable all the same");
     assert!(stage.is_unwell());
+    let begun = now();
     for n in 0..10 {
         stage.set(&format!("/1/more{n}"));
         stage.later();
     }
     assert_eq!(stage.shared.machine.read().tree.dirty_len(), 0, "they are not in the tree's keeping");
-    assert!(stage.told().is_empty() && !stage.imager.changes_pause.is_over(now()));
+    assert!(stage.told().is_empty() && !stage.imager.changes_pause.is_over(begun + MIN_PAUSE / 2));
+    // A pause that only `later` ends.
+    stage.imager.changes_pause.fail(now() + LONG);
     stage.set_fault(|wrong| &wrong.no_room_for_changes, false);
     stage.imager.settle();
     assert!(stage.is_unwell(), "not yet time");
@@ -332,11 +338,10 @@ fn a_snapshot_waits_for_room() {
     let thread = std::thread::spawn(move || imager.run());
     let (done, replaced) = sync_channel(1);
     jobs.send(Job::Install(Box::new(ReceivedState { machine: new, archive: None }), done)).unwrap();
-    let deadline = now() + Duration::from_secs(30);
-    while !shared.disk.is_low() {
-        assert!(now() < deadline && !thread.is_finished(), "it says why it waits");
-        std::thread::sleep(Duration::from_millis(1));
-    }
+    eventually("it to say why it waits", PATIENCE, || {
+        assert!(!thread.is_finished(), "it waits");
+        shared.disk.is_low().then_some(())
+    });
     replaced.recv().unwrap();
     assert_eq!(shared.machine.read().snapshot(), state, "clients are served from it");
     wrong.no_room_for_an_image.store(false, Ordering::SeqCst);
