@@ -15,7 +15,7 @@ use weft_tests::ns::Namespace;
 use weft_tests::scene::{A, B, K, KERNEL, PORTABLE, Scene, on_each_data_path};
 use weft_tests::tcpdump::PacketWatch;
 use weft_tests::vxlan::{self, InnerPacket, put_on_device};
-use weft_tests::wait::SOON;
+use weft_tests::wait::{ONE_TRY, SOON};
 
 /// What an overlay on an underlay of 1500 has room for.
 const MTU: u32 = 1450;
@@ -124,7 +124,8 @@ fn what_does_not_fit_is_refused_with_the_mtu() -> Result<()> {
         for (from, to) in [(A, B), (A, K), (K, A)] {
             let path = scene.path(from, to);
             ping_patiently(path.from, path.address, MTU - HEADERS).context("the largest packet that fits")?;
-            let refused = format!("-n -M do -c 1 -W 2 -s {} {}", MTU - HEADERS + 1, path.address);
+            let refused =
+                format!("-n -M do -c 1 -W {} -s {} {}", ONE_TRY.as_secs(), MTU - HEADERS + 1, path.address);
             let out = path.from.run("ping", &refused)?;
             ensure!(format!("{out}").contains("message too long, mtu=1450"), "{out}");
             // A container that does not know: the host tells it.

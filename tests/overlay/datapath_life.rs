@@ -12,7 +12,6 @@ use weft_tests::flows::tcp::{Flow, both_ways, transfer};
 use weft_tests::flows::udp::Mailbox;
 use weft_tests::nodes::Overlay;
 use weft_tests::ns::Namespace;
-use weft_tests::process::CPU_TICK;
 use weft_tests::scene::{A, B, K, PORTABLE, RUST, Scene, TRIOS};
 use weft_tests::tcpdump::PacketWatch;
 use weft_tests::vxlan::{self, InnerPacket, inject};
@@ -263,6 +262,7 @@ fn containers_are_replaced_under_traffic_and_get_only_what_is_theirs() -> Result
     Ok(())
 }
 
+/// No thread keeps itself busy. `bench names` measures what the rest costs.
 #[test]
 fn an_idle_daemon_comes_to_rest() -> Result<()> {
     const LENGTH: Duration = Duration::from_secs(3);
@@ -273,7 +273,7 @@ fn an_idle_daemon_comes_to_rest() -> Result<()> {
         let before = daemon.threads_time()?;
         std::thread::sleep(LENGTH);
         let used = daemon.threads_time()?.saturating_sub(before);
-        ensure!(used <= 2 * CPU_TICK, "{used:?} of processor time in {LENGTH:?} without a packet");
+        ensure!(used <= LENGTH / 30, "{used:?} of processor time in {LENGTH:?} without a packet");
         Ok(())
     })
 }

@@ -8,9 +8,9 @@ use weft_tests::command::{self, Output};
 use weft_tests::fabric::{Fabric, HOSTS, keep_pinging, ping, ping_patiently};
 use weft_tests::flows::tcp::both_ways;
 use weft_tests::flows::udp::Mailbox;
-use weft_tests::process::Process;
 use weft_tests::programs;
 use weft_tests::scene::{A, B, K, KERNEL, PORTABLE, RUST, Scene};
+use weft_tests::shortcut::ask_overlayd;
 use weft_tests::tcpdump::PacketWatch;
 use weft_tests::wait::{SOON, wait_for};
 
@@ -92,9 +92,9 @@ fn rules_ports_and_captures_of_the_user_hold() -> Result<()> {
 
     // Whoever looks at the bridge sees what arrives.
     let seen = PacketWatch::start(host, "docker0", &format!("icmp and src host {}", from.address), 2)?;
-    from.ns.run("ping", &format!("-n -c 20 -i 0.1 -W 2 {}", to.address))?.ok()?;
+    let _pings = keep_pinging(&from.ns, to.address)?;
     seen.seen()?;
-    Ok(())
+    ping_patiently(&from.ns, to.address, 56)
 }
 
 #[test]
@@ -131,12 +131,9 @@ fn captures_have_both_directions() -> Result<()> {
         let dir = scene.overlay.file(&host.address.to_string());
         let file = dir.join("capture.pcapng");
         let mut cli = host.ns.command(programs::ours("cli")?)?;
-        cli.args(["overlay", "datapath", "--packets=20", "--seconds=3600", "--socket"]);
-        cli.arg(dir.join("overlayd.sock")).arg("--pcap").arg(&file);
-        let mut cli = Process::spawn("cli", cli, &dir.join("cli.log"))?;
+        cli.args(["overlay", "datapath", "--packets=20", "--seconds=3600", "--force", "--socket"]);
         let _pings = keep_pinging(&scene.boxes[A].ns, scene.boxes[B].address)?;
-        let ended = cli.wait_exit(SOON)?;
-        ensure!(ended.success(), "{ended}: {}", cli.log());
+        ask_overlayd(cli.arg(dir.join("overlayd.sock")).arg("--pcap").arg(&file))?;
         let seen = host.ns.run("tcpdump", &format!("-n -r {}", file.display()))?;
         let seen = seen.ok()?;
         ensure!(seen.contains("echo request") && seen.contains("echo reply"), "{flags:?}: {seen}");

@@ -36,6 +36,8 @@ fn an_orderly_restart_loses_no_packet_of_either_family() -> Result<()> {
 /// The kernel has room for a second of these packets.
 #[test]
 fn after_a_crash_packets_wait_for_the_next_process() -> Result<()> {
+    // The datagrams that may be gone with the process.
+    const IN_ITS_HANDS: u64 = 99;
     let fabric = Fabric::tutorial()?;
     let mut scene = Scene::new(&fabric, &[PORTABLE, KERNEL, KERNEL])?;
     let mut killed = scene.nodes.remove(A);
@@ -47,15 +49,14 @@ fn after_a_crash_packets_wait_for_the_next_process() -> Result<()> {
         Ok(())
     })?;
     let paths = [(A, B), (B, A)].map(|(from, to)| scene.path(from, to));
-    let outcomes = Numbered::during(&paths, |flows| {
+    let outcomes = Numbered::losing(IN_ITS_HANDS, &paths, |flows| {
         flows.iter().try_for_each(|flow| flow.wait_more(200))?;
         killed.kill9()?;
         thread::sleep(Duration::from_millis(500));
         killed.start()?;
         flows.iter().try_for_each(|flow| flow.wait_more(500))
     })?;
-    // What it had in its hands is gone.
-    ensure!(outcomes.iter().all(|it| it.lost < 100 && it.late == 0), "{outcomes:?}");
+    ensure!(outcomes.iter().all(|it| it.lost <= IN_ITS_HANDS && it.late == 0), "{outcomes:?}");
     Ok(())
 }
 

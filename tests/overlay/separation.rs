@@ -4,7 +4,7 @@
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 use overlay::api::containers::{List, Writer};
@@ -19,10 +19,8 @@ use weft_tests::ns::Namespace;
 use weft_tests::programs;
 use weft_tests::scene::{A, B, DUAL_STACK, HOST_GW, VXLAN, WIREGUARD};
 use weft_tests::shortcut::{in_a_second, received_by, sent_by, wait_taken};
-use weft_tests::wait::{PATIENCE, PATIENT_CLI, wait_for};
+use weft_tests::wait::{PATIENCE, PATIENT_CLI, SILENCE, wait_for};
 
-/// How long a connection is tried that is to fail. The same one has worked before, or does afterwards.
-const SILENCE: Duration = Duration::from_millis(500);
 const TABLE: &str = "inet overlayd-separation-1";
 
 /// Host `A` has `db.shop`, `web.shop` and `web.blog`; host `B` the same two `web`.
@@ -180,6 +178,13 @@ fn a_label_holds_with_every_backend_and_keeps_the_shortcut() -> Result<()> {
         wait_taken(&[sent_by(&scene.nodes[B]), received_by(&scene.nodes[A])], || {
             arrive(&allowed).and_then(|()| arrive(&strangers))
         })?;
+        // The label would shut out a client of which its host has not heard yet.
+        wait_for("the other host's containers", PATIENCE, || {
+            let names =
+                std::fs::read_to_string(scene.overlay.file(&format!("overlayd-saved-{A}.names.json")))?;
+            ensure!(names.contains("shop-web-1"), "{names}");
+            Ok(())
+        })?;
 
         let before = Instant::now();
         scene.list(A, Some("shop, web.blog:8080, hosts:22"))?;
@@ -239,10 +244,13 @@ fn a_label_is_not_got_around_and_outlasts_what_fails() -> Result<()> {
     for tunnel in [HOSTS[A], HOSTS[B], scene.nodes[A].env.base] {
         let ends = [&fabric.hosts[A].ns, &fabric.hosts[B].ns];
         let count = "add table ip t; flush table ip t; add chain ip t in { type filter hook input priority 200; }; add rule ip t in udp sport 7 counter";
-        ends.iter().try_for_each(|end| end.nft(count))?;
         let sender = scene.clients(B)[1].ns.enter(|| UdpSocket::bind("0.0.0.0:7"))??;
-        [8472, 8471].into_iter().try_for_each(|port| sender.send_to(b"wrapped", (tunnel, port)).map(drop))?;
+        // The sender's host may hear of the label later than the receiver's.
         wait_for("only the datagram beside the tunnel's port", PATIENCE, || {
+            ends.iter().try_for_each(|end| end.nft(count))?;
+            [8472, 8471]
+                .into_iter()
+                .try_for_each(|port| sender.send_to(b"wrapped", (tunnel, port)).map(drop))?;
             let counted = ends[0].counted("ip t")? + ends[1].counted("ip t")?;
             ensure!(counted == 1, "{counted} at {tunnel}");
             Ok(())

@@ -9,14 +9,14 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use nix::libc;
 use weft_tests::dice::Dice;
-use weft_tests::fabric::{Fabric, HOSTS, ROUTER};
+use weft_tests::fabric::{Container, Fabric, HOSTS, ROUTER};
 use weft_tests::flows::connection::Connection;
 use weft_tests::flows::stamped::{Arrival, prepare, receive_with_header};
 use weft_tests::flows::udp::set_option;
 use weft_tests::flows::{checksums_were_right, sieve};
 use weft_tests::ns::Namespace;
 use weft_tests::scene::{A, B, HOST_GW, KERNEL, RUST, RUST_OUTSIDE, VXLAN};
-use weft_tests::shortcut::{counts_during, for_a_second, status};
+use weft_tests::shortcut::{counts_during, for_a_second, status, wait_listed};
 use weft_tests::trips::{Family, SUM_AT_SOURCE, SUM_ON_ARRIVAL, Trip, Trips, by_both_families};
 use weft_tests::wait::{SOON, wait_for};
 
@@ -49,13 +49,15 @@ fn compare(test: u64, backend: &str, flags: &[&str]) -> Result<()> {
     let both = [Trips::new(&fabrics[0], backend, KERNEL)?, Trips::new(&fabrics[1], backend, flags)?];
     // Those who get copies do not pass them on.
     both.iter().flat_map(ends).try_for_each(|ns| ns.sysctl("net/ipv4/ip_forward", "0"))?;
+    // In both networks, so that the bridges are alike.
+    let spares = [spare_containers(&both[0])?, spare_containers(&both[1])?];
     let (mut dice, mut taken) = (Dice::new(seed ^ (test << 56)), Vec::new());
     for count in MIXTURES {
         let own = dice.roll(u64::MAX);
         let changes = both.each_ref().map(|trips| mixture(trips, backend, Dice::new(own), count));
         let scripts: Vec<_> =
             changes[1].iter().map(|(ns, [add, _])| format!("{}: {add}", ns.name())).collect();
-        let count = try_mixture(&both, &changes.concat(), &mut dice);
+        let count = try_mixture(&both, &spares[1], &changes.concat(), &mut dice);
         taken.push(count.with_context(|| format!("WEFT_FAULT_SEED={seed}, with\n{}", scripts.join("\n")))?);
     }
     eprintln!("packets on the shortcut in each mixture: {taken:?}");
@@ -70,8 +72,45 @@ fn ends<'t>(trips: &'t Trips<'_>) -> impl Iterator<Item = &'t Namespace> {
     trips.containers().into_iter().map(|it| &it.ns).chain([&trips.fabric.outside])
 }
 
+/// One on each host, without traffic.
+fn spare_containers(trips: &Trips<'_>) -> Result<Vec<Container>> {
+    trips
+        .fabric
+        .hosts
+        .iter()
+        .zip(&trips.scene.boxes)
+        .map(|(host, first)| host.add_neighbour_at(first, 9))
+        .collect()
+}
+
+/// Runs `meanwhile`, and waits until each overlayd has acted on all earlier changes of its host. The status does not name every change, so
+/// a chain comes and goes at a spare port: the look that misses it has begun after the one that found it.
+fn catch_up(trips: &Trips<'_>, spares: &[Container], meanwhile: impl FnOnce() -> Result<()>) -> Result<()> {
+    let ports = || trips.scene.nodes.iter().zip(spares.iter().map(Container::port));
+    for (node, port) in ports() {
+        node.host.ns.sh(&sieve::netdev_chain(&port, "ingress")[0])?;
+    }
+    meanwhile()?;
+    for (node, port) in ports() {
+        wait_listed(node, "shaped_ports", &port)?;
+        node.host.ns.sh(&sieve::netdev_chain(&port, "ingress")[1])?;
+    }
+    ports().try_for_each(|(node, port)| {
+        wait_for("overlayd to look again", SOON, || {
+            let status = status(node)?;
+            ensure!(!status["shaped_ports"].to_string().contains(&port), "{status}");
+            Ok(())
+        })
+    })
+}
+
 /// Returns how many of the compared packets took the shortcut.
-fn try_mixture(both: &[Trips<'_>; 2], changes: &[Change<'_>], dice: &mut Dice) -> Result<u64> {
+fn try_mixture(
+    both: &[Trips<'_>; 2],
+    spares: &[Container],
+    changes: &[Change<'_>],
+    dice: &mut Dice,
+) -> Result<u64> {
     let mut flows = Vec::new();
     for (trip, family) in by_both_families(&Trip::ALL) {
         let tos = pick(dice, &[0, 0, 2, 8 << 2]);
@@ -82,10 +121,8 @@ fn try_mixture(both: &[Trips<'_>; 2], changes: &[Change<'_>], dice: &mut Dice) -
     let mut run_half = || flows.iter_mut().step_by(2).flatten().try_for_each(|flow| flow.send(&[0; 1350]));
     (0..5).try_for_each(|_| run_half())?;
     changes.iter().try_for_each(|(ns, [add, _])| ns.sh(add))?;
-    // The second of these is for an overlayd that had to wait for a processor.
-    for _ in 0..changes.len().min(2) {
-        both[1].scene.nodes.iter().try_for_each(|node| status(node).map(drop))?;
-        for_a_second(&mut run_half)?;
+    if !changes.is_empty() {
+        catch_up(&both[1], spares, || for_a_second(&mut run_half))?;
     }
 
     let counts = counts_during(&both[1].passages(Trip::Direct), || {

@@ -13,12 +13,12 @@ use weft_tests::wait::{SOON, wait_for};
 
 #[test]
 fn a_tc_filter_sees_every_packet() -> Result<()> {
-    scripted_sieves_hold(sieve::tc_filter)
+    scripted_sieves_hold(sieve::tc_filter, true)
 }
 
 #[test]
 fn a_netdev_chain_sees_every_packet() -> Result<()> {
-    scripted_sieves_hold(sieve::netdev_chain)
+    scripted_sieves_hold(sieve::netdev_chain, false)
 }
 
 #[test]
@@ -27,21 +27,23 @@ fn a_tcx_program_sees_every_packet() -> Result<()> {
     if tcx_programs(&Namespace::new("any")?, "lo")?.is_none() {
         return Ok(());
     }
-    sieves_hold(sieve::tcx_program, |_, _link| Ok(()))
+    sieves_hold(sieve::tcx_program, |_, _link| Ok(()), true)
 }
 
-fn scripted_sieves_hold(scripts: fn(&str, &str) -> [String; 2]) -> Result<()> {
+fn scripted_sieves_hold(scripts: fn(&str, &str) -> [String; 2], sees_redirected: bool) -> Result<()> {
     let add = |host: &Namespace, device: &str, side: &str| {
         let [add, remove] = scripts(device, side);
         host.sh(&add).map(|()| remove)
     };
-    sieves_hold(add, |host, remove| host.sh(&remove))
+    sieves_hold(add, |host, remove| host.sh(&remove), sees_redirected)
 }
 
-/// Puts a sieve under running flows at each place of a host in turn.
+/// Puts a sieve under running flows at each place of a host in turn. `sees_redirected` says whether it gets the packets that a BPF
+/// program sends to its device.
 fn sieves_hold<T>(
     add: impl Fn(&Namespace, &str, &str) -> Result<T>,
     remove: impl Fn(&Namespace, T) -> Result<()>,
+    sees_redirected: bool,
 ) -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let scene = Scene::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
@@ -61,7 +63,7 @@ fn sieves_hold<T>(
             let added = add(host, device, side)?;
             for_a_second(|| pair.exchange([sieve::BYTES])).with_context(place)?;
             // The shortcut ends before that one anyway.
-            if (device, side) != ("eth0", "egress") {
+            if (device, side, sees_redirected) != ("eth0", "egress", true) {
                 wait_named(&scene.nodes[A], device).with_context(place)?;
             }
             sieve::holds(pair).with_context(place)?;
@@ -96,7 +98,10 @@ fn checksums_are_done_where_the_overlays_device_must_not_leave_them_to_the_card(
     let scene = Scene::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
     let flows = scene.flows_on_the_shortcut(Shape::default())?;
     let next = || Recorded::take(&fabric.outside, HOSTS[A], flows[0].target.port());
-    ensure!(!(next()?.was_summed && next()?.was_summed), "they are done without the cure");
+    wait_for("a checksum that is left to the card", SOON, || {
+        ensure!(!next()?.was_summed, "they are done without the cure");
+        Ok(())
+    })?;
     fabric.hosts[A].ns.sh("ethtool -K flannel.1 tx-checksum-ip-generic off")?;
     wait_named(&scene.nodes[A], "flannel.1")?;
     flows[0].arrivals_after(in_a_second())?;

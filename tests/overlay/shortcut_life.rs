@@ -6,16 +6,20 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
+use nix::sys::wait::{WaitPidFlag, waitpid};
+use nix::unistd::Pid;
 use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::flows::connection::Connection;
 use weft_tests::flows::stamped::{ENOUGH, Shape, Stamped, arrive};
 use weft_tests::nodes::Node;
 use weft_tests::ns::Namespace;
+use weft_tests::programs;
 use weft_tests::scene::{A, B, HOST_GW, KERNEL, RUST, Scene, VXLAN};
-use weft_tests::shortcut::has_programs;
-use weft_tests::{command, programs};
+use weft_tests::shortcut::{ask_overlayd, has_programs};
+use weft_tests::wait::{SOON, wait_for};
 
-/// So long after overlayd's last sign of life no packet takes the shortcut.
+/// So long after overlayd's last sign of life no packet takes the shortcut. The BPF programs see to that by the kernel's clock, and the
+/// test only looks at later packets.
 const ORPHANED: Duration = Duration::from_secs(3);
 
 /// Has the host count the datagrams that it forwards.
@@ -54,7 +58,13 @@ fn nothing_is_lost(backend: &str) -> Result<()> {
         |node| node.stop(),
         |node| node.kill9(),
         |node| node.start(),
-        |node| node.process()?.signal(Signal::SIGSTOP),
+        |node| {
+            let daemon = node.process()?;
+            daemon.signal(Signal::SIGSTOP)?;
+            // Until all its threads stand still, one may give another sign of life.
+            waitpid(Pid::from_raw(daemon.pid().try_into()?), Some(WaitPidFlag::WUNTRACED))?;
+            Ok(())
+        },
         |node| node.process()?.signal(Signal::SIGCONT),
     ];
     for (name, leave, stays_away, come_back) in [
@@ -95,9 +105,13 @@ fn other_flags_take_the_shortcut_and_its_programs_away() -> Result<()> {
         scene.nodes[A].start_with(flags)?;
         let status = scene.nodes[A].datapath_status()?;
         ensure!(status.get("shortcut").is_none(), "{flags:?}: {status}");
-        for device in [&port, "eth0", "docker0"] {
-            ensure!(!has_programs(host, device)?, "{flags:?}: {device} still has a program");
-        }
+        // Being ready does not wait for that.
+        wait_for("the programs to go", SOON, || {
+            for device in [&port, "eth0", "docker0"] {
+                ensure!(!has_programs(host, device)?, "{flags:?}: {device} still has a program");
+            }
+            Ok(())
+        })?;
         go_the_ordinary_way(host, &flows).with_context(|| format!("{flags:?}"))?;
         scene.nodes[A].stop()?;
         scene.nodes[A].start_with(RUST)?;
@@ -114,8 +128,15 @@ fn a_capture_has_every_packet_of_running_flows() -> Result<()> {
     let (dir, begin) = (scene.overlay.file(&HOSTS[A].to_string()), Instant::now());
     let file = dir.join("capture.pcapng");
     let mut cli = fabric.hosts[A].ns.command(programs::ours("cli")?)?;
-    cli.args(["overlay", "datapath", "--packets=400", "--seconds=25", "--socket"]);
-    command::run(cli.arg(dir.join("overlayd.sock")).arg("--pcap").arg(&file))?.ok()?;
+    cli.args([
+        "overlay",
+        "datapath",
+        "--packets=400",
+        &format!("--seconds={}", SOON.as_secs()),
+        "--force",
+        "--socket",
+    ]);
+    ask_overlayd(cli.arg(dir.join("overlayd.sock")).arg("--pcap").arg(&file))?;
     let capture = std::fs::read(file)?;
     for flow in &flows {
         let numbers = flow.numbers_in(&capture);

@@ -14,8 +14,8 @@ use weft_tests::flows::udp::Mailbox;
 use weft_tests::flows::{Path, Ports};
 use weft_tests::ns::Namespace;
 use weft_tests::scene::{A, B, HOST_GW, RUST, Scene, VXLAN, WIREGUARD};
-use weft_tests::shortcut::{for_a_second, in_a_second, is_not_taken, through, wait_taken};
-use weft_tests::wait::{SOON, wait_for};
+use weft_tests::shortcut::{for_a_second, in_a_second, is_not_taken, through, wait_named, wait_taken};
+use weft_tests::wait::{ONE_TRY, SOON, wait_for};
 
 use crate::shortcut::carries_at;
 
@@ -183,22 +183,32 @@ fn each_part_of_an_address_is_translated_in_both_directions() -> Result<()> {
 
 #[test]
 fn a_drop_of_the_tunnels_port_stops_new_connections() -> Result<()> {
+    // With `SILENCE` the first connection would take half of the second, and the ways would lapse for lack of packets.
+    const BRIEFLY: Duration = Duration::from_millis(50);
     let fabric = Fabric::new(&HOSTS[..2])?;
     let scene = Scene::with_docker(&fabric, VXLAN, &[RUST, RUST])?;
     let host = &fabric.hosts[A].ns;
-    let connect = |path: Path<'_>| -> Result<bool> {
+    let connect = |path: Path<'_>, limit: Duration| -> Result<bool> {
         let listener = path.to.enter(|| TcpListener::bind((path.address, 0)))??;
         let target = listener.local_addr()?;
-        path.from.enter(|| TcpStream::connect_timeout(&target, Duration::from_millis(50)).is_ok())
+        path.from.enter(|| TcpStream::connect_timeout(&target, limit).is_ok())
     };
-    let connect_all = || scene.paths(A, B).chain(scene.paths(B, A)).map(connect).collect::<Result<Vec<_>>>();
+    let connect_all = |limit: Duration| {
+        scene
+            .paths(A, B)
+            .chain(scene.paths(B, A))
+            .map(|path| connect(path, limit))
+            .collect::<Result<Vec<_>>>()
+    };
     for chain in ["INPUT", "OUTPUT"] {
         drop(scene.flows_on_the_shortcut(Shape::default())?);
-        wait_for("connections", SOON, || (connect_all()? == [true; 4]).then_some(()).context("not all"))?;
+        wait_for("connections", SOON, || {
+            (connect_all(ONE_TRY)? == [true; 4]).then_some(()).context("not all")
+        })?;
         rule(host, &format!("-I {chain} -p udp --dport 8472 -j DROP"))?;
-        for_a_second(|| connect_all().map(drop))?;
+        for_a_second(|| connect_all(BRIEFLY).map(drop))?;
         for_a_second(|| {
-            let connected = connect_all()?;
+            let connected = connect_all(BRIEFLY)?;
             ensure!(connected == [false; 4], "in spite of the rule in {chain}: {connected:?}");
             Ok(())
         })?;
@@ -210,14 +220,14 @@ fn a_drop_of_the_tunnels_port_stops_new_connections() -> Result<()> {
 #[test]
 fn a_helper_of_conntrack_reads_the_whole_connection() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
-    let scene = Scene::with_docker(&fabric, VXLAN, &[RUST, RUST])?;
     let host = &fabric.hosts[B].ns;
+    // First, so that overlayd has read it before there is a shortcut.
     rule(host, "-t raw -A PREROUTING -p tcp --dport 21 -j CT --helper ftp")?;
+    let scene = Scene::with_docker(&fabric, VXLAN, &[RUST, RUST])?;
     rule(
         host,
         "-I DOCKER-USER -p tcp ! --dport 21 -m conntrack --ctstate NEW -j REJECT --reject-with tcp-reset",
     )?;
-    for_a_second(|| Ok(()))?;
     drop(scene.flows_on_the_shortcut(Shape::default())?);
     let say = |mut from: &TcpStream, mut to: &TcpStream, line: &str| {
         from.write_all(line.as_bytes()).and_then(|()| to.read_exact(&mut vec![0; line.len()]))
@@ -252,6 +262,7 @@ fn a_rule_that_copies_a_flow_gets_all_of_it() -> Result<()> {
         let since = Instant::now();
         fabric.hosts[A].ns.sh(&format!("iptables -t mangle -A {rule} -s {source}"))?;
         flows[0].arrivals_after(in_a_second())?;
+        wait_named(&scene.nodes[A], "copies packets")?;
         let before = fabric.outside.counted("ip sensor")?;
         flows[0].is_whole_since(since).context(rule.clone())?;
         let copies = fabric.outside.counted("ip sensor")? - before;

@@ -1,6 +1,6 @@
 //! Nobody gets in by the shortcut who would not get in without it, not even with the addresses and ports of a flow that takes it.
 
-#![expect(clippy::disallowed_methods, reason = "keeps sending for a real time")]
+#![expect(clippy::disallowed_methods, reason = "datagrams are judged by when they were sent")]
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::thread;
@@ -17,18 +17,19 @@ use weft_tests::wait::{SOON, wait_for};
 
 /// The place of the host without a lease.
 const STRANGER: usize = 2;
+/// So many attempts take so long that a flow's entries are renewed twice meanwhile.
+const ATTEMPTS: u64 = 700;
 
-/// Sends for so long that the flow's entries are renewed twice meanwhile. None of it may arrive, and all of the flow. Returns how often.
-fn is_kept_out(flow: &Stamped, send: impl Fn() -> Result<()>) -> Result<u64> {
-    let (begin, mut times) = (Instant::now(), 0);
-    while begin.elapsed() < Duration::from_millis(2200) {
+/// None of what is sent may arrive, and all of the flow.
+fn is_kept_out(flow: &Stamped, send: impl Fn() -> Result<()>) -> Result<()> {
+    let begin = Instant::now();
+    for _ in 0..ATTEMPTS {
         send()?;
-        times += 1;
         thread::sleep(Duration::from_millis(3));
     }
     flow.is_whole_since(begin)?;
-    ensure!(flow.foreign() == 0, "{} datagrams got in, with {times} attempts", flow.foreign());
-    Ok(times)
+    ensure!(flow.foreign() == 0, "{} datagrams got in, with {ATTEMPTS} attempts", flow.foreign());
+    Ok(())
 }
 
 /// Shows that nothing else was wrong with what was kept out.
@@ -95,10 +96,10 @@ fn a_host_without_a_lease_does_not_get_in_by_repeating_a_peers_packets() -> Resu
     let flows = scene.flows_on_the_shortcut(Shape::default())?;
     let recorded = Recorded::take(&fabric.outside, HOSTS[A], flows[0].target.port())?;
     let before = scene.dropped(B, "spoofed_source")?;
-    let sent = is_kept_out(&flows[0], recorded.repeater(&fabric.hosts[STRANGER].ns)?)?;
+    is_kept_out(&flows[0], recorded.repeater(&fabric.hosts[STRANGER].ns)?)?;
     wait_for("the count of what was dropped", SOON, || {
         let counted = scene.dropped(B, "spoofed_source")? - before;
-        ensure!(counted == sent, "{counted} of {sent}");
+        ensure!(counted == ATTEMPTS, "{counted} of {ATTEMPTS}");
         Ok(())
     })?;
     gets_in(&flows[0], recorded.repeater(&fabric.hosts[A].ns)?)

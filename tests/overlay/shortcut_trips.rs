@@ -104,7 +104,7 @@ fn a_flow_stays_with_its_endpoint_as_long_as_its_entry() -> Result<()> {
         let ((path, ports), next) = (trips.open(old, family)?, trips.path(new, family));
         let connection = Connection::at(path, ports)?;
         let flow = Stamped::shaped(path, Shape { ports, ..Shape::default() })?;
-        let successor = SocketPair::at(next, Ports { source: 0, ..ports })?.far;
+        let successor = SocketPair::at(next, Ports { source: 0, ..ports })?.patient()?.far;
         trips.lead_to(next, ports)?;
         flow.arrivals_after(in_a_second())?;
         wait_flow_taken(&trips, slice::from_ref(&flow))?;
@@ -258,7 +258,9 @@ fn the_share_counts_each_packet_of_the_containers_once() -> Result<()> {
     let to_host = Path { from: own, to: trips.host(), address: HOSTS[A].into() };
     are_counted("to the host", 1, &|| datagrams(to_host, [64; PACKETS]))?;
     for path in trips.scene.paths(A, B) {
-        are_counted("ICMP", 1, &|| own.sh(&format!("ping -qfc {PACKETS} {}", path.address)))?;
+        are_counted("ICMP", 1, &|| {
+            own.sh(&format!("ping -qfc {PACKETS} -w {} {}", SOON.as_secs(), path.address))
+        })?;
     }
 
     let port = trips.scene.boxes[A].port();

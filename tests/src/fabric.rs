@@ -21,7 +21,7 @@ use serde_json::Value;
 use crate::ns::Namespace;
 use crate::process::Process;
 use crate::programs;
-use crate::wait::{SOON, wait_for};
+use crate::wait::{ONE_TRY, SOON, wait_for};
 
 /// The underlay's router, which is the bridge itself.
 pub const ROUTER: Ipv4Addr = Ipv4Addr::new(192, 168, 31, 1);
@@ -323,13 +323,13 @@ impl Host {
     }
 }
 
-/// Pings `to` from inside `from`: echoes with the DF bit set, all of which must be answered within 2 s. For the looks of a wait, and
+/// Pings `to` from inside `from`: echoes with the DF bit set, all of which must be answered within [`ONE_TRY`]. For the looks of a wait, and
 /// for paths that must be shut.
 ///
 /// # Errors
 /// When an echo is lost: `ping`'s output.
 pub fn ping(from: &Namespace, to: impl Into<IpAddr>, payload_bytes: u32) -> Result<()> {
-    ping_within(from, to.into(), payload_bytes, 2)
+    ping_within(from, to.into(), payload_bytes, ONE_TRY.as_secs())
 }
 
 /// The same for a path that must work already: no echo is sent again, but its answer may be late.
@@ -370,13 +370,13 @@ pub fn tcp_exchange(client: &Namespace, server: &Namespace, address: Ipv4Addr) -
     exchange_within(client, server, address, SOON)
 }
 
-/// The same for the looks of a wait: it gives up connecting after 2 s. A connection that began before a NAT rule was there never gets that
+/// The same for the looks of a wait: it gives up connecting after [`ONE_TRY`]. A connection that began before a NAT rule was there never gets that
 /// rule, so only a new one can succeed.
 ///
 /// # Errors
 /// As [`tcp_exchange`].
 pub fn try_tcp_exchange(client: &Namespace, server: &Namespace, address: Ipv4Addr) -> Result<IpAddr> {
-    exchange_within(client, server, address, Duration::from_secs(2))
+    exchange_within(client, server, address, ONE_TRY)
 }
 
 fn exchange_within(

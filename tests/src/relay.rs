@@ -183,6 +183,7 @@ mod tests {
         let mut got = vec![0; PIECE];
         server.read_exact(&mut got)?;
         client.write_all(&[8])?;
+        // Shorter than `SILENCE`, which would be most of this test's time.
         server.set_read_timeout(Some(Duration::from_millis(100)))?;
         ensure!(server.read(&mut got).is_err(), "more than was allowed has passed");
         server.write_all(&[9])?;

@@ -2,6 +2,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "the shortcut forgets in real time")]
 
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -9,27 +10,43 @@ use nix::errno::Errno;
 use nix::libc;
 use serde_json::Value;
 
+use crate::command::{self, Output};
 use crate::flows::stamped::ENOUGH;
 use crate::nodes::Node;
 use crate::ns::Namespace;
-use crate::wait::{SOON, wait_for};
+use crate::wait::{PATIENCE, SOON, wait_for};
 
-/// The moment from which a change of the host that was just made must hold for running flows.
+/// The moment from which a change of the host that was just made must hold for running flows. The kernel's clock alone sees to that. A
+/// change that overlayd has to notice needs a wait for its status as well.
 pub fn in_a_second() -> Instant {
     Instant::now() + Duration::from_secs(1)
 }
 
-/// Repeats `traffic` at a low pace until [`in_a_second`].
+/// Runs `traffic`, and repeats it at a low pace until [`in_a_second`].
 ///
 /// # Errors
 /// When it fails.
 pub fn for_a_second(mut traffic: impl FnMut() -> Result<()>) -> Result<()> {
     let end = in_a_second();
-    while Instant::now() < end {
+    loop {
         traffic()?;
         std::thread::sleep(Duration::from_millis(50));
+        if Instant::now() >= end {
+            return Ok(());
+        }
     }
-    Ok(())
+}
+
+/// Runs a `cli overlay datapath` until it succeeds. It waits 5 s for overlayd, and no option makes that longer.
+///
+/// # Errors
+/// When it keeps failing.
+pub fn ask_overlayd(cli: &mut Command) -> Result<Output> {
+    wait_for("an answer of overlayd", PATIENCE, || {
+        let out = command::run(cli)?;
+        out.ok()?;
+        Ok(out)
+    })
 }
 
 /// One direction through one host.
@@ -90,15 +107,15 @@ pub fn wait_listed(node: &Node<'_>, list: &str, port: &str) -> Result<()> {
     })
 }
 
-/// Waits until the status names the device as one that the shortcut does not skip.
+/// Waits until the status names a device, or what a rule does, as something that the shortcut does not skip.
 ///
 /// # Errors
 /// When it does not come to that.
-pub fn wait_named(node: &Node<'_>, device: &str) -> Result<()> {
-    wait_for(&format!("the status to name {device}"), SOON, || {
+pub fn wait_named(node: &Node<'_>, what: &str) -> Result<()> {
+    wait_for(&format!("the status to name {what}"), SOON, || {
         let status = status(node)?;
         ensure!(
-            ["reason", "shaped_ports"].iter().any(|key| status[key].to_string().contains(device)),
+            ["reason", "shaped_ports"].iter().any(|key| status[key].to_string().contains(what)),
             "{status}"
         );
         Ok(())

@@ -34,7 +34,7 @@ impl PacketWatch {
     /// Waits for the packets; what tcpdump says of them.
     ///
     /// # Errors
-    /// When they do not come within 30 s.
+    /// When they do not come in time.
     pub fn seen(mut self) -> Result<String> {
         let ended = self.process.wait_exit(PATIENCE).with_context(|| self.what.clone())?;
         ensure!(ended.success(), "{}: {ended}\n{}", self.what, self.process.log_tail());

@@ -12,6 +12,7 @@ use nix::sys::time::TimeVal;
 
 use crate::flows::udp::set_option;
 use crate::ns::Namespace;
+use crate::wait::SOON;
 
 /// flannel's port.
 pub const PORT: u16 = 8472;
@@ -105,7 +106,7 @@ impl Recorded {
         const INNER: usize = OUTER + 8 + 8 + 14 + 20;
         let (kind, flags) = (SockType::Datagram, SockFlag::SOCK_CLOEXEC);
         let all = ns.enter(|| socket(AddressFamily::Packet, kind, flags, SockProtocol::EthAll))??;
-        setsockopt(&all, sockopt::ReceiveTimeout, &TimeVal::new(30, 0))?;
+        setsockopt(&all, sockopt::ReceiveTimeout, &TimeVal::new(SOON.as_secs().try_into()?, 0))?;
         let mut packet = [0; 2048];
         for _ in 0..10_000 {
             let got = recv(all.as_raw_fd(), &mut packet, MsgFlags::empty())?;

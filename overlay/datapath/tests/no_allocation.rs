@@ -29,6 +29,7 @@ use overlay_datapath::packet::encap::{BUFFER_BYTES, Encap, EncapSettings};
 use overlay_datapath::packet::forwarding::{ForwardingTable, Shared};
 use overlay_types::{Mtu, Vni, VtepMac, VxlanPeer};
 use packets::Packet;
+use weft_test_support::wait::PATIENCE;
 
 /// Counts what is asked of the system's allocator.
 struct Counting;
@@ -206,7 +207,7 @@ fn a_worker([local, there]: [IpAddr; 2]) {
 
     let open = |address: (IpAddr, u16)| {
         let socket = UdpSocket::bind(address).unwrap();
-        socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        socket.set_read_timeout(Some(PATIENCE)).unwrap();
         socket
     };
     let (peer, app) = (open((there, 9999)), open(([10, 5, 1, 0].into(), 7777)));

@@ -29,7 +29,7 @@ impl Connection {
     /// Connects.
     ///
     /// # Errors
-    /// When that does not succeed within a minute.
+    /// When that does not succeed in time.
     pub fn open(path: Path<'_>) -> Result<Self> {
         Self::at(path, Ports::default())
     }
@@ -57,7 +57,7 @@ impl Connection {
     /// Sends so many bytes to the server, then as many back, and checks each.
     ///
     /// # Errors
-    /// When the connection stands still for a minute, or a byte is not what was sent.
+    /// When the connection stands still for [`PATIENCE`], or a byte is not what was sent.
     pub fn exchange(&self, bytes: usize) -> Result<()> {
         for (from, to, name) in [(&self.near, &self.far, "server"), (&self.far, &self.near, "client")] {
             thread::scope(|scope| {

@@ -1,13 +1,11 @@
 //! Datagrams with numbers, which show how many were lost on a path, and how many came out of order.
 
-#![expect(clippy::disallowed_methods, reason = "waits in real time for what is missing")]
-
 use std::io::ErrorKind;
 use std::net::UdpSocket;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, anyhow, ensure};
 use nix::sys::socket::{setsockopt, sockopt};
 
 use super::Path;
@@ -20,8 +18,6 @@ const UNDER_WAY: u64 = 300;
 const SLOWLY: Duration = Duration::from_millis(50);
 /// A receiver's buffer has room for all of them at once.
 const RECEIVER_BYTES: usize = 4 << 20;
-/// What is still missing so long after the last one has come is lost.
-const LOST: Duration = Duration::from_secs(3);
 
 /// What became of the datagrams of a path.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -47,7 +43,7 @@ impl Numbered {
     /// Waits until `more` further datagrams have arrived.
     ///
     /// # Errors
-    /// When they do not within a minute.
+    /// When they do not in time.
     pub fn wait_more(&self, more: u64) -> Result<()> {
         let goal = self.received.load(Ordering::Relaxed) + more;
         wait_for("datagrams", PATIENCE, || {
@@ -64,20 +60,40 @@ impl Numbered {
         paths: &[Path<'_>],
         scene: impl FnOnce(&[Self]) -> Result<()>,
     ) -> Result<Vec<DatagramCounts>> {
+        Self::losing(0, paths, scene)
+    }
+
+    /// The same for a scene that may lose so many on each path. They are not waited for.
+    ///
+    /// # Errors
+    /// When the scene fails.
+    pub fn losing(
+        most: u64,
+        paths: &[Path<'_>],
+        scene: impl FnOnce(&[Self]) -> Result<()>,
+    ) -> Result<Vec<DatagramCounts>> {
         let pairs = paths.iter().map(|path| SocketPair::new(*path)).collect::<Result<Vec<_>>>()?;
         let flows: Vec<Self> = paths.iter().map(|_| Self::default()).collect();
-        let stop = AtomicBool::new(false);
+        let (stop, stop_receiving) = (AtomicBool::new(false), AtomicBool::new(false));
         for pair in &pairs {
             setsockopt(&pair.far, sockopt::RcvBufForce, &RECEIVER_BYTES)?;
             pair.far.set_read_timeout(Some(INTERVAL * 10))?;
         }
         std::thread::scope(|scope| {
+            let mut senders = Vec::new();
             for (pair, flow) in pairs.iter().zip(&flows) {
-                scope.spawn(|| flow.send(&pair.near, &stop));
-                scope.spawn(|| flow.receive(&pair.far, &stop));
+                senders.push(scope.spawn(|| flow.send(&pair.near, &stop)));
+                scope.spawn(|| flow.receive(&pair.far, &stop_receiving));
             }
             let outcome = scene(&flows);
             stop.store(true, Ordering::Relaxed);
+            for sender in senders {
+                sender.join().ok();
+            }
+            // If they do not come, the counts say so.
+            wait_for("the last datagrams", SOON, || flows.iter().try_for_each(|flow| flow.has_ended(most)))
+                .ok();
+            stop_receiving.store(true, Ordering::Relaxed);
             outcome
         })?;
         Ok(flows.iter().map(Self::outcome).collect())
@@ -95,7 +111,7 @@ impl Numbered {
     }
 
     fn receive(&self, far: &UdpSocket, stop: &AtomicBool) {
-        let (mut buffer, mut last) = ([0; 8], Instant::now());
+        let mut buffer = [0; 8];
         loop {
             match far.recv(&mut buffer) {
                 Ok(_) => {
@@ -103,20 +119,21 @@ impl Numbered {
                     let before = self.reached.fetch_max(number + 1, Ordering::Relaxed);
                     self.late.fetch_add((number < before).into(), Ordering::Relaxed);
                     self.received.fetch_add(1, Ordering::Relaxed);
-                    last = Instant::now();
                 }
                 Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
-                    let sent = self.sent.load(Ordering::Relaxed);
-                    let all = self.received.load(Ordering::Relaxed) == sent;
-                    // Until the last one is here, the others may wait with it for a daemon that has stalled.
-                    let limit = if self.reached.load(Ordering::Relaxed) == sent { LOST } else { SOON };
-                    if stop.load(Ordering::Relaxed) && (all || last.elapsed() > limit) {
+                    if stop.load(Ordering::Relaxed) {
                         return;
                     }
                 }
                 Err(_) => return,
             }
         }
+    }
+
+    fn has_ended(&self, most_lost: u64) -> Result<()> {
+        let DatagramCounts { sent, lost, .. } = self.outcome();
+        ensure!(self.reached.load(Ordering::Relaxed) == sent && lost <= most_lost);
+        Ok(())
     }
 
     fn outcome(&self) -> DatagramCounts {

@@ -17,7 +17,7 @@ use nix::sys::socket::{ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, 
 
 use super::udp::SocketPair;
 use super::{Path, Ports, pattern};
-use crate::wait::{PATIENCE, wait_for};
+use crate::wait::{PATIENCE, SOON, wait_for};
 
 const INTERVAL: Duration = Duration::from_millis(8);
 /// Room for minutes of small datagrams.
@@ -115,7 +115,7 @@ impl Stamped {
     /// Waits for [`ENOUGH`] datagrams that were sent after `moment`, which may lie ahead.
     ///
     /// # Errors
-    /// When they do not arrive within a minute.
+    /// When they do not arrive in time.
     pub fn arrivals_after(&self, moment: Instant) -> Result<Vec<Arrival>> {
         wait_for(&format!("datagrams at {}", self.target), PATIENCE, || {
             let arrivals = self.shared.log().arrivals_after(moment);
@@ -127,7 +127,7 @@ impl Stamped {
     /// Waits until [`ENOUGH`] datagrams were sent after `moment`, wherever they go.
     ///
     /// # Errors
-    /// When that takes a minute.
+    /// When that takes too long.
     pub fn wait_sent_after(&self, moment: Instant) -> Result<()> {
         wait_for("datagrams to be sent", PATIENCE, || {
             let sent = self.shared.log().stamps.iter().rev().take_while(|stamp| **stamp > moment).count();
@@ -153,13 +153,16 @@ impl Stamped {
     /// With the numbers of those that are missing.
     pub fn is_whole_since(&self, moment: Instant) -> Result<()> {
         let end = self.shared.log().stamps.len();
-        // What was overtaken has time to come.
+        // A copy has time to come.
         self.arrivals_after(Instant::now())?;
-        let log = self.shared.log();
-        let arrivals = log.arrivals_after(moment);
-        let numbers: BTreeSet<usize> = arrivals.iter().map(|arrival| arrival.number).collect();
-        let lost: Vec<_> = (0..end).filter(|n| log.stamps[*n] > moment && !numbers.contains(n)).collect();
-        ensure!(lost.is_empty(), "of {end} datagrams to {} these were lost: {lost:?}", self.target);
+        let (arrivals, numbers) = wait_for("datagrams that were overtaken", SOON, || {
+            let log = self.shared.log();
+            let arrivals = log.arrivals_after(moment);
+            let numbers: BTreeSet<usize> = arrivals.iter().map(|arrival| arrival.number).collect();
+            let lost: Vec<_> = (0..end).filter(|n| log.stamps[*n] > moment && !numbers.contains(n)).collect();
+            ensure!(lost.is_empty(), "of {end} datagrams to {} these were lost: {lost:?}", self.target);
+            Ok((arrivals, numbers))
+        })?;
         ensure!(numbers.len() == arrivals.len(), "datagrams came twice to {}", self.target);
         Ok(())
     }
@@ -187,7 +190,7 @@ impl Drop for Stamped {
 /// Waits until [`ENOUGH`] datagrams of each flow have arrived that were sent from now on.
 ///
 /// # Errors
-/// When they do not within a minute.
+/// When they do not in time.
 pub fn arrive(flows: &[Stamped]) -> Result<()> {
     let now = Instant::now();
     flows.iter().try_for_each(|flow| flow.arrivals_after(now).map(drop))

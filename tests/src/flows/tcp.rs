@@ -60,7 +60,7 @@ impl<'a> Flow<'a> {
     /// Waits until `more` further bytes have arrived.
     ///
     /// # Errors
-    /// When they do not within a minute.
+    /// When they do not in time.
     pub fn wait_more(&self, more: u64) -> Result<()> {
         let goal = self.progress.load(Ordering::Relaxed) + more;
         wait_for("bytes of a transfer", PATIENCE, || {
@@ -73,7 +73,7 @@ impl<'a> Flow<'a> {
     /// Runs `scene` while the flows flow.
     ///
     /// # Errors
-    /// When the scene fails, or a connection does: it stands still for a minute, or a byte is not what was sent.
+    /// When the scene fails, or a connection does: it stands still for [`PATIENCE`], or a byte is not what was sent.
     pub fn during(flows: &[Self], scene: impl FnOnce() -> Result<()>) -> Result<()> {
         let stop = AtomicBool::new(false);
         let stopped = || stop.load(Ordering::Relaxed);

@@ -3,7 +3,6 @@
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::os::fd::AsRawFd;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::errno::Errno;
@@ -12,10 +11,7 @@ use nix::sys::socket::{setsockopt, sockopt};
 
 use super::{Path, Ports, pattern};
 use crate::ns::Namespace;
-use crate::wait::{SOON, wait_for};
-
-/// After this a datagram is lost.
-const LOST: Duration = Duration::from_secs(2);
+use crate::wait::{ONE_TRY, SILENCE, SOON, wait_for};
 
 /// Two UDP sockets that know each other.
 #[derive(Debug)]
@@ -26,7 +22,7 @@ pub struct SocketPair {
 }
 
 impl SocketPair {
-    /// Opens both.
+    /// Opens both for one try. See [`Self::patient`] for datagrams that must arrive.
     ///
     /// # Errors
     /// When the kernel refuses.
@@ -44,7 +40,7 @@ impl SocketPair {
         let near = path.from.enter(|| UdpSocket::bind(ports.sender(path)))??;
         near.connect(target)?;
         for socket in [&near, &far] {
-            socket.set_read_timeout(Some(LOST))?;
+            socket.set_read_timeout(Some(ONE_TRY))?;
         }
         Ok(Self { near, far })
     }
@@ -156,7 +152,7 @@ impl Mailbox {
     /// As [`Self::open`].
     pub fn open_at(ns: &Namespace, port: (Ipv4Addr, u16)) -> Result<Self> {
         let socket = ns.enter(|| UdpSocket::bind(port))??;
-        socket.set_read_timeout(Some(LOST))?;
+        socket.set_read_timeout(Some(SILENCE))?;
         Ok(Self { socket })
     }
 
@@ -176,7 +172,7 @@ impl Mailbox {
         wait_for("a datagram", SOON, || self.next()?.context("none has come"))
     }
 
-    /// The next datagram, as text; `None` when none comes within 2 s.
+    /// The next datagram, as text; `None` when none comes within [`SILENCE`].
     ///
     /// # Errors
     /// When the socket breaks.

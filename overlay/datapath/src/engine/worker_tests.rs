@@ -7,6 +7,7 @@ use std::thread::JoinHandle;
 
 use nix::errno::Errno;
 use overlay_types::{Mtu, Vni, VtepMac, VxlanPeer};
+use weft_test_support::wait::{PATIENCE, SILENCE, eventually};
 
 use super::super::packet_io::TapQueue;
 use super::*;
@@ -18,8 +19,6 @@ use crate::packets::{self, Packet, VNET_BYTES, tcp, udp};
 const HEADER: [u8; 8] = [8, 0, 0, 0, 0, 0, 1, 0];
 const MTU: u16 = 1450;
 const OURS: [u8; 6] = [2, 0, 0, 0, 0, 1];
-/// Long enough for a machine that is busy with other things.
-const LIMIT: Duration = Duration::from_secs(20);
 
 /// What a worker sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -66,8 +65,9 @@ impl FakeKernel {
 
     fn wait(&self, what: &str, condition: impl Fn(&Kernel) -> bool) {
         let kernel = self.kernel.lock().unwrap();
-        let (_kernel, timeout) = self.changed.wait_timeout_while(kernel, LIMIT, |k| !condition(k)).unwrap();
-        assert!(!timeout.timed_out(), "not within {LIMIT:?}: {what}");
+        let (_kernel, timeout) =
+            self.changed.wait_timeout_while(kernel, PATIENCE, |k| !condition(k)).unwrap();
+        assert!(!timeout.timed_out(), "not within {PATIENCE:?}: {what}");
     }
 }
 
@@ -335,7 +335,8 @@ fn every_flow_keeps_its_order_through_many_batches_both_ways() {
     packets::assert_same_flows(&written, &here.iter().map(Packet::frame).collect::<Vec<_>>());
     let counted = rig.counters.snapshot();
     assert_eq!((counted.encap.frames, counted.decap.frames, counted.dropped_total()), (600, 600, 0));
-    assert!(counted.sends < 200 && counted.receives < 300, "batched: {counted:?}");
+    // Each spin is a call too, and the machine's speed decides how many there are.
+    assert!(counted.sends < 200 && counted.receives < 300 + counted.spins, "batched: {counted:?}");
 }
 
 #[test]
@@ -558,26 +559,25 @@ fn a_new_table_takes_effect_with_the_next_batch() {
 
 #[test]
 fn carrying_what_was_found_while_spinning_is_not_spinning() {
-    // It spins from the first packet on if that comes within four times as long.
-    const CAP: Duration = Duration::from_secs(2);
-    const CARRYING: Duration = Duration::from_secs(1);
-    let rig = Rig::new(CAP);
-    let start = Instant::now();
-    // Soon after falling asleep, so that it spins from then on.
+    // After the first packet it spins until it is stopped.
+    let mut rig = Rig::new(PATIENCE);
     rig.settle();
+    let start = Instant::now();
     rig.host_sends([out(udp(1)).partial()]);
     rig.fake.wait("the first is sent", |kernel| kernel.sent.len() == 1);
+    eventually("the worker to spin", PATIENCE, || (rig.counters.snapshot().spins > 1).then_some(()));
     rig.fake.with(|kernel| {
         kernel.refuse = Some(|_| {
-            std::thread::sleep(CARRYING);
+            std::thread::sleep(SILENCE);
             None
         });
     });
     rig.host_sends([out(udp(2)).partial()]);
-    assert_eq!(rig.sent().len(), 2);
+    rig.fake.wait("the second is sent", |kernel| kernel.sent.len() == 2);
+    rig.stop().unwrap().unwrap();
     let spun = Duration::from_nanos(rig.counters.snapshot().spin_ns);
     let all = start.elapsed();
-    assert!(!spun.is_zero() && spun + CARRYING <= all, "{spun:?} of {all:?}");
+    assert!(!spun.is_zero() && spun + SILENCE <= all, "{spun:?} of {all:?}");
 }
 
 #[test]

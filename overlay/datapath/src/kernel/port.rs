@@ -53,15 +53,15 @@ impl SharedPort {
         Ok(Self { at, numbers: Map::create(NUMBERS)?, sockets: Map::create(SOCKETS)?, offered: None })
     }
 
-    /// The maps of those who have the port; `None` if they share it with nobody.
+    /// The maps of those who have the port; `None` if they share it with nobody. Each has `limit` to answer.
     ///
     /// # Errors
     /// As [`SharedPort::make`].
-    pub(super) fn find(at: (Family, u16)) -> io::Result<Option<Self>> {
+    pub(super) fn find(at: (Family, u16), limit: Duration) -> io::Result<Option<Self>> {
         let table = fs::read_to_string("/proc/thread-self/net/unix")?;
         let mut refused = None;
         for name in names(&table, at) {
-            match shared_files::ask(name).and_then(Self::checked) {
+            match shared_files::ask(name, limit).and_then(Self::checked) {
                 Ok((numbers, sockets)) => return Ok(Some(Self { at, numbers, sockets, offered: None })),
                 Err(error) => refused = Some(error),
             }
@@ -167,6 +167,8 @@ fn names(table: &str, at: (Family, u16)) -> impl Iterator<Item = &str> {
 
 #[cfg(test)]
 mod tests {
+    use weft_test_support::wait::PATIENCE;
+
     use super::*;
 
     #[test]
@@ -188,14 +190,14 @@ mod tests {
     fn the_maps_of_a_port_are_had_from_whoever_is_there() {
         let (port, vni) = ((Family::V4, 8), |vni: u64| Vni::try_from(vni).expect("a VNI"));
         let mut first = SharedPort::make(port).expect("BPF (these tests need root)");
-        assert!(SharedPort::find(port).expect("nobody to ask").is_none());
+        assert!(SharedPort::find(port, PATIENCE).expect("nobody to ask").is_none());
         first.enter(vni(1), &[]).expect("a name");
-        let mut second = SharedPort::find(port).expect("an answer").expect("the maps");
+        let mut second = SharedPort::find(port, PATIENCE).expect("an answer").expect("the maps");
         second.enter(vni(2), &[]).expect("a name");
         let again = second.enter(vni(2), &[]).expect_err("a name is one data path's");
         assert_eq!(again.kind(), ErrorKind::AddrInUse);
         drop(first);
-        assert!(SharedPort::find(port).expect("an answer").is_some());
+        assert!(SharedPort::find(port, PATIENCE).expect("an answer").is_some());
     }
 
     #[test]

@@ -18,7 +18,7 @@ use nix::unistd::geteuid;
 use super::sys;
 
 /// How long a process may take to give its files, which it has at hand.
-const ANSWER: Duration = Duration::from_secs(1);
+pub(super) const ANSWER: Duration = Duration::from_secs(1);
 
 /// Files that others may have while this lives.
 #[derive(Debug)]
@@ -83,17 +83,17 @@ pub fn close_later(mut files: Vec<OwnedFd>) {
     drop(sender);
 }
 
-/// The files that the process behind the socket `name` offers.
+/// The files that the process behind the socket `name` gives within `limit`.
 ///
 /// # Errors
 /// `PermissionDenied` when it is another user's; otherwise when nobody answers there.
-pub(super) fn ask(name: &str) -> io::Result<Vec<OwnedFd>> {
+pub(super) fn ask(name: &str, limit: Duration) -> io::Result<Vec<OwnedFd>> {
     let asked = UnixStream::from(reach(name)?);
     if !is_trusted(&asked) {
         return Err(ErrorKind::PermissionDenied.into());
     }
     asked.set_nonblocking(false)?;
-    asked.set_read_timeout(Some(ANSWER))?;
+    asked.set_read_timeout(Some(limit))?;
     sys::receive_files(asked.as_fd())
 }
 
@@ -122,6 +122,8 @@ mod tests {
     use std::fs::File;
     use std::io::{Read as _, Seek as _, Write as _};
 
+    use weft_test_support::wait::{PATIENCE, SILENCE};
+
     use super::*;
 
     #[test]
@@ -131,7 +133,7 @@ mod tests {
         file.write_all(b"here").unwrap();
         let offered = SharedFiles::offer(&name, vec![file.into()]).unwrap();
         for _ in 0..2 {
-            let [given] = <[OwnedFd; 1]>::try_from(ask(&name).unwrap()).unwrap();
+            let [given] = <[OwnedFd; 1]>::try_from(ask(&name, PATIENCE).unwrap()).unwrap();
             let (mut given, mut text) = (File::from(given), String::new());
             given.rewind().unwrap();
             given.read_to_string(&mut text).unwrap();
@@ -139,13 +141,13 @@ mod tests {
         }
         assert_eq!(SharedFiles::offer(&name, Vec::new()).unwrap_err().kind(), ErrorKind::AddrInUse);
         drop(offered);
-        assert_eq!(ask(&name).unwrap_err().kind(), ErrorKind::ConnectionRefused);
+        assert_eq!(ask(&name, PATIENCE).unwrap_err().kind(), ErrorKind::ConnectionRefused);
     }
 
     #[test]
     fn who_takes_no_connections_stops_nobody() {
         let name = format!("weft/test/idle/{}", std::process::id());
         let _idle = UnixListener::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();
-        assert_eq!(ask(&name).unwrap_err().kind(), ErrorKind::WouldBlock);
+        assert_eq!(ask(&name, SILENCE).unwrap_err().kind(), ErrorKind::WouldBlock);
     }
 }

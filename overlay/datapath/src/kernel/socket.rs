@@ -20,6 +20,7 @@ use tracing::debug;
 use super::message::BATCH;
 pub use super::message::{MAX_MESSAGE_BYTES, MAX_SEGMENTS, MAX_SLICES, Message, Received};
 use super::port::SharedPort;
+use super::shared_files::ANSWER;
 use super::socket_holder::{self, SocketHolder};
 use super::sys;
 use crate::packet::chain::recycle;
@@ -362,7 +363,8 @@ pub fn adopt(
         Some(shared)
     } else {
         // systemd before 246 does not keep them.
-        let found = SharedPort::find(at).and_then(|found| found.map_or_else(|| SharedPort::make(at), Ok));
+        let found =
+            SharedPort::find(at, ANSWER).and_then(|found| found.map_or_else(|| SharedPort::make(at), Ok));
         let entered = found.and_then(|shared| enter(shared, vni, &receive));
         entered.inspect_err(|error| debug!(port, %error, "no other network can share the UDP port")).ok()
     };
@@ -419,7 +421,7 @@ fn open_port(
             Ok((sockets, shared.ok()))
         }
         Err(taken @ SocketError::PortTaken { .. }) => {
-            let found = SharedPort::find(at).unwrap_or_else(|error| {
+            let found = SharedPort::find(at, ANSWER).unwrap_or_else(|error| {
                 debug!(port, %error, "the UDP port cannot be shared");
                 None
             });
