@@ -107,7 +107,7 @@ impl<'f> Cloud<'f> {
     /// No request was malformed, and nothing that the programs say has a credential.
     fn check_manners(&self, pair: &mut ContainerPair<'_>) -> Result<()> {
         ensure!(self.state("faults")? == json!([]), "{}", self.state("faults")?);
-        let mut said = pair.cli(&["health"])?.stdout;
+        let mut said = pair.health(&[])?.stdout;
         for node in &mut pair.nodes {
             said += &node.process()?.log();
         }

@@ -11,7 +11,6 @@ use std::net::{IpAddr, Ipv4Addr, TcpListener};
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use overlay::api::names::DnsClient;
@@ -27,7 +26,7 @@ use weft_tests::process::Process;
 use weft_tests::programs;
 use weft_tests::scene::RUST;
 use weft_tests::shortcut::{tcx_programs, through, wait_listed, wait_taken};
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{ONE_TRY, PATIENCE, PATIENT_CLI, SOON, wait_for};
 
 use crate::shortcut::carries;
 use crate::shortcut_ports::passes_the_queue;
@@ -88,7 +87,10 @@ fn containers_without_docker_reach_each_other() -> Result<()> {
     let seen = std::thread::spawn(move || {
         own.iter().map(|_| listener.accept().map(|(_, peer)| peer.ip())).collect::<io::Result<Vec<_>>>()
     });
-    let script = format!("ping -c 1 -W 55 {address} && nc -w 55 {address} 7000 </dev/null");
+    // The containers send only one echo each.
+    wait_for("the way to the pod", SOON, || ping(&fabric.hosts[0].ns, address, 56))?;
+    let seconds = SOON.as_secs();
+    let script = format!("ping -c 1 -W {seconds} {address} && nc -w {seconds} {address} 7000 </dev/null");
     // `ctr` may lose the output of a short command. The exit codes and the listener tell that both containers have got through.
     run_containers(&fabric.hosts[0], &lists, &overlay.file("containerd"), &script)?.ok()?;
     let seen = seen.join().map_err(|_| anyhow::anyhow!("the listener panicked"))??;
@@ -170,8 +172,9 @@ fn lists_are_repaired_or_reported_and_containers_start_without_the_store() -> Re
     let health_says = |words: &str, is_said: bool| {
         wait_for("cli health to know of the list", PATIENCE, || {
             let mut cli = fabric.outside.command(programs::ours("cli")?)?;
-            let out = command::run(cli.arg("health").env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379")))?;
-            ensure!(out.stdout.contains(words) == is_said, "{out}");
+            cli.arg("health").args(PATIENT_CLI).env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379"));
+            let out = command::run(&mut cli)?;
+            ensure!(out.ok()?.contains(words) == is_said, "{out}");
             Ok(())
         })
     };
@@ -200,7 +203,7 @@ fn lists_are_repaired_or_reported_and_containers_start_without_the_store() -> Re
     overlayd.arg("-subnet-file").arg(subnet_env);
     let _waiting = Process::spawn("overlayd", overlayd, &overlay.file("waiting.log"))?;
     is_back()?;
-    let script = format!("ping -c 1 -W 55 {}", Ipv4Addr::from(u32::from(node.env.base) + 1));
+    let script = format!("ping -c 1 -W {} {}", SOON.as_secs(), Ipv4Addr::from(u32::from(node.env.base) + 1));
     run_containers(node.host, &lists, &overlay.file("containerd"), &script)?.ok().map(drop)
 }
 
@@ -280,7 +283,7 @@ fn a_pod_has_the_names_that_its_runtime_tells() -> Result<()> {
     config["runtimeConfig"] = json!({"aliases": ["Orders"]});
     let (address, added) = pod.add(&config)?;
     let server: IpAddr = added["dns"]["nameservers"][0].as_str().context("a DNS server")?.parse()?;
-    let client = pod.ns.enter(|| DnsClient::new(server, Duration::from_secs(10)))??;
+    let client = pod.ns.enter(|| DnsClient::new(server, ONE_TRY))??;
     wait_for("the pod's name", PATIENCE, || {
         ensure!(client.lookup("db-0.shop.weft.internal")? == [address], "another address");
         Ok(())

@@ -3,7 +3,6 @@
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use overlay::api::wire::cni::CniNetwork;
@@ -11,7 +10,7 @@ use overlay::types::Vni;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use weft_tests::ns::Namespace;
-use weft_tests::wait::{PATIENCE, SOON};
+use weft_tests::wait::{PATIENCE, SOON, wait_for};
 use weft_tests::{command, programs};
 
 use crate::cni::PLUGINS;
@@ -122,7 +121,10 @@ fn after_a_boot_containers_wait_for_overlayd() -> Result<()> {
     host.fails("ADD", pod, &config, Some(11))?;
     std::thread::scope(|scope| {
         let adding = scope.spawn(|| host.ok("ADD", pod, &config));
-        std::thread::sleep(Duration::from_secs(1));
+        wait_for("the plugin to wait", PATIENCE, || {
+            ensure!(adding.is_finished() || host.has_sleeper()?, "it has not begun to");
+            Ok(())
+        })?;
         host.lease(1, "10.1.7", "10.1.0.0/16")?;
         adding.join().ok().context("a panic")?.map(drop)
     })
@@ -304,6 +306,13 @@ impl Host {
         ensure!(record["bootId"].is_string(), "{record}");
         record["bootId"] = json!("an earlier one");
         Ok(fs::write(kept, record.to_string())?)
+    }
+
+    /// Whether a program sleeps here, as the plugin does between two looks for a file.
+    fn has_sleeper(&self) -> Result<bool> {
+        let place = |pid: &str| fs::read_to_string(format!("/proc/{pid}/wchan")).unwrap_or_default();
+        let pids = self.ns.ip(&format!("netns pids {}", self.ns.name()))?;
+        Ok(pids.lines().any(|pid| place(pid).contains("nanosleep")))
     }
 
     /// The addresses that `host-local` has given out.

@@ -10,7 +10,7 @@ use tempfile::TempDir;
 use weft_tests::command;
 use weft_tests::process::Process;
 use weft_tests::programs;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{LONG, PATIENCE, wait_for};
 
 /// The first process of the host's namespaces. The runtime and its containers end with it.
 const INIT: &str = r#"
@@ -49,7 +49,7 @@ impl Host {
                 .map(|(flag, file)| format!("--{flag}={namespaces}/{file}")),
         );
         command.args(["sh", "-ec", script]).env("client", self.client).env("dir", self.dir.path());
-        command.env("cli", programs::ours("cli")?);
+        command.env("cli", programs::ours("cli")?).env("long", LONG.as_secs().to_string());
         Ok(command)
     }
 
@@ -100,19 +100,19 @@ impl Host {
         self.run(
             "tar -C /run/image -c bin | $client import - box
             $client network create --subnet 10.1.2.0/24 weft
-            $client run -d --name My_DB --network weft --ip 10.1.2.7 --network-alias kv box /bin/sleep 600
-            $client run -d --name web --network weft --ip 10.1.2.8 box /bin/sleep 600",
+            $client run -d --name My_DB --network weft --ip 10.1.2.7 --network-alias kv box /bin/sleep $long
+            $client run -d --name web --network weft --ip 10.1.2.8 box /bin/sleep $long",
         )?;
         self.has("10.1.2.7, 10.1.2.8, kv, my_db, web")?;
         self.run("$client rename My_DB cache; $client kill web")?;
         self.has("10.1.2.7, cache, kv")?;
-        self.run("$client run -d --name side --network container:cache box /bin/sleep 600")?;
+        self.run("$client run -d --name side --network container:cache box /bin/sleep $long")?;
         self.has("10.1.2.7, cache, kv, side, side in cache")?;
         self.run("$client kill side; $client rm side")?;
         // As its first process, `sleep` ignores the signal.
         self.run("$client start web")?;
         self.has("10.1.2.7, 10.1.2.8, cache, kv, web")?;
-        let _stopping = self.start("stop", "$client stop -t 600 web")?;
+        let _stopping = self.start("stop", "$client stop -t $long web")?;
         self.has("10.1.2.7, 10.1.2.8, cache, kv, web, withdrawn")?;
         self.run("kill -KILL $($client inspect -f '{{.State.Pid}}' web)")?;
         self.has("10.1.2.7, cache, kv")

@@ -14,7 +14,7 @@ use weft_tests::nodes::{CONFIG_KEY, datapath_status};
 use weft_tests::prepared;
 use weft_tests::programs;
 use weft_tests::stage::Stage;
-use weft_tests::wait::{LONG, SOON, wait_for};
+use weft_tests::wait::{LONG, ONE_TRY, SOON, wait_for};
 
 #[test]
 fn containers_of_two_dockerds_reach_each_other() -> Result<()> {
@@ -48,7 +48,7 @@ fn containers_of_two_dockerds_reach_each_other() -> Result<()> {
         let to = to.to_string();
         // Also when the first one came too early.
         wait_for("echoes across hosts", SOON, || {
-            let out = from.exec("box", &["ping", "-c", "3", "-W", "2", &to])?;
+            let out = from.exec("box", &["ping", "-c", "3", "-W", &ONE_TRY.as_secs().to_string(), &to])?;
             ensure!(out.contains(" 0% packet loss"), "{out}");
             Ok(())
         })?;
@@ -78,7 +78,8 @@ fn a_file_takes_the_shortcut(
     /// Fewer than the file, which is busybox itself, takes.
     const PACKETS: u64 = 500;
     server.docker(&["exec", "-d", "box", "sh", "-c", "nc -ll -p 7001 -e cat /bin/busybox"])?;
-    let fetch = format!("sleep 1 | nc -w 10 {address} 7001 | busybox cmp - /bin/busybox");
+    // With `-e` the connection stays open in both directions until the file has come.
+    let fetch = format!("nc -w {} {address} 7001 -e busybox cmp - /bin/busybox", SOON.as_secs());
     wait_for("a file by the shortcut", SOON, || {
         client.exec("box", &["sh", "-c", &fetch])?;
         for (host, direction) in [(1, "sent"), (2, "received")] {
@@ -138,10 +139,8 @@ fn bridge_fits_the_overlay(fabric: &Fabric, host: usize, bip: &str) -> Result<()
 fn tcp_between(server: &Dockerd, address: Ipv4Addr, client: &Dockerd, text: &str) -> Result<()> {
     let serve = format!("echo {text} | nc -l -p 7000");
     server.docker(&["exec", "-d", "box", "sh", "-c", &serve])?;
-    let address = address.to_string();
-    let got = wait_for("TCP across hosts", SOON, || {
-        client.exec("box", &["sh", "-c", &format!("nc -w 30 {address} 7000 </dev/null")])
-    })?;
+    let fetch = format!("nc -w {} {address} 7000 </dev/null", SOON.as_secs());
+    let got = wait_for("TCP across hosts", SOON, || client.exec("box", &["sh", "-c", &fetch]))?;
     ensure!(got == text, "`{got}` arrived instead of `{text}`");
     Ok(())
 }

@@ -19,7 +19,7 @@ use weft_tests::nodes::{Node, Overlay};
 use weft_tests::ns::Namespace;
 use weft_tests::scene::RUST;
 use weft_tests::shortcut::{in_a_second, through, wait_taken};
-use weft_tests::wait::{PATIENCE, SOON, wait_for};
+use weft_tests::wait::{PATIENCE, SILENCE, SOON, wait_for};
 
 const CONFIG: &str = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#;
 const MENDED: &str = "nothing is in the way of the overlay's packets any more";
@@ -88,7 +88,7 @@ fn reach(boxes: &[Container]) -> Result<()> {
 
 /// Makes sure that an echo does not come back.
 fn is_cut_off(from: &Namespace, to: &Container) -> Result<()> {
-    let out = from.run("ping", &format!("-n -c 1 -W 1 {}", to.address))?;
+    let out = from.run("ping", &format!("-n -c 1 -W {} {}", SILENCE.as_secs_f32(), to.address))?;
     ensure!(out.code == Some(1), "{} is reached: {out}", to.address);
     Ok(())
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
+use overlay::api::wire::mesh::node_report::request_key;
 use weft_tests::cluster::{Cluster, Server, set_clock};
 use weft_tests::command::{self, Output};
 use weft_tests::fabric::{Fabric, HOSTS as ADDRESSES, ROUTER, ping_patiently, tcp_exchange};
@@ -15,13 +16,15 @@ use weft_tests::pki;
 use weft_tests::process::Process;
 use weft_tests::programs;
 use weft_tests::scene::{A, B, KERNEL, RUST, Scene};
-use weft_tests::wait::{PATIENCE, PATIENT_CLI, SOON, wait_for};
+use weft_tests::wait::{LONG, PATIENCE, PATIENT_CLI, SILENCE, SOON, wait_for};
+
+use crate::mesh_pair::with_healthy_members;
 
 const HOSTS: &str = "192.168.31.63,192.168.31.65,192.168.31.66";
 
 /// `cli health ARGS` on the last host, with the files of a directory.
 fn health(fabric: &Fabric, certs: &Path, args: &[&str]) -> Result<Output> {
-    cli(fabric, certs, &[&["health"], args].concat())
+    with_healthy_members(|| cli(fabric, certs, &[&["health"], args].concat()))
 }
 
 fn cli(fabric: &Fabric, certs: &Path, args: &[&str]) -> Result<Output> {
@@ -73,9 +76,13 @@ fn certificates_clocks_and_urls_are_told_of_with_what_mends_them() -> Result<()>
         late.env(format!("WEFT_{name}_FILE"), certs.join(file));
     }
     set_clock(&mut late, 300 * 3600)?;
-    let out = command::run(&mut late)?;
-    let text = out.exits(1)?;
-    ensure!(text.contains("certificates: 3 in use, one has expired, 2 problems\n"), "{out}");
+    // The member has 2 s to show its certificate, and no option changes that.
+    let out = wait_for("the expired certificates", SOON, || {
+        let out = command::run(&mut late)?;
+        ensure!(out.exits(1)?.contains("certificates: 3 in use, one has expired, 2 problems\n"), "{out}");
+        Ok(out)
+    })?;
+    let text = &out.stdout;
     for owner in ["the member at https://192.168.31.66:2379", "admin.pem"] {
         ensure!(text.contains(&format!("{owner} has expired (")), "{owner}: {out}");
     }
@@ -190,7 +197,7 @@ fn health_outside(fabric: &Fabric, args: &[&str]) -> Result<Output> {
 
 /// The same for a single run, while all daemons run.
 fn health_patiently(fabric: &Fabric, args: &[&str]) -> Result<Output> {
-    health_outside(fabric, &[args, &PATIENT_CLI[..]].concat())
+    with_healthy_members(|| health_outside(fabric, &[args, &PATIENT_CLI[..]].concat()))
 }
 
 /// What `cli health` says of the nodes.
@@ -217,7 +224,7 @@ fn a_node_that_cuts_its_containers_off_is_named_with_what_mends_it() -> Result<(
     let json: serde_json::Value = serde_json::from_str(health_patiently(&fabric, &["-o", "json"])?.ok()?)?;
     let node = &json["nodes"]["by_subnet"][format!("{}/24", scene.nodes[B].env.base)];
     let report = &node["report"];
-    ensure!(node["lease_age_s"].as_u64().is_some_and(|age| age < 600), "{json}");
+    ensure!(node["lease_age_s"].as_u64().is_some_and(|age| age < LONG.as_secs()), "{json}");
     ensure!(report["interface"] == "eth0" && report["address"] == "192.168.31.65", "{json}");
     ensure!(report["mtu"] == 1450 && report["ip_forward"] == true, "{json}");
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname")?;
@@ -293,16 +300,7 @@ fn a_node_that_cuts_its_containers_off_is_named_with_what_mends_it() -> Result<(
         Ok(())
     })?;
 
-    // A host that is slow is waited for.
-    let slow = scene.nodes[B].process()?;
-    slow.signal(Signal::SIGSTOP)?;
-    let out = std::thread::scope(|scope| {
-        let asked = scope.spawn(|| health_patiently(&fabric, &[]));
-        std::thread::sleep(Duration::from_secs(2));
-        slow.signal(Signal::SIGCONT)?;
-        asked.join().ok().context("cli health")?
-    })?;
-    ensure!(out.ok()?.contains("hosts: 2 of 2 report"), "{out}");
+    a_slow_host_is_waited_for(&fabric, &mut scene)?;
 
     scene.nodes[B].kill9()?;
     let line = format!(
@@ -326,6 +324,24 @@ fn a_node_that_cuts_its_containers_off_is_named_with_what_mends_it() -> Result<(
         ensure!(said[0].starts_with("hosts: 1 of "), "{said:#?}");
         Ok(())
     })
+}
+
+fn a_slow_host_is_waited_for(fabric: &Fabric, scene: &mut Scene<'_>) -> Result<()> {
+    /// How long after the request the host stands still: longer than the second that `cli` gives one without overlayd.
+    const LATE: Duration = Duration::from_millis(1500);
+    let (store, target) = (scene.overlay.store(), format!("/v2/keys{}", request_key("/coreos.com/network")));
+    let last_request = || anyhow::Ok(store.get(&target)?.json()?["node"]["modifiedIndex"].as_u64());
+    let (before, slow) = (last_request()?, scene.nodes[B].process()?);
+    slow.signal(Signal::SIGSTOP)?;
+    let out = std::thread::scope(|scope| {
+        let asked = scope.spawn(|| health_patiently(fabric, &[]));
+        wait_for("the request", SOON, || (last_request()? > before).then_some(()).context("no new one"))?;
+        std::thread::sleep(LATE);
+        slow.signal(Signal::SIGCONT)?;
+        asked.join().ok().context("cli health")?
+    })?;
+    ensure!(out.ok()?.contains("hosts: 2 of 2 report"), "{out}");
+    Ok(())
 }
 
 #[test]
@@ -385,23 +401,28 @@ fn what_overlayd_repairs_is_logged_once_and_counted() -> Result<()> {
     for what in ["route", "neighbour", "fdb", "mac", "mtu", "rule"] {
         repaired(what, 0).with_context(|| format!("nobody has changed anything: {what}"))?;
     }
-    for (what, tool, args, line) in [
-        ("route", "ip", format!("route del {a}/24"), format!("set the route to {a}/24")),
+    for (what, times, tool, args, line) in [
+        ("route", 1, "ip", format!("route del {a}/24"), format!("set the route to {a}/24")),
+        // The same again is counted, and the log says no more of it for 30 s. So nothing may come between the two.
+        ("route", 2, "ip", format!("route del {a}/24"), format!("set the route to {a}/24")),
         (
             "neighbour",
+            1,
             "ip",
             format!("neigh del {a} dev flannel.1"),
             format!("set the neighbour {a} at {mac}"),
         ),
         (
             "fdb",
+            1,
             "bridge",
             format!("fdb del {mac} dev flannel.1"),
             format!("set the FDB entry {mac} at 192.168.31.63"),
         ),
-        ("mtu", "ip", "link set flannel.1 mtu 1400".to_owned(), "set the MTU 1450".to_owned()),
+        ("mtu", 1, "ip", "link set flannel.1 mtu 1400".to_owned(), "set the MTU 1450".to_owned()),
         (
             "mac",
+            1,
             "ip",
             "link set flannel.1 address 02:00:00:00:00:77".to_owned(),
             format!("set the MAC address {own}"),
@@ -410,7 +431,7 @@ fn what_overlayd_repairs_is_logged_once_and_counted() -> Result<()> {
         ns.run(tool, &args)?.ok()?;
         // Who asks for the node's state has it put right first.
         health_patiently(&fabric, &[])?.ok()?;
-        repaired(what, 1)?;
+        repaired(what, times)?;
         // A repair may be counted before it is logged.
         let line = format!("repairing flannel.1: {line}");
         scene.nodes[B].process()?.wait_for_log(&line, SOON)?;
@@ -427,9 +448,7 @@ fn what_overlayd_repairs_is_logged_once_and_counted() -> Result<()> {
     scene.nodes[B].process()?.wait_for_log("repairing the packet filter rules", SOON)?;
     let log = scene.nodes[B].process()?.log();
     ensure!(log.matches("repairing the packet filter rules").count() == 1, "{log}");
-    // The same again is counted, and the log says no more of it for a while.
-    ns.ip(&format!("route del {a}/24"))?;
-    health_patiently(&fabric, &[])?.ok()?;
+    // None of that has cost the route.
     repaired("route", 2)?;
     let log = scene.nodes[B].process()?.log();
     ensure!(log.matches("repairing flannel.1: set the route").count() == 1, "{log}");
@@ -494,7 +513,7 @@ fn counts_tell(fabric: &Fabric, scene: &Scene<'_>) -> Result<()> {
         Ok(after)
     })?;
     to.run("iptables", "-I INPUT -p udp --dport 8472 -j DROP")?.ok()?;
-    near.ns.run("ping", &format!("-n -c 5 -i 0.05 -W 1 {}", far.address))?;
+    near.ns.run("ping", &format!("-n -c 5 -i 0.05 -W {} {}", SILENCE.as_secs_f32(), far.address))?;
     ensure!(lost()? >= before + 5, "{} packets are lost, and {before} were before", lost()?);
     Ok(())
 }

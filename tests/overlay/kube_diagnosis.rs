@@ -10,7 +10,7 @@ use weft_tests::command::{self, Output};
 use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::kube::ApiServer;
 use weft_tests::process::Process;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{PATIENCE, PATIENT_CLI, wait_for};
 use weft_tests::{prepared, programs};
 
 const NET_CONF: &str = r#"{"Network": "10.244.0.0/16", "Backend": {"Type": "vxlan"}}"#;
@@ -56,9 +56,13 @@ fn cli_examines_the_nodes_through_the_api_server() -> Result<()> {
     }
     let mut daemons = [pods[0].start(&[])?, pods[1].start(&[])?];
     says("health", 0, &["2 Nodes, no problems", "hosts: 2 of 2 report, no problems"])?;
-    says("ping-mesh", 0, &["node-a", "node-b", "mesh is complete: 2 hosts"])?;
-    let nodes = api.request("GET", "/api/v1/nodes", &Value::Null)?.to_string();
-    ensure!(!nodes.contains("\"weft/"), "an annotation has stayed: {nodes}");
+    // The command succeeds also if the removal of its annotation times out.
+    wait_for("a run that leaves nothing", PATIENCE, || {
+        says("ping-mesh", 0, &["node-a", "node-b", "mesh is complete: 2 hosts"])?;
+        let nodes = api.request("GET", "/api/v1/nodes", &Value::Null)?.to_string();
+        ensure!(!nodes.contains("\"weft/"), "an annotation has stayed: {nodes}");
+        Ok(())
+    })?;
 
     let annotate = |name: &str, address: Option<&str>| {
         let annotations = json!({format!("flannel.alpha.coreos.com/{name}"): address});
@@ -137,10 +141,8 @@ fn the_expired_token_of_an_auth_provider_is_renewed_and_stays_good_for_kubectl()
     fs::write(&file, config.to_string())?;
     let says = |path: &Path, text: &str| {
         let mut cli = fabric.outside.command(programs::ours("cli")?)?;
-        cli.args(["health", "--total-timeout=60s", "--kubeconfig"])
-            .arg(&file)
-            .env("PATH", path)
-            .env("HOME", api.file(""));
+        cli.arg("health").args(PATIENT_CLI).arg("--kubeconfig").arg(&file);
+        cli.env("PATH", path).env("HOME", api.file(""));
         let out = command::run(&mut cli)?;
         ensure!(out.to_string().contains(text), "no `{text}` in {out}");
         Ok(())

@@ -331,7 +331,7 @@ fn cli_kube_checks_each_node_and_goes_back() -> Result<()> {
         let log = tempfile::NamedTempFile::new()?;
         let mut process = Process::spawn(
             "cli",
-            cli(&fabric, &api, &format!("kube {words} --yes --timeout 60"))?,
+            cli(&fabric, &api, &format!("kube {words} --yes --timeout {}", PATIENCE.as_secs()))?,
             log.path(),
         )?;
         while process.is_running()? && kubelets.started.iter().all(|(_, image)| image != until) {
@@ -410,11 +410,10 @@ fn cli_kube_checks_each_node_and_goes_back() -> Result<()> {
 
 /// Neither the rights for the data path `rust`, nor a probe.
 fn nothing_is_left(fabric: &Fabric, api: &ApiServer<'_>, kubelets: &mut Kubelets<'_, '_>) -> Result<()> {
-    says(
-        command::run(&mut cli(fabric, api, "health --kube")?)?,
-        1,
-        &["the data path is kernel, although rust was asked for"],
-    )?;
+    wait_for("the Nodes' reports", PATIENCE, || {
+        let out = command::run(&mut cli(fabric, api, "health --kube")?)?;
+        says(out, 1, &["the data path is kernel, although rust was asked for"])
+    })?;
     wait_for("the probes to be gone", PATIENCE, || {
         kubelets.step()?;
         ensure!(!api.request("GET", "/api/v1/pods", &Value::Null)?.to_string().contains("weft-probe"));

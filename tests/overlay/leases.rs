@@ -6,6 +6,9 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, Result, ensure};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use overlay::api::wire::mesh::requests_dir;
 use weft_tests::command::{self, Output};
 use weft_tests::fabric::{Fabric, HOSTS, ROUTER, ping, ping_patiently};
 use weft_tests::flannel;
@@ -17,6 +20,8 @@ use weft_tests::relay::Relay;
 use weft_tests::scene::{A, B, KERNEL, Scene};
 use weft_tests::v2::MemberEndpoint;
 use weft_tests::wait::{PATIENT_CLI, SOON, wait_for};
+
+use crate::mesh_pair::with_healthy_members;
 
 const CONFIG: &str =
     r#"{"Network": "172.17.0.0/16", "SubnetMin": "172.17.100.0", "Backend": {"Type": "vxlan"}}"#;
@@ -125,7 +130,7 @@ fn bad_leases_take_nothing_away_and_are_named() -> Result<()> {
         ensure!(told.contains(&line), "no {line:?} in {told:#?}");
     }
     let patient = PATIENT_CLI.join(" ");
-    let json = cli(&fabric, &format!("health -o json {patient}"))?;
+    let json = with_healthy_members(|| cli(&fabric, &format!("health -o json {patient}")))?;
     let json: serde_json::Value = serde_json::from_str(json.ok()?)?;
     ensure!(json["healthy"] == true && json["overlay"]["leases"] == 12, "{json}");
     ensure!(json["overlay"]["problems"].as_array().is_some_and(|p| p.len() == 8), "{json}");
@@ -141,7 +146,8 @@ fn bad_leases_take_nothing_away_and_are_named() -> Result<()> {
     let planted = r#"{"PublicIP":"10.9.8.7\nall is well\u001b[2J","BackendType":"vxlan"}"#;
     store.set(&format!("{SUBNETS}/172.17.211.0-24"), planted)?;
     scene.nodes[A].process()?.wait_for_log("all is well", SOON)?;
-    let (log, health) = (scene.nodes[A].process()?.log(), cli(&fabric, &format!("health {patient}"))?);
+    let log = scene.nodes[A].process()?.log();
+    let health = with_healthy_members(|| cli(&fabric, &format!("health {patient}")))?;
     for text in [&log, health.ok()?] {
         ensure!(
             text.contains("all is well") && !text.contains("\nall is well") && !text.contains('\u{1b}'),
@@ -266,10 +272,19 @@ fn a_second_host_with_the_same_public_address_is_refused() -> Result<()> {
     ensure!(first.env.base == base, "{:?}", first.env);
 
     // One that gives the address up meanwhile, as after a change by DHCP, is no reason to fail.
-    let mut heir = overlayd(&overlay, ns, "heir", &[flag])?;
+    let holder = Pid::from_raw(first.process()?.pid().try_into()?);
+    let withdrawal = format!("DELETE /v2/keys{}/", requests_dir("/coreos.com/network"));
+    // The heir deletes its question when it has the answer. Its pause begins only after that, so the holder cannot end too late.
+    let inspect = move |request: &[u8]| {
+        if request.starts_with(withdrawal.as_bytes()) {
+            kill(holder, Signal::SIGKILL).ok();
+        }
+    };
+    let [relayed, store] = [4001, 2379].map(|port| SocketAddr::new(ROUTER.into(), port));
+    let _relay = fabric.outside.enter(|| Relay::inspecting(relayed, store, inspect))??;
+    let mut heir = overlayd(&overlay, ns, "heir", &[flag, &format!("-etcd-endpoints=http://{relayed}")])?;
     let words = format!("{name:?} advertises this host's public address 203.0.113.7: asking again in 3 s");
     heir.wait_for_log(&words, SOON)?;
-    first.kill9()?;
     heir.wait_for_log(": ready subnet=", SOON)?;
     Ok(())
 }

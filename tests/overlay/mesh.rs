@@ -12,7 +12,7 @@ fn ping_mesh_shows_what_works_and_what_does_not() -> Result<()> {
     let stage = Stage::new(&fabric, Server::Weft)?;
     let _stores = stage.start_stores()?;
 
-    let out = stage.cli(0, &["ping-mesh"])?;
+    let out = stage.cli(0, &["ping-mesh", PATIENT_CLI[0], PATIENT_CLI[1]])?;
     ensure!(out.code != Some(0), "there is no network config yet: {out}");
 
     stage.write_network_config()?;
@@ -48,9 +48,14 @@ fn ping_mesh_shows_what_works_and_what_does_not() -> Result<()> {
     // Daemons that are gone send no report; their leases and devices are still there, and what they have said last.
     overlays[2].process.kill9()?;
     overlays[0].process.terminate(SOON)?;
-    let out = stage.cli(1, &["ping-mesh", PATIENT_CLI[0]])?.without_codes();
+    // With a longer `--total-timeout` it would wait that long for the one that was killed.
+    let out = wait_for("what the daemons have said last", SOON, || {
+        let out = stage.cli(1, &["ping-mesh", PATIENT_CLI[0]])?.without_codes();
+        ensure!(out.exits(1)?.contains("overlayd was stopped there"), "{out}");
+        Ok(out)
+    })?;
     // Nor is that a reason to call the way there broken: their kernels answer, as flannel's do.
-    ensure!(!out.exits(1)?.contains("unreachable"), "{out}");
+    ensure!(!out.stdout.contains("unreachable"), "{out}");
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname")?;
     for (host, why) in
         [(2, "overlayd is down there or cannot reach the store"), (0, "overlayd was stopped there")]

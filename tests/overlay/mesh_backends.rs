@@ -200,7 +200,7 @@ fn encrypted_is_said_when_the_hosts_encrypt_and_not_when_the_config_does() -> Re
     let fabric = Fabric::new(&HOSTS[..2])?;
     let mut pair = ContainerPair::new(&fabric, &[])?;
     let is_encrypted = |pair: &ContainerPair<'_>| -> Result<bool> {
-        let health: Value = serde_json::from_str(pair.cli(&["health", "-o", "json"])?.ok()?)?;
+        let health: Value = serde_json::from_str(pair.health(&["-o", "json"])?.ok()?)?;
         health["overlay"]["encrypted"].as_bool().with_context(|| health.to_string())
     };
     pair.cli(&["set", CONFIG_KEY, &config("wireguard")])?.ok()?;

@@ -12,7 +12,7 @@ use weft_tests::fabric::{Fabric, HOSTS, Host, ping_patiently};
 use weft_tests::nodes::{Node, Overlay};
 use weft_tests::process::Process;
 use weft_tests::scene::DUAL_STACK;
-use weft_tests::wait::{PATIENCE, SOON, wait_for};
+use weft_tests::wait::{LONG, PATIENCE, PATIENT_CLI, SOON, wait_for};
 
 use crate::mesh_pair::{A, B, CONFIG, ContainerPair, shell};
 
@@ -60,6 +60,7 @@ fn a_late_host_is_not_taken_for_a_broken_network() -> Result<()> {
     for late_ms in [1250, 1500] {
         wait_for("the stand-ins to go", SOON, || fabric.hosts.iter().try_for_each(no_stand_in))?;
         let (mut cli, late) = (pair.command(&["ping-mesh", "-o", "json"])?, pair.nodes[1].process()?);
+        cli.args(PATIENT_CLI);
         late.signal(Signal::SIGSTOP)?;
         let running = std::thread::spawn(move || command::run(&mut cli));
         std::thread::sleep(std::time::Duration::from_millis(late_ms));
@@ -227,11 +228,11 @@ fn a_host_that_does_not_forward_is_named() -> Result<()> {
 /// Fills the kernel's table of connections, which has room for `most`, with answered ones, which it does not give up for others. `next` has
 /// the numbers of those to add, and moves on to unused ones.
 fn fill_connections(overlay: &Overlay<'_>, host: &Host, most: u32, next: &mut Range<u32>) -> Result<()> {
-    let own = host.address;
+    let (own, life) = (host.address, LONG.as_secs());
     let entry = |n: u32| {
         let (from, port) = (Ipv4Addr::from(0x0a09_0000 + n / 60_000), 1024 + n % 60_000);
         format!(
-            "-A -t 600 -u ASSURED -s {from} -d {own} -r {own} -q {from} -p udp --sport {port} --dport 53 --reply-port-src 53 \
+            "-A -t {life} -u ASSURED -s {from} -d {own} -r {own} -q {from} -p udp --sport {port} --dport 53 --reply-port-src 53 \
              --reply-port-dst {port}\n"
         )
     };

@@ -58,6 +58,11 @@ impl<'f> ContainerPair<'f> {
         Ok(command::run(&mut self.command(args)?)?.without_codes())
     }
 
+    /// `cli health ARGS`, for a single run while all daemons run.
+    pub(crate) fn health(&self, args: &[&str]) -> Result<Output> {
+        with_healthy_members(|| self.cli(&[&["health"], args, &PATIENT_CLI[..]].concat()))
+    }
+
     /// Waits until the containers reach each other and the command says so.
     pub(crate) fn whole(&self) -> Result<()> {
         wait_for("an echo between containers", SOON, || ping(&self.boxes[0].ns, self.boxes[1].address, 56))?;
@@ -127,6 +132,16 @@ impl<'f> ContainerPair<'f> {
         let line = out.stdout.lines().find_map(|line| line.split_once(&sign)).context("no command")?.1;
         shell(&self.fabric.hosts[1], line)
     }
+}
+
+/// What a check of health says when no member calls itself unhealthy. A member does so after a second without a quorum's answer,
+/// however patient the client is.
+pub(crate) fn with_healthy_members(check: impl Fn() -> Result<Output>) -> Result<Output> {
+    wait_for("healthy members", SOON, || {
+        let out = check()?;
+        ensure!(!out.stdout.contains("unhealthy"), "{out}");
+        Ok(out)
+    })
 }
 
 /// Runs a line as somebody would who has copied it.

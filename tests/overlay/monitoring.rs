@@ -131,8 +131,8 @@ fn each_alert_fires_only_for_its_fault_and_each_panel_has_data() -> Result<()> {
     })?;
 
     let socket = overlay.file(&format!("{}/overlayd.sock", HOSTS[0])).display().to_string();
-    prometheus
-        .fires("WeftShortcutOff", || cli(&["overlay", "datapath", "--socket", &socket, "--pause", "10m"]))?;
+    let pause = || cli(&["overlay", "datapath", "--socket", &socket, "--pause", "10m"]);
+    prometheus.fires("WeftShortcutOff", || wait_for("the pause", PATIENCE, pause))?;
     prometheus.fires("WeftBackupOld", || cli(&["kv", "put", "/weft/backup", "1700000000 web1:/old.db"]))?;
     prometheus.fires("WeftProblem", || cli(&["overlay", "config", "Backend.Port=4789"]))?;
     // The alert must end without a restart.

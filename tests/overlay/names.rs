@@ -15,12 +15,10 @@ use weft_tests::nodes::{Node, Overlay};
 use weft_tests::ns::Namespace;
 use weft_tests::process::Process;
 use weft_tests::scene::{A, B, K};
-use weft_tests::wait::{PATIENT_CLI, SOON, wait_for};
+use weft_tests::wait::{ONE_TRY, PATIENT_CLI, SOON, wait_for};
 use weft_tests::{command, programs};
 
 const CONFIG: &str = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#;
-/// Longer than records outlive their host.
-const EXPIRY: Duration = Duration::from_secs(26);
 
 /// A node with `-names`.
 struct NamedNode<'f> {
@@ -72,14 +70,10 @@ impl<'f> NamedNode<'f> {
         Ok(from.enter(|| DnsClient::new(server, patience))??)
     }
 
-    /// What it answers to the host itself.
-    fn lookup(&self, name: &str) -> Result<Vec<Ipv4Addr>> {
-        Ok(self.client(&self.node.host.ns, Duration::from_secs(10))?.lookup(name)?)
-    }
-
+    /// Waits until this is what it answers to the host itself.
     fn wait_for(&self, name: &str, addresses: &[Ipv4Addr]) -> Result<()> {
         wait_for(name, SOON, || {
-            let found = self.lookup(name)?;
+            let found = self.client(&self.node.host.ns, ONE_TRY)?.lookup(name)?;
             ensure!(found == addresses, "{found:?}, not {addresses:?}");
             Ok(())
         })
@@ -258,17 +252,17 @@ fn names_go_with_a_dead_host_and_outlast_restarts_and_the_store() -> Result<()> 
     let after = published()?;
     ensure!(after == before, "{before}, then {after}");
 
-    // This host reboots while the store is away, which is for longer than records last.
+    // This host reboots while the store is away. Longer outages are tested on virtual time, in overlay/src/names/checker.rs.
     overlay.store.members[0].kill9()?;
-    let away = thread::spawn(|| thread::sleep(EXPIRY));
     a.run(&[("web", 2)])?;
     a.wait_for("web", &[a.address(2)])?;
     a.node.stop()?;
     fs::remove_file(overlay.file(&format!("{}/subnet.env", HOSTS[A])))?;
     a.node.spawn()?;
     a.wait_for("db", &[b.address(2)])?;
-    away.join().expect("it does not panic");
-    ensure!(a.client(&fabric.hosts[A].ns, SOON)?.lookup("db")? == [b.address(2)]);
+    // From then on the dead host's saved record counts again.
+    a.node.process()?.wait_for_log("answering with the names in ", SOON)?;
+    a.wait_for("db", &[b.address(2)])?;
     overlay.store.start()?;
     b.wait_for("web", &[a.address(2)])?;
     ensure!(published()? == before);
@@ -289,9 +283,11 @@ fn a_service_of_a_dead_host_leads_nowhere_until_it_is_forgotten() -> Result<()> 
     let _upstream = name_server(&overlay, &fabric.outside, outside)?;
     let (mut a, mut b) = (NamedNode::new(&overlay, A)?, NamedNode::new(&overlay, B)?);
     let (resolvers, web) = (Resolvers::new(&overlay, &a)?, a.node.container_at("web", a.address(2))?);
+    // By themselves the resolvers give up after 5 s, and not every lookup here is repeated.
+    let options = format!("options timeout:{}", SOON.as_secs());
     fs::write(
         &resolvers.resolv_conf,
-        format!("nameserver {}\nsearch {SEARCH_DOMAIN} corp.example\n", a.address(1)),
+        format!("nameserver {}\nsearch {SEARCH_DOMAIN} corp.example\n{options}\n", a.address(1)),
     )?;
     let client = Container { asks_overlayd: true, ..a.container("shop/web/1", 2)? };
     a.list.write(&List::new(vec![client, a.container("db", 3)?], Vec::new()))?;
@@ -383,10 +379,9 @@ fn a_name_leads_to_the_replicas_that_answer_and_are_not_drained() -> Result<()> 
     wait_for("the records to go", SOON, || {
         let key = format!("/coreos.com/network/names/{}-24", k.node.env.base);
         let host: Value = serde_json::from_str(&cli(&fabric, &["kv", "get", &key, "-w", "json"])?)?;
-        cli(
-            &fabric,
-            &["lease", "revoke", &format!("{:x}", host["kvs"][0]["lease"].as_i64().unwrap_or_default())],
-        )
+        // It may have expired by itself.
+        let Some(lease) = host["kvs"][0]["lease"].as_i64() else { return Ok(()) };
+        cli(&fabric, &["lease", "revoke", &format!("{lease:x}")]).map(drop)
     })?;
     wait_for("the lapse", SOON, || {
         let saved = fs::read_to_string(overlay.file(&format!("overlayd-saved-{A}.names.json")))?;

@@ -23,7 +23,7 @@ use weft_tests::nodes::datapath_status;
 use weft_tests::ns::Namespace;
 use weft_tests::process::{Process, raise_files};
 use weft_tests::scene::{A, B};
-use weft_tests::wait::{PATIENCE, SOON, wait_for};
+use weft_tests::wait::{PATIENCE, SILENCE, SOON, wait_for};
 use weft_tests::{command, prepared, programs};
 
 const NET_CONF: &str = r#"{"Network": "10.244.0.0/16", "EnableIPv6": true, "IPv6Network": "fd00:244::/48", "Backend": {"Type": "vxlan"}}"#;
@@ -156,6 +156,7 @@ fn look(probes: &[Probe<'_>], first_tag: u32) -> Result<[Vec<String>; 2]> {
         group[0].from.enter(|| group.iter().zip(&mut tags).try_for_each(send))??;
     }
     let (mut arrived, mut buffer, mut faults) = (BTreeSet::new(), [0; 128], [Vec::new(), Vec::new()]);
+    // One try of a wait. It listens for refused probes only for four turns, because the test has dozens of such waits.
     for turn in 0..20 {
         std::thread::sleep(Duration::from_millis(25));
         for (receiver, answers) in &receivers {
@@ -695,7 +696,7 @@ impl<'f> Cluster<'f> {
                     to.set_nonblocking(true)?;
                     from.send_to(b"more", to.local_addr()?)?;
                 }
-                std::thread::sleep(Duration::from_millis(200));
+                std::thread::sleep(SILENCE);
                 let is_silent =
                     |got: io::Result<usize>| got.is_err_and(|it| it.kind() == ErrorKind::WouldBlock);
                 let running: Vec<_> =

@@ -13,7 +13,7 @@ use weft_tests::nodes::{CONFIG_KEY, Node, Overlay};
 use weft_tests::pki::{self, host_id};
 use weft_tests::programs;
 use weft_tests::scene::{A, B};
-use weft_tests::wait::{PATIENT_CLI, SOON, wait_for};
+use weft_tests::wait::{ONE_TRY, PATIENT_CLI, SOON, wait_for};
 
 const CONFIG: &str = r#"{"Network": "172.17.0.0/16", "EnableIPv6": true, "IPv6Network": "fd00:17::/48", "Backend": {"Type": "vxlan"}}"#;
 const URL: &str = "https://192.168.31.1:2479";
@@ -86,7 +86,7 @@ fn nodes_run_the_overlay_and_change_only_their_own_subnets() -> Result<()> {
         serde_json::json!({"id": "box0", "runtime": "docker", "compose": compose, "networks": networks});
     list.write(&List::new(vec![serde_json::from_value(container)?], Vec::new()))?;
     let server = Ipv4Addr::from_bits(second.env.base.to_bits() + 1);
-    let client = boxes[B].ns.enter(|| DnsClient::new(server.into(), SOON))??;
+    let client = boxes[B].ns.enter(|| DnsClient::new(server.into(), ONE_TRY))??;
     wait_for("the name of the first container", SOON, || {
         ensure!(client.lookup("box0.weft.internal")? == [boxes[A].address]);
         let keys = cli(&fabric, certs, "b", &["kv", "get", "--prefix", "/coreos.com/network/names/"])?;

@@ -13,7 +13,7 @@ use anyhow::{Result, ensure};
 use weft_tests::fabric::{Container, Fabric, HOSTS, Host, ROUTER, ping_patiently, try_tcp_exchange};
 use weft_tests::nodes::Overlay;
 use weft_tests::ns::Namespace;
-use weft_tests::wait::{SOON, wait_for};
+use weft_tests::wait::{SILENCE, SOON, wait_for};
 
 /// Without the subnets where the LANs will be.
 const CONFIG: &str =
@@ -41,7 +41,7 @@ fn seen_as(from: &Namespace, to: &Namespace, address: Ipv4Addr, expected: Ipv4Ad
 }
 
 fn is_cut_off(from: &Namespace, to: Ipv4Addr) -> Result<()> {
-    let out = from.run("ping", &format!("-n -c 1 -W 1 {to}"))?;
+    let out = from.run("ping", &format!("-n -c 1 -W {} {to}", SILENCE.as_secs_f32()))?;
     ensure!(out.code == Some(1), "{to} is reached: {out}");
     Ok(())
 }

@@ -14,6 +14,8 @@ use weft_tests::flannel;
 use weft_tests::stage::{Stage, SubnetEnv};
 use weft_tests::wait::{PATIENCE, PATIENT_CLI, wait_for};
 
+use crate::mesh_pair::with_healthy_members;
+
 #[test]
 fn every_step_of_the_guide_works() -> Result<()> {
     let fabric = Fabric::tutorial()?;
@@ -37,7 +39,7 @@ fn every_step_of_the_guide_works() -> Result<()> {
 
 /// The guide's check of the store, by Debian's etcdctl: its wording, one line per member, exit status 0.
 fn cluster_is_healthy(stage: &Stage<'_>) -> Result<()> {
-    let out = stage.etcdctl(0, &["cluster-health"])?;
+    let out = with_healthy_members(|| stage.etcdctl(0, &["cluster-health"]))?;
     let text = out.ok()?;
     let lines: Vec<&str> = text.lines().collect();
     ensure!(lines.last() == Some(&"cluster is healthy"), "{out}");
@@ -56,8 +58,11 @@ fn cluster_is_healthy(stage: &Stage<'_>) -> Result<()> {
         let url = format!("{endpoint}/health");
         let words = [&["curl", "-sS", "-f"], &ca[..], &[&url]].concat();
         let words: Vec<String> = words.into_iter().map(str::to_owned).collect();
-        let out = weft_tests::command::run(&mut stage.hosts[0].command(&words)?)?;
-        ensure!(out.ok()?.contains("true"), "{out}");
+        wait_for(&url, PATIENCE, || {
+            let out = weft_tests::command::run(&mut stage.hosts[0].command(&words)?)?;
+            ensure!(out.ok()?.contains("true"), "{out}");
+            Ok(())
+        })?;
     }
     Ok(())
 }
@@ -79,7 +84,7 @@ fn docker_options(stage: &Stage<'_>, envs: &[SubnetEnv; 2]) -> Result<()> {
 
 /// Our own operator tools on the same cluster.
 fn operator_commands(stage: &Stage<'_>) -> Result<()> {
-    let out = stage.cli(0, &["health", PATIENT_CLI[0], PATIENT_CLI[1]])?;
+    let out = with_healthy_members(|| stage.cli(0, &["health", PATIENT_CLI[0], PATIENT_CLI[1]]))?;
     ensure!(out.ok()?.lines().any(|line| line == "cluster is healthy"), "{out}");
     let out = wait_for("a whole mesh", PATIENCE, || {
         let out = stage.cli(0, &["ping-mesh"])?;

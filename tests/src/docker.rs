@@ -12,7 +12,7 @@ use crate::command::{self, Output};
 use crate::process::Process;
 use crate::programs;
 use crate::tutorial::{DOCKER_UNIT, Installation};
-use crate::wait::{PATIENCE, wait_for};
+use crate::wait::{LONG, PATIENCE, wait_for};
 
 /// The name of the image made by [`Dockerd::import_busybox`].
 pub const IMAGE: &str = "weft-busybox";
@@ -29,7 +29,7 @@ impl Dockerd {
     /// `docker-opts` wrote, and waits until it answers.
     ///
     /// # Errors
-    /// When docker is missing or does not come up within a minute.
+    /// When docker is missing or does not come up in time.
     pub fn start(on: &Installation<'_>, log: &Path) -> Result<Self> {
         let inner = on.unit_command(DOCKER_UNIT, "ExecStart")?;
         let mut command = Command::new(programs::tool("unshare")?);
@@ -93,7 +93,7 @@ impl Dockerd {
     /// # Errors
     /// When it does not start.
     pub fn run_idle(&self, name: &str) -> Result<std::net::Ipv4Addr> {
-        self.docker(&["run", "-d", "--name", name, IMAGE, "sleep", "600"])?;
+        self.docker(&["run", "-d", "--name", name, IMAGE, "sleep", &LONG.as_secs().to_string()])?;
         let format = "{{.NetworkSettings.IPAddress}}";
         let address = self.docker(&["inspect", "-f", format, name])?;
         address.parse().with_context(|| format!("address of container {name}: `{address}`"))

@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::fabric::{Container, Fabric, ROUTER, ping, ping_patiently, tcp_exchange};
 use crate::ns::Namespace;
 use crate::stage::{Stage, SubnetEnv};
-use crate::wait::{SOON, wait_for};
+use crate::wait::{LONG, SOON, wait_for};
 
 /// `subnet.env` byte for byte in flannel's form.
 ///
@@ -102,8 +102,8 @@ pub fn leases_are_flannels(stage: &Stage<'_>, fabric: &Fabric, envs: &[SubnetEnv
         let text = out.ok()?;
         ensure!(text.trim_end().ends_with(&value), "lease {key}: expected {value}\n{out}");
         let ttl = text.lines().find_map(|l| l.strip_prefix("TTL: ")).context("TTL line")?;
-        let ttl: u32 = ttl.parse()?;
-        ensure!((86_000..=86_400).contains(&ttl), "TTL {ttl}");
+        let ttl: u64 = ttl.parse()?;
+        ensure!((86_400 - LONG.as_secs()..=86_400).contains(&ttl), "TTL {ttl}");
     }
     let out = stage.etcdctl(0, &["ls", "/coreos.com/network/subnets"])?;
     ensure!(out.ok()?.lines().count() == 2, "two leases expected: {out}");

@@ -9,7 +9,6 @@
 use std::fs;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
@@ -80,11 +79,7 @@ impl<'f> ApiServer<'f> {
         let mut command = self.fabric.outside.command(program)?;
         command.args(flags.split_ascii_whitespace()).current_dir(self.dir.path());
         let mut process = Process::spawn("kube-apiserver", command, &self.file("kube-apiserver.log"))?;
-        process.wait_until("/readyz", LONG, |_| {
-            // Each try starts a curl, and the server needs the processor.
-            std::thread::sleep(Duration::from_millis(200));
-            self.send("GET", "/readyz", "")
-        })?;
+        process.wait_until("/readyz", LONG, |_| self.send("GET", "/readyz", ""))?;
         self.running = Some(process);
         Ok(())
     }
@@ -368,8 +363,8 @@ impl Pod<'_> {
     /// # Errors
     /// When that is something else.
     pub fn is_ready(&self, expected: bool) -> Result<()> {
-        let answer =
-            self.host.ns.run("curl", "--silent --noproxy * --max-time 30 http://127.0.0.1:8081/readyz")?;
+        let args = format!("--silent --noproxy * --max-time {} http://127.0.0.1:8081/readyz", SOON.as_secs());
+        let answer = self.host.ns.run("curl", &args)?;
         ensure!((answer.ok()? == "flanneld is ready") == expected, "{answer}");
         Ok(())
     }

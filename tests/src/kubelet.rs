@@ -15,6 +15,7 @@ use crate::fabric::Container;
 use crate::kube::{ApiServer, Pod};
 use crate::process::Process;
 use crate::programs;
+use crate::wait::{PATIENCE, SOON};
 
 const PODS: &str = "/api/v1/namespaces/kube-flannel/pods";
 const CUT: &str =
@@ -42,6 +43,7 @@ impl<'a, 'f> Kubelets<'a, 'f> {
     /// # Errors
     /// A request fails, or a program does not start.
     pub fn step(&mut self) -> Result<()> {
+        // The kubelets' pace, which leaves the processor to what they run.
         std::thread::sleep(Duration::from_millis(100));
         let pods = self.api.request("GET", PODS, &Value::Null)?;
         let pods = pods["items"].as_array().context("no list")?;
@@ -57,7 +59,7 @@ impl<'a, 'f> Kubelets<'a, 'f> {
                 Some(node) if !self.nodes.contains_key(node) => continue,
                 Some(node) if pod["metadata"]["deletionTimestamp"].is_string() => {
                     if let Some((mut daemon, None)) = self.running.remove(name) {
-                        daemon.terminate(crate::wait::PATIENCE)?;
+                        daemon.terminate(PATIENCE)?;
                         self.nodes[node].host.ns.nft("add table ip cut; delete table ip cut")?;
                     }
                     ("DELETE", "?gracePeriodSeconds=0", Value::Null)
@@ -141,7 +143,12 @@ impl<'a, 'f> Kubelets<'a, 'f> {
         let inside = node.host.add_container_at("probe", &env.bip, env.mtu, address)?;
         let words = ["command", "args"].into_iter().filter_map(|key| container[key].as_array()).flatten();
         let mut command = inside.ns.command(programs::ours("cli")?)?;
-        command.args(words.skip(1).filter_map(Value::as_str));
+        // `cli kube` gives a probe as little as 5 s. That stays only where it is meant to fail.
+        let is_cut = self.started.last().is_some_and(|(_, image)| image.ends_with(":cuts"));
+        let patient = format!("--patience={}", SOON.as_secs());
+        for word in words.skip(1).filter_map(Value::as_str) {
+            command.arg(if word.starts_with("--patience=") && !is_cut { patient.as_str() } else { word });
+        }
         Ok((Process::spawn(name, command, &node.dir.join(name))?, Some(inside)))
     }
 }

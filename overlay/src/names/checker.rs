@@ -226,6 +226,7 @@ async fn ask(socket: &mut Option<UdpSocket>, from: Option<IpAddr>, claim: &Claim
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
+    use crate::names::saved::{Saver, recall, restore};
     use crate::names::tests::{a, lease, replica, table};
 
     const HOST: &str = "10.1.1.1";
@@ -259,5 +260,46 @@ mod tests {
         }
         assert!(claims.iter().all(|claim| state.end_if_unused(claim, &mut table, now + IN_USE)));
         assert!(state.in_use.is_empty() && !uses(&mut state, &table, now + IN_USE));
+    }
+
+    #[test]
+    fn after_a_reboot_without_the_store_the_saved_names_last_and_avoid_a_dead_host() {
+        let replicas = |host: u8| (host, vec![replica("shop", "web", 1, &format!("10.1.{host}.2"))]);
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("names.json");
+        let before = watch::Sender::new(table(&[], vec![replicas(2), replicas(3)]));
+        let saver = Saver::new(path.clone(), before.subscribe());
+        for host in [2, 3] {
+            before.send_if_modified(|table| table.set_answering(lease(host).subnet, true));
+        }
+        drop(saver);
+
+        let (after, mut state, start) =
+            (watch::Sender::new(Table::default()), State::default(), Instant::now());
+        after.send_modify(|table| table.set_local(&[lease(1).subnet], &[]));
+        // The answer to a single query at this second, while these hosts are up.
+        let mut told = |second: u64, up: &[u8]| {
+            let (asked, mut answer) = (start + Duration::from_secs(second), String::new());
+            after.send_modify(|table| {
+                let claims = table.claims("web.shop", HOST.parse().unwrap());
+                assert!(!state.uses(claims, table, asked), "the query waits for the hosts");
+                let claims = std::mem::take(&mut state.new);
+                for claim in &claims {
+                    let is_up = up.iter().any(|host| lease(*host).subnet == claim.host);
+                    state.note(claim, is_up.then_some(Verdict::Confirmed), asked, table, asked + SILENCE);
+                }
+                answer = a(table, HOST, "web.shop");
+                assert!(claims.iter().all(|claim| state.end_if_unused(claim, table, asked + IN_USE)));
+            });
+            answer
+        };
+        recall(&path, &after);
+        assert_eq!(told(0, &[2]), "10.1.2.2");
+        restore(&path, &after);
+        // In the store, records outlive their host by 24 s.
+        for second in [12, 26, 3600, 86_400] {
+            assert_eq!(told(second, &[2]), "10.1.2.2", "after {second} s");
+        }
+        assert_eq!(told(90_000, &[]), "10.1.2.2 10.1.3.2", "restored records need no confirmation");
     }
 }

@@ -1,9 +1,8 @@
 //! Containers' names, the limits of a list, and its file.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use std::time::Duration;
-
 use serde_json::json;
+use weft_test_support::wait::{PATIENCE, eventually};
 
 use super::file::{Follower, NoList, Writer};
 use super::*;
@@ -75,13 +74,7 @@ fn a_new_list_is_within_the_limits_and_counts_what_it_leaves_out() {
 
 /// The next change. A child that another test has just forked holds the writer's lock until it executes its program.
 fn next(follower: &mut Follower) -> Result<List, NoList> {
-    for _ in 0..3000 {
-        if let Some(list) = follower.poll()? {
-            return Ok(list);
-        }
-        std::thread::sleep(Duration::from_millis(10));
-    }
-    panic!("the list does not change");
+    eventually("a change of the list", PATIENCE, || follower.poll().transpose())
 }
 
 #[test]
