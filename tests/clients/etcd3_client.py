@@ -1,11 +1,13 @@
-"""What a program does with the v3 API through PyPI's etcd3. The argument is the port of a member on loopback."""
+"""What a program does with the v3 API through PyPI's etcd3. The arguments are the seconds to wait for an answer, and the port of a
+member on loopback."""
 
 import queue
 import sys
 
 import etcd3
 
-client = etcd3.client(host="127.0.0.1", port=int(sys.argv[1]), timeout=10)
+patience, port = map(int, sys.argv[1:])
+client = etcd3.client(host="127.0.0.1", port=port, timeout=patience)
 
 # Keys, ranges and comparisons.
 client.put("a/1", "one")
@@ -33,27 +35,27 @@ for number in range(100):
     client.put(f"w/{number % 7}", str(number))
 seen = []
 while len(seen) < 100:
-    seen += [int(event.value) for event in events.get(timeout=10).events]
+    seen += [int(event.value) for event in events.get(timeout=patience).events]
 assert seen == list(range(100)), seen
 client.cancel_watch(watch)
 
 # A lease takes its keys with it.
-lease = client.lease(60)
+lease = client.lease(1000)
 client.put("leased", "1", lease)
-assert lease.keys == [b"leased"] and 0 < lease.remaining_ttl <= 60
-assert list(lease.refresh())[0].TTL == 60
+assert lease.keys == [b"leased"] and 0 < lease.remaining_ttl <= 1000
+assert list(lease.refresh())[0].TTL == 1000
 lease.revoke()
 assert client.get("leased")[0] is None
 
 # The client's own locks, which are made of leases, transactions and watches.
-with client.lock("door", ttl=10) as lock:
+with client.lock("door", ttl=1000) as lock:
     assert lock.is_acquired()
-    assert not client.lock("door", ttl=10).acquire(timeout=1)
+    assert not client.lock("door", ttl=1000).acquire(timeout=1)
 
 
 # Elections, of which this client knows nothing: messages as they are on the wire.
 def elect(method, request):
-    return client.channel.unary_unary(f"/v3electionpb.Election/{method}")(request, timeout=10)
+    return client.channel.unary_unary(f"/v3electionpb.Election/{method}")(request, timeout=patience)
 
 
 def number(value):
@@ -61,19 +63,19 @@ def number(value):
     return bytes([low | 0x80]) + number(value >> 7) if value > 0x7F else bytes([low])
 
 
-lease = client.lease(60)
+lease = client.lease(1000)
 campaign = b"\x0a\x05house" + b"\x10" + number(lease.id) + b"\x1a\x06chosen"
 assert f"house/{lease.id:x}".encode() in elect("Campaign", campaign)
 assert b"chosen" in elect("Leader", b"\x0a\x05house")
-observed = client.channel.unary_stream("/v3electionpb.Election/Observe")(b"\x0a\x05house", timeout=10)
+observed = client.channel.unary_stream("/v3electionpb.Election/Observe")(b"\x0a\x05house", timeout=patience)
 assert b"chosen" in next(observed)
 observed.cancel()
 lease.revoke()
 
 # What balancers ask: once, and as a stream. The answer is "serving".
 health = "/grpc.health.v1.Health"
-assert client.channel.unary_unary(f"{health}/Check")(b"", timeout=10) == b"\x08\x01"
-watched = client.channel.unary_stream(f"{health}/Watch")(b"", timeout=10)
+assert client.channel.unary_unary(f"{health}/Check")(b"", timeout=patience) == b"\x08\x01"
+watched = client.channel.unary_stream(f"{health}/Watch")(b"", timeout=patience)
 assert next(watched) == b"\x08\x01"
 watched.cancel()
 

@@ -1,5 +1,5 @@
-"""What a program does with the v2 API through PyPI's python-etcd, over TLS. The arguments are the directory of the certificates
-and the addresses of the members."""
+"""What a program does with the v2 API through PyPI's python-etcd, over TLS. The arguments are the seconds to wait for an answer,
+the directory of the certificates and the addresses of the members."""
 
 import sys
 import threading
@@ -7,7 +7,7 @@ import threading
 import etcd
 from etcd.auth import Auth, EtcdRole, EtcdUser
 
-certs, *addresses = sys.argv[1:]
+patience, certs, *addresses = sys.argv[1:]
 
 
 def connect(**more):
@@ -17,7 +17,7 @@ def connect(**more):
         ca_cert=f"{certs}/ca.pem",
         cert=(f"{certs}/server.pem", f"{certs}/server-key.pem"),
         allow_reconnect=True,
-        read_timeout=10,
+        read_timeout=int(patience),
         **more,
     )
 
@@ -46,9 +46,9 @@ result = client.read("/a/1")
 result.value = "more – ü"
 client.update(result)
 assert client.read("/a/1").value == "more – ü"
-assert 0 < client.write("/a/short", "x", ttl=60).ttl <= 60
-client.refresh("/a/short", ttl=600)
-assert client.read("/a/short").ttl > 60
+assert 0 < client.write("/a/short", "x", ttl=1000).ttl <= 1000
+client.refresh("/a/short", ttl=3000)
+assert client.read("/a/short").ttl > 1000
 for number in range(12):
     client.write("/queue", str(number), append=True)
 queue = client.read("/queue", recursive=True, sorted=True)

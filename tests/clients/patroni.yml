@@ -1,8 +1,8 @@
 # What both members of the PostgreSQL cluster share; the rest is in PATRONI_ variables.
 scope: weft
 bootstrap:
-  # The shortest times that Patroni takes, and the longest for which it does without the store beside them: a busy machine needs them.
-  dcs: {ttl: 20, loop_wait: 1, retry_timeout: 9}
+  # No stall ends a lease, or makes Patroni give up on the store. It renews its lease every second all the same.
+  dcs: {ttl: 1000, loop_wait: 1, retry_timeout: 180}
   initdb: [encoding: UTF8, locale: C, no-sync]
 postgresql:
   use_unix_socket: false

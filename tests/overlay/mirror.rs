@@ -1,14 +1,14 @@
 //! Hosts with either of etcd's APIs share one network while `store --mirror-overlay` keeps its keys equal in both keyspaces.
 
 use anyhow::{Result, ensure};
+use weft_tests::api::etcdctl_command;
 use weft_tests::cluster::{Cluster, Server};
 use weft_tests::command;
 use weft_tests::fabric::{Fabric, HOSTS, ROUTER, ping};
 use weft_tests::http::Request;
 use weft_tests::nodes::{CONFIG_KEY, Overlay};
-use weft_tests::programs;
 use weft_tests::scene::{A, B};
-use weft_tests::wait::{SOON, patient_etcdctl, wait_for};
+use weft_tests::wait::{SOON, wait_for};
 
 const CONFIG: &str = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#;
 
@@ -55,10 +55,9 @@ fn hosts_of_both_apis_share_a_network_and_the_mirror_moves_with_the_leader() -> 
                 endpoint.send(&Request { method: "DELETE", target: &target, ..Request::default() })?;
             ensure!(reply.status == 200, "{} {}", reply.status, reply.text());
         } else {
-            let mut etcdctl = fabric.outside.command(programs::tool("etcdctl")?)?;
+            let mut etcdctl = etcdctl_command(Some(&fabric.outside), "3")?;
             let endpoint = format!("--endpoints=http://{}", endpoint.address);
-            etcdctl.args(patient_etcdctl("3"));
-            let out = command::run(etcdctl.env("ETCDCTL_API", "3").args([&endpoint, "del", &key]))?;
+            let out = command::run(etcdctl.args([&endpoint, "del", &key]))?;
             ensure!(out.ok()?.trim() == "1", "{key}: {out}");
         }
         let status = nodes[host].process()?.wait_exit(SOON)?;

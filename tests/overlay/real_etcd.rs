@@ -6,22 +6,25 @@ use weft_tests::cluster::Server;
 use weft_tests::fabric::Fabric;
 use weft_tests::flannel::{self};
 use weft_tests::stage::Stage;
-use weft_tests::wait::{PATIENCE, PATIENT_CLI, SOON, wait_for};
+use weft_tests::wait::{PATIENCE, SOON, wait_for};
 
 #[test]
 fn the_overlay_runs_on_debians_etcd() -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let stage = Stage::new(&fabric, Server::Debian)?;
     let _stores = stage.start_stores()?;
-    wait_for("etcd to be healthy", SOON, || {
+    wait_for("etcd to be healthy", PATIENCE, || {
         let out = stage.etcdctl(0, &["cluster-health"])?;
         let lines = out.ok()?.lines().filter(|l| l.contains(" is healthy")).count();
         ensure!(lines == 4, "{out}");
         Ok(())
     })?;
-    // Our operator tool sees what etcdctl sees.
-    let out = stage.cli(0, &["health", PATIENT_CLI[0], PATIENT_CLI[1]])?;
-    ensure!(out.ok()?.contains("member b46624837acedac9 is healthy"), "{out}");
+    // Our operator tool sees what etcdctl sees. A member that stalls for a second calls itself unhealthy.
+    wait_for("the same in cli health", PATIENCE, || {
+        let out = stage.cli(0, &["health"])?;
+        ensure!(out.ok()?.contains("member b46624837acedac9 is healthy"), "{out}");
+        Ok(())
+    })?;
 
     stage.write_network_config()?;
     let _first = stage.start_overlay(1)?;

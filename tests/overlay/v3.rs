@@ -9,6 +9,7 @@ use overlay::api::registry::{self, Condition, Keys};
 use overlay::testing::registry::is_gap;
 use store_client::v3::{Client, proto::etcdserverpb::CompactionRequest};
 use store_client::{ClientError, Config};
+use weft_tests::api::etcdctl_command;
 use weft_tests::cluster::{Cluster, Server};
 use weft_tests::command::{self, Output};
 use weft_tests::fabric::{Fabric, HOSTS, ROUTER, ping, ping_patiently};
@@ -19,7 +20,7 @@ use weft_tests::process::Process;
 use weft_tests::programs;
 use weft_tests::relay::Relay;
 use weft_tests::scene::{A, B};
-use weft_tests::wait::{PATIENT_CLI, SOON, patient_etcdctl, wait_for};
+use weft_tests::wait::{PATIENCE, PATIENT_CLI, SOON, wait_for};
 
 const CONFIG: &str =
     r#"{"Network": "172.17.0.0/16", "SubnetMax": "172.17.190.0", "Backend": {"Type": "vxlan"}}"#;
@@ -27,9 +28,8 @@ const SUBNETS: &str = "/coreos.com/network/subnets";
 
 /// `etcdctl ARGS` with the v3 API on the router.
 fn etcdctl(fabric: &Fabric, args: &[&str]) -> Result<String> {
-    let mut command = fabric.outside.command(programs::tool("etcdctl")?)?;
-    command.args(patient_etcdctl("3"));
-    command.env("ETCDCTL_API", "3").arg(format!("--endpoints=http://{ROUTER}:2379")).args(args);
+    let mut command = etcdctl_command(Some(&fabric.outside), "3")?;
+    command.arg(format!("--endpoints=http://{ROUTER}:2379")).args(args);
     Ok(command::run(&mut command)?.ok()?.trim_end().to_owned())
 }
 
@@ -38,6 +38,12 @@ fn cli(fabric: &Fabric, args: &str) -> Result<Output> {
     let mut command = fabric.outside.command(programs::ours("cli")?)?;
     let endpoint = format!("http://{ROUTER}:2379");
     command::run(command.args(args.split_ascii_whitespace()).env("WEFT_ENDPOINTS", endpoint))
+}
+
+/// A client that waits for a store that stalls.
+fn patient_client(endpoint: String) -> Result<Client, ClientError> {
+    let (dial_timeout, request_timeout) = (PATIENCE, Some(PATIENCE));
+    Client::new(Config { endpoints: vec![endpoint], dial_timeout, request_timeout, ..Config::default() })
 }
 
 /// A store with the network config in the v3 keyspace.
@@ -75,10 +81,7 @@ fn a_key_stays_when_the_answer_to_its_renewal_is_lost() -> Result<()> {
     store.start()?;
     let ([relayed], direct) = (free_addresses()?, store.members[0].endpoint().address);
     let _relay = Relay::losing_answers(relayed, direct, b"renewed")?;
-    let keys = |address| {
-        Client::new(Config { endpoints: vec![format!("http://{address}")], ..Config::default() })
-            .map(Keys::V3)
-    };
+    let keys = |address| patient_client(format!("http://{address}")).map(Keys::V3);
     let (relayed, direct) = (keys(relayed)?, keys(direct)?);
     tokio::runtime::Runtime::new()?.block_on(async {
         let first = relayed.put("/n/a", "first".to_owned(), Some(600), Condition::Absent).await?;
@@ -313,11 +316,11 @@ fn the_keys_of_both_apis_answer_alike() -> Result<()> {
 fn both_apis_answer_alike(server: Server) -> Result<()> {
     let mut store = Cluster::on_loopback(server, 1)?;
     store.start()?;
-    let endpoints = vec![format!("http://{}", store.members[0].endpoint().address)];
-    let client = &Client::new(Config { endpoints: endpoints.clone(), ..Config::default() })?;
+    let endpoint = format!("http://{}", store.members[0].endpoint().address);
+    let client = &patient_client(endpoint.clone())?;
     tokio::runtime::Runtime::new()?.block_on(async {
         for keys in [Keys::V2(client.v2().clone()), Keys::V3(client.clone())] {
-            let answers = tokio::time::timeout(SOON, keys_answer(&keys)).await;
+            let answers = tokio::time::timeout(PATIENCE, keys_answer(&keys)).await;
             answers.context("an answer is missing")?.with_context(|| format!("{keys:?}"))?;
         }
         // flannel takes a prefix in v3's keyspace as it is given; with the v2 API every key begins with a slash.
@@ -344,10 +347,14 @@ fn both_apis_answer_alike(server: Server) -> Result<()> {
             ("health", format!("correct the key {found}/config")),
             ("ping-mesh", format!("no lease under {found}/subnets")),
         ] {
-            let mut cli = Command::new(programs::ours("cli")?);
-            cli.args([command, "--prefix", given, "--endpoints", &endpoints[0]]).args(PATIENT_CLI);
-            let out = command::run(&mut cli)?;
-            ensure!(out.stdout.contains(&says), "{command} does not say `{says}`: {out}");
+            // A member that stalls for a second calls itself unhealthy.
+            wait_for(&says, PATIENCE, || {
+                let mut cli = Command::new(programs::ours("cli")?);
+                cli.args([command, "--prefix", given, "--endpoints", &endpoint]).args(PATIENT_CLI);
+                let out = command::run(&mut cli)?;
+                ensure!(out.stdout.contains(&says), "{out}");
+                Ok(())
+            })?;
         }
     }
     Ok(())
@@ -364,7 +371,8 @@ async fn keys_answer(keys: &Keys) -> Result<()> {
     ensure!(code(keys.list(DIR, false).await) == Some(100));
 
     let first = put(A, "1", Some(86_400), Condition::Absent).await?;
-    ensure!(first.ttl == Some(86_400) && first.created_index == first.modified_index, "{first:?}");
+    ensure!(first.ttl.is_some_and(|left| (86_000..=86_400).contains(&left)), "{first:?}");
+    ensure!(first.created_index == first.modified_index, "{first:?}");
     ensure!(code(put(A, "2", None, Condition::Absent).await) == Some(105));
     let second = put(A, "2", None, Condition::Unchanged(first.modified_index)).await?;
     ensure!(second.ttl.is_none() && second.created_index == first.created_index, "{second:?}");
@@ -376,7 +384,7 @@ async fn keys_answer(keys: &Keys) -> Result<()> {
 
     let mut changes = keys.watch(DIR, first.modified_index);
     put("/n/subnets-c", "not below the directory", None, Condition::Always).await?;
-    put("/n/subnets/b", "3", Some(60), Condition::Always).await?;
+    put("/n/subnets/b", "3", Some(6000), Condition::Always).await?;
     keys.delete(A, second.modified_index).await?;
     for (key, value) in [(A, Some("2")), ("/n/subnets/b", Some("3")), (A, None)] {
         let change = changes.next().await?;
@@ -390,14 +398,14 @@ async fn keys_answer(keys: &Keys) -> Result<()> {
         }
     }
 
-    keys.make_dir("/n/mesh", 60).await?;
-    put("/n/mesh/1/x", "4", Some(60), Condition::Always).await?;
+    keys.make_dir("/n/mesh", 6000).await?;
+    put("/n/mesh/1/x", "4", Some(6000), Condition::Always).await?;
     let all = keys.list("/n", true).await?.node.context("a directory")?;
     let names: Vec<&str> = all.nodes.iter().map(|node| node.key.as_str()).collect();
     ensure!(names == ["/n/mesh", "/n/subnets", "/n/subnets-c"], "{names:?}");
     ensure!(all.nodes[0].nodes[0].nodes[0].value.as_deref() == Some("4"), "{all:?}");
     let b = &all.nodes[1].nodes[0];
-    ensure!(b.ttl.is_some_and(|left| (50..=60).contains(&left)), "{b:?}");
+    ensure!(b.ttl.is_some_and(|left| (5000..=6000).contains(&left)), "{b:?}");
     keys.delete_all("/n/mesh").await?;
     keys.delete_all(DIR).await?;
     ensure!(code(keys.list(DIR, false).await) == Some(100));

@@ -268,6 +268,7 @@ fn nobody_gets_in_without_a_right() -> Result<()> {
         format!("--trusted-ca-file={ca}"),
         "--client-cert-auth=true".to_owned(),
         "--bcrypt-cost=4".to_owned(),
+        "--auth-token-ttl=3000".to_owned(),
         format!("--client-crl-file={}", file("crl.pem")),
         format!("--listen-metrics-urls=http://127.0.0.1:{metrics},https://127.0.0.1:{secure_metrics}"),
     ] {
@@ -409,7 +410,8 @@ fn early_client(dir: &Path, url: &str) -> Result<impl Fn() -> Result<()> + use<>
         tls: TlsFiles { ca: path("ca.pem"), cert: path("admin.pem"), key: path("admin-key.pem") },
         username: Some("ann".to_owned()),
         password: Some("secret".to_owned()),
-        ..store_client::Config::default()
+        dial_timeout: PATIENCE,
+        request_timeout: Some(PATIENCE),
     })?;
     let runtime = tokio::runtime::Runtime::new()?;
     Ok(move || {
@@ -468,7 +470,7 @@ fn users(url: &str) -> Result<[String; 3]> {
         Ok(answer["token"].as_str().context("a token")?.to_owned())
     };
     let tokens = [token("root")?, token("ann")?, token("gone")?];
-    post("/lease/grant", &tokens[0], r#"{"ID":"7","TTL":"600"}"#)?;
+    post("/lease/grant", &tokens[0], r#"{"ID":"7","TTL":"3000"}"#)?;
     post("/kv/put", &tokens[0], r#"{"key":"aGlkZGVu","value":"aGlkZGVu","lease":"7"}"#)?;
     post("/auth/user/delete", &tokens[0], r#"{"name":"gone"}"#)?;
     Ok(tokens)

@@ -17,7 +17,7 @@ use weft_tests::command::{self, Output};
 use weft_tests::http::Request;
 use weft_tests::process::Process;
 use weft_tests::programs;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{PATIENCE, PATIENT_CLI, wait_for};
 
 use crate::tools::{cli, etcdctl, etcdctl_command, v3};
 
@@ -89,7 +89,7 @@ fn a_new_cluster_begins_with_all_that_the_old_one_had() -> Result<()> {
             (member.endpoint().get(listing)?.json()?, member.endpoint().get("/v2/keys/_hidden")?);
         ensure!(found["node"] == v2_before, "{found}");
         let ttl = hidden.json()?["node"]["ttl"].as_i64();
-        ensure!(ttl.is_some_and(|ttl| (2800..=3000).contains(&ttl)), "{ttl:?}");
+        ensure!(ttl.is_some_and(|ttl| (2000..=3000).contains(&ttl)), "{ttl:?}");
         let found = v3(member)?;
         ensure!(found == v3_before, "{found:?}\nbefore: {v3_before:?}");
     }
@@ -243,8 +243,8 @@ fn the_directory_of_an_etcd_is_taken_whole() -> Result<()> {
     // Without the v3 keys, as etcd 2 has it.
     let dir = TempDir::new()?;
     let older = dir.path().join("older");
-    let mut backup = Command::new(programs::tool("etcdctl")?);
-    backup.env("ETCDCTL_API", "2").args(["backup", "--data-dir"]).arg(&theirs.members[0].data_dir);
+    let mut backup = etcdctl_command(None, "2")?;
+    backup.args(["backup", "--data-dir"]).arg(&theirs.members[0].data_dir);
     command::run(backup.arg("--backup-dir").arg(&older))?.ok()?;
     std::fs::remove_file(older.join("member/snap/db"))?;
     let mut ours = Cluster::on_loopback(Server::Weft, 1)?;
@@ -438,10 +438,8 @@ fn a_slow_backup_shows_its_progress_only_on_a_terminal() -> Result<()> {
     cluster.start()?;
     let (cli, address) = (programs::ours("cli")?, cluster.members[0].endpoint().address);
     let save = |name: &str, shell: &[&str]| {
-        let line = format!(
-            "{} backup save {name}.db --endpoints http://{address} --timeout 1m --total-timeout 1m",
-            cli.display()
-        );
+        let patient = PATIENT_CLI.join(" ");
+        let line = format!("{} backup save {name}.db --endpoints http://{address} {patient}", cli.display());
         let mut command = Command::new(programs::tool(shell[0])?);
         command.args(&shell[1..]).arg(line).current_dir(dir.path());
         Process::spawn(name, command, &dir.path().join(name))

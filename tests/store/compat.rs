@@ -20,8 +20,8 @@ use weft_tests::v2::MemberEndpoint;
 use weft_tests::wait::{PATIENCE, wait_for};
 
 const FORM: &str = "application/x-www-form-urlencoded";
-/// The shortest time to live.
-const SHORTEST_S: u64 = 5;
+/// The time to live of keys whose end is waited for. All others have thousands of seconds.
+const SHORT_S: i64 = 2;
 
 /// Headers that are part of the API; the others belong to the HTTP library.
 const HEADERS: &[&str] = &["Content-Type", "X-Etcd-Index", "Allow", "Location"];
@@ -159,28 +159,24 @@ fn without_times(body: &str) -> String {
         write!(out, "{before}\"expiration\":\"{}\"", if rfc3339 { "<time>" } else { time }).ok();
         rest = tail;
     }
-    let body = out + rest;
-    // An expired key has 0 s left, which is not shown, or less if its server was late.
-    let late = body.split_once("\"ttl\":-").filter(|_| body.starts_with("{\"action\":\"expire\""));
-    match late.and_then(|(before, ttl)| Some((before, ttl.split_once(',')?.1))) {
-        Some((before, after)) => format!("{before}{after}"),
-        None => rounded(&body),
-    }
+    rounded(&(out + rest))
 }
 
-/// What is left of a time to live, rounded up to hundreds of seconds where it is that long, and to the shortest that a test gives where it is
-/// no longer than that: the two servers are asked one after the other, and what one of them writes to the disk takes time of the other's.
+/// Rounds what is left of a long time to live up to thousands of seconds, and takes out what is left of a short one: the two servers are
+/// asked one after the other, and either may be late by any time. It stays where a key has expired early.
 fn rounded(body: &str) -> String {
+    let is_expiry = body.starts_with("{\"action\":\"expire\"");
     let mut parts = body.split("\"ttl\":");
     let mut out = parts.next().unwrap_or_default().to_owned();
     for part in parts {
-        let rest = part.trim_start_matches(|c: char| c.is_ascii_digit());
-        let number = &part[..part.len() - rest.len()];
-        match number.parse::<u64>() {
-            Ok(left @ 50..=300) => write!(out, "\"ttl\":{}{rest}", left.div_ceil(100) * 100).ok(),
-            Ok(1..=SHORTEST_S) => write!(out, "\"ttl\":{SHORTEST_S}{rest}").ok(),
-            _ => write!(out, "\"ttl\":{number}{rest}").ok(),
-        };
+        let (number, rest) = part.split_once(',').unwrap_or_default();
+        match number.parse::<i64>() {
+            Ok(..0) => out.write_str(rest),
+            Ok(1..=SHORT_S) if !is_expiry => out.write_str(rest),
+            Ok(left @ 500..=3000) => write!(out, "\"ttl\":{},{rest}", (left + 999) / 1000 * 1000),
+            _ => write!(out, "\"ttl\":{part}"),
+        }
+        .ok();
     }
     out
 }
@@ -368,7 +364,7 @@ fn watches_see_what_etcds_see() -> Result<()> {
         ("/v2/keys/w?wait=true", "DELETE /v2/keys/w"),
         ("/v2/keys/later?wait=true", "PUT /v2/keys/other value=x\nPUT /v2/keys/later value=1"),
         ("/v2/keys/later?wait=true", "PUT /v2/keys/later?prevValue=1 value=2"),
-        ("/v2/keys/later?wait=true", "PUT /v2/keys/later?refresh=true&ttl=100\nPUT /v2/keys/later value=3"),
+        ("/v2/keys/later?wait=true", "PUT /v2/keys/later?refresh=true&ttl=1000\nPUT /v2/keys/later value=3"),
         ("/v2/keys/later?wait=true", "DELETE /v2/keys/later?prevValue=3"),
         ("/v2/keys/dir?wait=true", "PUT /v2/keys/dir/a value=1\nDELETE /v2/keys/dir?recursive=true"),
         ("/v2/keys/dir?wait=true&recursive=true", "PUT /v2/keys/dir/b/c value=1"),
@@ -417,31 +413,31 @@ fn keys_expire_as_in_etcd() -> Result<()> {
     let mut pair = V2Comparison::start()?;
     pair.transcript(
         "
-        PUT /v2/keys/t value=1&ttl=100
+        PUT /v2/keys/t value=1&ttl=1000
         GET /v2/keys/t
-        PUT /v2/keys/t?prevExist=true value=2&ttl=200
-        PUT /v2/keys/t?prevExist=true&refresh=true ttl=300
+        PUT /v2/keys/t?prevExist=true value=2&ttl=2000
+        PUT /v2/keys/t?prevExist=true&refresh=true ttl=3000
         GET /v2/keys/t
         PUT /v2/keys/t?prevExist=true value=3&ttl=
         GET /v2/keys/t
-        PUT /v2/keys/t value=4&ttl=100
+        PUT /v2/keys/t value=4&ttl=1000
         PUT /v2/keys/t?prevValue=4 value=5
-        PUT /v2/keys/dir dir=true&ttl=100
-        PUT /v2/keys/dir?prevExist=true dir=true&ttl=200
+        PUT /v2/keys/dir dir=true&ttl=1000
+        PUT /v2/keys/dir?prevExist=true dir=true&ttl=2000
         PUT /v2/keys/dir/x value=1
         GET /v2/keys/dir
         GET /v2/keys/?sorted=true&recursive=true
-        POST /v2/keys/q value=1&ttl=100
+        POST /v2/keys/q value=1&ttl=1000
         PUT /v2/keys/huge value=1&ttl=9300000000
         GET /v2/keys/huge
         ",
     )?;
-    pair.watch("/v2/keys/e?wait=true", "PUT /v2/keys/e value=gone&ttl=100")?;
+    pair.watch("/v2/keys/e?wait=true", "PUT /v2/keys/e value=gone&ttl=1000")?;
     // That watch saw the set; the next sees the expiry. The time is shortened only when it is open, by a request that it is not told of.
-    pair.watch("/v2/keys/e?wait=true", "PUT /v2/keys/e?prevExist=true&refresh=true ttl=5")?;
-    pair.watch("/v2/keys/z?wait=true&recursive=true", "PUT /v2/keys/z dir=true&ttl=100")?;
+    pair.watch("/v2/keys/e?wait=true", &format!("PUT /v2/keys/e?prevExist=true&refresh=true ttl={SHORT_S}"))?;
+    pair.watch("/v2/keys/z?wait=true&recursive=true", "PUT /v2/keys/z dir=true&ttl=1000")?;
     pair.watch("/v2/keys/z?wait=true&recursive=true", "PUT /v2/keys/z/in value=1")?;
-    pair.watch("/v2/keys/z/in?wait=true", "PUT /v2/keys/z?prevExist=true dir=true&ttl=5")?;
+    pair.watch("/v2/keys/z/in?wait=true", &format!("PUT /v2/keys/z?prevExist=true dir=true&ttl={SHORT_S}"))?;
     pair.transcript("GET /v2/keys/e\nGET /v2/keys/z\nGET /v2/keys/z/in\nPUT /v2/keys/after value=1")?;
     pair.verdict(25)
 }

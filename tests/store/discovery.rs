@@ -46,7 +46,10 @@ fn members_find_each_other_in_a_directory_and_a_proxy_finds_them() -> Result<()>
     late.start()?;
     let proxy = late.members[0].endpoint();
     ensure!(put(&proxy, "/v2/keys/a")? == 201);
-    ensure!(cluster.members[1].endpoint().value("/a", true)? == "1");
+    // At every member, because the plain reads below find only what a member has applied.
+    for member in &cluster.members {
+        ensure!(wait_for("the key", PATIENCE, || member.endpoint().value("/a", true))? == "1");
+    }
     let endpoint = format!("--endpoints={}", proxy.address);
     ensure!(command::run(etcdctl_command(None, "3")?.arg(endpoint).args(["put", "b", "1"]))?.ok()? == "OK\n");
 

@@ -1,5 +1,5 @@
-//! The manual's commands for the store, on real members at the manual's addresses, without TLS. The store has an encrypted network with
-//! containers.
+//! The manual's commands for the store, on real members at the manual's addresses, without TLS. Except in the test of the
+//! quota, the store has an encrypted network with containers.
 
 use std::fmt::Display;
 use std::process::Command;
@@ -13,7 +13,7 @@ use weft_tests::manual::{Block, block};
 use weft_tests::nodes::{CONFIG_KEY, Node, Overlay};
 use weft_tests::process::Process;
 use weft_tests::scene::WIREGUARD;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{PATIENCE, PATIENT_CLI, patient_etcdctl, wait_for};
 use weft_tests::{command, programs};
 
 const OURS: &str = "192.168.31.63";
@@ -42,8 +42,22 @@ impl Reader {
         Ok(bash)
     }
 
-    fn types(&self, lines: impl Display) -> Result<String> {
+    fn tries(&self, lines: impl Display) -> Result<String> {
         Ok(command::run(&mut self.shell(lines)?)?.ok()?.to_owned())
+    }
+
+    /// Runs lines that are not repeated, so their clients wait for a store that stalls. A restore asks no store, and has no such options.
+    fn types(&self, lines: impl Display) -> Result<String> {
+        let [cli, etcdctl] = [PATIENT_CLI, patient_etcdctl("3")].map(|options| options.join(" "));
+        self.tries(format!(
+            r#"cli() {{ [ "$2" = restore ] || set -- "$@" {cli}; command cli "$@"; }}
+            etcdctl() {{ command etcdctl {etcdctl} "$@"; }}
+            {lines}"#
+        ))
+    }
+
+    fn migrates(&self, name: &str, line: &str) -> Result<Process> {
+        self.starts(name, &format!("{line} {}", PATIENT_CLI.join(" ")))
     }
 
     fn starts(&self, name: &str, line: &str) -> Result<Process> {
@@ -56,7 +70,7 @@ impl Reader {
 
     fn sees(&self, lines: &str, words: &str) -> Result<()> {
         wait_for(words, PATIENCE, || {
-            let said = self.types(lines)?;
+            let said = self.tries(lines)?;
             ensure!(said.contains(words), "{lines}: {said}");
             Ok(())
         })
@@ -132,7 +146,7 @@ fn a_reader_copies_a_running_etcd_and_goes_back() -> Result<()> {
         .types(without_tls(block("docs/install/migrate.md#steps", 0)?)?.with("--name=etcd01 ...", &flags)?)?;
     reader.types(format!("{etcd} kv put late 2"))?;
     let [migrate, _systemctl] = without_tls(block("docs/install/migrate.md#steps", 1)?)?.commands()?;
-    let mut migrating = reader.starts("migrate", &migrate)?;
+    let mut migrating = reader.migrates("migrate", &migrate)?;
     migrating.wait_for_log("waiting for it", PATIENCE)?;
     ours.start()?;
     // The clients stay with etcd, so that the next block can copy again.
@@ -144,7 +158,7 @@ fn a_reader_copies_a_running_etcd_and_goes_back() -> Result<()> {
         .with("/var/lib/etcd/default", &old_data)?
         .commands()?;
     reader.sees(&dump, "/jobs/_locks")?;
-    network.switch(reader.starts("hidden", &migrate)?, OURS)?;
+    network.switch(reader.migrates("hidden", &migrate)?, OURS)?;
     reader.sees("cli get /_registry/a; cli get /jobs/_locks/b", "3\n4\n")?;
 
     network.overlay.store.members[0].kill9()?;
@@ -154,7 +168,7 @@ fn a_reader_copies_a_running_etcd_and_goes_back() -> Result<()> {
         .with("/var/lib/etcd/default", &new.members[0].data_dir.display().to_string())?
         .commands()?;
     reader.types(format!("cli set /v2 5\n{save}\n{restore}\ncli kv put last 6"))?;
-    let migrating = reader.starts("back", &migrate)?;
+    let migrating = reader.migrates("back", &migrate)?;
     new.start()?;
     network.switch(migrating, OTHER)?;
     reader.sees(&format!("{etcd} kv get '' --prefix; {etcd} get /v2"), "early\n1\nlast\n6\nlate\n2\n5\n")

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::process::Command;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -11,17 +12,18 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use weft_tests::api::{encoded, post};
 use weft_tests::cluster::{Cluster, Member, Server};
+use weft_tests::ports::free_addresses;
 use weft_tests::process::Process;
 use weft_tests::programs;
+use weft_tests::relay::Relay;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{PATIENCE, PATIENT_CLI, wait_for};
 
-use crate::tools::{cli, etcdctl, etcdctl_command, run_cli, v3};
+use crate::metrics::metrics;
+use crate::tools::{call, cli, etcdctl, etcdctl_command, grant, run_cli, v3};
 
 /// More than a transaction takes.
 const MANY: usize = 3000;
-/// The time to live of the leases that end by themselves. The test waits for so long, and a stall of the machine must be shorter.
-const ENDING_TTL_S: i64 = 20;
 
 fn url(member: &Member<'_>) -> String {
     format!("http://{}", member.endpoint().address)
@@ -29,13 +31,6 @@ fn url(member: &Member<'_>) -> String {
 
 fn urls(cluster: &Cluster<'_>) -> String {
     cluster.members.iter().map(url).collect::<Vec<_>>().join(",")
-}
-
-/// A call of the v3 API.
-fn call(endpoint: &MemberEndpoint<'_>, name: &str, request: &Value) -> Result<Value> {
-    let reply = endpoint.send(&post(&format!("/v3/{name}"), &request.to_string()))?;
-    ensure!(reply.status == 200, "{name}: {}", reply.text());
-    reply.json()
 }
 
 fn put(key: &str, value: &str) -> Value {
@@ -54,10 +49,6 @@ fn wait_revision(member: &Member<'_>, at_least: i64) -> Result<()> {
         ensure!(now >= at_least, "it is at {now}");
         Ok(())
     })
-}
-
-fn grant(endpoint: &MemberEndpoint<'_>, ttl: i64) -> Result<Value> {
-    Ok(call(endpoint, "lease/grant", &json!({"TTL": ttl.to_string()}))?["ID"].clone())
 }
 
 fn put_bound(endpoint: &MemberEndpoint<'_>, key: &str, value: &str, lease: &Value) -> Result<()> {
@@ -107,9 +98,9 @@ fn save(member: &Member<'_>, file: &Path) -> Result<()> {
     Ok(())
 }
 
-fn migrate(dir: &Path, old: &Cluster<'_>, new: &Cluster<'_>, flags: &[&str]) -> Result<Process> {
+fn migrate(dir: &Path, from: &str, new: &Cluster<'_>, flags: &[&str]) -> Result<Process> {
     let mut command = Command::new(programs::ours("cli")?);
-    command.args(["migrate", "--from", &urls(old), "--endpoints", &urls(new)]).args(flags);
+    command.args(["migrate", "--from", from, "--endpoints", &urls(new)]).args(PATIENT_CLI).args(flags);
     Process::spawn("cli migrate", command, &dir.join("migrate.log"))
 }
 
@@ -162,8 +153,9 @@ fn watch(dir: &Path, name: &str, member: &Member<'_>, revision: i64) -> Result<P
 
 /// Does all that changes keys, again and again.
 fn write(endpoint: &MemberEndpoint<'_>, is_over: &AtomicBool) -> Result<()> {
-    // It ends with the writer.
-    let renewed = grant(endpoint, ENDING_TTL_S)?;
+    // A lease that expires is revoked by its store, so these end as all do. A short one could expire in the new store during a stall.
+    let revoke = |lease: Value| call(endpoint, "lease/revoke", &json!({"ID": lease})).map(drop);
+    let (own, mut lasting) = (grant(endpoint, 600)?, grant(endpoint, 600)?);
     for n in 0.. {
         if is_over.load(Ordering::Relaxed) {
             break;
@@ -181,21 +173,19 @@ fn write(endpoint: &MemberEndpoint<'_>, is_over: &AtomicBool) -> Result<()> {
         call(endpoint, "kv/txn", &json!({"success": all}))?;
         let all: Vec<Value> = (0..5).map(|m| puts(format!("t/{m}"))).collect();
         call(endpoint, "kv/txn", &json!({"success": all}))?;
-        put_bound(endpoint, "renewed", &value, &renewed)?;
-        call(endpoint, "lease/keepalive", &json!({"ID": renewed}))?;
+        put_bound(endpoint, "own", &value, &own)?;
         if n % 10 == 0 {
-            // One that is revoked with its keys, and one that ends by itself.
-            for (ttl, is_revoked) in [(600, true), (ENDING_TTL_S, false)] {
-                let lease = grant(endpoint, ttl)?;
-                put_bound(endpoint, &format!("l/a{ttl}/{n}"), &value, &lease)?;
-                put_bound(endpoint, &format!("l/b{ttl}/{n}"), &value, &lease)?;
-                if is_revoked {
-                    call(endpoint, "lease/revoke", &json!({"ID": lease}))?;
-                }
+            // One ends at once with its keys, and one when the next is there. So the backup has a lease that ends before the move begins.
+            let (brief, next) = (grant(endpoint, 600)?, grant(endpoint, 600)?);
+            for (name, lease) in [("brief", &brief), ("lasting", &next)] {
+                put_bound(endpoint, &format!("l/a-{name}/{n}"), &value, lease)?;
+                put_bound(endpoint, &format!("l/b-{name}/{n}"), &value, lease)?;
             }
+            revoke(brief)?;
+            revoke(std::mem::replace(&mut lasting, next))?;
         }
     }
-    Ok(())
+    [own, lasting].into_iter().try_for_each(revoke)
 }
 
 #[test]
@@ -237,9 +227,8 @@ fn move_to_store(
     let since = revision(member)?;
     let mut new = Cluster::on_loopback(Server::Weft, 3)?;
     restore(&file, &new, Server::Weft)?;
-    let mut migrating = migrate(dir, old, &new, &[])?;
+    let mut migrating = migrate(dir, &urls(old), &new, &[])?;
     migrating.wait_for_log("waiting for it", PATIENCE)?;
-    // The leases of the backup would have ended, if nobody renewed them.
     new.start()?;
     migrating.wait_for_log("Following", PATIENCE)?;
 
@@ -259,16 +248,10 @@ fn move_to_store(
     new.wait_healthy()?;
 
     stop()?;
-    // The leases that nobody renews any more.
-    wait_for("the ends of leases", PATIENCE, || {
-        let left = leases(member)?;
-        ensure!(left.len() == 2, "{left:?}");
-        Ok(())
-    })?;
     finish(migrating, member)?;
     ensure_equal(member, &new.members[0], since)?;
     let (before, found) = (leases(member)?, leases(&new.members[0])?);
-    ensure!(before == found, "{before:?}, and in the new store {found:?}");
+    ensure!(before.len() == 2 && before == found, "{before:?}, and in the new store {found:?}");
 
     // Whoever watched the old store goes on with the new one.
     let mut told = Vec::new();
@@ -284,6 +267,37 @@ fn move_to_store(
     }
     ensure!(told[0] == told[1], "watchers are told something else");
     Ok(())
+}
+
+/// The lease has no keys, so it does no harm if a stall ends it in either store: it is granted again.
+#[test]
+fn a_short_lease_is_renewed_in_the_new_store_before_it_ends() -> Result<()> {
+    let dir = TempDir::new()?;
+    let file = dir.path().join("old.db");
+    let mut old = Cluster::on_loopback(Server::Weft, 1)?;
+    old.start()?;
+    let endpoint = old.members[0].endpoint();
+    let keep = || {
+        // That is refused while the lease is there.
+        endpoint.send(&post("/v3/lease/grant", r#"{"ID":"7","TTL":"3"}"#))?;
+        call(&endpoint, "lease/keepalive", &json!({"ID": "7"}))
+    };
+    call(&endpoint, "kv/put", &put("a", "1"))?;
+    keep()?;
+    save(&old.members[0], &file)?;
+    let mut new = Cluster::on_loopback(Server::Weft, 1)?;
+    restore(&file, &new, Server::Weft)?;
+    new.start()?;
+    let mut migrating = migrate(dir.path(), &urls(&old), &new, &["--only=v3"])?;
+    migrating.wait_until("a second renewal", PATIENCE, |_| {
+        keep()?;
+        let found = metrics(&new.members[0].endpoint())?;
+        let [renewed, granted] =
+            ["renewed", "granted"].map(|what| found[&format!("etcd_debugging_lease_{what}_total")]);
+        // The lease of the backup is renewed at once, and so is each that is granted.
+        ensure!(renewed > 1.0 + granted, "{renewed} renewals and {granted} grants");
+        Ok(())
+    })
 }
 
 #[test]
@@ -306,7 +320,15 @@ fn the_way_back_to_etcd_is_the_same() -> Result<()> {
     let mut theirs = Cluster::on_loopback(Server::Debian, 1)?;
     restore(&file, &theirs, Server::Debian)?;
     theirs.start()?;
-    let mut migrating = migrate(dir.path(), &ours, &theirs, &[])?;
+    // A client that writes before each request of the command, so that not even a stall makes the old store look quiet.
+    let ([relayed], is_forgotten) = (free_addresses()?, Arc::new(AtomicBool::new(false)));
+    let writes = Arc::clone(&is_forgotten);
+    let _relay = Relay::inspecting(relayed, endpoint.address, move |_| {
+        if writes.load(Ordering::Relaxed) {
+            call(&endpoint, "kv/put", &put("forgotten", "1")).ok();
+        }
+    })?;
+    let mut migrating = migrate(dir.path(), &format!("http://{relayed}"), &theirs, &[])?;
     migrating.wait_for_log("Following", PATIENCE)?;
     call(&endpoint, "lease/revoke", &json!({"ID": lease}))?;
     wait_revision(&theirs.members[0], revision(member)?)?;
@@ -320,37 +342,24 @@ fn the_way_back_to_etcd_is_the_same() -> Result<()> {
     call(&member.endpoint(), "kv/put", &put("later", "1"))?;
 
     // Somebody has forgotten a client: the command waits until that is stopped.
-    let is_over = AtomicBool::new(false);
-    let (status, log) = std::thread::scope(|scope| {
-        let writing = scope.spawn(|| -> Result<()> {
-            while !is_over.load(Ordering::Relaxed) {
-                call(&member.endpoint(), "kv/put", &put("forgotten", "1"))?;
-                std::thread::sleep(Duration::from_millis(100));
-            }
-            Ok(())
-        });
-        let told = migrating.signal(Signal::SIGINT).and_then(|()| {
-            migrating.wait_for_log(
-                "a client still writes to the old store, for example the key forgotten:",
-                PATIENCE,
-            )
-        });
-        is_over.store(true, Ordering::Relaxed);
-        writing.join().map_err(|_| anyhow!("the writer panicked"))??;
-        told?;
-        anyhow::Ok((migrating.wait_exit(PATIENCE)?, migrating.log()))
-    })?;
+    is_forgotten.store(true, Ordering::Relaxed);
+    migrating.signal(Signal::SIGINT)?;
+    migrating
+        .wait_for_log("a client still writes to the old store, for example the key forgotten:", PATIENCE)?;
+    is_forgotten.store(false, Ordering::Relaxed);
+    let (status, log) = (migrating.wait_exit(PATIENCE)?, migrating.log());
     ensure!(status.success() && log.contains("Everything is copied"), "{status}: {log}");
     ensure_equal(member, &theirs.members[0], since)?;
 
     // It goes on where it was, and waits for a new store that is away in the end.
     call(&member.endpoint(), "kv/put", &put("later", "2"))?;
     std::fs::remove_file(dir.path().join("migrate.log"))?;
-    let mut migrating = migrate(dir.path(), &ours, &theirs, &[])?;
+    let mut migrating = migrate(dir.path(), &urls(&ours), &theirs, &[])?;
     migrating.wait_for_log("Following", PATIENCE)?;
     theirs.members[0].kill9()?;
     migrating.signal(Signal::SIGINT)?;
     migrating.wait_for_log("the new store: ", PATIENCE)?;
+    // How long it is away.
     std::thread::sleep(Duration::from_secs(1));
     theirs.members[0].start()?;
     let (status, log) = (migrating.wait_exit(PATIENCE)?, migrating.log());
@@ -360,7 +369,7 @@ fn the_way_back_to_etcd_is_the_same() -> Result<()> {
     // The old store does not come back.
     let last = revision(member)?;
     std::fs::remove_file(dir.path().join("migrate.log"))?;
-    let mut migrating = migrate(dir.path(), &ours, &theirs, &["--only=v3"])?;
+    let mut migrating = migrate(dir.path(), &urls(&ours), &theirs, &["--only=v3"])?;
     migrating.wait_for_log("Following", PATIENCE)?;
     ours.members[0].kill9()?;
     migrating.wait_for_log("trying again", PATIENCE)?;
@@ -408,7 +417,7 @@ fn what_does_not_belong_together_is_refused() -> Result<()> {
         Ok(new)
     };
     let new = restored()?;
-    let mut migrating = migrate(dir.path(), &old, &new, &[])?;
+    let mut migrating = migrate(dir.path(), &urls(&old), &new, &[])?;
     migrating.wait_for_log("Following", PATIENCE)?;
     call(&new.members[0].endpoint(), "kv/put", &put("mine", "1"))?;
     let status = migrating.wait_exit(PATIENCE)?;
@@ -424,7 +433,7 @@ fn what_does_not_belong_together_is_refused() -> Result<()> {
     new.members[0].push_flag("--max-request-bytes=4000000");
     new.start()?;
     // The v2 keys are there from the first time.
-    let status = migrate(dir.path(), &old, &new, &["--once"])?.wait_exit(PATIENCE)?;
+    let status = migrate(dir.path(), &urls(&old), &new, &["--once"])?.wait_exit(PATIENCE)?;
     ensure!(status.success(), "{status}");
     ensure_equal(member, &new.members[0], 2)?;
     drop(new);

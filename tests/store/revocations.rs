@@ -104,7 +104,8 @@ impl Stage {
             key: file(&format!("{name}-key.pem")),
         };
         let endpoints = vec![self.url.clone()];
-        Ok(Client::new(Config { endpoints, tls, request_timeout: Some(PATIENCE), ..Config::default() })?)
+        let (dial_timeout, request_timeout) = (PATIENCE, Some(PATIENCE));
+        Ok(Client::new(Config { endpoints, tls, dial_timeout, request_timeout, ..Config::default() })?)
     }
 
     /// The revocation of a certificate's key, by the command of `docs/concepts/security.md`.

@@ -102,7 +102,7 @@ fn client_cert_auth_lets_in_who_has_a_certificate() -> Result<()> {
         [&["get", "/a"][..], &["kv", "get", "a"], &["health"], &["backup", "save", &file(&certs, "a.db")]]
     {
         let mut cli = ns.command(programs::ours("cli")?)?;
-        let out = command::run(cli.args(command).args([
+        let out = command::run(cli.args(command).args(PATIENT_CLI).args([
             "--endpoints",
             "https://192.168.31.63:2379",
             "--ca-file",

@@ -9,7 +9,6 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use weft_tests::cluster::{Cluster, Member, Server};
@@ -19,7 +18,7 @@ use weft_tests::http::{self, Request};
 use weft_tests::ports::free_addresses;
 use weft_tests::process::Process;
 use weft_tests::programs;
-use weft_tests::wait::{PATIENCE, PATIENT_CLI, wait_for};
+use weft_tests::wait::{PATIENCE, PATIENT_CLI, SILENCE, wait_for};
 
 const GOOD_SANS: &str = "IP:192.168.31.63,IP:192.168.31.65,IP:192.168.31.66,IP:127.0.0.1";
 const BOTH_USAGES: &str = "serverAuth,clientAuth";
@@ -137,7 +136,7 @@ fn third_is_refused(fabric: &Fabric, good: &Path, third: &Path, third_ca: &str, 
         // It may answer with an error or let the request hang, as etcd does before it has joined.
         let endpoint = third.endpoint();
         let request = Request { target: "/v2/keys/x", ..Request::default() };
-        let got = http::send(endpoint.ns, endpoint.address, &request, Duration::from_secs(2));
+        let got = http::send(endpoint.ns, endpoint.address, &request, SILENCE);
         ensure!(!got.is_ok_and(|r| r.status == 200), "the refused member has replicated a write");
     }
     Ok(())
@@ -170,12 +169,16 @@ fn has_line(member: &mut Member<'_>, openings: &[&str], peer: &str, words: &str)
     })
 }
 
-/// The third dials four times a second; who reads the log needs to be told once.
+/// The third dials four times a second; who reads the log needs to be told once. A slow machine sees reminders as well, which say how many
+/// complaints were held back: `log_throttle` tests their interval.
 fn told_once(member: &mut Member<'_>, words: &str) -> Result<()> {
-    std::thread::sleep(Duration::from_secs(2));
+    std::thread::sleep(SILENCE);
     let log = member.process()?.log();
-    let lines: Vec<&str> =
-        log.lines().filter(|line| line.contains(ACCEPTED[0]) && line.contains(words)).collect();
+    let is_reminder = |line: &str| line.contains("held_back=") && !line.contains("held_back=0");
+    let lines: Vec<&str> = log
+        .lines()
+        .filter(|line| line.contains(ACCEPTED[0]) && line.contains(words) && !is_reminder(line))
+        .collect();
     ensure!(lines.len() == 1, "the same complaint {} times: {lines:#?}", lines.len());
     Ok(())
 }

@@ -1,24 +1,16 @@
-//! `etcdctl` and `cli` as these tests call them: they wait for a store that stalls.
+//! `etcdctl`, `cli` and the JSON gateway as these tests call them: they wait for a store that stalls.
 
 use std::process::Command;
 
-use anyhow::Result;
+use anyhow::{Context, Result, ensure};
+use serde_json::{Value, json};
+pub(crate) use weft_tests::api::etcdctl_command;
+use weft_tests::api::post;
 use weft_tests::cluster::Member;
 use weft_tests::command::{self, Output};
-use weft_tests::ns::Namespace;
 use weft_tests::programs;
-use weft_tests::wait::{PATIENT_CLI, patient_etcdctl};
-
-/// `etcdctl` for the API `2` or `3`, in a namespace or in the test's own.
-pub(crate) fn etcdctl_command(ns: Option<&Namespace>, api: &str) -> Result<Command> {
-    let program = programs::tool("etcdctl")?;
-    let mut command = match ns {
-        Some(ns) => ns.command(program)?,
-        None => Command::new(program),
-    };
-    command.env("ETCDCTL_API", api).args(patient_etcdctl(api));
-    Ok(command)
-}
+use weft_tests::v2::MemberEndpoint;
+use weft_tests::wait::{PATIENCE, PATIENT_CLI, wait_for};
 
 /// What `etcdctl` prints for a command of the v3 API, which must succeed. The commands for files need no member.
 pub(crate) fn etcdctl(member: Option<&Member<'_>>, args: &[&str]) -> Result<String> {
@@ -48,4 +40,33 @@ pub(crate) fn run_cli(args: &[&str]) -> Result<Output> {
 /// What `cli` prints for a command that must succeed.
 pub(crate) fn cli(args: &[&str]) -> Result<String> {
     Ok(run_cli(args)?.ok()?.to_owned())
+}
+
+/// A call of the v3 API.
+pub(crate) fn call(endpoint: &MemberEndpoint<'_>, name: &str, request: &Value) -> Result<Value> {
+    let reply = endpoint.send(&post(&format!("/v3/{name}"), &request.to_string()))?;
+    ensure!(reply.status == 200, "{name}: {}", reply.text());
+    reply.json()
+}
+
+/// Grants a lease, and returns its id.
+pub(crate) fn grant(endpoint: &MemberEndpoint<'_>, ttl: i64) -> Result<Value> {
+    Ok(call(endpoint, "lease/grant", &json!({"TTL": ttl.to_string()}))?["ID"].clone())
+}
+
+/// The seconds that a lease has left.
+pub(crate) fn time_left(endpoint: &MemberEndpoint<'_>, lease: &Value) -> Result<i64> {
+    let known = call(endpoint, "lease/timetolive", &json!({"ID": lease}))?;
+    Ok(known["TTL"].as_str().with_context(|| known.to_string())?.parse()?)
+}
+
+/// Waits until `lease` has more time left than `younger`, which was granted later with the same time to live. Only a renewal does that,
+/// and no stall undoes it.
+pub(crate) fn wait_renewed(endpoint: &MemberEndpoint<'_>, lease: &Value, younger: &Value) -> Result<()> {
+    wait_for("a renewal", PATIENCE, || {
+        // In this order, the time between the two looks cannot pass for a renewal.
+        let (unrenewed, left) = (time_left(endpoint, younger)?, time_left(endpoint, lease)?);
+        ensure!(left > unrenewed, "it has {left} s left, and a younger lease {unrenewed} s");
+        Ok(())
+    })
 }

@@ -3,12 +3,14 @@
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use weft_tests::command::{self, Output};
 use weft_tests::ports::free_addresses;
 use weft_tests::process::Process;
 use weft_tests::programs;
-use weft_tests::wait::{PATIENCE, PATIENT_CLI, patient_etcdctl, wait_for};
+use weft_tests::wait::{PATIENCE, PATIENT_CLI, wait_for};
+
+use crate::tools::etcdctl_command;
 
 const READY: &str = "ready to serve client requests";
 
@@ -24,10 +26,17 @@ fn run(dir: &Path, program: &Path, args: &str) -> Result<Output> {
     let mut client = Command::new(program);
     if program.ends_with("cli") {
         client.args(PATIENT_CLI);
-    } else if program.ends_with("etcdctl") {
-        client.args(patient_etcdctl("3"));
     }
     command::run(client.current_dir(dir).env("ETCDCTL_API", "3").args(args.split(' ')))
+}
+
+/// Waits until `cli health` says this. A member that stalls for a second calls itself unhealthy.
+fn wait_health(dir: &Path, endpoint: &str, says: &str) -> Result<()> {
+    wait_for(says, PATIENCE, || {
+        let out = run(dir, &programs::ours("cli")?, &format!("--endpoints {endpoint} health"))?;
+        ensure!(out.ok()?.contains(says), "{out}");
+        Ok(())
+    })
 }
 
 #[test]
@@ -38,16 +47,18 @@ fn clients_are_served_on_a_socket_with_tls_and_without() -> Result<()> {
     let mut member = store(dir, "data", "unix://s.sock:1,unixs://s.sock:1", &["--auto-tls"])?;
     member.wait_for_log(READY, PATIENCE)?;
     let (cli, ca) = (programs::ours("cli")?, "data/fixtures/client/cert.pem");
-    run(dir, &programs::tool("etcdctl")?, "--endpoints unix://s.sock:1 put a 1")?.ok()?;
+    let put = "--endpoints unix://s.sock:1 put a 1".split(' ');
+    command::run(etcdctl_command(None, "3")?.current_dir(dir).args(put))?.ok()?;
     let curl = format!("-sS --cacert {ca} --unix-socket s.sock:1 https://s.sock/v2/keys/b -XPUT -d value=2");
     run(dir, &programs::tool("curl")?, &curl)?.ok()?;
     let absolute = format!("unix://{}/s.sock:1", dir.display());
     let (short, encrypted) = (absolute.replacen("//", "", 1), format!("unixs://s.sock:1 --ca-file {ca}"));
     for endpoint in ["unix://s.sock:1", "unix:s.sock:1", &absolute, &short, &encrypted] {
-        for (args, says) in [("kv get a", "a\n1\n"), ("get /b", "2\n"), ("health", "is healthy")] {
+        for (args, says) in [("kv get a", "a\n1\n"), ("get /b", "2\n")] {
             let out = run(dir, &cli, &format!("--endpoints {endpoint} {args}"))?;
             ensure!(out.ok()?.contains(says), "{out}");
         }
+        wait_health(dir, endpoint, "is healthy")?;
     }
     Ok(())
 }
@@ -102,8 +113,8 @@ fn members_with_one_socket_path_are_not_taken_for_each_other() -> Result<()> {
         let out = cli(args)?;
         ensure!(out.ok().is_err() && out.stderr.contains("leads from here to the member"), "{out}");
     }
-    let out = cli("health")?;
-    ensure!(out.ok()?.contains("1 of 2 members are healthy, and 1 could not be asked from here"), "{out}");
+    let says = "1 of 2 members are healthy, and 1 could not be asked from here";
+    wait_health(&dir.path().join("a"), "unix:s", says)?;
     start("proxy", "--proxy=on")?.wait_for_log("advertises only Unix sockets", PATIENCE)?;
     Ok(())
 }
@@ -128,7 +139,7 @@ fn members_on_unix_sockets_keep_a_leases_time_across_leaders() -> Result<()> {
     let cli = |args: &str| {
         run(dir.path(), &programs::ours("cli")?, &format!("--endpoints unix:a,unix:b,unix:c {args}"))
     };
-    let id = cli("lease grant 1000")?.ok()?.split(' ').nth(1).unwrap_or_default().to_owned();
+    let id = cli("lease grant 10000")?.ok()?.split(' ').nth(1).unwrap_or_default().to_owned();
     let left = || -> Result<u32> {
         let said = cli(&format!("lease timetolive {id}"))?;
         Ok(said
@@ -140,19 +151,19 @@ fn members_on_unix_sockets_keep_a_leases_time_across_leaders() -> Result<()> {
             .parse()?)
     };
     wait_for("time to pass", PATIENCE, || {
-        ensure!(left()? < 989);
+        ensure!(left()? < 9989);
         Ok(())
     })?;
-    let status = cli("endpoint status")?;
-    let leader = status
-        .ok()?
-        .lines()
-        .position(|line| line.contains(", true, "))
-        .ok_or_else(|| anyhow::anyhow!("{status}"))?;
+    let leader = wait_for("a leader", PATIENCE, || {
+        // A checkpoint that is overdue after a stall is committed with this.
+        cli("kv put k v")?.ok()?;
+        let status = cli("endpoint status")?;
+        status.ok()?.lines().position(|line| line.contains(", true, ")).with_context(|| status.to_string())
+    })?;
     members[leader].kill9()?;
     for _ in 0..2 {
         wait_for("another leader", PATIENCE, || cli("kv put k v")?.ok().map(drop))?;
     }
-    ensure!((900..996).contains(&left()?), "{} s are left", left()?);
+    ensure!((9000..9996).contains(&left()?), "{} s are left", left()?);
     Ok(())
 }

@@ -6,7 +6,7 @@ use weft_tests::command;
 use weft_tests::fabric::Fabric;
 use weft_tests::pki;
 use weft_tests::prepared::python;
-use weft_tests::wait::PATIENCE;
+use weft_tests::wait::{LONG, PATIENCE};
 
 #[test]
 #[ignore = "needs Python: tests/run"]
@@ -20,7 +20,8 @@ fn python_etcd_does_what_it_does_with_etcd() -> Result<()> {
         let mut cluster = Cluster::on_fabric(&fabric, server, certs.path())?;
         cluster.start()?;
         let mut client = fabric.outside.command(&python)?;
-        let output = command::run_with(client.arg(script).arg(certs.path()).args(&addresses), b"", PATIENCE)?;
+        client.arg(script).arg(PATIENCE.as_secs().to_string()).arg(certs.path()).args(&addresses);
+        let output = command::run_with(&mut client, b"", LONG)?;
         ensure!(output.ok()?.trim() == "done", "{server:?}: {output}");
     }
     Ok(())

@@ -3,7 +3,6 @@
 use std::fmt::Write as _;
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use base64::Engine as _;
@@ -17,7 +16,7 @@ use weft_tests::process::{Process, raise_files};
 use weft_tests::programs;
 use weft_tests::wait::{PATIENCE, wait_for};
 
-use crate::tools::etcdctl_command;
+use crate::tools::{etcdctl_command, grant, time_left, wait_renewed};
 
 /// `etcdctl` for some members, with arguments that have no spaces in them.
 fn etcdctl<'a>(members: impl IntoIterator<Item = &'a Member<'static>>, args: &str) -> Result<Command> {
@@ -46,13 +45,13 @@ fn etcdctl_reads_and_writes_through_every_member() -> Result<()> {
     }
     let got = run(&cluster.members[1], "get --prefix key --keys-only", "")?;
     ensure!(got.ok()?.split_whitespace().eq(["key0", "key1", "key2"]), "{got:?}");
-    let granted = run(&cluster.members[2], "lease grant 600", "")?;
+    let granted = run(&cluster.members[2], "lease grant 6000", "")?;
     let lease = granted.ok()?.split(' ').nth(1).context("lease")?.to_owned();
     run(&cluster.members[0], &format!("put --lease={lease} leased 1"), "")?.ok()?;
     for member in &cluster.members {
         let left = run(member, &format!("lease timetolive --keys {lease}"), "")?;
         let text = left.ok()?;
-        ensure!(text.contains("granted with TTL(600s), remaining(5") && text.contains("[leased]"), "{text}");
+        ensure!(text.contains("granted with TTL(6000s), remaining(5") && text.contains("[leased]"), "{text}");
         ensure!(run(member, "endpoint health", "")?.ok().is_ok());
         // With a scheme the client names the server by its whole URL.
         let url = format!("endpoint status --endpoints http://{}", member.endpoint().address);
@@ -210,8 +209,8 @@ const POSTS: &str = r#"
     /kv/range {"key":"YQ==","range_end":"AA==","count_only":true}
     /kv/range {"key":"YQ==","max_mod_revision":"1"}
     /kv/range {"key":"YQ==","revision":"-1","serializable":true}
-    /lease/grant {"ID":"7","TTL":"60"}
-    /lease/grant {"ID":"7","TTL":"60"}
+    /lease/grant {"ID":"7","TTL":"1000"}
+    /lease/grant {"ID":"7","TTL":"1000"}
     /lease/leases
     /lease/grant {"ID":"8","TTL":"0"}
     /lease/grant {"ID":"9","TTL":"9000000001"}
@@ -244,7 +243,7 @@ const POSTS: &str = r#"
 const ELECTION: &str = r#"
     /election/leader {"name":"ZQ=="}
     /election/campaign {"name":"ZQ==","lease":"10","value":"MQ=="}
-    /lease/grant {"ID":"10","TTL":"60"}
+    /lease/grant {"ID":"10","TTL":"1000"}
     /election/campaign {"name":"ZQ==","lease":"10","value":"MQ=="}
     /election/leader {"name":"ZQ=="}
     /election/proclaim {"leader":{"name":"ZQ==","key":"ZS9h","rev":"2","lease":"10"},"value":"Mg=="}
@@ -310,22 +309,21 @@ fn a_watch_goes_on_over_the_death_of_the_leader() -> Result<()> {
     watch.kill9()
 }
 
-/// `etcdctl` renews a lease of 6 s every 2 s. So the lease may only end if the machine has stalled.
-#[expect(clippy::disallowed_methods, reason = "notices a stall of the real machine")]
+/// `etcdctl` renews a lease at once, and next when a third of its time is over. `v3_streams` has many renewals on one stream.
 fn keeps_a_lease(member: &Member<'static>, dir: &Path) -> Result<()> {
-    let (mut looked, mut has_stalled) = (Instant::now(), false);
-    let granted = run(member, "lease grant 6", "")?;
-    let lease = granted.ok()?.split(' ').nth(1).context("lease")?;
-    let keep = etcdctl([member], &format!("lease keep-alive {lease}"))?;
-    let _keeping = Process::spawn("keep-alive", keep, &dir.join("keep-alive"))?;
-    // Longer than the lease would last.
-    for _ in 0..14 {
-        std::thread::sleep(Duration::from_millis(500));
-        let left = run(member, &format!("lease timetolive {lease}"), "")?;
-        has_stalled |= looked.elapsed() > Duration::from_secs(3);
-        looked = Instant::now();
-        ensure!(left.ok()?.contains("granted with TTL(6s)") || has_stalled, "{left}");
-    }
+    let endpoint = member.endpoint();
+    let (lease, younger) = (grant(&endpoint, 1000)?, grant(&endpoint, 1000)?);
+    // Answers have whole seconds.
+    wait_for("a second to pass", PATIENCE, || {
+        ensure!(time_left(&endpoint, &younger)? < 999);
+        Ok(())
+    })?;
+    let id: i64 = lease.as_str().context("a lease")?.parse()?;
+    let keep = etcdctl([member], &format!("lease keep-alive {id:x}"))?;
+    let mut keeping = Process::spawn("keep-alive", keep, &dir.join("keep-alive"))?;
+    keeping.wait_for_log("keepalived with TTL(1000)", PATIENCE)?;
+    wait_renewed(&endpoint, &lease, &younger)?;
+    ensure!(keeping.is_running()?, "{}", keeping.log());
     Ok(())
 }
 
@@ -436,7 +434,7 @@ fn a_lock_is_passed_on_when_its_lease_ends() -> Result<()> {
         first.wait_for_log("door/", PATIENCE)?;
         Ok(first)
     })?;
-    let mut second = spawn("second", "lock --ttl=60 door", dir.path())?;
+    let mut second = spawn("second", "lock --ttl=1000 door", dir.path())?;
     // Server-side locks stand in the same queue.
     let endpoint = cluster.members[0].endpoint();
     first.kill9()?;

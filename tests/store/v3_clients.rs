@@ -7,8 +7,9 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use nix::unistd::{Gid, Uid, chown};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tempfile::TempDir;
+use weft_tests::api::encoded;
 use weft_tests::cluster::{Cluster, Member, Server};
 use weft_tests::command;
 use weft_tests::fabric::{Fabric, Host};
@@ -17,7 +18,9 @@ use weft_tests::pki;
 use weft_tests::prepared::python;
 use weft_tests::process::Process;
 use weft_tests::programs;
-use weft_tests::wait::{LONG, PATIENCE, PATIENT_CLI, wait_for};
+use weft_tests::wait::{LONG, ONE_TRY, PATIENCE, PATIENT_CLI, SOON, wait_for};
+
+use crate::tools::{call, grant, wait_renewed};
 
 /// Debian's, which every user may run.
 const PYTHON: &str = "/usr/bin/python3";
@@ -33,7 +36,8 @@ fn pythons_etcd3_does_what_it_does_with_etcd() -> Result<()> {
         let mut cluster = Cluster::on_loopback(server, 1)?;
         cluster.start()?;
         let port = cluster.members[0].endpoint().address.port().to_string();
-        let output = command::run_with(Command::new(&python).arg(script).arg(port), b"", LONG)?;
+        let args = [PATIENCE.as_secs().to_string(), port];
+        let output = command::run_with(Command::new(&python).arg(script).args(args), b"", LONG)?;
         ensure!(output.ok()?.trim() == "done", "{server:?}: {output}");
     }
     Ok(())
@@ -95,7 +99,7 @@ impl Postgres {
     /// Runs a statement at a host's PostgreSQL; what it prints.
     fn sql(&self, from: &Namespace, at: &Host, statement: &str) -> Result<String> {
         let mut psql = from.command(self.programs.join("psql"))?;
-        psql.env("PGPASSWORD", "of-the-test").env("PGCONNECT_TIMEOUT", "60");
+        psql.env("PGPASSWORD", "of-the-test").env("PGCONNECT_TIMEOUT", SOON.as_secs().to_string());
         psql.args(["-X", "-A", "-t", "-U", "postgres", "-h", &at.address.to_string(), "-c", statement]);
         Ok(command::run(&mut psql)?.ok()?.trim().to_owned())
     }
@@ -103,7 +107,8 @@ impl Postgres {
 
 /// The roles of the members as the Patroni on a host sees them, by their names.
 fn roles(from: &Namespace, host: &Host) -> Result<Vec<(String, String)>> {
-    let out = from.run("curl", &format!("-s -m 5 http://{}:8008/cluster", host.address))?;
+    let out =
+        from.run("curl", &format!("-s -m {} http://{}:8008/cluster", ONE_TRY.as_secs(), host.address))?;
     let cluster: Value = serde_json::from_str(out.ok()?)?;
     let text = |member: &Value, field: &str| member[field].as_str().unwrap_or_default().to_owned();
     let members = cluster["members"].as_array().context("members")?;
@@ -166,7 +171,7 @@ fn patroni_keeps_a_primary_while_members_of_the_store_are_replaced() -> Result<(
     let (first, second) = (&fabric.hosts[primary], &fabric.hosts[1 - primary]);
     postgres.sql(from, first, "CREATE TABLE words (word text)")?;
 
-    // Patroni finds the new leader before the old one's death has made it give up.
+    // The primary stays when the store's leader dies.
     let leader = cluster.wait_leader(&[0, 1, 2])?;
     cluster.members[leader].kill9()?;
     let left: Vec<usize> = (0..3).filter(|n| *n != leader).collect();
@@ -176,7 +181,11 @@ fn patroni_keeps_a_primary_while_members_of_the_store_are_replaced() -> Result<(
     // Its host is lost as well, and a new one takes its place; then the store needs its vote.
     replace(from, &mut cluster.members[leader], &store, &certs.path().join("ca.pem"))?;
     cluster.members[left[0]].kill9()?;
-    cluster.wait_leader(&[leader, left[1]])?;
+    let endpoint = cluster.members[cluster.wait_leader(&[leader, left[1]])?].endpoint();
+    let key = json!({"key": encoded("/service/weft/leader")});
+    let lease = call(&endpoint, "kv/range", &key)?["kvs"][0]["lease"].clone();
+    // With the time to live of `patroni.yml`.
+    wait_renewed(&endpoint, &lease, &grant(&endpoint, 1000)?)?;
     wait_for("the word at the replica", PATIENCE, || {
         let words = postgres.sql(from, second, "SELECT word FROM words")?;
         ensure!(words == "kept", "{words:?}");
@@ -190,6 +199,7 @@ fn patroni_keeps_a_primary_while_members_of_the_store_are_replaced() -> Result<(
 
     // Its key at the store goes with the lease, and the replica takes over with all that was written.
     patronis[primary].kill9()?;
+    call(&endpoint, "lease/revoke", &json!({"ID": lease}))?;
     wait_for("another primary", PATIENCE, || {
         postgres.sql(from, second, "INSERT INTO words VALUES ('more')")
     })?;

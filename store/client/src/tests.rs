@@ -10,7 +10,10 @@ use std::{
     time::Duration,
 };
 
-use weft_test_support::held_port::HeldPort;
+use weft_test_support::{
+    held_port::HeldPort,
+    wait::{PATIENCE, SILENCE},
+};
 
 use super::*;
 
@@ -137,13 +140,22 @@ fn nobody() -> String {
     url
 }
 
-fn client(endpoints: &[&str]) -> Client {
-    Client::new(Config {
+/// Settings that wait for a machine that stalls.
+pub(super) fn config(endpoints: &[&str]) -> Config {
+    Config {
         endpoints: endpoints.iter().map(|&url| url.to_owned()).collect(),
-        request_timeout: Some(Duration::from_secs(2)),
+        dial_timeout: PATIENCE,
+        request_timeout: Some(PATIENCE),
         ..Config::default()
-    })
-    .unwrap()
+    }
+}
+
+fn client(endpoints: &[&str]) -> Client {
+    client_with(PATIENCE, endpoints)
+}
+
+fn client_with(request_timeout: Duration, endpoints: &[&str]) -> Client {
+    Client::new(Config { request_timeout: Some(request_timeout), ..config(endpoints) }).unwrap()
 }
 
 fn create() -> PutOptions {
@@ -231,12 +243,8 @@ async fn requests_are_written_as_etcds_client_writes_them() {
 #[tokio::test]
 async fn credentials_go_with_every_request() {
     let server = ScriptedServer::start([ScriptedReply::Answer(200, SET)]);
-    let config = Config {
-        endpoints: vec![server.url.clone()],
-        username: Some("root".into()),
-        password: Some("secret".into()),
-        ..Config::default()
-    };
+    let config =
+        Config { username: Some("root".into()), password: Some("secret".into()), ..config(&[&server.url]) };
     assert!(!format!("{config:?}").contains("secret"));
     Client::new(config).unwrap().get("/a", GetOptions::default()).await.unwrap();
     assert!(server.requests()[0].ends_with(" +auth"));
@@ -265,14 +273,16 @@ async fn reads_and_plain_writes_try_every_endpoint_and_stay_with_the_one_that_wo
     );
 }
 
+/// No stall makes a request one that was never sent: the kernel connects at once, and a runtime with one thread learns of that before it
+/// looks at its timers.
 #[tokio::test]
 async fn a_request_that_must_not_happen_twice_is_never_repeated() {
-    for reply in [ScriptedReply::Close, ScriptedReply::Hang] {
+    for (reply, timeout) in [(ScriptedReply::Close, PATIENCE), (ScriptedReply::Hang, SILENCE)] {
         let (first, second) = (
             ScriptedServer::start(vec![reply.clone(); 3]),
             ScriptedServer::start(vec![ScriptedReply::Answer(200, SET); 3]),
         );
-        let fresh = || client(&[&first.url, &second.url]);
+        let fresh = || client_with(timeout, &[&first.url, &second.url]);
         let lost = [
             fresh().put("/a", create()).await,
             fresh().post("/q", "1", None).await,
@@ -284,7 +294,9 @@ async fn a_request_that_must_not_happen_twice_is_never_repeated() {
                 "{result:?}"
             );
         }
-        assert_eq!((first.requests().len(), second.requests().len()), (3, 0), "{reply:?}");
+        // The client may give up before a slow server has read the request.
+        let seen = [first.requests(), second.requests()];
+        assert!(seen[0].len() <= 3 && seen[1].is_empty(), "{reply:?}: {seen:?}");
     }
 }
 
@@ -323,33 +335,29 @@ async fn a_connection_that_the_server_closed_is_replaced() {
     assert_eq!(server.connections(), 3);
 }
 
+/// Both are silent, because an answer would have to come within the timeout.
 #[tokio::test]
 async fn a_silent_endpoint_costs_one_request_timeout() {
-    let (silent, good) = (
-        ScriptedServer::start([ScriptedReply::Hang]),
-        ScriptedServer::start([ScriptedReply::Answer(200, SET)]),
-    );
+    let servers = [(); 2].map(|()| ScriptedServer::start([ScriptedReply::Hang]));
+    let urls = servers.each_ref().map(|server| server.url.as_str());
     let started = tokio::time::Instant::now();
-    client(&[&silent.url, &good.url]).get("/a", GetOptions::default()).await.unwrap();
+    let error = client_with(SILENCE, &urls).get("/a", GetOptions::default()).await.unwrap_err();
     let took = started.elapsed();
-    assert!(took >= Duration::from_millis(500), "{took:?}");
-    assert_eq!(silent.connections(), 1);
+    assert!(took >= 2 * SILENCE, "{took:?}");
+    let attempts = urls.map(|url| (url.to_owned(), "timed out waiting for the answer".to_owned()));
+    assert_eq!(error, ClientError::Unavailable { attempts: attempts.into() });
+    assert!(servers.iter().all(|server| server.connections() <= 1));
 }
 
 /// Or a network in v3's keyspace would be taken for missing.
 #[tokio::test]
 async fn a_server_that_is_slow_is_not_taken_for_one_without_v3() {
     let not_found = || ScriptedReply::Answer(404, "");
-    let (soon, late) = (Duration::from_millis(300), Duration::from_secs(30));
     for (answer, timeout, v3) in
-        [(ScriptedReply::Hang, soon, None), (ScriptedReply::Close, late, Some(false))]
+        [(ScriptedReply::Hang, SILENCE, None), (ScriptedReply::Close, PATIENCE, Some(false))]
     {
         let server = ScriptedServer::start([not_found(), answer, not_found()]);
-        let config = Config {
-            endpoints: vec![server.url.clone()],
-            request_timeout: Some(timeout),
-            ..Config::default()
-        };
+        let config = Config { request_timeout: Some(timeout), ..config(&[&server.url]) };
         let apis = crate::v3::Client::new(config).unwrap().apis().await;
         assert_eq!(apis.ok().map(|apis| apis.v3), v3);
     }
@@ -357,16 +365,15 @@ async fn a_server_that_is_slow_is_not_taken_for_one_without_v3() {
 
 #[tokio::test]
 async fn a_watch_outlives_the_request_timeout() {
-    let late = Duration::from_millis(2500);
     let server = ScriptedServer::start([
-        ScriptedReply::Later(late, SET),
+        ScriptedReply::Later(2 * SILENCE, SET),
         ScriptedReply::Answer(200, ""),
         ScriptedReply::Answer(
             400,
             r#"{"errorCode":401,"message":"The event in requested index is outdated and cleared","cause":"the requested history has been cleared [78/5]","index":1077}"#,
         ),
     ]);
-    let client = client(&[&server.url]);
+    let client = client_with(SILENCE, &[&server.url]);
     let event = client.watch_once("/a", None, true).await.unwrap().unwrap();
     assert_eq!(event.node.unwrap().modified_index, 17);
     assert_eq!(client.watch_once("/a", None, true).await, Ok(None), "closed without an event");

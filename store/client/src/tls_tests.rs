@@ -9,6 +9,7 @@ use rcgen::{
 };
 use rustls_pki_types::{PrivateKeyDer, pem::PemObject};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use weft_test_support::wait::PATIENCE;
 
 use super::{
     dial::{HttpVersion, reason},
@@ -94,10 +95,7 @@ async fn ask(
         key: client.map(|(_, key)| write("client-key.pem", key)),
     };
     let url = format!("https://{host}:{}", address.port());
-    Client::new(Config { endpoints: vec![url.clone()], tls, ..Config::default() })?
-        .health(&url)
-        .await
-        .map(|health| health.healthy)
+    Client::new(Config { tls, ..tests::config(&[&url]) })?.health(&url).await.map(|health| health.healthy)
 }
 
 fn why(result: Result<bool, ClientError>) -> String {
@@ -225,7 +223,7 @@ async fn the_alert_is_found_when_writing_fails() {
     std::fs::write(&path, ca.pem()).unwrap();
     let config = open(&TlsFiles { ca: Some(path), ..TlsFiles::default() }, true).unwrap();
     let endpoint = Endpoint::parse(&format!("https://{address}")).unwrap();
-    let dialer = Dialer::new(config, Duration::from_secs(5));
+    let dialer = Dialer::new(config, PATIENCE);
     let mut stream = dialer.open(&endpoint, HttpVersion::Http1).await.unwrap();
     let error = loop {
         if let Err(error) = stream.write_all(b"GET /health HTTP/1.1\r\n").await {

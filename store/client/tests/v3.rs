@@ -9,7 +9,6 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    time::Duration,
 };
 
 use etcd::{Etcd, TURN, soon};
@@ -32,7 +31,7 @@ use store_client::{
         },
     },
 };
-use weft_test_support::wait::PATIENCE;
+use weft_test_support::wait::{ONE_TRY, PATIENCE};
 
 fn put(key: &str, value: &str) -> PutRequest {
     PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..PutRequest::default() }
@@ -85,11 +84,10 @@ async fn every_call_works_on_etcd() {
     // Until the watch is there, which begins with the next change.
     soon("a watch", async || {
         client.put(put("/a/0", "0")).await.unwrap();
-        tokio::time::sleep(Duration::from_millis(20)).await;
-        client.range(all_of("/a/")).await.unwrap().kvs.first().filter(|kv| kv.version > 5).map(|_| ())
+        begun.is_finished().then_some(())
     })
     .await;
-    assert_eq!(begun.await.unwrap(), ["0"; 5]);
+    assert_eq!(begun.await.unwrap()[..5], ["0"; 5]);
 
     // Keys.
     let written = client.put(PutRequest { prev_kv: true, ..put("/a/0", "1") }).await.unwrap();
@@ -107,12 +105,12 @@ async fn every_call_works_on_etcd() {
     let revision = deleted.unwrap().header.unwrap().revision;
 
     // Leases.
-    let granted = client.lease_grant(LeaseGrantRequest { ttl: 60, id: 0 }).await.unwrap();
+    let granted = client.lease_grant(LeaseGrantRequest { ttl: 1000, id: 0 }).await.unwrap();
     client.put(PutRequest { lease: granted.id, ..put("/a/2", "3") }).await.unwrap();
-    assert_eq!(client.lease_keep_alive(granted.id).next().await.unwrap().ttl, 60);
+    assert_eq!(client.lease_keep_alive(granted.id).next().await.unwrap().ttl, 1000);
     let left =
         client.lease_time_to_live(LeaseTimeToLiveRequest { id: granted.id, keys: true }).await.unwrap();
-    assert_eq!((left.granted_ttl, left.keys), (60, vec!["/a/2".into()]));
+    assert_eq!((left.granted_ttl, left.keys), (1000, vec!["/a/2".into()]));
     assert_eq!(client.lease_leases(LeaseLeasesRequest {}).await.unwrap().leases[0].id, granted.id);
     client.lease_revoke(LeaseRevokeRequest { id: granted.id }).await.unwrap();
     assert_eq!(client.range(all_of("/a/")).await.unwrap().count, 1);
@@ -180,10 +178,18 @@ async fn a_watch_outlives_a_restart_and_tells_of_a_wiped_store() {
 async fn a_killed_and_a_stopped_member_are_left() {
     let _turn = TURN.lock().await;
     let mut etcd = Etcd::start(3, &[]);
-    let config = Config { request_timeout: Some(Duration::from_secs(3)), ..etcd.config() };
-    let client = etcd.client(config).await;
+    // Every call of this client is repeated until it is answered.
+    let client = etcd.client(Config { request_timeout: Some(ONE_TRY), ..etcd.config() }).await;
     let mut watch = client.watch(WatchCreateRequest { start_revision: 1, ..watch_of("/a") });
-    client.put(put("/a", "1")).await.unwrap();
+    // A write without an answer may have been carried out. The condition keeps the watch from seeing it twice.
+    let write = async |version: i64| {
+        let before = Some(TargetUnion::Version(version - 1));
+        let compare = vec![Compare { key: "/a".into(), target_union: before, ..Compare::default() }];
+        let success = vec![RequestOp { request: Some(Request::RequestPut(put("/a", &version.to_string()))) }];
+        let txn = TxnRequest { compare, success, failure: Vec::new() };
+        soon("a write", async || client.txn(txn.clone()).await.ok()).await;
+    };
+    write(1).await;
     assert_eq!(next_values(&mut watch, 1).await, ["1"]);
 
     // Nobody answers until there is a leader again, which may take longer than a request.
@@ -192,7 +198,7 @@ async fn a_killed_and_a_stopped_member_are_left() {
     // The client begins with the first, so the watch and the calls are there.
     etcd.kill(0);
     assert_eq!(read().await, "1");
-    soon("a write", async || client.put(put("/a", "2")).await.ok()).await;
+    write(2).await;
     assert_eq!(next_values(&mut watch, 1).await, ["2"]);
     etcd.spawn(0);
     soon("all members", async || {
@@ -205,13 +211,16 @@ async fn a_killed_and_a_stopped_member_are_left() {
     let stopped = etcd.members[1].as_ref().unwrap();
     stopped.signal(Signal::SIGSTOP).unwrap();
     assert_eq!(read().await, "2");
-    soon("a write", async || client.put(put("/a", "3")).await.ok()).await;
+    write(3).await;
     assert_eq!(next_values(&mut watch, 1).await, ["3"]);
     stopped.signal(Signal::SIGCONT).unwrap();
 }
 
 /// A write is not repeated elsewhere, because it may have been carried out. The next one must not wait at the same member.
-#[tokio::test(flavor = "multi_thread")]
+///
+/// No stall makes the first write one that was never sent: the kernel connects at once, and a runtime with one thread learns of that before
+/// it looks at its timers.
+#[tokio::test]
 #[ignore = "needs etcd: tests/run"]
 async fn a_client_that_only_writes_leaves_a_member_that_hangs() {
     let _turn = TURN.lock().await;
@@ -220,7 +229,7 @@ async fn a_client_that_only_writes_leaves_a_member_that_hangs() {
     // The kernel takes connections for it, as for a process that is stopped.
     let hanging = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoints = vec![format!("http://{}", hanging.local_addr().unwrap()), etcd.urls[0].clone()];
-    let config = Config { endpoints, request_timeout: Some(Duration::from_secs(1)), ..etcd.config() };
+    let config = Config { endpoints, request_timeout: Some(ONE_TRY), ..etcd.config() };
     let client = store_client::v3::Client::new(config).unwrap();
     let unanswered = client.put(put("/a", "1")).await.unwrap_err();
     assert!(matches!(unanswered, store_client::ClientError::Unanswered { .. }), "{unanswered}");
@@ -246,18 +255,18 @@ async fn reads_go_on_while_the_leader_changes() {
         })
         .collect();
     for _ in 0..20 {
-        // Each member knows the next one, and only the leader can hand over.
-        let mut states = Vec::new();
-        for url in &etcd.urls {
-            states.push((url, client.status(url).await.unwrap()));
-        }
-        let ids: Vec<_> = states.iter().map(|(_, state)| state.header.as_ref().unwrap().member_id).collect();
-        for (position, (url, state)) in states.iter().enumerate() {
-            if state.leader == ids[position] {
-                let target = MoveLeaderRequest { target_id: ids[(position + 1) % ids.len()] };
-                client.move_leader(url, target).await.unwrap();
+        // Only the leader can hand over, and after a stall that may be another member than it has just said.
+        soon("another leader", async || {
+            let mut states = Vec::new();
+            for url in &etcd.urls {
+                let state = client.status(url).await.ok()?;
+                states.push((state.header?.member_id, state.leader));
             }
-        }
+            let leader = states.iter().position(|(id, leader)| id == leader)?;
+            let target = MoveLeaderRequest { target_id: states[(leader + 1) % states.len()].0 };
+            client.move_leader(&etcd.urls[leader], target).await.ok()
+        })
+        .await;
     }
     is_over.store(true, Ordering::Relaxed);
     for reader in readers {
@@ -329,7 +338,7 @@ async fn tls_is_checked_on_both_sides_and_explained() {
     let error = error.unwrap_err().to_string();
     assert!(error.contains("TLS: the server refuses us"), "{error}");
     let endpoints = vec![etcd.urls[0].replace("https", "http")];
-    let error = Client::new(Config { endpoints, tls, ..Config::default() }).unwrap().range(all_of("/")).await;
+    let error = Client::new(Config { endpoints, tls, ..etcd.config() }).unwrap().range(all_of("/")).await;
     let error = error.unwrap_err().to_string();
     assert!(error.contains("is it an https:// endpoint?"), "{error}");
 }

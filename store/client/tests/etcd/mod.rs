@@ -6,7 +6,7 @@ use std::{process::Command, time::Duration};
 use store_client::{Config, v3::Client};
 use tempfile::TempDir;
 use tokio::sync::Mutex;
-use weft_test_support::wait::PATIENCE;
+use weft_test_support::wait::{PATIENCE, SOON};
 use weft_test_support::{held_port::HeldPort, process::Process, programs};
 
 /// Held by a test while its cluster runs, so that they do not compete for the processor.
@@ -71,9 +71,14 @@ impl Etcd {
         std::fs::remove_dir_all(self.dir.path().join(format!("m{n}"))).unwrap();
     }
 
-    /// How a client reaches it.
+    /// How a client reaches it. It waits for a member that stalls, and leaves [`soon`] time for another try.
     pub(crate) fn config(&self) -> Config {
-        Config { endpoints: self.urls.clone(), ..Config::default() }
+        Config {
+            endpoints: self.urls.clone(),
+            dial_timeout: SOON,
+            request_timeout: Some(SOON),
+            ..Config::default()
+        }
     }
 
     /// A client, once every member has answered one.
