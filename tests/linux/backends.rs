@@ -32,9 +32,11 @@ fn mtu(hosts: &Hosts, host: usize) -> String {
     text.lines().find_map(|line| line.strip_prefix("FLANNEL_MTU=")).unwrap().to_owned()
 }
 
-/// The way of packets to an address, as the kernel says it.
-fn way(hosts: &Hosts, host: usize, to: &str) -> String {
-    hosts.ip(host, &["route", "get", to]).lines().next().unwrap().to_owned()
+/// Waits until the kernel of the first host describes its way to an address with these words.
+fn goes(hosts: &Hosts, to: &str, words: &str) {
+    eventually(&format!("the way to {to} {words}"), SOON, || {
+        hosts.try_exec(0, &["ip", "route", "get", to]).stdout.contains(words).then_some(())
+    });
 }
 
 #[test]
@@ -57,18 +59,18 @@ fn each_backend_takes_the_place_of_the_one_before() {
         (first, second)
     };
     let daemons = change(r#"{"Type":"vxlan"}"#);
-    assert!(way(&hosts, 0, &b).contains("dev flannel.1"));
+    goes(&hosts, &b, "dev flannel.1");
     drop(daemons);
 
     // In one LAN the tunnel is not used.
     let daemons = change(r#"{"Type":"vxlan","DirectRouting":true}"#);
-    assert!(way(&hosts, 0, &b).contains("via 10.99.0.3 dev eth0"));
+    goes(&hosts, &b, "via 10.99.0.3 dev eth0");
     assert_eq!(mtu(&hosts, 0), "1450");
     drop(daemons);
 
     let daemons = change(r#"{"Type":"udp"}"#);
     assert_eq!(lease(&a), r#"{"PublicIP":"10.99.0.2"}"#);
-    assert!(way(&hosts, 0, &b).contains("dev flannel0"));
+    goes(&hosts, &b, "dev flannel0");
     assert_eq!(mtu(&hosts, 0), "1472");
     assert!(!hosts.ip(0, &["link"]).contains("flannel.1"), "packets might still go there");
     // Who deletes the device gets it back.
@@ -77,17 +79,18 @@ fn each_backend_takes_the_place_of_the_one_before() {
         hosts.try_exec(0, &["ping", "-c", "1", "-W", "1", &b]).ok().is_ok().then_some(())
     });
     // A connection to nobody fails at once.
-    let refused = hosts.try_exec(0, &["curl", "-sv", "--max-time", "55", "http://172.17.255.9/"]);
+    let limit = SOON.as_secs().to_string();
+    let refused = hosts.try_exec(0, &["curl", "-sv", "--max-time", &limit, "http://172.17.255.9/"]);
     assert!(refused.stderr.contains("unreachable"), "{}", refused.stderr);
     drop(daemons);
 
     let daemons = change(r#"{"Type":"host-gw"}"#);
-    assert!(way(&hosts, 0, &b).contains("via 10.99.0.3 dev eth0"));
+    goes(&hosts, &b, "via 10.99.0.3 dev eth0");
     // A host with another address keeps its subnet, although nothing else in its lease is known to be its.
     hosts.ip(1, &["addr", "del", "10.99.0.3/24", "dev", "eth0"]);
     hosts.ip(1, &["addr", "add", "10.99.0.9/24", "dev", "eth0"]);
     hosts.ip(1, &["route", "replace", "default", "via", "10.99.0.1"]);
-    eventually("the new way", SOON, || way(&hosts, 0, &b).contains("via 10.99.0.9 dev eth0").then_some(()));
+    goes(&hosts, &b, "via 10.99.0.9 dev eth0");
     assert_eq!(hosts.subnet(1), b);
     drop(daemons);
 
@@ -175,16 +178,19 @@ fn can_be_read(hosts: &Hosts, to: &str) -> bool {
     let mut capture = hosts.start(0, &tcpdump, &[], "tcpdump.log");
     capture.wait_for_log("listening on", SOON).unwrap();
     // 0x77 is "w".
-    hosts.exec(0, &["ping", "-c", "3", "-i", "0.1", "-p", "77", to]);
-    // A busy machine may not have let it read them yet.
+    let limit = SOON.as_secs().to_string();
+    hosts.exec(0, &["ping", "-c", "3", "-i", "0.1", "-w", &limit, "-p", "77", to]);
+    // When the file has this echo outside the tunnel, it has those before it too.
+    hosts.exec(0, &["ping", "-c", "1", "-W", &limit, "-p", "6d", "10.99.0.3"]);
+    let has = |captured: &[u8], byte: u8| captured.windows(16).any(|bytes| bytes == [byte; 16]);
     let captured = eventually("the captured packets", SOON, || {
-        Some(std::fs::read(&file).unwrap()).filter(|captured| captured.len() > 500)
+        Some(std::fs::read(&file).unwrap()).filter(|captured| has(captured, 0x6d))
     });
     capture.terminate(SOON).unwrap();
     // The next call must not take these for its own.
     std::fs::remove_file(&file).unwrap();
     std::fs::remove_file(hosts.dir.path().join("tcpdump.log")).unwrap();
-    captured.windows(16).any(|bytes| bytes == [0x77; 16])
+    has(&captured, 0x77)
 }
 
 #[test]
@@ -227,7 +233,7 @@ fn wireguard_encrypts_also_where_the_kernel_has_none() {
     assert!(known.iter().all(|part| lease.contains(part)), "{lease}");
     assert_eq!(mtu(&hosts, 0), "1420");
     // flannel leaves its device and routes, which win, and packets go on in the clear.
-    assert!(way(&hosts, 0, &b).contains("dev flannel-wg"));
+    goes(&hosts, &b, "dev flannel-wg");
     assert!(!hosts.ip(0, &["link"]).contains("flannel.1"));
     // Whatever happens to the device: nothing leaves for the router in the clear.
     assert!(hosts.ip(0, &["route"]).contains("unreachable 172.17.0.0/16 proto 70"));

@@ -4,11 +4,10 @@
 #![allow(clippy::disallowed_methods, reason = "a test")]
 
 use std::os::unix::net::UnixDatagram;
-use std::time::Instant;
 
 use nix::sys::signal::Signal;
 use overlay::api::wire::mesh::{Probe, ProbeReport};
-use weft_test_support::wait::{SOON, eventually};
+use weft_test_support::wait::{PATIENCE, SOON, eventually};
 
 use crate::support::{Hosts, PREFIX, exit_code, freeze, lines};
 
@@ -53,8 +52,8 @@ fn two_hosts_are_left_as_flannel_leaves_them() {
         format!(r#"{{"PublicIP":"10.99.0.2","BackendType":"vxlan","BackendData":{{"VtepMAC":"{mac_a}"}}}}"#);
     assert_eq!(hosts.get(&format!("subnets/{a}-24")), Some(lease));
     let extended = hosts.etcdctl(&["-o", "extended", "get", &format!("{PREFIX}/subnets/{a}-24")]);
-    let ttl: u32 = extended.lines().find_map(|l| l.strip_prefix("TTL: ")).unwrap().trim().parse().unwrap();
-    assert!((86_300..=86_400).contains(&ttl), "{ttl}");
+    let ttl: u64 = extended.lines().find_map(|l| l.strip_prefix("TTL: ")).unwrap().trim().parse().unwrap();
+    assert!((86_400 - PATIENCE.as_secs()..=86_400).contains(&ttl), "{ttl}");
 
     // The device, field by field.
     let link = hosts.ip(0, &["-d", "link", "show", "flannel.1"]);
@@ -73,7 +72,7 @@ fn two_hosts_are_left_as_flannel_leaves_them() {
     assert!(!addresses.contains("brd") && addresses.lines().count() == 1, "{addresses}");
 
     // One route, one neighbour, one FDB entry for the peer.
-    eventually("host 0 programs host 1", SOON, || (!hosts.routes(0).is_empty()).then_some(()));
+    hosts.wait_for_routes();
     assert_eq!(hosts.routes(0), [format!("{b}/24 via {b} onlink")]);
     assert_eq!(hosts.neighbours(0), [format!("{b} lladdr {mac_b} PERMANENT")]);
     assert_eq!(hosts.fdb(0), [format!("{mac_b} dst 10.99.0.3 self permanent")]);
@@ -152,14 +151,9 @@ fn the_mesh_is_probed_on_request() {
     // A dead host takes the whole wait, so the wait is brief, and an answer of the living one may miss it.
     hosts.set("subnets/172.17.45.0-24", &peer(44));
     wait_for_peers(2);
-    let mut id = 0_u64;
-    let dead = eventually("reports that tell the dead host from the living one", SOON, || {
-        id += 1;
-        let [of_a, of_b] = ask(&format!("{id:016x}"), BRIEF);
-        let dead = [probe_of(&of_a, 44)?, probe_of(&of_b, 44)?];
-        (probe_of(&of_a, 3)?.received == 3 && probe_of(&of_b, 2)?.received == 3).then_some(dead)
-    });
-    for dead in dead {
+    for (report, other) in ask("0123456789abcdeb", BRIEF).iter().zip([3, 2]) {
+        assert_eq!(probe_of(report, other).unwrap().sent, 3);
+        let dead = probe_of(report, 44).unwrap();
         assert_eq!((dead.sent, dead.received, dead.rtt_us), (3, 0, None));
         assert!(dead.error.is_some());
     }
@@ -226,8 +220,9 @@ fn leases_come_change_and_go_and_odd_keys_do_no_harm() {
     hosts.ip(0, &["route", "add", "172.17.99.0/24", "via", "172.17.99.0", "dev", "flannel.1", "onlink"]);
     let (mut first, again) = hosts.ready(0, &[]);
     assert_eq!(again, a);
-    let left = (hosts.routes(0), hosts.neighbours(0), hosts.fdb(0));
-    assert_eq!(left, (vec![], vec![], vec![]), "{}", first.log());
+    let has_no_peer =
+        |hosts: &Hosts| [hosts.routes(0), hosts.neighbours(0), hosts.fdb(0)].iter().all(Vec::is_empty);
+    eventually("the stale peer goes", SOON, || has_no_peer(&hosts).then_some(()));
 
     // What wedges flannel's watch.
     hosts.set("subnets/README", "hello");
@@ -249,10 +244,7 @@ fn leases_come_change_and_go_and_odd_keys_do_no_harm() {
 
     // Expiry.
     hosts.etcdctl(&["set", "--ttl", "1", &format!("{PREFIX}/subnets/172.17.41.0-24"), &peer(42)]);
-    eventually("the expired peer goes", SOON, || {
-        let left = [hosts.routes(0), hosts.neighbours(0), hosts.fdb(0)];
-        left.iter().all(Vec::is_empty).then_some(())
-    });
+    eventually("the expired peer goes", SOON, || has_no_peer(&hosts).then_some(()));
 
     // While the store is away nothing is withdrawn, and what happened meanwhile is seen afterwards.
     hosts.set("subnets/172.17.43.0-24", &peer(43));
@@ -266,10 +258,10 @@ fn leases_come_change_and_go_and_odd_keys_do_no_harm() {
     hosts.set("subnets/172.17.44.0-24", &peer(44));
     eventually("the watch goes on", SOON, || (hosts.routes(0).len() == 2).then_some(()));
 
-    // An externally shortened TTL is renewed.
+    // An externally shortened TTL is renewed, at once if less than an hour is left.
     let key = format!("{PREFIX}/subnets/{a}-24");
     let value = hosts.get(&format!("subnets/{a}-24")).unwrap();
-    hosts.etcdctl(&["set", "--ttl", "20", &key, &value]);
+    hosts.etcdctl(&["set", "--ttl", "3000", &key, &value]);
     eventually("renewal", SOON, || {
         hosts.etcdctl(&["-o", "extended", "get", &key]).contains("TTL: 86").then_some(())
     });
@@ -292,7 +284,9 @@ fn leases_come_change_and_go_and_odd_keys_do_no_harm() {
     let (mut first, other) = hosts.ready(0, &["--ip-masq"]);
     assert_ne!(other, a);
     assert!(first.log().contains("held by another host now"), "{}", first.log());
-    assert!(hosts.routes(0).contains(&format!("{a}/24 via {a} onlink")));
+    eventually("the route to the old subnet", SOON, || {
+        hosts.routes(0).contains(&format!("{a}/24 via {a} onlink")).then_some(())
+    });
     eventually("masquerade rules", SOON, || {
         let nat = hosts.exec(0, &["iptables", "-t", "nat", "-S", "POSTROUTING"]);
         (nat.contains(&format!("-d {other}/24 -j RETURN")) && !nat.contains(&format!("-d {a}/24")))
@@ -348,7 +342,7 @@ fn the_device_is_repaired_and_an_earlier_one_adopted() {
     let (first, a) = hosts.ready(0, &[]);
     assert!(first.log().contains("exists with other settings (learning"), "{}", first.log());
     let (_second, b) = hosts.ready(1, &[]);
-    eventually("peer", SOON, || (hosts.routes(0).len() == 1).then_some(()));
+    hosts.wait_for_routes();
     // All there is to see of the device, without its index; `None` while there is no device.
     let whole = || {
         let script = "ip -d link show flannel.1 && ip -4 -o addr show flannel.1";
@@ -380,7 +374,7 @@ fn hosts_of_both_data_paths_share_a_network_and_a_restart_loses_nothing() {
     let (_second, b) = hosts.ready(1, &["-datapath=kernel"]);
     assert!(first.log().contains("data path rust (rust was asked for)"), "{}", first.log());
     let peers = || (hosts.routes(0), hosts.neighbours(0), hosts.fdb(0));
-    eventually("peer", SOON, || (hosts.routes(0).len() == 1).then_some(()));
+    hosts.wait_for_routes();
     assert_eq!(hosts.routes(0), [format!("{b}/24 via {b} onlink")]);
     hosts.ping(0, &b);
     hosts.ping(1, &a);
@@ -399,14 +393,10 @@ fn hosts_of_both_data_paths_share_a_network_and_a_restart_loses_nothing() {
     let (device, mac, before) = (hosts.ip(0, &["-o", "link", "show", "flannel.1"]), hosts.mac(0), peers());
     let stream = hosts.background_ping(1, &a, 500);
     let mut first = first;
-    let begin = Instant::now();
     first.signal(Signal::SIGTERM).unwrap();
     assert_eq!(exit_code(&mut first), 0);
     let (mut first, again) = hosts.ready(0, &["-datapath", "rust"]);
-    let took = begin.elapsed();
-    let received = stream.received();
-    eprintln!("restart: {received} of 500 echoes at intervals of 10 ms came back; it took {took:?}");
-    assert_eq!(received, 500, "{}", first.log());
+    assert_eq!(stream.received(), 500, "{}", first.log());
     assert_eq!((again, hosts.mac(0)), (a.clone(), mac));
     let index = |text: &str| text.split(':').next().map(str::to_owned);
     assert_eq!(index(&hosts.ip(0, &["-o", "link", "show", "flannel.1"])), index(&device));

@@ -300,7 +300,7 @@ fn a_device_that_is_down_is_told_from_one_that_is_gone() {
         sh("ip link set flannel.1 down");
         let error = taps[0].write(&[IoSlice::new(&frame)]).unwrap_err();
         assert_eq!(error.raw_os_error(), Some(libc::EIO), "{error}");
-        // Nor is there anything to read, or a reason not to sleep.
+        // Nor is there anything to read, or a reason not to sleep, which would show at once.
         let mut buffer = vec![0; FRAME_BUFFER_BYTES];
         while taps[0].read(&mut buffer).unwrap().is_some() {}
         let (receive, _) = one(sockets(LOOPBACK, 1));

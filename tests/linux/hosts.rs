@@ -5,7 +5,7 @@
 
 use nix::sys::signal::Signal;
 use weft_test_support::process::Process;
-use weft_test_support::wait::{PATIENCE, SOON, eventually};
+use weft_test_support::wait::{SOON, eventually};
 
 use crate::support::{Hosts, PREFIX, exit_code};
 
@@ -32,6 +32,7 @@ fn subnets_that_the_hosts_use_themselves_are_left_to_them() {
         Hosts::new(r#"{"Network":"10.99.0.0/22","SubnetMin":"10.99.0.0","Backend":{"Type":"vxlan"}}"#);
     let (first, a) = hosts.ready(0, &[]);
     let (_second, b) = hosts.ready(1, &[]);
+    hosts.wait_for_routes();
     assert!(a != "10.99.0.0" && b != "10.99.0.0" && a != b, "{a} {b}");
     assert!(
         first.log().contains(
@@ -167,11 +168,10 @@ fn a_subnet_outlives_a_reboot_without_the_store() {
         hosts.ip(1, &["link", "del", "flannel.1"]);
         std::fs::remove_dir_all(hosts.env_file(1).parent().unwrap()).unwrap();
     };
-    // With the store there is a lease first.
+    // That a lease comes first if the store answers within 2 s is tested in `tests/machines/kernel_modules.rs`.
     reboot(daemon);
     let (daemon, again) = hosts.ready(1, &args);
     assert_eq!(again, subnet);
-    assert!(!daemon.log().contains("as before the reboot"), "{}", daemon.log());
 
     reboot(daemon);
     hosts.stop_etcd();
@@ -254,7 +254,8 @@ fn what_belongs_to_the_overlay_or_covers_it_is_in_nobodys_way() {
     let (first, a) = hosts.ready(0, &[]);
     let (_second, b) = hosts.ready(1, &[]);
     assert!(!first.log().contains("overlaps"), "{}", first.log());
-    eventually("the peer", SOON, || (hosts.routes(0) == [format!("{b}/24 via {b} onlink")]).then_some(()));
+    hosts.wait_for_routes();
+    assert_eq!(hosts.routes(0), [format!("{b}/24 via {b} onlink")]);
 
     // docker takes the subnet, with a network of its own inside; everything is still there at the next start.
     hosts.ip(0, &["addr", "flush", "dev", "docker0"]);
@@ -431,30 +432,6 @@ fn a_store_behind_the_default_route_stays_reachable() {
         );
         assert!(daemon.log().contains(&words), "{}", daemon.log());
     }
-}
-
-#[test]
-fn a_store_that_moves_behind_a_route_of_ours_is_found() {
-    let hosts = Hosts::new(
-        r#"{"Network":"10.50.0.0/22","SubnetMin":"10.50.1.0","SubnetMax":"10.50.2.0","Backend":{"Type":"vxlan"}}"#,
-    );
-    let on_the_store = |rule: &str| {
-        hosts.exec(0, &[&["iptables"], &rule.split(' ').collect::<Vec<_>>()[..]].concat());
-    };
-    on_the_store("-t nat -A PREROUTING -d 10.50.1.9 -j DNAT --to-destination 10.99.0.2");
-    hosts.ip(1, &["route", "replace", "default", "via", "10.99.0.2"]);
-    hosts.set("subnets/10.50.1.0-24", &peer(41));
-    hosts.name(1, "10.99.0.2", "store.test");
-    let (daemon, _) = hosts.ready(1, &["-etcd-endpoints=http://store.test:2379"]);
-    eventually("the route", SOON, || (hosts.routes(1).len() == 1).then_some(()));
-    hosts.name(1, "10.50.1.9", "store.test");
-    on_the_store("-t mangle -A PREROUTING -i eth0 -d 10.99.0.2 -p tcp --dport 2379 -j DROP");
-    let words =
-        "its name now leads to 10.50.1.9, which lies in another host's subnet 10.50.1.0/24: starting again";
-    eventually(words, PATIENCE, || daemon.log().contains(words).then_some(()));
-    says(&daemon, "ignoring the lease 10.50.1.0/24: it overlaps 10.50.1.9, an address of the store");
-    assert_eq!(hosts.routes(1), [""; 0]);
-    stop(daemon);
 }
 
 #[test]

@@ -56,7 +56,7 @@ pub(crate) fn reach_each_other(hosts: &Hosts, device: &str) {
 fn an_ipv4_network_gets_ipv6_host_by_host_and_loses_nothing() {
     let hosts = hosts(r#"{"Network":"172.17.0.0/16","Backend":{"Type":"vxlan"}}"#);
     let [(mut first, a), (mut second, b)] = [0, 1].map(|host| hosts.ready(host, &["--ip-masq"]));
-    eventually("the hosts' routes", SOON, || (hosts.routes(0).len() == 1).then_some(()));
+    hosts.wait_for_routes();
     hosts.ping(0, &b);
 
     hosts.set("config", &format!(r#"{{"Network":"172.17.0.0/16",{IPV6},"Backend":{{"Type":"vxlan"}}}}"#));

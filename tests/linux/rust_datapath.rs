@@ -23,7 +23,7 @@ use overlay::testing::host::External;
 use overlay::testing::vxlan::{self as carrier, HostOptions, UserspaceVxlan, Vxlan, Waiting};
 use overlay::testing::wire::handover::Handover;
 use overlay::types::{DatapathChoice, Family, Peer, Subnet, VtepMac, VxlanPeer};
-use weft_test_support::wait::{SOON, eventually};
+use weft_test_support::wait::{SILENCE, SOON, eventually};
 
 use crate::namespace;
 use crate::namespace::{external, in_own_namespace, mac, peers, sh};
@@ -470,7 +470,7 @@ fn a_sender_whose_packets_are_too_long_is_told_and_believes_it() {
             ("-s 1503 fd99::2", Some("Packet too big: mtu=1550")),
         ] {
             // It ends when it is told; without that nobody answers.
-            let wait = if told.is_some() { 20 } else { 1 };
+            let wait = if told.is_some() { SOON } else { SILENCE }.as_secs_f32();
             let said = sh(&format!("ping -n -c 1 -W {wait} -M do {ping} 2>&1 || true")).join("\n");
             match told {
                 Some(text) => assert!(said.contains(text), "{ping}: {said}"),
@@ -478,10 +478,16 @@ fn a_sender_whose_packets_are_too_long_is_told_and_believes_it() {
             }
         }
         // The kernel has learnt it, so the next one does not even leave.
-        let said = sh("ping -n -c 1 -W 1 -M do -s 1523 10.32.1.9 2>&1 || true").join("\n");
+        let wait = SILENCE.as_secs_f32();
+        let said = sh(&format!("ping -n -c 1 -W {wait} -M do -s 1523 10.32.1.9 2>&1 || true")).join("\n");
         assert!(said.contains("message too long, mtu=1550"), "{said}");
-        let total = report(&*vxlan).engine.unwrap().total;
-        assert_eq!((total.too_big_signalled, total.drops["too_big"]), (2, 2));
+        // A worker may count a frame after it has answered it.
+        let counted = eventually("the counts", SOON, || {
+            let total = report(&*vxlan).engine.unwrap().total;
+            Some([total.too_big_signalled, total.drops["too_big"]])
+                .filter(|counts| counts.iter().all(|it| *it >= 2))
+        });
+        assert_eq!(counted, [2, 2]);
     });
 }
 

@@ -11,7 +11,7 @@ use overlay::testing::filter::SourceCheck;
 use overlay::types::{Family, Vni, VxlanPeer};
 use socket2::{Domain, Socket, Type};
 use weft_test_support::programs;
-use weft_test_support::wait::{SOON, eventually};
+use weft_test_support::wait::{SILENCE, SOON, eventually};
 
 use crate::namespace::{in_own_namespace, peers, sh};
 use crate::support::Hosts;
@@ -137,7 +137,9 @@ fn engine(hosts: &Hosts) -> Engine {
     let (cli, socket) = (programs::ours("cli").unwrap(), hosts.run_dir(0).join("overlayd.sock"));
     let args =
         [cli.to_str().unwrap(), "overlay", "datapath", "-o", "json", "--socket", socket.to_str().unwrap()];
-    serde_json::from_str::<Report>(&hosts.exec(0, &args)).unwrap().engine.unwrap()
+    // `cli` waits only 5 s for overlayd, and has no option for that.
+    let report = eventually("a report", SOON, || hosts.try_exec(0, &args).ok().ok().map(str::to_owned));
+    serde_json::from_str::<Report>(&report).unwrap().engine.unwrap()
 }
 
 fn reaches(hosts: &Hosts, to: &str) {
@@ -161,7 +163,9 @@ fn the_daemon_repairs_the_table_and_counts_from_its_start() {
     };
     let disguise = "add table ip disguise { chain out { type filter hook postrouting priority 300; udp dport 8472 ip saddr set 10.99.0.9; }; }";
     hosts.exec(1, &["nft", disguise]);
-    assert!(hosts.try_exec(1, &["ping", "-c", "1", "-W", "0.1", &a]).ok().is_err());
+    assert!(
+        hosts.try_exec(1, &["ping", "-c", "1", "-W", &SILENCE.as_secs_f32().to_string(), &a]).ok().is_err()
+    );
     hosts.exec(1, &["nft", "delete table ip disguise"]);
     let (counted, good) = (spoofed(), table(&hosts));
     assert!(counted.0 > 0 && counted.0 == counted.1, "{counted:?}");

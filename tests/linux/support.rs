@@ -186,11 +186,6 @@ impl Hosts {
         self.dir.path().join(format!("run{host}"))
     }
 
-    /// Has the programs that are started on a host from now on know this name, and those that are running know its new address.
-    pub(crate) fn name(&self, host: usize, address: &str, name: &str) {
-        self.write_etc(host, "hosts", &format!("127.0.0.1 localhost\n{address} {name}\n"));
-    }
-
     /// Gives the programs that are started on a host from now on their own version of a file in `/etc`.
     pub(crate) fn write_etc(&self, host: usize, file: &str, text: &str) {
         let dir = PathBuf::from("/etc/netns").join(&self.names[host]);
@@ -245,6 +240,13 @@ impl Hosts {
     /// Those that packets take.
     pub(crate) fn routes(&self, host: usize) -> Vec<String> {
         self.listed(host, &["ip", "route", "show", "dev", "flannel.1", "tos", "0"])
+    }
+
+    /// Waits until each host has a route to the other. overlayd is ready without them if the store takes 5 s to list the leases.
+    pub(crate) fn wait_for_routes(&self) {
+        for host in [0, 1] {
+            eventually(&format!("a route of host {host}"), SOON, || self.routes(host).pop());
+        }
     }
 
     pub(crate) fn neighbours(&self, host: usize) -> Vec<String> {

@@ -16,6 +16,7 @@ fn sh(hosts: &Hosts, host: usize, script: &str) -> String {
     hosts.exec(host, &["sh", "-ec", script])
 }
 
+/// It listens for less than `SILENCE`, because most calls expect no answer. One that expects an answer must be repeated.
 fn reaches(hosts: &Hosts, from: usize, args: &str) -> bool {
     hosts.try_exec(from, &["sh", "-c", &format!("ping -c 1 -W 0.2 {args}")]).ok().is_ok()
 }

@@ -5,7 +5,7 @@ use weft_tests::application::Application;
 use weft_tests::command::Output;
 use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::manual::block;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{ONE_TRY, PATIENCE, SOON, wait_for};
 
 /// The containers that run on a host, with their addresses.
 const RUNNING: &str = "docker inspect --format '{{.Name}} {{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}' $(docker ps --quiet) | sort";
@@ -35,15 +35,18 @@ fn no_request_reaches_another_projects_database() -> Result<()> {
 
     survives(app, "a shutdown and a power cut", |app| {
         app.shut_down(1)?;
-        let told = app.types("cli containers")?;
-        ensure!(!told.ok()?.contains("web2  shop-web-1 ") || told.stdout.contains("(stopping)"), "{told}");
+        let told =
+            wait_for("the containers", PATIENCE, || Ok(app.types("cli containers")?.ok()?.to_owned()))?;
+        ensure!(!told.contains("web2  shop-web-1 ") || told.contains("(stopping)"), "{told}");
         for at in [0, 2] {
             app.cut_power(at)?;
         }
         // The application's Redis comes last.
         [0, 1].into_iter().try_for_each(|at| app.boot(at))?;
+        // nginx may wait for the dead replica first, and then the other one waits for its database.
+        let get = format!("busybox timeout {} busybox wget -qO- http://127.0.0.1/", 3 * ONE_TRY.as_secs());
         wait_for("a replica without its database", PATIENCE, || {
-            let page = app.machine(0)?.run("busybox timeout 5 busybox wget -qO- http://127.0.0.1/")?;
+            let page = app.machine(0)?.run(&get)?;
             ensure!(page.ok()?.contains("no database"), "{page}");
             Ok(())
         })?;
@@ -57,7 +60,9 @@ fn no_request_reaches_another_projects_database() -> Result<()> {
     })?;
     let alone = running(app)?;
     ensure!(alone.matches(" 172.18.").count() == 2, "{alone}");
-    app.machine(1)?.run("docker exec shop-web-1 busybox ping -c 1 cache")?.ok()?;
+    app.machine(1)?
+        .run(&format!("docker exec shop-web-1 busybox ping -c 1 -W {} cache", SOON.as_secs()))?
+        .ok()?;
     app.types(&format!("cli cluster up root@{} --yes --restart-docker", HOSTS[1]))?.ok()?;
     let back = running(app)?;
     ensure!(back.matches(" 172.17.").count() == 2, "{back}");
@@ -99,17 +104,22 @@ fn stream_flows(app: &Application<'_>) -> Result<f64> {
 /// On how many hosts overlayd has the shortcut, which only the data path `rust` has.
 fn shortcuts(app: &Application<'_>) -> Result<usize> {
     let has_one =
-        |at| Ok(usize::from(app.machine(at)?.run("cli overlay datapath")?.ok()?.contains("\n  shortcut ")));
+        |at| Ok(usize::from(app.machine(at)?.ask("cli overlay datapath")?.ok()?.contains("\n  shortcut ")));
     (0..HOSTS.len()).map(has_one).sum()
+}
+
+/// One try in a container, to which Redis says `PONG`.
+fn ping_redis(name: &str) -> String {
+    format!("sh -c 'echo PING | busybox nc -w {} {name} 6379'", ONE_TRY.as_secs())
 }
 
 /// The examples that follow the installation. The images are stand-ins, and lack `redis-cli`.
 fn the_first_containers_find_each_other(app: &Application<'_>) -> Result<()> {
     let on = |at, line: &str| app.machine(at)?.run(line);
     let answers = |at, line: &str| wait_for("an answer from db", PATIENCE, || says(&on(at, line)?, "PONG"));
-    let ping = "sh -c 'echo PING | busybox nc -w 2 db 6379'";
+    let ping = ping_redis("db");
     let [db, client] = block("docs/install/README.md#installing-weft-on-hosts", 1)?
-        .with("redis-cli -h db ping", ping)?
+        .with("redis-cli -h db ping", &ping)?
         .commands()?;
     on(0, &db)?.ok()?;
     answers(1, &client)?;
@@ -130,9 +140,7 @@ fn the_first_containers_find_each_other(app: &Application<'_>) -> Result<()> {
 fn projects_are_isolated(app: &mut Application<'_>) -> Result<()> {
     let blog_gets_in = |app: &Application<'_>, is_expected: bool| {
         wait_for("the other project at the application's Redis", PATIENCE, || {
-            let said = app
-                .machine(1)?
-                .run("docker exec redis sh -c 'echo PING | busybox nc -w 2 redis.shop 6379'")?;
+            let said = app.machine(1)?.run(&format!("docker exec redis {}", ping_redis("redis.shop")))?;
             ensure!(said.stdout.contains("PONG") == is_expected, "{said}");
             Ok(())
         })
@@ -148,10 +156,12 @@ fn projects_are_isolated(app: &mut Application<'_>) -> Result<()> {
         app.boot(2)
     })?;
     blog_gets_in(app, false)?;
-    says(
-        &app.types("cli reach cache.blog redis.shop:6379 || true")?,
-        "refused by the isolation of the project shop",
-    )?;
+    wait_for("the reason", PATIENCE, || {
+        says(
+            &app.types("cli reach cache.blog redis.shop:6379")?,
+            "refused by the isolation of the project shop",
+        )
+    })?;
     let label = r#"cd shop; sed -i 's/^  redis:$/&\n    labels: {weft.allow: "shop, cache.blog:6379"}/' compose.yaml
         docker compose up -d --no-deps redis"#;
     app.machine(2)?.run(&format!("cd /root; {label}"))?.ok()?;
@@ -235,11 +245,11 @@ fn the_network_changes_while_the_application_runs() -> Result<()> {
     .ok()?;
     ensure!(shortcuts(app)? == HOSTS.len(), "a host keeps the data path kernel");
     let address = app.machine(1)?.run(
-        "docker inspect --format '{{.NetworkSettings.GlobalIPv6Address}}' $(docker run --detach --label weft.allow=pinger busybox busybox sleep 600)",
+        "docker inspect --format '{{.NetworkSettings.GlobalIPv6Address}}' $(docker run --detach --label weft.allow=pinger busybox busybox sleep 9999)",
     )?;
     // One container for all looks: the other host lets it in only once it has learned its name.
     let on_web1 = |line: &str| anyhow::Ok(app.machine(0)?.run(line)?.ok()?.to_owned());
-    on_web1("docker run --detach --name pinger busybox busybox sleep 600")?;
+    on_web1("docker run --detach --name pinger busybox busybox sleep 9999")?;
     let mtu = on_web1("docker exec pinger busybox cat /sys/class/net/eth0/mtu")?;
     ensure!(mtu == "1330\n", "the MTU is {mtu}");
     let ping = format!("docker exec pinger busybox ping -6 -c 1 -w 1 {}", address.ok()?.trim());

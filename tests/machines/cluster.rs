@@ -5,11 +5,11 @@ use std::net::Ipv4Addr;
 use anyhow::{Context, Result, ensure};
 use weft_tests::command::Output;
 use weft_tests::fabric::{Fabric, HOSTS};
-use weft_tests::machine::{Machine, Root};
+use weft_tests::machine::{Machine, Root, patient_cli};
 use weft_tests::manual::block;
 use weft_tests::operator::{Operator, boot, cut_power, host_disks};
 use weft_tests::programs;
-use weft_tests::wait::{LONG, PATIENCE, SOON, wait_for};
+use weft_tests::wait::{LONG, PATIENCE, PATIENT_CLI, SOON, wait_for};
 
 /// The recipes of the hosts' disks.
 const DISKS: [&str; 4] = ["debian-docker", "debian-docker-ufw", "debian-docker", "debian-docker"];
@@ -54,8 +54,8 @@ fn replace(user: &str) -> Result<String> {
 impl Site<'_> {
     /// Runs a line of the operator.
     pub(crate) fn asks(&self, command: &str) -> Result<Output> {
-        let path = programs::directory()?.display();
-        self.operator.types(&format!("PROGRAMS={path}; export PATH=$PROGRAMS:$PATH; {command}"), LONG)
+        let (cli, path) = (patient_cli(), programs::directory()?.display());
+        self.operator.types(&format!("{cli}PROGRAMS={path}; export PATH=$PROGRAMS:$PATH; {command}"), LONG)
     }
 
     /// Repeats a line that changes nothing, until it succeeds and says all of this. On a busy machine a member or a host can take longer
@@ -143,10 +143,9 @@ fn one_command_makes_a_cluster_of_bare_hosts() -> Result<()> {
         ensure!(!checked.stdout.contains("has port 53"), "{checked}");
         names_services_that_fail(&machines[2], site)?;
         let address = run_hello(&machines[0])?;
-        says(
-            &machines[1].run(&format!("docker run --rm busybox ping -c 3 {address}"))?,
-            "3 packets received",
-        )?;
+        // With `-c 3` the last answer would have only a second.
+        let ping = format!("for echo in 1 2 3; do ping -c 1 -W {} {address}; done", SOON.as_secs());
+        machines[1].run(&format!("docker run --rm busybox sh -ec '{ping}'"))?.ok()?;
         tcp_takes_the_shortcut(&machines[0], &machines[1], &address)?;
         finds_hello_by_name(&machines[1], &address)
     })
@@ -222,7 +221,7 @@ fn hosts_are_replaced_come_back_and_leave() -> Result<()> {
         let service = r#". /run/flannel/subnet.env
             cli kv put /coreos.com/network/names/${FLANNEL_SUBNET%.*}.0-24/+services '{"services":["db.shop"],"runtimes":["podman"]}'"#;
         machines[1].run(service)?.ok()?;
-        let has_service = || anyhow::Ok(machines[0].run("cli containers")?.ok()?.contains("db.shop"));
+        let has_service = || anyhow::Ok(machines[0].ask("cli containers")?.ok()?.contains("db.shop"));
         ensure!(has_service()?, "web2 has no service");
         site.goes_on("cli cluster remove web2 --restart-docker")?;
         ensure!(!has_service()?, "the service of web2 is left");
@@ -270,10 +269,12 @@ fn restores_a_backup(web1: &Machine, site: &Site<'_>) -> Result<()> {
 fn enables_users(site: &Site<'_>) -> Result<()> {
     let v3 = block("docs/guides/users.md#v3-keys", 0)?;
     let v2 = block("docs/guides/users.md#v2-keys", 0)?.with("-u root", "-u root:secret")?;
-    let done =
-        site.asks(&format!("set -e; cli() {{ command cli \"$@\" <<<secret; }}\n{v3}{v2}cli auth status"))?;
+    // Its probes have only a second, so it is repeated below.
+    let v2 = v2.with("cli ping-mesh", "")?;
+    let cli = format!("cli() {{ command cli \"$@\" {} <<<secret; }}", PATIENT_CLI.join(" "));
+    let done = site.asks(&format!("set -e; {cli}\n{v3}{v2}cli auth status"))?;
     done.ok()?;
-    says(&done, "mesh is complete: 3 hosts, 6 of 6 paths")?;
+    site.comes_to_say("cli ping-mesh", &["mesh is complete: 3 hosts, 6 of 6 paths"])?;
     says(&done, "Authentication Status: true")
 }
 
@@ -305,9 +306,10 @@ fn tcp_takes_the_shortcut(server: &Machine, client: &Machine, address: &str) -> 
         report["shortcut"][direction]["shortcut"].as_u64().with_context(|| format!("no shortcut in {status}"))
     };
     server.run("docker exec --detach hello busybox nc -ll -p 7000 -e busybox wc -c")?.ok()?;
-    let send = format!(
-        "docker run --rm busybox sh -c 'sleep 1; busybox head -c 1000000 /dev/zero | busybox nc {address} 7000'"
-    );
+    // One container for all tries, because overlayd needs a moment to give a new one the shortcut.
+    client.run("docker run --detach --name sender busybox sleep 9999")?.ok()?;
+    let send =
+        format!("docker exec sender sh -c 'busybox head -c 1000000 /dev/zero | busybox nc {address} 7000'");
     wait_for("TCP on the shortcut", PATIENCE, || {
         let before = [taken(client, "sent")?, taken(server, "received")?];
         says(&client.run(&send)?, "1000000")?;
@@ -315,7 +317,8 @@ fn tcp_takes_the_shortcut(server: &Machine, client: &Machine, address: &str) -> 
         // Most of its 770 packets, and far more than the probes of `cli ping-mesh`.
         ensure!(after[0] > before[0] + 400 && after[1] > before[1] + 400, "{before:?}, then {after:?}");
         Ok(())
-    })
+    })?;
+    client.run("docker rm --force sender")?.ok().map(drop)
 }
 
 /// What is in the way is named, and nothing is changed but the ports that may be opened. web2 keeps its firewall from then on.
@@ -367,10 +370,9 @@ fn becomes_a_cluster_of_its_own((web2, disk): (&Machine, &Root), site: &Site<'_>
     let packed = site.asks(&format!("{pack}; {pack}; ls ~/.config/weft"))?;
     ensure!(!packed.ok()?.contains("web2-2"), "the files of both times do not fit each other: {packed}");
     std::fs::copy(site.operator.directory().join("web2.weft"), disk.file("/root/web2.weft"))?;
-    let unpacked =
-        web2.run(&format!("cd /root\n{unpack}cat /run/flannel/subnet.env; bash -lc 'cli health'"))?;
+    let unpacked = web2.run(&format!("cd /root\n{unpack}cat /run/flannel/subnet.env"))?;
     says(&unpacked, "FLANNEL_NETWORK=172.17.0.0/16")?;
-    says(&unpacked, "cluster is healthy")?;
+    says(&web2.ask("bash -lc 'cli health'")?, "cluster is healthy")?;
     let has_filter = || Ok::<_, anyhow::Error>(web2.run("iptables-save")?.ok()?.contains("OVERLAYD-TUNNEL"));
     ensure!(has_filter()?, "there is no filter");
     let ended = site.asks(

@@ -12,7 +12,7 @@ use weft_tests::machine::{Machine, Root};
 use weft_tests::manual::{Block, block};
 use weft_tests::operator::{Operator, boot, host_disks};
 use weft_tests::tutorial::{self, Installation};
-use weft_tests::wait::{LONG, PATIENCE, wait_for};
+use weft_tests::wait::{LONG, ONE_TRY, PATIENCE, PATIENT_CLI, wait_for};
 use weft_tests::{prepared, programs};
 
 use super::package::{PLUGINS, start_pod};
@@ -53,7 +53,7 @@ impl Site<'_> {
     fn reaches(&self, target: &str) -> Result<()> {
         wait_for("an echo from hello", PATIENCE, || {
             let target = self.machines[1].run(&format!("echo {target}"))?;
-            let ping = format!("docker run --rm busybox ping -c 1 -w 2 {}", target.ok()?);
+            let ping = format!("docker run --rm busybox ping -c 1 -w {} {}", ONE_TRY.as_secs(), target.ok()?);
             self.machines[2].run(&ping)?.ok().map(drop)
         })
     }
@@ -127,7 +127,7 @@ fn a_reader_who_copies_every_command_has_a_cluster() -> Result<()> {
         adds_ipv6_and_names(&site, &fabric).context("IPv6 and names")?;
         // With the same package nothing is new but the restarts, one host after the other.
         site.types(block("docs/install/manual.md#later", 0)?)?;
-        says(&site.on_first("cli health")?, "cluster is healthy")?;
+        says(&site.machines[0].ask(". /etc/profile.d/weft-cli.sh; cli health")?, "cluster is healthy")?;
         replaces_lost_keys(&site).context("lost keys")?;
         restores_a_backup(&site).context("a restore")?;
         replaces_a_member(&site).context("a lost member")?;
@@ -180,7 +180,8 @@ fn changes_beside_the_containers(site: &Site<'_>) -> Result<()> {
     let reserve = block("docs/reference/overlayd.md#reserved-subnets", 0)?.with("kv put", "set")?;
     site.on_first(reserve.with("71.0", "72.0")?.with(".65", ".67")?)?;
     let compact = block("docs/troubleshooting/disk.md#a-quota-that-is-reached", 0)?;
-    let cli = format!(r#"cli() {{ ssh -n root@{} ". /etc/profile.d/weft-cli.sh; cli $*"; }}"#, HOSTS[0]);
+    let (first, patient) = (HOSTS[0], PATIENT_CLI.join(" "));
+    let cli = format!(r#"cli() {{ ssh -n root@{first} ". /etc/profile.d/weft-cli.sh; cli $* {patient}"; }}"#);
     site.types(format!("{cli}\ncli kv put old 1\n{compact}"))?;
 
     let config = block("docs/guides/overlay.md#several-networks-on-a-host", 0)?;
@@ -216,8 +217,9 @@ fn replaces_lost_keys(site: &Site<'_>) -> Result<()> {
     let is_refused = || {
         let get = format!(
             "cd ~/weft-ssl; cli get /coreos.com/network/config --endpoints https://{}:2379 \
-                --ca-file ca.pem --cert-file overlay.pem --key-file overlay-key.pem",
-            HOSTS[0]
+                --ca-file ca.pem --cert-file overlay.pem --key-file overlay-key.pem {}",
+            HOSTS[0],
+            PATIENT_CLI.join(" ")
         );
         site.types(get).is_err()
     };
@@ -250,6 +252,7 @@ fn restores_a_backup(site: &Site<'_>) -> Result<()> {
 fn replaces_a_member(site: &Site<'_>) -> Result<()> {
     site.machines[1].run("systemctl stop store; mv /var/lib/weft/store /root")?.ok()?;
     let replace = block("docs/install/manual.md#a-store-host-that-is-lost", 0)?;
+    let replace = replace.with("--peer-url", &format!("{} --peer-url", PATIENT_CLI.join(" ")))?;
     site.types(replace.with("192.168.31.67", &HOSTS[1].to_string())?)?;
     says(&site.on_first(format!("cli get /shop --endpoints https://{}:2379", HOSTS[1]))?, "saved")
 }
@@ -268,7 +271,7 @@ fn changes_to_cni(site: &Site<'_>) -> Result<()> {
     host.run(&format!("systemctl stop docker.socket docker; ip link delete docker0\n{commands}"))?.ok()?;
     start_pod(host, host.run("cat /run/flannel/subnet.env")?.ok()?, 2)?;
     let hello = site.machines[1].run("docker inspect --format '{{.NetworkSettings.IPAddress}}' hello")?;
-    let ping = format!("ip netns exec pod busybox ping -c 1 -w 2 {}", hello.ok()?);
+    let ping = format!("ip netns exec pod busybox ping -c 1 -w {} {}", ONE_TRY.as_secs(), hello.ok()?);
     wait_for("an echo from hello", PATIENCE, || {
         host.run(&ping)?.ok()?;
         says(&site.on_first("cli ping-mesh")?, ENCRYPTED)

@@ -1,5 +1,5 @@
 //! Backends that are parts of the kernel, and the shortcut, with a kernel that has these parts and is older than the one here: two hosts in
-//! an emulated machine.
+//! an emulated machine. Timers of overlayd that need real hosts are tested here too, because its time is virtual.
 
 use anyhow::{Result, ensure};
 use weft_tests::emulated;
@@ -19,7 +19,7 @@ for host in a b; do
     ip -n $host link set lo up; ip -n $host link set eth0 up; ip -n $host route add default via 10.99.0.1
 done
 ip netns exec a store --data-dir /data --listen-client-urls $store --advertise-client-urls $store &
-until ip netns exec a cli health; do sleep 1; done
+wait_for 'the store' $PATIENCE ip netns exec a cli health
 
 . /shortcut.sh
 
@@ -30,14 +30,14 @@ start() { # HOST FLAG
     ip netns exec $1 sh -c "mount --bind /run/$1 /run/flannel; exec $service overlayd --etcd-endpoints $store -datapath=rust $2" &
     eval $1=$!
 }
-leased() { until [ -e /run/a/subnet.env ] && [ -e /run/b/subnet.env ]; do sleep 1; done; }
+leased() { wait_for 'both subnets' $PATIENCE test -e /run/a/subnet.env -a -e /run/b/subnet.env; }
 reach() {
     leased
     # The hosts' reports take seconds here.
-    until ip netns exec a cli ping-mesh --timeout-ms 12000 --total-timeout 30s; do sleep 1; done
+    wait_for 'a complete mesh' $LONG ip netns exec a cli ping-mesh --timeout-ms 12000 --total-timeout 30s
 }
 configure() { # KEYS
-    until ip netns exec a cli kv put /coreos.com/network/config '{"Network":"172.17.0.0/16",'$1'}'; do sleep 1; done
+    wait_for 'the config' $PATIENCE ip netns exec a cli kv put /coreos.com/network/config '{"Network":"172.17.0.0/16",'$1'}'
 }
 start_both() { # KEYS
     configure "$1"
@@ -64,7 +64,8 @@ start a; reach
 kill -INT $pings; wait $pings
 # The kernel counts them: the answers that have waited come all at once, and overflow the socket of ping.
 echoes() { ip netns exec b awk "/^Icmp6$1[ \t]/ { print \$2 }" /proc/net/snmp6; }
-for _ in $(seq 20); do [ $(echoes InEchoReplies) = $(echoes OutEchos) ] && break; sleep 1; done
+are_answered() { [ $(echoes InEchoReplies) = $(echoes OutEchos) ]; }
+wait_for 'the last answers' $PATIENCE are_answered || true
 test $(echoes OutEchos) -gt 0
 echo "of $(echoes OutEchos) echoes lost: $(($(echoes OutEchos) - $(echoes InEchoReplies)))"
 containers; flows WireGuard ${ipv6}2
@@ -106,13 +107,15 @@ network ipip '"Backend":{"Type":"ipip"}'
 ip netns exec b sh -ec 'iptables -A INPUT -m conntrack --ctstate ESTABLISHED -j ACCEPT; iptables -A INPUT -p 4 -j DROP
     echo 25 >/proc/sys/net/netfilter/nf_conntrack_generic_timeout'
 # The machine skips the time in which it is idle.
-until sleep 45; ip netns exec a cli ping-mesh --timeout-ms 12000 --total-timeout 30s >/mesh && ! grep 'not seen yet' /mesh; do :; done
+is_seen() { sleep 45; ip netns exec a cli ping-mesh --timeout-ms 12000 --total-timeout 30s >/mesh && ! grep 'not seen yet' /mesh; }
+wait_for 'answers to keepalives' $LONG is_seen
 ip netns exec b iptables -D INPUT 1
-cure=
-until [ -n "$cure" ]; do
+has_cure() {
     ip netns exec a cli ping-mesh --timeout-ms 12000 --total-timeout 60s >/mesh || true
     cure=$(sed -n 's/.*run on [^ ]*: //p' /mesh)
-done
+    [ -n "$cure" ]
+}
+wait_for 'the cure' $LONG has_cure
 cat /mesh
 ip netns exec b sh -ec "$cure"; reach
 containers; flows ipip ${ipv4}2
@@ -134,6 +137,43 @@ ip -n a -d link show flannel.1 | grep 'vxlan id 1'
 containers; flows VXLAN ${ipv4}2; services_and_neighbours; ipvs; ipsec
 "#;
 
+/// Only b has an overlayd. It gives the store 2 s after a reboot, 5 s for the leases, and looks for it elsewhere after 70 s of silence.
+const STORE: &str = r#"
+put() { wait_for "the key $1" $PATIENCE ip netns exec a cli set /coreos.com/network/$1 "$2"; }
+put config '{"Network":"10.50.0.0/22","SubnetMin":"10.50.1.0","SubnetMax":"10.50.2.0","Backend":{"Type":"vxlan"}}'
+put subnets/10.50.1.0-24 '{"PublicIP":"203.0.113.41","BackendType":"vxlan","BackendData":{"VtepMAC":"02:00:00:00:00:41"}}'
+ip netns exec a iptables -t nat -A PREROUTING -d 10.50.1.9 -j DNAT --to 10.99.0.2
+ip -n b route replace default via 10.99.0.2
+echo '10.99.0.2 store.test' >/etc/hosts
+trap 'cat /log' EXIT
+logs() { wait_for "'$1' in the log" $PATIENCE grep -q "$1" /log; }
+peer_route() { ip -n b route show 10.50.1.0/24 dev flannel.1; }
+boot() {
+    : >/log
+    ip netns exec b overlayd -etcd-endpoints=http://store.test:2379 -saved-subnet-file=/kept/subnet.env >>/log 2>&1 &
+    b=$!
+    logs ': ready subnet='
+    # Not before it knows the other host.
+    grep ': ready subnet=.* peers=1' /log
+    test -n "$(peer_route)"
+}
+boot
+kill $b; wait $b
+
+# After a reboot with the store there is a lease first.
+test -s /kept/subnet.env
+ip -n b link del flannel.1; rm -rf /run/flannel/*
+boot
+test -z "$(grep 'as before the reboot' /log)"
+
+echo '10.50.1.9 store.test' >/etc/hosts
+ip netns exec a iptables -t mangle -A PREROUTING -i eth0 -d 10.99.0.2 -j DROP
+logs "its name now leads to 10.50.1.9, which lies in another host's subnet 10.50.1.0/24: starting again"
+logs 'ignoring the lease 10.50.1.0/24: it overlaps 10.50.1.9, an address of the store'
+test -z "$(peer_route)"
+kill $b; wait $b
+"#;
+
 /// Runs the script, which must succeed and print all these words.
 fn shows(script: &str, expected: &[&str]) -> Result<()> {
     let files = [("shortcut.sh", include_str!("shortcut.sh")), ("flows.pl", include_str!("flows.pl"))];
@@ -153,6 +193,11 @@ fn wireguard_encrypts_and_loses_nothing_with_a_new_key() -> Result<()> {
 #[test]
 fn keepalives_find_a_nat_that_forgets_too_soon_and_its_cure() -> Result<()> {
     shows(NAT, &["PersistentKeepaliveInterval=3"])
+}
+
+#[test]
+fn the_store_is_waited_for_and_found_when_it_moves_behind_a_route_of_ours() -> Result<()> {
+    shows(STORE, &[])
 }
 
 #[test]

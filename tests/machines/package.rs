@@ -21,6 +21,8 @@ const SET_UP: &str = "cli pki init --hosts 192.168.31.63 --out /root/ssl
     sed -i 's/^ETCD_INITIAL_CLUSTER=.*/ETCD_INITIAL_CLUSTER=etcd01=https:\\/\\/192.168.31.63:2380/' /etc/weft/store.env
     sed -i 's/,.*/\"/' /etc/weft/overlayd.env
     sed -i 's/^#export/export/; s/,.*//' /etc/profile.d/weft-cli.sh";
+const HEALTH: &str = ". /etc/profile.d/weft-cli.sh; cli health";
+const DATAPATH: &str = ". /etc/profile.d/weft-cli.sh; cli overlay datapath";
 
 fn use_cni() -> Result<String> {
     Ok(block("docs/guides/runtimes.md#containerd-podman-and-others", 0)?.commands::<3>()?.join("; "))
@@ -257,7 +259,7 @@ fn the_tarball_works_without_the_tools_of_a_newer_systemd() -> Result<()> {
     machine
         .run(&format!("cd /root; {programs}; {settings}\n{units}{SET_UP}; systemctl start store"))?
         .ok()?;
-    says(&machine.run(". /etc/profile.d/weft-cli.sh; cli health")?, "cluster is healthy")
+    says(&machine.ask(HEALTH)?, "cluster is healthy")
 }
 
 /// How far each service is shut in, by systemd's own measure of 0 (safe) to 10.
@@ -366,7 +368,7 @@ fn the_services_work_with_the_rights_they_have() -> Result<()> {
     ensure!(modes.ok()? == "640 root\n640 root\n700 weft-store\n", "{modes}");
     let config = "{\"Network\": \"172.17.0.0/16\", \"Backend\": {\"Type\": \"vxlan\"}}";
     let cli = |arguments: &str| machine.run(&format!(". /etc/profile.d/weft-cli.sh; cli {arguments}"));
-    says(&cli("health")?, "cluster is healthy")?;
+    says(&machine.ask(HEALTH)?, "cluster is healthy")?;
     cli(&format!("set /coreos.com/network/config '{config}'"))?.ok()?;
     // Whoever writes the store decides where every host sends its packets.
     let out = cli("get / --cert-file= --key-file=")?;
@@ -380,7 +382,7 @@ fn the_services_work_with_the_rights_they_have() -> Result<()> {
         "{subnet}"
     );
     rules_are_there(&machine)?;
-    says(&cli("overlay datapath")?, "the kernel's vxlan device")?;
+    says(&machine.ask(DATAPATH)?, "the kernel's vxlan device")?;
     says(&machine.run("ls -l /etc/weft/ssl/server-key.pem")?, "-rw------- 1 weft-store")?;
     // Where the service can put a link, it gets nothing.
     let link = "cd /var/lib/weft/store && ln -s /etc/shadow key.pem && chown -h weft-store key.pem
@@ -405,7 +407,7 @@ fn the_services_work_with_the_rights_they_have() -> Result<()> {
 
     // With the right to load BPF programs overlayd keeps the kernel's tunnel.
     machine.run("echo FLANNELD_DATAPATH=rust >>/etc/weft/overlayd.env; systemctl restart overlayd")?.ok()?;
-    says(&cli("overlay datapath")?, "with overlayd's BPF programs")?;
+    says(&machine.ask(DATAPATH)?, "with overlayd's BPF programs")?;
     machine.run("! journalctl -u overlayd | grep -E 'WARN|ERROR' | grep -v 'to create it anew'")?.ok()?;
     a_rule_in_the_way_is_named(&machine, &network, &subnet)?;
     container_runtimes_get_the_subnet(&machine, &subnet)?;
@@ -426,7 +428,7 @@ fn the_services_work_with_the_rights_they_have() -> Result<()> {
         systemd-analyze --man=no verify store.service overlayd.service overlayd-cni.service overlayd-filter.service overlayd-names.service weft-backup.service weft-backup.timer weft-containers.service weft-drain.service weft-network.service 2>&1 && systemctl restart store overlayd";
     let verified = machine.run(older)?;
     ensure!(verified.ok()?.lines().all(|line| line.contains("deprecated")), "{verified}");
-    says(&cli("health")?, "cluster is healthy")?;
+    says(&machine.ask(HEALTH)?, "cluster is healthy")?;
     ensure!(docker_subnet(&machine)? == subnet, "another subnet with the other unit");
     machine.run("rm /etc/systemd/system/store.service /etc/systemd/system/overlayd*.service; systemctl daemon-reload")?.ok()?;
     machine.run("systemctl restart store overlayd")?.ok()?;
@@ -488,6 +490,8 @@ fn the_older_unit_sets_the_filter_at_boot(
 }
 
 /// Where it may load no BPF programs, overlayd carries the packets itself. While it is away, systemd keeps what they wait in.
+///
+/// overlayd drops what has waited for 5 s, so this looks at what the next process is given. `tests/overlay` checks that packets arrive.
 fn packets_wait_in_systemd(machine: &Machine) -> Result<()> {
     let dir = "/etc/systemd/system/overlayd.service.d";
     let without = "[Service]\\nSystemCallFilter=~bpf\\nSystemCallErrorNumber=EPERM\\n";
@@ -495,18 +499,18 @@ fn packets_wait_in_systemd(machine: &Machine) -> Result<()> {
         .run(&format!("mkdir {dir}; printf '{without}' >{dir}/bpf.conf; systemctl daemon-reload"))?
         .ok()?;
     machine.run("systemctl restart overlayd")?.ok()?;
-    let shown = machine.run(". /etc/profile.d/weft-cli.sh; cli overlay datapath")?;
-    says(&shown, "overlayd's own data path")?;
-    // On a busy machine that may take too long.
-    for end in ["systemctl restart overlayd", "systemctl kill --signal=KILL overlayd; sleep 3"] {
-        wait_for("packets to have waited", PATIENCE, || {
-            let begin = machine.run("date +%s.%N")?.ok()?.trim().to_owned();
-            machine.run(&format!("{end}; sleep 1"))?.ok()?;
-            let log = machine.run(&format!("journalctl -u overlayd --since=@{begin}"))?;
-            says(&log, "carrying the packets that have waited")
-        })
-        .context(end)?;
+    says(&machine.ask(DATAPATH)?, "overlayd's own data path")?;
+    let pid = "systemctl show --value --property=MainPID overlayd";
+    for (end, files) in [("restart", "weft-waiting-"), ("kill --signal=KILL", "weft-running")] {
+        let before = machine.run(&format!("{pid}; systemctl {end} overlayd"))?.ok()?.trim().to_owned();
+        let given = machine.ask(&format!(
+            "pid=$({pid}); test $pid != {before}; systemctl is-active overlayd; tr '\\0' '\\n' </proc/$pid/environ"
+        ))?;
+        says(&given, files)?;
+        says(&machine.ask(DATAPATH)?, "overlayd's own data path")?;
     }
+    let log = machine.run("journalctl --sync; journalctl -u overlayd")?;
+    ensure!(!log.ok()?.contains("dropping the packets that have waited"), "{log}");
     machine.run("systemctl stop overlayd")?.ok()?;
     let kept = machine.run("systemctl show --value --property=NFileDescriptorStore overlayd")?;
     ensure!(kept.ok()?.trim() == "0", "after a stop systemd still keeps {kept}");
@@ -559,14 +563,11 @@ fn container_runtimes_get_the_subnet(machine: &Machine, subnet: &str) -> Result<
     is_back()?;
     machine.run(&format!("systemctl stop overlayd-cni; rm {dir}/*"))?.ok()?;
     wait_for("the missing list to be named", PATIENCE, || {
-        says(&machine.run(". /etc/profile.d/weft-cli.sh; cli health")?, "10-weft.conflist is missing")
+        says(&machine.run(HEALTH)?, "10-weft.conflist is missing")
     })?;
     machine.run(&format!("rmdir {dir}; mkdir -m 700 {dir}"))?.ok()?;
     wait_for("the new directory to be noticed", PATIENCE, || {
-        says(
-            &machine.run(". /etc/profile.d/weft-cli.sh; cli health")?,
-            "10-weft.conflist can no longer be read",
-        )
+        says(&machine.run(HEALTH)?, "10-weft.conflist can no longer be read")
     })?;
     let owners = machine.run(&format!("systemctl restart overlayd; stat -c '%a %U %G' {dir} {dir}/*"))?;
     ensure!(owners.ok()? == "710 root weft-overlay\n644 root root\n", "{owners}");

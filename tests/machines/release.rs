@@ -11,7 +11,7 @@ use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::machine::Machine;
 use weft_tests::manual::block;
 use weft_tests::operator::{Operator, boot, host_disks};
-use weft_tests::wait::{LONG, PATIENCE, wait_for};
+use weft_tests::wait::{LONG, PATIENCE, PATIENT_CLI, wait_for};
 use weft_tests::{prepared, programs};
 
 /// A host without a member of the store.
@@ -31,7 +31,7 @@ const USERS: &str = "
     cli user grant admin --roles root
     cli role add overlay; cli role grant overlay --path '/coreos.com/*' --readwrite; cli user grant overlay --roles overlay
     cli auth enable
-    cli -u root:secret role revoke guest --path '/*' --readwrite";
+    cli role revoke guest -u root:secret --path '/*' --readwrite";
 
 /// A client that is not upgraded: the previous `cli`, with the first host's settings.
 const CLIENT: &str = r#"
@@ -95,10 +95,11 @@ fn upgrade(machines: &[Machine], types: &impl Fn(&str) -> Result<Output>) -> Res
             says(&machine.run(&format!("/proc/$(pidof {service})/exe --version 2>&1"))?, &version)?;
         }
     }
-    let checked = types("$new/cli cluster check")?;
-    says(&checked, "cluster is healthy")?;
-    says(&types("$new/cli ping-mesh")?, "packets were seen encrypted on 12 of 12 paths")?;
-    let refused = types("./client kv put --user shop:secret /other 1")?;
+    wait_for("a cluster that works", PATIENCE, || {
+        says(&types("$new/cli cluster check")?, "cluster is healthy")?;
+        says(&types("$new/cli ping-mesh")?, "packets were seen encrypted on 12 of 12 paths")
+    })?;
+    let refused = types(&format!("./client kv put --user shop:secret /other 1 {}", PATIENT_CLI.join(" ")))?;
     ensure!(refused.stderr.contains("permission denied"), "{refused}");
     // The previous release may not be able to read the data any more.
     let back = types("$old/cli cluster upgrade --yes")?;
@@ -148,8 +149,10 @@ fn upgrade_under_the_application(options: &str) -> Result<()> {
         }
     }
     app.wait_for_both_replicas()?;
-    says(&app.types("cli cluster check")?, "cluster is healthy")?;
-    says(&app.types("cli health --strict")?, "no problems")
+    wait_for("a cluster without problems", PATIENCE, || {
+        says(&app.types("cli cluster check")?, "cluster is healthy")?;
+        says(&app.types("cli health --strict")?, "no problems")
+    })
 }
 
 /// The longest gap in the echoes of [`start_traffic`] so far, and the slowest echo. Checks that its TCP connection still carries lines.
@@ -208,7 +211,8 @@ fn nothing_is_lost(machines: &[Machine], stage: &str) -> Result<()> {
 /// A write may fail while the leader changes. One that was confirmed must be there.
 fn no_key_is_lost(types: &impl Fn(&str) -> Result<Output>) -> Result<()> {
     for (api, list) in [("v3", "kv get --user shop:secret /shop/ --prefix --keys-only"), ("v2", "ls /shop")] {
-        let (confirmed, stored) = (types(&format!("cat {api}"))?, types(&format!("./client {list}"))?);
+        let confirmed = types(&format!("cat {api}"))?;
+        let stored = types(&format!("./client {list} {}", PATIENT_CLI.join(" ")))?;
         let confirmed: BTreeSet<&str> = confirmed.ok()?.lines().collect();
         let lost = &confirmed - &stored.ok()?.lines().collect::<BTreeSet<_>>();
         ensure!(confirmed.len() >= 10 && lost.is_empty(), "{api}: of {} lost: {lost:?}", confirmed.len());
@@ -234,9 +238,9 @@ fn the_tarball_makes_a_cluster() -> Result<()> {
 
     let up = format!("tar -xf {} && usr/bin/cli {UP}", package.tarball.display());
     says(&operator.types(&up, LONG)?, "mesh is complete: 3 hosts, 6 of 6 paths")?;
-    machines[0].run("docker run --detach --name hello busybox sleep 600")?.ok()?;
+    machines[0].run("docker run --detach --name hello busybox sleep 9999")?.ok()?;
     for machine in &machines[1..] {
-        says(&machine.run("bash -lc 'cli health'")?, "cluster is healthy")?;
+        says(&machine.ask("bash -lc 'cli health'")?, "cluster is healthy")?;
         wait_for("an echo from hello", PATIENCE, || {
             says(&machine.run("docker run --rm busybox ping -c 1 hello")?, "1 packets received")
         })?;

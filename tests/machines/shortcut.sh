@@ -6,13 +6,9 @@ for container in ca cb; do ip netns add $container; done
 ip netns exec cb perl /flows.pl echo &
 for host in a b; do ip netns exec $host busybox sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1; done
 
-# Runs a command until it succeeds, at most a hundred times.
-eventually() {
-    for _ in $(seq 100); do "$@" && return; sleep 0.2; done
-    echo "in vain: $*"; status a; status b; exit 1
-}
+eventually() { wait_for "$*" $PATIENCE "$@" || { status a; status b; exit 1; }; }
 # It may take overlayd longer to answer than cli waits.
-status() { for _ in $(seq 10); do cli overlay datapath -o json --socket /run/$1/overlayd.sock && return; done; }
+status() { wait_for "the status of $1" $PATIENCE cli overlay datapath -o json --socket /run/$1/overlayd.sock; }
 
 container() { # HOST
     unset FLANNEL_IPV6_SUBNET; . /run/$1/subnet.env

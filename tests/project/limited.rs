@@ -2,12 +2,13 @@
 
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use weft_tests::command;
 use weft_tests::process::Process;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{LONG, PATIENCE, wait_for};
 
 /// Three processes that end by nothing of their own: one in the background, one that ignores SIGTERM, one in a process
 /// group of its own. Their numbers go to files.
@@ -18,10 +19,19 @@ const HANGS: &str = r#"
     wait
 "#;
 
-fn limited(seconds: u32, script: &str, dir: &Path) -> Command {
+/// For `BASH_ENV`: the script's `sleep` for its limit ends when this file is removed.
+const CLOCK: &str = r#"
+    unset BASH_ENV
+    sleep() {
+        if [ "$1" != "$WEFT_LIMITED" ]; then command sleep "$@"; return; fi
+        while [ -e "${BASH_SOURCE[0]}" ]; do command sleep 0.1; done
+    }
+"#;
+
+fn limited(limit: Duration, script: &str, dir: &Path) -> Command {
     let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/limited"));
     // This test may be under a limit itself.
-    command.env_remove("WEFT_LIMITED").arg(seconds.to_string()).args(["bash", "-c", script]).arg(dir);
+    command.env_remove("WEFT_LIMITED").arg(limit.as_secs().to_string()).args(["bash", "-c", script]).arg(dir);
     command
 }
 
@@ -32,6 +42,7 @@ fn started(dir: &Path) -> Result<Vec<String>> {
     for number in numbers {
         let number = number?.trim().to_owned();
         ensure!(!number.is_empty(), "not yet written");
+        ensure!(std::fs::read(format!("/proc/{number}/cmdline"))?.starts_with(b"sleep\0"), "still the shell");
         started.push(number);
     }
     Ok(started)
@@ -48,27 +59,34 @@ fn all_ended(numbers: &[String]) -> Result<()> {
 #[test]
 fn what_is_not_done_in_time_is_named_and_ended_with_all_it_started() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let output = command::run(&mut limited(5, HANGS, dir.path()))?;
-    output.exits(124)?;
-    ensure!(output.stderr.contains("not done after 5s"), "{output}");
-    for sleep in ["sleep 1001", "sleep 1002", "sleep 1003"] {
-        ensure!(output.stderr.contains(sleep), "{output}");
+    let (mut command, clock) = (limited(LONG, HANGS, dir.path()), dir.path().join("clock"));
+    std::fs::write(&clock, CLOCK)?;
+    command.env("BASH_ENV", &clock);
+    let mut process = Process::spawn("limited", command, &dir.path().join("log"))?;
+    let numbers = wait_for("the start", PATIENCE, || started(dir.path()))?;
+    std::fs::remove_file(&clock)?;
+    let (status, log) = (process.wait_exit(PATIENCE)?, process.log());
+    ensure!(status.code() == Some(124), "{status}\n{log}");
+    ensure!(log.contains(&format!("not done after {}s", LONG.as_secs())), "{log}");
+    // The script's own text has these words too, but not at the end of a line.
+    for sleep in ["sleep 1001 \n", "sleep 1002 \n", "sleep 1003 \n"] {
+        ensure!(log.contains(sleep), "{log}");
     }
-    all_ended(&started(dir.path())?)
+    all_ended(&numbers)
 }
 
 #[test]
 fn what_is_done_in_time_says_how_it_went() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    command::run(&mut limited(60, "exit 3", dir.path()))?.exits(3)?;
-    command::run(&mut limited(60, "echo done", dir.path()))?.ok()?;
+    command::run(&mut limited(PATIENCE, "exit 3", dir.path()))?.exits(3)?;
+    command::run(&mut limited(PATIENCE, "echo done", dir.path()))?.ok()?;
     Ok(())
 }
 
 #[test]
 fn who_ends_it_ends_what_it_runs() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let mut process = Process::spawn("limited", limited(600, HANGS, dir.path()), &dir.path().join("log"))?;
+    let mut process = Process::spawn("limited", limited(LONG, HANGS, dir.path()), &dir.path().join("log"))?;
     let numbers = wait_for("the start", PATIENCE, || started(dir.path()))?;
     process.signal(Signal::SIGTERM)?;
     let status = process.wait_exit(PATIENCE)?;

@@ -29,7 +29,7 @@ use crate::{prepared, programs};
 const PROJECT: &str = "docs/start/application.md#the-project";
 /// Between two requests.
 const SPACING: Duration = Duration::from_millis(100);
-/// After this a request has failed.
+/// After this a request counts as failed. `bench/` reports how many do, and tests only wait until they succeed again.
 const LIMIT: Duration = Duration::from_secs(3);
 /// So many good answers in a row end an event.
 const STEADY: usize = 30;

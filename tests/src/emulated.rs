@@ -8,7 +8,7 @@ use anyhow::Result;
 use crate::command;
 use crate::prepared;
 use crate::programs;
-use crate::wait::LONG;
+use crate::wait::{LONG, PATIENCE};
 
 /// The machine's first process.
 const INIT: &str = "#!/bin/sh
@@ -19,8 +19,22 @@ const INIT: &str = "#!/bin/sh
     sh -e /script 2>&1; echo \"exit status $?\"
     echo o >/proc/sysrq-trigger; sleep 60";
 
+/// A shell function that repeats a command until it succeeds, or fails after so much virtual time.
+const WAIT_FOR: &str = r#"wait_for() {
+    local what="$1" limit="$2" begun now idle
+    shift 2
+    read begun idle </proc/uptime
+    until "$@"; do
+        read now idle </proc/uptime
+        [ $((${now%.*} - ${begun%.*})) -lt $limit ] || { echo "waited $limit s for $what" >&2; return 1; }
+        sleep 0.2
+    done
+}"#;
+
 /// Runs a shell script as root, with our programs and `busybox` on its `PATH`, and these files in `/`. Returns what the console shows; the
 /// last line but those of the kernel is `exit status` and the script's.
+///
+/// The script can call `wait_for WHAT SECONDS COMMAND...`, with `$PATIENCE` or `$LONG` as the deadline.
 ///
 /// The cards `eth0` and `eth1` lead only to each other. Unlike a veth pair they have packets cut, summed, checked and joined again.
 ///
@@ -38,7 +52,8 @@ pub fn run(script: &str, files: &[(&str, &str)]) -> Result<String> {
         command::run(&mut strip)?.ok()?;
     }
     std::fs::copy(programs::tool("busybox")?, file("usr/bin/busybox"))?;
-    for (name, text) in [("script", script), ("init", INIT)].iter().chain(files) {
+    let script = format!("PATIENCE={} LONG={}\n{WAIT_FOR}\n{script}", PATIENCE.as_secs(), LONG.as_secs());
+    for (name, text) in [("script", script.as_str()), ("init", INIT)].iter().chain(files) {
         std::fs::write(file(name), text)?;
     }
     // The kernel unpacks one archive after the other.

@@ -12,7 +12,16 @@ use crate::ns::Namespace;
 use crate::prepared;
 use crate::process::Process;
 use crate::programs;
-use crate::wait::{PATIENCE, wait_for};
+use crate::wait::{PATIENCE, PATIENT_CLI, wait_for};
+
+/// A line for a shell, after which `cli` has [`PATIENT_CLI`] for keys, users and backups. Commands that ask the hosts do without, because
+/// they would wait that long for one that is down.
+pub fn patient_cli() -> String {
+    let commands =
+        "kv.*|get.*|set.*|rm.*|user.*|role.*|auth.*|endpoint.*|compact.*|defrag.*|backup.save|overlay.config";
+    let options = PATIENT_CLI.join(" ");
+    format!("cli() {{ case $1.$2 in {commands}) set -- \"$@\" {options};; esac; command cli \"$@\"; }}\n")
+}
 
 /// The disk of a machine: an overlay over a prepared root, which takes no time to copy.
 #[derive(Debug)]
@@ -172,15 +181,27 @@ impl Drop for Root {
 }
 
 impl Machine {
-    /// Runs a shell script as root.
+    /// Runs a shell script as root, with [`patient_cli`].
     ///
     /// # Errors
     /// When it cannot be started or does not end.
     pub fn run(&self, script: &str) -> Result<Output> {
         let mut nsenter = Command::new(programs::tool("nsenter")?);
         nsenter.args(["--all", "--target", &self.init, "--", "/usr/bin/env", "-i"]);
-        nsenter.args(["PATH=/usr/sbin:/usr/bin:/sbin:/bin", "HOME=/root", "/bin/sh", "-ec", script]);
-        command::run(&mut nsenter)
+        nsenter.args(["PATH=/usr/sbin:/usr/bin:/sbin:/bin", "HOME=/root", "/bin/sh", "-ec"]);
+        command::run(nsenter.arg(patient_cli() + script))
+    }
+
+    /// Repeats a script that changes nothing until it succeeds. It is for commands that give up after a few seconds.
+    ///
+    /// # Errors
+    /// When it has not succeeded in time.
+    pub fn ask(&self, script: &str) -> Result<Output> {
+        wait_for(script, PATIENCE, || {
+            let said = self.run(script)?;
+            said.ok()?;
+            Ok(said)
+        })
     }
 
     /// Turns the machine off, as an operator does.

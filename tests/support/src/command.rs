@@ -146,7 +146,7 @@ mod tests {
 
     #[test]
     fn a_hanging_command_is_killed_and_named() {
-        let error = run_with(Command::new("sleep").arg("60"), b"", Duration::from_millis(50)).unwrap_err();
-        assert!(error.to_string().contains("`sleep 60` did not end"), "{error}");
+        let error = run_with(Command::new("sleep").arg("9999"), b"", Duration::from_millis(50)).unwrap_err();
+        assert!(error.to_string().contains("`sleep 9999` did not end"), "{error}");
     }
 }

@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
-use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
 
 use crate::command;
+use crate::wait::LONG;
 
 /// Programs of Debian 12 that the tests drive, with the package that brings each.
 const PACKAGES: &[(&str, &str)] = &[
@@ -143,7 +143,8 @@ fn build(dir: &Path) -> Result<()> {
         None => bail!("{}: not a cargo target directory", dir.display()),
     };
     cargo.arg("--target-dir").arg(target_dir()?);
-    let out = command::run_with(&mut cargo, b"", Duration::from_secs(1800))?;
+    // A first optimized build takes 20 minutes.
+    let out = command::run_with(&mut cargo, b"", 2 * LONG)?;
     out.ok().context("building our programs")?;
     Ok(())
 }
