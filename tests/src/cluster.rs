@@ -18,6 +18,9 @@ use crate::v2::MemberEndpoint;
 use crate::volume::Volume;
 use crate::wait::{PATIENCE, wait_for};
 
+/// The longest election timeout that a member takes. It then begins no election for 50 s, and gives a request 105 s in place of 7.
+pub const LONGEST_TIMEOUTS: &str = "--election-timeout=50000";
+
 /// Which program the members run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Server {
@@ -171,19 +174,38 @@ impl<'f> Cluster<'f> {
         Ok(Self { members, _dir: dir })
     }
 
+    /// One member of our store on loopback, with [`LONGEST_TIMEOUTS`]. Being alone, it leads at once all the same. Nothing is started yet.
+    ///
+    /// # Errors
+    /// As [`Self::on_loopback`].
+    pub fn lone() -> Result<Self> {
+        let mut cluster = Self::on_loopback(Server::Weft, 1)?;
+        cluster.members[0].push_flag(LONGEST_TIMEOUTS);
+        Ok(cluster)
+    }
+
     /// Starts a member of our store on loopback for each volume, with its data there.
     ///
     /// # Errors
     /// As [`Self::start`].
     pub fn on_volumes(volumes: &[Volume]) -> Result<Self> {
         let mut cluster = Self::on_loopback(Server::Weft, volumes.len())?;
-        for (member, volume) in cluster.members.iter_mut().zip(volumes) {
+        cluster.keep_data_on(volumes)?;
+        cluster.start()?;
+        Ok(cluster)
+    }
+
+    /// Gives each member a volume for its data, before its first start.
+    ///
+    /// # Errors
+    /// As [`Member::set_flag`].
+    pub fn keep_data_on(&mut self, volumes: &[Volume]) -> Result<()> {
+        for (member, volume) in self.members.iter_mut().zip(volumes) {
             let data_dir = volume.path().join("data");
             member.set_flag("data-dir", &data_dir.display().to_string())?;
             member.data_dir = data_dir;
         }
-        cluster.start()?;
-        Ok(cluster)
+        Ok(())
     }
 
     /// Starts all members and waits until each serves and agrees on a leader.
@@ -197,7 +219,7 @@ impl<'f> Cluster<'f> {
         self.wait_healthy()
     }
 
-    /// Starts the first three members of our store with a leader that stays although a member stalls for some seconds. Returns its index.
+    /// Starts up to three members of our store with a leader that stays although a member stalls for some seconds. Returns its index.
     ///
     /// A long election timeout for all would delay the first election as much. So the first member keeps its short one until it is started
     /// again: it is elected, and hands over to the second. It cannot depose that one, because the others refuse their votes.
@@ -205,21 +227,31 @@ impl<'f> Cluster<'f> {
     /// # Errors
     /// As [`Self::start`].
     pub fn start_with_lasting_leader(&mut self) -> Result<usize> {
-        const LEADER: usize = 1;
-        self.members[0].start()?;
-        self.members[..3].iter_mut().for_each(|member| member.push_flag("--election-timeout=30000"));
-        self.members[1..3].iter_mut().try_for_each(Member::start)?;
+        let first: Vec<usize> = (0..self.members.len().min(3)).collect();
+        let members = &mut self.members[..first.len()];
+        members[0].start()?;
+        for member in &mut *members {
+            member.push_flag("--election-timeout=30000");
+        }
+        members[1..].iter_mut().try_for_each(Member::start)?;
         self.wait_healthy()?;
-        wait_for("the second member to lead", PATIENCE, || {
-            let status =
-                self.members[LEADER].endpoint().send(&post("/v3/maintenance/status", "{}"))?.json()?;
+        self.move_leader(1, &first)?;
+        self.wait_leader(&first)
+    }
+
+    /// Has the leader of the members in `among` hand over to the member `to`.
+    ///
+    /// # Errors
+    /// When that one does not take over in time.
+    pub fn move_leader(&self, to: usize, among: &[usize]) -> Result<()> {
+        wait_for(&format!("{} to lead", self.members[to].name), PATIENCE, || {
+            let status = self.members[to].endpoint().send(&post("/v3/maintenance/status", "{}"))?.json()?;
             let target = format!(r#"{{"targetID":{}}}"#, status["header"]["member_id"]);
-            let leader = self.members[self.wait_leader(&[0, 1, 2])?].endpoint();
+            let leader = self.members[self.wait_leader(among)?].endpoint();
             let reply = leader.send(&post("/v3/maintenance/transfer-leadership", &target))?;
             ensure!(reply.status == 200, "{}", reply.text());
             Ok(())
-        })?;
-        self.wait_leader(&[0, 1, 2])
+        })
     }
 
     /// Waits until every running member is healthy.
@@ -416,7 +448,7 @@ impl<'f> Member<'f> {
 /// Waits until this member has noticed that a connection to another one is gone.
 ///
 /// # Errors
-/// When it has not for a minute.
+/// When it does not in time.
 pub fn wait_unlinked(member: &MemberEndpoint<'_>) -> Result<()> {
     wait_for("the lost link", PATIENCE, || {
         let metrics = member.get("/metrics")?.text();

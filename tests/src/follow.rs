@@ -12,9 +12,8 @@ use crate::api::{Api, decoded, number, post, range};
 use crate::http::{Exchange, Request};
 use crate::keepalive::KeepAliveConnection;
 use crate::v2::MemberEndpoint;
+use crate::wait::ONE_TRY;
 
-/// A watch that has no event for so long is asked again: its member may be gone without a word.
-const PATIENCE: Duration = Duration::from_secs(3);
 /// How many messages a watch of the v3 API is sent before another one takes its place.
 const LINES_PER_WATCH: usize = 50;
 /// The rest after a failure.
@@ -44,7 +43,8 @@ impl Follower {
         self.reached.load(Ordering::Acquire)
     }
 
-    /// Follows `directory` of the member at `endpoint` from index `from` until `stopped`.
+    /// Follows `directory` of the member at `endpoint` from index `from` until `stopped`. A watch that has no event for [`ONE_TRY`] is
+    /// asked again: its member may be gone without a word.
     ///
     /// # Errors
     /// When an event comes twice or out of order, or an answer makes no sense.
@@ -76,7 +76,7 @@ impl Follower {
             let mut watch = range(directory);
             watch["start_revision"] = wait.to_string().into();
             let body = json!({ "create_request": watch }).to_string();
-            let watch = Exchange::start(endpoint.ns, endpoint.address, &post("/v3/watch", &body), PATIENCE);
+            let watch = Exchange::start(endpoint.ns, endpoint.address, &post("/v3/watch", &body), ONE_TRY);
             let Ok(mut watch) = watch else {
                 seen.retries += 1;
                 std::thread::sleep(REST);
@@ -84,7 +84,7 @@ impl Follower {
             };
             let mut known = 0;
             while known < LINES_PER_WATCH && !stopped() {
-                let lines = watch.wait_lines(known, PATIENCE).unwrap_or_default();
+                let lines = watch.wait_lines(known, ONE_TRY).unwrap_or_default();
                 if lines.len() <= known {
                     // It is quiet, or the member is gone.
                     seen.retries += 1;
@@ -121,7 +121,7 @@ impl Follower {
         let (mut seen, mut wait) = (FollowerEvents::default(), from);
         while !stopped() {
             let target = format!("/v2/keys{directory}?wait=true&recursive=true&waitIndex={wait}");
-            let reply = connection.send(&Request { target: &target, ..Request::default() }, PATIENCE);
+            let reply = connection.send(&Request { target: &target, ..Request::default() }, ONE_TRY);
             let Ok(reply) = reply else {
                 seen.retries += 1;
                 std::thread::sleep(REST);
@@ -151,7 +151,7 @@ impl Follower {
 /// What a client does after error 401: it reads the directory and goes on from the index of that state.
 fn resync(connection: &mut KeepAliveConnection<'_>, directory: &str) -> Result<Option<u64>> {
     let target = format!("/v2/keys{directory}?recursive=true");
-    let Ok(reply) = connection.send(&Request { target: &target, ..Request::default() }, PATIENCE) else {
+    let Ok(reply) = connection.send(&Request { target: &target, ..Request::default() }, ONE_TRY) else {
         return Ok(None);
     };
     let index = reply.header("X-Etcd-Index").context("no X-Etcd-Index")?;

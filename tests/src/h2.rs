@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::wait::SOON;
+use crate::raw::is_timeout;
+use crate::wait::PATIENCE;
 
 /// Kinds of frames (section 6).
 pub const DATA: u8 = 0;
@@ -125,10 +126,12 @@ impl H2 {
     /// # Errors
     /// When nothing listens there.
     pub fn open(address: SocketAddr, window: u32) -> Result<Self> {
-        let tcp =
-            TcpStream::connect_timeout(&address, SOON).with_context(|| format!("connecting to {address}"))?;
-        tcp.set_write_timeout(Some(SOON))?;
-        let mut h2 = Self { tcp, begun: Instant::now(), next: 1, read: Vec::new() };
+        // Before any timer of the server can start.
+        let begun = Instant::now();
+        let tcp = TcpStream::connect_timeout(&address, PATIENCE)
+            .with_context(|| format!("connecting to {address}"))?;
+        tcp.set_write_timeout(Some(PATIENCE))?;
+        let mut h2 = Self { tcp, begun, next: 1, read: Vec::new() };
         let mut settings = Vec::new();
         // SETTINGS_HEADER_TABLE_SIZE, so that no header refers to an earlier one, and SETTINGS_INITIAL_WINDOW_SIZE.
         for (name, value) in [(1_u16, 0), (4, window)] {
@@ -208,13 +211,14 @@ impl H2 {
         Ok(stream)
     }
 
-    /// Sends the head of a PUT whose form never comes.
+    /// Begins a call of `RangeStream` whose request never comes. It holds a place for a request, and none for a stream or watch. A member
+    /// waits for it as long as for the largest request: 10 s, and a second for each 64 KiB of `--max-request-bytes`.
     ///
     /// # Errors
     /// As [`Self::get`].
-    pub fn put_head(&mut self, path: &str) -> Result<u32> {
-        let form = [("content-type", "application/x-www-form-urlencoded")];
-        let (stream, bytes) = self.request("PUT", path, &form, false);
+    pub fn hold_place(&mut self) -> Result<u32> {
+        let grpc = [("content-type", "application/grpc")];
+        let (stream, bytes) = self.request("POST", "/etcdserverpb.KV/RangeStream", &grpc, false);
         self.send(&bytes)?;
         Ok(stream)
     }
@@ -268,7 +272,7 @@ impl H2 {
                 Ok(0) => return Ok(None),
                 Ok(n) => self.read.extend_from_slice(&buffer[..n]),
                 Err(e) if e.kind() == ErrorKind::ConnectionReset => return Ok(None),
-                Err(e) if matches!(e.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
+                Err(e) if is_timeout(&e) => {
                     ensure!(Instant::now() < deadline, "no frame within {limit:?}");
                 }
                 Err(e) => return Err(e).context("reading"),

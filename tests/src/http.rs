@@ -6,7 +6,7 @@
 #![expect(clippy::disallowed_methods, reason = "bounds real answers by real time")]
 
 use std::fmt;
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -140,7 +140,8 @@ impl Exchange {
             match self.stream.read(&mut buffer) {
                 Ok(0) => break,
                 Ok(n) => self.bytes.extend_from_slice(&buffer[..n]),
-                Err(e) if e.kind() == std::io::ErrorKind::WouldBlock => {}
+                // A read with a timeout is interrupted when the process is stopped and goes on.
+                Err(e) if matches!(e.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {}
                 Err(e) => return Err(e).with_context(|| self.line.clone()),
             }
         }
@@ -162,7 +163,7 @@ impl Exchange {
     pub fn take_lines(mut self, lines: usize, limit: Duration) -> Result<Reply> {
         // A line of JSON never holds a newline, and chunk ends are CRLF.
         let count = |bytes: &[u8]| bytes.windows(2).filter(|w| w == b"}\n").count();
-        self.read_until(limit, |bytes| count(bytes) >= lines && bytes.ends_with(b"\r\n"))?;
+        self.read_until(limit, |bytes| bytes.ends_with(b"\r\n") && count(bytes) >= lines)?;
         parse(&self.bytes, self.bodiless).with_context(|| self.line)
     }
 
@@ -173,7 +174,7 @@ impl Exchange {
     /// When nothing comes within `limit`, or it is not HTTP.
     pub fn wait_lines(&mut self, known: usize, limit: Duration) -> Result<Vec<String>> {
         let count = |bytes: &[u8]| bytes.windows(2).filter(|w| w == b"}\n").count();
-        self.read_until(limit, |bytes| count(bytes) > known && bytes.ends_with(b"}\n\r\n"))?;
+        self.read_until(limit, |bytes| bytes.ends_with(b"}\n\r\n") && count(bytes) > known)?;
         let reply = parse(&self.bytes, self.bodiless).with_context(|| self.line.clone())?;
         Ok(reply.text().lines().map(str::to_owned).collect())
     }

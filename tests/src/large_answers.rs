@@ -12,7 +12,7 @@ use serde_json::json;
 use crate::api::{encoded, post};
 use crate::http;
 use crate::v2::MemberEndpoint;
-use crate::wait::PATIENCE;
+use crate::wait::LONG;
 
 pub const MIB: usize = 1 << 20;
 /// What a large read fetches: a second of work for a program that is not optimized.
@@ -34,7 +34,8 @@ pub fn read_beside(endpoint: MemberEndpoint<'_>) -> Result<(Duration, Duration)>
     let left = AtomicUsize::new(readers);
     let read = || {
         let begun = Instant::now();
-        let reply = http::send(endpoint.ns, endpoint.address, &post("/v3/kv/range", &all), PATIENCE);
+        // They are answered one after the other, and a large machine has many.
+        let reply = http::send(endpoint.ns, endpoint.address, &post("/v3/kv/range", &all), LONG);
         let took = begun.elapsed();
         left.fetch_sub(1, Ordering::Relaxed);
         let reply = reply?;

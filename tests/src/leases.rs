@@ -1,7 +1,7 @@
 //! Clients that take v3 leases through their lives, and check that every answer names the revision of its own moment: the revisions in
 //! the headers, in the keys and in the events of a watch must tell one story, in the order of real time.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -12,9 +12,8 @@ use crate::dice::Dice;
 use crate::http::Exchange;
 use crate::keepalive::KeepAliveConnection;
 use crate::v2::MemberEndpoint;
+use crate::wait::ONE_TRY;
 
-/// How long a client waits for an answer.
-const PATIENCE: Duration = Duration::from_millis(1500);
 /// No lease expires in a test, so only its client ends it.
 const TTL_S: u64 = 100_000;
 
@@ -33,7 +32,7 @@ struct Client<'a> {
 }
 
 impl LeaseClients {
-    /// Goes through all members until it is `stopped`. Returns how many lives it has checked to their ends.
+    /// Goes through all members until it is `stopped`. Counts the `lives` that it has checked to their ends.
     ///
     /// # Errors
     /// When two answers contradict each other.
@@ -41,19 +40,22 @@ impl LeaseClients {
         &self,
         endpoints: &[MemberEndpoint<'_>],
         seed: u64,
+        lives: &AtomicUsize,
         stopped: impl Fn() -> bool,
-    ) -> Result<usize> {
+    ) -> Result<()> {
         let connections = endpoints.iter().map(|it| KeepAliveConnection::new(it.ns, it.address)).collect();
-        let (mut client, mut lives) =
-            (Client { all: self, endpoints, connections, dice: Dice::new(seed) }, 0);
+        let mut client = Client { all: self, endpoints, connections, dice: Dice::new(seed) };
         for number in (0..u64::MAX).take_while(|_| !stopped()) {
             std::thread::sleep(Duration::from_millis(client.dice.roll(30)));
             match client.life(&format!("/leased/{seed}/{number}")) {
                 Err(error) if error.is::<Unanswered>() => {}
-                outcome => lives += outcome.map(|()| 1)?,
+                outcome => {
+                    outcome?;
+                    lives.fetch_add(1, Ordering::Relaxed);
+                }
             }
         }
-        Ok(lives)
+        Ok(())
     }
 }
 
@@ -72,7 +74,7 @@ impl Client<'_> {
     fn call(&mut self, path: &str, request: &Value) -> Result<(Value, u64)> {
         let known = self.all.newest.load(Ordering::SeqCst);
         let connection = &mut self.connections[self.dice.index(self.endpoints.len())];
-        let reply = connection.send(&post(path, &request.to_string()), PATIENCE).ok().context(Unanswered)?;
+        let reply = connection.send(&post(path, &request.to_string()), ONE_TRY).ok().context(Unanswered)?;
         ensure!(reply.status == 200 || reply.status >= 408, "{path} {request}: {}", reply.text());
         let answer = (reply.status == 200).then_some(reply).context(Unanswered)?.json()?;
         let revision = number(&answer["header"]["revision"]).with_context(|| format!("{path}: {answer}"))?;
@@ -116,11 +118,11 @@ impl Client<'_> {
     fn watch(&mut self, key: &str, from: u64) -> Result<Vec<(bool, u64)>> {
         let endpoint = &self.endpoints[self.dice.index(self.endpoints.len())];
         let body = json!({"create_request": {"key": key, "start_revision": from}}).to_string();
-        let watch = Exchange::start(endpoint.ns, endpoint.address, &post("/v3/watch", &body), PATIENCE);
+        let watch = Exchange::start(endpoint.ns, endpoint.address, &post("/v3/watch", &body), ONE_TRY);
         let (mut watch, mut known, mut told) = (watch.ok().context(Unanswered)?, 0, Vec::new());
         while told.len() < 2 {
             let lines = watch
-                .wait_lines(known, PATIENCE)
+                .wait_lines(known, ONE_TRY)
                 .ok()
                 .filter(|lines| lines.len() > known)
                 .context(Unanswered)?;

@@ -15,7 +15,7 @@ use crate::history::{Record, RequestOutcome};
 use crate::keepalive::{KeepAliveConnection, NoAnswer};
 use crate::key_model::{Ask, SeenValue, StoreAnswer};
 use crate::v2::MemberEndpoint;
-use crate::wait::wait_for;
+use crate::wait::{ONE_TRY, wait_for};
 
 /// The directory of all keys.
 pub const DIRECTORY: &str = "/lin";
@@ -23,8 +23,6 @@ pub const DIRECTORY: &str = "/lin";
 const KEYS: u64 = 4;
 /// Changes to a key's generation after which all clients turn to new keys.
 const CALLS_PER_GENERATION: u64 = 4000;
-/// How long a client waits for an answer: shorter than the store, which gives up after its election timeouts.
-const PATIENCE: Duration = Duration::from_millis(1500);
 /// The longest that a client rests between requests, in milliseconds.
 const REST_MS: u64 = 16;
 /// Requests for which a client that may choose leaves out a member that did not answer.
@@ -142,7 +140,7 @@ impl LoadClient<'_> {
         let member = self.member();
         let invoked_ns = self.load.now_ns();
         let api = self.load.api;
-        let sent = api.send(&mut self.connections[member], &key, ask, PATIENCE);
+        let sent = api.send(&mut self.connections[member], &key, ask, ONE_TRY);
         let returned_ns = self.load.now_ns();
         let outcome = match sent {
             Ok(reply) => {

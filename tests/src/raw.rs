@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use nix::sys::socket::{setsockopt, sockopt};
 
-use crate::wait::SOON;
+use crate::wait::PATIENCE;
 
 /// A pause between two looks or two dribbled bytes.
 const STEP: Duration = Duration::from_millis(500);
@@ -45,10 +45,11 @@ impl Raw {
     /// # Errors
     /// When nothing listens there.
     pub fn open(address: SocketAddr, bytes: &[u8]) -> Result<Self> {
-        let stream =
-            TcpStream::connect_timeout(&address, SOON).with_context(|| format!("connecting to {address}"))?;
+        // Before any timer of the server can start.
         let begun = Instant::now();
-        stream.set_write_timeout(Some(SOON))?;
+        let stream = TcpStream::connect_timeout(&address, PATIENCE)
+            .with_context(|| format!("connecting to {address}"))?;
+        stream.set_write_timeout(Some(PATIENCE))?;
         setsockopt(&stream, sockopt::RcvBuf, &UNREAD)?;
         let mut raw = Self { stream, begun };
         raw.send(bytes)?;
@@ -145,6 +146,6 @@ impl Raw {
     }
 }
 
-fn is_timeout(error: &std::io::Error) -> bool {
+pub(crate) fn is_timeout(error: &std::io::Error) -> bool {
     matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted)
 }

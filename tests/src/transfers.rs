@@ -1,6 +1,7 @@
 //! Clients that move amounts between two keys of the v3 API, in transactions of both: whoever reads both in one transaction must
 //! find them as another has left them.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -10,13 +11,12 @@ use crate::api::{decoded, encoded, number, post};
 use crate::dice::Dice;
 use crate::keepalive::KeepAliveConnection;
 use crate::v2::MemberEndpoint;
+use crate::wait::ONE_TRY;
 
 /// Beside the directory of [`crate::load`].
 const ACCOUNTS: [&str; 2] = ["/accounts/a", "/accounts/b"];
 /// What both hold together, at all times.
 const TOTAL: u64 = 1000;
-/// How long a client waits for an answer.
-const PATIENCE: Duration = Duration::from_millis(1500);
 /// The longest that a client rests between transfers, in milliseconds.
 const REST_MS: u64 = 16;
 
@@ -47,7 +47,7 @@ fn puts(amounts: [u64; 2]) -> Vec<Value> {
 
 /// Sends a transaction; `None` if its outcome is not known.
 fn transact(connection: &mut KeepAliveConnection<'_>, txn: &Value) -> Option<Value> {
-    let reply = connection.send(&post("/v3/kv/txn", &txn.to_string()), PATIENCE).ok()?;
+    let reply = connection.send(&post("/v3/kv/txn", &txn.to_string()), ONE_TRY).ok()?;
     if reply.status == 200 { reply.json().ok() } else { None }
 }
 
@@ -61,15 +61,20 @@ pub fn open(endpoint: &MemberEndpoint<'_>) -> Result<()> {
     opened.map(drop).context("the accounts are not opened")
 }
 
-/// Moves amounts through all members until it is `stopped`. Returns how many transfers were acknowledged.
+/// Moves amounts through all members until it is `stopped`. Counts the acknowledged transfers in `moved`.
 ///
 /// # Errors
 /// When a transfer is seen half, one that was acknowledged is gone, or two have both begun with the same amounts.
-pub fn client(endpoints: &[MemberEndpoint<'_>], seed: u64, stopped: impl Fn() -> bool) -> Result<usize> {
+pub fn client(
+    endpoints: &[MemberEndpoint<'_>],
+    seed: u64,
+    moved: &AtomicUsize,
+    stopped: impl Fn() -> bool,
+) -> Result<()> {
     let mut dice = Dice::new(seed);
     let mut connections: Vec<_> =
         endpoints.iter().map(|e| KeepAliveConnection::new(e.ns, e.address)).collect();
-    let (mut moved, mut newest) = (0, 0);
+    let mut newest = 0;
     let reads = ACCOUNTS.map(|key| json!({"request_range": {"key": encoded(key)}}));
     while !stopped() {
         std::thread::sleep(Duration::from_millis(dice.roll(REST_MS)));
@@ -90,13 +95,13 @@ pub fn client(endpoints: &[MemberEndpoint<'_>], seed: u64, stopped: impl Fn() ->
         let Some(outcome) = transact(connection, &transfer) else { continue };
         if outcome["succeeded"] == true {
             newest = number(&outcome["header"]["revision"]).context("a revision")?;
-            moved += 1;
+            moved.fetch_add(1, Ordering::Relaxed);
         } else {
             let other = Accounts::read(&outcome["responses"])?;
             ensure!(other.revision > newest, "nothing has changed, and the transfer was refused: {outcome}");
         }
     }
-    Ok(moved)
+    Ok(())
 }
 
 #[cfg(test)]

@@ -40,9 +40,9 @@ fn a_time_to_live_counts_from_the_leaders_clock() -> Result<()> {
     for asked in 0..3 {
         let key = format!("k{asked}");
         let reply = put(&cluster.members[asked].endpoint(), &key, 1000)?;
-        // A slow disk takes its time.
+        // A slow disk takes its time, and a late heartbeat sets back what a follower knows of the leader's clock.
         let ttl = reply.json()?["node"]["ttl"].as_i64();
-        ensure!(ttl.is_some_and(|ttl| (500..=1000).contains(&ttl)), "{}", reply.text());
+        ensure!(ttl.is_some_and(|ttl| (500..1500).contains(&ttl)), "{}", reply.text());
     }
     // Those of the slow member would be gone by now, and those of the fast one stay for an hour.
     let brief: Vec<String> = (0..3).map(|asked| format!("brief{asked}")).collect();
@@ -58,11 +58,11 @@ fn a_time_to_live_counts_from_the_leaders_clock() -> Result<()> {
     }
     for (asked, member) in cluster.members.iter().enumerate() {
         for key in ["k0", "k1", "k2"] {
-            let left = left_s(&member.endpoint(), key)?;
-            ensure!(
-                left.is_some_and(|left| (500..1000).contains(&left)),
-                "member {asked}: {key} has {left:?} s left"
-            );
+            wait_for(&format!("{key} to count down at member {asked}"), PATIENCE, || {
+                let left = left_s(&member.endpoint(), key)?;
+                ensure!(left.is_some_and(|left| (500..1000).contains(&left)), "it has {left:?} s left");
+                Ok(())
+            })?;
         }
     }
     Ok(())

@@ -13,8 +13,6 @@ use weft_tests::cluster::{Cluster, Server};
 use weft_tests::wait::{PATIENCE, PATIENT_CLI, wait_for};
 use weft_tests::{command, programs};
 
-const ALL: [usize; 3] = [0, 1, 2];
-
 /// Gives one key another value in the stored state, and writes the digest to match.
 fn alter(data_dir: &Path) -> Result<()> {
     let mut state = SledState::open(&data_dir.join("member/state"))?;
@@ -35,9 +33,9 @@ fn a_state_that_was_altered_on_disk_raises_an_alarm_that_every_member_tells() ->
     for member in &mut cluster.members {
         member.push_flag("--experimental-corrupt-check-time=1s");
     }
-    cluster.start()?;
-    let leader = cluster.wait_leader(&ALL)?;
-    let (bad, good) = ((leader + 1) % 3, (leader + 2) % 3);
+    // If the altered member came to lead, the two others would differ from it.
+    let leader = cluster.start_with_lasting_leader()?;
+    let (good, bad) = ((leader + 1) % 3, (leader + 2) % 3);
     for n in 0..20 {
         cluster.members[leader].endpoint().set(if n == 7 { "/altered" } else { "/other" }, &n.to_string())?;
     }

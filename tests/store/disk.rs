@@ -4,7 +4,7 @@
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use weft_tests::cluster::Cluster;
+use weft_tests::cluster::{Cluster, Member, Server};
 use weft_tests::command;
 use weft_tests::http::Request;
 use weft_tests::programs;
@@ -17,11 +17,41 @@ fn volumes() -> Result<Vec<Volume>> {
     ALL.iter().map(|_| Volume::new()).collect()
 }
 
+/// Starts three members that hold no election by themselves: a member whose disk takes nothing could not save the new term, and would
+/// stop following. Returns the leader too, which alone has this heartbeat interval.
+fn with_lasting_leader(volumes: &[Volume], heartbeat_ms: u32) -> Result<(Cluster<'static>, usize)> {
+    let mut cluster = Cluster::on_loopback(Server::Weft, ALL.len())?;
+    cluster.keep_data_on(volumes)?;
+    cluster.members[1].push_flag(&format!("--heartbeat-interval={heartbeat_ms}"));
+    let leader = cluster.start_with_lasting_leader()?;
+    // The first gets its long election timeout with its next start.
+    cluster.members[0].kill9()?;
+    cluster.members[0].start()?;
+    cluster.wait_healthy()?;
+    Ok((cluster, leader))
+}
+
+fn lone(volume: &Volume) -> Result<Cluster<'static>> {
+    let mut cluster = Cluster::lone()?;
+    cluster.keep_data_on(std::slice::from_ref(volume))?;
+    cluster.start()?;
+    Ok(cluster)
+}
+
+/// A write may be lost when the leader changes or a link breaks, and is sent again then. It must not be refused.
+fn set(member: &Member<'_>, key: &str, value: &str) -> Result<()> {
+    let answer = wait_for("the answer to a write", PATIENCE, || match member.endpoint().set(key, value) {
+        Err(lost) if !format!("{lost:#}").contains("no space") => Err(lost),
+        answer => Ok(answer),
+    })?;
+    answer.map(drop)
+}
+
 /// Writes `count` keys of `size` bytes to one member; all must be acknowledged.
 fn write(cluster: &Cluster<'_>, to: usize, name: &str, count: usize, size: usize) -> Result<()> {
     for n in 0..count {
         let value = format!("{n}-{}", "v".repeat(size));
-        cluster.members[to].endpoint().set(&format!("/{name}/{n}"), &value)?;
+        set(&cluster.members[to], &format!("/{name}/{n}"), &value)?;
     }
     Ok(())
 }
@@ -80,8 +110,7 @@ fn refuses_writes(cluster: &Cluster<'_>, member: usize) -> Result<()> {
 #[ignore = "needs root: tests/run"]
 fn a_full_disk_refuses_writes_and_is_left_behind_without_a_restart() -> Result<()> {
     let volumes = volumes()?;
-    let mut cluster = Cluster::on_volumes(&volumes)?;
-    let full = cluster.wait_leader(&ALL)?;
+    let (mut cluster, full) = with_lasting_leader(&volumes, 100)?;
     let other = (full + 1) % 3;
     write(&cluster, full, "before", 5, 10)?;
     let reserve = volumes[full].path().join("data/member/log/reserve");
@@ -164,9 +193,8 @@ fn when_all_disks_are_full_reads_go_on_until_there_is_room() -> Result<()> {
 #[ignore = "needs root: tests/run"]
 fn a_disk_that_a_member_fills_by_itself_it_also_empties() -> Result<()> {
     const MIB: usize = 768;
-    let volumes = [Volume::with_mib(MIB as u64)?];
-    let mut cluster = Cluster::on_volumes(&volumes)?;
-    cluster.wait_healthy()?;
+    let volume = Volume::with_mib(MIB as u64)?;
+    let mut cluster = lone(&volume)?;
     let endpoint = cluster.members[0].endpoint();
     let value = "v".repeat(1 << 20);
     let mut written = 0;
@@ -190,11 +218,10 @@ fn a_disk_that_a_member_fills_by_itself_it_also_empties() -> Result<()> {
 #[test]
 #[ignore = "needs root: tests/run"]
 fn deletes_are_taken_and_durable_while_writes_are_refused() -> Result<()> {
-    let volumes = [Volume::new()?];
-    let mut cluster = Cluster::on_volumes(&volumes)?;
-    cluster.wait_healthy()?;
+    let volume = Volume::new()?;
+    let mut cluster = lone(&volume)?;
     write(&cluster, 0, "kept", 3, 100_000)?;
-    volumes[0].fill(20 << 20)?;
+    volume.fill(20 << 20)?;
     is_short_of_room(&cluster, 0)?;
     refuses_writes(&cluster, 0)?;
     let endpoint = cluster.members[0].endpoint();
@@ -203,7 +230,7 @@ fn deletes_are_taken_and_durable_while_writes_are_refused() -> Result<()> {
     ensure!(reply.status == 200, "{}: {}", reply.status, reply.text());
     refuses_writes(&cluster, 0)?;
     cluster.members[0].kill9()?;
-    volumes[0].clear()?;
+    volume.clear()?;
     cluster.members[0].start()?;
     cluster.members[0].wait_healthy(PATIENCE)?;
     ensure!(endpoint.get("/v2/keys/kept/1")?.status == 404, "it was deleted");
@@ -215,7 +242,7 @@ fn deletes_are_taken_and_durable_while_writes_are_refused() -> Result<()> {
 fn nobody_waits(cluster: &Cluster<'_>) -> Result<()> {
     for (n, member) in cluster.members.iter().cycle().take(30).enumerate() {
         let value = n.to_string();
-        member.endpoint().set("/quick", &value)?;
+        set(member, "/quick", &value)?;
         ensure!(member.endpoint().value("/quick", true)? == value, "{}", member.name);
     }
     Ok(())
@@ -251,14 +278,18 @@ fn stalls(cluster: &Cluster<'_>, volume: &Volume, member: usize) -> Result<()> {
 #[ignore = "needs root: tests/run"]
 fn a_disk_that_stalls_slows_nobody_and_a_leader_with_one_hands_over() -> Result<()> {
     let volumes = volumes()?;
-    let mut cluster = Cluster::on_volumes(&volumes)?;
-    let stalled = cluster.wait_leader(&ALL)?;
-    let rest: Vec<usize> = ALL.into_iter().filter(|&n| n != stalled).collect();
-    write(&cluster, stalled, "before", 20, 10)?;
-    for other in rest.iter().copied().chain([stalled]) {
-        stalls(&cluster, &volumes[other], other)?;
-        ensure!(cluster.wait_leader(&ALL)? == stalled, "there was no need for another leader");
+    // A leader that has little to save hands over after 300 heartbeats. With these, that is later than any deadline here.
+    let (mut cluster, leader) = with_lasting_leader(&volumes, 1000)?;
+    write(&cluster, leader, "before", 20, 10)?;
+    for member in ALL.into_iter().filter(|&n| n != leader).chain([leader]) {
+        stalls(&cluster, &volumes[member], member)?;
+        ensure!(cluster.wait_leader(&ALL)? == leader, "there was no need for another leader");
     }
+
+    // One that has much to save does so after 30, which pass sooner at the others.
+    let stalled = (leader + 1) % 3;
+    let rest: Vec<usize> = ALL.into_iter().filter(|&n| n != stalled).collect();
+    cluster.move_leader(stalled, &ALL)?;
     {
         let _frozen = volumes[stalled].freeze()?;
         // It cannot keep more than twice as much in memory.

@@ -5,16 +5,18 @@
 //! acknowledged when its answer has arrived; from then on every member must have it for good. A write that
 //! failed may be there or not.
 
+use std::net::Ipv4Addr;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use weft_tests::cluster::{Cluster, Member, Server, wait_unlinked};
+use weft_tests::cluster::{Cluster, LONGEST_TIMEOUTS, Member, Server, wait_unlinked};
 use weft_tests::fabric::Fabric;
-use weft_tests::http::Request;
+use weft_tests::http::{self, Request};
+use weft_tests::pki;
 use weft_tests::tutorial::make_certificates;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{PATIENCE, SILENCE, wait_for};
 
 const ALL: [usize; 3] = [0, 1, 2];
 
@@ -284,22 +286,25 @@ fn a_member_whose_data_was_wiped_does_not_come_back_under_its_old_id() -> Result
     is_turned_away(&mut cluster.members[a], &id).context("both others run")?;
     // The empty log that it left behind makes no difference at the next attempt.
     is_turned_away(&mut cluster.members[a], &id).context("again")?;
-    // Who takes a write without a quorum may keep it when the others come back, so it is the leader who goes.
-    let down = cluster.wait_leader(&[leader, b])?;
-    let b = if down == leader { b } else { leader };
     cluster.members[b].endpoint().set("/load/kept", "2")?;
-    ensure!(cluster.members[down].endpoint().value("/load/kept", true)? == "2");
+    ensure!(cluster.members[leader].endpoint().value("/load/kept", true)? == "2");
     let refused =
         cluster.members[b].process()?.wait_for_log("but has already been bootstrapped", PATIENCE)?;
     ensure!(refused.contains(&format!("peer={id}")), "the others' log names it: {refused}");
 
     // The dangerous case: with the third down, the wiped one and the other would be a majority.
-    cluster.members[down].kill9()?;
+    cluster.members[leader].kill9()?;
     is_turned_away(&mut cluster.members[a], &id).context("one other runs")?;
+    // A leader may keep a write that it took without a quorum, when the others come back.
+    wait_for("the last member not to lead", PATIENCE, || {
+        let last = &cluster.members[b];
+        ensure!(!last.endpoint().leader().is_ok_and(|(name, _)| name == last.name));
+        Ok(())
+    })?;
     let write = cluster.members[b].endpoint().set("/load/kept", "3");
     ensure!(write.is_err(), "one of three has taken a write");
-    cluster.members[down].start()?;
-    cluster.members[down].wait_healthy(PATIENCE)?;
+    cluster.members[leader].start()?;
+    cluster.members[leader].wait_healthy(PATIENCE)?;
     ensure!(cluster.members[b].endpoint().value("/load/kept", true)? == "2");
     Ok(())
 }
@@ -314,7 +319,9 @@ fn a_new_member_waits_for_a_majority_and_can_be_stopped() -> Result<()> {
     let mut cluster = Cluster::on_fabric(&fabric, Server::Weft, certs.path())?;
     cluster.members[0].start()?;
     cluster.members[0].process()?.wait_for_log("asking the other members", PATIENCE)?;
-    ensure!(cluster.members[0].endpoint().get("/health").is_err(), "it serves clients before it is a member");
+    let (new, health) = (cluster.members[0].endpoint(), Request { target: "/health", ..Request::default() });
+    let answer = http::send(new.ns, new.address, &health, SILENCE);
+    ensure!(answer.is_err(), "it serves clients before it is a member");
     let status = cluster.members[0].process()?.terminate(PATIENCE)?;
     ensure!(status.code() == Some(143), "128 + SIGTERM, as etcd: {status}");
 
@@ -368,28 +375,37 @@ fn keys_expire_under_a_new_leader_and_sigterm_hands_over() -> Result<()> {
     same_index_everywhere(&cluster)
 }
 
-/// Through the other members: the connections to the leader are gone, and it may be back before anybody misses it.
+/// Through another member: the connections to the leader are gone, and it may be back before anybody misses it.
+///
+/// Whoever holds the write has long timeouts, so that no election can outlast it. Such a member refuses its vote for as long, so there
+/// are five.
 #[test]
 #[ignore = "needs root: tests/run"]
 fn writes_wait_for_a_leader_that_was_killed_or_the_next_one() -> Result<()> {
-    let fabric = Fabric::tutorial()?;
-    let (mut cluster, _certs) = started(&fabric)?;
-    for back_at_once in [true, false, true, false] {
-        let leader = cluster.wait_leader(&ALL)?;
-        let others = ALL.into_iter().filter(|&n| n != leader);
-        cluster.members[leader].kill9()?;
-        others.clone().try_for_each(|n| wait_unlinked(&cluster.members[n].endpoint()))?;
+    let addresses = [63, 65, 66, 67, 68].map(|last| Ipv4Addr::new(192, 168, 31, last));
+    let fabric = Fabric::new(&addresses)?;
+    let certs = tempfile::tempdir()?;
+    let hosts = addresses.map(|address| address.to_string()).join(",");
+    pki::init(certs.path(), &format!("--hosts {hosts} --out . --key-algo ecdsa"))?;
+    let mut cluster = Cluster::on_fabric(&fabric, Server::Weft, certs.path())?;
+    cluster.members[0].push_flag(LONGEST_TIMEOUTS);
+    cluster.start()?;
+    let asked = cluster.members[0].endpoint();
+    for back_at_once in [false, true] {
+        let leader = cluster.wait_leader(&[0, 1, 2, 3, 4])?;
+        let leader = &mut cluster.members[leader];
+        leader.kill9()?;
+        wait_unlinked(&asked)?;
         if back_at_once {
-            cluster.members[leader].start()?;
+            leader.push_flag(LONGEST_TIMEOUTS);
+            leader.start()?;
         }
-        for other in others {
-            let write = cluster.members[other].endpoint().set("/load/restart", "1");
-            write.with_context(|| format!("the leader is back at once: {back_at_once}"))?;
-        }
+        let write = asked.set("/load/restart", "1");
+        write.with_context(|| format!("the leader is back at once: {back_at_once}"))?;
         if !back_at_once {
-            cluster.members[leader].start()?;
+            leader.start()?;
         }
-        cluster.members[leader].wait_healthy(PATIENCE)?;
+        leader.wait_healthy(PATIENCE)?;
     }
     Ok(())
 }

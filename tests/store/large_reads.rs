@@ -1,96 +1,69 @@
-//! Clients that fetch much over and over do not keep a member from answering the others in time.
+//! Clients that fetch much do not keep a member from answering the others.
 
-#![expect(clippy::disallowed_methods, reason = "bounds real answers by real time")]
-
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
-use std::time::Instant;
+use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
-use weft_tests::cluster::{Cluster, Server};
+use anyhow::{Result, anyhow, ensure};
+use weft_tests::cluster::Cluster;
 use weft_tests::http::{self, Request};
 use weft_tests::large_answers::{self, DIRECTORY_MIB, MIB};
+use weft_tests::process::{CPU_TICK, Process};
 use weft_tests::v2::MemberEndpoint;
 use weft_tests::wait::PATIENCE;
 
-const ALL: [usize; 3] = [0, 1, 2];
 const READERS: usize = 12;
-/// Large reads that are answered while others write.
-const READS: usize = 30;
 
-/// What the readers got.
-#[derive(Default)]
-struct Reads {
-    answered: AtomicUsize,
-    stop: AtomicBool,
-}
-
-impl Reads {
-    /// Fetches the directory until it is to stop.
-    fn read(&self, endpoint: MemberEndpoint<'_>) -> Result<()> {
-        let request = Request { target: "/v2/keys/d?recursive=true", ..Request::default() };
-        while !self.stop.load(Ordering::Relaxed) {
-            let reply = http::send(endpoint.ns, endpoint.address, &request, PATIENCE)?;
-            match reply.status {
-                200 if reply.body.len() > DIRECTORY_MIB * MIB => {
-                    self.answered.fetch_add(1, Ordering::Relaxed)
-                }
-                status => bail!("status {status}, {} bytes: {:.200}", reply.body.len(), reply.text()),
-            };
-        }
-        Ok(())
-    }
-}
-
-/// The term that a member is in.
-fn term(endpoint: &MemberEndpoint<'_>) -> Result<u64> {
-    let reply = endpoint.get("/v2/keys/small")?;
-    let term = reply.header("X-Raft-Term").context("X-Raft-Term")?;
-    Ok(term.parse()?)
-}
-
-/// Writes until enough large reads are answered. Every write is carried out, under the same leader.
-fn write_meanwhile(endpoint: &MemberEndpoint<'_>, reads: &Reads, term_before: u64) -> Result<()> {
-    let begun = Instant::now();
-    for write in 1.. {
-        endpoint.set("/small", &write.to_string())?;
-        ensure!(term(endpoint)? == term_before, "the leader was deposed, of which write {write} knows");
-        let answered = reads.answered.load(Ordering::Relaxed);
-        if answered >= READS {
-            break;
-        }
-        ensure!(begun.elapsed() < PATIENCE, "{answered} large reads answered");
-    }
+fn read_directory(endpoint: MemberEndpoint<'_>) -> Result<()> {
+    let request = Request { target: "/v2/keys/d?recursive=true", ..Request::default() };
+    let reply = http::send(endpoint.ns, endpoint.address, &request, PATIENCE)?;
+    let is_whole = reply.status == 200 && reply.body.len() > DIRECTORY_MIB * MIB;
+    ensure!(is_whole, "status {}, {} bytes: {:.200}", reply.status, reply.body.len(), reply.text());
     Ok(())
 }
 
+/// The processor time of the threads that carry the links to other members, and that of all threads.
+fn processor_times(member: &Process) -> Result<(Duration, Duration)> {
+    let mut ticks = Vec::new();
+    for task in std::fs::read_dir(format!("/proc/{}/task", member.pid()))? {
+        // It may just have ended.
+        let stat = std::fs::read_to_string(task?.path().join("stat")).unwrap_or_default();
+        let Some((_, fields)) = stat.split_once(" (peers) ") else { continue };
+        // utime and stime (proc(5)).
+        for field in fields.split(' ').skip(11).take(2) {
+            ticks.push(field.parse::<u32>()?);
+        }
+    }
+    ensure!(!ticks.is_empty(), "no thread is called `peers`");
+    Ok((CPU_TICK * ticks.iter().sum::<u32>(), member.cpu_time()?))
+}
+
+/// Heartbeats would wait behind the answers there, and the leader would be deposed. A lone member has no other work for those threads.
 #[test]
-fn large_reads_do_not_depose_the_leader() -> Result<()> {
-    let mut cluster = Cluster::on_loopback(Server::Weft, 3)?;
+fn large_reads_keep_off_the_threads_that_carry_heartbeats() -> Result<()> {
+    let mut cluster = Cluster::lone()?;
     cluster.start()?;
-    let leader = cluster.wait_leader(&ALL)?;
-    let endpoint = cluster.members[leader].endpoint();
+    let endpoint = cluster.members[0].endpoint();
     let value = "v".repeat(MIB);
     for n in 0..DIRECTORY_MIB {
         endpoint.set(&format!("/d/{n}"), &value)?;
     }
-    endpoint.set("/small", "0")?;
-    let (term_before, reads) = (term(&endpoint)?, Reads::default());
+    let before = processor_times(cluster.members[0].process()?)?;
     thread::scope(|scope| {
-        let readers: Vec<_> = (0..READERS).map(|_| scope.spawn(|| reads.read(endpoint))).collect();
-        let written = write_meanwhile(&endpoint, &reads, term_before);
-        reads.stop.store(true, Ordering::Relaxed);
-        let read =
-            readers.into_iter().map(|reader| reader.join().map_err(|_| anyhow!("a reader panicked"))?);
-        written.and(read.collect::<Result<Vec<()>>>().map(drop))
+        let readers: Vec<_> = (0..READERS).map(|_| scope.spawn(|| read_directory(endpoint))).collect();
+        while readers.iter().any(|reader| !reader.is_finished()) {
+            endpoint.set("/small", "v")?;
+        }
+        readers.into_iter().try_for_each(|reader| reader.join().map_err(|_| anyhow!("a reader panicked"))?)
     })?;
-    ensure!(term(&endpoint)? == term_before && cluster.wait_leader(&ALL)? == leader, "another leader");
+    let after = processor_times(cluster.members[0].process()?)?;
+    let (links, all) = (after.0.saturating_sub(before.0), after.1.saturating_sub(before.1));
+    ensure!(links < all / 10, "they have worked for {links:?} of the member's {all:?}");
     Ok(())
 }
 
 #[test]
 fn large_answers_as_json_are_whole_and_others_are_answered() -> Result<()> {
-    let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
+    let mut cluster = Cluster::lone()?;
     cluster.start()?;
     large_answers::read_beside(cluster.members[0].endpoint()).map(drop)
 }

@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use weft_tests::cluster::{Cluster, Server};
+use weft_tests::cluster::{Cluster, LONGEST_TIMEOUTS, Server};
 use weft_tests::fabric::Fabric;
 use weft_tests::h2::{self, H2};
 use weft_tests::http::{self, Exchange, Request};
@@ -18,12 +18,12 @@ use weft_tests::tutorial::make_certificates;
 use weft_tests::v2::MemberEndpoint;
 use weft_tests::wait::{PATIENCE, wait_for};
 
-/// The member gives a slow client 10 s. The test begins to count a moment later.
-const LEAST_TIME_FOR_SLOW_CLIENTS: Duration = Duration::from_secs(9);
+/// What the member gives a slow client.
+const LEAST_TIME_FOR_SLOW_CLIENTS: Duration = Duration::from_secs(10);
 const FORM: &str = "Content-Type: application/x-www-form-urlencoded";
 
 fn single() -> Result<(Cluster<'static>, MemberEndpoint<'static>)> {
-    let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
+    let mut cluster = Cluster::lone()?;
     cluster.start()?;
     let endpoint = cluster.members[0].endpoint();
     Ok((cluster, endpoint))
@@ -163,7 +163,7 @@ fn a_loopback_url_answers_to_its_own_names_and_all_addresses_are_heard() -> Resu
 fn who_dribbles_is_dropped_in_time_and_nobody_else_notices() -> Result<()> {
     let certs = tempfile::tempdir()?;
     make_certificates(certs.path())?;
-    let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
+    let mut cluster = Cluster::lone()?;
     let member = &mut cluster.members[0];
     let endpoint = member.endpoint();
     let [tls] = free_addresses()?;
@@ -247,7 +247,10 @@ fn what_is_too_large_is_refused_with_etcds_words_where_it_has_any() -> Result<()
         ("a request line", get(&format!("/v2/keys/?x={}", &long[..70_000])), "414"),
         ("headers", format!("GET /version HTTP/1.1\r\nHost: localhost\r\n{many}\r\n"), "431"),
     ] {
-        let ended = Raw::open(address, request.as_bytes())?.until_closed(b"", PATIENCE).context(what)?;
+        let mut client = Raw::open(address, b"")?;
+        // It may be refused before all of it is sent.
+        let _ = client.send(request.as_bytes());
+        let ended = client.until_closed(b"", PATIENCE).context(what)?;
         ensure!(ended.text().starts_with(&format!("HTTP/1.1 {status} ")), "{what}: {}", ended.text());
     }
 
@@ -279,8 +282,8 @@ fn what_is_too_large_is_refused_with_etcds_words_where_it_has_any() -> Result<()
         let head = h2.wait(PATIENCE, |frame| frame.is(h2::HEADERS, stream))?;
         ensure!(head.status()? == status, "{length} bytes: {head:?}");
     }
-    // So many frames for one head that it is no mistake.
-    h2.get_with_header("/version", 400 << 10)?;
+    // So many frames for one head that it is no mistake. The last ones may find the connection closed.
+    let _ = h2.get_with_header("/version", 400 << 10);
     ensure!(h2.wait(PATIENCE, |frame| frame.kind == h2::GOAWAY)?.code()? == h2::ENHANCE_YOUR_CALM);
     endpoint.set("/small", "v").map(drop)
 }
@@ -295,7 +298,6 @@ fn a_full_member_lets_in_who_asks_and_keeps_its_own_descriptors() -> Result<()> 
     let address = endpoint.address;
 
     let idle: Vec<Raw> = (0..400).map(|_| Raw::open(address, b"")).collect::<Result<_>>()?;
-    endpoint.set("/a", "1").context("an idle connection makes room")?;
     wait_for("the oldest idle ones to be closed", PATIENCE, || {
         let open = idle.iter().map(Raw::is_quiet).collect::<Result<Vec<_>>>()?;
         let count = open.iter().filter(|open| **open).count();
@@ -303,6 +305,7 @@ fn a_full_member_lets_in_who_asks_and_keeps_its_own_descriptors() -> Result<()> 
         ensure!(!open[0], "the oldest is");
         Ok(())
     })?;
+    endpoint.set("/a", "1").context("an idle connection makes room")?;
     cluster.members[0].process()?.wait_for_log("longest idle are closed for new ones", PATIENCE)?;
 
     let mut watches = Vec::new();
@@ -358,7 +361,8 @@ fn a_watcher_that_never_reads_is_cut_off() -> Result<()> {
     wait_watchers(&endpoint, 20)?;
     let value = "v".repeat(5 << 20);
     for _ in 0..5 {
-        endpoint.set("/w", &value)?;
+        // An answer with the value would wait for the memory that these watchers hold.
+        endpoint.set("/w?noValueOnSuccess=true", &value)?;
     }
     wait_watchers(&endpoint, 0)?;
     let line = cluster.members[0].process()?.wait_for_log("it does not read what it asked for", PATIENCE)?;
@@ -371,20 +375,20 @@ fn a_watcher_that_never_reads_is_cut_off() -> Result<()> {
 #[test]
 fn what_is_left_of_a_refused_request_is_passed_over() -> Result<()> {
     let (_cluster, endpoint) = single()?;
-    let mut answered = 0;
-    for _ in 0..200 {
-        let head = "PUT /nothing HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n";
-        let mut connection = Raw::open(endpoint.address, head.as_bytes())?;
+    let (head, body) = ("PUT /nothing HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n", "<<<`````>");
+    let ask_next = |first: &str, rest: &str| {
+        let mut connection = Raw::open(endpoint.address, first.as_bytes())?;
         // It may be closed already.
-        let _ = connection.send(b"<<<`````>").and_then(|()| connection.send(get("/version").as_bytes()));
-        let is_there = |said: &[u8]| said.windows(10).any(|part| part == b"etcdserver");
-        match connection.read_until(PATIENCE, is_there) {
-            Ok(_) => answered += 1,
-            Err(error) => ensure!(!format!("{error:#}").contains(" 400 "), "{error:#}"),
+        let _ = connection.send(rest.as_bytes()).and_then(|()| connection.send(get("/version").as_bytes()));
+        connection.read_until(PATIENCE, |said| said.windows(10).any(|part| part == b"etcdserver"))
+    };
+    // Each time the body meets the member at another point.
+    for _ in 0..200 {
+        if let Err(error) = ask_next(head, body) {
+            ensure!(!format!("{error:#}").contains(" 400 "), "{error:#}");
         }
     }
-    ensure!(answered > 0, "no connection was kept");
-    Ok(())
+    ask_next(&[head, body].concat(), "").map(drop).context("a body that comes with its head")
 }
 
 /// Answers of 33 MiB, of which 48 MiB may be on the way to one address: the rest waits, and small ones do not.
@@ -428,13 +432,13 @@ fn large_answers_that_nobody_reads_share_a_room_of_their_own() -> Result<()> {
 fn proposals_that_nobody_can_carry_out_are_bounded() -> Result<()> {
     raise_files()?;
     let mut cluster = Cluster::on_loopback(Server::Weft, 3)?;
-    // A request may take five seconds and two elections, so they are all held at the same time.
-    for member in &mut cluster.members {
-        member.push_flag("--election-timeout=10000");
-    }
     cluster.start()?;
     cluster.members[1].kill9()?;
     cluster.members[2].kill9()?;
+    // After a start it knows of no leader, however long it would have waited for the last one.
+    cluster.members[0].process()?.terminate(PATIENCE)?;
+    cluster.members[0].push_flag(LONGEST_TIMEOUTS);
+    cluster.members[0].start()?;
     let endpoint = cluster.members[0].endpoint();
     wait_for("no leader", PATIENCE, || {
         ensure!(endpoint.get("/v2/members/leader")?.status == 503);
@@ -448,21 +452,29 @@ fn proposals_that_nobody_can_carry_out_are_bounded() -> Result<()> {
         writer.send(request.as_bytes())?;
     }
     ensure!(endpoint.get("/v2/keys/")?.status == 200, "a read that needs no leader goes on");
+    wait_for("the refusals", PATIENCE, || {
+        let said = writers.iter().map(Raw::peek).collect::<Result<Vec<_>>>()?;
+        let answered = said.iter().filter(|said| !said.is_empty()).count();
+        ensure!(answered >= 2200 - 2048, "{answered} are answered");
+        Ok(())
+    })?;
+    cluster.members[0].process()?.wait_for_log("too many requests", PATIENCE)?;
+
+    cluster.members[1].start()?;
+    cluster.members[2].start()?;
     let mut refused = 0;
     for writer in &mut writers {
         let said = writer.read_until(PATIENCE, |said| said.ends_with(b"}\n"))?;
         let said = String::from_utf8_lossy(&said);
-        ensure!(said.starts_with("HTTP/1.1 500"), "{said}");
-        refused += usize::from(said.contains("\"etcdserver: too many requests\""));
-        ensure!(said.contains("too many requests") || said.contains("timed out"), "{said}");
+        if said.starts_with("HTTP/1.1 500") && said.contains("\"etcdserver: too many requests\"") {
+            refused += 1;
+        } else {
+            // A write is lost if the leader changes again.
+            ensure!(said.starts_with("HTTP/1.1 20") || said.contains("timed out"), "{said}");
+        }
     }
-    ensure!((1..=2200 - 2048).contains(&refused), "{refused} were refused");
-
-    cluster.members[0].process()?.wait_for_log("too many requests", PATIENCE)?;
-    // They are dropped when their time is over, and what comes then is held again.
-    cluster.members[1].start()?;
-    wait_for("a write", PATIENCE, || endpoint.set("/a", "v"))?;
-    Ok(())
+    ensure!(refused == 2200 - 2048, "{refused} were refused");
+    wait_for("a write", PATIENCE, || endpoint.set("/a", "v")).map(drop)
 }
 
 #[test]
@@ -483,7 +495,7 @@ fn a_client_whose_host_is_gone_is_noticed() -> Result<()> {
 /// Nobody gets far at the other members' port without a hello.
 #[test]
 fn strangers_at_the_peer_port_are_few_and_do_not_stay() -> Result<()> {
-    let (mut cluster, endpoint) = single()?;
+    let (mut cluster, _) = single()?;
     let url = cluster.members[0].flag("listen-peer-urls").context("--listen-peer-urls")?;
     let peer: SocketAddr = url.trim_start_matches("http://").parse()?;
     let strangers: Vec<Raw> = (0..100).map(|_| Raw::open(peer, b"")).collect::<Result<_>>()?;
@@ -499,5 +511,5 @@ fn strangers_at_the_peer_port_are_few_and_do_not_stay() -> Result<()> {
         Ok(())
     })?;
     cluster.members[0].process()?.wait_for_log("have not said hello yet", PATIENCE)?;
-    endpoint.healthy()
+    cluster.wait_healthy()
 }

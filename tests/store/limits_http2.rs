@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use weft_tests::cluster::{Cluster, Server};
+use weft_tests::cluster::Cluster;
 use weft_tests::h2::{self, H2, Http2Frame};
 use weft_tests::http::{self, Request};
 use weft_tests::raw::Raw;
@@ -17,7 +17,9 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 const USUAL: u32 = 65_535;
 
 fn single(files: Option<u32>) -> Result<(Cluster<'static>, MemberEndpoint<'static>)> {
-    let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
+    let mut cluster = Cluster::lone()?;
+    // So `H2::hold_place` holds it for hours.
+    cluster.members[0].push_flag("--max-request-bytes=1073741824");
     if let Some(files) = files {
         cluster.members[0].limit_files(files);
     }
@@ -64,7 +66,7 @@ fn streams_and_windows_are_few_and_calls_that_time_out_do_no_harm() -> Result<()
     let more = client.wait(PATIENCE, |frame| frame.is(h2::WINDOW_UPDATE, 0))?;
     ensure!(more.payload == ((16 << 20) - 65_535_u32).to_be_bytes(), "{more:?}");
 
-    let streams: Vec<u32> = (0..4097).map(|_| client.put_head("/v2/keys/slow")).collect::<Result<_>>()?;
+    let streams: Vec<u32> = (0..4097).map(|_| client.hold_place()).collect::<Result<_>>()?;
     let refused = client.wait(PATIENCE, |frame| frame.kind == h2::RST_STREAM)?;
     ensure!((refused.stream, refused.code()?) == (streams[4096], h2::REFUSED_STREAM), "{refused:?}");
     ensure!(endpoint.get("/v2/keys/")?.status == 200, "other connections are served");
@@ -85,7 +87,7 @@ fn requests_beyond_those_that_are_answered_leave_nothing_behind() -> Result<()> 
     let (mut cluster, endpoint) = single(Some(280))?;
     let mut clients = [H2::open(endpoint.address, USUAL)?, H2::open(endpoint.address, USUAL)?];
     for client in &mut clients {
-        (0..20).try_for_each(|_| client.put_head("/v2/keys/slow").map(drop))?;
+        (0..20).try_for_each(|_| client.hold_place().map(drop))?;
         // Its requests are under way when this one has ended.
         let stream = client.get("/v2/keys/")?;
         client.wait(PATIENCE, |frame| frame.stream == stream)?;
@@ -102,7 +104,7 @@ fn requests_beyond_those_that_are_answered_leave_nothing_behind() -> Result<()> 
     drop(clients);
     wait_for("as many requests on a new connection", PATIENCE, || {
         let mut client = H2::open(endpoint.address, USUAL)?;
-        (0..20).try_for_each(|_| client.put_head("/v2/keys/slow").map(drop))?;
+        (0..20).try_for_each(|_| client.hold_place().map(drop))?;
         let stream = client.get("/v2/keys/")?;
         ensure!(client.wait(PATIENCE, |frame| frame.stream == stream)?.status()? == 200);
         Ok(())
@@ -146,7 +148,7 @@ fn what_is_not_taken_is_closed_in_time_and_keeps_nobody_else_waiting() -> Result
 
     for (path, mut client) in clients {
         let after = client.until_closed(PATIENCE).with_context(|| path.clone())?;
-        ensure!(after + Duration::from_secs(1) >= STALL_TIMEOUT, "{path}: closed after {after:?}");
+        ensure!(after >= STALL_TIMEOUT, "{path}: closed after {after:?}");
     }
     let reply = waiting.join().expect("it does not panic")?;
     ensure!(reply.status == 200 && reply.body.len() > 54 << 20, "{}", reply.status);
@@ -156,43 +158,47 @@ fn what_is_not_taken_is_closed_in_time_and_keeps_nobody_else_waiting() -> Result
     wait_watchers(&endpoint, 0)
 }
 
-/// Watches of old events, each begun when the history was another one: if each kept what it was to be given, they
-/// would hold as many histories of 64 MiB.
+/// If each watch of old events kept what it was to be given, each could hold a history of 64 MiB. What it has not kept, it cannot give
+/// once the history has moved on.
 #[test]
 fn watches_that_take_nothing_do_not_keep_the_past() -> Result<()> {
-    let (mut cluster, endpoint) = single(None)?;
+    let (_cluster, endpoint) = single(None)?;
     let value = "v".repeat(4 << 20);
-    let turn_history = || (0..7).try_for_each(|n| put(&endpoint, &format!("/w/{}", n % 2), &value));
-    // While it writes its image, a member keeps what changes meanwhile: over 100 MiB here. So only the lows count.
-    let mut before = u64::MAX;
-    (0..2).try_for_each(|_| turn_history())?;
-    for _ in 0..3 {
-        turn_history()?;
-        before = before.min(cluster.members[0].process()?.resident_kib()?);
-    }
-    let mut watches = (Vec::new(), Vec::new());
-    for _ in 0..6 {
-        let index = endpoint.set("/w/begin", "v")?["node"]["modifiedIndex"].as_u64().context("index")?;
-        turn_history()?;
-        let path = format!("/v2/keys/w?wait=true&stream=true&recursive=true&waitIndex={index}");
-        let mut client = H2::open(endpoint.address, 0)?;
-        let stream = client.get(&path)?;
-        ensure!(client.wait(PATIENCE, |frame| frame.is(h2::HEADERS, stream))?.status()? == 200, "{path}");
-        watches.0.push(client);
-        watches.1.push(Raw::open(
-            endpoint.address,
-            format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n").as_bytes(),
-        )?);
-    }
-    // A longer wait would prove nothing: once the watches are closed, their memory is free in any case.
-    cluster.members[0].process()?.wait_until("the image to be written", STALL_TIMEOUT / 2, |member| {
-        let grown = member.resident_kib()?.saturating_sub(before) / 1024;
-        // The watches may hold six events of 8 MiB, and the 48 MiB that one address gets for large answers.
-        ensure!(grown < 150, "{grown} MiB more");
+    let mark = |key: &str| endpoint.set(key, "v")?["node"]["modifiedIndex"].as_u64().context("index");
+    let begin = mark("/w/begin")?;
+    // More than the kernel takes for a client.
+    (0..7).try_for_each(|n| put(&endpoint, &format!("/w/{n}"), &value))?;
+    let end = mark("/w/end")?;
+
+    let path = format!("/v2/keys/w?wait=true&stream=true&recursive=true&waitIndex={begin}");
+    let mut client = H2::open(endpoint.address, USUAL)?;
+    let stream = client.get(&path)?;
+    let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
+    let raw = Raw::open(endpoint.address, request.as_bytes())?;
+    wait_watchers(&endpoint, 2)?;
+    // These overfill the watchers' queues too, so the watches end whatever they have kept.
+    wait_for("the history to move on", PATIENCE, || {
+        put(&endpoint, "/w/later", &value)?;
+        let old = endpoint.get(&format!("/v2/keys/w/end?wait=true&waitIndex={end}"))?.json()?;
+        ensure!(old["errorCode"] == 401, "{old}");
         Ok(())
     })?;
-    for client in &mut watches.0 {
-        client.until_closed(PATIENCE)?;
+
+    // It may be closed already.
+    let _ = [0, stream].into_iter().try_for_each(|stream| client.make_room(stream, 64 << 20));
+    let mut taken = Vec::new();
+    while let Some(frame) = client.next(PATIENCE)? {
+        if frame.is(h2::DATA, stream) {
+            taken.extend_from_slice(&frame.payload);
+            if frame.flags & h2::END_STREAM != 0 {
+                break;
+            }
+        }
+    }
+    for (version, said) in [(2, taken), (1, raw.until_closed(b"", PATIENCE)?.said)] {
+        let said = String::from_utf8_lossy(&said);
+        ensure!(said.contains("/w/begin"), "HTTP/{version}: {said:.500}");
+        ensure!(!said.contains("/w/end"), "HTTP/{version}: the watch has kept {} bytes", said.len());
     }
     wait_watchers(&endpoint, 0)
 }

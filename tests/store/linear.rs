@@ -19,7 +19,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::ScopedJoinHandle;
 use std::time::{Duration, Instant};
 
@@ -137,6 +137,7 @@ fn run(
     let (ended, endpoints) = (AtomicBool::new(false), &endpoints);
     let stopped = || ended.load(Ordering::Relaxed);
     let (stopped, leasing) = (&stopped, &LeaseClients::default());
+    let (moved, lives) = (&AtomicUsize::new(0), &AtomicUsize::new(0));
     std::thread::scope(|scope| {
         let mut clients = Vec::new();
         let mut following = Vec::new();
@@ -152,12 +153,20 @@ fn run(
             }));
         }
         let transferring = [0, 1].map(|n| {
-            scope
-                .spawn(move || transfers::client(endpoints, seed ^ (n + 1) << 40, || sides[1].load.stopped()))
+            scope.spawn(move || {
+                transfers::client(endpoints, seed ^ (n + 1) << 40, moved, || sides[1].load.stopped())
+            })
         });
-        let leasing = [3, 4]
-            .map(|n| scope.spawn(move || leasing.run(endpoints, seed ^ n << 40, || sides[1].load.stopped())));
-        let suffered = faults(victim, sides, seed, rounds);
+        let leasing = [3, 4].map(|n| {
+            scope.spawn(move || leasing.run(endpoints, seed ^ n << 40, lives, || sides[1].load.stopped()))
+        });
+        let suffered = faults(victim, sides, seed, rounds).and_then(|()| {
+            wait_for("a transfer and a lease", PATIENCE, || {
+                ensure!(moved.load(Ordering::Relaxed) > 0, "no transfer was acknowledged");
+                ensure!(lives.load(Ordering::Relaxed) > 0, "no lease was followed to its end");
+                Ok(())
+            })
+        });
         for side in sides {
             side.load.stop();
         }
@@ -168,13 +177,8 @@ fn run(
         let followed: Vec<_> = following.into_iter().map(|side| side.map(ScopedJoinHandle::join)).collect();
         let panicked = |_| anyhow!("a client panicked");
         asked.into_iter().try_for_each(|client| client.map_err(panicked)?)?;
-        let moved = transferring.into_iter().map(|client| client.join().map_err(panicked)?);
-        let moved = moved.sum::<Result<usize>>()?;
-        ensure!(moved > 0, "no transfer was acknowledged");
-        let lives =
-            leasing.into_iter().map(|client| client.join().map_err(panicked)?).sum::<Result<usize>>()?;
-        ensure!(lives > 0, "no lease was followed to its end");
-        println!("{moved} transfers between two keys, {lives} leases");
+        transferring.into_iter().chain(leasing).try_for_each(|client| client.join().map_err(panicked)?)?;
+        println!("{moved:?} transfers between two keys, {lives:?} leases");
         // What a follower has found wrong comes first: it is why the others have waited for it.
         let followed =
             followed.into_iter().map(|side| side.into_iter().map(|seen| seen.map_err(panicked)?).collect());

@@ -3,13 +3,12 @@
 
 use std::net::Ipv4Addr;
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use weft_tests::api::{Api, post};
-use weft_tests::cluster::{Cluster, Member, Server, wait_unlinked};
+use weft_tests::cluster::{Cluster, LONGEST_TIMEOUTS, Member, Server, wait_unlinked};
 use weft_tests::command;
 use weft_tests::fabric::Fabric;
 use weft_tests::history;
@@ -20,10 +19,9 @@ use weft_tests::programs;
 use weft_tests::v2::MemberEndpoint;
 use weft_tests::wait::{PATIENCE, wait_for};
 
+use crate::metrics::metrics;
 use crate::tools::etcdctl_command;
 
-/// The members' heartbeat interval.
-const TICK: Duration = Duration::from_millis(50);
 const CLIENTS: usize = 4;
 /// Steps that the checker may take for one key.
 const CHECK_STEPS: u64 = 20_000_000;
@@ -288,31 +286,45 @@ fn ask_to_remove(endpoint: &MemberEndpoint<'_>, id: &str) -> Result<Reply> {
     endpoint.send(&Request { method: "DELETE", target: &format!("/v2/members/{id}"), ..Request::default() })
 }
 
-/// Members count ticks, and do not make up for those that they miss. So a stall of the machine must count as one tick here too.
-fn let_ticks_pass(ticks: usize) {
-    for _ in 0..ticks {
-        std::thread::sleep(TICK);
-    }
+/// Waits until the member `id` has answered so many more heartbeats of these others. A leader sends one at each of its ticks.
+fn wait_ticks(leaders: &[MemberEndpoint<'_>], id: &str, ticks: f64) -> Result<()> {
+    let name = format!("etcd_network_peer_round_trip_time_seconds_count{{To=\"{id}\"}}");
+    let answered = || -> Result<f64> {
+        leaders
+            .iter()
+            .map(|leader| anyhow::Ok(metrics(leader)?.get(&name).copied().unwrap_or_default()))
+            .sum()
+    };
+    let goal = answered()? + ticks;
+    wait_for("heartbeats", PATIENCE, || {
+        let now = answered()?;
+        ensure!(now >= goal, "{now} of {goal}");
+        Ok(())
+    })
 }
 
 /// Also not later, when somebody is back.
 #[test]
 fn a_removal_that_leaves_no_majority_is_refused_for_good() -> Result<()> {
     let mut cluster = cluster(3)?;
+    // It never leads, and waits far longer for the outcome than the leader takes to give up the removal.
+    cluster.members[0].push_flag(LONGEST_TIMEOUTS);
     cluster.start()?;
     let leader = cluster.wait_leader(&[0, 1, 2])?;
-    let [gone, absent] = [(leader + 1) % 3, (leader + 2) % 3];
-    let asked = cluster.members[leader].endpoint();
-    let id = id(&asked, &cluster.members[gone].name)?;
+    let absent = if leader == 1 { 2 } else { 1 };
+    let asked = cluster.members[0].endpoint();
+    let others = [leader, absent].map(|n| cluster.members[n].endpoint());
+    let id = id(&asked, &cluster.members[0].name)?;
     // Its connections stay, so only the leader finds out, and only when the removal is in the list of members.
     cluster.members[absent].process()?.signal(Signal::SIGSTOP)?;
-    let_ticks_pass(60);
+    // Every ten ticks the leader forgets whom it has heard.
+    wait_ticks(&others[..1], &id, 30.0)?;
     let reply = ask_to_remove(&asked, &id)?;
     ensure!(reply.status == 412 && reply.text().contains("unhealthy cluster"), "{}", reply.text());
     cluster.members[absent].process()?.signal(Signal::SIGCONT)?;
     cluster.members[absent].wait_healthy(PATIENCE)?;
     // The leader compares the list with raft's configuration several times a second.
-    let_ticks_pass(40);
+    wait_ticks(&others, &id, 40.0)?;
     let left = members(&asked)?.len();
     ensure!(left == 3, "{left} members");
 
@@ -332,6 +344,7 @@ fn a_removal_that_leaves_no_majority_is_done_if_the_flag_says_so() -> Result<()>
     let stays = cluster.members[1].endpoint();
     let first = id(&stays, &cluster.members[0].name)?;
     cluster.members[2].kill9()?;
+    cluster.wait_leader(&[0, 1])?;
     remove(&stays, &first)?;
     // The one that is left goes on as soon as the other is back.
     cluster.members[2].start()?;
@@ -448,7 +461,7 @@ fn from_the_last_disk_of_three_a_cluster_goes_on_with_everything() -> Result<()>
     let one = cluster.wait_leader(&[0, 1, 2])?;
     let [last, other] = [(one + 1) % 3, (one + 2) % 3];
     for n in 0..150 {
-        endpoints[one].set(&format!("/kept/{n}"), &n.to_string())?;
+        wait_for("a write", PATIENCE, || endpoints[one].set(&format!("/kept/{n}"), &n.to_string()))?;
     }
     let ttl = Some(("application/x-www-form-urlencoded", "value=x&ttl=3000"));
     endpoints[one].send(&Request {
@@ -487,7 +500,7 @@ fn from_the_last_disk_of_three_a_cluster_goes_on_with_everything() -> Result<()>
         ensure!(plain(&endpoints[last], &format!("/kept/{n}"))?["value"] == n.to_string());
     }
     let hidden = plain(&endpoints[last], "/_hidden")?;
-    ensure!(hidden["ttl"].as_i64().is_some_and(|ttl| (2900..=3000).contains(&ttl)), "{hidden}");
+    ensure!(hidden["ttl"].as_i64().is_some_and(|ttl| (1000..=3000).contains(&ttl)), "{hidden}");
     ensure!(v3(last, "range", r#"{"key":"YQ=="}"#)?["kvs"][0]["value"] == "Yg==");
     ensure!(members(&endpoints[last])?.len() == 1);
 

@@ -24,9 +24,9 @@ pub(crate) fn metrics(endpoint: &MemberEndpoint<'_>) -> Result<BTreeMap<String, 
 fn dashboards_made_for_etcd_find_their_numbers() -> Result<()> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 3)?;
     let [apart] = free_addresses()?;
-    cluster.members[0].push_flag(&format!("--listen-metrics-urls=http://{apart}"));
-    cluster.start()?;
-    let endpoint = cluster.members[0].endpoint();
+    cluster.members[1].push_flag(&format!("--listen-metrics-urls=http://{apart}"));
+    ensure!(cluster.start_with_lasting_leader()? == 1);
+    let endpoint = cluster.members[1].endpoint();
     for n in 0..10 {
         endpoint.set(&format!("/{n}"), "x")?;
     }
@@ -48,12 +48,11 @@ fn dashboards_made_for_etcd_find_their_numbers() -> Result<()> {
     ensure!(value("etcd_http_received_total{method=\"PUT\"}")? >= 10.0);
     ensure!(value("etcd_http_successful_duration_seconds_count{method=\"PUT\"}")? >= 10.0);
     ensure!(endpoint.get("/v2/keys/none")?.status == 404);
-    // Each member's leader knows how far away the others are.
-    let leader = cluster.members[cluster.wait_leader(&[0, 1, 2])?].endpoint();
+    // The leader knows how far away the others are.
     let trips = "etcd_network_peer_round_trip_time_seconds_count{To=";
     let trips = |(name, count): (&String, &f64)| name.starts_with(trips) && *count >= 1.0;
     wait_for("heartbeats of both others", PATIENCE, || {
-        let found = metrics(&leader)?;
+        let found = metrics(&endpoint)?;
         ensure!(found.iter().filter(|sample| trips(*sample)).count() == 2, "{found:#?}");
         Ok(())
     })?;

@@ -75,7 +75,7 @@ fn used(cluster: &mut Cluster<'_>, dir: &Path) -> Result<BTreeSet<String>> {
     };
     // One that ends by itself.
     grant("1")?;
-    let lease = grant("100")?;
+    let lease = grant("1000")?;
     run(all, &["lease", "keep-alive", "--once", &lease], "")?;
     run(all, &["lease", "revoke", &lease], "")?;
     run(all, &["del", "a1"], "")?;

@@ -12,7 +12,6 @@ use futures_util::stream::{self, StreamExt as _};
 use nix::sys::signal::Signal;
 use prost_reflect::prost::Message;
 use serde_json::json;
-use store_client::Config;
 use store_client::v3::Client;
 use store_client::v3::proto::etcdserverpb::kv_client::KvClient;
 use store_client::v3::proto::etcdserverpb::lease_client::LeaseClient;
@@ -25,7 +24,7 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 use tonic::Streaming;
 use weft_tests::api::{encoded, post};
-use weft_tests::cluster::{Cluster, Server};
+use weft_tests::cluster::{Cluster, Member, Server};
 use weft_tests::h2::{self, H2};
 use weft_tests::http::Request;
 use weft_tests::memory_group::MemoryGroup;
@@ -34,6 +33,7 @@ use weft_tests::v2::MemberEndpoint;
 use weft_tests::wait::{PATIENCE, wait_for};
 
 use crate::metrics::metrics;
+use crate::v3_streams::patient_client;
 
 const FORM: &str = "application/x-www-form-urlencoded";
 const PUT: &str = "/etcdserverpb.KV/Put";
@@ -149,10 +149,8 @@ fn beside(mut scene: Scene, greedy: Greedy, holds_up: bool) -> Result<()> {
 fn writes_beyond_the_limit_wait_and_small_ones_pass_large_ones() -> Result<()> {
     const PENDING: &str = "etcd_server_proposals_pending";
     let mut cluster = Cluster::on_loopback(Server::Weft, 2)?;
-    // The leader stays for so long without its follower.
-    cluster.members.iter_mut().for_each(|member| member.push_flag("--election-timeout=30000"));
-    cluster.start()?;
-    let leader = cluster.wait_leader(&[0, 1])?;
+    // It stays for a minute without its follower.
+    let leader = cluster.start_with_lasting_leader()?;
     let mut scene = Scene { endpoint: cluster.members[leader].endpoint(), cluster, runtime: Runtime::new()? };
     wait_for("the v3 API", PATIENCE, || scene.put("first", 1))?;
     let endpoint = scene.endpoint;
@@ -241,18 +239,23 @@ fn too_large(scene: &mut Scene) -> Result<Held> {
     Ok(Box::new(()))
 }
 
-/// One address has 48 MiB. What these forms have sent gives them minutes for the rest.
 fn unfinished_forms(scene: &mut Scene) -> Result<Held> {
+    Ok(Box::new(hold_request_memory(&mut scene.cluster.members[0])?))
+}
+
+/// One address has 48 MiB. What these forms have sent gives them minutes for the rest.
+pub(crate) fn hold_request_memory(member: &mut Member<'_>) -> Result<Vec<Raw>> {
     let head = format!("{}Content-Length: {}\r\n\r\n", head("PUT /v2/keys/greedy"), 10 << 20);
+    let (address, most) = (member.endpoint().address, vec![b'v'; (10 << 20) - 1]);
     let mut forms = Vec::new();
     for _ in 0..4 {
-        let mut form = Raw::open(scene.endpoint.address, head.as_bytes())?;
-        form.send(&vec![b'v'; (10 << 20) - 1])?;
+        let mut form = Raw::open(address, head.as_bytes())?;
+        form.send(&most)?;
         forms.push(form);
     }
-    forms.push(Raw::open(scene.endpoint.address, head.as_bytes())?);
-    scene.logs("a large request waits for memory")?;
-    Ok(Box::new(forms))
+    forms.push(Raw::open(address, head.as_bytes())?);
+    member.process()?.wait_for_log("a large request waits for memory", PATIENCE)?;
+    Ok(forms)
 }
 
 /// The data of further ones could fill the connection's window, so that not even its small calls arrive.
@@ -293,7 +296,7 @@ fn unread_answers(scene: &mut Scene) -> Result<Held> {
 fn too_many_requests(scene: &mut Scene) -> Result<Held> {
     let greedy = |_| {
         let mut client = H2::open(scene.endpoint.address, 65_535)?;
-        (0..1500).try_for_each(|_| client.put_head("/v2/keys/greedy").map(drop))?;
+        (0..1500).try_for_each(|_| client.hold_place().map(drop))?;
         ensure!(client.wait(PATIENCE, |frame| frame.kind == h2::RST_STREAM)?.code()? == h2::REFUSED_STREAM);
         Ok(client)
     };
@@ -446,7 +449,7 @@ impl Scene {
     }
 
     fn of(program: PathBuf) -> Result<Scene> {
-        let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
+        let mut cluster = Cluster::lone()?;
         cluster.members[0].set_program(program);
         cluster.members[0].limit_files(FILES);
         cluster.start()?;
@@ -470,8 +473,7 @@ impl Scene {
 
     /// A client of gRPC, with a connection of its own.
     fn client(&self) -> Result<Client> {
-        let endpoints = vec![format!("http://{}", self.endpoint.address)];
-        Ok(Client::new(Config { endpoints, ..Config::default() })?)
+        patient_client(&self.endpoint)
     }
 
     fn put(&self, key: &'static str, bytes: usize) -> Result<()> {

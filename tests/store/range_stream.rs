@@ -1,7 +1,8 @@
 //! `RangeStream`: a large list arrives in chunks, all of one revision, and the member does not hold it.
 
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
-use store_client::Config;
 use store_client::v3::proto::etcdserverpb::kv_client::KvClient;
 use store_client::v3::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use store_client::v3::proto::etcdserverpb::{
@@ -9,9 +10,12 @@ use store_client::v3::proto::etcdserverpb::{
 };
 use store_client::v3::{Client, Code};
 use tonic::{Status, Streaming};
-use weft_tests::cluster::{Cluster, Server};
+use weft_tests::cluster::Cluster;
 use weft_tests::h2::{DATA, H2};
 use weft_tests::wait::PATIENCE;
+
+use crate::neighbours::hold_request_memory;
+use crate::v3_streams::patient_client;
 
 const VALUE_BYTES: usize = 100 << 10;
 /// Many times what the windows and buffers between member and client hold.
@@ -22,10 +26,10 @@ fn run<T>(test: impl Future<Output = Result<T>>) -> Result<T> {
 }
 
 fn lone_member() -> Result<(Cluster<'static>, Client)> {
-    let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
+    let mut cluster = Cluster::lone()?;
     cluster.start()?;
-    let endpoints = vec![format!("http://{}", cluster.members[0].endpoint().address)];
-    Ok((cluster, Client::new(Config { endpoints, ..Config::default() })?))
+    let client = patient_client(&cluster.members[0].endpoint())?;
+    Ok((cluster, client))
 }
 
 /// Writes the keys of [`list`]. Returns the revision after that.
@@ -108,14 +112,11 @@ fn the_chunks_add_up_to_the_answer_of_range() -> Result<()> {
 fn a_stream_stays_at_its_revision_until_that_is_compacted() -> Result<()> {
     let (cluster, client) = lone_member()?;
     // A stream that waits would use up the window of a connection that it shares.
-    let endpoints = [format!("http://{}", cluster.members[0].endpoint().address)];
-    let reader = || Client::new(Config { endpoints: endpoints.to_vec(), ..Config::default() });
-    let readers = [reader()?, reader()?];
+    let reader = patient_client(&cluster.members[0].endpoint())?;
     run(async {
         let revision = fill(&client, MANY_KEYS).await?;
-        let (mut early, mut late) = (open(&readers[0], list()).await?, open(&readers[1], list()).await?);
+        let mut early = open(&reader, list()).await?;
         let first = early.message().await?.and_then(|chunk| chunk.range_response).context("no chunk")?;
-        late.message().await?;
 
         let RangeRequest { key, range_end, .. } = list();
         client.delete_range(DeleteRangeRequest { key, range_end, prev_kv: false }).await?;
@@ -123,6 +124,9 @@ fn a_stream_stays_at_its_revision_until_that_is_compacted() -> Result<()> {
         ensure!(first.kvs.len() + rest.kvs.len() == MANY_KEYS && rest.count == i64::try_from(MANY_KEYS)?);
         ensure!(rest.header.context("no header")?.revision == revision);
 
+        // Only now, because the member does not keep a stream that nobody reads for long.
+        let mut late = open(&reader, RangeRequest { revision, ..list() }).await?;
+        late.message().await?;
         client.compact(CompactionRequest { revision: revision + 1, physical: false }).await?;
         let ended = merge(late).await.err().context("it was read before the client asked for it")?;
         ensure!(
@@ -152,8 +156,18 @@ fn clients_that_do_not_read_cost_little_memory_and_are_disconnected() -> Result<
     Ok(())
 }
 
+/// Takes a frame now and then, until the member is gone. That is enough not to be disconnected, and too little for 50 MB to arrive within
+/// [`PATIENCE`].
+fn read_slowly(mut connection: H2, stream: u32) -> Result<()> {
+    loop {
+        std::thread::sleep(Duration::from_millis(100));
+        [0, stream].into_iter().try_for_each(|stream| connection.make_room(stream, 16 << 10))?;
+        connection.wait(PATIENCE, |frame| frame.is(DATA, stream))?;
+    }
+}
+
 #[test]
-fn a_large_list_that_nobody_reads_keeps_no_other_waiting() -> Result<()> {
+fn a_large_list_that_is_hardly_read_keeps_no_other_waiting() -> Result<()> {
     let (cluster, client) = lone_member()?;
     run(async {
         // More than the memory for all answers but one.
@@ -161,6 +175,7 @@ fn a_large_list_that_nobody_reads_keeps_no_other_waiting() -> Result<()> {
         let mut stalled = H2::open(cluster.members[0].endpoint().address, 65_535)?;
         let stream = stalled.call("/etcdserverpb.KV/Range", &framed_list()?)?;
         stalled.wait(PATIENCE, |frame| frame.is(DATA, stream))?;
+        std::thread::spawn(move || read_slowly(stalled, stream));
         let whole = client.range(list()).await?;
         ensure!(whole.header.is_some_and(|header| header.revision == revision && header.member_id != 0));
         ensure!((whole.count, whole.kvs.len(), whole.more) == (500, 500, false));
@@ -171,17 +186,11 @@ fn a_large_list_that_nobody_reads_keeps_no_other_waiting() -> Result<()> {
 
 #[test]
 fn a_large_write_waits_for_memory_and_holds_up_no_small_one() -> Result<()> {
-    let (cluster, client) = lone_member()?;
+    let (mut cluster, client) = lone_member()?;
     let put = |bytes| {
         client.put(PutRequest { key: "k".into(), value: vec![0; bytes].into(), ..PutRequest::default() })
     };
-    // 64 calls announce 1 MiB each, and send none of it: that is more than the memory of this address.
-    let mut greedy = H2::open(cluster.members[0].endpoint().address, 65_535)?;
-    for _ in 0..64 {
-        greedy.begin_call("/etcdserverpb.KV/Put", &[0, 0, 16, 0, 0])?;
-    }
-    let last = greedy.call("/etcdserverpb.KV/Range", &framed_list()?)?;
-    greedy.wait(PATIENCE, |frame| frame.is(DATA, last))?;
+    let greedy = hold_request_memory(&mut cluster.members[0])?;
     run(async {
         let mut large = std::pin::pin!(put(1 << 20));
         tokio::select! {

@@ -99,8 +99,9 @@ fn a_lost_disk_is_replaced_by_what_the_messages_say() -> Result<()> {
     operator.types("cli set /kept v2 && cli kv put kept v3")?;
 
     // A new disk in the old host.
+    cluster.members[1].kill9()?;
+    cluster.wait_leader(&[0, 2])?;
     let lost = &mut cluster.members[1];
-    lost.kill9()?;
     std::fs::remove_dir_all(&lost.data_dir)?;
     lost.set_flag("initial-cluster-state", "existing")?;
     lost.start()?;

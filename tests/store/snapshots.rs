@@ -185,10 +185,13 @@ fn the_leader_serves_while_a_snapshot_goes_out_and_holds_no_second_state() -> Re
     let grown = scene.cluster.members[leader].process()?.peak_kib()?.saturating_sub(before);
     let state_kib = state_bytes() as u64 / 1024;
     ensure!(grown < state_kib / 2, "the leader took {grown} KiB more to send a state of {state_kib} KiB");
-    let left = std::fs::read_dir(scene.cluster.members[away].data_dir.join("member/snap-in"))?.count();
-    ensure!(left == 0, "{left} files of the snapshot are left");
+    wait_for("the files of the snapshot to be removed", PATIENCE, || {
+        let left = std::fs::read_dir(scene.cluster.members[away].data_dir.join("member/snap-in"))?.count();
+        ensure!(left == 0, "{left} are left");
+        Ok(())
+    })?;
     // And what came after the snapshot comes by the log.
-    endpoint.set("/load/last", "1")?;
+    wait_for("a write", PATIENCE, || endpoint.set("/load/last", "1"))?;
     wait_for("the last write", PATIENCE, || {
         ensure!(scene.cluster.members[away].endpoint().value("/load/last", false)? == "1");
         Ok(())
@@ -237,7 +240,7 @@ fn disk_usage(dir: &Path) -> Result<u64> {
 /// alone the log would hold everything.
 #[test]
 fn disk_and_memory_are_bounded_by_bytes() -> Result<()> {
-    let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
+    let mut cluster = Cluster::lone()?;
     cluster.start()?;
     let (endpoint, all) = (cluster.members[0].endpoint(), cluster.members[0].data_dir.clone());
     let log = all.join("member/log");

@@ -1,14 +1,14 @@
 //! `etcdctl check`: its load and its requests are carried out. Whether it is content depends on the machine, and is not looked at.
 
 use anyhow::{Result, anyhow, ensure};
-use weft_tests::cluster::{Cluster, Server};
+use weft_tests::cluster::Cluster;
 use weft_tests::command;
 use weft_tests::wait::LONG;
 
 use crate::tools::etcdctl_command;
 
 fn check(what: &str, finds: &str) -> Result<()> {
-    let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
+    let mut cluster = Cluster::lone()?;
     cluster.start()?;
     let url = format!("http://{}", cluster.members[0].endpoint().address);
     let out =

@@ -20,14 +20,22 @@ use store_client::v3::proto::v3electionpb::election_client::ElectionClient;
 use store_client::v3::proto::v3electionpb::{CampaignRequest, LeaderRequest, ProclaimRequest};
 use tonic::Request;
 use weft_tests::cluster::{Cluster, Server};
+use weft_tests::v2::MemberEndpoint;
 use weft_tests::wait::{PATIENCE, wait_for};
 
-const TTL_S: i64 = 60;
+const TTL_S: i64 = 1000;
+
+/// A client with a connection of its own, which waits for a member that stalls.
+pub(crate) fn patient_client(member: &MemberEndpoint<'_>) -> Result<Client> {
+    let endpoints = vec![format!("http://{}", member.address)];
+    let config =
+        Config { endpoints, dial_timeout: PATIENCE, request_timeout: Some(PATIENCE), ..Config::default() };
+    Ok(Client::new(config)?)
+}
 
 /// A client of the first member.
 fn client(cluster: &Cluster<'_>) -> Result<Client> {
-    let endpoints = vec![format!("http://{}", cluster.members[0].endpoint().address)];
-    Ok(Client::new(Config { endpoints, ..Config::default() })?)
+    patient_client(&cluster.members[0].endpoint())
 }
 
 fn run(test: impl Future<Output = Result<()>>) -> Result<()> {
@@ -39,7 +47,7 @@ fn run(test: impl Future<Output = Result<()>>) -> Result<()> {
 fn thousands_of_leases_are_kept_on_one_stream_beside_a_watch() -> Result<()> {
     // As long as those that etcd chooses.
     let ids = || (1..=3000).map(|n| n | 1 << 62);
-    let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
+    let mut cluster = Cluster::lone()?;
     cluster.start()?;
     let client = client(&cluster)?;
     run(async {
@@ -101,7 +109,7 @@ fn a_stream_of_renewals_that_needs_a_leader_ends_without_one() -> Result<()> {
 
 #[test]
 fn who_observes_an_election_is_told_of_all_that_its_leader_says() -> Result<()> {
-    let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
+    let mut cluster = Cluster::lone()?;
     cluster.start()?;
     let client = client(&cluster)?;
     run(async {
@@ -140,7 +148,7 @@ fn who_observes_an_election_is_told_of_all_that_its_leader_says() -> Result<()> 
 /// etcd's check of linearizability compares them, and a watch from the next revision must miss nothing.
 #[test]
 fn a_revoked_lease_names_the_revision_that_has_deleted_its_key() -> Result<()> {
-    let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
+    let mut cluster = Cluster::lone()?;
     cluster.start()?;
     let client = client(&cluster)?;
     run(async {
@@ -165,7 +173,7 @@ fn a_revoked_lease_names_the_revision_that_has_deleted_its_key() -> Result<()> {
 #[test]
 fn a_lease_with_checkpoints_keeps_its_time_when_all_members_restart() -> Result<()> {
     const LONG_TTL_S: i64 = 3600;
-    let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
+    let mut cluster = Cluster::lone()?;
     cluster.members[0].push_flag("--experimental-enable-lease-checkpoint");
     cluster.start()?;
     let runtime = tokio::runtime::Runtime::new()?;
@@ -192,10 +200,11 @@ fn a_lease_with_checkpoints_keeps_its_time_when_all_members_restart() -> Result<
             Some(applied(cluster)?).filter(|now| *now > index).context("none yet")
         })
     };
-    // Nothing but checkpoints is written, so the next entry is one.
     let passed_s = wait_for("some time to pass", PATIENCE, || {
         Some(left_s(&cluster)?).filter(|left_s| *left_s < LONG_TTL_S - 3).context("not yet")
     })?;
+    // Nothing but checkpoints is written after this, so the next entry is one, and of a later time.
+    cluster.members[0].endpoint().set("/passed", "")?;
     let index = entry_after(&cluster, applied(&cluster)?)?;
     // After a clean stop, no checkpoint is applied again from the log.
     cluster.members[0].process()?.terminate(PATIENCE)?;

@@ -307,6 +307,19 @@ fn a_leader_of_an_earlier_release_renews_through_the_log_alone() {
 }
 
 #[test]
+fn one_disk_that_stalls_for_less_than_half_a_minute_changes_no_leader() {
+    for stalled in [0, 1] {
+        let mut cluster = TestCluster::new();
+        let before = cluster.members[0].0.leadership();
+        cluster.stall(&[stalled], true);
+        for second in 0..28 {
+            assert_eq!(cluster.renew(stalled, 1), Some(TTL_S), "second {second}");
+        }
+        assert_eq!(cluster.members[0].0.leadership(), before);
+    }
+}
+
+#[test]
 fn a_former_leader_whose_disk_hangs_goes_on_renewing() {
     let mut cluster = TestCluster::new();
     cluster.stall(&[0], true);

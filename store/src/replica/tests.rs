@@ -354,6 +354,24 @@ fn a_proposal_gives_up_its_memory_when_it_enters_the_log() {
 }
 
 #[test]
+fn a_proposal_that_finds_no_leader_gives_up_its_memory_at_its_deadline() {
+    let mut stage = TestReplica::new(&[1, 2]);
+    let memory = std::sync::Arc::new(());
+    stage.replica.propose(Proposal {
+        number: 1,
+        data: TestReplica::command(1, "x").into(),
+        ttl_ns: None,
+        deadline: stage.now + Duration::from_millis(150),
+        renewal: None,
+        memory: Some(memory.clone()),
+    });
+    stage.later(100);
+    assert_eq!(std::sync::Arc::strong_count(&memory), 2);
+    stage.later(100);
+    assert_eq!(std::sync::Arc::strong_count(&memory), 1);
+}
+
+#[test]
 fn proposals_wait_while_applying_is_behind() {
     let mut stage = TestReplica::new(&[1]);
     stage.round();
