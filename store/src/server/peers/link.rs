@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use super::super::clock::{now, steady_ns};
 use super::REDIAL;
 use super::dial::{Dialler, LinkError, PeerLink, dial};
-use super::send::{OutgoingSnapshot, deliver};
+use super::send::{GIVE_UP, OutgoingSnapshot, deliver};
 use super::send_queue::SendQueue;
 use crate::config::Url;
 use crate::log_throttle::{Admitted, LogThrottle};
@@ -38,6 +38,8 @@ pub struct Peers {
     runtime: tokio::runtime::Handle,
     /// The snapshot that raft's messages refer to.
     parcel: Mutex<Option<Arc<OutgoingSnapshot>>>,
+    /// [`GIVE_UP`], except in tests.
+    pub(super) give_up: Duration,
 }
 
 struct PeerSender {
@@ -64,7 +66,7 @@ impl Peers {
         runtime: tokio::runtime::Handle,
     ) -> Peers {
         let links = BTreeMap::new();
-        let mut peers = Peers { links, dialler, inputs, runtime, parcel: Mutex::default() };
+        let mut peers = Peers { links, dialler, inputs, runtime, parcel: Mutex::default(), give_up: GIVE_UP };
         peers.follow(others);
         peers
     }
@@ -145,10 +147,10 @@ impl Peers {
         let (to, inputs) = (message.to, self.inputs.clone());
         let index = message.get_snapshot().get_metadata().index;
         let parcel = self.parcel.lock().clone().filter(|parcel| parcel.index() == index);
-        let (peer, dialler) = (link.peer.clone(), self.dialler.clone());
+        let (peer, dialler, give_up) = (link.peer.clone(), self.dialler.clone(), self.give_up);
         let task = self.runtime.spawn(async move {
             let parcel = parcel.ok_or(LinkError::Refused("the snapshot has been dropped"))?;
-            deliver(&parcel, &message, &peer, &dialler).await
+            deliver(&parcel, &message, &peer, &dialler, give_up).await
         });
         // An earlier transfer to the same follower is stale: this member has lost leadership and regained it.
         if let Some(before) = link.sending.lock().replace(task.abort_handle()) {

@@ -31,7 +31,7 @@ use crate::wire::transfer::{
 const CHUNKS_AHEAD: usize = 4;
 /// A transfer that gets no further for that long, over all its connections, is given up. Raft asks for another one when
 /// the follower is heard of again, which goes on where this one ended if it is the same snapshot.
-const GIVE_UP: Duration = Duration::from_secs(if cfg!(test) { 2 } else { 20 });
+pub(super) const GIVE_UP: Duration = Duration::from_secs(20);
 
 const _: () = assert!((CHUNKS_AHEAD * CHUNK_BYTES) as u64 <= WINDOW_BYTES);
 
@@ -146,7 +146,7 @@ struct ReceiverProgress {
     at: Instant,
 }
 
-/// Sends a snapshot to a follower, over as many connections as it takes.
+/// Sends a snapshot to a follower, over as many connections as it takes, until it gets no further for `give_up`.
 ///
 /// # Errors
 /// Why that was given up.
@@ -155,6 +155,7 @@ pub(super) async fn deliver(
     message: &Message,
     link: &PeerLink,
     dialler: &Dialler,
+    give_up: Duration,
 ) -> Result<(), LinkError> {
     let message = message.write_to_bytes().map_err(|error| LinkError::Io(error.to_string()))?;
     let offer = Offer { id: parcel.id().await?, message };
@@ -163,7 +164,7 @@ pub(super) async fn deliver(
     loop {
         let Err(error) = attempt(parcel, &offer, link, dialler, &mut progress).await else { return Ok(()) };
         let for_good = matches!(&error, LinkError::Declined(why) if !why.may_retry());
-        if for_good || now() - progress.at >= GIVE_UP {
+        if for_good || now() - progress.at >= give_up {
             return Err(error);
         }
         if let Some(Admitted { held_back }) = complaints.admit(now(), &link.id, &error.to_string()) {

@@ -1,4 +1,4 @@
-//! The queue to a peer, over a pipe of limited length.
+//! The queue to a peer, over a pipe of limited length, on virtual time.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::sync::Arc;
@@ -7,16 +7,14 @@ use std::time::Duration;
 use raft::eraftpb::{Entry, Message, MessageType};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio::task::JoinHandle;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
+use weft_test_support::wait::PATIENCE;
 
 use super::dial::LinkError;
 use super::frames::read_frame;
 use super::send_queue::{QUEUE, QUEUE_BYTES, SendQueue};
 use super::{KEEP_ALIVE, SILENCE};
 use crate::wire::peer::{FRAME_HEAD_BYTES, PeerFrameKind};
-
-/// A long time for what should take milliseconds.
-const SOON: Duration = Duration::from_secs(10);
 
 /// A queue whose other end is `far`.
 struct TestQueue {
@@ -46,7 +44,7 @@ impl TestQueue {
     /// The next message that arrives.
     async fn next(&mut self) -> Message {
         loop {
-            match timeout(SOON, read_frame(&mut self.far)).await.unwrap().unwrap().unwrap() {
+            match timeout(PATIENCE, read_frame(&mut self.far)).await.unwrap().unwrap().unwrap() {
                 (PeerFrameKind::KeepAlive, _) => {}
                 (_, body) => return <Message as protobuf::Message>::parse_from_bytes(&body).unwrap(),
             }
@@ -62,7 +60,7 @@ fn message(term: u64, bytes: usize) -> Message {
     message
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn what_the_connection_takes_is_on_its_way_at_once() {
     let mut stage = stage(1 << 10).await;
     // Two in one go; the task has had no chance to run since.
@@ -74,7 +72,7 @@ async fn what_the_connection_takes_is_on_its_way_at_once() {
     assert_eq!(arrived.len(), lengths);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn what_it_does_not_take_follows_in_order() {
     let mut stage = stage(64).await;
     for term in 1..=300 {
@@ -97,7 +95,7 @@ async fn what_it_does_not_take_follows_in_order() {
     assert_eq!(stage.next().await.term, 301);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn what_waits_is_bounded() {
     let many = stage(64).await;
     let taken = (0..2 * QUEUE).take_while(|_| many.send(message(1, 1))).count();
@@ -111,7 +109,7 @@ async fn what_waits_is_bounded() {
     assert!(single.send(message(1, QUEUE_BYTES + 1)));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn nothing_is_kept_without_a_connection() {
     let queue = Arc::<SendQueue>::default();
     for _ in 0..2 * QUEUE {
@@ -135,11 +133,11 @@ async fn nothing_is_kept_without_a_connection() {
     assert_eq!(arrived.len(), length);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_quiet_link_says_that_it_is_alive_and_a_busy_one_need_not() {
-    let begun = crate::server::clock::now();
+    let begun = Instant::now();
     let mut stage = stage(1 << 16).await;
-    let (kind, _) = timeout(SOON, read_frame(&mut stage.far)).await.unwrap().unwrap().unwrap();
+    let (kind, _) = timeout(PATIENCE, read_frame(&mut stage.far)).await.unwrap().unwrap().unwrap();
     assert_eq!(kind, PeerFrameKind::KeepAlive);
     assert!(begun.elapsed() >= KEEP_ALIVE);
     for term in 1..25 {
@@ -153,12 +151,12 @@ async fn a_quiet_link_says_that_it_is_alive_and_a_busy_one_need_not() {
 }
 
 /// However much it has to take, a peer has time as long as it takes something.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn who_takes_nothing_is_given_up_and_who_takes_little_is_not() {
     let mut slow = stage(64).await;
     let stuck = stage(64).await;
     assert!(slow.send(message(1, 1 << 20)) && stuck.send(message(1, 1 << 20)));
-    let given_up = timeout(SILENCE + SOON, stuck.task);
+    let given_up = timeout(3 * SILENCE, stuck.task);
     let little = async {
         for _ in 0..(SILENCE.as_secs() + 3) * 4 {
             slow.far.read_exact(&mut [0; 64]).await.unwrap();
@@ -171,29 +169,29 @@ async fn who_takes_nothing_is_given_up_and_who_takes_little_is_not() {
 }
 
 /// A member that was killed: what is sent to it would be lost, so nothing is.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_connection_that_the_peer_closes_is_given_up_before_anything_is_sent() {
     let TestQueue { queue, task, far } = stage(64).await;
     assert!(queue.is_open());
     drop(far);
-    let error = timeout(SOON, task).await.unwrap().unwrap();
+    let error = timeout(PATIENCE, task).await.unwrap().unwrap();
     assert!(matches!(error, LinkError::End), "{error}");
     assert!(!queue.is_open());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_broken_connection_ends_the_service() {
     let TestQueue { queue, task, far } = stage(64).await;
     drop(far);
     // Found by whoever sends, and told to the task, unless that one is faster.
     assert!(queue.enqueue(message(1, 1)));
     queue.push();
-    let error = timeout(SOON, task).await.unwrap().unwrap();
+    let error = timeout(PATIENCE, task).await.unwrap().unwrap();
     assert!(matches!(error, LinkError::Io(_) | LinkError::End), "{error}");
     assert!(queue.enqueue(message(2, 1)), "thrown away");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn no_message_is_lost_or_cut_when_the_connection_is_replaced() {
     let mut stage = stage(1 << 10).await;
     stage.far.write_all(&[0]).await.unwrap();
@@ -215,5 +213,5 @@ async fn no_message_is_lost_or_cut_when_the_connection_is_replaced() {
     assert!(stage.send(message(2, 10)));
     assert_eq!(stage.next().await, message(2, 10));
     drop(stage.far);
-    timeout(SOON, stage.task).await.unwrap().unwrap();
+    timeout(PATIENCE, stage.task).await.unwrap().unwrap();
 }

@@ -4,14 +4,16 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
+use std::sync::mpsc::{Receiver, sync_channel};
 use std::time::Duration;
 
 use raft::eraftpb::{Message, MessageType};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
+use weft_test_support::wait::{LONG, PATIENCE};
 
+use super::tests::{TICK, hide_stalls, next};
 use super::*;
 use crate::config::Url;
 use crate::machine::Machine;
@@ -24,8 +26,8 @@ use crate::server::shared::inputs::Input;
 use crate::state::MemberIdentity;
 use crate::tree::TreeOp;
 
-/// A long time for what should take milliseconds.
-const SOON: Duration = Duration::from_secs(20);
+/// For the tests in which a transfer must be given up: time for several attempts.
+const GIVE_UP: Duration = Duration::from_secs(2);
 /// What precedes the first chunk on a connection: hello and offer.
 const PREAMBLE_BYTES: u64 = 150;
 
@@ -55,6 +57,7 @@ struct SnapshotTransfer {
 }
 
 async fn stage(relays: &'static [RelayFault]) -> SnapshotTransfer {
+    hide_stalls();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let urls = [format!("http://{address}"), "http://127.0.0.1:9".to_owned()];
@@ -77,7 +80,8 @@ async fn stage(relays: &'static [RelayFault]) -> SnapshotTransfer {
     let link = PeerLink { id: ids[0], urls: vec![url], stats: Arc::default() };
     let dialler = Dialler { cluster: identity.cluster_id, me: ids[1], tls: None };
     let (sender, reports) = sync_channel(1024);
-    let peers = Peers::start(vec![link], dialler, sender, tokio::runtime::Handle::current());
+    let mut peers = Peers::start(vec![link], dialler, sender, tokio::runtime::Handle::current());
+    peers.give_up = LONG;
     let mut machine = Machine::bootstrap(Membership::bootstrap(members));
     for n in 0..300 {
         let op = TreeOp::Set {
@@ -194,20 +198,6 @@ impl SnapshotTransfer {
     }
 }
 
-async fn next(inputs: &Receiver<Input>, wanted: impl Fn(&Input) -> bool) -> Input {
-    let next = async {
-        loop {
-            match inputs.try_recv() {
-                Ok(input) if wanted(&input) => return input,
-                Ok(_) => {}
-                Err(TryRecvError::Empty) => tokio::time::sleep(Duration::from_millis(5)).await,
-                Err(TryRecvError::Disconnected) => panic!("the other end is gone"),
-            }
-        }
-    };
-    timeout(SOON, next).await.expect("an input")
-}
-
 #[tokio::test]
 async fn a_snapshot_arrives_and_raft_is_told() {
     let stage = stage(&[RelayFault::Passes]).await;
@@ -248,7 +238,8 @@ async fn a_damaged_chunk_is_sent_again() {
 
 #[tokio::test]
 async fn a_receiver_that_is_gone_is_reported_so_that_raft_goes_on() {
-    let stage = stage(&[RelayFault::Cuts(300_000), RelayFault::Cuts(0)]).await;
+    let mut stage = stage(&[RelayFault::Cuts(300_000), RelayFault::Cuts(0)]).await;
+    stage.peers.give_up = GIVE_UP;
     stage.send(3);
     assert!(!stage.reported().await);
     assert!(!stage.inputs.try_iter().any(|input| matches!(input, Input::Snapshot(_))));
@@ -259,7 +250,8 @@ async fn a_receiver_that_is_gone_is_reported_so_that_raft_goes_on() {
 
 #[tokio::test]
 async fn a_transfer_that_stands_still_is_given_up() {
-    let stage = stage(&[RelayFault::Stalls(300_000)]).await;
+    let mut stage = stage(&[RelayFault::Stalls(300_000)]).await;
+    stage.peers.give_up = GIVE_UP;
     stage.send(3);
     assert!(!stage.reported().await);
 }
@@ -279,10 +271,10 @@ async fn a_later_transfer_takes_the_place_of_one_that_hangs() {
     stage.send(3);
     let half = async {
         while stage.passed().first().is_none_or(|passed| *passed < 300_000) {
-            tokio::time::sleep(Duration::from_millis(5)).await;
+            tokio::time::sleep(TICK).await;
         }
     };
-    timeout(SOON, half).await.unwrap();
+    timeout(PATIENCE, half).await.unwrap();
     stage.send(4);
     let arrived = stage.arrived().await;
     assert_eq!(arrived.message.term, 4);

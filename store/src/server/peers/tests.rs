@@ -11,9 +11,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::timeout;
 use weft_test_support::held_port::HeldPort;
+use weft_test_support::wait::{self, PATIENCE};
 
 use super::dial::{LinkError, dial};
-use super::frames::send_frame;
+use super::frames::{read_frame, send_frame};
 use super::*;
 use crate::config::Url;
 use crate::machine::Machine;
@@ -23,8 +24,21 @@ use crate::server::shared::inputs::Input;
 use crate::state::MemberIdentity;
 use crate::wire::peer::{Hello, HelloReply, LinkPurpose, PeerFrameKind, VERDICT_BYTES, frame_head};
 
-/// A long time for what should take milliseconds.
-const SOON: Duration = Duration::from_secs(10);
+/// A step of the tests' clock, and the pause between two looks.
+pub(super) const TICK: Duration = Duration::from_millis(5);
+
+/// Moves tokio's clock in steps from now on. A stall of the machine is one step, however long, so it ends none of a link's timeouts.
+pub(super) fn hide_stalls() {
+    tokio::time::pause();
+    tokio::spawn(async {
+        loop {
+            // Without a blocking task, a paused clock jumps to the next timer whenever all tasks wait for sockets.
+            let step = tokio::task::spawn_blocking(|| std::thread::sleep(TICK));
+            tokio::time::advance(TICK).await;
+            let _ = step.await;
+        }
+    });
+}
 
 /// A cluster on paper: the first member listens, the others dial.
 struct ListeningMember {
@@ -43,6 +57,7 @@ async fn stage(hosts: &[&str]) -> ListeningMember {
 
 /// The same, with room for so many bytes of messages that have not been dealt with.
 async fn stage_with_room(hosts: &[&str], bytes: usize) -> ListeningMember {
+    hide_stalls();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let mut urls = vec![format!("http://{address}")];
@@ -91,17 +106,23 @@ impl ListeningMember {
     }
 
     async fn next_input(&self) -> Input {
-        let next = async {
-            loop {
-                match self.inputs.try_recv() {
-                    Ok(input) => return input,
-                    Err(TryRecvError::Empty) => tokio::time::sleep(Duration::from_millis(5)).await,
-                    Err(TryRecvError::Disconnected) => panic!("the acceptor is gone"),
-                }
-            }
-        };
-        timeout(SOON, next).await.expect("an input")
+        next(&self.inputs, |_| true).await
     }
+}
+
+/// The next input that is `wanted`.
+pub(super) async fn next(inputs: &Receiver<Input>, wanted: impl Fn(&Input) -> bool) -> Input {
+    let next = async {
+        loop {
+            match inputs.try_recv() {
+                Ok(input) if wanted(&input) => return input,
+                Ok(_) => {}
+                Err(TryRecvError::Empty) => tokio::time::sleep(TICK).await,
+                Err(TryRecvError::Disconnected) => panic!("the other end is gone"),
+            }
+        }
+    };
+    timeout(PATIENCE, next).await.expect("an input")
 }
 
 #[tokio::test]
@@ -125,9 +146,9 @@ async fn a_member_that_came_with_a_log_cannot_come_back_without() {
 #[tokio::test]
 async fn who_asks_whether_it_may_start_is_told_by_whom_and_why_not() {
     let stage = stage(&["192.0.2.2:1"]).await;
-    timeout(SOON, until_welcome(&[stage.link()], &stage.dialler(1))).await.unwrap().unwrap();
+    timeout(PATIENCE, until_welcome(&[stage.link()], &stage.dialler(1))).await.unwrap().unwrap();
     stage.publish(1);
-    let refused = timeout(SOON, until_welcome(&[stage.link()], &stage.dialler(1))).await.unwrap();
+    let refused = timeout(PATIENCE, until_welcome(&[stage.link()], &stage.dialler(1))).await.unwrap();
     let text = refused.unwrap_err().to_string();
     assert!(text.starts_with(&format!("member {:x} has already been bootstrapped", stage.ids[1])), "{text}");
     assert!(text.contains(&format!("{:x} at http://{}", stage.ids[0], stage.address)), "{text}");
@@ -145,8 +166,8 @@ async fn it_waits_for_members_that_are_not_there_yet() {
     };
     let dialler = stage.dialler(1);
     // One of two others is enough for three, but not if it is the one that is absent.
-    timeout(SOON, until_welcome(&[stage.link(), absent.clone()], &dialler)).await.unwrap().unwrap();
-    let alone = timeout(Duration::from_millis(700), until_welcome(&[absent], &dialler)).await;
+    timeout(PATIENCE, until_welcome(&[stage.link(), absent.clone()], &dialler)).await.unwrap().unwrap();
+    let alone = timeout(wait::SILENCE, until_welcome(&[absent], &dialler)).await;
     assert!(alone.is_err(), "nobody has welcomed it");
 }
 
@@ -171,10 +192,10 @@ async fn silent(
 async fn silent_connections_do_not_shut_a_member_out() {
     let stage = stage(&["127.0.0.1:9", "192.0.2.3:1"]).await;
     let mut silent = silent(&stage, 2..=40, 5).await;
-    timeout(SOON, stage.dial(1, false)).await.unwrap().unwrap();
-    let first = timeout(SOON, silent[0].read(&mut [0])).await.expect("the first make room");
+    timeout(PATIENCE, stage.dial(1, false)).await.unwrap().unwrap();
+    let first = timeout(PATIENCE, silent[0].read(&mut [0])).await.expect("the first make room");
     assert!(matches!(first, Ok(0) | Err(_)), "{first:?}");
-    let last = timeout(Duration::from_millis(100), silent.last_mut().unwrap().read(&mut [0])).await;
+    let last = timeout(wait::SILENCE, silent.last_mut().unwrap().read(&mut [0])).await;
     assert!(last.is_err(), "the last one waits for its hello: {last:?}");
 }
 
@@ -184,11 +205,11 @@ async fn silent_connections_do_not_shut_out_a_member_with_a_host_name() {
     let stage = stage(&["localhost:9"]).await;
     for _ in 0..3 {
         let _silent = silent(&stage, 2..=9, 9).await;
-        timeout(SOON, stage.dial(1, false)).await.unwrap().unwrap();
+        timeout(PATIENCE, stage.dial(1, false)).await.unwrap().unwrap();
     }
     // Nor those at its own address.
     let _silent = silent(&stage, 1..=1, 9).await;
-    timeout(SOON, stage.dial(1, false)).await.unwrap().unwrap();
+    timeout(PATIENCE, stage.dial(1, false)).await.unwrap().unwrap();
 }
 
 /// A snapshot that came past the checks of a transfer would stop the member.
@@ -203,7 +224,7 @@ async fn a_snapshot_among_messages_ends_the_connection() {
     link.write_all(&[&frame_head(PeerFrameKind::Raft, body.len()).unwrap()[..], &body].concat())
         .await
         .unwrap();
-    let end = timeout(SOON, link.read(&mut [0])).await.expect("it is closed");
+    let end = timeout(PATIENCE, link.read(&mut [0])).await.expect("it is closed");
     assert!(matches!(end, Ok(0) | Err(_)), "{end:?}");
     assert!(matches!(stage.inputs.try_recv(), Err(TryRecvError::Empty)));
     assert_eq!(stage.refusals(1), 1);
@@ -222,7 +243,7 @@ async fn a_member_may_have_several_connections_and_no_more() {
     let mut waits = TcpStream::connect(stage.address).await.unwrap();
     waits.write_all(&hello.encode()).await.unwrap();
     let mut verdict = [0; VERDICT_BYTES];
-    assert!(timeout(Duration::from_millis(300), waits.read_exact(&mut verdict)).await.is_err());
+    assert!(timeout(wait::SILENCE, waits.read_exact(&mut verdict)).await.is_err());
 
     // Another member at the same address is heard meanwhile.
     let mut message = Message { from: stage.ids[2], to, ..Message::default() };
@@ -231,7 +252,7 @@ async fn a_member_may_have_several_connections_and_no_more() {
     send_frame(&mut healthy, PeerFrameKind::Raft, &[&message.write_to_bytes().unwrap()]).await.unwrap();
     assert!(matches!(stage.next_input().await, Input::Peer(got) if got.message.from == message.from));
     links.pop();
-    timeout(SOON, waits.read_exact(&mut verdict)).await.unwrap().unwrap();
+    timeout(PATIENCE, waits.read_exact(&mut verdict)).await.unwrap().unwrap();
     assert_eq!(HelloReply::decode(&verdict), Ok(HelloReply::Welcome));
 }
 
@@ -321,12 +342,12 @@ async fn a_link_that_is_lost_again_and_again_is_not_told_each_time() {
         let accepted = async {
             loop {
                 peers.send(vec![Message { from, to, ..Message::default() }]);
-                if let Ok(accepted) = timeout(Duration::from_millis(5), listener.accept()).await {
+                if let Ok(accepted) = timeout(TICK, listener.accept()).await {
                     return accepted.unwrap().0;
                 }
             }
         };
-        let mut link = timeout(SOON, accepted).await.unwrap();
+        let mut link = timeout(PATIENCE, accepted).await.unwrap();
         link.read_exact(&mut [0; crate::wire::peer::HELLO_BYTES]).await.unwrap();
         link.write_all(&HelloReply::Welcome.encode()).await.unwrap();
     }
@@ -354,50 +375,42 @@ async fn nothing_is_kept_for_a_peer_that_is_away() {
         message.set_msg_type(MessageType::MsgHeartbeat);
         message
     };
-    // More than the queue holds, in portions: none is refused, as each portion is thrown away meanwhile.
-    for _ in 0..8 {
-        (0..1000).for_each(|_| peers.send(vec![message(1)]));
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    let unreachable = inputs.try_iter().filter(|input| matches!(input, Input::Unreachable(_))).count();
-    assert!((1..100).contains(&unreachable), "told of failed dials only, not of a full queue: {unreachable}");
+    next(&inputs, |input| matches!(input, Input::Unreachable(_))).await;
+    // More than the queue holds. The task that dials does not run meanwhile.
+    (0..2 * send_queue::QUEUE).for_each(|_| peers.send(vec![message(1)]));
+    assert_eq!(inputs.try_iter().count(), 0, "told of failed dials only, not of a full queue");
 
     let listener = TcpListener::bind(address).await.unwrap();
-    let (mut link, _) = timeout(SOON, listener.accept()).await.unwrap().unwrap();
+    let (mut link, _) = timeout(PATIENCE, listener.accept()).await.unwrap().unwrap();
     let mut hello = [0; crate::wire::peer::HELLO_BYTES];
     link.read_exact(&mut hello).await.unwrap();
     assert_eq!(Hello::decode(&hello).unwrap().purpose, LinkPurpose::Messages);
     link.write_all(&HelloReply::Welcome.encode()).await.unwrap();
-    let mut term = 2;
-    let mut head = [0; crate::wire::peer::FRAME_HEAD_BYTES];
-    let got = loop {
-        // It may take a moment until the other task knows that it is linked.
-        peers.send(vec![message(term)]);
-        if timeout(Duration::from_millis(50), link.read_exact(&mut head)).await.is_ok() {
-            break crate::wire::peer::parse_frame_head(head).unwrap();
+    let linked = async {
+        while !peers.reaches(to) {
+            tokio::time::sleep(TICK).await;
         }
-        term += 1;
-        assert!(term < 100, "no message arrives");
     };
-    let mut body = vec![0; got.1];
-    link.read_exact(&mut body).await.unwrap();
+    timeout(PATIENCE, linked).await.unwrap();
+    peers.send(vec![message(2)]);
+    let (kind, body) = read_frame(&mut link).await.unwrap().unwrap();
     let first = <Message as protobuf::Message>::parse_from_bytes(&body).unwrap();
-    assert!(got.0 == PeerFrameKind::Raft && first.term > 1, "a message from before the link: {first:?}");
+    assert!(kind == PeerFrameKind::Raft && first.term == 2, "a message from before the link: {first:?}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn what_must_be_told_waits_for_a_place_in_the_queue() {
     let (sender, inputs) = sync_channel(1);
     sender.try_send(Input::Wake).unwrap();
     let telling =
         tokio::spawn(async move { send_reliably(&sender, Input::SnapshotSent { to: 3, sent: true }).await });
-    tokio::time::sleep(Duration::from_millis(60)).await;
+    tokio::time::sleep(wait::SILENCE).await;
     assert!(!telling.is_finished(), "the queue is full");
     assert!(matches!(inputs.try_recv(), Ok(Input::Wake)));
-    timeout(SOON, telling).await.unwrap().unwrap();
+    timeout(PATIENCE, telling).await.unwrap().unwrap();
     assert!(matches!(inputs.try_recv(), Ok(Input::SnapshotSent { to: 3, sent: true })));
 
     let (sender, inputs) = sync_channel(1);
     drop(inputs);
-    timeout(SOON, send_reliably(&sender, Input::Stop)).await.expect("gives up when the thread has ended");
+    timeout(PATIENCE, send_reliably(&sender, Input::Stop)).await.expect("gives up when the thread has ended");
 }
