@@ -45,6 +45,7 @@ use crate::config::Config;
 use crate::config::network::NetworkConfig;
 use crate::filter::reconciler::{self, Subject};
 use crate::host::kernel::notifications::WiringChanges;
+use crate::host::system::cost::with_cost;
 use crate::leases::kube::Client;
 use crate::names::Names;
 use crate::types::{Family, Vni};
@@ -229,14 +230,14 @@ impl Separation {
     }
 
     /// Keeps an address's next holder from the datagrams of its last one. That may read all of connection tracking, so it takes at most a
-    /// tenth of the time.
+    /// tenth of a processor.
     async fn sweep(self) {
         loop {
             self.0.sweep.notified().await;
             let Some(search) = self.0.keeper.lock().await.leftovers.search() else { continue };
-            let begin = Instant::now();
-            let found = spawn_blocking(search).await.unwrap_or_else(|panic| Err(panic.into()));
-            let pause = if found.is_ok() { begin.elapsed() * 9 } else { SEARCH_RETRY };
+            let searched = spawn_blocking(|| with_cost(search)).await;
+            let (found, cost) = searched.unwrap_or_else(|panic| (Err(panic.into()), Duration::ZERO));
+            let pause = if found.is_ok() { cost * 9 } else { SEARCH_RETRY };
             self.with(|keeper| keeper.leftovers.keep(found, keeper.rules.as_ref())).await;
             sleep(pause).await;
         }

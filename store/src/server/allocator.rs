@@ -28,8 +28,7 @@ mod glibc {
     use std::{io, thread};
 
     use nix::libc::{self, c_int};
-
-    use crate::server::clock::now;
+    use nix::time::ClockId;
 
     /// Allocations of this size get a mapping of their own. It is above a page of a list, so that those do not fault their memory in
     /// each time.
@@ -37,7 +36,7 @@ mod glibc {
     /// So much may stay free at the end of each heap.
     const KEPT_BYTES: c_int = 2 << 20;
     const PERIOD: Duration = Duration::from_secs(2);
-    /// Allocating threads wait while their heap is trimmed. The pause after a trim is at least this many times its duration.
+    /// Allocating threads wait while their heap is trimmed. The pause after a trim is at least this many times its processor time.
     const PAUSE_FACTOR: u32 = 200;
 
     pub(super) fn set(parameter: c_int, bytes: c_int) {
@@ -52,13 +51,15 @@ mod glibc {
     }
 
     fn trim() {
+        // By the clock, a stall of the host during a trim would put off the next one for hours.
+        let used = || ClockId::CLOCK_THREAD_CPUTIME_ID.now().map(Duration::from).unwrap_or_default();
         let mut pause = PERIOD;
         loop {
             thread::sleep(pause);
-            let begun = now();
+            let before = used();
             // SAFETY: it touches only free memory, under the allocator's locks.
             unsafe { libc::malloc_trim(0) };
-            pause = PERIOD.max((now() - begun) * PAUSE_FACTOR);
+            pause = PERIOD.max(used().saturating_sub(before) * PAUSE_FACTOR);
         }
     }
 }

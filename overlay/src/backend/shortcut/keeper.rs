@@ -25,6 +25,7 @@ use crate::host::kernel::rule_effects::{self, RuleEffects};
 use crate::host::kernel::traffic_control::{Side, Slot};
 use crate::host::kernel::wiring::LinkInfo;
 use crate::host::kernel::{offloads, sysctl};
+use crate::host::system::cost::with_cost;
 use crate::problem::log_info;
 use crate::types::{Family, Subnet};
 
@@ -36,7 +37,7 @@ const RECONCILE_SOON: Duration = Duration::from_secs(1);
 const RECONCILE_LATER: Duration = Duration::from_secs(60);
 /// How long to wait after a change, so that a burst of changes is handled at once.
 const CHANGE_DELAY: Duration = Duration::from_millis(20);
-/// After reading the packet filter's rules, the keeper waits this many times as long before it does so again.
+/// After reading the packet filter's rules, the keeper waits this many times the processor time of that before it does so again.
 const RULES_PAUSE: u32 = 20;
 /// The most links at ports that overlayd waits for when it ends. The kernel takes some 15 ms for each.
 const CLOSED_AT_ONCE: usize = 16;
@@ -124,10 +125,11 @@ impl Keeper {
         let mut has_changed = seen.others.linked != linked;
         seen.others.linked = linked;
         if generation != seen.generation && seen.rules_due.is_none_or(|due| due <= begin) {
-            let rules = spawn_blocking(RuleEffects::read).await??;
+            let (rules, cost) = spawn_blocking(|| with_cost(RuleEffects::read)).await?;
+            let rules = rules?;
             has_changed |= seen.others.rules != rules;
             (seen.others.rules, seen.generation) = (rules, generation);
-            seen.rules_due = Some(begin + begin.elapsed() * RULES_PAUSE);
+            seen.rules_due = Some(begin + cost * RULES_PAUSE);
         }
         Ok(has_changed)
     }

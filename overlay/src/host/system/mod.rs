@@ -1,5 +1,6 @@
 //! Small services of the operating system and the process: files, locks, name lookups, an HTTP port, systemd.
 
+pub(crate) mod cost;
 pub(crate) mod file;
 pub(crate) mod http;
 pub(crate) mod http_client;
