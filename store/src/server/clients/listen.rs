@@ -181,3 +181,28 @@ async fn turn_away(mut socket: Socket, port: ClientPort, _turn: OwnedSemaphorePe
     );
     send_and_close(&mut socket, words.as_bytes()).await;
 }
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use tokio::time::{Instant, sleep};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_new_connection_waits_a_moment_for_an_evicted_one_to_close() {
+        let (admission, begun) = (Admission::new(16), Instant::now());
+        let take = || take_slot(&admission, SocketAddr::from(([192, 0, 2, 1], 1)), false);
+        // The last one evicts the first. No other is evicted until that has closed.
+        let mut open = Vec::new();
+        for _ in 0..17 {
+            open.push(take().await.unwrap());
+        }
+        assert_eq!((take().await.is_some(), begun.elapsed()), (false, LEAVING));
+        let (slot, ()) = tokio::join!(take(), async {
+            sleep(LEAVING / 2).await;
+            drop(open.remove(0));
+        });
+        assert_eq!((slot.is_some(), begun.elapsed()), (true, LEAVING * 3 / 2));
+    }
+}
