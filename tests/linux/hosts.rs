@@ -73,6 +73,7 @@ fn subnets_that_the_hosts_use_themselves_are_left_to_them() {
     eventually("its route comes back", SOON, || programmed().then_some(()));
     let route = [&format!("{free}/24"), "via", "10.99.0.3"];
     hosts.ip(0, &[&["route", "replace"], &route[..]].concat());
+    hosts.ask_to_look();
     says(
         &first,
         &format!(
@@ -81,10 +82,12 @@ fn subnets_that_the_hosts_use_themselves_are_left_to_them() {
     );
     assert!(hosts.ip(0, &["route", "show", &format!("{free}/24")]).contains("via 10.99.0.3"));
     hosts.ip(0, &[&["route", "del"], &route[..]].concat());
+    hosts.ask_to_look();
     // One into a part of it is left to the host, and named.
     eventually("its route comes back", SOON, || programmed().then_some(()));
     let part = [&format!("{free}/26"), "via", "10.99.0.9"];
     hosts.ip(0, &[&["route", "add"], &part[..]].concat());
+    hosts.ask_to_look();
     let words = "which this host reaches via 10.99.0.9, cannot be reached from here";
     says(&first, &format!("containers in {free}/26, {words}"));
     assert!(programmed());
@@ -324,6 +327,8 @@ fn a_new_address_is_registered_with_the_rust_data_path() {
 fn a_lease_names_no_address_while_its_host_has_none() {
     let hosts = Hosts::new(PLAIN);
     hosts.second_cable(["10.77.0.2/24", "10.77.0.3/24"]);
+    // Connections to the store from the lost address would have to time out, as they do in `tests/machines/kernel_modules.rs`.
+    hosts.ip(1, &["route", "add", "10.99.0.2", "via", "10.77.0.2"]);
     let (first, _) = hosts.ready(0, &[]);
     let (_second, b) = hosts.ready(1, &["-iface=eth0"]);
     let key = format!("subnets/{b}-24");
@@ -332,8 +337,6 @@ fn a_lease_names_no_address_while_its_host_has_none() {
     eventually("the other host", SOON, || (hosts.routes(0) == peer).then_some(()));
 
     hosts.ip(1, &["addr", "del", "10.99.0.3/24", "dev", "eth0"]);
-    // The store is still reached.
-    hosts.ip(1, &["route", "add", "10.99.0.2", "via", "10.77.0.2"]);
     let line = "24: it belongs to a host that has lost its address, and has no other one yet";
     says(&first, &format!("lease {b}/{line}"));
     let lease = hosts.get(&key).unwrap();
@@ -468,17 +471,18 @@ fn a_second_overlay_network_leaves_the_firsts_subnet_alone() {
 fn an_address_that_the_flags_ask_for_and_nobody_has_ends_the_daemon() {
     let hosts = Hosts::new(PLAIN);
     let args = ["-public-ip=10.99.0.3"];
-    let (mut daemon, _) = hosts.ready(1, &args);
+    // One that runs ends after 10 s, which is tested in `tests/machines/kernel_modules.rs`.
+    stop(hosts.ready(1, &args).0);
     hosts.ip(1, &["addr", "del", "10.99.0.3/24", "dev", "eth0"]);
     hosts.ip(1, &["addr", "add", "10.99.0.33/24", "dev", "eth0"]);
     hosts.ip(1, &["route", "add", "default", "via", "10.99.0.1"]);
     let words = "flag -public-ip: 10.99.0.3 is no address of this host, and lies in 10.99.0.0/24, the network of its \
                  interface eth0";
-    // Now, and as often as it is started again.
+    // As often as it is started.
     for _ in 0..2 {
+        let mut daemon = hosts.overlayd(1, &args, &[]);
         assert_eq!(exit_code(&mut daemon), 1);
         assert!(daemon.log().contains(words), "{}", daemon.log());
-        daemon = hosts.overlayd(1, &args, &[]);
     }
 }
 

@@ -178,14 +178,17 @@ fn wireguard_leaves_a_deprecated_address_whether_or_not_overlayd_runs_then() {
             ping -c 2 -i 0.1 -W 1 {subnet} >/dev/null && ip6tables-save -c -t filter || true"
         );
         eventually(&format!("echoes without {old}::3"), SOON, || {
+            hosts.ask_to_look();
             (sh(0, &script).matches("[0:0] -A ").count() == 2).then_some(())
         });
         assert_eq!(ipv6_subnet(&hosts, 1), subnet);
     };
     change_prefix("fd99", "fd98");
     is_left("fd99");
-    let is_told = || second.log().contains("interface address (fd98::3)").then_some(());
-    eventually("overlayd's move", SOON, is_told);
+    eventually("overlayd's move", SOON, || {
+        hosts.ask_to_look();
+        second.log().contains("interface address (fd98::3)").then_some(())
+    });
 
     drop(second);
     change_prefix("fd98", "fd97");

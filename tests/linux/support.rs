@@ -14,6 +14,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use nix::sys::signal::Signal;
+use overlay::api::wire::mesh::node_report::request_key;
 use weft_test_support::command::{self, Output};
 use weft_test_support::process::Process;
 use weft_test_support::programs;
@@ -169,6 +170,12 @@ impl Hosts {
 
     pub(crate) fn set(&self, key: &str, value: &str) {
         self.etcdctl(&["set", &format!("{PREFIX}/{key}"), value]);
+    }
+
+    /// Asks for reports as `cli health` does, so that the daemons look at their hosts now. That they also do so every 10 s is tested in
+    /// `tests/machines/kernel_modules.rs`.
+    pub(crate) fn ask_to_look(&self) {
+        self.etcdctl(&["set", &request_key(PREFIX), "now"]);
     }
 
     pub(crate) fn get(&self, key: &str) -> Option<String> {

@@ -18,7 +18,8 @@ ip -n b addr add 10.99.0.3/24 dev eth0
 for host in a b; do
     ip -n $host link set lo up; ip -n $host link set eth0 up; ip -n $host route add default via 10.99.0.1
 done
-ip netns exec a store --data-dir /data --listen-client-urls $store --advertise-client-urls $store &
+start_store() { ip netns exec a store --data-dir /data --listen-client-urls $store --advertise-client-urls $store & member=$!; }
+start_store
 wait_for 'the store' $PATIENCE ip netns exec a cli health
 
 . /shortcut.sh
@@ -138,6 +139,7 @@ containers; flows VXLAN ${ipv4}2; services_and_neighbours; ipvs; ipsec
 "#;
 
 /// Only b has an overlayd. It gives the store 2 s after a reboot, 5 s for the leases, and looks for it elsewhere after 70 s of silence.
+/// Each `sleep` stands for a timer, and takes no real time.
 const STORE: &str = r#"
 put() { wait_for "the key $1" $PATIENCE ip netns exec a cli set /coreos.com/network/$1 "$2"; }
 put config '{"Network":"10.50.0.0/22","SubnetMin":"10.50.1.0","SubnetMax":"10.50.2.0","Backend":{"Type":"vxlan"}}'
@@ -148,16 +150,40 @@ echo '10.99.0.2 store.test' >/etc/hosts
 trap 'cat /log' EXIT
 logs() { wait_for "'$1' in the log" $PATIENCE grep -q "$1" /log; }
 peer_route() { ip -n b route show 10.50.1.0/24 dev flannel.1; }
-boot() {
+launch() { # STORE
     : >/log
-    ip netns exec b overlayd -etcd-endpoints=http://store.test:2379 -saved-subnet-file=/kept/subnet.env >>/log 2>&1 &
+    ip netns exec b overlayd -etcd-endpoints=http://$1:2379 -saved-subnet-file=/kept/subnet.env -public-ip=10.99.0.3 -names >>/log 2>&1 &
     b=$!
+}
+boot() {
+    launch store.test
     logs ': ready subnet='
     # Not before it knows the other host.
     grep ': ready subnet=.* peers=1' /log
     test -n "$(peer_route)"
 }
 boot
+
+# No event tells it of a route. It looks every 10 s, once the start is over.
+sleep 15; ip -n b route replace 10.50.1.0/24 via 10.99.0.9
+sleep 12; grep 'ignoring the lease 10.50.1.0/24: it overlaps 10.50.1.0/24, which this host reaches via 10.99.0.9' /log
+ip -n b route del 10.50.1.0/24 via 10.99.0.9
+sleep 12; test -n "$(peer_route)"
+
+# Records of names have a lease of 24 s. They outlast a longer outage, here and in the store, and nobody writes them again.
+record() { ip netns exec a cli kv get /coreos.com/network/names/10.50.2.0-24 -w json | grep -oE '"(mod_revision|lease)":[0-9]+'; }
+before=$(wait_for 'the record' $PATIENCE record)
+kill -9 $member; wait $member || true
+sleep 40; grep '"10.50.2.0-24":' /kept/*names.json
+start_store; sleep 40
+test "$(wait_for 'the record' $PATIENCE record)" = "$before"
+kill $b; wait $b
+
+# It does without its route to a silent store for 15 s.
+launch 10.50.1.8
+logs "trying without the overlay's route"
+sleep 13; test -z "$(peer_route)"
+sleep 4; test -n "$(peer_route)"
 kill $b; wait $b
 
 # After a reboot with the store there is a lease first.
@@ -171,7 +197,22 @@ ip netns exec a iptables -t mangle -A PREROUTING -i eth0 -d 10.99.0.2 -j DROP
 logs "its name now leads to 10.50.1.9, which lies in another host's subnet 10.50.1.0/24: starting again"
 logs 'ignoring the lease 10.50.1.0/24: it overlaps 10.50.1.9, an address of the store'
 test -z "$(peer_route)"
-kill $b; wait $b
+
+# Its connections die with its address, without a word. It makes new ones over another link.
+ip -n a link add lan up type veth peer name lan netns b; ip -n a addr add 10.77.0.2/24 dev lan
+ip -n b link set lan up; ip -n b addr add 10.77.0.3/24 dev lan
+sleep 15; ip -n b addr del 10.99.0.3/24 dev eth0; ip -n b route replace default via 10.77.0.2
+put mesh/requests/nodes now
+has() { ip netns exec a cli get /coreos.com/network/$1/10.50.2.0-24 | grep -q "$2"; }
+sleep 40
+wait_for 'a lease without an address' $PATIENCE has subnets '"PublicIP":"0.0.0.0"'
+wait_for 'the report' $PATIENCE has mesh/nodes 'no packets can pass'
+
+# It ends when another address has taken the place of the one that its flags ask for.
+ip -n b addr add 10.99.0.33/24 dev eth0
+wait_for 'the end' $PATIENCE test ! -e /proc/$b
+wait $b || echo "overlayd has ended with $?"
+grep 'flag -public-ip: 10.99.0.3 is no address of this host' /log
 "#;
 
 /// Runs the script, which must succeed and print all these words.
@@ -197,7 +238,7 @@ fn keepalives_find_a_nat_that_forgets_too_soon_and_its_cure() -> Result<()> {
 
 #[test]
 fn the_store_is_waited_for_and_found_when_it_moves_behind_a_route_of_ours() -> Result<()> {
-    shows(STORE, &[])
+    shows(STORE, &["overlayd has ended with 1\n"])
 }
 
 #[test]

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use weft_tests::command;
-use weft_tests::fabric::{Fabric, HOSTS, Host, ping_patiently};
+use weft_tests::fabric::{Fabric, HOSTS, Host, ROUTER, ping_patiently};
 use weft_tests::nodes::{Node, Overlay};
 use weft_tests::process::Process;
 use weft_tests::scene::DUAL_STACK;
@@ -310,7 +310,7 @@ fn another_programs_way_to_a_subnet_is_named() -> Result<()> {
 #[test]
 fn a_network_of_the_host_in_the_place_of_a_subnet_is_named() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
-    let pair = ContainerPair::new(&fabric, &[])?;
+    let mut pair = ContainerPair::new(&fabric, &[])?;
     let (ns, subnet) = (&fabric.hosts[1].ns, pair.nodes[0].env.base);
     ns.ip("link add lan type bridge")?;
     ns.ip(&format!("address add {}.77/24 dev lan", subnet.to_string().trim_end_matches(".0")))?;
@@ -340,6 +340,10 @@ fn a_network_of_the_host_in_the_place_of_a_subnet_is_named() -> Result<()> {
     fabric.outside.ip("link set lan master br0 up")?;
     ns.ip("address add 192.168.31.165/24 dev lan")?;
     ns.ip("link set lan up")?;
+    // Connections to the store from the lost address would have to time out, as they do in tests/machines/kernel_modules.rs.
+    pair.nodes[1].stop()?;
+    ns.ip(&format!("route add {ROUTER} dev lan src 192.168.31.165"))?;
+    pair.nodes[1].start()?;
     ns.ip("link del eth0")?;
     let gone = format!(" ({B}): \"no packets can pass: the external interface eth0 is gone");
     pair.says(1, &gone)?;

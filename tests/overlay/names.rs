@@ -252,16 +252,14 @@ fn names_go_with_a_dead_host_and_outlast_restarts_and_the_store() -> Result<()> 
     let after = published()?;
     ensure!(after == before, "{before}, then {after}");
 
-    // This host reboots while the store is away. Longer outages are tested on virtual time, in overlay/src/names/checker.rs.
+    // This host reboots while the store is away. What follows after 10 s is tested on virtual time, in service.rs and checker.rs of
+    // overlay/src/names. tests/machines/kernel_modules.rs has a longer outage.
     overlay.store.members[0].kill9()?;
     a.run(&[("web", 2)])?;
     a.wait_for("web", &[a.address(2)])?;
     a.node.stop()?;
     fs::remove_file(overlay.file(&format!("{}/subnet.env", HOSTS[A])))?;
     a.node.spawn()?;
-    a.wait_for("db", &[b.address(2)])?;
-    // From then on the dead host's saved record counts again.
-    a.node.process()?.wait_for_log("answering with the names in ", SOON)?;
     a.wait_for("db", &[b.address(2)])?;
     overlay.store.start()?;
     b.wait_for("web", &[a.address(2)])?;

@@ -335,3 +335,47 @@ impl FileWatch {
         self.stamp.replace(stamp) != Some(stamp)
     }
 }
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use tokio::time::{sleep_until, timeout};
+
+    use super::*;
+    use crate::config::{Command, parse};
+    use crate::names::tests::{container, lease, table};
+
+    #[tokio::test(start_paused = true)]
+    async fn after_a_reboot_the_list_and_the_store_are_awaited_and_the_saved_records_last() {
+        let directory = tempfile::tempdir().unwrap();
+        let missing = |name: &str| directory.path().join(name).display().to_string();
+        let files = ["subnet-file", "containers-file", "names-resolv-conf"];
+        let mut args = files.map(|flag| format!("-{flag}={}", missing(flag))).to_vec();
+        args.push("-names".to_owned());
+        let Ok(Command::Run(config)) = parse(&args, &|_| None) else { panic!("{args:?}") };
+        let before = watch::Sender::new(Table::default());
+        let saver = Saver::new(config.kept("names.json"), before.subscribe());
+        before.send_replace(table(&[], vec![(2, vec![container("db", &["10.1.2.2"])])]));
+        drop(saver);
+
+        let (names, start) = (Names::start(&config, Role::Daemon, &mut Vec::new()).unwrap(), Instant::now());
+        let has_records = || names.server.table.borrow().records() == before.borrow().records();
+        for (second, list, is_restored) in [
+            (4, LocalList::Awaited, false),
+            (6, LocalList::Missing, false),
+            (9, LocalList::Missing, false),
+            (11, LocalList::Missing, true),
+        ] {
+            sleep_until(start + Duration::from_secs(second)).await;
+            assert_eq!((&*names.list.borrow(), has_records()), (&list, is_restored), "after {second} s");
+        }
+
+        // In the store, records outlive their host by 24 s.
+        let endpoints = vec![format!("unix://{}", missing("store"))];
+        let client = Client::new(store_client::Config { endpoints, ..store_client::Config::default() });
+        let (_peers, peers) = watch::channel(Some(Vec::new()));
+        let sharing = Box::pin(names.share(client.unwrap(), "/n".to_owned(), lease(1), vec![peers]));
+        assert!(timeout(Duration::from_secs(100), sharing).await.is_err() && has_records());
+        names.stop().await;
+    }
+}

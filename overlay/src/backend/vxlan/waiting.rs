@@ -133,11 +133,7 @@ impl Waiting {
 
     /// Closes what was left once it is too old: other networks of this host may need the port.
     pub async fn close_when_too_old(self) {
-        self.close_after(TOO_OLD).await;
-    }
-
-    async fn close_after(&self, time: Duration) {
-        tokio::time::sleep(time).await;
+        tokio::time::sleep(TOO_OLD).await;
         let mut state = lock(&self.0);
         if state.left.is_some() {
             state.close();
@@ -249,12 +245,12 @@ mod tests {
     }
 
     /// Another network of the host may need the port.
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn what_nobody_takes_is_closed_after_a_while() {
         let waiting = Waiting::default();
         let (mut read, write) = pipe().expect("a pipe");
         waiting.leave(vec![write.into()]);
-        waiting.close_after(Duration::ZERO).await;
+        waiting.clone().close_when_too_old().await;
         assert_eq!(std::io::Read::read(&mut read, &mut [0]).expect("the end of the pipe"), 0);
     }
 }
