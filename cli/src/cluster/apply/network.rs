@@ -140,8 +140,7 @@ impl<R: Remote> Cluster<'_, R> {
     }
 
     async fn mesh(&self) -> Result<Mesh> {
-        self.screen.wait("testing whether the hosts reach each other");
-        let said = self.diagnose(Diagnosis::Mesh { is_json: true }).await?;
+        let said = self.ping_mesh(true).await?;
         serde_json::from_str(&said.stdout)
             .map_err(|_| anyhow!("the paths cannot be tested: {}", last_line(&said.stderr)))
     }

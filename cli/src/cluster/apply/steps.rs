@@ -20,6 +20,7 @@ use crate::{
         screen::Screen,
     },
     common::{exit::Exit, output::with_causes, run::Output},
+    diagnose::ping_mesh::is_worth_repeating,
     hosts::{self, Host, Roster},
 };
 
@@ -346,14 +347,28 @@ impl<'a, R: Remote> Cluster<'a, R> {
             .await
     }
 
+    /// Runs `cli ping-mesh`. A moment of lag must not fail a command that has worked, nor keep a harmful change from being taken back.
+    pub(super) async fn ping_mesh(&self, is_json: bool) -> Result<Output> {
+        const REPEATS: usize = 2;
+        self.screen.wait("testing whether the hosts reach each other");
+        let mut said = self.diagnose(Diagnosis::Mesh { is_json }).await?;
+        for _ in 0..REPEATS {
+            if self.has_failed || said.code == Some(0) || !is_worth_repeating(&said.stdout) {
+                break;
+            }
+            self.remote.pause().await;
+            said = self.diagnose(Diagnosis::Mesh { is_json }).await?;
+        }
+        Ok(said)
+    }
+
     /// Tests all paths between the hosts.
     pub(crate) async fn test_paths(&mut self) -> Result<()> {
         if self.roster.hosts.len() < 2 {
             return Ok(());
         }
-        self.screen.wait("testing whether the hosts reach each other");
         let is_json = self.screen.is_json();
-        let output = self.diagnose(Diagnosis::Mesh { is_json }).await?;
+        let output = self.ping_mesh(is_json).await?;
         self.has_failed |= output.code != Some(0);
         match output.stdout.lines().last() {
             _ if is_json => self.screen.answer("mesh", &output.stdout),

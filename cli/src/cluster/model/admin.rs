@@ -280,6 +280,9 @@ impl Remote for Simulated {
     async fn diagnose(&self, through: &InspectedHost, _: &[String], what: Diagnosis) -> Result<Output> {
         self.on(through, |world, _| {
             let is_mesh = matches!(what, Diagnosis::Mesh { .. });
+            if is_mesh && let Some(stdout) = world.disturbed_probes.pop_front().flatten() {
+                return Ok(Output { code: Some(1), stdout, ..Output::default() });
+            }
             let paths = if is_mesh { world.paths() } else { Vec::new() };
             let is_good = world.has_majority() && paths.iter().all(|path| path["status"] == "reached");
             let stdout = serde_json::json!({"paths": paths, "problems": []}).to_string();

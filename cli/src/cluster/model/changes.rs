@@ -50,6 +50,26 @@ fn a_change_that_cuts_hosts_off_is_taken_back_even_after_an_interruption() {
 }
 
 #[test]
+fn a_moment_of_lag_changes_no_outcome() {
+    let busy = r#"{"paths": [], "problems": ["web1 -> web3: not tested: web1 was too busy to take part"]}"#;
+    // A store that does not answer in time leaves nothing but an error.
+    for printed in [busy, ""] {
+        for (undisturbed, is_harmful) in (0..4).flat_map(|runs| [(runs, false), (runs, true)]) {
+            let mut scene = cluster("@1 @2 @3");
+            scene.world().computers[2].drops_encrypted = is_harmful;
+            scene.world().disturbed_probes =
+                std::iter::repeat_n(None, undisturbed).chain([Some(printed.to_owned())]).collect();
+            let (exit, words) = if is_harmful {
+                (Failure, "the network is as it was")
+            } else {
+                (Success, "has the new config")
+            };
+            scene.expect(0, "up --encrypt", exit, words);
+        }
+    }
+}
+
+#[test]
 fn flags_that_are_left_out_change_nothing() {
     let mut scene = cluster("@1 @2 @3 --encrypt --metrics");
     scene.expect(0, "up --ipv6-network fd00:17::/48", Success, "restart overlayd on one host");

@@ -1,7 +1,7 @@
 //! Simulated computers and their store. They panic when a command does what it must never do.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     net::Ipv4Addr,
     path::Path,
 };
@@ -147,6 +147,8 @@ pub(super) struct World {
     pub(super) backups: Vec<Store>,
     /// Whether answers get lost, and members lag.
     pub(super) has_faults: bool,
+    /// What the next runs of `cli ping-mesh` print in place of their result. `None` is a run that nothing disturbs.
+    pub(super) disturbed_probes: VecDeque<Option<String>>,
     /// Whether an admin wants to end the cluster.
     pub(super) is_ending: bool,
     /// Every certificate that a computer has been given, unless it belongs to a removal.
@@ -179,6 +181,7 @@ impl World {
             store: Store::default(),
             backups: Vec::new(),
             has_faults: false,
+            disturbed_probes: VecDeque::new(),
             is_ending: false,
             issued: Vec::new(),
             removals: BTreeMap::new(),

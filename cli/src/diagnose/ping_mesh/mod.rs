@@ -33,13 +33,13 @@ use overlay::{
 };
 use store_client::Printable;
 
-pub(crate) use self::words::NOT_ENCRYPTED;
 use self::{
     ask::{StoreHosts, last_reports, parse_report},
     config::StoredConfig,
     matrix::Mesh,
     survey::Survey,
 };
+pub(crate) use self::{problems::is_worth_repeating, words::NOT_ENCRYPTED};
 use crate::{
     common::{
         exit::Exit,

@@ -14,6 +14,14 @@ use crate::{
     },
 };
 
+const TOO_BUSY: &str = "was too busy to take part";
+const TRIES_DIFFER: &str = "two tries had different results";
+
+/// Whether another run may tell more than the one that has printed this, in any format: the store or a host has lagged.
+pub(crate) fn is_worth_repeating(printed: &str) -> bool {
+    printed.is_empty() || [TOO_BUSY, TRIES_DIFFER].iter().any(|words| printed.contains(words))
+}
+
 /// More hosts than this with the same fault share a line.
 const FEW: usize = 3;
 
@@ -57,16 +65,13 @@ impl PathResult {
                     format!("not tested: {} has not taken part, and answers no probe{ping}", to.name)
                 }
                 Doubt::Busy { is_sender } => {
-                    format!(
-                        "not tested: {} was too busy to take part",
-                        if is_sender { &from.name } else { &to.name }
-                    )
+                    format!("not tested: {} {TOO_BUSY}", if is_sender { &from.name } else { &to.name })
                 }
                 Doubt::EarlierRelease => {
                     "not tested: probes were lost, and an overlayd of an earlier release may have come late"
                         .to_owned()
                 }
-                Doubt::Differs => "not tested: two tries had different results".to_owned(),
+                Doubt::Differs => format!("not tested: {TRIES_DIFFER}"),
             },
             Self::NotProbed => {
                 format!("not probed: overlayd on {} does not know the lease of {}", from.name, to.subnet)
