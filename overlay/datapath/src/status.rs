@@ -57,6 +57,9 @@ pub struct Report {
     pub shortcut: Option<ShortcutReport>,
 }
 
+/// The [`ShortcutReport::reason`] after a stall of overlayd. It passes by itself.
+pub const TOO_BUSY: &str = "overlayd is too busy to watch the host's devices";
+
 /// The shortcut that packets of running flows take through this host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use overlay::api::status_socket::Client;
-use overlay::datapath::status::{Report, ShortcutReport};
+use overlay::datapath::status::{Report, ShortcutReport, TOO_BUSY};
 use tokio::runtime::Runtime;
 
 use super::DemoCluster;
@@ -59,11 +59,11 @@ impl Overlayd<'_> {
         self.report()?.shortcut.with_context(|| format!("{} reports no shortcut", self.node.host.name))
     }
 
-    /// Why the host has no shortcut, if so.
+    /// Why the host has no shortcut, unless it has one or only lags.
     fn why_not(&self) -> Result<Option<String>> {
         let Report { shortcut, engine, .. } = self.report()?;
         let why = match shortcut {
-            Some(shortcut) if shortcut.on => return Ok(None),
+            Some(shortcut) if shortcut.on || shortcut.reason == TOO_BUSY => return Ok(None),
             Some(shortcut) => shortcut.reason,
             None => engine.map(|engine| engine.tier.reason).unwrap_or_default(),
         };

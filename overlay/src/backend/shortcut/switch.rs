@@ -11,7 +11,7 @@ use overlay_bpf::shortcut::Settings;
 use super::bare_ports::BarePorts;
 use crate::datapath::capture::Capture;
 use crate::datapath::kernel::shortcut::Programs;
-use crate::datapath::status::{Kind, Report, ShortcutReport, Source};
+use crate::datapath::status::{Kind, Report, ShortcutReport, Source, TOO_BUSY};
 use crate::host::kernel::device_counts;
 use crate::host::system::mutex::lock;
 use crate::problem::log_warn;
@@ -94,7 +94,7 @@ impl Switch {
         } else if state.paused_until.is_some_and(|until| Instant::now() < until) {
             Some("it is paused")
         } else {
-            (state.trusted_until <= now()).then_some("overlayd is too busy to watch the host's devices")
+            (state.trusted_until <= now()).then_some(TOO_BUSY)
         }
     }
 
