@@ -2,6 +2,7 @@
 #
 #   flows.pl echo              sends back what comes to port 7
 #   flows.pl tcp ADDRESS       256 KiB to such a port and back
+#   flows.pl reset ADDRESS     the same twice from one port, each time ended by a reset
 #   flows.pl udp ADDRESS       datagrams of many sizes likewise, also several in one call
 #   flows.pl stream ADDRESS    one flow of datagrams to such a port, until it is killed
 #   flows.pl ipvs ADDRESS TO   has IPVS pass TCP and UDP for such a port on to another address
@@ -21,6 +22,17 @@ sub opened {
     return $socket;
 }
 
+sub exchange {
+    my ($tcp) = @_;
+    alarm 60;
+    for my $round (1 .. 4) {
+        my $sent = substr $noise, $round, 65536;
+        syswrite $tcp, $sent;
+        read $tcp, my $got, length $sent;
+        $got eq $sent or die "block $round came back changed";
+    }
+}
+
 if ($job eq 'echo') {
     my ($udp, $tcp, $data) = map { opened($_, '::', 'bind') } SOCK_DGRAM, SOCK_STREAM;
     listen $tcp, 1;
@@ -29,13 +41,15 @@ if ($job eq 'echo') {
     }
     while (accept my $client, $tcp) { syswrite $client, $data while sysread $client, $data, 65536 }
 } elsif ($job eq 'tcp') {
-    my $tcp = opened(SOCK_STREAM, $address);
-    alarm 60;
-    for my $round (1 .. 4) {
-        my $sent = substr $noise, $round, 65536;
-        syswrite $tcp, $sent;
-        read $tcp, my $got, length $sent;
-        $got eq $sent or die "block $round came back changed";
+    exchange(opened(SOCK_STREAM, $address));
+} elsif ($job eq 'reset') {
+    for (1, 2) {
+        socket my $tcp, AF_INET, SOCK_STREAM, 0;
+        setsockopt $tcp, SOL_SOCKET, SO_LINGER, pack 'ii', 1, 0 or die "SO_LINGER: $!";
+        bind $tcp, pack_sockaddr_in(7777, INADDR_ANY) or die "bind: $!";
+        connect $tcp, pack_sockaddr_in(7, inet_aton($address)) or die "$address: $!";
+        exchange($tcp);
+        close $tcp;
     }
 } elsif ($job eq 'udp') {
     my $udp = opened(SOCK_DGRAM, $address);

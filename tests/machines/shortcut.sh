@@ -57,11 +57,22 @@ flows() { # NAME ADDRESS
 
 between() { client=$1 counting=$2; counts=$(taken); } # CONTAINER HOST
 
+# A connection from the port of one that was just reset must ask the rules again. Those for NAT count only new connections.
+reconnects() {
+    ip netns exec ca perl /flows.pl reset 10.96.0.3 || exit
+    connections=$((connections + 2))
+    asked=$(ip netns exec a iptables-save -c -t nat | sed -n 's/^.\([0-9]*\):.* 10.96.0.3.*/\1/p')
+    [ $asked = $connections ] || { echo "$asked of $connections connections have asked the rules"; exit 1; }
+    has_taken_more
+}
+
 # Through a Service of a, and from a second container of b.
 services_and_neighbours() {
     between ca a
     ip netns exec a iptables -t nat -A PREROUTING -d 10.96.0.1 -j DNAT --to ${ipv4}2
     flows 'a Service' 10.96.0.1
+    ip netns exec a iptables -t nat -A PREROUTING -d 10.96.0.3 -j DNAT --to ${ipv4}2
+    connections=0; eventually reconnects
 
     ip netns add cn
     # A bridge takes the lowest address of its ports.

@@ -129,8 +129,9 @@ fn a_clients_port_is_used_again_at_once_for_another_endpoint() -> Result<()> {
     ports_are_used_again(|it| Connection { near: it.far, far: it.near }.close(), false)
 }
 
+/// A SYN that comes sooner is held back for as long as overlayd shows signs of life. `tests/machines/shortcut.sh` tests that on virtual time.
 #[test]
-fn a_clients_port_is_used_again_at_once_after_a_reset() -> Result<()> {
+fn a_clients_port_is_used_again_after_a_reset() -> Result<()> {
     ports_are_used_again(Connection::reset, true)
 }
 
@@ -151,6 +152,9 @@ fn ports_are_used_again(end: fn(Connection) -> Result<()>, has_resets: bool) -> 
             wait_connection_taken(&trips, trip, &connection)
                 .with_context(|| format!("{trip:?}, {ports:?}"))?;
             end(connection)?;
+            if has_resets {
+                runs_out_soon(trips.host(), path.address, ports.listening)?;
+            }
         }
     }
     // An endpoint would have answered a stray packet with one.
