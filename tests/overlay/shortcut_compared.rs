@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use nix::libc;
 use weft_tests::dice::Dice;
-use weft_tests::fabric::{Container, Fabric, HOSTS, ROUTER};
+use weft_tests::fabric::{Container, Fabric, HOSTS, ROUTER, ping_patiently};
 use weft_tests::flows::connection::Connection;
 use weft_tests::flows::stamped::{Arrival, prepare, receive_with_header};
 use weft_tests::flows::udp::set_option;
@@ -51,6 +51,8 @@ fn compare(test: u64, backend: &str, flags: &[&str]) -> Result<()> {
     both.iter().flat_map(ends).try_for_each(|ns| ns.sysctl("net/ipv4/ip_forward", "0"))?;
     // In both networks, so that the bridges are alike.
     let spares = [spare_containers(&both[0])?, spare_containers(&both[1])?];
+    // After those, because a new address of the bridge empties its table.
+    both.iter().try_for_each(keep_neighbours)?;
     let (mut dice, mut taken) = (Dice::new(seed ^ (test << 56)), Vec::new());
     for count in MIXTURES {
         let own = dice.roll(u64::MAX);
@@ -70,6 +72,18 @@ fn compare(test: u64, backend: &str, flags: &[&str]) -> Result<()> {
 
 fn ends<'t>(trips: &'t Trips<'_>) -> impl Iterator<Item = &'t Namespace> {
     trips.containers().into_iter().map(|it| &it.ns).chain([&trips.fabric.outside])
+}
+
+/// Keeps the first host from checking its containers' addresses now and then. Meanwhile the kernel would send translated packets through
+/// the bridge's own filters, which they skip otherwise, and the two networks would not do so at the same time.
+fn keep_neighbours(trips: &Trips<'_>) -> Result<()> {
+    for container in [&trips.scene.boxes[A], &trips.neighbour] {
+        for address in [Family::V4, Family::V6].map(|family| family.of(container)) {
+            ping_patiently(trips.host(), address, 56)?;
+            trips.host().ip(&format!("neigh change {address} dev docker0 nud permanent"))?;
+        }
+    }
+    Ok(())
 }
 
 /// One on each host, without traffic.
@@ -186,7 +200,9 @@ fn mixture<'t>(trips: &'t Trips<'_>, backend: &str, mut dice: Dice, count: usize
 fn rule(dice: &mut Dice) -> [String; 2] {
     let hook = pick(dice, &["prerouting", "forward", "postrouting"]);
     let port = pick(dice, &["sport", "dport"]);
-    let flows = format!("th {port} 10000-13999 th {port} & 6 == {}", 2 * dice.roll(4));
+    // In neighbour discovery the checksum stands where the destination port would, and another hop limit voids the message.
+    let flows =
+        format!("meta l4proto {{ tcp, udp }} th {port} 10000-13999 th {port} & 6 == {}", 2 * dice.roll(4));
     let statements: [&[&str]; 6] = [
         &["meta l4proto udp drop"],
         &["meta mark set 0x100"],
