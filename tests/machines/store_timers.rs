@@ -6,7 +6,7 @@ use weft_tests::emulated;
 /// Four connections from one address: one is silent, one has had a request, one has a request now and then, and one has a watch.
 const IDLE: &str = r#"
 store --data-dir /data --heartbeat-interval 1000 --election-timeout 5000 &
-until cli health; do sleep 1; done
+wait_for 'the store' $PATIENCE cli health
 ask() { printf 'GET /version HTTP/1.1\r\nHost: localhost\r\n\r\n'; }
 closed() { echo "$1 was closed after $(($(date +%s) - begin)) s"; }
 begin=$(date +%s)
@@ -17,7 +17,7 @@ cli kv watch key >/events 2>&1 &
 sleep 330
 echo "answers: $(grep -o 'HTTP/1.1 200' /answers | wc -l), connections: $(ss -Htn state established dport 2379 | wc -l)"
 cli kv put key late
-until grep -q late /events; do sleep 1; done
+wait_for 'the event' $PATIENCE grep -q late /events
 echo events: $(cat /events)
 "#;
 
