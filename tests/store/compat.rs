@@ -171,7 +171,7 @@ fn rounded(body: &str) -> String {
     for part in parts {
         let (number, rest) = part.split_once(',').unwrap_or_default();
         match number.parse::<i64>() {
-            Ok(..0) => out.write_str(rest),
+            Ok(left) if left < 0 => out.write_str(rest),
             Ok(1..=SHORT_S) if !is_expiry => out.write_str(rest),
             Ok(left @ 500..=3000) => write!(out, "\"ttl\":{},{rest}", (left + 999) / 1000 * 1000),
             _ => write!(out, "\"ttl\":{part}"),
