@@ -32,6 +32,8 @@ fn one_command_installs_three_programs_that_run_the_demo() -> Result<()> {
     let prefix = tempfile::tempdir()?;
     let mut install = prepared::online(programs::tool("cargo")?)?;
     install.args(["install", "--locked", "--debug", "--git"]).arg(format!("file://{}", root.display()));
+    // The built libraries have this feature of the tests. `packaging/build` shows that the programs do without it.
+    install.args(["--features", "tokio/test-util"]);
     install.arg("--root").arg(prefix.path()).arg("--target-dir").arg(programs::target_dir()?);
     keeping_the_built_programs(|| command::run_with(&mut install, b"", LONG))?.ok()?;
 
