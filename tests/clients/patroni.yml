@@ -1,8 +1,8 @@
-# What both members of the PostgreSQL cluster share; the rest is in PATRONI_ variables.
+# What both members of the PostgreSQL cluster share; the rest is in PATRONI_ variables. The test fills in the deadline.
 scope: weft
 bootstrap:
   # No stall ends a lease, or makes Patroni give up on the store. It renews its lease every second all the same.
-  dcs: {ttl: 1000, loop_wait: 1, retry_timeout: 180}
+  dcs: {ttl: 1000, loop_wait: 1, retry_timeout: $PATIENCE}
   initdb: [encoding: UTF8, locale: C, no-sync]
 postgresql:
   use_unix_socket: false

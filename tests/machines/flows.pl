@@ -10,6 +10,7 @@ use strict;
 use Socket qw(:DEFAULT inet_pton pack_sockaddr_in6);
 
 my ($job, $address, $backend) = @ARGV;
+my $soon = $ENV{SOON} or die 'SOON is not set';
 my $noise = pack 'N*', map { rand 2**32 } 1 .. 4200;
 $noise x= 4;
 
@@ -24,7 +25,7 @@ sub opened {
 
 sub exchange {
     my ($tcp) = @_;
-    alarm 60;
+    alarm $soon;
     for my $round (1 .. 4) {
         my $sent = substr $noise, $round, 65536;
         syswrite $tcp, $sent;
@@ -53,7 +54,7 @@ if ($job eq 'echo') {
     }
 } elsif ($job eq 'udp') {
     my $udp = opened(SOCK_DGRAM, $address);
-    alarm 60;
+    alarm $soon;
     # UDP_SEGMENT
     setsockopt $udp, 17, 103, 1200 or die "UDP_SEGMENT: $!";
     for my $bytes ((1, 64, 513, 1200, 11500) x 4) {

@@ -29,7 +29,7 @@ END
 }
 # This kernel has no TCX, so a port gets its programs only when the container has sent some packets.
 has_programs() { # HOST
-    ip netns exec ca busybox ping -qA -c 25 -w 3 ${ipv4}2 >/dev/null
+    ip netns exec ca busybox ping -qA -c 25 -w $ONE_TRY ${ipv4}2 >/dev/null
     tc -n $1 filter show dev port egress | grep -q weft_
 }
 # Leaves the beginnings of cb's addresses in $ipv4 and $ipv6.

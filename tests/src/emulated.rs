@@ -8,7 +8,7 @@ use anyhow::Result;
 use crate::command;
 use crate::prepared;
 use crate::programs;
-use crate::wait::{LONG, PATIENCE};
+use crate::wait::{LONG, ONE_TRY, PATIENCE, SOON};
 
 /// The machine's first process.
 const INIT: &str = "#!/bin/sh
@@ -34,7 +34,8 @@ const WAIT_FOR: &str = r#"wait_for() {
 /// Runs a shell script as root, with our programs and `busybox` on its `PATH`, and these files in `/`. Returns what the console shows; the
 /// last line but those of the kernel is `exit status` and the script's.
 ///
-/// The script can call `wait_for WHAT SECONDS COMMAND...`, with `$PATIENCE` or `$LONG` as the deadline.
+/// The script can call `wait_for WHAT SECONDS COMMAND...`, with `$PATIENCE`, `$SOON` or `$LONG` as the deadline. These and `$ONE_TRY` are
+/// in its environment, in seconds.
 ///
 /// The cards `eth0` and `eth1` lead only to each other. Unlike a veth pair they have packets cut, summed, checked and joined again.
 ///
@@ -52,7 +53,9 @@ pub fn run(script: &str, files: &[(&str, &str)]) -> Result<String> {
         command::run(&mut strip)?.ok()?;
     }
     std::fs::copy(programs::tool("busybox")?, file("usr/bin/busybox"))?;
-    let script = format!("PATIENCE={} LONG={}\n{WAIT_FOR}\n{script}", PATIENCE.as_secs(), LONG.as_secs());
+    let deadlines = [("PATIENCE", PATIENCE), ("SOON", SOON), ("LONG", LONG), ("ONE_TRY", ONE_TRY)]
+        .map(|(name, limit)| format!("{name}={}", limit.as_secs()));
+    let script = format!("export {}\n{WAIT_FOR}\n{script}", deadlines.join(" "));
     for (name, text) in [("script", script.as_str()), ("init", INIT)].iter().chain(files) {
         std::fs::write(file(name), text)?;
     }

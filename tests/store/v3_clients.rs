@@ -61,8 +61,9 @@ impl Postgres {
         copy.args(["-r", packages.ok()?.trim()]).arg(dir.path().join("packages"));
         command::run(&mut copy)?.ok()?;
         fs::copy(ca, dir.path().join("ca.pem"))?;
-        let config = concat!(env!("CARGO_MANIFEST_DIR"), "/../clients/patroni.yml");
-        fs::copy(config, dir.path().join("patroni.yml"))?;
+        let config =
+            include_str!("../clients/patroni.yml").replace("$PATIENCE", &PATIENCE.as_secs().to_string());
+        fs::write(dir.path().join("patroni.yml"), config)?;
         let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
         let programs =
             versions.map(|version| version.path().join("bin")).find(|bin| bin.join("postgres").is_file());
