@@ -100,6 +100,11 @@ impl DiskStatus {
         self.write_waits.load(Ordering::SeqCst)
     }
 
+    /// Whether the log or a snapshot waits for free space. The image is not written meanwhile.
+    pub(in crate::server) fn is_awaited(&self) -> bool {
+        self.write_waits() || self.reasons.lock().held.is_some()
+    }
+
     /// Records that all pending writes of the log have succeeded.
     pub fn note_write_succeeded(&self) {
         if self.write_waits.load(Ordering::Relaxed) {

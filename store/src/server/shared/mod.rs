@@ -14,7 +14,7 @@ pub mod watch_totals;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, Ordering};
-use std::time::{Instant, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use hyper::header::HeaderValue;
 use parking_lot::{Mutex, RwLock};
@@ -225,6 +225,22 @@ impl SharedState {
     /// Notes how many bytes of the v3 keyspace are not on disk yet.
     pub fn note_unwritten(&self, bytes: usize) {
         self.unwritten.store(bytes as u64, Ordering::Relaxed);
+    }
+
+    /// Waits until the last compaction is written. Before that, what it has removed counts as used on disk.
+    ///
+    /// A slow disk is waited for. One that cannot be written is not, because it may need the space that a defragmentation frees.
+    pub async fn until_compacted(&self) {
+        const POLL: Duration = Duration::from_millis(50);
+        let compacted = self.machine.read().keyspace.compacted();
+        let is_written = || {
+            let archive = self.archive.lock().clone();
+            archive.and_then(|archive| archive.summary()).is_none_or(|written| written.compacted >= compacted)
+        };
+        let cannot_write = || self.image_fault.lock().is_some() || self.disk.is_awaited();
+        while !is_written() && !cannot_write() {
+            tokio::time::sleep(POLL).await;
+        }
     }
 
     /// Frees the disk space of v3 revisions that a compaction has removed. Takes seconds for a large keyspace; clients are

@@ -16,13 +16,10 @@ use crate::access::Who;
 use crate::machine::{AlarmKind, Alarms, BY_CLIENT, OF_NO_MEMBER};
 use crate::server::clients::api::ETCD_VERSION;
 use crate::server::clients::grpc_status::{GrpcCode, GrpcStatus};
-use crate::server::shared::SharedState;
 use crate::wire::command::{Command, encoded_len};
 
-/// How long a defragmentation waits for a compaction to get here and to disk: less than etcdctl waits for its end.
-const COMPACTED_SOON: Duration = Duration::from_secs(3);
-/// How often it looks.
-const LOOK: Duration = Duration::from_millis(50);
+/// How long a defragmentation waits for a leader, without which it goes on: less than etcdctl waits for its end.
+const LEADER_WAIT: Duration = Duration::from_secs(3);
 /// How long a list of alarms waits for those that other members have raised.
 const NEWS_WAIT: Duration = Duration::from_millis(500);
 
@@ -180,29 +177,13 @@ pub(super) async fn defragment(
     _request: DefragmentRequest,
 ) -> Result<DefragmentResponse, GrpcStatus> {
     let shared = Arc::clone(caller.shared());
-    // If nothing can be written, the rest is freed all the same.
-    let _ = tokio::time::timeout(COMPACTED_SOON, async {
-        // `etcdctl defrag --cluster` asks a follower when only others may have applied the compaction before it.
-        let _ = caller.api.handle.linearize(None).await;
-        until_compacted(&shared).await;
-    })
-    .await;
+    // `etcdctl defrag --cluster` asks a follower when only others may have applied the compaction before it.
+    let _ = caller.api.handle.linearize(Some(LEADER_WAIT)).await;
+    shared.until_compacted().await;
     let done = tokio::task::spawn_blocking(move || shared.defragment()).await;
     let failed = |error: &dyn std::fmt::Display| GrpcStatus::new(GrpcCode::Unavailable, error.to_string());
     done.map_err(|error| failed(&error))?.map_err(|error| failed(&error))?;
     Ok(DefragmentResponse::default())
-}
-
-/// Waits until the disk has heard of the last compaction. Before that, what it has removed counts as used there.
-async fn until_compacted(shared: &SharedState) {
-    let compacted = shared.machine.read().keyspace.compacted();
-    let is_written = || {
-        let archive = shared.archive.lock().clone();
-        archive.and_then(|archive| archive.summary()).is_none_or(|written| written.compacted >= compacted)
-    };
-    while !is_written() {
-        tokio::time::sleep(LOOK).await;
-    }
 }
 
 /// A hash of the keyspace as it is.

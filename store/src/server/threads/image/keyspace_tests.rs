@@ -217,6 +217,38 @@ fn a_member_that_is_killed_anywhere_goes_on_with_everything() {
     assert!(behind > 3 && ahead > 3 && installed > 2, "{behind} {ahead} {installed}");
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_defragmentation_waits_for_a_slow_disk_but_not_for_one_that_cannot_be_written() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut member = TestMember::start(dir.path()).unwrap();
+    let shared = Arc::clone(&member.shared);
+    let waits =
+        async || tokio::time::timeout(Duration::from_secs(600), shared.until_compacted()).await.is_err();
+    let take = |member: &mut TestMember, op| {
+        let entry = entry(&shared.machine.read(), Command::V3(Box::new(V3Request::own(0, op))));
+        member.take(&entry);
+    };
+    take(&mut member, V3Op::Put(PutRequest { key: name(1), ..PutRequest::default() }));
+    member.imager.follow();
+    // It removes nothing, and must be written all the same.
+    take(&mut member, V3Op::Compact(CompactionRequest { revision: 2, physical: false }));
+    assert!(waits().await);
+
+    *shared.image_fault.lock() = Some("I/O error".to_owned());
+    assert!(!waits().await);
+    *shared.image_fault.lock() = None;
+    shared.disk.hold(Some("no room for a snapshot".to_owned()));
+    assert!(!waits().await);
+    shared.disk.hold(None);
+    shared.disk.note_disk_full();
+    assert!(!waits().await);
+    shared.disk.note_write_succeeded();
+
+    assert!(waits().await);
+    member.imager.follow();
+    assert!(!waits().await);
+}
+
 #[test]
 fn a_member_without_v3_keys_writes_nothing_for_them() {
     let dir = tempfile::tempdir().unwrap();
