@@ -452,6 +452,8 @@ impl Scene {
         let mut cluster = Cluster::lone()?;
         cluster.members[0].set_program(program);
         cluster.members[0].limit_files(FILES);
+        // The greedy client must keep what it has for as long as the test takes.
+        cluster.members[0].push_flag("--stalled-client-timeout=1h");
         cluster.start()?;
         Ok(Scene { endpoint: cluster.members[0].endpoint(), cluster, runtime: Runtime::new()? })
     }

@@ -34,7 +34,7 @@ const GROUPS: &[Group] = &[
     ("Users and browsers", &["auth-*", "bcrypt-cost", "cors", "host-whitelist"]),
     ("APIs and keyspace", &[
         "enable-*", "v2-deprecation", "mirror-overlay", "auto-compaction-*", "quota-backend-bytes", "max-*",
-        "experimental-watch-*", "experimental-enable-v2v3",
+        "experimental-watch-*", "experimental-enable-v2v3", "stalled-client-timeout",
     ]),
     ("Discovery", &["discovery*"]),
     ("Proxy", &["proxy*"]),

@@ -139,6 +139,8 @@ pub struct Config {
     pub snapshot_count: u64,
     /// How often members compare their states; `None` for never.
     pub check_period: Option<Duration>,
+    /// Time in which a client must read at least one byte of a pending response.
+    pub stall_timeout: Duration,
     /// Whether leases keep their remaining time when the leader changes.
     pub lease_checkpoints: bool,
     /// Whether there is a v2 API.
@@ -370,6 +372,7 @@ impl Config {
             snapshot_count,
             check_period: Some(duration(parsed, "experimental-corrupt-check-time")?)
                 .filter(|period| !period.is_zero()),
+            stall_timeout: stall_timeout(parsed)?,
             lease_checkpoints: lease_checkpoints(parsed, &mut notes),
             v2: v2_support(parsed)?,
             v3: v3(parsed)?,
@@ -578,6 +581,14 @@ fn duration(parsed: &Parsed, name: &'static str) -> Result<Duration, ConfigError
     let text = parsed.value(name).unwrap_or_default();
     duration::parse(text)
         .map_err(|_| FlagError::Invalid { name: name.to_owned(), value: text.to_owned() }.into())
+}
+
+/// It cannot be turned off: a client that has stopped for good would keep its memory from all others.
+fn stall_timeout(parsed: &Parsed) -> Result<Duration, ConfigError> {
+    const NAME: &str = "stalled-client-timeout";
+    let timeout = duration(parsed, NAME)?;
+    let is_usable = (Duration::from_secs(1)..=Duration::from_secs(3600)).contains(&timeout);
+    is_usable.then_some(timeout).ok_or_else(|| value(NAME, "must be from 1s to 1h".to_owned()))
 }
 
 fn check_timing(heartbeat: Duration, election: Duration) -> Result<(), ConfigError> {

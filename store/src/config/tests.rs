@@ -279,6 +279,16 @@ fn flags_of_newer_etcds_are_taken() {
 }
 
 #[test]
+fn a_stalled_client_is_always_disconnected_in_the_end() {
+    assert_eq!(read(&[], &[]).unwrap().stall_timeout, Duration::from_secs(20));
+    assert_eq!(read(&["--stalled-client-timeout=1h"], &[]).unwrap().stall_timeout, Duration::from_secs(3600));
+    for value in ["0", "999ms", "61m"] {
+        let (text, _) = error(&[&format!("--stalled-client-timeout={value}")]);
+        assert_eq!(text, "--stalled-client-timeout: must be from 1s to 1h");
+    }
+}
+
+#[test]
 fn what_tls_may_be_is_checked() {
     let suites = ["--cipher-suites=TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,TLS_RSA_WITH_AES_128_CBC_SHA"];
     assert_eq!(read(&suites, &[]).unwrap().client_tls.suites.len(), 2);

@@ -16,8 +16,6 @@ pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time without a request. It is longer than clients' own idle timeouts (90 seconds in Go), so that no request races with the close.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
-/// Time in which a client must read at least one byte of a pending response.
-pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Bytes of request line and headers: the longest key, each byte escaped, is 12 KiB, and a value may stand in the
 /// query too.
@@ -99,18 +97,23 @@ pub(super) const KEEPALIVE: (Duration, Duration, u32) = (Duration::from_secs(15)
 /// Time in which a client's host must acknowledge sent data (`TCP_USER_TIMEOUT`).
 pub(super) const ACK_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The same where clients may stall for so long. The kernel counts a closed window too, and must not end the connection before we do.
+pub(super) fn ack_time(stall_timeout: Duration) -> Duration {
+    ACK_TIMEOUT.max(stall_timeout + Duration::from_secs(10))
+}
+
 /// Time for a form of which `bytes` have arrived: a grace period, and then at least 64 KiB a second.
 pub(super) const fn form_time(bytes: usize) -> Duration {
-    allowance(10, 64 << 10, bytes)
+    allowance(Duration::from_secs(10), 64 << 10, bytes)
 }
 
 /// Time for a client to read a response of `bytes`: the stall timeout, and then at least 256 KiB a second.
-pub(super) const fn answer_time(bytes: usize) -> Duration {
-    allowance(STALL_TIMEOUT.as_secs(), 256 << 10, bytes)
+pub(super) const fn answer_time(stall_timeout: Duration, bytes: usize) -> Duration {
+    allowance(stall_timeout, 256 << 10, bytes)
 }
 
-const fn allowance(grace_s: u64, bytes_a_second: u64, bytes: usize) -> Duration {
-    Duration::from_secs(grace_s + bytes as u64 / bytes_a_second)
+const fn allowance(grace: Duration, bytes_a_second: u64, bytes: usize) -> Duration {
+    grace.saturating_add(Duration::from_secs(bytes as u64 / bytes_a_second))
 }
 
 #[cfg(test)]
@@ -121,7 +124,8 @@ mod tests {
     fn time_goes_with_the_length() {
         assert_eq!(form_time(0), Duration::from_secs(10));
         assert_eq!(form_time(MAX_FORM_BYTES), Duration::from_secs(170));
-        assert_eq!(answer_time(1), STALL_TIMEOUT);
-        assert_eq!(answer_time(100 << 20), Duration::from_secs(420));
+        let stall_timeout = Duration::from_secs(20);
+        assert_eq!(answer_time(stall_timeout, 1), stall_timeout);
+        assert_eq!(answer_time(stall_timeout, 100 << 20), Duration::from_secs(420));
     }
 }

@@ -6,18 +6,16 @@
 //! | is idle: no request, no byte of one | [`IDLE_TIMEOUT`] | [`Timeout::Idle`] |
 //! | has sent part of a request's head (HTTP/1) | [`HEAD_TIMEOUT`], from its first byte | [`Timeout::Head`] |
 //! | waits for a response | the request's own | |
-//! | does not read what we write | [`STALL_TIMEOUT`], from the last byte it read | [`Timeout::Stall`] |
+//! | does not read what we write | `--stalled-client-timeout`, from the last byte it read | [`Timeout::Stall`] |
 //! | reads responses slowly | [`answer_time`] of the length of all that are in transit | [`Timeout::Response`] |
 //! | leaves a response unread (HTTP/2) | [`answer_time`] of a piece of each, from the last piece | [`Timeout::Stall`] |
 //!
 //! A request's body has its own timeout where it is read, because there the client can get an error response.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use crate::server::limits::{
-    HANDSHAKE_TIMEOUT, HEAD_TIMEOUT, IDLE_TIMEOUT, PIECE_BYTES, STALL_TIMEOUT, answer_time,
-};
+use crate::server::limits::{HANDSHAKE_TIMEOUT, HEAD_TIMEOUT, IDLE_TIMEOUT, PIECE_BYTES, answer_time};
 
 /// The timeout that has expired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,6 +62,7 @@ enum SpokenProtocol {
 #[derive(Debug)]
 pub(super) struct Activity {
     protocol: SpokenProtocol,
+    stall_timeout: Duration,
     /// Since when nothing is asked for: the start, or the end of the last request.
     quiet: Instant,
     /// The first byte of a head that is not complete.
@@ -92,9 +91,10 @@ struct Unsent {
 
 impl Activity {
     /// A connection that has just been accepted, with a handshake before it or not.
-    pub(super) fn new(now: Instant, tls: bool) -> Activity {
+    pub(super) fn new(now: Instant, tls: bool, stall_timeout: Duration) -> Activity {
         Activity {
             protocol: if tls { SpokenProtocol::Handshake } else { SpokenProtocol::Http1 },
+            stall_timeout,
             quiet: now,
             head: None,
             blocked: None,
@@ -104,6 +104,11 @@ impl Activity {
             answers: BTreeMap::new(),
             next: 0,
         }
+    }
+
+    #[cfg(test)]
+    pub(super) fn plain(now: Instant) -> Activity {
+        Activity::new(now, false, weft_test_support::wait::PATIENCE)
     }
 
     /// The handshake is over.
@@ -153,7 +158,10 @@ impl Activity {
         let id = self.next;
         self.next += 1;
         let beside: usize = self.answers.values().map(|leaving| leaving.bytes).sum();
-        self.answers.insert(id, Unsent { bytes, by: now + answer_time(bytes + beside), moved: now });
+        self.answers.insert(
+            id,
+            Unsent { bytes, by: now + answer_time(self.stall_timeout, bytes + beside), moved: now },
+        );
         id
     }
 
@@ -176,7 +184,7 @@ impl Activity {
             (_, Some(head)) => (head + HEAD_TIMEOUT, Timeout::Head),
             (_, None) => (self.quiet + IDLE_TIMEOUT, Timeout::Idle),
         });
-        let stall = self.blocked.map(|since| (since + STALL_TIMEOUT, Timeout::Stall));
+        let stall = self.blocked.map(|since| (since + self.stall_timeout, Timeout::Stall));
         let answer = self.answers.values().map(|leaving| leaving.by).min().map(|by| (by, Timeout::Response));
         [quiet, stall, answer, self.stuck()].into_iter().flatten().min_by_key(|(by, _)| *by)
     }
@@ -187,7 +195,7 @@ impl Activity {
             return None;
         }
         let moved = self.answers.values().map(|leaving| leaving.moved).min()?;
-        Some((moved + answer_time(PIECE_BYTES * self.answers.len()), Timeout::Stall))
+        Some((moved + answer_time(self.stall_timeout, PIECE_BYTES * self.answers.len()), Timeout::Stall))
     }
 
     /// Whether there is more to come of the body of the last request (HTTP/1).
@@ -221,10 +229,11 @@ impl Activity {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
     use crate::server::clock::now;
+
+    /// Not the default, which must not be used in its place.
+    const STALL_TIMEOUT: Duration = Duration::from_secs(22);
 
     fn late(activity: &Activity, start: Instant) -> Option<(Duration, Timeout)> {
         activity.deadline().map(|(by, late)| (by - start, late))
@@ -233,7 +242,7 @@ mod tests {
     #[test]
     fn a_dribbled_head_has_as_long_as_one_that_stops() {
         let start = now();
-        let mut activity = Activity::new(start, false);
+        let mut activity = Activity::new(start, false, STALL_TIMEOUT);
         assert_eq!(late(&activity, start), Some((IDLE_TIMEOUT, Timeout::Idle)));
         for second in 1..9 {
             activity.note_received(start + Duration::from_secs(second));
@@ -250,7 +259,7 @@ mod tests {
     #[test]
     fn a_handshake_is_not_prolonged_by_its_bytes() {
         let start = now();
-        let mut activity = Activity::new(start, true);
+        let mut activity = Activity::new(start, true, STALL_TIMEOUT);
         activity.note_received(start + Duration::from_secs(9));
         assert_eq!(late(&activity, start), Some((HANDSHAKE_TIMEOUT, Timeout::Handshake)));
         activity.end_handshake(start + Duration::from_secs(9));
@@ -260,7 +269,7 @@ mod tests {
     #[test]
     fn frames_of_http2_are_no_head() {
         let start = now();
-        let mut activity = Activity::new(start, false);
+        let mut activity = Activity::new(start, false, STALL_TIMEOUT);
         activity.note_received(start);
         activity.set_http2();
         activity.note_received(start + Duration::from_secs(1));
@@ -270,10 +279,10 @@ mod tests {
     #[test]
     fn who_takes_nothing_is_late_and_who_takes_a_little_is_late_by_the_answers_length() {
         let start = now();
-        let mut activity = Activity::new(start, false);
+        let mut activity = Activity::new(start, false, STALL_TIMEOUT);
         activity.begin_request();
         let answer = activity.begin_answer(start, 100 << 20);
-        assert_eq!(late(&activity, start), Some((answer_time(100 << 20), Timeout::Response)));
+        assert_eq!(late(&activity, start), Some((answer_time(STALL_TIMEOUT, 100 << 20), Timeout::Response)));
         for second in [1, 2, 40] {
             activity.note_blocked(start + Duration::from_secs(second));
             let since = if second == 40 { 40 } else { 1 };
@@ -292,7 +301,7 @@ mod tests {
     fn an_answer_that_stands_still_is_late_however_long_it_is() {
         let start = now();
         let at = |second| start + Duration::from_secs(second);
-        let mut activity = Activity::new(start, false);
+        let mut activity = Activity::new(start, false, STALL_TIMEOUT);
         activity.set_http2();
         activity.begin_request();
         let large = activity.begin_answer(start, 100 << 20);
@@ -307,28 +316,28 @@ mod tests {
         }
         activity.note_piece_read(
             large,
-            answer_time(100 << 20).checked_sub(STALL_TIMEOUT).map(|by| start + by).unwrap(),
+            answer_time(STALL_TIMEOUT, 100 << 20).checked_sub(STALL_TIMEOUT).map(|by| start + by).unwrap(),
         );
-        activity.note_piece_read(large, start + answer_time(100 << 20));
-        assert_eq!(late(&activity, start), Some((answer_time(100 << 20), Timeout::Response)));
+        activity.note_piece_read(large, start + answer_time(STALL_TIMEOUT, 100 << 20));
+        assert_eq!(late(&activity, start), Some((answer_time(STALL_TIMEOUT, 100 << 20), Timeout::Response)));
     }
 
     #[test]
     fn answers_of_one_connection_share_its_time() {
         let start = now();
-        let mut activity = Activity::new(start, false);
+        let mut activity = Activity::new(start, false, STALL_TIMEOUT);
         activity.begin_request();
         let first = activity.begin_answer(start, 10 << 20);
         let second = activity.begin_answer(start, 10 << 20);
         activity.end_answer(first);
-        assert_eq!(late(&activity, start), Some((answer_time(20 << 20), Timeout::Response)));
+        assert_eq!(late(&activity, start), Some((answer_time(STALL_TIMEOUT, 20 << 20), Timeout::Response)));
         activity.end_answer(second);
     }
 
     #[test]
     fn only_who_waits_for_nothing_makes_room() {
         let start = now();
-        let mut activity = Activity::new(start, false);
+        let mut activity = Activity::new(start, false, STALL_TIMEOUT);
         assert_eq!(activity.eviction_rank(), Some((false, start)));
         activity.note_received(start);
         assert_eq!(activity.eviction_rank(), Some((false, start)), "half a head is no request");

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use nix::sys::resource::{Resource, getrlimit, rlim_t, setrlimit};
 use parking_lot::Mutex;
@@ -75,6 +76,8 @@ impl LargeGets {
 pub struct Admission {
     /// The slots for connections.
     pub(super) slots: Arc<Slots>,
+    /// Time in which a client must read at least one byte of a pending response.
+    pub(super) stall_timeout: Duration,
     /// Requests under way, on all streams of all connections.
     pub(super) requests: Places,
     /// Watches of the v2 API, and streams of the v3 API.
@@ -104,7 +107,7 @@ pub struct Admission {
 impl Admission {
     /// Raises the limit on open files to its maximum and divides it. A member that runs out of
     /// descriptors could no longer write, so clients do not get all of them. `others` counts the other members.
-    pub fn of_this_process(others: usize) -> Admission {
+    pub fn of_this_process(others: usize, stall_timeout: Duration) -> Admission {
         let descriptors = match raise() {
             Ok(limit) => usize::try_from(limit).unwrap_or(usize::MAX),
             Err(error) => {
@@ -112,7 +115,8 @@ impl Admission {
                 FEW_FILES
             }
         };
-        let admission = Admission::new(clients(descriptors, reserved(others), host_memory::bytes()));
+        let admission =
+            Admission::new(clients(descriptors, reserved(others), host_memory::bytes()), stall_timeout);
         let (clients, watches) = (admission.slots.places(), admission.watches.all());
         if clients < MAX_CLIENTS {
             tracing::warn!(
@@ -128,7 +132,7 @@ impl Admission {
     }
 
     /// Allows this number of connections.
-    pub(super) fn new(clients: usize) -> Admission {
+    pub(super) fn new(clients: usize, stall_timeout: Duration) -> Admission {
         let pool = |classes: &[(usize, usize)]| {
             let within = |&(largest, bytes): &(usize, usize)| (largest, host_memory::within(bytes));
             MemoryPool::new(&classes.iter().map(within).collect::<Vec<_>>())
@@ -137,6 +141,7 @@ impl Admission {
         let eighth = host_memory::within(WRITE_MEMORY) / 8;
         Admission {
             slots: Slots::new(clients),
+            stall_timeout,
             requests: Places::new(2 * clients),
             watches: Places::new(watches(clients)),
             writes: MemoryPool::counting_from(1, &[(UNCOUNTED_BYTES, eighth), (usize::MAX, 6 * eighth)]),
@@ -151,6 +156,11 @@ impl Admission {
             large_gets: LargeGets::new(&LARGE_GETS),
             log_throttle: Mutex::new(LogThrottle::new()),
         }
+    }
+
+    #[cfg(test)]
+    pub(super) fn small() -> Admission {
+        Admission::new(16, weft_test_support::wait::PATIENCE)
     }
 
     /// The HTTP/2 windows of a new connection, for a stream and in all, with the memory for them.
@@ -370,7 +380,7 @@ mod tests {
 
     #[test]
     fn connections_that_have_all_windows_leave_a_narrow_one_to_the_next() {
-        let admission = Admission::new(16);
+        let admission = Admission::small();
         let wide: Vec<_> = std::iter::from_fn(|| admission.windows().0).collect();
         assert_eq!(admission.windows().1, (WINDOW_BYTES.0, NARROW_WINDOW_BYTES));
         drop(wide);
@@ -392,7 +402,7 @@ mod tests {
 
     #[test]
     fn a_client_does_not_fill_the_log_with_other_numbers() {
-        let admission = Admission::new(16);
+        let admission = Admission::small();
         let from = SocketAddr::from(([192, 0, 2, 1], 1));
         let say = |bytes: usize| {
             let error = ApiError::late(format!("{bytes} bytes within 10 seconds"));

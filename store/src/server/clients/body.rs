@@ -294,7 +294,7 @@ mod tests {
     use crate::server::clients::slots::{Slot, Slots};
 
     fn slot() -> Slot {
-        Slots::new(1).take(Activity::new(now(), false)).unwrap().0
+        Slots::new(1).take(Activity::plain(now())).unwrap().0
     }
 
     fn late(slot: &Slot) -> Option<Timeout> {

@@ -33,7 +33,7 @@ use super::route;
 use super::slots::{ConnectionState, Slot};
 use super::stream::{ClientStream, send_and_close, tune_client};
 use crate::server::clock::now;
-use crate::server::limits::{HEAD_BYTES, HEAD_TIMEOUT, IDLE_TIMEOUT, MAX_PENDING_RESETS};
+use crate::server::limits::{HEAD_BYTES, HEAD_TIMEOUT, IDLE_TIMEOUT, MAX_PENDING_RESETS, ack_time};
 use crate::server::socket::Socket;
 use crate::server::tls::{self, Guarded, ServerTls, TlsStream};
 
@@ -93,7 +93,7 @@ pub(super) struct ClientConnection {
 impl ClientConnection {
     /// Serves the connection until it ends, and logs the client's errors.
     pub(super) async fn serve(mut self, socket: Socket, tls: Option<ServerTls>) {
-        tune_client(&socket);
+        tune_client(&socket, ack_time(self.api.admission.stall_timeout));
         // Boxed separately, or a plain connection's future would be as large as that of a TLS connection.
         let ended = match tls {
             None => Box::pin(self.plain(socket)).await,

@@ -25,7 +25,7 @@ struct Http2<S = TcpStream> {
 
 /// The member's side of a connection, and what ends it.
 fn admit(api: &Arc<ApiContext>, from: SocketAddr) -> (ClientConnection, watch::Sender<bool>) {
-    let (slot, _) = api.admission.slots.take(Activity::new(now(), false)).unwrap();
+    let (slot, _) = api.admission.slots.take(Activity::plain(now())).unwrap();
     let (end, stop) = watch::channel(false);
     (ClientConnection { api: Arc::clone(api), from, certificate: None, slot, stop }, end)
 }

@@ -131,7 +131,7 @@ mod tests {
     const READ: &str = "PUT /v2/keys/%3Ca%3E%60?prevValue=%3E HTTP/1.1\r\nA: <b>\r\n\r\nvalue=<c>";
 
     fn state() -> Arc<ConnectionState> {
-        Arc::clone(&Slots::new(1).take(Activity::new(now(), false)).unwrap().0.state)
+        Arc::clone(&Slots::new(1).take(Activity::plain(now())).unwrap().0.state)
     }
 
     #[tokio::test]

@@ -150,7 +150,7 @@ pub async fn serve(listener: Listener, port: ClientPort, mut stop: watch::Receiv
 
 /// Takes a slot for a new connection; an idle one may be closed for it.
 async fn take_slot(admission: &Admission, from: SocketAddr, tls: bool) -> Option<Slot> {
-    let activity = || Activity::new(now(), tls);
+    let activity = || Activity::new(now(), tls, admission.stall_timeout);
     let mut entered = admission.slots.take(activity());
     if entered.is_none() {
         let _ = timeout(LEAVING, admission.slots.slot_freed()).await;
@@ -191,7 +191,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_new_connection_waits_a_moment_for_an_evicted_one_to_close() {
-        let (admission, begun) = (Admission::new(16), Instant::now());
+        let (admission, begun) = (Admission::small(), Instant::now());
         let take = || take_slot(&admission, SocketAddr::from(([192, 0, 2, 1], 1)), false);
         // The last one evicts the first. No other is evicted until that has closed.
         let mut open = Vec::new();

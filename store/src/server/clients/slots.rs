@@ -160,7 +160,7 @@ mod tests {
         let (slots, start) = (Slots::new(places), now());
         let enter = |n| {
             let at = start + Duration::from_secs(n as u64);
-            slots.take(Activity::new(at, false)).unwrap().0
+            slots.take(Activity::plain(at)).unwrap().0
         };
         let places = (0..places).map(enter).collect();
         (slots, places)
@@ -180,10 +180,10 @@ mod tests {
                 activity.end_request(now());
             }
         }
-        let (slot, gone) = slots.take(Activity::new(now(), false)).unwrap();
+        let (slot, gone) = slots.take(Activity::plain(now())).unwrap();
         assert_eq!(gone, 1);
         assert_eq!(places.iter().map(is_told).collect::<Vec<_>>(), [false, true, false]);
-        assert!(slots.take(Activity::new(now(), false)).is_none(), "one at a time: the first has not left");
+        assert!(slots.take(Activity::plain(now())).is_none(), "one at a time: the first has not left");
         drop(slot);
         drop(places);
         let inner = slots.inner.lock();
@@ -196,9 +196,9 @@ mod tests {
         for slot in &places {
             slot.state.activity.lock().begin_request();
         }
-        assert!(slots.take(Activity::new(now(), false)).is_none());
+        assert!(slots.take(Activity::plain(now())).is_none());
         places[7].state.activity.lock().end_request(now());
-        assert!(slots.take(Activity::new(now(), false)).is_some());
+        assert!(slots.take(Activity::plain(now())).is_some());
         assert_eq!(places.iter().filter(|slot| is_told(slot)).count(), 1);
         assert!(is_told(&places[7]));
     }
@@ -208,13 +208,13 @@ mod tests {
         let (slots, mut places) = full(160);
         let mut inside = Vec::new();
         for n in 0..10 {
-            let (slot, gone) = slots.take(Activity::new(now() + Duration::from_secs(9999), false)).unwrap();
+            let (slot, gone) = slots.take(Activity::plain(now() + Duration::from_secs(9999))).unwrap();
             assert_eq!(gone, if n == 0 { 10 } else { 0 });
             inside.push(slot);
         }
-        assert!(slots.take(Activity::new(now(), false)).is_none(), "ten are still on their way out");
+        assert!(slots.take(Activity::plain(now())).is_none(), "ten are still on their way out");
         assert_eq!(places.iter().map(is_told).filter(|told| *told).count(), 10);
         places.drain(..10);
-        assert!(slots.take(Activity::new(now(), false)).is_some());
+        assert!(slots.take(Activity::plain(now())).is_some());
     }
 }

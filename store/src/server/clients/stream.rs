@@ -14,7 +14,7 @@ use tokio::time::{Sleep, sleep, timeout};
 
 use super::slots::ConnectionState;
 use crate::server::clock::now;
-use crate::server::limits::{ACK_TIMEOUT, KEEPALIVE};
+use crate::server::limits::KEEPALIVE;
 use crate::server::socket::Socket;
 
 /// Time in which a client may read the last answer, and finish what it sends, after we have closed our side: a
@@ -40,20 +40,20 @@ pub(in crate::server) async fn send_and_close<S: AsyncRead + AsyncWrite + Unpin>
 }
 
 /// Sets `TCP_NODELAY`, and the timeouts for a host that acknowledges no data or no keepalive probe.
-pub(in crate::server) fn tune(tcp: &TcpStream) {
+pub(in crate::server) fn tune(tcp: &TcpStream, ack_timeout: Duration) {
     let (after, every, times) = KEEPALIVE;
     let socket = SockRef::from(tcp);
     let keep_alive = TcpKeepalive::new().with_time(after).with_interval(every).with_retries(times);
     // A socket that is gone already shows itself when it is read.
     let _ = socket.set_tcp_nodelay(true);
     let _ = socket.set_tcp_keepalive(&keep_alive);
-    let _ = socket.set_tcp_user_timeout(Some(ACK_TIMEOUT));
+    let _ = socket.set_tcp_user_timeout(Some(ack_timeout));
 }
 
 /// Tunes a client's connection if it is TCP. A Unix socket has no delay, and ends with the client's process.
-pub(in crate::server) fn tune_client(socket: &Socket) {
+pub(in crate::server) fn tune_client(socket: &Socket, ack_timeout: Duration) {
     if let Socket::Tcp(tcp) = socket {
-        tune(tcp);
+        tune(tcp, ack_timeout);
     }
 }
 

@@ -38,7 +38,7 @@ pub(super) fn member(machine: Machine) -> (ApiContext, Receiver<Input>) {
         identities: Arc::new(Identities::new(4, Duration::from_secs(300), None)),
         handle: MemberHandle::new(shared, inputs, 1, Duration::from_millis(1)),
         peers: Arc::new(PeerTable::new(1)),
-        admission: Arc::new(Admission::new(16)),
+        admission: Arc::new(Admission::small()),
         peer_certificate: None,
         certificates: Arc::default(),
         strict_reconfig: true,

@@ -22,7 +22,7 @@ use tokio_rustls::TlsAcceptor;
 use self::passing::{ProxyAccess, ProxyTarget, Targets};
 use super::clients::admission::connections_of_this_process;
 use super::clients::stream::{send_and_close, tune_client};
-use super::limits::HANDSHAKE_TIMEOUT;
+use super::limits::{ACK_TIMEOUT, HANDSHAKE_TIMEOUT};
 use super::log_site::should_log;
 use super::peers::{self, Dialler};
 use super::socket::{Listener, Socket};
@@ -202,7 +202,7 @@ pub(in crate::server) async fn accept(
 }
 
 async fn serve(mut socket: Socket, tls: Option<ServerTls>, targets: &Targets, access: ProxyAccess) {
-    tune_client(&socket);
+    tune_client(&socket, ACK_TIMEOUT);
     let Some(side) = tls else {
         if !targets.pass(&mut socket, access).await {
             send_and_close(&mut socket, NOBODY).await;

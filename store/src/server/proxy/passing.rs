@@ -17,7 +17,7 @@ use crate::flags::url::HostPort;
 use crate::log_throttle::{Admitted, LogThrottle};
 use crate::server::clients::stream::{send_and_close, tune};
 use crate::server::clock::now;
-use crate::server::limits::{HEAD_BYTES, IDLE_TIMEOUT, PIECE_BYTES};
+use crate::server::limits::{ACK_TIMEOUT, HEAD_BYTES, IDLE_TIMEOUT, PIECE_BYTES};
 use crate::server::peers::PeerStream;
 use crate::server::tls::{self, ClientTls, HTTP1, HTTP2, PROXIED_HTTP1, PROXIED_HTTP2};
 
@@ -85,7 +85,7 @@ impl Targets {
 
     async fn dial(&self, target: &ProxyTarget, is_http2: bool) -> io::Result<Box<dyn PeerStream>> {
         let tcp = TcpStream::connect((target.host.as_str(), target.port)).await?;
-        tune(&tcp);
+        tune(&tcp, ACK_TIMEOUT);
         if !target.is_https {
             return Ok(Box::new(tcp));
         }

@@ -124,7 +124,7 @@ pub async fn run(mut config: Config, clients: runtime::Handle) -> anyhow::Result
     let (inputs, input_queue) = sync_channel(INPUT_QUEUE);
     let table = Arc::new(PeerTable::new(me));
     let links = table.follow(&members);
-    let admission = Arc::new(Admission::of_this_process(links.len().max(EXPECTED_OTHERS)));
+    let admission = Admission::of_this_process(links.len().max(EXPECTED_OTHERS), config.stall_timeout).into();
     let dialler = Dialler { cluster: identity.cluster_id, me, tls: peer_client_tls };
     let mut shared = SharedState::new(identity, config.name.clone(), machine);
     shared.watches.remind_every(config.v3.progress);

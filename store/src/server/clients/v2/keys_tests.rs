@@ -46,13 +46,13 @@ const FROM: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr
 
 /// Reads a form on a connection of its own.
 async fn read(admission: &Admission, form: Parts) -> Result<(Bytes, Reservation), ApiError> {
-    let (slot, _) = Slots::new(1).take(Activity::new(now(), false)).unwrap();
+    let (slot, _) = Slots::new(1).take(Activity::plain(now())).unwrap();
     join_frames(admission, FROM, &slot.state, form, MAX_FORM_BYTES).await
 }
 
 #[tokio::test]
 async fn a_form_is_joined_and_limited_however_it_comes() {
-    let admission = Admission::new(16);
+    let admission = Admission::small();
     let (form, share) = read(&admission, parts(10, 1 << 20)).await.unwrap();
     assert_eq!((form.len(), share.is_none()), (10 << 20, false));
     drop(share);
@@ -64,7 +64,7 @@ async fn a_form_is_joined_and_limited_however_it_comes() {
 
 #[tokio::test]
 async fn large_forms_wait_in_turn_and_small_ones_go_on() {
-    let admission = Admission::new(16);
+    let admission = Admission::small();
     let large = |declared| read(&admission, Parts { declared, ..parts(10, 1 << 20) });
     let held: Vec<_> = std::iter::from_fn(|| large(10 << 20).now_or_never()).take(9).collect();
     assert!(held.len() <= 4 && held.iter().all(Result::is_ok));
@@ -78,7 +78,7 @@ async fn large_forms_wait_in_turn_and_small_ones_go_on() {
 
 #[tokio::test]
 async fn a_form_of_unknown_length_keeps_only_the_memory_that_it_has_needed() {
-    let admission = Admission::new(16);
+    let admission = Admission::small();
     let held = std::iter::from_fn(|| read(&admission, parts(2, UNCOUNTED_BYTES)).now_or_never());
     let held: Vec<_> = held.take(20).map(Result::unwrap).collect();
     assert!(held.len() == 20 && held.iter().all(|(_, share)| !share.is_none()));

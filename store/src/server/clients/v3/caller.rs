@@ -242,7 +242,7 @@ impl Caller {
     pub(super) fn anonymous(api: ApiContext, from: SocketAddr) -> Caller {
         let (parts, ()) = hyper::Request::new(()).into_parts();
         let shown = Credentials::new(from, &parts);
-        let activity = crate::server::clients::activity::Activity::new(crate::server::clock::now(), false);
+        let activity = crate::server::clients::activity::Activity::plain(crate::server::clock::now());
         Caller {
             api: Arc::new(api),
             from,
