@@ -131,11 +131,13 @@ impl Waiting {
         lock(&self.0).close();
     }
 
-    /// Closes what was left once it is too old: other networks of this host may need the port.
+    /// Closes what is left now, if nobody takes it in time: other networks of this host may need the port.
     pub async fn close_when_too_old(self) {
+        let Some(since) = lock(&self.0).left.as_ref().map(|left| left.since) else { return };
         tokio::time::sleep(TOO_OLD).await;
         let mut state = lock(&self.0);
-        if state.left.is_some() {
+        // A data path of this process may have left newer ones just now.
+        if state.left.as_ref().is_some_and(|left| left.since == since) {
             state.close();
         }
     }
@@ -252,5 +254,20 @@ mod tests {
         waiting.leave(vec![write.into()]);
         waiting.clone().close_when_too_old().await;
         assert_eq!(std::io::Read::read(&mut read, &mut [0]).expect("the end of the pipe"), 0);
+    }
+
+    /// As when overlayd is restarted just so long after its start.
+    #[tokio::test(start_paused = true)]
+    async fn what_is_left_later_is_not_closed_in_place_of_what_was_taken() {
+        for was_inherited in [false, true] {
+            let waiting = Waiting::default();
+            lock(&waiting.0).left =
+                was_inherited.then_some(Left { files: vec![], since: SystemTime::UNIX_EPOCH });
+            tokio::join!(waiting.clone().close_when_too_old(), async {
+                tokio::time::sleep(TOO_OLD / 2).await;
+                waiting.leave(vec![pipe().expect("a pipe").1.into()]);
+            });
+            assert!(lock(&waiting.0).left.is_some(), "{was_inherited}");
+        }
     }
 }
