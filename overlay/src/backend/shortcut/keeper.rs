@@ -37,7 +37,7 @@ const RECONCILE_SOON: Duration = Duration::from_secs(1);
 const RECONCILE_LATER: Duration = Duration::from_secs(60);
 /// How long to wait after a change, so that a burst of changes is handled at once.
 const CHANGE_DELAY: Duration = Duration::from_millis(20);
-/// After reading the packet filter's rules, the keeper waits this many times the processor time of that before it does so again.
+/// The pause between two readings of the packet filter's rules, as a multiple of the processor time that one takes.
 const RULES_PAUSE: u32 = 20;
 /// The most links at ports that overlayd waits for when it ends. The kernel takes some 15 ms for each.
 const CLOSED_AT_ONCE: usize = 16;

@@ -68,3 +68,41 @@ impl<'a, T: Watched> Changes<'a, T> {
         Ok(Some(Change::Opened))
     }
 }
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpListener;
+
+    use super::super::access::{Access, Search};
+    use super::super::node::Node;
+    use super::*;
+
+    /// After a restore of its store, the API server takes a watch from a version that it has not reached, and says nothing.
+    #[tokio::test]
+    async fn all_is_listed_again_when_a_watch_is_silent_and_now_and_then_anyway() {
+        let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = Some(format!("http://{}", server.local_addr().unwrap()));
+        let access = Access::find(&Search { url, ..Search::default() }).unwrap();
+        let client = Client::new(Access { proxy: None, ..access }).unwrap();
+        let mut changes = Changes::<Node>::after(&client, "9".to_owned());
+        let (opened, _connection) = tokio::join!(changes.next(), async {
+            let (mut connection, _) = server.accept().await.unwrap();
+            assert!(connection.read(&mut [0; 4096]).await.unwrap() > 0);
+            connection.write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n").await.unwrap();
+            connection
+        });
+        assert!(matches!(opened, Ok(Some(Change::Opened))));
+
+        // Only now: a paused clock would skip the time in which the kernel passes the bytes on.
+        tokio::time::pause();
+        let begun = Instant::now();
+        assert!(matches!(changes.next().await, Ok(None)));
+        assert_eq!(begun.elapsed().as_secs(), SILENCE.as_secs());
+
+        let mut changes = Changes::<Node>::after(&client, "9".to_owned());
+        tokio::time::advance(Duration::from_secs(RELIST_S.end)).await;
+        assert!(matches!(changes.next().await, Ok(None)));
+    }
+}
