@@ -53,7 +53,9 @@ fn a_change_that_cuts_hosts_off_is_taken_back_even_after_an_interruption() {
 fn a_moment_of_lag_changes_no_outcome() {
     let busy = r#"{"paths": [], "problems": ["web1 -> web3: not tested: web1 was too busy to take part"]}"#;
     // A store that does not answer in time leaves nothing but an error.
-    for printed in [busy, ""] {
+    let differs =
+        r#"{"paths": [], "problems": ["web1 -> web3: not tested: two tries had different results"]}"#;
+    for printed in [busy, differs, ""] {
         for (undisturbed, is_harmful) in (0..4).flat_map(|runs| [(runs, false), (runs, true)]) {
             let mut scene = cluster("@1 @2 @3");
             scene.world().computers[2].drops_encrypted = is_harmful;
@@ -67,6 +69,17 @@ fn a_moment_of_lag_changes_no_outcome() {
             scene.expect(0, "up --encrypt", exit, words);
         }
     }
+}
+
+#[test]
+fn lag_that_lasts_leaves_a_change_for_the_next_command() {
+    let busy = r#"{"paths": [], "problems": ["web1 -> web3: not tested: web1 was too busy to take part"]}"#;
+    let mut scene = cluster("@1 @2 @3");
+    scene.world().disturbed_probes = [None].into_iter().chain(vec![Some(busy.to_owned()); 100]).collect();
+    scene.expect(0, "up --encrypt", Failure, "some paths could not be tested");
+    assert!(!scene.world().disturbed_probes.is_empty(), "it has probed without end");
+    scene.world().disturbed_probes.clear();
+    scene.expect(0, "up", Success, "has the new config");
 }
 
 #[test]

@@ -60,14 +60,12 @@ impl Overlayd<'_> {
     }
 
     /// Why the host has no shortcut, unless it has one or only lags.
-    fn why_not(&self) -> Result<Option<String>> {
+    fn why_none(&self) -> Result<Option<String>> {
         let Report { shortcut, engine, .. } = self.report()?;
-        let why = match shortcut {
-            Some(shortcut) if shortcut.on || shortcut.reason == TOO_BUSY => return Ok(None),
-            Some(shortcut) => shortcut.reason,
-            None => engine.map(|engine| engine.tier.reason).unwrap_or_default(),
-        };
-        Ok(Some(format!("{} has none: {why}", self.node.host.name)))
+        Ok(match shortcut {
+            Some(shortcut) => (!is_on_or_lags(&shortcut)).then_some(shortcut.reason),
+            None => Some(engine.map(|engine| engine.tier.reason).unwrap_or_default()),
+        })
     }
 
     /// Pauses the shortcut or ends the pause, and waits until that holds.
@@ -100,8 +98,8 @@ impl DemoCluster {
             runtime: &runtime,
         });
         for host in &hosts {
-            if let Some(why) = host.why_not()? {
-                return Ok(unmeasured(&why));
+            if let Some(why) = host.why_none()? {
+                return Ok(unmeasured(&format!("{} has none: {why}", host.node.host.name)));
             }
         }
         let (client, server) = (&hosts[0].node.container, &hosts[1].node.container);
@@ -146,6 +144,10 @@ fn round(hosts: &[Overlayd<'_>], connection: &Connection, on: bool, rounds: &mut
     Ok(())
 }
 
+fn is_on_or_lags(shortcut: &ShortcutReport) -> bool {
+    shortcut.on || shortcut.reason == TOO_BUSY
+}
+
 fn unmeasured(why: &str) -> String {
     format!("The shortcut was not measured: {why}.")
 }
@@ -168,6 +170,12 @@ fn in_words(with: &Rounds, without: &Rounds) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_shortcut_that_lags_is_waited_for() {
+        let off = |reason: &str| ShortcutReport { reason: reason.to_owned(), ..ShortcutReport::default() };
+        assert!(is_on_or_lags(&off(TOO_BUSY)) && !is_on_or_lags(&off("it is paused")));
+    }
 
     #[test]
     fn figures_are_given_only_if_the_packets_took_their_ways() {
