@@ -7,7 +7,7 @@ use std::os::unix::net::UnixDatagram;
 
 use nix::sys::signal::Signal;
 use overlay::api::wire::mesh::{Probe, ProbeReport};
-use weft_test_support::wait::{PATIENCE, SOON, eventually};
+use weft_test_support::wait::{ECHOES, PATIENCE, SILENCE, SOON, eventually};
 
 use crate::support::{Hosts, PREFIX, exit_code, freeze, lines};
 
@@ -131,9 +131,9 @@ fn probe_of(report: &str, host: u8) -> Option<Probe> {
 
 #[test]
 fn the_mesh_is_probed_on_request() {
-    /// Nearly the longest wait that a request may ask for. It ends with the last answer.
-    const PATIENT: &str = r#"{"version":1,"count":3,"interval_ms":20,"timeout_ms":45000}"#;
-    const BRIEF: &str = r#"{"version":1,"count":3,"interval_ms":20,"timeout_ms":500}"#;
+    let [patient, brief] = &[ECHOES, SILENCE].map(|wait| {
+        format!(r#"{{"version":1,"count":3,"interval_ms":20,"timeout_ms":{}}}"#, wait.as_millis())
+    });
     let hosts = Hosts::new(CONFIG);
     // Its log tells of a report that it does not write.
     let (first, a) = hosts.ready(0, &["-log-level=debug"]);
@@ -151,7 +151,7 @@ fn the_mesh_is_probed_on_request() {
     // A dead host takes the whole wait, so the wait is brief, and an answer of the living one may miss it.
     hosts.set("subnets/172.17.45.0-24", &peer(44));
     wait_for_peers(2);
-    for (report, other) in ask("0123456789abcdeb", BRIEF).iter().zip([3, 2]) {
+    for (report, other) in ask("0123456789abcdeb", brief).iter().zip([3, 2]) {
         assert_eq!(probe_of(report, other).unwrap().sent, 3);
         let dead = probe_of(report, 44).unwrap();
         assert_eq!((dead.sent, dead.received, dead.rtt_us), (3, 0, None));
@@ -160,7 +160,7 @@ fn the_mesh_is_probed_on_request() {
     // With time enough no answer is missing.
     hosts.etcdctl(&["rm", &format!("{PREFIX}/subnets/172.17.45.0-24")]);
     wait_for_peers(1);
-    for (report, other) in ask("0123456789abcdef", PATIENT).iter().zip([3, 2]) {
+    for (report, other) in ask("0123456789abcdef", patient).iter().zip([3, 2]) {
         let alive = probe_of(report, other).unwrap();
         assert_eq!((alive.sent, alive.received, &alive.error), (3, 3, &None));
         let rtt = alive.rtt_us.unwrap();
@@ -174,7 +174,7 @@ fn the_mesh_is_probed_on_request() {
     let late = "0123456789abcdec";
     let results = || hosts.etcdctl(&["ls", &format!("{PREFIX}/mesh/results")]);
     freeze(&second);
-    hosts.set(&format!("mesh/requests/{late}"), PATIENT);
+    hosts.set(&format!("mesh/requests/{late}"), patient);
     eventually("the note that a report will come", SOON, || results().contains(late).then_some(()));
     hosts.etcdctl(&["rm", &format!("{PREFIX}/mesh/requests/{late}")]);
     hosts.etcdctl(&["rm", "--recursive", &format!("{PREFIX}/mesh/results/{late}")]);

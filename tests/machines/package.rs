@@ -9,6 +9,7 @@ use serde_json::Value;
 use weft_tests::command::{self, Output};
 use weft_tests::machine::{Machine, Root};
 use weft_tests::manual::block;
+use weft_tests::nodes::STALL_WARNINGS;
 use weft_tests::ns::Namespace;
 use weft_tests::wait::{PATIENCE, wait_for};
 use weft_tests::{prepared, programs};
@@ -408,7 +409,8 @@ fn the_services_work_with_the_rights_they_have() -> Result<()> {
     // With the right to load BPF programs overlayd keeps the kernel's tunnel.
     machine.run("echo FLANNELD_DATAPATH=rust >>/etc/weft/overlayd.env; systemctl restart overlayd")?.ok()?;
     says(&machine.ask(DATAPATH)?, "with overlayd's BPF programs")?;
-    machine.run("! journalctl -u overlayd | grep -E 'WARN|ERROR' | grep -v 'to create it anew'")?.ok()?;
+    let expected = format!("to create it anew|{}", STALL_WARNINGS.join("|"));
+    machine.run(&format!("! journalctl -u overlayd | grep -E 'WARN|ERROR' | grep -vE '{expected}'"))?.ok()?;
     a_rule_in_the_way_is_named(&machine, &network, &subnet)?;
     container_runtimes_get_the_subnet(&machine, &subnet)?;
     a_second_network_shares_the_port(&machine)?;

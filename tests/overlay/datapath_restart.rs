@@ -33,7 +33,6 @@ fn an_orderly_restart_loses_no_packet_of_either_family() -> Result<()> {
     Ok(())
 }
 
-/// The kernel has room for a second of these packets.
 #[test]
 fn after_a_crash_packets_wait_for_the_next_process() -> Result<()> {
     // The datagrams that may be gone with the process.
@@ -41,6 +40,7 @@ fn after_a_crash_packets_wait_for_the_next_process() -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let mut scene = Scene::new(&fabric, &[PORTABLE, KERNEL, KERNEL])?;
     let mut killed = scene.nodes.remove(A);
+    killed.stop_clock()?;
     // A host that has just come is in the file for the next process some seconds later.
     let handover = scene.overlay.file(&format!("{}/overlayd.handover.json", killed.host.address));
     wait_for("the other host in the handover file", SOON, || {
@@ -62,6 +62,7 @@ fn after_a_crash_packets_wait_for_the_next_process() -> Result<()> {
 
 fn nothing_is_lost(scene: &mut Scene<'_>, place: usize) -> Result<()> {
     let mut restarted = scene.nodes.remove(place);
+    restarted.stop_clock()?;
     let other = if place == A { B } else { A };
     let ways = [(place, other), (other, place), (place, K), (K, place)];
     let paths: Vec<_> = ways.iter().flat_map(|&(from, to)| scene.paths(from, to)).collect();

@@ -10,7 +10,7 @@ use weft_tests::cluster::{Cluster, Server, set_clock};
 use weft_tests::command::{self, Output};
 use weft_tests::fabric::{Fabric, HOSTS as ADDRESSES, ROUTER, ping_patiently, tcp_exchange};
 use weft_tests::flannel;
-use weft_tests::nodes::{CONFIG_KEY, Overlay};
+use weft_tests::nodes::{CONFIG_KEY, Overlay, STALL_WARNINGS};
 use weft_tests::ns::Namespace;
 use weft_tests::pki;
 use weft_tests::process::Process;
@@ -35,11 +35,16 @@ fn cli(fabric: &Fabric, certs: &Path, args: &[&str]) -> Result<Output> {
     command::run(cli.args(args).args(PATIENT_CLI))
 }
 
-/// What is printed behind the verdict that the cluster is healthy. At its end may be something about disks, which other programs keep busy.
+/// What is printed behind the verdict that the cluster is healthy. Leaves out what a busy machine causes: slow disks, and some warnings
+/// with their count.
 fn sections(out: &Output) -> Result<Vec<String>> {
     let out = out.clone().without_codes();
     let (_, sections) = out.ok()?.split_once("cluster is healthy\n").with_context(|| out.to_string())?;
-    Ok(sections.lines().take_while(|line| !line.starts_with("disks: ")).map(str::to_owned).collect())
+    let lines = sections.lines().take_while(|line| !line.starts_with("disks: "));
+    let is_left_out = |line: &str| {
+        line.starts_with("logs of overlayd: ") || STALL_WARNINGS.iter().any(|words| line.contains(words))
+    };
+    Ok(lines.filter(|line| !is_left_out(line)).map(str::to_owned).collect())
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddr, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use tempfile::TempDir;
@@ -463,9 +463,22 @@ pub fn wait_unlinked(member: &MemberEndpoint<'_>) -> Result<()> {
 /// # Errors
 /// When `faketime` is not installed.
 pub fn set_clock(command: &mut Command, ahead_s: i64) -> Result<()> {
+    command.envs(fake_clock(format!("{ahead_s:+}s"))?);
+    Ok(())
+}
+
+/// The variables with which a program's wall clock stands still. Its timers run as usual.
+///
+/// # Errors
+/// As [`set_clock`].
+pub fn stopped_clock() -> Result<Vec<(&'static str, String)>> {
+    let now = SystemTime::UNIX_EPOCH.elapsed()?.as_secs();
+    Ok([fake_clock(now.to_string())?, vec![("FAKETIME_FMT", "%s".to_owned())]].concat())
+}
+
+fn fake_clock(time: String) -> Result<Vec<(&'static str, String)>> {
     // The program `faketime` does this and then stays between us and the other.
     programs::tool("faketime")?;
-    command.env("LD_PRELOAD", "/usr/$LIB/faketime/libfaketimeMT.so.1");
-    command.env("FAKETIME", format!("{ahead_s:+}s")).env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
-    Ok(())
+    let library = "/usr/$LIB/faketime/libfaketimeMT.so.1".to_owned();
+    Ok(vec![("LD_PRELOAD", library), ("FAKETIME", time), ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned())])
 }

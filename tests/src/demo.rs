@@ -17,7 +17,7 @@ use crate::command::{self, Output};
 use crate::ns;
 use crate::process::Process;
 use crate::programs;
-use crate::wait::{PATIENCE, PATIENT_CLI, SOON, wait_for};
+use crate::wait::{ECHOES, PATIENCE, PATIENT_CLI, SOON, wait_for};
 
 /// A user who is nobody in particular, and the group of the same number.
 pub const NOBODY: u32 = 65534;
@@ -243,10 +243,11 @@ impl Kept<'_> {
                 _ if line.contains("cli health ") => {
                     (format!("{line} {patient}"), "health", "cluster is healthy")
                 }
-                // Nearly the longest wait for echoes that the command allows. It ends with the last answer.
-                _ if line.contains("cli ping-mesh ") => {
-                    (format!("{line} --timeout-ms=45000 {patient}"), "mesh", "mesh is complete")
-                }
+                _ if line.contains("cli ping-mesh ") => (
+                    format!("{line} --timeout-ms={} {patient}", ECHOES.as_millis()),
+                    "mesh",
+                    "mesh is complete",
+                ),
                 // A pager waits for a key; what it would show is the logs.
                 _ if line.starts_with("less ") => (line.replacen("less", "cat", 1), "logs", "etcd02"),
                 _ => bail!("the test does not know the printed line `{line}`"),

@@ -197,11 +197,7 @@ impl Machine {
     /// # Errors
     /// When it has not succeeded in time.
     pub fn ask(&self, script: &str) -> Result<Output> {
-        wait_for(script, PATIENCE, || {
-            let said = self.run(script)?;
-            said.ok()?;
-            Ok(said)
-        })
+        command::until_ok(script, || self.run(script))
     }
 
     /// Turns the machine off, as an operator does.

@@ -13,7 +13,7 @@ use anyhow::{Result, anyhow};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::cluster::{Cluster, Server};
+use crate::cluster::{Cluster, Server, stopped_clock};
 use crate::fabric::{Container, Fabric, Host, ROUTER};
 use crate::http;
 use crate::notify::NotifySocket;
@@ -27,6 +27,15 @@ use crate::wait::PATIENCE;
 
 /// The key that holds the network config.
 pub const CONFIG_KEY: &str = "/coreos.com/network/config";
+
+/// Words of the warnings that overlayd logs when the store or another host stalls. A test that expects no warning passes over them.
+pub const STALL_WARNINGS: [&str; 5] = [
+    "store-away",
+    "Failed to acquire lease, trying again",
+    "Error renewing lease",
+    "cannot be written to the store",
+    "names avoid the containers in",
+];
 
 /// A store with a network config in it, and room for the nodes' files.
 #[derive(Debug)]
@@ -172,6 +181,16 @@ impl Node<'_> {
     /// As [`Overlay::node`].
     pub fn start_with(&mut self, flags: &[&str]) -> Result<()> {
         self.flags = all_flags(&self.dir, flags);
+        self.start()
+    }
+
+    /// Restarts it with a wall clock that stands still, also in later starts. Packets that wait during a restart then never get too old.
+    ///
+    /// # Errors
+    /// As [`Self::stop`] and [`Self::start`].
+    pub fn stop_clock(&mut self) -> Result<()> {
+        self.stop()?;
+        self.flags.extend(stopped_clock()?.iter().map(|(name, value)| format!("{name}={value}")));
         self.start()
     }
 

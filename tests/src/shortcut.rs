@@ -14,7 +14,7 @@ use crate::command::{self, Output};
 use crate::flows::stamped::ENOUGH;
 use crate::nodes::Node;
 use crate::ns::Namespace;
-use crate::wait::{PATIENCE, SOON, wait_for};
+use crate::wait::{SOON, wait_for};
 
 /// The moment from which a change of the host that was just made must hold for running flows. The kernel's clock alone sees to that. A
 /// change that overlayd has to notice needs a wait for its status as well.
@@ -42,11 +42,7 @@ pub fn for_a_second(mut traffic: impl FnMut() -> Result<()>) -> Result<()> {
 /// # Errors
 /// When it keeps failing.
 pub fn ask_overlayd(cli: &mut Command) -> Result<Output> {
-    wait_for("an answer of overlayd", PATIENCE, || {
-        let out = command::run(cli)?;
-        out.ok()?;
-        Ok(out)
-    })
+    command::until_ok("an answer of overlayd", || command::run(cli))
 }
 
 /// One direction through one host.

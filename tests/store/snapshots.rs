@@ -14,7 +14,6 @@ use weft_tests::wait::{PATIENCE, wait_for};
 
 use crate::metrics::metrics;
 
-const ALL: [usize; 3] = [0, 1, 2];
 const MIB: usize = 1 << 20;
 /// So much of the snapshot arrives before the way to the follower is cut: well over the part that must be kept, well below
 /// the whole.
@@ -48,15 +47,15 @@ impl SnapshotScene {
         for member in &mut cluster.members {
             member.push_flag("--snapshot-count=100");
         }
-        cluster.start()?;
-        let leader = cluster.wait_leader(&ALL)?;
-        let away = (leader + 1) % 3;
+        // Another leader would send another snapshot.
+        cluster.start_with_lasting_leader()?;
+        // The first has the short election timeout, but cannot win with its log.
+        let (away, leader) = (0, 2);
         cluster.members[away].kill9()?;
+        // The old leader would keep its log for a member that it has just heard from.
+        cluster.move_leader(leader, &[1, 2])?;
         let mut scene = SnapshotScene { cluster, leader, away };
         scene.write_bulk()?;
-        // It leads from here on or the test says that it does not: killing a follower changes no leader.
-        let rest: Vec<usize> = ALL.into_iter().filter(|&n| n != away).collect();
-        scene.leader = scene.cluster.wait_leader(&rest)?;
         // With the entries kept for followers a little behind, no member's log reaches back to the one that is away.
         let log = scene.cluster.members[scene.leader]
             .process()?
@@ -68,8 +67,7 @@ impl SnapshotScene {
     fn write_bulk(&self) -> Result<()> {
         let endpoint = self.cluster.members[self.leader].endpoint();
         for key in 0..2 * KEYS {
-            // The disk may be so busy with it that another leads for a moment.
-            wait_for("a write", PATIENCE, || endpoint.set(&format!("/bulk/{}", key % KEYS), &value(key)))?;
+            endpoint.set(&format!("/bulk/{}", key % KEYS), &value(key))?;
         }
         Ok(())
     }

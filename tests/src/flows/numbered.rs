@@ -13,9 +13,9 @@ use super::udp::SocketPair;
 use crate::wait::{PATIENCE, SOON, wait_for};
 
 const INTERVAL: Duration = Duration::from_millis(1);
-/// With so many under way they are sent more slowly, so that no queue on the way overflows however long a machine takes.
+/// Each datagram under way beyond so many makes the pause longer by [`SLOWER`], so that no queue overflows while a program stalls.
 const UNDER_WAY: u64 = 300;
-const SLOWLY: Duration = Duration::from_millis(50);
+const SLOWER: Duration = Duration::from_millis(10);
 /// A receiver's buffer has room for all of them at once.
 const RECEIVER_BYTES: usize = 4 << 20;
 
@@ -105,8 +105,8 @@ impl Numbered {
             // An error (no route for a moment) is a loss.
             near.send(&number.to_be_bytes()).ok();
             let sent = self.sent.load(Ordering::Relaxed);
-            let is_ahead = sent > self.reached.load(Ordering::Relaxed) + UNDER_WAY;
-            std::thread::sleep(if is_ahead { SLOWLY } else { INTERVAL });
+            let excess = sent.saturating_sub(self.reached.load(Ordering::Relaxed) + UNDER_WAY);
+            std::thread::sleep(INTERVAL + SLOWER * u32::try_from(excess).unwrap_or(u32::MAX));
         }
     }
 

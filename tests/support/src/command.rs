@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 
-use crate::wait::PATIENCE;
+use crate::wait::{PATIENCE, wait_for};
 
 /// What a finished command left.
 #[derive(Debug, Clone)]
@@ -83,6 +83,18 @@ pub fn line(command: &Command) -> String {
 /// here: ask [`Output::ok`].
 pub fn run(command: &mut Command) -> Result<Output> {
     run_with(command, b"", PATIENCE)
+}
+
+/// Calls `run` until its command succeeds, for one that gives up by itself when a program stalls.
+///
+/// # Errors
+/// When it has not succeeded within [`PATIENCE`].
+pub fn until_ok(what: &str, mut run: impl FnMut() -> Result<Output>) -> Result<Output> {
+    wait_for(what, PATIENCE, || {
+        let out = run()?;
+        out.ok()?;
+        Ok(out)
+    })
 }
 
 /// Runs `command` with `input` as its standard input, at most `limit`.

@@ -14,6 +14,8 @@ pub const PATIENCE: Duration = Duration::from_secs(180);
 pub const SOON: Duration = Duration::from_secs(55);
 /// The deadline for a whole script, an installation or a download.
 pub const LONG: Duration = Duration::from_secs(1000);
+/// The deadline for the echoes of `ping-mesh`: nearly the longest that it allows.
+pub const ECHOES: Duration = Duration::from_secs(45);
 
 /// How long one try waits for its answer, where another follows or a history notes the silence. Its end fails no test.
 pub const ONE_TRY: Duration = Duration::from_secs(2);
