@@ -202,7 +202,7 @@ fn advice(alarm: &str) -> &'static str {
          alarm comes back run `cli member replace`. If all other members have this alarm, the leader's data is wrong: see \
          `cli help consistency`"
     } else if alarm.contains("quota-backend-bytes") {
-        "the alarm then ends by itself; if that member no longer exists, run `cli alarm disarm`"
+        "the alarm then ends by itself; if that member is down or no longer exists, run `cli alarm disarm`"
     } else if alarm.contains("NOSPACE") || alarm.contains("no space") {
         "free space on its disk; it then accepts writes again by itself"
     } else {
@@ -257,7 +257,8 @@ pub(super) fn print_text(out: &mut dyn Write, checks: &[MemberCheck], with_names
     }
     for alarm in alarms(checks) {
         let code = if with_names { format!("[{}] ", Code::Alarm) } else { String::new() };
-        writeln!(out, "{alarm}\n  {code}{}", advice(&alarm))?;
+        writeln!(out, "{alarm}")?;
+        writeln!(out, "  {code}{}", advice(&alarm))?;
     }
     let (healthy, total) = (healthy_count(checks), checks.len());
     if healthy > 0 && healthy < total {
@@ -375,7 +376,7 @@ mod tests {
 
     fn text(checks: &[MemberCheck]) -> String {
         let mut out = Vec::new();
-        print_text(&mut out, checks, false).unwrap();
+        print_text(&mut store_client::Printable::lines(&mut out), checks, false).unwrap();
         String::from_utf8(out).unwrap()
     }
 
@@ -460,7 +461,10 @@ cluster is healthy
         assert!(!is_healthy(&checks));
         let text = text(&checks);
         assert_eq!(text.matches("ALARM CORRUPT of member 592b: digest 1 at raft").count(), 1, "{text}");
-        assert!(text.contains("cli member replace") && text.contains("free space on its disk"), "{text}");
+        assert!(
+            text.contains("cli member replace") && text.contains(": full\n  free space on its disk"),
+            "{text}"
+        );
         assert!(text.ends_with("cluster is unhealthy\n"), "{text}");
         let mut out = Vec::new();
         print_json(&mut out, &checks, &Extras::default()).unwrap();
