@@ -1,6 +1,9 @@
 //! `endpoint`, `defrag` and `alarm`.
 
-use std::time::Instant;
+use std::{
+    pin::pin,
+    time::{Duration, Instant},
+};
 
 use anyhow::{anyhow, bail, ensure};
 use etcd_proto::etcdserverpb::{
@@ -9,6 +12,7 @@ use etcd_proto::etcdserverpb::{
 };
 use futures_util::future::join_all;
 use store_client::{ClientError, v3::Client};
+use tokio::time::timeout;
 
 use crate::connect::{UnusableUrl, is_socket, why_not_used};
 
@@ -19,6 +23,9 @@ use super::{
     print::{AnswerFormat, EndpointHash, EndpointHealth, EndpointStatus},
     say,
 };
+
+/// How long `defrag` waits for a member before it says so.
+const QUIET: Duration = Duration::from_secs(5);
 
 /// An endpoint as it is printed, and its URL.
 type NamedEndpoint = (String, String);
@@ -135,10 +142,9 @@ impl V3Session<'_> {
     pub(super) async fn defragment(&mut self, which: AskedMembersArgs) -> Result<(), V3CommandError> {
         let mut failed = None;
         for (endpoint, url) in self.endpoints(which).await? {
-            match self.client.defragment(&url).await {
-                Ok(_) => writeln!(self.out, "Finished defragmenting etcd member[{endpoint}]")?,
-                Err(error) => {
-                    let why = why(&error);
+            match self.defragment_member(&endpoint, &url).await {
+                Ok(()) => writeln!(self.out, "Finished defragmenting etcd member[{endpoint}]")?,
+                Err(why) => {
                     say(format_args!("Failed to defragment etcd member[{endpoint}] ({why})"));
                     failed = Some(V3CommandError::Reported);
                 }
@@ -146,6 +152,25 @@ impl V3Session<'_> {
             self.out.flush()?;
         }
         failed.map_or(Ok(()), Err)
+    }
+
+    /// A large member takes minutes, so only a timeout that the user has given ends the wait.
+    async fn defragment_member(&self, endpoint: &str, url: &str) -> Result<(), String> {
+        let mut work = pin!(self.client.defragment(url));
+        let limit = self.settings.given_timeout;
+        let done = match (timeout(limit.unwrap_or(QUIET), &mut work).await, limit) {
+            (Ok(done), _) => done,
+            (Err(_), Some(limit)) => {
+                return Err(format!("no answer within {limit:?}; it may still be working"));
+            }
+            (Err(_), None) => {
+                say(format_args!(
+                    "Still waiting for etcd member[{endpoint}]. `cli health` shows slow disks, and --command-timeout limits the wait"
+                ));
+                work.await
+            }
+        };
+        done.map(drop).map_err(|error| why(&error))
     }
 
     /// Lists the alarms, or disarms all of them and prints which there were.

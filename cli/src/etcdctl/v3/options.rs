@@ -95,6 +95,8 @@ pub(super) struct ClientSettings {
     pub(super) client: Config,
     /// The endpoints as they were given, for messages.
     pub(super) endpoints: Vec<String>,
+    /// `--command-timeout` if it is given, for what may take much longer than the default.
+    pub(super) given_timeout: Option<Duration>,
     /// How to print answers.
     pub(super) style: Style,
 }
@@ -177,10 +179,10 @@ impl ClientOptions {
             }
         };
 
-        let limit = |flag: &Option<String>, name: &str, default| match given(flag, &[&variable(name)]) {
-            Some(text) => positive_duration(name, &text),
-            None => Ok(default),
+        let limit = |flag: &Option<String>, name: &str| {
+            given(flag, &[&variable(name)]).map(|text| positive_duration(name, &text)).transpose()
         };
+        let given_timeout = limit(&self.command_timeout, "command-timeout")?;
         let format = given(&self.write_out, &["ETCDCTL_WRITE_OUT"]).unwrap_or_else(|| "simple".to_owned());
         let format = AnswerFormat::parse(&format).ok_or_else(|| {
             let known = "simple, fields, json, table or protobuf";
@@ -196,14 +198,11 @@ impl ClientOptions {
                 },
                 username,
                 password,
-                dial_timeout: limit(&self.dial_timeout, "dial-timeout", DEFAULT_DIAL_TIMEOUT)?,
-                request_timeout: Some(limit(
-                    &self.command_timeout,
-                    "command-timeout",
-                    DEFAULT_COMMAND_TIMEOUT,
-                )?),
+                dial_timeout: limit(&self.dial_timeout, "dial-timeout")?.unwrap_or(DEFAULT_DIAL_TIMEOUT),
+                request_timeout: Some(given_timeout.unwrap_or(DEFAULT_COMMAND_TIMEOUT)),
             },
             endpoints,
+            given_timeout,
             style: Style { format, hex: self.hex || is_on(var(&["ETCDCTL_HEX"])), value_only: false },
         })
     }
