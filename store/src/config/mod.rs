@@ -583,12 +583,13 @@ fn duration(parsed: &Parsed, name: &'static str) -> Result<Duration, ConfigError
         .map_err(|_| FlagError::Invalid { name: name.to_owned(), value: text.to_owned() }.into())
 }
 
-/// It cannot be turned off: a client that has stopped for good would keep its memory from all others.
+/// With less, a slow link would look stalled, because the kernel frees its buffers in large steps. Without a limit, a client that has
+/// stopped for good would keep its memory from all others.
 fn stall_timeout(parsed: &Parsed) -> Result<Duration, ConfigError> {
     const NAME: &str = "stalled-client-timeout";
     let timeout = duration(parsed, NAME)?;
-    let is_usable = (Duration::from_secs(1)..=Duration::from_secs(3600)).contains(&timeout);
-    is_usable.then_some(timeout).ok_or_else(|| value(NAME, "must be from 1s to 1h".to_owned()))
+    let is_usable = (Duration::from_secs(20)..=Duration::from_secs(3600)).contains(&timeout);
+    is_usable.then_some(timeout).ok_or_else(|| value(NAME, "must be from 20s to 1h".to_owned()))
 }
 
 fn check_timing(heartbeat: Duration, election: Duration) -> Result<(), ConfigError> {

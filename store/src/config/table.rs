@@ -71,7 +71,7 @@ pub(super) const FLAGS: &[FlagRow] = &[
     ("auth-token", Kind::Value, "simple", Full, "'simple', or JSON web tokens: jwt,sign-method=RS256,priv-key=FILE,pub-key=FILE,ttl=5m."),
     ("auth-token-ttl", Kind::Value, "300", Full, "Seconds after which an unused token expires."),
     ("max-txn-ops", Kind::Value, "128", Full, "Most operations in one transaction of the v3 API."),
-    ("stalled-client-timeout", Kind::Value, "20s", Full, "Time after which a client that reads nothing of its answer is disconnected, from 1s to 1h."),
+    ("stalled-client-timeout", Kind::Value, "20s", Full, "How long a client may pause in reading an answer, from 20s to 1h. Otherwise it must read 256 KiB a second."),
     ("enable-v2", Kind::Bool, "true", Full, "Serve the v2 API."),
     ("v2-deprecation", Kind::Value, "not-yet", Full, "'not-yet'; 'write-only', 'write-only-drop-data' and 'gone' mean --enable-v2=false."),
     ("enable-grpc-gateway", Kind::Bool, "true", Full, "Serve the v3 API as JSON too, below /v3."),

@@ -282,9 +282,9 @@ fn flags_of_newer_etcds_are_taken() {
 fn a_stalled_client_is_always_disconnected_in_the_end() {
     assert_eq!(read(&[], &[]).unwrap().stall_timeout, Duration::from_secs(20));
     assert_eq!(read(&["--stalled-client-timeout=1h"], &[]).unwrap().stall_timeout, Duration::from_secs(3600));
-    for value in ["0", "999ms", "61m"] {
+    for value in ["0", "19s", "61m"] {
         let (text, _) = error(&[&format!("--stalled-client-timeout={value}")]);
-        assert_eq!(text, "--stalled-client-timeout: must be from 1s to 1h");
+        assert_eq!(text, "--stalled-client-timeout: must be from 20s to 1h");
     }
 }
 

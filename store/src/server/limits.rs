@@ -94,12 +94,12 @@ pub(super) const MAX_RENEWALS: usize = 4096;
 
 /// TCP keepalive: idle time before the first probe, interval, and number of unanswered probes.
 pub(super) const KEEPALIVE: (Duration, Duration, u32) = (Duration::from_secs(15), Duration::from_secs(5), 3);
-/// Time in which a client's host must acknowledge sent data (`TCP_USER_TIMEOUT`).
+/// Time in which a proxy's client or member must acknowledge sent data (`TCP_USER_TIMEOUT`).
 pub(super) const ACK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The same where clients may stall for so long. The kernel counts a closed window too, and must not end the connection before we do.
+/// The same for a member's clients. The kernel counts a closed window too, and must not end the connection before we do.
 pub(super) fn ack_time(stall_timeout: Duration) -> Duration {
-    ACK_TIMEOUT.max(stall_timeout + Duration::from_secs(10))
+    stall_timeout + Duration::from_secs(10)
 }
 
 /// Time for a form of which `bytes` have arrived: a grace period, and then at least 64 KiB a second.
