@@ -13,6 +13,7 @@
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, TcpStream};
 use std::path::Path;
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -341,10 +342,14 @@ pub fn ping_patiently(from: &Namespace, to: impl Into<IpAddr>, payload_bytes: u3
 }
 
 fn ping_within(from: &Namespace, to: IpAddr, payload_bytes: u32, seconds: u64) -> Result<()> {
+    static NEXT_ID: AtomicU16 = AtomicU16::new(1);
+    // With an earlier call's identifier the echoes would count as established, and pass rules that stop new connections.
+    let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
     // The first one alone: while the connection table does not know the identifier, it drops all but one of those that arrive together.
     // Then all at once: for the last one `ping` waits as long as between two others, once any is answered.
     for count in ["-c 1", &format!("-c 3 -l 3 -i {seconds}")] {
-        let out = from.run("ping", &format!("-n -e 7 -M do {count} -W {seconds} -s {payload_bytes} {to}"))?;
+        let out =
+            from.run("ping", &format!("-n -e {id} -M do {count} -W {seconds} -s {payload_bytes} {to}"))?;
         let text = out.ok()?;
         ensure!(text.contains(" 0% packet loss"), "{out}");
     }
