@@ -14,11 +14,10 @@ use crate::process::Process;
 use crate::programs;
 use crate::wait::{PATIENCE, PATIENT_CLI, wait_for};
 
-/// A line for a shell, after which `cli` has [`PATIENT_CLI`] for keys, users and backups. Commands that ask the hosts do without, because
+/// A line for a shell, after which `cli` has [`PATIENT_CLI`] for keys, users, backups and `drain`. Commands that ask the hosts do without, because
 /// they would wait that long for one that is down.
 pub fn patient_cli() -> String {
-    let commands =
-        "kv.*|get.*|set.*|rm.*|user.*|role.*|auth.*|endpoint.*|compact.*|defrag.*|backup.save|overlay.config";
+    let commands = "kv.*|get.*|set.*|rm.*|user.*|role.*|auth.*|endpoint.*|compact.*|defrag.*|drain.*|backup.save|overlay.config";
     let options = PATIENT_CLI.join(" ");
     format!("cli() {{ case $1.$2 in {commands}) set -- \"$@\" {options};; esac; command cli \"$@\"; }}\n")
 }
