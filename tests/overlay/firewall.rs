@@ -1,6 +1,7 @@
 //! Containers of two hosts that reach each other although the hosts' packet filters would drop their packets, or a line
 //! in the log whose command, run as it stands, mends it.
 
+use std::fs;
 use std::net::Ipv4Addr;
 use std::os::unix::fs::symlink;
 use std::path::Path;
@@ -188,7 +189,7 @@ fn a_drop_of_iptables_nft_is_named_where_iptables_is_the_older_one() -> Result<(
     let (set, links) = (Path::new("/etc/alternatives"), overlay.file("alternatives"));
     command::run(Command::new("cp").arg("-a").args([set, links.as_path()]))?.ok()?;
     for name in ["iptables", "iptables-save", "iptables-restore"] {
-        std::fs::remove_file(links.join(name))?;
+        fs::remove_file(links.join(name))?;
         symlink(format!("/usr/sbin/{}", name.replace("iptables", "iptables-legacy")), links.join(name))?;
     }
     fabric.hosts[1].ns.run("iptables-nft", "-P FORWARD DROP")?.ok()?;
@@ -493,6 +494,39 @@ fn dockerds_own_tables_are_passed_as_well() -> Result<()> {
     })?;
     ensure!(outcome[0].lost == 0, "{outcome:?}");
     Ok(())
+}
+
+/// An `nft` that is older than dockerd's can crash on its table.
+#[test]
+fn a_table_that_nft_cannot_list_is_not_taken_for_gone() -> Result<()> {
+    let (fabric, dir) = (Fabric::new(&HOSTS[..2])?, tempfile::tempdir()?);
+    let overlay = Overlay::new(&fabric, CONFIG)?;
+    let [real, script, broken] = ["real", "script", "broken"].map(|name| dir.path().join(name));
+    let nft = Path::new("/usr/sbin/nft");
+    fs::copy(nft, &real)?;
+    let crash =
+        format!("case \"$*\" in *'list table ip docker-bridges') [ -e {broken:?} ] && kill -KILL $$;; esac");
+    fs::write(&script, format!("#!/bin/sh\n{crash}\nexec {real:?} \"$@\"\n"))?;
+    fs::set_permissions(&script, fs::metadata(nft)?.permissions())?;
+    let mut nodes = [overlay.node(0, &[])?, with_files(&[(nft, &script)], || overlay.node(1, &[]))?];
+    let boxes = [nodes[0].container("box0")?, nodes[1].container("box1")?];
+    let host = &fabric.hosts[1].ns;
+    let ours = || anyhow::Ok(host.run("nft", "list tables ip")?.ok()?.contains("overlayd-docker-1"));
+    host.nft(&dockerd_29(boxes[1].address, ""))?;
+    wait_for("our table", SOON, || ours()?.then_some(()).context("it is missing"))?;
+
+    fs::write(&broken, "")?;
+    host.nft("add table ip another\n")?;
+    let told = nodes[1].process()?.wait_for_log("list table ip docker-bridges failed", SOON);
+    ensure!(ours()?, "our table is removed");
+    told?;
+    reach(&boxes)?;
+
+    // Nothing announces this.
+    fs::remove_file(&broken)?;
+    nodes[1].process()?.wait_for_log("packet filter rules are in place again", SOON)?;
+    host.nft("delete table ip docker-bridges\n")?;
+    wait_for("our table to go with dockerd's", SOON, || (!ours()?).then_some(()).context("it is there"))
 }
 
 #[test]

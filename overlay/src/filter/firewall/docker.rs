@@ -5,6 +5,7 @@ use tracing::info;
 use super::{Firewall, FirewallError, Outcome, remove_table, run};
 use crate::filter::rules::docker_table::{self, DOCKER_TABLE, Mark};
 use crate::filter::rules::nftables;
+use crate::host::kernel::nftables::table::is_missing;
 use crate::problem::{log_info, should_log};
 
 impl Firewall {
@@ -14,22 +15,19 @@ impl Firewall {
     /// When `nft` cannot be run or refuses.
     pub(super) async fn pass_docker_table(&mut self) -> Result<(), FirewallError> {
         let Some(program) = &self.nft else { return Ok(()) };
-        let (wanted, ip) = (&self.wanted, nftables::family(self.wanted.network.family()));
-        let tables = run(program, &["list", "tables", ip], None).await?;
-        let is_there =
-            |table: &str| tables.lines().any(|line| line.trim_end() == format!("table {ip} {table}"));
+        let (wanted, family) = (&self.wanted, self.wanted.network.family());
         let mut dockers = String::new();
-        if is_there(DOCKER_TABLE) {
-            // It may be gone by now.
-            dockers =
-                run(program, &["-a", "list", "table", ip, DOCKER_TABLE], None).await.unwrap_or_default();
+        if !is_missing(family, DOCKER_TABLE) {
+            match run(program, &["-a", "list", "table", nftables::family(family), DOCKER_TABLE], None).await {
+                // It has just gone, or nothing is to get past it.
+                Err(_) if !wanted.docker || is_missing(family, DOCKER_TABLE) => {}
+                listed => dockers = listed?,
+            }
         }
         // Our table comes before our rules in dockerd's table go.
         let ours = docker_table::table(wanted, Mark::accepted(&dockers));
         if dockers.is_empty() || !wanted.docker {
-            if is_there(&ours.name) {
-                remove_table(&ours).await;
-            }
+            remove_table(&ours).await;
         } else if self.docker_table.ensure(&ours).await? != Outcome::Unchanged {
             log_info(&format!(
                 "writing nftables table {ours}: dockerd drops what does not come in through its own bridges"

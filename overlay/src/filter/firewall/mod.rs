@@ -80,8 +80,9 @@ impl Subject for Kept {
             kube_proxy::check(&mut self.bridges, firewall.wanted.network.family(), iptables, nft).await;
         }
         if is_due {
-            self.docker_due = Instant::now() + DOCKER_CHECK;
             let passed = firewall.pass_docker_table().await;
+            // After a failure it stays due, or the next check would end the warning without having looked.
+            self.docker_due = Instant::now() + if passed.is_ok() { DOCKER_CHECK } else { Duration::ZERO };
             result = result.and_then(|outcome| passed.map(|()| outcome));
         }
         if result.is_ok() {

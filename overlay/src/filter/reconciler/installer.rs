@@ -10,6 +10,7 @@ use super::Outcome;
 use super::program::{FirewallError, find, iptables_name, run};
 use crate::filter::rules::nftables;
 use crate::filter::rules::table::{Listed, Table};
+use crate::host::kernel::nftables::table::is_missing;
 
 /// Keeps one table in the kernel.
 #[derive(Debug, Default)]
@@ -101,17 +102,20 @@ impl Tool {
         find("nft").map(Self::Nft).into_iter().chain(iptables).collect()
     }
 
-    /// Empty after a failure: most likely the table is missing, and writing it shows any other cause.
-    async fn list(&self, Table { family, name, .. }: &Table) -> String {
-        let listing = match self {
+    async fn list(&self, Table { family, name, .. }: &Table) -> Result<String, FirewallError> {
+        match self {
             Self::Nft(nft) => run(nft, &["list", "table", nftables::family(*family), name], None).await,
-            Self::Iptables { save, .. } => run(save, &["-c", "-t", "mangle"], None).await,
-        };
-        listing.unwrap_or_default()
+            Self::Iptables { save, .. } => match run(save, &["-c", "-t", "mangle"], None).await {
+                // As on a kernel without `mangle`. That it was killed or did not end says nothing.
+                Err(FirewallError::Failed { status, .. }) if status.code().is_some() => Ok(String::new()),
+                listed => listed,
+            },
+        }
     }
 
+    /// Empty after a failure: most likely the table is missing, and writing it shows any other cause.
     async fn read(&self, table: &Table) -> Listed {
-        let listing = self.list(table).await;
+        let listing = self.list(table).await.unwrap_or_default();
         match self {
             Self::Nft(_) => table.read_nft(&listing),
             Self::Iptables { .. } => table.read_iptables(&listing),
@@ -132,7 +136,7 @@ impl Tool {
         for _ in 0..3 {
             let input = match self {
                 Self::Nft(_) => table.for_nft(),
-                Self::Iptables { .. } => table.for_iptables(&self.list(table).await),
+                Self::Iptables { .. } => table.for_iptables(&self.list(table).await?),
             };
             self.apply(input).await?;
             let listed = self.read(table).await;
@@ -144,10 +148,9 @@ impl Tool {
     }
 
     async fn remove(&self, table: &Table) -> Result<(), FirewallError> {
-        let listing = self.list(table).await;
         let input = match self {
-            Self::Nft(_) => (!listing.is_empty()).then(|| table.removal_from_nft()),
-            Self::Iptables { .. } => table.removal_from_iptables(&listing),
+            Self::Nft(_) => (!is_missing(table.family, &table.name)).then(|| table.removal_from_nft()),
+            Self::Iptables { .. } => table.removal_from_iptables(&self.list(table).await?),
         };
         let Some(input) = input else { return Ok(()) };
         self.apply(input).await

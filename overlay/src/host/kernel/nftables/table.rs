@@ -102,6 +102,17 @@ pub(crate) struct NetlinkTable {
     name: String,
 }
 
+/// Whether the kernel says that it has no such table. That `nft` fails to list one can have any cause.
+pub(crate) fn is_missing(family: Family, name: &str) -> bool {
+    match NetlinkTable::open(family, name.to_owned()).and_then(|table| table.is_awake()) {
+        Ok(found) => found.is_none(),
+        // The answers of a kernel without nftables.
+        Err(error) => {
+            matches!(error.raw_os_error(), Some(libc::EPROTONOSUPPORT | libc::EINVAL | libc::EOPNOTSUPP))
+        }
+    }
+}
+
 impl NetlinkTable {
     pub(crate) fn open(family: Family, name: String) -> io::Result<Self> {
         Self::of(if family == Family::V4 { IPV4 } else { IPV6 }, name)
