@@ -67,6 +67,11 @@ impl MemberCheck {
         self.has_only_failed_by(is_not_asked)
     }
 
+    /// Whether it reports an alarm about itself, which is enough to make it unhealthy.
+    pub(super) fn has_own_alarm(&self) -> bool {
+        self.alarms.iter().any(|alarm| alarm.member == self.member.id)
+    }
+
     /// Whether it is unreachable, and each of its URLs for such a reason.
     pub(super) fn has_only_failed_by(&self, is_such: impl Fn(&str) -> bool) -> bool {
         self.status == MemberHealth::Unreachable

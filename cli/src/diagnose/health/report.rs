@@ -249,7 +249,10 @@ pub(super) fn print_text(out: &mut dyn Write, checks: &[MemberCheck], with_names
     for wanted in
         [Code::MemberUnhealthy, Code::MemberUnreachable, Code::MemberTls].into_iter().filter(|_| with_names)
     {
-        let has_it = |check: &&MemberCheck| code(check) == Some(wanted) && !check.was_not_asked();
+        // An alarm has its own advice below.
+        let has_it = |check: &&MemberCheck| {
+            code(check) == Some(wanted) && !check.was_not_asked() && !check.has_own_alarm()
+        };
         let names = several(checks.iter().filter(has_it).map(MemberCheck::name));
         if !names.is_empty() {
             writeln!(out, "  [{wanted}] {names}: {}", wanted.cure())?;
@@ -447,6 +450,19 @@ cluster is healthy
 
     fn alarm(member: &str, alarm: &str, text: &str) -> Alarm {
         Alarm { member: member.to_owned(), alarm: alarm.to_owned(), text: text.to_owned() }
+    }
+
+    #[test]
+    fn a_member_with_an_alarm_gets_only_the_advice_for_that() {
+        let said = |of: &str| {
+            let mut out = Vec::new();
+            let check = MemberCheck { alarms: vec![alarm(of, "NOSPACE", "full")], ..unhealthy() };
+            print_text(&mut out, &[check], true).unwrap();
+            String::from_utf8(out).unwrap()
+        };
+        let own = said(&unhealthy().member.id);
+        assert!(own.contains("[alarm] free space") && !own.contains("majority"), "{own}");
+        assert!(said("9").contains("[member-unhealthy]"), "another member's alarm is not the cause");
     }
 
     #[test]
