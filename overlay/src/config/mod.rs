@@ -363,7 +363,7 @@ fn number(parsed: &Parsed, name: &'static str, max: u64) -> Result<u64, UsageErr
         Ok(n) if n <= max => Ok(n),
         Ok(_) => Err(value(name, given, &format!("must be at most {max}"))),
         // Go's words, which flanneld's users know.
-        Err(_) => Err(FlagError::Invalid { name: name.to_owned(), value: given.to_owned() }.into()),
+        Err(_) => Err(FlagError::no_number(name, given).into()),
     }
 }
 

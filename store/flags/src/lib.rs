@@ -15,6 +15,8 @@ pub mod url;
 
 use std::collections::BTreeMap;
 
+const BOOLEAN: &str = "true or false";
+
 /// What a flag takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
@@ -64,18 +66,29 @@ pub enum FlagError {
     /// No such flag.
     #[error("flag provided but not defined: -{0}")]
     Unknown(String),
-    /// The value cannot be read as what the flag takes.
-    #[error("invalid value \"{value}\" for flag -{name}: parse error")]
-    Invalid { name: String, value: String },
+    /// The value cannot be read as what the flag takes. After Go's words comes what that is.
+    #[error("invalid value \"{value}\" for flag -{name}: parse error; write {takes}")]
+    Invalid { name: String, value: String, takes: &'static str },
     /// The same in an environment variable. Go drops such a value without a word; we do not.
-    #[error("invalid value \"{value}\" in environment variable {variable}: parse error")]
-    InvalidEnv { variable: String, value: String },
+    #[error("invalid value \"{value}\" in environment variable {variable}: parse error; write {takes}")]
+    InvalidEnv { variable: String, value: String, takes: &'static str },
     /// The flag came last and takes a value.
     #[error("flag needs an argument: -{0}")]
     Missing(String),
     /// A word of dashes and no name, or an `=` without one.
     #[error("bad flag syntax: {0}")]
     Syntax(String),
+}
+
+impl FlagError {
+    /// For a flag that takes a number.
+    pub fn no_number(name: &str, value: &str) -> Self {
+        Self::Invalid {
+            name: name.to_owned(),
+            value: value.to_owned(),
+            takes: "a whole number without a unit",
+        }
+    }
 }
 
 /// The flags as given, with environment and defaults behind them.
@@ -175,7 +188,7 @@ pub fn parse(
         let value = match (flag.kind, inline) {
             (Kind::Bool, None) => "true".to_owned(),
             (Kind::Bool, Some(value)) if parse_bool(&value).is_none() => {
-                return Err(FlagError::Invalid { name: name.to_owned(), value });
+                return Err(FlagError::Invalid { name: name.to_owned(), value, takes: BOOLEAN });
             }
             (_, Some(value)) => value,
             (_, None) => words.next().cloned().ok_or_else(|| FlagError::Missing(name.to_owned()))?,
@@ -197,7 +210,7 @@ pub fn parse(
             if flag.name == "version" {
                 continue; // container images note there which version they have
             }
-            return Err(FlagError::InvalidEnv { variable, value });
+            return Err(FlagError::InvalidEnv { variable, value, takes: BOOLEAN });
         }
         parsed.values.insert(flag.name, (Source::Env, vec![value]));
     }
@@ -255,12 +268,15 @@ mod tests {
         let text = |args: &[&str], env: &[(&str, &str)]| read(args, env).unwrap_err().to_string();
         assert_eq!(text(&["-bogus"], &[]), "flag provided but not defined: -bogus");
         assert_eq!(text(&["--bogus=1"], &[]), "flag provided but not defined: -bogus");
-        assert_eq!(text(&["-ip-masq=x"], &[]), "invalid value \"x\" for flag -ip-masq: parse error");
+        assert_eq!(
+            text(&["-ip-masq=x"], &[]),
+            "invalid value \"x\" for flag -ip-masq: parse error; write true or false"
+        );
         assert_eq!(text(&["-name"], &[]), "flag needs an argument: -name");
         assert_eq!(text(&["---name"], &[]), "bad flag syntax: ---name");
         assert_eq!(
             text(&[], &[("ETCD_IP_MASQ", "x")]),
-            "invalid value \"x\" in environment variable ETCD_IP_MASQ: parse error"
+            "invalid value \"x\" in environment variable ETCD_IP_MASQ: parse error; write true or false"
         );
         assert_eq!(read(&["-h"], &[]).unwrap_err(), FlagError::Help);
     }

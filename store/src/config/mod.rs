@@ -283,11 +283,11 @@ impl Config {
         match Config::from_parsed(&parsed, notes) {
             Ok(config) => Ok(Invocation::Run(Box::new(config))),
             // The error names the variable, because that is what the user has written.
-            Err(ConfigError::Flag(FlagError::Invalid { name, value }))
+            Err(ConfigError::Flag(FlagError::Invalid { name, value, takes }))
                 if parsed.given(&name) == Some(Source::Env) =>
             {
                 let variable = format!("ETCD_{}", name.to_uppercase().replace('-', "_"));
-                Err(FlagError::InvalidEnv { variable, value }.into())
+                Err(FlagError::InvalidEnv { variable, value, takes }.into())
             }
             Err(error) => Err(error),
         }
@@ -492,7 +492,7 @@ fn more_urls(parsed: &Parsed, name: &'static str) -> Result<Vec<Url>, ConfigErro
 
 fn number(parsed: &Parsed, name: &'static str) -> Result<u64, ConfigError> {
     let text = parsed.value(name).unwrap_or_default();
-    text.parse().map_err(|_| FlagError::Invalid { name: name.to_owned(), value: text.to_owned() }.into())
+    text.parse().map_err(|_| FlagError::no_number(name, text).into())
 }
 
 fn size(parsed: &Parsed, name: &'static str) -> Result<usize, ConfigError> {
@@ -579,8 +579,9 @@ fn millis(parsed: &Parsed, name: &'static str) -> Result<Duration, ConfigError> 
 
 fn duration(parsed: &Parsed, name: &'static str) -> Result<Duration, ConfigError> {
     let text = parsed.value(name).unwrap_or_default();
+    let takes = "a duration with its unit, such as 30s, 5m or 1h";
     duration::parse(text)
-        .map_err(|_| FlagError::Invalid { name: name.to_owned(), value: text.to_owned() }.into())
+        .map_err(|_| FlagError::Invalid { name: name.to_owned(), value: text.to_owned(), takes }.into())
 }
 
 /// With less, a slow link would look stalled, because the kernel frees its buffers in large steps. Without a limit, a client that has

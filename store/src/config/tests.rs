@@ -190,10 +190,13 @@ fn a_link_local_address_needs_its_interface_to_listen_and_a_warning_elsewhere() 
 #[test]
 fn a_wrong_number_is_said_to_be_where_it_stands() {
     let refused = |args: &[&str], env: &[(&str, &str)]| read(args, env).unwrap_err().to_string();
-    let variable = "invalid value \"1s\" in environment variable ETCD_HEARTBEAT_INTERVAL: parse error";
+    let why = "parse error; write a whole number without a unit";
+    let variable = format!("invalid value \"1s\" in environment variable ETCD_HEARTBEAT_INTERVAL: {why}");
     assert_eq!(refused(&[], &[("ETCD_HEARTBEAT_INTERVAL", "1s")]), variable);
-    let flag = "invalid value \"1s\" for flag -heartbeat-interval: parse error";
+    let flag = format!("invalid value \"1s\" for flag -heartbeat-interval: {why}");
     assert_eq!(refused(&["--heartbeat-interval=1s"], &[]), flag);
+    let without_unit = refused(&["--stalled-client-timeout=30"], &[]);
+    assert!(without_unit.contains("parse error; write a duration with its unit"), "{without_unit}");
 }
 
 #[test]
