@@ -43,7 +43,7 @@ impl World {
         Ok(())
     }
 
-    /// One leader that all members follow, equal states, no change half done, nobody waits, everybody watches.
+    /// One leader that all members follow, equal states, no change or snapshot half done, nobody waits, everybody watches.
     fn is_settled(&self) -> bool {
         let Some((leader, voters)) = self.leading() else { return false };
         let Some(first) = self.hosts[&leader].running.as_ref() else { return false };
@@ -58,6 +58,7 @@ impl World {
             && !voters.is_joint()
             && (!self.plan.by_list || first.body.machine.member_steps().is_empty())
             && self.members_of(&voters).iter().all(|id| self.hosts[id].running.as_ref().is_some_and(settled))
+            && self.hosts.values().all(|host| host.installs_until <= self.now)
             && self.clients.waiting.iter().all(Option::is_none)
             && self.watchers.iter().all(|watcher| watcher.on().is_some_and(watches))
     }

@@ -218,6 +218,11 @@ fn watchers_find_the_last_member_among_removed_ones() {
 }
 
 #[test]
+fn a_member_that_writes_a_snapshot_slowly_serves_afterwards() {
+    must_hold(1_798_663_487_522);
+}
+
+#[test]
 fn planted_bugs_are_found() {
     for mutant in Mutant::ALL {
         let found = (1..=MUTANT_SEEDS).find_map(|seed| {

@@ -60,7 +60,7 @@ pub(crate) struct SimHost {
     pub(crate) applies_from: Nanos,
     applies: bool,
     /// A snapshot is written to its disk until then.
-    installs_until: Nanos,
+    pub(crate) installs_until: Nanos,
     /// When it last saw another leader or term.
     pub(crate) seen_since: Nanos,
 }
