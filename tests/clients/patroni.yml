@@ -1,8 +1,8 @@
-# What both members of the PostgreSQL cluster share; the rest is in PATRONI_ variables. The test fills in the deadline.
+# What both members of the PostgreSQL cluster share; the rest is in PATRONI_ variables. The test fills in the timeout.
 scope: weft
 bootstrap:
-  # No stall ends a lease, or makes Patroni give up on the store. It renews its lease every second all the same.
-  dcs: {ttl: 1000, loop_wait: 1, retry_timeout: $PATIENCE}
+  # Long, so that a stall neither ends a lease nor makes Patroni give up on the store. It renews its lease every second all the same.
+  dcs: {ttl: 1000, loop_wait: 1, retry_timeout: $TIMEOUT}
   initdb: [encoding: UTF8, locale: C, no-sync]
 postgresql:
   use_unix_socket: false

@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use nix::unistd::{Gid, Uid, chown};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -61,8 +61,9 @@ impl Postgres {
         copy.args(["-r", packages.ok()?.trim()]).arg(dir.path().join("packages"));
         command::run(&mut copy)?.ok()?;
         fs::copy(ca, dir.path().join("ca.pem"))?;
-        let config =
-            include_str!("../clients/patroni.yml").replace("$PATIENCE", &PATIENCE.as_secs().to_string());
+        // What waits for Patroni must outlast Patroni's own timeout, after which it tries again.
+        let timeout = (PATIENCE / 3).as_secs().to_string();
+        let config = include_str!("../clients/patroni.yml").replace("$TIMEOUT", &timeout);
         fs::write(dir.path().join("patroni.yml"), config)?;
         let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
         let programs =
@@ -106,19 +107,22 @@ impl Postgres {
     }
 }
 
-/// The roles of the members as the Patroni on a host sees them, by their names.
-fn roles(from: &Namespace, host: &Host) -> Result<Vec<(String, String)>> {
-    let out =
-        from.run("curl", &format!("-s -m {} http://{}:8008/cluster", ONE_TRY.as_secs(), host.address))?;
-    let cluster: Value = serde_json::from_str(out.ok()?)?;
-    let text = |member: &Value, field: &str| member[field].as_str().unwrap_or_default().to_owned();
-    let members = cluster["members"].as_array().context("members")?;
-    let mut roles: Vec<_> = members
-        .iter()
-        .map(|member| (text(member, "name"), format!("{}, {}", text(member, "role"), text(member, "state"))))
-        .collect();
-    roles.sort();
-    Ok(roles)
+/// Which of the hosts has the primary, if the other streams from it and both see its lock in the store.
+fn primary_of(from: &Namespace, hosts: &[Host]) -> Result<usize> {
+    let mut roles = Vec::new();
+    for host in hosts {
+        // Not `/cluster`. It waits for Patroni's cache, which wakes one thread only: the main loop would sleep on for `retry_timeout`.
+        let out =
+            from.run("curl", &format!("-s -m {} http://{}:8008/patroni", ONE_TRY.as_secs(), host.address))?;
+        let status: Value = serde_json::from_str(out.ok()?)?;
+        ensure!(status["state"] == "running" && status["cluster_unlocked"].is_null(), "{status}");
+        roles.push([status["role"].clone(), status["replication_state"].clone()]);
+    }
+    match json!(roles) {
+        roles if roles == json!([["primary", null], ["replica", "streaming"]]) => Ok(0),
+        roles if roles == json!([["replica", "streaming"], ["primary", null]]) => Ok(1),
+        roles => bail!("{roles}"),
+    }
 }
 
 /// Does what an operator does whose member has lost its disk, until the new one serves.
@@ -161,14 +165,8 @@ fn patroni_keeps_a_primary_while_members_of_the_store_are_replaced() -> Result<(
     let store: Vec<String> = addresses.iter().map(|address| format!("{address}:2379")).collect();
     let start = |n: usize| postgres.start(&format!("pg{n}"), &fabric.hosts[n], &store.join(","));
     let mut patronis = [start(0)?, start(1)?];
-    let roles_of = |primary: usize| {
-        let role = |n| if n == primary { "leader, running" } else { "replica, streaming" };
-        vec![("pg0".to_owned(), role(0).to_owned()), ("pg1".to_owned(), role(1).to_owned())]
-    };
-    let primary = patronis[0].wait_until("a primary and its replica", PATIENCE, |_| {
-        let found = roles(from, &fabric.hosts[0])?;
-        (0..2).find(|n| found == roles_of(*n)).with_context(|| format!("{found:?}"))
-    })?;
+    let find_primary = || primary_of(from, &fabric.hosts[..2]);
+    let primary = patronis[0].wait_until("a primary and its replica", PATIENCE, |_| find_primary())?;
     let (first, second) = (&fabric.hosts[primary], &fabric.hosts[1 - primary]);
     postgres.sql(from, first, "CREATE TABLE words (word text)")?;
 
@@ -192,11 +190,10 @@ fn patroni_keeps_a_primary_while_members_of_the_store_are_replaced() -> Result<(
         ensure!(words == "kept", "{words:?}");
         Ok(())
     })?;
-    wait_for("the same primary", PATIENCE, || {
-        let found = roles(from, second)?;
-        ensure!(found == roles_of(primary), "{found:?}");
-        Ok(())
-    })?;
+    ensure!(
+        wait_for("a primary and its replica", PATIENCE, find_primary)? == primary,
+        "the primary has changed"
+    );
 
     // Its key at the store goes with the lease, and the replica takes over with all that was written.
     patronis[primary].kill9()?;
