@@ -107,7 +107,7 @@ impl Postgres {
     }
 }
 
-/// Which of the hosts has the primary, if the other streams from it and both see its lock in the store.
+/// Which of the hosts has the primary, if the other streams from it and both see a lock in the store.
 fn primary_of(from: &Namespace, hosts: &[Host]) -> Result<usize> {
     let mut roles = Vec::new();
     for host in hosts {
@@ -181,8 +181,13 @@ fn patroni_keeps_a_primary_while_members_of_the_store_are_replaced() -> Result<(
     replace(from, &mut cluster.members[leader], &store, &certs.path().join("ca.pem"))?;
     cluster.members[left[0]].kill9()?;
     let endpoint = cluster.members[cluster.wait_leader(&[leader, left[1]])?].endpoint();
-    let key = json!({"key": encoded("/service/weft/leader")});
-    let lease = call(&endpoint, "kv/range", &key)?["kvs"][0]["lease"].clone();
+    let lease_of_lock = |holder: usize| {
+        let found = call(&endpoint, "kv/range", &json!({"key": encoded("/service/weft/leader")}))?;
+        let (lock, name) = (&found["kvs"][0], format!("pg{holder}"));
+        ensure!(lock["value"] == encoded(&name), "{name} does not hold the lock: {found}");
+        Ok(lock["lease"].clone())
+    };
+    let lease = lease_of_lock(primary)?;
     // With the time to live of `patroni.yml`.
     wait_renewed(&endpoint, &lease, &grant(&endpoint, 1000)?)?;
     wait_for("the word at the replica", PATIENCE, || {
@@ -202,5 +207,6 @@ fn patroni_keeps_a_primary_while_members_of_the_store_are_replaced() -> Result<(
         postgres.sql(from, second, "INSERT INTO words VALUES ('more')")
     })?;
     ensure!(postgres.sql(from, second, "SELECT string_agg(word, ' ') FROM words")? == "kept more");
+    ensure!(lease_of_lock(1 - primary)? != lease, "the lock has the revoked lease");
     Ok(())
 }
