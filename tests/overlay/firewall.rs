@@ -263,6 +263,20 @@ fn a_table_of_nftables_that_drops_is_named_with_its_cure() -> Result<()> {
     reach(&boxes)
 }
 
+/// The kernel tells of each rule that fits a probe, all at once, and of the drop last.
+#[test]
+fn a_drop_behind_many_rules_is_named() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let overlay = Overlay::new(&fabric, CONFIG)?;
+    let rules = "counter\n".repeat(1000);
+    let chain = format!("type filter hook forward priority 10; policy drop;\n{rules}");
+    fabric.hosts[1].ns.nft(&format!("table inet guard {{\nchain forward {{\n{chain}}}\n}}\n"))?;
+    let (mut nodes, boxes) = start(&overlay, [&[], &[]])?;
+    let cure = told(&mut nodes[1], "nftables", "policy drop` in table inet guard, chain forward")?;
+    mend(&mut nodes[1], &cure)?;
+    reach(&boxes)
+}
+
 /// Tables that a host has for its virtual machines, or against hosts that forge addresses.
 #[test]
 fn chains_at_bridges_and_devices_that_drop_are_named_with_their_cure() -> Result<()> {

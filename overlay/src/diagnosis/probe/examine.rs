@@ -49,8 +49,6 @@ const KNOCKS: u32 = 5;
 static ECHOES: ProbeRequest = ProbeRequest::new(2, 50, 250);
 /// How many of the host's containers are probed at most.
 const CONTAINERS: usize = 32;
-/// How many trace events are kept at most.
-const EVENTS: usize = 20_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Findings {
@@ -177,7 +175,7 @@ impl Prober {
         probes: impl Future<Output = Lost>,
         station: Option<IpAddr>,
     ) -> (Lost, Vec<TraceEvent>) {
-        let mut probes = pin!(probes);
+        let probes = pin!(probes);
         let (tunnel, port) = (self.context.wanted.device, Place::Last.device(&self.me));
         let devices = [self.context.uplink.as_str(), tunnel.as_str(), &port];
         let devices = &devices[..if station.is_some() { 3 } else { 2 }];
@@ -188,19 +186,11 @@ impl Prober {
             devices,
             station,
         };
-        let mut tracing = match Tracing::start(&wanted) {
-            Ok(tracing) => tracing,
+        match Tracing::start(&wanted) {
+            Ok(tracing) => tracing.during(probes).await,
             Err(error) => {
                 debug!("the kernel traces nothing: {error}");
-                return (probes.await, Vec::new());
-            }
-        };
-        let mut events = Vec::new();
-        loop {
-            tokio::select! {
-                biased;
-                said = tracing.next() => if events.len() < EVENTS { events.extend(said) },
-                lost = &mut probes => return (lost, events),
+                (probes.await, Vec::new())
             }
         }
     }

@@ -10,8 +10,9 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use netlink_sys::{AsyncSocket as _, AsyncSocketExt as _};
+use netlink_sys::{AsyncSocket as _, AsyncSocketExt as _, SocketAddr};
 use nix::libc;
+use nix::sys::socket::{setsockopt, sockopt};
 use tracing::debug;
 
 use super::answers::messages;
@@ -25,6 +26,12 @@ use crate::wire::mesh::{PORT, ip_header_bytes};
 
 /// `NFNLGRP_NFTRACE`.
 const GROUP: u32 = 9;
+/// Room for the events that wait to be read, at about 1 KiB each. One packet's events come at once, one for each rule that fits it, and the
+/// drop is the last. With firewalld's chains, a few packets fill a socket of the usual size.
+const QUEUE_BYTES: usize = 16 << 20;
+/// How many events are kept at most.
+const EVENTS: usize = 20_000;
+
 /// Where probes are to be seen.
 #[derive(Debug)]
 pub(crate) struct TraceScope<'a> {
@@ -67,23 +74,49 @@ impl Tracing {
                 debug!(family, hook, device, "the kernel traces nothing there: {error}");
             }
         }
-        table.socket.socket_mut().add_membership(GROUP)?;
+        let socket = table.socket.socket_mut();
+        // A user namespace may not exceed the host's limit.
+        setsockopt(socket, sockopt::RcvBufForce, &QUEUE_BYTES)
+            .or_else(|_| setsockopt(socket, sockopt::RcvBuf, &QUEUE_BYTES))?;
+        socket.add_membership(GROUP)?;
         Ok(Self { table })
     }
 
-    /// What the kernel says next.
-    pub(crate) async fn next(&mut self) -> Vec<TraceEvent> {
-        loop {
-            match self.table.socket.recv_from_full().await {
-                Ok((bytes, _)) => return messages(&bytes).filter_map(|message| event(&message)).collect(),
-                // Some were lost. The others will do.
-                Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => {}
-                Err(error) => {
-                    debug!("what the kernel traces cannot be read: {error}");
-                    return std::future::pending().await;
-                }
+    /// Runs `probes`, and returns the events that show a packet or its end.
+    pub(crate) async fn during<T>(
+        mut self,
+        mut probes: impl Future<Output = T> + Unpin,
+    ) -> (T, Vec<TraceEvent>) {
+        let (mut events, socket) = (Vec::new(), &mut self.table.socket);
+        // Returns whether more may follow.
+        let mut keep = |read: io::Result<(Vec<u8>, SocketAddr)>| match read {
+            Ok((bytes, _)) => {
+                let all = messages(&bytes).filter_map(|message| event(&message));
+                events.extend(
+                    all.filter(|it| it.packet.is_some() || it.is_dropped).take(EVENTS - events.len()),
+                );
+                true
             }
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => false,
+            Err(error) => {
+                debug!("a part of the kernel's trace is lost: {error}");
+                error.raw_os_error() == Some(libc::ENOBUFS)
+            }
+        };
+        let mut is_readable = true;
+        let outcome = loop {
+            tokio::select! {
+                // The probes have deadlines, and the events can wait.
+                biased;
+                outcome = &mut probes => break outcome,
+                read = socket.recv_from_full(), if is_readable => is_readable = keep(read),
+            }
+        };
+        // The rest, without any that come later.
+        if socket.socket_mut().drop_membership(GROUP).is_ok() {
+            while keep(socket.socket_ref().recv_from_full()) {}
         }
+        (outcome, events)
     }
 }
 
