@@ -33,7 +33,7 @@ use crate::host::kernel::nftables::{SEPARATION, SOURCES};
 use crate::host::kernel::sysctl;
 use crate::host::kernel::trace::{TraceScope, Tracing};
 use crate::host::kernel::traced::{RuleId, TraceEvent};
-use crate::problem::{self, Code, Problem};
+use crate::problem::{self, Code};
 use crate::types::{Family, Routing, Subnet, VtepMac, number};
 use crate::wire::mesh::{Fault, ProbeRequest, ProbeTarget};
 
@@ -364,14 +364,20 @@ impl Prober {
     }
 }
 
-/// The oldest of overlayd's problems that can cost packets, as a fault.
+/// The problem of overlayd that explains lost packets best, as a fault.
 fn complaint(is_guess: bool) -> Option<Fault> {
+    let (code, text) = likeliest_cause(problem::errors().into_iter().map(|it| (it.code, it.text)))?;
+    Some(Fault { is_guess, ..Fault::new(code, text, "") })
+}
+
+/// The first of these problems that can cost packets. A lost address or interface goes before all others: they follow from it, but
+/// overlayd may notice them earlier.
+fn likeliest_cause<T>(oldest_first: impl IntoIterator<Item = (Code, T)>) -> Option<(Code, T)> {
     let of_names = [Code::NamesNoList, Code::NamesList, Code::NamesStore, Code::NamesServer];
     // Probes show for themselves whether a difference of the config matters, and no label refuses them.
     let harmless = [Code::ConfigDiffers, Code::Separation, Code::LabelUnreadable];
-    let is_suspect = |it: &Problem| !of_names.contains(&it.code) && !harmless.contains(&it.code);
-    let Problem { code, text, .. } = problem::errors().into_iter().find(is_suspect)?;
-    Some(Fault { is_guess, ..Fault::new(code, text, "") })
+    let is_suspect = |(code, _): &(Code, T)| !of_names.contains(code) && !harmless.contains(code);
+    oldest_first.into_iter().filter(is_suspect).min_by_key(|(code, _)| *code != Code::HostAddress)
 }
 
 /// A fault if the conntrack table is full.
@@ -393,4 +399,18 @@ fn counts(family: Family) -> Counts {
     counts.add_connections(&read("stat/nf_conntrack"));
     counts.add_devices(&read("dev"));
     counts
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lost_interface_is_named_whichever_problem_was_noticed_first() {
+        let cause = |codes: &[Code]| likeliest_cause(codes.iter().map(|code| (*code, ()))).map(|it| it.0);
+        assert_eq!(cause(&[Code::HostAddress, Code::Routes]), Some(Code::HostAddress));
+        assert_eq!(cause(&[Code::Routes, Code::StoreAway, Code::HostAddress]), Some(Code::HostAddress));
+        assert_eq!(cause(&[Code::NamesStore, Code::Routes, Code::StoreAway]), Some(Code::Routes));
+        assert_eq!(cause(&[Code::NamesStore, Code::ConfigDiffers]), None);
+    }
 }
