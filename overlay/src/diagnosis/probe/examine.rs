@@ -370,8 +370,8 @@ fn complaint(is_guess: bool) -> Option<Fault> {
     Some(Fault { is_guess, ..Fault::new(code, text, "") })
 }
 
-/// The first of these problems that can cost packets. A lost address or interface goes before all others: they follow from it, but
-/// overlayd may notice them earlier.
+/// The first of these problems that can cost packets. A lost address or interface goes before all others: it makes routes fail too,
+/// and overlayd may notice that first.
 fn likeliest_cause<T>(oldest_first: impl IntoIterator<Item = (Code, T)>) -> Option<(Code, T)> {
     let of_names = [Code::NamesNoList, Code::NamesList, Code::NamesStore, Code::NamesServer];
     // Probes show for themselves whether a difference of the config matters, and no label refuses them.
