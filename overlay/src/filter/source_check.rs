@@ -12,7 +12,7 @@ use tracing::debug;
 
 use super::reconciler::{self, Outcome, Record, Subject};
 use super::rules::sources::{self, Drops, ENFORCED, PEERS, Sources, VTEPS, mac_key, peer_key, table_name};
-use crate::host::kernel::nftables::table::{NetlinkTable, TableChange};
+use crate::host::kernel::nftables::table::{NetlinkTable, TableChange, means_no_nftables};
 use crate::host::system::mutex::lock;
 use crate::problem::{Code, Problems};
 use crate::types::{Family, Peer, Subnet, Vni, VxlanPeer};
@@ -232,10 +232,10 @@ pub(crate) async fn prolong(vni: Vni) {
     }
 }
 
-/// Removes the check, if there is one. A kernel that cannot be asked has none.
+/// Removes the check, if there is one. A kernel without nftables has none.
 pub(crate) fn remove(family: Family, vni: Vni) -> io::Result<()> {
     match open(family, vni) {
-        Ok(table) if matches!(table.is_awake(), Ok(Some(_))) => table.change(&[TableChange::Delete]),
-        _ => Ok(()),
+        Err(error) if means_no_nftables(&error) => Ok(()),
+        table => table?.remove(),
     }
 }

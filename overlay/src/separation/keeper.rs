@@ -165,7 +165,7 @@ impl Keeper {
             Err(_) if !is_wanted => return Ok(Outcome::Unchanged),
             tables => tables?,
         };
-        let outcome = if !is_complete && !self.is_provisional && tables.connections.exists() {
+        let outcome = if !is_complete && !self.is_provisional && tables.connections.may_exist() {
             self.doubt =
                 Some("overlayd keeps its earlier rules until it has read all that they depend on".to_owned());
             Ok(Outcome::Unchanged)
@@ -196,7 +196,7 @@ impl Keeper {
         cluster: Option<MutexGuard<'_, Cluster>>,
     ) -> io::Result<Outcome> {
         let is_first =
-            !tables.connections.is_written() && self.rules.is_none() && !tables.connections.exists();
+            !tables.connections.is_written() && self.rules.is_none() && !tables.connections.may_exist();
         let is_right = tables.verify();
         let (mut rules, looked) = self.compile(scope, cluster);
         if is_first {

@@ -44,6 +44,7 @@ use self::watching::Watched;
 use crate::config::Config;
 use crate::config::network::NetworkConfig;
 use crate::filter::reconciler::{self, Subject};
+use crate::host::kernel::nftables::table::means_no_nftables;
 use crate::host::kernel::notifications::WiringChanges;
 use crate::host::system::cost::with_cost;
 use crate::leases::kube::Client;
@@ -249,7 +250,10 @@ impl Separation {
 /// # Errors
 /// When the kernel refuses. One that cannot be asked has none.
 pub fn remove(vni: Vni) -> io::Result<()> {
-    Tables::open(vni).map_or(Ok(()), |mut tables| tables.remove())
+    match Tables::open(vni) {
+        Err(error) if means_no_nftables(&error) => Ok(()),
+        tables => tables?.remove(),
+    }
 }
 
 struct Checks {

@@ -131,8 +131,9 @@ impl KeptTable {
         Ok(Self { table: NetlinkTable::of(family, name)?, written: None })
     }
 
-    pub(crate) fn exists(&self) -> bool {
-        matches!(self.table.is_awake(), Ok(Some(_)))
+    /// As [`NetlinkTable::may_exist`].
+    pub(crate) fn may_exist(&self) -> bool {
+        self.table.may_exist()
     }
 
     pub(crate) fn is_written(&self) -> bool {
@@ -191,7 +192,7 @@ impl KeptTable {
 
     pub(crate) fn remove(&mut self) -> io::Result<()> {
         self.written = None;
-        if self.exists() { self.table.change(&[TableChange::Delete]) } else { Ok(()) }
+        self.table.remove()
     }
 }
 

@@ -104,13 +104,20 @@ pub(crate) struct NetlinkTable {
 
 /// Whether the kernel says that it has no such table. That `nft` fails to list one can have any cause.
 pub(crate) fn is_missing(family: Family, name: &str) -> bool {
-    match NetlinkTable::open(family, name.to_owned()).and_then(|table| table.is_awake()) {
-        Ok(found) => found.is_none(),
-        // The answers of a kernel without nftables.
-        Err(error) => {
-            matches!(error.raw_os_error(), Some(libc::EPROTONOSUPPORT | libc::EINVAL | libc::EOPNOTSUPP))
-        }
-    }
+    means_missing(&NetlinkTable::open(family, name.to_owned()).and_then(|table| table.is_awake()))
+}
+
+/// Whether a result of [`NetlinkTable::is_awake`] proves that there is no table. An error such as `ENOBUFS` proves nothing.
+fn means_missing(answer: &io::Result<Option<bool>>) -> bool {
+    answer.as_ref().map_or_else(means_no_nftables, Option::is_none)
+}
+
+/// Whether this is the error of a kernel that has no nftables, or none for the table's family.
+pub(crate) fn means_no_nftables(error: &io::Error) -> bool {
+    matches!(
+        error.raw_os_error(),
+        Some(libc::EPROTONOSUPPORT | libc::EAFNOSUPPORT | libc::EINVAL | libc::EOPNOTSUPP)
+    )
 }
 
 impl NetlinkTable {
@@ -216,6 +223,17 @@ impl NetlinkTable {
         Ok(self.ask([GET_TABLE, ONE], None, read)?.pop())
     }
 
+    /// Whether the table exists, or the kernel has failed to say.
+    pub(crate) fn may_exist(&self) -> bool {
+        !means_missing(&self.is_awake())
+    }
+
+    /// Deletes the table, if there is one.
+    pub(crate) fn remove(&self) -> io::Result<()> {
+        // With the creation first, the transaction also succeeds if there was no table.
+        if self.may_exist() { self.change(&[TableChange::Create, TableChange::Delete]) } else { Ok(()) }
+    }
+
     /// The rules of all chains.
     pub(crate) fn rules(&self) -> io::Result<Vec<ListedRule>> {
         self.ask([GET_RULE, ALL], None, |rule| {
@@ -272,4 +290,19 @@ fn counted(expression: &[u8]) -> Option<u64> {
     answers::attribute(expression, 0, 1).filter(|name| name == b"counter\0")?;
     let packets = answers::attribute(answers::attribute(expression, 0, 2)?, 0, 2)?;
     packets.try_into().ok().map(u64::from_be_bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_request_does_not_count_as_a_missing_table() {
+        let failed = |code| means_missing(&Err(io::Error::from_raw_os_error(code)));
+        assert!(means_missing(&Ok(None)) && failed(libc::EPROTONOSUPPORT));
+        assert!(!means_missing(&Ok(Some(true))) && !means_missing(&Ok(Some(false))));
+        for code in [libc::ENOBUFS, libc::ENOMEM, libc::EAGAIN, libc::EMFILE, libc::EPERM] {
+            assert!(!failed(code), "error {code}");
+        }
+    }
 }
