@@ -24,6 +24,7 @@ mod range_stream;
 mod replace;
 mod revocations;
 mod snapshots;
+mod stalls;
 mod tls_clients;
 mod tls_peers;
 mod tools;

@@ -15,8 +15,12 @@ use login::{Api, GivenLogin};
 
 /// The endpoint if neither an option nor a variable names one.
 const DEFAULT_ENDPOINT: &str = "http://127.0.0.1:2379";
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(2);
-const DEFAULT_TOTAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The kernel of a busy host still accepts a connection at once, so a host that is down need not delay a command for long.
+pub(crate) const DEFAULT_DIAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// This is longer than the 7 s after which the store itself gives up on a write, so that its verdict arrives.
+pub(crate) const DEFAULT_ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+/// A member that hangs can delay both the request for the members and the command's own request. This leaves time for another member.
+const DEFAULT_TOTAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How to reach the store. A flag takes precedence over a `WEFT_` variable, and that over etcdctl's `ETCDCTL_`
 /// variable.
@@ -43,10 +47,10 @@ pub(crate) struct StoreArgs {
     /// password alone: WEFT_PASSWORD, ETCDCTL_PASSWORD]
     #[arg(long, short, alias = "user", global = true, value_name = "NAME[:PASSWORD]")]
     pub(crate) username: Option<String>,
-    /// How long to wait for one endpoint, such as 2s or 500ms [default: 2s]
+    /// How long to wait for one endpoint, such as 2s or 500ms [default: 2s to connect, 10s for its answer]
     #[arg(long, global = true, value_name = "DURATION", value_parser = duration)]
     pub(crate) timeout: Option<Duration>,
-    /// How long the whole command may take, except watch and ping-mesh [default: 5s]
+    /// How long the whole command may take, except watch and ping-mesh [default: 30s, and 10s for the report of a host]
     #[arg(long, global = true, value_name = "DURATION", value_parser = duration)]
     pub(crate) total_timeout: Option<Duration>,
     /// Output format
@@ -141,8 +145,8 @@ pub(crate) fn settings(
         },
         username,
         password,
-        dial_timeout: args.timeout.unwrap_or(DEFAULT_TIMEOUT),
-        request_timeout: Some(args.timeout.unwrap_or(DEFAULT_TIMEOUT)),
+        dial_timeout: args.timeout.unwrap_or(DEFAULT_DIAL_TIMEOUT),
+        request_timeout: Some(answer_timeout(args)),
     })
 }
 
@@ -257,6 +261,17 @@ pub(crate) fn total_timeout(args: &StoreArgs) -> Duration {
     args.total_timeout.unwrap_or(DEFAULT_TOTAL_TIMEOUT)
 }
 
+/// How long one member may take to answer.
+pub(crate) fn answer_timeout(args: &StoreArgs) -> Duration {
+    args.timeout.unwrap_or(DEFAULT_ANSWER_TIMEOUT)
+}
+
+/// How long to wait for a host's report, or for the Kubernetes API. A host that has lost power delays a command by this time, so the
+/// default is shorter than that of [`total_timeout`].
+pub(crate) fn report_timeout(args: &StoreArgs) -> Duration {
+    args.total_timeout.unwrap_or(DEFAULT_ANSWER_TIMEOUT)
+}
+
 /// The flag that sets a field of the client's configuration.
 fn flag_of(field: &str) -> &'static str {
     match field {
@@ -294,7 +309,7 @@ mod tests {
         let config = with(&StoreArgs::default(), &[]).unwrap();
         assert_eq!(config.endpoints, [DEFAULT_ENDPOINT]);
         assert_eq!(config.tls, TlsFiles::default());
-        assert_eq!(config.request_timeout, Some(DEFAULT_TIMEOUT));
+        assert_eq!(config.request_timeout, Some(DEFAULT_ANSWER_TIMEOUT));
     }
 
     #[test]

@@ -20,7 +20,9 @@ pub(crate) struct Network {
     pub(crate) registry: Registry,
     pub(super) keys: Keys,
     pub(super) prefix: String,
-    pub(super) limit: Duration,
+    limit: Duration,
+    /// How long to wait for the report of a host.
+    pub(super) report_timeout: Duration,
 }
 
 impl Network {
@@ -42,7 +44,8 @@ impl Network {
         let found = in_time(limit, registry::find(&store, prefix, EtcdApi::Auto)).await?;
         let found = found.with_context(|| format!("cannot read the leases under {prefix}/subnets"))?;
         let registry = Registry::new(found.keys.clone(), &found.prefix);
-        Ok(Some(Self { store, registry, keys: found.keys, prefix: found.prefix, limit }))
+        let report_timeout = connect::report_timeout(args);
+        Ok(Some(Self { store, registry, keys: found.keys, prefix: found.prefix, limit, report_timeout }))
     }
 
     pub(crate) fn in_time<T>(&self, work: impl Future<Output = T>) -> impl Future<Output = Result<T>> {

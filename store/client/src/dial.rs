@@ -221,7 +221,7 @@ impl Dialer {
             let _ = stream.shutdown().await;
             Ok(certificates)
         };
-        timeout(self.timeout, inspect).await.unwrap_or(Err(DialError::TlsTimeout))
+        timeout(self.timeout.max(TLS_HANDSHAKE_TIMEOUT), inspect).await.unwrap_or(Err(DialError::TlsTimeout))
     }
 }
 

@@ -10,7 +10,7 @@ use std::{
     path::Path,
     sync::OnceLock,
     thread,
-    time::{Duration, SystemTime},
+    time::SystemTime,
 };
 
 use anyhow::{Context as _, Result, anyhow, ensure};
@@ -31,11 +31,10 @@ use time::OffsetDateTime;
 
 use crate::{
     common::{output::say, runtime::with_runtime},
+    connect::{DEFAULT_ANSWER_TIMEOUT, DEFAULT_DIAL_TIMEOUT},
     hosts::{self, Fingerprints},
 };
 
-/// How long a member may take to show its certificate.
-const LIMIT: Duration = Duration::from_secs(3);
 const KEY: KeySpec = KeySpec::Ecdsa(Curve::P256);
 
 /// The store that `weft.hosts` in the working directory names. It is looked up once.
@@ -135,7 +134,12 @@ fn log_in(endpoints: &mut [String], known: &Fingerprints, now: OffsetDateTime) -
 fn first_certificate(endpoints: &[String], ca: &str) -> Option<(usize, Vec<u8>)> {
     let ask = async || {
         let tls = TlsFiles { ca: Some(ca.into()), ..TlsFiles::default() };
-        let config = Config { endpoints: endpoints.to_vec(), tls, dial_timeout: LIMIT, ..Config::default() };
+        let config = Config {
+            endpoints: endpoints.to_vec(),
+            tls,
+            dial_timeout: DEFAULT_DIAL_TIMEOUT,
+            ..Config::default()
+        };
         let client = &Client::new(config).ok()?;
         let asked = endpoints.iter().enumerate().map(|(at, url)| {
             Box::pin(async move {
@@ -143,7 +147,7 @@ fn first_certificate(endpoints: &[String], ca: &str) -> Option<(usize, Vec<u8>)>
                 anyhow::Ok((at, shown.into_iter().next().context("no certificate")?))
             })
         });
-        Some(tokio::time::timeout(LIMIT, select_ok(asked)).await.ok()?.ok()?.0)
+        Some(tokio::time::timeout(DEFAULT_ANSWER_TIMEOUT, select_ok(asked)).await.ok()?.ok()?.0)
     };
     // The caller may be inside the command's runtime, where no other can be started.
     thread::scope(|scope| scope.spawn(|| with_runtime(false, ask()).ok().flatten()).join().ok().flatten())

@@ -252,10 +252,10 @@ impl Hosts for Containers {
     }
 
     async fn ask(&self, inquiry: &Inquiry, hosts: &BTreeSet<Subnet>) -> Result<Replies> {
-        let Network { keys, prefix, limit, .. } = &self.network;
+        let Network { keys, prefix, report_timeout, .. } = &self.network;
         let running =
             self.inventory.hosts.iter().filter(|it| it.published.is_some()).map(|it| it.subnet).collect();
-        let store = StoreHosts { keys, prefix, running, limit: *limit };
+        let store = StoreHosts { keys, prefix, running, limit: *report_timeout };
         let fetched = store.exchange(serde_json::to_string(inquiry)?, Duration::ZERO, hosts).await;
         Ok(case::replies(
             hosts,

@@ -74,7 +74,7 @@ pub(super) async fn run(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Ex
 }
 
 async fn gather(args: &HealthArgs) -> Result<Report, KubeError> {
-    let cluster = Cluster::read(&args.kube, connect::total_timeout(&args.store)).await?;
+    let cluster = Cluster::read(&args.kube, connect::report_timeout(&args.store)).await?;
     let (mut overlay, names) = (judge(&cluster.picture), &cluster.picture.names);
     let hosts = overlay.in_use.iter().map(|lease| lease.subnet).collect();
     let (fetched, pods, policies) = tokio::join!(

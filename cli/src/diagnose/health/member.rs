@@ -1,7 +1,10 @@
 //! One member of the store: asks it at the URLs that it advertises, and keeps what it answered.
 
+use std::time::Duration;
+
 use store_client::{Alarm, Client, ClientError, Member};
 use time::OffsetDateTime;
+use tokio::time::{Instant, sleep};
 
 use super::{certificates::CertificateUse, clocks};
 use crate::{common::output, connect};
@@ -117,8 +120,23 @@ async fn given_endpoint<'a>(client: &Client, member: &Member, given: &'a [String
     None
 }
 
+/// Checks a member. A member calls itself unhealthy after one second without a quorum, which an election or a busy host can cause.
+/// Unless it names an alarm as the reason, it is therefore asked again until `grace` has passed.
+pub(super) async fn check(client: &Client, member: Member, grace: Duration) -> MemberCheck {
+    const PAUSE: Duration = Duration::from_millis(500);
+    let end = Instant::now() + grace;
+    loop {
+        let check = check_once(client, member.clone()).await;
+        let may_recover = matches!(check.status, MemberHealth::Unhealthy(_)) && !check.has_own_alarm();
+        if !may_recover || Instant::now() + PAUSE >= end {
+            return check;
+        }
+        sleep(PAUSE).await;
+    }
+}
+
 /// Asks the member at its URLs, in order, until it answers.
-pub(super) async fn check(client: &Client, member: Member) -> MemberCheck {
+async fn check_once(client: &Client, member: Member) -> MemberCheck {
     let given = client.endpoints();
     let urls = match given_endpoint(client, &member, &given).await {
         Some(url) => vec![url.clone()],

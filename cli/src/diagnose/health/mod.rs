@@ -119,7 +119,8 @@ pub(crate) async fn run(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Ex
             return report::print_no_members(&why, certificates, args.store.output, out);
         }
     };
-    let mut checks = join_all(members.into_iter().map(|member| member::check(client, member))).await;
+    let grace = connect::answer_timeout(&args.store);
+    let mut checks = join_all(members.into_iter().map(|member| member::check(client, member, grace))).await;
     // Without a majority, a quorum read would never be answered.
     let (keys, prefix, mut overlay) = if report::is_any_healthy(&checks) {
         // A store may be used without an overlay, but then nobody names one.
@@ -139,15 +140,16 @@ pub(crate) async fn run(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Ex
     if let Some(overlay) = overlay.as_mut().filter(|overlay| !overlay.in_use.is_empty()) {
         listed = crate::hosts::of_cluster(&store, &prefix).await;
         containers = containers::check(&store, &prefix, &overlay.in_use, &listed, limit).await;
-        let found = match ask::ask(&keys, &prefix, &overlay.in_use, limit).await {
-            Ok(answers) => {
-                let hosts = nodes::Hosts::new(&overlay.in_use, answers, &listed, &HostNames::new());
-                uses.extend(hosts.certificates());
-                compared.extend(hosts.clocks());
-                hosts.judge(&overlay.needs)
-            }
-            Err(error) => nodes::not_asked(&prefix, &error),
-        };
+        let found =
+            match ask::ask(&keys, &prefix, &overlay.in_use, connect::report_timeout(&args.store)).await {
+                Ok(answers) => {
+                    let hosts = nodes::Hosts::new(&overlay.in_use, answers, &listed, &HostNames::new());
+                    uses.extend(hosts.certificates());
+                    compared.extend(hosts.clocks());
+                    hosts.judge(&overlay.needs)
+                }
+                Err(error) => nodes::not_asked(&prefix, &error),
+            };
         overlay.encrypted = found.encryption.as_ref().is_some_and(EncryptedPaths::are_all);
         nodes = Some(found);
     }

@@ -25,7 +25,7 @@ use crate::{
 const PASSING: [&str; 4] = ["-hash", "/pod-name", "/pod-index", "controller-uid"];
 
 pub(crate) async fn open(args: &KubeArgs, store: &StoreArgs) -> Result<Cluster> {
-    Ok(Cluster::read(args, connect::total_timeout(store)).await?)
+    Ok(Cluster::read(args, connect::report_timeout(store)).await?)
 }
 
 /// An address to connect to, with its pod if it is one's.

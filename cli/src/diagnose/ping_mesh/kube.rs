@@ -25,7 +25,7 @@ const RESTART: &str = "where overlayd runs as a DaemonSet, this restarts it: kub
 
 /// Has the Nodes probe each other, and returns what they found.
 pub(super) async fn gather(args: &PingMeshArgs, request: &ProbeRequest) -> Result<Mesh> {
-    let cluster = Cluster::read(&args.kube, connect::total_timeout(&args.store)).await?;
+    let cluster = Cluster::read(&args.kube, connect::report_timeout(&args.store)).await?;
     let Members { leases, names, outside, overwrites, .. } = &cluster.members;
     let (inside, all) = (leases.len(), cluster.nodes.len());
     ensure!(

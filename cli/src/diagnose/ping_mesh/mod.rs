@@ -169,13 +169,13 @@ async fn gather(args: &PingMeshArgs, request: &ProbeRequest) -> Result<Option<(M
         return Ok(Some((kube::gather(args, request).await?, String::new())));
     }
     let Some(network) = Network::open(&args.store, &args.prefix).await? else { return Ok(None) };
-    let Network { store, keys, prefix, limit, .. } = &network;
+    let Network { store, keys, prefix, report_timeout, .. } = &network;
     let picture = network.in_time(Picture::read(keys, prefix, false)).await?;
     let picture = picture.with_context(|| format!("cannot read the leases under {prefix}/subnets"))?;
     let last = network.in_time(last_reports(keys, prefix)).await.unwrap_or_default();
     let listed = hosts::of_cluster(store, prefix).await;
     let running = last.iter().filter(|report| !report.is_last()).map(|report| report.subnet).collect();
-    let hosts = StoreHosts { keys, prefix, running, limit: *limit };
+    let hosts = StoreHosts { keys, prefix, running, limit: *report_timeout };
     let before: BTreeMap<_, _> =
         last.iter().map(|it| ((it.subnet, it.public_ip), it.hostname.as_str())).collect();
     let names = |reports: &Reports| {

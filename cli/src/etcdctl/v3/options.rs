@@ -10,6 +10,7 @@ use super::{
     error::V3CommandError,
     print::{AnswerFormat, Style},
 };
+use crate::connect::{DEFAULT_ANSWER_TIMEOUT, DEFAULT_DIAL_TIMEOUT};
 use crate::{
     common::output,
     connect::{
@@ -20,8 +21,6 @@ use crate::{
 
 /// The endpoint if neither an option nor a variable names one.
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
-const DEFAULT_DIAL_TIMEOUT: Duration = Duration::from_secs(2);
-const DEFAULT_COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How to reach the store and how to print its answers. A flag takes precedence over a `WEFT_` variable, and that over
 /// etcdctl's `ETCDCTL_` variable.
@@ -54,7 +53,7 @@ pub(crate) struct ClientOptions {
     #[arg(long, alias = "timeout", global = true, value_name = "DURATION")]
     pub(super) dial_timeout: Option<String>,
     /// How long to wait for the store's answer, except for commands that wait for a change [env: ETCDCTL_COMMAND_TIMEOUT]
-    /// [default: 5s]
+    /// [default: 10s]
     #[arg(long, alias = "total-timeout", global = true, value_name = "DURATION")]
     pub(super) command_timeout: Option<String>,
     /// Output format: simple, fields, json, table or protobuf [env: ETCDCTL_WRITE_OUT] [default: simple]
@@ -199,7 +198,7 @@ impl ClientOptions {
                 username,
                 password,
                 dial_timeout: limit(&self.dial_timeout, "dial-timeout")?.unwrap_or(DEFAULT_DIAL_TIMEOUT),
-                request_timeout: Some(given_timeout.unwrap_or(DEFAULT_COMMAND_TIMEOUT)),
+                request_timeout: Some(given_timeout.unwrap_or(DEFAULT_ANSWER_TIMEOUT)),
             },
             endpoints,
             given_timeout,

@@ -6,13 +6,13 @@ fn with(options: &ClientOptions, env: &[(&str, &str)]) -> Result<ClientSettings,
 }
 
 #[test]
-fn the_defaults_are_etcdctls() {
+fn the_defaults_are_etcdctls_with_more_time_for_an_answer() {
     let settings = with(&ClientOptions::default(), &[]).unwrap();
     assert_eq!(settings.endpoints, ["127.0.0.1:2379"]);
     assert_eq!(settings.client.endpoints, ["http://127.0.0.1:2379"]);
     assert_eq!(settings.client.tls, TlsFiles::default());
     assert_eq!(settings.client.dial_timeout, Duration::from_secs(2));
-    assert_eq!(settings.client.request_timeout, Some(Duration::from_secs(5)));
+    assert_eq!(settings.client.request_timeout, Some(Duration::from_secs(10)));
     assert_eq!(settings.style.format, AnswerFormat::Simple);
 }
 

@@ -16,7 +16,7 @@ use crate::host::system::http_client::{innermost, send_http1};
 use crate::wire::cni::NewPod;
 
 /// How long overlayd may take to answer, or to begin to.
-const PATIENCE: Duration = Duration::from_secs(5);
+const PATIENCE: Duration = Duration::from_secs(10);
 
 /// The longest report that is read: 5,000 peers are about 1 MB.
 const MAX_REPORT_BYTES: usize = 64 << 20;

@@ -1,0 +1,36 @@
+//! With its default timeouts, `cli` outlasts a stall of the store such as a busy host causes.
+
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use nix::sys::signal::Signal;
+use weft_tests::cluster::{Cluster, Server};
+
+use crate::tools::cli;
+
+/// Longer than the second after which a member calls itself unhealthy, and than the 2 s for which etcdctl waits.
+const STALL: Duration = Duration::from_secs(3);
+
+#[test]
+fn one_attempt_of_cli_outlasts_a_stall_of_the_majority() -> Result<()> {
+    let mut cluster = Cluster::on_loopback(Server::Weft, 3)?;
+    let leader = cluster.start_with_lasting_leader()?;
+    let url = format!("http://{}", cluster.members[leader].endpoint().address);
+    let mut signal_followers = |signal| {
+        (0..3).filter(|at| *at != leader).try_for_each(|at| cluster.members[at].process()?.signal(signal))
+    };
+    let run = |command: &[&str]| cli(&[command, &["--endpoints", &url]].concat());
+
+    signal_followers(Signal::SIGSTOP)?;
+    let health = thread::scope(|scope| {
+        let health = scope.spawn(|| run(&["health"]));
+        let write = scope.spawn(|| run(&["set", "/key", "value"]));
+        thread::sleep(STALL);
+        signal_followers(Signal::SIGCONT)?;
+        write.join().ok().context("a panic")??;
+        health.join().ok().context("a panic")?
+    })?;
+    ensure!(health.matches("got healthy result").count() == 3, "{health}");
+    Ok(())
+}
