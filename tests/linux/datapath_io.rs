@@ -263,13 +263,12 @@ fn frames_pass_in_both_directions_also_as_super_frames() {
         inner.send_to(&pattern(100, 0), "10.32.5.9:7000").unwrap();
         let (header, frame) = read_udp(&taps[0]);
         assert_eq!(frame.len(), 14 + 20 + 8 + 100);
-        if offloads >= TapOffloads::Checksum {
-            // NEEDS_CSUM, no segmentation, summing begins at UDP and the sum goes to its offset 6.
-            assert_eq!((header[0], header[1], &header[6..]), (1, 0, &[34, 0, 6, 0][..]));
-        }
-        if offloads < TapOffloads::TcpUdp {
-            return;
-        }
+        assert!(
+            offloads >= TapOffloads::TcpUdp,
+            "this test needs UDP segmentation in TAP devices, which Linux has since 6.2"
+        );
+        // NEEDS_CSUM, no segmentation, summing begins at UDP and the sum goes to its offset 6.
+        assert_eq!((header[0], header[1], &header[6..]), (1, 0, &[34, 0, 6, 0][..]));
         // A run of 5 x 1000 + 500 bytes leaves the kernel as one frame, and comes back cut.
         setsockopt(&inner, sockopt::UdpGsoSegment, &1000).unwrap();
         let payload = pattern(5500, 7);

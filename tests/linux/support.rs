@@ -18,12 +18,15 @@ use overlay::api::wire::mesh::node_report::request_key;
 use weft_test_support::command::{self, Output};
 use weft_test_support::process::Process;
 use weft_test_support::programs;
-use weft_test_support::wait::{PATIENCE, PATIENT_CLI, SOON, eventually};
+use weft_test_support::wait::{PATIENCE, SOON, etcdctl_timeouts, eventually};
 
 pub(crate) const STORE: &str = "http://10.99.0.2:2379";
 pub(crate) const PREFIX: &str = "/coreos.com/network";
-/// By itself etcdctl gives up after 2 s, which a write to a busy disk can take.
-const ETCDCTL: [&str; 5] = ["etcdctl", PATIENT_CLI[0], PATIENT_CLI[1], "--endpoints", STORE];
+
+/// The command line of etcd's own etcdctl for the v2 keys.
+fn etcdctl_line<'a>(args: &[&'a str]) -> Vec<&'a str> {
+    [&["etcdctl", "--endpoints", STORE], &etcdctl_timeouts("2")[..], args].concat()
+}
 
 /// Runs a program to its end and returns its standard output; panics with everything it said if it fails.
 pub(crate) fn run(args: &[&str]) -> String {
@@ -165,7 +168,7 @@ impl Hosts {
 
     /// etcdctl, API version 2.
     pub(crate) fn etcdctl(&self, args: &[&str]) -> String {
-        self.exec(0, &[ETCDCTL.as_slice(), args].concat())
+        self.exec(0, &etcdctl_line(args))
     }
 
     pub(crate) fn set(&self, key: &str, value: &str) {
@@ -180,7 +183,7 @@ impl Hosts {
 
     pub(crate) fn get(&self, key: &str) -> Option<String> {
         let key = format!("{PREFIX}/{key}");
-        let out = self.try_exec(0, &[ETCDCTL.as_slice(), &["get", key.as_str()]].concat());
+        let out = self.try_exec(0, &etcdctl_line(&["get", &key]));
         out.ok().ok().map(|value| value.trim_end().to_owned())
     }
 

@@ -104,7 +104,7 @@ fn stream_flows(app: &Application<'_>) -> Result<f64> {
 /// On how many hosts overlayd has the shortcut, which only the data path `rust` has.
 fn shortcuts(app: &Application<'_>) -> Result<usize> {
     let has_one =
-        |at| Ok(usize::from(app.machine(at)?.ask("cli overlay datapath")?.ok()?.contains("\n  shortcut ")));
+        |at| Ok(usize::from(app.machine(at)?.run("cli overlay datapath")?.ok()?.contains("\n  shortcut ")));
     (0..HOSTS.len()).map(has_one).sum()
 }
 

@@ -3,13 +3,13 @@
 use std::net::Ipv4Addr;
 
 use anyhow::{Context, Result, ensure};
-use weft_tests::command::Output;
+use weft_tests::command::{Output, says};
 use weft_tests::fabric::{Fabric, HOSTS};
-use weft_tests::machine::{Machine, Root, patient_cli};
+use weft_tests::machine::{Machine, Root};
 use weft_tests::manual::block;
 use weft_tests::operator::{Operator, boot, cut_power, host_disks};
 use weft_tests::programs;
-use weft_tests::wait::{LONG, PATIENCE, PATIENT_CLI, SOON, wait_for};
+use weft_tests::wait::{LONG, PATIENCE, SOON, wait_for};
 
 /// The recipes of the hosts' disks.
 const DISKS: [&str; 4] = ["debian-docker", "debian-docker-ufw", "debian-docker", "debian-docker"];
@@ -54,19 +54,16 @@ fn replace(user: &str) -> Result<String> {
 impl Site<'_> {
     /// Runs a line of the operator.
     pub(crate) fn asks(&self, command: &str) -> Result<Output> {
-        let (cli, path) = (patient_cli(), programs::directory()?.display());
-        self.operator.types(&format!("{cli}PROGRAMS={path}; export PATH=$PROGRAMS:$PATH; {command}"), LONG)
+        let path = programs::directory()?.display();
+        self.operator.types(&format!("PROGRAMS={path}; export PATH=$PROGRAMS:$PATH; {command}"), LONG)
     }
 
-    /// Repeats a line that changes nothing, until it succeeds and says all of this. On a busy machine a member or a host can take longer
-    /// than the commands wait.
-    pub(crate) fn comes_to_say(&self, command: &str, all: &[&str]) -> Result<Output> {
-        wait_for(command, PATIENCE, || {
-            let said = self.asks(command)?;
-            said.ok()?;
-            all.iter().try_for_each(|words| says(&said, words))?;
-            Ok(said)
-        })
+    /// Runs a line of the operator once. It must succeed and print all of these texts.
+    pub(crate) fn expects(&self, command: &str, all: &[&str]) -> Result<Output> {
+        let said = self.asks(command)?;
+        said.ok()?;
+        all.iter().try_for_each(|words| says(&said, words))?;
+        Ok(said)
     }
 
     /// Runs a line of the operator with `--yes`.
@@ -135,7 +132,7 @@ fn one_command_makes_a_cluster_of_bare_hosts() -> Result<()> {
         says(&machines[0].run("cat /run/flannel/subnet.env")?, "FLANNEL_MTU=1350")?;
         // Any host has the list.
         says(&site.types("rm weft.hosts; cli cluster up root@192.168.31.65")?, "3 hosts reached")?;
-        let checked = site.comes_to_say(
+        let checked = site.expects(
             "cat weft.hosts; cli cluster up -o json; cli cluster check -o json; true",
             &["web3 192.168.31.66 store ssh=root@192.168.31.66", "\"to_do\":[]", "\"healthy\":true"],
         )?;
@@ -221,7 +218,7 @@ fn hosts_are_replaced_come_back_and_leave() -> Result<()> {
         let service = r#". /run/flannel/subnet.env
             cli kv put /coreos.com/network/names/${FLANNEL_SUBNET%.*}.0-24/+services '{"services":["db.shop"],"runtimes":["podman"]}'"#;
         machines[1].run(service)?.ok()?;
-        let has_service = || anyhow::Ok(machines[0].ask("cli containers")?.ok()?.contains("db.shop"));
+        let has_service = || anyhow::Ok(machines[0].run("cli containers")?.ok()?.contains("db.shop"));
         ensure!(has_service()?, "web2 has no service");
         site.goes_on("cli cluster remove web2 --restart-docker")?;
         ensure!(!has_service()?, "the service of web2 is left");
@@ -247,10 +244,10 @@ fn restores_a_backup(web1: &Machine, site: &Site<'_>) -> Result<()> {
     ensure!(!restored.ok()?.contains("the backup has no list"), "{restored}");
     says(&restored, "3 of 3 members are healthy")?;
     says(&site.asks("cli kv get shop")?, "shop\nsaved")?;
-    site.comes_to_say("cli ping-mesh", &["mesh is complete: 3 hosts, 6 of 6 paths"])?;
+    site.expects("cli ping-mesh", &["mesh is complete: 3 hosts, 6 of 6 paths"])?;
     // The timer's service saves one whenever it is due, and any host's can be restored.
     web1.run("systemctl is-active weft-backup.timer && rm /var/backups/weft/store-*.db && systemctl start weft-backup")?.ok()?;
-    site.comes_to_say("cli health", &[" min old (web1:/var/backups/weft/store-", ".db), no problems"])?;
+    site.expects("cli health", &[" min old (web1:/var/backups/weft/store-", ".db), no problems"])?;
     web1.run("echo cut short >/var/backups/weft/store-2999-01-01-000000.db")?.ok()?;
     let restored = site.types(&format!("cli kv put shop later; {newest}"))?;
     says(&restored, "web1:/var/backups/weft/store-2999-01-01-000000.db is passed over")?;
@@ -269,12 +266,10 @@ fn restores_a_backup(web1: &Machine, site: &Site<'_>) -> Result<()> {
 fn enables_users(site: &Site<'_>) -> Result<()> {
     let v3 = block("docs/guides/users.md#v3-keys", 0)?;
     let v2 = block("docs/guides/users.md#v2-keys", 0)?.with("-u root", "-u root:secret")?;
-    // Its probes have only a second, so it is repeated below.
-    let v2 = v2.with("cli ping-mesh", "")?;
-    let cli = format!("cli() {{ command cli \"$@\" {} <<<secret; }}", PATIENT_CLI.join(" "));
+    let cli = r#"cli() { command cli "$@" <<<secret; }"#;
     let done = site.asks(&format!("set -e; {cli}\n{v3}{v2}cli auth status"))?;
     done.ok()?;
-    site.comes_to_say("cli ping-mesh", &["mesh is complete: 3 hosts, 6 of 6 paths"])?;
+    says(&done, "mesh is complete: 3 hosts, 6 of 6 paths")?;
     says(&done, "Authentication Status: true")
 }
 
@@ -372,7 +367,7 @@ fn becomes_a_cluster_of_its_own((web2, disk): (&Machine, &Root), site: &Site<'_>
     std::fs::copy(site.operator.directory().join("web2.weft"), disk.file("/root/web2.weft"))?;
     let unpacked = web2.run(&format!("cd /root\n{unpack}cat /run/flannel/subnet.env"))?;
     says(&unpacked, "FLANNEL_NETWORK=172.17.0.0/16")?;
-    says(&web2.ask("bash -lc 'cli health'")?, "cluster is healthy")?;
+    says(&web2.run("bash -lc 'cli health'")?, "cluster is healthy")?;
     let has_filter = || Ok::<_, anyhow::Error>(web2.run("iptables-save")?.ok()?.contains("OVERLAYD-TUNNEL"));
     ensure!(has_filter()?, "there is no filter");
     let ended = site.asks(
@@ -422,10 +417,5 @@ fn has_nothing_left(host: &Machine) -> Result<()> {
     ] {
         ensure!(!left.stdout.contains(trace), "{trace} in {left}");
     }
-    Ok(())
-}
-
-fn says(output: &Output, words: &str) -> Result<()> {
-    ensure!(output.stdout.contains(words), "no `{words}` in {output}");
     Ok(())
 }

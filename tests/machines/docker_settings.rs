@@ -57,7 +57,7 @@ fn containers_are_compared_after_a_restart_and_a_host_keeps_its_subnet_at_a_new_
             "web1 has the address 192.168.31.99",
         )?;
         says(&host.run(subnet)?, 0, before.ok()?)?;
-        site.comes_to_say("cli kv get shop && cli cluster check", &["shop\nkept"]).map(drop)
+        site.expects("cli kv get shop && cli cluster check", &["shop\nkept"]).map(drop)
     })
 }
 

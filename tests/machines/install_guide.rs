@@ -6,13 +6,13 @@ use std::os::unix::fs::symlink;
 
 use anyhow::{Context, Result, ensure};
 use weft_tests::cluster::Server;
-use weft_tests::command::Output;
+use weft_tests::command::{Output, says};
 use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::machine::{Machine, Root};
 use weft_tests::manual::{Block, block};
 use weft_tests::operator::{Operator, boot, host_disks};
 use weft_tests::tutorial::{self, Installation};
-use weft_tests::wait::{LONG, ONE_TRY, PATIENCE, PATIENT_CLI, wait_for};
+use weft_tests::wait::{LONG, ONE_TRY, PATIENCE, wait_for};
 use weft_tests::{prepared, programs};
 
 use super::package::{PLUGINS, start_pod};
@@ -80,11 +80,6 @@ impl Site<'_> {
     }
 }
 
-fn says(output: &Output, words: &str) -> Result<()> {
-    ensure!(output.stdout.contains(words), "no `{words}` in {output}");
-    Ok(())
-}
-
 /// The reader's source directory, with a package that is built already.
 fn source(reader: &Operator<'_>) -> Result<()> {
     let file = |path: &str| reader.directory().join(path);
@@ -127,7 +122,7 @@ fn a_reader_who_copies_every_command_has_a_cluster() -> Result<()> {
         adds_ipv6_and_names(&site, &fabric).context("IPv6 and names")?;
         // With the same package nothing is new but the restarts, one host after the other.
         site.types(block("docs/install/manual.md#later", 0)?)?;
-        says(&site.machines[0].ask(". /etc/profile.d/weft-cli.sh; cli health")?, "cluster is healthy")?;
+        says(&site.machines[0].run(". /etc/profile.d/weft-cli.sh; cli health")?, "cluster is healthy")?;
         replaces_lost_keys(&site).context("lost keys")?;
         restores_a_backup(&site).context("a restore")?;
         replaces_a_member(&site).context("a lost member")?;
@@ -180,8 +175,8 @@ fn changes_beside_the_containers(site: &Site<'_>) -> Result<()> {
     let reserve = block("docs/reference/overlayd.md#reserved-subnets", 0)?.with("kv put", "set")?;
     site.on_first(reserve.with("71.0", "72.0")?.with(".65", ".67")?)?;
     let compact = block("docs/troubleshooting/disk.md#a-quota-that-is-reached", 0)?;
-    let (first, patient) = (HOSTS[0], PATIENT_CLI.join(" "));
-    let cli = format!(r#"cli() {{ ssh -n root@{first} ". /etc/profile.d/weft-cli.sh; cli $* {patient}"; }}"#);
+    let first = HOSTS[0];
+    let cli = format!(r#"cli() {{ ssh -n root@{first} ". /etc/profile.d/weft-cli.sh; cli $*"; }}"#);
     site.types(format!("{cli}\ncli kv put old 1\n{compact}"))?;
 
     let config = block("docs/guides/overlay.md#several-networks-on-a-host", 0)?;
@@ -217,9 +212,8 @@ fn replaces_lost_keys(site: &Site<'_>) -> Result<()> {
     let is_refused = || {
         let get = format!(
             "cd ~/weft-ssl; cli get /coreos.com/network/config --endpoints https://{}:2379 \
-                --ca-file ca.pem --cert-file overlay.pem --key-file overlay-key.pem {}",
-            HOSTS[0],
-            PATIENT_CLI.join(" ")
+                --ca-file ca.pem --cert-file overlay.pem --key-file overlay-key.pem",
+            HOSTS[0]
         );
         site.types(get).is_err()
     };
@@ -252,7 +246,6 @@ fn restores_a_backup(site: &Site<'_>) -> Result<()> {
 fn replaces_a_member(site: &Site<'_>) -> Result<()> {
     site.machines[1].run("systemctl stop store; mv /var/lib/weft/store /root")?.ok()?;
     let replace = block("docs/install/manual.md#a-store-host-that-is-lost", 0)?;
-    let replace = replace.with("--peer-url", &format!("{} --peer-url", PATIENT_CLI.join(" ")))?;
     site.types(replace.with("192.168.31.67", &HOSTS[1].to_string())?)?;
     says(&site.on_first(format!("cli get /shop --endpoints https://{}:2379", HOSTS[1]))?, "saved")
 }

@@ -260,7 +260,7 @@ fn the_tarball_works_without_the_tools_of_a_newer_systemd() -> Result<()> {
     machine
         .run(&format!("cd /root; {programs}; {settings}\n{units}{SET_UP}; systemctl start store"))?
         .ok()?;
-    says(&machine.ask(HEALTH)?, "cluster is healthy")
+    says(&machine.run(HEALTH)?, "cluster is healthy")
 }
 
 /// How far each service is shut in, by systemd's own measure of 0 (safe) to 10.
@@ -369,7 +369,7 @@ fn the_services_work_with_the_rights_they_have() -> Result<()> {
     ensure!(modes.ok()? == "640 root\n640 root\n700 weft-store\n", "{modes}");
     let config = "{\"Network\": \"172.17.0.0/16\", \"Backend\": {\"Type\": \"vxlan\"}}";
     let cli = |arguments: &str| machine.run(&format!(". /etc/profile.d/weft-cli.sh; cli {arguments}"));
-    says(&machine.ask(HEALTH)?, "cluster is healthy")?;
+    says(&machine.run(HEALTH)?, "cluster is healthy")?;
     cli(&format!("set /coreos.com/network/config '{config}'"))?.ok()?;
     // Whoever writes the store decides where every host sends its packets.
     let out = cli("get / --cert-file= --key-file=")?;
@@ -383,7 +383,7 @@ fn the_services_work_with_the_rights_they_have() -> Result<()> {
         "{subnet}"
     );
     rules_are_there(&machine)?;
-    says(&machine.ask(DATAPATH)?, "the kernel's vxlan device")?;
+    says(&machine.run(DATAPATH)?, "the kernel's vxlan device")?;
     says(&machine.run("ls -l /etc/weft/ssl/server-key.pem")?, "-rw------- 1 weft-store")?;
     // Where the service can put a link, it gets nothing.
     let link = "cd /var/lib/weft/store && ln -s /etc/shadow key.pem && chown -h weft-store key.pem
@@ -408,7 +408,7 @@ fn the_services_work_with_the_rights_they_have() -> Result<()> {
 
     // With the right to load BPF programs overlayd keeps the kernel's tunnel.
     machine.run("echo FLANNELD_DATAPATH=rust >>/etc/weft/overlayd.env; systemctl restart overlayd")?.ok()?;
-    says(&machine.ask(DATAPATH)?, "with overlayd's BPF programs")?;
+    says(&machine.run(DATAPATH)?, "with overlayd's BPF programs")?;
     let expected = format!("to create it anew|{}", STALL_WARNINGS.join("|"));
     machine.run(&format!("! journalctl -u overlayd | grep -E 'WARN|ERROR' | grep -vE '{expected}'"))?.ok()?;
     a_rule_in_the_way_is_named(&machine, &network, &subnet)?;
@@ -430,7 +430,7 @@ fn the_services_work_with_the_rights_they_have() -> Result<()> {
         systemd-analyze --man=no verify store.service overlayd.service overlayd-cni.service overlayd-filter.service overlayd-names.service weft-backup.service weft-backup.timer weft-containers.service weft-drain.service weft-network.service 2>&1 && systemctl restart store overlayd";
     let verified = machine.run(older)?;
     ensure!(verified.ok()?.lines().all(|line| line.contains("deprecated")), "{verified}");
-    says(&machine.ask(HEALTH)?, "cluster is healthy")?;
+    says(&machine.run(HEALTH)?, "cluster is healthy")?;
     ensure!(docker_subnet(&machine)? == subnet, "another subnet with the other unit");
     machine.run("rm /etc/systemd/system/store.service /etc/systemd/system/overlayd*.service; systemctl daemon-reload")?.ok()?;
     machine.run("systemctl restart store overlayd")?.ok()?;
@@ -501,15 +501,15 @@ fn packets_wait_in_systemd(machine: &Machine) -> Result<()> {
         .run(&format!("mkdir {dir}; printf '{without}' >{dir}/bpf.conf; systemctl daemon-reload"))?
         .ok()?;
     machine.run("systemctl restart overlayd")?.ok()?;
-    says(&machine.ask(DATAPATH)?, "overlayd's own data path")?;
+    says(&machine.run(DATAPATH)?, "overlayd's own data path")?;
     let pid = "systemctl show --value --property=MainPID overlayd";
     for (end, files) in [("restart", "weft-waiting-"), ("kill --signal=KILL", "weft-running")] {
         let before = machine.run(&format!("{pid}; systemctl {end} overlayd"))?.ok()?.trim().to_owned();
-        let given = machine.ask(&format!(
+        let environment = format!(
             "pid=$({pid}); test $pid != {before}; systemctl is-active overlayd; tr '\\0' '\\n' </proc/$pid/environ"
-        ))?;
-        says(&given, files)?;
-        says(&machine.ask(DATAPATH)?, "overlayd's own data path")?;
+        );
+        wait_for("the next overlayd", PATIENCE, || says(&machine.run(&environment)?, files))?;
+        says(&machine.run(DATAPATH)?, "overlayd's own data path")?;
     }
     let log = machine.run("journalctl --sync; journalctl -u overlayd")?;
     ensure!(!log.ok()?.contains("dropping the packets that have waited"), "{log}");

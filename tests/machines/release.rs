@@ -11,7 +11,7 @@ use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::machine::Machine;
 use weft_tests::manual::block;
 use weft_tests::operator::{Operator, boot, host_disks};
-use weft_tests::wait::{LONG, PATIENCE, PATIENT_CLI, wait_for};
+use weft_tests::wait::{LONG, PATIENCE, wait_for};
 use weft_tests::{prepared, programs};
 
 /// A host without a member of the store.
@@ -99,7 +99,7 @@ fn upgrade(machines: &[Machine], types: &impl Fn(&str) -> Result<Output>) -> Res
         says(&types("$new/cli cluster check")?, "cluster is healthy")?;
         says(&types("$new/cli ping-mesh")?, "packets were seen encrypted on 12 of 12 paths")
     })?;
-    let refused = types(&format!("./client kv put --user shop:secret /other 1 {}", PATIENT_CLI.join(" ")))?;
+    let refused = types("./client kv put --user shop:secret /other 1")?;
     ensure!(refused.stderr.contains("permission denied"), "{refused}");
     // The previous release may not be able to read the data any more.
     let back = types("$old/cli cluster upgrade --yes")?;
@@ -212,7 +212,7 @@ fn nothing_is_lost(machines: &[Machine], stage: &str) -> Result<()> {
 fn no_key_is_lost(types: &impl Fn(&str) -> Result<Output>) -> Result<()> {
     for (api, list) in [("v3", "kv get --user shop:secret /shop/ --prefix --keys-only"), ("v2", "ls /shop")] {
         let confirmed = types(&format!("cat {api}"))?;
-        let stored = types(&format!("./client {list} {}", PATIENT_CLI.join(" ")))?;
+        let stored = types(&format!("./client {list}"))?;
         let confirmed: BTreeSet<&str> = confirmed.ok()?.lines().collect();
         let lost = &confirmed - &stored.ok()?.lines().collect::<BTreeSet<_>>();
         ensure!(confirmed.len() >= 10 && lost.is_empty(), "{api}: of {} lost: {lost:?}", confirmed.len());
@@ -240,7 +240,7 @@ fn the_tarball_makes_a_cluster() -> Result<()> {
     says(&operator.types(&up, LONG)?, "mesh is complete: 3 hosts, 6 of 6 paths")?;
     machines[0].run("docker run --detach --name hello busybox sleep 9999")?.ok()?;
     for machine in &machines[1..] {
-        says(&machine.ask("bash -lc 'cli health'")?, "cluster is healthy")?;
+        says(&machine.run("bash -lc 'cli health'")?, "cluster is healthy")?;
         wait_for("an echo from hello", PATIENCE, || {
             says(&machine.run("docker run --rm busybox ping -c 1 hello")?, "1 packets received")
         })?;

@@ -26,7 +26,7 @@ use weft_tests::process::Process;
 use weft_tests::programs;
 use weft_tests::scene::RUST;
 use weft_tests::shortcut::{tcx_programs, through, wait_listed, wait_taken};
-use weft_tests::wait::{ONE_TRY, PATIENCE, PATIENT_CLI, SOON, wait_for};
+use weft_tests::wait::{ONE_TRY, PATIENCE, SOON, wait_for};
 
 use crate::shortcut::carries;
 use crate::shortcut_ports::passes_the_queue;
@@ -172,7 +172,7 @@ fn lists_are_repaired_or_reported_and_containers_start_without_the_store() -> Re
     let health_says = |words: &str, is_said: bool| {
         wait_for("cli health to know of the list", PATIENCE, || {
             let mut cli = fabric.outside.command(programs::ours("cli")?)?;
-            cli.arg("health").args(PATIENT_CLI).env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379"));
+            cli.arg("health").env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379"));
             let out = command::run(&mut cli)?;
             ensure!(out.ok()?.contains(words) == is_said, "{out}");
             Ok(())

@@ -10,7 +10,6 @@ use weft_tests::flows::tcp::both_ways;
 use weft_tests::flows::udp::Mailbox;
 use weft_tests::programs;
 use weft_tests::scene::{A, B, K, KERNEL, PORTABLE, RUST, Scene};
-use weft_tests::shortcut::ask_overlayd;
 use weft_tests::tcpdump::PacketWatch;
 use weft_tests::wait::{SOON, wait_for};
 
@@ -133,7 +132,7 @@ fn captures_have_both_directions() -> Result<()> {
         let mut cli = host.ns.command(programs::ours("cli")?)?;
         cli.args(["overlay", "datapath", "--packets=20", "--seconds=3600", "--force", "--socket"]);
         let _pings = keep_pinging(&scene.boxes[A].ns, scene.boxes[B].address)?;
-        ask_overlayd(cli.arg(dir.join("overlayd.sock")).arg("--pcap").arg(&file))?;
+        command::run(cli.arg(dir.join("overlayd.sock")).arg("--pcap").arg(&file))?.ok()?;
         let seen = host.ns.run("tcpdump", &format!("-n -r {}", file.display()))?;
         let seen = seen.ok()?;
         ensure!(seen.contains("echo request") && seen.contains("echo reply"), "{flags:?}: {seen}");

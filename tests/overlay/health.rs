@@ -16,15 +16,13 @@ use weft_tests::pki;
 use weft_tests::process::Process;
 use weft_tests::programs;
 use weft_tests::scene::{A, B, KERNEL, RUST, Scene};
-use weft_tests::wait::{LONG, PATIENCE, PATIENT_CLI, SILENCE, SOON, wait_for};
-
-use crate::mesh_pair::with_healthy_members;
+use weft_tests::wait::{LONG, PATIENCE, SILENCE, SOON, wait_for};
 
 const HOSTS: &str = "192.168.31.63,192.168.31.65,192.168.31.66";
 
 /// `cli health ARGS` on the last host, with the files of a directory.
 fn health(fabric: &Fabric, certs: &Path, args: &[&str]) -> Result<Output> {
-    with_healthy_members(|| cli(fabric, certs, &[&["health"], args].concat()))
+    cli(fabric, certs, &[&["health"], args].concat())
 }
 
 fn cli(fabric: &Fabric, certs: &Path, args: &[&str]) -> Result<Output> {
@@ -32,7 +30,7 @@ fn cli(fabric: &Fabric, certs: &Path, args: &[&str]) -> Result<Output> {
     let file = |name: &str| certs.join(name);
     cli.env("WEFT_ENDPOINTS", "https://192.168.31.66:2379").env("WEFT_CA_FILE", file("ca.pem"));
     cli.env("WEFT_CERT_FILE", file("admin.pem")).env("WEFT_KEY_FILE", file("admin-key.pem"));
-    command::run(cli.args(args).args(PATIENT_CLI))
+    command::run(cli.args(args))
 }
 
 /// What is printed behind the verdict that the cluster is healthy. Leaves out what a busy machine causes: slow disks, and some warnings
@@ -200,11 +198,6 @@ fn health_outside(fabric: &Fabric, args: &[&str]) -> Result<Output> {
     command::run(cli.arg("health").args(args).env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379")))
 }
 
-/// The same for a single run, while all daemons run.
-fn health_patiently(fabric: &Fabric, args: &[&str]) -> Result<Output> {
-    with_healthy_members(|| health_outside(fabric, &[args, &PATIENT_CLI[..]].concat()))
-}
-
 /// What `cli health` says of the nodes.
 fn nodes(fabric: &Fabric) -> Result<Vec<String>> {
     let said = sections(&health_outside(fabric, &[])?)?;
@@ -226,7 +219,7 @@ fn a_node_that_cuts_its_containers_off_is_named_with_what_mends_it() -> Result<(
     let mut scene = Scene::new(&fabric, &[KERNEL, KERNEL])?;
     let sound = ["hosts: 2 of 2 report, no problems"];
     is_said(&fabric, &sound)?;
-    let json: serde_json::Value = serde_json::from_str(health_patiently(&fabric, &["-o", "json"])?.ok()?)?;
+    let json: serde_json::Value = serde_json::from_str(health_outside(&fabric, &["-o", "json"])?.ok()?)?;
     let node = &json["nodes"]["by_subnet"][format!("{}/24", scene.nodes[B].env.base)];
     let report = &node["report"];
     ensure!(node["lease_age_s"].as_u64().is_some_and(|age| age < LONG.as_secs()), "{json}");
@@ -242,7 +235,7 @@ fn a_node_that_cuts_its_containers_off_is_named_with_what_mends_it() -> Result<(
         "{node}ip_forward is 0, so containers cannot reach other hosts: run `{cure}` there, which lasts until the next boot"
     );
     is_said(&fabric, &["hosts: 2 of 2 report, 1 problem", &line])?;
-    let strict = health_patiently(&fabric, &["--strict", "-o", "json"])?;
+    let strict = health_outside(&fabric, &["--strict", "-o", "json"])?;
     let json: serde_json::Value = serde_json::from_str(strict.exits(1)?)?;
     let findings = json["findings"].as_array().context("findings")?;
     ensure!(findings.iter().any(|it| it["code"] == "ip-forward" && it["severity"] == "error"), "{json}");
@@ -339,7 +332,7 @@ fn a_slow_host_is_waited_for(fabric: &Fabric, scene: &mut Scene<'_>) -> Result<(
     let (before, slow) = (last_request()?, scene.nodes[B].process()?);
     slow.signal(Signal::SIGSTOP)?;
     let out = std::thread::scope(|scope| {
-        let asked = scope.spawn(|| health_patiently(fabric, &[]));
+        let asked = scope.spawn(|| health_outside(fabric, &[]));
         wait_for("the request", SOON, || (last_request()? > before).then_some(()).context("no new one"))?;
         std::thread::sleep(LATE);
         slow.signal(Signal::SIGCONT)?;
@@ -359,7 +352,7 @@ fn lost_names_show_in_the_log_the_metrics_and_the_strict_exit_code() -> Result<(
         ensure!(out.code == Some(0) || out.stdout.contains("[slow-disk]"), "{out}");
         Ok(())
     })?;
-    let out = health_patiently(&fabric, &["--strict", "--prefix", "/typo"])?;
+    let out = health_outside(&fabric, &["--strict", "--prefix", "/typo"])?;
     ensure!(out.exits(1)?.contains("[config-invalid] there is no network config"), "{out}");
     let list = format!("-containers-file={}", overlay.file("missing.json").display());
     let mut node = overlay.node(0, &["-names", &list, "-healthz-ip=127.0.0.1", "-healthz-port=8089"])?;
@@ -435,7 +428,7 @@ fn what_overlayd_repairs_is_logged_once_and_counted() -> Result<()> {
     ] {
         ns.run(tool, &args)?.ok()?;
         // Who asks for the node's state has it put right first.
-        health_patiently(&fabric, &[])?.ok()?;
+        health_outside(&fabric, &[])?.ok()?;
         repaired(what, times)?;
         // A repair may be counted before it is logged.
         let line = format!("repairing flannel.1: {line}");

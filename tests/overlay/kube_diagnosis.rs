@@ -10,7 +10,7 @@ use weft_tests::command::{self, Output};
 use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::kube::ApiServer;
 use weft_tests::process::Process;
-use weft_tests::wait::{PATIENCE, PATIENT_CLI, wait_for};
+use weft_tests::wait::{PATIENCE, wait_for};
 use weft_tests::{prepared, programs};
 
 const NET_CONF: &str = r#"{"Network": "10.244.0.0/16", "Backend": {"Type": "vxlan"}}"#;
@@ -141,7 +141,7 @@ fn the_expired_token_of_an_auth_provider_is_renewed_and_stays_good_for_kubectl()
     fs::write(&file, config.to_string())?;
     let says = |path: &Path, text: &str| {
         let mut cli = fabric.outside.command(programs::ours("cli")?)?;
-        cli.arg("health").args(PATIENT_CLI).arg("--kubeconfig").arg(&file);
+        cli.arg("health").arg("--kubeconfig").arg(&file);
         cli.env("PATH", path).env("HOME", api.file(""));
         let out = command::run(&mut cli)?;
         ensure!(out.to_string().contains(text), "no `{text}` in {out}");

@@ -19,9 +19,7 @@ use weft_tests::programs;
 use weft_tests::relay::Relay;
 use weft_tests::scene::{A, B, KERNEL, Scene};
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::{PATIENT_CLI, SOON, wait_for};
-
-use crate::mesh_pair::with_healthy_members;
+use weft_tests::wait::{SOON, wait_for};
 
 const CONFIG: &str =
     r#"{"Network": "172.17.0.0/16", "SubnetMin": "172.17.100.0", "Backend": {"Type": "vxlan"}}"#;
@@ -129,8 +127,7 @@ fn bad_leases_take_nothing_away_and_are_named() -> Result<()> {
     ] {
         ensure!(told.contains(&line), "no {line:?} in {told:#?}");
     }
-    let patient = PATIENT_CLI.join(" ");
-    let json = with_healthy_members(|| cli(&fabric, &format!("health -o json {patient}")))?;
+    let json = cli(&fabric, "health -o json")?;
     let json: serde_json::Value = serde_json::from_str(json.ok()?)?;
     ensure!(json["healthy"] == true && json["overlay"]["leases"] == 12, "{json}");
     ensure!(json["overlay"]["problems"].as_array().is_some_and(|p| p.len() == 8), "{json}");
@@ -147,7 +144,7 @@ fn bad_leases_take_nothing_away_and_are_named() -> Result<()> {
     store.set(&format!("{SUBNETS}/172.17.211.0-24"), planted)?;
     scene.nodes[A].process()?.wait_for_log("all is well", SOON)?;
     let log = scene.nodes[A].process()?.log();
-    let health = with_healthy_members(|| cli(&fabric, &format!("health {patient}")))?;
+    let health = cli(&fabric, "health")?;
     for text in [&log, health.ok()?] {
         ensure!(
             text.contains("all is well") && !text.contains("\nall is well") && !text.contains('\u{1b}'),

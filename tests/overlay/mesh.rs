@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use weft_tests::cluster::Server;
 use weft_tests::fabric::Fabric;
 use weft_tests::stage::Stage;
-use weft_tests::wait::{PATIENCE, PATIENT_CLI, SOON, wait_for};
+use weft_tests::wait::{PATIENCE, SOON, wait_for};
 
 #[test]
 fn ping_mesh_shows_what_works_and_what_does_not() -> Result<()> {
@@ -12,7 +12,7 @@ fn ping_mesh_shows_what_works_and_what_does_not() -> Result<()> {
     let stage = Stage::new(&fabric, Server::Weft)?;
     let _stores = stage.start_stores()?;
 
-    let out = stage.cli(0, &["ping-mesh", PATIENT_CLI[0], PATIENT_CLI[1]])?;
+    let out = stage.cli(0, &["ping-mesh"])?;
     ensure!(out.code != Some(0), "there is no network config yet: {out}");
 
     stage.write_network_config()?;
@@ -35,10 +35,10 @@ fn ping_mesh_shows_what_works_and_what_does_not() -> Result<()> {
     // One direction of one path loses everything: 63 can no longer send to 66 over the overlay.
     let rule = "OUTPUT -p udp --dport 8472 -d 192.168.31.66 -j DROP";
     fabric.hosts[0].ns.run("iptables", &format!("-I {rule}"))?.ok()?;
-    let out = stage.cli(1, &["ping-mesh", PATIENT_CLI[0], PATIENT_CLI[1]])?;
+    let out = stage.cli(1, &["ping-mesh"])?;
     let text = out.exits(1)?;
     ensure!(text.contains("192.168.31.63") && text.contains("192.168.31.66"), "{out}");
-    let out = stage.cli(1, &["ping-mesh", "-o", "json", PATIENT_CLI[0], PATIENT_CLI[1]])?;
+    let out = stage.cli(1, &["ping-mesh", "-o", "json"])?;
     let report: serde_json::Value =
         serde_json::from_str(out.exits(1)?).context("-o json of a broken mesh")?;
     ensure!(!report.is_null());
@@ -48,9 +48,8 @@ fn ping_mesh_shows_what_works_and_what_does_not() -> Result<()> {
     // Daemons that are gone send no report; their leases and devices are still there, and what they have said last.
     overlays[2].process.kill9()?;
     overlays[0].process.terminate(SOON)?;
-    // With a longer `--total-timeout` it would wait that long for the one that was killed.
     let out = wait_for("what the daemons have said last", SOON, || {
-        let out = stage.cli(1, &["ping-mesh", PATIENT_CLI[0]])?.without_codes();
+        let out = stage.cli(1, &["ping-mesh"])?.without_codes();
         ensure!(out.exits(1)?.contains("overlayd was stopped there"), "{out}");
         Ok(out)
     })?;

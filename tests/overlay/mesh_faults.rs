@@ -12,7 +12,7 @@ use weft_tests::fabric::{Fabric, HOSTS, Host, ROUTER, ping_patiently};
 use weft_tests::nodes::{Node, Overlay};
 use weft_tests::process::Process;
 use weft_tests::scene::DUAL_STACK;
-use weft_tests::wait::{LONG, PATIENCE, PATIENT_CLI, SOON, wait_for};
+use weft_tests::wait::{LONG, PATIENCE, SOON, wait_for};
 
 use crate::mesh_pair::{A, B, CONFIG, ContainerPair, shell};
 
@@ -60,7 +60,6 @@ fn a_late_host_is_not_taken_for_a_broken_network() -> Result<()> {
     for late_ms in [1250, 1500] {
         wait_for("the stand-ins to go", SOON, || fabric.hosts.iter().try_for_each(no_stand_in))?;
         let (mut cli, late) = (pair.command(&["ping-mesh", "-o", "json"])?, pair.nodes[1].process()?);
-        cli.args(PATIENT_CLI);
         late.signal(Signal::SIGSTOP)?;
         let running = std::thread::spawn(move || command::run(&mut cli));
         std::thread::sleep(std::time::Duration::from_millis(late_ms));

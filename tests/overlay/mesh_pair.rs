@@ -7,7 +7,7 @@ use weft_tests::command::{self, Output};
 use weft_tests::fabric::{Container, Fabric, Host, ROUTER, ping};
 use weft_tests::nodes::{Node, Overlay};
 use weft_tests::programs;
-use weft_tests::wait::{PATIENT_CLI, SOON, wait_for};
+use weft_tests::wait::{SOON, wait_for};
 
 pub(crate) const CONFIG: &str = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#;
 pub(crate) const A: &str = "192.168.31.63";
@@ -46,10 +46,6 @@ impl<'f> ContainerPair<'f> {
     pub(crate) fn command(&self, args: &[&str]) -> Result<Command> {
         let mut command = self.fabric.outside.command(programs::ours("cli")?)?;
         command.args(args).env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379"));
-        // These two are repeated instead: they would wait that long for a host that is gone.
-        if !matches!(args, ["health" | "ping-mesh", ..]) {
-            command.args(PATIENT_CLI);
-        }
         Ok(command)
     }
 
@@ -58,9 +54,9 @@ impl<'f> ContainerPair<'f> {
         Ok(command::run(&mut self.command(args)?)?.without_codes())
     }
 
-    /// `cli health ARGS`, for a single run while all daemons run.
+    /// `cli health ARGS`.
     pub(crate) fn health(&self, args: &[&str]) -> Result<Output> {
-        with_healthy_members(|| self.cli(&[&["health"], args, &PATIENT_CLI[..]].concat()))
+        self.cli(&[&["health"], args].concat())
     }
 
     /// Waits until the containers reach each other and the command says so.
@@ -132,16 +128,6 @@ impl<'f> ContainerPair<'f> {
         let line = out.stdout.lines().find_map(|line| line.split_once(&sign)).context("no command")?.1;
         shell(&self.fabric.hosts[1], line)
     }
-}
-
-/// What a check of health says when no member calls itself unhealthy. A member does so after a second without a quorum's answer,
-/// however patient the client is.
-pub(crate) fn with_healthy_members(check: impl Fn() -> Result<Output>) -> Result<Output> {
-    wait_for("healthy members", SOON, || {
-        let out = check()?;
-        ensure!(!out.stdout.contains("unhealthy"), "{out}");
-        Ok(out)
-    })
 }
 
 /// Runs a line as somebody would who has copied it.

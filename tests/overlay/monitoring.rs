@@ -12,7 +12,7 @@ use weft_tests::fabric::{Fabric, HOSTS, tcp_exchange};
 use weft_tests::nodes::{CONFIG_KEY, Overlay};
 use weft_tests::process::Process;
 use weft_tests::volume::Volume;
-use weft_tests::wait::{PATIENCE, PATIENT_CLI, wait_for};
+use weft_tests::wait::{PATIENCE, wait_for};
 use weft_tests::{pki, programs};
 
 const ALERTS: &str = include_str!("../../packaging/monitoring/weft-alerts.yml");
@@ -88,10 +88,6 @@ fn each_alert_fires_only_for_its_fault_and_each_panel_has_data() -> Result<()> {
     let cli = |args: &[&str]| {
         let mut cli = fabric.hosts[0].ns.command(programs::ours("cli")?)?;
         cli.args(args);
-        // The command for overlayd's socket has no such options.
-        if !args.contains(&"--socket") {
-            cli.args(PATIENT_CLI);
-        }
         command::run(&mut cli)?.ok().map(drop)
     };
     cli(&["kv", "put", CONFIG_KEY, CONFIG])?;

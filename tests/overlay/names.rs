@@ -15,7 +15,7 @@ use weft_tests::nodes::{Node, Overlay};
 use weft_tests::ns::Namespace;
 use weft_tests::process::Process;
 use weft_tests::scene::{A, B, K};
-use weft_tests::wait::{ONE_TRY, PATIENT_CLI, SOON, wait_for};
+use weft_tests::wait::{ONE_TRY, SOON, wait_for};
 use weft_tests::{command, programs};
 
 const CONFIG: &str = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#;
@@ -135,7 +135,7 @@ fn name_server(overlay: &Overlay<'_>, on: &Namespace, args: &str) -> Result<Proc
 
 fn cli(fabric: &Fabric, args: &[&str]) -> Result<String> {
     let mut cli = fabric.outside.command(programs::ours("cli")?)?;
-    cli.env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379")).args(args).args(PATIENT_CLI);
+    cli.env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379")).args(args);
     Ok(command::run(&mut cli)?.ok()?.to_owned())
 }
 

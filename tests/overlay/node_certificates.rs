@@ -13,7 +13,7 @@ use weft_tests::nodes::{CONFIG_KEY, Node, Overlay};
 use weft_tests::pki::{self, host_id};
 use weft_tests::programs;
 use weft_tests::scene::{A, B};
-use weft_tests::wait::{ONE_TRY, PATIENT_CLI, SOON, wait_for};
+use weft_tests::wait::{ONE_TRY, SOON, wait_for};
 
 const CONFIG: &str = r#"{"Network": "172.17.0.0/16", "EnableIPv6": true, "IPv6Network": "fd00:17::/48", "Backend": {"Type": "vxlan"}}"#;
 const URL: &str = "https://192.168.31.1:2479";
@@ -25,10 +25,6 @@ fn cli(fabric: &Fabric, certs: &Path, name: &str, args: &[&str]) -> Result<Outpu
     cli.env("WEFT_ENDPOINTS", URL).env("WEFT_CA_FILE", certs.join("ca.pem"));
     cli.env("WEFT_CERT_FILE", certs.join(format!("{name}.pem")));
     cli.env("WEFT_KEY_FILE", certs.join(format!("{name}-key.pem"))).args(args);
-    // The other commands wait for the nodes, and are repeated if those are late.
-    if matches!(args, ["kv" | "lease", ..]) {
-        cli.args(PATIENT_CLI);
-    }
     command::run(&mut cli)
 }
 

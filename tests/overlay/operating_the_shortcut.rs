@@ -1,11 +1,11 @@
 //! What an operator sees of the shortcut, in `cli overlay datapath` and `/metrics`, and how to pause it.
 
 use anyhow::{Context, Result, ensure};
+use weft_tests::command;
 use weft_tests::fabric::{Fabric, HOSTS, ping, tcp_exchange};
 use weft_tests::nodes::Overlay;
 use weft_tests::process::Process;
 use weft_tests::programs;
-use weft_tests::shortcut::ask_overlayd;
 use weft_tests::wait::{SOON, wait_for};
 
 #[test]
@@ -35,8 +35,8 @@ fn is_shown_and_paused(backend: &str) -> Result<()> {
         Ok(command)
     };
     let says = |args: &[&str], words: &str| -> Result<()> {
-        let out = ask_overlayd(&mut command(args)?)?;
-        ensure!(out.stdout.contains(words), "no `{words}` in {out}");
+        let out = command::run(&mut command(args)?)?;
+        ensure!(out.ok()?.contains(words), "no `{words}` in {out}");
         Ok(())
     };
     let metric = |name: &str| -> Result<u64> {
@@ -56,8 +56,7 @@ fn is_shown_and_paused(backend: &str) -> Result<()> {
         Ok(())
     };
 
-    let watch = || Process::spawn("cli", command(&["--watch"])?, &overlay.file("watch.log"));
-    let mut watching = watch()?;
+    let watching = Process::spawn("cli", command(&["--watch"])?, &overlay.file("watch.log"))?;
     wait_for("packets on the shortcut", SOON, || transfer(true))?;
     // It is off for a moment after overlayd has had to wait for a processor.
     wait_for("the shortcut to be shown", SOON, || {
@@ -72,10 +71,6 @@ fn is_shown_and_paused(backend: &str) -> Result<()> {
     ensure!(metric("shortcut_on")? == 0);
     wait_for("the pause in the rates", SOON, || {
         let log = watching.log();
-        // It ends, and names the socket, when an answer takes 5 s.
-        if log.contains(&socket) && !watching.is_running()? {
-            watching = watch()?;
-        }
         ensure!(log.contains("shortcut out") && log.ends_with(" off\n"), "{log}");
         Ok(())
     })?;

@@ -19,7 +19,7 @@ use weft_tests::ns::Namespace;
 use weft_tests::programs;
 use weft_tests::scene::{A, B, DUAL_STACK, HOST_GW, VXLAN, WIREGUARD};
 use weft_tests::shortcut::{in_a_second, received_by, sent_by, wait_taken};
-use weft_tests::wait::{PATIENCE, PATIENT_CLI, SILENCE, wait_for};
+use weft_tests::wait::{PATIENCE, SILENCE, wait_for};
 
 const TABLE: &str = "inet overlayd-separation-1";
 
@@ -339,7 +339,7 @@ fn isolation_names_what_it_cuts_and_keeps_a_container_closed_until_it_is_known()
         format!("the label weft.allow=\"shop, web.blog:{}, web.blog:{}\"", open.min(ended), open.max(ended));
     scene.says("reach --if-isolated", 0, &label)?;
 
-    scene.cli(&format!("overlay config Isolate=true {}", PATIENT_CLI.join(" ")))?.ok()?;
+    scene.cli("overlay config Isolate=true")?.ok()?;
     scene.says("health --strict", 1, "[config-differs]")?;
     for node in &mut scene.nodes {
         node.stop()?;
@@ -374,7 +374,7 @@ fn isolation_names_what_it_cuts_and_keeps_a_container_closed_until_it_is_known()
         reaches(&scene.clients(host)[0].ns, new, 80, false)?;
     }
 
-    scene.cli(&format!("overlay config Isolate=false {}", PATIENT_CLI.join(" ")))?.ok()?;
+    scene.cli("overlay config Isolate=false")?.ok()?;
     scene.nodes[B].start()?;
     reaches(&scene.clients(B)[0].ns, &scene.boxes[B][2], 80, true)
 }

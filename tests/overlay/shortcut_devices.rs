@@ -23,10 +23,8 @@ fn a_netdev_chain_sees_every_packet() -> Result<()> {
 
 #[test]
 fn a_tcx_program_sees_every_packet() -> Result<()> {
-    // Before Linux 6.6 nobody has such programs.
-    if tcx_programs(&Namespace::new("any")?, "lo")?.is_none() {
-        return Ok(());
-    }
+    let has_tcx = tcx_programs(&Namespace::new("any")?, "lo")?.is_some();
+    ensure!(has_tcx, "this test attaches a TCX program, so it needs Linux 6.6 or later");
     sieves_hold(sieve::tcx_program, |_, _link| Ok(()), true)
 }
 

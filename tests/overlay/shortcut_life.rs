@@ -8,6 +8,7 @@ use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
+use weft_tests::command;
 use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::flows::connection::Connection;
 use weft_tests::flows::stamped::{ENOUGH, Shape, Stamped, arrive};
@@ -15,7 +16,7 @@ use weft_tests::nodes::Node;
 use weft_tests::ns::Namespace;
 use weft_tests::programs;
 use weft_tests::scene::{A, B, HOST_GW, KERNEL, RUST, Scene, VXLAN};
-use weft_tests::shortcut::{ask_overlayd, has_programs};
+use weft_tests::shortcut::has_programs;
 use weft_tests::wait::{SOON, wait_for};
 
 /// So long after overlayd's last sign of life no packet takes the shortcut. The BPF programs see to that by the kernel's clock, and the
@@ -136,7 +137,7 @@ fn a_capture_has_every_packet_of_running_flows() -> Result<()> {
         "--force",
         "--socket",
     ]);
-    ask_overlayd(cli.arg(dir.join("overlayd.sock")).arg("--pcap").arg(&file))?;
+    command::run(cli.arg(dir.join("overlayd.sock")).arg("--pcap").arg(&file))?.ok()?;
     let capture = std::fs::read(file)?;
     for flow in &flows {
         let numbers = flow.numbers_in(&capture);

@@ -12,9 +12,7 @@ use weft_tests::cluster::Server;
 use weft_tests::fabric::Fabric;
 use weft_tests::flannel;
 use weft_tests::stage::{Stage, SubnetEnv};
-use weft_tests::wait::{PATIENCE, PATIENT_CLI, wait_for};
-
-use crate::mesh_pair::with_healthy_members;
+use weft_tests::wait::{PATIENCE, wait_for};
 
 #[test]
 fn every_step_of_the_guide_works() -> Result<()> {
@@ -39,7 +37,12 @@ fn every_step_of_the_guide_works() -> Result<()> {
 
 /// The guide's check of the store, by Debian's etcdctl: its wording, one line per member, exit status 0.
 fn cluster_is_healthy(stage: &Stage<'_>) -> Result<()> {
-    let out = with_healthy_members(|| stage.etcdctl(0, &["cluster-health"]))?;
+    // etcdctl asks each member only once, and a member calls itself unhealthy after one second without a quorum.
+    let out = wait_for("healthy members", PATIENCE, || {
+        let out = stage.etcdctl(0, &["cluster-health"])?;
+        ensure!(!out.stdout.contains("unhealthy"), "{out}");
+        Ok(out)
+    })?;
     let text = out.ok()?;
     let lines: Vec<&str> = text.lines().collect();
     ensure!(lines.last() == Some(&"cluster is healthy"), "{out}");
@@ -84,7 +87,7 @@ fn docker_options(stage: &Stage<'_>, envs: &[SubnetEnv; 2]) -> Result<()> {
 
 /// Our own operator tools on the same cluster.
 fn operator_commands(stage: &Stage<'_>) -> Result<()> {
-    let out = with_healthy_members(|| stage.cli(0, &["health", PATIENT_CLI[0], PATIENT_CLI[1]]))?;
+    let out = stage.cli(0, &["health"])?;
     ensure!(out.ok()?.lines().any(|line| line == "cluster is healthy"), "{out}");
     let out = wait_for("a whole mesh", PATIENCE, || {
         let out = stage.cli(0, &["ping-mesh"])?;

@@ -20,7 +20,7 @@ use weft_tests::process::Process;
 use weft_tests::programs;
 use weft_tests::relay::Relay;
 use weft_tests::scene::{A, B};
-use weft_tests::wait::{PATIENCE, PATIENT_CLI, SOON, wait_for};
+use weft_tests::wait::{PATIENCE, SOON, wait_for};
 
 const CONFIG: &str =
     r#"{"Network": "172.17.0.0/16", "SubnetMax": "172.17.190.0", "Backend": {"Type": "vxlan"}}"#;
@@ -299,7 +299,7 @@ fn a_store_without_the_api_that_is_asked_for_is_told_from_one_that_waits() -> Re
     let words = "the server has no v2 API (etcd 3.6 has none, 3.4 and 3.5 have it with --enable-v2); use the v3 API: give \
                  -etcd-api 3, and write the network config with `cli kv put`";
     ensure!(out.code == Some(1) && out.stderr.contains(words), "{out}");
-    let out = cli(&fabric, &format!("get /a {}", PATIENT_CLI.join(" ")))?;
+    let out = cli(&fabric, "get /a")?;
     ensure!(out.code != Some(0) && out.stderr.contains("use the v3 API: `cli kv get`"), "{out}");
     Ok(())
 }
@@ -350,7 +350,7 @@ fn both_apis_answer_alike(server: Server) -> Result<()> {
             // A member that stalls for a second calls itself unhealthy.
             wait_for(&says, PATIENCE, || {
                 let mut cli = Command::new(programs::ours("cli")?);
-                cli.args([command, "--prefix", given, "--endpoints", &endpoint]).args(PATIENT_CLI);
+                cli.args([command, "--prefix", given, "--endpoints", &endpoint]);
                 let out = command::run(&mut cli)?;
                 ensure!(out.stdout.contains(&says), "{out}");
                 Ok(())

@@ -20,7 +20,7 @@ use crate::key_model::{Ask, SeenValue, StoreAnswer};
 use crate::ns::Namespace;
 use crate::programs;
 use crate::v2::MemberEndpoint;
-use crate::wait::patient_etcdctl;
+use crate::wait::etcdctl_timeouts;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Api {
@@ -143,7 +143,7 @@ pub fn etcdctl_command(ns: Option<&Namespace>, api: &str) -> Result<Command> {
         Some(ns) => ns.command(program)?,
         None => Command::new(program),
     };
-    command.env("ETCDCTL_API", api).args(patient_etcdctl(api));
+    command.env("ETCDCTL_API", api).args(etcdctl_timeouts(api));
     Ok(command)
 }
 

@@ -20,7 +20,7 @@ use anyhow::{Context as _, Result, ensure};
 
 use crate::command::Output;
 use crate::fabric::{Fabric, HOSTS};
-use crate::machine::{Machine, Root, patient_cli};
+use crate::machine::{Machine, Root};
 use crate::manual::{self, block};
 use crate::operator::{Operator, boot, boot_again, host_disks};
 use crate::wait::{LONG, PATIENCE, wait_for};
@@ -133,9 +133,9 @@ impl<'f> Application<'f> {
     /// # Errors
     /// When they do not end in time.
     pub fn types(&self, lines: &str) -> Result<Output> {
-        let (cli, path) = (patient_cli(), programs::directory()?.display());
+        let path = programs::directory()?.display();
         // As one command, because `ssh` would read the following lines.
-        self.operator.types(&format!("{cli}set -e; PATH={path}:$PATH; {{\n{lines}\n}} </dev/null"), LONG)
+        self.operator.types(&format!("set -e; PATH={path}:$PATH; {{\n{lines}\n}} </dev/null"), LONG)
     }
 
     /// The machine at this place, from 0.

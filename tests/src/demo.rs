@@ -17,7 +17,7 @@ use crate::command::{self, Output};
 use crate::ns;
 use crate::process::Process;
 use crate::programs;
-use crate::wait::{ECHOES, PATIENCE, PATIENT_CLI, SOON, wait_for};
+use crate::wait::{PATIENCE, SOON, wait_for};
 
 /// A user who is nobody in particular, and the group of the same number.
 pub const NOBODY: u32 = 65534;
@@ -232,7 +232,7 @@ impl Kept<'_> {
     /// # Errors
     /// When a line is missing, fails or shows something else.
     pub fn look_around(&self) -> Result<()> {
-        let (mut seen, patient) = (Vec::new(), PATIENT_CLI.join(" "));
+        let mut seen = Vec::new();
         for line in self.printed("Look around:")? {
             let (line, what, shown) = match line {
                 _ if line.ends_with("ip addr") => (line.to_owned(), "addresses", "192.168.31.63/24"),
@@ -240,14 +240,8 @@ impl Kept<'_> {
                 _ if line.contains(" ping ") => {
                     (format!("{line} -c 1 -W {}", SOON.as_secs()), "ping", " 1 received")
                 }
-                _ if line.contains("cli health ") => {
-                    (format!("{line} {patient}"), "health", "cluster is healthy")
-                }
-                _ if line.contains("cli ping-mesh ") => (
-                    format!("{line} --timeout-ms={} {patient}", ECHOES.as_millis()),
-                    "mesh",
-                    "mesh is complete",
-                ),
+                _ if line.contains("cli health ") => (line.to_owned(), "health", "cluster is healthy"),
+                _ if line.contains("cli ping-mesh ") => (line.to_owned(), "mesh", "mesh is complete"),
                 // A pager waits for a key; what it would show is the logs.
                 _ if line.starts_with("less ") => (line.replacen("less", "cat", 1), "logs", "etcd02"),
                 _ => bail!("the test does not know the printed line `{line}`"),

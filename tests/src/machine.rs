@@ -1,6 +1,8 @@
 //! Debian machines: a root directory made by `debootstrap`, and the machine that `systemd-nspawn` boots from it, with
 //! systemd, users and a journal of its own. A namespace of the test is its network, and ends what runs on it.
 
+use std::fs::File;
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -12,15 +14,7 @@ use crate::ns::Namespace;
 use crate::prepared;
 use crate::process::Process;
 use crate::programs;
-use crate::wait::{PATIENCE, PATIENT_CLI, wait_for};
-
-/// A line for a shell, after which `cli` has [`PATIENT_CLI`] for keys, users, backups and `drain`. Commands that ask the hosts do without, because
-/// they would wait that long for one that is down.
-pub fn patient_cli() -> String {
-    let commands = "kv.*|get.*|set.*|rm.*|user.*|role.*|auth.*|endpoint.*|compact.*|defrag.*|drain.*|backup.save|overlay.config";
-    let options = PATIENT_CLI.join(" ");
-    format!("cli() {{ case $1.$2 in {commands}) set -- \"$@\" {options};; esac; command cli \"$@\"; }}\n")
-}
+use crate::wait::{PATIENCE, wait_for};
 
 /// The disk of a machine: an overlay over a prepared root, which takes no time to copy.
 #[derive(Debug)]
@@ -36,29 +30,42 @@ pub struct Machine {
     nspawn: Process,
     init: String,
     // Goes last: its processes must have ended.
-    _group: ControlGroup,
+    group: ControlGroup,
 }
 
 /// A control group of the machine's own, or every machine's systemd would take the others' services for its.
 #[derive(Debug)]
-struct ControlGroup(PathBuf);
+struct ControlGroup {
+    path: PathBuf,
+    /// Whether the test has waited for the machine's processes, so that their CPU time counts as that of its children.
+    was_waited_for: bool,
+}
 
 impl ControlGroup {
     fn new(root: &Root) -> Result<Self> {
         let all = ["/sys/fs/cgroup/unified", "/sys/fs/cgroup"].map(Path::new);
         let all = all.iter().find(|dir| dir.join("cgroup.procs").exists()).context("control groups")?;
-        let group = Self(all.join(root.dir.path().file_name().unwrap_or_default()));
-        std::fs::create_dir(&group.0).with_context(|| format!("{}", group.0.display()))?;
-        Ok(group)
+        let path = all.join(root.dir.path().file_name().unwrap_or_default());
+        std::fs::create_dir(&path).with_context(|| format!("{}", path.display()))?;
+        Ok(Self { path, was_waited_for: false })
+    }
+
+    /// Appends the group's CPU statistics to the file from which `tests/isolated` adds them to the test's CPU time.
+    fn report_cpu_time(&self) -> std::io::Result<()> {
+        let Some(file) = std::env::var_os("WEFT_CPU_STATS") else { return Ok(()) };
+        File::options().append(true).open(file)?.write_all(&std::fs::read(self.path.join("cpu.stat"))?)
     }
 }
 
 impl Drop for ControlGroup {
     fn drop(&mut self) {
+        if !self.was_waited_for {
+            let _ = self.report_cpu_time();
+        }
         // The machine goes on without systemd-nspawn.
-        let _ = std::fs::write(self.0.join("cgroup.kill"), "1");
+        let _ = std::fs::write(self.path.join("cgroup.kill"), "1");
         let mut remove = Command::new("find");
-        remove.arg(&self.0).args(["-depth", "-type", "d", "-exec", "rmdir", "{}", "+"]);
+        remove.arg(&self.path).args(["-depth", "-type", "d", "-exec", "rmdir", "{}", "+"]);
         let _ = wait_for("the end of a machine", PATIENCE, || {
             command::run(&mut remove)?.ok()?;
             Ok(())
@@ -125,7 +132,7 @@ impl Root {
     pub fn boot(&self, network: &Namespace) -> Result<Machine> {
         let group = ControlGroup::new(self)?;
         let mut nspawn = Command::new("sh");
-        nspawn.args(["-c", "echo $$ >\"$0/cgroup.procs\" && exec \"$@\""]).arg(&group.0);
+        nspawn.args(["-c", "echo $$ >\"$0/cgroup.procs\" && exec \"$@\""]).arg(&group.path);
         nspawn.arg(programs::tool("systemd-nspawn")?);
         // One hierarchy of control groups, as on every Debian since 11.
         nspawn.env("SYSTEMD_NSPAWN_UNIFIED_HIERARCHY", "1");
@@ -147,7 +154,7 @@ impl Root {
             };
             children.split_whitespace().find(is_systemd).map(str::to_owned).context("not yet")
         })?;
-        let machine = Machine { nspawn, init, _group: group };
+        let machine = Machine { nspawn, init, group };
         // Services may still be waiting, for the store for example.
         wait_for("the machine to let users in", PATIENCE, || {
             machine.run("systemctl is-active systemd-user-sessions")?.ok()?;
@@ -180,7 +187,7 @@ impl Drop for Root {
 }
 
 impl Machine {
-    /// Runs a shell script as root, with [`patient_cli`].
+    /// Runs a shell script as root.
     ///
     /// # Errors
     /// When it cannot be started or does not end.
@@ -188,15 +195,7 @@ impl Machine {
         let mut nsenter = Command::new(programs::tool("nsenter")?);
         nsenter.args(["--all", "--target", &self.init, "--", "/usr/bin/env", "-i"]);
         nsenter.args(["PATH=/usr/sbin:/usr/bin:/sbin:/bin", "HOME=/root", "/bin/sh", "-ec"]);
-        command::run(nsenter.arg(patient_cli() + script))
-    }
-
-    /// Repeats a script that changes nothing until it succeeds. It is for commands that give up after a few seconds.
-    ///
-    /// # Errors
-    /// When it has not succeeded in time.
-    pub fn ask(&self, script: &str) -> Result<Output> {
-        command::until_ok(script, || self.run(script))
+        command::run(nsenter.arg(script))
     }
 
     /// Turns the machine off, as an operator does.
@@ -206,6 +205,7 @@ impl Machine {
     pub fn power_off(mut self) -> Result<()> {
         self.run("systemctl --no-block poweroff")?.ok()?;
         self.nspawn.wait_exit(PATIENCE)?;
+        self.group.was_waited_for = true;
         Ok(())
     }
 }

@@ -2,7 +2,6 @@
 
 #![expect(clippy::disallowed_methods, reason = "the shortcut forgets in real time")]
 
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -10,7 +9,6 @@ use nix::errno::Errno;
 use nix::libc;
 use serde_json::Value;
 
-use crate::command::{self, Output};
 use crate::flows::stamped::ENOUGH;
 use crate::nodes::Node;
 use crate::ns::Namespace;
@@ -35,14 +33,6 @@ pub fn for_a_second(mut traffic: impl FnMut() -> Result<()>) -> Result<()> {
             return Ok(());
         }
     }
-}
-
-/// Runs a `cli overlay datapath` until it succeeds. It waits 5 s for overlayd, and no option makes that longer.
-///
-/// # Errors
-/// When it keeps failing.
-pub fn ask_overlayd(cli: &mut Command) -> Result<Output> {
-    command::until_ok("an answer of overlayd", || command::run(cli))
 }
 
 /// One direction through one host.

@@ -15,7 +15,7 @@ use crate::systemd;
 use crate::tutorial::{
     self, ENDPOINTS, ETCD_UNIT, FLANNELD_UNIT, Installation, NETWORK_CONFIG, make_certificates,
 };
-use crate::wait::{PATIENCE, PATIENT_CLI};
+use crate::wait::{PATIENCE, etcdctl_timeouts};
 
 /// The hosts with everything installed, nothing started.
 #[derive(Debug)]
@@ -162,7 +162,7 @@ impl<'f> Stage<'f> {
             format!("--key-file={ssl}/server-key.pem"),
             format!("--endpoints={ENDPOINTS}"),
         ];
-        words.extend(PATIENT_CLI.iter().chain(args).map(|&a| a.to_owned()));
+        words.extend(etcdctl_timeouts("2").iter().chain(args).map(|&a| a.to_owned()));
         let mut command = self.hosts[host].command(&words)?;
         command::run(command.env("ETCDCTL_API", "2"))
     }

@@ -17,7 +17,7 @@ use weft_tests::command::{self, Output};
 use weft_tests::http::Request;
 use weft_tests::process::Process;
 use weft_tests::programs;
-use weft_tests::wait::{PATIENCE, PATIENT_CLI, wait_for};
+use weft_tests::wait::{PATIENCE, wait_for};
 
 use crate::tools::{cli, etcdctl, etcdctl_command, v3};
 
@@ -438,8 +438,7 @@ fn a_slow_backup_shows_its_progress_only_on_a_terminal() -> Result<()> {
     cluster.start()?;
     let (cli, address) = (programs::ours("cli")?, cluster.members[0].endpoint().address);
     let save = |name: &str, shell: &[&str]| {
-        let patient = PATIENT_CLI.join(" ");
-        let line = format!("{} backup save {name}.db --endpoints http://{address} {patient}", cli.display());
+        let line = format!("{} backup save {name}.db --endpoints http://{address}", cli.display());
         let mut command = Command::new(programs::tool(shell[0])?);
         command.args(&shell[1..]).arg(line).current_dir(dir.path());
         Process::spawn(name, command, &dir.path().join(name))

@@ -10,7 +10,7 @@ use store::state::sled::SledState;
 use store::tree::Tree;
 use weft_tests::api::post;
 use weft_tests::cluster::{Cluster, Server};
-use weft_tests::wait::{PATIENCE, PATIENT_CLI, wait_for};
+use weft_tests::wait::{PATIENCE, wait_for};
 use weft_tests::{command, programs};
 
 /// Gives one key another value in the stored state, and writes the digest to match.
@@ -88,8 +88,7 @@ fn a_state_that_was_altered_on_disk_raises_an_alarm_that_every_member_tells() ->
         [("simple", "cluster is unhealthy"), ("json", "\"alarms\":[{\"alarm\":\"ALARM CORRUPT")]
     {
         let mut cli = Command::new(programs::ours("cli")?);
-        let output =
-            command::run(cli.args(["health", "--endpoints", &endpoint, "-o", format]).args(PATIENT_CLI))?;
+        let output = command::run(cli.args(["health", "--endpoints", &endpoint, "-o", format]))?;
         let text = output.exits(1)?;
         ensure!(text.contains(wanted) && text.contains("`cli help consistency`"), "{text}");
     }

@@ -15,7 +15,7 @@ use weft_tests::ns::Namespace;
 use weft_tests::ports::free_addresses;
 use weft_tests::process::Process;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::{PATIENCE, PATIENT_CLI, wait_for};
+use weft_tests::wait::{PATIENCE, wait_for};
 use weft_tests::{command, programs};
 
 use crate::tools::etcdctl_command;
@@ -303,9 +303,7 @@ fn a_member_knows_itself_by_another_name_for_its_address() -> Result<()> {
         }
         Process::spawn(name, store, &dir.path().join(format!("{name}.log")))
     };
-    let cli = |args: &str| {
-        command::run(ns.command(programs::ours("cli")?)?.args(args.split(' ')).args(PATIENT_CLI))
-    };
+    let cli = |args: &str| command::run(ns.command(programs::ours("cli")?)?.args(args.split(' ')));
     let cluster = "--initial-cluster=a=http://m.example.test:2380";
     let mut first = start("a", 2379, &format!("{cluster} --initial-advertise-peer-urls=http://m:2380"))?;
     first.wait_for_log("cannot look up http://m.example.test:2380", PATIENCE)?;

@@ -10,7 +10,7 @@ use weft_tests::http::Request;
 use weft_tests::process::Process;
 use weft_tests::programs;
 use weft_tests::volume::Volume;
-use weft_tests::wait::{PATIENCE, PATIENT_CLI, SILENCE, wait_for};
+use weft_tests::wait::{PATIENCE, SILENCE, wait_for};
 
 const ALL: [usize; 3] = [0, 1, 2];
 
@@ -330,24 +330,24 @@ fn defrag_names_a_member_whose_disk_stalls_and_frees_the_space_when_it_goes_on()
         cli.args(args.split(' ')).env("WEFT_ENDPOINTS", &url);
         anyhow::Ok(cli)
     };
-    let patiently = |args: &str| anyhow::Ok(command::run(cli(args)?.args(PATIENT_CLI))?.ok()?.to_owned());
-    wait_for("the v3 API", PATIENCE, || patiently("kv get a"))?;
+    let succeeds = |args: &str| anyhow::Ok(command::run(&mut cli(args)?)?.ok()?.to_owned());
+    wait_for("the v3 API", PATIENCE, || succeeds("kv get a"))?;
     for _ in 0..8 {
-        patiently(&format!("kv put a {}", "v".repeat(100 << 10)))?;
+        succeeds(&format!("kv put a {}", "v".repeat(100 << 10)))?;
     }
     // A defragmentation waits until a compaction is written, and with it the keys.
-    patiently("compact 2")?;
-    patiently("defrag")?;
+    succeeds("compact 2")?;
+    succeeds("defrag")?;
 
     let frozen = volumes[stalled].freeze()?;
-    patiently("compact 9")?;
+    succeeds("compact 9")?;
     let brief = command::run(cli("defrag")?.arg(format!("--command-timeout={SILENCE:?}")))?;
     ensure!(brief.code == Some(1) && brief.stderr.contains(&format!("[{url}] (no answer within")), "{brief}");
     let mut waiting = Process::spawn("cli", cli("defrag")?, &dir.path().join("log"))?;
     waiting.wait_for_log(&format!("Still waiting for etcd member[{url}]"), PATIENCE)?;
     drop(frozen);
     waiting.wait_for_log("Finished defragmenting", PATIENCE)?;
-    let status: serde_json::Value = serde_json::from_str(&patiently("endpoint status -w json")?)?;
+    let status: serde_json::Value = serde_json::from_str(&succeeds("endpoint status -w json")?)?;
     ensure!(status[0]["Status"]["dbSize"].as_u64().is_some_and(|bytes| bytes < 200 << 10), "{status}");
     Ok(())
 }

@@ -13,7 +13,7 @@ use weft_tests::manual::{Block, block};
 use weft_tests::nodes::{CONFIG_KEY, Node, Overlay};
 use weft_tests::process::Process;
 use weft_tests::scene::WIREGUARD;
-use weft_tests::wait::{PATIENCE, PATIENT_CLI, patient_etcdctl, wait_for};
+use weft_tests::wait::{PATIENCE, etcdctl_timeouts, wait_for};
 use weft_tests::{command, programs};
 
 const OURS: &str = "192.168.31.63";
@@ -46,18 +46,10 @@ impl Reader {
         Ok(command::run(&mut self.shell(lines)?)?.ok()?.to_owned())
     }
 
-    /// Runs lines that are not repeated, so their clients wait for a store that stalls. A restore asks no store, and has no such options.
+    /// Runs lines that are not repeated, so etcd's own etcdctl waits for a store that stalls.
     fn types(&self, lines: impl Display) -> Result<String> {
-        let [cli, etcdctl] = [PATIENT_CLI, patient_etcdctl("3")].map(|options| options.join(" "));
-        self.tries(format!(
-            r#"cli() {{ [ "$2" = restore ] || set -- "$@" {cli}; command cli "$@"; }}
-            etcdctl() {{ command etcdctl {etcdctl} "$@"; }}
-            {lines}"#
-        ))
-    }
-
-    fn migrates(&self, name: &str, line: &str) -> Result<Process> {
-        self.starts(name, &format!("{line} {}", PATIENT_CLI.join(" ")))
+        let timeouts = etcdctl_timeouts("3").join(" ");
+        self.tries(format!("etcdctl() {{ command etcdctl {timeouts} \"$@\"; }}\n{lines}"))
     }
 
     fn starts(&self, name: &str, line: &str) -> Result<Process> {
@@ -146,7 +138,7 @@ fn a_reader_copies_a_running_etcd_and_goes_back() -> Result<()> {
         .types(without_tls(block("docs/install/migrate.md#steps", 0)?)?.with("--name=etcd01 ...", &flags)?)?;
     reader.types(format!("{etcd} kv put late 2"))?;
     let [migrate, _systemctl] = without_tls(block("docs/install/migrate.md#steps", 1)?)?.commands()?;
-    let mut migrating = reader.migrates("migrate", &migrate)?;
+    let mut migrating = reader.starts("migrate", &migrate)?;
     migrating.wait_for_log("waiting for it", PATIENCE)?;
     ours.start()?;
     // The clients stay with etcd, so that the next block can copy again.
@@ -158,7 +150,7 @@ fn a_reader_copies_a_running_etcd_and_goes_back() -> Result<()> {
         .with("/var/lib/etcd/default", &old_data)?
         .commands()?;
     reader.sees(&dump, "/jobs/_locks")?;
-    network.switch(reader.migrates("hidden", &migrate)?, OURS)?;
+    network.switch(reader.starts("hidden", &migrate)?, OURS)?;
     reader.sees("cli get /_registry/a; cli get /jobs/_locks/b", "3\n4\n")?;
 
     network.overlay.store.members[0].kill9()?;
@@ -168,7 +160,7 @@ fn a_reader_copies_a_running_etcd_and_goes_back() -> Result<()> {
         .with("/var/lib/etcd/default", &new.members[0].data_dir.display().to_string())?
         .commands()?;
     reader.types(format!("cli set /v2 5\n{save}\n{restore}\ncli kv put last 6"))?;
-    let migrating = reader.migrates("back", &migrate)?;
+    let migrating = reader.starts("back", &migrate)?;
     new.start()?;
     network.switch(migrating, OTHER)?;
     reader.sees(&format!("{etcd} kv get '' --prefix; {etcd} get /v2"), "early\n1\nlast\n6\nlate\n2\n5\n")

@@ -17,7 +17,7 @@ use weft_tests::process::Process;
 use weft_tests::programs;
 use weft_tests::relay::Relay;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::{PATIENCE, PATIENT_CLI, wait_for};
+use weft_tests::wait::{PATIENCE, wait_for};
 
 use crate::metrics::metrics;
 use crate::tools::{call, cli, etcdctl, etcdctl_command, grant, run_cli, v3};
@@ -100,7 +100,7 @@ fn save(member: &Member<'_>, file: &Path) -> Result<()> {
 
 fn migrate(dir: &Path, from: &str, new: &Cluster<'_>, flags: &[&str]) -> Result<Process> {
     let mut command = Command::new(programs::ours("cli")?);
-    command.args(["migrate", "--from", from, "--endpoints", &urls(new)]).args(PATIENT_CLI).args(flags);
+    command.args(["migrate", "--from", from, "--endpoints", &urls(new)]).args(flags);
     Process::spawn("cli migrate", command, &dir.join("migrate.log"))
 }
 

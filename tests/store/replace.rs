@@ -7,7 +7,7 @@ use weft_tests::cluster::{Cluster, Member, Server};
 use weft_tests::command;
 use weft_tests::process::Process;
 use weft_tests::programs;
-use weft_tests::wait::{PATIENCE, PATIENT_CLI, wait_for};
+use weft_tests::wait::{PATIENCE, wait_for};
 
 /// Types commands into a shell, where `cli` and `store` are and the cluster is known.
 struct OperatorShell {
@@ -37,13 +37,7 @@ impl OperatorShell {
         shell
     }
 
-    /// For a line that must succeed at the first try.
     fn types(&self, line: &str) -> Result<String> {
-        self.tries(&format!("cli() {{ command cli \"$@\" {}; }}; {line}", PATIENT_CLI.join(" ")))
-    }
-
-    /// For a line that is repeated, so that `cli` may give up as soon as it usually does.
-    fn tries(&self, line: &str) -> Result<String> {
         Ok(command::run(&mut self.shell(line))?.ok()?.to_owned())
     }
 
@@ -58,12 +52,12 @@ impl OperatorShell {
         let url = url.with_context(|| format!("no URL for clients in {settings}"))?.trim_matches('"');
         member.wait_until("the new member to have everything", PATIENCE, |_| {
             let get = format!("cli --no-sync --endpoints {url} get /kept; cli kv get --endpoints {url} kept");
-            let kept = self.tries(&get)?;
+            let kept = self.types(&get)?;
             ensure!(kept == "v2\nkept\nv3\n", "{kept}");
             Ok(())
         })?;
         member.wait_until("the new member's vote", PATIENCE, |_| {
-            let members = self.tries("cli member list -w simple")?;
+            let members = self.types("cli member list -w simple")?;
             ensure!(members.lines().all(|line| line.ends_with(", false")), "{members}");
             Ok(())
         })?;
@@ -112,7 +106,7 @@ fn a_lost_disk_is_replaced_by_what_the_messages_say() -> Result<()> {
     let mut second = operator.start("m1", &settings)?;
     // It counts: with it two are a majority.
     cluster.members[2].kill9()?;
-    wait_for("a write with the new member's vote", PATIENCE, || operator.tries("cli set /more 1"))?;
+    wait_for("a write with the new member's vote", PATIENCE, || operator.types("cli set /more 1"))?;
     cluster.members[2].start()?;
     cluster.members[2].wait_healthy(PATIENCE)?;
 
@@ -121,13 +115,13 @@ fn a_lost_disk_is_replaced_by_what_the_messages_say() -> Result<()> {
     first.kill9()?;
     let url = flag(first, "initial-advertise-peer-urls")?.to_owned();
     // The list names the leader, so there is none during an election.
-    let listed = wait_for("the members", PATIENCE, || operator.tries("cli member list"))?;
+    let listed = wait_for("the members", PATIENCE, || operator.types("cli member list"))?;
     let line = listed.lines().find(|line| line.contains(": name=m0 ")).with_context(|| listed.clone())?;
     let id = line.split(':').next().unwrap_or_default();
     wait_for("the removal", PATIENCE, || {
         // During the election a removal may time out, and take effect all the same.
-        let outcome = operator.tries(&format!("cli member remove {id}"));
-        ensure!(!operator.tries("cli member list")?.contains(id), "{outcome:?}");
+        let outcome = operator.types(&format!("cli member remove {id}"));
+        ensure!(!operator.types("cli member list")?.contains(id), "{outcome:?}");
         Ok(())
     })?;
     let settings = operator.types(&format!("cli member replace m0 --peer-url {url}"))?;
@@ -148,7 +142,7 @@ fn a_lost_disk_is_replaced_by_what_the_messages_say() -> Result<()> {
     fourth.start()?;
     fourth.wait_healthy(PATIENCE)?;
     wait_for("four members", PATIENCE, || {
-        let listed = operator.tries("cli member list")?;
+        let listed = operator.types("cli member list")?;
         ensure!(listed.lines().filter(|line| line.contains(": name=m")).count() == 4, "{listed}");
         Ok(())
     })?;

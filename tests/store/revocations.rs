@@ -16,7 +16,7 @@ use weft_tests::pki::{self, host_id};
 use weft_tests::ports::free_addresses;
 use weft_tests::process::Process;
 use weft_tests::programs;
-use weft_tests::wait::{PATIENCE, PATIENT_CLI, wait_for};
+use weft_tests::wait::{PATIENCE, wait_for};
 
 /// A watch of each API: over HTTP/1, and over HTTP/2.
 const WATCHES: [(&str, &[&str]); 2] = [
@@ -221,7 +221,7 @@ fn a_revocation_outlives_snapshots_crashes_and_backups() -> Result<()> {
     let (early, late) = (stage.key_of("kube-proxy")?, stage.key_of("overlay")?);
     revoke(first, &early)?;
     let (dir, plain) = (stage.dir.path(), format!("--endpoints=http://{}", first.endpoint().address));
-    let ask = |args: &[&str]| cli(dir, &[args, &[plain.as_str()], &PATIENT_CLI].concat());
+    let ask = |args: &[&str]| cli(dir, &[args, &[plain.as_str()]].concat());
     ask(&["backup", "save", "backup.db"])?;
 
     // A new member begins with a snapshot.

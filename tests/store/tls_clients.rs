@@ -12,7 +12,7 @@ use weft_tests::process::Process;
 use weft_tests::programs;
 use weft_tests::tutorial::make_certificates;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::{PATIENCE, PATIENT_CLI, patient_etcdctl};
+use weft_tests::wait::{PATIENCE, etcdctl_timeouts};
 
 use crate::tools::etcdctl_command;
 
@@ -38,7 +38,7 @@ fn without_a_ca_file_the_systems_certificates_count() -> Result<()> {
     let ns = &fabric.hosts[2].ns;
     let cli = |ca: &std::path::Path, args: &[&str]| {
         let mut cli = ns.command(programs::ours("cli")?)?;
-        command::run(cli.args(args).args(PATIENT_CLI).env("SSL_CERT_FILE", ca))
+        command::run(cli.args(args).env("SSL_CERT_FILE", ca))
     };
     let (known, unknown) = (certs.path().join("ca.pem"), foreign.path().join("ca.pem"));
     let endpoint = "https://192.168.31.63:2379";
@@ -102,7 +102,7 @@ fn client_cert_auth_lets_in_who_has_a_certificate() -> Result<()> {
         [&["get", "/a"][..], &["kv", "get", "a"], &["health"], &["backup", "save", &file(&certs, "a.db")]]
     {
         let mut cli = ns.command(programs::ours("cli")?)?;
-        let out = command::run(cli.args(command).args(PATIENT_CLI).args([
+        let out = command::run(cli.args(command).args([
             "--endpoints",
             "https://192.168.31.63:2379",
             "--ca-file",
@@ -207,7 +207,9 @@ fn certificates_that_are_marked_as_a_ca_will_do() -> Result<()> {
         ] {
             let mut client = ns.command(&program)?;
             client.env("ETCDCTL_API", "3").args(args).args(["--endpoints", &endpoint]);
-            client.args(if flags == ours { PATIENT_CLI } else { patient_etcdctl("3") });
+            if program.ends_with("etcdctl") {
+                client.args(etcdctl_timeouts("3"));
+            }
             for (flag, name) in flags.into_iter().zip(["ca.pem", "server.pem", "server-key.pem"]) {
                 client.args([flag, &file(name)]);
             }

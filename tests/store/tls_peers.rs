@@ -18,7 +18,7 @@ use weft_tests::http::{self, Request};
 use weft_tests::ports::free_addresses;
 use weft_tests::process::Process;
 use weft_tests::programs;
-use weft_tests::wait::{PATIENCE, PATIENT_CLI, SILENCE, wait_for};
+use weft_tests::wait::{PATIENCE, SILENCE, wait_for};
 
 const GOOD_SANS: &str = "IP:192.168.31.63,IP:192.168.31.65,IP:192.168.31.66,IP:127.0.0.1";
 const BOTH_USAGES: &str = "serverAuth,clientAuth";
@@ -456,7 +456,7 @@ fn members_without_a_ca_file_trust_the_systems() -> Result<()> {
     let mut size = Command::new(programs::ours("cli")?);
     size.current_dir(dir.path())
         .args("--endpoints unix:other kv put /_etcd/registry/t/_config/size 2".split(' '));
-    command::run(size.args(PATIENT_CLI))?.ok()?;
+    command::run(&mut size)?.ok()?;
     let found = format!(
         "--discovery-token=t --discovery-endpoints=https://{registry} --discovery-insecure-skip-tls-verify"
     );

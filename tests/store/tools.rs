@@ -1,4 +1,4 @@
-//! `etcdctl`, `cli` and the JSON gateway as these tests call them: they wait for a store that stalls.
+//! `etcdctl`, `cli` and the JSON gateway as these tests call them.
 
 use std::process::Command;
 
@@ -10,7 +10,7 @@ use weft_tests::cluster::Member;
 use weft_tests::command::{self, Output};
 use weft_tests::programs;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::{PATIENCE, PATIENT_CLI, wait_for};
+use weft_tests::wait::{PATIENCE, wait_for};
 
 /// What `etcdctl` prints for a command of the v3 API, which must succeed. The commands for files need no member.
 pub(crate) fn etcdctl(member: Option<&Member<'_>>, args: &[&str]) -> Result<String> {
@@ -28,13 +28,7 @@ pub(crate) fn v3(member: &Member<'_>) -> Result<Vec<String>> {
 
 /// Runs `cli`, which may fail.
 pub(crate) fn run_cli(args: &[&str]) -> Result<Output> {
-    let mut cli = Command::new(programs::ours("cli")?);
-    cli.args(args);
-    // The commands for files have no such options.
-    if args.contains(&"--endpoints") {
-        cli.args(PATIENT_CLI);
-    }
-    command::run(&mut cli)
+    command::run(Command::new(programs::ours("cli")?).args(args))
 }
 
 /// What `cli` prints for a command that must succeed.

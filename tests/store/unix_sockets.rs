@@ -8,7 +8,7 @@ use weft_tests::command::{self, Output};
 use weft_tests::ports::free_addresses;
 use weft_tests::process::Process;
 use weft_tests::programs;
-use weft_tests::wait::{PATIENCE, PATIENT_CLI, wait_for};
+use weft_tests::wait::{PATIENCE, wait_for};
 
 use crate::tools::etcdctl_command;
 
@@ -24,9 +24,6 @@ fn store(dir: &Path, name: &str, listen: &str, more: &[&str]) -> Result<Process>
 
 fn run(dir: &Path, program: &Path, args: &str) -> Result<Output> {
     let mut client = Command::new(program);
-    if program.ends_with("cli") {
-        client.args(PATIENT_CLI);
-    }
     command::run(client.current_dir(dir).env("ETCDCTL_API", "3").args(args.split(' ')))
 }
 

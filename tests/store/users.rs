@@ -8,7 +8,7 @@ use weft_tests::command::{self, Output};
 use weft_tests::fabric::Fabric;
 use weft_tests::programs;
 use weft_tests::tutorial::make_certificates;
-use weft_tests::wait::{PATIENCE, PATIENT_CLI};
+use weft_tests::wait::PATIENCE;
 
 use crate::tools::etcdctl_command;
 
@@ -120,7 +120,7 @@ fn a_snapshot_shows_v2_keys_to_nobody_else() -> Result<()> {
     let save = |args: &[&str]| -> Result<Output> {
         let mut cli = std::process::Command::new(programs::ours("cli")?);
         let url = format!("http://{endpoint}");
-        command::run(cli.args(["backup", "save", &file, "--endpoints", &url]).args(PATIENT_CLI).args(args))
+        command::run(cli.args(["backup", "save", &file, "--endpoints", &url]).args(args))
     };
     etcdctl("2", &["set", "/secret", "x"])?.ok()?;
     for args in
@@ -144,7 +144,7 @@ fn a_snapshot_shows_v2_keys_to_nobody_else() -> Result<()> {
     ensure!(refused.stderr.contains("v2 API has users"), "{refused}");
     let mut cli = std::process::Command::new(programs::ours("cli")?);
     cli.env("ETCDCTL_API", "3").args(update).args(["--endpoints", &format!("http://{endpoint}")]);
-    command::run(cli.args(PATIENT_CLI).arg("--username=root:secret"))?.ok()?;
+    command::run(cli.arg("--username=root:secret"))?.ok()?;
 
     // Now root of both is needed, and each may have a password of its own.
     for args in [["user", "add", "root:another"].as_slice(), &["auth", "enable"]] {
@@ -152,7 +152,7 @@ fn a_snapshot_shows_v2_keys_to_nobody_else() -> Result<()> {
         ensure!(refused.stderr.contains("v2 API has users"), "{refused}");
         let mut cli = std::process::Command::new(programs::ours("cli")?);
         cli.env("ETCDCTL_API", "3").args(args).args(["--endpoints", &format!("http://{endpoint}")]);
-        command::run(cli.args(PATIENT_CLI).arg("--user=root:secret"))?.ok()?;
+        command::run(cli.arg("--user=root:secret"))?.ok()?;
     }
     for args in [&["--username=root:another"][..], &["--v2-username=root:secret"]] {
         let refused = save(args)?;

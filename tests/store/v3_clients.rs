@@ -18,7 +18,7 @@ use weft_tests::pki;
 use weft_tests::prepared::python;
 use weft_tests::process::Process;
 use weft_tests::programs;
-use weft_tests::wait::{LONG, ONE_TRY, PATIENCE, PATIENT_CLI, SOON, wait_for};
+use weft_tests::wait::{LONG, ONE_TRY, PATIENCE, SOON, wait_for};
 
 use crate::tools::{call, grant, wait_renewed};
 
@@ -130,7 +130,7 @@ fn replace(from: &Namespace, member: &mut Member<'_>, store: &[String], ca: &Pat
     member.lose_disk()?;
     let mut replace = from.command(programs::ours("cli")?)?;
     replace.arg("--ca-file").arg(ca).args(["--endpoints", &format!("https://{}", store.join(",https://"))]);
-    replace.args(PATIENT_CLI).args(["member", "replace", &member.name, "--peer-url"]);
+    replace.args(["member", "replace", &member.name, "--peer-url"]);
     replace.arg(member.flag("initial-advertise-peer-urls").context("--initial-advertise-peer-urls")?);
     let settings = command::run(&mut replace)?;
     for (name, flag) in

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use weft_test_support::{command, held_port::HeldPort, programs, wait::PATIENT_CLI};
+use weft_test_support::{command, held_port::HeldPort, programs};
 
 #[test]
 fn a_cluster_that_is_away_is_neither_sound_nor_missing() {
@@ -31,8 +31,8 @@ cli kv get a 2>&1 || true
 mkdir config/weft/ours
 for file in ca-key.pem ca.pem; do
     cp ssl/$file config/weft/ours
-    echo "$file: $(cli $PATIENT kv get a --print-value-only)"
-    cli $PATIENT health
+    echo "$file: $(cli kv get a --print-value-only)"
+    cli health
 done
 printf '# %s\n' "Fingerprints of the cluster's CA and members: 0000000000000000" >>weft.hosts
 ! cli kv put a other 2>&1"#;
@@ -45,7 +45,7 @@ fn beside_the_list_of_hosts_the_key_of_the_ca_is_enough() {
     let mut shell = Command::new("unshare");
     shell.args(["--net", "--pid", "--mount-proc", "--kill-child", "sh", "-c", BESIDE_THE_LIST]);
     shell.current_dir(dir.path()).env("PATH", path).env("XDG_CONFIG_HOME", dir.path().join("config"));
-    let out = command::run(shell.env("PATIENT", PATIENT_CLI.join(" "))).unwrap();
+    let out = command::run(&mut shell).unwrap();
     let said = out.exits(0).unwrap();
     for words in [
         "weft.hosts: this machine reaches no member",

@@ -4,7 +4,7 @@
 //!
 //! Needs Debian's packages `etcd-server` and `etcd-client`; without them the tests fail.
 
-use weft_test_support::wait::PATIENT_CLI;
+use weft_test_support::wait::etcdctl_timeouts;
 
 use crate::support;
 use crate::support::{CommandResult, Link, SingleEtcd, cli, run, run_program, run_with_stdin};
@@ -228,7 +228,7 @@ fn a_password_that_is_missing_is_asked_for_and_never_shown() {
     for args in [&["user", "add", "root:secret"][..], &["auth", "enable"]] {
         assert_eq!(run(&cli(), &store, args).code, 0, "{args:?}");
     }
-    let options = format!("--endpoints {} {}", store.url, PATIENT_CLI.join(" "));
+    let options = format!("--endpoints {} {}", store.url, etcdctl_timeouts("2").join(" "));
     for program in [cli().as_str(), "etcdctl"] {
         // On a terminal.
         let line = format!("ETCDCTL_API=2 {program} {options} --debug -u root user get root");
@@ -246,7 +246,7 @@ fn a_password_that_is_missing_is_asked_for_and_never_shown() {
 #[ignore = "needs script: tests/run"]
 fn every_command_asks_for_a_missing_password() {
     let store = SingleEtcd::start_store();
-    let v2 = |args: &str| format!("{} --endpoints {} {} {args}", cli(), store.url, PATIENT_CLI.join(" "));
+    let v2 = |args: &str| format!("{} --endpoints {} {args}", cli(), store.url);
     let v3 = |args: &str| format!("ETCDCTL_API=3 {}", v2(args));
     let folder = tempfile::tempdir().unwrap();
     let save = |name: &str, options: &str| {
@@ -311,7 +311,7 @@ fn without_a_server_the_exit_codes_are_etcdctls() {
         &["--no-sync", "rm", "/a"],
         &["member", "list"],
     ] {
-        let (cli, etcdctl) = both(&nobody, &nobody, &[&PATIENT_CLI[..], args].concat(), "");
+        let (cli, etcdctl) = both(&nobody, &nobody, &[&etcdctl_timeouts("2"), args].concat(), "");
         assert_eq!(cli.code, etcdctl.code, "{args:?}: {cli:?} {etcdctl:?}");
         if args.contains(&"rm") {
             // etcdctl tries only one endpoint here, and prints no list of them.
@@ -324,7 +324,7 @@ fn without_a_server_the_exit_codes_are_etcdctls() {
         // etcdctl prints the list a second time.
         assert_eq!(cli.stderr.lines().next(), etcdctl.stderr.lines().next(), "{args:?}");
     }
-    let health = run(&cli(), &nobody, &[&PATIENT_CLI[..], &["health"]].concat());
+    let health = run(&cli(), &nobody, &["health"]);
     assert_eq!(
         (health.code, health.stdout.as_str()),
         (1, "cluster may be unhealthy: failed to list members\n")

@@ -4,8 +4,6 @@
 //!
 //! Needs Debian's packages `etcd-server` and `etcd-client`; without them the tests fail.
 
-use weft_test_support::wait::PATIENT_CLI;
-
 use crate::support::{
     CommandResult, Link, RunningCommand, SingleEtcd, cli, run, run_program, run_with_stdin, wait_for,
 };
@@ -525,7 +523,7 @@ fn the_variable_decides_between_the_two_apis() {
     assert_eq!(run(&link, &etcd, &["put", "/a", "v3"]).stdout, "OK\n");
     assert_eq!(run(&link, &etcd, &["get", "/a"]).stdout, "/a\nv3\n");
     // Under its own name, the program does not look at the variable.
-    assert_eq!(run(&cli(), &etcd, &[&PATIENT_CLI[..], &["get", "/a"]].concat()).stdout, "v2\n");
+    assert_eq!(run(&cli(), &etcd, &["get", "/a"]).stdout, "v2\n");
     assert_eq!(
         run(&cli(), &etcd, &["-w", "json", "kv", "get", "/a"]).stdout,
         run("etcdctl", &etcd, &["get", "/a", "-w=json"]).stdout
@@ -588,7 +586,7 @@ fn a_value_is_whole_for_a_program_and_harmless_on_a_terminal() {
     let message = ["get", "a", "-w", "protobuf"];
     assert_eq!(run(&Link::new().path(), &etcd, &message), run("etcdctl", &etcd, &message));
     // `script` gives the command a terminal.
-    let program = format!("{} --endpoints {} {}", cli(), etcd.url, PATIENT_CLI.join(" "));
+    let program = format!("{} --endpoints {}", cli(), etcd.url);
     let command = format!("{program} {}", args.join(" "));
     let shown = run_program("script", &["-qec", &command, "/dev/null"], "");
     assert_eq!(shown.stdout.replace('\r', ""), "one\ttwo\n\\u001b]0;title\\u0007\n");

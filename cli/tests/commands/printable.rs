@@ -1,7 +1,6 @@
 //! Text that other hosts put into the store cannot rewrite the terminal or forge a line, and programs get every byte.
 
 use overlay::api::wire::mesh::MAX_DURATION;
-use weft_test_support::wait::PATIENT_CLI;
 
 use crate::support::{SingleEtcd, cli, run, run_program, wait_for};
 
@@ -66,7 +65,7 @@ fn a_value_is_whole_for_a_program_and_harmless_on_a_terminal() {
     assert_eq!((piped.stdout, piped.code), (format!("{value}\n"), 0));
 
     // `script` gives the command a terminal.
-    let command = format!("{} --endpoints {} {} get /a", cli(), etcd.url, PATIENT_CLI.join(" "));
+    let command = format!("{} --endpoints {} get /a", cli(), etcd.url);
     let shown = run_program("script", &["-qec", &command, "/dev/null"], "");
     assert_eq!(shown.stdout.replace('\r', ""), "one\ttwo\n\\u001b]0;title\\u0007\\u009b2Jthree\n");
 }

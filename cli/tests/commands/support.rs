@@ -9,7 +9,7 @@ use std::{
 };
 
 use weft_test_support::held_port::HeldPort;
-use weft_test_support::wait::{PATIENCE, PATIENT_CLI, eventually, patient_etcdctl};
+use weft_test_support::wait::{PATIENCE, etcdctl_timeouts, eventually};
 
 /// The path of our `cli`.
 pub(crate) fn cli() -> String {
@@ -182,17 +182,9 @@ pub(crate) fn run_program(program: &str, args: &[&str], stdin: &str) -> CommandR
 fn command(program: &str, etcd: &SingleEtcd, args: &[&str]) -> Command {
     let mut command = Command::new(program);
     command.env_clear().env("PATH", std::env::var_os("PATH").unwrap()).env("ETCDCTL_API", etcd.api);
-    // A server that is there may stall for longer than its clients wait by themselves.
-    let is_client = program.ends_with("etcdctl") || program == cli();
-    if is_client && etcd.process.is_some() && !args.starts_with(&["backup", "status"]) {
-        if program == "etcdctl" {
-            command.args(patient_etcdctl(etcd.api));
-        } else if etcd.api == "3" {
-            // Variables, because some command lines have these options.
-            command.env("ETCDCTL_DIAL_TIMEOUT", "1m").env("ETCDCTL_COMMAND_TIMEOUT", "1m");
-        } else {
-            command.args(PATIENT_CLI);
-        }
+    // A server that is there may stall for longer than etcd's own etcdctl waits.
+    if program == "etcdctl" && etcd.process.is_some() {
+        command.args(etcdctl_timeouts(etcd.api));
     }
     command.args(args.iter().map(|arg| arg.replace("{}", &etcd.url)));
     if !args.contains(&"--endpoints") {

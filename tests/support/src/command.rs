@@ -8,9 +8,9 @@ use std::io::{Read, Seek, Write};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 
-use crate::wait::{PATIENCE, wait_for};
+use crate::wait::PATIENCE;
 
 /// What a finished command left.
 #[derive(Debug, Clone)]
@@ -69,6 +69,15 @@ impl fmt::Display for Output {
     }
 }
 
+/// Checks that a command has printed these words to its standard output, whatever its exit status.
+///
+/// # Errors
+/// When it has not: the command line, the status and both outputs.
+pub fn says(output: &Output, words: &str) -> Result<()> {
+    ensure!(output.stdout.contains(words), "no `{words}` in {output}");
+    Ok(())
+}
+
 /// The command line as a person would type it, for messages.
 pub fn line(command: &Command) -> String {
     let mut words = vec![command.get_program().to_string_lossy().into_owned()];
@@ -83,18 +92,6 @@ pub fn line(command: &Command) -> String {
 /// here: ask [`Output::ok`].
 pub fn run(command: &mut Command) -> Result<Output> {
     run_with(command, b"", PATIENCE)
-}
-
-/// Calls `run` until its command succeeds, for one that gives up by itself when a program stalls.
-///
-/// # Errors
-/// When it has not succeeded within [`PATIENCE`].
-pub fn until_ok(what: &str, mut run: impl FnMut() -> Result<Output>) -> Result<Output> {
-    wait_for(what, PATIENCE, || {
-        let out = run()?;
-        out.ok()?;
-        Ok(out)
-    })
 }
 
 /// Runs `command` with `input` as its standard input, at most `limit`.

@@ -38,6 +38,7 @@ const PACKAGES: &[(&str, &str)] = &[
     ("prlimit", "util-linux"),
     ("python3", "python3-venv"),
     ("qemu-system-x86_64", "qemu-system-x86"),
+    ("rsync", "rsync"),
     ("ss", "iproute2"),
     ("ssh-keygen", "openssh-client"),
     ("strace", "strace"),

@@ -22,13 +22,15 @@ pub const ONE_TRY: Duration = Duration::from_secs(2);
 /// How long a test listens for what must not come. A slow machine can hide a fault here, but cannot fail the test.
 pub const SILENCE: Duration = Duration::from_millis(500);
 
-/// Options that let `cli` wait for a store that stalls. By itself it gives up after 2 s, or 5 s for the whole command. A minute leaves
-/// a wait time for another try.
-pub const PATIENT_CLI: [&str; 2] = ["--timeout=1m", "--total-timeout=1m"];
-
-/// The same for etcdctl with this `ETCDCTL_API`, to stand before its command. Its 2 s for a connection include the check of a password.
-pub fn patient_etcdctl(api: &str) -> [&'static str; 2] {
-    if api == "3" { ["--dial-timeout=1m", "--command-timeout=1m"] } else { PATIENT_CLI }
+/// Options that let etcd's own etcdctl wait for a store that stalls. They stand before its command, and `api` is its `ETCDCTL_API`.
+///
+/// Our `cli` gets no such options: the tests run it with the timeouts that users have.
+pub fn etcdctl_timeouts(api: &str) -> [&'static str; 2] {
+    if api == "3" {
+        ["--dial-timeout=1m", "--command-timeout=1m"]
+    } else {
+        ["--timeout=1m", "--total-timeout=1m"]
+    }
 }
 
 /// The shortest and the longest pause between two looks at a condition.
