@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use serde_json::json;
-use weft_tests::application::{Application, Outcome};
+use weft_tests::application::{Application, Outcome, Proxy};
 use weft_tests::fabric::{Fabric, HOSTS};
 
 use crate::report::{BenchMachine, BenchReport};
@@ -29,7 +29,7 @@ pub(crate) fn run() -> Result<BenchReport> {
     let cell = |outcome: Option<&Outcome>| match outcome {
         None => String::new(),
         Some(Outcome { sent, failed: 0, wrong: 0, .. }) => format!("0 of {sent}"),
-        Some(Outcome { sent, failed, wrong, failing }) => {
+        Some(Outcome { sent, failed, wrong, failing, .. }) => {
             format!("{failed} of {sent}, for {:.1} s; {wrong} wrong", failing.as_secs_f64())
         }
     };
@@ -51,7 +51,7 @@ pub(crate) fn run() -> Result<BenchReport> {
 
 fn measure(is_swarm: bool) -> Result<Vec<Outcome>> {
     let fabric = Fabric::new(&HOSTS)?;
-    let mut app = Application::new(&fabric, false)?;
+    let mut app = Application::new(&fabric, Proxy::WithoutShortTimeout)?;
     if is_swarm {
         app.start_on_swarm()?;
     } else {

@@ -1,8 +1,8 @@
-//! The guide's application under load, while its hosts stop, leave and return. `bench/` counts the requests that fail.
+//! The guide's application under load, while its hosts stop, leave and return.
 
 use anyhow::{Context as _, Result, ensure};
-use weft_tests::application::Application;
-use weft_tests::command::Output;
+use weft_tests::application::{Application, Outcome, Proxy};
+use weft_tests::command::says;
 use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::manual::block;
 use weft_tests::wait::{ONE_TRY, PATIENCE, SOON, wait_for};
@@ -10,41 +10,49 @@ use weft_tests::wait::{ONE_TRY, PATIENCE, SOON, wait_for};
 /// The containers that run on a host, with their addresses.
 const RUNNING: &str = "docker inspect --format '{{.Name}} {{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}' $(docker ps --quiet) | sort";
 
+type Event = fn(&mut Application<'_>) -> Result<()>;
+
+/// Runs an event during which requests may fail. None may reach the other project's database, and they must succeed again afterwards.
 #[expect(clippy::print_stdout, reason = "a test's output")]
-fn survives(
-    app: &mut Application<'_>,
-    what: &str,
-    event: fn(&mut Application<'_>) -> Result<()>,
-) -> Result<()> {
+fn survives(app: &mut Application<'_>, what: &str, event: Event) -> Result<Outcome> {
     let outcome = app.under_load(event).context(what.to_owned())?;
     println!("{what}: {outcome:?}");
     ensure!(outcome.wrong == 0, "{what}: {outcome:?}");
+    Ok(outcome)
+}
+
+/// Runs a planned event, during which every request must succeed.
+fn fails_no_request(app: &mut Application<'_>, what: &str, event: Event) -> Result<()> {
+    app.wait_for_both_replicas()?;
+    let outcome = survives(app, what, event)?;
+    ensure!(outcome.failed == 0, "requests have failed during {what}: {outcome:?}");
     Ok(())
 }
 
+/// Weft's main promise. All scenarios share one cluster, because booting and installing it takes longer than any of them.
 #[test]
-fn no_request_reaches_another_projects_database() -> Result<()> {
+fn planned_events_fail_no_request_and_none_reaches_another_project() -> Result<()> {
     let fabric = Fabric::new(&HOSTS)?;
-    let app = &mut Application::new(&fabric, true)?;
+    let app = &mut Application::new(&fabric, Proxy::WithoutRetries)?;
     app.start_on_weft()?;
     app.types("cli cluster backup before.db")?.ok()?;
-    survives(app, "a deploy and a restore", |app| {
-        app.deploy_again()?;
+    fails_no_request(app, "a drained redeploy", |app| app.deploy_again())?;
+    fails_no_request(app, "a restore", |app| {
         app.types("cli cluster restore before.db --yes")?.ok().map(drop)
     })?;
+    fails_no_request(app, "a clean shutdown", |app| app.shut_down(1))?;
 
-    survives(app, "a shutdown and a power cut", |app| {
-        app.shut_down(1)?;
-        let told =
-            wait_for("the containers", PATIENCE, || Ok(app.types("cli containers")?.ok()?.to_owned()))?;
+    survives(app, "a power cut", |app| {
+        let told = app.types("cli containers")?.ok()?.to_owned();
         ensure!(!told.contains("web2  shop-web-1 ") || told.contains("(stopping)"), "{told}");
         for at in [0, 2] {
             app.cut_power(at)?;
         }
         // The application's Redis comes last.
         [0, 1].into_iter().try_for_each(|at| app.boot(at))?;
-        // nginx may wait for the dead replica first, and then the other one waits for its database.
-        let get = format!("busybox timeout {} busybox wget -qO- http://127.0.0.1/", 3 * ONE_TRY.as_secs());
+        // nginx may wait for the dead replica, and the other one for its database.
+        let timeout = Proxy::WithoutRetries.request_timeout().as_secs();
+        let get = format!("busybox timeout {timeout} busybox wget -qO- http://127.0.0.1/");
         wait_for("a replica without its database", PATIENCE, || {
             let page = app.machine(0)?.run(&get)?;
             ensure!(page.ok()?.contains("no database"), "{page}");
@@ -52,10 +60,9 @@ fn no_request_reaches_another_projects_database() -> Result<()> {
         })?;
         app.boot(2)
     })?;
-    app.wait_for_both_replicas()?;
 
     let running = |app: &Application<'_>| anyhow::Ok(app.machine(1)?.run(RUNNING)?.ok()?.to_owned());
-    survives(app, "a removal", |app| {
+    fails_no_request(app, "a removal", |app| {
         app.types("cli cluster remove web2 --yes --restart-docker")?.ok().map(drop)
     })?;
     let alone = running(app)?;
@@ -67,11 +74,6 @@ fn no_request_reaches_another_projects_database() -> Result<()> {
     let back = running(app)?;
     ensure!(back.matches(" 172.17.").count() == 2, "{back}");
     app.wait_for_both_replicas()
-}
-
-fn says(output: &Output, words: &str) -> Result<()> {
-    ensure!(output.stdout.contains(words), "no `{words}` in {output}");
-    Ok(())
 }
 
 /// Sends lines of several full packets through one TCP connection from web1 to web2, which notes when each has arrived.
@@ -172,7 +174,7 @@ fn projects_are_isolated(app: &mut Application<'_>) -> Result<()> {
 #[expect(clippy::print_stdout, reason = "a test's output")]
 fn the_network_changes_while_the_application_runs() -> Result<()> {
     let fabric = Fabric::new(&HOSTS)?;
-    let app = &mut Application::new(&fabric, true)?;
+    let app = &mut Application::new(&fabric, Proxy::AsInTheGuide)?;
     app.start_on_weft()?;
     app.machine(1)?.run(STREAM[0])?.ok()?;
     app.machine(0)?.run(STREAM[1])?.ok()?;

@@ -29,8 +29,8 @@ use crate::{prepared, programs};
 const PROJECT: &str = "docs/start/application.md#the-project";
 /// Between two requests.
 const SPACING: Duration = Duration::from_millis(100);
-/// After this a request counts as failed. `bench/` reports how many do, and tests only wait until they succeed again.
-const LIMIT: Duration = Duration::from_secs(3);
+/// The line of the guide's `nginx.conf` that lets nginx turn to another replica quickly.
+const SHORT_TIMEOUT: &str = "proxy_connect_timeout 1s;";
 /// So many good answers in a row end an event.
 const STEADY: usize = 30;
 
@@ -41,16 +41,45 @@ const BLOG: &str = "name: blog
 services:
   cache: {image: redis, container_name: redis, command: /usr/bin/redis-server --protected-mode no --dbfilename blog.rdb, restart: always}";
 
+/// How nginx treats a replica that does not answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Proxy {
+    /// It tries the other replica after a second.
+    AsInTheGuide,
+    /// It waits for a dead replica, as nginx does by default.
+    WithoutShortTimeout,
+    /// It never tries the other replica, so every request fails that Weft has sent to a replica which is gone. All timeouts are generous,
+    /// so that a busy machine fails none.
+    WithoutRetries,
+}
+
+impl Proxy {
+    /// The directives that take the place of [`SHORT_TIMEOUT`].
+    fn directives(self) -> &'static str {
+        match self {
+            Self::AsInTheGuide => SHORT_TIMEOUT,
+            Self::WithoutShortTimeout => "",
+            Self::WithoutRetries => "proxy_connect_timeout 10s; proxy_next_upstream off;",
+        }
+    }
+
+    /// The time after which a request counts as failed.
+    pub fn request_timeout(self) -> Duration {
+        Duration::from_secs(if self == Self::WithoutRetries { 30 } else { 3 })
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
 enum Answer {
     Right,
-    None,
+    /// With a description of what has come instead.
+    Failed(String),
     /// From the other project's Redis.
     Wrong,
 }
 
 /// What became of the requests during an event.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub struct Outcome {
     pub sent: usize,
     pub failed: usize,
@@ -58,6 +87,8 @@ pub struct Outcome {
     pub wrong: usize,
     /// From the start of the first request that failed to that of the last.
     pub failing: Duration,
+    /// When the first failed request was sent, and what became of it.
+    pub first_failure: Option<String>,
 }
 
 #[derive(Debug)]
@@ -67,31 +98,32 @@ pub struct Application<'f> {
     /// `None` while it is off.
     machines: Vec<Option<Machine>>,
     disks: Vec<Root>,
+    proxy: Proxy,
     is_on_swarm: bool,
 }
 
-fn request() -> Answer {
+fn request(timeout: Duration) -> Answer {
     let (began, mut answer) = (Instant::now(), String::new());
-    let _ = TcpStream::connect_timeout(&(HOSTS[0], 80).into(), LIMIT).and_then(|mut stream| {
-        stream.set_read_timeout(Some(LIMIT))?;
+    let read = TcpStream::connect_timeout(&(HOSTS[0], 80).into(), timeout).and_then(|mut stream| {
+        stream.set_read_timeout(Some(timeout))?;
         stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
         stream.read_to_string(&mut answer)
     });
     if answer.contains("blog.rdb") {
         Answer::Wrong
-    } else if answer.contains("dump.rdb") && began.elapsed() < LIMIT {
+    } else if answer.contains("dump.rdb") && began.elapsed() < timeout {
         Answer::Right
     } else {
-        Answer::None
+        Answer::Failed(format!("{read:?} after {:.1?}: {answer:?}", began.elapsed()))
     }
 }
 
 impl<'f> Application<'f> {
-    /// Boots the fabric's three hosts, with the images and Compose. Without `retries`, nginx waits for a dead replica.
+    /// Boots the fabric's three hosts, with the images and Compose.
     ///
     /// # Errors
     /// When a machine does not come up.
-    pub fn new(fabric: &'f Fabric, retries: bool) -> Result<Self> {
+    pub fn new(fabric: &'f Fabric, proxy: Proxy) -> Result<Self> {
         let operator = Operator::new(fabric)?;
         let disks = host_disks(&operator, &["debian-docker"; 3])?;
         for disk in &disks {
@@ -113,13 +145,13 @@ impl<'f> Application<'f> {
             .try_for_each(|machine| machine.run(&format!("cd /root; {IMAGES}"))?.ok().map(drop))?;
         let (shop, blog) = (operator.directory().join("shop"), operator.directory().join("blog"));
         let nginx = manual::file(PROJECT, "nginx")?;
-        let nginx = nginx.lines().filter(|line| retries || !line.contains("proxy_connect_timeout"));
+        ensure!(nginx.contains(SHORT_TIMEOUT), "the guide's nginx.conf lacks `{SHORT_TIMEOUT}`");
         [&shop, &blog].into_iter().try_for_each(fs::create_dir)?;
         fs::write(shop.join("compose.yaml"), manual::file(PROJECT, "yaml")?)?;
-        fs::write(shop.join("nginx.conf"), nginx.collect::<Vec<_>>().join("\n"))?;
+        fs::write(shop.join("nginx.conf"), nginx.replace(SHORT_TIMEOUT, proxy.directives()))?;
         fs::write(blog.join("compose.yaml"), BLOG)?;
         let machines = machines.into_iter().map(Some).collect();
-        let application = Self { fabric, operator, machines, disks, is_on_swarm: false };
+        let application = Self { fabric, operator, machines, disks, proxy, is_on_swarm: false };
         let mut names = String::new();
         for (number, address) in (1..).zip(HOSTS) {
             writeln!(names, "Host web{number}\nHostName {address}")?;
@@ -268,13 +300,14 @@ impl<'f> Application<'f> {
         let requests: Mutex<Vec<(Instant, Option<Answer>)>> = Mutex::default();
         let all = || requests.lock().expect("no request panics");
         let (is_over, outside) = (AtomicBool::new(false), &self.fabric.outside);
+        let timeout = self.proxy.request_timeout();
         let send = || {
             thread::scope(|scope| {
                 while !is_over.load(Ordering::Relaxed) {
                     let at = all().len();
                     all().push((Instant::now(), None));
                     scope.spawn(move || {
-                        let answer = request();
+                        let answer = request(timeout);
                         all()[at].1 = Some(answer);
                     });
                     thread::sleep(SPACING);
@@ -284,7 +317,7 @@ impl<'f> Application<'f> {
         let steady = || {
             let from = all().len();
             wait_for("requests that succeed", PATIENCE, || {
-                let mut runs = all()[from..].iter().map(|it| it.1).collect::<Vec<_>>();
+                let mut runs = all()[from..].iter().map(|it| it.1.clone()).collect::<Vec<_>>();
                 runs.truncate(runs.iter().position(Option::is_none).unwrap_or(runs.len()));
                 let good = runs.iter().rev().take_while(|answer| **answer == Some(Answer::Right)).count();
                 ensure!(good >= STEADY, "only the last {good} of {} have", runs.len());
@@ -298,13 +331,21 @@ impl<'f> Application<'f> {
             load.join().expect("no request panics").and(done)
         })?;
         let requests = all().split_off(first);
-        let with = |answer| requests.iter().filter(move |it| it.1 == Some(answer)).map(|it| it.0);
-        let failing = with(Answer::None).max().zip(with(Answer::None).min());
+        let failures: Vec<(Duration, &String)> = requests
+            .iter()
+            .filter_map(|(sent, answer)| match answer {
+                Some(Answer::Failed(why)) => Some((*sent - requests[0].0, why)),
+                _ => None,
+            })
+            .collect();
+        let failing = failures.first().zip(failures.last());
         Ok(Outcome {
             sent: requests.len(),
-            failed: with(Answer::None).count(),
-            wrong: with(Answer::Wrong).count(),
-            failing: failing.map_or(Duration::ZERO, |(last, first)| last - first + SPACING),
+            failed: failures.len(),
+            wrong: requests.iter().filter(|(_, answer)| *answer == Some(Answer::Wrong)).count(),
+            failing: failing
+                .map_or(Duration::ZERO, |((first, _), (last, _))| last.saturating_sub(*first) + SPACING),
+            first_failure: failures.first().map(|(sent, why)| format!("sent after {sent:.1?}: {why}")),
         })
     }
 }
