@@ -1,4 +1,4 @@
-//! With its default timeouts, `cli` outlasts a stall of the store such as a busy host causes.
+//! With its default timeouts, `cli` outlasts a stall such as a busy host causes, and avoids a member that hangs.
 
 use std::thread;
 use std::time::Duration;
@@ -32,5 +32,25 @@ fn one_attempt_of_cli_outlasts_a_stall_of_the_majority() -> Result<()> {
         health.join().ok().context("a panic")?
     })?;
     ensure!(health.matches("got healthy result").count() == 3, "{health}");
+    Ok(())
+}
+
+/// `mk` is never repeated, so it fails if it goes to a member that hangs.
+#[test]
+fn a_write_avoids_a_member_that_hangs() -> Result<()> {
+    let mut cluster = Cluster::on_loopback(Server::Weft, 3)?;
+    let leader = cluster.start_with_lasting_leader()?;
+    let addresses: Vec<_> = cluster.members.iter().map(|member| member.endpoint().address).collect();
+    for hanging in (0..3).filter(|at| *at != leader) {
+        cluster.members[hanging].process()?.signal(Signal::SIGSTOP)?;
+        // The second spelling differs from the URL that the member advertises.
+        let ip = addresses[leader].ip();
+        for (key, host) in [("advertised", ip.to_string()), ("other", format!("[::ffff:{ip}]"))] {
+            let endpoints =
+                format!("http://{},http://{host}:{}", addresses[hanging], addresses[leader].port());
+            cli(&["mk", &format!("/{hanging}/{key}"), "value", "--endpoints", &endpoints])?;
+        }
+        cluster.members[hanging].process()?.signal(Signal::SIGCONT)?;
+    }
     Ok(())
 }

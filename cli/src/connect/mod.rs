@@ -1,5 +1,6 @@
 //! The options for reaching the store, and the client that is built from them and the environment.
 
+pub(crate) mod failover;
 pub(crate) mod login;
 pub(crate) mod own_cluster;
 
@@ -19,7 +20,7 @@ const DEFAULT_ENDPOINT: &str = "http://127.0.0.1:2379";
 pub(crate) const DEFAULT_DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// This is longer than the 7 s after which the store itself gives up on a write, so that its verdict arrives.
 pub(crate) const DEFAULT_ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// A member that hangs can delay both the request for the members and the command's own request. This leaves time for another member.
+/// If a member hangs in the middle of a command, this leaves time for the others.
 const DEFAULT_TOTAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How to reach the store. A flag takes precedence over a `WEFT_` variable, and that over etcdctl's `ETCDCTL_`
@@ -217,8 +218,8 @@ pub(crate) async fn synced_store(args: &StoreArgs) -> Result<v3::Client, Connect
         return Ok(given);
     }
     tracing::debug!("start to sync cluster using endpoints({})", given.endpoints().join(","));
-    let members = given.members().await?;
-    let synced = match given.with_endpoints(&advertised(&members, &given.endpoints())) {
+    let listing = failover::list_members(&given).await?;
+    let synced = match given.with_endpoints(&advertised(&listing.members, &given.endpoints())) {
         Ok(synced) => synced,
         Err(error) => {
             tracing::debug!("using the given endpoints instead of the advertised URLs: {error}");
@@ -226,7 +227,13 @@ pub(crate) async fn synced_store(args: &StoreArgs) -> Result<v3::Client, Connect
         }
     };
     tracing::debug!("got endpoints({}) after sync", synced.endpoints().join(","));
-    Ok(synced)
+    if let Some(preferring) = listing.prefer_in(&synced) {
+        return Ok(preferring);
+    }
+    // The member that has answered advertises another URL. If none of these answers, the command's own request reports that.
+    let listing =
+        if synced.endpoints().len() > 1 { failover::list_members(&synced).await.ok() } else { None };
+    Ok(listing.and_then(|listing| listing.prefer_in(&synced)).unwrap_or(synced))
 }
 
 fn advertised(members: &[Member], given: &[String]) -> Vec<String> {
@@ -261,9 +268,9 @@ pub(crate) fn total_timeout(args: &StoreArgs) -> Duration {
     args.total_timeout.unwrap_or(DEFAULT_TOTAL_TIMEOUT)
 }
 
-/// How long one member may take to answer.
+/// How long one member may take to answer. With a short `--total-timeout` the default shrinks, which leaves time for another member.
 pub(crate) fn answer_timeout(args: &StoreArgs) -> Duration {
-    args.timeout.unwrap_or(DEFAULT_ANSWER_TIMEOUT)
+    args.timeout.unwrap_or((total_timeout(args) / 3).clamp(DEFAULT_DIAL_TIMEOUT, DEFAULT_ANSWER_TIMEOUT))
 }
 
 /// How long to wait for a host's report, or for the Kubernetes API. A host that has lost power delays a command by this time, so the
@@ -310,6 +317,15 @@ mod tests {
         assert_eq!(config.endpoints, [DEFAULT_ENDPOINT]);
         assert_eq!(config.tls, TlsFiles::default());
         assert_eq!(config.request_timeout, Some(DEFAULT_ANSWER_TIMEOUT));
+    }
+
+    #[test]
+    fn a_short_total_timeout_leaves_time_for_another_member() {
+        for (total_s, answer_s) in [(1, 2), (5, 2), (15, 5), (600, 10)] {
+            let args =
+                StoreArgs { total_timeout: Some(Duration::from_secs(total_s)), ..StoreArgs::default() };
+            assert_eq!(answer_timeout(&args), Duration::from_secs(answer_s), "{total_s} s in total");
+        }
     }
 
     #[test]

@@ -105,20 +105,20 @@ pub(crate) async fn run(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Ex
         Ok(store) => store,
         Err(error) => return Ok(wrong_usage(error)),
     };
-    let client = store.v2();
     let limit = connect::total_timeout(&args.store);
-    let listed = match tokio::time::timeout(limit, store.members()).await {
+    let listed = match tokio::time::timeout(limit, connect::failover::list_members(&store)).await {
         Ok(listed) => listed.map_err(|error| error.to_string()),
-        Err(_) => Err(format!("no answer within {limit:?} from {}", client.endpoints().join(","))),
+        Err(_) => Err(format!("no answer within {limit:?} from {}", store.endpoints().join(","))),
     };
-    let members = match listed {
-        Ok(members) => members,
+    let (store, members) = match listed {
+        Ok(listing) => (listing.prefer_in(&store).unwrap_or(store), listing.members),
         Err(why) => {
             // The certificates may be why no member answers.
-            let certificates = certificates_without_members(client, &args.store).await;
+            let certificates = certificates_without_members(store.v2(), &args.store).await;
             return report::print_no_members(&why, certificates, args.store.output, out);
         }
     };
+    let client = store.v2();
     let grace = connect::answer_timeout(&args.store);
     let mut checks = join_all(members.into_iter().map(|member| member::check(client, member, grace))).await;
     // Without a majority, a quorum read would never be answered.
