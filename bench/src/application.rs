@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use serde_json::json;
-use weft_tests::application::{Application, Outcome, Proxy};
+use weft_tests::application::{Application, Outcome, Variant};
 use weft_tests::fabric::{Fabric, HOSTS};
 
 use crate::report::{BenchMachine, BenchReport};
@@ -51,7 +51,7 @@ pub(crate) fn run() -> Result<BenchReport> {
 
 fn measure(is_swarm: bool) -> Result<Vec<Outcome>> {
     let fabric = Fabric::new(&HOSTS)?;
-    let mut app = Application::new(&fabric, Proxy::WithoutShortTimeout)?;
+    let mut app = Application::new(&fabric, Variant::Benchmark)?;
     if is_swarm {
         app.start_on_swarm()?;
     } else {

@@ -1,7 +1,7 @@
 //! The guide's application under load, while its hosts stop, leave and return.
 
 use anyhow::{Context as _, Result, ensure};
-use weft_tests::application::{Application, Outcome, Proxy};
+use weft_tests::application::{Application, Outcome, Variant};
 use weft_tests::command::says;
 use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::manual::block;
@@ -33,7 +33,7 @@ fn fails_no_request(app: &mut Application<'_>, what: &str, event: Event) -> Resu
 #[test]
 fn planned_events_fail_no_request_and_none_reaches_another_project() -> Result<()> {
     let fabric = Fabric::new(&HOSTS)?;
-    let app = &mut Application::new(&fabric, Proxy::WithoutRetries)?;
+    let app = &mut Application::new(&fabric, Variant::Strict)?;
     app.start_on_weft()?;
     app.types("cli cluster backup before.db")?.ok()?;
     fails_no_request(app, "a drained redeploy", |app| app.deploy_again())?;
@@ -51,7 +51,7 @@ fn planned_events_fail_no_request_and_none_reaches_another_project() -> Result<(
         // The application's Redis comes last.
         [0, 1].into_iter().try_for_each(|at| app.boot(at))?;
         // nginx may wait for the dead replica, and the other one for its database.
-        let timeout = Proxy::WithoutRetries.request_timeout().as_secs();
+        let timeout = Variant::Strict.request_timeout().as_secs();
         let get = format!("busybox timeout {timeout} busybox wget -qO- http://127.0.0.1/");
         wait_for("a replica without its database", PATIENCE, || {
             let page = app.machine(0)?.run(&get)?;
@@ -174,7 +174,7 @@ fn projects_are_isolated(app: &mut Application<'_>) -> Result<()> {
 #[expect(clippy::print_stdout, reason = "a test's output")]
 fn the_network_changes_while_the_application_runs() -> Result<()> {
     let fabric = Fabric::new(&HOSTS)?;
-    let app = &mut Application::new(&fabric, Proxy::AsInTheGuide)?;
+    let app = &mut Application::new(&fabric, Variant::Guide)?;
     app.start_on_weft()?;
     app.machine(1)?.run(STREAM[0])?.ok()?;
     app.machine(0)?.run(STREAM[1])?.ok()?;

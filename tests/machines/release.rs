@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use anyhow::{Context, Result, ensure};
-use weft_tests::application::{Application, Proxy};
+use weft_tests::application::{Application, Variant};
 use weft_tests::command::Output;
 use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::machine::Machine;
@@ -123,7 +123,7 @@ fn the_application_outlasts_an_upgrade_with_the_rust_data_path() -> Result<()> {
 /// Prints how many requests have failed, and for how long packets have paused.
 fn upgrade_under_the_application(options: &str) -> Result<()> {
     let (old, fabric) = (old_programs()?, Fabric::new(&HOSTS)?);
-    let app = &mut Application::new(&fabric, Proxy::AsInTheGuide)?;
+    let app = &mut Application::new(&fabric, Variant::Guide)?;
     let types = |app: &Application<'_>, script: &str| app.types(&format!("old={old}\n{script}"));
     says(&types(app, &format!("$old/cli {UP} {options}"))?, "mesh is complete: 3 hosts")?;
     app.machine(0)?.run(&format!(". /etc/profile.d/weft-cli.sh\n{USERS}"))?.ok()?;

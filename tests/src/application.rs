@@ -35,37 +35,50 @@ const SHORT_TIMEOUT: &str = "proxy_connect_timeout 1s;";
 const STEADY: usize = 30;
 
 const IMAGES: &str = r#"docker import --change 'CMD ["/usr/sbin/nginx", "-g", "daemon off;"]' image.tar nginx
-    docker import --change 'CMD ["/usr/bin/redis-server", "--protected-mode", "no"]' image.tar redis
-    docker import --change 'CMD ["/bin/sh", "-c", "trap exit TERM; busybox httpd -p 8080 -h /www; busybox sleep 9999 & wait"]' image.tar my-shop"#;
+    docker import --change 'CMD ["/usr/bin/redis-server", "--protected-mode", "no"]' image.tar redis"#;
 const BLOG: &str = "name: blog
 services:
   cache: {image: redis, container_name: redis, command: /usr/bin/redis-server --protected-mode no --dbfilename blog.rdb, restart: always}";
 
-/// How nginx treats a replica that does not answer.
+/// How the application differs from the guide's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Proxy {
-    /// It tries the other replica after a second.
-    AsInTheGuide,
-    /// It waits for a dead replica, as nginx does by default.
-    WithoutShortTimeout,
-    /// It never tries the other replica, so every request fails that Weft has sent to a replica which is gone. All timeouts are generous,
-    /// so that a busy machine fails none.
-    WithoutRetries,
+pub enum Variant {
+    /// It does not differ: nginx tries the other replica after a second.
+    Guide,
+    /// nginx waits for a dead replica, as it does by default.
+    Benchmark,
+    /// Every request fails that goes to a replica after its stop signal: the replica refuses it, and nginx never tries the other one.
+    /// All timeouts are generous, so that a busy machine fails no request.
+    Strict,
 }
 
-impl Proxy {
-    /// The directives that take the place of [`SHORT_TIMEOUT`].
-    fn directives(self) -> &'static str {
+impl Variant {
+    /// The shell script of `web`, as it stands in a JSON string.
+    fn web_script(self) -> &'static str {
         match self {
-            Self::AsInTheGuide => SHORT_TIMEOUT,
-            Self::WithoutShortTimeout => "",
-            Self::WithoutRetries => "proxy_connect_timeout 10s; proxy_next_upstream off;",
+            Self::Guide | Self::Benchmark => {
+                "trap exit TERM; busybox httpd -p 8080 -h /www; busybox sleep 9999 & wait"
+            }
+            // It shuts down gracefully: it closes its port, and exits later. If it exited at once, its successor would get the same
+            // address in time to answer the retransmitted SYNs, and a deploy without a drain would only delay requests.
+            Self::Strict => {
+                r#"busybox httpd -f -p 8080 -h /www & trap \"kill $!; busybox sleep 2; exit\" TERM; wait"#
+            }
+        }
+    }
+
+    /// The directives that take the place of [`SHORT_TIMEOUT`].
+    fn nginx_directives(self) -> &'static str {
+        match self {
+            Self::Guide => SHORT_TIMEOUT,
+            Self::Benchmark => "",
+            Self::Strict => "proxy_connect_timeout 10s; proxy_next_upstream off;",
         }
     }
 
     /// The time after which a request counts as failed.
     pub fn request_timeout(self) -> Duration {
-        Duration::from_secs(if self == Self::WithoutRetries { 30 } else { 3 })
+        Duration::from_secs(if self == Self::Strict { 30 } else { 3 })
     }
 }
 
@@ -98,7 +111,7 @@ pub struct Application<'f> {
     /// `None` while it is off.
     machines: Vec<Option<Machine>>,
     disks: Vec<Root>,
-    proxy: Proxy,
+    variant: Variant,
     is_on_swarm: bool,
 }
 
@@ -123,7 +136,7 @@ impl<'f> Application<'f> {
     ///
     /// # Errors
     /// When a machine does not come up.
-    pub fn new(fabric: &'f Fabric, proxy: Proxy) -> Result<Self> {
+    pub fn new(fabric: &'f Fabric, variant: Variant) -> Result<Self> {
         let operator = Operator::new(fabric)?;
         let disks = host_disks(&operator, &["debian-docker"; 3])?;
         for disk in &disks {
@@ -140,18 +153,22 @@ impl<'f> Application<'f> {
             )?;
         }
         let machines = boot(fabric, &disks)?;
+        let web = format!(
+            r#"docker import --change 'CMD ["/bin/sh", "-c", "{}"]' image.tar my-shop"#,
+            variant.web_script()
+        );
         machines
             .iter()
-            .try_for_each(|machine| machine.run(&format!("cd /root; {IMAGES}"))?.ok().map(drop))?;
+            .try_for_each(|machine| machine.run(&format!("cd /root; {IMAGES}; {web}"))?.ok().map(drop))?;
         let (shop, blog) = (operator.directory().join("shop"), operator.directory().join("blog"));
         let nginx = manual::file(PROJECT, "nginx")?;
         ensure!(nginx.contains(SHORT_TIMEOUT), "the guide's nginx.conf lacks `{SHORT_TIMEOUT}`");
         [&shop, &blog].into_iter().try_for_each(fs::create_dir)?;
         fs::write(shop.join("compose.yaml"), manual::file(PROJECT, "yaml")?)?;
-        fs::write(shop.join("nginx.conf"), nginx.replace(SHORT_TIMEOUT, proxy.directives()))?;
+        fs::write(shop.join("nginx.conf"), nginx.replace(SHORT_TIMEOUT, variant.nginx_directives()))?;
         fs::write(blog.join("compose.yaml"), BLOG)?;
         let machines = machines.into_iter().map(Some).collect();
-        let application = Self { fabric, operator, machines, disks, proxy, is_on_swarm: false };
+        let application = Self { fabric, operator, machines, disks, variant, is_on_swarm: false };
         let mut names = String::new();
         for (number, address) in (1..).zip(HOSTS) {
             writeln!(names, "Host web{number}\nHostName {address}")?;
@@ -300,7 +317,7 @@ impl<'f> Application<'f> {
         let requests: Mutex<Vec<(Instant, Option<Answer>)>> = Mutex::default();
         let all = || requests.lock().expect("no request panics");
         let (is_over, outside) = (AtomicBool::new(false), &self.fabric.outside);
-        let timeout = self.proxy.request_timeout();
+        let timeout = self.variant.request_timeout();
         let send = || {
             thread::scope(|scope| {
                 while !is_over.load(Ordering::Relaxed) {
