@@ -1,4 +1,5 @@
-# Runs .ci/run for every change, and drafts a release for a tag. actionlint accepts this file, but it has not run on GitHub yet.
+# Runs the merge check for every change, and the full tier every night and for a tag, for which it also drafts a release.
+# actionlint accepts this file, but it has not run on GitHub yet.
 name: CI
 
 on:
@@ -6,12 +7,15 @@ on:
   push:
     branches: [main]
     tags: ["v*"]
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.ref }}
+  group: ${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
@@ -31,10 +35,10 @@ jobs:
           persist-credentials: false
       # The checkout belongs to the runner's user, and git would refuse it.
       - run: chown -R root .
-      - run: .ci/run
+      - run: .ci/run ${{ (github.event_name == 'schedule' || github.event_name == 'workflow_dispatch' || github.ref_type == 'tag') && 'full' || '' }}
 
   release:
-    if: github.ref_type == 'tag'
+    if: github.event_name == 'push' && github.ref_type == 'tag'
     needs: test
     runs-on: ubuntu-24.04
     timeout-minutes: 180

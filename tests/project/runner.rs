@@ -1,5 +1,6 @@
-//! Every test is run, and runs by itself.
+//! The scripts that run the tests: every test is run, by itself, and with the current sources.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
 
@@ -53,4 +54,48 @@ fn a_test_has_a_network_and_directories_of_its_own_and_leaves_nothing() -> Resul
         ensure!(status.is_empty() || status.contains("State:\tZ"), "{status}");
         Ok(())
     })
+}
+
+/// Cargo goes by modification times, so it would reuse a stale build if a changed file stayed old in the copy.
+#[test]
+#[ignore = "needs rsync: tests/run"]
+fn in_the_copy_of_the_sources_exactly_the_changed_files_are_new() -> Result<()> {
+    programs::tool("rsync")?;
+    let script = r#"mkdir -p clone/target
+        for name in same changed deleted; do echo one >clone/$name; done
+        "$0" clone copy
+        touch -d 2001-01-01 copy/* last-build
+        echo two >clone/changed; touch -d 2001-01-01 clone/changed
+        touch clone/same; rm clone/deleted
+        "$0" clone copy
+        ls copy; find copy -type f -newer last-build; cat copy/changed"#;
+    let (dir, copy) = (tempfile::tempdir()?, concat!(env!("CARGO_MANIFEST_DIR"), "/../.ci/copy-sources"));
+    let out = command::run(Command::new("sh").args(["-ec", script, copy]).current_dir(dir.path()))?;
+    ensure!(out.ok()? == "changed\nsame\ncopy/changed\ntwo\n", "{out}");
+    Ok(())
+}
+
+/// A test that is renamed must not take its subject out of the merge check unnoticed.
+#[test]
+fn the_merge_check_runs_tests_of_no_group_and_refuses_to_lose_a_subject() -> Result<()> {
+    let groups = |args: &[&str], tests: &str| {
+        let mut groups = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/groups"));
+        command::run_with(groups.args(args), tests.as_bytes(), PATIENCE)
+    };
+    let (slow, new) = ("machines-tests::machines kernel_modules::slow\n", "store-tests::store new::test\n");
+    let refused = groups(&["select", "merge"], new)?;
+    ensure!(refused.code == Some(1) && refused.stderr.contains("no test of this subject"), "{refused}");
+
+    // Each subject's pattern is the beginning of a test's line.
+    let table = include_str!("../groups").lines().filter(|line| line.starts_with("subject '"));
+    let required: String =
+        table.filter_map(|line| line.split('\'').nth(3)).flat_map(|it| [it, "\n"]).collect();
+    let all = format!("{required}{slow}{new}");
+    let merge = groups(&["select", "merge"], &all)?;
+    let selected: BTreeSet<&str> = merge.ok()?.lines().collect();
+    ensure!(selected == required.lines().chain(new.lines()).collect(), "{merge}");
+    ensure!(groups(&["select", "emulated"], &all)?.ok()? == slow);
+    let left_out = groups(&["left-out"], &all)?;
+    ensure!(left_out.ok()?.contains("tests/run emulated      1 left out"), "{left_out}");
+    Ok(())
 }
