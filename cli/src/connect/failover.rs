@@ -30,7 +30,7 @@ pub(crate) async fn list_members(store: &v3::Client) -> Result<Listing, ClientEr
         pending.extend(unasked.next().map(ask));
         match timeout(HEDGE_DELAY, pending.next()).await {
             Ok(Some((position, Err(ClientError::Unavailable { attempts })))) => {
-                failures.push((position, attempts))
+                failures.push((position, attempts));
             }
             Ok(Some((_, answer))) => return answer,
             Ok(None) => break,
