@@ -248,7 +248,7 @@ impl Separation {
 /// Removes a network's rules, if there are any.
 ///
 /// # Errors
-/// When the kernel refuses. One that cannot be asked has none.
+/// When the kernel refuses, or cannot be asked. A kernel without nftables has no tables, which is no error.
 pub fn remove(vni: Vni) -> io::Result<()> {
     match Tables::open(vni) {
         Err(error) if means_no_nftables(&error) => Ok(()),
