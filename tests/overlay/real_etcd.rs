@@ -19,12 +19,9 @@ fn the_overlay_runs_on_debians_etcd() -> Result<()> {
         ensure!(lines == 4, "{out}");
         Ok(())
     })?;
-    // Our operator tool sees what etcdctl sees. A member that stalls for a second calls itself unhealthy.
-    wait_for("the same in cli health", PATIENCE, || {
-        let out = stage.cli(0, &["health"])?;
-        ensure!(out.ok()?.contains("member b46624837acedac9 is healthy"), "{out}");
-        Ok(())
-    })?;
+    // Our operator tool sees what etcdctl sees.
+    let out = stage.cli(0, &["health"])?;
+    ensure!(out.ok()?.contains("member b46624837acedac9 is healthy"), "{out}");
 
     stage.write_network_config()?;
     let _first = stage.start_overlay(1)?;

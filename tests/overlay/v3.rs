@@ -347,14 +347,10 @@ fn both_apis_answer_alike(server: Server) -> Result<()> {
             ("health", format!("correct the key {found}/config")),
             ("ping-mesh", format!("no lease under {found}/subnets")),
         ] {
-            // A member that stalls for a second calls itself unhealthy.
-            wait_for(&says, PATIENCE, || {
-                let mut cli = Command::new(programs::ours("cli")?);
-                cli.args([command, "--prefix", given, "--endpoints", &endpoint]);
-                let out = command::run(&mut cli)?;
-                ensure!(out.stdout.contains(&says), "{out}");
-                Ok(())
-            })?;
+            let mut cli = Command::new(programs::ours("cli")?);
+            cli.args([command, "--prefix", given, "--endpoints", &endpoint]);
+            let out = command::run(&mut cli)?;
+            ensure!(out.stdout.contains(&says), "{out}");
         }
     }
     Ok(())

@@ -27,13 +27,11 @@ fn run(dir: &Path, program: &Path, args: &str) -> Result<Output> {
     command::run(client.current_dir(dir).env("ETCDCTL_API", "3").args(args.split(' ')))
 }
 
-/// Waits until `cli health` says this. A member that stalls for a second calls itself unhealthy.
-fn wait_health(dir: &Path, endpoint: &str, says: &str) -> Result<()> {
-    wait_for(says, PATIENCE, || {
-        let out = run(dir, &programs::ours("cli")?, &format!("--endpoints {endpoint} health"))?;
-        ensure!(out.ok()?.contains(says), "{out}");
-        Ok(())
-    })
+/// Checks that `cli health` succeeds and prints this text.
+fn check_health(dir: &Path, endpoint: &str, says: &str) -> Result<()> {
+    let out = run(dir, &programs::ours("cli")?, &format!("--endpoints {endpoint} health"))?;
+    ensure!(out.ok()?.contains(says), "{out}");
+    Ok(())
 }
 
 #[test]
@@ -55,7 +53,7 @@ fn clients_are_served_on_a_socket_with_tls_and_without() -> Result<()> {
             let out = run(dir, &cli, &format!("--endpoints {endpoint} {args}"))?;
             ensure!(out.ok()?.contains(says), "{out}");
         }
-        wait_health(dir, endpoint, "is healthy")?;
+        check_health(dir, endpoint, "is healthy")?;
     }
     Ok(())
 }
@@ -111,7 +109,7 @@ fn members_with_one_socket_path_are_not_taken_for_each_other() -> Result<()> {
         ensure!(out.ok().is_err() && out.stderr.contains("leads from here to the member"), "{out}");
     }
     let says = "1 of 2 members are healthy, and 1 could not be asked from here";
-    wait_health(&dir.path().join("a"), "unix:s", says)?;
+    check_health(&dir.path().join("a"), "unix:s", says)?;
     start("proxy", "--proxy=on")?.wait_for_log("advertises only Unix sockets", PATIENCE)?;
     Ok(())
 }
