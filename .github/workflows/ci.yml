@@ -52,7 +52,7 @@ jobs:
       - run: >-
           apt-get update && apt-get install -y --no-install-recommends
           debhelper help2man python3-venv qemu-user-static binutils-aarch64-linux-gnu libc6-arm64-cross libgcc-s1-arm64-cross
-      - run: tests/compilers
+      - run: tests/by-hand/compilers
       - run: packaging/release "$GITHUB_REF_NAME"
       - uses: actions/upload-artifact@v4
         with:

@@ -94,7 +94,7 @@ fn a_file_takes_the_shortcut(
 /// Since Docker 28 dockerd drops what comes to containers from elsewhere.
 #[test]
 fn containers_behind_the_newest_dockerd_reach_each_other() -> Result<()> {
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../newest-docker");
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/newest-docker");
     let mut command = Command::new(script);
     command
         .arg(prepared::directory("newest-docker")?)
@@ -113,7 +113,7 @@ fn containers_behind_the_newest_dockerd_reach_each_other() -> Result<()> {
 /// Compose, docker0 and podman on two hosts. The script says what it tries.
 #[test]
 fn an_application_is_reached_by_name() -> Result<()> {
-    let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../compose"));
+    let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/compose"));
     for recipe in ["debian-docker", "newest-podman", "compose"] {
         command.arg(prepared::directory(recipe)?);
     }

@@ -162,7 +162,7 @@ const READ_ONLY: &[(&str, usize)] = &[
     ("docs/troubleshooting/network.md#containers-names-and-connections", 0),
 ];
 
-/// Blocks that `tests/kubernetes` takes from the page. It is run by hand.
+/// Blocks that `tests/by-hand/kubernetes` takes from the page. It is run by hand.
 const RUN_BY_HAND: &[(&str, usize)] = &[
     ("docs/guides/kubernetes.md#from-flanneld-and-back", 0),
     ("docs/guides/kubernetes.md#a-cluster-by-hand", 0),

@@ -1,4 +1,4 @@
-//! `tests/limited`, which keeps a hanging test from blocking CI for ever.
+//! `tests/tools/limited`, which keeps a hanging test from blocking CI for ever.
 
 use std::path::Path;
 use std::process::Command;
@@ -29,7 +29,7 @@ const CLOCK: &str = r#"
 "#;
 
 fn limited(limit: Duration, script: &str, dir: &Path) -> Command {
-    let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/limited"));
+    let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tools/limited"));
     // This test may be under a limit itself.
     command.env_remove("WEFT_LIMITED").arg(limit.as_secs().to_string()).args(["bash", "-c", script]).arg(dir);
     command

@@ -44,7 +44,7 @@ fn a_test_has_a_network_and_directories_of_its_own_and_leaves_nothing() -> Resul
     let test = r#"ip -brief link | cut -d' ' -f1; ls -A /run; echo "$TMPDIR"; touch "$TMPDIR/file"
         setsid unshare --mount sleep 1000 >/dev/null 2>&1 & echo $!
         while [ /proc/$!/ns/mnt -ef /proc/$$/ns/mnt ]; do sleep 0.1; done; exit 3"#;
-    let isolated = concat!(env!("CARGO_MANIFEST_DIR"), "/isolated");
+    let isolated = concat!(env!("CARGO_MANIFEST_DIR"), "/tools/isolated");
     let out = command::run(Command::new(isolated).env_remove("WEFT_TIMES").args(["sh", "-c", test]))?;
     out.exits(3)?;
     let ["lo", directory, child] = out.stdout.lines().collect::<Vec<_>>()[..] else { anyhow::bail!("{out}") };
@@ -79,7 +79,7 @@ fn in_the_copy_of_the_sources_exactly_the_changed_files_are_new() -> Result<()> 
 #[test]
 fn the_merge_check_runs_tests_of_no_group_and_refuses_to_lose_a_subject() -> Result<()> {
     let groups = |args: &[&str], tests: &str| {
-        let mut groups = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/groups"));
+        let mut groups = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tools/groups"));
         command::run_with(groups.args(args), tests.as_bytes(), PATIENCE)
     };
     let (slow, new) = ("machines-tests::machines kernel_modules::slow\n", "store-tests::store new::test\n");
@@ -87,7 +87,7 @@ fn the_merge_check_runs_tests_of_no_group_and_refuses_to_lose_a_subject() -> Res
     ensure!(refused.code == Some(1) && refused.stderr.contains("no test of this subject"), "{refused}");
 
     // Each subject's pattern is the beginning of a test's line.
-    let table = include_str!("../groups").lines().filter(|line| line.starts_with("subject '"));
+    let table = include_str!("../tools/groups").lines().filter(|line| line.starts_with("subject '"));
     let required: String =
         table.filter_map(|line| line.split('\'').nth(3)).flat_map(|it| [it, "\n"]).collect();
     let all = format!("{required}{slow}{new}");

@@ -1,4 +1,4 @@
-//! Stands in for scheduler and kubelets, which need control groups v1 here: `tests/kubernetes` has the real ones. The DaemonSet's controller,
+//! Stands in for scheduler and kubelets, which need control groups v1 here: `tests/by-hand/kubernetes` has the real ones. The DaemonSet's controller,
 //! the daemons and the probes' packets are real.
 //!
 //! Every image runs overlayd and `cli`. Its tag chooses a fault: `missing` is not on the last Node, `crashes` ends its daemon there,

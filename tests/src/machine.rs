@@ -50,7 +50,7 @@ impl ControlGroup {
         Ok(Self { path, was_waited_for: false })
     }
 
-    /// Appends the group's CPU statistics to the file from which `tests/isolated` adds them to the test's CPU time.
+    /// Appends the group's CPU statistics to the file from which `tests/tools/isolated` adds them to the test's CPU time.
     fn report_cpu_time(&self) -> std::io::Result<()> {
         let Some(file) = std::env::var_os("WEFT_CPU_STATS") else { return Ok(()) };
         File::options().append(true).open(file)?.write_all(&std::fs::read(self.path.join("cpu.stat"))?)
@@ -82,14 +82,14 @@ impl Root {
         Self::prepared("debian")
     }
 
-    /// A fresh Debian with what this recipe of `tests/prepare` has installed.
+    /// A fresh Debian with what this recipe of `tests/tools/prepare` has installed.
     ///
     /// # Errors
     /// As [`Root::new`].
     pub fn prepared(recipe: &str) -> Result<Self> {
         programs::require_root()?;
         let from = prepared::directory(recipe)?;
-        // The machine's name, too. `tests/sweep` removes what is left when this process has ended.
+        // The machine's name, too. `tests/tools/sweep` removes what is left when this process has ended.
         let prefix = format!("weft-disk-{}-weft-t", std::process::id());
         let dir = tempfile::Builder::new().prefix(&prefix).tempdir()?;
         let changes = tempfile::Builder::new().prefix(&prefix).tempdir()?;

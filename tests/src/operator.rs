@@ -163,7 +163,7 @@ impl<'f> Operator<'f> {
     }
 }
 
-/// A disk for each of these recipes of `tests/prepare`, with a way in for the operator. Those of `debian-docker` have Docker, an image
+/// A disk for each of these recipes of `tests/tools/prepare`, with a way in for the operator. Those of `debian-docker` have Docker, an image
 /// `busybox` to run, and a user `ops`, who gets root's rights by `sudo` with the password `secret`.
 ///
 /// # Errors

@@ -1,4 +1,4 @@
-//! What `tests/prepare` makes once for all tests: Debian roots, a kernel, clients from `PyPI`, and the package.
+//! What `tests/tools/prepare` makes once for all tests: Debian roots, a kernel, clients from `PyPI`, and the package.
 
 use std::ffi::OsStr;
 use std::path::PathBuf;
@@ -47,7 +47,7 @@ pub fn package() -> Result<Package> {
     Ok(Package { deb: file("deb")?, tarball: file("xz")? })
 }
 
-/// A command that can download: it runs in the machine's network, which `tests/isolated` has taken from the test.
+/// A command that can download: it runs in the machine's network, which `tests/tools/isolated` has taken from the test.
 ///
 /// # Errors
 /// When `nsenter` is missing.
@@ -60,7 +60,7 @@ pub fn online(program: impl AsRef<OsStr>) -> Result<Command> {
 }
 
 fn prepare() -> Result<Command> {
-    let mut prepare = online(concat!(env!("CARGO_MANIFEST_DIR"), "/prepare"))?;
+    let mut prepare = online(concat!(env!("CARGO_MANIFEST_DIR"), "/tools/prepare"))?;
     prepare.env("CARGO_TARGET_DIR", programs::target_dir()?);
     Ok(prepare)
 }

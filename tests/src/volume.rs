@@ -13,7 +13,7 @@ use crate::programs::{require_root, tool};
 
 /// Room for the log, its reserve, the image, and what the store wants free.
 const VOLUME_MIB: u64 = 640;
-/// What all directories begin with, before the id of the process that made them; known to `tests/sweep`.
+/// What all directories begin with, before the id of the process that made them; known to `tests/tools/sweep`.
 const PREFIX: &str = "weft-disk-";
 
 /// A file system in a file, unmounted when dropped. What a killed test left mounted is removed when the next process
@@ -142,7 +142,7 @@ impl Drop for Frozen<'_> {
 
 /// Thaws, unmounts and removes the volumes of processes that are gone.
 fn sweep() -> Result<()> {
-    command::run(&mut Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/sweep")))?.ok().map(drop)
+    command::run(&mut Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tools/sweep")))?.ok().map(drop)
 }
 
 #[cfg(test)]
