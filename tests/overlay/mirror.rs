@@ -1,9 +1,9 @@
 //! Hosts with either of etcd's APIs share one network while `store --mirror-overlay` keeps its keys equal in both keyspaces.
 
 use anyhow::{Result, ensure};
-use weft_tests::api::etcdctl_command;
 use weft_tests::cluster::{Cluster, Server};
 use weft_tests::command;
+use weft_tests::etcdctl::etcdctl_command;
 use weft_tests::fabric::{Fabric, HOSTS, ROUTER, ping};
 use weft_tests::http::Request;
 use weft_tests::nodes::{CONFIG_KEY, Overlay};

@@ -9,9 +9,9 @@ use overlay::api::registry::{self, Condition, Keys};
 use overlay::testing::registry::is_gap;
 use store_client::v3::{Client, proto::etcdserverpb::CompactionRequest};
 use store_client::{ClientError, Config};
-use weft_tests::api::etcdctl_command;
 use weft_tests::cluster::{Cluster, Server};
 use weft_tests::command::{self, Output};
+use weft_tests::etcdctl::Etcdctl;
 use weft_tests::fabric::{Fabric, HOSTS, ROUTER, ping, ping_patiently};
 use weft_tests::flannel;
 use weft_tests::nodes::{CONFIG_KEY, Node, Overlay};
@@ -28,9 +28,7 @@ const SUBNETS: &str = "/coreos.com/network/subnets";
 
 /// `etcdctl ARGS` with the v3 API on the router.
 fn etcdctl(fabric: &Fabric, args: &[&str]) -> Result<String> {
-    let mut command = etcdctl_command(Some(&fabric.outside), "3")?;
-    command.arg(format!("--endpoints=http://{ROUTER}:2379")).args(args);
-    Ok(command::run(&mut command)?.ok()?.trim_end().to_owned())
+    Ok(Etcdctl::at(format!("http://{ROUTER}:2379")).inside(&fabric.outside).run(args)?.trim_end().to_owned())
 }
 
 /// `cli ARGS` on the router.

@@ -2,10 +2,9 @@
 //! the index or revision of its last change.
 //!
 //! The v3 API is spoken through its JSON gateway. What v2 does with a condition is a transaction there. Other tests speak
-//! either API by [`etcdctl_command`].
+//! either API by [`crate::etcdctl`].
 
 use std::collections::BTreeMap;
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -17,10 +16,7 @@ use crate::history::{self, RequestOutcome};
 use crate::http::{Reply, Request};
 use crate::keepalive::{KeepAliveConnection, NoAnswer};
 use crate::key_model::{Ask, SeenValue, StoreAnswer};
-use crate::ns::Namespace;
-use crate::programs;
 use crate::v2::MemberEndpoint;
-use crate::wait::etcdctl_timeouts;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Api {
@@ -131,20 +127,6 @@ impl Api {
         };
         quorum.iter().map(|node| Ok((key_of(node).context("a key")?, seen(node)?))).collect()
     }
-}
-
-/// `etcdctl` for the API `2` or `3`, in a namespace or in the test's own. It waits for a store that stalls.
-///
-/// # Errors
-/// When it is not installed.
-pub fn etcdctl_command(ns: Option<&Namespace>, api: &str) -> Result<Command> {
-    let program = programs::tool("etcdctl")?;
-    let mut command = match ns {
-        Some(ns) => ns.command(program)?,
-        None => Command::new(program),
-    };
-    command.env("ETCDCTL_API", api).args(etcdctl_timeouts(api));
-    Ok(command)
 }
 
 /// A POST of JSON.

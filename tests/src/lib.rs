@@ -15,7 +15,8 @@
 //! | [`relay`] | a TCP relay that stops half-way |
 //! | [`ports`] | free ports, each for one server |
 //! | [`v2`] | the handful of v2 key calls that tests make |
-//! | [`api`] | requests and answers of both APIs, for histories; `etcdctl` |
+//! | [`api`] | requests and answers of both APIs, for histories |
+//! | [`etcdctl`] | runs etcd's own `etcdctl` |
 //! | [`keepalive`] | an HTTP connection for many requests, which tells a lost one from one never sent |
 //! | [`load`], [`history`], [`follow`] | concurrent clients and watchers, what they were told, and its checks |
 //! | [`large_answers`] | clients that fetch much, beside one that asks for little |
@@ -52,6 +53,7 @@ pub mod demo;
 pub mod dice;
 pub mod docker;
 pub mod emulated;
+pub mod etcdctl;
 pub mod fabric;
 pub mod faults;
 pub mod flannel;

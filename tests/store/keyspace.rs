@@ -8,10 +8,8 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
 use weft_tests::cluster::{Cluster, Member, Server};
-use weft_tests::command;
+use weft_tests::etcdctl::Etcdctl;
 use weft_tests::wait::{PATIENCE, wait_for};
-
-use crate::tools::etcdctl_command;
 
 const ALL: [usize; 3] = [0, 1, 2];
 /// Members that are ended and started again.
@@ -19,13 +17,6 @@ const ROUNDS: usize = 8;
 const MIB: usize = 1 << 20;
 /// Values of a mebibyte: more than the log keeps for a member that is away.
 const LARGE: usize = 200;
-
-/// `etcdctl ARGS` on these members, with `input`.
-fn etcdctl(members: &str, args: &[&str], input: &[u8]) -> Result<String> {
-    let mut etcdctl = etcdctl_command(None, "3")?;
-    etcdctl.args(["--endpoints", members]).args(args);
-    Ok(command::run_with(&mut etcdctl, input, PATIENCE)?.ok()?.to_owned())
-}
 
 /// Where a member serves, as `etcdctl` takes it.
 fn address(cluster: &Cluster<'_>, member: usize) -> String {
@@ -40,8 +31,8 @@ fn write(at: &str, round: usize) -> Result<()> {
     }
     // An empty line ends each part: the comparisons, and what is done with either result.
     let _ = writeln!(ops, "del other-{} other-{}\n\n", round % 7, round % 7 + 2);
-    wait_for("a transaction", PATIENCE, || etcdctl(at, &["txn"], ops.as_bytes()))?;
-    wait_for("a put", PATIENCE, || etcdctl(at, &["put", &format!("other-{}", round % 9), "1"], &[]))?;
+    wait_for("a transaction", PATIENCE, || Etcdctl::at(at).run_with_input(&["txn"], ops.as_bytes()))?;
+    wait_for("a put", PATIENCE, || Etcdctl::at(at).run(&["put", &format!("other-{}", round % 9), "1"]))?;
     Ok(())
 }
 
@@ -50,7 +41,7 @@ fn are_equal(cluster: &Cluster<'_>) -> Result<()> {
     wait_for("equal members", PATIENCE, || {
         let mut hashes = Vec::new();
         for member in ALL {
-            let answer = etcdctl(&address(cluster, member), &["endpoint", "hashkv", "-w", "json"], &[])?;
+            let answer = Etcdctl::at(address(cluster, member)).run(&["endpoint", "hashkv", "-w", "json"])?;
             let answer: serde_json::Value = serde_json::from_str(&answer)?;
             let hash = &answer[0]["HashKV"];
             hashes.push((hash["hash"].clone(), hash["header"]["revision"].clone()));
@@ -110,7 +101,7 @@ fn members_keep_their_v3_keys() -> Result<()> {
     cluster.members.iter_mut().try_for_each(Member::kill9)?;
     cluster.start()?;
     are_equal(&cluster)?;
-    let found = etcdctl(&all, &["get", "key-49", "--print-value-only"], &[])?;
+    let found = Etcdctl::at(&all).run(&["get", "key-49", "--print-value-only"])?;
     ensure!(found.starts_with(&format!("{}-v", round - 1)), "{found}, after {round} rounds");
 
     let leader = cluster.wait_leader(&ALL)?;
@@ -118,7 +109,9 @@ fn members_keep_their_v3_keys() -> Result<()> {
     cluster.members[away].kill9()?;
     let large = vec![b'v'; MIB];
     for key in 0..LARGE {
-        wait_for("a large value", PATIENCE, || etcdctl(&all, &["put", &format!("large-{key}")], &large))?;
+        wait_for("a large value", PATIENCE, || {
+            Etcdctl::at(&all).run_with_input(&["put", &format!("large-{key}")], &large)
+        })?;
     }
     cluster.members[away].start()?;
     for round in 0..20 {
@@ -134,12 +127,12 @@ fn members_keep_their_v3_keys() -> Result<()> {
     // What nobody can read any more gives its room back.
     let dir = cluster.members[away].data_dir.join("member/keyspace");
     ensure!(disk_usage(&dir)? > (LARGE * MIB) as u64);
-    etcdctl(&all, &["del", "large-", "--prefix"], &[])?;
-    let status = etcdctl(&address(&cluster, leader), &["get", "key-01", "-w", "json"], &[])?;
+    Etcdctl::at(&all).run(&["del", "large-", "--prefix"])?;
+    let status = Etcdctl::at(address(&cluster, leader)).run(&["get", "key-01", "-w", "json"])?;
     let status: serde_json::Value = serde_json::from_str(&status)?;
-    etcdctl(&all, &["compact", &status["header"]["revision"].to_string()], &[])?;
+    Etcdctl::at(&all).run(&["compact", &status["header"]["revision"].to_string()])?;
     wait_for("free space", PATIENCE, || {
-        etcdctl(&address(&cluster, away), &["defrag"], &[])?;
+        Etcdctl::at(address(&cluster, away)).run(&["defrag"])?;
         let used = disk_usage(&dir)?;
         ensure!(used < 4 * MIB as u64, "{used} bytes are used");
         Ok(())

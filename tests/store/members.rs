@@ -10,6 +10,7 @@ use serde_json::Value;
 use weft_tests::api::{Api, post};
 use weft_tests::cluster::{Cluster, LONGEST_TIMEOUTS, Member, Server, wait_unlinked};
 use weft_tests::command;
+use weft_tests::etcdctl::Etcdctl;
 use weft_tests::fabric::Fabric;
 use weft_tests::history;
 use weft_tests::http::{Reply, Request};
@@ -391,10 +392,7 @@ fn etcdctl_moves_the_leader_and_adds_a_learner_and_promotes_it() -> Result<()> {
     let endpoint = cluster.members[0].endpoint();
     let endpoints: Vec<String> =
         cluster.members[..3].iter().map(|member| member.endpoint().address.to_string()).collect();
-    let etcdctl = |args: &[&str]| {
-        let mut etcdctl = etcdctl_command(None, "3")?;
-        Ok(command::run(etcdctl.args(["--endpoints", &endpoints.join(",")]).args(args))?.ok()?.to_owned())
-    };
+    let etcdctl = |args: &[&str]| Etcdctl::at(endpoints.join(",")).run(args);
     // Its election timeout is long too, so it stays the leader.
     let target = 2;
     let next = id(&endpoint, &cluster.members[target].name)?;

@@ -7,13 +7,11 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use weft_tests::cluster::{Cluster, Member, Server};
 use weft_tests::command;
+use weft_tests::etcdctl::Etcdctl;
 use weft_tests::http::Request;
 use weft_tests::prepared;
 use weft_tests::process::Process;
 use weft_tests::programs;
-use weft_tests::wait::PATIENCE;
-
-use crate::tools::etcdctl_command;
 
 /// What etcd counts and this store does not have: the list in docs/reference/store.md. A name that ends in `*` stands for all that begin so.
 const LEFT_OUT: &[&str] = &[
@@ -49,24 +47,15 @@ fn names(member: &Member<'_>) -> Result<BTreeSet<String>> {
     samples.map(signature).collect()
 }
 
-fn etcdctl(members: &[Member<'_>], args: &[&str]) -> Result<Command> {
-    let endpoints: Vec<String> = members.iter().map(|member| member.endpoint().address.to_string()).collect();
-    let mut etcdctl = etcdctl_command(None, "3")?;
-    etcdctl.args(["--endpoints", &endpoints.join(",")]).args(args);
-    Ok(etcdctl)
-}
-
 /// Has all members do all that etcd counts. Returns the names that they show then.
 fn used(cluster: &mut Cluster<'_>, dir: &Path) -> Result<BTreeSet<String>> {
     cluster.start()?;
     let run = |members: &[Member<'_>], args: &[&str], input: &str| -> Result<String> {
-        let mut etcdctl = etcdctl(members, args)?;
-        let done = command::run_with(&mut etcdctl, input.as_bytes(), PATIENCE)?;
-        Ok(done.ok().with_context(|| args.join(" "))?.to_owned())
+        Etcdctl::of(members).run_with_input(args, input.as_bytes())
     };
     let all = &cluster.members;
     let log = dir.join("watch.log");
-    let watch = Process::spawn("watch", etcdctl(&all[..1], &["watch", "--prefix", "a"])?, &log)?;
+    let watch = Process::spawn("watch", Etcdctl::of(&all[..1]).command(&["watch", "--prefix", "a"])?, &log)?;
     for n in 0..20 {
         run(all, &["put", &format!("a{}", n % 7), "x"], "")?;
     }

@@ -4,18 +4,18 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-pub(crate) use weft_tests::api::etcdctl_command;
 use weft_tests::api::post;
 use weft_tests::cluster::Member;
 use weft_tests::command::{self, Output};
+use weft_tests::etcdctl::Etcdctl;
+pub(crate) use weft_tests::etcdctl::etcdctl_command;
 use weft_tests::programs;
 use weft_tests::v2::MemberEndpoint;
 use weft_tests::wait::{PATIENCE, wait_for};
 
 /// What `etcdctl` prints for a command of the v3 API, which must succeed. The commands for files need no member.
 pub(crate) fn etcdctl(member: Option<&Member<'_>>, args: &[&str]) -> Result<String> {
-    let endpoint = member.map(|member| format!("--endpoints=http://{}", member.endpoint().address));
-    Ok(command::run(etcdctl_command(None, "3")?.args(args).args(endpoint))?.ok()?.to_owned())
+    Etcdctl::of(member).run(args)
 }
 
 /// What a member has in its v3 keyspace: each key with its revisions, version, lease and value, and the store's revision.

@@ -11,20 +11,17 @@ use serde_json::{Value, json};
 use weft_tests::api::post;
 use weft_tests::cluster::{Cluster, Member, Server};
 use weft_tests::command::{self, Output};
+use weft_tests::etcdctl::Etcdctl;
 use weft_tests::http::{Exchange, Request};
 use weft_tests::process::{Process, raise_files};
 use weft_tests::programs;
 use weft_tests::wait::{PATIENCE, wait_for};
 
-use crate::tools::{etcdctl_command, grant, time_left, wait_renewed};
+use crate::tools::{grant, time_left, wait_renewed};
 
 /// `etcdctl` for some members, with arguments that have no spaces in them.
 fn etcdctl<'a>(members: impl IntoIterator<Item = &'a Member<'static>>, args: &str) -> Result<Command> {
-    let addresses: Vec<String> =
-        members.into_iter().map(|member| member.endpoint().address.to_string()).collect();
-    let mut command = etcdctl_command(None, "3")?;
-    command.arg("--endpoints").arg(addresses.join(",")).args(args.split(' '));
-    Ok(command)
+    Etcdctl::of(members).command(&args.split(' ').collect::<Vec<_>>())
 }
 
 fn run(member: &Member<'static>, args: &str, input: &str) -> Result<Output> {
