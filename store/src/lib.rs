@@ -1,45 +1,52 @@
-//! The replicated store: a key-value store over Raft with etcd's v2 and v3 API.
+//! The replicated store: a key-value store over Raft with etcd's v2 and v3 APIs.
 //!
-//! The pure modules ([`tree`], [`mvcc`], [`users`], [`mirror`], [`machine`], [`membership`], [`wire`], [`node`], [`replica`],
-//! [`config`]) make all decisions, and are tested without sockets, clocks or files. [`log`], [`state`], [`archive`] and [`server`] do
-//! the input and output. [`client`] and [`flags`] are separate crates. `docs/architecture.md` follows a write through these modules.
+//! Each folder is one subject, and imports only from lower levels. `docs/architecture.md` follows a write through them.
+//! A pure folder uses no sockets, clocks or files.
+//!
+//! | level | folder | subject | pure |
+//! |---|---|---|---|
+//! | 10 | [`server`] | start-up, threads and the wiring between the subjects | |
+//! | 10 | [`tools`] | the subcommands of `store`, such as `restore` and `dump` | |
+//! | 9 | [`api`] | the client port with both APIs, admission control, and the proxy | |
+//! | 9 | [`data_dir`] | opens, creates and restores a data directory | |
+//! | 8 | [`peers`] | the transport between members | |
+//! | 7 | [`shared`] | the state and the queues that connect the ports with the threads | |
+//! | 6 | [`consensus`] | Raft, and the proposals and reads that wait for it | yes |
+//! | 6 | [`net`], [`tls`] | sockets and name lookups; certificates and handshakes | |
+//! | 6 | [`metrics`] | the counters for Prometheus | |
+//! | 5 | [`storage`] | the Raft log, checkpoints, segments, snapshots and backups | |
+//! | 5 | [`config`] | flags, variables and the configuration file | |
+//! | 4 | [`state_machine`] | the replicated state, and how a committed entry changes it | yes |
+//! | 3 | [`wire`] | the formats of requests, commands and frames | yes |
+//! | 3 | [`etcd_files`] | etcd's database format and data directory | |
+//! | 2 | [`keyspace`] | the v2 and the v3 keyspace | yes |
+//! | 2 | [`logging`] | the level, outputs and rate limits of log messages | |
+//! | 1 | [`auth`] | users, roles, tokens, and who may call which route | yes |
+//! | 1 | [`os`] | clocks, directories, signals and memory | |
 
 pub use flags;
 pub use store_client as client;
 
-pub mod access;
-pub mod archive;
-pub mod backup;
-pub mod bolt;
+pub mod api;
+pub mod auth;
 pub mod config;
-mod damage;
-pub mod dump;
-pub mod etcd_dir;
-pub mod log;
-#[cfg(test)]
-mod log_capture;
-pub mod log_level;
-pub mod log_outputs;
-mod log_throttle;
-pub mod machine;
-pub mod membership;
-pub mod mirror;
-pub mod mvcc;
-pub mod node;
-pub mod private;
-pub mod replica;
-pub mod revocations;
+pub mod consensus;
+pub mod data_dir;
+pub mod etcd_files;
+pub mod keyspace;
+pub mod logging;
+pub mod metrics;
+pub mod net;
+pub mod os;
+pub mod peers;
 pub mod server;
+pub mod shared;
+pub mod state_machine;
+pub mod storage;
 #[cfg(test)]
-mod small_disk;
-pub mod snapshot;
-pub mod state;
-#[cfg(test)]
-mod test_draw;
+mod testing;
+pub mod tls;
 pub mod tools;
-pub mod tree;
-pub mod users;
-pub mod voters;
 pub mod wire;
 
 /// What `--version` prints: etcd's four lines, so that whatever parses them goes on working. The first names
@@ -47,7 +54,7 @@ pub mod wire;
 pub fn version_text(version: &str) -> String {
     format!(
         "etcd Version: {}\nGit SHA: weft-store-{version}\nGo Version: none (Rust)\nGo OS/Arch: {}/{}\n",
-        server::clients::api::ETCD_VERSION,
+        api::context::ETCD_VERSION,
         std::env::consts::OS,
         match std::env::consts::ARCH {
             "x86_64" => "amd64",

@@ -6,8 +6,8 @@ use std::io::{self, Write as _};
 use std::process::ExitCode;
 
 use store::config::{self, Config, Invocation, LogFormat};
-use store::log_outputs::LogOutputs;
-use store::private;
+use store::logging::outputs::LogOutputs;
+use store::os::private;
 use store::server::start::run::{StoreEnd, run};
 use store::tools::ToolCommand;
 use store_client::Printable;
@@ -99,8 +99,8 @@ fn print(text: &str) -> ExitCode {
 }
 
 fn start_log(config: &Config) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    let parse = |level: &str| anyhow::Ok(EnvFilter::builder().parse(store::log_level::filter(level)?)?);
-    let level = store::log_level::filter(&config.log_level).unwrap_or_else(|why| {
+    let parse = |level: &str| anyhow::Ok(EnvFilter::builder().parse(store::logging::level::filter(level)?)?);
+    let level = store::logging::level::filter(&config.log_level).unwrap_or_else(|why| {
         // The first release took any word here, so none may keep a member from starting.
         let _ = writeln!(Printable::text(io::stderr()), "store: --log-level: {why}; the level is info now");
         "info"
@@ -119,7 +119,7 @@ fn start_log(config: &Config) -> Result<(), Box<dyn std::error::Error + Send + S
             let builder = $builder.with_filter_reloading();
             let filter = builder.reload_handle();
             let change = move |level: &str| Ok(filter.reload(parse(level)?)?);
-            store::log_level::install(change);
+            store::logging::level::install(change);
             builder.try_init()
         }};
     }

@@ -3,11 +3,11 @@
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use store::machine::Machine;
-use store::membership::{Member, Membership};
-use store::state::sled::SledState;
-use store::state::{Delta, MemberIdentity, StateStore};
-use store::tree::TreeOp;
+use store::keyspace::v2::TreeOp;
+use store::state_machine::Machine;
+use store::state_machine::membership::{Member, Membership};
+use store::storage::checkpoint::sled::SledState;
+use store::storage::checkpoint::{Delta, MemberIdentity, StateStore};
 
 /// Changed keys per write of the image: as many as ten thousand writes a second change between two of them.
 const KEYS: usize = 32_000;

@@ -19,17 +19,19 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use etcd_proto::etcdserverpb::RangeRequest;
 use prost_reflect::{DescriptorPool, DynamicMessage, prost::Message as _};
-use store::access::{Api, ROUTES, RPCS, Rpc, Who};
+use store::auth::access::{Api, ROUTES, RPCS, Rpc, Who};
 use store_client::{TlsFiles, v3};
-use weft_tests::cluster::{Cluster, Server};
-use weft_tests::command::{self, run_with};
-use weft_tests::http::{Reply, Request};
-use weft_tests::pki;
-use weft_tests::ports::free_addresses;
-use weft_tests::process::Process;
-use weft_tests::programs;
-use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::{
+    cluster::{Cluster, Server},
+    command::{self, run_with},
+    http::{Reply, Request},
+    pki,
+    ports::free_addresses,
+    process::Process,
+    programs,
+    v2::MemberEndpoint,
+    wait::{PATIENCE, wait_for},
+};
 
 use crate::tools::etcdctl_command;
 

@@ -4,10 +4,10 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use store::machine::Machine;
-use store::state::StateStore as _;
-use store::state::sled::SledState;
-use store::tree::Tree;
+use store::keyspace::v2::Tree;
+use store::state_machine::Machine;
+use store::storage::checkpoint::StateStore as _;
+use store::storage::checkpoint::sled::SledState;
 use weft_tests::api::post;
 use weft_tests::cluster::{Cluster, Server};
 use weft_tests::wait::{PATIENCE, wait_for};

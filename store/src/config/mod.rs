@@ -28,8 +28,9 @@ pub use self::tls::Tls;
 use self::tls::{both_tls, check_peer_ca, check_scheme, security_warnings};
 pub use self::url::{Scheme, Url, UrlError};
 use crate::flags::{self, FlagError, Parsed, Source, duration};
-use crate::mirror::Prefix;
-use crate::mvcc::retention::Retention;
+use crate::keyspace::v3::retention::Retention;
+use crate::logging::outputs::LogOutput;
+use crate::state_machine::mirror::Prefix;
 
 /// Why the store cannot start with what it was given.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -89,15 +90,6 @@ pub enum LogFormat {
     Text,
     /// One JSON object a line.
     Json,
-}
-
-/// A destination of the log.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum LogOutput {
-    Stderr,
-    Stdout,
-    /// Appended to this file.
-    File(PathBuf),
 }
 
 #[derive(Debug)]

@@ -9,8 +9,8 @@ use std::fmt;
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
 
-use crate::mvcc;
-use crate::tree::{Digest, TreeOp};
+use crate::keyspace::v2::{Digest, TreeOp};
+use crate::keyspace::v3;
 
 /// The version of commands in postcard.
 const POSTCARD: u8 = 1;
@@ -80,7 +80,7 @@ pub enum Command {
     Members(MemberChange),
     /// A request to the v3 keyspace.
     #[serde(skip)]
-    V3(Box<mvcc::request::V3Request>),
+    V3(Box<v3::request::V3Request>),
 }
 
 impl Command {
@@ -104,7 +104,7 @@ impl Command {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum AlarmKind {
-    /// The member's disk is full, and it accepts no writes; or its v3 keyspace is larger than it may be ([`OVER_QUOTA`](crate::machine::OVER_QUOTA)).
+    /// The member's disk is full, and it accepts no writes; or its v3 keyspace is larger than it may be ([`OVER_QUOTA`](crate::state_machine::OVER_QUOTA)).
     NoSpace,
     /// The member's state differs from the leader's.
     Corrupt,
@@ -208,7 +208,7 @@ impl CommandWithId {
                 let (number, body) = body.split_first_chunk().ok_or(DecodeError::Damaged)?;
                 let id =
                     RequestId { member: u64::from_be_bytes(*member), number: u64::from_be_bytes(*number) };
-                let request = mvcc::request::V3Request::decode(body).map_err(|_| DecodeError::Damaged)?;
+                let request = v3::request::V3Request::decode(body).map_err(|_| DecodeError::Damaged)?;
                 Ok(CommandWithId { id, command: Command::V3(Box::new(request)) })
             }
             Some((&version, _)) => Err(DecodeError::Version(version)),
@@ -222,16 +222,15 @@ impl CommandWithId {
 mod tests {
     use std::fmt::Write as _;
 
+    use etcd_proto::etcdserverpb::PutRequest;
     use proptest::prelude::*;
 
-    use etcd_proto::etcdserverpb::PutRequest;
-
     use super::*;
-    use crate::mvcc::request::{GrantLease, V3Op};
-    use crate::tree::hash::Hasher;
+    use crate::keyspace::v2::hash::Hasher;
+    use crate::keyspace::v3::request::{GrantLease, V3Op};
 
     fn v3(now_ns: i64, op: V3Op) -> Command {
-        Command::V3(Box::new(mvcc::request::V3Request::own(now_ns, op)))
+        Command::V3(Box::new(v3::request::V3Request::own(now_ns, op)))
     }
 
     fn sample() -> Vec<Command> {

@@ -9,7 +9,7 @@
 //!            refused = code:u8                                              kind 6, instead, at any time
 //! ```
 //!
-//! The bytes of a snapshot come from [`crate::snapshot`] and are the same on every member. They are
+//! The bytes of a snapshot come from [`crate::storage::snapshot`] and are the same on every member. They are
 //! identified by `index` and `term` (the state's position), `total` (the number of bytes) and `crc` (their
 //! checksum). So a receiver that has kept the beginning can resume, also after a restart of either side and
 //! with another leader. `message` is raft's `MsgSnapshot` without data, which the receiver steps once it has

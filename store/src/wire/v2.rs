@@ -8,7 +8,7 @@ pub use super::v2_body::{
     action_body, event_body, event_size, get_body, get_size, get_size_within, rfc3339, short_event_body,
 };
 pub use super::v2_path::{KEYS_ROOT, full_path, user_path};
-use crate::tree::{TreeError, TreeErrorCode};
+use crate::keyspace::v2::{TreeError, TreeErrorCode};
 
 /// An error of the v2 keys API.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -8,7 +8,7 @@ use time::OffsetDateTime;
 
 use super::json;
 use super::v2_path::user_path;
-use crate::tree::{Event, FrozenNode, NodeView, ShownNode};
+use crate::keyspace::v2::{Event, FrozenNode, NodeView, ShownNode};
 
 /// The body of a response with an event. `now_ns` is the leader's clock, from which the remaining time to live is
 /// computed.
@@ -244,7 +244,7 @@ pub fn rfc3339(ns: i64) -> String {
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
-    use crate::tree::{Action, Tree, TreeOp};
+    use crate::keyspace::v2::{Action, Tree, TreeOp};
 
     fn view(path: &str, value: Option<&str>) -> NodeView {
         NodeView {

@@ -1,6 +1,6 @@
 //! The keys of the v2 API, and their paths in the tree.
 
-use crate::tree::path;
+use crate::keyspace::v2::path;
 
 /// The directory of the tree that holds the users' keys. Users do not see this prefix.
 pub const KEYS_ROOT: &str = "/1";

@@ -4,8 +4,8 @@
 
 use super::v2::{ApiError, full_path};
 use crate::flags::parse_bool;
-use crate::tree::TreeOp;
-use crate::tree::path::{is_too_long as path_is_too_long, too_long_cause};
+use crate::keyspace::v2::TreeOp;
+use crate::keyspace::v2::path::{is_too_long as path_is_too_long, too_long_cause};
 
 /// The HTTP methods of `/v2/keys`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -14,7 +14,7 @@ use prost_reflect::{
 use serde::de::IgnoredAny;
 
 use super::json::count_values;
-use crate::mvcc::check::MAX_TXN_OPS;
+use crate::keyspace::v3::check::MAX_TXN_OPS;
 
 /// Parts that a request may have for each operation that a transaction may have: a put has four, and transactions within a transaction
 /// have as many operations each.
@@ -202,7 +202,7 @@ mod tests {
     /// They are not counted: each of their requests comes alone.
     #[test]
     fn requests_of_streams_have_no_parts_that_repeat() {
-        for call in crate::access::RPCS.iter().filter(|call| call.is_stream) {
+        for call in crate::auth::access::RPCS.iter().filter(|call| call.is_stream) {
             let mut kinds: Vec<_> = method(call.path).into_iter().map(|method| method.input()).collect();
             while let Some(kind) = kinds.pop() {
                 for field in kind.fields() {

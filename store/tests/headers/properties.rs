@@ -3,7 +3,7 @@
 //! its corpus.
 
 use futures_util::FutureExt as _;
-use store::server::clients::http2::RequestFrames;
+use store::api::http2::RequestFrames;
 use tokio::io::AsyncWriteExt as _;
 
 /// The readers, in the order of the first byte.

@@ -5,11 +5,11 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use store::machine::Machine;
-use store::membership::{Member, Membership};
-use store::state::sled::SledState;
-use store::state::{Delta, MemberIdentity, StateStore};
-use store::tree::TreeOp;
+use store::keyspace::v2::TreeOp;
+use store::state_machine::Machine;
+use store::state_machine::membership::{Member, Membership};
+use store::storage::checkpoint::sled::SledState;
+use store::storage::checkpoint::{Delta, MemberIdentity, StateStore};
 use weft_test_support::wait::{PATIENCE, wait_for};
 
 /// Tells the second half of this test that it is the one to be killed, and where to write.

@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 use etcd_proto::etcdserverpb::{PutRequest, RangeRequest};
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::{TimeVal, TimeValLike as _};
-use store::archive::{ArchiveBatch, DiskArchive, OpenedArchive};
-use store::log::disk::OsDisk;
-use store::mvcc::Keyspace;
-use store::mvcc::request::{V3Op, V3Request};
+use store::keyspace::v3::Keyspace;
+use store::keyspace::v3::request::{V3Op, V3Request};
+use store::storage::raft_log::disk::OsDisk;
+use store::storage::segments::{ArchiveBatch, DiskArchive, OpenedArchive};
 
 const KEYS: usize = 2_000_000;
 const VALUE_BYTES: usize = 1000;

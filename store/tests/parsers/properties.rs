@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 use hyper::HeaderMap;
 use store::client::{Member as ClientMember, Node as ClientNode, Response};
 use store::config::{Config, Url};
-use store::machine::{Done, Machine, Position};
-use store::membership::{Member, Membership};
-use store::tree::{NodeView, TreeOp, path};
+use store::keyspace::v2::{NodeView, TreeOp, path};
+use store::state_machine::membership::{Member, Membership};
+use store::state_machine::{Done, Machine, Position};
 use store::wire::command::{Command, CommandWithId, RequestId};
 use store::wire::peer::{self, Hello, HelloReply};
 use store::wire::transfer::{

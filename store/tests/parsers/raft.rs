@@ -9,10 +9,10 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use raft::eraftpb::Entry;
-use store::log::LogStore;
-use store::log::mem::MemLog;
-use store::machine::Position;
-use store::node::{Core, CoreConfig};
+use store::consensus::raft_node::{Core, CoreConfig};
+use store::state_machine::Position;
+use store::storage::raft_log::LogStore;
+use store::storage::raft_log::mem::MemLog;
 use store::wire::raft_message;
 
 use super::byte;

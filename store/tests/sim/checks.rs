@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use raft::eraftpb::{Entry, Message, MessageType};
-use store::machine::{Comparison, Machine};
-use store::mvcc::request::V3Change;
-use store::tree::{Digest, Event};
+use store::keyspace::v2::{Digest, Event};
+use store::keyspace::v3::request::V3Change;
+use store::state_machine::{Comparison, Machine};
 use store::wire::command::{Command, CommandWithId, RequestId};
 
 use crate::time::{Nanos, show};
@@ -203,7 +203,7 @@ impl Checks {
             });
             return;
         }
-        if event.action == store::tree::Action::Expire {
+        if event.action == store::keyspace::v2::Action::Expire {
             let value = event.prev.as_ref().and_then(|prev| prev.value.as_deref()).unwrap_or_default();
             self.expired.push((event.node.path.to_string(), value.to_owned(), now));
         }

@@ -6,9 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use store::machine::CommandAnswer;
-use store::mvcc::request::V3Request;
-use store::tree::{Event, TreeErrorCode, TreeOp};
+use store::keyspace::v2::{Event, TreeErrorCode, TreeOp};
+use store::keyspace::v3::request::V3Request;
+use store::state_machine::CommandAnswer;
 use store::wire::command::{Command, RequestId};
 
 use crate::checks::{Broken, Checks};

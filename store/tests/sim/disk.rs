@@ -13,11 +13,11 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use raft::eraftpb::{Entry, HardState};
-use store::log::mem::MemLog;
-use store::log::{LogError, LogStore};
-use store::machine::{Machine, Position};
-use store::state::mem::MemState;
-use store::state::{Delta, MemberIdentity, StateStore};
+use store::state_machine::{Machine, Position};
+use store::storage::checkpoint::mem::MemState;
+use store::storage::checkpoint::{Delta, MemberIdentity, StateStore};
+use store::storage::raft_log::mem::MemLog;
+use store::storage::raft_log::{LogError, LogStore};
 
 use crate::dice::SimDice;
 use crate::mutant::Mutant;

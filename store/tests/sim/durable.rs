@@ -12,8 +12,8 @@
 use std::collections::BTreeSet;
 
 use raft::eraftpb::{HardState, Message, MessageType};
-use store::log::LogStore as _;
-use store::voters::Voters;
+use store::state_machine::voters::Voters;
+use store::storage::raft_log::LogStore as _;
 
 use crate::checks::Broken;
 use crate::world::World;

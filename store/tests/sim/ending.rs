@@ -1,7 +1,7 @@
 //! The phases of a run: faults, recovery, and the final checks.
 
-use store::log::LogStore as _;
-use store::voters::Voters;
+use store::state_machine::voters::Voters;
+use store::storage::raft_log::LogStore as _;
 
 use crate::checks::Broken;
 use crate::member::RunningMember;

@@ -8,23 +8,23 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use raft::eraftpb::{EntryType, Message, MessageType};
-use store::log::LogStore as _;
-use store::machine::{CommandAnswer, Done, Machine, Position};
-use store::membership::ClusterApi;
-use store::mvcc::request::{V3Change, V3Op};
-use store::mvcc::stored::LeaseTimes;
-use store::mvcc::watch::Watches;
-use store::node::{Core, CoreConfig, Leadership};
-use store::replica::apply::{Applying, Due};
-use store::replica::backlog::Unapplied;
-use store::replica::{
+use store::auth::token::{SECRET_BYTES, TokenSecret};
+use store::consensus::raft_node::{Core, CoreConfig, Leadership};
+use store::consensus::replica::apply::{Applying, Due};
+use store::consensus::replica::backlog::Unapplied;
+use store::consensus::replica::{
     ApplyTask, MissingSecret, Now, Promise, Proposal, ReadWaiter, Renewal, Replica, ReplicaSettings,
     StateBusy, Surroundings,
 };
-use store::state::Delta;
-use store::tree::Hub;
-use store::users::token::{SECRET_BYTES, TokenSecret};
-use store::voters::{RoleChange, Voters};
+use store::keyspace::v2::Hub;
+use store::keyspace::v3::request::{V3Change, V3Op};
+use store::keyspace::v3::stored::LeaseTimes;
+use store::keyspace::v3::watch::Watches;
+use store::state_machine::membership::ClusterApi;
+use store::state_machine::voters::{RoleChange, Voters};
+use store::state_machine::{CommandAnswer, Done, Machine, Position};
+use store::storage::checkpoint::Delta;
+use store::storage::raft_log::LogStore as _;
 use store::wire::command::{Command, CommandWithId, RequestId};
 
 use crate::checks::{Broken, Checks, hash};

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use store::machine::MemberChange;
-use store::node::{ChangeRefused, ConfigChange};
-use store::voters::{RoleChange, Voters};
+use store::consensus::raft_node::{ChangeRefused, ConfigChange};
+use store::state_machine::MemberChange;
+use store::state_machine::voters::{RoleChange, Voters};
 use store::wire::command::Command;
 
 use crate::member::at;

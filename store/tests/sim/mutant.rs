@@ -1,7 +1,7 @@
 //! Planted bugs. Each is in the simulator's own code, and a test shows that the checkers find it.
 
-use store::machine::Machine;
-use store::tree::Tree;
+use store::keyspace::v2::Tree;
+use store::state_machine::Machine;
 
 use crate::checks::Broken;
 

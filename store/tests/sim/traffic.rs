@@ -1,8 +1,8 @@
 //! What clients and watchers do to the members, and when.
 
 use etcd_proto::etcdserverpb::CompactionRequest;
-use store::mvcc::request::{GrantLease, V3Op, V3Request};
-use store::tree::TreeErrorCode;
+use store::keyspace::v2::TreeErrorCode;
+use store::keyspace::v3::request::{GrantLease, V3Op, V3Request};
 use store::wire::command::Command;
 
 use crate::checks::Broken;
@@ -146,8 +146,13 @@ impl World {
         if let Some(running) = self.hosts.get_mut(&id).and_then(|host| host.running.as_mut()) {
             for n in 0..count {
                 let (path, value) = (format!("/1/load/{}", self.dice.below(50)), format!("{now} {n}"));
-                let op =
-                    store::tree::TreeOp::Set { path, dir: false, value, expires_ns: None, refresh: false };
+                let op = store::keyspace::v2::TreeOp::Set {
+                    path,
+                    dir: false,
+                    value,
+                    expires_ns: None,
+                    refresh: false,
+                };
                 running.propose(Command::V2(op), None, None, at(base, now + TIMEOUT));
             }
             let wanted = self.dice.below(4);

@@ -13,10 +13,10 @@ use etcd_proto::etcdserverpb::{
     TxnRequest, WatchCreateRequest,
 };
 use etcd_proto::mvccpb::KeyValue;
-use store::machine::Machine;
-use store::mvcc::request::{V3Answer, V3Change, V3Op};
-use store::mvcc::watch::{Notice, NoticeContent, NoticeSink, Watches};
-use store::mvcc::{FIRST_REVISION, V3Refusal};
+use store::keyspace::v3::request::{V3Answer, V3Change, V3Op};
+use store::keyspace::v3::watch::{Notice, NoticeContent, NoticeSink, Watches};
+use store::keyspace::v3::{FIRST_REVISION, V3Refusal};
+use store::state_machine::Machine;
 
 use crate::checks::Broken;
 use crate::clients::number;

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use store::tree::{Event, WatchRequest};
+use store::keyspace::v2::{Event, WatchRequest};
 
 use crate::checks::Broken;
 use crate::member::Body;
@@ -29,7 +29,7 @@ struct EventLine {
     cut: bool,
 }
 
-impl store::tree::EventSink for Sink {
+impl store::keyspace::v2::EventSink for Sink {
     fn deliver(&self, event: &Arc<Event>) -> bool {
         let mut line = self.0.borrow_mut();
         if line.events.len() >= BACKLOG {

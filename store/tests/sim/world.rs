@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 use std::time::Instant;
 
 use raft::eraftpb::{Message, MessageType};
-use store::log::LogStore as _;
-use store::machine::{Alarms, Machine, Position};
-use store::membership::{Member as Named, Membership};
-use store::tree::Tree;
-use store::voters::Voters;
+use store::keyspace::v2::Tree;
+use store::state_machine::membership::{Member as Named, Membership};
+use store::state_machine::voters::Voters;
+use store::state_machine::{Alarms, Machine, Position};
+use store::storage::raft_log::LogStore as _;
 use store::wire::command::Command;
 
 use crate::checks::{Broken, Checks};

@@ -1,4 +1,4 @@
-//! Mirrors the overlay's keys between the two keyspaces for as long as this member leads. [`crate::mirror`] decides what to write.
+//! Mirrors the overlay's keys between the two keyspaces for as long as this member leads. [`crate::state_machine::mirror`] decides what to write.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -11,20 +11,22 @@ use etcd_proto::etcdserverpb::WatchCreateRequest;
 use futures_util::{StreamExt as _, stream};
 use tokio::time::timeout;
 
-use crate::log_throttle::Admitted;
-use crate::membership::ClusterApi;
-use crate::mirror::{DeleteReason, MirrorStep, MirrorWrite, OverlayKeys, Prefix, UnreadKeys, our_lease};
-use crate::mvcc::request::V3Answer;
-use crate::mvcc::watch::NoticeContent;
-use crate::server::clock::{now_ns, steady_ns};
-use crate::server::handle::MemberHandle;
-use crate::server::limits::WATCHER_BACKLOG_BYTES;
-use crate::server::log_site::should_log;
-use crate::server::shared::SharedState;
-use crate::server::shared::event_queue::{EventQueue, EventSender, NextEvent, UnreadEvents};
-use crate::server::shared::watch_inbox::WatchStream;
-use crate::tree::WatchRequest;
-use crate::tree::watch::WatcherId;
+use crate::keyspace::v2::WatchRequest;
+use crate::keyspace::v2::watch::WatcherId;
+use crate::keyspace::v3::request::V3Answer;
+use crate::keyspace::v3::watch::NoticeContent;
+use crate::logging::call_site::should_log;
+use crate::logging::throttle::Admitted;
+use crate::os::clock::{now_ns, steady_ns};
+use crate::shared::SharedState;
+use crate::shared::event_queue::{EventQueue, EventSender, NextEvent, UnreadEvents};
+use crate::shared::handle::MemberHandle;
+use crate::shared::limits::WATCHER_BACKLOG_BYTES;
+use crate::shared::watch_inbox::WatchStream;
+use crate::state_machine::membership::ClusterApi;
+use crate::state_machine::mirror::{
+    DeleteReason, MirrorStep, MirrorWrite, OverlayKeys, Prefix, UnreadKeys, our_lease,
+};
 use crate::wire::command::Command;
 
 /// Keys that are written at the same time.

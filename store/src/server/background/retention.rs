@@ -2,11 +2,11 @@
 
 use etcd_proto::etcdserverpb::CompactionRequest;
 
-use crate::membership::ClusterApi;
-use crate::mvcc::request::V3Op;
-use crate::mvcc::retention::{Compactor, Retention};
-use crate::server::clock::now;
-use crate::server::handle::MemberHandle;
+use crate::keyspace::v3::request::V3Op;
+use crate::keyspace::v3::retention::{Compactor, Retention};
+use crate::os::clock::now;
+use crate::shared::handle::MemberHandle;
+use crate::state_machine::membership::ClusterApi;
 
 /// Runs for as long as the member: every member knows what to keep, and the leader compacts.
 pub(in crate::server) async fn keep(handle: MemberHandle, retention: Retention) {

@@ -3,7 +3,7 @@
 use anyhow::{Context, bail};
 
 use crate::config::{Config, Url, parse_cluster};
-use crate::membership::Member;
+use crate::state_machine::membership::Member;
 
 /// The first members of a cluster: names with their peer URLs.
 pub(super) type InitialMembers = std::collections::BTreeMap<String, Vec<Url>>;

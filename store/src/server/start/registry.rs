@@ -14,7 +14,7 @@ use super::waiting::{PAUSE, log_waiting, wait};
 use crate::client::ClientError;
 use crate::client::v3::{Client, Code, end_of_prefix};
 use crate::config::{Config, Registry};
-use crate::tree::path;
+use crate::keyspace::v2::path;
 
 /// Registers this member, unless it is a proxy or the cluster is full, and returns the first members once all have come.
 ///

@@ -24,47 +24,46 @@ use tokio::sync::{mpsc, watch};
 
 use super::discovery;
 use super::registered::Discovered;
+use crate::api::admission::Admission;
+use crate::api::browser::Browsers;
+use crate::api::context::{ApiContext, CLUSTER_VERSION, V3Limits};
+use crate::api::identity::Identities;
+use crate::api::listen::{self, ClientPort};
+use crate::api::proxy;
 use crate::config::{Config, Discovery, Note, Url, V2Support};
-use crate::log::LogStore as _;
-use crate::log::engine::EngineLog;
-use crate::log::queued::QueuedLog;
-use crate::log_throttle::Admitted;
-use crate::membership::Member;
-use crate::node::{Core, CoreConfig};
-use crate::replica::apply::Applying;
-use crate::replica::backlog::MAX_UNAPPLIED;
-use crate::replica::duties::EXPIRE_MOST;
-use crate::replica::{CATCH_UP_ENTRIES, ReplicaSettings};
-use crate::server::allocator;
-use crate::server::background::mirror;
-use crate::server::background::retention;
-use crate::server::bind::{bind, bind_shared};
-use crate::server::clients::admission::Admission;
-use crate::server::clients::api::{ApiContext, CLUSTER_VERSION, V3Limits};
-use crate::server::clients::browser::Browsers;
-use crate::server::clients::identity::Identities;
-use crate::server::clients::listen::{self, ClientPort};
-use crate::server::data_dir::mark::Marker;
-use crate::server::data_dir::{self, OpenedDataDir, replay};
-use crate::server::handle::{MemberHandle, request_timeout};
-use crate::server::log_site::should_log;
-use crate::server::names;
-use crate::server::peers::{self, Acceptor, Dialler, JoinedCluster, PeerTable, Peers, Spool};
-use crate::server::proxy;
-use crate::server::shared::SharedState;
-use crate::server::shared::inputs::{INPUT_QUEUE, Input};
-use crate::server::signals::Signals;
-use crate::server::socket::Listener;
+use crate::consensus::raft_node::{Core, CoreConfig};
+use crate::consensus::replica::apply::Applying;
+use crate::consensus::replica::backlog::MAX_UNAPPLIED;
+use crate::consensus::replica::duties::EXPIRE_MOST;
+use crate::consensus::replica::{CATCH_UP_ENTRIES, ReplicaSettings};
+use crate::data_dir::mark::Marker;
+use crate::data_dir::{self, OpenedDataDir, replay};
+use crate::logging::call_site::should_log;
+use crate::logging::throttle::Admitted;
+use crate::net::bind::{bind, bind_shared};
+use crate::net::peer_urls;
+use crate::net::socket::Listener;
+use crate::os::allocator;
+use crate::os::signals::Signals;
+use crate::peers::{self, Acceptor, Dialler, JoinedCluster, PeerTable, Peers, Spool};
+use crate::server::background::{mirror, retention};
 use crate::server::threads::apply::{Applier, TASK_QUEUE};
 use crate::server::threads::driver::Driver;
 use crate::server::threads::image::keyspace::KeyspaceWriter;
 use crate::server::threads::image::{ImageWriter, JOB_QUEUE};
 use crate::server::threads::raft_pair::RaftPair;
-use crate::server::threads::space::{self, Space};
 use crate::server::threads::watching;
-use crate::server::tls::{self, ClientTls, RevocationList, ServerTls};
-use crate::state::MemberIdentity;
-use crate::state::sled::SledState;
+use crate::shared::SharedState;
+use crate::shared::disk_space::{self, Space};
+use crate::shared::handle::{MemberHandle, request_timeout};
+use crate::shared::inputs::{INPUT_QUEUE, Input};
+use crate::state_machine::membership::Member;
+use crate::storage::checkpoint::MemberIdentity;
+use crate::storage::checkpoint::sled::SledState;
+use crate::storage::raft_log::LogStore as _;
+use crate::storage::raft_log::engine::EngineLog;
+use crate::storage::raft_log::queued::QueuedLog;
+use crate::tls::{self, ClientTls, RevocationList, ServerTls};
 use crate::wire::command::Command;
 
 /// How the store ended.
@@ -231,7 +230,7 @@ async fn until_member(config: &mut Config) -> anyhow::Result<()> {
     match discovery::complete(config).await? {
         Discovered::Member if !config.proxy.is_on => {
             // A member that joins goes by `--initial-cluster` alone.
-            return if config.existing { Ok(()) } else { names::match_own_urls(config).await };
+            return if config.existing { Ok(()) } else { peer_urls::match_own_urls(config).await };
         }
         Discovered::Full if !config.proxy.is_on && !config.proxy.is_fallback => {
             let is_v3 = matches!(config.discovery, Some(Discovery::Registry(_)));
@@ -443,7 +442,7 @@ fn start_threads(
         spawn("image", &failed, move || imager.run().map_err(Into::into))?,
         spawn("space", &failed, move || {
             let (space, shared, inputs, quota) = watcher;
-            space::watch(&space, &shared, &inputs, quota);
+            disk_space::watch(&space, &shared, &inputs, quota);
             Ok(())
         })?,
     ];

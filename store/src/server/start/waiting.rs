@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::registered::Registration;
 use crate::client::ClientError;
-use crate::log_throttle::Admitted;
-use crate::server::log_site::should_log;
+use crate::logging::call_site::should_log;
+use crate::logging::throttle::Admitted;
 
 /// The interval at which the directory is polled.
 pub(super) const PAUSE: Duration = Duration::from_secs(1);

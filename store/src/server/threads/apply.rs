@@ -7,15 +7,14 @@ use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
 use raft::eraftpb::Entry;
 
 use super::image::Job;
-use crate::machine::{Comparison, Done};
-use crate::replica::ApplyTask;
-use crate::replica::apply::{Applying, Due, EntryError, image_due};
-use crate::revocations;
-use crate::server::clock::now;
-use crate::server::metrics::work::ApplyTimes;
-use crate::server::shared::SharedState;
-use crate::server::shared::inputs::Input;
-use crate::server::shared::stats::OperationKind;
+use crate::consensus::replica::ApplyTask;
+use crate::consensus::replica::apply::{Applying, Due, EntryError, image_due};
+use crate::metrics::work::ApplyTimes;
+use crate::os::clock::now;
+use crate::shared::SharedState;
+use crate::shared::inputs::Input;
+use crate::shared::stats::OperationKind;
+use crate::state_machine::{Comparison, Done, revocations};
 
 /// Batches of entries that may wait for the apply thread.
 pub const TASK_QUEUE: usize = 64;

@@ -13,23 +13,23 @@ use parking_lot::RwLockReadGuard;
 use raft::eraftpb::{Message, MessageType};
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
-use crate::log::LogStore;
-use crate::machine::{CommandAnswer, Machine};
-use crate::membership::ClusterApi;
-use crate::mvcc::request::V3Answer;
-use crate::mvcc::stored::LeaseTimes;
-use crate::node::{Core, CoreError, Leadership};
-use crate::replica::{
+use crate::auth::token::{SECRET_BYTES, TokenSecret};
+use crate::consensus::raft_node::{Core, CoreError, Leadership};
+use crate::consensus::replica::{
     ApplyTask, MissingSecret, Now, Promise, Renewal, Replica, ReplicaSettings, StateBusy, Surroundings,
     TooManyWait,
 };
-use crate::server::clock::{now, now_ns, steady_ns, time_until};
-use crate::server::peers::{PeerTable, Peers};
-use crate::server::shared::inputs::{Input, ReceivedState};
-use crate::server::shared::read_group::ReadGroup;
-use crate::server::shared::{MemberView, ProposalResult, SharedState};
-use crate::users::token::{SECRET_BYTES, TokenSecret};
-use crate::voters::RoleChange;
+use crate::keyspace::v3::request::V3Answer;
+use crate::keyspace::v3::stored::LeaseTimes;
+use crate::os::clock::{now, now_ns, steady_ns, time_until};
+use crate::peers::{PeerTable, Peers};
+use crate::shared::inputs::{Input, ReceivedState};
+use crate::shared::read_group::ReadGroup;
+use crate::shared::{MemberView, ProposalResult, SharedState};
+use crate::state_machine::membership::ClusterApi;
+use crate::state_machine::voters::RoleChange;
+use crate::state_machine::{CommandAnswer, Machine};
+use crate::storage::raft_log::LogStore;
 use crate::wire::command::Command;
 
 /// The most inputs in one round.
@@ -354,9 +354,9 @@ mod tests {
     use std::sync::mpsc::sync_channel;
 
     use super::*;
-    use crate::membership::{Member, Membership};
-    use crate::server::peers::Dialler;
-    use crate::state::MemberIdentity;
+    use crate::peers::Dialler;
+    use crate::state_machine::membership::{Member, Membership};
+    use crate::storage::checkpoint::MemberIdentity;
 
     #[test]
     fn the_raft_thread_does_not_wait_while_the_state_is_changed() {
@@ -376,7 +376,7 @@ mod tests {
         // On this very thread: it would wait for ever.
         let mut machine = shared.machine.write();
         assert_eq!((around.check(), around.pending_alarm()), (Err(StateBusy), Err(StateBusy)));
-        let op = crate::tree::TreeOp::Set {
+        let op = crate::keyspace::v2::TreeOp::Set {
             path: "/1/k".to_owned(),
             dir: false,
             value: String::new(),

@@ -2,15 +2,14 @@
 //!
 //! | thread | what it does |
 //! |---|---|
-//! | raft, log | [`driver`]: the loop around [`crate::replica::Replica`], which sends messages and writes the log. The [`raft_pair`] swap these roles |
+//! | raft, log | [`driver`]: the loop around [`crate::consensus::replica::Replica`], which sends messages and writes the log. The [`raft_pair`] swap these roles |
 //! | apply | [`apply`]: applies committed entries, and notifies watchers and waiting clients |
 //! | image | [`image`]: writes the applied state to disk |
 //! | watch | [`watching`]: sends changes to the watches of the v3 API |
-//! | space | [`space`]: measures free disk space, raises the alarm, keeps the reserve file |
+//! | space | [`crate::shared::disk_space`]: measures free disk space, raises the alarm, keeps the reserve file |
 
 pub mod apply;
 pub mod driver;
 pub mod image;
 pub(super) mod raft_pair;
-pub mod space;
 pub mod watching;

@@ -11,9 +11,9 @@ use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFl
 use parking_lot::Mutex;
 
 use super::driver::Driver;
-use crate::log::queued::QueuedLog;
-use crate::node::CoreError;
-use crate::server::shared::inputs::Input;
+use crate::consensus::raft_node::CoreError;
+use crate::shared::inputs::Input;
+use crate::storage::raft_log::queued::QueuedLog;
 
 /// How long raft waits for the disk: longer than good disks take.
 const SLOW_WRITE: Duration = Duration::from_millis(1);

@@ -1,5 +1,5 @@
 //! The watch thread: finds the v3 watches that a change matches ([`Watches`]), and puts notices into the outbox of each client's
-//! stream. [`watch_inbox`](crate::server::shared::watch_inbox) has its queues to and from the other threads.
+//! stream. [`watch_inbox`](crate::shared::watch_inbox) has its queues to and from the other threads.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use parking_lot::RwLock;
 
-use crate::machine::Machine;
-use crate::mvcc::records::ArchiveError;
-use crate::mvcc::request::V3Change;
-use crate::mvcc::watch::Watches;
-use crate::server::clock::now;
-use crate::server::host_memory;
-use crate::server::limits::MAX_V3_WATCH_BYTES;
-use crate::server::shared::watch_inbox::{InboxItem, StreamOutbox, StreamRequest, WatchInbox};
+use crate::keyspace::v3::records::ArchiveError;
+use crate::keyspace::v3::request::V3Change;
+use crate::keyspace::v3::watch::Watches;
+use crate::os::clock::now;
+use crate::os::host_memory;
+use crate::shared::limits::MAX_V3_WATCH_BYTES;
+use crate::shared::watch_inbox::{InboxItem, StreamOutbox, StreamRequest, WatchInbox};
+use crate::state_machine::Machine;
 
 /// Stands for "no timeout".
 const YEAR: Duration = Duration::from_secs(365 * 86_400);

@@ -10,11 +10,11 @@ use tokio::time::timeout;
 use weft_test_support::wait::{PATIENCE, eventually};
 
 use super::*;
-use crate::membership::{Member, Membership};
-use crate::mvcc::request::{V3Op, V3Request};
-use crate::mvcc::watch::NoticeContent;
-use crate::server::limits::STREAM_NOTICE_BYTES;
-use crate::server::shared::watch_inbox::WatchStream;
+use crate::keyspace::v3::request::{V3Op, V3Request};
+use crate::keyspace::v3::watch::NoticeContent;
+use crate::shared::limits::STREAM_NOTICE_BYTES;
+use crate::shared::watch_inbox::WatchStream;
+use crate::state_machine::membership::{Member, Membership};
 
 struct TestWatchThread {
     inbox: Arc<WatchInbox>,

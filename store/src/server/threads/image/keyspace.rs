@@ -6,13 +6,13 @@
 use std::sync::Arc;
 
 use super::pause::Pause;
-use crate::archive::files::KeyspaceDirs;
-use crate::archive::{ArchiveBatch, DiskArchive, Error};
-use crate::machine::Machine;
-use crate::mvcc::records::RecentRecords;
-use crate::mvcc::stored::LeaseChanges;
-use crate::server::clock::now;
-use crate::server::shared::SharedState;
+use crate::keyspace::v3::records::RecentRecords;
+use crate::keyspace::v3::stored::LeaseChanges;
+use crate::os::clock::now;
+use crate::shared::SharedState;
+use crate::state_machine::Machine;
+use crate::storage::segments::files::KeyspaceDirs;
+use crate::storage::segments::{ArchiveBatch, DiskArchive, Error};
 
 /// Keys that are looked at under one lock to remove what a compaction has made unreadable.
 const PRUNED_KEYS: usize = 1000;

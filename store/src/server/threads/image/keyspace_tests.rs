@@ -13,17 +13,17 @@ use raft::eraftpb::Entry;
 
 use super::tests::log_installs;
 use super::*;
-use crate::archive::files::KeyspaceDirs;
-use crate::archive::fill::ArchiveFiller;
 use crate::config::{Config, Invocation};
-use crate::log::LogStore as _;
-use crate::log::engine::EngineLog;
-use crate::machine::{Machine, Position};
-use crate::mvcc::request::{GrantLease, V3Op, V3Request};
-use crate::server::data_dir::{self, OpenedDataDir};
-use crate::snapshot;
-use crate::state::sled::SledState;
-use crate::test_draw::Draw;
+use crate::data_dir::{self, OpenedDataDir};
+use crate::keyspace::v3::request::{GrantLease, V3Op, V3Request};
+use crate::state_machine::{Machine, Position};
+use crate::storage::checkpoint::sled::SledState;
+use crate::storage::raft_log::LogStore as _;
+use crate::storage::raft_log::engine::EngineLog;
+use crate::storage::segments::files::KeyspaceDirs;
+use crate::storage::segments::fill::ArchiveFiller;
+use crate::storage::snapshot;
+use crate::testing::random::Draw;
 use crate::wire::command::{Command, CommandWithId, RequestId};
 
 fn config(dir: &Path) -> Config {
@@ -124,7 +124,7 @@ fn command(draw: &mut Draw, machine: &Machine) -> Command {
     let op = match draw.below(20) {
         0..=5 => {
             let (path, value) = (format!("/1/{key}"), draw.below(1000).to_string());
-            return Command::V2(crate::tree::TreeOp::Set {
+            return Command::V2(crate::keyspace::v2::TreeOp::Set {
                 path,
                 dir: false,
                 value,

@@ -11,7 +11,7 @@
 //!
 //! The v3 keyspace is written beside the image ([`keyspace`]), and the log is kept for both.
 //!
-//! When the disk is low (see [`space`](super::space)), or a second image will soon not fit, this thread makes every
+//! When the disk is low (see [`space`](crate::shared::disk_space)), or a second image will soon not fit, this thread makes every
 //! change durable at once and tells the raft thread to compact the log as far as possible.
 
 pub mod keyspace;
@@ -26,14 +26,14 @@ use std::time::Duration;
 use self::keyspace::KeyspaceWriter;
 use self::pause::Pause;
 use self::unwritten::UnwrittenPaths;
-use crate::archive;
-use crate::log::progress::AppendProgress;
-use crate::log_throttle::Admitted;
-use crate::server::clock::now;
-use crate::server::log_site::should_log;
-use crate::server::shared::SharedState;
-use crate::server::shared::inputs::{Input, ReceivedState};
-use crate::state::{Delta, MemberIdentity, StateError, StateStore};
+use crate::logging::call_site::should_log;
+use crate::logging::throttle::Admitted;
+use crate::os::clock::now;
+use crate::shared::SharedState;
+use crate::shared::inputs::{Input, ReceivedState};
+use crate::storage::checkpoint::{Delta, MemberIdentity, StateError, StateStore};
+use crate::storage::raft_log::progress::AppendProgress;
+use crate::storage::segments;
 
 /// Jobs that may wait for the image thread.
 pub const JOB_QUEUE: usize = 8;
@@ -64,7 +64,7 @@ pub enum ImageError {
     #[error(transparent)]
     State(#[from] StateError),
     #[error(transparent)]
-    Keyspace(#[from] archive::Error),
+    Keyspace(#[from] segments::Error),
 }
 
 impl ImageError {

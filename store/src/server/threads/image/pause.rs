@@ -44,7 +44,7 @@ impl Pause {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::server::clock::now;
+    use crate::os::clock::now;
 
     #[test]
     fn pauses_grow_until_something_changes() {

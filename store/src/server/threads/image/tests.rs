@@ -11,12 +11,12 @@ use weft_test_support::wait::{LONG, PATIENCE, eventually};
 
 use super::pause::MIN_PAUSE;
 use super::*;
-use crate::machine::{Machine, Position};
-use crate::membership::{Member, Membership};
-use crate::snapshot::Snapshot;
-use crate::state::ImageSpace;
-use crate::state::mem::MemState;
-use crate::tree::TreeOp;
+use crate::keyspace::v2::TreeOp;
+use crate::state_machine::membership::{Member, Membership};
+use crate::state_machine::{Machine, Position};
+use crate::storage::checkpoint::ImageSpace;
+use crate::storage::checkpoint::mem::MemState;
+use crate::storage::snapshot::Snapshot;
 
 fn machine(keys: u64) -> Machine {
     let member = Member::bootstrap("n1", &["http://localhost:2380".to_owned()], "t");

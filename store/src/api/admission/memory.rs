@@ -1,0 +1,339 @@
+//! Memory for the large forms, large responses and pending writes of all clients together.
+//!
+//! Two divisions keep one client from taking all of it. By size: small bodies have a size class of their own and do not
+//! wait for large ones. By address: no address gets a whole size class. A body larger than every size class has the
+//! last class, which holds one at a time.
+//!
+//! Connections that wait take turns: only one request of each is in the queue of a size class, and its others wait behind that one.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::shares::Shares;
+use crate::net::host::host;
+use crate::shared::limits::UNCOUNTED_BYTES;
+
+/// The unit in which memory is counted.
+pub(super) const UNIT: usize = 4 << 10;
+
+/// Memory that clients share.
+#[derive(Debug)]
+pub(crate) struct MemoryPool {
+    classes: Vec<SizeClass>,
+    /// The smallest size that is counted.
+    smallest: usize,
+}
+
+/// The memory for bodies up to some size.
+#[derive(Debug)]
+struct SizeClass {
+    largest: usize,
+    units: Arc<Semaphore>,
+    limit: usize,
+    /// The share of each address.
+    addresses: Shares,
+    /// For each connection, the right to be in the queue. The clients of a Unix socket have one address, so they share it.
+    turns: Shares<SocketAddr>,
+}
+
+/// A [`MemoryPool`] as one client sees it.
+#[derive(Debug, Clone)]
+pub(crate) struct ClientMemory {
+    pool: Arc<MemoryPool>,
+    from: SocketAddr,
+}
+
+/// A part of a [`MemoryPool`], given back when dropped.
+#[derive(Debug, Default)]
+pub(crate) struct Reservation {
+    held: Option<Permits>,
+    bytes: usize,
+}
+
+#[derive(Debug)]
+struct Permits {
+    class: usize,
+    units: usize,
+    of_class: OwnedSemaphorePermit,
+    of_address: OwnedSemaphorePermit,
+}
+
+impl Reservation {
+    /// Whether it takes nothing from the pool.
+    pub(crate) fn is_none(&self) -> bool {
+        self.held.is_none()
+    }
+}
+
+impl MemoryPool {
+    /// Creates a pool. Each class has a largest size and a total in bytes; the smaller class comes first. A body above the last size is
+    /// admitted only alone.
+    pub(crate) fn new(classes: &[(usize, usize)]) -> Arc<MemoryPool> {
+        MemoryPool::counting_from(UNCOUNTED_BYTES + 1, classes)
+    }
+
+    /// Creates a pool in which small sizes count too, from `smallest` on.
+    pub(super) fn counting_from(smallest: usize, classes: &[(usize, usize)]) -> Arc<MemoryPool> {
+        let alone = SizeClass::new(usize::MAX, 1, 1);
+        let class =
+            |&(largest, bytes): &(usize, usize)| SizeClass::new(largest, bytes / UNIT, bytes / UNIT / 4);
+        Arc::new(MemoryPool { classes: classes.iter().map(class).chain([alone]).collect(), smallest })
+    }
+
+    /// The pool as the client at `from` may use it.
+    pub(crate) fn of(self: &Arc<MemoryPool>, from: SocketAddr) -> ClientMemory {
+        ClientMemory { pool: Arc::clone(self), from }
+    }
+
+    /// The class for `bytes`, and how much they count there; `None` for small bodies, which are not counted.
+    fn class(&self, bytes: usize) -> Option<(usize, usize)> {
+        if bytes < self.smallest {
+            return None;
+        }
+        // The last one takes all.
+        let class = self.classes.iter().position(|class| bytes <= class.largest)?;
+        Some((class, bytes.div_ceil(UNIT).min(self.classes[class].limit)))
+    }
+}
+
+impl SizeClass {
+    fn new(largest: usize, limit: usize, each: usize) -> SizeClass {
+        let units = Arc::new(Semaphore::new(limit));
+        SizeClass { largest, units, limit, addresses: Shares::new(each), turns: Shares::new(1) }
+    }
+
+    /// Units of the class as units of one address: no more than it may have, so that each can have any one thing.
+    fn permits(&self, units: usize) -> (u32, u32) {
+        let permits = |units| u32::try_from(units).unwrap_or(u32::MAX);
+        (permits(units), permits(units.min(self.addresses.each())))
+    }
+}
+
+impl ClientMemory {
+    /// Enlarges a reservation to at least `bytes`; `false` if there is not enough memory now.
+    pub(crate) fn grow(&self, share: &mut Reservation, bytes: usize) -> bool {
+        if let Some((number, units)) = self.pool.class(bytes).filter(|_| bytes > share.bytes) {
+            let class = &self.pool.classes[number];
+            let (has, held) = match &mut share.held {
+                Some(held) if held.class == number => (held.units, Some(held)),
+                _ => (0, None),
+            };
+            let ((all, own), (had, had_own)) = (class.permits(units), class.permits(has));
+            let Ok(of_address) =
+                class.addresses.of(host(self.from.ip())).try_acquire_many_owned(own - had_own)
+            else {
+                return false;
+            };
+            let Ok(of_class) = Arc::clone(&class.units).try_acquire_many_owned(all - had) else {
+                return false;
+            };
+            if let Some(held) = held {
+                held.of_address.merge(of_address);
+                held.of_class.merge(of_class);
+                held.units = units;
+            } else {
+                share.held = Some(Permits { class: number, units, of_class, of_address });
+            }
+        }
+        share.bytes = share.bytes.max(bytes);
+        true
+    }
+
+    /// Gives back what a reservation has beyond `bytes`, unless those belong to another size class.
+    pub(crate) fn shrink(&self, share: &mut Reservation, bytes: usize) {
+        let Some((number, units)) = self.pool.class(bytes) else {
+            *share = Reservation { held: None, bytes };
+            return;
+        };
+        if let Some(held) = share.held.as_mut().filter(|held| held.class == number && held.units > units) {
+            let (all, own) = self.pool.classes[number].permits(units);
+            drop(held.of_class.split(held.of_class.num_permits() - all as usize));
+            drop(held.of_address.split(held.of_address.num_permits() - own as usize));
+            (held.units, share.bytes) = (units, bytes);
+        }
+    }
+
+    /// Waits in turn until `bytes` can be reserved.
+    pub(crate) async fn reserve(&self, bytes: usize) -> Reservation {
+        let mut share = Reservation::default();
+        if self.grow(&mut share, bytes) {
+            return share;
+        }
+        let Some((number, units)) = self.pool.class(bytes) else { return share };
+        let class = &self.pool.classes[number];
+        let (all, own) = class.permits(units);
+        let _turn = class.turns.of(self.from).acquire_owned().await;
+        // The address's share first, so that a client over its share does not block others. No semaphore is ever closed.
+        let of_address = class.addresses.of(host(self.from.ip())).acquire_many_owned(own).await;
+        let of_class = Arc::clone(&class.units).acquire_many_owned(all).await;
+        let held = of_address.ok().zip(of_class.ok());
+        let held = held.map(|(of_address, of_class)| Permits { class: number, units, of_class, of_address });
+        Reservation { held, bytes }
+    }
+}
+
+/// Bytes that hold something else until the last of them has been sent.
+struct Holding<T> {
+    bytes: Bytes,
+    _held: T,
+}
+
+impl<T> AsRef<[u8]> for Holding<T> {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+/// Attaches `held` to the bytes, so that it is dropped with the last of them.
+pub(crate) fn holding<T: Send + 'static>(bytes: Bytes, held: T) -> Bytes {
+    Bytes::from_owner(Holding { bytes, _held: held })
+}
+
+/// Bytes that keep their reservation until they are sent.
+pub(crate) fn holding_memory(bytes: impl Into<Bytes>, share: Reservation) -> Bytes {
+    if share.is_none() { bytes.into() } else { holding(bytes.into(), share) }
+}
+
+/// Builds a body within a memory reservation. `estimate` is its expected size. If the body is so much larger that it does not fit, it
+/// is built again once there is memory.
+pub(crate) async fn in_memory(pool: &ClientMemory, estimate: usize, make: impl Fn() -> String) -> Bytes {
+    let mut needed = estimate;
+    loop {
+        let mut share = pool.reserve(needed).await;
+        let body = make();
+        if pool.grow(&mut share, body.len()) {
+            return holding_memory(body, share);
+        }
+        needed = body.len();
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use std::task::{Context, Waker};
+
+    use futures_util::stream::FuturesUnordered;
+    use futures_util::{FutureExt as _, StreamExt as _};
+
+    use super::*;
+
+    const KIB: usize = 1 << 10;
+
+    /// 64 KiB for those up to 32 KiB, of which each address has 16 KiB at most or one; 1 MiB up to 256 KiB.
+    fn pool() -> Arc<MemoryPool> {
+        MemoryPool::new(&[(32 * KIB, 64 * KIB), (256 * KIB, 1024 * KIB)])
+    }
+
+    fn client(pool: &Arc<MemoryPool>, number: u8) -> ClientMemory {
+        pool.of(([192, 0, 2, number], 1).into())
+    }
+
+    fn taken(client: &ClientMemory, bytes: usize) -> Option<Reservation> {
+        let mut share = Reservation::default();
+        client.grow(&mut share, bytes).then_some(share)
+    }
+
+    #[test]
+    fn small_ones_need_no_memory() {
+        let pool = pool();
+        let full: Vec<Reservation> = (0..2).map(|n| taken(&client(&pool, n), 32 * KIB).unwrap()).collect();
+        let (other, mut small) = (client(&pool, 9), Reservation::default());
+        assert!(other.grow(&mut small, UNCOUNTED_BYTES) && small.is_none());
+        assert!(!other.grow(&mut small, UNCOUNTED_BYTES + 1), "the class is full");
+        drop(full);
+        assert!(other.grow(&mut small, UNCOUNTED_BYTES + 1) && !small.is_none());
+    }
+
+    #[test]
+    fn one_address_does_not_get_all() {
+        let pool = pool();
+        let greedy = client(&pool, 1);
+        let held: Vec<Reservation> = std::iter::from_fn(|| taken(&greedy, 256 * KIB)).collect();
+        assert_eq!(held.len(), 1);
+        assert!(taken(&greedy, 32 * KIB).is_some(), "the classes are apart");
+        assert!(taken(&client(&pool, 2), 256 * KIB).is_some());
+        drop(held);
+        assert!(taken(&greedy, 256 * KIB).is_some());
+    }
+
+    #[test]
+    fn addresses_are_forgotten_and_a_network_is_one() {
+        let pool = pool();
+        for number in 0..200 {
+            drop(taken(&client(&pool, number), 32 * KIB).unwrap());
+        }
+        assert_eq!(pool.classes[0].addresses.known(), 1);
+        let v6 = |text: &str| pool.of(SocketAddr::new(text.parse().unwrap(), 1));
+        let held = taken(&v6("2001:db8::1"), 20 * KIB).unwrap();
+        assert!(taken(&v6("2001:db8::2"), 20 * KIB).is_none(), "the same network");
+        assert!(taken(&v6("2001:db8:0:1::1"), 20 * KIB).is_some());
+        assert!(taken(&v6("::ffff:192.0.2.7"), 20 * KIB).is_some());
+        drop(held);
+    }
+
+    #[test]
+    fn a_share_grows_by_the_difference_through_the_lanes_and_is_given_back_whole() {
+        let pool = pool();
+        let (client, mut share) = (client(&pool, 1), Reservation::default());
+        for kib in 1..=300 {
+            assert!(client.grow(&mut share, kib * KIB), "{kib}");
+        }
+        assert!(client.grow(&mut share, 1 << 30), "what goes alone goes however large it is");
+        let left = |pool: &MemoryPool| {
+            pool.classes.iter().map(|class| class.units.available_permits()).collect::<Vec<_>>()
+        };
+        assert_eq!(left(&pool), [16, 256, 0]);
+        drop(share);
+        assert_eq!(left(&pool), [16, 256, 1]);
+    }
+
+    #[tokio::test]
+    async fn who_waits_has_waited_for_both() {
+        let pool = pool();
+        let (first, second) = (client(&pool, 1), client(&pool, 2));
+        let alone = first.reserve(1 << 30).await;
+        let mut waiting = std::pin::pin!(second.reserve(1 << 20));
+        let mut cx = Context::from_waker(Waker::noop());
+        assert!(waiting.as_mut().poll(&mut cx).is_pending());
+        drop(first.reserve(200 * KIB).await);
+        drop(alone);
+        let share = waiting.await;
+        assert!(taken(&first, 1 << 20).is_none());
+        drop(share);
+        assert!(taken(&first, 1 << 20).is_some());
+    }
+
+    #[tokio::test]
+    async fn connections_of_one_address_take_turns() {
+        let pool = pool();
+        let held = taken(&client(&pool, 1), 32 * KIB);
+        let ask = |port: u16| {
+            let memory = pool.of(([192, 0, 2, 1], port).into());
+            async move { (port, memory.reserve(32 * KIB).await) }
+        };
+        let mut waiting: FuturesUnordered<_> = [1, 1, 1, 1, 2].map(ask).into_iter().collect();
+        assert!(waiting.next().now_or_never().is_none());
+        drop(held);
+        assert_eq!(waiting.map(|(port, _)| port).collect::<Vec<_>>().await, [1, 2, 1, 1, 1]);
+    }
+
+    #[tokio::test]
+    async fn a_body_that_turns_out_larger_waits_again() {
+        let pool = MemoryPool::new(&[(64 << 10, 64 << 10)]);
+        let [one, other] = [[192, 0, 2, 1], [192, 0, 2, 2]].map(|address| pool.of((address, 1).into()));
+        let held = other.reserve(32 << 10).await;
+        let make = || "<".repeat(60 << 10);
+        let mut fitting = std::pin::pin!(in_memory(&one, 20 << 10, make));
+        let mut cx = Context::from_waker(Waker::noop());
+        assert!(fitting.as_mut().poll(&mut cx).is_pending());
+        drop(held);
+        let body = fitting.await;
+        assert!(!other.grow(&mut Reservation::default(), 20 << 10), "it holds its share");
+        drop(body);
+        assert!(other.grow(&mut Reservation::default(), 64 << 10));
+    }
+}

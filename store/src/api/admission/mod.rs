@@ -1,0 +1,421 @@
+//! Admission control: the connections, requests, watches and memory that clients hold. Beyond the [limits](crate::shared::limits) they
+//! wait in turn for memory and are refused anything else, and the log names the client.
+
+pub(crate) mod activity;
+pub(crate) mod memory;
+pub(crate) mod places;
+pub(crate) mod shares;
+pub(crate) mod slots;
+
+use std::borrow::Cow;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use nix::sys::resource::{Resource, getrlimit, rlim_t, setrlimit};
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use self::memory::{ClientMemory, MemoryPool, Reservation, UNIT};
+use self::places::Places;
+use self::slots::{ConnectionState, MAX_CLOSING, Slots};
+use crate::consensus::replica::ProposalMemory;
+use crate::consensus::replica::compaction::{CHECKPOINT_BYTES, HELD_BYTES};
+use crate::logging::throttle::{Admitted, LogThrottle};
+use crate::os::clock::now;
+use crate::os::host_memory;
+use crate::shared::SharedState;
+use crate::shared::event_queue::UnreadEvents;
+use crate::shared::inputs::INPUT_QUEUE;
+use crate::shared::limits::{
+    HEAD_BYTES, LARGE_GETS, MAX_FORM_BYTES, MAX_RENEWALS, MAX_STREAMS, MAX_TURNED_AWAY, MAX_UNREAD_BYTES,
+    NARROW_WINDOW_BYTES, RENEWAL_BYTES, REQUEST_MEMORY, RESPONSE_MEMORY, UNCOUNTED_BYTES, WIDEST,
+    WINDOW_BYTES, WRITE_MEMORY,
+};
+use crate::storage::raft_log::engine::Sizes;
+use crate::wire::v2::{ApiError, TOO_MANY_REQUESTS};
+
+/// Connections of clients at one time, if there are descriptors for them, on any host: 10,000 watches, and a third as many for requests.
+/// One with more memory takes more.
+const MAX_CLIENTS: usize = 13_336;
+/// Memory of the host for each connection beyond that: the heads that all of them may be sending take a quarter of it at most.
+const HOST_BYTES: u64 = 4 * HEAD_BYTES as u64;
+/// Descriptors of this member itself: standard streams, listeners, the runtime's own, locks, the state's files.
+const OWN_FILES: usize = 64;
+/// The usual limit on open files, for where it cannot be read.
+const FEW_FILES: usize = 1024;
+/// Connections at the other members' port that have not said who they are.
+const STRANGERS: usize = 64;
+/// And for each other member: eight connections, sixteen more that have not said hello, ours to it, a snapshot.
+const MEMBER_FILES: usize = 32;
+
+const _: () = assert!(WRITE_MEMORY / 8 / UNIT + MAX_RENEWALS < INPUT_QUEUE);
+
+/// Permits for encoding large responses to GET, by size: a list of a thousand keys does not wait for a client that
+/// fetches everything.
+#[derive(Debug)]
+pub(super) struct LargeGets(pub(super) Vec<(usize, Arc<Semaphore>)>);
+
+impl LargeGets {
+    /// Each class has a largest size and a number of permits; the smallest class comes first.
+    pub(super) fn new(classes: &[(usize, usize)]) -> LargeGets {
+        LargeGets(
+            classes.iter().map(|&(largest, count)| (largest, Arc::new(Semaphore::new(count)))).collect(),
+        )
+    }
+
+    /// The largest size of the smallest class: beyond it the exact size is not worth computing.
+    pub(super) fn within(&self) -> usize {
+        self.0.first().map_or(0, |(largest, _)| *largest)
+    }
+
+    /// Waits for a permit for a response of that size.
+    pub(super) async fn take(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+        let (_, large_gets) = self.0.iter().find(|(largest, _)| bytes <= *largest)?;
+        Arc::clone(large_gets).acquire_owned().await.ok()
+    }
+}
+
+/// The resources that clients hold, and the limits that depend on this process.
+#[derive(Debug)]
+pub struct Admission {
+    /// The slots for connections.
+    pub(super) slots: Arc<Slots>,
+    /// Time in which a client must read at least one byte of a pending response.
+    pub(super) stall_timeout: Duration,
+    /// Requests under way, on all streams of all connections.
+    pub(super) requests: Places,
+    /// Watches of the v2 API, and streams of the v3 API.
+    pub(super) watches: Places,
+    /// Memory for pending writes.
+    writes: Arc<MemoryPool>,
+    /// One unit for each lease renewal whose client waits.
+    renewals: Arc<MemoryPool>,
+    /// Permits for renewals in the queues. While the disk stalls, they stay there long after a promise has answered them.
+    queued_renewals: Arc<Semaphore>,
+    /// HTTP/2 connections whose clients may send much before it is read.
+    pub(super) wide: Arc<Semaphore>,
+    max_wide: usize,
+    /// Events that watchers have not read yet.
+    pub(super) unread: Arc<UnreadEvents>,
+    /// Memory for the bodies of requests.
+    forms: Arc<MemoryPool>,
+    /// Memory for the parts of parsed requests.
+    parts: Arc<MemoryPool>,
+    /// Memory for answers that clients have not taken yet.
+    answers: Arc<MemoryPool>,
+    /// Large GETs that are encoded.
+    pub(super) large_gets: LargeGets,
+    log_throttle: Mutex<LogThrottle<IpAddr>>,
+}
+
+impl Admission {
+    /// Raises the limit on open files to its maximum and divides it. A member that runs out of
+    /// descriptors could no longer write, so clients do not get all of them. `others` counts the other members.
+    pub fn of_this_process(others: usize, stall_timeout: Duration) -> Admission {
+        let descriptors = match raise() {
+            Ok(limit) => usize::try_from(limit).unwrap_or(usize::MAX),
+            Err(error) => {
+                tracing::warn!(%error, "cannot read or raise the limit on open files");
+                FEW_FILES
+            }
+        };
+        let admission =
+            Admission::new(clients(descriptors, reserved(others), host_memory::bytes()), stall_timeout);
+        let (clients, watches) = (admission.slots.places(), admission.watches.all());
+        if clients < MAX_CLIENTS {
+            tracing::warn!(
+                descriptors,
+                clients,
+                watches,
+                "the limit on open files is low, so fewer clients can connect; raise it with ulimit -n or LimitNOFILE="
+            );
+        } else {
+            tracing::info!(descriptors, clients, watches, "limits for clients");
+        }
+        admission
+    }
+
+    /// Allows this number of connections.
+    pub(super) fn new(clients: usize, stall_timeout: Duration) -> Admission {
+        let pool = |classes: &[(usize, usize)]| {
+            let within = |&(largest, bytes): &(usize, usize)| (largest, host_memory::within(bytes));
+            MemoryPool::new(&classes.iter().map(within).collect::<Vec<_>>())
+        };
+        let quarter = host_memory::within(REQUEST_MEMORY) / 4;
+        let eighth = host_memory::within(WRITE_MEMORY) / 8;
+        Admission {
+            slots: Slots::new(clients),
+            stall_timeout,
+            requests: Places::new(2 * clients),
+            watches: Places::new(watches(clients)),
+            writes: MemoryPool::counting_from(1, &[(UNCOUNTED_BYTES, eighth), (usize::MAX, 6 * eighth)]),
+            renewals: MemoryPool::counting_from(1, &[(UNIT, MAX_RENEWALS * UNIT)]),
+            queued_renewals: Arc::new(Semaphore::new(eighth / RENEWAL_BYTES)),
+            wide: Arc::new(Semaphore::new(wide(host_memory::bytes()))),
+            max_wide: wide(host_memory::bytes()),
+            unread: Arc::new(UnreadEvents::new(host_memory::within(MAX_UNREAD_BYTES))),
+            forms: MemoryPool::new(&[(MAX_FORM_BYTES, 3 * quarter)]),
+            parts: MemoryPool::new(&[(MAX_FORM_BYTES, quarter)]),
+            answers: pool(&RESPONSE_MEMORY),
+            large_gets: LargeGets::new(&LARGE_GETS),
+            log_throttle: Mutex::new(LogThrottle::new()),
+        }
+    }
+
+    #[cfg(test)]
+    pub(super) fn small() -> Admission {
+        Admission::new(16, weft_test_support::wait::PATIENCE)
+    }
+
+    /// The HTTP/2 windows of a new connection, for a stream and in all, with the memory for them.
+    pub(super) fn windows(&self) -> (Option<OwnedSemaphorePermit>, (u32, u32)) {
+        let times = if self.wide.available_permits() > self.max_wide / 2 { WIDEST } else { 1 };
+        match Arc::clone(&self.wide).try_acquire_many_owned(times) {
+            Ok(memory) => (Some(memory), (times * WINDOW_BYTES.0, times * WINDOW_BYTES.1)),
+            Err(_) => (None, (WINDOW_BYTES.0, NARROW_WINDOW_BYTES)),
+        }
+    }
+
+    /// The streams of one HTTP/2 connection. They are fewer than the places that it can get, so its client waits and is not refused.
+    pub(super) fn max_streams(&self) -> u32 {
+        u32::try_from(self.requests.all() * 2 / 3).unwrap_or(u32::MAX).min(MAX_STREAMS)
+    }
+
+    /// Waits in turn for the memory of a write of `bytes`.
+    ///
+    /// # Errors
+    /// It would have to wait, and this member has no leader or is stalled. Its client should try another member.
+    pub(super) async fn reserve_write(
+        &self,
+        from: SocketAddr,
+        shared: &SharedState,
+        bytes: usize,
+    ) -> Result<ProposalMemory, ApiError> {
+        let (memory, mut share, bytes) = (self.writes.of(from), Reservation::default(), bytes.max(1));
+        if !memory.grow(&mut share, bytes) {
+            // Boxed, so that the futures of writes stay small.
+            share = Box::pin(self.wait_for_write(from, shared, &memory, bytes)).await?;
+        }
+        Ok(Some(Arc::new(share)))
+    }
+
+    async fn wait_for_write(
+        &self,
+        from: SocketAddr,
+        shared: &SharedState,
+        memory: &ClientMemory,
+        bytes: usize,
+    ) -> Result<Reservation, ApiError> {
+        self.log_limit(from, "a write waits for earlier ones");
+        let mut leadership = shared.leadership.subscribe();
+        tokio::select! {
+            biased;
+            share = memory.reserve(bytes) => Ok(share),
+            _ = leadership.wait_for(|(now, _)| now.leader == 0 || shared.is_stalled()) => {
+                shared.metrics.failed_writes.inc();
+                Err(ApiError::raft(TOO_MANY_REQUESTS))
+            }
+        }
+    }
+
+    /// Waits for the turn of a lease renewal, which must be kept until its answer. Renewals and writes do not wait for each other.
+    pub(super) async fn reserve_renewal(&self, from: SocketAddr) -> (Reservation, ProposalMemory) {
+        let turn = self.renewals.of(from).reserve(UNIT).await;
+        (turn, Some(Arc::new(Arc::clone(&self.queued_renewals).acquire_owned().await)))
+    }
+
+    /// Memory for forms from this client.
+    pub(super) fn forms(&self, from: SocketAddr) -> ClientMemory {
+        self.forms.of(from)
+    }
+
+    /// Makes `share` the memory for a request of `bytes` that has begun to arrive, and waits in turn if need be. It takes all at once:
+    /// requests that each had a part could wait for each other. Returns whether it has waited.
+    ///
+    /// # Errors
+    /// Too many requests of this connection wait.
+    pub(super) async fn reserve_request(
+        &self,
+        from: SocketAddr,
+        connection: &ConnectionState,
+        share: &mut Reservation,
+        bytes: usize,
+    ) -> Result<bool, ApiError> {
+        const BUSY: &str = "too many large requests arrive at the same time";
+        if bytes <= UNCOUNTED_BYTES || self.forms(from).grow(share, bytes) {
+            return Ok(false);
+        }
+        let window = connection.stream_window.load(Ordering::Relaxed);
+        let unread = u32::try_from(bytes).unwrap_or(u32::MAX).min(window);
+        let Ok(_unread) = connection.unread.try_acquire_many(unread) else {
+            self.log_limit(from, BUSY);
+            return Err(ApiError::busy(BUSY));
+        };
+        self.log_limit(from, "a large request waits for memory");
+        *share = self.forms(from).reserve(bytes).await;
+        Ok(true)
+    }
+
+    /// Memory for the parsed parts of requests from this client.
+    pub(super) fn parts(&self, from: SocketAddr) -> ClientMemory {
+        self.parts.of(from)
+    }
+
+    /// Memory for responses and events to this client.
+    pub(super) fn answers(&self, from: SocketAddr) -> ClientMemory {
+        self.answers.of(from)
+    }
+
+    /// Logs that a client has reached a limit; repeated messages are held back.
+    pub(super) fn log_limit(&self, from: SocketAddr, why: &'static str) {
+        self.log_limit_with(from, why, why);
+    }
+
+    /// As [`Admission::log_limit`], with details in `why` that may differ each time.
+    pub(super) fn log_limit_with(&self, from: SocketAddr, limit: &'static str, why: &str) {
+        if let Some(Admitted { held_back }) = self.throttle(from, limit) {
+            tracing::warn!(%from, error = &*cut(why), held_back, "a client has reached a limit");
+        }
+    }
+
+    /// Logs what a client did. Repeated messages are recognised by `what` alone: a client can influence the text of `why`,
+    /// and could fill the log with new ones.
+    pub(super) fn log_client_error(&self, from: SocketAddr, what: &'static str, why: &str) {
+        if let Some(Admitted { held_back }) = self.throttle(from, what) {
+            tracing::warn!(%from, error = &*cut(why), held_back, "{what}");
+        }
+    }
+
+    /// Logs who may not do what he has asked for.
+    pub(super) fn log_refused_user(&self, from: SocketAddr, user: &str) {
+        const WHAT: &str = "a user has been refused";
+        if let Some(Admitted { held_back }) = self.throttle(from, WHAT) {
+            tracing::warn!(%from, user = &*cut(user), held_back, "{WHAT}");
+        }
+    }
+
+    /// Logs why a TLS connection was not made. Each `kind` of reason has its line: of two clients behind an address one may lack what the
+    /// other has.
+    pub(super) fn log_failed_handshake(&self, from: SocketAddr, kind: &'static str, why: &str) {
+        if let Some(Admitted { held_back }) = self.throttle(from, kind) {
+            tracing::warn!(%from, error = &*cut(why), held_back, "TLS handshake with a client failed");
+        }
+    }
+
+    /// Whether to log this cause for this address now.
+    fn throttle(&self, from: SocketAddr, cause: &'static str) -> Option<Admitted> {
+        self.log_throttle.lock().admit(now(), &from.ip().to_canonical(), cause)
+    }
+}
+
+/// Bytes of a text in the log that a client may have chosen.
+const TEXT_BYTES: usize = 512;
+
+/// A text of a client's as the log has it.
+fn cut(text: &str) -> Cow<'_, str> {
+    if text.len() <= TEXT_BYTES {
+        return text.into();
+    }
+    let end = (0..=TEXT_BYTES).rev().find(|&end| text.is_char_boundary(end)).unwrap_or(0);
+    format!("{}... ({} bytes)", &text[..end], text.len()).into()
+}
+
+/// Connections that this process can have where it is no member.
+pub(crate) fn connections_of_this_process() -> usize {
+    let descriptors = raise().map_or(FEW_FILES, |limit| usize::try_from(limit).unwrap_or(usize::MAX));
+    clients(descriptors, OWN_FILES, host_memory::bytes())
+}
+
+/// Sets the soft limit to the hard one and returns it.
+fn raise() -> nix::Result<rlim_t> {
+    let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    if soft < hard {
+        setrlimit(Resource::RLIMIT_NOFILE, hard, hard)?;
+    }
+    Ok(hard)
+}
+
+/// Descriptors reserved for the member itself in a cluster with `others`, and for client connections that are being closed
+/// or refused.
+fn reserved(others: usize) -> usize {
+    let log = (HELD_BYTES + CHECKPOINT_BYTES).div_ceil(Sizes::default().file);
+    let log = usize::try_from(log).unwrap_or(usize::MAX);
+    OWN_FILES + log + STRANGERS + others * MEMBER_FILES + MAX_CLOSING + MAX_TURNED_AWAY
+}
+
+/// Connections for clients out of this number of descriptors; always a few, so that the member can be reached.
+fn clients(descriptors: usize, reserved: usize, host_bytes: u64) -> usize {
+    let most = usize::try_from(host_bytes / HOST_BYTES).unwrap_or(usize::MAX).max(MAX_CLIENTS);
+    descriptors.saturating_sub(reserved).clamp(16, most)
+}
+
+/// How many connections may have the large HTTP/2 window: their windows, plus half for small frames, may take an eighth of the host's
+/// memory.
+fn wide(host_bytes: u64) -> usize {
+    let each = u64::from(WINDOW_BYTES.1) / 2 * 3;
+    usize::try_from(host_bytes / 8 / each).unwrap_or(usize::MAX).clamp(16, MAX_CLIENTS)
+}
+
+/// Watches among this number of connections: they do not end, so some slots must remain for requests.
+fn watches(clients: usize) -> usize {
+    clients / 4 * 3
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_member_keeps_its_own_descriptors() {
+        assert_eq!([0, 2, 4].map(reserved), [264, 328, 392]);
+        let (small, large) = (1 << 30, 16 << 30);
+        assert_eq!(clients(1024, 328, large), 696);
+        assert_eq!(clients(usize::MAX, 328, small), MAX_CLIENTS);
+        assert_eq!(clients(20_328, 328, large), 20_000);
+        assert_eq!(clients(usize::MAX, 328, large), 32_768);
+        assert_eq!(clients(100, 328, 0), 16);
+    }
+
+    #[test]
+    fn what_wide_connections_hold_is_a_part_of_the_hosts_memory() {
+        assert_eq!([0, 1 << 30, 16 << 30, u64::MAX].map(wide), [16, 21, 341, MAX_CLIENTS]);
+    }
+
+    #[test]
+    fn connections_that_have_all_windows_leave_a_narrow_one_to_the_next() {
+        let admission = Admission::small();
+        let wide: Vec<_> = std::iter::from_fn(|| admission.windows().0).collect();
+        assert_eq!(admission.windows().1, (WINDOW_BYTES.0, NARROW_WINDOW_BYTES));
+        drop(wide);
+        assert_eq!(admission.windows().1, (WIDEST * WINDOW_BYTES.0, WIDEST * WINDOW_BYTES.1));
+    }
+
+    #[test]
+    fn watches_leave_places_for_requests() {
+        assert_eq!(watches(16), 12);
+        assert_eq!(watches(MAX_CLIENTS), 10_002);
+    }
+
+    #[test]
+    fn a_long_text_of_a_client_is_cut() {
+        assert_eq!(cut("root"), "root");
+        let long = cut(&"ü".repeat(1 << 20)).into_owned();
+        assert!(long.len() < 2 * TEXT_BYTES && long.ends_with("ü... (2097152 bytes)"), "{long}");
+    }
+
+    #[test]
+    fn a_client_does_not_fill_the_log_with_other_numbers() {
+        let admission = Admission::small();
+        let from = SocketAddr::from(([192, 0, 2, 1], 1));
+        let say = |bytes: usize| {
+            let error = ApiError::late(format!("{bytes} bytes within 10 seconds"));
+            admission.throttle(from, error.limit().unwrap()).is_some()
+        };
+        assert!(say(1));
+        assert!(!(2..100).any(say), "the same cause");
+        assert!(admission.throttle(from, "another").is_some());
+    }
+}

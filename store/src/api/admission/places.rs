@@ -1,0 +1,76 @@
+//! Places for requests and streams, of which one connection cannot take all.
+//!
+//! Nobody waits for a place: a stream may keep it for ever, and a request that waited would take the memory that the limit is to save.
+//! Instead, the last quarter is kept for connections that have few.
+
+use std::sync::Arc;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// A connection with fewer places than this may take those that are kept.
+const FEW: usize = 64;
+
+/// The places that all connections share.
+#[derive(Debug)]
+pub(crate) struct Places {
+    free: Arc<Semaphore>,
+    all: usize,
+}
+
+impl Places {
+    pub(super) fn new(all: usize) -> Places {
+        Places { free: Arc::new(Semaphore::new(all)), all }
+    }
+
+    /// How many there are.
+    pub(crate) fn all(&self) -> usize {
+        self.all
+    }
+
+    /// A place for a connection that has `held` already; `None` if it may not have another.
+    pub(crate) fn take(&self, held: usize) -> Option<OwnedSemaphorePermit> {
+        let kept = self.all / 4;
+        let has_few = held < (kept / 4).clamp(1, FEW);
+        if !has_few && self.free.available_permits() <= kept {
+            return None;
+        }
+        Arc::clone(&self.free).try_acquire_owned().ok()
+    }
+}
+
+/// The place of a stream or v2 watch, given back when dropped.
+#[derive(Debug)]
+pub(crate) struct StreamPlace {
+    _of_all: OwnedSemaphorePermit,
+    _of_connection: Arc<()>,
+}
+
+/// Counts the streams of one connection.
+#[derive(Debug, Default)]
+pub(crate) struct StreamCount(Arc<()>);
+
+impl StreamCount {
+    /// A place for another stream of this connection, if it may have one.
+    pub(crate) fn take(&self, places: &Places) -> Option<StreamPlace> {
+        let of_all = places.take(Arc::strong_count(&self.0) - 1)?;
+        Some(StreamPlace { _of_all: of_all, _of_connection: Arc::clone(&self.0) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn greedy_connections_leave_places_for_others() {
+        let places = Places::new(1600);
+        let greedy = || {
+            let count = StreamCount::default();
+            std::iter::from_fn(|| count.take(&places)).collect::<Vec<_>>()
+        };
+        let held = [greedy(), greedy(), greedy()];
+        assert_eq!(held.each_ref().map(Vec::len), [1200, FEW, FEW]);
+        let rest: Vec<_> = std::iter::from_fn(|| places.take(0)).collect();
+        assert_eq!(rest.len(), 400 - 2 * FEW, "connections with one each can use all");
+    }
+}

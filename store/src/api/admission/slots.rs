@@ -1,0 +1,220 @@
+//! The slots for client connections: at the limit, the connection that was idle longest is closed.
+//!
+//! An operator can therefore still connect to a member whose connections are all in use. Connections that never sent a
+//! request are closed first, then those kept open for another request. A new connection is refused only when every
+//! other has a request in progress. Watches count as requests in progress, so they may take only part of the slots
+//! ([`crate::api::admission`]).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
+
+use parking_lot::Mutex;
+use tokio::sync::{Notify, Semaphore};
+
+use super::activity::Activity;
+use super::places::StreamCount;
+
+/// Connections that may be closing at one time.
+pub(super) const MAX_CLOSING: usize = 64;
+
+/// The state of a connection that others see.
+#[derive(Debug)]
+pub(crate) struct ConnectionState {
+    /// No other connection of this process has the same.
+    pub(crate) id: u64,
+    /// What it is doing.
+    pub(crate) activity: Mutex<Activity>,
+    /// Notified when it must close.
+    pub(crate) evicted: Notify,
+    /// The bytes that may stay unread while their requests wait for memory. They must not fill the window of an HTTP/2 connection: then
+    /// the requests that have memory could not arrive, and would never give it back.
+    pub(crate) unread: Semaphore,
+    /// The most that a client can send of a request that is not read. 0 with HTTP/1, where no other request suffers from it.
+    pub(crate) stream_window: AtomicU32,
+    pub(crate) streams: StreamCount,
+}
+
+impl ConnectionState {
+    pub(crate) fn new(id: u64, activity: Activity) -> Arc<ConnectionState> {
+        Arc::new(ConnectionState {
+            id,
+            activity: Mutex::new(activity),
+            evicted: Notify::new(),
+            unread: Semaphore::new(0),
+            stream_window: AtomicU32::new(0),
+            streams: StreamCount::default(),
+        })
+    }
+}
+
+/// The slots of all client connections.
+#[derive(Debug)]
+pub(crate) struct Slots {
+    places: usize,
+    inner: Mutex<OpenSlots>,
+    left: Notify,
+}
+
+#[derive(Debug, Default)]
+struct OpenSlots {
+    open: BTreeMap<u64, Arc<ConnectionState>>,
+    /// Evicted, but not closed yet.
+    closing: BTreeMap<u64, Arc<ConnectionState>>,
+    next: u64,
+}
+
+/// A slot, given back when dropped.
+#[derive(Debug)]
+pub(crate) struct Slot {
+    slots: Arc<Slots>,
+    /// The connection that has it.
+    pub(crate) state: Arc<ConnectionState>,
+}
+
+impl Slots {
+    /// This number of slots, all free.
+    pub(crate) fn new(places: usize) -> Arc<Slots> {
+        Arc::new(Slots { places, inner: Mutex::default(), left: Notify::new() })
+    }
+
+    /// How many connections there may be, apart from those that are closing.
+    pub(super) fn places(&self) -> usize {
+        self.places
+    }
+
+    /// How many connections may be closing: enough that not every new one searches them all, and few enough for the
+    /// descriptors that they still hold.
+    fn batch(&self) -> usize {
+        (self.places / 16).clamp(1, MAX_CLOSING)
+    }
+
+    /// Waits until a slot is given back; returns at once if no connection is closing.
+    pub(crate) async fn slot_freed(&self) {
+        let left = self.left.notified();
+        if !self.inner.lock().closing.is_empty() {
+            left.await;
+        }
+    }
+
+    /// Takes a slot for a connection; `None` if every other has a request in progress. The number counts the connections
+    /// that are closed for it.
+    pub(crate) fn take(self: &Arc<Slots>, activity: Activity) -> Option<(Slot, usize)> {
+        let mut inner = self.inner.lock();
+        let mut gone = 0;
+        if inner.open.len() >= self.places {
+            gone = inner.make_room(self.batch());
+        }
+        if inner.open.len() >= self.places {
+            return None;
+        }
+        let id = inner.next;
+        inner.next += 1;
+        let state = ConnectionState::new(id, activity);
+        inner.open.insert(id, Arc::clone(&state));
+        Some((Slot { slots: Arc::clone(self), state }, gone))
+    }
+}
+
+impl OpenSlots {
+    /// Evicts the connections that were idle longest; at most `batch` are closing at one time.
+    fn make_room(&mut self, batch: usize) -> usize {
+        let mut spare: Vec<_> = self
+            .open
+            .iter()
+            .filter_map(|(id, state)| state.activity.lock().eviction_rank().map(|rank| (rank, *id)))
+            .collect();
+        spare.sort_unstable();
+        spare.truncate(batch.saturating_sub(self.closing.len()));
+        for (_, id) in &spare {
+            if let Some(state) = self.open.remove(id) {
+                state.evicted.notify_one();
+                self.closing.insert(*id, state);
+            }
+        }
+        spare.len()
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        let mut inner = self.slots.inner.lock();
+        if inner.open.remove(&self.state.id).is_none() {
+            inner.closing.remove(&self.state.id);
+        }
+        drop(inner);
+        self.slots.left.notify_waiters();
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::os::clock::now;
+
+    /// No free slot; connection n has been idle for n seconds less than the first.
+    fn full(places: usize) -> (Arc<Slots>, Vec<Slot>) {
+        let (slots, start) = (Slots::new(places), now());
+        let enter = |n| {
+            let at = start + Duration::from_secs(n as u64);
+            slots.take(Activity::plain(at)).unwrap().0
+        };
+        let places = (0..places).map(enter).collect();
+        (slots, places)
+    }
+
+    fn is_told(slot: &Slot) -> bool {
+        slot.slots.inner.lock().closing.contains_key(&slot.state.id)
+    }
+
+    #[test]
+    fn the_oldest_that_asked_for_nothing_goes_first() {
+        let (slots, places) = full(3);
+        for (n, slot) in places.iter().enumerate() {
+            let mut activity = slot.state.activity.lock();
+            if n != 1 {
+                activity.begin_request();
+                activity.end_request(now());
+            }
+        }
+        let (slot, gone) = slots.take(Activity::plain(now())).unwrap();
+        assert_eq!(gone, 1);
+        assert_eq!(places.iter().map(is_told).collect::<Vec<_>>(), [false, true, false]);
+        assert!(slots.take(Activity::plain(now())).is_none(), "one at a time: the first has not left");
+        drop(slot);
+        drop(places);
+        let inner = slots.inner.lock();
+        assert!(inner.open.is_empty() && inner.closing.is_empty(), "{inner:?}");
+    }
+
+    #[test]
+    fn nobody_at_work_is_told_to_go() {
+        let (slots, places) = full(200);
+        for slot in &places {
+            slot.state.activity.lock().begin_request();
+        }
+        assert!(slots.take(Activity::plain(now())).is_none());
+        places[7].state.activity.lock().end_request(now());
+        assert!(slots.take(Activity::plain(now())).is_some());
+        assert_eq!(places.iter().filter(|slot| is_told(slot)).count(), 1);
+        assert!(is_told(&places[7]));
+    }
+
+    #[test]
+    fn room_is_made_for_several_at_once_and_never_for_more() {
+        let (slots, mut places) = full(160);
+        let mut inside = Vec::new();
+        for n in 0..10 {
+            let (slot, gone) = slots.take(Activity::plain(now() + Duration::from_secs(9999))).unwrap();
+            assert_eq!(gone, if n == 0 { 10 } else { 0 });
+            inside.push(slot);
+        }
+        assert!(slots.take(Activity::plain(now())).is_none(), "ten are still on their way out");
+        assert_eq!(places.iter().map(is_told).filter(|told| *told).count(), 10);
+        places.drain(..10);
+        assert!(slots.take(Activity::plain(now())).is_some());
+    }
+}

@@ -1,0 +1,345 @@
+//! One client connection: TLS or plain, HTTP/1 or HTTP/2.
+//!
+//! It ends when the client closes it, when a timeout of [`super::admission::activity`] expires, when a new connection needs its slot, when its
+//! certificate is no longer trusted, or when the member stops.
+
+use std::future::{pending, poll_fn};
+use std::io;
+use std::net::SocketAddr;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use hyper::body::Incoming;
+use hyper::server::conn::{http1, http2};
+use hyper::service::service_fn;
+use hyper::{Request, Response};
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::watch;
+use tokio::time::{Instant, Sleep, sleep_until, timeout};
+
+use super::admission::activity::Timeout;
+use super::admission::slots::{ConnectionState, Slot};
+use super::body::{ActiveRequest, RequestBody, TrackedBody};
+use super::context::ApiContext;
+use super::first_line::FirstLine;
+use super::http2::Http2Stream;
+use super::http2::tasks::{NewRequests, RequestTasks};
+use super::identity::ClientCertificate;
+use super::parked::{self, ParkedOrEnded, Parking, UntilParked};
+use super::route;
+use super::stream::{ClientStream, send_and_close, tune_client};
+use crate::net::socket::Socket;
+use crate::os::clock::now;
+use crate::shared::limits::{HEAD_BYTES, HEAD_TIMEOUT, IDLE_TIMEOUT, MAX_PENDING_RESETS, ack_time};
+use crate::tls::{self, Guarded, ServerTls, TlsStream};
+
+/// Time for requests to end when the member stops. Watches never end by themselves and are cut off then.
+const STOPPING: Duration = Duration::from_secs(1);
+/// Bytes of HTTP/2 responses that the library may buffer.
+const SEND_BUFFER: usize = 64 << 10;
+/// The first byte of every TLS connection (RFC 8446 section 5.1: content type handshake).
+pub(super) const TLS_HANDSHAKE: u8 = 0x16;
+/// What a client sees that talks plain HTTP to a TLS port; the words are Go's.
+const PLAIN_ON_TLS: &[u8] =
+    b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
+
+/// The log message for a malformed request or connection that is reset.
+const MALFORMED: &str =
+    "reset a client that breaks the rules of HTTP/2; --log-level=info,h2=debug shows which rule";
+
+/// A pending response. An error resets the stream.
+type AnswerFuture = Pin<Box<dyn Future<Output = Result<Response<TrackedBody>, h2::Error>> + Send>>;
+
+/// Why this member ended a connection.
+#[derive(Debug)]
+enum ConnectionEnd {
+    /// A timeout has expired.
+    TimedOut(Timeout),
+    /// A new connection needs its slot.
+    Evicted,
+    Stopping,
+    Broken(Box<dyn std::error::Error + Send + Sync>),
+}
+
+impl From<hyper::Error> for ConnectionEnd {
+    fn from(error: hyper::Error) -> ConnectionEnd {
+        ConnectionEnd::Broken(error.into())
+    }
+}
+
+impl From<io::Error> for ConnectionEnd {
+    fn from(error: io::Error) -> ConnectionEnd {
+        ConnectionEnd::Broken(error.into())
+    }
+}
+
+/// A client's connection and what serves it.
+pub(super) struct ClientConnection {
+    /// The state that the handlers use.
+    pub(super) api: Arc<ApiContext>,
+    /// The client's address.
+    pub(super) from: SocketAddr,
+    /// Its certificate, if it has shown one.
+    pub(super) certificate: Option<Arc<ClientCertificate>>,
+    pub(super) slot: Slot,
+    /// Becomes true when the member stops.
+    pub(super) stop: watch::Receiver<bool>,
+}
+
+impl ClientConnection {
+    /// Serves the connection until it ends, and logs the client's errors.
+    pub(super) async fn serve(mut self, socket: Socket, tls: Option<ServerTls>) {
+        tune_client(&socket, ack_time(self.api.admission.stall_timeout));
+        // Boxed separately, or a plain connection's future would be as large as that of a TLS connection.
+        let ended = match tls {
+            None => Box::pin(self.plain(socket)).await,
+            Some(side) => Box::pin(self.secure(socket, side)).await,
+        };
+        let from = self.from;
+        match ended {
+            Err(ConnectionEnd::TimedOut(late)) if !late.is_usual() => {
+                self.api.admission.log_limit(from, late.as_str());
+            }
+            Err(ConnectionEnd::Broken(error)) => tracing::debug!(%from, %error, "client connection ended"),
+            Err(end) => tracing::debug!(%from, ?end, "client connection closed"),
+            Ok(()) => {}
+        }
+    }
+
+    async fn plain(&mut self, socket: Socket) -> Result<(), ConnectionEnd> {
+        let mut io = ClientStream::new(socket, Arc::clone(&self.slot.state));
+        let is_http2 = self.supervise(&mut pin!(io.sniff())).await??;
+        if is_http2 { Box::pin(self.http2(io)).await } else { self.http1(io).await }
+    }
+
+    async fn secure(&mut self, socket: Socket, side: ServerTls) -> Result<(), ConnectionEnd> {
+        let config = Arc::clone(&side.config);
+        // Boxed, so that the handshake's memory is freed afterwards.
+        let Some(stream) = Box::pin(self.tls_handshake(socket, config)).await? else { return Ok(()) };
+        self.slot.state.activity.lock().end_handshake(now());
+        let shown = stream.session().peer_certificates().and_then(<[_]>::first);
+        let protocol = stream.session().alpn_protocol().unwrap_or(tls::HTTP1);
+        let own = shown.filter(|_| !tls::is_proxied(protocol));
+        let guard = side.guard(stream.session(), None)?;
+        self.certificate = guard.as_ref().map(|guard| {
+            Arc::new(ClientCertificate {
+                name: own.and_then(tls::common_name),
+                identity: guard.identity().clone(),
+            })
+        });
+        let is_http2 = [tls::HTTP2, tls::PROXIED_HTTP2].contains(&protocol);
+        let stream = Guarded::new(stream, guard);
+        if is_http2 { Box::pin(self.http2(stream)).await } else { self.http1(stream).await }
+    }
+
+    /// Does the TLS handshake; `None` if the client fails it. The stream is boxed, because each async function that it passes through
+    /// would reserve space for it.
+    async fn tls_handshake(
+        &mut self,
+        mut socket: Socket,
+        config: Arc<rustls::ServerConfig>,
+    ) -> Result<Option<Box<TlsStream<ClientStream>>>, ConnectionEnd> {
+        let mut first = [0];
+        let peeked = self.supervise(&mut pin!(socket.peek(&mut first))).await??;
+        if peeked == 1 && first[0] != TLS_HANDSHAKE {
+            send_and_close(&mut socket, PLAIN_ON_TLS).await;
+            return Ok(None);
+        }
+        let io = ClientStream::new(socket, Arc::clone(&self.slot.state));
+        match self.supervise(&mut pin!(TlsStream::accept(config, io))).await? {
+            Ok(stream) => Ok(Some(Box::new(stream))),
+            Err(error) => {
+                if error.kind() != io::ErrorKind::UnexpectedEof {
+                    self.api.admission.log_failed_handshake(
+                        self.from,
+                        tls::kind_of(&error),
+                        &tls::describe_client(&error),
+                    );
+                }
+                Ok(None)
+            }
+        }
+    }
+
+    async fn http1<S: AsyncRead + AsyncWrite + Unpin>(&mut self, stream: S) -> Result<(), ConnectionEnd> {
+        let state = Arc::clone(&self.slot.state);
+        let mut stream = FirstLine::new(stream, Arc::clone(&state), b"");
+        loop {
+            // Boxed, so that this memory is freed while a watch waits.
+            let Some((back, answer, read)) = Box::pin(self.requests(stream)).await? else { return Ok(()) };
+            let (mut back, mut rest) = back.into_parts();
+            rest.splice(0..0, read);
+            let Some(read) = self.supervise(&mut pin!(parked::serve(&mut back, *answer, rest))).await??
+            else {
+                return Ok(());
+            };
+            stream = FirstLine::new(back, Arc::clone(&state), &read);
+        }
+    }
+
+    /// Serves HTTP/1 requests until one is a watch. Returns the connection and that watch; `None` if the connection has ended.
+    async fn requests<S: AsyncRead + AsyncWrite + Unpin>(
+        &mut self,
+        stream: FirstLine<S>,
+    ) -> Result<Option<(FirstLine<S>, Box<Response<TrackedBody>>, Vec<u8>)>, ConnectionEnd> {
+        let mut builder = http1::Builder::new();
+        builder.title_case_headers(true).max_buf_size(HEAD_BYTES).header_read_timeout(None);
+        let parking = Parking::default();
+        let service = service_fn(self.service(Some(parking.clone())));
+        let mut connection = builder.serve_connection(TokioIo::new(stream), service);
+        let mut serving = UntilParked { connection: &mut connection, parking: &parking };
+        match self.supervise(&mut serving).await {
+            Ok(ParkedOrEnded::Ended(ended)) => Ok(ended.map(|()| None)?),
+            Ok(ParkedOrEnded::Parked(answer)) => {
+                let http1::Parts { io, read_buf, .. } = connection.into_parts();
+                // Copied, because hyper's buffer is much larger than the bytes left in it.
+                Ok(Some((io.into_inner(), answer, read_buf.to_vec())))
+            }
+            Err(ConnectionEnd::Stopping) => {
+                Pin::new(&mut connection).graceful_shutdown();
+                timeout(STOPPING, connection).await.map_err(|_| ConnectionEnd::Stopping)??;
+                Ok(None)
+            }
+            Err(ConnectionEnd::TimedOut(Timeout::Head)) => {
+                send_and_close(&mut connection.into_parts().io.into_inner(), late_head().as_bytes()).await;
+                Err(ConnectionEnd::TimedOut(Timeout::Head))
+            }
+            Err(end) => Err(end),
+        }
+    }
+
+    async fn http2<S: AsyncRead + AsyncWrite + Unpin>(&mut self, stream: S) -> Result<(), ConnectionEnd> {
+        self.slot.state.activity.lock().set_http2();
+        let (_memory, (stream_window, window)) = self.api.admission.windows();
+        self.slot.state.unread.add_permits((window / 4 * 3) as usize);
+        self.slot.state.stream_window.store(stream_window, Ordering::Relaxed);
+        let new = NewRequests::default();
+        let mut builder = http2::Builder::new(new.clone());
+        builder
+            .max_concurrent_streams(self.api.admission.max_streams())
+            .initial_stream_window_size(stream_window)
+            .initial_connection_window_size(window)
+            .max_header_list_size(u32::try_from(HEAD_BYTES).unwrap_or(u32::MAX))
+            .max_pending_accept_reset_streams(MAX_PENDING_RESETS)
+            .max_send_buf_size(SEND_BUFFER);
+        let (admission, from) = (Arc::clone(&self.api.admission), self.from);
+        let stream = Http2Stream::new(stream, move |code| {
+            admission.log_client_error(from, MALFORMED, &format!("{code:?}: {code}"));
+        });
+        let mut connection =
+            pin!(builder.serve_connection(TokioIo::new(stream), service_fn(self.service(None))));
+        let mut tasks = RequestTasks::new(new);
+        let ended = self.supervise(&mut poll_fn(|cx| tasks.poll_with(connection.as_mut(), cx))).await;
+        match ended {
+            Ok(ended) => Ok(ended?),
+            // GOAWAY tells the client, which may be about to send a request, to use another connection.
+            Err(end @ (ConnectionEnd::Stopping | ConnectionEnd::TimedOut(Timeout::Idle))) => {
+                connection.as_mut().graceful_shutdown();
+                let rest = poll_fn(|cx| tasks.poll_with(connection.as_mut(), cx));
+                timeout(STOPPING, rest).await.map_err(|_| end)?.map_err(ConnectionEnd::from)
+            }
+            Err(end) => Err(end),
+        }
+    }
+
+    /// The handler for each request. With HTTP/1, a waiting watch is left in `parking`.
+    fn service(&self, parking: Option<Parking>) -> impl Fn(Request<Incoming>) -> AnswerFuture + use<> {
+        let is_http2 = parking.is_none();
+        let (api, state, from) = (Arc::clone(&self.api), Arc::clone(&self.slot.state), self.from);
+        let certificate = self.certificate.clone();
+        move |request| {
+            // Split here and passed on by reference: a value that is passed through async functions takes space in each of their
+            // futures, which are allocated for every request.
+            let (mut parts, body) = request.into_parts();
+            if let Some(certificate) = &certificate {
+                parts.extensions.insert(Arc::clone(certificate));
+            }
+            let api = Arc::clone(&api);
+            let held = if is_http2 { state.activity.lock().places() } else { 0 };
+            let asked = ActiveRequest::new(Arc::clone(&state), is_http2);
+            let body = RequestBody::new(body, Arc::clone(&state));
+            let place = parking
+                .as_ref()
+                .filter(|_| Parking::suits(&parts))
+                .map(|place| (place.clone(), Arc::clone(&state)));
+            Box::pin(async move {
+                let turn = api.admission.requests.take(held);
+                // A refusal in a response would take memory until the client reads it. `REFUSED_STREAM` takes none, and tells the
+                // client that it can safely retry, here or elsewhere (RFC 9113 section 8.7). Every connection may have one request.
+                if turn.is_none() && held > 0 {
+                    api.admission.log_limit(from, "stream reset: this member answers as many as it can");
+                    return Err(h2::Reason::REFUSED_STREAM.into());
+                }
+                let answer = route::route(&api, from, &parts, body).await;
+                let answer = answer.map(|answer| TrackedBody::new(answer, asked, turn));
+                if let Some((place, state)) = place
+                    && answer.body().is_waiting_watch()
+                    && state.activity.lock().has_sent_all()
+                {
+                    place.leave(answer);
+                    return pending().await;
+                }
+                Ok(answer)
+            })
+        }
+    }
+
+    /// Drives `future` until it is done, or the connection has to end.
+    async fn supervise<F: Future + Unpin>(&mut self, future: &mut F) -> Result<F::Output, ConnectionEnd> {
+        let state = Arc::clone(&self.slot.state);
+        let mut leave = pin!(state.evicted.notified());
+        let mut stopped = pin!(self.stop.wait_for(|&stop| stop));
+        let mut timer = pin!(sleep_until(Instant::from_std(now() + IDLE_TIMEOUT)));
+        poll_fn(|cx| {
+            if let Poll::Ready(output) = Pin::new(&mut *future).poll(cx) {
+                return Poll::Ready(Ok(output));
+            }
+            if leave.as_mut().poll(cx).is_ready() {
+                return Poll::Ready(Err(ConnectionEnd::Evicted));
+            }
+            if stopped.as_mut().poll(cx).is_ready() {
+                return Poll::Ready(Err(ConnectionEnd::Stopping));
+            }
+            // Polled last, because only `future` can bring the deadline forward.
+            poll_deadline(&state, timer.as_mut(), cx).map(|late| Err(ConnectionEnd::TimedOut(late)))
+        })
+        .await
+    }
+}
+
+/// Ready when the connection has timed out. The timer is reset only if it would fire too late, so that a quick request costs nothing
+/// here.
+fn poll_deadline(state: &ConnectionState, mut timer: Pin<&mut Sleep>, cx: &mut Context<'_>) -> Poll<Timeout> {
+    loop {
+        let Some((by, late)) = state.activity.lock().deadline() else { return Poll::Pending };
+        let by = Instant::from_std(by);
+        if by < timer.deadline() {
+            timer.as_mut().reset(by);
+        }
+        ready!(timer.as_mut().poll(cx));
+        if by <= timer.deadline() {
+            return Poll::Ready(late);
+        }
+        timer.as_mut().reset(by);
+    }
+}
+
+/// The response to an HTTP/1 client whose request head does not arrive.
+fn late_head() -> String {
+    let body =
+        format!("the request line and headers did not arrive within {} seconds\n", HEAD_TIMEOUT.as_secs());
+    format!(
+        "HTTP/1.1 408 Request Timeout\r\nContent-Type: text/plain; charset=utf-8\r\nConnection: close\r\n\
+         Content-Length: {}\r\n\r\n{body}",
+        body.len()
+    )
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+#[path = "connection_tests.rs"]
+mod tests;

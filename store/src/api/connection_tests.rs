@@ -1,0 +1,140 @@
+use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+use tokio::net::{TcpListener, TcpStream};
+
+use super::*;
+use crate::api::admission::activity::Activity;
+use crate::api::testing;
+use crate::logging::capture::LogCapture;
+use crate::shared::limits::{NARROW_WINDOW_BYTES, WIDEST, WINDOW_BYTES};
+
+/// Bytes that a client may send on any connection before it is told more (RFC 9113 section 6.9.2).
+const FIRST_WINDOW_BYTES: u32 = 65_535;
+const FRAME_HEAD_BYTES: usize = 9;
+const HEADERS: u8 = 1;
+const RST_STREAM: u8 = 3;
+const GOAWAY: u8 = 7;
+const WINDOW_UPDATE: u8 = 8;
+/// The preface, and empty settings.
+const BEGINNING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+
+/// A client that has begun with HTTP/2, and what ends its connection.
+struct Http2<S = TcpStream> {
+    stream: S,
+    _end: watch::Sender<bool>,
+}
+
+/// The member's side of a connection, and what ends it.
+fn admit(api: &Arc<ApiContext>, from: SocketAddr) -> (ClientConnection, watch::Sender<bool>) {
+    let (slot, _) = api.admission.slots.take(Activity::plain(now())).unwrap();
+    let (end, stop) = watch::channel(false);
+    (ClientConnection { api: Arc::clone(api), from, certificate: None, slot, stop }, end)
+}
+
+impl Http2 {
+    async fn connect(api: &Arc<ApiContext>) -> Http2 {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (tcp, from) = listener.accept().await.unwrap();
+        let (connection, end) = admit(api, from);
+        tokio::spawn(connection.serve(Socket::Tcp(tcp), None));
+        client.write_all(BEGINNING).await.unwrap();
+        Http2 { stream: client, _end: end }
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> Http2<S> {
+    /// The kind and the payload of the next frame that is of one of these kinds.
+    async fn next_of(&mut self, kinds: &[u8]) -> (u8, Vec<u8>) {
+        loop {
+            let mut head = [0; FRAME_HEAD_BYTES];
+            self.stream.read_exact(&mut head).await.unwrap();
+            let [a, b, c, kind, ..] = head;
+            let mut body = vec![0; usize::try_from(u32::from_be_bytes([0, a, b, c])).unwrap()];
+            self.stream.read_exact(&mut body).await.unwrap();
+            if kinds.contains(&kind) {
+                return (kind, body);
+            }
+        }
+    }
+
+    /// How much it may send before that is read.
+    async fn window(&mut self) -> u32 {
+        let (_, body) = self.next_of(&[WINDOW_UPDATE]).await;
+        FIRST_WINDOW_BYTES + u32::from_be_bytes(body.try_into().unwrap())
+    }
+
+    /// Whether a request with these fields and without a body is answered, and not reset.
+    async fn is_answered(&mut self, stream: u8, fields: &[u8]) -> bool {
+        let head = [0, 0, u8::try_from(fields.len()).unwrap(), HEADERS, 5, 0, 0, 0, stream];
+        self.stream.write_all(&[&head, fields].concat()).await.unwrap();
+        self.next_of(&[HEADERS, RST_STREAM]).await.0 == HEADERS
+    }
+}
+
+#[tokio::test]
+async fn only_so_many_clients_may_send_much_before_it_is_read() {
+    let (api, _queue) = testing::member(testing::machine());
+    let api = Arc::new(api);
+    let wide = &api.admission.wide;
+    let others = u32::try_from(wide.available_permits() - 1).unwrap();
+    let others = Arc::clone(wide).try_acquire_many_owned(others).unwrap();
+    let mut first = Http2::connect(&api).await;
+    assert_eq!(first.window().await, WINDOW_BYTES.1);
+    assert_eq!(Http2::connect(&api).await.window().await, NARROW_WINDOW_BYTES);
+    drop(others);
+    assert_eq!(Http2::connect(&api).await.window().await, WIDEST * WINDOW_BYTES.1);
+}
+
+/// GET, http, `/version`
+const GET_VERSION: &[u8] = b"\x82\x86\x04\x08/version";
+
+#[tokio::test]
+async fn a_client_may_call_the_server_anything() {
+    let (api, _queue) = testing::member(testing::machine());
+    let mut client = Http2::connect(&Arc::new(api)).await;
+    let names =
+        ["a:1", "#initially=[https://a:1;b:1]", "a:1,b:1", "a:1%2Cb:1", "http://a:1", "/run/a b", "ü", ""];
+    for (name, stream) in names.into_iter().zip((1..).step_by(4)) {
+        let authority = [&[0x41, u8::try_from(name.len()).unwrap()], name.as_bytes()].concat();
+        assert!(client.is_answered(stream, &[GET_VERSION, &authority].concat()).await, "{name}");
+        // The next request refers to the newest entry of the table.
+        assert!(client.is_answered(stream + 2, &[GET_VERSION, &[0xbe]].concat()).await, "{name} again");
+    }
+}
+
+#[tokio::test]
+async fn a_request_that_is_reset_for_its_form_is_logged() {
+    let log = LogCapture::start();
+    let (api, _queue) = testing::member(testing::machine());
+    let mut client = Http2::connect(&Arc::new(api)).await;
+    assert!(client.is_answered(1, GET_VERSION).await);
+    assert_eq!(log.times(MALFORMED), 0);
+    let without_method = &GET_VERSION[1..];
+    assert!(!client.is_answered(3, without_method).await);
+    assert!(log.times(MALFORMED) == 1 && log.text().contains("PROTOCOL_ERROR"), "{}", log.text());
+}
+
+/// Over TCP, so many frames arrive at once only by chance.
+#[tokio::test]
+async fn too_many_resets_at_once_end_only_that_connection() {
+    let (api, _queue) = testing::member(testing::machine());
+    let api = Arc::new(api);
+    let mut healthy = Http2::connect(&api).await;
+    for (resets, expected, next) in [(MAX_PENDING_RESETS, HEADERS, 1), (MAX_PENDING_RESETS + 1, GOAWAY, 3)] {
+        let mut frames = BEGINNING.to_vec();
+        for (count, stream) in (0..=resets).zip((1_u32..).step_by(2).map(u32::to_be_bytes)) {
+            frames.extend([&[0, 0, 12, HEADERS, 5], &stream[..], GET_VERSION].concat());
+            if count < resets {
+                frames.extend([&[0, 0, 4, RST_STREAM, 0], &stream[..], &[0, 0, 0, 8]].concat());
+            }
+        }
+        let (mut stream, served) = duplex(frames.len());
+        stream.write_all(&frames).await.unwrap();
+        let (mut connection, end) = admit(&api, healthy.stream.local_addr().unwrap());
+        tokio::spawn(async move { connection.http2(served).await.is_ok() });
+        let (kind, body) = Http2 { stream, _end: end }.next_of(&[HEADERS, GOAWAY]).await;
+        assert_eq!(kind, expected, "after {resets} resets");
+        assert!(kind != GOAWAY || body.ends_with(b"too_many_resets"), "{body:?}");
+        assert!(healthy.is_answered(next, GET_VERSION).await);
+    }
+}

@@ -1,0 +1,178 @@
+//! Escapes what curl sends as it is typed, and hyper refuses: `<`, `>` and backticks in a key.
+//!
+//! Only the first line of a request is changed. Where it begins depends on the length of the previous request, which only hyper knows.
+//! But clients wait for a response before they send the next request. So the first bytes after a response begin such a line, unless
+//! they are the unread rest of the last request's body.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use super::admission::slots::ConnectionState;
+
+/// A connection that speaks HTTP/1.
+pub(super) struct FirstLine<S> {
+    stream: S,
+    state: Arc<ConnectionState>,
+    is_first: bool,
+    /// Whether something was sent since the last first line.
+    has_answered: bool,
+    /// Escaped bytes that were not read yet.
+    escaped: Vec<u8>,
+}
+
+impl<S> FirstLine<S> {
+    /// A connection whose client begins a request now, and has sent these bytes of it already.
+    pub(super) fn new(stream: S, state: Arc<ConnectionState>, read: &[u8]) -> FirstLine<S> {
+        let mut line = FirstLine { stream, state, is_first: true, has_answered: false, escaped: Vec::new() };
+        line.escape(read);
+        line
+    }
+
+    /// The connection below, and what has come of it and was not read yet.
+    pub(super) fn into_parts(self) -> (S, Vec<u8>) {
+        (self.stream, self.escaped)
+    }
+
+    fn escape(&mut self, bytes: &[u8]) {
+        for &byte in bytes {
+            match byte {
+                _ if self.is_first && is_refused(byte) => {
+                    self.escaped.extend_from_slice(format!("%{byte:02X}").as_bytes());
+                }
+                _ => self.escaped.push(byte),
+            }
+            self.is_first &= byte != b'\n';
+        }
+    }
+}
+
+fn is_refused(byte: u8) -> bool {
+    matches!(byte, b'<' | b'>' | b'`')
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for FirstLine<S> {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        if this.escaped.is_empty() {
+            if this.has_answered && this.state.activity.lock().is_between_requests() {
+                (this.is_first, this.has_answered) = (true, false);
+            }
+            let before = buf.filled().len();
+            ready!(Pin::new(&mut this.stream).poll_read(cx, buf))?;
+            if !this.is_first {
+                return Poll::Ready(Ok(()));
+            }
+            let come = &buf.filled()[before..];
+            let end = come.iter().position(|byte| *byte == b'\n');
+            if !come[..end.unwrap_or(come.len())].iter().copied().any(is_refused) {
+                this.is_first = end.is_none();
+                return Poll::Ready(Ok(()));
+            }
+            let come = come.to_vec();
+            buf.set_filled(before);
+            this.escape(&come);
+        }
+        let length = this.escaped.len().min(buf.remaining());
+        buf.put_slice(&this.escaped[..length]);
+        this.escaped.drain(..length);
+        if this.escaped.is_empty() {
+            // Connections stay for long.
+            this.escaped = Vec::new();
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for FirstLine<S> {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let this = self.get_mut();
+        this.has_answered = true;
+        Pin::new(&mut this.stream).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let this = self.get_mut();
+        this.has_answered = true;
+        Pin::new(&mut this.stream).poll_write_vectored(cx, bytes)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.get_mut().stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.get_mut().stream).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+    use crate::api::admission::activity::Activity;
+    use crate::api::admission::slots::Slots;
+    use crate::os::clock::now;
+
+    const SENT: &str = "PUT /v2/keys/<a>`?prevValue=> HTTP/1.1\r\nA: <b>\r\n\r\nvalue=<c>";
+    const READ: &str = "PUT /v2/keys/%3Ca%3E%60?prevValue=%3E HTTP/1.1\r\nA: <b>\r\n\r\nvalue=<c>";
+
+    fn state() -> Arc<ConnectionState> {
+        Arc::clone(&Slots::new(1).take(Activity::plain(now())).unwrap().0.state)
+    }
+
+    #[tokio::test]
+    async fn only_the_first_line_is_changed() {
+        for size in [1, 7, 4096] {
+            let (mut client, server) = tokio::io::duplex(size);
+            let sending = tokio::spawn(async move { client.write_all(SENT.as_bytes()).await.unwrap() });
+            let mut read = String::new();
+            FirstLine::new(server, state(), b"").read_to_string(&mut read).await.unwrap();
+            sending.await.unwrap();
+            assert_eq!(read, READ);
+        }
+        let (_, server) = tokio::io::duplex(1);
+        let mut read = String::new();
+        FirstLine::new(server, state(), SENT.as_bytes()).read_to_string(&mut read).await.unwrap();
+        assert_eq!(read, READ);
+    }
+
+    #[tokio::test]
+    async fn a_line_after_an_answer_is_a_first_one() {
+        let state = state();
+        let (mut client, server) = tokio::io::duplex(4096);
+        let mut server = FirstLine::new(server, Arc::clone(&state), b"");
+        let mut buffer = [0; 4096];
+        for _ in 0..3 {
+            client.write_all(SENT.as_bytes()).await.unwrap();
+            server.read_exact(&mut buffer[..READ.len()]).await.unwrap();
+            state.activity.lock().begin_request();
+            assert_eq!(&buffer[..READ.len()], READ.as_bytes());
+            // The body goes on after a first answer that asks for it.
+            server.write_all(b"continue").await.unwrap();
+            client.write_all(b"<more>\n").await.unwrap();
+            server.read_exact(&mut buffer[..7]).await.unwrap();
+            assert_eq!(&buffer[..7], b"<more>\n");
+            state.activity.lock().end_request(now());
+            server.write_all(b"answer").await.unwrap();
+        }
+        // Of a request that is refused, hyper reads the body after the answer, and counts its bytes.
+        state.activity.lock().set_has_body(true);
+        client.write_all(b"<left>").await.unwrap();
+        server.read_exact(&mut buffer[..6]).await.unwrap();
+        assert_eq!(&buffer[..6], b"<left>");
+    }
+}

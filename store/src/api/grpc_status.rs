@@ -1,0 +1,260 @@
+//! Why a call fails: gRPC's code, and etcd's words, which clients compare.
+
+use std::borrow::Cow;
+
+use hyper::StatusCode;
+use hyper::header::{HeaderMap, HeaderName, HeaderValue};
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+
+use crate::auth;
+use crate::keyspace::v3::records::ArchiveError;
+use crate::keyspace::v3::{V3Error, V3Refusal};
+use crate::shared::handle::CORRUPT;
+use crate::wire::v2::{ApiError, TOO_MANY_REQUESTS};
+use crate::wire::v3_request::InvalidRequest;
+
+const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
+const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
+/// The bytes of a message that must be escaped in a header (gRPC over HTTP/2, "Percent-Encoded").
+const ENCODED: &AsciiSet = &CONTROLS.add(b'%');
+
+/// A code of gRPC.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum GrpcCode {
+    Cancelled = 1,
+    Unknown = 2,
+    InvalidArgument = 3,
+    DeadlineExceeded = 4,
+    NotFound = 5,
+    PermissionDenied = 7,
+    ResourceExhausted = 8,
+    FailedPrecondition = 9,
+    OutOfRange = 11,
+    Unimplemented = 12,
+    Internal = 13,
+    Unavailable = 14,
+    DataLoss = 15,
+    Unauthenticated = 16,
+}
+
+impl GrpcCode {
+    /// Its name in Go, which the metrics use as a label.
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            GrpcCode::Cancelled => "Canceled",
+            GrpcCode::Unknown => "Unknown",
+            GrpcCode::InvalidArgument => "InvalidArgument",
+            GrpcCode::DeadlineExceeded => "DeadlineExceeded",
+            GrpcCode::NotFound => "NotFound",
+            GrpcCode::PermissionDenied => "PermissionDenied",
+            GrpcCode::ResourceExhausted => "ResourceExhausted",
+            GrpcCode::FailedPrecondition => "FailedPrecondition",
+            GrpcCode::OutOfRange => "OutOfRange",
+            GrpcCode::Unimplemented => "Unimplemented",
+            GrpcCode::Internal => "Internal",
+            GrpcCode::Unavailable => "Unavailable",
+            GrpcCode::DataLoss => "DataLoss",
+            GrpcCode::Unauthenticated => "Unauthenticated",
+        }
+    }
+}
+
+/// The end of a call that failed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct GrpcStatus {
+    pub(super) code: GrpcCode,
+    pub(super) message: Cow<'static, str>,
+}
+
+impl GrpcStatus {
+    pub(super) fn new(code: GrpcCode, message: impl Into<Cow<'static, str>>) -> GrpcStatus {
+        GrpcStatus { code, message: message.into() }
+    }
+
+    /// This member knows of no leader.
+    pub(super) fn no_leader() -> GrpcStatus {
+        GrpcStatus::new(GrpcCode::Unavailable, "etcdserver: no leader")
+    }
+
+    /// The result belongs to another kind of request.
+    pub(super) fn unexpected_result() -> GrpcStatus {
+        GrpcStatus::new(GrpcCode::Internal, "etcdserver: the answer is another request's")
+    }
+
+    /// Nothing can be added.
+    pub(super) fn no_space() -> GrpcStatus {
+        GrpcStatus::new(GrpcCode::ResourceExhausted, "etcdserver: mvcc: database space exceeded")
+    }
+
+    /// The request has more bytes than `--max-request-bytes` allows.
+    pub(super) fn too_large() -> GrpcStatus {
+        GrpcStatus::new(GrpcCode::InvalidArgument, "etcdserver: request is too large")
+    }
+
+    /// The client's message is not what the call takes.
+    pub(super) fn undecodable(error: &prost::DecodeError) -> GrpcStatus {
+        GrpcStatus::new(GrpcCode::Internal, format!("grpc: error unmarshalling request: {error}"))
+    }
+
+    /// The status of HTTP that goes with it, as etcd has it from 3.5 on.
+    pub(super) fn http(&self) -> StatusCode {
+        match self.code {
+            GrpcCode::InvalidArgument | GrpcCode::OutOfRange | GrpcCode::FailedPrecondition => {
+                StatusCode::BAD_REQUEST
+            }
+            GrpcCode::Unauthenticated => StatusCode::UNAUTHORIZED,
+            GrpcCode::PermissionDenied => StatusCode::FORBIDDEN,
+            GrpcCode::NotFound => StatusCode::NOT_FOUND,
+            GrpcCode::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+            GrpcCode::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+            GrpcCode::Unimplemented => StatusCode::NOT_IMPLEMENTED,
+            GrpcCode::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
+            GrpcCode::Cancelled => StatusCode::REQUEST_TIMEOUT,
+            GrpcCode::Unknown | GrpcCode::Internal | GrpcCode::DataLoss => StatusCode::INTERNAL_SERVER_ERROR,
+        }
+    }
+
+    /// The headers that say it.
+    pub(super) fn write(&self, headers: &mut HeaderMap) {
+        headers.insert(GRPC_STATUS, HeaderValue::from(self.code as u16));
+        let message = utf8_percent_encode(&self.message, ENCODED).to_string();
+        if let Ok(message) = HeaderValue::from_str(&message) {
+            headers.insert(GRPC_MESSAGE, message);
+        }
+    }
+}
+
+/// The headers that end a call which succeeded.
+pub(super) fn ok() -> HeaderMap {
+    let mut trailers = HeaderMap::with_capacity(1);
+    trailers.insert(GRPC_STATUS, HeaderValue::from_static("0"));
+    trailers
+}
+
+impl From<V3Refusal> for GrpcStatus {
+    fn from(refusal: V3Refusal) -> GrpcStatus {
+        let code = match refusal {
+            V3Refusal::NoKey
+            | V3Refusal::KeyNotFound
+            | V3Refusal::ValueProvided
+            | V3Refusal::LeaseProvided
+            | V3Refusal::TooManyOps
+            | V3Refusal::DuplicateKey
+            | V3Refusal::InvalidSort => GrpcCode::InvalidArgument,
+            V3Refusal::LeaseNotFound => GrpcCode::NotFound,
+            V3Refusal::LeaseExists => GrpcCode::FailedPrecondition,
+            V3Refusal::LeaseTtlTooLarge | V3Refusal::Compacted | V3Refusal::FutureRevision => {
+                GrpcCode::OutOfRange
+            }
+            V3Refusal::Users(refusal) => return refusal.into(),
+        };
+        GrpcStatus::new(code, refusal.to_string())
+    }
+}
+
+impl From<InvalidRequest> for GrpcStatus {
+    fn from(unfit: InvalidRequest) -> GrpcStatus {
+        GrpcStatus::new(GrpcCode::InvalidArgument, unfit.to_string())
+    }
+}
+
+impl From<auth::UserRefusal> for GrpcStatus {
+    fn from(refusal: auth::UserRefusal) -> GrpcStatus {
+        use crate::auth::UserRefusal as Why;
+        let code = match refusal {
+            Why::NoName | Why::NoRoleName | Why::NoPermission | Why::Locked | Why::WrongPassword => {
+                GrpcCode::InvalidArgument
+            }
+            Why::Denied => GrpcCode::PermissionDenied,
+            Why::InvalidToken => GrpcCode::Unauthenticated,
+            Why::NoSecret => GrpcCode::Unavailable,
+            Why::UserExists
+            | Why::NoUser
+            | Why::RoleExists
+            | Why::NoRole
+            | Why::RoleNotGranted
+            | Why::PermissionNotGranted
+            | Why::NoRootUser
+            | Why::NoRootRole
+            | Why::NoTokens
+            | Why::NotEnabled => GrpcCode::FailedPrecondition,
+        };
+        GrpcStatus::new(code, refusal.to_string())
+    }
+}
+
+impl From<V3Error> for GrpcStatus {
+    fn from(failure: V3Error) -> GrpcStatus {
+        match failure {
+            V3Error::Refused(refusal) => refusal.into(),
+            V3Error::Archive(error) => error.into(),
+        }
+    }
+}
+
+impl From<ArchiveError> for GrpcStatus {
+    fn from(error: ArchiveError) -> GrpcStatus {
+        GrpcStatus::new(GrpcCode::Internal, format!("etcdserver: {error}"))
+    }
+}
+
+/// From replication and from reads that ask the leader, which v2 has too.
+impl From<ApiError> for GrpcStatus {
+    fn from(error: ApiError) -> GrpcStatus {
+        // The body of a request: too large, too late, or not all of it.
+        if error.code == 210 {
+            return match error.status() {
+                408 => GrpcStatus::new(GrpcCode::DeadlineExceeded, error.cause),
+                _ if error == ApiError::too_large() => GrpcStatus::too_large(),
+                _ => GrpcStatus::new(GrpcCode::InvalidArgument, error.cause),
+            };
+        }
+        let is_overload = error.cause.starts_with(TOO_MANY_REQUESTS);
+        let is_consensus = error.cause.starts_with("etcdserver: ");
+        let code = match &*error.cause {
+            CORRUPT => GrpcCode::DataLoss,
+            _ if is_overload => GrpcCode::ResourceExhausted,
+            _ => GrpcCode::Unavailable,
+        };
+        if is_overload || is_consensus {
+            return GrpcStatus::new(code, error.cause);
+        }
+        // All other reasons not to replicate anything are those of the disk.
+        GrpcStatus::no_space()
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replication_fails_with_the_codes_that_clients_act_on() {
+        for (cause, code, message) in [
+            (TOO_MANY_REQUESTS, GrpcCode::ResourceExhausted, TOO_MANY_REQUESTS),
+            ("etcdserver: request timed out", GrpcCode::Unavailable, "etcdserver: request timed out"),
+            (CORRUPT, GrpcCode::DataLoss, "etcdserver: corrupt cluster"),
+            (
+                "no space: 3 MiB are left",
+                GrpcCode::ResourceExhausted,
+                "etcdserver: mvcc: database space exceeded",
+            ),
+        ] {
+            assert_eq!(GrpcStatus::from(ApiError::raft(cause)), GrpcStatus::new(code, message));
+        }
+        assert_eq!(GrpcStatus::from(ApiError::too_large()), GrpcStatus::too_large());
+        assert_eq!(
+            GrpcStatus::from(ApiError::late("late")),
+            GrpcStatus::new(GrpcCode::DeadlineExceeded, "late")
+        );
+    }
+
+    #[test]
+    fn a_message_of_any_characters_fits_into_a_header() {
+        let mut headers = HeaderMap::new();
+        GrpcStatus::new(GrpcCode::Internal, "100%\nä").write(&mut headers);
+        assert_eq!(headers["grpc-status"], "13");
+        assert_eq!(headers["grpc-message"], "100%25%0A%C3%A4");
+    }
+}

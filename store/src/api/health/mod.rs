@@ -1,0 +1,235 @@
+//! `/health`, `/livez` and `/readyz`: whether a member is well, for probes and for people.
+
+mod checks;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use hyper::http::request::Parts;
+use hyper::{Response, StatusCode};
+use serde::Serialize;
+
+use self::checks::PathChecks;
+use super::body::ResponseBody;
+use super::context::ApiContext;
+use super::response::{not_found, text};
+use crate::state_machine::{AlarmKind, Alarms};
+
+/// The image of the state cannot be written: a fault of the member itself that is not replicated and that etcd does not
+/// have.
+const IMAGE: &str = "IMAGE";
+
+/// Time for a read through a quorum, as in etcd's first `/health`.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Answers GET of `/health`, `/livez`, `/readyz` and the paths of single checks below these two. Any other path is unknown.
+pub(super) async fn answer(api: &ApiContext, parts: &Parts) -> Response<ResponseBody> {
+    let checks = PathChecks::at(parts.uri.path());
+    if checks.is_none() && parts.uri.path() != "/health" {
+        return not_found();
+    }
+    let query = Query::new(parts.uri.query().unwrap_or_default());
+    let (status, body) = match checks {
+        Some(checks) => checks.run(api, &query).await,
+        None => health(api, &query).await,
+    };
+    text(status, body)
+}
+
+/// The query parameters, which are etcd's.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Query {
+    /// `exclude=NOSPACE` passes over that alarm, or over the check of that name. It may be there several times.
+    excluded: BTreeSet<String>,
+    /// `serializable=true` asks this member alone, and no quorum.
+    is_alone: bool,
+    /// `verbose` lists the checks also if all is well.
+    is_verbose: bool,
+}
+
+impl Query {
+    fn new(text: &str) -> Query {
+        let mut query = Query::default();
+        for (name, value) in form_urlencoded::parse(text.as_bytes()) {
+            match &*name {
+                "exclude" => drop(query.excluded.insert(value.into_owned())),
+                "serializable" => query.is_alone = value == "true",
+                "verbose" => query.is_verbose = true,
+                _ => {}
+            }
+        }
+        query
+    }
+
+    fn excludes(&self, name: &str) -> bool {
+        self.excluded.contains(name)
+    }
+}
+
+/// Status and body of `/health`.
+async fn health(api: &ApiContext, query: &Query) -> (StatusCode, String) {
+    let shared = api.handle.shared();
+    let room = shared.disk.alarm().filter(|_| !query.excludes("NOSPACE"));
+    let has_leader = shared.leadership.borrow().0.leader != 0;
+    // With a disk alarm the member is unhealthy in any case, and the read could wait for a write to its disk.
+    let asks = room.is_none() && has_leader;
+    let serves = query.is_alone || asks && api.handle.linearize(Some(HEALTH_TIMEOUT)).await.is_ok();
+    let fault = shared.image_fault.lock().clone().filter(|_| !query.excludes(IMAGE));
+    let mut alarms = shared.machine.read().alarms.clone();
+    for kind in [AlarmKind::NoSpace, AlarmKind::Corrupt] {
+        if query.excludes(&kind.to_string()) {
+            alarms.leave_out(kind);
+        }
+    }
+    let own =
+        MemberHealth { member: shared.member_id, room: room.as_deref(), fault: fault.as_deref(), serves };
+    let (status, body) = body(&own, &alarms);
+    shared.metrics.count_health_answer(status == StatusCode::OK);
+    (status, body)
+}
+
+/// The state of this member.
+#[derive(Debug, Clone, Copy)]
+struct MemberHealth<'a> {
+    member: u64,
+    /// Why it takes no writes, if the disk is low.
+    room: Option<&'a str>,
+    /// Why the image of its state cannot be written, if it cannot.
+    fault: Option<&'a str>,
+    /// Whether a quorum has just confirmed a read.
+    serves: bool,
+}
+
+/// The body of an answer. It has no blanks: scripts search it for `"health":"true"`.
+#[derive(Serialize)]
+struct HealthAnswer<'a> {
+    health: &'a str,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    reason: String,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    alarms: Vec<Reason<'a>>,
+}
+
+/// An alarm or fault of a member.
+#[derive(Serialize)]
+struct Reason<'a> {
+    #[serde(serialize_with = "hex")]
+    member: u64,
+    #[serde(rename = "alarm")]
+    kind: String,
+    text: &'a str,
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes it so")]
+fn hex<S: serde::Serializer>(member: &u64, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(&format_args!("{member:x}"))
+}
+
+/// Status and body of the answer. `alarms` are those that all members know of.
+///
+/// A member is unhealthy if it cannot serve, or has an alarm or fault itself. Alarms of other members leave it healthy, because clients
+/// are better off with it than with them. It still reports them: joined in the field `reason` as in etcd 3.5, and one by one in
+/// `alarms`, so that programs need not split a text.
+fn body(own: &MemberHealth<'_>, alarms: &Alarms) -> (StatusCode, String) {
+    let alarms = reasons(own, alarms);
+    let is_healthy = own.serves && alarms.iter().all(|reason| reason.member != own.member);
+    let words: Vec<String> = alarms
+        .iter()
+        .map(|Reason { member, kind, text }| format!("ALARM {kind} of member {member:x}: {text}"))
+        .collect();
+    let health = if is_healthy { "true" } else { "false" };
+    let body = HealthAnswer { health, reason: words.join("; "), alarms };
+    let body = serde_json::to_string(&body).expect("texts are valid JSON");
+    // As Go ends the text of an error.
+    if is_healthy { (StatusCode::OK, body) } else { (StatusCode::SERVICE_UNAVAILABLE, body + "\n") }
+}
+
+/// All alarms and faults, each once. For this member's disk alarm, the current state wins over the replicated one.
+fn reasons<'a>(own: &MemberHealth<'a>, alarms: &'a Alarms) -> Vec<Reason<'a>> {
+    let member = own.member;
+    let room = own.room.map(|text| Reason { member, kind: AlarmKind::NoSpace.to_string(), text });
+    let fault = own.fault.map(|text| Reason { member, kind: IMAGE.to_owned(), text });
+    let told = alarms
+        .iter()
+        .filter(|&(id, kind, _)| own.room.is_none() || (id, kind) != (member, AlarmKind::NoSpace))
+        .map(|(member, kind, text)| Reason { member, kind: kind.to_string(), text });
+    room.into_iter().chain(told).chain(fault).collect()
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+    use crate::state_machine::membership::{Member, Membership};
+    use crate::state_machine::{AlarmKind, Machine, Position};
+    use crate::wire::command::{Command, CommandWithId, RequestId};
+
+    /// Alarms of these kinds of the first of two members, and the ids of both.
+    fn alarms_of_the_first(kinds: &[AlarmKind]) -> (Alarms, u64, u64) {
+        let member = |n| Member::bootstrap(n, &[format!("http://{n}:1")], "t");
+        let mut machine = Machine::bootstrap(Membership::bootstrap(vec![member("a"), member("b")]));
+        let ids = machine.membership.ids();
+        for (&kind, index) in kinds.iter().zip(9..) {
+            let text = "a \"quoted\"; text".to_owned();
+            let command = Command::Alarm { member: ids[0], kind, raise: true, text };
+            let entry = CommandWithId { id: RequestId { member: 0, number: 0 }, command }.encode();
+            machine.apply(Position { index, term: 1 }, &entry).unwrap();
+        }
+        (machine.alarms, ids[0], ids[1])
+    }
+
+    fn fine(member: u64) -> MemberHealth<'static> {
+        MemberHealth { member, room: None, fault: None, serves: true }
+    }
+
+    fn json(own: &MemberHealth<'_>, alarms: &Alarms) -> (u16, serde_json::Value) {
+        let (status, text) = body(own, alarms);
+        (status.as_u16(), serde_json::from_str(&text).unwrap())
+    }
+
+    #[test]
+    fn without_alarms_the_body_is_etcds() {
+        let (none, me, _) = alarms_of_the_first(&[]);
+        assert_eq!(body(&fine(me), &none), (StatusCode::OK, "{\"health\":\"true\"}".to_owned()));
+        let (status, text) = body(&MemberHealth { serves: false, ..fine(me) }, &none);
+        assert_eq!((status.as_u16(), text.as_str()), (503, "{\"health\":\"false\"}\n"));
+    }
+
+    #[test]
+    fn an_alarm_makes_its_member_unhealthy_and_is_told_by_all() {
+        let (alarms, bad, good) = alarms_of_the_first(&[AlarmKind::Corrupt]);
+        for (member, status, health) in [(bad, 503, "false"), (good, 200, "true")] {
+            let (got, said) = json(&fine(member), &alarms);
+            assert_eq!((got, said["health"].as_str()), (status, Some(health)));
+            let text = "a \"quoted\"; text";
+            assert_eq!(said["reason"], format!("ALARM CORRUPT of member {bad:x}: {text}"));
+            let one = serde_json::json!([{"member": format!("{bad:x}"), "alarm": "CORRUPT", "text": text}]);
+            assert_eq!(said["alarms"], one);
+        }
+    }
+
+    #[test]
+    fn a_member_without_room_says_so_once_and_keeps_nothing_else_back() {
+        let (alarms, me, other) = alarms_of_the_first(&[AlarmKind::NoSpace, AlarmKind::Corrupt]);
+        let (status, said) =
+            json(&MemberHealth { room: Some("no space: 3 MiB"), serves: false, ..fine(me) }, &alarms);
+        let kinds = |said: &serde_json::Value| -> Vec<String> {
+            let all = said["alarms"].as_array().unwrap();
+            all.iter().map(|one| format!("{} {}", one["member"], one["alarm"]).replace('"', "")).collect()
+        };
+        assert_eq!((status, kinds(&said)), (503, vec![format!("{me:x} NOSPACE"), format!("{me:x} CORRUPT")]));
+        assert_eq!(said["alarms"][0]["text"], "no space: 3 MiB", "as it is now");
+        // The disk alarm of one member is not that of another.
+        let (_, said) =
+            json(&MemberHealth { room: Some("no space: 9 MiB"), serves: false, ..fine(other) }, &alarms);
+        assert_eq!(kinds(&said).len(), 3, "{said}");
+    }
+
+    #[test]
+    fn a_fault_of_its_own_disk_is_a_reason() {
+        let (none, me, _) = alarms_of_the_first(&[]);
+        let (status, said) = json(&MemberHealth { fault: Some("no space"), ..fine(me) }, &none);
+        assert_eq!((status, &said["alarms"][0]["alarm"]), (503, &"IMAGE".into()));
+        assert_eq!(said["reason"], format!("ALARM IMAGE of member {me:x}: no space"));
+    }
+}

@@ -1,0 +1,223 @@
+//! Finds the header blocks in what a client sends, and has each repaired. All other frames pass without being copied.
+//!
+//! Every block is looked at, not only the first: a client sends its `:authority` again when other fields have pushed it out of its table.
+
+use std::borrow::Cow;
+
+use super::hpack::HeaderBlocks;
+use super::{FRAME_HEAD, FrameHead};
+use crate::api::stream::PREFACE;
+use crate::shared::limits::HEAD_BYTES;
+
+/// The largest payload that the library takes, and that every peer must take (RFC 9113 section 4.2).
+const MAX_PAYLOAD: usize = 16_384;
+/// Frames of one block that are waited for: twice as many as the largest one needs.
+const MAX_FRAMES: usize = 2 * HEAD_BYTES / MAX_PAYLOAD;
+const HEADERS: u8 = 1;
+const CONTINUATION: u8 = 9;
+const END_HEADERS: u8 = 0x04;
+const PADDED: u8 = 0x08;
+const PRIORITY: u8 = 0x20;
+const PRIORITY_BYTES: usize = 5;
+
+/// Follows the frames of one client.
+pub struct RequestFrames {
+    /// Bytes that pass before the next frame begins.
+    skip: usize,
+    /// The start of a frame's head or of a header block, until the rest has come.
+    held: Vec<u8>,
+    blocks: HeaderBlocks,
+}
+
+/// Why there is no header block.
+enum NoBlock {
+    Incomplete,
+    /// It is malformed or too large, which the library will tell the client.
+    Refused,
+}
+
+impl Default for RequestFrames {
+    fn default() -> RequestFrames {
+        RequestFrames { skip: PREFACE.len(), held: Vec::new(), blocks: HeaderBlocks::default() }
+    }
+}
+
+impl RequestFrames {
+    /// Takes what has come, and returns what is to be passed on instead; `None` for the same.
+    pub fn pass(&mut self, come: &[u8]) -> Option<Vec<u8>> {
+        let mut held = std::mem::take(&mut self.held);
+        let was_held = !held.is_empty();
+        if was_held {
+            held.extend_from_slice(come);
+        }
+        let bytes = if was_held { &held } else { come };
+        let (mut at, mut passed, mut copied) = (0, Vec::new(), 0);
+        loop {
+            let skipped = self.skip.min(bytes.len() - at);
+            (self.skip, at) = (self.skip - skipped, at + skipped);
+            let Some(head) = FrameHead::read(&bytes[at..]) else { break };
+            if head.kind != HEADERS {
+                self.skip = FRAME_HEAD + head.length;
+                continue;
+            }
+            match Block::read(head, &bytes[at..]) {
+                Err(NoBlock::Incomplete) => break,
+                // The table of fields cannot be followed any more, so all the rest passes.
+                Err(NoBlock::Refused) => self.skip = usize::MAX,
+                Ok(block) => {
+                    if let Some(repaired) = self.blocks.repair(&block.fields) {
+                        passed.extend_from_slice(&bytes[copied..at]);
+                        write_block(head, &[block.priority, &repaired].concat(), &mut passed);
+                        copied = at + block.frames_bytes;
+                    }
+                    at += block.frames_bytes;
+                }
+            }
+        }
+        if !was_held && copied == 0 && at == bytes.len() {
+            return None;
+        }
+        passed.extend_from_slice(&bytes[copied..at]);
+        // A block that trickles in is not copied for each piece.
+        self.held = if was_held && at == 0 { held } else { bytes[at..].to_vec() };
+        Some(passed)
+    }
+}
+
+/// A `HEADERS` frame with its `CONTINUATION`s (RFC 9113 sections 6.2 and 6.10).
+struct Block<'a> {
+    /// Bytes of all these frames.
+    frames_bytes: usize,
+    priority: &'a [u8],
+    fields: Cow<'a, [u8]>,
+}
+
+impl<'a> Block<'a> {
+    /// The block with which `bytes` begin; `first` is the head there.
+    fn read(first: FrameHead, bytes: &'a [u8]) -> Result<Block<'a>, NoBlock> {
+        let mut payloads = [&[][..]; MAX_FRAMES];
+        let (mut head, mut end, mut count) = (first, 0, 0);
+        loop {
+            let start = end + FRAME_HEAD;
+            end = start + head.length;
+            if head.length > MAX_PAYLOAD || end > HEAD_BYTES || count == MAX_FRAMES {
+                return Err(NoBlock::Refused);
+            }
+            payloads[count] = bytes.get(start..end).ok_or(NoBlock::Incomplete)?;
+            count += 1;
+            if head.flags & END_HEADERS != 0 {
+                break;
+            }
+            head = FrameHead::read(&bytes[end..]).ok_or(NoBlock::Incomplete)?;
+            if head.kind != CONTINUATION || head.stream != first.stream {
+                return Err(NoBlock::Refused);
+            }
+        }
+        let (priority, fields) = split_payload(first.flags, payloads[0]).ok_or(NoBlock::Refused)?;
+        payloads[0] = fields;
+        let fields = if count == 1 { fields.into() } else { payloads.concat().into() };
+        Ok(Block { frames_bytes: end, priority, fields })
+    }
+}
+
+/// The priority and the fields in the payload of a `HEADERS` frame, without the padding.
+fn split_payload(flags: u8, mut payload: &[u8]) -> Option<(&[u8], &[u8])> {
+    if flags & PADDED != 0 {
+        let (&padding, rest) = payload.split_first()?;
+        payload = &rest[..rest.len().checked_sub(padding.into())?];
+    }
+    payload.split_at_checked(if flags & PRIORITY == 0 { 0 } else { PRIORITY_BYTES })
+}
+
+/// Writes a block as frames without padding. `head` is that of the `HEADERS` frame in which it came.
+fn write_block(mut head: FrameHead, payload: &[u8], out: &mut Vec<u8>) {
+    head.flags &= !(PADDED | END_HEADERS);
+    let mut pieces = payload.chunks(MAX_PAYLOAD).peekable();
+    while let Some(piece) = pieces.next() {
+        let end = if pieces.peek().is_none() { END_HEADERS } else { 0 };
+        FrameHead { length: piece.len(), flags: head.flags | end, ..head }.write(out);
+        out.extend_from_slice(piece);
+        (head.kind, head.flags) = (CONTINUATION, 0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const DATA: u8 = 0;
+
+    fn frame(kind: u8, flags: u8, payload: &[u8]) -> Vec<u8> {
+        let mut frame = Vec::new();
+        FrameHead { length: payload.len(), kind, flags, stream: [0, 0, 0, 1] }.write(&mut frame);
+        [&frame, payload].concat()
+    }
+
+    /// What is passed on of these frames when they come `size` bytes at a time.
+    fn passed(frames: &[u8], size: usize) -> Vec<u8> {
+        let mut requests = RequestFrames::default();
+        let sent = [PREFACE, frames].concat();
+        let passed = sent.chunks(size).flat_map(|come| requests.pass(come).unwrap_or_else(|| come.to_vec()));
+        passed.skip(PREFACE.len()).collect()
+    }
+
+    #[test]
+    fn every_block_is_repaired_however_the_bytes_come() {
+        let bad = frame(HEADERS, END_HEADERS, b"\x83\x41\x03#a#\x86");
+        let repaired = frame(HEADERS, END_HEADERS, b"\x83\x41\x01x\x86");
+        let others = [frame(HEADERS, END_HEADERS, b"\x83\x41\x03a:1"), frame(DATA, 0, &bad)].concat();
+        let in_pieces = [
+            frame(HEADERS, PADDED | PRIORITY | 1, b"\x02prior\x83\x41\x03#\0\0"),
+            frame(CONTINUATION, END_HEADERS, b"a#\x86"),
+        ];
+        let joined = frame(HEADERS, END_HEADERS | PRIORITY | 1, b"prior\x83\x41\x01x\x86");
+        let sent = [&bad[..], &others, &in_pieces.concat(), &bad].concat();
+        let expected = [&repaired[..], &others, &joined, &repaired].concat();
+        for size in 1..=PREFACE.len() + sent.len() {
+            assert_eq!(passed(&sent, size), expected, "{size} bytes at a time");
+        }
+    }
+
+    #[test]
+    fn frames_before_the_first_request_do_not_wait_for_it() {
+        const SETTINGS: u8 = 4;
+        let settings = frame(SETTINGS, 0, &[]);
+        assert_eq!(passed(&settings, usize::MAX), settings);
+    }
+
+    #[test]
+    fn what_is_no_http2_is_passed_on_unchanged() {
+        for bytes in [vec![0xff; 40], frame(HEADERS, END_HEADERS, &[0x41, 0xff, 0xff])] {
+            assert_eq!(passed(&bytes, usize::MAX), bytes);
+        }
+    }
+
+    #[test]
+    fn a_large_block_stays_in_frames_that_the_library_takes() {
+        let block = |start: &[u8]| {
+            let fields = [start, &[0x83; MAX_PAYLOAD]].concat();
+            let (first, rest) = fields.split_at(MAX_PAYLOAD);
+            [frame(HEADERS, 0, first), frame(CONTINUATION, END_HEADERS, rest)].concat()
+        };
+        assert_eq!(passed(&block(b"\x41\x02##"), 1000), block(b"\x41\x01x"));
+    }
+
+    #[test]
+    fn a_block_without_end_is_left_to_the_library() {
+        for payload in [&[][..], &[0x83; MAX_PAYLOAD]] {
+            let sent =
+                [frame(HEADERS, 0, b"\x83"), frame(CONTINUATION, 0, payload).repeat(MAX_FRAMES)].concat();
+            assert_eq!(passed(&sent, 1000), sent);
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn noise_is_passed_on_the_same_in_any_pieces(flags: u8, fields: Vec<u8>, rest: Vec<u8>, size in 1..50_usize) {
+            let sent = [frame(HEADERS, flags, &fields), rest].concat();
+            prop_assert_eq!(passed(&sent, size), passed(&sent, usize::MAX));
+        }
+    }
+}

@@ -1,0 +1,372 @@
+//! Authenticates clients: by token, by name and password, or by certificate. [`permit`](super::permit) decides what they may do.
+//!
+//! Hashing a password is slow. So only a few are hashed at a time, outside the threads that serve clients, and only one for each host:
+//! a host that guesses passwords does not delay others. Correct passwords are cached.
+
+use std::collections::HashMap;
+use std::fs;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use aws_lc_rs::hmac::{HMAC_SHA256, Key, Tag, sign, verify};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use hyper::header::{AUTHORIZATION, HeaderValue};
+use hyper::http::request::Parts;
+use parking_lot::Mutex;
+use pki::identity::{CertificateIdentity, HostIdentity};
+use tokio::sync::Semaphore;
+
+use super::admission::shares::Shares;
+use crate::api::node_access::Node;
+use crate::auth::{UserRefusal, Users, jwt, password};
+use crate::config::Jwt;
+use crate::keyspace::v2::users;
+use crate::net::host::host;
+use crate::os::clock::{now, now_ns};
+use crate::shared::SharedState;
+
+/// Passwords hashed at the same time.
+const HASHED_AT_ONCE: usize = 2;
+/// The most passwords and tokens that are cached.
+const KNOWN: usize = 10_000;
+const SECOND_NS: i64 = 1_000_000_000;
+/// A dummy hash, so that checking the password of an unknown user takes as long as for a known one.
+const NOBODY: &str = "$2b$10$abcdefghijklmnopqrstuuJ8zT5yA0bX5r7lQXq3l6cW1uFzq1c3K";
+
+/// What a client's certificate says.
+pub(super) struct ClientCertificate {
+    /// The user's name. `None` for a proxy, which sends the requests of other clients.
+    pub(super) name: Option<String>,
+    pub(super) identity: CertificateIdentity,
+}
+
+impl ClientCertificate {
+    /// The certificate of a request's connection.
+    pub(super) fn of(parts: &Parts) -> Option<&Arc<ClientCertificate>> {
+        parts.extensions.get()
+    }
+
+    /// The host, if it is a node.
+    pub(super) fn node(&self) -> Option<&HostIdentity> {
+        self.identity.host.as_ref().filter(|host| host.is_node)
+    }
+}
+
+/// The settings and caches for authentication.
+pub struct Identities {
+    /// The bcrypt cost of new hashes.
+    cost: u32,
+    /// The time after which an unused token expires.
+    token_ttl: Duration,
+    /// Issues and verifies JSON web tokens; `None` if tokens are signed with the store's own secret.
+    jwt: Option<jwt::Tokens>,
+    /// When each token was used last.
+    tokens: Mutex<HashMap<String, Instant>>,
+    /// For each bcrypt hash, the password that matched it, as an HMAC with a key that only this process has.
+    passwords: Mutex<HashMap<String, Tag>>,
+    key: Key,
+    turns: Arc<Semaphore>,
+    /// One permit to hash for each host.
+    turns_of_hosts: Shares,
+}
+
+/// The credentials that a client sends with a request.
+#[derive(Clone)]
+pub(super) struct Credentials {
+    pub(super) from: SocketAddr,
+    /// The header `token`, which clients of gRPC send.
+    token: Option<HeaderValue>,
+    /// A token, from clients of the JSON gateway; or a name and a password.
+    authorization: Option<HeaderValue>,
+    certificate: Option<Arc<ClientCertificate>>,
+}
+
+impl Credentials {
+    /// Extracts the credentials from a request of the client at `from`.
+    pub(super) fn new(from: SocketAddr, parts: &Parts) -> Credentials {
+        Credentials {
+            from,
+            token: parts.headers.get("token").cloned(),
+            authorization: parts.headers.get(AUTHORIZATION).cloned(),
+            certificate: ClientCertificate::of(parts).cloned(),
+        }
+    }
+
+    /// The identity in the client's certificate.
+    pub(super) fn identity(&self) -> Option<&CertificateIdentity> {
+        self.certificate.as_ref().map(|certificate| &certificate.identity)
+    }
+
+    /// The client as a node, if it has a node's certificate. No token or password lifts a node's limits.
+    pub(super) fn node(&self) -> Option<Node<'_>> {
+        Some(Node { host: self.certificate.as_ref()?.node()?, from: self.from.ip() })
+    }
+
+    fn certificate_name(&self) -> Option<&str> {
+        self.certificate.as_ref()?.name.as_deref()
+    }
+
+    /// Whether the client has sent a name and a password.
+    pub(super) fn has_password(&self) -> bool {
+        self.password().is_some()
+    }
+
+    fn password(&self) -> Option<(String, String)> {
+        self.authorization.as_ref()?.to_str().ok().and_then(basic)
+    }
+}
+
+impl Identities {
+    /// Starts with empty caches.
+    pub fn new(cost: u32, token_ttl: Duration, jwt: Option<jwt::Tokens>) -> Identities {
+        Identities {
+            cost,
+            token_ttl,
+            jwt,
+            tokens: Mutex::default(),
+            passwords: Mutex::default(),
+            key: Key::new(HMAC_SHA256, &rand::random::<[u8; 32]>()),
+            turns: Arc::new(Semaphore::new(HASHED_AT_ONCE)),
+            turns_of_hosts: Shares::new(1),
+        }
+    }
+
+    /// Reads the keys of `--auth-token`, if it has any.
+    ///
+    /// # Errors
+    /// A key cannot be used; the error names it.
+    pub fn keys(settings: Option<&Jwt>) -> anyhow::Result<Option<jwt::Tokens>> {
+        let Some(jwt) = settings else { return Ok(None) };
+        let read = |path: &Option<PathBuf>| {
+            let read = |path: &PathBuf| {
+                fs::read(path).with_context(|| format!("--auth-token: cannot read {}", path.display()))
+            };
+            path.as_ref().map(read).transpose()
+        };
+        let (public, private) = (read(&jwt.public_key)?, read(&jwt.private_key)?);
+        let tokens = jwt::Tokens::new(&jwt.method, public.as_deref(), private.as_deref(), jwt.ttl.as_secs());
+        Ok(Some(tokens.context("--auth-token")?))
+    }
+
+    /// Waits for a permit to hash a password for the client at `from`.
+    async fn turn(&self, from: IpAddr) -> impl Send + 'static + use<> {
+        // The host's permit first, so that a host with many requests queues behind itself. Neither semaphore is ever closed.
+        let own = self.turns_of_hosts.of(host(from)).acquire_owned().await;
+        (Arc::clone(&self.turns).acquire_owned().await, own)
+    }
+
+    /// Hashes a new password for the client at `from`.
+    ///
+    /// # Errors
+    /// The password cannot be hashed.
+    pub(super) async fn hash(&self, from: IpAddr, password: String) -> anyhow::Result<String> {
+        let (turn, cost) = (self.turn(from).await, self.cost);
+        let hashing = tokio::task::spawn_blocking(move || {
+            // Held until the hash is done, even if the client has gone.
+            let _turn = turn;
+            password::hash(&password, cost)
+        });
+        hashing.await?
+    }
+
+    /// Whether a password matches a hash. Without a hash the result is `false`, and takes just as long.
+    pub(super) async fn fits(&self, from: IpAddr, password: &str, hash: Option<&str>) -> bool {
+        let is_known = |hash: &str| {
+            let passwords = self.passwords.lock();
+            passwords
+                .get(hash)
+                .is_some_and(|tag| verify(&self.key, password.as_bytes(), tag.as_ref()).is_ok())
+        };
+        if hash.is_some_and(is_known) {
+            return true;
+        }
+        let turn = self.turn(from).await;
+        let (given, stored) = (password.to_owned(), hash.unwrap_or(NOBODY).to_owned());
+        let checking = tokio::task::spawn_blocking(move || {
+            let _turn = turn;
+            password::matches(&given, &stored)
+        });
+        let fits = checking.await.unwrap_or_default();
+        if let Some(hash) = hash.filter(|_| fits) {
+            let mut passwords = self.passwords.lock();
+            if passwords.len() >= KNOWN {
+                passwords.clear();
+            }
+            passwords.insert(hash.to_owned(), sign(&self.key, password.as_bytes()));
+        }
+        fits
+    }
+
+    /// Issues a token for a user whose password has been verified.
+    ///
+    /// # Errors
+    /// There is no such user any more; or this member can only check tokens.
+    pub(super) fn token(&self, users: &Users, name: &str) -> Result<String, UserRefusal> {
+        match &self.jwt {
+            None => users.token(name, unix_s()),
+            Some(jwt) => jwt.issue(users, name, unix_s()).ok_or(UserRefusal::NoTokens),
+        }
+    }
+
+    /// The user to whom a token was issued.
+    fn user_of(&self, shared: &SharedState, token: &str, is_in_use: bool) -> Result<String, UserRefusal> {
+        if let Some(jwt) = &self.jwt {
+            return jwt.check(shared.machine.read().keyspace.users(), token);
+        }
+        let said =
+            shared.machine.read().keyspace.users().check_token(token).ok_or(UserRefusal::InvalidToken)?;
+        if is_in_use {
+            return Ok(said.name);
+        }
+        let mut used = self.tokens.lock();
+        let (now, ttl) = (now(), self.token_ttl);
+        let is_current = match used.get(token) {
+            Some(last) => now.duration_since(*last) < ttl,
+            // Another member issued it, or it has left the cache.
+            None => unix_s().abs_diff(said.given_s) < ttl.as_secs(),
+        };
+        if !is_current {
+            used.remove(token);
+            return Err(UserRefusal::InvalidToken);
+        }
+        if used.len() >= KNOWN {
+            used.retain(|_, last| now.duration_since(*last) < ttl);
+        }
+        if used.len() < KNOWN {
+            used.insert(token.to_owned(), now);
+        }
+        Ok(said.name)
+    }
+}
+
+/// The time, in seconds of Unix time.
+pub(super) fn unix_s() -> u64 {
+    u64::try_from(now_ns() / SECOND_NS).unwrap_or_default()
+}
+
+impl Identities {
+    /// The client's user in the v3 API; empty if it sends no credentials, or authentication is disabled.
+    ///
+    /// # Errors
+    /// [`UserRefusal::InvalidToken`].
+    pub(super) fn v3_user(&self, shared: &SharedState, shown: &Credentials) -> Result<String, UserRefusal> {
+        self.v3_user_of_stream(shared, shown, false)
+    }
+
+    /// The same. A token `is_in_use` if a stream that it has opened is still open. It is not idle then, but ends for all other reasons.
+    pub(super) fn v3_user_of_stream(
+        &self,
+        shared: &SharedState,
+        shown: &Credentials,
+        is_in_use: bool,
+    ) -> Result<String, UserRefusal> {
+        if !shared.requires_users() {
+            return Ok(String::new());
+        }
+        // The JSON gateway's clients send the token as `Authorization`. A name and password there are for the v2 API, whose root a
+        // snapshot needs too.
+        let authorization = || shown.authorization.as_ref().filter(|_| !shown.has_password());
+        if let Some(token) = shown.token.as_ref().or_else(authorization) {
+            let token = token.to_str().map_err(|_| UserRefusal::InvalidToken)?;
+            return self.user_of(shared, token.strip_prefix("Bearer ").unwrap_or(token), is_in_use);
+        }
+        Ok(shown.certificate_name().unwrap_or_default().to_owned())
+    }
+
+    /// The v3 user that matches the name and password which a client of the v2 API has sent; `None` if there is none.
+    pub(super) async fn v3_user_by_password(
+        &self,
+        shared: &SharedState,
+        shown: &Credentials,
+    ) -> Option<String> {
+        let (name, password) = shown.password()?;
+        let hash = |users: &Users| users.users.get(&name).map(|user| user.password.clone());
+        let hash = hash(shared.machine.read().keyspace.users()).filter(|hash| !hash.is_empty());
+        self.fits(shown.from.ip(), &password, hash.as_deref()).await.then_some(name)
+    }
+
+    /// Authenticates a client of the v2 API, while that has authentication enabled.
+    pub(super) async fn v2_client(&self, shared: &SharedState, shown: &Credentials) -> V2Client {
+        let find = |name: &str| users::V2Users(&shared.machine.read().tree).user(name).ok();
+        if shown.authorization.is_none() {
+            return shown.certificate_name().and_then(find).map_or(V2Client::Guest, V2Client::User);
+        }
+        let Some((name, password)) = shown.password() else { return V2Client::Impostor };
+        let user = find(&name);
+        let hash = user.as_ref().map(|user| &*user.password);
+        let fits = self.fits(shown.from.ip(), &password, hash).await;
+        user.filter(|_| fits).map_or(V2Client::Impostor, V2Client::User)
+    }
+}
+
+/// The result of authenticating a client of the v2 API.
+pub(super) enum V2Client {
+    /// It has sent no credentials.
+    Guest,
+    User(users::V2User),
+    /// It has sent a wrong password or an unknown name.
+    Impostor,
+}
+
+/// The name and the password of basic authentication.
+fn basic(header: &str) -> Option<(String, String)> {
+    let (scheme, given) = header.split_once(' ')?;
+    let given = BASE64.decode(given.trim()).ok().filter(|_| scheme.eq_ignore_ascii_case("basic"))?;
+    let given = String::from_utf8(given).ok()?;
+    let (name, password) = given.split_once(':')?;
+    Some((name.to_owned(), password.to_owned()))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use std::net::Ipv4Addr;
+    use std::pin::pin;
+    use std::task::{Context, Waker};
+
+    use super::*;
+
+    const HOST: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
+
+    #[test]
+    fn basic_authentication_has_a_name_and_any_password() {
+        let given = |name: &str, password: &str| Some((name.to_owned(), password.to_owned()));
+        assert_eq!(basic("Basic cm9vdDpzZWM6cmV0"), given("root", "sec:ret"));
+        assert_eq!(basic("basic cm9vdDo="), given("root", ""));
+        for other in ["Bearer cm9vdDo=", "Basic", "Basic !", "Basic cm9vdA=="] {
+            assert_eq!(basic(other), None, "{other}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_password_is_hashed_once() {
+        let known = Identities::new(4, Duration::from_secs(300), None);
+        let hash = known.hash(HOST, "secret".to_owned()).await.unwrap();
+        assert!(!known.fits(HOST, "guess", Some(&hash)).await && known.passwords.lock().is_empty());
+        assert!(known.fits(HOST, "secret", Some(&hash)).await && known.passwords.lock().len() == 1);
+        assert!(
+            known.fits(HOST, "secret", Some(&hash)).await && !known.fits(HOST, "guess", Some(&hash)).await
+        );
+        assert!(!known.fits(HOST, "secret", None).await);
+    }
+
+    #[tokio::test]
+    async fn who_guesses_passwords_leaves_a_turn_to_others() {
+        let known = Identities::new(4, Duration::from_secs(300), None);
+        let guessing = known.turn(HOST).await;
+        let mut cx = Context::from_waker(Waker::noop());
+        assert!(pin!(known.turn(HOST)).as_mut().poll(&mut cx).is_pending(), "its next guess waits");
+        assert!(pin!(known.turn(Ipv4Addr::LOCALHOST.into())).as_mut().poll(&mut cx).is_ready());
+        drop(guessing);
+        assert!(pin!(known.turn(HOST)).as_mut().poll(&mut cx).is_ready());
+    }
+
+    #[test]
+    fn nobodys_hash_is_one() {
+        assert!(bcrypt::verify("any", NOBODY).is_ok());
+    }
+}

@@ -1,0 +1,163 @@
+//! Changes of the members, for both APIs: checks a request, replicates the change, and waits until raft's configuration has
+//! followed it.
+
+use std::collections::BTreeSet;
+
+use crate::api::context::ApiContext;
+use crate::api::grpc_status::GrpcStatus;
+use crate::api::permit::{NotConfirmed, Permit};
+use crate::config::Url;
+use crate::os::clock::now_ns;
+use crate::shared::MemberView;
+use crate::state_machine::membership::{ClusterApi, Member, Standing, joining_id};
+use crate::state_machine::{MemberChange, MemberRefusal};
+use crate::wire::command::encoded_len;
+use crate::wire::v2::ApiError;
+
+/// The error for a change that a member of the first release could not apply.
+pub(super) const NOT_CAPABLE: &str = "etcdserver: not capable: a member is of the first release, which cannot follow changes of the members; upgrade it";
+
+/// Why the members were not changed.
+#[derive(Debug)]
+pub(super) enum MembershipError {
+    /// Some member is of the first release, which would stop at such a change.
+    NotCapable,
+    /// The peer URLs cannot be used.
+    Urls(String),
+    /// The remaining connected members would not be a majority.
+    NoMajority,
+    /// The list of members does not allow it.
+    Change(MemberRefusal),
+    /// The client may not change the members.
+    Denied(GrpcStatus),
+    /// It was not replicated in time.
+    Failed(ApiError),
+}
+
+impl From<ApiError> for MembershipError {
+    fn from(error: ApiError) -> MembershipError {
+        MembershipError::Failed(error)
+    }
+}
+
+impl From<NotConfirmed> for MembershipError {
+    fn from(why: NotConfirmed) -> MembershipError {
+        match why {
+            NotConfirmed::Denied(status) => MembershipError::Denied(status),
+            NotConfirmed::Failed(error) => MembershipError::Failed(error),
+        }
+    }
+}
+
+impl From<MemberRefusal> for MembershipError {
+    fn from(refusal: MemberRefusal) -> MembershipError {
+        MembershipError::Change(refusal)
+    }
+}
+
+/// Adds a member, which is to vote unless it `stays_learner`. Returns it is in the list.
+pub(super) async fn add(
+    api: &ApiContext,
+    permit: Permit<'_>,
+    peer_urls: &[String],
+    stays_learner: bool,
+) -> Result<Member, MembershipError> {
+    let peer_urls = check_urls(peer_urls)?;
+    let unix_s = u64::try_from(now_ns() / 1_000_000_000).unwrap_or_default();
+    let id = joining_id(&peer_urls, unix_s);
+    let member = Member { id, name: String::new(), peer_urls: peer_urls.clone(), client_urls: Vec::new() };
+    change(api, permit, MemberChange::Add { id, peer_urls, stays_learner }).await?;
+    settle(api, |view| view.voters.has(id)).await?;
+    Ok(member)
+}
+
+/// Removes a member for ever.
+pub(super) async fn remove(api: &ApiContext, permit: Permit<'_>, id: u64) -> Result<(), MembershipError> {
+    if api.strict_reconfig && !leaves_majority(api, id) {
+        return Err(MembershipError::NoMajority);
+    }
+    change(api, permit, MemberChange::Remove { id }).await?;
+    let is_listed = |view: &MemberView| view.members.iter().any(|member| member.id == id);
+    // The leader withdraws a removal for which it finds no majority.
+    settle(api, |view| !is_listed(view) || !view.leaving.contains(&id)).await?;
+    let view = api.handle.shared().members.borrow();
+    // A member that has removed itself may not have heard of it all.
+    let stays = view.removed_by.is_none() && is_listed(&view);
+    if stays { Err(MembershipError::NoMajority) } else { Ok(()) }
+}
+
+/// Gives a member other peer URLs.
+pub(super) async fn update(
+    api: &ApiContext,
+    permit: Permit<'_>,
+    id: u64,
+    peer_urls: &[String],
+) -> Result<(), MembershipError> {
+    let peer_urls = check_urls(peer_urls)?;
+    change(api, permit, MemberChange::Update { id, peer_urls }).await
+}
+
+/// Lets a learner vote.
+pub(super) async fn promote(api: &ApiContext, permit: Permit<'_>, id: u64) -> Result<(), MembershipError> {
+    change(api, permit, MemberChange::Promote { id }).await?;
+    settle(api, |view| view.voters.voters.contains(&id)).await
+}
+
+async fn change(api: &ApiContext, permit: Permit<'_>, change: MemberChange) -> Result<(), MembershipError> {
+    if api.handle.shared().api() != ClusterApi::V3 {
+        return Err(MembershipError::NotCapable);
+    }
+    let memory = permit.confirm(api, encoded_len(&change)).await?;
+    if matches!(change, MemberChange::Add { stays_learner: true, .. })
+        && api.max_learners.is_some_and(|most| learners(api) >= most)
+    {
+        return Err(MemberRefusal::TooManyLearners.into());
+    }
+    Ok(api.handle.change_members(change, memory).await??)
+}
+
+/// How many members wait to be promoted.
+fn learners(api: &ApiContext) -> usize {
+    let machine = api.handle.shared().machine.read();
+    machine
+        .membership
+        .members()
+        .filter(|member| machine.standing(member.id) == Some(Standing::Learner))
+        .count()
+}
+
+/// Waits until raft's configuration is as the list asks for.
+async fn settle(api: &ApiContext, is_settled: impl Fn(&MemberView) -> bool) -> Result<(), MembershipError> {
+    let mut members = api.handle.shared().members.subscribe();
+    // Once this member has left, it hears of nothing any more.
+    let settled = members.wait_for(|view| view.removed_by.is_some() || is_settled(view));
+    match tokio::time::timeout(api.handle.timeout(), settled).await {
+        Ok(_) => Ok(()),
+        Err(_) => Err(ApiError::raft("etcdserver: request timed out").into()),
+    }
+}
+
+/// Whether the voters other than `id` that this member is connected to are a majority, together with itself.
+fn leaves_majority(api: &ApiContext, id: u64) -> bool {
+    let shared = api.handle.shared();
+    let linked: BTreeSet<u64> =
+        api.peers.stats().into_iter().filter(|(_, stats)| stats.is_linked()).map(|(id, _)| id).collect();
+    let view = shared.members.borrow();
+    if !view.voters.voters.contains(&id) {
+        return true;
+    }
+    let others: Vec<u64> = view.voters.voters.iter().copied().filter(|other| *other != id).collect();
+    let active = others.iter().filter(|other| **other == shared.member_id || linked.contains(other)).count();
+    // The removal of the last voter is refused where it is applied.
+    others.is_empty() || active > others.len() / 2
+}
+
+/// The URLs as the list has them.
+fn check_urls(peer_urls: &[String]) -> Result<Vec<String>, MembershipError> {
+    if peer_urls.is_empty() {
+        return Err(MembershipError::Urls("no valid URLs given".to_owned()));
+    }
+    let check = |url: &String| Url::parse(url.trim()).map(|url| url.text().to_owned());
+    let urls: Result<BTreeSet<String>, _> = peer_urls.iter().map(check).collect();
+    urls.map(|urls| urls.into_iter().collect()).map_err(|error| MembershipError::Urls(error.to_string()))
+}

@@ -1,0 +1,260 @@
+//! `/metrics`: what is [counted](crate::metrics), and what is known elsewhere and read when Prometheus asks.
+
+use std::fmt::{Display, Write};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use etcd_proto::etcdserverpb::RangeRequest;
+use nix::sys::resource::{Resource, UsageWho, getrlimit, getrusage};
+
+use super::context::{ApiContext, ETCD_VERSION};
+use crate::client::pem;
+use crate::metrics::Metrics;
+use crate::os::clock::unix_seconds;
+use crate::shared::SharedState;
+use crate::shared::stats::PeerStats;
+use crate::state_machine::membership::Member;
+
+/// The key in which `cli backup rotate` notes its newest backup. The value begins with the time.
+const NEWEST_BACKUP: &str = "/weft/backup";
+
+/// The text for Prometheus.
+pub(super) fn page(api: &ApiContext) -> String {
+    let shared = api.handle.shared();
+    let (mut counted, written) = shared.metrics.text();
+    let text = &mut counted;
+    server(text, shared, &shared.metrics);
+    add(text, "etcd_disk_wal_write_bytes_total", "Bytes written to the raft log.", [("", written)]);
+    // Omitted without a quota: with 0, dashboards would always show the quota as exceeded.
+    if let Some(quota) = api.v3.quota_bytes {
+        let help = "Bytes that the v3 keyspace may take.";
+        add(text, "etcd_server_quota_backend_bytes", help, [("", quota)]);
+    }
+    upkeep(text, api);
+    keyspaces(text, shared);
+    watches(text, shared);
+    peers(text, shared.member_id, &api.peers.stats());
+    process(text, shared);
+    counted
+}
+
+/// They fall as well, whatever etcd's names for them say.
+const GAUGES: [&str; 5] = [
+    "etcd_debugging_mvcc_keys_total",
+    "etcd_debugging_mvcc_watch_stream_total",
+    "etcd_debugging_mvcc_watcher_total",
+    "etcd_debugging_mvcc_slow_watcher_total",
+    "etcd_debugging_mvcc_pending_events_total",
+];
+
+/// Adds a metric with its samples, each labels and a number. The name of a counter ends in `_total`.
+fn add<L: Display, N: Display>(
+    text: &mut String,
+    name: &str,
+    help: &str,
+    samples: impl IntoIterator<Item = (L, N)>,
+) {
+    let kind = if name.ends_with("_total") && !GAUGES.contains(&name) { "counter" } else { "gauge" };
+    // Writing to a string cannot fail.
+    let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}");
+    for (labels, number) in samples {
+        let _ = writeln!(text, "{name}{labels} {number}");
+    }
+}
+
+fn server(text: &mut String, shared: &SharedState, metrics: &Metrics) {
+    let leadership = shared.leadership.borrow().0;
+    let applied = shared.applied.load(Ordering::Acquire);
+    let committed = metrics.committed.load(Ordering::Relaxed).max(applied);
+    let (waiting, is_learner) = {
+        let me = shared.member_id;
+        (shared.waiters.lock().len(), shared.members.borrow().voters.learners.contains(&me))
+    };
+    let mut gauge = |name: &str, help: &str, number: u64| add(text, name, help, [("", number)]);
+    gauge(
+        "etcd_server_has_leader",
+        "Whether this member knows of a leader.",
+        (leadership.leader != 0).into(),
+    );
+    gauge("etcd_server_is_leader", "Whether this member leads.", leadership.leads.into());
+    gauge("etcd_server_is_learner", "Whether this member does not vote.", is_learner.into());
+    gauge("etcd_server_proposals_committed_total", "Entries of the raft log that are committed.", committed);
+    gauge("etcd_server_proposals_applied_total", "Entries of the raft log that are applied.", applied);
+    gauge("etcd_server_proposals_pending", "Writes that wait for their answer.", waiting as u64);
+    let labels = format!("{{server_version=\"{ETCD_VERSION}\"}}");
+    add(text, "etcd_server_version", "The version of etcd whose API is served.", [(labels, 1)]);
+    let labels = format!("{{server_id=\"{:x}\"}}", shared.member_id);
+    add(text, "etcd_server_id", "This member.", [(labels, 1)]);
+    let pair =
+        |member: &Member| (format!("{{Local=\"{:x}\",Remote=\"{:x}\"}}", shared.member_id, member.id), 1);
+    let known: Vec<_> = shared.members.borrow().members.iter().map(pair).collect();
+    add(text, "etcd_network_known_peers", "The members that this one knows, itself too.", known);
+    // Not there before the members have agreed on it.
+    let version = shared.machine.read().membership.version.clone();
+    let version = version.rsplit_once('.').map(|(shown, _)| format!("{{cluster_version=\"{shown}\"}}"));
+    let help = "The version of etcd whose API all members serve.";
+    add(text, "etcd_cluster_version", help, version.map(|labels| (labels, 1)));
+}
+
+/// What needs an operator before it fails: the disk, certificates and backups.
+fn upkeep(text: &mut String, api: &ApiContext) {
+    let shared = api.handle.shared();
+    let free = *shared.disk.free.lock();
+    add(text, "weft_store_disk_free_bytes", "Free space on this member's disk.", free.map(|free| ("", free)));
+    let mut ends = Vec::new();
+    for (port, [own, authorities]) in ["client", "peer"].into_iter().zip(&*api.certificates) {
+        let of = |file: &Option<PathBuf>| file.as_deref().map(pem::expiries).unwrap_or_default().into_iter();
+        // A chain ends with its first link, and a list of CAs with its last entry.
+        ends.extend(of(own).min().map(|end| (format!("{{of=\"{port}\"}}"), end)));
+        ends.extend(of(authorities).max().map(|end| (format!("{{of=\"{port}-ca\"}}"), end)));
+    }
+    add(
+        text,
+        "weft_store_certificate_expiry_timestamp_seconds",
+        "When each certificate expires, Unix time.",
+        ends,
+    );
+    let request = RangeRequest { key: NEWEST_BACKUP.into(), ..RangeRequest::default() };
+    let (alarms, selected) = {
+        let machine = shared.machine.read();
+        (machine.alarms.iter().count(), machine.keyspace.select(&request))
+    };
+    add(text, "weft_store_alarms", "Alarms of all members.", [("", alarms)]);
+    let found =
+        selected.ok().and_then(|it| it.load(&request).ok()).and_then(|found| found.kvs.into_iter().next());
+    let saved_s =
+        found.and_then(|it| std::str::from_utf8(&it.value).ok()?.split(' ').next()?.parse::<u64>().ok());
+    let help = "When `cli backup rotate` saved the newest backup, Unix time; 0 if never.";
+    add(text, "weft_store_backup_timestamp_seconds", help, [("", saved_s.unwrap_or_default())]);
+}
+
+fn keyspaces(text: &mut String, shared: &SharedState) {
+    let disk = shared.keyspace_usage();
+    // The second is what dashboards of etcd 3.3 and before ask for.
+    for name in ["etcd_mvcc_db_total_size_in_bytes", "etcd_debugging_mvcc_db_total_size_in_bytes"] {
+        add(text, name, "Bytes of the v3 keyspace on disk.", [("", disk.size)]);
+    }
+    add(text, "etcd_mvcc_db_total_size_in_use_in_bytes", "Those in use.", [("", disk.in_use)]);
+    let (revision, compacted, keys, users, leases, nodes) = {
+        let machine = shared.machine.read();
+        let keyspace = &machine.keyspace;
+        (
+            keyspace.revision(),
+            keyspace.compacted(),
+            keyspace.len(),
+            keyspace.users().etcd_revision(),
+            keyspace.leases().len(),
+            machine.tree.len(),
+        )
+    };
+    add(text, "etcd_debugging_mvcc_current_revision", "The revision of the v3 keyspace.", [("", revision)]);
+    add(text, "etcd_debugging_mvcc_compact_revision", "Its last compaction.", [("", compacted)]);
+    add(text, "etcd_debugging_mvcc_keys_total", "Its keys.", [("", keys)]);
+    add(text, "etcd_debugging_auth_revision", "The revision of its users and roles.", [("", users)]);
+    add(text, "weft_store_leases", "Leases of the v3 keyspace.", [("", leases)]);
+    add(text, "weft_store_v2_nodes", "Keys and directories of the v2 keyspace.", [("", nodes)]);
+    let counts = shared.stats.by_action();
+    for (what, is_read) in [("reads", true), ("writes", false)] {
+        let these = || counts.iter().filter(|(name, _)| name.starts_with("get") == is_read);
+        let shown = |name: &str| format!("{{action=\"{name}\"}}");
+        let all = these().map(|(name, [success, fail])| (shown(name), success + fail));
+        add(text, &format!("etcd_debugging_store_{what}_total"), "Requests of the v2 API.", all);
+        let failed = these().map(|(name, [_, fail])| (shown(name), fail));
+        add(text, &format!("etcd_debugging_store_{what}_failed_total"), "Those that were refused.", failed);
+    }
+    add(
+        text,
+        "etcd_debugging_store_expires_total",
+        "Keys of the v2 API that have expired.",
+        [("", shared.stats.expirations())],
+    );
+    add(text, "etcd_debugging_store_watchers", "Watches of the v2 API.", [("", shared.hub.lock().len())]);
+}
+
+fn watches(text: &mut String, shared: &SharedState) {
+    let totals = shared.watches.totals();
+    let mut count = |name: &str, help: &str, number: u64| {
+        add(text, &format!("etcd_debugging_mvcc_{name}_total"), help, [("", number)]);
+    };
+    let read = |count: &AtomicUsize| count.load(Ordering::Relaxed) as u64;
+    count("watch_stream", "Streams of watches of the v3 keyspace.", read(&totals.streams));
+    count("watcher", "Watches of the v3 keyspace.", read(&totals.watches));
+    count("slow_watcher", "Those that are behind.", read(&totals.late));
+    count("pending_events", "Events that their clients have not taken.", read(&totals.waiting));
+    let events = totals.events.load(Ordering::Relaxed);
+    count("events", "Events that were put on their way to watches.", events);
+}
+
+fn peers(text: &mut String, me: u64, peers: &[(u64, std::sync::Arc<PeerStats>)]) {
+    let by_pair = |number: fn(&PeerStats) -> u64| {
+        peers
+            .iter()
+            .map(move |(id, stats)| (format!("{{Local=\"{me:x}\",Remote=\"{id:x}\"}}"), number(stats)))
+    };
+    let linked = by_pair(|stats| stats.is_linked().into());
+    add(text, "etcd_network_active_peers", "Whether there is a connection to each other member.", linked);
+    let lost = by_pair(PeerStats::lost_links);
+    add(text, "etcd_network_disconnected_peers_total", "Connections to each that have ended.", lost);
+    let by_peer = |label: &'static str, number: fn(&PeerStats) -> u64| {
+        peers.iter().map(move |(id, stats)| (format!("{{{label}=\"{id:x}\"}}"), number(stats)))
+    };
+    add(
+        text,
+        "etcd_network_peer_sent_bytes_total",
+        "Bytes sent to each other member.",
+        by_peer("To", PeerStats::sent_bytes),
+    );
+    let received = by_peer("From", PeerStats::received_bytes);
+    add(text, "etcd_network_peer_received_bytes_total", "Bytes received from each other member.", received);
+    let linked = by_peer("To", |stats| stats.is_linked().into());
+    add(text, "weft_store_peer_linked", "Whether there is a connection to each other member.", linked);
+    let dropped = by_peer("To", PeerStats::failures);
+    add(
+        text,
+        "etcd_network_peer_sent_failures_total",
+        "Messages that could not be sent to each other member.",
+        dropped,
+    );
+    let refused = by_peer("From", PeerStats::refusals);
+    add(
+        text,
+        "etcd_network_peer_received_failures_total",
+        "Messages of each other member that could not be read, or came faster than this one works.",
+        refused,
+    );
+}
+
+/// The process, by the names that all clients of Prometheus use.
+fn process(text: &mut String, shared: &SharedState) {
+    if let Ok(usage) = getrusage(UsageWho::RUSAGE_SELF) {
+        let [user, system] = [usage.user_time(), usage.system_time()];
+        let hundredths =
+            (user.tv_sec() + system.tv_sec()) * 100 + (user.tv_usec() + system.tv_usec()) / 10_000;
+        let seconds = format!("{}.{:02}", hundredths / 100, hundredths % 100);
+        add(text, "process_cpu_seconds_total", "Processor time.", [("", seconds)]);
+    }
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let memory = |field: &str| {
+        let line = status.lines().find_map(|line| line.strip_prefix(field))?;
+        line.trim().strip_suffix(" kB")?.parse::<u64>().ok().map(|kib| ("", kib * 1024))
+    };
+    add(text, "process_resident_memory_bytes", "Memory.", memory("VmRSS:"));
+    add(text, "process_virtual_memory_bytes", "Address space.", memory("VmSize:"));
+    let most = |what| getrlimit(what).map(|(now, _)| ("", now)).ok();
+    let help = "The most address space that there can be.";
+    add(text, "process_virtual_memory_max_bytes", help, most(Resource::RLIMIT_AS));
+    let open = std::fs::read_dir("/proc/self/fd").map(|entries| ("", entries.count())).ok();
+    // Etcd has two names for both.
+    for name in ["process_open_fds", "os_fd_used"] {
+        add(text, name, "Open files.", open);
+    }
+    for name in ["process_max_fds", "os_fd_limit"] {
+        add(text, name, "The most files that can be open.", most(Resource::RLIMIT_NOFILE));
+    }
+    add(
+        text,
+        "process_start_time_seconds",
+        "When it started, Unix time.",
+        [("", unix_seconds(shared.started))],
+    );
+}

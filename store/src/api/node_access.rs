@@ -1,0 +1,361 @@
+//! Which keys and leases a node (a host that runs no member) may use. With authentication enabled, its user needs the permissions too.
+//!
+//! A node may read below [`NETWORK`] and `/weft`. It may write only through the v3 API, and only these keys below [`NETWORK`]:
+//!
+//! | key | a node may |
+//! |---|---|
+//! | `subnets/SUBNET` | create it with an address of its own; change and delete its own |
+//! | `mesh/nodes/SUBNET`, `mesh/results/ID/SUBNET` | write it, unless another host has that subnet |
+//! | `names/SUBNET`, `names/SUBNET/ID` | write and delete it while `subnets/SUBNET` is its own; without a lease only as the ID `+services` |
+//! | `mesh/requests/ID` | write it, and delete it with its results |
+//! | `refused/ADDRESS` | write it for an address of its own |
+//!
+//! The ids of a node's v3 leases begin with bits of its host id. So a node still owns its subnet after its address changes, and
+//! ownership needs no state that members of earlier releases lack. A subnet also belongs to the node whose certificate has its address,
+//! so that a reinstalled host gets its old subnet back.
+
+use std::net::IpAddr;
+
+use bytes::Bytes;
+use etcd_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use etcd_proto::etcdserverpb::request_op::Request as TxnOp;
+use etcd_proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
+use etcd_proto::mvccpb::KeyValue;
+use pki::identity::HostIdentity;
+use serde_json::{Map, Value};
+
+use crate::keyspace::NETWORK;
+use crate::keyspace::v2::path;
+use crate::keyspace::v3::Keyspace;
+
+/// The directories that a node may read. `/weft` holds the list of hosts.
+const READABLE: [&str; 2] = [NETWORK, "/weft"];
+/// The key that etcd's clients read to see whether a member answers.
+const HEALTH: &[u8] = b"health";
+
+/// Why a node's request is refused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum NodeRefusal {
+    #[error(
+        "a node's certificate may only do what overlayd needs: ask with admin.pem, on a host with a member"
+    )]
+    Request,
+    #[error("a node's certificate may only read below /coreos.com/network/ and /weft/")]
+    Read,
+    #[error(
+        "a node's certificate may only write the subnet and the reports of its own host, and its containers' names"
+    )]
+    Write,
+    #[error(
+        "a node's certificate may only use the leases that were granted to its host, with ids that the store chose"
+    )]
+    Lease,
+    #[error(
+        "a node may only advertise an address that its certificate has, or that it connects from: give it a certificate with this address"
+    )]
+    Address,
+    #[error(
+        "a node may only advertise an IPv6 address that no other host's lease has: give it another, or remove that host with `cli cluster remove`"
+    )]
+    TakenAddress,
+}
+
+/// A client with a node's certificate.
+#[derive(Debug, Clone, Copy)]
+pub struct Node<'a> {
+    /// The host that the certificate names.
+    pub host: &'a HostIdentity,
+    /// The address that it connects from.
+    pub from: IpAddr,
+}
+
+/// A key that nodes write, or a directory of such keys.
+enum NodeKey<'a> {
+    Subnet,
+    /// A probe report, with the subnet of the host that it is about.
+    Report(&'a str),
+    /// Container names, with their host's subnet as it is spelled below `subnets`.
+    Names(&'a str),
+    Request,
+    Results,
+    Refused(&'a str),
+}
+
+impl<'a> NodeKey<'a> {
+    fn parse(key: &'a [u8]) -> Option<NodeKey<'a>> {
+        let below = std::str::from_utf8(key).ok()?.strip_prefix(NETWORK)?.strip_prefix('/')?;
+        let names: Vec<&str> = below.splitn(5, '/').collect();
+        if names.contains(&"") {
+            return None;
+        }
+        match names[..] {
+            ["subnets", _] => Some(NodeKey::Subnet),
+            // With a suffix after `&`, readers would take the key for the report of another subnet than the one checked here.
+            ["mesh", "nodes", subnet] | ["mesh", "results", _, subnet] if !subnet.contains('&') => {
+                Some(NodeKey::Report(subnet))
+            }
+            ["names", subnet] | ["names", subnet, _] => Some(NodeKey::Names(subnet)),
+            ["mesh", "requests", _] => Some(NodeKey::Request),
+            ["mesh", "results", _] => Some(NodeKey::Results),
+            ["refused", address] => Some(NodeKey::Refused(address)),
+            _ => None,
+        }
+    }
+}
+
+/// Checks a read or a watch of v3 keys.
+///
+/// # Errors
+/// [`NodeRefusal::Read`].
+pub fn check_read(key: &[u8], range_end: &[u8]) -> Result<(), NodeRefusal> {
+    let is_below = |dir: &str| {
+        let starts = |key: &[u8]| key.strip_prefix(dir.as_bytes()).is_some_and(|rest| rest.starts_with(b"/"));
+        // `0` is the byte after `/`.
+        let is_end = range_end.strip_prefix(dir.as_bytes()).is_some_and(|rest| rest == b"0");
+        starts(key) && (range_end.is_empty() || starts(range_end) || is_end)
+    };
+    let may = READABLE.into_iter().any(is_below) || key == HEALTH && range_end.is_empty();
+    may.then_some(()).ok_or(NodeRefusal::Read)
+}
+
+/// Checks a read or a watch of a v2 key, with all that is below it.
+///
+/// # Errors
+/// [`NodeRefusal::Read`].
+pub fn check_v2_read(key: &str) -> Result<(), NodeRefusal> {
+    let key = path::clean(key);
+    let is_in =
+        |dir: &str| key.strip_prefix(dir).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
+    READABLE.into_iter().any(is_in).then_some(()).ok_or(NodeRefusal::Read)
+}
+
+impl Node<'_> {
+    /// The id of a new lease of this node, from a random number.
+    pub fn lease_id(self, random: u32) -> i64 {
+        (self.lease_prefix() << 32) | i64::from(random)
+    }
+
+    /// The upper half of this node's lease ids. It is positive, so that no such id is 0, negative or a small number that a client
+    /// chose.
+    fn lease_prefix(self) -> i64 {
+        let [a, b, c, d, ..] = *self.host.id.as_bytes();
+        i64::from(u32::from_be_bytes([a, b, c, d]) >> 1).max(1)
+    }
+
+    /// Checks that a lease is this node's.
+    ///
+    /// # Errors
+    /// [`NodeRefusal::Lease`].
+    pub fn check_lease(self, id: i64) -> Result<(), NodeRefusal> {
+        (id >> 32 == self.lease_prefix()).then_some(()).ok_or(NodeRefusal::Lease)
+    }
+
+    /// Checks a transaction against a keyspace that contains every write acknowledged before it.
+    ///
+    /// A subnet can change its owner before the transaction is applied, so a transaction that changes a subnet must compare its
+    /// revision. If that comparison fails now, it is rewritten so that it always fails.
+    ///
+    /// # Errors
+    /// [`NodeRefusal`].
+    pub fn restrict_txn(self, txn: &mut TxnRequest, keyspace: &Keyspace) -> Result<(), NodeRefusal> {
+        let TxnRequest { compare, success, failure } = txn;
+        compare.iter().try_for_each(|compare| check_read(&compare.key, &compare.range_end))?;
+        for op in failure.iter() {
+            let Some(TxnOp::RequestRange(range)) = &op.request else { return Err(NodeRefusal::Write) };
+            check_read(&range.key, &range.range_end)?;
+        }
+        success.iter().try_for_each(|op| match &op.request {
+            Some(TxnOp::RequestRange(range)) => check_read(&range.key, &range.range_end),
+            Some(TxnOp::RequestPut(put)) => self.check_put(put, compare, keyspace),
+            Some(TxnOp::RequestDeleteRange(delete)) => self.check_delete(delete, compare, keyspace),
+            Some(TxnOp::RequestTxn(_)) | None => Err(NodeRefusal::Write),
+        })
+    }
+
+    fn check_put(
+        self,
+        put: &PutRequest,
+        compares: &mut [Compare],
+        keyspace: &Keyspace,
+    ) -> Result<(), NodeRefusal> {
+        let key = NodeKey::parse(&put.key).filter(|_| !put.ignore_value && !put.ignore_lease);
+        match key.ok_or(NodeRefusal::Write)? {
+            NodeKey::Subnet => {
+                self.check_subnet(&put.key, compares, keyspace)?;
+                let address = advertised(&put.value).ok_or(NodeRefusal::Address)?;
+                // A host that has lost its address advertises none.
+                if !address.is_unspecified() {
+                    self.check_address(address)?;
+                }
+                self.check_ipv6(&put.value, keyspace)?;
+                // A subnet without a lease is a reservation, which never expires.
+                if put.lease == 0 {
+                    return Ok(());
+                }
+            }
+            NodeKey::Report(subnet) => {
+                if holder(subnet, keyspace)?.is_some_and(|holder| !self.owns(&holder)) {
+                    return Err(NodeRefusal::Write);
+                }
+            }
+            NodeKey::Names(subnet) => {
+                self.check_names(subnet, keyspace)?;
+                // The list of a host's services outlasts the host. It has no addresses.
+                if put.lease == 0 && put.key.ends_with(b"/+services") {
+                    return Ok(());
+                }
+            }
+            NodeKey::Refused(address) => {
+                self.check_address(address.parse().map_err(|_| NodeRefusal::Write)?)?;
+            }
+            NodeKey::Request => {}
+            NodeKey::Results => return Err(NodeRefusal::Write),
+        }
+        self.check_lease(put.lease)
+    }
+
+    fn check_delete(
+        self,
+        delete: &DeleteRangeRequest,
+        compares: &mut [Compare],
+        keyspace: &Keyspace,
+    ) -> Result<(), NodeRefusal> {
+        let DeleteRangeRequest { key, range_end, .. } = delete;
+        // Either one key, or all keys below a directory.
+        let dir = key.strip_suffix(b"/").filter(|dir| range_end.strip_suffix(b"0") == Some(*dir));
+        let named = if range_end.is_empty() { Some(&key[..]) } else { dir };
+        match named.and_then(NodeKey::parse) {
+            Some(NodeKey::Subnet) if range_end.is_empty() => self.check_subnet(key, compares, keyspace),
+            Some(NodeKey::Names(subnet)) if range_end.is_empty() => self.check_names(subnet, keyspace),
+            Some(NodeKey::Request | NodeKey::Results) => Ok(()),
+            _ => Err(NodeRefusal::Write),
+        }
+    }
+
+    /// Checks that this node owns a subnet of exactly this name: readers derive from the name which addresses the node may publish.
+    fn check_names(self, name: &str, keyspace: &Keyspace) -> Result<(), NodeRefusal> {
+        let key = format!("{NETWORK}/subnets/{name}");
+        // Hosts without IPv4 all have the same IPv4 part, so their whole name counts.
+        let subnet = name.split('&').next().filter(|ipv4| *ipv4 != "0.0.0.0-0").unwrap_or(name);
+        let is_own = |found: Option<&KeyValue>| found.is_some_and(|found| self.owns(found));
+        let may = is_own(read(keyspace, key.into(), Bytes::new())?.first())
+            && is_own(holder(subnet, keyspace)?.as_ref());
+        may.then_some(()).ok_or(NodeRefusal::Write)
+    }
+
+    /// Checks that the key of a subnet will be this node's or absent if the comparisons hold.
+    fn check_subnet(
+        self,
+        key: &Bytes,
+        compares: &mut [Compare],
+        keyspace: &Keyspace,
+    ) -> Result<(), NodeRefusal> {
+        let found = compares.iter_mut().find_map(|compare| Some((expected_revision(compare, key)?, compare)));
+        let (expected, compare) = found.ok_or(NodeRefusal::Write)?;
+        if expected == 0 {
+            return Ok(());
+        }
+        match read(keyspace, key.clone(), Bytes::new())?.first() {
+            Some(current) if current.mod_revision == expected => {
+                self.owns(current).then_some(()).ok_or(NodeRefusal::Write)
+            }
+            _ => {
+                compare.target_union = Some(TargetUnion::ModRevision(-1));
+                Ok(())
+            }
+        }
+    }
+
+    /// Whether this node owns a subnet. Its source address is no proof, because other hosts in its LAN can take that address.
+    fn owns(self, subnet: &KeyValue) -> bool {
+        let address = || advertised(&subnet.value).filter(|address| !address.is_unspecified());
+        let is_certified = |address| self.host.addresses.contains(&address);
+        self.check_lease(subnet.lease).is_ok()
+            || address().or_else(|| lost(&subnet.value)).is_some_and(is_certified)
+    }
+
+    /// Checks a subnet's second address. A dual-stack node connects by IPv4, and its certificate may have no IPv6 address. It may then
+    /// advertise one that no other host does.
+    fn check_ipv6(self, value: &[u8], keyspace: &Keyspace) -> Result<(), NodeRefusal> {
+        let address = match field(value, "PublicIPv6").ok_or(NodeRefusal::Address)? {
+            Value::Null => return Ok(()),
+            // flanneld may write this for a host that has none.
+            Value::String(text) if text.is_empty() => return Ok(()),
+            given => {
+                given.as_str().and_then(|text| text.parse::<IpAddr>().ok()).ok_or(NodeRefusal::Address)?
+            }
+        };
+        if address.is_unspecified() || self.check_address(address).is_ok() {
+            return Ok(());
+        }
+        if address.to_canonical().is_ipv4() || self.host.addresses.iter().any(IpAddr::is_ipv6) {
+            return Err(NodeRefusal::Address);
+        }
+        let all = read(keyspace, format!("{NETWORK}/subnets/").into(), format!("{NETWORK}/subnets0").into())?;
+        let has_it = |subnet: &&KeyValue| {
+            field(&subnet.value, "PublicIPv6").and_then(|it| it.as_str()?.parse().ok()) == Some(address)
+        };
+        all.iter()
+            .filter(has_it)
+            .all(|subnet| self.owns(subnet))
+            .then_some(())
+            .ok_or(NodeRefusal::TakenAddress)
+    }
+
+    fn check_address(self, address: IpAddr) -> Result<(), NodeRefusal> {
+        (address == self.from || self.host.addresses.contains(&address))
+            .then_some(())
+            .ok_or(NodeRefusal::Address)
+    }
+}
+
+/// The revision that a comparison requires of exactly this key; 0 if it requires that the key does not exist.
+fn expected_revision(compare: &Compare, key: &Bytes) -> Option<i64> {
+    if compare.key != *key || !compare.range_end.is_empty() || compare.result() != CompareResult::Equal {
+        return None;
+    }
+    match (compare.target(), compare.target_union.as_ref()?) {
+        (CompareTarget::Version, TargetUnion::Version(0)) => Some(0),
+        (CompareTarget::Mod, TargetUnion::ModRevision(revision)) => Some(*revision),
+        _ => None,
+    }
+}
+
+/// Reads a range. If that fails, the write is refused.
+fn read(keyspace: &Keyspace, key: Bytes, range_end: Bytes) -> Result<Vec<KeyValue>, NodeRefusal> {
+    let request = RangeRequest { key, range_end, ..RangeRequest::default() };
+    keyspace.range(&request).map(|found| found.kvs).map_err(|_| NodeRefusal::Write)
+}
+
+/// The key that holds this subnet: its name alone, or followed by `&` and an IPv6 subnet. The oldest wins, as in overlayd.
+fn holder(subnet: &str, keyspace: &Keyspace) -> Result<Option<KeyValue>, NodeRefusal> {
+    let key = format!("{NETWORK}/subnets/{subnet}");
+    // `'` is the byte after `&`.
+    let mut keys = read(keyspace, key.clone().into(), format!("{key}'").into())?;
+    keys.retain(|kv| kv.key.get(key.len()).is_none_or(|next| *next == b'&'));
+    Ok(keys.into_iter().min_by_key(|kv| kv.create_revision))
+}
+
+/// The address that a subnet's value advertises.
+fn advertised(value: &[u8]) -> Option<IpAddr> {
+    field(value, "PublicIP")?.as_str()?.parse().ok()
+}
+
+/// A field of a subnet's value, which is `null` if it is missing. flannel and overlayd ignore the case of field names, so it is `None` if
+/// it appears twice.
+fn field(value: &[u8], wanted: &str) -> Option<Value> {
+    let fields: Map<String, Value> = serde_json::from_slice(value).ok()?;
+    let mut named = fields.into_iter().filter(|(name, _)| name.eq_ignore_ascii_case(wanted));
+    let first = named.next().map(|(_, value)| value);
+    named.next().is_none().then(|| first.unwrap_or_default())
+}
+
+/// The last address of a host that advertises none now.
+fn lost(value: &[u8]) -> Option<IpAddr> {
+    let fields: Value = serde_json::from_slice(value).ok()?;
+    fields.get("BackendData")?.get("LostIP")?.as_str()?.parse().ok()
+}
+
+#[cfg(test)]
+#[path = "node_access_tests.rs"]
+mod tests;

@@ -1,0 +1,272 @@
+//! Which keys and leases a node may read and write, request by request.
+
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+use etcd_proto::etcdserverpb::RequestOp;
+use pki::identity::HostId;
+
+use super::*;
+use crate::keyspace::v3::request::{GrantLease, V3Answer, V3Op, V3Request};
+
+const OWN: &str = r#"{"PublicIP":"10.0.0.1"}"#;
+const OTHERS: &str = r#"{"PublicIP":"10.0.0.2"}"#;
+
+fn host(number: u8) -> HostIdentity {
+    HostIdentity {
+        id: HostId::from_bytes([number; 16]),
+        is_node: true,
+        addresses: vec![[10, 0, 0, number].into()],
+    }
+}
+
+fn at(host: &HostIdentity, last: u8) -> Node<'_> {
+    Node { host, from: [10, 0, 0, last].into() }
+}
+
+fn key(name: &str) -> Bytes {
+    format!("{NETWORK}/{name}").into()
+}
+
+fn put(name: &str, value: &'static str, lease: i64) -> TxnOp {
+    TxnOp::RequestPut(PutRequest { key: key(name), value: value.into(), lease, ..PutRequest::default() })
+}
+
+fn delete(name: &str, end: &str) -> TxnOp {
+    let range_end = if end.is_empty() { Bytes::new() } else { key(end) };
+    TxnOp::RequestDeleteRange(DeleteRangeRequest { key: key(name), range_end, prev_kv: false })
+}
+
+fn always(op: TxnOp) -> TxnRequest {
+    TxnRequest { success: vec![RequestOp { request: Some(op) }], ..TxnRequest::default() }
+}
+
+/// If the key was last changed at this revision; 0 for none.
+fn when(name: &str, revision: i64, op: TxnOp) -> TxnRequest {
+    let (target, target_union) = (CompareTarget::Mod.into(), Some(TargetUnion::ModRevision(revision)));
+    TxnRequest {
+        compare: vec![Compare { key: key(name), target, target_union, ..Compare::default() }],
+        ..always(op)
+    }
+}
+
+/// A keyspace in which each of hosts 1 and 2 has a lease, and the ids of these.
+fn keyspace() -> (Keyspace, [i64; 2]) {
+    let mut keyspace = Keyspace::default();
+    let ids = [1, 2].map(|number| at(&host(number), number).lease_id(5));
+    for id in ids {
+        keyspace.apply(V3Request::own(1, V3Op::GrantLease(GrantLease { id, ttl_s: 60 }))).unwrap();
+    }
+    (keyspace, ids)
+}
+
+/// Returns whether its comparisons held.
+fn apply(keyspace: &mut Keyspace, txn: TxnRequest) -> bool {
+    let answer = keyspace.apply(V3Request::own(0, V3Op::Txn(txn))).unwrap().result.unwrap();
+    matches!(answer, V3Answer::Txn(answer) if answer.succeeded)
+}
+
+fn ask(node: Node<'_>, keyspace: &mut Keyspace, mut txn: TxnRequest) -> Result<bool, NodeRefusal> {
+    node.restrict_txn(&mut txn, keyspace)?;
+    Ok(apply(keyspace, txn))
+}
+
+#[test]
+fn a_node_reads_the_network_and_the_list_of_hosts_only() {
+    for (key, end, may) in [
+        ("/coreos.com/network/config", "", true),
+        ("/coreos.com/network/", "/coreos.com/network0", true),
+        ("/coreos.com/network/subnets", "/coreos.com/network/subnets0", true),
+        ("/weft/hosts", "", true),
+        ("health", "", true),
+        ("health", "z", false),
+        ("/coreos.com/network/", "/coreos.com/network1", false),
+        ("/coreos.com/network/", "/weft0", false),
+        ("/coreos.com/network/", "\0", false),
+        ("/coreos.com/network", "/coreos.com/network0", false),
+        ("/coreos.com/network2/config", "", false),
+        ("/registry/secrets/a", "", false),
+        ("", "\0", false),
+    ] {
+        assert_eq!(check_read(key.as_bytes(), end.as_bytes()).is_ok(), may, "{key} {end}");
+    }
+    for (key, may) in [
+        ("/coreos.com/network", true),
+        ("/coreos.com/network/subnets/", true),
+        ("/coreos.com/network/../other", false),
+        ("/coreos.com/network2", false),
+        ("/coreos.com", false),
+        ("", false),
+    ] {
+        assert_eq!(check_v2_read(key).is_ok(), may, "{key}");
+    }
+}
+
+#[test]
+fn a_node_changes_nothing_of_another_host() {
+    let (mut keyspace, [own, others]) = keyspace();
+    let (one, two) = (host(1), host(2));
+    let (taken, free) = ("subnets/172.17.2.0-24&fd00::-64", "subnets/172.17.1.0-24");
+    assert_eq!(ask(at(&two, 2), &mut keyspace, when(taken, 0, put(taken, OTHERS, others))), Ok(true));
+    let revision = keyspace.revision();
+    // A younger key for the same subnet gives no right to its reports.
+    let younger = "subnets/172.17.2.0-24";
+    assert_eq!(ask(at(&one, 1), &mut keyspace, when(younger, 0, put(younger, OWN, own))), Ok(true));
+
+    let secret = || RangeRequest { key: "/registry/secrets/a".into(), ..RangeRequest::default() };
+    let otherwise = |op| TxnRequest { failure: always(op).success, ..TxnRequest::default() };
+    let compared = Compare { key: secret().key, ..Compare::default() };
+    let mut unequal = when(taken, 0, put(taken, OWN, own));
+    unequal.compare[0].set_result(CompareResult::NotEqual);
+    let keeps_lease = PutRequest { key: key("mesh/requests/a"), ignore_lease: true, ..PutRequest::default() };
+    let twice = r#"{"PublicIP":"10.0.0.1","publicip":"10.0.0.2"}"#;
+    for (txn, refusal) in [
+        (always(put("config", OWN, own)), NodeRefusal::Write),
+        (always(put(taken, OWN, own)), NodeRefusal::Write),
+        (when(free, 0, put(taken, OWN, own)), NodeRefusal::Write),
+        (when(taken, revision, put(taken, OWN, own)), NodeRefusal::Write),
+        (when(taken, revision, delete(taken, "")), NodeRefusal::Write),
+        (unequal, NodeRefusal::Write),
+        (when(free, 0, delete(free, "subnets0")), NodeRefusal::Write),
+        (always(delete("subnets/", "subnets0")), NodeRefusal::Write),
+        (always(delete("mesh/results/a/", "subnets0")), NodeRefusal::Write),
+        (always(delete("mesh/nodes/172.17.2.0-24", "")), NodeRefusal::Write),
+        (always(put("mesh/nodes/172.17.2.0-24", "", own)), NodeRefusal::Write),
+        (always(put("mesh/nodes/172.17.2.0-24&a", "", own)), NodeRefusal::Write),
+        (always(put("mesh/results/a/172.17.2.0-24", "", own)), NodeRefusal::Write),
+        (always(TxnOp::RequestPut(keeps_lease)), NodeRefusal::Write),
+        (always(TxnOp::RequestTxn(always(put("config", OWN, own)))), NodeRefusal::Write),
+        (otherwise(put("config", OWN, own)), NodeRefusal::Write),
+        (otherwise(TxnOp::RequestRange(secret())), NodeRefusal::Read),
+        (always(TxnOp::RequestRange(secret())), NodeRefusal::Read),
+        (TxnRequest { compare: vec![compared], ..TxnRequest::default() }, NodeRefusal::Read),
+        (when(free, 0, put(free, OWN, others)), NodeRefusal::Lease),
+        (always(put("mesh/requests/a", "", 0)), NodeRefusal::Lease),
+        (when(free, 0, put(free, OTHERS, own)), NodeRefusal::Address),
+        (when(free, 0, put(free, twice, own)), NodeRefusal::Address),
+        (always(put("refused/10.0.0.2", "", own)), NodeRefusal::Address),
+    ] {
+        assert_eq!(ask(at(&one, 1), &mut keyspace, txn.clone()), Err(refusal), "{txn:?}");
+    }
+    // Nor from the other's address.
+    let taking = when(taken, revision, put(taken, OTHERS, own));
+    assert_eq!(ask(at(&one, 2), &mut keyspace, taking), Err(NodeRefusal::Write));
+    // Two hosts that draw the same subnet get a conflict, and no refusal.
+    assert_eq!(ask(at(&one, 1), &mut keyspace, when(taken, 0, put(taken, OWN, own))), Ok(false));
+}
+
+#[test]
+fn a_revision_that_is_still_to_come_opens_no_subnet() {
+    let (mut keyspace, [own, others]) = keyspace();
+    let subnet = "subnets/172.17.2.0-24";
+    let mut early = when(subnet, keyspace.revision() + 1, put(subnet, OWN, own));
+    at(&host(1), 1).restrict_txn(&mut early, &keyspace).unwrap();
+    assert!(apply(&mut keyspace, always(put(subnet, OTHERS, others))));
+    assert!(!apply(&mut keyspace, early));
+}
+
+#[test]
+fn a_node_takes_over_its_subnet_and_keeps_it_at_other_addresses() {
+    let (mut keyspace, [own, _]) = keyspace();
+    let (one, subnet) = (host(1), "subnets/172.17.1.0-24");
+    let lost = r#"{"PublicIP":"0.0.0.0","BackendData":{"LostIP":"10.0.0.1"}}"#;
+    for before in [OWN, lost] {
+        apply(&mut keyspace, always(put(subnet, before, 0)));
+        for (from, value) in [(7, r#"{"PublicIP":"10.0.0.7"}"#), (7, lost), (8, r#"{"PublicIP":"10.0.0.8"}"#)]
+        {
+            let change = when(subnet, keyspace.revision(), put(subnet, value, own));
+            assert_eq!(ask(at(&one, from), &mut keyspace, change), Ok(true), "{before} {value}");
+        }
+    }
+    let revision = keyspace.revision();
+    for txn in [
+        always(put("mesh/nodes/172.17.1.0-24", "", own)),
+        always(put("mesh/results/a/172.17.1.0-24", "", own)),
+        always(put("mesh/requests/a", "", own)),
+        always(put("refused/10.0.0.1", "", own)),
+        always(delete("mesh/requests/a", "")),
+        always(delete("mesh/results/a/", "mesh/results/a0")),
+        when(subnet, revision, delete(subnet, "")),
+        // Its last words.
+        always(put("mesh/nodes/172.17.1.0-24", "", own)),
+    ] {
+        assert_eq!(ask(at(&one, 9), &mut keyspace, txn.clone()), Ok(true), "{txn:?}");
+    }
+}
+
+#[test]
+fn a_node_publishes_names_for_its_own_subnet_only() {
+    let (mut keyspace, [own, others]) = keyspace();
+    let (one, two) = (host(1), host(2));
+    for (node, value, lease, name) in [
+        (at(&two, 2), OTHERS, others, "subnets/172.17.2.0-24"),
+        (at(&two, 2), OTHERS, others, "subnets/0.0.0.0-0&fd00:2::-64"),
+        (at(&one, 1), OWN, own, "subnets/172.17.1.0-24&fd00:1::-64"),
+        (at(&one, 1), OWN, own, "subnets/0.0.0.0-0&fd00:3::-64"),
+        (at(&one, 1), OWN, own, "subnets/172.17.2.0-24&fd00:4::-64"),
+    ] {
+        assert_eq!(ask(node, &mut keyspace, when(name, 0, put(name, value, lease))), Ok(true));
+    }
+    for (name, may) in [
+        ("names/172.17.1.0-24&fd00:1::-64", true),
+        ("names/172.17.1.0-24&fd00:1::-64/abc", true),
+        ("names/0.0.0.0-0&fd00:3::-64/abc", true),
+        ("names/172.17.1.0-24&fd00:1::-64/abc/d", false),
+        ("names/172.17.1.0-24&fd00:2::-64/abc", false),
+        ("names/0.0.0.0-0&fd00:2::-64/abc", false),
+        ("names/172.17.2.0-24/abc", false),
+        ("names/172.17.2.0-24&fd00:4::-64/abc", false),
+        ("names/172.17.9.0-24/abc", false),
+    ] {
+        for op in [put(name, "{}", own), delete(name, "")] {
+            assert_eq!(ask(at(&one, 1), &mut keyspace, always(op)).is_ok(), may, "{name}");
+        }
+    }
+    let name = "names/172.17.1.0-24&fd00:1::-64";
+    let services = format!("{name}/+services");
+    assert!(ask(at(&one, 1), &mut keyspace, always(put(&services, "{}", 0))).is_ok());
+    assert!(ask(at(&two, 2), &mut keyspace, always(put(&services, "{}", 0))).is_err());
+    let container = put(&format!("{name}/abc"), "{}", 0);
+    for op in [put(name, "{}", 0), container, put(name, "{}", others), delete(name, "names0")] {
+        assert!(ask(at(&one, 1), &mut keyspace, always(op)).is_err());
+    }
+}
+
+#[test]
+fn a_node_advertises_no_ipv6_address_of_another_host() {
+    let (mut keyspace, ids) = keyspace();
+    let (first, mut second) = (host(1), host(2));
+    let mut lease = |host: &HostIdentity, at_lease: usize, subnet, value| {
+        let last = u8::try_from(at_lease + 1).unwrap();
+        ask(at(host, last), &mut keyspace, when(subnet, 0, put(subnet, value, ids[at_lease])))
+    };
+    assert_eq!(lease(&first, 0, "subnets/a", r#"{"PublicIP":"10.0.0.1","PublicIPv6":"fd00::1"}"#), Ok(true));
+    assert_eq!(lease(&first, 0, "subnets/b", r#"{"PublicIP":"10.0.0.1","PublicIPv6":"fd00::1"}"#), Ok(true));
+    for (value, refusal) in [
+        (r#"{"PublicIP":"10.0.0.2","PublicIPv6":"fd00:0::1"}"#, NodeRefusal::TakenAddress),
+        (r#"{"PublicIP":"0.0.0.0","publicipv6":"fd00::1"}"#, NodeRefusal::TakenAddress),
+        (r#"{"PublicIP":"10.0.0.2","PublicIPv6":"fd00::2","publicipv6":"fd00::1"}"#, NodeRefusal::Address),
+        (r#"{"PublicIP":"10.0.0.2","PublicIPv6":"::ffff:10.0.0.1"}"#, NodeRefusal::Address),
+    ] {
+        assert_eq!(lease(&second, 1, "subnets/c", value), Err(refusal), "{value}");
+    }
+    second.addresses.push("fd00::2".parse().unwrap());
+    assert_eq!(
+        lease(&second, 1, "subnets/c", r#"{"PublicIP":"10.0.0.2","PublicIPv6":"fd00::3"}"#),
+        Err(NodeRefusal::Address)
+    );
+    assert_eq!(lease(&second, 1, "subnets/c", r#"{"PublicIP":"10.0.0.2","PublicIPv6":"fd00::2"}"#), Ok(true));
+}
+
+#[test]
+fn a_node_may_advertise_no_ipv6_address() {
+    for (value, allowed) in [
+        (r#"{"PublicIP":"10.0.0.1","PublicIPv6":""}"#, Ok(true)),
+        (r#"{"PublicIP":"10.0.0.1","PublicIPv6":null}"#, Ok(true)),
+        (r#"{"PublicIP":"10.0.0.1","PublicIPv6":" "}"#, Err(NodeRefusal::Address)),
+        (r#"{"PublicIP":"10.0.0.1","PublicIPv6":"","publicipv6":"fd00::1"}"#, Err(NodeRefusal::Address)),
+    ] {
+        let (mut keyspace, ids) = keyspace();
+        let txn = when("subnets/a", 0, put("subnets/a", value, ids[0]));
+        assert_eq!(ask(at(&host(1), 1), &mut keyspace, txn), allowed, "{value}");
+    }
+}

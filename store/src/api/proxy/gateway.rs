@@ -1,0 +1,117 @@
+//! `store gateway`: passes connections on to the members as they are, TLS included, as `etcd gateway` does.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use tokio::net::TcpListener;
+use tokio::runtime::Builder;
+use tokio::sync::Semaphore;
+
+use super::passing::{ProxyAccess, ProxyTarget, Targets};
+use crate::api::admission::connections_of_this_process;
+use crate::api::proxy;
+use crate::flags::url::{self, HostPort, HostPortError};
+use crate::net::dns;
+use crate::net::socket::Listener;
+use crate::os::signals::Signals;
+
+const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The client port, for endpoints that name none.
+const PORT: u16 = 2379;
+
+/// Where the gateway listens, and to which endpoints it connects its clients.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Gateway {
+    /// Address and port to listen at.
+    pub listen: String,
+    /// The members, as host and port.
+    pub endpoints: Vec<String>,
+    /// A domain whose SRV records name the members, and the suffix of their service.
+    pub domain: Option<(String, Option<String>)>,
+    /// How long one is left alone that could not be reached.
+    pub retry: Duration,
+}
+
+fn target(endpoint: &str) -> anyhow::Result<ProxyTarget> {
+    let address = url::parts(endpoint).map_or(endpoint, |(_, address, _)| address);
+    let address = match HostPort::parse(address) {
+        Ok(address) if address.host().is_empty() => Err(HostPortError::NoHost),
+        read => read.and_then(HostPort::for_connections),
+    };
+    let address = address.with_context(|| format!("--endpoints: {endpoint:?}"))?;
+    let port = address.port().unwrap_or(PORT);
+    Ok(ProxyTarget { host: address.host().to_owned(), port, is_https: false })
+}
+
+impl Gateway {
+    /// Runs until a signal ends it.
+    ///
+    /// # Errors
+    /// The flag at fault.
+    pub fn run(self) -> anyhow::Result<()> {
+        let runtime = Builder::new_multi_thread().enable_all().build()?;
+        runtime.block_on(async {
+            let mut signals = Signals::new()?;
+            let targets = self.targets().await?;
+            let listen = || format!("--listen-addr: cannot listen on {}", self.listen);
+            let address = HostPort::parse(&self.listen).with_context(listen)?;
+            let port = address.port().ok_or(HostPortError::NoPort).with_context(listen)?;
+            let listener = TcpListener::bind((address.host(), port)).await.with_context(listen)?;
+            tracing::info!(listen = self.listen, members = ?self.endpoints, "passing clients on");
+            let passes = Targets::new(None, DIAL_TIMEOUT, self.retry);
+            passes.set(targets);
+            let slots = Arc::new(Semaphore::new(connections_of_this_process() / 2));
+            tokio::select! {
+                () = proxy::accept(Listener::Tcp(listener), None, Arc::new(passes), ProxyAccess::All, slots) => {}
+                _ = signals.next() => {}
+            }
+            Ok(())
+        })
+    }
+
+    async fn targets(&self) -> anyhow::Result<Vec<ProxyTarget>> {
+        let Some((domain, service)) = &self.domain else {
+            return self.endpoints.iter().map(|endpoint| target(endpoint)).collect();
+        };
+        let suffix = service.as_ref().map_or_else(String::new, |service| format!("-{service}"));
+        let names = ["etcd-client-ssl", "etcd-client"]
+            .map(|service| ((), format!("_{service}{suffix}._tcp.{domain}")));
+        let services = dns::any_services(&names).await.context("--discovery-srv")?.into_iter();
+        let found: Vec<ProxyTarget> = services
+            .map(|((), dns::ServiceAddress { host, port })| ProxyTarget { host, port, is_https: false })
+            .collect();
+        if found.is_empty() {
+            bail!(
+                "--discovery-srv: {domain} has no SRV records _etcd-client-ssl{suffix}._tcp or _etcd-client{suffix}._tcp"
+            );
+        }
+        Ok(found)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn endpoints_are_hosts_with_ports() {
+        for (endpoint, host, port) in [
+            ("a:1", "a", 1),
+            ("https://a.example.com:2379", "a.example.com", 2379),
+            ("a", "a", PORT),
+            ("[::1]:7", "::1", 7),
+            ("[::1]", "::1", PORT),
+            ("http://[fe80::1%25eth0]:7/", "fe80::1%eth0", 7),
+        ] {
+            assert_eq!(
+                target(endpoint).unwrap(),
+                ProxyTarget { host: host.to_owned(), port, is_https: false }
+            );
+        }
+        for wrong in ["", ":1", "a:b", "::1:2379"] {
+            target(wrong).unwrap_err();
+        }
+    }
+}

@@ -1,0 +1,232 @@
+//! `--proxy`: forwards clients to the members, from a host that runs none.
+//!
+//! It polls the members that `--initial-cluster` names for the list of members. It saves their peer URLs in `proxy/cluster` below the
+//! data directory, so that it still finds the cluster when the initial members are gone.
+//!
+//! Members see only the proxy's certificate. So a proxy that verifies its clients refuses revoked certificates itself, and those of nodes.
+
+pub mod gateway;
+mod passing;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use serde::{Deserialize, Serialize};
+use tokio::sync::Semaphore;
+use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsAcceptor;
+
+use self::passing::{ProxyAccess, ProxyTarget, Targets};
+use super::admission::connections_of_this_process;
+use super::stream::{send_and_close, tune_client};
+use crate::config::{Config, Scheme, Url};
+use crate::flags::file::{self, Writers};
+use crate::flags::url::socket_path;
+use crate::logging::call_site::should_log;
+use crate::logging::throttle::{Admitted, LogThrottle};
+use crate::net::bind::bind_shared;
+use crate::net::socket::{Listener, Socket};
+use crate::os::dirs;
+use crate::peers::{self, Dialler};
+use crate::shared::limits::{ACK_TIMEOUT, HANDSHAKE_TIMEOUT};
+use crate::state_machine::membership::Member;
+use crate::tls::{self, Guard, Guarded, RevocationList, ServerTls};
+
+/// The response when no member can be reached. The words are etcd's.
+const NOBODY: &[u8] =
+    b"HTTP/1.1 503 Service Unavailable\r\nContent-Type: text/plain; charset=utf-8\r\nConnection: close\r\n\
+Content-Length: 49\r\n\r\nhttpproxy: zero endpoints currently available: 0\n";
+/// The answer to a node, which would get the rights of the proxy.
+const NO_NODES: &[u8] =
+    b"HTTP/1.1 403 Forbidden\r\nContent-Type: text/plain; charset=utf-8\r\nConnection: close\r\n\r\n\
+a proxy does not take a node's certificate: ask the members themselves\n";
+/// How often a proxy that verifies its clients asks for revocations.
+const REVOCATIONS_INTERVAL: Duration = Duration::from_secs(1);
+/// Pause before the list of members is requested again after a failure.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// The peer URLs of the members, as etcd keeps them.
+#[derive(Serialize, Deserialize)]
+struct SavedMembers {
+    #[serde(rename = "PeerURLs")]
+    peer_urls: Vec<String>,
+}
+
+fn place(config: &Config) -> PathBuf {
+    config.data_dir.join("proxy").join("cluster")
+}
+
+/// The saved peer URLs; `None` at the first start.
+fn kept(config: &Config) -> Option<Vec<Url>> {
+    let known: SavedMembers = serde_json::from_slice(&fs::read(place(config)).ok()?).ok()?;
+    Some(parse(&known.peer_urls)).filter(|urls| !urls.is_empty())
+}
+
+/// Whether a proxy has run with this data directory and saved the members there.
+pub(crate) fn has_run(config: &Config) -> bool {
+    kept(config).is_some()
+}
+
+fn parse<'a>(urls: impl IntoIterator<Item = &'a String>) -> Vec<Url> {
+    urls.into_iter().filter_map(|url| Url::parse(url).ok()).filter(|url| url.socket().is_none()).collect()
+}
+
+fn keep(path: &Path, urls: &[Url]) -> anyhow::Result<()> {
+    let dir = path.parent().context("a directory")?;
+    dirs::make_dirs(dir, "data-dir")?;
+    let known = SavedMembers { peer_urls: urls.iter().map(|url| url.text().to_owned()).collect() };
+    file::replace(path, &serde_json::to_vec(&known)?, Writers::One, 0o666, |_| Ok(()))?;
+    Ok(())
+}
+
+/// Warns of a member that the proxy cannot use, because it advertises only Unix sockets.
+fn warn_of_sockets(member: &Member) {
+    let urls = &member.client_urls;
+    if urls.is_empty() || !urls.iter().all(|url| socket_path(url).is_some()) {
+        return;
+    }
+    if let Some(Admitted { held_back }) = should_log(&member.name) {
+        tracing::warn!(
+            member = member.name,
+            urls = urls.join(","),
+            held_back,
+            "cannot pass clients on to a member that advertises only Unix sockets: add an http or https URL to its \
+             --listen-client-urls and --advertise-client-urls"
+        );
+    }
+}
+
+/// Serves clients until this future is dropped; returns only if it cannot.
+///
+/// # Errors
+/// The flag at fault.
+pub(crate) async fn run(config: &Config) -> anyhow::Result<()> {
+    let proxy = &config.proxy;
+    let revoked = Arc::<RevocationList>::default();
+    let server_tls = tls::server_config(&config.client_tls, false, &[tls::HTTP2, tls::HTTP1], &revoked)?;
+    let verifies_clients = server_tls.as_ref().is_some_and(ServerTls::verifies);
+    let refresh = if verifies_clients { proxy.refresh.min(REVOCATIONS_INTERVAL) } else { proxy.refresh };
+    let client_tls = tls::client_config(&config.peer_tls, &revoked)?;
+    let listeners = bind_shared(config.listen_client.clone(), "listen-client-urls").await?;
+    // As in etcd, the peer certificates are used if there are no client certificates.
+    let own = tls::client_config(&config.client_tls, &revoked)?;
+    let is_made = config.client_tls.made_for.is_some();
+    let onward = if is_made { client_tls.clone().or(own) } else { own.or_else(|| client_tls.clone()) };
+    let verifies = [&config.client_tls, &config.peer_tls].iter().any(|tls| tls.trusted_ca.is_some());
+    if onward.is_some() && !verifies {
+        tracing::warn!(
+            "members are not verified: give --trusted-ca-file, or clients' passwords go to whoever answers"
+        );
+    }
+    let targets = Arc::new(Targets::new(onward, proxy.dial_timeout, proxy.failure_wait));
+    let slots = Arc::new(Semaphore::new(connections_of_this_process() / 2));
+    let access = if proxy.is_readonly { ProxyAccess::Read } else { ProxyAccess::All };
+    for (listener, urls) in listeners {
+        // The configuration lets no URLs of a proxy share a listener.
+        let url = &urls[0];
+        tracing::info!(%url, readonly = proxy.is_readonly, "passing clients on to the members");
+        let tls = server_tls.clone().filter(|_| url.scheme() == Scheme::Https);
+        tokio::spawn(accept(listener, tls, Arc::clone(&targets), access, Arc::clone(&slots)));
+    }
+    let dialler = Dialler::new(client_tls);
+    let named = || config.initial_cluster.values().flatten().cloned().collect();
+    let mut urls = kept(config).unwrap_or_else(named);
+    let (mut is_ready, mut complaints) = (false, LogThrottle::new());
+    let mut round = 0;
+    loop {
+        // Rotates through the members: one that is partitioned or revoked does not know the latest revocations.
+        let mut asked = urls.clone();
+        asked.rotate_left(round % urls.len().max(1));
+        round += usize::from(verifies_clients);
+        let Some(told) = peers::members(&asked, &dialler, &mut complaints).await else {
+            sleep(RETRY).await;
+            continue;
+        };
+        revoked.extend(told.revoked);
+        let members = told.members;
+        members.iter().for_each(warn_of_sockets);
+        let clients = parse(members.iter().flat_map(|member| &member.client_urls));
+        // New members publish their client URLs only after a moment.
+        let pause = if clients.is_empty() { RETRY } else { refresh };
+        let found = clients.iter().map(|url| ProxyTarget {
+            host: url.host().to_owned(),
+            port: url.port(),
+            is_https: url.scheme() == Scheme::Https,
+        });
+        let peers = parse(members.iter().flat_map(|member| &member.peer_urls));
+        if targets.set(found.collect()) || peers != urls {
+            urls = peers;
+            tracing::info!(members = members.len(), "the members have changed");
+            if let Err(error) = keep(&place(config), &urls) {
+                tracing::warn!(%error, "--data-dir: cannot keep the list of members");
+            }
+        }
+        if !is_ready && !clients.is_empty() {
+            is_ready = true;
+            let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
+        }
+        sleep(pause).await;
+    }
+}
+
+/// Accepts clients on a listener and forwards them.
+pub(crate) async fn accept(
+    listener: Listener,
+    tls: Option<ServerTls>,
+    targets: Arc<Targets>,
+    access: ProxyAccess,
+    slots: Arc<Semaphore>,
+) {
+    loop {
+        // At the limit, further clients wait in the listener's backlog.
+        let Ok(slot) = Arc::clone(&slots).acquire_owned().await else { return };
+        let socket = match listener.accept().await {
+            Ok((socket, _)) => socket,
+            Err(error) => {
+                if let Some(Admitted { held_back }) = should_log(&error.to_string()) {
+                    tracing::warn!(%error, held_back, "cannot accept clients");
+                }
+                sleep(RETRY).await;
+                continue;
+            }
+        };
+        let (tls, targets) = (tls.clone(), Arc::clone(&targets));
+        tokio::spawn(async move {
+            serve(socket, tls, &targets, access).await;
+            drop(slot);
+        });
+    }
+}
+
+async fn serve(mut socket: Socket, tls: Option<ServerTls>, targets: &Targets, access: ProxyAccess) {
+    tune_client(&socket, ACK_TIMEOUT);
+    let Some(side) = tls else {
+        if !targets.pass(&mut socket, access).await {
+            send_and_close(&mut socket, NOBODY).await;
+        }
+        return;
+    };
+    match timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(Arc::clone(&side.config)).accept(socket)).await {
+        Ok(Ok(stream)) => {
+            let Ok(guard) = side.guard(stream.get_ref().1, None) else { return };
+            let host = guard.as_ref().map(Guard::identity).and_then(|identity| identity.host.as_ref());
+            let is_node = host.is_some_and(|host| host.is_node);
+            let mut stream = Guarded::new(stream, guard);
+            if is_node {
+                send_and_close(&mut stream, NO_NODES).await;
+            } else if !targets.pass(&mut stream, access).await {
+                send_and_close(&mut stream, NOBODY).await;
+            }
+        }
+        Ok(Err(error)) => {
+            let why = tls::describe_client(&error);
+            if let Some(Admitted { held_back }) = should_log(&why) {
+                tracing::info!(why, held_back, "TLS handshake with a client failed");
+            }
+        }
+        Err(_) => {}
+    }
+}

@@ -1,0 +1,276 @@
+//! Passes connections on to one of several servers, byte by byte: for `--proxy` and for `store gateway`.
+//!
+//! In TLS and in HTTP the client speaks first, so a server is dialled when the first bytes are there.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use rustls::ClientConfig;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, copy_bidirectional};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use crate::api::stream::{send_and_close, tune};
+use crate::flags::url::HostPort;
+use crate::logging::throttle::{Admitted, LogThrottle};
+use crate::os::clock::now;
+use crate::peers::PeerStream;
+use crate::shared::limits::{ACK_TIMEOUT, HEAD_BYTES, IDLE_TIMEOUT, PIECE_BYTES};
+use crate::tls::{self, ClientTls, HTTP1, HTTP2, PROXIED_HTTP1, PROXIED_HTTP2};
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ProxyTarget {
+    pub(crate) host: String,
+    pub(crate) port: u16,
+    pub(crate) is_https: bool,
+}
+
+/// The servers to forward to, in round robin.
+pub(crate) struct Targets {
+    list: Mutex<Vec<(ProxyTarget, Option<Instant>)>>,
+    next: AtomicUsize,
+    /// For HTTP/1 and for HTTP/2.
+    tls: Option<[ClientTls; 2]>,
+    dial_timeout: Duration,
+    /// How long one is left alone that could not be reached, while there are others.
+    rest: Duration,
+    complaints: Mutex<LogThrottle<String>>,
+}
+
+impl Targets {
+    pub(crate) fn new(tls: Option<ClientTls>, dial_timeout: Duration, rest: Duration) -> Targets {
+        let speaking = |side: &ClientTls, protocols: [&[u8]; 2]| {
+            let (mut config, mut side) = (ClientConfig::clone(&side.config), side.clone());
+            config.alpn_protocols = protocols.map(<[u8]>::to_vec).into();
+            side.config = Arc::new(config);
+            side
+        };
+        let tls = tls.map(|config| {
+            [speaking(&config, [PROXIED_HTTP1, HTTP1]), speaking(&config, [PROXIED_HTTP2, HTTP2])]
+        });
+        let complaints = Mutex::new(LogThrottle::new());
+        Targets { list: Mutex::default(), next: AtomicUsize::new(0), tls, dial_timeout, rest, complaints }
+    }
+
+    /// Replaces the list. What is known of those that stay is kept. Returns whether it has changed.
+    pub(crate) fn set(&self, new: Vec<ProxyTarget>) -> bool {
+        let mut list = self.list.lock();
+        if list.iter().map(|(target, _)| target).eq(&new) {
+            return false;
+        }
+        let failed =
+            |target: &ProxyTarget| list.iter().find(|(known, _)| known == target).and_then(|(_, at)| *at);
+        *list = new.into_iter().map(|target| (target.clone(), failed(&target))).collect();
+        true
+    }
+
+    /// The servers to try, in order: each connection starts with the next one, and those that have failed recently come last.
+    fn in_turn(&self) -> Vec<ProxyTarget> {
+        let list = self.list.lock();
+        let first = self.next.fetch_add(1, Ordering::Relaxed) % list.len().max(1);
+        let (now, rest) = (now(), self.rest);
+        let mut turn: Vec<_> = list[first..].iter().chain(&list[..first]).collect();
+        turn.sort_by_key(|(_, failed)| failed.is_some_and(|at| now.duration_since(at) < rest));
+        turn.into_iter().map(|(target, _)| target.clone()).collect()
+    }
+
+    fn note(&self, target: &ProxyTarget, failed: Option<Instant>) {
+        if let Some(known) = self.list.lock().iter_mut().find(|(known, _)| known == target) {
+            known.1 = failed;
+        }
+    }
+
+    async fn dial(&self, target: &ProxyTarget, is_http2: bool) -> io::Result<Box<dyn PeerStream>> {
+        let tcp = TcpStream::connect((target.host.as_str(), target.port)).await?;
+        tune(&tcp, ACK_TIMEOUT);
+        if !target.is_https {
+            return Ok(Box::new(tcp));
+        }
+        let lacks = |what: &str| io::Error::new(io::ErrorKind::InvalidInput, what.to_owned());
+        let [http1, http2] =
+            self.tls.as_ref().ok_or_else(|| lacks("it is https, and there is no CA file to verify it"))?;
+        let side = if is_http2 { http2 } else { http1 };
+        let shown = side.config.client_auth_cert_resolver.resolve(&[], &[]);
+        let name = tls::server_name(&target.host)
+            .ok_or_else(|| lacks("its host name cannot be in a certificate"))?;
+        let stream = side.connect(name, tcp).await?;
+        let (_, session) = stream.get_ref().get_ref();
+        let own = shown.as_ref().and_then(|own| own.cert.first()).and_then(tls::common_name);
+        if !session.alpn_protocol().is_some_and(tls::is_proxied) && own.is_some() {
+            let why = "it may take all clients of this proxy for the user in the proxy's certificate: it is etcd, or an earlier release; \
+                       use a certificate without a common name there";
+            self.complain(target, "clients have the proxy's name", why);
+        }
+        Ok(Box::new(stream))
+    }
+
+    fn complain(&self, target: &ProxyTarget, what: &str, why: &str) {
+        let place = HostPort::new(&target.host, target.port).to_string();
+        if let Some(Admitted { held_back }) = self.complaints.lock().admit(now(), &place, why) {
+            tracing::warn!(to = place, why, held_back, "{what}");
+        }
+    }
+
+    /// A connection to the first that can be reached.
+    async fn connect(&self, is_http2: bool) -> Option<Box<dyn PeerStream>> {
+        for target in self.in_turn() {
+            let dialled = timeout(self.dial_timeout, self.dial(&target, is_http2)).await;
+            let why = match dialled {
+                Ok(Ok(stream)) => {
+                    self.note(&target, None);
+                    return Some(stream);
+                }
+                Ok(Err(error)) => tls::describe(&error),
+                Err(_) => "no answer".to_owned(),
+            };
+            self.complain(&target, "cannot pass a connection on", &why);
+            self.note(&target, Some(now()));
+        }
+        None
+    }
+
+    /// Passes a connection on until one side ends it. Returns whether there was a server for it.
+    pub(crate) async fn pass<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        client: &mut S,
+        access: ProxyAccess,
+    ) -> bool {
+        let mut first = Vec::with_capacity(FIRST_BYTES);
+        if !matches!(timeout(IDLE_TIMEOUT, client.read_buf(&mut first)).await, Ok(Ok(1..))) {
+            return true;
+        }
+        let Some(mut server) = self.connect(first.starts_with(PREFACE)).await else { return false };
+        // How it ends is between the two.
+        let _ = match access {
+            ProxyAccess::All => match server.write_all(&first).await {
+                Ok(()) => copy_bidirectional(client, &mut server).await.map(drop),
+                Err(error) => Err(error),
+            },
+            ProxyAccess::Read => reading(client, &mut server, first).await,
+        };
+        true
+    }
+}
+
+/// Which requests the proxy forwards.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ProxyAccess {
+    /// All of them.
+    All,
+    /// Only read, and only by HTTP/1.
+    Read,
+}
+
+/// Room for the first bytes of a client.
+const FIRST_BYTES: usize = 4096;
+/// How a client of HTTP/2 begins.
+const PREFACE: &[u8] = b"PRI";
+const HEADERS: usize = 100;
+/// etcd's answer.
+const REFUSAL: &[u8] = b"HTTP/1.1 501 Not Implemented\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
+
+/// The result of parsing the head of a request.
+#[derive(Debug, PartialEq, Eq)]
+enum Begun {
+    /// A read request, whose head has this many bytes.
+    Read(usize),
+    Other,
+    /// The head is not complete.
+    Partial,
+}
+
+fn begun(bytes: &[u8]) -> Begun {
+    let mut headers = [httparse::EMPTY_HEADER; HEADERS];
+    let mut request = httparse::Request::new(&mut headers);
+    let length = match request.parse(bytes) {
+        Ok(httparse::Status::Complete(length)) => length,
+        Ok(httparse::Status::Partial) if bytes.len() < HEAD_BYTES => return Begun::Partial,
+        _ => return Begun::Other,
+    };
+    let reads = matches!(request.method, Some("GET" | "HEAD" | "OPTIONS"));
+    let has_body = request.headers.iter().any(|header| {
+        let is = |name| header.name.eq_ignore_ascii_case(name);
+        is("transfer-encoding") || is("upgrade") || is("content-length") && header.value != b"0"
+    });
+    if reads && !has_body { Begun::Read(length) } else { Begun::Other }
+}
+
+/// Passes requests on as long as they only read.
+async fn reading<S: AsyncRead + AsyncWrite + Unpin>(
+    client: &mut S,
+    server: &mut Box<dyn PeerStream>,
+    mut asked: Vec<u8>,
+) -> io::Result<()> {
+    let mut answer = Vec::with_capacity(PIECE_BYTES);
+    loop {
+        while !asked.is_empty() {
+            match begun(&asked) {
+                Begun::Read(length) => {
+                    server.write_all(&asked[..length]).await?;
+                    server.flush().await?;
+                    asked.drain(..length);
+                }
+                Begun::Partial => break,
+                Begun::Other => {
+                    send_and_close(client, REFUSAL).await;
+                    return Ok(());
+                }
+            }
+        }
+        tokio::select! {
+            read = client.read_buf(&mut asked) => if read? == 0 { return Ok(()) },
+            read = server.read_buf(&mut answer) => {
+                if read? == 0 {
+                    return client.shutdown().await;
+                }
+                client.write_all(&answer).await?;
+                client.flush().await?;
+                answer.clear();
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_test_support::wait::LONG;
+
+    use super::*;
+
+    #[test]
+    fn each_connection_begins_with_another_server_and_avoids_those_that_failed() {
+        let targets = Targets::new(None, Duration::from_secs(1), LONG);
+        let target = |port| ProxyTarget { host: "h".to_owned(), port, is_https: false };
+        assert!(targets.in_turn().is_empty());
+        assert!(targets.set(vec![target(1), target(2), target(3)]));
+        let turn = || targets.in_turn().into_iter().map(|target| target.port).collect::<Vec<_>>();
+        let turns = [turn(), turn(), turn()];
+        assert!(
+            turns.iter().all(|turn| turn.len() == 3)
+                && turns[0][0] != turns[1][0]
+                && turns[1][0] != turns[2][0]
+        );
+        targets.note(&target(2), Some(now()));
+        assert!((0..3).all(|_| turn().last() == Some(&2)));
+        // It is known to have failed also when the list is another one.
+        assert!(targets.set(vec![target(2), target(3)]) && !targets.set(vec![target(2), target(3)]));
+        assert!((0..3).all(|_| turn() == [3, 2]));
+    }
+    #[test]
+    fn requests_that_only_read_are_known() {
+        let head = b"GET /v2/keys HTTP/1.1\r\nHost: a\r\n\r\n";
+        assert_eq!(begun(&[head, &b"GET"[..]].concat()), Begun::Read(head.len()));
+        assert_eq!(begun(&head[..20]), Begun::Partial);
+        for other in [
+            "PUT /v2/keys/a HTTP/1.1\r\n\r\n",
+            "GET /v2/keys/a HTTP/1.1\r\nContent-Length: 7\r\n\r\nvalue=1",
+            "GET /v2/keys/a HTTP/1.1\r\ntransfer-encoding: chunked\r\n\r\n",
+            "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
+        ] {
+            assert_eq!(begun(other.as_bytes()), Begun::Other, "{other}");
+        }
+    }
+}

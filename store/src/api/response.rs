@@ -1,0 +1,58 @@
+//! Builds the responses of the small endpoints, and the headers that all responses have.
+
+use bytes::Bytes;
+use hyper::header::{ALLOW, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
+use hyper::{Response, StatusCode};
+
+use super::body::ResponseBody;
+use crate::shared::handle::MemberHandle;
+
+pub(super) fn text(status: StatusCode, body: impl Into<Bytes>) -> Response<ResponseBody> {
+    let mut response = Response::new(ResponseBody::full(body));
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    response
+}
+
+/// The answer to a path that does not exist, in Go's words.
+pub(super) fn not_found() -> Response<ResponseBody> {
+    text(StatusCode::NOT_FOUND, "404 page not found\n")
+}
+
+pub(super) fn json(status: StatusCode, body: impl Into<Bytes>) -> Response<ResponseBody> {
+    let mut response = text(status, body);
+    json_type(response.headers_mut());
+    response
+}
+
+/// An answer that has no body.
+pub(super) fn empty(status: StatusCode) -> Response<ResponseBody> {
+    let mut response = Response::new(ResponseBody::Full(None));
+    *response.status_mut() = status;
+    response
+}
+
+/// The shape of errors outside `/v2/keys`.
+pub(super) fn message(status: StatusCode, text: &str) -> Response<ResponseBody> {
+    let mut body = "{\"message\":".to_owned();
+    crate::wire::json::write_lossy_string(&mut body, text);
+    body.push('}');
+    json(status, body)
+}
+
+pub(super) fn not_allowed(allow: &'static str) -> Response<ResponseBody> {
+    let mut response = text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
+    response.headers_mut().insert(ALLOW, HeaderValue::from_static(allow));
+    response
+}
+
+/// Marks a JSON body.
+pub(crate) fn json_type(headers: &mut HeaderMap) {
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+}
+
+/// Says which cluster answers.
+pub(crate) fn cluster_id(handle: &MemberHandle, headers: &mut HeaderMap) {
+    const NAME: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
+    headers.insert(NAME, handle.shared().cluster_header.clone());
+}

@@ -1,0 +1,58 @@
+//! `/weft/revoked`: revokes certificates for the whole cluster, and says which ones this member refuses.
+
+use std::net::SocketAddr;
+
+use hyper::http::request::Parts;
+use hyper::{Method, Response, StatusCode};
+use pki::identity::Revocation;
+
+use super::body::ResponseBody;
+use super::context::ApiContext;
+use super::identity::Credentials;
+use super::permit::{self, NotConfirmed, Permit};
+use super::response::{empty, json, message, not_found};
+use crate::auth::access::{Api, Who};
+use crate::client::Revocations;
+use crate::state_machine::revocations;
+
+/// Answers a client that is one of `who`; `below` is the rest of the path.
+pub(super) async fn answer(
+    api: &ApiContext,
+    from: SocketAddr,
+    (who, below): (Who, &str),
+    parts: &Parts,
+) -> Response<ResponseBody> {
+    let name = below.strip_prefix('/').unwrap_or(below);
+    if parts.method != Method::PUT {
+        return if name.is_empty() { list(api) } else { not_found() };
+    }
+    let revocation: Revocation = match name.parse() {
+        Ok(revocation) => revocation,
+        Err(error) => return message(StatusCode::BAD_REQUEST, &format!("{error}")),
+    };
+    let shown = Credentials::new(from, parts);
+    if shown.identity().is_some_and(|own| own.revocations().any(|own| own == revocation)) {
+        let why =
+            "this would revoke the certificate that the request comes with, for ever: ask with another one";
+        return message(StatusCode::CONFLICT, why);
+    }
+    let proposed = match (Permit { shown: &shown, asked: Api::V2, who }).confirm(api, name.len()).await {
+        Ok(memory) => api.handle.propose(revocations::command(revocation), None, memory).await,
+        Err(NotConfirmed::Failed(error)) => Err(error),
+        Err(NotConfirmed::Denied(_)) => {
+            return message(StatusCode::UNAUTHORIZED, &permit::v2_refusal(api, who));
+        }
+    };
+    if let Err(error) = proposed {
+        return message(StatusCode::SERVICE_UNAVAILABLE, &error.cause);
+    }
+    tracing::info!(%from, %revocation, "a client has revoked certificates");
+    empty(StatusCode::NO_CONTENT)
+}
+
+/// The list by which this member's connections go, not that of the replicated state.
+fn list(api: &ApiContext) -> Response<ResponseBody> {
+    let revoked = api.handle.shared().revoked.to_vec().iter().map(ToString::to_string).collect();
+    let list = Revocations { revoked, demands_certificates: api.demands_certificates };
+    json(StatusCode::OK, serde_json::to_vec(&list).expect("strings can be written"))
+}

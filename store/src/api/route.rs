@@ -1,0 +1,219 @@
+//! Routes a request to its handler, as etcd's HTTP server does, after [`permit`] has allowed it.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue, LOCATION};
+use hyper::http::request::Parts;
+use hyper::{Method, Response, StatusCode, Version};
+use percent_encoding::percent_decode_str;
+
+use super::body::{RequestBody, ResponseBody, discard};
+use super::context::{ApiContext, ETCD_VERSION};
+use super::response::{json, message, not_allowed, not_found, text};
+use super::v2::{keys, members, stats, users};
+use super::v3::{gateway, grpc};
+use super::{debug, health, permit, revocations};
+use crate::auth::access::{RouteAccess, Who, find_route};
+use crate::client::escape_path;
+use crate::keyspace::v2::path;
+use crate::wire::v2::ApiError;
+
+/// Where the keys of the v2 API are.
+const KEYS: &str = "/v2/keys";
+
+/// Handles a request from the client at `from`, over HTTP/1 or HTTP/2.
+pub(super) async fn route(
+    api: &Arc<ApiContext>,
+    from: SocketAddr,
+    parts: &Parts,
+    body: RequestBody,
+) -> Response<ResponseBody> {
+    // Browsers use HTTP/2 only over TLS.
+    let is_http2 = parts.version >= Version::HTTP_2;
+    if is_http2 && grpc::is_call(parts) && !api.is_for_metrics {
+        return grpc::answer(api, from, parts, body).await;
+    }
+    let refused = match api.browsers.stray_host(&parts.headers).filter(|_| !is_http2) {
+        Some(name) => Some(format!(
+            "{name:?} is not a name of this member: use its address, or add the name to --host-whitelist"
+        )),
+        None => api.browsers.foreign_page(parts).map(|site| {
+            format!("pages of {site:?} may not change anything here: to let them, add the site to --cors")
+        }),
+    };
+    let mut response = match refused {
+        None => answer(api, from, parts, body).await,
+        Some(why) => message(StatusCode::FORBIDDEN, &why),
+    };
+    api.browsers.allow(&parts.headers, response.headers_mut());
+    if parts.method == Method::HEAD { without_body(response) } else { response }
+}
+
+/// The response to HEAD: the length of the body, without the body. Over HTTP/1 hyper omits it by itself. Over HTTP/2 it would send it,
+/// and clients would reset the stream.
+fn without_body(response: Response<ResponseBody>) -> Response<ResponseBody> {
+    let (mut parts, body) = response.into_parts();
+    if let Some(length) = body.size().filter(|&length| length > 0) {
+        parts.headers.insert(CONTENT_LENGTH, HeaderValue::from(length));
+    }
+    Response::from_parts(parts, ResponseBody::Full(None))
+}
+
+async fn answer(
+    api: &Arc<ApiContext>,
+    from: SocketAddr,
+    parts: &Parts,
+    body: RequestBody,
+) -> Response<ResponseBody> {
+    let path = parts.uri.path();
+    if has_bad_escape(path) {
+        return text(StatusCode::BAD_REQUEST, "400 Bad Request");
+    }
+    // From here on each path has one spelling, so access control, handlers and the tree all see the same one.
+    let path = percent_decode_str(path).decode_utf8_lossy();
+    let found = find_route(&path).filter(|found| found.is_for_metrics || !api.is_for_metrics);
+    if api.is_for_metrics && found.is_none() {
+        return not_found();
+    }
+    if parts.method == Method::OPTIONS {
+        return Response::new(ResponseBody::Full(None));
+    }
+    if let Some(clean) = unclean(&path) {
+        return moved(&clean, parts.uri.query());
+    }
+    if let Some(call) = gateway::below(&path).filter(|_| api.v3.takes_json) {
+        return Box::pin(gateway::answer(api, from, call, parts, body)).await;
+    }
+    let Some(found) = found.filter(|found| api.serves_v2 || !found.path.starts_with("/v2/")) else {
+        return not_found();
+    };
+    if !found.methods.split(',').any(|method| method == parts.method.as_str()) {
+        return not_allowed(found.methods);
+    }
+    let below = &path[found.path.len()..];
+    let reads = matches!(parts.method, Method::GET | Method::HEAD);
+    if let Err(refusal) = permit::route_for_node(found, reads, below, parts) {
+        discard(body).await;
+        return message(StatusCode::FORBIDDEN, &permit::node_refusal(api, from, refusal).message);
+    }
+    let who = found.who(reads);
+    let Some(reach) = permit::route(api, from, (who, below), parts).await else {
+        // A client that is still sending its body would not see the response.
+        discard(body).await;
+        return no_credentials(api, from, found, who);
+    };
+    match found.path {
+        KEYS => keys::answer(api, from, (below, reach), parts, body).await,
+        "/health" | "/livez" | "/readyz" => health::answer(api, parts).await,
+        "/version" => version(api),
+        "/metrics" => metrics(api),
+        "/debug/vars" => debug::vars(api),
+        "/config/local/log" => Box::pin(debug::log(api, from, body)).await,
+        "/weft/revoked" => Box::pin(revocations::answer(api, from, (who, below), parts)).await,
+        "/v2/machines" => members::machines(api),
+        "/v2/members" => Box::pin(members::answer(api, from, (who, below), parts, body)).await,
+        "/v2/stats/self" => stats::own(api),
+        "/v2/stats/store" => stats::store(api),
+        "/v2/stats/leader" => stats::leader(api),
+        _ => match path.strip_prefix("/v2/auth/") {
+            Some(path) => Box::pin(users::answer(api, from, (who, path), parts, body)).await,
+            None => not_found(),
+        },
+    }
+}
+
+/// The answer to a client that may not use a path.
+fn no_credentials(
+    api: &ApiContext,
+    from: SocketAddr,
+    route: &RouteAccess,
+    who: Who,
+) -> Response<ResponseBody> {
+    if route.path == KEYS {
+        return keys::api_error(api, from, &ApiError::no_credentials());
+    }
+    message(StatusCode::UNAUTHORIZED, &permit::v2_refusal(api, who))
+}
+
+/// Whether a `%` is not followed by two hex digits.
+fn has_bad_escape(path: &str) -> bool {
+    let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+    !path.split('%').skip(1).all(is_escape)
+}
+
+/// The cleaned form of a path that Go's mux would redirect: doubled slashes, `.` and `..` names.
+fn unclean(path: &str) -> Option<String> {
+    let dirty = !path::is_plain(path)
+        && (path.contains("//") || path.split('/').any(|name| name == "." || name == ".."));
+    if !dirty {
+        return None;
+    }
+    let mut clean = path::clean(path).into_owned();
+    if path.ends_with('/') && !clean.ends_with('/') {
+        clean.push('/');
+    }
+    Some(clean)
+}
+
+fn moved(path: &str, query: Option<&str>) -> Response<ResponseBody> {
+    let path = escape_path(path);
+    let target = query.map_or_else(|| path.clone(), |query| format!("{path}?{query}"));
+    let escaped =
+        target.replace('&', "&amp;").replace('"', "&#34;").replace('<', "&lt;").replace('>', "&gt;");
+    let mut response =
+        Response::new(ResponseBody::full(format!("<a href=\"{escaped}\">Moved Permanently</a>.\n\n")));
+    *response.status_mut() = StatusCode::MOVED_PERMANENTLY;
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8"));
+    if let Ok(location) = HeaderValue::from_str(&target) {
+        headers.insert(LOCATION, location);
+    }
+    response
+}
+
+fn metrics(api: &ApiContext) -> Response<ResponseBody> {
+    let mut response = text(StatusCode::OK, super::metrics::page(api));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; version=0.0.4"));
+    response
+}
+
+fn version(api: &ApiContext) -> Response<ResponseBody> {
+    let machine = api.handle.shared().machine.read();
+    let cluster = match machine.membership.version.as_str() {
+        "" => "not_decided",
+        version => version,
+    };
+    json(StatusCode::OK, format!("{{\"etcdserver\":\"{ETCD_VERSION}\",\"etcdcluster\":\"{cluster}\"}}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_answer_to_head_has_the_length_and_nothing_of_the_body() {
+        for (body, length) in [("12345", Some("5")), ("", None)] {
+            let response = without_body(text(StatusCode::NOT_FOUND, body));
+            let declared = response.headers().get(CONTENT_LENGTH).and_then(|value| value.to_str().ok());
+            assert_eq!((response.status().as_u16(), declared), (404, length));
+            assert!(response.body().is_end());
+        }
+    }
+
+    #[test]
+    fn an_escape_has_two_digits() {
+        assert!(!has_bad_escape("/v2/keys/a%20b%C3%BC"));
+        assert!(["/%zz", "/%2", "/a%", "/%%20"].into_iter().all(has_bad_escape));
+    }
+
+    #[test]
+    fn paths_are_cleaned_as_gos_mux_does() {
+        assert_eq!(unclean("/v2/keys/a"), None);
+        assert_eq!(unclean("/v2/keys/a/"), None);
+        assert_eq!(unclean("/v2/keys//a").as_deref(), Some("/v2/keys/a"));
+        assert_eq!(unclean("/v2/keys/a/../b/").as_deref(), Some("/v2/keys/b/"));
+        let to = moved("/v2/keys/a b/ü?", Some("wait=true"));
+        assert_eq!(to.headers()[LOCATION], "/v2/keys/a%20b/%C3%BC%3F?wait=true");
+    }
+}

@@ -1,0 +1,52 @@
+//! A member on paper, for the tests of what clients ask for.
+
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, sync_channel};
+use std::time::Duration;
+
+use super::admission::Admission;
+use super::context::{ApiContext, V3Limits};
+use super::identity::Identities;
+use crate::peers::PeerTable;
+use crate::shared::SharedState;
+use crate::shared::handle::MemberHandle;
+use crate::shared::inputs::Input;
+use crate::state_machine::Machine;
+use crate::state_machine::membership::{Member, Membership};
+use crate::storage::checkpoint::MemberIdentity;
+
+/// The state of a cluster of one member.
+pub(super) fn machine() -> Machine {
+    let member = Member::bootstrap("n1", &["http://localhost:2380".to_owned()], "t");
+    Machine::bootstrap(Membership::bootstrap(vec![member]))
+}
+
+/// A member with this state. Nobody takes what it proposes but the receiver.
+pub(super) fn member(machine: Machine) -> (ApiContext, Receiver<Input>) {
+    let identity = MemberIdentity { cluster_id: 1, member_id: 2 };
+    let shared = Arc::new(SharedState::new(identity, "test".to_owned(), machine));
+    let (inputs, queue) = sync_channel(16);
+    let v3 = V3Limits {
+        takes_json: true,
+        max_request_bytes: 1 << 20,
+        max_txn_ops: 128,
+        quota_bytes: None,
+        min_ttl_s: 1,
+    };
+    let api = ApiContext {
+        browsers: Arc::default(),
+        identities: Arc::new(Identities::new(4, Duration::from_secs(300), None)),
+        handle: MemberHandle::new(shared, inputs, 1, Duration::from_millis(1)),
+        peers: Arc::new(PeerTable::new(1)),
+        admission: Arc::new(Admission::small()),
+        peer_certificate: None,
+        certificates: Arc::default(),
+        strict_reconfig: true,
+        max_learners: None,
+        v3,
+        serves_v2: true,
+        is_for_metrics: false,
+        demands_certificates: false,
+    };
+    (api, queue)
+}

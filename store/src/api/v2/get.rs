@@ -1,0 +1,91 @@
+//! GET below `/v2/keys`; large GETs run on a blocking thread.
+//!
+//! A GET takes the node and everything below it by reference counts, and holds the lock on the state only while it
+//! finds the node. The response is encoded from that. A response up to [`INLINE_GET_BYTES`] is encoded by the task that
+//! serves the client, because passing it to another thread would cost more. Encoding a large one can take seconds,
+//! during which that thread would serve no other client, so it runs on a blocking thread, a few at a time. While it
+//! waits for its turn or for memory, it holds no part of the tree.
+
+use bytes::Bytes;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::task::spawn_blocking;
+
+use crate::api::admission::memory::{ClientMemory, Reservation, holding_memory};
+use crate::api::context::ApiContext;
+use crate::keyspace::v2::FrozenNode;
+use crate::shared::handle::MemberHandle;
+use crate::shared::limits::INLINE_GET_BYTES;
+use crate::wire::v2::{self, ApiError};
+use crate::wire::v2_request::Get;
+
+/// The tree's index and the body of the answer, or the bytes that have to be reserved for it.
+type BodyOrSize = Result<(u64, Bytes), usize>;
+
+/// The tree's index and the response body, which keeps its reservation in `memory`. A large one waits in turn, until its client gives up.
+///
+/// # Errors
+/// The tree's.
+pub(in crate::api) async fn encode_node(
+    api: &ApiContext,
+    memory: &ClientMemory,
+    get: &Get,
+) -> Result<(u64, Bytes), ApiError> {
+    let (handle, large_gets) = (&api.handle, &api.admission.large_gets);
+    let mut share = Reservation::default();
+    loop {
+        let (index, node) = handle.read_node(get)?;
+        let size = v2::get_size_within(&node, large_gets.within());
+        let made = if let Some(size) = size.filter(|&size| size <= INLINE_GET_BYTES) {
+            make((index, &node), size, handle.shared().leader_now_ns(), memory, share)
+        } else {
+            drop(node);
+            let turn = large_gets.take(size.unwrap_or(usize::MAX)).await;
+            make_apart(handle.clone(), memory.clone(), get.clone(), share, turn).await?
+        };
+        let needed = match made {
+            Ok(made) => return Ok(made),
+            Err(needed) => needed,
+        };
+        share = memory.reserve(needed).await;
+    }
+}
+
+/// Reads the node and encodes the response on a blocking thread. The permit is held until that ends, even if the client has gone.
+async fn make_apart(
+    handle: MemberHandle,
+    memory: ClientMemory,
+    get: Get,
+    share: Reservation,
+    turn: Option<OwnedSemaphorePermit>,
+) -> Result<BodyOrSize, ApiError> {
+    let making = spawn_blocking(move || {
+        let _turn = turn;
+        let (index, node) = handle.read_node(&get)?;
+        Ok(make((index, &node), v2::get_size(&node), handle.shared().leader_now_ns(), &memory, share))
+    });
+    // The task is cancelled only when this member stops.
+    making.await.unwrap_or_else(|_| Err(ApiError::raft("etcdserver: server stopped")))
+}
+
+/// The response of about that size, if `share` can be made large enough for it.
+fn make(
+    (index, node): (u64, &FrozenNode),
+    size: usize,
+    now_ns: i64,
+    memory: &ClientMemory,
+    mut share: Reservation,
+) -> BodyOrSize {
+    if !memory.grow(&mut share, size) {
+        return Err(size);
+    }
+    let body = v2::get_body(node, size, now_ns);
+    if memory.grow(&mut share, body.len()) {
+        Ok((index, holding_memory(body, share)))
+    } else {
+        Err(body.len())
+    }
+}
+
+#[cfg(test)]
+#[path = "get_tests.rs"]
+mod tests;

@@ -1,0 +1,94 @@
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+use std::net::Ipv4Addr;
+use std::pin::pin;
+use std::sync::mpsc::Receiver;
+use std::task::{Context, Poll, Waker};
+
+use super::*;
+use crate::api::admission::memory::MemoryPool;
+use crate::api::testing;
+use crate::keyspace::v2::TreeOp;
+use crate::shared::inputs::Input;
+
+/// A member with one small key and one large directory; nobody takes what it proposes.
+fn member() -> (ApiContext, Receiver<Input>) {
+    let mut machine = testing::machine();
+    let mut set = |path: &str, value: String| {
+        let op = TreeOp::Set { path: path.to_owned(), dir: false, value, expires_ns: None, refresh: false };
+        machine.tree.apply(&op).unwrap();
+    };
+    set("/1/small", "v".to_owned());
+    for n in 0..20 {
+        set(&format!("/1/middle/{n}"), "v".repeat(10 << 10));
+        set(&format!("/1/large/{n}"), "v".repeat(100 << 10));
+    }
+    testing::member(machine)
+}
+
+fn get(path: &str) -> Get {
+    Get { path: path.to_owned(), recursive: true }
+}
+
+fn memory(bytes: usize) -> ClientMemory {
+    // One address may have a quarter of a size class, or all of it for one body.
+    MemoryPool::new(&[(64 << 20, bytes)]).of((Ipv4Addr::LOCALHOST, 1).into())
+}
+
+#[tokio::test]
+async fn answers_of_every_size_are_those_of_the_tree() {
+    let (api, _queue) = member();
+    let memory = memory(64 << 20);
+    for (path, bytes) in [("/1/small", 0), ("/1/middle", 200 << 10), ("/1/large", 2000 << 10)] {
+        let (index, body) = encode_node(&api, &memory, &get(path)).await.unwrap();
+        let (_, node) = api.handle.read_node(&get(path)).unwrap();
+        assert!(index > 1 && body.len() > bytes, "{path}");
+        assert_eq!(body, v2::get_body(&node, 0, 0), "{path}");
+    }
+    assert_eq!(encode_node(&api, &memory, &get("/1/none")).await.unwrap_err().status(), 404);
+}
+
+#[tokio::test]
+async fn what_is_large_waits_for_those_of_its_size_and_nobody_else_does() {
+    let (api, _queue) = member();
+    let memory = memory(64 << 20);
+    let turn = api.admission.large_gets.take(usize::MAX).await.unwrap();
+    let large = get("/1/large");
+    let mut waiting = pin!(encode_node(&api, &memory, &large));
+    assert!(waiting.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+    for path in ["/1/middle", "/1/small"] {
+        assert!(encode_node(&api, &memory, &get(path)).await.is_ok(), "{path}");
+    }
+    drop(turn);
+    assert!(waiting.await.unwrap().1.len() > 2000 << 10);
+}
+
+#[tokio::test]
+async fn a_small_answer_is_made_at_once() {
+    let (api, _queue) = member();
+    let (memory, small) = (memory(64 << 20), get("/1/small"));
+    let made = pin!(encode_node(&api, &memory, &small)).poll(&mut Context::from_waker(Waker::noop()));
+    assert!(matches!(made, Poll::Ready(Ok(_))));
+}
+
+#[tokio::test]
+async fn what_waits_for_room_holds_no_turn() {
+    let (api, _queue) = member();
+    let memory = memory(4 << 20);
+    let held = memory.reserve(4 << 20).await;
+    let large = get("/1/large");
+    let mut waiting = pin!(encode_node(&api, &memory, &large));
+    // It reads the node, finds no memory, and gives the permit back.
+    let turn = loop {
+        tokio::select! {
+            biased;
+            made = &mut waiting => panic!("there is no room, but {:?}", made.map(|(_, body)| body.len())),
+            () = tokio::task::yield_now() => {}
+        }
+        if api.admission.large_gets.0[1].1.available_permits() == 1 {
+            break api.admission.large_gets.take(usize::MAX).await;
+        }
+    };
+    drop((turn, held));
+    assert!(waiting.await.is_ok());
+}

@@ -1,0 +1,311 @@
+//! `/v2/keys`: turns an HTTP request into a [`V2Request`], carries it out, and builds the HTTP response.
+
+use std::net::SocketAddr;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use anyhow::{anyhow, ensure};
+use bytes::{Bytes, BytesMut};
+use http_body_util::BodyExt;
+use hyper::body::Body;
+use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
+use hyper::http::request::Parts;
+use hyper::{Response, StatusCode};
+use serde::de::DeserializeOwned;
+
+use super::get;
+use super::watch::V2Watch;
+use crate::api::admission::Admission;
+use crate::api::admission::memory::{Reservation, holding_memory, in_memory};
+use crate::api::admission::slots::ConnectionState;
+use crate::api::body::{RequestBody, ResponseBody};
+use crate::api::context::ApiContext;
+use crate::api::permit::{Reach, is_file};
+use crate::api::response::{cluster_id, json_type};
+use crate::keyspace::v2::Event;
+use crate::os::clock::{now, now_ns, time_until, within};
+use crate::shared::limits::{
+    LEAST_WAIT, MAX_FORM_BYTES, MAX_JSON_BYTES, MAX_JSON_VALUES, UNCOUNTED_BYTES, form_time,
+};
+use crate::shared::stats::OperationKind;
+use crate::wire::command::{Command, encoded_len};
+use crate::wire::json::count_values;
+use crate::wire::v2::{self, ApiError};
+use crate::wire::v2_request::{self, Get, Method, V2Request};
+
+const ETCD_INDEX: HeaderName = HeaderName::from_static("x-etcd-index");
+const RAFT_INDEX: HeaderName = HeaderName::from_static("x-raft-index");
+const RAFT_TERM: HeaderName = HeaderName::from_static("x-raft-term");
+
+/// Handles a request below `/v2/keys` from the client at `from`. `key` is the decoded rest of the path, with how much of it the client
+/// may use.
+pub(in crate::api) async fn answer(
+    api: &ApiContext,
+    from: SocketAddr,
+    (key, reach): (&str, Reach),
+    parts: &Parts,
+    body: RequestBody,
+) -> Response<ResponseBody> {
+    let method = match parts.method {
+        hyper::Method::HEAD => Method::Head,
+        hyper::Method::PUT => Method::Put,
+        hyper::Method::POST => Method::Post,
+        hyper::Method::DELETE => Method::Delete,
+        // The table of routes allows no other methods.
+        _ => Method::Get,
+    };
+    let (begun, mut counted) = (now(), None);
+    let response = match try_answer(api, from, (method, key, reach), parts, body, &mut counted).await {
+        Ok(response) => response,
+        Err(error) => api_error(api, from, &error),
+    };
+    // A watch is not finished yet.
+    if let Some(name) = counted.filter(|_| !matches!(response.body(), ResponseBody::Watch(_))) {
+        let took = now().duration_since(begun);
+        api.handle.shared().metrics.http.answered(name, response.status().as_u16(), took);
+    }
+    response
+}
+
+/// The request's label in etcd's metrics.
+fn name(method: Method, request: &V2Request) -> &'static str {
+    match (method, request) {
+        (_, V2Request::QuorumGet(_)) => "QGET",
+        (Method::Get | Method::Head, _) => "GET",
+        (Method::Put, _) => "PUT",
+        (Method::Post, _) => "POST",
+        (Method::Delete, _) => "DELETE",
+    }
+}
+
+/// Sets `counted` to the request's label once the request is accepted.
+async fn try_answer(
+    api: &ApiContext,
+    from: SocketAddr,
+    (method, key, reach): (Method, &str, Reach),
+    parts: &Parts,
+    body: RequestBody,
+    counted: &mut Option<&'static str>,
+) -> Result<Response<ResponseBody>, ApiError> {
+    let connection = body.connection();
+    // A write keeps the memory of its form, which counts it while it waits for its turn.
+    let (request, share) = {
+        let (form, share) = read_form(api, from, method, &parts.headers, body).await?.unzip();
+        let query = parts.uri.query().unwrap_or_default();
+        (v2_request::parse(method, key, query, form.as_deref())?, share.unwrap_or_default())
+    };
+    api.handle.shared().metrics.http.received(counted.insert(name(method, &request)));
+    match request {
+        V2Request::Get(get) => answer_get(api, from, &get).await,
+        V2Request::QuorumGet(get) => {
+            api.handle.linearize(None).await?;
+            if reach == Reach::Content && is_file(&api.handle.shared().machine.read().tree, &get.path) {
+                return Err(ApiError::no_credentials());
+            }
+            answer_get(api, from, &get).await
+        }
+        V2Request::Watch { path, recursive, since, stream } => {
+            api.handle.shared().metrics.v2_watches.inc();
+            let watch = V2Watch::start(api, (from, &connection), (path, reach), recursive, since, stream)?;
+            let mut response =
+                json_response(api, StatusCode::OK, watch.index, ResponseBody::Watch(Box::new(watch)));
+            add_raft_headers(api, response.headers_mut());
+            Ok(response)
+        }
+        V2Request::Write { write, no_value } => {
+            let by = now() + api.handle.timeout();
+            let ttl_ns = write.ttl_ns();
+            let op = write.into_op(now_ns());
+            let memory = api.reserve_write(from, encoded_len(&op)).await?;
+            if reach == Reach::Content {
+                // The form may have taken long to arrive, or this member may be behind.
+                api.handle.linearize(None).await?;
+                if is_file(&api.handle.shared().machine.read().tree, &v2::full_path(key)) {
+                    return Err(ApiError::no_credentials());
+                }
+            }
+            let kind = OperationKind::from(&op);
+            let result = api.handle.propose(Command::V2(op), ttl_ns, memory).await;
+            // Successes are counted on every member, where they are applied.
+            if result.is_err() {
+                api.handle.shared().stats.count(kind, false);
+            }
+            let event = result?.ok_or_else(|| ApiError::raft("etcdserver: no event"))?;
+            let body = if no_value {
+                v2::action_body(&event).into()
+            } else {
+                event_body(api, from, &event, by, share).await
+            };
+            let status = if event.is_creation() { StatusCode::CREATED } else { StatusCode::OK };
+            let mut response = json_response(api, status, event.index(), ResponseBody::full(body));
+            add_raft_headers(api, response.headers_mut());
+            Ok(response)
+        }
+    }
+}
+
+/// The response to a completed write, which cannot be refused any more. It waits in turn for memory, but only until `by`: its client would
+/// take the write for failed. Then `share`, the memory of its request, counts it. If that is short too, it leaves out the values.
+async fn event_body(
+    api: &ApiContext,
+    from: SocketAddr,
+    event: &Event,
+    by: Instant,
+    mut share: Reservation,
+) -> Bytes {
+    let (memory, size) = (api.admission.answers(from), v2::event_size(event));
+    let now_ns = || api.handle.shared().leader_now_ns();
+    let make = || v2::event_body(event, now_ns());
+    if let Ok(body) = within(|| time_until(by).max(LEAST_WAIT), in_memory(&memory, size, make)).await {
+        return body;
+    }
+    let requests = api.admission.forms(from);
+    match requests.grow(&mut share, size).then(make).filter(|body| requests.grow(&mut share, body.len())) {
+        Some(body) => holding_memory(body, share),
+        None => v2::short_event_body(event, now_ns()).into(),
+    }
+}
+
+async fn answer_get(
+    api: &ApiContext,
+    from: SocketAddr,
+    get: &Get,
+) -> Result<Response<ResponseBody>, ApiError> {
+    let result = get::encode_node(api, &api.admission.answers(from), get).await;
+    api.handle.shared().stats.count_get(get.recursive, result.is_ok());
+    let (index, body) = result?;
+    let mut response = json_response(api, StatusCode::OK, index, ResponseBody::full(body));
+    add_raft_headers(api, response.headers_mut());
+    Ok(response)
+}
+
+/// The response to a failed request. Logs it if a limit was the cause.
+pub(crate) fn api_error(api: &ApiContext, from: SocketAddr, error: &ApiError) -> Response<ResponseBody> {
+    if let Some(limit) = error.limit() {
+        api.admission.log_limit_with(from, limit, &error.cause);
+    }
+    let status = StatusCode::from_u16(error.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    json_response(api, status, error.index, ResponseBody::full(error.body()))
+}
+
+fn json_response(
+    api: &ApiContext,
+    status: StatusCode,
+    index: u64,
+    body: ResponseBody,
+) -> Response<ResponseBody> {
+    let mut response = Response::new(body);
+    *response.status_mut() = status;
+    let headers = response.headers_mut();
+    json_type(headers);
+    cluster_id(&api.handle, headers);
+    headers.insert(ETCD_INDEX, HeaderValue::from(index));
+    response
+}
+
+fn add_raft_headers(api: &ApiContext, headers: &mut HeaderMap) {
+    let shared = api.handle.shared();
+    headers.insert(RAFT_INDEX, HeaderValue::from(shared.applied.load(Ordering::Acquire)));
+    headers.insert(RAFT_TERM, HeaderValue::from(shared.leadership.borrow().0.term));
+}
+
+/// The body, if it is a form and the method takes one. Any other body is ignored, as in etcd.
+async fn read_form(
+    api: &ApiContext,
+    from: SocketAddr,
+    method: Method,
+    headers: &HeaderMap,
+    body: RequestBody,
+) -> Result<Option<(Bytes, Reservation)>, ApiError> {
+    let is_form = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).is_some_and(|value| {
+        let kind = value.split(';').next().unwrap_or_default().trim();
+        kind.eq_ignore_ascii_case("application/x-www-form-urlencoded")
+    });
+    if !is_form || !matches!(method, Method::Put | Method::Post) {
+        return Ok(None);
+    }
+    read_body(api, from, body, MAX_FORM_BYTES).await.map(Some)
+}
+
+/// Reads a body and parses it as JSON. Returns it with its reservation.
+///
+/// # Errors
+/// Why it cannot be read.
+pub(in crate::api) async fn read_json<T: DeserializeOwned>(
+    api: &ApiContext,
+    from: SocketAddr,
+    body: RequestBody,
+) -> anyhow::Result<(T, Reservation)> {
+    let read = read_body(api, from, body, MAX_JSON_BYTES).await;
+    let (read, share) = read.map_err(|error| anyhow!(error.cause))?;
+    ensure!(count_values(&read) <= MAX_JSON_VALUES, "more than {MAX_JSON_VALUES} values");
+    Ok((serde_json::from_slice(&read)?, share))
+}
+
+/// Reads a whole body of at most `most` bytes; a large one waits in turn for memory. Returns it with its reservation.
+pub(in crate::api) async fn read_body(
+    api: &ApiContext,
+    from: SocketAddr,
+    body: RequestBody,
+    most: usize,
+) -> Result<(Bytes, Reservation), ApiError> {
+    join_frames(&api.admission, from, &body.connection(), body, most).await
+}
+
+async fn join_frames<B>(
+    admission: &Admission,
+    from: SocketAddr,
+    connection: &ConnectionState,
+    mut body: B,
+    most: usize,
+) -> Result<(Bytes, Reservation), ApiError>
+where
+    B: Body<Data = Bytes> + Unpin,
+    B::Error: std::fmt::Display,
+{
+    let (mut begun, mut read, mut share) = (now(), BytesMut::new(), Reservation::default());
+    let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
+    // Refused by its announced length, before the client sends it.
+    if announced > most {
+        return Err(ApiError::too_large());
+    }
+    loop {
+        // One that has not said how long it is may be as long as any.
+        let needed = if read.len() > announced.max(UNCOUNTED_BYTES) { most } else { announced };
+        // Boxed, so that the futures of small requests stay small.
+        if needed > UNCOUNTED_BYTES
+            && Box::pin(admission.reserve_request(from, connection, &mut share, needed)).await?
+        {
+            // The wait is not the client's fault.
+            begun = now();
+        }
+        let limit = || time_until(begun + form_time(read.len()));
+        let Ok(frame) = within(limit, body.frame()).await else {
+            return Err(ApiError::late(format!(
+                "the form did not arrive in time: {} bytes within {} seconds",
+                read.len(),
+                form_time(read.len()).as_secs()
+            )));
+        };
+        let Some(frame) = frame else {
+            if !share.is_none() {
+                admission.forms(from).shrink(&mut share, read.len());
+            }
+            return Ok((read.freeze(), share));
+        };
+        let frame = frame.map_err(|error| ApiError::new(210, error.to_string()))?;
+        let Ok(data) = frame.into_data() else { continue };
+        let bytes = read.len() + data.len();
+        if bytes > most {
+            return Err(ApiError::too_large());
+        }
+        if bytes == announced && read.is_empty() && body.is_end_stream() {
+            return Ok((data, share));
+        }
+        read.extend_from_slice(&data);
+    }
+}
+
+#[cfg(test)]
+#[path = "keys_tests.rs"]
+mod tests;

@@ -1,0 +1,108 @@
+//! `/v2/stats/self`, `/v2/stats/store` and `/v2/stats/leader`.
+
+use std::fmt::Write as _;
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use flags::duration;
+use hyper::header::HeaderValue;
+use hyper::{Response, StatusCode};
+
+use crate::api::body::ResponseBody;
+use crate::api::context::ApiContext;
+use crate::api::response::{json, message};
+use crate::client::pem;
+use crate::os::clock::{now, wall_clock};
+use crate::shared::SharedState;
+use crate::shared::stats::{PeerStats, leader_body};
+use crate::wire::json::write_lossy_string;
+use crate::wire::v2::rfc3339;
+
+/// Answers `/v2/stats/self`.
+pub(in crate::api) fn own(api: &ApiContext) -> Response<ResponseBody> {
+    let shared = api.handle.shared();
+    let mut answer = answer(|| {
+        let mut body = self_body(shared, &api.peers.stats());
+        // For `cli health`, which cannot connect to the peer port without causing warnings in the log.
+        if let Some(certificate) = api.peer_certificate.as_deref().and_then(pem::shown_certificate) {
+            body.truncate(body.len() - 1);
+            let _ = write!(body, ",\"peerCertificate\":\"{certificate}\"}}");
+        }
+        Ok(body)
+    });
+    // For `cli health` too. It is a header, so that the body stays as in etcd.
+    if let Some(time) = shared.log.save_time(now()) {
+        let ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        answer.headers_mut().insert("x-save-time-ms", HeaderValue::from(ms));
+    }
+    answer
+}
+
+/// Answers `/v2/stats/store`.
+pub(in crate::api) fn store(api: &ApiContext) -> Response<ResponseBody> {
+    answer(|| {
+        let shared = api.handle.shared();
+        let watchers = shared.hub.lock().len();
+        Ok(shared.stats.body(watchers))
+    })
+}
+
+/// Answers `/v2/stats/leader`.
+pub(in crate::api) fn leader(api: &ApiContext) -> Response<ResponseBody> {
+    answer(|| {
+        let shared = api.handle.shared();
+        if !shared.leadership.borrow().0.leads {
+            return Err((StatusCode::FORBIDDEN, "not current leader"));
+        }
+        Ok(leader_body(shared.member_id, &api.peers.stats()))
+    })
+}
+
+fn answer(body: impl FnOnce() -> Result<String, (StatusCode, &'static str)>) -> Response<ResponseBody> {
+    match body() {
+        Ok(body) => json(StatusCode::OK, body),
+        Err((status, why)) => message(status, why),
+    }
+}
+
+/// The body of `/v2/stats/self`.
+fn self_body(shared: &SharedState, peers: &[(u64, Arc<PeerStats>)]) -> String {
+    let (leadership, since) = *shared.leadership.borrow();
+    let (mut sent, mut received, mut rates) = (0, 0, [0.0; 4]);
+    for (_, peer) in peers {
+        let (peer_sent, peer_received) = peer.appends();
+        sent += peer_sent;
+        received += peer_received;
+        let (send, receive) = (peer.send_rate(), peer.receive_rate());
+        for (sum, rate) in rates.iter_mut().zip([send.appends, send.bytes, receive.appends, receive.bytes]) {
+            *sum += rate;
+        }
+    }
+    let up = now().duration_since(since);
+    let mut out = "{\"name\":".to_owned();
+    write_lossy_string(&mut out, &shared.name);
+    let _ = write!(
+        out,
+        ",\"id\":\"{:x}\",\"state\":\"{}\",\"startTime\":\"{}\",\"leaderInfo\":{{\"leader\":\"{}\",\"uptime\":\"{}\",\
+         \"startTime\":\"{}\"}},\"recvAppendRequestCnt\":{},\"sendAppendRequestCnt\":{sent}",
+        shared.member_id,
+        if leadership.leads { "StateLeader" } else { "StateFollower" },
+        time(shared.started),
+        if leadership.leader == 0 { String::new() } else { format!("{:x}", leadership.leader) },
+        duration::format(up),
+        time(wall_clock().checked_sub(up).unwrap_or(shared.started)),
+        received,
+    );
+    // As in etcd, which leaves out those that are zero.
+    let names = ["sendPkgRate", "sendBandwidthRate", "recvPkgRate", "recvBandwidthRate"];
+    for (name, rate) in names.iter().zip(rates).filter(|(_, rate)| *rate > 0.0) {
+        let _ = write!(out, ",\"{name}\":{rate:.3}");
+    }
+    out.push('}');
+    out
+}
+
+fn time(at: SystemTime) -> String {
+    let ns = at.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
+    rfc3339(i64::try_from(ns).unwrap_or(i64::MAX))
+}

@@ -1,0 +1,241 @@
+//! `/v2/auth`: users and roles of the v2 API.
+
+use std::net::SocketAddr;
+
+use hyper::http::request::Parts;
+use hyper::{Method, Response, StatusCode};
+use serde::Serialize;
+use serde_json::json;
+
+use super::keys::read_json;
+use crate::api::body::{RequestBody, ResponseBody};
+use crate::api::context::ApiContext;
+use crate::api::identity::Credentials;
+use crate::api::permit::{NotConfirmed, Permit, v2_refusal};
+use crate::api::response::{cluster_id, json, json_type, message, not_allowed, not_found};
+use crate::auth::access::{Api, Who};
+use crate::consensus::replica::ProposalMemory;
+use crate::keyspace::v2::TreeOp;
+use crate::keyspace::v2::users::{V2Role, V2User, V2UserRefusal, V2Users};
+use crate::wire::command::{Command, encoded_len};
+use crate::wire::v2::ApiError;
+
+/// How often a change is tried when it conflicts with a concurrent one.
+const TRIES: usize = 5;
+
+/// Answers `/v2/auth/PATH`.
+pub(in crate::api) async fn answer(
+    api: &ApiContext,
+    from: SocketAddr,
+    (who, path): (Who, &str),
+    parts: &Parts,
+    body: RequestBody,
+) -> Response<ResponseBody> {
+    let method = &parts.method;
+    let permit = Permit { shown: &Credentials::new(from, parts), asked: Api::V2, who };
+    let (kind, name) = path.split_once('/').unwrap_or((path, ""));
+    let allowed: &[Method] = match (kind, name) {
+        ("users" | "roles", "") => &[Method::GET],
+        ("users" | "roles" | "enable", _) => &[Method::GET, Method::PUT, Method::DELETE],
+        _ => return not_found(),
+    };
+    if !allowed.contains(method) {
+        return not_allowed(if allowed.len() == 1 { "GET" } else { "GET,PUT,DELETE" });
+    }
+    if name.contains('/') || kind == "enable" && !name.is_empty() {
+        return message(StatusCode::BAD_REQUEST, "Invalid path");
+    }
+    let answered = match kind {
+        "enable" => enable(api, permit, method).await,
+        "users" => user(api, from, permit, name, method, body).await,
+        _ => role(api, from, permit, name, method, body).await,
+    };
+    let mut response = answered.unwrap_or_else(|refusal| {
+        message(StatusCode::from_u16(refusal.status).unwrap_or(StatusCode::BAD_REQUEST), &refusal.why)
+    });
+    cluster_id(&api.handle, response.headers_mut());
+    response
+}
+
+fn show(status: StatusCode, value: &impl Serialize) -> Response<ResponseBody> {
+    json(status, serde_json::to_string(value).expect("it has only strings and lists") + "\n")
+}
+
+fn done() -> Response<ResponseBody> {
+    let mut response = Response::new(ResponseBody::Full(None));
+    json_type(response.headers_mut());
+    response
+}
+
+/// Reads the users as this member has them.
+fn read_users<T>(api: &ApiContext, read: impl FnOnce(V2Users<'_>) -> T) -> T {
+    read(V2Users(&api.handle.shared().machine.read().tree))
+}
+
+/// Computes a change from the current users and replicates it. Retries if they were changed meanwhile.
+async fn change<T>(
+    api: &ApiContext,
+    permit: Permit<'_>,
+    make: impl Fn(V2Users<'_>) -> Result<(Vec<TreeOp>, T), V2UserRefusal>,
+) -> Result<T, V2UserRefusal> {
+    let failed = |why: String| V2UserRefusal { status: 500, why };
+    for _ in 0..TRIES {
+        let bytes = read_users(api, &make).map_or(0, |(ops, _)| encoded_len(&ops));
+        let memory = permit.confirm(api, bytes).await.map_err(|why| match why {
+            NotConfirmed::Denied(_) => V2UserRefusal { status: 401, why: v2_refusal(api, permit.who) },
+            NotConfirmed::Failed(error) => failed(error.cause),
+        })?;
+        let (ops, changed) = read_users(api, &make)?;
+        match carry_out(api, ops, memory).await {
+            Ok(()) => return Ok(changed),
+            // The entry was created, changed or removed meanwhile.
+            Err(error) if matches!(error.code, 100 | 101 | 105) => {}
+            Err(error) => return Err(failed(error.cause)),
+        }
+    }
+    Err(failed("auth: others change the same at the same time; try again".to_owned()))
+}
+
+async fn carry_out(api: &ApiContext, ops: Vec<TreeOp>, memory: ProposalMemory) -> Result<(), ApiError> {
+    for op in ops {
+        api.handle.propose(Command::V2(op), None, memory.clone()).await?;
+    }
+    Ok(())
+}
+
+async fn enable(
+    api: &ApiContext,
+    permit: Permit<'_>,
+    method: &Method,
+) -> Result<Response<ResponseBody>, V2UserRefusal> {
+    match *method {
+        Method::GET => {
+            let enabled = api.handle.shared().requires_v2_users();
+            return Ok(show(StatusCode::OK, &json!({ "enabled": enabled })));
+        }
+        Method::PUT => {
+            change(api, permit, |users| Ok((users.enable()?, ()))).await?;
+            let roots = V2Users(&api.handle.shared().machine.read().tree).roots();
+            tracing::info!(?roots, "the v2 API requires users; these have the role root");
+            if !api.handle.shared().requires_users() {
+                tracing::warn!(
+                    "the v2 API has users now, and the v3 API has none: everybody still reads and writes its keys; see `cli help users`"
+                );
+            }
+        }
+        _ => change(api, permit, |users| Ok((users.disable()?, ()))).await?,
+    }
+    Ok(done())
+}
+
+/// A user as it is shown: with all that its roles permit, and without its password.
+#[derive(Serialize)]
+struct UserWithRoles {
+    user: String,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    roles: Vec<V2Role>,
+}
+
+impl UserWithRoles {
+    fn new(users: V2Users<'_>, user: V2User) -> UserWithRoles {
+        UserWithRoles { roles: users.roles_of(&user), user: user.user }
+    }
+}
+
+#[derive(Serialize)]
+struct AllUsers {
+    /// `null` as Go writes an empty list.
+    users: Option<Vec<UserWithRoles>>,
+}
+
+#[derive(Serialize)]
+struct AllRoles {
+    roles: Vec<V2Role>,
+}
+
+async fn user(
+    api: &ApiContext,
+    from: SocketAddr,
+    permit: Permit<'_>,
+    name: &str,
+    method: &Method,
+    body: RequestBody,
+) -> Result<Response<ResponseBody>, V2UserRefusal> {
+    if name.is_empty() {
+        let all = |users: V2Users<'_>| {
+            let names = users.user_names().into_iter();
+            names.filter_map(|name| Some(UserWithRoles::new(users, users.user(&name).ok()?))).collect()
+        };
+        let users = Some(read_users(api, all)).filter(|users: &Vec<UserWithRoles>| !users.is_empty());
+        return Ok(show(StatusCode::OK, &AllUsers { users }));
+    }
+    match *method {
+        Method::GET => {
+            let found = read_users(api, |users| Ok(UserWithRoles::new(users, users.user(name)?)))?;
+            Ok(show(StatusCode::OK, &found))
+        }
+        Method::PUT => {
+            let (mut asked, _share): (V2User, _) = read_json(api, from, body).await.map_err(invalid)?;
+            if asked.user != name {
+                return Err(refused("User JSON name does not match the name in the URL"));
+            }
+            if !asked.password.is_empty() {
+                let hashed = api.identities.hash(from.ip(), std::mem::take(&mut asked.password)).await;
+                asked.password = hashed.map_err(|why| refused(&why.to_string()))?;
+            }
+            let make = |users: V2Users<'_>| {
+                users.put_user(&asked).map(|(op, user, is_new)| (vec![op], (user, is_new)))
+            };
+            let (user, is_new) = change(api, permit, make).await?;
+            let status = if is_new { StatusCode::CREATED } else { StatusCode::OK };
+            Ok(show(status, &V2User { password: String::new(), ..user }))
+        }
+        _ => {
+            change(api, permit, |users| Ok((vec![users.delete_user(name)?], ()))).await?;
+            Ok(done())
+        }
+    }
+}
+
+async fn role(
+    api: &ApiContext,
+    from: SocketAddr,
+    permit: Permit<'_>,
+    name: &str,
+    method: &Method,
+    body: RequestBody,
+) -> Result<Response<ResponseBody>, V2UserRefusal> {
+    if name.is_empty() {
+        let all = |users: V2Users<'_>| {
+            users.role_names().into_iter().filter_map(|name| users.role(&name).ok()).collect()
+        };
+        return Ok(show(StatusCode::OK, &AllRoles { roles: read_users(api, all) }));
+    }
+    match *method {
+        Method::GET => Ok(show(StatusCode::OK, &read_users(api, |users| users.role(name))?)),
+        Method::PUT => {
+            let (asked, _share): (V2Role, _) = read_json(api, from, body).await.map_err(invalid)?;
+            if asked.role != name {
+                return Err(refused("Role JSON name does not match the name in the URL"));
+            }
+            let make = |users: V2Users<'_>| {
+                users.put_role(&asked).map(|(op, role, is_new)| (vec![op], (role, is_new)))
+            };
+            let (role, is_new) = change(api, permit, make).await?;
+            Ok(show(if is_new { StatusCode::CREATED } else { StatusCode::OK }, &role))
+        }
+        _ => {
+            change(api, permit, |users| Ok((vec![users.delete_role(name)?], ()))).await?;
+            Ok(done())
+        }
+    }
+}
+
+fn refused(why: &str) -> V2UserRefusal {
+    V2UserRefusal { status: 400, why: why.to_owned() }
+}
+
+/// In etcd's words, whatever is wrong with it.
+fn invalid(_why: anyhow::Error) -> V2UserRefusal {
+    refused("Invalid JSON in request body.")
+}

@@ -1,0 +1,247 @@
+//! The service `Auth`: users, roles, and tokens for those who know a password.
+
+use etcd_proto::etcdserverpb::{
+    AuthDisableRequest, AuthDisableResponse, AuthEnableRequest, AuthEnableResponse, AuthRoleAddRequest,
+    AuthRoleAddResponse, AuthRoleDeleteRequest, AuthRoleDeleteResponse, AuthRoleGetRequest,
+    AuthRoleGetResponse, AuthRoleGrantPermissionRequest, AuthRoleGrantPermissionResponse,
+    AuthRoleListRequest, AuthRoleListResponse, AuthRoleRevokePermissionRequest,
+    AuthRoleRevokePermissionResponse, AuthStatusRequest, AuthStatusResponse, AuthUserAddRequest,
+    AuthUserAddResponse, AuthUserChangePasswordRequest, AuthUserChangePasswordResponse,
+    AuthUserDeleteRequest, AuthUserDeleteResponse, AuthUserGetRequest, AuthUserGetResponse,
+    AuthUserGrantRoleRequest, AuthUserGrantRoleResponse, AuthUserListRequest, AuthUserListResponse,
+    AuthUserRevokeRoleRequest, AuthUserRevokeRoleResponse, AuthenticateRequest, AuthenticateResponse,
+    ResponseHeader,
+};
+
+use super::caller::Caller;
+use crate::api::grpc_status::{GrpcCode, GrpcStatus};
+use crate::auth::change::{NewUser, UserChange, UserChangeKind};
+use crate::auth::token::SECRET_BYTES;
+use crate::auth::{ROOT, UserRefusal, Users};
+use crate::keyspace::v3::request::V3Op;
+
+/// Replicates a change, which only root may make once users are required.
+async fn change(caller: &Caller, kind: UserChangeKind) -> Result<Option<ResponseHeader>, GrpcStatus> {
+    let op = V3Op::Users(UserChange { kind: Some(kind) });
+    let memory = caller.permit().confirm(&caller.api, caller.checked_len(&op)?).await?;
+    caller.propose_with(op, memory).await?;
+    Ok(caller.header_now())
+}
+
+/// Reads the users as they are after all changes that were acknowledged.
+async fn read_users<T>(
+    caller: &Caller,
+    read: impl FnOnce(&Users) -> Result<T, UserRefusal>,
+) -> Result<(Option<ResponseHeader>, T), GrpcStatus> {
+    caller.linearize().await?;
+    let machine = caller.shared().machine.read();
+    let found = read(machine.keyspace.users())?;
+    Ok((caller.header(machine.keyspace.revision()), found))
+}
+
+async fn hash(caller: &Caller, password: String) -> Result<String, GrpcStatus> {
+    let hashed = caller.api.identities.hash(caller.from.ip(), password).await;
+    hashed.map_err(|why| GrpcStatus::new(GrpcCode::InvalidArgument, format!("etcdserver: {why}")))
+}
+
+/// Requires users from now on.
+pub(super) async fn enable(
+    caller: &Caller,
+    _request: AuthEnableRequest,
+) -> Result<AuthEnableResponse, GrpcStatus> {
+    let secret = rand::random::<[u8; SECRET_BYTES]>().to_vec();
+    let header = change(caller, UserChangeKind::Enable(secret)).await?;
+    let roots = caller.shared().machine.read().keyspace.users().roots();
+    tracing::info!(?roots, "the v3 API requires users; these have the role root");
+    if !caller.shared().requires_v2_users() {
+        tracing::warn!(
+            "the v3 API has users now, and the v2 API has none: everybody still reads and writes its keys; see `cli help users`"
+        );
+    }
+    Ok(AuthEnableResponse { header })
+}
+
+/// Lets everybody do everything again.
+pub(super) async fn disable(
+    caller: &Caller,
+    _request: AuthDisableRequest,
+) -> Result<AuthDisableResponse, GrpcStatus> {
+    Ok(AuthDisableResponse { header: change(caller, UserChangeKind::Disable(())).await? })
+}
+
+/// Whether users are required.
+pub(super) async fn status(
+    caller: &Caller,
+    _request: AuthStatusRequest,
+) -> Result<AuthStatusResponse, GrpcStatus> {
+    let (header, (enabled, revision)) =
+        read_users(caller, |users| Ok((users.is_enabled, users.etcd_revision().into()))).await?;
+    Ok(AuthStatusResponse { header, enabled, auth_revision: revision })
+}
+
+/// Issues a token for a user's name and password.
+pub(super) async fn authenticate(
+    caller: &Caller,
+    request: AuthenticateRequest,
+) -> Result<AuthenticateResponse, GrpcStatus> {
+    let AuthenticateRequest { name, password } = request;
+    let find = |users: &Users| {
+        let hash = users.users.get(&name).map(|user| user.password.clone());
+        if users.is_enabled { Ok(hash.filter(|hash| !hash.is_empty())) } else { Err(UserRefusal::NotEnabled) }
+    };
+    let (header, hash) = read_users(caller, find).await?;
+    if !caller.api.identities.fits(caller.from.ip(), &password, hash.as_deref()).await {
+        caller.api.admission.log_client_error(caller.from, "wrong name or password", &name);
+        return Err(UserRefusal::WrongPassword.into());
+    }
+    let machine = caller.shared().machine.read();
+    // The password may have been changed meanwhile.
+    if find(machine.keyspace.users())? != hash {
+        return Err(UserRefusal::WrongPassword.into());
+    }
+    let token = caller.api.identities.token(machine.keyspace.users(), &name)?;
+    Ok(AuthenticateResponse { header, token })
+}
+
+pub(super) async fn user_add(
+    caller: &Caller,
+    request: AuthUserAddRequest,
+) -> Result<AuthUserAddResponse, GrpcStatus> {
+    let AuthUserAddRequest { name, password, options, .. } = request;
+    let has_none = options.is_some_and(|options| options.no_password);
+    let password = if has_none { String::new() } else { hash(caller, password).await? };
+    Ok(AuthUserAddResponse {
+        header: change(caller, UserChangeKind::AddUser(NewUser { name, password })).await?,
+    })
+}
+
+pub(super) async fn user_delete(
+    caller: &Caller,
+    request: AuthUserDeleteRequest,
+) -> Result<AuthUserDeleteResponse, GrpcStatus> {
+    Ok(AuthUserDeleteResponse { header: change(caller, UserChangeKind::DeleteUser(request.name)).await? })
+}
+
+/// Gives a user another password, and ends its tokens.
+pub(super) async fn user_change_password(
+    caller: &Caller,
+    request: AuthUserChangePasswordRequest,
+) -> Result<AuthUserChangePasswordResponse, GrpcStatus> {
+    let (_, kept) = read_users(caller, |users| Ok(users.kept_of(&request.name, &request.password))).await?;
+    let hashed_password =
+        if let Some(kept) = kept { kept.to_owned() } else { hash(caller, request.password).await? };
+    let request = AuthUserChangePasswordRequest { name: request.name, hashed_password, ..Default::default() };
+    Ok(AuthUserChangePasswordResponse {
+        header: change(caller, UserChangeKind::ChangePassword(request)).await?,
+    })
+}
+
+/// The roles of a user, for root and for the user itself.
+pub(super) async fn user_get(
+    caller: &Caller,
+    request: AuthUserGetRequest,
+) -> Result<AuthUserGetResponse, GrpcStatus> {
+    let find = |users: &Users| {
+        if request.name != caller.user {
+            users.check_root(&caller.user)?;
+        }
+        users.users.get(&request.name).map(|user| user.roles.clone()).ok_or(UserRefusal::NoUser)
+    };
+    let (header, roles) = read_users(caller, find).await?;
+    Ok(AuthUserGetResponse { header, roles })
+}
+
+/// The names of all users.
+pub(super) async fn user_list(
+    caller: &Caller,
+    _request: AuthUserListRequest,
+) -> Result<AuthUserListResponse, GrpcStatus> {
+    let find = |users: &Users| users.check_root(&caller.user).map(|()| users.users.keys().cloned().collect());
+    let (header, users) = read_users(caller, find).await?;
+    Ok(AuthUserListResponse { header, users })
+}
+
+/// Gives a user a role.
+pub(super) async fn user_grant_role(
+    caller: &Caller,
+    request: AuthUserGrantRoleRequest,
+) -> Result<AuthUserGrantRoleResponse, GrpcStatus> {
+    Ok(AuthUserGrantRoleResponse { header: change(caller, UserChangeKind::GrantRole(request)).await? })
+}
+
+/// Takes a role from a user.
+pub(super) async fn user_revoke_role(
+    caller: &Caller,
+    request: AuthUserRevokeRoleRequest,
+) -> Result<AuthUserRevokeRoleResponse, GrpcStatus> {
+    Ok(AuthUserRevokeRoleResponse { header: change(caller, UserChangeKind::RevokeRole(request)).await? })
+}
+
+pub(super) async fn role_add(
+    caller: &Caller,
+    request: AuthRoleAddRequest,
+) -> Result<AuthRoleAddResponse, GrpcStatus> {
+    Ok(AuthRoleAddResponse { header: change(caller, UserChangeKind::AddRole(request.name)).await? })
+}
+
+/// Removes a role, also from its users.
+pub(super) async fn role_delete(
+    caller: &Caller,
+    request: AuthRoleDeleteRequest,
+) -> Result<AuthRoleDeleteResponse, GrpcStatus> {
+    Ok(AuthRoleDeleteResponse { header: change(caller, UserChangeKind::DeleteRole(request.role)).await? })
+}
+
+/// A role's permissions. Root and the users with that role may ask.
+pub(super) async fn role_get(
+    caller: &Caller,
+    request: AuthRoleGetRequest,
+) -> Result<AuthRoleGetResponse, GrpcStatus> {
+    let find = |users: &Users| {
+        let own = users.users.get(&caller.user).is_some_and(|user| user.roles.contains(&request.role));
+        if !own {
+            users.check_root(&caller.user)?;
+        }
+        let role = users.roles.get(&request.role).ok_or(UserRefusal::NoRole)?;
+        Ok(if request.role == ROOT { vec![everything()] } else { role.permissions.clone() })
+    };
+    let (header, perm) = read_users(caller, find).await?;
+    Ok(AuthRoleGetResponse { header, perm })
+}
+
+/// The permission of the role `root`, as etcd shows it.
+fn everything() -> etcd_proto::authpb::Permission {
+    let all = bytes::Bytes::from_static(&[0]);
+    let perm_type = etcd_proto::authpb::permission::Type::Readwrite as i32;
+    etcd_proto::authpb::Permission { perm_type, key: bytes::Bytes::new(), range_end: all }
+}
+
+/// The names of all roles.
+pub(super) async fn role_list(
+    caller: &Caller,
+    _request: AuthRoleListRequest,
+) -> Result<AuthRoleListResponse, GrpcStatus> {
+    let find = |users: &Users| users.check_root(&caller.user).map(|()| users.roles.keys().cloned().collect());
+    let (header, roles) = read_users(caller, find).await?;
+    Ok(AuthRoleListResponse { header, roles })
+}
+
+/// Lets the users of a role read or write keys.
+pub(super) async fn role_grant_permission(
+    caller: &Caller,
+    request: AuthRoleGrantPermissionRequest,
+) -> Result<AuthRoleGrantPermissionResponse, GrpcStatus> {
+    Ok(AuthRoleGrantPermissionResponse {
+        header: change(caller, UserChangeKind::GrantPermission(request)).await?,
+    })
+}
+
+/// Takes a permission from a role.
+pub(super) async fn role_revoke_permission(
+    caller: &Caller,
+    request: AuthRoleRevokePermissionRequest,
+) -> Result<AuthRoleRevokePermissionResponse, GrpcStatus> {
+    Ok(AuthRoleRevokePermissionResponse {
+        header: change(caller, UserChangeKind::RevokePermission(request)).await?,
+    })
+}

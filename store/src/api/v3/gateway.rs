@@ -1,0 +1,167 @@
+//! The v3 API as JSON over HTTP: POST below `/v3`, `/v3beta` and `/v3alpha`.
+//!
+//! Each path stands for a call of gRPC, whose messages are translated by their descriptors. Bytes are base64, 64-bit integers are
+//! strings, and a stream is one object a line.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::stream::unfold;
+use hyper::http::request::Parts;
+use hyper::{Method, Response, StatusCode};
+use prost_reflect::MessageDescriptor;
+use serde_json::json;
+use tokio::task::spawn_blocking;
+
+use super::caller::Caller;
+use super::messages::{MessageStream, UnaryAnswer, to_json};
+use super::requests::CallRequests;
+use super::services;
+use crate::api::admission::memory::holding_memory;
+use crate::api::body::{RequestBody, ResponseBody};
+use crate::api::context::ApiContext;
+use crate::api::grpc_status::{GrpcCode, GrpcStatus};
+use crate::api::response::{json, json_type, text};
+use crate::api::v2::keys::read_body;
+use crate::auth::access::{Rpc, find_json_rpc};
+use crate::os::clock::now;
+use crate::shared::limits::GRPC_OVERHEAD_BYTES;
+use crate::wire::v3_request::{JsonRequests, method};
+
+/// An answer of a stream up to this size is translated by the task that serves the client: each piece of a snapshot is.
+const INLINE_BYTES: usize = 80 << 10;
+
+/// The path below one of the prefixes.
+pub(in crate::api) fn below(path: &str) -> Option<&str> {
+    let rest = ["/v3/", "/v3beta/", "/v3alpha/"].iter().find_map(|prefix| path.strip_prefix(prefix))?;
+    // With the slash.
+    Some(&path[path.len() - rest.len() - 1..])
+}
+
+/// Answers a request to `path`, which [`below`] has returned.
+pub(in crate::api) async fn answer(
+    api: &Arc<ApiContext>,
+    from: SocketAddr,
+    path: &str,
+    parts: &Parts,
+    body: RequestBody,
+) -> Response<ResponseBody> {
+    let Some(found) = find_json_rpc(path) else {
+        return text(StatusCode::NOT_FOUND, "Not Found\n");
+    };
+    if parts.method != Method::POST {
+        return json(
+            StatusCode::METHOD_NOT_ALLOWED,
+            error(&GrpcStatus::new(GrpcCode::Unimplemented, "Method Not Allowed")),
+        );
+    }
+    // They count as calls of gRPC, which they are in etcd.
+    let (begun, calls) = (now(), &api.handle.shared().metrics.calls);
+    calls.started(found.path, found.is_stream, None);
+    let answered = call(api, from, found, parts, body).await;
+    match &answered {
+        // A stream is not finished yet.
+        Ok(_) if found.is_stream => {}
+        Ok(_) => calls.handled(found.path, false, begun, None),
+        Err(status) => calls.handled(found.path, found.is_stream, begun, Some(status.code.name())),
+    }
+    answered.unwrap_or_else(|status| json(status.http(), error(&status)))
+}
+
+async fn call(
+    api: &Arc<ApiContext>,
+    from: SocketAddr,
+    rpc: &'static Rpc,
+    parts: &Parts,
+    body: RequestBody,
+) -> Result<Response<ResponseBody>, GrpcStatus> {
+    let caller = Caller::admit(api, from, body.connection(), rpc, parts).await?;
+    let method = method(rpc.path).expect("a test finds every one");
+    let output = method.output();
+    let (read, share) = read_body(api, from, body, json_bytes(api.v3.max_request_bytes)).await?;
+    let parse = |read| JsonRequests::new(method.input(), read, api.v3.max_txn_ops);
+    if !rpc.is_stream {
+        let mut requests = parse(read);
+        let request = requests.next().transpose()?.unwrap_or_default();
+        // No further request is expected, but trailing garbage is an error.
+        drop(requests.next().transpose()?);
+        drop(requests);
+        let caller = Caller { json: Some(output), ..caller };
+        return match services::unary(&caller, rpc, request, share).await? {
+            UnaryAnswer::Whole(text) => Ok(json(StatusCode::OK, text)),
+            UnaryAnswer::InPieces(..) => Err(GrpcStatus::unexpected_result()),
+        };
+    }
+    let requests = parse(holding_memory(read, share));
+    let messages = services::stream(&caller, rpc, CallRequests::Json(Box::new(requests)))?;
+    let lines = unfold((output, Some(messages)), |(output, messages)| async move {
+        let mut messages = messages?;
+        let result = match messages.next().await? {
+            Ok(message) => translate(&output, message).await,
+            Err(status) => Err(status),
+        };
+        // After an error there are no more.
+        let messages = result.is_ok().then_some(messages);
+        let line = match result {
+            Ok(result) => format!("{{\"result\":{result}}}\n"),
+            Err(status) => format!("{{\"error\":{}}}\n", error(&status)),
+        };
+        Some((Ok::<Bytes, GrpcStatus>(line.into()), (output, messages)))
+    });
+    let stream = MessageStream::without_trailers(Box::pin(lines)).counted(&caller.api, rpc);
+    let mut response = Response::new(ResponseBody::Stream(Box::new(stream)));
+    json_type(response.headers_mut());
+    Ok(response)
+}
+
+/// The largest body for a request of `max_request_bytes`: base64 adds a third, and there may be white space.
+fn json_bytes(max_request_bytes: usize) -> usize {
+    2 * max_request_bytes + GRPC_OVERHEAD_BYTES
+}
+
+/// An answer of a stream as JSON, of any size.
+async fn translate(kind: &MessageDescriptor, sent: Bytes) -> Result<String, GrpcStatus> {
+    if sent.len() <= INLINE_BYTES {
+        return to_json(kind, &sent);
+    }
+    let kind = kind.clone();
+    // The task is cancelled only when this member stops.
+    let stopped = |_| GrpcStatus::new(GrpcCode::Unavailable, "etcdserver: server stopped");
+    spawn_blocking(move || to_json(&kind, &sent)).await.map_err(stopped)?
+}
+
+/// The body of an answer that tells an error.
+fn error(status: &GrpcStatus) -> String {
+    json!({"error": status.message, "message": status.message, "code": status.code as u16}).to_string()
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use etcd_proto::etcdserverpb::{RangeResponse, ResponseHeader};
+    use etcd_proto::mvccpb::KeyValue;
+
+    use super::super::messages::encode;
+    use super::*;
+    use crate::auth::access::RPCS;
+
+    #[test]
+    fn every_call_has_its_messages() {
+        assert_eq!(below("/v3beta/kv/put"), Some("/kv/put"));
+        assert_eq!(below("/v2/keys"), None);
+        assert!(RPCS.iter().all(|rpc| rpc.json.is_empty() || method(rpc.path).is_some()));
+    }
+
+    #[test]
+    fn bytes_are_base64_and_long_numbers_strings() {
+        let kv = KeyValue { key: "foo".into(), mod_revision: 3, ..KeyValue::default() };
+        let header = Some(ResponseHeader { revision: 3, ..ResponseHeader::default() });
+        let answer = RangeResponse { header, kvs: vec![kv], more: false, count: 1 };
+        assert_eq!(
+            to_json(&method("/etcdserverpb.KV/Range").unwrap().output(), &encode(&answer)).unwrap(),
+            r#"{"header":{"revision":"3"},"kvs":[{"key":"Zm9v","mod_revision":"3"}],"count":"1"}"#
+        );
+    }
+}

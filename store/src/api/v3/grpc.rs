@@ -1,0 +1,93 @@
+//! gRPC over HTTP/2.
+//!
+//! A call with one request and one answer costs no task and no timer. A stream is polled by the task that sends its answer.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use hyper::Response;
+use hyper::header::{CONTENT_TYPE, HeaderValue};
+use hyper::http::request::Parts;
+
+use super::caller::Caller;
+use super::messages::{MessageStream, UnaryAnswer};
+use super::requests::{CallRequests, RequestFrames};
+use super::services;
+use crate::api::body::{RequestBody, ResponseBody};
+use crate::api::context::ApiContext;
+use crate::api::grpc_status::{GrpcCode, GrpcStatus};
+use crate::auth::access::{Rpc, find_rpc};
+use crate::os::clock::now;
+
+const GRPC: &str = "application/grpc";
+/// The header in which etcd's clients say which version they have.
+const CLIENT_VERSION: &str = "client-api-version";
+
+/// Whether a request is a call of gRPC.
+pub(in crate::api) fn is_call(parts: &Parts) -> bool {
+    let content = parts.headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes);
+    content.is_some_and(|content| content.starts_with(GRPC.as_bytes()))
+}
+
+/// Answers a call from the client at `from`.
+pub(in crate::api) async fn answer(
+    api: &Arc<ApiContext>,
+    from: SocketAddr,
+    parts: &Parts,
+    body: RequestBody,
+) -> Response<ResponseBody> {
+    let (found, calls) = (find_rpc(parts.uri.path()), &api.handle.shared().metrics.calls);
+    // Labels are only made of what there is.
+    let (label, is_stream) = found.map_or(("", false), |rpc| (rpc.path, rpc.is_stream));
+    let begun = now();
+    let client = parts.headers.get(CLIENT_VERSION).and_then(|version| version.to_str().ok());
+    calls.started(label, is_stream, client);
+    let answered = match found {
+        Some(found) => match Caller::admit(api, from, body.connection(), found, parts).await {
+            Ok(caller) => call(&caller, found, body).await,
+            Err(status) => Err(status),
+        },
+        None => Err(services::unknown(parts.uri.path())),
+    };
+    match &answered {
+        // A stream is not finished yet.
+        Ok(_) if is_stream => {}
+        Ok(_) => calls.handled(label, is_stream, begun, None),
+        Err(status) => calls.handled(label, is_stream, begun, Some(status.code.name())),
+    }
+    let (body, failed) = match answered {
+        Ok(body) => (body, None),
+        Err(status) => (ResponseBody::Full(None), Some(status)),
+    };
+    let mut response = Response::new(body);
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(GRPC));
+    if let Some(status) = failed {
+        status.write(headers);
+    }
+    response
+}
+
+async fn call(caller: &Caller, rpc: &'static Rpc, body: RequestBody) -> Result<ResponseBody, GrpcStatus> {
+    let (path, calls) = (rpc.path, &caller.shared().metrics.calls);
+    let mut frames = RequestFrames::new(body, caller, rpc.is_stream);
+    if rpc.is_stream {
+        let [received, _] = calls.stream(path);
+        frames.received = Some(received);
+        let messages = services::stream(caller, rpc, CallRequests::Frames(Box::new(frames)))?;
+        return Ok(ResponseBody::Stream(Box::new(MessageStream::new(messages).counted(&caller.api, rpc))));
+    }
+    let missing = || GrpcStatus::new(GrpcCode::Internal, "grpc: the call has no request");
+    let (request, share) = frames.next().await?.ok_or_else(missing)?;
+    // Further data from the client is not buffered while the call is served.
+    drop(frames);
+    calls.received(path, request.len());
+    let (bytes, body) = match services::unary(caller, rpc, request, share).await? {
+        UnaryAnswer::Whole(message) => (message.len(), ResponseBody::Message(Some(message))),
+        UnaryAnswer::InPieces(bytes, pieces) => {
+            (bytes, ResponseBody::Stream(Box::new(MessageStream::new(pieces))))
+        }
+    };
+    calls.sent(path, bytes);
+    Ok(body)
+}

@@ -1,0 +1,140 @@
+//! The gRPC service `KV`: range, put, delete, transactions and compaction.
+
+use bytes::Bytes;
+use etcd_proto::etcdserverpb::{
+    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
+    RangeRequest, TxnRequest, TxnResponse,
+};
+
+use super::caller::Caller;
+use super::messages::UnaryAnswer;
+use super::range_stream;
+use crate::api::grpc_status::GrpcStatus;
+use crate::api::node_access;
+use crate::auth::permission::KeyAccess;
+use crate::keyspace::v3::check;
+use crate::keyspace::v3::request::{V3Answer, V3Op};
+use crate::os::clock::now;
+use crate::shared::limits::WHOLE_LIST_BYTES;
+
+/// Reads keys. Returns the encoded response.
+pub(super) async fn range(caller: &Caller, request: RangeRequest) -> Result<UnaryAnswer, GrpcStatus> {
+    check::range(&request)?;
+    caller.check_node(|_| node_access::check_read(&request.key, &request.range_end))?;
+    if !request.serializable {
+        caller.linearize().await?;
+    }
+    let begun = now();
+    let answer = read_range(caller, request).await;
+    caller.shared().metrics.keyspace.time_range(answer.is_ok(), now() - begun);
+    answer
+}
+
+async fn read_range(caller: &Caller, request: RangeRequest) -> Result<UnaryAnswer, GrpcStatus> {
+    let selection = {
+        let machine = caller.shared().machine.read();
+        let users = machine.keyspace.users();
+        users.check(&caller.user, KeyAccess::Read, &request.key, &request.range_end)?;
+        let is_grpc = caller.json.is_none();
+        let large = if is_grpc { machine.keyspace.open_if_large(&request, WHOLE_LIST_BYTES)? } else { None };
+        if let Some(large) = large {
+            drop(machine);
+            caller.shared().metrics.keyspace.read();
+            return range_stream::in_pieces(caller, large);
+        }
+        machine.keyspace.select(&request)?
+    };
+    caller.shared().metrics.keyspace.read();
+    caller
+        .encode_loaded(selection.work(), move |caller| {
+            let mut answer = selection.load(&request)?;
+            caller.complete(&mut answer.header);
+            Ok(answer)
+        })
+        .await
+        .map(UnaryAnswer::Whole)
+}
+
+pub(super) async fn put(caller: &Caller, request: PutRequest) -> Result<PutResponse, GrpcStatus> {
+    check::put(&request)?;
+    caller.check_quota().await?;
+    let V3Answer::Put(mut answer) = caller.propose(V3Op::Put(request)).await? else {
+        return Err(GrpcStatus::unexpected_result());
+    };
+    caller.complete(&mut answer.header);
+    Ok(answer)
+}
+
+pub(super) async fn delete_range(
+    caller: &Caller,
+    request: DeleteRangeRequest,
+) -> Result<DeleteRangeResponse, GrpcStatus> {
+    check::delete_range(&request)?;
+    let V3Answer::DeleteRange(mut answer) = caller.propose(V3Op::DeleteRange(request)).await? else {
+        return Err(GrpcStatus::unexpected_result());
+    };
+    caller.complete(&mut answer.header);
+    Ok(answer)
+}
+
+/// Runs a transaction. A read-only one is not replicated. Returns the encoded response.
+pub(super) async fn txn(caller: &Caller, mut request: TxnRequest) -> Result<Bytes, GrpcStatus> {
+    if caller.shown.node().is_some() {
+        // Boxed, so that the futures of other transactions stay small.
+        Box::pin(restrict_for_node(caller, &mut request)).await?;
+    }
+    let Some(reads) = check::reads(&request) else {
+        let answer = write_txn(caller, request).await?;
+        return caller.encode_written(&answer).await;
+    };
+    check::txn(&request, caller.api.v3.max_txn_ops)?;
+    if !reads.are_serializable {
+        caller.linearize().await?;
+    }
+    let selection = {
+        let machine = caller.shared().machine.read();
+        let keyspace = &machine.keyspace;
+        keyspace.users().check_txn(&caller.user, &request, keyspace.leases())?;
+        keyspace.select_txn(&request)?
+    };
+    caller.shared().metrics.keyspace.read_txn(selection.ranges());
+    caller
+        .encode_loaded(selection.work(), move |caller| {
+            let mut answer = selection.load(&request)?;
+            caller.complete(&mut answer.header);
+            Ok(answer)
+        })
+        .await
+}
+
+/// Checks a node's transaction before it is proposed, because members of earlier releases apply whatever is in the log.
+async fn restrict_for_node(caller: &Caller, request: &mut TxnRequest) -> Result<(), GrpcStatus> {
+    check::txn(request, caller.api.v3.max_txn_ops)?;
+    caller.linearize().await?;
+    caller.check_node(|node| node.restrict_txn(request, &caller.shared().machine.read().keyspace))
+}
+
+/// Carries out a transaction that may write.
+pub(super) async fn write_txn(caller: &Caller, request: TxnRequest) -> Result<TxnResponse, GrpcStatus> {
+    check::txn(&request, caller.api.v3.max_txn_ops)?;
+    if check::puts(&request) {
+        caller.check_quota().await?;
+    }
+    let V3Answer::Txn(mut answer) = caller.propose(V3Op::Txn(request)).await? else {
+        return Err(GrpcStatus::unexpected_result());
+    };
+    caller.complete(&mut answer.header);
+    Ok(answer)
+}
+
+/// Compacts the history before a revision. Memory and disk space are freed a little later, even if the client asks to wait for that
+/// (`physical`): no reader can tell the difference.
+pub(super) async fn compact(
+    caller: &Caller,
+    request: CompactionRequest,
+) -> Result<CompactionResponse, GrpcStatus> {
+    let V3Answer::Compacted(revision) = caller.propose(V3Op::Compact(request)).await? else {
+        return Err(GrpcStatus::unexpected_result());
+    };
+    Ok(CompactionResponse { header: caller.header(revision) })
+}

@@ -1,0 +1,43 @@
+//! Encodes large responses on blocking threads, a few at a time, so that the threads that serve clients stay free.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::task::spawn_blocking;
+
+use crate::api::admission::memory::holding_memory;
+use crate::api::context::ApiContext;
+use crate::api::grpc_status::{GrpcCode, GrpcStatus};
+
+/// Encodes a response whose size is estimated. The real size is known only afterwards; if there is no memory for it, it is encoded
+/// again once there is. As in the v2 API, the holder of a permit never waits. Others wait in turn, until their client gives up.
+///
+/// # Errors
+/// Those of `make`.
+pub(super) async fn make_apart(
+    api: &ApiContext,
+    from: SocketAddr,
+    bytes: usize,
+    make: impl Fn() -> Result<Bytes, GrpcStatus> + Send + Sync + 'static,
+) -> Result<Bytes, GrpcStatus> {
+    let memory = api.admission.answers(from);
+    let (make, mut needed) = (Arc::new(make), bytes);
+    loop {
+        let mut share = memory.reserve(needed).await;
+        let turn = api.admission.large_gets.take(needed).await;
+        let make = Arc::clone(&make);
+        let making = spawn_blocking(move || {
+            // Held until the work is done, even if the client has gone.
+            let _turn = turn;
+            make()
+        });
+        // The task is cancelled only when this member stops.
+        let stopped = |_| GrpcStatus::new(GrpcCode::Unavailable, "etcdserver: server stopped");
+        let made = making.await.map_err(stopped)??;
+        if memory.grow(&mut share, made.len()) {
+            return Ok(holding_memory(made, share));
+        }
+        needed = made.len();
+    }
+}

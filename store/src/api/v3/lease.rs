@@ -1,0 +1,146 @@
+//! The service `Lease`. Leases are timed by the leader; every member grants and renews them through the log. While disks stall, the
+//! leader's [promise](crate::consensus::replica::Promise) answers a renewal.
+
+use etcd_proto::etcdserverpb::{
+    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
+    LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
+    LeaseTimeToLiveResponse,
+};
+use futures_util::StreamExt;
+use futures_util::stream::{poll_fn, unfold};
+use tokio::sync::mpsc;
+
+use super::caller::Caller;
+use super::messages::{EncodedAnswers, encode};
+use super::requests::{CallRequests, read};
+use crate::api::grpc_status::GrpcStatus;
+use crate::api::node_access::NodeRefusal;
+use crate::auth::permission::KeyAccess;
+use crate::keyspace::v3::request::{GrantLease, V3Answer, V3Op};
+use crate::os::clock::steady_ns;
+
+pub(super) const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
+const SECOND_NS: i64 = 1_000_000_000;
+/// Renewals of one stream that are under way at once. Clients renew all their leases on one, and those that wait together share
+/// entries of the log and its syncs.
+const RENEWALS: usize = 256;
+
+/// Grants a lease. Id 0 asks for a free one.
+pub(super) async fn grant(
+    caller: &Caller,
+    request: LeaseGrantRequest,
+) -> Result<LeaseGrantResponse, GrpcStatus> {
+    caller.check_node(|_| if request.id == 0 { Ok(()) } else { Err(NodeRefusal::Lease) })?;
+    caller.check_quota().await?;
+    let drawn = || match caller.shown.node() {
+        Some(node) => node.lease_id(rand::random()),
+        None => (rand::random::<i64>() & i64::MAX).max(1),
+    };
+    let id = if request.id == 0 { drawn() } else { request.id };
+    let ttl_s = request.ttl.max(caller.api.v3.min_ttl_s);
+    let granted = caller.propose(V3Op::GrantLease(GrantLease { id, ttl_s })).await?;
+    let V3Answer::Granted { ttl_s: ttl, revision } = granted else {
+        return Err(GrpcStatus::unexpected_result());
+    };
+    Ok(LeaseGrantResponse { header: caller.header(revision), id, ttl, error: String::new() })
+}
+
+/// Ends a lease and deletes its keys.
+pub(super) async fn revoke(
+    caller: &Caller,
+    request: LeaseRevokeRequest,
+) -> Result<LeaseRevokeResponse, GrpcStatus> {
+    caller.check_node(|node| node.check_lease(request.id))?;
+    let V3Answer::Revoked(revision) = caller.propose(V3Op::RevokeLease(request.id)).await? else {
+        return Err(GrpcStatus::unexpected_result());
+    };
+    Ok(LeaseRevokeResponse { header: caller.header(revision) })
+}
+
+/// Starts the time of leases anew, one for each request. Answers come in the order of the requests.
+pub(super) fn keep_alive(caller: &Caller, requests: CallRequests) -> Result<EncodedAnswers, GrpcStatus> {
+    let place = caller.take_stream()?;
+    let (answers, mut answered) = mpsc::channel(RENEWALS);
+    let state = (caller.clone(), Some(requests), answers.clone());
+    let renewals = unfold(state, |(caller, requests, answers)| async move {
+        let mut requests = requests?;
+        let room = answers.clone().reserve_owned().await.ok()?;
+        let request = read(&caller, "lease-keepalive", requests.next().await).transpose()?;
+        // After an error there is nothing more to read.
+        let requests = request.is_ok().then_some(requests);
+        let renewal = {
+            let caller = caller.clone();
+            async move { (room, async { Ok::<_, GrpcStatus>(encode(&renew(&caller, request?).await?)) }.await) }
+        };
+        Some((renewal, (caller, requests, answers)))
+    });
+    // In a task of their own, and each with room for its answer: if the client reads nothing, they must still end and give up their turns.
+    tokio::spawn(async move {
+        let _place = place;
+        let renewing = renewals.buffered(RENEWALS).for_each(|(room, answer)| {
+            room.send(answer);
+            std::future::ready(())
+        });
+        tokio::select! {
+            () = renewing => {}
+            () = answers.closed() => {}
+        }
+    });
+    Ok(Box::pin(poll_fn(move |cx| answered.poll_recv(cx))))
+}
+
+async fn renew(
+    caller: &Caller,
+    request: LeaseKeepAliveRequest,
+) -> Result<LeaseKeepAliveResponse, GrpcStatus> {
+    let id = request.id;
+    caller.check_node(|node| node.check_lease(id))?;
+    // From before the renewal: a client may not see a lease alive at a revision that has ended it.
+    let header = caller.header_now();
+    let (_turn, memory) = caller.api.admission.reserve_renewal(caller.from).await;
+    let V3Answer::Renewed(ttl) = caller.propose_with(V3Op::RenewLease(id), memory).await? else {
+        return Err(GrpcStatus::unexpected_result());
+    };
+    // Nor gone at one that still has it.
+    let header = if ttl > 0 { header } else { caller.header_now() };
+    Ok(LeaseKeepAliveResponse { header, id, ttl })
+}
+
+/// A lease's remaining time to live, and its keys on request.
+pub(super) async fn time_to_live(
+    caller: &Caller,
+    request: LeaseTimeToLiveRequest,
+) -> Result<LeaseTimeToLiveResponse, GrpcStatus> {
+    caller.check_node(|node| if request.keys { node.check_lease(request.id) } else { Ok(()) })?;
+    caller.linearize().await?;
+    let shared = caller.shared();
+    // Only the leader has the clock by which leases end. Elsewhere its wall clock is known, which differs from that by as much
+    // as it was set since the leader started.
+    let leads = shared.leadership.borrow().0.leads;
+    let now_ns = if leads { steady_ns() } else { shared.leader_now_ns() };
+    let machine = shared.machine.read();
+    let (users, leases) = (machine.keyspace.users(), machine.keyspace.leases());
+    if request.keys {
+        users.check_lease(&caller.user, KeyAccess::Read, request.id, leases)?;
+    }
+    let header = caller.header(machine.keyspace.revision());
+    let Some(lease) = leases.get(request.id) else {
+        return Ok(LeaseTimeToLiveResponse { header, id: request.id, ttl: -1, ..Default::default() });
+    };
+    let keys = lease.keys().filter(|_| request.keys).map(|key| key.to_vec().into()).collect();
+    let (ttl, granted_ttl) = (lease.left_ns(now_ns) / SECOND_NS, lease.ttl_s);
+    Ok(LeaseTimeToLiveResponse { header, id: request.id, ttl, granted_ttl, keys })
+}
+
+/// The ids of all leases.
+pub(super) async fn leases(
+    caller: &Caller,
+    _request: LeaseLeasesRequest,
+) -> Result<LeaseLeasesResponse, GrpcStatus> {
+    caller.linearize().await?;
+    let machine = caller.shared().machine.read();
+    let (users, leases) = (machine.keyspace.users(), machine.keyspace.leases());
+    leases.iter().try_for_each(|(id, _)| users.check_lease(&caller.user, KeyAccess::Read, id, leases))?;
+    let leases = leases.iter().map(|(id, _)| LeaseStatus { id }).collect();
+    Ok(LeaseLeasesResponse { header: caller.header(machine.keyspace.revision()), leases })
+}

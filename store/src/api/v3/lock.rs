@@ -1,0 +1,27 @@
+//! The service `Lock`.
+
+use bytes::Bytes;
+use etcd_proto::etcdserverpb::DeleteRangeRequest;
+use etcd_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
+
+use super::caller::Caller;
+use super::kv;
+use super::recipe::{QueuedKey, failed};
+use crate::api::grpc_status::GrpcStatus;
+
+/// Waits until the lease has the lock. The key in the answer exists for as long.
+pub(super) async fn lock(caller: &Caller, request: LockRequest) -> Result<LockResponse, GrpcStatus> {
+    let mut place = QueuedKey::take(caller, &request.name, request.lease, Bytes::new()).await?;
+    place.wait().await?;
+    if !place.is_there()? {
+        return Err(failed("mutex: session is expired"));
+    }
+    place.keep();
+    Ok(LockResponse { header: caller.header_now(), key: place.key.clone() })
+}
+
+/// Gives the lock up.
+pub(super) async fn unlock(caller: &Caller, request: UnlockRequest) -> Result<UnlockResponse, GrpcStatus> {
+    let delete = DeleteRangeRequest { key: request.key, ..DeleteRangeRequest::default() };
+    Ok(UnlockResponse { header: kv::delete_range(caller, delete).await?.header })
+}

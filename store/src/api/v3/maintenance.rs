@@ -1,0 +1,226 @@
+//! The service `Maintenance`, as far as it is served.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use etcd_proto::etcdserverpb::alarm_request::AlarmAction;
+use etcd_proto::etcdserverpb::{
+    AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse,
+    HashKvRequest, HashKvResponse, HashRequest, HashResponse, MoveLeaderRequest, MoveLeaderResponse,
+    StatusRequest, StatusResponse,
+};
+
+use super::caller::Caller;
+use crate::api::context::ETCD_VERSION;
+use crate::api::grpc_status::{GrpcCode, GrpcStatus};
+use crate::auth::access::Who;
+use crate::state_machine::{AlarmKind, Alarms, BY_CLIENT, OF_NO_MEMBER};
+use crate::wire::command::{Command, encoded_len};
+
+/// How long a defragmentation waits for a leader, without which it goes on: less than etcdctl waits for its end.
+const LEADER_WAIT: Duration = Duration::from_secs(3);
+/// How long a list of alarms waits for those that other members have raised.
+const NEWS_WAIT: Duration = Duration::from_millis(500);
+
+/// The status of this member.
+pub(super) async fn status(caller: &Caller, _request: StatusRequest) -> Result<StatusResponse, GrpcStatus> {
+    let shared = caller.shared();
+    let leadership = shared.leadership.borrow().0;
+    let machine = shared.machine.read();
+    let disk = shared.keyspace_usage();
+    let bytes = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
+    let applied = shared.applied.load(Ordering::Acquire);
+    let committed = shared.metrics.committed.load(Ordering::Relaxed).max(applied);
+    let leaderless = (leadership.leader == 0).then(|| "etcdserver: no leader".to_owned());
+    let raised = alarms(&machine.alarms, None).into_iter().map(|alarm| alarm.text());
+    Ok(StatusResponse {
+        header: caller.header(machine.keyspace.revision()),
+        version: ETCD_VERSION.to_owned(),
+        db_size: bytes(disk.size),
+        db_size_in_use: bytes(disk.in_use),
+        leader: leadership.leader,
+        db_size_quota: caller.api.v3.quota_bytes.map_or(0, bytes),
+        raft_index: committed,
+        raft_term: leadership.term,
+        raft_applied_index: applied,
+        errors: leaderless.into_iter().chain(raised).collect(),
+        is_learner: machine.membership.voters.learners.contains(&shared.member_id),
+        ..StatusResponse::default()
+    })
+}
+
+/// Lists alarms, raises one, or ends some. Members raise theirs by themselves, and again as long as the reason is there.
+pub(super) async fn alarm(caller: &Caller, request: AlarmRequest) -> Result<AlarmResponse, GrpcStatus> {
+    if request.action() != AlarmAction::Get {
+        caller.check_may(Who::Operator).await?;
+    }
+    // Another member may have raised one just now. Without a majority, this member still tells what it knows.
+    let _ = caller.api.handle.linearize(Some(NEWS_WAIT)).await;
+    let AlarmRequest { member_id, alarm, .. } = request;
+    let unknown = || GrpcStatus::new(GrpcCode::InvalidArgument, "etcdserver: unknown alarm");
+    let kind = match AlarmType::try_from(alarm) {
+        Ok(AlarmType::None) => None,
+        Ok(AlarmType::Nospace) => Some(AlarmKind::NoSpace),
+        Ok(AlarmType::Corrupt) => Some(AlarmKind::Corrupt),
+        Err(_) => return Err(unknown()),
+    };
+    let found = alarms(&caller.shared().machine.read().alarms, kind);
+    match request.action() {
+        AlarmAction::Get => Ok(AlarmResponse { header: caller.header_now(), alarms: told(&found) }),
+        AlarmAction::Activate => {
+            let Some(kind) = kind else { return Err(unknown()) };
+            let (member, text) = match member_id {
+                0 => (caller.shared().member_id, OF_NO_MEMBER),
+                member => (member, BY_CLIENT),
+            };
+            if caller.shared().machine.read().membership.member(member).is_none() {
+                return Err(GrpcStatus::new(GrpcCode::NotFound, "etcdserver: member not found"));
+            }
+            let command = Command::Alarm { member, kind, raise: true, text: text.to_owned() };
+            propose(caller, command).await?;
+            let raised = AlarmMember { member_id, alarm };
+            Ok(AlarmResponse { header: caller.header_now(), alarms: vec![raised] })
+        }
+        AlarmAction::Deactivate => {
+            let ended = ended_by(found, member_id, kind);
+            for &RaisedAlarm { member, kind, .. } in &ended {
+                let command = Command::Alarm { member, kind, raise: false, text: String::new() };
+                propose(caller, command).await?;
+            }
+            Ok(AlarmResponse { header: caller.header_now(), alarms: told(&ended) })
+        }
+    }
+}
+
+async fn propose(caller: &Caller, command: Command) -> Result<(), GrpcStatus> {
+    let memory = caller.api.reserve_write(caller.from, encoded_len(&command)).await?;
+    caller.api.handle.propose(command, None, memory).await?;
+    Ok(())
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct RaisedAlarm {
+    /// The member under which the state stores it.
+    member: u64,
+    kind: AlarmKind,
+    /// The member that clients see; 0 if the alarm names none.
+    shown: u64,
+}
+
+impl RaisedAlarm {
+    fn message(&self) -> AlarmMember {
+        let alarm = match self.kind {
+            AlarmKind::NoSpace => AlarmType::Nospace,
+            AlarmKind::Corrupt => AlarmType::Corrupt,
+        };
+        AlarmMember { member_id: self.shown, alarm: alarm as i32 }
+    }
+
+    /// As Go prints the message.
+    fn text(&self) -> String {
+        match self.shown {
+            0 => format!("alarm:{} ", self.kind),
+            member => format!("memberID:{member} alarm:{} ", self.kind),
+        }
+    }
+}
+
+fn told(alarms: &[RaisedAlarm]) -> Vec<AlarmMember> {
+    alarms.iter().map(RaisedAlarm::message).collect()
+}
+
+fn alarms(alarms: &Alarms, wanted: Option<AlarmKind>) -> Vec<RaisedAlarm> {
+    let found = alarms.iter().filter(|(_, kind, _)| wanted.is_none_or(|wanted| wanted == *kind));
+    let raised = |(member, kind, text): (u64, AlarmKind, &str)| RaisedAlarm {
+        member,
+        kind,
+        shown: if text == OF_NO_MEMBER { 0 } else { member },
+    };
+    found.map(raised).collect()
+}
+
+/// The alarms that a request for this member and kind clears. Member 0 means the alarm that names no member. If there is no such alarm,
+/// or no kind is given, it means all members.
+fn ended_by(found: Vec<RaisedAlarm>, member: u64, kind: Option<AlarmKind>) -> Vec<RaisedAlarm> {
+    let is_one = kind.is_some() && found.iter().any(|alarm| alarm.shown == member);
+    found.into_iter().filter(|alarm| alarm.shown == member || member == 0 && !is_one).collect()
+}
+
+/// Hands leadership over to another voter. Only the leader can.
+pub(super) async fn move_leader(
+    caller: &Caller,
+    request: MoveLeaderRequest,
+) -> Result<MoveLeaderResponse, GrpcStatus> {
+    let shared = caller.shared();
+    let target = request.target_id;
+    if !shared.leadership.borrow().0.leads {
+        return Err(GrpcStatus::new(GrpcCode::FailedPrecondition, "etcdserver: not leader"));
+    }
+    let is_voter = shared.members.borrow().voters.voters.contains(&target);
+    if !is_voter {
+        return Err(GrpcStatus::new(GrpcCode::FailedPrecondition, "etcdserver: bad leader transferee"));
+    }
+    if target == shared.member_id || caller.api.handle.hand_over(target).await {
+        Ok(MoveLeaderResponse { header: caller.header(0) })
+    } else {
+        Err(GrpcStatus::new(
+            GrpcCode::Unavailable,
+            "etcdserver: request timed out, leader transfer took too long",
+        ))
+    }
+}
+
+/// Gives back the disk space of revisions that a compaction has removed. Half of it comes back without this.
+pub(super) async fn defragment(
+    caller: &Caller,
+    _request: DefragmentRequest,
+) -> Result<DefragmentResponse, GrpcStatus> {
+    let shared = Arc::clone(caller.shared());
+    // `etcdctl defrag --cluster` asks a follower when only others may have applied the compaction before it.
+    let _ = caller.api.handle.linearize(Some(LEADER_WAIT)).await;
+    shared.until_compacted().await;
+    let done = tokio::task::spawn_blocking(move || shared.defragment()).await;
+    let failed = |error: &dyn std::fmt::Display| GrpcStatus::new(GrpcCode::Unavailable, error.to_string());
+    done.map_err(|error| failed(&error))?.map_err(|error| failed(&error))?;
+    Ok(DefragmentResponse::default())
+}
+
+/// A hash of the keyspace as it is.
+pub(super) async fn hash(caller: &Caller, _request: HashRequest) -> Result<HashResponse, GrpcStatus> {
+    let _timer = caller.shared().metrics.disk.hashes.start_timer();
+    let machine = caller.shared().machine.read();
+    let digest = machine.keyspace.digest().bytes();
+    let hash = digest.first_chunk().map_or(0, |start| u32::from_le_bytes(*start));
+    Ok(HashResponse { header: caller.header(machine.keyspace.revision()), hash })
+}
+
+/// A hash of all keys with their history up to a revision, equal on all members.
+pub(super) async fn hash_kv(caller: &Caller, request: HashKvRequest) -> Result<HashKvResponse, GrpcStatus> {
+    let _timer = caller.shared().metrics.disk.past_hashes.start_timer();
+    let machine = caller.shared().machine.read();
+    let (hash, hash_revision) = machine.keyspace.hash_until(request.revision)?;
+    // etcd says -1 until the first compaction.
+    let compact_revision = Some(machine.keyspace.compacted()).filter(|at| *at > 0).unwrap_or(-1);
+    let header = caller.header(machine.keyspace.revision());
+    Ok(HashKvResponse { header, hash, compact_revision, hash_revision })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_alarm_of_no_member_is_ended_alone() {
+        let raised = |member, kind, shown| RaisedAlarm { member, kind, shown };
+        let (own, free) = (raised(7, AlarmKind::NoSpace, 7), raised(8, AlarmKind::NoSpace, 0));
+        let other = raised(7, AlarmKind::Corrupt, 7);
+        let ended = |found: &[RaisedAlarm], member, kind| ended_by(found.to_vec(), member, kind);
+        let full = Some(AlarmKind::NoSpace);
+        assert_eq!(ended(&[own, free], 0, full), [free]);
+        assert_eq!(ended(&[own, free], 7, full), [own]);
+        assert_eq!(ended(&[own], 0, full), [own]);
+        assert_eq!(ended(&[own, free, other], 0, None), [own, free, other]);
+        assert_eq!((own.text(), free.text()), ("memberID:7 alarm:NOSPACE ".into(), "alarm:NOSPACE ".into()));
+    }
+}

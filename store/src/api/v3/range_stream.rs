@@ -1,0 +1,159 @@
+//! Lists in [chunks](crate::keyspace::v3::chunks): `KV.RangeStream` sends a message for each, and a large `KV.Range` one message in pieces.
+//!
+//! A chunk is made only when the connection asks for it, and counts against the memory for answers. A client that does not read it
+//! loses its connection, as with any large answer.
+
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use etcd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use etcd_proto::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse};
+use futures_util::stream::{once, try_unfold};
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use prost::Message;
+use tokio::time::timeout;
+
+use super::caller::Caller;
+use super::messages::{EncodedAnswers, PREFIX_BYTES, UnaryAnswer, encode_start};
+use super::requests::{CallRequests, decode};
+use crate::api::admission::memory::Reservation;
+use crate::api::grpc_status::{GrpcCode, GrpcStatus};
+use crate::auth::permission::KeyAccess;
+use crate::keyspace::v3::chunks::{ChunkSelection, MeasuredRange, RangeCursor};
+use crate::keyspace::v3::{V3Refusal, check};
+use crate::shared::limits::{RANGE_CHUNK, form_time};
+use crate::wire::v3_request::parsed_bytes;
+
+pub(super) const PATH: &str = "/etcdserverpb.KV/RangeStream";
+
+/// Reads keys at one revision, and sends them in chunks.
+pub(super) fn range_stream(caller: &Caller, requests: CallRequests) -> EncodedAnswers {
+    let opened = once(StreamedRange::open(caller.clone(), requests));
+    Box::pin(opened.map_ok(|range| try_unfold(range, StreamedRange::next_chunk)).try_flatten())
+}
+
+struct StreamedRange {
+    caller: Caller,
+    request: RangeRequest,
+    /// `None` after the last chunk.
+    rest: Option<RangeCursor>,
+    /// For the request, which is kept until the end.
+    _memory: Reservation,
+}
+
+impl StreamedRange {
+    async fn open(caller: Caller, requests: CallRequests) -> Result<StreamedRange, GrpcStatus> {
+        let (request, arrived) = only_request(&caller, requests).await?;
+        let memory =
+            caller.hold(request.len() + parsed_bytes(PATH, &request, caller.api.v3.max_txn_ops)?).await;
+        drop(arrived);
+        let request = decode(request)?;
+        check::range(&request)?;
+        check_streamable(&request)?;
+        if !request.serializable {
+            caller.linearize().await?;
+        }
+        let cursor = {
+            let keyspace = &caller.shared().machine.read().keyspace;
+            keyspace.users().check(&caller.user, KeyAccess::Read, &request.key, &request.range_end)?;
+            keyspace.open_range(&request)?
+        };
+        caller.shared().metrics.keyspace.read();
+        Ok(StreamedRange { caller, request, rest: Some(cursor), _memory: memory })
+    }
+
+    async fn next_chunk(mut self) -> Result<Option<(Bytes, StreamedRange)>, GrpcStatus> {
+        let Some(cursor) = self.rest.take() else { return Ok(None) };
+        let StreamedRange { caller, request, .. } = &self;
+        let selection = {
+            let keyspace = &caller.shared().machine.read().keyspace;
+            // The user may have lost the right since the last chunk.
+            keyspace.users().check(&caller.user, KeyAccess::Read, &request.key, &request.range_end)?;
+            keyspace.select_chunk(cursor, RANGE_CHUNK)?
+        };
+        let (chunk, rest) = load(caller, selection, |caller, mut chunk| {
+            if chunk.header.is_some() {
+                caller.complete(&mut chunk.header);
+            }
+            RangeStreamResponse { range_response: Some(chunk) }
+        })
+        .await?;
+        self.rest = rest;
+        Ok(Some((chunk, self)))
+    }
+}
+
+/// The answer of `Range` for a large list. Protobuf lets fields come in any order, so the keys follow all else.
+pub(super) fn in_pieces(caller: &Caller, range: MeasuredRange) -> Result<UnaryAnswer, GrpcStatus> {
+    let MeasuredRange { mut head, bytes, cursor } = range;
+    caller.complete(&mut head.header);
+    let start = encode_start(&head, bytes);
+    let length = start.len() + bytes;
+    if u32::try_from(length).is_err() {
+        let text = format!("grpc: a list of {length} bytes is too large for one message: read it in pages");
+        return Err(GrpcStatus::new(GrpcCode::ResourceExhausted, text));
+    }
+    let pieces = try_unfold((caller.clone(), Some(cursor), bytes), |(caller, cursor, left)| async move {
+        if left == 0 {
+            return Ok(None);
+        }
+        // The keys have ended too early.
+        let cursor = cursor.ok_or(V3Refusal::Compacted)?;
+        let selection = caller.shared().machine.read().keyspace.select_chunk(cursor, RANGE_CHUNK)?;
+        let only_keys =
+            |_: &Caller, chunk: RangeResponse| RangeResponse { kvs: chunk.kvs, ..RangeResponse::default() };
+        let (chunk, rest) = load(&caller, selection, only_keys).await?;
+        let piece = chunk.slice(PREFIX_BYTES..);
+        let left = left.checked_sub(piece.len()).ok_or_else(GrpcStatus::unexpected_result)?;
+        Ok::<_, GrpcStatus>(Some((piece, (caller, rest, left))))
+    });
+    Ok(UnaryAnswer::InPieces(length, Box::pin(once(std::future::ready(Ok(start))).chain(pieces))))
+}
+
+/// Reads and encodes a chunk. Also returns the rest of the range.
+async fn load<M: Message + Clone + 'static>(
+    caller: &Caller,
+    selection: ChunkSelection,
+    message: fn(&Caller, RangeResponse) -> M,
+) -> Result<(Bytes, Option<RangeCursor>), GrpcStatus> {
+    // A chunk is loaded again if there was no memory for it, and then ends at the same key.
+    let rest = Arc::new(OnceLock::new());
+    let found_rest = Arc::clone(&rest);
+    let chunk = caller
+        .encode_loaded(selection.work(), move |caller| {
+            let (chunk, rest) = selection.load()?;
+            drop(found_rest.set(rest));
+            Ok(message(caller, chunk))
+        })
+        .await?;
+    Ok((chunk, rest.get().cloned().flatten()))
+}
+
+/// The request of the call. Other streams may wait for theirs without a limit.
+async fn only_request(
+    caller: &Caller,
+    mut requests: CallRequests,
+) -> Result<(Bytes, Reservation), GrpcStatus> {
+    let late = |_| GrpcStatus::new(GrpcCode::DeadlineExceeded, "grpc: the request did not arrive in time");
+    let request =
+        timeout(form_time(caller.api.v3.max_request_bytes), requests.next_counted()).await.map_err(late)?;
+    request?.ok_or_else(|| GrpcStatus::new(GrpcCode::Internal, "grpc: the call has no request"))
+}
+
+/// Refuses what etcd does not stream, with its words. A sort target without an order means ascending, as in `Range`.
+fn check_streamable(request: &RangeRequest) -> Result<(), GrpcStatus> {
+    let filters = [
+        request.min_mod_revision,
+        request.max_mod_revision,
+        request.min_create_revision,
+        request.max_create_revision,
+    ];
+    let why = if request.sort_target() != SortTarget::Key || request.sort_order() == SortOrder::Descend {
+        "RangeStream does not support custom sort orders"
+    } else if filters != [0; 4] {
+        "RangeStream does not support revision filters"
+    } else {
+        return Ok(());
+    };
+    Err(GrpcStatus::new(GrpcCode::Unimplemented, why))
+}

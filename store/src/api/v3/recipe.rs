@@ -1,0 +1,181 @@
+//! The common part of locks and elections: a queue of keys below a name, in the order of their creation. The owner of the oldest key
+//! has the lock, or leads. Each key has a lease, so a client that is gone does not block the others.
+//!
+//! Keys and requests are those of etcd's Go client, so both can take part.
+
+use std::future::poll_fn;
+
+use bytes::Bytes;
+use etcd_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use etcd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use etcd_proto::etcdserverpb::request_op::Request;
+use etcd_proto::etcdserverpb::response_op::Response;
+use etcd_proto::etcdserverpb::watch_create_request::FilterType;
+use etcd_proto::etcdserverpb::{
+    Compare, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RangeResponse, RequestOp,
+    TxnRequest, WatchCreateRequest,
+};
+
+use super::caller::Caller;
+use super::{kv, lease};
+use crate::api::grpc_status::{GrpcCode, GrpcStatus};
+use crate::auth::permission::KeyAccess;
+use crate::keyspace::v3::request::V3Op;
+use crate::keyspace::v3::watch::NoticeContent;
+use crate::shared::watch_inbox::WatchStream;
+
+/// The time to live of a lease that is granted because the client names none, as in etcd.
+const SESSION_TTL_S: i64 = 60;
+
+/// A place in the queue below a name. It is given up when this is dropped, unless it was kept.
+pub(super) struct QueuedKey {
+    caller: Caller,
+    pub(super) key: Bytes,
+    pub(super) lease: i64,
+    /// The revision at which the key was created.
+    pub(super) created: i64,
+    /// The value of a key that was there already.
+    pub(super) before: Option<Bytes>,
+    prefix: Bytes,
+    is_kept: bool,
+}
+
+impl QueuedKey {
+    /// Takes a place for a lease, or finds the one that it has.
+    pub(super) async fn take(
+        caller: &Caller,
+        name: &Bytes,
+        lease: i64,
+        value: Bytes,
+    ) -> Result<QueuedKey, GrpcStatus> {
+        let lease = if lease == 0 {
+            lease::grant(caller, LeaseGrantRequest { ttl: SESSION_TTL_S, id: 0 }).await?.id
+        } else {
+            lease
+        };
+        let prefix = prefix(name);
+        let key = Bytes::from([&prefix[..], format!("{lease:x}").as_bytes()].concat());
+        let put = PutRequest { key: key.clone(), value, lease, ..PutRequest::default() };
+        let get = RangeRequest { key: key.clone(), ..RangeRequest::default() };
+        let txn = if_created_at(&key, 0, Request::RequestPut(put), Some(Request::RequestRange(get)));
+        // etcd's recipes lose the code of this error.
+        let answer = kv::write_txn(caller, txn).await.map_err(|status| match status.code {
+            GrpcCode::NotFound => GrpcStatus::new(GrpcCode::Unknown, status.message),
+            _ => status,
+        })?;
+        let revision = answer.header.map_or(0, |header| header.revision);
+        let found = answer.responses.into_iter().find_map(|response| match response.response {
+            Some(Response::ResponseRange(range)) => range.kvs.into_iter().next(),
+            _ => None,
+        });
+        let (created, before) =
+            found.map_or((revision, None), |found| (found.create_revision, Some(found.value)));
+        Ok(QueuedKey { caller: caller.clone(), key, lease, created, before, prefix, is_kept: false })
+    }
+
+    /// Waits until all keys that were created before are gone.
+    pub(super) async fn wait(&self) -> Result<(), GrpcStatus> {
+        loop {
+            let (revision, before) = {
+                let found = self.local_range(&RangeRequest {
+                    max_create_revision: self.created - 1,
+                    sort_order: SortOrder::Descend as i32,
+                    ..oldest(&self.prefix)
+                })?;
+                (found.header.map_or(0, |header| header.revision), found.kvs.into_iter().next())
+            };
+            let Some(before) = before else { return Ok(()) };
+            let watch = WatchCreateRequest {
+                key: before.key,
+                start_revision: revision + 1,
+                filters: vec![FilterType::Noput as i32],
+                ..WatchCreateRequest::default()
+            };
+            let stream = WatchStream::open(&self.caller.shared().watches, self.caller.connection.id);
+            stream.create(watch);
+            while matches!(poll_fn(|cx| stream.poll_next(cx)).await.content, NoticeContent::Created) {}
+        }
+    }
+
+    /// Whether the key is still there: its lease may have ended.
+    pub(super) fn is_there(&self) -> Result<bool, GrpcStatus> {
+        let get = RangeRequest { key: self.key.clone(), ..RangeRequest::default() };
+        Ok(self.local_range(&get)?.kvs.iter().any(|kv| kv.create_revision == self.created))
+    }
+
+    /// Leaves the key where it is.
+    pub(super) fn keep(&mut self) {
+        self.is_kept = true;
+    }
+
+    fn local_range(&self, request: &RangeRequest) -> Result<RangeResponse, GrpcStatus> {
+        local_range(&self.caller, request)
+    }
+}
+
+impl Drop for QueuedKey {
+    fn drop(&mut self) {
+        if self.is_kept {
+            return;
+        }
+        let (caller, key) = (self.caller.clone(), self.key.clone());
+        // There is no runtime while this member stops.
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+        runtime.spawn(async move {
+            // If it fails, the key goes with its lease.
+            let _ = caller
+                .propose(V3Op::DeleteRange(DeleteRangeRequest { key, ..DeleteRangeRequest::default() }))
+                .await;
+        });
+    }
+}
+
+/// Reads this member's keys, which are at least as new as its last answer.
+pub(super) fn local_range(caller: &Caller, request: &RangeRequest) -> Result<RangeResponse, GrpcStatus> {
+    let selection = {
+        let machine = caller.shared().machine.read();
+        machine.keyspace.users().check(&caller.user, KeyAccess::Read, &request.key, &request.range_end)?;
+        machine.keyspace.select(request)?
+    };
+    Ok(selection.load(request)?)
+}
+
+/// The prefix of all keys below a name.
+pub(super) fn prefix(name: &Bytes) -> Bytes {
+    [&name[..], b"/"].concat().into()
+}
+
+/// Asks for the key below a prefix that was created first.
+pub(super) fn oldest(prefix: &Bytes) -> RangeRequest {
+    let mut range_end = prefix.to_vec();
+    // The prefix ends with a slash.
+    if let Some(last) = range_end.last_mut() {
+        *last += 1;
+    }
+    RangeRequest {
+        key: prefix.clone(),
+        range_end: range_end.into(),
+        limit: 1,
+        sort_order: SortOrder::Ascend as i32,
+        sort_target: SortTarget::Create as i32,
+        ..RangeRequest::default()
+    }
+}
+
+/// Does `then` if the key was created at that revision, where 0 means that it does not exist; otherwise `or`.
+pub(super) fn if_created_at(key: &Bytes, revision: i64, then: Request, or: Option<Request>) -> TxnRequest {
+    let compare = Compare {
+        result: CompareResult::Equal as i32,
+        target: CompareTarget::Create as i32,
+        key: key.clone(),
+        target_union: Some(TargetUnion::CreateRevision(revision)),
+        ..Compare::default()
+    };
+    let op = |request| RequestOp { request: Some(request) };
+    TxnRequest { compare: vec![compare], success: vec![op(then)], failure: or.map(op).into_iter().collect() }
+}
+
+/// An error of etcd's Go client, which implements these calls in etcd. It has no gRPC code.
+pub(super) fn failed(text: &'static str) -> GrpcStatus {
+    GrpcStatus::new(GrpcCode::Unknown, text)
+}

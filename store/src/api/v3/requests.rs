@@ -1,0 +1,197 @@
+//! The requests of a call: messages with their length before them, or JSON.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use bytes::{Buf, Bytes, BytesMut};
+use http_body_util::BodyExt;
+use prost::Message;
+
+use super::caller::Caller;
+use super::messages::PREFIX_BYTES;
+use crate::api::admission::Admission;
+use crate::api::admission::memory::Reservation;
+use crate::api::body::RequestBody;
+use crate::api::grpc_status::{GrpcCode, GrpcStatus};
+use crate::metrics::calls::CallTraffic;
+use crate::os::clock::{now, time_until, within};
+use crate::shared::limits::{GRPC_OVERHEAD_BYTES, UNCOUNTED_BYTES, form_time};
+use crate::wire::v3_request::JsonRequests;
+
+/// The requests of a call.
+pub(super) enum CallRequests {
+    /// Each is read from the body when it is asked for.
+    Frames(Box<RequestFrames>),
+    /// They are there already as JSON, and the client says nothing after them.
+    Json(Box<JsonRequests>),
+}
+
+impl CallRequests {
+    /// The next one; `None` when there are no more. Can be dropped while it waits, and loses nothing.
+    pub(super) async fn next(&mut self) -> Result<Option<Bytes>, GrpcStatus> {
+        Ok(self.next_counted().await?.map(|(request, _)| request))
+    }
+
+    /// The same with its memory, for a request that may have to wait.
+    pub(super) async fn next_counted(&mut self) -> Result<Option<(Bytes, Reservation)>, GrpcStatus> {
+        match self {
+            CallRequests::Frames(frames) => frames.next().await,
+            CallRequests::Json(requests) => {
+                Ok(requests.next().transpose()?.map(|request| (request, Reservation::default())))
+            }
+        }
+    }
+}
+
+/// Decodes a request of a stream that etcd calls `api`. One that cannot be read ends the stream and is counted, unless its client has
+/// gone.
+pub(super) fn read<M: prost::Message + Default>(
+    caller: &Caller,
+    api: &str,
+    request: Result<Option<Bytes>, GrpcStatus>,
+) -> Result<Option<M>, GrpcStatus> {
+    let read = request.and_then(|request| request.map(decode).transpose());
+    read.inspect_err(|status| {
+        if ![GrpcCode::Cancelled, GrpcCode::DeadlineExceeded].contains(&status.code) {
+            caller.shared().metrics.calls.unread(api);
+        }
+    })
+}
+
+pub(super) fn decode<M: Message + Default>(request: Bytes) -> Result<M, GrpcStatus> {
+    M::decode(request).map_err(|error| GrpcStatus::undecodable(&error))
+}
+
+/// Takes a body apart into messages.
+pub(super) struct RequestFrames {
+    body: RequestBody,
+    /// Bytes that are received and not consumed yet. A message that arrives in one piece is not copied.
+    whole: Bytes,
+    /// The beginning of one that comes in several.
+    partial: BytesMut,
+    most: usize,
+    /// Whether there may be any number of messages.
+    is_stream: bool,
+    admission: Arc<Admission>,
+    from: SocketAddr,
+    share: Reservation,
+    /// Counts them, if there may be any number.
+    pub(super) received: Option<CallTraffic>,
+}
+
+impl RequestFrames {
+    pub(super) fn new(body: RequestBody, caller: &Caller, is_stream: bool) -> RequestFrames {
+        let most = caller.api.v3.max_request_bytes + GRPC_OVERHEAD_BYTES;
+        let (admission, from) = (Arc::clone(&caller.api.admission), caller.from);
+        let (whole, partial, share) = (Bytes::new(), BytesMut::new(), Reservation::default());
+        RequestFrames { body, whole, partial, most, is_stream, admission, from, share, received: None }
+    }
+
+    /// The next message with its memory; `None` when there are no more.
+    pub(super) async fn next(&mut self) -> Result<Option<(Bytes, Reservation)>, GrpcStatus> {
+        let mut begun = now();
+        loop {
+            if let Some(message) = self.take()? {
+                if let Some(received) = &self.received {
+                    received.add(message.len());
+                }
+                return Ok(Some((message, std::mem::take(&mut self.share))));
+            }
+            if self.reserve().await? {
+                begun = now();
+            }
+            let read = self.whole.len() + self.partial.len();
+            let late =
+                |_| GrpcStatus::new(GrpcCode::DeadlineExceeded, "grpc: the request did not arrive in time");
+            let frame = if self.is_stream && read == 0 {
+                // No timeout: a stream may be idle for hours.
+                self.body.frame().await
+            } else {
+                let limit = || time_until(begun + form_time(read));
+                within(limit, self.body.frame()).await.map_err(late)?
+            };
+            let Some(frame) = frame else {
+                let broken =
+                    || GrpcStatus::new(GrpcCode::Internal, "grpc: the request ends within a message");
+                return if read == 0 { Ok(None) } else { Err(broken()) };
+            };
+            let gone = |error: hyper::Error| GrpcStatus::new(GrpcCode::Cancelled, error.to_string());
+            if let Ok(data) = frame.map_err(gone)?.into_data() {
+                self.add(data);
+            }
+        }
+    }
+
+    /// Reserves the memory for a message that has begun. Returns whether it has waited.
+    async fn reserve(&mut self) -> Result<bool, GrpcStatus> {
+        let read: &[u8] = if self.partial.is_empty() { &self.whole } else { &self.partial };
+        let length = message_length(read, self.most)?.filter(|length| *length > UNCOUNTED_BYTES);
+        let Some(length) = length else { return Ok(false) };
+        let connection = self.body.connection();
+        // Boxed, so that the futures of small calls stay small.
+        Ok(Box::pin(self.admission.reserve_request(self.from, &connection, &mut self.share, length)).await?)
+    }
+
+    fn add(&mut self, data: Bytes) {
+        if self.whole.is_empty() && self.partial.is_empty() {
+            self.whole = data;
+        } else {
+            self.partial.extend_from_slice(&std::mem::take(&mut self.whole));
+            self.partial.extend_from_slice(&data);
+        }
+    }
+
+    /// The next message, if all of it has been read.
+    fn take(&mut self) -> Result<Option<Bytes>, GrpcStatus> {
+        let read: &[u8] = if self.partial.is_empty() { &self.whole } else { &self.partial };
+        let Some(length) = message_length(read, self.most)? else { return Ok(None) };
+        if read.len() < PREFIX_BYTES + length {
+            return Ok(None);
+        }
+        if !self.partial.is_empty() {
+            self.whole = std::mem::take(&mut self.partial).freeze();
+        }
+        self.whole.advance(PREFIX_BYTES);
+        Ok(Some(self.whole.split_to(length)))
+    }
+}
+
+/// The length of the message that begins here, if that much is there.
+fn message_length(read: &[u8], most: usize) -> Result<Option<usize>, GrpcStatus> {
+    let Some(&[compressed, a, b, c, d]) = read.first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
+    if compressed != 0 {
+        return Err(GrpcStatus::new(GrpcCode::Unimplemented, "grpc: compressed requests are not supported"));
+    }
+    let length = usize::try_from(u32::from_be_bytes([a, b, c, d])).unwrap_or(usize::MAX);
+    if length > most {
+        let text = format!("grpc: received message larger than max ({length} vs. {most})");
+        return Err(GrpcStatus::new(GrpcCode::ResourceExhausted, text));
+    }
+    Ok(Some(length))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::super::messages::encode;
+    use super::*;
+    use etcd_proto::etcdserverpb::PutRequest;
+
+    #[test]
+    fn a_message_has_its_length_before_it() {
+        let put = PutRequest { key: "a".into(), ..PutRequest::default() };
+        let sent = encode(&put);
+        assert_eq!(&sent[..], [0, 0, 0, 0, 3, 10, 1, b'a']);
+        assert_eq!(message_length(&sent, 3), Ok(Some(3)));
+        assert_eq!(message_length(&sent[..4], 3), Ok(None));
+        assert_eq!(PutRequest::decode(sent.slice(PREFIX_BYTES..)).unwrap(), put);
+    }
+
+    #[test]
+    fn what_is_too_long_is_refused_with_grpcs_words_before_it_comes() {
+        let refused = message_length(&[0, 0, 0x20, 0, 1], 2_097_152).unwrap_err();
+        assert_eq!(refused.message, "grpc: received message larger than max (2097153 vs. 2097152)");
+        assert_eq!(refused.code, GrpcCode::ResourceExhausted);
+        assert!(message_length(&[1, 0, 0, 0, 1], 100).is_err());
+    }
+}

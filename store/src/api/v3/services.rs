@@ -1,0 +1,154 @@
+//! Dispatches a gRPC call to its handler, by its path. The table of [`crate::auth::access`] has allowed the call before.
+
+use bytes::Bytes;
+
+use super::caller::Caller;
+use super::messages::{EncodedAnswers, UnaryAnswer};
+use super::requests::{CallRequests, decode};
+use super::{
+    auth, cluster, election, health, kv, lease, lock, maintenance, range_stream, reflection, snapshot, watch,
+};
+use crate::api::admission::memory::{Reservation, holding_memory};
+use crate::api::grpc_status::{GrpcCode, GrpcStatus};
+use crate::auth::access::Rpc;
+use crate::wire::v3_request::parsed_bytes;
+
+/// Serves a streaming call.
+///
+/// # Errors
+/// [`GrpcStatus`], before the first answer.
+pub(super) fn stream(
+    caller: &Caller,
+    rpc: &Rpc,
+    requests: CallRequests,
+) -> Result<EncodedAnswers, GrpcStatus> {
+    Ok(caller.while_led(open(caller, rpc.path, requests)?, rpc.path == lease::KEEP_ALIVE))
+}
+
+fn open(caller: &Caller, path: &str, requests: CallRequests) -> Result<EncodedAnswers, GrpcStatus> {
+    if path == "/grpc.health.v1.Health/Watch" {
+        return health::watch(caller, requests);
+    }
+    if path.starts_with("/grpc.reflection.") {
+        return reflection::info(caller, requests);
+    }
+    caller.check_capable()?;
+    match path {
+        range_stream::PATH => Ok(range_stream::range_stream(caller, requests)),
+        "/etcdserverpb.Watch/Watch" => watch::watch(caller, requests),
+        lease::KEEP_ALIVE => lease::keep_alive(caller, requests),
+        "/etcdserverpb.Maintenance/Snapshot" => snapshot::snapshot(caller),
+        "/v3electionpb.Election/Observe" => election::observe(caller, requests),
+        _ => Err(unknown(path)),
+    }
+}
+
+/// Serves a unary call, and returns the encoded response. `share` is the memory with which the request has arrived.
+///
+/// # Errors
+/// [`GrpcStatus`].
+pub(super) async fn unary(
+    caller: &Caller,
+    rpc: &Rpc,
+    request: Bytes,
+    share: Reservation,
+) -> Result<UnaryAnswer, GrpcStatus> {
+    let path = rpc.path;
+    let _memory = caller.hold(parsed_bytes(path, &request, caller.api.v3.max_txn_ops)?).await;
+    if !path.starts_with("/etcdserverpb.KV/") {
+        let may_last_for_ever = matches!(path, "/v3lockpb.Lock/Lock" | "/v3electionpb.Election/Campaign");
+        let _share = (!may_last_for_ever).then_some(share);
+        return Box::pin(other_unary(caller, path, request)).await.map(UnaryAnswer::Whole);
+    }
+    // Keys and values are slices of the request. So a write keeps its share while it waits for its turn, and no longer.
+    let request = holding_memory(request, share);
+    caller.check_capable()?;
+    let whole = match path {
+        "/etcdserverpb.KV/Range" => return kv::range(caller, decode(request)?).await,
+        "/etcdserverpb.KV/Put" => {
+            let answer = kv::put(caller, decode(request)?).await?;
+            caller.encode_written(&answer).await
+        }
+        "/etcdserverpb.KV/DeleteRange" => {
+            let answer = kv::delete_range(caller, decode(request)?).await?;
+            caller.encode_written(&answer).await
+        }
+        "/etcdserverpb.KV/Txn" => kv::txn(caller, decode(request)?).await,
+        "/etcdserverpb.KV/Compact" => {
+            let answer = kv::compact(caller, decode(request)?).await?;
+            caller.encode(&answer).await
+        }
+        _ => Err(unknown(path)),
+    };
+    whole.map(UnaryAnswer::Whole)
+}
+
+/// All calls except those of `KV`. They have their own function, so that the futures of `KV` calls stay small.
+async fn other_unary(caller: &Caller, path: &str, request: Bytes) -> Result<Bytes, GrpcStatus> {
+    macro_rules! serve {
+        ($serve:path) => {{
+            let answer = $serve(caller, decode(request)?).await?;
+            caller.encode(&answer).await
+        }};
+    }
+    match path {
+        "/grpc.health.v1.Health/Check" => return serve!(health::check),
+        "/etcdserverpb.Maintenance/Downgrade" => {
+            return Err(GrpcStatus::new(GrpcCode::Unimplemented, NO_DOWNGRADE));
+        }
+        "/etcdserverpb.Cluster/MemberList" => return serve!(cluster::member_list),
+        "/etcdserverpb.Maintenance/Status" => return serve!(maintenance::status),
+        "/etcdserverpb.Maintenance/Alarm" => return serve!(maintenance::alarm),
+        _ => {}
+    }
+    caller.check_capable()?;
+    match path {
+        "/etcdserverpb.Auth/AuthEnable" => serve!(auth::enable),
+        "/etcdserverpb.Auth/AuthDisable" => serve!(auth::disable),
+        "/etcdserverpb.Auth/AuthStatus" => serve!(auth::status),
+        "/etcdserverpb.Auth/Authenticate" => serve!(auth::authenticate),
+        "/etcdserverpb.Auth/UserAdd" => serve!(auth::user_add),
+        "/etcdserverpb.Auth/UserGet" => serve!(auth::user_get),
+        "/etcdserverpb.Auth/UserList" => serve!(auth::user_list),
+        "/etcdserverpb.Auth/UserDelete" => serve!(auth::user_delete),
+        "/etcdserverpb.Auth/UserChangePassword" => serve!(auth::user_change_password),
+        "/etcdserverpb.Auth/UserGrantRole" => serve!(auth::user_grant_role),
+        "/etcdserverpb.Auth/UserRevokeRole" => serve!(auth::user_revoke_role),
+        "/etcdserverpb.Auth/RoleAdd" => serve!(auth::role_add),
+        "/etcdserverpb.Auth/RoleGet" => serve!(auth::role_get),
+        "/etcdserverpb.Auth/RoleList" => serve!(auth::role_list),
+        "/etcdserverpb.Auth/RoleDelete" => serve!(auth::role_delete),
+        "/etcdserverpb.Auth/RoleGrantPermission" => serve!(auth::role_grant_permission),
+        "/etcdserverpb.Auth/RoleRevokePermission" => serve!(auth::role_revoke_permission),
+        "/etcdserverpb.Cluster/MemberAdd" => serve!(cluster::add),
+        "/etcdserverpb.Cluster/MemberRemove" => serve!(cluster::remove),
+        "/etcdserverpb.Cluster/MemberUpdate" => serve!(cluster::update),
+        "/etcdserverpb.Cluster/MemberPromote" => serve!(cluster::promote),
+        "/etcdserverpb.Maintenance/MoveLeader" => serve!(maintenance::move_leader),
+        "/etcdserverpb.Lease/LeaseGrant" => serve!(lease::grant),
+        "/etcdserverpb.Lease/LeaseRevoke" => serve!(lease::revoke),
+        "/etcdserverpb.Lease/LeaseTimeToLive" => serve!(lease::time_to_live),
+        "/etcdserverpb.Lease/LeaseLeases" => serve!(lease::leases),
+        "/etcdserverpb.Maintenance/Defragment" => serve!(maintenance::defragment),
+        "/etcdserverpb.Maintenance/Hash" => serve!(maintenance::hash),
+        "/etcdserverpb.Maintenance/HashKV" => serve!(maintenance::hash_kv),
+        "/v3lockpb.Lock/Lock" => serve!(lock::lock),
+        "/v3lockpb.Lock/Unlock" => serve!(lock::unlock),
+        "/v3electionpb.Election/Campaign" => serve!(election::campaign),
+        "/v3electionpb.Election/Proclaim" => serve!(election::proclaim),
+        "/v3electionpb.Election/Leader" => serve!(election::leader),
+        "/v3electionpb.Election/Resign" => serve!(election::resign),
+        _ => Err(unknown(path)),
+    }
+}
+
+const NO_DOWNGRADE: &str = "this store cannot prepare a downgrade; to go back, restore a backup of the earlier release with that release";
+
+/// The error for an unknown call.
+pub(super) fn unknown(path: &str) -> GrpcStatus {
+    let text = match path.trim_start_matches('/').split_once('/') {
+        Some((service, method)) => format!("unknown method {method} for service {service}"),
+        None => format!("malformed method name: {path:?}"),
+    };
+    GrpcStatus::new(GrpcCode::Unimplemented, text)
+}

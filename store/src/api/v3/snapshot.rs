@@ -1,0 +1,73 @@
+//! A backup for a client: `Maintenance.Snapshot`. It is made while it is sent, and holds the state of one moment.
+
+use std::io::{self, Write};
+
+use bytes::Bytes;
+use etcd_proto::etcdserverpb::SnapshotResponse;
+use futures_util::stream::unfold;
+use tokio::sync::mpsc::{Sender, channel};
+
+use super::caller::Caller;
+use super::messages::{EncodedAnswers, encode};
+use crate::api::grpc_status::{GrpcCode, GrpcStatus};
+use crate::storage::backup;
+
+/// Bytes in an answer.
+const PIECE_BYTES: usize = 64 << 10;
+/// Answers that are ready before the client takes them.
+const AHEAD: usize = 4;
+
+/// Sends a backup. It ends with the connection.
+pub(super) fn snapshot(caller: &Caller) -> Result<EncodedAnswers, GrpcStatus> {
+    let place = caller.take_stream()?;
+    let (sender, receiver) = channel(AHEAD);
+    let shared = std::sync::Arc::clone(caller.shared());
+    tokio::task::spawn_blocking(move || {
+        let timer = shared.metrics.disk.backups.start_timer();
+        let state = shared.machine.read().freeze_whole();
+        let mut sending = Sending { sender: sender.clone(), piece: Vec::new(), left: 0 };
+        let sent = backup::write(&state, |bytes, sending| sending.left = bytes, &mut sending);
+        timer.stop_and_record();
+        if let Err(error) = sent {
+            let _ = sender
+                .blocking_send(Err(GrpcStatus::new(GrpcCode::Internal, format!("etcdserver: {error}"))));
+        }
+    });
+    Ok(Box::pin(unfold((receiver, place), |(mut receiver, place)| async move {
+        Some((receiver.recv().await?, (receiver, place)))
+    })))
+}
+
+/// Sends what is written to it.
+struct Sending {
+    sender: Sender<Result<Bytes, GrpcStatus>>,
+    piece: Vec<u8>,
+    /// Bytes of the database that have not been sent.
+    left: u64,
+}
+
+impl Sending {
+    fn send(&mut self) -> io::Result<()> {
+        self.left = self.left.saturating_sub(self.piece.len() as u64);
+        let blob = std::mem::take(&mut self.piece).into();
+        let answer = SnapshotResponse { blob, remaining_bytes: self.left, ..SnapshotResponse::default() };
+        // Fails when the client has gone.
+        self.sender.blocking_send(Ok(encode(&answer))).map_err(|_| io::ErrorKind::BrokenPipe.into())
+    }
+}
+
+impl Write for &mut Sending {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let taken = bytes.len().min(PIECE_BYTES - self.piece.len());
+        self.piece.extend_from_slice(&bytes[..taken]);
+        if self.piece.len() == PIECE_BYTES {
+            self.send()?;
+        }
+        Ok(taken)
+    }
+
+    /// Ends the database. Its checksum follows in a separate message, as etcd's clients expect.
+    fn flush(&mut self) -> io::Result<()> {
+        if self.piece.is_empty() { Ok(()) } else { self.send() }
+    }
+}

@@ -1,0 +1,225 @@
+//! The service `Watch`: one stream, any number of watches.
+//!
+//! The [watch thread](crate::server::threads::watching) decides which notices each watch gets. This module encodes and sends them. A
+//! request goes before the events that wait, but a client cannot send many more requests than it reads responses to.
+
+use std::future::poll_fn;
+
+use bytes::Bytes;
+use etcd_proto::etcdserverpb::watch_request::RequestUnion;
+use etcd_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
+use etcd_proto::mvccpb;
+use etcd_proto::mvccpb::event::EventType;
+use futures_util::FutureExt as _;
+use futures_util::stream::unfold;
+
+use super::caller::Caller;
+use super::messages::EncodedAnswers;
+use super::requests::{CallRequests, read};
+use crate::api::admission::places::StreamPlace;
+use crate::api::grpc_status::GrpcStatus;
+use crate::api::node_access;
+use crate::auth::permission::KeyAccess;
+use crate::keyspace::v3::watch::{Notice, NoticeContent, WatchEvent};
+use crate::shared::watch_inbox::WatchStream;
+
+/// The number of a watch that was never created.
+const NO_WATCH: i64 = -1;
+/// How many requests are taken while notices wait. Each adds a notice that cannot be refused.
+const REQUESTS_AHEAD: usize = 64;
+
+/// A stream of watches.
+struct Watching {
+    caller: Caller,
+    requests: CallRequests,
+    /// The client has said its last; its watches go on.
+    has_ended: bool,
+    /// Requests that were taken while notices waited, less the responses to them.
+    ahead: usize,
+    /// Whether the client had a valid user when it opened the stream.
+    has_user: bool,
+    stream: WatchStream,
+    /// Parts of a revision that is sent in several answers.
+    parts: std::vec::IntoIter<WatchResponse>,
+    _place: StreamPlace,
+}
+
+/// Serves a stream of watches.
+pub(super) fn watch(caller: &Caller, requests: CallRequests) -> Result<EncodedAnswers, GrpcStatus> {
+    let watching = Watching {
+        caller: caller.clone(),
+        requests,
+        has_ended: false,
+        ahead: 0,
+        has_user: caller.user_now(false).is_ok_and(|user| !user.is_empty()),
+        stream: WatchStream::open(&caller.shared().watches, caller.connection.id),
+        parts: Vec::new().into_iter(),
+        _place: caller.take_stream()?,
+    };
+    Ok(Box::pin(unfold(watching, |mut watching| async move {
+        let answer = watching.next().await;
+        Some((answer, watching))
+    })))
+}
+
+impl Watching {
+    /// Waits for the next answer, and encodes it.
+    async fn next(&mut self) -> Result<Bytes, GrpcStatus> {
+        if let Some(part) = self.parts.next() {
+            return self.caller.encode(&part).await;
+        }
+        loop {
+            let is_ahead = !self.has_ended && self.ahead < REQUESTS_AHEAD;
+            let request =
+                if let Some(request) = is_ahead.then(|| self.requests.next().now_or_never()).flatten() {
+                    self.ahead += 1;
+                    request
+                } else {
+                    tokio::select! {
+                        biased;
+                        notice = poll_fn(|cx| self.stream.poll_next(cx)) => {
+                            let is_response = !matches!(notice.content, NoticeContent::Events { .. });
+                            self.ahead = self.ahead.saturating_sub(is_response.into());
+                            let most = self.caller.api.v3.max_request_bytes;
+                            let mut parts = split(self.answer(notice), most).into_iter();
+                            let Some(first) = parts.next() else { continue };
+                            self.parts = parts;
+                            return self.caller.encode(&first).await;
+                        }
+                        request = self.requests.next(), if !self.has_ended => {
+                            // No notice waits. This forgets the requests that get no response.
+                            self.ahead = 0;
+                            request
+                        }
+                    }
+                };
+            match read(&self.caller, "watch", request)? {
+                Some(request) => {
+                    if let Some(refused) = self.ask(request) {
+                        self.ahead = self.ahead.saturating_sub(1);
+                        return self.caller.encode(&refused).await;
+                    }
+                }
+                None => self.has_ended = true,
+            }
+        }
+    }
+
+    /// Passes a request on. Returns the answer to one that the user may not make.
+    fn ask(&self, request: WatchRequest) -> Option<WatchResponse> {
+        match request.request_union {
+            Some(RequestUnion::CreateRequest(create)) => {
+                if let Err(refusal) = self.check(&create) {
+                    return Some(refusal);
+                }
+                // They stay as long as the watch, and must not keep all that came with them.
+                let copy = |bytes: Bytes| Bytes::copy_from_slice(&bytes);
+                let (key, range_end) = (copy(create.key), copy(create.range_end));
+                self.stream.create(WatchCreateRequest { key, range_end, ..create });
+            }
+            Some(RequestUnion::CancelRequest(cancel)) => self.stream.cancel(cancel.watch_id),
+            Some(RequestUnion::ProgressRequest(_)) => self.stream.progress(),
+            None => {}
+        }
+        None
+    }
+
+    fn check(&self, create: &WatchCreateRequest) -> Result<(), WatchResponse> {
+        // Before the lock, which this needs too.
+        let user = self.caller.user_now(self.has_user);
+        let machine = self.caller.shared().machine.read();
+        // An empty key stands for the first one.
+        let key: &[u8] = if create.key.is_empty() { &[0] } else { &create.key };
+        let users = machine.keyspace.users();
+        let checked = user.and_then(|user| users.check(&user, KeyAccess::Read, key, &create.range_end));
+        let as_node = self.caller.check_node(|_| node_access::check_read(key, &create.range_end));
+        as_node.and(checked.map_err(GrpcStatus::from)).map_err(|GrpcStatus { code, message }| {
+            WatchResponse {
+                header: self.caller.header(machine.keyspace.revision()),
+                watch_id: NO_WATCH,
+                created: true,
+                canceled: true,
+                // As Go prints it, because its clients compare it.
+                cancel_reason: format!("rpc error: code = {} desc = {message}", code.name()),
+                ..WatchResponse::default()
+            }
+        })
+    }
+
+    fn answer(&self, notice: Notice) -> (WatchResponse, bool) {
+        let Notice { id: watch_id, revision, content } = notice;
+        let mut answer =
+            WatchResponse { header: self.caller.header(revision), watch_id, ..WatchResponse::default() };
+        match content {
+            NoticeContent::Created => answer.created = true,
+            NoticeContent::Refused(refused) => {
+                (answer.created, answer.canceled) = (true, true);
+                answer.cancel_reason = refused.to_string();
+            }
+            NoticeContent::Canceled(compacted) => {
+                answer.canceled = true;
+                answer.compact_revision = compacted;
+            }
+            NoticeContent::Progress => {}
+            NoticeContent::Events { events, form } => {
+                answer.events = events.iter().map(|event| message(event, form.with_before)).collect();
+                return (answer, form.in_parts);
+            }
+        }
+        (answer, false)
+    }
+}
+
+fn message(event: &WatchEvent, with_before: bool) -> mvccpb::Event {
+    let kind = if event.change.record.is_delete { EventType::Delete } else { EventType::Put };
+    let prev_kv = event.before.as_ref().filter(|_| with_before).cloned();
+    mvccpb::Event { r#type: kind as i32, kv: Some(event.change.kv().clone()), prev_kv }
+}
+
+/// An answer as it is, or in parts of at most about `most` bytes where the client takes them.
+fn split((answer, in_parts): (WatchResponse, bool), most: usize) -> Vec<WatchResponse> {
+    use prost::Message as _;
+
+    if !in_parts || answer.encoded_len() < most {
+        return vec![answer];
+    }
+    let WatchResponse { header, watch_id, events, .. } = answer;
+    let part = || WatchResponse { header, watch_id, fragment: true, ..WatchResponse::default() };
+    let (mut parts, mut bytes) = (vec![part()], 0);
+    for event in events {
+        let more = event.encoded_len();
+        if bytes > 0 && bytes + more >= most {
+            parts.push(part());
+            bytes = 0;
+        }
+        bytes += more;
+        if let Some(last) = parts.last_mut() {
+            last.events.push(event);
+        }
+    }
+    if let Some(last) = parts.last_mut() {
+        last.fragment = false;
+    }
+    parts
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_parts_of_a_large_answer_say_which_is_the_last() {
+        let event = |bytes: usize| mvccpb::Event {
+            kv: Some(mvccpb::KeyValue { value: vec![1; bytes].into(), ..Default::default() }),
+            ..Default::default()
+        };
+        let answer = WatchResponse { events: [70, 30, 200, 5].map(event).into(), ..WatchResponse::default() };
+        assert_eq!(split((answer.clone(), false), 100), vec![answer.clone()]);
+        let parts = split((answer.clone(), true), 100);
+        let shown: Vec<_> = parts.iter().map(|part| (part.events.len(), part.fragment)).collect();
+        assert_eq!(shown, [(1, true), (1, true), (1, true), (1, false)]);
+        let events: Vec<_> = parts.into_iter().flat_map(|part| part.events).collect();
+        assert_eq!(events, answer.events);
+    }
+}

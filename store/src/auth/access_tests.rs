@@ -1,0 +1,123 @@
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+
+use prost_reflect::DescriptorPool;
+
+use super::*;
+
+/// What the manual says of each row, from the most open one on.
+const ORDER: [(Who, &str); 9] = [
+    (Who::Anybody, "whoever reaches the port"),
+    (Who::Watcher, "a user, for each watch with a right on its keys"),
+    (Who::User, "every user; raising and ending alarms: root of either API that has users"),
+    (Who::KeyUser, "a user with a right on the keys"),
+    (Who::Oneself, "root, and a user about itself and its roles"),
+    (Who::Root, "root of the same API"),
+    (Who::UserManager, "root of the same API; while only the other API has users, its root"),
+    (Who::Operator, "root of either API that has users"),
+    (Who::RootOfBoth, "root of each API that has users"),
+];
+
+/// The table of `docs/concepts/security.md`.
+fn shown() -> String {
+    let mut table = "| who, once there are users | paths | calls of the v3 API |\n|---|---|---|\n".to_owned();
+    for (who, words) in ORDER {
+        let mut paths = Vec::new();
+        for route in ROUTES {
+            let below = if route.is_tree { "/..." } else { "" };
+            let reads = route.methods.contains("GET") && route.read == who;
+            let writes = route.methods.split(',').any(|method| !["GET", "HEAD"].contains(&method));
+            let what = match (reads, writes && route.write == who) {
+                (true, false) if writes => "reading ",
+                (true, _) => "",
+                (false, true) => "changing ",
+                (false, false) => continue,
+            };
+            let star = if route.is_for_metrics { "*" } else { "" };
+            paths.push(format!("{what}`{}{below}`{star}", route.path));
+        }
+        let mut calls: Vec<(&str, Vec<&str>)> = Vec::new();
+        for call in RPCS.iter().filter(|call| call.who == who) {
+            let (service, method) = call.path[1..].split_once('/').unwrap_or_default();
+            let service = service.rsplit('.').next().unwrap_or_default();
+            match calls.last_mut().filter(|(last, _)| *last == service) {
+                // Two versions of a service may differ in nothing but their name.
+                Some((_, methods)) if methods.contains(&method) => {}
+                Some((_, methods)) => methods.push(method),
+                None => calls.push((service, vec![method])),
+            }
+        }
+        let calls =
+            calls.into_iter().map(|(service, methods)| format!("`{service}`: {}", methods.join(", ")));
+        let calls = calls.collect::<Vec<_>>().join("; ");
+        let _ = writeln!(table, "| {words} | {} | {calls} |", paths.join(", "));
+    }
+    table
+}
+
+#[test]
+fn the_manual_has_the_same_table() {
+    let manual = include_str!("../../../docs/concepts/security.md");
+    assert!(manual.contains(&shown()), "docs/concepts/security.md must have this table:\n{}", shown());
+}
+
+#[test]
+fn the_manual_names_all_that_a_node_may_ask_for() {
+    let paths = ROUTES.iter().filter(|route| route.is_for_nodes).map(|route| format!("`{}`", route.path));
+    let calls = RPCS.iter().filter(|call| call.is_for_nodes).filter_map(|call| call.path.rsplit('/').next());
+    let (paths, calls) = (paths.collect::<Vec<_>>().join(", "), calls.collect::<Vec<_>>().join(", "));
+    let row = format!("| ask for | reading {paths}; the calls {calls} |");
+    assert!(
+        include_str!("../../../docs/concepts/security.md").contains(&row),
+        "docs/concepts/security.md must have this row:\n{row}"
+    );
+}
+
+#[test]
+fn every_call_of_the_api_is_in_the_table_and_no_other_one() {
+    let pool = DescriptorPool::decode(etcd_proto::DESCRIPTORS).unwrap_or_else(|error| panic!("{error}"));
+    // One version of a service that differs from the other in its name only.
+    let known = ["/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo".to_owned()];
+    let called = pool.services().flat_map(|service| {
+        let name = service.full_name().to_owned();
+        service.methods().map(move |method| format!("/{name}/{}", method.name())).collect::<Vec<_>>()
+    });
+    let known = known.into_iter().chain(called);
+    let listed = RPCS.iter().map(|call| call.path.to_owned());
+    assert_eq!(listed.collect::<BTreeSet<_>>(), known.collect());
+}
+
+#[test]
+fn a_path_has_the_row_of_what_it_is_below() {
+    let found = |path| find_route(path).map(|route| route.path);
+    assert_eq!(found("/v2/keys"), Some("/v2/keys"));
+    assert_eq!(found("/v2/keys/a/b"), Some("/v2/keys"));
+    assert_eq!(found("/v2/keysa"), None);
+    assert_eq!(found("/v2/members/leader"), Some("/v2/members"));
+    assert_eq!(found("/version/x"), None);
+    assert_eq!(
+        find_json_rpc("/kv/lease/leases").map(|call| call.path),
+        Some("/etcdserverpb.Lease/LeaseLeases")
+    );
+}
+
+#[test]
+fn only_root_of_an_api_with_users_changes_the_users_of_the_other() {
+    for (v2, v3, of_v2, of_v3) in [
+        (false, false, Proof::Nothing, Proof::Nothing),
+        (true, false, Proof::Root(Api::V2), Proof::Root(Api::V2)),
+        (false, true, Proof::Root(Api::V3), Proof::Root(Api::V3)),
+        (true, true, Proof::Root(Api::V2), Proof::Root(Api::V3)),
+    ] {
+        let required = UsersRequired { v2, v3 };
+        for route in ROUTES.iter().filter(|route| route.path.starts_with("/v2/auth/")) {
+            assert_eq!(route.write.proof(Api::V2, required), of_v2, "{} {required:?}", route.path);
+        }
+        let reads = ["Authenticate", "Status", "Get", "List"];
+        let changes =
+            |call: &&Rpc| call.path.contains(".Auth/") && !reads.iter().any(|end| call.path.ends_with(end));
+        for call in RPCS.iter().filter(changes) {
+            assert_eq!(call.who.proof(Api::V3, required), of_v3, "{} {required:?}", call.path);
+        }
+    }
+}

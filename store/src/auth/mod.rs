@@ -1,0 +1,154 @@
+//! Authentication and authorization. This file has the users and roles of the v3 API, with etcd's rules and error messages.
+//!
+//! They are replicated as the value of the empty key, which no client can address. So they are stored, sent to other members and
+//! compared like every key, and a change takes effect at the same point on all members.
+//!
+//! | module | holds |
+//! |---|---|
+//! | [`change`] | changes of users and roles |
+//! | [`permission`] | checks of a user's permissions |
+//! | [`password`] | passwords and their hashes |
+//! | [`token`] | the tokens that a client gets for its password |
+//! | [`jwt`] | JSON web tokens, which other programs can verify |
+//! | [`access`] | the table of all routes, and who may call each |
+//!
+//! The v2 API has separate users, which are keys of its tree: see [`crate::keyspace::v2::users`].
+
+pub mod access;
+pub mod change;
+pub mod jwt;
+pub mod password;
+pub mod permission;
+pub mod token;
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use etcd_proto::authpb::Permission;
+use prost::Message;
+
+/// The user who must exist before authentication can be enabled.
+pub const ROOT: &str = "root";
+
+/// Why a request is refused. The words are etcd's, because clients compare them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum UserRefusal {
+    /// A client without credentials while authentication is enabled; or an empty user name.
+    #[error("etcdserver: user name is empty")]
+    NoName,
+    /// A role without a name.
+    #[error("etcdserver: role name is empty")]
+    NoRoleName,
+    /// The user is there already.
+    #[error("etcdserver: user name already exists")]
+    UserExists,
+    /// There is no such user.
+    #[error("etcdserver: user name not found")]
+    NoUser,
+    /// The role is there already.
+    #[error("etcdserver: role name already exists")]
+    RoleExists,
+    /// There is no such role.
+    #[error("etcdserver: role name not found")]
+    NoRole,
+    /// The user does not have the role.
+    #[error("etcdserver: role is not granted to the user")]
+    RoleNotGranted,
+    /// The role does not have the permission.
+    #[error("etcdserver: permission is not granted to the role")]
+    PermissionNotGranted,
+    /// A grant without a permission.
+    #[error("etcdserver: permission not given")]
+    NoPermission,
+    /// Authentication cannot be enabled without the user [`ROOT`].
+    #[error("etcdserver: root user does not exist")]
+    NoRootUser,
+    /// The same without the role `root`.
+    #[error("etcdserver: root user does not have root role")]
+    NoRootRole,
+    /// The change would leave nobody who can manage users; or a permission covers no key.
+    #[error("etcdserver: invalid auth management")]
+    Locked,
+    /// The user may not do this.
+    #[error("etcdserver: permission denied")]
+    Denied,
+    /// A client tries to authenticate while authentication is disabled.
+    #[error("etcdserver: authentication is not enabled")]
+    NotEnabled,
+    /// The user is unknown, or the password is wrong.
+    #[error("etcdserver: authentication failed, invalid user ID or password")]
+    WrongPassword,
+    /// This member has no private key for JSON web tokens.
+    #[error("etcdserver: this member can only check tokens: --auth-token has no priv-key")]
+    NoTokens,
+    /// After a restore, the members have not generated a new secret for tokens yet.
+    #[error(
+        "etcdserver: no tokens yet: the members draw a new secret for them as soon as all of them run this release; try again"
+    )]
+    NoSecret,
+    /// The token has expired, or was never issued.
+    #[error("etcdserver: invalid auth token")]
+    InvalidToken,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct User {
+    /// The hash of the password; empty for a user who authenticates by certificate only.
+    #[prost(string, tag = "1")]
+    pub password: String,
+    /// The roles, in order.
+    #[prost(string, repeated, tag = "2")]
+    pub roles: Vec<String>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Role {
+    /// Its permissions, sorted by key.
+    #[prost(message, repeated, tag = "1")]
+    pub permissions: Vec<Permission>,
+}
+
+/// All users and roles. The field numbers are stored on disk, and must never be reused.
+#[derive(Clone, PartialEq, Message)]
+pub struct Users {
+    /// Whether authentication is enabled.
+    #[prost(bool, tag = "1")]
+    pub is_enabled: bool,
+    /// Grows with every change of users and roles.
+    #[prost(uint32, tag = "2")]
+    pub revision: u32,
+    /// Signs tokens. It is regenerated whenever authentication is enabled, which invalidates older tokens. Backups do not contain it,
+    /// so the members generate a new one after a restore.
+    #[prost(bytes = "vec", tag = "3")]
+    secret: Vec<u8>,
+    /// The users by their names.
+    #[prost(btree_map = "string, message", tag = "4")]
+    pub users: BTreeMap<String, User>,
+    /// The roles by their names.
+    #[prost(btree_map = "string, message", tag = "5")]
+    pub roles: BTreeMap<String, Role>,
+}
+
+impl Users {
+    /// Decodes the stored users. If that fails, all access is denied, which is safer than allowing it.
+    pub fn stored(value: &[u8]) -> Users {
+        Users::decode(value).unwrap_or_else(|_| Users { is_enabled: true, ..Users::default() })
+    }
+
+    /// The revision as etcd counts it: from 1, and without the change that enables authentication.
+    pub fn etcd_revision(&self) -> u32 {
+        self.revision + u32::from(!self.is_enabled)
+    }
+
+    /// The names of the users with the role `root`.
+    pub fn roots(&self) -> Vec<String> {
+        self.users.keys().filter(|name| self.is_root(name)).cloned().collect()
+    }
+
+    /// Whether the user has the role `root`.
+    pub fn is_root(&self, name: &str) -> bool {
+        self.users.get(name).is_some_and(|user| user.roles.iter().any(|role| role == ROOT))
+    }
+}

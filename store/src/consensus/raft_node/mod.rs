@@ -1,0 +1,687 @@
+//! Drives the `raft` crate: messages, ticks and proposals in, ordered effects out.
+//!
+//! This is the only module that knows `raft`'s state machine. It owns the log through [`LogStore`] and
+//! reaches nothing else: no socket, no clock, no thread. [`Core::process`] keeps the order that Raft's
+//! safety rests on:
+//!
+//! 1. messages that depend on nothing new are sent (a leader's appends: followers persist while it does),
+//! 2. entries and hard state go to the log, which may write them asynchronously,
+//! 3. once they are durable, the messages that depend on them are sent.
+//!
+//! A message with a term must wait until that term is durable. The raft crate lets a leader send at once, because it saved its term
+//! before it asked for votes. But a single voter asks nobody: if it sent an unsaved term to a learner and crashed, it would lead that
+//! term again, with other entries at the same indexes.
+//!
+//! A snapshot from the leader follows the same order: the caller replaces the applied state by it, the log is reset, and this member
+//! acknowledges the snapshot once both are durable.
+//!
+//! Committed entries and confirmed reads are returned at once. A majority has a committed entry on disk, so this member's own disk need
+//! not: after a restart it gets the entry from the others. Only writing the applied state to disk must wait for the log (see [`fit`]).
+//!
+//! The exception is a membership change with two voters. A removed voter stops permanently. If the other one crashed and forgot that
+//! the change is committed, it would wait forever for the removed voter's vote. So it saves the commit index before it sends or applies
+//! it, and the removed voter applies the change only after it has received that commit index.
+
+mod change;
+mod logger;
+mod refuse;
+mod start;
+mod storage;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use raft::eraftpb::{Entry, EntryType, Message, MessageType, Snapshot};
+use raft::{Config, ProgressState, RawNode, ReadOnlyOption, ReadState, SnapshotStatus, StateRole};
+
+use crate::state_machine::Position;
+pub use crate::state_machine::voters::RoleChange;
+use crate::state_machine::voters::Voters;
+use crate::storage::raft_log::{LogError, LogStore};
+pub use change::{ChangeRefused, ConfigChange};
+use logger::Warnings;
+use refuse::RaftStatus;
+pub use start::{Fit, Misfit, fit};
+use storage::RaftStorage;
+pub use storage::SnapshotRequest;
+
+/// Settings of one member.
+#[derive(Debug, Clone)]
+pub struct CoreConfig {
+    pub id: u64,
+    /// Ticks without a leader before an election; at least five times `heartbeat_ticks`.
+    pub election_ticks: usize,
+    /// Ticks between heartbeats.
+    pub heartbeat_ticks: usize,
+    /// Fixes the election timeout, for runs that can be replayed: it is this number of ticks or one more.
+    pub fixed_election_ticks: Option<usize>,
+}
+
+/// The most bytes of entries in one append message.
+const MAX_MESSAGE_BYTES: u64 = 1 << 20;
+/// The most unacknowledged append messages to one follower.
+const MAX_IN_FLIGHT: usize = 256;
+/// The most bytes of uncommitted entries that a leader accepts.
+const MAX_UNCOMMITTED_BYTES: u64 = 64 << 20;
+/// The most committed entries that a learner may lack when it is promoted.
+const CAUGHT_UP_WITHIN: u64 = 1000;
+/// The most bytes of committed entries returned at once.
+const MAX_COMMITTED_BYTES: u64 = 16 << 20;
+
+/// An error after which the member must stop.
+#[derive(Debug, thiserror::Error)]
+pub enum CoreError {
+    /// The raft log failed.
+    #[error(transparent)]
+    Log(#[from] LogError),
+    /// The raft crate returned an error.
+    #[error("raft: {0}")]
+    Raft(#[from] raft::Error),
+    /// The raft log and the applied state do not belong together.
+    #[error(transparent)]
+    Misfit(#[from] Misfit),
+    /// A committed membership change cannot be decoded.
+    #[error("raft entry {0} is a membership change that cannot be decoded; the raft log is damaged")]
+    Change(u64),
+}
+
+/// The proposal was not sent, because there is no leader or the leader is overloaded. It is safe to try
+/// again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ProposalDropped;
+
+/// A message that no correct member sends, and what is wrong with it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct InvalidMessage(pub &'static str);
+
+/// The leader and the term, as far as this member knows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Leadership {
+    /// The leader's id; 0 if none is known.
+    pub leader: u64,
+    /// Whether this member leads.
+    pub leads: bool,
+    pub term: u64,
+}
+
+/// The results of [`Core::process`]. They must be carried out in the order of the fields.
+#[derive(Debug, Default)]
+pub struct Effects {
+    /// Messages to other members. They may be lost.
+    pub messages: Vec<Message>,
+    /// The snapshot that replaces the applied state.
+    pub snapshot: Option<Snapshot>,
+    /// Committed entries to apply, in order. The context of a membership change is set to the resulting
+    /// configuration ([`Voters::decode`]), or is empty if the configuration has not changed.
+    pub committed: Vec<Entry>,
+    /// Reads that are linearizable once the entry at their index is applied.
+    pub reads: Vec<ReadState>,
+}
+
+/// A `Ready` of the raft crate that the log has not made durable yet.
+struct Unsaved {
+    /// The number of the `Ready`.
+    ready: u64,
+    /// How many appends must be durable.
+    appends: u64,
+    /// The messages to send once they are.
+    messages: Vec<Message>,
+}
+
+/// One member of the raft group.
+pub struct Core<L: LogStore> {
+    raw: RawNode<RaftStorage<L>>,
+    warnings: Arc<Warnings>,
+    unsaved: VecDeque<Unsaved>,
+    /// The number of the last `Ready` that must be durable before any message with a term is sent.
+    messages_wait_for: u64,
+    /// The number of the last `Ready` that must be durable before committed entries are returned.
+    entries_wait_for: u64,
+    /// Index of the last membership change, until the log is given a commit index that covers it. After a start, that of the last
+    /// entry, which may be one.
+    open_change: Option<u64>,
+    /// The highest commit index that another voter or a leader has sent since the start.
+    commit_heard: u64,
+    /// How many ReadIndex requests this member has taken as leader.
+    reads_taken: u64,
+    /// Index of the last committed entry that was returned to the caller.
+    handed_on: u64,
+    /// The applied index. Raft is told of it only as far as the log is durable.
+    applied: u64,
+}
+
+impl<L: LogStore> Core<L> {
+    /// Creates a member whose state is applied up to `applied`. `voters` is the configuration in that state;
+    /// it is empty for a member that is about to join, until it gets a snapshot.
+    ///
+    /// # Errors
+    /// [`CoreError`] if the log and the applied state do not belong together.
+    pub fn new(
+        config: &CoreConfig,
+        voters: impl Into<Voters>,
+        applied: Position,
+        mut log: L,
+    ) -> Result<Core<L>, CoreError> {
+        match fit(&log, applied)? {
+            Fit::Continues if log.installing().is_some() => log.mark_install(None)?,
+            Fit::Continues => {}
+            Fit::Begins => log.reset(applied, None)?,
+        }
+        let fixed = config.fixed_election_ticks;
+        let raft_config = Config {
+            id: config.id,
+            election_tick: config.election_ticks,
+            heartbeat_tick: config.heartbeat_ticks,
+            applied: applied.index,
+            max_size_per_msg: MAX_MESSAGE_BYTES,
+            max_inflight_msgs: MAX_IN_FLIGHT,
+            check_quorum: true,
+            pre_vote: true,
+            min_election_tick: fixed.unwrap_or(0),
+            max_election_tick: fixed.map_or(0, |ticks| ticks + 1),
+            read_only_option: ReadOnlyOption::Safe,
+            batch_append: true,
+            max_uncommitted_size: MAX_UNCOMMITTED_BYTES,
+            max_committed_size_per_ready: MAX_COMMITTED_BYTES,
+            ..Config::default()
+        };
+        let storage = RaftStorage::new(log, change::to_conf_state(&voters.into()), applied);
+        let warnings = Arc::new(Warnings::default());
+        let raw = RawNode::new(&raft_config, storage, &logger::to_tracing(config.id, &warnings))?;
+        let log = &raw.raft.raft_log;
+        let open_change = Some(log.last_index()).filter(|last| *last > log.committed);
+        Ok(Core {
+            raw,
+            warnings,
+            unsaved: VecDeque::new(),
+            messages_wait_for: 0,
+            entries_wait_for: 0,
+            open_change,
+            commit_heard: 0,
+            reads_taken: 0,
+            handed_on: applied.index,
+            applied: applied.index,
+        })
+    }
+
+    /// Advances raft's clock by one tick.
+    pub fn tick(&mut self) {
+        self.warnings.tick();
+        if self.can_campaign() || self.leadership().leads {
+            self.raw.tick();
+        }
+        let in_use =
+            self.raw.raft.prs().iter().any(|(_, progress)| progress.state == ProgressState::Snapshot);
+        self.raw.mut_store().tick(in_use);
+    }
+
+    /// Handles a message from another member.
+    ///
+    /// # Errors
+    /// [`InvalidMessage`] if no correct member sends it. The message is ignored; the caller should log it,
+    /// but not every time.
+    pub fn step(&mut self, mut message: Message) -> Result<(), InvalidMessage> {
+        self.check(&message)?;
+        if message.get_msg_type() == MessageType::MsgTimeoutNow && !self.can_campaign() {
+            return Ok(());
+        }
+        if message.get_msg_type() == MessageType::MsgReadIndex
+            && let Some(request) = message.entries.first_mut()
+        {
+            request.data = self.unique_context(request.data.to_vec()).into();
+        }
+        let raft = &self.raw.raft;
+        if message.from == raft.leader_id || raft.prs().conf().voters().contains(message.from) {
+            self.commit_heard = self.commit_heard.max(message.commit);
+        }
+        if let Err(error) = self.raw.step(message) {
+            tracing::debug!(%error, "raft message ignored");
+        }
+        Ok(())
+    }
+
+    /// Whether this member may start an election.
+    ///
+    /// Its whole log must be durable, including what raft has not handed to the log yet: a lone voter leads at once, and the crate
+    /// panics on a new leader with unsaved entries. The log must also have all entries after the applied one, which an election reads.
+    fn can_campaign(&self) -> bool {
+        let is_durable = self.is_saved() && self.saved() == self.last_index();
+        is_durable && self.raw.raft.raft_log.applied >= self.log().truncated().index
+    }
+
+    /// Whether a correct member can have sent this message.
+    ///
+    /// # Errors
+    /// [`InvalidMessage`] if not.
+    pub fn check(&self, message: &Message) -> Result<(), InvalidMessage> {
+        let raft = &self.raw.raft;
+        let status = RaftStatus {
+            term: raft.term,
+            leads: raft.state == StateRole::Leader,
+            committed: raft.raft_log.committed,
+            last_index: raft.raft_log.last_index(),
+            term_of: &|index| raft.raft_log.term(index).unwrap_or(0),
+        };
+        refuse::refusal_reason(message, &status).map_or(Ok(()), |why| Err(InvalidMessage(why)))
+    }
+
+    /// Proposes entries in one message. A follower forwards it to the leader.
+    ///
+    /// # Errors
+    /// [`ProposalDropped`]: none of the entries has been proposed.
+    pub fn propose(&mut self, entries: impl IntoIterator<Item = Entry>) -> Result<(), ProposalDropped> {
+        if self.leadership().leader == 0 {
+            return Err(ProposalDropped);
+        }
+        let mut message = Message::default();
+        message.set_msg_type(MessageType::MsgPropose);
+        message.from = self.raw.raft.id;
+        message.set_entries(entries.into_iter().collect::<Vec<_>>().into());
+        self.raw.step(message).map_err(|_| ProposalDropped)
+    }
+
+    /// Proposes a membership change. It takes effect when it is applied.
+    ///
+    /// # Errors
+    /// [`ChangeRefused`]: the change has not been proposed.
+    pub fn change_members(&mut self, change: &ConfigChange) -> Result<(), ChangeRefused> {
+        if !self.leadership().leads {
+            return Err(ChangeRefused::NotLeader);
+        }
+        if self.is_changing() {
+            return Err(ChangeRefused::Pending);
+        }
+        let change = change.to_raft();
+        change::check(self.raw.raft.prs(), &change)?;
+        let proposed = self.raw.propose_conf_change(Vec::new(), change);
+        proposed.map_err(|error| ChangeRefused::Invalid(error.to_string()))
+    }
+
+    /// Whether the log may have a membership change that is not applied yet.
+    pub fn is_changing(&self) -> bool {
+        self.raw.raft.has_pending_conf()
+    }
+
+    /// Whether a learner is close enough to the commit index to be promoted. Only the leader knows.
+    pub fn has_caught_up(&self, id: u64) -> bool {
+        let committed = self.raw.raft.raft_log.committed;
+        self.raw.raft.prs().get(id).is_some_and(|progress| {
+            let follows = progress.state == ProgressState::Replicate && progress.recent_active;
+            follows && progress.matched + CAUGHT_UP_WITHIN >= committed
+        })
+    }
+
+    /// Whether the voters that this leader is in contact with are still a majority without member `id`.
+    pub fn has_majority_without(&self, id: u64, reaches: impl Fn(u64) -> bool) -> bool {
+        let me = self.raw.raft.id;
+        let members = self.raw.raft.prs();
+        let others =
+            members.iter().filter(|(other, _)| **other != id && members.conf().voters().contains(**other));
+        let (active, all) = others.fold((0, 0), |(active, all), (other, progress)| {
+            let is_active = *other == me || progress.recent_active && reaches(*other);
+            (active + usize::from(is_active), all + 1)
+        });
+        active > all / 2
+    }
+
+    /// The raft configuration in force.
+    pub fn voters(&self) -> Voters {
+        change::from_conf_state(&self.raw.raft.prs().conf().to_conf_state())
+    }
+
+    /// Asks the leader to confirm that it still leads. The answer arrives as a [`ReadState`] whose context
+    /// begins with this one. It may get lost, so the caller must ask again after a while.
+    pub fn read_index(&mut self, context: Vec<u8>) {
+        let context = self.unique_context(context);
+        self.raw.read_index(context);
+    }
+
+    /// If this member leads, adds a number to the context of a ReadIndex request.
+    ///
+    /// The raft crate matches heartbeat responses to requests by their context alone, and confirms all earlier requests with them. If a
+    /// repeated request had the same context, a late response to the first would confirm reads that began after that response was sent.
+    /// By then another member may lead.
+    fn unique_context(&mut self, mut context: Vec<u8>) -> Vec<u8> {
+        if self.leadership().leads {
+            self.reads_taken += 1;
+            context.extend(self.reads_taken.to_be_bytes());
+        }
+        context
+    }
+
+    /// Starts an election now, unless this member waits for its disk.
+    pub fn campaign(&mut self) {
+        if self.can_campaign()
+            && let Err(error) = self.raw.campaign()
+        {
+            tracing::debug!(%error, "cannot start an election");
+        }
+    }
+
+    /// Transfers leadership to the follower that has the most of the log. `among` limits the choice. Returns
+    /// the id of the follower, if there is one.
+    pub fn hand_over(&mut self, among: Option<&[u64]>) -> Option<u64> {
+        if !self.leadership().leads {
+            return None;
+        }
+        let (me, members) = (self.raw.raft.id, self.raw.raft.prs());
+        let fits = |id: &u64| {
+            *id != me
+                && members.conf().voters().contains(*id)
+                && among.is_none_or(|wanted| wanted.contains(id))
+        };
+        let fitting = members.iter().filter(|(id, _)| fits(id));
+        let (&to, _) = fitting.max_by_key(|(_, progress)| (progress.recent_active, progress.matched))?;
+        self.raw.transfer_leader(to);
+        Some(to)
+    }
+
+    /// Index of the last committed entry.
+    pub fn committed(&self) -> u64 {
+        self.raw.raft.raft_log.committed
+    }
+
+    /// Whether a leadership transfer is in progress.
+    pub fn is_handing_over(&self) -> bool {
+        self.raw.raft.lead_transferee.is_some()
+    }
+
+    /// Tells raft that member `id` could not be reached.
+    pub fn report_unreachable(&mut self, id: u64) {
+        self.raw.report_unreachable(id);
+    }
+
+    /// Tells raft whether the snapshot for member `id` was sent.
+    pub fn report_snapshot(&mut self, id: u64, sent: bool) {
+        self.raw.report_snapshot(id, if sent { SnapshotStatus::Finish } else { SnapshotStatus::Failure });
+    }
+
+    /// The leader and the term.
+    pub fn leadership(&self) -> Leadership {
+        let raft = &self.raw.raft;
+        Leadership { leader: raft.leader_id, leads: raft.state == StateRole::Leader, term: raft.term }
+    }
+
+    pub fn log(&self) -> &L {
+        &self.raw.store().log
+    }
+
+    #[cfg(test)]
+    pub(crate) fn log_mut(&mut self) -> &mut L {
+        &mut self.raw.mut_store().log
+    }
+
+    /// Index of the last entry, including entries that are not on disk yet.
+    pub fn last_index(&self) -> u64 {
+        self.raw.raft.raft_log.last_index()
+    }
+
+    /// Takes the request for a snapshot that a follower needs, if there is a new one.
+    pub fn wanted_snapshot(&mut self) -> Option<SnapshotRequest> {
+        self.raw.mut_store().take_request()
+    }
+
+    /// The index after which entries are still needed: the last entry that all followers have, counting only
+    /// those that are active or are being sent a snapshot. `None` if there are none, or this member does not
+    /// lead.
+    pub fn needed_after(&self) -> Option<u64> {
+        let me = self.raw.raft.id;
+        let followers = self.raw.raft.prs().iter().filter(|(id, _)| self.leadership().leads && **id != me);
+        let needed = followers.filter_map(|(_, progress)| match progress.state {
+            ProgressState::Snapshot => Some(progress.pending_snapshot),
+            ProgressState::Replicate => Some(progress.matched),
+            ProgressState::Probe => progress.recent_active.then_some(progress.matched),
+        });
+        needed.min()
+    }
+
+    /// Index of the last snapshot provided, as long as followers may be sent it.
+    pub fn snapshot_index(&self) -> Option<u64> {
+        self.raw.store().snapshot_index()
+    }
+
+    /// Provides the requested snapshot: the applied state at `position`. The messages to followers carry
+    /// `data`, which may be empty if the state is transferred separately.
+    pub fn provide_snapshot(&mut self, position: Position, data: Vec<u8>) {
+        self.raw.mut_store().provide(position, data);
+    }
+
+    /// Drops entries up to and including `index`. The applied state up to `index` must be durable.
+    ///
+    /// # Errors
+    /// [`CoreError`].
+    pub fn compact(&mut self, index: u64) -> Result<(), CoreError> {
+        Ok(self.raw.mut_store().compact(index)?)
+    }
+
+    /// Frees the disk space that the log has reserved, because the disk is nearly full.
+    pub fn shrink(&mut self) {
+        self.raw.mut_store().shrink();
+    }
+
+    /// Whether all that this member has given to its log is durable.
+    pub fn is_saved(&self) -> bool {
+        self.unsaved.is_empty()
+    }
+
+    /// Whether all messages with a term wait for the disk. The leader then gets no responses from this member, and sends it no entries.
+    pub fn is_silenced(&self) -> bool {
+        self.unsaved.front().is_some_and(|unsaved| unsaved.ready <= self.messages_wait_for)
+    }
+
+    /// Index of the last entry that the log has made durable.
+    pub fn saved(&self) -> u64 {
+        self.raw.raft.raft_log.persisted
+    }
+
+    /// Passes raft's `Ready` to the log, and returns its effects. `None` if raft has nothing ready.
+    ///
+    /// # Errors
+    /// [`CoreError`]; the member must stop.
+    pub fn process(&mut self) -> Result<Option<Effects>, CoreError> {
+        let mut effects = Effects::default();
+        let mut is_busy = self.take_saved(&mut effects.messages)?;
+        if self.raw.has_ready() {
+            is_busy = true;
+            self.write(&mut effects)?;
+            self.take_saved(&mut effects.messages)?;
+        }
+        self.add_committed(&mut effects.committed)?;
+        Ok((is_busy || !effects.committed.is_empty()).then_some(effects))
+    }
+
+    /// Returns the messages whose entries have become durable, and whether there is more to process.
+    ///
+    /// # Errors
+    /// [`CoreError`]; the member must stop.
+    pub fn follow_log(&mut self) -> Result<(Vec<Message>, bool), CoreError> {
+        let mut messages = Vec::new();
+        self.take_saved(&mut messages)?;
+        Ok((messages, self.committed() > self.handed_on || !self.raw.raft.msgs.is_empty()))
+    }
+
+    /// Passes raft's `Ready` to the log. Adds to `effects` the messages that need not wait for the write, the confirmed reads, and the
+    /// committed entries that the `Ready` contains, which are only those on this member's disk.
+    fn write(&mut self, effects: &mut Effects) -> Result<(), CoreError> {
+        let mut ready = self.raw.ready();
+        let (entries, hard_state) = (ready.take_entries(), ready.hs().cloned());
+        if hard_state.as_ref().is_some_and(|new| new.term > self.log().hard_state().term) {
+            self.messages_wait_for = ready.number();
+        }
+        let change = entries.iter().rfind(|entry| is_change(entry));
+        self.open_change = change.map(|entry| entry.index).or(self.open_change);
+        let saves_commit = self.must_save_commit();
+        if saves_commit {
+            (self.messages_wait_for, self.entries_wait_for) = (ready.number(), ready.number());
+        }
+        self.open_change = self.open_change.filter(|index| *index > self.committed());
+        if *ready.snapshot() != Snapshot::default() {
+            let snapshot = ready.snapshot().clone();
+            let meta = snapshot.get_metadata();
+            let position = Position { index: meta.index, term: meta.term };
+            (self.handed_on, self.applied) = (position.index, position.index);
+            self.raw.mut_store().install(position, meta.get_conf_state().clone(), hard_state.as_ref())?;
+            effects.snapshot = Some(snapshot);
+        }
+        let log = &mut self.raw.mut_store().log;
+        if !entries.is_empty() || hard_state.is_some() {
+            log.append(entries, hard_state.as_ref(), ready.must_sync() || saves_commit)?;
+        }
+        let number = ready.number();
+        self.unsaved.push_back(Unsaved { ready: number, appends: log.begun(), messages: Vec::new() });
+        for message in ready.take_messages() {
+            self.send_after(self.messages_wait_for, message, &mut effects.messages);
+        }
+        for message in ready.take_persisted_messages() {
+            // Requests to the leader and heartbeat responses promise nothing about the log, so a slow disk does not block reads.
+            let after = match message.get_msg_type() {
+                MessageType::MsgPropose | MessageType::MsgReadIndex => 0,
+                MessageType::MsgHeartbeatResponse => self.messages_wait_for,
+                _ => number,
+            };
+            self.send_after(after, message, &mut effects.messages);
+        }
+        (effects.reads, effects.committed) = (ready.take_read_states(), ready.take_committed_entries());
+        self.raw.advance_append_async(ready);
+        Ok(())
+    }
+
+    /// Whether a membership change with two voters is committed, and that commit index is not in the log yet. Waiting for the disk
+    /// costs no availability then: two voters need both disks for every commit anyway.
+    fn must_save_commit(&self) -> bool {
+        self.open_change.is_some_and(|index| index <= self.committed()) && self.has_two_voters()
+    }
+
+    /// Whether this committed change removes this member from two voters, while the other may not know that it is committed. That
+    /// happens when this member committed it as leader; the other voter can learn it from nobody else.
+    fn must_stay_for(&self, entry: &Entry) -> bool {
+        let raft = &self.raw.raft;
+        entry.index > self.commit_heard
+            && raft.promotable()
+            && self.has_two_voters()
+            && change::removes(&entry.data, raft.id)
+    }
+
+    fn has_two_voters(&self) -> bool {
+        self.raw.raft.prs().conf().voters().ids().iter().count() == 2
+    }
+
+    /// Holds a message until the `Ready` with this number is durable. If it already is, adds the message to `at_once`.
+    fn send_after(&mut self, ready: u64, mut message: Message, at_once: &mut Vec<Message>) {
+        self.fix_append_start(&mut message);
+        match self.unsaved.binary_search_by_key(&ready, |unsaved| unsaved.ready) {
+            Ok(at) => self.unsaved[at].messages.push(message),
+            Err(_) => at_once.push(message),
+        }
+    }
+
+    /// Tells raft what the log has made durable, and adds the messages that have waited for that. Returns whether there was
+    /// anything.
+    fn take_saved(&mut self, messages: &mut Vec<Message>) -> Result<bool, CoreError> {
+        let saved = self.raw.mut_store().log.saved()?;
+        let mut is_any = false;
+        while self.unsaved.front().is_some_and(|unsaved| unsaved.appends <= saved) {
+            let Some(unsaved) = self.unsaved.pop_front() else { break };
+            is_any = true;
+            self.raw.on_persist_ready(unsaved.ready);
+            messages.extend(unsaved.messages);
+        }
+        if is_any {
+            self.tell_applied();
+        }
+        Ok(is_any)
+    }
+
+    /// Drops from `entries` those that were already returned. If the next committed entry is not among the rest, reads it from the log.
+    fn add_committed(&mut self, entries: &mut Vec<Entry>) -> Result<(), CoreError> {
+        let is_saving = self.unsaved.front().is_some_and(|unsaved| unsaved.ready <= self.entries_wait_for);
+        if is_saving || self.must_save_commit() {
+            entries.clear();
+            return Ok(());
+        }
+        entries.retain(|entry| entry.index > self.handed_on);
+        let (next, committed) = (self.handed_on + 1, self.committed());
+        if next <= committed && entries.first().is_none_or(|first| first.index != next) {
+            *entries = self.log().entries(next, committed + 1, MAX_COMMITTED_BYTES)?;
+        }
+        // A change is proposed only when the one before it is applied, so the leader knew of all but the last.
+        let last_change = entries.iter().rposition(is_change);
+        for (at, entry) in entries.iter_mut().enumerate() {
+            if Some(at) == last_change && self.must_stay_for(entry) {
+                entries.truncate(at);
+                break;
+            }
+            self.reconfigure(entry)?;
+        }
+        self.handed_on = entries.last().map_or(self.handed_on, |last| last.index);
+        Ok(())
+    }
+
+    /// Applies a committed membership change, before any later entry is returned.
+    fn reconfigure(&mut self, entry: &mut Entry) -> Result<(), CoreError> {
+        entry.context.clear();
+        if !is_change(entry) {
+            return Ok(());
+        }
+        let change = change::decode(&entry.data).ok_or(CoreError::Change(entry.index))?;
+        match self.raw.apply_conf_change(&change) {
+            Ok(conf_state) => {
+                let voters = change::from_conf_state(&conf_state);
+                tracing::info!(index = entry.index, ?voters, "the raft configuration has changed");
+                entry.context = voters.encode().into();
+                self.raw.mut_store().set_configuration(entry.index, conf_state);
+            }
+            // All members refuse the same change, because the result depends only on the previous
+            // configuration.
+            Err(error) => tracing::warn!(index = entry.index, %error, "a membership change has no effect"),
+        }
+        if self.leadership().leads && !self.raw.raft.promotable() {
+            // A leader that is no longer a voter must step down; the raft crate leaves that to its user. The
+            // remaining voters elect a new leader.
+            let term = self.raw.raft.term;
+            self.raw.raft.become_follower(term, 0);
+        }
+        Ok(())
+    }
+
+    /// Tells raft that the state is applied up to `index`.
+    pub fn note_applied(&mut self, index: u64) {
+        // It may be the state before the last snapshot.
+        self.applied = self.applied.max(index);
+        self.tell_applied();
+    }
+
+    fn tell_applied(&mut self) {
+        let applied = self.applied.min(self.saved()).min(self.committed());
+        if applied > self.raw.raft.raft_log.applied {
+            self.raw.advance_apply_to(applied);
+        }
+    }
+
+    /// Corrects the position before the first entry of an append message. The raft crate may add entries to
+    /// an append message that has not been sent. If that message had no entries, the crate does not check
+    /// that the new ones follow its position. The follower would store them under the wrong position and
+    /// acknowledge entries that it does not have.
+    fn fix_append_start(&self, message: &mut Message) {
+        let Some(first) = message.entries.first().map(|entry| entry.index) else { return };
+        if message.get_msg_type() == MessageType::MsgAppend && first != message.index + 1 {
+            let before = first.saturating_sub(1);
+            // In a later term, another leader may have replaced the entry before them.
+            let is_current = message.term == self.raw.raft.term;
+            match self.raw.raft.raft_log.term(before) {
+                Ok(term) if is_current && (term > 0 || before == 0) => {
+                    (message.index, message.log_term) = (before, term);
+                }
+                // The term before the first entry is unknown. Without entries the message is a valid probe.
+                _ => message.entries.clear(),
+            }
+        }
+    }
+}
+
+fn is_change(entry: &Entry) -> bool {
+    entry.get_entry_type() != EntryType::EntryNormal
+}
+
+#[cfg(test)]
+mod tests;

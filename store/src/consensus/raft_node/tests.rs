@@ -1,0 +1,708 @@
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+//! Three members in one process on a network and disks that one seed breaks. The long simulation comes with
+//! the fault work; this one holds the order of persist, send and apply.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::*;
+use crate::state_machine::Position;
+use crate::storage::raft_log::mem::MemLog;
+
+/// Small, seeded, the same everywhere.
+struct SmallDice(u64);
+
+impl SmallDice {
+    fn roll(&mut self, sides: u64) -> u64 {
+        self.0 ^= self.0 << 13;
+        self.0 ^= self.0 >> 7;
+        self.0 ^= self.0 << 17;
+        self.0 % sides
+    }
+}
+
+fn entry(data: Bytes) -> Entry {
+    Entry { data, ..Entry::default() }
+}
+
+const START: Position = Position { index: 3, term: 1 };
+
+struct CoreMember {
+    core: Core<MemLog>,
+    applied: Vec<(u64, Vec<u8>)>,
+}
+
+/// Processes all that is due. Returns the messages.
+fn sent(core: &mut Core<MemLog>) -> Vec<Message> {
+    let mut sent = Vec::new();
+    while let Some(effects) = core.process().unwrap() {
+        sent.extend(effects.messages);
+    }
+    sent
+}
+
+struct CoreCluster {
+    members: BTreeMap<u64, CoreMember>,
+    wire: Vec<Message>,
+    cut: Option<u64>,
+    dice: SmallDice,
+    /// Everything that was ever committed. It must never change.
+    promised: BTreeMap<u64, Vec<u8>>,
+    leaders: BTreeMap<u64, u64>,
+}
+
+fn core(id: u64, applied: Position, log: MemLog) -> Core<MemLog> {
+    let fixed_election_ticks = Some(10 + usize::try_from(id).unwrap() * 2);
+    let config = CoreConfig { id, election_ticks: 10, heartbeat_ticks: 1, fixed_election_ticks };
+    Core::new(&config, vec![1, 2, 3], applied, log).unwrap()
+}
+
+/// The state of these tests: all applied entries, as one text.
+fn encode(applied: &[(u64, Vec<u8>)]) -> Vec<u8> {
+    serde_json::to_vec(applied).unwrap()
+}
+
+impl CoreCluster {
+    fn new(seed: u64) -> CoreCluster {
+        let member = |id| (id, CoreMember { core: core(id, START, MemLog::default()), applied: Vec::new() });
+        CoreCluster {
+            members: [1, 2, 3].into_iter().map(member).collect(),
+            wire: Vec::new(),
+            cut: None,
+            dice: SmallDice(seed * 2_654_435_761 + 1),
+            promised: BTreeMap::new(),
+            leaders: BTreeMap::new(),
+        }
+    }
+
+    fn process(&mut self, id: u64) {
+        let member = self.members.get_mut(&id).unwrap();
+        while let Some(effects) = member.core.process().unwrap() {
+            self.wire.extend(effects.messages);
+            if let Some(snapshot) = effects.snapshot {
+                member.applied = serde_json::from_slice(snapshot.get_data()).unwrap();
+            }
+            for entry in effects.committed {
+                assert!(entry.index > member.applied.last().map_or(START.index, |(index, _)| *index));
+                let data = entry.data.to_vec();
+                let promised = self.promised.entry(entry.index).or_insert_with(|| data.clone());
+                assert_eq!(*promised, data, "member {id} applied something else at {}", entry.index);
+                member.applied.push((entry.index, data));
+                member.core.note_applied(entry.index);
+            }
+        }
+        if member.core.wanted_snapshot().is_some() {
+            let index = member.applied.last().map_or(START.index, |(index, _)| *index);
+            let term = member.core.log().term(index).unwrap().unwrap_or(START.term);
+            member.core.provide_snapshot(Position { index, term }, encode(&member.applied));
+        }
+        let now = member.core.leadership();
+        if now.leads {
+            assert_eq!(*self.leaders.entry(now.term).or_insert(id), id, "two leaders in term {}", now.term);
+        }
+    }
+
+    fn deliver(&mut self) {
+        let mut wire = std::mem::take(&mut self.wire);
+        while !wire.is_empty() {
+            let at = usize::try_from(self.dice.roll(wire.len().min(3) as u64)).unwrap();
+            let message = wire.remove(at);
+            let lost = self.cut.is_some_and(|cut| message.to == cut || message.from == cut)
+                || self.dice.roll(20) == 0;
+            let to = message.to;
+            let is_snapshot = message.get_msg_type() == raft::eraftpb::MessageType::MsgSnapshot;
+            if lost {
+                // The sender of a snapshot notices that it did not arrive, and must tell raft.
+                if is_snapshot {
+                    self.members.get_mut(&message.from).unwrap().core.report_snapshot(to, false);
+                }
+                continue;
+            }
+            if self.dice.roll(20) == 0 {
+                self.members.get_mut(&to).unwrap().core.step(message.clone()).unwrap();
+            }
+            let from = message.from;
+            self.members.get_mut(&to).unwrap().core.step(message).unwrap();
+            self.process(to);
+            if is_snapshot {
+                self.members.get_mut(&from).unwrap().core.report_snapshot(to, true);
+            }
+        }
+    }
+
+    /// Simulates a power loss of one member: its log loses everything that was not synced, and its applied
+    /// state returns to an older image.
+    fn crash(&mut self, id: u64) {
+        let member = &self.members[&id];
+        let mut log = member.core.log().clone();
+        log.crash();
+        let floor = log.truncated().index;
+        let kept = usize::try_from(self.dice.roll(member.applied.len() as u64 + 1)).unwrap();
+        let mut applied: Vec<(u64, Vec<u8>)> = member.applied[..kept].to_vec();
+        if applied.last().map_or(START.index, |(index, _)| *index) < floor {
+            applied.clone_from(&member.applied);
+        }
+        let position = match applied.last() {
+            None => START,
+            Some((index, _)) => Position { index: *index, term: log.term(*index).unwrap().unwrap() },
+        };
+        self.members.insert(id, CoreMember { core: core(id, position, log), applied });
+    }
+
+    fn round(&mut self, round: u64) {
+        for id in [1, 2, 3] {
+            self.members.get_mut(&id).unwrap().core.tick();
+            if self.dice.roll(3) == 0 {
+                let data = |n| Bytes::from(format!("{round}-{id}-{n}"));
+                let _ = self.members.get_mut(&id).unwrap().core.propose([entry(data(1)), entry(data(2))]);
+            }
+            self.process(id);
+        }
+        self.deliver();
+        let victim = 1 + self.dice.roll(3);
+        match self.dice.roll(40) {
+            0 => self.cut = Some(victim),
+            1 | 2 => self.cut = None,
+            3 => self.crash(victim),
+            4 => {
+                let member = self.members.get_mut(&victim).unwrap();
+                if let Some((index, _)) = member.applied.last() {
+                    member.core.compact(*index).unwrap();
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+#[test]
+fn committed_entries_survive_crashes_partitions_and_compaction() {
+    for seed in 1..=60 {
+        let mut cluster = CoreCluster::new(seed);
+        for round in 0..400 {
+            cluster.round(round);
+        }
+        cluster.cut = None;
+        for _ in 0..120 {
+            for id in [1, 2, 3] {
+                cluster.members.get_mut(&id).unwrap().core.tick();
+                cluster.process(id);
+            }
+            cluster.deliver();
+        }
+        assert!(cluster.promised.len() > 20, "seed {seed}: hardly any progress ({})", cluster.promised.len());
+        let promised: Vec<(u64, Vec<u8>)> = cluster.promised.clone().into_iter().collect();
+        let alike = |member: &CoreMember| member.applied.len() + 3 >= promised.len();
+        for (id, member) in &cluster.members {
+            assert!(alike(member), "seed {seed}: member {id} did not catch up");
+            assert_eq!(member.applied, promised[..member.applied.len()], "seed {seed}: member {id}");
+        }
+    }
+}
+
+#[test]
+fn a_log_that_begins_after_the_applied_state_is_refused() {
+    let config = CoreConfig { id: 1, election_ticks: 10, heartbeat_ticks: 1, fixed_election_ticks: None };
+    let log = MemLog::new(Position { index: 9, term: 2 });
+    let refused = Core::new(&config, vec![1], START, log).err();
+    assert!(matches!(refused, Some(CoreError::Misfit(Misfit::Gap { log: 9, applied: 3 }))));
+}
+
+/// A cluster with a leader that everybody follows.
+fn led_cluster() -> (CoreCluster, u64) {
+    let mut cluster = CoreCluster::new(7);
+    let leader = (0..100)
+        .find_map(|_| {
+            for id in [1, 2, 3] {
+                cluster.members.get_mut(&id).unwrap().core.tick();
+                cluster.process(id);
+            }
+            cluster.deliver();
+            cluster.members.iter().find(|(_, m)| m.core.leadership().leads).map(|(&id, _)| id)
+        })
+        .unwrap();
+    for _ in 0..5 {
+        cluster.members.get_mut(&leader).unwrap().core.tick();
+        cluster.process(leader);
+        cluster.deliver();
+    }
+    (cluster, leader)
+}
+
+#[test]
+fn leadership_is_transferred_only_to_the_given_members() {
+    let (mut cluster, leader) = led_cluster();
+    for to in [1, 2, 3].into_iter().filter(|id| *id != leader) {
+        let core = &mut cluster.members.get_mut(&leader).unwrap().core;
+        // Both have the whole log, so either could lead.
+        assert_eq!(core.hand_over(Some(&[to, leader])), Some(to));
+        assert_eq!(core.hand_over(Some(&[leader, 77])), None);
+    }
+}
+
+#[test]
+fn only_a_leader_proposes_membership_changes_and_only_valid_ones() {
+    let (mut cluster, leader) = led_cluster();
+    let follower = if leader == 1 { 2 } else { 1 };
+    let learner = ConfigChange::Simple(vec![RoleChange::AddLearner(4)]);
+    let refused = cluster.members.get_mut(&follower).unwrap().core.change_members(&learner);
+    assert_eq!(refused, Err(ChangeRefused::NotLeader));
+    let core = &mut cluster.members.get_mut(&leader).unwrap().core;
+    for impossible in
+        [ConfigChange::LeaveJoint, ConfigChange::Joint([1, 2, 3].map(RoleChange::Remove).to_vec())]
+    {
+        let refused = core.change_members(&impossible);
+        assert!(matches!(refused, Err(ChangeRefused::Invalid(_))), "{impossible:?}: {refused:?}");
+    }
+    core.change_members(&learner).unwrap();
+    assert_eq!(core.change_members(&learner), Err(ChangeRefused::Pending));
+    assert_eq!(core.voters(), Voters::from(vec![1, 2, 3]), "it is not applied yet");
+}
+
+#[test]
+fn a_leader_that_is_removed_steps_down_and_the_others_elect_one() {
+    let (mut cluster, leader) = led_cluster();
+    let core = &mut cluster.members.get_mut(&leader).unwrap().core;
+    core.change_members(&ConfigChange::Simple(vec![RoleChange::Remove(leader)])).unwrap();
+    let left: Vec<u64> = [1, 2, 3].into_iter().filter(|id| *id != leader).collect();
+    let elected = (0..200).find_map(|_| {
+        for id in [1, 2, 3] {
+            cluster.members.get_mut(&id).unwrap().core.tick();
+            cluster.process(id);
+        }
+        cluster.deliver();
+        let leads = |id: &&u64| cluster.members[*id].core.leadership().leads;
+        left.iter().find(leads).copied().filter(|_| !cluster.members[&leader].core.leadership().leads)
+    });
+    let new = elected.expect("one of the others leads, and the old leader does not");
+    assert_eq!(cluster.members[&new].core.voters(), Voters::from(left));
+}
+
+/// Otherwise the leader would send it a snapshot from before it joined again and again.
+#[test]
+fn a_new_member_gets_a_snapshot_whose_configuration_includes_it() {
+    let (mut cluster, leader) = led_cluster();
+    let core = &mut cluster.members.get_mut(&leader).unwrap().core;
+    let last = core.log().last_index();
+    let before = Position { index: last, term: core.log().term(last).unwrap().unwrap() };
+    core.provide_snapshot(before, Vec::new());
+    core.change_members(&ConfigChange::Simple(vec![RoleChange::AddLearner(4)])).unwrap();
+    sent(core);
+    let term = core.leadership().term;
+    let mut answer =
+        Message { from: leader % 3 + 1, to: leader, term, index: last + 1, ..Message::default() };
+    answer.set_msg_type(MessageType::MsgAppendResponse);
+    core.step(answer).unwrap();
+    sent(core);
+    assert!(core.voters().has(4));
+    core.compact(last).unwrap();
+    let refusal = Message { from: 4, to: leader, term: core.leadership().term, ..Message::default() };
+    let mut refusal = Message { index: last + 1, reject: true, ..refusal };
+    refusal.set_msg_type(MessageType::MsgAppendResponse);
+    let snapshots = |core: &mut Core<MemLog>| {
+        let sent = sent(core);
+        let snapshots = sent.iter().filter(|m| m.get_msg_type() == MessageType::MsgSnapshot);
+        snapshots.map(|m| (m.to, m.get_snapshot().get_metadata().index)).collect::<Vec<_>>()
+    };
+    snapshots(core);
+    for index in [last + 1, last] {
+        core.step(Message { index, ..refusal.clone() }).unwrap();
+    }
+    assert_eq!(snapshots(core), []);
+    assert!(core.wanted_snapshot().is_some(), "a newer one is asked for");
+    core.provide_snapshot(Position { index: last + 1, ..before }, Vec::new());
+    let mut heard = Message { reject: false, index: 0, ..refusal };
+    heard.set_msg_type(MessageType::MsgHeartbeatResponse);
+    core.step(heard).unwrap();
+    assert_eq!(snapshots(core), [(4, last + 1)]);
+}
+
+/// The raft crate may add entries to an unsent append message without checking that they follow its position.
+#[test]
+fn the_position_of_an_append_is_just_before_its_first_entry() {
+    let (mut cluster, leader) = led_cluster();
+    let core = &mut cluster.members.get_mut(&leader).unwrap().core;
+    let (term, last) = (core.leadership().term, core.log().last_index());
+    let others: Vec<u64> = [1, 2, 3].into_iter().filter(|id| *id != leader).collect();
+    core.propose([entry(Bytes::from_static(b"x"))]).unwrap();
+    sent(core);
+    let mut answer = Message { from: others[0], to: leader, term, index: last + 1, ..Message::default() };
+    answer.set_msg_type(MessageType::MsgAppendResponse);
+    // One follower has the entry. That commits it and leads to an append message that only carries the new
+    // commit index. The other follower refuses that index at once.
+    core.step(answer.clone()).unwrap();
+    let refusal = Message { from: others[1], reject: true, reject_hint: last, log_term: term, ..answer };
+    core.step(refusal).unwrap();
+    let sent = sent(core);
+    let appends = sent.iter().filter(|m| m.to == others[1] && !m.entries.is_empty());
+    let begins: Vec<(u64, u64, u64)> = appends.map(|m| (m.index, m.log_term, m.entries[0].index)).collect();
+    assert_eq!(begins, [(last, term, last + 1)]);
+}
+
+#[test]
+fn an_append_on_an_entry_of_no_term_is_not_answered() {
+    let (mut cluster, leader) = led_cluster();
+    let follower = if leader == 1 { 2 } else { 1 };
+    let core = &mut cluster.members.get_mut(&follower).unwrap().core;
+    let (term, last) = (core.leadership().term, core.log().last_index());
+    let mut append = Message { from: leader, to: follower, term, index: last + 2, ..Message::default() };
+    append.set_msg_type(MessageType::MsgAppend);
+    core.step(append.clone()).unwrap_err();
+    (append.index, append.log_term) = (last, core.log().term(last).unwrap().unwrap());
+    append.set_entries(vec![Entry { index: last + 2, term, ..Entry::default() }].into());
+    core.step(append).unwrap_err();
+    assert_eq!(sent(core), []);
+}
+
+/// What a member sends, and the last entry that it takes for committed.
+fn processed(core: &mut Core<MemLog>) -> (Vec<(MessageType, u64)>, Option<u64>) {
+    let (mut sent, mut committed) = (Vec::new(), None);
+    while let Some(effects) = core.process().unwrap() {
+        sent.extend(effects.messages.iter().map(|message| (message.get_msg_type(), message.index)));
+        committed = effects.committed.last().map(|entry| entry.index).or(committed);
+    }
+    (sent, committed)
+}
+
+#[test]
+fn a_follower_whose_disk_stalls_confirms_no_entry_and_does_everything_else() {
+    let (mut cluster, leader) = led_cluster();
+    let id = leader % 3 + 1;
+    let core = &mut cluster.members.get_mut(&id).unwrap().core;
+    let (term, last) = (core.leadership().term, core.log().last_index());
+    core.log_mut().stall(true);
+    let message = |kind| {
+        let mut message = Message { from: leader, to: id, term, commit: last + 1, ..Message::default() };
+        message.set_msg_type(kind);
+        message
+    };
+    let mut append = Message { index: last, log_term: term, ..message(MessageType::MsgAppend) };
+    append.set_entries(vec![Entry { index: last + 1, term, ..Entry::default() }].into());
+    core.step(append).unwrap();
+    assert_eq!(processed(core), (vec![], Some(last + 1)), "others have it on disk");
+    core.step(message(MessageType::MsgHeartbeat)).unwrap();
+    core.read_index(b"question".to_vec());
+    let kinds: Vec<_> = processed(core).0.into_iter().map(|(kind, _)| kind).collect();
+    assert_eq!(kinds, [MessageType::MsgHeartbeatResponse, MessageType::MsgReadIndex]);
+    // It could not save its vote.
+    (0..50).for_each(|_| core.tick());
+    assert_eq!((processed(core).0, core.leadership().term), (vec![], term));
+    core.log_mut().stall(false);
+    assert_eq!(processed(core).0, [(MessageType::MsgAppendResponse, last + 1)]);
+    assert!(core.is_saved() && core.saved() == last + 1);
+}
+
+#[test]
+fn a_follower_goes_on_while_a_snapshot_is_saved_and_claims_it_afterwards() {
+    let (mut cluster, leader) = led_cluster();
+    let id = leader % 3 + 1;
+    let core = &mut cluster.members.get_mut(&id).unwrap().core;
+    let (term, new) = (core.leadership().term, core.log().last_index() + 100);
+    core.log_mut().stall(true);
+    let message = |kind| {
+        let mut message = Message { from: leader, to: id, term, ..Message::default() };
+        message.set_msg_type(kind);
+        message
+    };
+    let mut snapshot = message(MessageType::MsgSnapshot);
+    let meta = snapshot.mut_snapshot().mut_metadata();
+    (meta.index, meta.term) = (new, term);
+    meta.set_conf_state(raft::eraftpb::ConfState { voters: vec![1, 2, 3], ..Default::default() });
+    core.step(snapshot).unwrap();
+    let effects = core.process().unwrap().unwrap();
+    assert_eq!(effects.snapshot.map(|snapshot| snapshot.get_metadata().index), Some(new));
+    assert_eq!(effects.messages, []);
+    core.step(message(MessageType::MsgHeartbeat)).unwrap();
+    assert_eq!(processed(core).0, [(MessageType::MsgHeartbeatResponse, 0)]);
+    // It has no log to be elected with.
+    core.step(message(MessageType::MsgTimeoutNow)).unwrap();
+    let mut append =
+        Message { index: new, log_term: term, commit: new + 1, ..message(MessageType::MsgAppend) };
+    append.set_entries(vec![Entry { index: new + 1, term, ..Entry::default() }].into());
+    core.step(append).unwrap();
+    assert_eq!(processed(core), (vec![], Some(new + 1)), "what comes after it can be applied");
+    core.note_applied(new - 100);
+    core.log_mut().stall(false);
+    let saved = [(MessageType::MsgAppendResponse, new), (MessageType::MsgAppendResponse, new + 1)];
+    assert_eq!(processed(core).0, saved);
+    assert!(core.is_saved() && core.can_campaign());
+}
+
+#[test]
+fn a_leader_whose_disk_stalls_commits_what_the_others_have_saved() {
+    let (mut cluster, leader) = led_cluster();
+    let others: Vec<u64> = [1, 2, 3].into_iter().filter(|id| *id != leader).collect();
+    let core = &mut cluster.members.get_mut(&leader).unwrap().core;
+    let (term, last) = (core.leadership().term, core.log().last_index());
+    core.log_mut().stall(true);
+    core.propose([entry(Bytes::from_static(b"x"))]).unwrap();
+    let mut answer = Message { to: leader, term, index: last + 1, ..Message::default() };
+    answer.set_msg_type(MessageType::MsgAppendResponse);
+    assert_eq!(processed(core).1, None);
+    core.step(Message { from: others[0], ..answer.clone() }).unwrap();
+    assert_eq!(processed(core).1, None, "one disk of three");
+    core.step(Message { from: others[1], ..answer }).unwrap();
+    assert_eq!(processed(core).1, Some(last + 1));
+    core.note_applied(last + 1);
+    core.log_mut().stall(false);
+    assert_eq!((processed(core).1, core.saved()), (None, last + 1), "once is enough");
+}
+
+/// Member 1, with the given configuration and a new log.
+fn first_of(voters: Voters) -> Core<MemLog> {
+    let config = CoreConfig { id: 1, election_ticks: 10, heartbeat_ticks: 1, fixed_election_ticks: Some(10) };
+    Core::new(&config, voters, START, MemLog::default()).unwrap()
+}
+
+/// A message to member 1.
+fn message_from(from: u64, kind: MessageType, term: u64) -> Message {
+    let mut message = Message { from, to: 1, term, ..Message::default() };
+    message.set_msg_type(kind);
+    message
+}
+
+#[test]
+fn a_lone_voter_sends_nothing_before_its_term_is_saved() {
+    let mut core = first_of(Voters { learners: [2].into(), ..Voters::from(vec![1]) });
+    core.log_mut().stall(true);
+    core.campaign();
+    assert!(core.leadership().leads);
+    assert_eq!(processed(&mut core), (vec![], None));
+    core.tick();
+    assert_eq!(processed(&mut core), (vec![], None));
+    core.log_mut().stall(false);
+    let held = [(MessageType::MsgAppend, START.index), (MessageType::MsgHeartbeat, 0)];
+    assert_eq!(processed(&mut core), (held.to_vec(), Some(START.index + 1)));
+    // From now on the learner writes while the leader does.
+    let answer = message_from(2, MessageType::MsgAppendResponse, core.leadership().term);
+    core.step(Message { index: START.index + 1, ..answer }).unwrap();
+    sent(&mut core);
+    core.log_mut().stall(true);
+    core.propose([entry(Bytes::from_static(b"x"))]).unwrap();
+    assert_eq!(processed(&mut core), (vec![(MessageType::MsgAppend, START.index + 1)], None));
+}
+
+#[test]
+fn a_heartbeat_of_a_new_term_is_answered_once_that_term_is_saved() {
+    let mut core = first_of(vec![1, 2, 3].into());
+    core.log_mut().stall(true);
+    for _ in 0..2 {
+        core.step(message_from(2, MessageType::MsgHeartbeat, 5)).unwrap();
+        assert_eq!(sent(&mut core), []);
+    }
+    core.log_mut().stall(false);
+    assert_eq!(processed(&mut core).0, [(MessageType::MsgHeartbeatResponse, 0); 2]);
+}
+
+/// The last voter may still get messages of the leader that has left.
+#[test]
+fn a_lone_voter_is_not_elected_with_unsaved_entries() {
+    for is_with_the_log in [false, true] {
+        let mut core = first_of(vec![1].into());
+        core.step(message_from(2, MessageType::MsgHeartbeat, 2)).unwrap();
+        sent(&mut core);
+        core.log_mut().stall(true);
+        let entries = vec![Entry { index: START.index + 1, term: 2, ..Entry::default() }].into();
+        let append = message_from(2, MessageType::MsgAppend, 2);
+        core.step(Message { index: START.index, log_term: START.term, entries, ..append }).unwrap();
+        if is_with_the_log {
+            sent(&mut core);
+        }
+        core.step(message_from(2, MessageType::MsgTimeoutNow, 2)).unwrap();
+        core.campaign();
+        assert!(!core.leadership().leads);
+        core.log_mut().stall(false);
+        sent(&mut core);
+        (0..11).for_each(|_| core.tick());
+        assert!(core.leadership().leads);
+    }
+}
+
+#[test]
+fn a_deposed_leader_does_not_put_its_entries_after_those_of_the_next_one() {
+    let mut core = first_of(vec![1, 2, 3].into());
+    let theirs = vec![Entry { index: START.index + 1, term: 2, ..Entry::default() }].into();
+    let append =
+        Message { index: START.index, log_term: START.term, ..message_from(2, MessageType::MsgAppend, 4) };
+    core.step(Message { entries: theirs, ..append.clone() }).unwrap();
+    // What raft had batched when this member led term 3, and had an entry of that term before this one.
+    let entries = vec![Entry { index: START.index + 2, term: 3, ..Entry::default() }].into();
+    let mut batched = Message { from: 1, to: 3, term: 3, entries, ..append };
+    core.fix_append_start(&mut batched);
+    assert_eq!((batched.index, batched.log_term, batched.entries.len()), (START.index, START.term, 0));
+}
+
+/// Member 1 as the leader of the voters 1 and 2 and the learner 3, and the answer of 2 that commits the removal of `id`.
+fn removing_one_of_two(id: u64) -> (Core<MemLog>, Message) {
+    let mut core = first_of(Voters { learners: [3].into(), ..Voters::from(vec![1, 2]) });
+    let term = START.term + 1;
+    core.campaign();
+    for kind in [MessageType::MsgRequestPreVoteResponse, MessageType::MsgRequestVoteResponse] {
+        core.step(message_from(2, kind, term)).unwrap();
+        sent(&mut core);
+    }
+    let saved_up_to = |index| Message { index, ..message_from(2, MessageType::MsgAppendResponse, term) };
+    core.step(saved_up_to(START.index + 1)).unwrap();
+    sent(&mut core);
+    core.change_members(&ConfigChange::Simple(vec![RoleChange::Remove(id)])).unwrap();
+    sent(&mut core);
+    let answer = saved_up_to(core.last_index());
+    (core, answer)
+}
+
+#[test]
+fn a_removed_leader_stays_until_the_last_voter_knows_of_the_commit() {
+    let (mut core, answer) = removing_one_of_two(1);
+    let (removal, term) = (answer.index, answer.term);
+    core.step(answer).unwrap();
+    assert_eq!((processed(&mut core).1, core.committed()), (None, removal));
+    let knows =
+        |from| Message { commit: removal, ..message_from(from, MessageType::MsgHeartbeatResponse, term) };
+    core.step(knows(3)).unwrap();
+    assert_eq!(processed(&mut core).1, None, "a learner cannot tell the voter");
+    core.step(knows(2)).unwrap();
+    assert_eq!(processed(&mut core).1, Some(removal));
+    assert!(!core.leadership().leads);
+}
+
+#[test]
+fn the_voter_that_stays_saves_the_removal_of_the_other_before_anybody_hears_of_it() {
+    let (mut core, answer) = removing_one_of_two(2);
+    let removal = answer.index;
+    core.log_mut().stall(true);
+    core.step(answer).unwrap();
+    assert_eq!(processed(&mut core), (vec![], None));
+    core.tick();
+    assert_eq!(processed(&mut core), (vec![], None));
+    core.log_mut().stall(false);
+    let heartbeat = (MessageType::MsgHeartbeat, 0);
+    let told = vec![(MessageType::MsgAppend, removal), heartbeat, heartbeat];
+    assert_eq!(processed(&mut core), (told, Some(removal)));
+
+    // The other one has gone, and the applied state on disk is from before that.
+    let mut log = core.log().clone();
+    log.crash();
+    let config = CoreConfig { id: 1, election_ticks: 10, heartbeat_ticks: 1, fixed_election_ticks: Some(10) };
+    let mut core = Core::new(&config, vec![1, 2], START, log).unwrap();
+    assert_eq!(processed(&mut core).1, Some(removal));
+    core.note_applied(removal);
+    (0..11).for_each(|_| core.tick());
+    assert!(core.leadership().leads);
+}
+
+#[test]
+fn reads_are_confirmed_by_a_quorum_only() {
+    let (mut cluster, leader) = led_cluster();
+    let ask = |cluster: &mut CoreCluster| {
+        let core = &mut cluster.members.get_mut(&leader).unwrap().core;
+        core.read_index(b"question".to_vec());
+        let (mut sent, mut reads) = (Vec::new(), 0);
+        while let Some(effects) = core.process().unwrap() {
+            sent.extend(effects.messages);
+            reads += effects.reads.len();
+        }
+        (sent, reads)
+    };
+    let (sent, reads) = ask(&mut cluster);
+    assert_eq!(reads, 0, "nobody else has been heard yet");
+    let mut confirmed = 0;
+    for message in sent {
+        let to = message.to;
+        let other = &mut cluster.members.get_mut(&to).unwrap().core;
+        other.step(message).unwrap();
+        for answer in self::sent(other) {
+            let core = &mut cluster.members.get_mut(&leader).unwrap().core;
+            core.step(answer).unwrap();
+            while let Some(effects) = core.process().unwrap() {
+                confirmed += effects.reads.len();
+            }
+        }
+    }
+    assert_eq!(confirmed, 1);
+}
+
+#[test]
+fn a_late_answer_to_a_repeated_request_confirms_no_later_read() {
+    for is_own in [true, false] {
+        let (mut cluster, leader) = led_cluster();
+        let core = &mut cluster.members.get_mut(&leader).unwrap().core;
+        let repeat = |core: &mut Core<MemLog>| {
+            if is_own {
+                return core.read_index(b"repeated".to_vec());
+            }
+            let entries = vec![entry(Bytes::from_static(b"repeated"))].into();
+            let request = message_from(leader % 3 + 1, MessageType::MsgReadIndex, 0);
+            core.step(Message { to: leader, entries, ..request }).unwrap();
+        };
+        let answers = |core: &mut Core<MemLog>| -> Vec<Message> {
+            let heartbeats = sent(core).into_iter().filter(|m| m.get_msg_type() == MessageType::MsgHeartbeat);
+            let answer = |asked: Message| {
+                let answer = message_from(asked.to, MessageType::MsgHeartbeatResponse, asked.term);
+                Message { to: leader, context: asked.context, ..answer }
+            };
+            heartbeats.map(answer).collect()
+        };
+        let confirms_later_read = |core: &mut Core<MemLog>, answer: &Message| {
+            core.step(answer.clone()).unwrap();
+            let reads = core.process().unwrap().unwrap_or_default().reads;
+            reads.iter().any(|read| read.request_ctx.starts_with(b"later"))
+        };
+        repeat(core);
+        let first = answers(core);
+        confirms_later_read(core, &first[0]);
+        // The others may have elected a new leader since they answered.
+        core.read_index(b"later".to_vec());
+        repeat(core);
+        let fresh = answers(core);
+        assert!(!confirms_later_read(core, &first[1]));
+        assert!(confirms_later_read(core, &fresh[0]));
+    }
+}
+
+/// The log is not kept for an inactive follower. One that is being sent a snapshot needs the entries after
+/// it.
+#[test]
+fn entries_are_kept_for_active_followers() {
+    let (mut cluster, leader) = led_cluster();
+    let away = if leader == 3 { 1 } else { 3 };
+    let last = |cluster: &CoreCluster| cluster.members[&leader].core.log().last_index();
+    let needed = |cluster: &CoreCluster| cluster.members[&leader].core.needed_after();
+    let go_on = |cluster: &mut CoreCluster| {
+        for _ in 0..25 {
+            let member = cluster.members.get_mut(&leader).unwrap();
+            member.core.tick();
+            let _ = member.core.propose([entry(Bytes::from_static(b"more"))]);
+            cluster.process(leader);
+            cluster.deliver();
+        }
+    };
+    let begun = last(&cluster);
+    cluster.cut = Some(away);
+    cluster.members.get_mut(&leader).unwrap().core.propose([entry(Bytes::from_static(b"one"))]).unwrap();
+    cluster.process(leader);
+    assert!(needed(&cluster).unwrap() <= begun, "nobody has said yet that it is away");
+    cluster.members.get_mut(&leader).unwrap().core.report_unreachable(away);
+    go_on(&mut cluster);
+    let kept = needed(&cluster).unwrap();
+    assert!(kept > begun + 10, "it is away, and the other one has more: {kept}");
+
+    cluster.members.get_mut(&leader).unwrap().core.compact(kept).unwrap();
+    cluster.cut = None;
+    let mut sending = None;
+    for _ in 0..50 {
+        let member = cluster.members.get_mut(&leader).unwrap();
+        member.core.tick();
+        cluster.process(leader);
+        sending = cluster.wire.iter().find(|m| m.get_msg_type() == MessageType::MsgSnapshot).cloned();
+        if sending.is_some() {
+            break;
+        }
+        cluster.deliver();
+    }
+    let index = sending.expect("it is back and needs a snapshot").get_snapshot().get_metadata().index;
+    assert_eq!(needed(&cluster), Some(index));
+    let follower = if away == 3 { 3 - leader } else { 6 - leader - away };
+    assert_eq!(cluster.members[&follower].core.needed_after(), None, "only a leader knows");
+}

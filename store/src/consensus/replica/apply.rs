@@ -1,0 +1,181 @@
+//! The logic of the apply thread: when the image on disk must be written.
+
+use raft::eraftpb::{Entry, EntryType};
+
+use super::compaction::{CHECKPOINT_BYTES, entry_bytes};
+use crate::state_machine::voters::Voters;
+use crate::state_machine::{Applied, ApplyError, Machine, Position};
+
+/// Changed paths after which they are written to the image at once. With twice as many, applying waits for that.
+const MAX_DIRTY_PATHS: usize = 100_000;
+/// Memory of new v3 records at which they are written at once. From then on the kernel's page cache holds them.
+const MAX_RECENT_MEMORY: usize = 4 << 20;
+/// Bytes of the v3 keyspace that are not on disk yet, at which applying waits.
+const MAX_UNWRITTEN_BYTES: usize = 128 << 20;
+
+/// A committed entry that cannot be applied. The member must stop, because skipping the entry would
+/// make its state differ from that of the others.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("raft entry {index} of term {term}: {source}")]
+pub struct EntryError {
+    /// The index of the entry.
+    pub index: u64,
+    /// The term of the entry.
+    pub term: u64,
+    /// Why it cannot be applied.
+    #[source]
+    pub source: ApplyError,
+}
+
+/// Whether something is to be written to disk, which takes its time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub enum Due {
+    /// Nothing has to be written yet.
+    #[default]
+    No,
+    /// Yes, and more entries can be applied meanwhile.
+    Soon,
+    /// Yes, and no more entries may be applied before.
+    Now,
+}
+
+impl Due {
+    fn at(value: u64, soon: u64, now: u64) -> Due {
+        if value >= now {
+            Due::Now
+        } else if value >= soon {
+            Due::Soon
+        } else {
+            Due::No
+        }
+    }
+}
+
+/// Whether the image on disk should get what has changed.
+pub fn image_due(machine: &Machine) -> Due {
+    let paths = Due::at(machine.tree.dirty_len() as u64, MAX_DIRTY_PATHS as u64, 2 * MAX_DIRTY_PATHS as u64);
+    let records = machine.keyspace.records();
+    if records.unwritten_bytes() >= MAX_UNWRITTEN_BYTES {
+        Due::Now
+    } else if records.recent_memory() >= MAX_RECENT_MEMORY {
+        paths.max(Due::Soon)
+    } else {
+        paths
+    }
+}
+
+/// Applies entries, and decides when a checkpoint is due.
+#[derive(Debug)]
+pub struct Applying {
+    snapshot_count: u64,
+    checkpoint: u64,
+    /// Bytes of entries since the checkpoint.
+    bytes: u64,
+}
+
+impl Applying {
+    /// For a member whose image on disk holds the state at index `checkpoint`. A new checkpoint is due every
+    /// `snapshot_count` entries, or every [`CHECKPOINT_BYTES`] of entries if that comes first.
+    pub fn new(snapshot_count: u64, checkpoint: u64) -> Applying {
+        Applying { snapshot_count, checkpoint, bytes: 0 }
+    }
+
+    /// Counts the entries after index `checkpoint` that the log holds at a start, which have `bytes` bytes.
+    /// Without them a member that restarts often would never reach the next checkpoint.
+    #[must_use]
+    pub fn since(self, (checkpoint, bytes): (u64, u64)) -> Applying {
+        Applying { checkpoint: checkpoint.min(self.checkpoint), bytes, ..self }
+    }
+
+    /// Applies the next committed entry. Returns `None` if it holds no command.
+    ///
+    /// # Errors
+    /// [`EntryError`]; the member must stop.
+    pub fn apply(&mut self, machine: &mut Machine, entry: &Entry) -> Result<Option<Applied>, EntryError> {
+        let &Entry { index, term, .. } = entry;
+        let position = Position { index, term };
+        if entry.entry_type != EntryType::EntryNormal {
+            return Ok(Some(machine.reconfigure(position, Voters::decode(&entry.context))));
+        }
+        self.bytes += entry_bytes(&entry.data);
+        machine.apply(position, &entry.data).map_err(|source| EntryError { index, term, source })
+    }
+
+    /// Whether the image on disk should be made durable, so that the log can be compacted: see [`Applying::checkpoint`].
+    pub fn checkpoint_due(&self, machine: &Machine) -> Due {
+        // Bytes fill the disk, and entries do not.
+        let entries = Due::at(machine.applied.index, self.checkpoint + self.snapshot_count, u64::MAX);
+        entries.max(Due::at(self.bytes, CHECKPOINT_BYTES, CHECKPOINT_BYTES))
+    }
+
+    /// The image on disk is made durable at `index`: the next checkpoint is due so much later.
+    pub fn checkpoint(&mut self, index: u64) {
+        (self.checkpoint, self.bytes) = (index, 0);
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+    use crate::state_machine::membership::{Member, Membership};
+
+    /// Applies entries with values of `bytes` bytes until a checkpoint is due; returns how many entries that
+    /// took.
+    fn until_checkpoint(mut applying: Applying, bytes: usize) -> u64 {
+        let member = Member::bootstrap("n1", &["http://localhost:2380".to_owned()], "t");
+        let mut machine = Machine::bootstrap(Membership::bootstrap(vec![member]));
+        let data = command(bytes);
+        for count in 1.. {
+            let index = machine.applied.index + 1;
+            let entry = Entry { index, term: 1, data: data.clone().into(), ..Entry::default() };
+            applying.apply(&mut machine, &entry).unwrap();
+            if applying.checkpoint_due(&machine) != Due::No {
+                return count;
+            }
+        }
+        unreachable!("the loop has no end")
+    }
+
+    fn command(bytes: usize) -> Vec<u8> {
+        use crate::keyspace::v2::TreeOp;
+        use crate::wire::command::{Command, CommandWithId, RequestId};
+        let (path, value) = ("/1/k".to_owned(), "v".repeat(bytes));
+        let op = TreeOp::Set { path, dir: false, value, expires_ns: None, refresh: false };
+        CommandWithId { id: RequestId { member: 2, number: 1 }, command: Command::V2(op) }.encode()
+    }
+
+    #[test]
+    fn a_checkpoint_is_due_after_enough_entries_or_bytes() {
+        let applying = || Applying::new(500, 1);
+        assert_eq!(until_checkpoint(applying(), 10), 500);
+        let large = until_checkpoint(applying(), 1 << 20);
+        assert_eq!(large, CHECKPOINT_BYTES.div_ceil(entry_bytes(&command(1 << 20))));
+    }
+
+    #[test]
+    fn small_v3_records_are_written_before_they_take_much_memory() {
+        use etcd_proto::etcdserverpb::PutRequest;
+
+        use crate::keyspace::v3::request::{V3Op, V3Request};
+        use crate::wire::command::{Command, CommandWithId, RequestId};
+        let member = Member::bootstrap("n1", &["http://localhost:2380".to_owned()], "t");
+        let mut machine = Machine::bootstrap(Membership::bootstrap(vec![member]));
+        let put = V3Op::Put(PutRequest { key: "k".into(), ..PutRequest::default() });
+        let command = Command::V3(Box::new(V3Request::own(0, put)));
+        let data = CommandWithId { id: RequestId { member: 2, number: 1 }, command }.encode();
+        let is_due = (0..20_000).any(|_| {
+            machine.apply(Position { index: machine.applied.index + 1, term: 1 }, &data).unwrap();
+            image_due(&machine) == Due::Soon
+        });
+        assert!(is_due);
+        machine.keyspace.records_mut().take_unwritten();
+        assert_eq!(image_due(&machine), Due::No, "what is being written is not due again");
+    }
+
+    #[test]
+    fn entries_in_the_log_at_the_start_count() {
+        assert_eq!(until_checkpoint(Applying::new(500, 1).since((0, 0)), 10), 499);
+        assert_eq!(until_checkpoint(Applying::new(500, 1).since((1, CHECKPOINT_BYTES)), 10), 1);
+    }
+}

@@ -1,0 +1,247 @@
+//! The commands that a member proposes on its own. The leader proposes the expiry of keys, the end of leases, the cluster's
+//! version, and consistency checks. Every member proposes alarms about itself.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use super::{Now, ReplicaSettings, StateBusy};
+use crate::keyspace::v3::request::V3Op;
+use crate::state_machine::membership::{ClusterApi, V2_VERSION};
+use crate::wire::command::Command;
+
+/// How often the leader proposes that keys expire; the same as in etcd.
+const SYNC_PERIOD: Duration = Duration::from_millis(500);
+/// The most nodes that one `Expire` entry removes. Applying that takes some 10 ms, during which the state is
+/// locked.
+pub const EXPIRE_MOST: u32 = 1000;
+/// How often the leader notes its clock for the leases, if it is to. A change of leader adds at most that to a lease.
+const CHECKPOINT_PERIOD: Duration = Duration::from_secs(5);
+/// How often a member proposes an alarm until the applied state shows it.
+const ALARM_PERIOD: Duration = Duration::from_secs(1);
+
+#[derive(Debug)]
+pub(super) struct Duties {
+    cluster_version: &'static str,
+    expire_most: u32,
+    last_sync: Instant,
+    expiry: Option<Expiry>,
+    check_period: Option<Duration>,
+    last_check: Instant,
+    last_alarm: Instant,
+    /// The version that this leader has proposed, or found.
+    version: ClusterApi,
+    leases: LeaseProposals,
+    has_checkpoints: bool,
+    last_checkpoint: Instant,
+    /// A moment before this term began.
+    before_term: Instant,
+    /// The index of the last entry with a secret for tokens.
+    secret: u64,
+}
+
+/// What the leader has proposed about leases.
+#[derive(Debug, Default)]
+struct LeaseProposals {
+    /// The last index when this term began. Later entries have times by this leader's clock.
+    begin: u64,
+    /// Whether this leader has restarted the time of all leases. No lease expires before that.
+    is_restarted: bool,
+    /// The index of the last entry about leases.
+    proposed: u64,
+    /// The leases whose renewal is [promised](super::renewals), and not in the log yet.
+    promised: BTreeSet<i64>,
+    /// If the entry at `proposed` ends leases: its time, and the leases that are renewed just before it.
+    ending: Option<(i64, BTreeSet<i64>)>,
+}
+
+/// An `Expire` entry that is proposed and not applied yet.
+#[derive(Debug)]
+struct Expiry {
+    index: u64,
+    now_ns: i64,
+}
+
+impl Duties {
+    pub(super) fn new(settings: &ReplicaSettings, now: Instant) -> Duties {
+        Duties {
+            cluster_version: settings.cluster_version,
+            expire_most: settings.expire_most,
+            last_sync: now,
+            expiry: None,
+            check_period: settings.check_period,
+            last_check: now,
+            last_alarm: now,
+            version: ClusterApi::Undecided,
+            leases: LeaseProposals::default(),
+            has_checkpoints: settings.lease_checkpoints,
+            last_checkpoint: now,
+            before_term: now,
+            secret: 0,
+        }
+    }
+
+    /// Resets what was proposed, for a new term or leader: those entries may never be committed. `last` is the last entry of the
+    /// log, and `before` a moment of the previous term.
+    pub(super) fn reset(&mut self, last: u64, before: Instant) {
+        self.before_term = before;
+        self.version = ClusterApi::Undecided;
+        self.expiry = None;
+        self.secret = last;
+        self.leases = LeaseProposals { begin: last, ..LeaseProposals::default() };
+    }
+
+    /// The next `Expire` command, if one is due. `next` is the earliest expiry time of any key.
+    ///
+    /// One is due every [`SYNC_PERIOD`] while any key has an expiry time. One is due at once if the last
+    /// `Expire` entry reached its limit of nodes and left some that were due; it then repeats the time of
+    /// that entry, so that the repetition ends whatever the clock does.
+    pub(super) fn expire(&mut self, now: Now, applied: u64, next: Option<i64>) -> Option<Command> {
+        if self.expiry.as_ref().is_some_and(|expiry| expiry.index > applied) {
+            return None;
+        }
+        let before = self.expiry.take().map(|expiry| expiry.now_ns);
+        let next = next?;
+        let now_ns = match before.filter(|before| next <= *before) {
+            Some(before) => before,
+            None if now.monotonic - self.last_sync >= SYNC_PERIOD => now.wall_ns,
+            None => return None,
+        };
+        self.last_sync = now.monotonic;
+        Some(Command::Expire { now_ns, most: self.expire_most })
+    }
+
+    /// Records that an `Expire` command with the time `now_ns` was proposed at `index`.
+    pub(super) fn note_expiry_proposed(&mut self, index: u64, now_ns: i64) {
+        self.expiry = Some(Expiry { index, now_ns });
+    }
+
+    /// Whether an `Expire` entry is under way. When it is applied, another one may be due.
+    pub(super) fn is_expiring(&self) -> bool {
+        self.expiry.is_some()
+    }
+
+    /// The lease operations that are due, to be proposed together and in this order. `next` is when the next lease expires,
+    /// and `checkpoint` the last one. A first checkpoint is made only once `all_can_apply` it.
+    pub(super) fn leases(
+        &mut self,
+        now: Now,
+        applied: u64,
+        (next, checkpoint): (Option<i64>, Option<i64>),
+        all_can_apply: impl FnOnce() -> bool,
+    ) -> Vec<V3Op> {
+        if applied < self.leases.begin.max(self.leases.proposed) {
+            return Vec::new();
+        }
+        let Some(ends_ns) = next else {
+            self.leases.is_restarted = true;
+            self.leases.promised.clear();
+            return Vec::new();
+        };
+        let checkpoint = checkpoint.filter(|_| self.has_checkpoints);
+        if !self.leases.is_restarted {
+            // Renewals of this term may be on their way, with times of this clock. They must not count as older than the checkpoint.
+            let term_ns = i64::try_from((now.monotonic - self.before_term).as_nanos()).unwrap_or(i64::MAX);
+            let began_ns = now.steady_ns.saturating_sub(term_ns);
+            return vec![
+                checkpoint.map_or(V3Op::RestartLeases(()), |at_ns| V3Op::ResumeLeases(at_ns.min(began_ns))),
+            ];
+        }
+        if self.has_checkpoints && now.monotonic - self.last_checkpoint >= CHECKPOINT_PERIOD {
+            self.last_checkpoint = now.monotonic;
+            if checkpoint.is_some() || all_can_apply() {
+                return vec![V3Op::CheckpointLeases(())];
+            }
+        }
+        let end = (ends_ns <= now.steady_ns).then_some(V3Op::EndLeases(self.expire_most));
+        self.leases.promised.iter().copied().map(V3Op::RenewLease).chain(end).collect()
+    }
+
+    /// Records that what [`Duties::leases`] returned was proposed up to `index`. `ends_ns` is its time, if it ends leases.
+    pub(super) fn note_leases_proposed(&mut self, index: u64, ends_ns: Option<i64>) {
+        let renewed = std::mem::take(&mut self.leases.promised);
+        self.leases.ending = ends_ns.map(|ends_ns| (ends_ns, renewed));
+        self.leases.proposed = index;
+        self.leases.is_restarted = true;
+    }
+
+    /// Promises to renew a lease before any lease is ended. `ends_ns` is its expiry time in the applied state. Returns `false` if an
+    /// entry that is already in the log may end it, from this leader or an earlier one. With checkpoints nothing is promised, because the
+    /// next leader would not make up for a lost renewal.
+    pub(super) fn promise(&mut self, lease: i64, ends_ns: i64, applied: u64) -> bool {
+        let ending = self.leases.ending.as_ref().filter(|_| applied < self.leases.proposed);
+        let may_end = self.has_checkpoints
+            || applied < self.leases.begin
+            || ending.is_some_and(|(now_ns, renewed)| ends_ns <= *now_ns && !renewed.contains(&lease));
+        if !may_end {
+            self.leases.promised.insert(lease);
+        }
+        !may_end
+    }
+
+    /// Whether an entry with a secret for tokens may be on its way, from this leader or from the one before.
+    pub(super) fn is_secret_under_way(&self, applied: u64) -> bool {
+        applied < self.secret
+    }
+
+    /// Records that a secret was proposed at `index`.
+    pub(super) fn note_secret_proposed(&mut self, index: u64) {
+        self.secret = index;
+    }
+
+    /// The next consistency check, if one is due. `next` returns it, or `None` if there is nothing to
+    /// compare.
+    pub(super) fn check(
+        &mut self,
+        now: Now,
+        next: impl FnOnce() -> Result<Option<Command>, StateBusy>,
+    ) -> Option<Command> {
+        if now.monotonic - self.last_check < self.check_period? {
+            return None;
+        }
+        let next = next().ok()?;
+        self.last_check = now.monotonic;
+        next
+    }
+
+    /// The alarm that this member must raise or clear, if it is time to propose it (again).
+    pub(super) fn pending_alarm(
+        &mut self,
+        now: Now,
+        pending_alarm: impl FnOnce() -> Result<Option<Command>, StateBusy>,
+    ) -> Option<Command> {
+        if now.monotonic - self.last_alarm < ALARM_PERIOD {
+            return None;
+        }
+        let pending_alarm = pending_alarm().ok()?;
+        self.last_alarm = now.monotonic;
+        pending_alarm
+    }
+
+    /// The command that sets the cluster version, unless it is set or proposed. `possible` is the API that all members are known to
+    /// serve, and `set` the one in the applied state. The version is never lowered.
+    pub(super) fn version(
+        &mut self,
+        possible: impl FnOnce() -> ClusterApi,
+        set: impl FnOnce() -> ClusterApi,
+    ) -> Option<Command> {
+        if self.version == ClusterApi::V3 {
+            return None;
+        }
+        if self.version == ClusterApi::Undecided {
+            self.version = set();
+        }
+        let version = match (self.version, possible()) {
+            (ClusterApi::Undecided, ClusterApi::Undecided | ClusterApi::V3)
+            | (ClusterApi::V2, ClusterApi::V3) => self.cluster_version,
+            (ClusterApi::Undecided, ClusterApi::V2) => V2_VERSION,
+            (ClusterApi::V2 | ClusterApi::V3, _) => return None,
+        };
+        Some(Command::SetClusterVersion(version.to_owned()))
+    }
+
+    /// Records that the command that [`Duties::version`] returned was proposed.
+    pub(super) fn note_version_proposed(&mut self, command: &Command) {
+        let is_v2 = matches!(command, Command::SetClusterVersion(version) if version == V2_VERSION);
+        self.version = if is_v2 { ClusterApi::V2 } else { ClusterApi::V3 };
+    }
+}

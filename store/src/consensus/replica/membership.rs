@@ -1,0 +1,92 @@
+//! Makes raft's configuration follow the list of members, one change at a time.
+//! [`Machine::member_steps`](crate::state_machine::Machine::member_steps) has the missing changes.
+
+use std::time::Instant;
+
+use super::{ReadWaiter, Replica, Surroundings};
+use crate::consensus::raft_node::{ChangeRefused, ConfigChange};
+use crate::state_machine::MemberChange;
+use crate::state_machine::voters::RoleChange;
+use crate::storage::raft_log::LogStore;
+use crate::wire::command::Command;
+
+/// A removal that waits for a majority of the others.
+#[derive(Debug, Default)]
+pub(super) struct Removal {
+    /// The member whose removal is blocked, and since when.
+    stuck: Option<(u64, Instant)>,
+    /// The index of the entry that withdrew the last removal. No member is removed until it is applied.
+    withdrawn_at: u64,
+}
+
+impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
+    /// If this member leads, brings raft's configuration one step closer to the list of members.
+    pub(super) fn follow_member_list(&mut self, around: &impl Surroundings) {
+        let steps = around.member_steps();
+        if self.settings.strict_removals && !self.withdraw_removal(&steps, around) {
+            return;
+        }
+        for step in &steps {
+            match *step {
+                RoleChange::Remove(id) if id == self.settings.member => {
+                    if self.core.is_handing_over() {
+                        return;
+                    }
+                    // The next leader removes this one.
+                    let stays = |id: &u64| !steps.contains(&RoleChange::Remove(*id));
+                    let others: Vec<u64> = self.core.voters().voters.into_iter().filter(stays).collect();
+                    self.hand_over(Some(&others));
+                    return;
+                }
+                RoleChange::Remove(id)
+                    if self.settings.strict_removals && !self.has_majority_without(id, around) =>
+                {
+                    continue;
+                }
+                RoleChange::AddVoter(id) if !self.core.has_caught_up(id) => continue,
+                RoleChange::Remove(_) | RoleChange::AddVoter(_) | RoleChange::AddLearner(_) => {}
+            }
+            match self.core.change_members(&ConfigChange::Simple(vec![*step])) {
+                Ok(()) => {
+                    tracing::info!(?step, "raft's configuration follows the list of members");
+                    return;
+                }
+                Err(ChangeRefused::Pending | ChangeRefused::NotLeader) => return,
+                Err(ChangeRefused::Invalid(why)) => {
+                    tracing::warn!(?step, why, "cannot change the members");
+                }
+            }
+        }
+    }
+
+    /// Withdraws a removal that would leave no active majority. If it were carried out later, when a member is back, it would surprise
+    /// the client, which has got an error. Returns whether the list of members can be followed.
+    fn withdraw_removal(&mut self, steps: &[RoleChange], around: &impl Surroundings) -> bool {
+        if self.applied < self.removal.withdrawn_at {
+            return false;
+        }
+        let stuck = steps.iter().find_map(|step| match step {
+            RoleChange::Remove(id) if *id != self.settings.member => {
+                Some(*id).filter(|id| !self.has_majority_without(*id, around))
+            }
+            _ => None,
+        });
+        let since =
+            self.removal.stuck.filter(|(id, _)| Some(*id) == stuck).map_or(self.now, |(_, since)| since);
+        self.removal.stuck = stuck.map(|id| (id, since));
+        // Longer than a new leader takes to hear all the others, and less than the client waits.
+        let is_over = self.now.saturating_duration_since(since) >= self.settings.request_timeout / 2;
+        let Some(id) = stuck.filter(|_| is_over) else { return true };
+        if self.core.is_changing() || !self.propose_own(Command::Members(MemberChange::Keep { id })) {
+            return true;
+        }
+        let member = format!("{id:x}");
+        tracing::warn!(%member, "not removing this member: the others that answer are not a majority");
+        self.removal = Removal { withdrawn_at: self.core.last_index(), ..Removal::default() };
+        false
+    }
+
+    fn has_majority_without(&self, id: u64, around: &impl Surroundings) -> bool {
+        self.core.has_majority_without(id, |other| around.reaches(other))
+    }
+}

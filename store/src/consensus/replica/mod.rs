@@ -1,0 +1,794 @@
+//! The logic of one member: what its raft thread does with inputs, and its apply thread with committed entries.
+//!
+//! Everything here is decided from values: events, the time, and what the applied state returns. There is no
+//! socket, clock, thread or randomness, so the same inputs give the same outputs, and the simulator
+//! (docs/dev/simulation.md) can run whole clusters of replicas on virtual time. The shells are
+//! [`crate::server::threads::driver`] and [`crate::server::threads::apply`].
+//!
+//! | module | decides |
+//! |---|---|
+//! | here | the order of a round; leadership; compaction |
+//! | [`proposals`] | which entries go into one message, and which wait for a leader |
+//! | [`reads`] | when the leader is asked to confirm that it leads, and which reads that answers |
+//! | [`renewals`] | when the leader renews a lease without waiting for disks |
+//! | [`time_to_live`] | from which clock a time to live counts |
+//! | [`duties`] | what a member proposes on its own |
+//! | [`membership`] | when raft's configuration follows the list of members |
+//! | [`compaction`] | how much of the log is kept |
+//! | [`backlog`] | how much may wait to be applied, and what happens when it does |
+//! | [`apply`] | when the image on disk must follow what is applied |
+//!
+//! The shell passes in all pending inputs ([`Replica::propose`], [`Replica::read`], [`Replica::step`], ...), which has no outside
+//! effect yet. Then one [`Replica::round`] writes the log, and returns the messages to send and the other results. Then the shell takes
+//! the [`ApplyTask`]s for which the apply thread has room. It reports the applied index ([`Replica::note_applied`]) twice: before the
+//! inputs, because that decides whether entries are accepted, and after the round, because that decides which reads are served. The
+//! next round is due when there is input, or at [`Replica::next_tick`].
+
+pub mod apply;
+pub mod backlog;
+pub mod compaction;
+pub mod duties;
+pub mod membership;
+pub mod proposals;
+pub mod reads;
+mod renewals;
+mod time_to_live;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::{Duration, Instant};
+
+use raft::eraftpb::{Entry, Message, MessageType, Snapshot};
+
+use crate::auth::change as users;
+use crate::consensus::raft_node::{ChangeRefused, ConfigChange, Core, CoreError, InvalidMessage, Leadership};
+use crate::keyspace::v3;
+use crate::keyspace::v3::stored::LeaseTimes;
+use crate::logging::throttle::{Admitted, LogThrottle};
+use crate::state_machine::Position;
+use crate::state_machine::membership::ClusterApi;
+use crate::state_machine::voters::{RoleChange, Voters};
+use crate::storage::raft_log::LogStore;
+use crate::wire::command::{Command, CommandWithId, RequestId};
+use crate::wire::raft_message;
+use backlog::{Backlog, Unapplied};
+use compaction::LogSizes;
+use duties::Duties;
+use membership::Removal;
+use proposals::Proposals;
+pub use proposals::{Proposal, ProposalMemory, TooManyWait};
+use reads::QuorumReads;
+pub use reads::ReadWaiter;
+use renewals::Renewals;
+pub use renewals::{Promise, Renewal};
+use time_to_live::LeaderClock;
+
+/// Settings of one member.
+#[derive(Debug, Clone)]
+pub struct ReplicaSettings {
+    /// This member's id.
+    pub member: u64,
+    /// Length of a tick.
+    pub tick: Duration,
+    /// A random number drawn at every start. It keeps the ReadIndex requests of this start apart from those
+    /// of earlier starts.
+    pub start: u32,
+    /// The cluster version that the leader sets once.
+    pub cluster_version: &'static str,
+    /// How often the leader proposes a consistency check, in which members compare their states; `None` for
+    /// never.
+    pub check_period: Option<Duration>,
+    /// Entries kept in the log after a compaction, so that a follower a little behind needs no snapshot.
+    pub catch_up_entries: u64,
+    /// How much may be committed but not applied before this member accepts no more entries:
+    /// [`backlog::MAX_UNAPPLIED`].
+    pub max_unapplied: Unapplied,
+    /// How long clients wait for an answer.
+    pub request_timeout: Duration,
+    /// Whether the leader removes a member only if the active voters are a majority without it.
+    pub strict_removals: bool,
+    /// The most nodes that one `Expire` entry removes: [`duties::EXPIRE_MOST`].
+    pub expire_most: u32,
+    /// Whether leases keep their remaining time when this member becomes the leader.
+    pub lease_checkpoints: bool,
+}
+
+/// Entries kept in the log after a compaction, as etcd: see [`ReplicaSettings::catch_up_entries`].
+pub const CATCH_UP_ENTRIES: u64 = 5000;
+
+/// Ticks for which entries may wait without a commit, before the leader concludes that no majority can save.
+const COMMIT_TICKS: u32 = 10;
+
+/// Ticks for which a member may be unable to take entries, before it sends its clients to the others.
+const STALLED_TICKS: u32 = 30;
+
+/// The time, read once for a whole round.
+#[derive(Debug, Clone, Copy)]
+pub struct Now {
+    /// The monotonic clock, for timeouts.
+    pub monotonic: Instant,
+    /// The wall clock, in nanoseconds of Unix time, for the expiry of keys.
+    pub wall_ns: i64,
+    /// The wall clock as it was at the start, moved on by the monotonic clock: for leases.
+    pub steady_ns: i64,
+}
+
+/// A task for the apply thread, which carries tasks out in the order in which it gets them.
+#[derive(Debug)]
+pub enum ApplyTask {
+    /// Apply these committed entries.
+    Apply(Vec<Entry>),
+    /// Take a snapshot of the state for a follower that is far behind, and pass it to
+    /// [`Replica::provide_snapshot`].
+    MakeSnapshot,
+    /// Replace the state by this snapshot from the leader.
+    Install(Snapshot),
+}
+
+/// What the replica looks up in the middle of a round: the connections and the applied state.
+pub trait Surroundings {
+    /// Whether there is a connection to this member. Without one, messages to it are lost. Must not block.
+    fn reaches(&self, member: u64) -> bool;
+
+    /// When the next key of the applied state expires, in nanoseconds of Unix time; `None` if no key has an
+    /// expiry time. Must not block.
+    fn next_expiry(&self) -> Option<i64>;
+
+    /// When the next lease ends, in nanoseconds by the leader's steady clock; `None` if there is no lease. Must not block.
+    fn next_lease_end(&self) -> Option<i64>;
+
+    /// The last checkpoint of the leases in the applied state, by that clock. Must not block.
+    fn lease_checkpoint(&self) -> Option<i64> {
+        None
+    }
+
+    /// The times of the lease in the applied state, if it exists and the user may renew it.
+    ///
+    /// # Errors
+    /// [`StateBusy`]: it would have to wait.
+    fn renewable(&self, renewal: &Renewal) -> Result<Option<LeaseTimes>, StateBusy>;
+
+    /// Whether a client of this member still waits for the request with this number.
+    fn is_awaited(&self, number: u64) -> bool;
+
+    /// A new secret for tokens, if the applied state needs one. Must not block.
+    fn missing_secret(&self) -> Option<MissingSecret>;
+
+    /// What the cluster version in the applied state says. Must not block.
+    fn api(&self) -> ClusterApi;
+
+    /// The steps from raft's configuration to the list of members: [`Machine::member_steps`](crate::state_machine::Machine::member_steps).
+    /// Must not block.
+    fn member_steps(&self) -> Vec<RoleChange>;
+
+    /// The command for the next consistency check, if there is anything to compare:
+    /// [`ConsistencyChecks::next`](crate::state_machine::ConsistencyChecks::next).
+    ///
+    /// # Errors
+    /// [`StateBusy`]: it would have to wait.
+    fn check(&self) -> Result<Option<Command>, StateBusy>;
+
+    /// The alarm that this member must raise or clear, if the applied state does not show it yet:
+    /// [`ConsistencyChecks::pending_alarm`](crate::state_machine::ConsistencyChecks::pending_alarm).
+    ///
+    /// # Errors
+    /// [`StateBusy`]: it would have to wait.
+    fn pending_alarm(&self) -> Result<Option<Command>, StateBusy>;
+}
+
+/// A secret for tokens that the members have to agree on.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MissingSecret {
+    /// The new secret, drawn at random.
+    pub new: Vec<u8>,
+    /// Whether nobody can log in until then.
+    pub is_urgent: bool,
+}
+
+/// The applied state is locked because the apply thread is changing it. A round does not wait for the lock,
+/// because that would delay heartbeats; the next tick tries again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StateBusy;
+
+/// The results of a round. Its entries have been passed to the log, but may not be durable yet.
+#[derive(Debug)]
+pub struct RoundResult {
+    /// Messages to other members, to be sent in this order. They may be lost.
+    pub messages: Vec<Message>,
+    /// The request numbers of proposals that were refused, because too many wait: see [`TooManyWait`].
+    pub refused: Vec<u64>,
+    /// Lease renewals that the leader has promised, whose clients can be answered before they are applied.
+    pub promises: Vec<Promise>,
+    /// The new leader and term, if they have changed.
+    pub leadership: Option<Leadership>,
+    /// This member leads, and sent its heartbeats late by more than their interval.
+    pub is_late: bool,
+}
+
+/// One member: everything that its raft thread decides. `R` identifies whoever waits for a read.
+pub struct Replica<L: LogStore, R> {
+    core: Core<L>,
+    settings: ReplicaSettings,
+    proposals: Proposals,
+    reads: QuorumReads<R>,
+    renewals: Renewals,
+    duties: Duties,
+    backlog: Backlog,
+    /// The commit index, and when it last changed or covered the whole log.
+    last_commit: (u64, Instant),
+    /// While this member accepts no entries: the index that is applied and on disk, and since when it has not moved.
+    blocked: Option<(u64, Instant)>,
+    leadership: Leadership,
+    applied: u64,
+    log_sizes: LogSizes,
+    refusal_throttle: LogThrottle<u64>,
+    leader_clock: LeaderClock,
+    /// The feature level of each member that has answered a heartbeat: see [`raft_message::level`].
+    levels: BTreeMap<u64, u64>,
+    removal: Removal,
+    /// The time of the last round.
+    now: Instant,
+    /// Applying entries has unblocked something, so the next round is due at once.
+    unblocked: bool,
+    next_tick: Instant,
+}
+
+impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
+    /// Creates a member whose state is applied up to `applied`. Reads the whole log to measure its size.
+    pub fn new(core: Core<L>, applied: u64, settings: ReplicaSettings, now: Instant) -> Replica<L, R> {
+        let log_sizes = LogSizes::measure(core.log(), applied).unwrap_or_else(|error| {
+            tracing::error!(%error, "cannot measure the raft log; its existing entries are not counted");
+            LogSizes::starting(applied)
+        });
+        Replica {
+            log_sizes,
+            reads: QuorumReads::new(settings.member, settings.start),
+            proposals: Proposals::default(),
+            renewals: Renewals::new(settings.tick),
+            last_commit: (0, now),
+            blocked: None,
+            duties: Duties::new(&settings, now),
+            backlog: Backlog::new(settings.max_unapplied, now),
+            leadership: Leadership::default(),
+            applied,
+            refusal_throttle: LogThrottle::new(),
+            leader_clock: LeaderClock::default(),
+            levels: BTreeMap::new(),
+            removal: Removal::default(),
+            now,
+            unblocked: false,
+            next_tick: now + settings.tick,
+            core,
+            settings,
+        }
+    }
+
+    /// When the next round is due even without input: at once if applying entries has unblocked something,
+    /// else at the next tick.
+    pub fn next_tick(&self) -> Instant {
+        if self.unblocked { self.now } else { self.next_tick }
+    }
+
+    /// The leader and the term, as far as this member knows.
+    pub fn leadership(&self) -> Leadership {
+        self.core.leadership()
+    }
+
+    /// How far the leader's clock is ahead of this member's, in nanoseconds. Clients are shown the remaining
+    /// time to live of a key by the leader's clock.
+    pub fn leader_ahead_ns(&self) -> i64 {
+        self.leader_clock.ahead_ns
+    }
+
+    /// Index of the last committed entry.
+    pub fn committed(&self) -> u64 {
+        self.core.committed()
+    }
+
+    pub fn log(&self) -> &L {
+        self.core.log()
+    }
+
+    /// Queues an entry to replicate. The next round proposes it together with the others.
+    pub fn propose(&mut self, mut proposal: Proposal) {
+        if let Some(renewal) = proposal.renewal.take() {
+            self.renewals.take(proposal.number, renewal, self.now);
+        }
+        self.proposals.take(proposal);
+    }
+
+    /// Proposes a membership change. Returns before the change is committed; it is done once
+    /// [`Replica::voters`] shows it.
+    ///
+    /// # Errors
+    /// [`ChangeRefused`]: the change has not been proposed.
+    pub fn change_members(&mut self, change: &ConfigChange) -> Result<(), ChangeRefused> {
+        self.core.change_members(change)
+    }
+
+    /// The raft configuration in force at this member.
+    pub fn voters(&self) -> Voters {
+        self.core.voters()
+    }
+
+    /// Queues a linearizable read. [`Replica::note_applied`] returns it when the applied state can serve it.
+    pub fn read(&mut self, asker: R) {
+        self.reads.take(asker);
+    }
+
+    /// Handles a raft message from another member.
+    ///
+    /// A proposal with an undecodable entry is refused, because every member would stop at that entry once it
+    /// is committed. Entries from the leader are dropped while [too much waits to be applied](backlog).
+    pub fn step(&mut self, mut message: Message, now: Now) {
+        let (from, kind) = (message.from, message.get_msg_type());
+        if kind == MessageType::MsgPropose {
+            return match self.check_proposal(&message) {
+                Ok(()) => {
+                    let deadline = now.monotonic + self.settings.request_timeout;
+                    self.proposals.take_forwarded(message.take_entries(), deadline);
+                }
+                Err(InvalidMessage(why)) => self.log_refused(from, why),
+            };
+        }
+        if self.core.leadership().leads && self.renewals.take_question(&message, self.core.committed()) {
+            return;
+        }
+        let appends = kind == MessageType::MsgAppend && !message.entries.is_empty();
+        if appends && !self.backlog.admit(&message.entries, self.unapplied()) {
+            return;
+        }
+        let clock = raft_message::clock(&message);
+        if kind == MessageType::MsgHeartbeatResponse {
+            let level = raft_message::level(&message);
+            if self.levels.insert(from, level) != Some(level) && level < raft_message::V3 {
+                let member = format!("{from:x}");
+                tracing::warn!(%member, "this member runs the first release: upgrade it, so that the v3 API can be served");
+            }
+        }
+        if let Err(InvalidMessage(why)) = self.core.step(message) {
+            self.log_refused(from, why);
+        } else if kind == MessageType::MsgHeartbeat && self.core.leadership().leader == from {
+            match clock {
+                Some(leader_ns) => self.leader_clock.observe(leader_ns, now.wall_ns),
+                // Heartbeats of the first release do not carry the clock.
+                None => self.leader_clock = LeaderClock::default(),
+            }
+        }
+    }
+
+    fn check_proposal(&self, message: &Message) -> Result<(), InvalidMessage> {
+        let is_command =
+            |entry: &Entry| time_to_live::is_sound(entry) && CommandWithId::decode(&entry.data).is_ok();
+        if !message.entries.iter().all(is_command) {
+            return Err(InvalidMessage("it proposes an entry that is not a valid command"));
+        }
+        self.core.check(message)
+    }
+
+    /// Logs that a message from `from` was refused; repeated messages are throttled. The time of the last
+    /// round is exact enough for the throttle.
+    fn log_refused(&mut self, from: u64, why: &str) {
+        if let Some(Admitted { held_back }) = self.refusal_throttle.admit(self.now, &from, why) {
+            tracing::warn!(from = format_args!("{from:x}"), why, held_back, "raft message refused");
+        }
+    }
+
+    /// Whether everything that was given to the log is durable.
+    pub fn is_saved(&self) -> bool {
+        self.core.is_saved()
+    }
+
+    /// Whether so many entries are committed but not applied, or not on disk, that this member accepts no more.
+    pub fn is_behind(&self) -> bool {
+        self.backlog.is_full(self.unapplied())
+    }
+
+    /// Whether this member has accepted no entries for a while, because of its disk. It can serve neither writes nor linearizable
+    /// reads, and its watches get no events. Leases are still renewed.
+    pub fn is_stalled(&self) -> bool {
+        self.blocked.is_some_and(|(_, since)| self.now - since >= self.settings.tick * STALLED_TICKS)
+    }
+
+    fn track_stall(&mut self) {
+        let is_blocked =
+            self.core.is_silenced() || self.is_behind() || self.backlog.is_refusing(self.unapplied());
+        let done = self.done();
+        let unchanged = self.blocked.filter(|(before, _)| *before == done);
+        self.blocked = is_blocked.then_some(unchanged.unwrap_or((done, self.now)));
+    }
+
+    /// The committed entries that are not applied, including those in the queue of the apply thread, or not on disk.
+    fn unapplied(&self) -> Unapplied {
+        // While a snapshot is being installed, the log begins after it.
+        let done = self.done().max(self.log_sizes.first());
+        Unapplied {
+            entries: self.log_sizes.last().saturating_sub(done),
+            bytes: self.log_sizes.bytes_after(done),
+        }
+    }
+
+    /// The index up to which entries are both applied and on disk.
+    fn done(&self) -> u64 {
+        self.applied.min(self.core.saved())
+    }
+
+    /// Tells raft that member `id` could not be reached.
+    pub fn report_unreachable(&mut self, id: u64) {
+        self.core.report_unreachable(id);
+    }
+
+    /// Tells raft whether the snapshot for member `to` was sent.
+    pub fn report_snapshot(&mut self, to: u64, sent: bool) {
+        self.core.report_snapshot(to, sent);
+    }
+
+    /// If this member leads, transfers leadership to the member that has most of the log. `among` limits the
+    /// choice.
+    pub fn hand_over(&mut self, among: Option<&[u64]>) {
+        if let Some(to) = self.core.hand_over(among) {
+            tracing::info!(to = format_args!("{to:x}"), "transferring leadership");
+        }
+    }
+
+    /// The state up to `durable` is on disk, so this compacts the log up to there, except for entries that
+    /// followers may still need.
+    pub fn note_durable(&mut self, durable: u64) {
+        let index = self.log_sizes.compaction_index(
+            durable,
+            self.settings.catch_up_entries,
+            self.core.needed_after(),
+        );
+        self.compact(index);
+    }
+
+    /// Like [`Replica::note_durable`], for a disk that is nearly full: also drops entries that no follower is
+    /// known to need, and returns the disk space that the log has reserved.
+    pub fn shrink(&mut self, durable: u64) {
+        self.compact(self.log_sizes.compaction_index_when_low(durable, self.core.needed_after()));
+        self.core.shrink();
+    }
+
+    /// Compacts the log up to `index`, but never beyond the last entry that raft knows to be applied: an
+    /// election reads the entries after that one.
+    fn compact(&mut self, index: u64) {
+        let index = index.min(self.applied);
+        if index <= self.core.log().truncated().index {
+            return;
+        }
+        match self.core.compact(index) {
+            Ok(()) => {
+                self.log_sizes.drop_until(index);
+                let (entries, bytes) =
+                    (self.log_sizes.last().saturating_sub(index), self.log_sizes.bytes_after(index));
+                tracing::info!(
+                    index,
+                    entries,
+                    bytes,
+                    "compacted the raft log up to this index; it still has these entries and bytes"
+                );
+            }
+            Err(error) => tracing::error!(%error, "cannot compact the raft log"),
+        }
+    }
+
+    /// The index after which entries count towards the next checkpoint, and the bytes of those entries: see
+    /// [`apply::Applying::since`].
+    pub fn log_since_checkpoint(&self) -> (u64, u64) {
+        let truncated = self.core.log().truncated().index;
+        let index = self.applied.min(truncated + self.settings.catch_up_entries);
+        (index, self.log_sizes.bytes_after(truncated).saturating_sub(compaction::CATCH_UP_BYTES))
+    }
+
+    /// Index of the last snapshot provided, as long as followers may be sent it.
+    pub fn snapshot_index(&self) -> Option<u64> {
+        self.core.snapshot_index()
+    }
+
+    /// Provides the snapshot that [`ApplyTask::MakeSnapshot`] asked for: the state at `position`. The raft
+    /// messages to followers carry `data`, which may be empty if the state is transferred separately.
+    pub fn provide_snapshot(&mut self, position: Position, data: Vec<u8>) {
+        self.core.provide_snapshot(position, data);
+    }
+
+    /// Runs one round: proposes the queued entries, ticks, asks for reads, and writes the log.
+    ///
+    /// # Errors
+    /// [`CoreError`]; the member must stop.
+    pub fn round(&mut self, now: Now, around: &impl Surroundings) -> Result<RoundResult, CoreError> {
+        let (mut messages, mut refused, mut promises) = (Vec::new(), Vec::new(), Vec::new());
+        self.now = now.monotonic;
+        self.backlog.clear_arrived();
+        self.propose_version(around);
+        let behind = self.is_behind();
+        if behind {
+            self.proposals.wait(&mut self.core, now, around);
+        } else {
+            refused.extend(self.proposals.propose_fresh(&mut self.core, now, around));
+        }
+        let is_late = self.leadership.leads && now.monotonic > self.next_tick + self.settings.tick;
+        if now.monotonic >= self.next_tick {
+            // After a pause of the whole process, one tick is enough. Missed ticks are not made up for,
+            // because messages from other members must be handled before an election starts.
+            self.next_tick = now.monotonic + self.settings.tick;
+            self.core.tick();
+            if !behind {
+                refused.extend(self.proposals.retry_held(&mut self.core, now, around));
+            }
+            self.propose_duties(now, around);
+            self.step_down_if_stuck();
+            if let Some(question) = self.renewals.ask(self.settings.member, now.monotonic, around) {
+                self.step(question, now);
+            }
+        } else if self.unblocked {
+            self.propose_expiry(now, around);
+        }
+        self.unblocked = false;
+        self.promise_renewals(around);
+        let before = self.leadership;
+        // Loops until nothing is left to do: when the leader has answered a ReadIndex request, the next one
+        // is sent in the same round, and held proposals go out as soon as a leader is known.
+        loop {
+            let busy =
+                self.reads.ask(&mut self.core, now.monotonic) | self.process(&mut messages, &mut promises)?;
+            if self.update_leadership() {
+                self.propose_version(around);
+                refused.extend(self.proposals.retry_held(&mut self.core, now, around));
+            } else if !busy {
+                break;
+            }
+        }
+        self.track_stall();
+        // The backlog has cleared in this round, so the next round is due at once.
+        self.unblocked |= behind && !self.is_behind();
+        if let Some(wanted) = self.core.wanted_snapshot() {
+            tracing::info!(at_least = wanted.index, "a follower is far behind: making a snapshot");
+            self.backlog.tasks.push_back(ApplyTask::MakeSnapshot);
+        }
+        let leadership = (self.leadership != before).then_some(self.leadership);
+        complete(&mut messages, now.wall_ns);
+        Ok(RoundResult { messages, refused, promises, leadership, is_late })
+    }
+
+    /// Returns the messages whose entries have become durable, and whether a round is due at once.
+    ///
+    /// # Errors
+    /// [`CoreError`]; the member must stop.
+    pub fn follow_log(&mut self, wall_ns: i64) -> Result<(Vec<Message>, bool), CoreError> {
+        let (mut messages, is_due) = self.core.follow_log()?;
+        complete(&mut messages, wall_ns);
+        Ok((messages, is_due))
+    }
+
+    /// Whether something waits for entries to be applied. The apply thread must then trigger another round.
+    pub fn waits_for_apply(&self) -> bool {
+        let held_up = !self.backlog.tasks.is_empty() || self.is_behind();
+        held_up || self.reads.wait_for_apply() || self.duties.is_expiring()
+    }
+
+    /// Records that the state is applied up to `index`. Returns the reads that it can serve now.
+    pub fn note_applied(&mut self, index: u64) -> Vec<R> {
+        if index > self.applied {
+            let behind = self.is_behind();
+            self.applied = index;
+            self.core.note_applied(index);
+            self.unblocked |= (behind && !self.is_behind()) || self.duties.is_expiring();
+        }
+        self.reads.take_ready(index)
+    }
+
+    /// Whether the snapshot at this index is still to be installed.
+    pub fn is_to_install(&self, index: u64) -> bool {
+        let is_it = |work: &ApplyTask| matches!(work, ApplyTask::Install(snapshot) if snapshot.get_metadata().index == index);
+        self.backlog.tasks.iter().any(is_it)
+    }
+
+    /// The tasks for the apply thread, in order. Those for which it has no room stay here.
+    pub fn tasks(&mut self) -> &mut VecDeque<ApplyTask> {
+        &mut self.backlog.tasks
+    }
+
+    /// Processes what raft has ready, and adds its messages and confirmed promises. Returns whether there was anything.
+    fn process(
+        &mut self,
+        messages: &mut Vec<Message>,
+        promises: &mut Vec<Promise>,
+    ) -> Result<bool, CoreError> {
+        let Some(mut effects) = self.core.process()? else { return Ok(false) };
+        messages.append(&mut effects.messages);
+        if let Some(snapshot) = effects.snapshot {
+            self.log_sizes = LogSizes::starting(snapshot.get_metadata().index);
+            self.backlog.tasks.push_back(ApplyTask::Install(snapshot));
+        }
+        for read in effects.reads {
+            match renewals::promises(&read.request_ctx) {
+                Some(confirmed) => promises.extend(confirmed),
+                None => self.reads.confirm(&read.request_ctx, read.index),
+            }
+        }
+        for entry in &effects.committed {
+            self.log_sizes.push(entry.index, compaction::entry_bytes(&entry.data));
+        }
+        if !effects.committed.is_empty() {
+            self.backlog.tasks.push_back(ApplyTask::Apply(effects.committed));
+        }
+        Ok(true)
+    }
+
+    /// Updates the known leader and term. Returns whether they have changed.
+    fn update_leadership(&mut self) -> bool {
+        let new = self.core.leadership();
+        let changed = new != self.leadership;
+        if changed {
+            self.leadership = new;
+            self.duties.reset(self.core.last_index(), self.now);
+            self.renewals.reset();
+            self.removal = Removal::default();
+            if new.leads {
+                self.leader_clock = LeaderClock::default();
+            }
+        }
+        changed
+    }
+
+    /// Transfers leadership if this leader has stopped applying or saving entries, because it accepts no proposals then, or soon will
+    /// not. It stays leader if nothing is committed either: then a majority cannot save, and so cannot vote, and there would be no
+    /// leader to confirm reads and renew leases.
+    fn step_down_if_stuck(&mut self) {
+        let (is_waiting, done) = (self.is_behind() || !self.core.is_saved(), self.done());
+        let unapplied = self.unapplied();
+        let stuck = self.backlog.track_progress(is_waiting, done, unapplied, self.now, self.settings.tick);
+        let committed = self.core.committed();
+        if committed != self.last_commit.0 || committed == self.core.last_index() {
+            self.last_commit = (committed, self.now);
+        }
+        let commits = self.now - self.last_commit.1 < self.settings.tick * COMMIT_TICKS;
+        if stuck && commits && self.core.leadership().leads {
+            let (applied, saved) = (self.applied, self.core.saved());
+            tracing::warn!(
+                applied,
+                saved,
+                "the disk has saved nothing for a while: handing leadership over. Find out what keeps the disk busy"
+            );
+            self.hand_over(None);
+        }
+    }
+
+    /// Proposes the periodic commands: alarms on any member, expiry and consistency checks on the leader.
+    fn propose_duties(&mut self, now: Now, around: &impl Surroundings) {
+        if let Some(command) = self.duties.pending_alarm(now, || around.pending_alarm()) {
+            self.propose_own(command);
+        }
+        self.propose_expiry(now, around);
+        self.propose_leases(now, around);
+        self.propose_secret(around);
+        if !self.core.leadership().leads || self.is_behind() {
+            return;
+        }
+        if let Some(command) = self.duties.check(now, || around.check()) {
+            self.propose_own(command);
+        }
+        self.follow_member_list(around);
+    }
+
+    /// If this member leads, proposes an `Expire` command when keys are due.
+    fn propose_expiry(&mut self, now: Now, around: &impl Surroundings) {
+        if !self.core.leadership().leads || self.is_behind() {
+            return;
+        }
+        let Some(command) = self.duties.expire(now, self.applied, around.next_expiry()) else { return };
+        let Command::Expire { now_ns, .. } = command else { return };
+        if self.propose_own(command) {
+            self.duties.note_expiry_proposed(self.core.last_index(), now_ns);
+        }
+    }
+
+    /// If this member leads: restarts the time of all leases once in a term, writes the promised renewals, and ends expired leases.
+    fn propose_leases(&mut self, now: Now, around: &impl Surroundings) {
+        if !self.core.leadership().leads || self.is_behind() || around.api() != ClusterApi::V3 {
+            return;
+        }
+        let all_can_apply = || {
+            common_level(&self.core.voters(), self.settings.member, &self.levels)
+                >= Some(raft_message::LEASE_CHECKPOINTS)
+        };
+        let times = (around.next_lease_end(), around.lease_checkpoint());
+        let ops = self.duties.leases(now, self.applied, times, all_can_apply);
+        let Some(last) = ops.last() else { return };
+        let ends_ns = matches!(last, v3::request::V3Op::EndLeases(_)).then_some(now.steady_ns);
+        let entry = |op| own_entry(Command::V3(Box::new(v3::request::V3Request::own(now.steady_ns, op))));
+        if self.core.propose(ops.into_iter().map(entry)).is_ok() {
+            self.duties.note_leases_proposed(self.core.last_index(), ends_ns);
+        }
+    }
+
+    /// If this member leads, answers the questions about renewals.
+    fn promise_renewals(&mut self, around: &impl Surroundings) {
+        // Right after a change of leader, `duties` still has the state of the previous term.
+        if !self.leadership.leads || self.leadership != self.core.leadership() {
+            return;
+        }
+        for answer in self.renewals.answer(&mut self.duties, self.applied, around) {
+            let from = answer.from;
+            if let Err(InvalidMessage(why)) = self.core.step(answer) {
+                self.log_refused(from, why);
+            }
+        }
+    }
+
+    /// If this member leads, proposes the cluster version unless it is set. As in etcd, this happens at the
+    /// start of the term, so that it comes before the first write of a user.
+    fn propose_version(&mut self, around: &impl Surroundings) {
+        if !self.core.leadership().leads {
+            return;
+        }
+        let (core, levels) = (&self.core, &self.levels);
+        let possible = || match common_level(&core.voters(), self.settings.member, levels) {
+            None => ClusterApi::Undecided,
+            Some(0) => ClusterApi::V2,
+            Some(_) => ClusterApi::V3,
+        };
+        let Some(command) = self.duties.version(possible, || around.api()) else { return };
+        if self.propose_own(command.clone()) {
+            self.duties.note_version_proposed(&command);
+        }
+    }
+
+    /// If this member leads, proposes a secret for tokens if there is none, once all members can apply that.
+    fn propose_secret(&mut self, around: &impl Surroundings) {
+        if !self.core.leadership().leads || self.duties.is_secret_under_way(self.applied) {
+            return;
+        }
+        let Some(MissingSecret { new, is_urgent }) = around.missing_secret() else { return };
+        // A member that has not answered may be of an earlier release. After a restore none is, because this release has made it.
+        let level = common_level(&self.core.voters(), self.settings.member, &self.levels);
+        if level.map_or(!is_urgent, |level| level < raft_message::SECRETS) {
+            return;
+        }
+        let change = users::UserChange { kind: Some(users::UserChangeKind::RenewSecret(new)) };
+        let request = v3::request::V3Request::own(0, v3::request::V3Op::Users(change));
+        if self.propose_own(Command::V3(Box::new(request))) {
+            self.duties.note_secret_proposed(self.core.last_index());
+        }
+    }
+
+    /// Proposes a command that no client waits for. Returns whether raft accepted it.
+    fn propose_own(&mut self, command: Command) -> bool {
+        self.core.propose([own_entry(command)]).is_ok()
+    }
+}
+
+/// The entry for a command that no client waits for, under request id 0:0.
+fn own_entry(command: Command) -> Entry {
+    let id = RequestId { member: 0, number: 0 };
+    time_to_live::entry(CommandWithId { id, command }.encode().into(), None)
+}
+
+/// The lowest feature level of the members other than `me`. `None` while some have not answered a heartbeat, unless one is known to be
+/// of the first release.
+fn common_level(voters: &Voters, me: u64, levels: &BTreeMap<u64, u64>) -> Option<u64> {
+    let mut common = Some(raft_message::OWN_LEVEL);
+    for id in voters.voters.union(&voters.learners).filter(|id| **id != me) {
+        match levels.get(id) {
+            Some(0) => return Some(0),
+            level => common = common.and_then(|common| Some(common.min(*level?))),
+        }
+    }
+    common
+}
+
+/// Adds this member's clock to heartbeats, and its feature level to heartbeat responses.
+fn complete(messages: &mut [Message], wall_ns: i64) {
+    for message in messages {
+        match message.get_msg_type() {
+            MessageType::MsgHeartbeat => raft_message::set_clock(message, wall_ns),
+            MessageType::MsgHeartbeatResponse => raft_message::set_level(message, raft_message::OWN_LEVEL),
+            _ => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
+
+#[cfg(test)]
+mod renewals_tests;

@@ -1,0 +1,108 @@
+//! Linearizable reads, by ReadIndex (Raft thesis, section 6.4).
+//!
+//! The leader is asked to confirm that it still leads. It answers with an index, and a state applied up to
+//! that index includes every write that was acknowledged before the request. All reads that arrive while a
+//! request is under way share the next one.
+//!
+//! ```text
+//! waiting --ask--> asked --confirm--> confirmed --take_ready--> served
+//!                  | ^
+//!                  +-+ asked again after RETRY: request and answer may get lost
+//! ```
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use crate::consensus::raft_node::Core;
+use crate::storage::raft_log::LogStore;
+
+/// How long a ReadIndex request may go unanswered before it is sent again.
+const RETRY: Duration = Duration::from_millis(300);
+
+/// One or more clients that wait for a linearizable read.
+pub trait ReadWaiter {
+    /// Whether the client has gone, so that the read is not needed any more.
+    fn is_gone(&self) -> bool;
+
+    /// The leader is about to be asked. One that stands for several reads must take no more of them from now on.
+    fn close(&self) {}
+}
+
+#[derive(Debug)]
+pub(super) struct QuorumReads<R> {
+    member: u64,
+    sequence: u64,
+    waiting: Vec<R>,
+    asked: Option<ReadIndexRequest<R>>,
+    confirmed: VecDeque<(u64, Vec<R>)>,
+}
+
+#[derive(Debug)]
+struct ReadIndexRequest<R> {
+    sequence: u64,
+    at: Instant,
+    askers: Vec<R>,
+}
+
+impl<R: ReadWaiter> QuorumReads<R> {
+    /// `start` is a random number that keeps the requests of this start apart from those of an earlier one,
+    /// whose answers may still arrive.
+    pub(super) fn new(member: u64, start: u32) -> QuorumReads<R> {
+        let sequence = u64::from(start) << 32;
+        QuorumReads { member, sequence, waiting: Vec::new(), asked: None, confirmed: VecDeque::new() }
+    }
+
+    pub(super) fn take(&mut self, asker: R) {
+        self.waiting.push(asker);
+    }
+
+    /// Sends a ReadIndex request if reads wait and none is under way, or repeats one that was not answered in
+    /// time. Returns whether it sent one.
+    pub(super) fn ask<L: LogStore>(&mut self, core: &mut Core<L>, now: Instant) -> bool {
+        self.waiting.retain(|asker| !asker.is_gone());
+        if let Some(request) = &mut self.asked {
+            let again = now.duration_since(request.at) >= RETRY;
+            if again {
+                request.at = now;
+                core.read_index(context(self.member, request.sequence));
+            }
+            return again;
+        }
+        let ask = !self.waiting.is_empty() && core.leadership().leader != 0;
+        if ask {
+            self.sequence += 1;
+            let askers = std::mem::take(&mut self.waiting);
+            askers.iter().for_each(R::close);
+            self.asked = Some(ReadIndexRequest { sequence: self.sequence, at: now, askers });
+            core.read_index(context(self.member, self.sequence));
+        }
+        ask
+    }
+
+    /// Handles the leader's answer to the request with this context: a state applied up to `index` can serve
+    /// its reads.
+    pub(super) fn confirm(&mut self, context: &[u8], index: u64) {
+        let sequence = context.get(8..16).and_then(|bytes| bytes.try_into().ok()).map(u64::from_be_bytes);
+        if let Some(request) = self.asked.take_if(|asked| Some(asked.sequence) == sequence) {
+            self.confirmed.push_back((index, request.askers));
+        }
+    }
+
+    pub(super) fn wait_for_apply(&self) -> bool {
+        !self.confirmed.is_empty()
+    }
+
+    /// Takes the reads that a state applied up to `applied` can serve.
+    pub(super) fn take_ready(&mut self, applied: u64) -> Vec<R> {
+        let mut ready = Vec::new();
+        while self.confirmed.front().is_some_and(|(index, _)| *index <= applied) {
+            ready.extend(self.confirmed.pop_front().into_iter().flat_map(|(_, askers)| askers));
+        }
+        ready
+    }
+}
+
+/// The context of a ReadIndex request: unique for each member and request. The leader's answer may have more bytes after it.
+fn context(member: u64, sequence: u64) -> Vec<u8> {
+    [member.to_be_bytes(), sequence.to_be_bytes()].concat()
+}

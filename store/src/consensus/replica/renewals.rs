@@ -1,0 +1,180 @@
+//! Renews leases while disks are slow.
+//!
+//! A renewal is a log entry, like any write. If it is not applied within [`PATIENCE_TICKS`], the member asks the leader for a promise,
+//! and answers its client with that. The leader promises from memory, and writes the renewal into the log [before it expires any
+//! lease](super::duties). It sends the promise only after a majority has confirmed its leadership. So any other leader starts later,
+//! and restarts the time of all leases.
+//!
+//! Question and answer travel as the context of a ReadIndex request, which waits for no disk. A leader of an earlier release returns
+//! the question unchanged; the client then keeps waiting for the log.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use raft::eraftpb::{Entry, Message, MessageType};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::duties::Duties;
+use super::{StateBusy, Surroundings};
+use crate::keyspace::v3::request::V3Op;
+use crate::keyspace::v3::stored::LeaseTimes;
+use crate::state_machine::Machine;
+use crate::wire::command::Command;
+
+/// Ticks after which the leader is asked about a renewal, and asked again.
+const PATIENCE_TICKS: u32 = 3;
+/// A question of this size takes no more renewals. Heartbeats carry the answer, which is no larger.
+const MAX_QUESTION_BYTES: usize = 64 << 10;
+/// The most bytes that a renewal takes in a question, beside the name of its user.
+const RENEWAL_BYTES: usize = 24;
+/// The most questions that wait at the leader. Others are dropped, as if lost on the network.
+const MAX_QUESTIONS: usize = 16;
+/// Prefixes of the contexts. The context of a read begins with a member id, which is never 0.
+const QUESTION: &[u8] = b"\0\0\0\0\0\0\0\0?";
+const ANSWER: &[u8] = b"\0\0\0\0\0\0\0\0!";
+
+/// A client's request to renew a lease.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Renewal {
+    /// The id of the lease.
+    pub lease: i64,
+    /// The client's user; empty if it gives no name.
+    pub user: String,
+}
+
+impl Renewal {
+    /// The renewal that a command asks for, if it is a client's.
+    pub fn of(command: &Command) -> Option<Renewal> {
+        let Command::V3(request) = command else { return None };
+        let Some(V3Op::RenewLease(lease)) = request.op else { return None };
+        Some(Renewal { lease, user: request.user.clone()? })
+    }
+
+    /// The times of the lease, if it exists in this state and the user may renew it.
+    pub fn look_up(&self, machine: &Machine) -> Option<LeaseTimes> {
+        let (users, leases) = (machine.keyspace.users(), machine.keyspace.leases());
+        users.check_op(&self.user, &V3Op::RenewLease(self.lease), leases).ok()?;
+        Some(leases.get(self.lease)?.times())
+    }
+}
+
+/// The leader's promise that a lease lasts for its whole time to live, counted from the client's request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Promise {
+    /// The number of the client's request.
+    pub number: u64,
+    /// The time to live of the lease, in seconds.
+    pub ttl_s: i64,
+}
+
+#[derive(Debug)]
+struct Question {
+    from: u64,
+    /// The leader's commit index when the question arrived. It must be applied first, because it may revoke a lease.
+    committed: u64,
+    /// With the numbers of their requests.
+    renewals: Vec<(u64, Renewal)>,
+}
+
+#[derive(Debug)]
+pub(super) struct Renewals {
+    patience: Duration,
+    /// Renewals of this member's clients: when to ask the leader, the request number, and the renewal. Earliest first.
+    own: VecDeque<(Instant, u64, Renewal)>,
+    /// The questions that wait for this member's answer as leader.
+    questions: VecDeque<Question>,
+}
+
+impl Renewals {
+    pub(super) fn new(tick: Duration) -> Renewals {
+        Renewals { patience: tick * PATIENCE_TICKS, own: VecDeque::new(), questions: VecDeque::new() }
+    }
+
+    /// Remembers a renewal that is being proposed.
+    pub(super) fn take(&mut self, number: u64, renewal: Renewal, now: Instant) {
+        self.own.push_back((now + self.patience, number, renewal));
+    }
+
+    /// The question of member `me` about renewals that have waited too long, if there are any.
+    pub(super) fn ask(&mut self, me: u64, now: Instant, around: &impl Surroundings) -> Option<Message> {
+        let (mut overdue, mut bytes) = (Vec::new(), 0);
+        while bytes < MAX_QUESTION_BYTES && self.own.front().is_some_and(|(due, ..)| *due <= now) {
+            let (_, number, renewal) = self.own.pop_front()?;
+            if around.is_awaited(number) {
+                bytes += RENEWAL_BYTES + renewal.user.len();
+                overdue.push((number, renewal));
+            }
+        }
+        for (number, renewal) in &overdue {
+            self.take(*number, renewal.clone(), now);
+        }
+        request(me, QUESTION, &overdue)
+    }
+
+    /// If the message is a question, keeps it for [`Renewals::answer`] and returns `true`.
+    pub(super) fn take_question(&mut self, message: &Message, committed: u64) -> bool {
+        let context = message.entries.first().filter(|_| message.get_msg_type() == MessageType::MsgReadIndex);
+        let Some(renewals) = context.and_then(|context| decode(QUESTION, &context.data)) else {
+            return false;
+        };
+        if self.questions.len() < MAX_QUESTIONS {
+            self.questions.push_back(Question { from: message.from, committed, renewals });
+        }
+        true
+    }
+
+    /// Forgets the questions, because the leader or the term has changed.
+    pub(super) fn reset(&mut self) {
+        self.questions.clear();
+    }
+
+    /// Makes the promises that the state at `applied` allows. Returns them as ReadIndex requests on behalf of the members that asked:
+    /// raft sends them back when a majority has confirmed this leader.
+    pub(super) fn answer(
+        &mut self,
+        duties: &mut Duties,
+        applied: u64,
+        around: &impl Surroundings,
+    ) -> Vec<Message> {
+        let mut answers = Vec::new();
+        while let Some(question) = self.questions.front().filter(|question| question.committed <= applied) {
+            let mut promises = Vec::new();
+            for (number, renewal) in &question.renewals {
+                match around.renewable(renewal) {
+                    Err(StateBusy) => return answers,
+                    Ok(Some(times)) if duties.promise(renewal.lease, times.ends_ns, applied) => {
+                        promises.push(Promise { number: *number, ttl_s: times.ttl_s });
+                    }
+                    // An expired lease or a missing permission is reported only through the log.
+                    Ok(_) => {}
+                }
+            }
+            answers.extend(request(question.from, ANSWER, &promises));
+            self.questions.pop_front();
+        }
+        answers
+    }
+}
+
+/// The promises in the context of a confirmed ReadIndex request; `None` if it is not about renewals.
+pub(super) fn promises(context: &[u8]) -> Option<Vec<Promise>> {
+    if context.starts_with(QUESTION) { Some(Vec::new()) } else { decode(ANSWER, context) }
+}
+
+/// A ReadIndex request of member `from` that carries `items`, unless there are none.
+fn request(from: u64, kind: &[u8], items: &[impl Serialize]) -> Option<Message> {
+    if items.is_empty() {
+        return None;
+    }
+    let data = postcard::to_extend(items, kind.to_vec()).ok()?.into();
+    let mut message = Message { from, ..Message::default() };
+    message.set_msg_type(MessageType::MsgReadIndex);
+    message.mut_entries().push(Entry { data, ..Entry::default() });
+    Some(message)
+}
+
+/// Ignores what the leader has added to make the context unique.
+fn decode<T: DeserializeOwned>(kind: &[u8], context: &[u8]) -> Option<Vec<T>> {
+    postcard::take_from_bytes(context.strip_prefix(kind)?).ok().map(|(items, _)| items)
+}

@@ -1,0 +1,386 @@
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+//! Leases in a cluster whose disks stall. Messages and applying take no time.
+
+use std::collections::BTreeSet;
+
+use super::*;
+use crate::consensus::raft_node::CoreConfig;
+use crate::keyspace::v3::request::{GrantLease, V3Answer, V3Op, V3Request};
+use crate::state_machine::membership::{Member, Membership};
+use crate::state_machine::{CommandAnswer, Machine};
+use crate::storage::raft_log::mem::MemLog;
+
+const TICK: Duration = Duration::from_millis(100);
+/// The time to live of all leases, in seconds and in ticks.
+const TTL_S: i64 = 3;
+const TTL: u32 = 30;
+const ALL: [usize; 3] = [0, 1, 2];
+
+struct NoReader;
+
+impl ReadWaiter for NoReader {
+    fn is_gone(&self) -> bool {
+        true
+    }
+}
+
+struct State {
+    machine: Machine,
+    awaited: BTreeSet<u64>,
+}
+
+impl Surroundings for State {
+    fn reaches(&self, _: u64) -> bool {
+        true
+    }
+    fn next_expiry(&self) -> Option<i64> {
+        None
+    }
+    fn next_lease_end(&self) -> Option<i64> {
+        self.machine.keyspace.leases().next_end()
+    }
+    fn lease_checkpoint(&self) -> Option<i64> {
+        self.machine.keyspace.leases().checkpoint()
+    }
+    fn renewable(&self, renewal: &Renewal) -> Result<Option<LeaseTimes>, StateBusy> {
+        Ok(renewal.look_up(&self.machine))
+    }
+    fn is_awaited(&self, number: u64) -> bool {
+        self.awaited.contains(&number)
+    }
+    fn missing_secret(&self) -> Option<MissingSecret> {
+        None
+    }
+    fn api(&self) -> ClusterApi {
+        ClusterApi::V3
+    }
+    fn member_steps(&self) -> Vec<RoleChange> {
+        Vec::new()
+    }
+    fn check(&self) -> Result<Option<Command>, StateBusy> {
+        Ok(None)
+    }
+    fn pending_alarm(&self) -> Result<Option<Command>, StateBusy> {
+        Ok(None)
+    }
+}
+
+struct TestCluster {
+    members: Vec<(Replica<MemLog, NoReader>, State)>,
+    begin: Instant,
+    ticks: u32,
+    requests: u64,
+    /// The times to live with which renewals were answered, by the numbers of their requests.
+    answers: BTreeMap<u64, i64>,
+    /// The member whose messages are lost, in both directions.
+    cut_off: Option<u64>,
+    /// The member that applies nothing.
+    not_applying: Option<u64>,
+    /// The leader is of a release that knows no questions about renewals.
+    has_earlier_leader: bool,
+    /// The member of a release that cannot apply checkpoints of leases.
+    without_checkpoints: Option<u64>,
+}
+
+impl TestCluster {
+    /// Three members, of which the first leads, and the leases 1 and 2.
+    fn new() -> TestCluster {
+        TestCluster::with_checkpoints(false)
+    }
+
+    fn with_checkpoints(lease_checkpoints: bool) -> TestCluster {
+        let begin = crate::os::clock::now();
+        let member = |id| {
+            let listed = Member::bootstrap("n1", &["http://localhost:2380".to_owned()], "t");
+            let machine = Machine::bootstrap(Membership::bootstrap(vec![listed]));
+            let fixed_election_ticks = Some(10 + 2 * usize::try_from(id).unwrap());
+            let config = CoreConfig { id, election_ticks: 10, heartbeat_ticks: 1, fixed_election_ticks };
+            let core = Core::new(&config, vec![1, 2, 3], machine.applied, MemLog::default()).unwrap();
+            let settings = ReplicaSettings {
+                lease_checkpoints,
+                member: id,
+                tick: TICK,
+                start: 7,
+                cluster_version: "3.5.0",
+                check_period: None,
+                catch_up_entries: CATCH_UP_ENTRIES,
+                max_unapplied: backlog::MAX_UNAPPLIED,
+                request_timeout: Duration::from_secs(7),
+                strict_removals: true,
+                expire_most: 10,
+            };
+            let replica = Replica::new(core, machine.applied.index, settings, begin);
+            (replica, State { machine, awaited: BTreeSet::new() })
+        };
+        let mut cluster = TestCluster {
+            members: (1..=3).map(member).collect(),
+            begin,
+            ticks: 0,
+            requests: 0,
+            answers: BTreeMap::new(),
+            cut_off: None,
+            not_applying: None,
+            has_earlier_leader: false,
+            without_checkpoints: None,
+        };
+        cluster.pass(20);
+        assert!(cluster.leads(0));
+        for id in [1, 2] {
+            cluster.request(0, V3Op::GrantLease(GrantLease { id, ttl_s: TTL_S }));
+        }
+        cluster.pass(1);
+        assert!(cluster.has(0, 1) && cluster.has(0, 2));
+        cluster
+    }
+
+    fn now(&self) -> Now {
+        let steady_ns = i64::from(self.ticks) * 100_000_000;
+        Now { monotonic: self.begin + TICK * self.ticks, wall_ns: steady_ns, steady_ns }
+    }
+
+    fn leads(&self, member: usize) -> bool {
+        self.members[member].0.leadership().leads
+    }
+
+    fn has(&self, member: usize, lease: i64) -> bool {
+        self.members[member].1.machine.keyspace.leases().get(lease).is_some()
+    }
+
+    fn stall(&mut self, members: &[usize], stalls: bool) {
+        for member in members {
+            self.members[*member].0.core.log_mut().stall(stalls);
+        }
+    }
+
+    /// Sends a client's request to a member, and returns its number.
+    fn request(&mut self, member: usize, op: V3Op) -> u64 {
+        self.requests += 1;
+        let (number, deadline) = (self.requests, self.now().monotonic + Duration::from_secs(7));
+        let command = Command::V3(Box::new(V3Request { user: Some(String::new()), ..V3Request::own(0, op) }));
+        let (replica, state) = &mut self.members[member];
+        let (id, renewal) = (RequestId { member: replica.settings.member, number }, Renewal::of(&command));
+        let data = CommandWithId { id, command }.encode().into();
+        state.awaited.insert(number);
+        replica.propose(Proposal { number, data, ttl_ns: Some(0), deadline, renewal, memory: None });
+        number
+    }
+
+    /// Renews a lease and lets a second pass. Returns the answer, if one has come.
+    fn renew(&mut self, member: usize, lease: i64) -> Option<i64> {
+        let number = self.request(member, V3Op::RenewLease(lease));
+        self.pass(10);
+        self.answers.get(&number).copied()
+    }
+
+    fn pass(&mut self, ticks: u32) {
+        for _ in 0..ticks {
+            self.ticks += 1;
+            while ALL.map(|member| self.round(member)).contains(&true) {}
+        }
+    }
+
+    /// Runs a round of a member. Returns whether it has sent anything.
+    fn round(&mut self, member: usize) -> bool {
+        let now = self.now();
+        let (replica, state) = &mut self.members[member];
+        let (me, result) = (replica.settings.member, replica.round(now, &*state).unwrap());
+        let mut answers: Vec<_> = result.promises.iter().map(|given| (given.number, given.ttl_s)).collect();
+        while self.not_applying != Some(me)
+            && let Some(ApplyTask::Apply(entries)) = replica.tasks().pop_front()
+        {
+            for Entry { index, term, data, .. } in entries {
+                let applied = state.machine.apply(Position { index, term }, &data).unwrap();
+                let Some(applied) = applied.filter(|applied| applied.id.member == me) else { continue };
+                let number = applied.id.number;
+                if let CommandAnswer::V3(Ok(V3Answer::Renewed(ttl_s))) = applied.into_answer() {
+                    answers.push((number, ttl_s));
+                }
+            }
+            replica.note_applied(state.machine.applied.index);
+        }
+        self.answers.extend(answers.into_iter().filter(|(number, _)| state.awaited.remove(number)));
+        let has_sent = !result.messages.is_empty();
+        for mut message in result.messages {
+            if self.cut_off.is_some_and(|id| id == me || id == message.to) {
+                continue;
+            }
+            if self.without_checkpoints == Some(me) && raft_message::level(&message) > 0 {
+                message.unknown_fields = protobuf::UnknownFields::new();
+                raft_message::set_level(&mut message, raft_message::SECRETS);
+            }
+            let to = &mut self.members[usize::try_from(message.to).unwrap() - 1].0;
+            if self.has_earlier_leader && message.get_msg_type() == MessageType::MsgReadIndex {
+                to.core.step(message).unwrap();
+            } else {
+                to.step(message, now);
+            }
+        }
+        has_sent
+    }
+}
+
+#[test]
+fn only_the_renewed_lease_outlasts_a_stall_of_all_disks() {
+    for member in [0, 1] {
+        let mut cluster = TestCluster::new();
+        cluster.stall(&ALL, true);
+        for second in 0..70 {
+            assert_eq!(cluster.renew(member, 1), Some(TTL_S), "second {second}");
+        }
+        cluster.stall(&ALL, false);
+        cluster.pass(5);
+        assert!(ALL.iter().all(|member| cluster.has(*member, 1) && !cluster.has(*member, 2)));
+        cluster.pass(TTL);
+        assert!(!cluster.has(0, 1), "it is no longer renewed");
+    }
+}
+
+#[test]
+fn leases_are_renewed_and_end_while_every_sync_takes_longer_than_they_last() {
+    let mut cluster = TestCluster::new();
+    for _ in 0..4 {
+        cluster.stall(&ALL, true);
+        for _ in 0..2 * TTL_S {
+            assert_eq!(cluster.renew(1, 1), Some(TTL_S));
+        }
+        // The disks save what they have, and stall again before the leader's next tick.
+        cluster.stall(&ALL, false);
+        while ALL.map(|member| cluster.round(member)).contains(&true) {}
+    }
+    assert!(cluster.has(0, 1) && !cluster.has(0, 2));
+}
+
+#[test]
+fn a_promise_is_kept_although_the_renewal_never_reached_the_log() {
+    let mut cluster = TestCluster::new();
+    cluster.pass(TTL - 10);
+    let (now, (replica, state)) = (cluster.now(), &mut cluster.members[1]);
+    state.awaited.insert(77);
+    replica.renewals.take(77, Renewal { lease: 1, user: String::new() }, now.monotonic);
+    cluster.pass(TTL);
+    assert_eq!(cluster.answers.get(&77), Some(&TTL_S));
+    assert!(cluster.has(0, 1) && !cluster.has(0, 2));
+}
+
+#[test]
+fn nothing_is_promised_of_a_lease_whose_end_is_in_the_log() {
+    let mut cluster = TestCluster::new();
+    cluster.pass(10);
+    assert_eq!(cluster.renew(0, 2), Some(TTL_S));
+    cluster.stall(&ALL, true);
+    cluster.pass(11);
+    assert_eq!(cluster.renew(1, 2), Some(TTL_S), "its time was not over");
+    assert_eq!(cluster.renew(1, 1), None);
+    cluster.stall(&ALL, false);
+    cluster.pass(1);
+    assert_eq!(cluster.answers.get(&cluster.requests), Some(&0));
+    assert!(!cluster.has(0, 1) && cluster.has(0, 2));
+}
+
+#[test]
+fn nothing_is_promised_of_a_lease_whose_revocation_the_leader_has_not_applied() {
+    let mut cluster = TestCluster::new();
+    cluster.not_applying = Some(1);
+    cluster.request(1, V3Op::RevokeLease(1));
+    cluster.pass(1);
+    assert!(cluster.has(0, 1) && !cluster.has(1, 1));
+    assert_eq!(cluster.renew(0, 1), None);
+}
+
+#[test]
+fn a_leader_that_is_cut_off_promises_nothing() {
+    let mut cluster = TestCluster::new();
+    cluster.cut_off = Some(1);
+    assert_eq!(cluster.renew(0, 1), None);
+}
+
+#[test]
+fn a_leader_of_an_earlier_release_renews_through_the_log_alone() {
+    let mut cluster = TestCluster::new();
+    cluster.has_earlier_leader = true;
+    cluster.stall(&ALL, true);
+    assert_eq!(cluster.renew(1, 1), None);
+    cluster.stall(&ALL, false);
+    cluster.pass(1);
+    assert_eq!(cluster.answers.get(&cluster.requests), Some(&TTL_S));
+}
+
+#[test]
+fn one_disk_that_stalls_for_less_than_half_a_minute_changes_no_leader() {
+    for stalled in [0, 1] {
+        let mut cluster = TestCluster::new();
+        let before = cluster.members[0].0.leadership();
+        cluster.stall(&[stalled], true);
+        for second in 0..28 {
+            assert_eq!(cluster.renew(stalled, 1), Some(TTL_S), "second {second}");
+        }
+        assert_eq!(cluster.members[0].0.leadership(), before);
+    }
+}
+
+#[test]
+fn a_former_leader_whose_disk_hangs_goes_on_renewing() {
+    let mut cluster = TestCluster::new();
+    cluster.stall(&[0], true);
+    for second in 0..50 {
+        assert_eq!(cluster.renew(0, 1), Some(TTL_S), "second {second}");
+    }
+    assert!(!cluster.leads(0) && cluster.has(1, 1) && !cluster.has(1, 2));
+    let stalled = |cluster: &TestCluster| ALL.map(|member| cluster.members[member].0.is_stalled());
+    assert_eq!(stalled(&cluster), [true, false, false]);
+    cluster.stall(&[0], false);
+    cluster.pass(1);
+    assert_eq!(stalled(&cluster), [false; 3]);
+}
+
+#[test]
+fn a_leader_stays_while_no_majority_can_save_a_vote() {
+    let mut cluster = TestCluster::new();
+    cluster.stall(&[0, 1], true);
+    for second in 0..70 {
+        assert_eq!(cluster.renew(2, 1), Some(TTL_S), "second {second}");
+    }
+    assert!(cluster.leads(0));
+}
+
+#[test]
+fn a_pause_of_the_process_does_not_count_as_waiting_for_the_disk() {
+    let mut cluster = TestCluster::new();
+    cluster.ticks += 100;
+    cluster.stall(&[0], true);
+    let mut heartbeat = Message { from: 2, to: 1, term: 9, ..Message::default() };
+    heartbeat.set_msg_type(MessageType::MsgHeartbeat);
+    let now = cluster.now();
+    cluster.members[0].0.step(heartbeat, now);
+    cluster.round(0);
+    assert!(cluster.members[0].0.core.is_silenced() && !cluster.members[0].0.is_stalled());
+}
+
+#[test]
+fn leases_keep_their_time_only_once_every_member_can_apply_a_checkpoint() {
+    let mut cluster = TestCluster::with_checkpoints(true);
+    cluster.without_checkpoints = Some(3);
+    cluster.request(0, V3Op::GrantLease(GrantLease { id: 3, ttl_s: 100 }));
+    // Lets 20 s pass, and cuts off the leader until another one leads. Returns the seconds that the lease has left then.
+    let change_leader = |cluster: &mut TestCluster| {
+        cluster.pass(200);
+        let former = ALL.into_iter().find(|member| cluster.leads(*member)).unwrap();
+        cluster.cut_off = Some(former as u64 + 1);
+        cluster.pass(40);
+        cluster.cut_off = None;
+        cluster.pass(5);
+        assert!(!cluster.leads(former) && !cluster.leads(2));
+        let lease = cluster.members[0].1.machine.keyspace.leases().get(3).unwrap();
+        lease.left_ns(cluster.now().steady_ns) / 1_000_000_000
+    };
+    let checkpoints = |cluster: &TestCluster| ALL.map(|member| cluster.members[member].1.lease_checkpoint());
+    cluster.pass(200);
+    assert_eq!(checkpoints(&cluster), [None; 3]);
+    assert!(change_leader(&mut cluster) >= 95);
+    assert_eq!(checkpoints(&cluster), [None; 3]);
+
+    cluster.without_checkpoints = None;
+    assert!((70..=83).contains(&change_leader(&mut cluster)));
+    assert!(checkpoints(&cluster).iter().all(Option::is_some));
+}

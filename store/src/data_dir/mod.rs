@@ -1,0 +1,415 @@
+//! The data directory: opens and checks it, or creates it at the first start.
+//!
+//! [`keyspace`] opens the v3 keyspace, which may lag behind the raft log. [`restore`] creates the directory of a new member from a
+//! [`source`], and [`offline`] reads a directory without starting its member.
+
+mod keyspace;
+pub(crate) mod mark;
+pub mod offline;
+pub(crate) mod replay;
+pub mod restore;
+mod source;
+mod survivor;
+
+use std::fs;
+use std::sync::Arc;
+
+use anyhow::{Context, bail};
+use parking_lot::Mutex;
+
+use self::mark::Marker;
+use crate::config::{Config, Url};
+use crate::consensus::raft_node::{self, CoreError, Fit, Misfit};
+use crate::keyspace::v2::Tree;
+use crate::os::dirs::{lock_dir, make_dirs, sync_dir};
+use crate::os::private;
+use crate::peers::JoinedCluster;
+use crate::shared::disk_space::{self, Space};
+use crate::state_machine::membership::{Member, Membership};
+use crate::state_machine::{Alarms, Machine, Position};
+use crate::storage::checkpoint::sled::SledState;
+use crate::storage::checkpoint::{MemberIdentity, StateStore};
+use crate::storage::raft_log::engine::EngineLog;
+use crate::storage::segments::DiskArchive;
+use crate::storage::segments::files::KeyspaceDirs;
+
+/// A data directory, opened and checked.
+pub(crate) struct OpenedDataDir {
+    /// The ids of this member and its cluster.
+    pub(crate) identity: MemberIdentity,
+    /// The applied state.
+    pub(crate) machine: Machine,
+    pub(crate) log: EngineLog,
+    /// Where the applied state is kept.
+    pub(crate) state: SledState,
+    /// Where the v3 keyspace is kept.
+    pub(crate) archive: Arc<DiskArchive>,
+    /// The parent directory of all v3 keyspaces.
+    pub(crate) home: KeyspaceDirs,
+    /// Whether the raft log is empty: this member is new, or has lost its log and its vote. The log stays empty until the other members
+    /// have said which.
+    pub(crate) fresh: bool,
+    /// Whether this start has created the state.
+    pub(crate) is_new: bool,
+    /// Monitors its free space.
+    pub(crate) space: Arc<Mutex<Space>>,
+    /// Keeps a second process out.
+    pub(crate) _lock: nix::fcntl::Flock<fs::File>,
+}
+
+/// Checks that the data directory belongs to this store, or is unused. Takes it over if etcd's tool has restored a backup there.
+///
+/// # Errors
+/// An etcd has run on it.
+pub(crate) fn claim(config: &Config) -> anyhow::Result<()> {
+    restore::take_over(config)?;
+    let member_dir = config.data_dir.join("member");
+    let is_etcds = member_dir.join("snap").exists() || member_dir.join("wal").exists();
+    if is_etcds && has_member(config) {
+        tracing::warn!(
+            "--data-dir: an etcd has been started in {} by mistake and has left member/snap and member/wal there; remove them",
+            config.data_dir.display()
+        );
+    } else if is_etcds {
+        bail!(
+            "--data-dir: {dir} was written by etcd. Give this store a directory of its own, and bring the keys with it: \
+             `cli backup restore {dir}`",
+            dir = config.data_dir.display()
+        );
+    }
+    Ok(())
+}
+
+/// Opens the data directory, or makes it at the first start.
+/// `joined` is the cluster that this member joins with an empty one.
+pub(crate) fn open(config: &Config, joined: Option<JoinedCluster>) -> anyhow::Result<OpenedDataDir> {
+    let member_dir = config.data_dir.join("member");
+    let log_dir = config.wal_dir.clone().unwrap_or_else(|| member_dir.join("log"));
+    let state_dir = member_dir.join("state");
+    make_dirs(&log_dir, if config.wal_dir.is_some() { "wal-dir" } else { "data-dir" })?;
+    make_dirs(&state_dir, "data-dir")?;
+    private::shut(&member_dir).with_context(|| format!("--data-dir: {}", member_dir.display()))?;
+    let lock = lock_dir(&member_dir)?;
+    let space = Arc::new(Mutex::new(Space::open(&log_dir, &state_dir)));
+    let mut log = EngineLog::open(&log_dir)?;
+    log.when_full(disk_space::when_full(&space));
+    let is_new = !SledState::is_in(&state_dir);
+    let mut state = SledState::open(&state_dir)?;
+    let home = KeyspaceDirs::new(&member_dir);
+    let (identity, machine, archive) = if let Some((identity, mut machine)) = state.load()? {
+        if !log.is_empty() && Marker::restored(&member_dir).is_set() {
+            bail!(
+                "the raft log in {} belongs to an earlier member, not to the restored backup: move it away",
+                log_dir.display()
+            );
+        }
+        let bootstrap = first_position(&machine);
+        // With `--force-new-cluster` no other member relies on the lost log.
+        let is_lost = log.is_empty() && !config.force_new_cluster;
+        if is_lost && ![bootstrap, Position::default()].contains(&machine.applied) {
+            bail!(
+                "the raft log in {} is missing, but this member has run before. Without it the member would forget what it has told the others. Put it back as it was when this member stopped, or run \
+                     `cli member replace NAME --peer-url URL`",
+                log_dir.display()
+            );
+        }
+        let fit = check_fit(&log, &state, machine.applied)?;
+        let archive = keyspace::open(&home, &log, fit, &mut machine)?;
+        state.accept();
+        home.remove_others(archive.dir());
+        let mark = Marker::forced_new_cluster(&member_dir);
+        if config.force_new_cluster {
+            let log = (fit == Fit::Continues).then_some(&log);
+            survivor::stand_alone(&mark, identity, log, &mut machine, &mut state)?;
+        } else {
+            // This start is without the flag, so the next start with it takes effect again.
+            mark.remove()?;
+        }
+        tracing::debug!(dir = %config.data_dir.display(), "the initial-* flags are ignored: the data directory knows");
+        (identity, machine, archive)
+    } else {
+        if !log.is_empty() {
+            return Err(state.missing("there is a raft log, so this member has been running").into());
+        }
+        if config.force_new_cluster {
+            bail!(
+                "--force-new-cluster: {} has no data; use the data directory of a surviving member",
+                config.data_dir.display()
+            );
+        }
+        if home.open(u64::MAX)?.is_some() {
+            return Err(state.missing("there is a v3 keyspace, so this member has been running").into());
+        }
+        let (identity, mut machine) = match joined {
+            Some(joined) => newcomer(joined),
+            None => bootstrap(config)?,
+        };
+        state.replace(identity, &machine.freeze())?;
+        let archive = Arc::new(home.first());
+        machine.keyspace.records_mut().set_archive(Arc::clone(&archive) as _);
+        (identity, machine, archive)
+    };
+    for dir in [&member_dir, &config.data_dir] {
+        sync_dir(dir, "data-dir")?;
+    }
+    space.lock().measure();
+    let fresh = log.is_empty();
+    Ok(OpenedDataDir { identity, machine, log, state, archive, home, fresh, is_new, space, _lock: lock })
+}
+
+/// The log position of a new cluster's member before it has run.
+pub(crate) fn first_position(machine: &Machine) -> Position {
+    Position { index: machine.membership.ids().len() as u64, term: 1 }
+}
+
+/// Whether this member is to join a running cluster, and has no state yet.
+pub(crate) fn is_to_join(config: &Config) -> bool {
+    config.existing && !has_member(config)
+}
+
+/// Whether the data directory holds a member's state.
+pub(crate) fn has_member(config: &Config) -> bool {
+    SledState::is_in(&config.data_dir.join("member").join("state"))
+}
+
+/// The initial state of a member that has joined a cluster: only the membership. The leader sends the rest.
+fn newcomer(joined: JoinedCluster) -> (MemberIdentity, Machine) {
+    let JoinedCluster { cluster, me, members } = joined;
+    let membership = Membership::seen_by_newcomer(cluster, members);
+    let machine = Machine::new(Tree::new(), membership, Alarms::default(), Position::default());
+    (MemberIdentity { cluster_id: cluster, member_id: me }, machine)
+}
+
+/// Checks that the log and the applied state belong together. The error names their files.
+fn check_fit(log: &EngineLog, state: &SledState, applied: Position) -> anyhow::Result<Fit> {
+    match raft_node::fit(log, applied) {
+        Ok(fit) => Ok(fit),
+        Err(CoreError::Misfit(gap @ Misfit::Gap { .. })) => Err(state.lacking(&gap.to_string()).into()),
+        Err(CoreError::Misfit(misfit)) => Err(log.damaged(misfit.to_string()).into()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// The state of a member of a new cluster.
+pub(crate) fn bootstrap(config: &Config) -> anyhow::Result<(MemberIdentity, Machine)> {
+    config.check_bootstrap()?;
+    let member = |(name, urls): (&String, &Vec<Url>)| {
+        let urls: Vec<String> = urls.iter().map(|url| url.text().to_owned()).collect();
+        Member::bootstrap(name, &urls, &config.token)
+    };
+    let members: Vec<Member> = config.initial_cluster.iter().map(member).collect();
+    let me = members.iter().find(|member| member.name == config.name).map(|member| member.id);
+    let member_id = me.context("--name is not in --initial-cluster")?;
+    let machine = Machine::bootstrap(Membership::bootstrap(members));
+    Ok((MemberIdentity { cluster_id: machine.membership.cluster_id, member_id }, machine))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::path::Path;
+
+    use raft::eraftpb::Entry;
+
+    use super::*;
+    use crate::config::Invocation;
+    use crate::keyspace::v2::TreeOp;
+    use crate::os::dirs::is_locked;
+    use crate::storage::checkpoint::Delta;
+    use crate::storage::raft_log::LogStore as _;
+
+    fn config(dir: &Path, more: &[&str]) -> Config {
+        let mut args = vec!["--name=a".to_owned(), format!("--data-dir={}", dir.join("x/y/data").display())];
+        args.extend(more.iter().map(|&arg| arg.to_owned()));
+        args.push("--initial-cluster=a=http://localhost:2380,b=http://127.0.0.1:3380".to_owned());
+        match Config::read(&args, &BTreeMap::new()).unwrap() {
+            Invocation::Run(config) => *config,
+            _ => unreachable!("nothing else is asked for"),
+        }
+    }
+
+    #[test]
+    fn a_new_directory_stays_fresh_until_the_log_is_started() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = config(dir.path(), &[]);
+        let first = open(&config, None).unwrap();
+        assert!(first.fresh);
+        let id = first.identity.member_id;
+        drop(first);
+        // As after a crash while it waited for the others.
+        let mut second = open(&config, None).unwrap();
+        assert!(second.fresh && second.identity.member_id == id);
+        second.log.reset(second.machine.applied, None).unwrap();
+        drop(second);
+        assert!(!open(&config, None).unwrap().fresh);
+    }
+
+    #[test]
+    fn a_member_that_was_refused_leaves_room_for_its_successor() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = config(dir.path(), &[]);
+        let refused = open(&config, None).unwrap();
+        assert!(refused.is_new);
+        refused.state.forget().unwrap();
+        drop(refused);
+        assert!(!has_member(&config));
+        let successor = open(&config, None).unwrap();
+        assert!(successor.fresh && successor.is_new);
+        drop(successor);
+        assert!(!open(&config, None).unwrap().is_new);
+    }
+
+    /// `restore` was not told of `--wal-dir`, and the member is.
+    #[test]
+    fn an_old_log_does_not_go_on_from_a_backup() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = config(dir.path(), &[]);
+        stopped(&config, 3);
+        let member_dir = config.data_dir.join("member");
+        Marker::restored(&member_dir).set().unwrap();
+        let refused = open(&config, None).err().unwrap().to_string();
+        assert!(refused.ends_with("not to the restored backup: move it away"), "{refused}");
+        fs::remove_dir_all(member_dir.join("log")).unwrap();
+        Marker::restored(&member_dir).remove().unwrap();
+        assert!(open(&config, None).is_err(), "its state is not that of a backup");
+    }
+
+    #[test]
+    fn a_log_directory_that_was_lost_makes_it_fresh_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let wal = dir.path().join("wal/of/a");
+        let config = config(dir.path(), &[&format!("--wal-dir={}", wal.display())]);
+        let mut opened = open(&config, None).unwrap();
+        opened.log.reset(opened.machine.applied, None).unwrap();
+        drop(opened);
+        fs::remove_dir_all(&wal).unwrap();
+        assert!(open(&config, None).unwrap().fresh);
+    }
+
+    fn names(dir: &Path) -> Vec<String> {
+        let mut names: Vec<String> = fs::read_dir(dir)
+            .unwrap()
+            .map(|entry| entry.unwrap().file_name().into_string().unwrap())
+            .collect();
+        names.sort();
+        names
+    }
+
+    #[test]
+    fn an_image_that_nothing_names_is_kept_and_missed() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = config(dir.path(), &[]);
+        stopped(&config, 3);
+        let state = dir.path().join("x/y/data/member/state");
+        fs::remove_file(state.join("current")).unwrap();
+        let left = names(&state);
+        for _ in 0..2 {
+            let refused = open(&config, None).err().unwrap().to_string();
+            assert!(
+                refused.contains("member/state/current: it is missing, but this member has run before"),
+                "{refused}"
+            );
+            assert!(refused.contains("there is a raft log") && refused.contains("image-2"), "{refused}");
+            assert_eq!(names(&state), left, "a refused start has removed something");
+        }
+    }
+
+    #[test]
+    fn a_first_image_that_was_not_finished_is_made_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = config(dir.path(), &[]);
+        drop(open(&config, None).unwrap());
+        let state = dir.path().join("x/y/data/member/state");
+        fs::remove_file(state.join("current")).unwrap();
+        assert!(open(&config, None).unwrap().fresh);
+        assert_eq!(names(&state), ["changes-2", "current", "image-2"]);
+    }
+
+    /// An image that the log begins after, for its changes are damaged, is refused with the byte, and is left as it is.
+    #[test]
+    fn changes_that_the_log_no_longer_has_are_not_cut_off() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = config(dir.path(), &[]);
+        stopped(&config, 3);
+        let mut opened = open(&config, None).unwrap();
+        for value in ["one", "two", "three"] {
+            let since = opened.machine.tree.index();
+            let (path, value) = ("/1/k".to_owned(), value.to_owned());
+            let op = TreeOp::Set { path, dir: false, value, expires_ns: None, refresh: false };
+            opened.machine.tree.apply(&op).unwrap();
+            opened.machine.applied.index += 1;
+            let (index, term) = (opened.machine.applied.index, 1);
+            opened.log.append(vec![Entry { index, term, ..Entry::default() }], None, true).unwrap();
+            opened.state.write(&Delta::take(&mut opened.machine, since)).unwrap();
+        }
+        let applied = opened.machine.applied.index;
+        drop(opened);
+        let changes = dir.path().join("x/y/data/member/state/changes-2");
+        let mut bytes = fs::read(&changes).unwrap();
+        let second = bytes.len() / 3 + 40;
+        bytes[second] ^= 1;
+        fs::write(&changes, &bytes).unwrap();
+        // The log holds it all: nothing is lost.
+        let mut opened = open(&config, None).unwrap();
+        assert_eq!(opened.machine.applied.index, applied - 2);
+        opened.log.compact(applied - 1).unwrap();
+        drop(opened);
+        for _ in 0..2 {
+            let refused = open(&config, None).err().unwrap().to_string();
+            let names = |text: &str| assert!(refused.contains(text), "{text}: {refused}");
+            names("member/state/changes-2: the record at byte ");
+            names("is damaged, a whole one follows at byte ");
+            names(&format!("the raft log begins after entry {}", applied - 1));
+            assert!(fs::read(&changes).unwrap() == bytes, "a refused start has cut it");
+        }
+    }
+
+    /// A member that has applied `entries` entries of a log of its own, each its own record, and has then stopped in good
+    /// order.
+    fn stopped(config: &Config, entries: u64) {
+        let mut opened = open(config, None).unwrap();
+        opened.log.reset(opened.machine.applied, None).unwrap();
+        let first = opened.machine.applied.index + 1;
+        for index in first..first + entries {
+            let entry = Entry { index, term: 1, data: vec![7; 100].into(), ..Entry::default() };
+            opened.log.append(vec![entry], None, true).unwrap();
+        }
+        opened.machine.applied.index += entries;
+        opened.state.replace(opened.identity, &opened.machine.freeze()).unwrap();
+    }
+
+    #[test]
+    fn a_log_that_has_lost_its_end_is_no_snapshot_taken_over() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = config(dir.path(), &[]);
+        stopped(&config, 40);
+        let log = dir.path().join("x/y/data/member/log/0000000000000001.raftlog");
+        let mut bytes = fs::read(&log).unwrap();
+        let end = bytes.iter().rposition(|byte| *byte != 0).unwrap() + 1;
+        // Where sectors begin, so that it looks like a write that was cut short.
+        bytes[end / 512 * 512 - 1024..].fill(0);
+        fs::write(&log, bytes).unwrap();
+        for start in ["first", "second"] {
+            let refused = open(&config, None).err().expect(start).to_string();
+            let names = |text: &str| assert!(refused.contains(text), "the {start} start: {refused}");
+            names("0000000000000001.raftlog is damaged at byte ");
+            names("but entry 42 was applied");
+            names("Otherwise leave this member stopped");
+        }
+    }
+
+    #[test]
+    fn a_second_process_is_kept_out_by_name() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = config(dir.path(), &[]);
+        let first = open(&config, None).unwrap();
+        let refused = open(&config, None).err().unwrap().to_string();
+        assert!(refused.contains("another process uses") && refused.contains("x/y/data/member"), "{refused}");
+        let lock = dir.path().join("x/y/data/member/lock");
+        assert!(is_locked(&lock));
+        drop(first);
+        assert!(!is_locked(&lock));
+        assert!(open(&config, None).is_ok());
+    }
+}

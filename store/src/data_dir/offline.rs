@@ -1,0 +1,133 @@
+//! Reads the data directory of a member without changing it, also while the member runs.
+//!
+//! Opening the image or the raft log writes to them, so that is done in a copy. The v3 keyspace, which may be large, is read where
+//! it is.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, bail};
+
+use super::mark::Marker;
+use super::{keyspace, replay};
+use crate::consensus::raft_node::{self, Fit};
+use crate::data_dir;
+use crate::etcd_files::etcd_dir::{self, member_dir};
+use crate::keyspace::v2::Tree;
+use crate::os::dirs;
+use crate::state_machine::{Machine, Position};
+use crate::storage::checkpoint::StateStore as _;
+use crate::storage::checkpoint::sled::SledState;
+use crate::storage::raft_log::engine::EngineLog;
+use crate::storage::segments::files::KeyspaceDirs;
+
+/// How often it is tried while the member goes on writing.
+const TRIES: usize = 10;
+
+/// What a data directory holds.
+pub struct OfflineData {
+    /// The applied state, with the rest of the log applied too.
+    pub machine: Machine,
+    /// The directory of the log, if the log is missing. The last changes may be lost then.
+    pub lost_log: Option<PathBuf>,
+}
+
+/// Whether a store has its data there.
+pub fn is_in(data_dir: &Path) -> bool {
+    SledState::is_in(&member_dir(data_dir).join("state"))
+}
+
+/// Reads a data directory.
+///
+/// # Errors
+/// If there is nothing, or it cannot be read.
+pub fn read(data_dir: &Path, wal_dir: Option<&Path>) -> anyhow::Result<OfflineData> {
+    let member_dir = member_dir(data_dir);
+    let log_dir = wal_dir.map_or_else(|| member_dir.join("log"), Path::to_owned);
+    let mut tries = 1;
+    loop {
+        match read_once(&member_dir, &log_dir) {
+            Err(_) if tries < TRIES && dirs::is_locked(&member_dir.join("lock")) => tries += 1,
+            done => return done.with_context(|| data_dir.display().to_string()),
+        }
+    }
+}
+
+/// The v2 keys in the directory of a member, or of an etcd, which may run as well, and where a log should be and is not.
+///
+/// # Errors
+/// If there are none, or they cannot be read.
+pub fn read_tree(data_dir: &Path, wal_dir: Option<&Path>) -> anyhow::Result<(Tree, Option<PathBuf>)> {
+    if !etcd_dir::is_one(data_dir) {
+        let OfflineData { machine, lost_log } = read(data_dir, wal_dir)?;
+        return Ok((machine.tree, lost_log));
+    }
+    if wal_dir.is_some() {
+        bail!(
+            "--wal-dir: this is the directory of an etcd, whose log is expected in member/wal; a link will do"
+        );
+    }
+    let mut tries = 1;
+    loop {
+        match etcd_dir::read(data_dir) {
+            // A running member may have removed a file meanwhile, or not have finished one.
+            Err(_) if tries < TRIES => tries += 1,
+            done => return Ok((done?.tree, None)),
+        }
+    }
+}
+
+fn read_once(member_dir: &Path, log_dir: &Path) -> anyhow::Result<OfflineData> {
+    let copy = tempfile::Builder::new().prefix("weft-store-").tempdir();
+    let copy = copy.context("cannot make a temporary directory; TMPDIR names another place for it")?;
+    let (state, log) = (copy.path().join("state"), copy.path().join("log"));
+    if member_dir.parent().is_some_and(etcd_dir::is_one) {
+        bail!("it belongs to etcd; `cli backup restore` converts it")
+    }
+    if !member_dir.join("state").is_dir() {
+        let why = if member_dir.parent().is_some_and(Path::exists) {
+            "it has no data of a store"
+        } else {
+            "there is no such directory"
+        };
+        bail!(why);
+    }
+    let copy_of = |from: &Path, to: &Path| {
+        copy_dir(from, to).with_context(|| format!("cannot copy {}", from.display()))
+    };
+    copy_of(&member_dir.join("state"), &state)?;
+    // The log comes last, because it goes on from the state; that of an earlier member does not go on from a backup.
+    if log_dir.is_dir() && !Marker::restored(member_dir).is_set() {
+        copy_of(log_dir, &log)?;
+    } else {
+        fs::create_dir(&log)?;
+    }
+    let Some((_, mut machine)) = SledState::open(&state)?.load()? else { bail!("it has no data of a store") };
+    let (home, log) = (KeyspaceDirs::new(member_dir), EngineLog::open(&log)?);
+    // A member that never ran has none, such as one that was made from a backup.
+    if log.is_empty() && ![data_dir::first_position(&machine), Position::default()].contains(&machine.applied)
+    {
+        keyspace::open_alone(&home, &mut machine)?;
+        return Ok(OfflineData { machine, lost_log: Some(log_dir.to_owned()) });
+    }
+    let fit = raft_node::fit(&log, machine.applied)?;
+    keyspace::open(&home, &log, fit, &mut machine)?;
+    if fit == Fit::Continues {
+        replay::everything(&log, &mut machine)?;
+    }
+    Ok(OfflineData { machine, lost_log: None })
+}
+
+fn copy_dir(from: &Path, to: &Path) -> std::io::Result<()> {
+    fs::create_dir(to)?;
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        let (from, to) = (entry.path(), to.join(entry.file_name()));
+        if entry.file_type()?.is_dir() {
+            copy_dir(&from, &to)?;
+        } else {
+            fs::copy(&from, &to)?;
+        }
+    }
+    Ok(())
+}

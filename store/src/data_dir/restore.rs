@@ -1,0 +1,287 @@
+//! Makes the data directory of a member of a new cluster from a backup, or from that of an etcd or of another store.
+//!
+//! Each member of the new cluster is made from the same file, with the same `--initial-cluster`. So all begin with the same state, and
+//! none has to send it to another.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::{Context, bail};
+use bytes::Bytes;
+use etcd_proto::etcdserverpb::RangeRequest;
+use nix::unistd::{self, Gid, Uid};
+
+use super::mark::Marker;
+use super::source::{self, EtcdSource};
+use crate::config::Config;
+use crate::data_dir;
+use crate::etcd_files::etcd_dir::{self, RestoredMember};
+use crate::keyspace::v2::Tree;
+use crate::keyspace::v3::records::ArchiveError;
+use crate::os::dirs;
+use crate::state_machine::Machine;
+use crate::state_machine::membership::{Member, Membership};
+use crate::storage::backup::{self, Fingerprint, Restored};
+use crate::storage::checkpoint::sled::SledState;
+use crate::storage::checkpoint::{MemberIdentity, StateStore as _};
+use crate::storage::raft_log::engine::EngineLog;
+use crate::storage::segments::files::KeyspaceDirs;
+use crate::storage::segments::fill::ArchiveFiller;
+
+/// Makes the directory `config.data_dir` from `file`, which may be [a data directory](EtcdSource). Without
+/// `is_checked` a file needs no checksum: it is a database that was copied from a member of etcd. The revision of the v3 keys will be
+/// higher by `skipped_revisions`, and unless that is 0, all before it is compacted.
+///
+/// # Errors
+/// What is wrong with the file, the flags or the directory. Then nothing is left behind.
+pub fn restore(config: &Config, file: &Path, is_checked: bool, skipped_revisions: i64) -> anyhow::Result<()> {
+    let place = config.data_dir.join("member");
+    if place.exists() {
+        bail!("--data-dir: {} already exists; move it away, or use another directory", place.display());
+    }
+    // The raft log begins when the member starts. An old one may fit, and all that is in it would be done again.
+    if let Some(log) = config.wal_dir.as_ref().filter(|dir| EngineLog::is_in(dir)) {
+        bail!("--wal-dir: {} has the raft log of an earlier member; move it away", log.display());
+    }
+    config.check_bootstrap()?;
+    let source = EtcdSource::open(file, is_checked).with_context(|| file.display().to_string())?;
+    dirs::make_dirs(&config.data_dir, "data-dir")?;
+    let dir = enter_as_owner(&config.data_dir)
+        .with_context(|| format!("--data-dir: cannot write to {} as its owner", config.data_dir.display()))?;
+    make_member(config, &dir, |member_dir| {
+        fill(data_dir::bootstrap(config)?, source, skipped_revisions, member_dir)
+            .with_context(|| file.display().to_string())
+    })
+}
+
+/// Where etcd's files are while a member is made from them, and afterwards. A start that finds the first makes it again.
+const TAKING: &str = "member.etcd-restoring";
+const TAKEN: &str = "member.etcd";
+
+/// Takes over a directory that `etcdutl snapshot restore` has made. As in etcd, the members are those that it was told of. Does nothing with
+/// any other directory.
+///
+/// # Errors
+/// This member is none of them, or the directory cannot be read or written.
+pub(super) fn take_over(config: &Config) -> anyhow::Result<()> {
+    let (dir, member_dir) = (&config.data_dir, config.data_dir.join("member"));
+    let (taking, is_made) = (dir.join(TAKING), data_dir::has_member(config));
+    let etcds = if taking.exists() { &taking } else { &member_dir };
+    let usual_log = etcds.join("wal");
+    let other_log = config.wal_dir.as_ref().filter(|_| !usual_log.exists());
+    let restored = |dir| etcd_dir::restored_members(dir, other_log.unwrap_or(&usual_log));
+    let Some(members) = Some(etcds.as_path()).filter(|dir| etcd_dir::is_one(dir)).and_then(restored) else {
+        return Ok(());
+    };
+    let about = || format!("--data-dir: {}", etcds.display());
+    if !is_made {
+        if let Some(log) = config.wal_dir.as_ref().filter(|dir| EngineLog::is_in(dir)) {
+            bail!("--wal-dir: {} has the raft log of an earlier member; move it away", log.display());
+        }
+        let founder = founder(config, members)?;
+        if let Some(log) = other_log {
+            std::path::absolute(log).and_then(|log| symlink(log, &usual_log)).with_context(about)?;
+        }
+        let source = EtcdSource::open(etcds, true).with_context(about)?;
+        make_member(config, dir, |new| {
+            fill(founder, source, 0, new).with_context(about)?;
+            fs::rename(etcds, &taking).with_context(about)?;
+            dirs::sync_dir(dir, "data-dir")
+        })?;
+    }
+    let names = (0..).map(|n| dir.join(if n == 0 { TAKEN.to_owned() } else { format!("{TAKEN}.{n}") }));
+    let kept = names.take(1000).find(|name| !name.exists()).with_context(about)?;
+    fs::rename(&taking, &kept).with_context(about)?;
+    tracing::info!(kept = %kept.display(), "took over the keys that etcdutl has restored; etcd's files can be removed");
+    dirs::sync_dir(dir, "data-dir")
+}
+
+/// This member, in a new cluster of these members.
+fn founder(config: &Config, mut members: Vec<RestoredMember>) -> anyhow::Result<(MemberIdentity, Machine)> {
+    let own: Vec<String> = config.advertise_peer.iter().map(|url| url.text().to_owned()).collect();
+    // Runbooks for one member restore without flags.
+    if let [only] = &mut members[..] {
+        only.name.clone_from(&config.name);
+        only.peer_urls.clone_from(&own);
+    }
+    let by_url = members.iter().position(|member| member.peer_urls.iter().any(|url| own.contains(url)));
+    let Some(me) = by_url.or_else(|| members.iter().position(|member| member.name == config.name)) else {
+        let names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
+        bail!(
+            "--name: {} was restored for the members {names:?}; give one of these names",
+            config.data_dir.display()
+        );
+    };
+    // The same for all, and not that of the cluster which the backup is from.
+    let token = format!("restored-{:x}", members.iter().fold(0, |all, member| all ^ member.id));
+    let members: Vec<Member> =
+        members.iter().map(|it| Member::bootstrap(&it.name, &it.peer_urls, &token)).collect();
+    let member_id = members[me].id;
+    let machine = Machine::bootstrap(Membership::bootstrap(members));
+    Ok((MemberIdentity { cluster_id: machine.membership.cluster_id, member_id }, machine))
+}
+
+/// Makes `member` in `dir`, which is the data directory.
+fn make_member(
+    config: &Config,
+    dir: &Path,
+    fill: impl FnOnce(&Path) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let place = config.data_dir.join("member");
+    // It counts once it is whole.
+    let private = Permissions::from_mode(0o700);
+    let new = tempfile::Builder::new().prefix("restoring-").permissions(private).tempdir_in(dir);
+    let new = new.with_context(|| format!("--data-dir: cannot write to {}", config.data_dir.display()))?;
+    fill(new.path())?;
+    let new = new.keep();
+    let moved = fs::rename(&new, dir.join("member"));
+    moved.with_context(|| format!("--data-dir: cannot rename {} to {}", new.display(), place.display()))?;
+    dirs::sync_dir(dir, "data-dir")
+}
+
+/// Returns the path to write to, below the data directory. A member usually runs as its own user, who owns that directory and could put
+/// symbolic links into it. So root writes nothing there: the process permanently switches to that user.
+fn enter_as_owner(data_dir: &Path) -> anyhow::Result<PathBuf> {
+    let owner = fs::metadata(data_dir)?;
+    if !unistd::geteuid().is_root() || owner.uid() == 0 {
+        return Ok(data_dir.to_owned());
+    }
+    // That user may not be allowed to enter the directories above it.
+    std::env::set_current_dir(data_dir)?;
+    unistd::setgroups(&[])?;
+    unistd::setgid(Gid::from_raw(owner.gid()))?;
+    unistd::setuid(Uid::from_raw(owner.uid()))?;
+    Ok(PathBuf::from("."))
+}
+
+/// A summary of a backup's content.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BackupSummary {
+    /// Bytes of its database.
+    pub bytes: u64,
+    /// Keys of the v3 API, and the revision.
+    pub v3: (i64, i64),
+    /// Keys and directories of the v2 API, and the index; `None` in a snapshot of etcd's.
+    pub v2: Option<(usize, u64)>,
+    /// The value of the v3 key that was asked for, if it is there.
+    pub value: Option<Vec<u8>>,
+    /// The certificates that a store with this data refuses.
+    pub revoked: Vec<pki::identity::Revocation>,
+}
+
+/// Reads a backup to its end, and says what it has.
+///
+/// # Errors
+/// What is wrong with it.
+pub fn status(file: &Path, is_checked: bool, key: &str) -> anyhow::Result<BackupSummary> {
+    let inspect = || -> anyhow::Result<BackupSummary> {
+        let source = EtcdSource::open(file, is_checked)?;
+        let bytes = source.bytes();
+        let mut value = None;
+        let Restored { tree, keyspace } = source.read(&mut |_, record| {
+            if !key.is_empty() && record.kv.key == key.as_bytes() {
+                value = (!record.is_delete).then(|| record.kv.value.to_vec());
+            }
+            Ok(())
+        })?;
+        let all = Bytes::from_static(b"\0");
+        let all =
+            RangeRequest { key: all.clone(), range_end: all, count_only: true, ..RangeRequest::default() };
+        let revoked = tree.as_ref().map(crate::state_machine::revocations::in_tree).unwrap_or_default();
+        let v2 = tree.map(|tree| {
+            let keys = tree.stored_nodes().iter().filter(|(path, _)| path.starts_with("/1/")).count();
+            (keys, tree.index())
+        });
+        Ok(BackupSummary {
+            bytes,
+            v3: (keyspace.range(&all)?.count, keyspace.revision()),
+            v2,
+            value,
+            revoked,
+        })
+    };
+    inspect().with_context(|| file.display().to_string())
+}
+
+/// Says of a snapshot what etcdctl does. Its checksum is compared if it has one, which a copy of a member's database has not.
+///
+/// # Errors
+/// What is wrong with it.
+pub fn fingerprint(file: &Path) -> anyhow::Result<Fingerprint> {
+    let inspect = || -> anyhow::Result<Fingerprint> {
+        let has_checksum = fs::metadata(file)?.len() % source::SECTOR != 0;
+        Ok(backup::fingerprint(&source::open(file, has_checksum)?)?)
+    };
+    inspect().with_context(|| file.display().to_string())
+}
+
+fn fill(
+    (identity, mut machine): (MemberIdentity, Machine),
+    source: EtcdSource,
+    skipped_revisions: i64,
+    member_dir: &Path,
+) -> anyhow::Result<()> {
+    let home = KeyspaceDirs::new(member_dir);
+    let first = home.first();
+    home.prepare(first.dir())?;
+    let mut filler = ArchiveFiller::new(first);
+    let restored = source.read(&mut |at, record| filler.add(at, record).map_err(ArchiveError::from))?;
+    let Restored { tree, mut keyspace } = restored;
+    if skipped_revisions > 0 && keyspace.skip_revisions(skipped_revisions).is_none() {
+        bail!(
+            "--bump-revision={skipped_revisions} is too much: no revisions would be left for later writes. 1000000000 is usually enough"
+        );
+    }
+    if let Some(tree) = tree {
+        machine.tree = with_members(&tree, &machine)?;
+    }
+    let index = machine.applied.index;
+    if !keyspace.is_untouched() {
+        let archive = filler.finish(&keyspace, index)?;
+        machine.set_keyspace(keyspace, index);
+        machine.keyspace.records_mut().set_archive(Arc::clone(&archive) as _);
+    }
+    let state = member_dir.join("state");
+    SledState::open(&state)?.replace(identity, &machine.freeze())?;
+    if machine.keyspace.records().has_archive() {
+        home.mark();
+    }
+    Marker::restored(member_dir).set()?;
+    dirs::sync_dir(member_dir, "data-dir")
+}
+
+/// The v2 keyspace of a backup with the members of the new cluster, whose keys `machine` has.
+fn with_members(tree: &Tree, machine: &Machine) -> anyhow::Result<Tree> {
+    let is_member = |path: &str| path == "/0" || path.starts_with("/0/");
+    let others = tree.stored_nodes().into_iter().filter(|(path, _)| !is_member(path));
+    let members = machine.tree.stored_nodes().into_iter().filter(|(path, _)| is_member(path));
+    Ok(Tree::from_stored(tree.index(), members.chain(others), [])?)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+    use crate::config::Invocation;
+
+    #[test]
+    fn the_log_of_an_earlier_member_is_in_the_way() {
+        let dir = tempfile::tempdir().unwrap();
+        let (data, log) = (dir.path().join("data"), dir.path().join("log"));
+        fs::create_dir(&log).unwrap();
+        let flags = [("data-dir", &data), ("wal-dir", &log)];
+        let args = flags.map(|(name, path)| format!("--{name}={}", path.display()));
+        let Invocation::Run(config) = Config::read(&args, &BTreeMap::new()).unwrap() else {
+            unreachable!("nothing else is asked for")
+        };
+        let refused = || restore(&config, &dir.path().join("none.db"), true, 0).unwrap_err().to_string();
+        assert!(refused().ends_with("none.db"), "an empty directory is none");
+        fs::write(log.join("0000000000000001.raftlog"), "").unwrap();
+        assert!(refused().starts_with("--wal-dir: "), "{}", refused());
+        assert!(!data.exists());
+    }
+}

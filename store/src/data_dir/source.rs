@@ -1,0 +1,255 @@
+//! The sources that a member can be restored from: a backup, or the data directory of an etcd or of another store.
+
+use std::fs::File;
+use std::io::{BufWriter, Read as _};
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+
+use anyhow::{Context, bail};
+use aws_lc_rs::digest;
+use nix::errno::Errno;
+use nix::fcntl::Flock;
+
+use super::offline;
+use crate::etcd_files::bolt::Bolt;
+use crate::etcd_files::etcd_dir::{self, Contents, EtcdV3Request, Replay};
+use crate::keyspace::v2::Tree;
+use crate::keyspace::v3::Keyspace;
+use crate::keyspace::v3::records::ArchiveError;
+use crate::os::dirs;
+use crate::state_machine::Machine;
+use crate::state_machine::membership::Membership;
+use crate::storage::backup::{self, BackupError, Restored, SUM_BYTES};
+use crate::storage::segments::files::KeyspaceDirs;
+use crate::storage::segments::fill::ArchiveFiller;
+use crate::storage::snapshot::Keep;
+
+/// Bytes that are read at once.
+const BLOCK: usize = 1 << 20;
+/// The size of a file with a checksum is a multiple of this, plus the checksum.
+pub(crate) const SECTOR: u64 = 512;
+
+/// The data that a member is restored from.
+pub(crate) struct EtcdSource {
+    database: Option<Bolt>,
+    /// The v2 keys, where they are no part of the database.
+    tree: Option<Tree>,
+    /// Keep an etcd from writing while this reads.
+    _locks: Vec<Flock<File>>,
+}
+
+impl EtcdSource {
+    /// Opens a file, or a data directory. Without `is_checked` a file needs no checksum, and what a lost log had is given up.
+    pub(crate) fn open(path: &Path, is_checked: bool) -> anyhow::Result<EtcdSource> {
+        if !path.is_dir() {
+            return Ok(EtcdSource::from(open(path, is_checked)?));
+        }
+        // First, because an etcd that was started there by mistake has left files too, and no keys.
+        if offline::is_in(path) {
+            return store(path, is_checked).map(EtcdSource::from);
+        }
+        let mut locks = Vec::new();
+        for place in etcd_dir::locked_files(path)? {
+            match dirs::lock_for_reading(&place) {
+                Err(Errno::EAGAIN) => bail!(
+                    "etcd is running with it: stop etcd first, or save its v3 keys with `cli backup save`"
+                ),
+                Err(_) => {}
+                Ok(lock) => locks.push(lock),
+            }
+        }
+        let Contents { tree, database, v3_changes } = etcd_dir::read(path)?;
+        let Some(place) = database else {
+            return Ok(EtcdSource { database: None, tree: Some(tree), _locks: locks });
+        };
+        let mut database = open(&place, false).with_context(|| place.display().to_string())?;
+        let written = backup::applied(&database)?;
+        let missing: Vec<EtcdV3Request> =
+            v3_changes.into_iter().filter(|logged| logged.index > written).collect();
+        if !missing.is_empty() {
+            database = with_changes(&database, missing).context("the last changes in its log")?;
+        }
+        Ok(EtcdSource { database: Some(database), tree: Some(tree), _locks: locks })
+    }
+
+    /// Bytes of its database.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.database.as_ref().map_or(0, Bolt::size)
+    }
+
+    /// Reads all of it. The records of the v3 keyspace go to `keep`.
+    pub(crate) fn read(self, keep: &mut Keep<'_>) -> Result<Restored, BackupError> {
+        let restored = match &self.database {
+            Some(database) => backup::read(database, keep)?,
+            None => Restored { tree: None, keyspace: Keyspace::default() },
+        };
+        Ok(Restored { tree: self.tree.or(restored.tree), ..restored })
+    }
+}
+
+impl From<Bolt> for EtcdSource {
+    fn from(database: Bolt) -> EtcdSource {
+        EtcdSource { database: Some(database), tree: None, _locks: Vec::new() }
+    }
+}
+
+/// The data directory of a store as a backup, which it would save if it ran.
+fn store(path: &Path, is_checked: bool) -> anyhow::Result<Bolt> {
+    let offline::OfflineData { machine, lost_log } = offline::read(path, None)?;
+    if let Some(log) = lost_log.filter(|_| is_checked) {
+        bail!(
+            "there is no raft log in {log}, so what was written last may be missing. If the log is elsewhere (--wal-dir), put a link \
+             to it there: ln -s DIRECTORY {log}. To go on without it, add --skip-hash-check",
+            log = log.display()
+        );
+    }
+    save(&machine)
+}
+
+/// The database of an etcd with changes that it has only in its log. etcd 3.4 notes how far its database is when a key changes, and
+/// not when a lease is granted. Such a change is made again here, which changes nothing.
+fn with_changes(database: &Bolt, changes: Vec<EtcdV3Request>) -> anyhow::Result<Bolt> {
+    let dir = tempfile::tempdir().context(NO_TEMPORARY)?;
+    let home = KeyspaceDirs::new(dir.path());
+    let first = home.first();
+    home.prepare(first.dir())?;
+    let mut filler = ArchiveFiller::new(first);
+    let keep = &mut |at, record| filler.add(at, record).map_err(ArchiveError::from);
+    let Restored { mut keyspace, .. } = backup::read(database, keep)?;
+    let archive = filler.finish(&keyspace, 0)?;
+    keyspace.records_mut().set_archive(archive);
+    let mut replay = Replay::from(database)?;
+    for change in changes {
+        replay.carry_out(change, &mut keyspace)?;
+    }
+    let mut machine = Machine::bootstrap(Membership::bootstrap(Vec::new()));
+    machine.set_keyspace(keyspace, 0);
+    save(&machine)
+}
+
+const NO_TEMPORARY: &str = "cannot write a temporary file; TMPDIR names another place for it";
+
+/// A backup that goes with the process.
+fn save(machine: &Machine) -> anyhow::Result<Bolt> {
+    let file = tempfile::tempfile().context(NO_TEMPORARY)?;
+    backup::write(&machine.freeze_whole(), |_, _| {}, BufWriter::new(&file)).context(NO_TEMPORARY)?;
+    Ok(Bolt::open(file)?)
+}
+
+/// Opens a backup, after comparing its checksum.
+pub(crate) fn open(path: &Path, is_checked: bool) -> anyhow::Result<Bolt> {
+    let mut file = File::open(path)?;
+    let length = file.metadata()?.len();
+    if is_checked {
+        let Some(end) = length.checked_sub(SUM_BYTES as u64).filter(|end| end % SECTOR == 0 && *end > 0)
+        else {
+            bail!(
+                "it has no checksum at its end: it is incomplete, or a copy of a member's database; for a copy, add --skip-hash-check"
+            );
+        };
+        let mut wanted = [0; SUM_BYTES];
+        file.read_exact_at(&mut wanted, end)?;
+        let (mut sum, mut block, mut rest) = (digest::Context::new(&digest::SHA256), vec![0; BLOCK], end);
+        while rest > 0 {
+            let most = usize::try_from(rest).map_or(BLOCK, |rest| rest.min(BLOCK));
+            file.read_exact(&mut block[..most])?;
+            sum.update(&block[..most]);
+            rest -= most as u64;
+        }
+        if sum.finish().as_ref() != wanted {
+            bail!("its checksum is wrong: it is damaged");
+        }
+    }
+    Ok(Bolt::open(file)?)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use std::fs;
+
+    use etcd_proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, PutRequest};
+    use nix::fcntl::FlockArg;
+
+    use super::super::mark::Marker;
+    use super::*;
+    use crate::etcd_files::etcd_dir::EtcdV3Op;
+    use crate::keyspace::v2;
+    use crate::keyspace::v3::request::{GrantLease, V3Op, V3Request};
+    use crate::state_machine::membership::Member;
+    use crate::storage::checkpoint::sled::SledState;
+    use crate::storage::checkpoint::{MemberIdentity, StateStore as _};
+
+    fn put(key: &'static str, lease: i64) -> PutRequest {
+        PutRequest { key: key.into(), value: "x".into(), lease, ..PutRequest::default() }
+    }
+
+    #[test]
+    fn an_etcd_that_was_started_by_mistake_does_not_hide_our_keys() {
+        let dir = tempfile::tempdir().unwrap();
+        let member = Member::bootstrap("n1", &["http://localhost:2380".to_owned()], "t");
+        let mut machine = Machine::bootstrap(Membership::bootstrap(vec![member]));
+        let (path, value) = ("/1/a".to_owned(), "ours".to_owned());
+        let set = v2::TreeOp::Set { path, dir: false, value, expires_ns: None, refresh: false };
+        machine.tree.apply(&set).unwrap();
+        let member_dir = dir.path().join("member");
+        fs::create_dir_all(member_dir.join("wal")).unwrap();
+        fs::write(member_dir.join("wal/0000000000000000-0000000000000000.wal"), "").unwrap();
+        let identity = MemberIdentity { cluster_id: machine.membership.cluster_id, member_id: 1 };
+        SledState::open(&member_dir.join("state")).unwrap().replace(identity, &machine.freeze()).unwrap();
+        Marker::restored(&member_dir).set().unwrap();
+        for named in [dir.path(), &member_dir] {
+            let restored = EtcdSource::open(named, true).unwrap().read(&mut |_, _| Ok(())).unwrap();
+            assert_eq!(restored.tree.unwrap().digest(), machine.tree.digest(), "{}", named.display());
+        }
+        // It has run, and its log is gone.
+        machine.applied.index += 5;
+        SledState::open(&member_dir.join("state")).unwrap().replace(identity, &machine.freeze()).unwrap();
+        let refused = EtcdSource::open(dir.path(), true).err().unwrap().to_string();
+        assert!(refused.contains("ln -s") && refused.contains("--skip-hash-check"), "{refused}");
+        assert!(EtcdSource::open(dir.path(), false).is_ok());
+    }
+
+    #[test]
+    fn changes_that_only_the_log_has_come_after_those_of_the_database() {
+        let mut machine = Machine::bootstrap(Membership::bootstrap(Vec::new()));
+        let mut keyspace = Keyspace::default();
+        for op in [V3Op::GrantLease(GrantLease { id: 7, ttl_s: 60 }), V3Op::Put(put("a", 7))] {
+            keyspace.apply(V3Request::own(0, op)).unwrap();
+        }
+        machine.set_keyspace(keyspace, 0);
+        let database = save(&machine).unwrap();
+        // The first one is in both.
+        let grant = |id| EtcdV3Op::GrantLease(LeaseGrantRequest { id, ttl: 60 });
+        let put = |key, lease| EtcdV3Op::Put(put(key, lease));
+        let revoke = EtcdV3Op::RevokeLease(LeaseRevokeRequest { id: 7 });
+        let changes =
+            [grant(7), grant(8), put("b", 8), put("none", 9), revoke].map(EtcdV3Request::of).to_vec();
+        let mut records = 0;
+        let found = EtcdSource::from(with_changes(&database, changes).unwrap()).read(&mut |_, _| {
+            records += 1;
+            Ok(())
+        });
+        let keyspace = found.unwrap().keyspace;
+        assert_eq!((keyspace.revision(), records), (4, 3));
+        assert!(keyspace.leases().get(7).is_none());
+        assert_eq!(keyspace.leases().get(8).unwrap().keys().count(), 1);
+    }
+
+    #[test]
+    fn the_directory_of_an_etcd_that_runs_is_not_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = dir.path().join("member/wal/0000000000000000-0000000000000000.wal");
+        fs::create_dir_all(log.parent().unwrap()).unwrap();
+        fs::write(&log, "").unwrap();
+        // As etcd 2 locks it.
+        let lock = FlockArg::LockExclusiveNonblock;
+        let etcd = Flock::lock(File::open(&log).unwrap(), lock).unwrap();
+        let refused = EtcdSource::open(dir.path(), true).err().unwrap().to_string();
+        assert!(refused.starts_with("etcd is running with it"), "{refused}");
+        drop(etcd);
+        let source = EtcdSource::open(dir.path(), true).unwrap();
+        assert!(Flock::lock(File::open(&log).unwrap(), lock).is_err(), "nor does one start meanwhile");
+        drop(source);
+    }
+}

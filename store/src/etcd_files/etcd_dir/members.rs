@@ -1,0 +1,105 @@
+//! Replays a membership change of etcd in its v2 keyspace, where etcd stores the members. The log also has refused changes. They must
+//! be skipped, or later in-order keys would get other names.
+
+use prost::Message;
+use serde::{Deserialize, Serialize};
+
+use crate::keyspace::v2::{Tree, TreeOp};
+
+const MEMBERS: &str = "/0/members";
+const ATTRIBUTES: &str = "raftAttributes";
+const REMOVE: i32 = 1;
+const UPDATE: i32 = 2;
+
+/// A change of the members (`raftpb.ConfChange`).
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct ConfChange {
+    #[prost(int32, tag = "2")]
+    pub(super) kind: i32,
+    #[prost(uint64, tag = "3")]
+    pub(super) node: u64,
+    /// The member, as JSON. A removal has none.
+    #[prost(bytes = "vec", tag = "4")]
+    pub(super) member: Vec<u8>,
+}
+
+/// A member as a change describes it. The keyspace stores the same, without the promotion.
+#[derive(Debug, Default, Deserialize, Serialize)]
+#[serde(default, rename_all = "camelCase")]
+struct EtcdMember {
+    /// `null` in a promotion.
+    #[serde(rename = "peerURLs")]
+    peer_urls: Option<Vec<String>>,
+    is_learner: bool,
+    /// The change promotes an existing learner.
+    #[serde(skip_serializing)]
+    is_promote: bool,
+}
+
+impl EtcdMember {
+    fn read(json: &[u8]) -> EtcdMember {
+        serde_json::from_slice(json).unwrap_or_default()
+    }
+
+    fn shares_url(&self, other: &EtcdMember) -> bool {
+        let others = other.peer_urls.as_deref().unwrap_or_default();
+        self.peer_urls.iter().flatten().any(|url| others.contains(url))
+    }
+}
+
+/// The members with their ids.
+fn members(tree: &Tree) -> Vec<(String, EtcdMember)> {
+    let Ok(members) = tree.get(MEMBERS, true) else { return Vec::new() };
+    let mut found = Vec::new();
+    for (id, member) in members.shown().children() {
+        let attributes = member.children().find(|(name, _)| *name == ATTRIBUTES);
+        if let Some(json) = attributes.and_then(|(_, attributes)| attributes.node.value()) {
+            found.push((id.to_owned(), EtcdMember::read(json.as_bytes())));
+        }
+    }
+    found
+}
+
+impl ConfChange {
+    /// Carries the change out, unless etcd has refused it.
+    pub(super) fn carry_out(&self, tree: &mut Tree) {
+        let id = format!("{:x}", self.node);
+        let removed = format!("/0/removed_members/{id}");
+        if tree.get(&removed, false).is_ok() {
+            return;
+        }
+        let members = members(tree);
+        let old = members.iter().find(|(other, _)| *other == id).map(|(_, member)| member);
+        let new = EtcdMember::read(&self.member);
+        let is_taken = members.iter().any(|(other, member)| *other != id && new.shares_url(member));
+        // etcd allows one learner at a time.
+        let is_one_too_many = new.is_learner && members.iter().any(|(_, member)| member.is_learner);
+
+        let adds = ![REMOVE, UPDATE].contains(&self.kind);
+        let path = format!("{MEMBERS}/{id}/{ATTRIBUTES}");
+        let value = |member: &EtcdMember| serde_json::to_string(member).unwrap_or_default();
+        let create =
+            |path, value| TreeOp::Create { path, dir: false, value, expires_ns: None, in_order: false };
+        let update = |path, value| TreeOp::Update { path, value, expires_ns: None, refresh: false };
+        let steps = match (self.kind, old) {
+            (REMOVE, Some(_)) => vec![
+                TreeOp::Delete { path: format!("{MEMBERS}/{id}"), dir: true, recursive: true },
+                create(removed, String::new()),
+            ],
+            (UPDATE, Some(_)) if !is_taken => vec![update(path, value(&new))],
+            (_, Some(old)) if adds && new.is_promote && old.is_learner => {
+                vec![update(
+                    path,
+                    value(&EtcdMember { peer_urls: old.peer_urls.clone(), ..EtcdMember::default() }),
+                )]
+            }
+            (_, None) if adds && !new.is_promote && !is_taken && !is_one_too_many => {
+                vec![create(path, value(&new))]
+            }
+            _ => Vec::new(),
+        };
+        for step in steps {
+            drop(tree.apply(&step));
+        }
+    }
+}

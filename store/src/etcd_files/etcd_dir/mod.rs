@@ -1,0 +1,201 @@
+//! Reads the keys from the data directory of a stopped etcd, of version 2 or 3.
+//!
+//! | file | holds |
+//! |---|---|
+//! | `member/snap/TERM-INDEX.snap` | the keys at an index of the raft log, as [JSON](keys) |
+//! | `member/wal/NUMBER-INDEX.wal` | the [raft log](wal) since, whose [requests](requests) are carried out again |
+//! | `member/snap/db` | the v3 keys, which [`backup`](crate::storage::backup) reads; the log may have [later changes](v3) |
+
+mod keys;
+mod members;
+mod requests;
+#[cfg(test)]
+mod tests;
+mod v3;
+mod wal;
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use prost::Message;
+
+use self::requests::EntryContent;
+#[cfg(test)]
+pub(crate) use self::v3::EtcdV3Op;
+pub use self::v3::{EtcdV3Request, Replay};
+use self::wal::{WalContent, WalEntry};
+use crate::keyspace::v2::Tree;
+
+/// Why the keys cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub enum EtcdDirError {
+    #[error("{0}: {1}")]
+    File(PathBuf, String),
+    /// Neither a snapshot nor a log is there.
+    #[error("{0} is not a data directory of etcd: member/wal is missing or empty")]
+    Nothing(PathBuf),
+    /// Entries are missing between the snapshot and the log.
+    #[error("entries {0} to {1} of etcd's raft log are missing: a snapshot or a file of the log was removed")]
+    Gap(u64, u64),
+}
+
+/// What is in a directory.
+#[derive(Debug)]
+pub struct Contents {
+    /// The v2 keys.
+    pub tree: Tree,
+    /// The v3 keys, if there are any: etcd's database.
+    pub database: Option<PathBuf>,
+    /// Requests of the log that may change v3 keys or their users. The database has some of them already.
+    pub v3_changes: Vec<EtcdV3Request>,
+}
+
+/// An envelope around a snapshot (`snappb.Snapshot`).
+#[derive(Clone, PartialEq, Message)]
+struct SnapFile {
+    #[prost(uint32, tag = "1")]
+    crc: u32,
+    #[prost(bytes = "vec", tag = "2")]
+    data: Vec<u8>,
+}
+
+/// A snapshot (`raftpb.Snapshot`).
+#[derive(Clone, PartialEq, Message)]
+struct EtcdSnapshot {
+    #[prost(bytes = "vec", tag = "1")]
+    data: Vec<u8>,
+    #[prost(message, optional, tag = "2")]
+    metadata: Option<Metadata>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct Metadata {
+    #[prost(uint64, tag = "2")]
+    index: u64,
+}
+
+fn file_error(path: &Path) -> impl Fn(io::Error) -> EtcdDirError + '_ {
+    move |error| EtcdDirError::File(path.to_owned(), error.to_string())
+}
+
+/// The files in a directory whose names end with `end`, sorted. Empty if the directory does not exist.
+fn files(dir: &Path, end: &str) -> Result<Vec<PathBuf>, EtcdDirError> {
+    let entries = match fs::read_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries.map_err(file_error(dir))?,
+    };
+    let paths: io::Result<Vec<PathBuf>> = entries.map(|entry| Ok(entry?.path())).collect();
+    let mut paths = paths.map_err(file_error(dir))?;
+    paths.retain(|path| path.extension().is_some_and(|extension| extension == end));
+    paths.sort();
+    Ok(paths)
+}
+
+/// The newest intact snapshot, which is the one that etcd would load.
+fn snapshot(dir: &Path) -> Result<(Tree, u64), EtcdDirError> {
+    let mut damaged = None;
+    for path in files(dir, "snap")?.into_iter().rev() {
+        let bytes = fs::read(&path).map_err(file_error(&path))?;
+        let unwrap = || {
+            let file = SnapFile::decode(&*bytes).ok()?;
+            let snapshot =
+                EtcdSnapshot::decode(&*file.data).ok().filter(|_| crc32c::crc32c(&file.data) == file.crc)?;
+            Some((keys::read(&snapshot.data), snapshot.metadata?.index))
+        };
+        match unwrap() {
+            Some((Ok(tree), index)) => return Ok((tree, index)),
+            Some((Err(why), _)) => damaged = Some(EtcdDirError::File(path, why.to_string())),
+            None => damaged = Some(EtcdDirError::File(path, "it is damaged".to_owned())),
+        }
+    }
+    damaged.map_or_else(|| Ok((Tree::new(), 0)), Err)
+}
+
+/// The files that a running etcd locks: its database, or the last file of its log in version 2.
+///
+/// # Errors
+/// [`EtcdDirError::File`].
+pub fn locked_files(dir: &Path) -> Result<Vec<PathBuf>, EtcdDirError> {
+    let member = member_dir(dir);
+    let last = files(&member.join("wal"), "wal")?.pop();
+    Ok(last.into_iter().chain(database(&member)).collect())
+}
+
+/// Whether a directory was written by etcd, and not by this store.
+pub fn is_one(dir: &Path) -> bool {
+    let member = member_dir(dir);
+    !member.join("state").exists() && ["wal", "snap"].iter().any(|name| member.join(name).exists())
+}
+
+/// The `member` directory in a data directory. `dir` may also be that directory itself.
+pub fn member_dir(dir: &Path) -> PathBuf {
+    Some(dir.join("member")).filter(|member| member.is_dir()).unwrap_or_else(|| dir.to_owned())
+}
+
+fn database(member: &Path) -> Option<PathBuf> {
+    Some(member.join("snap/db")).filter(|path| path.exists())
+}
+
+/// A member as `etcdutl snapshot restore` has been told of it.
+#[derive(Debug, serde::Deserialize)]
+pub struct RestoredMember {
+    pub id: u64,
+    #[serde(default)]
+    pub name: String,
+    #[serde(rename = "peerURLs")]
+    pub peer_urls: Vec<String>,
+}
+
+/// The members of the new cluster, if `etcdutl snapshot restore` has made this directory and no etcd has run on it. Then the log only adds
+/// them, and a snapshot covers it. A leader would have added an entry of its own.
+pub fn restored_members(dir: &Path, wal_dir: &Path) -> Option<Vec<RestoredMember>> {
+    let member = member_dir(dir);
+    let [file] = <[PathBuf; 1]>::try_from(files(wal_dir, "wal").ok()?).ok()?;
+    let (mut log, (_, applied)) = (WalContent::default(), snapshot(&member.join("snap")).ok()?);
+    log.read(&fs::read(file).ok()?, true).ok()?;
+    if log.entries.last()?.index != applied || log.entries.len() as u64 != applied {
+        return None;
+    }
+    let added = |entry: &WalEntry| {
+        let change =
+            members::ConfChange::decode(&*entry.data).ok().filter(|it| entry.kind == 1 && it.kind == 0)?;
+        serde_json::from_slice(&change.member).ok()
+    };
+    log.entries.iter().map(added).collect()
+}
+
+/// Reads a data directory, or its `member` directory, without changing it.
+///
+/// All entries of the log are applied, so that no write which etcd has acknowledged is missing.
+///
+/// # Errors
+/// [`EtcdDirError`].
+pub fn read(dir: &Path) -> Result<Contents, EtcdDirError> {
+    let member = member_dir(dir);
+    let logs = files(&member.join("wal"), "wal")?;
+    if logs.is_empty() {
+        return Err(EtcdDirError::Nothing(dir.to_owned()));
+    }
+    let (mut tree, applied) = snapshot(&member.join("snap"))?;
+    let mut log = WalContent::default();
+    for (number, path) in logs.iter().enumerate() {
+        let bytes = fs::read(path).map_err(file_error(path))?;
+        // Only the last file can end in the middle of a record.
+        let read = log.read(&bytes, number + 1 == logs.len());
+        read.map_err(|why| EtcdDirError::File(path.clone(), why.to_owned()))?;
+    }
+    let new: Vec<WalEntry> = log.entries.into_iter().filter(|entry| entry.index > applied).collect();
+    if let Some(first) = new.first().filter(|first| first.index > applied + 1) {
+        return Err(EtcdDirError::Gap(applied + 1, first.index - 1));
+    }
+    let mut v3_changes = Vec::new();
+    for entry in &new {
+        match requests::read(entry) {
+            EntryContent::V2(steps) => steps.into_iter().for_each(|step| step.carry_out(&mut tree)),
+            EntryContent::V3(request) => v3_changes.push(request),
+            EntryContent::Nothing => {}
+        }
+    }
+    Ok(Contents { tree, database: database(&member), v3_changes })
+}

@@ -1,0 +1,148 @@
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+use super::wal::{CRC, ENTRY, WalRecord};
+use super::*;
+use crate::keyspace::v2::TreeOp;
+
+fn record(kind: i64, crc: u32, data: &[u8]) -> Vec<u8> {
+    let body = WalRecord { kind, crc, data: data.to_vec() }.encode_to_vec();
+    let padding = body.len().next_multiple_of(8) - body.len();
+    let mut frame = (body.len() as u64).to_le_bytes().to_vec();
+    if padding > 0 {
+        frame[7] = 0x80 | u8::try_from(padding).unwrap();
+    }
+    frame.extend(body);
+    frame.extend(vec![0; padding]);
+    frame
+}
+
+fn entry(index: u64, data: &[u8]) -> Vec<u8> {
+    WalEntry { kind: 0, index, data: data.to_vec() }.encode_to_vec()
+}
+
+/// A file with these entries that goes on after `crc`, and the checksum after it.
+fn file(mut crc: u32, entries: &[Vec<u8>]) -> (Vec<u8>, u32) {
+    let mut file = record(CRC, crc, b"");
+    for data in entries {
+        crc = crc32c::crc32c_append(crc, data);
+        file.extend(record(ENTRY, crc, data));
+    }
+    (file, crc)
+}
+
+#[test]
+fn a_log_goes_on_in_the_next_file_and_may_be_torn_at_its_end() {
+    let (one, crc) = file(0, &[entry(1, b"a"), entry(2, b"b"), entry(3, b"lost")]);
+    // Another leader wrote entry 3 again.
+    let (two, _) = file(crc, &[entry(3, b"c"), entry(4, b"dd")]);
+    let read = |one: &[u8], two: &[u8]| {
+        let mut log = WalContent::default();
+        log.read(one, false)?;
+        log.read(two, true)?;
+        Ok::<_, &str>(log.entries.into_iter().map(|entry| entry.data).collect::<Vec<_>>())
+    };
+    let all = [b"a".to_vec(), b"b".to_vec(), b"c".to_vec(), b"dd".to_vec()];
+    assert_eq!(read(&one, &[two.clone(), vec![0; 64]].concat()).unwrap(), all);
+    for cut in two.len() - 20..two.len() - 8 {
+        assert_eq!(read(&one, &two[..cut]).unwrap(), all[..3]);
+    }
+    assert_eq!(read(&one[..one.len() - 10], &two), Err("it is damaged"));
+    let mut bad = one.clone();
+    bad[30] ^= 1;
+    assert_eq!(read(&bad, &two), Err("it is damaged"));
+
+    // In the last file only what was never written is a torn end.
+    let long = entry(5, &[7; 2000]);
+    let (three, _) = file(0, &[entry(1, b"a"), long, entry(6, b"e")]);
+    let with = |change: &dyn Fn(&mut [u8])| {
+        let mut changed = three.clone();
+        change(&mut changed);
+        read(&[], &changed)
+    };
+    assert_eq!(with(&|_| {}).unwrap().len(), 3);
+    assert_eq!(with(&|file| file[1024..1536].fill(0)).unwrap(), all[..1]);
+    assert_eq!(with(&|file| file[1100] ^= 1), Err("it is damaged"));
+}
+
+#[test]
+fn a_directory_without_a_log_is_none() {
+    let dir = tempfile::tempdir().unwrap();
+    let error = read(dir.path()).unwrap_err().to_string();
+    assert!(error.contains("is not a data directory of etcd"), "{error}");
+}
+
+#[test]
+fn damaged_and_missing_files_are_named() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = dir.path().join("member");
+    std::fs::create_dir_all(member.join("wal")).unwrap();
+    std::fs::create_dir_all(member.join("snap")).unwrap();
+    let log = member.join("wal/0000000000000000-0000000000000000.wal");
+    std::fs::write(&log, file(0, &[entry(7, b"")]).0).unwrap();
+    assert!(read(dir.path()).unwrap_err().to_string().contains("entries 1 to 6"));
+    std::fs::write(member.join("snap/0000000000000001-0000000000000006.snap"), "no snapshot").unwrap();
+    let error = read(dir.path()).unwrap_err().to_string();
+    assert!(error.contains("0006.snap: it is damaged"), "{error}");
+}
+
+#[test]
+fn a_value_that_is_no_text_is_the_one_that_etcd_shows() {
+    let data = b"\x08\x01\x12\x03PUT\x1a\x04/1/a\x22\x02b\xff";
+    let EntryContent::V2(steps) = requests::read(&WalEntry { kind: 0, index: 1, data: data.to_vec() }) else {
+        panic!("it is a request of the v2 API")
+    };
+    assert!(
+        matches!(&steps[..], [requests::TreeChange::Change(TreeOp::Set { value, .. })] if value == "b\u{fffd}")
+    );
+}
+
+#[test]
+fn refused_changes_of_the_members_do_not_count() {
+    let (add, remove, update, add_learner) = (0, 1, 2, 3);
+    let (a, c) =
+        (r#"{"id":1,"peerURLs":["http://a"]}"#, r#"{"id":3,"peerURLs":["http://c"],"isLearner":true}"#);
+    let promoted = r#"{"id":3,"peerURLs":null,"isPromote":true}"#;
+    let mut tree = Tree::new();
+    for (kind, node, member, events) in [
+        (add, 1, a, 1),
+        (add, 2, a, 0),
+        (remove, 9, "", 0),
+        (update, 9, a, 0),
+        (add, 9, promoted, 0),
+        (add_learner, 3, c, 1),
+        (update, 3, a, 0),
+        (add, 3, promoted, 1),
+        (add, 3, promoted, 0),
+        (update, 1, a, 1),
+        (remove, 3, "", 2),
+        (add_learner, 3, c, 0),
+    ] {
+        let before = tree.index();
+        let change = members::ConfChange { kind, node, member: member.into() };
+        change.carry_out(&mut tree);
+        assert_eq!(tree.index() - before, events, "{change:?}");
+    }
+}
+
+#[test]
+fn an_entry_of_etcd_2_has_no_envelope() {
+    // `Request { ID: 1, Method: "PUT", Path: "/1/a", Val: "b", Dir: false }`; the second one looks most like an envelope.
+    let read = |method: &[u8]| {
+        let data = [b"\x08\x01\x12", method, b"\x1a\x04/1/a\x22\x01b\x28\x00"].concat();
+        match requests::read(&WalEntry { kind: 0, index: 1, data }) {
+            EntryContent::V2(steps) => steps,
+            _ => panic!("it is a request of the v2 API"),
+        }
+    };
+    let (path, value) = ("/1/a".to_owned(), "b".to_owned());
+    let create = TreeOp::Create {
+        path: path.clone(),
+        dir: false,
+        value: value.clone(),
+        expires_ns: None,
+        in_order: true,
+    };
+    assert_eq!(read(b"\x04POST"), [requests::TreeChange::Change(create)]);
+    let set = TreeOp::Set { path, dir: false, value, expires_ns: None, refresh: false };
+    assert_eq!(read(b"\x03PUT"), [requests::TreeChange::Change(set)]);
+}

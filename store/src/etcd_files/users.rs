@@ -1,0 +1,125 @@
+//! Users and roles as they are in etcd's database, for backups.
+
+use std::io;
+
+use etcd_proto::authpb::{Permission, UserAddOptions};
+use prost::Message;
+
+use crate::auth::password::LOCKED;
+use crate::auth::{Role, User, Users};
+use crate::etcd_files::bolt::Take;
+
+const ENABLED: &[u8] = b"authEnabled";
+const REVISION: &[u8] = b"authRevision";
+
+#[derive(Clone, PartialEq, Message)]
+struct StoredUser {
+    #[prost(bytes = "vec", tag = "1")]
+    name: Vec<u8>,
+    #[prost(bytes = "vec", tag = "2")]
+    password: Vec<u8>,
+    #[prost(string, repeated, tag = "3")]
+    roles: Vec<String>,
+    #[prost(message, optional, tag = "4")]
+    options: Option<UserAddOptions>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct StoredRole {
+    #[prost(bytes = "vec", tag = "1")]
+    name: Vec<u8>,
+    #[prost(message, repeated, tag = "2")]
+    permissions: Vec<Permission>,
+}
+
+/// An element that is none of etcd's.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Damaged;
+
+impl Users {
+    /// The elements of the bucket `auth`.
+    ///
+    /// # Errors
+    /// Those of `take`.
+    pub fn write_settings(&self, take: &mut Take<'_>) -> io::Result<()> {
+        if self.revision == 0 {
+            return Ok(());
+        }
+        take(ENABLED, &[u8::from(self.is_enabled)])?;
+        take(REVISION, &u64::from(self.revision).to_be_bytes())
+    }
+
+    /// The elements of the bucket `authUsers`.
+    ///
+    /// # Errors
+    /// Those of `take`.
+    pub fn write_users(&self, take: &mut Take<'_>) -> io::Result<()> {
+        for (name, User { password, roles }) in &self.users {
+            let stored = StoredUser {
+                name: name.clone().into_bytes(),
+                password: password.clone().into_bytes(),
+                roles: roles.clone(),
+                options: Some(UserAddOptions { no_password: password.is_empty() }),
+            };
+            take(name.as_bytes(), &stored.encode_to_vec())?;
+        }
+        Ok(())
+    }
+
+    /// The elements of the bucket `authRoles`.
+    ///
+    /// # Errors
+    /// Those of `take`.
+    pub fn write_roles(&self, take: &mut Take<'_>) -> io::Result<()> {
+        for (name, Role { permissions }) in &self.roles {
+            let stored = StoredRole { name: name.clone().into_bytes(), permissions: permissions.clone() };
+            take(name.as_bytes(), &stored.encode_to_vec())?;
+        }
+        Ok(())
+    }
+
+    /// Takes an element of the bucket `auth`.
+    ///
+    /// # Errors
+    /// [`Damaged`].
+    pub fn read_setting(&mut self, name: &[u8], value: &[u8]) -> Result<(), Damaged> {
+        match name {
+            ENABLED => self.is_enabled = *value == [1],
+            REVISION => {
+                let revision = u64::from_be_bytes(*value.first_chunk().ok_or(Damaged)?);
+                self.revision = u32::try_from(revision).map_err(|_| Damaged)?;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Takes an element of the bucket `authUsers`.
+    ///
+    /// # Errors
+    /// [`Damaged`].
+    pub fn read_user(&mut self, value: &[u8]) -> Result<(), Damaged> {
+        let stored = StoredUser::decode(value).map_err(|_| Damaged)?;
+        let StoredUser { name, mut password, mut roles, options } = stored;
+        // etcd 3.4 may have stored a password anyway, which it never accepts.
+        if options.is_some_and(|options| options.no_password) {
+            password.clear();
+        } else if password.is_empty() {
+            password = LOCKED.into();
+        }
+        let text = |bytes| String::from_utf8(bytes).map_err(|_| Damaged);
+        roles.sort_unstable();
+        self.users.insert(text(name)?, User { password: text(password)?, roles });
+        Ok(())
+    }
+
+    /// Takes an element of the bucket `authRoles`.
+    ///
+    /// # Errors
+    /// [`Damaged`].
+    pub fn read_role(&mut self, value: &[u8]) -> Result<(), Damaged> {
+        let StoredRole { name, permissions } = StoredRole::decode(value).map_err(|_| Damaged)?;
+        self.roles.insert(String::from_utf8(name).map_err(|_| Damaged)?, Role { permissions });
+        Ok(())
+    }
+}

@@ -1,0 +1,8 @@
+//! The two keyspaces, which share no keys. [`v2`] is a tree of directories and files, and [`v3`] is a flat map with a history of
+//! revisions (MVCC). Both are pure: [`crate::storage`] keeps them on disk.
+
+pub mod v2;
+pub mod v3;
+
+/// The prefix of the overlay's keys.
+pub const NETWORK: &str = "/coreos.com/network";

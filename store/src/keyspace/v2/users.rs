@@ -1,0 +1,548 @@
+//! Users and roles of the v2 API. They are files in the v2 keyspace, beside those of clients and as etcd has them there, so that
+//! what was etcd's keeps its users.
+//!
+//! ```text
+//! /2/enabled         true
+//! /2/users/NAME      {"user":"NAME","password":"$2a$10$...","roles":["guest"]}
+//! /2/roles/NAME      {"role":"NAME","permissions":{"kv":{"read":["/a/*"],"write":[]}}}
+//! ```
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use crate::auth::ROOT;
+use crate::keyspace::v2::{Tree, TreeOp};
+
+/// Where users and roles are in the tree.
+pub const PREFIX: &str = "/2/";
+/// The role of those who give no name.
+pub const GUEST: &str = "guest";
+const ENABLED: &str = "/2/enabled";
+
+/// A user, also as clients ask for changes of one.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct V2User {
+    pub user: String,
+    /// The hash of its password, or the password where a client sets one.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub password: String,
+    /// Its roles; `null` if it never had one.
+    pub roles: Option<BTreeSet<String>>,
+    /// Roles that it is to be given.
+    #[serde(skip_serializing)]
+    pub grant: Vec<String>,
+    /// Roles that it is to lose.
+    #[serde(skip_serializing)]
+    pub revoke: Vec<String>,
+}
+
+/// A role, also as clients ask for changes of one.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct V2Role {
+    pub role: String,
+    pub permissions: Permissions,
+    /// Permissions to add.
+    #[serde(skip_serializing)]
+    pub grant: Option<Permissions>,
+    /// Permissions to remove.
+    #[serde(skip_serializing)]
+    pub revoke: Option<Permissions>,
+}
+
+/// The permissions of a role.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Permissions {
+    pub kv: KeyPermissions,
+}
+
+/// Keys, or with a `*` at the end what keys begin with.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct KeyPermissions {
+    pub read: Option<BTreeSet<String>>,
+    /// Paths of the keys that may be written.
+    pub write: Option<BTreeSet<String>>,
+}
+
+/// Why a change is refused.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct V2UserRefusal {
+    /// The status of HTTP.
+    pub status: u16,
+    pub why: String,
+}
+
+impl V2UserRefusal {
+    fn new(status: u16, why: impl std::fmt::Display) -> V2UserRefusal {
+        V2UserRefusal { status, why: format!("auth: {why}") }
+    }
+}
+
+/// An access to a key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Use<'a> {
+    /// The clean path of the key: the one that is read or written.
+    pub key: &'a str,
+    /// Only what is in this directory.
+    pub is_content: bool,
+    /// It includes everything below the key.
+    pub is_recursive: bool,
+    /// It is a write.
+    pub is_write: bool,
+}
+
+impl Permissions {
+    fn everything() -> Permissions {
+        let all = || Some(BTreeSet::from(["/*".to_owned()]));
+        Permissions { kv: KeyPermissions { read: all(), write: all() } }
+    }
+
+    fn is_empty(&self) -> bool {
+        [&self.kv.read, &self.kv.write].into_iter().flatten().all(BTreeSet::is_empty)
+    }
+
+    fn permit(&self, wanted: Use<'_>) -> bool {
+        let patterns = if wanted.is_write { &self.kv.write } else { &self.kv.read };
+        patterns.iter().flatten().any(|pattern| match pattern.strip_suffix('*') {
+            Some(prefix) if wanted.is_content => {
+                wanted.key.starts_with(prefix) || prefix.strip_suffix('/') == Some(wanted.key)
+            }
+            Some(prefix) => wanted.key.starts_with(prefix),
+            None => !wanted.is_recursive && wanted.key == pattern,
+        })
+    }
+}
+
+impl V2Role {
+    fn root() -> V2Role {
+        V2Role { role: ROOT.to_owned(), permissions: Permissions::everything(), ..V2Role::default() }
+    }
+
+    /// The default role of clients without credentials.
+    fn guest() -> V2Role {
+        V2Role { role: GUEST.to_owned(), permissions: Permissions::everything(), ..V2Role::default() }
+    }
+}
+
+/// The users and roles in a tree.
+#[derive(Debug, Clone, Copy)]
+pub struct V2Users<'a>(pub &'a Tree);
+
+impl V2Users<'_> {
+    /// Whether clients without a name are only guests.
+    pub fn are_enabled(self) -> bool {
+        self.file(ENABLED).is_some_and(|(value, _)| value == "true")
+    }
+
+    /// The value of a file, and the index at which it was changed.
+    fn file(self, path: &str) -> Option<(String, u64)> {
+        let found = self.0.get(path, false).ok()?;
+        let node = found.shown().node;
+        Some((node.value()?.to_owned(), node.modified))
+    }
+
+    /// A user with the index of its last change.
+    fn stored_user(self, name: &str) -> Option<(V2User, u64)> {
+        let (value, index) = self.file(&user_path(name)?)?;
+        let mut user: V2User = serde_json::from_str(&value).ok()?;
+        if user.user == ROOT {
+            user.roles.get_or_insert_default().insert(ROOT.to_owned());
+        }
+        Some((user, index))
+    }
+
+    /// A user.
+    ///
+    /// # Errors
+    /// There is none.
+    pub fn user(self, name: &str) -> Result<V2User, V2UserRefusal> {
+        let found = self.stored_user(name).map(|(user, _)| user);
+        found.ok_or_else(|| V2UserRefusal::new(404, format_args!("User {name} does not exist.")))
+    }
+
+    /// A role.
+    ///
+    /// # Errors
+    /// There is none.
+    pub fn role(self, name: &str) -> Result<V2Role, V2UserRefusal> {
+        if name == ROOT {
+            return Ok(V2Role::root());
+        }
+        let found = self.stored_role(name).map(|(role, _)| role);
+        found.ok_or_else(|| V2UserRefusal::new(404, format_args!("Role {name} does not exist.")))
+    }
+
+    fn stored_role(self, name: &str) -> Option<(V2Role, u64)> {
+        let (value, index) = self.file(&role_path(name)?)?;
+        Some((serde_json::from_str(&value).ok()?, index))
+    }
+
+    /// The names of all users.
+    pub fn user_names(self) -> Vec<String> {
+        self.names("/2/users")
+    }
+
+    /// The names of the users with the role that may do everything.
+    pub fn roots(self) -> Vec<String> {
+        let mut names = self.user_names();
+        names.retain(|name| self.user(name).is_ok_and(|user| user.is_root()));
+        names
+    }
+
+    /// The names of all roles.
+    pub fn role_names(self) -> Vec<String> {
+        let mut names = self.names("/2/roles");
+        let place = names.partition_point(|name| **name < *ROOT);
+        names.insert(place, ROOT.to_owned());
+        names
+    }
+
+    fn names(self, directory: &str) -> Vec<String> {
+        let Ok(found) = self.0.get(directory, false) else { return Vec::new() };
+        found.shown().children().map(|(name, _)| name.to_owned()).collect()
+    }
+
+    /// The roles of a user that there are.
+    pub fn roles_of(self, user: &V2User) -> Vec<V2Role> {
+        user.roles.iter().flatten().filter_map(|name| self.role(name).ok()).collect()
+    }
+
+    /// Whether a user may do this; a guest, if it is `None`.
+    pub fn permit(self, user: Option<&V2User>, wanted: Use<'_>) -> bool {
+        match user {
+            Some(user) => self.roles_of(user).iter().any(|role| role.permissions.permit(wanted)),
+            // A guest's keys count whatever is below them, as in etcd.
+            None => self
+                .role(GUEST)
+                .is_ok_and(|role| role.permissions.permit(Use { is_recursive: false, ..wanted })),
+        }
+    }
+
+    /// The operation that creates or changes a user, whose password is already hashed. Also returns the resulting user, and whether it
+    /// is new.
+    ///
+    /// # Errors
+    /// [`V2UserRefusal`].
+    pub fn put_user(self, asked: &V2User) -> Result<(TreeOp, V2User, bool), V2UserRefusal> {
+        let name = &asked.user;
+        let changes = !asked.grant.is_empty() || !asked.revoke.is_empty();
+        let has_roles = asked.roles.as_ref().is_some_and(|roles| !roles.is_empty());
+        if changes && has_roles {
+            return Err(V2UserRefusal {
+                status: 400,
+                why: "User JSON contains both roles and grant/revoke".to_owned(),
+            });
+        }
+        let path = user_path(name)
+            .ok_or_else(|| V2UserRefusal::new(400, format_args!("{name:?} cannot be the name of a user")))?;
+        let old = self.stored_user(name);
+        match old {
+            None if changes => Err(V2UserRefusal::new(404, format_args!("User {name} doesn't exist."))),
+            None if asked.password.is_empty() => {
+                Err(V2UserRefusal::new(400, format_args!("Cannot create user {name} with an empty password")))
+            }
+            None => {
+                let mut user = V2User { roles: asked.roles.clone(), ..asked.clone() };
+                if *name == ROOT {
+                    user.roles.get_or_insert_default().insert(ROOT.to_owned());
+                }
+                Ok((create(path, &user), user, true))
+            }
+            Some(_) if has_roles => Err(V2UserRefusal::new(409, format_args!("User {name} already exists."))),
+            Some((old, index)) => {
+                let user = old.changed(asked)?;
+                if user == old {
+                    let how = "User not updated. Use grant/revoke/password to update the user.";
+                    return Err(V2UserRefusal::new(400, how));
+                }
+                Ok((swap(path, index, &user), user, false))
+            }
+        }
+    }
+
+    /// The operation that removes a user.
+    ///
+    /// # Errors
+    /// [`V2UserRefusal`].
+    pub fn delete_user(self, name: &str) -> Result<TreeOp, V2UserRefusal> {
+        if self.are_enabled() && name == ROOT {
+            return Err(V2UserRefusal::new(403, "Cannot delete root user while auth is enabled."));
+        }
+        match user_path(name).filter(|path| self.file(path).is_some()) {
+            Some(path) => Ok(TreeOp::Delete { path, dir: false, recursive: false }),
+            None => Err(V2UserRefusal::new(404, format_args!("User {name} does not exist"))),
+        }
+    }
+
+    /// The operation that creates or changes a role. Also returns the resulting role, and whether it is new.
+    ///
+    /// # Errors
+    /// [`V2UserRefusal`].
+    pub fn put_role(self, asked: &V2Role) -> Result<(TreeOp, V2Role, bool), V2UserRefusal> {
+        let name = &asked.role;
+        let is_empty = |one: &Option<Permissions>| one.as_ref().is_none_or(Permissions::is_empty);
+        let changes = !is_empty(&asked.grant) || !is_empty(&asked.revoke);
+        if changes && !asked.permissions.is_empty() {
+            return Err(V2UserRefusal {
+                status: 400,
+                why: "Role JSON contains both permissions and grant/revoke".to_owned(),
+            });
+        }
+        check_not_root(name)?;
+        let path = role_path(name)
+            .ok_or_else(|| V2UserRefusal::new(400, format_args!("{name:?} cannot be the name of a role")))?;
+        match self.stored_role(name) {
+            None if changes => Err(V2UserRefusal::new(404, format_args!("Role {name} doesn't exist."))),
+            None => {
+                let role = V2Role { grant: None, revoke: None, ..asked.clone() };
+                Ok((create(path, &role), role, true))
+            }
+            Some(_) if !changes => Err(V2UserRefusal::new(409, format_args!("Role {name} already exists."))),
+            Some((old, index)) => {
+                let role = old.changed(asked)?;
+                if role == old {
+                    let how = "Role not updated. Use grant/revoke to update the role.";
+                    return Err(V2UserRefusal::new(400, how));
+                }
+                Ok((swap(path, index, &role), role, false))
+            }
+        }
+    }
+
+    /// The operation that removes a role.
+    ///
+    /// # Errors
+    /// [`V2UserRefusal`].
+    pub fn delete_role(self, name: &str) -> Result<TreeOp, V2UserRefusal> {
+        check_not_root(name)?;
+        match role_path(name).filter(|path| self.file(path).is_some()) {
+            Some(path) => Ok(TreeOp::Delete { path, dir: false, recursive: false }),
+            None => Err(V2UserRefusal::new(404, format_args!("Role {name} doesn't exist."))),
+        }
+    }
+
+    /// The operations that enable authentication, in order.
+    ///
+    /// # Errors
+    /// [`V2UserRefusal`].
+    pub fn enable(self) -> Result<Vec<TreeOp>, V2UserRefusal> {
+        if self.are_enabled() {
+            return Err(V2UserRefusal::new(409, "already enabled"));
+        }
+        self.user(ROOT).map_err(|_| V2UserRefusal::new(409, "No root user available, please create one"))?;
+        let guest = V2Role::guest();
+        let path = role_path(GUEST).filter(|_| self.role(GUEST).is_err());
+        Ok(path.map(|path| create(path, &guest)).into_iter().chain([enabled("true")]).collect())
+    }
+
+    /// The operations that disable authentication.
+    ///
+    /// # Errors
+    /// [`V2UserRefusal`].
+    pub fn disable(self) -> Result<Vec<TreeOp>, V2UserRefusal> {
+        if self.are_enabled() {
+            Ok(vec![enabled("false")])
+        } else {
+            Err(V2UserRefusal::new(409, "already disabled"))
+        }
+    }
+}
+
+impl V2User {
+    /// Whether it has the role that may do everything.
+    pub fn is_root(&self) -> bool {
+        self.roles.as_ref().is_some_and(|roles| roles.contains(ROOT))
+    }
+
+    fn changed(&self, asked: &V2User) -> Result<V2User, V2UserRefusal> {
+        let mut roles = self.roles.clone().unwrap_or_default();
+        for role in &asked.grant {
+            if !roles.insert(role.clone()) {
+                let why = format!("Granting duplicate role {role} for user {}", self.user);
+                return Err(V2UserRefusal::new(409, why));
+            }
+        }
+        for role in &asked.revoke {
+            if !roles.remove(role) {
+                let why = format!("Revoking ungranted role {role} for user {}", self.user);
+                return Err(V2UserRefusal::new(409, why));
+            }
+        }
+        let password = if asked.password.is_empty() { &self.password } else { &asked.password };
+        Ok(V2User {
+            user: self.user.clone(),
+            password: password.clone(),
+            // One that never had a role and gets none stays as it is.
+            roles: self.roles.is_some().then(|| roles.clone()).or(Some(roles).filter(|all| !all.is_empty())),
+            ..V2User::default()
+        })
+    }
+}
+
+impl V2Role {
+    fn changed(&self, asked: &V2Role) -> Result<V2Role, V2UserRefusal> {
+        let KeyPermissions { read, write } = self.permissions.kv.clone();
+        let granted = asked.grant.as_ref().map(|grant| &grant.kv);
+        let revoked = asked.revoke.as_ref().map(|revoke| &revoke.kv);
+        let change =
+            |now: Option<BTreeSet<String>>, pick: fn(&KeyPermissions) -> &Option<BTreeSet<String>>, what| {
+                let mut now = now.unwrap_or_default();
+                for pattern in granted.and_then(|granted| pick(granted).as_ref()).into_iter().flatten() {
+                    if !now.insert(pattern.clone()) {
+                        let why = format!("Granting duplicate {what} permission {pattern}");
+                        return Err(V2UserRefusal::new(409, why));
+                    }
+                }
+                for pattern in revoked.and_then(|revoked| pick(revoked).as_ref()).into_iter().flatten() {
+                    now.remove(pattern);
+                }
+                Ok(Some(now))
+            };
+        let kv = KeyPermissions {
+            read: change(read, |kv| &kv.read, "read")?,
+            write: change(write, |kv| &kv.write, "write")?,
+        };
+        Ok(V2Role { role: self.role.clone(), permissions: Permissions { kv }, ..V2Role::default() })
+    }
+}
+
+fn check_not_root(name: &str) -> Result<(), V2UserRefusal> {
+    if name == ROOT {
+        return Err(V2UserRefusal::new(403, format_args!("Cannot modify role {name}: is root role.")));
+    }
+    Ok(())
+}
+
+/// A name that could be read as a path, or would not be listed, is none.
+fn is_name(name: &str) -> bool {
+    !name.is_empty() && !name.contains('/') && !name.starts_with('_') && name != "." && name != ".."
+}
+
+fn user_path(name: &str) -> Option<String> {
+    is_name(name).then(|| format!("/2/users/{name}"))
+}
+
+fn role_path(name: &str) -> Option<String> {
+    is_name(name).then(|| format!("/2/roles/{name}"))
+}
+
+fn json(value: &impl Serialize) -> String {
+    serde_json::to_string(value).expect("it has only strings and lists")
+}
+
+fn create(path: String, value: &impl Serialize) -> TreeOp {
+    TreeOp::Create { path, dir: false, value: json(value), expires_ns: None, in_order: false }
+}
+
+fn swap(path: String, index: u64, value: &impl Serialize) -> TreeOp {
+    let (prev_value, prev_index) = (None, Some(index));
+    TreeOp::CompareAndSwap {
+        path,
+        prev_value,
+        prev_index,
+        value: json(value),
+        expires_ns: None,
+        refresh: false,
+    }
+}
+
+fn enabled(value: &str) -> TreeOp {
+    TreeOp::Set {
+        path: ENABLED.to_owned(),
+        dir: false,
+        value: value.to_owned(),
+        expires_ns: None,
+        refresh: false,
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    fn user(json: &str) -> V2User {
+        serde_json::from_str(json).unwrap()
+    }
+
+    fn role(json: &str) -> V2Role {
+        serde_json::from_str(json).unwrap()
+    }
+
+    /// A user `u` with the role `r`.
+    fn tree() -> Tree {
+        let mut tree = Tree::new();
+        let mut apply = |op: TreeOp| tree.apply(&op).map(drop).unwrap();
+        apply(create("/2/users/root".to_owned(), &user(r#"{"user":"root","password":"x"}"#)));
+        apply(create("/2/users/u".to_owned(), &user(r#"{"user":"u","password":"x","roles":["r","gone"]}"#)));
+        let permissions = r#"{"kv":{"read":["/a/*","/one"],"write":["/a/b"]}}"#;
+        apply(create(
+            "/2/roles/r".to_owned(),
+            &role(&format!(r#"{{"role":"r","permissions":{permissions}}}"#)),
+        ));
+        tree
+    }
+
+    #[test]
+    fn a_pattern_covers_what_begins_with_it() {
+        let tree = tree();
+        let users = V2Users(&tree);
+        let of_key = |key| Use { key, is_content: false, is_recursive: false, is_write: false };
+        let may_do = |name: &str, wanted| users.permit(Some(&users.user(name).unwrap()), wanted);
+        let may = |name: &str, key, is_recursive, is_write| {
+            may_do(name, Use { is_recursive, is_write, ..of_key(key) })
+        };
+        let may_list = |key| may_do("u", Use { is_content: true, is_recursive: true, ..of_key(key) });
+        assert!(may("u", "/a/x", false, false) && may("u", "/one", false, false));
+        assert!(may_list("/a") && may_list("/a/x") && !may_list("/") && !may_list("/one"));
+        assert!(
+            !may("u", "/a", true, false)
+                && !may("u", "/one", true, false)
+                && !may("u", "/ones", false, false)
+        );
+        assert!(may("u", "/a/b", false, true) && !may("u", "/a/c", false, true));
+        assert!(may("root", "/", true, true) && may("root", "/", false, false));
+        assert!(!users.permit(None, of_key("/")), "no guests yet");
+    }
+
+    #[test]
+    fn changes_are_answered_in_etcds_words() {
+        let mut tree = tree();
+        let users = V2Users(&tree);
+        let why = |refused: V2UserRefusal| (refused.status, refused.why);
+        for (asked, status, text) in [
+            (r#"{"user":"n"}"#, 400, "auth: Cannot create user n with an empty password"),
+            (r#"{"user":"n","grant":["r"]}"#, 404, "auth: User n doesn't exist."),
+            (r#"{"user":"u","grant":["r"]}"#, 409, "auth: Granting duplicate role r for user u"),
+            (r#"{"user":"u","revoke":["s"]}"#, 409, "auth: Revoking ungranted role s for user u"),
+            (r#"{"user":"u"}"#, 400, "auth: User not updated. Use grant/revoke/password to update the user."),
+            (r#"{"user":"../x","password":"p"}"#, 400, "auth: \"../x\" cannot be the name of a user"),
+        ] {
+            assert_eq!(why(users.put_user(&user(asked)).unwrap_err()), (status, text.to_owned()));
+        }
+        assert_eq!(why(users.put_role(&V2Role::root()).unwrap_err()).0, 403);
+        assert_eq!(why(users.put_role(&role(r#"{"role":"r"}"#)).unwrap_err()).0, 409);
+        let (grant, changed, is_new) = users.put_user(&user(r#"{"user":"u","grant":["s"]}"#)).unwrap();
+        assert_eq!(json(&changed), r#"{"user":"u","password":"x","roles":["gone","r","s"]}"#);
+        assert!(!is_new);
+        tree.apply(&grant).unwrap();
+        tree.apply(&grant).expect_err("somebody else has changed it");
+
+        for op in V2Users(&tree).enable().unwrap() {
+            tree.apply(&op).unwrap();
+        }
+        let users = V2Users(&tree);
+        assert!(
+            users.are_enabled()
+                && users
+                    .permit(None, Use { key: "/x", is_content: false, is_recursive: true, is_write: true })
+        );
+        assert_eq!(users.role_names(), ["guest", "r", "root"]);
+        assert_eq!(why(users.enable().unwrap_err()), (409, "auth: already enabled".to_owned()));
+        assert_eq!(users.delete_user(ROOT).unwrap_err().status, 403);
+    }
+}

@@ -1,0 +1,89 @@
+//! Which permissions a request needs: on the keys that it names, and on those of the leases that it touches.
+
+use etcd_proto::etcdserverpb::request_op::Request as TxnOp;
+use etcd_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
+
+use super::lease::V3Leases;
+use super::request::V3Op;
+use crate::auth::permission::KeyAccess;
+use crate::auth::{UserRefusal, Users};
+
+impl Users {
+    /// Checks a user's permissions for a replicated request.
+    ///
+    /// # Errors
+    /// [`UserRefusal`].
+    pub fn check_op(&self, name: &str, op: &V3Op, leases: &V3Leases) -> Result<(), UserRefusal> {
+        if !self.is_enabled {
+            return Ok(());
+        }
+        match op {
+            V3Op::Put(put) => self.check_put(name, put, leases),
+            V3Op::DeleteRange(delete) => self.check_delete(name, delete),
+            V3Op::Txn(txn) => self.check_txn(name, txn, leases),
+            V3Op::RevokeLease(id) | V3Op::RenewLease(id) => {
+                self.check_known(name)?;
+                self.check_lease(name, KeyAccess::Write, *id, leases)
+            }
+            V3Op::GrantLease(_) => self.check_known(name),
+            V3Op::Compact(_)
+            | V3Op::Users(_)
+            | V3Op::EndLeases(_)
+            | V3Op::RestartLeases(())
+            | V3Op::CheckpointLeases(())
+            | V3Op::ResumeLeases(_) => self.check_root(name),
+        }
+    }
+
+    /// Checks both branches of a transaction, including nested transactions.
+    ///
+    /// # Errors
+    /// [`UserRefusal`].
+    pub fn check_txn(&self, name: &str, txn: &TxnRequest, leases: &V3Leases) -> Result<(), UserRefusal> {
+        for compare in &txn.compare {
+            self.check(name, KeyAccess::Read, &compare.key, &compare.range_end)?;
+        }
+        for op in txn.success.iter().chain(&txn.failure) {
+            match &op.request {
+                Some(TxnOp::RequestRange(range)) => {
+                    self.check(name, KeyAccess::Read, &range.key, &range.range_end)?;
+                }
+                Some(TxnOp::RequestPut(put)) => self.check_put(name, put, leases)?,
+                Some(TxnOp::RequestDeleteRange(delete)) => self.check_delete(name, delete)?,
+                Some(TxnOp::RequestTxn(inner)) => self.check_txn(name, inner, leases)?,
+                None => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that a user has this access to all keys of a lease.
+    ///
+    /// # Errors
+    /// [`UserRefusal`].
+    pub fn check_lease(
+        &self,
+        name: &str,
+        access: KeyAccess,
+        id: i64,
+        leases: &V3Leases,
+    ) -> Result<(), UserRefusal> {
+        let Some(lease) = leases.get(id).filter(|_| self.is_enabled && !self.is_root(name)) else {
+            return Ok(());
+        };
+        lease.keys().try_for_each(|key| self.check(name, access, key, &[]))
+    }
+
+    fn check_put(&self, name: &str, put: &PutRequest, leases: &V3Leases) -> Result<(), UserRefusal> {
+        self.check(name, KeyAccess::Write, &put.key, &[])?;
+        // Whoever revokes the lease deletes its other keys too.
+        self.check_lease(name, KeyAccess::Write, put.lease, leases)?;
+        if put.prev_kv { self.check(name, KeyAccess::Read, &put.key, &[]) } else { Ok(()) }
+    }
+
+    fn check_delete(&self, name: &str, delete: &DeleteRangeRequest) -> Result<(), UserRefusal> {
+        let DeleteRangeRequest { key, range_end, prev_kv } = delete;
+        self.check(name, KeyAccess::Write, key, range_end)?;
+        if *prev_kv { self.check(name, KeyAccess::Read, key, range_end) } else { Ok(()) }
+    }
+}

@@ -1,0 +1,330 @@
+//! The index of the v3 keyspace: for each key, the revisions at which it changed. It is all in memory, and holds no values.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Arc;
+
+use prost::Message as _;
+use smallvec::SmallVec;
+
+use super::KeyBytes;
+use super::counts::KeyCounts;
+use super::records::{KeyRecord, Revision};
+use crate::keyspace::v2::hash::Hasher;
+
+/// A change of a key. There is one for each revision, so its fields are flat: a [`Revision`] would bring padding of its own.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct KeyVersion {
+    main: i64,
+    sub: u32,
+    /// The hash of the record.
+    hash: u64,
+    /// Bytes of its encoded key and value, so that an answer's size is known before it is read. 0 for a delete.
+    bytes: u32,
+}
+
+const _: () = assert!(size_of::<KeyVersion>() == 24);
+
+impl KeyVersion {
+    fn at(self) -> Revision {
+        Revision { main: self.main, sub: self.sub }
+    }
+
+    fn is_delete(self) -> bool {
+        self.bytes == 0
+    }
+}
+
+/// A key that exists, as it is now.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Latest {
+    pub(super) at: Revision,
+    pub(super) hash: u64,
+    pub(super) created: i64,
+    pub(super) version: i64,
+    pub(super) lease: i64,
+}
+
+/// The changes of one key, oldest first.
+#[derive(Debug, Clone, Default)]
+pub struct KeyHistory {
+    versions: SmallVec<[KeyVersion; 1]>,
+    /// From the last put: the key's create revision, version and lease.
+    created: i64,
+    puts: i64,
+    lease: i64,
+}
+
+impl KeyHistory {
+    /// The last put, unless the key was deleted after it.
+    pub(super) fn latest(&self) -> Option<Latest> {
+        let last = *self.versions.last()?;
+        let (at, hash) = (last.at(), last.hash);
+        let latest = Latest { at, hash, created: self.created, version: self.puts, lease: self.lease };
+        (!last.is_delete()).then_some(latest)
+    }
+
+    /// The put that can be read at `revision`.
+    pub(super) fn at(&self, revision: i64) -> Option<Revision> {
+        self.sized_at(revision).map(|(at, _)| at)
+    }
+
+    /// The same with its encoded length.
+    pub(super) fn sized_at(&self, revision: i64) -> Option<(Revision, usize)> {
+        let version = self.versions.iter().rev().find(|version| version.main <= revision)?;
+        (!version.is_delete()).then_some((version.at(), version.bytes as usize))
+    }
+
+    fn push(&mut self, at: Revision, record: &KeyRecord) {
+        let bytes = u32::try_from(record.kv.encoded_len().max(1)).unwrap_or(u32::MAX);
+        let bytes = if record.is_delete { 0 } else { bytes };
+        let version = KeyVersion { main: at.main, sub: at.sub, hash: hash(record), bytes };
+        // In order, unless the records of a snapshot come in another.
+        let place = self.versions.partition_point(|before| before.at() < at);
+        if self.versions.len() == self.versions.capacity() {
+            // Doubling would leave a quarter of all this memory unused.
+            self.versions.reserve_exact(self.versions.len() / 4 + 2);
+        }
+        self.versions.insert(place, version);
+        if place + 1 == self.versions.len() && !record.is_delete {
+            (self.created, self.puts, self.lease) =
+                (record.kv.create_revision, record.kv.version, record.kv.lease);
+        }
+    }
+
+    /// How many of the oldest changes cannot be read after a compaction at `compacted`. All of that revision can: a watch may
+    /// begin there.
+    fn unreadable(&self, compacted: i64) -> usize {
+        let before = self.versions.partition_point(|version| version.main < compacted);
+        let is_covered = self.versions.get(before).is_some_and(|next| next.main == compacted);
+        let last = before.checked_sub(1).map(|last| self.versions[last]);
+        before - usize::from(!is_covered && last.is_some_and(|last| !last.is_delete()))
+    }
+
+    /// Removes what cannot be read after a compaction at `compacted`.
+    fn prune(&mut self, compacted: i64, mut removed: impl FnMut(Revision)) {
+        let until = self.unreadable(compacted);
+        if until == 0 {
+            return;
+        }
+        for version in self.versions.drain(..until) {
+            removed(version.at());
+        }
+        self.versions.shrink_to_fit();
+    }
+}
+
+/// The hash of a record, with all that a client can see of it.
+fn hash(record: &KeyRecord) -> u64 {
+    let kv = &record.kv;
+    let mut hasher = Hasher::default();
+    for number in [kv.create_revision, kv.mod_revision, kv.version, kv.lease, i64::from(record.is_delete)] {
+        hasher.write(&number.to_le_bytes());
+    }
+    hasher.write_u64(kv.key.len() as u64);
+    hasher.write(&kv.key);
+    hasher.write(&kv.value);
+    hasher.finish().half()
+}
+
+/// A range of keys as requests give it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum KeyRange<'a> {
+    /// One key.
+    One(&'a [u8]),
+    /// From the first on, up to but without the second.
+    Between(&'a [u8], &'a [u8]),
+    /// From this one on.
+    From(&'a [u8]),
+}
+
+impl<'a> KeyRange<'a> {
+    /// The meaning of the fields `key` and `range_end`.
+    pub fn new(key: &'a [u8], range_end: &'a [u8]) -> KeyRange<'a> {
+        match range_end {
+            [] => KeyRange::One(key),
+            [0] => KeyRange::From(key),
+            end => KeyRange::Between(key, end),
+        }
+    }
+
+    /// Whether a key is one of them.
+    pub fn contains(self, key: &[u8]) -> bool {
+        match self {
+            KeyRange::One(one) => key == one,
+            KeyRange::From(from) => key >= from,
+            KeyRange::Between(from, end) => key >= from && key < end,
+        }
+    }
+
+    /// Whether no key can be one of them.
+    pub fn is_empty(self) -> bool {
+        matches!(self, KeyRange::Between(from, end) if end <= from)
+    }
+
+    /// Whether all keys from one on are in it.
+    pub fn is_endless(self) -> bool {
+        matches!(self, KeyRange::From(_))
+    }
+
+    fn bounds(self) -> (Bound<&'a [u8]>, Bound<&'a [u8]>) {
+        match self {
+            KeyRange::One(key) => (Bound::Included(key), Bound::Included(key)),
+            KeyRange::From(key) => (Bound::Included(key), Bound::Unbounded),
+            // A map panics on a range that ends before it begins.
+            KeyRange::Between(from, end) => (Bound::Included(from), Bound::Excluded(end.max(from))),
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct KeyIndex {
+    keys: BTreeMap<KeyBytes, KeyHistory>,
+    /// How many of them exist, in each part.
+    counts: KeyCounts,
+    /// The key at which [`KeyIndex::prune`] continues; `None` when it is done.
+    pruning: Option<KeyBytes>,
+}
+
+impl KeyIndex {
+    /// How many keys exist.
+    pub(super) fn len(&self) -> usize {
+        self.counts.total()
+    }
+
+    /// How many keys of a range exist at a revision that can be read.
+    pub(super) fn count(&self, keys: KeyRange<'_>, at: i64) -> usize {
+        let (mut from, end) = match keys {
+            KeyRange::One(key) => {
+                return usize::from(self.get(key).is_some_and(|history| history.at(at).is_some()));
+            }
+            KeyRange::From(from) => (from, None),
+            KeyRange::Between(from, end) => (from, Some(end.max(from))),
+        };
+        let singly = |from: &[u8], end: Option<&[u8]>| {
+            let keys = end.map_or(KeyRange::From(from), |end| KeyRange::Between(from, end));
+            self.range(keys).filter(|(_, history)| history.at(at).is_some()).count()
+        };
+        let (mut first, mut block) = self.counts.block_of(from);
+        let mut count = 0;
+        for (next, next_block) in self.counts.after(from) {
+            if end.is_some_and(|end| end <= &**next) {
+                break;
+            }
+            let is_whole = from == &**first && block.changed <= at;
+            count += if is_whole { block.existing } else { singly(from, Some(next)) };
+            (from, first, block) = (next, next, next_block);
+        }
+        count + singly(from, end)
+    }
+
+    /// Notes that a record may have made a key, or removed it.
+    fn note(&mut self, key: &KeyBytes, at: Revision, record: &KeyRecord, [before, now]: [bool; 2]) {
+        if before == now && !record.is_delete && record.kv.version > 1 {
+            return;
+        }
+        let Some(first) = self.counts.note(key, at.main, before, now) else { return };
+        let existing = self.keys.range::<[u8], _>(KeyRange::From(&first).bounds());
+        let existing = existing.filter(|(_, history)| history.latest().is_some()).map(|(key, _)| key);
+        self.counts.divide(&first, existing);
+    }
+
+    pub(super) fn get(&self, key: &[u8]) -> Option<&KeyHistory> {
+        self.keys.get(key)
+    }
+
+    /// The keys of a range with their histories, in order.
+    pub(super) fn range(&self, keys: KeyRange<'_>) -> impl Iterator<Item = (&KeyBytes, &KeyHistory)> {
+        self.keys.range::<[u8], _>(keys.bounds())
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&KeyBytes, &KeyHistory)> {
+        self.keys.iter()
+    }
+
+    /// Adds a change. Returns the key, what it was before, and what it is with it.
+    pub(super) fn push(
+        &mut self,
+        at: Revision,
+        record: &KeyRecord,
+    ) -> (KeyBytes, Option<Latest>, Option<Latest>) {
+        // A search in a large map takes longer than all else, and this one finds the key with its history.
+        let bounds = KeyRange::One(&record.kv.key).bounds();
+        if let Some((key, history)) = self.keys.range_mut::<[u8], _>(bounds).next() {
+            let before = history.latest();
+            history.push(at, record);
+            let (after, key) = (history.latest(), KeyBytes::clone(key));
+            self.note(&key, at, record, [before.is_some(), after.is_some()]);
+            return (key, before, after);
+        }
+        let key: KeyBytes = Arc::from(&*record.kv.key);
+        let mut history = KeyHistory::default();
+        history.push(at, record);
+        let after = history.latest();
+        self.keys.insert(KeyBytes::clone(&key), history);
+        self.note(&key, at, record, [false, after.is_some()]);
+        (key, None, after)
+    }
+
+    /// Adds a change that was stored. Most of them are of keys that are not here yet.
+    pub(super) fn restore(&mut self, at: Revision, record: &KeyRecord) {
+        let key = KeyBytes::from(&*record.kv.key);
+        let history = self.keys.entry(KeyBytes::clone(&key)).or_default();
+        let before = history.latest().is_some();
+        history.push(at, record);
+        let now = history.latest().is_some();
+        self.note(&key, at, record, [before, now]);
+    }
+
+    /// The sum of the hashes of all changes that can be read between a compaction and `until`.
+    pub(super) fn hash_between(&self, compacted: i64, until: i64) -> u64 {
+        let mut sum = 0u64;
+        for history in self.keys.values() {
+            let passed = history.versions.partition_point(|version| version.main <= compacted);
+            let kept = passed.checked_sub(1).map(|at| history.versions[at]).filter(|kept| !kept.is_delete());
+            let later = history.versions[passed..].iter().take_while(|version| version.main <= until);
+            for version in kept.iter().chain(later) {
+                sum = sum.wrapping_add(version.hash);
+            }
+        }
+        sum
+    }
+
+    /// A compaction has made older versions unreadable: [`KeyIndex::prune`] has to go over all keys again.
+    pub(super) fn prune_anew(&mut self) {
+        self.pruning = Some(KeyBytes::from([]));
+    }
+
+    /// The revisions that [`KeyIndex::prune`] has not removed yet.
+    pub(super) fn unpruned(&self, compacted: i64) -> impl Iterator<Item = Revision> {
+        let keys = self.pruning.is_some().then(|| self.keys.values());
+        let unreadable = move |history: &KeyHistory| {
+            let versions = &history.versions[..history.unreadable(compacted)];
+            versions.iter().map(|version| version.at()).collect::<SmallVec<[Revision; 4]>>()
+        };
+        keys.into_iter().flatten().flat_map(unreadable)
+    }
+
+    /// Removes what cannot be read after a compaction at `compacted`, from at most `keys` keys. Returns whether any had still to be
+    /// looked at.
+    pub(super) fn prune(&mut self, compacted: i64, keys: usize, mut removed: impl FnMut(Revision)) -> bool {
+        let Some(from) = self.pruning.take() else { return false };
+        let mut gone = Vec::new();
+        for (seen, (key, history)) in
+            self.keys.range_mut::<[u8], _>(KeyRange::From(&from).bounds()).enumerate()
+        {
+            if seen == keys {
+                self.pruning = Some(Arc::clone(key));
+                break;
+            }
+            history.prune(compacted, &mut removed);
+            if history.versions.is_empty() {
+                gone.push(Arc::clone(key));
+            }
+        }
+        for key in gone {
+            self.keys.remove(&key);
+        }
+        true
+    }
+}

@@ -1,0 +1,251 @@
+//! Leases: each ends at some moment unless it is renewed, and takes its keys with it.
+//!
+//! The moments are those of the leader's clock, which comes with the requests. A new leader starts the time of every lease
+//! anew ([`Op::RestartLeases`](super::request::V3Op::RestartLeases)), so clocks of different members are never compared. With
+//! checkpoints it gives each lease what that had left when the former leader last noted its clock.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::{KeyBytes, V3Refusal};
+use crate::keyspace::v2::hash::Hasher;
+
+/// The longest time to live, in seconds, as in etcd.
+pub const MAX_TTL_S: i64 = 9_000_000_000;
+const SECOND_NS: i64 = 1_000_000_000;
+
+/// The times of a lease, as they are stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeaseTimes {
+    /// The time to live that it was granted, in seconds.
+    pub ttl_s: i64,
+    /// When it ends by the leader's clock, in nanoseconds.
+    pub ends_ns: i64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct V3Lease {
+    /// The time to live that it was granted, in seconds.
+    pub ttl_s: i64,
+    /// When it ends by the leader's clock, in nanoseconds.
+    pub ends_ns: i64,
+    keys: BTreeSet<KeyBytes>,
+}
+
+impl V3Lease {
+    /// The keys that it takes with it, in order.
+    pub fn keys(&self) -> impl Iterator<Item = &KeyBytes> {
+        self.keys.iter()
+    }
+
+    /// How long it has left, in nanoseconds. All of its time if no leader has started that yet, because it comes from a backup, or if it
+    /// ends after the last moment that there is a number for.
+    pub fn left_ns(&self, now_ns: i64) -> i64 {
+        let granted = end(0, self.ttl_s);
+        if self.ends_ns <= granted || self.ends_ns == i64::MAX {
+            return granted;
+        }
+        self.ends_ns.saturating_sub(now_ns).clamp(0, granted)
+    }
+
+    /// Its times, as they are stored.
+    pub fn times(&self) -> LeaseTimes {
+        LeaseTimes { ttl_s: self.ttl_s, ends_ns: self.ends_ns }
+    }
+
+    fn hash(&self, id: i64) -> u64 {
+        let mut hasher = Hasher::default();
+        for number in [id, self.ttl_s, self.ends_ns] {
+            hasher.write(&number.to_le_bytes());
+        }
+        hasher.finish().half()
+    }
+}
+
+#[derive(Debug, Clone, Default)]
+pub struct V3Leases {
+    by_id: BTreeMap<i64, V3Lease>,
+    by_end: BTreeSet<(i64, i64)>,
+    /// The sum of their hashes.
+    sum: u64,
+    /// The leases that were granted, renewed or ended since [`V3Leases::take_changed`].
+    changed: BTreeSet<i64>,
+    /// The last checkpoint. Applying does not depend on it, so members may differ in it: it only tells a new leader what to propose.
+    checkpoint_ns: Option<i64>,
+}
+
+impl V3Leases {
+    /// How many there are.
+    pub fn len(&self) -> usize {
+        self.by_id.len()
+    }
+
+    /// Whether there is none.
+    pub fn is_empty(&self) -> bool {
+        self.by_id.is_empty()
+    }
+
+    pub fn get(&self, id: i64) -> Option<&V3Lease> {
+        self.by_id.get(&id)
+    }
+
+    /// All of them, in the order of their ids.
+    pub fn iter(&self) -> impl Iterator<Item = (i64, &V3Lease)> {
+        self.by_id.iter().map(|(id, lease)| (*id, lease))
+    }
+
+    /// When the next one ends, in nanoseconds by the leader's clock.
+    pub fn next_end(&self) -> Option<i64> {
+        self.by_end.first().map(|(ends_ns, _)| *ends_ns)
+    }
+
+    /// A moment that the clock of all leases has reached, if a leader has noted one.
+    pub fn checkpoint(&self) -> Option<i64> {
+        self.checkpoint_ns
+    }
+
+    pub(super) fn note_checkpoint(&mut self, now_ns: i64) {
+        self.checkpoint_ns = Some(now_ns);
+    }
+
+    /// A time before the checkpoint is of another leader's clock, by which the checkpoint would cut that lease short.
+    fn note_time(&mut self, now_ns: i64) {
+        self.checkpoint_ns = self.checkpoint_ns.map(|checkpoint_ns| checkpoint_ns.min(now_ns));
+    }
+
+    /// Takes the ids of those that were granted, renewed or have ended since the last call.
+    pub fn take_changed(&mut self) -> BTreeSet<i64> {
+        std::mem::take(&mut self.changed)
+    }
+
+    /// Adds a lease that was stored.
+    pub fn restore(&mut self, id: i64, ttl_s: i64, ends_ns: i64) {
+        self.set(id, V3Lease { ttl_s, ends_ns, keys: BTreeSet::new() });
+        self.changed.clear();
+    }
+
+    pub(super) fn sum(&self) -> u64 {
+        self.sum
+    }
+
+    pub(super) fn grant(&mut self, id: i64, ttl_s: i64, now_ns: i64) -> Result<(), V3Refusal> {
+        if ttl_s > MAX_TTL_S {
+            return Err(V3Refusal::LeaseTtlTooLarge);
+        }
+        if self.by_id.contains_key(&id) {
+            return Err(V3Refusal::LeaseExists);
+        }
+        self.note_time(now_ns);
+        self.set(id, V3Lease { ttl_s, ends_ns: end(now_ns, ttl_s), keys: BTreeSet::new() });
+        Ok(())
+    }
+
+    /// Starts its time anew. Returns the time to live; `None` if there is no such lease.
+    pub(super) fn renew(&mut self, id: i64, now_ns: i64) -> Option<i64> {
+        let mut lease = self.take(id)?;
+        let ttl_s = lease.ttl_s;
+        lease.ends_ns = end(now_ns, ttl_s);
+        self.note_time(now_ns);
+        self.set(id, lease);
+        Some(ttl_s)
+    }
+
+    pub(super) fn renew_all(&mut self, now_ns: i64) {
+        let ids: Vec<i64> = self.by_id.keys().copied().collect();
+        for id in ids {
+            self.renew(id, now_ns);
+        }
+        self.checkpoint_ns = None;
+    }
+
+    /// Gives each, from `now_ns` on, the time that it had left at `until_ns`.
+    pub(super) fn resume_all(&mut self, until_ns: i64, now_ns: i64) {
+        let ids: Vec<i64> = self.by_id.keys().copied().collect();
+        for id in ids {
+            let Some(mut lease) = self.take(id) else { continue };
+            lease.ends_ns = now_ns.saturating_add(lease.left_ns(until_ns));
+            self.set(id, lease);
+        }
+        self.checkpoint_ns = Some(now_ns);
+    }
+
+    /// The lease that ends first, if that is not after `now_ns`.
+    pub(super) fn next_ended(&self, now_ns: i64) -> Option<i64> {
+        self.by_end.first().filter(|(ends_ns, _)| *ends_ns <= now_ns).map(|(_, id)| *id)
+    }
+
+    fn set(&mut self, id: i64, lease: V3Lease) {
+        self.by_end.insert((lease.ends_ns, id));
+        self.sum = self.sum.wrapping_add(lease.hash(id));
+        self.by_id.insert(id, lease);
+        self.changed.insert(id);
+    }
+
+    /// Ends a lease. Its keys are the caller's to delete.
+    pub(super) fn take(&mut self, id: i64) -> Option<V3Lease> {
+        let lease = self.by_id.remove(&id)?;
+        self.by_end.remove(&(lease.ends_ns, id));
+        self.sum = self.sum.wrapping_sub(lease.hash(id));
+        self.changed.insert(id);
+        Some(lease)
+    }
+
+    /// Ties a key to a lease; 0 is none.
+    pub(super) fn attach(&mut self, id: i64, key: &KeyBytes) {
+        if let Some(lease) = self.by_id.get_mut(&id) {
+            lease.keys.insert(key.clone());
+        }
+    }
+
+    pub(super) fn detach(&mut self, id: i64, key: &KeyBytes) {
+        if let Some(lease) = self.by_id.get_mut(&id) {
+            lease.keys.remove(key);
+        }
+    }
+}
+
+fn end(now_ns: i64, ttl_s: i64) -> i64 {
+    now_ns.saturating_add(ttl_s.saturating_mul(SECOND_NS))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lease_of_a_backup_has_all_its_time() {
+        let now_ns = 50 * 365 * 86_400 * SECOND_NS;
+        let lease = |ends_ns| V3Lease { ttl_s: 60, ends_ns, ..V3Lease::default() };
+        assert_eq!(lease(60 * SECOND_NS).left_ns(now_ns), 60 * SECOND_NS);
+        assert_eq!(lease(now_ns + 7).left_ns(now_ns), 7);
+        assert_eq!(lease(now_ns - 7).left_ns(now_ns), 0);
+        let longest = V3Lease { ttl_s: MAX_TTL_S, ends_ns: end(now_ns, MAX_TTL_S), ..V3Lease::default() };
+        assert_eq!(longest.left_ns(now_ns + 7) / SECOND_NS, MAX_TTL_S);
+        // By a clock that is behind.
+        assert_eq!(lease(now_ns + 61 * SECOND_NS).left_ns(now_ns), 60 * SECOND_NS);
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod checkpoint_tests {
+    use super::*;
+
+    #[test]
+    fn a_new_leaders_clock_shortens_no_lease() {
+        let at = |seconds: i64| (1_000_000 + seconds) * SECOND_NS;
+        // The new leader's clock is behind or ahead, and it renews one lease before it resumes all.
+        for new in [-500, 500] {
+            let mut leases = V3Leases::default();
+            for id in [1, 2] {
+                leases.grant(id, 60, at(0)).unwrap();
+            }
+            leases.note_checkpoint(at(40));
+            leases.renew(2, at(new));
+            leases.resume_all(leases.checkpoint().unwrap(), at(new + 1));
+            let left = [1, 2].map(|id| leases.get(id).unwrap().left_ns(at(new + 1)) / SECOND_NS);
+            assert_eq!(left, [if new < 0 { 60 } else { 20 }, 60]);
+        }
+    }
+}

@@ -1,0 +1,241 @@
+//! The records of all revisions: the newest in memory, all others in an archive.
+//!
+//! ```text
+//! write --> recent --take_unwritten--> writing --written--> archive
+//! read  <----- the first of them that has it -------------------+
+//! ```
+//!
+//! The archive is on disk in a running member: [`crate::storage::segments`]. It follows later, because the raft log has everything.
+//! Without one, everything stays in memory, as in tests and in the simulation.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::sync::Arc;
+
+use etcd_proto::mvccpb::KeyValue;
+
+/// The memory of a record, without its key and value.
+const RECORD_OVERHEAD_BYTES: usize = 256;
+
+/// A revision, and which of its changes: a transaction may make several.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Revision {
+    /// The keyspace's revision.
+    pub main: i64,
+    /// Counts the changes of that revision from 0.
+    pub sub: u32,
+}
+
+/// The record of one change of a key.
+#[derive(Debug, Clone, PartialEq)]
+pub struct KeyRecord {
+    /// The key with its new value; for a delete, only the key and the revision.
+    pub kv: KeyValue,
+    /// Whether the key was deleted.
+    pub is_delete: bool,
+}
+
+/// The archive cannot be read, or not be written.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("v3 keyspace: {0}")]
+pub struct ArchiveError(pub String);
+
+/// Keeps records outside of memory. What it shows does not change by itself: only [`Records`] says when something was
+/// written.
+pub trait Archive: Debug + Send + Sync {
+    /// The record of a revision; `None` if it was removed.
+    ///
+    /// # Errors
+    /// [`ArchiveError`].
+    fn get(&self, at: Revision) -> Result<Option<KeyRecord>, ArchiveError>;
+
+    /// Gives `take` the records of these revisions, which ascend, as [`Archive::get`] would: one call for each, in their order.
+    ///
+    /// # Errors
+    /// [`ArchiveError`].
+    fn get_each(
+        &self,
+        revisions: &[Revision],
+        take: &mut dyn FnMut(Option<KeyRecord>),
+    ) -> Result<(), ArchiveError> {
+        revisions.iter().try_for_each(|at| self.get(*at).map(&mut *take))
+    }
+
+    /// The records from `from` on, in order, until `take` returns `false`.
+    ///
+    /// # Errors
+    /// [`ArchiveError`].
+    fn scan(
+        &self,
+        from: Revision,
+        take: &mut dyn FnMut(Revision, KeyRecord) -> bool,
+    ) -> Result<(), ArchiveError>;
+
+    /// The archive as it is at this moment, for a reader that takes its time.
+    fn view(&self) -> Arc<dyn Archive>;
+}
+
+/// Records that are not in the archive yet.
+pub type RecentRecords = BTreeMap<Revision, Arc<KeyRecord>>;
+
+/// The changes that must be written to the archive, atomically.
+#[derive(Debug, Clone, Default)]
+pub struct UnwrittenRecords {
+    pub added: Arc<RecentRecords>,
+    /// To be removed. Those of one key stand together and oldest first: as long as its delete is there, so is no value of it
+    /// from before.
+    pub removed: Arc<Vec<Revision>>,
+}
+
+#[derive(Debug, Default)]
+pub struct Records {
+    recent: RecentRecords,
+    removed: Vec<Revision>,
+    /// The last result of [`Records::take_unwritten`], until it is written.
+    writing: UnwrittenRecords,
+    archive: Option<Arc<dyn Archive>>,
+    /// Bytes of keys and values in `recent` and in `writing`.
+    bytes: usize,
+    writing_bytes: usize,
+}
+
+fn bytes_of(record: &KeyRecord) -> usize {
+    record.kv.key.len() + record.kv.value.len()
+}
+
+impl Records {
+    /// Keeps records in `archive` from here on.
+    pub fn set_archive(&mut self, archive: Arc<dyn Archive>) {
+        self.archive = Some(archive);
+    }
+
+    /// Whether there is an archive.
+    pub fn has_archive(&self) -> bool {
+        self.archive.is_some()
+    }
+
+    /// Keeps records that were stored, where there is no archive.
+    pub fn load(&mut self, records: RecentRecords) {
+        self.bytes += records.values().map(|record| bytes_of(record)).sum::<usize>();
+        self.recent.extend(records);
+    }
+
+    /// Adds the record of a new change.
+    pub(super) fn push(&mut self, at: Revision, record: KeyRecord) -> Arc<KeyRecord> {
+        self.bytes += bytes_of(&record);
+        let record = Arc::new(record);
+        self.recent.insert(at, Arc::clone(&record));
+        record
+    }
+
+    /// Forgets a record that no reader can ask for.
+    pub(super) fn remove(&mut self, at: Revision) {
+        if let Some(record) = self.recent.remove(&at) {
+            self.bytes -= bytes_of(&record);
+        } else if self.archive.is_some() {
+            self.removed.push(at);
+        }
+    }
+
+    /// The record of a revision.
+    ///
+    /// # Errors
+    /// [`ArchiveError`].
+    pub fn get(&self, at: Revision) -> Result<Option<Arc<KeyRecord>>, ArchiveError> {
+        if let Some(record) = self.in_memory(at) {
+            return Ok(Some(record));
+        }
+        let Some(archive) = &self.archive else { return Ok(None) };
+        Ok(archive.get(at)?.map(Arc::new))
+    }
+
+    /// The record of a revision if it is in memory.
+    pub(super) fn in_memory(&self, at: Revision) -> Option<Arc<KeyRecord>> {
+        self.recent.get(&at).or_else(|| self.writing.added.get(&at)).cloned()
+    }
+
+    /// All records in memory, oldest first.
+    pub(super) fn all_in_memory(&self) -> [Arc<RecentRecords>; 2] {
+        [Arc::clone(&self.writing.added), Arc::new(self.recent.clone())]
+    }
+
+    /// The revisions to be removed that may still be in the archive or in [`Records::all_in_memory`].
+    pub(super) fn pending_removals(&self) -> Vec<Revision> {
+        self.writing.removed.iter().chain(&self.removed).copied().collect()
+    }
+
+    /// The archive as it is at this moment.
+    pub(super) fn view(&self) -> Option<Arc<dyn Archive>> {
+        self.archive.as_ref().map(|archive| archive.view())
+    }
+
+    /// The records from `from` on, in order: at most `most`, but all of their last revision.
+    ///
+    /// # Errors
+    /// [`ArchiveError`].
+    pub fn since(
+        &self,
+        from: Revision,
+        most: usize,
+    ) -> Result<Vec<(Revision, Arc<KeyRecord>)>, ArchiveError> {
+        let mut found: Vec<(Revision, Arc<KeyRecord>)> = Vec::new();
+        let is_enough = |found: &[(Revision, Arc<KeyRecord>)], next: Revision| {
+            found.len() >= most && found.last().is_some_and(|(last, _)| last.main != next.main)
+        };
+        // Records that are being written may be in the archive already.
+        let in_memory = || self.writing.added.range(from..).chain(self.recent.range(from..));
+        let first = in_memory().next().map(|(at, _)| *at);
+        if let Some(archive) = &self.archive {
+            archive.scan(from, &mut |at, record| {
+                let more = first.is_none_or(|first| at < first) && !is_enough(&found, at);
+                if more {
+                    found.push((at, Arc::new(record)));
+                }
+                more
+            })?;
+        }
+        for (at, record) in in_memory() {
+            if is_enough(&found, *at) {
+                break;
+            }
+            found.push((*at, Arc::clone(record)));
+        }
+        Ok(found)
+    }
+
+    /// Bytes of keys and values that are not in the archive yet.
+    pub fn unwritten_bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// About how much memory the records take that [`Records::take_unwritten`] has not returned yet.
+    pub fn recent_memory(&self) -> usize {
+        self.bytes.saturating_sub(self.writing_bytes) + self.recent.len() * RECORD_OVERHEAD_BYTES
+    }
+
+    /// Takes what the archive lacks. It can still be read here until [`Records::forget_written`]; if writing fails, the next call
+    /// returns it again with what has come since.
+    pub fn take_unwritten(&mut self) -> UnwrittenRecords {
+        let recent = std::mem::take(&mut self.recent);
+        let removed = std::mem::take(&mut self.removed);
+        if self.writing.added.is_empty() && self.writing.removed.is_empty() {
+            self.writing = UnwrittenRecords { added: Arc::new(recent), removed: Arc::new(removed) };
+        } else {
+            let UnwrittenRecords { added, removed: before } = &mut self.writing;
+            let added = Arc::make_mut(added);
+            added.extend(recent);
+            for record in removed.iter().filter_map(|at| added.remove(at)) {
+                self.bytes -= bytes_of(&record);
+            }
+            Arc::make_mut(before).extend(removed);
+        }
+        self.writing_bytes = self.bytes;
+        self.writing.clone()
+    }
+
+    /// Drops the last result of [`Records::take_unwritten`], which is in the archive now.
+    pub fn forget_written(&mut self) {
+        self.writing = UnwrittenRecords::default();
+        self.bytes -= std::mem::take(&mut self.writing_bytes);
+    }
+}

@@ -1,0 +1,255 @@
+//! An interval tree: finds the key ranges that contain a key, without visiting the others.
+//!
+//! A treap: a search tree by where ranges begin, which random ranks keep balanced. Each node knows how far the ranges below it
+//! reach, so a search leaves out whole branches that end before the key.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use crate::keyspace::v3::index::KeyRange;
+
+/// A range of keys that is not empty.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Span {
+    from: Bytes,
+    until: RangeEnd,
+}
+
+/// Where a range ends. The order of the variants is that of the ends.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum RangeEnd {
+    Before(Bytes),
+    Never,
+}
+
+impl RangeEnd {
+    fn is_after(&self, key: &[u8]) -> bool {
+        match self {
+            RangeEnd::Before(end) => key < &**end,
+            RangeEnd::Never => true,
+        }
+    }
+}
+
+impl Span {
+    /// The range that the fields `key` and `range_end` of a request mean; `None` if no key can be in it.
+    pub(super) fn new(key: &Bytes, range_end: &Bytes) -> Option<Span> {
+        let until = match KeyRange::new(key, range_end) {
+            keys if keys.is_empty() => return None,
+            KeyRange::From(_) => RangeEnd::Never,
+            KeyRange::Between(_, _) => RangeEnd::Before(range_end.clone()),
+            // The next key after it.
+            KeyRange::One(key) => RangeEnd::Before([key, &[0]].concat().into()),
+        };
+        Some(Span { from: key.clone(), until })
+    }
+}
+
+/// A set of ranges; each belongs to one or more numbers.
+#[derive(Debug, Default)]
+pub(super) struct Ranges {
+    root: RangeBranch,
+    /// The state of the generator of ranks.
+    random: u64,
+}
+
+type RangeBranch = Option<Box<RangeNode>>;
+
+#[derive(Debug)]
+struct RangeNode {
+    span: Span,
+    numbers: BTreeSet<usize>,
+    /// Higher than that of every node below.
+    rank: u64,
+    /// The last end in this branch.
+    furthest: RangeEnd,
+    left: RangeBranch,
+    right: RangeBranch,
+}
+
+impl Ranges {
+    /// An empty set. A seed that clients do not know keeps them from choosing ranges that unbalance it.
+    pub(super) fn new(seed: u64) -> Ranges {
+        Ranges { root: None, random: seed }
+    }
+
+    /// Adds a range for a number.
+    pub(super) fn insert(&mut self, span: &Span, number: usize) {
+        if let Some(node) = find(&mut self.root, span) {
+            node.numbers.insert(number);
+            return;
+        }
+        let rank = self.next_rank();
+        let (numbers, furthest) = (BTreeSet::from([number]), span.until.clone());
+        let node = RangeNode { span: span.clone(), numbers, rank, furthest, left: None, right: None };
+        self.root = Some(insert(self.root.take(), Box::new(node)));
+    }
+
+    /// Removes a number's range.
+    pub(super) fn remove(&mut self, span: &Span, number: usize) {
+        let Some(node) = find(&mut self.root, span) else { return };
+        node.numbers.remove(&number);
+        if node.numbers.is_empty() {
+            self.root = without(self.root.take(), span);
+        }
+    }
+
+    /// Calls `found` with every number that has a range with `key` in it.
+    pub(super) fn containing(&self, key: &[u8], mut found: impl FnMut(usize)) {
+        visit(&self.root, key, &mut found);
+    }
+
+    /// `SplitMix64`.
+    fn next_rank(&mut self) -> u64 {
+        self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mixed = (self.random ^ (self.random >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        mixed ^ (mixed >> 31)
+    }
+}
+
+impl RangeNode {
+    /// Brings what it knows of its branch up to date.
+    fn refresh(&mut self) {
+        let below = [&self.left, &self.right].into_iter().flatten().map(|node| &node.furthest);
+        let furthest = below.fold(&self.span.until, Ord::max).clone();
+        self.furthest = furthest;
+    }
+}
+
+fn find<'a>(tree: &'a mut RangeBranch, span: &Span) -> Option<&'a mut RangeNode> {
+    let mut node = tree.as_deref_mut()?;
+    while *span != node.span {
+        node = if *span < node.span { node.left.as_deref_mut()? } else { node.right.as_deref_mut()? };
+    }
+    Some(node)
+}
+
+fn insert(tree: RangeBranch, mut new: Box<RangeNode>) -> Box<RangeNode> {
+    let Some(mut node) = tree else { return new };
+    if new.rank > node.rank {
+        (new.left, new.right) = split(Some(node), &new.span);
+        new.refresh();
+        return new;
+    }
+    let side = if new.span < node.span { &mut node.left } else { &mut node.right };
+    *side = Some(insert(side.take(), new));
+    node.refresh();
+    node
+}
+
+/// The nodes before `at`, and those after it.
+fn split(tree: RangeBranch, at: &Span) -> (RangeBranch, RangeBranch) {
+    let Some(mut node) = tree else { return (None, None) };
+    if node.span < *at {
+        let (before, after) = split(node.right.take(), at);
+        node.right = before;
+        node.refresh();
+        (Some(node), after)
+    } else {
+        let (before, after) = split(node.left.take(), at);
+        node.left = after;
+        node.refresh();
+        (before, Some(node))
+    }
+}
+
+fn without(tree: RangeBranch, span: &Span) -> RangeBranch {
+    let mut node = tree?;
+    if *span == node.span {
+        return merge(node.left, node.right);
+    }
+    let side = if *span < node.span { &mut node.left } else { &mut node.right };
+    *side = without(side.take(), span);
+    node.refresh();
+    Some(node)
+}
+
+/// Merges two trees. All of `left` must be before all of `right`.
+fn merge(left: RangeBranch, right: RangeBranch) -> RangeBranch {
+    match (left, right) {
+        (Some(mut left), Some(right)) if left.rank > right.rank => {
+            left.right = merge(left.right.take(), Some(right));
+            left.refresh();
+            Some(left)
+        }
+        (Some(left), Some(mut right)) => {
+            right.left = merge(Some(left), right.left.take());
+            right.refresh();
+            Some(right)
+        }
+        (left, right) => left.or(right),
+    }
+}
+
+fn visit(tree: &RangeBranch, key: &[u8], found: &mut impl FnMut(usize)) {
+    let Some(node) = tree else { return };
+    if !node.furthest.is_after(key) {
+        return;
+    }
+    visit(&node.left, key, found);
+    if *node.span.from <= *key {
+        if node.span.until.is_after(key) {
+            node.numbers.iter().copied().for_each(&mut *found);
+        }
+        visit(&node.right, key, found);
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn key() -> impl Strategy<Value = Bytes> {
+        proptest::collection::vec(0u8..4, 0..4).prop_map(Bytes::from)
+    }
+
+    proptest! {
+        #[test]
+        fn those_that_contain_a_key_are_found_and_no_others(
+            changes in proptest::collection::vec((key(), key(), 0usize..9, any::<bool>()), 1..80),
+            asked in proptest::collection::vec(key(), 1..20),
+        ) {
+            // Two ways to name a range, such as one key and all keys before the next, are the same range.
+            let (mut ranges, mut model) = (Ranges::new(7), BTreeMap::new());
+            for (from, end, number, is_added) in changes {
+                let Some(span) = Span::new(&from, &end) else { continue };
+                if is_added {
+                    ranges.insert(&span, number);
+                    model.insert((span, number), (from, end));
+                } else {
+                    ranges.remove(&span, number);
+                    model.remove(&(span, number));
+                }
+            }
+            for key in asked {
+                let mut found = Vec::new();
+                ranges.containing(&key, |number| found.push(number));
+                found.sort_unstable();
+                let contain = model.iter().filter(|(_, (from, end))| KeyRange::new(from, end).contains(&key));
+                let mut wanted: Vec<usize> = contain.map(|((_, number), _)| *number).collect();
+                wanted.sort_unstable();
+                prop_assert_eq!(found, wanted);
+            }
+        }
+    }
+
+    #[test]
+    fn ten_thousand_ranges_make_no_deep_tree() {
+        fn depth(tree: &RangeBranch) -> usize {
+            tree.as_ref().map_or(0, |node| 1 + depth(&node.left).max(depth(&node.right)))
+        }
+        let mut ranges = Ranges::new(1);
+        for number in 0..10_000 {
+            let key = Bytes::from(format!("{number:05}"));
+            ranges.insert(&Span::new(&key, &Bytes::new()).unwrap(), number);
+        }
+        assert!(depth(&ranges.root) < 60, "{}", depth(&ranges.root));
+    }
+}

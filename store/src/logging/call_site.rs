@@ -1,0 +1,27 @@
+//! Throttles repeated log lines, for each call site separately.
+
+use std::panic::Location;
+
+use parking_lot::Mutex;
+
+use crate::logging::throttle::{Admitted, LogThrottle};
+use crate::os::clock::now;
+
+/// Whether the caller should log a line about a lasting `cause`: the first time, and then every half minute.
+#[track_caller]
+pub(crate) fn should_log(cause: &str) -> Option<Admitted> {
+    static TOLD: Mutex<LogThrottle<&Location<'static>>> = Mutex::new(LogThrottle::new());
+    TOLD.lock().admit(now(), &Location::caller(), cause)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_place_tells_its_causes_once() {
+        let tell = |cause| should_log(cause).is_some();
+        assert_eq!(["a", "b", "a"].map(tell), [true, true, false]);
+        assert!(should_log("a").is_some());
+    }
+}

@@ -1,0 +1,319 @@
+//! Counts clients' requests: gRPC calls, and requests of the v2 API.
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+use std::time::{Duration, Instant};
+
+use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec};
+use prost_reflect::MethodDescriptor;
+
+use super::make::{Buckets, Maker};
+use crate::os::clock::now;
+use crate::wire::v3_request::POOL;
+
+const HTTP_BUCKETS: Buckets = (0.0005, 13);
+const UNARY: &str = "unary";
+const OK: &str = "OK";
+
+#[derive(Debug)]
+pub struct Calls {
+    started: IntCounterVec,
+    handled: IntCounterVec,
+    times: HistogramVec,
+    requests: IntCounterVec,
+    answers: IntCounterVec,
+    by_client: IntCounterVec,
+    /// The counters of the most frequent calls, with their labels resolved in advance.
+    keys: Vec<(&'static str, KeyCalls)>,
+    received: IntCounter,
+    sent: IntCounter,
+    unread: IntCounterVec,
+}
+
+/// The counters of one method.
+#[derive(Debug, Clone)]
+struct KeyCalls {
+    started: IntCounter,
+    handled: IntCounter,
+    times: Histogram,
+    requests: IntCounter,
+    answers: IntCounter,
+}
+
+const KEY_CALLS: [&str; 5] = [
+    "/etcdserverpb.KV/Range",
+    "/etcdserverpb.KV/Put",
+    "/etcdserverpb.KV/DeleteRange",
+    "/etcdserverpb.KV/Txn",
+    "/etcdserverpb.KV/Compact",
+];
+
+/// The services whose counters etcd exports before their first call.
+const COUNTED: [&str; 2] = ["/etcdserverpb.", "/grpc.health."];
+
+/// All codes that a call can end with, as Go names them.
+const CODES: [&str; 17] = [
+    OK,
+    "Canceled",
+    "Unknown",
+    "InvalidArgument",
+    "DeadlineExceeded",
+    "NotFound",
+    "AlreadyExists",
+    "PermissionDenied",
+    "ResourceExhausted",
+    "FailedPrecondition",
+    "Aborted",
+    "OutOfRange",
+    "Unimplemented",
+    "Internal",
+    "Unavailable",
+    "DataLoss",
+    "Unauthenticated",
+];
+
+/// The `grpc_type` of every call: whether its requests and its responses are streamed.
+static KINDS: LazyLock<BTreeMap<String, &'static str>> = LazyLock::new(|| {
+    let kind = |method: &MethodDescriptor| match (method.is_client_streaming(), method.is_server_streaming())
+    {
+        (false, false) => UNARY,
+        (false, true) => "server_stream",
+        (true, false) => "client_stream",
+        (true, true) => "bidi_stream",
+    };
+    let calls = POOL.services().flat_map(|service| service.methods().collect::<Vec<_>>());
+    calls
+        .map(|method| (format!("/{}/{}", method.parent_service().full_name(), method.name()), kind(&method)))
+        .collect()
+});
+
+/// The service and the method of a call.
+fn names(path: &str) -> (&str, &str) {
+    path.trim_start_matches('/').split_once('/').unwrap_or(("unknown", "unknown"))
+}
+
+fn kind(path: &str, is_stream: bool) -> &'static str {
+    if is_stream { KINDS.get(path).copied().unwrap_or(UNARY) } else { UNARY }
+}
+
+impl Calls {
+    pub(super) fn new(make: &Maker) -> Calls {
+        const LABELS: &[&str] = &["grpc_method", "grpc_service", "grpc_type"];
+        let started = make.counters("grpc_server_started_total", "Calls that were begun.", LABELS);
+        let handled = make.counters(
+            "grpc_server_handled_total",
+            "Calls that have ended.",
+            &["grpc_code", "grpc_method", "grpc_service", "grpc_type"],
+        );
+        let times =
+            make.histograms("grpc_server_handling_seconds", "Time of calls until their end.", LABELS, None);
+        let requests = make.counters("grpc_server_msg_received_total", "Messages that have come.", LABELS);
+        let answers = make.counters("grpc_server_msg_sent_total", "Messages that were sent.", LABELS);
+        // Dashboards subtract handled calls from started ones, and show nothing if either series is missing.
+        for (path, kind) in
+            KINDS.iter().filter(|(path, _)| COUNTED.iter().any(|begin| path.starts_with(begin)))
+        {
+            let (service, method) = names(path);
+            for counters in [&started, &requests, &answers] {
+                counters.with_label_values(&[method, service, kind]);
+            }
+            for code in CODES {
+                handled.with_label_values(&[code, method, service, kind]);
+            }
+        }
+        let keys = KEY_CALLS.map(|path| {
+            let (service, method) = names(path);
+            let labels = &[method, service, UNARY];
+            let calls = KeyCalls {
+                started: started.with_label_values(labels),
+                handled: handled.with_label_values(&[OK, method, service, UNARY]),
+                times: times.with_label_values(labels),
+                requests: requests.with_label_values(labels),
+                answers: answers.with_label_values(labels),
+            };
+            (path, calls)
+        });
+        Calls {
+            started,
+            handled,
+            times,
+            requests,
+            answers,
+            by_client: make.counters(
+                "etcd_server_client_requests_total",
+                "Calls by the version that the client says it has.",
+                &["client_api_version", "type"],
+            ),
+            keys: keys.into(),
+            received: make
+                .counter("etcd_network_client_grpc_received_bytes_total", "Bytes of requests of gRPC."),
+            sent: make.counter("etcd_network_client_grpc_sent_bytes_total", "Bytes of answers of gRPC."),
+            unread: make.counters(
+                "etcd_network_server_stream_failures_total",
+                "Streams of gRPC that have ended with a request that could not be read.",
+                &["API", "Type"],
+            ),
+        }
+    }
+
+    fn key(&self, path: &str) -> Option<&KeyCalls> {
+        self.keys.iter().find(|(known, _)| *known == path).map(|(_, calls)| calls)
+    }
+
+    /// Counts the start of a call. `client` is the version that the client reports.
+    pub fn started(&self, path: &str, is_stream: bool, client: Option<&str>) {
+        let client = client.filter(|version| is_version(version)).unwrap_or("unknown");
+        self.by_client.with_label_values(&[client, if is_stream { "stream" } else { UNARY }]).inc();
+        if let Some(calls) = self.key(path) {
+            return calls.started.inc();
+        }
+        let (service, method) = names(path);
+        self.started.with_label_values(&[method, service, kind(path, is_stream)]).inc();
+    }
+
+    /// Counts the end of a call that started at `begun`. `failure` is its gRPC code; `None` for success.
+    pub fn handled(&self, path: &str, is_stream: bool, begun: Instant, failure: Option<&str>) {
+        let took = now().duration_since(begun).as_secs_f64();
+        if failure.is_none()
+            && let Some(calls) = self.key(path)
+        {
+            calls.times.observe(took);
+            return calls.handled.inc();
+        }
+        let (service, method) = names(path);
+        let kind = kind(path, is_stream);
+        self.times.with_label_values(&[method, service, kind]).observe(took);
+        self.handled.with_label_values(&[failure.unwrap_or(OK), method, service, kind]).inc();
+    }
+
+    /// Counts the request of a unary call, and its size.
+    pub fn received(&self, path: &str, bytes: usize) {
+        match self.key(path) {
+            Some(calls) => calls.requests.inc(),
+            None => flow(&self.requests, path, false).inc(),
+        }
+        self.received.inc_by(bytes as u64);
+    }
+
+    /// Counts the response of a unary call, and its size.
+    pub fn sent(&self, path: &str, bytes: usize) {
+        match self.key(path) {
+            Some(calls) => calls.answers.inc(),
+            None => flow(&self.answers, path, false).inc(),
+        }
+        self.sent.inc_by(bytes as u64);
+    }
+
+    /// Counts a stream that has ended because a request could not be read. `api` is etcd's label for it.
+    pub fn unread(&self, api: &str) {
+        self.unread.with_label_values(&[api, "receive"]).inc();
+    }
+
+    /// The counters for the requests and for the responses of a streaming call.
+    pub fn stream(&self, path: &str) -> [CallTraffic; 2] {
+        let flows = [(&self.requests, &self.received), (&self.answers, &self.sent)];
+        flows.map(|(messages, bytes)| CallTraffic {
+            messages: flow(messages, path, true),
+            bytes: bytes.clone(),
+        })
+    }
+}
+
+fn flow(messages: &IntCounterVec, path: &str, is_stream: bool) -> IntCounter {
+    let (service, method) = names(path);
+    messages.with_label_values(&[method, service, kind(path, is_stream)])
+}
+
+/// The messages of a call in one direction.
+#[derive(Debug)]
+pub struct CallTraffic {
+    messages: IntCounter,
+    bytes: IntCounter,
+}
+
+impl CallTraffic {
+    /// Counts a message and its size.
+    pub fn add(&self, bytes: usize) {
+        self.messages.inc();
+        self.bytes.inc_by(bytes as u64);
+    }
+}
+
+/// Whether a text is a version of etcd, such as 3.5. Other texts do not become labels, or clients could create any number of series.
+fn is_version(text: &str) -> bool {
+    let minor = text.strip_prefix("3.").unwrap_or_default();
+    (1..=2).contains(&minor.len()) && minor.bytes().all(|byte| byte.is_ascii_digit())
+}
+
+/// Requests of the v2 API.
+#[derive(Debug)]
+pub struct Http {
+    received: IntCounterVec,
+    failed: IntCounterVec,
+    times: HistogramVec,
+}
+
+impl Http {
+    pub(super) fn new(make: &Maker) -> Http {
+        Http {
+            received: make.counters("etcd_http_received_total", "Requests of the v2 API.", &["method"]),
+            failed: make.counters(
+                "etcd_http_failed_total",
+                "Requests of the v2 API that were answered with an error.",
+                &["code", "method"],
+            ),
+            times: make.histograms(
+                "etcd_http_successful_duration_seconds",
+                "Time of successful requests of the v2 API, but for watches.",
+                &["method"],
+                Some(HTTP_BUCKETS),
+            ),
+        }
+    }
+
+    /// Counts a request.
+    pub fn received(&self, method: &str) {
+        self.received.with_label_values(&[method]).inc();
+    }
+
+    /// Counts a response, with its status and duration.
+    pub fn answered(&self, method: &str, status: u16, took: Duration) {
+        if status < 400 {
+            self.times.with_label_values(&[method]).observe(took.as_secs_f64());
+        } else {
+            self.failed.with_label_values(&[&status.to_string(), method]).inc();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Whoever subtracts the streams that have ended from those that were begun needs both.
+    #[test]
+    fn calls_are_there_before_the_first_one_ends() {
+        let make = Maker::default();
+        let calls = Calls::new(&make);
+        let watch = "/etcdserverpb.Watch/Watch";
+        calls.started(watch, true, None);
+        calls.started("/etcdserverpb.Maintenance/Snapshot", true, None);
+        let text = prometheus::TextEncoder::new().encode_to_string(&make.0.gather()).unwrap_or_default();
+        let labels = r#"grpc_method="Watch",grpc_service="etcdserverpb.Watch",grpc_type="bidi_stream""#;
+        for line in [
+            format!("grpc_server_started_total{{{labels}}} 1"),
+            format!(r#"grpc_server_handled_total{{grpc_code="OK",{labels}}} 0"#),
+            format!(r#"grpc_server_handled_total{{grpc_code="Unavailable",{labels}}} 0"#),
+            r#"grpc_server_started_total{grpc_method="Snapshot",grpc_service="etcdserverpb.Maintenance",grpc_type="server_stream"} 1"#.to_owned(),
+        ] {
+            assert!(text.lines().any(|found| found == line), "{line}");
+        }
+        assert_eq!(text.lines().filter(|line| line.contains(r#"grpc_method="Snapshot""#)).count(), 20);
+    }
+
+    #[test]
+    fn a_client_makes_no_labels_of_its_own() {
+        assert!(["3.4", "3.10"].into_iter().all(is_version));
+        assert!(["", "3.", "3.100", "4.0", "3.x", "3.4.1", "x"].into_iter().all(|text| !is_version(text)));
+    }
+}

@@ -1,0 +1,146 @@
+//! Counts what is done with the v3 keyspace and its leases.
+
+use std::time::Duration;
+
+use etcd_proto::etcdserverpb::TxnResponse;
+use etcd_proto::etcdserverpb::response_op::Response;
+use prometheus::{Histogram, IntCounter};
+
+use super::make::Maker;
+use crate::keyspace::v3::V3Outcome;
+use crate::keyspace::v3::request::{V3Answer, V3Change};
+
+/// Requests to the keyspace. Those that change it are counted where they are applied, at all members.
+#[derive(Debug)]
+pub struct KeyspaceCounts {
+    ranges: IntCounter,
+    /// The durations of failed and of successful calls of `Range`.
+    range_times: [Histogram; 2],
+    puts: IntCounter,
+    deletes: IntCounter,
+    txns: IntCounter,
+    put_bytes: IntCounter,
+    granted: IntCounter,
+    revoked: IntCounter,
+    renewed: IntCounter,
+    expired: IntCounter,
+    times_to_live: Histogram,
+}
+
+/// Operations of one request.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Operations {
+    ranges: u64,
+    puts: u64,
+    deletes: u64,
+}
+
+impl KeyspaceCounts {
+    pub(super) fn new(make: &Maker) -> KeyspaceCounts {
+        let range_times = make.histograms(
+            "etcd_server_range_duration_seconds",
+            "Time in which ranges were read, without the wait for a quorum.",
+            &["success"],
+            Some((0.0001, 20)),
+        );
+        KeyspaceCounts {
+            range_times: ["false", "true"].map(|success| range_times.with_label_values(&[success])),
+            ranges: make.counter("etcd_mvcc_range_total", "Ranges of the v3 keyspace that were read."),
+            puts: make.counter("etcd_mvcc_put_total", "Puts, also those within transactions."),
+            deletes: make.counter("etcd_mvcc_delete_total", "Deletes, also those within transactions."),
+            txns: make.counter("etcd_mvcc_txn_total", "Requests with several operations."),
+            put_bytes: make.counter(
+                "etcd_debugging_mvcc_total_put_size_in_bytes",
+                "Bytes of keys and values that were put.",
+            ),
+            granted: make.counter("etcd_debugging_lease_granted_total", "Leases that were granted."),
+            revoked: make.counter("etcd_debugging_lease_revoked_total", "Leases that have ended."),
+            renewed: make.counter(
+                "etcd_debugging_lease_renewed_total",
+                "Leases that were renewed while this member led.",
+            ),
+            expired: make.counter(
+                "etcd_debugging_server_lease_expired_total",
+                "Leases that ran out while this member led.",
+            ),
+            times_to_live: make.histogram(
+                "etcd_debugging_lease_ttl_total",
+                "Times to live that leases were granted, in seconds.",
+                (1.0, 24),
+            ),
+        }
+    }
+
+    /// A range was read.
+    pub fn read(&self) {
+        self.ranges.inc();
+    }
+
+    /// A call of `Range` has taken so long.
+    pub fn time_range(&self, is_success: bool, took: Duration) {
+        self.range_times[usize::from(is_success)].observe(took.as_secs_f64());
+    }
+
+    /// Counts a read-only transaction with this many ranges.
+    pub fn read_txn(&self, ranges: u64) {
+        self.add(&Operations { ranges, ..Operations::default() });
+    }
+
+    /// A request was applied. `leads` says whether this member does.
+    #[expect(clippy::cast_precision_loss, reason = "no time to live is that long")]
+    pub(super) fn applied(&self, outcome: &V3Outcome, leads: bool) {
+        let changes = outcome.changes.len() as u64;
+        match &outcome.result {
+            Ok(V3Answer::Put(_)) => self.add(&Operations { puts: 1, ..Operations::default() }),
+            Ok(V3Answer::DeleteRange(_)) => self.add(&Operations { deletes: 1, ..Operations::default() }),
+            Ok(V3Answer::Txn(txn)) => self.add(&Operations::of(txn)),
+            Ok(V3Answer::Granted { ttl_s, .. }) => {
+                self.granted.inc();
+                self.times_to_live.observe(*ttl_s as f64);
+            }
+            Ok(V3Answer::Renewed(ttl_s)) => self.renewed.inc_by(u64::from(leads && *ttl_s > 0)),
+            Ok(V3Answer::Revoked(_)) => {
+                self.revoked.inc();
+                self.add(&Operations { deletes: changes, ..Operations::default() });
+            }
+            Ok(V3Answer::Expired(leases)) => {
+                self.revoked.inc_by(*leases);
+                self.expired.inc_by(if leads { *leases } else { 0 });
+                self.add(&Operations { deletes: changes, ..Operations::default() });
+            }
+            Ok(V3Answer::Compacted(_) | V3Answer::Done) | Err(_) => {}
+        }
+        let size = |change: &V3Change| (change.kv().key.len() + change.kv().value.len()) as u64;
+        self.put_bytes
+            .inc_by(outcome.changes.iter().filter(|change| !change.record.is_delete).map(size).sum());
+    }
+
+    fn add(&self, done: &Operations) {
+        let Operations { ranges, puts, deletes } = *done;
+        self.ranges.inc_by(ranges);
+        self.puts.inc_by(puts);
+        self.deletes.inc_by(deletes);
+        // As etcd counts them.
+        self.txns.inc_by(u64::from(ranges + puts + deletes > 1));
+    }
+}
+
+impl Operations {
+    /// The operations that a transaction has carried out.
+    fn of(txn: &TxnResponse) -> Operations {
+        let mut all = Operations::default();
+        for response in txn.responses.iter().filter_map(|op| op.response.as_ref()) {
+            match response {
+                Response::ResponseRange(_) => all.ranges += 1,
+                Response::ResponsePut(_) => all.puts += 1,
+                Response::ResponseDeleteRange(_) => all.deletes += 1,
+                Response::ResponseTxn(inner) => {
+                    let Operations { ranges, puts, deletes } = Operations::of(inner);
+                    (all.ranges, all.puts, all.deletes) =
+                        (all.ranges + ranges, all.puts + puts, all.deletes + deletes);
+                }
+            }
+        }
+        all
+    }
+}

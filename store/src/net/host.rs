@@ -1,0 +1,40 @@
+//! Groups client addresses by host, for limits that hold for each host.
+
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+
+/// The bits of an IPv6 address that tell hosts apart: a host with one address can use all of its network (RFC 4291 section
+/// 2.5.4).
+const V6_NETWORK: u128 = !(u64::MAX as u128);
+
+/// The value that all addresses of one host share: the /64 network for IPv6, the address itself for IPv4.
+pub(crate) fn host(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(v6) => Ipv6Addr::from_bits(v6.to_bits() & V6_NETWORK).into(),
+        v4 @ IpAddr::V4(_) => v4,
+    }
+}
+
+/// The address of a connection, with IPv4-mapped addresses, which a dual-stack socket reports, turned into IPv4.
+pub(crate) fn canonical(from: SocketAddr) -> SocketAddr {
+    match from.ip().to_canonical() {
+        v4 @ IpAddr::V4(_) => SocketAddr::new(v4, from.port()),
+        // Keeps the scope of a link-local address.
+        IpAddr::V6(_) => from,
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_network_of_ipv6_is_one_host_and_mapped_addresses_are_those_of_ipv4() {
+        let is =
+            |address: &str, expected: &str| assert_eq!(host(address.parse().unwrap()).to_string(), expected);
+        is("192.0.2.1", "192.0.2.1");
+        is("::ffff:192.0.2.1", "192.0.2.1");
+        is("2001:db8:1:2:3:4:5:6", "2001:db8:1:2::");
+        is("2001:db8:1:3::", "2001:db8:1:3::");
+    }
+}

@@ -1,0 +1,132 @@
+//! Compares peer URLs by the addresses that their names resolve to, as etcd does: `etcd-0`, `etcd-0.etcd` and `10.0.0.1` may all be one
+//! member. The system's resolver finds the addresses.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
+use tokio::net::lookup_host;
+use tokio::time::sleep;
+
+use super::host::canonical;
+use crate::config::{Config, Scheme, Url};
+use crate::logging::call_site::should_log;
+use crate::os::clock::now;
+
+/// How long a name may stay unknown, as in etcd. A pod's name often enters DNS after the pod has started.
+const PATIENCE: Duration = Duration::from_secs(30);
+/// Time between two lookups.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// The scheme and the resolved addresses of a URL.
+type Resolved = (Scheme, Vec<SocketAddr>);
+
+/// The addresses of a URL's host, with its port.
+///
+/// # Errors
+/// The URL, and the resolver's error.
+pub(crate) async fn addresses(url: &Url) -> anyhow::Result<Vec<SocketAddr>> {
+    let found = lookup_host((url.host(), url.port())).await;
+    Ok(found.with_context(|| format!("cannot look up {url}"))?.map(canonical).collect())
+}
+
+/// Resolves the URLs that `others` lacks. Those that both have are equal even if their names are unknown.
+async fn resolve_different(urls: &[Url], others: &[Url]) -> anyhow::Result<Vec<Resolved>> {
+    let mut resolved = Vec::new();
+    for url in urls.iter().filter(|url| !others.contains(url)) {
+        resolved.push((url.scheme(), addresses(url).await?));
+    }
+    Ok(resolved)
+}
+
+/// Whether each of `urls` shares its scheme and an address with one of `others`. One address is enough: a name may have one of each family.
+fn are_among(urls: &[Resolved], others: &[Resolved]) -> bool {
+    urls.iter().all(|(scheme, addresses)| {
+        others.iter().any(|other| other.0 == *scheme && other.1.iter().any(|one| addresses.contains(one)))
+    })
+}
+
+/// Whether two lists of URLs lead to the same places.
+///
+/// # Errors
+/// A name that decides it cannot be resolved.
+pub(crate) async fn are_same(a: &[Url], b: &[Url]) -> anyhow::Result<bool> {
+    let without_hosts = |urls: &[Url]| {
+        let mut rest: Vec<_> = urls.iter().map(|url| (url.port(), url.scheme() == Scheme::Https)).collect();
+        rest.sort_unstable();
+        rest
+    };
+    if without_hosts(a) != without_hosts(b) {
+        return Ok(false);
+    }
+    let sockets =
+        |urls: &[Url]| urls.iter().filter_map(|url| Some(url.socket()?.to_owned())).collect::<Vec<_>>();
+    if sockets(a) != sockets(b) {
+        return Ok(false);
+    }
+    let (a, b) = (resolve_different(a, b).await?, resolve_different(b, a).await?);
+    Ok(are_among(&a, &b) && are_among(&b, &a))
+}
+
+/// Replaces this member's advertised peer URLs by those that `--initial-cluster` has for it, if both lead to the same places. All members
+/// compute the ids from `--initial-cluster`, so its spelling counts. URLs that really differ stay, and [`Config::check_bootstrap`] reports
+/// them.
+///
+/// # Errors
+/// A name stays unknown.
+pub async fn match_own_urls(config: &mut Config) -> anyhow::Result<()> {
+    let listed = config.own_peer_urls().to_vec();
+    let deadline = now() + PATIENCE;
+    loop {
+        match are_same(&listed, &config.advertise_peer).await {
+            Ok(true) => {
+                config.advertise_peer = listed;
+                return Ok(());
+            }
+            Ok(false) => return Ok(()),
+            Err(error) if now() >= deadline => bail!(
+                "--initial-cluster and --initial-advertise-peer-urls have different URLs for {}: {error:#}; write the same URLs in both, \
+                 or add the name to DNS or /etc/hosts",
+                config.name
+            ),
+            Err(error) => {
+                let error = format!("{error:#}");
+                if should_log(&error).is_some() {
+                    tracing::warn!(
+                        error,
+                        "cannot compare --initial-advertise-peer-urls with --initial-cluster yet; trying again"
+                    );
+                }
+            }
+        }
+        sleep(PAUSE).await;
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn urls_are_the_same_if_scheme_port_and_an_address_are() {
+        let urls = |text: &str| text.split(' ').map(|url| Url::parse(url).unwrap()).collect::<Vec<_>>();
+        for (a, b, is_same) in [
+            ("http://localhost:1", "http://127.0.0.1:1", true),
+            ("http://[::ffff:127.0.0.1]:1", "http://127.0.0.1:1", true),
+            ("http://a.invalid:1 https://localhost:2", "https://127.0.0.1:2 http://a.invalid:1", true),
+            ("http://localhost:1", "http://127.0.0.2:1", false),
+            ("http://a.invalid:1", "http://b.invalid:2", false),
+            ("http://a.invalid:1", "https://a.invalid:1", false),
+            ("http://localhost:1", "http://127.0.0.1:1 http://127.0.0.2:1", false),
+            (
+                "http://localhost:1 http://127.0.0.1:1",
+                "http://[::ffff:127.0.0.1]:1 http://127.0.0.2:1",
+                false,
+            ),
+            ("http://127.0.0.1:1 https://127.0.0.2:1", "https://127.0.0.1:1 http://127.0.0.2:1", false),
+        ] {
+            assert_eq!(are_same(&urls(a), &urls(b)).await.unwrap(), is_same, "{a} and {b}");
+        }
+    }
+}

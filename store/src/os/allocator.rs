@@ -1,0 +1,97 @@
+//! Makes the C library's allocator return freed memory to the system.
+//!
+//! glibc returns only what is free at the end of a heap, and after one large allocation not even that. A member would keep the most
+//! memory that it has ever needed. Other C libraries need no help.
+
+use std::io;
+
+/// Until [`set_for_serving`], all large allocations get fresh pages, which take no memory before they are written to. At its first use
+/// sled allocates 20 MiB of zeros for histograms that stay empty.
+pub(crate) fn set_for_start() {
+    #[cfg(target_env = "gnu")]
+    glibc::set(nix::libc::M_MMAP_THRESHOLD, 128 << 10);
+}
+
+/// Sets the allocator up for requests, and starts a thread that returns free memory until the process ends.
+///
+/// # Errors
+/// The thread cannot be started.
+pub(crate) fn set_for_serving() -> io::Result<()> {
+    #[cfg(target_env = "gnu")]
+    glibc::start()?;
+    Ok(())
+}
+
+#[cfg(target_env = "gnu")]
+mod glibc {
+    use std::time::Duration;
+    use std::{io, thread};
+
+    use nix::libc::{self, c_int};
+    use nix::time::ClockId;
+
+    /// Allocations of this size get a mapping of their own. It is above a page of a list, so that those do not fault their memory in
+    /// each time.
+    const MAPPED_BYTES: c_int = 4 << 20;
+    /// So much may stay free at the end of each heap.
+    const KEPT_BYTES: c_int = 2 << 20;
+    const PERIOD: Duration = Duration::from_secs(2);
+    /// Allocating threads wait while their heap is trimmed. The pause after a trim is at least this many times its processor time.
+    const PAUSE_FACTOR: u32 = 200;
+
+    pub(crate) fn set(parameter: c_int, bytes: c_int) {
+        // SAFETY: it takes two numbers, and the allocator's lock. It fails only for values that are out of range.
+        unsafe { libc::mallopt(parameter, bytes) };
+    }
+
+    pub(crate) fn start() -> io::Result<()> {
+        set(libc::M_MMAP_THRESHOLD, MAPPED_BYTES);
+        set(libc::M_TRIM_THRESHOLD, KEPT_BYTES);
+        thread::Builder::new().name("trim".to_owned()).spawn(trim).map(drop)
+    }
+
+    fn trim() {
+        // By the clock, a stall of the host during a trim would put off the next one for hours.
+        let used = || ClockId::CLOCK_THREAD_CPUTIME_ID.now().map(Duration::from).unwrap_or_default();
+        let mut pause = PERIOD;
+        loop {
+            thread::sleep(pause);
+            let before = used();
+            // SAFETY: it touches only free memory, under the allocator's locks.
+            unsafe { libc::malloc_trim(0) };
+            pause = PERIOD.max(used().saturating_sub(before) * PAUSE_FACTOR);
+        }
+    }
+}
+
+#[cfg(all(test, target_env = "gnu"))]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use std::fs::File;
+    use std::os::unix::fs::FileExt as _;
+
+    use weft_test_support::wait::{PATIENCE, eventually};
+
+    /// Whether the page with this address is in memory (`proc_pid_pagemap(5)`).
+    fn is_resident(pages: &File, address: usize) -> bool {
+        // SAFETY: it takes a number and returns one.
+        let page = unsafe { nix::libc::sysconf(nix::libc::_SC_PAGESIZE) }.unsigned_abs();
+        let mut entry = [0; 8];
+        pages.read_exact_at(&mut entry, address as u64 / page * 8).unwrap();
+        u64::from_ne_bytes(entry) >> 63 == 1
+    }
+
+    #[test]
+    fn memory_that_is_freed_between_blocks_in_use_goes_back() {
+        const BYTES: usize = 1 << 20;
+        super::set_for_serving().unwrap();
+        let pages = File::open("/proc/self/pagemap").unwrap();
+        let mut blocks: Vec<_> = (0..32).map(|_| std::hint::black_box(vec![1_u8; BYTES])).collect();
+        let freed = blocks.iter_mut().step_by(2).map(std::mem::take);
+        let middles: Vec<usize> = freed.map(|block| block.as_ptr().addr() + BYTES / 2).collect();
+        eventually("the freed pages to go back", PATIENCE, || {
+            let resident = middles.iter().filter(|middle| is_resident(&pages, **middle)).count();
+            (resident < middles.len() / 2).then_some(())
+        });
+    }
+}

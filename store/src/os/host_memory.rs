@@ -1,0 +1,66 @@
+//! How much memory this process may use: that of the host, or less where a control group says so, as for a service with
+//! `MemoryMax=` or a container.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
+
+use nix::sys::sysinfo::sysinfo;
+
+static BYTES: LazyLock<u64> = LazyLock::new(|| {
+    let host = sysinfo().map_or(0, |info| info.ram_total());
+    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let read = |file: &Path| fs::read_to_string(file).ok();
+    least(&groups, read).map_or(host, |limit| limit.min(host))
+});
+
+/// The memory that this process may use; 0 if it cannot be read.
+pub(crate) fn bytes() -> u64 {
+    *BYTES
+}
+
+/// A limit on what clients may make this member hold, as it is on this host: an eighth of the memory at most.
+pub(crate) fn within(limit: usize) -> usize {
+    if bytes() == 0 { limit } else { limit.min(usize::try_from(bytes() / 8).unwrap_or(usize::MAX)) }
+}
+
+/// The least limit on memory of the groups that a process is in, and of those around them. `groups` is its `/proc/PID/cgroup`.
+fn least(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
+    let files = groups.lines().filter_map(|line| {
+        let (_, group) = line.split_once(':')?;
+        Some(match group.split_once(':')? {
+            ("", path) => ("/sys/fs/cgroup", path, "memory.max"),
+            ("memory", path) => ("/sys/fs/cgroup/memory", path, "memory.limit_in_bytes"),
+            _ => return None,
+        })
+    });
+    let limits = files.flat_map(|(mount, path, file)| {
+        let group = PathBuf::from(format!("{mount}{path}"));
+        let around = group.ancestors().take_while(|dir| dir.starts_with(mount));
+        // "max" stands for none.
+        around.filter_map(|dir| read(&dir.join(file))?.trim().parse().ok()).collect::<Vec<u64>>()
+    });
+    limits.min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_least_limit_of_all_groups_counts() {
+        let read = |file: &Path| {
+            let said = match file.to_str()? {
+                "/sys/fs/cgroup/system.slice/store.service/memory.max" => "max\n",
+                "/sys/fs/cgroup/system.slice/memory.max" => "268435456\n",
+                "/sys/fs/cgroup/memory/a/memory.limit_in_bytes" => "9223372036854771712\n",
+                "/sys/fs/cgroup/memory/memory.limit_in_bytes" => "1000\n",
+                _ => return None,
+            };
+            Some(said.to_owned())
+        };
+        assert_eq!(least("0::/system.slice/store.service\n", read), Some(256 << 20));
+        assert_eq!(least("4:memory:/a/b\n3:cpu:/\n0::/\n", read), Some(1000));
+        assert_eq!(least("0::/\n", read), None);
+    }
+}

@@ -1,0 +1,372 @@
+//! Accepts connections of the other members: checks who they are, and reads their messages and snapshots.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::mpsc::SyncSender;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use raft::eraftpb::{Message, MessageType};
+use rustls::pki_types::CertificateDer;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
+
+use super::dial::{LinkError, PeerStream, tune};
+use super::frames::{read_frame, send_frame};
+use super::handshakes::HandshakeSlot;
+use super::inbox::{Inbox, MAX_BYTES};
+use super::join::Introduction;
+use super::receive::SnapshotReceiver;
+use super::spool::Spool;
+use super::table::{PeerConnections, PeerTable};
+use super::{DIAL_TIMEOUT, REDIAL, WRITE_BUFFER};
+use crate::config::Url;
+use crate::logging::throttle::{Admitted, LogThrottle};
+use crate::net::host::canonical;
+use crate::net::socket::{Listener, Socket};
+use crate::os::clock::{now, steady_ns};
+use crate::shared::SharedState;
+use crate::shared::inputs::Input;
+use crate::tls::{self, Guarded, ServerTls};
+use crate::wire::peer::{HELLO_BYTES, Hello, HelloReply, LinkPurpose, PeerError, PeerFrameKind};
+use crate::wire::raft_message;
+
+/// Time in which the other side of a failed handshake may fetch the alert.
+const LINGER: Duration = Duration::from_millis(200);
+
+/// The state for accepting peers, shared by all listeners.
+pub struct Acceptor {
+    shared: Arc<SharedState>,
+    members: Arc<PeerTable>,
+    pub(super) inbox: Inbox,
+    snapshots: SnapshotReceiver,
+    /// Members that have been here with a raft log: an empty one is not what they had.
+    seen: Mutex<BTreeSet<u64>>,
+    complaints: Mutex<LogThrottle<IpAddr>>,
+}
+
+impl Acceptor {
+    /// For the member of `shared`: messages from the others, `members`, go to `inputs`, snapshots through `spool`.
+    pub fn new(
+        shared: Arc<SharedState>,
+        members: Arc<PeerTable>,
+        inputs: SyncSender<Input>,
+        spool: Spool,
+    ) -> Acceptor {
+        Acceptor {
+            seen: Mutex::default(),
+            complaints: Mutex::new(LogThrottle::new()),
+            snapshots: SnapshotReceiver::new(spool),
+            shared,
+            members,
+            inbox: Inbox::new(inputs, MAX_BYTES),
+        }
+    }
+
+    /// Whether a certificate is that of the member that says hello.
+    fn identify(&self, certificate: &CertificateDer<'_>, hello: &Hello) -> anyhow::Result<()> {
+        if hello.purpose == LinkPurpose::Join {
+            return Ok(());
+        }
+        let view = self.shared.members.borrow();
+        let member = view.members.iter().find(|member| member.id == hello.from);
+        let urls = member.map_or(&[][..], |member| &member.peer_urls);
+        let urls: Vec<Url> = urls.iter().filter_map(|url| Url::parse(url).ok()).collect();
+        tls::belongs_to(certificate, &urls)
+    }
+
+    /// Why a hello is refused: the verdict for the sender, and a text for our own log.
+    fn judge(&self, hello: &Hello) -> Result<(), (HelloReply, &'static str)> {
+        if hello.purpose == LinkPurpose::Join {
+            return Ok(());
+        }
+        if hello.cluster != self.shared.cluster_id {
+            return Err((HelloReply::OtherCluster, "it belongs to another cluster"));
+        }
+        if hello.to != self.shared.member_id {
+            return Err((HelloReply::NotMe, "it means to reach another member"));
+        }
+        if self.members.get(hello.from).is_none() {
+            if self.shared.machine.read().is_removed(hello.from) {
+                return Err((HelloReply::Removed, "it has been removed from this cluster"));
+            }
+            return Err((HelloReply::UnknownMember, "it is not a member of this cluster"));
+        }
+        if hello.purpose != LinkPurpose::MayStart {
+            self.seen.lock().insert(hello.from);
+        } else if self.has_run(hello.from) {
+            return Err((
+                HelloReply::AlreadyBootstrapped,
+                "it comes with an empty data directory but has already been bootstrapped: it must not vote again \
+                 under its old id",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Whether a member has had a raft log before: it has published itself, or has been here with one.
+    fn has_run(&self, id: u64) -> bool {
+        let machine = self.shared.machine.read();
+        machine.membership.member(id).is_some_and(|member| !member.name.is_empty())
+            || self.seen.lock().contains(&id)
+    }
+
+    /// Logs a refused or lost connection; repeated messages are held back. The peer is named by its hello, else by its
+    /// address.
+    fn complain(&self, from: SocketAddr, id: Option<u64>, error: &LinkError) {
+        let why = error.to_string();
+        let Some(Admitted { held_back }) = self.complaints.lock().admit(now(), &from.ip(), &why) else {
+            return;
+        };
+        let known = self.members.handshakes.lock().members_at(from.ip()).to_vec();
+        let peer = match (id, known.as_slice()) {
+            (Some(id), _) => format!("{id:x}"),
+            (None, []) => "unknown".to_owned(),
+            (None, ids) => ids.iter().map(|id| format!("{id:x}")).collect::<Vec<_>>().join(" or "),
+        };
+        tracing::warn!(%from, %peer, error = why, held_back, "connection from a peer refused or lost");
+    }
+
+    /// Logs that a message was dropped because the raft thread is overloaded; raft sends again what matters.
+    fn tell_dropped(&self, from: SocketAddr, id: u64) {
+        let why = "this member does not keep up with what the others send";
+        let Some(Admitted { held_back }) = self.complaints.lock().admit(now(), &from.ip(), why) else {
+            return;
+        };
+        tracing::warn!(%from, peer = format_args!("{id:x}"), error = why, held_back, "message from a peer dropped");
+    }
+}
+
+/// Accepts peers on one listener for ever; inside TLS if `tls` is there.
+pub async fn accept(listener: Listener, tls: Option<ServerTls>, acceptor: Arc<Acceptor>) {
+    let mut complaints = LogThrottle::new();
+    loop {
+        let (tcp, from) = match listener.accept().await {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                if let Some(Admitted { held_back }) = complaints.admit(now(), &(), &error.to_string()) {
+                    tracing::warn!(%error, held_back, "cannot accept a peer");
+                }
+                tokio::time::sleep(REDIAL).await;
+                continue;
+            }
+        };
+        let from = canonical(from);
+        let (waiting, leaving) = HandshakeSlot::enter(&acceptor.members.handshakes, from.ip());
+        if let Some(leaving) = leaving {
+            leaving.until_left().await;
+        }
+        if let Socket::Tcp(tcp) = &tcp {
+            tune(tcp);
+        }
+        let (tls, acceptor) = (tls.clone(), Arc::clone(&acceptor));
+        tokio::spawn(async move {
+            let mut id = None;
+            match serve(tcp, from, tls, &acceptor, waiting, &mut id).await {
+                Ok(()) => tracing::debug!(%from, "peer closed its connection"),
+                Err(error) => acceptor.complain(from, id, &error),
+            }
+        });
+    }
+}
+
+async fn serve(
+    tcp: Socket,
+    from: SocketAddr,
+    tls: Option<ServerTls>,
+    acceptor: &Acceptor,
+    waiting: HandshakeSlot,
+    id: &mut Option<u64>,
+) -> Result<(), LinkError> {
+    let certificate_version = || tls.as_ref().map_or(0, ServerTls::certificate_version);
+    let mut shown_version = certificate_version();
+    let greeted = tokio::select! {
+        // A connection that has just said hello is not closed for a new one.
+        biased;
+        greeted = timeout(DIAL_TIMEOUT, greet(tcp, from, tls.clone(), acceptor, id)) => greeted,
+        () = waiting.until_needed() => {
+            let why = "closed: too many connections have not said hello yet, and this is the oldest of them";
+            return Err(LinkError::Refused(why));
+        }
+    };
+    drop(waiting);
+    // A fresh member has only asked whether it may start.
+    let Some(Greeted { stream, hello, peer, slot: _slot }) =
+        greeted.map_err(|_| LinkError::Timeout(DIAL_TIMEOUT))??
+    else {
+        return Ok(());
+    };
+    if hello.purpose == LinkPurpose::Snapshot {
+        let Acceptor { snapshots, shared, inbox, .. } = acceptor;
+        return snapshots.receive(stream, hello.from, shared, inbox.inputs()).await;
+    }
+    let mut stream = BufReader::with_capacity(WRITE_BUFFER, stream);
+    loop {
+        let Some((kind, body)) = read_frame(&mut stream).await? else { return Ok(()) };
+        let version = certificate_version();
+        if std::mem::replace(&mut shown_version, version) != version {
+            // Asks the peer for a new connection. If it is gone already, what it has sent is still read.
+            let _ = send_frame(&mut stream, PeerFrameKind::KeepAlive, &[]).await;
+        }
+        match kind {
+            PeerFrameKind::Raft => {}
+            PeerFrameKind::KeepAlive => continue,
+            PeerFrameKind::Offer
+            | PeerFrameKind::Chunk
+            | PeerFrameKind::Have
+            | PeerFrameKind::Done
+            | PeerFrameKind::Refused
+            | PeerFrameKind::Members => {
+                return Err(LinkError::Refused("it sent something that is not a message"));
+            }
+        }
+        peer.stats.count_received(body.len());
+        let read = read_message(&body, hello.from, acceptor.shared.member_id);
+        let mut message = read.inspect_err(|_| peer.stats.count_refused())?;
+        // The connection is closed, so that the peer redials and learns of its removal.
+        if peer.has_left() {
+            return Err(LinkError::Refused("it has been removed from this cluster"));
+        }
+        match message.get_msg_type() {
+            MessageType::MsgAppend => peer.stats.count_append_received(),
+            MessageType::MsgAppendResponse => peer.stats.count_append_answered(),
+            MessageType::MsgHeartbeatResponse => {
+                // When the heartbeat was sent.
+                if let Ok(sent) = <[u8; 8]>::try_from(&message.context[..]) {
+                    message.context.clear();
+                    let took = steady_ns().saturating_sub(i64::from_be_bytes(sent));
+                    let took = Duration::from_nanos(u64::try_from(took).unwrap_or(0));
+                    acceptor.shared.metrics.count_round_trip(hello.from, took);
+                }
+            }
+            _ => {}
+        }
+        if !acceptor.inbox.put(message, body.len()).await {
+            peer.stats.count_refused();
+            acceptor.tell_dropped(from, hello.from);
+        }
+    }
+}
+
+/// A message from one member to another.
+fn read_message(body: &[u8], from: u64, to: u64) -> Result<Message, LinkError> {
+    let message = raft_message::decode(body).map_err(|error| LinkError::Io(error.to_string()))?;
+    if message.from != from || message.to != to {
+        return Err(LinkError::Refused("it sends messages in another member's name"));
+    }
+    if message.get_msg_type() == MessageType::MsgSnapshot {
+        return Err(LinkError::Refused("it sends a snapshot among messages"));
+    }
+    Ok(message)
+}
+
+/// A member that may send.
+struct Greeted {
+    stream: Box<dyn PeerStream>,
+    hello: Hello,
+    peer: Arc<PeerConnections>,
+    /// Its permit, out of those for connections of one member.
+    slot: OwnedSemaphorePermit,
+}
+
+/// TLS if it is on, the hello and the verdict. `None` if it was welcome and is already done.
+async fn greet(
+    tcp: Socket,
+    from: SocketAddr,
+    tls: Option<ServerTls>,
+    acceptor: &Acceptor,
+    id: &mut Option<u64>,
+) -> Result<Option<Greeted>, LinkError> {
+    let (mut unfit, mut certificate, has_address) = (None, None, matches!(tcp, Socket::Tcp(_)));
+    let mut stream: Box<dyn PeerStream> = match tls {
+        None => Box::new(tcp),
+        Some(side) => {
+            let stream = handshake(Arc::clone(&side.config), tcp).await?;
+            let (_, session) = stream.get_ref();
+            let shown = session.peer_certificates().filter(|_| !side.takes_any_host);
+            certificate = shown.and_then(|shown| shown.first().cloned());
+            let address = from.ip().to_canonical();
+            unfit = certificate
+                .as_ref()
+                .filter(|_| has_address)
+                .and_then(|certificate| tls::is_valid_for(certificate, address).err())
+                .map(|unfit| LinkError::Io(unfit.to_string()));
+            let guard = side.guard(session, None)?;
+            Box::new(Guarded::new(stream, guard))
+        }
+    };
+    let mut bytes = [0; HELLO_BYTES];
+    let hello = match stream.read_exact(&mut bytes).await {
+        Ok(_) => Hello::decode(&bytes),
+        Err(error) => return Err(unfit.unwrap_or_else(|| error.into())),
+    };
+    *id = hello.as_ref().ok().map(|hello| hello.from).filter(|id| acceptor.members.get(*id).is_some());
+    // TLS is up, so the reply can say what is wrong with the other side's certificate.
+    let refused = match (unfit, &hello) {
+        (Some(unfit), _) => Some((HelloReply::BadCertificateName, unfit)),
+        (None, Err(error @ PeerError::Version(_))) => Some((HelloReply::OtherVersion, (*error).into())),
+        (None, Err(error)) => return Err((*error).into()),
+        (None, Ok(hello)) => {
+            let judged = acceptor.judge(hello).map_err(|(verdict, why)| (verdict, LinkError::Refused(why)));
+            let identified = judged.and_then(|()| match &certificate {
+                Some(certificate) => acceptor
+                    .identify(certificate, hello)
+                    .map_err(|unfit| (HelloReply::BadCertificateName, LinkError::Io(unfit.to_string()))),
+                None => Ok(()),
+            });
+            identified.err()
+        }
+    };
+    if let Some((verdict, error)) = refused {
+        answer(&mut stream, verdict).await?;
+        let _ = stream.shutdown().await;
+        return Err(error);
+    }
+    let hello = hello?;
+    if hello.purpose == LinkPurpose::MayStart {
+        answer(&mut stream, HelloReply::Welcome).await?;
+        return Ok(None);
+    }
+    if hello.purpose == LinkPurpose::Join {
+        answer(&mut stream, HelloReply::Welcome).await?;
+        let revoked = acceptor.shared.revoked.to_vec();
+        let members = Introduction::of(&acceptor.shared.machine.read().membership, revoked).encode();
+        send_frame(&mut stream, PeerFrameKind::Members, &[&members]).await?;
+        let _ = stream.shutdown().await;
+        return Ok(None);
+    }
+    // An old connection of the same member may be about to close.
+    let peer = acceptor.members.get(hello.from);
+    let peer = peer.ok_or(LinkError::Refused("it is not a member of this cluster"))?;
+    let slot = Arc::clone(&peer.slots).acquire_owned();
+    let slot = slot.await.map_err(|_| LinkError::Refused("this member is shutting down"))?;
+    answer(&mut stream, HelloReply::Welcome).await?;
+    Ok(Some(Greeted { stream, hello, peer, slot }))
+}
+
+async fn answer(stream: &mut Box<dyn PeerStream>, verdict: HelloReply) -> Result<(), LinkError> {
+    stream.write_all(&verdict.encode()).await?;
+    stream.flush().await?;
+    Ok(())
+}
+
+/// TLS, and when it fails, a moment for the other side to read why: a connection that is closed while something
+/// is unread is reset, and what was sent last may be lost with it.
+async fn handshake(
+    config: Arc<rustls::ServerConfig>,
+    tcp: Socket,
+) -> Result<tokio_rustls::server::TlsStream<Socket>, LinkError> {
+    match TlsAcceptor::from(config).accept(tcp).into_fallible().await {
+        Ok(stream) => Ok(stream),
+        Err((error, mut tcp)) => {
+            let _ = tcp.shutdown().await;
+            let mut rest = [0; 4096];
+            let drain = async { while matches!(tcp.read(&mut rest).await, Ok(1..)) {} };
+            let _ = timeout(LINGER, drain).await;
+            Err(error.into())
+        }
+    }
+}

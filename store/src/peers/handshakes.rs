@@ -1,0 +1,306 @@
+//! Limits the connections at the peer port that have not said hello yet.
+//!
+//! They are counted apart from those of members, so that silent connections cannot keep members out. A member whose
+//! peer URL is a host name, or that comes through NAT, is unknown until its hello. At the limit a new connection is
+//! therefore accepted and the oldest one of the address with the most connections is closed: a member says hello right
+//! after it connects, and clients that hold connections open close each other's.
+//!
+//! [`Handshakes`] is pure; [`HandshakeSlot`] and [`Evicted`] are what the connections hold of it.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, VecDeque};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use crate::net::host::host;
+
+/// Connections without a hello from addresses where no member is, all together.
+const MAX_STRANGERS: usize = 64;
+/// Connections without a hello from one such address; in IPv6 from one /64, because one host can use all of it.
+const MAX_PER_ADDRESS: usize = 8;
+/// Connections without a hello from a member's address, for each member there: its link and snapshots, dialled
+/// again while the last attempt still hangs.
+const MAX_PER_MEMBER: usize = 16;
+
+/// The groups in which connections are counted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Origin {
+    /// An address where members are.
+    Members(IpAddr),
+    /// Another one, of IPv6 its first half.
+    Strangers(IpAddr),
+}
+
+/// Signals between the list and one of its connections.
+#[derive(Debug, Default)]
+struct SlotSignals {
+    /// A new connection needs its slot.
+    needed: Notify,
+    /// Its connection is closed or has said hello.
+    left: Notify,
+}
+
+/// Which members are at which address, and how many connections from there have not said hello.
+#[derive(Debug)]
+pub(super) struct Handshakes {
+    members: BTreeMap<IpAddr, Vec<u64>>,
+    /// The connections that wait for a place, by where they come from; the oldest first.
+    waiting: BTreeMap<Origin, VecDeque<(u64, Arc<SlotSignals>)>>,
+    strangers: usize,
+    next: u64,
+}
+
+impl Handshakes {
+    /// Creates an empty list. `members` has the members' ids by address.
+    pub(super) fn new(members: BTreeMap<IpAddr, Vec<u64>>) -> Handshakes {
+        Handshakes { members, waiting: BTreeMap::new(), strangers: 0, next: 0 }
+    }
+
+    /// Members are at these addresses now.
+    pub(super) fn set_members(&mut self, members: BTreeMap<IpAddr, Vec<u64>>) {
+        self.members = members;
+    }
+
+    /// The members whose peer URL has this address.
+    pub(super) fn members_at(&self, from: IpAddr) -> &[u64] {
+        self.members.get(&from.to_canonical()).map_or(&[], Vec::as_slice)
+    }
+
+    /// The group of an address, and the most connections in that group.
+    fn origin(&self, from: IpAddr) -> (Origin, usize) {
+        let from = from.to_canonical();
+        match self.members_at(from).len() {
+            0 => (Origin::Strangers(host(from)), MAX_PER_ADDRESS),
+            members => (Origin::Members(from), members * MAX_PER_MEMBER),
+        }
+    }
+
+    /// Takes a slot. If all were taken, also returns the connection that is evicted.
+    fn enter(&mut self, from: IpAddr) -> (Origin, u64, Arc<SlotSignals>, Option<Arc<SlotSignals>>) {
+        let (origin, limit) = self.origin(from);
+        let here = self.waiting.get(&origin).map_or(0, VecDeque::len);
+        let is_stranger = matches!(origin, Origin::Strangers(_));
+        let crowded = if here >= limit {
+            Some(origin)
+        } else if is_stranger && self.strangers >= MAX_STRANGERS {
+            self.most_crowded()
+        } else {
+            None
+        };
+        let gone = crowded.and_then(|crowded| self.take_out(crowded, 0));
+        let (id, slot) = (self.next, Arc::default());
+        self.next += 1;
+        self.strangers += usize::from(is_stranger);
+        self.waiting.entry(origin).or_default().push_back((id, Arc::clone(&slot)));
+        (origin, id, slot, gone)
+    }
+
+    /// The unknown address with the most connections; of several the one with the oldest.
+    fn most_crowded(&self) -> Option<Origin> {
+        let strangers = self.waiting.iter().filter(|(origin, _)| matches!(origin, Origin::Strangers(_)));
+        let most = strangers.max_by_key(|(_, here)| (here.len(), here.front().map(|(id, _)| Reverse(*id))));
+        most.map(|(origin, _)| *origin)
+    }
+
+    /// Releases a slot, unless its connection was evicted.
+    fn leave(&mut self, origin: Origin, id: u64) {
+        let at = self.waiting.get(&origin).and_then(|here| here.iter().position(|(other, _)| *other == id));
+        if let Some(at) = at {
+            self.take_out(origin, at);
+        }
+    }
+
+    fn take_out(&mut self, origin: Origin, at: usize) -> Option<Arc<SlotSignals>> {
+        let here = self.waiting.get_mut(&origin)?;
+        let (_, slot) = here.remove(at)?;
+        if here.is_empty() {
+            self.waiting.remove(&origin);
+        }
+        self.strangers -= usize::from(matches!(origin, Origin::Strangers(_)));
+        Some(slot)
+    }
+}
+
+/// The slot of a connection that has not said hello; released when dropped.
+pub(super) struct HandshakeSlot {
+    handshakes: Arc<Mutex<Handshakes>>,
+    origin: Origin,
+    id: u64,
+    slot: Arc<SlotSignals>,
+}
+
+/// A connection that has lost its slot to a new one and is about to close.
+pub(super) struct Evicted(Arc<SlotSignals>);
+
+impl HandshakeSlot {
+    /// Takes a slot. If all are taken, an old connection is told to close. The caller should wait for that, so that there are never
+    /// more connections than slots.
+    pub(super) fn enter(
+        handshakes: &Arc<Mutex<Handshakes>>,
+        from: IpAddr,
+    ) -> (HandshakeSlot, Option<Evicted>) {
+        let (origin, id, slot, gone) = handshakes.lock().enter(from);
+        let leaving = gone.map(|gone| {
+            gone.needed.notify_one();
+            Evicted(gone)
+        });
+        (HandshakeSlot { handshakes: Arc::clone(handshakes), origin, id, slot }, leaving)
+    }
+
+    /// Returns when another connection needs the slot.
+    pub(super) async fn until_needed(&self) {
+        self.slot.needed.notified().await;
+    }
+}
+
+impl Evicted {
+    /// Returns when the connection has closed.
+    pub(super) async fn until_left(self) {
+        self.0.left.notified().await;
+    }
+}
+
+impl Drop for HandshakeSlot {
+    fn drop(&mut self) {
+        self.handshakes.lock().leave(self.origin, self.id);
+        self.slot.left.notify_one();
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use std::net::Ipv4Addr;
+    use std::task::{Context, Poll, Waker};
+
+    use super::*;
+
+    fn address(last: u8) -> IpAddr {
+        IpAddr::V4(Ipv4Addr::new(192, 168, 31, last))
+    }
+
+    fn handshakes() -> Arc<Mutex<Handshakes>> {
+        Arc::new(Mutex::new(Handshakes::new([(address(66), vec![3])].into())))
+    }
+
+    /// Whether a place has to be given up. Asking takes the message away.
+    fn must_go(waiting: &HandshakeSlot) -> bool {
+        let needed = std::pin::pin!(waiting.until_needed());
+        needed.poll(&mut Context::from_waker(Waker::noop())).is_ready()
+    }
+
+    /// So many of the last ones keep their places.
+    fn stay(all: &[HandshakeSlot]) -> usize {
+        let gone: Vec<bool> = all.iter().map(must_go).collect();
+        let stay = gone.iter().filter(|gone| !**gone).count();
+        assert!(gone[all.len() - stay..].iter().all(|gone| !gone), "the oldest go: {gone:?}");
+        stay
+    }
+
+    #[test]
+    fn strangers_cannot_take_the_members_places() {
+        let handshakes = handshakes();
+        let mut kept = Vec::new();
+        for last in 100..=200 {
+            kept.extend(
+                std::iter::repeat_with(|| HandshakeSlot::enter(&handshakes, address(last)).0).take(9),
+            );
+        }
+        assert_eq!(handshakes.lock().strangers, MAX_STRANGERS);
+        let (member, gone) = HandshakeSlot::enter(&handshakes, address(66));
+        assert!(gone.is_none() && !must_go(&member), "a member has a slot of its own");
+        for last in 100..=200 {
+            kept.push(HandshakeSlot::enter(&handshakes, address(last)).0);
+        }
+        assert!(!must_go(&member), "and keeps it");
+    }
+
+    /// A member that is no member by its address: it has a host name, or comes through NAT.
+    #[test]
+    fn a_newcomer_finds_a_place_and_those_with_many_make_room() {
+        let handshakes = handshakes();
+        let mut silent = Vec::new();
+        for last in 1..=8 {
+            silent.extend(
+                std::iter::repeat_with(|| HandshakeSlot::enter(&handshakes, address(last)).0).take(8),
+            );
+        }
+        assert_eq!(stay(&silent), MAX_STRANGERS);
+        let (member, gone) = HandshakeSlot::enter(&handshakes, address(99));
+        assert!(gone.is_some() && must_go(&silent[0]), "the oldest of those who have most");
+        // They come again and again, while the member is still busy with its handshake.
+        for n in 0..250 {
+            silent.push(HandshakeSlot::enter(&handshakes, address(n % 8 + 1)).0);
+        }
+        assert!(!must_go(&member), "they drive out each other");
+        assert_eq!(handshakes.lock().strangers, MAX_STRANGERS);
+    }
+
+    #[test]
+    fn with_one_from_each_address_the_oldest_goes() {
+        let handshakes = handshakes();
+        let all: Vec<HandshakeSlot> =
+            (0..80).map(|last| HandshakeSlot::enter(&handshakes, address(last)).0).collect();
+        // One of them is the member's.
+        assert_eq!(stay(&all[16..]), 64);
+        assert!(!must_go(&all[66]) && handshakes.lock().strangers == MAX_STRANGERS);
+    }
+
+    #[test]
+    fn one_address_has_few_places_and_gets_them_back() {
+        let handshakes = handshakes();
+        let mut all: Vec<HandshakeSlot> =
+            (0..9).map(|_| HandshakeSlot::enter(&handshakes, address(9)).0).collect();
+        assert_eq!(stay(&all), MAX_PER_ADDRESS);
+        assert!(
+            HandshakeSlot::enter(&handshakes, address(10)).1.is_none(),
+            "another address is not affected"
+        );
+        all.pop();
+        assert!(HandshakeSlot::enter(&handshakes, address(9)).1.is_none());
+        drop(all);
+        let handshakes = handshakes.lock();
+        assert!(handshakes.waiting.is_empty() && handshakes.strangers == 0, "{handshakes:?}");
+    }
+
+    #[test]
+    fn the_newcomer_waits_until_the_other_has_left() {
+        let handshakes = handshakes();
+        let mut all: Vec<HandshakeSlot> =
+            (0..8).map(|_| HandshakeSlot::enter(&handshakes, address(9)).0).collect();
+        let left = HandshakeSlot::enter(&handshakes, address(9)).1.unwrap().until_left();
+        let mut left = std::pin::pin!(left);
+        let mut poll = || left.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+        assert_eq!(poll(), Poll::Pending);
+        drop(all.remove(0));
+        assert_eq!(poll(), Poll::Ready(()));
+    }
+
+    #[test]
+    fn a_mapped_address_is_the_same_address() {
+        let handshakes = handshakes();
+        let mapped: IpAddr = "::ffff:192.168.31.66".parse().unwrap();
+        assert_eq!(handshakes.lock().members_at(mapped), [3]);
+        let all: Vec<HandshakeSlot> =
+            (0..MAX_PER_MEMBER).map(|_| HandshakeSlot::enter(&handshakes, mapped).0).collect();
+        let more = HandshakeSlot::enter(&handshakes, address(66));
+        assert!(more.1.is_some() && must_go(&all[0]));
+    }
+
+    #[test]
+    fn half_of_an_ipv6_address_says_whose_it_is() {
+        let at = |ip: &str| ip.parse::<IpAddr>().unwrap();
+        let handshakes = Arc::new(Mutex::new(Handshakes::new([(at("2001:db8::66"), vec![3])].into())));
+        let host = |n: usize| HandshakeSlot::enter(&handshakes, at(&format!("2001:db8::1:{n:x}")));
+        let all: Vec<HandshakeSlot> = (0..MAX_PER_ADDRESS).map(|n| host(n).0).collect();
+        assert!(host(99).1.is_some() && must_go(&all[0]));
+        assert!(HandshakeSlot::enter(&handshakes, at("2001:db8:0:1::1")).1.is_none(), "another network");
+        assert!(
+            HandshakeSlot::enter(&handshakes, at("2001:db8::66")).1.is_none(),
+            "a member there has its own places"
+        );
+    }
+}

@@ -1,0 +1,184 @@
+//! A new member asks a running cluster for its members (`--initial-cluster-state=existing`). It takes the id of the member with its own
+//! peer URLs, which an operator must have added before.
+
+use std::time::Duration;
+
+use pki::identity::Revocation;
+use serde::{Deserialize, Serialize};
+
+use super::REDIAL;
+use super::dial::{Dialler, LinkError, dial};
+use super::frames::read_frame;
+use crate::config::{Config, Url};
+use crate::logging::throttle::{Admitted, LogThrottle};
+use crate::net::peer_urls;
+use crate::os::clock::now;
+use crate::state_machine::membership::{Member, Membership};
+use crate::wire::peer::{LinkPurpose, PeerFrameKind};
+
+/// How long members may say that they do not know this one: their lists may lag behind.
+const PATIENCE: Duration = Duration::from_secs(5);
+
+/// The list of members, as it is sent to a new member or a proxy.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Introduction {
+    cluster: u64,
+    pub(crate) members: Vec<Member>,
+    /// For a proxy. Members of earlier releases neither send nor read it.
+    #[serde(default)]
+    pub(crate) revoked: Vec<Revocation>,
+}
+
+impl Introduction {
+    pub(super) fn of(membership: &Membership, revoked: Vec<Revocation>) -> Introduction {
+        Introduction {
+            cluster: membership.cluster_id,
+            members: membership.members().cloned().collect(),
+            revoked,
+        }
+    }
+
+    pub(super) fn encode(&self) -> Vec<u8> {
+        serde_json::to_vec(self).expect("strings and numbers can be written")
+    }
+}
+
+/// A cluster that this member belongs to, and has no state of yet.
+#[derive(Debug)]
+pub struct JoinedCluster {
+    pub cluster: u64,
+    /// This member.
+    pub me: u64,
+    pub members: Vec<Member>,
+}
+
+/// Why a member cannot join.
+#[derive(Debug, thiserror::Error)]
+pub enum JoinError {
+    /// This member has not been added to the cluster.
+    #[error(
+        "--initial-cluster-state=existing: no member of the cluster has the peer URLs {urls} (says {by}); add this one first, \
+         with `cli member add {name} --peer-urls={urls}`"
+    )]
+    NotAdded {
+        name: String,
+        /// Its peer URLs.
+        urls: String,
+        /// The member that says so.
+        by: Url,
+    },
+    /// This member has run before, and has lost its data.
+    #[error(
+        "--initial-cluster-state=existing: member {id:x} with the peer URLs {urls} has been running before, but the data \
+         directory is empty. It must not come back under its old id: it has forgotten what it voted for and acknowledged. If \
+         its latest data directory still exists, start with that; otherwise run `cli member replace {id:x} --peer-url {urls}`"
+    )]
+    HasRun {
+        id: u64,
+        /// Its peer URLs.
+        urls: String,
+    },
+    /// `--initial-cluster` names no other member.
+    #[error(
+        "--initial-cluster-state=existing: --initial-cluster must name a running member of the cluster as well"
+    )]
+    Alone,
+}
+
+/// Asks the members that `--initial-cluster` names, until one knows this one.
+///
+/// # Errors
+/// [`JoinError`]: it must end.
+pub async fn join(config: &Config, dialler: &Dialler) -> Result<JoinedCluster, JoinError> {
+    let mine: Vec<&str> = config.own_peer_urls().iter().map(Url::text).collect();
+    let others: Vec<Url> = config
+        .initial_cluster
+        .values()
+        .flatten()
+        .filter(|url| !mine.contains(&url.text()))
+        .cloned()
+        .collect();
+    if others.is_empty() {
+        return Err(JoinError::Alone);
+    }
+    let mut complaints = LogThrottle::new();
+    let mut unknown_since = None;
+    loop {
+        for url in &others {
+            match ask(url, dialler).await {
+                Ok(told) => match find(&told, config.own_peer_urls()).await {
+                    Some(member) if member.name.is_empty() => {
+                        return Ok(JoinedCluster {
+                            cluster: told.cluster,
+                            me: member.id,
+                            members: told.members,
+                        });
+                    }
+                    Some(member) => return Err(JoinError::HasRun { id: member.id, urls: mine.join(",") }),
+                    None if now() - *unknown_since.get_or_insert_with(now) > PATIENCE => {
+                        let (name, urls) = (config.name.clone(), mine.join(","));
+                        return Err(JoinError::NotAdded { name, urls, by: url.clone() });
+                    }
+                    None => {}
+                },
+                Err(error) => {
+                    if let Some(Admitted { held_back }) =
+                        complaints.admit(now(), &url.text(), &error.to_string())
+                    {
+                        tracing::warn!(%url, %error, held_back, "cannot ask this member about the cluster");
+                    }
+                }
+            }
+        }
+        tokio::time::sleep(REDIAL).await;
+    }
+}
+
+/// The list of members from the first member that answers; `None` if none does.
+pub(crate) async fn members(
+    urls: &[Url],
+    dialler: &Dialler,
+    complaints: &mut LogThrottle<String>,
+) -> Option<Introduction> {
+    for url in urls {
+        match ask(url, dialler).await {
+            Ok(told) => return Some(told),
+            Err(error) => {
+                if complaints.admit(now(), &url.text().to_owned(), &error.to_string()).is_some() {
+                    tracing::warn!(%url, %error, "this member does not send the list of members; trying again");
+                }
+            }
+        }
+    }
+    None
+}
+
+async fn ask(url: &Url, dialler: &Dialler) -> Result<Introduction, LinkError> {
+    let dialled = dial(0, std::slice::from_ref(url), dialler, LinkPurpose::Join).await;
+    let (mut stream, _) = dialled.map_err(|(_, error)| error)?;
+    match read_frame(&mut stream).await? {
+        Some((PeerFrameKind::Members, body)) => {
+            serde_json::from_slice(&body).map_err(|error| LinkError::Io(format!("its answer: {error}")))
+        }
+        _ => Err(LinkError::Refused("it does not send the list of members")),
+    }
+}
+
+/// The member with exactly these peer URLs, which are sorted; or else the one whose URLs resolve to the same addresses.
+async fn find<'a>(told: &'a Introduction, urls: &[Url]) -> Option<&'a Member> {
+    let urls_of = |member: &Member| {
+        let mut theirs: Vec<Url> = member.peer_urls.iter().filter_map(|url| Url::parse(url).ok()).collect();
+        theirs.sort_by(|a, b| a.text().cmp(b.text()));
+        theirs
+    };
+    if let Some(member) = told.members.iter().find(|member| urls_of(member) == urls) {
+        return Some(member);
+    }
+    for member in &told.members {
+        // The name of a member that is down may be unknown.
+        if peer_urls::are_same(&urls_of(member), urls).await.unwrap_or(false) {
+            return Some(member);
+        }
+    }
+    None
+}

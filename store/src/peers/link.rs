@@ -1,0 +1,311 @@
+//! Keeps a connection to each other member, with its [queue](super::send_queue), and opens another for each snapshot.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::mpsc::{SyncSender, TrySendError};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use raft::eraftpb::{Message, MessageType};
+use tokio::task::AbortHandle;
+use tokio::time::timeout;
+
+use super::REDIAL;
+use super::dial::{Dialler, LinkError, PeerLink, dial};
+use super::send::{GIVE_UP, OutgoingSnapshot, deliver};
+use super::send_queue::SendQueue;
+use crate::config::Url;
+use crate::logging::throttle::{Admitted, LogThrottle};
+use crate::os::clock::{now, steady_ns};
+use crate::shared::inputs::Input;
+use crate::storage::snapshot::Snapshot;
+use crate::wire::peer::LinkPurpose;
+
+/// After this time a link counts as stable, and its log messages are no longer throttled. It is longer than it takes to detect a silent
+/// peer.
+const SETTLED: Duration = Duration::from_secs(10);
+/// Pause before the raft thread's queue is tried again.
+const RETRY: Duration = Duration::from_millis(20);
+/// How often a link checks whether it needs a new connection.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The sending side of all links.
+pub struct Peers {
+    links: BTreeMap<u64, PeerSender>,
+    dialler: Dialler,
+    inputs: SyncSender<Input>,
+    runtime: tokio::runtime::Handle,
+    /// The snapshot that raft's messages refer to.
+    parcel: Mutex<Option<Arc<OutgoingSnapshot>>>,
+    /// [`GIVE_UP`], except in tests.
+    pub(super) give_up: Duration,
+}
+
+struct PeerSender {
+    queue: Arc<SendQueue>,
+    /// The task that dials and serves the queue.
+    link_task: AbortHandle,
+    peer: PeerLink,
+    /// The task that sends a snapshot.
+    sending: Mutex<Option<AbortHandle>>,
+}
+
+impl Drop for PeerSender {
+    fn drop(&mut self) {
+        self.link_task.abort();
+    }
+}
+
+impl Peers {
+    /// Starts a dialling task for each of `others`.
+    pub fn start(
+        others: Vec<PeerLink>,
+        dialler: Dialler,
+        inputs: SyncSender<Input>,
+        runtime: tokio::runtime::Handle,
+    ) -> Peers {
+        let links = BTreeMap::new();
+        let mut peers = Peers { links, dialler, inputs, runtime, parcel: Mutex::default(), give_up: GIVE_UP };
+        peers.follow(others);
+        peers
+    }
+
+    /// Keeps links to exactly these peers. A member that has moved is dialled at its new URLs.
+    pub fn follow(&mut self, others: Vec<PeerLink>) {
+        self.links
+            .retain(|id, link| others.iter().any(|other| other.id == *id && other.urls == link.peer.urls));
+        for peer in others {
+            if !self.links.contains_key(&peer.id) {
+                self.links.insert(peer.id, self.link_to(peer));
+            }
+        }
+    }
+
+    fn link_to(&self, peer: PeerLink) -> PeerSender {
+        let queue = Arc::new(SendQueue::new(peer.stats.sent_counter()));
+        let link_task =
+            keep_linked(peer.clone(), self.dialler.clone(), Arc::clone(&queue), self.inputs.clone());
+        let link_task = self.runtime.spawn(link_task).abort_handle();
+        PeerSender { queue, link_task, peer, sending: Mutex::default() }
+    }
+
+    /// Sends messages without blocking; drops those for which a peer is too slow.
+    pub fn send(&self, messages: Vec<Message>) {
+        for message in messages {
+            self.enqueue(message);
+        }
+        for link in self.links.values() {
+            link.queue.push();
+        }
+    }
+
+    /// Whether there is a connection to this member.
+    pub fn reaches(&self, member: u64) -> bool {
+        self.links.get(&member).is_some_and(|link| link.queue.is_open())
+    }
+
+    fn enqueue(&self, mut message: Message) {
+        let Some(link) = self.links.get(&message.to) else { return };
+        match message.get_msg_type() {
+            MessageType::MsgSnapshot => return self.send_snapshot(link, message),
+            MessageType::MsgAppend => link.peer.stats.count_append_sent(),
+            // The answer brings it back. A heartbeat that confirms a read has a context already.
+            MessageType::MsgHeartbeat if message.context.is_empty() => {
+                message.context = steady_ns().to_be_bytes().to_vec().into();
+            }
+            _ => {}
+        }
+        let to = message.to;
+        if !link.queue.enqueue(message) {
+            link.peer.stats.count_dropped();
+            let _ = self.inputs.try_send(Input::Unreachable(to));
+        }
+    }
+
+    /// Keeps this snapshot for messages that refer to it.
+    pub fn keep_snapshot(&self, snapshot: Snapshot) {
+        let old = self.parcel.lock().replace(Arc::new(OutgoingSnapshot::new(snapshot)));
+        self.free(old);
+    }
+
+    /// Frees a snapshot, which takes a while for a large state, beside the thread that calls.
+    fn free(&self, parcel: Option<Arc<OutgoingSnapshot>>) {
+        if let Some(parcel) = parcel {
+            self.runtime.spawn_blocking(|| drop(parcel));
+        }
+    }
+
+    /// Drops the snapshot unless it is the one at `index`. Running transfers are not affected.
+    pub fn forget_snapshot_except(&self, index: Option<u64>) {
+        let old = self.parcel.lock().take_if(|parcel| Some(parcel.index()) != index);
+        self.free(old);
+    }
+
+    /// Starts sending the snapshot to a follower and tells raft the outcome, because raft sends it nothing else until then.
+    fn send_snapshot(&self, link: &PeerSender, message: Message) {
+        let (to, inputs) = (message.to, self.inputs.clone());
+        let index = message.get_snapshot().get_metadata().index;
+        let parcel = self.parcel.lock().clone().filter(|parcel| parcel.index() == index);
+        let (peer, dialler, give_up) = (link.peer.clone(), self.dialler.clone(), self.give_up);
+        let task = self.runtime.spawn(async move {
+            let parcel = parcel.ok_or(LinkError::Refused("the snapshot has been dropped"))?;
+            deliver(&parcel, &message, &peer, &dialler, give_up).await
+        });
+        // An earlier transfer to the same follower is stale: this member has lost leadership and regained it.
+        if let Some(before) = link.sending.lock().replace(task.abort_handle()) {
+            before.abort();
+        }
+        self.runtime.spawn(async move {
+            let peer = format!("{to:x}");
+            let sent = match task.await {
+                Ok(Ok(())) => true,
+                Ok(Err(error)) => {
+                    tracing::warn!(%peer, index, %error, "cannot send a snapshot");
+                    false
+                }
+                Err(ended) if ended.is_cancelled() => return,
+                Err(ended) => {
+                    tracing::error!(%peer, index, %ended, "cannot send a snapshot");
+                    false
+                }
+            };
+            send_reliably(&inputs, Input::SnapshotSent { to, sent }).await;
+        });
+    }
+}
+
+/// Sends the raft thread an input that must not be lost: retries while its queue is full, and gives up when the thread has ended.
+pub async fn send_reliably(inputs: &SyncSender<Input>, mut input: Input) {
+    while let Err(TrySendError::Full(back)) = inputs.try_send(input) {
+        input = back;
+        tokio::time::sleep(RETRY).await;
+    }
+}
+
+/// Keeps a connection to a peer, and serves its queue. Ends when the peer says that this member has been removed.
+async fn keep_linked(peer: PeerLink, dialler: Dialler, queue: Arc<SendQueue>, inputs: SyncSender<Input>) {
+    let PeerLink { id, urls, stats } = peer;
+    let mut log = LinkLog { peer: format!("{id:x}"), throttle: LogThrottle::new() };
+    loop {
+        let certificate_version = dialler.certificate_version();
+        match dial(id, &urls, &dialler, LinkPurpose::Messages).await {
+            Ok((stream, url)) => {
+                let told = log.log_link(now(), &url);
+                let _linked = stats.linked();
+                let mut link = std::pin::pin!(async {
+                    tokio::select! {
+                        error = queue.serve(stream) => error,
+                        never = keep_renewed(id, &urls, &dialler, &queue, certificate_version) => match never {},
+                    }
+                });
+                let error = if let Ok(error) = timeout(SETTLED, &mut link).await {
+                    error
+                } else {
+                    log.log_lasting_link(&url, told);
+                    link.await
+                };
+                log.log_fault(now(), "lost the link to peer", &url, &error);
+            }
+            Err((_, LinkError::Removed)) => return send_reliably(&inputs, Input::Removed { by: id }).await,
+            Err((url, error)) => {
+                // Raft's messages are dropped meanwhile, and etcd's alerts look at this count.
+                stats.count_dropped();
+                log.log_fault(now(), "cannot link to peer", &url, &error);
+            }
+        }
+        let _ = inputs.try_send(Input::Unreachable(id));
+        tokio::time::sleep(REDIAL).await;
+    }
+}
+
+/// Moves a link to a new connection whenever either member's certificate is replaced. `shown_version` is that of our certificate on the
+/// present connection.
+///
+/// A connection is cut when the CA of its certificates is removed from the CA file. Raft does not resend a proposal that a follower has
+/// forwarded, so a client whose write is on that connection would time out. After a renewal nothing depends on the old CA.
+async fn keep_renewed(
+    id: u64,
+    urls: &[Url],
+    dialler: &Dialler,
+    queue: &SendQueue,
+    mut shown_version: usize,
+) -> Infallible {
+    let mut log = LinkLog { peer: format!("{id:x}"), throttle: LogThrottle::new() };
+    loop {
+        tokio::time::sleep(RENEWAL_INTERVAL).await;
+        let version = dialler.certificate_version();
+        if version == shown_version && !queue.is_redial_requested() {
+            continue;
+        }
+        match dial(id, urls, dialler, LinkPurpose::Messages).await {
+            Ok((stream, url)) => {
+                shown_version = version;
+                queue.switch_to(stream).await;
+                tracing::info!(peer = %log.peer, %url, "the link to peer uses the new certificates");
+            }
+            Err((url, error)) => {
+                log.log_fault(now(), "the link to peer cannot use the new certificates", &url, &error);
+            }
+        }
+    }
+}
+
+/// The log messages about a link, limited: a peer that accepts the hello and then closes would otherwise fill the log.
+struct LinkLog {
+    peer: String,
+    throttle: LogThrottle<&'static str>,
+}
+
+impl LinkLog {
+    /// Logs a new link. Returns `false` if the message was throttled.
+    fn log_link(&mut self, now: Instant, url: &Url) -> bool {
+        let said = self.throttle.admit(now, &"linked", "");
+        if let Some(Admitted { held_back }) = said {
+            tracing::info!(peer = %self.peer, %url, held_back, "linked to peer");
+        }
+        said.is_some()
+    }
+
+    /// Resets the throttle for a stable link, and logs the link unless [`LinkLog::log_link`] has (`told`).
+    fn log_lasting_link(&mut self, url: &Url, told: bool) {
+        self.throttle.clear();
+        if !told {
+            tracing::info!(peer = %self.peer, %url, "linked to peer");
+        }
+    }
+
+    /// Logs that the link is lost, or cannot be made.
+    fn log_fault(&mut self, now: Instant, what: &'static str, url: &Url, error: &LinkError) {
+        if let Some(Admitted { held_back }) = self.throttle.admit(now, &what, &error.to_string()) {
+            tracing::warn!(peer = %self.peer, %url, %error, held_back, "{what}");
+        }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+    use crate::logging::capture::LogCapture;
+
+    #[test]
+    fn a_link_that_lasts_is_logged_and_resets_the_throttle() {
+        let (told, start) = (LogCapture::start(), now());
+        let url = Url::parse("http://192.0.2.1:2380").unwrap();
+        let mut log = LinkLog { peer: "7".to_owned(), throttle: LogThrottle::new() };
+        for second in 0..5 {
+            let at = start + Duration::from_secs(second);
+            assert_eq!(log.log_link(at, &url), second == 0);
+            log.log_fault(at, "lost the link to peer", &url, &LinkError::End);
+        }
+        assert_eq!((told.times("linked to peer"), told.times("lost the link")), (1, 1));
+        // The last that the log says must be how it is.
+        let last = log.log_link(start + Duration::from_secs(5), &url);
+        log.log_lasting_link(&url, last);
+        assert_eq!(told.times("linked to peer"), 2);
+        log.log_fault(start + Duration::from_secs(20), "lost the link to peer", &url, &LinkError::End);
+        assert!(log.log_link(start + Duration::from_secs(21), &url));
+        assert_eq!((told.times("linked to peer"), told.times("lost the link")), (3, 2));
+    }
+}

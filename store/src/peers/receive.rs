@@ -1,0 +1,237 @@
+//! Receives a snapshot: writes it to the spool, checks and reads it, and only then passes it to raft.
+//!
+//! One transfer at a time uses the spool. A later one replaces it unless its term is older, because a sender dials
+//! again when its last connection broke, which this side may not have noticed yet.
+
+use std::sync::Arc;
+use std::sync::mpsc::SyncSender;
+
+use parking_lot::Mutex;
+use raft::eraftpb::{Message, MessageType};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::sync::{Notify, watch};
+use tokio::time::timeout;
+
+use super::KEEP_ALIVE;
+use super::dial::{LinkError, PeerStream};
+use super::frames::{read_frame, send_frame};
+use super::link::send_reliably;
+use super::spool::{ArrivingSnapshot, Spool, SpoolError};
+use crate::shared::SharedState;
+use crate::shared::inputs::{Arrived, Input, ReceivedState};
+use crate::wire::peer::PeerFrameKind;
+use crate::wire::raft_message;
+use crate::wire::transfer::{Offer, SnapshotId, SnapshotRefusal, TransferError, encode_have};
+
+/// Receives snapshots, one at a time.
+pub(super) struct SnapshotReceiver {
+    spool: Arc<tokio::sync::Mutex<Spool>>,
+    current: Mutex<Option<LastTransfer>>,
+}
+
+/// The transfer that came last.
+struct LastTransfer {
+    term: u64,
+    /// Notified when it must end.
+    stop: Arc<Notify>,
+}
+
+/// Why a transfer has failed, and the refusal for the sender.
+struct FailedTransfer(LinkError, SnapshotRefusal);
+
+impl From<TransferError> for FailedTransfer {
+    fn from(error: TransferError) -> FailedTransfer {
+        FailedTransfer(error.into(), SnapshotRefusal::Damaged)
+    }
+}
+
+impl From<SpoolError> for FailedTransfer {
+    fn from(error: SpoolError) -> FailedTransfer {
+        let refusal = match &error {
+            SpoolError::Io { .. } | SpoolError::NoRoom { .. } | SpoolError::Keyspace(_) => {
+                SnapshotRefusal::NoRoom
+            }
+            SpoolError::Chunk(TransferError::Whole { .. })
+            | SpoolError::State { .. }
+            | SpoolError::Position { .. } => SnapshotRefusal::Unsound,
+            SpoolError::Chunk(_) => SnapshotRefusal::Damaged,
+        };
+        FailedTransfer(LinkError::Spool(error), refusal)
+    }
+}
+
+impl SnapshotReceiver {
+    /// Snapshots go through `spool`.
+    pub(super) fn new(spool: Spool) -> SnapshotReceiver {
+        SnapshotReceiver { spool: Arc::new(tokio::sync::Mutex::new(spool)), current: Mutex::default() }
+    }
+
+    /// Takes the place of the transfer before.
+    fn enter(&self, term: u64) -> Result<Arc<Notify>, FailedTransfer> {
+        let mut current = self.current.lock();
+        if let Some(before) = &*current {
+            if before.term > term {
+                let why = LinkError::Refused("it brings a snapshot of a term that is over");
+                return Err(FailedTransfer(why, SnapshotRefusal::OldTerm));
+            }
+            before.stop.notify_one();
+        }
+        let stop = Arc::new(Notify::new());
+        *current = Some(LastTransfer { term, stop: Arc::clone(&stop) });
+        Ok(stop)
+    }
+
+    /// Takes the snapshot that comes on `stream` from member `sender`, and brings it to the raft thread.
+    ///
+    /// # Errors
+    /// [`LinkError`], which the sender has been told.
+    pub(super) async fn receive(
+        &self,
+        stream: impl PeerStream,
+        sender: u64,
+        shared: &SharedState,
+        inputs: &SyncSender<Input>,
+    ) -> Result<(), LinkError> {
+        let (mut from, mut into) = tokio::io::split(stream);
+        let Some(offer) = read_frame(&mut from).await? else { return Ok(()) };
+        let counts = &shared.metrics.transfers.received;
+        let begun = counts.begin(sender);
+        let taken = self.take(offer, (&mut from, &mut into), sender, shared).await;
+        counts.end_of(sender, begun, taken.is_ok());
+        match taken {
+            Ok(arrived) => {
+                send_reliably(inputs, Input::Snapshot(Box::new(arrived))).await;
+                send_frame(&mut into, PeerFrameKind::Done, &[]).await?;
+                Ok(into.shutdown().await?)
+            }
+            Err(FailedTransfer(error, refusal)) => {
+                // The sender may be gone.
+                let _ = send_frame(&mut into, PeerFrameKind::Refused, &[&[refusal.code()]]).await;
+                let _ = into.shutdown().await;
+                Err(error)
+            }
+        }
+    }
+
+    async fn take(
+        &self,
+        offer: (PeerFrameKind, Vec<u8>),
+        (from, into): (&mut (impl AsyncRead + Unpin), &mut (impl AsyncWrite + Unpin)),
+        sender: u64,
+        shared: &SharedState,
+    ) -> Result<Arrived, FailedTransfer> {
+        let (message, id) = check(offer, sender, shared)?;
+        let stop = self.enter(message.term)?;
+        let take = async {
+            let have = watch::Sender::new(None);
+            let tell = tell(into, have.subscribe());
+            tokio::pin!(tell);
+            let restored = tokio::select! {
+                restored = self.fill(id, from, have) => restored,
+                told = &mut tell => return Err(FailedTransfer(told.err().unwrap_or(LinkError::End), SnapshotRefusal::Damaged)),
+            };
+            // Waits for its end, because another frame follows and must not cut into what it is writing.
+            let _ = tell.await;
+            restored
+        };
+        let restored = tokio::select! {
+            restored = take => restored?,
+            () = stop.notified() => {
+                let why = LinkError::Refused("another connection has brought a snapshot since");
+                return Err(FailedTransfer(why, SnapshotRefusal::Superseded));
+            }
+        };
+        Ok(Arrived { message, restored })
+    }
+
+    /// Takes chunks until all are there, and reads the state.
+    async fn fill(
+        &self,
+        id: SnapshotId,
+        from: &mut (impl AsyncRead + Unpin),
+        have: watch::Sender<Option<u64>>,
+    ) -> Result<ReceivedState, FailedTransfer> {
+        let spool = Arc::clone(&self.spool).lock_owned().await;
+        let mut arriving = blocking(move || ArrivingSnapshot::begin(spool, id)).await?;
+        have.send_replace(Some(arriving.incoming().have()));
+        tracing::info!(id.index, bytes = id.total, from = arriving.incoming().have(), "receiving a snapshot");
+        while !arriving.incoming().is_whole() {
+            let gone = |error| FailedTransfer(error, SnapshotRefusal::Damaged);
+            let (kind, body) = read_frame(from).await.map_err(gone)?.ok_or_else(|| gone(LinkError::End))?;
+            match kind {
+                PeerFrameKind::KeepAlive => {}
+                PeerFrameKind::Chunk => {
+                    // The write may block. The spool moves into the blocking task, so that no other transfer can use it before the
+                    // write has ended, even if this one is cancelled.
+                    arriving = blocking(move || arriving.take(&body).map(|()| arriving)).await?;
+                    have.send_replace(Some(arriving.incoming().have()));
+                }
+                PeerFrameKind::Raft
+                | PeerFrameKind::Offer
+                | PeerFrameKind::Have
+                | PeerFrameKind::Done
+                | PeerFrameKind::Refused
+                | PeerFrameKind::Members => {
+                    return Err(gone(LinkError::Refused("it sent something else during a snapshot")));
+                }
+            }
+        }
+        blocking(move || arriving.finish()).await
+    }
+}
+
+/// Checks that an offer is for this member, and returns it.
+fn check(
+    (kind, body): (PeerFrameKind, Vec<u8>),
+    sender: u64,
+    shared: &SharedState,
+) -> Result<(Message, SnapshotId), FailedTransfer> {
+    let refuse = |why| FailedTransfer(LinkError::Refused(why), SnapshotRefusal::Damaged);
+    if kind != PeerFrameKind::Offer {
+        return Err(refuse("it brings a snapshot without saying which"));
+    }
+    let Offer { id, message } = Offer::decode(&body)?;
+    let message = raft_message::decode(&message)
+        .map_err(|error| FailedTransfer(LinkError::Io(error.to_string()), SnapshotRefusal::Damaged))?;
+    let meta = message.get_snapshot().get_metadata();
+    if message.from != sender || message.to != shared.member_id {
+        return Err(refuse("it sends a snapshot in another member's name"));
+    }
+    let is_of = (meta.index, meta.term) == (id.index, id.term) && id.index > 0;
+    if message.get_msg_type() != MessageType::MsgSnapshot || !is_of {
+        return Err(refuse("it offers a snapshot with another message"));
+    }
+    if message.term < shared.leadership.borrow().0.term {
+        return Err(FailedTransfer(
+            LinkError::Refused("it brings a snapshot of a term that is over"),
+            SnapshotRefusal::OldTerm,
+        ));
+    }
+    Ok((message, id))
+}
+
+/// Reports to the sender how much has arrived, when that grows and every second.
+async fn tell(
+    into: &mut (impl AsyncWrite + Unpin),
+    mut have: watch::Receiver<Option<u64>>,
+) -> Result<(), LinkError> {
+    loop {
+        let now = *have.borrow_and_update();
+        match now {
+            Some(now) => send_frame(into, PeerFrameKind::Have, &[&encode_have(now)]).await?,
+            None => send_frame(into, PeerFrameKind::KeepAlive, &[]).await?,
+        }
+        if let Ok(Err(_)) = timeout(KEEP_ALIVE, have.changed()).await {
+            return Ok(());
+        }
+    }
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, SpoolError> + Send + 'static,
+) -> Result<T, FailedTransfer> {
+    match tokio::task::spawn_blocking(work).await {
+        Ok(done) => Ok(done?),
+        Err(error) => Err(FailedTransfer(LinkError::Io(error.to_string()), SnapshotRefusal::NoRoom)),
+    }
+}

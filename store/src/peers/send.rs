@@ -1,0 +1,312 @@
+//! Sends a snapshot on its own connection, so that heartbeats do not wait behind it.
+//!
+//! The bytes are encoded while they are sent, from a frozen state ([`Snapshot`]): a transfer holds a few chunks in
+//! memory, however large the state is and however many followers want it. A broken transfer resumes where the receiver
+//! stands, as long as it makes progress. Raft is told the outcome in every case, because until then it sends that
+//! follower nothing else.
+
+use std::io::{self, BufWriter, Write};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use protobuf::Message as _;
+use raft::eraftpb::Message;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::sync::{Notify, OnceCell, mpsc};
+use tokio::time::timeout;
+
+use super::dial::{Dialler, LinkError, PeerLink, dial};
+use super::frames::{read_frame, send_frame};
+use super::{KEEP_ALIVE, REDIAL, STALL};
+use crate::logging::throttle::{Admitted, LogThrottle};
+use crate::os::clock::now;
+use crate::storage::snapshot::Snapshot;
+use crate::wire::peer::{LinkPurpose, PeerFrameKind};
+use crate::wire::transfer::{
+    CHUNK_BYTES, Offer, SnapshotChunk, SnapshotId, SnapshotRefusal, WINDOW_BYTES, Window, decode_have,
+};
+
+/// Chunks made ahead of the connection.
+const CHUNKS_AHEAD: usize = 4;
+/// A transfer that gets no further for that long, over all its connections, is given up. Raft asks for another one when
+/// the follower is heard of again, which goes on where this one ended if it is the same snapshot.
+pub(super) const GIVE_UP: Duration = Duration::from_secs(20);
+
+const _: () = assert!((CHUNKS_AHEAD * CHUNK_BYTES) as u64 <= WINDOW_BYTES);
+
+/// A snapshot for any number of followers.
+#[derive(Debug)]
+pub(super) struct OutgoingSnapshot {
+    snapshot: Snapshot,
+    id: OnceCell<SnapshotId>,
+}
+
+impl OutgoingSnapshot {
+    pub(super) fn new(snapshot: Snapshot) -> OutgoingSnapshot {
+        OutgoingSnapshot { snapshot, id: OnceCell::new() }
+    }
+
+    /// Raft index of the state.
+    pub(super) fn index(&self) -> u64 {
+        self.snapshot.applied().index
+    }
+
+    /// Its length and checksum, computed by encoding it once without storing the bytes.
+    async fn id(self: &Arc<Self>) -> Result<SnapshotId, LinkError> {
+        let measure = || async {
+            let parcel = Arc::clone(self);
+            let measured = tokio::task::spawn_blocking(move || {
+                let mut measure = BufWriter::with_capacity(CHUNK_BYTES, SizeAndSum::default());
+                parcel.snapshot.write_to(&mut measure)?;
+                measure.into_inner().map_err(io::IntoInnerError::into_error)
+            });
+            let SizeAndSum { total, crc } =
+                measured.await.map_err(|error| LinkError::Io(error.to_string()))??;
+            let position = self.snapshot.applied();
+            Ok(SnapshotId { index: position.index, term: position.term, total, crc: crc.finalize() })
+        };
+        self.id.get_or_try_init(measure).await.copied()
+    }
+
+    /// Encodes the chunks from `offset` on, in a separate thread, as fast as they are consumed.
+    fn chunks(self: &Arc<Self>, offset: u64) -> mpsc::Receiver<(u64, Vec<u8>)> {
+        let (sender, chunks) = mpsc::channel(CHUNKS_AHEAD);
+        let parcel = Arc::clone(self);
+        tokio::task::spawn_blocking(move || {
+            let mut cut =
+                Chunker { skip: offset, offset, chunk: Vec::with_capacity(CHUNK_BYTES), to: sender };
+            match parcel.snapshot.write_to(&mut cut).and_then(|()| cut.flush()) {
+                // A broken pipe only means that the transfer has ended.
+                Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
+                    tracing::error!(%error, "cannot read the state for a snapshot");
+                }
+                _ => {}
+            }
+        });
+        chunks
+    }
+}
+
+#[derive(Default)]
+struct SizeAndSum {
+    total: u64,
+    crc: crc32fast::Hasher,
+}
+
+impl Write for SizeAndSum {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.total += bytes.len() as u64;
+        self.crc.update(bytes);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Cuts what is written into chunks.
+struct Chunker {
+    /// Bytes still to be left out.
+    skip: u64,
+    /// Where the next chunk begins.
+    offset: u64,
+    chunk: Vec<u8>,
+    to: mpsc::Sender<(u64, Vec<u8>)>,
+}
+
+impl Write for Chunker {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let skipped = usize::try_from(self.skip).unwrap_or(usize::MAX).min(bytes.len());
+        self.skip -= skipped as u64;
+        let rest = &bytes[skipped..];
+        let fits = rest.len().min(CHUNK_BYTES - self.chunk.len());
+        self.chunk.extend_from_slice(&rest[..fits]);
+        if self.chunk.len() == CHUNK_BYTES {
+            self.flush()?;
+        }
+        Ok(skipped + fits)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        if !self.chunk.is_empty() {
+            let chunk = std::mem::replace(&mut self.chunk, Vec::with_capacity(CHUNK_BYTES));
+            let (offset, length) = (self.offset, chunk.len() as u64);
+            self.to.blocking_send((offset, chunk)).map_err(|_| io::ErrorKind::BrokenPipe)?;
+            self.offset += length;
+        }
+        Ok(())
+    }
+}
+
+/// The most that the receiver has had, and since when.
+struct ReceiverProgress {
+    have: u64,
+    at: Instant,
+}
+
+/// Sends a snapshot to a follower, over as many connections as it takes, until it gets no further for `give_up`.
+///
+/// # Errors
+/// Why that was given up.
+pub(super) async fn deliver(
+    parcel: &Arc<OutgoingSnapshot>,
+    message: &Message,
+    link: &PeerLink,
+    dialler: &Dialler,
+    give_up: Duration,
+) -> Result<(), LinkError> {
+    let message = message.write_to_bytes().map_err(|error| LinkError::Io(error.to_string()))?;
+    let offer = Offer { id: parcel.id().await?, message };
+    let mut progress = ReceiverProgress { have: 0, at: now() };
+    let mut complaints = LogThrottle::new();
+    loop {
+        let Err(error) = attempt(parcel, &offer, link, dialler, &mut progress).await else { return Ok(()) };
+        let for_good = matches!(&error, LinkError::Declined(why) if !why.may_retry());
+        if for_good || now() - progress.at >= give_up {
+            return Err(error);
+        }
+        if let Some(Admitted { held_back }) = complaints.admit(now(), &link.id, &error.to_string()) {
+            let peer = format!("{:x}", link.id);
+            tracing::warn!(%peer, %error, held_back, received = progress.have, "sending a snapshot was interrupted; trying again");
+        }
+        tokio::time::sleep(REDIAL).await;
+    }
+}
+
+/// Sends over one connection, from the offset that the receiver has reached.
+async fn attempt(
+    parcel: &Arc<OutgoingSnapshot>,
+    offer: &Offer,
+    link: &PeerLink,
+    dialler: &Dialler,
+    progress: &mut ReceiverProgress,
+) -> Result<(), LinkError> {
+    let (stream, url) =
+        dial(link.id, &link.urls, dialler, LinkPurpose::Snapshot).await.map_err(|(_, error)| error)?;
+    let (mut from, mut into) = tokio::io::split(stream);
+    send_frame(&mut into, PeerFrameKind::Offer, &[&offer.encode()]).await?;
+    let have = loop {
+        match reply(&mut from).await? {
+            SnapshotReply::Have(have) => break have,
+            SnapshotReply::Wait => {}
+            SnapshotReply::Done => {
+                return Err(LinkError::Refused("it confirmed the snapshot before anything was sent"));
+            }
+        }
+    };
+    let SnapshotId { index, total, .. } = offer.id;
+    let peer = format!("{:x}", link.id);
+    tracing::info!(%peer, %url, index, bytes = total, from = have, "sending a snapshot");
+    let flow = SendWindow { window: Mutex::new(Window::open(total, have)?), opened: Notify::new() };
+    let done = async {
+        let hear = hear(&mut from, &flow, total, progress);
+        tokio::pin!(hear);
+        tokio::select! {
+            heard = &mut hear => return heard,
+            spoken = speak(&mut into, &flow, parcel.chunks(have), total) => spoken?,
+        }
+        // Everything is sent; the receiver reports the result.
+        hear.await
+    };
+    done.await?;
+    let _ = into.shutdown().await;
+    tracing::info!(%peer, %url, index, "the snapshot has arrived");
+    Ok(())
+}
+
+/// The state that the sending and the receiving half of a connection share.
+struct SendWindow {
+    window: Mutex<Window>,
+    /// Told when the window has opened.
+    opened: Notify,
+}
+
+/// Sends chunks while the window is open, and signs of life while it is not.
+async fn speak(
+    into: &mut (impl AsyncWrite + Unpin),
+    flow: &SendWindow,
+    mut chunks: mpsc::Receiver<(u64, Vec<u8>)>,
+    total: u64,
+) -> Result<(), LinkError> {
+    let mut sent_to = None;
+    loop {
+        while !flow.window.lock().is_open() {
+            if timeout(KEEP_ALIVE, flow.opened.notified()).await.is_err() {
+                send_frame(into, PeerFrameKind::KeepAlive, &[]).await?;
+            }
+        }
+        let Ok(next) = timeout(KEEP_ALIVE, chunks.recv()).await else {
+            send_frame(into, PeerFrameKind::KeepAlive, &[]).await?;
+            continue;
+        };
+        let Some((offset, data)) = next else {
+            let whole = sent_to.is_none_or(|sent_to| sent_to == total);
+            return if whole {
+                Ok(())
+            } else {
+                Err(LinkError::Io("the snapshot could not be written".to_owned()))
+            };
+        };
+        let chunk = SnapshotChunk { offset, data: &data };
+        // Before it is sent, as the answer may come at once.
+        flow.window.lock().note_sent(data.len());
+        send_frame(into, PeerFrameKind::Chunk, &[&chunk.head(), chunk.data]).await?;
+        sent_to = Some(offset + data.len() as u64);
+    }
+}
+
+/// Takes what the receiver says until it is done, and sees that it gets on.
+async fn hear(
+    from: &mut (impl AsyncRead + Unpin),
+    flow: &SendWindow,
+    total: u64,
+    progress: &mut ReceiverProgress,
+) -> Result<(), LinkError> {
+    let mut last_progress = now();
+    let mut all = false;
+    loop {
+        match reply(from).await? {
+            SnapshotReply::Have(have) => {
+                if flow.window.lock().note_acknowledged(have)? {
+                    last_progress = now();
+                    flow.opened.notify_one();
+                }
+                if have > progress.have {
+                    *progress = ReceiverProgress { have, at: now() };
+                }
+                all = have == total;
+            }
+            // The receiver need not acknowledge the last chunks separately.
+            SnapshotReply::Done if flow.window.lock().is_spent() => return Ok(()),
+            SnapshotReply::Done => {
+                return Err(LinkError::Refused("it confirmed the snapshot before it had all of it"));
+            }
+            SnapshotReply::Wait => {}
+        }
+        // Once it has all chunks, the receiver may take long to load the state. It reports every second that it is alive.
+        if !all && now() - last_progress >= STALL {
+            return Err(LinkError::Stalled(STALL));
+        }
+    }
+}
+
+enum SnapshotReply {
+    Have(u64),
+    Done,
+    Wait,
+}
+
+async fn reply(from: &mut (impl AsyncRead + Unpin)) -> Result<SnapshotReply, LinkError> {
+    let (kind, body) = read_frame(from).await?.ok_or(LinkError::End)?;
+    match kind {
+        PeerFrameKind::Have => Ok(SnapshotReply::Have(decode_have(&body)?)),
+        PeerFrameKind::Done => Ok(SnapshotReply::Done),
+        PeerFrameKind::KeepAlive => Ok(SnapshotReply::Wait),
+        PeerFrameKind::Refused => Err(LinkError::Declined(SnapshotRefusal::decode(&body)?)),
+        PeerFrameKind::Raft | PeerFrameKind::Offer | PeerFrameKind::Chunk | PeerFrameKind::Members => {
+            Err(LinkError::Refused("it sent an unexpected answer to a snapshot"))
+        }
+    }
+}

@@ -1,0 +1,373 @@
+//! The file in which a snapshot arrives, in `member/snap-in` in the data directory.
+//!
+//! ```text
+//! name   = INDEX-TERM-TOTAL-CRC.part      (hexadecimal: the snapshot's id)
+//! record = length:u32 offset:u64 crc:u32 data[length - 12]      repeated: the chunks as they came
+//! ```
+//!
+//! The file only saves sending data twice. It is not synced; at every start it is read up to the first damaged record.
+//! There is at most one, slightly larger than the snapshot that was offered, and it is deleted when the state has been
+//! read from it. The records of the v3 keyspace go from there to a directory of their own, beside that of the keyspace in use.
+
+use std::fs::{self, File};
+use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use tokio::sync::OwnedMutexGuard;
+
+use crate::keyspace::v3::records::{ArchiveError, KeyRecord, RecentRecords, Revision};
+use crate::shared::inputs::ReceivedState;
+use crate::state_machine::Machine;
+use crate::storage::checkpoint::room::{LOW_SPACE, free_bytes, image_bytes};
+use crate::storage::segments;
+use crate::storage::segments::files::KeyspaceDirs;
+use crate::storage::segments::fill::ArchiveFiller;
+use crate::storage::snapshot::{self, SnapshotError};
+use crate::wire::transfer::{
+    CHUNK_BYTES, CHUNK_HEAD_BYTES, Incoming, SnapshotChunk, SnapshotId, TransferError,
+};
+
+/// The directory for snapshots that arrive from the leader.
+#[derive(Debug)]
+pub struct Spool {
+    dir: PathBuf,
+    /// The free disk space that a snapshot needs, in percent of its size: more than [`USUAL_PERCENT`] once one did not fit, so that
+    /// the next is refused before it has been sent.
+    needed_percent: u64,
+    /// Where the records of v3 keyspaces go; `None` leaves them in memory.
+    keyspaces: Option<KeyspaceDirs>,
+}
+
+/// A v3 keyspace is written to its own files before the file of the snapshot goes. The image of the v2 keys takes 107 to 255 percent of
+/// their part, and more for small values: [`ArrivingSnapshot::finish`] knows that exactly.
+const USUAL_PERCENT: u64 = 200;
+
+/// Why a snapshot cannot be stored or used.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SpoolError {
+    #[error("{path}: {source}", path = path.display())]
+    Io { path: PathBuf, source: io::Error },
+    #[error(
+        "{dir} has {free} bytes left, and a snapshot of {total} bytes needs {needed}, for itself, the image of the state \
+         that is read from it, and the log",
+        dir = dir.display()
+    )]
+    NoRoom { dir: PathBuf, free: u64, total: u64, needed: u64 },
+    #[error(transparent)]
+    Chunk(#[from] TransferError),
+    #[error("{path}: {source}", path = path.display())]
+    State { path: PathBuf, source: SnapshotError },
+    #[error("the snapshot holds the state at index {found}, not at {offered} as was offered")]
+    Position { found: u64, offered: u64 },
+    #[error(transparent)]
+    Keyspace(#[from] segments::Error),
+}
+
+impl Spool {
+    /// Makes the directory, and removes from it what is of no use: everything but the newest beginning of a snapshot
+    /// that would bring the state beyond `applied`.
+    ///
+    /// # Errors
+    /// What the file system says.
+    pub fn open(dir: &Path, applied: u64) -> io::Result<Spool> {
+        fs::create_dir_all(dir)?;
+        let mut kept: Option<SnapshotId> = None;
+        for entry in fs::read_dir(dir)? {
+            let path = entry?.path();
+            let id = path.file_name().and_then(|name| parse_name(name.to_str()?));
+            match id.filter(|id| id.index > applied) {
+                Some(id) if kept.is_none_or(|kept| id > kept) => {
+                    if let Some(older) = kept.replace(id) {
+                        fs::remove_file(dir.join(name(older)))?;
+                    }
+                }
+                _ => fs::remove_file(path)?,
+            }
+        }
+        Ok(Spool { dir: dir.to_owned(), needed_percent: USUAL_PERCENT, keyspaces: None })
+    }
+
+    /// Keeps the records of v3 keyspaces there.
+    #[must_use]
+    pub fn with_keyspaces(self, keyspaces: KeyspaceDirs) -> Spool {
+        Spool { keyspaces: Some(keyspaces), ..self }
+    }
+
+    /// Where this snapshot is kept.
+    fn path(&self, id: SnapshotId) -> PathBuf {
+        self.dir.join(name(id))
+    }
+
+    /// Forgets every snapshot but this one.
+    fn clear_others(&self, id: SnapshotId) -> io::Result<()> {
+        for entry in fs::read_dir(&self.dir)? {
+            let path = entry?.path();
+            if path != self.path(id) {
+                fs::remove_file(path)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn name(id: SnapshotId) -> String {
+    let SnapshotId { index, term, total, crc } = id;
+    format!("{index:016x}-{term:016x}-{total:016x}-{crc:08x}.part")
+}
+
+fn parse_name(text: &str) -> Option<SnapshotId> {
+    let mut parts = text.strip_suffix(".part")?.split('-');
+    let mut number = || u64::from_str_radix(parts.next()?, 16).ok();
+    let id =
+        SnapshotId { index: number()?, term: number()?, total: number()?, crc: number()?.try_into().ok()? };
+    (name(id) == text).then_some(id)
+}
+
+/// A snapshot that is arriving. It holds the spool.
+#[derive(Debug)]
+pub(super) struct ArrivingSnapshot {
+    incoming: Incoming,
+    file: File,
+    path: PathBuf,
+    spool: OwnedMutexGuard<Spool>,
+}
+
+impl ArrivingSnapshot {
+    /// Goes on with what is there of this snapshot, or begins it.
+    ///
+    /// # Errors
+    /// [`SpoolError::Io`] or [`SpoolError::NoRoom`].
+    pub(super) fn begin(
+        spool: OwnedMutexGuard<Spool>,
+        id: SnapshotId,
+    ) -> Result<ArrivingSnapshot, SpoolError> {
+        let path = spool.path(id);
+        let fail = |source| SpoolError::Io { path: path.clone(), source };
+        spool.clear_others(id).map_err(fail)?;
+        let mut options = File::options();
+        let file = options.read(true).write(true).create(true).truncate(false).open(&path).map_err(fail)?;
+        let mut arriving = ArrivingSnapshot { incoming: Incoming::new(id), file, path: path.clone(), spool };
+        let end = arriving.scan().map_err(fail)?;
+        arriving.file.set_len(end).map_err(fail)?;
+        arriving.file.seek(SeekFrom::Start(end)).map_err(fail)?;
+        match arriving.check_begin() {
+            Ok(()) => Ok(arriving),
+            Err(error) => {
+                arriving.remove();
+                Err(error)
+            }
+        }
+    }
+
+    /// How much of it has arrived.
+    pub(super) fn incoming(&self) -> &Incoming {
+        &self.incoming
+    }
+
+    /// Reads what was kept, up to the first record that is cut or damaged. Returns where that begins.
+    fn scan(&mut self) -> io::Result<u64> {
+        let mut records = FileRecords { file: BufReader::new(&self.file), record: Vec::new() };
+        let (mut incoming, mut end) = (self.incoming.clone(), 0);
+        while let Some(chunk) = records.next()? {
+            if incoming.take(&chunk).is_err() {
+                break;
+            }
+            end += 4 + CHUNK_HEAD_BYTES as u64 + chunk.data.len() as u64;
+            self.incoming = incoming.clone();
+        }
+        Ok(end)
+    }
+
+    /// A full disk would stop the raft log: better not to begin.
+    fn check_begin(&self) -> Result<(), SpoolError> {
+        let needed = (self.incoming.id().total / 100).saturating_mul(self.spool.needed_percent);
+        self.check_room(needed.saturating_sub(self.incoming.have()))
+    }
+
+    /// The log has filled the disk meanwhile, or the values are smaller than was thought: an install would have to wait,
+    /// and this member with it.
+    fn check_install(&mut self, restored: &ReceivedState) -> Result<(), SpoolError> {
+        // The v3 keyspace is on the disk already.
+        let there = restored.archive.as_ref().map_or(0, |archive| archive.usage().size);
+        let total = self.incoming.id().total;
+        let image = image_bytes(total.saturating_sub(there), restored.machine.tree.len() as u64);
+        self.check_room(image).inspect_err(|_| {
+            let percent = there.saturating_add(image).saturating_mul(100).div_ceil(total.max(1));
+            self.spool.needed_percent = percent.max(USUAL_PERCENT);
+        })
+    }
+
+    fn check_room(&self, bytes: u64) -> Result<(), SpoolError> {
+        let Some(free) = free_bytes(&self.spool.dir) else { return Ok(()) };
+        let needed = bytes.saturating_add(LOW_SPACE);
+        if free >= needed {
+            return Ok(());
+        }
+        Err(SpoolError::NoRoom { dir: self.spool.dir.clone(), free, total: self.incoming.id().total, needed })
+    }
+
+    /// Takes the body of a chunk.
+    ///
+    /// # Errors
+    /// [`SpoolError`]. A damaged chunk leaves what was there; after anything else the file is gone.
+    pub(super) fn take(&mut self, body: &[u8]) -> Result<(), SpoolError> {
+        let chunk = SnapshotChunk::decode(body)?;
+        if let Err(error) = self.incoming.take(&chunk) {
+            if matches!(error, TransferError::Whole { .. }) {
+                self.remove();
+            }
+            return Err(error.into());
+        }
+        let length = u32::try_from(body.len()).unwrap_or(u32::MAX).to_be_bytes();
+        let written = self.file.write_all(&length).and_then(|()| self.file.write_all(body));
+        written.map_err(|source| {
+            // The log must not run out of space because of this file.
+            self.remove();
+            SpoolError::Io { path: self.path.clone(), source }
+        })
+    }
+
+    /// The state that has arrived, once all is there. The file is gone afterwards.
+    ///
+    /// # Errors
+    /// [`SpoolError`] if what came holds no state, or not the one that was offered, or if there is no room for its image.
+    pub(super) fn finish(mut self) -> Result<ReceivedState, SpoolError> {
+        let read = self.read();
+        self.remove();
+        let restored = read?;
+        self.check_install(&restored)?;
+        Ok(restored)
+    }
+
+    fn read(&self) -> Result<ReceivedState, SpoolError> {
+        let fail = |source| SpoolError::Io { path: self.path.clone(), source };
+        let mut file = &self.file;
+        file.seek(SeekFrom::Start(0)).map_err(fail)?;
+        let records = FileRecords { file: BufReader::with_capacity(CHUNK_BYTES, file), record: Vec::new() };
+        let data = BufReader::with_capacity(CHUNK_BYTES, Data { records, at: 0 });
+        let id = self.incoming.id();
+        let mut shelf = match &self.spool.keyspaces {
+            Some(home) => RecordsTarget::Disk(home, None),
+            None => RecordsTarget::Memory(RecentRecords::new()),
+        };
+        let mut failed = None;
+        let read = snapshot::read(data, &mut |at, record| {
+            shelf.add(id.index, at, record).map_err(|error| {
+                let said = ArchiveError(error.to_string());
+                failed = Some(error);
+                said
+            })
+        });
+        failed.map_or(Ok(()), Err)?;
+        let machine = read.map_err(|source| SpoolError::State { path: self.path.clone(), source })?;
+        let found = machine.applied;
+        if (found.index, found.term) != (id.index, id.term) {
+            return Err(SpoolError::Position { found: found.index, offered: id.index });
+        }
+        Ok(shelf.finish(machine)?)
+    }
+
+    fn remove(&self) {
+        if let Err(error) = fs::remove_file(&self.path) {
+            tracing::warn!(path = %self.path.display(), %error, "cannot remove what is left of a snapshot");
+        }
+    }
+}
+
+/// Where the records of a v3 keyspace go.
+enum RecordsTarget<'a> {
+    Memory(RecentRecords),
+    Disk(&'a KeyspaceDirs, Option<ArchiveFiller>),
+}
+
+impl RecordsTarget<'_> {
+    fn add(&mut self, index: u64, at: Revision, record: KeyRecord) -> Result<(), segments::Error> {
+        match self {
+            RecordsTarget::Memory(records) => {
+                records.insert(at, Arc::new(record));
+                Ok(())
+            }
+            RecordsTarget::Disk(home, filler) => begun(home, filler, index)?.add(at, record),
+        }
+    }
+
+    fn finish(self, mut machine: Machine) -> Result<ReceivedState, segments::Error> {
+        let archive = match self {
+            RecordsTarget::Memory(records) => {
+                machine.keyspace.records_mut().load(records);
+                None
+            }
+            RecordsTarget::Disk(_, None) if machine.keyspace.is_untouched() => None,
+            RecordsTarget::Disk(home, mut filler) => {
+                begun(home, &mut filler, machine.applied.index)?;
+                let filler = filler.expect("it was begun");
+                Some(filler.finish(&machine.keyspace, machine.keyspace_index)?)
+            }
+        };
+        Ok(ReceivedState { machine, archive })
+    }
+}
+
+fn begun<'a>(
+    home: &KeyspaceDirs,
+    filler: &'a mut Option<ArchiveFiller>,
+    index: u64,
+) -> Result<&'a mut ArchiveFiller, segments::Error> {
+    match filler {
+        Some(filler) => Ok(filler),
+        None => Ok(filler.insert(ArchiveFiller::new(home.arriving(index)?))),
+    }
+}
+
+/// The records of a file.
+struct FileRecords<F> {
+    file: F,
+    record: Vec<u8>,
+}
+
+impl<F: Read> FileRecords<F> {
+    /// The next chunk; `None` at the end, or where there is no sound record.
+    fn next(&mut self) -> io::Result<Option<SnapshotChunk<'_>>> {
+        let mut length = [0; 4];
+        match self.file.read_exact(&mut length) {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
+            read => read?,
+        }
+        let length = u32::from_be_bytes(length);
+        self.record.clear();
+        if length as usize > CHUNK_HEAD_BYTES + CHUNK_BYTES {
+            return Ok(None);
+        }
+        (&mut self.file).take(u64::from(length)).read_to_end(&mut self.record)?;
+        let whole = self.record.len() == length as usize;
+        Ok(if whole { SnapshotChunk::decode(&self.record).ok() } else { None })
+    }
+}
+
+/// What the records hold, one after the other.
+struct Data<F> {
+    records: FileRecords<F>,
+    /// Bytes of the current record that have been read.
+    at: usize,
+}
+
+impl<F: Read> Read for Data<F> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        if self.at >= self.records.record.len() {
+            if self.records.next()?.is_none() {
+                return Ok(0);
+            }
+            self.at = CHUNK_HEAD_BYTES;
+        }
+        let rest = &self.records.record[self.at..];
+        let count = rest.len().min(into.len());
+        into[..count].copy_from_slice(&rest[..count]);
+        self.at += count;
+        Ok(count)
+    }
+}
+
+#[cfg(test)]
+#[path = "spool_tests.rs"]
+mod tests;

@@ -1,0 +1,134 @@
+//! The other members, as their connections know them. The table follows the list of members.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::Semaphore;
+
+use super::dial::PeerLink;
+use super::handshakes::Handshakes;
+use crate::config::Url;
+use crate::shared::stats::PeerStats;
+use crate::state_machine::membership::Member;
+
+/// Connections that one member may have: its link, snapshots, and old ones whose end has not been noticed yet.
+const MAX_PER_MEMBER: usize = 8;
+
+pub struct PeerTable {
+    me: u64,
+    peers: RwLock<BTreeMap<u64, Arc<PeerConnections>>>,
+    pub(super) handshakes: Arc<Mutex<Handshakes>>,
+}
+
+/// The state that all connections from and to one peer share.
+pub(super) struct PeerConnections {
+    pub(super) stats: Arc<PeerStats>,
+    pub(super) slots: Arc<Semaphore>,
+    has_left: AtomicBool,
+}
+
+impl PeerConnections {
+    /// Whether it is no member any more.
+    pub(super) fn has_left(&self) -> bool {
+        self.has_left.load(Ordering::Relaxed)
+    }
+}
+
+impl PeerTable {
+    /// For the member `me`, which knows of no others yet.
+    pub fn new(me: u64) -> PeerTable {
+        let handshakes = Arc::new(Mutex::new(Handshakes::new(BTreeMap::new())));
+        PeerTable { me, peers: RwLock::default(), handshakes }
+    }
+
+    /// Takes over the list of members. Returns the links that it asks for.
+    pub fn follow(&self, members: &[Member]) -> Vec<PeerLink> {
+        let others: Vec<&Member> = members.iter().filter(|member| member.id != self.me).collect();
+        self.handshakes.lock().set_members(addresses(&others));
+        let mut peers = self.peers.write();
+        peers.retain(|id, peer| {
+            let stays = others.iter().any(|member| member.id == *id);
+            peer.has_left.store(!stays, Ordering::Relaxed);
+            stays
+        });
+        let link = |member: &&Member| {
+            let peer = peers.entry(member.id).or_insert_with(|| {
+                Arc::new(PeerConnections {
+                    stats: Arc::default(),
+                    slots: Arc::new(Semaphore::new(MAX_PER_MEMBER)),
+                    has_left: AtomicBool::new(false),
+                })
+            });
+            PeerLink { id: member.id, urls: urls(member), stats: Arc::clone(&peer.stats) }
+        };
+        others.iter().map(link).filter(|link| !link.urls.is_empty()).collect()
+    }
+
+    pub(super) fn get(&self, id: u64) -> Option<Arc<PeerConnections>> {
+        self.peers.read().get(&id).cloned()
+    }
+
+    /// The counters of each.
+    pub fn stats(&self) -> Vec<(u64, Arc<PeerStats>)> {
+        self.peers.read().iter().map(|(id, peer)| (*id, Arc::clone(&peer.stats))).collect()
+    }
+}
+
+fn urls(member: &Member) -> Vec<Url> {
+    let parse = |url: &String| {
+        let parsed = Url::parse(url);
+        if let Err(error) = &parsed {
+            tracing::error!(member = format_args!("{:x}", member.id), url, %error, "a peer URL cannot be used");
+        }
+        parsed.ok()
+    };
+    member.peer_urls.iter().filter_map(parse).collect()
+}
+
+/// Which members are at which address, by their peer URLs. A host name stands for no address here: what it resolves to may
+/// change.
+fn addresses(others: &[&Member]) -> BTreeMap<IpAddr, Vec<u64>> {
+    let mut places: BTreeMap<IpAddr, Vec<u64>> = BTreeMap::new();
+    for member in others {
+        let urls = member.peer_urls.iter().filter_map(|url| Url::parse(url).ok());
+        let ips: BTreeSet<IpAddr> = urls.filter_map(|url| url.ip()).collect();
+        for ip in ips {
+            places.entry(ip.to_canonical()).or_default().push(member.id);
+        }
+    }
+    places
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    fn member(host: &str) -> Member {
+        Member::bootstrap(host, &[format!("http://{host}:2380")], "t")
+    }
+
+    #[test]
+    fn the_table_follows_the_list_and_keeps_the_counters_of_those_who_stay() {
+        let [me, stays, goes, comes] = ["192.0.2.1", "192.0.2.2", "192.0.2.3", "192.0.2.4"].map(member);
+        let table = PeerTable::new(me.id);
+        table.follow(&[me.clone(), stays.clone(), goes.clone()]);
+        table.get(stays.id).unwrap().stats.count_append_sent();
+        let gone = table.get(goes.id).unwrap();
+        assert!(!gone.has_left() && table.get(me.id).is_none());
+        let links = table.follow(&[me, stays.clone(), comes.clone()]);
+        let mut ids = [stays.id, comes.id];
+        ids.sort_unstable();
+        let mut linked: Vec<u64> = links.iter().map(|link| link.id).collect();
+        linked.sort_unstable();
+        assert_eq!(linked, ids);
+        assert!(gone.has_left() && table.get(goes.id).is_none());
+        assert_eq!(table.get(stays.id).unwrap().stats.appends(), (1, 0));
+        let handshakes = table.handshakes.lock();
+        assert_eq!(handshakes.members_at("192.0.2.4".parse().unwrap()), [comes.id]);
+        assert!(handshakes.members_at("192.0.2.3".parse().unwrap()).is_empty());
+    }
+}

@@ -1,0 +1,416 @@
+//! Dialling and accepting over real sockets, without TLS.
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
+use std::time::Duration;
+
+use raft::eraftpb::{Entry, Message, MessageType};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::time::timeout;
+use weft_test_support::held_port::HeldPort;
+use weft_test_support::wait::{self, PATIENCE};
+
+use super::dial::{LinkError, dial};
+use super::frames::{read_frame, send_frame};
+use super::*;
+use crate::config::Url;
+use crate::shared::SharedState;
+use crate::shared::inputs::Input;
+use crate::state_machine::Machine;
+use crate::state_machine::membership::{Member, Membership};
+use crate::storage::checkpoint::MemberIdentity;
+use crate::wire::peer::{Hello, HelloReply, LinkPurpose, PeerFrameKind, VERDICT_BYTES, frame_head};
+
+/// A step of the tests' clock, and the pause between two looks.
+pub(super) const TICK: Duration = Duration::from_millis(5);
+
+/// Moves tokio's clock in steps from now on. A stall of the machine is one step, however long, so it ends none of a link's timeouts.
+pub(super) fn hide_stalls() {
+    tokio::time::pause();
+    tokio::spawn(async {
+        loop {
+            // Without a blocking task, a paused clock jumps to the next timer whenever all tasks wait for sockets.
+            let step = tokio::task::spawn_blocking(|| std::thread::sleep(TICK));
+            tokio::time::advance(TICK).await;
+            let _ = step.await;
+        }
+    });
+}
+
+/// A cluster on paper: the first member listens, the others dial.
+struct ListeningMember {
+    shared: Arc<SharedState>,
+    inputs: Receiver<Input>,
+    address: SocketAddr,
+    ids: Vec<u64>,
+    members: Arc<PeerTable>,
+    _dir: tempfile::TempDir,
+}
+
+/// Members at `hosts`, the first of which accepts on a free port of the loopback address.
+async fn stage(hosts: &[&str]) -> ListeningMember {
+    stage_with_room(hosts, inbox::MAX_BYTES).await
+}
+
+/// The same, with room for so many bytes of messages that have not been dealt with.
+async fn stage_with_room(hosts: &[&str], bytes: usize) -> ListeningMember {
+    hide_stalls();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let mut urls = vec![format!("http://{address}")];
+    urls.extend(hosts.iter().map(|host| format!("http://{host}")));
+    let members: Vec<Member> =
+        urls.iter().map(|url| Member::bootstrap(url, std::slice::from_ref(url), "t")).collect();
+    let ids: Vec<u64> = members.iter().map(|member| member.id).collect();
+    let machine = Machine::bootstrap(Membership::bootstrap(members));
+    let identity = MemberIdentity { cluster_id: machine.membership.cluster_id, member_id: ids[0] };
+    let shared = Arc::new(SharedState::new(identity, "test".to_owned(), machine));
+    let (sender, inputs) = sync_channel(16);
+    let table = PeerTable::new(ids[0]);
+    table.follow(&shared.members.borrow().members);
+    let dir = tempfile::tempdir().unwrap();
+    let spool = Spool::open(dir.path(), 0).unwrap();
+    let members = Arc::new(table);
+    let mut acceptor = Acceptor::new(Arc::clone(&shared), Arc::clone(&members), sender.clone(), spool);
+    acceptor.inbox = inbox::Inbox::new(sender, bytes);
+    tokio::spawn(accept(crate::net::socket::Listener::Tcp(listener), None, Arc::new(acceptor)));
+    ListeningMember { shared, inputs, address, ids, members, _dir: dir }
+}
+
+impl ListeningMember {
+    fn dialler(&self, n: usize) -> Dialler {
+        Dialler { cluster: self.shared.cluster_id, me: self.ids[n], tls: None }
+    }
+
+    fn link(&self) -> PeerLink {
+        let url = Url::parse(&format!("http://{}", self.address)).unwrap();
+        PeerLink { id: self.ids[0], urls: vec![url], stats: Arc::default() }
+    }
+
+    async fn dial(&self, n: usize, fresh: bool) -> Result<Box<dyn super::dial::PeerStream>, LinkError> {
+        let link = self.link();
+        let purpose = if fresh { LinkPurpose::MayStart } else { LinkPurpose::Messages };
+        dial(link.id, &link.urls, &self.dialler(n), purpose).await.map(|(stream, _)| stream).map_err(|e| e.1)
+    }
+
+    /// Messages of another member that were not passed on.
+    fn refusals(&self, n: usize) -> u64 {
+        self.members.get(self.ids[n]).unwrap().stats.refusals()
+    }
+
+    fn publish(&self, n: usize) {
+        self.shared.machine.write().membership.publish(self.ids[n], "published".to_owned(), Vec::new());
+    }
+
+    async fn next_input(&self) -> Input {
+        next(&self.inputs, |_| true).await
+    }
+}
+
+/// The next input that is `wanted`.
+pub(super) async fn next(inputs: &Receiver<Input>, wanted: impl Fn(&Input) -> bool) -> Input {
+    let next = async {
+        loop {
+            match inputs.try_recv() {
+                Ok(input) if wanted(&input) => return input,
+                Ok(_) => {}
+                Err(TryRecvError::Empty) => tokio::time::sleep(TICK).await,
+                Err(TryRecvError::Disconnected) => panic!("the other end is gone"),
+            }
+        }
+    };
+    timeout(PATIENCE, next).await.expect("an input")
+}
+
+#[tokio::test]
+async fn a_new_member_is_welcome_until_it_has_published_itself() {
+    let stage = stage(&["192.0.2.2:1", "192.0.2.3:1"]).await;
+    assert!(stage.dial(1, true).await.is_ok());
+    stage.publish(1);
+    assert!(matches!(stage.dial(1, true).await, Err(LinkError::AlreadyBootstrapped)));
+    assert!(stage.dial(1, false).await.is_ok(), "with its log it is welcome");
+    assert!(stage.dial(2, true).await.is_ok(), "another one is not affected");
+}
+
+/// The membership may lag behind: that a member came with a log is remembered without it.
+#[tokio::test]
+async fn a_member_that_came_with_a_log_cannot_come_back_without() {
+    let stage = stage(&["192.0.2.2:1"]).await;
+    drop(stage.dial(1, false).await.unwrap());
+    assert!(matches!(stage.dial(1, true).await, Err(LinkError::AlreadyBootstrapped)));
+}
+
+#[tokio::test]
+async fn who_asks_whether_it_may_start_is_told_by_whom_and_why_not() {
+    let stage = stage(&["192.0.2.2:1"]).await;
+    timeout(PATIENCE, until_welcome(&[stage.link()], &stage.dialler(1))).await.unwrap().unwrap();
+    stage.publish(1);
+    let refused = timeout(PATIENCE, until_welcome(&[stage.link()], &stage.dialler(1))).await.unwrap();
+    let text = refused.unwrap_err().to_string();
+    assert!(text.starts_with(&format!("member {:x} has already been bootstrapped", stage.ids[1])), "{text}");
+    assert!(text.contains(&format!("{:x} at http://{}", stage.ids[0], stage.address)), "{text}");
+}
+
+#[tokio::test]
+async fn it_waits_for_members_that_are_not_there_yet() {
+    let stage = stage(&["192.0.2.2:1", "192.0.2.3:1"]).await;
+    let held = HeldPort::new().unwrap();
+    let later = held.address;
+    let absent = PeerLink {
+        id: stage.ids[2],
+        urls: vec![Url::parse(&format!("http://{later}")).unwrap()],
+        stats: Arc::default(),
+    };
+    let dialler = stage.dialler(1);
+    // One of two others is enough for three, but not if it is the one that is absent.
+    timeout(PATIENCE, until_welcome(&[stage.link(), absent.clone()], &dialler)).await.unwrap().unwrap();
+    let alone = timeout(wait::SILENCE, until_welcome(&[absent], &dialler)).await;
+    assert!(alone.is_err(), "nobody has welcomed it");
+}
+
+/// So many connections from each of some loopback addresses.
+async fn silent(
+    stage: &ListeningMember,
+    addresses: std::ops::RangeInclusive<u8>,
+    each: usize,
+) -> Vec<TcpStream> {
+    let mut silent = Vec::new();
+    for last in addresses {
+        for _ in 0..each {
+            let socket = TcpSocket::new_v4().unwrap();
+            socket.bind(SocketAddr::from(([127, 0, 0, last], 0))).unwrap();
+            silent.push(socket.connect(stage.address).await.unwrap());
+        }
+    }
+    silent
+}
+
+#[tokio::test]
+async fn silent_connections_do_not_shut_a_member_out() {
+    let stage = stage(&["127.0.0.1:9", "192.0.2.3:1"]).await;
+    let mut silent = silent(&stage, 2..=40, 5).await;
+    timeout(PATIENCE, stage.dial(1, false)).await.unwrap().unwrap();
+    let first = timeout(PATIENCE, silent[0].read(&mut [0])).await.expect("the first make room");
+    assert!(matches!(first, Ok(0) | Err(_)), "{first:?}");
+    let last = timeout(wait::SILENCE, silent.last_mut().unwrap().read(&mut [0])).await;
+    assert!(last.is_err(), "the last one waits for its hello: {last:?}");
+}
+
+/// It is a stranger by its address, and there is no place left for strangers.
+#[tokio::test]
+async fn silent_connections_do_not_shut_out_a_member_with_a_host_name() {
+    let stage = stage(&["localhost:9"]).await;
+    for _ in 0..3 {
+        let _silent = silent(&stage, 2..=9, 9).await;
+        timeout(PATIENCE, stage.dial(1, false)).await.unwrap().unwrap();
+    }
+    // Nor those at its own address.
+    let _silent = silent(&stage, 1..=1, 9).await;
+    timeout(PATIENCE, stage.dial(1, false)).await.unwrap().unwrap();
+}
+
+/// A snapshot that came past the checks of a transfer would stop the member.
+#[tokio::test]
+async fn a_snapshot_among_messages_ends_the_connection() {
+    use protobuf::Message as _;
+    let stage = stage(&["127.0.0.1:9"]).await;
+    let mut message = Message { from: stage.ids[1], to: stage.ids[0], term: 7, ..Message::default() };
+    message.set_msg_type(MessageType::MsgSnapshot);
+    let body = message.write_to_bytes().unwrap();
+    let mut link = stage.dial(1, false).await.unwrap();
+    link.write_all(&[&frame_head(PeerFrameKind::Raft, body.len()).unwrap()[..], &body].concat())
+        .await
+        .unwrap();
+    let end = timeout(PATIENCE, link.read(&mut [0])).await.expect("it is closed");
+    assert!(matches!(end, Ok(0) | Err(_)), "{end:?}");
+    assert!(matches!(stage.inputs.try_recv(), Err(TryRecvError::Empty)));
+    assert_eq!(stage.refusals(1), 1);
+}
+
+#[tokio::test]
+async fn a_member_may_have_several_connections_and_no_more() {
+    use protobuf::Message as _;
+    let stage = stage(&["127.0.0.1:9", "127.0.0.1:10"]).await;
+    let mut links = Vec::new();
+    for _ in 0..8 {
+        links.push(stage.dial(1, false).await.unwrap());
+    }
+    let (from, to) = (stage.ids[1], stage.ids[0]);
+    let hello = Hello { cluster: stage.shared.cluster_id, from, to, purpose: LinkPurpose::Messages };
+    let mut waits = TcpStream::connect(stage.address).await.unwrap();
+    waits.write_all(&hello.encode()).await.unwrap();
+    let mut verdict = [0; VERDICT_BYTES];
+    assert!(timeout(wait::SILENCE, waits.read_exact(&mut verdict)).await.is_err());
+
+    // Another member at the same address is heard meanwhile.
+    let mut message = Message { from: stage.ids[2], to, ..Message::default() };
+    message.set_msg_type(MessageType::MsgHeartbeat);
+    let mut healthy = stage.dial(2, false).await.unwrap();
+    send_frame(&mut healthy, PeerFrameKind::Raft, &[&message.write_to_bytes().unwrap()]).await.unwrap();
+    assert!(matches!(stage.next_input().await, Input::Peer(got) if got.message.from == message.from));
+    links.pop();
+    timeout(PATIENCE, waits.read_exact(&mut verdict)).await.unwrap().unwrap();
+    assert_eq!(HelloReply::decode(&verdict), Ok(HelloReply::Welcome));
+}
+
+#[tokio::test]
+async fn messages_arrive_and_a_fresh_connection_brings_none() {
+    use protobuf::Message as _;
+    let stage = stage(&["127.0.0.1:9"]).await;
+    let mut message = Message::default();
+    message.set_msg_type(MessageType::MsgHeartbeat);
+    (message.from, message.to, message.term) = (stage.ids[1], stage.ids[0], 7);
+    let frame = |message: &Message| {
+        let body = message.write_to_bytes().unwrap();
+        [&frame_head(PeerFrameKind::Raft, body.len()).unwrap()[..], &body].concat()
+    };
+    let mut fresh = stage.dial(1, true).await.unwrap();
+    let _ = fresh.write_all(&frame(&message)).await;
+    message.term = 8;
+    let mut link = stage.dial(1, false).await.unwrap();
+    link.write_all(&frame(&message)).await.unwrap();
+    link.flush().await.unwrap();
+    let Input::Peer(got) = stage.next_input().await else { panic!("another input") };
+    assert_eq!(got.message.term, 8, "what came on the fresh connection is not heard");
+}
+
+/// A raft thread that stands still: what waits for it is bounded, and heartbeats come through.
+#[tokio::test]
+async fn large_messages_that_wait_are_bounded() {
+    use protobuf::Message as _;
+    let stage = stage_with_room(&["127.0.0.1:9"], 128 << 10).await;
+    let frame = |kind, term, bytes| {
+        let (from, to) = (stage.ids[1], stage.ids[0]);
+        let mut message = Message { from, to, term, ..Message::default() };
+        message.set_msg_type(kind);
+        if bytes > 0 {
+            message.mut_entries().push(Entry { data: vec![7; bytes].into(), ..Entry::default() });
+        }
+        let body = message.write_to_bytes().unwrap();
+        [&frame_head(PeerFrameKind::Raft, body.len()).unwrap()[..], &body].concat()
+    };
+    let mut link = stage.dial(1, false).await.unwrap();
+    for term in 1..=4 {
+        link.write_all(&frame(MessageType::MsgPropose, term, 60_000)).await.unwrap();
+    }
+    link.write_all(&frame(MessageType::MsgHeartbeatResponse, 5, 0)).await.unwrap();
+    let mut held = Vec::new();
+    while held.last() != Some(&5) {
+        let Input::Peer(delivery) = stage.next_input().await else { panic!("another input") };
+        held.push(delivery.message.term);
+        // The raft thread works on it.
+        std::mem::forget(delivery.room);
+    }
+    assert_eq!(held, [1, 2, 5]);
+    assert_eq!(stage.refusals(1), 2);
+}
+
+#[tokio::test]
+async fn a_listener_that_cannot_accept_says_so_once() {
+    use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
+    let told = crate::logging::capture::LogCapture::start();
+    let stage = stage(&["127.0.0.1:9"]).await;
+    // It does not listen, so that every accept fails.
+    let fd = socket(AddressFamily::Inet, SockType::Stream, SockFlag::SOCK_NONBLOCK, None).unwrap();
+    let listener = TcpListener::from_std(std::net::TcpListener::from(fd)).unwrap();
+    let table = PeerTable::new(stage.ids[0]);
+    let dir = tempfile::tempdir().unwrap();
+    let (sender, _inputs) = sync_channel(1);
+    let spool = Spool::open(dir.path(), 0).unwrap();
+    let acceptor = Acceptor::new(Arc::clone(&stage.shared), Arc::new(table), sender, spool);
+    let accepting = accept(crate::net::socket::Listener::Tcp(listener), None, Arc::new(acceptor));
+    assert!(timeout(4 * REDIAL, accepting).await.is_err());
+    assert_eq!(told.times("cannot accept a peer"), 1);
+}
+
+/// A member that takes the hello and then refuses what is sent.
+#[tokio::test]
+async fn a_link_that_is_lost_again_and_again_is_not_told_each_time() {
+    let told = crate::logging::capture::LogCapture::start();
+    let stage = stage(&["127.0.0.1:9"]).await;
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = Url::parse(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
+    let (sender, _inputs) = sync_channel(1024);
+    let (from, to) = (stage.ids[0], stage.ids[1]);
+    let link = PeerLink { id: to, urls: vec![url], stats: Arc::default() };
+    let peers = Peers::start(vec![link], stage.dialler(0), sender, tokio::runtime::Handle::current());
+    for _ in 0..5 {
+        // What is sent makes it notice that the other side is gone.
+        let accepted = async {
+            loop {
+                peers.send(vec![Message { from, to, ..Message::default() }]);
+                if let Ok(accepted) = timeout(TICK, listener.accept()).await {
+                    return accepted.unwrap().0;
+                }
+            }
+        };
+        let mut link = timeout(PATIENCE, accepted).await.unwrap();
+        link.read_exact(&mut [0; crate::wire::peer::HELLO_BYTES]).await.unwrap();
+        link.write_all(&HelloReply::Welcome.encode()).await.unwrap();
+    }
+    assert_eq!(told.times("linked to peer"), 1);
+    // Twice if one end was noticed as a reset and another as a broken pipe.
+    assert!((1..=2).contains(&told.times("lost the link")), "{}", told.times("lost the link"));
+}
+
+/// While a peer is away nothing is kept for it, and what is sent after it is back arrives.
+#[tokio::test]
+async fn nothing_is_kept_for_a_peer_that_is_away() {
+    let stage = stage(&["127.0.0.1:9"]).await;
+    let held = HeldPort::new().unwrap();
+    let address = held.address;
+    let (sender, inputs) = sync_channel(1024);
+    let to = stage.ids[1];
+    let link = PeerLink {
+        id: to,
+        urls: vec![Url::parse(&format!("http://{address}")).unwrap()],
+        stats: Arc::default(),
+    };
+    let peers = Peers::start(vec![link], stage.dialler(0), sender, tokio::runtime::Handle::current());
+    let message = |term| {
+        let mut message = Message { from: stage.ids[0], to, term, ..Message::default() };
+        message.set_msg_type(MessageType::MsgHeartbeat);
+        message
+    };
+    next(&inputs, |input| matches!(input, Input::Unreachable(_))).await;
+    // More than the queue holds. The task that dials does not run meanwhile.
+    (0..2 * send_queue::QUEUE).for_each(|_| peers.send(vec![message(1)]));
+    assert_eq!(inputs.try_iter().count(), 0, "told of failed dials only, not of a full queue");
+
+    let listener = TcpListener::bind(address).await.unwrap();
+    let (mut link, _) = timeout(PATIENCE, listener.accept()).await.unwrap().unwrap();
+    let mut hello = [0; crate::wire::peer::HELLO_BYTES];
+    link.read_exact(&mut hello).await.unwrap();
+    assert_eq!(Hello::decode(&hello).unwrap().purpose, LinkPurpose::Messages);
+    link.write_all(&HelloReply::Welcome.encode()).await.unwrap();
+    let linked = async {
+        while !peers.reaches(to) {
+            tokio::time::sleep(TICK).await;
+        }
+    };
+    timeout(PATIENCE, linked).await.unwrap();
+    peers.send(vec![message(2)]);
+    let (kind, body) = read_frame(&mut link).await.unwrap().unwrap();
+    let first = <Message as protobuf::Message>::parse_from_bytes(&body).unwrap();
+    assert!(kind == PeerFrameKind::Raft && first.term == 2, "a message from before the link: {first:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_must_be_told_waits_for_a_place_in_the_queue() {
+    let (sender, inputs) = sync_channel(1);
+    sender.try_send(Input::Wake).unwrap();
+    let telling =
+        tokio::spawn(async move { send_reliably(&sender, Input::SnapshotSent { to: 3, sent: true }).await });
+    tokio::time::sleep(wait::SILENCE).await;
+    assert!(!telling.is_finished(), "the queue is full");
+    assert!(matches!(inputs.try_recv(), Ok(Input::Wake)));
+    timeout(PATIENCE, telling).await.unwrap().unwrap();
+    assert!(matches!(inputs.try_recv(), Ok(Input::SnapshotSent { to: 3, sent: true })));
+
+    let (sender, inputs) = sync_channel(1);
+    drop(inputs);
+    timeout(PATIENCE, send_reliably(&sender, Input::Stop)).await.expect("gives up when the thread has ended");
+}

@@ -1,0 +1,314 @@
+//! Free disk space: raises an alarm before the disk is full, and keeps a reserve file for when it is.
+//!
+//! - Below [`LOW_SPACE`] the alarm is on: this member refuses client writes except deletes, and hands leadership over. It
+//!   goes on as a follower, whose log still needs some space. The [image thread](crate::server::threads::image) frees what it can.
+//! - When a write of the log finds no space, the reserve file is deleted first. After that the raft thread waits in the
+//!   write and acknowledges nothing; the other members go on as if this one's disk had stalled, and plain reads are
+//!   still answered from memory.
+//! - When there is space again, the write is retried, the reserve file is created again and writes are accepted,
+//!   without a restart.
+//!
+//! `statvfs(3)` does not show a quota or a lack of inodes. An alarm that a failed write raised therefore ends only
+//! after a write has succeeded and the reserve file is back.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use crate::os::clock::now;
+use crate::shared::SharedState;
+use crate::shared::disk_status::DiskStatus;
+use crate::shared::inputs::Input;
+use crate::storage::checkpoint::room::{KEEP_FREE, LOW_SPACE, free_bytes};
+use crate::storage::raft_log::disk::{Disk as _, OsDisk};
+use crate::storage::raft_log::engine::WhenFull;
+
+/// Size of the reserve, in bytes: as much as one file of the log.
+pub const RESERVE: u64 = 16 << 20;
+/// The free bytes at which the alarm ends. It is above [`LOW_SPACE`], so that the alarm does not flap.
+pub const ENOUGH: u64 = 48 << 20;
+/// With this much free, in bytes, deletes are accepted during an alarm: they are small, and free space in the image.
+const ENOUGH_FOR_DELETES: u64 = 8 << 20;
+const _: () = assert!(
+    ENOUGH_FOR_DELETES < KEEP_FREE && KEEP_FREE < LOW_SPACE && LOW_SPACE < ENOUGH,
+    "in the order of need"
+);
+/// Name of the reserve, in the directory of the log.
+const RESERVE_FILE: &str = "reserve";
+/// How often the free space is measured.
+const PERIOD: Duration = Duration::from_millis(500);
+/// How often a write that found no space is retried.
+const RETRY: Duration = Duration::from_millis(100);
+/// How often a leader with an alarm tries to transfer leadership.
+const HAND_OVER_PERIOD: Duration = Duration::from_secs(30);
+
+/// Whether there is an alarm. Pure.
+#[derive(Debug, Default, PartialEq, Eq, Clone, Copy)]
+struct SpaceAlarm {
+    low: bool,
+}
+
+impl SpaceAlarm {
+    /// The alarm after measuring `free` bytes. `held` says whether the reserve file exists, so that `free` does not include it.
+    fn after(self, free: u64, held: bool) -> SpaceAlarm {
+        let missing = if held { 0 } else { RESERVE };
+        let least = if self.low { ENOUGH + missing } else { LOW_SPACE };
+        SpaceAlarm { low: free < least }
+    }
+}
+
+/// Monitors the free space of the data directories, and owns the reserve file.
+pub struct Space {
+    dirs: Vec<PathBuf>,
+    reserve: PathBuf,
+    held: bool,
+    level: SpaceAlarm,
+    /// A write has failed during this alarm: see [`Space::prove_space`].
+    failed: bool,
+    status: Arc<DiskStatus>,
+}
+
+impl Space {
+    /// The reserve lies in `log_dir`. If the disk is low at the start it is deleted, because starting needs some space.
+    pub fn open(log_dir: &Path, state_dir: &Path) -> Space {
+        let reserve = log_dir.join(RESERVE_FILE);
+        let held = reserve.metadata().is_ok_and(|reserve| reserve.len() >= RESERVE);
+        let dirs = vec![log_dir.to_owned(), state_dir.to_owned()];
+        let (level, status) = (SpaceAlarm::default(), Arc::default());
+        let mut space = Space { dirs, reserve, held, level, failed: false, status };
+        if space.least().is_some_and(|(free, _)| free < LOW_SPACE) {
+            space.release();
+        }
+        space
+    }
+
+    /// The alarm, which the other threads read.
+    pub fn status(&self) -> &Arc<DiskStatus> {
+        &self.status
+    }
+
+    /// Measures the free space, and raises or ends the alarm.
+    pub fn measure(&mut self) {
+        let Some((free, dir)) = self.least() else { return };
+        *self.status.free.lock() = Some(free);
+        self.status.allow_deletes(free >= ENOUGH_FOR_DELETES && !self.status.write_waits());
+        match (self.level.low, self.level.after(free, self.held).low) {
+            (false, true) => self.raise(free, &dir),
+            (true, false) if self.prove_space() => {
+                self.level.low = false;
+                self.status.set_low(None);
+                tracing::info!(dir = %dir.display(), free_mib = free >> 20, "there is space again: taking writes");
+            }
+            _ => {}
+        }
+        if !self.level.low && !self.held {
+            self.take_reserve();
+        }
+    }
+
+    /// Whether writes really work again: after a failed write another must have succeeded, and the reserve file must exist.
+    fn prove_space(&mut self) -> bool {
+        if self.failed {
+            self.failed = self.status.write_waits() || !(self.held || self.take_reserve());
+        }
+        !self.failed
+    }
+
+    /// The least free space in any of the directories, in bytes, and where. A directory that cannot
+    /// be measured raises no alarm: writing to it will fail.
+    fn least(&self) -> Option<(u64, PathBuf)> {
+        let free = |dir: &PathBuf| Some((free_bytes(dir)?, dir.clone()));
+        self.dirs.iter().filter_map(free).min()
+    }
+
+    fn raise(&mut self, free: u64, dir: &Path) {
+        self.level.low = true;
+        let (free, needed) = (free >> 20, ENOUGH >> 20);
+        let text = format!("no space: {} has {free} MiB free, this member needs {needed} MiB", dir.display());
+        tracing::error!(
+            "{text}: client writes are refused until there is more; reads and deletes go on. Free some space or enlarge \
+             the file system; nothing has to be restarted"
+        );
+        self.status.set_low(Some(text.into()));
+    }
+
+    /// Records that a write of the log has found the disk full.
+    fn note_disk_full(&mut self) {
+        self.failed = true;
+        self.status.note_disk_full();
+        if !self.level.low {
+            let (free, dir) = self.least().unwrap_or_default();
+            self.raise(free, &dir);
+        }
+    }
+
+    /// Deletes the reserve file. Returns whether there was one.
+    fn release(&mut self) -> bool {
+        let released = std::mem::take(&mut self.held) && std::fs::remove_file(&self.reserve).is_ok();
+        if released {
+            tracing::warn!(file = %self.reserve.display(), "deleted the reserve file to free disk space");
+        }
+        released
+    }
+
+    /// Creates the reserve file. Returns whether that succeeded.
+    fn take_reserve(&mut self) -> bool {
+        let taken = OsDisk.create(&self.reserve).and_then(|file| OsDisk.allocate(&file, 0, RESERVE));
+        self.held = taken.is_ok();
+        if let Err(error) = taken {
+            let _ = std::fs::remove_file(&self.reserve);
+            tracing::debug!(%error, "no room for the reserve");
+        }
+        self.held
+    }
+}
+
+/// The callback for a write of the log that finds the disk full. It returns whether to retry.
+pub fn when_full(space: &Arc<Mutex<Space>>) -> WhenFull {
+    let space = Arc::clone(space);
+    let room = Arc::clone(space.lock().status());
+    Box::new(move || {
+        let released = {
+            let mut space = space.lock();
+            space.note_disk_full();
+            space.release()
+        };
+        released || room.wait(RETRY)
+    })
+}
+
+/// Runs the thread that measures the free space, and the v3 keyspace if it has a `quota` in bytes, until this member stops.
+pub fn watch(
+    space: &Mutex<Space>,
+    shared: &SharedState,
+    inputs: &std::sync::mpsc::SyncSender<Input>,
+    quota: Option<u64>,
+) {
+    let mut handed_over: Option<Instant> = None;
+    while shared.disk.wait(PERIOD) {
+        space.lock().measure();
+        shared.disk.set_over_quota(quota.is_some_and(|quota| shared.keyspace_usage().size > quota));
+        let due = handed_over.is_none_or(|last| last + HAND_OVER_PERIOD <= now());
+        if due && shared.disk.is_low() && shared.leadership.borrow().0.leads {
+            let others = others_with_room(&shared.machine.read(), shared.member_id);
+            if !others.is_empty() && inputs.try_send(Input::HandOver(Some(others))).is_ok() {
+                handed_over = Some(now());
+            }
+        }
+    }
+}
+
+/// The other members without a disk alarm: one of them should lead.
+fn others_with_room(machine: &crate::state_machine::Machine, me: u64) -> Vec<u64> {
+    let has_room = |id: &u64| !machine.alarms.is_disk_full(*id);
+    machine.membership.ids().into_iter().filter(|id| *id != me && has_room(id)).collect()
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+    use crate::keyspace::v2::TreeOp;
+    use crate::state_machine::membership::{Member, Membership};
+    use crate::state_machine::{AlarmKind, Machine, Position};
+    use crate::testing::small_disk::on_tmpfs;
+    use crate::wire::command::{Command, CommandWithId, RequestId};
+
+    #[test]
+    fn leadership_is_for_those_with_room() {
+        let member = |name: &str| Member::bootstrap(name, &[format!("http://{name}:2380")], "t");
+        let members: Vec<Member> = ["n1", "n2", "n3"].into_iter().map(member).collect();
+        let [me, full, roomy] = [0, 1, 2].map(|at: usize| members[at].id);
+        let mut machine = Machine::bootstrap(Membership::bootstrap(members));
+        for (member, term) in [(me, 1), (full, 2)] {
+            let command =
+                Command::Alarm { member, kind: AlarmKind::NoSpace, raise: true, text: "full".to_owned() };
+            let entry = CommandWithId { id: RequestId { member: 0, number: 0 }, command }.encode();
+            machine.apply(Position { index: machine.applied.index + 1, term }, &entry).unwrap();
+        }
+        assert_eq!(others_with_room(&machine, me), [roomy]);
+    }
+
+    #[test]
+    fn an_alarm_ends_only_when_there_is_more_than_when_it_was_raised() {
+        let fine = SpaceAlarm::default();
+        assert_eq!(fine.after(LOW_SPACE, true), fine);
+        let low = fine.after(LOW_SPACE - 1, true);
+        assert!(low.low);
+        assert_eq!(low.after(ENOUGH - 1, true), low);
+        assert_eq!(low.after(ENOUGH, true), fine);
+        // The reserve has to be taken back out of it first.
+        assert_eq!(low.after(ENOUGH + RESERVE - 1, false), low);
+        assert_eq!(low.after(ENOUGH + RESERVE, false), fine);
+    }
+
+    #[test]
+    fn the_reserve_is_taken_and_let_go_of_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut space = Space::open(dir.path(), dir.path());
+        space.measure();
+        let reserve = dir.path().join(RESERVE_FILE);
+        assert_eq!(reserve.metadata().unwrap().len(), RESERVE);
+        let space = Arc::new(Mutex::new(space));
+        let room = Arc::clone(space.lock().status());
+        let mut ask = when_full(&space);
+        assert!(ask(), "the reserve makes room");
+        assert!(!reserve.exists() && room.alarm().unwrap().contains("no space"));
+        assert!(ask(), "there may be room after a while");
+        room.stop();
+        assert!(!ask());
+        // There is room in truth: once a write has succeeded the alarm ends, and the reserve is back.
+        space.lock().measure();
+        assert!(room.is_low() && !reserve.exists(), "the write still waits");
+        room.note_write_succeeded();
+        space.lock().measure();
+        assert!(!room.is_low() && reserve.exists());
+    }
+
+    #[test]
+    fn deletes_are_taken_while_there_is_room_for_them() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut space = Space::open(dir.path(), dir.path());
+        space.measure();
+        let room = Arc::clone(space.status());
+        let delete = Command::V2(TreeOp::Delete { path: "/1/k".into(), dir: false, recursive: false });
+        space.raise(LOW_SPACE - 1, dir.path());
+        assert!(room.refuses(&Command::Sync { now_ns: 1 }).is_some());
+        assert_eq!(room.refuses(&delete), None);
+        space.note_disk_full();
+        assert!(room.refuses(&delete).is_some(), "it would wait for room");
+        space.measure();
+        assert!(room.refuses(&delete).is_some(), "a write still waits");
+        room.note_write_succeeded();
+        space.measure();
+        assert_eq!(room.refuses(&delete), None, "writes succeed again");
+    }
+
+    /// A file system that shows free bytes and has no inodes, as one with a quota. It takes root.
+    #[test]
+    #[ignore = "needs root: tests/run"]
+    fn an_alarm_does_not_end_by_what_is_measured() {
+        on_tmpfs("size=128m,nr_inodes=3", |disk| {
+            let mut space = Space::open(disk, disk);
+            space.measure();
+            assert!(space.held);
+            let room = Arc::clone(space.status());
+            let space = Arc::new(Mutex::new(space));
+            assert!(when_full(&space)(), "the reserve makes room for a file");
+            let files = [disk.join("a"), disk.join("b")];
+            for file in &files {
+                std::fs::write(file, "x").unwrap();
+            }
+            room.note_write_succeeded();
+            for _ in 0..3 {
+                space.lock().measure();
+                assert!(room.is_low(), "there are bytes, and no inodes");
+            }
+            std::fs::remove_file(&files[0]).unwrap();
+            space.lock().measure();
+            assert!(!room.is_low() && space.lock().held);
+        });
+    }
+}

@@ -1,0 +1,215 @@
+//! The disk alarm: whether this member accepts writes, and if not, why.
+//!
+//! `threads::space` measures the disk and sets it. The raft and image threads wait here for free space.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::{Condvar, Mutex};
+
+use crate::keyspace::v2::TreeOp;
+use crate::keyspace::v3;
+use crate::state_machine::{AlarmKind, Alarms, OVER_QUOTA, is_by_client, is_of_quota};
+use crate::wire::command::Command;
+
+/// The disk alarm, for all threads.
+#[derive(Default)]
+pub struct DiskStatus {
+    reasons: Mutex<Reasons>,
+    /// The v3 keyspace exceeds its quota. This is replicated as an alarm too, but [`DiskStatus::refuses`] ignores it.
+    is_over_quota: AtomicBool,
+    takes_deletes: AtomicBool,
+    /// A write of the log waits for free space.
+    write_waits: AtomicBool,
+    /// The free bytes at the last measurement.
+    pub free: Mutex<Option<u64>>,
+    stopping: Mutex<bool>,
+    stopped: Condvar,
+}
+
+/// Why there is an alarm.
+#[derive(Default)]
+struct Reasons {
+    /// The disk is low.
+    low: Option<Arc<str>>,
+    /// A snapshot from the leader does not fit.
+    held: Option<Arc<str>>,
+}
+
+impl DiskStatus {
+    /// Why this member accepts no writes; `None` without an alarm.
+    pub fn alarm(&self) -> Option<Arc<str>> {
+        let reasons = self.reasons.lock();
+        reasons.low.as_ref().or(reasons.held.as_ref()).cloned()
+    }
+
+    /// Why this member refuses to propose `command`, if it does. During an alarm it still publishes itself, so that it can serve reads.
+    /// While the log has space it also accepts deletes and compactions, which free space, and lease renewals, without which keys would
+    /// be lost.
+    pub fn refuses(&self, command: &Command) -> Option<Arc<str>> {
+        let is_taken = match command {
+            Command::Publish { .. } => true,
+            Command::V2(TreeOp::Delete { .. } | TreeOp::CompareAndDelete { .. }) => {
+                self.takes_deletes.load(Ordering::Relaxed)
+            }
+            Command::V3(request) => match &request.op {
+                Some(
+                    v3::request::V3Op::DeleteRange(_)
+                    | v3::request::V3Op::Compact(_)
+                    | v3::request::V3Op::RevokeLease(_)
+                    | v3::request::V3Op::RenewLease(_),
+                ) => self.takes_deletes.load(Ordering::Relaxed),
+                _ => false,
+            },
+            _ => false,
+        };
+        self.alarm().filter(|_| !is_taken)
+    }
+
+    /// Raises or clears the alarm for a snapshot that does not fit. Returns whether the alarm is new.
+    pub fn hold(&self, why: Option<String>) -> bool {
+        let mut reasons = self.reasons.lock();
+        let before = std::mem::replace(&mut reasons.held, why.map(Into::into));
+        before.is_none() && reasons.held.is_some()
+    }
+
+    /// Raises or clears the alarm for low disk space.
+    pub(crate) fn set_low(&self, why: Option<Arc<str>>) {
+        self.reasons.lock().low = why;
+    }
+
+    /// Sets whether the v3 keyspace exceeds its quota.
+    pub(crate) fn set_over_quota(&self, is_over: bool) {
+        self.is_over_quota.store(is_over, Ordering::Relaxed);
+    }
+
+    /// Sets whether deletes are accepted during an alarm.
+    pub(crate) fn allow_deletes(&self, take: bool) {
+        self.takes_deletes.store(take, Ordering::Relaxed);
+    }
+
+    /// Records that a write of the log has found the disk full, and waits.
+    pub(crate) fn note_disk_full(&self) {
+        self.write_waits.store(true, Ordering::SeqCst);
+        self.allow_deletes(false);
+    }
+
+    /// Whether a write of the log waits for free space.
+    pub(crate) fn write_waits(&self) -> bool {
+        self.write_waits.load(Ordering::SeqCst)
+    }
+
+    /// Whether the log or a snapshot waits for free space. The image is not written meanwhile.
+    pub(crate) fn is_awaited(&self) -> bool {
+        self.write_waits() || self.reasons.lock().held.is_some()
+    }
+
+    /// Records that all pending writes of the log have succeeded.
+    pub fn note_write_succeeded(&self) {
+        if self.write_waits.load(Ordering::Relaxed) {
+            self.write_waits.store(false, Ordering::SeqCst);
+        }
+    }
+
+    /// The command that raises or clears this member's replicated alarm, if `alarms` is out of date.
+    pub fn pending_alarm(&self, me: u64, alarms: &Alarms) -> Option<Command> {
+        let kind = AlarmKind::NoSpace;
+        let over_quota = || self.is_over_quota.load(Ordering::Relaxed).then(|| OVER_QUOTA.into());
+        let (raise, text) = match (self.alarm().or_else(over_quota), alarms.get(me, kind)) {
+            (Some(text), None) => (true, text.to_string()),
+            // The replicated alarm has the other cause. It is cleared first, and then raised again.
+            (Some(text), Some(told)) if is_of_quota(&text) != is_of_quota(told) => (false, String::new()),
+            (None, Some(told)) if !is_by_client(told) => (false, String::new()),
+            _ => return None,
+        };
+        Some(Command::Alarm { member: me, kind, raise, text })
+    }
+
+    /// Whether there is an alarm.
+    pub fn is_low(&self) -> bool {
+        self.alarm().is_some()
+    }
+
+    /// Wakes all threads that wait for free space, because this member stops.
+    pub fn stop(&self) {
+        *self.stopping.lock() = true;
+        self.stopped.notify_all();
+    }
+
+    /// Sleeps for `time`. Returns `false` if this member stops.
+    pub fn wait(&self, time: Duration) -> bool {
+        let mut stopping = self.stopping.lock();
+        if !*stopping {
+            self.stopped.wait_for(&mut stopping, time);
+        }
+        !*stopping
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+    use crate::state_machine::membership::{Member, Membership};
+    use crate::state_machine::{Machine, Position};
+    use crate::wire::command::{CommandWithId, RequestId};
+
+    #[test]
+    fn an_alarm_is_told_until_the_others_know_and_refuses_what_clients_want() {
+        let room = DiskStatus::default();
+        let member = Member::bootstrap("n1", &["http://localhost:2380".to_owned()], "t");
+        let me = member.id;
+        let mut machine = Machine::bootstrap(Membership::bootstrap(vec![member]));
+        assert_eq!(room.pending_alarm(me, &machine.alarms), None);
+        room.reasons.lock().low = Some("full".into());
+        let raise = room.pending_alarm(me, &machine.alarms).unwrap();
+        assert!(room.refuses(&Command::Sync { now_ns: 1 }).is_some());
+        let publish = Command::Publish { member: me, name: String::new(), client_urls: Vec::new() };
+        assert_eq!(room.refuses(&publish), None);
+        let mut apply = |command| {
+            let position = Position { index: machine.applied.index + 1, term: 1 };
+            let envelope = CommandWithId { id: RequestId { member: 0, number: 0 }, command };
+            machine.apply(position, &envelope.encode()).unwrap();
+            machine.alarms.clone()
+        };
+        let alarms = apply(raise.clone());
+        assert_eq!(alarms.get(me, AlarmKind::NoSpace), Some("full"));
+        assert_eq!(room.pending_alarm(me, &alarms), None);
+        room.reasons.lock().low = None;
+        assert_eq!(room.refuses(&raise), None);
+        let alarms = apply(room.pending_alarm(me, &alarms).unwrap());
+        assert!(alarms.is_empty());
+        assert_eq!(room.pending_alarm(me, &alarms), None);
+
+        // Too large a keyspace is told too, and v2 clients are served.
+        room.set_over_quota(true);
+        let alarms = apply(room.pending_alarm(me, &alarms).unwrap());
+        assert!(alarms.is_over_quota() && !room.is_low());
+        assert_eq!(room.refuses(&Command::Sync { now_ns: 1 }), None);
+        // The disk is full as well, and the others must know.
+        room.reasons.lock().low = Some("full".into());
+        let alarms = apply(room.pending_alarm(me, &alarms).unwrap());
+        let alarms = apply(room.pending_alarm(me, &alarms).unwrap());
+        assert!(alarms.is_disk_full(me) && room.pending_alarm(me, &alarms).is_none());
+        room.reasons.lock().low = None;
+        let alarms = apply(room.pending_alarm(me, &alarms).unwrap());
+        let alarms = apply(room.pending_alarm(me, &alarms).unwrap());
+        assert!(alarms.is_over_quota());
+        room.set_over_quota(false);
+        assert!(apply(room.pending_alarm(me, &alarms).unwrap()).is_empty());
+    }
+
+    #[test]
+    fn a_snapshot_that_waits_for_room_is_a_reason_of_its_own() {
+        let room = DiskStatus::default();
+        assert!(room.hold(Some("no room for it".into())), "new");
+        assert!(!room.hold(Some("still none".into())));
+        assert_eq!(room.alarm().as_deref(), Some("still none"));
+        room.reasons.lock().low = Some("full".into());
+        assert_eq!(room.alarm().as_deref(), Some("full"));
+        room.reasons.lock().low = None;
+        assert!(!room.hold(None));
+        assert!(!room.is_low());
+    }
+}

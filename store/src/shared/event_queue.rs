@@ -1,0 +1,325 @@
+//! Event queues between the apply thread, which fills them, and the watches, which read them.
+//!
+//! Watchers of the same key share an event, so its memory counts once for all of them ([`UnreadEvents`]). At the memory
+//! limit the oldest event is dropped from every queue, which ends the watches that have not read it. Memory therefore
+//! depends neither on the number of watchers nor on whether they read.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, Waker};
+
+use parking_lot::Mutex;
+
+use crate::keyspace::v2::{Event, EventSink};
+use crate::shared::limits::{WATCHER_BACKLOG, WATCHER_BACKLOG_BYTES};
+use crate::wire::v2;
+
+/// The memory that an event takes beside its content.
+const EVENT_BYTES: usize = 256;
+/// Events that all watchers have read are removed once the number of events has grown by this.
+const SPARE: usize = 1024;
+
+/// An event in the queues of all watchers that have not read it.
+#[derive(Debug)]
+pub(crate) struct QueuedEvent {
+    event: Mutex<Option<Arc<Event>>>,
+    bytes: usize,
+}
+
+/// The events that some watcher has not read, by their index.
+#[derive(Debug)]
+pub(crate) struct UnreadEvents {
+    limit: usize,
+    inner: Mutex<UnreadByIndex>,
+}
+
+#[derive(Debug, Default)]
+struct UnreadByIndex {
+    /// Each with its size, which cannot be read from an event that all watchers have already dropped.
+    slots: BTreeMap<u64, (Weak<QueuedEvent>, usize)>,
+    /// The size of all events in `slots`.
+    bytes: usize,
+    sweep_at: usize,
+}
+
+impl UnreadEvents {
+    /// None yet, and never more than `limit` bytes of them, unless it is one.
+    pub(crate) fn new(limit: usize) -> UnreadEvents {
+        UnreadEvents { limit, inner: Mutex::default() }
+    }
+
+    /// Holds an event for one more watcher.
+    pub(crate) fn hold(&self, event: &Arc<Event>) -> Arc<QueuedEvent> {
+        let mut inner = self.inner.lock();
+        if let Some(slot) = inner.slots.get(&event.index()).and_then(|(slot, _)| slot.upgrade()) {
+            return slot;
+        }
+        let bytes = v2::event_size(event) + EVENT_BYTES;
+        let slot = Arc::new(QueuedEvent { event: Mutex::new(Some(Arc::clone(event))), bytes });
+        inner.remove(event.index());
+        inner.slots.insert(event.index(), (Arc::downgrade(&slot), bytes));
+        inner.bytes += bytes;
+        if inner.bytes > self.limit || inner.slots.len() > inner.sweep_at {
+            inner.sweep();
+        }
+        while inner.bytes > self.limit {
+            let Some(oldest) = inner.slots.keys().copied().find(|&index| index != event.index()) else {
+                break;
+            };
+            if let Some(slot) = inner.remove(oldest) {
+                *slot.event.lock() = None;
+            }
+        }
+        slot
+    }
+}
+
+impl UnreadByIndex {
+    fn remove(&mut self, index: u64) -> Option<Arc<QueuedEvent>> {
+        let (slot, bytes) = self.slots.remove(&index)?;
+        self.bytes -= bytes;
+        slot.upgrade()
+    }
+
+    /// Removes those that every watcher has read.
+    fn sweep(&mut self) {
+        self.slots.retain(|_, (slot, _)| slot.strong_count() > 0);
+        self.bytes = self.slots.values().map(|(_, bytes)| bytes).sum();
+        self.sweep_at = 2 * self.slots.len() + SPARE;
+    }
+}
+
+impl QueuedEvent {
+    /// The event, unless it has been taken away.
+    pub(crate) fn event(&self) -> Option<Arc<Event>> {
+        self.event.lock().clone()
+    }
+
+    /// Its size towards the limits.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+}
+
+/// Whether another event of `more` bytes may be queued for a watcher that has `events` with `bytes` waiting. Both are limited, but a
+/// single event may have any size.
+pub(crate) fn fits(events: usize, bytes: usize, more: usize) -> bool {
+    events == 0 || (events < WATCHER_BACKLOG && bytes + more <= WATCHER_BACKLOG_BYTES)
+}
+
+/// The event queue of one watcher.
+#[derive(Debug, Default)]
+pub(crate) struct EventQueue {
+    queue: Mutex<QueuedEvents>,
+}
+
+#[derive(Debug, Default)]
+struct QueuedEvents {
+    slots: VecDeque<Arc<QueuedEvent>>,
+    bytes: usize,
+    is_over: bool,
+    has_ended: bool,
+    reader: Option<Waker>,
+}
+
+/// What is next for a watcher.
+#[derive(Debug)]
+pub(crate) enum NextEvent {
+    /// This event, until [`EventQueue::pop`].
+    Event(Arc<Event>),
+    /// Nothing: it is too far behind.
+    TooSlow,
+    /// Nothing: there are no more.
+    End,
+}
+
+impl EventQueue {
+    /// Whether there is nothing to read, not even its end.
+    pub(crate) fn is_empty(&self) -> bool {
+        let queue = self.queue.lock();
+        queue.slots.is_empty() && !queue.is_over && !queue.has_ended
+    }
+
+    /// Adds an event; `false` if the watcher is too far behind, which ends it: what it has not read is let go.
+    pub(crate) fn push(&self, unread: &UnreadEvents, event: &Arc<Event>) -> bool {
+        let slot = unread.hold(event);
+        let mut queue = self.queue.lock();
+        let fits = !queue.is_over && fits(queue.slots.len(), queue.bytes, slot.bytes());
+        if fits {
+            queue.bytes += slot.bytes();
+            queue.slots.push_back(slot);
+        } else {
+            queue.is_over = true;
+            queue.slots.clear();
+        }
+        queue.wake();
+        fits
+    }
+
+    /// Ends the queue: no more events will come.
+    pub(crate) fn end(&self) {
+        let mut queue = self.queue.lock();
+        queue.has_ended = true;
+        queue.wake();
+    }
+
+    /// Polls for the next event.
+    pub(crate) fn poll_front(&self, cx: &mut Context<'_>) -> Poll<NextEvent> {
+        let mut queue = self.queue.lock();
+        let next = match queue.slots.front() {
+            Some(slot) => slot.event().map_or(NextEvent::TooSlow, NextEvent::Event),
+            None if queue.is_over => NextEvent::TooSlow,
+            None if queue.has_ended => NextEvent::End,
+            None => {
+                queue.reader = Some(cx.waker().clone());
+                return Poll::Pending;
+            }
+        };
+        Poll::Ready(next)
+    }
+
+    /// The event that was next has been taken.
+    pub(crate) fn pop(&self) {
+        let mut queue = self.queue.lock();
+        if let Some(slot) = queue.slots.pop_front() {
+            queue.bytes -= slot.bytes();
+        }
+    }
+}
+
+impl QueuedEvents {
+    fn wake(&mut self) {
+        if let Some(reader) = self.reader.take() {
+            reader.wake();
+        }
+    }
+}
+
+/// Puts events into the queue of one watcher.
+pub struct EventSender {
+    queue: Arc<EventQueue>,
+    unread: Arc<UnreadEvents>,
+}
+
+impl EventSender {
+    /// Puts events into `queue`.
+    pub(crate) fn new(queue: &Arc<EventQueue>, unread: &Arc<UnreadEvents>) -> EventSender {
+        EventSender { queue: Arc::clone(queue), unread: Arc::clone(unread) }
+    }
+}
+
+impl EventSink for EventSender {
+    fn deliver(&self, event: &Arc<Event>) -> bool {
+        self.queue.push(&self.unread, event)
+    }
+}
+
+impl Drop for EventSender {
+    fn drop(&mut self) {
+        self.queue.end();
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+pub(crate) mod tests {
+    use super::*;
+    use crate::keyspace::v2::{Action, NodeView};
+
+    const MIB: usize = 1 << 20;
+
+    pub(crate) fn event(index: u64, value: usize) -> Arc<Event> {
+        let node = NodeView {
+            path: "/1/a".into(),
+            value: Some("v".repeat(value).into()),
+            dir: false,
+            expires_ns: None,
+            nodes: vec![],
+            modified: index,
+            created: 4,
+        };
+        Arc::new(Event { action: Action::Set, node, prev: None, refresh: false })
+    }
+
+    fn next(queue: &EventQueue) -> NextEvent {
+        match queue.poll_front(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(next) => next,
+            Poll::Pending => panic!("nothing is there"),
+        }
+    }
+
+    #[test]
+    fn a_watcher_lags_by_so_many_events() {
+        let (unread, queue) = (UnreadEvents::new(MIB), EventQueue::default());
+        for index in 0..WATCHER_BACKLOG as u64 {
+            assert!(queue.push(&unread, &event(index, 1)));
+        }
+        assert!(matches!(next(&queue), NextEvent::Event(event) if event.index() == 0));
+        assert!(!queue.push(&unread, &event(100, 1)));
+        assert!(matches!(next(&queue), NextEvent::TooSlow));
+    }
+
+    #[test]
+    fn or_by_so_many_bytes_but_one_event_of_any_size() {
+        let unread = UnreadEvents::new(1 << 30);
+        let queue = EventQueue::default();
+        assert!(queue.push(&unread, &event(1, 2 * WATCHER_BACKLOG_BYTES)));
+        assert!(!queue.push(&unread, &event(2, 1)));
+        let queue = EventQueue::default();
+        let third = |index| event(index, WATCHER_BACKLOG_BYTES / 3 - EVENT_BYTES - 1024);
+        assert!((1..=3).all(|index| queue.push(&unread, &third(index))));
+        assert!(!queue.push(&unread, &third(4)));
+        let queue = EventQueue::default();
+        for index in 0..1000 {
+            assert!(queue.push(&unread, &third(index)), "what is taken makes room");
+            queue.pop();
+        }
+    }
+
+    #[test]
+    fn what_came_before_the_end_is_still_given() {
+        let (unread, queue) = (UnreadEvents::new(MIB), EventQueue::default());
+        queue.push(&unread, &event(1, 1));
+        queue.end();
+        assert!(matches!(next(&queue), NextEvent::Event(_)));
+        queue.pop();
+        assert!(matches!(next(&queue), NextEvent::End));
+    }
+
+    #[test]
+    fn an_event_counts_once_however_many_wait_for_it() {
+        let unread = UnreadEvents::new(3 * MIB);
+        let watchers: Vec<EventQueue> = (0..100).map(|_| EventQueue::default()).collect();
+        for index in 0..2 {
+            let event = event(index, MIB);
+            assert!(watchers.iter().all(|watcher| watcher.push(&unread, &event)));
+        }
+        assert!(watchers.iter().all(|watcher| matches!(next(watcher), NextEvent::Event(_))));
+        assert!(unread.inner.lock().bytes < 3 * MIB);
+    }
+
+    #[test]
+    fn all_together_hold_so_much_and_the_furthest_behind_is_cut_off() {
+        let unread = UnreadEvents::new(3 * MIB);
+        let watchers: Vec<EventQueue> = (0..20).map(|_| EventQueue::default()).collect();
+        let events: Vec<Arc<Event>> = (0..20).map(|index| event(index, MIB)).collect();
+        for (watcher, event) in watchers.iter().zip(&events) {
+            assert!(watcher.push(&unread, event));
+        }
+        let held = events.iter().filter(|event| Arc::strong_count(event) > 1).count();
+        assert_eq!(held, 2, "of each there is one watcher");
+        assert!(watchers[..18].iter().all(|watcher| matches!(next(watcher), NextEvent::TooSlow)));
+        assert!(watchers[18..].iter().all(|watcher| matches!(next(watcher), NextEvent::Event(_))));
+    }
+
+    #[test]
+    fn what_everybody_has_taken_is_forgotten() {
+        let (unread, queue) = (UnreadEvents::new(1 << 30), EventQueue::default());
+        for index in 0..10 * SPARE as u64 {
+            assert!(queue.push(&unread, &event(index, 1)));
+            queue.pop();
+        }
+        let inner = unread.inner.lock();
+        assert!(inner.slots.len() <= SPARE + 1, "{}", inner.slots.len());
+    }
+}

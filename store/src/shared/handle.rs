@@ -1,0 +1,375 @@
+//! The client port's handle to the member: it proposes commands, makes reads linearizable, and reads keys.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{SyncSender, TrySendError};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use super::read_group::{ReadGroup, ReadTicket};
+use super::{ProposalResult, SharedState};
+use crate::consensus::replica::{Proposal, ProposalMemory, Renewal, TooManyWait};
+use crate::keyspace::v2::{Event, FrozenNode, TreeError};
+use crate::keyspace::v3;
+use crate::keyspace::v3::request::V3Op;
+use crate::os::clock::now;
+use crate::shared::inputs::Input;
+use crate::state_machine::{CommandAnswer, MemberChange, MemberRefusal};
+use crate::wire::command::{Command, CommandWithId, RequestId};
+use crate::wire::v2::{ApiError, TOO_MANY_REQUESTS};
+use crate::wire::v2_request::Get;
+
+/// The refusal of writes to the v3 keyspace while there is the alarm `CORRUPT`. The words are etcd's.
+pub const CORRUPT: &str = "etcdserver: corrupt cluster";
+const ANOTHER_ANSWER: &str = "etcdserver: the answer is another request's";
+/// The most unused capacity that an encoded command keeps.
+const SPARE_BYTES: usize = 1 << 10;
+
+/// The member as the API sees it; cheap to clone.
+#[derive(Clone)]
+pub struct MemberHandle {
+    shared: Arc<SharedState>,
+    inputs: SyncSender<Input>,
+    next: Arc<AtomicU64>,
+    /// The newest group of reads. The raft thread owns it, so its reads end with that thread.
+    reads: Arc<Mutex<Weak<ReadGroup>>>,
+    timeout: Duration,
+    election: Duration,
+}
+
+/// How long a request may take: five seconds and two elections, as in etcd.
+pub fn request_timeout(election: Duration) -> Duration {
+    Duration::from_secs(5) + 2 * election
+}
+
+impl MemberHandle {
+    /// A handle. `start` is drawn at random at every start, so that request ids never repeat.
+    pub fn new(
+        shared: Arc<SharedState>,
+        inputs: SyncSender<Input>,
+        start: u32,
+        election: Duration,
+    ) -> MemberHandle {
+        let next = Arc::new(AtomicU64::new(u64::from(start) << 32));
+        MemberHandle {
+            shared,
+            inputs,
+            next,
+            reads: Arc::default(),
+            timeout: request_timeout(election),
+            election,
+        }
+    }
+
+    pub fn shared(&self) -> &Arc<SharedState> {
+        &self.shared
+    }
+
+    /// How long a request may take.
+    pub fn timeout(&self) -> Duration {
+        self.timeout
+    }
+
+    /// The election timeout.
+    pub fn election(&self) -> Duration {
+        self.election
+    }
+
+    /// Replicates a command of any kind but v3 requests and membership changes. `ttl_ns` is the time to live of the node that it
+    /// writes, if any.
+    ///
+    /// # Errors
+    /// The tree's refusal, or one of [`MemberHandle::replicate`].
+    pub async fn propose(
+        &self,
+        command: Command,
+        ttl_ns: Option<i64>,
+        memory: ProposalMemory,
+    ) -> Result<Option<Arc<Event>>, ApiError> {
+        match self.replicate(command, ttl_ns, memory).await? {
+            CommandAnswer::V2(answer) => Ok(answer?),
+            CommandAnswer::V3(_) | CommandAnswer::Members(_) => Err(ApiError::raft(ANOTHER_ANSWER)),
+        }
+    }
+
+    /// Replicates a request of the v3 API on behalf of `user`: empty for an anonymous client, `None` for the store itself.
+    ///
+    /// # Errors
+    /// [`CORRUPT`], for clients; and those of [`MemberHandle::replicate`]. The keyspace's refusal is inside.
+    pub async fn propose_v3(
+        &self,
+        op: V3Op,
+        user: Option<String>,
+        memory: ProposalMemory,
+    ) -> Result<Result<v3::request::V3Answer, v3::V3Refusal>, ApiError> {
+        // Checked before proposing, because members of earlier releases apply whatever is in the log.
+        if user.is_some() && op.needs_equal_members() && self.shared.is_corrupt() {
+            return Err(ApiError::raft(CORRUPT));
+        }
+        let ttl_ns = op.needs_time().then_some(0);
+        let request = v3::request::V3Request { user, ..v3::request::V3Request::own(0, op) };
+        let command = Command::V3(Box::new(request));
+        match self.replicate(command, ttl_ns, memory).await? {
+            CommandAnswer::V3(answer) => Ok(answer),
+            CommandAnswer::V2(_) | CommandAnswer::Members(_) => Err(ApiError::raft(ANOTHER_ANSWER)),
+        }
+    }
+
+    /// Replicates a change of the list of members. Raft's configuration follows it.
+    ///
+    /// # Errors
+    /// Those of [`MemberHandle::replicate`]; the refusal of the change is inside.
+    pub async fn change_members(
+        &self,
+        change: MemberChange,
+        memory: ProposalMemory,
+    ) -> Result<Result<(), MemberRefusal>, ApiError> {
+        match self.replicate(Command::Members(change), None, memory).await? {
+            CommandAnswer::Members(answer) => Ok(answer),
+            CommandAnswer::V2(_) | CommandAnswer::V3(_) => Err(ApiError::raft(ANOTHER_ANSWER)),
+        }
+    }
+
+    /// Proposes a command at once. The future waits until this member has applied it; dropping the future does not withdraw the
+    /// command.
+    ///
+    /// # Errors
+    /// Code 300 if consensus did not answer in time; the command may still be carried out later then.
+    fn replicate(
+        &self,
+        command: Command,
+        ttl_ns: Option<i64>,
+        memory: ProposalMemory,
+    ) -> impl Future<Output = Result<CommandAnswer, ApiError>> + use<'_> {
+        // Outside the future, so that the future does not hold the command.
+        let pending = self.begin(command, ttl_ns, memory);
+        async move {
+            let answer = match pending {
+                Ok(pending) => self.answer(pending).await,
+                Err(error) => Err(error),
+            };
+            if answer.is_err() {
+                self.shared.metrics.failed_writes.inc();
+            }
+            answer
+        }
+    }
+
+    async fn answer(&self, mut pending: PendingCommand<'_>) -> Result<CommandAnswer, ApiError> {
+        match tokio::time::timeout(self.timeout, &mut pending.receiver).await {
+            Ok(Ok(answer)) => {
+                pending.is_answered = true;
+                answer.map_err(|TooManyWait| ApiError::raft(TOO_MANY_REQUESTS))
+            }
+            Ok(Err(_)) => Err(ApiError::raft("etcdserver: server stopped")),
+            Err(_) => Err(self.timed_out(pending.begun)),
+        }
+    }
+
+    /// Registers a waiter, and sends the command to the raft thread.
+    fn begin(
+        &self,
+        command: Command,
+        ttl_ns: Option<i64>,
+        memory: ProposalMemory,
+    ) -> Result<PendingCommand<'_>, ApiError> {
+        if let Some(why) = self.shared.disk.refuses(&command) {
+            return Err(ApiError::raft(&*why));
+        }
+        let begun = now();
+        let number = self.next.fetch_add(1, Ordering::Relaxed);
+        let (sender, receiver) = oneshot::channel();
+        self.shared.waiters.lock().insert(number, sender);
+        let pending = PendingCommand {
+            shared: &self.shared,
+            number,
+            receiver,
+            begun,
+            is_answered: false,
+            _memory: memory.clone(),
+        };
+        let id = RequestId { member: self.shared.member_id, number };
+        let renewal = Renewal::of(&command);
+        let mut data = CommandWithId { id, command }.encode();
+        // Only its length is counted.
+        if data.capacity() - data.len() > SPARE_BYTES {
+            data.shrink_to_fit();
+        }
+        self.input(Input::Propose(Proposal {
+            number,
+            data: data.into(),
+            ttl_ns,
+            deadline: begun + self.timeout,
+            renewal,
+            memory,
+        }))?;
+        Ok(pending)
+    }
+
+    /// Returns once a read of this member's state shows everything acknowledged before the call.
+    ///
+    /// # Errors
+    /// Code 300 if no quorum answered within `limit` or the request timeout.
+    pub async fn linearize(&self, limit: Option<Duration>) -> Result<(), ApiError> {
+        let begun = now();
+        let metrics = &self.shared.metrics;
+        let mut ticket = self.join_reads().inspect_err(|_| metrics.failed_reads.inc())?;
+        let served = async { ticket.wait_for(|is_served| *is_served).await.map(drop) };
+        match tokio::time::timeout(limit.unwrap_or(self.timeout), served).await {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(_)) => Err(ApiError::raft("etcdserver: server stopped")),
+            Err(_) => {
+                metrics.slow_reads.inc();
+                Err(self.timed_out(begun))
+            }
+        }
+    }
+
+    /// Joins the group of reads whose ReadIndex request is not sent yet, or starts a new group.
+    fn join_reads(&self) -> Result<ReadTicket, ApiError> {
+        let mut newest = self.reads.lock();
+        if let Some(ticket) = newest.upgrade().and_then(|group| group.join()) {
+            return Ok(ticket);
+        }
+        let (group, ticket) = ReadGroup::begin();
+        let begun = Arc::downgrade(&group);
+        // Under the lock, so that no read joins a group that the raft thread's queue then refuses.
+        self.input(Input::Read(group))?;
+        *newest = begun;
+        Ok(ticket)
+    }
+
+    /// Transfers leadership from this member to `to`. Returns whether `to` leads within two election timeouts.
+    pub async fn hand_over(&self, to: u64) -> bool {
+        let mut leadership = self.shared.leadership.subscribe();
+        if self.input(Input::HandOver(Some(vec![to]))).is_err() {
+            return false;
+        }
+        let leads = leadership.wait_for(|(now, _)| now.leader == to);
+        tokio::time::timeout(2 * self.election, leads).await.is_ok_and(|led| led.is_ok())
+    }
+
+    fn input(&self, input: Input) -> Result<(), ApiError> {
+        self.inputs.try_send(input).map_err(|error| match error {
+            TrySendError::Full(_) => ApiError::raft(TOO_MANY_REQUESTS),
+            TrySendError::Disconnected(_) => ApiError::raft("etcdserver: server stopped"),
+        })
+    }
+
+    fn timed_out(&self, begun: Instant) -> ApiError {
+        let (leadership, since) = *self.shared.leadership.borrow();
+        let lost = since.checked_sub(2 * self.election).unwrap_or(since);
+        ApiError::raft(if leadership.leader != 0 && begun > lost && begun < since {
+            "etcdserver: request timed out, possibly due to previous leader failure"
+        } else {
+            "etcdserver: request timed out"
+        })
+    }
+
+    /// The tree's index, and a node as it is now. Holds the lock only for as long as it takes to find it.
+    ///
+    /// # Errors
+    /// The tree's.
+    pub fn read_node(&self, get: &Get) -> Result<(u64, FrozenNode), TreeError> {
+        let machine = self.shared.machine.read();
+        Ok((machine.tree.index(), machine.tree.get(&get.path, get.recursive)?))
+    }
+}
+
+/// A proposed command. Dropping it removes its waiter.
+struct PendingCommand<'a> {
+    shared: &'a SharedState,
+    number: u64,
+    receiver: oneshot::Receiver<ProposalResult>,
+    begun: Instant,
+    /// The thread that answered has already removed the waiter.
+    is_answered: bool,
+    /// Kept until the answer, so that a follower does not forward writes faster than the cluster applies them.
+    _memory: ProposalMemory,
+}
+
+impl Drop for PendingCommand<'_> {
+    fn drop(&mut self) {
+        if !self.is_answered {
+            self.shared.waiters.lock().remove(&self.number);
+        }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use std::task::{Context, Poll, Waker};
+
+    use super::*;
+    use crate::keyspace::v2::TreeOp;
+    use crate::state_machine::Machine;
+    use crate::state_machine::membership::{Member, Membership};
+    use crate::storage::checkpoint::MemberIdentity;
+
+    #[tokio::test]
+    async fn a_queued_command_keeps_its_memory_when_its_client_disconnects() {
+        let member = Member::bootstrap("n1", &["http://localhost:2380".to_owned()], "t");
+        let machine = Machine::bootstrap(Membership::bootstrap(vec![member]));
+        let identity = MemberIdentity { cluster_id: 1, member_id: 2 };
+        let shared = Arc::new(SharedState::new(identity, "test".to_owned(), machine));
+        let (inputs, queue) = std::sync::mpsc::sync_channel(16);
+        let handle = MemberHandle::new(Arc::clone(&shared), inputs, 1, Duration::from_secs(1));
+        let memory = Arc::new(());
+        let op = TreeOp::Delete { path: "/1/a".to_owned(), dir: false, recursive: false };
+        let mut asked = Box::pin(handle.propose(Command::V2(op), None, Some(memory.clone())));
+        assert!(asked.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+        drop(asked);
+        assert!(shared.waiters.lock().is_empty());
+        assert_eq!(Arc::strong_count(&memory), 2);
+        queue.try_iter().for_each(drop);
+        assert_eq!(Arc::strong_count(&memory), 1);
+    }
+
+    #[tokio::test]
+    async fn clients_write_no_keys_while_members_differ() {
+        let member = Member::bootstrap("n1", &["http://localhost:2380".to_owned()], "t");
+        let id = member.id;
+        let mut machine = Machine::bootstrap(Membership::bootstrap(vec![member]));
+        let (kind, text) = (crate::state_machine::AlarmKind::Corrupt, "differs".to_owned());
+        let command = Command::Alarm { member: id, kind, raise: true, text };
+        let entry = CommandWithId { id: RequestId { member: 0, number: 0 }, command }.encode();
+        machine.apply(crate::state_machine::Position { index: 9, term: 1 }, &entry).unwrap();
+        let identity = MemberIdentity { cluster_id: 1, member_id: id };
+        let shared = Arc::new(SharedState::new(identity, "test".to_owned(), machine));
+        let (inputs, _queue) = std::sync::mpsc::sync_channel(16);
+        let handle = MemberHandle::new(shared, inputs, 1, Duration::from_secs(1));
+        let refusal = |op, user: Option<&str>| {
+            let asked = std::pin::pin!(handle.propose_v3(op, user.map(str::to_owned), None));
+            match asked.poll(&mut Context::from_waker(Waker::noop())) {
+                Poll::Ready(Err(error)) => Some(error.cause),
+                _ => None,
+            }
+        };
+        let put = || v3::request::V3Op::Put(etcd_proto::etcdserverpb::PutRequest::default());
+        assert_eq!(refusal(put(), Some("")).as_deref(), Some(CORRUPT));
+        assert_eq!(refusal(v3::request::V3Op::RenewLease(1), Some("")), None);
+        assert_eq!(refusal(put(), None), None, "the store itself goes on");
+    }
+
+    #[test]
+    fn reads_wake_the_raft_thread_once_until_it_asks_the_leader() {
+        let member = Member::bootstrap("n1", &["http://localhost:2380".to_owned()], "t");
+        let machine = Machine::bootstrap(Membership::bootstrap(vec![member]));
+        let identity = MemberIdentity { cluster_id: 1, member_id: 2 };
+        let shared = Arc::new(SharedState::new(identity, "test".to_owned(), machine));
+        let (inputs, queue) = std::sync::mpsc::sync_channel(16);
+        let handle = MemberHandle::new(shared, inputs, 1, Duration::from_secs(1));
+        let early = [handle.join_reads().unwrap(), handle.clone().join_reads().unwrap()];
+        let Ok(Input::Read(group)) = queue.try_recv() else { panic!("no read") };
+        assert!(queue.try_recv().is_err());
+        crate::consensus::replica::ReadWaiter::close(&group);
+        let late = handle.join_reads().unwrap();
+        group.serve();
+        assert!(early.iter().all(|ticket| *ticket.borrow()) && !*late.borrow());
+        drop(queue);
+        assert!(late.has_changed().is_err(), "it ends with the raft thread");
+    }
+}

@@ -1,0 +1,353 @@
+//! The state that the threads of a member share with its client and peer ports.
+//!
+//! Request handlers propose commands and read keys through the [`handle`], within the [`limits`]. [`disk_space`] measures the free space.
+//! [`disk_status`] is the disk alarm. [`event_queue`] has the events for v2 watches, and [`watch_inbox`] those for v3 watches.
+//! [`stats`] and [`watch_totals`] are counters. [`inputs`] are the messages to the raft thread; a [`read_group`] is one of them.
+
+pub mod disk_space;
+pub mod disk_status;
+pub mod event_queue;
+pub mod handle;
+pub mod inputs;
+pub(crate) mod limits;
+pub mod read_group;
+pub mod stats;
+pub mod watch_inbox;
+pub mod watch_totals;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, Ordering};
+use std::time::{Duration, Instant, SystemTime};
+
+use hyper::header::HeaderValue;
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::{oneshot, watch};
+
+use self::disk_status::DiskStatus;
+use self::event_queue::EventSender;
+use self::inputs::ReceivedState;
+use self::stats::StoreStats;
+use self::watch_inbox::WatchInbox;
+use crate::auth::access::UsersRequired;
+use crate::auth::token::TokenSecret;
+use crate::consensus::raft_node::Leadership;
+use crate::consensus::replica::TooManyWait;
+use crate::keyspace::v2::{Hub, users};
+use crate::metrics::Metrics;
+use crate::os::clock::{now, now_ns, wall_clock};
+use crate::state_machine::membership::{ClusterApi, Member};
+use crate::state_machine::voters::{RoleChange, Voters};
+use crate::state_machine::{AlarmKind, CommandAnswer, Machine};
+use crate::storage::checkpoint::MemberIdentity;
+use crate::storage::raft_log::progress::AppendProgress;
+use crate::storage::segments::{self, ArchiveSize, DiskArchive};
+use crate::storage::snapshot::Snapshot;
+use crate::tls::RevocationList;
+
+/// A copy of the membership in the applied state.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct MemberView {
+    /// All members, including those that are being removed.
+    pub members: Vec<Member>,
+    /// The voters and learners.
+    pub voters: Voters,
+    /// The members that are being removed.
+    pub leaving: Vec<u64>,
+    /// The changes that raft's configuration still needs.
+    pub steps: Vec<RoleChange>,
+    /// Set once this member knows that it was removed: to the id of the member that told it, or to its own.
+    pub removed_by: Option<u64>,
+}
+
+/// What an empty v3 keyspace takes on disk: the block of its directory.
+const EMPTY_BYTES: u64 = 4096;
+
+/// State that the threads and the API share.
+pub struct SharedState {
+    pub member_id: u64,
+    pub cluster_id: u64,
+    /// The cluster id in hex, for response headers.
+    pub cluster_header: HeaderValue,
+    pub name: String,
+    /// When it started.
+    pub started: SystemTime,
+    /// The replicated state. Written by the apply thread only.
+    pub machine: RwLock<Machine>,
+    /// The v2 watchers. Lock order: after `machine`.
+    pub hub: Mutex<Hub<EventSender>>,
+    /// The queue to the watch thread, for v3 watches.
+    pub watches: Arc<WatchInbox>,
+    /// The clients that wait for a proposal, by request number.
+    pub waiters: Mutex<HashMap<u64, oneshot::Sender<ProposalResult>>>,
+    /// A snapshot that the apply thread took for the raft thread.
+    pub snapshot: Mutex<Option<Snapshot>>,
+    /// The states of the leader's snapshots that the apply thread is to install.
+    pub arrived: Mutex<Vec<ReceivedState>>,
+    /// The membership, for threads that must not wait for the lock of `machine`.
+    pub members: watch::Sender<MemberView>,
+    /// Index of the last applied entry.
+    pub applied: AtomicU64,
+    /// Whether the raft thread holds reads until more is applied, and wants to be woken then.
+    pub reads_wait: AtomicBool,
+    /// What the cluster version says: see [`SharedState::api`].
+    api: AtomicU8,
+    /// See [`SharedState::requires_users`] and [`SharedState::requires_v2_users`].
+    requires_users: AtomicBool,
+    requires_v2_users: AtomicBool,
+    /// See [`SharedState::token_secret`].
+    token_secret: AtomicU8,
+    /// See [`SharedState::is_over_quota`].
+    is_over_quota: AtomicBool,
+    /// See [`SharedState::is_corrupt`].
+    is_corrupt: AtomicBool,
+    /// See [`SharedState::is_stalled`].
+    is_stalled: AtomicBool,
+    /// See [`SharedState::note_unwritten`].
+    unwritten: AtomicU64,
+    /// When the next lease ends; `i64::MAX` for never: see [`SharedState::next_lease_end`].
+    next_lease_end: AtomicI64,
+    /// The last checkpoint of the leases; 0 for none.
+    lease_checkpoint: AtomicI64,
+    /// When the next key expires, in nanoseconds of Unix time; `i64::MAX` for never: see [`SharedState::next_expiry`].
+    next_expiry: AtomicI64,
+    /// The leader, and since when it leads.
+    pub leadership: watch::Sender<(Leadership, Instant)>,
+    /// The certificates that this member refuses.
+    pub revoked: Arc<RevocationList>,
+    /// The disk alarm.
+    pub disk: Arc<DiskStatus>,
+    /// How far the raft log is on disk.
+    pub log: Arc<AppendProgress>,
+    /// How far the leader's clock is ahead of this member's, in nanoseconds.
+    pub leader_ahead_ns: AtomicI64,
+    /// Why the image of the state cannot be written, if it cannot.
+    pub image_fault: Mutex<Option<String>>,
+    /// The v3 keyspace on disk.
+    pub archive: Mutex<Option<Arc<DiskArchive>>>,
+    /// Counters of the v2 API.
+    pub stats: StoreStats,
+    /// Counters for Prometheus.
+    pub metrics: Metrics,
+}
+
+impl SharedState {
+    /// The shared state of a member that starts with `machine` and knows of no leader yet.
+    pub fn new(identity: MemberIdentity, name: String, machine: Machine) -> SharedState {
+        let watches = Arc::new(WatchInbox::new(machine.keyspace.revision()));
+        let shared = SharedState {
+            member_id: identity.member_id,
+            cluster_id: identity.cluster_id,
+            cluster_header: HeaderValue::from_str(&format!("{:x}", identity.cluster_id))
+                .expect("hex digits fit into a header"),
+            name,
+            started: wall_clock(),
+            reads_wait: AtomicBool::new(false),
+            api: AtomicU8::default(),
+            requires_users: AtomicBool::default(),
+            token_secret: AtomicU8::default(),
+            requires_v2_users: AtomicBool::default(),
+            is_over_quota: AtomicBool::default(),
+            is_corrupt: AtomicBool::default(),
+            is_stalled: AtomicBool::default(),
+            unwritten: AtomicU64::default(),
+            next_lease_end: AtomicI64::default(),
+            lease_checkpoint: AtomicI64::default(),
+            next_expiry: AtomicI64::default(),
+            members: watch::Sender::default(),
+            applied: AtomicU64::default(),
+            machine: RwLock::new(machine),
+            hub: Mutex::default(),
+            watches,
+            waiters: Mutex::default(),
+            snapshot: Mutex::default(),
+            arrived: Mutex::default(),
+            leadership: watch::Sender::new((Leadership::default(), now())),
+            revoked: Arc::default(),
+            disk: Arc::default(),
+            log: Arc::default(),
+            leader_ahead_ns: AtomicI64::default(),
+            image_fault: Mutex::default(),
+            archive: Mutex::default(),
+            stats: StoreStats::default(),
+            metrics: Metrics::default(),
+        };
+        shared.show_members(&shared.machine.read());
+        shared.note(&shared.machine.read());
+        shared
+    }
+
+    /// Publishes the list of members, if it has changed.
+    pub fn show_members(&self, machine: &Machine) {
+        let membership = &machine.membership;
+        self.members.send_if_modified(|view| {
+            let is_gone = membership.member(self.member_id).is_none() && machine.is_removed(self.member_id);
+            let now = MemberView {
+                members: membership.members().cloned().collect(),
+                voters: membership.voters.clone(),
+                leaving: membership.ids().into_iter().filter(|id| machine.is_removed(*id)).collect(),
+                steps: machine.member_steps(),
+                removed_by: view.removed_by.or(is_gone.then_some(self.member_id)),
+            };
+            let begins_to_vote = |id: &&u64| now.voters.voters.contains(id);
+            let promoted = view.voters.learners.iter().filter(begins_to_vote).count() as u64;
+            self.metrics.promotions.inc_by(if self.leadership.borrow().0.leads { promoted } else { 0 });
+            let changes = *view != now;
+            *view = now;
+            changes
+        });
+    }
+
+    /// Copies the values that other threads read without the lock of `machine`.
+    pub fn note(&self, machine: &Machine) {
+        self.note_unwritten(machine.keyspace.records().unwritten_bytes());
+        self.api.store(machine.membership.api() as u8, Ordering::Release);
+        self.requires_users.store(machine.keyspace.users().is_enabled, Ordering::Release);
+        self.token_secret.store(machine.keyspace.users().token_secret() as u8, Ordering::Release);
+        self.requires_v2_users.store(users::V2Users(&machine.tree).are_enabled(), Ordering::Release);
+        self.is_over_quota.store(machine.alarms.is_over_quota(), Ordering::Release);
+        self.is_corrupt.store(machine.alarms.any(AlarmKind::Corrupt), Ordering::Release);
+        self.next_lease_end
+            .store(machine.keyspace.leases().next_end().unwrap_or(i64::MAX), Ordering::Release);
+        self.lease_checkpoint.store(machine.keyspace.leases().checkpoint().unwrap_or(0), Ordering::Release);
+        self.next_expiry.store(machine.tree.next_expiry().unwrap_or(i64::MAX), Ordering::Release);
+        self.applied.store(machine.applied.index, Ordering::SeqCst);
+    }
+
+    /// The size of the v3 keyspace on disk, and the part in use, including unwritten changes. Never 0, because clients and dashboards
+    /// divide by it.
+    pub fn keyspace_usage(&self) -> ArchiveSize {
+        let unwritten = self.unwritten.load(Ordering::Relaxed);
+        let ArchiveSize { size, in_use } =
+            self.archive.lock().as_ref().map(|archive| archive.usage()).unwrap_or_default();
+        let free = size.saturating_sub(in_use);
+        let size = (size + unwritten).max(EMPTY_BYTES);
+        ArchiveSize { size, in_use: size - free }
+    }
+
+    /// Notes how many bytes of the v3 keyspace are not on disk yet.
+    pub fn note_unwritten(&self, bytes: usize) {
+        self.unwritten.store(bytes as u64, Ordering::Relaxed);
+    }
+
+    /// Waits until the last compaction is written. Before that, what it has removed counts as used on disk.
+    ///
+    /// A slow disk is waited for. One that cannot be written is not, because it may need the space that a defragmentation frees.
+    pub async fn until_compacted(&self) {
+        const POLL: Duration = Duration::from_millis(50);
+        let compacted = self.machine.read().keyspace.compacted();
+        let is_written = || {
+            let archive = self.archive.lock().clone();
+            archive.and_then(|archive| archive.summary()).is_none_or(|written| written.compacted >= compacted)
+        };
+        let cannot_write = || self.image_fault.lock().is_some() || self.disk.is_awaited();
+        while !is_written() && !cannot_write() {
+            tokio::time::sleep(POLL).await;
+        }
+    }
+
+    /// Frees the disk space of v3 revisions that a compaction has removed. Takes seconds for a large keyspace; clients are
+    /// served meanwhile.
+    ///
+    /// # Errors
+    /// [`segments::Error`]: the disk is full or faulty.
+    pub fn defragment(&self) -> Result<(), segments::Error> {
+        let archive = self.archive.lock().clone();
+        archive.map_or(Ok(()), |archive| self.metrics.disk.defragment(|| archive.defragment()))
+    }
+
+    /// The leader's clock, in nanoseconds of Unix time. The remaining time to live of a key is computed from it.
+    pub fn leader_now_ns(&self) -> i64 {
+        now_ns().saturating_add(self.leader_ahead_ns.load(Ordering::Relaxed))
+    }
+
+    /// When the next lease ends by the leader's steady clock, if there is any.
+    pub fn next_lease_end(&self) -> Option<i64> {
+        Some(self.next_lease_end.load(Ordering::Acquire)).filter(|at| *at < i64::MAX)
+    }
+
+    /// The last checkpoint of the leases, by the clock of the leader that made it.
+    pub fn lease_checkpoint(&self) -> Option<i64> {
+        Some(self.lease_checkpoint.load(Ordering::Acquire)).filter(|at| *at != 0)
+    }
+
+    /// Which API all members can serve.
+    pub fn api(&self) -> ClusterApi {
+        let is = |api: &ClusterApi| *api as u8 == self.api.load(Ordering::Acquire);
+        [ClusterApi::V2, ClusterApi::V3].into_iter().find(is).unwrap_or_default()
+    }
+
+    /// Whether the v3 API has authentication enabled.
+    pub fn requires_users(&self) -> bool {
+        self.requires_users.load(Ordering::Acquire)
+    }
+
+    /// The state of the secret for tokens.
+    pub fn token_secret(&self) -> TokenSecret {
+        let is = |secret: &TokenSecret| *secret as u8 == self.token_secret.load(Ordering::Acquire);
+        [TokenSecret::Short, TokenSecret::Missing].into_iter().find(is).unwrap_or(TokenSecret::Sound)
+    }
+
+    /// Whether the v3 keyspace of some member exceeds its quota.
+    pub fn is_over_quota(&self) -> bool {
+        self.is_over_quota.load(Ordering::Acquire)
+    }
+
+    /// Whether the alarm `CORRUPT` is raised, by a consistency check or by a client.
+    pub fn is_corrupt(&self) -> bool {
+        self.is_corrupt.load(Ordering::Acquire)
+    }
+
+    /// Whether this member cannot serve because of its disk: see [`Replica::is_stalled`](crate::consensus::replica::Replica::is_stalled).
+    pub fn is_stalled(&self) -> bool {
+        self.is_stalled.load(Ordering::Acquire)
+    }
+
+    /// Publishes whether this member is stalled. A change wakes those who watch [`SharedState::leadership`], and is logged.
+    pub fn note_stalled(&self, is_stalled: bool) {
+        if self.is_stalled.swap(is_stalled, Ordering::AcqRel) == is_stalled {
+            return;
+        }
+        self.leadership.send_modify(|_| ());
+        if is_stalled {
+            tracing::warn!("this member waits for its disk: sending clients to the other members");
+        } else {
+            tracing::info!("the disk answers again: serving clients");
+        }
+    }
+
+    /// Whether the v2 API has authentication enabled.
+    pub fn requires_v2_users(&self) -> bool {
+        self.requires_v2_users.load(Ordering::Acquire)
+    }
+
+    /// Which APIs have authentication enabled.
+    pub fn users_required(&self) -> UsersRequired {
+        UsersRequired { v2: self.requires_v2_users(), v3: self.requires_users() }
+    }
+
+    /// When the next key expires, in nanoseconds of Unix time, if any does.
+    pub fn next_expiry(&self) -> Option<i64> {
+        Some(self.next_expiry.load(Ordering::Acquire)).filter(|at| *at < i64::MAX)
+    }
+}
+
+/// The result of a proposal: the answer of the state, or raft's refusal.
+pub type ProposalResult = Result<CommandAnswer, TooManyWait>;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state_machine::membership::Membership;
+
+    #[test]
+    fn an_empty_keyspace_takes_some_room_and_all_of_it_is_in_use() {
+        let machine = Machine::bootstrap(Membership::bootstrap(Vec::new()));
+        let shared =
+            SharedState::new(MemberIdentity { cluster_id: 1, member_id: 2 }, "test".to_owned(), machine);
+        let empty = shared.keyspace_usage();
+        assert!(empty.size > 0 && empty.in_use == empty.size);
+        shared.note_unwritten(1 << 20);
+        assert_eq!(shared.keyspace_usage().size, 1 << 20);
+    }
+}

@@ -1,0 +1,79 @@
+//! Linearizable reads that share one question to the leader.
+//!
+//! Only the first read of a group wakes the raft thread. Others join until that thread asks the leader, so the answer covers every write
+//! that was acknowledged before any of them came.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use crate::consensus::replica::ReadWaiter;
+
+/// Becomes `true` when the applied state can be read. It is closed if the member stops.
+pub type ReadTicket = watch::Receiver<bool>;
+
+/// Reads that wait together.
+#[derive(Debug)]
+pub struct ReadGroup {
+    /// Whether more may join.
+    is_open: Mutex<bool>,
+    served: watch::Sender<bool>,
+}
+
+impl ReadGroup {
+    /// A group with its first read.
+    pub fn begin() -> (Arc<ReadGroup>, ReadTicket) {
+        let (served, ticket) = watch::channel(false);
+        (Arc::new(ReadGroup { is_open: Mutex::new(true), served }), ticket)
+    }
+
+    /// Adds a read, unless it is too late for this group.
+    pub fn join(&self) -> Option<ReadTicket> {
+        let is_open = self.is_open.lock();
+        is_open.then(|| self.served.subscribe())
+    }
+
+    /// Lets all its reads go on.
+    pub fn serve(&self) {
+        self.served.send_replace(true);
+    }
+}
+
+impl ReadWaiter for Arc<ReadGroup> {
+    fn is_gone(&self) -> bool {
+        // The raft thread drops such a group, so no read may join it afterwards.
+        let mut is_open = self.is_open.lock();
+        let is_gone = self.served.is_closed();
+        *is_open &= !is_gone;
+        is_gone
+    }
+
+    fn close(&self) {
+        *self.is_open.lock() = false;
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_join_until_the_leader_is_asked() {
+        let (group, first) = ReadGroup::begin();
+        let second = group.join().unwrap();
+        drop(first);
+        assert!(!group.is_gone());
+        group.close();
+        assert!(group.join().is_none() && !*second.borrow());
+        group.serve();
+        assert!(*second.borrow());
+    }
+
+    #[test]
+    fn nobody_joins_a_group_that_was_given_up() {
+        let (group, _) = ReadGroup::begin();
+        assert!(group.is_gone() && group.join().is_none());
+    }
+}

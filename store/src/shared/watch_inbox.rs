@@ -1,0 +1,356 @@
+//! The queues of the watch thread: its inbox, and the outbox of each v3 watch stream.
+//!
+//! The apply thread puts changes into the [`WatchInbox`], and clients' streams put in what they ask for. The
+//! watch thread (`threads::watching`) answers with notices in the [`StreamOutbox`] of each stream. The task that serves the
+//! stream takes them from its [`WatchStream`], encodes and sends them.
+//!
+//! Both queues are bounded. Where one is full, its watches read what they have missed from the keyspace's history.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Waker};
+use std::time::{Duration, Instant};
+
+use etcd_proto::etcdserverpb::WatchCreateRequest;
+use parking_lot::{Condvar, Mutex};
+
+use super::watch_totals::Totals;
+use crate::keyspace::v3::request::V3Change;
+use crate::keyspace::v3::watch::{Notice, NoticeContent, NoticeSink};
+use crate::os::clock::time_until;
+use crate::os::host_memory;
+use crate::shared::limits::{MAX_NOTICE_BYTES, MAX_UNTOLD_BYTES, STREAM_NOTICE_BYTES};
+
+/// The memory of a queued change, without its key and value.
+const CHANGE_BYTES: usize = 128;
+
+/// An input of the watch thread.
+#[derive(Debug)]
+pub(crate) enum InboxItem {
+    Change(V3Change),
+    /// The changes up to this revision are not queued; watches must read them from the history.
+    Skip(i64),
+    Ask(u64, StreamRequest),
+}
+
+/// A request from a client's stream.
+#[derive(Debug)]
+pub(crate) enum StreamRequest {
+    Open(Arc<StreamOutbox>),
+    /// With the keyspace's revision at that moment.
+    Create(WatchCreateRequest, i64),
+    Cancel(i64),
+    Progress,
+    Resume,
+    Close,
+}
+
+/// The inputs of the watch thread, in order.
+#[derive(Debug, Default)]
+pub struct WatchInbox {
+    inner: Mutex<InboxState>,
+    filled: Condvar,
+    /// Whether the watch thread waits for something to do.
+    is_waiting: AtomicBool,
+    totals: Arc<Totals>,
+}
+
+#[derive(Debug, Default)]
+struct InboxState {
+    items: VecDeque<InboxItem>,
+    /// The size of the queued changes.
+    bytes: usize,
+    /// The revision of the keyspace.
+    revision: i64,
+    /// Whether there is any stream. Otherwise changes need not be queued.
+    is_watched: bool,
+    next_stream: u64,
+    is_stopped: bool,
+    /// The interval between progress notifications, for watches that ask for them.
+    remind: Option<Duration>,
+}
+
+impl WatchInbox {
+    /// Creates the inbox for a keyspace at `revision`.
+    pub(crate) fn new(revision: i64) -> WatchInbox {
+        let inner = InboxState { revision, ..InboxState::default() };
+        WatchInbox { inner: Mutex::new(inner), ..WatchInbox::default() }
+    }
+
+    /// Tells watches that ask for it that nothing has happened, this often from its start on.
+    pub(crate) fn remind_every(&self, period: Duration) {
+        self.inner.lock().remind = Some(period);
+    }
+
+    /// The interval between progress notifications; `None` for never.
+    pub(crate) fn reminder_period(&self) -> Option<Duration> {
+        self.inner.lock().remind
+    }
+
+    /// The changes of a request, all of them. Called under the lock on the state, and [`WatchInbox::wake`] after it.
+    pub(crate) fn put_changes(&self, changes: &[V3Change]) {
+        let Some(last) = changes.last() else { return };
+        let mut inner = self.inner.lock();
+        inner.revision = last.at.main;
+        if !inner.is_watched {
+            return;
+        }
+        if inner.bytes > host_memory::within(MAX_UNTOLD_BYTES) {
+            inner.skip();
+        } else {
+            for change in changes {
+                inner.bytes += bytes(change);
+                inner.items.push_back(InboxItem::Change(change.clone()));
+            }
+        }
+    }
+
+    /// Wakes the watch thread if it waits.
+    pub(crate) fn wake(&self) {
+        // The thread sets this flag before it releases the queue's lock, so no wake-up is lost.
+        if self.is_waiting.load(Ordering::SeqCst) {
+            self.filled.notify_one();
+        }
+    }
+
+    /// Another state has taken the place of the one before. Called under the lock on the state.
+    pub(crate) fn note_replaced(&self, revision: i64) {
+        {
+            let mut inner = self.inner.lock();
+            inner.revision = revision;
+            if inner.is_watched {
+                inner.skip();
+            }
+        }
+        self.wake();
+    }
+
+    /// The current counts, for metrics.
+    pub(crate) fn totals(&self) -> &Totals {
+        &self.totals
+    }
+
+    /// Whether changes are kept for any stream.
+    #[cfg(test)]
+    pub(crate) fn is_watched(&self) -> bool {
+        self.inner.lock().is_watched
+    }
+
+    /// Ends the watch thread.
+    pub(crate) fn stop(&self) {
+        self.inner.lock().is_stopped = true;
+        self.filled.notify_all();
+    }
+
+    fn ask(&self, stream: u64, ask: StreamRequest) {
+        self.inner.lock().items.push_back(InboxItem::Ask(stream, ask));
+        self.wake();
+    }
+
+    /// Waits for items, at most until `by`; `None` if there will be no more.
+    pub(crate) fn take(&self, by: Instant, are_none_left: bool) -> Option<VecDeque<InboxItem>> {
+        let mut inner = self.inner.lock();
+        if inner.items.is_empty() && are_none_left {
+            inner.is_watched = false;
+        }
+        self.is_waiting.store(true, Ordering::SeqCst);
+        while inner.items.is_empty() && !inner.is_stopped {
+            if self.filled.wait_for(&mut inner, time_until(by)).timed_out() {
+                break;
+            }
+        }
+        self.is_waiting.store(false, Ordering::SeqCst);
+        inner.bytes = 0;
+        let items = std::mem::take(&mut inner.items);
+        (!inner.is_stopped).then_some(items)
+    }
+}
+
+impl InboxState {
+    /// Tells that changes up to the current revision are missing.
+    fn skip(&mut self) {
+        if let Some(InboxItem::Skip(until)) = self.items.back_mut() {
+            *until = self.revision;
+        } else {
+            self.items.push_back(InboxItem::Skip(self.revision));
+        }
+    }
+}
+
+fn bytes(change: &V3Change) -> usize {
+    change.kv().key.len() + change.kv().value.len() + CHANGE_BYTES
+}
+
+/// A client's stream of watches, from its side. The watches end with it.
+#[derive(Debug)]
+pub(crate) struct WatchStream {
+    number: u64,
+    inbox: Arc<WatchInbox>,
+    outbox: Arc<StreamOutbox>,
+}
+
+impl WatchStream {
+    /// Stands for the connection of the store's own streams.
+    pub(crate) const OWN: u64 = u64::MAX;
+
+    /// A stream without watches, on the connection with this id.
+    pub(crate) fn open(inbox: &Arc<WatchInbox>, connection: u64) -> WatchStream {
+        let outbox =
+            Arc::new(StreamOutbox { connection, queue: Mutex::default(), totals: Arc::clone(&inbox.totals) });
+        inbox.totals.streams.fetch_add(1, Ordering::Relaxed);
+        let number = {
+            let mut inner = inbox.inner.lock();
+            if !inner.is_watched {
+                inner.is_watched = true;
+                // The changes so far were not kept.
+                inner.skip();
+            }
+            let number = inner.next_stream;
+            inner.next_stream += 1;
+            inner.items.push_back(InboxItem::Ask(number, StreamRequest::Open(Arc::clone(&outbox))));
+            number
+        };
+        inbox.wake();
+        WatchStream { number, inbox: Arc::clone(inbox), outbox }
+    }
+
+    /// Asks for a watch.
+    pub(crate) fn create(&self, request: WatchCreateRequest) {
+        {
+            let mut inner = self.inbox.inner.lock();
+            let revision = inner.revision;
+            inner.items.push_back(InboxItem::Ask(self.number, StreamRequest::Create(request, revision)));
+        }
+        self.inbox.wake();
+    }
+
+    /// Asks to end a watch.
+    pub(crate) fn cancel(&self, id: i64) {
+        self.inbox.ask(self.number, StreamRequest::Cancel(id));
+    }
+
+    /// Requests a progress notice.
+    pub(crate) fn progress(&self) {
+        self.inbox.ask(self.number, StreamRequest::Progress);
+    }
+
+    /// Polls for the next notice.
+    pub(crate) fn poll_next(&self, cx: &mut Context<'_>) -> Poll<Notice> {
+        let (notice, has_room) = {
+            let mut queue = self.outbox.queue.lock();
+            let Some((notice, bytes)) = queue.notices.pop_front() else {
+                queue.reader = Some(cx.waker().clone());
+                return Poll::Pending;
+            };
+            queue.bytes -= bytes;
+            self.outbox.totals.taken(bytes, events(&notice));
+            let has_room = queue.is_full && queue.bytes <= STREAM_NOTICE_BYTES / 2;
+            queue.is_full &= !has_room;
+            (notice, has_room)
+        };
+        if has_room {
+            self.inbox.ask(self.number, StreamRequest::Resume);
+        }
+        Poll::Ready(notice)
+    }
+}
+
+impl Drop for WatchStream {
+    fn drop(&mut self) {
+        self.inbox.ask(self.number, StreamRequest::Close);
+    }
+}
+
+/// The notices that wait for one client.
+#[derive(Debug)]
+pub(crate) struct StreamOutbox {
+    connection: u64,
+    queue: Mutex<NoticeQueue>,
+    /// Counts the notices of all clients.
+    totals: Arc<Totals>,
+}
+
+#[derive(Debug, Default)]
+struct NoticeQueue {
+    notices: VecDeque<(Notice, usize)>,
+    bytes: usize,
+    /// A notice was refused because the queue was full.
+    is_full: bool,
+    reader: Option<Waker>,
+}
+
+impl NoticeQueue {
+    /// Drops the last events of a watch that its client has canceled, so that they do not delay its other watches. Those before a progress
+    /// notice stay, because it says that they have been sent.
+    fn drop_events(&mut self, id: i64, totals: &Totals) {
+        let is_barrier = |(notice, _): &(Notice, usize)| match notice.content {
+            NoticeContent::Events { .. } => false,
+            NoticeContent::Progress => true,
+            _ => notice.id == id,
+        };
+        let first = self.notices.iter().rposition(is_barrier).map_or(0, |barrier| barrier + 1);
+        for (notice, bytes) in self.notices.split_off(first) {
+            if notice.id == id {
+                self.bytes -= bytes;
+                totals.taken(bytes, events(&notice));
+            } else {
+                self.notices.push_back((notice, bytes));
+            }
+        }
+    }
+
+    /// The memory that a notice adds. Events that it shares with the previous notice are not counted again.
+    fn weight(&self, notice: &Notice) -> usize {
+        let NoticeContent::Events { events, form } = &notice.content else { return CHANGE_BYTES };
+        let is_shared = self.notices.back().is_some_and(|(last, _)| match &last.content {
+            NoticeContent::Events { events: others, .. } => {
+                others.first().zip(events.first()).is_some_and(|(one, other)| Arc::ptr_eq(one, other))
+            }
+            _ => false,
+        });
+        let values: usize = events.iter().map(|event| event.bytes(*form)).sum();
+        CHANGE_BYTES + if is_shared { size_of::<usize>() * events.len() } else { values }
+    }
+}
+
+fn events(notice: &Notice) -> usize {
+    if let NoticeContent::Events { events, .. } = &notice.content { events.len() } else { 0 }
+}
+
+impl NoticeSink for Arc<StreamOutbox> {
+    fn connection(&self) -> u64 {
+        self.connection
+    }
+
+    fn send(&self, notice: Notice) -> bool {
+        let mut queue = self.queue.lock();
+        if matches!(notice.content, NoticeContent::Canceled(0)) && queue.bytes > STREAM_NOTICE_BYTES / 4 {
+            queue.drop_events(notice.id, &self.totals);
+        }
+        let bytes = queue.weight(&notice);
+        let is_event = matches!(notice.content, NoticeContent::Events { .. });
+        let is_too_much = queue.bytes + bytes > STREAM_NOTICE_BYTES
+            || self.totals.bytes.load(Ordering::Relaxed) + bytes > host_memory::within(MAX_NOTICE_BYTES);
+        if is_event && is_too_much && !queue.notices.is_empty() {
+            queue.is_full = true;
+            return false;
+        }
+        queue.bytes += bytes;
+        self.totals.put(bytes, events(&notice));
+        queue.notices.push_back((notice, bytes));
+        if let Some(reader) = queue.reader.take() {
+            reader.wake();
+        }
+        true
+    }
+}
+
+impl Drop for StreamOutbox {
+    fn drop(&mut self) {
+        let queue = self.queue.get_mut();
+        let left = queue.notices.iter().map(|(notice, _)| events(notice)).sum();
+        self.totals.taken(queue.bytes, left);
+        self.totals.streams.fetch_sub(1, Ordering::Relaxed);
+    }
+}

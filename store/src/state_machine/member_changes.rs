@@ -1,0 +1,237 @@
+//! Membership changes, as entries of the log.
+//!
+//! The list of members is the desired state, and raft's configuration follows it: the leader compares the two
+//! ([`Machine::member_steps`]) and proposes the missing steps. So the next leader finishes an interrupted change without the client's
+//! help. A removed member stays in the list until it has left raft's configuration, because the others need its address until then.
+//!
+//! The desired state is stored in the tree, as in etcd: `/0/members/ID/raftAttributes` says whether a member stays a learner, and
+//! `/0/removed_members/ID` that it was removed. A removal is permanent once raft's configuration has followed: a member that came back
+//! under its old id could vote twice in a term.
+
+use serde::Deserialize;
+
+use super::{Done, Machine, set};
+use crate::keyspace::v2::{OpOutcome, Tree, TreeOp};
+use crate::state_machine::membership::{Member, Standing};
+use crate::state_machine::voters::RoleChange;
+use crate::wire::command::MemberChange;
+
+/// Why a membership change was refused. All members get the same result. The texts are etcd's.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum MemberRefusal {
+    /// There is, or was, a member with this id.
+    #[error("etcdserver: member ID already exist")]
+    IdExists,
+    /// Another member has one of these peer URLs.
+    #[error("etcdserver: Peer URLs already exists")]
+    PeerUrlExists,
+    /// There is no member with this id.
+    #[error("etcdserver: member not found")]
+    NotFound,
+    /// The member was already removed.
+    #[error("etcdserver: member not found")]
+    Removed,
+    /// The member to be promoted votes already.
+    #[error("etcdserver: can only promote a learner member")]
+    NotLearner,
+    /// The limit `--max-learners` is reached. Only the member that takes the request checks this.
+    #[error("etcdserver: too many learner members in cluster")]
+    TooManyLearners,
+    /// The learner has never started.
+    #[error("etcdserver: can only promote a learner member which is in sync with leader")]
+    NotReady,
+    /// The member is the last voter.
+    #[error("etcdserver: re-configuration failed due to not enough started members")]
+    LastVoter,
+}
+
+impl Machine {
+    /// Whether a member has been removed, or is being removed.
+    pub fn is_removed(&self, id: u64) -> bool {
+        self.tree.get(&removed_path(id), false).is_ok()
+    }
+
+    /// A member's present and desired role; `None` if it is not in the list.
+    pub fn standing(&self, id: u64) -> Option<Standing> {
+        self.membership.member(id)?;
+        if self.is_removed(id) {
+            return Some(Standing::Leaving);
+        }
+        let voters = &self.membership.voters;
+        Some(if voters.voters.contains(&id) {
+            Standing::Voter
+        } else if stays_learner(&self.tree, id) {
+            Standing::Learner
+        } else {
+            Standing::Joining
+        })
+    }
+
+    /// The steps from raft's configuration to the list of members, in an order in which they can be tried.
+    pub fn member_steps(&self) -> Vec<RoleChange> {
+        let now = &self.membership.voters;
+        // A joint configuration ends by itself.
+        if now.is_joint() {
+            return Vec::new();
+        }
+        let (mut steps, mut removals) = (Vec::new(), Vec::new());
+        for id in self.membership.ids() {
+            match self.standing(id) {
+                Some(Standing::Leaving) if now.has(id) => removals.push(RoleChange::Remove(id)),
+                Some(Standing::Joining) if now.has(id) => steps.push(RoleChange::AddVoter(id)),
+                Some(Standing::Joining | Standing::Learner) if !now.has(id) => {
+                    steps.push(RoleChange::AddLearner(id));
+                }
+                _ => {}
+            }
+        }
+        // Members that were removed from the list while raft was adding them.
+        let known = now.voters.union(&now.learners).copied();
+        removals.extend(known.filter(|id| self.membership.member(*id).is_none()).map(RoleChange::Remove));
+        // Promotions come before removals.
+        steps.extend(removals);
+        steps
+    }
+
+    /// Makes a member the only one, and removes all others permanently. This bypasses raft, because the others are gone.
+    ///
+    /// # Errors
+    /// The member is unknown, or is being removed.
+    pub fn stand_alone(&mut self, id: u64) -> Result<(), MemberRefusal> {
+        match self.standing(id) {
+            None => return Err(MemberRefusal::NotFound),
+            Some(Standing::Leaving) => return Err(MemberRefusal::Removed),
+            Some(Standing::Voter | Standing::Joining | Standing::Learner) => {}
+        }
+        self.membership.voters = vec![id].into();
+        for other in self.membership.ids().into_iter().filter(|other| *other != id) {
+            self.write(&set(removed_path(other), String::new()));
+        }
+        self.let_go();
+        if let Some(member) = self.membership.member(id) {
+            let value = member.raft_attributes(false);
+            self.write(&set(attributes_path(id), value));
+        }
+        Ok(())
+    }
+
+    /// Changes the list. Returns what has changed in the tree.
+    pub(super) fn change_members(&mut self, change: MemberChange) -> Done {
+        match self.try_change(change) {
+            Ok(outcomes) => Done::Members { outcomes, result: Ok(()) },
+            Err(refusal) => Done::Members { outcomes: Vec::new(), result: Err(refusal) },
+        }
+    }
+
+    fn try_change(&mut self, change: MemberChange) -> Result<Vec<OpOutcome>, MemberRefusal> {
+        match change {
+            MemberChange::Add { id, peer_urls, stays_learner } => {
+                if id == 0 || self.membership.member(id).is_some() || self.is_removed(id) {
+                    return Err(MemberRefusal::IdExists);
+                }
+                self.check_peer_urls(id, &peer_urls)?;
+                let member = Member { id, name: String::new(), peer_urls, client_urls: Vec::new() };
+                let value = member.raft_attributes(stays_learner);
+                self.membership.insert(member);
+                Ok(self.write(&set(attributes_path(id), value)))
+            }
+            MemberChange::Remove { id } => {
+                match self.standing(id) {
+                    None if self.is_removed(id) => return Err(MemberRefusal::Removed),
+                    None => return Err(MemberRefusal::NotFound),
+                    Some(Standing::Leaving) => return Err(MemberRefusal::Removed),
+                    Some(Standing::Voter | Standing::Joining | Standing::Learner) => {}
+                }
+                let mut others = self.membership.ids().into_iter().filter(|other| *other != id);
+                if !others.any(|other| self.standing(other) == Some(Standing::Voter)) {
+                    return Err(MemberRefusal::LastVoter);
+                }
+                let mut outcomes = self.write(&set(removed_path(id), String::new()));
+                outcomes.extend(self.let_go());
+                Ok(outcomes)
+            }
+            MemberChange::Update { id, peer_urls } => {
+                let standing = self.standing(id).ok_or(MemberRefusal::NotFound)?;
+                if standing == Standing::Leaving {
+                    return Err(MemberRefusal::Removed);
+                }
+                self.check_peer_urls(id, &peer_urls)?;
+                let stays_learner = stays_learner(&self.tree, id);
+                let member = self.membership.move_to(id, peer_urls).ok_or(MemberRefusal::NotFound)?;
+                let value = member.raft_attributes(stays_learner);
+                Ok(self.write(&set(attributes_path(id), value)))
+            }
+            MemberChange::Promote { id } => {
+                let member = self.membership.member(id).ok_or(MemberRefusal::NotFound)?;
+                match self.standing(id) {
+                    None | Some(Standing::Leaving) => Err(MemberRefusal::NotFound),
+                    Some(Standing::Voter) => Err(MemberRefusal::NotLearner),
+                    Some(Standing::Joining | Standing::Learner) if member.name.is_empty() => {
+                        Err(MemberRefusal::NotReady)
+                    }
+                    Some(Standing::Joining) => Ok(Vec::new()),
+                    Some(Standing::Learner) => {
+                        let value = member.raft_attributes(false);
+                        Ok(self.write(&set(attributes_path(id), value)))
+                    }
+                }
+            }
+            MemberChange::Keep { id } => {
+                if self.standing(id) != Some(Standing::Leaving) || !self.membership.voters.has(id) {
+                    return Err(MemberRefusal::NotFound);
+                }
+                Ok(self.write(&TreeOp::Delete { path: removed_path(id), dir: false, recursive: false }))
+            }
+        }
+    }
+
+    /// Drops removed members from the list once they have left raft's configuration. Returns what has changed in the tree.
+    pub(super) fn let_go(&mut self) -> Vec<OpOutcome> {
+        let gone: Vec<u64> = self.membership.ids();
+        let gone = gone.into_iter().filter(|id| !self.membership.voters.has(*id) && self.is_removed(*id));
+        let gone: Vec<u64> = gone.collect();
+        let mut outcomes = Vec::new();
+        for id in gone {
+            self.membership.remove(id);
+            self.alarms.forget(id);
+            let path = format!("/0/members/{id:x}");
+            outcomes.extend(self.write(&TreeOp::Delete { path, dir: true, recursive: true }));
+        }
+        outcomes
+    }
+
+    fn check_peer_urls(&self, id: u64, peer_urls: &[String]) -> Result<(), MemberRefusal> {
+        let mut others = self.membership.members().filter(|member| member.id != id);
+        let is_taken = others.any(|other| other.peer_urls.iter().any(|url| peer_urls.contains(url)));
+        if is_taken { Err(MemberRefusal::PeerUrlExists) } else { Ok(()) }
+    }
+
+    fn write(&mut self, op: &TreeOp) -> Vec<OpOutcome> {
+        self.tree.apply(op).into_iter().collect()
+    }
+}
+
+fn attributes_path(id: u64) -> String {
+    format!("/0/members/{id:x}/raftAttributes")
+}
+
+fn removed_path(id: u64) -> String {
+    format!("/0/removed_members/{id:x}")
+}
+
+/// Whether a member stays a learner until a client promotes it. The attribute is etcd's.
+fn stays_learner(tree: &Tree, id: u64) -> bool {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct StoredAttributes {
+        #[serde(default)]
+        is_learner: bool,
+    }
+    let Ok(node) = tree.get(&attributes_path(id), false) else { return false };
+    let Some(value) = node.shown().node.value() else { return false };
+    serde_json::from_str::<StoredAttributes>(value).is_ok_and(|attributes| attributes.is_learner)
+}
+
+#[cfg(test)]
+#[path = "member_changes_tests.rs"]
+mod tests;

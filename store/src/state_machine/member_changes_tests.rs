@@ -1,0 +1,183 @@
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+use super::*;
+use crate::state_machine::Position;
+use crate::state_machine::membership::Membership;
+use crate::state_machine::voters::Voters;
+use crate::wire::command::{Command, CommandWithId, RequestId};
+
+/// A cluster, as its log goes on.
+struct ChangingCluster {
+    machine: Machine,
+    ids: Vec<u64>,
+}
+
+fn url(n: u64) -> Vec<String> {
+    vec![format!("http://192.0.2.{n}:2380")]
+}
+
+impl ChangingCluster {
+    fn of(members: u64) -> ChangingCluster {
+        let members: Vec<Member> =
+            (1..=members).map(|n| Member::bootstrap(&format!("n{n}"), &url(n), "t")).collect();
+        let ids = members.iter().map(|member| member.id).collect();
+        ChangingCluster { machine: Machine::bootstrap(Membership::bootstrap(members)), ids }
+    }
+
+    fn apply(&mut self, command: Command) -> Done {
+        let position = Position { index: self.machine.applied.index + 1, term: 1 };
+        let data = CommandWithId { id: RequestId { member: 0, number: 0 }, command }.encode();
+        self.machine.apply(position, &data).unwrap().unwrap().result.unwrap()
+    }
+
+    fn change(&mut self, change: MemberChange) -> Result<(), MemberRefusal> {
+        match self.apply(Command::Members(change)) {
+            Done::Members { result, .. } => result,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn add(&mut self, id: u64, stays_learner: bool) -> Result<(), MemberRefusal> {
+        self.change(MemberChange::Add { id, peer_urls: url(id), stays_learner })
+    }
+
+    fn publish(&mut self, id: u64) {
+        self.apply(Command::Publish { member: id, name: format!("n{id}"), client_urls: Vec::new() });
+    }
+
+    /// What the leader does with the steps.
+    fn follow(&mut self) -> Vec<RoleChange> {
+        let steps = self.machine.member_steps();
+        let mut voters = self.machine.membership.voters.clone();
+        for step in &steps {
+            match *step {
+                RoleChange::AddVoter(id) => {
+                    voters.learners.remove(&id);
+                    voters.voters.insert(id);
+                }
+                RoleChange::AddLearner(id) => {
+                    voters.learners.insert(id);
+                }
+                RoleChange::Remove(id) => {
+                    voters.voters.remove(&id);
+                    voters.learners.remove(&id);
+                }
+            }
+        }
+        self.reconfigure(voters);
+        steps
+    }
+
+    fn reconfigure(&mut self, voters: Voters) {
+        let position = Position { index: self.machine.applied.index + 1, term: 1 };
+        self.machine.reconfigure(position, Some(voters));
+    }
+}
+
+#[test]
+fn a_new_member_learns_before_it_votes() {
+    let mut cluster = ChangingCluster::of(3);
+    assert_eq!(cluster.machine.member_steps(), []);
+    cluster.add(7, false).unwrap();
+    assert_eq!(cluster.machine.standing(7), Some(Standing::Joining));
+    assert_eq!(cluster.follow(), [RoleChange::AddLearner(7)]);
+    assert_eq!(cluster.follow(), [RoleChange::AddVoter(7)]);
+    assert_eq!((cluster.machine.standing(7), cluster.follow()), (Some(Standing::Voter), vec![]));
+}
+
+#[test]
+fn a_learner_stays_one_until_it_is_promoted() {
+    let mut cluster = ChangingCluster::of(1);
+    cluster.add(7, true).unwrap();
+    cluster.follow();
+    assert_eq!((cluster.machine.standing(7), cluster.follow()), (Some(Standing::Learner), vec![]));
+    let promote = MemberChange::Promote { id: 7 };
+    assert_eq!(cluster.change(promote.clone()), Err(MemberRefusal::NotReady), "it has never started");
+    cluster.publish(7);
+    // It goes on as a learner at another address.
+    cluster.change(MemberChange::Update { id: 7, peer_urls: url(8) }).unwrap();
+    assert_eq!(cluster.machine.standing(7), Some(Standing::Learner));
+    cluster.change(promote.clone()).unwrap();
+    assert_eq!(cluster.follow(), [RoleChange::AddVoter(7)]);
+    assert_eq!(cluster.change(promote), Err(MemberRefusal::NotLearner));
+}
+
+#[test]
+fn a_removed_member_keeps_its_address_until_raft_has_let_it_go_and_never_comes_back() {
+    let mut cluster = ChangingCluster::of(3);
+    let gone = cluster.ids[1];
+    cluster.change(MemberChange::Remove { id: gone }).unwrap();
+    assert_eq!(cluster.machine.standing(gone), Some(Standing::Leaving));
+    assert!(cluster.machine.membership.member(gone).is_some());
+    assert_eq!(cluster.change(MemberChange::Remove { id: gone }), Err(MemberRefusal::Removed));
+    assert_eq!(cluster.follow(), [RoleChange::Remove(gone)]);
+    assert!(cluster.machine.membership.member(gone).is_none() && cluster.machine.is_removed(gone));
+    let path = format!("/0/members/{gone:x}");
+    assert!(cluster.machine.tree.get(&path, false).is_err());
+    assert_eq!(cluster.add(gone, false), Err(MemberRefusal::IdExists));
+    assert_eq!(cluster.change(MemberChange::Remove { id: gone }), Err(MemberRefusal::Removed));
+    // Its address is free again, and all of it is in a snapshot.
+    cluster.change(MemberChange::Add { id: 7, peer_urls: url(2), stays_learner: false }).unwrap();
+    let restored = Machine::from_snapshot(&cluster.machine.snapshot()).unwrap();
+    assert!(restored.is_removed(gone));
+    assert_eq!(restored.member_steps(), [RoleChange::AddLearner(7)]);
+}
+
+#[test]
+fn a_removal_can_be_withdrawn_until_raft_has_followed_it() {
+    let mut cluster = ChangingCluster::of(3);
+    let id = cluster.ids[1];
+    assert_eq!(cluster.change(MemberChange::Keep { id }), Err(MemberRefusal::NotFound), "it is to stay");
+    cluster.change(MemberChange::Remove { id }).unwrap();
+    cluster.change(MemberChange::Keep { id }).unwrap();
+    assert_eq!((cluster.machine.standing(id), cluster.follow()), (Some(Standing::Voter), vec![]));
+    cluster.change(MemberChange::Remove { id }).unwrap();
+    cluster.follow();
+    assert_eq!(cluster.change(MemberChange::Keep { id }), Err(MemberRefusal::NotFound), "it is gone");
+}
+
+#[test]
+fn a_member_that_never_joined_goes_at_once() {
+    let mut cluster = ChangingCluster::of(1);
+    cluster.add(7, false).unwrap();
+    cluster.change(MemberChange::Remove { id: 7 }).unwrap();
+    assert!(cluster.machine.membership.member(7).is_none());
+    assert_eq!(cluster.machine.member_steps(), []);
+}
+
+/// The leader had proposed to take it in when the removal was not applied yet.
+#[test]
+fn one_that_joins_raft_after_its_removal_goes_again() {
+    let mut cluster = ChangingCluster::of(1);
+    cluster.add(7, false).unwrap();
+    cluster.change(MemberChange::Remove { id: 7 }).unwrap();
+    let mut voters = cluster.machine.membership.voters.clone();
+    voters.learners.insert(7);
+    cluster.reconfigure(voters);
+    assert_eq!(cluster.follow(), [RoleChange::Remove(7)]);
+    assert_eq!(cluster.follow(), []);
+}
+
+#[test]
+fn what_does_not_fit_is_refused() {
+    let mut cluster = ChangingCluster::of(2);
+    let [first, second] = [cluster.ids[0], cluster.ids[1]];
+    assert_eq!(cluster.add(first, false), Err(MemberRefusal::IdExists));
+    assert_eq!(cluster.add(0, false), Err(MemberRefusal::IdExists));
+    let taken = MemberChange::Add { id: 7, peer_urls: url(2), stays_learner: false };
+    assert_eq!(cluster.change(taken), Err(MemberRefusal::PeerUrlExists));
+    let taken = MemberChange::Update { id: first, peer_urls: url(2) };
+    assert_eq!(cluster.change(taken), Err(MemberRefusal::PeerUrlExists));
+    cluster.change(MemberChange::Update { id: first, peer_urls: url(1) }).unwrap();
+    for change in [
+        MemberChange::Remove { id: 9 },
+        MemberChange::Update { id: 9, peer_urls: url(9) },
+        MemberChange::Promote { id: 9 },
+    ] {
+        assert_eq!(cluster.change(change), Err(MemberRefusal::NotFound));
+    }
+    cluster.add(7, false).unwrap();
+    cluster.change(MemberChange::Remove { id: first }).unwrap();
+    // The newcomer has no vote yet.
+    assert_eq!(cluster.change(MemberChange::Remove { id: second }), Err(MemberRefusal::LastVoter));
+}

@@ -1,0 +1,472 @@
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+use std::collections::BTreeMap;
+
+use etcd_proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
+use proptest::prelude::*;
+
+use super::*;
+use crate::keyspace::v2::{Tree, TreeOp};
+use crate::keyspace::v3::Keyspace;
+use crate::keyspace::v3::request::{GrantLease, V3Answer, V3Op, V3Request};
+
+const DAY_S: i64 = 86_400;
+const SUBNET: &str = "subnets/172.17.5.0-24";
+/// Passes after which the two sides are equal, whatever was there.
+const FEW: usize = 6;
+
+/// Both keyspaces, with a clock.
+struct BothKeyspaces {
+    tree: Tree,
+    keyspace: Keyspace,
+    prefix: Prefix,
+    now_ns: i64,
+    leases: u32,
+}
+
+fn lease(host: u8) -> String {
+    format!(
+        r#"{{"PublicIP":"10.0.0.{host}","BackendType":"vxlan","BackendData":{{"VtepMAC":"02:00:00:00:00:0{host}"}}}}"#
+    )
+}
+
+/// What a keyspace shows of a key: its value, and whether it has an end.
+type Shown = BTreeMap<String, (String, bool)>;
+
+impl BothKeyspaces {
+    fn new() -> BothKeyspaces {
+        let prefix = Prefix::parse("/coreos.com/network/").unwrap();
+        let now_ns = 1_000_000 * SECOND_NS;
+        BothKeyspaces { tree: Tree::new(), keyspace: Keyspace::default(), prefix, now_ns, leases: 0 }
+    }
+
+    fn v3(&mut self, op: V3Op) -> Option<V3Answer> {
+        self.keyspace.apply(V3Request::own(self.now_ns, op)).unwrap().result.ok()
+    }
+
+    /// A host writes a v2 key.
+    fn set_v2(&mut self, name: &str, value: &str, ttl_s: Option<i64>) {
+        let expires_ns = ttl_s.map(|ttl_s| self.now_ns + ttl_s * SECOND_NS);
+        let (path, value) = (self.prefix.v2_path(name), value.to_owned());
+        self.tree.apply(&TreeOp::Set { path, dir: false, value, expires_ns, refresh: false }).unwrap();
+    }
+
+    fn delete_v2(&mut self, name: &str) {
+        let path = self.prefix.v2_path(name);
+        let _ = self.tree.apply(&TreeOp::Delete { path, dir: false, recursive: false });
+    }
+
+    /// A host writes a v3 key, with a new lease as flannel does.
+    fn set_v3(&mut self, name: &str, value: &str, ttl_s: Option<i64>) -> i64 {
+        self.leases += 1;
+        let id = ttl_s.map_or(0, |_| i64::from(self.leases));
+        if let Some(ttl_s) = ttl_s {
+            self.v3(V3Op::GrantLease(GrantLease { id, ttl_s })).unwrap();
+        }
+        let (key, value) = (self.prefix.v3_key(name), value.to_owned().into());
+        self.v3(V3Op::Put(PutRequest { key, value, lease: id, ..PutRequest::default() })).unwrap();
+        id
+    }
+
+    fn delete_v3(&mut self, name: &str) {
+        let key = self.prefix.v3_key(name);
+        self.v3(V3Op::DeleteRange(DeleteRangeRequest { key, ..DeleteRangeRequest::default() })).unwrap();
+    }
+
+    fn wait(&mut self, seconds: i64) {
+        self.now_ns += seconds * SECOND_NS;
+        self.tree.expire(self.now_ns, usize::MAX);
+        self.v3(V3Op::EndLeases(1000)).unwrap();
+    }
+
+    fn view(&self) -> OverlayKeys {
+        let unread = UnreadKeys::take(&self.prefix, &self.tree, &self.keyspace).unwrap();
+        let mut view = unread.load().unwrap();
+        view.set_times(self.keyspace.leases(), self.now_ns, self.now_ns);
+        view
+    }
+
+    /// One pass of the mirror, of which only the first `most` commands get through. Returns the number of steps.
+    fn pass(&mut self, mut most: usize) -> usize {
+        let view = self.view();
+        let steps = view.steps();
+        let count = steps.len();
+        for (name, step) in steps {
+            self.leases += 1;
+            for write in step.writes(&self.prefix, &name, our_lease(self.leases), self.now_ns) {
+                if most == 0 {
+                    return count;
+                }
+                most -= 1;
+                let applies = match write {
+                    MirrorWrite::V2(op, _) => self.tree.apply(&op).is_ok(),
+                    MirrorWrite::V3(op) => match self.v3(op) {
+                        Some(V3Answer::Txn(answer)) => answer.succeeded,
+                        answer => answer.is_some(),
+                    },
+                };
+                if !applies {
+                    break;
+                }
+            }
+        }
+        count
+    }
+
+    /// Mirrors until there is nothing to do. Returns the number of steps.
+    fn settle(&mut self) -> usize {
+        let mut pass = |_| {
+            self.wait(0);
+            self.pass(usize::MAX)
+        };
+        let passes: Vec<usize> = (0..=FEW).map(&mut pass).collect();
+        assert_eq!(passes.last(), Some(&0), "it goes on for ever: {passes:?}, {:#?}", self.view());
+        passes.iter().sum()
+    }
+
+    fn shown(&self) -> [Shown; 2] {
+        let view = self.view();
+        let keys = |shown: fn(&MirroredKey) -> Option<(String, bool)>| {
+            view.entries().iter().filter_map(|(name, key)| Some((name.clone(), shown(key)?))).collect()
+        };
+        [
+            keys(|key| key.v2.as_ref().map(|v2| (v2.value.clone(), v2.expires_ns.is_some()))),
+            keys(|key| key.v3.as_ref().map(|v3| (v3.value.clone(), v3.lease != 0))),
+        ]
+    }
+
+    /// Both sides have this value, and an end or none.
+    fn assert_both(&self, name: &str, value: &str, has_end: bool) {
+        for side in self.shown() {
+            assert_eq!(side.get(name), Some(&(value.to_owned(), has_end)), "{:#?}", self.view());
+        }
+    }
+
+    fn assert_none(&self, name: &str) {
+        assert!(self.shown().iter().all(|side| !side.contains_key(name)), "{:#?}", self.view());
+    }
+
+    /// Whether the v3 key was deleted, before what is there now was written.
+    fn was_deleted_in_v3(&self, name: &str) -> bool {
+        let key = self.prefix.v3_key(name);
+        let changes = self.keyspace.changes_since(1, usize::MAX).unwrap();
+        changes.iter().any(|change| change.record.is_delete && change.kv().key == key)
+    }
+}
+
+#[test]
+fn what_one_side_has_the_other_gets_with_its_time() {
+    let mut world = BothKeyspaces::new();
+    world.set_v2("config", "{}", None);
+    world.set_v2(SUBNET, &lease(1), Some(DAY_S));
+    world.set_v3("subnets/172.17.6.0-24", &lease(2), Some(DAY_S));
+    world.set_v3("subnets/172.17.7.0-24", &lease(3), None);
+    world.settle();
+    world.assert_both("config", "{}", false);
+    world.assert_both(SUBNET, &lease(1), true);
+    world.assert_both("subnets/172.17.6.0-24", &lease(2), true);
+    world.assert_both("subnets/172.17.7.0-24", &lease(3), false);
+    world.wait(DAY_S + 1);
+    world.settle();
+    assert_eq!(world.shown().map(|side| side.len()), [2, 2], "leases end on both sides");
+}
+
+#[test]
+fn a_deletion_goes_over_and_is_no_creation_on_the_other_side() {
+    let mut world = BothKeyspaces::new();
+    // Also with a copy on the side where it is deleted.
+    let original_in_v2 = |world: &mut BothKeyspaces| world.set_v2(SUBNET, &lease(1), Some(DAY_S));
+    let original_in_v3 = |world: &mut BothKeyspaces| {
+        world.set_v3(SUBNET, &lease(1), Some(DAY_S));
+    };
+    for create in [&original_in_v2 as &dyn Fn(&mut BothKeyspaces), &original_in_v3] {
+        for delete in [BothKeyspaces::delete_v2, BothKeyspaces::delete_v3] {
+            create(&mut world);
+            world.settle();
+            world.assert_both(SUBNET, &lease(1), true);
+            // Nobody mirrors for a while.
+            delete(&mut world, SUBNET);
+            world.wait(3600);
+            world.settle();
+            world.assert_none(SUBNET);
+        }
+    }
+}
+
+#[test]
+fn a_network_that_is_deleted_on_one_side_is_put_back_from_the_other() {
+    const OTHER: &str = "subnets/172.17.6.0-24";
+    for is_v2 in [true, false] {
+        // However many commands get through before the leader dies.
+        for most in 0..16 {
+            let mut world = BothKeyspaces::new();
+            world.set_v2("config", "{}", None);
+            world.set_v3(SUBNET, &lease(1), Some(DAY_S));
+            world.set_v3(OTHER, &lease(2), Some(DAY_S));
+            world.settle();
+            // Nobody mirrors for a while.
+            for name in ["config", SUBNET, OTHER] {
+                if is_v2 { world.delete_v2(name) } else { world.delete_v3(name) }
+            }
+            world.wait(3600);
+            world.pass(most);
+            world.settle();
+            world.assert_both("config", "{}", false);
+            world.assert_both(SUBNET, &lease(1), true);
+            world.assert_both(OTHER, &lease(2), true);
+            assert!(!is_v2 || !world.was_deleted_in_v3(SUBNET));
+        }
+    }
+}
+
+#[test]
+fn renewals_keep_the_copy_and_are_not_written_more_often_than_needed() {
+    let mut world = BothKeyspaces::new();
+    world.set_v2(SUBNET, &lease(1), Some(DAY_S));
+    let kept_alive = world.set_v3("subnets/172.17.6.0-24", &lease(2), Some(300));
+    world.settle();
+    let mut steps = 0;
+    for hour in 1..=50 {
+        for _ in 0..36 {
+            world.wait(100);
+            world.v3(V3Op::RenewLease(kept_alive)).unwrap();
+            steps += world.settle();
+        }
+        if hour % 23 == 0 {
+            world.set_v2(SUBNET, &lease(1), Some(DAY_S));
+        }
+        world.assert_both(SUBNET, &lease(1), true);
+        world.assert_both("subnets/172.17.6.0-24", &lease(2), true);
+    }
+    // Of the 1,800 times that the one lease is kept alive every second needs a write, and each write a note.
+    assert!(steps < 1900, "{steps}");
+    assert!(!world.was_deleted_in_v3(SUBNET));
+}
+
+#[test]
+fn a_copy_that_ran_out_while_nobody_mirrored_takes_nothing_with_it() {
+    let mut world = BothKeyspaces::new();
+    let kept_alive = world.set_v3(SUBNET, &lease(1), Some(DAY_S));
+    world.set_v2("subnets/172.17.6.0-24", &lease(2), Some(DAY_S));
+    world.settle();
+    for _ in 0..3 {
+        world.wait(DAY_S / 2);
+        world.v3(V3Op::RenewLease(kept_alive)).unwrap();
+        world.set_v2("subnets/172.17.6.0-24", &lease(2), Some(DAY_S));
+    }
+    assert_eq!(world.shown().map(|side| side.len()), [1, 1]);
+    world.settle();
+    world.assert_both(SUBNET, &lease(1), true);
+    world.assert_both("subnets/172.17.6.0-24", &lease(2), true);
+}
+
+#[test]
+fn of_two_hosts_with_one_subnet_that_in_v2_keeps_it_and_the_other_notices() {
+    let mut world = BothKeyspaces::new();
+    world.set_v3(SUBNET, &lease(2), Some(DAY_S));
+    world.wait(1);
+    world.set_v2(SUBNET, &lease(1), Some(DAY_S));
+    world.settle();
+    world.assert_both(SUBNET, &lease(1), true);
+    assert!(world.was_deleted_in_v3(SUBNET));
+    // A host that takes the subnet over later, as flanneld may by its old subnet.env, ends the one before as well.
+    let before = world.tree.index();
+    world.set_v3(SUBNET, &lease(3), Some(DAY_S));
+    world.settle();
+    world.assert_both(SUBNET, &lease(3), true);
+    let path = world.prefix.v2_path(SUBNET);
+    let deleted = world.tree.history().scan(&path, false, before + 1, 0).unwrap().unwrap();
+    assert_eq!(deleted.action, crate::keyspace::v2::Action::Expire, "flanneld 0.10 knows it");
+}
+
+#[test]
+fn a_host_that_changes_the_api_keeps_its_subnet() {
+    let mut world = BothKeyspaces::new();
+    world.set_v2(SUBNET, &lease(1), Some(DAY_S));
+    world.settle();
+    world.wait(3600);
+    // Current flannel writes more into the value.
+    let newer = lease(1).replace(r#""BackendType""#, r#""PublicIPv6":null,"BackendType""#);
+    world.set_v3(SUBNET, &newer, Some(DAY_S));
+    world.settle();
+    world.assert_both(SUBNET, &newer, true);
+    // Now v3 decides when it ends.
+    world.wait(DAY_S - 1800);
+    world.settle();
+    world.assert_both(SUBNET, &newer, true);
+    // And back again, before anybody mirrors.
+    world.set_v2(SUBNET, &lease(1), Some(DAY_S));
+    world.settle();
+    world.assert_both(SUBNET, &lease(1), true);
+    assert!(!world.was_deleted_in_v3(SUBNET));
+
+    // The same without a mirror meanwhile: what was written last counts.
+    let mut world = BothKeyspaces::new();
+    world.set_v2(SUBNET, &lease(1), Some(DAY_S));
+    world.wait(3600);
+    world.set_v3(SUBNET, &newer, Some(DAY_S));
+    world.settle();
+    world.assert_both(SUBNET, &newer, true);
+}
+
+#[test]
+fn of_two_configurations_that_of_the_hosts_that_are_there_stays() {
+    for (v2_leases, v3_leases, winner) in
+        [(false, false, "v2"), (true, false, "v2"), (true, true, "v2"), (false, true, "v3")]
+    {
+        let mut world = BothKeyspaces::new();
+        world.set_v2("config", "v2", None);
+        world.set_v3("config", "v3", None);
+        if v2_leases {
+            world.set_v2(SUBNET, &lease(1), Some(DAY_S));
+        }
+        if v3_leases {
+            world.set_v3("subnets/172.17.6.0-24", &lease(2), Some(DAY_S));
+        }
+        world.settle();
+        world.assert_both("config", winner, false);
+        // Later the last change counts, on either side.
+        world.set_v3("config", "newer", None);
+        world.settle();
+        world.assert_both("config", "newer", false);
+        world.set_v2("config", "newest", None);
+        world.settle();
+        world.assert_both("config", "newest", false);
+    }
+}
+
+#[test]
+fn what_is_no_lease_is_left_out() {
+    let mut world = BothKeyspaces::new();
+    let names = [
+        "README",
+        "",
+        "..",
+        "172.17.9.0-24/a",
+        "_172.17.9.0-24",
+        "172.17.9.0-32",
+        "172.17.9.0",
+        "172.17.9-24",
+        "172.17.9.0-+24",
+        "172.17.9.0-24y",
+        "1x172.17.9.0-24",
+        "172.17.9.0-24&",
+        "172.17.9.0-24&fd00::",
+        "172.17.9.0-24&FD00::-64",
+        "172.17.9.0-24&fd00::-128",
+    ];
+    for name in names {
+        world.set_v3(&format!("subnets/{name}"), &lease(1), None);
+    }
+    let dir =
+        |name| TreeOp::Set { path: name, dir: true, value: String::new(), expires_ns: None, refresh: false };
+    world.tree.apply(&dir(world.prefix.v2_path("subnets/172.17.1.0-24"))).unwrap();
+    world.set_v3("subnets/172.17.1.0-24", &lease(1), None);
+    world.set_v3("subnets/172.17.2.0-24", "x", None);
+    world.set_v2("subnets/172.17.3.0-24", "{}", None);
+    world.set_v2("subnets/172.17.6.0-24", r#"{"PublicIP":"host1"}"#, None);
+    for (name, value) in
+        [("subnets/172.17.4.0-24", vec![0xff]), ("subnets/172.17.5.0-24", vec![b' '; 2 << 20])]
+    {
+        let key = world.prefix.v3_key(name);
+        world.v3(V3Op::Put(PutRequest { key, value: value.into(), ..PutRequest::default() })).unwrap();
+    }
+    let key = [&world.prefix.v3_key("subnets/")[..], &[0xff]].concat().into();
+    world.v3(V3Op::Put(PutRequest { key, ..PutRequest::default() })).unwrap();
+    assert_eq!(world.view().left_out.len(), names.len() + 7, "{:?}", world.view().left_out);
+    for other in ["refused/10.0.0.1", "subnets-1", "config-1"] {
+        world.set_v3(other, "x", None);
+        world.set_v2(other, "y", None);
+    }
+    assert_eq!(world.settle(), 0);
+}
+
+/// Else hosts with the other API could lease the same subnets.
+#[test]
+fn whatever_flannel_takes_for_a_lease_is_mirrored() {
+    let mut world = BothKeyspaces::new();
+    let dual_stack = lease(1).replace(r#""BackendType""#, r#""PublicIPv6":"fd00:99::1","BackendType""#);
+    for base in ["172.17.2.0-24&fd00:17:0:2::-64", "172.17.3.7-24", "reserved-172.17.4.0-24"] {
+        let (from_v2, from_v3) =
+            (format!("subnets/{base}"), format!("subnets/{}", base.replace("17.", "18.")));
+        world.set_v2(&from_v2, &dual_stack, Some(DAY_S));
+        world.set_v3(&from_v3, &dual_stack, Some(DAY_S));
+        world.settle();
+        world.assert_both(&from_v2, &dual_stack, true);
+        world.assert_both(&from_v3, &dual_stack, true);
+    }
+}
+
+#[test]
+fn a_prefix_is_a_clean_path() {
+    for (text, prefix) in [("/a/b/", Some("/a/b")), ("/", None), ("", None), ("a", None), ("/a//b", None)] {
+        assert_eq!(Prefix::parse(text).ok().as_ref().map(Prefix::as_str), prefix, "{text}");
+    }
+    assert!(Prefix::parse(&"/a".repeat(300)).is_err());
+}
+
+/// What happens to one of a few keys.
+#[derive(Debug, Clone)]
+enum MirrorEvent {
+    SetV2(usize, u8, Option<i64>),
+    SetV3(usize, u8, Option<i64>),
+    DeleteV2(usize),
+    DeleteV3(usize),
+    /// All leases are kept alive: also what a new leader does.
+    Renew,
+    Wait(i64),
+    /// The mirror makes a pass, and is killed after so many commands.
+    Pass(usize),
+}
+
+const NAMES: [&str; 3] = ["config", SUBNET, "subnets/172.17.6.0-24"];
+
+fn event() -> impl Strategy<Value = MirrorEvent> {
+    let ttl = prop_oneof![Just(None), (5..100i64).prop_map(Some)];
+    let key = || 0..NAMES.len();
+    prop_oneof![
+        (key(), 1..4u8, ttl.clone()).prop_map(|(key, host, ttl)| MirrorEvent::SetV2(key, host, ttl)),
+        (key(), 1..4u8, ttl).prop_map(|(key, host, ttl)| MirrorEvent::SetV3(key, host, ttl)),
+        key().prop_map(MirrorEvent::DeleteV2),
+        key().prop_map(MirrorEvent::DeleteV3),
+        Just(MirrorEvent::Renew),
+        (0..60i64).prop_map(MirrorEvent::Wait),
+        (0..8usize).prop_map(MirrorEvent::Pass),
+        Just(MirrorEvent::Pass(usize::MAX)),
+    ]
+}
+
+proptest! {
+    #[test]
+    fn both_sides_become_equal_and_stay_so(events in proptest::collection::vec(event(), 0..40)) {
+        let mut world = BothKeyspaces::new();
+        for event in events {
+            match event {
+                MirrorEvent::SetV2(key, host, ttl_s) => world.set_v2(NAMES[key], &lease(host), ttl_s),
+                MirrorEvent::SetV3(key, host, ttl_s) => {
+                    world.set_v3(NAMES[key], &lease(host), ttl_s);
+                }
+                MirrorEvent::DeleteV2(key) => world.delete_v2(NAMES[key]),
+                MirrorEvent::DeleteV3(key) => world.delete_v3(NAMES[key]),
+                MirrorEvent::Renew => drop(world.v3(V3Op::RestartLeases(()))),
+                MirrorEvent::Wait(seconds) => world.wait(seconds),
+                MirrorEvent::Pass(most) => {
+                    world.pass(most);
+                }
+            }
+        }
+        world.settle();
+        let [v2, v3] = world.shown();
+        prop_assert_eq!(v2, v3);
+        let notes = world.view().entries().values().filter(|key| key.v2.is_none()).count();
+        prop_assert_eq!(notes, 0);
+        // Leases run out on both sides, and what has no end stays.
+        for _ in 0..50 {
+            world.wait(5);
+            world.settle();
+            let [v2, v3] = world.shown();
+            prop_assert_eq!(v2, v3);
+        }
+        prop_assert!(world.shown()[0].values().all(|(_, has_end)| !has_end));
+    }
+}

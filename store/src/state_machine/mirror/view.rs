@@ -1,0 +1,242 @@
+//! Reads the overlay's keys out of the state.
+//!
+//! [`UnreadKeys::take`] needs the state to stand still and is quick; [`UnreadKeys::load`] may read from disk. [`OverlayKeys::set_times`] then adds what
+//! the keys have left to live.
+
+use std::net::{Ipv4Addr, Ipv6Addr};
+use std::str::FromStr;
+
+use bytes::Bytes;
+use etcd_proto::etcdserverpb::RangeRequest;
+
+use super::{
+    CONFIG, MirroredKey, OverlayKeys, ParsedLease, Prefix, SECOND_NS, SUBNETS, Synced, V2Key, V3Key,
+};
+use crate::keyspace::v2::node::{Node, NodeContent};
+use crate::keyspace::v2::{FrozenNode, Tree, path};
+use crate::keyspace::v3::lease::V3Leases;
+use crate::keyspace::v3::read::Selection;
+use crate::keyspace::v3::records::ArchiveError;
+use crate::keyspace::v3::{Keyspace, V3Refusal};
+use crate::wire::v2::full_path;
+
+/// The largest value that is mirrored. A lease has 100 bytes.
+const MAX_VALUE_BYTES: usize = 1 << 20;
+/// The directory of the tree for the notes. Clients see only what is below `/1`.
+const NOTES: &str = "/0/mirror";
+
+impl Prefix {
+    /// Checks a prefix; a trailing slash is ignored.
+    ///
+    /// # Errors
+    /// What is wrong with it.
+    pub fn parse(text: &str) -> Result<Prefix, &'static str> {
+        let text = text.trim_end_matches('/');
+        if text.is_empty() || path::clean(text) != text {
+            return Err("is not a prefix such as /coreos.com/network");
+        }
+        if path::is_too_long(&format!("{NOTES}{text}/{SUBNETS}/")) {
+            return Err("is too long");
+        }
+        Ok(Prefix(text.to_owned()))
+    }
+
+    /// The prefix, without a slash at its end.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    /// The key of a name below the prefix, in v3.
+    pub(super) fn v3_key(&self, name: &str) -> Bytes {
+        format!("{}/{name}", self.0).into()
+    }
+
+    /// Its path in the tree.
+    pub(super) fn v2_path(&self, name: &str) -> String {
+        full_path(&format!("{}/{name}", self.0))
+    }
+
+    pub(super) fn note_path(&self, name: &str) -> String {
+        format!("{NOTES}{}/{name}", self.0)
+    }
+
+    /// The directory in the tree that holds all of its keys.
+    pub fn v2_dir(&self) -> String {
+        full_path(&self.0)
+    }
+
+    /// The range of v3 keys that holds them.
+    pub fn v3_range(&self) -> (Bytes, Bytes) {
+        (self.v3_key(""), format!("{}0", self.0).into())
+    }
+
+    fn ranges(&self) -> [RangeRequest; 2] {
+        let range = |key, range_end| RangeRequest { key, range_end, ..RangeRequest::default() };
+        let dir = self.v3_key(SUBNETS);
+        let end = [&dir[..], b"0"].concat().into();
+        [range(self.v3_key(CONFIG), Bytes::new()), range([&dir[..], b"/"].concat().into(), end)]
+    }
+}
+
+/// The overlay's keys as they are at one moment, not read yet.
+#[derive(Debug)]
+pub struct UnreadKeys {
+    prefix: Prefix,
+    /// The configuration, and the directory of the leases.
+    keys: [Option<FrozenNode>; 2],
+    /// The same for the notes.
+    notes: [Option<FrozenNode>; 2],
+    ranges: [(RangeRequest, Selection); 2],
+}
+
+impl UnreadKeys {
+    /// Finds the keys.
+    ///
+    /// # Errors
+    /// [`V3Refusal`]; not for the ranges of a prefix.
+    pub fn take(prefix: &Prefix, tree: &Tree, keyspace: &Keyspace) -> Result<UnreadKeys, V3Refusal> {
+        let both = |path: fn(&Prefix, &str) -> String| {
+            [CONFIG, SUBNETS].map(|name| tree.get(&path(prefix, name), false).ok())
+        };
+        let [config, subnets] = prefix.ranges();
+        let ranges =
+            [(keyspace.select(&config)?, config), (keyspace.select(&subnets)?, subnets)].map(|(s, r)| (r, s));
+        let (keys, notes) = (both(Prefix::v2_path), both(Prefix::note_path));
+        Ok(UnreadKeys { prefix: prefix.clone(), keys, notes, ranges })
+    }
+
+    /// Reads them.
+    ///
+    /// # Errors
+    /// [`ArchiveError`].
+    pub fn load(self) -> Result<OverlayKeys, ArchiveError> {
+        let mut view = OverlayKeys::default();
+        each(&self.keys, |name, node| match &node.kind {
+            NodeContent::Dir(_) => view.leave_out(name, "it is a directory in v2"),
+            NodeContent::File(value) => {
+                if let Some(value) = view.check(name, value.as_bytes()) {
+                    let (index, expires_ns) = (node.modified, node.expires_ns);
+                    view.entry(name).v2 = Some(V2Key { value, index, expires_ns, left_ns: None });
+                }
+            }
+        });
+        each(&self.notes, |name, node| {
+            if let Some(synced) = node.value().and_then(Synced::read) {
+                view.entry(name).synced = Some(synced);
+            }
+        });
+        for (request, selection) in self.ranges {
+            for kv in selection.load(&request)?.kvs {
+                let name = String::from_utf8_lossy(kv.key.get(self.prefix.0.len() + 1..).unwrap_or_default());
+                if let Some(value) = view.check(&name, &kv.value) {
+                    let (revision, lease) = (kv.mod_revision, kv.lease);
+                    view.entry(&name).v3 = Some(V3Key { value, revision, lease, time: None });
+                }
+            }
+        }
+        let OverlayKeys { entries, left_out, .. } = &mut view;
+        entries.retain(|name, _| !left_out.contains_key(name));
+        Ok(view)
+    }
+}
+
+/// Whether every version of flannel takes a key for a subnet, such as `subnets/172.17.71.0-24`. Dual-stack hosts append an IPv6 subnet:
+/// `subnets/172.17.71.0-24&fd00:0:0:5::-64`. flannel ignores any text before the address.
+fn is_subnet(name: &str) -> bool {
+    let name = name.strip_prefix(SUBNETS).and_then(|name| name.strip_prefix('/')).unwrap_or_default();
+    let (v4, v6) = name.split_once('&').map_or((name, None), |(v4, v6)| (v4, Some(v6)));
+    let is_before = |letter: char| letter.is_ascii_graphic() && !letter.is_ascii_digit() && letter != '/';
+    let v4 = v4.trim_start_matches(is_before);
+    let is_v6 = |v6: &str| {
+        let is_plain = |letter| matches!(letter, b'0'..=b'9' | b'a'..=b'f' | b':' | b'-');
+        v6.bytes().all(is_plain) && is_network::<Ipv6Addr>(v6, 128)
+    };
+    !path::is_hidden_name(name) && is_network::<Ipv4Addr>(v4, 32) && v6.is_none_or(is_v6)
+}
+
+/// Whether a text is an address, `-` and a length below this one.
+fn is_network<A: FromStr>(text: &str, bits: u8) -> bool {
+    text.rsplit_once('-').is_some_and(|(base, length)| {
+        base.parse::<A>().is_ok()
+            && length.bytes().all(|letter| letter.is_ascii_digit())
+            && length.parse::<u8>().is_ok_and(|length| length < bits)
+    })
+}
+
+/// Calls `take` for the configuration, and for each child of the directory of the leases.
+fn each(nodes: &[Option<FrozenNode>; 2], mut take: impl FnMut(&str, &Node)) {
+    let [config, subnets] = nodes;
+    if let Some(config) = config {
+        take(CONFIG, config.shown().node);
+    }
+    for (name, child) in subnets.iter().flat_map(|dir| dir.shown().children()) {
+        take(&format!("{SUBNETS}/{name}"), child.node);
+    }
+}
+
+impl OverlayKeys {
+    /// The value of a key that can be mirrored. At a key that is no lease flanneld before 0.18 stops watching, and the current one
+    /// forgets all leases, so none must come to them from the other side.
+    fn check(&mut self, name: &str, value: &[u8]) -> Option<String> {
+        let text = str::from_utf8(value).ok();
+        let why = match text {
+            _ if value.len() > MAX_VALUE_BYTES => "its value is too large",
+            None => "its value is not text",
+            Some(_) if name == CONFIG => return text.map(str::to_owned),
+            Some(_) if !is_subnet(name) => "its name is not a subnet",
+            Some(text) if ParsedLease::read(text).is_none() => "its value is not a lease",
+            Some(text) => return Some(text.to_owned()),
+        };
+        self.leave_out(name, why);
+        None
+    }
+
+    fn entry(&mut self, name: &str) -> &mut MirroredKey {
+        self.entries.entry(name.to_owned()).or_default()
+    }
+
+    fn leave_out(&mut self, name: &str, why: &'static str) {
+        self.left_out.insert(name.to_owned(), why);
+    }
+
+    /// Adds what keys have left to live by the leader's clocks: v2's keys by its wall clock, leases by its steady one.
+    pub fn set_times(&mut self, leases: &V3Leases, wall_ns: i64, steady_ns: i64) {
+        self.now_ns = wall_ns;
+        for key in self.entries.values_mut() {
+            if let Some(v2) = &mut key.v2 {
+                v2.left_ns = v2.expires_ns.map(|at| at.saturating_sub(wall_ns).max(0));
+            }
+            if let Some(v3) = key.v3.as_mut().filter(|v3| v3.lease != 0) {
+                // A lease that has ended since takes the key with it.
+                let (ends_ns, ttl_s) =
+                    leases.get(v3.lease).map_or((steady_ns, 0), |lease| (lease.ends_ns, lease.ttl_s));
+                let granted_ns = ttl_s.saturating_mul(SECOND_NS);
+                let left_ns = ends_ns.saturating_sub(steady_ns).clamp(0, granted_ns);
+                v3.time = Some((left_ns, granted_ns));
+            }
+        }
+    }
+
+    /// The keys that both sides have, or one of them, for tests.
+    #[cfg(test)]
+    pub(super) fn entries(&self) -> &std::collections::BTreeMap<String, MirroredKey> {
+        &self.entries
+    }
+}
+
+impl Synced {
+    /// Index, revision and, if the v2 key expires, when.
+    pub(super) fn write(&self) -> String {
+        let Synced { index, revision, expires_ns } = self;
+        let expires = expires_ns.map(|at| format!(" {at}")).unwrap_or_default();
+        format!("{index} {revision}{expires}")
+    }
+
+    /// Parses the output of [`Synced::write`].
+    pub(super) fn read(text: &str) -> Option<Synced> {
+        let mut words = text.split(' ');
+        let (index, revision) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
+        let expires_ns = words.next().map(str::parse).transpose().ok()?;
+        Some(Synced { index, revision, expires_ns })
+    }
+}

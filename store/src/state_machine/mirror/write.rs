@@ -1,0 +1,93 @@
+//! Turns steps into commands.
+
+use bytes::Bytes;
+use etcd_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use etcd_proto::etcdserverpb::request_op::Request;
+use etcd_proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
+
+use super::{MirrorStep, Prefix, is_ours};
+use crate::keyspace::v2::TreeOp;
+use crate::keyspace::v3::request::{GrantLease, V3Op};
+
+/// A command. One that answers that it does not apply ends its step.
+#[derive(Debug, Clone, PartialEq)]
+pub enum MirrorWrite {
+    /// To the v2 keyspace, with the time to live of the node that it writes.
+    V2(TreeOp, Option<i64>),
+    /// To the v3 keyspace.
+    V3(V3Op),
+}
+
+impl MirrorStep {
+    /// The writes that carry out the step for the key `name`, in order. `lease` is the id for a new lease, if one is needed, and
+    /// `now_ns` the wall clock.
+    pub fn writes(self, prefix: &Prefix, name: &str, lease: i64, now_ns: i64) -> Vec<MirrorWrite> {
+        let path = prefix.v2_path(name);
+        let expires = |ttl_ns: Option<i64>| ttl_ns.map(|ttl_ns| now_ns.saturating_add(ttl_ns));
+        let swap = |path, value, ttl_ns, index, refresh| {
+            let (prev_value, prev_index, expires_ns) = (None, Some(index), expires(ttl_ns));
+            MirrorWrite::V2(
+                TreeOp::CompareAndSwap { path, prev_value, prev_index, value, expires_ns, refresh },
+                ttl_ns,
+            )
+        };
+        match self {
+            MirrorStep::WriteV2 { value, ttl_ns, index: Some(index) } => {
+                vec![swap(path, value, ttl_ns, index, false)]
+            }
+            MirrorStep::WriteV2 { value, ttl_ns, index: None } => {
+                let expires_ns = expires(ttl_ns);
+                vec![MirrorWrite::V2(
+                    TreeOp::Create { path, dir: false, value, expires_ns, in_order: false },
+                    ttl_ns,
+                )]
+            }
+            MirrorStep::ExtendV2 { ttl_ns, index } => {
+                vec![swap(path, String::new(), Some(ttl_ns), index, true)]
+            }
+            MirrorStep::DeleteV2 { index, .. } => vec![swap(path, String::new(), Some(0), index, true)],
+            MirrorStep::WriteV3 { value, ttl_s, revision, before } => {
+                let grant =
+                    ttl_s.map(|ttl_s| MirrorWrite::V3(V3Op::GrantLease(GrantLease { id: lease, ttl_s })));
+                let lease = if ttl_s.is_some() { lease } else { 0 };
+                let key = prefix.v3_key(name);
+                let put = PutRequest { key: key.clone(), value, lease, ..PutRequest::default() };
+                let write = guarded(key, revision, Request::RequestPut(put));
+                grant.into_iter().chain([write]).chain(revoke(before)).collect()
+            }
+            MirrorStep::ExtendV3 { lease } => vec![MirrorWrite::V3(V3Op::RenewLease(lease))],
+            MirrorStep::DeleteV3 { revision, lease, .. } => {
+                let key = prefix.v3_key(name);
+                let delete = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
+                let write = guarded(key, revision, Request::RequestDeleteRange(delete));
+                [write].into_iter().chain(revoke(lease)).collect()
+            }
+            MirrorStep::Note(synced) => {
+                let (path, value) = (prefix.note_path(name), synced.write());
+                let set = TreeOp::Set { path, dir: false, value, expires_ns: None, refresh: false };
+                vec![MirrorWrite::V2(set, None)]
+            }
+            MirrorStep::Forget => {
+                let path = prefix.note_path(name);
+                vec![MirrorWrite::V2(TreeOp::Delete { path, dir: false, recursive: false }, None)]
+            }
+        }
+    }
+}
+
+/// Carries out a request if the key was last changed at `revision`; 0 if it must not exist.
+fn guarded(key: Bytes, revision: i64, request: Request) -> MirrorWrite {
+    let compare = Compare {
+        target: CompareTarget::Mod.into(),
+        target_union: Some(TargetUnion::ModRevision(revision)),
+        key,
+        ..Compare::default()
+    };
+    let success = vec![RequestOp { request: Some(request) }];
+    MirrorWrite::V3(V3Op::Txn(TxnRequest { compare: vec![compare], success, failure: vec![] }))
+}
+
+/// Ends a lease of ours, which has no key any more.
+fn revoke(lease: i64) -> Option<MirrorWrite> {
+    is_ours(lease).then_some(MirrorWrite::V3(V3Op::RevokeLease(lease)))
+}

@@ -1,0 +1,347 @@
+//! The replicated state machine. Every member applies the same committed entries with [`Machine::apply`].
+//!
+//! It holds the v2 and the v3 keyspace, the membership and the alarms, with the raft index up to which they are applied.
+//! [`Machine::digest`] is a hash of all but the v3 keyspace, [`Machine::whole_digest`] of all of it.
+//!
+//! An operation that fails gives the same error on all members: the error is part of the replicated result.
+//! An entry that cannot be decoded is a local fault, and the member must stop.
+//!
+//! [`membership`] lists the members, and [`voters`] is Raft's configuration. [`revocations`] keeps the revoked certificates, and [`mirror`]
+//! decides how the overlay's keys are copied between the two keyspaces.
+
+mod alarm;
+mod check;
+mod member_changes;
+pub mod membership;
+pub mod mirror;
+pub mod revocations;
+pub mod voters;
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+pub use self::alarm::{
+    Alarms, BY_CLIENT, MAX_TEXT_BYTES, OF_NO_MEMBER, OVER_QUOTA, is_by_client, is_of_quota,
+};
+pub use self::check::{Comparison, ConsistencyChecks, Mismatch};
+pub use self::member_changes::MemberRefusal;
+use crate::keyspace::v2::hash::Hasher;
+use crate::keyspace::v2::{Digest, Event, OpOutcome, Tree, TreeError, TreeOp};
+use crate::keyspace::v3::records::ArchiveError;
+use crate::keyspace::v3::{self, Keyspace};
+use crate::state_machine::membership::Membership;
+use crate::state_machine::voters::Voters;
+pub use crate::wire::command::{AlarmKind, MemberChange, StateMark};
+use crate::wire::command::{Command, CommandWithId, DecodeError, RequestId};
+
+/// A position in the raft log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+pub struct Position {
+    /// Index of the last applied entry.
+    pub index: u64,
+    pub term: u64,
+}
+
+#[derive(Debug)]
+pub struct Machine {
+    pub tree: Tree,
+    pub keyspace: Keyspace,
+    /// The index of the last entry applied to the v3 keyspace. The keyspace is stored separately, so after a start it may be ahead of
+    /// `applied`; it then skips the entries that it already has.
+    pub keyspace_index: u64,
+    /// The members and the raft configuration.
+    pub membership: Membership,
+    pub alarms: Alarms,
+    /// The position of the last applied entry.
+    pub applied: Position,
+    /// This member's side of the consistency check. It is not replicated, and is in no snapshot, image or
+    /// digest.
+    pub checks: ConsistencyChecks,
+}
+
+/// The result of applying an entry.
+#[derive(Debug)]
+pub struct Applied {
+    /// The request that proposed the entry. Its member is 0 if no client waits.
+    pub id: RequestId,
+    /// The command's name: see [`Command::name`]. `None` for a change of raft's configuration.
+    pub name: Option<(&'static str, &'static str)>,
+    /// What the command did, or the rule that it violated.
+    pub result: Result<Done, TreeError>,
+}
+
+/// The response for the client that proposed an entry.
+#[derive(Debug)]
+pub enum CommandAnswer {
+    /// For all commands but those below, with the event of the v2 keyspace if there is one.
+    V2(Result<Option<Arc<Event>>, TreeError>),
+    /// For a request of the v3 API.
+    V3(Result<v3::request::V3Answer, v3::V3Refusal>),
+    /// For a membership change.
+    Members(Result<(), MemberRefusal>),
+}
+
+impl Applied {
+    /// Whether the command has succeeded.
+    pub fn is_success(&self) -> bool {
+        !matches!(&self.result, Err(_) | Ok(Done::V3(v3::V3Outcome { result: Err(_), .. })))
+    }
+
+    /// The response for the waiting client.
+    pub fn into_answer(self) -> CommandAnswer {
+        match self.result {
+            Ok(Done::V3(outcome)) => CommandAnswer::V3(outcome.result),
+            Ok(Done::Members { result, .. }) => CommandAnswer::Members(result),
+            Ok(done) => {
+                CommandAnswer::V2(Ok(done.outcomes().first().map(|outcome| Arc::clone(&outcome.event))))
+            }
+            Err(error) => CommandAnswer::V2(Err(error)),
+        }
+    }
+}
+
+/// Why an entry cannot be applied.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ApplyError {
+    /// It cannot be decoded.
+    #[error(transparent)]
+    Decode(#[from] DecodeError),
+    /// The v3 keyspace on disk cannot be read.
+    #[error(transparent)]
+    Archive(#[from] ArchiveError),
+}
+
+/// The effect of a successful command.
+#[derive(Debug)]
+pub enum Done {
+    /// An operation on the v2 keyspace.
+    V2(OpOutcome),
+    /// A request to the v3 keyspace, which may have been refused.
+    V3(v3::V3Outcome),
+    /// Nodes that have expired.
+    Expired(Vec<OpOutcome>),
+    /// A change of the published members or of the cluster version.
+    Cluster(OpOutcome),
+    /// A consistency check.
+    Checked(Comparison),
+    /// A change of the list of members, or of raft's configuration.
+    Members {
+        /// What has changed in the tree.
+        outcomes: Vec<OpOutcome>,
+        /// Whether the change was accepted.
+        result: Result<(), MemberRefusal>,
+    },
+    /// An alarm was raised or cleared.
+    Alarm {
+        member: u64,
+        /// The kind of alarm.
+        kind: AlarmKind,
+        /// Whether it was raised rather than cleared.
+        raised: bool,
+    },
+    /// The command changed nothing: it names a member that is not (or no longer) in the cluster, or sets what
+    /// is set already.
+    Ignored,
+}
+
+impl Done {
+    /// The changes of the v2 keyspace, in order.
+    pub fn outcomes(&self) -> &[OpOutcome] {
+        match self {
+            Done::V2(outcome) | Done::Cluster(outcome) => std::slice::from_ref(outcome),
+            Done::Expired(outcomes) | Done::Members { outcomes, .. } => outcomes,
+            Done::V3(_) | Done::Checked(_) | Done::Alarm { .. } | Done::Ignored => &[],
+        }
+    }
+}
+
+impl Machine {
+    /// The initial state of a new cluster. As in etcd, it has one event for each member that has joined;
+    /// there, these are the first entries of the log. Every member starts from the same position.
+    pub fn bootstrap(membership: Membership) -> Machine {
+        let mut tree = Tree::new();
+        for member in membership.members() {
+            let op = TreeOp::Create {
+                path: format!("/0/members/{:x}/raftAttributes", member.id),
+                dir: false,
+                value: member.raft_attributes(false),
+                expires_ns: None,
+                in_order: false,
+            };
+            tree.apply(&op).expect("the keys of a new tree are free");
+        }
+        // The names are known from --initial-cluster, but are shown only once a member has started and
+        // published itself.
+        let mut membership = membership;
+        for id in membership.ids() {
+            membership.publish(id, String::new(), Vec::new());
+        }
+        let applied = Position { index: tree.index(), term: 1 };
+        Machine::new(tree, membership, Alarms::default(), applied)
+    }
+
+    /// Assembles a state from its parts.
+    pub fn new(tree: Tree, membership: Membership, alarms: Alarms, applied: Position) -> Machine {
+        let keyspace = Keyspace::default();
+        let keyspace_index = applied.index;
+        Machine {
+            tree,
+            keyspace,
+            keyspace_index,
+            membership,
+            alarms,
+            applied,
+            checks: ConsistencyChecks::default(),
+        }
+    }
+
+    /// [`Machine::digest`] including the v3 keyspace. While that is unused the two are equal, so that members of the first release can
+    /// take part in consistency checks.
+    pub fn whole_digest(&self) -> Digest {
+        let digest = self.digest();
+        if self.keyspace.is_untouched() {
+            return digest;
+        }
+        let mut hasher = Hasher::default();
+        hasher.write(&digest.bytes());
+        hasher.write(&self.keyspace.digest().bytes());
+        hasher.finish()
+    }
+
+    /// A hash of the state without the v3 keyspace, equal on all members at the same `applied`. Costs about as much as
+    /// applying an entry, whatever the size of the state.
+    ///
+    /// The event history enters only with its first and last index, because its events follow from the
+    /// operations.
+    pub fn digest(&self) -> Digest {
+        let history = self.tree.history();
+        let last = history.iter().next_back().map(|event| event.index());
+        let mut hasher = Hasher::default();
+        let parts = (self.tree.digest(), self.tree.index(), history.first_index(), last);
+        for part in [encode(&parts), encode(&self.membership), encode(&self.alarms), encode(&self.applied)] {
+            hasher.write_u64(part.len() as u64);
+            hasher.write(&part);
+        }
+        hasher.finish()
+    }
+
+    /// Applies the entry at `position`. An empty entry, which every new leader adds, only moves the position.
+    ///
+    /// # Errors
+    /// [`ApplyError`] if the entry cannot be applied; the member must stop.
+    pub fn apply(&mut self, position: Position, data: &[u8]) -> Result<Option<Applied>, ApplyError> {
+        let envelope = if data.is_empty() { None } else { Some(CommandWithId::decode(data)?) };
+        self.applied = position;
+        if !matches!(envelope, Some(CommandWithId { command: Command::Check(_), .. })) {
+            self.checks.note_change();
+        }
+        let Some(CommandWithId { id, command }) = envelope else { return Ok(None) };
+        let name = command.name();
+        let result = match command {
+            Command::V3(request) if position.index > self.keyspace_index => {
+                let outcome = self.keyspace.apply(*request)?;
+                self.keyspace_index = position.index;
+                Ok(Done::V3(outcome))
+            }
+            // The v3 keyspace is ahead of the rest: it has this request already, and the digest cannot be compared yet.
+            Command::V3(_) | Command::Check(_) if position.index <= self.keyspace_index => Ok(Done::Ignored),
+            command => self.command(command),
+        };
+        Ok(Some(Applied { id, name: Some(name), result }))
+    }
+
+    /// Replaces the v3 keyspace by one that was stored, with the entries up to `index`.
+    pub fn set_keyspace(&mut self, keyspace: Keyspace, index: u64) {
+        (self.keyspace, self.keyspace_index) = (keyspace, index);
+    }
+
+    /// Applies an entry to the v3 keyspace only, whose stored copy is behind the rest of the state.
+    ///
+    /// # Errors
+    /// [`ApplyError`] if the entry cannot be applied; the member must stop.
+    pub fn catch_up(&mut self, index: u64, data: &[u8]) -> Result<(), ApplyError> {
+        if index <= self.keyspace_index {
+            return Ok(());
+        }
+        if CommandWithId::is_v3(data)
+            && let Command::V3(request) = CommandWithId::decode(data)?.command
+        {
+            self.keyspace.apply(*request)?;
+        }
+        self.keyspace_index = index;
+        Ok(())
+    }
+
+    /// Applies the change of raft's configuration at `position`. `voters` is the resulting configuration, or `None` if the
+    /// change had no effect.
+    pub fn reconfigure(&mut self, position: Position, voters: Option<Voters>) -> Applied {
+        self.applied = position;
+        self.checks.note_change();
+        let done = match voters {
+            None => Done::Ignored,
+            Some(voters) => {
+                self.membership.voters = voters;
+                Done::Members { outcomes: self.let_go(), result: Ok(()) }
+            }
+        };
+        Applied { id: RequestId { member: 0, number: 0 }, name: None, result: Ok(done) }
+    }
+
+    fn command(&mut self, command: Command) -> Result<Done, TreeError> {
+        match command {
+            Command::V2(op) => self.tree.apply(&op).map(Done::V2),
+            Command::Sync { now_ns } => Ok(Done::Expired(self.tree.expire(now_ns, usize::MAX))),
+            Command::Expire { now_ns, most } => {
+                let most = usize::try_from(most).unwrap_or(usize::MAX);
+                Ok(Done::Expired(self.tree.expire(now_ns, most)))
+            }
+            Command::Publish { member, name, client_urls } => {
+                let Some(member) = self.membership.publish(member, name, client_urls) else {
+                    return Ok(Done::Ignored);
+                };
+                let path = format!("/0/members/{:x}/attributes", member.id);
+                let value = member.attributes();
+                self.tree.apply(&set(path, value)).map(Done::Cluster)
+            }
+            Command::Check(leader) => {
+                let here = StateMark { index: self.applied.index, digest: self.whole_digest() };
+                Ok(Done::Checked(self.checks.check(leader, here)))
+            }
+            Command::Alarm { member, kind, raise: raised, text } => {
+                // The command was proposed twice because the first was slow to be applied, or the member is
+                // no longer in the cluster.
+                let changes = self.alarms.get(member, kind).is_some() != raised;
+                if !changes || self.membership.member(member).is_none() {
+                    return Ok(Done::Ignored);
+                }
+                if raised {
+                    self.alarms.raise(member, kind, text);
+                } else {
+                    self.alarms.clear(member, kind);
+                }
+                Ok(Done::Alarm { member, kind, raised })
+            }
+            Command::Members(change) => Ok(self.change_members(change)),
+            // The caller applies v3 requests itself.
+            Command::V3(_) => Ok(Done::Ignored),
+            // Two leaders in quick succession may both have proposed it.
+            Command::SetClusterVersion(version) if version == self.membership.version => Ok(Done::Ignored),
+            Command::SetClusterVersion(version) => {
+                self.membership.version.clone_from(&version);
+                self.tree.apply(&set("/0/version".to_owned(), version)).map(Done::Cluster)
+            }
+        }
+    }
+}
+
+fn encode(part: &impl Serialize) -> Vec<u8> {
+    postcard::to_stdvec(part).expect("postcard can encode every part of the state")
+}
+
+fn set(path: String, value: String) -> TreeOp {
+    TreeOp::Set { path, dir: false, value, expires_ns: None, refresh: false }
+}
+
+#[cfg(test)]
+mod tests;

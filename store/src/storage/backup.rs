@@ -1,0 +1,395 @@
+//! The file of a backup: a snapshot as etcd makes it, which etcd and its tools take too, and in it the v2 keyspace.
+//!
+//! A backup is a [bbolt](crate::etcd_files::bolt) database, followed by its SHA-256 (32 bytes).
+//!
+//! | bucket | holds |
+//! |---|---|
+//! | `key` | `main:u64 "_" sub:u64`, with a `t` behind it for a delete: the key with its value, since the last compaction |
+//! | `lease` | `id:u64`: the lease |
+//! | `auth`, `authRoles`, `authUsers` | roles, and users with the hashes of their passwords |
+//! | `meta` | how far the raft log was applied, and the last compaction |
+//! | `weft` | `number:u32`: pieces of a [`Snapshot`] without the v3 keyspace; etcd does not look at it |
+//!
+//! Others are there because etcd expects them, and empty: who belongs to a cluster, and its alarms, are no part of a backup. Numbers
+//! are in network order.
+
+use std::io::{self, Write};
+
+use aws_lc_rs::digest::{Context, SHA256};
+use etcd_proto::mvccpb::KeyValue;
+use prost::Message as _;
+
+use crate::auth::Users;
+use crate::etcd_files::bolt::{Bolt, BoltError, Bucket, Layout, Take};
+use crate::etcd_files::users::Damaged;
+use crate::keyspace::NETWORK;
+use crate::keyspace::v2::{Digest, Tree};
+use crate::keyspace::v3::Keyspace;
+use crate::keyspace::v3::records::{ArchiveError, KeyRecord, Revision};
+use crate::keyspace::v3::stored::{
+    FrozenKeyspace, KeyspaceSummary, LeaseTimes, Restoring, StoredLeases, USERS_KEY, users_record,
+};
+use crate::state_machine::Machine;
+use crate::storage::snapshot::{self, Keep, Snapshot, SnapshotError};
+
+/// Bytes of the checksum.
+pub const SUM_BYTES: usize = 32;
+/// Bytes of a piece of the v2 keyspace.
+const PIECE_BYTES: usize = 1 << 20;
+/// The length of a revision as a key, without the mark of a delete.
+const REVISION_BYTES: usize = 17;
+const SECOND_NS: i64 = 1_000_000_000;
+
+const FINISHED: &str = "finishedCompactRev";
+const SCHEDULED: &str = "scheduledCompactRev";
+
+/// A lease in etcd's database.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+struct StoredLease {
+    #[prost(int64, tag = "1")]
+    id: i64,
+    #[prost(int64, tag = "2")]
+    ttl_s: i64,
+}
+
+/// What is in a bucket.
+#[derive(Clone, Copy)]
+enum BucketKind {
+    Nothing,
+    Settings,
+    Roles,
+    Users,
+    Keys,
+    Leases,
+    Meta,
+    V2,
+}
+
+/// All buckets, in the order of their names.
+const BUCKETS: [(&str, BucketKind); 11] = [
+    ("alarm", BucketKind::Nothing),
+    ("auth", BucketKind::Settings),
+    ("authRoles", BucketKind::Roles),
+    ("authUsers", BucketKind::Users),
+    ("cluster", BucketKind::Nothing),
+    ("key", BucketKind::Keys),
+    ("lease", BucketKind::Leases),
+    ("members", BucketKind::Nothing),
+    ("members_removed", BucketKind::Nothing),
+    ("meta", BucketKind::Meta),
+    ("weft", BucketKind::V2),
+];
+
+struct BucketContent<'a> {
+    snapshot: &'a Snapshot,
+    part: BucketKind,
+}
+
+impl Bucket for BucketContent<'_> {
+    fn for_each(&self, take: &mut Take<'_>) -> io::Result<()> {
+        let keyspace = self.snapshot.keyspace();
+        let users = keyspace.map(FrozenKeyspace::users);
+        match self.part {
+            BucketKind::Nothing => Ok(()),
+            BucketKind::Settings => users.map_or(Ok(()), |users| users.write_settings(take)),
+            BucketKind::Roles => users.map_or(Ok(()), |users| users.write_roles(take)),
+            BucketKind::Users => users.map_or(Ok(()), |users| users.write_users(take)),
+            BucketKind::Keys => keyspace.map_or(Ok(()), |keyspace| keys(keyspace, take)),
+            BucketKind::Leases => keyspace.map_or(Ok(()), |keyspace| {
+                keyspace.leases().iter().try_for_each(|(id, times)| {
+                    take(&id.to_be_bytes(), &StoredLease { id: *id, ttl_s: times.ttl_s }.encode_to_vec())
+                })
+            }),
+            BucketKind::Meta => {
+                let applied = self.snapshot.applied();
+                take(b"consistent_index", &applied.index.to_be_bytes())?;
+                if let Some(summary) =
+                    keyspace.map(FrozenKeyspace::summary).filter(|summary| summary.compacted > 0)
+                {
+                    let compacted = revision_key(Revision { main: summary.compacted, sub: 0 }, false);
+                    take(FINISHED.as_bytes(), &compacted)?;
+                    take(SCHEDULED.as_bytes(), &compacted)?;
+                }
+                take(b"term", &applied.term.to_be_bytes())
+            }
+            BucketKind::V2 => {
+                let mut pieces = Pieces { take, buffer: Vec::new(), number: 0 };
+                self.snapshot.write_v2_to(&mut pieces)?;
+                pieces.cut()
+            }
+        }
+    }
+}
+
+fn keys(keyspace: &FrozenKeyspace, take: &mut Take<'_>) -> io::Result<()> {
+    enum BackupFailure {
+        Take(io::Error),
+        Read(ArchiveError),
+    }
+    impl From<ArchiveError> for BackupFailure {
+        fn from(error: ArchiveError) -> BackupFailure {
+            BackupFailure::Read(error)
+        }
+    }
+    let taken = keyspace.for_each(|at, record| {
+        // The users have buckets of their own.
+        if record.kv.key == USERS_KEY {
+            return Ok(());
+        }
+        let value = if record.is_delete {
+            KeyValue { key: record.kv.key.clone(), ..KeyValue::default() }.encode_to_vec()
+        } else {
+            record.kv.encode_to_vec()
+        };
+        take(&revision_key(at, record.is_delete), &value).map_err(BackupFailure::Take)
+    });
+    taken.map_err(|error| match error {
+        BackupFailure::Take(error) => error,
+        BackupFailure::Read(error) => io::Error::other(error),
+    })
+}
+
+fn revision_key(at: Revision, is_delete: bool) -> Vec<u8> {
+    let mut key = Vec::with_capacity(REVISION_BYTES + 1);
+    key.extend_from_slice(&at.main.to_be_bytes());
+    key.push(b'_');
+    key.extend_from_slice(&u64::from(at.sub).to_be_bytes());
+    key.extend(is_delete.then_some(b't'));
+    key
+}
+
+/// The revision of a key, and whether it is that of a delete.
+fn read_revision(key: &[u8]) -> Option<(Revision, bool)> {
+    let (main, rest) = key.split_first_chunk()?;
+    let (sub, rest) = rest.strip_prefix(b"_")?.split_first_chunk()?;
+    let sub = u32::try_from(u64::from_be_bytes(*sub)).ok()?;
+    let is_delete = match rest {
+        b"" => false,
+        b"t" => true,
+        _ => return None,
+    };
+    Some((Revision { main: i64::from_be_bytes(*main), sub }, is_delete))
+}
+
+/// Cuts what is written to it into elements.
+struct Pieces<'a, 'b> {
+    take: &'a mut Take<'b>,
+    buffer: Vec<u8>,
+    number: u32,
+}
+
+impl Pieces<'_, '_> {
+    fn cut(&mut self) -> io::Result<()> {
+        (self.take)(&self.number.to_be_bytes(), &self.buffer)?;
+        self.buffer.clear();
+        self.number += 1;
+        Ok(())
+    }
+}
+
+impl Write for Pieces<'_, '_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.buffer.extend_from_slice(bytes);
+        if self.buffer.len() >= PIECE_BYTES {
+            self.cut()?;
+        }
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+struct Summed<W> {
+    to: W,
+    sum: Context,
+}
+
+impl<W: Write> Write for Summed<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.to.write_all(bytes)?;
+        self.sum.update(bytes);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.to.flush()
+    }
+}
+
+/// Writes a backup. `size` is called with the size of the database before its first byte is written.
+///
+/// # Errors
+/// Those of `to`, and of reading the v3 keyspace.
+pub fn write<W: Write>(snapshot: &Snapshot, size: impl FnOnce(u64, &mut W), mut to: W) -> io::Result<()> {
+    let contents = BUCKETS.map(|(name, part)| (name, BucketContent { snapshot, part }));
+    let layout = Layout::new(contents.iter().map(|(name, content)| (*name, content as &dyn Bucket)))?;
+    size(layout.size(), &mut to);
+    let mut summed = Summed { to, sum: Context::new(&SHA256) };
+    layout.write(&mut summed)?;
+    summed.flush()?;
+    let Summed { mut to, sum } = summed;
+    to.write_all(sum.finish().as_ref())?;
+    to.flush()
+}
+
+/// Up to which entry of the raft log a database has everything.
+///
+/// # Errors
+/// [`BoltError`].
+pub fn applied(database: &Bolt) -> Result<u64, BoltError> {
+    let mut applied = 0;
+    database.for_each("meta", &mut |key, value| {
+        if let Ok(index) = value.try_into()
+            && key == b"consistent_index"
+        {
+            applied = u64::from_be_bytes(index);
+        }
+        Ok::<_, BoltError>(())
+    })?;
+    Ok(applied)
+}
+
+/// The figures that `etcdctl snapshot status` prints.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub struct Fingerprint {
+    /// CRC-32C of the names of the buckets, each with its keys and values behind it.
+    pub hash: u32,
+    /// The last revision that has a key.
+    pub revision: i64,
+    /// Elements of all buckets. Each revision of a key is one.
+    pub keys: u64,
+    /// Bytes of the database.
+    pub bytes: u64,
+}
+
+/// Computes the figures of `etcdctl snapshot status`. The hash depends only on the content, not on the layout of pages.
+///
+/// # Errors
+/// [`BoltError`].
+pub fn fingerprint(database: &Bolt) -> Result<Fingerprint, BoltError> {
+    let mut found = Fingerprint { bytes: database.size(), ..Fingerprint::default() };
+    for bucket in database.buckets()? {
+        found.hash = crc32c::crc32c_append(found.hash, &bucket);
+        database.for_each(&bucket, &mut |key, value| {
+            found.hash = crc32c::crc32c_append(crc32c::crc32c_append(found.hash, key), value);
+            found.keys += 1;
+            if let Some((at, _)) = read_revision(key).filter(|_| bucket == b"key") {
+                found.revision = at.main;
+            }
+            Ok::<_, BoltError>(())
+        })?;
+    }
+    Ok(found)
+}
+
+/// The content of a backup, or of a snapshot of etcd.
+#[derive(Debug)]
+pub struct Restored {
+    /// The v2 keyspace; a snapshot of etcd's has none.
+    pub tree: Option<Tree>,
+    /// The v3 keyspace, without its records, which were passed to the caller.
+    pub keyspace: Keyspace,
+}
+
+/// Why a backup cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub enum BackupError {
+    #[error(transparent)]
+    Database(#[from] BoltError),
+    #[error("its v2 keyspace: {0}")]
+    V2(#[from] SnapshotError),
+    /// An element of its v3 keyspace.
+    #[error("the {0} of its v3 keyspace cannot be read")]
+    V3(&'static str),
+    /// The records cannot be kept.
+    #[error(transparent)]
+    Keep(#[from] ArchiveError),
+}
+
+/// Whether this key tells where a host's containers are. Other containers may have those addresses by the time of a restore, and a
+/// restored lease would keep the key alive. Each host writes such keys again.
+fn has_addresses_of_containers(key: &[u8]) -> bool {
+    let below = key.strip_prefix(NETWORK.as_bytes()).and_then(|rest| rest.strip_prefix(b"/names/"));
+    below.is_some_and(|key| !key.contains(&b'+'))
+}
+
+/// Reads a backup. The records of the v3 keyspace go to `keep`, in order, but for those with containers' addresses.
+///
+/// Leases begin anew with the next leader, as they do whenever the leader changes.
+///
+/// # Errors
+/// [`BackupError`].
+pub fn read(database: &Bolt, keep: &mut Keep<'_>) -> Result<Restored, BackupError> {
+    let mut leases = StoredLeases::new();
+    database.for_each("lease", &mut |_, value| {
+        let lease = StoredLease::decode(value).map_err(|_| BackupError::V3("list of leases"))?;
+        // Independent of clocks, so that all members restored from the backup are equal.
+        let times = LeaseTimes { ttl_s: lease.ttl_s, ends_ns: lease.ttl_s.saturating_mul(SECOND_NS) };
+        leases.insert(lease.id, times);
+        Ok::<_, BackupError>(())
+    })?;
+    let mut compacted = 0;
+    database.for_each("meta", &mut |key, value| {
+        // A compaction that had only begun may have removed revisions too.
+        if [FINISHED.as_bytes(), SCHEDULED.as_bytes()].contains(&key) {
+            let (at, _) = read_revision(value).ok_or(BackupError::V3("last compaction"))?;
+            compacted = at.main.max(compacted);
+        }
+        Ok::<_, BackupError>(())
+    })?;
+    let summary = KeyspaceSummary {
+        index: 0,
+        revision: 0,
+        compacted,
+        digest: Digest::default(),
+        lease_checkpoint: None,
+    };
+    let (mut restoring, mut last) =
+        (Restoring::new(&summary, &leases), Keyspace::default().revision().max(compacted));
+    database.for_each("key", &mut |key, value| {
+        let damaged = || BackupError::V3("list of revisions");
+        let (at, is_delete) = read_revision(key).ok_or_else(damaged)?;
+        let mut kv = KeyValue::decode(value).map_err(|_| damaged())?;
+        if is_delete {
+            kv = KeyValue { key: kv.key, mod_revision: at.main, ..KeyValue::default() };
+        }
+        last = at.main.max(last);
+        if has_addresses_of_containers(&kv.key) {
+            return Ok(());
+        }
+        let record = KeyRecord { kv, is_delete };
+        restoring.add(at, &record);
+        Ok::<_, BackupError>(keep(at, record)?)
+    })?;
+    restoring.reach(last);
+    let mut users = Users::default();
+    for (bucket, what) in [("auth", "users"), ("authRoles", "roles"), ("authUsers", "users")] {
+        database.for_each(bucket, &mut |key, value| {
+            let read = match bucket {
+                "auth" => users.read_setting(key, value),
+                "authRoles" => users.read_role(value),
+                _ => users.read_user(value),
+            };
+            read.map_err(|Damaged| BackupError::V3(what))
+        })?;
+    }
+    if !users.users.is_empty() || !users.roles.is_empty() {
+        let (at, record) = users_record(&users, last, None);
+        restoring.add(at, &record);
+        keep(at, record)?;
+    }
+    let mut pieces = Vec::new();
+    let has_v2 = database.for_each("weft", &mut |_, value| {
+        pieces.extend_from_slice(value);
+        Ok::<_, BackupError>(())
+    })?;
+    let v2: Option<Machine> = if has_v2 { Some(snapshot::read(&*pieces, keep)?) } else { None };
+    Ok(Restored { tree: v2.map(|machine| machine.tree), keyspace: restoring.finish() })
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+#[path = "backup_tests.rs"]
+mod tests;

@@ -1,0 +1,172 @@
+use std::sync::Arc;
+
+use etcd_proto::etcdserverpb::{AuthUserGrantRoleRequest, CompactionRequest, DeleteRangeRequest, PutRequest};
+
+use super::*;
+use crate::auth::UserRefusal;
+use crate::auth::change::{NewUser, UserChange, UserChangeKind};
+use crate::keyspace::v2::TreeOp;
+use crate::keyspace::v3::records::RecentRecords;
+use crate::keyspace::v3::request::{GrantLease, V3Op, V3Request};
+use crate::state_machine::Position;
+use crate::state_machine::membership::{Member, Membership};
+use crate::wire::command::{Command, CommandWithId, RequestId};
+
+fn machine(commands: impl IntoIterator<Item = Command>) -> Machine {
+    let member = Member::bootstrap("n1", &["http://localhost:2380".to_owned()], "t");
+    let mut machine = Machine::bootstrap(Membership::bootstrap(vec![member]));
+    for command in commands {
+        let position = Position { index: machine.applied.index + 1, term: 1 };
+        let data = CommandWithId { id: RequestId { member: 0, number: 0 }, command }.encode();
+        machine.apply(position, &data).unwrap();
+    }
+    machine
+}
+
+fn v3(op: V3Op) -> Command {
+    Command::V3(Box::new(V3Request::own(SECOND_NS, op)))
+}
+
+fn put(key: &str, value: &str, lease: i64) -> Command {
+    let (key, value) = (key.to_owned().into(), value.to_owned().into());
+    v3(V3Op::Put(PutRequest { key, value, lease, ..PutRequest::default() }))
+}
+
+/// What is read from a backup of a machine, with its records.
+fn there_and_back(machine: &Machine) -> Restored {
+    let mut file = tempfile::tempfile().unwrap();
+    let (snapshot, mut told) = (machine.freeze_whole(), 0);
+    write(&snapshot, |bytes, _| told = bytes, &mut file).unwrap();
+    assert_eq!(file.metadata().unwrap().len(), told + SUM_BYTES as u64);
+    let mut records = RecentRecords::new();
+    let database = Bolt::open(file).unwrap();
+    let mut restored = read(&database, &mut |at, record| {
+        records.insert(at, Arc::new(record));
+        Ok(())
+    })
+    .unwrap();
+    restored.keyspace.records_mut().load(records);
+    restored
+}
+
+#[test]
+fn containers_addresses_do_not_come_back() {
+    let key = |end: &str| format!("{NETWORK}/names/10.1.2.0-24{end}");
+    let lease = v3(V3Op::GrantLease(GrantLease { id: 7, ttl_s: 60 }));
+    let machine =
+        machine([lease, put(&key("/+services"), "", 0), put(&key(""), "", 7), put(&key("/1f"), "", 7)]);
+    let keyspace = there_and_back(&machine).keyspace;
+    assert_eq!((keyspace.len(), keyspace.leases().get(7).unwrap().keys().count()), (1, 0));
+    assert_eq!(keyspace.revision(), machine.keyspace.revision());
+}
+
+#[test]
+fn both_keyspaces_come_back_with_their_history() {
+    let set = |n: u32| {
+        let (path, value) = (format!("/1/d/{n}"), "v".repeat(3000));
+        Command::V2(TreeOp::Set {
+            path,
+            dir: false,
+            value,
+            expires_ns: Some(i64::from(n) + 1),
+            refresh: false,
+        })
+    };
+    let delete = |key: &str| {
+        v3(V3Op::DeleteRange(DeleteRangeRequest { key: key.to_owned().into(), ..Default::default() }))
+    };
+    let compact = v3(V3Op::Compact(CompactionRequest { revision: 4, physical: false }));
+    let lease = v3(V3Op::GrantLease(GrantLease { id: 7, ttl_s: 60 }));
+    let first =
+        [lease, put("a", "1", 0), put("b", "2", 7), delete("a"), put("a", "3", 0), compact, put("b", "4", 7)];
+    let machine = machine((0..1000).map(set).chain(first));
+    let Restored { tree, keyspace } = there_and_back(&machine);
+    let tree = tree.unwrap();
+    assert_eq!((tree.digest(), tree.index()), (machine.tree.digest(), machine.tree.index()));
+    let before = &machine.keyspace;
+    assert_eq!((keyspace.revision(), keyspace.compacted()), (before.revision(), before.compacted()));
+    assert_eq!(keyspace.hash_until(0), before.hash_until(0));
+    let keys: Vec<Vec<u8>> = keyspace.leases().get(7).unwrap().keys().map(|key| key.to_vec()).collect();
+    assert_eq!(keys, [b"b"]);
+    assert_eq!(keyspace.changes_since(4, 100).unwrap().len(), before.changes_since(4, 100).unwrap().len());
+}
+
+#[test]
+fn the_fingerprint_is_that_of_the_content() {
+    let machine = machine([put("a", "1", 0), put("b", "2", 0)]);
+    let mut file = tempfile::tempfile().unwrap();
+    let mut size = 0;
+    write(&machine.freeze_whole(), |bytes, _| size = bytes, &mut file).unwrap();
+    let database = Bolt::open(file).unwrap();
+    let (mut all, mut keys) = (Vec::new(), 0);
+    for (name, _) in BUCKETS {
+        all.extend_from_slice(name.as_bytes());
+        let there = database.for_each(name, &mut |key, value| {
+            all.extend([key, value].concat());
+            keys += 1;
+            Ok::<_, BoltError>(())
+        });
+        assert!(there.unwrap(), "{name}");
+    }
+    let found = fingerprint(&database).unwrap();
+    assert_eq!(found, Fingerprint { hash: crc32c::crc32c(&all), revision: 3, keys, bytes: size });
+}
+
+/// Its `etcdutl snapshot restore --bump-revision` writes a revision without a key, and schedules a compaction there.
+#[test]
+fn an_etcd_whose_revision_was_bumped_keeps_it() {
+    struct Elements(Vec<(Vec<u8>, Vec<u8>)>);
+    impl Bucket for Elements {
+        fn for_each(&self, take: &mut Take<'_>) -> io::Result<()> {
+            self.0.iter().try_for_each(|(key, value)| take(key, value))
+        }
+    }
+    let at = |main| revision_key(Revision { main, sub: 0 }, false);
+    let kv =
+        KeyValue { key: "a".into(), create_revision: 2, mod_revision: 2, version: 1, ..KeyValue::default() };
+    let keys = Elements(vec![(at(2), kv.encode_to_vec()), (at(1002), Vec::new())]);
+    let meta = Elements(vec![(SCHEDULED.into(), at(1002))]);
+    let layout = Layout::new([("key", &keys as &dyn Bucket), ("meta", &meta)]).unwrap();
+    let mut file = tempfile::tempfile().unwrap();
+    layout.write(&mut file).unwrap();
+    let Restored { keyspace, .. } = read(&Bolt::open(file).unwrap(), &mut |_, _| Ok(())).unwrap();
+    assert_eq!((keyspace.revision(), keyspace.compacted(), keyspace.len()), (1002, 1002, 1));
+    assert!(keyspace.users().users.is_empty() && !keyspace.users().is_enabled);
+}
+
+#[test]
+fn users_come_back_and_are_required_again() {
+    let user = |name: &str| {
+        UserChangeKind::AddUser(NewUser { name: name.to_owned(), password: format!("hash of {name}") })
+    };
+    let root = || "root".to_owned();
+    let grant = UserChangeKind::GrantRole(AuthUserGrantRoleRequest { user: root(), role: root() });
+    let changes = [
+        user("root"),
+        user("u"),
+        UserChangeKind::AddRole("r".to_owned()),
+        grant,
+        UserChangeKind::Enable(vec![7; 32]),
+    ];
+    let change = |kind| v3(V3Op::Users(UserChange { kind: Some(kind) }));
+    let machine = machine([put("a", "1", 0)].into_iter().chain(changes.map(change)));
+    let before = machine.keyspace.users();
+    assert_eq!((before.is_enabled, before.revision), (true, 5));
+    assert_eq!(machine.keyspace.revision(), 2, "as in etcd");
+    let Restored { keyspace, .. } = there_and_back(&machine);
+    let users = keyspace.users();
+    assert_eq!((&users.users, &users.roles), (&before.users, &before.roles));
+    assert_eq!((users.is_enabled, users.revision), (true, 5));
+    // Whoever has the backup can make no token: the members draw another secret.
+    assert_eq!(users.token_secret(), crate::auth::token::TokenSecret::Missing);
+    assert_eq!(users.token("u", 1), Err(UserRefusal::NoSecret));
+    assert!(users.check_token(&before.token("u", 1).unwrap()).is_none());
+    // Without a word about it, they are in what other members get.
+    assert_eq!(machine.keyspace.freeze(0).thaw().unwrap().users(), before);
+}
+
+#[test]
+fn a_store_that_was_never_written_to_has_a_backup_too() {
+    let Restored { tree, keyspace } = there_and_back(&machine([]));
+    assert!(tree.is_some() && keyspace.is_untouched());
+}

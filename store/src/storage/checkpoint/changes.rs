@@ -1,0 +1,207 @@
+//! The changes since the image was written: records appended to one plain file.
+//!
+//! ```text
+//! record = length:u32 checksum[16] body[length]    (big-endian; the body is a `Record` in postcard)
+//! ```
+//!
+//! The body is written first and its length and checksum last, so that no complete body is ever in memory.
+//!
+//! Reading stops at the first incomplete record, because a power loss may leave any part of what was not synced. The
+//! result is always a state that existed, and none older than the last sync, unless the disk has damaged what was
+//! synced. An incomplete record stays in the file until the next one is added: by then it is known that the raft log
+//! has its content.
+
+use std::fs::File;
+use std::io::{self, BufWriter, Read as _, Seek as _, SeekFrom, Write};
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+
+use super::files::{fail, missing};
+use super::record::{ChangeRecord, HEAD_BYTES, RecordRef, first};
+use super::room::KEEP_FREE;
+use super::tail::ChangesTail;
+use super::{Delta, StateError};
+use crate::keyspace::v2::hash::Hasher;
+use crate::state_machine::Position;
+
+/// Size of the write buffer.
+const BUFFER_BYTES: usize = 256 << 10;
+
+/// The open file of changes, positioned after its last complete record.
+pub(super) struct ChangesFile {
+    path: PathBuf,
+    file: File,
+    length: u64,
+    /// Whether records can be added: no failed write has left an incomplete record that could not be removed.
+    whole: bool,
+    /// The incomplete or damaged data that follows, until the next record replaces it.
+    tail: Option<ChangesTail>,
+}
+
+impl ChangesFile {
+    /// Creates the file for a new image.
+    ///
+    /// # Errors
+    /// [`StateError::File`].
+    pub(super) fn create(path: &Path) -> Result<(), StateError> {
+        File::create(path).and_then(|file| file.sync_all()).map_err(fail(path))
+    }
+
+    /// Opens the file without changing it.
+    ///
+    /// # Errors
+    /// [`StateError`].
+    pub(super) fn open(path: &Path) -> Result<ChangesFile, StateError> {
+        let failed = fail(path);
+        let mut file = match File::options().read(true).write(true).open(path) {
+            // The file is created and synced before its image becomes the current one, so it must exist.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                return Err(missing(path, "it is always created together with its image"));
+            }
+            opened => opened.map_err(&failed)?,
+        };
+        let mut bytes = Vec::new();
+        file.read_to_end(&mut bytes).map_err(&failed)?;
+        let (records, length) = read(&bytes);
+        let applied = records.last().map_or(Position::default(), |record| record.applied);
+        let tail = ChangesTail::find(&bytes, length, applied);
+        file.seek(SeekFrom::Start(length as u64)).map_err(&failed)?;
+        Ok(ChangesFile { path: path.to_owned(), file, length: length as u64, whole: true, tail })
+    }
+
+    /// The path, and the incomplete or damaged data at its end, if there is any.
+    pub(super) fn tail(&self) -> Option<(&Path, ChangesTail)> {
+        self.tail.map(|tail| (&*self.path, tail))
+    }
+
+    /// Removes incomplete data from the end. This must be durable, because otherwise an old record could
+    /// appear after a new one.
+    fn cut(&mut self) -> io::Result<()> {
+        if self.tail.is_some() {
+            self.truncate_to_length()?;
+            self.file.sync_all()?;
+            self.tail = None;
+        }
+        Ok(())
+    }
+
+    /// All records.
+    ///
+    /// # Errors
+    /// [`StateError::File`].
+    pub(super) fn read(&self) -> Result<Vec<ChangeRecord>, StateError> {
+        let bytes = std::fs::read(&self.path).map_err(fail(&self.path))?;
+        Ok(read(&bytes).0)
+    }
+
+    /// The length of the complete records in bytes.
+    pub(super) fn length(&self) -> u64 {
+        self.length
+    }
+
+    /// Whether records can be added.
+    pub(super) fn is_whole(&self) -> bool {
+        self.whole
+    }
+
+    /// Appends a record with a body of at most `budget` bytes. It is durable only after [`ChangesFile::sync`].
+    ///
+    /// # Errors
+    /// [`StateError::File`], also if the body is larger. The file is unchanged if [`ChangesFile::is_whole`] still
+    /// holds.
+    pub(super) fn push(&mut self, delta: &Delta, budget: u64) -> Result<(), StateError> {
+        if let Err(error) = self.cut() {
+            self.whole = false;
+            return Err(fail(&self.path)(error));
+        }
+        match self.append(&delta.into(), budget) {
+            Ok(length) => self.length += length,
+            Err(error) => {
+                // If the incomplete record cannot be removed now, the next start does it.
+                self.whole = self.truncate_to_length().is_ok();
+                return Err(fail(&self.path)(error));
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the record. Returns its length.
+    fn append(&self, record: &RecordRef<'_>, budget: u64) -> io::Result<u64> {
+        let mut file = &self.file;
+        file.write_all(&[0; HEAD_BYTES])?;
+        let body = RecordWriter { file, length: 0, budget, hasher: Hasher::default(), failed: None };
+        let mut writer = BufWriter::with_capacity(BUFFER_BYTES, body);
+        let written = postcard::to_io(record, &mut writer).map_err(io::Error::other);
+        let written = written.and_then(Write::flush);
+        let (body, _) = writer.into_parts();
+        written.map_err(|error| body.failed.unwrap_or(error))?;
+        let length = u32::try_from(body.length).map_err(io::Error::other)?;
+        let head = [length.to_be_bytes().as_slice(), &body.hasher.finish().bytes()].concat();
+        self.file.write_all_at(&head, self.length)?;
+        Ok(head.len() as u64 + u64::from(length))
+    }
+
+    fn truncate_to_length(&mut self) -> std::io::Result<()> {
+        self.file.set_len(self.length)?;
+        self.file.seek(SeekFrom::Start(self.length)).map(drop)
+    }
+
+    /// Makes all records durable.
+    ///
+    /// # Errors
+    /// [`StateError::File`].
+    pub(super) fn sync(&self) -> Result<(), StateError> {
+        self.file.sync_all().map_err(fail(&self.path))
+    }
+}
+
+/// Writes the body of a record to the file and computes its checksum.
+struct RecordWriter<'a> {
+    file: &'a File,
+    length: u64,
+    /// The largest allowed length.
+    budget: u64,
+    hasher: Hasher,
+    /// The error of the file, because postcard does not pass it on.
+    failed: Option<io::Error>,
+}
+
+impl Write for RecordWriter<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let within = self.length + bytes.len() as u64 <= self.budget;
+        let written = if within { self.file.write(bytes) } else { Err(no_room()) };
+        let written = match written {
+            Err(error) if error.kind() != io::ErrorKind::Interrupted => {
+                self.failed = Some(error);
+                return Err(io::ErrorKind::Other.into());
+            }
+            written => written?,
+        };
+        self.hasher.write(&bytes[..written]);
+        self.length += written as u64;
+        Ok(written)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+fn no_room() -> io::Error {
+    let kept = KEEP_FREE >> 20;
+    io::Error::new(
+        io::ErrorKind::StorageFull,
+        format!("no space left but the {kept} MiB that are reserved for the raft log"),
+    )
+}
+
+/// The complete records, and where the last of them ends.
+fn read(bytes: &[u8]) -> (Vec<ChangeRecord>, usize) {
+    let mut records = Vec::new();
+    let mut rest = bytes;
+    while let Some((record, after)) = first(rest) {
+        records.push(record);
+        rest = after;
+    }
+    (records, bytes.len() - rest.len())
+}

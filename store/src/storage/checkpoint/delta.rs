@@ -1,0 +1,63 @@
+//! The changes between two positions.
+
+use std::sync::Arc;
+
+use crate::keyspace::v2::Event;
+use crate::keyspace::v2::frozen::StoredRef;
+use crate::state_machine::Machine;
+use crate::storage::snapshot::Snapshot;
+
+/// The changes between two positions, with the whole state at the second one. The state is shared with the
+/// machine, so nothing is copied.
+#[derive(Debug)]
+pub struct Delta {
+    whole: Snapshot,
+    paths: Vec<Arc<str>>,
+    since: u64,
+}
+
+impl Delta {
+    /// Takes everything that changed in `machine` since the last call. `since` is the index of the tree at
+    /// that time.
+    pub fn take(machine: &mut Machine, since: u64) -> Delta {
+        Delta { paths: machine.tree.take_dirty(), whole: machine.freeze(), since }
+    }
+
+    /// Adds the paths of an earlier delta that could not be written. `since` must have been the index before
+    /// that one.
+    #[must_use]
+    pub fn with(mut self, earlier: Vec<Arc<str>>) -> Delta {
+        if !earlier.is_empty() {
+            self.paths.extend(earlier);
+            self.paths.sort_unstable();
+            self.paths.dedup();
+        }
+        self
+    }
+
+    /// The changed paths, for [`Delta::with`].
+    pub fn into_paths(self) -> Vec<Arc<str>> {
+        self.paths
+    }
+
+    /// The state at the second position.
+    pub fn whole(&self) -> &Snapshot {
+        &self.whole
+    }
+
+    /// The changed nodes in order of their paths; `None` for those that were removed.
+    pub fn nodes(&self) -> impl ExactSizeIterator<Item = (&str, Option<StoredRef<'_>>)> {
+        self.paths.iter().map(|path| (&**path, self.whole.tree().get(path)))
+    }
+
+    /// The new events, oldest first.
+    pub fn events(&self) -> &[Arc<Event>] {
+        let events = self.whole.tree().events();
+        &events[events.partition_point(|event| event.index() <= self.since)..]
+    }
+
+    /// Index of the oldest event to keep; 0 if there is none.
+    pub fn first_event(&self) -> u64 {
+        self.whole.tree().events().first().map_or(0, |event| event.index())
+    }
+}

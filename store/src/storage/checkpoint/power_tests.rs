@@ -1,0 +1,202 @@
+//! The image after a power loss: any part of what was written since the last sync may be on disk.
+
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use super::*;
+use crate::keyspace::v2::TreeOp;
+use crate::state_machine::membership::Member;
+
+/// The number of writes of the image, with a sync after every fourth.
+const WRITES: u64 = 12;
+/// The number of operations between two writes.
+const OPERATIONS: u64 = 1500;
+/// The number of keys.
+const KEYS: u64 = 2500;
+/// The size of the blocks that the kernel writes.
+const BLOCK: usize = 4096;
+const IDENTITY: MemberIdentity = MemberIdentity { cluster_id: 1, member_id: 2 };
+
+/// The contents of the files below a directory, by their relative paths.
+type FileContents = BTreeMap<PathBuf, Vec<u8>>;
+
+/// What the power loss leaves of writes that were not synced.
+#[derive(Debug, Clone, Copy)]
+enum PowerLoss {
+    /// Changes within the old length of a file are there. Anything beyond it is lost, and so are new files.
+    Growth,
+    /// Some blocks are written and some are not. Some new files exist, and some removed files exist again.
+    Blocks,
+    /// The same for the last few blocks; all earlier ones are written.
+    Tail,
+}
+
+fn content(dir: &Path) -> FileContents {
+    fn walk(dir: &Path, base: &Path, into: &mut FileContents) {
+        let mut paths: Vec<PathBuf> =
+            std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
+        // sled's log comes last, so that everything it refers to is there.
+        paths.sort_by_key(|path| path.ends_with("db"));
+        for path in paths {
+            if path.is_dir() {
+                walk(&path, base, into);
+            } else {
+                into.insert(path.strip_prefix(base).unwrap().to_owned(), std::fs::read(&path).unwrap());
+            }
+        }
+    }
+    let mut content = FileContents::new();
+    walk(dir, dir, &mut content);
+    content
+}
+
+/// A random source of yes and no.
+struct Coin(u64);
+
+impl Coin {
+    fn toss(&mut self) -> bool {
+        self.0 ^= self.0 << 13;
+        self.0 ^= self.0 >> 7;
+        self.0 ^= self.0 << 17;
+        self.0.is_multiple_of(2)
+    }
+}
+
+/// A possible content of the disk after a power loss: `now` was written, `durable` was synced.
+fn lose(durable: &FileContents, now: &FileContents, loss: PowerLoss, coin: &mut Coin) -> FileContents {
+    let mut left = FileContents::new();
+    for (path, old) in durable.iter().filter(|(path, _)| !now.contains_key(*path)) {
+        if coin.toss() {
+            left.insert(path.clone(), old.clone());
+        }
+    }
+    for (path, new) in now {
+        let old = durable.get(path);
+        let mut file = new.clone();
+        match loss {
+            PowerLoss::Growth => match old {
+                Some(old) => file.truncate(old.len()),
+                None => continue,
+            },
+            PowerLoss::Blocks if old.is_none() && coin.toss() => continue,
+            PowerLoss::Blocks | PowerLoss::Tail => {
+                let old = old.map_or(&[][..], Vec::as_slice);
+                let from =
+                    if matches!(loss, PowerLoss::Tail) { (file.len() / BLOCK).saturating_sub(20) } else { 0 };
+                for (n, block) in file.chunks_mut(BLOCK).enumerate().skip(from) {
+                    if coin.toss() {
+                        let end = (n * BLOCK + block.len()).min(old.len());
+                        let kept = old.get(n * BLOCK..end).unwrap_or(&[]);
+                        block[..kept.len()].copy_from_slice(kept);
+                        block[kept.len()..].fill(0);
+                    }
+                }
+            }
+        }
+        left.insert(path.clone(), file);
+    }
+    left
+}
+
+/// Opens and loads the image in `content`.
+fn start(content: &FileContents) -> Result<Vec<u8>, super::StateError> {
+    let dir = tempfile::tempdir().unwrap();
+    for (path, bytes) in content {
+        let path = dir.path().join(path);
+        std::fs::create_dir_all(path.parent().unwrap().join("blobs")).unwrap();
+        std::fs::write(path, bytes).unwrap();
+    }
+    let found = SledState::open(dir.path()).and_then(|state| state.load());
+    found.map(|found| found.expect("an image").1.snapshot())
+}
+
+fn fresh() -> Machine {
+    let member = Member::bootstrap("n1", &["http://localhost:2380".to_owned()], "t");
+    Machine::bootstrap(Membership::bootstrap(vec![member]))
+}
+
+/// Mostly small values, and some that take several chunks.
+fn apply(machine: &mut Machine, n: u64) {
+    let mixed = n.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32;
+    let path = format!("/1/d{}/k{}", mixed % 7, mixed % KEYS);
+    let length = if mixed.is_multiple_of(97) { 10_000 } else { 100 };
+    let value = format!("{n:0length$}");
+    machine.tree.apply(&TreeOp::Set { path, dir: false, value, expires_ns: None, refresh: false }).unwrap();
+    machine.applied.index = n;
+}
+
+/// Whichever unsynced changes are lost, the next start finds a state that existed and is not older than the
+/// last sync, also when it goes on and loses power again.
+#[test]
+fn a_power_loss_leaves_a_state_since_the_last_sync() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut live = fresh();
+    let mut state = SledState::open(dir.path()).unwrap();
+    state.replace(IDENTITY, &live.freeze()).unwrap();
+    live.tree.take_dirty();
+    let mut coin = Coin(0x2545_F491_4F6C_DD1D);
+    let mut durable = content(dir.path());
+    let mut since_sync = vec![live.snapshot()];
+    let mut seen = std::collections::BTreeSet::new();
+    for write in 0..WRITES {
+        let since = live.tree.index();
+        let first = live.applied.index + 1;
+        (first..first + OPERATIONS).for_each(|n| apply(&mut live, n));
+        state.write(&Delta::take(&mut live, since)).unwrap();
+        since_sync.push(live.snapshot());
+        let now = content(dir.path());
+        for loss in
+            [PowerLoss::Growth, PowerLoss::Blocks, PowerLoss::Blocks, PowerLoss::Tail, PowerLoss::Tail]
+        {
+            let found = start(&lose(&durable, &now, loss, &mut coin)).unwrap();
+            let which = since_sync.iter().position(|state| *state == found);
+            seen.insert(which.unwrap_or_else(|| panic!("write {write}, {loss:?}: a state that never was")));
+        }
+        if write % 4 == 3 {
+            state.sync().unwrap();
+            durable = content(dir.path());
+            since_sync = vec![live.snapshot()];
+            assert!(start(&durable).unwrap() == live.snapshot());
+        }
+    }
+    assert!(seen.len() > 2, "nothing was lost, or all: {seen:?}");
+}
+
+/// While a new image replaces the old one, a power loss leaves the old one until `current` names the new one,
+/// which is complete by then.
+#[test]
+fn a_power_loss_leaves_the_old_image_or_the_new() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut live = fresh();
+    let mut state = SledState::open(dir.path()).unwrap();
+    state.replace(IDENTITY, &live.freeze()).unwrap();
+    let durable = content(dir.path());
+    let before = live.snapshot();
+    (10..3000).for_each(|n| apply(&mut live, n));
+    let after = live.snapshot();
+    let mut coin = Coin(77);
+    // The new image is written, and `current` does not name it yet.
+    let image = Image::make(dir.path(), 2, IDENTITY, &live.freeze()).unwrap();
+    for loss in [PowerLoss::Growth, PowerLoss::Blocks, PowerLoss::Blocks, PowerLoss::Blocks] {
+        let found = start(&lose(&durable, &content(dir.path()), loss, &mut coin));
+        assert!(found.is_ok_and(|found| found == before), "{loss:?}");
+    }
+    // `current` names the new image, which was synced before. The new content of `current` may or may not be
+    // on disk.
+    let filled = content(dir.path());
+    files::set_current(dir.path(), 2).unwrap();
+    drop(image);
+    let mut seen = [false; 2];
+    for _ in 0..20 {
+        let mut left = filled.clone();
+        if coin.toss() {
+            left.insert("current".into(), content(dir.path())[Path::new("current")].clone());
+        }
+        let found = start(&left).unwrap();
+        assert!(found == before || found == after);
+        seen[usize::from(found == after)] = true;
+    }
+    assert_eq!(seen, [true, true]);
+}

@@ -1,0 +1,130 @@
+//! Disk space for the image: how much it takes, how much it leaves to the log, and when a new image is due.
+
+use std::io::{self, Write};
+use std::path::Path;
+
+use nix::sys::statvfs::statvfs;
+
+use super::StateError;
+use crate::storage::snapshot::Snapshot;
+
+/// Disk space in bytes that the image never uses, reserved for the raft log, which cannot go on without.
+pub const KEEP_FREE: u64 = 16 << 20;
+/// With less free disk space than this, in bytes, a member raises the alarm `NOSPACE`.
+pub const LOW_SPACE: u64 = 32 << 20;
+
+/// The size of a new image in percent of a snapshot of the same state. With values of 1 kB to 1 MB it takes
+/// 107 to 255 percent, and [`NODE_BYTES`] more for each node.
+pub const PERCENT: u64 = 275;
+/// Bytes that sled uses for each node in addition.
+const NODE_BYTES: u64 = 200;
+/// The size of an empty database, in bytes.
+const EMPTY_BYTES: u64 = 1 << 20;
+
+/// A new image is written when the changes exceed this many bytes and the size of the image. So on average,
+/// each change is written no more than about twice.
+const MIN_GROWN_BYTES: u64 = 32 << 20;
+/// The same limit when disk space is short: this many bytes and a quarter of the image.
+const MIN_TIGHT_BYTES: u64 = 8 << 20;
+/// Disk space is short when less is free than another image needs and this many bytes: later there might not
+/// be enough for an image.
+const TIGHT_MARGIN: u64 = 96 << 20;
+
+/// The size of the image, and the free disk space, in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ImageSpace {
+    /// The image without the changes.
+    pub image: u64,
+    /// The changes since the image was written.
+    pub changes: u64,
+    /// Free disk space; `u64::MAX` if unknown.
+    pub free: u64,
+}
+
+impl ImageSpace {
+    /// Whether a new image should replace the old one and its changes: they have grown large, or will soon
+    /// leave too little space for another. Pure.
+    pub fn is_image_due(self) -> bool {
+        let tight = self.is_tight() && self.changes > MIN_TIGHT_BYTES.max(self.image / 4);
+        tight || self.changes > MIN_GROWN_BYTES.max(self.image)
+    }
+
+    /// Whether there will soon be too little space for another image. Pure.
+    pub fn is_tight(self) -> bool {
+        // A new image is at most as large as the old one with its changes.
+        self.free < self.image.saturating_add(self.changes).saturating_add(TIGHT_MARGIN)
+    }
+}
+
+/// An upper bound for the size of a new image, from the size of a state's snapshot and its number of nodes.
+pub fn image_bytes(snapshot_bytes: u64, nodes: u64) -> u64 {
+    (snapshot_bytes / 100 * PERCENT)
+        .saturating_add(nodes.saturating_mul(NODE_BYTES))
+        .saturating_add(EMPTY_BYTES)
+}
+
+/// The largest size of a new image of `state` in bytes. Encodes the whole state to measure it.
+pub fn image_bytes_of(state: &Snapshot) -> u64 {
+    let mut count = ByteCounter(0);
+    state.write_to(&mut count).expect("counting does not fail");
+    image_bytes(count.0, state.tree().len() as u64)
+}
+
+struct ByteCounter(u64);
+
+impl Write for ByteCounter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0 += bytes.len() as u64;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Bytes that this process can use in the file system of `dir`; `None` if that cannot be determined.
+pub fn free_bytes(dir: &Path) -> Option<u64> {
+    let stat = statvfs(dir).ok()?;
+    #[allow(clippy::useless_conversion, reason = "narrower on some platforms")]
+    Some(u64::from(stat.blocks_available()).saturating_mul(stat.fragment_size().into()))
+}
+
+/// Checks that `needed` bytes fit into the `free` bytes of `dir` and leave [`KEEP_FREE`].
+///
+/// # Errors
+/// [`StateError::NoRoom`].
+pub(super) fn check(dir: &Path, free: u64, needed: u64) -> Result<(), StateError> {
+    let needed = needed.saturating_add(KEEP_FREE);
+    if free >= needed {
+        return Ok(());
+    }
+    Err(StateError::NoRoom { dir: dir.display().to_string(), free, needed })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    fn is_due(image_mib: u64, changes_mib: u64, free_mib: u64) -> bool {
+        let usage = ImageSpace { image: image_mib * MIB, changes: changes_mib * MIB, free: free_mib * MIB };
+        usage.is_image_due()
+    }
+
+    #[test]
+    fn an_image_is_due_when_its_changes_are_larger() {
+        assert!(!is_due(1, 32, 9000) && is_due(1, 33, 9000));
+        assert!(!is_due(160, 160, 9000) && is_due(160, 161, 9000));
+    }
+
+    /// On a disk of 480 MiB an image of 160 MiB is due before its changes and the log leave no room for another.
+    #[test]
+    fn an_image_is_due_earlier_where_there_would_be_no_room_for_it_later() {
+        assert!(!is_due(160, 40, 240), "not for a few changes");
+        assert!(is_due(160, 41, 240));
+        assert!(!is_due(160, 41, 9000));
+        assert!(!is_due(1, 8, 40) && is_due(1, 9, 40));
+    }
+}

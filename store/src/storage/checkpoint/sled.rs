@@ -1,0 +1,459 @@
+//! The image on disk: a sled 0.34 database that is written once, and a plain file of the changes since.
+//!
+//! sled is not used for changes: after a power loss in the middle of one its recovery loses what it had synced before
+//! (docs/adr/0002). So a database is filled, synced as a whole, closed, and made the current one by a rename. After
+//! that it does not change, and only a start opens it again. Changes are appended to a file ([`super::changes`]). When
+//! that has grown ([`StateStore::has_grown`]), a new database replaces both.
+//!
+//! Keys of the database: `n` + path for a node, `e` + index (8 bytes, big-endian) for an event, `m` for the rest.
+//! Values are postcard. The state's digest is kept with the image and with every change, and compared at reading.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use sled::{Batch, Db, Mode};
+
+use super::changes::ChangesFile;
+use super::faults::Faults;
+use super::files::{self, Files, NotSet};
+use super::room::{self, KEEP_FREE};
+use super::seal::{seal, unseal};
+use super::tail::ChangesTail;
+use super::{Delta, ImageSpace, KEY_META, MemberIdentity, StateError, StateStore, VERSION};
+use crate::keyspace::v2::image::StoredNode;
+use crate::keyspace::v2::{Digest, Event, Tree};
+use crate::state_machine::membership::Membership;
+use crate::state_machine::{Alarms, Machine, Position};
+use crate::storage::damage::ADVICE;
+use crate::storage::snapshot::Snapshot;
+
+/// Size of sled's page cache. The state is kept in memory as a tree, so the cache only helps writing.
+const CACHE_BYTES: u64 = 2 << 20;
+/// The most operations in one batch: sled uses about 5 KiB of memory for each until the batch is written.
+const BATCH_OPERATIONS: usize = 512;
+/// A batch with this many bytes of keys and values is full, however few operations it has.
+const BATCH_BYTES: usize = 1 << 20;
+/// The number of operations for each call of the garbage collector. One call frees up to 512 objects
+/// (crossbeam-epoch: 8 bags of 64), and an operation leaves about 2.
+const OPERATIONS_PER_ROUND: usize = 64;
+/// How often to try to open a database that was just closed and is still locked, with [`LOCK_PAUSE`] between
+/// the attempts.
+const LOCK_TRIES: usize = 250;
+const LOCK_PAUSE: Duration = Duration::from_millis(20);
+/// The most databases that may be leaked in one process. A database that could not be written is never closed
+/// (see [`with_database`]) and keeps its memory and a file descriptor until the process ends.
+const MAX_LEAKED: usize = 8;
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct ImageMeta {
+    identity: MemberIdentity,
+    applied: Position,
+    index: u64,
+    membership: Membership,
+    alarms: Alarms,
+    digest: Digest,
+}
+
+/// The image on disk.
+pub struct SledState {
+    dir: PathBuf,
+    /// The current image; `None` before the first one is written.
+    image: Option<Image>,
+    /// The number of leaked databases: see [`MAX_LEAKED`].
+    leaked: usize,
+    /// Measures the free disk space.
+    free_bytes: fn(&Path) -> Option<u64>,
+}
+
+/// A closed database, and the file with the changes since it was written.
+struct Image {
+    number: u64,
+    dir: PathBuf,
+    changes: ChangesFile,
+    /// Bytes of the database.
+    size: u64,
+    /// A sync has failed, or it is unknown which image is the current one. A new image must be written.
+    failed: bool,
+}
+
+/// An open sled database.
+struct Database {
+    db: Db,
+    files: Files,
+    faults: Faults,
+}
+
+impl SledState {
+    /// Opens the image in `dir`, and creates the directory if it does not exist. Nothing is changed
+    /// or removed before [`SledState::accept`].
+    ///
+    /// # Errors
+    /// [`StateError`] if the image cannot be read or part of it is missing.
+    pub fn open(dir: &Path) -> Result<SledState, StateError> {
+        std::fs::create_dir_all(dir).map_err(files::fail(dir))?;
+        let mut state =
+            SledState { dir: dir.to_owned(), image: None, leaked: 0, free_bytes: room::free_bytes };
+        match files::current(dir)? {
+            Some(number) => state.image = Some(Image::open(dir, number)?),
+            None if has_unreleased_image(dir) => {
+                let what =
+                    "it is from before the first release: start it once with that release, which rewrites it";
+                return Err(Faults::of(dir).damaged(what));
+            }
+            None => {}
+        }
+        Ok(state)
+    }
+
+    /// Call this once the loaded state was found to match the raft log. Removes files that are not part of
+    /// the image, and logs incomplete changes, which the next write removes.
+    pub fn accept(&self) {
+        let Some(image) = &self.image else { return };
+        files::remove_others(&self.dir, image.number);
+        match image.changes.tail() {
+            Some((path, tail @ ChangesTail { next: Some(_), .. })) => tracing::error!(
+                path = %path.display(),
+                "{tail}: the disk or another program has changed it, or power was lost before it was synced; check \
+                 the disk. Nothing is lost: the raft log has the changes"
+            ),
+            Some((path, tail)) => tracing::warn!(
+                path = %path.display(),
+                "{tail}, left by a crash during a write. Nothing is lost: the raft log has the changes"
+            ),
+            None => {}
+        }
+    }
+
+    /// The error for a missing image. `why` says how it is known that one existed.
+    pub fn missing(&self, why: &str) -> StateError {
+        files::unnamed(&self.dir, why)
+    }
+
+    /// The error for an image that does not match the raft log. Names the damaged part, if one is known.
+    pub fn lacking(&self, what: &str) -> StateError {
+        let tail = self.image.as_ref().and_then(|image| image.changes.tail());
+        let (path, flaw) = match tail {
+            Some((path, tail)) => (path, format!("{tail}. ")),
+            None => (&*self.dir, String::new()),
+        };
+        Faults::of(path).damaged(format!("{flaw}{what}. Nothing was changed. {ADVICE}"))
+    }
+
+    /// Takes back the first image, which has never been in use. Another member can begin in this directory then.
+    ///
+    /// # Errors
+    /// [`StateError`] if the directory cannot be written.
+    pub fn forget(&self) -> Result<(), StateError> {
+        files::unset_current(&self.dir)
+    }
+
+    /// Whether there is an image in `dir`, or something that may have been one.
+    pub fn is_in(dir: &Path) -> bool {
+        has_unreleased_image(dir) || (dir.exists() && !matches!(files::current(dir), Ok(None)))
+    }
+}
+
+/// Whether `dir` has an image from before the first release. It must not be taken for an empty directory.
+fn has_unreleased_image(dir: &Path) -> bool {
+    dir.join("db").exists()
+}
+
+impl StateStore for SledState {
+    fn load(&self) -> Result<Option<(MemberIdentity, Machine)>, StateError> {
+        self.image.as_ref().map(Image::load).transpose()
+    }
+
+    /// Writes a new database and makes it the current image. This also works after a failed write. It does
+    /// not start unless there is enough space for all of it, because a failed attempt leaks memory.
+    fn replace(&mut self, identity: MemberIdentity, state: &Snapshot) -> Result<(), StateError> {
+        if self.leaked >= MAX_LEAKED {
+            let what =
+                "too many new images could not be written; check the disk, and start this member again";
+            return Err(Faults::of(&self.dir).damaged(what));
+        }
+        files::remove_reserved(&self.dir);
+        let needed = room::image_bytes_of(state);
+        if let Some(free) = (self.free_bytes)(&self.dir) {
+            room::check(&self.dir, free, needed)?;
+        }
+        files::check_space(&self.dir, needed)?;
+        let number = files::free_number(&self.dir)?;
+        let made = Image::make(&self.dir, number, identity, state);
+        let image = made.inspect_err(|_| {
+            self.leaked += 1;
+            files::remove_image(&self.dir, number);
+        })?;
+        match files::set_current(&self.dir, number) {
+            Err(NotSet::Untried(error)) => {
+                files::remove_image(&self.dir, number);
+                return Err(error);
+            }
+            Err(NotSet::Unknown(error)) => {
+                // After a crash the new image may be the current one, so changes to the old one could be
+                // lost.
+                if let Some(old) = &mut self.image {
+                    old.failed = true;
+                }
+                return Err(error);
+            }
+            Ok(()) => {}
+        }
+        self.image = Some(image);
+        files::remove_others(&self.dir, number);
+        Ok(())
+    }
+
+    fn write(&mut self, delta: &Delta) -> Result<(), StateError> {
+        let missing = || Faults::of(&self.dir).damaged("a change was written before the first image");
+        let image = self.image.as_mut().ok_or_else(missing)?;
+        if image.failed || !image.changes.is_whole() {
+            let faults = Faults::of(&image.dir);
+            return Err(faults.damaged("an earlier write of it failed; it has to be written anew"));
+        }
+        let free = (self.free_bytes)(&self.dir).unwrap_or(u64::MAX);
+        image.changes.push(delta, free.saturating_sub(KEEP_FREE))
+    }
+
+    fn takes_changes(&self) -> bool {
+        self.image.as_ref().is_some_and(|image| !image.failed && image.changes.is_whole())
+    }
+
+    fn usage(&self) -> ImageSpace {
+        let (image, changes) =
+            self.image.as_ref().map_or((0, 0), |image| (image.size, image.changes.length()));
+        ImageSpace { image, changes, free: (self.free_bytes)(&self.dir).unwrap_or(u64::MAX) }
+    }
+
+    fn sync(&mut self) -> Result<(), StateError> {
+        let Some(image) = &mut self.image else { return Ok(()) };
+        // After a failed sync the kernel may have dropped data that it could not write.
+        let synced = image.changes.sync();
+        image.failed |= synced.is_err();
+        synced
+    }
+}
+
+impl Image {
+    fn open(dir: &Path, number: u64) -> Result<Image, StateError> {
+        let changes_file = files::changes_file(dir, number);
+        let dir = files::image_dir(dir, number);
+        if !dir.is_dir() {
+            return Err(files::missing(&dir, "it is the image that is named by the file current"));
+        }
+        let changes = ChangesFile::open(&changes_file)?;
+        let size = files::size(&dir)?;
+        Ok(Image { number, dir, changes, size, failed: false })
+    }
+
+    /// Writes a new image durably. It is not the current one yet.
+    fn make(
+        dir: &Path,
+        number: u64,
+        identity: MemberIdentity,
+        state: &Snapshot,
+    ) -> Result<Image, StateError> {
+        with_database(&files::image_dir(dir, number), |database| database.fill(identity, state))?;
+        ChangesFile::create(&files::changes_file(dir, number))?;
+        Image::open(dir, number)
+    }
+
+    /// Reads the database and applies all changes to it.
+    fn load(&self) -> Result<(MemberIdentity, Machine), StateError> {
+        let faults = Faults::of(&self.dir);
+        let records = self.changes.read()?;
+        let (meta, mut nodes, mut events) = with_database(&self.dir, Database::content)?;
+        let mut meta = meta;
+        for record in records {
+            for (path, node) in record.nodes {
+                match node {
+                    Some(node) => nodes.insert(path, node),
+                    None => nodes.remove(&path),
+                };
+            }
+            events.extend(record.events.into_iter().map(|event| (event.index(), event)));
+            events = events.split_off(&record.first_event);
+            meta = ImageMeta {
+                identity: meta.identity,
+                applied: record.applied,
+                index: record.index,
+                membership: record.membership,
+                alarms: record.alarms,
+                digest: record.digest,
+            };
+        }
+        let tree = Tree::from_stored(meta.index, nodes, events.into_values());
+        let tree = tree.map_err(|error| faults.damaged(error.to_string()))?;
+        let machine = Machine::new(tree, meta.membership, meta.alarms, meta.applied);
+        let (found, wanted) = (machine.digest(), meta.digest);
+        if found != wanted {
+            return Err(StateError::Digest { dir: faults.dir().display().to_string(), found, wanted });
+        }
+        Ok((meta.identity, machine))
+    }
+}
+
+/// Opens the database in `dir`, runs `work` with it, and closes it. After an error the database is leaked
+/// instead: closing it could wait for ever, holding a lock that all databases of the process share.
+fn with_database<T>(
+    dir: &Path,
+    work: impl FnOnce(&Database) -> Result<T, StateError>,
+) -> Result<T, StateError> {
+    let mut kept = None;
+    let done = Faults::of(dir).guard(|| {
+        let database = Database::open(dir)?;
+        kept = Some(database.db.clone());
+        work(&database)
+    });
+    if done.is_err() {
+        std::mem::forget(kept);
+    }
+    done
+}
+
+/// Opens a database. If it was just closed, sled's threads may hold its lock a moment longer, so this waits
+/// for it.
+fn open_unlocked(config: &sled::Config) -> sled::Result<Db> {
+    for _ in 0..LOCK_TRIES {
+        match config.open() {
+            Err(sled::Error::Io(error)) if error.to_string().contains("could not acquire lock") => {
+                std::thread::sleep(LOCK_PAUSE);
+            }
+            opened => return opened,
+        }
+    }
+    config.open()
+}
+
+/// The content of an image: metadata, nodes by path, events by index.
+type ImageContent = (ImageMeta, BTreeMap<String, StoredNode>, BTreeMap<u64, Event>);
+
+impl Database {
+    fn open(dir: &Path) -> Result<Database, StateError> {
+        let (files, faults) = (Files::prepare(dir)?, Faults::of(dir));
+        let config = sled::Config::new()
+            .path(dir)
+            .cache_capacity(CACHE_BYTES)
+            .mode(Mode::LowSpace)
+            .flush_every_ms(None);
+        let db = open_unlocked(&config).map_err(|source| faults.engine(source))?;
+        files.sync()?;
+        Ok(Database { db, files, faults })
+    }
+
+    /// Writes the state into an empty database and makes it durable.
+    fn fill(&self, identity: MemberIdentity, state: &Snapshot) -> Result<(), StateError> {
+        let meta = ImageMeta {
+            identity,
+            applied: state.applied(),
+            index: state.tree().index(),
+            membership: state.membership().clone(),
+            alarms: state.alarms().clone(),
+            digest: state.digest(),
+        };
+        self.put_all(state, &meta).map_err(|source| self.faults.engine(source))?;
+        self.files.sync()
+    }
+
+    fn put_all(&self, state: &Snapshot, meta: &ImageMeta) -> sled::Result<()> {
+        let mut filler = ImageFiller::new(&self.db);
+        state.tree().for_each(&mut |path, node| filler.put(node_key(path), encode(&node)))?;
+        for event in state.tree().events() {
+            filler.put(event_key(event.index()), seal(&encode(&**event)))?;
+        }
+        filler.put(KEY_META.to_vec(), meta.encode())?;
+        filler.write()?;
+        self.db.flush().map(drop)
+    }
+
+    fn meta(&self) -> Result<ImageMeta, StateError> {
+        let stored = self.db.get(KEY_META).map_err(|source| self.faults.engine(source))?;
+        match stored.as_deref().and_then(<[u8]>::split_first) {
+            Some((&VERSION, sealed)) => unseal(sealed)
+                .and_then(|body| postcard::from_bytes(body).ok())
+                .ok_or_else(|| self.faults.damaged("its description is unreadable")),
+            Some((&other, _)) => Err(self.faults.version(other)),
+            None => Err(self.faults.damaged("its description is gone")),
+        }
+    }
+
+    fn content(&self) -> Result<ImageContent, StateError> {
+        let engine = |source| self.faults.engine(source);
+        let mut nodes = BTreeMap::new();
+        for item in self.db.scan_prefix(b"n") {
+            let (key, value) = item.map_err(engine)?;
+            let path = String::from_utf8_lossy(&key[1..]).into_owned();
+            let node = postcard::from_bytes(&value);
+            let node = node.map_err(|_| self.faults.damaged(format!("{path} is unreadable")))?;
+            nodes.insert(path, node);
+        }
+        let mut events = BTreeMap::new();
+        for item in self.db.scan_prefix(b"e") {
+            let (_, value) = item.map_err(engine)?;
+            let event = unseal(&value).and_then(|event| postcard::from_bytes(event).ok());
+            let event: Event = event.ok_or_else(|| self.faults.damaged("an event is unreadable"))?;
+            events.insert(event.index(), event);
+        }
+        Ok((self.meta()?, nodes, events))
+    }
+}
+
+/// Writes to a database in batches.
+struct ImageFiller<'a> {
+    db: &'a Db,
+    batch: Batch,
+    operations: usize,
+    bytes: usize,
+}
+
+impl ImageFiller<'_> {
+    fn new(db: &Db) -> ImageFiller<'_> {
+        ImageFiller { db, batch: Batch::default(), operations: 0, bytes: 0 }
+    }
+
+    fn put(&mut self, key: Vec<u8>, value: Vec<u8>) -> sled::Result<()> {
+        self.operations += 1;
+        self.bytes += key.len() + value.len();
+        self.batch.insert(key, value);
+        if self.operations < BATCH_OPERATIONS && self.bytes < BATCH_BYTES { Ok(()) } else { self.write() }
+    }
+
+    /// Writes the batch and collects garbage. sled leaves old versions of its pages to crossbeam-epoch, which
+    /// frees a few at every 128th access. A batch is a single access, however large, so without these calls
+    /// the old pages would accumulate.
+    fn write(&mut self) -> sled::Result<()> {
+        let ImageFiller { batch, operations, .. } = std::mem::replace(self, ImageFiller::new(self.db));
+        self.db.apply_batch(batch)?;
+        for _ in 0..=operations / OPERATIONS_PER_ROUND {
+            sled::pin().flush();
+        }
+        Ok(())
+    }
+}
+
+impl ImageMeta {
+    fn encode(&self) -> Vec<u8> {
+        [&[VERSION], seal(&encode(self)).as_slice()].concat()
+    }
+}
+
+fn node_key(path: &str) -> Vec<u8> {
+    [b"n", path.as_bytes()].concat()
+}
+
+fn event_key(index: u64) -> Vec<u8> {
+    [b"e", &index.to_be_bytes()[..]].concat()
+}
+
+fn encode(value: &impl Serialize) -> Vec<u8> {
+    postcard::to_stdvec(value).expect("stored values have no length that postcard cannot write")
+}
+
+#[cfg(test)]
+#[path = "sled_tests.rs"]
+mod tests;
+
+#[cfg(test)]
+#[path = "power_tests.rs"]
+mod power_tests;

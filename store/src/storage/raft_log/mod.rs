@@ -1,0 +1,180 @@
+//! The raft log and hard state: what must be on disk before a message that depends on it is sent.
+
+mod cache;
+pub mod disk;
+pub mod engine;
+mod files;
+pub mod mem;
+pub mod progress;
+pub mod queued;
+mod record;
+mod scan;
+
+#[cfg(test)]
+mod damage_tests;
+#[cfg(test)]
+mod power_tests;
+#[cfg(test)]
+pub(crate) mod test_disk;
+
+use raft::eraftpb::{Entry, HardState};
+
+use crate::state_machine::Position;
+use crate::storage::damage::ADVICE;
+
+/// Why the log could not be read or written. The member must stop, except after [`LogError::NoSpace`].
+#[derive(Debug, thiserror::Error)]
+pub enum LogError {
+    /// raft-engine returned an error.
+    #[error("raft log in {dir}: {source}")]
+    Engine {
+        /// The directory of the log.
+        dir: String,
+        #[source]
+        source: raft_engine::Error,
+    },
+    /// The log is damaged: it is not what was written.
+    #[error(
+        "raft log: {path} is damaged{}: {what}. The disk or another program has changed it, and what this member has \
+         acknowledged and voted may be lost: do not start it on this copy or an older one. {ADVICE}",
+        at(*.offset)
+    )]
+    Damaged {
+        /// The damaged file, or the directory if a file is missing.
+        path: String,
+        /// Where in the file the damage begins, in bytes.
+        offset: Option<u64>,
+        what: String,
+    },
+    /// A file could not be read or repaired.
+    #[error("raft log: {path}: {source}")]
+    Io {
+        path: String,
+        #[source]
+        source: std::io::Error,
+    },
+    /// A file could not be synced, and what was written to it may be lost.
+    #[error(
+        "raft log: cannot sync {path}: {why}; check the disk (dmesg) before this member is started again"
+    )]
+    Sync {
+        path: String,
+        /// The error from the operating system.
+        why: String,
+    },
+    /// The disk is full. Nothing was changed, and the write can be retried.
+    #[error("raft log in {dir}: no space left on the device")]
+    NoSpace {
+        /// The directory of the log.
+        dir: String,
+    },
+}
+
+fn at(offset: Option<u64>) -> String {
+    offset.map(|offset| format!(" at byte {offset}")).unwrap_or_default()
+}
+
+/// Stores the entries and the hard state of one member durably.
+///
+/// Entries are durable when [`LogStore::append`] returns, or later: see [`LogStore::begun`]. They can be read at
+/// once. Entries up to [`LogStore::truncated`] have been dropped; the term of the last of them is kept.
+pub trait LogStore {
+    /// The number of appends started, for a log that writes asynchronously. Everything appended so far is durable once
+    /// [`LogStore::saved`] reaches this number.
+    fn begun(&self) -> u64 {
+        0
+    }
+
+    /// The number of appends that are durable.
+    ///
+    /// # Errors
+    /// [`LogError`] if one has failed; the member must stop.
+    fn saved(&mut self) -> Result<u64, LogError> {
+        Ok(0)
+    }
+
+    /// The current hard state.
+    fn hard_state(&self) -> HardState;
+
+    /// The position of the last dropped entry, just before the first one that is kept.
+    fn truncated(&self) -> Position;
+
+    /// Index of the last entry, or the truncated one if there is none.
+    fn last_index(&self) -> u64;
+
+    /// The term of an entry in the log, or of the last dropped one.
+    ///
+    /// # Errors
+    /// [`LogError`]; `Ok(None)` if the index is not kept.
+    fn term(&self, index: u64) -> Result<Option<u64>, LogError> {
+        let truncated = self.truncated();
+        if index == truncated.index {
+            return Ok(Some(truncated.term));
+        }
+        if index < truncated.index || index > self.last_index() {
+            return Ok(None);
+        }
+        self.entry_term(index)
+    }
+
+    /// The term of an entry that is in the log.
+    ///
+    /// # Errors
+    /// [`LogError`].
+    fn entry_term(&self, index: u64) -> Result<Option<u64>, LogError>;
+
+    /// The entries `from..to`, all of which must be in the log: as many as fit into `max_bytes`, but at least
+    /// one.
+    ///
+    /// # Errors
+    /// [`LogError`].
+    fn entries(&self, from: u64, to: u64, max_bytes: u64) -> Result<Vec<Entry>, LogError>;
+
+    /// Writes entries and the hard state. The entries replace all existing ones from the first new index on.
+    /// The write is synced if there are entries or `sync` is set.
+    ///
+    /// # Errors
+    /// [`LogError`]; the member must stop, because it is not known what is on disk.
+    fn append(
+        &mut self,
+        entries: Vec<Entry>,
+        hard_state: Option<&HardState>,
+        sync: bool,
+    ) -> Result<(), LogError>;
+
+    /// The position set by [`LogStore::mark_install`], until [`LogStore::reset`] or `mark_install(None)`.
+    fn installing(&self) -> Option<Position>;
+
+    /// Records durably that a snapshot at `position` is about to replace the applied state; `None` removes the mark. At a start, the
+    /// mark explains a state that is ahead of the log: the log was about to be reset, and nothing is lost. [`LogStore::reset`] removes
+    /// the mark in the same write.
+    ///
+    /// # Errors
+    /// [`LogError`].
+    fn mark_install(&mut self, position: Option<Position>) -> Result<(), LogError>;
+
+    /// Replaces the whole log by an empty one that begins after `position`, where the applied state on disk is.
+    /// It counts as an append.
+    ///
+    /// # Errors
+    /// [`LogError`].
+    fn reset(&mut self, position: Position, hard_state: Option<&HardState>) -> Result<(), LogError>;
+
+    /// Like [`LogStore::reset`], for a snapshot from the leader that is still being written to disk. An asynchronous log first sets the
+    /// mark ([`LogStore::mark_install`]), and resets itself once the snapshot is on disk.
+    ///
+    /// # Errors
+    /// [`LogError`].
+    fn install(&mut self, position: Position, hard_state: Option<&HardState>) -> Result<(), LogError> {
+        self.reset(position, hard_state)
+    }
+
+    /// Drops entries up to and including `index`. The applied state up to `index` must be durable.
+    ///
+    /// # Errors
+    /// [`LogError`].
+    fn compact(&mut self, index: u64) -> Result<(), LogError>;
+
+    /// Frees disk space that is only reserved, because the disk is nearly full.
+    fn shrink(&mut self) {}
+}

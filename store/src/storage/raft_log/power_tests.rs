@@ -1,0 +1,334 @@
+//! Power loss with the real engine: after each of its file operations, every possible state of the disk is built and
+//! opened as a log. Also full disks, and disks that fail to sync.
+#![allow(clippy::unwrap_used, clippy::case_sensitive_file_extension_comparisons, reason = "tests")]
+
+//! Power loss with the real engine: after every call that it makes to its files, everything is laid out that may be left,
+//! and a new log is opened on that. Full disks and disks that do not sync as well.
+
+use std::path::Path;
+
+use raft::eraftpb::{Entry, HardState};
+
+use super::disk::OsDisk;
+use super::engine::{EngineLog, Sizes};
+use super::test_disk::{TestDisk, temp_dir};
+use super::{LogError, LogStore};
+use crate::state_machine::Position;
+use crate::testing::random::Draw;
+
+/// Small files, so that a short run creates, removes and reuses many.
+const SIZES: Sizes = Sizes { file: 4 << 10, purge: 16 << 10 };
+
+/// A simple model of the log's content.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(super) struct LogModel {
+    pub(super) hard_state: HardState,
+    pub(super) truncated: Position,
+    pub(super) entries: Vec<Entry>,
+    pub(super) installing: Option<Position>,
+}
+
+/// A call to the log.
+#[derive(Debug, Clone)]
+pub(super) enum LogOperation {
+    Append(Vec<Entry>, Option<HardState>, bool),
+    Reset(Position),
+    Mark(Option<Position>),
+    Compact(u64),
+}
+
+impl LogModel {
+    fn last(&self) -> u64 {
+        self.truncated.index + self.entries.len() as u64
+    }
+
+    fn apply(&mut self, call: &LogOperation) {
+        match call {
+            LogOperation::Append(entries, hard_state, _) => {
+                if let Some(first) = entries.first() {
+                    self.entries.retain(|entry| entry.index < first.index);
+                }
+                self.entries.extend(entries.iter().cloned());
+                self.hard_state = hard_state.as_ref().unwrap_or(&self.hard_state).clone();
+            }
+            LogOperation::Reset(position) => {
+                self.entries.clear();
+                (self.truncated, self.installing) = (*position, None);
+                self.hard_state.commit = self.hard_state.commit.min(position.index);
+            }
+            LogOperation::Mark(position) => self.installing = *position,
+            LogOperation::Compact(index) => {
+                if let Some(entry) = self.entries.iter().find(|entry| entry.index == *index) {
+                    self.truncated = Position { index: *index, term: entry.term };
+                    self.entries.retain(|entry| entry.index > *index);
+                }
+            }
+        }
+    }
+
+    pub(super) fn of<D: super::disk::Disk>(log: &EngineLog<D>) -> LogModel {
+        let (truncated, last) = (log.truncated(), log.last_index());
+        let entries = if last > truncated.index {
+            log.entries(truncated.index + 1, last + 1, u64::MAX).unwrap()
+        } else {
+            Vec::new()
+        };
+        LogModel { hard_state: log.hard_state(), truncated, entries, installing: log.installing() }
+    }
+}
+
+pub(super) fn carry_out<D: super::disk::Disk>(
+    log: &mut EngineLog<D>,
+    call: &LogOperation,
+) -> Result<(), LogError> {
+    match call.clone() {
+        LogOperation::Append(entries, hard_state, sync) => log.append(entries, hard_state.as_ref(), sync),
+        LogOperation::Reset(position) => log.reset(position, None),
+        LogOperation::Mark(position) => log.mark_install(position),
+        LogOperation::Compact(index) => log.compact(index),
+    }
+}
+
+/// A sequence of calls such as raft makes: appends, some of which overwrite entries after a change of leader,
+/// hard states with and without a sync, compactions, and some snapshots, of which a few are abandoned.
+pub(super) fn workload(seed: u64, length: usize) -> Vec<LogOperation> {
+    let mut draw = Draw(seed);
+    let mut model = LogModel::default();
+    let mut calls = vec![LogOperation::Reset(Position { index: 3, term: 1 })];
+    model.apply(&calls[0]);
+    let mut term = 1;
+    while calls.len() < length {
+        let last = model.last();
+        let call = match (model.installing, draw.below(20)) {
+            (Some(position), kind) => {
+                if kind < 15 {
+                    LogOperation::Reset(position)
+                } else {
+                    LogOperation::Mark(None)
+                }
+            }
+            (None, 0) => LogOperation::Mark(Some(Position { index: last + draw.below(5), term })),
+            (_, 1..=4) if !model.entries.is_empty() => {
+                LogOperation::Compact(model.truncated.index + 1 + draw.below(model.entries.len() as u64))
+            }
+            (_, 5..=8) => {
+                let sync = draw.below(2) == 0;
+                term += u64::from(sync);
+                let hard_state = HardState { term, vote: 1, commit: last, ..HardState::default() };
+                LogOperation::Append(Vec::new(), Some(hard_state), sync)
+            }
+            (_, kind) => {
+                // Entries of a new leader replace the last ones.
+                let back = if kind == 9 { draw.below(model.entries.len() as u64 + 1) } else { 0 };
+                term += u64::from(back > 0);
+                let from = last + 1 - back;
+                let size = usize::try_from(draw.below(900)).unwrap();
+                let entry = |index| Entry { index, term, data: vec![b'v'; size].into(), ..Entry::default() };
+                let entries: Vec<Entry> = (from..=from + draw.below(3)).map(entry).collect();
+                let hard_state = HardState { term, commit: from - 1, ..HardState::default() };
+                LogOperation::Append(entries, Some(hard_state).filter(|_| draw.below(2) == 0), true)
+            }
+        };
+        model.apply(&call);
+        calls.push(call);
+    }
+    calls
+}
+
+/// What the log must contain after a power loss.
+struct ExpectedLog {
+    /// The number of disk calls made when the log's call returned.
+    disk_calls: usize,
+    /// The content of the log at that time.
+    now: LogModel,
+    /// The same, without a hard state that was not synced.
+    synced: LogModel,
+}
+
+/// Makes the calls, and reopens the log now and then.
+fn run(disk: &TestDisk, dir: &Path, calls: &[LogOperation]) -> Vec<ExpectedLog> {
+    let open = || EngineLog::open_on(disk.clone(), dir, SIZES).unwrap();
+    let mut log = open();
+    let mut steps =
+        vec![ExpectedLog { disk_calls: disk.calls(), now: LogModel::default(), synced: LogModel::default() }];
+    for (number, call) in calls.iter().enumerate() {
+        carry_out(&mut log, call).unwrap();
+        let mut now = steps[number].now.clone();
+        now.apply(call);
+        let unsynced = matches!(call, LogOperation::Append(entries, _, false) if entries.is_empty());
+        let synced = if unsynced { steps[number].synced.clone() } else { now.clone() };
+        assert_eq!(LogModel::of(&log), now);
+        if number % 40 == 39 {
+            drop(log);
+            log = open();
+            assert_eq!(LogModel::of(&log), now, "after it was closed and opened");
+        }
+        steps.push(ExpectedLog { disk_calls: disk.calls(), now, synced });
+    }
+    steps
+}
+
+/// Opens the files that a power loss after `calls` disk calls leaves, and checks the log. Runs on a thread of
+/// its own, because raft-engine caches the last block that a thread has read without regard to its directory.
+fn check(disk: &TestDisk, steps: &[ExpectedLog], calls: usize, survives: &mut dyn FnMut() -> bool) {
+    let dir = temp_dir();
+    disk.lay_out(calls, dir.path(), survives);
+    let checked = std::thread::scope(|scope| scope.spawn(|| check_layout(dir.path(), steps, calls)).join());
+    checked.unwrap_or_else(|_| panic!("after {calls} calls, see above"));
+}
+
+fn check_layout(dir: &Path, steps: &[ExpectedLog], calls: usize) {
+    let mut log =
+        EngineLog::open_on(OsDisk, dir, SIZES).unwrap_or_else(|error| panic!("after {calls} calls: {error}"));
+    let found = LogModel::of(&log);
+    let done = steps.iter().rposition(|step| step.disk_calls <= calls);
+    let next = done.map_or(0, |done| done + 1);
+    let mut allowed = Vec::new();
+    if let Some(done) = done {
+        allowed.extend([&steps[done].synced, &steps[done].now]);
+    }
+    allowed.extend(steps.get(next).map(|step| &step.now));
+    let blank = LogModel::default();
+    if done.is_none() {
+        allowed.push(&blank);
+    }
+    if !allowed.contains(&&found) {
+        let brief = |model: &LogModel| (model.truncated, model.last(), model.hard_state.clone());
+        let allowed: Vec<_> = allowed.into_iter().map(brief).collect();
+        panic!("after {calls} calls: found {:?}, allowed {allowed:?}", brief(&found));
+    }
+    // The log can be written to again.
+    let next = Entry { index: log.last_index() + 1, term: 99, ..Entry::default() };
+    if log.is_empty() {
+        log.reset(Position { index: next.index - 1, term: 99 }, None).unwrap();
+    }
+    log.append(vec![next.clone()], None, true).unwrap();
+    drop(log);
+    let log = EngineLog::open_on(OsDisk, dir, SIZES).unwrap();
+    assert_eq!(log.term(next.index).unwrap(), Some(99), "after {calls} calls and a further write");
+}
+
+#[test]
+fn a_power_loss_at_any_disk_call_loses_no_acknowledged_write() {
+    let (disk, dir) = (TestDisk::default(), temp_dir());
+    let steps = run(&disk, dir.path(), &workload(1, 100));
+    let mut draw = Draw(2);
+    let calls = disk.calls();
+    assert!(calls > 300, "a workload of {calls} calls says little");
+    for at in 0..=calls {
+        check(&disk, &steps, at, &mut || false);
+        check(&disk, &steps, at, &mut || draw.below(2) == 0);
+    }
+}
+
+/// The environment variable `WEFT_POWER_SEEDS` sets the number of workloads.
+#[test]
+#[expect(clippy::print_stdout, reason = "a failure shows at which seed it was")]
+fn a_power_loss_in_random_workloads_loses_no_acknowledged_write() {
+    let seeds = std::env::var("WEFT_POWER_SEEDS").map_or(12, |seeds| seeds.parse().unwrap());
+    for seed in 10..10 + seeds {
+        println!("seed {seed}");
+        let (disk, dir) = (TestDisk::default(), temp_dir());
+        let steps = run(&disk, dir.path(), &workload(seed, 120));
+        let mut draw = Draw(seed);
+        for _ in 0..40 {
+            let at = usize::try_from(draw.below(disk.calls() as u64 + 1)).unwrap();
+            let chance = 1 + draw.below(8);
+            check(&disk, &steps, at, &mut || draw.below(chance) == 0);
+        }
+    }
+}
+
+#[test]
+fn the_workload_reuses_files_and_moves_old_entries() {
+    let (disk, dir) = (TestDisk::default(), temp_dir());
+    run(&disk, dir.path(), &workload(2, 160));
+    let names: Vec<String> = std::fs::read_dir(dir.path())
+        .unwrap()
+        .map(|entry| entry.unwrap().file_name().into_string().unwrap())
+        .collect();
+    assert!(names.iter().any(|name| name.ends_with(".spare")), "{names:?}");
+    let first = names.iter().filter(|name| name.ends_with(".raftlog")).min().unwrap();
+    assert!(first.as_str() > "0000000000000004.raftlog", "{names:?}");
+    let moved: Vec<&String> = names.iter().filter(|name| name.ends_with(".rewrite")).collect();
+    let moved = moved.iter().map(|name| std::fs::metadata(dir.path().join(name)).unwrap().len()).sum::<u64>();
+    assert!(moved > 100, "nothing was moved");
+}
+
+#[test]
+fn a_write_to_a_full_disk_changes_nothing_and_can_be_retried() {
+    let calls = workload(5, 120);
+    for room in [0, 1, 60, 300, 1000] {
+        let (disk, dir) = (TestDisk::default(), temp_dir());
+        let mut log = EngineLog::open_on(disk.clone(), dir.path(), SIZES).unwrap();
+        let mut model = LogModel::default();
+        let mut refused = 0;
+        for call in &calls {
+            disk.set_room(Some(room));
+            let first = carry_out(&mut log, call);
+            if first.is_err() {
+                assert!(matches!(first, Err(LogError::NoSpace { .. })), "{first:?}");
+                refused += 1;
+                assert_eq!(LogModel::of(&log), model, "a refused write has changed something");
+                assert!(carry_out(&mut log, call).is_err(), "there is still no room");
+                disk.set_room(None);
+                carry_out(&mut log, call).unwrap();
+            }
+            disk.set_room(None);
+            model.apply(call);
+            assert_eq!(LogModel::of(&log), model);
+        }
+        assert!(refused > 0, "with room for {room} bytes at a time every write succeeded");
+        let files = std::fs::read_dir(dir.path()).unwrap().count();
+        assert!(files < 30, "{files} files: refused writes have left some");
+        drop(log);
+        assert_eq!(LogModel::of(&EngineLog::open_on(OsDisk, dir.path(), SIZES).unwrap()), model);
+    }
+}
+
+#[test]
+fn a_write_to_a_full_disk_waits_for_space_and_survives_a_power_loss() {
+    let (disk, dir) = (TestDisk::default(), temp_dir());
+    let mut log = EngineLog::open_on(disk.clone(), dir.path(), SIZES).unwrap();
+    let (asked, free) = (std::sync::Arc::new(parking_lot::Mutex::new(0)), disk.clone());
+    let count = std::sync::Arc::clone(&asked);
+    log.when_full(Box::new(move || {
+        let mut count = count.lock();
+        *count += 1;
+        // There is enough space at the third attempt.
+        free.set_room(if *count % 3 == 0 { None } else { Some(10) });
+        true
+    }));
+    let mut steps =
+        vec![ExpectedLog { disk_calls: disk.calls(), now: LogModel::default(), synced: LogModel::default() }];
+    for call in workload(6, 60) {
+        disk.set_room(Some(200));
+        carry_out(&mut log, &call).unwrap();
+        let last = steps.last().unwrap();
+        let mut now = last.now.clone();
+        now.apply(&call);
+        let unsynced = matches!(&call, LogOperation::Append(entries, _, false) if entries.is_empty());
+        let synced = if unsynced { last.synced.clone() } else { now.clone() };
+        assert_eq!(LogModel::of(&log), now);
+        steps.push(ExpectedLog { disk_calls: disk.calls(), now, synced });
+    }
+    assert!(*asked.lock() > 20);
+    let mut draw = Draw(7);
+    for at in (0..=disk.calls()).step_by(3) {
+        check(&disk, &steps, at, &mut || draw.below(2) == 0);
+    }
+}
+
+#[test]
+fn a_failed_sync_is_an_error_that_names_the_file() {
+    let (disk, dir) = (TestDisk::default(), temp_dir());
+    let mut log = EngineLog::open_on(disk.clone(), dir.path(), SIZES).unwrap();
+    log.reset(Position { index: 3, term: 1 }, None).unwrap();
+    disk.break_syncs();
+    let entry = Entry { index: 4, term: 1, ..Entry::default() };
+    for _ in 0..2 {
+        let error = log.append(vec![entry.clone()], None, true).unwrap_err();
+        assert!(error.to_string().contains("0000000000000001.raftlog"), "{error}");
+        assert_eq!(log.last_index(), 3, "what may not be on disk counts as written");
+    }
+}

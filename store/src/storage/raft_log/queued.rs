@@ -1,0 +1,344 @@
+//! An asynchronous raft log: appended entries can be read at once, from memory, and a [`LogWriter`] writes them later.
+//!
+//! Appends that come while the disk is busy are written and synced together (group commit). [`LogStore::saved`] says how far that has
+//! got. `server::threads::raft_pair` decides which thread writes.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::time::Instant;
+
+use parking_lot::Mutex;
+use protobuf::Message as _;
+use raft::eraftpb::{Entry, HardState};
+
+use super::cache::Cache;
+use super::disk::{Disk, OsDisk};
+use super::engine::{EngineLog, LogReader};
+use super::progress::AppendProgress;
+use super::{LogError, LogStore};
+use crate::state_machine::Position;
+
+/// The most bytes of entries that are written together, as far as they come in several appends.
+const MAX_BYTES: usize = 64 << 20;
+
+/// The raft log of one member, written by a [`LogWriter`].
+pub struct QueuedLog<D: Disk = OsDisk> {
+    reader: LogReader<D>,
+    hard_state: HardState,
+    /// The hard state has changed and is not queued yet; it can wait for the next append.
+    untold: bool,
+    truncated: Position,
+    last: u64,
+    installing: Option<Position>,
+    recent: Cache,
+    /// The appends that are not durable yet: the number of each, and the first entry that it or a later one has.
+    unsaved: VecDeque<(u64, u64)>,
+    progress: Arc<AppendProgress>,
+    writes: Sender<LogWrite>,
+    writer: Arc<Mutex<LogWriter<D>>>,
+}
+
+enum LogWrite {
+    Append(Append),
+    /// A hard state that need not be synced.
+    Note(HardState),
+    Compact(u64),
+    Shrink,
+    Mark(Option<Position>),
+    Reset(Reset),
+}
+
+/// A new beginning of the log.
+struct Reset {
+    number: u64,
+    position: Position,
+    hard_state: Option<HardState>,
+    /// The image does not have the state at `position` yet: the log waits for it.
+    is_install: bool,
+}
+
+/// Entries and a hard state, to be synced.
+struct Append {
+    number: u64,
+    entries: Vec<Entry>,
+    hard_state: Option<HardState>,
+    /// The size of the entries' data.
+    bytes: usize,
+}
+
+impl Append {
+    /// Adds what was appended after this. Its entries replace those from its first one on.
+    fn join(&mut self, next: Append) {
+        if let Some(first) = next.entries.first() {
+            while self.entries.last().is_some_and(|last| last.index >= first.index) {
+                self.entries.pop();
+            }
+        }
+        self.entries.extend(next.entries);
+        self.hard_state = next.hard_state.or(self.hard_state.take());
+        self.number = next.number;
+        self.bytes += next.bytes;
+    }
+}
+
+/// Carries out the writes that a [`QueuedLog`] has queued, in order.
+pub struct LogWriter<D: Disk = OsDisk> {
+    log: EngineLog<D>,
+    writes: Receiver<LogWrite>,
+    /// A write that could not be merged with the previous one.
+    next: Option<LogWrite>,
+    progress: Arc<AppendProgress>,
+}
+
+impl<D: Disk> QueuedLog<D> {
+    /// Queues the writes of `log`, and tells `progress` how far they are.
+    pub fn new(log: EngineLog<D>, progress: Arc<AppendProgress>) -> QueuedLog<D> {
+        let (writes, queue) = channel();
+        let (reader, hard_state, truncated) = (log.reader(), log.hard_state(), log.truncated());
+        let (last, installing) = (log.last_index(), log.installing());
+        let writer = LogWriter { log, writes: queue, next: None, progress: Arc::clone(&progress) };
+        QueuedLog {
+            reader,
+            hard_state,
+            untold: false,
+            truncated,
+            last,
+            installing,
+            recent: Cache::default(),
+            unsaved: VecDeque::new(),
+            progress,
+            writes,
+            writer: Arc::new(Mutex::new(writer)),
+        }
+    }
+
+    /// The writer. A thread holds its lock while it writes.
+    pub fn writer(&self) -> Arc<Mutex<LogWriter<D>>> {
+        Arc::clone(&self.writer)
+    }
+
+    fn tell(&self, write: LogWrite) {
+        // The writer lives as long as this, and so does its end of the queue.
+        let _ = self.writes.send(write);
+    }
+
+    fn begin_anew(
+        &mut self,
+        number: u64,
+        position: Position,
+        hard_state: Option<&HardState>,
+        is_install: bool,
+    ) {
+        let hard_state = hard_state.cloned().or_else(|| self.take_untold());
+        self.hard_state = hard_state.clone().unwrap_or_else(|| self.hard_state.clone());
+        self.hard_state.commit = self.hard_state.commit.min(position.index);
+        (self.truncated, self.last, self.installing) = (position, position.index, None);
+        (self.recent, self.untold) = (Cache::default(), false);
+        self.unsaved.push_back((number, position.index + 1));
+        // Nothing is read from there before it has been written.
+        self.reader.generation += 1;
+        self.tell(LogWrite::Reset(Reset { number, position, hard_state, is_install }));
+    }
+
+    /// The hard state, if it has changed and is not queued yet.
+    fn take_untold(&mut self) -> Option<HardState> {
+        std::mem::take(&mut self.untold).then(|| self.hard_state.clone())
+    }
+
+    /// The first entry that is not durable.
+    fn first_unsaved(&self) -> u64 {
+        self.unsaved.front().map_or(u64::MAX, |(_, first)| *first)
+    }
+}
+
+impl<D: Disk> Drop for QueuedLog<D> {
+    fn drop(&mut self) {
+        if let Some(hard_state) = self.take_untold() {
+            self.tell(LogWrite::Note(hard_state));
+        }
+        let mut writer = self.writer.lock();
+        while writer.write_next() {}
+        self.progress.end(None);
+    }
+}
+
+impl<D: Disk> LogStore for QueuedLog<D> {
+    fn begun(&self) -> u64 {
+        self.progress.begun()
+    }
+
+    fn saved(&mut self) -> Result<u64, LogError> {
+        let saved = self.progress.saved()?;
+        while self.unsaved.front().is_some_and(|(number, _)| *number <= saved) {
+            self.unsaved.pop_front();
+        }
+        Ok(saved)
+    }
+
+    fn hard_state(&self) -> HardState {
+        self.hard_state.clone()
+    }
+
+    fn truncated(&self) -> Position {
+        self.truncated
+    }
+
+    fn last_index(&self) -> u64 {
+        self.last
+    }
+
+    fn entry_term(&self, index: u64) -> Result<Option<u64>, LogError> {
+        match self.recent.from(index).next() {
+            Some(entry) => Ok(Some(entry.term)),
+            None => self.reader.term(index),
+        }
+    }
+
+    fn entries(&self, from: u64, to: u64, max_bytes: u64) -> Result<Vec<Entry>, LogError> {
+        let (mut entries, mut from) = (Vec::new(), from);
+        if self.recent.from(from).next().is_none() {
+            let disk_to = self.recent.first().map_or(to, |first| first.min(to));
+            entries = self.reader.entries(from, disk_to, max_bytes)?;
+            from += entries.len() as u64;
+            if from < disk_to {
+                return Ok(entries);
+            }
+        }
+        let mut bytes: u64 = entries.iter().map(|entry| u64::from(entry.compute_size())).sum();
+        let count = usize::try_from(to - from).unwrap_or(usize::MAX);
+        for entry in self.recent.from(from).take(count) {
+            bytes += u64::from(entry.compute_size());
+            if bytes > max_bytes && !entries.is_empty() {
+                break;
+            }
+            entries.push(entry.clone());
+        }
+        Ok(entries)
+    }
+
+    fn append(
+        &mut self,
+        entries: Vec<Entry>,
+        hard_state: Option<&HardState>,
+        sync: bool,
+    ) -> Result<(), LogError> {
+        if let Some(hard_state) = hard_state {
+            (self.hard_state, self.untold) = (hard_state.clone(), true);
+        }
+        if entries.is_empty() && !sync {
+            return Ok(());
+        }
+        let number = self.progress.begin();
+        let first = entries.first().map_or(u64::MAX, |first| first.index);
+        for (_, earlier) in self.unsaved.iter_mut().rev().take_while(|(_, earlier)| *earlier > first) {
+            *earlier = first;
+        }
+        self.unsaved.push_back((number, first));
+        self.last = entries.last().map_or(self.last, |last| last.index);
+        self.recent.add(entries.clone(), self.first_unsaved());
+        let (hard_state, bytes) = (self.take_untold(), entries.iter().map(|entry| entry.data.len()).sum());
+        self.tell(LogWrite::Append(Append { number, entries, hard_state, bytes }));
+        Ok(())
+    }
+
+    fn installing(&self) -> Option<Position> {
+        self.installing
+    }
+
+    fn mark_install(&mut self, position: Option<Position>) -> Result<(), LogError> {
+        self.installing = position;
+        self.tell(LogWrite::Mark(position));
+        Ok(())
+    }
+
+    fn reset(&mut self, position: Position, hard_state: Option<&HardState>) -> Result<(), LogError> {
+        self.begin_anew(self.progress.begin(), position, hard_state, false);
+        Ok(())
+    }
+
+    fn install(&mut self, position: Position, hard_state: Option<&HardState>) -> Result<(), LogError> {
+        self.begin_anew(self.progress.begin_install(position.index), position, hard_state, true);
+        Ok(())
+    }
+
+    fn compact(&mut self, index: u64) -> Result<(), LogError> {
+        if let Some(term) = self.term(index)?.filter(|_| index > self.truncated.index) {
+            self.truncated = Position { index, term };
+            self.recent.drop_to(index);
+            self.tell(LogWrite::Compact(index));
+        }
+        Ok(())
+    }
+
+    fn shrink(&mut self) {
+        self.tell(LogWrite::Shrink);
+    }
+}
+
+#[expect(clippy::disallowed_methods, reason = "how long the disk takes is real time")]
+fn now() -> Instant {
+    Instant::now()
+}
+
+impl<D: Disk> LogWriter<D> {
+    /// Whether there is something to write.
+    pub fn fetch_next(&mut self) -> bool {
+        self.next = self.next.take().or_else(|| self.writes.try_recv().ok());
+        self.next.is_some() && !self.progress.is_over()
+    }
+
+    /// Writes what comes next, with all that can go with it. Returns whether there was anything.
+    pub fn write_next(&mut self) -> bool {
+        if !self.fetch_next() {
+            return false;
+        }
+        if let Some(write) = self.next.take()
+            && let Err(error) = self.write(write)
+        {
+            self.progress.end(Some(error));
+        }
+        true
+    }
+
+    fn write(&mut self, write: LogWrite) -> Result<(), LogError> {
+        match write {
+            LogWrite::Append(mut append) => {
+                while self.next.is_none() && append.bytes < MAX_BYTES {
+                    match self.writes.try_recv() {
+                        Ok(LogWrite::Append(more)) => append.join(more),
+                        Ok(other) => self.next = Some(other),
+                        Err(_) => break,
+                    }
+                }
+                self.progress.write(now());
+                self.log.append(append.entries, append.hard_state.as_ref(), true)?;
+                self.progress.save(append.number, now());
+            }
+            LogWrite::Note(hard_state) => self.log.append(Vec::new(), Some(&hard_state), false)?,
+            // The next compaction drops these entries, too.
+            LogWrite::Compact(index) => {
+                if let Err(error) = self.log.compact(index) {
+                    tracing::error!(%error, "cannot compact the raft log");
+                }
+            }
+            LogWrite::Shrink => self.log.shrink(),
+            LogWrite::Mark(position) => self.log.mark_install(position)?,
+            LogWrite::Reset(Reset { number, position, hard_state, is_install }) => {
+                if is_install {
+                    self.log.mark_install(Some(position))?;
+                    if !self.progress.wait_for_image(position.index) {
+                        return Ok(());
+                    }
+                }
+                self.log.reset(position, hard_state.as_ref())?;
+                self.progress.save(number, now());
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+#[path = "queued_tests.rs"]
+mod tests;

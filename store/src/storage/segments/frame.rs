@@ -1,0 +1,201 @@
+//! The format of a segment. Pure, but for reading the file.
+//!
+//! ```text
+//! segment = "weftkv1\n" frame..
+//! frame   = length:u32 checksum:u32 kind:u8 body[length]        in network order; CRC-32 of kind and body
+//! ```
+//!
+//! | kind | body |
+//! |---|---|
+//! | 1 record | [`stored::encode`] |
+//! | 2 removed | `main:u64 sub:u32`, repeated: records that are gone, in this segment or an older one |
+//! | 3 leases | those that were granted, renewed or have ended; postcard |
+//! | 4 commit | [`KeyspaceSummary`]; postcard. Then `checkpoint:i64` of the leases, if they have one |
+//!
+//! A commit makes the frames before it valid, atomically.
+
+use serde::Serialize;
+
+use crate::keyspace::v3::records::{KeyRecord, Revision};
+use crate::keyspace::v3::stored::{self, KeyspaceSummary, LeaseChanges, LeaseTimes};
+use crate::storage::raft_log::disk::Disk;
+
+/// The first bytes of a segment.
+pub(super) const MAGIC: &[u8; 8] = b"weftkv1\n";
+/// Bytes of a frame before its body.
+pub(super) const HEAD_BYTES: usize = 9;
+/// Bytes before what the checksum covers.
+const SUM_BYTES: usize = 8;
+/// Revisions in one frame, and leases in one: that many need about a megabyte.
+const LIST: usize = 64 << 10;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum FrameKind {
+    Record = 1,
+    Removed = 2,
+    Leases = 3,
+    Commit = 4,
+}
+
+/// A frame that was read.
+pub(super) struct ArchiveFrame<'a> {
+    pub(super) kind: FrameKind,
+    pub(super) body: &'a [u8],
+    /// The offset of the next frame.
+    pub(super) next: u64,
+}
+
+impl ArchiveFrame<'_> {
+    /// The revisions of [`FrameKind::Removed`].
+    pub(super) fn revisions(&self) -> impl Iterator<Item = Revision> {
+        self.body.as_chunks::<12>().0.iter().filter_map(|one| stored::revision(one))
+    }
+
+    /// The content of [`FrameKind::Leases`].
+    pub(super) fn leases(&self) -> Option<LeaseChanges> {
+        postcard::from_bytes(self.body).ok()
+    }
+
+    /// The content of [`FrameKind::Commit`].
+    pub(super) fn summary(&self) -> Option<KeyspaceSummary> {
+        let (summary, rest) = postcard::take_from_bytes(self.body).ok()?;
+        Some(KeyspaceSummary {
+            lease_checkpoint: rest.first_chunk().copied().map(i64::from_be_bytes),
+            ..summary
+        })
+    }
+}
+
+/// Frames to be written.
+#[derive(Default)]
+pub(super) struct FrameBuffer(pub(super) Vec<u8>);
+
+impl FrameBuffer {
+    fn push(&mut self, kind: FrameKind, body: impl FnOnce(&mut Vec<u8>)) {
+        let start = self.0.len();
+        self.0.extend_from_slice(&[0; SUM_BYTES]);
+        self.0.push(kind as u8);
+        body(&mut self.0);
+        let length = u32::try_from(self.0.len() - start - HEAD_BYTES).expect("requests are much smaller");
+        let sum = crc32fast::hash(&self.0[start + SUM_BYTES..]);
+        self.0[start..start + 4].copy_from_slice(&length.to_be_bytes());
+        self.0[start + 4..start + SUM_BYTES].copy_from_slice(&sum.to_be_bytes());
+    }
+
+    pub(super) fn record(&mut self, at: Revision, record: &KeyRecord) {
+        self.push(FrameKind::Record, |body| stored::encode(at, record, body));
+    }
+
+    /// A record in its stored form.
+    pub(super) fn stored(&mut self, record: &[u8]) {
+        self.push(FrameKind::Record, |body| body.extend_from_slice(record));
+    }
+
+    /// As many revisions as fit into one frame; returns the others.
+    pub(super) fn removed<'a>(&mut self, revisions: &'a [Revision]) -> &'a [Revision] {
+        let (these, rest) = revisions.split_at(revisions.len().min(LIST));
+        self.push(FrameKind::Removed, |body| {
+            for at in these {
+                body.extend_from_slice(&at.main.to_be_bytes());
+                body.extend_from_slice(&at.sub.to_be_bytes());
+            }
+        });
+        rest
+    }
+
+    pub(super) fn leases(&mut self, leases: impl IntoIterator<Item = (i64, Option<LeaseTimes>)>) {
+        let mut leases = leases.into_iter().peekable();
+        while leases.peek().is_some() {
+            let these: LeaseChanges = leases.by_ref().take(LIST).collect();
+            self.push(FrameKind::Leases, |body| body.extend(encode(&these)));
+        }
+    }
+
+    pub(super) fn commit(&mut self, summary: &KeyspaceSummary) {
+        self.push(FrameKind::Commit, |body| {
+            body.extend(encode(summary));
+            body.extend(summary.lease_checkpoint.into_iter().flat_map(i64::to_be_bytes));
+        });
+    }
+}
+
+fn encode(value: &impl Serialize) -> Vec<u8> {
+    postcard::to_stdvec(value).expect("numbers can be written")
+}
+
+/// Reads frames of a file, with some bytes ahead where they are read in order.
+pub(super) struct FrameReader<'a, D: Disk> {
+    disk: &'a D,
+    file: &'a D::File,
+    /// Bytes of the file that may be read.
+    length: u64,
+    /// Bytes to read at a time.
+    ahead: usize,
+    /// It never shrinks, so that it is not filled with zeros again for each read.
+    block: Vec<u8>,
+    /// Bytes of `block` that were read.
+    filled: usize,
+    /// Where `block` begins in the file.
+    start: u64,
+}
+
+impl<'a, D: Disk> FrameReader<'a, D> {
+    pub(super) fn new(disk: &'a D, file: &'a D::File, length: u64, ahead: usize) -> FrameReader<'a, D> {
+        FrameReader { disk, file, length, ahead, block: Vec::new(), filled: 0, start: 0 }
+    }
+
+    /// The frame at `offset`; `None` if no whole one is there.
+    pub(super) fn frame(&mut self, offset: u64) -> std::io::Result<Option<ArchiveFrame<'_>>> {
+        let Some(head) = self.bytes(offset, HEAD_BYTES)? else { return Ok(None) };
+        let (length, rest) = head.split_first_chunk().expect("it was asked for");
+        let (sum, kind) = rest.split_first_chunk().expect("it was asked for");
+        let (length, sum) = (u32::from_be_bytes(*length) as usize, u32::from_be_bytes(*sum));
+        let kind = match kind[0] {
+            1 => FrameKind::Record,
+            2 => FrameKind::Removed,
+            3 => FrameKind::Leases,
+            4 => FrameKind::Commit,
+            _ => return Ok(None),
+        };
+        let summed = self.bytes(offset + SUM_BYTES as u64, 1 + length)?;
+        let next = offset + (HEAD_BYTES + length) as u64;
+        Ok(summed.filter(|summed| crc32fast::hash(summed) == sum).map(|summed| ArchiveFrame {
+            kind,
+            body: &summed[1..],
+            next,
+        }))
+    }
+
+    /// Sets how many bytes are read at a time from here on.
+    pub(super) fn read_ahead(&mut self, bytes: usize) {
+        self.ahead = bytes;
+    }
+
+    /// Whether the file begins as a segment does.
+    pub(super) fn has_magic(&mut self) -> std::io::Result<bool> {
+        Ok(self.bytes(0, MAGIC.len())?.is_some_and(|found| found == MAGIC))
+    }
+
+    /// `None` beyond the end.
+    fn bytes(&mut self, offset: u64, count: usize) -> std::io::Result<Option<&[u8]>> {
+        let end = offset + count as u64;
+        if end > self.length {
+            return Ok(None);
+        }
+        if offset < self.start || end > self.start + self.filled as u64 {
+            let left = usize::try_from(self.length - offset).unwrap_or(usize::MAX);
+            let wanted = count.max(self.ahead).min(left);
+            if self.block.len() < wanted {
+                self.block = vec![0; wanted];
+            }
+            // Nothing of it is valid if the read fails.
+            (self.start, self.filled) = (offset, 0);
+            self.filled = self.disk.read_at(self.file, &mut self.block[..wanted], offset)?;
+            if self.filled < count {
+                return Ok(None);
+            }
+        }
+        let from = usize::try_from(offset - self.start).expect("it is within the block");
+        Ok(Some(&self.block[from..from + count]))
+    }
+}

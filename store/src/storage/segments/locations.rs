@@ -1,0 +1,88 @@
+//! Where the records of a segment are, in the order of their revisions. Pure.
+//!
+//! Readers keep a copy while records are added. The list is in blocks, so that only the last one is copied then.
+
+use std::ops::Index;
+use std::sync::Arc;
+
+use crate::keyspace::v3::records::Revision;
+
+/// Locations in each block but the last.
+const BLOCK: usize = 4096;
+
+/// The location of a record.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct RecordLocation {
+    main: i64,
+    sub: u32,
+    pub(super) offset: u32,
+}
+
+impl RecordLocation {
+    pub(super) fn new(at: Revision, offset: u32) -> RecordLocation {
+        RecordLocation { main: at.main, sub: at.sub, offset }
+    }
+
+    pub(super) fn at(self) -> Revision {
+        Revision { main: self.main, sub: self.sub }
+    }
+}
+
+/// No block is empty.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Locations(Vec<Arc<[RecordLocation]>>);
+
+impl Locations {
+    pub(super) fn len(&self) -> usize {
+        self.0.last().map_or(0, |last| (self.0.len() - 1) * BLOCK + last.len())
+    }
+
+    pub(super) fn get(&self, number: usize) -> Option<&RecordLocation> {
+        self.0.get(number / BLOCK)?.get(number % BLOCK)
+    }
+
+    /// Adds locations after all that are there.
+    pub(super) fn extend(&mut self, mut added: &[RecordLocation]) {
+        if let Some(last) = self.0.last_mut().filter(|last| last.len() < BLOCK) {
+            let (fitting, rest) = added.split_at(added.len().min(BLOCK - last.len()));
+            (*last, added) = (last.iter().chain(fitting).copied().collect(), rest);
+        }
+        self.0.extend(added.chunks(BLOCK).map(Arc::from));
+    }
+
+    /// How many records are before a revision.
+    pub(super) fn count_before(&self, at: Revision) -> usize {
+        let Some(block) = self.0.partition_point(|block| block[0].at() < at).checked_sub(1) else { return 0 };
+        block * BLOCK + self.0[block].partition_point(|location| location.at() < at)
+    }
+}
+
+impl Index<usize> for Locations {
+    type Output = RecordLocation;
+
+    fn index(&self, number: usize) -> &RecordLocation {
+        &self.0[number / BLOCK][number % BLOCK]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn records_are_found_across_blocks_however_they_were_added() {
+        let at = |main| Revision { main, sub: 0 };
+        let count = 2 * BLOCK + 5;
+        let all: Vec<_> = (1..).take(count).map(|main| RecordLocation::new(at(2 * main), 0)).collect();
+        for size in [100, BLOCK, BLOCK + 1, count] {
+            let mut list = Locations::default();
+            assert_eq!((list.len(), list.count_before(at(9))), (0, 0));
+            all.chunks(size).for_each(|added| list.extend(added));
+            assert!(list.len() == count && list.get(count).is_none());
+            for (number, location) in all.iter().enumerate() {
+                assert_eq!((list[number].at(), list.count_before(location.at())), (location.at(), number));
+                assert_eq!(list.count_before(at(location.main + 1)), number + 1);
+            }
+        }
+    }
+}

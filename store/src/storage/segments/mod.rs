@@ -1,0 +1,553 @@
+//! The v3 keyspace on disk: the records of all revisions, in the order in which they were written.
+//!
+//! ```text
+//! member/keyspace/0-0/1-4.keys     segments, each a file that is only appended to; the numbers 1 to 4 were merged
+//! member/keyspace/0-0/5-5.keys     the last one is written to
+//! ```
+//!
+//! Revisions only grow, so appending keeps the records sorted. Memory holds only the location of each record, 16 bytes each. [`frame`]
+//! has the format.
+//!
+//! The raft log is the source of truth. A batch is written atomically every few seconds or megabytes. It is durable only after
+//! [`DiskArchive::sync`], which comes before the log is compacted. A start finds the state of that sync or a later one, and applies the
+//! log's entries from there.
+//!
+//! A compaction makes records unreadable. The next batch lists them as removed, so none comes back at a start, in whichever order their
+//! space is freed. Once half of a segment is garbage, [`DiskArchive::clean`] copies the rest into another file.
+//!
+//! Readers see the segments as they were at one moment, and need no lock while they read.
+
+mod clean;
+pub mod files;
+pub mod fill;
+mod frame;
+mod locations;
+mod names;
+mod open;
+mod segment;
+
+#[cfg(test)]
+mod power_tests;
+#[cfg(test)]
+mod tests;
+
+use std::fmt;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::{Mutex, RwLock};
+
+use self::frame::{FrameBuffer, FrameKind, FrameReader, HEAD_BYTES, MAGIC};
+use self::locations::RecordLocation;
+pub use self::open::{ArchiveTail, OpenedArchive};
+use self::segment::{Segment, SegmentContent, covering, holder};
+use crate::keyspace::v3::records::{Archive, ArchiveError, KeyRecord, RecentRecords, Revision};
+use crate::keyspace::v3::stored::{self, KeyspaceSummary, LeaseChanges, StoredLeases};
+use crate::storage::checkpoint::room::{KEEP_FREE, free_bytes};
+use crate::storage::damage::ADVICE;
+use crate::storage::raft_log::disk::{Disk, OsDisk, is_full};
+
+/// A segment with that many bytes is full.
+const SEGMENT_BYTES: u64 = 64 << 20;
+/// Bytes written at a time.
+const PIECE_BYTES: usize = 1 << 20;
+/// Bytes read at a time where records are read in order.
+const AHEAD_BYTES: usize = 256 << 10;
+/// The size of the first read for a record; most records are shorter.
+const GUESS_BYTES: u64 = 4 << 10;
+/// Records with at most so many bytes between them are read with one call: copying those costs about as much as another call.
+const GAP_BYTES: u64 = 4 << 10;
+/// The temporary name of a segment that is being written.
+const NEW: &str = "new";
+
+/// Why the keyspace on disk cannot be read or written.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// A file could not be read, written or synced.
+    #[error("v3 keyspace: {path}: {source}")]
+    File {
+        path: String,
+        #[source]
+        source: io::Error,
+    },
+    /// The disk has too little space for the write and the reserve for the raft log. Nothing was changed.
+    #[error("v3 keyspace in {dir}: no space: {free} bytes are free, {needed} are needed")]
+    NoRoom {
+        dir: String,
+        free: u64,
+        /// Bytes that must be free for the write.
+        needed: u64,
+    },
+    /// A file is not what was written, or is missing.
+    #[error("v3 keyspace: {path}: {what}. Nothing was changed. {ADVICE}")]
+    Damaged { path: String, what: String },
+}
+
+impl Error {
+    /// Whether it only means that the disk is full.
+    pub fn is_full(&self) -> bool {
+        match self {
+            Error::NoRoom { .. } => true,
+            Error::File { source, .. } => is_full(source),
+            Error::Damaged { .. } => false,
+        }
+    }
+}
+
+impl From<Error> for ArchiveError {
+    fn from(error: Error) -> ArchiveError {
+        ArchiveError(error.to_string())
+    }
+}
+
+fn fail(path: &Path) -> impl Fn(io::Error) -> Error + use<> {
+    let path = path.display().to_string();
+    move |source| Error::File { path: path.clone(), source }
+}
+
+fn damaged(path: &Path, what: impl Into<String>) -> Error {
+    Error::Damaged { path: path.display().to_string(), what: what.into() }
+}
+
+/// The changes that are written atomically.
+#[derive(Debug, Clone, Copy)]
+pub struct ArchiveBatch<'a> {
+    /// The summary of the keyspace after this batch.
+    pub summary: &'a KeyspaceSummary,
+    /// New records, with higher revisions than all stored ones.
+    pub added: &'a RecentRecords,
+    /// Compacted records; some may never have been written.
+    pub removed: &'a [Revision],
+    /// Leases that have changed.
+    pub leases: &'a LeaseChanges,
+}
+
+/// Bytes on disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct ArchiveSize {
+    /// The size of all files.
+    pub size: u64,
+    /// The bytes that are not garbage.
+    pub in_use: u64,
+}
+
+type Segments<D> = Vec<Segment<<D as Disk>::File>>;
+
+/// The keyspace on disk. All functions may be called from any thread; writes are serialized.
+pub struct DiskArchive<D: Disk = OsDisk> {
+    disk: Arc<D>,
+    dir: PathBuf,
+    segment_bytes: u64,
+    /// Measures the free disk space.
+    free_bytes: fn(&Path) -> Option<u64>,
+    /// The segments that readers use.
+    shown: RwLock<Arc<Segments<D>>>,
+    writer: Mutex<WriterState>,
+    /// The directory is removed when this is dropped.
+    is_temporary: AtomicBool,
+}
+
+/// Whether the last segment is durable; all others are.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+enum Durability {
+    #[default]
+    Durable,
+    /// Something has been written to it since the last sync.
+    Unsynced,
+    /// A sync has failed, so the segment has to be rewritten.
+    Lost,
+}
+
+/// The state that only writers use.
+#[derive(Default)]
+struct WriterState {
+    /// All leases, for the beginning of the next segment.
+    leases: StoredLeases,
+    state: Durability,
+    /// Whether a file has been created since the last sync.
+    has_new_name: bool,
+    /// The last segment may end with the remains of a failed write.
+    has_tail: bool,
+    /// Files to remove once everything is durable.
+    leftovers: Vec<PathBuf>,
+}
+
+impl<D: Disk> fmt::Debug for DiskArchive<D> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "DiskArchive({})", self.dir.display())
+    }
+}
+
+impl<D: Disk> DiskArchive<D> {
+    /// Creates an empty archive for `dir`. Nothing is written before the first batch.
+    pub fn new(disk: D, dir: &Path) -> DiskArchive<D> {
+        DiskArchive {
+            disk: Arc::new(disk),
+            dir: dir.to_owned(),
+            segment_bytes: SEGMENT_BYTES,
+            free_bytes,
+            shown: RwLock::default(),
+            writer: Mutex::default(),
+            is_temporary: AtomicBool::new(false),
+        }
+    }
+
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// The summary of the last batch written; `None` before the first.
+    pub fn summary(&self) -> Option<KeyspaceSummary> {
+        self.shown.read().last().map(|last| last.summary)
+    }
+
+    /// Bytes on disk.
+    pub fn usage(&self) -> ArchiveSize {
+        let segments = Arc::clone(&self.shown.read());
+        segments.iter().fold(ArchiveSize::default(), |sum, segment| ArchiveSize {
+            size: sum.size + segment.length,
+            in_use: sum.in_use + segment.live_bytes,
+        })
+    }
+
+    /// Writes a batch: a start finds all of it or nothing. It is durable after [`DiskArchive::sync`].
+    ///
+    /// # Errors
+    /// [`Error`]; nothing is changed then, and the same batch can be written again, also with later changes.
+    pub fn write(&self, batch: &ArchiveBatch<'_>) -> Result<(), Error> {
+        let mut writer = self.writer.lock();
+        self.check_room(batch)?;
+        let mut segments = Segments::<D>::clone(&self.shown.read());
+        let removed: Vec<Revision> =
+            batch.removed.iter().copied().filter(|at| holder(&segments, *at).is_some()).collect();
+        if let (true, Some(last)) = (writer.has_tail, segments.last()) {
+            self.disk.set_len(&last.file, last.length).map_err(fail(&last.path))?;
+            writer.has_tail = false;
+        }
+        let is_full = segments.last().is_none_or(|last| last.length >= self.segment_bytes);
+        if is_full {
+            self.sync_last(&mut writer)?;
+            segments.push(self.begin(&segments, batch.summary)?);
+            writer.has_new_name = true;
+        }
+        let last = segments.last_mut().expect("there is one");
+        // Even if the write fails: its undone part may reappear after a power loss.
+        if writer.state == Durability::Durable {
+            writer.state = Durability::Unsynced;
+        }
+        let all = is_full.then_some(&writer.leases);
+        let written = self.append(last, batch, &removed, all);
+        let (written, length) = written.inspect_err(|_| {
+            // If that fails too, it is tried again before the next batch.
+            writer.has_tail = self.disk.set_len(&last.file, last.length).is_err();
+        })?;
+        last.extend(written, length, *batch.summary);
+        for at in removed {
+            let holder = holder(&segments, at).expect("it was found");
+            segments[holder].remove(at);
+        }
+        change(&mut writer.leases, batch.leases);
+        *self.shown.write() = Arc::new(segments);
+        Ok(())
+    }
+
+    /// Makes durable what was written.
+    ///
+    /// # Errors
+    /// [`Error`]; the next call rewrites what may be lost.
+    pub fn sync(&self) -> Result<(), Error> {
+        self.sync_last(&mut self.writer.lock())
+    }
+
+    fn sync_last(&self, writer: &mut WriterState) -> Result<(), Error> {
+        if writer.state == Durability::Durable {
+            return Ok(());
+        }
+        let segments = Arc::clone(&self.shown.read());
+        let Some(last) = segments.last() else { return Ok(()) };
+        if writer.state == Durability::Lost {
+            self.rewrite(writer, segments.len() - 1..segments.len())?;
+        } else {
+            let synced = self
+                .disk
+                .sync(&last.file)
+                .and_then(|()| if writer.has_new_name { self.disk.sync_dir(&self.dir) } else { Ok(()) });
+            synced.map_err(|error| {
+                // The kernel may have dropped what it could not write.
+                writer.state = Durability::Lost;
+                fail(&last.path)(error)
+            })?;
+        }
+        (writer.state, writer.has_new_name) = (Durability::Durable, false);
+        self.remove_leftovers(writer);
+        Ok(())
+    }
+
+    fn remove_leftovers(&self, writer: &mut WriterState) {
+        for path in writer.leftovers.drain(..) {
+            if let Err(error) = self.disk.remove(&path) {
+                tracing::warn!(path = %path.display(), %error, "cannot remove an old file of the v3 keyspace");
+            }
+        }
+    }
+
+    /// Keeps the directory when this is dropped.
+    pub fn keep(&self) {
+        self.is_temporary.store(false, Ordering::Release);
+    }
+
+    /// Removes the directory when this is dropped.
+    pub fn discard(&self) {
+        self.is_temporary.store(true, Ordering::Release);
+    }
+
+    fn check_room(&self, batch: &ArchiveBatch<'_>) -> Result<(), Error> {
+        let Some(free) = (self.free_bytes)(&self.dir) else { return Ok(()) };
+        let record = |record: &Arc<KeyRecord>| (record.kv.key.len() + record.kv.value.len() + 96) as u64;
+        let bytes = batch.added.values().map(record).sum::<u64>() + 12 * batch.removed.len() as u64;
+        // Small batches get more leeway, because deletes and compactions free space.
+        let needed = bytes + if bytes <= PIECE_BYTES as u64 { KEEP_FREE / 2 } else { KEEP_FREE };
+        if free >= needed {
+            return Ok(());
+        }
+        Err(Error::NoRoom { dir: self.dir.display().to_string(), free, needed })
+    }
+
+    /// Begins the next segment. It becomes valid with its first committed batch.
+    fn begin(&self, segments: &Segments<D>, summary: &KeyspaceSummary) -> Result<Segment<D::File>, Error> {
+        let number = segments.last().map_or(0, |last| last.numbers.1) + 1;
+        let path = self.dir.join(names::name((number, number)));
+        let file = self.disk.create(&path).map_err(fail(&path))?;
+        // An attempt that failed may have left something.
+        self.disk.set_len(&file, 0).map_err(fail(&path))?;
+        Ok(Segment::new((number, number), &path, file, *summary))
+    }
+
+    /// Appends a batch after the valid part of a segment. Returns what was written, and where it ends. A new segment begins with `all`
+    /// leases, so that they do not depend on older segments.
+    fn append(
+        &self,
+        segment: &Segment<D::File>,
+        batch: &ArchiveBatch<'_>,
+        mut removed: &[Revision],
+        all: Option<&StoredLeases>,
+    ) -> Result<(SegmentContent, u64), Error> {
+        let mut output = SegmentWriter::new(&*self.disk, segment);
+        if let Some(leases) = all {
+            output.frames.leases(leases.iter().map(|(id, times)| (*id, Some(*times))));
+        }
+        output.frames.leases(batch.leases.iter().map(|(id, times)| (*id, *times)));
+        while !removed.is_empty() {
+            removed = output.removed(removed)?;
+        }
+        for (at, record) in batch.added {
+            output.record(*at, |frames| frames.record(*at, record))?;
+        }
+        output.commit(batch.summary)
+    }
+
+    fn view_now(&self) -> SegmentsView<D> {
+        SegmentsView { disk: Arc::clone(&self.disk), segments: Arc::clone(&self.shown.read()) }
+    }
+}
+
+impl<D: Disk> Drop for DiskArchive<D> {
+    fn drop(&mut self) {
+        if *self.is_temporary.get_mut() {
+            files::remove(&self.dir);
+        }
+    }
+}
+
+/// Writes frames to the end of a segment.
+struct SegmentWriter<'a, D: Disk> {
+    disk: &'a D,
+    file: &'a D::File,
+    path: &'a Path,
+    frames: FrameBuffer,
+    /// Where `frames` begins in the file.
+    offset: u64,
+    written: SegmentContent,
+}
+
+impl<'a, D: Disk> SegmentWriter<'a, D> {
+    fn new(disk: &'a D, segment: &'a Segment<D::File>) -> SegmentWriter<'a, D> {
+        let mut frames = FrameBuffer::default();
+        if segment.length == 0 {
+            frames.0.extend_from_slice(MAGIC);
+        }
+        let (file, path, offset) = (&*segment.file, &*segment.path, segment.length);
+        SegmentWriter { disk, file, path, frames, offset, written: SegmentContent::default() }
+    }
+
+    fn position(&self) -> u64 {
+        self.offset + self.frames.0.len() as u64
+    }
+
+    fn record(&mut self, at: Revision, push: impl FnOnce(&mut FrameBuffer)) -> Result<(), Error> {
+        let before = self.position();
+        // Batches are bounded far below that, see `replica::apply`.
+        let offset =
+            u32::try_from(before).map_err(|_| fail(self.path)(io::ErrorKind::FileTooLarge.into()))?;
+        push(&mut self.frames);
+        self.written.entries.push(RecordLocation::new(at, offset));
+        self.written.record_bytes += self.position() - before;
+        self.flush_from(PIECE_BYTES)
+    }
+
+    fn removed<'r>(&mut self, revisions: &'r [Revision]) -> Result<&'r [Revision], Error> {
+        self.written.removals.push(self.position());
+        let rest = self.frames.removed(revisions);
+        self.flush_from(PIECE_BYTES)?;
+        Ok(rest)
+    }
+
+    fn commit(mut self, summary: &KeyspaceSummary) -> Result<(SegmentContent, u64), Error> {
+        self.frames.commit(summary);
+        self.flush_from(0)?;
+        Ok((self.written, self.offset))
+    }
+
+    fn flush_from(&mut self, least: usize) -> Result<(), Error> {
+        if self.frames.0.len() >= least {
+            self.disk.write_at(self.file, &self.frames.0, self.offset).map_err(fail(self.path))?;
+            self.offset += self.frames.0.len() as u64;
+            self.frames.0.clear();
+        }
+        Ok(())
+    }
+}
+
+/// The segments at one moment.
+struct SegmentsView<D: Disk> {
+    disk: Arc<D>,
+    segments: Arc<Segments<D>>,
+}
+
+impl<D: Disk> fmt::Debug for SegmentsView<D> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "View({} segments)", self.segments.len())
+    }
+}
+
+/// Reads the record at `offset` of a segment.
+fn read<D: Disk>(
+    reader: &mut FrameReader<'_, D>,
+    segment: &Segment<D::File>,
+    offset: u64,
+) -> Result<(Revision, KeyRecord), Error> {
+    let frame = reader.frame(offset).map_err(|error| fail(&segment.path)(error))?;
+    let record =
+        frame.filter(|frame| frame.kind == FrameKind::Record).and_then(|frame| stored::decode(frame.body));
+    record.ok_or_else(|| damaged(&segment.path, format!("the record at byte {offset} is damaged")))
+}
+
+/// How many bytes to read at `start` for these records, each an offset and an extent: for the first, and those that follow it closely.
+fn neighbours_bytes(start: u64, places: impl Iterator<Item = (u64, u64)>) -> usize {
+    let mut end = start;
+    for (offset, extent) in places {
+        if end > start && (offset > end + GAP_BYTES || offset + extent > start + AHEAD_BYTES as u64) {
+            break;
+        }
+        end = offset + extent;
+    }
+    // An extent includes whatever frames follow the record.
+    usize::try_from(end - start).map_or(AHEAD_BYTES, |bytes| bytes.min(AHEAD_BYTES))
+}
+
+impl<D: Disk> Archive for SegmentsView<D> {
+    fn get(&self, at: Revision) -> Result<Option<KeyRecord>, ArchiveError> {
+        let Some(number) = covering(&self.segments, at) else { return Ok(None) };
+        let segment = &self.segments[number];
+        let Some((offset, extent)) = segment.place(at) else { return Ok(None) };
+        let ahead = usize::try_from(extent.min(GUESS_BYTES)).unwrap_or(HEAD_BYTES);
+        let mut reader = FrameReader::new(&*self.disk, &*segment.file, segment.length, ahead);
+        Ok(Some(read(&mut reader, segment, offset)?.1))
+    }
+
+    fn get_each(
+        &self,
+        revisions: &[Revision],
+        take: &mut dyn FnMut(Option<KeyRecord>),
+    ) -> Result<(), ArchiveError> {
+        let mut rest = revisions;
+        while let Some(first) = rest.first() {
+            let Some(number) = covering(&self.segments, *first) else {
+                take(None);
+                rest = &rest[1..];
+                continue;
+            };
+            let segment = &self.segments[number];
+            let next = self.segments[number + 1..].iter().find_map(Segment::first);
+            let these;
+            (these, rest) = rest.split_at(rest.partition_point(|at| next.is_none_or(|next| *at < next)));
+            let places: Vec<_> = these.iter().map(|at| segment.place(*at)).collect();
+            let mut reader = FrameReader::new(&*self.disk, &*segment.file, segment.length, 0);
+            let mut read_until = 0;
+            for (number, place) in places.iter().enumerate() {
+                let Some((offset, _)) = *place else {
+                    take(None);
+                    continue;
+                };
+                if offset >= read_until {
+                    let bytes = neighbours_bytes(offset, places[number..].iter().flatten().copied());
+                    reader.read_ahead(bytes);
+                    read_until = offset + bytes as u64;
+                }
+                take(Some(read(&mut reader, segment, offset)?.1));
+            }
+        }
+        Ok(())
+    }
+
+    fn scan(
+        &self,
+        from: Revision,
+        take: &mut dyn FnMut(Revision, KeyRecord) -> bool,
+    ) -> Result<(), ArchiveError> {
+        for segment in &self.segments[covering(&self.segments, from).unwrap_or(0)..] {
+            let mut reader = FrameReader::new(&*self.disk, &*segment.file, segment.length, AHEAD_BYTES);
+            for entry in segment.live(from) {
+                let (at, record) = read(&mut reader, segment, entry.offset.into())?;
+                if !take(at, record) {
+                    return Ok(());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn view(&self) -> Arc<dyn Archive> {
+        Arc::new(SegmentsView { disk: Arc::clone(&self.disk), segments: Arc::clone(&self.segments) })
+    }
+}
+
+impl<D: Disk> Archive for DiskArchive<D> {
+    fn get(&self, at: Revision) -> Result<Option<KeyRecord>, ArchiveError> {
+        self.view_now().get(at)
+    }
+
+    fn scan(
+        &self,
+        from: Revision,
+        take: &mut dyn FnMut(Revision, KeyRecord) -> bool,
+    ) -> Result<(), ArchiveError> {
+        self.view_now().scan(from, take)
+    }
+
+    fn view(&self) -> Arc<dyn Archive> {
+        Arc::new(self.view_now())
+    }
+}
+
+/// Carries out changes of leases.
+fn change(leases: &mut StoredLeases, changes: &LeaseChanges) {
+    for (id, times) in changes {
+        match times {
+            Some(times) => leases.insert(*id, *times),
+            None => leases.remove(id),
+        };
+    }
+}

@@ -1,0 +1,331 @@
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+//! A keyspace that writes to an archive, beside what it holds itself. Damage, full disks and failed syncs.
+
+use std::fs::File;
+
+use bytes::Bytes;
+use etcd_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest};
+
+use super::files::KeyspaceDirs;
+use super::*;
+use crate::keyspace::v3::Keyspace;
+use crate::keyspace::v3::request::{GrantLease, V3Op, V3Request};
+use crate::storage::raft_log::test_disk::{TestDisk, temp_dir};
+use crate::testing::random::Draw;
+
+/// A whole keyspace: records, leases and what it says of itself.
+pub(super) type KeyspaceContent = (Vec<(Revision, KeyRecord)>, StoredLeases, KeyspaceSummary);
+
+pub(super) fn content(keyspace: &Keyspace, index: u64) -> KeyspaceContent {
+    let (frozen, mut records) = (keyspace.freeze(index), Vec::new());
+    let taken = frozen.for_each(|at, record| {
+        records.push((at, record.clone()));
+        Ok::<_, ArchiveError>(())
+    });
+    taken.unwrap();
+    (records, frozen.leases().clone(), *frozen.summary())
+}
+
+/// What a start finds in a directory.
+pub(super) fn found(dir: &Path) -> Option<KeyspaceContent> {
+    let OpenedArchive { archive, mut keyspace, summary, .. } = DiskArchive::open(OsDisk, dir).unwrap()?;
+    keyspace.records_mut().set_archive(Arc::new(archive));
+    Some(content(&keyspace, summary.index))
+}
+
+/// A keyspace with an archive of small segments.
+pub(super) struct TestArchive<D: Disk> {
+    pub(super) keyspace: Keyspace,
+    pub(super) archive: Arc<DiskArchive<D>>,
+    pub(super) index: u64,
+    leases: LeaseChanges,
+}
+
+impl<D: Disk> TestArchive<D> {
+    pub(super) fn new(disk: D, dir: &Path) -> TestArchive<D> {
+        let mut archive = DiskArchive::new(disk, dir);
+        archive.segment_bytes = 8 << 10;
+        TestArchive::with(archive, Keyspace::default(), 0)
+    }
+
+    pub(super) fn with(archive: DiskArchive<D>, mut keyspace: Keyspace, index: u64) -> TestArchive<D> {
+        let archive = Arc::new(archive);
+        keyspace.records_mut().set_archive(Arc::clone(&archive) as _);
+        TestArchive { keyspace, archive, index, leases: LeaseChanges::new() }
+    }
+
+    pub(super) fn apply(&mut self, op: V3Op) {
+        self.index += 1;
+        let request = V3Request::own(self.index.cast_signed(), op);
+        self.keyspace.apply(request).unwrap();
+    }
+
+    pub(super) fn put(&mut self, key: u64, bytes: usize) {
+        let value = Bytes::from(format!("{:0bytes$}", self.index));
+        self.apply(V3Op::Put(PutRequest { key: name(key), value, ..PutRequest::default() }));
+    }
+
+    /// Some request: mostly puts of few keys.
+    pub(super) fn step(&mut self, draw: &mut Draw) {
+        let (key, id) = (draw.below(40), draw.below(6).cast_signed() + 1);
+        match draw.below(40) {
+            0 => {
+                let revision = self.keyspace.revision() - draw.below(4).cast_signed();
+                self.apply(V3Op::Compact(CompactionRequest { revision, physical: false }));
+            }
+            1..=5 => {
+                let range_end = name(key + draw.below(3));
+                self.apply(V3Op::DeleteRange(DeleteRangeRequest {
+                    key: name(key),
+                    range_end,
+                    prev_kv: false,
+                }));
+            }
+            6 | 7 => self.apply(V3Op::GrantLease(GrantLease { id, ttl_s: 60 })),
+            8 => self.apply(V3Op::RenewLease(id)),
+            9 => self.apply(V3Op::RevokeLease(id)),
+            10..=14 => {
+                let lease = if self.keyspace.leases().get(id).is_some() { id } else { 0 };
+                self.apply(V3Op::Put(PutRequest { key: name(key), lease, ..PutRequest::default() }));
+            }
+            _ => self.put(key, usize::try_from(draw.below(400)).unwrap()),
+        }
+    }
+
+    pub(super) fn write(&mut self) -> Result<(), Error> {
+        let changes = self.keyspace.take_changes(self.index);
+        self.leases.extend(changes.leases);
+        let (added, removed) = (&*changes.records.added, &*changes.records.removed);
+        self.archive.write(&ArchiveBatch {
+            summary: &changes.summary,
+            added,
+            removed,
+            leases: &self.leases,
+        })?;
+        self.leases.clear();
+        self.keyspace.records_mut().forget_written();
+        Ok(())
+    }
+
+    pub(super) fn content(&self) -> KeyspaceContent {
+        content(&self.keyspace, self.index)
+    }
+}
+
+fn name(key: u64) -> Bytes {
+    format!("k{key:02}").into()
+}
+
+fn files(dir: &Path) -> Vec<String> {
+    let name = |entry: std::io::Result<std::fs::DirEntry>| entry.unwrap().file_name().into_string().unwrap();
+    let mut names: Vec<String> = std::fs::read_dir(dir).unwrap().map(name).collect();
+    names.sort_by_key(|name| names::numbers(Path::new(name)));
+    names
+}
+
+#[test]
+fn what_was_written_is_read_and_found_again() {
+    let dir = temp_dir();
+    let mut stage = TestArchive::new(OsDisk, dir.path());
+    let mut draw = Draw(1);
+    let (mut kept, mut cleaned) = (None, 0);
+    for round in 0..3000 {
+        stage.step(&mut draw);
+        if draw.below(20) == 0 {
+            stage.keyspace.prune(7);
+            let before = stage.content();
+            stage.write().unwrap();
+            assert!(stage.content() == before, "round {round}");
+            cleaned += u32::from(stage.archive.clean().unwrap());
+            assert!(stage.content() == before, "round {round}, cleaned {cleaned}");
+        }
+        if round == 1500 {
+            kept = Some((stage.keyspace.freeze(0), content(&stage.keyspace, 0)));
+        }
+    }
+    assert!(cleaned > 5);
+    let (frozen, before) = kept.unwrap();
+    let mut records = Vec::new();
+    let taken = frozen.for_each(|at, record| {
+        records.push((at, record.clone()));
+        Ok::<_, ArchiveError>(())
+    });
+    taken.unwrap();
+    assert!(records == before.0, "a view has changed");
+    stage.write().unwrap();
+    assert!(found(dir.path()).unwrap() == stage.content());
+    // All that is left after a compaction is what is there now.
+    let revision = stage.keyspace.revision();
+    stage.apply(V3Op::Compact(CompactionRequest { revision, physical: false }));
+    while stage.keyspace.prune(100).is_some() {}
+    stage.write().unwrap();
+    let before = stage.archive.usage();
+    stage.archive.defragment().unwrap();
+    let after = stage.archive.usage();
+    assert!(after.size < before.size / 2 && after.in_use <= after.size, "{before:?} {after:?}");
+    assert!(stage.content().0.len() <= 40 && found(dir.path()).unwrap() == stage.content());
+}
+
+#[test]
+fn a_full_disk_loses_nothing() {
+    let (dir, disk) = (temp_dir(), TestDisk::default());
+    let mut stage = TestArchive::new(disk.clone(), dir.path());
+    let mut draw = Draw(2);
+    let mut failed = 0;
+    for _ in 0..200 {
+        (0..20).for_each(|_| stage.step(&mut draw));
+        stage.keyspace.prune(10);
+        let before = stage.content();
+        disk.set_room((draw.below(2) == 0).then(|| draw.below(9000)));
+        failed += u32::from(stage.write().is_err_and(|error| error.is_full()));
+        let _ = stage.archive.clean();
+        assert!(stage.content() == before);
+    }
+    assert!(failed > 20);
+    disk.set_room(None);
+    stage.write().unwrap();
+    assert!(found(dir.path()).unwrap() == stage.content());
+}
+
+/// After a sync that failed nobody knows what is on disk: it is written anew.
+#[test]
+fn a_failed_sync_is_made_good() {
+    let (dir, disk) = (temp_dir(), TestDisk::default());
+    let mut stage = TestArchive::new(disk.clone(), dir.path());
+    stage.put(1, 100);
+    stage.write().unwrap();
+    stage.archive.sync().unwrap();
+    stage.put(2, 100);
+    stage.write().unwrap();
+    disk.break_syncs();
+    assert!(stage.archive.sync().is_err() && stage.archive.sync().is_err());
+    disk.mend_syncs();
+    stage.put(3, 100);
+    stage.write().unwrap();
+    stage.archive.sync().unwrap();
+    let left = temp_dir();
+    disk.lay_out(disk.calls(), left.path(), &mut || false);
+    assert!(found(left.path()).unwrap() == stage.content());
+}
+
+#[test]
+fn damage_is_said_with_the_file() {
+    let dir = temp_dir();
+    let mut stage = TestArchive::new(OsDisk, dir.path());
+    for key in 0..60 {
+        stage.put(key, 500);
+        stage.write().unwrap();
+    }
+    let whole = stage.content();
+    drop(stage);
+    let names = files(dir.path());
+    assert!(names.len() > 3, "{names:?}");
+    let refused = || DiskArchive::open(OsDisk, dir.path()).err().unwrap().to_string();
+    let (second, last) = (dir.path().join(&names[1]), dir.path().join(names.last().unwrap()));
+    let bytes = std::fs::read(&second).unwrap();
+    let mut other = bytes.clone();
+    other[3000] ^= 1;
+    std::fs::write(&second, &other).unwrap();
+    let said = refused();
+    assert!(said.contains("2-2.keys: the record at byte ") && said.contains("Otherwise leave"), "{said}");
+    std::fs::remove_file(&second).unwrap();
+    let said = refused();
+    assert!(said.contains("2-2.keys: missing"), "{said}");
+    std::fs::write(&second, &bytes).unwrap();
+    assert!(found(dir.path()).unwrap() == whole);
+    // The end of the last one may have been cut off by a crash; whether anything is lost, the raft log tells.
+    let cut = std::fs::metadata(&last).unwrap().len() - 5;
+    File::options().write(true).open(&last).unwrap().set_len(cut).unwrap();
+    let OpenedArchive { archive, keyspace, summary, tail } =
+        DiskArchive::open(OsDisk, dir.path()).unwrap().unwrap();
+    assert_eq!((summary.index, tail.unwrap().path), (59, last));
+    let mut stage = TestArchive::with(archive, keyspace, summary.index);
+    stage.put(59, 500);
+    stage.write().unwrap();
+    assert!(found(dir.path()).unwrap() == stage.content());
+}
+
+#[test]
+fn the_keyspace_in_use_is_the_one_that_the_state_has_reached() {
+    let member = temp_dir();
+    std::fs::create_dir(member.path().join("state")).unwrap();
+    let home = KeyspaceDirs::new(member.path());
+    assert!(home.open(100).unwrap().is_none());
+    let first = home.first();
+    home.prepare(first.dir()).unwrap();
+    let mut stage = TestArchive::with(first, Keyspace::default(), 50);
+    stage.put(1, 1);
+    stage.write().unwrap();
+    stage.archive.sync().unwrap();
+    home.mark();
+    // One that comes with a snapshot, and the same again, which is not whole.
+    let mut keyspace = Keyspace::default();
+    let put = PutRequest { key: name(2), ..PutRequest::default() };
+    keyspace.apply(V3Request::own(0, V3Op::Put(put))).unwrap();
+    let mut filler = fill::ArchiveFiller::new(home.arriving(200).unwrap());
+    content(&keyspace, 200).0.into_iter().for_each(|(at, record)| filler.add(at, record).unwrap());
+    let arrived = filler.finish(&keyspace, 200);
+    let second = fill::ArchiveFiller::new(home.arriving(200).unwrap());
+    let index = |applied| home.open(applied).unwrap().map(|opened| opened.summary.index);
+    assert_eq!((index(51), index(199), index(200)), (Some(51), Some(51), Some(200)));
+    let arrived = arrived.unwrap_or_else(|error| panic!("{error}"));
+    arrived.keep();
+    drop((second, stage));
+    home.remove_others(arrived.dir());
+    assert_eq!(files(&member.path().join("keyspace")), ["200-0"]);
+    arrived.discard();
+    drop(arrived);
+    let said = home.open(300).err().unwrap().to_string();
+    assert!(said.contains("member has been using it"), "{said}");
+}
+
+#[test]
+fn a_start_finds_the_checkpoint_of_the_leases_and_an_earlier_release_passes_it_over() {
+    let dir = temp_dir();
+    let mut stage = TestArchive::new(OsDisk, dir.path());
+    stage.apply(V3Op::GrantLease(GrantLease { id: 1, ttl_s: 60 }));
+    for (op, checkpoint) in [(V3Op::CheckpointLeases(()), Some(2)), (V3Op::RestartLeases(()), None)] {
+        stage.apply(op);
+        stage.write().unwrap();
+        stage.archive.defragment().unwrap();
+        let OpenedArchive { keyspace, summary, .. } = DiskArchive::open(OsDisk, dir.path()).unwrap().unwrap();
+        assert_eq!(keyspace.leases().checkpoint(), checkpoint);
+
+        let mut frames = FrameBuffer::default();
+        frames.commit(&summary);
+        // As those releases read a commit.
+        let read: (u64, i64, i64, crate::keyspace::v2::Digest) =
+            postcard::from_bytes(&frames.0[HEAD_BYTES..]).unwrap();
+        assert_eq!(read, (summary.index, summary.revision, summary.compacted, summary.digest));
+    }
+}
+
+#[test]
+fn neighbours_are_read_together() {
+    let bytes = |places: &[(u64, u64)]| neighbours_bytes(places[0].0, places.iter().copied());
+    assert_eq!(bytes(&[(8, 100), (108, 100), (1000, 8), (9000, 100)]), 1000);
+    assert_eq!(bytes(&[(8, 200 << 10), (8 + (200 << 10), 200 << 10)]), 200 << 10);
+    assert_eq!(bytes(&[(8, 1 << 20)]), AHEAD_BYTES);
+}
+
+#[test]
+fn records_that_are_read_together_are_those_that_are_read_one_by_one() {
+    let dir = temp_dir();
+    let (mut stage, mut draw) = (TestArchive::new(OsDisk, dir.path()), Draw(2));
+    for round in 0..30 {
+        for _ in 0..30 {
+            stage.step(&mut draw);
+        }
+        let value = vec![b'v'; if round % 10 == 0 { AHEAD_BYTES } else { 5000 }].into();
+        stage.apply(V3Op::Put(PutRequest { key: name(draw.below(40)), value, ..PutRequest::default() }));
+        stage.write().unwrap();
+        stage.archive.clean().unwrap();
+        let all =
+            (0..stage.keyspace.revision() + 2).flat_map(|main| [0, 1].map(|sub| Revision { main, sub }));
+        let wanted: Vec<Revision> = all.filter(|_| draw.below(3) > 0).collect();
+        let (view, mut found) = (stage.archive.view(), Vec::new());
+        view.get_each(&wanted, &mut |record| found.push(record)).unwrap();
+        assert!(found.into_iter().eq(wanted.iter().map(|at| view.get(*at).unwrap())), "round {round}");
+    }
+}

@@ -1,0 +1,370 @@
+//! A snapshot of the whole state, for a member that needs entries which the log no longer has. It is taken at
+//! one moment, and written and read as a stream.
+//!
+//! ```text
+//! snapshot = version:u8 record..    record = length:u32 body[length]    (postcard; lengths in network order)
+//! records:   one Head, the events, the nodes (directories before what they hold); version 4 goes on with the v3 keyspace:
+//!            its summary with the leases, its records in the order of revisions (in the form of `mvcc::stored`), an empty one
+//! ```
+//!
+//! A state whose v3 keyspace was never written to has version 3, which members of the first release read too.
+//!
+//! A [`Snapshot`] shares its data with the machine, which goes on changing. So taking one costs the same for
+//! a keyspace of any size, and writing it needs no copy in memory. Reading builds the machine record by
+//! record. The bytes depend only on the state: two members write the same bytes for the same index.
+
+use std::io::{self, Read, Write};
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::keyspace::v2::frozen::{FrozenTree, StoredRef};
+use crate::keyspace::v2::image::{StoredNode, TreeImageError};
+use crate::keyspace::v2::{Digest, Event, Tree};
+use crate::keyspace::v3::Keyspace;
+use crate::keyspace::v3::records::{ArchiveError, KeyRecord, RecentRecords, Revision};
+use crate::keyspace::v3::stored::{self, FrozenKeyspace, KeyspaceSummary, Restoring, StoredLeases};
+use crate::state_machine::membership::Membership;
+use crate::state_machine::{Alarms, Machine, Position};
+
+/// The version of a snapshot without a v3 keyspace.
+const VERSION_V2: u8 = 3;
+/// The version of one with it.
+const VERSION: u8 = 4;
+/// The largest record. An event holds a node before and after the change, so it may hold two values of at
+/// most 10 MiB each.
+const MAX_RECORD_BYTES: usize = 64 << 20;
+
+/// The state at one position. It does not change any more.
+#[derive(Debug)]
+pub struct Snapshot {
+    membership: Membership,
+    alarms: Alarms,
+    applied: Position,
+    digest: Digest,
+    tree: FrozenTree,
+    keyspace: Option<FrozenKeyspace>,
+}
+
+/// The first record of a snapshot.
+#[derive(Serialize, Deserialize)]
+struct Head {
+    membership: Membership,
+    alarms: Alarms,
+    applied: Position,
+    digest: Digest,
+    index: u64,
+    events: u64,
+    nodes: u64,
+}
+
+/// Why a snapshot cannot be read.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum SnapshotError {
+    /// It has another version of the format.
+    #[error("snapshot of version {0}, this program reads versions {VERSION_V2} and {VERSION}")]
+    Version(u8),
+    /// A record cannot be decoded.
+    #[error("damaged snapshot: the record at byte {offset} is unreadable")]
+    Damaged {
+        /// The position in the snapshot, in bytes.
+        offset: u64,
+    },
+    /// There are bytes after the last record.
+    #[error("damaged snapshot: something follows its last record at byte {offset}")]
+    Trailing {
+        /// Where.
+        offset: u64,
+    },
+    #[error("reading the snapshot at byte {offset}: {error}")]
+    Read {
+        /// Where.
+        offset: u64,
+        error: String,
+    },
+    /// The state in it does not have the digest that it states.
+    #[error("damaged snapshot: the digest of its state is {found}, not {wanted}")]
+    Digest {
+        /// The digest in the snapshot.
+        wanted: Digest,
+        /// The digest of the state that was read.
+        found: Digest,
+    },
+    /// The records of the v3 keyspace cannot be kept.
+    #[error(transparent)]
+    Archive(#[from] ArchiveError),
+    /// The stored nodes do not make a tree.
+    #[error(transparent)]
+    Image(#[from] TreeImageError),
+}
+
+impl Machine {
+    /// Takes a snapshot of the state for an image on disk: without the v3 keyspace if that has an archive. This is cheap for
+    /// a state of any size, because the snapshot shares its data with the machine. As long as it is kept, each later change
+    /// copies the part that it changes.
+    pub fn freeze(&self) -> Snapshot {
+        self.frozen(!self.keyspace.records().has_archive())
+    }
+
+    /// Takes a snapshot of the whole state, for another member. See [`crate::keyspace::v3::Keyspace::freeze`] for what it costs.
+    pub fn freeze_whole(&self) -> Snapshot {
+        self.frozen(true)
+    }
+
+    fn frozen(&self, with_keyspace: bool) -> Snapshot {
+        let is_there = with_keyspace && !self.keyspace.is_untouched();
+        Snapshot {
+            keyspace: is_there.then(|| self.keyspace.freeze(self.applied.index.max(self.keyspace_index))),
+            membership: self.membership.clone(),
+            alarms: self.alarms.clone(),
+            applied: self.applied,
+            digest: self.digest(),
+            tree: self.tree.freeze(),
+        }
+    }
+
+    /// The whole state as the bytes of a snapshot.
+    pub fn snapshot(&self) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        self.freeze_whole().write_to(&mut bytes).expect("writing to memory does not fail");
+        bytes
+    }
+
+    /// The state from the bytes of a snapshot.
+    ///
+    /// # Errors
+    /// [`SnapshotError`] if any part of it cannot be read.
+    pub fn from_snapshot(bytes: &[u8]) -> Result<Machine, SnapshotError> {
+        let mut records = RecentRecords::new();
+        let mut machine = read(bytes, &mut |at, record| {
+            records.insert(at, Arc::new(record));
+            Ok(())
+        })?;
+        machine.keyspace.records_mut().load(records);
+        Ok(machine)
+    }
+}
+
+impl Snapshot {
+    /// The position of the state.
+    pub fn applied(&self) -> Position {
+        self.applied
+    }
+
+    pub fn membership(&self) -> &Membership {
+        &self.membership
+    }
+
+    pub fn alarms(&self) -> &Alarms {
+        &self.alarms
+    }
+
+    /// The digest of the state: [`Machine::digest`].
+    pub fn digest(&self) -> Digest {
+        self.digest
+    }
+
+    pub fn tree(&self) -> &FrozenTree {
+        &self.tree
+    }
+
+    /// The v3 keyspace, if the snapshot has one.
+    pub fn keyspace(&self) -> Option<&FrozenKeyspace> {
+        self.keyspace.as_ref()
+    }
+
+    /// Encodes the snapshot. Needs only the memory for the largest record.
+    ///
+    /// # Errors
+    /// Errors of `to` and of the v3 keyspace's archive.
+    pub fn write_to(&self, to: &mut impl Write) -> io::Result<()> {
+        self.write(self.keyspace.as_ref(), to)
+    }
+
+    /// Encodes the snapshot without the v3 keyspace.
+    ///
+    /// # Errors
+    /// Errors of `to`.
+    pub fn write_v2_to(&self, to: &mut impl Write) -> io::Result<()> {
+        self.write(None, to)
+    }
+
+    fn write(&self, keyspace: Option<&FrozenKeyspace>, to: &mut impl Write) -> io::Result<()> {
+        let mut buffer = Vec::new();
+        to.write_all(&[if keyspace.is_some() { VERSION } else { VERSION_V2 }])?;
+        let head = Head {
+            membership: self.membership.clone(),
+            alarms: self.alarms.clone(),
+            applied: self.applied,
+            digest: self.digest,
+            index: self.tree.index(),
+            events: self.tree.events().len() as u64,
+            nodes: self.tree.len() as u64,
+        };
+        write_record(to, &mut buffer, &head)?;
+        for event in self.tree.events() {
+            write_record(to, &mut buffer, &**event)?;
+        }
+        self.tree
+            .for_each(&mut |path: &str, node: StoredRef<'_>| write_record(to, &mut buffer, &(path, node)))?;
+        let Some(keyspace) = keyspace else { return Ok(()) };
+        write_record(to, &mut buffer, &(keyspace.summary(), keyspace.leases()))?;
+        let written = keyspace.for_each(|at, record| {
+            buffer.clear();
+            stored::encode(at, record, &mut buffer);
+            write_body(to, &buffer).map_err(WriteFailure::To)
+        });
+        written.map_err(|error| match error {
+            WriteFailure::To(error) => error,
+            WriteFailure::Archive(error) => io::Error::other(error),
+        })?;
+        write_body(to, &[])
+    }
+}
+
+/// Why a record is not written.
+enum WriteFailure {
+    To(io::Error),
+    Archive(ArchiveError),
+}
+
+impl From<ArchiveError> for WriteFailure {
+    fn from(error: ArchiveError) -> WriteFailure {
+        WriteFailure::Archive(error)
+    }
+}
+
+fn write_record(to: &mut impl Write, buffer: &mut Vec<u8>, record: &impl Serialize) -> io::Result<()> {
+    buffer.clear();
+    *buffer = postcard::to_extend(record, std::mem::take(buffer)).map_err(io::Error::other)?;
+    write_body(to, buffer)
+}
+
+fn write_body(to: &mut impl Write, body: &[u8]) -> io::Result<()> {
+    let length = u32::try_from(body.len()).map_err(io::Error::other)?;
+    to.write_all(&length.to_be_bytes())?;
+    to.write_all(body)
+}
+
+/// Takes the records of a v3 keyspace, in the order of revisions.
+pub type Keep<'a> = dyn FnMut(Revision, KeyRecord) -> Result<(), ArchiveError> + 'a;
+
+/// Reads a snapshot to its end. The records of the v3 keyspace go to `keep`; it is up to the caller to give them to the
+/// keyspace.
+///
+/// # Errors
+/// [`SnapshotError`].
+pub fn read(from: impl Read, keep: &mut Keep<'_>) -> Result<Machine, SnapshotError> {
+    let mut records = SnapshotRecords { from, offset: 0, buffer: Vec::new(), error: None };
+    let mut version = [0];
+    records.fill(&mut version)?;
+    if ![VERSION_V2, VERSION].contains(&version[0]) {
+        return Err(SnapshotError::Version(version[0]));
+    }
+    let head: Head = records.next()?;
+    let events = (0..head.events).map(|_| records.next()).collect::<Result<Vec<Event>, _>>()?;
+    let nodes = (0..head.nodes).map_while(|_| records.next_or_stop::<(String, StoredNode)>());
+    let tree = Tree::from_stored(head.index, nodes, events);
+    // A read error is reported first, because it is the reason for a broken tree.
+    records.error.take().map_or(Ok(()), Err)?;
+    let keyspace = if version[0] == VERSION { Some(read_keyspace(&mut records, keep)?) } else { None };
+    records.end()?;
+    let mut machine = Machine::new(tree?, head.membership, head.alarms, head.applied);
+    check(head.digest, machine.digest())?;
+    if let Some((keyspace, summary)) = keyspace {
+        check(summary.digest, keyspace.digest())?;
+        machine.set_keyspace(keyspace, summary.index);
+    }
+    Ok(machine)
+}
+
+fn check(wanted: Digest, found: Digest) -> Result<(), SnapshotError> {
+    if found == wanted { Ok(()) } else { Err(SnapshotError::Digest { wanted, found }) }
+}
+
+fn read_keyspace(
+    records: &mut SnapshotRecords<impl Read>,
+    keep: &mut Keep<'_>,
+) -> Result<(Keyspace, KeyspaceSummary), SnapshotError> {
+    let (summary, leases): (KeyspaceSummary, StoredLeases) = records.next()?;
+    let mut restoring = Restoring::new(&summary, &leases);
+    loop {
+        let damaged = SnapshotError::Damaged { offset: records.offset };
+        let body = records.next_body()?;
+        if body.is_empty() {
+            return Ok((restoring.finish(), summary));
+        }
+        let (at, record) = stored::decode(body).ok_or(damaged)?;
+        restoring.add(at, &record);
+        keep(at, record)?;
+    }
+}
+
+/// Reads records one after the other.
+struct SnapshotRecords<R> {
+    from: R,
+    offset: u64,
+    buffer: Vec<u8>,
+    error: Option<SnapshotError>,
+}
+
+impl<R: Read> SnapshotRecords<R> {
+    fn next<T: for<'a> Deserialize<'a>>(&mut self) -> Result<T, SnapshotError> {
+        let damaged = SnapshotError::Damaged { offset: self.offset };
+        match postcard::take_from_bytes(self.next_body()?) {
+            Ok((record, [])) => Ok(record),
+            Ok(_) | Err(_) => Err(damaged),
+        }
+    }
+
+    fn next_body(&mut self) -> Result<&[u8], SnapshotError> {
+        let damaged = SnapshotError::Damaged { offset: self.offset };
+        let mut length = [0; 4];
+        self.fill(&mut length)?;
+        let length = u32::from_be_bytes(length) as usize;
+        if length > MAX_RECORD_BYTES {
+            return Err(damaged);
+        }
+        let mut buffer = std::mem::take(&mut self.buffer);
+        buffer.clear();
+        // The buffer grows with the bytes that arrive, so a wrong length does not allocate memory.
+        let got = (&mut self.from).take(length as u64).read_to_end(&mut buffer);
+        let got = got.map_err(|error| self.failed(&error))?;
+        self.offset += got as u64;
+        self.buffer = buffer;
+        if got == length { Ok(&self.buffer) } else { Err(damaged) }
+    }
+
+    fn next_or_stop<T: for<'a> Deserialize<'a>>(&mut self) -> Option<T> {
+        self.next().map_err(|error| self.error = Some(error)).ok()
+    }
+
+    fn fill(&mut self, bytes: &mut [u8]) -> Result<(), SnapshotError> {
+        match self.from.read_exact(bytes) {
+            Ok(()) => {
+                self.offset += bytes.len() as u64;
+                Ok(())
+            }
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                Err(SnapshotError::Damaged { offset: self.offset })
+            }
+            Err(error) => Err(self.failed(&error)),
+        }
+    }
+
+    fn end(&mut self) -> Result<(), SnapshotError> {
+        match self.from.read(&mut [0]) {
+            Ok(0) => Ok(()),
+            Ok(_) => Err(SnapshotError::Trailing { offset: self.offset }),
+            Err(error) => Err(self.failed(&error)),
+        }
+    }
+
+    fn failed(&self, error: &io::Error) -> SnapshotError {
+        SnapshotError::Read { offset: self.offset, error: error.to_string() }
+    }
+}
+
+#[cfg(test)]
+#[path = "snapshot_tests.rs"]
+mod tests;

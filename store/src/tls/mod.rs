@@ -1,0 +1,474 @@
+//! TLS between members and towards clients: configurations whose certificates are read again when their files change,
+//! connections that end when their certificate no longer counts, and handshake errors as sentences that name the cause and the cure.
+
+mod open;
+mod own;
+mod revoked;
+mod stream;
+#[cfg(test)]
+mod tests;
+mod trust;
+mod version_1;
+
+use std::io;
+use std::net::IpAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use rustls::client::danger::ServerCertVerifier;
+use rustls::client::{ResolvesClientCert, Resumption};
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
+use rustls::{
+    CertificateError, ClientConfig, CommonState, ProtocolVersion, ServerConfig, SignatureScheme,
+    SupportedCipherSuite, SupportedProtocolVersion,
+};
+use tokio_rustls::TlsConnector;
+
+use self::open::OpenCertificates;
+pub(crate) use self::open::{Guard, Guarded};
+pub use self::own::make_own;
+pub use self::revoked::RevocationList;
+pub(crate) use self::stream::TlsStream;
+use self::trust::{CertificateOwner, Trust};
+use crate::client::pem::{self, FileError};
+use crate::client::{AnyCertificate, FromFiles, ServerVerifier};
+use crate::config::{Tls, Url};
+use crate::flags::url;
+use tokio::io::{AsyncRead, AsyncWrite};
+
+/// The protocols of clients, as TLS names them.
+pub(crate) const HTTP1: &[u8] = b"http/1.1";
+pub(crate) const HTTP2: &[u8] = b"h2";
+/// The same on a connection from `--proxy`. The proxy forwards other clients' requests, so the name in its certificate is not their
+/// user.
+pub(crate) const PROXIED_HTTP1: &[u8] = b"proxied-http/1.1";
+pub(crate) const PROXIED_HTTP2: &[u8] = b"proxied-h2";
+/// The protocols of the client port, in order of preference.
+pub(crate) const CLIENT_PROTOCOLS: &[&[u8]] = &[PROXIED_HTTP2, PROXIED_HTTP1, HTTP2, HTTP1];
+
+/// Whether a connection is one of `--proxy`.
+pub(crate) fn is_proxied(protocol: &[u8]) -> bool {
+    [PROXIED_HTTP1, PROXIED_HTTP2].contains(&protocol)
+}
+
+/// The TLS of one side of connections: rustls's configuration, and the certificates that it has accepted.
+#[derive(Debug)]
+pub struct TlsSide<C> {
+    pub(crate) config: Arc<C>,
+    /// `None` if the other side is not verified.
+    open: Option<Arc<OpenCertificates>>,
+    /// `None` if this side shows no certificate.
+    own: Option<Arc<OwnCertificate>>,
+    /// As [`Tls::takes_any_host`].
+    pub(crate) takes_any_host: bool,
+}
+
+/// The TLS of a listener.
+pub type ServerTls = TlsSide<ServerConfig>;
+/// The TLS for dialling members.
+pub type ClientTls = TlsSide<ClientConfig>;
+
+impl<C> Clone for TlsSide<C> {
+    fn clone(&self) -> Self {
+        TlsSide { config: Arc::clone(&self.config), open: self.open.clone(), own: self.own.clone(), ..*self }
+    }
+}
+
+impl<C> TlsSide<C> {
+    fn new(config: C, trust: Option<Arc<Trust>>, own: Option<Arc<OwnCertificate>>) -> Self {
+        let open = trust.map(|trust| OpenCertificates::new(trust, own.clone()));
+        TlsSide { config: Arc::new(config), open, own, takes_any_host: false }
+    }
+
+    /// A number that changes when this side's own certificate is replaced. Reads no files: where the other side is verified, a task
+    /// checks them every second.
+    pub(crate) fn certificate_version(&self) -> usize {
+        self.own.as_ref().map_or(0, |own| own.version.load(Ordering::Relaxed))
+    }
+
+    /// Whether the other side has to show a certificate that a CA has signed.
+    pub(crate) fn verifies(&self) -> bool {
+        self.open.is_some()
+    }
+
+    /// Creates the guard for a connection whose handshake is done. `dialled` is the server's name, if this side is the client.
+    ///
+    /// # Errors
+    /// The other side's certificate cannot be read.
+    pub(crate) fn guard(
+        &self,
+        session: &CommonState,
+        dialled: Option<ServerName<'static>>,
+    ) -> io::Result<Option<Guard>> {
+        let guard = self.open.as_ref().map(|open| open.guard(session, dialled));
+        guard.transpose().map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))
+    }
+}
+
+impl ClientTls {
+    /// Shakes hands with the server of this name.
+    ///
+    /// # Errors
+    /// Those of the connection and of TLS.
+    pub(crate) async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        name: ServerName<'static>,
+        tcp: S,
+    ) -> io::Result<Guarded<tokio_rustls::client::TlsStream<S>>> {
+        let stream = TlsConnector::from(Arc::clone(&self.config)).connect(name.clone(), tcp).await?;
+        let guard = self.guard(stream.get_ref().1, Some(name))?;
+        Ok(Guarded::new(stream, guard))
+    }
+}
+
+/// This member's certificate and its key.
+#[derive(Debug)]
+struct OwnCertificate {
+    files: FromFiles<Arc<CertifiedKey>>,
+    /// How often the files were loaded.
+    version: Arc<AtomicUsize>,
+}
+
+impl OwnCertificate {
+    fn open(cert: &Path, key: &Path) -> Result<Arc<OwnCertificate>, FileError> {
+        let (cert, key) = (cert.to_owned(), key.to_owned());
+        let files = vec![cert.clone(), key.clone()];
+        let version = Arc::new(AtomicUsize::new(0));
+        let loads = Arc::clone(&version);
+        let files = FromFiles::open(files, move || {
+            load(&cert, &key).inspect(|_| {
+                loads.fetch_add(1, Ordering::Relaxed);
+            })
+        })?;
+        Ok(Arc::new(OwnCertificate { files, version }))
+    }
+}
+
+impl ResolvesServerCert for OwnCertificate {
+    fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        Some(self.files.current())
+    }
+}
+
+impl ResolvesClientCert for OwnCertificate {
+    fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        Some(self.files.current())
+    }
+
+    fn has_certs(&self) -> bool {
+        true
+    }
+}
+
+fn load(cert: &Path, key: &Path) -> Result<Arc<CertifiedKey>, FileError> {
+    let (chain, private_key) = (pem::certificates(cert)?, pem::private_key(key)?);
+    let certified = CertifiedKey::from_der(chain, private_key, &pem::provider()).map_err(|error| {
+        let why = match error {
+            rustls::Error::InconsistentKeys(_) => format!("is not the key of {}", cert.display()),
+            other => other.to_string(),
+        };
+        FileError::new(key, why)
+    })?;
+    Ok(Arc::new(certified))
+}
+
+/// An error text if the certificate in this file has expired or is not valid yet.
+pub fn not_valid_now(cert: &Path) -> Option<String> {
+    let chain = pem::certificates(cert).ok()?;
+    let (_, certificate) = x509_parser::parse_x509_certificate(chain.first()?).ok()?;
+    let validity = certificate.validity();
+    (!validity.is_valid()).then(|| {
+        format!(
+            "is valid from {} to {} only, so others refuse it: reissue it, or set the clock",
+            validity.not_before, validity.not_after
+        )
+    })
+}
+
+/// The common name in a certificate, which is the name of a user where users are required.
+pub fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
+    let (_, certificate) = x509_parser::parse_x509_certificate(certificate).ok()?;
+    let name = certificate.subject().iter_common_name().next()?.as_str().ok()?;
+    Some(name.to_owned()).filter(|name| !name.is_empty())
+}
+
+/// The cryptography that may be used. Suites of TLS 1.3 always may, as in etcd.
+fn provider(tls: &Tls) -> Arc<CryptoProvider> {
+    let all = pem::provider();
+    if tls.suites.is_empty() {
+        return all;
+    }
+    let is_allowed = |suite: &SupportedCipherSuite| {
+        let name = format!("{:?}", suite.suite());
+        suite.tls13().is_some() || tls.suites.contains(&name)
+    };
+    let mut provider = CryptoProvider::clone(&all);
+    provider.cipher_suites.retain(is_allowed);
+    Arc::new(provider)
+}
+
+fn versions(tls: &Tls) -> Vec<&'static SupportedProtocolVersion> {
+    let is_allowed = |version: &&&SupportedProtocolVersion| match version.version {
+        ProtocolVersion::TLSv1_2 => !tls.without.0,
+        _ => !tls.without.1,
+    };
+    rustls::ALL_VERSIONS.iter().filter(is_allowed).copied().collect()
+}
+
+/// The TLS of a listener. It requires clients' certificates if the settings say so or `mutual` is set.
+///
+/// # Errors
+/// [`FileError`] with the file at fault.
+pub fn server_config(
+    tls: &Tls,
+    mutual: bool,
+    alpn: &[&[u8]],
+    revoked: &Arc<RevocationList>,
+) -> Result<Option<ServerTls>, FileError> {
+    let (Some(cert), Some(key)) = (&tls.cert, &tls.key) else { return Ok(None) };
+    let builder = ServerConfig::builder_with_provider(provider(tls))
+        .with_protocol_versions(&versions(tls))
+        .expect("the configuration leaves a suite for a version");
+    let demands = tls.trusted_ca.is_some() && (mutual || tls.cert_auth);
+    let trust = match &tls.trusted_ca {
+        Some(ca) if demands => {
+            let owner = match (mutual, tls.cert_auth) {
+                (false, _) => CertificateOwner::Clients,
+                (true, true) => CertificateOwner::Members,
+                // etcd does not look at members' certificates at all without the flag.
+                (true, false) => CertificateOwner::LaxMembers,
+            };
+            Some(Arc::new(Trust::open(ca, tls, owner, revoked)?))
+        }
+        Some(ca) => {
+            pem::roots(ca)?;
+            None
+        }
+        None => None,
+    };
+    let builder = match trust.clone() {
+        Some(trust) => builder.with_client_cert_verifier(trust),
+        None => builder.with_no_client_auth(),
+    };
+    let own = OwnCertificate::open(cert, key)?;
+    let mut config = builder.with_cert_resolver(Arc::<OwnCertificate>::clone(&own));
+    config.alpn_protocols = alpn.iter().map(|protocol| protocol.to_vec()).collect();
+    if demands {
+        // A resumed session is not verified again: a certificate that has expired since would go on being good.
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+        config.send_tls13_tickets = 0;
+    }
+    Ok(Some(TlsSide { takes_any_host: tls.takes_any_host, ..TlsSide::new(config, trust, Some(own)) }))
+}
+
+/// The TLS for dialling members: their CA, and our own certificate if there is one. Members with self-signed certificates do not verify
+/// each other.
+///
+/// # Errors
+/// [`FileError`] with the file at fault.
+pub fn client_config(tls: &Tls, revoked: &Arc<RevocationList>) -> Result<Option<ClientTls>, FileError> {
+    let trust = tls.trusted_ca.as_ref().map(|ca| Trust::open(ca, tls, CertificateOwner::Members, revoked));
+    let trust = trust.transpose()?.map(Arc::new);
+    let verifier: Arc<dyn ServerCertVerifier> = match trust.clone() {
+        Some(trust) => Arc::new(ServerVerifier(trust)),
+        None if tls.made_for.is_some() => Arc::new(AnyCertificate::new()),
+        None => match &tls.cert {
+            Some(cert) => by_the_system(cert)?,
+            None => return Ok(None),
+        },
+    };
+    let builder = ClientConfig::builder_with_provider(provider(tls))
+        .with_protocol_versions(&versions(tls))
+        .expect("the configuration leaves a suite for a version")
+        .dangerous()
+        .with_custom_certificate_verifier(verifier);
+    let own =
+        tls.as_client.as_ref().map(|(cert, key)| (cert, key)).or(tls.cert.as_ref().zip(tls.key.as_ref()));
+    let own = own.map(|(cert, key)| OwnCertificate::open(cert, key)).transpose()?;
+    let mut config = match own.clone() {
+        Some(own) => builder.with_client_cert_resolver(own),
+        None => builder.with_no_client_auth(),
+    };
+    // As on the other side: every link verifies anew.
+    config.resumption = Resumption::disabled();
+    Ok(Some(TlsSide::new(config, trust, own)))
+}
+
+/// Verifies members by the system's CAs, as etcd does without a CA file.
+fn by_the_system(cert: &Path) -> Result<Arc<dyn ServerCertVerifier>, FileError> {
+    let wrong = |why| {
+        FileError::new(
+            cert,
+            format!("is given without --peer-trusted-ca-file, and the system's CAs cannot be used: {why}"),
+        )
+    };
+    let roots = Arc::new(pem::system_roots().map_err(wrong)?);
+    let verifier =
+        rustls::client::WebPkiServerVerifier::builder_with_provider(roots, pem::provider()).build();
+    Ok(verifier.map_err(|error| wrong(error.to_string()))?)
+}
+
+/// The name to verify for a host of a URL.
+pub fn server_name(host: &str) -> Option<ServerName<'static>> {
+    url::ip(host).map(ServerName::from).or_else(|| ServerName::try_from(host.to_owned()).ok())
+}
+
+/// Whether a certificate is that of a member with these peer URLs: any other of the same CA could speak for it otherwise.
+///
+/// # Errors
+/// What is wrong with it, for the log.
+pub fn belongs_to(certificate: &CertificateDer<'_>, peer_urls: &[Url]) -> anyhow::Result<()> {
+    let parsed = webpki::EndEntityCert::try_from(certificate)?;
+    let names = peer_urls.iter().filter_map(|url| server_name(url.host()));
+    if names.into_iter().any(|name| parsed.verify_is_valid_for_subject_name(&name).is_ok()) {
+        return Ok(());
+    }
+    let urls: Vec<&str> = peer_urls.iter().map(Url::text).collect();
+    Err(anyhow::anyhow!(
+        "its certificate is not that of this member: it is valid for none of its peer URLs ({}); reissue it with the host \
+         of one among its hosts",
+        urls.join(", ")
+    ))
+}
+
+/// Whether a certificate that a member showed is valid for the address it came from. One with DNS names cannot be checked
+/// against an address and passes: [`belongs_to`] says more.
+///
+/// # Errors
+/// What is wrong with it, for the log.
+pub fn is_valid_for(certificate: &CertificateDer<'_>, from: IpAddr) -> anyhow::Result<()> {
+    let parsed = webpki::EndEntityCert::try_from(certificate)?;
+    let name = ServerName::from(from);
+    match parsed.verify_is_valid_for_subject_name(&name) {
+        Ok(()) => Ok(()),
+        Err(webpki::Error::CertNotValidForName(context)) => {
+            // A host's identity is no name by which it is reached.
+            if context.presented.iter().any(|name| !name.contains("IpAddress") && !name.contains("weft://")) {
+                return Ok(());
+            }
+            Err(anyhow::anyhow!(
+                "its certificate is not valid for {from}, where it dials from (names: {}): SAN missing; reissue it \
+                 with this address among its hosts",
+                if context.presented.is_empty() { "none".to_owned() } else { context.presented.join(", ") }
+            ))
+        }
+        Err(other) => Err(other.into()),
+    }
+}
+
+/// Whether an error comes from TLS rather than from the connection below it.
+pub fn is_tls_error(error: &io::Error) -> bool {
+    error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()).is_some()
+}
+
+/// Describes a failed TLS handshake, with its cause and cure. The other side's alerts are translated too.
+pub fn describe(error: &io::Error) -> String {
+    let Some(tls) = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) else {
+        return error.to_string();
+    };
+    describe_tls(tls)
+}
+
+/// The same for a client's handshake, whose faults are mostly the client's.
+pub fn describe_client(error: &io::Error) -> String {
+    use rustls::Error as E;
+    let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
+    match tls {
+        Some(E::NoCertificatesPresented) => {
+            "it shows no certificate, which --client-cert-auth demands; give it one of --trusted-ca-file"
+                .to_owned()
+        }
+        Some(E::AlertReceived(rustls::AlertDescription::CertificateExpired)) => {
+            "it refuses this member's certificate: expired or not valid yet; compare the clocks, or reissue it"
+                .to_owned()
+        }
+        Some(E::AlertReceived(alert)) => format!(
+            "it refuses this member's certificate ({alert:?}): it needs the file of the CA that has signed that (etcdctl: \
+             --cacert or --ca-file), and a name or address for which the certificate is valid"
+        ),
+        _ => describe(error),
+    }
+}
+
+/// The kind of an error, as the key for throttling the log. The full text will not do, because a client can vary it.
+pub fn kind_of(error: &io::Error) -> &'static str {
+    use rustls::AlertDescription as A;
+    use rustls::Error as E;
+    match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
+        Some(E::NoCertificatesPresented) => "TLS: no certificate",
+        Some(E::InvalidCertificate(_)) => "TLS: a certificate that is refused",
+        Some(E::AlertReceived(A::UnknownCA)) => "TLS: alert, CA",
+        Some(E::AlertReceived(A::BadCertificate)) => "TLS: alert, certificate",
+        Some(E::AlertReceived(_)) => "TLS: alert",
+        _ => "TLS",
+    }
+}
+
+fn describe_tls(error: &rustls::Error) -> String {
+    use rustls::Error as E;
+    match error {
+        E::InvalidCertificate(certificate) => describe_certificate(certificate),
+        E::NoCertificatesPresented => {
+            "it shows no certificate; give it --peer-cert-file and --peer-key-file".to_owned()
+        }
+        E::AlertReceived(alert) => {
+            use rustls::AlertDescription as A;
+            let why = match alert {
+                A::CertificateExpired => "expired or not valid yet; compare the clocks, or reissue it",
+                A::UnknownCA => "signed by a CA it does not trust (wrong CA)",
+                A::CertificateRequired => "missing",
+                A::DecryptError => "signed by another key of the CA's name (wrong CA)",
+                // What rustls sends for a wrong purpose, and what it sends for a wrong name (or bad encoding).
+                A::UnsupportedCertificate => {
+                    "lacks the usage that is needed there (extended key usage: a member needs both server auth and \
+                     client auth); reissue it"
+                }
+                A::BadCertificate => {
+                    "not valid for the name or address by which it reaches us (SAN missing); reissue it with that \
+                     among its hosts"
+                }
+                A::CertificateRevoked => "revoked",
+                A::CertificateUnknown => "not acceptable; its log says why",
+                _ => return format!("the other side ended the handshake: {alert:?}; its log says why"),
+            };
+            format!("the other side refuses our certificate: {why}")
+        }
+        E::InvalidMessage(_) => "the other side does not speak TLS (http where https is meant?)".to_owned(),
+        other => other.to_string(),
+    }
+}
+
+fn describe_certificate(error: &CertificateError) -> String {
+    use CertificateError as C;
+    match error {
+        C::Expired => "its certificate has expired; reissue it".to_owned(),
+        C::ExpiredContext { not_after, .. } => {
+            let at = i64::try_from(not_after.as_secs()).unwrap_or(i64::MAX).saturating_mul(1_000_000_000);
+            format!("its certificate has expired on {}; reissue it", crate::wire::v2::rfc3339(at))
+        }
+        C::NotValidYet | C::NotValidYetContext { .. } => {
+            "its certificate is not valid yet; compare the clocks of the two hosts".to_owned()
+        }
+        C::UnknownIssuer | C::BadSignature => {
+            "its certificate is signed by a CA that is not in the trusted CA file (wrong CA)".to_owned()
+        }
+        C::NotValidForName => "its certificate is not valid for this name (SAN missing); reissue it".to_owned(),
+        C::NotValidForNameContext { expected, presented } => format!(
+            "its certificate is not valid for {} (names: {}): SAN missing; reissue it or change the URL",
+            expected.to_str(),
+            if presented.is_empty() { "none".to_owned() } else { presented.join(", ") }
+        ),
+        C::Revoked => "its certificate was revoked: it is in the CRL file, or in the store's /weft/revoked".to_owned(),
+        C::InvalidPurpose | C::InvalidPurposeContext { .. } => {
+            "its certificate lacks the usage that is needed here (extended key usage: a member needs both server auth \
+             and client auth); reissue it"
+                .to_owned()
+        }
+        C::Other(why) => why.to_string(),
+        other => format!("its certificate is refused: {other:?}"),
+    }
+}

@@ -1,0 +1,448 @@
+//! TLS below HTTP, for the connections of clients. `tokio-rustls` keeps 4 KiB for each, for what may come next. Here a connection has no
+//! buffers while nothing is under way, because there may be thousands of watches that wait.
+
+use std::future::poll_fn;
+use std::io::{self, ErrorKind, IoSlice};
+use std::mem::MaybeUninit;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf as _, BytesMut};
+use rustls::server::UnbufferedServerConnection;
+use rustls::unbuffered::{ConnectionState, EncodeError, EncodeTlsData, EncryptError, UnbufferedStatus};
+use rustls::{CommonState, ServerConfig};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
+
+/// Bytes that are read at once, about as many as a record can have.
+const READ: usize = 16 << 10;
+/// Bytes that are encrypted at once.
+const ENCRYPTED: usize = 64 << 10;
+/// Most bytes of a message of the handshake, of which nothing is known before it is complete.
+const INCOMPLETE: usize = 64 << 10;
+
+/// The server's end of a connection. One task reads and writes it.
+pub(crate) struct TlsStream<S> {
+    io: S,
+    session: UnbufferedServerConnection,
+    /// The beginning of a record whose rest is still to come.
+    incoming: BytesMut,
+    /// Decrypted data from the client, until it is read.
+    plain: BytesMut,
+    /// Records that are to be sent.
+    outgoing: BytesMut,
+    /// Whether the client has said that it sends no more.
+    has_ended: bool,
+    /// Whether only the end of the connection is still to be sent, or the reason for it.
+    is_closing: bool,
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
+    /// Shakes hands with a client.
+    ///
+    /// # Errors
+    /// When the connection breaks, or with the [`rustls::Error`] for which the client was refused.
+    pub(crate) async fn accept(config: Arc<ServerConfig>, io: S) -> io::Result<Self> {
+        let session = UnbufferedServerConnection::new(config).map_err(io::Error::other)?;
+        let [incoming, plain, outgoing] = <[BytesMut; 3]>::default();
+        let mut stream = Self { io, session, incoming, plain, outgoing, has_ended: false, is_closing: false };
+        let shaken = poll_fn(|cx| stream.poll_handshake(cx)).await;
+        if shaken.is_err() {
+            // The client may be sending its request already. If that stays unread, the reason is lost on its way.
+            let _ = poll_fn(|cx| stream.poll_send(cx)).await;
+            let _ = stream.io.shutdown().await;
+        }
+        shaken.map(|()| stream)
+    }
+
+    /// The negotiated session.
+    pub(crate) fn session(&self) -> &CommonState {
+        &self.session
+    }
+
+    fn poll_handshake(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while self.session.is_handshaking() {
+            if ready!(self.poll_receive(cx))? == 0 {
+                return Poll::Ready(Err(ErrorKind::UnexpectedEof.into()));
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    /// Waits for bytes of the client, and takes them in. Returns how many there were. The client may wait for an answer of TLS itself
+    /// before it sends them.
+    fn poll_receive(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        if let Poll::Ready(Err(error)) = self.poll_send(cx) {
+            return Poll::Ready(Err(error));
+        }
+        let mut bytes = [MaybeUninit::uninit(); READ];
+        let mut come = ReadBuf::uninit(&mut bytes);
+        ready!(Pin::new(&mut self.io).poll_read(cx, &mut come))?;
+        self.incoming.extend_from_slice(come.filled());
+        let processed = self.process(&[]);
+        // At once: also the last answer of the handshake, and why the client is refused. What does not go goes later.
+        let sent = self.poll_send(cx);
+        processed?;
+        if let Poll::Ready(Err(error)) = sent {
+            return Poll::Ready(Err(error));
+        }
+        Poll::Ready(Ok(come.filled().len()))
+    }
+
+    /// Sends all records. What does not go at once is sent by the next call.
+    fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.outgoing.is_empty() {
+            match ready!(Pin::new(&mut self.io).poll_write(cx, &self.outgoing))? {
+                0 => return Poll::Ready(Err(ErrorKind::WriteZero.into())),
+                sent => self.outgoing.advance(sent),
+            }
+        }
+        self.outgoing = BytesMut::new();
+        Poll::Ready(Ok(()))
+    }
+
+    /// Decrypts the records that are complete, and encrypts `message` behind what TLS itself has to say. After an error only the reason is
+    /// left to send.
+    fn process(&mut self, message: &[u8]) -> io::Result<()> {
+        if self.is_closing && !message.is_empty() {
+            return Err(ErrorKind::BrokenPipe.into());
+        }
+        let processed = self.process_records(message);
+        if processed.is_err() {
+            (self.has_ended, self.is_closing) = (true, true);
+            // Without records, of which the session may remember some that it has not taken.
+            while self.session.wants_write() {
+                let UnbufferedStatus { state, .. } = self.session.process_tls_records(&mut []);
+                let Ok(ConnectionState::EncodeTlsData(data)) = state else { break };
+                encode(&mut self.outgoing, data)?;
+            }
+        }
+        if self.incoming.is_empty() {
+            self.incoming = BytesMut::new();
+        }
+        processed
+    }
+
+    fn process_records(&mut self, message: &[u8]) -> io::Result<()> {
+        let broken = |error: rustls::Error| io::Error::new(ErrorKind::InvalidData, error);
+        loop {
+            let UnbufferedStatus { mut discard, state } =
+                self.session.process_tls_records(&mut self.incoming);
+            let is_done = match state {
+                Ok(ConnectionState::ReadTraffic(mut traffic)) => {
+                    while let Some(record) = traffic.next_record() {
+                        let record = record.map_err(broken)?;
+                        discard += record.discard;
+                        self.plain.extend_from_slice(record.payload);
+                    }
+                    false
+                }
+                Ok(ConnectionState::EncodeTlsData(data)) => {
+                    encode(&mut self.outgoing, data)?;
+                    false
+                }
+                Ok(ConnectionState::TransmitTlsData(data)) => {
+                    // It is sent before all that comes later.
+                    data.done();
+                    false
+                }
+                Ok(ConnectionState::PeerClosed) => {
+                    self.has_ended = true;
+                    false
+                }
+                Ok(ConnectionState::WriteTraffic(mut traffic)) => {
+                    add(&mut self.outgoing, |room| {
+                        let encrypted = if self.is_closing {
+                            traffic.queue_close_notify(room)
+                        } else {
+                            traffic.encrypt(message, room)
+                        };
+                        encrypted.map_err(|error| match error {
+                            EncryptError::InsufficientSize(error) => Ok(error.required_size),
+                            EncryptError::EncryptExhausted => Err(io::Error::other(error)),
+                        })
+                    })?;
+                    true
+                }
+                // It waits for the client, or has ended.
+                Ok(_) if message.is_empty() => true,
+                Ok(_) => return Err(ErrorKind::BrokenPipe.into()),
+                Err(error) => return Err(broken(error)),
+            };
+            self.incoming.advance(discard);
+            if self.incoming.len() > INCOMPLETE {
+                return Err(ErrorKind::InvalidData.into());
+            }
+            if is_done {
+                return Ok(());
+            }
+        }
+    }
+}
+
+/// Adds what TLS itself has to say.
+fn encode<D>(records: &mut BytesMut, mut data: EncodeTlsData<'_, D>) -> io::Result<()> {
+    add(records, |room| {
+        data.encode(room).map_err(|error| match error {
+            EncodeError::InsufficientSize(error) => Ok(error.required_size),
+            EncodeError::AlreadyEncoded => Err(io::Error::other(error)),
+        })
+    })
+}
+
+/// Appends the output of `write` to the records, and grows the buffer as much as `write` asks for.
+fn add(
+    records: &mut BytesMut,
+    mut write: impl FnMut(&mut [u8]) -> Result<usize, io::Result<usize>>,
+) -> io::Result<()> {
+    let start = records.len();
+    let mut room = 0;
+    loop {
+        records.resize(start + room, 0);
+        match write(&mut records[start..]) {
+            Ok(written) => {
+                records.truncate(start + written);
+                return Ok(());
+            }
+            Err(needed) => room = needed?,
+        }
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for TlsStream<S> {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        while this.plain.is_empty() {
+            if this.has_ended {
+                return Poll::Ready(Ok(()));
+            }
+            if ready!(this.poll_receive(cx))? == 0 {
+                // The end may have been cut off.
+                return Poll::Ready(Err(ErrorKind::UnexpectedEof.into()));
+            }
+        }
+        let length = this.plain.len().min(buf.remaining());
+        buf.put_slice(&this.plain[..length]);
+        this.plain.advance(length);
+        if this.plain.is_empty() {
+            this.plain = BytesMut::new();
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TlsStream<S> {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let this = self.get_mut();
+        ready!(this.poll_send(cx))?;
+        let message = &bytes[..bytes.len().min(ENCRYPTED)];
+        this.process(message)?;
+        match this.poll_send(cx) {
+            Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
+            _ => Poll::Ready(Ok(message.len())),
+        }
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        pieces: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let mut filled = pieces.iter().filter(|piece| !piece.is_empty());
+        match (filled.next(), filled.next()) {
+            (None, _) => Poll::Ready(Ok(0)),
+            (Some(piece), None) => self.poll_write(cx, piece),
+            // In one record, where they fit.
+            _ => {
+                let mut message = Vec::new();
+                for piece in pieces {
+                    let room = ENCRYPTED - message.len();
+                    message.extend_from_slice(&piece[..piece.len().min(room)]);
+                }
+                self.poll_write(cx, &message)
+            }
+        }
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        ready!(this.poll_send(cx))?;
+        Pin::new(&mut this.io).poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        if !this.is_closing {
+            this.is_closing = true;
+            this.process(&[])?;
+        }
+        ready!(this.poll_send(cx))?;
+        match ready!(Pin::new(&mut this.io).poll_shutdown(cx)) {
+            // The client was faster.
+            Err(error) if error.kind() == ErrorKind::NotConnected => Poll::Ready(Ok(())),
+            closed => Poll::Ready(closed),
+        }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use std::iter;
+
+    use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+    use rustls::server::WebPkiClientVerifier;
+    use rustls::version::{TLS12, TLS13};
+    use rustls::{AlertDescription, ClientConfig, RootCertStore, SupportedProtocolVersion};
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex, split};
+    use tokio_rustls::TlsConnector;
+
+    use super::*;
+    use crate::client::pem;
+
+    /// A server's configuration, and a client's that trusts it.
+    fn configs(version: &'static SupportedProtocolVersion) -> (Arc<ServerConfig>, Arc<ClientConfig>) {
+        let own = rcgen::generate_simple_self_signed(vec!["member".to_owned()]).unwrap();
+        let (certificate, key) = (CertificateDer::from(own.cert), own.signing_key.serialize_der());
+        let mut trusted = RootCertStore::empty();
+        trusted.add(certificate.clone()).unwrap();
+        let server = ServerConfig::builder_with_provider(pem::provider())
+            .with_protocol_versions(&[version])
+            .unwrap()
+            .with_no_client_auth()
+            .with_single_cert(vec![certificate], PrivateKeyDer::try_from(key).unwrap())
+            .unwrap();
+        let client = ClientConfig::builder_with_provider(pem::provider())
+            .with_protocol_versions(&[version])
+            .unwrap()
+            .with_root_certificates(trusted)
+            .with_no_client_auth();
+        (Arc::new(server), Arc::new(client))
+    }
+
+    type Client = tokio_rustls::client::TlsStream<DuplexStream>;
+
+    /// Both ends of a connection that holds so many bytes.
+    async fn connected(
+        version: &'static SupportedProtocolVersion,
+        size: usize,
+    ) -> (Client, TlsStream<DuplexStream>) {
+        let (server, client) = configs(version);
+        let (near, far) = duplex(size);
+        let name = "member".try_into().unwrap();
+        let both =
+            tokio::join!(TlsConnector::from(client).connect(name, near), TlsStream::accept(server, far));
+        (both.0.unwrap(), both.1.unwrap())
+    }
+
+    #[tokio::test]
+    async fn what_is_sent_arrives_whole_both_ways_at_once() {
+        let sent: Vec<u8> = (0..300_000_u32).map(|n| n.to_le_bytes()[0] ^ n.to_le_bytes()[1]).collect();
+        for (version, size) in iter::zip([&TLS12, &TLS13, &TLS13], [4096, 100, 1 << 20]) {
+            let (client, server) = connected(version, size).await;
+            let pass = async |one: &mut (dyn AsyncWrite + Unpin + Send), pieces: usize| {
+                for piece in sent.chunks(pieces) {
+                    let (head, rest) = piece.split_at(piece.len() / 3);
+                    let gone = one.write_vectored(&[IoSlice::new(head), IoSlice::new(rest)]).await.unwrap();
+                    one.write_all(&piece[gone..]).await.unwrap();
+                }
+                one.shutdown().await.unwrap();
+            };
+            let (mut from_client, mut to_client) = split(client);
+            let (mut from_server, mut to_server) = split(server);
+            let (mut by_client, mut by_server) = (Vec::new(), Vec::new());
+            let ((), (), a, b) = tokio::join!(
+                pass(&mut to_client, 70_000),
+                pass(&mut to_server, 90_000),
+                from_client.read_to_end(&mut by_server),
+                from_server.read_to_end(&mut by_client),
+            );
+            assert_eq!((a.unwrap(), b.unwrap()), (sent.len(), sent.len()));
+            assert!(by_client == sent && by_server == sent);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_connection_that_waits_holds_no_buffers() {
+        let (mut client, mut server) = connected(&TLS13, 1 << 16).await;
+        let mut read = [0; 4];
+        client.write_all(b"ping").await.unwrap();
+        server.read_exact(&mut read).await.unwrap();
+        server.write_all(b"pong").await.unwrap();
+        client.read_exact(&mut read).await.unwrap();
+        assert_eq!(&read, b"pong");
+        let held = [&server.incoming, &server.plain, &server.outgoing].map(BytesMut::capacity);
+        assert_eq!(held, [0; 3]);
+    }
+
+    #[tokio::test]
+    async fn keys_can_be_changed() {
+        let (mut client, mut server) = connected(&TLS13, 1 << 16).await;
+        for _ in 0..3 {
+            client.get_mut().1.refresh_traffic_keys().unwrap();
+            let mut read = [0; 4];
+            client.write_all(b"ping").await.unwrap();
+            server.read_exact(&mut read).await.unwrap();
+            server.write_all(&read).await.unwrap();
+            client.read_exact(&mut read).await.unwrap();
+            assert_eq!(&read, b"ping");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_connection_that_was_cut_does_not_pass_for_one_that_was_closed() {
+        let (mut client, mut server) = connected(&TLS13, 1 << 16).await;
+        client.write_all(b"half").await.unwrap();
+        drop(client);
+        let mut read = Vec::new();
+        let error = server.read_to_end(&mut read).await.unwrap_err();
+        assert_eq!((error.kind(), &read[..]), (ErrorKind::UnexpectedEof, &b"half"[..]));
+    }
+
+    fn why(error: &io::Error) -> Option<rustls::Error> {
+        error.get_ref()?.downcast_ref::<rustls::Error>().cloned()
+    }
+
+    #[tokio::test]
+    async fn who_is_refused_hears_why() {
+        let (server, _) = configs(&TLS12);
+        let (_, client) = configs(&TLS13);
+        let (near, far) = duplex(1 << 16);
+        let name = "member".try_into().unwrap();
+        let (client, server) =
+            tokio::join!(TlsConnector::from(client).connect(name, near), TlsStream::accept(server, far));
+        assert!(matches!(why(&server.err().unwrap()), Some(rustls::Error::PeerIncompatible(_))));
+        let heard = Some(rustls::Error::AlertReceived(AlertDescription::ProtocolVersion));
+        assert_eq!(why(&client.err().unwrap()), heard);
+    }
+
+    /// It says all that it has to say at once, of which the server takes only the first part.
+    #[tokio::test]
+    async fn who_lacks_a_certificate_hears_that() {
+        let (mut server, client) = configs(&TLS13);
+        let own = rcgen::generate_simple_self_signed(vec!["client".to_owned()]).unwrap();
+        let mut trusted = RootCertStore::empty();
+        trusted.add(own.cert.into()).unwrap();
+        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(trusted), pem::provider());
+        let resolver = Arc::clone(&server.cert_resolver);
+        server = Arc::new(
+            ServerConfig::builder_with_provider(pem::provider())
+                .with_safe_default_protocol_versions()
+                .unwrap()
+                .with_client_cert_verifier(verifier.build().unwrap())
+                .with_cert_resolver(resolver),
+        );
+        let (near, far) = duplex(1 << 16);
+        let name = "member".try_into().unwrap();
+        let (client, server) =
+            tokio::join!(TlsConnector::from(client).connect(name, near), TlsStream::accept(server, far));
+        assert_eq!(why(&server.err().unwrap()), Some(rustls::Error::NoCertificatesPresented));
+        let heard = client.unwrap().read(&mut [0]).await.unwrap_err();
+        let wanted = rustls::Error::AlertReceived(AlertDescription::CertificateRequired);
+        assert_eq!(why(&heard), Some(wanted));
+    }
+}

@@ -1,0 +1,457 @@
+//! The subcommands of `store`: `gateway`, and those that work on a data directory or a backup, whose formats no other program knows.
+
+pub mod dump;
+
+use std::collections::BTreeMap;
+use std::io::{self, BufWriter, Write};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, bail};
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use serde_json::json;
+use tokio::runtime::Builder;
+
+use crate::{
+    api::proxy::gateway::Gateway,
+    client::Printable,
+    config::{self, Invocation},
+    data_dir::{offline, restore},
+    flags::{self, Flag, FlagError, Kind, Parsed, help::Help, progress::Progress},
+    net::peer_urls,
+    os::clock,
+    storage::backup::Fingerprint,
+    tools::dump::{DumpError, KeyFormat},
+};
+
+/// The variables that `restore` goes by. The others are for a member that runs, whose unit may have the rest of them.
+const RESTORE_VARIABLES: [&str; 7] = [
+    "ETCD_CONFIG_FILE",
+    "ETCD_DATA_DIR",
+    "ETCD_INITIAL_ADVERTISE_PEER_URLS",
+    "ETCD_INITIAL_CLUSTER",
+    "ETCD_INITIAL_CLUSTER_TOKEN",
+    "ETCD_NAME",
+    "ETCD_WAL_DIR",
+];
+
+const SKIP_HASH_CHECK: Flag = Flag {
+    name: "skip-hash-check",
+    kind: Kind::Bool,
+    default: "false",
+    help: "Accept a file without a checksum, which was copied from the data directory of an etcd.",
+};
+
+/// Flags of `restore` that a member does not have. They are those of `etcdutl snapshot restore`.
+const RESTORE_FLAGS: &[Flag] = &[
+    SKIP_HASH_CHECK,
+    Flag {
+        name: "bump-revision",
+        kind: Kind::Value,
+        default: "0",
+        help: "How much higher the revision of the v3 keys is than in the backup. Needs --mark-compacted.",
+    },
+    Flag {
+        name: "mark-compacted",
+        kind: Kind::Bool,
+        default: "false",
+        help: "End watches from before the new revision, so that clients read all keys anew. Needs --bump-revision.",
+    },
+    Flag {
+        name: "initial-memory-map-size",
+        kind: Kind::Value,
+        default: "",
+        help: "No effect: this store has no such part.",
+    },
+    Flag { name: "write-out", kind: Kind::Value, default: "", help: "No effect, as in etcdutl." },
+    Flag { name: "w", kind: Kind::Value, default: "", help: "The same." },
+];
+
+const STATUS_FLAGS: &[Flag] = &[
+    SKIP_HASH_CHECK,
+    Flag {
+        name: "output",
+        kind: Kind::Value,
+        default: "text",
+        help: "'text', 'summary' for the same as JSON, or 'json' for what etcdctl tells of a snapshot.",
+    },
+    Flag {
+        name: "key",
+        kind: Kind::Value,
+        default: "",
+        help: "A v3 key whose value is printed too, as base64. `cli cluster restore` asks for the list of hosts.",
+    },
+];
+
+const DUMP_FLAGS: &[Flag] = &[
+    Flag {
+        name: "wal-dir",
+        kind: Kind::Value,
+        default: "",
+        help: "Directory of the raft log, if the member has one of its own.",
+    },
+    Flag {
+        name: "output",
+        kind: Kind::Value,
+        default: "text",
+        help: "'text', or 'json' for one object a line.",
+    },
+    Flag {
+        name: "hidden",
+        kind: Kind::Bool,
+        default: "false",
+        help: "Print only the names of the v2 API that begin with '_'. The directory can be that of an etcd too.",
+    },
+];
+
+const GATEWAY_FLAGS: &[Flag] = &[
+    Flag {
+        name: "listen-addr",
+        kind: Kind::Value,
+        default: "127.0.0.1:23790",
+        help: "Address and port to listen at.",
+    },
+    Flag {
+        name: "endpoints",
+        kind: Kind::Value,
+        default: "127.0.0.1:2379",
+        help: "Comma list of the members' client ports.",
+    },
+    Flag {
+        name: "discovery-srv",
+        kind: Kind::Value,
+        default: "",
+        help: "Domain whose SRV records name them instead.",
+    },
+    Flag {
+        name: "discovery-srv-name",
+        kind: Kind::Value,
+        default: "",
+        help: "Suffix of the services in those records.",
+    },
+    Flag {
+        name: "retry-delay",
+        kind: Kind::Value,
+        default: "1m0s",
+        help: "How long a member is avoided that could not be reached.",
+    },
+];
+
+/// A subcommand.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ToolCommand {
+    /// Print all keys in a data directory.
+    Dump,
+    /// Make a data directory from a backup.
+    Restore,
+    /// Say what is in a backup.
+    Status,
+    /// Pass clients on to the members.
+    Gateway,
+}
+
+impl ToolCommand {
+    /// The subcommand that the first argument names; `None` to run a member.
+    pub fn asked_for(args: &[String]) -> Option<ToolCommand> {
+        match args.first()?.as_str() {
+            "dump" => Some(ToolCommand::Dump),
+            "restore" => Some(ToolCommand::Restore),
+            "status" => Some(ToolCommand::Status),
+            "gateway" => Some(ToolCommand::Gateway),
+            _ => None,
+        }
+    }
+
+    /// Does it. `args` are all arguments, and `env` the environment's variables.
+    ///
+    /// # Errors
+    /// What is wrong with the arguments, the file or the directory.
+    pub fn run(
+        self,
+        args: &[String],
+        env: &BTreeMap<String, String>,
+        out: &mut impl Write,
+    ) -> anyhow::Result<()> {
+        let args = args.get(1..).unwrap_or_default();
+        match self {
+            ToolCommand::Dump => dump(args, env, out),
+            ToolCommand::Restore => restore(args, env, out),
+            ToolCommand::Status => status(args, out),
+            ToolCommand::Gateway => gateway(args, env, out),
+        }
+    }
+}
+
+fn write_help(
+    out: &mut dyn Write,
+    usage: &str,
+    about: &str,
+    env_prefix: &str,
+    flags: &[Flag],
+) -> io::Result<()> {
+    write!(out, "{}", Help { about, usage: &[usage], env_prefix, flags, ..Help::default() })
+}
+
+/// Warns that a member's log is missing: on standard error, because the keys go to standard output.
+fn warn_of(lost_log: Option<PathBuf>) {
+    let Some(log) = lost_log else { return };
+    let _ = writeln!(
+        io::stderr(),
+        "warning: there is no raft log in {}. If it is elsewhere, name that with --wal-dir. If it is lost, so may be what was \
+         written in the last seconds before this member ended; all else follows",
+        log.display()
+    );
+}
+
+fn dump(args: &[String], env: &BTreeMap<String, String>, out: &mut impl Write) -> anyhow::Result<()> {
+    let parsed = match flags::parse(DUMP_FLAGS, "ETCD", args, &|name| env.get(name).cloned()) {
+        Err(FlagError::Help) => {
+            let about = "Prints all keys in a data directory, without changing it.";
+            return Ok(write_help(out, "store dump [FLAGS] DATA-DIR", about, "ETCD", DUMP_FLAGS)?);
+        }
+        parsed => parsed?,
+    };
+    let format = match parsed.value("output") {
+        Some("text") | None => KeyFormat::Text,
+        Some("json") => KeyFormat::Json,
+        Some(other) => bail!("--output: {other:?} is neither text nor json"),
+    };
+    let [dir] = parsed.rest() else { bail!("give one data directory after the flags: store dump DIR") };
+    let (dir, wal_dir) = (Path::new(dir), parsed.value("wal-dir").map(PathBuf::from));
+    let mut out = BufWriter::new(out);
+    let written = if parsed.bool("hidden") {
+        let (tree, lost_log) = offline::read_tree(dir, wal_dir.as_deref())?;
+        warn_of(lost_log);
+        dump::write_hidden(&tree.freeze(), &mut out)
+    } else {
+        let offline::OfflineData { machine, lost_log } = offline::read(dir, wal_dir.as_deref())?;
+        warn_of(lost_log);
+        dump::write(&machine, clock::now_ns(), format, &mut out)
+    };
+    match written.and_then(|()| Ok(out.flush()?)) {
+        Err(DumpError::Write(error)) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+        written => written.with_context(|| dir.display().to_string()),
+    }
+}
+
+fn gateway(args: &[String], env: &BTreeMap<String, String>, out: &mut impl Write) -> anyhow::Result<()> {
+    let usage = |out: &mut dyn Write| {
+        let about = "Forwards TCP connections to the members of a store.";
+        write_help(out, "store gateway start [FLAGS]", about, "ETCD_GATEWAY", GATEWAY_FLAGS)
+    };
+    // Its flags may come first.
+    let Some(start) = args.iter().position(|word| word == "start") else {
+        usage(out)?;
+        bail!("the command is `store gateway start`");
+    };
+    let args = [&args[..start], &args[start + 1..]].concat();
+    let parsed = match flags::parse(GATEWAY_FLAGS, "ETCD_GATEWAY", &args, &|name| env.get(name).cloned()) {
+        Err(FlagError::Help) => return Ok(usage(out)?),
+        parsed => parsed?,
+    };
+    if let Some(word) = parsed.rest().first() {
+        bail!("{word} is not understood here");
+    }
+    let given = |name: &str| parsed.value(name).map(str::to_owned);
+    let endpoints = parsed.value("endpoints").unwrap_or_default().split(',');
+    let retry = parsed.value("retry-delay").unwrap_or_default();
+    let gateway = Gateway {
+        listen: given("listen-addr").context("--listen-addr is empty")?,
+        endpoints: endpoints.map(|endpoint| endpoint.trim().to_owned()).collect(),
+        domain: given("discovery-srv").map(|domain| (domain, given("discovery-srv-name"))),
+        retry: flags::duration::parse(retry)
+            .map_err(|_| anyhow::anyhow!("--retry-delay: {retry:?} is not a duration, such as 30s"))?,
+    };
+    tracing_subscriber::fmt().with_writer(|| Printable::lines(io::stderr())).with_ansi(false).init();
+    gateway.run()
+}
+
+/// The arguments of a command for a backup.
+struct BackupArgs {
+    files: Vec<String>,
+    /// The flags that the command has itself.
+    own: Parsed,
+    /// All others.
+    for_member: Vec<String>,
+}
+
+impl BackupArgs {
+    /// Flags can come before and after the file.
+    fn read(own: &[Flag], args: &[String], env: &BTreeMap<String, String>) -> Result<BackupArgs, FlagError> {
+        let (mut files, mut ours, mut for_member) = (Vec::new(), Vec::new(), Vec::new());
+        let mut words = args.iter().cloned();
+        while let Some(word) = words.next() {
+            if word == "--" {
+                files.extend(words.by_ref());
+                break;
+            }
+            let Some(flag) = word.strip_prefix('-').filter(|flag| !flag.is_empty()) else {
+                files.push(word);
+                continue;
+            };
+            let flag = flag.strip_prefix('-').unwrap_or(flag);
+            let name = flag.split('=').next().unwrap_or(flag);
+            let known = own.iter().find(|flag| flag.name == name);
+            let takes_value = known.map_or_else(|| config::takes_value(name), |flag| flag.kind != Kind::Bool);
+            let value = if takes_value && !flag.contains('=') { words.next() } else { None };
+            if known.is_some() { &mut ours } else { &mut for_member }.extend([word].into_iter().chain(value));
+        }
+        let own = flags::parse(own, "ETCD", &ours, &|name| env.get(name).cloned())?;
+        Ok(BackupArgs { files, own, for_member })
+    }
+
+    fn file(&self) -> anyhow::Result<&Path> {
+        match &self.files[..] {
+            [file] => Ok(Path::new(file)),
+            [] => bail!("name the backup's file"),
+            several => bail!("name one file, not several: {}", several.join(" ")),
+        }
+    }
+
+    /// Whether a checksum has to be there and right.
+    fn is_checked(&self) -> bool {
+        !self.own.bool(SKIP_HASH_CHECK.name)
+    }
+
+    /// How many revisions of the v3 keys to leave out; 0 for none.
+    fn skipped_revisions(&self) -> anyhow::Result<i64> {
+        let text = self.own.value("bump-revision").unwrap_or_default();
+        let Ok(count) = text.parse::<u64>() else {
+            bail!("--bump-revision: {text:?} is not a whole number, such as 1000000000");
+        };
+        match (count, self.own.bool("mark-compacted")) {
+            (0, true) => {
+                bail!("--mark-compacted needs --bump-revision too, such as --bump-revision=1000000000")
+            }
+            (1.., false) => bail!(
+                "--bump-revision needs --mark-compacted too, or clients would go on from revisions that do not exist"
+            ),
+            _ => Ok(i64::try_from(count).unwrap_or(i64::MAX)),
+        }
+    }
+}
+
+fn restore(args: &[String], env: &BTreeMap<String, String>, out: &mut impl Write) -> anyhow::Result<()> {
+    let args = BackupArgs::read(RESTORE_FLAGS, args, env)?;
+    let mut env = env.clone();
+    env.retain(|name, _| RESTORE_VARIABLES.contains(&name.as_str()));
+    let mut config = match config::file::load(&args.for_member, &env)? {
+        Invocation::Run(config) => *config,
+        Invocation::Help | Invocation::Version => {
+            let about = "Creates a member's data directory for a new cluster from a backup. Flags of a \
+                         member count too: --name, --data-dir, --wal-dir, --initial-advertise-peer-urls, --initial-cluster and \
+                         --initial-cluster-token.";
+            return Ok(write_help(out, "store restore [FLAGS] FILE", about, "ETCD", RESTORE_FLAGS)?);
+        }
+    };
+    let (file, skipped) = (args.file()?, args.skipped_revisions()?);
+    if args.own.given("initial-memory-map-size").is_some() {
+        let _ =
+            writeln!(io::stderr(), "--initial-memory-map-size has no effect: this store has no such part");
+    }
+    Builder::new_current_thread().enable_time().build()?.block_on(peer_urls::match_own_urls(&mut config))?;
+    let progress = Progress::start("restoring the backup");
+    restore::restore(&config, file, args.is_checked(), skipped)?;
+    drop(progress);
+    let same = if skipped == 0 { "" } else { " and with the same --bump-revision" };
+    writeln!(
+        out,
+        "{} has the data of {}. Make the directory of every other member from the same file{same}, and start them all.",
+        config.data_dir.display(),
+        file.display()
+    )?;
+    Ok(())
+}
+
+fn status(args: &[String], out: &mut impl Write) -> anyhow::Result<()> {
+    let args = BackupArgs::read(STATUS_FLAGS, args, &BTreeMap::new())?;
+    if args.for_member.iter().any(|word| ["help", "h"].contains(&word.trim_start_matches('-'))) {
+        let about = "Checks a backup, and shows what is in it.";
+        return Ok(write_help(out, "store status [FLAGS] FILE", about, "", STATUS_FLAGS)?);
+    }
+    if let Some(word) = args.for_member.first() {
+        bail!("{word} is not understood here");
+    }
+    let (file, is_checked) = (args.file()?, args.is_checked());
+    if args.own.value("output") == Some("json") {
+        let Fingerprint { hash, revision, keys, bytes } = restore::fingerprint(file)?;
+        let found = json!({ "hash": hash, "revision": revision, "totalKey": keys, "totalSize": bytes });
+        return Ok(writeln!(out, "{found}")?);
+    }
+    let progress = Progress::start("reading the backup");
+    let found = restore::status(file, is_checked, args.own.value("key").unwrap_or_default())?;
+    drop(progress);
+    let is_checked = is_checked && !file.is_dir();
+    if args.own.value("output") == Some("summary") {
+        let summary = json!({
+            "bytes": found.bytes,
+            "checksum_compared": is_checked,
+            "v3": {"keys": found.v3.0, "revision": found.v3.1},
+            "v2": found.v2.map(|(keys, index)| json!({"keys": keys, "index": index})),
+            "revoked": found.revoked.iter().map(ToString::to_string).collect::<Vec<_>>(),
+        });
+        return Ok(writeln!(out, "{summary}")?);
+    }
+    writeln!(out, "size      {} bytes", found.bytes)?;
+    writeln!(out, "checksum  {}", if is_checked { "right" } else { "not looked at" })?;
+    writeln!(out, "v3 API    {} keys at revision {}", found.v3.0, found.v3.1)?;
+    match found.v2 {
+        Some((keys, index)) => writeln!(out, "v2 API    {keys} keys and directories at index {index}")?,
+        None => writeln!(out, "v2 API    nothing: it is a snapshot of etcd's")?,
+    }
+    for revocation in found.revoked {
+        writeln!(out, "revoked   {revocation}")?;
+    }
+    if let Some(value) = found.value {
+        writeln!(out, "value     {}", BASE64_STANDARD.encode(value))?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    fn read(line: &str) -> BackupArgs {
+        let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
+        BackupArgs::read(RESTORE_FLAGS, &args, &BTreeMap::new()).unwrap()
+    }
+
+    #[test]
+    fn flags_of_a_restore_come_in_any_order() {
+        for line in [
+            "e.db --bump-revision 1000 --mark-compacted --data-dir d --skip-hash-check -w json",
+            "--data-dir d --bump-revision 1000 --mark-compacted --skip-hash-check --write-out json e.db",
+            "-w=json --mark-compacted=true --skip-hash-check e.db -bump-revision=1000 --data-dir d",
+            "--mark-compacted --bump-revision 1000 --skip-hash-check=1 --data-dir d -- e.db",
+        ] {
+            let args = read(line);
+            assert_eq!(args.file().unwrap(), Path::new("e.db"), "{line}");
+            assert_eq!(args.for_member, ["--data-dir", "d"], "{line}");
+            assert_eq!((args.skipped_revisions().unwrap(), args.is_checked()), (1000, false), "{line}");
+        }
+        let args = read("--enable-v2 --skip-hash-check=false e.db --bogus");
+        assert_eq!(args.file().unwrap(), Path::new("e.db"));
+        assert_eq!(args.for_member, ["--enable-v2", "--bogus"]);
+        assert_eq!((args.skipped_revisions().unwrap(), args.is_checked()), (0, true));
+    }
+
+    #[test]
+    fn what_is_missing_in_a_restore_is_named() {
+        for (line, says) in [
+            ("--name m", "name the backup's file"),
+            ("--mark-compacted true e.db", "name one file, not several: true e.db"),
+        ] {
+            assert_eq!(read(line).file().unwrap_err().to_string(), says);
+        }
+        for (line, says) in [
+            ("--bump-revision 5", "--bump-revision needs --mark-compacted too"),
+            ("--mark-compacted", "--mark-compacted needs --bump-revision too"),
+            ("--mark-compacted --bump-revision 0", "--mark-compacted needs --bump-revision too"),
+            ("--mark-compacted --bump-revision -5", "--bump-revision: \"-5\" is not a whole number"),
+        ] {
+            let refused = read(line).skipped_revisions().unwrap_err().to_string();
+            assert!(refused.starts_with(says), "{line}: {refused}");
+        }
+    }
+}
