@@ -10,7 +10,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use flags::text;
+use weft_common::text;
 
 /// The size of the largest file that is read. A bundle of all public CAs has a quarter of it.
 const MAX_FILE_BYTES: u64 = 1 << 20;

@@ -109,7 +109,7 @@ fn classify(text: &str) -> Result<Host, HostProblem> {
         return Err(HostProblem::NotAscii);
     }
     // Also as URLs have it, so that people can copy it from there. No certificate has a zone.
-    if let Some(ip) = flags::url::ip(text) {
+    if let Some(ip) = weft_common::url::ip(text) {
         // As in Go, ::ffff:10.0.0.1 becomes 10.0.0.1, because verifiers compare the bytes of addresses.
         return Ok(Host::Ip(ip.to_canonical()));
     }

@@ -8,8 +8,8 @@ use std::cell::RefCell;
 use std::fmt;
 use std::time::Duration;
 
-use flags::text::{self, NOT_UTF8, NotText};
 use serde_json::{Map, Value};
+use weft_common::text::{self, NOT_UTF8, NotText};
 
 use crate::duration::{self, DurationError};
 use crate::host::{Host, HostError};

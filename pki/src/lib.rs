@@ -41,5 +41,5 @@ pub mod signing_request;
 pub mod usage;
 mod x509;
 
-pub use flags::duration;
 pub use input::{InputError, Problem};
+pub use weft_common::duration;

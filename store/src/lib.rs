@@ -24,7 +24,6 @@
 //! | 1 | [`auth`] | users, roles, tokens, and who may call which route | yes |
 //! | 1 | [`os`] | clocks, directories, signals and memory | |
 
-pub use flags;
 pub use store_client as client;
 
 pub mod api;

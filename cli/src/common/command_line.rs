@@ -141,7 +141,7 @@ fn spelled(word: &OsString, known: &[&Arg]) -> Option<OsString> {
         if text.starts_with("--") || is_short(text) && !is_known(&with_dash) { text } else { &with_dash };
     let (name, value) = text.split_once('=').unwrap_or((text, ""));
     let is_switch = |arg: &&&Arg| matches!(arg.get_action(), ArgAction::SetTrue) && is_named(arg, name);
-    match flags::parse_bool(value).filter(|_| known.iter().any(|arg| is_switch(&arg))) {
+    match weft_common::flags::parse_bool(value).filter(|_| known.iter().any(|arg| is_switch(&arg))) {
         Some(true) => Some(name.into()),
         Some(false) => None,
         None => Some(text.into()),

@@ -5,8 +5,8 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown};
 use std::path::Path;
 
-use flags::file::{self, Writers};
 use nix::unistd::geteuid;
+use weft_common::file::{self, Writers};
 
 /// The mode of a new file.
 const MODE: u32 = 0o644;

@@ -8,8 +8,8 @@ use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
 use clap::Args;
-use flags::url::{is_tls, socket_path};
 use store_client::{Client, ClientError, Config, Member, TlsFiles, v3};
+use weft_common::url::{is_tls, socket_path};
 
 use crate::common::output::OutputFormat;
 use login::{Api, GivenLogin};

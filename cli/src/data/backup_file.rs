@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
 use aws_lc_rs::digest::{Context, SHA256};
-use flags::progress::Progress;
 use store_client::v3::Client;
+use weft_common::progress::Progress;
 
 use crate::common::replace::create_private;
 use crate::connect;

@@ -9,9 +9,9 @@
 use std::{collections::BTreeMap, fs, io, path::PathBuf, process::Command};
 
 use clap::Args;
-use flags::text;
 use overlay::api::wire::{env::SubnetFile, shell};
 use overlay::types::Family;
+use weft_common::text;
 
 use crate::common::exit::Exit;
 use crate::common::replace::replace;
@@ -163,7 +163,7 @@ fn render(
     let mtu = file.mtu().value.map(|mtu| ("MTU", format!("--mtu={mtu}")));
     let ip_masq = match file.ip_masq().value.filter(|_| wanted.ip_masq) {
         None => None,
-        Some(value) => match flags::parse_bool(value) {
+        Some(value) => match weft_common::flags::parse_bool(value) {
             // Either overlayd masquerades or Docker does, not both.
             Some(masquerades) => Some(("IPMASQ", format!("--ip-masq={}", !masquerades))),
             None => return Err(DockerOptsError::IpMasq(value.to_owned(), input_name.to_owned())),

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, anyhow};
 use clap::Args;
-use flags::text::{self, NotText};
+use weft_common::text::{self, NotText};
 
 use crate::common::exit::Exit;
 use crate::common::replace::replace;

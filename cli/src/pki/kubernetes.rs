@@ -7,7 +7,6 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, anyhow, bail, ensure};
-use flags::url::{self, HostPort};
 use overlay::types::Subnet;
 use pki::cluster::{ClusterSpec, file_names};
 use pki::disk::{self, DiskError};
@@ -15,6 +14,7 @@ use pki::host::Host;
 use pki::key::KeySpec;
 use pki::kubernetes::{self, API_NAMES, AUTHORITIES, Authorities, KubernetesSpec, Made, NAMES, Node};
 use time::OffsetDateTime;
+use weft_common::url::{self, HostPort};
 
 use super::init_options::InitOptions;
 use super::print;

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use flags::Parsed;
+use weft_common::flags::Parsed;
 
 use super::{UsageError, beside, number, text, value};
 use crate::types::DatapathChoice;

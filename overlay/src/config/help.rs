@@ -1,6 +1,6 @@
 //! The text of `overlayd --help`: examples, and the [flags](super::known) in groups.
 
-use flags::help::{Group, Help};
+use weft_common::help::{Group, Help};
 
 use super::{ENV_PREFIX, FLAGS};
 

@@ -1,6 +1,6 @@
 //! The tables of flags: those that overlayd supports, and those of flanneld that it refuses.
 
-use flags::{Flag, Kind, Parsed};
+use weft_common::flags::{Flag, Kind, Parsed};
 
 use super::Prefix;
 

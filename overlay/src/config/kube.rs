@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use flags::Parsed;
-use flags::url::HostPort;
+use weft_common::flags::Parsed;
+use weft_common::url::HostPort;
 
 use super::{FLAGS, UsageError, text, value};
 

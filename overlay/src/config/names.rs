@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-use flags::Parsed;
+use weft_common::flags::Parsed;
 
 use super::{UsageError, text, value};
 use crate::wire::dns::{MOST_SERVERS, PORT};

@@ -77,7 +77,8 @@ fn repeatable_flags_keep_their_order() {
 #[test]
 fn every_refused_flag_says_its_name_and_what_to_do() {
     for (name, kind, instead) in REFUSED {
-        let line = if *kind == flags::Kind::Bool { format!("-{name}") } else { format!("--{name}=1") };
+        let line =
+            if *kind == weft_common::flags::Kind::Bool { format!("-{name}") } else { format!("--{name}=1") };
         let error = error(&line);
         assert!(error.contains(&format!("-{name} of flanneld is not supported")) && error.contains(instead));
         let variable = format!("{ENV_PREFIX}_{}", name.to_uppercase().replace('-', "_"));

@@ -11,7 +11,6 @@ use std::{
     time::Duration,
 };
 
-use flags::url::{HostPort, without_zone};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use hyper::header::HeaderValue;
 use percent_encoding::percent_decode_str;
@@ -23,6 +22,7 @@ use tokio::{
     time::{Instant, sleep, timeout, timeout_at},
 };
 use tokio_rustls::{TlsConnector, client::TlsStream};
+use weft_common::url::{HostPort, without_zone};
 
 use super::{
     ClientError, basic,

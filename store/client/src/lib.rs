@@ -147,7 +147,7 @@ impl Client {
     /// has CA certificates.
     pub fn new(config: Config) -> Result<Self, ClientError> {
         let Config { endpoints, tls, username, password, dial_timeout, request_timeout } = config;
-        let is_https = endpoints.iter().any(|url| flags::url::is_tls(url));
+        let is_https = endpoints.iter().any(|url| weft_common::url::is_tls(url));
         let pool = Pool::new(Dialer::new(tls::open(&tls, is_https)?, dial_timeout));
         let authorization = username
             .map(|user| basic(&user, &password.unwrap_or_default()))

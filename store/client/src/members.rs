@@ -1,7 +1,7 @@
 //! Changes of the members by the v2 API, and the URLs that they take.
 
-use flags::url::{self, HostPort};
 use hyper::Method;
+use weft_common::url::{self, HostPort};
 
 use super::{
     Client, ClientError, Member,

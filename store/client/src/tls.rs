@@ -3,8 +3,8 @@
 
 use std::{path::PathBuf, sync::Arc};
 
-use flags::url::without_zone;
 use rustls::{AlertDescription, CertificateError, ClientConfig, OtherError, client::Resumption};
+use weft_common::url::without_zone;
 
 use super::{
     ClientError,

@@ -1,8 +1,8 @@
 //! Endpoint URLs, key paths and query strings. Pure.
 
-use flags::url::{self, HostPort, HostPortError};
 use hyper::http::uri::{InvalidUri, PathAndQuery};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use weft_common::url::{self, HostPort, HostPortError};
 
 use super::ClientError;
 

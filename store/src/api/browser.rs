@@ -9,7 +9,7 @@ use hyper::header::{
 use hyper::http::request::Parts;
 use hyper::http::uri::Authority;
 
-use crate::flags::url::{self, HostPort};
+use weft_common::url::{self, HostPort};
 
 /// Stands for every host or every page.
 const ANY: &str = "*";

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use weft_common::flags::Parsed;
+
 use super::registry::{Registry, registry};
 use super::{ConfigError, Note, Url, value};
-use crate::flags::Parsed;
 
 /// How the initial members are discovered, if no flag names them.
 #[derive(Debug, Clone)]
@@ -80,7 +81,7 @@ mod tests {
         let read = |args: &[&str]| {
             let args: Vec<String> = args.iter().map(ToString::to_string).collect();
             discovery(
-                &crate::flags::parse(&super::super::table::flags(), "ETCD", &args, &|_| None).unwrap(),
+                &weft_common::flags::parse(&super::super::table::flags(), "ETCD", &args, &|_| None).unwrap(),
                 &mut Vec::new(),
             )
         };

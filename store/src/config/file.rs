@@ -7,10 +7,11 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use anyhow::{Context as _, bail};
+use weft_common::flags::{FlagError, Parsed};
+use weft_common::text;
 use yaml_rust2::{Yaml, YamlLoader};
 
 use super::{Config, ConfigError, Invocation, Note, table, value};
-use crate::flags::{self, FlagError, Parsed, text};
 
 const NAME: &str = "config-file";
 /// The groups, and what goes before the names of their flags; also where these say who is allowed.
@@ -60,7 +61,7 @@ pub fn load(args: &[String], env: &BTreeMap<String, String>) -> Result<Invocatio
 
 fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<Parsed, FlagError> {
     let ((known, _), env) = (table::without_ignored(args), table::with_settled_variables(env));
-    flags::parse(&table::flags(), "ETCD", &known, &|name| env.get(name).cloned())
+    weft_common::flags::parse(&table::flags(), "ETCD", &known, &|name| env.get(name).cloned())
 }
 
 /// What is in a file.

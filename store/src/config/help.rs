@@ -1,7 +1,7 @@
 //! The text of `store --help`: examples, and the flags of the [table](super::table) in groups.
 
 use super::table;
-use crate::flags::help::{Group, Help};
+use weft_common::help::{Group, Help};
 
 const USAGE: &[&str] = &[
     "store [FLAGS]",

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use crate::flags::duration;
+use weft_common::duration;
 
 /// How long a token lasts if nothing is said, as in etcd.
 const TTL: Duration = Duration::from_secs(300);

@@ -18,6 +18,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use weft_common::duration;
+use weft_common::flags::{FlagError, Parsed, Source};
+
 pub use self::cluster::{Discovery, parse_cluster};
 pub use self::help::usage;
 pub use self::jwt::Jwt;
@@ -27,7 +30,6 @@ pub(crate) use self::table::{takes_value, without_secrets};
 pub use self::tls::Tls;
 use self::tls::{both_tls, check_peer_ca, check_scheme, security_warnings};
 pub use self::url::{Scheme, Url, UrlError};
-use crate::flags::{self, FlagError, Parsed, Source, duration};
 use crate::keyspace::v3::retention::Retention;
 use crate::logging::outputs::LogOutput;
 use crate::state_machine::mirror::Prefix;
@@ -259,7 +261,7 @@ impl Config {
     pub fn read(args: &[String], env: &BTreeMap<String, String>) -> Result<Invocation, ConfigError> {
         let (args, mut notes) = table::without_ignored(args);
         let (flags, env) = (table::flags(), &table::with_settled_variables(env));
-        let parsed = match flags::parse(&flags, "ETCD", &args, &|name| env.get(name).cloned()) {
+        let parsed = match weft_common::flags::parse(&flags, "ETCD", &args, &|name| env.get(name).cloned()) {
             Ok(parsed) => parsed,
             Err(FlagError::Help) => return Ok(Invocation::Help),
             Err(error) => return Err(error.into()),
@@ -603,7 +605,11 @@ fn check_timing(heartbeat: Duration, election: Duration) -> Result<(), ConfigErr
     Ok(())
 }
 
-fn environment_notes(flags: &[flags::Flag], parsed: &Parsed, env: &BTreeMap<String, String>) -> Vec<Note> {
+fn environment_notes(
+    flags: &[weft_common::flags::Flag],
+    parsed: &Parsed,
+    env: &BTreeMap<String, String>,
+) -> Vec<Note> {
     let mut notes = Vec::new();
     for (name, value) in env.iter().filter(|(name, _)| name.starts_with("ETCD_")) {
         let flag = flags.iter().find(|flag| flag.variable("ETCD") == **name);

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use weft_common::flags::Parsed;
+
 use super::{ConfigError, millis, value};
-use crate::flags::Parsed;
 
 /// Whether and how clients are passed on.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -2,10 +2,11 @@
 
 use std::path::PathBuf;
 
+use weft_common::flags::Parsed;
+use weft_common::url::socket_path;
+
 use super::{ConfigError, Note, duration, list, value};
 use crate::client::{self, TlsFiles};
-use crate::flags::Parsed;
-use crate::flags::url::socket_path;
 
 /// The flags that say who this member is to the other store.
 const CREDENTIALS: [&str; 5] =

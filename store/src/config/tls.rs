@@ -3,8 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use weft_common::flags::Parsed;
+
 use super::{ConfigError, Note, Scheme, Url, list, number, value};
-use crate::flags::Parsed;
 
 const VALIDITY: &str = "self-signed-cert-validity";
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);

@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 
-use crate::flags::url::{self, HostPort, HostPortError};
+use weft_common::url::{self, HostPort, HostPortError};
 
 /// Whether TLS is spoken. `unix` counts as `http`, and `unixs` as `https`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

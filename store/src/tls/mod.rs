@@ -37,8 +37,8 @@ use self::trust::{CertificateOwner, Trust};
 use crate::client::pem::{self, FileError};
 use crate::client::{AnyCertificate, FromFiles, ServerVerifier};
 use crate::config::{Tls, Url};
-use crate::flags::url;
 use tokio::io::{AsyncRead, AsyncWrite};
+use weft_common::url;
 
 /// The protocols of clients, as TLS names them.
 pub(crate) const HTTP1: &[u8] = b"http/1.1";

@@ -14,8 +14,8 @@ use time::{Duration, OffsetDateTime};
 
 use super::{load, server_name};
 use crate::config::{Tls, Url};
-use crate::flags::url::without_zone;
 use crate::os::dirs;
+use weft_common::url::without_zone;
 
 /// Clocks of others may be behind by this much.
 const SKEW: Duration = Duration::hours(1);

@@ -10,13 +10,17 @@ use anyhow::{Context, bail};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use serde_json::json;
 use tokio::runtime::Builder;
+use weft_common::{
+    flags::{self, Flag, FlagError, Kind, Parsed},
+    help::Help,
+    progress::Progress,
+};
 
 use crate::{
     api::proxy::gateway::Gateway,
     client::Printable,
     config::{self, Invocation},
     data_dir::{offline, restore},
-    flags::{self, Flag, FlagError, Kind, Parsed, help::Help, progress::Progress},
     net::peer_urls,
     os::clock,
     storage::backup::Fingerprint,
@@ -258,7 +262,7 @@ fn gateway(args: &[String], env: &BTreeMap<String, String>, out: &mut impl Write
         listen: given("listen-addr").context("--listen-addr is empty")?,
         endpoints: endpoints.map(|endpoint| endpoint.trim().to_owned()).collect(),
         domain: given("discovery-srv").map(|domain| (domain, given("discovery-srv-name"))),
-        retry: flags::duration::parse(retry)
+        retry: weft_common::duration::parse(retry)
             .map_err(|_| anyhow::anyhow!("--retry-delay: {retry:?} is not a duration, such as 30s"))?,
     };
     tracing_subscriber::fmt().with_writer(|| Printable::lines(io::stderr())).with_ansi(false).init();

@@ -2,8 +2,9 @@
 //!
 //! docs/reference/etcd-v2.md has the rules, under "Parameters" and "Operations"; tests/store/compat.rs compares with etcd 3.4.
 
+use weft_common::flags::parse_bool;
+
 use super::v2::{ApiError, full_path};
-use crate::flags::parse_bool;
 use crate::keyspace::v2::TreeOp;
 use crate::keyspace::v2::path::{is_too_long as path_is_too_long, too_long_cause};
 

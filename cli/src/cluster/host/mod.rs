@@ -26,7 +26,6 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, Subcommand};
-use flags::file::{self, Writers};
 use nix::{
     errno::Errno,
     fcntl::{Flock, FlockArg},
@@ -43,6 +42,7 @@ use tokio::{
     fs,
     io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader},
 };
+use weft_common::file::{self, Writers};
 
 use super::{
     protocol::wire::{Answer, BACKUP_STEP, READY, Request},

@@ -41,7 +41,7 @@ fn server() -> Option<Ipv4Addr> {
 
 async fn is_served() -> bool {
     let value = system::variable("overlayd", SERVE).await;
-    value.is_some_and(|value| flags::parse_bool(&value) == Some(true))
+    value.is_some_and(|value| weft_common::flags::parse_bool(&value) == Some(true))
 }
 
 pub(super) async fn inspect() -> Names {

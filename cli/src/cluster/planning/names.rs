@@ -119,7 +119,7 @@ fn is_supported(inspected: &InspectedHost) -> bool {
 
 /// The value of [`SERVE`] in overlayd's settings, whether this command or the operator set it.
 fn chosen(inspected: &InspectedHost) -> Option<bool> {
-    flags::parse_bool(files::variable(inspected.facts.weft.file(files::OVERLAYD_ENV), SERVE)?)
+    weft_common::flags::parse_bool(files::variable(inspected.facts.weft.file(files::OVERLAYD_ENV), SERVE)?)
 }
 
 fn serves(inspected: &InspectedHost) -> bool {

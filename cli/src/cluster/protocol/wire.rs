@@ -393,7 +393,7 @@ impl Docker {
 
     /// Whether this switch is given, and on.
     pub(crate) fn is_on(&self, name: &str) -> bool {
-        self.option(name).is_some_and(|option| flags::parse_bool(&option.value) == Some(true))
+        self.option(name).is_some_and(|option| weft_common::flags::parse_bool(&option.value) == Some(true))
     }
 }
 

@@ -88,7 +88,7 @@ impl Executor<'_> {
                 Ok(())
             }
             Operation::StageBackup { file, token, bump } => {
-                let _progress = flags::progress::Progress::start("sending and unpacking the backup");
+                let _progress = weft_common::progress::Progress::start("sending and unpacking the backup");
                 to.copy(files::RESTORE, 0o600, file).await?;
                 let (name, url) = (self.host.name.clone(), files::peer_url(self.host.reached_at()));
                 to.ask(Request::StageBackup { name, url, token: token.to_owned(), bump }).await

@@ -3,12 +3,12 @@
 
 use std::collections::BTreeSet;
 
-use flags::url::{self, HostPort};
 use pki::{
     cluster::{LEAVES, common_name},
     host::Host,
     inspect::Certificate,
 };
+use weft_common::url::{self, HostPort};
 
 use crate::common::output::distinguished_name;
 

@@ -15,8 +15,8 @@ use std::{
     time::Duration,
 };
 
-use flags::text;
 use store_client::{ClientError, DeleteOptions, GetOptions, PutOptions, Response};
+use weft_common::text;
 
 use crate::{
     common::{

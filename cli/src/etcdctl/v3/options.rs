@@ -3,18 +3,17 @@
 use std::time::Duration;
 
 use clap::Args;
-use flags::{duration, parse_bool};
 use store_client::{ClientError, Config, TlsFiles};
+use weft_common::{duration, flags::parse_bool};
 
 use super::{
     error::V3CommandError,
     print::{AnswerFormat, Style},
 };
-use crate::connect::{DEFAULT_ANSWER_TIMEOUT, DEFAULT_DIAL_TIMEOUT};
 use crate::{
     common::output,
     connect::{
-        StoreArgs,
+        DEFAULT_ANSWER_TIMEOUT, DEFAULT_DIAL_TIMEOUT, StoreArgs,
         login::{Api, GivenLogin},
     },
 };
@@ -259,7 +258,7 @@ fn variable(flag: &str) -> String {
 /// An endpoint as a URL. etcdctl takes `host:port` too, and then uses TLS if a certificate or a CA is given. It does the same with
 /// `unix://`.
 fn with_scheme(endpoint: &str, is_tls: bool) -> String {
-    if let Some(path) = flags::url::socket_path(endpoint) {
+    if let Some(path) = weft_common::url::socket_path(endpoint) {
         return if is_tls { format!("unixs://{path}") } else { endpoint.to_owned() };
     }
     let scheme = if is_tls { "https" } else { "http" };

@@ -5,10 +5,10 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use etcd_proto::etcdserverpb::{Member, MemberAddRequest, MemberListRequest, MemberRemoveRequest};
-use flags::url::{self, HostPort};
 use futures_util::future::join_all;
 use store_client::{ClientError, peer_urls};
 use tokio::time::{Instant, sleep};
+use weft_common::url::{self, HostPort};
 
 use super::{
     V3Session,

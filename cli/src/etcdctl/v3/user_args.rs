@@ -92,7 +92,7 @@ pub(crate) struct Interactive {
 
 /// A boolean as Go's flags take it.
 fn boolean(text: &str) -> Result<bool, &'static str> {
-    flags::parse_bool(text).ok_or("expected true or false")
+    weft_common::flags::parse_bool(text).ok_or("expected true or false")
 }
 
 /// Names, as many as the command needs.

@@ -190,7 +190,8 @@ impl HostSubnet {
             ranges: subnets.iter().map(|subnet| json!([{"subnet": subnet}])).collect(),
             bridge: None,
             mtu: mtu.parse().ok_or_else(|| wrong(mtu.name, bytes, "a number"))?,
-            ip_masq: flags::parse_bool(is_on).ok_or_else(|| wrong(ip_masq.name, is_on, "true or false"))?,
+            ip_masq: weft_common::flags::parse_bool(is_on)
+                .ok_or_else(|| wrong(ip_masq.name, is_on, "true or false"))?,
         })
     }
 

@@ -10,12 +10,12 @@ use std::io::{self, Read as _};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Component, Path, PathBuf};
 
-use flags::file::{Writers, replace_at};
-use flags::text;
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, AtFlags, OFlag, openat, readlinkat};
 use nix::sys::stat::{FileStat, Mode, SFlag, fstat, fstatat, mkdirat};
 use nix::unistd::{UnlinkatFlags, geteuid, unlinkat};
+use weft_common::file::{Writers, replace_at};
+use weft_common::text;
 
 /// Links on the way to a directory, as many as the kernel follows.
 const MOST_LINKS: usize = 40;

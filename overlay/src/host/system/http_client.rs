@@ -57,7 +57,7 @@ impl Tls {
 
     /// Makes the handshake with `host`.
     pub(crate) async fn begin<S: Stream>(&self, host: &str, stream: S) -> Result<TlsStream<S>, Failure> {
-        let name = self.name.as_deref().unwrap_or(flags::url::without_zone(host));
+        let name = self.name.as_deref().unwrap_or(weft_common::url::without_zone(host));
         let name = ServerName::try_from(name.to_owned())?;
         Ok(TlsConnector::from(Arc::clone(&self.config)).connect(name, stream).await?)
     }

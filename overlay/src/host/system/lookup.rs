@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use flags::url::{self, HostPort};
 use tracing::debug;
+use weft_common::url::{self, HostPort};
 
 /// The timeout for resolving a store member's name.
 const LOOKUP: Duration = Duration::from_secs(3);

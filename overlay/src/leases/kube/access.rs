@@ -3,9 +3,9 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use flags::url::{self, HostPort};
 use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 use serde_json::Value;
+use weft_common::url::{self, HostPort};
 
 /// Where the kubelet puts a pod's token and the cluster's CA.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";

@@ -260,7 +260,7 @@ fn node(kv: &KeyValue, ttl: Option<i64>) -> Node {
     Node {
         key: String::from_utf8_lossy(&kv.key).into_owned(),
         // A file that Windows has saved is stored as it is.
-        value: Some(String::from_utf8_lossy(&flags::text::utf8(&kv.value)).into_owned()),
+        value: Some(String::from_utf8_lossy(&weft_common::text::utf8(&kv.value)).into_owned()),
         ttl,
         modified_index: unsigned(kv.mod_revision),
         created_index: unsigned(kv.create_revision),

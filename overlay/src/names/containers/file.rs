@@ -8,9 +8,9 @@ use std::io::{self, Read as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
-use flags::file::{Writers, replace};
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
+use weft_common::file::{Writers, replace};
 
 use super::{InvalidList, List, MOST_BYTES, UNIT};
 

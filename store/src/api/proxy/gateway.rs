@@ -11,10 +11,10 @@ use tokio::sync::Semaphore;
 use super::passing::{ProxyAccess, ProxyTarget, Targets};
 use crate::api::admission::connections_of_this_process;
 use crate::api::proxy;
-use crate::flags::url::{self, HostPort, HostPortError};
 use crate::net::dns;
 use crate::net::socket::Listener;
 use crate::os::signals::Signals;
+use weft_common::url::{self, HostPort, HostPortError};
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The client port, for endpoints that name none.

@@ -23,8 +23,6 @@ use self::passing::{ProxyAccess, ProxyTarget, Targets};
 use super::admission::connections_of_this_process;
 use super::stream::{send_and_close, tune_client};
 use crate::config::{Config, Scheme, Url};
-use crate::flags::file::{self, Writers};
-use crate::flags::url::socket_path;
 use crate::logging::call_site::should_log;
 use crate::logging::throttle::{Admitted, LogThrottle};
 use crate::net::bind::bind_shared;
@@ -34,6 +32,8 @@ use crate::peers::{self, Dialler};
 use crate::shared::limits::{ACK_TIMEOUT, HANDSHAKE_TIMEOUT};
 use crate::state_machine::membership::Member;
 use crate::tls::{self, Guard, Guarded, RevocationList, ServerTls};
+use weft_common::file::{self, Writers};
+use weft_common::url::socket_path;
 
 /// The response when no member can be reached. The words are etcd's.
 const NOBODY: &[u8] =

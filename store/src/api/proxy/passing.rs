@@ -14,12 +14,12 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::api::stream::{send_and_close, tune};
-use crate::flags::url::HostPort;
 use crate::logging::throttle::{Admitted, LogThrottle};
 use crate::os::clock::now;
 use crate::peers::PeerStream;
 use crate::shared::limits::{ACK_TIMEOUT, HEAD_BYTES, IDLE_TIMEOUT, PIECE_BYTES};
 use crate::tls::{self, ClientTls, HTTP1, HTTP2, PROXIED_HTTP1, PROXIED_HTTP2};
+use weft_common::url::HostPort;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ProxyTarget {

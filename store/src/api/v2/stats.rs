@@ -4,9 +4,9 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use flags::duration;
 use hyper::header::HeaderValue;
 use hyper::{Response, StatusCode};
+use weft_common::duration;
 
 use crate::api::body::ResponseBody;
 use crate::api::context::ApiContext;

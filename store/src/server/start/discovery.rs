@@ -11,9 +11,9 @@ use super::registry;
 use super::waiting::{PAUSE, log_waiting, wait};
 use crate::client::{self, Client, GetOptions, Node, PutOptions};
 use crate::config::{Config, Discovery, Url};
-use crate::flags::url::{self, HostPort};
 use crate::net::dns;
 use crate::net::peer_urls::addresses;
+use weft_common::url::{self, HostPort};
 
 /// The timeout for one request, which may go through a proxy.
 const LIMIT: Duration = Duration::from_secs(30);

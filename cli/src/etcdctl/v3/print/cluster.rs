@@ -6,9 +6,9 @@ use std::{
 };
 
 use etcd_proto::etcdserverpb::{AlarmMember, AlarmResponse, AlarmType, HashKvResponse, StatusResponse};
-use flags::duration;
 use prost::Message as _;
 use serde::Deserialize;
+use weft_common::duration;
 
 use super::{PrintAnswer, Style, header_fields, json, json::JsonObject, rows, table::Table};
 use crate::etcdctl::v3::quoted::quote;

@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use crate::{Flag, Kind};
+use crate::flags::{Flag, Kind};
 
 /// Lines are wrapped at this column.
 const WIDTH: usize = 100;

@@ -1,17 +1,9 @@
-//! What people write for the programs: Go's command-line flags, as etcd and flanneld take them, Go's [durations](duration),
-//! [hosts and ports](url), and [text files](text) in any encoding. All programs also [replace files](mod@file) through this crate.
+//! Go's command-line flags, as etcd and flanneld take them.
 //!
 //! `-name`, `--name`, `-name=value` and `-name value` are all accepted; a boolean takes a value only after `=`. Parsing
 //! stops at the first word that is not a flag, or after `--`. A variable `PREFIX_SOME_FLAG` stands in for a flag that is
 //! not on the command line. The caller passes the arguments and the environment. Source: the `flag` package of Go's
 //! standard library, as etcd 3.4 and flanneld 0.10 use it.
-
-pub mod duration;
-pub mod file;
-pub mod help;
-pub mod progress;
-pub mod text;
-pub mod url;
 
 use std::collections::BTreeMap;
 

@@ -1,0 +1,10 @@
+//! Small utilities that all three binaries share: Go's [flags] and [durations](duration), [help] texts, [hosts and ports](url),
+//! [text files](text) in any encoding, [atomic writes](mod@file), and a [progress] line.
+
+pub mod duration;
+pub mod file;
+pub mod flags;
+pub mod help;
+pub mod progress;
+pub mod text;
+pub mod url;
