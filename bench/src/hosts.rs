@@ -8,8 +8,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
-use overlay::api::config::{self, Command, NetworkConfig};
-use overlay::api::registry::{Keys, Registry};
+use overlay::testing::leases::Registry;
+use overlay_api::config::network::NetworkConfig;
+use overlay_api::config::{self, Command};
+use overlay_api::keys::Keys;
 use serde_json::{Value, json};
 use store_client::v3::Client;
 use tokio::task::JoinSet;

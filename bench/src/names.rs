@@ -12,25 +12,33 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow, ensure};
 use clap::Args;
 use nix::sched::{CloneFlags, setns};
-use overlay::api::containers::{Container, List, Writer};
-use overlay::api::names::DnsClient;
-use overlay::api::wire::lease::lease_key;
 use overlay::testing::names::{Publisher, Table, follow};
-use overlay::testing::records::{self, Records};
-use overlay::types::Subnet;
+use overlay_api::{
+    containers::{Container, List, file::Writer},
+    names::{
+        client::DnsClient,
+        records::{self, Records},
+    },
+    wire::lease::lease_key,
+};
+use overlay_types::Subnet;
 use prost::Message as _;
 use serde_json::json;
-use store_client::v3::proto::etcdserverpb::{PutRequest, WatchCreateRequest};
-use store_client::v3::{Client, end_of_prefix};
+use store_client::v3::{
+    Client, end_of_prefix,
+    proto::etcdserverpb::{PutRequest, WatchCreateRequest},
+};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
-use weft_tests::cluster::{Cluster, Server};
-use weft_tests::docker::{Dockerd, IMAGE};
-use weft_tests::fabric::{Fabric, ROUTER};
-use weft_tests::nodes::{CONFIG_KEY, Node, Overlay};
-use weft_tests::process::{Process, raise_files};
-use weft_tests::stage::Stage;
-use weft_tests::wait::wait_for;
+use weft_tests::{
+    cluster::{Cluster, Server},
+    docker::{Dockerd, IMAGE},
+    fabric::{Fabric, ROUTER},
+    nodes::{CONFIG_KEY, Node, Overlay},
+    process::{Process, raise_files},
+    stage::Stage,
+    wait::wait_for,
+};
 
 use crate::report::{BenchMachine, BenchReport, median};
 
@@ -255,7 +263,7 @@ fn answers(args: &NamesArgs, fabric: &Fabric, node: &Node<'_>) -> Result<Vec<Fig
     };
     let [ours, dockers] =
         thread::spawn(connect).join().map_err(|_| anyhow!("no socket in the container"))??;
-    let remote = format!("{}.{}", name(args.hosts / 2, 0), overlay::api::names::ZONE);
+    let remote = format!("{}.{}", name(args.hosts / 2, 0), overlay_api::names::ZONE);
     let mut ways = [
         ("an answer of overlayd, µs", &ours, remote.as_str()),
         ("an answer of Docker's DNS for a container of its own, µs", &dockers, "asker"),
@@ -276,7 +284,7 @@ fn answers(args: &NamesArgs, fabric: &Fabric, node: &Node<'_>) -> Result<Vec<Fig
 }
 
 fn wait_until_known(client: &DnsClient, name: &str) -> Result<()> {
-    let name = format!("{name}.{}", overlay::api::names::ZONE);
+    let name = format!("{name}.{}", overlay_api::names::ZONE);
     spin(&name, || client.lookup(&name).is_ok_and(|found| !found.is_empty()))
 }
 

@@ -6,14 +6,13 @@
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use overlay::api::config::{self, Command, Config};
-use overlay::api::daemon::{self, Log};
-use overlay::api::names;
+use overlay::exports::daemon::{self, Log};
+use overlay_api::config::{self, Command, Config};
 
 fn main() -> ExitCode {
     let code = dispatch();
     if code != ExitCode::SUCCESS {
-        names::free_port();
+        overlay::exports::daemon::free_port();
     }
     code
 }

@@ -1,21 +1,8 @@
-//! What integration tests, fuzz targets and `bench` use besides [`crate::api`]. No program uses it.
-
-pub mod annotations {
-    pub use crate::leases::kube::annotations::of_lease;
-}
+//! What integration tests, fuzz targets and `bench` use besides [`crate::exports`]. No program uses it.
 
 pub mod backend {
     pub use crate::backend::plan::PLAIN_ROUTES;
     pub use crate::backend::{DataPath, Place};
-}
-
-pub mod config {
-    pub use crate::config::network::vxlan::VxlanConfig;
-    pub use crate::config::{DatapathOptions, InterfaceChoice, UsageError};
-}
-
-pub mod containers {
-    pub use crate::names::containers::file::{Follower, NoList};
 }
 
 pub mod diagnosis {
@@ -31,23 +18,20 @@ pub mod host {
     pub use crate::host::underlay::iface::{External, select};
 }
 
-pub mod kube {
-    pub use crate::leases::kube::{WatchEvent, WatchLine, Watched};
-}
-
 pub mod leases {
     use std::net::IpAddr;
     use std::time::Duration;
 
-    use crate::config::Config;
-    use crate::config::network::NetworkConfig;
-    use crate::host::underlay::networks::HostNetworks;
+    use overlay_api::config::Config;
+    use overlay_api::config::network::NetworkConfig;
+    use overlay_api::host_networks::HostNetworks;
+    use overlay_api::wire::lease::LeaseValue;
+    use overlay_types::{HostId, Subnet, VtepMac};
+
     use crate::leases::KeeperSettings;
     pub use crate::leases::lease::alloc::choose;
-    use crate::leases::registry::Registry;
+    pub use crate::leases::registry::Registry;
     use crate::leases::source::{Leases as _, StoredNetwork};
-    use crate::types::{HostId, Subnet, VtepMac};
-    use crate::wire::lease::LeaseValue;
 
     /// Leases a subnet as a starting overlayd does, for a host that does not exist.
     ///
@@ -84,14 +68,6 @@ pub mod names {
     pub use crate::names::{Publisher, follow};
 }
 
-pub mod records {
-    pub use crate::names::records::{Records, container, dir, hosts, of_host};
-}
-
-pub mod registry {
-    pub use crate::leases::registry::is_gap;
-}
-
 pub mod status_socket {
     pub use crate::diagnosis::status_socket::server::{Serving, StatusServer};
 }
@@ -101,8 +77,4 @@ pub mod vxlan {
     pub use crate::backend::vxlan::userspace::{HostOptions, UserspaceVxlan};
     pub use crate::backend::vxlan::waiting::Waiting;
     pub use crate::backend::vxlan::{Vxlan, open, resume};
-}
-
-pub mod wire {
-    pub use crate::wire::handover;
 }

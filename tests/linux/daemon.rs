@@ -6,7 +6,7 @@
 use std::os::unix::net::UnixDatagram;
 
 use nix::sys::signal::Signal;
-use overlay::api::wire::mesh::{Probe, ProbeReport};
+use overlay_api::wire::mesh::{Probe, ProbeReport};
 use weft_test_support::wait::{ECHOES, PATIENCE, SILENCE, SOON, eventually};
 
 use crate::support::{Hosts, PREFIX, exit_code, freeze, lines};
@@ -126,7 +126,7 @@ fn two_hosts_are_left_as_flannel_leaves_them() {
 /// What a report says of the host with this last byte in its address.
 fn probe_of(report: &str, host: u8) -> Option<Probe> {
     let report: ProbeReport = serde_json::from_str(report).unwrap();
-    report.probes.into_iter().find(|probe| overlay::types::ipv4(probe.public_ip).octets()[3] == host)
+    report.probes.into_iter().find(|probe| overlay_types::ipv4(probe.public_ip).octets()[3] == host)
 }
 
 #[test]

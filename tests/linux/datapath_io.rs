@@ -18,16 +18,16 @@ use std::time::{Duration, Instant};
 use nix::libc;
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::socket::{setsockopt, sockopt};
-use overlay::datapath::engine::Queue;
-use overlay::datapath::engine::packet_io::Sockets;
-use overlay::datapath::kernel::handover::{self, Expected};
-use overlay::datapath::kernel::socket::{
+use overlay_datapath::engine::Queue;
+use overlay_datapath::engine::packet_io::Sockets;
+use overlay_datapath::kernel::handover::{self, Expected};
+use overlay_datapath::kernel::socket::{
     self, DATAGRAM_BUFFER_BYTES, Message, Receive, SENDERS, SendRefusal, SocketError, Transmit,
 };
-use overlay::datapath::kernel::socket_holder::SocketHolder;
-use overlay::datapath::kernel::tap::{self, FRAME_BUFFER_BYTES, HEADER_BYTES, Tap, TapError, TapOffloads};
-use overlay::datapath::kernel::wait::{EventFd, Ready, wait};
-use overlay::types::Vni;
+use overlay_datapath::kernel::socket_holder::SocketHolder;
+use overlay_datapath::kernel::tap::{self, FRAME_BUFFER_BYTES, HEADER_BYTES, Tap, TapError, TapOffloads};
+use overlay_datapath::kernel::wait::{EventFd, Ready, wait};
+use overlay_types::Vni;
 use weft_test_support::wait::SOON;
 
 const PORT: u16 = 8472;

@@ -6,11 +6,11 @@
 
 #![allow(clippy::disallowed_methods, reason = "a test")]
 
-use overlay::api::host::Netlink;
+use overlay::exports::host::Netlink;
 use overlay::testing::backend::DataPath;
-use overlay::testing::config::VxlanConfig;
 use overlay::testing::vxlan::KernelVxlan;
-use overlay::types::Vni;
+use overlay_api::config::network::vxlan::VxlanConfig;
+use overlay_types::Vni;
 
 use crate::namespace::{external, in_own_namespace, mac, peers, sh};
 

@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use overlay::api::host::Netlink;
+use overlay::exports::host::Netlink;
 use overlay::testing::backend::{DataPath, PLAIN_ROUTES};
-use overlay::testing::config::VxlanConfig;
 use overlay::testing::vxlan::KernelVxlan;
-use overlay::types::{Peer, Subnet, VtepMac, VxlanPeer, ipv4};
+use overlay_api::config::network::vxlan::VxlanConfig;
+use overlay_types::{Peer, Subnet, VtepMac, VxlanPeer, ipv4};
 
 use crate::namespace::{external, in_own_namespace, peers, sh};
 

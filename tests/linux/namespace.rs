@@ -9,11 +9,11 @@ use std::future::Future;
 use std::process::Command;
 
 use nix::sched::{CloneFlags, unshare};
-use overlay::api::host::Netlink;
+use overlay::exports::host::Netlink;
 use overlay::testing::backend::DataPath;
-use overlay::testing::config::InterfaceChoice;
 use overlay::testing::host::{self, External};
-use overlay::types::{Family, Peer, Subnet, VtepMac, VxlanPeer};
+use overlay_api::config::InterfaceChoice;
+use overlay_types::{Family, Peer, Subnet, VtepMac, VxlanPeer};
 
 /// Runs `body` on a thread with a network namespace of its own, which goes when the thread ends.
 pub(crate) fn in_own_namespace<F: Future<Output = ()>>(body: impl FnOnce() -> F + Send + 'static) {

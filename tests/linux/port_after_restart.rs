@@ -4,8 +4,8 @@
 use std::net::{Ipv4Addr, UdpSocket};
 use std::os::fd::OwnedFd;
 
-use overlay::datapath::kernel::socket::{self, DATAGRAM_BUFFER_BYTES, Receive, Transmit};
-use overlay::types::Vni;
+use overlay_datapath::kernel::socket::{self, DATAGRAM_BUFFER_BYTES, Receive, Transmit};
+use overlay_types::Vni;
 use weft_test_support::wait::{SOON, eventually};
 
 use crate::namespace::in_own_namespace;

@@ -14,19 +14,19 @@ use std::path::Path;
 use etherparse::PacketBuilder;
 use nix::sched::{CloneFlags, CpuSet, sched_getaffinity, unshare};
 use nix::unistd::Pid;
-use overlay::api::host::Netlink;
-use overlay::datapath::status::{Kind, Report, Source as _};
+use overlay::exports::host::Netlink;
 use overlay::testing::backend::{DataPath, Place};
-use overlay::testing::config::{DatapathOptions, VxlanConfig};
 use overlay::testing::filter::{Checked, SourceCheck};
 use overlay::testing::host::External;
 use overlay::testing::vxlan::{self as carrier, HostOptions, UserspaceVxlan, Vxlan, Waiting};
-use overlay::testing::wire::handover::Handover;
-use overlay::types::{DatapathChoice, Family, Peer, Subnet, VtepMac, VxlanPeer};
+use overlay_api::config::DatapathOptions;
+use overlay_api::config::network::vxlan::VxlanConfig;
+use overlay_api::wire::handover::Handover;
+use overlay_datapath::status::{Kind, Report, Source as _};
+use overlay_types::{DatapathChoice, Family, Peer, Subnet, VtepMac, VxlanPeer};
 use weft_test_support::wait::{SILENCE, SOON, eventually};
 
-use crate::namespace;
-use crate::namespace::{external, in_own_namespace, mac, peers, sh};
+use crate::namespace::{self, external, in_own_namespace, mac, peers, sh};
 
 const VXLAN: VxlanConfig = VxlanConfig::DEFAULT;
 

@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket};
 
 use etherparse::UdpHeader;
-use overlay::datapath::status::{Engine, Report};
 use overlay::testing::filter::SourceCheck;
-use overlay::types::{Family, Vni, VxlanPeer};
+use overlay_datapath::status::{Engine, Report};
+use overlay_types::{Family, Vni, VxlanPeer};
 use socket2::{Domain, Socket, Type};
 use weft_test_support::programs;
 use weft_test_support::wait::{SILENCE, SOON, eventually};

@@ -1,7 +1,7 @@
 //! What the kernel says of a host's uplinks, and what they keep when the host begins to forward IPv6.
 
-use overlay::api::host::{EndpointFlags, Netlink, choose};
-use overlay::types::Family;
+use overlay::exports::host::{EndpointFlags, Netlink, choose};
+use overlay_types::Family;
 
 use crate::namespace::{in_own_namespace, sh};
 

@@ -13,20 +13,19 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use overlay::api::names::DnsClient;
-use overlay::api::wire::cni::{own_list_path, roots_list};
+use overlay_api::names::client::DnsClient;
+use overlay_api::wire::cni::{own_list_path, roots_list};
 use serde_json::{Value, json};
 use weft_tests::command::{self, Output};
 use weft_tests::fabric::{Fabric, HOSTS, Host, ROUTER, ping, ping_patiently};
-use weft_tests::flows;
 use weft_tests::flows::stamped::{Stamped, arrive};
 use weft_tests::nodes::Overlay;
 use weft_tests::ns::Namespace;
 use weft_tests::process::Process;
-use weft_tests::programs;
 use weft_tests::scene::RUST;
 use weft_tests::shortcut::{tcx_programs, through, wait_listed, wait_taken};
 use weft_tests::wait::{ONE_TRY, PATIENCE, SOON, wait_for};
+use weft_tests::{flows, programs};
 
 use crate::shortcut::carries;
 use crate::shortcut_ports::passes_the_queue;

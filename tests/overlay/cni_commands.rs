@@ -5,8 +5,8 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use overlay::api::wire::cni::CniNetwork;
-use overlay::types::Vni;
+use overlay_api::wire::cni::CniNetwork;
+use overlay_types::Vni;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use weft_tests::ns::Namespace;

@@ -4,13 +4,12 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use overlay::api::containers::Container;
-use overlay::testing::containers::{Follower, NoList};
+use overlay_api::containers::Container;
+use overlay_api::containers::file::{Follower, NoList};
 use tempfile::TempDir;
-use weft_tests::command;
 use weft_tests::process::Process;
-use weft_tests::programs;
 use weft_tests::wait::{LONG, PATIENCE, wait_for};
+use weft_tests::{command, programs};
 
 /// The first process of the host's namespaces. The runtime and its containers end with it.
 const INIT: &str = r#"

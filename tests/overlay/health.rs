@@ -5,18 +5,16 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
-use overlay::api::wire::mesh::node_report::request_key;
+use overlay_api::wire::mesh::node_report::request_key;
 use weft_tests::cluster::{Cluster, Server, set_clock};
 use weft_tests::command::{self, Output};
 use weft_tests::fabric::{Fabric, HOSTS as ADDRESSES, ROUTER, ping_patiently, tcp_exchange};
-use weft_tests::flannel;
 use weft_tests::nodes::{CONFIG_KEY, Overlay, STALL_WARNINGS};
 use weft_tests::ns::Namespace;
-use weft_tests::pki;
 use weft_tests::process::Process;
-use weft_tests::programs;
 use weft_tests::scene::{A, B, KERNEL, RUST, Scene};
 use weft_tests::wait::{LONG, PATIENCE, SILENCE, SOON, wait_for};
+use weft_tests::{flannel, pki, programs};
 
 const HOSTS: &str = "192.168.31.63,192.168.31.65,192.168.31.66";
 

@@ -8,18 +8,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use overlay::api::wire::mesh::requests_dir;
+use overlay_api::wire::mesh::requests_dir;
 use weft_tests::command::{self, Output};
 use weft_tests::fabric::{Fabric, HOSTS, ROUTER, ping, ping_patiently};
-use weft_tests::flannel;
 use weft_tests::nodes::{CONFIG_KEY, Overlay};
 use weft_tests::ns::Namespace;
 use weft_tests::process::Process;
-use weft_tests::programs;
 use weft_tests::relay::Relay;
 use weft_tests::scene::{A, B, KERNEL, Scene};
 use weft_tests::v2::MemberEndpoint;
 use weft_tests::wait::{SOON, wait_for};
+use weft_tests::{flannel, programs};
 
 const CONFIG: &str =
     r#"{"Network": "172.17.0.0/16", "SubnetMin": "172.17.100.0", "Backend": {"Type": "vxlan"}}"#;

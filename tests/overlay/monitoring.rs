@@ -4,16 +4,16 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
-use overlay::api::containers::{List, Writer};
+use overlay_api::containers::List;
+use overlay_api::containers::file::Writer;
 use serde_json::Value;
 use weft_tests::cluster::{Cluster, Server};
-use weft_tests::command;
 use weft_tests::fabric::{Fabric, HOSTS, tcp_exchange};
 use weft_tests::nodes::{CONFIG_KEY, Overlay};
 use weft_tests::process::Process;
 use weft_tests::volume::Volume;
 use weft_tests::wait::{PATIENCE, wait_for};
-use weft_tests::{pki, programs};
+use weft_tests::{command, pki, programs};
 
 const ALERTS: &str = include_str!("../../packaging/monitoring/weft-alerts.yml");
 const DASHBOARD: &str = include_str!("../../packaging/monitoring/weft-dashboard.json");

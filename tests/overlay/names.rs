@@ -7,8 +7,10 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::{Result, ensure};
-use overlay::api::containers::{Container, List, Writer, leaving_file};
-use overlay::api::names::{DnsClient, SEARCH_DOMAIN};
+use overlay_api::containers::file::{Writer, leaving_file};
+use overlay_api::containers::{Container, List};
+use overlay_api::names::SEARCH_DOMAIN;
+use overlay_api::names::client::DnsClient;
 use serde_json::{Value, json};
 use weft_tests::fabric::{Fabric, HOSTS, ROUTER};
 use weft_tests::nodes::{Node, Overlay};

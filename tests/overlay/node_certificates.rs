@@ -4,8 +4,9 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use overlay::api::containers::{List, Writer};
-use overlay::api::names::DnsClient;
+use overlay_api::containers::List;
+use overlay_api::containers::file::Writer;
+use overlay_api::names::client::DnsClient;
 use weft_tests::cluster::{Cluster, Server};
 use weft_tests::command::{self, Output};
 use weft_tests::fabric::{Fabric, HOSTS, ROUTER, ping};

@@ -7,7 +7,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
-use overlay::api::containers::{List, Writer};
+use overlay_api::containers::List;
+use overlay_api::containers::file::Writer;
 use serde_json::json;
 use weft_tests::command::{self, Output};
 use weft_tests::fabric::{Container, Fabric, HOSTS, ROUTER};

@@ -4,23 +4,28 @@
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use overlay::api::config::EtcdApi;
-use overlay::api::registry::{self, Condition, Keys};
-use overlay::testing::registry::is_gap;
-use store_client::v3::{Client, proto::etcdserverpb::CompactionRequest};
-use store_client::{ClientError, Config};
-use weft_tests::cluster::{Cluster, Server};
-use weft_tests::command::{self, Output};
-use weft_tests::etcdctl::Etcdctl;
-use weft_tests::fabric::{Fabric, HOSTS, ROUTER, ping, ping_patiently};
-use weft_tests::flannel;
-use weft_tests::nodes::{CONFIG_KEY, Node, Overlay};
-use weft_tests::ports::free_addresses;
-use weft_tests::process::Process;
-use weft_tests::programs;
-use weft_tests::relay::Relay;
-use weft_tests::scene::{A, B};
-use weft_tests::wait::{PATIENCE, SOON, wait_for};
+use overlay_api::{
+    config::EtcdApi,
+    keys::{Condition, Keys, is_gap, search},
+};
+use store_client::{
+    ClientError, Config,
+    v3::{Client, proto::etcdserverpb::CompactionRequest},
+};
+use weft_tests::{
+    cluster::{Cluster, Server},
+    command::{self, Output},
+    etcdctl::Etcdctl,
+    fabric::{Fabric, HOSTS, ROUTER, ping, ping_patiently},
+    flannel,
+    nodes::{CONFIG_KEY, Node, Overlay},
+    ports::free_addresses,
+    process::Process,
+    programs,
+    relay::Relay,
+    scene::{A, B},
+    wait::{PATIENCE, SOON, wait_for},
+};
 
 const CONFIG: &str =
     r#"{"Network": "172.17.0.0/16", "SubnetMax": "172.17.190.0", "Backend": {"Type": "vxlan"}}"#;
@@ -322,7 +327,7 @@ fn both_apis_answer_alike(server: Server) -> Result<()> {
             answers.context("an answer is missing")?.with_context(|| format!("{keys:?}"))?;
         }
         // flannel takes a prefix in v3's keyspace as it is given; with the v2 API every key begins with a slash.
-        let prefix = |api| async move { anyhow::Ok(registry::find(client, "my/network", api).await?.prefix) };
+        let prefix = |api| async move { anyhow::Ok(search::find(client, "my/network", api).await?.prefix) };
         for key in ["/my/network/config", "my/network/config"] {
             Keys::V3(client.clone()).put(key, "{}".to_owned(), None, Condition::Always).await?;
             ensure!(prefix(EtcdApi::V3).await? == key.trim_end_matches("/config"));

@@ -4,7 +4,7 @@ use std::{net::Ipv4Addr, path::PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use clap::{Args, Subcommand, builder::PossibleValuesParser};
-use overlay::types::Subnet;
+use overlay_types::Subnet;
 
 use super::{
     planning::{

@@ -19,6 +19,7 @@ use store_client::v3::Client;
 use time::{
     OffsetDateTime, PrimitiveDateTime, format_description::BorrowedFormatItem, macros::format_description,
 };
+use weft_common::host::hostname;
 
 use super::{backup_file, member, store::run_store};
 use crate::common::{output::last_line, replace::create_private};
@@ -165,7 +166,7 @@ pub(super) async fn rotate(folder: &Path, keep: usize, min_age: Duration, all: &
     let noted = Newest::read(&store).await?;
     let is_newest =
         noted.is_none_or(|noted| !(newest.unix_s..=now.unix_timestamp() + 3600).contains(&noted.saved_s));
-    let host = overlay::api::sysctl::hostname();
+    let host = hostname();
     for key in is_newest.then(|| KEY.to_owned()).into_iter().chain([format!("{KEY}/{host}")]) {
         let value = format!("{} {host}:{}", newest.unix_s, newest.path.display());
         let put =

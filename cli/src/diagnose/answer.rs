@@ -2,16 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use overlay::{
-    api::{
-        mailbox::PORT,
-        wire::mesh::{
-            VERSION,
-            node_report::{ENDED, NodeReport, STOPPED},
-        },
-    },
-    types::Subnet,
+use overlay_api::wire::mesh::{
+    VERSION,
+    node_report::{ENDED, NodeReport, STOPPED},
 };
+use overlay_kube::mailbox::PORT;
+use overlay_types::Subnet;
 use time::OffsetDateTime;
 
 use crate::common::output::quoted;

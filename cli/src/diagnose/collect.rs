@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use overlay::api::registry::Keys;
+use overlay_api::keys::Keys;
 use store_client::{ClientError, Node};
 use tokio::time::{Instant, sleep, timeout_at};
 

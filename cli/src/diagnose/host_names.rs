@@ -2,7 +2,8 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use overlay::{api::wire::lease::Lease, types::Subnet};
+use overlay_api::wire::lease::Lease;
+use overlay_types::Subnet;
 
 use super::section::tally;
 use crate::hosts::Host;

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-use overlay::api::{
+use overlay_api::{
     config::EtcdApi,
-    registry::{self, Keys, Registry},
+    keys::{Keys, search},
 };
 use store_client::v3::Client;
 
@@ -17,9 +17,8 @@ use crate::{
 /// A network in the store.
 pub(crate) struct Network {
     pub(super) store: Client,
-    pub(crate) registry: Registry,
-    pub(super) keys: Keys,
-    pub(super) prefix: String,
+    pub(crate) keys: Keys,
+    pub(crate) prefix: String,
     limit: Duration,
     /// How long to wait for the report of a host.
     pub(super) report_timeout: Duration,
@@ -41,11 +40,10 @@ impl Network {
             // Its text has its cause and a cure. As a chain it would repeat the cause.
             store => store.map_err(|error| anyhow!("{error}"))?,
         };
-        let found = in_time(limit, registry::find(&store, prefix, EtcdApi::Auto)).await?;
+        let found = in_time(limit, search::find(&store, prefix, EtcdApi::Auto)).await?;
         let found = found.with_context(|| format!("cannot read the leases under {prefix}/subnets"))?;
-        let registry = Registry::new(found.keys.clone(), &found.prefix);
         let report_timeout = connect::report_timeout(args);
-        Ok(Some(Self { store, registry, keys: found.keys, prefix: found.prefix, limit, report_timeout }))
+        Ok(Some(Self { store, keys: found.keys, prefix: found.prefix, limit, report_timeout }))
     }
 
     pub(crate) fn in_time<T>(&self, work: impl Future<Output = T>) -> impl Future<Output = Result<T>> {

@@ -3,10 +3,10 @@
 
 use std::net::IpAddr;
 
-use overlay::api::{
-    config::NetworkConfig,
-    leases::{self, Listing},
-    registry::Keys,
+use overlay_api::{
+    config::network::NetworkConfig,
+    keys::Keys,
+    leases::events::{self, Listing},
     wire::{
         lease::{Lease, lease_key, leases_dir},
         refusal::{self, Refusal, refusals_dir},
@@ -57,7 +57,7 @@ impl Picture {
         Ok(Self::of_store(
             prefix,
             config.node.map(|node| node.value.unwrap_or_default()),
-            leases::listing(&or_empty(leases)?),
+            events::listing(&or_empty(leases)?),
             &refusals,
         ))
     }

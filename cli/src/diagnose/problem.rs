@@ -5,7 +5,7 @@ use std::{
     io::{self, Write},
 };
 
-pub(crate) use overlay::api::wire::problem::{Code, Severity};
+pub(crate) use overlay_api::wire::problem::{Code, Severity};
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 

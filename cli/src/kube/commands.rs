@@ -4,13 +4,9 @@ use std::{cell::Cell, io::Write as _, time::Duration};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use hyper::Method;
-use overlay::{
-    api::{
-        config::{Config, NetworkConfig},
-        kube::network_config,
-    },
-    types::DatapathChoice,
-};
+use overlay_api::config::{Config, network::NetworkConfig};
+use overlay_kube::network_config;
+use overlay_types::DatapathChoice;
 use serde_json::{Value, json};
 
 use super::{

@@ -1,7 +1,7 @@
 //! Says what network a cluster has, whether it can be replaced, and who manages it. Pure.
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use overlay::api::config::{self, Command, Config};
+use overlay_api::config::{self, Command, Config};
 use serde_json::Value;
 
 use super::{items, name, text};

@@ -1,10 +1,8 @@
 //! The objects of `packaging/kube-weft.yml`, for a cluster without a network, and the pods' range there. Pure.
 
 use anyhow::{Result, anyhow, bail, ensure};
-use overlay::{
-    api::kube::{Node, documents, network_config},
-    types::{Family, Subnet},
-};
+use overlay_kube::{Node, documents, network_config};
+use overlay_types::{Family, Subnet};
 use serde_json::{Value, json};
 
 use super::{

@@ -26,7 +26,7 @@ use std::{net::IpAddr, path::PathBuf, time::Duration};
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
-use overlay::types::Subnet;
+use overlay_types::Subnet;
 use serde_json::Value;
 
 use self::commands::Session;

@@ -1,10 +1,8 @@
 //! Changes single keys of a network config, and says what that takes. Pure.
 
 use anyhow::{Context as _, Result, bail, ensure};
-use overlay::{
-    api::{config::NetworkConfig, wire::config_keys::unknown_keys},
-    types::{DatapathChoice, Family, Subnet, Wrapping},
-};
+use overlay_api::{config::network::NetworkConfig, wire::config_keys::unknown_keys};
+use overlay_types::{DatapathChoice, Family, Subnet, Wrapping};
 use serde_json::{Map, Value, json};
 
 type Object = Map<String, Value>;

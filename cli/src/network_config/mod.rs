@@ -6,7 +6,7 @@ use std::io::Write;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
-use overlay::api::registry::Condition;
+use overlay_api::keys::Condition;
 use serde_json::json;
 use store_client::Printable;
 
@@ -56,7 +56,8 @@ pub(crate) struct ConfigArgs {
 
 pub(crate) async fn run(args: &ConfigArgs, out: &mut (dyn Write + Send)) -> Result<Exit> {
     let Some(network) = Network::open(&args.store, &args.prefix).await? else { return Ok(Exit::Usage) };
-    let (keys, key) = (network.registry.keys(), format!("{}/config", network.registry.prefix()));
+    let keys = &network.keys;
+    let key = format!("{}/config", network.prefix.trim_end_matches('/'));
     let stored = match network.in_time(keys.get(&key)).await? {
         Err(error) if error.is_key_not_found() => {
             bail!("there is no network config at {key}: correct --prefix, or see `cli help overlayd`")

@@ -14,7 +14,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use nix::unistd::User;
-use overlay::api::wire::cni::{PLUGIN, own_list_path, roots_list};
+use overlay_api::wire::cni::{PLUGIN, own_list_path, roots_list};
 
 use crate::common::{exit::Exit, replace::replace};
 

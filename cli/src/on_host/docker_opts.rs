@@ -9,12 +9,11 @@
 use std::{collections::BTreeMap, fs, io, path::PathBuf, process::Command};
 
 use clap::Args;
-use overlay::api::wire::{env::SubnetFile, shell};
-use overlay::types::Family;
+use overlay_api::wire::{env::SubnetFile, shell};
+use overlay_types::Family;
 use weft_common::text;
 
-use crate::common::exit::Exit;
-use crate::common::replace::replace;
+use crate::common::{exit::Exit, replace::replace};
 
 /// The value of every variable with this prefix becomes one of Docker's options.
 const PREFIX: &str = "DOCKER_OPT_";

@@ -7,17 +7,18 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, anyhow, bail, ensure};
-use overlay::types::Subnet;
-use pki::cluster::{ClusterSpec, file_names};
-use pki::disk::{self, DiskError};
-use pki::host::Host;
-use pki::key::KeySpec;
-use pki::kubernetes::{self, API_NAMES, AUTHORITIES, Authorities, KubernetesSpec, Made, NAMES, Node};
+use overlay_types::Subnet;
+use pki::{
+    cluster::{ClusterSpec, file_names},
+    disk::{self, DiskError},
+    host::Host,
+    key::KeySpec,
+    kubernetes::{self, API_NAMES, AUTHORITIES, Authorities, KubernetesSpec, Made, NAMES, Node},
+};
 use time::OffsetDateTime;
 use weft_common::url::{self, HostPort};
 
-use super::init_options::InitOptions;
-use super::print;
+use super::{init_options::InitOptions, print};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct KubernetesArgs {

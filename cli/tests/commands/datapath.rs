@@ -12,12 +12,13 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use overlay::datapath::capture::{Capture, Direction};
-use overlay::datapath::status::{Engine, Kind, Report, Source};
 use overlay::testing::status_socket::{Serving, StatusServer};
+use overlay_datapath::{
+    capture::{Capture, Direction},
+    status::{Engine, Kind, Report, Source},
+};
 use tokio::runtime::Runtime;
-use weft_test_support::programs::ours;
-use weft_test_support::wait::PATIENCE;
+use weft_test_support::{programs::ours, wait::PATIENCE};
 
 /// The status socket of an overlayd, without the rest of it.
 struct Daemon {

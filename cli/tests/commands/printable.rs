@@ -1,6 +1,6 @@
 //! Text that other hosts put into the store cannot rewrite the terminal or forge a line, and programs get every byte.
 
-use overlay::api::wire::mesh::MAX_DURATION;
+use overlay_api::wire::mesh::MAX_DURATION;
 
 use crate::support::{SingleEtcd, cli, run, run_program, wait_for};
 

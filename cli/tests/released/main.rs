@@ -18,7 +18,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
 
-use overlay::testing::config::UsageError;
+use overlay_api::config::UsageError;
 use weft_test_support::{command, programs::ours};
 
 /// The words that each command takes.
@@ -158,7 +158,7 @@ fn store_and_overlayd_take_every_released_subcommand_and_flag() {
 fn overlayd_refuses_no_released_flag() {
     for flag in &read_list(include_str!("daemons.txt"))["overlayd"] {
         let word = format!("{}=1", flag.trim_end_matches('='));
-        let parsed = overlay::api::config::parse(&[word], &|_| None);
+        let parsed = overlay_api::config::parse(&[word], &|_| None);
         assert!(!matches!(parsed, Err(UsageError::Refused { .. })), "released, and refused: {flag}");
     }
 }

@@ -5,20 +5,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddrV4};
 use std::path::PathBuf;
 
+use overlay_datapath::kernel::socket::SocketError;
+use overlay_datapath::kernel::tap::{self, TapError};
+use overlay_types::{Mtu, Peer, Subnet, TypeError, VxlanPeer};
 use serde_json::Value;
 use tracing::{debug, info, warn};
 
 use super::plan::{Desired, additions, incompatibility, plan};
 use super::repairs;
-use crate::datapath::kernel::socket::SocketError;
-use crate::datapath::kernel::tap::{self, TapError};
 use crate::host::kernel::netlink::{Netlink, NetlinkError};
 use crate::host::kernel::state::{Change, KindSpec, KindState, LinkSpec, LinkState, Observed};
 use crate::host::kernel::sysctl;
 use crate::host::system::retry::retry_while_taken;
 use crate::host::underlay::iface::External;
 use crate::problem::should_log;
-use crate::types::{Mtu, Peer, Subnet, TypeError, VxlanPeer};
 
 /// How often state is observed and put right in one call. One pass is the rule; a second one is needed when bringing
 /// the device up or replacing it made the kernel drop what hung on it.

@@ -1,10 +1,10 @@
 //! The backends without a tunnel.
 
 use futures_util::future::BoxFuture;
+use overlay_types::Vni;
 
 use super::routed::{RouteMode, Routed};
 use super::{Backend, DataPath, DeviceError, HostSetup, vxlan};
-use crate::types::Vni;
 
 /// One of them. It has no options.
 #[derive(Debug)]

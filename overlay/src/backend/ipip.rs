@@ -1,13 +1,13 @@
 //! `ipip`: packets in IP, without UDP. Firewalls between the hosts must let IP protocol 4 pass.
 
 use futures_util::future::BoxFuture;
+use overlay_types::Vni;
 
 use super::device::inner_mtu;
 use super::routed::{RouteMode, Routed};
 use super::tunnel::Tunnel;
 use super::{Backend, DataPath, DeviceError, HostSetup, vxlan};
 use crate::host::kernel::state::KindSpec;
-use crate::types::Vni;
 
 const DEVICE: &str = "flannel.ipip";
 /// The outer IPv4 header.

@@ -32,6 +32,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures_util::future::{BoxFuture, ready};
+use overlay_api::config::network::BackendConfig;
+use overlay_datapath::status::Source;
+use overlay_types::{HostId, Mtu, Peer, Subnet, Vni};
 use serde_json::Value;
 
 pub(crate) use self::device::DeviceError;
@@ -41,11 +44,8 @@ use self::shortcut::Reach;
 pub(crate) use self::status::DualStack;
 use self::vxlan::Vxlan;
 use self::vxlan::userspace::{HostOptions, UserspaceVxlan};
-use crate::config::network::BackendConfig;
-use crate::datapath::status::Source;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::underlay::iface::External;
-use crate::types::{HostId, Mtu, Peer, Subnet, Vni};
 
 /// The backend that the network config names. Changes nothing on the host yet.
 pub(crate) fn select(config: &BackendConfig) -> Box<dyn Backend> {

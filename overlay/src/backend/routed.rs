@@ -8,21 +8,22 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use overlay_api::host_networks::is_overlay_device;
+use overlay_api::wire::problem::Code;
+use overlay_datapath::status::Source;
+use overlay_types::{Mtu, Peer, Subnet, Vni};
 use serde_json::Value;
 use tracing::info;
 
 use super::shortcut::Reach;
 use super::status::DeviceStatus;
 use super::{DataPath, DeviceError, Place};
-use crate::datapath::status::Source;
 use crate::host::claim::of_other_networks;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::own_routes::OwnRoute;
 use crate::host::kernel::state::Route;
 use crate::host::underlay::iface::External;
-use crate::host::underlay::networks::is_overlay_device;
-use crate::problem::{Code, Problems};
-use crate::types::{Mtu, Peer, Subnet, Vni};
+use crate::problem::Problems;
 
 /// How packets reach other hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

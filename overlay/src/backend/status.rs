@@ -3,11 +3,12 @@
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
-use crate::datapath::capture::Capture;
-use crate::datapath::status::{Kind, Report, Source};
+use overlay_datapath::capture::Capture;
+use overlay_datapath::status::{Kind, Report, Source};
+use overlay_types::{Mtu, Subnet, Vni};
+
 use crate::host::kernel::state::LinkSpec;
 use crate::host::system::mutex::lock;
-use crate::types::{Mtu, Subnet, Vni};
 
 /// The part of the report that every data path has.
 pub(super) struct DeviceStatus(Mutex<Report>);

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use overlay_datapath::status::Source;
+use overlay_types::{Mtu, Peer, Subnet, VtepMac};
 use serde_json::Value;
 
 use super::device::Device;
 use super::status::DeviceStatus;
 use super::{DataPath, DeviceError, Place};
-use crate::datapath::status::Source;
 use crate::host::kernel::state::{KindSpec, LinkSpec};
-use crate::types::{Mtu, Peer, Subnet, VtepMac};
 
 pub(super) struct Tunnel {
     pub(super) device: Device,

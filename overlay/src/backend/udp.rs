@@ -12,6 +12,10 @@ use std::sync::{Arc, PoisonError, RwLock};
 use etherparse::icmpv4::DestUnreachableHeader;
 use etherparse::{Icmpv4Type, IpNumber, Ipv4HeaderSlice, PacketBuilder};
 use futures_util::future::BoxFuture;
+use overlay_datapath::kernel::tap;
+use overlay_datapath::packet::checksum::Sum;
+use overlay_datapath::status::Source;
+use overlay_types::{Mtu, Peer, Subnet, Vni, ipv4};
 use serde_json::Value;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -24,13 +28,9 @@ use super::routed::{RouteMode, Routed};
 use super::shortcut::Reach;
 use super::tunnel::Tunnel;
 use super::{Backend, DataPath, DeviceError, HostSetup, Place, vxlan};
-use crate::datapath::kernel::tap;
-use crate::datapath::packet::checksum::Sum;
-use crate::datapath::status::Source;
 use crate::host::kernel::state::KindSpec;
 use crate::host::kernel::sysctl;
 use crate::host::system::retry::retry_while_taken;
-use crate::types::{Mtu, Peer, Subnet, Vni, ipv4};
 
 /// IPv4 and UDP headers.
 const OVERHEAD_BYTES: u16 = 28;

@@ -7,11 +7,11 @@ use hyper::body::Bytes;
 use hyper::header::{HeaderValue, USER_AGENT};
 use hyper::{Method, Request, Uri};
 use hyper_util::client::proxy::matcher::Matcher;
+use overlay_api::http_client::{Failure, Tls, connect, host_and_port, innermost, send_http1};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
 use super::{CloudError, variable};
-use crate::host::system::http_client::{Failure, Tls, connect, host_and_port, innermost, send_http1};
 
 const ANSWER: Duration = Duration::from_secs(30);
 const ANSWER_BYTES: usize = 32 << 20;

@@ -18,15 +18,15 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use overlay_api::config::network::{CloudConfig, Range};
+use overlay_api::wire::mesh::ProbeTarget;
+use overlay_api::wire::problem::Code;
+use overlay_types::Subnet;
 use tokio::sync::watch;
 use tracing::{debug, info, warn};
 
 use self::plan::{Change, Planner, Route, View};
-use crate::config::network::{CloudConfig, Range};
-use crate::problem::stats;
-use crate::problem::{Code, Problems};
-use crate::types::Subnet;
-use crate::wire::mesh::ProbeTarget;
+use crate::problem::{Problems, stats};
 
 /// The route tables of a cloud, as one host uses them.
 trait Cloud: Send {

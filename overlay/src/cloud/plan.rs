@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use crate::types::Subnet;
+use overlay_types::Subnet;
 
 /// After so many rounds with a passing error, it is a problem.
 pub(super) const FAILURES_TO_TELL: u32 = 3;

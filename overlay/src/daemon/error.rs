@@ -3,6 +3,8 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 
+use overlay_types::Family;
+
 use crate::backend::DeviceError;
 use crate::diagnosis::status_socket::server::StatusError;
 use crate::host::HostError;
@@ -10,7 +12,6 @@ use crate::host::claim::VniTaken;
 use crate::host::kernel::netlink::NetlinkError;
 use crate::host::underlay::iface::InterfaceError;
 use crate::leases::source::SourceError;
-use crate::types::Family;
 
 /// Why the daemon stopped; all of these are exit code 1.
 #[derive(Debug, thiserror::Error)]
@@ -59,11 +60,12 @@ impl DaemonError {
 
 #[cfg(test)]
 mod tests {
+    use overlay_api::config::Prefix;
+    use overlay_kube::annotations;
+    use overlay_kube::own_node::foreign_address;
+    use overlay_types::Subnet;
+
     use super::*;
-    use crate::config::Prefix;
-    use crate::leases::kube::annotations;
-    use crate::leases::kube::own_node::foreign_address;
-    use crate::types::Subnet;
 
     #[test]
     fn a_wrong_public_address_is_blamed_on_what_has_given_it() {

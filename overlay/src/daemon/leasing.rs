@@ -1,24 +1,24 @@
 //! From the network config to this host's lease: checks that the host can join, opens the devices, and leases a subnet.
 
+use overlay_api::config::network::BackendConfig;
+use overlay_api::host_networks::HostNetworks;
+use overlay_api::wire::env::Previous;
+use overlay_api::wire::lease::{LeaseName, LeaseValue};
+use overlay_types::{Family, HostId, VtepMac};
 use tracing::info;
 
 use super::DaemonError;
 use super::second_stack::{Ipv6Host, SecondStack};
 use super::start::{Resumed, Start};
 use crate::backend::{DataPath, DeviceError, HostSetup, Place, remove_devices, vxlan};
-use crate::config::network::BackendConfig;
 use crate::diagnosis::status_socket::server::StatusServer;
 use crate::host::claim::VniClaim;
 use crate::host::system::file::Directory;
 use crate::host::underlay::endpoint::Endpoint;
-use crate::host::underlay::networks::HostNetworks;
 use crate::host::watch::HostWatch;
 use crate::leases::source::Upkeep;
 use crate::leases::{Claim, KeeperSettings};
 use crate::problem::log_warn;
-use crate::types::{Family, HostId, VtepMac};
-use crate::wire::env::Previous;
-use crate::wire::lease::{LeaseName, LeaseValue};
 
 /// What was found out about this host, before anything on it is changed.
 pub(super) struct SurveyedHost {

@@ -3,13 +3,13 @@
 
 use std::collections::BTreeSet;
 
+use overlay_api::wire::env::Previous;
+use overlay_types::{DeviceName, Family, Vni};
 use tracing::warn;
 
 use crate::backend::{DeviceError, remove_devices};
 use crate::filter::{Basis, Firewall, FirewallConfig, FirewallError, source_check, tunnel_filter};
 use crate::host::kernel::netlink::Netlink;
-use crate::types::{DeviceName, Family, Vni};
-use crate::wire::env::Previous;
 
 /// Removes the devices, routes and packet filter rules of one family. `left` is the `subnet.env` that names the network, and `prefer_nft` as in
 /// [`Firewall::find`].

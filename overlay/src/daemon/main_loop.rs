@@ -4,6 +4,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use overlay_api::leases::events::LeaseEvent;
+use overlay_api::wire::lease::{Lease, LeaseName};
 use sd_notify::NotifyState;
 use tokio::sync::{mpsc, watch};
 use tracing::{info, warn};
@@ -11,10 +13,9 @@ use tracing::{info, warn};
 use super::DaemonError;
 use super::stack::{PeerChange, RECONCILE_RETRY, Stack};
 use crate::host::system::service_manager::tell;
+use crate::leases::Saver;
 use crate::leases::registry::Update;
 use crate::leases::source::Upkeep;
-use crate::leases::{LeaseEvent, Saver};
-use crate::wire::lease::{Lease, LeaseName};
 
 /// How long to wait after a device changes, so that a burst of changes is repaired at once.
 const CHANGE_DELAY: Duration = Duration::from_millis(100);

@@ -34,6 +34,9 @@ mod start;
 
 use std::time::Duration;
 
+use overlay_api::config::Config;
+use overlay_api::wire::mesh::node_report::{ENDED, STOPPED};
+use overlay_datapath::kernel::handover;
 use sd_notify::NotifyState;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinSet;
@@ -43,8 +46,6 @@ use tracing::{debug, info, warn};
 pub(crate) use self::error::DaemonError;
 use self::start::start;
 use crate::backend::vxlan::waiting::Waiting;
-use crate::config::Config;
-use crate::datapath::kernel::handover;
 use crate::diagnosis::last_report;
 pub use crate::filter::tunnel_filter::set_saved_filter;
 use crate::host::system::service_manager::tell;
@@ -52,7 +53,6 @@ use crate::host::{HostError, saved_subnet};
 use crate::leases::source::{self, SourceError};
 use crate::names::{Names, Role};
 use crate::problem;
-use crate::wire::mesh::node_report::{ENDED, STOPPED};
 
 /// Before a start that may fail as the last one has.
 const PAUSE: Duration = Duration::from_secs(1);

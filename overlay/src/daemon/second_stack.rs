@@ -2,20 +2,21 @@
 
 use std::net::IpAddr;
 
+use overlay_api::config::Config;
+use overlay_api::config::network::{BackendConfig, Range};
+use overlay_api::host_networks::HostNetworks;
+use overlay_api::wire::env::Previous;
+use overlay_api::wire::lease::{Ipv6Half, LeaseValue};
+use overlay_types::{Family, HostId, Subnet, VtepMac};
+
 use super::DaemonError;
 use crate::backend::vxlan::userspace::{HostOptions, UserspaceVxlan};
 use crate::backend::{Backend, DataPath, HostSetup, Place};
-use crate::config::Config;
-use crate::config::network::{BackendConfig, Range};
 use crate::host::kernel::netlink::Netlink;
 use crate::host::underlay::endpoint::Endpoint;
-use crate::host::underlay::networks::HostNetworks;
 use crate::host::watch::HostWatch;
 use crate::leases::Ipv6Settings;
 use crate::leases::source::Leases;
-use crate::types::{Family, HostId, Subnet, VtepMac};
-use crate::wire::env::Previous;
-use crate::wire::lease::{Ipv6Half, LeaseValue};
 
 /// What was found out about this host's IPv6 side.
 pub(super) struct Ipv6Host {

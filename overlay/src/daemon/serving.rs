@@ -3,10 +3,19 @@
 
 use std::sync::Arc;
 
+use overlay_api::host_networks::HostNetworks;
+use overlay_api::leases::peers::ThisHost;
+use overlay_api::wire::cni::CniNetwork;
+use overlay_api::wire::dns;
+use overlay_api::wire::env::SubnetEnv;
+use overlay_api::wire::lease::LeaseName;
+use overlay_datapath::status::Source;
+use overlay_types::Family;
 use store_client::v3::Client;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tracing::info;
+use weft_common::host::hostname;
 
 use super::DaemonError;
 use super::leasing::LeasedHost;
@@ -17,23 +26,16 @@ use super::stack::Stack;
 use super::start::Start;
 use crate::backend::DualStack;
 use crate::daemon::leftovers;
-use crate::datapath::status::Source;
 use crate::diagnosis::Reporter;
 use crate::diagnosis::probe::{self, Identity, ProbeContext, Prober};
 use crate::host::cni;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::notifications::watch_kernel;
-use crate::host::kernel::sysctl;
 use crate::host::saved_subnet::write_subnet_env;
 use crate::host::underlay::endpoint::Endpoint;
-use crate::host::underlay::networks::HostNetworks;
+use crate::leases::Saver;
 use crate::leases::source::Upkeep;
-use crate::leases::{Saver, ThisHost};
-use crate::names::{self, Names};
-use crate::types::Family;
-use crate::wire::cni::CniNetwork;
-use crate::wire::env::SubnetEnv;
-use crate::wire::lease::LeaseName;
+use crate::names::Names;
 
 /// How many lease updates can queue while the device is programmed. A full queue blocks the watch.
 const UPDATES: usize = 4096;
@@ -212,7 +214,7 @@ impl Start<'_> {
 
     /// The text of `subnet.env`.
     fn render(&self, env: &SubnetEnv) -> String {
-        let dns = format!("{}={}\n", names::ENV_VARIABLE, names::server_address(env.subnet));
+        let dns = format!("{}={}\n", overlay_api::names::ENV_VARIABLE, dns::server_address(env.subnet));
         env.render() + if self.config.names.is_some() { &dns } else { "" }
     }
 
@@ -222,7 +224,7 @@ impl Start<'_> {
         let identity = |(stack, context): (&Stack, &ProbeContext)| Identity {
             subnet: context.wanted.subnet,
             public_ip: stack.host_watch.endpoint().public_ip,
-            hostname: sysctl::hostname(),
+            hostname: hostname(),
             network: context.wanted.network,
             vni: backend.vni(),
             device: context.wanted.device,

@@ -2,6 +2,14 @@
 
 use std::sync::Arc;
 
+use overlay_api::config::Config;
+use overlay_api::config::network::{BackendConfig, NetworkConfig};
+use overlay_api::leases::peers::ThisHost;
+use overlay_api::runtimes::Runtime;
+use overlay_api::wire::env::Previous;
+use overlay_api::wire::problem::Code;
+use overlay_datapath::status::Source;
+use overlay_types::{DatapathChoice, DeviceName, Routing, Subnet};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tracing::info;
@@ -11,20 +19,13 @@ use super::{DaemonError, leftovers, source_check};
 use crate::backend::DataPath;
 use crate::backend::shortcut::{self, Half, Reach};
 use crate::cloud::{self, CloudHost};
-use crate::config::Config;
-use crate::config::network::{BackendConfig, NetworkConfig};
-use crate::datapath::status::Source;
 use crate::diagnosis::probe::ProbeContext;
 use crate::filter::{Basis, BasisChoice, Firewall, FirewallConfig};
 use crate::host::kernel::bridge::Bridge;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::sysctl;
-use crate::host::runtimes::Runtime;
 use crate::host::watch::HostWatch;
-use crate::leases::ThisHost;
-use crate::problem::{Code, log_only};
-use crate::types::{DatapathChoice, DeviceName, Routing, Subnet};
-use crate::wire::env::Previous;
+use crate::problem::log_only;
 
 /// The inputs that both families share.
 pub(super) struct StackSetup<'a> {

@@ -3,16 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use overlay_datapath::capture::Capture;
+use overlay_datapath::counters::DropReason;
+use overlay_datapath::status::{Report, Source};
+use overlay_types::{Family, VxlanPeer};
 use tokio::task::JoinSet;
 
 use super::DaemonError;
 use crate::backend::DataPath;
-use crate::datapath::capture::Capture;
-use crate::datapath::counters::DropReason;
-use crate::datapath::status::{Report, Source};
 use crate::filter::SourceCheck;
 use crate::host::kernel::netlink::Netlink;
-use crate::types::{Family, VxlanPeer};
 
 /// Sets the check if the data path asks for it. Call it before a new device comes up.
 pub(super) async fn start(

@@ -4,6 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use overlay_api::leases::peers::{Skipped, ThisHost};
+use overlay_api::leases::table::{LeaseTable, VerdictChange};
+use overlay_api::wire::lease::{Lease, LeaseName, parse_subnet_key};
+use overlay_api::wire::mesh::ProbeTarget;
+use overlay_api::wire::problem::Code;
+use overlay_types::{Family, Peer, Subnet};
 use tokio::sync::watch;
 use tracing::{debug, info};
 
@@ -11,13 +17,9 @@ use super::DaemonError;
 use crate::backend::DataPath;
 use crate::filter::{BasisChoice, SourceCheck};
 use crate::host::watch::HostWatch;
+use crate::leases::peer_log;
 use crate::leases::source::Upkeep;
-use crate::leases::{LeaseTable, Skipped, ThisHost, VerdictChange, peer_log};
-use crate::problem::stats;
-use crate::problem::{Code, Problems, log_only, log_warn};
-use crate::types::{Family, Peer, Subnet};
-use crate::wire::lease::{Lease, LeaseName, parse_subnet_key};
-use crate::wire::mesh::ProbeTarget;
+use crate::problem::{Problems, log_only, log_warn, stats};
 
 /// How often the kernel's state is reconciled with the leases.
 const RECONCILE: Duration = Duration::from_secs(10);

@@ -5,6 +5,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use overlay_api::config::Config;
+use overlay_api::config::network::NetworkConfig;
+use overlay_api::wire::env::Previous;
+use overlay_api::wire::saved_subnet::SavedSubnet;
+use overlay_datapath::status::Source;
+use overlay_types::Family;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -14,9 +20,6 @@ use super::{DaemonError, leftovers};
 use crate::backend::vxlan::userspace::{HostOptions, UserspaceVxlan};
 use crate::backend::vxlan::waiting::Waiting;
 use crate::backend::{self, Backend, vxlan};
-use crate::config::Config;
-use crate::config::network::NetworkConfig;
-use crate::datapath::status::Source;
 use crate::diagnosis::{Exchange, Health, Mailbox, Reporter, StoreKeys};
 use crate::filter::{TunnelFilter, after_reboot, source_check};
 use crate::host::claim::VniClaim;
@@ -30,9 +33,6 @@ use crate::host::{HostError, cni, saved_subnet};
 use crate::leases::source::{self, Connected, LeaseSource, Leases, SourceError};
 use crate::names::Names;
 use crate::separation::{self, Separation};
-use crate::types::Family;
-use crate::wire::env::Previous;
-use crate::wire::saved_subnet::SavedSubnet;
 
 /// How long to wait for the store after a reboot before containers may start without it.
 const STORE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -1,21 +1,21 @@
-//! Records why overlayd has ended in this host's last [node report](crate::wire::mesh::node_report), so that `cli ping-mesh` can
+//! Records why overlayd has ended in this host's last [node report](overlay_api::wire::mesh::node_report), so that `cli ping-mesh` can
 //! show the reason.
 
 use std::time::Duration;
 
+use overlay_api::config::Config;
+use overlay_api::keys::search;
+use overlay_api::wire::env::Previous;
+use overlay_api::wire::mesh::node_report::{NodeReport, REPORT_TTL_S, report_key};
+use overlay_api::wire::problem::Code;
+use overlay_types::Family;
 use store_client::v3::Client;
 use tokio::time::timeout;
 use tracing::debug;
+use weft_common::host::hostname;
 
 use super::exchange::REPORT_LEASE;
-use crate::config::Config;
-use crate::host::kernel::sysctl;
 use crate::host::system::file;
-use crate::leases::registry;
-use crate::problem::Code;
-use crate::types::Family;
-use crate::wire::env::Previous;
-use crate::wire::mesh::node_report::{NodeReport, REPORT_TTL_S, report_key};
 
 /// The timeout for the write. It is short because the service manager and the next overlayd are waiting.
 const LIMIT: Duration = Duration::from_secs(1);
@@ -31,12 +31,12 @@ pub(crate) async fn leave(client: &Client, config: &Config, why: String) {
 async fn write(client: &Client, config: &Config, why: String) -> Option<()> {
     let left = file::read(&config.subnet_file, false).ok()?;
     let subnet = Family::ALL.into_iter().find_map(|family| Previous::of(family, &left).subnet)?;
-    let network = registry::find(client, &config.prefix, config.etcd_api).await.ok()?;
+    let network = search::find(client, &config.prefix, config.etcd_api).await.ok()?;
     let key = report_key(&network.prefix, subnet);
     let text = network.keys.get(&key).await.ok()?.node?.value?;
     let mut report: NodeReport = serde_json::from_str(&text).ok()?;
     // Another host may have the subnet by now.
-    if report.hostname != sysctl::hostname() {
+    if report.hostname != hostname() {
         return None;
     }
     (report.complaints, report.codes) = (vec![why], vec![Code::OverlaydStopped]);

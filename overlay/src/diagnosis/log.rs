@@ -12,6 +12,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use overlay_api::config::{Config, LogFormat};
 use sd_notify::NotifyState;
 use serde::{Deserialize, Serialize};
 use store_client::Printable;
@@ -22,7 +23,6 @@ use tracing_subscriber::layer::{Context, Filter, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Layer, Registry};
 
-use crate::config::{Config, LogFormat};
 use crate::host::system::file;
 use crate::host::system::mutex::lock;
 use crate::host::system::service_manager::{self, tell};

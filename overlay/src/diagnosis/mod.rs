@@ -1,5 +1,5 @@
 //! What overlayd reports about itself and its paths to other hosts. A request of `cli` arrives through
-//! [`exchange`]. [`probe`] or `reporter` answers it with a message of [`crate::wire::mesh`]. Only `daemon`
+//! [`exchange`]. [`probe`] or `reporter` answers it with a message of [`overlay_api::wire::mesh`]. Only `daemon`
 //! depends on this subject.
 //!
 //! | module | job | pure |

@@ -1,4 +1,4 @@
-//! Writes this host's [node report](crate::wire::mesh::node_report) when `cli health` asks for it.
+//! Writes this host's [node report](overlay_api::wire::mesh::node_report) when `cli health` asks for it.
 
 #![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
 
@@ -6,6 +6,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use overlay_api::runtimes::Runtime;
+use overlay_api::runtimes::slices::{self, DOCKER_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE};
+use overlay_api::wire::mesh::node_report::{Containers, NodeReport, REPORT_TTL_S, Warning};
+use overlay_api::wire::problem::{Code, Severity};
+use overlay_types::{Family, Mtu};
 use store_client::{ClientError, pem};
 use tokio::sync::{mpsc, watch};
 use tracing::{debug, warn};
@@ -18,14 +23,9 @@ use crate::host::claim::is_of_another_network;
 use crate::host::kernel::bridge::Bridge;
 use crate::host::kernel::netlink::{Netlink, NetlinkError};
 use crate::host::kernel::sysctl;
-use crate::host::runtimes::Runtime;
-use crate::host::runtimes::slices::{self, DOCKER_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE};
 use crate::host::underlay::iface::External;
-use crate::problem::{self, Code};
+use crate::problem;
 use crate::separation::Separation;
-use crate::types::{Family, Mtu};
-use crate::wire::mesh::node_report::{Containers, NodeReport, REPORT_TTL_S, Warning};
-use crate::wire::problem::Severity;
 
 /// How long a report waits for the main loop to reconcile. After that it uses the result of the previous reconciliation.
 const COMPARISON: Duration = Duration::from_millis(500);

@@ -1,19 +1,19 @@
 //! The rules between a reboot and the first answer of the store.
 
+use overlay_api::config::Config;
+use overlay_api::host_networks::{HostNetworks, Reached, ReachedBy};
+use overlay_api::wire::env::Previous;
+use overlay_api::wire::saved_subnet::SavedSubnet;
+use overlay_types::{DeviceName, Family, Routing};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::firewall::Firewall;
 use super::rules::FirewallConfig;
 use super::rules::basis::BasisChoice;
-use crate::config::Config;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::saved_config::read_config;
-use crate::host::underlay::networks::{HostNetworks, Reached, ReachedBy};
 use crate::host::watch::HostWatch;
-use crate::types::{DeviceName, Family, Routing};
-use crate::wire::env::Previous;
-use crate::wire::saved_subnet::SavedSubnet;
 
 /// Maintains the packet filter rules for the subnet from before the reboot, until `tasks` is dropped. Without
 /// masquerading they cannot reach the outside. No tunnel exists yet, so the rules are those of a backend without a tunnel.

@@ -7,6 +7,8 @@ use std::time::Duration;
 use std::{fs, io};
 
 use nix::libc;
+use overlay_api::wire::problem::Code;
+use overlay_types::{Family, Peer, Subnet, Vni, VxlanPeer};
 use tokio::time::{Instant, sleep};
 use tracing::debug;
 
@@ -14,8 +16,7 @@ use super::reconciler::{self, Outcome, Record, Subject};
 use super::rules::sources::{self, Drops, ENFORCED, PEERS, Sources, VTEPS, mac_key, peer_key, table_name};
 use crate::host::kernel::nftables::table::{NetlinkTable, TableChange, means_no_nftables};
 use crate::host::system::mutex::lock;
-use crate::problem::{Code, Problems};
-use crate::types::{Family, Peer, Subnet, Vni, VxlanPeer};
+use crate::problem::Problems;
 
 /// How often the lapse is put off.
 const RENEWAL: Duration = Duration::from_secs(30);

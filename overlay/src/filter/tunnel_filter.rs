@@ -7,6 +7,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use overlay_api::config::Config;
+use overlay_api::config::network::NetworkConfig;
+use overlay_api::host_networks::{Reached, ReachedBy};
+use overlay_api::wire::mesh::ProbeTarget;
+use overlay_api::wire::problem::Code;
+use overlay_types::{Family, Subnet, Vni};
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::sleep;
 use tracing::{debug, warn};
@@ -15,17 +21,12 @@ use super::reconciler::program::FirewallError;
 use super::reconciler::{self, Installer, Outcome, Record, SPACING, Subject, installer};
 use super::rules::table::Table;
 use super::rules::tunnel_only::{TunnelOnly, network_of};
-use crate::config::Config;
-use crate::config::network::NetworkConfig;
 use crate::host::kernel::netlink::{Netlink, NetlinkError};
 use crate::host::kernel::notifications::WiringChanges;
 use crate::host::saved_config::read_config;
 use crate::host::system::file;
 use crate::host::system::lookup::addresses;
-use crate::host::underlay::networks::{Reached, ReachedBy};
-use crate::problem::{Code, Problems, log_warn};
-use crate::types::{Family, Subnet, Vni};
-use crate::wire::mesh::ProbeTarget;
+use crate::problem::{Problems, log_warn};
 
 /// How often the names of the store's members are resolved.
 const LOOKUP: Duration = Duration::from_secs(30);

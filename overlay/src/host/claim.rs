@@ -12,15 +12,15 @@ use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram, UnixListener as StdListener};
 use std::time::Duration;
 
+use overlay_datapath::kernel::shared_files;
+use overlay_datapath::kernel::socket_holder::{self, SocketHolder};
+use overlay_types::{Subnet, Vni, number};
 use tokio::net::UnixListener;
 use tokio::task::JoinSet;
 use tracing::warn;
 
 use super::system::retry::retry_while_taken;
 use super::underlay::iface::Interface;
-use crate::datapath::kernel::shared_files;
-use crate::datapath::kernel::socket_holder::{self, SocketHolder};
-use crate::types::{Subnet, Vni, number};
 
 /// Longest name of an abstract socket.
 const NAME_BYTES: usize = 107;

@@ -8,6 +8,11 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use overlay_api::config::Config;
+use overlay_api::config::network::NetworkConfig;
+use overlay_api::runtimes::slices::DOCKER_BRIDGE;
+use overlay_api::wire::cni::{CniNetwork, own_list_path, roots_list};
+use overlay_api::wire::problem::Code;
 use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -16,13 +21,9 @@ use tracing::{debug, info, warn};
 use super::HostError;
 use super::kernel::cni_bridge::{EarlierAddress, STOP_CONTAINERS};
 use super::kernel::netlink::Netlink;
-use super::runtimes::slices::DOCKER_BRIDGE;
 use super::saved_config::read_config;
 use super::system::file::{read, remove, write_atomically};
-use crate::config::Config;
-use crate::config::network::NetworkConfig;
-use crate::problem::{Code, Problems, log_warn};
-use crate::wire::cni::{CniNetwork, own_list_path, roots_list};
+use crate::problem::{Problems, log_warn};
 
 /// How often the lists are checked, and a bridge that still has an earlier subnet.
 const CHECK: Duration = Duration::from_secs(5);

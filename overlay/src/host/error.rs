@@ -3,11 +3,12 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 
+use overlay_api::host_networks::Reached;
+use overlay_types::Subnet;
+
 use super::kernel::netlink::NetlinkError;
 use super::underlay::endpoint::Endpoint;
 use super::underlay::iface::InterfaceError;
-use super::underlay::networks::Reached;
-use crate::types::Subnet;
 
 #[derive(Debug, thiserror::Error)]
 pub enum HostError {

@@ -3,8 +3,7 @@
 //!
 //! | module | job | pure |
 //! |---|---|---|
-//! | [`underlay`] | which interface and address to use, and which subnets to leave alone | yes |
-//! | [`runtimes`] | how Docker, podman and CNI share the host's subnet | yes |
+//! | [`underlay`] | which interface and address to use | yes |
 //! | [`kernel`] | reads and changes devices, routes and settings | `state`, `traced` |
 //! | [`watch`] | passes the kernel's state to `underlay`, and acts on its verdict | |
 //! | [`claim`] | keeps two networks on one host from using the same VNI | |
@@ -15,7 +14,6 @@ pub(crate) mod claim;
 pub(crate) mod cni;
 mod error;
 pub(crate) mod kernel;
-pub(crate) mod runtimes;
 pub(crate) mod saved_config;
 pub(crate) mod saved_subnet;
 pub(crate) mod system;

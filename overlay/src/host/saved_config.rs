@@ -2,8 +2,9 @@
 
 use std::path::Path;
 
+use overlay_api::config::network::NetworkConfig;
+
 use super::system::file::read;
-use crate::config::network::NetworkConfig;
 
 pub(crate) fn read_config(file: &Path) -> Option<NetworkConfig> {
     NetworkConfig::parse(&read(file, true).ok()?).ok()

@@ -9,6 +9,11 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::SystemTime;
 
+use overlay_api::config::Config;
+use overlay_api::config::network::NetworkConfig;
+use overlay_api::wire::env::{Previous, VERSION_FILE};
+use overlay_api::wire::saved_subnet::SavedSubnet;
+use overlay_types::Family;
 use tracing::{debug, info, warn};
 
 use super::cni;
@@ -18,11 +23,6 @@ use super::kernel::own_routes::OwnRoute;
 use super::saved_config::read_config;
 use super::system::file::{self, write_atomically};
 use super::watch::HostWatch;
-use crate::config::Config;
-use crate::config::network::NetworkConfig;
-use crate::types::Family;
-use crate::wire::env::{Previous, VERSION_FILE};
-use crate::wire::saved_subnet::SavedSubnet;
 
 /// Writes `subnet.env`, and after it the [`VERSION_FILE`], which only the plugin's `CHECK` needs.
 pub(crate) fn write_subnet_env(config: &Config, text: &str) -> io::Result<()> {

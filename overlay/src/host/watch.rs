@@ -1,5 +1,5 @@
 //! Monitors the host: whether it still has its underlay address, and which networks it reaches without the overlay.
-//! [`endpoint`](super::underlay::endpoint) and [`networks`](super::underlay::networks) decide what follows from that.
+//! [`endpoint`](super::underlay::endpoint) and [`networks`](overlay_api::host_networks) decide what follows from that.
 
 #![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
 
@@ -7,6 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use overlay_api::config::network::BackendConfig;
+use overlay_api::config::{Config, public_ip_flag};
+use overlay_api::host_networks::{HostNetworks, Reached, ReachedBy, is_overlay_device};
+use overlay_api::wire::env::Previous;
+use overlay_api::wire::problem::Code;
+use overlay_types::{Family, Peer, Routing, Subnet, Vni};
 use tracing::{info, warn};
 
 use super::HostError;
@@ -18,13 +24,7 @@ use super::underlay::endpoint::{
     Endpoint, EndpointFlags, EndpointVerdict, HostInterfaces, Watch, check, choose,
 };
 use super::underlay::iface::Interface;
-use super::underlay::networks::{HostNetworks, Reached, ReachedBy, is_overlay_device};
-use crate::config::network::BackendConfig;
-use crate::config::{Config, public_ip_flag};
-use crate::problem::stats;
-use crate::problem::{Code, Problems, log_lasting};
-use crate::types::{Family, Peer, Routing, Subnet, Vni};
-use crate::wire::env::Previous;
+use crate::problem::{Problems, log_lasting, stats};
 
 /// How long an inspection of the host stays valid during a burst of leases. With thousands of routes, inspecting takes
 /// longer than programming a new peer.

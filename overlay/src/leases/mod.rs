@@ -1,26 +1,20 @@
 //! Which subnet this host has, and which hosts are its peers. A lease ties a subnet to a host's address. It is
 //! a key in the store, or the annotations of a Node in Kubernetes. The daemon sees both through [`source`], and
-//! feeds the leases into a [`LeaseTable`], which yields the peers.
+//! feeds the leases into a [`LeaseTable`](overlay_api::leases::table::LeaseTable), which yields the peers.
 //!
 //! | module | job | pure |
 //! |---|---|---|
-//! | [`lease`] | which subnet to ask for, when to renew it, which leases become peers | yes |
+//! | [`lease`] | which subnet to ask for, and when to renew it | yes |
 //! | [`registry`] | reads, writes and watches the keys in the store | |
-//! | [`kube`] | leases as Nodes, and a client of the API server | except for the client |
 //! | [`source`] | the tasks that acquire, renew and follow leases | |
 //! | `saver`, [`peer_log`] | saves this host's lease for a reboot; logs changes of the peers | |
 
-pub(crate) mod kube;
 pub(crate) mod lease;
 pub(crate) mod peer_log;
 pub(crate) mod registry;
 mod saver;
 pub(crate) mod source;
 
-pub(crate) use self::lease::events::LeaseEvent;
-pub use self::lease::peers::Skipped;
-pub(crate) use self::lease::peers::ThisHost;
-pub(crate) use self::lease::table::{LeaseTable, VerdictChange};
 pub(crate) use self::lease::{Ipv6Settings, KeeperSettings};
 pub(crate) use self::saver::Saver;
 pub(crate) use self::source::duplicate::Claim;

@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use overlay_types::{Peer, Subnet};
 use tracing::info;
-
-use crate::types::{Peer, Subnet};
 
 /// Up to this many peers are logged by name. Beyond it only counts are, because thousands of lines take longer than
 /// programming the peers.

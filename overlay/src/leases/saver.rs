@@ -6,13 +6,13 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Instant;
 
+use overlay_api::config::Config;
+use overlay_api::wire::saved_subnet::SavedSubnet;
 use tracing::warn;
 
 use super::lease::Held;
-use crate::config::Config;
 use crate::host::saved_subnet::now_s;
 use crate::host::system::file::{self, write_atomically};
-use crate::wire::saved_subnet::SavedSubnet;
 
 /// Writes the file after each change of the lease.
 #[derive(Debug)]

@@ -5,12 +5,12 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use overlay_types::Subnet;
 use tokio::time::{Instant, sleep_until};
 use tracing::debug;
 
 use crate::host::kernel::netlink::Netlink;
 use crate::host::system::mutex::lock;
-use crate::types::Subnet;
 
 /// The least time between two readings of the host's interfaces, however many strangers ask.
 const SPACING: Duration = Duration::from_millis(500);

@@ -17,11 +17,12 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use overlay_api::names::{SEARCH_DOMAIN, ZONE};
 use simple_dns::{RCODE, TYPE};
 
+use super::below;
 use super::message::{Query, code};
 use super::table::{Claim, Table};
-use super::{SEARCH_DOMAIN, ZONE, below};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Decision {

@@ -11,16 +11,17 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use overlay_api::names::ZONE;
+use overlay_api::names::client::{addresses_in, question};
+use overlay_api::wire::dns::{PORT, server_address};
+use overlay_types::{Family, Subnet};
 use tokio::net::UdpSocket;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::client::{addresses_in, question};
 use super::table::{Claim, Table, Verdict};
-use super::{PORT, ZONE, server_address};
 use crate::host::system::mutex::lock;
 use crate::problem::{log_info, log_warn};
-use crate::types::{Family, Subnet};
 
 /// How long a container is asked about after the last query for one of its names.
 const IN_USE: Duration = Duration::from_secs(10);

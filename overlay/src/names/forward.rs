@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use overlay_types::Family;
 use simple_dns::RCODE;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
@@ -21,7 +22,6 @@ use tracing::debug;
 use super::message::{Query, Transport, code};
 use crate::host::system::mutex::lock;
 use crate::problem::log_warn;
-use crate::types::Family;
 
 /// How long all name servers together may take. Docker's own DNS waits 4 s for us, glibc and musl 5 s.
 const DEADLINE: Duration = Duration::from_millis(3500);

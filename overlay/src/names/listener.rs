@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::Arc;
 
+use overlay_api::wire::problem::Code;
 use socket2::{Domain, Socket, Type};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
@@ -14,7 +15,7 @@ use super::message::Transport;
 use super::port_holder;
 use super::server::Server;
 use crate::host::system::service_manager;
-use crate::problem::{Code, Problems};
+use crate::problem::Problems;
 
 const BACKLOG: i32 = 128;
 

@@ -2,12 +2,13 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use overlay_api::names::ZONE;
 use simple_dns::rdata::{OPT, PTR, RData, SOA};
 use simple_dns::{
     CLASS, Name, OPCODE, Packet, PacketFlag, Question, RCODE, ResourceRecord, TYPE, header_buffer,
 };
 
-use super::{ZONE, below};
+use super::below;
 
 const HEADER_BYTES: usize = 12;
 /// A question ends with its type and class.

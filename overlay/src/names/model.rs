@@ -4,13 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use overlay_api::containers::{Container, List, Name, Runtime, Text};
+use overlay_api::names::records::{self, Records};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use simple_dns::TYPE;
 
 use super::answer::tell_other_host;
-use super::containers::{Container, List, Name, Runtime, Text};
-use super::records::{self, Records};
 use super::table::{Table, Verdict};
 use super::tests::{a, container, in_words, lease, query, replica};
 

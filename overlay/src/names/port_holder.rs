@@ -9,9 +9,9 @@ use std::path::Path;
 use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_SOCK_DIAG;
 use nix::libc;
+use overlay_datapath::kernel::socket_holder::{SocketHolder, of_inode};
 
 use super::message::Transport;
-use crate::datapath::kernel::socket_holder::{SocketHolder, of_inode};
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const INET_DIAG_CGROUP_ID: u16 = 21;

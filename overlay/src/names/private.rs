@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use super::containers::{Container, Name, Runtime, Text};
+use overlay_api::containers::{Container, Name, Runtime, Text};
 
 /// Docker and podman may each have a network of the same name.
 pub(super) type NetworkId = (Runtime, Text);

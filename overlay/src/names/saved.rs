@@ -5,15 +5,16 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use overlay_api::names::records::Records;
+use overlay_api::wire::problem::Code;
+use overlay_types::Subnet;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
-use super::records::Records;
 use super::table::Table;
 use crate::host::system::file;
-use crate::problem::{Code, Problems};
-use crate::types::Subnet;
+use crate::problem::Problems;
 
 /// The least time between two writes.
 const SPACING: Duration = Duration::from_secs(1);

@@ -7,13 +7,14 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use overlay_api::names::SEARCH_DOMAIN;
 use simple_dns::RCODE;
 use tokio::time::Instant;
 
 use super::answer::Decision;
+use super::below;
 use super::message::{Query, is_empty};
 use super::table::Table;
-use super::{SEARCH_DOMAIN, below};
 
 /// How long a search may take. glibc repeats a lost query after 5 s.
 const LONGEST: Duration = Duration::from_secs(10);

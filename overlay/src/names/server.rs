@@ -7,6 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use nix::libc::MSG_DONTWAIT;
+use overlay_api::names::resolvers::Resolvers;
 use simple_dns::RCODE;
 use socket2::{SockRef, Socket};
 use tokio::net::{TcpListener, TcpStream};
@@ -20,7 +21,6 @@ use super::answer::{Decision, claims, decide, is_early, tell_other_host};
 use super::checker::{Checker, SILENCE};
 use super::forward::{Forwarder, read_message, write_message};
 use super::message::{Query, Transport};
-use super::resolvers::Resolvers;
 use super::searches::Searches;
 use super::table::Table;
 use crate::host::system::mutex::lock;

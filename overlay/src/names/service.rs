@@ -12,31 +12,33 @@ use std::{fs, io};
 
 use futures_util::future::select_all;
 use nix::net::if_::if_nametoindex;
+use overlay_api::config::{Config, NamesOptions};
+use overlay_api::containers::file::{Follower, NoList, leaving_file};
+use overlay_api::containers::{Container, List, Text};
+use overlay_api::names::drain::Drain;
+use overlay_api::names::records;
+use overlay_api::names::resolvers::Resolvers;
+use overlay_api::wire::dns::{PORT, server_address};
+use overlay_api::wire::env::Previous;
+use overlay_api::wire::lease::LeaseName;
+use overlay_api::wire::mesh::ProbeTarget;
+use overlay_api::wire::problem::Code;
+use overlay_types::{Family, Subnet};
 use store_client::v3::Client;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tracing::info;
+use weft_common::host::hostname;
 
-use super::containers::file::{Follower, NoList, leaving_file};
-use super::containers::{Container, List, Text};
-use super::drain::Drain;
 use super::listener::{Listener, Role};
 use super::message::Transport;
-use super::resolvers::Resolvers;
 use super::saved::{self, Saver};
 use super::server::Server;
 use super::store::{Publisher, follow, keep_services};
 use super::table::Table;
-use super::{PORT, records, server_address};
-use crate::config::{Config, NamesOptions};
-use crate::host::kernel::sysctl;
 use crate::host::system::file;
-use crate::problem::{Code, Problems};
-use crate::types::{Family, Subnet};
-use crate::wire::env::Previous;
-use crate::wire::lease::LeaseName;
-use crate::wire::mesh::ProbeTarget;
+use crate::problem::Problems;
 
 /// How often the files are checked, with one system call each.
 const POLL: Duration = Duration::from_millis(100);
@@ -124,13 +126,13 @@ impl Names {
             let (wanted, to_publish) = watch::channel(None);
             let listed = list.clone();
             let change = |table: &Table| match &*listed.borrow() {
-                LocalList::Present(list) => table.change_of_services(&lease, &sysctl::hostname(), list),
+                LocalList::Present(list) => table.change_of_services(&lease, &hostname(), list),
                 LocalList::Awaited | LocalList::Missing => None,
             };
             let keep = keep_services(&client, &prefix, table.subscribe(), change);
             let render = async {
                 loop {
-                    let host = |list| Some(records::of_host(&lease, &sysctl::hostname(), list));
+                    let host = |list| Some(records::of_host(&lease, &hostname(), list));
                     wanted.send_replace(match &*list.borrow_and_update() {
                         LocalList::Awaited => None,
                         LocalList::Missing => host(None),
@@ -263,7 +265,7 @@ impl HostFiles {
     /// Returns whether other containers are withdrawn now.
     fn poll_withdrawn(&mut self) -> bool {
         let Drain { host, containers } = self.server.table.borrow().drain(&self.subnets).unwrap_or_default();
-        let all = self.is_leaving || host.is_some_and(|host| host == Text::lossy(&sysctl::hostname()));
+        let all = self.is_leaving || host.is_some_and(|host| host == Text::lossy(&hostname()));
         let before = std::mem::replace(&mut self.withdrawn, Withdrawn { all, ids: containers });
         before != self.withdrawn
     }
@@ -339,10 +341,10 @@ impl FileWatch {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
+    use overlay_api::config::{Command, parse};
     use tokio::time::{sleep_until, timeout};
 
     use super::*;
-    use crate::config::{Command, parse};
     use crate::names::tests::{container, lease, table};
 
     #[tokio::test(start_paused = true)]

@@ -3,31 +3,25 @@
 //! They are in the v3 keyspace also where the network is in that of v2. All keys of a host are bound to one lease, so one renewal keeps
 //! them all, no watch hears of it, and they go together when the host dies. Only those without addresses have none.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
+use overlay_api::names::published::{list, operation, record, replace};
+use overlay_api::names::records::{self, Change, Records};
+use overlay_api::wire::lease::LeaseName;
+use overlay_api::wire::problem::Code;
 use store_client::ClientError;
-use store_client::v3::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use store_client::v3::proto::etcdserverpb::request_op::Request;
 use store_client::v3::proto::etcdserverpb::{
-    Compare, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
-    WatchCreateRequest,
+    LeaseGrantRequest, RangeRequest, TxnRequest, WatchCreateRequest,
 };
+use store_client::v3::proto::mvccpb::Event;
 use store_client::v3::proto::mvccpb::event::EventType;
-use store_client::v3::proto::mvccpb::{Event, KeyValue};
 use store_client::v3::{Client, end_of_prefix};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::{debug, info};
 
-use super::containers::Name;
-use super::drain::{self, Drain};
-use super::known::{self, HostServices};
-use super::records::{self, Change, HostContainers, Records};
 use super::table::Table;
-use crate::problem::{Code, Problems};
-use crate::types::Subnet;
-use crate::wire::lease::LeaseName;
+use crate::problem::Problems;
 
 /// How long a host's records outlive its last renewal. The store does not count the time in which it has no leader.
 const TTL_S: i64 = 24;
@@ -36,104 +30,9 @@ const RENEWAL: Duration = Duration::from_secs(8);
 const RETRY: Duration = Duration::from_secs(1);
 /// The least time between two looks at this host's services. Every host's containers change the table.
 const SERVICES_SPACING: Duration = Duration::from_millis(100);
-/// Records in one answer of a listing.
-const PAGE: i64 = 2000;
 /// What one transaction takes. etcd's defaults allow 128 operations and 1.5 MiB.
 const BATCH_CHANGES: usize = 100;
 const BATCH_BYTES: usize = 512 << 10;
-
-/// What the hosts have published.
-#[derive(Debug, Default)]
-pub struct Published {
-    pub hosts: Vec<HostContainers>,
-    /// By the keys of their records. Hosts that are down have one too.
-    pub services: BTreeMap<String, HostServices>,
-    pub drains: BTreeMap<Subnet, Drain>,
-}
-
-/// Reads what all hosts have published.
-///
-/// # Errors
-/// When the store refuses or does not answer.
-pub async fn read(client: &Client, prefix: &str) -> Result<Published, ClientError> {
-    let (records, _) = list(client, &records::dir(prefix)).await?;
-    let services = records.iter().filter_map(|(key, it)| Some((key.clone(), HostServices::parse(key, it)?)));
-    let drains = records.iter().filter_map(|(key, it)| Some((drain::host_of(key)?.subnet, Drain::parse(it))));
-    Ok(Published { hosts: records::hosts(&records), services: services.collect(), drains: drains.collect() })
-}
-
-/// Changes what is asked of the host with this lease.
-///
-/// # Errors
-/// When the store refuses or does not answer.
-pub async fn change_drain(
-    client: &Client,
-    prefix: &str,
-    lease: &LeaseName,
-    change: impl Fn(&mut Drain),
-) -> Result<(), ClientError> {
-    let (dir, key) = (records::dir(prefix), drain::key(lease));
-    loop {
-        let stored = list(client, &format!("{dir}{key}")).await?.0.remove("");
-        let mut drain = stored.as_deref().map(Drain::parse).unwrap_or_default();
-        change(&mut drain);
-        if replace(client, &dir, (key.clone(), drain.value()), stored).await? {
-            return Ok(());
-        }
-    }
-}
-
-/// Takes services out of all hosts' records. A host puts back those that run there.
-///
-/// # Errors
-/// When the store refuses or does not answer.
-pub async fn forget(client: &Client, prefix: &str, goes: impl Fn(&Name) -> bool) -> Result<(), ClientError> {
-    let dir = records::dir(prefix);
-    loop {
-        let mut is_done = true;
-        for (key, stored) in list(client, &dir).await?.0 {
-            if let Some(mut host) = HostServices::parse(&key, &stored).filter(|host| host.all().any(&goes)) {
-                host.retain(|service| !goes(service));
-                is_done &= replace(client, &dir, (key, host.value()), Some(stored)).await?;
-            }
-        }
-        if is_done {
-            return Ok(());
-        }
-    }
-}
-
-/// Deletes the lasting records of a host that has left the cluster. The others expire.
-///
-/// # Errors
-/// When the store refuses or does not answer.
-pub async fn forget_host(client: &Client, prefix: &str, lease: &LeaseName) -> Result<(), ClientError> {
-    let keys = [known::key(lease), drain::key(lease)];
-    let success = keys.map(|key| operation(&records::dir(prefix), (key, None), 0)).into();
-    client.txn(TxnRequest { success, ..TxnRequest::default() }).await.map(drop)
-}
-
-/// Changes a record that has no lease, if it has the `stored` value. Returns whether it had.
-async fn replace(
-    client: &Client,
-    dir: &str,
-    change: Change,
-    stored: Option<String>,
-) -> Result<bool, ClientError> {
-    let (target, value) = match stored {
-        Some(value) => (CompareTarget::Value, TargetUnion::Value(value.into())),
-        None => (CompareTarget::Version, TargetUnion::Version(0)),
-    };
-    let compare = vec![Compare {
-        key: format!("{dir}{}", change.0).into(),
-        result: CompareResult::Equal.into(),
-        target: target.into(),
-        target_union: Some(value),
-        ..Compare::default()
-    }];
-    let success = vec![operation(dir, change, 0)];
-    Ok(client.txn(TxnRequest { compare, success, ..TxnRequest::default() }).await?.succeeded)
-}
 
 /// Keeps the record of this host's services as `change` wants it, for ever. That also gives the value that the table has, so a
 /// table that lags undoes nothing.
@@ -170,17 +69,6 @@ pub(super) async fn keep_services(
     }
 }
 
-fn operation(dir: &str, (key, value): Change, lease: i64) -> RequestOp {
-    let key = format!("{dir}{key}").into();
-    let request = match value {
-        Some(value) => {
-            Request::RequestPut(PutRequest { key, value: value.into(), lease, ..PutRequest::default() })
-        }
-        None => Request::RequestDeleteRange(DeleteRangeRequest { key, ..DeleteRangeRequest::default() }),
-    };
-    RequestOp { request: Some(request) }
-}
-
 /// The end of a sentence about a write that the store has refused.
 fn refusal(dir: &str, error: &ClientError) -> String {
     if error.is_unavailable() {
@@ -196,30 +84,6 @@ fn refusal(dir: &str, error: &ClientError) -> String {
         String::new()
     };
     format!("because the store refuses keys below {dir}: {error}{cure}")
-}
-
-/// All records, and the store's revision.
-async fn list(client: &Client, dir: &str) -> Result<(Records, i64), ClientError> {
-    let range_end = end_of_prefix(dir.as_bytes()).into();
-    let mut page =
-        RangeRequest { key: dir.to_owned().into(), range_end, limit: PAGE, ..RangeRequest::default() };
-    let mut records = Records::new();
-    loop {
-        let answer = client.range(page.clone()).await?;
-        if page.revision == 0 {
-            page.revision = answer.header.map_or(0, |header| header.revision);
-        }
-        records.extend(answer.kvs.iter().filter_map(|kv| record(dir, kv)));
-        let Some(last) = answer.kvs.last().filter(|_| answer.more) else {
-            return Ok((records, page.revision));
-        };
-        page.key = [&last.key[..], &[0]].concat().into();
-    }
-}
-
-fn record(dir: &str, kv: &KeyValue) -> Option<(String, String)> {
-    let key = std::str::from_utf8(&kv.key).ok()?.strip_prefix(dir)?;
-    Some((key.to_owned(), String::from_utf8_lossy(&kv.value).into_owned()))
 }
 
 /// Keeps the table's records equal to those in the store, for ever. While the store is away they stay as they are.

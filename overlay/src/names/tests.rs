@@ -4,6 +4,10 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use overlay_api::containers::{Container, Health, List, Text};
+use overlay_api::names::records::{self, Records};
+use overlay_api::names::resolvers::Resolvers;
+use overlay_api::wire::lease::LeaseName;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use serde_json::json;
@@ -13,13 +17,9 @@ use tokio::time::Instant;
 
 use super::admission::Quota;
 use super::answer::{Decision, decide, is_early, tell_other_host};
-use super::containers::{Container, Health, List, Text};
 use super::message::{Query, Transport, code};
-use super::records::{self, Records};
-use super::resolvers::Resolvers;
 use super::searches::Searches;
 use super::table::{Table, Verdict};
-use crate::wire::lease::LeaseName;
 
 const HOST: &str = "10.1.1.1";
 

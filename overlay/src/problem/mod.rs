@@ -19,14 +19,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use overlay_api::wire::problem::{Code, Severity};
 use tracing::field::Field;
 use tracing::{Event, Level, Subscriber, info, warn};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 
 pub(crate) use self::throttle::{Recent, should_log};
-pub(crate) use crate::wire::problem::Code;
-use crate::wire::problem::Severity;
 
 /// How long a warning of the log is kept that is not logged again.
 const KEPT: Duration = Duration::from_secs(300);

@@ -7,11 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use overlay_api::containers::{Container, List, Text};
+use overlay_api::names::records::HostContainers;
+use overlay_types::Subnet;
 use serde::{Deserialize, Serialize};
-
-use crate::names::HostContainers;
-use crate::names::containers::{Container, List, Text};
-use crate::types::Subnet;
 
 /// How long a container outlasts a complete list that lacks it. A long list comes in several parts.
 pub(super) const LINGERS_MS: u64 = 1000;

@@ -4,6 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 
+use overlay_api::containers::file::Follower;
+use overlay_api::containers::{Text, UNIT};
+use overlay_api::names::records::{self, HostContainers};
+use overlay_api::wire::problem::Code;
+use overlay_types::{Family, Subnet};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::debug;
@@ -13,12 +18,9 @@ use super::labels;
 use super::rules::Rules;
 use crate::host::kernel::stations::Stations;
 use crate::host::system::file;
-use crate::names::containers::file::Follower;
-use crate::names::containers::{Text, UNIT};
 use crate::names::table::Table;
-use crate::names::{HostContainers, LocalList, answer, records};
-use crate::problem::{Code, Problems};
-use crate::types::{Family, Subnet};
+use crate::names::{LocalList, answer};
+use crate::problem::Problems;
 
 pub(super) struct Containers {
     list: watch::Receiver<LocalList>,

@@ -5,6 +5,11 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use overlay_api::wire::mesh::node_report::Separating;
+use overlay_api::wire::mesh::probe_address;
+use overlay_api::wire::mesh::reach::{Flow, Question, Reply};
+use overlay_api::wire::problem::Code;
+use overlay_types::{Subnet, Vni, Wrapping};
 use tokio::sync::MutexGuard;
 use tracing::{debug, info};
 
@@ -19,11 +24,7 @@ use crate::host::kernel::conntrack;
 use crate::host::kernel::nftables::layout::KeptTable;
 use crate::host::kernel::nftables::{BRIDGE, INET, SEPARATION};
 use crate::host::kernel::stations::{Stations, has_bridge_filter, load_bridge_filter};
-use crate::problem::{Code, Problems};
-use crate::types::{Subnet, Vni, Wrapping};
-use crate::wire::mesh::node_report::Separating;
-use crate::wire::mesh::probe_address;
-use crate::wire::mesh::reach::{Flow, Question, Reply};
+use crate::problem::Problems;
 
 /// Where the rules come from.
 pub(super) enum Source {

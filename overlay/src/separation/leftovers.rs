@@ -10,13 +10,14 @@ use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
+use overlay_api::wire::mesh::reach::{Flow, Port, Protocol};
+use overlay_api::wire::problem::Code;
 use serde::{Deserialize, Serialize};
 
 use super::rules::{Id, Kind, Rules, id};
 use crate::host::kernel::conntrack::{self, Entry};
 use crate::host::system::file;
-use crate::problem::{Code, Problems};
-use crate::wire::mesh::reach::{Flow, Port, Protocol};
+use crate::problem::Problems;
 
 /// Its id is saved with the holders, whose ids mean nothing to a build that hashes in another way.
 const SAMPLE: &str = "holders";

@@ -31,6 +31,15 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use overlay_api::config::Config;
+use overlay_api::config::network::NetworkConfig;
+use overlay_api::wire::cni::NewPod;
+use overlay_api::wire::env::Previous;
+use overlay_api::wire::mesh::ProbeTarget;
+use overlay_api::wire::mesh::node_report::Separating;
+use overlay_api::wire::mesh::reach::{Question, Reply};
+use overlay_kube::Client;
+use overlay_types::{Family, Vni};
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -38,23 +47,13 @@ use tracing::debug;
 
 use self::containers::Containers;
 use self::keeper::{Keeper, Scope, Source, Tables};
-pub use self::labels::is_readable;
 use self::leftovers::Leftovers;
 use self::watching::Watched;
-use crate::config::Config;
-use crate::config::network::NetworkConfig;
 use crate::filter::reconciler::{self, Subject};
 use crate::host::kernel::nftables::table::means_no_nftables;
 use crate::host::kernel::notifications::WiringChanges;
 use crate::host::system::cost::with_cost;
-use crate::leases::kube::Client;
 use crate::names::Names;
-use crate::types::{Family, Vni};
-use crate::wire::cni::NewPod;
-use crate::wire::env::Previous;
-use crate::wire::mesh::ProbeTarget;
-use crate::wire::mesh::node_report::Separating;
-use crate::wire::mesh::reach::{Question, Reply};
 
 /// How long a new pod may take to appear in the watch.
 const POD_PATIENCE: Duration = Duration::from_secs(3);

@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use overlay_api::wire::mesh::reach::{Port, Protocol, Side};
+use overlay_kube::Watched;
 use serde::Deserialize;
-
-use crate::leases::kube::Watched;
-use crate::wire::mesh::reach::{Port, Protocol, Side};
 
 pub(super) type Labels = BTreeMap<String, String>;
 /// A namespace and a name.

@@ -3,11 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use overlay_api::containers::allow::Ports;
+use overlay_api::wire::cni::NewPod;
+use overlay_api::wire::mesh::reach::Side;
+use overlay_types::{Subnet, number};
+
 use super::objects::{Block, Key, Labels, NumberOrName, Peer, Pod, PolicyPort, PolicySpec, Rule};
-use super::rules::{Peers, Policy, Ports, Rules, id};
-use crate::types::{Subnet, number};
-use crate::wire::cni::NewPod;
-use crate::wire::mesh::reach::Side;
+use super::rules::{Peers, Policy, Rules, id};
 
 /// All objects of a kind, once they are listed.
 pub(super) type Listed<T> = Option<BTreeMap<Key, T>>;

@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::net::IpAddr;
 
-use crate::types::Subnet;
-use crate::wire::mesh::reach::{Decision, Flow, Port, Protocol, Side};
+use overlay_api::containers::allow::Ports;
+use overlay_api::wire::mesh::reach::{Decision, Flow, Port, Side};
+use overlay_types::Subnet;
 
 /// Stands for a group, or for a container. Equal things have the same one.
 pub(super) type Id = u64;
@@ -24,16 +25,6 @@ pub(super) enum Peers {
     Group(Id),
     /// The first and the last address.
     Block(IpAddr, IpAddr),
-}
-
-/// The server's port.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) enum Ports {
-    /// Also protocols without ports.
-    All,
-    Range(Protocol, u16, u16),
-    /// One of [`Rules::named_ports`].
-    Named(Id),
 }
 
 /// A label, or one side of a NetworkPolicy.

@@ -6,17 +6,19 @@
 
 use std::net::IpAddr;
 
-use super::rules::{Kind, Peers, Policy, Ports, Rules, id};
+use overlay_api::containers::allow::Ports;
+use overlay_api::wire::mesh::reach::{Protocol, Side};
+use overlay_types::{Family, Octets, Subnet, Wrapping};
+
+use super::rules::{Kind, Peers, Policy, Rules, id};
 use crate::host::kernel::nftables::expression::Expression::{
-    Accept, Between, Count, Drop, Goto, GotoBy, Has, In, Is, IsUdp, Jump, NotIn, Outside, Reset, Return,
-    SourceNat,
+    self, Accept, Between, Count, Drop, Goto, GotoBy, Has, In, Is, IsUdp, Jump, NotIn, Outside, Reset,
+    Return, SourceNat,
 };
-use crate::host::kernel::nftables::expression::{Expression, Field};
+use crate::host::kernel::nftables::expression::Field;
 use crate::host::kernel::nftables::layout::{Chain, Layout};
 use crate::host::kernel::nftables::table::Hook;
 use crate::host::kernel::stations::Stations;
-use crate::types::{Family, Octets, Subnet, Wrapping};
-use crate::wire::mesh::reach::{Protocol, Side};
 
 /// After the host's firewall, so that only packets that would have got in are counted, and before IPVS changes a reply's source.
 const PRIORITY: i32 = 20;

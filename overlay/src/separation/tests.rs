@@ -1,19 +1,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use overlay_api::containers::allow::{self, InvalidLabel};
+use overlay_api::containers::{Container, Label, List, Runtime, Text};
+use overlay_api::names::records::HostContainers;
+use overlay_api::wire::cni::NewPod;
+use overlay_api::wire::mesh::reach::{Flow, Reply};
+use overlay_types::Subnet;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::census::{Census, Moment};
-use super::labels::{self, InvalidLabel};
+use super::labels;
 use super::objects::{Kept, Key, Namespace, NetworkPolicy, WholePod};
 use super::policies::Cluster;
 use super::rules::{Kind, Rules};
-use crate::names::HostContainers;
-use crate::names::containers::{Container, Label, List, Runtime, Text};
-use crate::types::Subnet;
-use crate::wire::cni::NewPod;
-use crate::wire::mesh::reach::{Flow, Reply};
 
 /// `1.2` is 10.0.1.2, and this host has 10.0.1.0/24.
 fn ip(short: &str) -> IpAddr {
@@ -115,7 +116,7 @@ fn a_label_that_cannot_be_read_closes_its_container_and_is_named() {
         assert!(!passes(&by_labels(&census, false), "1.3", "1.2", "80"), "{wrong}");
         assert_eq!(labels::faults(census.entries(), &census)[0].len(), 1, "{wrong}");
     }
-    assert_eq!(labels::parse(&Label::from(long)), Err(InvalidLabel::TooLong));
+    assert_eq!(allow::parse(&Label::from(long)), Err(InvalidLabel::TooLong));
     let mut census = Census::default();
     census.take(
         &host(
@@ -359,6 +360,6 @@ proptest! {
     fn any_label_is_printable_and_is_read_or_refused(text in "[a-z0-9*,:/. \\-\u{1b}\u{e9}]{0,30}") {
         let label = Label::from(text);
         prop_assert!(label.as_str().bytes().all(|byte| (b' '..=b'~').contains(&byte)));
-        prop_assert!(labels::parse(&label).is_err() || !label.as_str().contains('?'));
+        prop_assert!(allow::parse(&label).is_err() || !label.as_str().contains('?'));
     }
 }

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use overlay_kube::{ApiError, Change, Changes, Client, WatchEvent};
 use tokio::sync::{Mutex, watch};
 
 use super::objects::{Kept, Namespace, NetworkPolicy, WholePod};
 use super::policies::{Cluster, Listed};
-use crate::leases::kube::{ApiError, Change, Changes, Client, WatchEvent};
 use crate::leases::source::kube::retry::Retry;
 
 #[derive(Debug, Default)]

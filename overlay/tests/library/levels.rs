@@ -5,15 +5,14 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// From the bottom up. A subject may use only those of lower levels.
-const LEVELS: [&[&str]; 8] = [
-    &["wire"],
-    &["config", "problem"],
+const LEVELS: [&[&str]; 7] = [
+    &["problem"],
     &["host"],
     &["backend", "cloud", "filter", "leases", "names"],
     &["separation"],
     &["diagnosis"],
     &["daemon"],
-    &["api", "testing", "lib", "main"],
+    &["exports", "testing", "lib", "main"],
 ];
 
 fn level(subject: &str) -> Option<usize> {

@@ -7,22 +7,21 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use overlay::api::config::{self, NetworkConfig, Prefix};
-use overlay::api::containers::{Container, List, Runtime};
-use overlay::api::kube::{Access, Families};
-use overlay::api::wire::env::{Previous, SubnetEnv, variables};
-use overlay::api::wire::lease::{self, LeaseValue};
-use overlay::api::wire::mesh::{self, Echo, ProbeReport, ProbeRequest, ProbeTarget};
-use overlay::api::{annotations, engine};
-use overlay::datapath::capture::recording::Limits;
-use overlay::datapath::status::Report as DatapathReport;
-use overlay::testing::annotations::of_lease;
 use overlay::testing::diagnosis::ProbeRound;
-use overlay::testing::kube::{WatchEvent, WatchLine};
 use overlay::testing::names::{Decision, Query, Table, Transport, decide};
-use overlay::testing::records;
-use overlay::testing::wire::handover::Handover;
-use overlay::types::{Mtu, Subnet, Vni, vxlan};
+use overlay_api::config::network::NetworkConfig;
+use overlay_api::config::{self, Prefix};
+use overlay_api::containers::{Container, List, Runtime, engine};
+use overlay_api::names::records;
+use overlay_api::wire::env::{Previous, SubnetEnv, variables};
+use overlay_api::wire::handover::Handover;
+use overlay_api::wire::lease::{self, LeaseValue};
+use overlay_api::wire::mesh::{self, Echo, ProbeReport, ProbeRequest, ProbeTarget};
+use overlay_datapath::capture::recording::Limits;
+use overlay_datapath::status::Report as DatapathReport;
+use overlay_kube::annotations::{self, of_lease};
+use overlay_kube::{Access, Families, WatchEvent, WatchLine};
+use overlay_types::{Mtu, Subnet, Vni, vxlan};
 
 /// The readers, in the order of the first byte.
 pub(crate) const READERS: [fn(&[u8]); 16] = [

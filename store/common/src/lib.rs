@@ -5,6 +5,7 @@ pub mod duration;
 pub mod file;
 pub mod flags;
 pub mod help;
+pub mod host;
 pub mod progress;
 pub mod text;
 pub mod url;

@@ -3,8 +3,7 @@
 use std::net::IpAddr;
 
 use anyhow::Result;
-use overlay::api::host::is_overlay_device;
-use overlay::api::runtimes::RUNTIME_BRIDGES;
+use overlay_api::{host_networks::is_overlay_device, runtimes::RUNTIME_BRIDGES};
 use pki::identity::HostIdentity;
 
 use super::steps::Cluster;

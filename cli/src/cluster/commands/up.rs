@@ -2,10 +2,8 @@
 
 use anyhow::{Context as _, Result};
 use futures_util::future::join_all;
-use overlay::{
-    api::{config::NetworkConfig, wire::env::SubnetFile},
-    types::{Family, Subnet},
-};
+use overlay_api::{config::network::NetworkConfig, wire::env::SubnetFile};
+use overlay_types::{Family, Subnet};
 
 use super::{new_address, session::Session, survey};
 use crate::{

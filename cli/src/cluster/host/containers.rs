@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use futures_util::future::join_all;
-use overlay::api::{config::DEFAULT_CONTAINER_LIST, containers::leaving_file};
+use overlay_api::{config::DEFAULT_CONTAINER_LIST, containers::file::leaving_file};
 use tokio::time::sleep;
 
 use crate::{

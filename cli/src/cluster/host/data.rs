@@ -7,10 +7,9 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use overlay::{
-    api::{containers::RESOLV_CONF, host::Netlink, leftovers},
-    types::{Family, Vni},
-};
+use overlay::exports::{host::Netlink, leftovers};
+use overlay_api::containers::RESOLV_CONF;
+use overlay_types::{Family, Vni};
 use time::OffsetDateTime;
 
 use super::{

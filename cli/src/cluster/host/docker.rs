@@ -3,14 +3,12 @@
 use std::{collections::BTreeMap, fs, io, net::Ipv4Addr, os::unix::fs::symlink, path::Path, time::Duration};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use overlay::{
-    api::{
-        host::Netlink,
-        runtimes::NAMED_BRIDGE,
-        wire::env::{SubnetFile, variables},
-    },
-    types::{Family, Subnet},
+use overlay::exports::host::Netlink;
+use overlay_api::{
+    runtimes::slices::NAMED_BRIDGE,
+    wire::env::{SubnetFile, variables},
 };
+use overlay_types::{Family, Subnet};
 use serde_json::Value;
 
 use super::{

@@ -13,16 +13,17 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use nix::sys::statvfs::statvfs;
-use overlay::{
-    api::{
-        host::{EndpointFlags, KindState, Netlink, Reached, ReachedBy, choose, is_overlay_device},
-        runtimes::RUNTIME_BRIDGES,
-        sysctl,
-        wire::saved_subnet::SavedSubnet,
-        wireguard,
-    },
-    types::{Family, Subnet},
+use overlay::exports::{
+    host::{EndpointFlags, KindState, Netlink, choose},
+    wireguard,
 };
+use overlay_api::{
+    host_networks::{Reached, ReachedBy, is_overlay_device},
+    runtimes::RUNTIME_BRIDGES,
+    wire::saved_subnet::SavedSubnet,
+};
+use overlay_types::{Family, Subnet};
+use weft_common::host::hostname;
 
 use super::{
     docker, names,
@@ -81,7 +82,7 @@ pub(super) async fn facts() -> Result<Facts> {
     let with_ipv6 =
         state.interfaces.iter().filter(|interface| interface.addresses.iter().any(is_global_ipv6));
     Ok(Facts {
-        name: sysctl::hostname(),
+        name: hostname(),
         machine_id: text("/etc/machine-id"),
         machine: std::env::consts::ARCH.to_owned(),
         system: system_name(&text("/etc/os-release")).to_owned(),

@@ -31,7 +31,7 @@ use nix::{
     fcntl::{Flock, FlockArg},
     unistd::geteuid,
 };
-use overlay::api::host::Netlink;
+use overlay::exports::host::Netlink;
 use pki::{
     issue,
     key::{KeySpec, PrivateKey},

@@ -3,8 +3,9 @@
 use std::{fs, net::Ipv4Addr, path::Path, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
-use overlay::api::{config::DEFAULT_CONTAINER_LIST, host::Netlink, runtimes::PODMAN_BRIDGE};
-use overlay::types::Subnet;
+use overlay::exports::host::Netlink;
+use overlay_api::{config::DEFAULT_CONTAINER_LIST, runtimes::slices::PODMAN_BRIDGE};
+use overlay_types::Subnet;
 use tokio::net::UdpSocket;
 
 use super::system;

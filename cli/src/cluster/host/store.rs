@@ -17,10 +17,10 @@ use etcd_proto::etcdserverpb::{
     request_op,
 };
 use futures_util::future::join_all;
-use overlay::api::{
+use overlay_api::{
     config::EtcdApi,
-    names,
-    registry::{self, Condition, Keys, Registry},
+    keys::{Condition, Keys, search},
+    names::published,
     wire::{
         lease::{Lease, LeaseName, LeaseValue, TTL_S, lease_key, leases_dir},
         mesh::node_report::{NodeReport, reports_dir},
@@ -109,7 +109,7 @@ pub(super) async fn read(endpoints: Vec<String>) -> Result<StoreState> {
         ..StoreState::default()
     };
     if has_majority {
-        let network = registry::find(&store, hosts::NETWORK_PREFIX, EtcdApi::Auto).await?;
+        let network = search::find(&store, hosts::NETWORK_PREFIX, EtcdApi::Auto).await?;
         state.network = or_none(network.keys.get(files::CONFIG_KEY).await)?.and_then(|node| node.value);
         state.network_before =
             store.range(range(files::BEFORE_KEY, false)).await?.kvs.first().map(|found| text(&found.value));
@@ -193,7 +193,7 @@ pub(super) async fn change(endpoints: Vec<String>, change: StoreChange) -> Resul
         StoreChange::Roster { json, revision } => return put_if(&store, hosts::KEY, json, revision).await,
         StoreChange::Network { config } => return put_if(&store, files::CONFIG_KEY, config, 0).await,
         StoreChange::ReplaceNetwork { from, to } => {
-            let keys = registry::find(&store, hosts::NETWORK_PREFIX, EtcdApi::Auto).await?.keys;
+            let keys = search::find(&store, hosts::NETWORK_PREFIX, EtcdApi::Auto).await?.keys;
             let stored = keys.get(files::CONFIG_KEY).await?.node.unwrap_or_default();
             if stored.value != Some(from) {
                 return Ok(stored.value == Some(to));
@@ -281,8 +281,8 @@ fn or_none(answer: Result<store_client::Response, ClientError>) -> Result<Option
 
 /// overlayd takes the lease that has its address. If it has taken another one meanwhile, its containers are there, and the old one goes.
 async fn move_leases(store: &Client, from: IpAddr, to: IpAddr) -> Result<()> {
-    let network = registry::find(store, hosts::NETWORK_PREFIX, EtcdApi::Auto).await?;
-    let leases = Registry::new(network.keys.clone(), &network.prefix).list().await?.leases;
+    let network = search::find(store, hosts::NETWORK_PREFIX, EtcdApi::Auto).await?;
+    let leases = network.keys.leases(&network.prefix).await?.leases;
     let has = |lease: &Lease, address| lease.value.lost_address().unwrap_or(lease.value.public_ip) == address;
     let Some(own) = leases.iter().filter(|lease| has(lease, from)).max_by_key(|lease| lease.modified_index)
     else {
@@ -292,7 +292,7 @@ async fn move_leases(store: &Client, from: IpAddr, to: IpAddr) -> Result<()> {
     for other in
         leases.iter().filter(|lease| lease.name() != own.name() && (has(lease, from) || has(lease, to)))
     {
-        names::forget_host(store, &network.prefix, &other.name()).await?;
+        published::forget_host(store, &network.prefix, &other.name()).await?;
         network.keys.delete(&lease_key(&network.prefix, other.name()), other.modified_index).await?;
     }
     let (key, value) =
@@ -305,7 +305,7 @@ async fn move_leases(store: &Client, from: IpAddr, to: IpAddr) -> Result<()> {
 }
 
 async fn delete_leases(store: &Client, address: IpAddr, certificates: &[Revocation]) -> Result<()> {
-    let network = registry::find(store, hosts::NETWORK_PREFIX, EtcdApi::Auto).await?;
+    let network = search::find(store, hosts::NETWORK_PREFIX, EtcdApi::Auto).await?;
     let list = async |dir: String| {
         anyhow::Ok(or_none(network.keys.list(&dir, false).await)?.unwrap_or_default().nodes)
     };
@@ -317,7 +317,7 @@ async fn delete_leases(store: &Client, address: IpAddr, certificates: &[Revocati
     for lease in
         keys.iter().filter_map(|key| LeaseName::parse(key.strip_prefix(&dir)?.trim_start_matches('/')))
     {
-        names::forget_host(store, &network.prefix, &lease).await?;
+        published::forget_host(store, &network.prefix, &lease).await?;
     }
     for key in keys {
         match network.keys.delete_all(key).await {

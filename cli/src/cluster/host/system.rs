@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use overlay::datapath::kernel::socket_holder::{SocketHolder, of_inode};
+use overlay_datapath::kernel::socket_holder::{SocketHolder, of_inode};
 
 use crate::{
     cluster::protocol::wire::Port,

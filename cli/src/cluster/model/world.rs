@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
-use overlay::types::Subnet;
+use overlay_types::Subnet;
 use pki::{
     identity::{CertificateIdentity, HostId, Revocation},
     issue,

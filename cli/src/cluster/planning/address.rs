@@ -11,7 +11,7 @@
 
 use std::net::Ipv4Addr;
 
-use overlay::types::{Subnet, not_of_a_host};
+use overlay_types::{Subnet, not_of_a_host};
 
 use super::{checks, finding::Finding, inspected::InspectedHost};
 use crate::{

@@ -3,10 +3,8 @@
 use std::{collections::BTreeSet, fmt::Write as _, net::IpAddr};
 
 use anyhow::{Context as _, Result, ensure};
-use overlay::{
-    api::config::NetworkConfig,
-    types::{Subnet, Wrapping},
-};
+use overlay_api::config::network::NetworkConfig;
+use overlay_types::{Subnet, Wrapping};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

@@ -2,7 +2,7 @@
 
 use std::{cmp::Ordering, time::Duration};
 
-use overlay::types::Subnet;
+use overlay_types::Subnet;
 
 use super::{dockerd, finding::Finding, inspected::InspectedHost, names, ports, tunnel};
 use crate::{

@@ -6,10 +6,13 @@
 
 use std::net::Ipv4Addr;
 
-use overlay::{api::wire::env::SubnetFile, types::Family};
+use overlay_api::wire::env::SubnetFile;
+use overlay_types::Family;
 
-use crate::cluster::protocol::wire::{Docker, DockerOption};
-use crate::on_host::network::settings::{Layout, Settings};
+use crate::{
+    cluster::protocol::wire::{Docker, DockerOption},
+    on_host::network::settings::{Layout, Settings},
+};
 
 /// The first drop-in: a link to [`DOCKER_CONF`](crate::cluster::protocol::files::DOCKER_CONF).
 pub(crate) const DROP_IN: &str = "/etc/systemd/system/docker.service.d/weft.conf";

@@ -1,6 +1,6 @@
 //! Plans container names and the network `weft`: what each host supports, and the work that remains. Pure.
 
-use overlay::api::runtimes::Runtimes;
+use overlay_api::runtimes::slices::Runtimes;
 
 use super::{
     dockerd::{self, Setup},

@@ -3,10 +3,8 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use anyhow::{Context as _, Result, ensure};
-use overlay::{
-    api::config::NetworkConfig,
-    types::{Family, Wrapping},
-};
+use overlay_api::config::network::NetworkConfig;
+use overlay_types::{Family, Wrapping};
 use serde::Deserialize;
 
 use super::{

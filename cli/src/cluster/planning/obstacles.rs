@@ -259,7 +259,7 @@ pub(crate) fn pending(layout: &Layout, is_unlimited: impl Fn(&Target) -> bool) -
 
 #[cfg(test)]
 mod tests {
-    use overlay::types::Subnet;
+    use overlay_types::Subnet;
 
     use super::*;
     use crate::cluster::protocol::wire::{Address, Facts};

@@ -2,10 +2,8 @@
 
 use std::fmt::Write as _;
 
-use overlay::{
-    api::{config::NetworkConfig, wire::env::SubnetFile},
-    types::Subnet,
-};
+use overlay_api::{config::network::NetworkConfig, wire::env::SubnetFile};
+use overlay_types::Subnet;
 
 use super::{
     docker,

@@ -5,7 +5,8 @@ use std::{
     net::Ipv4Addr,
 };
 
-use overlay::{api::wire::mesh, types::Subnet};
+use overlay_api::wire::mesh;
+use overlay_types::Subnet;
 
 use super::{finding::Finding, inspected::InspectedHost, tunnel::OVERLAY};
 use crate::{

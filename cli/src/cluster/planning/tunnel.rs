@@ -3,7 +3,7 @@
 
 use std::net::Ipv4Addr;
 
-use overlay::api::wire::env::SubnetFile;
+use overlay_api::wire::env::SubnetFile;
 
 use crate::{
     cluster::protocol::{

@@ -9,8 +9,8 @@ use std::{
 };
 
 use aws_lc_rs::digest;
-use overlay::{api::config::NetworkConfig, types::Subnet};
-
+use overlay_api::config::network::NetworkConfig;
+use overlay_types::Subnet;
 use time::OffsetDateTime;
 
 use super::wire::Service;

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, net::Ipv4Addr, path::PathBuf, time::Duration};
 
-use overlay::types::Subnet;
+use overlay_types::Subnet;
 use serde::{Deserialize, Serialize};
 
 use super::{checked, store_wire::StoreChange};

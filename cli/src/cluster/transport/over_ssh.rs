@@ -17,7 +17,7 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use futures_util::{StreamExt as _, stream};
-use overlay::types::Subnet;
+use overlay_types::Subnet;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use weft_common::progress::Progress;
 

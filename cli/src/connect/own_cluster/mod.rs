@@ -8,7 +8,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
 
-use overlay::api::wire::env::variables;
+use overlay_api::wire::env::variables;
 use pki::cluster::file_names;
 
 pub(crate) use self::admin::{is_found as is_beside_list, is_made_here};

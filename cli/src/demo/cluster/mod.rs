@@ -17,13 +17,17 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
-use overlay::api::containers::Writer;
+use overlay_api::containers::file::Writer;
 
-use self::command_lines::shell_line;
-use self::daemon::{DemoProgram, stop_all};
-use super::network::DemoNetwork;
-use super::plan::{DemoPlan, Paths};
-use super::progress::DemoProgress;
+use self::{
+    command_lines::shell_line,
+    daemon::{DemoProgram, stop_all},
+};
+use super::{
+    network::DemoNetwork,
+    plan::{DemoPlan, Paths},
+    progress::DemoProgress,
+};
 
 /// How long the programs may take to end after SIGTERM.
 const STOP_TIMEOUT: Duration = Duration::from_secs(8);

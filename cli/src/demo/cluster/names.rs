@@ -3,13 +3,16 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use overlay::api::containers::{ALLOW, Container, List, Network, Runtime, Text, Writer};
-use overlay::api::names::DnsClient;
+use overlay_api::{
+    containers::{ALLOW, Container, List, Network, Runtime, Text, file::Writer},
+    names::client::DnsClient,
+};
 
-use super::DemoCluster;
-use super::checks::{TRAFFIC_TIMEOUT, retry_for};
-use crate::demo::network::hosts::DockerBridge;
-use crate::demo::network::probe::tcp_exchange;
+use super::{
+    DemoCluster,
+    checks::{TRAFFIC_TIMEOUT, retry_for},
+};
+use crate::demo::network::{hosts::DockerBridge, probe::tcp_exchange};
 
 impl DemoCluster {
     /// Writes each host's list of containers, as `cli watch-containers` does where there is a runtime to ask.

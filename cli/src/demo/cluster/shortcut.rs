@@ -3,16 +3,18 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use overlay::api::status_socket::Client;
-use overlay::datapath::status::{Report, ShortcutReport, TOO_BUSY};
+use overlay_datapath::status::{Report, ShortcutReport, TOO_BUSY};
+use overlay_status::Client;
 use tokio::runtime::Runtime;
 
-use super::DemoCluster;
-use super::checks::{TRAFFIC_TIMEOUT, retry_for};
-use crate::demo::network::HostNetwork;
-use crate::demo::network::hosts::DockerBridge;
-use crate::demo::network::probe::Connection;
-use crate::demo::plan::Datapath;
+use super::{
+    DemoCluster,
+    checks::{TRAFFIC_TIMEOUT, retry_for},
+};
+use crate::demo::{
+    network::{HostNetwork, hosts::DockerBridge, probe::Connection},
+    plan::Datapath,
+};
 
 /// Both ways take turns, so that what else the machine does slows both.
 const ROUNDS: usize = 5;

@@ -3,8 +3,8 @@
 use std::net::Ipv4Addr;
 
 use anyhow::{Context, Result, ensure};
-use overlay::api::wire::env::{SubnetFile, Variable};
-use overlay::types::Family;
+use overlay_api::wire::env::{SubnetFile, Variable};
+use overlay_types::Family;
 
 use super::device::Cidr;
 

@@ -4,9 +4,9 @@ use std::{collections::BTreeSet, io::Write, time::Duration};
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
-use overlay::api::{
+use overlay_api::{
     containers::{Compose, Name, Text},
-    names::{self, Drain},
+    names::{drain::Drain, published},
 };
 use store_client::Printable;
 use tokio::time::{Instant, sleep};
@@ -78,7 +78,7 @@ pub(crate) async fn run(args: &DrainArgs, out: &mut (dyn Write + Send)) -> Resul
             (Some(id), true) => drop(drain.containers.remove(id)),
         }
     };
-    let changing = names::change_drain(&network.store, &network.prefix, &host.lease, change);
+    let changing = published::change_drain(&network.store, &network.prefix, &host.lease, change);
     network
         .in_time(changing)
         .await?

@@ -3,14 +3,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 
-use overlay::api::containers::{Compose, Container, MOST_CONTAINERS, Name, RESOLV_CONF, Runtime, UNIT};
-use overlay::api::names::ZONE;
+use overlay_api::{
+    containers::{Compose, Container, MOST_CONTAINERS, Name, RESOLV_CONF, Runtime, UNIT},
+    names::ZONE,
+};
 use serde::Serialize;
 
-use super::inventory::{Entry, Host, Inventory, is_in};
-use super::shadowed::shadowed;
-use crate::diagnose::problem::{Code, Problems};
-use crate::diagnose::section::{count, grouped, several};
+use super::{
+    inventory::{Entry, Host, Inventory, is_in},
+    shadowed::shadowed,
+};
+use crate::diagnose::{
+    problem::{Code, Problems},
+    section::{count, grouped, several},
+};
 
 /// How many notes are printed at most. The JSON has all.
 const MOST_LINES: usize = 20;

@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Result, bail, ensure};
-use overlay::api::containers::Name;
-use overlay::api::names::project_of;
+use overlay_api::{containers::Name, names::known::project_of};
 
 use super::inventory::Inventory;
 

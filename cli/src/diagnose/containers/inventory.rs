@@ -3,10 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use overlay::api::containers::{Container, List, Name};
-use overlay::api::names::{Drain, HostContainers, Published};
-use overlay::api::wire::lease::{Lease, LeaseName};
-use overlay::types::Subnet;
+use overlay_api::{
+    containers::{Container, List, Name},
+    names::{drain::Drain, published::Published, records::HostContainers},
+    wire::lease::{Lease, LeaseName},
+};
+use overlay_types::Subnet;
 
 use crate::{diagnose::host_names, hosts};
 

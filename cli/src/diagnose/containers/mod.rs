@@ -18,7 +18,7 @@ use std::{io::Write, time::Duration};
 
 use anyhow::{Context as _, Result};
 use clap::Args;
-use overlay::api::{containers::Name, names, wire::lease::Lease};
+use overlay_api::{containers::Name, names::published, wire::lease::Lease};
 use store_client::{Printable, v3::Client};
 
 use self::{findings::Findings, inventory::Inventory};
@@ -57,10 +57,10 @@ pub(crate) struct ContainersArgs {
 
 impl Network {
     async fn read(&self) -> Result<Inventory> {
-        let Self { store, registry, prefix, .. } = self;
-        let leases = self.in_time(registry.list()).await?;
+        let Self { store, keys, prefix, .. } = self;
+        let leases = self.in_time(keys.leases(prefix)).await?;
         let leases = leases.with_context(|| format!("cannot read the leases under {prefix}/subnets"))?.leases;
-        let published = self.in_time(names::read(store, prefix)).await?;
+        let published = self.in_time(published::read(store, prefix)).await?;
         let published = published.with_context(|| format!("cannot read the v3 keys under {prefix}/names"))?;
         Ok(Inventory::new(&leases, published, &hosts::of_cluster(store, prefix).await))
     }
@@ -72,7 +72,7 @@ pub(crate) async fn run(args: &ContainersArgs, out: &mut (dyn Write + Send)) -> 
     let out = &mut Printable::lines(out);
     if let Some(name) = &args.forget {
         let services = forget::choose(&inventory, name)?;
-        let forgetting = names::forget(store, prefix, |service| services.contains(service));
+        let forgetting = published::forget(store, prefix, |service| services.contains(service));
         let done = network.in_time(forgetting).await?;
         done.with_context(|| format!("cannot change the v3 keys under {prefix}/names"))?;
         if args.store.output == OutputFormat::Json {
@@ -99,7 +99,7 @@ pub(crate) async fn check(
 ) -> Option<Findings> {
     let read = async {
         store.apis().await.ok().filter(|apis| apis.v3)?;
-        names::read(store, prefix).await.ok()
+        published::read(store, prefix).await.ok()
     };
     let Ok(published) = tokio::time::timeout(limit, read).await else {
         let (dir, mut findings) = (format!("{prefix}/names"), Findings::default());

@@ -10,13 +10,11 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use overlay::{
-    api::{
-        containers::{ALLOW, Label, List, is_readable},
-        wire::mesh::reach::{Inquiry, Port, Question},
-    },
-    types::Subnet,
+use overlay_api::{
+    containers::{ALLOW, Label, List, allow::is_readable},
+    wire::mesh::reach::{Inquiry, Port, Question},
 };
+use overlay_types::Subnet;
 use serde::Serialize;
 
 use super::{

@@ -6,8 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay::api::containers::{Container, Name, RESOLV_CONF};
-use overlay::api::names::ZONE;
+use overlay_api::{
+    containers::{Container, Name, RESOLV_CONF},
+    names::ZONE,
+};
 
 use super::inventory::{Entry, Host, Inventory, is_in};
 use crate::diagnose::section::several;

@@ -4,14 +4,18 @@ use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::net::IpAddr;
 
-use overlay::api::containers::{Health, Name, Runtime, Text};
-use overlay::types::Subnet;
+use overlay_api::containers::{Health, Name, Runtime, Text};
+use overlay_types::Subnet;
 use serde::Serialize;
 
-use super::findings::Findings;
-use super::inventory::{Entry, Host, Inventory};
-use crate::common::output::{print_json, text_table};
-use crate::diagnose::section::several;
+use super::{
+    findings::Findings,
+    inventory::{Entry, Host, Inventory},
+};
+use crate::{
+    common::output::{print_json, text_table},
+    diagnose::section::several,
+};
 
 pub(super) fn text(out: &mut dyn Write, inventory: &Inventory) -> io::Result<()> {
     let entries = inventory.entries();

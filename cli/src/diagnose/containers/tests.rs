@@ -1,12 +1,13 @@
 //! What `cli containers` prints for lists that hosts have published.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use overlay::api::containers::Text;
-use overlay::api::names::{HostContainers, Published};
+use overlay_api::{
+    containers::Text,
+    names::{published::Published, records::HostContainers},
+};
 use serde_json::{Value, json};
 
-use super::inventory::Inventory;
-use super::show;
+use super::{inventory::Inventory, show};
 use crate::diagnose::ping_mesh::fixtures::{host, lease, subnet};
 
 fn container(name: &str, network: &str, address: Option<&str>, project: Option<&str>) -> Value {

@@ -1,6 +1,6 @@
 //! `cli overlay datapath`: shows which packets this host's overlayd carries and drops, and captures them.
 //!
-//! The command asks overlayd over its Unix socket ([`overlay::datapath::status`]); the store is not needed.
+//! The command asks overlayd over its Unix socket ([`overlay_datapath::status`]); the store is not needed.
 
 mod number;
 mod pause;
@@ -14,13 +14,17 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::Args;
-use overlay::api::status_socket::Client;
-use overlay::datapath::recording::{LimitError, Limits};
-use overlay::datapath::status::DEFAULT_SOCKET;
+use overlay_datapath::{
+    recording::{LimitError, Limits},
+    status::DEFAULT_SOCKET,
+};
+use overlay_status::Client;
 use store_client::Printable;
 
-use crate::common::exit::Exit;
-use crate::common::output::{TextOrJson, print_json};
+use crate::common::{
+    exit::Exit,
+    output::{TextOrJson, print_json},
+};
 
 /// Shows which packets this host's overlayd carries and drops, or captures them
 #[derive(Debug, Args)]

@@ -1,6 +1,6 @@
 //! Formats numbers for people. All of it is integer arithmetic, so a count is not rounded before it is formatted.
 
-use overlay::datapath::status::Share;
+use overlay_datapath::status::Share;
 
 /// A number of bytes with a decimal prefix: `999 B`, `1.21 GB`.
 pub(super) fn bytes(n: u64) -> String {

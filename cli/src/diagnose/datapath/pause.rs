@@ -4,12 +4,14 @@ use std::io::Write;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use overlay::api::status_socket::{Client, LONGEST_PAUSE};
+use overlay_status::{Client, LONGEST_PAUSE};
 use serde_json::json;
 
 use super::number::span;
-use crate::common::exit::Exit;
-use crate::common::output::{TextOrJson, print_json};
+use crate::common::{
+    exit::Exit,
+    output::{TextOrJson, print_json},
+};
 
 /// Reads the option's value: seconds as in the command's other options, or a time with units.
 pub(super) fn time(text: &str) -> Result<Duration> {

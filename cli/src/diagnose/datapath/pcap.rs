@@ -8,16 +8,17 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 use anyhow::{Result, anyhow};
-use overlay::api::status_socket::{CaptureStream, Client};
-use overlay::datapath::pcapng::Scanner;
-use overlay::datapath::recording::Limits;
+use overlay_datapath::{pcapng::Scanner, recording::Limits};
+use overlay_status::{CaptureStream, Client};
 use serde::Serialize;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::number::{bytes, count};
-use crate::common::exit::Exit;
-use crate::common::output::{TextOrJson, print_json, say, wrong_usage};
-use crate::common::replace::create_private;
+use crate::common::{
+    exit::Exit,
+    output::{TextOrJson, print_json, say, wrong_usage},
+    replace::create_private,
+};
 
 /// The mode of a new file: readable by its owner alone, because it holds the traffic of every container.
 const MODE: u32 = 0o600;

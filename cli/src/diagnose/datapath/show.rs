@@ -2,13 +2,15 @@
 
 use std::io::{self, Write};
 
-use overlay::datapath::counters::{DropReason, Snapshot, TrafficSnapshot};
-use overlay::datapath::status::{Engine, Kind, PeerReport, Report, ShortcutReport, Tier};
+use overlay_datapath::{
+    counters::{DropReason, Snapshot, TrafficSnapshot},
+    status::{Engine, Kind, PeerReport, Report, ShortcutReport, Tier},
+};
 
 use super::number::{bytes, count, percent, ratio, share, span};
 use crate::common::output;
 
-/// The ranges of [`overlay::datapath::counters::Histogram`]'s buckets.
+/// The ranges of [`overlay_datapath::counters::Histogram`]'s buckets.
 const SIZES: [&str; 7] = ["1", "2-3", "4-7", "8-15", "16-31", "32-63", "64+"];
 
 /// The most ports that are named.

@@ -1,8 +1,10 @@
 //! The text of the data path's reports.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use overlay::datapath::counters::PeerSnapshot;
-use overlay::datapath::status::{Feature, Settings, Share, Tier};
+use overlay_datapath::{
+    counters::PeerSnapshot,
+    status::{Feature, Settings, Share, Tier},
+};
 
 use super::*;
 
@@ -31,8 +33,8 @@ fn direction(frames: u64, super_frames: u64, bytes: u64) -> TrafficSnapshot {
 }
 
 fn peer(subnet: &str, counters: PeerSnapshot) -> PeerReport {
-    let subnet: overlay::types::Subnet = subnet.parse().unwrap();
-    let [.., third, _] = overlay::types::ipv4(subnet.base()).octets();
+    let subnet: overlay_types::Subnet = subnet.parse().unwrap();
+    let [.., third, _] = overlay_types::ipv4(subnet.base()).octets();
     PeerReport {
         subnet,
         underlay: [192, 168, 31, third].into(),

@@ -4,13 +4,15 @@ use std::io::Write;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use overlay::api::status_socket::Client;
-use overlay::datapath::status::{Engine, Report, Share, ShortcutReport};
+use overlay_datapath::status::{Engine, Report, Share, ShortcutReport};
+use overlay_status::Client;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::number::{bit_rate, per_second, percent, ratio, share};
-use crate::common::exit::Exit;
-use crate::common::output::{TextOrJson, print_json};
+use crate::common::{
+    exit::Exit,
+    output::{TextOrJson, print_json},
+};
 
 /// The number of lines after which the column titles are repeated.
 const LINES_PER_HEAD: u64 = 20;

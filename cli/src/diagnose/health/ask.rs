@@ -1,17 +1,15 @@
-//! Asks every overlayd for a report through the store. [`overlay::api::wire::mesh::node_report`] defines request and report.
+//! Asks every overlayd for a report through the store. [`overlay_api::wire::mesh::node_report`] defines request and report.
 
 use std::{collections::BTreeMap, time::Duration};
 
-use overlay::{
-    api::{
-        registry::{Condition, Keys},
-        wire::{
-            lease::Lease,
-            mesh::node_report::{NodeReport, REQUEST_TTL_S, report_key, reports_dir, request_key},
-        },
+use overlay_api::{
+    keys::{Condition, Keys},
+    wire::{
+        lease::Lease,
+        mesh::node_report::{NodeReport, REQUEST_TTL_S, report_key, reports_dir, request_key},
     },
-    types::Subnet,
 };
+use overlay_types::Subnet;
 use store_client::{ClientError, Node};
 use time::OffsetDateTime;
 use tokio::time::Instant;

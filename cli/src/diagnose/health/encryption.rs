@@ -7,12 +7,14 @@
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 
-use overlay::api::wire::mesh::Encryption;
+use overlay_api::wire::mesh::Encryption;
 use serde::Serialize;
 
-use crate::diagnose::ping_mesh::NOT_ENCRYPTED;
-use crate::diagnose::problem::{Code, Problems};
-use crate::diagnose::section::{grouped, several};
+use crate::diagnose::{
+    ping_mesh::NOT_ENCRYPTED,
+    problem::{Code, Problems},
+    section::{grouped, several},
+};
 
 /// WireGuard uses no key for longer than this, in seconds.
 const KEY_LIFETIME_S: u64 = 180;

@@ -3,7 +3,8 @@
 use std::io::{self, Write};
 use std::time::Duration;
 
-use overlay::{api::wire::mesh::node_report::NodeReport, types::Subnet};
+use overlay_api::wire::mesh::node_report::NodeReport;
+use overlay_types::Subnet;
 use serde::Serialize;
 
 use super::{
@@ -142,7 +143,7 @@ fn report_of(wanted: Subnet, json: &str) -> Result<NodeReport, Unseen> {
 
 #[cfg(test)]
 mod tests {
-    use overlay::api::kube::ApiError;
+    use overlay_kube::ApiError;
 
     use super::*;
 

@@ -25,12 +25,12 @@ use std::{
     time::Duration,
 };
 
-use ::overlay::api::{
-    config::EtcdApi,
-    registry::{self, Keys},
-};
 use clap::Args;
 use futures_util::future::join_all;
+use overlay_api::{
+    config::EtcdApi,
+    keys::{Keys, search},
+};
 use store_client::{Client, Printable, pem};
 use time::OffsetDateTime;
 
@@ -200,7 +200,7 @@ async fn read_overlay(
     limit: Duration,
 ) -> (Keys, String, Option<OverlayReport>) {
     let read = async {
-        let found = registry::find(store, prefix, EtcdApi::Auto).await?;
+        let found = search::find(store, prefix, EtcdApi::Auto).await?;
         Ok((Box::pin(Picture::read(&found.keys, &found.prefix, true)).await?, found))
     };
     let error = match tokio::time::timeout(limit, Box::pin(read)).await {

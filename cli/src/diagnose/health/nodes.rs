@@ -8,16 +8,14 @@ use std::{
 };
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
-use overlay::{
-    api::{
-        runtimes::{DOCKER_BRIDGE, Runtime},
-        wire::{
-            lease::{Lease, TTL_S},
-            mesh::node_report::{NodeReport, request_key},
-        },
+use overlay_api::{
+    runtimes::{Runtime, slices::DOCKER_BRIDGE},
+    wire::{
+        lease::{Lease, TTL_S},
+        mesh::node_report::{NodeReport, request_key},
     },
-    types::Subnet,
 };
+use overlay_types::Subnet;
 use serde::Serialize;
 use store_client::ClientError;
 

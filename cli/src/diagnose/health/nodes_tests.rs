@@ -1,7 +1,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 //! What is said of nodes.
 
-use overlay::api::wire::{
+use overlay_api::wire::{
     lease::LeaseValue,
     mesh::node_report::{Containers, STOPPED, Warning},
 };

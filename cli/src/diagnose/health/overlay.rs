@@ -8,16 +8,14 @@ use std::{
     time::Duration,
 };
 
-use overlay::{
-    api::{
-        leases::Judgement,
-        wire::{
-            config_keys::unknown_keys,
-            lease::{Lease, VXLAN},
-        },
+use overlay_api::{
+    leases::peers::Judgement,
+    wire::{
+        config_keys::unknown_keys,
+        lease::{Lease, VXLAN},
     },
-    types::Subnet,
 };
+use overlay_types::Subnet;
 use serde::Serialize;
 use store_client::ClientError;
 

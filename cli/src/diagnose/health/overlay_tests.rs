@@ -1,13 +1,15 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 //! What is said of an overlay network's keys.
 
-use overlay::api::{config::Prefix, kube, leases};
+use overlay_api::{config::Prefix, leases::events};
 use serde_json::json;
 use store_client::{Node, Response};
 
 use super::*;
-use crate::diagnose::kube::nodes::{ListedNode, Members};
-use crate::diagnose::problem::findings;
+use crate::diagnose::{
+    kube::nodes::{ListedNode, Members},
+    problem::findings,
+};
 
 const PREFIX: &str = "/coreos.com/network";
 const CONFIG: &str = r#"{"Network":"172.17.0.0/16","Backend":{"Type":"vxlan"}}"#;
@@ -28,7 +30,7 @@ fn lease(subnet: &str, host: u8, mac: u8, created_index: u64) -> Node {
 fn shown(config: Option<&str>, leases: Vec<Node>, refusals: &[Node]) -> Option<String> {
     let dir =
         |name: &str, nodes| Node { key: format!("{PREFIX}/{name}"), dir: true, nodes, ..Node::default() };
-    let listing = leases::listing(&Response { node: Some(dir("subnets", leases)), ..Response::default() });
+    let listing = events::listing(&Response { node: Some(dir("subnets", leases)), ..Response::default() });
     let picture = Picture::of_store(PREFIX, config.map(str::to_owned), listing, refusals);
     let overlay = (!picture.is_empty()).then(|| judge(&picture))?;
     let mut out = Vec::new();
@@ -127,7 +129,7 @@ fn on_every_source(config: &str, hosts: Hosts<'_>) -> [Picture; 2] {
         file(&format!("subnets/172.17.{third}.0-24"), &value.to_string(), (*third).into())
     };
     let dir = Node { dir: true, nodes: hosts.iter().map(key).collect(), ..Node::default() };
-    let listing = leases::listing(&Response { node: Some(dir), ..Response::default() });
+    let listing = events::listing(&Response { node: Some(dir), ..Response::default() });
     let node = |(third, address, backend): &(u8, u8, &str)| {
         let values = [
             ("kube-subnet-manager", "true".to_owned()),
@@ -140,7 +142,7 @@ fn on_every_source(config: &str, hosts: Hosts<'_>) -> [Picture; 2] {
         ListedNode::read(&json!({"metadata": metadata, "spec": {"podCIDR": format!("172.17.{third}.0/24")}}))
             .unwrap()
     };
-    let (parsed, text) = kube::network_config(config).unwrap();
+    let (parsed, text) = overlay_kube::network_config(config).unwrap();
     let members = Members::of(&hosts.iter().map(node).collect::<Vec<_>>(), &parsed, &Prefix::default());
     [
         Picture::of_store(PREFIX, Some(config.to_owned()), listing, &[]),

@@ -1,6 +1,6 @@
 //! Names the hosts that do not separate applications as the cluster asks. One that tries and fails complains itself. Pure.
 
-use overlay::api::wire::mesh::node_report::Separating;
+use overlay_api::wire::mesh::node_report::Separating;
 
 use crate::diagnose::{problem::Code, section::count};
 

@@ -9,7 +9,7 @@ use std::{
 };
 
 use hyper::Method;
-use overlay::api::kube::{Access, ApiError, Client, Search, escape};
+use overlay_kube::{Access, ApiError, Client, Search, escape};
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout_at};
 

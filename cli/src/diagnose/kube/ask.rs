@@ -6,14 +6,12 @@ use std::{
 };
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use overlay::{
-    api::{
-        kube::{ApiError, escape},
-        mailbox::{ANNOTATION, Answer, NodeRequest, PORT},
-        wire::mesh,
-    },
-    types::Subnet,
+use overlay_api::wire::mesh;
+use overlay_kube::{
+    ApiError, escape,
+    mailbox::{ANNOTATION, Answer, NodeRequest, PORT},
 };
+use overlay_types::Subnet;
 use time::OffsetDateTime;
 use tokio::time::{Instant, sleep, timeout_at};
 

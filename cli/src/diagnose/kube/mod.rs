@@ -5,7 +5,7 @@
 //! | this one | the options; reads the Nodes and the network config |
 //! | [`api`] | finds the API server as kubectl does, and repeats requests |
 //! | [`nodes`] | which Nodes are in the network, and why the others are not |
-//! | [`ask`] | asks the Nodes' overlayd, as [`overlay::api::mailbox`] describes |
+//! | [`ask`] | asks the Nodes' overlayd, as [`overlay::exports::mailbox`] describes |
 //! | [`pods`] | why pods get no network |
 //! | [`reach`] | the pods and Services of `cli reach` |
 
@@ -18,10 +18,8 @@ pub(super) mod reach;
 use std::{path::PathBuf, time::Duration};
 
 use clap::Args;
-use overlay::api::{
-    config::Prefix,
-    kube::{self, AccessError, ApiError},
-};
+use overlay_api::config::Prefix;
+use overlay_kube::{AccessError, ApiError};
 use serde_json::Value;
 
 pub(crate) use self::api::Api;
@@ -153,8 +151,8 @@ impl Cluster {
                 .map_err(|source| KubeError::File { path: path.clone(), source })?,
             None => network_config(&api).await?,
         };
-        let (config, config_text) =
-            kube::network_config(&written).map_err(|error| KubeError::Config(quoted(&error.to_string())))?;
+        let (config, config_text) = overlay_kube::network_config(&written)
+            .map_err(|error| KubeError::Config(quoted(&error.to_string())))?;
         let nodes = api.list("/api/v1/nodes", &[], ListedNode::read).await?;
         let members = Members::of(&nodes, &config, &args.kube_annotation_prefix.clone().unwrap_or_default());
         Ok(Self { api, picture: Picture::of_kubernetes(config, config_text, &members), nodes, members })

@@ -2,15 +2,15 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use overlay::{
-    api::{
-        annotations::{self, AnnotationError},
-        config::{NetworkConfig, Prefix},
-        kube::{Families, Node},
-        wire::lease::Lease,
-    },
-    types::{Family, Subnet},
+use overlay_api::{
+    config::{Prefix, network::NetworkConfig},
+    wire::lease::Lease,
 };
+use overlay_kube::{
+    Families, Node,
+    annotations::{self, AnnotationError},
+};
+use overlay_types::{Family, Subnet};
 use serde::Deserialize as _;
 use serde_json::Value;
 
@@ -187,7 +187,7 @@ mod tests {
     #[test]
     fn each_node_outside_the_network_has_its_reason() {
         let text = r#"{"Network": "10.244.0.0/16", "Backend": {"Type": "host-gw"}}"#;
-        let (config, _) = overlay::api::kube::network_config(text).expect("a config");
+        let (config, _) = overlay_kube::network_config(text).expect("a config");
         let nodes = [
             node("a", "10.244.0.0/24", Some("host-gw")),
             node("twin", "10.244.0.0/24", Some("host-gw")),

@@ -3,13 +3,9 @@
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
-use overlay::{
-    api::{
-        kube::escape,
-        wire::mesh::reach::{Inquiry, Port},
-    },
-    types::Subnet,
-};
+use overlay_api::wire::mesh::reach::{Inquiry, Port};
+use overlay_kube::escape;
+use overlay_types::Subnet;
 use serde_json::{Value, json};
 
 use super::{Cluster, KubeArgs, ask, items, text};

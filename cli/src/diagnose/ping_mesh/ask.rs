@@ -5,19 +5,17 @@ use std::{
     time::Duration,
 };
 
-use overlay::{
-    api::{
-        registry::{Condition, Keys},
-        wire::{
-            lease::parse_subnet_key,
-            mesh::{
-                self, ProbeReport,
-                node_report::{NodeReport, reports_dir},
-            },
+use overlay_api::{
+    keys::{Condition, Keys},
+    wire::{
+        lease::parse_subnet_key,
+        mesh::{
+            self, ProbeReport,
+            node_report::{NodeReport, reports_dir},
         },
     },
-    types::Subnet,
 };
+use overlay_types::Subnet;
 use store_client::{ClientError, Node};
 use time::OffsetDateTime;
 use tokio::time::{Instant, timeout};

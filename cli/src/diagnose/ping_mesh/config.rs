@@ -1,12 +1,10 @@
 //! The network config in the store, and the cures that change it. Pure.
 
-use overlay::{
-    api::{
-        config::NetworkConfig,
-        wire::mesh::turns::{SHORTEST_INTERVAL_S, wireguard_turn},
-    },
-    types::{Family, Mtu},
+use overlay_api::{
+    config::network::NetworkConfig,
+    wire::mesh::turns::{SHORTEST_INTERVAL_S, wireguard_turn},
 };
+use overlay_types::{Family, Mtu};
 use serde_json::Value;
 
 use crate::network_config::edit::{Setting, edit};

@@ -6,17 +6,14 @@
 
 use std::{str::FromStr, time::Duration};
 
-use overlay::{
-    api::{
-        config::NetworkConfig,
-        runtimes::RUNTIME_BRIDGES,
-        wire::mesh::{FIX, PORT, UNTIL_BOOT, with_purpose},
-    },
-    types::{Subnet, Wrapping},
+use overlay_api::{
+    config::network::NetworkConfig,
+    runtimes::RUNTIME_BRIDGES,
+    wire::mesh::{FIX, PORT, UNTIL_BOOT, with_purpose},
 };
+use overlay_types::{Subnet, Wrapping};
 
-use crate::common::output::quoted;
-use crate::diagnose::health::separation::Asked;
+use crate::{common::output::quoted, diagnose::health::separation::Asked};
 
 /// What overlayd says of how long a command counts, before the command.
 const LASTING: [&str; 7] = [
@@ -200,7 +197,7 @@ fn is_name(word: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use overlay::api::wire::mesh::Fault;
+    use overlay_api::wire::mesh::Fault;
 
     use super::*;
 

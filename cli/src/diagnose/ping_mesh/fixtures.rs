@@ -3,13 +3,11 @@
 
 use std::net::IpAddr;
 
-use overlay::{
-    api::wire::{
-        lease::{Lease, LeaseValue},
-        mesh::{Probe, ProbeReport, Rtt},
-    },
-    types::{Subnet, VtepMac},
+use overlay_api::wire::{
+    lease::{Lease, LeaseValue},
+    mesh::{Probe, ProbeReport, Rtt},
 };
+use overlay_types::{Subnet, VtepMac};
 
 use crate::{diagnose::answer::Silence, hosts::Host};
 

@@ -6,7 +6,8 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-use overlay::{api::wire::mesh::ProbeRequest, types::Subnet};
+use overlay_api::wire::mesh::ProbeRequest;
+use overlay_types::Subnet;
 
 use super::{
     PingMeshArgs, examine,

@@ -6,17 +6,20 @@ use std::{
     net::IpAddr,
 };
 
-use overlay::{
-    api::wire::{
-        lease::Lease,
-        mesh::{
-            HostState, PathDetails, Probe, Rtt, Unprobed,
-            node_report::{ENDED, NodeReport},
-        },
+use overlay_api::wire::{
+    lease::Lease,
+    mesh::{
+        HostState, PathDetails, Probe, Rtt, Unprobed,
+        node_report::{ENDED, NodeReport},
     },
-    types::{Family, Subnet},
 };
+use overlay_types::{Family, Subnet};
 
+use super::{
+    Reports,
+    cure::Needs,
+    way::{PathFault, PathSide, first_fault},
+};
 use crate::{
     common::output,
     diagnose::{
@@ -26,12 +29,6 @@ use crate::{
         section::tally,
     },
     hosts::Host,
-};
-
-use super::{
-    Reports,
-    cure::Needs,
-    way::{PathFault, PathSide, first_fault},
 };
 
 /// Why no container's packets were probed at a node that does not say why.

@@ -1,7 +1,7 @@
 //! What is said of a mesh, given leases and reports.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use overlay::api::wire::{
+use overlay_api::wire::{
     lease::{Ipv6Half, LeaseValue},
     mesh::{Crossing, Encryption, PathDetails, ProbeReport, node_report::STOPPED},
 };
@@ -9,8 +9,10 @@ use proptest::prelude::*;
 use serde_json::json;
 
 use super::*;
-use crate::diagnose::ping_mesh::config::StoredConfig;
-use crate::diagnose::ping_mesh::fixtures::{host, ip, lease, probe, report, subnet};
+use crate::diagnose::ping_mesh::{
+    config::StoredConfig,
+    fixtures::{host, ip, lease, probe, report, subnet},
+};
 
 /// The report of a host whose probes have all been answered.
 fn reported(from: u8, to: u8, host: HostState, way: PathDetails) -> (Subnet, Result<ProbeReport, Silence>) {
@@ -337,7 +339,7 @@ fn what_a_node_guesses_is_told_where_nothing_else_explains_a_broken_path() {
             ..probe(to, 3, 3)
         };
         let (subnet, told) = report(from, (1..=3).filter(|to| *to != from).map(cut).collect());
-        let fault = |(what, is_guess): &(&str, bool)| overlay::api::wire::mesh::Fault {
+        let fault = |(what, is_guess): &(&str, bool)| overlay_api::wire::mesh::Fault {
             what: (*what).to_owned(),
             cure: "do it".to_owned(),
             is_guess: *is_guess,
@@ -400,7 +402,7 @@ fn while_hosts_are_updated_their_containers_are_not_said_to_be_cut_off() {
 
 #[test]
 fn packets_that_are_no_udp_have_no_port() {
-    use overlay::types::Wrapping;
+    use overlay_types::Wrapping;
     let mesh = Mesh::new(&[lease(1), lease(2)], &Reports::new());
     for (wrapping, words) in [
         (Wrapping::IpInIp, "packets of IP protocol 4 are lost from 192.168.31.1 to 192.168.31.2;"),

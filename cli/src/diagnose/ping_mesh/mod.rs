@@ -1,7 +1,7 @@
 //! `cli ping-mesh`: lets every node probe every other over the overlay, and shows the results as a matrix.
 //!
 //! The command talks only to the store, or through [`kube`] to Kubernetes. [`ask`] writes a request there. Each node's overlayd sends the
-//! probes and writes back a report (see [`overlay::api::wire::mesh`]). The rest is pure: [`survey`] decides who probes whom,
+//! probes and writes back a report (see [`overlay_api::wire::mesh`]). The rest is pure: [`survey`] decides who probes whom,
 //! [`matrix`] combines leases and reports, [`way`] locates the
 //! fault between two nodes, [`problems`] and [`notes`] describe it, and [`cure`] and [`config`] suggest commands that fix it.
 
@@ -27,10 +27,8 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use clap::Args;
-use overlay::{
-    api::wire::mesh::{ProbeReport, ProbeRequest},
-    types::Subnet,
-};
+use overlay_api::wire::mesh::{ProbeReport, ProbeRequest};
+use overlay_types::Subnet;
 use store_client::Printable;
 
 use self::{

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use overlay::api::wire::mesh::{HostState, turns::UNTIL_SEEN_S};
+use overlay_api::wire::mesh::{HostState, turns::UNTIL_SEEN_S};
 
 use super::{
     matrix::{Mesh, MeshNode},

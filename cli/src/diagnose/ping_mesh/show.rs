@@ -7,10 +7,8 @@ use std::{
     net::IpAddr,
 };
 
-use overlay::{
-    api::wire::mesh::{HostState, Rtt},
-    types::{Subnet, Wrapping},
-};
+use overlay_api::wire::mesh::{HostState, Rtt};
+use overlay_types::{Subnet, Wrapping};
 use serde::Serialize;
 
 use super::{

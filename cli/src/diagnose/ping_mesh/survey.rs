@@ -5,16 +5,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use overlay::{
-    api::wire::{
-        lease::Lease,
-        mesh::{
-            Probe, ProbeReport, ProbeRequest,
-            step::{Step, neighbours, ring},
-        },
+use overlay_api::wire::{
+    lease::Lease,
+    mesh::{
+        Probe, ProbeReport, ProbeRequest,
+        step::{Step, neighbours, ring},
     },
-    types::Subnet,
 };
+use overlay_types::Subnet;
 
 use super::{
     Reports,

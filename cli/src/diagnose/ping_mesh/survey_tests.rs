@@ -4,7 +4,7 @@
 use std::convert::Infallible;
 
 use futures_util::FutureExt as _;
-use overlay::api::wire::mesh::{Crossing, HostState, PathDetails};
+use overlay_api::wire::mesh::{Crossing, HostState, PathDetails};
 use proptest::prelude::*;
 
 use super::*;

@@ -3,10 +3,8 @@
 //! A container's packet needs all of this, in this order: the UDP port of the tunnel in both directions, the tunnel, hosts
 //! that forward what containers send, room for its full length, and the shortcut where a host has it.
 
-use overlay::{
-    api::wire::mesh::{HostState, PathDetails, Probe, Unprobed},
-    types::{Routing, Wrapping},
-};
+use overlay_api::wire::mesh::{HostState, PathDetails, Probe, Unprobed};
+use overlay_types::{Routing, Wrapping};
 
 use crate::diagnose::problem::Code;
 
@@ -198,7 +196,7 @@ fn fault_of_probes(probe: &Probe, from: PathSide<'_>, to: Option<PathSide<'_>>) 
 
 #[cfg(test)]
 mod tests {
-    use overlay::api::wire::mesh::Crossing;
+    use overlay_api::wire::mesh::Crossing;
 
     use super::*;
     use crate::diagnose::ping_mesh::fixtures::probe;

@@ -1,15 +1,13 @@
 //! Says in words what is wrong at a node or between two, and what mends it. Pure.
 
-use overlay::{
-    api::{
-        runtimes::Runtime,
-        wire::mesh::{
-            Fault, HostState, Unprobed,
-            turns::{UNTIL_SEEN_S, wireguard_turn},
-        },
+use overlay_api::{
+    runtimes::Runtime,
+    wire::mesh::{
+        Fault, HostState, Unprobed,
+        turns::{UNTIL_SEEN_S, wireguard_turn},
     },
-    types::Wrapping,
 };
+use overlay_types::Wrapping;
 
 use super::{
     cure::{self, Needs},

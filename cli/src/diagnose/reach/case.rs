@@ -6,10 +6,8 @@ use std::{
 };
 
 use anyhow::Result;
-use overlay::{
-    api::wire::mesh::reach::{Inquiry, Port, Reply},
-    types::Subnet,
-};
+use overlay_api::wire::mesh::reach::{Inquiry, Port, Reply};
+use overlay_types::Subnet;
 use serde::Serialize;
 
 use crate::{

@@ -11,10 +11,8 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use clap::Args;
-use overlay::{
-    api::wire::mesh::reach::{Decision, Flow, Inquiry, Port, Question, Side},
-    types::Subnet,
-};
+use overlay_api::wire::mesh::reach::{Decision, Flow, Inquiry, Port, Question, Side};
+use overlay_types::Subnet;
 use serde::Serialize;
 use store_client::Printable;
 
@@ -202,7 +200,7 @@ fn judge(case: Case, place: usize, replies: &Replies) -> Judged {
 
 #[cfg(test)]
 mod tests {
-    use overlay::api::wire::mesh::reach::Reply;
+    use overlay_api::wire::mesh::reach::Reply;
 
     use super::*;
     use crate::diagnose::{answer::Silence, ping_mesh::fixtures::subnet};
@@ -226,7 +224,7 @@ mod tests {
             (says(true), doubtful, Status::Unknown),
             (says(false), Err(Silence::NoReply), Status::Refused),
         ] {
-            let port = Port { protocol: overlay::api::wire::mesh::reach::Protocol::Tcp, number: 80 };
+            let port = Port { protocol: overlay_api::wire::mesh::reach::Protocol::Tcp, number: 80 };
             let case = Case { from: end(1), to: end(2), port, cures: Default::default() };
             let judged = judge(case, 0, &Replies::from([(subnet(1), first), (subnet(2), second)]));
             assert_eq!((judged.status, judged.cures.len()), (status, usize::from(status == Status::Refused)));

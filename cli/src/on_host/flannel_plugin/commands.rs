@@ -5,24 +5,26 @@ use std::path::Path;
 use std::time::Duration;
 use std::{fs, thread};
 
-use overlay::api::host::{EarlierAddress, Netlink, NetlinkError, STOP_CONTAINERS};
-use overlay::api::status_socket::{Client, ClientError};
-use overlay::api::wire::cni::{NewPod, WAIT_FOR};
-use overlay::api::wire::env::beside;
+use overlay::exports::host::{EarlierAddress, Netlink, NetlinkError, STOP_CONTAINERS};
+use overlay_api::wire::{
+    cni::{NewPod, WAIT_FOR},
+    env::beside,
+};
+use overlay_status::{Client, ClientError};
 use serde_json::{Value, json};
 
-use super::DATA_DIR;
-use super::containers::{Note, name_dns_server};
-use super::delegate::{NetworkConfig, gateway_bridge, subnets};
-use super::failure::{
-    EARLIER_SUBNET, Failure, INCOMPATIBLE, INVALID, IO, TRY_LATER, UNAVAILABLE, UNREACHABLE,
+use super::{
+    DATA_DIR,
+    containers::{Note, name_dns_server},
+    delegate::{NetworkConfig, gateway_bridge, subnets},
+    failure::{EARLIER_SUBNET, Failure, INCOMPATIBLE, INVALID, IO, TRY_LATER, UNAVAILABLE, UNREACHABLE},
+    plugin::Plugin,
+    reach::{self, flags_in_container, in_container},
+    reservations::Reservations,
+    result::{Expected, chain, convert, own_part},
+    state::{Attachment, State, is_name},
+    version::{WITH_CHECK, WITH_LISTS, WITH_STATUS_AND_GC},
 };
-use super::plugin::Plugin;
-use super::reach::{self, flags_in_container, in_container};
-use super::reservations::Reservations;
-use super::result::{Expected, chain, convert, own_part};
-use super::state::{Attachment, State, is_name};
-use super::version::{WITH_CHECK, WITH_LISTS, WITH_STATUS_AND_GC};
 use crate::common::runtime::with_runtime;
 
 const SUBNET_FILE: &str = "/run/flannel/subnet.env";

@@ -7,17 +7,19 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
-use overlay::api::containers::{Container, Network, Runtime, Text};
-use overlay::api::engine::FullId;
-use overlay::api::names::ENV_VARIABLE;
-use overlay::api::wire::cni::NewPod;
-use overlay::api::wire::env::variables;
+use overlay_api::{
+    containers::{Container, Network, Runtime, Text, engine::FullId},
+    names::ENV_VARIABLE,
+    wire::{cni::NewPod, env::variables},
+};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::delegate::subnets;
-use super::failure::Failure;
-use super::state::{Attachment, State};
+use super::{
+    delegate::subnets,
+    failure::Failure,
+    state::{Attachment, State},
+};
 
 /// What is kept of a connected container beside its configuration.
 #[derive(Debug, Serialize, Deserialize)]

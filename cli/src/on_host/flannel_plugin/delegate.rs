@@ -2,10 +2,8 @@
 
 use std::net::IpAddr;
 
-use overlay::{
-    api::wire::env::{SubnetFile, Variable},
-    types::{Family, Subnet},
-};
+use overlay_api::wire::env::{SubnetFile, Variable};
+use overlay_types::{Family, Subnet};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
@@ -249,7 +247,7 @@ mod tests {
     /// With the list that overlayd writes, all is as if the runtime had read that.
     #[test]
     fn only_addresses_are_taken_from_overlayds_own_list() {
-        let network = overlay::api::wire::cni::CniNetwork {
+        let network = overlay_api::wire::cni::CniNetwork {
             subnet: "172.17.43.0/24".parse().unwrap(),
             ipv6: Some("fd00:17:0:58::/64".parse().unwrap()),
             mtu: 1450.try_into().unwrap(),

@@ -7,10 +7,12 @@ use std::{env, fs, io, thread};
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
 use nix::sched::{CloneFlags, setns};
-use overlay::api::host::{Netlink, NetlinkError};
-use overlay::api::sysctl;
-use overlay::api::wire::env::{VERSION_FILE, beside};
-use overlay::types::Subnet;
+use overlay::exports::{
+    host::{Netlink, NetlinkError},
+    sysctl,
+};
+use overlay_api::wire::env::{VERSION_FILE, beside};
+use overlay_types::Subnet;
 
 use super::result::Expected;
 

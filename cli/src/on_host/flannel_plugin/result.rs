@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use overlay::types::Subnet;
+use overlay_types::Subnet;
 use serde_json::{Value, json};
 
 use super::version::WITHOUT_FAMILY;

@@ -12,7 +12,7 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
-use overlay::api::containers::RESOLV_CONF;
+use overlay_api::containers::RESOLV_CONF;
 use yaml_rust2::{Yaml, YamlLoader};
 
 use super::NAME;

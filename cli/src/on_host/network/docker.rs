@@ -9,7 +9,8 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use nix::fcntl::{Flock, FlockArg};
-use overlay::{api::containers::RESOLV_CONF, types::Subnet};
+use overlay_api::containers::RESOLV_CONF;
+use overlay_types::Subnet;
 use serde_json::json;
 
 use super::{

@@ -3,10 +3,8 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use anyhow::{Result, bail};
-use overlay::{
-    api::runtimes::{NAMED_BRIDGE, Slice},
-    types::{Subnet, number},
-};
+use overlay_api::runtimes::slices::{NAMED_BRIDGE, Slice};
+use overlay_types::{Subnet, number};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

@@ -8,10 +8,8 @@ use std::{
 };
 
 use anyhow::Result;
-use overlay::api::{
-    host::Netlink,
-    runtimes::{DNS_BRIDGE, DOCKER_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE},
-};
+use overlay::exports::host::Netlink;
+use overlay_api::runtimes::slices::{DNS_BRIDGE, DOCKER_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE};
 
 use super::{docker, podman, read_layout, resolv_conf, settings::Layout};
 use crate::common::output::{say, with_causes};

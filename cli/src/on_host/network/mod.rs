@@ -26,10 +26,9 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Subcommand;
 use nix::unistd::geteuid;
-use overlay::{
-    api::{host::Netlink, runtimes::Slice},
-    types::Subnet,
-};
+use overlay::exports::host::Netlink;
+use overlay_api::runtimes::slices::Slice;
+use overlay_types::Subnet;
 use serde_json::json;
 
 pub(crate) use self::keeper::keep_while_on;

@@ -6,9 +6,10 @@
 use std::{fmt::Write as _, fs, io, path::Path};
 
 use anyhow::{Context as _, Result, ensure};
-use overlay::api::{
-    host::Netlink,
-    runtimes::{DNS_BRIDGE, PODMAN_BRIDGE, Runtime, Slice},
+use overlay::exports::host::Netlink;
+use overlay_api::runtimes::{
+    Runtime,
+    slices::{DNS_BRIDGE, PODMAN_BRIDGE, Slice},
 };
 use serde_json::{Value, json};
 

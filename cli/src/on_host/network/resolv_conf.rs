@@ -7,8 +7,10 @@ use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
-use overlay::api::containers::RESOLV_CONF;
-use overlay::api::names::{Resolvers, SEARCH_DOMAIN};
+use overlay_api::{
+    containers::RESOLV_CONF,
+    names::{SEARCH_DOMAIN, resolvers::Resolvers},
+};
 
 use super::SEE;
 

@@ -3,13 +3,11 @@
 use std::{fmt::Write as _, net::IpAddr};
 
 use anyhow::{Context as _, Result, bail};
-use overlay::{
-    api::{
-        runtimes::{Runtimes, Slice, Slices},
-        wire::env::{Previous, SubnetFile, variables},
-    },
-    types::{Family, Subnet},
+use overlay_api::{
+    runtimes::slices::{Runtimes, Slice, Slices},
+    wire::env::{Previous, SubnetFile, variables},
 };
+use overlay_types::{Family, Subnet};
 
 /// Without this file, docker0 has the whole subnet and there is no named network.
 pub(crate) const FILE: &str = "/etc/weft/network.env";

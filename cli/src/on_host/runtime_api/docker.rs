@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, path::Path, time::Duration};
 
 use anyhow::{Context as _, Result};
 use hyper::{Method, StatusCode};
-use overlay::api::engine::{self, ApiVersion, FullId};
+use overlay_api::containers::engine::{self, ApiVersion, FullId};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 

@@ -16,7 +16,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper::{Method, Request, Response, StatusCode, header};
 use hyper_util::rt::TokioIo;
-use overlay::api::engine::InvalidAnswer;
+use overlay_api::containers::engine::InvalidAnswer;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 

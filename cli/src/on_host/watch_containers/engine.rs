@@ -12,14 +12,20 @@ use std::time::{Duration, SystemTime};
 use futures_util::future::OptionFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use hyper::StatusCode;
-use overlay::api::containers::{Name, Runtime};
-use overlay::api::engine::{self, ApiVersion, FullId, Running};
+use overlay_api::containers::{
+    Name, Runtime,
+    engine::{self, ApiVersion, FullId, Running},
+};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::Part;
-use crate::common::output::say;
-use crate::on_host::network::podman::FILE as PODMAN_NETWORK;
-use crate::on_host::runtime_api::{Api, ApiError, Lines};
+use crate::{
+    common::output::say,
+    on_host::{
+        network::podman::FILE as PODMAN_NETWORK,
+        runtime_api::{Api, ApiError, Lines},
+    },
+};
 
 /// `{"type":["container","network"]}`
 const EVENTS: &str = "events?filters=%7B%22type%22%3A%5B%22container%22%2C%22network%22%5D%7D";

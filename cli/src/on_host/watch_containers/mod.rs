@@ -1,7 +1,7 @@
 //! `cli watch-containers`: this host's agent. It keeps the list of containers in a file, for overlayd, and the [network `weft`](network).
 //!
 //! It is a separate process because access to a runtime's socket amounts to root. It listens nowhere, and passes on nothing
-//! but [`overlay::api::containers::List`].
+//! but [`overlay_api::containers::List`].
 //!
 //! | module | what it does |
 //! |---|---|
@@ -18,8 +18,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use clap::Args;
-use overlay::api::config::DEFAULT_CONTAINER_LIST;
-use overlay::api::containers::{Container, List, Name, Runtime, Writer};
+use overlay_api::{
+    config::DEFAULT_CONTAINER_LIST,
+    containers::{Container, List, Name, Runtime, file::Writer},
+};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -143,7 +145,7 @@ fn merge(parts: &Parts) -> List {
 
 #[cfg(test)]
 mod tests {
-    use overlay::api::containers::Text;
+    use overlay_api::containers::Text;
 
     use super::*;
 

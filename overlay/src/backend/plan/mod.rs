@@ -20,10 +20,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use overlay_types::{Subnet, VtepMac, VxlanPeer};
+
 use crate::host::kernel::state::{
     Change, KindSpec, KindState, LinkSpec, LinkState, Observed, Route, VxlanSpec, VxlanState,
 };
-use crate::types::{Subnet, VtepMac, VxlanPeer};
 
 /// How many peer routes look exactly like flannel's. Further ones refer to a nexthop object.
 pub const PLAIN_ROUTES: usize = 1000;
@@ -38,7 +39,7 @@ pub(crate) struct Desired {
     pub address: Option<IpAddr>,
     /// The overlay network, to be reserved against other programs; `None` before it is known.
     pub network: Option<Subnet>,
-    /// The peers, as [`crate::leases::lease::peers::Judgement`] yields them: no two share a VTEP address or a subnet base.
+    /// The peers, as [`overlay_api::leases::peers::Judgement`] yields them: no two share a VTEP address or a subnet base.
     pub peers: BTreeMap<Subnet, VxlanPeer>,
 }
 

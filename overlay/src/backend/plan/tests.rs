@@ -1,10 +1,10 @@
 //! Applies plans to a model of the kernel.
 
+use overlay_types::{Mtu, Vni};
 use proptest::prelude::*;
 
 use super::*;
 use crate::host::kernel::state::TapState;
-use crate::types::{Mtu, Vni};
 
 fn mac(n: u8) -> VtepMac {
     VtepMac::locally_administered([2, 0, 0, 0, 0, n])

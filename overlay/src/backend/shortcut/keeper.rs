@@ -8,6 +8,10 @@ use std::time::Duration;
 
 use overlay_bpf::shortcut::{Addresses, Prefix, Settings};
 use overlay_bpf::vxlan::{End, SourcePorts};
+use overlay_datapath::kernel::shared_files::close_later;
+use overlay_datapath::kernel::shortcut::{Program, Programs, linked};
+use overlay_datapath::status::ShortcutReport;
+use overlay_types::{Family, Subnet};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::info;
@@ -16,9 +20,6 @@ use super::Half;
 use super::expected::Others;
 use super::places::{Facts, Hook, Places};
 use super::switch::{Findings, Switch};
-use crate::datapath::kernel::shared_files::close_later;
-use crate::datapath::kernel::shortcut::{Program, Programs, linked};
-use crate::datapath::status::ShortcutReport;
 use crate::host::kernel::netlink::{Netlink, NetlinkError};
 use crate::host::kernel::notifications::WiringChanges;
 use crate::host::kernel::rule_effects::{self, RuleEffects};
@@ -27,7 +28,6 @@ use crate::host::kernel::wiring::LinkInfo;
 use crate::host::kernel::{offloads, sysctl};
 use crate::host::system::cost::with_cost;
 use crate::problem::log_info;
-use crate::types::{Family, Subnet};
 
 /// How often the keeper polls what the kernel does not report, and sends the programs a heartbeat.
 const BEAT: Duration = Duration::from_millis(500);

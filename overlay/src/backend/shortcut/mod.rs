@@ -22,21 +22,22 @@ use std::io;
 use std::sync::Arc;
 
 use anyhow::{anyhow, bail};
+use overlay_api::wire::problem::Code;
 use overlay_bpf::vxlan::End;
+use overlay_datapath::kernel::shortcut::Programs;
+use overlay_datapath::kernel::tunnel::PeerMap;
+use overlay_datapath::status::Source;
+use overlay_types::{Subnet, Vni};
 
 use self::keeper::{Keeper, Seen};
 use self::places::Places;
 use self::switch::Switch;
-use crate::datapath::kernel::shortcut::Programs;
-use crate::datapath::kernel::tunnel::PeerMap;
-use crate::datapath::status::Source;
 use crate::host::kernel::conntrack;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::notifications::WiringChanges;
 use crate::host::kernel::traffic_control::{Side, Slot};
 use crate::host::kernel::wiring::LinkInfo;
-use crate::problem::{Code, log_lasting};
-use crate::types::{Subnet, Vni};
+use crate::problem::log_lasting;
 
 /// How far a data path lets the shortcut forward packets.
 #[derive(Debug, Clone)]

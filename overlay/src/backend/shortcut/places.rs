@@ -5,14 +5,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use overlay_api::runtimes::slices::is_named_bridge;
 use overlay_bpf::shortcut::HelperPorts;
+use overlay_datapath::kernel::shortcut::Program;
 
 use super::Half;
 use super::expected::{Extra, Others};
-use crate::datapath::kernel::shortcut::Program;
 use crate::host::kernel::traffic_control::Side;
 use crate::host::kernel::wiring::LinkInfo;
-use crate::host::runtimes::slices::is_named_bridge;
 
 /// A container that has sent so many packets is running. Its kernel sends fewer by itself while the network is set up.
 const RUNNING: u64 = 24;

@@ -1,9 +1,10 @@
 //! Where the programs belong, for hosts with made-up devices.
 
+use overlay_types::Vni;
+
 use super::*;
 use crate::host::kernel::rule_effects::Effect;
 use crate::host::kernel::traffic_control::Slot;
-use crate::types::Vni;
 
 const UPLINK: usize = 0;
 const DEVICE: usize = 1;

@@ -4,10 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use overlay_datapath::kernel::shortcut::Programs;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use crate::datapath::kernel::shortcut::Programs;
 use crate::host::kernel::conntrack;
 use crate::problem::log_warn;
 

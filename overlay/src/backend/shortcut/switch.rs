@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use nix::time::{ClockId, clock_gettime};
 use overlay_bpf::shortcut::Settings;
+use overlay_datapath::capture::Capture;
+use overlay_datapath::kernel::shortcut::Programs;
+use overlay_datapath::status::{Kind, Report, ShortcutReport, Source, TOO_BUSY};
 
 use super::bare_ports::BarePorts;
-use crate::datapath::capture::Capture;
-use crate::datapath::kernel::shortcut::Programs;
-use crate::datapath::status::{Kind, Report, ShortcutReport, Source, TOO_BUSY};
 use crate::host::kernel::device_counts;
 use crate::host::system::mutex::lock;
 use crate::problem::log_warn;

@@ -1,7 +1,7 @@
 //! The kernel's VXLAN device as a [`DataPath`].
 //!
 //! It is the device that flannel makes, and needs no program of ours. Two BPF programs count its packets
-//! ([`crate::datapath::kernel::tunnel`]).
+//! ([`overlay_datapath::kernel::tunnel`]).
 
 #![expect(
     clippy::disallowed_methods,
@@ -17,7 +17,16 @@ use std::time::Instant;
 use anyhow::{anyhow, ensure};
 use futures_util::future::BoxFuture;
 use nix::errno::Errno;
+use overlay_api::config::DatapathOptions;
+use overlay_api::config::network::vxlan::{VxlanConfig, device_name, overhead};
 use overlay_bpf::vxlan::End;
+use overlay_datapath::capture::Capture;
+use overlay_datapath::counters::DropReason;
+use overlay_datapath::kernel::tunnel::Tunnel;
+use overlay_datapath::kernel::{observer, socket};
+use overlay_datapath::status::{self, Engine, Kind, Report, Source};
+use overlay_types::vxlan::LINUX_PORT;
+use overlay_types::{Family, Mtu, Peer, Subnet, Vni, VtepMac, VxlanPeer};
 use serde_json::Value;
 use tracing::{info, warn};
 
@@ -27,21 +36,12 @@ use crate::backend::Place;
 use crate::backend::device::{Device, DeviceError, inner_mtu};
 use crate::backend::shortcut::Reach;
 use crate::backend::status::DeviceStatus;
-use crate::config::DatapathOptions;
-use crate::config::network::vxlan::{VxlanConfig, device_name, overhead};
-use crate::datapath::capture::Capture;
-use crate::datapath::counters::DropReason;
-use crate::datapath::kernel::tunnel::Tunnel;
-use crate::datapath::kernel::{observer, socket};
-use crate::datapath::status::{self, Engine, Kind, Report, Source};
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::state::{KindSpec, LinkSpec, VxlanSpec};
 use crate::host::system::mutex::lock;
 use crate::host::system::retry::retry_while_taken;
 use crate::host::underlay::iface::External;
 use crate::problem::{log_info, should_log};
-use crate::types::vxlan::LINUX_PORT;
-use crate::types::{Family, Mtu, Peer, Subnet, Vni, VtepMac, VxlanPeer};
 
 pub(super) const NO_DEVICES: &str = "the kernel has no VXLAN devices (module vxlan missing?)";
 

@@ -3,7 +3,7 @@
 //! | file | holds |
 //! |---|---|
 //! | [`kernel`] | the kernel's VXLAN device |
-//! | [`userspace`] | our own data path ([`crate::datapath`]): a TAP device, UDP sockets and worker threads |
+//! | [`userspace`] | our own data path ([`overlay_datapath`]): a TAP device, UDP sockets and worker threads |
 //! | `queues` | opens and tests the queues and sockets of our own data path |
 //! | `status` | what the status socket reports |
 //! | [`waiting`] | queues and sockets in which packets wait meanwhile |
@@ -17,21 +17,22 @@ pub(crate) mod waiting;
 use std::path::Path;
 
 use futures_util::future::BoxFuture;
+use overlay_api::config::network::vxlan::{VxlanConfig, device_name};
+use overlay_api::wire::problem::Code;
+use overlay_datapath::kernel::tap;
+use overlay_datapath::kernel::tunnel::Tunnel;
+use overlay_types::{DatapathChoice, Family, HostId, Mtu, Vni, VtepMac};
 use tracing::{info, warn};
 
 use self::kernel::KernelVxlan;
 use self::userspace::{HostOptions, UserspaceVxlan};
 use super::routed::{RouteMode, Routed};
 use super::{Backend, BothFamilies, DataPath, DeviceError, HostSetup, Place, open_each};
-use crate::config::network::vxlan::{VxlanConfig, device_name};
-use crate::datapath::kernel::tap;
-use crate::datapath::kernel::tunnel::Tunnel;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::state::{Change, KindSpec, KindState, LinkSpec, LinkState};
 use crate::host::system::{file, service_manager};
 use crate::host::underlay::iface::External;
-use crate::problem::{Code, log_lasting};
-use crate::types::{DatapathChoice, Family, HostId, Mtu, Vni, VtepMac};
+use crate::problem::log_lasting;
 
 /// The backend.
 pub struct Vxlan {

@@ -2,16 +2,17 @@
 
 use std::net::IpAddr;
 
+use overlay_datapath::engine::Queue;
+use overlay_datapath::engine::packet_io::Sockets;
+use overlay_datapath::kernel::handover::{self, Expected};
+use overlay_datapath::kernel::socket::{self, SocketError};
+use overlay_datapath::kernel::tap::{self, TapError, TapOffloads};
+use overlay_datapath::status::Feature;
+use overlay_types::Vni;
+
 use super::waiting::Waiting;
 use crate::backend::device::DeviceError;
-use crate::datapath::engine::Queue;
-use crate::datapath::engine::packet_io::Sockets;
-use crate::datapath::kernel::handover::{self, Expected};
-use crate::datapath::kernel::socket::{self, SocketError};
-use crate::datapath::kernel::tap::{self, TapError, TapOffloads};
-use crate::datapath::status::Feature;
 use crate::host::system::retry::retry_while_taken;
-use crate::types::Vni;
 
 /// This host's VXLAN tunnel endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

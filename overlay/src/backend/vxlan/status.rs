@@ -8,13 +8,14 @@
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use overlay_api::config::DatapathOptions;
+use overlay_datapath::capture::Capture;
+use overlay_datapath::counters::{DropReason, Snapshot};
+use overlay_datapath::engine::{Engine, Queue};
+use overlay_datapath::packet::forwarding::{ForwardingTable, Shared};
+use overlay_datapath::status::{self, Feature, Report, Source};
+
 use crate::backend::status::DeviceStatus;
-use crate::config::DatapathOptions;
-use crate::datapath::capture::Capture;
-use crate::datapath::counters::{DropReason, Snapshot};
-use crate::datapath::engine::{Engine, Queue};
-use crate::datapath::packet::forwarding::{ForwardingTable, Shared};
-use crate::datapath::status::{self, Feature, Report, Source};
 use crate::host::kernel::device_counts;
 use crate::host::system::mutex::lock;
 

@@ -1,8 +1,8 @@
-//! The user-space [`DataPath`], for hosts without BPF or VXLAN: a TAP device, served by the engine of [`crate::datapath`].
+//! The user-space [`DataPath`], for hosts without BPF or VXLAN: a TAP device, served by the engine of [`overlay_datapath`].
 //! The kernel holds address, routes and neighbours, as it does for a VXLAN device.
 //!
 //! The TAP is persistent: it stays, with its addresses and routes, while no daemon runs. The peers' underlay addresses,
-//! which a kernel device would keep in its FDB, are written to a file ([`crate::wire::handover`]), so that the next
+//! which a kernel device would keep in its FDB, are written to a file ([`overlay_api::wire::handover`]), so that the next
 //! process can carry packets before the store answers.
 
 use std::collections::BTreeMap;
@@ -12,6 +12,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use overlay_api::config::DatapathOptions;
+use overlay_api::config::network::vxlan::{VxlanConfig, device_name, overhead};
+use overlay_api::wire::handover::Handover;
+use overlay_datapath::engine::{Engine, EngineSettings, Queue};
+use overlay_datapath::kernel::tap;
+use overlay_datapath::packet::forwarding::{Entry, ForwardingTable};
+use overlay_datapath::status::{self, Kind, Source};
+use overlay_types::{Family, Mtu, Peer, Subnet, VtepMac, VxlanPeer};
 use serde_json::Value;
 use tracing::{debug, info, warn};
 
@@ -21,20 +29,11 @@ use super::status::EngineStatus;
 use super::waiting::Waiting;
 use crate::backend::device::{Device, DeviceError, inner_mtu};
 use crate::backend::status::DeviceStatus;
-use crate::config::DatapathOptions;
-use crate::config::network::vxlan::{VxlanConfig, device_name, overhead};
-use crate::datapath::engine::{Engine, EngineSettings, Queue};
-use crate::datapath::kernel::tap;
-use crate::datapath::packet::forwarding::{Entry, ForwardingTable};
-use crate::datapath::status::{self, Kind, Source};
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::state::{Change, KindSpec, KindState, LinkSpec, LinkState};
 use crate::host::system::file::{self, write_atomically};
 use crate::host::underlay::iface::External;
-use crate::problem::stats;
-use crate::problem::{log_warn, should_log};
-use crate::types::{Family, Mtu, Peer, Subnet, VtepMac, VxlanPeer};
-use crate::wire::handover::Handover;
+use crate::problem::{log_warn, should_log, stats};
 
 /// This host's settings for the data path.
 #[derive(Debug, Clone)]

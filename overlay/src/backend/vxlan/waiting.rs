@@ -12,10 +12,10 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
+use overlay_datapath::kernel::wait;
 use sd_notify::NotifyState::Custom;
 use tracing::{debug, info};
 
-use crate::datapath::kernel::wait;
 use crate::host::system::mutex::lock;
 use crate::host::system::service_manager::{self, tell};
 

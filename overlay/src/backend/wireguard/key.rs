@@ -7,11 +7,11 @@ use aws_lc_rs::agreement::{self, PrivateKey};
 use aws_lc_rs::encoding::{AsBigEndian, Curve25519SeedBin};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use overlay_types::WireGuardKey;
 use tracing::info;
 
 use crate::backend::DeviceError;
 use crate::host::system::file;
-use crate::types::WireGuardKey;
 
 /// Where flannel keeps the private key unless this variable names another file.
 const FLANNELS_KEY: &str = "/run/flannel/wgkey";

@@ -16,6 +16,13 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use nix::errno::Errno;
+use overlay_api::config::network::wireguard::{Mode, OVERHEAD, WireGuardConfig};
+use overlay_api::wire::lease::WIREGUARD;
+use overlay_api::wire::problem::Code;
+use overlay_datapath::capture::Capture;
+use overlay_datapath::counters::PeerSnapshot;
+use overlay_datapath::status::{PeerReport, Report, Source};
+use overlay_types::{Family, HostId, Mtu, Peer, Subnet, Vni, WireGuardKey};
 use serde_json::Value;
 use tokio::sync::watch;
 use tracing::info;
@@ -27,16 +34,10 @@ use super::routed::{RouteMode, Routed};
 use super::status::DeviceStatus;
 use super::tunnel::{self, Tunnel};
 use super::{Backend, BothFamilies, DataPath, HostSetup, Place, open_each, vxlan};
-use crate::config::network::wireguard::{Mode, OVERHEAD, WireGuardConfig};
-use crate::datapath::capture::Capture;
-use crate::datapath::counters::PeerSnapshot;
-use crate::datapath::status::{PeerReport, Report, Source};
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::state::{Change, KindSpec, LinkSpec};
 use crate::host::kernel::wireguard::{self, DeviceChange};
-use crate::problem::{Code, log_lasting};
-use crate::types::{Family, HostId, Mtu, Peer, Subnet, Vni, WireGuardKey};
-use crate::wire::lease::WIREGUARD;
+use crate::problem::log_lasting;
 
 pub(super) struct WireGuard {
     pub(super) config: WireGuardConfig,

@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use crate::config::network::wireguard::{Mode, WireGuardConfig};
+use overlay_api::config::network::wireguard::{Mode, WireGuardConfig};
+use overlay_types::{HostId, Peer, Subnet, WireGuardKey};
+
 use crate::host::kernel::wireguard::{DeviceChange, DeviceState, PeerState, WantedPeer};
-use crate::types::{HostId, Peer, Subnet, WireGuardKey};
 
 /// A session ends after so long without a new handshake.
 const SESSION: Duration = Duration::from_secs(180);
@@ -156,8 +157,18 @@ pub(super) fn changes(
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
+    use overlay_api::config::network::wireguard::Mode;
+
     use super::*;
-    use crate::config::network::wireguard::tests::USUAL;
+
+    const USUAL: WireGuardConfig = WireGuardConfig {
+        port: 51820,
+        port_v6: 51821,
+        mode: Mode::Separate,
+        mtu: None,
+        shared_key: None,
+        keepalive_s: 0,
+    };
 
     fn subnet(n: u8) -> Subnet {
         Subnet::new([172, 17, n, 0].into(), 24).unwrap()

@@ -6,13 +6,13 @@ mod sign;
 use std::net::IpAddr;
 
 use hyper::{Method, Uri};
+use overlay_types::Subnet;
 use roxmltree::{Document, Node};
 
 use self::login::Login;
 use super::http::{Endpoint, shown};
 use super::plan::{Hop, Route, View};
 use super::{Cloud, CloudError, now};
-use crate::types::Subnet;
 
 /// A list that goes on longer is taken for a fault of the server.
 const PAGES: usize = 1000;

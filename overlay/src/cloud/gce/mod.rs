@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use hyper::Method;
+use overlay_types::Subnet;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
@@ -14,7 +15,6 @@ use self::login::Login;
 use super::http::{Endpoint, is_name, shown};
 use super::plan::{Hop, Route, View};
 use super::{Cloud, CloudError};
-use crate::types::Subnet;
 
 /// A list that goes on longer is taken for a fault of the server.
 const PAGES: usize = 1000;

@@ -1,11 +1,4 @@
-//! Requests and reports in Kubernetes, within the rights of flannel's role.
-//!
-//! 1. `cli` writes a [`NodeRequest`] into the annotation [`ANNOTATION`] of one Node. Every daemon sees it, because it watches all Nodes.
-//! 2. Each daemon keeps its report in memory. In an annotation, every report would go to every daemon.
-//! 3. `cli` fetches an [`Answer`] from [`PORT`] of each Node, through the API server's proxy.
-//!
-//! The port only hands out what was asked for, and only for the request's random number. So whoever may change a Node may ask, and whoever may
-//! read Nodes may read the answers for a minute.
+//! Receives the requests of `cli` in Kubernetes, and serves the reports. [`overlay_kube::mailbox`] describes the protocol.
 
 #![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
 
@@ -19,49 +12,22 @@ use http_body_util::Full;
 use hyper::Response;
 use hyper::body::Bytes;
 use hyper::header::{CONNECTION, CONTENT_TYPE, HeaderValue};
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use overlay_api::wire::mesh::{self, TTL_S};
+use overlay_api::wire::problem::Code;
+use overlay_kube::mailbox::{ANNOTATION, Answer, NodeRequest, PORT};
 use socket2::{Domain, Socket, Type};
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, mpsc};
 
 use super::Request;
 use crate::host::system::mutex::lock;
-use crate::problem::{Code, Problems};
-use crate::wire::mesh::{self, TTL_S};
+use crate::problem::Problems;
 
-/// The annotation that holds the latest request.
-pub const ANNOTATION: &str = "weft/request";
-/// The TCP port at which daemons hand out their reports.
-pub const PORT: u16 = 8473;
 /// How many requests are answered at a time. The oldest gives way.
 const OPEN: usize = 8;
 /// How many are remembered. A request comes again with every change of its Node, until `cli` has removed it.
 const REMEMBERED: usize = 256;
 const RETRY: Duration = Duration::from_secs(5);
-
-/// The value of [`ANNOTATION`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeRequest {
-    /// As [`mesh::format_id`] writes it.
-    pub id: String,
-    /// A [`mesh::ProbeRequest`]. Without one a node report is wanted.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub probes: Option<Value>,
-}
-
-/// What a daemon answers to `GET /ID`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "state", rename_all = "lowercase")]
-pub enum Answer {
-    /// It has not seen that request, or has forgotten it.
-    Unknown,
-    Working,
-    /// With the report's JSON.
-    Done {
-        report: String,
-    },
-}
 
 /// The requests of the last minute with their answers. Pure.
 #[derive(Default)]

@@ -8,18 +8,18 @@
 pub(crate) mod kube;
 mod store;
 
+use overlay_types::Subnet;
 use store_client::ClientError;
 use tokio::sync::mpsc;
 
 pub(crate) use self::store::{REPORT_LEASE, StoreKeys};
-use crate::types::Subnet;
 
 /// What `cli` asks for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Request {
-    /// A [`crate::wire::mesh::node_report`]. The number tells one request from the next.
+    /// A [`overlay_api::wire::mesh::node_report`]. The number tells one request from the next.
     Report(u64),
-    /// Probes. `text` is an unparsed [`crate::wire::mesh::ProbeRequest`]. The same request may arrive more than once.
+    /// Probes. `text` is an unparsed [`overlay_api::wire::mesh::ProbeRequest`]. The same request may arrive more than once.
     Probes { id: u64, text: String },
 }
 

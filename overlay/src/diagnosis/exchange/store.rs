@@ -1,19 +1,19 @@
-//! Requests and reports as keys in the store. [`crate::wire::mesh`] and [`crate::wire::mesh::node_report`] name the keys.
+//! Requests and reports as keys in the store. [`overlay_api::wire::mesh`] and [`overlay_api::wire::mesh::node_report`] name the keys.
 
 use std::sync::atomic::AtomicI64;
 use std::time::Duration;
 
+use overlay_api::keys::{Changes, Condition, Keys, is_gap};
+use overlay_api::wire::mesh;
+use overlay_api::wire::mesh::node_report::{REPORT_TTL_S, report_key, request_key};
+use overlay_types::Subnet;
 use store_client::{ClientError, Node};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
 use super::Request;
-use crate::leases::registry::{Changes, Condition, Keys, is_gap};
 use crate::problem::log_warn;
-use crate::types::Subnet;
-use crate::wire::mesh;
-use crate::wire::mesh::node_report::{REPORT_TTL_S, report_key, request_key};
 
 const RETRY: Duration = Duration::from_secs(1);
 /// How long a watch may bring no event before the requests are listed again; they live for a minute. The listing is a

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use overlay_api::wire::mesh::{Fault, UNTIL_BOOT};
+use overlay_api::wire::problem::Code;
+
 use crate::host::kernel::device_counts;
-use crate::problem::Code;
-use crate::wire::mesh::{Fault, UNTIL_BOOT};
 
 /// What the kernel has counted up to a moment.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -2,9 +2,9 @@
 
 use std::net::IpAddr;
 
-use crate::problem::Code;
-use crate::types::Subnet;
-use crate::wire::mesh::{Fault, UNTIL_BOOT};
+use overlay_api::wire::mesh::{Fault, UNTIL_BOOT};
+use overlay_api::wire::problem::Code;
+use overlay_types::Subnet;
 
 /// The interface by which the kernel reaches `peer`.
 #[derive(Debug, Clone, Copy)]

@@ -3,14 +3,15 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use overlay_api::host_networks::is_overlay_device;
+use overlay_api::wire::mesh::{Fault, PORT, UNTIL_BOOT};
+use overlay_api::wire::problem::Code;
+use overlay_types::{Family, Subnet, Wrapping};
+
 use super::drops::Stage;
 use crate::filter::rules::docker_table::DOCKER_TABLE;
 use crate::filter::rules::{FirewallConfig, nftables, tunnel_only};
 use crate::host::kernel::nftables::SOURCES;
-use crate::host::underlay::networks::is_overlay_device;
-use crate::problem::Code;
-use crate::types::{Family, Subnet, Wrapping};
-use crate::wire::mesh::{Fault, PORT, UNTIL_BOOT};
 
 /// The cure where our own rules were turned off.
 const WITH_DOCKER: &str = "leave out -docker-forward-rules=false and -iptables-forward-rules=false";

@@ -4,9 +4,9 @@ use std::fmt::{Display, Write};
 use std::time::Instant;
 
 use netlink_packet_route::link::Stats64;
+use overlay_api::wire::problem::Code;
+use overlay_datapath::status::{PeerReport, Report, ShortcutReport};
 
-use crate::datapath::status::{PeerReport, Report, ShortcutReport};
-use crate::problem::Code;
 use crate::problem::stats::{REPAIRS, Stats};
 
 /// What is counted for each peer: name, what it is, and the number. Drops come last, because they are not always known.
@@ -185,9 +185,10 @@ fn carried(t: &mut String, report: &Report) {
 mod tests {
     use std::time::Duration;
 
+    use overlay_datapath::counters::{PeerSnapshot, Snapshot, TrafficSnapshot};
+    use overlay_datapath::status::{Engine, Share};
+
     use super::*;
-    use crate::datapath::counters::{PeerSnapshot, Snapshot, TrafficSnapshot};
-    use crate::datapath::status::{Engine, Share};
     use crate::diagnosis::status_socket::doubles;
 
     #[test]

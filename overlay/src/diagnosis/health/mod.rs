@@ -15,13 +15,13 @@ use http_body_util::Full;
 use hyper::body::Bytes;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{Response, StatusCode};
+use overlay_datapath::status::Source;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tracing::debug;
 
 use self::metrics::{add_certificate, add_problems, add_refusals, render};
 use super::Reporter;
-use crate::datapath::status::Source;
 use crate::host::kernel::netlink::Netlink;
 use crate::problem::{self, stats};
 

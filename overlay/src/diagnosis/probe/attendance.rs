@@ -4,13 +4,13 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use overlay_api::wire::mesh::TTL_S;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 use super::{CONCURRENT, Prober};
 use crate::host::system::mutex::lock;
-use crate::wire::mesh::TTL_S;
 
 const TICK: Duration = Duration::from_millis(50);
 /// A longer pause can make a peer give up on an answer.

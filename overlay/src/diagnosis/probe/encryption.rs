@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use aws_lc_rs::digest::{SHA256, digest};
+use overlay_api::wire::mesh::Encryption;
+use overlay_types::{Family, Subnet};
 use tracing::debug;
 
 use super::Identity;
 use crate::filter::tunnel_filter::filtered_network;
 use crate::host::kernel::wireguard::{self, PeerState};
-use crate::types::{Family, Subnet};
-use crate::wire::mesh::Encryption;
 
 /// The device's peers at one moment, by their subnets of one family. There are none where the backend does not encrypt.
 #[derive(Default)]

@@ -15,6 +15,9 @@ use std::net::IpAddr;
 use std::pin::pin;
 use std::time::Duration;
 
+use overlay_api::wire::mesh::{Fault, ProbeRequest, ProbeTarget};
+use overlay_api::wire::problem::Code;
+use overlay_types::{Family, Routing, Subnet, VtepMac, number};
 use tokio::time::sleep;
 use tracing::debug;
 
@@ -33,9 +36,7 @@ use crate::host::kernel::nftables::{SEPARATION, SOURCES};
 use crate::host::kernel::sysctl;
 use crate::host::kernel::trace::{TraceScope, Tracing};
 use crate::host::kernel::traced::{RuleId, TraceEvent};
-use crate::problem::{self, Code};
-use crate::types::{Family, Routing, Subnet, VtepMac, number};
-use crate::wire::mesh::{Fault, ProbeRequest, ProbeTarget};
+use crate::problem;
 
 /// The timeout for answers.
 const PATIENCE: Duration = Duration::from_millis(300);

@@ -3,6 +3,11 @@
 use std::fs::read_to_string;
 use std::net::IpAddr;
 
+use overlay_api::host_networks::ReachedBy;
+use overlay_api::runtimes::is_runtime_bridge;
+use overlay_api::wire::mesh::{Fault, UNTIL_BOOT};
+use overlay_api::wire::problem::Code;
+use overlay_types::{Family, Routing, Subnet};
 use tracing::debug;
 
 use super::{Identity, ProbeContext};
@@ -10,11 +15,6 @@ use crate::diagnosis::explain::interface::OtherInterface;
 use crate::host::kernel::bridge::Bridge;
 use crate::host::kernel::netlink::{Netlink, NetlinkError};
 use crate::host::kernel::sysctl;
-use crate::host::runtimes::is_runtime_bridge;
-use crate::host::underlay::networks::ReachedBy;
-use crate::problem::Code;
-use crate::types::{Family, Routing, Subnet};
-use crate::wire::mesh::{Fault, UNTIL_BOOT};
 
 /// What there is to say where the kernel forwards nothing.
 pub(super) fn not_forwarding(family: Family) -> Fault {

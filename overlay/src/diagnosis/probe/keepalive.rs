@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use overlay_api::wire::mesh::ProbeRequest;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -10,7 +11,6 @@ use super::encryption::Sessions;
 use super::{Prober, echoes};
 use crate::diagnosis::rounds::keepalive::{ID, STEP};
 use crate::host::system::mutex::lock;
-use crate::wire::mesh::ProbeRequest;
 
 /// Five echoes 50 ms apart, so that a lossy network is not taken for a firewall. Answers may take 2 s.
 const KEEPALIVE: ProbeRequest = ProbeRequest::new(5, 50, 2000);

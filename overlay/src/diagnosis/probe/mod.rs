@@ -1,5 +1,5 @@
 //! The daemon's part of `cli ping-mesh`: answers echo datagrams, and probes the other hosts when `cli` asks
-//! ([`super::exchange`]). [`crate::wire::mesh`] defines the messages.
+//! ([`super::exchange`]). [`overlay_api::wire::mesh`] defines the messages.
 //!
 //! Limits against abuse: echoes are answered on the overlay address only, to addresses of the overlay only, at most
 //! [`REPLIES_PER_S`] a second, and a reply is as long as its request. Whoever may write to the store may request
@@ -31,6 +31,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use overlay_api::host_networks::is_overlay_device;
+use overlay_api::wire::mesh::reach::Inquiry;
+use overlay_api::wire::mesh::step::Step;
+use overlay_api::wire::mesh::{
+    self, ECHO_BYTES, Echo, HostState, PORT, Probe, ProbeReport, ProbeRequest, ProbeTarget, VERSION,
+};
+use overlay_datapath::rate_limit::RateLimit;
+use overlay_types::{DeviceName, Mtu, Routing, Subnet, Vni, Wrapping};
 use socket2::{Domain, Socket, Type};
 use tokio::net::UdpSocket;
 use tokio::sync::watch::{Receiver, Sender};
@@ -45,19 +53,11 @@ pub(crate) use self::prober::Prober;
 pub(crate) use self::watch::watch;
 use super::exchange::{Exchange, Request};
 use super::rounds::round::ProbeRound;
-use crate::datapath::rate_limit::RateLimit;
 use crate::filter::rules::FirewallConfig;
 use crate::host::kernel::netlink::{Netlink, NetlinkError};
 use crate::host::system::mutex::lock;
-use crate::host::underlay::networks::is_overlay_device;
 use crate::problem::{log_warn, should_log};
 use crate::separation::Separation;
-use crate::types::{DeviceName, Mtu, Routing, Subnet, Vni, Wrapping};
-use crate::wire::mesh::reach::Inquiry;
-use crate::wire::mesh::step::Step;
-use crate::wire::mesh::{
-    self, ECHO_BYTES, Echo, HostState, PORT, Probe, ProbeReport, ProbeRequest, ProbeTarget, VERSION,
-};
 
 /// The most echoes answered in a second.
 pub(crate) const REPLIES_PER_S: u32 = 5_000;
@@ -185,7 +185,7 @@ pub(crate) struct ProbeContext {
 }
 
 /// Serves the requests of `cli` until the task is aborted. A dual-stack network has a second prober, for IPv6. The number of
-/// each request for a [`crate::wire::mesh::node_report`] is sent to `asked`.
+/// each request for a [`overlay_api::wire::mesh::node_report`] is sent to `asked`.
 pub(crate) async fn serve(
     exchange: Exchange,
     probers: Vec<Arc<Prober>>,

@@ -13,6 +13,9 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use nix::unistd::getegid;
+use overlay_api::wire::mesh::{Fault, UNTIL_BOOT};
+use overlay_api::wire::problem::Code;
+use overlay_types::Family;
 use tracing::debug;
 
 use crate::diagnosis::explain::legacy;
@@ -21,9 +24,6 @@ use crate::filter::reconciler::program::{find, run};
 use crate::filter::rules;
 use crate::host::kernel::nftables;
 use crate::host::kernel::traced::RuleId;
-use crate::problem::Code;
-use crate::types::Family;
-use crate::wire::mesh::{Fault, UNTIL_BOOT};
 
 /// What `iptables` and its files are called for one address family.
 struct Names {

@@ -8,11 +8,11 @@ use std::os::fd::AsRawFd;
 
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::bind;
+use overlay_api::wire::mesh::Echo;
+use overlay_types::{Family, VtepMac};
 use socket2::{Domain, Socket, Type};
 
 use crate::diagnosis::rounds::frames::{StandInAddress, least};
-use crate::types::{Family, VtepMac};
-use crate::wire::mesh::Echo;
 
 /// The tunnel's device, as others send into it.
 pub(super) struct Outside {

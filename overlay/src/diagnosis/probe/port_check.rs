@@ -10,6 +10,9 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use overlay_api::wire::mesh::{MAGIC, MAX_DURATION};
+use overlay_datapath::rate_limit::RateLimit;
+use overlay_types::Family;
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 use tokio::net::UdpSocket;
 use tokio::sync::watch::{Receiver, Sender, channel};
@@ -18,11 +21,8 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::debug;
 
 use super::{BURST, CONCURRENT, REPLIES_PER_S};
-use crate::datapath::rate_limit::RateLimit;
 use crate::diagnosis::rounds::port_check::{PortProbe, PortTest};
 use crate::host::system::mutex::lock;
-use crate::types::Family;
-use crate::wire::mesh::{MAGIC, MAX_DURATION};
 
 /// Time between two datagrams to the same host.
 const INTERVAL: Duration = Duration::from_millis(100);

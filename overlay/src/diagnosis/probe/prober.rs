@@ -2,6 +2,9 @@
 
 use std::sync::Arc;
 
+use overlay_api::wire::mesh::ProbeTarget;
+use overlay_datapath::status::Source;
+use overlay_types::Family;
 use rand::seq::IteratorRandom as _;
 use tokio::sync::Mutex;
 
@@ -9,11 +12,8 @@ use super::encryption::Sessions;
 use super::port_check::Listeners;
 use super::stand_in::{Place, StandIns};
 use super::{Identity, ProbeContext};
-use crate::datapath::status::Source;
 use crate::diagnosis::rounds::heard::Senders;
 use crate::diagnosis::rounds::keepalive::Keepalives;
-use crate::types::Family;
-use crate::wire::mesh::ProbeTarget;
 
 /// Peers that are asked for answers.
 const PEERS: usize = 3;

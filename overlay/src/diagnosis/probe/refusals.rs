@@ -7,10 +7,9 @@ use std::os::fd::AsRawFd as _;
 
 use nix::errno::Errno;
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, setsockopt, sockopt};
+use overlay_api::wire::mesh::ECHO_BYTES;
+use overlay_types::Family;
 use tokio::net::UdpSocket;
-
-use crate::types::Family;
-use crate::wire::mesh::ECHO_BYTES;
 
 /// Room for what the kernel says of an error.
 const ERROR_BYTES: usize = 128;

@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use overlay_api::wire::mesh::Crossing;
+use overlay_types::Subnet;
 use tokio::time::{Instant, sleep};
 
 use super::prober::Prober;
 use super::stand_in::{Place, StandIn};
-use crate::types::Subnet;
-use crate::wire::mesh::Crossing;
 
 /// How long a new port may take to get the shortcut, and how often the status is read meanwhile.
 const ATTACHING: Duration = Duration::from_millis(500);

@@ -11,14 +11,17 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
+use overlay_api::runtimes::slices::{DOCKER_BRIDGE, is_named_bridge, last_gateway};
+use overlay_api::wire::mesh::{Crossing, Echo, Unprobed};
+use overlay_datapath::kernel::tap::{self, TapError};
+use overlay_datapath::rate_limit::RateLimit;
+use overlay_types::{Family, Subnet};
 use tokio::io::unix::AsyncFd;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
 use super::{BURST, Identity, REPLIES_PER_S};
-use crate::datapath::kernel::tap::{self, TapError};
-use crate::datapath::rate_limit::RateLimit;
 use crate::diagnosis::rounds::crossing::Crossings;
 use crate::diagnosis::rounds::frames::{FrameMeaning, StandInAddress};
 use crate::diagnosis::rounds::heard::Senders;
@@ -27,10 +30,7 @@ use crate::host::claim::is_of_another_network;
 use crate::host::kernel::bridge::Bridge;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::sysctl;
-use crate::host::runtimes::slices::{DOCKER_BRIDGE, is_named_bridge, last_gateway};
 use crate::host::system::mutex::lock;
-use crate::types::{Family, Subnet};
-use crate::wire::mesh::{Crossing, Echo, Unprobed};
 
 /// How long a container that has the address may take to say so.
 const TWIN: Duration = Duration::from_millis(100);
@@ -51,7 +51,7 @@ pub(super) enum Place {
     /// The one with the subnet's last addresses, to which the other hosts send their echoes.
     #[default]
     Last,
-    /// docker0, where that has only a [slice](crate::host::runtimes::slices) of the subnet.
+    /// docker0, where that has only a [slice](overlay_api::runtimes::slices) of the subnet.
     First,
 }
 

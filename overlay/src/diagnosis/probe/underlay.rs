@@ -9,12 +9,11 @@ use etherparse::{
     IcmpEchoHeader, Icmpv4Header, Icmpv4Type, Icmpv6Header, Icmpv6Slice, Icmpv6Type, NetSlice, SlicedPacket,
     TransportSlice,
 };
+use overlay_api::wire::mesh::PORT;
+use overlay_types::Family;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, timeout_at};
-
-use crate::types::Family;
-use crate::wire::mesh::PORT;
 
 /// How often each host is asked, and how long each time.
 const TRIES: u16 = 3;

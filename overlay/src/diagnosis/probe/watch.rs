@@ -4,6 +4,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use overlay_api::wire::mesh::{Fault, ProbeTarget};
+use overlay_api::wire::problem::Code;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::info;
@@ -11,8 +13,7 @@ use tracing::info;
 use super::prober::{Prober, choose};
 use crate::diagnosis::rounds::obstacles::{DELAY, Look, Obstacles};
 use crate::host::kernel::hooks;
-use crate::problem::{self, Code, Problems};
-use crate::wire::mesh::{Fault, ProbeTarget};
+use crate::problem::{self, Problems};
 
 /// Looks until the task is aborted.
 pub(crate) async fn watch(prober: Arc<Prober>) {

@@ -5,6 +5,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use overlay_api::wire::mesh::step::Step;
+use overlay_api::wire::mesh::{
+    Crossing, Fault, HostState, PathDetails, Probe, ProbeRequest, ProbeTarget, Unprobed,
+};
+use overlay_types::{Routing, Subnet, Wrapping};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tracing::debug;
 
@@ -16,11 +21,6 @@ use super::stand_in::StandIn;
 use super::underlay;
 use crate::diagnosis::rounds::frames::StandInAddress;
 use crate::host::system::mutex::lock;
-use crate::types::{Routing, Subnet, Wrapping};
-use crate::wire::mesh::step::Step;
-use crate::wire::mesh::{
-    Crossing, Fault, HostState, PathDetails, Probe, ProbeRequest, ProbeTarget, Unprobed,
-};
 
 /// How long the way of containers is probed at least. Searching for the longest packet that passes takes this long.
 const CROSSING: Duration = Duration::from_millis(1300);

@@ -8,9 +8,10 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Instant;
 
+use overlay_api::wire::mesh::Crossing;
+use overlay_types::Family;
+
 use super::frames::least;
-use crate::types::Family;
-use crate::wire::mesh::Crossing;
 
 /// The most packets of a kind to each peer.
 const TRIES: u32 = 50;

@@ -13,9 +13,8 @@ use etherparse::{
     ArpEthIpv4Packet, ArpOperation, Icmpv4Type, Icmpv6Slice, Icmpv6Type, IpHeaders, LaxIpSlice, NetSlice,
     PacketBuilder, PacketBuilderStep, SlicedPacket, TransportSlice,
 };
-
-use crate::types::{Family, Subnet, ipv4, ipv6, number};
-use crate::wire::mesh::{ECHO_BYTES, Echo, PORT, ip_header_bytes, probe_address};
+use overlay_api::wire::mesh::{ECHO_BYTES, Echo, PORT, ip_header_bytes, probe_address};
+use overlay_types::{Family, Subnet, ipv4, ipv6, number};
 
 const BROADCAST: [u8; 6] = [0xff; 6];
 /// The TTL that containers send with.
@@ -268,6 +267,7 @@ fn too_long(quoted: &[u8]) -> Option<FrameMeaning> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
+    use overlay_api::runtimes::slices::{Runtimes, Slices};
     use proptest::prelude::*;
 
     use super::*;
@@ -377,5 +377,12 @@ mod tests {
             let is_echo = matches!(station(5).hear(&bytes), Some(FrameMeaning::Echo { .. }));
             prop_assert!(!is_echo);
         }
+    }
+
+    #[test]
+    fn the_probe_address_is_above_the_fixed_addresses_of_containers() {
+        let subnet = "10.1.9.0/24".parse().unwrap();
+        let slice = Slices::of(subnet, Runtimes { docker: true, podman: true }).unwrap().docker.unwrap();
+        assert!(StandInAddress::of(subnet).unwrap().ip > slice.fixed_range()[1]);
     }
 }

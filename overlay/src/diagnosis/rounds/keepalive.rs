@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use crate::wire::mesh::{Probe, ProbeTarget};
+use overlay_api::wire::mesh::{Probe, ProbeTarget};
 
 /// The number of the request in the echoes that are keepalives.
 pub(crate) const ID: u64 = 0;
@@ -168,7 +168,7 @@ impl Keepalives {
             let Some(attempt) = peer.sent else { continue };
             if result.received > 0 {
                 peer.verdict = peer.verdict.answered(attempt.silence + SLACK >= self.turn, now);
-            } else if !result.has_left() {
+            } else if !super::round::was_sent(result) {
                 // A peer is known before its route is there.
                 peer.due = now;
             } else if attempt.silence >= collision_window {

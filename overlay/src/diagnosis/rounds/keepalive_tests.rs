@@ -1,14 +1,14 @@
 //! Two hosts with firewalls between them, simulated.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests")]
 
+use overlay_api::wire::mesh::Echo;
+use overlay_api::wire::mesh::turns::{IPIP_TURN, UNTIL_SEEN_S, wireguard_turn};
+use overlay_types::Subnet;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
 use super::*;
 use crate::diagnosis::rounds::round::ProbeRound;
-use crate::types::Subnet;
-use crate::wire::mesh::Echo;
-use crate::wire::mesh::turns::{IPIP_TURN, UNTIL_SEEN_S, wireguard_turn};
 
 const WIREGUARD_TURN: Duration = Duration::from_secs(7);
 

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use crate::problem::Code;
+use overlay_api::wire::problem::Code;
 
 /// How long after a change to look: overlayd puts its own rules right first.
 pub(crate) const DELAY: Duration = Duration::from_secs(2);

@@ -10,9 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use etherparse::UdpHeader;
-
-use crate::types::{Family, ipv4, ipv6, number};
-use crate::wire::mesh::{ECHO_BYTES, Echo};
+use overlay_api::wire::mesh::{ECHO_BYTES, Echo};
+use overlay_types::{Family, ipv4, ipv6, number};
 
 /// How many datagrams to a host that listens must stay unanswered before its port counts as closed.
 const TRIES: u32 = 3;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Instant;
 
-use crate::types::{Family, number};
-use crate::wire::mesh::{ECHO_BYTES, Echo, Probe, ProbeTarget, Rtt};
+use overlay_api::wire::mesh::{ECHO_BYTES, Echo, Probe, ProbeTarget, Rtt};
+use overlay_types::{Family, number};
 
 const NO_ANSWER: &str = "no answer";
 
@@ -104,13 +104,6 @@ impl ProbeRound {
     }
 }
 
-impl Probe {
-    /// Whether the kernel has taken all echoes.
-    pub(super) fn has_left(&self) -> bool {
-        self.error.as_deref().is_none_or(|error| error == NO_ANSWER)
-    }
-}
-
 fn probe(target: &ProbeTarget, mut tally: ProbeTally) -> Probe {
     tally.rtts_us.sort_unstable();
     let rtts = &tally.rtts_us;
@@ -130,13 +123,19 @@ fn probe(target: &ProbeTarget, mut tally: ProbeTally) -> Probe {
     }
 }
 
+/// Whether the kernel has accepted all echo requests of the probe.
+pub(super) fn was_sent(probe: &Probe) -> bool {
+    probe.error.as_deref().is_none_or(|error| error == NO_ANSWER)
+}
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests")]
 mod tests {
     use std::time::Duration;
 
+    use overlay_types::Subnet;
+
     use super::*;
-    use crate::types::Subnet;
 
     fn target(n: u8) -> ProbeTarget {
         ProbeTarget {

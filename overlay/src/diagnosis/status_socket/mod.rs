@@ -1,13 +1,5 @@
-//! The Unix socket through which `cli overlay datapath` asks overlayd. [`server`] answers HTTP requests there, and [`client`] sends them.
-//!
-//! | request | answer |
-//! |---|---|
-//! | `GET /v1/datapath` | a [`Report`](crate::datapath::status::Report), as JSON |
-//! | `GET /v1/datapath/pcap?packets=N&bytes=N&seconds=N&snaplen=N` | a capture as a pcapng stream, see [`crate::datapath::recording`] |
-//! | `POST /v1/datapath/pause?ms=N` | a line of text, once the shortcut is paused for so long; 0 ends a pause |
-//! | `POST /v1/pod?namespace=N&name=N&uid=U&address=A` | a line of text, once the rules for a [new pod](crate::wire::cni::NewPod) stand |
+//! The Unix socket through which `cli` and the CNI plugin query overlayd. [`overlay_status`] lists the requests, and [`server`] answers them.
 
-pub(crate) mod client;
 pub(crate) mod server;
 
 /// Reports and a source for tests.
@@ -16,8 +8,8 @@ pub(crate) mod server;
 pub(crate) mod doubles {
     use std::sync::Arc;
 
-    use crate::datapath::capture::Capture;
-    use crate::datapath::status::{Kind, Report, Source};
+    use overlay_datapath::capture::Capture;
+    use overlay_datapath::status::{Kind, Report, Source};
 
     /// The report of a kernel data path.
     pub(crate) fn kernel() -> Report {
@@ -60,11 +52,12 @@ pub(crate) mod doubles {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
+    use overlay_datapath::counters::{Counters, DropReason, bump};
+    use overlay_datapath::packet::forwarding::ForwardingTable;
+    use overlay_datapath::status::{Engine, Kind, Report};
+    use overlay_types::VxlanPeer;
+
     use super::doubles;
-    use crate::datapath::counters::{Counters, DropReason, bump};
-    use crate::datapath::packet::forwarding::ForwardingTable;
-    use crate::datapath::status::{Engine, Kind, Report};
-    use crate::types::VxlanPeer;
 
     #[test]
     fn the_json_is_stable_and_reads_back() {

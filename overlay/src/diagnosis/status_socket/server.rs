@@ -26,27 +26,25 @@ use hyper_util::rt::TokioIo;
 use nix::errno::Errno;
 use nix::sys::socket::{self, AddressFamily, Backlog, SockFlag, SockType, UnixAddr};
 use nix::sys::stat::{Mode, fchmod};
+use overlay_api::wire::cni::NewPod;
+use overlay_datapath::capture::recording::{Limits, Recording};
+use overlay_datapath::status::Source;
+use overlay_status::LONGEST_PAUSE;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep_until};
 use tracing::{debug, info, warn};
 
-use crate::datapath::capture::recording::{Limits, Recording};
-use crate::datapath::status::Source;
 use crate::host::system::file::Directory;
 use crate::problem::log_warn;
 use crate::separation::Separation;
-use crate::wire::cni::NewPod;
 
 /// Connections served at the same time; more wait.
 const CONNECTIONS: usize = 16;
 
 /// How long a client may take over its request, and over reading the answer once all of it is there.
 const PATIENCE: [Duration; 2] = [Duration::from_secs(5); 2];
-
-/// The longest pause of the shortcut. One that is forgotten ends by itself.
-pub const LONGEST_PAUSE: Duration = Duration::from_secs(3600);
 
 /// Only root may open the socket, because a capture shows the traffic of all containers, and a pause slows it.
 const MODE: Mode = Mode::S_IRUSR.union(Mode::S_IWUSR);

@@ -5,16 +5,16 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::UNIX_EPOCH;
 
+use overlay_datapath::capture::pcapng::Scanner;
+use overlay_datapath::capture::{Capture, Direction};
+use overlay_datapath::status::{Kind, Report};
+use overlay_status::{CaptureStream, Client, ClientError};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 use weft_test_support::wait::{LONG, PATIENCE};
 
-use super::super::client::{CaptureStream, Client, ClientError};
 use super::super::doubles::{Fixed, kernel};
 use super::*;
-use crate::datapath::capture::pcapng::Scanner;
-use crate::datapath::capture::{Capture, Direction};
-use crate::datapath::status::{Kind, Report};
 
 /// The patience of a server that must lose it.
 const SHORT: Duration = Duration::from_millis(100);
@@ -268,8 +268,8 @@ async fn a_capture_comes_while_it_runs_and_ends_at_its_limit() {
     }
     assert_eq!(
         rest.len(),
-        3 * crate::datapath::capture::pcapng::packet_bytes(60, 0, "")
-            + crate::datapath::capture::pcapng::END_BYTES
+        3 * overlay_datapath::capture::pcapng::packet_bytes(60, 0, "")
+            + overlay_datapath::capture::pcapng::END_BYTES
     );
 }
 

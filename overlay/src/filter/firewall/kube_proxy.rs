@@ -3,11 +3,12 @@
 
 use std::path::Path;
 
+use overlay_types::Family;
+
 use crate::filter::reconciler::program::run;
 use crate::filter::rules::nftables;
 use crate::host::kernel::sysctl;
 use crate::problem::Problems;
-use crate::types::Family;
 
 /// Whether the host has the rules of kube-proxy, in any of its modes.
 async fn has_rules(family: Family, iptables: Option<&Path>, nft: Option<&Path>) -> bool {

@@ -6,6 +6,9 @@ mod kube_proxy;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use overlay_api::host_networks::is_overlay_device;
+use overlay_api::wire::problem::Code;
+use overlay_types::{Subnet, Vni};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::{debug, info, warn};
@@ -17,9 +20,7 @@ use super::rules::iptables::{ChainRules, IptablesCall, RuleListing, fix};
 use super::rules::table::Table;
 use super::rules::{FirewallConfig, chains, dockerd_drops, nftables};
 use crate::host::kernel::netlink::Netlink;
-use crate::host::underlay::networks::is_overlay_device;
-use crate::problem::{Code, Problems, log_info, log_lasting, should_log};
-use crate::types::{Subnet, Vni};
+use crate::problem::{Problems, log_info, log_lasting, should_log};
 
 /// How often dockerd's table is checked without a notification.
 const DOCKER_CHECK: Duration = Duration::from_secs(60);

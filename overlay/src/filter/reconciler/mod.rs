@@ -9,13 +9,13 @@ pub(crate) mod program;
 
 use std::time::Duration;
 
+use overlay_api::wire::problem::Code;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
 pub(super) use self::installer::Installer;
 use crate::host::kernel::hooks;
-use crate::problem::stats;
-use crate::problem::{Code, Problems, log_info};
+use crate::problem::{Problems, log_info, stats};
 
 /// The minimum time between two checks, for hosts whose rules or interfaces change constantly.
 pub(super) const SPACING: Duration = Duration::from_millis(200);

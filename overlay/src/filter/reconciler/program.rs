@@ -4,10 +4,9 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
+use overlay_types::Family;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
-
-use crate::types::Family;
 
 /// A run of `iptables` may wait for the lock of another; past this it is given up until the next check.
 const RUN_LIMIT: Duration = Duration::from_secs(30);

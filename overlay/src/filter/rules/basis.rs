@@ -4,10 +4,11 @@
 use std::iter::once;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
+use overlay_api::host_networks::{HostNetworks, Reached, is_overlay_device};
+use overlay_types::{Family, Subnet};
+
 use super::FirewallConfig;
 use super::rule::Rule;
-use crate::host::underlay::networks::{HostNetworks, Reached, is_overlay_device};
-use crate::types::{Family, Subnet};
 
 /// The mark of the packets that kube-proxy is going to masquerade.
 const KUBE_PROXY_MARK: u32 = 0x4000;

@@ -2,12 +2,13 @@
 
 use std::net::IpAddr;
 
+use overlay_api::host_networks::{HostNetworks, Reached, ReachedBy};
+use overlay_types::Subnet;
+
 use super::basis::BasisChoice;
 use super::iptables::{covers, fix, is_named};
 use super::tests::{apply, is_complete, ruleset, settle, wanted};
 use super::*;
-use crate::host::underlay::networks::{HostNetworks, Reached, ReachedBy};
-use crate::types::Subnet;
 
 const BY_SUBNET: Basis = Basis::Subnet { former: None };
 

@@ -16,13 +16,12 @@ use std::fmt::Write as _;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use super::FirewallConfig;
-use super::nftables;
+use overlay_api::host_networks::is_overlay_device;
+use overlay_types::{DeviceName, Family, Subnet};
+
 use super::rule::Rule;
-use super::table::nft_rules;
-use super::table::{Chain, Table};
-use crate::host::underlay::networks::is_overlay_device;
-use crate::types::{DeviceName, Family, Subnet};
+use super::table::{Chain, Table, nft_rules};
+use super::{FirewallConfig, nftables};
 
 /// dockerd's table, in the families `ip` and `ip6`.
 pub(crate) const DOCKER_TABLE: &str = "docker-bridges";

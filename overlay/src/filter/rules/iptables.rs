@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use overlay_types::Subnet;
+
 use super::basis::{is_made_for, lets_in};
-use crate::types::Subnet;
 
 /// How many chains may call each other. The kernel allows no loops, and 16 levels.
 const DEEPEST: u8 = 16;

@@ -26,7 +26,7 @@
 //! | | | `-s N -i D -j ACCEPT` |
 //! | | | `-d N -o D -j ACCEPT` |
 //! | filter DOCKER-USER, raw PREROUTING | `-s N -d S -i D -j ACCEPT` | the same |
-//! | | `-s S -d S -i B -j ACCEPT` for each bridge B, if S is [divided](crate::host::runtimes::slices) | the same |
+//! | | `-s S -d S -i B -j ACCEPT` for each bridge B, if S is [divided](overlay_api::runtimes::slices) | the same |
 //! | filter INPUT, with `-names` | `-d <first address of S> -p udp --dport 53 -j ACCEPT`, and for TCP | the same |
 //!
 //! If peers in the same LAN are routed directly, the `-d S -i D` rule exists for the uplink too. Without any tunnel, D is
@@ -62,10 +62,10 @@
 //! Departures from flannel v0.10: overlayd removes the `-d S` rule of an earlier subnet, the rules of an earlier network,
 //! and the masquerade rules once `-ip-masq` is off. It also restores the order of its rules.
 
-use crate::host::runtimes::slices;
-use crate::host::underlay::networks::is_overlay_device;
-use crate::types::{DeviceName, Subnet, Vni};
-use crate::wire::dns;
+use overlay_api::host_networks::is_overlay_device;
+use overlay_api::runtimes::slices;
+use overlay_api::wire::dns;
+use overlay_types::{DeviceName, Subnet, Vni};
 
 pub(super) mod basis;
 #[cfg(test)]

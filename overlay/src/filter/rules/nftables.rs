@@ -1,9 +1,10 @@
 //! Our rules as a table of nftables.
 
+use overlay_types::{Family, Vni};
+
 use super::FirewallConfig;
 pub(crate) use super::rule::nft_family as family;
 use super::table::{Chain, Listed, Table};
-use crate::types::{Family, Vni};
 
 /// Our table. Each network of a host has its own; the default network's have the names of newer flannels'.
 pub(crate) fn table(wanted: &FirewallConfig) -> Table {

@@ -1,6 +1,6 @@
 //! One packet filter rule, and how `iptables` and `nft` spell it.
 
-use crate::types::{Family, Subnet};
+use overlay_types::{Family, Subnet};
 
 /// A family as `nft` calls it.
 pub(crate) fn nft_family(family: Family) -> &'static str {

@@ -4,13 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use overlay_types::{Family, Octets, Vni, VtepMac, VxlanPeer};
+
 use crate::host::kernel::nftables::SOURCES;
 use crate::host::kernel::nftables::expression::Expression::{
     Accept, Count, Drop, Goto, In, Is, IsLaterFragment, IsNot, IsUdp, NotIn,
 };
 use crate::host::kernel::nftables::expression::Field;
 use crate::host::kernel::nftables::table::{Element, Hook, SetKind, TableChange};
-use crate::types::{Family, Octets, Vni, VtepMac, VxlanPeer};
 
 /// The set of the peers' addresses, each with the MAC.
 pub(crate) const PEERS: &str = "peers";

@@ -5,8 +5,9 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+use overlay_types::Family;
+
 use super::rule::{Rule, nft_family};
-use crate::types::Family;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Table {

@@ -22,14 +22,14 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use overlay_api::config::network::Range;
+use overlay_api::host_networks::{HostNetworks, Reached, ReachedBy, is_overlay_device};
+use overlay_api::runtimes::RUNTIME_BRIDGES;
+use overlay_types::Subnet;
 use serde::{Deserialize, Serialize};
 
 use super::rule::Rule;
 use super::table::{Chain, Listed, Table};
-use crate::config::network::Range;
-use crate::host::runtimes::RUNTIME_BRIDGES;
-use crate::host::underlay::networks::{HostNetworks, Reached, ReachedBy, is_overlay_device};
-use crate::types::Subnet;
 
 /// The table of nftables, in the families `ip` and `ip6`.
 pub(crate) const TABLE: &str = "overlayd-tunnel-only";

@@ -6,14 +6,14 @@ use std::collections::BTreeSet;
 use netlink_packet_route::address::AddressHeaderFlags;
 use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkMessage};
 use netlink_packet_route::route::RouteProtocol;
+use overlay_api::host_networks::is_overlay_device;
+use overlay_types::Family;
 use tracing::{info, warn};
 
 use super::decode::{interface, output_interface};
 use super::host::kind;
 use super::netlink::{Netlink, NetlinkError, is_made_by_itself};
 use super::sysctl;
-use crate::host::underlay::networks::is_overlay_device;
-use crate::types::Family;
 
 impl Netlink {
     /// Sets `accept_ra=2` at `uplink`, and at the other interfaces that listen to routers. Logs what it does and what fails.

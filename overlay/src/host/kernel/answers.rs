@@ -3,8 +3,9 @@
 
 use std::net::IpAddr;
 
+use overlay_types::{Family, Subnet, VtepMac};
+
 use super::state::Route;
-use crate::types::{Family, Subnet, VtepMac};
 
 // Of linux/netlink.h.
 pub(super) const ERROR: u16 = 2;

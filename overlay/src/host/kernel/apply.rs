@@ -10,15 +10,15 @@ use std::net::IpAddr;
 use netlink_packet_route::address::AddressHeaderFlags;
 use netlink_packet_route::link::{InfoVxlan, LinkMessage};
 use nix::errno::Errno;
+use overlay_api::host_networks::is_overlay_device;
+use overlay_types::vxlan::LINUX_PORT;
+use overlay_types::{Subnet, ipv4};
 use rtnetlink::{LinkIpIp, LinkMessageBuilder, LinkUnspec, LinkVxlan, LinkWireguard};
 
 use super::decode::{interface, link_state};
 use super::netlink::{Netlink, NetlinkError, failed};
 use super::requests::Requests;
 use super::state::{Change, KindSpec, KindState, LinkSpec, LinkState, Route, VxlanSpec, VxlanState};
-use crate::host::underlay::networks::is_overlay_device;
-use crate::types::vxlan::LINUX_PORT;
-use crate::types::{Subnet, ipv4};
 
 impl Netlink {
     /// Makes one change to the device of `spec`, whose interface index is `index` (unused by

@@ -4,13 +4,13 @@ use std::net::IpAddr;
 
 use netlink_packet_route::address::AddressMessage;
 use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkMessage};
+use overlay_api::wire::mesh::node_report::Containers;
+use overlay_types::{Subnet, VtepMac};
 use rtnetlink::{LinkBridge, LinkUnspec};
 
 use super::decode::{interface, link_state, local_address};
 use super::host::kind;
 use super::netlink::{Netlink, NetlinkError, failed, is_made_by_itself};
-use crate::types::{Subnet, VtepMac};
-use crate::wire::mesh::node_report::Containers;
 
 /// A bridge of this host.
 #[derive(Debug, Clone, PartialEq, Eq)]

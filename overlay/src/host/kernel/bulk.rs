@@ -11,11 +11,11 @@ use netlink_sys::protocols::NETLINK_ROUTE;
 use netlink_sys::{Socket, SocketAddr};
 use nix::errno::Errno;
 use nix::libc::MSG_DONTWAIT;
+use overlay_types::Family;
 
 use super::answers::{DONE, ERROR, messages};
 use super::requests::{List, Requests};
 use crate::host::system::mutex::lock;
-use crate::types::Family;
 
 /// How many requests one call brings. Answers to all of them fit into the socket's buffer by its default size (208 KiB;
 /// an answer takes 768 bytes there), so none is lost.

@@ -2,8 +2,9 @@
 
 use std::net::IpAddr;
 
+use overlay_types::Subnet;
+
 use super::netlink::{Netlink, NetlinkError, is_made_by_itself};
-use crate::types::Subnet;
 
 /// What an operator does about containers in an earlier subnet.
 pub const STOP_CONTAINERS: &str =

@@ -5,6 +5,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use netlink_sys::Socket;
+use overlay_types::{Family, Octets};
 use serde::{Deserialize, Serialize};
 
 use super::answers::{self, address};
@@ -12,7 +13,6 @@ use super::bulk::{ALL, ONE, ask, request};
 use super::nftables::PROTOCOL;
 use super::nftables::batch::{attribute, nested, number};
 use super::requests::code;
-use crate::types::{Family, Octets};
 
 /// Messages, each with its flags. The first two differ in `NLM_F_CREATE` and `NLM_F_EXCL`.
 const CHANGE: [u16; 2] = [0x100, 1];

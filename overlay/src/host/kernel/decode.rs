@@ -8,12 +8,12 @@ use netlink_packet_route::link::{
     InfoData, InfoIpTunnel, InfoTun, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
 };
 use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage};
+use overlay_types::{Family, Subnet, VtepMac};
 use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_core::Nla;
 
 use super::state::{KindState, LinkState, Route, TapState, VxlanState};
 use crate::host::underlay::iface::Interface;
-use crate::types::{Family, Subnet, VtepMac};
 
 pub(super) fn interface(link: &LinkMessage) -> Interface {
     let mut interface =

@@ -62,13 +62,13 @@ mod tests {
     use std::process::Command;
 
     use nix::sched::{CloneFlags, unshare};
+    use overlay_types::{Family, Vni, Wrapping};
     use tokio::sync::mpsc;
     use tokio::time::timeout;
     use weft_test_support::wait::{PATIENCE, SILENCE};
 
     use super::*;
     use crate::host::kernel::trace::{TraceScope, Tracing};
-    use crate::types::{Family, Vni, Wrapping};
 
     #[test]
     #[ignore = "needs root: tests/run"]

@@ -8,6 +8,8 @@ use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, L
 use netlink_packet_route::route::{
     RouteAddress, RouteAttribute, RouteMessage, RouteNextHopFlags, RouteProtocol, RouteScope, RouteType,
 };
+use overlay_api::host_networks::{Reached, ReachedBy, is_overlay_device};
+use overlay_types::{Family, Subnet};
 
 use super::decode::{interface, is_main, lasting_address, output_interface, route, route_to};
 use super::netlink::{Netlink, NetlinkError, failed};
@@ -15,8 +17,6 @@ use super::own_routes;
 use super::state::{Change, Route};
 use crate::host::underlay::endpoint::HostInterfaces;
 use crate::host::underlay::iface::Interface;
-use crate::host::underlay::networks::{Reached, ReachedBy, is_overlay_device};
-use crate::types::{Family, Subnet};
 
 impl Netlink {
     /// Reads the host's state, with the addresses of both families; `can_reach` is the address that `-iface-can-reach` names. Of the routes it lists those

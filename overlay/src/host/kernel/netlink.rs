@@ -9,6 +9,7 @@ use netlink_packet_route::address::AddressMessage;
 use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkMessage, Stats64};
 use netlink_packet_route::route::RouteMessage;
 use nix::errno::Errno;
+use overlay_types::{Family, Subnet, VtepMac};
 use rtnetlink::packet_core::Parseable;
 use rtnetlink::{AddressGetRequest, Handle, LinkUnspec};
 use tokio::task::spawn_blocking;
@@ -22,7 +23,6 @@ use super::requests::List;
 use super::state::{KindState, LinkState, Observed};
 use super::{answers, conntrack, sysctl};
 use crate::host::underlay::iface::Interface;
-use crate::types::{Family, Subnet, VtepMac};
 
 /// A netlink request that failed.
 #[derive(Debug, thiserror::Error)]

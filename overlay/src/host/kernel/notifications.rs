@@ -7,15 +7,15 @@ use netlink_sys::protocols::NETLINK_ROUTE;
 use netlink_sys::{AsyncSocket as _, AsyncSocketExt as _, SocketAddr, TokioSocket};
 use nix::libc;
 use nix::net::if_::if_nametoindex;
+use overlay_api::wire::problem::Code;
 use rtnetlink::MulticastGroup;
 use rtnetlink::packet_core::NetlinkPayload;
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use tokio::sync::mpsc::Sender;
 use tokio::sync::mpsc::error::TrySendError;
 
-use crate::problem::{Code, log_lasting};
-
 use super::decode::interface;
+use crate::problem::log_lasting;
 
 /// Notifies `changed` whenever one of `devices` or any IPv4 address is added, changed or removed, or a filter at the first of
 /// `devices` is removed. Ends when the receiver is dropped.

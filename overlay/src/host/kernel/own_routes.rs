@@ -10,11 +10,11 @@ use netlink_packet_route::route::{
     RouteAttribute, RouteFlags, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
 use nix::errno::Errno;
+use overlay_types::{Family, Subnet};
 
 use super::decode::{is_main, output_interface, route, route_to};
 use super::netlink::{Netlink, NetlinkError, failed, list_addresses};
 use super::state::Route;
-use crate::types::{Family, Subnet};
 
 /// `ip route` shows it as `proto 70`. No routing program is known to use it.
 pub(super) const PROTOCOL: RouteProtocol = RouteProtocol::Other(70);

@@ -11,8 +11,9 @@
 
 use std::net::IpAddr;
 
+use overlay_types::{Family, Octets};
+
 use super::state::{Change, Route};
-use crate::types::{Family, Octets};
 
 // Of linux/rtnetlink.h.
 const NEW_ROUTE: u16 = 24;
@@ -234,12 +235,12 @@ pub(super) fn append(bytes: &mut Vec<u8>, attributes: &[(u16, &[u8])]) {
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use netlink_packet_route::RouteNetlinkMessage;
+    use overlay_types::VtepMac;
     use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
 
     use super::*;
     use crate::host::kernel::answers::{AnswerMessage, messages, neighbour, route};
     use crate::host::kernel::decode::{self, output_interface};
-    use crate::types::VtepMac;
 
     const DEVICE: u32 = 3;
 

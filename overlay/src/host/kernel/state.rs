@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 
-use crate::types::{Family, Mtu, Subnet, Vni, VtepMac, number};
+use overlay_types::{Family, Mtu, Subnet, Vni, VtepMac, number};
 
 /// The device as it should be.
 #[derive(Debug, Clone, PartialEq, Eq)]

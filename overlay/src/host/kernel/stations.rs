@@ -7,6 +7,7 @@ use std::net::IpAddr;
 
 use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_ROUTE;
+use overlay_types::{Family, Subnet};
 
 use super::answers::{self, address, number};
 use super::bulk::{ALL, ONE, ask};
@@ -16,7 +17,6 @@ use super::nftables::expression::Expression;
 use super::nftables::table::{NetlinkTable, TableChange};
 use super::nftables::{self, PROBES};
 use super::sysctl;
-use crate::types::{Family, Subnet};
 
 const CHANGE_LINK: [u16; 2] = [16, ONE];
 const LINKS: [u16; 2] = [18, ALL];

@@ -4,8 +4,7 @@ use std::fs;
 use std::io::{self, Write as _};
 
 use anyhow::{Context as _, bail};
-
-use crate::types::Family;
+use overlay_types::Family;
 
 /// Writes a parameter. In a container `/proc/sys` is read-only and nothing may be mounted over it, so a manifest that lets overlayd change
 /// parameters mounts `/proc/sys/net` below `/host`.
@@ -144,9 +143,4 @@ pub(crate) fn local_ports() -> Option<(u16, u16)> {
     let text = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").ok()?;
     let (first, last) = text.trim().split_once('\t')?;
     Some((first.parse().ok()?, last.parse().ok()?))
-}
-
-/// This machine's host name; empty when it cannot be read.
-pub fn hostname() -> String {
-    fs::read_to_string("/proc/sys/kernel/hostname").map(|name| name.trim().to_owned()).unwrap_or_default()
 }

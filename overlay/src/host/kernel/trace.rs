@@ -13,6 +13,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use netlink_sys::{AsyncSocket as _, AsyncSocketExt as _, SocketAddr};
 use nix::libc;
 use nix::sys::socket::{setsockopt, sockopt};
+use overlay_api::wire::mesh::{PORT, ip_header_bytes};
+use overlay_types::{Family, Vni, Wrapping};
 use tracing::debug;
 
 use super::answers::messages;
@@ -21,8 +23,6 @@ use super::nftables::{ARP, BRIDGE, DEVICE, INET};
 use super::probe_table::{ARP_OUT, IN, OUT, ProbeTable};
 use super::trace_events::{NEIGHBOUR_DISCOVERY, event};
 use super::traced::{IP_IN_IP, TCP, TraceEvent, UDP, icmp};
-use crate::types::{Family, Vni, Wrapping};
-use crate::wire::mesh::{PORT, ip_header_bytes};
 
 /// `NFNLGRP_NFTRACE`.
 const GROUP: u32 = 9;

@@ -2,10 +2,11 @@
 
 use std::net::IpAddr;
 
+use overlay_types::Family;
+
 use super::answers::{AnswerMessage, attribute};
 use super::nftables;
 use super::traced::{RuleId, TraceEvent, TracedPacket, icmp};
-use crate::types::Family;
 
 /// `NFNL_SUBSYS_NFTABLES` and `NFT_MSG_TRACE`.
 const TRACE: u16 = (10 << 8) | 0x11;

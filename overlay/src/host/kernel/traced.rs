@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use crate::types::Family;
+use overlay_types::Family;
 
 /// Numbers of protocols.
 pub(crate) const IP_IN_IP: u8 = 4;

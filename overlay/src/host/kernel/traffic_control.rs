@@ -9,6 +9,7 @@ use netlink_packet_route::tc::{
     TcAttribute, TcBpfFlags, TcFilterBpf, TcFilterBpfOption, TcHandle, TcMessage, TcOption,
 };
 use nix::errno::Errno;
+use overlay_types::Vni;
 use rtnetlink::packet_core::{
     NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
 };
@@ -17,7 +18,6 @@ use super::answers::{attribute, number};
 use super::netlink::{Netlink, NetlinkError, failed};
 use super::nftables::text;
 use super::requests::List;
-use crate::types::Vni;
 
 /// Which of a device's packets a program sees.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

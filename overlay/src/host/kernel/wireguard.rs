@@ -17,12 +17,11 @@ use netlink_packet_wireguard::{
 };
 use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_GENERIC;
+use overlay_types::{Family, Subnet, WireGuardKey};
 use rtnetlink::packet_core::{
     NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkDeserializable, NetlinkMessage, NetlinkPayload,
     NetlinkSerializable,
 };
-
-use crate::types::{Family, Subnet, WireGuardKey};
 
 /// How many peers go with one message: the kernel takes 64 KiB of them.
 const PEERS_AT_ONCE: usize = 200;

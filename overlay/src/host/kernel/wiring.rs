@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use netlink_packet_route::link::{LinkAttribute, LinkLayerType, LinkMessage, LinkXdp, XdpAttached};
+use overlay_types::{Family, VtepMac};
 
 use super::answers::{any_neighbour, attribute, number};
 use super::decode::{interface, link_state, local_address};
 use super::netlink::{Netlink, NetlinkError};
 use super::requests::List;
 use super::traffic_control::{Side, Slot};
-use crate::types::{Family, VtepMac};
 
 /// A device, as far as it bears on the way of a packet through the host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -10,11 +10,12 @@ use hyper::body::{Bytes, Incoming};
 use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use overlay_api::wire::problem::Code;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tracing::debug;
 
-use crate::problem::{Code, Problems};
+use crate::problem::Problems;
 
 /// Connections served at the same time; more wait.
 const CONNECTIONS: usize = 64;

@@ -3,7 +3,6 @@
 pub(crate) mod cost;
 pub(crate) mod file;
 pub(crate) mod http;
-pub(crate) mod http_client;
 pub(crate) mod lookup;
 pub(crate) mod mutex;
 pub(crate) mod retry;

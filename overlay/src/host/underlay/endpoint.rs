@@ -21,10 +21,11 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use overlay_api::config::InterfaceChoice;
+use overlay_api::host_networks::{Reached, ReachedBy};
+use overlay_types::Family;
+
 use super::iface::{External, Interface, InterfaceError, external, select};
-use super::networks::{Reached, ReachedBy};
-use crate::config::InterfaceChoice;
-use crate::types::Family;
 
 /// How long a new address must remain the best choice before it is used. Network managers remove and add addresses and
 /// routes one by one.

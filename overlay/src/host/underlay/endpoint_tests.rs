@@ -1,7 +1,8 @@
 //! Which endpoint the flags choose, and what happens to it when the host's addresses change.
 
+use overlay_types::Subnet;
+
 use super::*;
-use crate::types::Subnet;
 
 /// `eth0 10.99.0.2/24 10.99.0.3/24` makes an interface. They have indexes from 1 on, are up, and the first that is not
 /// `lo` has the default route.

@@ -17,8 +17,8 @@
 
 use std::net::IpAddr;
 
-use crate::config::{InterfaceChoice, public_ip_flag};
-use crate::types::{Family, Mtu, Subnet, TypeError, not_of_a_host};
+use overlay_api::config::{InterfaceChoice, public_ip_flag};
+use overlay_types::{Family, Mtu, Subnet, TypeError, not_of_a_host};
 
 /// A network interface with its addresses in the kernel's order, deprecated ones last.
 #[derive(Debug, Clone, PartialEq, Eq)]

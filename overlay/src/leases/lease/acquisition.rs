@@ -2,15 +2,14 @@
 
 use std::time::Instant;
 
+use overlay_api::config::network::Range;
+use overlay_api::host_networks::HostNetworks;
+use overlay_api::leases::peers;
+use overlay_api::wire::lease::{Lease, LeaseName, TTL_S};
+use overlay_types::{HostId, Subnet};
 use tracing::{info, warn};
 
-use super::{
-    Ipv6Settings, Keeper, KeeperSettings, LeaseError, LeaseRequest, MAX_ROUNDS, Reply, alloc, peers,
-};
-use crate::config::network::Range;
-use crate::host::underlay::networks::HostNetworks;
-use crate::types::{HostId, Subnet};
-use crate::wire::lease::{Lease, LeaseName, TTL_S};
+use super::{Ipv6Settings, Keeper, KeeperSettings, LeaseError, LeaseRequest, MAX_ROUNDS, Reply, alloc};
 
 impl Keeper {
     /// Handles a reply while this host has no lease.

@@ -4,8 +4,8 @@
 //! overlap no lease, and take one of them at random. So hosts that start together rarely choose the same subnet, and
 //! the leased part of a large network stays compact.
 
-use crate::config::network::Range;
-use crate::types::{Family, Subnet, number};
+use overlay_api::config::network::Range;
+use overlay_types::{Family, Subnet, number};
 
 /// How many free subnets are gathered before one is drawn.
 pub(crate) const CANDIDATES: usize = 100;

@@ -1,14 +1,14 @@
 //! The requests, replies and events of [`Keeper`](super::Keeper), and the reasons for which a lease fails or is lost.
 
-use crate::host::underlay::networks::Reached;
-use crate::types::Subnet;
-use crate::wire::lease::{Lease, LeaseName};
+use overlay_api::host_networks::Reached;
+use overlay_api::wire::lease::{Lease, LeaseName};
+use overlay_types::Subnet;
 
 /// What the shell is asked to do at the store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LeaseRequest {
     List,
-    /// Create the lease with our value and [`TTL_S`](crate::wire::lease::TTL_S), only if the key does not exist.
+    /// Create the lease with our value and [`TTL_S`](overlay_api::wire::lease::TTL_S), only if the key does not exist.
     Create(Subnet),
     /// Write our value over the lease, only if its modified index is still `prev_index`.
     Update {

@@ -1,12 +1,9 @@
-//! Leases: acquires and renews this host's lease, and reads the other hosts' leases. No I/O and no clock.
+//! Acquires and renews this host's lease. No I/O and no clock.
 //!
 //! | file | decides |
 //! |---|---|
 //! | `acquisition` | which subnet this host asks for |
 //! | `renewal` | when the lease is renewed, and when it is lost |
-//! | [`events`] | what a key or event of the store says about leases |
-//! | [`peers`] | which leases become peers |
-//! | [`table`] | when they are judged again |
 //!
 //! [`Keeper`] is the state machine of this host's lease. Its caller performs the requests that [`Keeper::poll_request`]
 //! returns, one at a time, and passes each result to [`Keeper::handle_reply`]. It passes what the watch reports to
@@ -32,21 +29,19 @@
 
 mod acquisition;
 pub(crate) mod alloc;
-pub(crate) mod events;
 mod messages;
-pub(crate) mod peers;
 mod renewal;
-pub(super) mod table;
 
 use std::time::{Duration, Instant};
 
+use overlay_api::config::network::Range;
+use overlay_api::host_networks::HostNetworks;
+use overlay_api::leases::peers::Skipped;
+use overlay_api::wire::lease::{Lease, LeaseName, LeaseValue, TTL_S};
+use overlay_types::{HostId, Subnet};
+
 pub(crate) use self::messages::{LeaseError, LeaseRequest, Loss, OwnLeaseEvent, Reply};
-use self::peers::Skipped;
-use crate::config::network::Range;
-use crate::host::underlay::networks::HostNetworks;
 use crate::problem::Recent;
-use crate::types::{HostId, Subnet};
-use crate::wire::lease::{Lease, LeaseName, LeaseValue, TTL_S};
 
 /// How often another host may win the race for a subnet before this host gives up. A nearly full network takes many rounds.
 pub(crate) const MAX_ROUNDS: u32 = 100;

@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use overlay_api::wire::lease::{Lease, TTL_S};
+use overlay_types::{Subnet, not_of_a_host};
 use tracing::{info, warn};
 
 use super::{Held, Keeper, LeaseRequest, Loss, OwnLeaseEvent, RETRY_FIRST, Reply, write};
-use crate::types::{Subnet, not_of_a_host};
-use crate::wire::lease::{Lease, TTL_S};
 
 impl Keeper {
     /// Handles what the watch reports about our subnet. Events older than our own last write are ignored.

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use overlay_api::host_networks::{Reached, ReachedBy};
+use overlay_api::wire::lease::{Ipv6Half, Lease};
+use overlay_types::VtepMac;
 use proptest::prelude::*;
 
 use super::*;
-use crate::host::underlay::networks::{Reached, ReachedBy};
-use crate::types::VtepMac;
-use crate::wire::lease::{Ipv6Half, Lease};
 
 const DAY: Duration = Duration::from_secs(TTL_S);
 const HOUR: Duration = Duration::from_secs(3600);

@@ -1,10 +1,10 @@
 //! What an error of the store means: that there is no network, or which reply the lease gets.
 
+use overlay_api::config::network::ConfigError;
+use overlay_api::keys::Keys;
 use store_client::ClientError;
 use store_client::v3::Code;
 
-use super::Keys;
-use crate::config::network::ConfigError;
 use crate::leases::lease::Reply;
 
 /// Why there is no configuration.

@@ -3,41 +3,29 @@
 //!
 //! It maps the store's errors to the replies that [`super::lease`] acts on, and decides nothing else. All reads are quorum
 //! reads.
-//!
-//! | file | job |
-//! |---|---|
-//! | `search` | in which keyspace the network is |
-//! | `keys` | the keys by either API |
-//! | `error` | what an error of the store means |
-//! | `v2`, `v3` | by one of them |
+//! [`Keys`] hides which of the two APIs the network uses.
 
 mod error;
-mod keys;
-mod search;
-mod v2;
-mod v3;
 
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
+use overlay_api::config::network::NetworkConfig;
+use overlay_api::keys::{Changes, Condition, Keys, is_gap};
+use overlay_api::leases::events::{self, InvalidKey, LeaseEvent, Listing};
+use overlay_api::wire::config_keys::unknown_keys;
+use overlay_api::wire::lease::{Lease, LeaseName, LeaseValue, TTL_S, lease_key, leases_dir};
+use overlay_api::wire::problem::Code;
+use overlay_types::Subnet;
 use store_client::{ClientError, Node, Response};
 use tokio::sync::mpsc;
 use tracing::info;
 
 pub(crate) use self::error::RegistryError;
 use self::error::refusal;
-pub(crate) use self::keys::Changes;
-pub use self::keys::{Condition, Keys, is_gap};
-pub(crate) use self::search::FoundNetwork;
-pub use self::search::find;
-use super::lease::events::{self, InvalidKey, LeaseEvent, Listing};
 use super::lease::{LeaseRequest, Reply};
-use crate::config::network::NetworkConfig;
 use crate::problem::stats::{heard, measured};
-use crate::problem::{Code, Problems, log_info, log_only};
-use crate::types::Subnet;
-use crate::wire::config_keys::unknown_keys;
-use crate::wire::lease::{Lease, LeaseName, LeaseValue, TTL_S, lease_key, leases_dir};
+use crate::problem::{Problems, log_info, log_only};
 
 /// How long a watch may be silent before the store is checked with a quorum read. A member that hangs or is cut off cannot
 /// answer that, so the client moves to another member, and the watch continues there after the last event.
@@ -127,12 +115,7 @@ impl Registry {
     /// # Errors
     /// When the store does not answer.
     pub async fn list(&self) -> Result<Listing, ClientError> {
-        let dir = leases_dir(&self.prefix);
-        match measured(self.keys.list(&dir, false)).await {
-            Ok(response) => Ok(events::listing(&response)),
-            Err(ClientError::Api { code: 100, index, .. }) => Ok(Listing { index, ..Listing::default() }),
-            Err(error) => Err(error),
-        }
+        events::listing_or_empty(measured(self.keys.list(&leases_dir(&self.prefix), false)).await)
     }
 
     /// As [`Self::list`], and caches the result for the keeper's next `List` request.

@@ -2,7 +2,7 @@
 //! several hosts behind one NAT address, or a copied `-public-ip`.
 //!
 //! The leases alone cannot show that, because one with our public address may be our own from before a reboot. So its holder
-//! is asked through the store whether it is alive ([`crate::wire::mesh::ProbeRequest::only`]). Two hosts with one address in one
+//! is asked through the store whether it is alive ([`overlay_api::wire::mesh::ProbeRequest::only`]). Two hosts with one address in one
 //! LAN receive each other's answers from the store, so an ARP probe for our public address goes out at the same time
 //! ([`crate::host::kernel::arp`]).
 //!
@@ -23,21 +23,23 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
+use overlay_api::keys::{Condition, Keys};
+use overlay_api::leases::peers;
+use overlay_api::wire::lease::Lease;
+use overlay_api::wire::mesh::{self, ProbeReport, ProbeRequest};
+use overlay_api::wire::problem::Code;
+use overlay_api::wire::refusal::{Holder, Refusal, TTL_S, refusal_key};
+use overlay_types::{Family, HostId, Subnet};
 use store_client::ClientError;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
+use weft_common::host::hostname;
 
 use crate::host::kernel::arp::{self, CardMac};
 use crate::host::kernel::netlink::Netlink;
-use crate::host::kernel::sysctl;
 use crate::host::system::file;
-use crate::leases::lease::peers;
-use crate::leases::registry::{Condition, Keys, Registry};
-use crate::problem::{Code, Problems};
-use crate::types::{Family, HostId, Subnet};
-use crate::wire::lease::Lease;
-use crate::wire::mesh::{self, ProbeReport, ProbeRequest};
-use crate::wire::refusal::{Holder, Refusal, TTL_S, refusal_key};
+use crate::leases::registry::Registry;
+use crate::problem::Problems;
 
 /// How long to wait for a holder's answer. A live holder needs a few milliseconds. Every reboot is delayed by this much.
 const ANSWER: Duration = Duration::from_secs(3);
@@ -283,7 +285,7 @@ async fn refusal(netlink: &Netlink, public_ip: IpAddr, holder: Holder, neighbour
         .take(ADDRESSES)
         .copied()
         .collect();
-    Refusal { hostname: sysctl::hostname(), public_ip, addresses, holder, neighbour }
+    Refusal { hostname: hostname(), public_ip, addresses, holder, neighbour }
 }
 
 /// Records in the store, for `cli health`, that this host was refused a lease.
@@ -298,9 +300,10 @@ async fn leave(registry: &Registry, refusal: &Refusal, value: String) {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
+    use overlay_api::wire::lease::LeaseValue;
+    use overlay_types::VtepMac;
+
     use super::*;
-    use crate::types::VtepMac;
-    use crate::wire::lease::LeaseValue;
 
     #[test]
     fn a_lease_with_one_of_our_addresses_is_told_from_our_own() {

@@ -2,16 +2,16 @@
 
 use std::path::PathBuf;
 
+use overlay_api::host_networks::Reached;
+use overlay_kube::AccessError;
+use overlay_kube::own_node::NoSubnet;
+use overlay_types::Subnet;
 use store_client::ClientError;
 
 use super::duplicate::DuplicateError;
 use crate::host::kernel::netlink::NetlinkError;
-use crate::host::underlay::networks::Reached;
-use crate::leases::kube::AccessError;
-use crate::leases::kube::own_node::NoSubnet;
 use crate::leases::lease::{LeaseError, Loss};
 use crate::leases::registry::RegistryError;
-use crate::types::Subnet;
 
 #[derive(Debug, thiserror::Error)]
 pub enum SourceError {

@@ -15,20 +15,21 @@ use std::net::IpAddr;
 use std::pin::pin;
 
 use futures_util::future::{BoxFuture, ready};
+use overlay_api::config::Config;
+use overlay_api::config::network::NetworkConfig;
+use overlay_api::keys::Keys;
+use overlay_api::leases::peers::Skipped;
+use overlay_api::wire::lease::LeaseName;
+use overlay_types::{Family, Mtu, Subnet, VtepMac};
 use store_client::v3::Client;
 use tokio::sync::mpsc;
 
 use self::duplicate::Claim;
 pub(crate) use self::error::SourceError;
 pub(crate) use self::store::StoredNetwork;
-use super::lease::peers::Skipped;
 use super::lease::{Held, KeeperSettings};
-use super::registry::{Keys, Update};
-use crate::config::Config;
-use crate::config::network::NetworkConfig;
+use super::registry::Update;
 use crate::host::kernel::netlink::Netlink;
-use crate::types::{Family, Mtu, Subnet, VtepMac};
-use crate::wire::lease::LeaseName;
 
 /// The source that the flags select. Does not connect yet.
 ///
@@ -59,7 +60,7 @@ pub(crate) trait LeaseSource: Send + Sync {
     }
 
     /// The API server's client, if the source is Kubernetes.
-    fn kubernetes(&self) -> Option<super::kube::Client> {
+    fn kubernetes(&self) -> Option<overlay_kube::Client> {
         None
     }
 

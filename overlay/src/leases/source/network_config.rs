@@ -2,18 +2,21 @@
 
 use std::time::Duration;
 
+use overlay_api::config::Config;
+use overlay_api::config::network::NetworkConfig;
+use overlay_api::keys::search::{self, FoundNetwork};
+use overlay_api::keys::{Keys, is_gap};
+use overlay_api::wire::problem::Code;
 use rand::seq::SliceRandom;
 use store_client::ClientError;
 use store_client::v3::Client;
 use tracing::{info, warn};
 
 use super::SourceError;
-use crate::config::Config;
-use crate::config::network::NetworkConfig;
 use crate::host::saved_config::read_config;
 use crate::host::system::file::write_secret;
-use crate::leases::registry::{self, FoundNetwork, Keys, Registry, RegistryError, is_gap};
-use crate::problem::{Code, Problems, log_only};
+use crate::leases::registry::{Registry, RegistryError};
+use crate::problem::{Problems, log_only};
 
 const CONFIG_RETRY: Duration = Duration::from_secs(1);
 /// How long [`compare_config`] waits after an error. Nothing depends on it, so it leaves a store that comes back to the leases.
@@ -64,7 +67,7 @@ async fn network_config(
 ) -> Result<(Registry, NetworkConfig), RegistryError> {
     let last_good = settings.kept("config.json");
     // Searched on every attempt, because whoever writes the config chooses between the v2 and v3 keyspace.
-    let found = registry::find(client, &settings.prefix, settings.etcd_api).await?;
+    let found = search::find(client, &settings.prefix, settings.etcd_api).await?;
     let registry = Registry::new(found.keys.clone(), &found.prefix);
     let config = match registry.network_config().await {
         Ok((config, text)) => {

@@ -1,6 +1,11 @@
 //! The store as the source of leases: this host chooses a free subnet, and renews its lease.
 
 use futures_util::future::BoxFuture;
+use overlay_api::config::Config;
+use overlay_api::config::network::NetworkConfig;
+use overlay_api::keys::Keys;
+use overlay_api::leases::peers;
+use overlay_types::Subnet;
 use store_client::v3::Client;
 use tokio::sync::mpsc;
 use tracing::info;
@@ -9,13 +14,10 @@ use super::duplicate::{self, Claim, DuplicateError};
 use super::network_config::{client, compare_config, wait_for_config};
 use super::store_upkeep::StoreUpkeep;
 use super::{Acquired, Connected, LeaseSource, Leases, OnAnnotations, SourceError};
-use crate::config::Config;
-use crate::config::network::NetworkConfig;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::saved_subnet;
-use crate::leases::lease::{KeeperSettings, peers};
-use crate::leases::registry::{Keys, Registry, Update};
-use crate::types::Subnet;
+use crate::leases::lease::KeeperSettings;
+use crate::leases::registry::{Registry, Update};
 
 pub(super) struct Store {
     client: Client,

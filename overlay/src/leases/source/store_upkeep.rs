@@ -6,15 +6,15 @@ use std::future::{Future, pending};
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
+use overlay_api::leases::events::{InvalidKey, LeaseEvent, Listing};
+use overlay_api::leases::peers::Skipped;
+use overlay_api::wire::lease::LeaseName;
 
 use super::{Acquired, SourceError, Upkeep};
-use crate::leases::lease::events::{InvalidKey, LeaseEvent, Listing};
-use crate::leases::lease::peers::Skipped;
 use crate::leases::lease::{
     Held, Keeper, KeeperSettings, LeaseError, LeaseRequest, Loss, OwnLeaseEvent, Reply,
 };
 use crate::leases::registry::{Registry, Update};
-use crate::wire::lease::LeaseName;
 
 /// The timeout for deleting our lease after losing a race for the address. If that fails, the lease expires.
 const GIVING_UP: Duration = Duration::from_secs(1);
@@ -177,15 +177,15 @@ mod tests {
     use std::io::{BufRead, BufReader};
     use std::net::TcpListener;
 
+    use overlay_api::config::network::Range;
+    use overlay_api::host_networks::HostNetworks;
+    use overlay_api::keys::Keys;
+    use overlay_api::wire::lease::LeaseValue;
+    use overlay_types::{HostId, VtepMac};
     use store_client::{Client, Config};
     use weft_test_support::wait::PATIENCE;
 
     use super::*;
-    use crate::config::network::Range;
-    use crate::host::underlay::networks::HostNetworks;
-    use crate::leases::registry::Keys;
-    use crate::types::{HostId, VtepMac};
-    use crate::wire::lease::LeaseValue;
 
     #[tokio::test]
     async fn the_lease_is_renewed_while_the_kernel_does_not_answer() {

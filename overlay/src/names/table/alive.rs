@@ -9,16 +9,17 @@
 //! | is in the store | yes, or gives no useful answer | given |
 //! | is in the store | nothing, although it has answered before | given only if the name has no better one |
 //! | has lapsed: it went with its host's lease, or is from before a reboot | yes | given |
-//! | has lapsed | anything else | not given. [`known`](crate::names::known) says whether the name still exists |
+//! | has lapsed | anything else | not given. [`known`](overlay_api::names::known) says whether the name still exists |
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use overlay_api::names::records::{self, Change, Records};
+use overlay_types::Subnet;
+
 use super::index::{Claim, Target};
 use super::{Table, subnets};
-use crate::names::records::{self, Change, Records};
-use crate::types::Subnet;
 
 /// What a host has said about a [`Claim`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

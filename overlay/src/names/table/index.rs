@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use overlay_api::containers::{Compose, Container, Name, NameKind, Text};
+use overlay_api::names::counts::Counts;
+use overlay_types::Subnet;
+
 use super::PUBLIC_DOMAINS;
-use crate::names::containers::{Compose, Container, Name, NameKind, Text};
-use crate::names::counts::Counts;
-use crate::types::Subnet;
 
 #[derive(Debug, Default)]
 pub(super) struct Index {

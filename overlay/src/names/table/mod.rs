@@ -11,18 +11,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use overlay_api::containers::{Compose, Container, List, Name, Text};
+use overlay_api::names::counts::Counts;
+use overlay_api::names::drain::{self, Drain};
+use overlay_api::names::known::{self, HostServices, Known};
+use overlay_api::names::records::{self, Change, Records};
+use overlay_api::wire::dns::server_address;
+use overlay_api::wire::lease::LeaseName;
+use overlay_types::Subnet;
+
 pub(super) use self::alive::Verdict;
 pub(super) use self::index::Claim;
 use self::index::{Index, Target};
-use super::containers::{Compose, Container, List, Name, Text};
-use super::counts::Counts;
-use super::drain::{self, Drain};
-use super::known::{self, HostServices, Known};
 use super::private::{NetworkId, PrivateNames};
-use super::records::{self, Change, Records};
-use super::server_address;
-use crate::types::Subnet;
-use crate::wire::lease::LeaseName;
 
 /// Top-level domains that a Compose project of the same name does not hide: `github` in the project `com` would be `github.com` for all.
 const PUBLIC_DOMAINS: [&str; 6] = ["com", "edu", "gov", "io", "net", "org"];

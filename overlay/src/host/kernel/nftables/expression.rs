@@ -2,9 +2,10 @@
 
 use std::net::IpAddr;
 
+use overlay_types::{Family, Octets};
+
 use super::batch::{attribute, expression, is, nested, number, text};
 use crate::host::kernel::traced::UDP;
-use crate::types::{Family, Octets};
 
 /// `NFT_REG32_00`, the first of the registers of 4 bytes.
 const REGISTER: u32 = 8;

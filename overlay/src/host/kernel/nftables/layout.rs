@@ -198,8 +198,9 @@ impl KeptTable {
 
 #[cfg(test)]
 mod tests {
+    use overlay_types::Family;
+
     use super::*;
-    use crate::types::Family;
 
     #[test]
     fn a_new_address_is_one_change_and_a_chain_goes_after_what_leads_to_it() {

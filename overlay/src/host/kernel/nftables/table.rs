@@ -8,6 +8,7 @@ use std::time::Duration;
 use netlink_sys::Socket;
 use nix::libc;
 use nix::sys::socket::{getsockopt, setsockopt, sockopt};
+use overlay_types::Family;
 
 use super::batch::{
     DELETE_CHAIN, DELETE_ELEMENTS, DELETE_RULES, DELETE_SET, DELETE_TABLE, NEW_CHAIN, NEW_ELEMENTS, NEW_RULE,
@@ -16,7 +17,6 @@ use super::batch::{
 use super::expression::{Expression, Field, GOTO, counter, key_type, note, verdict};
 use super::{ALL, GET_RULE, IPV4, IPV6, ONE, PROTOCOL, TABLE, ask};
 use crate::host::kernel::answers::{self, attributes};
-use crate::types::Family;
 
 const GET_TABLE: u16 = 0xa01;
 const GET_ELEMENTS: u16 = 0xa0d;

@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use overlay_api::config::InterfaceChoice;
+use overlay_kube::own_node::left_by_flanneld;
+use overlay_types::{Family, Subnet};
 use tracing::{info, warn};
 
-use crate::config::InterfaceChoice;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::state::Route;
 use crate::host::underlay::endpoint::{EndpointFlags, check, choose};
 use crate::host::underlay::iface::InterfaceError;
-use crate::leases::kube::own_node::left_by_flanneld;
-use crate::types::{Family, Subnet};
 
 /// The interface in whose network `address` lies, if this host does not have that address. What others send there does not arrive.
 pub(super) async fn lan_of_foreign(

@@ -3,10 +3,10 @@
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
+use overlay_api::config::Config;
 use tracing::warn;
 
 use super::PublicIps;
-use crate::config::Config;
 use crate::host::system::file;
 
 const PUBLIC_IPS: &str = "public-ips.json";

@@ -1,4 +1,4 @@
-//! Kubernetes as the source of leases: the shell around [`crate::leases::kube`].
+//! Kubernetes as the source of leases: the shell around [`overlay_kube`].
 //!
 //! | file | job |
 //! |---|---|
@@ -21,6 +21,15 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use overlay_api::config::network::NetworkConfig;
+use overlay_api::config::{Config, InterfaceChoice, KubeOptions, NodeName};
+use overlay_api::keys::Keys;
+use overlay_api::wire::config_keys::unknown_keys;
+use overlay_api::wire::lease::{Lease, LeaseName, VXLAN};
+use overlay_api::wire::problem::Code;
+use overlay_kube::own_node::{Announced, Need, OwnNode, foreign_address};
+use overlay_kube::{Access, ApiError, Client, Families, Node, Search, annotations};
+use overlay_types::{Family, HostId, IPV6_MORE_BYTES, Mtu, Routing, Subnet, VtepMac};
 use tokio::sync::{OnceCell, mpsc, watch};
 use tokio::time::timeout;
 use tracing::{info, warn};
@@ -30,20 +39,13 @@ use self::peers::Listed;
 use self::retry::Retry;
 use super::duplicate::Claim;
 use super::{Acquired, Connected, LeaseSource, Leases, OnAnnotations, SourceError, Upkeep};
-use crate::config::network::NetworkConfig;
-use crate::config::{Config, InterfaceChoice, KubeOptions, NodeName};
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::sysctl;
 use crate::host::saved_subnet;
 use crate::host::system::mutex::lock;
-use crate::leases::kube::own_node::{Announced, Need, OwnNode, foreign_address};
-use crate::leases::kube::{self, Access, ApiError, Client, Families, Node, Search, annotations};
 use crate::leases::lease::KeeperSettings;
-use crate::leases::registry::{Keys, Update};
-use crate::problem::{Code, log_only};
-use crate::types::{Family, HostId, IPV6_MORE_BYTES, Mtu, Routing, Subnet, VtepMac};
-use crate::wire::config_keys::unknown_keys;
-use crate::wire::lease::{Lease, LeaseName, VXLAN};
+use crate::leases::registry::Update;
+use crate::problem::log_only;
 
 /// How long the start waits for the API server to name this host's address, before it uses the saved one.
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -70,7 +72,7 @@ impl Kubernetes {
         // A ConfigMap's files are links.
         let text = std::fs::read_to_string(net_config).map_err(|error| wrong(error.to_string()))?;
         let (network, network_text) =
-            kube::network_config(&text).map_err(|error| wrong(error.to_string()))?;
+            overlay_kube::network_config(&text).map_err(|error| wrong(error.to_string()))?;
         for unknown in unknown_keys(&text) {
             log_only(Code::ConfigUnknownKey, &unknown.to_string());
         }

@@ -12,19 +12,20 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::BoxFuture;
+use overlay_api::leases::peers::Skipped;
+use overlay_api::wire::problem::Code;
+use overlay_kube::own_node::{Announced, Need, SHARED_ADDRESS, foreign_address, network_available};
+use overlay_kube::{ApiError, Node, annotations};
+use overlay_types::Subnet;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::Cluster;
 use super::host::{has_address, lan_of_foreign};
 use super::retry::Retry;
-use crate::leases::kube::own_node::{Announced, Need, SHARED_ADDRESS, foreign_address, network_available};
-use crate::leases::kube::{ApiError, Node, annotations};
-use crate::leases::lease::peers::Skipped;
 use crate::leases::lease::{Held, Loss};
 use crate::leases::source::{SourceError, Upkeep};
-use crate::problem::{Code, Problems, log_warn};
-use crate::types::Subnet;
+use crate::problem::{Problems, log_warn};
 
 /// The minimum time between two repairs, because another daemon may mistake this Node for its own and repair it too.
 const SPACING: Duration = Duration::from_secs(1);

@@ -5,17 +5,16 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
+use overlay_kube::table::NodeTable;
+use overlay_kube::{ApiError, Change, Changes, Node, WatchEvent};
+use overlay_types::Subnet;
 use tokio::sync::mpsc;
 use tracing::debug;
 
 use super::Cluster;
 use super::retry::Retry;
-use crate::leases::kube::table::NodeTable;
-use crate::leases::kube::{ApiError, Change, Changes, Node, WatchEvent};
 use crate::leases::registry::Update;
-use crate::problem::log_info;
-use crate::problem::stats;
-use crate::types::Subnet;
+use crate::problem::{log_info, stats};
 
 /// All Nodes, as of a version.
 pub(super) struct Listed {

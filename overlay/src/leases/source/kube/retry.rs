@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use overlay_api::wire::problem::Code;
+use overlay_kube::ApiError;
 use tokio::time::{Instant, sleep};
 
-use crate::leases::kube::ApiError;
-use crate::problem::{Code, Problems};
+use crate::problem::Problems;
 
 const FIRST: Duration = Duration::from_millis(500);
 const LONGEST: Duration = Duration::from_secs(15);

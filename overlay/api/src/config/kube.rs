@@ -1,0 +1,128 @@
+//! The flags and variables of `-kube-subnet-mgr`.
+
+use std::path::PathBuf;
+
+use weft_common::flags::Parsed;
+use weft_common::url::HostPort;
+
+use super::{FLAGS, UsageError, text, value};
+
+/// The flags that mean something only with `-kube-subnet-mgr`.
+const ONLY_WITH_IT: [&str; 5] =
+    ["network-policy", "kube-api-url", "kubeconfig-file", "kube-annotation-prefix", "net-config-path"];
+
+/// How subnets are taken from Kubernetes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KubeOptions {
+    pub kubeconfig: Option<PathBuf>,
+    pub api_url: Option<String>,
+    /// The API server's URL as the kubelet tells it to a pod.
+    pub in_cluster: Option<String>,
+    /// The file with the network config.
+    pub net_config: PathBuf,
+    pub prefix: Prefix,
+    /// Whether the Node's condition `NetworkUnavailable` is set to `False`.
+    pub sets_condition: bool,
+    pub enforces_policies: bool,
+    pub node: NodeName,
+}
+
+/// Which Node is this host's.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum NodeName {
+    Given(String),
+    /// The one on which this pod runs.
+    OfPod {
+        namespace: String,
+        name: String,
+    },
+}
+
+/// `None` without `-kube-subnet-mgr`.
+pub(super) fn options(
+    parsed: &Parsed,
+    env: &dyn Fn(&str) -> Option<String>,
+) -> Result<Option<KubeOptions>, UsageError> {
+    if !parsed.bool("kube-subnet-mgr") {
+        // Units and charts spell out the defaults.
+        let mut flags = FLAGS.iter().filter(|flag| ONLY_WITH_IT.contains(&flag.name));
+        let given = flags.find(|flag| parsed.value(flag.name).is_some_and(|given| given != flag.default));
+        return given.map_or(Ok(None), |flag| Err(UsageError::OnlyForKubernetes(flag.name)));
+    }
+    if parsed.bool("names") {
+        let why = "names are kept in the store, which -kube-subnet-mgr does not use; pods have the DNS of Kubernetes";
+        return Err(value("names", "true", why));
+    }
+    let prefix = text(parsed, "kube-annotation-prefix");
+    let prefix = Prefix::parse(prefix).map_err(|why| value("kube-annotation-prefix", prefix, why))?;
+    let api_url = parsed.value("kube-api-url");
+    // Refused here, before the start line logs it.
+    if let Some((_, host)) = api_url.and_then(|url| url.rsplit_once('@')) {
+        return Err(value(
+            "kube-api-url",
+            &format!("...@{host}"),
+            "credentials do not go into the URL: give -kubeconfig-file",
+        ));
+    }
+    let variable = |name| env(name).filter(|value| !value.is_empty());
+    let node = match (variable("NODE_NAME"), variable("POD_NAMESPACE").zip(variable("POD_NAME"))) {
+        (Some(name), _) => NodeName::Given(name),
+        (None, Some((namespace, name))) => NodeName::OfPod { namespace, name },
+        (None, None) => return Err(UsageError::NoNodeName),
+    };
+    Ok(Some(KubeOptions {
+        kubeconfig: parsed.value("kubeconfig-file").map(PathBuf::from),
+        api_url: api_url.map(str::to_owned),
+        in_cluster: in_cluster_url(env),
+        net_config: PathBuf::from(text(parsed, "net-config-path")),
+        prefix,
+        sets_condition: parsed.bool("set-node-network-unavailable"),
+        enforces_policies: parsed.bool("network-policy"),
+        node,
+    }))
+}
+
+/// What the names of all annotations begin with.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Prefix(String);
+
+impl Default for Prefix {
+    fn default() -> Self {
+        Self(format!("{}/", Self::FLANNEL))
+    }
+}
+
+impl Prefix {
+    /// The default of `-kube-annotation-prefix`.
+    pub const FLANNEL: &str = "flannel.alpha.coreos.com";
+
+    /// Reads the flag's value: `a.b` gives `a.b/public-ip`, and `a.b/x` gives `a.b/x-public-ip`.
+    ///
+    /// # Errors
+    /// What it must look like.
+    pub fn parse(text: &str) -> Result<Self, &'static str> {
+        let (domain, rest) = text.split_once('/').unwrap_or((text, ""));
+        let is_word = |word: &str| word.bytes().all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-'));
+        let is_domain =
+            domain.contains('.') && domain.split('.').all(|label| !label.is_empty() && is_word(label));
+        if !is_domain || !is_word(rest) {
+            return Err(
+                "must be a domain in lower case, as example.com, or one with a word, as example.com/blue",
+            );
+        }
+        let dash = if rest.is_empty() || rest.ends_with('-') { "" } else { "-" };
+        Ok(Self(format!("{domain}/{rest}{dash}")))
+    }
+
+    /// The whole name of an annotation.
+    pub fn key(&self, name: &str) -> String {
+        [self.0.as_str(), name].concat()
+    }
+}
+
+/// The API server's URL as the kubelet tells it to a pod.
+pub fn in_cluster_url(env: &dyn Fn(&str) -> Option<String>) -> Option<String> {
+    let host = env("KUBERNETES_SERVICE_HOST").filter(|host| !host.is_empty())?;
+    let port = env("KUBERNETES_SERVICE_PORT")?.parse().ok()?;
+    Some(format!("https://{}", HostPort::new(&host, port)))
+}

@@ -1,0 +1,446 @@
+//! What the operator has asked for, as plain data: this host's flags and environment variables in a [`Config`],
+//! and the settings of all hosts in the [`network`] config. No I/O: the caller passes the text.
+//!
+//! overlayd knows every flag of flanneld v0.10 and its successors, and ignores none. It either supports a flag, or refuses
+//! it with an error that says what to do instead. An unsupported flag is accepted if its value has no effect.
+//!
+//! Departures from flanneld: a wrong flag ends overlayd with a failure (flanneld exits 0); a variable whose value does
+//! not parse is an error (flanneld ignores the variable); an argument that is not a flag is an error (`-ip-masq true`
+//! makes flanneld skip all flags after it).
+
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use overlay_types::Family;
+use regex::Regex;
+use store_client::TlsFiles;
+use weft_common::flags::{Flag, FlagError, Kind, Parsed};
+
+pub use self::datapath::DatapathOptions;
+pub use self::help::usage;
+pub use self::interface::InterfaceChoice;
+pub use self::interface::public_ip_flag;
+pub(crate) use self::known::FLAGS;
+use self::known::{REFUSED, asks_for_nothing, flag};
+pub use self::kube::Prefix;
+pub use self::kube::{KubeOptions, NodeName};
+pub use self::names::DEFAULT_CONTAINER_LIST;
+pub use self::names::NamesOptions;
+use crate::wire::env::beside;
+
+mod datapath;
+mod help;
+mod interface;
+mod known;
+pub mod kube;
+mod names;
+pub mod network;
+
+/// The prefix of environment variables: `FLANNELD_ETCD_PREFIX` stands in for `-etcd-prefix`.
+pub(crate) const ENV_PREFIX: &str = "FLANNELD";
+
+/// The flags that run only a part of the daemon, each with the flags whose variables it reads.
+const SMALL_JOBS: [(&str, &[&str]); 2] = [
+    ("filter-only", &["subnet-file", "saved-subnet-file"]),
+    (
+        "names-only",
+        &[
+            "subnet-file",
+            "saved-subnet-file",
+            "names",
+            "names-upstream",
+            "names-resolv-conf",
+            "containers-file",
+            "log-level",
+            "log-format",
+        ],
+    ),
+];
+
+/// Everything the daemon needs to know from its command line and environment.
+#[derive(Clone)]
+#[allow(clippy::struct_excessive_bools, reason = "each is a flag")]
+pub struct Config {
+    /// URLs of the store's members, as given.
+    pub endpoints: Vec<String>,
+    /// TLS files for the store.
+    pub tls: TlsFiles,
+    /// Basic authentication at the store.
+    pub login: Option<Login>,
+    /// Key prefix, without a trailing slash. [`crate::keys::search::find`] says where it is in which keyspace.
+    pub prefix: String,
+    /// Which etcd API to use.
+    pub etcd_api: EtcdApi,
+    /// With `-kube-subnet-mgr`; the settings for the store are unused then.
+    pub kube: Option<KubeOptions>,
+    /// Whether to keep a blackhole route for this host's subnet.
+    pub blackhole_route: bool,
+    /// How the external interface is chosen.
+    pub interface: InterfaceChoice,
+    /// The addresses to advertise instead of the interface's own, by family.
+    pub public_ip: Option<IpAddr>,
+    pub public_ipv6: Option<IpAddr>,
+    /// Whether to keep masquerade rules.
+    pub ip_masq: bool,
+    /// Whether to keep FORWARD accept rules.
+    pub forward_rules: bool,
+    /// Whether to accept the overlay's packets also where dockerd would drop them.
+    pub docker_forward_rules: bool,
+    /// Time between checks of the packet filter rules.
+    pub iptables_resync: Duration,
+    /// Time between checks of the cloud's routes.
+    pub cloud_resync: Duration,
+    /// Where `subnet.env` goes.
+    pub subnet_file: PathBuf,
+    /// Where the subnet is saved for after a reboot, if anywhere.
+    pub saved_subnet_file: Option<PathBuf>,
+    /// Where the CNI configuration goes, if container runtimes are to have one.
+    pub cni_conf: Option<PathBuf>,
+    /// Where overlayd's own CNI list is, if root writes `cni_conf`.
+    pub cni_state_dir: Option<PathBuf>,
+    /// How long before expiry the lease is renewed.
+    pub renew_margin: Duration,
+    /// Where the health server listens, if it does.
+    pub healthz: Option<SocketAddr>,
+    pub datapath: DatapathOptions,
+    /// How containers get names, if they do.
+    pub names: Option<NamesOptions>,
+    /// Where the status socket is, if there is one.
+    pub status_socket: Option<PathBuf>,
+    pub log_level: tracing::Level,
+    pub log_format: LogFormat,
+    settings: String,
+}
+
+/// Which of etcd's APIs is used. Each has a keyspace of its own.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EtcdApi {
+    /// The one whose keyspace holds the network.
+    Auto,
+    V2,
+    V3,
+}
+
+/// A user and password. Has no `Debug`, so that it cannot end up in a log.
+#[derive(Clone)]
+pub struct Login {
+    pub username: String,
+    pub password: String,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LogFormat {
+    Text,
+    /// One JSON object a line.
+    Json,
+}
+
+/// What the command line asks for.
+pub enum Command {
+    Run(Box<Config>),
+    /// `-filter-only`.
+    SetFilter(Box<Config>),
+    /// `-names-only`.
+    AnswerNames(Box<Config>),
+    Version,
+    Help,
+}
+
+/// Why the command line or environment was refused.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum UsageError {
+    #[error(transparent)]
+    Flag(#[from] FlagError),
+    /// A flag of flanneld's that overlayd does not have.
+    #[error("flag -{name} of flanneld is not supported by overlayd: {instead}")]
+    Refused { name: &'static str, instead: &'static str },
+    #[error(
+        "unexpected argument {0:?}: all options are flags, and a boolean takes its value only as -flag=value"
+    )]
+    Argument(String),
+    #[error("invalid value {value:?} for flag -{name}: {why}")]
+    Value {
+        name: &'static str,
+        value: String,
+        /// What is wrong and what would be right.
+        why: String,
+    },
+    /// flanneld's words for a margin outside 1 to 1439.
+    #[error("Invalid subnet-lease-renew-margin option, out of acceptable range: {0} (1 to 1439 minutes)")]
+    RenewMargin(u64),
+    /// flanneld's words for an invalid address.
+    #[error("invalid public IP address: {given} (flag {} wants an {family} address)", public_ip_flag(*family))]
+    PublicIp { given: String, family: Family },
+    #[error("flag -{0} is for subnets from Kubernetes: add -kube-subnet-mgr, or remove it")]
+    OnlyForKubernetes(&'static str),
+    #[error(
+        "flag -kube-subnet-mgr needs the name of this host's Node: set the variable NODE_NAME, or in a pod POD_NAME and POD_NAMESPACE"
+    )]
+    NoNodeName,
+    /// One of certificate and key without the other.
+    #[error("flag -{given} needs -{missing} as well: a client certificate and its key come together")]
+    TlsPair { given: &'static str, missing: &'static str },
+}
+
+/// Reads the command line (without the program's name) and the environment.
+///
+/// # Errors
+/// The first thing that is wrong, naming the flag or variable and what to do about it.
+pub fn parse(args: &[String], env: &dyn Fn(&str) -> Option<String>) -> Result<Command, UsageError> {
+    let known: Vec<Flag> = FLAGS
+        .iter()
+        .copied()
+        .chain(REFUSED.iter().map(|(name, kind, _)| flag(name, *kind, "", "")))
+        .collect();
+    // Their units share the daemon's variables. A mistake in one that they do not use must not leave a host without filter or names.
+    let needs = weft_common::flags::parse(&known, ENV_PREFIX, args, &|_| None).map_or(&[][..], |given| {
+        SMALL_JOBS.iter().find(|(job, _)| given.bool(job)).map_or(&[], |(_, needs)| needs)
+    });
+    let is_used = |variable: &str| {
+        needs.is_empty()
+            || known.iter().any(|flag| needs.contains(&flag.name) && flag.variable(ENV_PREFIX) == variable)
+    };
+    let env = &|variable: &str| env(variable).filter(|_| is_used(variable));
+    let parsed = match weft_common::flags::parse(&known, ENV_PREFIX, args, env) {
+        Err(FlagError::Help) => return Ok(Command::Help),
+        other => other?,
+    };
+    if parsed.bool("version") {
+        return Ok(Command::Version);
+    }
+    if let Some((name, _, instead)) = REFUSED.iter().find(|(name, ..)| !asks_for_nothing(&parsed, name)) {
+        return Err(UsageError::Refused { name, instead });
+    }
+    if let Some(word) = parsed.rest().first() {
+        return Err(UsageError::Argument(word.clone()));
+    }
+    let command = if parsed.bool("filter-only") {
+        Command::SetFilter
+    } else if parsed.bool("names-only") {
+        Command::AnswerNames
+    } else {
+        Command::Run
+    };
+    check(&parsed, kube::options(&parsed, env)?).map(|config| command(Box::new(config)))
+}
+
+fn check(parsed: &Parsed, kube: Option<KubeOptions>) -> Result<Config, UsageError> {
+    let given = text(parsed, "etcd-endpoints").split(',').map(str::trim);
+    let endpoints: Vec<String> = given.filter(|s| !s.is_empty()).map(str::to_owned).collect();
+    if endpoints.is_empty() && kube.is_none() {
+        return Err(value(
+            "etcd-endpoints",
+            "",
+            "needs the URL of a member of the store; is a variable not set?",
+        ));
+    }
+    // Refused here, before the start line logs the endpoints; the error leaves the password out as well.
+    if let Some((_, host)) = endpoints.iter().find_map(|e| e.rsplit_once('@')) {
+        return Err(value(
+            "etcd-endpoints",
+            &format!("...@{host}"),
+            "credentials do not go into the URL: give -etcd-username and -etcd-password",
+        ));
+    }
+    if let Some(bad) = endpoints.iter().find(|e| !(e.starts_with("http://") || e.starts_with("https://"))) {
+        return Err(value(
+            "etcd-endpoints",
+            bad,
+            "every endpoint is a URL that starts with http:// or https://",
+        ));
+    }
+    let margin_min = number(parsed, "subnet-lease-renew-margin", u64::MAX)?;
+    if !(1..=1439).contains(&margin_min) {
+        return Err(UsageError::RenewMargin(margin_min));
+    }
+    let public_ip = |family| {
+        let given = parsed.value(public_ip_flag(family).trim_start_matches('-'));
+        let read = given.map(|text| {
+            let address = text.parse().ok().filter(|address| Family::of(*address) == family);
+            address.ok_or_else(|| UsageError::PublicIp { given: text.to_owned(), family })
+        });
+        read.transpose()
+    };
+    let interval = |flag| match number(parsed, flag, 86_400)? {
+        0 => Err(value(flag, "0", "must be 1 to 86400 seconds")),
+        seconds => Ok(Duration::from_secs(seconds)),
+    };
+    let (log_level, log_format) = logging(parsed)?;
+    Ok(Config {
+        endpoints,
+        tls: tls(parsed)?,
+        login: parsed.value("etcd-username").map(|username| Login {
+            username: username.to_owned(),
+            password: text(parsed, "etcd-password").to_owned(),
+        }),
+        prefix: text(parsed, "etcd-prefix").trim_end_matches('/').to_owned(),
+        etcd_api: etcd_api(parsed)?,
+        kube,
+        blackhole_route: parsed.bool("ip-blackhole-route"),
+        interface: interface(parsed)?,
+        public_ip: public_ip(Family::V4)?,
+        public_ipv6: public_ip(Family::V6)?,
+        ip_masq: parsed.bool("ip-masq"),
+        forward_rules: parsed.bool("iptables-forward-rules"),
+        docker_forward_rules: parsed.bool("iptables-forward-rules") && parsed.bool("docker-forward-rules"),
+        iptables_resync: interval("iptables-resync")?,
+        cloud_resync: interval("cloud-resync")?,
+        subnet_file: PathBuf::from(text(parsed, "subnet-file")),
+        saved_subnet_file: parsed
+            .value("saved-subnet-file")
+            .map(|file| saved_subnet_file(file, Path::new(text(parsed, "subnet-file")))),
+        cni_conf: cni_conf(parsed)?,
+        cni_state_dir: parsed.value("cni-state-dir").map(PathBuf::from),
+        renew_margin: Duration::from_secs(margin_min * 60),
+        healthz: healthz(parsed)?,
+        datapath: datapath::options(parsed)?,
+        names: names::options(parsed)?,
+        status_socket: datapath::status_socket(parsed),
+        log_level,
+        log_format,
+        settings: settings(parsed),
+    })
+}
+
+impl Config {
+    /// The address of this family to advertise, if one was given.
+    pub fn public_ip(&self, family: Family) -> Option<IpAddr> {
+        match family {
+            Family::V4 => self.public_ip,
+            Family::V6 => self.public_ipv6,
+        }
+    }
+
+    /// Where WireGuard's private key is kept. In Kubernetes that is flanneld's file, so that a Node can go back to flanneld.
+    pub fn key_file(&self) -> PathBuf {
+        if self.kube.is_some() { self.subnet_file.with_file_name("wgkey") } else { self.kept("wgkey") }
+    }
+
+    /// The path of a file of this network beside its `subnet.env`.
+    pub fn beside(&self, ending: &str) -> PathBuf {
+        beside(&self.subnet_file, ending)
+    }
+
+    /// The path of a file of this network that should survive a reboot, if `-saved-subnet-file` allows it.
+    pub fn kept(&self, ending: &str) -> PathBuf {
+        beside(self.saved_subnet_file.as_ref().unwrap_or(&self.subnet_file), ending)
+    }
+}
+
+/// If `given` ends with a slash it is a directory, in which each network has a file named like its `subnet.env`.
+fn saved_subnet_file(given: &str, subnet_file: &Path) -> PathBuf {
+    match subnet_file.file_name() {
+        Some(name) if given.ends_with('/') => Path::new(given).join(name),
+        _ => PathBuf::from(given),
+    }
+}
+
+/// Runtimes read files with other extensions as the configuration of a single plugin, or ignore them.
+fn cni_conf(parsed: &Parsed) -> Result<Option<PathBuf>, UsageError> {
+    match parsed.value("cni-conf") {
+        Some(path) if !path.ends_with(".conflist") => Err(value(
+            "cni-conf",
+            path,
+            "must be a file that ends in .conflist, as /etc/cni/net.d/10-weft.conflist",
+        )),
+        path => Ok(path.map(PathBuf::from)),
+    }
+}
+
+fn text<'a>(parsed: &'a Parsed, name: &str) -> &'a str {
+    parsed.value(name).unwrap_or_default()
+}
+
+fn value(name: &'static str, value: &str, why: &str) -> UsageError {
+    UsageError::Value { name, value: value.to_owned(), why: why.to_owned() }
+}
+
+fn number(parsed: &Parsed, name: &'static str, max: u64) -> Result<u64, UsageError> {
+    let given = text(parsed, name);
+    match given.parse() {
+        Ok(n) if n <= max => Ok(n),
+        Ok(_) => Err(value(name, given, &format!("must be at most {max}"))),
+        // Go's words, which flanneld's users know.
+        Err(_) => Err(FlagError::no_number(name, given).into()),
+    }
+}
+
+fn tls(parsed: &Parsed) -> Result<TlsFiles, UsageError> {
+    let file = |name: &str| parsed.value(name).map(PathBuf::from);
+    let files = TlsFiles { ca: file("etcd-cafile"), cert: file("etcd-certfile"), key: file("etcd-keyfile") };
+    match (&files.cert, &files.key) {
+        (Some(_), None) => Err(UsageError::TlsPair { given: "etcd-certfile", missing: "etcd-keyfile" }),
+        (None, Some(_)) => Err(UsageError::TlsPair { given: "etcd-keyfile", missing: "etcd-certfile" }),
+        _ => Ok(files),
+    }
+}
+
+fn etcd_api(parsed: &Parsed) -> Result<EtcdApi, UsageError> {
+    match text(parsed, "etcd-api") {
+        "auto" => Ok(EtcdApi::Auto),
+        "2" => Ok(EtcdApi::V2),
+        "3" => Ok(EtcdApi::V3),
+        other => Err(value("etcd-api", other, "must be auto, 2 or 3")),
+    }
+}
+
+fn interface(parsed: &Parsed) -> Result<InterfaceChoice, UsageError> {
+    let regex = |text: &str| {
+        Regex::new(text).map_err(|e| value("iface-regex", text, &format!("not a regular expression: {e}")))
+    };
+    let can_reach = parsed.value("iface-can-reach");
+    Ok(InterfaceChoice {
+        names: parsed.values("iface").into_iter().map(str::to_owned).collect(),
+        regexes: parsed.values("iface-regex").into_iter().map(regex).collect::<Result<_, _>>()?,
+        can_reach: can_reach
+            .map(|s| s.parse().map_err(|_| value("iface-can-reach", s, "must be an IPv4 address")))
+            .transpose()?,
+    })
+}
+
+fn healthz(parsed: &Parsed) -> Result<Option<SocketAddr>, UsageError> {
+    let port = number(parsed, "healthz-port", u64::from(u16::MAX))?;
+    let ip = text(parsed, "healthz-ip");
+    let ip: IpAddr = ip.parse().map_err(|_| value("healthz-ip", ip, "must be an IP address"))?;
+    Ok(u16::try_from(port).ok().filter(|p| *p > 0).map(|p| SocketAddr::new(ip, p)))
+}
+
+fn logging(parsed: &Parsed) -> Result<(tracing::Level, LogFormat), UsageError> {
+    let level = text(parsed, "log-level");
+    let level: tracing::Level =
+        level.parse().map_err(|_| value("log-level", level, "must be error, warn, info, debug or trace"))?;
+    let level = level.max(match number(parsed, "v", u64::MAX)? {
+        0 => tracing::Level::ERROR,
+        1..=3 => tracing::Level::DEBUG,
+        _ => tracing::Level::TRACE,
+    });
+    match text(parsed, "log-format") {
+        "text" => Ok((level, LogFormat::Text)),
+        "json" => Ok((level, LogFormat::Json)),
+        other => Err(value("log-format", other, "must be text or json")),
+    }
+}
+
+/// Every setting, as the log shows it at the start: all but the password.
+fn settings(parsed: &Parsed) -> String {
+    let shown = FLAGS
+        .iter()
+        .filter(|flag| !["etcd-password", "filter-only", "names-only", "version"].contains(&flag.name));
+    let setting = |flag: &Flag| match flag.kind {
+        Kind::List => format!("{}={}", flag.name, parsed.values(flag.name).join(",")),
+        Kind::Bool | Kind::Value => format!("{}={}", flag.name, text(parsed, flag.name)),
+    };
+    shown.map(setting).collect::<Vec<_>>().join(" ")
+}
+
+impl fmt::Display for Config {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.settings)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests;

@@ -1,0 +1,209 @@
+//! `Backend` in the network config: which backend all hosts use, its options, and what follows from them.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use overlay_types::{Family, Routing, Vni, Wrapping};
+use serde_json::{Map, Value};
+
+use super::options::BackendError;
+use super::vxlan::{self, VxlanConfig};
+use super::wireguard::{self, Mode, WireGuardConfig};
+use crate::wire::gojson;
+use crate::wire::lease::{VXLAN, WIREGUARD};
+use crate::wire::mesh::turns::{IPIP_TURN, wireguard_turn};
+
+/// flannel's port for the backend `udp`.
+const UDP_PORT: u16 = 8285;
+
+/// A backend with its options in the network config.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum BackendConfig {
+    Vxlan(VxlanConfig),
+    WireGuard(WireGuardConfig),
+    /// `host-gw`: each host is the router to its containers, so all hosts must be in one LAN.
+    HostGw,
+    IpIp {
+        /// `DirectRouting`: no tunnel to hosts in the same LAN.
+        direct_routing: bool,
+    },
+    Udp {
+        port: u16,
+    },
+    /// `alloc`: subnets are leased and written to `subnet.env`, and the operator routes the packets.
+    Alloc,
+    /// As `alloc`, and each host keeps its own route in the cloud.
+    Cloud(CloudConfig),
+}
+
+/// The cloud whose routers carry the packets.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum CloudConfig {
+    /// `aws-vpc`, with the route tables in `RouteTableID`.
+    Aws {
+        tables: Vec<String>,
+    },
+    Gce,
+}
+
+impl CloudConfig {
+    /// Its `Backend.Type`.
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::Aws { .. } => "aws-vpc",
+            Self::Gce => "gce",
+        }
+    }
+
+    fn read_aws(options: &Map<String, Value>) -> Result<Self, BackendError> {
+        let given = match gojson::field(options, "RouteTableID") {
+            Some(Value::Array(several)) => several.iter().collect(),
+            one => Vec::from_iter(one.filter(|one| *one != "")),
+        };
+        // A filter of EC2 would take `*` for all tables.
+        let is_id = |id: &&str| {
+            id.strip_prefix("rtb-")
+                .is_some_and(|rest| !rest.is_empty() && rest.bytes().all(|it| it.is_ascii_alphanumeric()))
+        };
+        let tables: Option<BTreeSet<&str>> = given.into_iter().map(|id| id.as_str().filter(is_id)).collect();
+        let why = r#"RouteTableID: expected an id such as "rtb-0123abcd", or an array of them"#.to_owned();
+        let tables = tables.ok_or(BackendError::Options { backend: "VPC", why })?;
+        Ok(Self::Aws { tables: tables.into_iter().map(str::to_owned).collect() })
+    }
+}
+
+impl BackendConfig {
+    /// Parses the backend called `kind`, in lower case, with its `options`.
+    ///
+    /// # Errors
+    /// When there is none of this name, or an option is wrong.
+    pub(super) fn read(kind: &str, options: &Map<String, Value>) -> Result<Self, BackendError> {
+        match kind {
+            "vxlan" => VxlanConfig::read(options).map(Self::Vxlan),
+            "wireguard" => WireGuardConfig::read(options).map(Self::WireGuard),
+            "host-gw" => Ok(Self::HostGw),
+            "ipip" => Self::read_ipip(options),
+            "udp" => Self::read_udp(options),
+            "alloc" => Ok(Self::Alloc),
+            "aws-vpc" => CloudConfig::read_aws(options).map(Self::Cloud),
+            "gce" => Ok(Self::Cloud(CloudConfig::Gce)),
+            other if OTHERS.contains(&other) => Err(BackendError::Unsupported(kind.to_owned())),
+            _ => Err(BackendError::Unknown(kind.to_owned())),
+        }
+    }
+
+    fn read_ipip(options: &Map<String, Value>) -> Result<Self, BackendError> {
+        let direct_routing = gojson::boolean(options, "DirectRouting");
+        let direct_routing =
+            direct_routing.map_err(|e| BackendError::Options { backend: "ipip", why: e.to_string() })?;
+        Ok(Self::IpIp { direct_routing: direct_routing.unwrap_or_default() })
+    }
+
+    fn read_udp(options: &Map<String, Value>) -> Result<Self, BackendError> {
+        let wrong = |why: String| BackendError::Options { backend: "UDP", why };
+        let port = gojson::unsigned(options, "Port").map_err(|e| wrong(e.to_string()))?;
+        let port = u16::try_from(port.unwrap_or_default());
+        let port = port.map_err(|_| wrong("Port: must be 0 to 65535".to_owned()))?;
+        Ok(Self::Udp { port: if port == 0 { UDP_PORT } else { port } })
+    }
+
+    /// The `BackendType` of its hosts' leases.
+    pub fn lease_type(&self) -> &'static str {
+        match self {
+            Self::Vxlan(_) => VXLAN,
+            Self::WireGuard(_) => WIREGUARD,
+            Self::HostGw => "host-gw",
+            Self::IpIp { .. } => "ipip",
+            // Their leases do not say what they are.
+            Self::Udp { .. } | Self::Alloc | Self::Cloud(_) => "",
+        }
+    }
+
+    /// The VNI, which distinguishes the networks on one host.
+    pub fn vni(&self) -> Vni {
+        if let Self::Vxlan(vxlan) = self { vxlan.vni } else { Vni::DEFAULT }
+    }
+
+    /// How packets of this family are encapsulated.
+    pub fn wrapping(&self, family: Family) -> Wrapping {
+        match self {
+            Self::Vxlan(vxlan) => Wrapping::Udp(vxlan.udp_port()),
+            Self::WireGuard(wireguard) => Wrapping::Udp(wireguard.device(family).1),
+            Self::Udp { port } => Wrapping::Udp(*port),
+            Self::IpIp { .. } => Wrapping::IpInIp,
+            Self::HostGw | Self::Alloc | Self::Cloud(_) => Wrapping::Bare,
+        }
+    }
+
+    /// Whether its packets leave from the UDP port that they go to, so that firewalls take both directions for one flow.
+    pub fn is_one_flow(&self) -> bool {
+        matches!(self, Self::WireGuard(_) | Self::Udp { .. })
+    }
+
+    /// After how long a silence two hosts exchange [keepalives](crate::wire::mesh::turns); `None` if they need none.
+    pub fn keepalive_turn(&self) -> Option<Duration> {
+        match self {
+            // WireGuard's own keepalives get no answer, so nothing would show that they come often enough.
+            Self::WireGuard(wireguard) => wireguard_turn(wireguard.keepalive_s),
+            Self::IpIp { .. } => Some(IPIP_TURN),
+            Self::Vxlan(_) | Self::Udp { .. } | Self::HostGw | Self::Alloc | Self::Cloud(_) => None,
+        }
+    }
+
+    /// Which routes it needs between the hosts. The open data path says whether some packets bypass the tunnel.
+    pub fn routing(&self) -> Routing {
+        match self {
+            Self::HostGw => Routing::OneLan,
+            Self::Alloc => Routing::Operator,
+            Self::Cloud(_) => Routing::Cloud,
+            Self::Vxlan(_) | Self::WireGuard(_) | Self::IpIp { .. } | Self::Udp { .. } => Routing::Tunnel,
+        }
+    }
+
+    /// The bytes to subtract from `Backend.MTU` to get the containers' MTU; `None` if the backend has no such option.
+    pub fn below_mtu_option(&self, family: Family) -> Option<u16> {
+        match self {
+            Self::Vxlan(_) => Some(vxlan::overhead(family).1),
+            Self::WireGuard(_) => Some(wireguard::OVERHEAD.1),
+            Self::IpIp { .. } | Self::Udp { .. } | Self::HostGw | Self::Alloc | Self::Cloud(_) => None,
+        }
+    }
+
+    /// Why it cannot carry this family, and what to do; `None` if it can.
+    pub fn lacks(&self, family: Family) -> Option<&'static str> {
+        match self {
+            Self::Vxlan(vxlan) => vxlan.lacks(family),
+            Self::IpIp { .. } | Self::Udp { .. } | Self::Cloud(_) => no_ipv6(family),
+            Self::WireGuard(_) | Self::HostGw | Self::Alloc => None,
+        }
+    }
+
+    /// In a dual-stack network, the underlay families that can carry IPv6 containers' packets, in order of preference.
+    pub fn underlays_of_ipv6(&self) -> &'static [Family] {
+        let Self::WireGuard(wireguard) = self else { return &[Family::V6] };
+        match wireguard.mode {
+            Mode::Separate | Mode::Ipv6 => &[Family::V6],
+            Mode::Ipv4 => &[Family::V4],
+            Mode::Auto => &[Family::V6, Family::V4],
+        }
+    }
+
+    /// Whether one route covers the whole network, including addresses that the host reached by its default route.
+    pub fn takes_all(&self) -> bool {
+        matches!(self, Self::WireGuard(_) | Self::Udp { .. })
+    }
+
+    /// Whether it encrypts containers' packets.
+    pub fn is_encrypted(&self) -> bool {
+        matches!(self, Self::WireGuard(_))
+    }
+}
+
+/// [`BackendConfig::lacks`] for a backend that supports only IPv4.
+fn no_ipv6(family: Family) -> Option<&'static str> {
+    let why = "the network's backend carries no IPv6 packets: set Backend.Type to \"vxlan\", \"wireguard\" or \"host-gw\" in the network config";
+    (family == Family::V6).then_some(why)
+}
+
+/// flannel's backends that overlayd refuses. The README says why.
+const OTHERS: [&str; 4] = ["extension", "ipsec", "ali-vpc", "tencent-vpc"];

@@ -1,0 +1,296 @@
+//! The network config, the JSON at `<prefix>/config`. It is checked as flannel v0.10 checks it: the same defaults, the
+//! same order, the same error texts.
+//!
+//! Departures: `Network` is required, and must be a range that containers can use (given `{}`, flannel v0.10 leases from
+//! 0.0.1.0 upwards; newer flannels require it too). An option that overlayd does not support is refused by name. The default
+//! backend is `vxlan`, where flannel's is `udp`.
+
+mod backend;
+mod options;
+pub mod vxlan;
+pub mod wireguard;
+
+use std::net::IpAddr;
+
+use overlay_types::{DatapathChoice, Family, Subnet, TypeError, Wrapping, number};
+use serde_json::{Map, Value};
+
+pub use self::backend::{BackendConfig, CloudConfig};
+use self::options::BackendError;
+use crate::wire::gojson;
+pub(crate) use crate::wire::gojson::JsonError;
+
+/// The checked configuration of the whole overlay network.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NetworkConfig {
+    /// The IPv4 network; the IPv6 network if there is only that.
+    pub network: Subnet,
+    /// Where in it subnets are leased, and how large they are.
+    pub range: Range,
+    /// The IPv6 network and its range of subnets, if the network is dual-stack.
+    pub ipv6: Option<(Subnet, Range)>,
+    pub backend: BackendConfig,
+    /// `Backend.Datapath`.
+    pub datapath: Option<DatapathChoice>,
+    /// Whether `Backend` is missing, so that `vxlan` is only our default.
+    pub is_backend_missing: bool,
+    /// `EnableNFTables`: keep the packet filter rules with nftables even where `iptables` is installed.
+    pub nftables: bool,
+    /// `Isolate`: a container without the label `weft.allow` admits only its own project.
+    pub is_isolated: bool,
+}
+
+impl NetworkConfig {
+    /// The networks of both families.
+    pub fn networks(&self) -> impl Iterator<Item = Subnet> {
+        [Some(self.network), self.ipv6.map(|(network, _)| network)].into_iter().flatten()
+    }
+
+    /// How packets travel between the hosts, for each of the [networks](Self::networks).
+    pub fn wrappings(&self) -> Vec<Wrapping> {
+        self.networks().map(|network| self.backend.wrapping(network.family())).collect()
+    }
+}
+
+/// Why a configuration cannot be used.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ConfigError {
+    #[error(transparent)]
+    Json(#[from] JsonError),
+    /// `Network` is not `a.b.c.d/len`.
+    #[error(transparent)]
+    Network(#[from] TypeError),
+    /// `Network` or `IPv6Network` is missing.
+    #[error("please define a correct {0} parameter in the flannel config")]
+    NoNetwork(&'static str),
+    #[error("EnableIPv4 and EnableIPv6 are both false: turn on one of them in the network config")]
+    NoFamily,
+    /// The network includes addresses that the host needs for something else, or is far too large.
+    #[error("{key} {network} {why}; choose one that is free for containers, such as {}", example(network.family()))]
+    NotForContainers { key: &'static str, network: Subnet, why: String },
+    /// `SubnetLen` leaves no room for two hosts.
+    #[error("{0} must be less than /{1}")]
+    SubnetLenTooLong(&'static str, u8),
+    #[error("{0} must be able to accommodate at least four subnets")]
+    TooFewSubnets(&'static str),
+    /// No `SubnetLen` can be chosen.
+    #[error("{0} is too small. Minimum useful network prefix is /{1}")]
+    NetworkTooSmall(&'static str, u8),
+    /// `SubnetMin` or `SubnetMax` is outside `Network`.
+    #[error("{0} is not in the range of the Network")]
+    OutsideNetwork(&'static str),
+    /// `SubnetMin` or `SubnetMax` has bits below the subnet's length.
+    #[error("{0} is not on a SubnetLen boundary: {1}")]
+    NotAligned(&'static str, IpAddr),
+    /// `Backend` is not an object.
+    #[error("error decoding Backend property of config: {0}")]
+    BackendNotObject(&'static str),
+    #[error(transparent)]
+    Backend(#[from] BackendError),
+    /// An option that flannel has and we do not.
+    #[error("{0} is not supported by overlayd; remove it from the network config")]
+    Unsupported(&'static str),
+}
+
+impl ConfigError {
+    /// Whether waiting for a better configuration is pointless: flannel exits on these and waits on all others.
+    pub fn is_fatal(&self) -> bool {
+        matches!(self, Self::Backend(_))
+    }
+}
+
+impl NetworkConfig {
+    /// Parses and checks the value of the config key.
+    ///
+    /// # Errors
+    /// The first rule that is broken, in flannel's order and words. [`ConfigError::is_fatal`] tells whether to wait.
+    pub fn parse(text: &str) -> Result<Self, ConfigError> {
+        let map = gojson::object(text)?;
+        // Go decodes the whole object before any rule is checked, so wrong types come first.
+        let (of_ipv4, of_ipv6) = (FamilyKeys::read(&map, &IPV4)?, FamilyKeys::read(&map, &IPV6)?);
+        let ipv4 = gojson::boolean(&map, "EnableIPv4")?.unwrap_or(true);
+        let ipv6 = gojson::boolean(&map, "EnableIPv6")?.unwrap_or(false);
+        let nftables = gojson::boolean(&map, "EnableNFTables")?.unwrap_or(false);
+        let is_isolated = gojson::boolean(&map, "Isolate")?.unwrap_or(false);
+
+        let ipv4 = ipv4.then(|| of_ipv4.check()).transpose()?;
+        let ipv6 = ipv6.then(|| of_ipv6.check()).transpose()?;
+        let ((network, range), ipv6) = match (ipv4, ipv6) {
+            (Some(ipv4), ipv6) => (ipv4, ipv6),
+            (None, Some(ipv6)) => (ipv6, None),
+            (None, None) => return Err(ConfigError::NoFamily),
+        };
+        let is_backend_missing = gojson::field(&map, "Backend").is_none();
+        let (backend, datapath) = backend(&map)?;
+        Ok(Self { network, range, ipv6, backend, datapath, is_backend_missing, nftables, is_isolated })
+    }
+}
+
+/// The shortest prefix of a network: that of the largest private range, 10.0.0.0/8. The packet filter rules cover the whole
+/// network, so with a larger one they would accept and masquerade foreign traffic.
+const MIN_NETWORK_LEN: u8 = 8;
+
+fn example(family: Family) -> &'static str {
+    match family {
+        Family::V4 => "172.17.0.0/16",
+        Family::V6 => "fd00:17::/48",
+    }
+}
+
+fn not_for_containers(network: Subnet) -> Option<String> {
+    let special = [
+        ("224.0.0.0/4", "multicast addresses"),
+        ("169.254.0.0/16", "link-local addresses"),
+        ("127.0.0.0/8", "loopback addresses"),
+        ("0.0.0.0/8", "addresses that no host can have"),
+        ("ff00::/8", "multicast addresses"),
+        ("fe80::/10", "link-local addresses"),
+        ("::/8", "addresses that no host can have"),
+    ];
+    for (taken, what) in special {
+        if taken.parse().is_ok_and(|taken: Subnet| taken.overlaps(network)) {
+            return Some(format!("has {what} ({taken})"));
+        }
+    }
+    (network.len() < MIN_NETWORK_LEN).then(|| format!("is larger than a /{MIN_NETWORK_LEN}"))
+}
+
+/// The names of a family's keys, and how long its subnets are.
+struct FamilyNames {
+    family: Family,
+    network: &'static str,
+    subnet_len: &'static str,
+    subnet_min: &'static str,
+    subnet_max: &'static str,
+    /// The default length of a host's subnet, if the network is large enough.
+    usual_len: u8,
+}
+
+const IPV4: FamilyNames = FamilyNames {
+    family: Family::V4,
+    network: "Network",
+    subnet_len: "SubnetLen",
+    subnet_min: "SubnetMin",
+    subnet_max: "SubnetMax",
+    usual_len: 24,
+};
+
+const IPV6: FamilyNames = FamilyNames {
+    family: Family::V6,
+    network: "IPv6Network",
+    subnet_len: "IPv6SubnetLen",
+    subnet_min: "IPv6SubnetMin",
+    subnet_max: "IPv6SubnetMax",
+    usual_len: 64,
+};
+
+/// The unchecked values that the config has for one family.
+struct FamilyKeys {
+    names: &'static FamilyNames,
+    network: Option<Subnet>,
+    subnet_len: Option<u64>,
+    min: Option<IpAddr>,
+    max: Option<IpAddr>,
+}
+
+impl FamilyKeys {
+    fn read(map: &Map<String, Value>, names: &'static FamilyNames) -> Result<Self, ConfigError> {
+        let network = gojson::string(map, names.network)?.filter(|text| !text.is_empty());
+        let network = network.map(|text| match text.parse::<Subnet>() {
+            Ok(network) if network.family() != names.family => Err(TypeError::Cidr(text)),
+            parsed => parsed,
+        });
+        let bound = |name| -> Result<Option<IpAddr>, JsonError> {
+            let address = match names.family {
+                Family::V4 => gojson::ipv4(map, name)?.map(IpAddr::from),
+                Family::V6 => gojson::ipv6(map, name)?.map(IpAddr::from),
+            };
+            Ok(address.filter(|ip| !ip.is_unspecified()))
+        };
+        Ok(Self {
+            names,
+            network: network.transpose()?,
+            subnet_len: gojson::unsigned(map, names.subnet_len)?.filter(|len| *len > 0),
+            min: bound(names.subnet_min)?,
+            max: bound(names.subnet_max)?,
+        })
+    }
+
+    /// The network, and where in it subnets are leased.
+    fn check(&self) -> Result<(Subnet, Range), ConfigError> {
+        let key = self.names.network;
+        let network = self.network.filter(|n| n.len() > 0).ok_or(ConfigError::NoNetwork(key))?;
+        let range = self.range(network)?;
+        match not_for_containers(network) {
+            Some(why) => Err(ConfigError::NotForContainers { key, network, why }),
+            None => Ok((network, range)),
+        }
+    }
+
+    fn range(&self, network: Subnet) -> Result<Range, ConfigError> {
+        let FamilyNames { family, usual_len, network: key, .. } = *self.names;
+        let longest = family.bits() - 2;
+        let too_long = ConfigError::SubnetLenTooLong(self.names.subnet_len, longest + 1);
+        let len = match self.subnet_len {
+            Some(len) if len > u64::from(longest) => return Err(too_long),
+            Some(len) if len < u64::from(network.len()) + 2 => return Err(ConfigError::TooFewSubnets(key)),
+            Some(len) => u8::try_from(len).map_err(|_| too_long)?,
+            None if network.len() > longest - 2 => {
+                return Err(ConfigError::NetworkTooSmall(key, longest - 2));
+            }
+            None => usual_len.max(network.len() + 2),
+        };
+        let bounds = [(self.names.subnet_min, self.min), (self.names.subnet_max, self.max)];
+        for (name, bound) in bounds {
+            if bound.is_some_and(|ip| !network.contains(ip)) {
+                return Err(ConfigError::OutsideNetwork(name));
+            }
+        }
+        // The first subnet is skipped, as flannel does: its base is the network's own address.
+        let size = 1u128 << (family.bits() - len);
+        let min = self.min.unwrap_or_else(|| family.address(number(network.base()) + size));
+        let max = self.max.unwrap_or_else(|| family.address(number(network.last()) - (size - 1)));
+        for (name, bound) in [(self.names.subnet_min, min), (self.names.subnet_max, max)] {
+            if Subnet::new(bound, len).is_none() {
+                return Err(ConfigError::NotAligned(name, bound));
+            }
+        }
+        Ok(Range { min, max, len })
+    }
+}
+
+fn backend(map: &Map<String, Value>) -> Result<(BackendConfig, Option<DatapathChoice>), ConfigError> {
+    let options = match gojson::field(map, "Backend") {
+        None => return Ok((BackendConfig::read("vxlan", &Map::new())?, None)),
+        Some(Value::Object(options)) => options,
+        Some(other) => return Err(ConfigError::BackendNotObject(gojson::kind(other))),
+    };
+    let kind = gojson::string(options, "Type")
+        .map_err(|_| ConfigError::BackendNotObject("a Type that is not a string"))?
+        .unwrap_or_default()
+        .to_lowercase();
+    let backend = BackendConfig::read(&kind, options)?;
+    Ok((backend, options::datapath(options, "the")?))
+}
+
+/// Where subnets may be leased: bases from `min` to `max` (both included), all of prefix length `len`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Range {
+    /// First base that may be leased, aligned to `len`.
+    pub min: IpAddr,
+    /// Last base that may be leased, aligned to `len`.
+    pub max: IpAddr,
+    /// Prefix length of every subnet.
+    pub len: u8,
+}
+
+impl Range {
+    /// Whether a lease of `subnet` fits the configuration of today: same length, base within the range.
+    pub fn fits(&self, subnet: Subnet) -> bool {
+        subnet.len() == self.len && (self.min..=self.max).contains(&subnet.base())
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests;

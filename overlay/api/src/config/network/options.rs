@@ -1,0 +1,43 @@
+//! What the options of all backends share: their errors, and the key `Datapath`.
+
+use overlay_types::{DatapathChoice, TypeError};
+use serde_json::{Map, Value};
+
+use crate::wire::config_keys::likely_backend;
+use crate::wire::gojson;
+
+/// Why the network config's `Backend` cannot be used.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum BackendError {
+    /// A backend of flannel that overlayd does not support.
+    #[error(
+        "Error fetching backend: backend type {0} is not supported by overlayd; set Backend.Type to \"vxlan\" or \"wireguard\""
+    )]
+    Unsupported(String),
+    /// A backend that flannel does not have either.
+    #[error("Error fetching backend: unknown backend type: {0}; set Backend.Type to {advice}", advice = advice(.0))]
+    Unknown(String),
+    /// One of its options is wrong.
+    #[error("error decoding {backend} backend config: {why}")]
+    Options { backend: &'static str, why: String },
+}
+
+/// What to write instead of an unknown `Backend.Type`.
+fn advice(given: &str) -> String {
+    let any = || r#""vxlan", or to "wireguard" for encryption"#.to_owned();
+    likely_backend(given).map_or_else(any, |likely| format!("{likely:?}"))
+}
+
+/// Reads `Datapath`, which every backend has. flannel ignores the key, so hosts of both kinds can share one config.
+///
+/// # Errors
+/// When the value is invalid.
+pub(super) fn datapath(
+    options: &Map<String, Value>,
+    backend: &'static str,
+) -> Result<Option<DatapathChoice>, BackendError> {
+    let wrong = |why| BackendError::Options { backend, why };
+    let text = gojson::string(options, "Datapath").map_err(|error| wrong(error.to_string()))?;
+    let choice = text.filter(|text| !text.is_empty()).map(|text| text.parse()).transpose();
+    choice.map_err(|error: TypeError| wrong(format!("Datapath: {error}")))
+}

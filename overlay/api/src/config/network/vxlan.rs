@@ -1,0 +1,97 @@
+//! The options of the backend `vxlan` in the network config.
+
+use overlay_types::vxlan::LINUX_PORT;
+use overlay_types::{DatapathChoice, Family, IPV6_MORE_BYTES, Mtu, VXLAN_OVERHEAD_BYTES, Vni};
+use serde_json::{Map, Value};
+
+use super::options::{BackendError, datapath};
+use crate::wire::gojson;
+
+/// Options of the `vxlan` backend.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct VxlanConfig {
+    /// `VNI`, 1 unless given.
+    pub vni: Vni,
+    /// `Port`, UDP; `None` (0 or absent) leaves it to the kernel, which means 8472.
+    pub port: Option<u16>,
+    /// `GBP`: the group based policy extension.
+    pub gbp: bool,
+    /// `Learning`: let the device learn from what it receives (flannel 0.12 and later).
+    pub learning: bool,
+    /// `MTU` of the external interface, where it should not be the interface's own (newer flannels).
+    pub mtu: Option<Mtu>,
+    /// `Datapath`: what carries packets on hosts without the flag `-datapath`.
+    pub datapath: Option<DatapathChoice>,
+    /// `DirectRouting`: no tunnel to hosts in the same LAN.
+    pub direct_routing: bool,
+}
+
+impl VxlanConfig {
+    /// What a config without options comes to.
+    pub const DEFAULT: Self = Self {
+        vni: Vni::DEFAULT,
+        port: None,
+        gbp: false,
+        learning: false,
+        mtu: None,
+        datapath: None,
+        direct_routing: false,
+    };
+
+    /// The UDP port that this comes to.
+    pub fn udp_port(&self) -> u16 {
+        self.port.unwrap_or(LINUX_PORT)
+    }
+
+    /// Why it cannot carry this family, and what to do; `None` if it can.
+    pub(super) fn lacks(&self, family: Family) -> Option<&'static str> {
+        let is_too_long = device_name(self.vni, family).len() > LONGEST_NAME;
+        is_too_long.then_some(
+            "the name of the IPv6 device, flannel-v6.<VNI>, is too long for the kernel: set a Backend.VNI below 10000 in the network config",
+        )
+    }
+
+    /// Reads them from the network config.
+    pub(super) fn read(options: &Map<String, Value>) -> Result<Self, BackendError> {
+        let wrong =
+            |e: &dyn std::fmt::Display| BackendError::Options { backend: "VXLAN", why: e.to_string() };
+        let unsigned = |name| gojson::unsigned(options, name).map_err(|e| wrong(&e));
+        let boolean =
+            |name| gojson::boolean(options, name).map(Option::unwrap_or_default).map_err(|e| wrong(&e));
+
+        let vni =
+            unsigned("VNI")?.map(Vni::try_from).transpose().map_err(|e| wrong(&e))?.unwrap_or(Vni::DEFAULT);
+        let port = unsigned("Port")?
+            .map(u16::try_from)
+            .transpose()
+            .map_err(|_| wrong(&"Port: must be 0 to 65535"))?;
+        let mtu =
+            unsigned("MTU")?.filter(|m| *m > 0).map(Mtu::try_from).transpose().map_err(|e| wrong(&e))?;
+        let datapath = datapath(options, "VXLAN")?;
+        Ok(Self {
+            vni,
+            port: port.filter(|p| *p > 0),
+            gbp: boolean("GBP")?,
+            learning: boolean("Learning")?,
+            mtu,
+            datapath,
+            direct_routing: boolean("DirectRouting")?,
+        })
+    }
+}
+
+/// The name of the encapsulation, and the bytes that its headers take.
+pub fn overhead(family: Family) -> (&'static str, u16) {
+    let of_ip = if family == Family::V6 { IPV6_MORE_BYTES } else { 0 };
+    ("VXLAN", VXLAN_OVERHEAD_BYTES + of_ip)
+}
+
+/// The kernel's limit for the name of a network device.
+const LONGEST_NAME: usize = 15;
+
+pub fn device_name(vni: Vni, family: Family) -> String {
+    match family {
+        Family::V4 => format!("flannel.{vni}"),
+        Family::V6 => format!("flannel-v6.{vni}"),
+    }
+}

@@ -1,0 +1,71 @@
+//! Parses the label `weft.allow`, which lists the clients that may connect to a container.
+
+use std::net::IpAddr;
+
+use super::{Label, Name};
+use crate::names::ZONE;
+use crate::wire::mesh::reach::{InvalidPort, Port, Protocol};
+
+/// The server's port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Ports {
+    /// Also protocols without ports.
+    All,
+    Range(Protocol, u16, u16),
+    /// The id of a set of named ports. Only a NetworkPolicy can name a port.
+    Named(u64),
+}
+
+/// Whom an entry of a label admits.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub enum Who {
+    Everybody,
+    Hosts,
+    /// A project, a service such as `web.shop`, or a container.
+    Named(Name),
+    /// Only the project of this name.
+    Project(String),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidLabel {
+    #[error("it has more than {} characters", Label::LONGEST)]
+    TooLong,
+    #[error("{0:?} is no project, service or container; put commas between them")]
+    Name(String),
+    #[error("in {0:?}, {InvalidPort}")]
+    Port(String),
+}
+
+/// Reads `shop, traefik.edge:8080, monitor:9100-9110/udp`.
+pub fn parse(label: &Label) -> Result<Vec<(Who, Ports)>, InvalidLabel> {
+    let entry = |text: &str| {
+        let (name, ports) = text.split_once(':').map_or((text, None), |(name, ports)| (name, Some(ports)));
+        let name = name.strip_suffix(ZONE).and_then(|name| name.strip_suffix('.')).unwrap_or(name);
+        let who = match name {
+            "*" => Who::Everybody,
+            "hosts" => Who::Hosts,
+            _ if name.parse::<IpAddr>().is_ok() => return Err(InvalidLabel::Name(name.to_owned())),
+            _ => Who::Named(name.parse().map_err(|_| InvalidLabel::Name(name.to_owned()))?),
+        };
+        let ports =
+            ports.map_or(Some(Ports::All), range).ok_or_else(|| InvalidLabel::Port(text.to_owned()))?;
+        Ok((who, ports))
+    };
+    if label.as_str().len() > Label::LONGEST {
+        return Err(InvalidLabel::TooLong);
+    }
+    label.as_str().split(',').map(str::trim).filter(|text| !text.is_empty()).map(entry).collect()
+}
+
+/// Whether overlayd can read this value of the label.
+pub fn is_readable(label: &Label) -> bool {
+    parse(label).is_ok()
+}
+
+fn range(text: &str) -> Option<Ports> {
+    let (first, last) = text.split_once('-').map_or((None, text), |(first, last)| (Some(first), last));
+    let Port { protocol, number: last } = last.parse().ok()?;
+    let first = first.map_or(Some(last), |first| first.parse().ok())?;
+    (1..=last).contains(&first).then_some(Ports::Range(protocol, first, last))
+}

@@ -1,0 +1,323 @@
+//! Decides which subnets the overlay must leave to this host, because the host reaches something else there. No I/O:
+//! [`overlay::host::kernel`] reads what the host reaches.
+//!
+//! The kernel uses the most specific route. So an overlay subnet *hides* whatever this host reached by a route that is
+//! equally or less specific. More specific routes keep working.
+//!
+//! | what the host reaches | a new subnet for this host | the subnet it has already | another host's subnet |
+//! |---|---|---|---|
+//! | the network of an interface | must not overlap it | may contain it: containers' networks are there | must not overlap it |
+//! | a network by a route | must not overlap it | may contain it | may contain it |
+//! | a member of the store | must not contain it | must not contain it | must not contain it |
+//! | its subnet of another overlay network | must not overlap it | must not overlap it | must not overlap it |
+//! | another host's subnet of another overlay network | must not overlap it | may contain it | must not overlap it |
+//!
+//! The addresses of the overlay's other hosts are protected by [`overlay::leases::lease`].
+//!
+//! An interface may also be in a network that is larger than the overlay network and covers it, such as 10.0.0.0/8. No new
+//! subnet is leased then. But an existing cluster keeps running: a host keeps its subnet or takes a reserved one, and
+//! reaches its peers, unless a subnet contains an address that is known to be in use.
+//!
+//! Three things are ignored. A route that is larger than the overlay network and covers it (the default route, or an
+//! aggregate), because the overlay was placed inside it on purpose. The devices of flannel networks, except for the subnets
+//! of networks that are running. And the container runtime's bridge while it still has its default address.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::IpAddr;
+
+use overlay_types::{Peer, Subnet};
+
+use crate::runtimes::is_runtime_bridge;
+use crate::runtimes::slices::has_size_of_slice;
+
+/// Something that this host reaches without the overlay.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Reached {
+    pub network: Subnet,
+    /// The interface that leads there.
+    pub interface: String,
+    pub by: ReachedBy,
+}
+
+/// How this host reaches a network.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ReachedBy {
+    /// The interface has an address in it.
+    Address {
+        /// Whether the interface is a bridge with the network's first address, as a containers' gateway is.
+        is_gateway: bool,
+    },
+    /// By a route: via this next hop, or directly through the interface.
+    Route(Option<IpAddr>),
+    /// It is the address of a member of the store.
+    Store,
+    /// It is this host's subnet in another overlay network.
+    Overlay,
+    /// It is another host's subnet in another overlay network of this host.
+    OverlayPeer,
+    /// It is the address of this host or of a router, in the interface's network.
+    Host,
+}
+
+impl fmt::Display for Reached {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { network, interface, by } = self;
+        match by {
+            ReachedBy::Address { .. } => write!(f, "{network}, the network of interface {interface}"),
+            ReachedBy::Route(Some(gateway)) => write!(f, "{network}, which this host reaches via {gateway}"),
+            ReachedBy::Route(None) => write!(f, "{network}, which this host reaches through {interface}"),
+            ReachedBy::Store => write!(f, "{}, an address of the store", network.base()),
+            ReachedBy::Overlay => write!(
+                f,
+                "{}, in this host's subnet of another overlay network ({interface})",
+                network.base()
+            ),
+            ReachedBy::OverlayPeer => {
+                write!(f, "{network}, another host's subnet in another overlay network ({interface})")
+            }
+            ReachedBy::Host => {
+                write!(f, "{}, an address in the network of interface {interface}", network.base())
+            }
+        }
+    }
+}
+
+impl Reached {
+    fn is_runtime_bridge(&self) -> bool {
+        is_runtime_bridge(&self.interface)
+    }
+}
+
+/// Whether an interface belongs to a flannel network: ours, or another one.
+pub fn is_overlay_device(name: &str) -> bool {
+    name.starts_with("flannel") || name.starts_with("weft.")
+}
+
+/// The host's own networks and addresses that lie inside the overlay network.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct HostNetworks {
+    inside: Vec<Reached>,
+    /// Networks of interfaces that are larger than the overlay network and cover it.
+    covering: Vec<Reached>,
+    /// The broadcast addresses of the interfaces.
+    broadcast: BTreeMap<IpAddr, String>,
+    /// Other hosts' subnets in other overlay networks. There may be thousands; they do not overlap each other.
+    elsewhere: BTreeMap<Subnet, Reached>,
+}
+
+impl HostNetworks {
+    /// Keeps those entries of `reached` that concern the overlay `network`.
+    pub fn new(network: Subnet, reached: impl IntoIterator<Item = Reached>) -> Self {
+        let reached: Vec<Reached> = reached.into_iter().collect();
+        let everybody = |r: &Reached| {
+            let is_shared = matches!(r.by, ReachedBy::Address { .. }) && r.network.len() <= 30;
+            is_shared.then(|| (r.network.last(), r.interface.clone()))
+        };
+        let broadcast = reached.iter().filter_map(everybody).collect();
+        let matters = |r: &Reached| {
+            let is_in_overlay = is_overlay_device(&r.interface)
+                && !matches!(r.by, ReachedBy::Overlay | ReachedBy::OverlayPeer)
+                || r.by == ReachedBy::Store && r.is_runtime_bridge();
+            r.network.overlaps(network) && !is_in_overlay
+        };
+        let reached = reached.into_iter().filter(matters);
+        let (elsewhere, reached): (BTreeSet<Reached>, _) =
+            reached.partition(|r| r.by == ReachedBy::OverlayPeer);
+        let elsewhere = elsewhere.into_iter().map(|r| (r.network, r)).collect();
+        let covers = |r: &Reached| r.network != network && r.network.contains_subnet(network);
+        let is_address = |r: &Reached| matches!(r.by, ReachedBy::Address { .. });
+        let covering: Vec<Reached> = reached
+            .iter()
+            .filter(|r| covers(r) && is_address(r) && !r.is_runtime_bridge())
+            .cloned()
+            .collect();
+        let in_covering = |r: &Reached| covering.iter().any(|c| c.interface == r.interface);
+        let routers = reached.iter().filter_map(|r| match r.by {
+            ReachedBy::Route(Some(gateway)) if network.contains(gateway) => Some(Reached {
+                network: Subnet::host(gateway),
+                interface: r.interface.clone(),
+                by: ReachedBy::Host,
+            }),
+            _ => None,
+        });
+        let hosts =
+            reached.iter().filter(|r| r.by == ReachedBy::Host).cloned().chain(routers).filter(in_covering);
+        let networks = |r: &&Reached| match r.by {
+            ReachedBy::Address { .. } => !covering.contains(r),
+            ReachedBy::Route(_) => !covers(r),
+            ReachedBy::Overlay => true,
+            ReachedBy::Store | ReachedBy::OverlayPeer | ReachedBy::Host => false,
+        };
+        let networks: Vec<&Reached> = reached.iter().filter(networks).collect();
+        // A store member inside one of these networks is protected with that network.
+        let is_alone = |r: &&Reached| {
+            let holds = |n: &Reached| n.network.contains_subnet(r.network) && !n.is_runtime_bridge();
+            r.by == ReachedBy::Store && !networks.iter().any(|n| holds(n))
+        };
+        let members = reached.iter().filter(is_alone).cloned();
+        let inside: BTreeSet<Reached> =
+            networks.iter().copied().cloned().chain(members).chain(hosts).collect();
+        Self { inside: inside.into_iter().collect(), covering, broadcast, elsewhere }
+    }
+
+    /// Other hosts' subnets in other overlay networks of this host, which a new subnet must not overlap either.
+    pub fn elsewhere(&self) -> impl Iterator<Item = Subnet> {
+        self.elsewhere.keys().copied()
+    }
+
+    fn is_elsewhere(&self, subnet: Subnet) -> Option<&Reached> {
+        let nearest = [self.elsewhere.range(..=subnet).next_back(), self.elsewhere.range(subnet..).next()];
+        nearest.into_iter().flatten().map(|(_, reached)| reached).find(|r| r.network.overlaps(subnet))
+    }
+
+    /// What a new subnet for this host must not overlap.
+    pub fn taken(&self) -> impl Iterator<Item = &Reached> {
+        self.covering.iter().chain(self.inside.iter().filter(|r| !r.is_runtime_bridge()))
+    }
+
+    /// The address of a store member that lies inside the overlay network and has no specific route.
+    pub fn lone_member(&self) -> Option<IpAddr> {
+        self.inside.iter().find(|r| r.by == ReachedBy::Store).map(|r| r.network.base())
+    }
+
+    /// A network of the host that lies inside the overlay network but outside `own`, this host's subnet.
+    pub fn inside_besides(&self, own: Subnet) -> Option<&Reached> {
+        self.taken().find(|reached| !own.contains_subnet(reached.network))
+    }
+
+    /// The subnet that this host had before `own`, if a runtime's bridge still has it. Containers use it until the runtime
+    /// is restarted.
+    pub fn former(&self, own: Subnet) -> Option<Subnet> {
+        // The runtime's default network has another size, and the runtime masquerades it itself.
+        let is_ours = |network: &Subnet| network.len() == own.len() || has_size_of_slice(*network, own.len());
+        let ours = self.of_runtime_bridges().filter(is_ours);
+        ours.filter_map(|network| Subnet::containing(network.base(), own.len())).find(|subnet| *subnet != own)
+    }
+
+    /// Whether the runtimes' bridges have [slices](crate::runtimes::slices) of the subnet `own`.
+    pub fn is_divided(&self, own: Subnet) -> bool {
+        self.of_runtime_bridges()
+            .any(|network| own.contains_subnet(network) && has_size_of_slice(network, own.len()))
+    }
+
+    fn of_runtime_bridges(&self) -> impl Iterator<Item = Subnet> {
+        self.inside.iter().filter(|r| r.is_runtime_bridge()).map(|r| r.network)
+    }
+
+    /// Networks of interfaces that are larger than the overlay network and cover it.
+    pub fn covering(&self) -> &[Reached] {
+        &self.covering
+    }
+
+    /// Says what the overlay `network` overlaps outside `own`, this host's subnet. Where subnets `are_assigned`, as in Kubernetes, the
+    /// network config alone cannot move the pods. A route to one of the `peers` via that peer is no overlap: flanneld has left it.
+    pub fn overlaps(
+        &self,
+        network: Subnet,
+        own: Subnet,
+        peers: &BTreeMap<Subnet, Peer>,
+        are_assigned: bool,
+    ) -> Vec<String> {
+        const NAMED: usize = 3;
+        let (effect, cure) = if are_assigned {
+            (
+                "pods may get these addresses too. If flanneld has left that route to a deleted Node, remove it with `ip route del`",
+                "Otherwise give the cluster a pod network that no host uses",
+            )
+        } else {
+            ("no subnets are leased there", "Write a Network that no host uses to the network config")
+        };
+        let covered = if are_assigned { "Give the cluster a pod network that no host uses" } else { cure };
+        let inside = self.covering.iter().map(|covering| {
+            format!(
+                "the overlay network {network} lies inside {covering}: machines there that have the address of a container cannot be \
+                 reached. {covered}"
+            )
+        });
+        let leads_to_peer = |r: &Reached| {
+            peers.get(&r.network).is_some_and(|peer| r.by == ReachedBy::Route(Some(peer.public_ip)))
+        };
+        let others = self
+            .taken()
+            .filter(|r| !own.contains_subnet(r.network) && !self.covering.contains(r) && !leads_to_peer(r));
+        let others: Vec<String> = others.take(NAMED + 1).map(ToString::to_string).collect();
+        let overlapping = (!others.is_empty()).then(|| {
+            let more = if others.len() > NAMED { ", and others" } else { "" };
+            let named = others[..others.len().min(NAMED)].join("; ");
+            format!("the overlay network {network} overlaps {named}{more}: {effect}. {cure}")
+        });
+        inside.chain(overlapping).collect()
+    }
+
+    /// The network that this host would lose by giving the subnet `own` to a container bridge.
+    pub fn hidden_by_own(&self, own: Subnet) -> Option<&Reached> {
+        self.inside.iter().filter(|r| !r.is_runtime_bridge()).find(|r| match r.by {
+            ReachedBy::Address { is_gateway } => {
+                r.network.contains_subnet(own) && !(is_gateway && r.network == own)
+            }
+            ReachedBy::Route(gateway) => {
+                // Containers may be attached by a route instead of a bridge.
+                r.network.contains_subnet(own) && !(gateway.is_none() && r.network == own)
+            }
+            ReachedBy::Store | ReachedBy::Overlay | ReachedBy::OverlayPeer | ReachedBy::Host => {
+                own.contains(r.network.base())
+            }
+        })
+    }
+
+    /// Whether containers use the subnet `own`: through a bridge with its first address, through smaller networks, or
+    /// through routes.
+    pub fn has_containers(&self, own: Subnet) -> bool {
+        self.inside.iter().any(|r| {
+            let is_theirs = match r.by {
+                ReachedBy::Address { is_gateway } => is_gateway || r.network != own,
+                ReachedBy::Route(gateway) => gateway.is_none(),
+                ReachedBy::Store | ReachedBy::Overlay | ReachedBy::OverlayPeer | ReachedBy::Host => false,
+            };
+            is_theirs && own.contains_subnet(r.network)
+        })
+    }
+
+    /// The network that this host would lose by adding a route to a peer's `subnet`.
+    pub fn hidden_by_peer(&self, subnet: Subnet, peer: &Peer) -> Option<&Reached> {
+        let inside = self.inside.iter().find(|r| match r.by {
+            // Until dockerd is restarted with our options, docker0 has its default network, which may cover the overlay
+            // network.
+            ReachedBy::Address { .. } if r.is_runtime_bridge() => subnet.contains_subnet(r.network),
+            ReachedBy::Address { .. } => r.network.overlaps(subnet),
+            // A route via the peer itself is a leftover of flannel's `host-gw` backend.
+            ReachedBy::Route(gateway) => r.network.contains_subnet(subnet) && gateway != Some(peer.public_ip),
+            ReachedBy::Store | ReachedBy::Overlay | ReachedBy::OverlayPeer | ReachedBy::Host => {
+                subnet.contains(r.network.base())
+            }
+        });
+        inside.or_else(|| self.is_elsewhere(subnet))
+    }
+
+    /// The host's own routes into a part of a peer's subnet. The kernel prefers them to the overlay's route.
+    pub fn detours<'a>(&'a self, peers: &'a BTreeMap<Subnet, Peer>) -> impl Iterator<Item = &'a Reached> {
+        self.inside.iter().filter(|r| {
+            let ReachedBy::Route(gateway) = r.by else { return false };
+            // Subnets of peers do not overlap.
+            let nearest = peers.range(..=r.network).next_back();
+            nearest.is_some_and(|(subnet, peer)| {
+                subnet.contains_subnet(r.network) && gateway != Some(peer.public_ip)
+            })
+        })
+    }
+
+    /// Why a route to this peer would harm this host; `None` if it would not.
+    pub fn harm_by(&self, subnet: Subnet, peer: &Peer) -> Option<String> {
+        if let Some(interface) = self.broadcast.get(&peer.public_ip) {
+            let ip = peer.public_ip;
+            return Some(format!("has the PublicIP {ip}, the broadcast address of interface {interface}"));
+        }
+        self.hidden_by_peer(subnet, peer).map(|reached| format!("overlaps {reached}"))
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+#[path = "host_networks_tests.rs"]
+mod tests;

@@ -1,0 +1,309 @@
+//! Which subnets are left to the host: each row of the table, and random hosts whose routes must go on to lead where
+//! they led.
+
+use overlay_types::{Family, HostId};
+use proptest::prelude::*;
+
+use super::*;
+
+fn subnet(text: &str) -> Subnet {
+    text.parse().unwrap()
+}
+
+fn reached(network: &str, interface: &str, by: ReachedBy) -> Reached {
+    Reached { network: subnet(network), interface: interface.into(), by }
+}
+
+fn address(network: &str, interface: &str) -> Reached {
+    reached(network, interface, ReachedBy::Address { is_gateway: false })
+}
+
+fn route(network: &str, via: [u8; 4]) -> Reached {
+    reached(network, "eth0", ReachedBy::Route(Some(via.into())))
+}
+
+fn peer(public_ip: [u8; 4]) -> Peer {
+    Peer { id: HostId::Address, public_ip: public_ip.into(), port: None }
+}
+
+const OTHER: [u8; 4] = [203, 0, 113, 9];
+
+/// Whether a new subnet, the one in use and a peer's one are refused: `nop`, with a dash for each that is not.
+fn refused(host: &HostNetworks, candidate: &str) -> String {
+    let candidate = subnet(candidate);
+    let new = host.taken().any(|r| r.network.overlaps(candidate));
+    let own = host.hidden_by_own(candidate).is_some();
+    let of_peer = host.hidden_by_peer(candidate, &peer(OTHER)).is_some();
+    [(new, 'n'), (own, 'o'), (of_peer, 'p')].map(|(on, c)| if on { c } else { '-' }).iter().collect()
+}
+
+#[test]
+fn a_network_of_the_host_that_shares_addresses_with_the_overlay_is_seen() {
+    let gateway = |network: &str, bridge| reached(network, bridge, ReachedBy::Address { is_gateway: true });
+    for (what, is_inside) in [
+        (address("172.17.200.0/24", "eth1"), true),
+        (address("172.16.0.0/12", "eth1"), true),
+        (route("172.17.200.0/24", OTHER), true),
+        (route("172.17.0.0/16", OTHER), true),
+        (address("192.168.31.0/24", "eth0"), false),
+        (route("0.0.0.0/0", OTHER), false),
+        (address("172.17.9.0/32", "flannel.1"), false),
+        // Before dockerd starts with our options, and after.
+        (gateway("172.17.0.0/16", "docker0"), false),
+        (gateway("172.17.5.0/24", "docker0"), false),
+        (gateway("172.17.5.0/24", "br0"), false),
+        (route("172.17.5.128/25", OTHER), false),
+    ] {
+        let host = HostNetworks::new(subnet("172.17.0.0/16"), [what.clone()]);
+        assert_eq!(host.inside_besides(subnet("172.17.5.0/24")).is_some(), is_inside, "{what}");
+    }
+}
+
+#[test]
+fn each_kind_of_network_is_protected_as_the_table_says() {
+    let overlay = subnet("10.32.0.0/12");
+    let host = HostNetworks::new(
+        overlay,
+        [
+            address("10.33.1.0/24", "eth0"),
+            address("10.33.8.0/22", "eth1"),
+            address("10.33.20.64/26", "eth2"),
+            address("10.33.21.7/32", "eth3"),
+            route("10.34.0.0/16", [10, 33, 1, 1]),
+            route("10.35.5.9/32", [10, 33, 1, 1]),
+            reached("10.36.1.2/32", "eth0", ReachedBy::Store),
+            reached("10.33.1.2/32", "eth0", ReachedBy::Store),
+            reached("10.37.0.0/16", "wg0", ReachedBy::Route(None)),
+            // Containers that are attached by a route, and a route that only looks like theirs.
+            reached("10.38.1.0/24", "cali7", ReachedBy::Route(None)),
+            route("10.39.1.0/24", [10, 33, 1, 1]),
+            reached("10.40.1.0/32", "flannel.2", ReachedBy::Overlay),
+            reached("10.41.1.0/24", "flannel.2", ReachedBy::OverlayPeer),
+        ],
+    );
+    assert_eq!(host.taken().filter(|r| r.by == ReachedBy::Store).count(), 1, "one is in the network of eth0");
+    assert_eq!(host.elsewhere().collect::<Vec<_>>(), [subnet("10.41.1.0/24")]);
+    for (candidate, expected) in [
+        ("10.33.0.0/24", "---"),
+        ("10.33.1.0/24", "nop"),
+        ("10.33.9.0/24", "nop"),
+        ("10.33.20.0/24", "n-p"),
+        ("10.33.21.0/24", "n-p"),
+        ("10.34.7.0/24", "nop"),
+        ("10.35.5.0/24", "n--"),
+        ("10.36.1.0/24", "nop"),
+        ("10.37.7.0/24", "nop"),
+        ("10.38.1.0/24", "n-p"),
+        ("10.39.1.0/24", "nop"),
+        ("10.40.1.0/24", "nop"),
+        ("10.40.2.0/24", "---"),
+        ("10.41.0.0/24", "---"),
+        ("10.41.1.0/24", "--p"),
+        ("10.41.1.0/25", "--p"),
+        ("10.41.0.0/16", "--p"),
+        ("10.41.2.0/24", "---"),
+    ] {
+        assert_eq!(refused(&host, candidate), expected, "{candidate}");
+    }
+}
+
+#[test]
+fn what_covers_the_overlay_and_what_is_flannels_does_not_count() {
+    let overlay = subnet("10.244.0.0/16");
+    let own = "10.244.5.0/24";
+    let gateway = ReachedBy::Address { is_gateway: true };
+    let host = HostNetworks::new(
+        overlay,
+        [
+            route("0.0.0.0/0", [192, 168, 1, 1]),
+            route("0.0.0.0/1", [192, 168, 1, 1]),
+            route("10.0.0.0/8", [192, 168, 1, 1]),
+            address("192.168.1.0/24", "eth0"),
+            address("10.244.5.0/32", "flannel.1"),
+            reached("10.244.9.0/24", "flannel.7", ReachedBy::Route(Some([10, 244, 9, 0].into()))),
+            reached("10.244.30.7/32", "flannel.1", ReachedBy::Store),
+        ],
+    );
+    assert_eq!((host.inside, host.covering), (vec![], vec![]));
+    // The containers' networks inside our own subnet.
+    let containers = [
+        reached(own, "docker0", gateway),
+        reached(own, "br-lan", gateway),
+        address("10.244.5.128/25", "br-1234"),
+        reached("10.244.5.9/32", "cali77", ReachedBy::Route(None)),
+        reached("10.244.5.2/32", "docker0", ReachedBy::Store),
+    ];
+    for one in &containers[..4] {
+        assert!(HostNetworks::new(overlay, [one.clone()]).has_containers(subnet(own)), "{one}");
+    }
+    let host = HostNetworks::new(overlay, containers);
+    assert_eq!(host.hidden_by_own(subnet(own)), None);
+    assert!(!host.has_containers(subnet("10.244.6.0/24")));
+    // A network that is as large as the overlay's is no aggregate.
+    let host = HostNetworks::new(overlay, [route("10.244.0.0/16", [192, 168, 1, 9])]);
+    assert_eq!(refused(&host, own), "nop");
+    assert!(!host.has_containers(subnet(own)));
+    let lan = HostNetworks::new(overlay, [address(own, "eth1")]);
+    assert!(lan.hidden_by_own(subnet(own)).is_some() && !lan.has_containers(subnet(own)));
+}
+
+#[test]
+fn inside_the_network_of_an_interface_a_cluster_that_runs_goes_on() {
+    let host = HostNetworks::new(
+        subnet("10.244.0.0/16"),
+        [
+            address("10.0.0.0/8", "eth0"),
+            reached("10.244.7.7/32", "eth0", ReachedBy::Host),
+            route("0.0.0.0/0", [10, 244, 8, 1]),
+            reached("10.244.9.9/32", "eth0", ReachedBy::Store),
+        ],
+    );
+    assert_eq!(refused(&host, "10.244.5.0/24"), "n--");
+    for used in ["10.244.7.0/24", "10.244.8.0/24", "10.244.9.0/24"] {
+        assert_eq!(refused(&host, used), "nop", "{used}");
+    }
+    assert_eq!(host.covering(), [address("10.0.0.0/8", "eth0")]);
+    // Otherwise the networks protect the addresses in them.
+    let host = HostNetworks::new(
+        subnet("10.244.0.0/16"),
+        [address("10.244.7.0/24", "eth0"), reached("10.244.7.7/32", "eth0", ReachedBy::Host)],
+    );
+    assert_eq!(host.taken().count(), 1);
+}
+
+#[test]
+fn dockers_first_bridge_is_in_nobodys_way_and_a_later_one_is_not_cut_off() {
+    let overlay = subnet("172.17.0.0/16");
+    let gateway = ReachedBy::Address { is_gateway: true };
+    let installed = HostNetworks::new(overlay, [reached("172.17.0.0/16", "docker0", gateway)]);
+    assert_eq!(refused(&installed, "172.17.30.0/24"), "---");
+    let earlier = HostNetworks::new(overlay, [reached("172.17.30.0/24", "docker0", gateway)]);
+    assert_eq!(refused(&earlier, "172.17.30.0/24"), "--p");
+    assert_eq!(refused(&earlier, "172.17.31.0/24"), "---");
+}
+
+#[test]
+fn refused_peers_are_named_with_what_they_would_hide() {
+    let host = HostNetworks::new(
+        subnet("10.0.0.0/8"),
+        [
+            address("10.1.1.0/24", "eth1"),
+            route("10.2.0.0/16", [10, 1, 1, 1]),
+            reached("10.3.0.0/16", "wg0", ReachedBy::Route(None)),
+            reached("10.4.0.4/32", "eth0", ReachedBy::Store),
+            route("10.6.0.0/24", OTHER),
+        ],
+    );
+    let peers = [
+        ("10.1.1.0/24", OTHER),
+        ("10.2.2.0/24", OTHER),
+        ("10.3.3.0/24", OTHER),
+        ("10.4.0.0/24", OTHER),
+        ("10.6.0.0/24", OTHER),
+        ("10.7.0.0/24", OTHER),
+    ];
+    let (why, left): (Vec<_>, Vec<_>) = peers
+        .map(|(s, ip)| (host.harm_by(subnet(s), &peer(ip)), s))
+        .into_iter()
+        .partition(|(why, _)| why.is_some());
+    assert_eq!(
+        why.into_iter().filter_map(|(why, _)| why).collect::<Vec<_>>(),
+        [
+            "overlaps 10.1.1.0/24, the network of interface eth1",
+            "overlaps 10.2.0.0/16, which this host reaches via 10.1.1.1",
+            "overlaps 10.3.0.0/16, which this host reaches through wg0",
+            "overlaps 10.4.0.4, an address of the store",
+        ]
+    );
+    assert_eq!(left, [(None, "10.6.0.0/24"), (None, "10.7.0.0/24")]);
+}
+
+#[test]
+fn no_peer_is_at_an_address_that_reaches_everybody() {
+    let host = HostNetworks::new(
+        subnet("172.17.0.0/16"),
+        [
+            address("10.99.0.0/24", "eth0"),
+            address("10.98.0.0/31", "eth1"),
+            route("10.97.0.0/24", [10, 99, 0, 1]),
+        ],
+    );
+    let harm = |public_ip| host.harm_by(subnet("172.17.5.0/24"), &peer(public_ip));
+    let why = "has the PublicIP 10.99.0.255, the broadcast address of interface eth0";
+    assert_eq!(harm([10, 99, 0, 255]).as_deref(), Some(why));
+    // Two hosts at a link have no such address, and behind a router it may be any host's.
+    assert_eq!((harm([10, 98, 0, 1]), harm([10, 97, 0, 255])), (None, None));
+}
+
+#[test]
+fn a_route_into_a_part_of_a_peers_subnet_is_a_detour() {
+    let routes = ["172.17.5.64/26", "172.17.6.0/26", "172.17.7.0/26"].map(|part| route(part, [10, 99, 0, 1]));
+    let to_the_peer = route("172.17.5.0/25", OTHER);
+    let host = HostNetworks::new(subnet("172.17.0.0/16"), [&routes[..], &[to_the_peer]].concat());
+    let peers = ["172.17.4.0/24", "172.17.5.0/24", "172.17.6.0/24"].map(|one| (subnet(one), peer(OTHER)));
+    let peers = peers.into();
+    assert_eq!(host.detours(&peers).collect::<Vec<_>>(), [&routes[0], &routes[1]]);
+}
+
+/// The most specific of `routes` to an address; of equals the last, which is the one that replaced the other.
+fn lookup<'a>(routes: &'a [(Subnet, &'static str)], to: IpAddr) -> Option<&'a (Subnet, &'static str)> {
+    routes.iter().filter(|(subnet, _)| subnet.contains(to)).max_by_key(|(subnet, _)| subnet.len())
+}
+
+proptest! {
+    /// Whatever the host reached before by a network that does not cover the whole overlay, it still reaches in the same
+    /// way when all peers that were let through have their routes.
+    #[test]
+    fn no_route_of_the_host_is_hidden(
+        own in prop::collection::vec((any::<u16>(), 8u8..=32, any::<bool>()), 0..8),
+        leases in prop::collection::vec((any::<u16>(), 17u8..=28), 0..12),
+        probes in prop::collection::vec(any::<u32>(), 64),
+    ) {
+        let overlay = subnet("10.32.0.0/16");
+        let inside = |n: u16, len| Subnet::containing(Family::V4.address((0x0a20_0000 | u32::from(n)).into()), len).unwrap();
+        let found: Vec<Reached> = own.iter().map(|(n, len, connected)| {
+            let by = if *connected { ReachedBy::Address { is_gateway: false } } else { ReachedBy::Route(Some([10, 0, 0, 1].into())) };
+            Reached { network: inside(*n, *len), interface: "eth0".into(), by }
+        }).collect();
+        let host = HostNetworks::new(overlay, found.clone());
+        let peers = leases.iter().map(|(n, len)| inside(*n, *len));
+        let peers: BTreeSet<Subnet> = peers.filter(|subnet| host.harm_by(*subnet, &peer(OTHER)).is_none()).collect();
+        let counts = |r: &&Reached| !r.network.contains_subnet(overlay) || r.network == overlay;
+        let before: Vec<(Subnet, &str)> = found.iter().filter(counts).map(|r| (r.network, "host")).collect();
+        let after: Vec<(Subnet, &str)> = before.iter().copied().chain(peers.iter().map(|s| (*s, "overlay"))).collect();
+        let edges = found.iter().flat_map(|r| [r.network.base(), r.network.last()]);
+        for to in probes.into_iter().map(|n| Family::V4.address((0x0a20_0000 | (n & 0xffff)).into())).chain(edges) {
+            if let Some(way) = lookup(&before, to) {
+                prop_assert_eq!(lookup(&after, to), Some(way), "{} {:?}", to, peers);
+            }
+        }
+    }
+}
+
+#[test]
+fn a_route_to_a_peer_via_that_peer_is_no_overlap() {
+    let (network, own) = (subnet("10.244.0.0/16"), subnet("10.244.0.0/24"));
+    let host = HostNetworks::new(network, [route("10.244.2.0/24", [10, 99, 0, 4])]);
+    let warnings =
+        |to, at| host.overlaps(network, own, &BTreeMap::from([(subnet(to), peer(at))]), true).len();
+    assert_eq!(warnings("10.244.2.0/24", [10, 99, 0, 4]), 0);
+    assert_eq!(warnings("10.244.2.0/24", OTHER), 1);
+    assert_eq!(warnings("10.244.3.0/24", [10, 99, 0, 4]), 1);
+}
+
+#[test]
+fn in_kubernetes_a_route_into_the_network_may_be_flannelds() {
+    let (network, own) = (subnet("10.244.0.0/16"), subnet("10.244.0.0/24"));
+    let host = HostNetworks::new(network, [route("10.244.2.0/24", [10, 99, 0, 4])]);
+    let said = |is_kubernetes| host.overlaps(network, own, &BTreeMap::new(), is_kubernetes).concat();
+    assert!(
+        said(true).contains("`ip route del`") && !said(true).contains("network config"),
+        "{}",
+        said(true)
+    );
+    assert_eq!(
+        said(false),
+        "the overlay network 10.244.0.0/16 overlaps 10.244.2.0/24, which this host reaches via 10.99.0.4: no subnets are leased there. \
+         Write a Network that no host uses to the network config"
+    );
+}

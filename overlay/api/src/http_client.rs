@@ -1,0 +1,220 @@
+//! One HTTP request on a connection of its own, for servers that overlayd asks rarely.
+
+use std::error::Error;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http_body_util::Full;
+use hyper::body::{Bytes, Incoming};
+use hyper::client::conn::http1;
+use hyper::header::{HOST, HeaderValue};
+use hyper::{Request, Response, Uri};
+use hyper_util::client::proxy::matcher::Intercept;
+use hyper_util::rt::TokioIo;
+use rustls::ClientConfig;
+use rustls_pki_types::ServerName;
+use store_client::{open_tunnel, pem};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::net::{TcpStream, lookup_host};
+use tokio::sync::OnceCell;
+use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+
+/// How long connecting may take.
+pub const CONNECT: Duration = Duration::from_secs(10);
+
+pub type Failure = Box<dyn Error + Send + Sync>;
+
+pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+
+/// Whom a client trusts, and how it shows who it is.
+#[derive(Clone)]
+pub struct Tls {
+    pub config: Arc<ClientConfig>,
+    /// The name that certificates must have, in place of the host's.
+    pub name: Option<String>,
+}
+
+impl Tls {
+    /// Trusts the system's CAs, and has no certificate.
+    pub async fn of_system() -> Result<&'static Self, Failure> {
+        static TLS: OnceCell<Tls> = OnceCell::const_new();
+        let read = async || {
+            let roots = pem::system_roots().map_err(|why| {
+                format!("the system's CAs cannot be used ({why}): install the package ca-certificates")
+            })?;
+            let config =
+                ClientConfig::builder_with_provider(pem::provider()).with_safe_default_protocol_versions()?;
+            Ok(Self {
+                config: Arc::new(config.with_root_certificates(roots).with_no_client_auth()),
+                name: None,
+            })
+        };
+        TLS.get_or_try_init(read).await
+    }
+
+    /// Makes the handshake with `host`.
+    pub async fn begin<S: Stream>(&self, host: &str, stream: S) -> Result<TlsStream<S>, Failure> {
+        let name = self.name.as_deref().unwrap_or(weft_common::url::without_zone(host));
+        let name = ServerName::try_from(name.to_owned())?;
+        Ok(TlsConnector::from(Arc::clone(&self.config)).connect(name, stream).await?)
+    }
+}
+
+/// Connects to a server, through `proxy` if there is one. As in Go, an `https` proxy is checked with the server's `tls`, or else with the
+/// system's CAs.
+pub async fn connect(
+    host: &str,
+    port: u16,
+    proxy: Option<&Intercept>,
+    tls: Option<&Tls>,
+) -> Result<Box<dyn Stream>, Failure> {
+    let opening = async {
+        let Some(proxy) = proxy else { return Ok(Box::new(dial(host, port).await?) as Box<dyn Stream>) };
+        let name = host_and_port(proxy.uri()).0;
+        through(proxy, tls, host, port)
+            .await
+            .map_err(|error| format!("the proxy {name}: {}", innermost(&*error)).into())
+    };
+    let late = if proxy.is_some() {
+        "connecting through the proxy has timed out"
+    } else {
+        "connecting has timed out"
+    };
+    timeout(CONNECT, Box::pin(opening)).await.map_err(|_| late)?
+}
+
+pub fn host_and_port(uri: &Uri) -> (&str, u16) {
+    let usual = match uri.scheme_str() {
+        Some("https") => 443,
+        Some("socks5" | "socks5h") => 1080,
+        _ => 80,
+    };
+    (uri.host().unwrap_or_default().trim_matches(['[', ']']), uri.port_u16().unwrap_or(usual))
+}
+
+async fn dial(host: &str, port: u16) -> Result<TcpStream, Failure> {
+    let tcp = store_client::connect_any(lookup_host((host, port)).await?).await;
+    let tcp =
+        tcp.map_err(|last| last.map_or(Failure::from("the name has no address"), |(_, error)| error.into()))?;
+    tcp.set_nodelay(true)?;
+    // A watch over HTTP/1.1 cannot tell a dead server otherwise.
+    let keepalive = socket2::TcpKeepalive::new().with_time(CONNECT).with_interval(CONNECT).with_retries(2);
+    socket2::SockRef::from(&tcp).set_tcp_keepalive(&keepalive)?;
+    Ok(tcp)
+}
+
+async fn through(
+    proxy: &Intercept,
+    tls: Option<&Tls>,
+    host: &str,
+    port: u16,
+) -> Result<Box<dyn Stream>, Failure> {
+    let (proxy_host, proxy_port) = host_and_port(proxy.uri());
+    let mut stream: Box<dyn Stream> = match proxy.uri().scheme_str() {
+        Some("http") => Box::new(dial(proxy_host, proxy_port).await?),
+        Some("https") => {
+            let mut tls = if let Some(tls) = tls { tls } else { Tls::of_system().await? }.clone();
+            // The tunnel is asked for in HTTP/1.1.
+            Arc::make_mut(&mut tls.config).alpn_protocols.clear();
+            Box::new(tls.begin(proxy_host, dial(proxy_host, proxy_port).await?).await?)
+        }
+        Some("socks5" | "socks5h") => {
+            let mut tcp = dial(proxy_host, proxy_port).await?;
+            socks(&mut tcp, proxy.raw_auth(), host, port).await?;
+            return Ok(Box::new(tcp));
+        }
+        _ => {
+            return Err("only http://, https:// and socks5:// are supported: correct its URL, or add the server to NO_PROXY".into());
+        }
+    };
+    open_tunnel(&mut stream, host, port, proxy.basic_auth()).await?;
+    Ok(stream)
+}
+
+/// RFC 1928, and RFC 1929 for the login. The proxy looks up the name, as with Go's client.
+async fn socks(
+    tcp: &mut TcpStream,
+    login: Option<(&str, &str)>,
+    host: &str,
+    port: u16,
+) -> Result<(), Failure> {
+    let counted = |text: &str| u8::try_from(text.len()).map(|len| [&[len], text.as_bytes()].concat());
+    let mut answer = [0; 2];
+    tcp.write_all(if login.is_some() { &[5, 2, 0, 2] } else { &[5, 1, 0] }).await?;
+    tcp.read_exact(&mut answer).await?;
+    if let ([5, 2], Some((name, password))) = (answer, login) {
+        tcp.write_all(&[vec![1], counted(name)?, counted(password)?].concat()).await?;
+        tcp.read_exact(&mut answer).await?;
+    }
+    if answer[1] != 0 {
+        return Err("it refuses the login, or does not speak SOCKS 5".into());
+    }
+    tcp.write_all(&[vec![5, 1, 0, 3], counted(host)?, port.to_be_bytes().to_vec()].concat()).await?;
+    // The proxy's own address and port follow. This has their first byte, which is the length of a name.
+    let mut head = [0; 5];
+    tcp.read_exact(&mut head).await?;
+    let rest = match head {
+        [5, 0, _, 1, _] => 3,
+        [5, 0, _, 4, _] => 15,
+        [5, 0, _, 3, len] => usize::from(len),
+        [_, code, ..] => return Err(format!("it does not reach the server (SOCKS error {code})").into()),
+    };
+    tcp.read_exact(&mut vec![0; rest + 2]).await?;
+    Ok(())
+}
+
+/// Sends a request with a whole URL, and returns the answer's head. The connection ends with the body.
+pub async fn send_http1(
+    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    mut request: Request<Full<Bytes>>,
+) -> Result<Response<Incoming>, Failure> {
+    let url = request.uri().clone().into_parts();
+    if let Some(host) = url.authority {
+        request.headers_mut().insert(HOST, HeaderValue::from_str(host.as_str())?);
+    }
+    if let Some(path) = url.path_and_query {
+        *request.uri_mut() = Uri::from(path);
+    }
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+    tokio::spawn(connection);
+    Ok(sender.send_request(request).await?)
+}
+
+/// The first cause of an error: hyper's own words say only at which step it was.
+pub fn innermost(error: &(dyn Error + 'static)) -> String {
+    error.source().map_or_else(|| error.to_string(), innermost)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use hyper_util::client::proxy::matcher::Matcher;
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_socks_proxy_gets_the_login_and_the_name() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("socks5://me:pw@{}", listener.local_addr().unwrap());
+        let proxy = Matcher::builder().all(url).build().intercept(&Uri::from_static("https://api")).unwrap();
+        let serve = async {
+            let (mut tcp, _) = listener.accept().await.unwrap();
+            for (asked, answer) in [
+                (&b"\x05\x02\0\x02"[..], &b"\x05\x02"[..]),
+                (b"\x01\x02me\x02pw", b"\x01\0"),
+                (b"\x05\x01\0\x03\x03api\x01\xbb", b"\x05\0\0\x01\0\0\0\0\0\0!"),
+            ] {
+                let mut read = vec![0; asked.len()];
+                tcp.read_exact(&mut read).await.unwrap();
+                assert_eq!(read, asked);
+                tcp.write_all(answer).await.unwrap();
+            }
+        };
+        let (stream, ()) = tokio::join!(connect("api", 443, Some(&proxy), None), serve);
+        assert_eq!(stream.unwrap().read_u8().await.unwrap(), b'!');
+    }
+}

@@ -1,0 +1,197 @@
+//! Reads the store's answers about `<prefix>/subnets`: each key or event is a lease, a lost lease, or a key that is no
+//! lease.
+//!
+//! Departures from flannel v0.10, all of them defects there: a key or value that cannot be read is reported and
+//! skipped, and does not stop the watch; deleting the whole directory ends all leases; a resync finds changed values as
+//! well as missing keys.
+
+use overlay_types::Subnet;
+use store_client::{ClientError, Node, Response};
+
+use crate::wire::lease::{Lease, LeaseName, LeaseValue, claimed, leases_dir};
+
+/// A key below the leases' directory that is no lease, and why.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct InvalidKey {
+    pub key: String,
+    /// Its last part, if that is a lease's.
+    pub name: Option<LeaseName>,
+    /// The store's index when it was written.
+    pub index: u64,
+    /// What is wrong with it.
+    pub why: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum LeaseEvent {
+    Put(Lease),
+    /// A lease was deleted or has expired.
+    Gone(LeaseName),
+    /// A key was written that is no lease. If it names a subnet, that subnet has no usable lease any more.
+    Invalid(InvalidKey),
+    /// The directory of all leases was deleted.
+    AllGone,
+    Unrelated,
+}
+
+/// Everything below the leases' directory at one moment.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Listing {
+    pub leases: Vec<Lease>,
+    pub invalid: Vec<InvalidKey>,
+    /// The store's index at that moment; the watch goes on after it.
+    pub index: u64,
+}
+
+impl Listing {
+    /// The subnets of keys that are no leases. Somebody may have them all the same.
+    pub fn claimed(&self) -> impl Iterator<Item = Subnet> {
+        self.invalid.iter().filter_map(|invalid| claimed(&invalid.key))
+    }
+}
+
+/// Reads a node as a lease.
+///
+/// # Errors
+/// The node as [`InvalidKey`] when key or value is not a lease's.
+pub fn lease(node: &Node) -> Result<Lease, InvalidKey> {
+    let invalid =
+        |name, why: String| InvalidKey { key: node.key.clone(), name, index: node.modified_index, why };
+    let Some(name) = LeaseName::parse(&node.key) else {
+        return Err(invalid(None, "the name is not <a.b.c.d>-<length>".to_owned()));
+    };
+    if node.dir {
+        return Err(invalid(Some(name), "is a directory".to_owned()));
+    }
+    let value = match LeaseValue::parse(node.value.as_deref().unwrap_or_default()) {
+        Ok(value) => value,
+        Err(error) => return Err(invalid(Some(name), error.to_string())),
+    };
+    // The lease expires at this moment.
+    let ttl_s = node.ttl.map(|s| u64::try_from(s).unwrap_or(0));
+    let Node { modified_index, created_index, .. } = *node;
+    let LeaseName { subnet, rest } = name;
+    Ok(Lease { subnet, rest, value, ttl_s, modified_index, created_index })
+}
+
+/// Reads the answer to a recursive GET of the leases' directory.
+pub fn listing(response: &Response) -> Listing {
+    let mut listing = Listing { index: response.etcd_index, ..Listing::default() };
+    for node in response.node.iter().flat_map(|dir| &dir.nodes) {
+        match lease(node) {
+            Ok(lease) => listing.leases.push(lease),
+            Err(invalid) => listing.invalid.push(invalid),
+        }
+    }
+    listing
+}
+
+/// Reads the answer to a watch of the leases' directory below `prefix`.
+pub fn event(prefix: &str, response: &Response) -> LeaseEvent {
+    let Some(node) = &response.node else { return LeaseEvent::Unrelated };
+    let removed = matches!(response.action.as_str(), "delete" | "expire" | "compareAndDelete");
+    let dir = leases_dir(prefix);
+    let Some(name) = node.key.strip_prefix(&dir).and_then(|rest| rest.strip_prefix('/')) else {
+        // The directory itself or one above it.
+        return if removed { LeaseEvent::AllGone } else { LeaseEvent::Unrelated };
+    };
+    if name.contains('/') {
+        return LeaseEvent::Unrelated; // leases are directly below the directory
+    }
+    if removed {
+        return LeaseName::parse(&node.key).map_or(LeaseEvent::Unrelated, LeaseEvent::Gone);
+    }
+    match lease(node) {
+        Ok(lease) => LeaseEvent::Put(lease),
+        Err(invalid) => LeaseEvent::Invalid(invalid),
+    }
+}
+
+/// Interprets the store's answer to a listing of the leases. A missing directory gives an empty list.
+pub fn listing_or_empty(answer: Result<Response, ClientError>) -> Result<Listing, ClientError> {
+    match answer {
+        Ok(response) => Ok(listing(&response)),
+        Err(ClientError::Api { code: 100, index, .. }) => Ok(Listing { index, ..Listing::default() }),
+        Err(error) => Err(error),
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    const PREFIX: &str = "/coreos.com/network";
+
+    fn node(key: &str, value: Option<&str>) -> Node {
+        let ttl = Some(86_400);
+        Node { key: key.into(), value: value.map(Into::into), ttl, modified_index: 9, ..Node::default() }
+    }
+
+    fn seen(action: &str, key: &str, value: Option<&str>) -> LeaseEvent {
+        event(
+            PREFIX,
+            &Response { action: action.into(), node: Some(node(key, value)), ..Response::default() },
+        )
+    }
+
+    #[test]
+    fn events_are_understood() {
+        let key = "/coreos.com/network/subnets/172.17.30.0-24";
+        let subnet: Subnet = "172.17.30.0/24".parse().unwrap();
+        let value = r#"{"PublicIP":"10.99.0.3"}"#;
+        for action in ["set", "create", "update", "compareAndSwap"] {
+            assert!(
+                matches!(seen(action, key, Some(value)), LeaseEvent::Put(l) if l.subnet == subnet && l.modified_index == 9)
+            );
+        }
+        for action in ["delete", "expire", "compareAndDelete"] {
+            assert_eq!(seen(action, key, None), LeaseEvent::Gone(subnet.into()));
+        }
+        assert!(
+            matches!(seen("set", key, Some("{")), LeaseEvent::Invalid(o) if o.name == Some(subnet.into()) && o.index == 9)
+        );
+    }
+
+    #[test]
+    fn what_wedges_flannel_is_passed_over() {
+        assert_eq!(seen("delete", "/coreos.com/network/subnets", None), LeaseEvent::AllGone);
+        assert_eq!(seen("expire", "/coreos.com", None), LeaseEvent::AllGone);
+        assert!(
+            matches!(seen("set", "/coreos.com/network/subnets/README", Some("x")), LeaseEvent::Invalid(o) if o.name.is_none())
+        );
+        assert_eq!(seen("delete", "/coreos.com/network/subnets/README", None), LeaseEvent::Unrelated);
+        assert_eq!(
+            seen("set", "/coreos.com/network/subnets/a/172.17.1.0-24", Some("{}")),
+            LeaseEvent::Unrelated
+        );
+        assert_eq!(event(PREFIX, &Response::default()), LeaseEvent::Unrelated);
+    }
+
+    #[test]
+    fn a_listing_sorts_leases_from_the_rest() {
+        let dir = Node {
+            nodes: vec![
+                node("/p/subnets/172.17.30.0-24", Some(r#"{"PublicIP":"10.99.0.3"}"#)),
+                node("/p/subnets/x", Some("")),
+                node("/p/subnets/172.17.33.0-24&fd00::-64", Some(r#"{"PublicIP":"10.99.0.5"}"#)),
+                Node { dir: true, ..node("/p/subnets/172.17.31.0-24", None) },
+                Node { ttl: None, ..node("/p/subnets/172.17.32.0-24", Some(r#"{"PublicIP":"10.99.0.4"}"#)) },
+            ],
+            ..Node::default()
+        };
+        let listing = listing(&Response { node: Some(dir), etcd_index: 77, ..Response::default() });
+        assert_eq!((listing.leases.len(), listing.invalid.len(), listing.index), (3, 2, 77));
+        let [ipv4, dual_stack, reservation] = &listing.leases[..] else { panic!("{listing:?}") };
+        assert_eq!((ipv4.ttl_s, reservation.ttl_s), (Some(86_400), None));
+        assert_eq!(
+            (dual_stack.subnet.to_string().as_str(), dual_stack.rest.as_str()),
+            ("172.17.33.0/24", "&fd00::-64")
+        );
+        // Nobody else may lease what a key without a lease names.
+        assert_eq!(
+            listing.claimed().map(|subnet| subnet.to_string()).collect::<Vec<_>>(),
+            ["172.17.31.0/24"]
+        );
+    }
+}

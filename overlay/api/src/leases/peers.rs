@@ -1,0 +1,338 @@
+//! Decides which leases become peers, that is, which hosts get routes and packets.
+//!
+//! Any host may write any lease, by mistake too. A lease that would take packets away from others, or that no host can
+//! have, is left out with the reason. Of two leases that exclude each other the better one stays ([`by_right`]), which
+//! every host judges in the same way, because the judgement rests on the store's keys alone.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::IpAddr;
+
+use anyhow::{Result, anyhow, bail, ensure};
+use overlay_types::{HostId, Peer, Subnet, not_of_a_host};
+
+use crate::host_networks::HostNetworks;
+use crate::wire::lease::{Lease, LeaseName, VXLAN};
+
+/// The shortest prefix that a subnet from the store can have: there is room for four.
+pub fn shortest(network: Subnet) -> u8 {
+    network.len() + 2
+}
+
+/// The longest prefix that a host's subnet can have (flannel's limit for `SubnetLen`).
+fn longest(network: Subnet) -> u8 {
+    network.family().bits() - 2
+}
+
+/// A lease that is not programmed, and why.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Skipped {
+    pub subnet: Subnet,
+    pub why: String,
+    /// Whether it has our own [`HostId`] and is older than our lease: then we are the copy of that host.
+    pub is_our_original: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ThisHost {
+    /// The name of its lease, with its subnet.
+    pub name: LeaseName,
+    pub id: HostId,
+    /// The `BackendType` of those who can send packets to it.
+    pub backend: &'static str,
+    pub network: Subnet,
+    /// The shortest prefix that a host's subnet can have there.
+    pub shortest: u8,
+    /// What it reaches without the overlay.
+    pub networks: HostNetworks,
+}
+
+/// The peers among the leases: every usable lease but the host's own, and those that are left out. What excludes its
+/// own lease is left out, however old it is.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Verdict {
+    /// The other hosts that get packets.
+    pub peers: BTreeMap<Subnet, Peer>,
+    /// What every host leaves out, in order.
+    pub skipped: Vec<Skipped>,
+    /// What only this host leaves out, because a route there would hide what it reaches by itself; in order.
+    pub apart: Vec<Skipped>,
+}
+
+impl Verdict {
+    /// As it was without the leases of these subnets, which nothing else depends on.
+    pub fn without(mut self, subnets: &[Subnet]) -> Self {
+        for subnet in subnets {
+            if self.peers.remove(subnet).is_none() {
+                self.skipped.retain(|skip| skip.subnet != *subnet);
+                self.apart.retain(|skip| skip.subnet != *subnet);
+            }
+        }
+        self
+    }
+
+    /// All that this host leaves out.
+    pub fn left_out(&self) -> impl Iterator<Item = &Skipped> {
+        self.skipped.iter().chain(&self.apart)
+    }
+}
+
+/// A verdict, and what it takes to go on with it.
+#[derive(Debug)]
+pub struct Judgement {
+    verdict: Verdict,
+    us: Option<ThisHost>,
+    ours: Option<Lease>,
+    /// The length of the subnets that are leased today.
+    len: u8,
+    accepted: Accepted,
+    /// The right of the lease that was judged last.
+    last: Option<Right>,
+}
+
+impl Judgement {
+    /// Judges all `leases` for the host `us`.
+    pub fn new<'a>(leases: impl IntoIterator<Item = &'a Lease>, us: ThisHost) -> Self {
+        let (ours, others): (Vec<&Lease>, Vec<&Lease>) =
+            leases.into_iter().partition(|lease| lease.name() == us.name);
+        let subnet = us.name.subnet;
+        let mut judgement = Self::empty(Accepted::new(us.network, us.shortest, us.backend), subnet.len());
+        judgement.ours = ours.first().copied().cloned();
+        let public_ip = judgement.ours.as_ref().map(|lease| lease.value.public_ip);
+        judgement.accepted.insert(Claimant { subnet, public_ip, is_self: true }, us.id);
+        judgement.us = Some(us);
+        judgement.judge_all(others)
+    }
+
+    /// Judges all `leases` of `network` as somebody who has none. `len` is the length of the subnets that are leased today, `backend`
+    /// their `BackendType`.
+    pub fn of_nobody<'a>(
+        leases: impl IntoIterator<Item = &'a Lease>,
+        network: Subnet,
+        len: u8,
+        backend: &'static str,
+    ) -> Verdict {
+        let accepted = Accepted::new(network, shortest(network).min(len), backend);
+        Self::empty(accepted, len).judge_all(leases.into_iter().collect()).verdict
+    }
+
+    fn empty(accepted: Accepted, len: u8) -> Self {
+        Self { verdict: Verdict::default(), us: None, ours: None, len, accepted, last: None }
+    }
+
+    pub fn verdict(&self) -> &Verdict {
+        &self.verdict
+    }
+
+    /// The verdict, as it stays.
+    pub fn into_verdict(self) -> Verdict {
+        self.verdict
+    }
+
+    pub fn us(&self) -> Option<&ThisHost> {
+        self.us.as_ref()
+    }
+
+    /// Judges one more lease, which takes no longer with thousands of others. `false` if that cannot be done without the
+    /// others: it is not new, or does not come last.
+    #[must_use]
+    pub fn add(&mut self, lease: &Lease) -> bool {
+        let is_last = self.last.is_none_or(|last| last < by_right(lease, self.len));
+        let is_ours = self.us.as_ref().is_some_and(|us| lease.name() == us.name);
+        if !is_last || is_ours || self.knows(lease.subnet) {
+            return false;
+        }
+        self.judge(lease);
+        self.sort();
+        true
+    }
+
+    fn knows(&self, subnet: Subnet) -> bool {
+        let known = &self.verdict;
+        known.peers.contains_key(&subnet) || known.left_out().any(|skip| skip.subnet == subnet)
+    }
+
+    fn judge_all(mut self, mut leases: Vec<&Lease>) -> Self {
+        leases.sort_by_cached_key(|lease| by_right(lease, self.len));
+        for lease in leases {
+            self.judge(lease);
+        }
+        self.sort();
+        self
+    }
+
+    fn sort(&mut self) {
+        self.verdict.skipped.sort();
+        self.verdict.apart.sort();
+    }
+
+    fn judge(&mut self, lease: &Lease) {
+        let subnet = lease.subnet;
+        self.last = Some(by_right(lease, self.len));
+        let is_its = |peer: &Peer| {
+            peer.public_ip == lease.value.public_ip && lease.value.host_id().as_ref() == Ok(&peer.id)
+        };
+        // A host that gets an IPv6 subnet has two keys for a moment.
+        if self.verdict.peers.get(&subnet).is_some_and(is_its) {
+            return;
+        }
+        match self.accepted.take(lease) {
+            Ok(peer) => match self.us.as_ref().and_then(|us| us.networks.harm_by(subnet, &peer)) {
+                None => drop(self.verdict.peers.insert(subnet, peer)),
+                Some(why) => self.verdict.apart.push(Skipped { subnet, why, is_our_original: false }),
+            },
+            Err(why) => {
+                let is_our_original = self.is_our_original(lease);
+                self.verdict.skipped.push(Skipped { subnet, why: why.to_string(), is_our_original });
+            }
+        }
+    }
+
+    fn is_our_original(&self, lease: &Lease) -> bool {
+        let (Some(us), Some(ours)) = (&self.us, &self.ours) else { return false };
+        lease.created_index < ours.created_index
+            && lease.value.public_ip != ours.value.public_ip
+            && us.id != HostId::Address
+            && lease.value.host_id() == Ok(us.id)
+    }
+}
+
+/// Whether a host could have leased `subnet` under some configuration of `network`: it lies inside, there is room for at
+/// least four of its size, and it has a few addresses.
+pub fn is_possible(subnet: Subnet, network: Subnet) -> bool {
+    network.contains_subnet(subnet) && (shortest(network)..=longest(network)).contains(&subnet.len())
+}
+
+/// Orders the leases as they are accepted: first those of the length that is leased today, since another one is a mistake
+/// or from an earlier configuration; then those that were there first.
+type Right = (bool, u64, Subnet);
+
+fn by_right(lease: &Lease, len: u8) -> Right {
+    (lease.subnet.len() != len, lease.created_index, lease.subnet)
+}
+
+/// Who has a subnet or an address.
+#[derive(Debug, Clone, Copy)]
+struct Claimant {
+    subnet: Subnet,
+    public_ip: Option<IpAddr>,
+    /// Whether it is the host that judges.
+    is_self: bool,
+}
+
+impl fmt::Display for Claimant {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.public_ip {
+            _ if self.is_self => write!(f, "this host's own subnet {}", self.subnet),
+            Some(ip) => write!(f, "{} of {ip}", self.subnet),
+            None => self.subnet.fmt(f),
+        }
+    }
+}
+
+/// What the leases that were accepted so far occupy.
+#[derive(Debug, Clone)]
+struct Accepted {
+    network: Subnet,
+    shortest: u8,
+    backend: &'static str,
+    /// By their first address; none overlaps another.
+    subnets: BTreeMap<IpAddr, Claimant>,
+    ids: BTreeMap<HostId, Claimant>,
+    public_ips: BTreeMap<IpAddr, Claimant>,
+}
+
+impl Accepted {
+    fn new(network: Subnet, shortest: u8, backend: &'static str) -> Self {
+        let (subnets, ids, public_ips) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        Self { network, shortest, backend, subnets, ids, public_ips }
+    }
+
+    fn insert(&mut self, holder: Claimant, id: HostId) {
+        self.subnets.insert(holder.subnet.base(), holder);
+        if id != HostId::Address {
+            self.ids.entry(id).or_insert(holder);
+        }
+        if let Some(ip) = holder.public_ip {
+            self.public_ips.entry(ip).or_insert(holder);
+        }
+    }
+
+    /// Accepts a lease as a peer, or says why not.
+    fn take(&mut self, lease: &Lease) -> Result<Peer> {
+        let peer = self.peer(lease)?;
+        let holder = Claimant { subnet: lease.subnet, public_ip: Some(peer.public_ip), is_self: false };
+        self.insert(holder, peer.id);
+        Ok(peer)
+    }
+
+    /// The peer that a lease describes, or why there can be none beside those that were accepted.
+    fn peer(&self, lease: &Lease) -> Result<Peer> {
+        let Lease { subnet, value, .. } = lease;
+        let public_ip = value.public_ip;
+        if value.backend_type != self.backend {
+            let (ours, theirs) = (self.backend, &value.backend_type);
+            ensure!(!ours.is_empty(), "is of another backend: its BackendType is {theirs:?}");
+            bail!("is no {ours} lease: its BackendType is {theirs:?}");
+        }
+        ensure!(self.network.contains_subnet(*subnet), "is outside the overlay network {}", self.network);
+        let Self { network, shortest, .. } = *self;
+        ensure!(
+            (shortest..=longest(network)).contains(&subnet.len()),
+            "is no host's subnet: those of {network} are between /{shortest} and /{}",
+            longest(network)
+        );
+        ensure!(
+            !value.has_no_address(),
+            "belongs to a host that has lost its address, and has no other one yet"
+        );
+        if let Some(what) = not_of_a_host(public_ip) {
+            bail!("has the PublicIP {public_ip}, which is {what}");
+        }
+        let id = value.host_id().map_err(|e| match self.backend {
+            VXLAN => anyhow!("has no usable VTEP address: {e}"),
+            _ => anyhow!("has no usable key: {e}"),
+        })?;
+        if let Some(other) = self.overlapping(*subnet) {
+            bail!("overlaps {other}");
+        }
+        if self.public_ips.get(&public_ip).is_some_and(|other| other.is_self) {
+            bail!(
+                "has this host's own PublicIP {public_ip}: it is an earlier lease of this host, or two hosts advertise \
+                 one address"
+            );
+        }
+        if let Some(other) = self.ids.get(&id).filter(|other| other.public_ip != Some(public_ip)) {
+            let whose = match other.public_ip {
+                _ if other.is_self => format!("this host's own {id}"),
+                Some(ip) => format!("the {id} of {} at {ip}", other.subnet),
+                None => format!("the {id} of {}", other.subnet),
+            };
+            bail!(
+                "carries {whose}: one of the two hosts is a copy of the other; restart overlayd on {public_ip}, and \
+                 it takes another one"
+            );
+        }
+        // A route to such a subnet would lead the packets between the hosts into the overlay itself.
+        if let Some((ip, other)) = self.public_ips.range(subnet.base()..=subnet.last()).next() {
+            bail!("contains {ip}, the PublicIP of {other}");
+        }
+        if let Some(other) = self.overlapping(Subnet::host(public_ip)) {
+            bail!("has the PublicIP {public_ip}, which lies in {other}");
+        }
+        Ok(Peer { id, public_ip, port: value.port() })
+    }
+
+    /// One of the accepted subnets that overlap `subnet`.
+    fn overlapping(&self, subnet: Subnet) -> Option<Claimant> {
+        // Accepted subnets do not overlap each other: of those that begin before the end of `subnet` the last one
+        // reaches furthest.
+        let (_, nearest) = self.subnets.range(..=subnet.last()).next_back()?;
+        Some(*nearest).filter(|other| other.subnet.overlaps(subnet))
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+#[path = "peers_tests.rs"]
+pub(super) mod tests;

@@ -1,0 +1,26 @@
+//! The formats, rules and clients that overlayd and `cli` share. This crate is internal to Weft, and may change in any release.
+//!
+//! | module | subject |
+//! |---|---|
+//! | [`keys`] | finds a network in the store, and reads and writes its keys by either API |
+//! | [`leases`] | parses and validates subnet leases |
+//! | [`names`] | the DNS records in the store |
+//! | [`config`] | overlayd's flags, and the network config |
+//! | [`containers`] | the list of a host's containers, and the parser of Docker's API that fills it |
+//! | [`host_networks`] | the host's own networks, which the overlay must not hide |
+//! | [`runtimes`] | how Docker, podman and CNI share a host's subnet |
+//! | [`wire`] | the formats of files, keys and messages |
+//! | [`http_client`] | single HTTP requests, with TLS and proxies |
+
+#![forbid(unsafe_code)]
+#![allow(clippy::missing_errors_doc, reason = "an internal crate, whose errors describe themselves")]
+
+pub mod config;
+pub mod containers;
+pub mod host_networks;
+pub mod http_client;
+pub mod keys;
+pub mod leases;
+pub mod names;
+pub mod runtimes;
+pub mod wire;

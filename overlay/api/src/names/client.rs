@@ -1,0 +1,73 @@
+//! Asks one name server, for `cli demo` and for measurements. The [`checker`](overlay::names::checker) shares its messages.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+use std::time::Duration;
+
+use overlay_types::Family;
+use simple_dns::rdata::RData;
+use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
+
+use crate::wire::dns::PORT;
+
+/// A socket to one name server, in the network namespace in which it was made.
+#[derive(Debug)]
+pub struct DnsClient(UdpSocket);
+
+impl DnsClient {
+    /// It waits for each reply for at most `patience`.
+    ///
+    /// # Errors
+    /// When there is no route to the server.
+    pub fn new(server: IpAddr, patience: Duration) -> io::Result<Self> {
+        let socket = UdpSocket::bind((Family::of(server).unspecified(), 0))?;
+        socket.connect((server, PORT))?;
+        socket.set_read_timeout(Some(patience))?;
+        Ok(Self(socket))
+    }
+
+    /// The sorted IPv4 addresses of a name; none if there is no such name.
+    ///
+    /// # Errors
+    /// When the server fails, refuses or is silent.
+    pub fn lookup(&self, name: &str) -> io::Result<Vec<Ipv4Addr>> {
+        let (id, message) = question(name, Family::V4)?;
+        self.0.send(&message)?;
+        let mut buffer = [0; 512];
+        loop {
+            let length = self.0.recv(&mut buffer)?;
+            if let Some(addresses) = addresses_in(&buffer[..length], id)? {
+                let ipv4 = |address| if let IpAddr::V4(address) = address { Some(address) } else { None };
+                return Ok(addresses.into_iter().filter_map(ipv4).collect());
+            }
+        }
+    }
+}
+
+/// A query for a name's addresses, with its random ID.
+pub fn question(name: &str, family: Family) -> io::Result<(u16, Vec<u8>)> {
+    let mut query = Packet::new_query(rand::random());
+    query.set_flags(PacketFlag::RECURSION_DESIRED);
+    let kind = if family == Family::V4 { TYPE::A } else { TYPE::AAAA };
+    query.questions.push(Question::new(Name::new_unchecked(name), kind.into(), CLASS::IN.into(), false));
+    Ok((query.id(), query.build_bytes_vec().map_err(io::Error::other)?))
+}
+
+/// The sorted addresses in a reply. `None` if it has another ID, and an error if the server has failed or refused.
+pub fn addresses_in(reply: &[u8], id: u16) -> io::Result<Option<Vec<IpAddr>>> {
+    let reply = Packet::parse(reply).map_err(io::Error::other)?;
+    if reply.id() != id {
+        return Ok(None);
+    }
+    if !matches!(reply.rcode(), RCODE::NoError | RCODE::NameError) {
+        return Err(io::Error::other(format!("the name server answers {:?}", reply.rcode())));
+    }
+    let addresses = reply.answers.iter().filter_map(|record| match &record.rdata {
+        RData::A(data) => Some(IpAddr::V4(data.address.into())),
+        RData::AAAA(data) => Some(IpAddr::V6(data.address.into())),
+        _ => None,
+    });
+    let mut addresses: Vec<IpAddr> = addresses.collect();
+    addresses.sort_unstable();
+    Ok(Some(addresses))
+}

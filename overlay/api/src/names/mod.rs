@@ -1,0 +1,27 @@
+//! The data of DNS service discovery. The server is in the daemon, and `docs/dev/names.md` explains the design.
+//!
+//! | module | job | pure |
+//! |---|---|---|
+//! | [`records`] | the keys and values in the store | yes |
+//! | [`known`] | the names that exist, even while they have no address | yes |
+//! | [`drain`] | the requests of `cli drain` to a host | yes |
+//! | [`resolvers`] | the host's DNS servers and search domains | yes |
+//! | [`published`] | reads and changes the records in the store | |
+//! | [`client`] | queries a DNS server | |
+
+pub mod client;
+pub mod counts;
+pub mod drain;
+pub mod known;
+pub mod published;
+pub mod records;
+pub mod resolvers;
+
+/// The domain of all containers' names. Not `internal` itself, which Google Cloud uses.
+pub const ZONE: &str = "weft.internal";
+
+/// Before the host's search domains, it lets a project's `db` win over `db.corp.example`. With the zone there, a container called `example.com` would win too.
+pub const SEARCH_DOMAIN: &str = "weft-short.internal";
+
+/// The variable in `subnet.env` with the address at which overlayd answers, if it does.
+pub const ENV_VARIABLE: &str = "WEFT_DNS";

@@ -1,0 +1,81 @@
+//! The container runtimes: their bridges, and how to make each use a new subnet or MTU. No I/O.
+
+pub mod slices;
+
+use overlay_types::Subnet;
+
+use self::slices::{DNS_BRIDGE, DOCKER_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE};
+
+const RESTART_PODMANS: &str = "stop all of podman's containers in the network weft, and start them again when `cli network show` finds no fault";
+
+/// The bridges to which container runtimes give the host's subnet, or a slice of it, when they are restarted.
+pub const RUNTIME_BRIDGES: [&str; 6] =
+    [DOCKER_BRIDGE, "cni0", "cbr0", NAMED_BRIDGE, PODMAN_BRIDGE, DNS_BRIDGE];
+
+/// Whether `name` is one of [`RUNTIME_BRIDGES`], or the bridge of an additional overlay network ([`crate::wire::cni`]).
+pub fn is_runtime_bridge(name: &str) -> bool {
+    RUNTIME_BRIDGES.contains(&name) || name.starts_with("cni-")
+}
+
+/// The container runtime of a host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Runtime {
+    /// dockerd reads the subnet from its options when it starts.
+    Docker,
+    /// containerd, podman and others: they read the CNI configuration for each container.
+    Cni,
+    /// podman with netavark: `cli network keep` changes its network while no container runs there.
+    Podman,
+    Unknown,
+}
+
+impl Runtime {
+    /// The runtime that creates this bridge.
+    pub fn of_bridge(name: &str) -> Self {
+        match name {
+            DOCKER_BRIDGE | NAMED_BRIDGE => Self::Docker,
+            PODMAN_BRIDGE | DNS_BRIDGE => Self::Podman,
+            name if is_runtime_bridge(name) => Self::Cni,
+            _ => Self::Unknown,
+        }
+    }
+
+    /// Advice on moving its containers to the host's new subnet.
+    pub fn new_subnet(self) -> &'static str {
+        match self {
+            Self::Docker => "restart Docker",
+            Self::Podman => RESTART_PODMANS,
+            Self::Cni => {
+                "stop all containers of the host (kubectl drain, podman stop --all) and start them again"
+            }
+            Self::Unknown => "restart the container runtime with the new subnet.env",
+        }
+    }
+
+    /// Advice on giving its containers this MTU.
+    pub fn new_mtu(self, mtu: u16) -> String {
+        match self {
+            Self::Docker => {
+                format!("start dockerd with --mtu={mtu}, as `cli docker-opts` writes it, and recreate the containers")
+            }
+            Self::Cni => "recreate the containers, and start overlayd with -cni-conf, by which their runtime learns the MTU"
+                .to_owned(),
+            Self::Podman => RESTART_PODMANS.to_owned(),
+            Self::Unknown => format!("give the container runtime the MTU {mtu}, and recreate the containers"),
+        }
+    }
+
+    /// Advice on giving its containers addresses in this IPv6 subnet too.
+    pub fn add_ipv6(self, subnet: Subnet) -> String {
+        match self {
+            Self::Docker => {
+                format!("start dockerd with --ipv6 --fixed-cidr-v6={subnet}, as `cli docker-opts` writes it")
+            }
+            Self::Cni => "recreate the containers".to_owned(),
+            Self::Podman => RESTART_PODMANS.to_owned(),
+            Self::Unknown => {
+                format!("give the container runtime the subnet {subnet}, and recreate the containers")
+            }
+        }
+    }
+}

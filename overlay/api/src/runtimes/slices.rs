@@ -1,0 +1,228 @@
+//! How a host's subnet is divided between docker0 and the named network `weft`. Pure.
+//!
+//! Docker refuses networks that overlap, so each bridge has a slice of its own. Other hosts know only the whole subnet.
+//!
+//! | the host has | docker0 | Docker's `weft` | podman's `weft` |
+//! |---|---|---|---|
+//! | Docker | first half | second half | |
+//! | both | first quarter | second half | second quarter |
+//! | podman | | | second half |
+
+use std::net::IpAddr;
+
+use overlay_types::{Subnet, number};
+
+use super::Runtime;
+use crate::wire::mesh::node_report::Containers;
+use crate::wire::problem::Code;
+
+/// The bridge that dockerd makes.
+pub const DOCKER_BRIDGE: &str = "docker0";
+/// The bridge of Docker's network `weft`.
+pub const NAMED_BRIDGE: &str = "weft0";
+/// The bridge of podman's network `weft`. It exists only while containers run there.
+pub const PODMAN_BRIDGE: &str = "weft1";
+/// On a host without docker0, this bridge holds the subnet's first address, where overlayd answers DNS. podman's own DNS
+/// server is on [`PODMAN_BRIDGE`].
+pub const DNS_BRIDGE: &str = "weft-dns";
+/// The bridges that have containers in a divided subnet.
+pub const BRIDGES: [&str; 3] = [DOCKER_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE];
+
+/// The smallest half has 8 addresses.
+const LEAST_HOST_BITS: u8 = 4;
+
+/// Which runtimes share a subnet.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Runtimes {
+    pub docker: bool,
+    pub podman: bool,
+}
+
+/// The parts of a host's subnet. What a runtime does not get is `None`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Slices {
+    pub docker0: Option<Subnet>,
+    pub docker: Option<Slice>,
+    pub podman: Option<Slice>,
+}
+
+impl Slices {
+    /// `None` if the subnet is too small for these runtimes.
+    pub fn of(subnet: Subnet, runtimes: Runtimes) -> Option<Self> {
+        let [first, second] = halves(subnet)?;
+        let second = Some(Slice::new(second)?);
+        Some(match (runtimes.docker, runtimes.podman) {
+            (false, false) => Self::default(),
+            (true, false) => Self { docker0: Some(first), docker: second, podman: None },
+            (false, true) => Self { podman: second, ..Self::default() },
+            (true, true) => {
+                let [docker0, podman] = halves(first)?;
+                Self { docker0: Some(docker0), docker: second, podman: Some(Slice::new(podman)?) }
+            }
+        })
+    }
+}
+
+/// The addresses of a named network. The runtime assigns those of the first half, so that the second is free for fixed ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Slice {
+    pub subnet: Subnet,
+    pub automatic: Subnet,
+    fixed: Subnet,
+}
+
+impl Slice {
+    /// `None` if the subnet is too small.
+    pub fn new(subnet: Subnet) -> Option<Self> {
+        let [automatic, fixed] = halves(subnet)?;
+        Some(Self { subnet, automatic, fixed })
+    }
+
+    pub fn gateway(self) -> IpAddr {
+        self.subnet.first_host()
+    }
+
+    /// The first and the last address that the runtime assigns.
+    pub fn automatic_range(self) -> [IpAddr; 2] {
+        [self.subnet.family().address(number(self.gateway()) + 1), self.automatic.last()]
+    }
+
+    /// The first and the last address that users may choose. The one before the broadcast address is the [`probe_address`](crate::wire::mesh::probe_address).
+    pub fn fixed_range(self) -> [IpAddr; 2] {
+        [self.fixed.base(), self.subnet.family().address(number(self.fixed.last()) - 2)]
+    }
+}
+
+fn halves(subnet: Subnet) -> Option<[Subnet; 2]> {
+    if subnet.len() > subnet.family().bits() - LEAST_HOST_BITS {
+        return None;
+    }
+    let half = |address| Subnet::containing(address, subnet.len() + 1);
+    Some([half(subnet.base())?, half(subnet.last())?])
+}
+
+/// Whether `network` is a half or a quarter of a subnet with the prefix length `len`.
+pub(crate) fn has_size_of_slice(network: Subnet, len: u8) -> bool {
+    matches!(network.len().checked_sub(len), Some(1 | 2))
+}
+
+/// Whether the bridge `name` with these addresses is that of a named network in `subnet`.
+pub fn is_named_bridge(name: &str, addresses: &[IpAddr], subnet: Subnet) -> bool {
+    [NAMED_BRIDGE, PODMAN_BRIDGE].contains(&name) && addresses.iter().any(|address| subnet.contains(*address))
+}
+
+/// The gateway of the slice that has the last addresses of `subnet`.
+pub fn last_gateway(subnet: Subnet) -> Option<IpAddr> {
+    halves(subnet).map(|[_, second]| second.first_host())
+}
+
+impl Containers {
+    /// The bridge's network, if that is `subnet` or a slice of it.
+    pub fn network_in(&self, subnet: Subnet) -> Option<Subnet> {
+        let networks = self.addresses.iter().filter_map(|address| address.parse::<Subnet>().ok());
+        let mut inside = networks.filter(|network| subnet.contains_subnet(*network));
+        inside.find(|network| *network == subnet || has_size_of_slice(*network, subnet.len()))
+    }
+}
+
+/// The faults of the `named` bridges, Docker's and podman's, each with its cure. `first` has, or should have, the subnet's
+/// first address.
+pub fn faults(
+    subnet: Subnet,
+    mtu: u16,
+    first: &Containers,
+    named: &[Option<Containers>; 2],
+) -> Vec<(Code, String)> {
+    const ASK: &str = "run `cli network show` there, which says why";
+    // If `first` has another subnet, that is reported elsewhere, and the runtime must be restarted anyway.
+    let Some(first_network) = first.network_in(subnet) else { return Vec::new() };
+    let mut found = Vec::new();
+    if first.name.is_none() && first_network != subnet && named[0].is_none() {
+        let text =
+            format!("docker0 has only {first_network} of {subnet}, and Docker has no network weft: {ASK}");
+        found.push((Code::BridgeAddress, text));
+    }
+    for (name, bridge) in [NAMED_BRIDGE, PODMAN_BRIDGE].into_iter().zip(named) {
+        let Some(bridge) = bridge else { continue };
+        let runtime = Runtime::of_bridge(name);
+        if bridge.network_in(subnet).is_none() {
+            let cure = if runtime == Runtime::Docker { ASK } else { runtime.new_subnet() };
+            let text = format!(
+                "{name} has no address in {subnet}, so other hosts cannot reach the containers of the network weft: {cure}"
+            );
+            found.push((Code::BridgeAddress, text));
+        } else if let Some(longer) = bridge.containers_mtu.filter(|found| *found > u32::from(mtu)) {
+            let text = format!(
+                "containers of the network weft have an MTU of {longer} and the overlay has {mtu}, so large datagrams can be lost: {}",
+                runtime.new_subnet()
+            );
+            found.push((Code::ContainerMtu, text));
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    const BOTH: Runtimes = Runtimes { docker: true, podman: true };
+
+    fn divided(subnet: &str, runtimes: Runtimes) -> Option<[String; 3]> {
+        let Slices { docker0, docker, podman } = Slices::of(subnet.parse().unwrap(), runtimes)?;
+        let all = [docker0, docker.map(|slice| slice.subnet), podman.map(|slice| slice.subnet)];
+        Some(all.map(|slice| slice.map(|slice| slice.to_string()).unwrap_or_default()))
+    }
+
+    #[test]
+    fn each_runtime_has_slices_of_its_own() {
+        let of = |runtimes| divided("10.1.9.0/24", runtimes).unwrap();
+        assert_eq!(of(Runtimes { podman: false, ..BOTH }), ["10.1.9.0/25", "10.1.9.128/25", ""]);
+        assert_eq!(of(Runtimes { docker: false, ..BOTH }), ["", "", "10.1.9.128/25"]);
+        assert_eq!(of(BOTH), ["10.1.9.0/26", "10.1.9.128/25", "10.1.9.64/26"]);
+        let ipv6 = divided("fd00:0:0:9::/64", BOTH).unwrap();
+        assert_eq!(ipv6, ["fd00:0:0:9::/66", "fd00:0:0:9:8000::/65", "fd00:0:0:9:4000::/66"]);
+    }
+
+    #[test]
+    fn fixed_addresses_are_apart_from_automatic_ones() {
+        let subnet = "10.1.9.0/24".parse().unwrap();
+        let slice = Slices::of(subnet, BOTH).unwrap().docker.unwrap();
+        assert_eq!(slice.automatic_range().map(|ip| ip.to_string()), ["10.1.9.130", "10.1.9.191"]);
+        assert_eq!(slice.fixed_range().map(|ip| ip.to_string()), ["10.1.9.192", "10.1.9.253"]);
+        assert_eq!(last_gateway(subnet), Some(slice.gateway()));
+    }
+
+    #[test]
+    fn a_named_network_that_is_missing_or_outdated_is_a_fault() {
+        let bridge = |address: &str, mtu| Containers {
+            name: None,
+            addresses: vec![address.to_owned()],
+            containers_mtu: Some(mtu),
+        };
+        let found = |first, named| {
+            let all = faults("10.1.9.0/24".parse().unwrap(), 1450, &bridge(first, 1450), &named);
+            all.iter().map(|(code, text)| format!("{code}: {text}")).collect::<Vec<_>>().join("\n")
+        };
+        let right = || Some(bridge("10.1.9.129/25", 1450));
+        assert_eq!(found("10.1.9.1/24", [None, None]), "");
+        assert_eq!(found("10.1.9.1/25", [right(), None]), "");
+        assert!(found("10.1.9.1/25", [None, None]).contains("Docker has no network weft"));
+        let longer = found("10.1.9.1/25", [Some(bridge("10.1.9.129/25", 1500)), None]);
+        assert!(longer.starts_with("container-mtu: ") && longer.ends_with("restart Docker"), "{longer}");
+        let moved = found("10.1.9.1/26", [right(), Some(bridge("10.1.8.65/26", 1450))]);
+        assert!(
+            moved.starts_with("bridge-address: weft1 has no address")
+                && moved.contains("podman's containers"),
+            "{moved}"
+        );
+    }
+
+    #[test]
+    fn a_small_subnet_is_not_divided() {
+        assert!(divided("10.1.9.0/26", BOTH).is_some());
+        assert_eq!(divided("10.1.9.0/27", BOTH), None);
+        assert_eq!(divided("10.1.9.0/28", Runtimes { podman: false, ..BOTH }), None);
+    }
+}

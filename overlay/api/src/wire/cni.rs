@@ -1,0 +1,192 @@
+//! The CNI network configuration list, from which container runtimes (containerd, podman, Nomad) learn this host's subnet. The standard plugins
+//! bridge, host-local and portmap carry it out.
+//!
+//! `ipMasq` stays off: the bridge plugin spares only packets within the host's own subnet, so other hosts would see the address of this
+//! host's `flannel.1` instead of the container's. overlayd masquerades what leaves the overlay (`-ip-masq`).
+
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+use overlay_types::{Family, Mtu, Subnet, Vni, number};
+use serde_json::{Value, json};
+
+use super::env::{Previous, SubnetFile};
+use super::mesh::probe_address;
+
+/// The plugin that takes the subnet from the list of an overlayd that is not root.
+pub const PLUGIN: &str = "weft";
+
+/// The key of overlayd's list that names a file without which that plugin connects no container.
+pub const WAIT_FOR: &str = "waitFor";
+
+/// Where such an overlayd has its own list: below `dir`, with the path of root's `file`.
+pub fn own_list_path(dir: &Path, file: &Path) -> PathBuf {
+    dir.join(file.strip_prefix("/").unwrap_or(file))
+}
+
+/// What root writes to `file`, so that runtimes get the subnet from the list `own`. `10-weft.conflist` has the network `weft`.
+pub fn roots_list(file: &Path, own: &Path) -> Value {
+    let name = file.file_stem().unwrap_or_default().to_string_lossy();
+    let name = name.trim_start_matches(|c: char| c.is_ascii_digit()).trim_start_matches('-');
+    let plugins = json!([
+        {"type": PLUGIN, "list": own.to_string_lossy(), "capabilities": {"aliases": true},
+         "delegate": {"isDefaultGateway": true, "hairpinMode": true}},
+        {"type": "portmap", "capabilities": {"portMappings": true}},
+    ]);
+    json!({"cniVersion": "0.4.0", "name": if name.is_empty() { PLUGIN } else { name }, "plugins": plugins})
+}
+
+/// What the plugin tells overlayd before a pod's containers start. The kubelet publishes the addresses only after that.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct NewPod {
+    pub namespace: String,
+    pub name: String,
+    /// Empty if the runtime does not tell it.
+    pub uid: String,
+    pub addresses: Vec<IpAddr>,
+}
+
+impl NewPod {
+    /// At the status socket.
+    pub const PATH: &str = "/v1/pod";
+
+    pub fn request(&self) -> String {
+        let mut query = form_urlencoded::Serializer::new(String::new());
+        query.extend_pairs([("namespace", &self.namespace), ("name", &self.name), ("uid", &self.uid)]);
+        query.extend_pairs(self.addresses.iter().map(|address| ("address", address.to_string())));
+        format!("{}?{}", Self::PATH, query.finish())
+    }
+
+    pub fn parse(query: &str) -> Option<Self> {
+        let mut pod = Self::default();
+        for (key, value) in form_urlencoded::parse(query.as_bytes()) {
+            match &*key {
+                "namespace" => pod.namespace = value.into(),
+                "name" => pod.name = value.into(),
+                "uid" => pod.uid = value.into(),
+                "address" => pod.addresses.push(value.parse().ok()?),
+                _ => {}
+            }
+        }
+        Some(pod)
+    }
+}
+
+/// What a runtime is told about this host's part of an overlay network.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CniNetwork {
+    pub subnet: Subnet,
+    /// The IPv6 subnet besides.
+    pub ipv6: Option<Subnet>,
+    pub mtu: Mtu,
+    pub vni: Vni,
+}
+
+impl CniNetwork {
+    /// What a `subnet.env` says, if it is complete.
+    pub fn of(subnet_env: &str, vni: Vni) -> Option<Self> {
+        let mut subnets =
+            Family::ALL.into_iter().filter_map(|family| Previous::of(family, subnet_env).subnet);
+        let mtu = SubnetFile::parse(subnet_env).mtu().parse::<u64>()?.try_into().ok()?;
+        Some(Self { subnet: subnets.next()?, ipv6: subnets.next(), mtu, vni })
+    }
+
+    /// The name by which users choose the network, as in `podman run --network weft`.
+    pub fn name(&self) -> String {
+        if self.vni == Vni::DEFAULT { "weft".to_owned() } else { format!("weft-{}", self.vni) }
+    }
+
+    /// The bridge that the plugin makes for the containers.
+    pub fn bridge(&self) -> String {
+        if self.vni == Vni::DEFAULT { "cni0".to_owned() } else { format!("cni-{}", self.vni) }
+    }
+
+    /// The text of the file, for containers that must not start before `file` exists.
+    pub fn render_waiting_for(&self, file: &Path) -> String {
+        self.render().replacen('{', &format!("{{\n  \"{WAIT_FOR}\": {},", json!(file.to_string_lossy())), 1)
+    }
+
+    /// The text of the file.
+    pub fn render(&self) -> String {
+        let Self { subnet, ipv6, mtu, .. } = self;
+        let ipv6 = ipv6.map_or_else(String::new, |ipv6| format!(", [{{\"subnet\": \"{ipv6}\"}}]"));
+        // `cli ping-mesh` sends its probes from the last address, which in IPv6 no container ever gets.
+        let last = probe_address(*subnet).filter(IpAddr::is_ipv4).map_or_else(String::new, |probe| {
+            format!(", \"rangeEnd\": \"{}\"", subnet.family().address(number(probe) - 1))
+        });
+        let (name, bridge) = (self.name(), self.bridge());
+        format!(
+            r#"{{
+  "cniVersion": "0.4.0",
+  "name": "{name}",
+  "plugins": [
+    {{
+      "type": "bridge",
+      "bridge": "{bridge}",
+      "isDefaultGateway": true,
+      "hairpinMode": true,
+      "ipMasq": false,
+      "mtu": {mtu},
+      "ipam": {{"type": "host-local", "ranges": [[{{"subnet": "{subnet}"{last}}}]{ipv6}]}}
+    }},
+    {{"type": "portmap", "capabilities": {{"portMappings": true}}}}
+  ]
+}}
+"#
+        )
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    fn network(subnet: &str, vni: u64) -> CniNetwork {
+        let mtu = Mtu::try_from(1450).unwrap();
+        CniNetwork { subnet: subnet.parse().unwrap(), ipv6: None, mtu, vni: Vni::try_from(vni).unwrap() }
+    }
+
+    #[test]
+    fn containers_get_addresses_of_the_subnet_and_are_not_masqueraded() {
+        let list: Value = serde_json::from_str(&network("172.17.43.0/24", 1).render()).unwrap();
+        let range = json!({"subnet": "172.17.43.0/24", "rangeEnd": "172.17.43.253"});
+        let bridge = json!({
+            "type": "bridge", "bridge": "cni0", "isDefaultGateway": true, "hairpinMode": true, "ipMasq": false, "mtu": 1450,
+            "ipam": {"type": "host-local", "ranges": [[range]]},
+        });
+        let portmap = json!({"type": "portmap", "capabilities": {"portMappings": true}});
+        assert_eq!(list, json!({"cniVersion": "0.4.0", "name": "weft", "plugins": [bridge, portmap]}));
+    }
+
+    #[test]
+    fn containers_of_a_dual_stack_host_get_two_addresses() {
+        let both =
+            CniNetwork { ipv6: Some("fd00:17:0:58::/64".parse().unwrap()), ..network("172.17.43.0/24", 1) };
+        let list: Value = serde_json::from_str(&both.render()).unwrap();
+        let ipv4 = json!([{"subnet": "172.17.43.0/24", "rangeEnd": "172.17.43.253"}]);
+        assert_eq!(list["plugins"][0]["ipam"]["ranges"], json!([ipv4, [{"subnet": "fd00:17:0:58::/64"}]]));
+        let alone: Value = serde_json::from_str(&network("fd00:17:0:58::/64", 1).render()).unwrap();
+        assert_eq!(alone["plugins"][0]["ipam"]["ranges"], json!([[{"subnet": "fd00:17:0:58::/64"}]]));
+    }
+
+    #[test]
+    fn subnet_env_has_all_that_the_list_needs() {
+        let ipv6 = "FLANNEL_IPV6_SUBNET=fd00:17:0:58::1/64\nFLANNEL_MTU=1450\n";
+        let of = |text: &str| CniNetwork::of(text, Vni::DEFAULT);
+        let alone = network("fd00:17:0:58::/64", 1);
+        assert_eq!(of(ipv6), Some(alone));
+        let both = CniNetwork { ipv6: Some(alone.subnet), ..network("172.17.43.0/24", 1) };
+        assert_eq!(of(&format!("FLANNEL_SUBNET=172.17.43.1/24\n{ipv6}")), Some(both));
+        assert_eq!(of("DOCKER_OPT_BIP=--bip=172.17.43.1/24\n"), None);
+    }
+
+    #[test]
+    fn each_network_of_a_host_has_its_own_name_and_bridge() {
+        let list: Value = serde_json::from_str(&network("10.5.0.0/30", 16_777_215).render()).unwrap();
+        assert_eq!(list["name"], "weft-16777215");
+        assert_eq!(list["plugins"][0]["bridge"], "cni-16777215");
+        // Too few addresses for one that containers do not get.
+        assert_eq!(list["plugins"][0]["ipam"]["ranges"], json!([[{"subnet": "10.5.0.0/30"}]]));
+    }
+}

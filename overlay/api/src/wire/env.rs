@@ -1,0 +1,222 @@
+//! `subnet.env`, the file that tells the container runtime its subnet and MTU. The format is flannel's, byte for byte.
+//!
+//! ```text
+//! FLANNEL_NETWORK=172.17.0.0/16
+//! FLANNEL_SUBNET=172.17.11.1/24
+//! FLANNEL_MTU=1450
+//! FLANNEL_IPMASQ=true
+//! ```
+//!
+//! A dual-stack host has `FLANNEL_IPV6_NETWORK` and `FLANNEL_IPV6_SUBNET` behind the first two lines, one with IPv6 alone in their place.
+//!
+//! At start overlayd reads the file to ask for the same subnet again. Departure from flannel: where `mk-docker-opts.sh
+//! -d` writes to this same file, as the usual unit does, the `FLANNEL_*` lines are gone; overlayd then reads the subnet
+//! from Docker's `--bip`, so that the host gets its earlier subnet even when its lease has expired.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+
+use overlay_types::{Family, Mtu, Subnet};
+
+use super::shell;
+
+const MTU: &str = "FLANNEL_MTU";
+const IP_MASQ: &str = "FLANNEL_IPMASQ";
+
+/// What overlayd writes to `subnet.env`. [`SubnetFile`] reads it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SubnetEnv {
+    pub network: Subnet,
+    pub subnet: Subnet,
+    /// Network and subnet of IPv6 beside those of IPv4.
+    pub ipv6: Option<(Subnet, Subnet)>,
+    pub mtu: Mtu,
+    /// Whether we masquerade, so that the runtime must not.
+    pub ip_masq: bool,
+}
+
+impl SubnetEnv {
+    /// The text of the file, without quotes. The subnet is written as its first host address, the bridge's.
+    pub fn render(&self) -> String {
+        let mut text = String::new();
+        for (network, subnet) in std::iter::once((self.network, self.subnet)).chain(self.ipv6) {
+            let [of_network, of_subnet] = names(network.family());
+            let _ = writeln!(text, "{of_network}={network}");
+            let _ = writeln!(text, "{of_subnet}={}/{}", subnet.first_host(), subnet.len());
+        }
+        let _ = writeln!(text, "{MTU}={}", self.mtu);
+        let _ = writeln!(text, "{IP_MASQ}={}", self.ip_masq);
+        text
+    }
+}
+
+/// The ending of a file [`beside`] `subnet.env`, with overlayd's version. Unless it is older, it tells the CNI plugin that the
+/// subnet is not flanneld's.
+pub const VERSION_FILE: &str = "version";
+
+/// A file of ours beside `subnet.env`: `overlayd.sock`. Beside `blue.env` it is `overlayd-blue.sock`, so that the
+/// networks of a host can share a directory.
+pub fn beside(subnet_file: &Path, ending: &str) -> PathBuf {
+    let name = subnet_file.file_name().unwrap_or_default().to_string_lossy();
+    let name = match name.strip_suffix(".env").unwrap_or(&name) {
+        "subnet" => format!("overlayd.{ending}"),
+        other => format!("overlayd-{other}.{ending}"),
+    };
+    subnet_file.with_file_name(name)
+}
+
+/// The variables with the network and the subnet of a family.
+fn names(family: Family) -> [&'static str; 2] {
+    match family {
+        Family::V4 => ["FLANNEL_NETWORK", "FLANNEL_SUBNET"],
+        Family::V6 => ["FLANNEL_IPV6_NETWORK", "FLANNEL_IPV6_SUBNET"],
+    }
+}
+
+/// The variables of a `subnet.env`. Any may be missing or invalid, because flanneld, scripts and people write the file too.
+#[derive(Debug)]
+pub struct SubnetFile(pub BTreeMap<String, String>);
+
+/// One of them, with its name for messages.
+#[derive(Debug, Clone, Copy)]
+pub struct Variable<'a> {
+    pub name: &'static str,
+    /// `None` if it is missing or empty.
+    pub value: Option<&'a str>,
+}
+
+impl Variable<'_> {
+    /// `None` also if the value is invalid.
+    pub fn parse<T: FromStr>(self) -> Option<T> {
+        self.value?.parse().ok()
+    }
+}
+
+impl SubnetFile {
+    pub fn parse(text: &str) -> Self {
+        Self(variables(text))
+    }
+
+    pub fn network(&self, family: Family) -> Variable<'_> {
+        self.get(names(family)[0])
+    }
+
+    /// The bridge's address, with the length of the host's subnet.
+    pub fn subnet(&self, family: Family) -> Variable<'_> {
+        self.get(names(family)[1])
+    }
+
+    pub fn has_ipv6(&self) -> bool {
+        self.subnet(Family::V6).value.is_some()
+    }
+
+    pub fn mtu(&self) -> Variable<'_> {
+        self.get(MTU)
+    }
+
+    pub fn ip_masq(&self) -> Variable<'_> {
+        self.get(IP_MASQ)
+    }
+
+    fn get(&self, name: &'static str) -> Variable<'_> {
+        Variable { name, value: self.0.get(name).map(String::as_str).filter(|value| !value.is_empty()) }
+    }
+}
+
+/// What an earlier run left of a family in `subnet.env`, as far as it is of use.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Previous {
+    pub network: Option<Subnet>,
+    pub subnet: Option<Subnet>,
+}
+
+impl Previous {
+    /// Reads what a `subnet.env`, or what `mk-docker-opts.sh` made of it, says of IPv4. Unusable text gives nothing.
+    pub fn parse(text: &str) -> Self {
+        Self::of(Family::V4, text)
+    }
+
+    /// The same for any family.
+    pub fn of(family: Family, text: &str) -> Self {
+        let file = SubnetFile::parse(text);
+        let subnet = file.subnet(family).parse::<Subnet>().or_else(|| file.0.values().find_map(|v| bip(v)));
+        Self {
+            network: file.network(family).parse(),
+            subnet: subnet.filter(|subnet| subnet.family() == family),
+        }
+    }
+}
+
+fn bip(value: &str) -> Option<Subnet> {
+    value.split_whitespace().find_map(|word| word.strip_prefix("--bip=")?.parse().ok())
+}
+
+/// The variables of a file, without the lines that [`shell::source`] refuses.
+pub fn variables(text: &str) -> BTreeMap<String, String> {
+    shell::source(text, &BTreeMap::new()).variables
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn the_bytes_are_flannels() {
+        let env = SubnetEnv {
+            network: "172.17.0.0/16".parse().unwrap(),
+            subnet: "172.17.11.0/24".parse().unwrap(),
+            ipv6: None,
+            mtu: Mtu::try_from(1450).unwrap(),
+            ip_masq: true,
+        };
+        let text = "FLANNEL_NETWORK=172.17.0.0/16\nFLANNEL_SUBNET=172.17.11.1/24\nFLANNEL_MTU=1450\nFLANNEL_IPMASQ=true\n";
+        assert_eq!(env.render(), text);
+        assert_eq!(Previous::parse(text), Previous { network: Some(env.network), subnet: Some(env.subnet) });
+
+        let ipv6 = ("fd00:17::/48".parse().unwrap(), "fd00:17:0:58::/64".parse().unwrap());
+        let both = SubnetEnv { ipv6: Some(ipv6), ..env }.render();
+        let two_lines = "FLANNEL_IPV6_NETWORK=fd00:17::/48\nFLANNEL_IPV6_SUBNET=fd00:17:0:58::1/64\n";
+        assert_eq!(both, text.replace("FLANNEL_MTU", &format!("{two_lines}FLANNEL_MTU")));
+        assert_eq!(Previous::of(Family::V6, &both), Previous { network: Some(ipv6.0), subnet: Some(ipv6.1) });
+        let alone = SubnetEnv { network: ipv6.0, subnet: ipv6.1, ..env }.render();
+        assert_eq!(alone, format!("{two_lines}FLANNEL_MTU=1450\nFLANNEL_IPMASQ=true\n"));
+    }
+
+    #[test]
+    fn the_subnet_survives_mk_docker_opts_writing_over_the_file() {
+        let text = "DOCKER_OPT_BIP=\"--bip=172.17.34.1/24\"\nDOCKER_OPT_IPMASQ=\"--ip-masq=false\"\n";
+        let subnet = Some("172.17.34.0/24".parse().unwrap());
+        assert_eq!(Previous::parse(text), Previous { network: None, subnet });
+        let combined = "X=\" --bip=172.17.34.1/24 --mtu=1450\"\n";
+        assert_eq!(Previous::parse(combined).subnet, subnet);
+    }
+
+    #[test]
+    fn unusable_text_is_nothing() {
+        for text in ["", "FLANNEL_SUBNET=here", "FLANNEL_SUBNET", "\0\0", "A=--bip=x"] {
+            assert_eq!(Previous::parse(text), Previous::default(), "{text:?}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn what_is_written_is_read_back(net: u32, len in 1u8..=28, sub in 1u8..=30, mtu in 68u64..=65535, ip_masq: bool) {
+            let net = std::net::Ipv4Addr::from(net).into();
+            let network = Subnet::containing(net, len).unwrap();
+            let subnet = Subnet::containing(net, sub).unwrap();
+            let env = SubnetEnv { network, subnet, ipv6: None, mtu: Mtu::try_from(mtu).unwrap(), ip_masq };
+            let previous = Previous::parse(&env.render());
+            prop_assert_eq!(previous, Previous { network: Some(network), subnet: Some(subnet) });
+        }
+
+        #[test]
+        fn noise_never_panics(text in "\\PC{0,80}") {
+            let _ = Previous::parse(&text);
+        }
+    }
+}

@@ -1,0 +1,343 @@
+//! A subnet lease in the store: its [key](super::lease_key) and its JSON value.
+//!
+//! The value is flannel v0.10's, byte for byte (compact, keys in this order, lower-case MAC):
+//!
+//! ```text
+//! {"PublicIP":"10.99.0.2","BackendType":"vxlan","BackendData":{"VtepMAC":"62:3b:27:aa:b8:86"}}
+//! ```
+//!
+//! Those of other backends have another `BackendType`, or none (`udp`), and other data, or none. A dual-stack host adds `PublicIPv6` and
+//! `BackendV6Data`. In a network with IPv6 alone they stand without `BackendData`, and `PublicIP` is 0.0.0.0.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use overlay_types::{Family, HostId, Subnet, TypeError, VtepMac, not_of_a_host};
+use serde::Serialize;
+use serde_json::Value;
+
+use super::gojson;
+pub use super::gojson::JsonError;
+pub use super::lease_key::{LeaseName, claimed, lease_key, leases_dir, parse_subnet_key, subnet_key};
+
+/// How long a lease lives without renewal, in seconds (flannel's 24 hours).
+pub const TTL_S: u64 = 86_400;
+
+/// The `BackendType` of a VXLAN lease.
+pub const VXLAN: &str = "vxlan";
+
+/// That of a WireGuard lease.
+pub const WIREGUARD: &str = "wireguard";
+
+/// Where the lease of a host without an address has the last one; other programs pass it over.
+const LOST: &str = "LostIP";
+
+/// The value of a lease: who holds the subnet and how to reach it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LeaseValue {
+    /// The holder's address on the underlay; that of IPv6 only if there is no other.
+    pub public_ip: IpAddr,
+    /// `vxlan`, `host-gw`...; empty when the value does not say.
+    pub backend_type: String,
+    /// Backend data as found: for VXLAN an object with `VtepMAC`, for WireGuard one with `PublicKey` and `Port`.
+    pub backend_data: Option<Value>,
+    /// The same for the IPv6 half of a dual-stack host.
+    pub ipv6: Option<Ipv6Half>,
+}
+
+/// How to reach a dual-stack host by IPv6.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Ipv6Half {
+    /// `None` if its IPv6 packets travel in IPv4, which WireGuard can do.
+    pub public_ip: Option<IpAddr>,
+    pub backend_data: Option<Value>,
+}
+
+/// Why a lease's value is of no use.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum LeaseValueError {
+    #[error(transparent)]
+    Json(#[from] JsonError),
+    /// No `PublicIP`.
+    #[error("PublicIP is missing")]
+    NoPublicIp,
+    /// VXLAN data without a usable `VtepMAC`.
+    #[error("BackendData of a vxlan lease: {0}")]
+    VtepMac(String),
+    /// VXLAN data with a `VtepMAC` that is not a unicast address.
+    #[error("BackendData of a vxlan lease: VtepMAC: {0}")]
+    Type(#[from] TypeError),
+    /// WireGuard data without a usable `PublicKey`.
+    #[error("BackendData of a wireguard lease: PublicKey: {0}")]
+    PublicKey(String),
+}
+
+#[derive(Serialize)]
+struct Written<'a> {
+    #[serde(rename = "PublicIP")]
+    public_ip: IpAddr,
+    #[serde(rename = "PublicIPv6", skip_serializing_if = "Option::is_none")]
+    public_ipv6: Option<IpAddr>,
+    #[serde(rename = "BackendType", skip_serializing_if = "str::is_empty")]
+    backend_type: &'a str,
+    #[serde(rename = "BackendData", skip_serializing_if = "Option::is_none")]
+    backend_data: Option<&'a Value>,
+    #[serde(rename = "BackendV6Data", skip_serializing_if = "Option::is_none")]
+    backend_v6_data: Option<&'a Value>,
+}
+
+impl LeaseValue {
+    /// Whether a host can have it.
+    pub fn is_possible(&self) -> bool {
+        not_of_a_host(self.public_ip).is_none() && self.host_id().is_ok()
+    }
+
+    /// The same for a host that has lost its address: nobody sends packets there, and the subnet stays taken. The host knows the lease
+    /// by the address that it had. A lease without data has no room for that, and stays as it is.
+    #[must_use]
+    pub fn without_address(&self) -> Self {
+        let mut value = self.clone();
+        if let Some(Value::Object(fields)) = &mut value.backend_data {
+            fields.insert(LOST.to_owned(), self.public_ip.to_string().into());
+            value.public_ip = Family::of(self.public_ip).unspecified();
+        }
+        value
+    }
+
+    /// The address that its host has lost.
+    pub fn lost_address(&self) -> Option<IpAddr> {
+        self.backend_data.as_ref()?[LOST].as_str()?.parse().ok().filter(|_| self.has_no_address())
+    }
+
+    /// Whether the host that it describes has lost its address.
+    pub fn has_no_address(&self) -> bool {
+        self.public_ip.is_unspecified() && self.host_id().is_ok_and(|id| id != HostId::Address)
+    }
+
+    /// The value of a VXLAN lease.
+    pub fn vxlan(public_ip: IpAddr, mac: VtepMac) -> Self {
+        let backend_data = Some(serde_json::json!({ "VtepMAC": mac.to_string() }));
+        Self { public_ip, backend_type: VXLAN.to_owned(), backend_data, ipv6: None }
+    }
+
+    /// Parses the value of a lease key, tolerating unknown fields.
+    ///
+    /// # Errors
+    /// When it is not an object, or `PublicIP` is missing or not an IPv4 address.
+    pub fn parse(text: &str) -> Result<Self, LeaseValueError> {
+        let map = gojson::object(text)?;
+        let data = |name| gojson::field(&map, name).cloned();
+        let ipv4 = gojson::ipv4(&map, "PublicIP")?;
+        // Go writes an address that is not set as empty text.
+        let is_unset = data("PublicIPv6") == Some("".into());
+        let ipv6 = if is_unset { None } else { gojson::ipv6(&map, "PublicIPv6")? };
+        let backend_type = gojson::string(&map, "BackendType")?.unwrap_or_default();
+        let backend_data = data("BackendData");
+        let half = Ipv6Half { public_ip: ipv6.map(IpAddr::from), backend_data: data("BackendV6Data") };
+        let half =
+            (ipv6.is_some() || backend_type == WIREGUARD && half.backend_data.is_some()).then_some(half);
+        if let Some(Ipv6Half { public_ip: Some(public_ip), backend_data }) =
+            half.clone().filter(|_| backend_data.is_none() && ipv4.is_none_or(|ip| ip.is_unspecified()))
+        {
+            return Ok(Self { public_ip, backend_type, backend_data, ipv6: None });
+        }
+        let public_ip = ipv4.ok_or(LeaseValueError::NoPublicIp)?.into();
+        Ok(Self { public_ip, backend_type, backend_data, ipv6: half })
+    }
+
+    pub fn to_json(&self) -> String {
+        let (own, backend_type) = (self.backend_data.as_ref(), self.backend_type.as_str());
+        let written = if self.public_ip.is_ipv6() {
+            Written {
+                public_ip: Ipv4Addr::UNSPECIFIED.into(),
+                public_ipv6: Some(self.public_ip),
+                backend_type,
+                backend_data: None,
+                backend_v6_data: own,
+            }
+        } else {
+            Written {
+                public_ip: self.public_ip,
+                public_ipv6: self.ipv6.as_ref().and_then(|ipv6| ipv6.public_ip),
+                backend_type,
+                backend_data: own,
+                backend_v6_data: self.ipv6.as_ref().and_then(|ipv6| ipv6.backend_data.as_ref()),
+            }
+        };
+        serde_json::to_string(&written).expect("strings and JSON values always serialise")
+    }
+
+    /// What its host is known by besides the address.
+    ///
+    /// # Errors
+    /// When the backend data has nothing of the kind that its backend needs.
+    pub fn host_id(&self) -> Result<HostId, LeaseValueError> {
+        match self.backend_type.as_str() {
+            VXLAN => self.vtep_mac().map(HostId::Vtep),
+            WIREGUARD => {
+                let Some(Value::Object(map)) = &self.backend_data else {
+                    return Err(LeaseValueError::PublicKey("there is none".to_owned()));
+                };
+                let key = gojson::string(map, "PublicKey")?.unwrap_or_default();
+                key.parse()
+                    .map(HostId::WireGuard)
+                    .map_err(|e: TypeError| LeaseValueError::PublicKey(e.to_string()))
+            }
+            _ => Ok(HostId::Address),
+        }
+    }
+
+    /// The UDP port that its host listens at, if it names one.
+    pub fn port(&self) -> Option<u16> {
+        let Some(Value::Object(map)) = &self.backend_data else { return None };
+        let port = gojson::unsigned(map, "Port").ok()??;
+        u16::try_from(port).ok().filter(|port| *port > 0)
+    }
+
+    /// The VTEP address of a VXLAN lease.
+    ///
+    /// # Errors
+    /// When the backend data holds none, or one that is not a unicast MAC address.
+    pub fn vtep_mac(&self) -> Result<VtepMac, LeaseValueError> {
+        let bad = |why: &str| LeaseValueError::VtepMac(why.to_owned());
+        let Some(Value::Object(map)) = &self.backend_data else { return Err(bad("is not an object")) };
+        let mac = gojson::string(map, "VtepMAC")?.ok_or_else(|| bad("has no VtepMAC"))?;
+        Ok(mac.parse::<VtepMac>()?)
+    }
+}
+
+/// A lease as read from the store.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Lease {
+    /// The subnet, from the key.
+    pub subnet: Subnet,
+    /// What follows the subnet in the key, see [`LeaseName`].
+    pub rest: String,
+    /// The holder, from the value.
+    pub value: LeaseValue,
+    /// Seconds left when it was read; `None` for a reservation, which never expires.
+    pub ttl_s: Option<u64>,
+    /// The store's index of the last change.
+    pub modified_index: u64,
+    /// The store's index when the key was made. Renewals keep it (flanneld's by the v2 API do not), so of two leases the one with the
+    /// lower index was there first.
+    pub created_index: u64,
+}
+
+impl Lease {
+    /// The last part of its key.
+    pub fn name(&self) -> LeaseName {
+        LeaseName { subnet: self.subnet, rest: self.rest.clone() }
+    }
+
+    /// The IPv6 half of a dual-stack host's lease, as if it were a lease of its own.
+    pub fn of_ipv6(&self) -> Option<Self> {
+        let LeaseName { subnet, rest } = self.name().of_ipv6()?;
+        let Ipv6Half { public_ip, backend_data } = self.value.ipv6.clone()?;
+        let public_ip = public_ip.unwrap_or(self.value.public_ip);
+        let value = LeaseValue { public_ip, backend_data, ipv6: None, ..self.value.clone() };
+        Some(Self { subnet, rest, value, ..self.clone() })
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const V010: &str =
+        r#"{"PublicIP":"10.99.0.2","BackendType":"vxlan","BackendData":{"VtepMAC":"62:3b:27:aa:b8:86"}}"#;
+
+    #[test]
+    fn the_bytes_are_flannels() {
+        let value = LeaseValue::vxlan("10.99.0.2".parse().unwrap(), "62:3B:27:AA:B8:86".parse().unwrap());
+        assert_eq!(value.to_json(), V010);
+        assert_eq!(LeaseValue::parse(V010), Ok(value));
+        let bare = LeaseValue::parse(r#"{"PublicIP":"10.99.0.2"}"#).unwrap();
+        assert_eq!(bare.to_json(), r#"{"PublicIP":"10.99.0.2"}"#);
+        let host_gw = LeaseValue::parse(r#"{"PublicIP":"10.99.0.2","BackendType":"host-gw"}"#).unwrap();
+        assert_eq!(host_gw.to_json(), r#"{"PublicIP":"10.99.0.2","BackendType":"host-gw"}"#);
+    }
+
+    #[test]
+    fn newer_and_oddly_spelled_values_are_read() {
+        let newer = r#"{"PublicIP":"10.99.0.2","PublicIPv6":null,"BackendType":"vxlan","BackendData":{"VNI":1,"VtepMAC":"62:3b:27:aa:b8:86"},"BackendV6Data":{}}"#;
+        let lower =
+            r#"{"publicip":"10.99.0.2","backendtype":"vxlan","BACKENDDATA":{"vtepmac":"62:3b:27:aa:b8:86"}}"#;
+        for text in [newer, &newer.replace("null", "\"\""), lower] {
+            let value = LeaseValue::parse(text).unwrap();
+            assert_eq!(value.vtep_mac().unwrap().to_string(), "62:3b:27:aa:b8:86");
+        }
+    }
+
+    /// As flannel writes them (v0.20, over etcd), but for the VNI.
+    #[test]
+    fn both_families_and_ipv6_alone_are_written_as_they_are_read() {
+        let both = r#"{"PublicIP":"10.99.0.2","PublicIPv6":"fd99::2","BackendType":"vxlan","BackendData":{"VtepMAC":"b6:68:dc:13:1a:1d"},"BackendV6Data":{"VtepMAC":"22:a6:45:a8:a1:2f"}}"#;
+        let value = LeaseValue::parse(both).unwrap();
+        assert_eq!(value.to_json(), both);
+        let name = LeaseName::parse("172.17.43.0-24&fd00:17:0:58::-64").unwrap();
+        let LeaseName { subnet, rest } = name;
+        let lease = Lease { subnet, rest, value, ttl_s: None, modified_index: 1, created_index: 1 };
+        let half = lease.of_ipv6().unwrap();
+        assert_eq!(
+            (half.subnet.to_string().as_str(), half.value.public_ip),
+            ("fd00:17:0:58::/64", "fd99::2".parse().unwrap())
+        );
+        assert_eq!(half.value.vtep_mac().unwrap().to_string(), "22:a6:45:a8:a1:2f");
+
+        // One tunnel of WireGuard carries both families, so the host needs no IPv6 address.
+        let key = r#"{"PublicKey":"AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8="}"#;
+        let one = format!(
+            r#"{{"PublicIP":"10.99.0.2","BackendType":"wireguard","BackendData":{key},"BackendV6Data":{key}}}"#
+        );
+        let value = LeaseValue::parse(&one).unwrap();
+        assert_eq!(value.to_json(), one);
+        let half = Lease { value, ..lease }.of_ipv6().unwrap();
+        assert_eq!(half.value.public_ip.to_string(), "10.99.0.2");
+
+        let alone = r#"{"PublicIP":"0.0.0.0","PublicIPv6":"fd99::2","BackendType":"vxlan","BackendV6Data":{"VtepMAC":"22:a6:45:a8:a1:2f"}}"#;
+        let value = LeaseValue::parse(alone).unwrap();
+        assert_eq!((value.public_ip, value.to_json().as_str()), ("fd99::2".parse().unwrap(), alone));
+        let away = value.without_address();
+        assert_eq!(LeaseValue::parse(&away.to_json()), Ok(away.clone()));
+        assert_eq!(away.lost_address(), Some(value.public_ip));
+    }
+
+    #[test]
+    fn useless_values_say_why() {
+        for (text, why) in [
+            ("", "invalid JSON"),
+            ("[]", "expected a JSON object, found an array"),
+            ("{}", "PublicIP is missing"),
+            (r#"{"PublicIP":"fe80::1"}"#, "PublicIP: expected an IPv4 address"),
+            (r#"{"PublicIP":7}"#, "PublicIP: expected an IPv4 address"),
+        ] {
+            let error = LeaseValue::parse(text).unwrap_err().to_string();
+            assert!(error.contains(why), "{text}: {error}");
+        }
+        for (data, why) in [
+            ("null", "is not an object"),
+            ("{}", "has no VtepMAC"),
+            (r#"{"VtepMAC":"ff:ff:ff:ff:ff:ff"}"#, "not a unicast"),
+        ] {
+            let text = format!(r#"{{"PublicIP":"1.2.3.4","BackendType":"vxlan","BackendData":{data}}}"#);
+            let error = LeaseValue::parse(&text).unwrap().vtep_mac().unwrap_err().to_string();
+            assert!(error.contains(why), "{data}: {error}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn values_round_trip(ip: u32, mac: [u8; 6]) {
+            let value = LeaseValue::vxlan(Ipv4Addr::from(ip).into(), VtepMac::locally_administered(mac));
+            prop_assert_eq!(LeaseValue::parse(&value.to_json()), Ok(value));
+        }
+
+        #[test]
+        fn noise_never_panics(text in "\\PC{0,60}") {
+            let _ = LeaseValue::parse(&text).map(|v| v.vtep_mac());
+        }
+    }
+}

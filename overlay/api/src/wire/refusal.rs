@@ -1,0 +1,64 @@
+//! What a host leaves in the store when it gets no lease because another host advertises its address, at
+//! `<prefix>/refused/<public address>`. `cli health` shows it, since nothing else tells of a host without a lease.
+//!
+//! ```json
+//! {"hostname":"web2","public_ip":"10.0.2.15","addresses":["192.168.33.12"],
+//!  "holder":{"subnet":"172.17.9.0/24","hostname":"web1"}}
+//! ```
+
+use std::net::IpAddr;
+
+use overlay_types::Subnet;
+use serde::{Deserialize, Serialize};
+
+/// How long it stays in the store, in seconds. A service manager starts the host's overlayd again long before.
+pub const TTL_S: u64 = 600;
+
+/// A host without a lease.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Refusal {
+    /// Its name, which a copy shares with the original.
+    pub hostname: String,
+    /// The address that two hosts advertise.
+    pub public_ip: IpAddr,
+    /// Its other addresses, by which it can be found.
+    pub addresses: Vec<IpAddr>,
+    /// The host that was there first.
+    pub holder: Holder,
+    /// The MAC address of the machine in the LAN that has the address too, if that alone is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub neighbour: Option<String>,
+}
+
+/// The host that has the lease.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Holder {
+    pub subnet: Subnet,
+    pub hostname: String,
+}
+
+pub fn refusals_dir(prefix: &str) -> String {
+    format!("{}/refused", prefix.trim_end_matches('/'))
+}
+
+/// The key of the refusal of a host that advertises `public_ip`.
+pub fn refusal_key(prefix: &str, public_ip: IpAddr) -> String {
+    format!("{}/{public_ip}", refusals_dir(prefix))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_form_is_as_documented() {
+        let text = r#"{"hostname":"web2","public_ip":"10.0.2.15","addresses":["192.168.33.12"],"holder":{"subnet":"172.17.9.0/24","hostname":"web1"}}"#;
+        let refusal: Refusal = serde_json::from_str(text).unwrap();
+        assert_eq!(serde_json::to_string(&refusal).unwrap(), text);
+        assert_eq!(
+            refusal_key("/coreos.com/network/", refusal.public_ip),
+            "/coreos.com/network/refused/10.0.2.15"
+        );
+    }
+}

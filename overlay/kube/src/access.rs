@@ -1,0 +1,175 @@
+//! Where the API server is and how to log in there: as a kubeconfig says, or as a pod's service account. No error shows a secret.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use hyper_util::client::proxy::matcher::{Intercept, Matcher};
+use serde_json::Value;
+use weft_common::url::{self, HostPort};
+
+/// Where the kubelet puts a pod's token and the cluster's CA.
+const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+
+/// Why the API server cannot be asked with these settings.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct AccessError(pub(crate) String);
+
+/// A certificate, key or token. A file is read each time that it is needed, because the kubelet replaces it.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) enum Credential {
+    File(PathBuf),
+    /// The kubeconfig's field, and what it holds.
+    Inline(String, Vec<u8>),
+}
+
+impl Credential {
+    pub(crate) fn read(&self) -> Result<Vec<u8>, AccessError> {
+        match self {
+            Self::File(path) => std::fs::read(path).map_err(|error| self.wrong(error)),
+            Self::Inline(_, bytes) => Ok(bytes.clone()),
+        }
+    }
+
+    pub(crate) fn wrong(&self, why: impl fmt::Display) -> AccessError {
+        AccessError(format!("{self:?}: {why}"))
+    }
+}
+
+/// Says where it is, and never what.
+impl fmt::Debug for Credential {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::File(path) => write!(f, "{}", path.display()),
+            Self::Inline(field, _) => write!(f, "{field} in the kubeconfig"),
+        }
+    }
+}
+
+/// The API server's URL.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Server {
+    /// Without a slash at its end.
+    pub(crate) url: String,
+    pub(crate) is_tls: bool,
+    pub(crate) address: HostPort,
+}
+
+impl Server {
+    /// Without a scheme it is `https`.
+    pub(crate) fn parse(text: &str) -> Result<Self, AccessError> {
+        let whole = if text.contains("://") { text.to_owned() } else { format!("https://{text}") };
+        let wrong = |why: &dyn fmt::Display| {
+            let url = store_client::without_login(&whole);
+            AccessError(format!("the API server's URL {url:?} cannot be used: {why}"))
+        };
+        let Some((scheme @ ("http" | "https"), address, path)) = url::parts(&whole) else {
+            return Err(wrong(&"it must begin with https:// or http://"));
+        };
+        if address.contains('@') || path.contains(['?', '#']) {
+            return Err(wrong(&"it must have neither a login nor a query"));
+        }
+        let address = HostPort::parse(address).map_err(|why| wrong(&why))?;
+        let url = format!("{scheme}://{}{}", address.without_zone(), path.trim_end_matches('/'));
+        if address.host().is_empty() || url.parse::<hyper::Uri>().is_err() {
+            return Err(wrong(&"write it as https://HOST:6443"));
+        }
+        Ok(Self { url, is_tls: scheme == "https", address })
+    }
+}
+
+/// Where to look for an API server.
+#[derive(Debug, Clone, Default)]
+pub struct Search {
+    /// Kubeconfig files. Of each entry the first counts.
+    pub files: Vec<PathBuf>,
+    /// In place of their current context.
+    pub context: Option<String>,
+    /// In place of the context's server.
+    pub url: Option<String>,
+    /// The API server's URL as the kubelet tells it to a pod.
+    pub in_cluster: Option<String>,
+}
+
+/// An API server, and a login there.
+#[derive(Debug, Clone)]
+pub struct Access {
+    pub(crate) server: Server,
+    pub(crate) proxy: Option<Intercept>,
+    /// Without one, the CAs that the system trusts.
+    pub(crate) ca: Option<Credential>,
+    /// The name in the server's certificate, if that is not the URL's.
+    pub(crate) server_name: Option<String>,
+    pub(crate) is_unverified: bool,
+    pub(crate) login: Login,
+    /// What gives the login, if the kubeconfig has none that lasts.
+    pub(crate) renewal: Option<Renewal>,
+    /// The headers that ask to act as another user.
+    pub(crate) acting_as: Vec<(&'static str, String)>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Login {
+    /// A certificate and its key.
+    pub(crate) identity: Option<(Credential, Credential)>,
+    pub(crate) token: Option<Credential>,
+}
+
+/// What gives a login that expires.
+#[derive(Debug, Clone)]
+pub(crate) enum Renewal {
+    Program(Program),
+    /// With the way to the kubeconfig.
+    Provider(Search),
+}
+
+#[derive(Clone)]
+pub(crate) struct Program {
+    pub(crate) path: PathBuf,
+    /// The kubeconfig's `exec`.
+    pub(crate) exec: Value,
+    pub(crate) cluster: Value,
+}
+
+/// Its arguments and variables may be secrets.
+impl fmt::Debug for Program {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the login program {}", self.path.display())
+    }
+}
+
+impl Access {
+    pub(crate) fn at(server: Server) -> Self {
+        let (proxy, ca, server_name, is_unverified, login, renewal, acting_as) = Default::default();
+        Self { server, proxy, ca, server_name, is_unverified, login, renewal, acting_as }
+    }
+
+    pub(crate) fn without_kubeconfig(
+        url: Option<&str>,
+        in_cluster: Option<&str>,
+    ) -> Result<Self, AccessError> {
+        let nowhere = "no API server is known: name a kubeconfig, or run in a pod, which has KUBERNETES_SERVICE_HOST and \
+                       KUBERNETES_SERVICE_PORT";
+        let server = Server::parse(url.or(in_cluster).ok_or_else(|| AccessError(nowhere.to_owned()))?)?;
+        let is_pod = in_cluster.is_some() && server.is_tls;
+        let file = |name| is_pod.then(|| Credential::File(Path::new(SERVICE_ACCOUNT).join(name)));
+        Ok(Self {
+            ca: file("ca.crt"),
+            login: Login { identity: None, token: file("token") },
+            ..Self::at(server)
+        })
+    }
+}
+
+/// The proxy that the variables name for a server. As in Go, none leads to this host itself, and `ALL_PROXY` does not count.
+pub(crate) fn proxy_for(server: &Server, env: &dyn Fn(&str) -> Option<String>) -> Option<Intercept> {
+    let host = server.address.host();
+    if host == "localhost" || host.parse().is_ok_and(|address: std::net::IpAddr| address.is_loopback()) {
+        return None;
+    }
+    let variable = |name: &str| {
+        [name, &name.to_lowercase()].into_iter().filter_map(env).find(|it| !it.is_empty()).unwrap_or_default()
+    };
+    let matcher = Matcher::builder().https(variable("HTTPS_PROXY")).no(variable("NO_PROXY")).build();
+    matcher.intercept(&server.url.parse().ok()?)
+}

@@ -1,0 +1,202 @@
+//! A lease as the annotations of a Node, which are those of flanneld v0.28 byte for byte:
+//!
+//! | annotation | value |
+//! |---|---|
+//! | `kube-subnet-manager` | `true` |
+//! | `backend-type` | as a lease's `BackendType` |
+//! | `public-ip`, `public-ipv6` | the address that other hosts send to |
+//! | `backend-data`, `backend-v6-data` | `{"VNI":1,"VtepMAC":"12:c6:65:89:b4:e3"}`, `{"PublicKey":"...","Port":51820}` or `null` |
+//!
+//! Users write two more for each family: `node-public-ip` overrides `-public-ip`, and `public-ip-overwrite` replaces only what is announced.
+//!
+//! Departure from flanneld: a Node that lacks its IPv6 half is still reached by IPv4.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use overlay_api::config::Prefix;
+use overlay_api::config::network::NetworkConfig;
+use overlay_api::wire::lease::{Ipv6Half, Lease, LeaseName, LeaseValue, VXLAN};
+use overlay_types::{Family, HostId, Vni, VtepMac};
+use serde_json::Value;
+
+use crate::Node;
+
+const MANAGED: &str = "kube-subnet-manager";
+const BACKEND_TYPE: &str = "backend-type";
+
+/// Why what a Node announces, or what the user has written there, cannot be used.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum AnnotationError {
+    #[error("it has no {0} podCIDR")]
+    NoPodCidr(Family),
+    #[error("it has no annotation {0}")]
+    Missing(String),
+    #[error("its annotation {key} is no {family} address")]
+    NoAddress { key: String, family: Family },
+    #[error("its annotation {key} is no JSON: {why}")]
+    NoJson { key: String, why: String },
+}
+
+/// The names of one family's annotations.
+struct Names {
+    public_ip: &'static str,
+    data: &'static str,
+    node_public_ip: &'static str,
+    overwrite: &'static str,
+}
+
+fn names(family: Family) -> Names {
+    match family {
+        Family::V4 => Names {
+            public_ip: "public-ip",
+            data: "backend-data",
+            node_public_ip: "node-public-ip",
+            overwrite: "public-ip-overwrite",
+        },
+        Family::V6 => Names {
+            public_ip: "public-ipv6",
+            data: "backend-v6-data",
+            node_public_ip: "node-public-ipv6",
+            overwrite: "public-ipv6-overwrite",
+        },
+    }
+}
+
+fn annotation<'a>(prefix: &Prefix, node: &'a Node, name: &str) -> Option<&'a str> {
+    node.annotations.get(&prefix.key(name)).map(String::as_str).filter(|value| !value.is_empty())
+}
+
+fn annotated_address(
+    prefix: &Prefix,
+    node: &Node,
+    name: &str,
+    family: Family,
+) -> Result<Option<IpAddr>, AnnotationError> {
+    let Some(text) = annotation(prefix, node, name) else { return Ok(None) };
+    let address = text.parse().ok().filter(|address| Family::of(*address) == family);
+    address.map(Some).ok_or_else(|| AnnotationError::NoAddress { key: prefix.key(name), family })
+}
+
+fn annotated_data(prefix: &Prefix, node: &Node, family: Family) -> Result<Option<Value>, AnnotationError> {
+    let name = names(family).data;
+    let data = serde_json::from_str(annotation(prefix, node, name).unwrap_or("null"));
+    data.map_err(|error| AnnotationError::NoJson { key: prefix.key(name), why: error.to_string() })
+}
+
+/// The address families of a network.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Families {
+    pub ipv4: bool,
+    pub ipv6: bool,
+}
+
+impl Families {
+    pub fn of(config: &NetworkConfig) -> Self {
+        let has = |family| config.networks().any(|network| network.family() == family);
+        Self { ipv4: has(Family::V4), ipv6: has(Family::V6) }
+    }
+
+    pub fn each(self) -> impl Iterator<Item = Family> {
+        [self.ipv4.then_some(Family::V4), self.ipv6.then_some(Family::V6)].into_iter().flatten()
+    }
+}
+
+/// The lease of a Node; `None` if no daemon has announced one there. Of two leases that of the older Node was there first.
+///
+/// # Errors
+/// Why what is announced is no lease.
+pub fn lease(node: &Node, prefix: &Prefix, families: Families) -> Result<Option<Lease>, AnnotationError> {
+    if annotation(prefix, node, MANAGED) != Some("true") {
+        return Ok(None);
+    }
+    let family = if families.ipv4 { Family::V4 } else { Family::V6 };
+    let subnet = node.subnet(family).ok_or(AnnotationError::NoPodCidr(family))?;
+    let name = names(family).public_ip;
+    let public_ip = annotated_address(prefix, node, name, family)?;
+    let public_ip = public_ip.ok_or_else(|| AnnotationError::Missing(prefix.key(name)))?;
+    let second = node.subnet(Family::V6).filter(|_| families.ipv4 && families.ipv6).and_then(|subnet| {
+        let public_ip = annotated_address(prefix, node, names(Family::V6).public_ip, Family::V6).ok()??;
+        let public_ip = Some(public_ip).filter(|address| !address.is_unspecified());
+        Some((subnet, Ipv6Half { public_ip, backend_data: annotated_data(prefix, node, Family::V6).ok()? }))
+    });
+    let (ipv6_subnet, ipv6) = second.unzip();
+    let backend_type = annotation(prefix, node, BACKEND_TYPE).unwrap_or_default().to_owned();
+    let value =
+        LeaseValue { public_ip, backend_type, backend_data: annotated_data(prefix, node, family)?, ipv6 };
+    let LeaseName { subnet, rest } = LeaseName::of(subnet, ipv6_subnet);
+    Ok(Some(Lease { subnet, rest, value, ttl_s: None, modified_index: 0, created_index: node.created_s }))
+}
+
+/// The annotations that announce `value` on `node`, which may overwrite the addresses.
+pub fn of_lease(value: &LeaseValue, vni: Vni, node: &Node, prefix: &Prefix) -> BTreeMap<String, String> {
+    let mut all = BTreeMap::from([(MANAGED, "true".to_owned()), (BACKEND_TYPE, value.backend_type.clone())]);
+    let mut add = |public_ip: IpAddr, backend_data: Option<&Value>| {
+        let family = Family::of(public_ip);
+        let names = names(family);
+        let announced = overwrite(node, prefix, family).map_or(public_ip, |(_, address)| address);
+        all.insert(names.public_ip, announced.to_string());
+        all.insert(names.data, data_text(&value.backend_type, backend_data, vni));
+    };
+    add(value.public_ip, value.backend_data.as_ref());
+    if let Some(half) = &value.ipv6 {
+        // WireGuard can carry IPv6 in IPv4, but flanneld drops a peer without this annotation.
+        add(half.public_ip.unwrap_or(Family::V6.unspecified()), half.backend_data.as_ref());
+    } else if value.public_ip.is_ipv6() && value.backend_type != VXLAN {
+        add(Family::V4.unspecified(), None);
+    }
+    all.into_iter().map(|(name, text)| (prefix.key(name), text)).collect()
+}
+
+/// With the fields in flanneld's order: it finds its former MAC address by cutting this text, and compares the texts of peers.
+fn data_text(backend_type: &str, data: Option<&Value>, vni: Vni) -> String {
+    match data {
+        None => "null".to_owned(),
+        Some(data) if backend_type == VXLAN => format!(r#"{{"VNI":{vni},"VtepMAC":{}}}"#, data["VtepMAC"]),
+        Some(data) => format!(r#"{{"PublicKey":{},"Port":{}}}"#, data["PublicKey"], data["Port"]),
+    }
+}
+
+/// The MAC address that a Node's VXLAN device of this family had last.
+pub fn former_mac(node: &Node, prefix: &Prefix, family: Family) -> Option<VtepMac> {
+    let backend_data = annotated_data(prefix, node, family).ok()?;
+    let value = LeaseValue {
+        public_ip: family.unspecified(),
+        backend_type: VXLAN.to_owned(),
+        backend_data,
+        ipv6: None,
+    };
+    if let Ok(HostId::Vtep(mac)) = value.host_id() { Some(mac) } else { None }
+}
+
+/// The address that the user has given a Node in place of `-public-ip`.
+pub fn node_public_ip(node: &Node, prefix: &Prefix, family: Family) -> Option<IpAddr> {
+    annotated_address(prefix, node, names(family).node_public_ip, family).ok()?
+}
+
+/// The whole name of that annotation.
+pub fn node_public_ip_key(prefix: &Prefix, family: Family) -> String {
+    prefix.key(names(family).node_public_ip)
+}
+
+/// The address that the user has a Node announce in place of its own, after the whole name of that annotation.
+pub fn overwrite(node: &Node, prefix: &Prefix, family: Family) -> Option<(String, IpAddr)> {
+    let name = names(family).overwrite;
+    Some((prefix.key(name), annotated_address(prefix, node, name, family).ok()??))
+}
+
+/// The address at which a Node's daemon says that it is, unless the user has it announce another.
+pub(crate) fn own_address(node: &Node, prefix: &Prefix, family: Family) -> Option<IpAddr> {
+    annotated_address(prefix, node, names(family).public_ip, family)
+        .ok()?
+        .filter(|_| overwrite(node, prefix, family).is_none())
+}
+
+/// What is wrong with the annotations that the user has written. These count as absent.
+pub fn mistakes(node: &Node, prefix: &Prefix) -> Vec<AnnotationError> {
+    let of_family = |family| {
+        let Names { node_public_ip, overwrite, .. } = names(family);
+        [node_public_ip, overwrite].map(|name| annotated_address(prefix, node, name, family).err())
+    };
+    Family::ALL.into_iter().flat_map(of_family).flatten().collect()
+}

@@ -1,0 +1,108 @@
+//! Watches the objects of a kind from the version of a list, until a change may have been missed.
+//!
+//! | what happens to the watch | next step |
+//! |---|---|
+//! | the server ends it, its connection breaks, or it answers no ping | watch on from the last version |
+//! | not even a bookmark comes, as after a restore of the cluster's store | the caller lists again |
+//! | that version is too old (410), it cannot be opened, or brings another error | the caller lists again after a pause |
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep_until, timeout};
+
+use crate::client::{ApiError, Client, Watch};
+use crate::node::{WatchEvent, Watched};
+
+/// How long a watch may be silent. Bookmarks come about once a minute.
+const SILENCE: Duration = Duration::from_secs(150);
+/// All is listed again after a random number of seconds in this range, because a restored store may have passed our resource version
+/// unnoticed.
+const RELIST_S: std::ops::Range<u64> = 1800..3600;
+/// The least time from one watch to the next, whatever the server does.
+const SPACING: Duration = Duration::from_secs(1);
+
+pub enum Change<T> {
+    /// A watch has begun.
+    Opened,
+    Event(WatchEvent<T>),
+    /// Its connection has broken. Another watch follows.
+    Broken(ApiError),
+}
+
+pub struct Changes<'a, T> {
+    client: &'a Client,
+    version: String,
+    watch: Option<Watch<T>>,
+    next_watch: Instant,
+    next_list: Instant,
+}
+
+impl<'a, T: Watched> Changes<'a, T> {
+    pub fn after(client: &'a Client, version: String) -> Self {
+        let now = Instant::now();
+        let next_list = now + Duration::from_secs(rand::random_range(RELIST_S));
+        Self { client, version, watch: None, next_watch: now, next_list }
+    }
+
+    /// `None` when it is time for a new list.
+    pub async fn next(&mut self) -> Result<Option<Change<T>>, ApiError> {
+        if let Some(mut watch) = self.watch.take() {
+            let Ok(event) = timeout(SILENCE, watch.next()).await else { return Ok(None) };
+            watch.version().clone_into(&mut self.version);
+            match event {
+                Ok(Some(event)) => {
+                    self.watch = Some(watch);
+                    return Ok(Some(Change::Event(event)));
+                }
+                Ok(None) => {}
+                Err(error @ ApiError::Unreachable { .. }) => return Ok(Some(Change::Broken(error))),
+                Err(error) => return Err(error),
+            }
+        }
+        sleep_until(self.next_watch).await;
+        if Instant::now() >= self.next_list {
+            return Ok(None);
+        }
+        self.watch = Some(self.client.watch(&self.version, None).await?);
+        self.next_watch = Instant::now() + SPACING;
+        Ok(Some(Change::Opened))
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::access::{Access, Search};
+    use crate::node::Node;
+
+    /// After a restore of its store, the API server takes a watch from a version that it has not reached, and says nothing.
+    #[tokio::test]
+    async fn all_is_listed_again_when_a_watch_is_silent_and_now_and_then_anyway() {
+        let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = Some(format!("http://{}", server.local_addr().unwrap()));
+        let access = Access::find(&Search { url, ..Search::default() }).unwrap();
+        let client = Client::new(Access { proxy: None, ..access }).unwrap();
+        let mut changes = Changes::<Node>::after(&client, "9".to_owned());
+        let (opened, _connection) = tokio::join!(changes.next(), async {
+            let (mut connection, _) = server.accept().await.unwrap();
+            assert!(connection.read(&mut [0; 4096]).await.unwrap() > 0);
+            connection.write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n").await.unwrap();
+            connection
+        });
+        assert!(matches!(opened, Ok(Some(Change::Opened))));
+
+        // Only now: a paused clock would skip the time in which the kernel passes the bytes on.
+        tokio::time::pause();
+        let begun = Instant::now();
+        assert!(matches!(changes.next().await, Ok(None)));
+        assert_eq!(begun.elapsed().as_secs(), SILENCE.as_secs());
+
+        let mut changes = Changes::<Node>::after(&client, "9".to_owned());
+        tokio::time::advance(Duration::from_secs(RELIST_S.end)).await;
+        assert!(matches!(changes.next().await, Ok(None)));
+    }
+}

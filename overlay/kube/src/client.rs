@@ -1,0 +1,347 @@
+//! The requests to the API server: get, list, watch and patch. None is repeated here.
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::marker::PhantomData;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::{Bytes, Incoming};
+use hyper::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderValue, RETRY_AFTER, USER_AGENT};
+use hyper::{Method, Request, StatusCode};
+use overlay_api::http_client::innermost;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, PercentEncode, utf8_percent_encode};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use tokio::sync::Mutex;
+use tokio::time::timeout;
+
+use crate::access::{Access, AccessError, Login};
+use crate::connection;
+use crate::login::Granted;
+use crate::node::{Node, Page, WatchEvent, WatchLine, Watched, message};
+
+/// How long a request may take. The API server's own limit is a minute.
+const ANSWER: Duration = Duration::from_secs(65);
+/// Objects in one page of a list.
+const PAGE: usize = 500;
+/// The largest answer that is read.
+const ANSWER_BYTES: usize = 64 << 20;
+/// The longest line of a watch. The API server takes no object above 3 MiB.
+const LINE_BYTES: usize = 8 << 20;
+/// How much is shown of a refusal that is no `Status`.
+const SHOWN_CHARS: usize = 200;
+/// After how many seconds the server is asked to end a watch. It is random, so that the hosts do not all come back at once.
+const WATCH_S: std::ops::Range<u32> = 300..600;
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.');
+
+/// Why a request has failed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ApiError {
+    #[error("the Kubernetes API at {server} does not answer: {why}")]
+    Unreachable { server: String, why: String },
+    #[error("the Kubernetes API answers {code}: {message}{}", cure(*code))]
+    Status { code: u16, message: String, retry_after_s: Option<u64> },
+    #[error("the answer of the Kubernetes API cannot be read: {0}")]
+    Unreadable(String),
+    #[error(transparent)]
+    Access(#[from] AccessError),
+}
+
+fn cure(code: u16) -> &'static str {
+    match code {
+        401 => "; the token or client certificate has expired, or is not of this cluster",
+        403 => "; add that right to the ClusterRole of this user",
+        _ => "",
+    }
+}
+
+impl ApiError {
+    /// The HTTP status, if the server has refused.
+    pub fn code(&self) -> Option<u16> {
+        if let Self::Status { code, .. } = self { Some(*code) } else { None }
+    }
+}
+
+/// A client of one API server. It keeps no connection.
+#[derive(Debug, Clone)]
+pub struct Client {
+    access: Arc<Access>,
+    /// What the login program has printed last.
+    granted: Arc<Mutex<Option<Granted>>>,
+}
+
+impl Client {
+    /// Checks the certificates and the token. Opens no connection.
+    ///
+    /// # Errors
+    /// When one cannot be read or used.
+    pub fn new(access: Access) -> Result<Self, AccessError> {
+        connection::tls(&access, &access.login)?;
+        authorization(&access.login)?;
+        Ok(Self { access: Arc::new(access), granted: Arc::default() })
+    }
+
+    /// The server's URL.
+    pub fn server(&self) -> &str {
+        &self.access.server.url
+    }
+
+    /// Runs the kubeconfig's login program, if it has one. Requests do so too, but in less time than a user may need.
+    ///
+    /// # Errors
+    /// When that fails.
+    pub async fn log_in(&self) -> Result<(), AccessError> {
+        self.login().await.map(drop)
+    }
+
+    async fn login(&self) -> Result<Login, AccessError> {
+        let Some(renewal) = &self.access.renewal else { return Ok(self.access.login.clone()) };
+        let mut last = self.granted.lock().await;
+        let granted = match last.take().filter(Granted::is_valid) {
+            Some(granted) => granted,
+            None => renewal.run().await?,
+        };
+        Ok(last.insert(granted).login.clone())
+    }
+
+    /// Any request, with the type and the text of its body if it has one. Returns the body of the answer.
+    ///
+    /// # Errors
+    /// When the answer is no success, or there is none.
+    pub async fn request(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<(&str, String)>,
+    ) -> Result<Bytes, ApiError> {
+        self.in_time(async { self.read(self.open(method, path, body).await?).await }).await
+    }
+
+    /// Reads an object. `path` may have a query.
+    ///
+    /// # Errors
+    /// As [`Self::request`], and when the answer is something else.
+    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ApiError> {
+        decode(&self.request(Method::GET, path, None).await?)
+    }
+
+    /// The Node of this name, if there is one.
+    ///
+    /// # Errors
+    /// As [`Self::get`].
+    pub async fn node(&self, name: &str) -> Result<Option<Node>, ApiError> {
+        match self.get(&format!("/api/v1/nodes/{}", escape(name))).await {
+            Err(ApiError::Status { code: 404, .. }) => Ok(None),
+            outcome => outcome.map(Some),
+        }
+    }
+
+    /// The name of the Node on which a pod runs.
+    ///
+    /// # Errors
+    /// As [`Self::get`], and when it has none.
+    pub async fn node_of_pod(&self, namespace: &str, name: &str) -> Result<String, ApiError> {
+        let pod: Value =
+            self.get(&format!("/api/v1/namespaces/{}/pods/{}", escape(namespace), escape(name))).await?;
+        let node = pod["spec"]["nodeName"].as_str().filter(|node| !node.is_empty()).map(str::to_owned);
+        node.ok_or_else(|| ApiError::Unreadable(format!("the pod {namespace}/{name} has no spec.nodeName")))
+    }
+
+    /// Passes all objects of a kind to `each`, as they are at one moment, which is not in the past. Returns the version of that moment.
+    ///
+    /// # Errors
+    /// As [`Self::get`]; `each` may have had some of them.
+    pub async fn list<T: Watched>(&self, mut each: impl FnMut(T)) -> Result<String, ApiError> {
+        let first = format!("{}?limit={PAGE}", T::PATH);
+        let mut path = first.clone();
+        loop {
+            let Page { metadata, items } = self.get(&path).await?;
+            items.into_iter().for_each(&mut each);
+            if metadata.next_page.is_empty() {
+                return Ok(metadata.resource_version);
+            }
+            path = format!("{first}&continue={}", escape(&metadata.next_page));
+        }
+    }
+
+    /// Watches for what happens after `version` to all objects of a kind, or `only` to one.
+    ///
+    /// # Errors
+    /// As [`Self::request`].
+    pub async fn watch<T: Watched>(&self, version: &str, only: Option<&str>) -> Result<Watch<T>, ApiError> {
+        let selector = only.map(|name| format!("&fieldSelector=metadata.name%3D{}", escape(name)));
+        let path = format!(
+            "{}?watch=1&allowWatchBookmarks=true&resourceVersion={}&timeoutSeconds={}{}",
+            T::PATH,
+            escape(version),
+            rand::random_range(WATCH_S),
+            selector.unwrap_or_default()
+        );
+        let body = self.in_time(self.open(Method::GET, &path, None)).await?;
+        Ok(Watch {
+            client: self.clone(),
+            body,
+            version: version.to_owned(),
+            unread: Bytes::new(),
+            line: Vec::new(),
+            kind: PhantomData,
+        })
+    }
+
+    /// Applies a strategic merge patch to a Node's status, which takes annotations too: flannel's role may patch nothing else.
+    ///
+    /// # Errors
+    /// As [`Self::get`].
+    pub async fn patch_node(&self, name: &str, patch: &Value) -> Result<Node, ApiError> {
+        let path = format!("/api/v1/nodes/{}/status", escape(name));
+        let body = ("application/strategic-merge-patch+json", patch.to_string());
+        decode(&self.request(Method::PATCH, &path, Some(body)).await?)
+    }
+
+    /// Sets these annotations of a Node at once, and removes those without a value.
+    ///
+    /// # Errors
+    /// As [`Self::get`].
+    pub async fn annotate(
+        &self,
+        name: &str,
+        annotations: &BTreeMap<String, Option<String>>,
+    ) -> Result<Node, ApiError> {
+        self.patch_node(name, &json!({ "metadata": { "annotations": annotations } })).await
+    }
+
+    /// The body of a successful answer, still to be read.
+    async fn open(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<(&str, String)>,
+    ) -> Result<Incoming, ApiError> {
+        let mut request = Request::builder()
+            .method(method)
+            .uri(format!("{}{path}", self.server()))
+            .header(ACCEPT, "application/json")
+            .header(USER_AGENT, concat!("weft/", env!("CARGO_PKG_VERSION")));
+        let login = self.login().await?;
+        if let Some(authorization) = authorization(&login)? {
+            request = request.header(AUTHORIZATION, authorization);
+        }
+        for (name, value) in &self.access.acting_as {
+            request = request.header(*name, value);
+        }
+        if let Some((content_type, _)) = &body {
+            request = request.header(CONTENT_TYPE, *content_type);
+        }
+        let body = Full::new(Bytes::from(body.map(|(_, text)| text).unwrap_or_default()));
+        let request = request.body(body).map_err(|error| self.unreachable(&error))?;
+        let tls = connection::tls(&self.access, &login)?;
+        let sent = Box::pin(connection::send(&self.access, tls, request)).await;
+        let (head, body) = sent.map_err(|error| self.unreachable(&*error))?.into_parts();
+        if head.status.is_success() {
+            return Ok(body);
+        }
+        if head.status == StatusCode::UNAUTHORIZED {
+            self.granted.lock().await.take();
+        }
+        let body = self.read(body).await?;
+        let as_it_is = || String::from_utf8_lossy(&body).trim().chars().take(SHOWN_CHARS).collect();
+        Err(ApiError::Status {
+            code: head.status.as_u16(),
+            message: message(&body).unwrap_or_else(as_it_is),
+            retry_after_s: head.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok()),
+        })
+    }
+
+    async fn read(&self, body: Incoming) -> Result<Bytes, ApiError> {
+        match Limited::new(body, ANSWER_BYTES).collect().await {
+            Ok(all) => Ok(all.to_bytes()),
+            Err(error) if error.is::<hyper::Error>() => Err(self.unreachable(&*error)),
+            Err(_) => Err(ApiError::Unreadable(format!("it is larger than {} MiB", ANSWER_BYTES >> 20))),
+        }
+    }
+
+    async fn in_time<T>(&self, request: impl Future<Output = Result<T, ApiError>>) -> Result<T, ApiError> {
+        timeout(ANSWER, Box::pin(request)).await.unwrap_or_else(|elapsed| Err(self.unreachable(&elapsed)))
+    }
+
+    fn unreachable(&self, error: &(dyn Error + 'static)) -> ApiError {
+        ApiError::Unreachable { server: self.server().to_owned(), why: innermost(error) }
+    }
+}
+
+/// The header with the token as it is now: the kubelet replaces a pod's within the hour.
+fn authorization(login: &Login) -> Result<Option<HeaderValue>, AccessError> {
+    let Some(token) = &login.token else { return Ok(None) };
+    let text = [b"Bearer ".as_slice(), token.read()?.trim_ascii()].concat();
+    let mut value = HeaderValue::from_bytes(&text).map_err(|_| token.wrong("a token is one line of text"))?;
+    value.set_sensitive(true);
+    Ok(Some(value))
+}
+
+/// A name or a value as a part of a URL.
+pub fn escape(text: &str) -> PercentEncode<'_> {
+    utf8_percent_encode(text, ESCAPED)
+}
+
+fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
+    serde_json::from_slice(body).map_err(|error| ApiError::Unreadable(error.to_string()))
+}
+
+/// A running watch. It ends when it is dropped.
+#[derive(Debug)]
+pub struct Watch<T = Node> {
+    client: Client,
+    body: Incoming,
+    version: String,
+    /// What has arrived after `line`.
+    unread: Bytes,
+    /// The beginning of the next line.
+    line: Vec<u8>,
+    kind: PhantomData<fn() -> T>,
+}
+
+impl<T: Watched> Watch<T> {
+    /// Where the next watch goes on.
+    pub fn version(&self) -> &str {
+        &self.version
+    }
+
+    /// The next event; `None` when the server has ended the watch. May be cancelled and called again.
+    ///
+    /// # Errors
+    /// When the connection breaks or the server sends an error, which has the code 410 if the version is too old.
+    pub async fn next(&mut self) -> Result<Option<WatchEvent<T>>, ApiError> {
+        let Some(line) = self.next_line().await? else { return Ok(None) };
+        match WatchLine::parse(&line).map_err(|error| ApiError::Unreadable(error.to_string()))? {
+            WatchLine::Event { event, version } => {
+                self.version = version;
+                Ok(Some(event))
+            }
+            WatchLine::Error { code, message } => {
+                Err(ApiError::Status { code, message, retry_after_s: None })
+            }
+        }
+    }
+
+    async fn next_line(&mut self) -> Result<Option<Vec<u8>>, ApiError> {
+        loop {
+            let end = self.unread.iter().position(|byte| *byte == b'\n');
+            let part = self.unread.split_to(end.map_or(self.unread.len(), |end| end + 1));
+            if self.line.len() + part.len() > LINE_BYTES {
+                return Err(ApiError::Unreadable(format!(
+                    "an event is larger than {} MiB",
+                    LINE_BYTES >> 20
+                )));
+            }
+            self.line.extend_from_slice(&part);
+            if end.is_some() {
+                return Ok(Some(std::mem::take(&mut self.line)));
+            }
+            let Some(frame) = self.body.frame().await else { return Ok(None) };
+            self.unread =
+                frame.map_err(|error| self.client.unreachable(&error))?.into_data().unwrap_or_default();
+        }
+    }
+}

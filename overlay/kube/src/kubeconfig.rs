@@ -1,0 +1,288 @@
+//! Reads kubeconfig files and merges them, as kubectl does. No error shows a secret.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Error, Result, anyhow, bail, ensure};
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use hyper_util::client::proxy::matcher::Matcher;
+use serde_json::{Map, Value};
+use yaml_rust2::parser::{Event, Parser};
+use yaml_rust2::{ScanError, Yaml, YamlLoader};
+
+use crate::access::{Access, AccessError, Credential, Login, Program, Renewal, Search, Server, proxy_for};
+
+/// How deep a document may nest. The YAML loader recurses.
+const DEPTH: usize = 32;
+/// How much its aliases may repeat. A few lines of them could fill the memory.
+const COPIED_BYTES: usize = 16 << 20;
+
+impl Access {
+    /// Without a kubeconfig, a pod logs in with its service account; other programs do not log in.
+    ///
+    /// # Errors
+    /// When nothing names a server, or a file cannot be used.
+    pub fn find(search: &Search) -> Result<Self, AccessError> {
+        let Search { files, context, url, in_cluster } = search;
+        let mut access = if files.is_empty() {
+            Self::without_kubeconfig(url.as_deref(), in_cluster.as_deref())?
+        } else {
+            let wrong = |files: &[PathBuf], why: Error| {
+                let files: Vec<_> = files.iter().map(|file| file.to_string_lossy()).collect();
+                AccessError(format!("the kubeconfig {}: {why}", files.join(":")))
+            };
+            let mut config = Kubeconfig::default();
+            for file in files {
+                let bytes = std::fs::read(file).map_err(Error::from);
+                let added =
+                    bytes.and_then(|bytes| config.add(&bytes, file.parent().unwrap_or(Path::new(""))));
+                added.map_err(|why| wrong(std::slice::from_ref(file), why))?;
+            }
+            config.access(context.as_deref(), url.as_deref()).map_err(|why| wrong(files, why))?
+        };
+        if let Some(Renewal::Provider(way)) = &mut access.renewal {
+            way.clone_from(search);
+        }
+        access.proxy = access.proxy.or_else(|| proxy_for(&access.server, &|name| std::env::var(name).ok()));
+        Ok(access)
+    }
+
+    /// Reads one kubeconfig, whose paths are relative to `directory`. Reads no file.
+    ///
+    /// # Errors
+    /// What is wrong with it.
+    pub fn of_kubeconfig(text: &str, directory: &Path, url: Option<&str>) -> Result<Self> {
+        let mut config = Kubeconfig::default();
+        config.add(text.as_bytes(), directory)?;
+        config.access(None, url)
+    }
+}
+
+/// Files, each with the directory to which its paths are relative.
+#[derive(Default)]
+pub(crate) struct Kubeconfig(Vec<(Value, PathBuf)>);
+
+impl Kubeconfig {
+    /// Adds a file, in YAML or JSON. What earlier ones have stays.
+    pub(crate) fn add(&mut self, bytes: &[u8], directory: &Path) -> Result<()> {
+        let first = documents(&decode(bytes)?)?.into_iter().next();
+        self.0.push((first.unwrap_or_default(), directory.to_owned()));
+        Ok(())
+    }
+
+    /// What `context` or else the current one says, with the server at `url` if that is given.
+    pub(crate) fn access(&self, context: Option<&str>, url: Option<&str>) -> Result<Access> {
+        let current = context
+            .or_else(|| self.0.iter().find_map(|(config, _)| string(config, "current-context")))
+            .context("it has no current-context: choose one with `kubectl config use-context`")?;
+        let (context, _) = self.entry("context", current)?;
+        let (cluster, directory) = self.entry("cluster", string(context, "cluster").unwrap_or_default())?;
+        let server = Server::parse(url.or(string(cluster, "server")).context("its cluster has no server")?)?;
+        let proxy = string(cluster, "proxy-url").map(|proxy| {
+            let found =
+                server.url.parse().ok().and_then(|url| Matcher::builder().all(proxy).build().intercept(&url));
+            found.context("its proxy-url is not HOST:PORT after http://, https:// or socks5://")
+        });
+        let mut access = Access {
+            proxy: proxy.transpose()?,
+            ca: pem(cluster, "certificate-authority", directory)?,
+            server_name: string(cluster, "tls-server-name").map(str::to_owned),
+            is_unverified: cluster["insecure-skip-tls-verify"] == true,
+            ..Access::at(server)
+        };
+        let Some(user) = string(context, "user") else { return Ok(access) };
+        let (user, directory) = self.entry("user", user)?;
+        let login = login(user, directory)?;
+        // As kubectl, which sends none in the clear.
+        if access.server.is_tls {
+            if login == Login::default() && user["exec"].is_object() {
+                let exec = user["exec"].clone();
+                let command = string(&exec, "command").context("its user's exec has no command")?;
+                // A command without a slash is looked for in `PATH`.
+                let path = if command.contains('/') { directory.join(command) } else { command.into() };
+                access.renewal = Some(Renewal::Program(Program { path, exec, cluster: told_of(cluster) }));
+            } else if is_renewable(user) {
+                access.renewal = Some(Renewal::Provider(Search::default()));
+            }
+            access.login = login;
+        }
+        let groups =
+            user["as-groups"].as_array().into_iter().flatten().map(|it| ("Impersonate-Group", it.as_str()));
+        let acting_as =
+            [("Impersonate-User", string(user, "as")), ("Impersonate-Uid", string(user, "as-uid"))];
+        access.acting_as = acting_as
+            .into_iter()
+            .chain(groups)
+            .filter_map(|(name, it)| Some((name, it?.to_owned())))
+            .collect();
+        Ok(access)
+    }
+
+    /// The context, cluster or user of this name.
+    fn entry(&self, kind: &str, name: &str) -> Result<(&Value, &Path)> {
+        let found = self.0.iter().find_map(|(config, directory)| {
+            let entry = config[format!("{kind}s")].as_array()?.iter().find(|entry| entry["name"] == name)?;
+            Some((&entry[kind], directory.as_path()))
+        });
+        found.with_context(|| format!("it has no {kind} with the name {name:?}"))
+    }
+}
+
+fn login(user: &Value, directory: &Path) -> Result<Login> {
+    let identity = match (pem(user, "client-certificate", directory)?, pem(user, "client-key", directory)?) {
+        (Some(certificate), Some(key)) => Some((certificate, key)),
+        (None, None) => None,
+        _ => bail!("its user needs both a client-certificate and a client-key"),
+    };
+    let provider = &user["auth-provider"];
+    let inline = string(user, "token").or(string(&provider["config"], "id-token"));
+    let inline = inline.map(|token| Credential::Inline("token".to_owned(), token.into()));
+    let token = string(user, "tokenFile").map(|file| Credential::File(directory.join(file))).or(inline);
+    let login = Login { identity, token };
+    if login == Login::default()
+        && !is_renewable(user)
+        && (provider.is_object() || string(user, "username").is_some())
+    {
+        bail!(
+            "its user has a password or an auth-provider, and no token: give a token, a client-certificate or exec"
+        );
+    }
+    Ok(login)
+}
+
+/// Whether the user's only token is that of an `auth-provider`, which can give a new one.
+fn is_renewable(user: &Value) -> bool {
+    string(&user["auth-provider"]["config"], "refresh-token").is_some()
+        && string(user, "token").or(string(user, "tokenFile")).is_none()
+}
+
+/// What a login program may ask to know of the cluster.
+fn told_of(cluster: &Value) -> Value {
+    let fields =
+        ["server", "tls-server-name", "insecure-skip-tls-verify", "certificate-authority-data", "proxy-url"];
+    let mut told: Value =
+        fields.into_iter().filter_map(|field| Some((field, cluster.get(field)?.clone()))).collect();
+    let mut extensions = cluster["extensions"].as_array().into_iter().flatten();
+    if let Some(own) = extensions.find(|it| it["name"] == "client.authentication.k8s.io/exec") {
+        told["config"] = own["extension"].clone();
+    }
+    told
+}
+
+/// PowerShell writes UTF-16.
+fn decode(bytes: &[u8]) -> Result<String> {
+    let wide = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
+        String::from_utf16(&rest.chunks_exact(2).map(|it| unit([it[0], it[1]])).collect::<Vec<_>>()).ok()
+    };
+    let text = match bytes {
+        [0xff, 0xfe, rest @ ..] => wide(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => wide(rest, u16::from_be_bytes),
+        [0xef, 0xbb, 0xbf, rest @ ..] | rest => String::from_utf8(rest.to_vec()).ok(),
+    };
+    text.context("it is no text in UTF-8 or UTF-16")
+}
+
+/// The documents of a YAML text, with its aliases and merge keys resolved.
+///
+/// # Errors
+/// What is wrong with the text.
+pub fn documents(text: &str) -> Result<Vec<Value>> {
+    check_size(text)?;
+    Ok(YamlLoader::load_from_str(text).map_err(|error| invalid(&error))?.into_iter().map(as_json).collect())
+}
+
+fn invalid(error: &ScanError) -> Error {
+    anyhow!("it is no valid YAML, see line {}", error.marker().line())
+}
+
+/// What a value takes once it is loaded.
+#[derive(Clone, Copy)]
+struct Size {
+    bytes: usize,
+    /// How many lists and maps lie inside each other.
+    depth: usize,
+}
+
+/// Refuses a text before the loader can exhaust the stack or the memory: it copies a value for its anchor, and again for each alias.
+fn check_size(text: &str) -> Result<()> {
+    const EMPTY: Size = Size { bytes: size_of::<Yaml>(), depth: 0 };
+    const NO_ANCHOR: usize = 0;
+    let too_deep = || anyhow!("it is nested more than {DEPTH} deep");
+    let (mut parser, mut anchored, mut copied) = (Parser::new_from_str(text), BTreeMap::new(), 0);
+    // The lists and maps that have not ended, each with its anchor.
+    let mut open: Vec<(usize, Size)> = Vec::new();
+    loop {
+        let (event, place) = parser.next_token().map_err(|error| invalid(&error))?;
+        let (anchor, size) = match event {
+            Event::StreamEnd => return Ok(()),
+            Event::SequenceStart(..) | Event::MappingStart(..) if open.len() == DEPTH => {
+                return Err(too_deep());
+            }
+            Event::SequenceStart(anchor, _) | Event::MappingStart(anchor, _) => {
+                open.push((anchor, Size { depth: 1, ..EMPTY }));
+                continue;
+            }
+            Event::SequenceEnd | Event::MappingEnd => open.pop().unwrap_or((NO_ANCHOR, EMPTY)),
+            Event::Scalar(text, _, anchor, _) => (anchor, Size { bytes: EMPTY.bytes + text.len(), ..EMPTY }),
+            Event::Alias(anchor) => {
+                let inside_itself = || format!("the alias in line {} is inside its own anchor", place.line());
+                let size: Size = *anchored.get(&anchor).with_context(inside_itself)?;
+                copied += size.bytes;
+                (NO_ANCHOR, size)
+            }
+            _ => continue,
+        };
+        if anchor != NO_ANCHOR {
+            anchored.insert(anchor, size);
+            copied += size.bytes;
+        }
+        if copied > COPIED_BYTES {
+            bail!("its YAML aliases repeat more than {} MiB: use fewer", COPIED_BYTES >> 20);
+        }
+        ensure!(open.len() + size.depth <= DEPTH, too_deep());
+        if let Some((_, outer)) = open.last_mut() {
+            *outer = Size { bytes: outer.bytes + size.bytes, depth: outer.depth.max(size.depth + 1) };
+        }
+    }
+}
+
+fn as_json(yaml: Yaml) -> Value {
+    match yaml {
+        Yaml::String(text) | Yaml::Real(text) => text.into(),
+        Yaml::Integer(number) => number.into(),
+        Yaml::Boolean(is_true) => is_true.into(),
+        Yaml::Array(list) => list.into_iter().map(as_json).collect(),
+        Yaml::Hash(map) => {
+            let mut own: Map<String, Value> = map
+                .into_iter()
+                .filter_map(|(key, value)| Some((key.into_string()?, as_json(value))))
+                .collect();
+            // `<<` adds the keys of one map or of several. The first to have a key counts.
+            let merged = match own.remove("<<") {
+                Some(Value::Array(several)) => several,
+                one => Vec::from_iter(one),
+            };
+            for (key, value) in merged.iter().filter_map(Value::as_object).flatten() {
+                own.entry(key).or_insert_with(|| value.clone());
+            }
+            own.into()
+        }
+        Yaml::Alias(_) | Yaml::Null | Yaml::BadValue => Value::Null,
+    }
+}
+
+pub(crate) fn string<'a>(map: &'a Value, field: &str) -> Option<&'a str> {
+    map[field].as_str().filter(|text| !text.is_empty())
+}
+
+/// What `FIELD-data` holds, or else the file that `FIELD` names.
+fn pem(map: &Value, field: &str, directory: &Path) -> Result<Option<Credential>> {
+    let inline = format!("{field}-data");
+    let Some(text) = string(map, &inline) else {
+        return Ok(string(map, field).map(|file| Credential::File(directory.join(file))));
+    };
+    let text: String = text.split_ascii_whitespace().collect();
+    let bytes = BASE64_STANDARD.decode(text).map_err(|_| anyhow!("its {inline} is no base64"))?;
+    Ok(Some(Credential::Inline(inline, bytes)))
+}

@@ -1,0 +1,166 @@
+//! Runs the program that a kubeconfig names with `exec`, which prints a token or a certificate. Clouds and single sign-on log in so.
+//! Older kubeconfigs have an `auth-provider`, whose token kubectl renews.
+
+#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+
+use std::fmt;
+use std::io::{self, IsTerminal as _};
+use std::process::Stdio;
+use std::time::{Duration, SystemTime};
+
+use base64::Engine as _;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use serde_json::{Value, json};
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+use tokio::process::Command;
+
+use crate::access::{Access, AccessError, Credential, Login, Program, Renewal, Search};
+use crate::kubeconfig::string;
+
+impl Renewal {
+    pub(crate) async fn run(&self) -> Result<Granted, AccessError> {
+        match self {
+            Self::Program(program) => program.run().await,
+            Self::Provider(search) => of_provider(search).await,
+        }
+    }
+}
+
+/// What the program has printed.
+#[derive(Debug, Clone)]
+pub(crate) struct Granted {
+    pub(crate) login: Login,
+    until: Option<SystemTime>,
+}
+
+impl Granted {
+    pub(crate) fn is_valid(&self) -> bool {
+        self.until.is_none_or(|until| SystemTime::now() < until)
+    }
+}
+
+impl Program {
+    /// It may talk to the user, through standard input and standard error.
+    async fn run(&self) -> Result<Granted, AccessError> {
+        let exec = &self.exec;
+        let wrong = |why: &dyn fmt::Display| AccessError(format!("{self:?}: {why}"));
+        let is_interactive = exec["interactiveMode"] != "Never" && io::stdin().is_terminal();
+        let mut spec = json!({ "interactive": is_interactive });
+        if exec["provideClusterInfo"] == true {
+            spec["cluster"] = self.cluster.clone();
+        }
+        let request = json!({ "apiVersion": exec["apiVersion"], "kind": "ExecCredential", "spec": spec });
+        let list = |field: &str| exec[field].as_array().into_iter().flatten();
+        let word = |it: &Value| it.as_str().map_or_else(|| it.to_string(), str::to_owned);
+        let started = Command::new(&self.path)
+            .args(list("args").map(word))
+            .envs(list("env").map(|it| (word(&it["name"]), word(&it["value"]))))
+            .env("KUBERNETES_EXEC_INFO", request.to_string())
+            .stdin(if is_interactive { Stdio::inherit() } else { Stdio::null() })
+            .stdout(Stdio::piped())
+            .kill_on_drop(true)
+            .spawn();
+        let hint = string(exec, "installHint").map(|hint| format!(". {}", hint.trim())).unwrap_or_default();
+        let child = started.map_err(|error| wrong(&format_args!("{error}{hint}")))?;
+        let output = child.wait_with_output().await.map_err(|error| wrong(&error))?;
+        if !output.status.success() {
+            return Err(wrong(&format_args!("it has failed ({})", output.status)));
+        }
+        granted(&output.stdout)
+            .ok_or_else(|| wrong(&"it has printed neither a token nor a certificate with its key"))
+    }
+}
+
+/// The login of a user with an `auth-provider`. Once its token has expired, kubectl renews it: most providers take a refresh token only once,
+/// so the new one must go into the kubeconfig, under kubectl's lock.
+async fn of_provider(search: &Search) -> Result<Granted, AccessError> {
+    let read = || Access::find(search).map(|it| Granted { until: expiry(&it.login), login: it.login });
+    let before = read()?;
+    if before.is_valid() {
+        return Ok(before);
+    }
+    let wrong = |why: &dyn fmt::Display| {
+        AccessError(format!(
+            "the token of the kubeconfig's auth-provider has expired, and kubectl cannot renew it: {why}"
+        ))
+    };
+    let mut kubectl = Command::new("kubectl");
+    kubectl.args(["get", "--raw=/version", "--request-timeout=30s"]);
+    kubectl.args(search.context.iter().map(|context| format!("--context={context}")));
+    kubectl.args(search.url.iter().map(|url| format!("--server={url}")));
+    kubectl.env("KUBECONFIG", std::env::join_paths(&search.files).map_err(|error| wrong(&error))?);
+    let ended = kubectl.stdin(Stdio::null()).stdout(Stdio::null()).kill_on_drop(true).status().await;
+    ended.map_err(|error| wrong(&format_args!("{error}; put kubectl on the PATH")))?;
+    // The request itself may have failed for another reason, which ours will show.
+    let after = read()?;
+    if after.login == before.login { Err(wrong(&"log in at the provider again")) } else { Ok(after) }
+}
+
+/// When kubectl takes a JSON Web Token for expired. `None` for any other token.
+fn expiry(login: &Login) -> Option<SystemTime> {
+    const MARGIN_S: u64 = 10;
+    let Some(token) = &login.token else { return Some(SystemTime::UNIX_EPOCH) };
+    let claims =
+        BASE64_URL_SAFE_NO_PAD.decode(token.read().ok()?.split(|byte| *byte == b'.').nth(1)?).ok()?;
+    let seconds = serde_json::from_slice::<Value>(&claims).ok()?["exp"].as_u64()?;
+    SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds.saturating_sub(MARGIN_S)))
+}
+
+fn granted(printed: &[u8]) -> Option<Granted> {
+    let status = &serde_json::from_slice::<Value>(printed).ok()?["status"];
+    let field =
+        |name: &str| Some(Credential::Inline(format!("the {name} from exec"), string(status, name)?.into()));
+    let login =
+        Login { identity: field("clientCertificateData").zip(field("clientKeyData")), token: field("token") };
+    let until =
+        string(status, "expirationTimestamp").and_then(|text| OffsetDateTime::parse(text, &Rfc3339).ok());
+    (login != Login::default()).then(|| Granted { login, until: until.map(SystemTime::from) })
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+    use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::access::Server;
+    use crate::client::Client;
+
+    /// The tokens of requests that get these `statuses`. The login program counts its runs, and its tokens last `until` then.
+    async fn tokens(until: &str, statuses: &[u16]) -> Vec<String> {
+        let (listener, folder) =
+            (TcpListener::bind("127.0.0.1:0").await.unwrap(), tempfile::tempdir().unwrap());
+        let script = r#"printf x >>"$0"; read -r runs <"$0"; printf '{"status": {"token": "%s", "expirationTimestamp": "%s"}}' $runs $1"#;
+        let exec = json!({"command": "sh", "args": ["-c", script, folder.path().join("runs"), until], "interactiveMode": "Never"});
+        let server = Server::parse(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
+        let renewal = Some(Renewal::Program(Program { path: "sh".into(), exec, cluster: Value::Null }));
+        let client = Client::new(Access { renewal, ..Access::at(server) }).unwrap();
+        let mut tokens = Vec::new();
+        for status in statuses {
+            let serve = async {
+                let (mut tcp, _) = listener.accept().await.unwrap();
+                let mut head = BufReader::new(&mut tcp).lines();
+                while let Some(line) = head.next_line().await.unwrap().filter(|line| !line.is_empty()) {
+                    tokens.extend(line.strip_prefix("authorization: Bearer ").map(str::to_owned));
+                }
+                let answer = format!("HTTP/1.1 {status} X\r\nContent-Length: 2\r\n\r\n{{}}");
+                tcp.write_all(answer.as_bytes()).await.unwrap();
+                std::future::pending().await
+            };
+            let answer = tokio::select! {
+                answer = client.get::<Value>("/a") => answer,
+                never = serve => never,
+            };
+            assert_eq!(answer.map_or_else(|error| error.code(), |_| Some(200)), Some(*status));
+        }
+        tokens
+    }
+
+    #[tokio::test]
+    async fn the_program_runs_again_when_its_token_has_expired_or_is_refused() {
+        assert_eq!(tokens("2000-01-01T00:00:00Z", &[200, 200]).await, ["x", "xx"]);
+        assert_eq!(tokens("2999-01-01T00:00:00Z", &[200, 403, 401, 200]).await, ["x", "x", "x", "xx"]);
+    }
+}

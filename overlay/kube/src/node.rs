@@ -1,0 +1,203 @@
+//! What is read of a Node, of a list of Nodes and of the lines of a watch. A Node is mostly `status`, nearly all of which is passed over.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use overlay_types::{Family, Subnet};
+use serde::Deserialize;
+use serde::de::{DeserializeOwned, Error};
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(from = "Object")]
+pub struct Node {
+    pub name: String,
+    /// Another one when a Node of this name is deleted and made again.
+    pub uid: String,
+    /// The `resourceVersion`, which is opaque.
+    pub version: String,
+    /// When it was made, in seconds since 1970.
+    pub created_s: u64,
+    pub annotations: BTreeMap<String, String>,
+    /// `spec.podCIDRs`, or else `spec.podCIDR`.
+    pub pod_cidrs: Vec<String>,
+    pub internal_ips: Vec<IpAddr>,
+    /// Whether its kubelet has stopped reporting.
+    pub is_silent: bool,
+}
+
+impl Node {
+    /// Reads a range of pods' addresses as Kubernetes does, which passes over host bits.
+    pub fn parse_cidr(text: &str) -> Option<Subnet> {
+        let (address, len) = text.trim().split_once('/')?;
+        Subnet::containing(address.parse().ok()?, len.parse().ok()?)
+    }
+
+    /// Its podCIDR of this family.
+    pub fn subnet(&self, family: Family) -> Option<Subnet> {
+        self.pod_cidrs
+            .iter()
+            .filter_map(|text| Self::parse_cidr(text))
+            .find(|subnet| subnet.family() == family)
+    }
+
+    pub(crate) fn internal_ip(&self, family: Family) -> Option<IpAddr> {
+        self.internal_ips.iter().copied().find(|address| Family::of(*address) == family)
+    }
+}
+
+/// A kind of object that is listed and watched. A bookmark reads as one that has only a version.
+pub trait Watched: DeserializeOwned {
+    /// Where the API has all of them.
+    const PATH: &str;
+
+    fn version(&self) -> &str;
+}
+
+impl Watched for Node {
+    const PATH: &str = "/api/v1/nodes";
+
+    fn version(&self) -> &str {
+        &self.version
+    }
+}
+
+/// A Node or a bookmark, as the API server writes them.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Object {
+    metadata: Metadata,
+    spec: Spec,
+    status: Status,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct Metadata {
+    name: String,
+    uid: String,
+    pub(crate) resource_version: String,
+    creation_timestamp: Option<String>,
+    annotations: Option<BTreeMap<String, String>>,
+    /// Of a list: where the next page begins.
+    #[serde(rename = "continue")]
+    pub(crate) next_page: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Spec {
+    #[serde(rename = "podCIDR")]
+    pod_cidr: Option<String>,
+    #[serde(rename = "podCIDRs")]
+    pod_cidrs: Option<Vec<String>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Status {
+    addresses: Option<Vec<Typed>>,
+    conditions: Option<Vec<Typed>>,
+}
+
+/// An address or a condition.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Typed {
+    r#type: String,
+    #[serde(alias = "address", alias = "status")]
+    value: String,
+}
+
+fn values(list: Option<Vec<Typed>>, kind: &str) -> impl Iterator<Item = String> {
+    list.into_iter().flatten().filter(move |it| it.r#type == kind).map(|it| it.value)
+}
+
+/// A refusal. Its `status` is a word, unlike a Node's.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Refusal {
+    code: u16,
+    message: String,
+}
+
+impl From<Object> for Node {
+    fn from(Object { metadata, spec, status }: Object) -> Self {
+        let created =
+            metadata.creation_timestamp.and_then(|text| OffsetDateTime::parse(&text, &Rfc3339).ok());
+        let only = spec.pod_cidr.filter(|cidr| !cidr.is_empty());
+        Self {
+            name: metadata.name,
+            uid: metadata.uid,
+            version: metadata.resource_version,
+            created_s: created.and_then(|time| time.unix_timestamp().try_into().ok()).unwrap_or_default(),
+            annotations: metadata.annotations.unwrap_or_default(),
+            pod_cidrs: spec.pod_cidrs.filter(|all| !all.is_empty()).unwrap_or_else(|| Vec::from_iter(only)),
+            internal_ips: values(status.addresses, "InternalIP").filter_map(|it| it.parse().ok()).collect(),
+            is_silent: values(status.conditions, "Ready").any(|status| status == "Unknown"),
+        }
+    }
+}
+
+/// One page of a list. Both fields are required, so that another server's JSON does not pass for a cluster without Nodes.
+#[derive(Deserialize)]
+pub(crate) struct Page<T = Node> {
+    pub(crate) metadata: Metadata,
+    pub(crate) items: Vec<T>,
+}
+
+/// The words of a refusal, if `body` is a `Status`.
+pub(crate) fn message(body: &[u8]) -> Option<String> {
+    serde_json::from_slice::<Refusal>(body).ok().map(|status| status.message).filter(|text| !text.is_empty())
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum WatchEvent<T = Node> {
+    /// An object is new, or has changed.
+    Put(T),
+    Deleted(T),
+    /// Nothing has happened.
+    Bookmark,
+}
+
+/// One line of a watch.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum WatchLine<T = Node> {
+    /// `version` is where a later watch goes on.
+    Event { event: WatchEvent<T>, version: String },
+    /// The watch ends. With the code 410 the server no longer has the changes since its version.
+    Error { code: u16, message: String },
+}
+
+impl<T: Watched> WatchLine<T> {
+    /// # Errors
+    /// What is wrong with the line.
+    pub fn parse(line: &[u8]) -> serde_json::Result<Self> {
+        #[derive(Deserialize)]
+        struct Line<O> {
+            r#type: String,
+            object: O,
+        }
+        let Line { r#type, object } = match serde_json::from_slice::<Line<T>>(line) {
+            Ok(read) if read.r#type != "ERROR" => read,
+            read => {
+                return match serde_json::from_slice::<Line<Refusal>>(line) {
+                    Ok(Line { r#type, object: Refusal { code, message } }) if r#type == "ERROR" => {
+                        Ok(Self::Error { code, message })
+                    }
+                    other => Err(read.err().or(other.err()).unwrap_or_else(|| Error::custom(""))),
+                };
+            }
+        };
+        let version = object.version().to_owned();
+        let event = match r#type.as_str() {
+            _ if version.is_empty() => return Err(Error::custom("an event has no resourceVersion")),
+            "ADDED" | "MODIFIED" => WatchEvent::Put(object),
+            "DELETED" => WatchEvent::Deleted(object),
+            "BOOKMARK" => WatchEvent::Bookmark,
+            other => return Err(Error::custom(format!("an event has the unknown type {other:?}"))),
+        };
+        Ok(Self::Event { event, version })
+    }
+}

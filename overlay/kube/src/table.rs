@@ -1,0 +1,120 @@
+//! The leases of all Nodes, and which changes of Nodes are changes of leases. Most are not: the kubelet writes a Node's status every few minutes.
+//!
+//! Leases are known by their subnets, and a subnet can pass from one Node to another. While two Nodes have the same one, this host's own
+//! Node counts, or else the older one.
+
+use std::collections::BTreeMap;
+
+use overlay_api::config::Prefix;
+use overlay_api::leases::events::{LeaseEvent, Listing};
+use overlay_api::wire::lease::{Lease, LeaseName};
+use tracing::warn;
+
+use crate::annotations::{self, AnnotationError};
+use crate::{Families, Node};
+
+#[derive(Debug, Clone)]
+pub struct NodeTable {
+    own: String,
+    prefix: Prefix,
+    families: Families,
+    /// By the Node's name: its lease, or why what it announces is none.
+    nodes: BTreeMap<String, Result<Lease, AnnotationError>>,
+}
+
+impl NodeTable {
+    /// Without a Node. `own` is the name of this host's.
+    pub fn new(own: &str, prefix: &Prefix, families: Families) -> Self {
+        Self { own: own.to_owned(), prefix: prefix.clone(), families, nodes: BTreeMap::new() }
+    }
+
+    /// Takes a Node of a list, after which [`Self::listing`] is asked.
+    pub fn insert(&mut self, node: &Node) {
+        self.replace(&node.name, annotations::lease(node, &self.prefix, self.families).transpose());
+    }
+
+    /// Takes a Node that is new or has changed.
+    pub fn put(&mut self, node: &Node) -> Vec<LeaseEvent> {
+        self.change(&node.name, annotations::lease(node, &self.prefix, self.families).transpose())
+    }
+
+    /// The Node of this name has been deleted.
+    pub fn remove(&mut self, name: &str) -> Vec<LeaseEvent> {
+        self.change(name, None)
+    }
+
+    /// The leases of the other Nodes, with their names.
+    pub fn others(&self) -> impl Iterator<Item = (&str, &Lease)> {
+        self.leases().filter(|(name, _)| *name != self.own)
+    }
+
+    /// The leases that count.
+    pub fn listing(&self) -> Listing {
+        let mut holders: Vec<(&str, &Lease)> = self.leases().collect();
+        holders.sort_by_key(|&(name, lease)| (lease.subnet, lease.rest.as_str(), self.rank(name, lease)));
+        holders.dedup_by(|(name, lease), (holder, first)| {
+            let is_same = lease.name() == first.name();
+            if is_same {
+                warn_of_shared(name, holder, lease);
+            }
+            is_same
+        });
+        Listing {
+            leases: holders.into_iter().map(|(_, lease)| lease.clone()).collect(),
+            ..Listing::default()
+        }
+    }
+
+    fn leases(&self) -> impl Iterator<Item = (&str, &Lease)> {
+        self.nodes.iter().filter_map(|(name, lease)| Some((name.as_str(), lease.as_ref().ok()?)))
+    }
+
+    fn rank<'a>(&self, name: &'a str, lease: &Lease) -> (bool, u64, &'a str) {
+        (name != self.own, lease.created_index, name)
+    }
+
+    /// The Node that counts for a lease's name.
+    fn holder(&self, wanted: &LeaseName) -> Option<(&str, &Lease)> {
+        let with_it =
+            self.leases().filter(|(_, lease)| lease.subnet == wanted.subnet && lease.rest == wanted.rest);
+        with_it.min_by_key(|&(name, lease)| self.rank(name, lease))
+    }
+
+    fn replace(&mut self, name: &str, now: Option<Result<Lease, AnnotationError>>) -> Option<Lease> {
+        if let Some(Err(why)) = &now {
+            warn!("ignoring the Node {name}: {why}");
+        }
+        let before = match now {
+            Some(now) => self.nodes.insert(name.to_owned(), now),
+            None => self.nodes.remove(name),
+        };
+        before?.ok()
+    }
+
+    fn change(&mut self, name: &str, now: Option<Result<Lease, AnnotationError>>) -> Vec<LeaseEvent> {
+        if self.nodes.get(name) == now.as_ref() {
+            return Vec::new();
+        }
+        let taken = now.as_ref().and_then(|now| now.as_ref().ok()).map(Lease::name);
+        let left =
+            self.replace(name, now).map(|before| before.name()).filter(|left| Some(left) != taken.as_ref());
+        if let Some((holder, lease)) = taken.as_ref().and_then(|taken| self.holder(taken))
+            && holder != name
+        {
+            warn_of_shared(name, holder, lease);
+        }
+        let event = |name: LeaseName| match self.holder(&name) {
+            Some((_, lease)) => LeaseEvent::Put(lease.clone()),
+            None => LeaseEvent::Gone(name),
+        };
+        // The new one first, so that a route which both have stays.
+        taken.into_iter().chain(left).map(event).collect()
+    }
+}
+
+fn warn_of_shared(name: &str, holder: &str, lease: &Lease) {
+    warn!(
+        "ignoring the Node {name}: the Node {holder} has the podCIDR {} too; delete one of the two",
+        lease.subnet
+    );
+}

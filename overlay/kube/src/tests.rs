@@ -1,0 +1,372 @@
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use overlay_api::config::Prefix;
+use overlay_api::config::kube::in_cluster_url;
+use overlay_api::host_networks::{Reached, ReachedBy};
+use overlay_api::leases::events::LeaseEvent;
+use overlay_api::wire::lease::{Ipv6Half, LeaseName, LeaseValue};
+use overlay_types::{Family, Vni};
+use proptest::prelude::*;
+use serde_json::json;
+
+use super::*;
+use crate::access::{Credential, Server, proxy_for};
+use crate::kubeconfig::Kubeconfig;
+use crate::own_node::{
+    Announced, Need, NoSubnet, OwnNode, SHARED_ADDRESS, left_by_flanneld, network_available,
+};
+use crate::table::NodeTable;
+
+const IPV4: Families = Families { ipv4: true, ipv6: false };
+const IPV6: Families = Families { ipv4: false, ipv6: true };
+const BOTH: Families = Families { ipv4: true, ipv6: true };
+const MAC: &str = "12:c6:65:89:b4:e3";
+const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
+
+fn annotated(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
+    pairs.iter().map(|(name, value)| (Prefix::default().key(name), (*value).to_owned())).collect()
+}
+
+fn node(name: &str, cidrs: &[&str]) -> Node {
+    Node {
+        name: name.to_owned(),
+        pod_cidrs: cidrs.iter().map(|&cidr| cidr.to_owned()).collect(),
+        ..Node::default()
+    }
+}
+
+fn vxlan() -> LeaseValue {
+    LeaseValue::vxlan([10, 0, 0, 1].into(), MAC.parse().unwrap())
+}
+
+fn announce(mut node: Node, value: &LeaseValue) -> Node {
+    let written = annotations::of_lease(value, Vni::DEFAULT, &node, &Prefix::default());
+    node.annotations.extend(written);
+    node
+}
+
+#[test]
+fn the_annotations_are_flannelds_and_are_read_back() {
+    let (v4, v6) = ("10.0.0.1".parse().unwrap(), "fd99::1".parse().unwrap());
+    let vtep = (Some(json!({ "VNI": 1, "VtepMAC": MAC })), format!(r#"{{"VNI":1,"VtepMAC":"{MAC}"}}"#));
+    let key = (
+        Some(json!({ "Port": 51820, "PublicKey": KEY })),
+        format!(r#"{{"PublicKey":"{KEY}","Port":51820}}"#),
+    );
+    let none = (None, "null".to_owned());
+    let backends = [("vxlan", &vtep), ("wireguard", &key), ("host-gw", &none), ("ipip", &none), ("", &none)];
+    for (backend, (data, text)) in backends {
+        let value = |public_ip, ipv6| LeaseValue {
+            public_ip,
+            backend_type: backend.to_owned(),
+            backend_data: data.clone(),
+            ipv6,
+        };
+        let half = |public_ip| Some(Ipv6Half { public_ip, backend_data: data.clone() });
+        let of_v4 = [("public-ip", "10.0.0.1"), ("backend-data", text.as_str())];
+        let of_v6 = [("public-ipv6", "fd99::1"), ("backend-v6-data", text.as_str())];
+        let in_v4 = [("public-ipv6", "::"), ("backend-v6-data", text.as_str())];
+        let no_v4 = if backend == "vxlan" {
+            vec![]
+        } else {
+            vec![("public-ip", "0.0.0.0"), ("backend-data", "null")]
+        };
+        for (families, value, pairs, name) in [
+            (IPV4, value(v4, None), of_v4.to_vec(), "10.244.0.0-24"),
+            (BOTH, value(v4, half(Some(v6))), [of_v4, of_v6].concat(), "10.244.0.0-24&fd00::-64"),
+            (BOTH, value(v4, half(None)), [of_v4, in_v4].concat(), "10.244.0.0-24&fd00::-64"),
+            (BOTH, value(v4, None), of_v4.to_vec(), "10.244.0.0-24"),
+            (IPV6, value(v6, None), [no_v4, of_v6.to_vec()].concat(), "0.0.0.0-0&fd00::-64"),
+        ] {
+            let node = announce(node("a", &["fd00::/64", "10.244.0.0/24"]), &value);
+            let always = vec![("kube-subnet-manager", "true"), ("backend-type", backend)];
+            assert_eq!(node.annotations, annotated(&[always, pairs].concat()));
+            let lease = annotations::lease(&node, &Prefix::default(), families).unwrap().unwrap();
+            assert_eq!((lease.name().to_string().as_str(), &lease.value), (name, &value));
+        }
+    }
+}
+
+#[test]
+fn a_node_that_is_no_peer_says_why() {
+    let good = announce(node("a", &["10.244.1.0/24"]), &vxlan());
+    let read = |name: &str, value: &str| {
+        let mut node = good.clone();
+        node.annotations.extend(annotated(&[(name, value)]));
+        annotations::lease(&node, &Prefix::default(), IPV4).map_err(|error| error.to_string())
+    };
+    assert_eq!(read("kube-subnet-manager", "True"), Ok(None));
+    assert!(read("public-ip", "").unwrap_err().contains("no annotation flannel.alpha.coreos.com/public-ip"));
+    assert!(read("public-ip", "fd99::1").unwrap_err().contains("public-ip is no IPv4 address"));
+    assert!(read("backend-data", "{").unwrap_err().contains("backend-data is no JSON"));
+    let without_cidr = annotations::lease(&good, &Prefix::default(), IPV6).unwrap_err();
+    assert_eq!(without_cidr.to_string(), "it has no IPv6 podCIDR");
+    let mac = |family| annotations::former_mac(&good, &Prefix::default(), family);
+    assert_eq!(Family::ALL.map(mac), [MAC.parse().ok(), None]);
+}
+
+#[test]
+fn prefixes_are_completed_as_by_flanneld() {
+    for (given, key) in [("a.b", "a.b/k"), ("a.b/", "a.b/k"), ("a.b/x", "a.b/x-k"), ("a.b/x-", "a.b/x-k")] {
+        assert_eq!(Prefix::parse(given).unwrap().key("k"), key);
+    }
+    for given in ["", "a", "a/b.c", "A.b", "a..b", "a.b/x/y"] {
+        assert!(Prefix::parse(given).is_err(), "{given}");
+    }
+    assert_eq!(Prefix::parse(Prefix::FLANNEL), Ok(Prefix::default()));
+}
+
+#[test]
+fn the_lines_of_a_watch_are_read() {
+    let added = br#"{"type":"ADDED","object":{"metadata":{"name":"a","uid":"u","resourceVersion":"7",
+        "creationTimestamp":"1970-01-01T00:01:00Z"},"spec":{"podCIDR":"10.244.1.5/24"},"status":{"images":[]}}}"#;
+    let expected =
+        Node { uid: "u".into(), version: "7".into(), created_s: 60, ..node("a", &["10.244.1.5/24"]) };
+    assert_eq!(expected.subnet(Family::V4), "10.244.1.0/24".parse().ok());
+    assert_eq!(
+        WatchLine::<Node>::parse(added).unwrap(),
+        WatchLine::Event { event: WatchEvent::Put(expected), version: "7".into() }
+    );
+    let bookmark = br#"{"type":"BOOKMARK","object":{"metadata":{"resourceVersion":"9","creationTimestamp":null},"spec":{}}}"#;
+    assert_eq!(
+        WatchLine::<Node>::parse(bookmark).unwrap(),
+        WatchLine::Event { event: WatchEvent::Bookmark, version: "9".into() }
+    );
+    let gone = br#"{"type":"ERROR","object":{"kind":"Status","metadata":{},"status":"Failure","message":"too old","code":410}}"#;
+    assert_eq!(
+        WatchLine::<Node>::parse(gone).unwrap(),
+        WatchLine::Error { code: 410, message: "too old".into() }
+    );
+    for wrong in ["", "{}", r#"{"type":"ADDED","object":{}}"#] {
+        assert!(WatchLine::<Node>::parse(wrong.as_bytes()).is_err(), "{wrong}");
+    }
+}
+
+const KUBECONFIG: &str = "
+current-context: b
+contexts:
+- {name: a, context: {cluster: none}}
+- {name: b, context: {cluster: c, user: u}}
+clusters:
+- name: c
+  cluster:
+    server: https://10.0.0.1:6443/
+    certificate-authority-data: Y2E=
+users:
+- name: u
+  user:
+    client-certificate: me.pem
+    client-key: /keys/me.pem
+    token: secret
+";
+
+#[test]
+fn a_kubeconfig_is_read_as_by_kubectl() {
+    let read = |text: &str, url| Access::of_kubeconfig(text, Path::new("/etc/k"), url);
+    let access = read(KUBECONFIG, None).unwrap();
+    assert_eq!(access.server.url, "https://10.0.0.1:6443");
+    assert_eq!(access.ca.as_ref().unwrap().read().unwrap(), b"ca");
+    let files = (Credential::File("/etc/k/me.pem".into()), Credential::File("/keys/me.pem".into()));
+    assert_eq!(access.login.identity, Some(files));
+    assert!(access.login.token.is_some() && !format!("{access:?}").contains("secret"));
+    assert_eq!(read(KUBECONFIG, Some("[fd99::1]:443")).unwrap().server.url, "https://[fd99::1]:443");
+    assert_eq!(read(KUBECONFIG, Some("http://10.0.0.2:8001")).unwrap().login.token, None);
+    for (old, new, why) in [
+        ("current-context: b", "", "no current-context"),
+        ("current-context: b", "current-context: a", "no cluster with the name \"none\""),
+        ("server:", "proxy-url: ftp://me:secret@host\n    server:", "proxy-url is not"),
+        ("client-key: /keys/me.pem", "", "both a client-certificate and a client-key"),
+        ("Y2E=", "secret!", "certificate-authority-data is no base64"),
+        ("https://", "https://me:secret@", "neither a login nor a query"),
+        ("token: secret", "token: \"secret", "no valid YAML"),
+        ("token: secret", "a: &a [secret, *a]", "inside its own anchor"),
+        ("secret", &format!("{}{}", "[".repeat(40), "]".repeat(40)), "nested more than 32 deep"),
+    ] {
+        let error = read(&KUBECONFIG.replace(old, new), None).unwrap_err().to_string();
+        assert!(error.contains(why) && !error.contains("secret"), "{new}: {error}");
+    }
+}
+
+#[test]
+fn aliases_are_resolved_unless_they_multiply_or_nest_without_end() {
+    let text = "{a: &a {x: 1, y: 1}, b: &b {y: 2, z: &z 2}, c: {x: *z, <<: [*a, *b]}, d: {<<: *b}}";
+    let read = documents(text).unwrap().remove(0);
+    assert_eq!((&read["c"], &read["d"]), (&json!({"x": 2, "y": 1, "z": 2}), &read["b"]));
+    for (copies, why) in [(9, "repeat more than 16 MiB"), (1, "nested more than 32 deep")] {
+        let line = |at: usize| format!("- &a{at} [{}]", format!("*a{},", at - 1).repeat(copies));
+        let lines: Vec<String> = (1..40).map(line).collect();
+        let error = documents(&format!("- &a0 x\n{}", lines.join("\n"))).unwrap_err().to_string();
+        assert!(error.contains(why), "{error}");
+    }
+}
+
+#[test]
+fn of_several_kubeconfigs_the_first_entry_counts_with_its_own_directory() {
+    let mut config = Kubeconfig::default();
+    let first = "{users: [{name: u, user: {tokenFile: t, as: me}}], contexts: [{name: a, context: {cluster: c, user: u}}]}";
+    let wide: Vec<u8> =
+        "\u{feff}".encode_utf16().chain(first.encode_utf16()).flat_map(u16::to_le_bytes).collect();
+    for (bytes, directory) in [(&b""[..], "/empty"), (&wide, "/first"), (KUBECONFIG.as_bytes(), "/second")] {
+        config.add(bytes, Path::new(directory)).unwrap();
+    }
+    for context in [None, Some("a")] {
+        let access = config.access(context, None).unwrap();
+        assert_eq!(
+            (access.login.token, access.login.identity),
+            (Some(Credential::File("/first/t".into())), None)
+        );
+        assert_eq!(access.acting_as, [("Impersonate-User", "me".to_owned())]);
+    }
+    assert!(
+        config.access(Some("z"), None).unwrap_err().to_string().contains("no context with the name \"z\"")
+    );
+}
+
+#[test]
+fn the_variables_name_a_proxy_for_other_hosts() {
+    let env = |name: &str| match name {
+        "https_proxy" => Some("http://proxy:3128".to_owned()),
+        "NO_PROXY" => Some("10.96.0.0/12,.inside".to_owned()),
+        _ => None,
+    };
+    let has_one = |server: &str| proxy_for(&Server::parse(server).unwrap(), &env).is_some();
+    assert!(["10.0.0.1", "api.example:6443"].into_iter().all(has_one));
+    assert!(!["10.96.0.1", "api.inside", "localhost:6443", "127.0.0.1", "[::1]"].into_iter().any(has_one));
+}
+
+#[test]
+fn a_node_leaves_only_a_guessed_address_that_a_living_node_shares() {
+    let network = "10.244.0.0/16".parse().unwrap();
+    let own =
+        OwnNode { name: "a".into(), prefix: Prefix::default(), network, ipv6: None, guesses_address: true };
+    let (shared, internal) = (vxlan().public_ip, "192.168.56.2".parse().unwrap());
+    let mut mine = Node { internal_ips: vec![internal], ..announce(node("a", &[]), &vxlan()) };
+    let twin = Node { name: "b".into(), ..mine.clone() };
+    assert!(own.is_twin(&twin, shared) && !own.is_twin(&mine, shared));
+    assert!(!own.is_twin(&Node { is_silent: true, ..twin }, shared));
+    assert_eq!((own.public_ips(&mine), own.instead_of(&mine, shared)), ([None; 2], Some(internal)));
+    assert_eq!(own.instead_of(&mine, internal), None);
+
+    mine.annotations = [(SHARED_ADDRESS.to_owned(), shared.to_string())].into();
+    assert_eq!((own.public_ips(&mine), own.instead_of(&mine, shared)), ([Some(internal), None], None));
+    assert!(own.is_twin(&Node { name: "b".into(), ..mine.clone() }, shared));
+    let with_flags = OwnNode { guesses_address: false, ..own };
+    assert_eq!((with_flags.public_ips(&mine), with_flags.instead_of(&mine, shared)), ([None; 2], None));
+}
+
+#[test]
+fn a_pod_logs_in_with_its_service_account() {
+    let url = in_cluster_url(&|name| Some(if name.ends_with("HOST") { "fd00::1" } else { "443" }.to_owned()));
+    let pod = Search { in_cluster: url, ..Search::default() };
+    let access = Access::find(&pod).unwrap();
+    assert_eq!(access.server.url, "https://[fd00::1]:443");
+    assert_eq!(
+        access.login.token,
+        Some(Credential::File("/var/run/secrets/kubernetes.io/serviceaccount/token".into()))
+    );
+    assert_eq!(
+        Access::find(&Search { url: Some("http://10.0.0.2:8001".into()), ..pod }).unwrap().login.token,
+        None
+    );
+    assert!(Access::find(&Search::default()).unwrap_err().to_string().contains("KUBERNETES_SERVICE_HOST"));
+}
+
+#[test]
+fn the_network_config_does_not_size_subnets() {
+    let (config, text) =
+        network_config(r#"{"Network":"10.244.0.0/24","subnetlen":24,"SubnetMin":"1.2.3.4"}"#).unwrap();
+    assert_eq!((config.backend.lease_type(), Families::of(&config)), ("", IPV4));
+    assert_eq!(text, r#"{"Backend":{"Type":"udp"},"Network":"10.244.0.0/24"}"#);
+}
+
+#[test]
+fn the_own_node_gets_what_it_needs() {
+    let network = "10.244.0.0/16".parse().unwrap();
+    let own =
+        OwnNode { name: "a".into(), prefix: Prefix::default(), network, ipv6: None, guesses_address: true };
+    let name = LeaseName::of("10.244.0.0/24".parse().unwrap(), None);
+    let announced = Announced { name, value: vxlan(), vni: Vni::DEFAULT, public_ips: [None; 2] };
+    let need = |node: &Node| own.need(Some(node), &announced);
+    assert_eq!(own.need(None, &announced), Need::Wait(NoSubnet::NoNode("a".into())));
+    assert!(
+        matches!(need(&node("a", &[])), Need::Wait(why) if why.to_string().contains("--cluster-cidr=10.244.0.0/16"))
+    );
+    assert!(matches!(need(&node("a", &["10.244.0.0/24"])), Need::Patch(all) if all.len() == 4));
+    assert!(matches!(need(&node("a", &["10.244.1.0/24"])), Need::Restart(_)));
+    for (cidr, why) in
+        [("10.245.0.0/24", "lies outside the network 10.244.0.0/16"), ("fd00::/64", "no IPv4 podCIDR")]
+    {
+        let error = own.subnets(Some(&node("a", &[cidr]))).unwrap_err();
+        assert!(error.is_fatal() && error.to_string().contains(why), "{error}");
+    }
+
+    let with = |name: &str, value: &str| {
+        let mut node = announce(node("a", &["10.244.0.0/24", "fd00::/64"]), &vxlan());
+        node.annotations.extend(annotated(&[(name, value)]));
+        node
+    };
+    let public_ip = |text: &str| Need::Patch([(own.prefix.key("public-ip"), Some(text.to_owned()))].into());
+    assert_eq!(need(&with("other", "x")), Need::Nothing);
+    assert_eq!(need(&with("public-ip", "10.0.0.9")), public_ip("10.0.0.1"));
+    assert_eq!(need(&with("public-ip-overwrite", "192.0.2.1")), public_ip("192.0.2.1"));
+    assert!(matches!(need(&with("node-public-ip", "10.0.1.1")), Need::Restart(_)));
+    let mistaken = with("public-ip-overwrite", "eth0");
+    assert_eq!((need(&mistaken), annotations::mistakes(&mistaken, &own.prefix).len()), (Need::Nothing, 1));
+    assert_eq!(
+        network_available(60)["status"]["conditions"][0]["lastTransitionTime"],
+        "1970-01-01T00:01:00Z"
+    );
+}
+
+#[test]
+fn a_change_of_the_status_is_no_event() {
+    let mut table = NodeTable::new("own", &Prefix::default(), IPV4);
+    let peer = announce(node("a", &["10.244.1.0/24"]), &vxlan());
+    assert!(matches!(table.put(&peer)[..], [LeaseEvent::Put(_)]));
+    assert_eq!(table.put(&Node { version: "8".into(), ..peer }), []);
+    assert_eq!(table.put(&node("b", &[])), []);
+}
+
+proptest! {
+    /// However subnets pass between Nodes: the events leave what a list would have.
+    #[test]
+    fn events_add_up_to_the_listing(steps in prop::collection::vec((0u8..4, 0u8..4, 0u64..3), 1..20)) {
+        let mut table = NodeTable::new("0", &Prefix::default(), IPV4);
+        let mut known = BTreeMap::new();
+        for (name, subnet, created_s) in steps {
+            let value = LeaseValue { public_ip: [10, 0, 0, name].into(), ..vxlan() };
+            let cidr = format!("10.244.{subnet}.0/24");
+            let node = announce(Node { created_s, ..node(&name.to_string(), &[&cidr]) }, &value);
+            for event in if subnet == 0 { table.remove(&node.name) } else { table.put(&node) } {
+                match event {
+                    LeaseEvent::Put(lease) => drop(known.insert(lease.name(), lease)),
+                    LeaseEvent::Gone(name) => drop(known.remove(&name)),
+                    other => panic!("{other:?}"),
+                }
+            }
+            prop_assert_eq!(known.values().cloned().collect::<Vec<_>>(), table.listing().leases);
+        }
+    }
+}
+
+#[test]
+fn a_route_to_no_node_is_flannelds_only_if_it_is_like_one_to_a_node() {
+    let route = |to: &str, host: u8, interface: &str| Reached {
+        network: to.parse().unwrap(),
+        interface: interface.to_owned(),
+        by: ReachedBy::Route(Some([10, 0, 0, host].into())),
+    };
+    let routes = [
+        route("10.244.1.0/24", 11, "eth0"),
+        route("10.244.2.0/24", 12, "eth0"),
+        route("0.0.0.0/0", 1, "eth0"),
+        route("10.244.3.0/24", 1, "eth0"),
+        route("10.244.4.0/24", 14, "vpn0"),
+        route("10.244.128.0/17", 15, "eth0"),
+    ];
+    let pod_cidrs = ["10.244.1.0/24".parse().unwrap()].into();
+    let left = |routes: &[Reached]| left_by_flanneld(routes, "10.244.0.0/16".parse().unwrap(), &pod_cidrs);
+    assert_eq!(Vec::from_iter(left(&routes)), [(routes[1].network, std::net::IpAddr::from([10, 0, 0, 12]))]);
+    assert!(left(&routes[1..]).is_empty());
+}

@@ -1,0 +1,30 @@
+//! The parts of the daemon that run outside this crate: `daemon` is for overlayd's `main`, and the other modules are for `cli-agent`.
+//!
+//! Code that the other crates of `cli` need belongs in `overlay-api`, so that an edit of the daemon does not rebuild them.
+
+pub mod daemon {
+    pub use crate::daemon::{answer_names, run, set_saved_filter};
+    pub use crate::diagnosis::log::Log;
+    pub use crate::names::free_port;
+}
+
+pub mod host {
+
+    pub use crate::host::kernel::cni_bridge::{EarlierAddress, STOP_CONTAINERS};
+    pub use crate::host::kernel::netlink::{Netlink, NetlinkError};
+    pub use crate::host::kernel::state::KindState;
+    pub use crate::host::underlay::endpoint::{EndpointFlags, choose};
+}
+
+pub mod leftovers {
+    pub use crate::daemon::leftovers::{remove, remove_filter};
+    pub use crate::separation::remove as remove_separation;
+}
+
+pub mod sysctl {
+    pub use crate::host::kernel::sysctl::{forwarding, forwards};
+}
+
+pub mod wireguard {
+    pub use crate::host::kernel::wireguard::is_in_kernel;
+}
