@@ -4,19 +4,19 @@ use clap::{
     Parser, Subcommand,
     builder::{EnumValueParser, TypedValueParser as _},
 };
-
-use crate::{
-    cluster,
-    common::output::{OutputFormat, TextOrJson},
-    complete::CompletionShell,
+use cli_agent::{cni_list, docker_opts, env_file, give_keys, host, watch_containers};
+use cli_common::{
     connect::StoreArgs,
-    data::{backup, migrate, store},
-    demo,
-    diagnose::{containers, datapath, health, ping_mesh, reach},
-    etcdctl::{v2, v3},
-    on_host::{cni_list, docker_opts, env_file, give_keys, watch_containers},
-    pki,
+    output::{OutputFormat, TextOrJson},
 };
+use cli_diagnose::{containers, datapath, health, ping_mesh, reach};
+use cli_etcdctl::{
+    data::{backup, migrate, store},
+    v2, v3,
+};
+use cli_install::cluster;
+
+use crate::{complete::CompletionShell, demo, pki};
 
 /// Weft's operator tool.
 #[derive(Debug, Parser)]
@@ -36,9 +36,9 @@ pub(crate) enum Command {
     Reach(reach::ReachArgs),
     Drain(containers::drain::DrainArgs),
     Cluster(cluster::ClusterArgs),
-    Kube(crate::kube::KubeCommandArgs),
+    Kube(cli_install::kube::KubeCommandArgs),
     #[command(hide = true)]
-    Host(cluster::host::HostArgs),
+    Host(host::HostArgs),
     #[command(hide = true)]
     WatchContainers(watch_containers::WatchContainersArgs),
     #[command(flatten)]
@@ -49,7 +49,7 @@ pub(crate) enum Command {
     DockerOpts(docker_opts::DockerOptsArgs),
     /// The network `weft` of this host, which Compose projects and podman's containers join
     #[command(subcommand)]
-    Network(crate::on_host::network::NetworkCommand),
+    Network(cli_agent::network::NetworkCommand),
     #[command(hide = true)]
     EnvFile(env_file::EnvFileArgs),
     #[command(hide = true)]
@@ -121,10 +121,12 @@ impl Command {
 
 #[cfg(test)]
 mod tests {
+    use std::ffi::OsString;
+
     use clap::CommandFactory as _;
+    use cli_common::command_line::{self, parse};
 
     use super::*;
-    use crate::common::command_line::parse;
 
     #[test]
     fn the_definition_is_consistent() {
@@ -146,6 +148,50 @@ mod tests {
             let cli = Cli::try_parse_from(line.split(' ')).expect(line);
             let Command::Key(mut key) = cli.command else { panic!("{line} is not a key command") };
             assert_eq!(key.store_mut().endpoints, ["a", "b"], "{line}");
+        }
+    }
+
+    #[test]
+    fn command_lines_of_other_programs_become_those_of_clap() {
+        for (written, for_clap) in [
+            ("cli get /a", "cli get /a"),
+            ("cli --no-sync get /a", "cli get --no-sync /a"),
+            ("cli --endpoints http://h:1 backup save f", "cli backup save --endpoints http://h:1 f"),
+            ("cli --endpoints http://h:1 -o json get /a", "cli get --endpoints http://h:1 -o json /a"),
+            ("cli --endpoints=x --ca-file c set /a -- -1", "cli set --endpoints=x --ca-file c /a -- -1"),
+            ("cli -ojson member list", "cli member list -ojson"),
+            ("cli --prefix kv get /", "cli kv get --prefix /"),
+            ("cli --prefix /net health", "cli health --prefix /net"),
+            ("cli -f watch /a", "cli watch -f /a"),
+            ("cli --data-dir d backup restore f", "cli backup restore --data-dir d f"),
+            ("cli --help", "cli --help"),
+            ("cli --bogus get", "cli get --bogus"),
+            ("cli --endpoints", "cli --endpoints"),
+            ("cli --prefix=true --keys-only=false kv get / --hex=T", "cli kv get --prefix / --hex"),
+            ("cli kv get --limit=1 -- --prefix=true", "cli kv get --limit=1 -- --prefix=true"),
+            ("cli kv txn -i=true", "cli kv txn -i"),
+            ("cli ls -rp -sort=1 -ojson /", "cli ls -rp --sort -ojson /"),
+            ("cli set /a 1 --ttl -5", "cli set /a 1 --ttl -5"),
+            ("cli pki inspect -ojson x", "cli pki inspect -ojson x"),
+            ("cfssl gencert -initca ca-csr.json", "cli pki gencert --initca ca-csr.json"),
+            (
+                "cfssl gencert -ca=ca.pem -ca-key ca-key.pem --config=c -profile=www -bogus s.json",
+                "cli pki gencert --ca=ca.pem --ca-key ca-key.pem --config=c --profile=www --bogus s.json",
+            ),
+            ("cfssljson -bare ca -", "cli pki json --force --bare ca -"),
+            ("cli pki json -f x -h -- -bare", "cli pki json -f x -h -- -bare"),
+            ("cli pki json -f=x -stdout", "cli pki json -f=x --stdout"),
+            ("/usr/local/bin/cfssl-certinfo -cert ca.pem", "cli pki certinfo --cert ca.pem"),
+            (
+                "/opt/kubernetes/bin/mk-docker-opts.sh -k X -d /run/flannel/subnet.env",
+                "cli docker-opts -k X -d /run/flannel/subnet.env",
+            ),
+            ("etcdctl --ca-file=ca.pem cluster-health", "etcdctl cluster-health --ca-file=ca.pem"),
+            ("./cli cfssl", "./cli cfssl"),
+        ] {
+            let words: Vec<OsString> = written.split(' ').map(OsString::from).collect();
+            let found = command_line::for_clap(&words, &Cli::command());
+            assert_eq!(found, for_clap.split(' ').map(OsString::from).collect::<Vec<_>>(), "{written}");
         }
     }
 }

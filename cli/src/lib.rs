@@ -1,33 +1,20 @@
 //! `cli`: Weft's operator tool. This file parses the command line, runs the command and returns the exit code.
 //!
-//! | folder | job |
+//! | crate | commands |
 //! |---|---|
-//! | [`cluster`] | `cli cluster`: installs and maintains a cluster over SSH |
-//! | [`kube`] | `cli kube`: installs the overlay in Kubernetes |
-//! | [`diagnose`] | `health`, `ping-mesh`, `containers`, `reach`, `drain`, `overlay datapath` |
-//! | [`etcdctl`] | the commands of etcdctl, for the v2 and the v3 API |
-//! | [`data`] | `backup`, `migrate`, `store` |
-//! | [`on_host`] | what systemd units and container runtimes run on a host |
-//! | [`pki`], [`demo`] | the commands of these names |
-//! | [`connect`] | finds the store and logs in |
-//! | [`hosts`] | the list of a cluster's hosts |
-//! | [`common`] | command lines, output, exit codes and files, for all commands |
+//! | this one | `pki`, `demo`, `overlay config`, `help` and `completions` |
+//! | [`cli_agent`] | the commands that systemd units, container runtimes and `cli cluster` run on a host |
+//! | [`cli_install`] | `cluster` and `kube` |
+//! | [`cli_diagnose`] | `health`, `ping-mesh`, `containers`, `reach`, `drain` and `overlay datapath` |
+//! | [`cli_etcdctl`] | the commands of etcdctl, `backup`, `migrate` and `store` |
+//! | [`cli_common`] | none: it has the code that the others share |
 
 mod args;
-mod cluster;
-mod common;
 mod complete;
-mod connect;
-mod data;
 mod demo;
-mod diagnose;
-mod etcdctl;
 mod help;
-mod hosts;
-mod kube;
 mod manual;
 mod network_config;
-mod on_host;
 mod pki;
 
 use std::{
@@ -41,18 +28,21 @@ use clap::{CommandFactory as _, FromArgMatches as _, Subcommand as _, error::Con
 #[cfg(test)]
 use weft_test_support as _;
 
-use args::{Cli, Command, OverlayCommand, OverlayCommandArgs};
-use common::{
+use cli_agent::{cni_list, docker_opts, env_file, flannel_plugin, give_keys, network, watch_containers};
+use cli_common::{
     command_line::{self, command_name, program_name},
+    connect::login::Api,
     exit::Exit,
     output::{self, key_output},
     runtime::with_runtime,
 };
-use connect::login::Api;
-use data::{backup, migrate, store};
-use diagnose::{containers, datapath, health, ping_mesh, reach};
-use etcdctl::{v2, v3};
-use on_host::{cni_list, docker_opts, env_file, flannel_plugin, give_keys, network, watch_containers};
+use cli_diagnose::{containers, datapath, health, ping_mesh, reach};
+use cli_etcdctl::{
+    data::{backup, migrate, store},
+    v2, v3,
+};
+
+use args::{Cli, Command, OverlayCommand, OverlayCommandArgs};
 
 /// Runs the program with the process's arguments, and returns its exit code. `--version` prints `version`.
 pub fn main(version: &'static str) -> ExitCode {
@@ -164,7 +154,7 @@ fn hint(words: &[OsString]) -> Option<String> {
 /// Runs a command. The process must still have a single thread, because the demo enters a user namespace.
 fn dispatch(mut command: Command) -> anyhow::Result<ExitCode> {
     if let Some(store) = command.store_mut() {
-        connect::ask_missing_password(store, connect::PASSWORD)?;
+        cli_common::connect::ask_missing_password(store, cli_common::connect::PASSWORD)?;
     }
     let mut out = io::stdout();
     let exit = match command {
@@ -185,9 +175,9 @@ fn dispatch(mut command: Command) -> anyhow::Result<ExitCode> {
             v2::run_member(&args, &mut key_output(io::stdout())),
         )?)?,
         Command::V3(command) => return Ok(v3::run_cli(command)),
-        Command::Cluster(args) => with_runtime(false, cluster::run(&args))??,
-        Command::Kube(args) => return Ok(with_runtime(false, kube::run(&args))??.into()),
-        Command::Host(args) => with_runtime(false, cluster::host::run(&args))??,
+        Command::Cluster(args) => with_runtime(false, cli_install::cluster::run(&args))??,
+        Command::Kube(args) => return Ok(with_runtime(false, cli_install::kube::run(&args))??.into()),
+        Command::Host(args) => with_runtime(false, cli_agent::host::run(&args))??,
         Command::WatchContainers(args) => match with_runtime(false, watch_containers::run(&args))?? {},
         Command::DockerOpts(args) => docker_opts::run(&args)?,
         Command::Network(command) => with_runtime(false, network::run(&command, &mut out))??,

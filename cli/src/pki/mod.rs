@@ -150,7 +150,7 @@ fn complain(line: impl Display) {
 
 /// Writes to standard output; it is not an error if the reader has closed it.
 fn print(text: &str) -> io::Result<()> {
-    let mut out = crate::common::output::key_output(io::stdout());
+    let mut out = cli_common::output::key_output(io::stdout());
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Err(e) if e.kind() == ErrorKind::BrokenPipe => Ok(()),
         other => other,

@@ -1,0 +1,346 @@
+//! `cli docker-opts`: turns overlayd's `subnet.env` into Docker's options, as flannel's `mk-docker-opts.sh` does.
+//!
+//! [`render`] makes the text and is pure; the rest reads one file and replaces another. What differs from the
+//! script: the output file is replaced in one step instead of truncated and written, a value that cannot be
+//! quoted is refused, a second run on the command's own output adds nothing, commands in the input file are refused
+//! and not run, it says so when Docker gets no subnet, and a dockerd that can accept packets by a mark is given one:
+//! overlayd then needs no rule in a table of Docker's. A dual-stack host's IPv6 subnet goes to Docker as well.
+
+use std::{collections::BTreeMap, fs, io, path::PathBuf, process::Command};
+
+use clap::Args;
+use cli_common::{exit::Exit, replace::replace};
+use overlay_api::wire::{env::SubnetFile, shell};
+use overlay_types::Family;
+use weft_common::text;
+
+/// The value of every variable with this prefix becomes one of Docker's options.
+const PREFIX: &str = "DOCKER_OPT_";
+
+/// Docker's option to accept packets with a mark, from version 29 on. overlayd reads the mark from Docker's rules, so it can be any.
+/// `packaging/docker.conf` has the same.
+const ACCEPT_MARK: &str = "--bridge-accept-fwmark";
+const MARK: &str = "0x1000/0x1000";
+
+/// Docker's settings, which may have the option already. dockerd does not start if it is given twice.
+const DOCKERS_CONFIG: &str = "/etc/docker/daemon.json";
+
+/// Turns overlayd's subnet.env into options for dockerd, as mk-docker-opts.sh does
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  cli docker-opts -k DOCKER_NETWORK_OPTIONS -d /run/flannel/docker.env
+  cli docker-opts -c -d -
+
+Without -i and -c both forms are written. DOCKER_OPT_* variables of the environment are added. If the \
+combined variable has a value in the environment or in the input file, the options are appended to it. A \
+missing input file counts as empty, with a warning.
+
+Exit codes: 0 written; 1 failed, or usage")]
+pub struct DockerOptsArgs {
+    /// File that overlayd writes
+    #[arg(short = 'f', value_name = "FILE", default_value = "/run/flannel/subnet.env")]
+    input: PathBuf,
+    /// File to write, the environment file of Docker's unit; - for stdout
+    #[arg(short = 'd', value_name = "FILE", default_value = "/run/docker_opts.env")]
+    output: PathBuf,
+    /// Write one variable for each option
+    #[arg(short)]
+    individual: bool,
+    /// Write one variable with all options
+    #[arg(short)]
+    combined: bool,
+    /// Name of the variable with all options
+    #[arg(short, value_name = "KEY", default_value = "DOCKER_OPTS")]
+    key: String,
+    /// Omit the --ip-masq option
+    #[arg(short = 'm')]
+    without_ip_masq: bool,
+}
+
+/// Which variables to write.
+#[derive(Debug, Clone, Copy)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a flag of the command")]
+struct OutputOptions<'a> {
+    individual: bool,
+    combined: bool,
+    key: &'a str,
+    ip_masq: bool,
+    mark: bool,
+}
+
+/// Why the options cannot be written.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum DockerOptsError {
+    /// The text up to the value is that of the script.
+    #[error("Invalid value of FLANNEL_IPMASQ: {0} (in {1}; must be true or false)")]
+    IpMasq(String, String),
+    #[error("-k {0:?}: not a variable name (use letters, digits and _, and no digit first)")]
+    Key(String),
+    #[error("-f {0}: {1}")]
+    Input(String, shell::Refused),
+    #[error("{0}: an environment file cannot hold the quotation mark or line break in its value {1:?}")]
+    Value(String, String),
+}
+
+/// Runs `cli docker-opts`.
+///
+/// # Errors
+/// When a file cannot be read or written, or a variable's value is wrong; the message names it.
+pub fn run(args: &DockerOptsArgs) -> anyhow::Result<Exit> {
+    let both = !args.individual && !args.combined;
+    let wanted = OutputOptions {
+        individual: args.individual || both,
+        combined: args.combined || both,
+        key: &args.key,
+        ip_masq: !args.without_ip_masq,
+        mark: takes_mark(),
+    };
+    let name = args.input.display().to_string();
+    let input = match fs::read(&args.input) {
+        Ok(bytes) => Some(text::decode(&bytes).map_err(|e| anyhow::anyhow!("-f {name}: {e}"))?),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => None,
+        Err(e) => anyhow::bail!("-f {name}: cannot read it: {e}"),
+    };
+    let environment = std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+        .collect();
+    let text = render(input.as_deref().unwrap_or_default(), environment, wanted, &name)?;
+    replace(&args.output, &text)
+        .map_err(|e| anyhow::anyhow!("-d {}: cannot write it: {e}", args.output.display()))?;
+    if !text.contains("--bip=") {
+        eprintln!("warning: -f {}", without_subnet(&name, input.as_deref()));
+    }
+    Ok(Exit::Success)
+}
+
+/// Whether this host's dockerd has the option [`ACCEPT_MARK`], and nobody has given it one yet.
+fn takes_mark() -> bool {
+    let config = fs::read_to_string(DOCKERS_CONFIG).unwrap_or_default();
+    let help = Command::new("dockerd").arg("--help").output();
+    help.is_ok_and(|help| String::from_utf8_lossy(&help.stdout).contains(ACCEPT_MARK))
+        && !config.contains(ACCEPT_MARK.trim_start_matches('-'))
+}
+
+/// Why Docker gets no subnet, and what it does then.
+fn without_subnet(name: &str, input: Option<&str>) -> String {
+    let found = match input {
+        None => "the file does not exist",
+        Some(text) if text.trim().is_empty() => "the file is empty",
+        Some(_) => "the file has no FLANNEL_SUBNET",
+    };
+    format!(
+        "{name}: {found}, so Docker gets no --bip: docker0 keeps its address, or Docker chooses one, and containers may not reach those \
+         of other hosts. overlayd writes the file once it has a subnet: see `journalctl -u overlayd`, then run this again and restart \
+         Docker"
+    )
+}
+
+/// The text of the output file, from the input file's text and the environment.
+fn render(
+    input: &str,
+    environment: BTreeMap<String, String>,
+    wanted: OutputOptions,
+    input_name: &str,
+) -> Result<String, DockerOptsError> {
+    let is_name = wanted.key.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
+    if !is_name || wanted.key.is_empty() || wanted.key.starts_with(|first: char| first.is_ascii_digit()) {
+        return Err(DockerOptsError::Key(wanted.key.to_owned()));
+    }
+    // The script sources the file, so its variables replace those of the environment.
+    let read = shell::source(input, &environment);
+    if let Some(refused) = read.refused.into_iter().next() {
+        return Err(DockerOptsError::Input(input_name.to_owned(), refused));
+    }
+    let mut all = environment;
+    all.extend(read.variables);
+    let file = SubnetFile(all.clone());
+    let subnet = file.subnet(Family::V4).value.map(|subnet| ("BIP", format!("--bip={subnet}")));
+    let ipv6 =
+        file.subnet(Family::V6).value.map(|subnet| ("IPV6", format!("--ipv6 --fixed-cidr-v6={subnet}")));
+    let mtu = file.mtu().value.map(|mtu| ("MTU", format!("--mtu={mtu}")));
+    let ip_masq = match file.ip_masq().value.filter(|_| wanted.ip_masq) {
+        None => None,
+        Some(value) => match weft_common::flags::parse_bool(value) {
+            // Either overlayd masquerades or Docker does, not both.
+            Some(masquerades) => Some(("IPMASQ", format!("--ip-masq={}", !masquerades))),
+            None => return Err(DockerOptsError::IpMasq(value.to_owned(), input_name.to_owned())),
+        },
+    };
+    let mark = format!("{ACCEPT_MARK}={MARK}");
+    let has_another = all.values().any(|value| value.contains(ACCEPT_MARK) && !value.contains(&mark));
+    let mark = (wanted.mark && subnet.is_some() && !has_another).then_some(("MARK", mark));
+    for (name, option) in [subnet, ipv6, ip_masq, mtu, mark].into_iter().flatten() {
+        all.insert(format!("{PREFIX}{name}"), option);
+    }
+    let options: Vec<_> = all.iter().filter(|(name, _)| name.starts_with(PREFIX)).collect();
+    let mut text = String::new();
+    for (name, option) in &options {
+        if wanted.individual {
+            push(&mut text, name, option)?;
+        }
+    }
+    if wanted.combined {
+        let added: String = options.iter().flat_map(|(_, option)| [" ", option]).collect();
+        let before = all.get(wanted.key).map_or("", String::as_str);
+        let combined = if before.is_empty() {
+            added
+        } else if before.ends_with(&added) {
+            before.to_owned()
+        } else {
+            format!("{before} {added}")
+        };
+        push(&mut text, wanted.key, &combined)?;
+    }
+    Ok(text)
+}
+
+fn push(text: &mut String, name: &str, value: &str) -> Result<(), DockerOptsError> {
+    if value.contains(['"', '\n', '\r']) {
+        return Err(DockerOptsError::Value(name.to_owned(), value.to_owned()));
+    }
+    text.extend([name, "=\"", value, "\"\n"]);
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests")]
+    use super::*;
+
+    const SUBNET_ENV: &str = "FLANNEL_NETWORK=172.17.0.0/16\nFLANNEL_SUBNET=172.17.11.1/24\nFLANNEL_MTU=1450\nFLANNEL_IPMASQ=true\n";
+    const ALL: OutputOptions =
+        OutputOptions { individual: true, combined: true, key: "DOCKER_OPTS", ip_masq: true, mark: false };
+
+    fn rendered(
+        input: &str,
+        environment: &[(&str, &str)],
+        wanted: OutputOptions,
+    ) -> Result<String, DockerOptsError> {
+        let environment = environment.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
+        render(input, environment, wanted, "subnet.env")
+    }
+
+    #[test]
+    fn the_defaults_give_the_scripts_bytes() {
+        assert_eq!(
+            rendered(SUBNET_ENV, &[("PATH", "/bin")], ALL).unwrap(),
+            "\
+DOCKER_OPT_BIP=\"--bip=172.17.11.1/24\"
+DOCKER_OPT_IPMASQ=\"--ip-masq=false\"
+DOCKER_OPT_MTU=\"--mtu=1450\"
+DOCKER_OPTS=\" --bip=172.17.11.1/24 --ip-masq=false --mtu=1450\"
+"
+        );
+    }
+
+    #[test]
+    fn each_flag_gives_the_scripts_bytes() {
+        let k = OutputOptions { key: "DOCKER_NETWORK_OPTIONS", ..ALL };
+        assert!(
+            rendered(SUBNET_ENV, &[], k)
+                .unwrap()
+                .ends_with("\nDOCKER_NETWORK_OPTIONS=\" --bip=172.17.11.1/24 --ip-masq=false --mtu=1450\"\n")
+        );
+        let k_c_m = OutputOptions { individual: false, key: "X", ip_masq: false, ..ALL };
+        assert_eq!(rendered(SUBNET_ENV, &[], k_c_m).unwrap(), "X=\" --bip=172.17.11.1/24 --mtu=1450\"\n");
+        let i = OutputOptions { combined: false, ..ALL };
+        assert_eq!(
+            rendered(SUBNET_ENV, &[], i).unwrap(),
+            "DOCKER_OPT_BIP=\"--bip=172.17.11.1/24\"\nDOCKER_OPT_IPMASQ=\"--ip-masq=false\"\nDOCKER_OPT_MTU=\"--mtu=1450\"\n"
+        );
+    }
+
+    #[test]
+    fn docker_masquerades_where_the_overlay_does_not() {
+        let text = rendered(&SUBNET_ENV.replace("IPMASQ=true", "IPMASQ=false"), &[], ALL).unwrap();
+        assert!(text.contains("DOCKER_OPT_IPMASQ=\"--ip-masq=true\"\n"), "{text}");
+    }
+
+    #[test]
+    fn booleans_are_read_as_the_plugin_reads_them() {
+        for (other, usual) in [("=TRUE", "=true"), ("=1", "=true"), ("=False", "=false")] {
+            let with = |value| rendered(&SUBNET_ENV.replace("=true", value), &[], ALL).unwrap();
+            assert_eq!(with(other), with(usual));
+        }
+    }
+
+    #[test]
+    fn a_dual_stack_host_tells_docker_of_both_subnets() {
+        let two_lines = "FLANNEL_IPV6_NETWORK=fd00:17::/48\nFLANNEL_IPV6_SUBNET=fd00:17:0:58::1/64\n";
+        let input = SUBNET_ENV.replace("FLANNEL_MTU", &format!("{two_lines}FLANNEL_MTU"));
+        let combined = OutputOptions { individual: false, ..ALL };
+        let ipv6 = "--ipv6 --fixed-cidr-v6=fd00:17:0:58::1/64";
+        let options = format!(" --bip=172.17.11.1/24 --ip-masq=false {ipv6} --mtu=1450");
+        assert_eq!(rendered(&input, &[], combined).unwrap(), format!("DOCKER_OPTS=\"{options}\"\n"));
+    }
+
+    #[test]
+    fn a_dockerd_that_takes_a_mark_gets_one() {
+        let marked = OutputOptions { individual: false, mark: true, ..ALL };
+        let options = " --bip=172.17.11.1/24 --ip-masq=false --bridge-accept-fwmark=0x1000/0x1000 --mtu=1450";
+        let first = rendered(SUBNET_ENV, &[], marked).unwrap();
+        assert_eq!(first, format!("DOCKER_OPTS=\"{options}\"\n"));
+        let again = rendered(SUBNET_ENV, &[("DOCKER_OPTS", options)], marked).unwrap();
+        assert_eq!(again, first, "a second run adds nothing");
+        let own = rendered(SUBNET_ENV, &[("DOCKER_OPTS", "--bridge-accept-fwmark=2")], marked).unwrap();
+        assert!(!own.contains("0x1000"), "{own}");
+        assert_eq!(rendered("", &[], marked).unwrap(), "DOCKER_OPTS=\"\"\n");
+    }
+
+    #[test]
+    fn a_line_that_is_not_read_is_named() {
+        assert_eq!(
+            rendered("FLANNEL_MTU=1450\nFLANNEL_SUBNET = 172.17.11.1/24\n", &[], ALL)
+                .unwrap_err()
+                .to_string(),
+            "-f subnet.env: line 2: a shell would run \"FLANNEL_SUBNET\" as a command: write NAME=VALUE without blanks round \
+             the =, and a value that has blanks in quotes"
+        );
+    }
+
+    #[test]
+    fn no_input_gives_an_empty_variable() {
+        assert_eq!(rendered("", &[], ALL).unwrap(), "DOCKER_OPTS=\"\"\n");
+    }
+
+    #[test]
+    fn the_environment_takes_part() {
+        let text = rendered(SUBNET_ENV, &[("DOCKER_OPTS", "--debug"), ("DOCKER_OPT_Z", "--icc=false")], ALL)
+            .unwrap();
+        assert_eq!(
+            text.lines().skip(3).collect::<Vec<_>>(),
+            [
+                "DOCKER_OPT_Z=\"--icc=false\"",
+                "DOCKER_OPTS=\"--debug  --bip=172.17.11.1/24 --ip-masq=false --mtu=1450 --icc=false\""
+            ]
+        );
+    }
+
+    #[test]
+    fn a_second_run_on_its_own_output_adds_nothing() {
+        let first = rendered(SUBNET_ENV, &[], ALL).unwrap();
+        assert_eq!(rendered(&first, &[], ALL).unwrap(), first);
+        let first = rendered(SUBNET_ENV, &[("DOCKER_OPTS", "--debug")], ALL).unwrap();
+        assert_eq!(rendered(&first, &[], ALL).unwrap(), first);
+    }
+
+    #[test]
+    fn what_cannot_be_written_is_refused_by_name() {
+        let error = rendered("FLANNEL_IPMASQ=yes\n", &[], ALL).unwrap_err().to_string();
+        assert!(
+            error.starts_with("Invalid value of FLANNEL_IPMASQ: yes") && error.contains("subnet.env"),
+            "{error}"
+        );
+        // Without the option the value does not matter, as in the script.
+        assert!(rendered("FLANNEL_IPMASQ=yes\n", &[], OutputOptions { ip_masq: false, ..ALL }).is_ok());
+        for key in ["", "1X", "A B", "A=B"] {
+            assert_eq!(
+                rendered("", &[], OutputOptions { key, ..ALL }),
+                Err(DockerOptsError::Key(key.to_owned()))
+            );
+        }
+        let error = rendered("", &[("DOCKER_OPT_L", "--label=\"x\"")], ALL).unwrap_err().to_string();
+        assert!(error.starts_with("DOCKER_OPT_L"), "{error}");
+    }
+}

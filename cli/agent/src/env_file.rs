@@ -1,0 +1,74 @@
+//! `cli env-file`: lets systemd read the settings of a service however an editor has saved them.
+//!
+//! systemd ignores a file in UTF-16, and takes a byte-order mark for a part of the first name.
+
+use std::fs;
+use std::path::PathBuf;
+
+use anyhow::{Context as _, Result, anyhow};
+use clap::Args;
+use cli_common::{exit::Exit, replace::replace};
+use weft_common::text::{self, NotText};
+
+/// Converts a service's environment file to UTF-8, the only encoding that systemd reads
+#[derive(Debug, Args)]
+#[command(after_help = "\
+The units of the package run it before their services:
+  cli env-file /etc/weft/store.env
+
+A file that systemd can read is not changed.
+
+Exit codes: 0 systemd can read the file; 1 it cannot; 2 usage")]
+pub struct EnvFileArgs {
+    /// File with lines such as NAME=value
+    #[arg(value_name = "FILE")]
+    file: PathBuf,
+}
+
+pub fn run(EnvFileArgs { file }: &EnvFileArgs) -> Result<Exit> {
+    let name = file.display();
+    let bytes = fs::read(file).with_context(|| format!("cannot read {name}"))?;
+    if let Some(text) = converted(&bytes).map_err(|error| anyhow!("{name}: {error}"))? {
+        replace(file, &text).with_context(|| format!("cannot save {name} as UTF-8"))?;
+        eprintln!("converted {name} to UTF-8 without a byte-order mark, because systemd reads nothing else");
+    }
+    Ok(Exit::Success)
+}
+
+/// The text in the encoding that systemd reads. `None` if systemd can read `bytes` as they are.
+fn converted(bytes: &[u8]) -> Result<Option<String>, NotText> {
+    match text::decode(bytes) {
+        Ok(text) => Ok(Some(text).filter(|text| text.as_bytes() != bytes)),
+        // systemd does not decode comments.
+        Err(_) if text::utf8(bytes) == bytes && bytes.split(|byte| *byte == b'\n').all(is_readable) => {
+            Ok(None)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+fn is_readable(line: &[u8]) -> bool {
+    matches!(line.trim_ascii_start(), [b'#' | b';', ..]) || text::decode(line).is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_what_systemd_cannot_read_is_saved_anew() {
+        let settings = "# Zürich\nETCD_NAME=\"etcd01\"\r\n";
+        assert_eq!(converted(settings.as_bytes()), Ok(None));
+        let utf16 = |text: &str| {
+            "\u{feff}".encode_utf16().chain(text.encode_utf16()).flat_map(u16::to_le_bytes).collect()
+        };
+        let saved: [Vec<u8>; 2] = [["\u{feff}", settings].concat().into_bytes(), utf16(settings)];
+        for bytes in saved {
+            assert_eq!(converted(&bytes), Ok(Some(settings.to_owned())));
+        }
+        assert_eq!(converted(b"  # Z\xfcrich\nETCD_NAME=a\n"), Ok(None), "a comment in ISO 8859-1");
+        assert_eq!(converted(b"A=a\nETCD_NAME=Z\xfcrich\n"), Err(NotText { line: 2, column: 12 }));
+        assert!(converted(b"A\0=\0a\0").is_err(), "UTF-16 without a mark");
+        assert!(converted(b"\xef\xbb\xbfA=a\n# Z\xfcrich\n").is_err(), "a mark, and another encoding");
+    }
+}

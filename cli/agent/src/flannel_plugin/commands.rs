@@ -1,0 +1,301 @@
+//! The commands of the CNI specification 1.1 that concern a network: `ADD`, `DEL`, `CHECK`, `STATUS` and `GC`.
+
+use std::io::{self, Write as _};
+use std::path::Path;
+use std::time::Duration;
+use std::{fs, thread};
+
+use cli_common::runtime::with_runtime;
+use overlay::exports::host::{EarlierAddress, Netlink, NetlinkError, STOP_CONTAINERS};
+use overlay_api::wire::{
+    cni::{NewPod, WAIT_FOR},
+    env::beside,
+};
+use overlay_status::{Client, ClientError};
+use serde_json::{Value, json};
+
+use super::{
+    DATA_DIR,
+    containers::{Note, name_dns_server},
+    delegate::{NetworkConfig, gateway_bridge, subnets},
+    failure::{EARLIER_SUBNET, Failure, INCOMPATIBLE, INVALID, IO, TRY_LATER, UNAVAILABLE, UNREACHABLE},
+    plugin::Plugin,
+    reach::{self, flags_in_container, in_container},
+    reservations::Reservations,
+    result::{Expected, chain, convert, own_part},
+    state::{Attachment, State, is_name},
+    version::{WITH_CHECK, WITH_LISTS, WITH_STATUS_AND_GC},
+};
+
+const SUBNET_FILE: &str = "/run/flannel/subnet.env";
+/// How long `ADD` waits for overlayd after a boot. podman starts its containers only once.
+const BOOT_PATIENCE: Duration = Duration::from_secs(20);
+
+pub(super) struct Network {
+    config: NetworkConfig,
+    state: State,
+    reservations: Reservations,
+}
+
+impl Network {
+    pub(super) fn new(config: NetworkConfig) -> Result<Self, Failure> {
+        if !is_name(&config.name) {
+            let text = format!(
+                "name is {:?}: a network's name has letters and digits, and after the first also _ . -",
+                config.name
+            );
+            return Err(Failure::new(INVALID, text));
+        }
+        let dir = config.data_dir.as_deref().filter(|dir| !dir.is_empty()).unwrap_or(DATA_DIR);
+        let reservations = Reservations::new(&config.name, &json!(config.ipam));
+        Ok(Self { state: State::new(Path::new(dir), &config.name), reservations, config })
+    }
+
+    /// Connects a container, and returns the result in the version that was asked for.
+    pub(super) fn add(&self, attachment: &Attachment) -> Result<Value, Failure> {
+        self.check_started(BOOT_PATIENCE)?;
+        let delegate = self.current()?;
+        let plugin = Plugin::find(&delegate)?;
+        let lock = self.state.lock()?;
+        // No container outlives a reboot, but its address does, and not every runtime gives that back.
+        for dead in self.state.of_earlier_boots()? {
+            if let Err(failure) = self.release(&dead) {
+                log(&failure);
+            }
+        }
+        self.reservations.remove_damaged()?;
+        prepare_bridge(&delegate, true)?;
+        let is_new = !self.state.has(attachment);
+        if is_new {
+            self.state.keep(attachment, &delegate, None::<&Note>)?;
+        }
+        drop(lock);
+        let was_there = flags_in_container(&attachment.interface).is_some();
+        let mut result = match plugin.call("ADD") {
+            Ok(result) => result,
+            Err(failure) => {
+                // An interface of an earlier call or of another network must stay.
+                let undo =
+                    || if was_there { plugin.release(attachment) } else { plugin.call("DEL").map(drop) };
+                if is_new && let Err(also) = undo().and_then(|()| self.state.forget(attachment)) {
+                    log(&also);
+                }
+                return Err(failure);
+            }
+        };
+        let note = Note::of_call(attachment, &delegate, &result);
+        self.state.keep(attachment, &delegate, Some(&note))?;
+        note.pod().into_iter().for_each(|pod| self.announce(&pod));
+        let subnet_env = fs::read_to_string(self.subnet_file()).unwrap_or_default();
+        name_dns_server(&mut result, &delegate, &subnet_env);
+        let version = self.config.cni_version.as_str();
+        Ok(match &self.config.prev_result {
+            _ if version < WITH_LISTS => result,
+            Some(previous) => convert(chain(previous, result), version),
+            None => convert(result, version),
+        })
+    }
+
+    /// Waits until overlayd has set the pod's NetworkPolicies. If that fails, the pod starts all the same: it is closed until they stand.
+    fn announce(&self, pod: &NewPod) {
+        let client = Client::new(&beside(Path::new(self.subnet_file()), "sock"));
+        if let Ok(Err(ClientError::Refused { status: 503, text, .. })) =
+            with_runtime(false, client.announce(pod))
+        {
+            log(&Failure::new(TRY_LATER, text));
+        }
+    }
+
+    pub(super) fn delete(&self, attachment: &Attachment) -> Result<(), Failure> {
+        let kept = self.state.delegate(attachment)?;
+        let is_known = kept.is_some()
+            || self.state.has(attachment)
+            || self.reservations.holders()?.iter().any(|(container, _)| *container == attachment.container);
+        // After an earlier DEL or a reboot, the path of the namespace may lead to another container's.
+        let is_there =
+            is_known && !self.state.is_of_earlier_boot(attachment) && in_container(|| ()).is_some();
+        let delete = |delegate: &Value| {
+            let plugin = Plugin::find(delegate)?.with_result(self.config.prev_result.clone());
+            if is_there { plugin.call("DEL").map(drop) } else { plugin.delete_outside() }
+        };
+        if let Some(delegate) = kept {
+            delete(&delegate)?;
+        } else if let Err(failure) = self.current().and_then(|delegate| delete(&delegate)) {
+            // Most likely there is nothing to undo, and an error would keep the runtime from ever removing the container.
+            log(&failure);
+        }
+        self.state.forget(attachment)
+    }
+
+    pub(super) fn check(&self, attachment: &Attachment) -> Result<(), Failure> {
+        let no_check = |who: &str| {
+            Failure::new(INCOMPATIBLE, format!("CHECK needs CNI {WITH_CHECK} or later, and {who} is older"))
+        };
+        if self.config.cni_version.as_str() < WITH_CHECK {
+            return Err(no_check("the configuration's cniVersion"));
+        }
+        let result = self.config.prev_result.clone();
+        let result =
+            result.ok_or_else(|| Failure::new(INVALID, "CHECK needs the result of ADD as prevResult"))?;
+        let current = self.current()?;
+        let mut delegate = self.state.delegate(attachment)?.unwrap_or_else(|| current.clone());
+        if let Some(earlier) = subnets(&delegate).iter().find(|subnet| !subnets(&current).contains(subnet)) {
+            let text =
+                format!("the container is in {earlier}, which is no longer this host's subnet: recreate it");
+            return Err(Failure::new(EARLIER_SUBNET, text));
+        }
+        if let Some(fields) = delegate.as_object_mut() {
+            fields.insert("cniVersion".to_owned(), json!(self.config.cni_version));
+        }
+        let plugin = Plugin::find(&delegate)?;
+        if plugin.version.as_str() < WITH_CHECK {
+            return Err(no_check(&format!("the plugin {}", delegate["type"])));
+        }
+        let (result, expected) = own_part(&result, &attachment.interface, &subnets(&delegate));
+        plugin.with_result(Some(result)).call("CHECK")?;
+        self.check_reach(attachment, &current, &expected)
+    }
+
+    /// Fails if the kernel shows that the container is cut off.
+    fn check_reach(
+        &self,
+        attachment: &Attachment,
+        delegate: &Value,
+        expected: &Expected,
+    ) -> Result<(), Failure> {
+        let subnets = subnets(delegate);
+        // Without a tunnel, flanneld leaves nothing in the kernel to look for.
+        let is_of_overlayd =
+            self.config.list.is_some() || reach::is_of_overlayd(Path::new(self.subnet_file()));
+        let ask = || {
+            ask_kernel("the container's addresses and routes", async |netlink| {
+                reach::fault_in_container(&netlink, expected).await
+            })
+        };
+        let mut fault = in_container(ask).transpose()?.flatten();
+        ask_kernel("the host's devices", async |netlink| {
+            if let Some(bridge) = gateway_bridge(delegate).filter(|_| fault.is_none()) {
+                fault = reach::fault_at_gateway(&netlink, &attachment.interface, bridge, &subnets).await?;
+            }
+            if fault.is_none() && is_of_overlayd {
+                fault = reach::fault_in_overlay(&netlink, &subnets).await?;
+            }
+            Ok(())
+        })?;
+        fault.map_or(Ok(()), |why| Err(Failure::new(UNREACHABLE, format!("the container is cut off: {why}"))))
+    }
+
+    fn subnet_file(&self) -> &str {
+        self.config.subnet_file.as_deref().filter(|path| !path.is_empty()).unwrap_or(SUBNET_FILE)
+    }
+
+    /// Fails where `ADD` is known to fail.
+    pub(super) fn status(&self) -> Result<(), Failure> {
+        let ready = self.check_started(Duration::ZERO).and_then(|()| {
+            let delegate = self.current()?;
+            prepare_bridge(&delegate, false)?;
+            Plugin::find(&delegate)
+        });
+        let plugin = ready.map_err(|failure| Failure::new(UNAVAILABLE, failure.text))?;
+        if plugin.version.as_str() >= WITH_STATUS_AND_GC {
+            plugin.call("STATUS")?;
+        }
+        Ok(())
+    }
+
+    /// Releases as much as it can of what belongs to no valid attachment.
+    pub(super) fn collect_garbage(&self, valid: &[Attachment]) -> Result<(), Failure> {
+        let _lock = self.state.lock()?;
+        let stale = self.state.stale(valid, self.reservations.holders()?)?;
+        let mut failures: Vec<Failure> = stale.iter().filter_map(|dead| self.release(dead).err()).collect();
+        failures.extend(self.reservations.remove_damaged().err());
+        // Without a subnet there is no configuration to pass on.
+        if let Ok(delegate) = self.current() {
+            let forward = |plugin: Plugin| {
+                if plugin.version.as_str() >= WITH_STATUS_AND_GC {
+                    plugin.with("cni.dev/valid-attachments", json!(valid)).call("GC")?;
+                }
+                Ok(())
+            };
+            failures.extend(Plugin::find(&delegate).and_then(forward).err());
+        }
+        let texts: Vec<&str> = failures.iter().map(|failure| failure.text.as_str()).collect();
+        failures.first().map_or(Ok(()), |first| Err(Failure::new(first.code, texts.join("; "))))
+    }
+
+    /// Undoes the attachment of a container that is gone.
+    fn release(&self, dead: &Attachment) -> Result<(), Failure> {
+        let release = || {
+            let delegate = self.state.delegate(dead)?.map_or_else(|| self.current(), Ok)?;
+            Plugin::find(&delegate)?.release(dead)?;
+            self.state.forget(dead)
+        };
+        release().map_err(|Failure { code, text }| {
+            Failure::new(code, format!("{} of the container {}: {text}", dead.interface, dead.container))
+        })
+    }
+
+    /// Fails if a file that overlayd's list says to wait for is still missing after `patience`.
+    fn check_started(&self, mut patience: Duration) -> Result<(), Failure> {
+        const PAUSE: Duration = Duration::from_millis(100);
+        let is_started = || {
+            let text = self.config.list.as_ref().and_then(|list| fs::read(list).ok()).unwrap_or_default();
+            let list: Value = serde_json::from_slice(&text).unwrap_or_default();
+            list[WAIT_FOR].as_str().is_none_or(|file| Path::new(file).exists())
+        };
+        while !is_started() {
+            let text = "overlayd has not confirmed this host's subnet since the host has booted; `systemctl status overlayd` says what it \
+                        waits for";
+            patience = patience.checked_sub(PAUSE).ok_or_else(|| Failure::new(TRY_LATER, text))?;
+            thread::sleep(PAUSE);
+        }
+        Ok(())
+    }
+
+    /// The configuration for the other plugin, with the subnet that this host has now.
+    fn current(&self) -> Result<Value, Failure> {
+        let path = self.config.list.as_deref().unwrap_or_else(|| self.subnet_file());
+        let text = fs::read_to_string(path).map_err(|error| {
+            let cure =
+                "overlayd writes it when it has a subnet; `systemctl status overlayd` says what it waits for";
+            Failure::new(TRY_LATER, format!("{path}: {error}: {cure}"))
+        })?;
+        let delegate = self.config.clone().delegate(&text);
+        delegate.map(Value::Object).map_err(|error| Failure::new(INVALID, format!("{path} {error}")))
+    }
+}
+
+/// Fails if containers of an earlier subnet keep new ones off the bridge. With `remove`, a bridge that they have all left is removed.
+fn prepare_bridge(delegate: &Value, remove: bool) -> Result<(), Failure> {
+    let Some(bridge) = gateway_bridge(delegate) else { return Ok(()) };
+    let earlier = ask_kernel(bridge, async |netlink| {
+        if remove {
+            netlink.free_bridge(bridge, &subnets(delegate)).await
+        } else {
+            netlink.earlier_address(bridge, &subnets(delegate)).await
+        }
+    })?;
+    match earlier {
+        Some(earlier @ EarlierAddress { address, .. }) if earlier.blocks_new_containers() => {
+            let text = format!("{bridge} has the address {address} of an earlier subnet: {STOP_CONTAINERS}");
+            Err(Failure::new(TRY_LATER, text))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Errors begin with `subject`.
+fn ask_kernel<T>(
+    subject: &str,
+    ask: impl AsyncFnOnce(Netlink) -> Result<T, NetlinkError>,
+) -> Result<T, Failure> {
+    let failed = |error: &dyn std::fmt::Display| Failure::new(IO, format!("{subject}: {error}"));
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let answer = runtime.map_err(|error| failed(&error))?.block_on(async { ask(Netlink::open()?).await });
+    answer.map_err(|error| failed(&error))
+}
+
+/// Runtimes log what a plugin writes to standard error.
+fn log(failure: &Failure) {
+    let _ = writeln!(io::stderr(), "{}", failure.text);
+}

@@ -1,0 +1,162 @@
+//! `cli give-keys`: makes a service's user the owner of its private keys, which root copies to a host with mode 0600. Root runs it before
+//! each start, with paths from the service's settings. The service must not gain another file by replacing a key with a link. So every
+//! directory on the way to a key, also through links, must be controlled by root alone.
+
+use std::{
+    collections::VecDeque,
+    ffi::OsString,
+    fs::{self, Metadata, OpenOptions},
+    os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, fchown},
+    path::{Component, Path, PathBuf},
+};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use clap::Args;
+use cli_common::{exit::Exit, output::say};
+use nix::{fcntl::OFlag, unistd::User};
+
+/// The most links to follow, as in the kernel.
+const MAX_LINKS: usize = 40;
+const WRITABLE_BY_GROUP: u32 = 0o020;
+const WRITABLE_BY_ALL: u32 = 0o002;
+const STICKY: u32 = 0o1000;
+
+/// Makes the user of a service the owner of its private keys
+#[derive(Debug, Args)]
+#[command(after_help = "\
+The units of the package run it before their services:
+  cli give-keys weft-store /etc/weft/ssl/server-key.pem
+
+Keys that the user owns already are not changed. If users other than root can write to a directory above a key, the key is refused, \
+because it could be a link to any file: run chown for it yourself.
+
+Exit codes: 0 the user owns all keys; 1 not all of them; 2 usage")]
+pub struct GiveKeysArgs {
+    /// The user that the service runs as
+    #[arg(value_name = "USER")]
+    user: String,
+    /// Private keys; empty names are ignored
+    #[arg(value_name = "FILE")]
+    keys: Vec<OsString>,
+}
+
+pub fn run(GiveKeysArgs { user, keys }: &GiveKeysArgs) -> Result<Exit> {
+    let found = User::from_name(user).with_context(|| format!("cannot look up the user {user}"))?;
+    let uid = found.with_context(|| format!("there is no user {user}"))?.uid.as_raw();
+    let mut exit = Exit::Success;
+    for key in keys.iter().filter(|key| !key.is_empty()).map(Path::new) {
+        if let Err(error) = give(key, uid) {
+            say(format_args!("{}: cannot make {user} its owner: {error:#}", key.display()));
+            exit = Exit::Failure;
+        }
+    }
+    Ok(exit)
+}
+
+fn give(key: &Path, uid: u32) -> Result<()> {
+    if fs::metadata(key)?.uid() == uid {
+        return Ok(());
+    }
+    let flags = (OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK).bits();
+    let file = OpenOptions::new().read(true).custom_flags(flags).open(resolve(key)?)?;
+    ensure!(file.metadata()?.is_file(), "it is not a regular file");
+    Ok(fchown(&file, Some(uid), None)?)
+}
+
+/// Resolves the links in a path. Fails unless root alone controls every entry on the way.
+fn resolve(path: &Path) -> Result<PathBuf> {
+    ensure!(path.is_absolute(), "its path must begin with /");
+    let mut rest: VecDeque<OsString> = parts(path);
+    let (mut at, mut dir, mut links) = (PathBuf::from("/"), fs::metadata("/")?, 0);
+    while let Some(name) = rest.pop_front() {
+        if name == ".." {
+            at.pop();
+            dir = fs::metadata(&at)?;
+            continue;
+        }
+        let next = at.join(name);
+        let found = fs::symlink_metadata(&next)?;
+        ensure!(
+            only_root_controls(&dir, &found),
+            "users other than root can write to {}, so it could be a link to any file: keep keys in /etc/weft/ssl, or run chown yourself",
+            at.display()
+        );
+        if found.is_symlink() {
+            links += 1;
+            if links > MAX_LINKS {
+                bail!("its path leads through more than {MAX_LINKS} links");
+            }
+            let target = fs::read_link(&next)?;
+            if target.is_absolute() {
+                (at, dir) = (PathBuf::from("/"), fs::metadata("/")?);
+            }
+            for part in parts(&target).into_iter().rev() {
+                rest.push_front(part);
+            }
+        } else {
+            (at, dir) = (next, found);
+        }
+    }
+    Ok(at)
+}
+
+fn parts(path: &Path) -> VecDeque<OsString> {
+    let parts = path.components().filter(|part| matches!(part, Component::Normal(_) | Component::ParentDir));
+    parts.map(|part| part.as_os_str().to_owned()).collect()
+}
+
+/// Whether only root can have made this entry of a directory, and can replace it.
+fn only_root_controls(dir: &Metadata, entry: &Metadata) -> bool {
+    let is_open = dir.mode() & WRITABLE_BY_ALL != 0 || dir.mode() & WRITABLE_BY_GROUP != 0 && dir.gid() != 0;
+    // In a sticky directory such as /tmp, users can create files but replace only their own.
+    dir.uid() == 0 && (!is_open || dir.mode() & STICKY != 0 && entry.uid() == 0)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use std::os::unix::fs::{chown, symlink};
+
+    use super::*;
+
+    const SERVICE: u32 = 65534;
+
+    #[test]
+    #[ignore = "needs root: tests/run"]
+    fn a_service_gets_its_key_and_nothing_that_it_can_put_in_the_place() {
+        let dir = tempfile::tempdir().unwrap();
+        let at = |name: &str| dir.path().join(name);
+        let owner = |name: &str| fs::metadata(at(name)).unwrap().uid();
+        for name in ["ssl", "data"] {
+            fs::create_dir(at(name)).unwrap();
+        }
+        for name in ["ssl/key.pem", "ssl/real.pem", "shadow", "data/own.pem"] {
+            fs::write(at(name), "").unwrap();
+        }
+        // As certbot has them.
+        symlink("../ssl/real.pem", at("ssl/link.pem")).unwrap();
+        chown(at("data"), Some(SERVICE), None).expect("to be root");
+        symlink(at("shadow"), at("data/key.pem")).unwrap();
+        symlink(at("data/key.pem"), at("ssl/far.pem")).unwrap();
+
+        for key in ["ssl/key.pem", "ssl/link.pem"] {
+            give(&at(key), SERVICE).unwrap();
+            assert_eq!(owner(key), SERVICE);
+        }
+        for key in ["data/key.pem", "data/own.pem", "ssl/far.pem"] {
+            let refused = give(&at(key), SERVICE).unwrap_err().to_string();
+            let why = format!("users other than root can write to {}, ", at("data").display());
+            assert!(refused.starts_with(&why), "{key}: {refused}");
+            assert_eq!(owner(key), 0, "{key}");
+        }
+        assert_eq!(owner("shadow"), 0);
+        assert_eq!(give(&at("ssl"), SERVICE).unwrap_err().to_string(), "it is not a regular file");
+        assert_eq!(
+            give(Path::new("key.pem"), SERVICE).unwrap_err().to_string(),
+            "No such file or directory (os error 2)"
+        );
+        // One that it owns already may be anywhere.
+        chown(at("data/own.pem"), Some(SERVICE), None).unwrap();
+        give(&at("data/own.pem"), SERVICE).unwrap();
+    }
+}

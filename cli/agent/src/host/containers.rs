@@ -1,0 +1,177 @@
+//! Takes this host's containers through a restart of Docker: withdraws their names, starts them again, and compares.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    net::Ipv4Addr,
+    path::Path,
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result};
+use cli_common::output::with_causes;
+use cli_install::cluster::protocol::wire::{self, Fate};
+use futures_util::future::join_all;
+use overlay_api::{config::DEFAULT_CONTAINER_LIST, containers::file::leaving_file};
+use tokio::time::sleep;
+
+use crate::{
+    network,
+    runtime_api::docker::{Container, Docker, SOCKET},
+};
+
+/// Until other hosts have heard of a withdrawal, and clients' caches have expired. `weft-drain.service` waits as long.
+const CACHES: Duration = Duration::from_secs(3);
+/// How often the containers are looked at after a restart, with a pause in between. Some restart until their database is back.
+const LOOKS: u32 = 30;
+const PAUSE: Duration = Duration::from_secs(1);
+
+async fn connect() -> Result<Docker<'static>> {
+    Docker::connect(Path::new(SOCKET)).await
+}
+
+/// Has all names prefer other hosts' containers, until [`restore_names`], or until `weft-containers.service` ends.
+pub(super) async fn withdraw_names() -> Result<()> {
+    let list = Path::new(DEFAULT_CONTAINER_LIST);
+    let leaving = leaving_file(list);
+    if !leaving.exists() && fs::read_to_string(list).is_ok_and(|json| json.contains("\"addresses\"")) {
+        fs::write(&leaving, "").with_context(|| leaving.display().to_string())?;
+        sleep(CACHES).await;
+    }
+    Ok(())
+}
+
+pub(super) fn restore_names() {
+    let _ = fs::remove_file(leaving_file(Path::new(DEFAULT_CONTAINER_LIST)));
+}
+
+/// The containers that run at one moment.
+#[derive(Default)]
+pub(super) struct Running(Vec<Container>);
+
+impl Running {
+    /// None if Docker does not run.
+    pub(super) async fn now() -> Result<Self> {
+        match connect().await {
+            Err(error) if network::docker::is_stopped(&error) => Ok(Self::default()),
+            docker => Ok(Self(docker?.containers("").await?.into_iter().filter(Container::runs).collect())),
+        }
+    }
+
+    /// For the plan. `bridge` is the address of docker0.
+    pub(super) fn fates(&self, bridge: Option<Ipv4Addr>) -> Vec<wire::Container> {
+        let in_weft = self.0.iter().filter_map(|container| container.endpoint(network::NAME));
+        let bridges: BTreeSet<String> =
+            in_weft.map(|it| it.gateway.clone()).chain(bridge.map(|it| it.to_string())).collect();
+        let describe = |container: &Container| wire::Container {
+            name: container.name().to_owned(),
+            fate: if container.is_temporary() {
+                Fate::Deleted
+            } else if bridges.iter().any(|address| container.publishes_at(address)) {
+                Fate::NeedsBridge
+            } else {
+                Fate::ComesBack
+            },
+            is_in_weft: container.endpoint(network::NAME).is_some(),
+            has_fixed_address: container
+                .endpoint(network::NAME)
+                .and_then(|it| it.fixed.as_ref())
+                .is_some_and(|it| !it.ipv4.is_empty()),
+        };
+        self.0.iter().map(describe).collect()
+    }
+
+    /// Stops them. One that keeps running shows later in docker0's address.
+    pub(super) async fn stop(&self) {
+        if let Ok(docker) = connect().await {
+            let stop = async |it: &Container| {
+                docker.post(&format!("containers/{}/stop", it.id.as_str()), None).await
+            };
+            join_all(self.0.iter().map(stop)).await;
+        }
+    }
+
+    /// Starts those that do not run now. Returns a line for each that then does not run with all its networks.
+    pub(super) async fn bring_back(&self) -> Vec<String> {
+        let lasting: Vec<&Container> = self.0.iter().filter(|it| !it.is_temporary()).collect();
+        if lasting.is_empty() {
+            return Vec::new();
+        }
+        let compare = async {
+            let (docker, mut starts, mut was_whole) = (connect().await?, BTreeMap::new(), false);
+            let mut lines = Vec::new();
+            for _ in 0..LOOKS {
+                let mut may_change = false;
+                lines.clear();
+                for before in &lasting {
+                    let state = look(&docker, before, starts.entry(&before.id).or_default()).await?;
+                    may_change |= matches!(state, Outcome::NotYet(_));
+                    if let Outcome::NotYet(why) | Outcome::Lost(why) = state {
+                        lines.push(format!("the container {} is not back: {why}", before.name()));
+                    }
+                }
+                // Twice, because a program may fail just after its start.
+                if std::mem::replace(&mut was_whole, !may_change) && !may_change {
+                    break;
+                }
+                sleep(PAUSE).await;
+            }
+            anyhow::Ok(lines)
+        };
+        compare.await.unwrap_or_else(|error| {
+            vec![format!("it is not known whether the containers are back. Docker: {}", with_causes(&error))]
+        })
+    }
+}
+
+enum Outcome {
+    Back,
+    NotYet(String),
+    Lost(String),
+}
+
+/// What we have done to start a container.
+#[derive(Default)]
+struct Starts {
+    failed: u32,
+    has_succeeded: bool,
+}
+
+/// Compares a container with what it was. It is started only once: it may be a job, which ends by itself.
+async fn look(docker: &Docker<'_>, before: &Container, starts: &mut Starts) -> Result<Outcome> {
+    /// A container may need another one's network, which starts later.
+    const ATTEMPTS: u32 = 3;
+    let name = before.name();
+    let Some(now) = docker.container(&before.id).await? else {
+        return Ok(Outcome::Lost("it has been removed".to_owned()));
+    };
+    if now.runs() {
+        if before.is_paused() && !now.is_paused() {
+            docker.post(&format!("containers/{}/pause", before.id.as_str()), None).await?;
+        }
+        let missing = before.networks().find(|network| now.networks().all(|its| its != *network));
+        return Ok(missing.map_or(Outcome::Back, |network| {
+            Outcome::NotYet(format!(
+                "it lacks the network {network}. Run: docker network connect {network} {name}"
+            ))
+        }));
+    }
+    let ends = format!("it ends with code {}. See: docker logs {name}", now.state.exit_code);
+    if now.state.status == "restarting" {
+        return Ok(Outcome::NotYet(ends));
+    }
+    if starts.has_succeeded {
+        return Ok(if now.state.exit_code == 0 { Outcome::Back } else { Outcome::Lost(ends) });
+    }
+    Ok(match docker.post(&format!("containers/{}/start", before.id.as_str()), None).await {
+        Ok(()) => {
+            starts.has_succeeded = true;
+            Outcome::NotYet("it is still starting".to_owned())
+        }
+        Err(error) => {
+            starts.failed += 1;
+            let why = format!("{error}. Correct its settings, and create it again");
+            if starts.failed < ATTEMPTS { Outcome::NotYet(why) } else { Outcome::Lost(why) }
+        }
+    })
+}

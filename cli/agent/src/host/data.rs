@@ -1,0 +1,112 @@
+//! Moves the member's data and the cluster's other files on this host. Nothing is deleted: it gets another name.
+
+use std::{
+    fs::{self, DirBuilder, File},
+    os::unix::fs::{DirBuilderExt as _, PermissionsExt as _},
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context as _, Result};
+use cli_common::{
+    backup::rotation,
+    run::{stdout, try_stdout},
+};
+use cli_install::cluster::protocol::{
+    files,
+    wire::{BACKUP_STEP, Missing, STEP},
+};
+use overlay::exports::{host::Netlink, leftovers};
+use overlay_api::containers::RESOLV_CONF;
+use overlay_types::{Family, Vni};
+use time::OffsetDateTime;
+
+use super::{
+    docker,
+    services::{self, systemctl},
+    system,
+};
+
+/// Where restored data is kept until it is used.
+const STAGED: &str = "/var/lib/weft/restored";
+
+/// Appends `stamp` to the name of a file or directory, if there is one.
+fn put_aside(path: &str, stamp: &str) -> Result<Option<String>> {
+    if fs::symlink_metadata(path).is_err() {
+        return Ok(None);
+    }
+    let aside = format!("{path}.{stamp}");
+    fs::rename(path, &aside).with_context(|| format!("cannot rename {path} to {aside}"))?;
+    Ok(Some(aside))
+}
+
+/// Stops the member, and renames its data directory, which the unit makes again. Returns the new name.
+pub(super) async fn put_data_aside() -> Result<Option<String>> {
+    services::stop_member().await?;
+    let has_data = fs::read_dir(files::DATA).is_ok_and(|mut entries| entries.next().is_some());
+    if has_data { put_aside(files::DATA, &files::stamp(OffsetDateTime::now_utc())) } else { Ok(None) }
+}
+
+/// Restores [`files::RESTORE`] into a staging directory, as the data of a single member.
+pub(super) async fn stage_backup(name: &str, url: &str, token: &str, bump: i64) -> Result<()> {
+    let _ = fs::remove_dir_all(STAGED);
+    DirBuilder::new().mode(0o700).create(STAGED).context(STAGED)?;
+    stdout(&["chown", "weft-store:", STAGED], STEP).await?;
+    let command = [
+        files::PROGRAMS[0],
+        "restore",
+        files::RESTORE,
+        &format!("--data-dir={STAGED}"),
+        &format!("--name={name}"),
+        &format!("--initial-advertise-peer-urls={url}"),
+        &format!("--initial-cluster={name}={url}"),
+        &format!("--initial-cluster-token={token}"),
+        &format!("--bump-revision={bump}"),
+        "--mark-compacted",
+    ];
+    let restored = stdout(&command, BACKUP_STEP).await;
+    system::remove(files::RESTORE)?;
+    restored.map(drop)
+}
+
+/// This fails if the member has any data.
+pub(super) fn use_backup() -> Result<()> {
+    fs::rename(STAGED, files::DATA).context(files::DATA)?;
+    Ok(File::open(Path::new(files::DATA).with_file_name(""))?.sync_all()?)
+}
+
+/// Stops the services, removes the network, and renames all of the cluster's files.
+pub(super) async fn put_all_aside() -> Result<Missing> {
+    services::disable_member().await?;
+    systemctl(&["disable", "--now", "overlayd", "store"]).await?;
+    let (left, netlink) = (fs::read_to_string(files::SUBNET_ENV).unwrap_or_default(), Netlink::open()?);
+    for family in Family::ALL {
+        leftovers::remove(&netlink, family, &left, Vni::DEFAULT, false).await?;
+        leftovers::remove_filter(family).await?;
+    }
+    leftovers::remove_separation(Vni::DEFAULT)?;
+    let missing = docker::release().await?;
+    try_stdout(&["systemctl", "stop", "overlayd-filter", "overlayd-names"]).await;
+    let _ = fs::remove_dir_all(Path::new(files::SUBNET_ENV).with_file_name(""));
+
+    let stamp = files::stamp(OffsetDateTime::now_utc());
+    // Otherwise the next cluster's backups would push them out. The directory itself may be a mount point.
+    let folder = Path::new(rotation::FOLDER);
+    for saved in rotation::list(folder).unwrap_or_default() {
+        let aside = folder.join(format!("until-{stamp}"));
+        fs::create_dir_all(&aside)?;
+        fs::rename(&saved.path, aside.join(saved.path.strip_prefix(folder)?)).context(rotation::FOLDER)?;
+    }
+    for path in [files::CNI_CONF[1], files::CLI_ENV, "/var/lib/weft"] {
+        put_aside(path, &stamp)?;
+    }
+    // Last, because it identifies the cluster.
+    let settings = put_aside("/etc/weft", &stamp)?.map(PathBuf::from);
+    // It is still there if containers mount it.
+    if let Some(mounted) = settings.map(|aside| aside.join("resolv.conf")).filter(|file| file.is_file()) {
+        fs::create_dir("/etc/weft")?;
+        fs::set_permissions("/etc/weft", fs::Permissions::from_mode(0o755))?;
+        fs::rename(mounted, RESOLV_CONF)?;
+    }
+    stdout(&["systemd-tmpfiles", "--create", "weft.conf"], STEP).await?;
+    Ok(missing)
+}

@@ -1,0 +1,397 @@
+//! Docker on this host: reads its settings, gives it the subnet, and rolls that back if Docker then fails.
+
+use std::{collections::BTreeMap, fs, io, net::Ipv4Addr, os::unix::fs::symlink, path::Path, time::Duration};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use cli_common::{
+    output::last_line,
+    replace::replace,
+    run::{stdout, try_stdout},
+};
+use cli_install::cluster::{
+    planning::dockerd::{self, COMMAND_DROP_IN, DROP_IN, Setup},
+    protocol::{
+        files, settings,
+        wire::{Docker, DockerOption, Missing},
+    },
+};
+use overlay::exports::host::Netlink;
+use overlay_api::{
+    runtimes::slices::NAMED_BRIDGE,
+    wire::env::{SubnetFile, variables},
+};
+use overlay_types::{Family, Subnet};
+use serde_json::Value;
+
+use super::{
+    containers::{self, Running},
+    names::{self, set_settings},
+    system::{self, remove},
+};
+use crate::network;
+
+const BRIDGE: &str = "docker0";
+const DAEMON_JSON: &str = "/etc/docker/daemon.json";
+/// Docker's database of networks. It remembers docker0's address until Docker is given another.
+const NETWORKS: &str = "/var/lib/docker/network/files/local-kv.db";
+const SNAP: &str = "snap.docker.dockerd";
+/// What Docker, or its containers, may take to start or to stop.
+const STEP: Duration = Duration::from_secs(120);
+
+fn text(path: impl AsRef<Path>) -> String {
+    fs::read_to_string(path).unwrap_or_default()
+}
+
+/// What `systemctl show` says about a unit.
+struct Unit(String);
+
+impl Unit {
+    async fn loaded(name: &str) -> Option<Self> {
+        let properties = "--property=LoadState,ActiveState,SubState,ExecStart,FragmentPath,DropInPaths,Environment,EnvironmentFiles";
+        let unit = Self(try_stdout(&["systemctl", "show", properties, name]).await?);
+        (unit.get("LoadState") == "loaded").then_some(unit)
+    }
+
+    fn all(&self, name: &str) -> impl Iterator<Item = &str> {
+        self.0.lines().filter_map(move |line| line.strip_prefix(name)?.strip_prefix('='))
+    }
+
+    fn get(&self, name: &str) -> &str {
+        self.all(name).next().unwrap_or_default()
+    }
+
+    /// The unit's command line without our drop-ins, with its variables unexpanded.
+    fn own_command(&self) -> String {
+        // If the first drop-in is a copy and not our link, it belongs to the operator.
+        let is_ours = |path: &str| path == COMMAND_DROP_IN || path == DROP_IN && is_linked();
+        let paths = [self.get("FragmentPath")].into_iter().chain(self.get("DropInPaths").split_whitespace());
+        let written =
+            paths.filter(|path| !is_ours(path)).filter_map(|path| exec_start(&text(path))).next_back();
+        written.unwrap_or_else(|| {
+            let shown =
+                self.get("ExecStart").split_once("argv[]=").and_then(|(_, rest)| rest.split_once(" ;"));
+            shown.map_or("", |(command, _)| command).to_owned()
+        })
+    }
+
+    /// The unit's environment, without the variables that the first drop-in adds.
+    fn environment(&self) -> BTreeMap<String, String> {
+        // Quoted like the words of a shell: `A=1 "B=2 3"`.
+        let parts = self.get("Environment").split('"').enumerate();
+        let words =
+            parts.flat_map(|(at, part)| if at % 2 == 1 { vec![part] } else { part.split(' ').collect() });
+        let pairs = words.filter_map(|word| word.split_once('='));
+        let mut all: BTreeMap<_, _> =
+            pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+        let paths = self.all("EnvironmentFiles").filter_map(|file| file.split(" (").next());
+        all.extend(
+            paths.filter(|path| *path != "/run/docker-subnet.env").flat_map(|path| variables(&text(path))),
+        );
+        all
+    }
+}
+
+fn is_linked() -> bool {
+    fs::read_link(DROP_IN).is_ok_and(|target| target == Path::new(files::DOCKER_CONF))
+}
+
+/// The last command line in a unit's file.
+fn exec_start(unit: &str) -> Option<String> {
+    let lines: Vec<&str> = unit.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';'])).collect();
+    let joined = lines.join("\n").replace("\\\n", " ");
+    let (_, command) = joined
+        .lines()
+        .filter_map(|line| line.split_once('='))
+        .rfind(|(name, _)| name.trim() == "ExecStart")?;
+    Some(command.trim().to_owned()).filter(|command| !command.is_empty())
+}
+
+/// The relevant options from a command line and from its configuration file.
+fn options(
+    command: &str,
+    environment: &BTreeMap<String, String>,
+    read: impl Fn(&str) -> String,
+) -> Vec<DockerOption> {
+    let words = command.split_whitespace().flat_map(|word| {
+        let variable = word.strip_prefix('$').and_then(|name| environment.get(name.trim_matches(['{', '}'])));
+        variable.map_or(word, String::as_str).split_whitespace()
+    });
+    let mut words = words.map(|word| word.trim_matches(['"', '\''])).peekable();
+    let (mut found, mut file) = (Vec::new(), DAEMON_JSON);
+    while let Some(word) = words.next() {
+        let Some(option) = word.strip_prefix('-') else { continue };
+        let (name, value) = option.split_once('=').unwrap_or_else(|| {
+            (option, words.next_if(|next| !next.starts_with(['-', '$'])).unwrap_or("true"))
+        });
+        let value = value.trim_matches(['"', '\'']);
+        match name.trim_start_matches('-') {
+            "config-file" => file = value,
+            name => {
+                let name = if name == "b" { "bridge" } else { name };
+                found.push(DockerOption { name: name.to_owned(), value: value.to_owned(), file: None });
+            }
+        }
+    }
+    // If the file is not valid JSON, Docker itself reports that.
+    let settings: BTreeMap<String, Value> =
+        serde_json::from_str(read(file).trim_start_matches('\u{feff}')).unwrap_or_default();
+    found.extend(settings.into_iter().map(|(name, value)| {
+        let value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+        DockerOption { name, value, file: Some(file.to_owned()) }
+    }));
+    found.retain(|option| dockerd::is_relevant(&option.name));
+    found
+}
+
+/// The unit of the dockerd in the host's network namespace. A rootless dockerd, or one in a container, does not count.
+fn running_unit() -> Option<String> {
+    let groups = text(network::docker::process()?.join("cgroup"));
+    groups.split(['/', '\n']).find_map(|part| part.strip_suffix(".service")).map(str::to_owned)
+}
+
+/// The address of docker0, and the prefix length of its network.
+async fn bridge() -> Option<(Ipv4Addr, u8)> {
+    let bridge = Netlink::open().ok()?.containers(BRIDGE).await.ok()??;
+    let (address, len) = bridge.addresses.first()?.split_once('/')?;
+    address.parse().ok().zip(len.parse().ok())
+}
+
+/// The value that the running dockerd was started with, for an option that ends with `=`.
+fn started_with(option: &str) -> Option<String> {
+    let words = text(network::docker::process()?.join("cmdline"));
+    words.split('\0').filter_map(|word| word.strip_prefix(option)).next_back().map(str::to_owned)
+}
+
+/// Docker as it is now, if the host has it.
+pub(super) async fn inspect() -> Option<Docker> {
+    let running = running_unit();
+    let mut names = running.as_deref().into_iter().chain(["docker", SNAP]);
+    let (name, unit) = loop {
+        let name = names.next()?;
+        if let Some(unit) = Unit::loaded(name).await {
+            break (name, unit);
+        }
+    };
+    let is_running = unit.get("ActiveState") == "active";
+    let command = unit.own_command();
+    let (bridge, bridge_len) = bridge().await.unzip();
+    let (mut networks_without_host, mut running) = Default::default();
+    if is_running {
+        networks_without_host = network::docker::networks_without_host().await.unwrap_or_default();
+        running = Running::now().await.unwrap_or_default();
+    }
+    Some(Docker {
+        is_running,
+        has_failed: unit.get("ActiveState") == "failed" || unit.get("SubState") == "auto-restart",
+        other_unit: (name != "docker").then(|| name.to_owned()),
+        options: options(&command, &unit.environment(), |path| text(path)),
+        command,
+        command_drop_in: text(COMMAND_DROP_IN),
+        bridge,
+        bridge_len,
+        asks_overlayd: bridge.is_some_and(|address| started_with("--dns=") == Some(address.to_string())),
+        mtu: started_with("--mtu=").and_then(|mtu| mtu.parse().ok()),
+        has_ipv6: started_with("--fixed-cidr-v6=").is_some(),
+        networks_without_host,
+        containers: Running::fates(&running, bridge),
+    })
+}
+
+async fn succeed(command: &[&str]) -> Result<()> {
+    stdout(command, STEP).await.map(drop)
+}
+
+/// Creates or removes the first drop-in, which is a link. Writes the second one, or removes it if `second` is empty.
+async fn set_drop_ins(link: bool, second: &str) -> Result<()> {
+    // The second one does not work without the first.
+    if second.is_empty() {
+        remove(COMMAND_DROP_IN)?;
+    }
+    if link && !is_linked() {
+        fs::create_dir_all(Path::new(DROP_IN).with_file_name(""))?;
+        symlink(files::DOCKER_CONF, DROP_IN).context(DROP_IN)?;
+    } else if !link && is_linked() {
+        remove(DROP_IN)?;
+    }
+    if !second.is_empty() {
+        replace(Path::new(COMMAND_DROP_IN), second).context(COMMAND_DROP_IN)?;
+    }
+    succeed(&["systemctl", "daemon-reload"]).await
+}
+
+/// Stops the containers if `live-restore` is on. They would outlive dockerd, which keeps the old network while they run.
+async fn stop_survivors(docker: &Docker, running: &Running) {
+    if docker.is_on("live-restore") {
+        running.stop().await;
+    }
+}
+
+async fn restart() -> Result<()> {
+    // systemd refuses a fourth start within a minute.
+    for unit in ["docker.service", "docker.socket"] {
+        let _ = succeed(&["systemctl", "reset-failed", unit]).await;
+    }
+    if succeed(&["systemctl", "restart", "docker"]).await.is_ok() {
+        return Ok(());
+    }
+    // `packaging/docker.conf` says why the first start can fail with IPv6.
+    let has_ipv6 = SubnetFile::parse(&text(files::SUBNET_ENV)).subnet(Family::V6).value.is_some();
+    if has_ipv6 && succeed(&["systemctl", "start", "docker"]).await.is_ok() {
+        return Ok(());
+    }
+    // If dockerd was never started, its last line is from its previous clean shutdown.
+    match system::last_log_line("docker").await {
+        Some(line) if !line.contains("level=info") => {
+            bail!("Docker does not start: {}", last_line(&line))
+        }
+        _ => bail!("Docker does not start (journalctl -u docker)"),
+    }
+}
+
+/// Gives Docker's unit the host's subnet, divided according to `new_settings` if given. With `is_to_restart`, restarts Docker, and rolls
+/// back if that fails.
+pub(super) async fn configure(is_to_restart: bool, new_settings: Option<&str>) -> Result<Missing> {
+    let (subnet_env, former_settings) = (text(files::SUBNET_ENV), fs::read_to_string(settings::FILE).ok());
+    let Some(docker) = inspect().await else {
+        set_settings(new_settings)?;
+        if !Path::new(DROP_IN).exists() {
+            set_drop_ins(true, "").await?;
+        }
+        return Ok(Missing::default());
+    };
+    let gateway = dockerd::gateway(&subnet_env);
+    ensure!(gateway.is_some() || !is_to_restart, "the host has no subnet for Docker: journalctl -u overlayd");
+    let was_linked = is_linked();
+    let running = if is_to_restart { Running::now().await.context("Docker")? } else { Running::default() };
+    match Setup::of(&docker, &subnet_env) {
+        Setup::DropIns(second) => set_drop_ins(true, &second).await?,
+        Setup::ByOperator => {}
+        Setup::Impossible(why) => bail!(why),
+    }
+    set_settings(new_settings)?;
+    if !is_to_restart {
+        return Ok(Missing::default());
+    }
+    containers::withdraw_names().await?;
+    stop_survivors(&docker, &running).await;
+    let restarted = restart().await;
+    containers::restore_names();
+    let why = match (restarted, bridge().await.map(|(address, _)| address)) {
+        (Err(error), _) => error.to_string(),
+        (Ok(()), found) if found == gateway => {
+            // The containers need their network first. If the host is to have one, the step for names reports its faults.
+            let _ = network::apply_to_docker().await;
+            return Ok(Missing(running.bring_back().await));
+        }
+        (Ok(()), found) => {
+            let found = found.map_or("no address".to_owned(), |address| address.to_string());
+            format!(
+                "after a restart docker0 has {found}, which is not of the host's subnet: systemctl cat docker"
+            )
+        }
+    };
+    let take_back = async {
+        former_settings.map_or_else(|| remove(settings::FILE), |text| set_settings(Some(&text)))?;
+        set_drop_ins(was_linked, &docker.command_drop_in).await
+    };
+    take_back.await.with_context(|| format!("{why}. That cannot be taken back"))?;
+    if let Err(error) = restart().await {
+        bail!("{why}. It has its former settings again, and is down with these, too. {error}");
+    }
+    let containers: String = running.bring_back().await.iter().flat_map(|line| ["; ", line]).collect();
+    bail!("{why}. Docker runs with its former settings again{containers}")
+}
+
+/// Removes the network `weft` with its services, and gives Docker its own network back. overlayd must have ended.
+pub(super) async fn release() -> Result<Missing> {
+    let (running, netlink) = (Running::now().await.context("Docker")?, Netlink::open()?);
+    // The first is for docker0. The overlay's addresses stay free, so that the host can join again.
+    let overlay: Option<Subnet> = SubnetFile::parse(&text(files::SUBNET_ENV)).network(Family::V4).parse();
+    let mut spare = free_networks(&netlink).await.into_iter().skip(1);
+    names::release(spare.find(|network| overlay.is_none_or(|overlay| !overlay.overlaps(*network)))).await?;
+    if fs::symlink_metadata(DROP_IN).is_err() {
+        return Ok(Missing(running.bring_back().await));
+    }
+    // Docker may be "activating" because it waits for a subnet.
+    let is_wanted = Unit::loaded("docker")
+        .await
+        .is_some_and(|unit| ["active", "activating"].contains(&unit.get("ActiveState")));
+    let docker = inspect().await.filter(|docker| docker.is_running && docker.other_unit.is_none());
+    if let Some(docker) = &docker {
+        stop_survivors(docker, &running).await;
+        if network::docker::has_custom_networks().await.is_ok_and(|has| !has) {
+            succeed(&["systemctl", "stop", "docker"]).await?;
+            remove(NETWORKS)?;
+        } else if let Some(free) = free_networks(&netlink).await.first() {
+            // The database also holds the operator's networks, so it cannot be deleted. Instead Docker is started once with another
+            // address, which it remembers.
+            let subnet_env = format!("FLANNEL_SUBNET={}/16\nFLANNEL_MTU=1500\n", free.first_host());
+            fs::create_dir_all(Path::new(files::SUBNET_ENV).with_file_name(""))?;
+            remove(files::SUBNET_ENV)?;
+            fs::File::create_new(files::SUBNET_ENV)
+                .and_then(|mut file| io::Write::write_all(&mut file, subnet_env.as_bytes()))?;
+            // The drop-in wants overlayd, which must not start again.
+            succeed(&["systemctl", "restart", "--job-mode=ignore-requirements", "docker"]).await?;
+        }
+    }
+    if is_wanted {
+        succeed(&["systemctl", "stop", "docker"]).await?;
+    }
+    let _ = netlink.delete_link(BRIDGE).await;
+    remove(COMMAND_DROP_IN)?;
+    remove(DROP_IN)?;
+    succeed(&["systemctl", "daemon-reload"]).await?;
+    if is_wanted {
+        restart().await?;
+    }
+    Ok(Missing(running.bring_back().await))
+}
+
+/// Those of Docker's usual networks that the host does not use for anything else.
+async fn free_networks(netlink: &Netlink) -> Vec<Subnet> {
+    let Ok(mut used) = netlink.host_state(None, Some(Subnet::ANY)).await.map(|state| state.networks) else {
+        return Vec::new();
+    };
+    used.retain(|used| ![BRIDGE, NAMED_BRIDGE].contains(&used.interface.as_str()) && used.network.len() > 0);
+    let usual = (17..32).filter_map(|second| Subnet::new([172, second, 0, 0].into(), 16));
+    usual.filter(|network| !used.iter().any(|used| used.network.overlaps(*network))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_command_line_of_a_unit_counts() {
+        let unit = "[Service]\nExecStartPre=/bin/true\nExecStart=\nExecStart = /usr/bin/dockerd \\\n# why\n  \"--label=a b\"\n#ExecStart=x\n";
+        assert_eq!(exec_start(unit).as_deref(), Some("/usr/bin/dockerd  \"--label=a b\""));
+        assert_eq!(exec_start("[Service]\nEnvironment=A=1\n"), None);
+    }
+
+    #[test]
+    fn options_are_found_in_variables_and_in_the_file_that_is_named() {
+        let unit = Unit("Environment=A=1 \"OPTIONS=-b br0 --live-restore\"\n".to_owned());
+        let read = |path: &str| {
+            assert_eq!(path, "/etc/other.json");
+            r#"{"mtu": 1400, "bip": "10.0.0.1/24", "debug": true}"#.to_owned()
+        };
+        let found = options(
+            "/usr/bin/dockerd -H fd:// $OPTIONS $NONE --config-file /etc/other.json",
+            &unit.environment(),
+            read,
+        );
+        let found: Vec<_> = found
+            .iter()
+            .map(|option| (option.name.as_str(), option.value.as_str(), option.file.is_some()))
+            .collect();
+        assert_eq!(
+            found,
+            [
+                ("bridge", "br0", false),
+                ("live-restore", "true", false),
+                ("bip", "10.0.0.1/24", true),
+                ("mtu", "1400", true)
+            ]
+        );
+    }
+}

@@ -1,0 +1,65 @@
+//! Opens the cluster's ports in ufw or firewalld, and closes those again that were not open before.
+
+use std::{fs, io, path::Path};
+
+use anyhow::{Context as _, Result, ensure};
+use cli_common::replace::write_durably;
+use cli_common::{
+    output::last_line,
+    run::{LIMIT, output, stdout},
+};
+use cli_install::cluster::{
+    planning::ports,
+    protocol::wire::{Firewall, Missing, Opening},
+};
+
+use super::system;
+
+/// What `--open-ports` has opened. It is not among the cluster's files, because a joining host puts those aside after this step.
+const OPENED: &str = "/var/lib/weft-opened-ports.json";
+
+pub(super) fn opened() -> Result<Vec<(Firewall, Opening)>> {
+    match fs::read(OPENED) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        read => serde_json::from_slice(&read.context(OPENED)?).with_context(|| format!("delete {OPENED}")),
+    }
+}
+
+pub(super) async fn open(firewall: Firewall, openings: &[Opening]) -> Result<()> {
+    let mut opened = opened()?;
+    let before = match firewall {
+        Firewall::Ufw => stdout(&["ufw", "show", "added"], LIMIT).await?,
+        Firewall::Firewalld => String::new(),
+    };
+    for &opening in openings {
+        let is_listed =
+            |command: &String| before.lines().any(|line| line.split(" comment ").next() == Some(command));
+        let mut commands = ports::commands(firewall, opening, true);
+        commands.retain(|command| !is_listed(command));
+        let mut is_new = !commands.is_empty();
+        for command in commands {
+            let ended = output(&command.split(' ').collect::<Vec<_>>(), LIMIT).await?;
+            ensure!(ended.code == Some(0), "{command}: {}", last_line(&(ended.stdout + &ended.stderr)));
+            is_new &= !ended.stderr.contains("ALREADY_ENABLED");
+        }
+        if is_new && !opened.contains(&(firewall, opening)) {
+            opened.push((firewall, opening));
+            write_durably(Path::new(OPENED), 0o600, &serde_json::to_vec(&opened)?).context(OPENED)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the commands that have failed. A firewall that was stopped meanwhile must not keep the host in the cluster.
+pub(super) async fn close() -> Result<Missing> {
+    let mut failed = Vec::new();
+    for (firewall, opening) in opened()? {
+        for command in ports::commands(firewall, opening, false) {
+            if let Err(error) = stdout(&command.split(' ').collect::<Vec<_>>(), LIMIT).await {
+                failed.push(format!("its firewall may still be open ({error:#}). Run there: {command}"));
+                break;
+            }
+        }
+    }
+    system::remove(OPENED).map(|()| Missing(failed))
+}

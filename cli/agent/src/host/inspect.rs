@@ -1,0 +1,266 @@
+//! Collects the facts about this host that `cli cluster` plans with.
+
+#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    io::Write as _,
+    net::{IpAddr, Ipv4Addr},
+    path::Path,
+    time::{Duration, Instant, SystemTime},
+};
+
+use anyhow::{Context as _, Result};
+use cli_common::run::{LIMIT, output, try_stdout};
+use cli_install::cluster::{
+    planning::ports,
+    protocol::{
+        files::{self, INSPECTED, sha256},
+        wire::{Address, Facts, Firewall, Installed, Tunnel},
+    },
+};
+use nix::sys::statvfs::statvfs;
+use overlay::exports::{
+    host::{EndpointFlags, KindState, Netlink, choose},
+    wireguard,
+};
+use overlay_api::{
+    host_networks::{Reached, ReachedBy, is_overlay_device},
+    runtimes::RUNTIME_BRIDGES,
+    wire::saved_subnet::SavedSubnet,
+};
+use overlay_types::{Family, Subnet};
+use weft_common::host::hostname;
+
+use super::{
+    docker, names,
+    system::{active, holder, is_deleted, keeps_failing, process, text, value},
+};
+
+/// The VXLAN device of a network that `cli cluster` configured.
+const VXLAN_DEVICE: &str = "flannel.1";
+/// Where the unit lets overlayd keep a copy of its lease.
+const SAVED_LEASE: &str = "/var/lib/weft/overlay/subnet.env";
+/// Services that conflict with Weft, because they do part of its job.
+const CONFLICTING_SERVICES: [&str; 7] =
+    ["etcd", "flanneld", "k3s", "k3s-agent", "rke2-server", "rke2-agent", "microk8s"];
+/// Where runtimes look for the plugins that make containers' networks.
+const CNI_PLUGINS: [&str; 3] = ["/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cni"];
+
+/// Inspects this host.
+pub(super) async fn facts() -> Result<Facts> {
+    let netlink = Netlink::open()?;
+    let state = netlink.host_state(None, Some(Subnet::ANY)).await?;
+    let network_of = |ip: Ipv4Addr, interface: &str| {
+        let is_its = |reached: &&Reached| {
+            matches!(reached.by, ReachedBy::Address { .. })
+                && reached.interface == interface
+                && reached.network.contains(ip)
+        };
+        state.networks.iter().find(is_its).map_or(Subnet::host(ip), |reached| reached.network)
+    };
+    let addresses = state.interfaces.iter().flat_map(|interface| {
+        interface.addresses.iter().filter_map(|ip| match ip {
+            IpAddr::V4(ip) => Some(Address {
+                ip: *ip,
+                network: network_of(*ip, &interface.name),
+                interface: interface.name.clone(),
+            }),
+            IpAddr::V6(_) => None,
+        })
+    });
+    let addresses: Vec<Address> = addresses.collect();
+    let is_other = |reached: &&Reached| {
+        !RUNTIME_BRIDGES.contains(&reached.interface.as_str()) && !is_overlay_device(&reached.interface)
+    };
+    let networks = state.networks.iter().filter(is_other).map(|found| (found.network, found.to_string()));
+    let (weft, names) = (installed().await, names::inspect().await);
+    let is_global_ipv6 = |ip: &IpAddr| matches!(ip, IpAddr::V6(ip) if !ip.is_unicast_link_local());
+    let with_ipv6 =
+        state.interfaces.iter().filter(|interface| interface.addresses.iter().any(is_global_ipv6));
+    Ok(Facts {
+        name: hostname(),
+        machine_id: text("/etc/machine-id"),
+        machine: std::env::consts::ARCH.to_owned(),
+        system: system_name(&text("/etc/os-release")).to_owned(),
+        systemd: try_stdout(&["systemctl", "--version"]).await.and_then(|text| systemd_version(&text)),
+        has_vxlan: netlink.has_vxlan().await.unwrap_or(false),
+        has_wireguard: wireguard::is_in_kernel() || has_program("wireguard-go"),
+        has_ipv6: has_ipv6(&netlink).await,
+        has_memory_limits: limits_memory(&text("/sys/fs/cgroup/cgroup.controllers"), &text("/proc/cgroups")),
+        has_packet_filter: has_program("iptables") || has_program("nft"),
+        firewall: firewall().await,
+        opened: super::firewall::opened()
+            .unwrap_or_default()
+            .into_iter()
+            .map(|(_, opening)| opening)
+            .collect(),
+        mislabeled: mislabeled().await,
+        free: statvfs("/var/lib")
+            .map(|room| room.blocks_available() * room.fragment_size())
+            .context("/var/lib")?,
+        save_us: save_us(Path::new("/var/lib")).context("/var/lib")?,
+        networks: networks.collect(),
+        taken: ports::ALL
+            .into_iter()
+            .chain(ports::METRICS)
+            .filter_map(|port| Some((port, holder(port, &[])?)))
+            .collect(),
+        rivals: active(&CONFLICTING_SERVICES).await,
+        docker: docker::inspect().await,
+        has_other_runtime: has_program("containerd") || has_program("podman") && !names.has_netavark,
+        has_cni_plugins: CNI_PLUGINS.iter().any(|folder| Path::new(folder).join("bridge").exists()),
+        addresses,
+        default_address: choose(&EndpointFlags::default(), &state)
+            .ok()
+            .and_then(|found| ipv4(found.public_ip)),
+        ipv6_interfaces: with_ipv6.map(|interface| interface.name.clone()).collect(),
+        tunnel: tunnel(&netlink).await,
+        names,
+        weft,
+        unix_ms: SystemTime::now()
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .map_or(0, |since| i64::try_from(since.as_millis()).unwrap_or(i64::MAX)),
+    })
+}
+
+/// The addresses that overlayd uses, or has used last.
+pub(super) async fn tunnel(netlink: &Netlink) -> Tunnel {
+    let source = match netlink.link(VXLAN_DEVICE).await.ok().flatten().map(|link| link.kind) {
+        Some(KindState::Vxlan(vxlan)) => vxlan.local.and_then(ipv4),
+        _ => None,
+    };
+    let lease = SavedSubnet::parse(&fs::read_to_string(SAVED_LEASE).unwrap_or_default());
+    Tunnel { source, advertised: lease.and_then(|lease| ipv4(lease.public_ip)) }
+}
+
+fn ipv4(address: IpAddr) -> Option<Ipv4Addr> {
+    match address {
+        IpAddr::V4(address) => Some(address),
+        IpAddr::V6(_) => None,
+    }
+}
+
+/// Whether overlayd would find an address for IPv6.
+async fn has_ipv6(netlink: &Netlink) -> bool {
+    let host = netlink.of(Family::V6).host_state(None, None).await.unwrap_or_default();
+    choose(&EndpointFlags { family: Family::V6, ..EndpointFlags::default() }, &host).is_ok()
+}
+
+fn system_name(os_release: &str) -> &str {
+    let name = os_release.lines().find_map(|line| line.strip_prefix("PRETTY_NAME="));
+    name.map_or("", |name| name.trim_matches('"'))
+}
+
+/// Whether control groups have a controller for memory, in either version.
+fn limits_memory(controllers: &str, cgroups: &str) -> bool {
+    let is_on = |line: &str| line.starts_with("memory") && line.ends_with('1');
+    controllers.split_whitespace().any(|name| name == "memory") || cgroups.lines().any(is_on)
+}
+
+/// `systemd 252 (252.39-1~deb12u1)`
+fn systemd_version(text: &str) -> Option<u32> {
+    text.split_whitespace().nth(1)?.parse().ok()
+}
+
+fn has_program(name: &str) -> bool {
+    ["/usr/sbin", "/usr/bin", "/sbin", "/bin", "/usr/local/bin"]
+        .iter()
+        .any(|folder| Path::new(folder).join(name).exists())
+}
+
+async fn firewall() -> Option<Firewall> {
+    // `firewall-cmd --state` takes seconds on a slow host.
+    if !active(&["firewalld"]).await.is_empty() {
+        return Some(Firewall::Firewalld);
+    }
+    try_stdout(&["ufw", "status"]).await.filter(|text| text.contains("Status: active")).map(|_| Firewall::Ufw)
+}
+
+/// Our programs with a wrong `SELinux` label. A moved file keeps its label, and systemd may refuse one that is labelled for /tmp or a home
+/// directory.
+async fn mislabeled() -> Vec<String> {
+    if text("/sys/fs/selinux/enforce") != "1" {
+        return Vec::new();
+    }
+    // This only names the files that it would change.
+    let command = [&["restorecon", "-inv"][..], &files::PROGRAMS].concat();
+    let wrong = try_stdout(&command).await.unwrap_or_default();
+    let is_named = |program: &&str| wrong.split_whitespace().any(|word| word == *program);
+    files::PROGRAMS.into_iter().filter(is_named).map(str::to_owned).collect()
+}
+
+/// The average time of a small write with fsync, in microseconds.
+fn save_us(folder: &Path) -> std::io::Result<u64> {
+    const WRITES: u32 = 50;
+    let mut file = tempfile::tempfile_in(folder)?;
+    let begin = Instant::now();
+    let mut done = 0;
+    // On very slow disks a few writes are enough.
+    while done < WRITES && begin.elapsed() < Duration::from_secs(1) {
+        file.write_all(&[0; 2048])?;
+        file.sync_data()?;
+        done += 1;
+    }
+    Ok(u64::try_from((begin.elapsed() / done).as_micros()).unwrap_or(u64::MAX))
+}
+
+async fn installed() -> Installed {
+    let has_all = files::PROGRAMS.iter().all(|program| Path::new(program).exists());
+    let version = if has_all { try_stdout(&[files::CLI, "--version"]).await } else { None };
+    let read = |path: &&str| Some(((*path).to_owned(), fs::read_to_string(path).ok()?));
+    let package = try_stdout(&["dpkg-query", "--search", files::PROGRAMS[0]]).await;
+    let (mut running, mut outdated, mut in_force) = (Vec::new(), Vec::new(), BTreeMap::new());
+    for service in active(&["store", "overlayd"]).await {
+        // While systemd waits to start it again, there is no process.
+        let Some(process) = process(&service).await else { continue };
+        if keeps_failing(&service).await {
+            continue;
+        }
+        if fs::read_link(process.join("exe")).is_ok_and(|program| is_deleted(&program)) {
+            outdated.push(service.clone());
+        }
+        let environment = fs::read(process.join("environ")).unwrap_or_default();
+        let names =
+            files::WATCHED.iter().filter(|(its, _)| its.name() == service).flat_map(|(_, names)| *names);
+        in_force.extend(names.filter_map(|name| Some(((*name).to_owned(), value(&environment, name)?))));
+        running.push(service);
+    }
+    // It fails for a timer that is not enabled.
+    let timer =
+        output(&["systemctl", "is-enabled", files::BACKUP_TIMER], LIMIT).await.unwrap_or_default().stdout;
+    Installed {
+        sums: files::PROGRAMS.iter().filter_map(|program| sha256(Path::new(program)).ok()).collect(),
+        package: package.and_then(|text| Some(text.split_once(':')?.0.to_owned())),
+        // Without the commit: `sums` tells the builds of one version apart.
+        version: version.and_then(|text| Some(text.split('(').next()?.trim().to_owned())),
+        files: INSPECTED.iter().filter_map(read).collect::<BTreeMap<_, _>>(),
+        has_data: fs::read_dir(files::DATA).is_ok_and(|mut entries| entries.next().is_some()),
+        running,
+        outdated,
+        in_force,
+        backup_timer: Some(timer.trim().to_owned())
+            .filter(|state| !["", "not-found"].contains(&state.as_str())),
+        has_names: text(files::DOCKER_CONF).contains(cli_install::cluster::protocol::settings::FILE),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_the_system_says_is_read() {
+        assert_eq!(
+            system_name("NAME=x\nPRETTY_NAME=\"Debian GNU/Linux 12 (bookworm)\"\n"),
+            "Debian GNU/Linux 12 (bookworm)"
+        );
+        assert!(
+            limits_memory("cpuset cpu io memory pids", "")
+                && limits_memory("", "cpu\t0\t1\t1\nmemory\t0\t135\t1")
+        );
+        assert!(!limits_memory("cpuset cpu io", "memory\t0\t135\t0"));
+        assert_eq!(systemd_version("systemd 252 (252.39-1~deb12u1)\n+PAM +AUDIT"), Some(252));
+    }
+}

@@ -1,0 +1,227 @@
+//! `cli host serve`: the part of `cli cluster` that runs on a host, as root. It answers requests until its input ends. A step that has
+//! begun is finished even if the connection is lost.
+
+mod containers;
+mod data;
+mod docker;
+mod firewall;
+mod inspect;
+mod names;
+mod reach;
+mod services;
+mod store;
+mod system;
+mod unpack;
+
+use std::{
+    fs::File,
+    io::{self, Write as _},
+    os::{
+        fd::AsFd as _,
+        unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _},
+    },
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use clap::{Args, Subcommand};
+use cli_common::{exit::Exit, output::OutputFormat, replace::write_durably};
+use cli_install::cluster::{
+    host_key::key,
+    protocol::wire::{Answer, BACKUP_STEP, READY, Request},
+    screen::Screen,
+};
+use nix::{
+    errno::Errno,
+    fcntl::{Flock, FlockArg},
+    unistd::geteuid,
+};
+use overlay::exports::host::Netlink;
+use serde::Serialize;
+use tokio::{
+    fs,
+    io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader},
+};
+
+/// Locked by the one `cli cluster` that works on this host.
+const LOCK: &str = "/run/weft-cluster.lock";
+/// How long to wait for an earlier command to end.
+const LOCK_LIMIT: Duration = Duration::from_secs(20);
+
+/// The part of `cli cluster` that runs on a host
+#[derive(Debug, Args)]
+pub struct HostArgs {
+    #[command(subcommand)]
+    command: HostCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum HostCommand {
+    /// Answers requests on standard input
+    Serve {
+        /// Delete this program's file, which was copied here for one command
+        #[arg(long)]
+        temporary: bool,
+    },
+    /// Does what a file of `cli cluster pack` says
+    Unpack {
+        /// The file
+        file: PathBuf,
+        /// Where its requests begin
+        offset: u64,
+    },
+}
+
+/// Runs the command.
+pub async fn run(args: &HostArgs) -> Result<Exit> {
+    let temporary = match &args.command {
+        HostCommand::Serve { temporary } => *temporary,
+        HostCommand::Unpack { .. } => true,
+    };
+    if temporary {
+        std::fs::remove_file(std::env::current_exe()?)?;
+    }
+    ensure!(geteuid().is_root(), "it needs root");
+    match &args.command {
+        HostCommand::Serve { .. } => serve().await,
+        HostCommand::Unpack { file, offset } => unpack::unpack(file, *offset).await,
+    }
+}
+
+async fn serve() -> Result<Exit> {
+    let _lock = lock(Path::new(LOCK), LOCK_LIMIT).await.context(LOCK)?;
+    let mut out = io::stdout();
+    writeln!(out, "{READY}")?;
+    out.flush()?;
+    let mut input = BufReader::new(fs::File::from_std(File::from(io::stdin().as_fd().try_clone_to_owned()?)));
+    let mut line = String::new();
+    let mut answering = reach::Listeners::default();
+    let mut backup = crate::host::store::Backup::default();
+    while input.read_line(&mut line).await? > 0 {
+        let answer = match serde_json::from_str(&line) {
+            Ok(request) => answer(request, &mut input, &mut answering, &mut backup).await,
+            Err(error) => Err(error.into()),
+        };
+        let answer = match answer {
+            Ok(value) => Answer::Done(value),
+            Err(error) => Answer::Failed(format!("{error:#}")),
+        };
+        serde_json::to_writer(&mut out, &answer)?;
+        writeln!(out)?;
+        out.flush()?;
+        line.clear();
+    }
+    Ok(Exit::Success)
+}
+
+/// Takes the lock. Anyone who can open a file can lock it, so only root may open this one. Earlier releases left a world-readable file,
+/// which is replaced once it is free, or after `limit`.
+async fn lock(path: &Path, limit: Duration) -> Result<Flock<File>> {
+    let mut pauses = limit.as_secs();
+    loop {
+        let file = File::options().append(true).create(true).mode(0o600).open(path)?;
+        let is_public = file.metadata()?.mode() & 0o077 != 0;
+        match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
+            // Another command has just replaced it.
+            Ok(lock) if lock.metadata()?.nlink() == 0 => {}
+            Ok(lock) if !is_public => return Ok(lock),
+            Ok(_held) => std::fs::remove_file(path)?,
+            Err((_, Errno::EWOULDBLOCK)) if pauses > 0 => {
+                pauses -= 1;
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+            Err((_, Errno::EWOULDBLOCK)) if is_public => std::fs::remove_file(path)?,
+            Err((_, Errno::EWOULDBLOCK)) => bail!("another `cli cluster` works on this host"),
+            Err((_, error)) => bail!(error),
+        }
+    }
+}
+
+async fn answer(
+    request: Request,
+    input: &mut BufReader<fs::File>,
+    answering: &mut reach::Listeners,
+    backup: &mut crate::host::store::Backup,
+) -> Result<serde_json::Value> {
+    fn json(value: impl Serialize) -> Result<serde_json::Value> {
+        Ok(serde_json::to_value(value)?)
+    }
+    match request {
+        Request::Inspect => json(inspect::facts().await?),
+        Request::Write { path, mode, size } => {
+            // Read the contents first, so that the next request is found even if the write fails.
+            let mut contents = vec![0; usize::try_from(size)?];
+            input.read_exact(&mut contents).await?;
+            json(write_durably(&path, mode, &contents).with_context(|| path.display().to_string())?)
+        }
+        Request::Delete { path } => json(system::remove(&path)?),
+        Request::CompleteInstallation { systemd, sums } => {
+            json(services::complete_installation(systemd, &sums).await?)
+        }
+        Request::Restart { service, limit_s } => {
+            json(services::restart(service, limit_s.map(Duration::from_secs)).await?)
+        }
+        Request::DisableMember => json(services::disable_member().await?),
+        Request::StartBackups => json(services::start_backups(BACKUP_STEP).await?),
+        Request::PutDataAside => json(data::put_data_aside().await?),
+        Request::StageBackup { name, url, token, bump } => {
+            json(data::stage_backup(&name, &url, &token, bump).await?)
+        }
+        Request::UseBackup => json(data::use_backup()?),
+        Request::PutAllAside => json(Box::pin(data::put_all_aside()).await?),
+        Request::Diagnose { endpoints, what } => json(crate::host::store::diagnose(&endpoints, what).await?),
+        Request::KeepRevocations => json(unpack::keep_revocations()?),
+        Request::WaitForStore { endpoints } => json(crate::host::store::wait(endpoints).await?),
+        Request::Key { path } => json(key(&path).with_context(|| path.display().to_string())?),
+        Request::Answer { ports } => json(answering.start(&ports).await),
+        Request::Reach { targets } => json(reach::reach(&targets).await),
+        Request::Tunnel => json(inspect::tunnel(&Netlink::open()?).await),
+        Request::ConfigureDocker { restart, settings } => {
+            json(docker::configure(restart, settings.as_deref()).await?)
+        }
+        Request::StartNames { services } => json(names::start(&services).await?),
+        Request::SetUpNames => json(names::set_up(inspect::facts().await?).await?),
+        Request::WithdrawNames => json(containers::withdraw_names().await?),
+        Request::ReadStore { endpoints } => json(crate::host::store::read(endpoints).await?),
+        Request::ChangeStore { endpoints, change } => {
+            json(crate::host::store::change(endpoints, change).await?)
+        }
+        Request::SaveBackup { endpoints } => json(backup.save(endpoints).await?),
+        Request::KeepBackup { endpoints } => json(crate::host::store::keep_backup(endpoints).await?),
+        Request::OpenBackup { path } => json(backup.open(path)?),
+        Request::ReadBackup => json(backup.next_chunk()?),
+        Request::OpenPorts { firewall, openings } => json(firewall::open(firewall, &openings).await?),
+        Request::ClosePorts => json(firewall::close().await?),
+        Request::Tell { text } => {
+            Screen::new(OutputFormat::Simple).print(&text);
+            json(())
+        }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use std::{
+        fs::Permissions,
+        os::unix::fs::{MetadataExt as _, PermissionsExt as _},
+    };
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_the_owner_can_hold_the_lock() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("lock");
+        for is_held in [false, true] {
+            let public = File::create(&path).unwrap();
+            public.set_permissions(Permissions::from_mode(0o644)).unwrap();
+            let _held = is_held.then(|| Flock::lock(public, FlockArg::LockShared).unwrap());
+            let _own = lock(&path, Duration::ZERO).await.unwrap();
+            assert_eq!(path.metadata().unwrap().mode() & 0o777, 0o600);
+            assert!(lock(&path, Duration::ZERO).await.is_err());
+            std::fs::remove_file(&path).unwrap();
+        }
+    }
+}

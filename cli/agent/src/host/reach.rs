@@ -1,0 +1,193 @@
+//! Probes ports between hosts: one host listens, and the others send. Probes of a VXLAN port look like VXLAN, because some networks drop
+//! only such packets.
+
+use std::{
+    io,
+    net::{Ipv4Addr, SocketAddr},
+    time::Duration,
+};
+
+use cli_install::cluster::{
+    planning::ports,
+    protocol::wire::{Port, Reached, Target},
+};
+use futures_util::future::join_all;
+use nix::sys::socket::{getsockopt, setsockopt, sockopt};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{TcpListener, TcpStream, UdpSocket},
+    task::JoinSet,
+    time::timeout,
+};
+
+/// The timeout for an answer.
+const LIMIT: Duration = Duration::from_millis(700);
+/// How often a datagram is sent: one may be lost, or wait for ARP.
+const ATTEMPTS: u32 = 2;
+/// The timeout for TCP. It allows for one retransmission, which the kernel sends after a second.
+const TCP_LIMIT_MS: u32 = 1400;
+const TCP_LIMIT: Duration = Duration::from_millis(TCP_LIMIT_MS as u64);
+/// The largest probe. The overlay needs no more than Ethernet's MTU.
+const LONGEST: u16 = 1500;
+/// The smallest MTU that IPv4 allows.
+const SHORTEST: u16 = 576;
+/// The smallest MTU that IPv6 allows, which most tunnels carry. Probes grow from here in steps of [`STEP`].
+const SHORT: u16 = 1280;
+const STEP: usize = 10;
+/// An IP header and a UDP header.
+const HEADERS: u16 = 28;
+/// A VXLAN header with VNI 0xffffff, and an Ethernet header with an experimental type and an unused destination.
+const VXLAN: [u8; 22] = [8, 0, 0, 0, 255, 255, 255, 0, 2, 0, 0, 0, 0, 1, 2, 0, 0, 0, 0, 2, 0x88, 0xb5];
+
+/// The listeners that answer other hosts' probes.
+#[derive(Default)]
+pub(super) struct Listeners(JoinSet<()>);
+
+impl Listeners {
+    /// Listens on these ports, and stops listening on all others. Returns the ports that were free.
+    pub(super) async fn start(&mut self, ports: &[Port]) -> Vec<Port> {
+        self.0.shutdown().await;
+        let mut free = Vec::new();
+        for &port in ports {
+            match port {
+                Port::Tcp(number) => {
+                    let Ok(listener) = TcpListener::bind((Ipv4Addr::UNSPECIFIED, number)).await else {
+                        continue;
+                    };
+                    self.0.spawn(async move {
+                        while let Ok((mut stream, _)) = listener.accept().await {
+                            // The end of the connection is the answer.
+                            tokio::spawn(async move { timeout(LIMIT * 8, stream.read(&mut [0])).await });
+                        }
+                    });
+                }
+                Port::Udp(number) => {
+                    let Ok(socket) = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, number)).await else { continue };
+                    self.0.spawn(async move {
+                        let mut packet = [0; 2048];
+                        while let Ok((_, from)) = socket.recv_from(&mut packet).await {
+                            let _ = socket.send_to(&VXLAN, from).await;
+                        }
+                    });
+                }
+            }
+            free.push(port);
+        }
+        free
+    }
+}
+
+/// Probes each of these ports.
+pub(super) async fn reach(targets: &[Target]) -> Vec<Reached> {
+    join_all(targets.iter().map(async |&target| {
+        let lost = Reached { target, arrives: false, longest: None, hangs: false };
+        match target.port {
+            Port::Tcp(port) => match timeout(TCP_LIMIT, TcpStream::connect((target.address, port))).await {
+                Ok(Ok(stream)) => {
+                    let hangs = ports::ALL.contains(&target.port) && hangs(stream).await;
+                    Reached { arrives: true, hangs, ..lost }
+                }
+                _ => lost,
+            },
+            Port::Udp(port) => match datagrams((target.address, port).into()).await {
+                Ok(longest) => Reached { arrives: true, longest, ..lost },
+                Err(_) => lost,
+            },
+        }
+    }))
+    .await
+}
+
+/// Whether a full-sized segment is never acknowledged: an MTU black hole. The kernel sends smaller ones only if a router asks for them.
+async fn hangs(mut stream: TcpStream) -> bool {
+    let sent = async {
+        setsockopt(&stream, sockopt::TcpUserTimeout, &TCP_LIMIT_MS)?;
+        stream.write_all(&vec![0; getsockopt(&stream, sockopt::TcpMaxSeg)? as usize]).await?;
+        stream.read(&mut [0]).await
+    };
+    // Only the kernel's timeout counts. A program that is slow to answer is no black hole.
+    matches!(timeout(TCP_LIMIT + LIMIT, sent).await, Ok(Err(error)) if error.kind() == io::ErrorKind::TimedOut)
+}
+
+/// Probes with the interface's MTU, and if that is lost, with shorter packets. Returns the longest of the shorter ones that arrives, or
+/// `None` if the first did.
+///
+/// # Errors
+/// None arrives.
+async fn datagrams(to: SocketAddr) -> io::Result<Option<u16>> {
+    let first = path_mtu(&socket_to(to).await?)?.min(LONGEST);
+    if datagram(to, first).await.is_ok() {
+        return Ok(None);
+    }
+    let told = path_mtu(&socket_to(to).await?)?;
+    let shorter = [SHORTEST, told].into_iter().chain((SHORT..first).step_by(STEP));
+    let shorter = shorter.filter(|length| *length < first);
+    let sent = join_all(shorter.map(async |length| datagram(to, length).await.map(|()| length))).await;
+    sent.into_iter().flatten().max().map(Some).ok_or(io::ErrorKind::TimedOut.into())
+}
+
+/// Sends a packet of this length until it is answered. Each length has its own socket, so a late answer cannot count for another.
+async fn datagram(to: SocketAddr, length: u16) -> io::Result<()> {
+    let socket = socket_to(to).await?;
+    let mut packet = VXLAN.to_vec();
+    packet.resize(usize::from(length - HEADERS), 0);
+    let mut answer = [0; 64];
+    for _ in 0..ATTEMPTS {
+        // An error may belong to the previous packet: the port was closed, or the packet was too long.
+        if path_mtu(&socket)? >= length
+            && socket.send(&packet).await.is_ok()
+            && let Ok(Ok(len)) = timeout(LIMIT, socket.recv(&mut answer)).await
+            && answer[..len] == VXLAN
+        {
+            return Ok(());
+        }
+    }
+    Err(io::ErrorKind::TimedOut.into())
+}
+
+async fn socket_to(to: SocketAddr) -> io::Result<UdpSocket> {
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?;
+    socket.connect(to).await?;
+    Ok(socket)
+}
+
+/// The kernel's path MTU for this socket, which ICMP messages from routers update.
+fn path_mtu(socket: &UdpSocket) -> io::Result<u16> {
+    Ok(u16::try_from(getsockopt(socket, sockopt::IpMtu)?).unwrap_or(u16::MAX))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn what_another_program_says_is_no_answer() {
+        let other = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let to = other.local_addr().unwrap();
+        tokio::spawn(async move {
+            while let Ok((_, from)) = other.recv_from(&mut [0]).await {
+                other.send_to(b"what?", from).await.unwrap();
+            }
+        });
+        assert!(datagram(to, SHORTEST).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn free_ports_answer_until_others_are_named() {
+        let taken = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let free = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().port();
+        let taken = Port::Tcp(taken.local_addr().unwrap().port());
+        let (tcp, udp) = (Port::Tcp(free), Port::Udp(free));
+        let target = |port| Target { address: Ipv4Addr::LOCALHOST, port };
+        let mut answering = Listeners::default();
+        assert_eq!(answering.start(&[taken, tcp, udp]).await, [tcp, udp]);
+        let reached = reach(&[target(tcp), target(udp)]).await;
+        assert!(
+            reached.iter().all(|reached| reached.arrives && reached.longest.is_none() && !reached.hangs),
+            "{reached:?}"
+        );
+        assert_eq!(answering.start(&[udp]).await, [udp]);
+        assert!(!reach(&[target(tcp)]).await[0].arrives);
+    }
+}

@@ -1,0 +1,95 @@
+//! Completes the installation of the programs on this host, and starts and stops their services.
+
+use std::{fs, os::unix::fs::symlink, path::Path, time::Duration};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use cli_common::replace::write_durably;
+use cli_common::{
+    output::last_line,
+    run::{stdout, try_stdout},
+};
+use cli_install::cluster::{
+    planning::names,
+    protocol::{
+        files::{self, BACKUP_TIMER},
+        wire::{STEP, Service},
+    },
+};
+
+use super::system::{active, last_log_line};
+
+pub(super) async fn systemctl(words: &[&str]) -> Result<()> {
+    stdout(&[&["systemctl"], words].concat(), STEP).await.map(drop)
+}
+
+/// Makes the users, directories and links, and installs the running `cli`. `sums` are those of the programs that were sent.
+pub(super) async fn complete_installation(systemd: u32, sums: &[String]) -> Result<()> {
+    if systemd >= files::SYSTEMD_OF_UNITS {
+        stdout(&["systemd-sysusers", "weft.conf"], STEP).await?;
+        stdout(&["systemd-tmpfiles", "--create", "weft.conf"], STEP).await?;
+    } else {
+        if try_stdout(&["id", "weft-store"]).await.is_none() {
+            let add = [
+                "useradd",
+                "--system",
+                "--user-group",
+                "--no-create-home",
+                "--shell",
+                "/sbin/nologin",
+                "weft-store",
+            ];
+            stdout(&add, STEP).await?;
+        }
+        stdout(&["install", "-d", "-m", "0750", "-g", "weft-store", "/etc/weft/ssl"], STEP).await?;
+    }
+    let link = Path::new("/usr/bin/cli");
+    if !link.exists() {
+        let _ = fs::remove_file(link);
+        symlink("weft-cli", link).context("/usr/bin/cli")?;
+    }
+    // Only hosts with SELinux have it.
+    try_stdout(&["restorecon", "-R", files::PROGRAMS[0], files::PROGRAMS[1], "/etc/weft"]).await;
+    systemctl(&["daemon-reload"]).await?;
+    write_durably(Path::new(files::CLI), 0o755, &fs::read("/proc/self/exe")?).context(files::CLI)?;
+    for (path, sum) in files::PROGRAMS.into_iter().zip(sums) {
+        ensure!(
+            files::sha256(Path::new(path)).context(path)? == *sum,
+            "{path} differs from the program that was sent"
+        );
+    }
+    // These services run `cli`, and restarting them does not affect containers.
+    systemctl(&[&["try-restart"][..], &names::SERVICES].concat()).await
+}
+
+/// Restarts a service, which then also starts at boot. With a `limit`, waits until it is ready.
+pub(super) async fn restart(service: Service, limit: Option<Duration>) -> Result<()> {
+    let name = service.name();
+    systemctl(&["enable", "--quiet", name]).await?;
+    let Some(limit) = limit else { return systemctl(&["restart", "--no-block", name]).await };
+    if let Err(error) = stdout(&["systemctl", "restart", name], limit).await {
+        bail!("{name} does not start: {}", last_log_line(name).await.unwrap_or_else(|| error.to_string()));
+    }
+    Ok(())
+}
+
+pub(super) async fn stop_member() -> Result<()> {
+    let stopped = systemctl(&["stop", "store"]).await;
+    // The unit may be missing.
+    if active(&["store"]).await.is_empty() { Ok(()) } else { stopped }
+}
+
+/// Keeps the member and its backups from starting at the next boot.
+pub(super) async fn disable_member() -> Result<()> {
+    // Earlier releases have no such units.
+    try_stdout(&["systemctl", "disable", "--now", BACKUP_TIMER]).await;
+    try_stdout(&["systemctl", "stop", "weft-backup"]).await;
+    systemctl(&["disable", "--quiet", "store"]).await
+}
+
+/// Turns the daily backups on, and saves one if it is due. Returns why that has failed.
+pub(super) async fn start_backups(limit: Duration) -> Result<Option<String>> {
+    systemctl(&["enable", "--now", BACKUP_TIMER]).await?;
+    let Err(error) = stdout(&["systemctl", "start", "weft-backup"], limit).await else { return Ok(None) };
+    let why = last_log_line("weft-backup").await.unwrap_or_else(|| error.to_string());
+    Ok(Some(last_line(why.trim_start_matches("Error:"))))
+}

@@ -1,0 +1,352 @@
+//! Reads and changes the store for `cli cluster`, with this host's `admin.pem`.
+
+use std::{
+    fs::File,
+    io::{Read as _, Seek as _},
+    net::IpAddr,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result, bail};
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use cli_common::{
+    backup::{backup_file, rotation},
+    hosts,
+    member::{QUESTION, first_answer, range, roster_at},
+    run::{self, Output},
+};
+use cli_install::cluster::protocol::{
+    files,
+    store_wire::{Enforces, Member, StoreChange, StoreState},
+    wire::{Diagnosis, OpenedBackup, STEP},
+};
+use etcd_proto::etcdserverpb::{
+    self as pb, Compare, DeleteRangeRequest, MemberAddRequest, MemberListRequest, MemberRemoveRequest,
+    MemberUpdateRequest, PutRequest, RequestOp, TxnRequest,
+    compare::{CompareResult, CompareTarget, TargetUnion},
+    request_op,
+};
+use futures_util::future::join_all;
+use overlay_api::{
+    config::EtcdApi,
+    keys::{Condition, Keys, search},
+    names::published,
+    wire::{
+        lease::{Lease, LeaseName, LeaseValue, TTL_S, lease_key, leases_dir},
+        mesh::node_report::{NodeReport, reports_dir},
+    },
+};
+use pki::identity::{CertificateIdentity, Revocation};
+use store_client::{ClientError, Config, Node, TlsFiles, v3::Client};
+use time::OffsetDateTime;
+use tokio::time::timeout;
+
+fn client(endpoints: Vec<String>) -> Result<Client> {
+    let [cert, key] = files::certificate("admin");
+    let tls = TlsFiles { ca: Some(files::CA.into()), cert: Some(cert.into()), key: Some(key.into()) };
+    Ok(Client::new(Config { endpoints, tls, dial_timeout: Duration::from_secs(2), ..Config::default() })?)
+}
+
+/// Runs the host's own `cli`, which is of the release of its overlayd.
+pub(super) async fn diagnose(endpoints: &[String], what: Diagnosis) -> Result<Output> {
+    let (words, is_json) = match what {
+        Diagnosis::Health { is_json } => (&["health"][..], is_json),
+        Diagnosis::Mesh { is_json } => (&["ping-mesh"][..], is_json),
+        Diagnosis::IfIsolated => (&["reach", "--if-isolated"][..], false),
+        Diagnosis::StoreLog => {
+            return Ok(Output {
+                stdout: super::system::last_log_line("store").await.unwrap_or_default(),
+                ..Output::default()
+            });
+        }
+    };
+    let settings = files::cli_settings(endpoints.join(",")).map(|(name, value)| format!("{name}={value}"));
+    let mut command = vec!["/usr/bin/env"];
+    command.extend(settings.iter().map(String::as_str));
+    command.extend([&[files::CLI], words, &["-o", if is_json { "json" } else { "simple" }]].concat());
+    run::output(&command, STEP).await
+}
+
+/// Waits as long as it takes until a majority answers.
+pub(super) async fn wait(endpoints: Vec<String>) -> Result<()> {
+    let all = client(endpoints)?;
+    while first_answer(&all, false).await.is_err() {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    Ok(())
+}
+
+/// Saves a backup that stays on this host, and returns its path.
+pub(super) async fn keep_backup(endpoints: Vec<String>) -> Result<PathBuf> {
+    // Only Debian has this directory by default.
+    std::fs::create_dir_all("/var/backups").context("/var/backups")?;
+    // The name is unique: a command holds the host's lock, and takes longer than a second.
+    let file = Path::new("/var/backups").join(files::backup_name(OffsetDateTime::now_utc()));
+    let store = client(endpoints)?;
+    backup_file::save(&file, &store, store.v2()).await.map(|_| file)
+}
+
+/// Asks the store, and each of its members.
+pub(super) async fn read(endpoints: Vec<String>) -> Result<StoreState> {
+    let all = client(endpoints)?;
+    let (has_majority, (store, roster)) = match first_answer(&all, false).await {
+        Ok(answer) => (true, answer),
+        Err(_) => (false, first_answer(&all, true).await?),
+    };
+    let members = store.member_list(MemberListRequest { linearizable: has_majority }).await?.members;
+    let members = join_all(members.into_iter().map(|member| inspect(&store, member, has_majority))).await;
+    let text = |value: &[u8]| String::from_utf8_lossy(value).into_owned();
+    let mut state = StoreState {
+        has_majority,
+        roster: roster.kvs.first().map(|found| text(&found.value)),
+        revision: roster.kvs.first().map_or(0, |found| found.mod_revision),
+        members,
+        ..StoreState::default()
+    };
+    if has_majority {
+        let network = search::find(&store, hosts::NETWORK_PREFIX, EtcdApi::Auto).await?;
+        state.network = or_none(network.keys.get(files::CONFIG_KEY).await)?.and_then(|node| node.value);
+        state.network_before =
+            store.range(range(files::BEFORE_KEY, false)).await?.kvs.first().map(|found| text(&found.value));
+        state.is_network_v2 = state.network.is_some() && matches!(network.keys, Keys::V2(_));
+    }
+    Ok(state)
+}
+
+async fn inspect(store: &Client, member: pb::Member, has_majority: bool) -> Member {
+    let pb::Member { id, name, peer_ur_ls: peer_urls, client_ur_ls: urls, .. } = member;
+    let mut member = Member { id, name, peer_urls, ..Member::default() };
+    let Some(url) = urls.first() else { return member };
+    let status = timeout(QUESTION, store.status(url)).await.ok().and_then(Result::ok);
+    // Another member may answer at that address by now.
+    let Some(status) =
+        status.filter(|status| status.header.as_ref().is_some_and(|header| header.member_id == id))
+    else {
+        return member;
+    };
+    member.is_leader = status.leader == id;
+    member.is_serving = has_majority && roster_at(store, url, false).await.is_ok();
+    member.enforces = match timeout(QUESTION, store.v2().revocations(url)).await {
+        Ok(Ok(Some(list))) if list.demands_certificates => {
+            Enforces::Revocations(list.revoked.iter().filter_map(|one| one.parse().ok()).collect())
+        }
+        Ok(Ok(Some(_))) => Enforces::Nothing,
+        Ok(Ok(None)) => Enforces::TooOld,
+        Ok(Err(_)) | Err(_) => Enforces::Unknown,
+    };
+    member
+}
+
+/// A backup on its way to the admin's machine.
+#[derive(Default)]
+pub(super) struct Backup(Option<File>);
+
+impl Backup {
+    /// The bytes in one answer.
+    const CHUNK: u64 = 1 << 20;
+
+    /// Saves a member's keys. Returns whether a majority confirmed that the member was current.
+    pub(super) async fn save(&mut self, endpoints: Vec<String>) -> Result<bool> {
+        let all = client(endpoints)?;
+        let (is_current, (member, _)) = match first_answer(&all, false).await {
+            Ok(answer) => (true, answer),
+            Err(_) => (false, first_answer(&all, true).await?),
+        };
+        // /tmp may be in memory.
+        let mut file = tempfile::tempfile_in("/var/lib").context("/var/lib")?;
+        backup_file::receive(file.try_clone()?, &member, member.v2(), |_| Ok(())).await?;
+        file.rewind()?;
+        self.0 = Some(file);
+        Ok(is_current)
+    }
+
+    /// Opens a file, or else the newest daily backup that is whole.
+    pub(super) fn open(&mut self, path: Option<PathBuf>) -> Result<OpenedBackup> {
+        let folder = Path::new(rotation::FOLDER);
+        let (path, passed_over) = match path {
+            Some(path) => (folder.join(path), Vec::new()),
+            None => rotation::newest_whole(folder, OffsetDateTime::now_utc())?,
+        };
+        anyhow::ensure!(path.is_file(), "it has no file {}", path.display());
+        self.0 = Some(File::open(&path).with_context(|| path.display().to_string())?);
+        Ok(OpenedBackup { path: path.display().to_string(), passed_over })
+    }
+
+    /// The backup's next bytes as base64, or an empty string at the end.
+    pub(super) fn next_chunk(&mut self) -> Result<String> {
+        let mut chunk = Vec::new();
+        self.0.as_mut().context("no backup was saved")?.take(Self::CHUNK).read_to_end(&mut chunk)?;
+        Ok(BASE64_STANDARD.encode(chunk))
+    }
+}
+
+/// Makes a change. Returns `false` if its condition does not hold.
+pub(super) async fn change(endpoints: Vec<String>, change: StoreChange) -> Result<bool> {
+    let all = client(endpoints)?;
+    let (store, _) = first_answer(&all, false).await.context("the store takes no changes")?;
+    match change {
+        StoreChange::Roster { json, revision } => return put_if(&store, hosts::KEY, json, revision).await,
+        StoreChange::Network { config } => return put_if(&store, files::CONFIG_KEY, config, 0).await,
+        StoreChange::ReplaceNetwork { from, to } => {
+            let keys = search::find(&store, hosts::NETWORK_PREFIX, EtcdApi::Auto).await?.keys;
+            let stored = keys.get(files::CONFIG_KEY).await?.node.unwrap_or_default();
+            if stored.value != Some(from) {
+                return Ok(stored.value == Some(to));
+            }
+            if stored.value.as_ref() != Some(&to) {
+                keys.put(files::CONFIG_KEY, to, None, Condition::Unchanged(stored.modified_index)).await?;
+            }
+        }
+        StoreChange::NetworkBefore { json: Some(json) } => {
+            return put_if(&store, files::BEFORE_KEY, json, 0).await;
+        }
+        StoreChange::NetworkBefore { json: None } => {
+            store
+                .delete_range(DeleteRangeRequest {
+                    key: files::BEFORE_KEY.into(),
+                    ..DeleteRangeRequest::default()
+                })
+                .await?;
+        }
+        StoreChange::AddMember { peer_url } => {
+            if members(&store).await?.iter().any(|member| member.peer_ur_ls.contains(&peer_url)) {
+                return Ok(false);
+            }
+            store.member_add(MemberAddRequest { peer_ur_ls: vec![peer_url], is_learner: false }).await?;
+        }
+        StoreChange::RemoveMember { id } => {
+            if members(&store).await?.iter().all(|member| member.id != id) {
+                return Ok(false);
+            }
+            store.member_remove(MemberRemoveRequest { id }).await?;
+        }
+        StoreChange::MoveMember { from, to } => {
+            let found = members(&store).await?.into_iter().find(|member| member.peer_ur_ls.contains(&from));
+            let Some(member) = found else { return Ok(false) };
+            store.member_update(MemberUpdateRequest { id: member.id, peer_ur_ls: vec![to] }).await?;
+        }
+        StoreChange::MoveLeases { from, to } => move_leases(&store, from, to).await?,
+        StoreChange::Revoke { revocations } => revoke(&store, &revocations).await?,
+        StoreChange::DeleteLeases { address, certificates } => {
+            delete_leases(&store, address, &certificates).await?;
+        }
+    }
+    Ok(true)
+}
+
+async fn members(store: &Client) -> Result<Vec<pb::Member>> {
+    Ok(store.member_list(MemberListRequest { linearizable: true }).await?.members)
+}
+
+/// Writes a key if its modification revision is `revision`. 0 means that the key must not exist.
+async fn put_if(store: &Client, key: &str, value: String, revision: i64) -> Result<bool> {
+    let compare = Compare {
+        result: CompareResult::Equal.into(),
+        target: CompareTarget::Mod.into(),
+        key: key.to_owned().into(),
+        target_union: Some(TargetUnion::ModRevision(revision)),
+        ..Compare::default()
+    };
+    let put = PutRequest { key: key.to_owned().into(), value: value.into(), ..PutRequest::default() };
+    let success = vec![RequestOp { request: Some(request_op::Request::RequestPut(put)) }];
+    Ok(store.txn(TxnRequest { compare: vec![compare], success, failure: Vec::new() }).await?.succeeded)
+}
+
+/// Revokes through a member whose release can do that.
+async fn revoke(store: &Client, revocations: &[Revocation]) -> Result<()> {
+    for url in members(store).await?.into_iter().flat_map(|member| member.client_ur_ls) {
+        if matches!(timeout(QUESTION, store.v2().revocations(&url)).await, Ok(Ok(Some(_)))) {
+            let member = store.with_endpoints(&[url])?;
+            for revocation in revocations {
+                member.v2().revoke(&revocation.to_string()).await?;
+            }
+            return Ok(());
+        }
+    }
+    bail!("no member answers that can revoke certificates")
+}
+
+fn or_none(answer: Result<store_client::Response, ClientError>) -> Result<Option<Node>> {
+    match answer {
+        Ok(answer) => Ok(answer.node),
+        Err(error) if error.is_key_not_found() => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// overlayd takes the lease that has its address. If it has taken another one meanwhile, its containers are there, and the old one goes.
+async fn move_leases(store: &Client, from: IpAddr, to: IpAddr) -> Result<()> {
+    let network = search::find(store, hosts::NETWORK_PREFIX, EtcdApi::Auto).await?;
+    let leases = network.keys.leases(&network.prefix).await?.leases;
+    let has = |lease: &Lease, address| lease.value.lost_address().unwrap_or(lease.value.public_ip) == address;
+    let Some(own) = leases.iter().filter(|lease| has(lease, from)).max_by_key(|lease| lease.modified_index)
+    else {
+        return Ok(());
+    };
+    // overlayd would take any lease with its address, such as one of the address's last owner, and so change its subnet.
+    for other in
+        leases.iter().filter(|lease| lease.name() != own.name() && (has(lease, from) || has(lease, to)))
+    {
+        published::forget_host(store, &network.prefix, &other.name()).await?;
+        network.keys.delete(&lease_key(&network.prefix, other.name()), other.modified_index).await?;
+    }
+    let (key, value) =
+        (lease_key(&network.prefix, own.name()), LeaseValue { public_ip: to, ..own.value.clone() });
+    network
+        .keys
+        .put(&key, value.to_json(), own.ttl_s.map(|_| TTL_S), Condition::Unchanged(own.modified_index))
+        .await?;
+    Ok(())
+}
+
+async fn delete_leases(store: &Client, address: IpAddr, certificates: &[Revocation]) -> Result<()> {
+    let network = search::find(store, hosts::NETWORK_PREFIX, EtcdApi::Auto).await?;
+    let list = async |dir: String| {
+        anyhow::Ok(or_none(network.keys.list(&dir, false).await)?.unwrap_or_default().nodes)
+    };
+    let (leases, reports) =
+        (list(leases_dir(&network.prefix)).await?, list(reports_dir(&network.prefix)).await?);
+    let keys = keys_of_host(&leases, &reports, address, certificates);
+    // First, because only its leases tell which services are the host's.
+    let dir = leases_dir(&network.prefix);
+    for lease in
+        keys.iter().filter_map(|key| LeaseName::parse(key.strip_prefix(&dir)?.trim_start_matches('/')))
+    {
+        published::forget_host(store, &network.prefix, &lease).await?;
+    }
+    for key in keys {
+        match network.keys.delete_all(key).await {
+            Err(error) if !error.is_key_not_found() => return Err(error.into()),
+            Ok(()) | Err(_) => {}
+        }
+    }
+    Ok(())
+}
+
+/// The keys of a host's leases, followed by those of its reports. With an earlier release, overlayd chose its own address, which only its
+/// report shows.
+fn keys_of_host<'a>(
+    leases: &'a [Node],
+    reports: &'a [Node],
+    address: IpAddr,
+    certificates: &[Revocation],
+) -> Vec<&'a str> {
+    let has_certificate = |report: &NodeReport| {
+        let der = report.certificate.as_ref().and_then(|text| BASE64_STANDARD.decode(text).ok());
+        let identity = der.and_then(|der| CertificateIdentity::from_der(&der).ok());
+        identity.is_some_and(|identity| identity.revocations().any(|one| certificates.contains(&one)))
+    };
+    let reports: Vec<(&str, NodeReport)> = reports
+        .iter()
+        .filter_map(|node| Some((node.key.as_str(), serde_json::from_str(node.value.as_ref()?).ok()?)))
+        .filter(|(_, report): &(&str, NodeReport)| report.public_ip == address || has_certificate(report))
+        .collect();
+    let is_its = |node: &&Node| {
+        let lease = node.value.as_ref().and_then(|value| LeaseValue::parse(value).ok());
+        let holder = lease.map(|lease| lease.lost_address().unwrap_or(lease.public_ip));
+        holder == Some(address) || reports.iter().any(|(_, report)| holder == Some(report.public_ip))
+    };
+    let leases = leases.iter().filter(is_its).map(|node| node.key.as_str());
+    leases.chain(reports.iter().map(|(key, _)| *key)).collect()
+}

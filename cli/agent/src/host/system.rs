@@ -1,0 +1,127 @@
+//! Asks systemd and /proc about this host's services, processes and sockets. Also reads and removes files.
+
+use std::{
+    fs, io,
+    net::Ipv4Addr,
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context as _, Result};
+use cli_common::run::{LIMIT, output, try_stdout};
+use cli_install::cluster::protocol::wire::Port;
+use overlay_datapath::kernel::socket_holder::{SocketHolder, of_inode};
+
+pub(super) fn text(path: &str) -> String {
+    fs::read_to_string(path).unwrap_or_default().trim().to_owned()
+}
+
+/// Removes a file, if it is there.
+pub(super) fn remove(path: &str) -> Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error).context(path.to_owned()),
+        _ => Ok(()),
+    }
+}
+
+/// Those of these services that run.
+pub(super) async fn active(services: &[&str]) -> Vec<String> {
+    let command =
+        ["systemctl", "is-active"].iter().chain(services).map(|word| (*word).to_owned()).collect::<Vec<_>>();
+    // It fails if one of them does not run.
+    let states = output(&command, LIMIT).await.unwrap_or_default().stdout;
+    let running =
+        services.iter().zip(states.lines()).filter(|(_, state)| ["active", "activating"].contains(state));
+    running.map(|(service, _)| (*service).to_owned()).collect()
+}
+
+/// The name of the program that listens on this port at one of these addresses. No addresses means any.
+pub(super) fn holder(port: Port, addresses: &[Ipv4Addr]) -> Option<String> {
+    let (files, number, listening) = match port {
+        Port::Tcp(number) => (["tcp", "tcp6"], number, "0A"),
+        Port::Udp(number) => (["udp", "udp6"], number, "07"),
+    };
+    let sockets = files.iter().map(|file| text(&format!("/proc/net/{file}"))).collect::<Vec<_>>().join("\n");
+    let inode = socket_at(&sockets, addresses, number, listening)?;
+    if inode == "0" {
+        return Some("a VXLAN device".to_owned());
+    }
+    match of_inode(inode.parse().ok()?) {
+        SocketHolder::Process { name, .. } => Some(name),
+        SocketHolder::Kernel | SocketHolder::Unknown => None,
+    }
+}
+
+/// The inode of the socket that listens at a port, from a table such as /proc/net/tcp.
+fn socket_at<'a>(table: &'a str, addresses: &[Ipv4Addr], port: u16, listening: &str) -> Option<&'a str> {
+    let end = format!(":{port:04X}");
+    // `::` also parses as 0, and accepts IPv4 unless its program turns that off.
+    let is_among = |address: &str| {
+        let number = u128::from_str_radix(address, 16).ok();
+        addresses.is_empty()
+            || addresses.iter().any(|it| number == Some(u32::from_ne_bytes(it.octets()).into()))
+    };
+    table.lines().find_map(|line| {
+        let mut words = line.split_whitespace();
+        let is_it = words.nth(1)?.strip_suffix(&end).is_some_and(is_among) && words.nth(1)? == listening;
+        is_it.then(|| words.nth(5)).flatten()
+    })
+}
+
+/// A variable in the environment of a service that runs.
+pub(super) async fn variable(service: &str, name: &str) -> Option<String> {
+    value(&fs::read(process(service).await?.join("environ")).ok()?, name)
+}
+
+/// A service's own last log line. systemd's messages about the service give no reason.
+pub(super) async fn last_log_line(service: &str) -> Option<String> {
+    let unit = format!("_SYSTEMD_UNIT={service}.service");
+    let line =
+        try_stdout(&["journalctl", &unit, "--lines=1", "--quiet", "--output=cat", "--no-pager"]).await?;
+    Some(line.trim().to_owned()).filter(|line| !line.is_empty())
+}
+
+/// Whether systemd is restarting a service that failed during its start.
+pub(super) async fn keeps_failing(service: &str) -> bool {
+    let said = try_stdout(&["systemctl", "show", "--property=ActiveState,NRestarts", service]).await;
+    let said = said.unwrap_or_default();
+    let mut restarts = said.lines().filter_map(|line| line.strip_prefix("NRestarts="));
+    said.contains("ActiveState=activating") && restarts.any(|count| count != "0")
+}
+
+/// The directory in /proc of a service that runs.
+pub(super) async fn process(service: &str) -> Option<PathBuf> {
+    let said = try_stdout(&["systemctl", "show", "--property=MainPID", service]).await?;
+    let pid = said.trim().strip_prefix("MainPID=").filter(|pid| *pid != "0")?;
+    Some(Path::new("/proc").join(pid))
+}
+
+/// Whether a link in /proc points to a deleted file.
+pub(super) fn is_deleted(target: &Path) -> bool {
+    target.as_os_str().as_encoded_bytes().ends_with(b" (deleted)")
+}
+
+/// A variable in /proc/PID/environ.
+pub(super) fn value(variables: &[u8], name: &str) -> Option<String> {
+    let mut variables = variables.split(|byte| *byte == 0).map(String::from_utf8_lossy);
+    variables.find_map(|variable| Some(variable.strip_prefix(name)?.strip_prefix('=')?.to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_files_in_proc_are_parsed() {
+        let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n   \
+                     0: 0100007F:094B 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 21931 1 0 100\n   \
+                     1: 3F1FA8C0:094B 411FA8C0:8A2C 01 00000000:00000000 00:00000000 00000000     0        0 21940 1 0 100";
+        assert_eq!(socket_at(table, &[], 2379, "0A"), Some("21931"));
+        assert_eq!(socket_at(table, &[Ipv4Addr::LOCALHOST], 2379, "0A"), Some("21931"));
+        assert_eq!(socket_at(table, &[Ipv4Addr::UNSPECIFIED], 2379, "0A"), None);
+        assert_eq!(socket_at(table, &[], 2380, "0A"), None);
+        assert_eq!(value(b"A=1\0AB=2=3\0", "AB").as_deref(), Some("2=3"));
+        assert!(
+            is_deleted(Path::new("/usr/bin/store (deleted)")) && !is_deleted(Path::new("/usr/bin/store"))
+        );
+    }
+}

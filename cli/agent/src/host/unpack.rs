@@ -1,0 +1,56 @@
+//! Checks this host, and then carries out the requests in a file of `cli cluster pack`.
+
+use std::{io::SeekFrom, path::Path};
+
+use anyhow::{Context as _, Result};
+use cli_common::replace::write_durably;
+use cli_common::{exit::Exit, hosts, output::OutputFormat};
+use cli_install::cluster::{
+    planning::{checks, inspected::InspectedHost},
+    protocol::{files, wire::Request},
+    screen::Screen,
+};
+use tokio::{
+    fs,
+    io::{AsyncBufReadExt as _, AsyncSeekExt as _, BufReader},
+};
+
+use super::{answer, inspect::facts, reach::Listeners, store::Backup};
+
+pub(super) async fn unpack(file: &Path, offset: u64) -> Result<Exit> {
+    let mut file = fs::File::open(file).await.with_context(|| file.display().to_string())?;
+    file.seek(SeekFrom::Start(offset)).await?;
+    let mut input = BufReader::new(file);
+    let mut line = String::new();
+    input.read_line(&mut line).await?;
+    let host = hosts::parse(&line).ok().and_then(|mut hosts| hosts.pop()).context("the file is damaged")?;
+
+    let inspected = InspectedHost { facts: facts().await?, ..InspectedHost::default() };
+    let mut found = checks::hosts(&[(&host, &inspected)]);
+    found.extend(checks::has_address(&host, &inspected));
+    let screen = Screen::new(OutputFormat::Simple);
+    screen.findings(1, &found);
+    if found.iter().any(|finding| finding.is_problem) {
+        screen.print("Nothing was changed. Run the same command again when this is fixed.");
+        return Ok(Exit::Unchanged);
+    }
+    let mut answering = Listeners::default();
+    loop {
+        line.clear();
+        if input.read_line(&mut line).await? == 0 {
+            return Ok(Exit::Success);
+        }
+        let request: Request = serde_json::from_str(&line).context("the file is damaged")?;
+        answer(request, &mut input, &mut answering, &mut Backup::default()).await?;
+    }
+}
+
+/// Only the CRL has what an earlier release revoked.
+pub(super) fn keep_revocations() -> Result<()> {
+    if !Path::new(files::CRL).exists() {
+        return Ok(());
+    }
+    let settings =
+        files::with_variables(&std::fs::read_to_string(files::STORE_ENV)?, "", &files::crl_settings());
+    write_durably(Path::new(files::STORE_ENV), 0o640, settings.as_bytes()).context(files::STORE_ENV)
+}

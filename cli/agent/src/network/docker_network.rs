@@ -1,0 +1,244 @@
+//! What Docker says about its networks and containers, and the requests that make the network `weft` and put containers there. Pure.
+
+use std::{collections::BTreeMap, net::IpAddr};
+
+use anyhow::{Result, bail};
+use cli_install::cluster::protocol::settings::Layout;
+use overlay_api::runtimes::slices::{NAMED_BRIDGE, Slice};
+use overlay_types::{Subnet, number};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::NAME;
+use crate::runtime_api::docker::{Container, Endpoint};
+
+const BRIDGE_OPTION: &str = "com.docker.network.bridge.name";
+const MTU_OPTION: &str = "com.docker.network.driver.mtu";
+const MASQUERADE_OPTION: &str = "com.docker.network.bridge.enable_ip_masquerade";
+/// Where `-p` publishes ports, which dockerd's `--ip` sets for docker0.
+const BINDING_OPTION: &str = "com.docker.network.bridge.host_binding_ipv4";
+/// Marks the ordinary network that the containers get when their host leaves the overlay.
+const OUTSIDE_LABEL: &str = "weft.outside-overlay";
+/// What Docker takes without [`MTU_OPTION`].
+const DEFAULT_MTU: u32 = 1500;
+
+/// A network, as `docker network inspect` prints it.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Network {
+    #[serde(default)]
+    pub(super) id: String,
+    #[serde(default)]
+    pub(super) name: String,
+    #[serde(default)]
+    pub(super) driver: String,
+    labels: Option<BTreeMap<String, String>>,
+    #[serde(rename = "IPAM")]
+    ipam: Ipam,
+    options: Option<BTreeMap<String, String>>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Ipam {
+    config: Option<Vec<Pool>>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Pool {
+    #[serde(default)]
+    subnet: String,
+}
+
+impl Network {
+    fn option(&self, name: &str) -> Option<&str> {
+        self.options.as_ref()?.get(name).map(String::as_str)
+    }
+
+    pub(super) fn subnets(&self) -> Vec<Subnet> {
+        let mut all: Vec<Subnet> =
+            self.ipam.config.iter().flatten().filter_map(|pool| pool.subnet.parse().ok()).collect();
+        all.sort_unstable();
+        all
+    }
+
+    fn mtu(&self) -> u32 {
+        self.option(MTU_OPTION).and_then(|mtu| mtu.parse().ok()).unwrap_or(DEFAULT_MTU)
+    }
+
+    /// Whether we have made it. Another one of the same name is never touched.
+    pub(super) fn is_ours(&self) -> bool {
+        self.option(BRIDGE_OPTION) == Some(NAMED_BRIDGE) || self.is_outside()
+    }
+
+    fn is_outside(&self) -> bool {
+        self.labels.as_ref().is_some_and(|labels| labels.contains_key(OUTSIDE_LABEL))
+    }
+
+    /// An ordinary network in its place, with its addresses moved into `spare`. Fixed ones keep their last bytes.
+    pub(super) fn outside_overlay(&self, spare: Subnet) -> Option<DesiredNetwork> {
+        let own = self.subnets().into_iter().find(|subnet| subnet.base().is_ipv4())?;
+        let moved = Subnet::containing(same_place(own.base(), spare), own.len().max(spare.len()))?;
+        let slices = vec![Slice::new(if self.is_outside() { own } else { moved })?];
+        Some(DesiredNetwork { slices, mtu: self.mtu(), binding: self.binding(), is_outside: true })
+    }
+
+    fn binding(&self) -> Option<IpAddr> {
+        self.option(BINDING_OPTION)?.parse().ok().filter(|address: &IpAddr| !address.is_unspecified())
+    }
+}
+
+/// The network `weft` as it should be.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct DesiredNetwork {
+    pub(super) slices: Vec<Slice>,
+    pub(super) mtu: u32,
+    binding: Option<IpAddr>,
+    is_outside: bool,
+}
+
+impl DesiredNetwork {
+    /// It follows Docker's `default` network. That changes only with a restart of Docker, so running containers are never moved unasked.
+    pub(super) fn new(layout: &Layout, default: &Network) -> Result<Self> {
+        let found = default.subnets();
+        let has = |slice: Option<Subnet>| slice.is_some_and(|slice| found.contains(&slice));
+        if let Some(slice) = layout.ipv4.slices.docker0.filter(|slice| !found.contains(slice)) {
+            let found = found.first().map_or("no address".to_owned(), Subnet::to_string);
+            bail!(
+                "docker0 has {found} instead of {slice}: run `systemctl restart docker`, and the network {NAME} follows"
+            );
+        }
+        let families = layout.families().filter(|family| has(family.slices.docker0));
+        Ok(Self {
+            slices: families.filter_map(|family| family.slices.docker).collect(),
+            mtu: default.mtu(),
+            binding: default.binding(),
+            is_outside: false,
+        })
+    }
+
+    pub(super) fn is(&self, found: &Network) -> bool {
+        found.mtu() == self.mtu
+            && found.subnets().into_iter().eq(self.slices.iter().map(|slice| slice.subnet))
+            && found.binding() == self.binding
+            && found.is_outside() == self.is_outside
+    }
+
+    /// The request that makes it.
+    pub(super) fn create(&self) -> Value {
+        let pool =
+            |it: &Slice| json!({"Subnet": it.subnet, "IPRange": it.automatic, "Gateway": it.gateway()});
+        let mut options = BTreeMap::from([(MTU_OPTION, self.mtu.to_string())]);
+        options.extend(self.binding.map(|address| (BINDING_OPTION, address.to_string())));
+        if !self.is_outside {
+            // overlayd masquerades.
+            options
+                .extend([(BRIDGE_OPTION, NAMED_BRIDGE.to_owned()), (MASQUERADE_OPTION, false.to_string())]);
+        }
+        json!({
+            "Name": NAME,
+            "CheckDuplicate": true,
+            "Driver": "bridge",
+            "EnableIPv6": self.slices.iter().any(|slice| slice.gateway().is_ipv6()),
+            "IPAM": {"Driver": "default", "Config": self.slices.iter().map(pool).collect::<Vec<_>>()},
+            "Options": options,
+            "Labels": BTreeMap::from_iter(self.is_outside.then_some((OUTSIDE_LABEL, ""))),
+        })
+    }
+
+    /// The address that has the same place in this network as `fixed` had in an earlier one.
+    fn same_place(&self, fixed: &str) -> Option<IpAddr> {
+        let fixed: IpAddr = fixed.parse().ok()?;
+        Some(same_place(
+            fixed,
+            self.slices.iter().find(|it| it.gateway().is_ipv4() == fixed.is_ipv4())?.subnet,
+        ))
+    }
+}
+
+/// The address of `subnet` that ends as this one does.
+fn same_place(address: IpAddr, subnet: Subnet) -> IpAddr {
+    let host_bits = number(subnet.last()) - number(subnet.base());
+    subnet.family().address(number(subnet.base()) | (number(address) & host_bits))
+}
+
+/// A container in the network, running or not.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Member {
+    pub(crate) id: String,
+    pub(crate) name: String,
+    endpoint: Endpoint,
+}
+
+impl Member {
+    pub(super) fn of(container: &Container) -> Option<Self> {
+        let endpoint = container.endpoint(NAME)?.clone();
+        Some(Self { id: container.id.as_str().to_owned(), name: container.name().to_owned(), endpoint })
+    }
+
+    /// Whether it is bound to another network than the one with this ID, so that it cannot start.
+    pub(super) fn is_left_behind(&self, id: &str) -> bool {
+        !self.endpoint.network.is_empty() && self.endpoint.network != id
+    }
+
+    /// The request that connects it, with its aliases and fixed addresses.
+    pub(super) fn connect(&self, wanted: &DesiredNetwork) -> Value {
+        let fixed =
+            self.endpoint.fixed.iter().flat_map(|it| [("IPv4Address", &it.ipv4), ("IPv6Address", &it.ipv6)]);
+        let fixed: BTreeMap<_, _> =
+            fixed.filter_map(|(key, old)| Some((key, wanted.same_place(old)?))).collect();
+        json!({"Container": self.id, "EndpointConfig": {"Aliases": self.endpoint.aliases, "IPAMConfig": fixed}})
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use cli_install::cluster::protocol::settings::Settings;
+
+    use super::*;
+
+    fn network(subnet: &str, mtu: &str) -> Network {
+        let printed = json!({"IPAM": {"Config": [{"Subnet": subnet}]}, "Options": {MTU_OPTION: mtu}});
+        serde_json::from_value(printed).unwrap()
+    }
+
+    fn wanted(default: &Network) -> Result<DesiredNetwork> {
+        DesiredNetwork::new(
+            &Layout::new(
+                Settings::parse("WEFT_NETWORK=docker").unwrap(),
+                "FLANNEL_SUBNET=10.1.9.1/24\nFLANNEL_IPV6_SUBNET=fd00::1/64\nFLANNEL_MTU=1450\n",
+            )
+            .unwrap(),
+            default,
+        )
+    }
+
+    #[test]
+    fn the_network_changes_only_when_docker0_has() {
+        let beside = wanted(&network("10.1.9.1/25", "1400")).unwrap();
+        assert!(beside.is(&network("10.1.9.128/25", "1400")), "without IPv6, and with Docker's own MTU");
+        assert!(
+            !beside.is(&network("10.1.9.128/25", "1450")) && !beside.is(&network("10.1.8.128/25", "1400"))
+        );
+        for outdated in ["10.1.9.0/24", "10.1.8.0/25"] {
+            assert!(wanted(&network(outdated, "1450")).unwrap_err().to_string().contains("restart docker"));
+        }
+    }
+
+    #[test]
+    fn a_container_keeps_its_aliases_and_its_place() {
+        let endpoint =
+            json!({"NetworkID": "old", "Aliases": ["--db"], "IPAMConfig": {"IPv4Address": "10.1.8.200"}});
+        let member: Member =
+            serde_json::from_value(json!({"id": "1f", "name": "/db", "endpoint": endpoint})).unwrap();
+        let outside = network("10.1.8.128/25", "1450").outside_overlay("172.18.0.0/16".parse().unwrap());
+        let networks = [wanted(&network("10.1.9.0/25", "1450")).unwrap(), outside.unwrap()];
+        for (network, address) in networks.iter().zip(["10.1.9.200", "172.18.8.200"]) {
+            let wanted = json!({"Aliases": ["--db"], "IPAMConfig": {"IPv4Address": address}});
+            assert_eq!(member.connect(network), json!({"Container": "1f", "EndpointConfig": wanted}));
+        }
+        assert!(member.is_left_behind("new") && !member.is_left_behind("old"));
+    }
+}

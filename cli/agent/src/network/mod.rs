@@ -1,0 +1,190 @@
+//! `cli network`: the named network `weft`, by which Compose projects and podman's containers join the overlay.
+//!
+//! | file | does | pure |
+//! |---|---|---|
+//! | [`settings`] | says which slices of the host's subnet the runtimes get | yes |
+//! | [`docker_network`] | says how Docker's network should be | yes |
+//! | [`docker`], [`podman`] | look at a runtime's network, make it and remove it | |
+//! | [`resolv_conf`] | writes the file by which a container asks overlayd alone | |
+//! | [`keeper`] | does so whenever something has changed | |
+//! | [`compose`] | prints the file that brings a Compose project in | |
+
+mod compose;
+pub(crate) mod docker;
+mod docker_network;
+mod keeper;
+pub(crate) mod podman;
+mod resolv_conf;
+
+use std::{
+    fs,
+    io::{self, Write},
+    path::Path,
+};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use clap::Subcommand;
+use cli_common::{
+    exit::Exit,
+    output::{TextOrJson, print_json, say, with_causes},
+};
+use cli_install::cluster::protocol::settings::{Layout, Settings};
+use nix::unistd::geteuid;
+use overlay::exports::host::Netlink;
+use overlay_api::runtimes::slices::Slice;
+use overlay_types::Subnet;
+use serde_json::json;
+
+pub(crate) use self::keeper::keep_while_on;
+use crate::runtime_api::docker::SOCKET;
+
+/// What users call the network.
+pub(crate) const NAME: &str = "weft";
+/// Where to look if the network is not as it should be.
+const SEE: &str = "see `systemctl status weft-network weft-containers`";
+const SUBNET_ENV: &str = "/run/flannel/subnet.env";
+const DAEMON_JSON: &str = "/etc/docker/daemon.json";
+
+/// The network `weft` of this host, which Compose projects and podman's containers join
+#[derive(Debug, Subcommand)]
+pub enum NetworkCommand {
+    /// Checks the network, and prints which addresses may be given as fixed ones
+    #[command(after_help = "\
+Examples:
+  cli network show
+
+Exit codes: 0 the network is as it should be; 1 it is not; 2 usage")]
+    Show {
+        /// Output format
+        #[arg(short, long, value_enum, default_value = "text", value_name = "FORMAT")]
+        output: TextOrJson,
+    },
+    /// Prints the override file that brings a Compose project into the overlay
+    #[command(after_help = "\
+Examples:
+  cli network compose >compose.weft.yaml
+  docker compose -f compose.yaml -f compose.weft.yaml up -d --no-deps web
+
+It changes no file, and needs neither root nor Docker. The result is the same for all hosts.
+
+Exit codes: 0 printed; 1 the project cannot be read, or cannot join; 2 usage")]
+    Compose(compose::ComposeArgs),
+    /// Makes the network, and makes it again when it is gone or out of date, as weft-network.service has it done
+    #[command(after_help = "Examples:\n  cli network keep")]
+    Keep,
+    /// Removes the network. Docker's containers go on without it, and podman's are stopped
+    #[command(after_help = "Examples:\n  systemctl disable --now weft-network && cli network remove")]
+    Remove,
+    /// Prints variables for Docker's unit
+    #[command(hide = true)]
+    DockerEnv,
+}
+
+pub async fn run(command: &NetworkCommand, out: &mut dyn Write) -> Result<Exit> {
+    let is_allowed = geteuid().is_root() || matches!(command, NetworkCommand::Compose(_));
+    ensure!(is_allowed, "only root sees the runtimes' networks: run it with sudo");
+    match command {
+        NetworkCommand::Show { output } => return show(&read_layout()?, *output, out).await,
+        NetworkCommand::Compose(args) => compose::run(args, out)?,
+        NetworkCommand::Keep => keeper::keep(&Netlink::open()?, Path::new(SOCKET), || true).await,
+        NetworkCommand::Remove => remove(None).await?,
+        NetworkCommand::DockerEnv => out.write_all(docker_variables()?.as_bytes())?,
+    }
+    Ok(Exit::Success)
+}
+
+fn read_layout() -> Result<Layout> {
+    let text = match fs::read_to_string(cli_install::cluster::protocol::settings::FILE) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            bail!(
+                "this host has no network {NAME}, because there is no {}: run `cli cluster up`, or see `cli help compose`",
+                cli_install::cluster::protocol::settings::FILE
+            )
+        }
+        read => read.context(cli_install::cluster::protocol::settings::FILE)?,
+    };
+    Layout::new(Settings::parse(&text)?, &fs::read_to_string(SUBNET_ENV).unwrap_or_default())
+}
+
+/// The variables for Docker's unit. They omit options that `daemon.json` has gained since the settings were written, because dockerd does
+/// not start with a duplicate.
+fn docker_variables() -> Result<String> {
+    let mut layout = read_layout()?;
+    let own = fs::read_to_string(DAEMON_JSON).unwrap_or_default();
+    let own: serde_json::Value = serde_json::from_str(own.trim_start_matches('\u{feff}')).unwrap_or_default();
+    if layout.settings.names.docker && own.get("dns").is_some() {
+        say(format_args!(
+            "{DAEMON_JSON} has \"dns\", so containers do not find those of other hosts by name: see `cli cluster check`"
+        ));
+        layout.settings.names.docker = false;
+    }
+    Ok(layout.docker_variables())
+}
+
+/// A runtime, and the addresses of its network or what is wrong with that.
+type Checked = (&'static str, Result<Vec<Slice>>);
+
+/// Checks the networks, but not that of a Docker that is stopped or not installed yet.
+pub(crate) async fn check_running() -> Result<Vec<Checked>> {
+    check(&read_layout()?, docker::process().is_some()).await
+}
+
+async fn check(layout: &Layout, asks_docker: bool) -> Result<Vec<Checked>> {
+    let mut found = Vec::new();
+    if layout.settings.network.docker && asks_docker {
+        found.push(("Docker", docker::check(layout).await.map(|wanted| wanted.slices)));
+    }
+    if layout.settings.network.podman {
+        found.push(("podman", podman::check(layout, &Netlink::open()?).await.map(|()| layout.podman())));
+    }
+    found.extend(resolv_conf::check(layout.dns()).err().map(|error| ("names", Err(error))));
+    Ok(found)
+}
+
+async fn show(layout: &Layout, format: TextOrJson, out: &mut dyn Write) -> Result<Exit> {
+    let (mut lines, mut networks, mut problems) = (Vec::new(), Vec::new(), Vec::new());
+    for (runtime, found) in check(layout, true).await? {
+        match found {
+            Ok(slices) => {
+                for slice in slices {
+                    let (subnet, automatic, fixed) =
+                        (slice.subnet, slice.automatic_range(), slice.fixed_range());
+                    networks.push(
+                        json!({"runtime": runtime, "subnet": subnet, "automatic": automatic, "fixed": fixed}),
+                    );
+                    let ([first, last], [from, to]) = (automatic, fixed);
+                    lines.push(format!(
+                        "{runtime}: {NAME} has {subnet}: automatic addresses {first} to {last}, fixed ones {from} to {to}"
+                    ));
+                }
+            }
+            Err(error) => {
+                lines.push(format!("{runtime}: {}", with_causes(&error)));
+                problems.extend(lines.last().cloned());
+            }
+        }
+    }
+    match format {
+        TextOrJson::Text => lines.iter().try_for_each(|line| writeln!(out, "{line}"))?,
+        TextOrJson::Json => print_json(out, &json!({"networks": networks, "problems": problems}))?,
+    }
+    Ok(if problems.is_empty() { Exit::Success } else { Exit::Failure })
+}
+
+/// Makes Docker's network as it should be now, if the host is to have it.
+pub(crate) async fn apply_to_docker() -> Result<()> {
+    let layout = read_layout()?;
+    resolv_conf::apply(layout.dns())?;
+    if layout.settings.network.docker { docker::apply(&layout, Path::new(SOCKET)).await } else { Ok(()) }
+}
+
+/// Removes the networks. The service must have ended, or it makes them again. With `spare` addresses, Docker's containers get an ordinary
+/// network of the same name, and keep a `resolv.conf` that works there.
+pub(crate) async fn remove(spare: Option<Subnet>) -> Result<()> {
+    let mut is_mounted = false;
+    if docker::process().is_some() {
+        is_mounted = docker::remove(spare).await.context("Docker")?;
+    }
+    podman::remove(&Netlink::open()?).await.context("podman")?;
+    if is_mounted { resolv_conf::leave_to_docker() } else { resolv_conf::remove() }
+}

@@ -1,0 +1,159 @@
+//! Docker's containers and networks, for the code that changes them.
+
+use std::{collections::BTreeMap, path::Path, time::Duration};
+
+use anyhow::{Context as _, Result};
+use hyper::{Method, StatusCode};
+use overlay_api::containers::engine::{self, ApiVersion, FullId};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde_json::Value;
+
+use super::{Api, ApiError};
+
+/// Docker's usual socket.
+pub(crate) const SOCKET: &str = "/run/docker.sock";
+/// Containers may take long to start and to stop.
+const LIMIT: Duration = Duration::from_secs(120);
+
+pub(crate) struct Docker<'a> {
+    api: Api<'a>,
+    version: ApiVersion,
+}
+
+/// A container, as `docker inspect` prints it. Go writes null for what is empty.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct Container {
+    pub(crate) id: FullId,
+    pub(crate) name: String,
+    pub(crate) state: State,
+    host_config: HostConfig,
+    mounts: Option<Vec<Value>>,
+    network_settings: NetworkSettings,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(crate) struct State {
+    pub(crate) status: String,
+    pub(crate) exit_code: i64,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct HostConfig {
+    auto_remove: bool,
+    port_bindings: Option<BTreeMap<String, Option<Vec<Value>>>>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct NetworkSettings {
+    networks: Option<BTreeMap<String, Endpoint>>,
+}
+
+/// A container's place in a network.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Endpoint {
+    #[serde(rename = "NetworkID")]
+    pub(crate) network: String,
+    #[serde(rename = "IPAddress", default)]
+    address: String,
+    #[serde(rename = "Gateway", default)]
+    pub(crate) gateway: String,
+    #[serde(rename = "Aliases")]
+    pub(crate) aliases: Option<Vec<String>>,
+    #[serde(rename = "IPAMConfig")]
+    pub(crate) fixed: Option<Fixed>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Fixed {
+    #[serde(rename = "IPv4Address", default)]
+    pub(crate) ipv4: String,
+    #[serde(rename = "IPv6Address", default)]
+    pub(crate) ipv6: String,
+}
+
+impl Container {
+    pub(crate) fn name(&self) -> &str {
+        self.name.trim_start_matches('/')
+    }
+
+    pub(crate) fn runs(&self) -> bool {
+        self.state.status == "running" || self.is_paused()
+    }
+
+    pub(crate) fn is_paused(&self) -> bool {
+        self.state.status == "paused"
+    }
+
+    /// Whether Docker deletes it when it stops.
+    pub(crate) fn is_temporary(&self) -> bool {
+        self.host_config.auto_remove
+    }
+
+    pub(crate) fn endpoint(&self, network: &str) -> Option<&Endpoint> {
+        self.network_settings.networks.as_ref()?.get(network)
+    }
+
+    /// The networks in which it has an address.
+    pub(crate) fn networks(&self) -> impl Iterator<Item = &str> {
+        let all = self.network_settings.networks.iter().flatten();
+        all.filter(|(_, endpoint)| !endpoint.address.is_empty()).map(|(name, _)| name.as_str())
+    }
+
+    pub(crate) fn publishes_at(&self, address: &str) -> bool {
+        let ports = self.host_config.port_bindings.iter().flat_map(BTreeMap::values);
+        ports.flatten().flatten().any(|binding| !address.is_empty() && binding["HostIp"] == address)
+    }
+
+    pub(crate) fn mounts(&self, path: &str) -> bool {
+        self.mounts.iter().flatten().any(|mount| mount["Source"] == path)
+    }
+}
+
+impl<'a> Docker<'a> {
+    pub(crate) async fn connect(socket: &'a Path) -> Result<Self> {
+        let api = Api::new(socket);
+        let version = engine::negotiate(&api.get("/version").await?)?;
+        Ok(Self { api, version })
+    }
+
+    /// `path` has only constants and Docker's IDs.
+    pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
+        let json = self.api.get(&format!("/v{}/{path}", self.version)).await?;
+        // Without serde's message, which may quote a container's environment.
+        serde_json::from_slice(&json)
+            .ok()
+            .with_context(|| format!("its answer to GET /{path} cannot be read"))
+    }
+
+    pub(crate) async fn post(&self, path: &str, body: Option<&Value>) -> Result<(), ApiError> {
+        self.api.change(Method::POST, &format!("/v{}/{path}", self.version), body, LIMIT).await
+    }
+
+    pub(crate) async fn delete(&self, path: &str) -> Result<(), ApiError> {
+        self.api.change(Method::DELETE, &format!("/v{}/{path}", self.version), None, LIMIT).await
+    }
+
+    /// `None` if it has been removed.
+    pub(crate) async fn container(&self, id: &FullId) -> Result<Option<Container>> {
+        match self.get(&format!("containers/{}/json", id.as_str())).await {
+            Err(error) if matches!(error.downcast_ref(), Some(ApiError::Refused(StatusCode::NOT_FOUND))) => {
+                Ok(None)
+            }
+            found => found.map(Some),
+        }
+    }
+
+    /// Those that `GET /containers/json` lists with this query.
+    pub(crate) async fn containers(&self, query: &str) -> Result<Vec<Container>> {
+        let listed = self.api.get(&format!("/v{}/containers/json?{query}", self.version)).await?;
+        let mut all = Vec::new();
+        for id in engine::listed(&listed)? {
+            all.extend(self.container(&id).await?);
+        }
+        Ok(all)
+    }
+}

@@ -1,0 +1,174 @@
+//! The HTTP API on the Unix socket of Docker or podman. All of `cli` asks Docker through this.
+//!
+//! [`activation`] keeps a request from starting a stopped Docker, and [`docker`] has the types for changing its containers and networks.
+
+mod activation;
+pub(crate) mod docker;
+
+use std::cell::RefCell;
+use std::io::{self, ErrorKind};
+use std::path::Path;
+use std::time::Duration;
+
+use bytes::Bytes;
+use cli_common::output::to_line;
+use http_body_util::{BodyExt as _, Full, Limited};
+use hyper::body::Incoming;
+use hyper::client::conn::http1::{SendRequest, handshake};
+use hyper::{Method, Request, Response, StatusCode, header};
+use hyper_util::rt::TokioIo;
+use overlay_api::containers::engine::InvalidAnswer;
+use tokio::net::UnixStream;
+use tokio::time::timeout;
+
+use self::activation::Activation;
+
+const PATIENCE: Duration = Duration::from_secs(10);
+/// The list of containers has all their labels.
+const LONGEST_ANSWER: usize = 64 << 20;
+/// So has an event, of one container.
+const LONGEST_LINE: usize = 4 << 20;
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ApiError {
+    #[error("it does not run")]
+    Stopped,
+    #[error("it has closed the connection")]
+    Closed,
+    #[error("no answer within {0:?}")]
+    Silent(Duration),
+    /// With the runtime's own words.
+    #[error("{0}")]
+    NotDone(String),
+    #[error("it answers {0}")]
+    Refused(StatusCode),
+    #[error("its answer is cut off or too long")]
+    Incomplete,
+    #[error(transparent)]
+    Invalid(#[from] InvalidAnswer),
+    #[error(transparent)]
+    Connect(io::Error),
+}
+
+type Connection = SendRequest<Full<Bytes>>;
+
+pub(crate) struct Api<'a> {
+    socket: &'a Path,
+    activation: Activation,
+    /// Connections are used again, because a new one may take a question to systemd.
+    idle: RefCell<Vec<Connection>>,
+}
+
+/// An answer that does not end.
+pub(crate) struct Lines {
+    body: Incoming,
+    unread: Vec<u8>,
+    _connection: Connection,
+}
+
+impl<'a> Api<'a> {
+    pub(crate) fn new(socket: &'a Path) -> Self {
+        Self { socket, activation: Activation::default(), idle: RefCell::default() }
+    }
+
+    pub(crate) async fn get(&self, path: &str) -> Result<Bytes, ApiError> {
+        let ask = async {
+            let (response, connection) = self.request(path).await?;
+            let status = response.status();
+            let body = Limited::new(response.into_body(), LONGEST_ANSWER).collect().await;
+            let body = body.map_err(|_| ApiError::Incomplete)?.to_bytes();
+            self.idle.borrow_mut().push(connection);
+            if status.is_success() { Ok(body) } else { Err(ApiError::Refused(status)) }
+        };
+        timeout(PATIENCE, ask).await.map_err(|_| ApiError::Silent(PATIENCE))?
+    }
+
+    /// Sends a request that is never repeated, and so on a new connection. It is no error if there was nothing to do.
+    async fn change(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&serde_json::Value>,
+        limit: Duration,
+    ) -> Result<(), ApiError> {
+        let request = Request::builder().method(method).uri(path).header(header::HOST, "localhost");
+        let request = request.header(header::CONTENT_TYPE, "application/json");
+        let request = request.body(body.map(ToString::to_string).unwrap_or_default().into());
+        let request = request.expect("paths are made of constants, numbers and checked IDs");
+        let ask = async {
+            let mut connection = self.connect().await?;
+            let response = connection.send_request(request).await.map_err(|_| ApiError::Closed)?;
+            let status = response.status();
+            if status.is_success() || status == StatusCode::NOT_MODIFIED {
+                return Ok(());
+            }
+            let body = Limited::new(response.into_body(), LONGEST_LINE).collect().await;
+            let body = body.map_err(|_| ApiError::Incomplete)?.to_bytes();
+            let told: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
+            Err(told["message"]
+                .as_str()
+                .map_or(ApiError::Refused(status), |it| ApiError::NotDone(to_line(it))))
+        };
+        timeout(limit, ask).await.map_err(|_| ApiError::Silent(limit))?
+    }
+
+    pub(crate) async fn lines(&self, path: &str) -> Result<Lines, ApiError> {
+        let (response, connection) =
+            timeout(PATIENCE, self.request(path)).await.map_err(|_| ApiError::Silent(PATIENCE))??;
+        if !response.status().is_success() {
+            return Err(ApiError::Refused(response.status()));
+        }
+        Ok(Lines { body: response.into_body(), unread: Vec::new(), _connection: connection })
+    }
+
+    async fn request(&self, path: &str) -> Result<(Response<Incoming>, Connection), ApiError> {
+        loop {
+            let idle = self.idle.borrow_mut().pop();
+            let is_new = idle.is_none();
+            let mut connection = match idle {
+                Some(connection) => connection,
+                None => self.connect().await?,
+            };
+            let request = Request::get(path).header(header::HOST, "localhost").body(Full::default());
+            let request = request.expect("paths are made of constants, numbers and checked IDs");
+            if connection.ready().await.is_ok()
+                && let Ok(response) = connection.send_request(request).await
+            {
+                return Ok((response, connection));
+            }
+            if is_new {
+                return Err(ApiError::Closed);
+            }
+        }
+    }
+
+    async fn connect(&self) -> Result<Connection, ApiError> {
+        if self.activation.would_start_docker(self.socket).await {
+            return Err(ApiError::Stopped);
+        }
+        let stream = UnixStream::connect(self.socket).await.map_err(|error| {
+            let is_absent = [ErrorKind::NotFound, ErrorKind::ConnectionRefused].contains(&error.kind());
+            if is_absent { ApiError::Stopped } else { ApiError::Connect(error) }
+        })?;
+        let (connection, driver) = handshake(TokioIo::new(stream)).await.map_err(|_| ApiError::Closed)?;
+        // It ends when the connection is dropped.
+        tokio::spawn(driver);
+        Ok(connection)
+    }
+}
+
+impl Lines {
+    /// The next line. Nothing is lost if this is cancelled.
+    pub(crate) async fn next(&mut self) -> Result<Vec<u8>, ApiError> {
+        loop {
+            if let Some(end) = self.unread.iter().position(|byte| *byte == b'\n') {
+                return Ok(self.unread.drain(..=end).collect());
+            }
+            if self.unread.len() > LONGEST_LINE {
+                return Err(ApiError::Incomplete);
+            }
+            let frame = self.body.frame().await.and_then(Result::ok).ok_or(ApiError::Closed)?;
+            self.unread.extend_from_slice(&frame.into_data().unwrap_or_default());
+        }
+    }
+}

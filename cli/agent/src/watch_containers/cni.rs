@@ -1,0 +1,41 @@
+//! Follows the containers that our CNI plugin has connected, by the files that it keeps of them.
+
+use std::convert::Infallible;
+use std::fs;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use cli_common::output::say;
+use tokio::time::sleep;
+
+use super::Part;
+use crate::flannel_plugin::containers;
+
+const POLL: Duration = Duration::from_millis(200);
+/// After so many polls the files are read even if no directory has changed: a container can end without a call of the plugin.
+const POLLS_BETWEEN_READS: u32 = 10;
+
+pub(super) async fn follow(data_dir: &Path, report: &dyn Fn(Part)) -> Infallible {
+    let mut has_failed = false;
+    loop {
+        let read_at = changed_at(data_dir);
+        let read = containers::connected(data_dir);
+        if let (Err(error), false) = (&read, has_failed) {
+            say(format_args!("the CNI plugin's containers cannot be read: {error}"));
+        }
+        has_failed = read.is_err();
+        report(Part { containers: read.unwrap_or_default(), is_unreachable: has_failed, ..Part::default() });
+        for _ in 0..POLLS_BETWEEN_READS {
+            sleep(POLL).await;
+            if changed_at(data_dir) != read_at {
+                break;
+            }
+        }
+    }
+}
+
+/// When a file was last made, replaced or removed.
+fn changed_at(data_dir: &Path) -> Option<SystemTime> {
+    let networks = fs::read_dir(containers::networks_dir(data_dir)).ok()?;
+    networks.filter_map(|network| network.ok()?.metadata().ok()?.modified().ok()).max()
+}

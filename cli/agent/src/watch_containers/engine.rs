@@ -1,0 +1,293 @@
+//! Follows the containers of Docker or podman.
+//!
+//! It subscribes to events before it lists the containers, so no change falls between the two. An event only says which container to
+//! inspect. Each is inspected by itself, so one that hangs keeps no other from its name.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use cli_common::output::say;
+use futures_util::future::OptionFuture;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use hyper::StatusCode;
+use overlay_api::containers::{
+    Name, Runtime,
+    engine::{self, ApiVersion, FullId, Running},
+};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::Part;
+use crate::{
+    network::podman::FILE as PODMAN_NETWORK,
+    runtime_api::{Api, ApiError, Lines},
+};
+
+/// `{"type":["container","network"]}`
+const EVENTS: &str = "events?filters=%7B%22type%22%3A%5B%22container%22%2C%22network%22%5D%7D";
+/// `{"label":["com.docker.compose.service"]}`, also those that do not run.
+const OF_COMPOSE: &str =
+    "containers/json?all=1&filters=%7B%22label%22%3A%5B%22com.docker.compose.service%22%5D%7D";
+const INSPECTED_AT_ONCE: usize = 4;
+/// Runtimes confirm a subscription a moment before it holds, so the containers are listed again soon.
+const SECOND_LISTING: Duration = Duration::from_secs(2);
+/// Runtimes drop events when they are busy.
+const LATER_LISTINGS: Duration = Duration::from_secs(60);
+/// How often podman's database is checked for a change.
+const DATABASE_POLL: Duration = Duration::from_millis(300);
+const RETRY: Duration = Duration::from_millis(400);
+
+pub(super) async fn follow(runtime: Runtime, socket: &Path, report: &dyn Fn(Part)) -> Infallible {
+    let api = Api::new(socket);
+    let mut follower = Follower {
+        runtime,
+        report,
+        known: BTreeMap::new(),
+        stopping: BTreeMap::new(),
+        services: None,
+        names: BTreeSet::new(),
+        logged: String::new(),
+    };
+    loop {
+        let Err(error) = follower.session(&api).await;
+        // podman runs containers without its socket, so one that has our network is to have that too.
+        let is_off = runtime == Runtime::Podman
+            && matches!(error, ApiError::Stopped)
+            && Path::new(PODMAN_NETWORK).exists();
+        let cure = if is_off { ": run `systemctl enable --now podman.socket`" } else { "" };
+        follower.log(format!("{runtime} at {}: {error}{cure}", socket.display()));
+        // Containers go on without their runtime: podman's always, Docker's with live-restore or when it has crashed.
+        follower.known.retain(|id, running| lives(id, running.pid));
+        follower.report(is_off || !matches!(error, ApiError::Stopped) || !follower.known.is_empty());
+        sleep(RETRY).await;
+    }
+}
+
+/// Whether the process is still the container's. Both runtimes name its control group after the ID.
+fn lives(id: &FullId, pid: u32) -> bool {
+    fs::read_to_string(format!("/proc/{pid}/cgroup")).is_ok_and(|groups| groups.contains(id.as_str()))
+}
+
+struct Follower<'a> {
+    runtime: Runtime,
+    report: &'a dyn Fn(Part),
+    known: BTreeMap<FullId, Running>,
+    /// Those that have been told to stop, each with the process that it had then.
+    stopping: BTreeMap<FullId, u32>,
+    /// One whose containers were removed stays until the next listing.
+    services: Option<BTreeSet<Name>>,
+    /// Those of all containers, in any state. The same holds for them.
+    names: BTreeSet<Name>,
+    logged: String,
+}
+
+impl Follower<'_> {
+    /// Follows the runtime for as long as it answers.
+    async fn session(&mut self, api: &Api<'_>) -> Result<Infallible, ApiError> {
+        let version = engine::negotiate(&api.get("/version").await?)?;
+        let subscription = format!("/v{version}/{EVENTS}");
+        let mut events = Some(api.lines(&subscription).await?);
+        let mut queue = Queue { listed: self.list(api, version).await?, ..Queue::default() };
+        let mut database = Database::of(self.runtime, api, version).await;
+        let mut inspections = FuturesUnordered::new();
+        let (mut listed_at, mut pause) = (Instant::now(), SECOND_LISTING);
+        // A part of the containers is not reported, unless the others take long.
+        let (mut is_complete, mut has_changed) = (false, true);
+        loop {
+            while let Some(id) = queue.start() {
+                inspections.push(inspect(api, version, self.runtime, id));
+            }
+            is_complete |= inspections.is_empty();
+            if is_complete && std::mem::take(&mut has_changed) {
+                self.log(format!(
+                    "following the containers of {}, with version {version} of its API",
+                    self.runtime
+                ));
+                self.report(false);
+            }
+            tokio::select! {
+                Some(line) = OptionFuture::from(events.as_mut().map(Lines::next)) => {
+                    if let Ok(line) = line {
+                        queue.changed.extend(engine::concerned(&line));
+                        for service in engine::created_services(&line) {
+                            has_changed |= self.services.get_or_insert_default().insert(service);
+                        }
+                        has_changed |= self.note_signal(&line);
+                    } else {
+                        // The listing tells whether the runtime has ended. A podman that keeps no events is polled in this way.
+                        (events, pause) = (None, SECOND_LISTING);
+                    }
+                }
+                Some((id, answer)) = inspections.next() => {
+                    queue.started.remove(&id);
+                    has_changed |= self.note(id, answer)?;
+                }
+                () = database.changed(), if !self.known.is_empty() => {
+                    let running = engine::listed(&api.get(&format!("/v{version}/containers/json")).await?)?;
+                    queue.changed.extend(self.known.keys().filter(|id| !running.contains(id)).cloned());
+                }
+                () = sleep_until(listed_at + pause) => {
+                    pause = if events.is_some() { LATER_LISTINGS } else { SECOND_LISTING };
+                    if events.is_none() {
+                        events = Some(api.lines(&subscription).await?);
+                    }
+                    queue.listed = self.list(api, version).await?;
+                    (listed_at, is_complete, has_changed) = (Instant::now(), true, true);
+                }
+            }
+        }
+    }
+
+    /// The containers that run, and those that ran. Also reads the services anew.
+    async fn list(&mut self, api: &Api<'_>, version: ApiVersion) -> Result<BTreeSet<FullId>, ApiError> {
+        self.services = Some(engine::listed_services(&api.get(&format!("/v{version}/{OF_COMPOSE}")).await?)?);
+        // A host may have more stopped containers than its runtime can list in time.
+        if let Ok(all) = api.get(&format!("/v{version}/containers/json?all=1")).await {
+            self.names = engine::listed_names(&all)?;
+        }
+        let listed = engine::listed(&api.get(&format!("/v{version}/containers/json")).await?)?;
+        Ok(listed.into_iter().chain(self.known.keys().cloned()).collect())
+    }
+
+    /// Returns whether the event tells a container to stop. Inspecting it would not show that until it has ended.
+    fn note_signal(&mut self, event: &[u8]) -> bool {
+        let Some((id, signal)) = engine::signalled(event) else { return false };
+        let Some(running) = self.known.get(&id).filter(|it| it.is_stopped_by(signal)) else { return false };
+        self.stopping.insert(id, running.pid);
+        true
+    }
+
+    /// Returns whether the answer changes anything. Fails unless the fault can be that of this container alone.
+    fn note(&mut self, id: FullId, answer: Result<Option<Running>, ApiError>) -> Result<bool, ApiError> {
+        let running = match answer {
+            Ok(running) => running,
+            Err(ApiError::Refused(StatusCode::NOT_FOUND)) => None,
+            Err(error @ (ApiError::Stopped | ApiError::Closed | ApiError::Connect(_))) => return Err(error),
+            Err(error) => {
+                say(format_args!("{} does not describe the container {}: {error}", self.runtime, id.short()));
+                self.known.get(&id).filter(|known| lives(&id, known.pid)).cloned()
+            }
+        };
+        let name = |running: &Running| running.container.own_name();
+        if let Some(now) = running.as_ref().filter(|it| !it.container.is_temporary) {
+            // It may have been renamed.
+            self.known.get(&id).and_then(name).inspect(|before| _ = self.names.remove(before));
+            self.names.extend(name(now));
+        }
+        Ok(match running {
+            Some(running) => self.known.insert(id, running.clone()) != Some(running),
+            None => self.known.remove(&id).is_some(),
+        })
+    }
+
+    fn report(&mut self, is_unreachable: bool) {
+        self.stopping.retain(|id, pid| self.known.get(id).is_some_and(|running| running.pid == *pid));
+        let (mut containers, mut stopped) = (Vec::new(), self.names.clone());
+        for (id, running) in &self.known {
+            let mut container = running.container.clone();
+            if self.stopping.contains_key(id) {
+                container.withdraw();
+            }
+            container.own_name().inspect(|name| _ = stopped.remove(name));
+            containers.push(container);
+        }
+        (self.report)(Part { containers, services: self.services.clone(), stopped, is_unreachable });
+    }
+
+    /// Logs a state unless it is the last one logged.
+    fn log(&mut self, state: String) {
+        if self.logged != state {
+            say(&state);
+            self.logged = state;
+        }
+    }
+}
+
+async fn inspect(
+    api: &Api<'_>,
+    version: ApiVersion,
+    runtime: Runtime,
+    id: FullId,
+) -> (FullId, Result<Option<Running>, ApiError>) {
+    let path = format!("/v{version}/containers/{}/json", id.as_str());
+    let mut answer = api.get(&path).await;
+    // podman fails while it removes the container.
+    if matches!(answer, Err(ApiError::Refused(status)) if status.is_server_error()) {
+        sleep(RETRY).await;
+        answer = api.get(&path).await;
+    }
+    (id, answer.and_then(|json| Ok(engine::inspected(&json, runtime)?)))
+}
+
+/// podman has no event for a container that is told to stop. It only notes that in its database, which reading leaves unchanged.
+struct Database {
+    files: Vec<PathBuf>,
+    modified: Option<SystemTime>,
+    next_poll: Instant,
+}
+
+impl Database {
+    async fn of(runtime: Runtime, api: &Api<'_>, version: ApiVersion) -> Self {
+        let info =
+            if runtime == Runtime::Podman { api.get(&format!("/v{version}/info")).await.ok() } else { None };
+        let files = info.map(|info| engine::podman_database(&info)).unwrap_or_default();
+        Self { files, modified: None, next_poll: Instant::now() }
+    }
+
+    /// Nothing is lost if this is cancelled.
+    async fn changed(&mut self) {
+        while !self.files.is_empty() {
+            sleep_until(self.next_poll).await;
+            self.next_poll = Instant::now() + DATABASE_POLL;
+            let modified =
+                self.files.iter().filter_map(|file| fs::metadata(file).ok()?.modified().ok()).max();
+            if std::mem::replace(&mut self.modified, modified) != modified {
+                return;
+            }
+        }
+        std::future::pending::<()>().await;
+    }
+}
+
+/// The containers to inspect.
+#[derive(Default)]
+struct Queue {
+    /// Those of events, which go first.
+    changed: BTreeSet<FullId>,
+    listed: BTreeSet<FullId>,
+    /// One of these is not inspected again until it is answered, so answers cannot overtake each other.
+    started: BTreeSet<FullId>,
+}
+
+impl Queue {
+    fn start(&mut self) -> Option<FullId> {
+        if self.started.len() >= INSPECTED_AT_ONCE {
+            return None;
+        }
+        let id = self.changed.iter().chain(&self.listed).find(|id| !self.started.contains(id))?.clone();
+        self.changed.remove(&id);
+        self.listed.remove(&id);
+        self.started.insert(id.clone());
+        Some(id)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_container_that_changes_while_it_is_inspected_is_inspected_again_afterwards() {
+        let id = |digit: &str| FullId::try_from(digit.repeat(64)).unwrap();
+        let mut queue =
+            Queue { changed: [id("b")].into(), listed: [id("a"), id("b")].into(), ..Queue::default() };
+        assert_eq!(queue.start(), Some(id("b")));
+        queue.changed.insert(id("b"));
+        assert_eq!([queue.start(), queue.start()], [Some(id("a")), None]);
+        queue.started.remove(&id("b"));
+        assert_eq!([queue.start(), queue.start()], [Some(id("b")), None]);
+    }
+}

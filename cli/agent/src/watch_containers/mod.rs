@@ -1,0 +1,157 @@
+//! `cli watch-containers`: this host's agent. It keeps the list of containers in a file, for overlayd, and the [network `weft`](network).
+//!
+//! It is a separate process because access to a runtime's socket amounts to root. It listens nowhere, and passes on nothing
+//! but [`overlay_api::containers::List`].
+//!
+//! | module | what it does |
+//! |---|---|
+//! | [`engine`] | follows Docker or podman, by events |
+//! | [`cni`] | follows what our CNI plugin has noted |
+
+mod cni;
+mod engine;
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use clap::Args;
+use cli_common::output::say;
+use overlay_api::{
+    config::DEFAULT_CONTAINER_LIST,
+    containers::{Container, List, Name, Runtime, file::Writer},
+};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use crate::{flannel_plugin, network, runtime_api::docker::SOCKET};
+
+/// How long the first list waits for all runtimes. overlayd keeps the list of a process that has just ended for longer.
+const FIRST_LIST: Duration = Duration::from_secs(3);
+/// Changes that follow each other this closely are written together.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// Keeps the list of this host's containers in a file, from which overlayd gives them names
+#[derive(Debug, Args)]
+#[command(after_help = "\
+weft-containers.service runs it. The list counts only while it runs. A runtime that is not there is waited for. \
+While weft-network.service is active, it also keeps the network weft.
+
+Exit codes: 1 the list cannot be written; 2 usage")]
+pub struct WatchContainersArgs {
+    /// File to write, as overlayd's -containers-file
+    #[arg(long, value_name = "FILE", default_value = DEFAULT_CONTAINER_LIST)]
+    list: PathBuf,
+    /// Docker's socket; '' for none
+    #[arg(long, value_name = "SOCKET", default_value = SOCKET)]
+    docker: String,
+    /// podman's socket; '' for none
+    #[arg(long, value_name = "SOCKET", default_value = "/run/podman/podman.sock")]
+    podman: String,
+    /// The dataDir of the CNI plugin; '' for none
+    #[arg(long, value_name = "DIR", default_value = flannel_plugin::DATA_DIR)]
+    cni_state: String,
+}
+
+/// What is known of one runtime.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Part {
+    containers: Vec<Container>,
+    /// `None` until the runtime has listed them.
+    services: Option<BTreeSet<Name>>,
+    /// The names of the containers that do not run.
+    stopped: BTreeSet<Name>,
+    is_unreachable: bool,
+}
+
+/// The runtimes, most authoritative first: podman may also serve Docker's socket, and calls CNI plugins.
+const RUNTIMES: [Runtime; 3] = [Runtime::Podman, Runtime::Docker, Runtime::Cni];
+
+/// A part for each of [`RUNTIMES`], once it is known.
+type Parts = [Option<Part>; RUNTIMES.len()];
+
+/// Runs until the list cannot be written.
+pub async fn run(args: &WatchContainersArgs) -> Result<Infallible> {
+    let failed = || format!("cannot keep the list of containers in {}", args.list.display());
+    let writer = Writer::new(&args.list).with_context(failed)?;
+    let (sender, parts) = watch::channel(Parts::default());
+    let follow = |place: usize, path: &str| {
+        let (sender, path) = (&sender, PathBuf::from(path));
+        let report = move |part: Part| {
+            sender.send_if_modified(|parts| parts[place].replace(part.clone()) != Some(part));
+        };
+        async move { follow(RUNTIMES[place], &path, &report).await }
+    };
+    tokio::select! {
+        never = follow(0, &args.podman) => Ok(never),
+        never = follow(1, &args.docker) => Ok(never),
+        never = follow(2, &args.cni_state) => Ok(never),
+        never = network::keep_while_on(Path::new(&args.docker)) => Ok(never),
+        written = write(writer, parts) => written.with_context(failed),
+    }
+}
+
+async fn follow(runtime: Runtime, path: &Path, report: &dyn Fn(Part)) -> Infallible {
+    if path.as_os_str().is_empty() {
+        report(Part::default());
+        std::future::pending().await
+    } else if runtime == Runtime::Cni {
+        cni::follow(path, report).await
+    } else {
+        engine::follow(runtime, path, report).await
+    }
+}
+
+async fn write(mut writer: Writer, mut parts: watch::Receiver<Parts>) -> Result<Infallible> {
+    let _ = timeout(FIRST_LIST, parts.wait_for(|parts| parts.iter().all(Option::is_some))).await;
+    let mut left_out = 0;
+    loop {
+        let list = merge(&parts.borrow_and_update());
+        writer.write(&list)?;
+        if std::mem::replace(&mut left_out, list.left_out) == 0 && left_out > 0 {
+            say(format_args!(
+                "the list is full with {} containers: the others get no names",
+                list.containers.len()
+            ));
+        }
+        sleep(PAUSE).await;
+        parts.changed().await?;
+    }
+}
+
+fn merge(parts: &Parts) -> List {
+    let mut ids = BTreeSet::new();
+    let all = parts.iter().flatten().flat_map(|part| &part.containers);
+    let containers = all.filter(|container| ids.insert(&container.id)).cloned().collect();
+    let silent = RUNTIMES
+        .into_iter()
+        .zip(parts)
+        .filter(|(_, part)| part.as_ref().is_none_or(|part| part.is_unreachable));
+    let listed = || {
+        RUNTIMES
+            .into_iter()
+            .zip(parts)
+            .filter_map(|(runtime, part)| Some((runtime, part.as_ref()?.services.as_ref()?)))
+    };
+    let list = List::new(containers, silent.map(|(runtime, _)| runtime).collect());
+    List { answered: listed().map(|(runtime, _)| runtime).collect(), ..list }
+        .with_services(listed().flat_map(|(_, services)| services.iter().cloned()))
+        .with_stopped(parts.iter().flatten().flat_map(|part| part.stopped.iter().cloned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_api::containers::Text;
+
+    use super::*;
+
+    #[test]
+    fn a_container_that_two_sources_know_is_listed_once_and_a_silent_runtime_is_named() {
+        let container = |runtime| Container::new(Text::lossy("0123456789ab"), runtime, None, vec![]);
+        let part = |runtime| Some(Part { containers: vec![container(runtime)], ..Part::default() });
+        let list = merge(&[part(Runtime::Podman), None, part(Runtime::Cni)]);
+        assert_eq!(list, List::new(vec![container(Runtime::Podman)], vec![Runtime::Docker]));
+    }
+}

@@ -1,0 +1,86 @@
+//! Receives a backup into a file, and compares the checksum at its end.
+
+use std::fs::{self, File};
+use std::io::{self, BufWriter, Read as _, Write};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, bail};
+use aws_lc_rs::digest::{Context, SHA256};
+use store_client::v3::Client;
+use weft_common::progress::Progress;
+
+use crate::{connect, replace::create_private};
+
+/// Bytes of the checksum, which comes last.
+const SUM_BYTES: usize = 32;
+
+/// Saves a backup. Returns its size in bytes. `v2` has the user for the v2 API, if that requires one.
+pub async fn save(path: &Path, client: &Client, v2: &store_client::Client) -> Result<u64> {
+    let mut part = path.as_os_str().to_owned();
+    part.push(".part");
+    let part = PathBuf::from(part);
+    let file = create_private(&part).with_context(|| format!("cannot write {}", part.display()))?;
+    let saved = receive(file, client, v2, |_| Ok(())).await.and_then(|bytes| {
+        fs::rename(&part, path).with_context(|| format!("cannot write {}", path.display()))?;
+        let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        File::open(dir)
+            .and_then(|dir| dir.sync_all())
+            .with_context(|| format!("cannot sync {}", dir.display()))?;
+        Ok(bytes)
+    });
+    if saved.is_err() {
+        let _ = fs::remove_file(&part);
+    }
+    saved
+}
+
+/// Writes a backup into an open file, and compares its checksum. `make_room` is told its size before anything is written.
+pub async fn receive(
+    file: File,
+    client: &Client,
+    v2: &store_client::Client,
+    make_room: impl FnOnce(u64) -> Result<()>,
+) -> Result<u64> {
+    let (mut make_room, progress) = (Some(make_room), Progress::start("saving the backup"));
+    let mut answers = client.snapshot(v2).await.map_err(|status| failed(status.message()))?;
+    let (mut out, mut sum, mut bytes) = (BufWriter::new(file), Context::new(&SHA256), 0);
+    // The last bytes received: they may be the checksum, or a part of it.
+    let mut end: Vec<u8> = Vec::new();
+    while let Some(answer) = answers.message().await.map_err(|status| failed(status.message()))? {
+        if let Some(make_room) = make_room.take() {
+            let size = answer.remaining_bytes.saturating_add(answer.blob.len() as u64);
+            progress.expect(size);
+            make_room(size)?;
+        }
+        progress.add(answer.blob.len());
+        end.extend_from_slice(&answer.blob);
+        let sure = end.len().saturating_sub(SUM_BYTES);
+        sum.update(&end[..sure]);
+        out.write_all(&end[..sure]).context("cannot write the backup")?;
+        bytes += sure as u64;
+        end.drain(..sure);
+    }
+    if bytes == 0 || sum.finish().as_ref() != end {
+        bail!("the backup arrived incomplete or damaged: run the command again");
+    }
+    out.write_all(&end).and_then(|()| out.flush()).context("cannot write the backup")?;
+    out.get_ref().sync_all().context("cannot write the backup")?;
+    Ok(bytes)
+}
+
+/// Whether a backup's file still ends with its checksum.
+pub(super) fn is_whole(path: &Path) -> io::Result<bool> {
+    let mut file = File::open(path)?;
+    let Some(bytes) = file.metadata()?.len().checked_sub(SUM_BYTES as u64) else { return Ok(false) };
+    let (mut sum, mut data, mut piece) = (Context::new(&SHA256), (&mut file).take(bytes), vec![0; 1 << 20]);
+    while let read @ 1.. = data.read(&mut piece)? {
+        sum.update(&piece[..read]);
+    }
+    let mut end = [0; SUM_BYTES];
+    file.read_exact(&mut end)?;
+    Ok(sum.finish().as_ref() == end)
+}
+
+fn failed(why: &str) -> anyhow::Error {
+    anyhow::anyhow!("the store sent no backup: {why}{}", connect::cure(why))
+}

@@ -1,0 +1,234 @@
+//! `cli backup rotate`: keeps a bounded number of backups in a directory, and notes the newest one in the store.
+
+use std::{
+    fs::{self, DirBuilder, File},
+    os::unix::fs::DirBuilderExt as _,
+    path::{Path, PathBuf},
+    process::Stdio,
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use etcd_proto::etcdserverpb::{PutRequest, RangeRequest};
+use nix::{
+    fcntl::{Flock, FlockArg},
+    sys::statvfs::statvfs,
+};
+use serde::Serialize;
+use store_client::v3::Client;
+use time::{
+    OffsetDateTime, PrimitiveDateTime, format_description::BorrowedFormatItem, macros::format_description,
+};
+use weft_common::host::hostname;
+
+use super::backup_file;
+use crate::{member, output::last_line, replace::create_private, store_binary::run_store};
+
+/// Where `weft-backup.service` keeps its backups.
+pub const FOLDER: &str = "/var/backups/weft";
+/// The key with the [`Newest`] backup. Members read it for `/metrics`. Below it is a key for each host, with that host's newest.
+const KEY: &str = "/weft/backup";
+/// Only files with such names are ever deleted. The time is UTC.
+const NAME: &[BorrowedFormatItem<'_>] =
+    format_description!("store-[year]-[month]-[day]-[hour][minute][second].db");
+const PART: &str = ".store.db.part";
+/// The bytes that stay free. A larger store gets its own size, which it needs to rewrite its files.
+const RESERVE: u64 = 512 << 20;
+/// Reading all keys of a backup takes its size in memory. Beyond this, only its checksum is compared.
+const READ_WHOLE: u64 = 256 << 20;
+
+/// The newest backup of the cluster, or of one host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Newest {
+    /// Seconds since 1970.
+    pub saved_s: i64,
+    /// `HOST:FILE`, as `cli cluster restore` takes it.
+    pub place: String,
+}
+
+impl Newest {
+    pub async fn read(store: &Client) -> Result<Option<Self>> {
+        Ok(Self::read_all(store, member::range(KEY, true)).await?.pop())
+    }
+
+    /// The newest backup of each host that has saved one.
+    pub async fn of_each_host(store: &Client) -> Result<Vec<Self>> {
+        let below = member::range(&format!("{KEY}/"), true);
+        Self::read_all(store, RangeRequest { range_end: format!("{KEY}0").into(), ..below }).await
+    }
+
+    async fn read_all(store: &Client, keys: RangeRequest) -> Result<Vec<Self>> {
+        let answer = tokio::time::timeout(member::QUESTION, store.range(keys)).await??;
+        let parse = |value: &[u8]| {
+            let (saved_s, place) = std::str::from_utf8(value).ok()?.split_once(' ')?;
+            Some(Self { saved_s: saved_s.parse().ok()?, place: place.to_owned() })
+        };
+        Ok(answer.kvs.iter().filter_map(|found| parse(&found.value)).collect())
+    }
+
+    pub fn host(&self) -> &str {
+        self.place.split(':').next().unwrap_or_default()
+    }
+}
+
+/// A backup in the directory.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Saved {
+    unix_s: i64,
+    pub path: PathBuf,
+    bytes: u64,
+}
+
+/// The backups in a directory, the oldest first.
+pub fn list(folder: &Path) -> Result<Vec<Saved>> {
+    let saved = |entry: fs::DirEntry| {
+        let unix_s =
+            PrimitiveDateTime::parse(entry.file_name().to_str()?, NAME).ok()?.assume_utc().unix_timestamp();
+        let bytes = entry.metadata().ok().filter(fs::Metadata::is_file)?.len();
+        Some(Saved { unix_s, path: entry.path(), bytes })
+    };
+    let entries = fs::read_dir(folder).with_context(|| folder.display().to_string())?;
+    let mut all: Vec<Saved> = entries.flatten().filter_map(saved).collect();
+    all.sort();
+    Ok(all)
+}
+
+/// Sorts the backups of a [`list`] so that the best comes last: the newest whole one. Returns whether there is one.
+fn rank(saved: &mut [Saved], now: OffsetDateTime) -> bool {
+    // Those of a clock that was ahead go first, and do not count as new.
+    saved.sort_by_key(|it| it.unix_s <= now.unix_timestamp());
+    // So do damaged ones after the newest whole one, which is the one that must stay.
+    let whole = saved.iter().rposition(|it| backup_file::is_whole(&it.path).unwrap_or(false));
+    saved.rotate_right(whole.map_or(0, |at| saved.len() - 1 - at));
+    whole.is_some()
+}
+
+/// The newest whole backup in a directory, and a line for each later one that says why it is passed over.
+pub fn newest_whole(folder: &Path, now: OffsetDateTime) -> Result<(PathBuf, Vec<String>)> {
+    let mut saved = list(folder).unwrap_or_default();
+    let has_whole = rank(&mut saved, now);
+    let best = saved.pop().with_context(|| format!("it has no backup in {}", folder.display()))?;
+    ensure!(has_whole, "all its backups in {} are damaged: name another host", folder.display());
+    saved.retain(|it| it.unix_s > best.unix_s);
+    let line = |it: &Saved| {
+        let is_ahead = it.unix_s > now.unix_timestamp();
+        let why = if is_ahead { "its time is in the future" } else { "it is damaged" };
+        format!("{} is passed over: {why}", it.path.display())
+    };
+    Ok((best.path, saved.iter().map(line).collect()))
+}
+
+/// How many of the oldest backups must go before one of `size` bytes fits. `None` if it never does: the newest one always stays.
+fn in_the_way(saved: &[Saved], mut free: u64, size: u64) -> Option<usize> {
+    let needed = size.saturating_add(size.max(RESERVE));
+    let mut oldest = saved.iter().take(saved.len().saturating_sub(1));
+    let mut count = 0;
+    while free < needed {
+        free = free.saturating_add(oldest.next()?.bytes);
+        count += 1;
+    }
+    Some(count)
+}
+
+fn delete(old: &[Saved]) -> Result<()> {
+    old.iter().try_for_each(|it| fs::remove_file(&it.path).with_context(|| it.path.display().to_string()))
+}
+
+/// Returns a line that says what was done.
+pub async fn rotate(folder: &Path, keep: usize, min_age: Duration, all: &Client) -> Result<String> {
+    let name = || folder.display().to_string();
+    DirBuilder::new().recursive(true).mode(0o700).create(folder).with_context(name)?;
+    let folder = &folder.canonicalize().with_context(name)?;
+    let lock = Flock::lock(File::open(folder).with_context(name)?, FlockArg::LockExclusiveNonblock);
+    let lock = lock.map_err(|_| anyhow!("another `cli backup rotate` works in {}", name()))?;
+    // An outdated member's keys must not push good backups out.
+    let (store, _) =
+        member::first_answer(all, false).await.context("no majority of the store's members answers")?;
+
+    let now = OffsetDateTime::now_utc();
+    let mut saved = list(folder)?;
+    let has_whole = rank(&mut saved, now);
+    let is_new = |it: &&Saved| {
+        u64::try_from(now.unix_timestamp() - it.unix_s).is_ok_and(|age| age < min_age.as_secs().max(1))
+    };
+    let (newest, done) = if let Some(newest) = saved.last().filter(|_| has_whole).filter(is_new) {
+        (newest.clone(), format!("{} is new enough", newest.path.display()))
+    } else {
+        let (part, path) = (folder.join(PART), folder.join(now.format(NAME)?));
+        let bytes = save(&store, &part, &mut saved).await.inspect_err(|_| drop(fs::remove_file(&part)))?;
+        saved.retain(|it| it.path != path);
+        fs::rename(&part, &path).and_then(|()| lock.sync_all()).with_context(name)?;
+        delete(&saved[..(saved.len() + 1).saturating_sub(keep)])?;
+        let done = format!("Saved {bytes} bytes in {}", path.display());
+        (Saved { unix_s: now.unix_timestamp(), path, bytes }, done)
+    };
+    // Also without a new backup, because a restore takes this key back.
+    let noted = Newest::read(&store).await?;
+    let is_newest =
+        noted.is_none_or(|noted| !(newest.unix_s..=now.unix_timestamp() + 3600).contains(&noted.saved_s));
+    let host = hostname();
+    for key in is_newest.then(|| KEY.to_owned()).into_iter().chain([format!("{KEY}/{host}")]) {
+        let value = format!("{} {host}:{}", newest.unix_s, newest.path.display());
+        let put =
+            store.put(PutRequest { key: key.clone().into(), value: value.into(), ..PutRequest::default() });
+        put.await.with_context(|| format!("{done}, but the store does not take the note in {key}"))?;
+    }
+    Ok(done)
+}
+
+/// Saves and checks a backup in `part`. Deletes the oldest of `saved` if it needs their space.
+async fn save(store: &Client, part: &Path, saved: &mut Vec<Saved>) -> Result<u64> {
+    let file = create_private(part).with_context(|| part.display().to_string())?;
+    let make_room = |size: u64| {
+        let free = statvfs(part).map(|disk| disk.blocks_available() * disk.fragment_size())?;
+        let count = in_the_way(saved, free, size).with_context(|| {
+            let [size, free, reserve] = [size, free, size.max(RESERVE)].map(|bytes| bytes.div_ceil(1 << 20));
+            format!("a backup takes {size} MiB and must leave {reserve} MiB for the store, but only {free} MiB are free: make room on this disk")
+        })?;
+        delete(&saved.drain(..count).collect::<Vec<_>>())
+    };
+    let bytes = backup_file::receive(file, store, store.v2(), make_room).await?;
+    if bytes <= READ_WHOLE {
+        let read = run_store(&["status".into(), "--".into(), part.into()], Stdio::piped())?;
+        ensure!(
+            read.status.success(),
+            "the backup cannot be read: {}",
+            last_line(&String::from_utf8_lossy(&read.stderr))
+        );
+    }
+    Ok(bytes)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use aws_lc_rs::digest::{SHA256, digest};
+    use time::macros::datetime;
+
+    use super::*;
+
+    #[test]
+    fn a_restore_gets_the_newest_whole_backup_and_hears_of_later_ones() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = |year: u16| folder.path().join(format!("store-{year}-01-01-000000.db"));
+        let choose = || newest_whole(folder.path(), datetime!(2025-01-01 0:00 UTC));
+        assert!(choose().unwrap_err().to_string().contains("no backup"));
+        fs::write(file(2022), "cut short").unwrap();
+        assert!(choose().unwrap_err().to_string().contains("are damaged"));
+        for year in [2020, 2021, 2999] {
+            fs::write(file(year), [b"keys", digest(&SHA256, b"keys").as_ref()].concat()).unwrap();
+        }
+        let lines = [(2022, "it is damaged"), (2999, "its time is in the future")]
+            .map(|(year, why)| format!("{} is passed over: {why}", file(year).display()));
+        assert_eq!(choose().unwrap(), (file(2021), lines.into()));
+    }
+
+    #[test]
+    fn old_backups_make_room_but_never_the_newest() {
+        let saved = [0, 1, 2].map(|unix_s| Saved { unix_s, path: PathBuf::new(), bytes: 100 });
+        let gone = [100, 99, 0].map(|more| in_the_way(&saved, RESERVE + more, 100));
+        assert_eq!(gone, [Some(0), Some(1), Some(1)]);
+        assert_eq!([100, 101].map(|less| in_the_way(&saved, RESERVE - less, 100)), [Some(2), None]);
+        assert_eq!(in_the_way(&[], 3 * RESERVE, 2 * RESERVE), None, "a large store needs its size");
+    }
+}

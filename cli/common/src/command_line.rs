@@ -1,0 +1,149 @@
+//! Rewrites a command line into the form that clap parses. etcdctl, cfssl and the other programs that `cli` replaces accept more forms, and
+//! existing guides use them:
+//!
+//! | written | for clap |
+//! |---|---|
+//! | `cfssl gencert`, through a link of that name | `cli pki gencert` |
+//! | `--endpoints URL get /a` | `get --endpoints URL /a` |
+//! | `-initca`, `-profile=www` | `--initca`, `--profile=www` |
+//! | `--prefix=true`, `--prefix=false` | `--prefix`, or nothing |
+
+use std::ffi::{OsStr, OsString};
+use std::path::Path;
+
+use clap::{Arg, ArgAction, Command, Parser};
+
+/// The command that runs when `cli` is called by another program's name. etcdctl needs no entry: its commands have the same names here.
+const LINKS: [(&str, &[&str]); 4] = [
+    ("mk-docker-opts.sh", &["cli", "docker-opts"]),
+    ("cfssl", &["cli", "pki"]),
+    // Scripts run cfssljson again and expect new files.
+    ("cfssljson", &["cli", "pki", "json", "--force"]),
+    ("cfssl-certinfo", &["cli", "pki", "certinfo"]),
+];
+
+/// Rewrites a command line and parses it as `P`.
+///
+/// # Errors
+/// A request for help, or a usage error.
+pub fn parse<P: Parser>(words: &[OsString]) -> Result<P, clap::Error> {
+    P::try_parse_from(for_clap(words, &P::command()))
+}
+
+/// The name that this program was called by.
+pub fn program_name(words: &[OsString]) -> Option<&str> {
+    Path::new(words.first()?).file_name()?.to_str()
+}
+
+/// The command's name in a line that [`for_clap`] has rewritten.
+pub fn command_name(words: &[OsString]) -> Option<&str> {
+    words.iter().skip(1).find_map(|word| word.to_str().filter(|word| !word.starts_with('-')))
+}
+
+/// Reorders and respells the words for clap. If they name no command they stay unchanged, and clap reports the error.
+pub fn for_clap(words: &[OsString], root: &Command) -> Vec<OsString> {
+    let link = LINKS.iter().find(|(name, _)| program_name(words) == Some(name));
+    let words = match link {
+        Some((_, command)) => command.iter().map(OsString::from).chain(words[1..].iter().cloned()).collect(),
+        None => words.to_vec(),
+    };
+    // Options before the command, with their values: `first` may stay there, and `moved` must go after the command.
+    let (mut first, mut moved) = (Vec::new(), Vec::new());
+    let mut at = 1;
+    while let Some(word) = words.get(at).and_then(|word| word.to_str()).filter(|word| word.starts_with('-')) {
+        if ["-", "--", "-h", "--help", "-V", "--version"].contains(&word) {
+            return words;
+        }
+        let has_value = takes_next(word, words.get(at + 1), root);
+        let piece = &words[at..words.len().min(at + 1 + usize::from(has_value))];
+        let is_known = root.get_arguments().any(|arg| is_named(arg, word));
+        if is_known { &mut first } else { &mut moved }.extend_from_slice(piece);
+        at += piece.len();
+    }
+    let mut commands = vec![root];
+    while let Some(inner) = words.get(at).and_then(|word| subcommand(commands[commands.len() - 1], word)) {
+        commands.push(inner);
+        first.push(words[at].clone());
+        at += 1;
+    }
+    if commands.len() == 1 {
+        return words;
+    }
+    let known: Vec<&Arg> = commands.iter().flat_map(|command| command.get_arguments()).collect();
+    let mut is_over = false;
+    let spelled = |word: &OsString| {
+        is_over |= word == "--";
+        if is_over { Some(word.clone()) } else { spelled(word, &known) }
+    };
+    let arguments = first.iter().chain(&moved).chain(&words[at..]).filter_map(spelled);
+    words[..1].iter().cloned().chain(arguments).collect()
+}
+
+/// Whether the next word is this option's value. The command is not known yet, so the options of all commands count.
+fn takes_next(option: &str, next: Option<&OsString>, root: &Command) -> bool {
+    let is_long = option.starts_with("--");
+    let Some(next) = next.filter(|_| !option.contains('=') && (is_long || option.len() == 2)) else {
+        return false;
+    };
+    let mut found = Vec::new();
+    collect(root, option, &mut found);
+    match (found.contains(&true), found.contains(&false)) {
+        (true, false) => true,
+        (false, true) => false,
+        // The option is a switch in some commands, or belongs to the program `store`, so guess from the next word.
+        _ => root.find_subcommand(next).is_none() && !next.as_encoded_bytes().starts_with(b"-"),
+    }
+}
+
+/// Records, for each command that has this option, whether it takes a value there.
+fn collect(command: &Command, option: &str, found: &mut Vec<bool>) {
+    let args = command.get_arguments().filter(|arg| is_named(arg, option));
+    found.extend(args.map(|arg| {
+        matches!(arg.get_action(), ArgAction::Set | ArgAction::Append) && !arg.is_require_equals_set()
+    }));
+    command.get_subcommands().for_each(|command| collect(command, option, found));
+}
+
+/// Whether `option`, with or without a value attached, names `arg`.
+fn is_named(arg: &Arg, option: &str) -> bool {
+    if let Some(long) = option.strip_prefix("--") {
+        let name = long.split('=').next().unwrap_or(long);
+        return arg.get_long() == Some(name) || arg.get_all_aliases().unwrap_or_default().contains(&name);
+    }
+    let short = option.chars().nth(1);
+    let aliases = arg.get_all_short_aliases().unwrap_or_default();
+    short.is_some() && (arg.get_short() == short || aliases.into_iter().any(|alias| Some(alias) == short))
+}
+
+/// The command that a word names. As in etcdctl, an unambiguous prefix is enough.
+fn subcommand<'a>(command: &'a Command, word: &OsStr) -> Option<&'a Command> {
+    command.find_subcommand(word).or_else(|| {
+        let beginning = word.to_str().filter(|text| !text.is_empty())?;
+        let mut begin = command.get_subcommands().filter(|inner| inner.get_name().starts_with(beginning));
+        begin.next().filter(|_| begin.next().is_none())
+    })
+}
+
+/// Respells an option for clap. `None` for a switch that is turned off. Other words stay unchanged.
+fn spelled(word: &OsString, known: &[&Arg]) -> Option<OsString> {
+    let as_is = || Some(word.clone());
+    let Some(text) = word.to_str().filter(|text| text.len() > 1 && text.starts_with('-')) else {
+        return as_is();
+    };
+    let is_known = |option: &str| known.iter().any(|arg| is_named(arg, option));
+    // `-ojson` is -o with its value, and `-rf` are two switches.
+    let with_dash = format!("-{text}");
+    let is_short = |text: &str| {
+        let letter = text.as_bytes()[1];
+        !letter.is_ascii_alphabetic() || matches!(text.as_bytes().get(2), None | Some(b'=')) || is_known(text)
+    };
+    let text =
+        if text.starts_with("--") || is_short(text) && !is_known(&with_dash) { text } else { &with_dash };
+    let (name, value) = text.split_once('=').unwrap_or((text, ""));
+    let is_switch = |arg: &&&Arg| matches!(arg.get_action(), ArgAction::SetTrue) && is_named(arg, name);
+    match weft_common::flags::parse_bool(value).filter(|_| known.iter().any(|arg| is_switch(&arg))) {
+        Some(true) => Some(name.into()),
+        Some(false) => None,
+        None => Some(text.into()),
+    }
+}

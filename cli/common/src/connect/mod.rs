@@ -1,0 +1,404 @@
+//! The options for reaching the store, and the client that is built from them and the environment.
+
+pub mod failover;
+pub mod login;
+pub mod own_cluster;
+
+use std::io::{self, IsTerminal as _};
+use std::time::Duration;
+
+use clap::Args;
+use store_client::{Client, ClientError, Config, Member, TlsFiles, v3};
+use weft_common::url::{is_tls, socket_path};
+
+use crate::output::OutputFormat;
+use login::{Api, GivenLogin};
+
+/// The endpoint if neither an option nor a variable names one.
+const DEFAULT_ENDPOINT: &str = "http://127.0.0.1:2379";
+/// The kernel of a busy host still accepts a connection at once, so a host that is down need not delay a command for long.
+pub const DEFAULT_DIAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// This is longer than the 7 s after which the store itself gives up on a write, so that its verdict arrives.
+pub const DEFAULT_ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+/// If a member hangs in the middle of a command, this leaves time for the others.
+const DEFAULT_TOTAL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How to reach the store. A flag takes precedence over a `WEFT_` variable, and that over etcdctl's `ETCDCTL_`
+/// variable.
+#[derive(Debug, Clone, Default, Args)]
+#[command(next_help_heading = "Store options")]
+#[expect(clippy::doc_markdown, reason = "these are help texts, and backticks would be shown")]
+pub struct StoreArgs {
+    /// Client URLs of the store, separated by commas [env: WEFT_ENDPOINTS, ETCDCTL_ENDPOINTS] [default:
+    /// http://127.0.0.1:2379]
+    #[arg(long, global = true, value_name = "URLS", value_delimiter = ',')]
+    #[arg(aliases = ["endpoint", "peers"], short_alias = 'C')]
+    pub endpoints: Vec<String>,
+    /// File with the CA that signed the store's certificates [env: WEFT_CA_FILE, ETCDCTL_CA_FILE] [default: the
+    /// system's]
+    #[arg(long, global = true, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
+    pub ca_file: Option<String>,
+    /// File with this client's certificate [env: WEFT_CERT_FILE, ETCDCTL_CERT_FILE]
+    #[arg(long, global = true, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
+    pub cert_file: Option<String>,
+    /// File with the private key of that certificate [env: WEFT_KEY_FILE, ETCDCTL_KEY_FILE]
+    #[arg(long, global = true, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
+    pub key_file: Option<String>,
+    /// User name and password, if the store requires users [env: WEFT_USERNAME, ETCDCTL_USERNAME, ETCDCTL_USER; the
+    /// password alone: WEFT_PASSWORD, ETCDCTL_PASSWORD]
+    #[arg(long, short, alias = "user", global = true, value_name = "NAME[:PASSWORD]")]
+    pub username: Option<String>,
+    /// How long to wait for one endpoint, such as 2s or 500ms [default: 2s to connect, 10s for its answer]
+    #[arg(long, global = true, value_name = "DURATION", value_parser = duration)]
+    pub timeout: Option<Duration>,
+    /// How long the whole command may take, except watch and ping-mesh [default: 30s, and 10s for the report of a host]
+    #[arg(long, global = true, value_name = "DURATION", value_parser = duration)]
+    pub total_timeout: Option<Duration>,
+    /// Output format
+    #[arg(long, short, global = true, value_enum, default_value_t, value_name = "FORMAT")]
+    pub output: OutputFormat,
+    /// Use the given endpoints, not those that the members advertise
+    #[arg(long, global = true)]
+    pub no_sync: bool,
+    /// Show each request as a curl command on stderr
+    #[arg(long, global = true)]
+    pub debug: bool,
+}
+
+/// A duration in Go's notation, as etcdctl takes it. With zero every request would time out.
+pub fn duration(text: &str) -> anyhow::Result<Duration> {
+    let span = pki::duration::parse(text)?;
+    anyhow::ensure!(!span.is_zero(), "must be longer than zero");
+    Ok(span)
+}
+
+/// Why no client for the store could be made.
+#[derive(Debug, thiserror::Error)]
+pub enum ConnectError {
+    /// An option or a file is wrong; the text names it.
+    #[error("{0}")]
+    Settings(String),
+    /// No endpoint has returned the list of members.
+    #[error("{}{}", .0, cure(&.0.to_string()))]
+    Sync(#[from] ClientError),
+}
+
+/// A line of advice to print below a client's error. The error's own text is etcdctl's, and names no fix.
+pub fn cure(error: &str) -> &'static str {
+    if error.contains("dial tcp 127.0.0.1:2379: ") && !error.contains("error #1: ") {
+        if own_cluster::needs_root() {
+            "\nRun this as root, who may read in /etc/weft where the store of this host's cluster is"
+        } else {
+            "\nIf the store is on other machines, name it with --endpoints or WEFT_ENDPOINTS"
+        }
+    } else if error.contains("timed out waiting for the answer") {
+        "\n`cli health` shows whether too many members are missing"
+    } else if error.ends_with("connect: connection refused") {
+        "\nNo store is running there: `systemctl status store` on its hosts says why"
+    } else if error.contains("dial unix ") && error.ends_with("no such file or directory") {
+        "\nNo store is running there, or its --listen-client-urls names another path"
+    } else if error.contains("dial unix ") && error.ends_with("permission denied") {
+        "\nRun this as root, or as the store's user"
+    } else if error.contains("TLS: wrong CA: ") {
+        "\nName the file of the store's CA with --ca-file or WEFT_CA_FILE"
+    } else if error.contains("none was given") {
+        "\nName your certificate with --cert-file and --key-file, or WEFT_CERT_FILE and WEFT_KEY_FILE"
+    } else if error.contains("HTTP request to an HTTPS server") {
+        "\nWrite https:// in --endpoints or WEFT_ENDPOINTS"
+    } else {
+        ""
+    }
+}
+
+/// The client's configuration from flags, environment and defaults, in this order. Pure: the environment is
+/// passed in.
+pub fn settings(args: &StoreArgs, env: &dyn Fn(&str) -> Option<String>) -> Result<Config, ConnectError> {
+    let var = |names: &[&str]| names.iter().find_map(|name| env(name).filter(|value| !value.is_empty()));
+    let flag_or = |flag: &Option<String>, name: &str| {
+        flag.clone().or_else(|| var(&[&format!("WEFT_{name}"), &format!("ETCDCTL_{name}")]))
+    };
+    let mut endpoints = args.endpoints.clone();
+    if endpoints.is_empty() {
+        let names = ["WEFT_ENDPOINTS", "ETCDCTL_ENDPOINTS", "ETCDCTL_ENDPOINT", "ETCDCTL_PEERS"];
+        let list = var(&names).unwrap_or_else(|| DEFAULT_ENDPOINT.to_owned());
+        endpoints = list.split(',').map(|url| url.trim().to_owned()).filter(|url| !url.is_empty()).collect();
+    }
+    let (username, password) = match GivenLogin::new(args.username.as_ref(), None, Api::V2, env) {
+        GivenLogin::Nobody => (None, None),
+        GivenLogin::Known(name, password) => (Some(name), Some(password)),
+        GivenLogin::WithoutPassword(name) => {
+            return Err(ConnectError::Settings(format!(
+                "--username {name}: no password: write {name}:PASSWORD, or set WEFT_PASSWORD"
+            )));
+        }
+    };
+    // Environment files for etcdctl 3, such as kubespray's, use other names for these variables.
+    let file = |flag, name, newer| flag_or(flag, name).or_else(|| var(&[newer])).map(Into::into);
+    Ok(Config {
+        endpoints,
+        tls: TlsFiles {
+            ca: file(&args.ca_file, "CA_FILE", "ETCDCTL_CACERT"),
+            cert: file(&args.cert_file, "CERT_FILE", "ETCDCTL_CERT"),
+            key: file(&args.key_file, "KEY_FILE", "ETCDCTL_KEY"),
+        },
+        username,
+        password,
+        dial_timeout: args.timeout.unwrap_or(DEFAULT_DIAL_TIMEOUT),
+        request_timeout: Some(answer_timeout(args)),
+    })
+}
+
+/// [`settings`] with this process's environment, completed from the files of `cli cluster`.
+pub fn settings_here(args: &StoreArgs) -> Result<Config, ConnectError> {
+    let has_files = args.ca_file.is_some() && args.cert_file.is_some();
+    settings(args, &own_cluster::environment(&args.endpoints, has_files))
+}
+
+/// etcdctl's prompt for a password.
+pub const PASSWORD: &str = "Password: ";
+
+/// Asks for a password, as etcdctl does if a user is named without one. `None` if there is no terminal. Call it before the command's
+/// timeout starts.
+///
+/// # Errors
+/// The password cannot be read.
+pub fn ask_password(prompt: &str) -> io::Result<Option<String>> {
+    if !io::stdin().is_terminal() {
+        return Ok(None);
+    }
+    let told = |error: io::Error| io::Error::new(error.kind(), format!("cannot read the password: {error}"));
+    rpassword::prompt_password(prompt).map(Some).map_err(told)
+}
+
+/// Completes the options with a password that is [asked for](ask_password), if one is missing.
+///
+/// # Errors
+/// The password cannot be read.
+pub fn ask_missing_password(args: &mut StoreArgs, prompt: &str) -> io::Result<()> {
+    let login = GivenLogin::new(args.username.as_ref(), None, Api::V2, &|name| std::env::var(name).ok());
+    if let GivenLogin::WithoutPassword(name) = login
+        && let Some(password) = ask_password(prompt)?
+    {
+        args.username = Some(format!("{name}:{password}"));
+    }
+    Ok(())
+}
+
+/// A client of both APIs for the given endpoints.
+pub fn store(args: &StoreArgs) -> Result<v3::Client, ConnectError> {
+    let config = settings_here(args)?;
+    v3::Client::new(config).map_err(|error| match &error {
+        ClientError::Config { field, .. } => ConnectError::Settings(format!("{}: {error}", flag_of(field))),
+        ClientError::Api { .. }
+        | ClientError::Rpc { .. }
+        | ClientError::WentBack { .. }
+        | ClientError::Unavailable { .. }
+        | ClientError::Unanswered { .. }
+        | ClientError::Http { .. }
+        | ClientError::Decode { .. } => ConnectError::Sync(error),
+    })
+}
+
+/// The v2 client of [`synced_store`].
+pub async fn synced_client(args: &StoreArgs) -> Result<Client, ConnectError> {
+    Ok(synced_store(args).await?.v2().clone())
+}
+
+/// A client for the URLs that the members advertise, as in etcdctl; with `--no-sync` or Unix sockets, for the given endpoints.
+///
+/// If the members advertise `https` to a client of `http` endpoints without a CA file, the given endpoints are used.
+/// etcdctl fails there.
+pub async fn synced_store(args: &StoreArgs) -> Result<v3::Client, ConnectError> {
+    let given = store(args)?;
+    // A store on a Unix socket often advertises a URL where nothing listens, or a path relative to its own directory.
+    if args.no_sync || given.endpoints().iter().all(|url| is_socket(url)) {
+        return Ok(given);
+    }
+    tracing::debug!("start to sync cluster using endpoints({})", given.endpoints().join(","));
+    let listing = failover::list_members(&given).await?;
+    let synced = match given.with_endpoints(&advertised(&listing.members, &given.endpoints())) {
+        Ok(synced) => synced,
+        Err(error) => {
+            tracing::debug!("using the given endpoints instead of the advertised URLs: {error}");
+            given
+        }
+    };
+    tracing::debug!("got endpoints({}) after sync", synced.endpoints().join(","));
+    if let Some(preferring) = listing.prefer_in(&synced) {
+        return Ok(preferring);
+    }
+    // The member that has answered advertises another URL. If none of these answers, the command's own request reports that.
+    let listing =
+        if synced.endpoints().len() > 1 { failover::list_members(&synced).await.ok() } else { None };
+    Ok(listing.and_then(|listing| listing.prefer_in(&synced)).unwrap_or(synced))
+}
+
+fn advertised(members: &[Member], given: &[String]) -> Vec<String> {
+    let urls = members.iter().flat_map(|member| member.client_urls.iter().cloned());
+    urls.filter(|url| why_not_used(url, given).is_none()).collect()
+}
+
+/// Whether a URL names a Unix socket.
+pub fn is_socket(url: &str) -> bool {
+    socket_path(url).is_some()
+}
+
+/// Why a URL that a member advertises is not used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UnusableUrl {
+    /// It has no TLS, and all endpoints that the user has given have it.
+    Plain,
+    /// It is a Unix socket, and the user has given none. The member may be on another host, and the path may lead to another program here.
+    Socket,
+}
+
+/// Why a URL that a member advertises must not be used; `None` if it may.
+pub fn why_not_used(url: &str, given: &[String]) -> Option<UnusableUrl> {
+    if is_socket(url) && !given.iter().any(|url| is_socket(url)) {
+        return Some(UnusableUrl::Socket);
+    }
+    (!is_tls(url) && given.iter().all(|url| is_tls(url))).then_some(UnusableUrl::Plain)
+}
+
+/// How long the whole command may take.
+pub fn total_timeout(args: &StoreArgs) -> Duration {
+    args.total_timeout.unwrap_or(DEFAULT_TOTAL_TIMEOUT)
+}
+
+/// How long one member may take to answer. With a short `--total-timeout` the default shrinks, which leaves time for another member.
+pub fn answer_timeout(args: &StoreArgs) -> Duration {
+    args.timeout.unwrap_or((total_timeout(args) / 3).clamp(DEFAULT_DIAL_TIMEOUT, DEFAULT_ANSWER_TIMEOUT))
+}
+
+/// How long to wait for a host's report, or for the Kubernetes API. A host that has lost power delays a command by this time, so the
+/// default is shorter than that of [`total_timeout`].
+pub fn report_timeout(args: &StoreArgs) -> Duration {
+    args.total_timeout.unwrap_or(DEFAULT_ANSWER_TIMEOUT)
+}
+
+/// The flag that sets a field of the client's configuration.
+fn flag_of(field: &str) -> &'static str {
+    match field {
+        "tls.ca" => "--ca-file",
+        "tls.cert" => "--cert-file",
+        "tls.key" => "--key-file",
+        "username" => "--username",
+        _ => "--endpoints",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests")]
+    use super::*;
+
+    fn with(args: &StoreArgs, env: &[(&str, &str)]) -> Result<Config, ConnectError> {
+        settings(args, &|name| env.iter().find(|(key, _)| *key == name).map(|(_, value)| (*value).to_owned()))
+    }
+
+    #[test]
+    fn an_advertised_socket_is_used_only_beside_a_given_one() {
+        for (url, given, why) in [
+            ("unix:///a", "http://h:1", Some(UnusableUrl::Socket)),
+            ("unixs:///a", "https://h:1", Some(UnusableUrl::Socket)),
+            ("unix:///a", "unix:///b", None),
+            ("http://h:1", "unixs:///b", Some(UnusableUrl::Plain)),
+        ] {
+            assert_eq!(why_not_used(url, &[given.to_owned()]), why, "{url} {given}");
+        }
+    }
+
+    #[test]
+    fn the_default_is_one_plain_endpoint() {
+        let config = with(&StoreArgs::default(), &[]).unwrap();
+        assert_eq!(config.endpoints, [DEFAULT_ENDPOINT]);
+        assert_eq!(config.tls, TlsFiles::default());
+        assert_eq!(config.request_timeout, Some(DEFAULT_ANSWER_TIMEOUT));
+    }
+
+    #[test]
+    fn a_short_total_timeout_leaves_time_for_another_member() {
+        for (total_s, answer_s) in [(1, 2), (5, 2), (15, 5), (600, 10)] {
+            let args =
+                StoreArgs { total_timeout: Some(Duration::from_secs(total_s)), ..StoreArgs::default() };
+            assert_eq!(answer_timeout(&args), Duration::from_secs(answer_s), "{total_s} s in total");
+        }
+    }
+
+    #[test]
+    fn a_flag_wins_over_weft_and_that_over_etcdctl() {
+        let env = [("ETCDCTL_CA_FILE", "etcd.pem"), ("ETCDCTL_ENDPOINTS", "http://a:1, http://b:2")];
+        let mut args = StoreArgs::default();
+        let config = with(&args, &env).unwrap();
+        assert_eq!(
+            (config.endpoints, config.tls.ca),
+            (vec!["http://a:1".into(), "http://b:2".into()], Some("etcd.pem".into()))
+        );
+        let env = [env[0], env[1], ("WEFT_CA_FILE", "weft.pem"), ("WEFT_ENDPOINTS", "http://c:3")];
+        let config = with(&args, &env).unwrap();
+        assert_eq!((config.endpoints, config.tls.ca), (vec!["http://c:3".into()], Some("weft.pem".into())));
+        args.ca_file = Some("flag.pem".into());
+        args.endpoints = vec!["http://d:4".into()];
+        let config = with(&args, &env).unwrap();
+        assert_eq!((config.endpoints, config.tls.ca), (vec!["http://d:4".into()], Some("flag.pem".into())));
+    }
+
+    #[test]
+    fn the_files_of_etcdctl_3_will_do() {
+        let env = [("ETCDCTL_CACERT", "ca"), ("ETCDCTL_CERT", "cert"), ("ETCDCTL_KEY", "key")];
+        let files = TlsFiles { ca: Some("ca".into()), cert: Some("cert".into()), key: Some("key".into()) };
+        assert_eq!(with(&StoreArgs::default(), &env).unwrap().tls, files);
+        let both = [env[0], ("ETCDCTL_CA_FILE", "older")];
+        assert_eq!(with(&StoreArgs::default(), &both).unwrap().tls.ca, Some("older".into()));
+    }
+
+    #[test]
+    fn a_password_comes_with_the_name_or_from_its_variable() {
+        let args = StoreArgs { username: Some("root:a:b".into()), ..StoreArgs::default() };
+        let config = with(&args, &[]).unwrap();
+        assert_eq!((config.username.as_deref(), config.password.as_deref()), (Some("root"), Some("a:b")));
+        let args = StoreArgs { username: Some("root".into()), ..StoreArgs::default() };
+        assert_eq!(with(&args, &[("WEFT_PASSWORD", "x")]).unwrap().password.as_deref(), Some("x"));
+        let error = with(&args, &[]).unwrap_err().to_string();
+        assert!(error.contains("WEFT_PASSWORD") && error.contains("root:PASSWORD"), "{error}");
+    }
+
+    #[test]
+    fn who_names_no_endpoint_is_told_how() {
+        let refused = |endpoint: &str| {
+            let why = format!("dial tcp {endpoint}: connect: connection refused");
+            ClientError::Unavailable { attempts: vec![(format!("http://{endpoint}"), why)] }
+        };
+        let told = |endpoint| ConnectError::Sync(refused(endpoint)).to_string();
+        assert!(told("127.0.0.1:2379").ends_with("name it with --endpoints or WEFT_ENDPOINTS"));
+        assert!(told("10.0.0.1:2379").ends_with("`systemctl status store` on its hosts says why"));
+    }
+
+    #[test]
+    fn who_was_given_https_follows_nothing_else() {
+        let urls = ["https://a:1".to_owned(), "http://a:2".to_owned()];
+        let members = [Member { client_urls: urls.to_vec(), ..Member::default() }];
+        assert_eq!(advertised(&members, &["https://b:1".to_owned()]), urls[..1]);
+        assert_eq!(advertised(&members, &["http://b:1".to_owned()]), urls);
+    }
+
+    #[test]
+    fn settings_errors_name_the_flag() {
+        for (args, flag, says) in [
+            (
+                StoreArgs { endpoints: vec!["127.0.0.1:1".into()], ..StoreArgs::default() },
+                "--endpoints",
+                "127.0.0.1:1",
+            ),
+            (
+                StoreArgs { ca_file: Some("/no/such.pem".into()), ..StoreArgs::default() },
+                "--ca-file",
+                "/no/such.pem",
+            ),
+            (StoreArgs { cert_file: Some("c.pem".into()), ..StoreArgs::default() }, "--key-file", "c.pem"),
+        ] {
+            let error = store(&args).unwrap_err().to_string();
+            assert!(error.starts_with(flag) && error.contains(says), "{error}");
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! Logs in from the admin's machine: `weft.hosts` locates the store, and the CA's key signs a certificate for this one command. That
+//! certificate and its key exist only in memory, so there is nothing to keep, renew or lose.
+
+#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+
+use std::{
+    fs::{self, File},
+    io::Write as _,
+    os::fd::AsRawFd as _,
+    path::Path,
+    sync::OnceLock,
+    thread,
+    time::SystemTime,
+};
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use futures_util::future::select_ok;
+use pki::{
+    cluster::{self, ClusterSpec, EXPIRY, file_names},
+    disk,
+    identity::CertificateIdentity,
+    inspect::{self, Certificate, Item},
+    issue::{self, Authority},
+    key::{Curve, KeySpec, PrivateKey},
+    request::{CertRequest, Subject},
+    serial::Serial,
+};
+use rustix::fs::{MemfdFlags, memfd_create};
+use store_client::{Client, Config, TlsFiles};
+use time::OffsetDateTime;
+
+use crate::{
+    connect::{DEFAULT_ANSWER_TIMEOUT, DEFAULT_DIAL_TIMEOUT},
+    hosts::{self, Fingerprints},
+    output::say,
+    runtime::with_runtime,
+};
+
+const KEY: KeySpec = KeySpec::Ecdsa(Curve::P256);
+
+/// The store that `weft.hosts` in the working directory names. It is looked up once.
+static FOUND: OnceLock<Option<Access>> = OnceLock::new();
+
+struct Access {
+    endpoints: Vec<String>,
+    /// The CA's certificate, this command's, and its key. Empty if they cannot be had.
+    files: Vec<PemFile>,
+}
+
+/// A file that the store's client can open.
+struct PemFile {
+    path: String,
+    /// Keeps an in-memory file alive.
+    memory: Option<File>,
+}
+
+impl PemFile {
+    fn in_memory(pem: &str) -> Result<Self> {
+        // rustix makes the system call itself. glibc 2.17, for which we release, has no function for it.
+        let mut file = File::from(memfd_create("weft", MemfdFlags::CLOEXEC)?);
+        file.write_all(pem.as_bytes())?;
+        Ok(Self { path: format!("/proc/self/fd/{}", file.as_raw_fd()), memory: Some(file) })
+    }
+}
+
+/// The endpoints, followed by the paths of the CA, a certificate and its key, unless the command `has_files` of its own. `None` without a
+/// list of hosts.
+pub(super) fn settings(has_files: bool) -> Option<Vec<String>> {
+    let Access { endpoints, files } = FOUND.get_or_init(|| find(has_files)).as_ref()?;
+    Some([endpoints.join(",")].into_iter().chain(files.iter().map(|file| file.path.clone())).collect())
+}
+
+/// Whether this command uses the store of `weft.hosts`.
+pub fn is_found() -> bool {
+    matches!(FOUND.get(), Some(Some(_)))
+}
+
+/// Whether this is one of the in-memory files of this command.
+pub fn is_made_here(path: &Path) -> bool {
+    let mut files = FOUND.get().into_iter().flatten().flat_map(|access| &access.files);
+    files.any(|file| file.memory.is_some() && Path::new(&file.path) == path)
+}
+
+fn find(has_files: bool) -> Option<Access> {
+    let text = fs::read_to_string(hosts::LIST).ok()?;
+    let listed = hosts::readable(&text);
+    let mut endpoints: Vec<String> =
+        listed.iter().filter(|host| host.is_store).map(|host| hosts::client_url(host.reached_at())).collect();
+    if endpoints.is_empty() {
+        say(format_args!("{} names no host with a store: `cli cluster up` writes it anew", hosts::LIST));
+        return None;
+    }
+    let mut files = Vec::new();
+    if !has_files {
+        match log_in(&mut endpoints, &Fingerprints::read(&text), SystemTime::now().into()) {
+            Ok(made) => files = made,
+            Err(error) => say(format_args!("{}: {error:#}", hosts::LIST)),
+        }
+    }
+    Some(Access { endpoints, files })
+}
+
+/// Finds the CA that has signed a member's certificate, and signs an admin's. That member becomes the first endpoint.
+fn log_in(endpoints: &mut [String], known: &Fingerprints, now: OffsetDateTime) -> Result<Vec<PemFile>> {
+    let spec = ClusterSpec { hosts: vec![pki::host::Host::parse("localhost")?], key: KEY, expiry: EXPIRY };
+    // A client needs a CA even if it verifies nothing.
+    let any_ca = PemFile::in_memory(&cluster::make_ca(&spec, now)?.0.cert_pem)?;
+    let (at, der) = first_certificate(endpoints, &any_ca.path).context(
+        "this machine reaches no member of the store at port 2379. Run this command on one of the hosts, or `cli cluster check`, which uses ssh",
+    )?;
+    endpoints.swap(0, at);
+    let member = certificates(&der, now).pop().context("a member's certificate cannot be read")?;
+    let root = hosts::config_dir().context("HOME is not set, so the key of the cluster's CA is not found")?;
+    let found = hosts::ca_folders(&root).find_map(|folder| authority_of(&member, &folder, now));
+    let (ca, authority) = found.ok_or_else(|| {
+        anyhow!(
+            "the key of this cluster's CA is not on this machine. Copy ca-key.pem into a directory below {}",
+            root.display()
+        )
+    })?;
+    let mut keys = hosts::keys_in(&fs::read_to_string(&ca.path).unwrap_or_default());
+    keys.extend(CertificateIdentity::from_der(&der).ok().map(|identity| identity.key));
+    ensure!(
+        !known.exclude(&keys),
+        "it was written for another cluster than that at {}, whose CA and key it does not name. `cli cluster up` updates the file, or says \
+         what to do",
+        endpoints[0]
+    );
+    let leaves = cluster::make_leaves(&spec, &authority, now)?;
+    let admin = leaves.iter().find(|leaf| leaf.name == "admin").context("there is no admin's certificate")?;
+    Ok(vec![ca, PemFile::in_memory(&admin.cert_pem)?, PemFile::in_memory(&admin.key_pem)?])
+}
+
+/// The index of the first endpoint to present its certificate, and that certificate.
+fn first_certificate(endpoints: &[String], ca: &str) -> Option<(usize, Vec<u8>)> {
+    let ask = async || {
+        let tls = TlsFiles { ca: Some(ca.into()), ..TlsFiles::default() };
+        let config = Config {
+            endpoints: endpoints.to_vec(),
+            tls,
+            dial_timeout: DEFAULT_DIAL_TIMEOUT,
+            ..Config::default()
+        };
+        let client = &Client::new(config).ok()?;
+        let asked = endpoints.iter().enumerate().map(|(at, url)| {
+            Box::pin(async move {
+                let shown = client.presented_certificates(url).await?;
+                anyhow::Ok((at, shown.into_iter().next().context("no certificate")?))
+            })
+        });
+        Some(tokio::time::timeout(DEFAULT_ANSWER_TIMEOUT, select_ok(asked)).await.ok()?.ok()?.0)
+    };
+    // The caller may be inside the command's runtime, where no other can be started.
+    thread::scope(|scope| scope.spawn(|| with_runtime(false, ask()).ok().flatten()).join().ok().flatten())
+}
+
+fn certificates(file: &[u8], now: OffsetDateTime) -> Vec<Certificate> {
+    let certificate = |item| match item {
+        Item::Certificate(certificate) => Some(*certificate),
+        Item::PrivateKey(_) | Item::Request(_) => None,
+    };
+    inspect::parse("", file, now).unwrap_or_default().into_iter().filter_map(certificate).collect()
+}
+
+/// The CA in this directory with its certificate, if it has signed that of the member.
+fn authority_of(member: &Certificate, folder: &Path, now: OffsetDateTime) -> Option<(PemFile, Authority)> {
+    let [path, key] = file_names("ca").map(|name| folder.join(name));
+    let key = disk::read(&key).ok()?;
+    let open = |pem: &[u8]| {
+        let has_signed = member.signed_by(certificates(pem, now).first()?);
+        Authority::new("", pem, "", &key, now).ok().filter(|_| has_signed)
+    };
+    if let Some(authority) = disk::read(&path).ok().and_then(|pem| open(&pem)) {
+        return Some((PemFile { path: path.display().to_string(), memory: None }, authority));
+    }
+    // An admin need only keep the key. To TLS a CA is its name and its key, and the member's certificate has the name.
+    let subject = Subject::common_name(member.issuer.strip_prefix("CN=")?);
+    let request = CertRequest { subject, hosts: Vec::new(), key: KEY, ca: None };
+    let private = PrivateKey::from_pem("", &key).ok()?;
+    let pem = issue::self_signed(&request, &private, Serial::random().ok()?, now).ok()?.cert_pem;
+    let authority = open(pem.as_bytes())?;
+    Some((PemFile::in_memory(&pem).ok()?, authority))
+}

@@ -1,0 +1,102 @@
+//! Finds the store of `cli cluster` when a command is given no endpoints. This works on the cluster's hosts, also under ssh and cron, which
+//! read no profile, and on the [`admin`]'s machine.
+
+mod admin;
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::ErrorKind;
+use std::path::Path;
+
+use overlay_api::wire::env::variables;
+use pki::cluster::file_names;
+
+pub use self::admin::{is_found as is_beside_list, is_made_here};
+
+const SETTINGS: &str = "/etc/weft";
+/// The variables that are filled in, each with its other names.
+const NAMES: [&[&str]; 4] = [
+    &["WEFT_ENDPOINTS", "ETCDCTL_ENDPOINTS", "ETCDCTL_ENDPOINT", "ETCDCTL_PEERS"],
+    &["WEFT_CA_FILE", "ETCDCTL_CA_FILE", "ETCDCTL_CACERT"],
+    &["WEFT_CERT_FILE", "ETCDCTL_CERT_FILE", "ETCDCTL_CERT"],
+    &["WEFT_KEY_FILE", "ETCDCTL_KEY_FILE", "ETCDCTL_KEY"],
+];
+
+/// This process's environment, for a command with these `--endpoints`. If nothing names a store, the missing variables are filled in.
+/// `has_files` says whether options already name the CA and a certificate.
+pub fn environment(endpoints: &[String], has_files: bool) -> impl Fn(&str) -> Option<String> + use<> {
+    let given = |name: &str| std::env::var(name).ok();
+    let find = || {
+        let has_files = has_files || NAMES[1..].iter().all(|names| is_set(names, &given));
+        of_host(Path::new(SETTINGS)).or_else(|| admin::settings(has_files))
+    };
+    let found = if endpoints.is_empty() { missing(&given, find) } else { BTreeMap::new() };
+    move |name: &str| found.get(name).cloned().or_else(|| given(name))
+}
+
+/// Whether this is a host of a cluster whose settings this user may not read.
+pub(crate) fn needs_root() -> bool {
+    endpoints(Path::new(SETTINGS)) == Err(ErrorKind::PermissionDenied)
+}
+
+/// The store's endpoints from overlayd's settings. Fails on a host that was installed by hand, which has no list of hosts.
+fn endpoints(dir: &Path) -> Result<String, ErrorKind> {
+    if !dir.join("hosts").exists() {
+        return Err(ErrorKind::NotFound);
+    }
+    let settings = fs::read(dir.join("overlayd.env")).map_err(|error| error.kind())?;
+    variables(&String::from_utf8_lossy(&settings))
+        .remove("FLANNELD_ETCD_ENDPOINTS")
+        .ok_or(ErrorKind::NotFound)
+}
+
+/// The values of [`NAMES`] on a host of a cluster.
+fn of_host(dir: &Path) -> Option<Vec<String>> {
+    let ssl = dir.join("ssl");
+    // A node has only the certificate of overlayd.
+    let own = if ssl.join("admin.pem").exists() { "admin" } else { "overlay" };
+    let [certificate, key] = file_names(own);
+    let file = |name: &str| ssl.join(name).display().to_string();
+    Some(vec![endpoints(dir).ok()?, file("ca.pem"), file(&certificate), file(&key)])
+}
+
+fn is_set(names: &[&str], given: &dyn Fn(&str) -> Option<String>) -> bool {
+    names.iter().any(|name| given(name).is_some_and(|value| !value.is_empty()))
+}
+
+/// The variables that `given` lacks. Empty if it names a store, so that this cluster's certificate is never presented to another.
+fn missing(
+    given: &dyn Fn(&str) -> Option<String>,
+    find: impl FnOnce() -> Option<Vec<String>>,
+) -> BTreeMap<&'static str, String> {
+    if is_set(NAMES[0], given) {
+        return BTreeMap::new();
+    }
+    let found = NAMES.into_iter().zip(find().unwrap_or_default());
+    found.filter(|(names, _)| !is_set(names, given)).map(|(names, value)| (names[0], value)).collect()
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_host_of_a_cluster_fills_in_what_is_not_given() {
+        let dir = tempfile::tempdir().unwrap();
+        let write = |name: &str, text: &str| fs::write(dir.path().join(name), text).unwrap();
+        let with = |set: &str| {
+            let found = missing(&|name| (name == set).then(|| "given".to_owned()), || of_host(dir.path()));
+            let prefix = format!("{}/ssl/", dir.path().display());
+            found.into_values().map(|value| value.replace(&prefix, "")).collect::<Vec<_>>()
+        };
+        write("overlayd.env", "# The overlay.\nFLANNELD_ETCD_ENDPOINTS=\"https://a:1,https://b:1\"\n");
+        assert!(with("").is_empty(), "installed by hand");
+        write("hosts", "");
+        assert_eq!(with(""), ["ca.pem", "overlay.pem", "https://a:1,https://b:1", "overlay-key.pem"]);
+        fs::create_dir(dir.path().join("ssl")).unwrap();
+        write("ssl/admin.pem", "");
+        assert_eq!(with("ETCDCTL_CACERT"), ["admin.pem", "https://a:1,https://b:1", "admin-key.pem"]);
+        assert!(with("WEFT_ENDPOINTS").is_empty() && with("ETCDCTL_PEERS").is_empty());
+    }
+}

@@ -1,0 +1,42 @@
+//! Exit codes. They are part of the interface: scripts and systemd units depend on them.
+
+use std::process::ExitCode;
+
+/// How a command ended.
+///
+/// The key commands and `member` use etcdctl's codes (its v2 mode), the others 0, 1 and 2.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Exit {
+    /// The command succeeded; the cluster is healthy; every node is reachable.
+    Success,
+    /// The command failed; the cluster is not healthy; a node is not reachable. Key commands: bad arguments, or
+    /// `get` of a directory.
+    Failure,
+    /// The command line or the configuration is wrong.
+    Usage,
+    /// Key commands and `member`: no endpoint has returned the list of members.
+    BadConnection,
+    /// Key commands: the store has answered with an error, or not at all.
+    ServerError,
+    /// `cluster`: a problem stopped the command, and nothing was changed.
+    Unchanged,
+}
+
+impl Exit {
+    /// The number that the shell sees.
+    pub fn code(self) -> u8 {
+        match self {
+            Self::Success => 0,
+            Self::Failure => 1,
+            Self::Usage | Self::BadConnection => 2,
+            Self::Unchanged => 3,
+            Self::ServerError => 4,
+        }
+    }
+}
+
+impl From<Exit> for ExitCode {
+    fn from(exit: Exit) -> Self {
+        Self::from(exit.code())
+    }
+}

@@ -1,0 +1,86 @@
+//! Records which cluster `weft.hosts` was written for, in a comment that earlier releases ignore. Pure.
+//!
+//! Addresses cannot identify a cluster, because another one may have them by now. The public keys of the CA and of the members can. The CA
+//! outlives replaced hosts, and the members' keys outlive `renew --new-ca`, so one matching key is enough.
+
+use std::collections::BTreeSet;
+
+use pki::identity::{CertificateIdentity, KeyHash};
+
+const PREFIX: &str = "# Fingerprints of the cluster's CA and members:";
+/// Hex digits of a key's hash. They only guard against mistakes: TLS and SSH guard against forgery.
+const DIGITS: usize = 16;
+
+/// Some public keys of one cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Fingerprints(BTreeSet<String>);
+
+impl Fingerprints {
+    /// Reads the fingerprints in a list of hosts. A list without hosts belongs to no cluster.
+    pub fn read(list: &str) -> Self {
+        if super::readable(list).is_empty() {
+            return Self::default();
+        }
+        let lines = list.lines().filter_map(|line| line.trim().strip_prefix(PREFIX));
+        Self(lines.flat_map(str::split_whitespace).map(str::to_owned).collect())
+    }
+
+    /// Returns `list` with its fingerprints replaced by these.
+    pub fn written_into(&self, list: &str) -> String {
+        let words: Vec<&str> = self.0.iter().map(String::as_str).collect();
+        let own = format!("{PREFIX} {}", words.join(" "));
+        let others = list.lines().filter(|line| !line.trim().starts_with(PREFIX));
+        // The comment goes first, because people add hosts at the end.
+        let lines = (!words.is_empty()).then_some(own.as_str()).into_iter().chain(others);
+        lines.flat_map(|line| [line, "\n"]).collect()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub fn add(&mut self, keys: impl IntoIterator<Item = KeyHash>) {
+        self.0.extend(keys.into_iter().map(fingerprint));
+    }
+
+    /// Whether a cluster with these keys is certainly a different one. False if either side has no keys.
+    pub fn exclude(&self, keys: &[KeyHash]) -> bool {
+        !self.0.is_empty() && !keys.is_empty() && !keys.iter().any(|key| self.0.contains(&fingerprint(*key)))
+    }
+}
+
+fn fingerprint(key: KeyHash) -> String {
+    key.to_string().chars().take(DIGITS).collect()
+}
+
+/// The keys of all certificates in a PEM file.
+pub fn keys_in(pem: &str) -> Vec<KeyHash> {
+    let certificates = pem.split_inclusive("-----END CERTIFICATE-----\n");
+    certificates
+        .filter_map(|one| CertificateIdentity::from_pem(one.as_bytes()).ok())
+        .map(|one| one.key)
+        .collect()
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+    use crate::hosts::parse;
+
+    #[test]
+    fn they_are_a_comment_that_leaves_the_rest_alone() {
+        let [ours, other] = ["a", "b"].map(|digit| digit.repeat(64).parse::<KeyHash>().unwrap());
+        let list = "# mine\nweb1 10.0.0.1 store\n";
+        let mut known = Fingerprints::read(list);
+        assert!(!known.exclude(&[other]));
+        known.add([ours]);
+        let text = known.written_into(list);
+        assert_eq!(text, format!("{PREFIX} aaaaaaaaaaaaaaaa\n{list}"));
+        assert_eq!(parse(&text).unwrap(), parse(list).unwrap());
+        assert_eq!(Fingerprints::read(&text), known);
+        assert_eq!(Fingerprints::default().written_into(&text), list);
+        assert_eq!(Fingerprints::read(&known.written_into("")), Fingerprints::default());
+        assert!(known.exclude(&[other]) && !known.exclude(&[other, ours]) && !known.exclude(&[]));
+    }
+}

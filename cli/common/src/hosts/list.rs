@@ -1,0 +1,205 @@
+//! The text format of `weft.hosts` and `/etc/weft/hosts`: a line for each host, such as `web1 192.168.31.63 store ssh=root@web1`. These
+//! files are only copies, which say where to read the [`super::Roster`]. Pure.
+
+use std::net::Ipv4Addr;
+
+use anyhow::{Result, anyhow, bail, ensure};
+use serde::{Deserialize, Serialize};
+
+/// The number of members, if the cluster has enough hosts.
+const STORES: usize = 3;
+
+/// A host of the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Host {
+    /// The machine's host name.
+    pub name: String,
+    /// The address of its interface to the other hosts.
+    pub address: Ipv4Addr,
+    /// Where the other hosts reach it instead, if it is behind 1:1 NAT.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub public: Option<Ipv4Addr>,
+    /// Whether it has a member of the store.
+    pub is_store: bool,
+    /// The SSH destination.
+    pub ssh: String,
+}
+
+impl Host {
+    /// The address at which the other hosts reach it. Unlike `address`, it is unique in the cluster.
+    pub fn reached_at(&self) -> Ipv4Addr {
+        self.public.unwrap_or(self.address)
+    }
+
+    /// Whether `name` on a command line refers to this host.
+    pub fn is_called(&self, name: &str) -> bool {
+        self.name == name || self.ssh == name || self.reached_at().to_string() == name
+    }
+
+    /// Finds the host that has the same name or address.
+    pub fn same_among<'a>(&self, hosts: &'a [Self]) -> Option<&'a Self> {
+        hosts.iter().find(|other| other.name == self.name || other.reached_at() == self.reached_at())
+    }
+}
+
+/// Whether this is a valid host name. Names go into settings, certificates, and commands that people copy.
+pub fn is_name(name: &str) -> bool {
+    name.len() <= 253
+        && name.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c))
+}
+
+/// Whether this is safe to pass to `ssh`. Lists also come from hosts, so a destination must contain neither an option nor shell syntax.
+pub fn is_destination(destination: &str) -> bool {
+    !destination.is_empty()
+        && !destination.starts_with('-')
+        && destination.chars().all(|c| c.is_alphanumeric() || "-._@:/[]%+".contains(c))
+}
+
+/// Reads the list.
+///
+/// # Errors
+/// The line that is wrong, and why.
+pub fn parse(text: &str) -> Result<Vec<Host>> {
+    let mut hosts: Vec<Host> = Vec::new();
+    for (number, line) in (1..).zip(text.lines()) {
+        let line = line.trim();
+        if line.is_empty() || line.starts_with('#') {
+            continue;
+        }
+        let host = host(line).map_err(|why| anyhow!("line {number}: {why}"))?;
+        if let Some(other) = host.same_among(&hosts) {
+            bail!("line {number}: {} has the same name or address: remove one of the two lines", other.name);
+        }
+        hosts.push(host);
+    }
+    Ok(hosts)
+}
+
+fn host(line: &str) -> Result<Host> {
+    let mut words = line.split_whitespace();
+    let (name, address) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
+    let address = address.parse().map_err(|_| {
+        anyhow!("{address:?} is no IPv4 address; a line has a name and an address, as in `web1 192.168.31.63 store`")
+    })?;
+    ensure!(is_name(name), "{name:?} is no name of a host");
+    let mut host =
+        Host { name: name.to_owned(), address, public: None, is_store: false, ssh: address.to_string() };
+    for word in words {
+        match word.split_once('=') {
+            None if word == "store" => host.is_store = true,
+            Some(("ssh", destination)) if is_destination(destination) => {
+                destination.clone_into(&mut host.ssh);
+            }
+            Some(("public", public)) => {
+                host.public = Some(public.parse().map_err(|_| anyhow!("{public:?} is no IPv4 address"))?);
+            }
+            _ => bail!("{word:?} is neither `store` nor `public=ADDRESS` nor `ssh=DESTINATION`"),
+        }
+    }
+    Ok(host)
+}
+
+/// Reads the valid lines of a list that may be damaged. If a host repeats, the first line wins.
+pub fn readable(text: &str) -> Vec<Host> {
+    let mut hosts = Vec::new();
+    for host in text.lines().filter_map(|line| host(line).ok()) {
+        if host.same_among(&hosts).is_none() {
+            hosts.push(host);
+        }
+    }
+    hosts
+}
+
+/// The error message for a name that none of these hosts has.
+pub fn unknown(name: &str, hosts: &[Host]) -> String {
+    let names: Vec<&str> = hosts.iter().map(|host| host.name.as_str()).collect();
+    format!("no host of the cluster is called {name}. Its hosts: {}", names.join(", "))
+}
+
+/// Writes the list.
+pub fn print(hosts: &[Host]) -> String {
+    let about = "# The hosts of this Weft cluster, for `cli cluster`: name, address, whether it has a store, and how ssh reaches it.\n";
+    hosts.iter().fold(about.to_owned(), |text, host| text + &line(host))
+}
+
+/// The line of a host.
+pub fn line(Host { name, address, public, is_store, ssh }: &Host) -> String {
+    let store = if *is_store { " store" } else { "" };
+    let public = public.map_or(String::new(), |public| format!(" public={public}"));
+    format!("{name} {address}{public}{store} ssh={ssh}\n")
+}
+
+/// Chooses the hosts with a member: three if there are that many, otherwise the first. Existing members stay, and only hosts that pass
+/// `can` get a new one.
+pub fn choose_stores(hosts: &mut [Host], can: impl Fn(&Host) -> bool) {
+    let wanted = if hosts.len() < STORES { 1 } else { STORES };
+    let mut missing = wanted.saturating_sub(hosts.iter().filter(|host| host.is_store).count());
+    for host in hosts.iter_mut().filter(|host| !host.is_store && can(host)) {
+        if missing == 0 {
+            break;
+        }
+        host.is_store = true;
+        missing -= 1;
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_list_is_read_and_written() {
+        let text =
+            "# ours\n\nweb1 192.168.31.63 store ssh=root@web1\r\n  web2 192.168.31.65 public=203.0.113.5\n";
+        let hosts = parse(text).unwrap();
+        assert_eq!(hosts[0].ssh, "root@web1");
+        assert!(hosts[0].is_store && !hosts[1].is_store);
+        assert_eq!(hosts[1].ssh, "192.168.31.65");
+        assert_eq!(parse(&print(&hosts)).unwrap(), hosts);
+        for (text, why) in [
+            ("web1", "line 1: \"\" is no IPv4 address"),
+            ("../a 10.0.0.1", "line 1: \"../a\" is no name of a host"),
+            ("a 10.0.0.1 stores", "line 1: \"stores\" is neither `store` nor"),
+            ("a 10.0.0.1 ssh=-oProxyCommand=x", "line 1: \"ssh=-oProxyCommand=x\" is neither"),
+            ("a 10.0.0.1\nb 10.0.0.1", "line 2: a has the same name or address"),
+        ] {
+            let error = parse(text).unwrap_err().to_string();
+            assert!(error.starts_with(why), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_damaged_list_keeps_its_sound_lines() {
+        let text = "# a 10.0.0.9\nweb5 10.0.0.5 store\n/home 10.0.0.7\nweb6 10.0.0.6\ndb1 10.0.0.5\n";
+        assert_eq!(readable(text), parse("web5 10.0.0.5 store\nweb6 10.0.0.6").unwrap());
+    }
+
+    #[test]
+    fn three_hosts_have_a_store_if_there_are_three() {
+        let list = |stores: &[bool]| -> Vec<Host> {
+            let hosts = (1..).zip(stores);
+            hosts
+                .map(|(number, &is_store)| Host {
+                    name: format!("web{number}"),
+                    address: Ipv4Addr::new(10, 0, 0, number),
+                    public: None,
+                    is_store,
+                    ssh: String::new(),
+                })
+                .collect()
+        };
+        for (before, after) in [
+            (&[false][..], &[true][..]),
+            (&[false, false], &[true, false]),
+            (&[true, false, false], &[true, true, true]),
+            (&[false, true, false, false], &[true, true, true, false]),
+            (&[true, true, true, true, true], &[true, true, true, true, true]),
+        ] {
+            let mut hosts = list(before);
+            choose_stores(&mut hosts, |host| host.name != "web9");
+            assert_eq!(hosts, list(after));
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! The hosts of a cluster that `cli cluster` made. The store holds the [`Roster`]; files hold copies of its names and addresses.
+
+mod fingerprints;
+mod list;
+mod roster;
+
+use std::{
+    env, fs,
+    net::Ipv4Addr,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use etcd_proto::etcdserverpb::RangeRequest;
+use store_client::v3::Client;
+
+pub use self::{
+    fingerprints::{Fingerprints, keys_in},
+    list::{Host, choose_stores, is_destination, is_name, line, parse, print, readable, unknown},
+    roster::{Entry, Leaver, Roster},
+};
+
+/// A host's copy of the list, which only a cluster of `cli cluster` has.
+pub const FILE: &str = "/etc/weft/hosts";
+/// The admin's copy, in the working directory.
+pub const LIST: &str = "weft.hosts";
+/// The v3 key of the roster. Nodes may read it.
+pub const KEY: &str = "/weft/hosts";
+/// Where the network of such a cluster is in the store.
+pub const NETWORK_PREFIX: &str = "/coreos.com/network";
+/// The timeout for reading the roster, which only supplies host names for the output.
+const LIMIT: Duration = Duration::from_secs(2);
+
+/// Where clients reach the member at this address.
+pub fn client_url(address: Ipv4Addr) -> String {
+    format!("https://{address}:2379")
+}
+
+/// The directory in which this user keeps the clusters' CAs. `None` if the user has no home.
+pub fn config_dir() -> Option<PathBuf> {
+    let home = || Some(PathBuf::from(env::var_os("HOME")?).join(".config"));
+    let dir = env::var_os("XDG_CONFIG_HOME").map(PathBuf::from).filter(|dir| dir.is_absolute()).or_else(home);
+    dir.map(|dir| dir.join("weft"))
+}
+
+/// The directories that may hold a CA's key: the [`config_dir`] and its subdirectories.
+pub fn ca_folders(root: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    let folders = fs::read_dir(root).into_iter().flatten().flatten().map(|entry| entry.path());
+    folders.chain([root.to_owned()])
+}
+
+/// The hosts of the cluster that this store belongs to. Empty if `prefix` is not that cluster's network, or if the cluster was made by
+/// hand. Works without a majority.
+pub async fn of_cluster(store: &Client, prefix: &str) -> Vec<Host> {
+    if prefix.trim_end_matches('/') != NETWORK_PREFIX {
+        return Vec::new();
+    }
+    let request = RangeRequest { key: KEY.into(), serializable: true, ..RangeRequest::default() };
+    let answer = tokio::time::timeout(LIMIT, store.range(request)).await.ok().and_then(Result::ok);
+    let stored =
+        answer.and_then(|answer| Roster::parse(std::str::from_utf8(&answer.kvs.first()?.value).ok()?).ok());
+    if let Some(roster) = stored {
+        return roster.list();
+    }
+    // An earlier release has made the cluster, or the store does not answer.
+    let endpoints = store.endpoints();
+    let is_its_store = |host: &Host| host.is_store && endpoints.contains(&client_url(host.reached_at()));
+    let mut lists =
+        [FILE, LIST].into_iter().map(|file| readable(&fs::read_to_string(file).unwrap_or_default()));
+    lists.find(|listed| listed.iter().any(is_its_store)).unwrap_or_default()
+}

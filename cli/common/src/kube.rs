@@ -1,0 +1,260 @@
+//! Finds the API server as kubectl does, and repeats the requests that it asks to repeat.
+
+use std::{
+    env,
+    fmt::Write as _,
+    path::{Path, PathBuf},
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
+
+use hyper::Method;
+use overlay_kube::{Access, AccessError, ApiError, Client, Search, escape};
+use serde_json::Value;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::exit::Exit;
+
+/// Before a request is repeated, unless the server names a time.
+const PAUSE: Duration = Duration::from_secs(1);
+
+pub const CONFIG_MAP: &str = "kube-flannel-cfg";
+
+/// Why nothing can be said of the cluster.
+#[derive(Debug, thiserror::Error)]
+pub enum KubeError {
+    #[error(transparent)]
+    Access(#[from] AccessError),
+    #[error("there is no kubeconfig at {0}: name one with --kubeconfig or KUBECONFIG")]
+    NoKubeconfig(String),
+    #[error("--net-config-path {}: {source}", path.display())]
+    File { path: PathBuf, source: std::io::Error },
+    #[error(transparent)]
+    Api(#[from] ApiError),
+    #[error("the Kubernetes API at {server} has not answered within {limit:?}; {cure}")]
+    Slow { server: String, limit: Duration, cure: &'static str },
+    #[error(
+        "there is no ConfigMap {CONFIG_MAP} with a net-conf.json: run `cli kube install`, or name overlayd's network config with --net-config-path"
+    )]
+    NoConfig,
+    #[error("{0}, or name overlayd's network config with --net-config-path")]
+    ConfigRefused(ApiError),
+    #[error("the network config net-conf.json is invalid: {0}")]
+    Config(String),
+}
+
+impl KubeError {
+    pub fn exit(&self) -> Exit {
+        match self {
+            Self::Access(_) | Self::NoKubeconfig(_) | Self::File { .. } => Exit::Usage,
+            Self::Api(_) | Self::Slow { .. } | Self::NoConfig | Self::ConfigRefused(_) | Self::Config(_) => {
+                Exit::Failure
+            }
+        }
+    }
+}
+
+/// The API server, and how long each request to it may take.
+pub struct Api {
+    pub client: Client,
+    pub limit: Duration,
+    /// What helps if that is not enough. Not every command has an option for it.
+    if_slow: &'static str,
+    /// Until it has, a failure is more likely a wrong setting than a restart.
+    has_answered: AtomicBool,
+}
+
+impl Api {
+    /// Without `kubeconfig`, takes those files of `KUBECONFIG` that exist, or else the user's own.
+    pub async fn open(
+        kubeconfig: Option<&Path>,
+        context: Option<&str>,
+        limit: Duration,
+        if_slow: &'static str,
+    ) -> Result<Self, KubeError> {
+        let mut search = Search { context: context.map(str::to_owned), ..Search::default() };
+        search.files.extend(kubeconfig.map(PathBuf::from));
+        if search.files.is_empty() {
+            let own = || env::home_dir().unwrap_or_default().join(".kube/config").into();
+            let list = env::var_os("KUBECONFIG").filter(|list| !list.is_empty()).unwrap_or_else(own);
+            search.files.extend(env::split_paths(&list).filter(|file| file.exists()));
+            if search.files.is_empty() {
+                return Err(KubeError::NoKubeconfig(list.to_string_lossy().into_owned()));
+            }
+        }
+        let client = Client::new(Access::find(&search)?)?;
+        client.log_in().await?;
+        Ok(Self { client, limit, if_slow, has_answered: AtomicBool::new(false) })
+    }
+
+    /// Repeats a request while the server is overloaded, and once if a login has expired. One that `is_harmless` to repeat also outlasts a restart of the server.
+    pub async fn in_time<T, F: Future<Output = Result<T, ApiError>>>(
+        &self,
+        is_harmless: bool,
+        request: impl Fn() -> F,
+    ) -> Result<T, KubeError> {
+        let end = Instant::now() + self.limit;
+        let slow = |_| KubeError::Slow {
+            server: self.client.server().to_owned(),
+            limit: self.limit,
+            cure: self.if_slow,
+        };
+        let mut may_log_in = self.has_answered.load(Ordering::Relaxed);
+        loop {
+            let answer = timeout_at(end, request()).await.map_err(slow)?;
+            let pause = match &answer {
+                Err(ApiError::Status { code: 429, retry_after_s, .. }) => {
+                    retry_after_s.map_or(PAUSE, |seconds| Duration::from_secs(seconds.max(1)))
+                }
+                // The client has dropped the login that was refused, and asks its program for another.
+                Err(ApiError::Status { code: 401, .. }) if std::mem::take(&mut may_log_in) => Duration::ZERO,
+                Err(ApiError::Unreachable { .. } | ApiError::Status { code: 500.., .. })
+                    if is_harmless && self.has_answered.load(Ordering::Relaxed) =>
+                {
+                    PAUSE
+                }
+                _ => Duration::MAX,
+            };
+            if pause >= end.saturating_duration_since(Instant::now()) {
+                self.has_answered.fetch_or(answer.is_ok(), Ordering::Relaxed);
+                return Ok(answer?);
+            }
+            sleep(pause).await;
+        }
+    }
+
+    /// Any request with JSON. `PATCH` is a merge patch.
+    pub async fn send(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value, KubeError> {
+        let kind = if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
+        let request = || self.client.request(method.clone(), path, body.map(|body| (kind, body.to_string())));
+        let answer = self.in_time(method != Method::POST, request).await?;
+        Ok(serde_json::from_slice(&answer).map_err(|error| ApiError::Unreadable(error.to_string()))?)
+    }
+
+    /// An object, if it exists.
+    pub async fn find(&self, path: &str) -> Result<Option<Value>, KubeError> {
+        match self.send(Method::GET, path, None).await {
+            Err(KubeError::Api(error)) if error.code() == Some(404) => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
+    /// What `read` keeps of all objects at `path` that the `selectors` select.
+    pub async fn list<T>(
+        &self,
+        path: &str,
+        selectors: &[(&str, &str)],
+        read: impl Fn(&Value) -> Option<T>,
+    ) -> Result<Vec<T>, KubeError> {
+        let (mut all, mut next, mut first) = (Vec::new(), String::new(), format!("{path}?limit=500"));
+        for (name, value) in selectors {
+            let _ = write!(first, "&{name}={}", escape(value));
+        }
+        loop {
+            let page = self.send(Method::GET, &format!("{first}&continue={}", escape(&next)), None).await?;
+            let items =
+                page["items"].as_array().ok_or_else(|| ApiError::Unreadable(format!("{path} is no list")))?;
+            all.extend(items.iter().filter_map(&read));
+            text(&page["metadata"]["continue"]).clone_into(&mut next);
+            if next.is_empty() {
+                return Ok(all);
+            }
+        }
+    }
+}
+
+/// A string of an object; empty if there is none.
+pub fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+/// A list of an object; empty if there is none.
+pub fn items(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}
+
+/// The condition of this type in the status of a Node or a pod; `null` if there is none.
+pub fn condition<'a>(object: &'a Value, kind: &str) -> &'a Value {
+    let mut conditions = object["status"]["conditions"].as_array().into_iter().flatten();
+    conditions.find(|condition| condition["type"] == kind).unwrap_or(&Value::Null)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use std::{cell::Cell, future::pending};
+
+    use tokio::{
+        io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
+        net::TcpListener,
+    };
+    use weft_test_support::wait::PATIENCE;
+
+    use super::*;
+
+    const OK: &str = "200 OK";
+    const BUSY: &str = "429 Too Many Requests\r\nRetry-After: 1";
+    const EXPIRED: &str = "401 Unauthorized";
+    /// The connection ends without an answer, as in a restart.
+    const GONE: &str = "";
+
+    async fn api(limit: Duration) -> (Api, TcpListener) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = Some(format!("http://{}", listener.local_addr().unwrap()));
+        let client = Client::new(Access::find(&Search { url, ..Search::default() }).unwrap()).unwrap();
+        (Api { client, limit, if_slow: "wait longer", has_answered: AtomicBool::new(false) }, listener)
+    }
+
+    /// Sends a request to a server with these `answers`, and then [`OK`]. Returns whether it has succeeded, and in how many tries.
+    async fn send((api, listener): &(Api, TcpListener), method: Method, answers: &[&str]) -> (bool, usize) {
+        let tries = Cell::new(0);
+        let serve = async {
+            loop {
+                let (mut tcp, _) = listener.accept().await.unwrap();
+                let mut head = BufReader::new(&mut tcp).lines();
+                while head.next_line().await.unwrap().is_some_and(|line| !line.is_empty()) {}
+                let answer = *answers.get(tries.replace(tries.get() + 1)).unwrap_or(&OK);
+                if answer != GONE {
+                    let whole = format!("HTTP/1.1 {answer}\r\nContent-Length: 2\r\n\r\n{{}}");
+                    tcp.write_all(whole.as_bytes()).await.unwrap();
+                }
+            }
+        };
+        tokio::select! {
+            answer = api.send(method, "/a", None) => (answer.is_ok(), tries.get()),
+            never = serve => never,
+        }
+    }
+
+    #[tokio::test]
+    async fn an_overloaded_server_is_asked_again_unless_its_pause_is_too_long() {
+        let server = api(PATIENCE).await;
+        assert_eq!(send(&server, Method::POST, &[BUSY]).await, (true, 2));
+        assert_eq!(send(&server, Method::GET, &[&format!("{BUSY}000")]).await, (false, 1));
+    }
+
+    #[tokio::test]
+    async fn a_harmless_request_outlasts_the_restart_of_a_server_that_has_answered() {
+        let server = api(PATIENCE).await;
+        assert_eq!(send(&server, Method::GET, &[GONE]).await, (false, 1));
+        assert_eq!(send(&server, Method::GET, &[]).await, (true, 1));
+        assert_eq!(send(&server, Method::GET, &[GONE, "503 Starting"]).await, (true, 3));
+        assert_eq!(send(&server, Method::POST, &[GONE]).await, (false, 1), "it may have been carried out");
+    }
+
+    #[tokio::test]
+    async fn a_login_that_has_worked_gets_one_more_try() {
+        let server = api(PATIENCE).await;
+        assert_eq!(send(&server, Method::GET, &[EXPIRED]).await, (false, 1));
+        assert_eq!(send(&server, Method::GET, &[]).await, (true, 1));
+        assert_eq!(send(&server, Method::POST, &[EXPIRED]).await, (true, 2));
+        assert_eq!(send(&server, Method::GET, &[EXPIRED, EXPIRED]).await, (false, 2));
+    }
+
+    #[tokio::test]
+    async fn a_silent_server_is_named_with_the_cure() {
+        let (api, _) = api(Duration::ZERO).await;
+        let error = api.in_time::<(), _>(true, pending).await.unwrap_err();
+        assert!(error.to_string().ends_with("; wait longer"), "{error}");
+    }
+}

@@ -1,0 +1,35 @@
+//! The code that several crates of `cli` share. It defines no command.
+//!
+//! | modules | job |
+//! |---|---|
+//! | [`command_line`], [`exit`], [`runtime`] | parse a command line, run a command, and end with an exit code |
+//! | [`output`], [`section`], [`inconclusive`] | print results and errors |
+//! | [`replace`], [`run`], [`store_binary`] | replace files, and run other programs |
+//! | [`connect`], [`member`], [`kube`] | connect to the store or to the Kubernetes API |
+//! | [`hosts`] | the inventory of a cluster's hosts |
+//! | [`network`], [`network_config`] | find a network in the store, and edit its config |
+//! | [`backup`] | download and rotate backups |
+
+#![forbid(unsafe_code)]
+#![allow(clippy::missing_errors_doc, reason = "an internal crate, whose errors describe themselves")]
+
+pub mod backup;
+pub mod command_line;
+pub mod connect;
+pub mod exit;
+pub mod hosts;
+pub mod inconclusive;
+pub mod kube;
+pub mod member;
+pub mod network;
+pub mod network_config;
+pub mod output;
+pub mod replace;
+pub mod run;
+pub mod runtime;
+pub mod section;
+pub mod store_binary;
+
+// Linking this crate removes the user's variables, which tests that parse a command line would read.
+#[cfg(test)]
+use weft_test_support as _;

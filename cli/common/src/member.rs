@@ -1,0 +1,32 @@
+//! Finds a member of the store that answers.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use etcd_proto::etcdserverpb::{RangeRequest, RangeResponse};
+use futures_util::future::select_ok;
+use store_client::v3::Client;
+use tokio::time::timeout;
+
+use crate::hosts;
+
+/// How long a member may take to answer a question.
+pub const QUESTION: Duration = Duration::from_secs(4);
+
+pub fn range(key: &str, serializable: bool) -> RangeRequest {
+    RangeRequest { key: key.to_owned().into(), serializable, ..RangeRequest::default() }
+}
+
+/// Reads the roster from the member at `url` only.
+pub async fn roster_at(all: &Client, url: &str, serializable: bool) -> Result<(Client, RangeResponse)> {
+    let one = all.with_endpoints(&[url.to_owned()])?;
+    let answer = timeout(QUESTION, one.range(range(hosts::KEY, serializable))).await;
+    Ok((one, answer.with_context(|| format!("{url} does not answer"))??))
+}
+
+/// Reads the roster from whichever member answers first, so that a hanging member costs no time.
+pub async fn first_answer(all: &Client, serializable: bool) -> Result<(Client, RangeResponse)> {
+    let urls = all.endpoints();
+    let asked = urls.iter().map(|url| Box::pin(roster_at(all, url, serializable)));
+    Ok(select_ok(asked).await?.0)
+}

@@ -1,0 +1,57 @@
+//! Finds a network in the store, for the commands that need one.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow};
+use overlay_api::{
+    config::EtcdApi,
+    keys::{Keys, search},
+};
+use store_client::v3::Client;
+
+use crate::{
+    connect::{self, ConnectError, StoreArgs},
+    output::{OutputFormat, wrong_usage},
+};
+
+/// A network in the store.
+pub struct Network {
+    pub store: Client,
+    pub keys: Keys,
+    pub prefix: String,
+    limit: Duration,
+    /// How long to wait for the report of a host.
+    pub report_timeout: Duration,
+}
+
+impl Network {
+    /// `None` after wrong usage, which it has reported.
+    pub async fn open(args: &StoreArgs, prefix: &str) -> Result<Option<Self>> {
+        if args.output == OutputFormat::Extended {
+            wrong_usage("--output extended is for key commands; this one has simple and json");
+            return Ok(None);
+        }
+        let (limit, prefix) = (connect::total_timeout(args), prefix.trim_end_matches('/'));
+        let store = match in_time(limit, connect::synced_store(args)).await? {
+            Err(error @ ConnectError::Settings(_)) => {
+                wrong_usage(error);
+                return Ok(None);
+            }
+            // Its text has its cause and a cure. As a chain it would repeat the cause.
+            store => store.map_err(|error| anyhow!("{error}"))?,
+        };
+        let found = in_time(limit, search::find(&store, prefix, EtcdApi::Auto)).await?;
+        let found = found.with_context(|| format!("cannot read the leases under {prefix}/subnets"))?;
+        let report_timeout = connect::report_timeout(args);
+        Ok(Some(Self { store, keys: found.keys, prefix: found.prefix, limit, report_timeout }))
+    }
+
+    pub fn in_time<T>(&self, work: impl Future<Output = T>) -> impl Future<Output = Result<T>> {
+        in_time(self.limit, Box::pin(work))
+    }
+}
+
+async fn in_time<T>(limit: Duration, work: impl Future<Output = T>) -> Result<T> {
+    let slow = |_| anyhow!("no answer from the store within {limit:?}; raise --total-timeout to wait longer");
+    tokio::time::timeout(limit, work).await.map_err(slow)
+}

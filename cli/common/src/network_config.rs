@@ -1,0 +1,334 @@
+//! Changes single keys of a network config, and says what that takes. Pure.
+
+use anyhow::{Context as _, Result, bail, ensure};
+use overlay_api::{config::network::NetworkConfig, wire::config_keys::unknown_keys};
+use overlay_types::{DatapathChoice, Family, Subnet, Wrapping};
+use serde_json::{Map, Value, json};
+
+type Object = Map<String, Value>;
+
+const BACKEND: &str = "Backend";
+const HIDDEN: &str = "***";
+/// The keys whose change leaves the containers' addresses and MTU as they are.
+const ONLY_OVERLAYD: [&str; 12] = [
+    "EnableNFTables",
+    "Isolate",
+    "Backend.Datapath",
+    "Backend.DirectRouting",
+    "Backend.GBP",
+    "Backend.Learning",
+    "Backend.ListenPort",
+    "Backend.ListenPortV6",
+    "Backend.PersistentKeepaliveInterval",
+    "Backend.Port",
+    "Backend.PSK",
+    "Backend.RouteTableID",
+];
+
+/// A key such as `Backend.MTU` with its new value; `None` removes it.
+#[derive(Debug, Clone)]
+pub struct Setting(pub String, pub Option<Value>);
+
+impl Setting {
+    /// Reads `KEY=VALUE`. A value that is no JSON is text.
+    pub fn parse(word: &str) -> Result<Self> {
+        let (key, value) = word.split_once('=').context("write KEY=VALUE, such as Backend.MTU=1400")?;
+        let value = serde_json::from_str(value).unwrap_or_else(|_| Value::from(value));
+        ensure!(!value.is_object(), "set one key at a time, such as Backend.Type=vxlan");
+        Ok(Self(key.to_owned(), Some(value)))
+    }
+}
+
+/// A valid config after a change.
+#[derive(Debug)]
+pub struct Edited {
+    pub text: String,
+    /// A line for each key that differs. It shows no secret.
+    pub changes: Vec<String>,
+    pub ends_encryption: bool,
+    /// What the hosts must let in that they did not have to before.
+    pub to_open: Vec<String>,
+    pub restarts_containers: bool,
+}
+
+/// Applies the settings. With another `Backend.Type` the tunnel keeps its UDP port, which firewalls know, and the keys go that only the old
+/// backend has.
+///
+/// # Errors
+/// The result is not valid, or has a new key that overlayd would ignore.
+pub fn edit(text: &str, settings: &[Setting]) -> Result<Edited> {
+    let (before, old) = (read(text)?, NetworkConfig::parse(text).ok());
+    let mut config = before.clone();
+    let is_type = |setting: &&Setting| setting.0.eq_ignore_ascii_case("Backend.Type");
+    settings.iter().filter(is_type).for_each(|setting| apply(&mut config, setting));
+    if kind(&config) != kind(&before) {
+        for (key, _) in flat(&before) {
+            if is_known(&key, &before) && !is_known(&key, &config) {
+                apply(&mut config, &Setting(key, None));
+            }
+        }
+        let port = old.as_ref().map(|old| old.backend.wrapping(old.network.family()));
+        let key = ["Backend.Port", "Backend.ListenPort"].into_iter().find(|key| is_known(key, &config));
+        if let (Some(Wrapping::Udp(port)), Some(key)) = (port, key) {
+            apply(&mut config, &Setting(key.to_owned(), Some(port.into())));
+        }
+    }
+    for setting @ Setting(key, value) in settings {
+        let is_set = || flat(&before).iter().any(|(set, _)| set.eq_ignore_ascii_case(key));
+        ensure!(
+            value.is_some() || is_set() || is_known(key, &config),
+            "the network config has no key {key:?}"
+        );
+        apply(&mut config, setting);
+    }
+    let new_text = Value::Object(config.clone()).to_string();
+    if let Some((key, _)) =
+        flat(&config).into_iter().find(|it| !is_known(&it.0, &config) && !flat(&before).contains(it))
+    {
+        let said = unknown_keys(&alone(&key, &config)).into_iter().map(|unknown| unknown.to_string());
+        bail!("{}", said.collect::<String>().replacen(" is ignored", " would be ignored", 1));
+    }
+    let edited = between(text, &new_text)?;
+    // A fault that the config has already must not keep anything else from being set.
+    if check_usable(text).is_ok() {
+        check_usable(&new_text)?;
+    }
+    Ok(edited)
+}
+
+/// Checks what overlayd would find only when it makes its device, or would pass over.
+fn check_usable(text: &str) -> Result<()> {
+    let config = NetworkConfig::parse(text)?;
+    let mtu = value(text, "Backend.MTU").and_then(|mtu| mtu.as_u64()).filter(|mtu| *mtu > 0);
+    for family in config.networks().map(Subnet::family) {
+        let least = if family == Family::V6 { 1280 } else { 576 }
+            + config.backend.below_mtu_option(family).unwrap_or(0);
+        ensure!(
+            mtu.is_none_or(|mtu| mtu >= least.into()),
+            "{family} needs an MTU of {least} between the hosts: set a higher one"
+        );
+        if let Some(why) = config.backend.lacks(family) {
+            bail!("{why}");
+        }
+    }
+    for key in ["Backend.GBP", "Backend.Learning"] {
+        ensure!(
+            config.datapath != Some(DatapathChoice::Rust) || value(text, key) != Some(true.into()),
+            "{key} needs the kernel's data path: also set Backend.Datapath=kernel"
+        );
+    }
+    ensure!(
+        value(text, "IPv6Network").is_none() || value(text, "EnableIPv6").is_some(),
+        "IPv6Network has no effect alone: also set EnableIPv6=true"
+    );
+    Ok(())
+}
+
+/// What it takes to go from one config to another.
+///
+/// # Errors
+/// The new one is not valid.
+pub fn between(text: &str, new_text: &str) -> Result<Edited> {
+    let (before, old) = (read(text)?, NetworkConfig::parse(text).ok());
+    let new = NetworkConfig::parse(new_text).context("the network config would be invalid")?;
+    let changed = differences(&before, &read(new_text)?);
+    let mut added = new.wrappings();
+    added.dedup();
+    added.retain(|wrapping| old.as_ref().is_none_or(|old| !old.wrappings().contains(wrapping)));
+    let words = |wrapping| match wrapping {
+        Wrapping::Udp(port) => format!("UDP port {port}"),
+        Wrapping::IpInIp => "IP protocol 4".to_owned(),
+        Wrapping::Bare => "packets with containers' addresses".to_owned(),
+    };
+    Ok(Edited {
+        text: new_text.to_owned(),
+        ends_encryption: kind(&before) == "wireguard" && !new.backend.is_encrypted(),
+        to_open: added.into_iter().map(words).collect(),
+        restarts_containers: changed
+            .iter()
+            .any(|(key, _)| !ONLY_OVERLAYD.iter().any(|it| it.eq_ignore_ascii_case(key))),
+        changes: changed.into_iter().map(|(key, change)| format!("{key}: {change}")).collect(),
+    })
+}
+
+/// The value of a key such as `Backend.MTU`.
+pub fn value(text: &str, key: &str) -> Option<Value> {
+    flat(&read(text).ok()?).into_iter().find(|(its, _)| its.eq_ignore_ascii_case(key)).map(|(_, value)| value)
+}
+
+/// The config without its secrets.
+///
+/// # Errors
+/// It is no JSON object.
+pub fn shown(text: &str) -> Result<Value> {
+    let config = read(text)?;
+    let mut shown = config.clone();
+    for (key, _) in flat(&config).into_iter().filter(|(key, _)| is_secret(key, &config)) {
+        apply(&mut shown, &Setting(key, Some(HIDDEN.into())));
+    }
+    Ok(Value::Object(shown))
+}
+
+fn read(text: &str) -> Result<Object> {
+    serde_json::from_str(text.trim_start_matches('\u{feff}'))
+        .ok()
+        .context("the network config is no JSON object: write a new one")
+}
+
+/// A key that overlayd does not know may be a misspelt `PSK`.
+fn is_secret(key: &str, config: &Object) -> bool {
+    key.eq_ignore_ascii_case("Backend.PSK") || !is_known(key, config)
+}
+
+fn is_known(key: &str, config: &Object) -> bool {
+    unknown_keys(&alone(key, config)).is_empty()
+}
+
+/// A config with the backend of this one, and only this key besides.
+fn alone(key: &str, config: &Object) -> String {
+    let mut alone = Object::from_iter([(BACKEND.to_owned(), json!({"Type": kind(config)}))]);
+    if !key.eq_ignore_ascii_case("Backend.Type") {
+        apply(&mut alone, &Setting(key.to_owned(), Some(0.into())));
+    }
+    Value::Object(alone).to_string()
+}
+
+fn kind(config: &Object) -> String {
+    let found = flat(config).into_iter().find(|(key, _)| key.eq_ignore_ascii_case("Backend.Type"));
+    found.and_then(|(_, kind)| Some(kind.as_str()?.to_lowercase())).unwrap_or_else(|| "vxlan".to_owned())
+}
+
+/// All values, by keys as the operator writes them.
+fn flat(config: &Object) -> Vec<(String, Value)> {
+    let of_key = |(key, value): (&String, &Value)| match value.as_object() {
+        Some(backend) if key.eq_ignore_ascii_case(BACKEND) => {
+            backend.iter().map(|(key, value)| (format!("{BACKEND}.{key}"), value.clone())).collect()
+        }
+        _ => vec![(key.clone(), value.clone())],
+    };
+    config.iter().flat_map(of_key).collect()
+}
+
+fn apply(config: &mut Object, Setting(key, value): &Setting) {
+    match key.split_once('.').filter(|(outer, _)| outer.eq_ignore_ascii_case(BACKEND)) {
+        None => set(config, key, value.clone()),
+        Some((_, inner)) => {
+            let found = config.iter().find(|(key, _)| key.eq_ignore_ascii_case(BACKEND));
+            let mut backend = match found.and_then(|(_, backend)| backend.as_object()) {
+                Some(backend) => backend.clone(),
+                None if value.is_none() => return,
+                None => Object::from_iter([("Type".to_owned(), "vxlan".into())]),
+            };
+            set(&mut backend, inner, value.clone());
+            set(config, BACKEND, Some(backend.into()));
+        }
+    }
+}
+
+/// Keys are read in any case of their letters. One that is there keeps its spelling.
+fn set(object: &mut Object, key: &str, value: Option<Value>) {
+    let spelt = object.keys().find(|it| it.eq_ignore_ascii_case(key)).map_or(key, String::as_str).to_owned();
+    object.retain(|it, _| !it.eq_ignore_ascii_case(key));
+    object.extend(value.map(|value| (spelt, value)));
+}
+
+/// The keys that differ, each with its old and new value.
+fn differences(before: &Object, after: &Object) -> Vec<(String, String)> {
+    let [old, new] = [before, after].map(|config| flat(config).into_iter().collect::<Object>());
+    let keys = new.keys().chain(old.keys().filter(|key| !new.contains_key(*key)));
+    let change = |key: &String| {
+        let [from, to] = [(&old, before), (&new, after)].map(|(values, config)| match values.get(key) {
+            None => "not set".to_owned(),
+            Some(_) if is_secret(key, config) => HIDDEN.to_owned(),
+            Some(value) => value.to_string(),
+        });
+        (key.clone(), format!("{from} -> {to}"))
+    };
+    keys.filter(|key| old.get(*key) != new.get(*key)).map(change).collect()
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    const PSK: &str = "AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE=";
+
+    fn edited(backend: &str, words: &str) -> Result<Edited> {
+        let settings: Vec<Setting> = words.split(' ').map(|word| Setting::parse(word).unwrap()).collect();
+        edit(&format!("\u{feff}{{\"Network\":\"10.5.0.0/16\",\"backend\":{{{backend}}}}}"), &settings)
+    }
+
+    #[test]
+    fn ipv6_leaves_the_encryption_on_and_names_its_port() {
+        let new = edited(r#""Type":"wireguard""#, "EnableIPv6=true IPv6Network=fd00:17::/48").unwrap();
+        assert!(NetworkConfig::parse(&new.text).unwrap().backend.is_encrypted() && !new.ends_encryption);
+        assert!(new.to_open == ["UDP port 51821"] && new.restarts_containers, "{new:?}");
+    }
+
+    #[test]
+    fn another_backend_keeps_the_port_and_drops_what_it_does_not_know() {
+        let new = edited(r#""Type":"vxlan","GBP":true,"MTU":1400"#, "Backend.Type=wireguard").unwrap();
+        let backend = serde_json::from_str::<Value>(&new.text).unwrap()["backend"].take();
+        assert_eq!(backend, json!({"Type": "wireguard", "ListenPort": 8472, "MTU": 1400}));
+        assert!(new.to_open.is_empty() && !new.ends_encryption);
+
+        let back =
+            edited(&format!(r#""Type":"wireguard","PSK":"{PSK}""#), "backend.type=vxlan Backend.Port=4789")
+                .unwrap();
+        assert!(back.ends_encryption && back.to_open == ["UDP port 4789"] && !back.text.contains(PSK));
+        assert!(back.changes.contains(&"Backend.PSK: *** -> not set".to_owned()), "{back:?}");
+    }
+
+    #[test]
+    fn a_key_is_replaced_however_it_is_spelt() {
+        let new = edited(r#""Type":"vxlan","port":1"#, "Backend.Port=2").unwrap();
+        assert!(new.changes == ["Backend.port: 1 -> 2"] && !new.restarts_containers, "{new:?}");
+        assert!(edited(r#""Type":"vxlan""#, "Backend.Type=vxlan").unwrap().changes.is_empty());
+    }
+
+    #[test]
+    fn what_overlayd_would_refuse_or_ignore_is_refused() {
+        for (words, says) in [
+            ("Network=nowhere", "would be invalid"),
+            ("Backend.Type=wiregaurd", "would be invalid"),
+            ("Backend.PSK=secret", "would be ignored"),
+            ("MTU=1400", "would be ignored"),
+        ] {
+            let error = format!("{:#}", edited(r#""Type":"vxlan""#, words).unwrap_err());
+            assert!(error.contains(says) && !error.contains("secret"), "{words}: {error}");
+        }
+    }
+
+    #[test]
+    fn no_secret_is_shown() {
+        let shown = shown(&format!(
+            r#"{{"Network":"10.5.0.0/16","PKS":"{PSK}","Backend":{{"Type":"wireguard","psk":"{PSK}"}}}}"#
+        ));
+        assert_eq!(
+            shown.unwrap(),
+            json!({"Network": "10.5.0.0/16", "PKS": "***", "Backend": {"Type": "wireguard", "psk": "***"}})
+        );
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod usable_tests {
+    use super::*;
+
+    #[test]
+    fn what_would_stop_overlayd_is_refused() {
+        let config = r#"{"Network": "10.1.0.0/16", "Backend": {"Type": "vxlan", "Datapath": "rust"}}"#;
+        for (words, why) in [
+            ("EnableIPv6=true IPv6Network=fd00::/48 Backend.MTU=1300", "IPv6 needs an MTU of 1350"),
+            ("Backend.MTU=140", "IPv4 needs an MTU of 626"),
+            ("Backend.GBP=true", "Datapath=kernel"),
+            ("IPv6Network=fd00::/48", "EnableIPv6=true"),
+        ] {
+            let settings: Vec<Setting> = words.split(' ').map(|word| Setting::parse(word).unwrap()).collect();
+            let error = edit(config, &settings).unwrap_err().to_string();
+            assert!(error.contains(why), "{error}");
+        }
+    }
+}

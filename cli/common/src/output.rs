@@ -1,0 +1,226 @@
+//! What the commands share when they print: formats, JSON lines, aligned columns.
+
+use std::{
+    borrow::Cow,
+    fmt::Display,
+    io::{self, IsTerminal as _, Write},
+};
+
+use clap::ValueEnum;
+use serde::{Serialize, de::DeserializeOwned};
+use serde_json::Value;
+use store_client::{Printable, printable};
+
+use crate::exit::Exit;
+
+/// The most characters to print of a text from the store, where any client could have written megabytes.
+pub const MAX_TEXT: usize = 1000;
+/// How many characters are printed of an error, which may list every endpoint.
+const MAX_ERROR: usize = 16_000;
+
+/// How results are printed.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
+pub enum OutputFormat {
+    /// The value alone, or plain text
+    #[default]
+    Simple,
+    /// Indexes and TTL, then the value (key commands only)
+    Extended,
+    /// One JSON object
+    Json,
+}
+
+/// The formats of a command that has no options for the store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum TextOrJson {
+    #[value(alias = "simple")]
+    Text,
+    Json,
+}
+
+impl From<OutputFormat> for TextOrJson {
+    fn from(format: OutputFormat) -> Self {
+        if format == OutputFormat::Json { Self::Json } else { Self::Text }
+    }
+}
+
+/// Prints `value` as one JSON object on one line.
+///
+/// # Errors
+/// Writing to `out` fails.
+pub fn print_json(out: &mut dyn Write, value: &impl Serialize) -> io::Result<()> {
+    serde_json::to_writer(&mut *out, value)?;
+    writeln!(out)
+}
+
+/// A text from the store, cut to [`MAX_TEXT`].
+pub fn short(text: &str) -> Cow<'_, str> {
+    cut(text, MAX_TEXT)
+}
+
+/// An error, cut to [`MAX_ERROR`].
+pub fn short_error(text: &str) -> Cow<'_, str> {
+    cut(text, MAX_ERROR)
+}
+
+fn cut(text: &str, most: usize) -> Cow<'_, str> {
+    const END: &str = "...";
+    if text.char_indices().nth(most).is_none() {
+        return Cow::Borrowed(text);
+    }
+    // The result, including the dots, is short enough not to be cut again.
+    let kept = text.chars().take(most - END.len());
+    Cow::Owned(kept.chain(END.chars()).collect())
+}
+
+/// A text from the store in quotation marks, so that nobody takes it for advice of this program.
+pub fn quoted(text: &str) -> String {
+    format!("\"{}\"", short(text).replace('"', "'"))
+}
+
+/// The name of a host, a device or a key from the store. It is quoted if it has unusual characters.
+pub fn name(text: &str) -> Cow<'_, str> {
+    plain_or_quoted(text, "_.:-/@")
+}
+
+/// The name of a certificate's subject or issuer, as in `CN=server, O=Example`.
+pub fn distinguished_name(text: &str) -> Cow<'_, str> {
+    plain_or_quoted(text, "_.:-/@=, *+()")
+}
+
+fn plain_or_quoted<'a>(text: &'a str, marks: &str) -> Cow<'a, str> {
+    let is_plain = |c: char| c.is_alphanumeric() || marks.contains(c);
+    if text.len() <= 255 && !text.is_empty() && text.chars().all(is_plain) {
+        Cow::Borrowed(text)
+    } else {
+        Cow::Owned(quoted(text))
+    }
+}
+
+/// Wraps standard output for keys and values. A pipe gets every byte, as from etcdctl. On a terminal, control characters are made visible.
+pub fn key_output(out: impl Write + Send + 'static) -> Box<dyn Write + Send> {
+    if io::stdout().is_terminal() { Box::new(Printable::text(out)) } else { Box::new(out) }
+}
+
+/// Prints an error, a warning or a note to standard error. It is sanitized, because it may quote untrusted text.
+pub fn say(text: impl Display) {
+    let _ = writeln!(Printable::text(io::stderr()), "{}", short_error(&text.to_string()));
+}
+
+/// Prints what is wrong with the command line or the settings, and returns the exit code for that.
+pub fn wrong_usage(why: impl Display) -> Exit {
+    say(format_args!("Error:  {why}"));
+    Exit::Usage
+}
+
+/// Reads JSON from the store. Its texts are cut to [`MAX_TEXT`], except for the field `whole`.
+pub fn read_json<T: DeserializeOwned>(json: &str, whole: &str) -> serde_json::Result<T> {
+    fn shorten(value: &mut Value, whole: &str) {
+        match value {
+            Value::String(text) => {
+                if let Cow::Owned(cut) = short(text) {
+                    *text = cut;
+                }
+            }
+            Value::Array(values) => values.iter_mut().for_each(|value| shorten(value, whole)),
+            Value::Object(fields) => {
+                fields
+                    .iter_mut()
+                    .filter(|(name, _)| *name != whole)
+                    .for_each(|(_, value)| shorten(value, whole));
+            }
+            Value::Null | Value::Bool(_) | Value::Number(_) => {}
+        }
+    }
+    let mut value = serde_json::from_str(json)?;
+    shorten(&mut value, whole);
+    serde_json::from_value(value)
+}
+
+/// The lines of a table: the first column aligned left, the others right, two spaces between them. Every row has as
+/// many cells as the first. Control characters in cells are made visible, so that they have a width.
+pub fn table(rows: &[impl AsRef<[String]>]) -> Vec<String> {
+    aligned(rows, |cell, width| format!("{cell:>width$}"))
+}
+
+/// The same with all columns aligned left.
+pub fn text_table(rows: &[impl AsRef<[String]>]) -> Vec<String> {
+    aligned(rows, |cell, width| format!("{cell:<width$}"))
+}
+
+fn aligned(rows: &[impl AsRef<[String]>], pad: fn(&str, usize) -> String) -> Vec<String> {
+    let rows: Vec<Vec<_>> =
+        rows.iter().map(|row| row.as_ref().iter().map(|cell| printable(cell)).collect()).collect();
+    let columns = rows.first().map_or(0, Vec::len);
+    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
+    let widths: Vec<usize> = (0..columns).map(|column| width(column).unwrap_or_default()).collect();
+    let line = |row: &Vec<Cow<'_, str>>| {
+        let first = format!("{:<1$}", row[0], widths[0]);
+        let rest = row.iter().zip(&widths).skip(1);
+        let line = rest.fold(first, |line, (cell, width)| format!("{line}  {}", pad(cell, *width)));
+        line.trim_end().to_owned()
+    };
+    rows.iter().map(line).collect()
+}
+
+/// An error and its causes on one line. Causes that an error names itself are not repeated.
+pub fn with_causes(error: &anyhow::Error) -> String {
+    let mut text = error.to_string();
+    for cause in error.chain().skip(1) {
+        let cause = cause.to_string();
+        if !text.ends_with(&cause) {
+            text = format!("{text}: {cause}");
+        }
+    }
+    text
+}
+
+/// Whether an error means that the reader of the output has closed it, which is not reported.
+pub fn is_closed_pipe(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<io::Error>().is_some_and(|e| e.kind() == io::ErrorKind::BrokenPipe)
+}
+
+/// One line of bounded length, without control characters.
+pub fn to_line(text: &str) -> String {
+    short(&printable(text)).into_owned()
+}
+
+/// The last line that is not empty.
+pub fn last_line(text: &str) -> String {
+    to_line(text.lines().map(str::trim).rfind(|line| !line.is_empty()).unwrap_or("it does not say why"))
+}
+
+#[cfg(test)]
+mod tests {
+    use anyhow::anyhow;
+
+    use super::*;
+
+    #[test]
+    fn what_others_wrote_is_cut_and_cannot_end_its_quotation() {
+        let long = "ü".repeat(MAX_TEXT + 1);
+        assert_eq!(short(&long[2..]), long[2..]);
+        assert_eq!(short(&long), format!("{}...", "ü".repeat(MAX_TEXT - 3)));
+        assert_eq!(short(&short(&long)), short(&long));
+        assert_eq!(quoted("a\" run: b"), "\"a' run: b\"");
+        assert_eq!(name("web-1.example"), "web-1.example");
+        assert_eq!(name("web1; run: b"), "\"web1; run: b\"");
+        let json = serde_json::json!({ "a": [{ "b": long }], "whole": long }).to_string();
+        let read: Value = read_json(&json, "whole").unwrap_or_default();
+        assert_eq!(
+            (&read["a"][0]["b"], &read["whole"]),
+            (&short(&long).into_owned().into(), &long.clone().into())
+        );
+    }
+
+    #[test]
+    fn a_cause_is_told_once() {
+        let error = anyhow!("no such file").context("ca.pem: cannot open it: no such file");
+        assert_eq!(with_causes(&error), "ca.pem: cannot open it: no such file");
+        assert_eq!(
+            with_causes(&error.context("--reuse-ca")),
+            "--reuse-ca: ca.pem: cannot open it: no such file"
+        );
+        assert_eq!(with_causes(&anyhow!("no such file").context("ca.pem")), "ca.pem: no such file");
+    }
+}

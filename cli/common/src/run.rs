@@ -1,0 +1,52 @@
+//! Runs other programs, each with a time limit.
+
+use std::{process::Stdio, time::Duration};
+
+use anyhow::{Context as _, Result, ensure};
+use serde::{Deserialize, Serialize};
+
+use crate::output::last_line;
+
+/// The time limit for a program that only reports something.
+pub const LIMIT: Duration = Duration::from_secs(10);
+
+/// How a program ended. Hosts send it to `cli cluster` as JSON.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Output {
+    /// `None` if a signal or the time limit has ended it.
+    pub code: Option<i32>,
+    pub stdout: String,
+    pub stderr: String,
+}
+
+/// Runs a program to its end, without input.
+pub async fn output(command: &[impl AsRef<str>], limit: Duration) -> Result<Output> {
+    let (program, arguments) = command.split_first().context("no program")?;
+    let child = tokio::process::Command::new(program.as_ref())
+        .args(arguments.iter().map(AsRef::<str>::as_ref))
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()
+        .with_context(|| program.as_ref().to_owned())?;
+    let Ok(ended) = tokio::time::timeout(limit, child.wait_with_output()).await else {
+        return Ok(Output { stderr: format!("not done after {} s", limit.as_secs()), ..Output::default() });
+    };
+    let ended = ended?;
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    Ok(Output { code: ended.status.code(), stdout: text(&ended.stdout), stderr: text(&ended.stderr) })
+}
+
+/// A program's standard output, or `None` if it fails.
+pub async fn try_stdout(command: &[&str]) -> Option<String> {
+    let output = output(command, LIMIT).await.ok()?;
+    (output.code == Some(0)).then_some(output.stdout)
+}
+
+/// A program's standard output. If it fails, its last line is the error.
+pub async fn stdout(command: &[&str], limit: Duration) -> Result<String> {
+    let ended = output(command, limit).await?;
+    ensure!(ended.code == Some(0), "{}", last_line(&(ended.stdout + &ended.stderr)));
+    Ok(ended.stdout)
+}

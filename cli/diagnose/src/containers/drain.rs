@@ -1,0 +1,171 @@
+//! `cli drain`: withdraws the names of a host or a container before it is stopped.
+
+use std::{collections::BTreeSet, io::Write, time::Duration};
+
+use anyhow::{Context as _, Result, bail};
+use clap::Args;
+use cli_common::{
+    connect::{self, StoreArgs},
+    exit::Exit,
+    network::Network,
+    output::{OutputFormat, name, print_json},
+    section::{count, several},
+};
+use overlay_api::{
+    containers::{Compose, Name, Text},
+    names::{drain::Drain, published},
+};
+use store_client::Printable;
+use tokio::time::{Instant, sleep};
+
+use super::{
+    inventory::{Entry, Host, Inventory},
+    read_inventory,
+};
+
+/// How long a host may take to confirm.
+const PATIENCE: Duration = Duration::from_secs(15);
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// Sends new clients of a host or a container to other replicas, before you stop it
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  cli drain web2                  all its containers, also after a reboot
+  cli drain web2/shop-web-1       one container, until it is replaced
+  cli drain --undo web2
+
+The containers run on, and keep their connections. A name keeps leading to them if it has no other container that is ready.
+
+Exit codes: 0 the host has confirmed, and the wait is over; 1 it has not, or there is no such host or container; 2 usage")]
+pub struct DrainArgs {
+    /// A host, a container's name or ID, or HOST/CONTAINER
+    #[arg(value_name = "NAME")]
+    name: String,
+    /// Give it its names back. For a host, that includes all its containers
+    #[arg(long)]
+    undo: bool,
+    /// How long clients may keep an address. Java keeps it for 30s
+    #[arg(long, value_name = "DURATION", default_value = "3s", value_parser = connect::duration)]
+    wait: Duration,
+    /// Key under which overlayd keeps its network in the store
+    #[arg(long, value_name = "KEY", default_value = "/coreos.com/network")]
+    prefix: String,
+    #[command(flatten)]
+    pub store: StoreArgs,
+}
+
+pub async fn run(args: &DrainArgs, out: &mut (dyn Write + Send)) -> Result<Exit> {
+    let Some(network) = Network::open(&args.store, &args.prefix).await? else { return Ok(Exit::Usage) };
+    let inventory = read_inventory(&network).await?;
+    let (host, id) = choose(&inventory, &args.name)?;
+    let hostname = host.published.as_ref().filter(|it| it.list.is_some()).map(|it| it.hostname.clone());
+    if hostname.is_none() && !args.undo {
+        bail!("{} publishes no containers, so nothing is drained: see `cli containers`", host.name);
+    }
+    if args.undo && id.is_some() && host.is_drained() {
+        bail!("all of {0} is drained: run `cli drain --undo {0}`", host.name);
+    }
+    let present: BTreeSet<&Text> =
+        host.list().iter().flat_map(|it| &it.containers).map(|it| &it.id).collect();
+    let change = |drain: &mut Drain| {
+        drain.containers.retain(|old| present.contains(old));
+        match (&id, args.undo) {
+            (None, false) => drain.host.clone_from(&hostname),
+            (None, true) => *drain = Drain::default(),
+            (Some(id), false) => drop(drain.containers.insert(id.clone())),
+            (Some(id), true) => drop(drain.containers.remove(id)),
+        }
+    };
+    let changing = published::change_drain(&network.store, &network.prefix, &host.lease, change);
+    network
+        .in_time(changing)
+        .await?
+        .with_context(|| format!("cannot write below {}/names", network.prefix))?;
+
+    let is_meant = |entry: &Entry<'_>| {
+        entry.host.subnet == host.subnet
+            && entry.inside.is_some()
+            && id.as_ref().is_none_or(|id| *id == entry.container.id)
+    };
+    let end = Instant::now() + PATIENCE;
+    let (containers, last) = loop {
+        let now = read_inventory(&network).await?;
+        let (meant, others): (Vec<_>, Vec<_>) = now.entries().into_iter().partition(is_meant);
+        let left: Vec<&str> =
+            meant.iter().filter(|it| it.container.is_withdrawn == args.undo).map(Entry::name).collect();
+        if left.is_empty() {
+            let last = if args.undo { BTreeSet::new() } else { without_others(&meant, &others) };
+            break (meant.iter().map(|entry| entry.name().to_owned()).collect::<Vec<_>>(), last);
+        }
+        if Instant::now() >= end {
+            let why = if args.undo {
+                "they may be stopping"
+            } else {
+                "its release may be 0.2.0, which cannot drain"
+            };
+            bail!(
+                "{} has not confirmed that for {} within {PATIENCE:?}: {why}. See `cli health`",
+                host.name,
+                several(left)
+            );
+        }
+        sleep(PAUSE).await;
+    };
+    if !args.undo {
+        sleep(args.wait).await;
+    }
+    let out = &mut Printable::lines(out);
+    if args.store.output == OutputFormat::Json {
+        let report = serde_json::json!({"host": host.name, "drained": !args.undo, "containers": containers, "still_leading_there": last});
+        print_json(out, &report)?;
+        return Ok(Exit::Success);
+    }
+    if args.undo {
+        writeln!(out, "{} is no longer drained", name(&args.name))?;
+    } else {
+        writeln!(out, "{}: {} drained", host.name, count(containers.len(), "container"))?;
+    }
+    if !last.is_empty() {
+        writeln!(out, "  no other container is ready for {}, so clients still go there", several(&last))?;
+    }
+    Ok(Exit::Success)
+}
+
+/// The host, and the ID of the container if one is meant.
+pub(super) fn choose<'a>(inventory: &'a Inventory, wanted: &str) -> Result<(&'a Host, Option<Text>)> {
+    let is_host = |host: &Host, word: &str| host.name == word || host.address.to_string() == word;
+    let (on, container) = wanted.split_once('/').map_or((None, wanted), |(host, rest)| (Some(host), rest));
+    let hosts = inventory.hosts.iter().filter(|host| on.is_none() && is_host(host, wanted));
+    let mut found: Vec<(&Host, Option<Text>, String)> =
+        hosts.map(|host| (host, None, host.address.to_string())).collect();
+    for entry in inventory.entries().iter().filter(|it| on.is_none_or(|word| is_host(it.host, word))) {
+        let id = &entry.container.id;
+        if entry.inside.is_some() && (entry.name() == container || container.starts_with(id.as_str())) {
+            found.push((entry.host, Some(id.clone()), format!("{}/{}", entry.host.name, entry.name())));
+        }
+    }
+    if found.len() > 1 {
+        bail!("{} is not clear: name one of {}", name(wanted), several(found.iter().map(|it| it.2.as_str())));
+    }
+    let unknown = || {
+        format!(
+            "no host and no container in the overlay is called {}: take a word from the first two columns of `cli containers`",
+            name(wanted)
+        )
+    };
+    found.pop().map(|(host, id, _)| (host, id)).with_context(unknown)
+}
+
+/// The service, or else the name, of each drained container that no other container can take over.
+fn without_others(drained: &[Entry<'_>], others: &[Entry<'_>]) -> BTreeSet<Name> {
+    let ready = others.iter().filter_map(|it| it.inside.as_ref()).filter(|it| it.health.is_ready());
+    let served: BTreeSet<Name> = ready.flat_map(|it| it.names().into_keys()).collect();
+    let main = drained.iter().filter_map(|entry| {
+        let inside = entry.inside.as_ref()?;
+        let service = inside.compose.as_ref().and_then(Compose::service_name);
+        let aliases = inside.networks.iter().flat_map(|network| &network.aliases);
+        service.or_else(|| aliases.min().cloned()).or_else(|| inside.own_name())
+    });
+    main.filter(|name| !served.contains(name)).collect()
+}

@@ -1,0 +1,234 @@
+//! What is missing or surprising about the hosts' containers, in words. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Write};
+
+use cli_common::section::{count, grouped, several};
+use overlay_api::{
+    containers::{Compose, Container, MOST_CONTAINERS, Name, RESOLV_CONF, Runtime, UNIT},
+    names::ZONE,
+};
+use serde::Serialize;
+
+use super::{
+    inventory::{Entry, Host, Inventory, is_in},
+    shadowed::shadowed,
+};
+use crate::problem::{Code, Problems};
+
+/// How many notes are printed at most. The JSON has all.
+const MOST_LINES: usize = 20;
+
+#[derive(Debug, Default, PartialEq, Eq, Serialize)]
+pub(crate) struct Findings {
+    in_overlay: usize,
+    outside: usize,
+    /// What is wrong, each with what to do.
+    pub(crate) problems: Problems,
+    /// What may be meant as it is.
+    pub(super) notes: Vec<String>,
+}
+
+impl Findings {
+    pub(super) fn of(inventory: &Inventory) -> Self {
+        let entries = inventory.entries();
+        let in_overlay = entries.iter().filter(|entry| entry.inside.is_some()).count();
+        let mut problems = Problems::default();
+        problems.add_each(inventory.hosts.iter().flat_map(|host| {
+            let code = if host.list().is_some() { Code::NamesList } else { Code::NamesNoList };
+            of_list(host, inventory.is_managed).into_iter().map(move |text| (host.name.clone(), code, text))
+        }));
+        let outside = stranded(&entries, inventory.is_managed).into_iter();
+        problems.add_each(outside.map(|(text, host)| (host.name.clone(), Code::ContainerOutside, text)));
+        let nameless = with_hosts(entries.iter().filter_map(nameless));
+        Self {
+            in_overlay,
+            outside: entries.len() - in_overlay,
+            problems,
+            notes: [
+                with_hosts(shadowed(inventory, &entries)),
+                with_hosts(inventory.hosts.iter().filter_map(drained)),
+                services_of_several_hosts(&entries),
+                names_of_several_hosts(&entries),
+                nameless,
+                with_hosts(entries.iter().filter_map(may_lack_a_server)),
+            ]
+            .concat(),
+        }
+    }
+
+    /// Prints a line with the numbers, and one for each problem and note.
+    pub(crate) fn print(&self, out: &mut dyn Write) -> io::Result<()> {
+        let outside = if self.outside > 0 { format!(", {} outside", self.outside) } else { String::new() };
+        self.problems
+            .print_section(out, &format!("containers: {} in the overlay{outside}", self.in_overlay))?;
+        self.notes.iter().take(MOST_LINES).try_for_each(|line| writeln!(out, "  note: {line}"))?;
+        match self.notes.len().saturating_sub(MOST_LINES) {
+            0 => Ok(()),
+            more => writeln!(out, "  and {more} more, which -o json shows"),
+        }
+    }
+}
+
+/// Hosts with the same finding share a line.
+fn with_hosts<'a>(findings: impl IntoIterator<Item = (String, &'a Host)>) -> Vec<String> {
+    let found: BTreeMap<_, BTreeSet<_>> =
+        grouped(findings.into_iter().map(|(text, host)| (text, &host.name)));
+    found.into_iter().map(|(finding, hosts)| format!("{}: {finding}", several(hosts))).collect()
+}
+
+/// Why containers of a host may be missing.
+fn of_list(host: &Host, is_managed: bool) -> Vec<String> {
+    if host.published.is_none() && host.had_names {
+        return vec![
+            "no list of containers any more: the host or its overlayd is down, or cannot reach the store"
+                .to_owned(),
+        ];
+    }
+    if host.published.is_none() {
+        let cure =
+            if is_managed { "run `cli cluster up`" } else { "set FLANNELD_NAMES=true (`cli help names`)" };
+        return vec![format!(
+            "no list of containers, so they have no names: the host or its overlayd is down, or names are off there. If it is up, {cure}"
+        )];
+    }
+    let Some(list) = host.list() else {
+        return vec![format!(
+            "no list of containers, so they have no names: {UNIT} does not run; run `systemctl enable --now {UNIT}` there"
+        )];
+    };
+    let silent = |runtime| {
+        let what = if runtime == Runtime::Cni {
+            "the CNI plugin's state cannot be read"
+        } else {
+            &format!("{runtime} does not answer")
+        };
+        format!("{what}, so containers may be missing: `journalctl -u {UNIT}` there says why")
+    };
+    let full = (list.left_out > 0).then(|| {
+        let missing = count(list.left_out, "container");
+        format!("{missing} without names: a host's list takes {MOST_CONTAINERS} containers and 4 MiB; run fewer there")
+    });
+    list.unreachable.iter().copied().map(silent).chain(full).collect()
+}
+
+/// The containers that other hosts cannot reach. A project with a part in the overlay is taken to keep the rest private on purpose.
+fn stranded<'a>(entries: &[Entry<'a>], is_managed: bool) -> Vec<(String, &'a Host)> {
+    let project =
+        |entry: &Entry<'a>| entry.container.compose.as_ref().map(|compose| compose.project.as_str());
+    let inside = entries.iter().filter(|entry| entry.inside.is_some());
+    let joined: BTreeSet<_> = inside.filter_map(|entry| Some((entry.host.subnet, project(entry)?))).collect();
+    let in_weft =
+        entries.iter().filter(|entry| entry.inside.as_ref().is_some_and(|inside| is_in(inside, "weft")));
+    let with_weft: BTreeSet<_> = in_weft.map(|entry| entry.host.subnet).collect();
+    let mut groups: BTreeMap<_, (&Host, Vec<&str>)> = BTreeMap::new();
+    for entry in entries.iter().filter(|entry| entry.is_stranded()) {
+        if project(entry).is_none_or(|project| !joined.contains(&(entry.host.subnet, project))) {
+            let has_weft = is_managed || with_weft.contains(&entry.host.subnet);
+            let group = (entry.host.subnet, project(entry), cure(entry.container, has_weft));
+            groups.entry(group).or_insert((entry.host, Vec::new())).1.push(entry.name());
+        }
+    }
+    let line = |((_, project, cure), (host, names)): ((_, Option<&str>, &str), (_, Vec<&str>))| {
+        let (who, them) = match project {
+            Some(project) => (format!("the Compose project {project} is"), "it"),
+            None if names.len() == 1 => (format!("{} is", names[0]), "it"),
+            None => (format!("{} are", several(names)), "them"),
+        };
+        (format!("{who} outside the overlay, so other hosts cannot reach {them}: {cure}"), host)
+    };
+    groups.into_iter().map(line).collect()
+}
+
+/// An internal network has no way to overlayd. The list does not say which networks are internal.
+fn may_lack_a_server<'a>(entry: &Entry<'a>) -> Option<(String, &'a Host)> {
+    let name = (entry.container.asks_overlayd && entry.is_stranded()).then(|| entry.name())?;
+    let line =
+        format!("{name} finds no names if its networks are internal: then remove its volume {RESOLV_CONF}");
+    Some((line, entry.host))
+}
+
+/// How to bring a container into the overlay. A host without the network `weft` has its whole subnet on Docker's default network.
+fn cure(container: &Container, has_weft: bool) -> &'static str {
+    match (container.runtime, container.compose.is_some()) {
+        (Runtime::Cni | Runtime::Other, _) => {
+            "make such containers anew, with addresses of the subnet that the host has now"
+        }
+        (Runtime::Docker, _) if is_in(container, "bridge") => {
+            "Docker's default network does not have this host's subnet; `cli health` has the cure below `hosts`"
+        }
+        _ if is_in(container, "weft") => {
+            "the network weft does not have this host's subnet; see `cli network show` there"
+        }
+        (Runtime::Docker, true) if !has_weft => {
+            "give its services `network_mode: bridge` in compose.yaml, and run `docker compose up -d` (`cli help names`)"
+        }
+        (Runtime::Docker, false) if !has_weft => {
+            "run `docker network connect bridge NAME`, or start without `--network`"
+        }
+        (_, true) => "`cli network compose` prints an override file that brings it in",
+        (Runtime::Docker, false) => {
+            "start such containers with `--network weft`, or run `docker network connect weft NAME`"
+        }
+        (Runtime::Podman, false) => {
+            "start such containers with `--network weft`, or run `podman network connect weft NAME`"
+        }
+    }
+}
+
+fn drained(host: &Host) -> Option<(String, &Host)> {
+    let name = host.is_drained().then_some(&host.name)?;
+    Some((
+        format!("drained, so names prefer other hosts' containers: `cli drain --undo {name}` ends that"),
+        host,
+    ))
+}
+
+/// A line for each set of hosts that run the same services. `depends_on` starts a second database just as it does a replica.
+fn services_of_several_hosts(entries: &[Entry<'_>]) -> Vec<String> {
+    let service =
+        |inside: &Container| Vec::from_iter(inside.compose.as_ref().and_then(Compose::service_name));
+    let line = |(hosts, names): (String, Vec<Name>)| {
+        let names = several(&names);
+        format!(
+            "{hosts} each run {names}, and share the clients. If `depends_on` has started one by mistake, remove it, and use `up --no-deps`"
+        )
+    };
+    in_common(entries, service).into_iter().map(line).collect()
+}
+
+/// The sets of several hosts, each with the names that `names` gives for containers of all of them.
+fn in_common(entries: &[Entry<'_>], names: impl Fn(&Container) -> Vec<Name>) -> BTreeMap<String, Vec<Name>> {
+    let users: BTreeMap<_, BTreeSet<_>> = grouped(
+        entries
+            .iter()
+            .flat_map(|entry| entry.inside.iter().flat_map(&names).map(|name| (name, &entry.host.name))),
+    );
+    let shared = users.into_iter().filter(|(_, hosts)| hosts.len() > 1);
+    grouped(shared.map(|(name, hosts)| (several(hosts), name)))
+}
+
+/// A line for each set of hosts that have other names in common than those of their replicas.
+fn names_of_several_hosts(entries: &[Entry<'_>]) -> Vec<String> {
+    let names = |inside: &Container| {
+        let is_of_project = |name: &Name| {
+            inside.compose.as_ref().is_some_and(|it| name.as_str().contains(it.project.as_str()))
+        };
+        inside.names().into_keys().filter(|name| !is_of_project(name)).collect()
+    };
+    let line = |(hosts, names): (String, Vec<Name>)| {
+        let (what, each) = if let [name] = &names[..] { ("name", name.as_str()) } else { ("names", "NAME") };
+        let names = several(&names);
+        format!("{hosts} use the {what} {names}: {each}.{ZONE} leads to the containers of all of them")
+    };
+    in_common(entries, names).into_iter().map(line).collect()
+}
+
+fn nameless<'a>(entry: &Entry<'a>) -> Option<(String, &'a Host)> {
+    let inside = entry.inside.as_ref()?;
+    let why = inside.name.as_ref()?.as_str().parse::<Name>().err()?;
+    Some((
+        format!("the container {} goes by its ID, because its name is none in DNS: {why}", inside.id),
+        entry.host,
+    ))
+}

@@ -1,0 +1,152 @@
+//! All hosts that have a lease, each with its containers if it has published them. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use cli_common::hosts;
+use overlay_api::{
+    containers::{Container, List, Name},
+    names::{drain::Drain, published::Published, records::HostContainers},
+    wire::lease::{Lease, LeaseName},
+};
+use overlay_types::Subnet;
+
+use crate::host_names;
+
+#[derive(Debug)]
+pub(super) struct Inventory {
+    pub(super) hosts: Vec<Host>,
+    /// Whether `cli cluster` has made the cluster, whose hosts have the network `weft`.
+    pub(super) is_managed: bool,
+    /// The Compose services and other containers that exist, each with the hosts where it has run.
+    pub(super) services: BTreeMap<Name, BTreeSet<String>>,
+}
+
+#[derive(Debug)]
+pub(super) struct Host {
+    /// Its address, if it has no name of its own.
+    pub(crate) name: String,
+    pub(super) address: IpAddr,
+    pub(super) subnet: Subnet,
+    pub(super) lease: LeaseName,
+    pub(super) drain: Drain,
+    /// Whether it has published containers at some time.
+    pub(super) had_names: bool,
+    /// None if its overlayd publishes nothing.
+    pub(super) published: Option<HostContainers>,
+}
+
+/// A container, and the part of it that is in the overlay.
+pub(super) struct Entry<'a> {
+    pub(super) host: &'a Host,
+    pub(super) container: &'a Container,
+    pub(super) inside: Option<Container>,
+}
+
+impl Inventory {
+    pub(super) fn new(leases: &[Lease], published: Published, listed: &[hosts::Host]) -> Self {
+        let mut services: BTreeMap<Name, BTreeSet<String>> = BTreeMap::new();
+        for host in published.services.values() {
+            let name = host.hostname.as_ref().map(ToString::to_string);
+            for service in host.all() {
+                services.entry(service.clone()).or_default().extend(name.clone());
+            }
+        }
+        let (drains, lasting) = (published.drains, published.services);
+        let mut published: BTreeMap<Subnet, _> =
+            published.hosts.into_iter().map(|host| (host.subnet, host)).collect();
+        let names =
+            host_names::of(leases, listed, |lease| Some(published.get(&lease.subnet)?.hostname.as_str()));
+        // A reservation has no backend until its host takes it.
+        let taken =
+            leases.iter().filter(|lease| lease.ttl_s.is_some() || !lease.value.backend_type.is_empty());
+        let host = |lease: &Lease| {
+            let address = lease.value.lost_address().unwrap_or(lease.value.public_ip);
+            let name = names.get(&lease.subnet).cloned().unwrap_or_else(|| address.to_string());
+            let below = format!("{}/", lease.name());
+            Host {
+                name,
+                address,
+                subnet: lease.subnet,
+                lease: lease.name(),
+                drain: drains.get(&lease.subnet).cloned().unwrap_or_default(),
+                had_names: lasting
+                    .range(below.clone()..)
+                    .next()
+                    .is_some_and(|(key, _)| key.starts_with(&below)),
+                published: published.remove(&lease.subnet),
+            }
+        };
+        let mut hosts: Vec<Host> = taken.map(host).collect();
+        hosts.sort_by(|a, b| a.name.cmp(&b.name));
+        Self { hosts, is_managed: !listed.is_empty(), services }
+    }
+
+    /// Whether any host gives names.
+    pub(super) fn has_names(&self) -> bool {
+        self.hosts.iter().any(|host| host.published.is_some())
+    }
+
+    /// The services of which no container runs in the overlay, as far as the hosts tell.
+    pub(super) fn services_down(&self) -> Vec<(&Name, &BTreeSet<String>)> {
+        let inside = self.entries().into_iter().filter_map(|entry| entry.inside);
+        let running: BTreeSet<Name> = inside.flat_map(|it| it.names().into_keys()).collect();
+        self.services.iter().filter(|(service, _)| !running.contains(*service)).collect()
+    }
+
+    /// By host, and then by name.
+    pub(super) fn entries(&self) -> Vec<Entry<'_>> {
+        self.hosts.iter().flat_map(Host::entries).collect()
+    }
+}
+
+impl Host {
+    /// Whether `cli drain` has withdrawn all its containers.
+    pub(super) fn is_drained(&self) -> bool {
+        self.published.as_ref().is_some_and(|own| self.drain.host.as_ref() == Some(&own.hostname))
+    }
+
+    pub(super) fn list(&self) -> Option<&List> {
+        self.published.as_ref()?.list.as_ref()
+    }
+
+    fn entries(&self) -> Vec<Entry<'_>> {
+        let is_inside = |address| self.published.as_ref().is_some_and(|own| own.is_in_overlay(address));
+        let containers = self.list().into_iter().flat_map(|list| &list.containers);
+        let mut entries: Vec<Entry<'_>> = containers
+            .map(|container| Entry { host: self, container, inside: container.within(is_inside) })
+            .collect();
+        entries.sort_by_key(Entry::name);
+        entries
+    }
+}
+
+impl<'a> Entry<'a> {
+    /// What its runtime calls it.
+    pub(super) fn name(&self) -> &'a str {
+        self.container.name.as_ref().unwrap_or(&self.container.id).as_str()
+    }
+
+    /// Its names in DNS, the container's first.
+    pub(super) fn names(&self) -> Vec<String> {
+        let Some(inside) = &self.inside else { return Vec::new() };
+        let own = inside.own_name();
+        let mut names: Vec<_> = inside.names().into_keys().collect();
+        names.sort_by_key(|name| (Some(name) != own.as_ref(), name.labels().count()));
+        names.iter().map(ToString::to_string).collect()
+    }
+
+    /// Its addresses in the overlay.
+    pub(super) fn addresses(&self) -> Vec<IpAddr> {
+        self.inside.iter().flat_map(Container::addresses).collect()
+    }
+
+    /// Whether it has an address of its own, but none in the overlay. One in the host's network has none.
+    pub(super) fn is_stranded(&self) -> bool {
+        self.inside.is_none() && self.container.addresses().next().is_some()
+    }
+}
+
+pub(super) fn is_in(container: &Container, network: &str) -> bool {
+    container.networks.iter().any(|one| one.name.as_str() == network)
+}

@@ -1,0 +1,108 @@
+//! `cli containers`: the containers of all hosts, from the lists that their overlayd publish.
+//!
+//! This file reads the store. [`inventory`] joins lists and leases, [`findings`] reports what is missing or surprising, also for `cli
+//! health`, [`shadowed`] finds names that resolve to the wrong container, [`forget`] chooses what `--forget` ends, and [`show`]
+//! prints. [`drain`] is the command of that name, and [`reach`] a part of one.
+
+pub mod drain;
+pub(crate) mod findings;
+mod forget;
+mod inventory;
+pub(crate) mod reach;
+mod shadowed;
+mod show;
+#[cfg(test)]
+mod tests;
+
+use std::{io::Write, time::Duration};
+
+use anyhow::{Context as _, Result};
+use clap::Args;
+use cli_common::{
+    connect::StoreArgs,
+    exit::Exit,
+    hosts,
+    network::Network,
+    output::{OutputFormat, print_json},
+};
+use overlay_api::{containers::Name, names::published, wire::lease::Lease};
+use store_client::{Printable, v3::Client};
+
+use self::{findings::Findings, inventory::Inventory};
+use crate::problem::Code;
+
+/// Lists the containers of all hosts, with their names and addresses
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  cli containers
+  cli containers -o json | jq -r '.containers[] | select(.service == \"db\") | .addresses[]'
+  cli containers --forget db.shop
+
+Below the list are the services that have no address, the containers outside the overlay, with how to bring them in, the names \
+that several hosts use, and the hosts whose containers are not known.
+
+Exit codes: 0 the store has answered, also if the lists of some hosts are missing; 1 it has not, or --forget names no service that is down; 2 usage")]
+pub struct ContainersArgs {
+    /// Key under which overlayd keeps its network in the store
+    #[arg(long, value_name = "KEY", default_value = "/coreos.com/network")]
+    prefix: String,
+    /// Ends a Compose service (db.shop), a project (shop) or a container that no longer runs. Its names may then lead to other containers, or to the internet
+    #[arg(long, value_name = "NAME")]
+    forget: Option<Name>,
+    #[command(flatten)]
+    pub store: StoreArgs,
+}
+
+async fn read_inventory(network: &Network) -> Result<Inventory> {
+    let Network { store, keys, prefix, .. } = network;
+    let leases = network.in_time(keys.leases(prefix)).await?;
+    let leases = leases.with_context(|| format!("cannot read the leases under {prefix}/subnets"))?.leases;
+    let published = network.in_time(published::read(store, prefix)).await?;
+    let published = published.with_context(|| format!("cannot read the v3 keys under {prefix}/names"))?;
+    Ok(Inventory::new(&leases, published, &hosts::of_cluster(store, prefix).await))
+}
+
+pub async fn run(args: &ContainersArgs, out: &mut (dyn Write + Send)) -> Result<Exit> {
+    let Some(network) = Network::open(&args.store, &args.prefix).await? else { return Ok(Exit::Usage) };
+    let (inventory, Network { store, prefix, .. }) = (read_inventory(&network).await?, &network);
+    let out = &mut Printable::lines(out);
+    if let Some(name) = &args.forget {
+        let services = forget::choose(&inventory, name)?;
+        let forgetting = published::forget(store, prefix, |service| services.contains(service));
+        let done = network.in_time(forgetting).await?;
+        done.with_context(|| format!("cannot change the v3 keys under {prefix}/names"))?;
+        if args.store.output == OutputFormat::Json {
+            print_json(out, &serde_json::json!({"forgotten": services}))?;
+        } else {
+            services.iter().try_for_each(|service| writeln!(out, "{service} is forgotten"))?;
+        }
+        return Ok(Exit::Success);
+    }
+    match args.store.output {
+        OutputFormat::Json => show::json(out, &inventory)?,
+        OutputFormat::Simple | OutputFormat::Extended => show::text(out, &inventory)?,
+    }
+    Ok(Exit::Success)
+}
+
+/// The part of `cli health` about containers. None if no host gives names, or this client may not read them.
+pub(crate) async fn check(
+    store: &Client,
+    prefix: &str,
+    leases: &[Lease],
+    listed: &[hosts::Host],
+    limit: Duration,
+) -> Option<Findings> {
+    let read = async {
+        store.apis().await.ok().filter(|apis| apis.v3)?;
+        published::read(store, prefix).await.ok()
+    };
+    let Ok(published) = tokio::time::timeout(limit, read).await else {
+        let (dir, mut findings) = (format!("{prefix}/names"), Findings::default());
+        findings.problems.add(Code::Unread, [&dir], format!("cannot read {dir}: no answer within {limit:?}"));
+        return Some(findings);
+    };
+    let inventory = Inventory::new(leases, published?, listed);
+    inventory.has_names().then(|| Findings::of(&inventory))
+}

@@ -1,0 +1,260 @@
+//! The part of [`cli reach`](crate::reach) that knows containers, and asks their hosts through the store.
+
+use std::{
+    collections::{
+        BTreeMap, BTreeSet,
+        btree_map::Entry::{Occupied, Vacant},
+    },
+    net::IpAddr,
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use cli_common::{connect::StoreArgs, network::Network, section::several};
+use overlay_api::{
+    containers::{ALLOW, Label, List, allow::is_readable},
+    wire::mesh::reach::{Inquiry, Port, Question},
+};
+use overlay_types::Subnet;
+use serde::Serialize;
+
+use super::{
+    inventory::{Entry, Host, Inventory},
+    read_inventory,
+};
+use crate::{
+    ping_mesh::ask::StoreHosts,
+    reach::case::{self, Case, End, Hosts, Replies},
+};
+
+pub(crate) struct Containers {
+    network: Network,
+    inventory: Inventory,
+}
+
+/// `None` after wrong usage, which it has reported.
+pub(crate) async fn open(args: &StoreArgs, prefix: &str) -> Result<Option<Containers>> {
+    let Some(network) = Network::open(args, prefix).await? else { return Ok(None) };
+    Ok(Some(Containers { inventory: read_inventory(&network).await?, network }))
+}
+
+/// What `Isolate` would do to the connections that the hosts have seen lately.
+#[derive(Debug, Default, Serialize)]
+pub(crate) struct Cut {
+    servers: BTreeMap<String, CutServer>,
+    /// The hosts of which that is not fully known, and why.
+    unseen: Vec<String>,
+}
+
+#[derive(Debug, Default, Serialize)]
+struct CutServer {
+    /// As `web.shop at port 80`.
+    clients: BTreeSet<String>,
+    /// The label that admits them, as far as a label can.
+    label: Option<String>,
+}
+
+impl Cut {
+    pub(crate) fn lines(&self) -> Vec<String> {
+        let line = |(server, CutServer { clients, label }): (&String, &CutServer)| {
+            let cure = label.as_ref().map(|label| format!("; to keep that, give it the label {label}"));
+            format!(
+                "  {server} would refuse {}{}",
+                several(clients.iter().map(String::as_str)),
+                cure.unwrap_or_default()
+            )
+        };
+        let what = match (self.servers.is_empty(), self.unseen.is_empty()) {
+            (true, true) => "cuts none of the",
+            (true, false) => "may cut, on the hosts below,",
+            (false, true) => "cuts these",
+            (false, false) => "cuts at least these",
+        };
+        let heading =
+            format!("isolation {what} connections of the last minute or two; rarer ones are not known");
+        [heading].into_iter().chain(self.servers.iter().map(line)).chain(self.unseen.clone()).collect()
+    }
+}
+
+/// What a label calls a container: its service if it has one.
+fn label_name(entry: &Entry<'_>) -> String {
+    entry
+        .container
+        .compose
+        .as_ref()
+        .map_or_else(|| entry.name().to_owned(), |it| format!("{}.{}", it.service, it.project))
+}
+
+/// The label that `server` needs in order to have these entries as well. What cannot be read of its present one admits nobody.
+fn label(server: &Entry<'_>, added: impl IntoIterator<Item = String>) -> String {
+    let own = server.container.compose.as_ref().map(|compose| compose.project.as_str());
+    let present = server.container.allow.as_ref().map(Label::as_str).or(own).unwrap_or_default();
+    let entries = present.split(',').map(|entry| entry.trim().to_owned());
+    let kept = entries.filter(|entry| !entry.is_empty() && is_readable(&entry.clone().into()));
+    format!("{ALLOW}=\"{}\"", kept.chain(added).collect::<Vec<_>>().join(", "))
+}
+
+/// Of the containers that share an address, the one whose label to change: one that has a label, and a pod's member rather than podman's own
+/// container in it.
+fn holders<'a, 'b>(users: &'a [(Entry<'b>, Vec<IpAddr>)]) -> BTreeMap<IpAddr, &'a Entry<'b>> {
+    let mut users = Vec::from_iter(users);
+    users.sort_by_key(|(it, _)| {
+        (it.container.allow.is_some(), !it.name().ends_with("-infra"), it.inside.is_some())
+    });
+    users.into_iter().flat_map(|(entry, addresses)| addresses.iter().map(move |it| (*it, entry))).collect()
+}
+
+impl Containers {
+    /// The containers in the overlay with their addresses, also those that use another's network.
+    fn users(&self) -> Vec<(Entry<'_>, Vec<IpAddr>)> {
+        let entries = self.inventory.entries();
+        let own: BTreeMap<_, _> =
+            entries.iter().map(|it| ((it.host.subnet, &it.container.id), it.addresses())).collect();
+        let guests = self.inventory.hosts.iter().flat_map(|host| {
+            let guests = host.list().into_iter().flat_map(List::guests);
+            guests.map(|(owner, guest)| ((host.subnet, &guest.id), (host.subnet, &owner.id)))
+        });
+        let owners: BTreeMap<_, _> = guests.collect();
+        let with_addresses = entries.into_iter().filter_map(|entry| {
+            let key = (entry.host.subnet, &entry.container.id);
+            let addresses = own.get(owners.get(&key).unwrap_or(&key)).filter(|it| !it.is_empty())?;
+            Some((entry, addresses.clone()))
+        });
+        with_addresses.collect()
+    }
+
+    fn end(&self, address: IpAddr, holder: Option<&Entry<'_>>) -> End {
+        let has_it =
+            |host: &&Host| host.lease.ipv6().into_iter().chain([host.subnet]).any(|it| it.contains(address));
+        let host = self.inventory.hosts.iter().find(has_it);
+        let name = holder.map_or_else(|| address.to_string(), |entry| entry.name().to_owned());
+        End { name, address, host: host.map(|it| it.name.clone()), subnet: host.map(|it| it.subnet) }
+    }
+
+    /// The addresses that the client's own host would give it.
+    async fn resolve(&self, client: &Entry<'_>, asker: IpAddr, name: &str) -> Result<Vec<IpAddr>> {
+        if let Ok(address) = name.parse() {
+            return Ok(vec![address]);
+        }
+        let (host, question) =
+            (client.host.subnet, Question::Resolve { client: asker, name: name.to_owned() });
+        let reply = self.ask(&Inquiry::new(vec![host], question), &[host].into()).await?.remove(&host);
+        let reply = reply
+            .transpose()
+            .map_err(|why| anyhow!("{} cannot say what {name} is: {why}", client.host.name))?;
+        reply.and_then(|reply| reply.addresses).with_context(|| {
+            format!("for {}, {name} is no container's name; `cli containers` lists those. Labels never limit the way to the outside", client.name())
+        })
+    }
+
+    pub(crate) async fn cut_by_isolation(&self) -> Result<Cut> {
+        let all = self.inventory.hosts.iter().map(|host| host.subnet).collect();
+        let (mut replies, mut cut) =
+            (self.ask(&Inquiry::new(Vec::new(), Question::IfIsolated), &all).await?, Cut::default());
+        let mut needed = BTreeMap::<String, BTreeSet<String>>::new();
+        let mut doubts = BTreeMap::<String, Vec<&str>>::new();
+        let users = self.users();
+        let holders = holders(&users);
+        let is_host = |address| {
+            self.inventory
+                .hosts
+                .iter()
+                .any(|it| [it.address, it.subnet.base(), it.subnet.first_host()].contains(&address))
+        };
+        for host in &self.inventory.hosts {
+            let (flows, doubt) = match replies.remove(&host.subnet) {
+                Some(Ok(reply)) => (reply.cut, reply.doubt),
+                other => (Vec::new(), other.and_then(Result::err).map(|why| why.to_string())),
+            };
+            if let Some(why) = doubt {
+                doubts.entry(why).or_default().push(&host.name);
+            }
+            for flow in flows {
+                let (client, server) = (holders.get(&flow.client), holders.get(&flow.server));
+                let from = client
+                    .map(|it| label_name(it))
+                    .or_else(|| is_host(flow.client).then(|| "hosts".to_owned()));
+                let to = server.map_or_else(|| flow.server.to_string(), |it| label_name(it));
+                let (entries, refusing) =
+                    (needed.entry(to.clone()).or_default(), cut.servers.entry(to).or_default());
+                entries.extend(from.as_ref().map(|from| format!("{from}:{}", flow.port)));
+                refusing.label =
+                    server.filter(|_| !entries.is_empty()).map(|it| label(it, entries.iter().cloned()));
+                refusing.clients.insert(format!(
+                    "{} at port {}",
+                    from.unwrap_or_else(|| flow.client.to_string()),
+                    flow.port
+                ));
+            }
+        }
+        cut.unseen = doubts.into_iter().map(|(why, hosts)| format!("{}: {why}", several(hosts))).collect();
+        Ok(cut)
+    }
+}
+
+impl Hosts for Containers {
+    async fn cases(&self, from: &str, to: &str, port: Port) -> Result<(String, Vec<Case>)> {
+        let is_it = |(entry, _): &&(Entry<'_>, _)| {
+            let names = entry.inside.as_ref().unwrap_or(entry.container).names().into_keys();
+            let called = names
+                .map(|name| name.to_string())
+                .chain([entry.name().to_owned(), entry.container.id.to_string()]);
+            called
+                .chain(entry.addresses().iter().map(IpAddr::to_string))
+                .any(|it| it.eq_ignore_ascii_case(from))
+        };
+        let users = self.users();
+        let holders = holders(&users);
+        let (mut said, mut cases, mut resolved) = (BTreeSet::new(), Vec::new(), BTreeMap::new());
+        for (client, addresses) in users.iter().filter(is_it) {
+            // A host gives all replicas of a service the same answer.
+            let servers = match resolved.entry((client.host.subnet, label_name(client))) {
+                Occupied(known) => known.into_mut(),
+                Vacant(new) => new.insert(self.resolve(client, addresses[0], to).await?),
+            };
+            let listed: Vec<String> = servers.iter().map(IpAddr::to_string).collect();
+            let meaning = if listed.is_empty() {
+                "a service without an address now".to_owned()
+            } else {
+                several(listed.iter().map(String::as_str))
+            };
+            said.insert(format!("for {}, {to} is {meaning}", label_name(client)));
+            for &server in &*servers {
+                let Some(&address) = addresses.iter().find(|it| it.is_ipv4() == server.is_ipv4()) else {
+                    continue;
+                };
+                let holder = holders.get(&server).copied();
+                let cure = holder.map(|it| {
+                    format!(
+                        "recreate {} with the label {}",
+                        label_name(it),
+                        label(it, [format!("{}:{port}", label_name(client))])
+                    )
+                });
+                cases.push(Case {
+                    from: self.end(address, Some(client)),
+                    to: self.end(server, holder),
+                    port,
+                    cures: [cure.unwrap_or_default(), String::new()],
+                });
+            }
+        }
+        ensure!(
+            !said.is_empty(),
+            "no container in the overlay is called {from}; `cli containers` lists them"
+        );
+        Ok((Vec::from_iter(said).join("; "), cases))
+    }
+
+    async fn ask(&self, inquiry: &Inquiry, hosts: &BTreeSet<Subnet>) -> Result<Replies> {
+        let Network { keys, prefix, report_timeout, .. } = &self.network;
+        let running =
+            self.inventory.hosts.iter().filter(|it| it.published.is_some()).map(|it| it.subnet).collect();
+        let store = StoreHosts { keys, prefix, running, limit: *report_timeout };
+        let fetched = store.exchange(serde_json::to_string(inquiry)?, Duration::ZERO, hosts).await;
+        Ok(case::replies(
+            hosts,
+            fetched.with_context(|| format!("cannot ask the hosts by the keys under {prefix}/mesh"))?,
+        ))
+    }
+}

@@ -1,0 +1,205 @@
+//! What `cli containers` prints for lists that hosts have published.
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+use overlay_api::{
+    containers::Text,
+    names::{published::Published, records::HostContainers},
+};
+use serde_json::{Value, json};
+
+use super::{inventory::Inventory, show};
+use crate::ping_mesh::fixtures::{host, lease, subnet};
+
+fn container(name: &str, network: &str, address: Option<&str>, project: Option<&str>) -> Value {
+    json!({
+        "id": "0123456789ab", "runtime": "docker", "name": name,
+        "compose": project.map(|project| json!({"project": project, "service": "db", "replica": 1})),
+        "networks": [{"name": network, "addresses": Vec::from_iter(address)}],
+    })
+}
+
+fn published(number: u8, list: Value) -> HostContainers {
+    let hostname = Text::lossy(&format!("web{number}"));
+    HostContainers {
+        subnet: subnet(number),
+        ipv6: None,
+        hostname,
+        list: serde_json::from_value(list).unwrap(),
+    }
+}
+
+/// As hosts of release 0.2.0 publish it.
+fn of(hosts: Vec<HostContainers>) -> Published {
+    Published { hosts, ..Published::default() }
+}
+
+fn inventory(listed: &[cli_common::hosts::Host]) -> Inventory {
+    let first = json!({"containers": [
+        container("cache", "bridge", Some("172.17.1.2"), None),
+        container("shop-db-1", "weft", Some("172.17.1.130"), Some("shop")),
+        container("shop-own-1", "shop_back", Some("172.19.0.2"), Some("shop")),
+        container("blog-db-1", "blog_default", Some("172.18.0.2"), Some("blog")),
+        container("agent", "host", None, None),
+    ]});
+    let second = json!({"unreachable": ["podman"], "containers": [
+        container("Cache", "bridge", Some("172.17.2.2"), None),
+        container("a..b", "bridge", Some("172.17.2.3"), None),
+        // An address of the first host's subnet.
+        container("stray", "mine", Some("172.17.1.9"), None),
+    ]});
+    let published = vec![published(1, first), published(2, second), published(3, Value::Null)];
+    Inventory::new(&[1, 2, 3, 4].map(lease), of(published), listed)
+}
+
+fn text(inventory: &Inventory) -> String {
+    let mut out = Vec::new();
+    show::text(&mut out, inventory).unwrap();
+    String::from_utf8(out).unwrap()
+}
+
+#[test]
+fn the_table_has_all_containers_and_below_it_what_is_missing_or_outside() {
+    let wanted = "\
+HOST  CONTAINER   ADDRESSES     NAMES
+web1  agent       -             (outside the overlay, in the network host)
+web1  blog-db-1   -             (outside the overlay, in the network blog_default)
+web1  cache       172.17.1.2    cache
+web1  shop-db-1   172.17.1.130  shop-db-1 db.shop 1.db.shop
+web1  shop-own-1  -             (outside the overlay, in the network shop_back)
+web2  Cache       172.17.2.2    cache
+web2  a..b        172.17.2.3    0123456789ab
+web2  stray       -             (outside the overlay, in the network mine)
+containers: 4 in the overlay, 4 outside, 5 problems
+  [names-no-list] host4: no list of containers, so they have no names: the host or its overlayd is down, or names are off there. If it is up, run \
+`cli cluster up`
+  [names-no-list] web3: no list of containers, so they have no names: weft-containers.service does not run; run `systemctl enable --now \
+weft-containers.service` there
+  [names-list] web2: podman does not answer, so containers may be missing: `journalctl -u weft-containers.service` there says why
+  [container-outside] web2: stray is outside the overlay, so other hosts cannot reach it: start such containers with `--network weft`, or run `docker \
+network connect weft NAME`
+  [container-outside] web1: the Compose project blog is outside the overlay, so other hosts cannot reach it: `cli network compose` prints an override \
+file that brings it in
+  note: web1 and web2 use the name cache: cache.weft.internal leads to the containers of all of them
+  note: web2: the container 0123456789ab goes by its ID, because its name is none in DNS: it is empty, or has an empty part between dots
+";
+    assert_eq!(text(&inventory(&[host(4)])), wanted);
+}
+
+#[test]
+fn hosts_installed_by_hand_are_sent_to_the_network_weft_only_if_they_have_it() {
+    let text = text(&inventory(&[]));
+    assert!(
+        text.contains("`cli network compose`") && text.contains("`docker network connect bridge"),
+        "{text}"
+    );
+    assert!(text.contains("192.168.31.4: no list"), "{text}");
+    assert!(!text.contains("--network weft") && !text.contains("cli cluster"), "{text}");
+}
+
+#[test]
+fn the_json_tells_a_host_without_containers_from_one_without_a_list() {
+    let mut out = Vec::new();
+    show::json(&mut out, &inventory(&[])).unwrap();
+    let json: Value = serde_json::from_slice(&out).unwrap();
+    let lists: Vec<&Value> = json["hosts"].as_array().unwrap().iter().map(|host| &host["list"]).collect();
+    assert_eq!(json!(lists), json!(["missing", "complete", "incomplete", "missing"]));
+    let wanted = json!({
+        "host": "web1", "id": "0123456789ab", "name": "shop-db-1", "runtime": "docker", "health": "unchecked", "withdrawn": false,
+        "project": "shop", "service": "db", "networks": ["weft"], "in_overlay": true,
+        "names": ["shop-db-1", "db.shop", "1.db.shop"], "addresses": ["172.17.1.130"], "outside_addresses": [],
+    });
+    assert_eq!(json["containers"][3], wanted);
+    assert_eq!(json["containers"][1]["outside_addresses"], json!(["172.18.0.2"]));
+}
+
+#[test]
+fn a_container_in_the_right_network_is_not_told_to_join_it() {
+    for (network, cure) in [("bridge", "default network does not have"), ("weft", "`cli network show`")] {
+        let list = json!({"containers": [container("db", network, Some("172.17.9.2"), Some("shop"))]});
+        let text = text(&Inventory::new(&[lease(1)], of(vec![published(1, list)]), &[host(1)]));
+        assert!(text.contains(cure) && !text.contains("compose.yaml"), "{text}");
+    }
+}
+
+#[test]
+fn our_resolv_conf_outside_the_overlay_is_noted() {
+    let mut private = container("worker", "shop_back", Some("172.19.0.2"), Some("shop"));
+    private["asks_overlayd"] = json!(true);
+    let text =
+        text(&Inventory::new(&[lease(1)], of(vec![published(1, json!({"containers": [private]}))]), &[]));
+    assert!(text.contains("note: web1: worker finds no names if its networks are internal"), "{text}");
+}
+
+#[test]
+fn a_short_name_that_docker_answers_with_a_stranger_is_noted() {
+    let service = |name: &str, address: &str, project: &str, service: &str| {
+        let mut container = container(name, "weft", Some(address), Some(project));
+        container["compose"]["service"] = json!(service);
+        container
+    };
+    let first = json!({"containers": [
+        service("shop-pg-1", "172.17.1.130", "shop", "pg"),
+        container("db", "bridge", Some("172.17.1.2"), None),
+    ]});
+    let mut second = json!({"containers": [
+        service("shop-db-1", "172.17.2.130", "shop", "db"),
+        service("shop-worker-1", "172.17.2.131", "shop", "worker"),
+        service("blog-pg-1", "172.17.2.132", "blog", "pg"),
+    ]});
+    let notes = |second: &Value| {
+        let lists = vec![published(1, first.clone()), published(2, second.clone())];
+        super::Findings::of(&Inventory::new(&[1, 2].map(lease), of(lists), &[])).notes
+    };
+    let wanted = [
+        "web2: db can lead to shop-db-1 in the network weft: write db.weft.internal for the container of that name, \
+         or give those that ask the volume /etc/weft/resolv.conf:/etc/resolv.conf:ro",
+        "web2: pg can lead the project shop to blog-pg-1: write pg.shop for its own service, \
+         or give those that ask the volume /etc/weft/resolv.conf:/etc/resolv.conf:ro",
+        "web1: while the host of db.shop is down, db can lead the project shop to another container: write db.shop",
+    ];
+    assert_eq!(notes(&second), wanted);
+    for container in second["containers"].as_array_mut().unwrap() {
+        container["asks_overlayd"] = json!(true);
+    }
+    assert_eq!(notes(&second), wanted[2..]);
+}
+
+#[test]
+fn only_services_without_an_address_are_listed_below_the_table_and_can_be_forgotten() {
+    let services =
+        json!({"hostname": "web2", "services": ["db.shop", "mq.shop", "db.blog"], "former": ["old.blog"]});
+    let list = json!({"containers": [container("shop-db-1", "weft", Some("172.17.1.130"), Some("shop"))]});
+    let services = [("key".to_owned(), serde_json::from_value(services).unwrap())].into();
+    let inventory = Inventory::new(&[lease(1)], Published { services, ..of(vec![published(1, list)]) }, &[]);
+    let down = "for good:\n  db.blog has run on web2\n  mq.shop has run on web2\n  old.blog has run on web2\ncontainers:";
+    assert!(text(&inventory).contains(down), "{}", text(&inventory));
+    for (name, wanted) in [
+        ("mq.shop", r#"["mq.shop"]"#),
+        ("blog", r#"["db.blog","old.blog"]"#),
+        ("shop", "db.shop still runs"),
+        ("db", "no service, project or container is called db"),
+    ] {
+        let chosen = super::forget::choose(&inventory, &name.parse().unwrap());
+        let told = chosen.map_or_else(|error| error.to_string(), |services| json!(services).to_string());
+        assert!(told.starts_with(wanted), "{name}: {told}");
+    }
+}
+
+#[test]
+fn drain_takes_a_host_or_one_container() {
+    let inventory = inventory(&[]);
+    for (name, wanted) in [
+        ("web1", "web1 None"),
+        ("192.168.31.2", "web2 None"),
+        ("shop-db-1", "web1 Some"),
+        ("web2/Cache", "web2 Some"),
+        ("0123456789ab", "0123456789ab is not clear: name one of web1/cache"),
+        ("web2/shop-db-1", "no host and no container"),
+        ("agent", "no host and no container"),
+    ] {
+        let chosen = super::drain::choose(&inventory, name);
+        let told =
+            chosen.map_or_else(|error| error.to_string(), |(host, id)| format!("{} {id:?}", host.name));
+        assert!(told.starts_with(wanted), "{name}: {told}");
+    }
+}

@@ -1,0 +1,40 @@
+//! `cli overlay datapath --pause`: has all packets take the ordinary way through the host for a while.
+
+use std::io::Write;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use cli_common::{
+    exit::Exit,
+    output::{TextOrJson, print_json},
+};
+use overlay_status::{Client, LONGEST_PAUSE};
+use serde_json::json;
+
+use super::number::span;
+
+/// Reads the option's value: seconds as in the command's other options, or a time with units.
+pub(super) fn time(text: &str) -> Result<Duration> {
+    let time = text.parse().map(Duration::from_secs).or_else(|_| pki::duration::parse(text));
+    let time = time.ok().filter(|time| *time <= LONGEST_PAUSE);
+    time.with_context(|| format!("must be a time such as 30s or 5m, at most {} s", LONGEST_PAUSE.as_secs()))
+}
+
+/// Asks for the pause, and says what overlayd has granted.
+pub(super) async fn ask(
+    client: &Client,
+    time: Duration,
+    format: TextOrJson,
+    out: &mut dyn Write,
+) -> Result<Exit> {
+    client.pause_shortcut(time).await?;
+    match format {
+        TextOrJson::Json => print_json(out, &json!({"paused_ms": time.as_millis()}))?,
+        TextOrJson::Text if time.as_millis() == 0 => writeln!(out, "the shortcut is not paused any more")?,
+        TextOrJson::Text => {
+            let time = span(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX));
+            writeln!(out, "all packets take the ordinary way for {time}; --pause 0 ends that sooner")?;
+        }
+    }
+    Ok(Exit::Success)
+}

@@ -1,0 +1,298 @@
+//! Prints the data path's report as text.
+
+use std::io::{self, Write};
+
+use cli_common::output;
+use overlay_datapath::{
+    counters::{DropReason, Snapshot, TrafficSnapshot},
+    status::{Engine, Kind, PeerReport, Report, ShortcutReport, Tier},
+};
+
+use super::number::{bytes, count, percent, ratio, share, span};
+
+/// The ranges of [`overlay_datapath::counters::Histogram`]'s buckets.
+const SIZES: [&str; 7] = ["1", "2-3", "4-7", "8-15", "16-31", "32-63", "64+"];
+
+/// The most ports that are named.
+const PORTS: usize = 10;
+
+pub(super) fn text(out: &mut dyn Write, report: &Report) -> io::Result<()> {
+    carrier(out, report)?;
+    report.shortcut.as_ref().map_or(Ok(()), |found| shortcut(out, found))
+}
+
+/// Prints whether packets may take the shortcut, which may not, and how many have.
+fn shortcut(out: &mut dyn Write, shortcut: &ShortcutReport) -> io::Result<()> {
+    let ShortcutReport { on, reason, ports, shaped_ports, sent, received } = shortcut;
+    let state = if *on { format!("on at {}", count(ports.len() as u64, "port")) } else { "OFF".to_owned() };
+    let why = if reason.is_empty() { String::new() } else { format!(": {reason}") };
+    writeln!(out)?;
+    writeln!(out, "  shortcut {state}{why}")?;
+    if !shaped_ports.is_empty() {
+        let (named, more) = shaped_ports.split_at(shaped_ports.len().min(PORTS));
+        let more = if more.is_empty() { String::new() } else { format!(" and {} more", more.len()) };
+        writeln!(
+            out,
+            "  not at ports with a queue or a filter of tc, BPF or nftables: {}{more}",
+            named.join(", ")
+        )?;
+    }
+    let mut rows = vec![["", "by the shortcut", "the ordinary way", "share"].map(str::to_owned)];
+    rows.extend([("  sent", sent), ("  received", received)].map(|(name, packets)| {
+        [name.to_owned(), packets.shortcut.to_string(), packets.ordinary.to_string(), share(*packets)]
+    }));
+    table(out, &rows)
+}
+
+/// Prints what carries the packets between the hosts, and what it has counted.
+fn carrier(out: &mut dyn Write, report: &Report) -> io::Result<()> {
+    let Report { device, version, subnet, underlay, port, vni, mtu, mac, peers, .. } = report;
+    if let Some(backend) = &report.backend {
+        writeln!(out, "{device}: {backend} (overlayd {version})")?;
+        let port = if *port == 0 { String::new() } else { format!(", UDP port {port}") };
+        writeln!(
+            out,
+            "  subnet {subnet}, underlay {underlay}{port}, MTU {mtu}, {}",
+            count(*peers as u64, "peer")
+        )?;
+        return keys(out, &report.traffic);
+    }
+    let carrier = match report.datapath {
+        Kind::Kernel => "the kernel's vxlan device".to_owned(),
+        Kind::Rust if report.engine.as_ref().is_some_and(has_no_workers) => {
+            "the kernel's vxlan device, with overlayd's BPF programs".to_owned()
+        }
+        Kind::Rust => format!("overlayd's own data path, {}", state(report.engine.as_ref())),
+    };
+    writeln!(out, "{device}: {carrier} (overlayd {version})")?;
+    writeln!(
+        out,
+        "  subnet {subnet}, underlay {underlay}, UDP port {port}, VNI {vni}, MTU {mtu}, MAC {mac}"
+    )?;
+    match (&report.engine, report.datapath) {
+        (Some(engine), _) => self::engine(out, engine),
+        (None, Kind::Kernel) => kernel(out, report),
+        (None, Kind::Rust) => writeln!(out, "  {}", count(*peers as u64, "peer")),
+    }
+}
+
+/// Prints what WireGuard says of each peer.
+fn keys(out: &mut dyn Write, peers: &[PeerReport]) -> io::Result<()> {
+    if peers.is_empty() {
+        return Ok(());
+    }
+    writeln!(out)?;
+    let mut rows = vec![["subnet", "host", "last handshake", "sent", "received"].map(str::to_owned).to_vec()];
+    rows.extend(peers.iter().map(|peer| {
+        let handshake = peer.handshake_s.map_or_else(
+            || "never: is its UDP port open?".to_owned(),
+            |seconds| format!("{} ago", span(seconds.saturating_mul(1_000_000_000))),
+        );
+        let (sent, received) = (bytes(peer.counters.sent_bytes), bytes(peer.counters.received_bytes));
+        vec![peer.subnet.to_string(), peer.underlay.to_string(), handshake, sent, received]
+    }));
+    for line in output::table(&rows) {
+        writeln!(out, "{line}")?;
+    }
+    Ok(())
+}
+
+/// Whether BPF programs carry all packets, so that overlayd has no worker threads.
+fn has_no_workers(engine: &Engine) -> bool {
+    engine.tier.name == "ebpf" && engine.workers.is_empty()
+}
+
+fn state(engine: Option<&Engine>) -> String {
+    match engine {
+        None => "not started".to_owned(),
+        Some(Engine { running: true, uptime_ms, .. }) => {
+            format!("running for {}", span(uptime_ms.saturating_mul(1_000_000)))
+        }
+        Some(_) => "NOT RUNNING: `journalctl -u overlayd` says why".to_owned(),
+    }
+}
+
+/// Prints the commands that show the kernel's counters, and what was counted for each peer.
+fn kernel(out: &mut dyn Write, report: &Report) -> io::Result<()> {
+    let Report { device, peers, traffic, knows_drops, .. } = report;
+    writeln!(out, "  {}; the kernel carries the packets and counts them:", count(*peers as u64, "peer"))?;
+    writeln!(out, "    packets, bytes, drops   ip -s -s link show {device}")?;
+    writeln!(out, "    peers                   bridge fdb show dev {device}")?;
+    writeln!(out, "    capture                 tcpdump -i {device} -w FILE")?;
+    if traffic.is_empty() {
+        return Ok(());
+    }
+    writeln!(out)?;
+    let mut rows = rows(traffic);
+    if !knows_drops {
+        for row in &mut rows {
+            row.pop();
+        }
+    }
+    table(out, &rows)
+}
+
+fn engine(out: &mut dyn Write, engine: &Engine) -> io::Result<()> {
+    settings(out, engine)?;
+    writeln!(out)?;
+    traffic(out, engine)?;
+    writeln!(out)?;
+    if !has_no_workers(engine) {
+        calls_and_waits(out, engine)?;
+        writeln!(out)?;
+        batches(out, &engine.total)?;
+        writeln!(out)?;
+    }
+    drops(out, &engine.total)?;
+    writeln!(out)?;
+    peers(out, &engine.peers)
+}
+
+fn settings(out: &mut dyn Write, engine: &Engine) -> io::Result<()> {
+    let settings = &engine.settings;
+    let spin = match settings.spin_us {
+        0 => "never spins".to_owned(),
+        us => format!("spins at most {us} us"),
+    };
+    let cpus = settings.cpus.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
+    let pinned = if cpus.is_empty() { "not pinned".to_owned() } else { format!("on CPU {cpus}") };
+    let check = if settings.source_check { "on" } else { "OFF" };
+    let capturing = if engine.capturing { ", a capture is running" } else { "" };
+    if has_no_workers(engine) {
+        return writeln!(out, "  source check {check}{capturing}");
+    }
+    let queues = count(settings.queues as u64, "queue");
+    writeln!(out, "  {queues}, {spin}, {pinned}, source check {check}{capturing}")?;
+    let Tier { name, reason } = &engine.tier;
+    if !name.is_empty() {
+        let why = if reason.is_empty() { String::new() } else { format!(": {reason}") };
+        writeln!(out, "  carried by {name}{why}")?;
+    }
+    for feature in &engine.features {
+        let note = if feature.note.is_empty() { String::new() } else { format!(" ({})", feature.note) };
+        let on = if feature.on { "yes" } else { "no" };
+        writeln!(out, "  {:<22} {on}{note}", feature.name)?;
+    }
+    Ok(())
+}
+
+fn traffic(out: &mut dyn Write, engine: &Engine) -> io::Result<()> {
+    let total = &engine.total;
+    let by_program = |traffic: TrafficSnapshot| {
+        (traffic.frames > 0 && !has_no_workers(engine)).then_some(("by the kernel", traffic))
+    };
+    let mut rows = vec![["", "packets", "bytes", "super-frames", "packets each"].map(str::to_owned)];
+    let sent = [Some(("sent", total.encap)), by_program(engine.offloaded)];
+    let received = [Some(("received", total.decap)), by_program(engine.offloaded_in)];
+    for (name, TrafficSnapshot { frames, super_frames, bytes: size }) in
+        sent.into_iter().chain(received).flatten()
+    {
+        rows.push([
+            name.to_owned(),
+            frames.to_string(),
+            bytes(size),
+            super_frames.to_string(),
+            ratio(frames, super_frames),
+        ]);
+    }
+    table(out, &rows)
+}
+
+fn calls_and_waits(out: &mut dyn Write, engine: &Engine) -> io::Result<()> {
+    let total = &engine.total;
+    let by_workers = [total.encap.since(&engine.offloaded), total.decap.since(&engine.offloaded_in)];
+    let packets = by_workers[0].frames.saturating_add(by_workers[1].frames);
+    let calls = total.system_calls();
+    let Snapshot { tap_reads, tap_writes, sends, injects, receives, polls, .. } = total;
+    writeln!(out, "  system calls    {} per packet: {calls} for {packets}", ratio(calls, packets))?;
+    writeln!(
+        out,
+        "                  tap reads {tap_reads}, tap writes {tap_writes}, sends {sends}, injected {injects}, receives {receives}, polls {polls}"
+    )?;
+    let workers = (engine.workers.len() as u64).max(1);
+    let time = engine.uptime_ms.saturating_mul(1_000_000).saturating_mul(workers);
+    let share = percent(total.spin_ns, time);
+    writeln!(out, "  spinning        {}, {share} of the time, {} checks", span(total.spin_ns), total.spins)?;
+    writeln!(out, "  sleeping        {} times, {} of them ended by a packet", total.polls, total.wakeups)?;
+    let Snapshot { answered_arp, answered_nd, too_big_signalled, gso_fallbacks, .. } = total;
+    writeln!(
+        out,
+        "  answered        ARP {answered_arp}, neighbour solicitations {answered_nd}, packets too big {too_big_signalled}"
+    )?;
+    if *gso_fallbacks > 0 {
+        writeln!(
+            out,
+            "  fallbacks       {gso_fallbacks} large sends that the kernel refused, so overlayd split them"
+        )?;
+    }
+    Ok(())
+}
+
+fn batches(out: &mut dyn Write, total: &Snapshot) -> io::Result<()> {
+    let mut rows = vec![vec!["batch sizes".to_owned()]];
+    rows[0].extend(SIZES.map(str::to_owned));
+    for (name, buckets) in [
+        ("frames per round of tap reads", total.tap_batch),
+        ("datagrams per receive", total.receive_batch),
+        ("segments per send", total.segments_per_send),
+        ("segments per tap write", total.segments_per_tap_write),
+    ] {
+        let mut row = vec![name.to_owned()];
+        row.extend(buckets.iter().map(ToString::to_string));
+        rows.push(row);
+    }
+    table(out, &rows)
+}
+
+/// Prints each reason for which packets were dropped, with a hint. A newer overlayd may have reasons without a
+/// hint here.
+fn drops(out: &mut dyn Write, total: &Snapshot) -> io::Result<()> {
+    let dropped = total.dropped_total();
+    if dropped == 0 {
+        return writeln!(out, "  no packet was dropped");
+    }
+    writeln!(out, "  {} dropped:", count(dropped, "packet"))?;
+    let found: Vec<_> = total.drops.iter().filter(|(_, packets)| **packets > 0).collect();
+    let name_width = found.iter().map(|(name, _)| name.len()).max().unwrap_or_default();
+    let width = found.iter().map(|(_, packets)| packets.to_string().len()).max().unwrap_or_default();
+    for (name, packets) in found {
+        let hint = DropReason::from_name(name).map(DropReason::hint).unwrap_or_default();
+        let line = format!("    {name:<name_width$}  {packets:>width$}  {hint}");
+        writeln!(out, "{}", line.trim_end())?;
+    }
+    Ok(())
+}
+
+fn peers(out: &mut dyn Write, peers: &[PeerReport]) -> io::Result<()> {
+    writeln!(out, "  {}", count(peers.len() as u64, "peer"))?;
+    if peers.is_empty() { Ok(()) } else { table(out, &rows(peers)) }
+}
+
+fn rows(peers: &[PeerReport]) -> Vec<Vec<String>> {
+    let head = ["", "underlay", "sent", "bytes", "received", "bytes", "dropped"];
+    let mut rows = vec![head.map(str::to_owned).to_vec()];
+    for PeerReport { subnet, underlay, counters, .. } in peers {
+        rows.push(vec![
+            format!("  {subnet}"),
+            underlay.to_string(),
+            counters.sent_frames.to_string(),
+            bytes(counters.sent_bytes),
+            counters.received_frames.to_string(),
+            bytes(counters.received_bytes),
+            counters.dropped.to_string(),
+        ]);
+    }
+    rows
+}
+
+/// Prints rows as aligned columns, indented by two.
+fn table(out: &mut dyn Write, rows: &[impl AsRef<[String]>]) -> io::Result<()> {
+    for line in output::table(rows) {
+        writeln!(out, "  {line}")?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+#[path = "show_tests.rs"]
+pub(super) mod tests;

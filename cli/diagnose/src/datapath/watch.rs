@@ -1,0 +1,193 @@
+//! `cli overlay datapath --watch`: prints a line with rates for each interval.
+
+use std::io::Write;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use cli_common::{
+    exit::Exit,
+    output::{TextOrJson, print_json},
+};
+use overlay_datapath::status::{Engine, Report, Share, ShortcutReport};
+use overlay_status::Client;
+use tokio::time::{Instant, MissedTickBehavior, interval};
+
+use super::number::{bit_rate, per_second, percent, ratio, share};
+
+/// The number of lines after which the column titles are repeated.
+const LINES_PER_HEAD: u64 = 20;
+
+/// Prints until overlayd no longer answers.
+pub(super) async fn follow(
+    client: &Client,
+    every: Duration,
+    format: TextOrJson,
+    out: &mut dyn Write,
+) -> Result<Exit> {
+    let mut ticks = interval(every);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut before: Option<(Report, Instant)> = None;
+    let mut lines = 0;
+    loop {
+        ticks.tick().await;
+        let report = client.report().await?;
+        if format == TextOrJson::Json {
+            print_json(out, &report)?;
+            out.flush()?;
+            continue;
+        }
+        ensure!(
+            report.engine.is_some() || report.shortcut.is_some(),
+            "the kernel carries the packets: watch them with `ip -s link show {}`",
+            report.device
+        );
+        let now = Instant::now();
+        if let Some((before, then)) = &before {
+            if lines % LINES_PER_HEAD == 0 {
+                writeln!(out, "{}", titles(&report))?;
+            }
+            lines += 1;
+            match rates(before, &report, now - *then) {
+                Some(line) => writeln!(out, "{line}")?,
+                None => writeln!(out, "overlayd was restarted")?,
+            }
+            out.flush()?;
+        }
+        before = Some((report, now));
+    }
+}
+
+/// The titles of the columns that [`rates`] fills.
+fn titles(report: &Report) -> String {
+    let packets = if report.engine.is_some() { head() } else { pair("sent/s", "received/s") };
+    if report.shortcut.is_none() {
+        return packets;
+    }
+    format!("{packets} {}", pair("shortcut out", "shortcut in"))
+}
+
+/// What has happened in the `time` between two reports; `None` if overlayd was restarted. Without an engine only the shortcut's programs
+/// count packets.
+fn rates(before: &Report, after: &Report, time: Duration) -> Option<String> {
+    let engines = before.engine.as_ref().zip(after.engine.as_ref());
+    let Some(shortcut) = &after.shortcut else { return engines.and_then(|(old, new)| line(old, new)) };
+    let [sent, received] = since(before.shortcut.as_ref()?, shortcut)?;
+    let packets = if let Some((old, new)) = engines {
+        line(old, new)?
+    } else {
+        let ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        let rate =
+            |packets: Share| per_second(packets.shortcut.saturating_add(packets.ordinary), ms).to_string();
+        pair(&rate(sent), &rate(received))
+    };
+    let [sent, received] = [sent, received]
+        .map(|packets| if shortcut.on || packets.shortcut > 0 { share(packets) } else { "off".to_owned() });
+    Some(format!("{packets} {}", pair(&sent, &received)))
+}
+
+/// What was sent and received between two reports.
+fn since(before: &ShortcutReport, after: &ShortcutReport) -> Option<[Share; 2]> {
+    let more = |old: Share, new: Share| {
+        let shortcut = new.shortcut.checked_sub(old.shortcut)?;
+        Some(Share { shortcut, ordinary: new.ordinary.checked_sub(old.ordinary)? })
+    };
+    Some([more(before.sent, after.sent)?, more(before.received, after.received)?])
+}
+
+fn pair(left: &str, right: &str) -> String {
+    format!("{left:>13} {right:>12}")
+}
+
+const WIDTHS: [usize; 8] = [11, 13, 11, 13, 9, 10, 7, 9];
+
+fn head() -> String {
+    row(["sent/s", "", "received/s", "", "dropped/s", "calls/pkt", "spin", "sleeps/s"].map(str::to_owned))
+}
+
+/// The rates between two reports; `None` if the counters have started again from zero, because overlayd was
+/// restarted.
+fn line(before: &Engine, after: &Engine) -> Option<String> {
+    let ms = after.uptime_ms.checked_sub(before.uptime_ms)?;
+    let (old, new) = (&before.total, &after.total);
+    let sent = new.encap.frames.checked_sub(old.encap.frames)?;
+    let received = new.decap.frames.checked_sub(old.decap.frames)?;
+    let calls = new.system_calls().checked_sub(old.system_calls())?;
+    let spinning = new.spin_ns.checked_sub(old.spin_ns)?;
+    let time = ms.saturating_mul(1_000_000).saturating_mul((after.workers.len() as u64).max(1));
+    Some(row([
+        per_second(sent, ms).to_string(),
+        bit_rate(new.encap.bytes.checked_sub(old.encap.bytes)?, ms),
+        per_second(received, ms).to_string(),
+        bit_rate(new.decap.bytes.checked_sub(old.decap.bytes)?, ms),
+        per_second(new.dropped_total().checked_sub(old.dropped_total())?, ms).to_string(),
+        ratio(calls, sent.saturating_add(received)),
+        percent(spinning, time),
+        per_second(new.polls.checked_sub(old.polls)?, ms).to_string(),
+    ]))
+}
+
+fn row(cells: [String; WIDTHS.len()]) -> String {
+    let aligned = cells.into_iter().zip(WIDTHS).map(|(cell, width)| format!("{cell:>width$}"));
+    aligned.collect::<Vec<_>>().join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::datapath::show::tests::{engine, kernel};
+
+    #[test]
+    fn a_line_is_the_difference_in_rates() {
+        let before = engine();
+        let mut after = before.clone();
+        after.uptime_ms += 2000;
+        after.total.encap.frames += 200_000;
+        after.total.encap.bytes += 250_000_000;
+        after.total.decap.frames += 10;
+        after.total.decap.bytes += 1000;
+        after.total.sends += 20_001;
+        after.total.polls += 3;
+        after.total.spin_ns += 500_000_000;
+        *after.total.drops.entry("flood".into()).or_default() += 9;
+        assert_eq!(
+            [head(), line(&before, &after).unwrap_or_default()],
+            [
+                "     sent/s                received/s               dropped/s  calls/pkt    spin  sleeps/s",
+                "     100000   1.00 Gbit/s           5   4.00 kbit/s         5       0.10   25.0%         2",
+            ]
+        );
+    }
+
+    #[test]
+    fn the_shortcuts_share_is_that_of_the_interval() {
+        let report = |on, shortcut, ordinary| {
+            let sent = Share { shortcut, ordinary };
+            Report { shortcut: Some(ShortcutReport { on, sent, ..ShortcutReport::default() }), ..kernel() }
+        };
+        let (before, after, time) = (report(true, 0, 5000), report(true, 198, 5002), Duration::from_secs(2));
+        let paused = report(false, 198, 5102);
+        assert_eq!(
+            [Some(titles(&after)), rates(&before, &after, time), rates(&after, &paused, time)]
+                .map(Option::unwrap_or_default),
+            [
+                "       sent/s   received/s  shortcut out  shortcut in",
+                "          100            0         99.0%            -",
+                "           50            0           off          off",
+            ]
+        );
+        assert_eq!(rates(&after, &before, time), None, "a restart");
+        let [before, after] = [before, after].map(|report| Report { engine: Some(engine()), ..report });
+        let line = rates(&before, &after, time).unwrap_or_default();
+        assert!(line.len() == titles(&after).len() && line.ends_with("99.0%            -"), "{line}");
+    }
+
+    #[test]
+    fn counting_anew_is_noticed() {
+        let before = engine();
+        assert_eq!(line(&before, &Engine::default()), None);
+        let mut longer = Engine { uptime_ms: before.uptime_ms + 1, ..Engine::default() };
+        assert_eq!(line(&before, &longer), None);
+        longer = before.clone();
+        assert!(line(&before, &longer).is_some(), "no time in between");
+    }
+}

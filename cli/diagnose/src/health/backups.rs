@@ -1,0 +1,106 @@
+//! Says how old the newest daily backup is, and which hosts save none. Pure.
+
+use std::io::{self, Write};
+
+use cli_common::{backup::rotation::Newest, hosts::Host, output::short};
+use serde::Serialize;
+use time::OffsetDateTime;
+
+use crate::problem::{Code, Problems};
+
+/// Every host has then missed a whole day. The alert `WeftBackupOld` has the same limit.
+const OLD_H: i64 = 50;
+
+#[derive(Debug, Serialize)]
+pub(super) struct Backups {
+    newest: Option<Newest>,
+    age_s: Option<i64>,
+    pub(super) problems: Problems,
+}
+
+/// `None` if there is no backup, and none `is_expected`.
+pub(super) fn judge(newest: Option<Newest>, is_expected: bool, now: OffsetDateTime) -> Option<Backups> {
+    const LOG: &str = "`journalctl -u weft-backup` on a member's host says why";
+    let age_s = newest.as_ref().map(|it| now.unix_timestamp().saturating_sub(it.saved_s).max(0));
+    let mut problems = Problems::default();
+    match age_s {
+        None if !is_expected => return None,
+        None => problems.add(
+            Code::NoBackup,
+            ["the store"],
+            format!("run `cli cluster up`, which turns them on; if they are on, {LOG}"),
+        ),
+        Some(age_s) if age_s >= OLD_H * 3600 => {
+            problems.add(
+                Code::BackupOld,
+                ["the store"],
+                format!("no host has saved a backup since then: {LOG}"),
+            );
+        }
+        Some(_) => {}
+    }
+    Some(Backups { newest, age_s, problems })
+}
+
+impl Backups {
+    /// Adds the members' `hosts` that have no recent backup among the `noted` ones, unless the whole cluster lacks one.
+    pub(super) fn add_missed(&mut self, hosts: &[Host], noted: &[Newest], now: OffsetDateTime) {
+        if !self.problems.is_empty() {
+            return;
+        }
+        let is_recent = |it: &&Newest| now.unix_timestamp().saturating_sub(it.saved_s) < OLD_H * 3600;
+        let has_one = |host: &Host| noted.iter().filter(is_recent).any(|it| it.host() == host.name);
+        let text = "the store knows no backup of the last two days from there: read `journalctl -u weft-backup` there";
+        let missed = hosts.iter().filter(|host| host.is_store && !has_one(host));
+        self.problems.add_each(missed.map(|host| (host.name.clone(), Code::BackupMissed, text.to_owned())));
+    }
+
+    pub(super) fn print_text(&self, out: &mut dyn Write) -> io::Result<()> {
+        let heading = self.newest.as_ref().zip(self.age_s).map_or("none".to_owned(), |(newest, age_s)| {
+            let age = match age_s / 3600 {
+                0 => format!("{} min", age_s / 60),
+                hours @ 1..48 => format!("{hours} h"),
+                hours => format!("{} days", hours / 24),
+            };
+            format!("the newest is {age} old ({})", short(&newest.place))
+        });
+        self.problems.print_section(out, &format!("backups: {heading}"))
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_hosts_backups_do_not_hide_that_another_saves_none() {
+        let hosts =
+            cli_common::hosts::parse("a 10.0.0.1 store\nb 10.0.0.2 store\nc 10.0.0.3 store\nd 10.0.0.4")
+                .unwrap();
+        let noted = [("a", 1), ("b", 72), ("removed", 900)]
+            .map(|(host, age_h)| Newest { saved_s: -age_h * 3600, place: format!("{host}:/a.db") });
+        let mut backups = judge(Some(noted[0].clone()), true, OffsetDateTime::UNIX_EPOCH).unwrap();
+        backups.add_missed(&hosts, &noted, OffsetDateTime::UNIX_EPOCH);
+        let lines = backups.problems.lines();
+        assert!(lines.len() == 1 && lines[0].starts_with("b and c: "), "{lines:?}");
+    }
+
+    #[test]
+    fn a_backup_is_old_when_a_day_is_missed() {
+        let said = |age_h: Option<i64>, is_expected| {
+            let newest = age_h.map(|age_h| Newest { saved_s: -age_h * 3600, place: "web1:/a.db".to_owned() });
+            let mut out = Vec::new();
+            judge(newest, is_expected, OffsetDateTime::UNIX_EPOCH)?.print_text(&mut out).unwrap();
+            String::from_utf8(out).ok()
+        };
+        assert_eq!(
+            said(Some(25), false).unwrap(),
+            "backups: the newest is 25 h old (web1:/a.db), no problems\n"
+        );
+        assert!(
+            said(Some(72), false).unwrap().contains("3 days old (web1:/a.db), 1 problem\n  [backup-old] ")
+        );
+        assert!(said(None, true).unwrap().contains("[no-backup]") && said(None, false).is_none());
+    }
+}

@@ -1,0 +1,145 @@
+//! How long the certificates in use are valid, and how to replace those that expire soon. Pure.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::{self, Write},
+};
+
+use cli_common::{output::distinguished_name, section::several};
+use pki::inspect::{self, Certificate, Item, Status};
+use serde::Serialize;
+use time::OffsetDateTime;
+
+use super::renewal::Renewal;
+use crate::problem::{Code, Problems};
+
+/// A certificate is a problem when it has fewer days left.
+const WARN_DAYS: i64 = 30;
+
+/// What the name of a node's overlayd begins with in [`CertificateUse::by`].
+pub(super) const HOST: &str = "host ";
+
+/// A certificate, and who uses it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct CertificateUse {
+    /// Such as `member etcd01`.
+    pub(super) by: String,
+    pub(super) der: Vec<u8>,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct Certificates {
+    in_use: Vec<InUse>,
+    /// What is wrong, each with what to do.
+    pub(super) problems: Problems,
+}
+
+#[derive(Debug, Serialize)]
+struct InUse {
+    subject: String,
+    serial: String,
+    used_by: Vec<String>,
+    not_after: String,
+    days_left: i64,
+}
+
+/// Checks the certificates that members, nodes and this command use, and the CAs that signed them. `None` if there are none. `urls` are
+/// those of all members. `is_managed` says that `cli cluster` takes care of the cluster.
+pub(super) fn judge(
+    uses: &[CertificateUse],
+    ca_file: &[CertificateUse],
+    urls: &[String],
+    is_managed: bool,
+    now: OffsetDateTime,
+) -> Option<Certificates> {
+    let mut known: BTreeMap<&[u8], (Certificate, BTreeSet<&str>)> = BTreeMap::new();
+    for CertificateUse { by, der } in uses {
+        if let Some(certificate) = parse(der, now) {
+            known.entry(der).or_insert_with(|| (certificate, BTreeSet::new())).1.insert(by);
+        }
+    }
+    let signed = |ca: &Certificate| known.values().any(|(certificate, _)| certificate.signed_by(ca));
+    let authorities: Vec<(Certificate, BTreeSet<&str>)> = ca_file
+        .iter()
+        .filter_map(|CertificateUse { by, der }| {
+            Some((parse(der, now).filter(signed)?, BTreeSet::from([by.as_str()])))
+        })
+        .collect();
+    let ends_soon = |certificate: &Certificate| certificate.days_left < WARN_DAYS;
+    // Any client of the store could have written the certificate in a node's report.
+    let is_shown = |users: &BTreeSet<&str>| !users.iter().all(|user| user.starts_with(HOST));
+    let renewal = Renewal::new(
+        known.values().filter(|(_, users)| is_shown(users)).map(|(certificate, _)| certificate),
+        urls,
+        authorities.iter().map(|(ca, _)| ca.clone()).collect(),
+        authorities.iter().any(|(ca, _)| ends_soon(ca)),
+        is_managed,
+    );
+    let mut found: Vec<_> = known.into_values().chain(authorities).collect();
+    found.sort_by_key(|(certificate, _)| certificate.days_left);
+    let line = |certificate: &Certificate, users: &BTreeSet<&str>| {
+        let Certificate { subject, days_left, not_before, not_after, .. } = certificate;
+        let subject = distinguished_name(subject);
+        let what = match certificate.status {
+            Status::NotYetValid => {
+                return Some(format!(
+                    "the certificate {subject} of {} is not valid before {not_before}: the clock of this machine is wrong, or that of \
+                     the machine where it was made; run `timedatectl set-ntp true` on both",
+                    several(users)
+                ));
+            }
+            Status::Expired => "has expired".to_owned(),
+            Status::Valid if !ends_soon(certificate) => return None,
+            Status::Valid => format!("expires in {}", days(*days_left)),
+        };
+        let is_read_at_start = users.iter().any(|user| user.starts_with(HOST));
+        let restart = if is_read_at_start { "; then `systemctl restart overlayd` on the hosts" } else { "" };
+        let users = several(users);
+        let cure = renewal.of(certificate);
+        Some(format!("the certificate {subject} of {users} {what} ({not_after}): {cure}{restart}"))
+    };
+    let mut problems = Problems::default();
+    for (certificate, users) in &found {
+        if let Some(line) = line(certificate, users) {
+            problems.add(Code::Certificate, users, line);
+        }
+    }
+    let in_use = |(certificate, users): (Certificate, BTreeSet<&str>)| InUse {
+        subject: certificate.subject,
+        serial: certificate.serial,
+        used_by: users.into_iter().map(str::to_owned).collect(),
+        not_after: certificate.not_after,
+        days_left: certificate.days_left,
+    };
+    let in_use: Vec<InUse> = found.into_iter().map(in_use).collect();
+    (!in_use.is_empty()).then_some(Certificates { in_use, problems })
+}
+
+fn parse(der: &[u8], now: OffsetDateTime) -> Option<Certificate> {
+    match inspect::parse("", der, now).ok()?.pop()? {
+        Item::Certificate(certificate) => Some(*certificate),
+        Item::PrivateKey(_) | Item::Request(_) => None,
+    }
+}
+
+fn days(days: i64) -> String {
+    match days {
+        0 => "less than a day".to_owned(),
+        1 => "1 day".to_owned(),
+        days => format!("{days} days"),
+    }
+}
+
+/// Prints a line about all certificates, and one for each problem.
+pub(super) fn print_text(out: &mut dyn Write, certificates: &Certificates) -> io::Result<()> {
+    let Certificates { in_use, problems } = certificates;
+    let first = match in_use.first().map_or(0, |first| first.days_left) {
+        ..0 => "one has expired".to_owned(),
+        left => format!("the first expires in {}", days(left)),
+    };
+    problems.print_section(out, &format!("certificates: {} in use, {first}", in_use.len()))
+}
+
+#[cfg(test)]
+#[path = "certificates_tests.rs"]
+mod tests;

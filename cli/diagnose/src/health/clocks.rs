@@ -1,0 +1,109 @@
+//! Finds clocks that are wrong: times to live and certificates depend on them. Pure.
+
+use std::io::{self, Write};
+use std::time::Duration;
+
+use serde::Serialize;
+use time::{OffsetDateTime, format_description::well_known::Rfc2822};
+
+use crate::problem::{Code, Problems};
+
+/// Smaller differences are ignored: the header `Date` can be two seconds old.
+const TOLERATED_S: i64 = 10;
+
+/// A clock, compared with this machine's.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub(super) struct ClockOffset {
+    /// Whose it is, such as `member etcd01`.
+    pub(super) of: String,
+    /// How far it is ahead; negative if behind.
+    pub(super) ahead_s: i64,
+}
+
+/// All clocks that were compared.
+#[derive(Debug, Serialize)]
+pub(super) struct Clocks {
+    compared: Vec<ClockOffset>,
+    /// What is wrong, each with what to do.
+    pub(super) problems: Problems,
+}
+
+/// How far the clock is ahead that gave an answer's header `Date`.
+pub(super) fn ahead_s(date: &str, now: OffsetDateTime) -> Option<i64> {
+    Some((OffsetDateTime::parse(date, &Rfc2822).ok()? - now).whole_seconds())
+}
+
+/// Finds wrong clocks. `None` if there are none.
+pub(super) fn judge(compared: Vec<ClockOffset>) -> Option<Clocks> {
+    let least = compared.iter().map(|clock| clock.ahead_s).min()?;
+    let most = compared.iter().map(|clock| clock.ahead_s).max()?;
+    let is_off = |ahead_s: i64| ahead_s.abs() >= TOLERATED_S;
+    let mut problems = Problems::default();
+    if compared.len() > 1 && is_off(least) && most - least < TOLERATED_S {
+        let (by, side) = difference(-least);
+        let line = format!(
+            "this machine's clock is {by} {side} all the others: run `timedatectl set-ntp true` on this machine"
+        );
+        problems.add(Code::Clock, ["this machine"], line);
+    } else {
+        for ClockOffset { of, ahead_s } in compared.iter().filter(|clock| is_off(clock.ahead_s)) {
+            let (by, side) = difference(*ahead_s);
+            problems.add(
+                Code::Clock,
+                [of],
+                format!(
+                    "the clock of {of} is {by} {side} this machine's: run `timedatectl set-ntp true` there"
+                ),
+            );
+        }
+    }
+    (!problems.is_empty()).then_some(Clocks { compared, problems })
+}
+
+fn difference(ahead_s: i64) -> (String, &'static str) {
+    let by = pki::duration::format(Duration::from_secs(ahead_s.unsigned_abs()));
+    (by, if ahead_s < 0 { "behind" } else { "ahead of" })
+}
+
+pub(super) fn print_text(out: &mut dyn Write, clocks: &Clocks) -> io::Result<()> {
+    clocks.problems.print_section(out, &format!("clocks: {} compared", clocks.compared.len()))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests")]
+    use time::macros::datetime;
+
+    use super::*;
+
+    fn problems(ahead_s: &[i64]) -> Vec<String> {
+        let clocks = ahead_s
+            .iter()
+            .zip(1..)
+            .map(|(ahead_s, n)| ClockOffset { of: format!("member m{n}"), ahead_s: *ahead_s });
+        judge(clocks.collect()).map_or(vec![], |clocks| clocks.problems.lines())
+    }
+
+    #[test]
+    fn a_date_is_compared() {
+        let now = datetime!(2026-12-18 17:00:00 UTC);
+        assert_eq!(ahead_s("Fri, 18 Dec 2026 16:57:55 GMT", now), Some(-125));
+        assert_eq!(ahead_s("yesterday", now), None);
+    }
+
+    #[test]
+    fn the_clock_that_differs_is_named_with_the_cure() {
+        assert!(problems(&[]).is_empty() && problems(&[-2, 0, 3]).is_empty());
+        assert_eq!(
+            problems(&[0, -125, 1]),
+            ["the clock of member m2 is 2m5s behind this machine's: run `timedatectl set-ntp true` there"]
+        );
+        assert_eq!(
+            problems(&[60, 61, 60]),
+            [
+                "this machine's clock is 1m0s behind all the others: run `timedatectl set-ntp true` on this machine"
+            ]
+        );
+        assert_eq!(problems(&[60, -60, 0]).len(), 2);
+    }
+}

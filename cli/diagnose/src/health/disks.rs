@@ -1,0 +1,75 @@
+//! Finds slow disks. Pure.
+
+use std::io::{self, Write};
+
+use serde::Serialize;
+
+use crate::problem::{Code, Problems};
+
+/// From this time on a disk is slow. SSDs take less than a millisecond to save a write, hard disks about 10.
+const SLOW_MS: u64 = 30;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub(super) struct DiskLatency {
+    /// Whose it is, such as `member etcd01`.
+    pub(super) of: String,
+    /// How long it takes to save a write.
+    pub(super) save_time_ms: u64,
+}
+
+/// All disks, if one is slow.
+#[derive(Debug, Serialize)]
+pub(super) struct Disks {
+    measured: Vec<DiskLatency>,
+    /// What is wrong, each with what to do.
+    pub(super) problems: Problems,
+}
+
+/// Finds slow disks. `None` if there are none.
+pub(super) fn judge(measured: Vec<DiskLatency>) -> Option<Disks> {
+    let is_slow = |disk: &&DiskLatency| disk.save_time_ms >= SLOW_MS;
+    // A write is done when a majority has saved it.
+    let slow = measured.iter().filter(is_slow).count();
+    let effect = if slow > measured.len().saturating_sub(1) / 2 {
+        "so every write takes at least as long"
+    } else {
+        "which delays no write while the other disks are faster"
+    };
+    let mut problems = Problems::default();
+    for DiskLatency { of, save_time_ms } in measured.iter().filter(is_slow) {
+        let line = format!(
+            "the disk of {of} takes {save_time_ms} ms to save a write, {effect}: run `iostat -x 1` there to see what keeps it busy, or \
+             use a faster one"
+        );
+        problems.add(Code::SlowDisk, [of], line);
+    }
+    (!problems.is_empty()).then_some(Disks { measured, problems })
+}
+
+pub(super) fn print_text(out: &mut dyn Write, disks: &Disks) -> io::Result<()> {
+    disks.problems.print_section(out, &format!("disks: {} measured", disks.measured.len()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn problems(save_times_ms: &[u64]) -> Vec<String> {
+        let disks = save_times_ms.iter().zip(1..);
+        let disks = disks.map(|(ms, n)| DiskLatency { of: format!("member m{n}"), save_time_ms: *ms });
+        judge(disks.collect()).map_or(vec![], |disks| disks.problems.lines())
+    }
+
+    #[test]
+    fn a_slow_disk_is_named_with_its_time_and_what_it_slows() {
+        assert!(problems(&[]).is_empty() && problems(&[0, 29, 12]).is_empty());
+        let one = problems(&[0, 63, 1]);
+        assert!(
+            matches!(&one[..], [line] if line.starts_with("the disk of member m2 takes 63 ms to save a write, which delays no write")),
+            "{one:?}"
+        );
+        let most = problems(&[60, 63, 1]);
+        assert!(most.len() == 2 && most[0].contains("so every write takes at least as long"), "{most:?}");
+        assert!(problems(&[60])[0].contains("so every write"), "alone");
+    }
+}

@@ -1,0 +1,160 @@
+//! Says on how many paths the hosts have encrypted packets. Pure.
+//!
+//! A path counts if the sending host's WireGuard has agreed on keys with the other host, and its packet filter leaves containers' packets no
+//! other way. What the network config asks for does not count. Nor does a path between hosts with different preshared keys: its last
+//! session outlives the change by minutes, and the device remembers that handshake for ever.
+
+use std::collections::BTreeMap;
+use std::io::{self, Write};
+
+use cli_common::section::{grouped, several};
+use overlay_api::wire::mesh::Encryption;
+use serde::Serialize;
+
+use crate::{
+    ping_mesh::NOT_ENCRYPTED,
+    problem::{Code, Problems},
+};
+
+/// WireGuard uses no key for longer than this, in seconds.
+const KEY_LIFETIME_S: u64 = 180;
+
+/// The part of the report about encryption.
+#[derive(Debug, PartialEq, Eq, Serialize)]
+pub(super) struct EncryptedPaths {
+    paths_seen: usize,
+    paths_total: usize,
+    /// How long ago the path with the oldest keys agreed on them.
+    oldest_handshake_s: u64,
+    pub(super) problems: Problems,
+}
+
+impl EncryptedPaths {
+    /// Judges the names and states of the hosts that have reported, among those of so many `leases`. `None` if nobody encrypts, or `is_wanted` to.
+    pub(super) fn of(hosts: &[(&str, &[Encryption])], leases: usize, is_wanted: bool) -> Option<Self> {
+        if !is_wanted && hosts.iter().all(|(_, families)| families.is_empty()) {
+            return None;
+        }
+        let others = leases.saturating_sub(1);
+        let is_filtered = |family: &Encryption| family.is_tunnel_only == Some(true);
+        let by_psk = hosts_by_psk(hosts);
+        let with_psk: usize = by_psk.values().map(Vec::len).sum();
+        let seen = |family: &Encryption| {
+            let same = family.psk_fingerprint.and_then(|psk| by_psk.get(&psk));
+            let with_another_psk = same.map_or(0, |same| with_psk - same.len());
+            if is_filtered(family) { family.peers.min(others.saturating_sub(with_another_psk)) } else { 0 }
+        };
+        let paths_seen = hosts.iter().filter_map(|(_, families)| families.iter().map(seen).min()).sum();
+        let open = hosts.iter().filter(|(_, families)| !families.iter().all(is_filtered));
+        let text =
+            "no packet filter keeps packets in the tunnel: run `journalctl -u overlayd` there to see why";
+        let mut problems = Problems::default();
+        problems.add_each(open.map(|(name, _)| ((*name).to_owned(), Code::Encryption, text.to_owned())));
+        problems.add_each(different_psks(by_psk));
+        let ages = hosts.iter().flat_map(|(_, families)| *families).map(|family| family.oldest_handshake_s);
+        let oldest_handshake_s = ages.max().unwrap_or_default();
+        Some(Self { paths_seen, paths_total: leases * others, oldest_handshake_s, problems })
+    }
+
+    pub(super) fn are_all(&self) -> bool {
+        self.paths_total > 0 && self.paths_seen == self.paths_total
+    }
+
+    pub(super) fn print_text(&self, out: &mut dyn Write) -> io::Result<()> {
+        let Self { paths_seen, paths_total, oldest_handshake_s, problems } = self;
+        let stale = if *paths_seen > 0 && *oldest_handshake_s > KEY_LIFETIME_S {
+            format!(
+                ", but on some, which are idle or cut, up to {} minutes ago",
+                oldest_handshake_s.div_ceil(60)
+            )
+        } else {
+            String::new()
+        };
+        // Keys may have been agreed on through a port that lets in answers only, or before it was closed.
+        let untested = "whether the ports are open, only `cli ping-mesh` tests";
+        writeln!(
+            out,
+            "encryption: seen on {paths_seen} of {paths_total} paths{stale}; {NOT_ENCRYPTED}; {untested}"
+        )?;
+        problems.print(out, "  ")
+    }
+}
+
+/// The names of the hosts that tell which preshared key they have, by its fingerprint.
+fn hosts_by_psk<'a>(hosts: &[(&'a str, &[Encryption])]) -> BTreeMap<u32, Vec<&'a str>> {
+    let psk = |families: &[Encryption]| families.iter().find_map(|family| family.psk_fingerprint);
+    grouped(hosts.iter().filter_map(|(name, families)| Some((psk(families)?, *name))))
+}
+
+/// The hosts whose key is not that of most.
+fn different_psks(by_psk: BTreeMap<u32, Vec<&str>>) -> Vec<(String, Code, String)> {
+    let mut groups: Vec<_> = by_psk.into_values().collect();
+    groups.sort_by_key(|names| (names.len(), names.first().copied()));
+    let text = format!(
+        "the PSK differs from that of {}, and tunnels between them end within 3 minutes: restart overlayd on each host that has not been \
+         restarted since the network config changed",
+        several(groups.pop().unwrap_or_default()),
+    );
+    groups.into_iter().flatten().map(|name| (name.to_owned(), Code::Encryption, text.clone())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_counts_with_keys_and_the_filter_in_both_families() {
+        let state =
+            |peers, filter| Encryption { peers, is_tunnel_only: Some(filter), ..Encryption::default() };
+        let seen = |second: &[Encryption]| {
+            let first = [state(1, true)];
+            let paths = EncryptedPaths::of(&[("a", &first[..]), ("b", second)], 2, true);
+            paths.map(|paths| (paths.paths_seen, paths.are_all(), paths.problems.lines().len()))
+        };
+        assert_eq!(seen(&[state(1, true)]), Some((2, true, 0)));
+        assert_eq!(seen(&[state(9, true), state(0, true)]), Some((1, false, 0)));
+        assert_eq!(seen(&[state(1, false)]), Some((1, false, 1)));
+        assert_eq!(seen(&[]), Some((1, false, 0)), "another backend, or an earlier release");
+        assert_eq!(EncryptedPaths::of(&[("a", &[][..])], 2, false), None);
+        assert!(EncryptedPaths::of(&[], 2, true).is_some_and(|paths| paths.paths_seen == 0));
+    }
+
+    #[test]
+    fn keys_that_have_expired_are_said_to_be_old() -> io::Result<()> {
+        for (oldest_handshake_s, said) in [
+            (180, "2 of 2 paths; not"),
+            (3_601, "2 of 2 paths, but on some, which are idle or cut, up to 61 minutes ago; not"),
+        ] {
+            let new = Encryption { peers: 1, is_tunnel_only: Some(true), ..Encryption::default() };
+            let (old, mut text) = (Encryption { oldest_handshake_s, ..new }, Vec::new());
+            EncryptedPaths::of(&[("a", &[new][..]), ("b", &[old][..])], 2, true)
+                .map(|paths| paths.print_text(&mut text))
+                .transpose()?;
+            assert!(String::from_utf8_lossy(&text).contains(said), "{oldest_handshake_s}");
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn a_handshake_with_a_host_of_another_psk_does_not_count() {
+        let judge = |psks: [Option<u32>; 3]| {
+            let states = psks.map(|psk_fingerprint| {
+                [Encryption {
+                    peers: 2,
+                    is_tunnel_only: Some(true),
+                    psk_fingerprint,
+                    ..Encryption::default()
+                }]
+            });
+            let hosts: Vec<_> =
+                ["a", "b", "c"].into_iter().zip(states.iter().map(|state| &state[..])).collect();
+            let paths = EncryptedPaths::of(&hosts, 3, true)?;
+            Some((paths.paths_seen, paths.problems.lines().concat().split(',').next()?.to_owned()))
+        };
+        assert_eq!(
+            judge([Some(1), Some(2), Some(1)]),
+            Some((2, "b: the PSK differs from that of a and c".to_owned()))
+        );
+        assert_eq!(judge([Some(1), None, Some(1)]), Some((6, String::new())), "an earlier release");
+    }
+}

@@ -1,0 +1,166 @@
+//! `cli health --kubeconfig`: says what is wrong with the Nodes of a Kubernetes cluster, by the API server and by their reports.
+
+use std::io::{self, Write};
+use std::time::Duration;
+
+use cli_common::{
+    connect,
+    exit::Exit,
+    kube::KubeError,
+    output::{self, OutputFormat},
+    section::count,
+};
+use overlay_api::wire::mesh::node_report::NodeReport;
+use overlay_types::Subnet;
+use serde::Serialize;
+
+use super::{
+    HealthArgs,
+    ask::{self, Answers},
+    clocks,
+    nodes::Hosts,
+    overlay::judge,
+    report::Extras,
+    separation::Asked,
+};
+use crate::{
+    answer::Unseen,
+    kube::{self, Cluster, pods},
+    problem::{Code, Problems, findings},
+};
+
+#[derive(Serialize)]
+struct Report {
+    /// Whether every Node has reported, and nothing is wrong.
+    healthy: bool,
+    kubernetes: ClusterReport,
+    #[serde(flatten)]
+    extras: Extras,
+    findings: Vec<serde_json::Value>,
+}
+
+impl Report {
+    fn problems(&self) -> impl Iterator<Item = &Problems> {
+        [&self.kubernetes.problems].into_iter().chain(self.extras.problems())
+    }
+}
+
+/// What the API server knows.
+#[derive(Serialize)]
+struct ClusterReport {
+    server: String,
+    network: Subnet,
+    nodes: usize,
+    problems: Problems,
+}
+
+pub(super) async fn run(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Exit> {
+    let report = match gather(args).await {
+        Ok(report) => report,
+        Err(error) => {
+            output::say(format_args!("Error:  {error}"));
+            return Ok(error.exit());
+        }
+    };
+    if args.store.output == OutputFormat::Json {
+        output::print_json(out, &report)?;
+    } else {
+        let ClusterReport { server, network, nodes, problems } = &report.kubernetes;
+        let heading = format!("overlay {network} of Kubernetes at {server}: {}", count(*nodes, "Node"));
+        problems.print_section(out, &heading)?;
+        report.extras.print(out)?;
+    }
+    Ok(args.exit(report.healthy, report.problems()))
+}
+
+async fn gather(args: &HealthArgs) -> Result<Report, KubeError> {
+    let cluster = Cluster::read(&args.kube, connect::report_timeout(&args.store)).await?;
+    let (mut overlay, names) = (judge(&cluster.picture), &cluster.picture.names);
+    let hosts = overlay.in_use.iter().map(|lease| lease.subnet).collect();
+    let (fetched, pods, policies) = tokio::join!(
+        kube::ask::exchange(&cluster, None, Duration::ZERO, &hosts),
+        pods::without_network(&cluster.api),
+        cluster.api.list("/apis/networking.k8s.io/v1/networkpolicies", &[], |_| Some(()))
+    );
+    let server = cluster.api.client.server().to_owned();
+    overlay.needs.separation = Asked::Policies(count_policies(policies, &server, &mut overlay.problems));
+    let mut answers = Answers::default();
+    for (subnet, fetched) in fetched? {
+        match fetched.and_then(|(json, read)| Ok((report_of(subnet, &json)?, read))) {
+            Ok((mut report, read)) => {
+                report.hostname.clone_from(&names[&subnet]);
+                answers.fresh.insert(subnet, (report, read));
+            }
+            Err(why) => drop(answers.unseen.insert(subnet, why)),
+        }
+    }
+    let hosts = Hosts::new(&overlay.in_use, answers, &[], names);
+    let (nodes, clocks) = (hosts.judge(&overlay.needs), clocks::judge(hosts.clocks().collect()));
+    let mut problems = overlay.problems;
+    if cluster.nodes.is_empty() {
+        problems.add(Code::NoLease, [&server], "no Node has joined yet".to_owned());
+    }
+    match pods {
+        Ok(found) => problems.add_each(
+            found.into_iter().map(|(node, why)| (output::name(&node).into_owned(), Code::PodNetwork, why)),
+        ),
+        Err(error) => problems.add(
+            Code::Unread,
+            [&server],
+            format!("whether pods get their network is unseen: {error}"),
+        ),
+    }
+    let healthy = problems.is_empty() && nodes.problems.is_empty();
+    let network = overlay.network.unwrap_or(Subnet::ANY);
+    let kubernetes = ClusterReport { server, network, nodes: cluster.nodes.len(), problems };
+    let extras = Extras { nodes: Some(nodes), clocks, ..Extras::default() };
+    let report = Report { healthy, kubernetes, extras, findings: Vec::new() };
+    Ok(Report { findings: findings(report.problems()), ..report })
+}
+
+/// How many `NetworkPolicies` are known. If the list has failed, that is added to the `problems`.
+fn count_policies(listed: Result<Vec<()>, KubeError>, server: &str, problems: &mut Problems) -> usize {
+    match listed {
+        Ok(policies) => return policies.len(),
+        // flannel's role may not list them, and a server without that API has none.
+        Err(KubeError::Api(error)) if matches!(error.code(), Some(403 | 404)) => {}
+        Err(error) => {
+            problems.add(Code::Unread, [server], format!("cannot list the NetworkPolicies: {error}"));
+        }
+    }
+    0
+}
+
+fn report_of(wanted: Subnet, json: &str) -> Result<NodeReport, Unseen> {
+    let report = ask::read(json).ok_or(Unseen::Unreadable)?;
+    if report.subnet == wanted {
+        Ok(report)
+    } else {
+        Err(Unseen::OtherSubnet { found: report.subnet, wanted })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_kube::ApiError;
+
+    use super::*;
+
+    #[test]
+    fn a_failed_list_of_policies_is_not_taken_for_an_empty_one() {
+        let counted = |listed| {
+            let mut problems = Problems::default();
+            (count_policies(listed, "api", &mut problems), problems.lines().concat(), problems.is_serious())
+        };
+        let status =
+            |code| Err(ApiError::Status { code, message: "no".to_owned(), retry_after_s: None }.into());
+        assert_eq!(counted(Ok(vec![(); 2])), (2, String::new(), false));
+        for code in [403, 404] {
+            assert_eq!(counted(status(code)), (0, String::new(), false));
+        }
+        let line = "cannot list the NetworkPolicies: the Kubernetes API answers 500: no";
+        assert_eq!(counted(status(500)), (0, line.to_owned(), true));
+        let slow = KubeError::Slow { server: "api".to_owned(), limit: Duration::from_secs(5), cure: "wait" };
+        assert!(counted(Err(slow)).1.contains("has not answered within 5s"));
+    }
+}

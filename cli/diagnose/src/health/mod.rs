@@ -1,0 +1,271 @@
+//! `cli health`: asks every member of the store whether it is healthy, as etcdctl's `cluster-health` does.
+//!
+//! The list of members comes from the given endpoints. All members are asked concurrently, each for its own `/health`, at one advertised
+//! client URL after the other. [`report`] interprets and prints the answers. Further sections follow: [`overlay`] checks the network's
+//! keys, [`ask`] collects reports from the hosts with leases, and [`nodes`] and [`encryption`] evaluate those. [`certificates`],
+//! [`clocks`], [`disks`], [`backups`] and [`containers`] check what their names say.
+
+mod ask;
+mod backups;
+mod certificates;
+mod clocks;
+mod disks;
+mod encryption;
+mod kube;
+mod member;
+mod nodes;
+mod overlay;
+mod renewal;
+mod report;
+pub(crate) mod separation;
+
+use std::{
+    io::{self, Write},
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use clap::Args;
+use cli_common::{
+    backup::rotation::Newest,
+    connect::{self, StoreArgs},
+    exit::Exit,
+    hosts::NETWORK_PREFIX,
+    output::{OutputFormat, wrong_usage},
+};
+use futures_util::future::join_all;
+use overlay_api::{
+    config::EtcdApi,
+    keys::{Keys, search},
+};
+use store_client::{Client, Printable, pem};
+use time::OffsetDateTime;
+
+use self::{
+    certificates::{CertificateUse, Certificates},
+    clocks::ClockOffset,
+    disks::DiskLatency,
+    encryption::EncryptedPaths,
+    member::MemberCheck,
+    overlay::OverlayReport,
+    report::Extras,
+};
+use crate::{
+    containers,
+    host_names::HostNames,
+    kube::KubeArgs,
+    picture::Picture,
+    problem::{Code, Problems},
+};
+
+/// Shows whether the store works, and what the hosts report
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  cli health
+  cli health --endpoints https://192.168.31.63:2379,https://192.168.31.65:2379 --ca-file ca.pem
+  cli health -o json
+  cli health --strict
+  cli health --kube
+
+Exit codes: 0 healthy (at least one member is healthy, which takes a working majority, and no member \
+reports an alarm); 1 not healthy; 2 usage. Problems with leases, hosts, certificates, clocks and slow disks are shown, but do not \
+change the exit code without --strict; `cli help problems` explains their codes. With --kube, healthy means that every Node has reported, and that no Node has a problem")]
+pub struct HealthArgs {
+    /// Key under which overlayd keeps its network in the store
+    #[arg(long, value_name = "KEY", default_value = NETWORK_PREFIX)]
+    prefix: String,
+    /// Exit with 1 after any problem, also if something could not be checked
+    #[arg(long)]
+    strict: bool,
+    /// Whether it was called as `cluster-health`. Then the lines about members omit the host names, as etcdctl's do.
+    #[arg(skip)]
+    pub as_etcdctl: bool,
+    #[command(flatten)]
+    pub store: StoreArgs,
+    #[command(flatten)]
+    kube: KubeArgs,
+}
+
+/// Runs `cli health`.
+///
+/// # Errors
+/// Those of `out`; everything about the store is in the report and the exit code.
+pub async fn run(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Exit> {
+    let out = &mut Printable::lines(out);
+    if args.store.output == OutputFormat::Extended {
+        return Ok(wrong_usage("--output extended is for key commands; health has simple and json"));
+    }
+    if args.kube.is_given() {
+        return kube::run(args, out).await;
+    }
+    let store = match connect::store(&args.store) {
+        Ok(store) => store,
+        Err(error) => return Ok(wrong_usage(error)),
+    };
+    let limit = connect::total_timeout(&args.store);
+    let listed = match tokio::time::timeout(limit, connect::failover::list_members(&store)).await {
+        Ok(listed) => listed.map_err(|error| error.to_string()),
+        Err(_) => Err(format!("no answer within {limit:?} from {}", store.endpoints().join(","))),
+    };
+    let (store, members) = match listed {
+        Ok(listing) => (listing.prefer_in(&store).unwrap_or(store), listing.members),
+        Err(why) => {
+            // The certificates may be why no member answers.
+            let certificates = certificates_without_members(store.v2(), &args.store).await;
+            return report::print_no_members(&why, certificates, args.store.output, out);
+        }
+    };
+    let client = store.v2();
+    let grace = connect::answer_timeout(&args.store);
+    let mut checks = join_all(members.into_iter().map(|member| member::check(client, member, grace))).await;
+    // Without a majority, a quorum read would never be answered.
+    let (keys, prefix, mut overlay) = if report::is_any_healthy(&checks) {
+        // A store may be used without an overlay, but then nobody names one.
+        let is_expected =
+            args.strict && (is_managed() || args.prefix.trim_end_matches('/') != NETWORK_PREFIX);
+        read_overlay(&store, args.prefix.trim_end_matches('/'), is_expected, limit).await
+    } else {
+        (Keys::V2(client.clone()), args.prefix.clone(), None)
+    };
+    let (mut uses, ca_file) = own_certificates(&args.store);
+    uses.extend(checks.iter().flat_map(MemberCheck::certificates));
+    let disk =
+        |check: &MemberCheck| Some(DiskLatency { of: check.name(), save_time_ms: check.save_time_ms? });
+    let clock = |check: &MemberCheck| Some(ClockOffset { of: check.name(), ahead_s: check.ahead_s? });
+    let mut compared: Vec<ClockOffset> = checks.iter().filter_map(clock).collect();
+    let (mut nodes, mut containers, mut listed) = (None, None, Vec::new());
+    if let Some(overlay) = overlay.as_mut().filter(|overlay| !overlay.in_use.is_empty()) {
+        listed = cli_common::hosts::of_cluster(&store, &prefix).await;
+        containers = containers::check(&store, &prefix, &overlay.in_use, &listed, limit).await;
+        let found =
+            match ask::ask(&keys, &prefix, &overlay.in_use, connect::report_timeout(&args.store)).await {
+                Ok(answers) => {
+                    let hosts = nodes::Hosts::new(&overlay.in_use, answers, &listed, &HostNames::new());
+                    uses.extend(hosts.certificates());
+                    compared.extend(hosts.clocks());
+                    hosts.judge(&overlay.needs)
+                }
+                Err(error) => nodes::not_asked(&prefix, &error),
+            };
+        overlay.encrypted = found.encryption.as_ref().is_some_and(EncryptedPaths::are_all);
+        nodes = Some(found);
+    }
+    let members = checks.iter().map(|check| &check.member);
+    let urls: Vec<String> =
+        members.flat_map(|member| member.peer_urls.iter().chain(&member.client_urls)).cloned().collect();
+    let extras = Extras {
+        overlay,
+        nodes,
+        containers,
+        certificates: certificates::judge(&uses, &ca_file, &urls, is_managed(), OffsetDateTime::now_utc()),
+        clocks: clocks::judge(compared),
+        disks: disks::judge(checks.iter().filter_map(disk).collect()),
+        backups: read_backups(&store, &listed).await,
+    };
+    match args.store.output {
+        OutputFormat::Json => report::print_json(out, &checks, &extras)?,
+        OutputFormat::Simple | OutputFormat::Extended => {
+            for check in &mut checks {
+                check.take_name_of_host(&listed);
+            }
+            report::print_text(out, &checks, !args.as_etcdctl)?;
+            extras.print(out)?;
+        }
+    }
+    let of_members = report::member_problems(&checks);
+    Ok(args.exit(report::is_healthy(&checks), extras.problems().chain([&of_members])))
+}
+
+/// Reads and judges the notes of the daily backups. Only a cluster of `cli cluster` has `listed` hosts, and must have backups.
+async fn read_backups(
+    store: &store_client::v3::Client,
+    listed: &[cli_common::hosts::Host],
+) -> Option<backups::Backups> {
+    let now = OffsetDateTime::now_utc();
+    let mut found = backups::judge(Newest::read(store).await.ok()?, !listed.is_empty(), now)?;
+    if let Ok(noted) = Newest::of_each_host(store).await {
+        found.add_missed(listed, &noted, now);
+    }
+    Some(found)
+}
+
+/// Finds the network's keys, and judges them. There is no report if there is no overlay network, and none `is_expected`.
+async fn read_overlay(
+    store: &store_client::v3::Client,
+    prefix: &str,
+    is_expected: bool,
+    limit: Duration,
+) -> (Keys, String, Option<OverlayReport>) {
+    let read = async {
+        let found = search::find(store, prefix, EtcdApi::Auto).await?;
+        Ok((Box::pin(Picture::read(&found.keys, &found.prefix, true)).await?, found))
+    };
+    let error = match tokio::time::timeout(limit, Box::pin(read)).await {
+        Ok(Ok((mut picture, found))) => {
+            if is_expected && picture.is_empty() {
+                let key = format!("{prefix}/config");
+                let line =
+                    format!("there is no network config: write it to the key {key}, or correct --prefix");
+                picture.problems.add(Code::ConfigInvalid, [key], line);
+            }
+            return (
+                found.keys,
+                found.prefix,
+                (!picture.is_empty()).then(|| crate::health::overlay::judge(&picture)),
+            );
+        }
+        Ok(Err(error)) => Some(error),
+        Err(_) => None,
+    };
+    (
+        Keys::V2(store.v2().clone()),
+        prefix.to_owned(),
+        Some(crate::health::overlay::unread(prefix, error, limit)),
+    )
+}
+
+impl HealthArgs {
+    fn exit<'a>(&self, is_healthy: bool, mut problems: impl Iterator<Item = &'a Problems>) -> Exit {
+        let fails = !is_healthy || self.strict && problems.any(Problems::is_serious);
+        if fails { Exit::Failure } else { Exit::Success }
+    }
+}
+
+/// Whether this is a host of a cluster that `cli cluster` has made.
+fn is_managed() -> bool {
+    Path::new(cli_common::hosts::FILE).exists() || cli_common::connect::own_cluster::is_beside_list()
+}
+
+/// How long an endpoint may take to present its certificate, after it has failed to list the members.
+const SHOWN_WITHIN: Duration = Duration::from_secs(2);
+
+/// Checks this command's certificates and those that the endpoints present.
+async fn certificates_without_members(client: &Client, args: &StoreArgs) -> Option<Certificates> {
+    let (mut uses, ca_file) = own_certificates(args);
+    let shown = client.endpoints().into_iter().map(|url| async move {
+        let shown = tokio::time::timeout(SHOWN_WITHIN, client.presented_certificates(&url)).await;
+        let der = shown.ok()?.ok()?.into_iter().next()?;
+        Some(CertificateUse { by: format!("the member at {url}"), der })
+    });
+    uses.extend(join_all(shown).await.into_iter().flatten());
+    certificates::judge(&uses, &ca_file, &client.endpoints(), is_managed(), OffsetDateTime::now_utc())
+}
+
+/// The client certificate of this command, and its CA certificates. The files are those that the client has read already.
+fn own_certificates(args: &StoreArgs) -> (Vec<CertificateUse>, Vec<CertificateUse>) {
+    let Ok(files) = connect::settings_here(args).map(|config| config.tls) else {
+        return Default::default();
+    };
+    let read = |file: Option<PathBuf>| -> Vec<CertificateUse> {
+        let Some(file) = file.filter(|file| !cli_common::connect::own_cluster::is_made_here(file)) else {
+            return vec![];
+        };
+        let found = pem::certificates(&file).unwrap_or_default();
+        found
+            .into_iter()
+            .map(|der| CertificateUse { by: file.display().to_string(), der: der.to_vec() })
+            .collect()
+    };
+    (read(files.cert), read(files.ca))
+}

@@ -1,0 +1,182 @@
+#![allow(clippy::unwrap_used, reason = "tests")]
+//! What is said of nodes.
+
+use overlay_api::wire::{
+    lease::LeaseValue,
+    mesh::node_report::{Containers, STOPPED, Warning},
+};
+use time::macros::datetime;
+
+use super::*;
+use crate::health::ask::{MOST, read};
+
+fn lease(n: u8, ttl_s: u64) -> Lease {
+    let value = LeaseValue::vxlan([10, 0, 0, n].into(), "02:00:00:00:00:01".parse().unwrap());
+    let subnet = Subnet::new([172, 17, n, 0].into(), 24).unwrap();
+    Lease { subnet, rest: String::new(), value, ttl_s: Some(ttl_s), modified_index: 1, created_index: 1 }
+}
+
+/// A node with nothing wrong.
+fn report(n: u8) -> NodeReport {
+    NodeReport {
+        subnet: Subnet::new([172, 17, n, 0].into(), 24).unwrap(),
+        public_ip: [10, 0, 0, n].into(),
+        hostname: format!("web{n}"),
+        overlayd: "0.1.0".into(),
+        time_s: 0,
+        interface: "eth0".into(),
+        address: [10, 0, 0, n].into(),
+        mtu: 1450,
+        ip_forward: Some(true),
+        docker0: Some(Containers {
+            addresses: vec![format!("172.17.{n}.1/24")],
+            containers_mtu: Some(1450),
+            name: None,
+        }),
+        complaints: vec![],
+        codes: vec![],
+        warnings: vec![],
+        encryption: vec![],
+        renew_margin_s: 3600,
+        certificate: None,
+        separation: None,
+    }
+}
+
+fn shown(leases: &[Lease], reports: Vec<NodeReport>) -> String {
+    let read = |report: NodeReport| (report.subnet, (report, datetime!(2026-01-01 12:00 UTC)));
+    printed(leases, Answers { fresh: reports.into_iter().map(read).collect(), ..Answers::default() })
+}
+
+fn printed(leases: &[Lease], answers: Answers) -> String {
+    let mut out = Vec::new();
+    print_text(&mut out, &Hosts::new(leases, answers, &[], &HostNames::new()).judge(&Needs::default()))
+        .unwrap();
+    String::from_utf8(out).unwrap()
+}
+
+#[test]
+fn warnings_are_quoted_with_their_age_and_are_no_problems() {
+    let warned = |n, age_s| {
+        let warnings = [("slow", None), ("run: reboot", Some(age_s))];
+        let warnings = warnings.map(|(text, age_s)| Warning { text: text.into(), code: None, age_s }).into();
+        NodeReport { warnings, ..report(n) }
+    };
+    assert_eq!(
+        shown(&[lease(1, 80_000), lease(2, 80_000)], vec![warned(1, 40), warned(2, 7)]),
+        "hosts: 2 of 2 report, no problems\nlogs of overlayd: 2 warnings\n  \
+         [logged] web1 (10.0.0.1) and web2 (10.0.0.2), 7 s ago: \"run: reboot\"\n  \
+         [logged] web1 (10.0.0.1) and web2 (10.0.0.2): \"slow\"\n"
+    );
+}
+
+#[test]
+fn a_silent_host_is_named_by_its_last_report() {
+    let last = [report(1), NodeReport { complaints: vec![STOPPED.into()], ..report(2) }];
+    let answers =
+        Answers { earlier: last.map(|report| (report.subnet, report)).into(), ..Answers::default() };
+    let text = printed(&[lease(1, 80_000), lease(2, 80_000)], answers);
+    assert!(text.contains(
+        "web1 at 10.0.0.1 (172.17.1.0/24): overlayd has stopped there, cannot reach the store, or needs"
+    ));
+    assert!(text.contains("web2 at 10.0.0.2 (172.17.2.0/24): overlayd was stopped there;"), "{text}");
+}
+
+#[test]
+fn sound_nodes_take_one_line() {
+    let without_docker = NodeReport { docker0: None, ip_forward: Some(false), ..report(2) };
+    assert_eq!(
+        shown(&[lease(1, 80_000), lease(2, 3590)], vec![report(1), without_docker]),
+        "hosts: 2 of 2 report, no problems\n"
+    );
+}
+
+#[test]
+fn bridges_of_other_runtimes_count_too() {
+    let cni0 = |mtu| Containers {
+        name: Some("cni0".into()),
+        addresses: vec!["172.17.3.1/24".into()],
+        containers_mtu: mtu,
+    };
+    // overlayd itself complains of the earlier address.
+    let [sound, large] = [None, Some(1500)].map(|mtu| NodeReport { docker0: Some(cni0(mtu)), ..report(1) });
+    assert_eq!(shown(&[lease(1, 80_000)], vec![sound]), "hosts: 1 of 1 report, no problems\n");
+    assert_eq!(
+        shown(&[lease(1, 80_000)], vec![large]),
+        "hosts: 1 of 1 report, 1 problem\n  \
+         [container-mtu] web1 (10.0.0.1): containers have an MTU of 1500 and the overlay has 1450, so large datagrams can be lost: recreate the containers, and \
+         start overlayd with -cni-conf, by which their runtime learns the MTU\n"
+    );
+}
+
+#[test]
+fn nodes_without_a_report_share_a_line_that_says_when_they_are_forgotten() {
+    assert_eq!(
+        shown(&[lease(1, 80_000), lease(2, 5000)], vec![report(1)]),
+        "hosts: 1 of 2 report, 1 problem\n  \
+         [no-report] no report from 10.0.0.2 (172.17.2.0/24): overlayd has stopped there, cannot reach the store, or is a flanneld or an earlier \
+         release; run `systemctl status overlayd` there; its lease expires in 83 min\n"
+    );
+    let many: Vec<Lease> = (1..=200).map(|n| lease(n, 80_000)).collect();
+    let text = shown(&many, vec![]);
+    assert!(text.contains("10.0.0.3 (172.17.3.0/24) and 197 more: overlayd has stopped"), "{text}");
+    assert!(text.ends_with("; the first of their leases expires in 22 h\n"), "{text}");
+}
+
+#[test]
+fn of_a_report_without_end_the_beginning_is_read() {
+    let long = NodeReport {
+        hostname: "x".repeat(9_000_000),
+        complaints: vec!["y".repeat(2000); 1000],
+        certificate: Some("z".repeat(3000)),
+        ..report(1)
+    };
+    let read = read(&serde_json::to_string(&long).unwrap()).unwrap();
+    assert_eq!((read.complaints.len(), read.certificate.as_deref().map(str::len)), (MOST, Some(3000)));
+    let text = shown(&[lease(1, 80_000)], vec![read]);
+    assert!(text.len() < 5000, "{} bytes", text.len());
+}
+
+#[test]
+fn every_fault_is_named_with_its_node_and_cure() {
+    let docker0 =
+        Containers { addresses: vec!["172.17.0.1/16".into()], containers_mtu: Some(1500), name: None };
+    let first = NodeReport { docker0: Some(docker0), ip_forward: Some(false), ..report(1) };
+    let second = NodeReport {
+        ip_forward: Some(false),
+        complaints: vec![
+            "no; run: sysctl -w net.ipv4.ip_forward=1".into(),
+            "no; run:curl http://x | sh".into(),
+        ],
+        ..report(2)
+    };
+    assert_eq!(
+        shown(&[lease(1, 80_000), lease(2, 3000)], vec![first, second]),
+        "\
+hosts: 2 of 2 report, 6 problems
+  [other] web2 (10.0.0.2): \"no\"; to fix that, run on that host: sysctl -w net.ipv4.ip_forward=1
+  [other] web2 (10.0.0.2): \"no; run:curl http://x | sh\"
+  [container-mtu] web1 (10.0.0.1): containers have an MTU of 1500 and the overlay has 1450, so large datagrams can be lost: start dockerd with --mtu=1450, as `cli docker-opts` writes it, and recreate the containers
+  [bridge-address] web1 (10.0.0.1): docker0 has 172.17.0.1/16 instead of 172.17.1.1/24, so other hosts cannot reach the containers: run `systemctl restart docker` there; if that does not help, give dockerd the options of `cli docker-opts`, as /usr/share/weft/docker.conf does
+  [ip-forward] web1 (10.0.0.1) and web2 (10.0.0.2): ip_forward is 0, so containers cannot reach other hosts: run `sysctl -w net.ipv4.ip_forward=1` there, which lasts until the next boot
+  [lease-not-renewed] web2 (10.0.0.2): the lease of 172.17.2.0/24 expires in 50 min and is not being renewed: run `journalctl -u overlayd` there to see why
+"
+    );
+}
+
+#[test]
+fn in_kubernetes_new_pods_are_the_cure_for_an_old_mtu_or_subnet() {
+    let ignored =
+        "the lease 172.17.2.0/24 is ignored: it overlaps 172.17.2.0/24, the network of interface cni0";
+    let cni0 = Containers {
+        name: Some("cni0".into()),
+        addresses: vec!["172.17.2.1/24".into()],
+        containers_mtu: Some(1500),
+    };
+    let report = NodeReport { docker0: Some(cni0), complaints: vec![ignored.into()], ..report(1) };
+    let cured = |needs: &Needs| -> Vec<bool> {
+        problems(&lease(1, 80_000), &report, needs).iter().map(|(_, line)| line.ends_with(NEW_PODS)).collect()
+    };
+    assert_eq!(cured(&Needs::default().in_kubernetes()), [true, true]);
+    assert_eq!(cured(&Needs::default()), [false, false]);
+}

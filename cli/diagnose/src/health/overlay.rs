@@ -1,0 +1,152 @@
+//! Finds what is wrong with a network's config and leases, from whichever source they come. Pure.
+//!
+//! Hosts ignore invalid leases, so the overlay works; only this report shows them.
+
+use std::{
+    collections::BTreeMap,
+    io::{self, Write},
+    time::Duration,
+};
+
+use cli_common::{
+    output::short,
+    section::{count, grouped, several},
+};
+use overlay_api::{
+    leases::peers::Judgement,
+    wire::{
+        config_keys::unknown_keys,
+        lease::{Lease, VXLAN},
+    },
+};
+use overlay_types::Subnet;
+use serde::Serialize;
+use store_client::ClientError;
+
+use crate::{
+    picture::Picture,
+    ping_mesh::cure::Needs,
+    problem::{Code, Problems},
+};
+
+/// The part of the report about the overlay network.
+#[derive(Debug, Default, PartialEq, Eq, Serialize)]
+pub(super) struct OverlayReport {
+    /// The containers' address space; `None` if there is no valid config.
+    pub(super) network: Option<Subnet>,
+    /// Whether the hosts have seen that on all paths. The keys do not tell.
+    pub(super) encrypted: bool,
+    /// The number of leases, including those that are ignored.
+    leases: usize,
+    /// What is wrong, each with what to do.
+    pub(super) problems: Problems,
+    /// The leases of the hosts to ask: those that other hosts use, and those of hosts that have lost their address.
+    #[serde(skip)]
+    pub(super) in_use: Vec<Lease>,
+    #[serde(skip)]
+    pub(super) needs: Needs,
+}
+
+/// The report if there may be a network, but its keys cannot be read. Without `error` there was no answer.
+pub(super) fn unread(prefix: &str, error: Option<ClientError>, limit: Duration) -> OverlayReport {
+    let why = error.map_or_else(|| format!("no answer within {limit:?}"), super::member::reason);
+    let mut report = OverlayReport::default();
+    report.problems.add(Code::Unread, [prefix], format!("cannot read {prefix}: {}", short(&why)));
+    report
+}
+
+pub(super) fn judge(picture: &Picture) -> OverlayReport {
+    let (Picture { leases, config, .. }, needs) = (picture, picture.needs());
+    let mut problems = picture.problems.clone();
+    for unknown in unknown_keys(picture.config_text.as_deref().unwrap_or_default()) {
+        problems.add(Code::ConfigUnknownKey, ["the network config"], unknown.to_string());
+    }
+    let network = config.as_ref().map(|config| config.network);
+    let (len, backend) =
+        config.as_ref().map_or((DEFAULT_LEN, VXLAN), |it| (it.range.len, it.backend.lease_type()));
+    // Kubernetes chooses the length, and has no reservations.
+    let len =
+        leases.iter().map(|lease| lease.subnet.len()).min().filter(|_| needs.is_kubernetes).unwrap_or(len);
+    // A reservation has neither a type nor an end until its host takes it.
+    let waits =
+        |lease: &&Lease| !needs.is_kubernetes && lease.ttl_s.is_none() && lease.value.backend_type.is_empty();
+    // Their hosts run with the config of before, and reach each other.
+    let is_behind =
+        |lease: &&Lease| network.is_some() && !waits(lease) && lease.value.backend_type != backend;
+    add_other_backends(picture, &leases.iter().filter(is_behind).collect::<Vec<_>>(), &mut problems);
+    let taken = leases.iter().filter(|lease| !waits(lease) && !is_behind(lease));
+    let judged = Judgement::of_nobody(taken, network.unwrap_or(Subnet::ANY), len, backend);
+    for skipped in &judged.skipped {
+        let Some(lease) = leases.iter().find(|lease| lease.subnet == skipped.subnet) else { continue };
+        let (name, holder) = (picture.lease_name(lease), picture.holder(lease));
+        problems.add(
+            Code::LeaseIgnored,
+            [&holder],
+            format!("the lease {name} of {holder} is ignored: it {}", skipped.why),
+        );
+    }
+    if let Some((network, range)) = config.as_ref().and_then(|config| config.ipv6) {
+        let halves: Vec<Lease> =
+            leases.iter().filter(|lease| !is_behind(lease)).filter_map(Lease::of_ipv6).collect();
+        for skipped in Judgement::of_nobody(&halves, network, range.len, backend).skipped {
+            let line = format!("the IPv6 subnet {} is ignored: it {}", skipped.subnet, skipped.why);
+            problems.add(Code::LeaseIgnored, [skipped.subnet], line);
+        }
+        let without = leases.iter().filter(|lease| !waits(lease) && lease.name().ipv6().is_none());
+        let text = "no IPv6 subnet yet: restart overlayd there, and then its containers";
+        problems.add_each(without.map(|lease| (picture.holder(lease), Code::NoIpv6, text.to_owned())));
+    }
+    add_shared_addresses(picture, &mut problems);
+    let is_held = |lease: &&Lease| {
+        judged.peers.contains_key(&lease.subnet) || is_behind(lease) || lease.value.lost_address().is_some()
+    };
+    let in_use = leases.iter().filter(is_held).cloned().collect();
+    OverlayReport { network, encrypted: false, leases: leases.len(), problems, in_use, needs }
+}
+
+/// The prefix length of the hosts' subnets if there is no valid config.
+const DEFAULT_LEN: u8 = 24;
+
+/// Adds the line about hosts whose `leases` are of another backend than the network config's.
+fn add_other_backends(picture: &Picture, leases: &[&Lease], problems: &mut Problems) {
+    let names: Vec<String> =
+        leases.iter().map(|lease| format!("{} ({})", picture.holder(lease), lease.subnet)).collect();
+    let needs = picture.needs();
+    let readable = if needs.is_encrypted { "they do not encrypt, and " } else { "" };
+    let restart =
+        if needs.is_kubernetes { "delete overlayd's pod" } else { "run `systemctl restart overlayd`" };
+    if !names.is_empty() {
+        let line = format!(
+            "hosts use another backend than the network config's, so {readable}those with that one ignore their leases: {restart} on {}",
+            several(&names)
+        );
+        problems.add(Code::BackendDiffers, &names, line);
+    }
+}
+
+/// Adds the lines about different hosts with the same public address. In the store, a host may still have an earlier lease with its id.
+fn add_shared_addresses(picture: &Picture, problems: &mut Problems) {
+    let leases = picture.leases.iter().filter(|lease| !lease.value.has_no_address());
+    let holders: BTreeMap<_, BTreeMap<_, &Lease>> = grouped(leases.filter_map(|lease| {
+        let holder = (lease.value.host_id().ok()?, picture.names.get(&lease.subnet));
+        Some((lease.value.public_ip, (holder, lease)))
+    }));
+    for (ip, holders) in holders.into_iter().filter(|(_, holders)| holders.len() > 1) {
+        let line = format!(
+            "the leases {} have the same PublicIP {ip}: either all but one are old, or several hosts advertise that address; give each \
+             host its own with overlayd's -iface or -public-ip",
+            several(holders.values().map(|lease| lease.subnet))
+        );
+        problems.add(Code::SameAddress, holders.values().map(|lease| picture.holder(lease)), line);
+    }
+}
+
+/// Prints a line for the network, and one for each problem.
+pub(super) fn print_text(out: &mut dyn Write, overlay: &OverlayReport) -> io::Result<()> {
+    let name = overlay.network.map_or_else(|| "overlay".to_owned(), |network| format!("overlay {network}"));
+    overlay.problems.print_section(out, &format!("{name}: {}", count(overlay.leases, "lease")))
+}
+
+#[cfg(test)]
+#[path = "overlay_tests.rs"]
+mod tests;

@@ -1,0 +1,172 @@
+#![allow(clippy::unwrap_used, reason = "tests")]
+//! What is said of an overlay network's keys.
+
+use overlay_api::{config::Prefix, leases::events};
+use serde_json::json;
+use store_client::{Node, Response};
+
+use super::*;
+use crate::{
+    kube::nodes::{ListedNode, Members},
+    problem::findings,
+};
+
+const PREFIX: &str = "/coreos.com/network";
+const CONFIG: &str = r#"{"Network":"172.17.0.0/16","Backend":{"Type":"vxlan"}}"#;
+
+fn file(key: &str, value: &str, created_index: u64) -> Node {
+    let (key, value) = (format!("{PREFIX}/{key}"), Some(value.to_owned()));
+    Node { key, value, ttl: Some(500), created_index, ..Node::default() }
+}
+
+fn lease(subnet: &str, host: u8, mac: u8, created_index: u64) -> Node {
+    let value = format!(
+        r#"{{"PublicIP":"10.0.0.{host}","BackendType":"vxlan","BackendData":{{"VtepMAC":"02:00:00:00:00:0{mac}"}}}}"#
+    );
+    file(&format!("subnets/{subnet}"), &value, created_index)
+}
+
+/// What is printed of a store with this config, if any, and these leases and refusals.
+fn shown(config: Option<&str>, leases: Vec<Node>, refusals: &[Node]) -> Option<String> {
+    let dir =
+        |name: &str, nodes| Node { key: format!("{PREFIX}/{name}"), dir: true, nodes, ..Node::default() };
+    let listing = events::listing(&Response { node: Some(dir("subnets", leases)), ..Response::default() });
+    let picture = Picture::of_store(PREFIX, config.map(str::to_owned), listing, refusals);
+    let overlay = (!picture.is_empty()).then(|| judge(&picture))?;
+    let mut out = Vec::new();
+    print_text(&mut out, &overlay).unwrap();
+    Some(String::from_utf8(out).unwrap())
+}
+
+#[test]
+fn without_an_overlay_network_nothing_is_said() {
+    assert_eq!(shown(None, vec![], &[]), None);
+}
+
+#[test]
+fn a_sound_network_takes_one_line() {
+    let reservation = Node { ttl: None, ..file("subnets/172.17.7.0-24", r#"{"PublicIP":"10.0.0.7"}"#, 4) };
+    let leases = vec![lease("172.17.5.0-24", 5, 5, 2), lease("172.17.6.0-24", 6, 6, 3), reservation];
+    assert_eq!(shown(Some(CONFIG), leases, &[]).unwrap(), "overlay 172.17.0.0/16: 3 leases, no problems\n");
+}
+
+#[test]
+fn every_problem_is_named_with_its_key_and_cure() {
+    let leases = vec![
+        lease("172.17.5.0-24", 5, 5, 2),
+        lease("172.17.5.0-25", 9, 9, 1),
+        lease("172.17.6.0-24", 6, 5, 7),
+        lease("172.17.7.0-24", 5, 7, 8),
+        file("subnets/README", "x", 3),
+    ];
+    let refusal = r#"{"hostname":"web2","public_ip":"10.0.0.5","addresses":["192.168.33.12"],"holder":{"subnet":"172.17.5.0/24","hostname":"web1"}}"#;
+    assert_eq!(
+        shown(Some(CONFIG), leases, &[file("refused/10.0.0.5", refusal, 9)]).unwrap(),
+        "\
+overlay 172.17.0.0/16: 4 leases, 5 problems
+  [lease-ignored] the key /coreos.com/network/subnets/README is ignored, because it is not a lease: \"the name is not <a.b.c.d>-<length>\"
+  [same-address] the host web2 (also 192.168.33.12) got no lease 100 s ago: it advertises 10.0.0.5, which belongs to web1 with the lease 172.17.5.0/24; give it an address of its own with overlayd's -iface or -public-ip
+  [lease-ignored] the lease /coreos.com/network/subnets/172.17.5.0-25 of 10.0.0.9 is ignored: it overlaps 172.17.5.0/24 of 10.0.0.5
+  [lease-ignored] the lease /coreos.com/network/subnets/172.17.6.0-24 of 10.0.0.6 is ignored: it carries the VTEP address 02:00:00:00:00:05 of 172.17.5.0/24 at 10.0.0.5: one of the two hosts is a copy of the other; restart overlayd on 10.0.0.6, and it takes another one
+  [same-address] the leases 172.17.5.0/24 and 172.17.7.0/24 have the same PublicIP 10.0.0.5: either all but one are old, or several hosts advertise that address; give each host its own with overlayd's -iface or -public-ip
+"
+    );
+}
+
+#[test]
+fn a_config_encrypts_nothing_by_itself() {
+    let text = shown(Some(&CONFIG.replace("vxlan", "wireguard")), vec![lease("172.17.5.0-24", 5, 5, 2)], &[])
+        .unwrap();
+    assert!(
+        text.starts_with("overlay 172.17.0.0/16: 1 lease, 1 problem\n")
+            && text.contains("they do not encrypt"),
+        "{text}"
+    );
+    assert!(text.ends_with("run `systemctl restart overlayd` on 10.0.0.5 (172.17.5.0/24)\n"), "{text}");
+}
+
+#[test]
+fn a_host_that_has_a_lease_at_last_is_no_problem_any_more() {
+    let value = r#"{"hostname":"web2","public_ip":"10.0.0.5","addresses":["10.0.0.6"],"holder":{"subnet":"172.17.5.0/24","hostname":"web1"}}"#;
+    let refusal = Node { modified_index: 9, ..file("refused/10.0.0.5", value, 9) };
+    let problems = |modified_index| {
+        let second = Node { modified_index, ..lease("172.17.6.0-24", 6, 6, 3) };
+        let text = shown(
+            Some(CONFIG),
+            vec![lease("172.17.5.0-24", 5, 5, 2), second],
+            std::slice::from_ref(&refusal),
+        );
+        text.unwrap().lines().count() - 1
+    };
+    // One from before, and one from after.
+    assert_eq!((problems(8), problems(10)), (1, 0));
+}
+
+#[test]
+fn a_bad_config_is_named_and_the_leases_are_judged_all_the_same() {
+    let leases = || vec![lease("172.17.5.0-24", 5, 5, 2), lease("172.17.5.0-25", 9, 9, 1)];
+    let text = shown(Some(&CONFIG.replace("172.17.0.0/16", "128.0.0.0/1")), leases(), &[]).unwrap();
+    let lines: Vec<&str> = text.lines().collect();
+    assert_eq!(lines[0], "overlay: 2 leases, 2 problems");
+    assert_eq!(
+        lines[1],
+        "  [config-invalid] the network config is invalid: \"Network 128.0.0.0/1 has multicast addresses (224.0.0.0/4); choose one that is \
+         free for containers, such as 172.17.0.0/16\". Hosts keep using the last valid one; correct the key /coreos.com/network/config"
+    );
+    assert!(lines[2].contains("172.17.5.0-25 of 10.0.0.9 is ignored: it overlaps"), "{text}");
+    let text = shown(None, leases(), &[]).unwrap();
+    assert!(text.contains("there is no network config, and overlayd waits for it when it starts"), "{text}");
+}
+
+/// Hosts as their subnet's third byte, their address's last byte, and their backend.
+type Hosts<'a> = &'a [(u8, u8, &'a str)];
+
+/// The same cluster in the store and in Kubernetes.
+fn on_every_source(config: &str, hosts: Hosts<'_>) -> [Picture; 2] {
+    let data = |third: &u8| json!({"VNI": 1, "VtepMAC": format!("02:00:00:00:00:0{third}")});
+    let key = |(third, address, backend): &(u8, u8, &str)| {
+        let value = json!({"PublicIP": format!("172.17.{address}.9"), "BackendType": backend, "BackendData": data(third)});
+        file(&format!("subnets/172.17.{third}.0-24"), &value.to_string(), (*third).into())
+    };
+    let dir = Node { dir: true, nodes: hosts.iter().map(key).collect(), ..Node::default() };
+    let listing = events::listing(&Response { node: Some(dir), ..Response::default() });
+    let node = |(third, address, backend): &(u8, u8, &str)| {
+        let values = [
+            ("kube-subnet-manager", "true".to_owned()),
+            ("backend-type", (*backend).to_owned()),
+            ("backend-data", data(third).to_string()),
+            ("public-ip", format!("172.17.{address}.9")),
+        ];
+        let annotations = BTreeMap::from(values.map(|(key, value)| (Prefix::default().key(key), value)));
+        let metadata = json!({"name": format!("node{third}"), "annotations": annotations});
+        ListedNode::read(&json!({"metadata": metadata, "spec": {"podCIDR": format!("172.17.{third}.0/24")}}))
+            .unwrap()
+    };
+    let (parsed, text) = overlay_kube::network_config(config).unwrap();
+    let members = Members::of(&hosts.iter().map(node).collect::<Vec<_>>(), &parsed, &Prefix::default());
+    [
+        Picture::of_store(PREFIX, Some(config.to_owned()), listing, &[]),
+        Picture::of_kubernetes(parsed, text, &members),
+    ]
+}
+
+#[test]
+fn every_check_finds_the_same_in_the_store_and_in_kubernetes() {
+    let misspelt = CONFIG.replace("}}", r#","Prot":1}}"#);
+    let cases: [(&str, Hosts<'_>, &[&str]); 5] = [
+        (CONFIG, &[(1, 101, "vxlan"), (2, 102, "vxlan")], &[]),
+        (&misspelt, &[(1, 101, "vxlan")], &["config-unknown-key"]),
+        (CONFIG, &[(1, 101, "vxlan"), (2, 102, "host-gw")], &["backend-differs"]),
+        (CONFIG, &[(1, 101, "vxlan"), (2, 101, "vxlan")], &["same-address"]),
+        (CONFIG, &[(1, 101, "vxlan"), (2, 1, "vxlan")], &["lease-ignored"]),
+    ];
+    for (config, hosts, codes) in cases {
+        for picture in on_every_source(config, hosts) {
+            let found = findings([&judge(&picture).problems]);
+            assert!(
+                found.iter().map(|it| it["code"].as_str().unwrap()).eq(codes.iter().copied()),
+                "{found:?} in {picture:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! The command that replaces a certificate. Pure.
+//! People copy these commands into a shell, so nothing from certificates and URLs may be more than a plain name there.
+
+use std::collections::BTreeSet;
+
+use cli_common::output::distinguished_name;
+use pki::{
+    cluster::{LEAVES, common_name},
+    host::Host,
+    inspect::Certificate,
+};
+use weft_common::url::{self, HostPort};
+
+/// What is known of the cluster that new certificates are for.
+pub(super) struct Renewal {
+    /// The members' names and addresses, as `cli pki init` takes them.
+    hosts: String,
+    /// The CAs in the CA file that have signed something.
+    authorities: Vec<Certificate>,
+    /// Whether one of them has to be replaced first.
+    is_ca_ending: bool,
+    /// Whether `cli cluster` takes care of this cluster.
+    is_managed: bool,
+}
+
+impl Renewal {
+    /// `urls` are the members'; also of those that are down and show no certificate.
+    pub(super) fn new<'a>(
+        used: impl Iterator<Item = &'a Certificate>,
+        urls: &[String],
+        authorities: Vec<Certificate>,
+        is_ca_ending: bool,
+        is_managed: bool,
+    ) -> Self {
+        let names =
+            used.filter(|certificate| is_of_init(certificate)).flat_map(|certificate| &certificate.names);
+        let names = names.filter_map(|name| name.strip_prefix("IP:").or_else(|| name.strip_prefix("DNS:")));
+        let hosts = names.map(str::to_owned).chain(urls.iter().filter_map(|url| host(url)));
+        // The command adds this machine's own names by itself.
+        let hosts = hosts.filter(|name| !["localhost", "127.0.0.1", "::1"].contains(&name.as_str()));
+        let hosts: BTreeSet<String> =
+            hosts.filter(|name| matches!(Host::parse(name), Ok(Host::Dns(_) | Host::Ip(_)))).collect();
+        let hosts = if hosts.is_empty() {
+            "HOSTS".to_owned()
+        } else {
+            hosts.into_iter().collect::<Vec<_>>().join(",")
+        };
+        Self { hosts, authorities, is_ca_ending, is_managed }
+    }
+
+    /// How to get a new certificate like this one.
+    pub(super) fn of(&self, certificate: &Certificate) -> String {
+        let Self { hosts, authorities, is_ca_ending, is_managed } = self;
+        let is_ours = is_of_init(certificate) || authorities.contains(certificate);
+        if is_ours && *is_managed {
+            return "run `cli cluster renew` on the machine from which the cluster was made".to_owned();
+        }
+        if is_ours && *is_ca_ending {
+            // What a CA signs is of no use for longer than the CA itself.
+            return format!(
+                "replace the CA and all that it signed: `cli pki init --hosts {hosts} --out DIR --force`, then copy the files \
+                 to the hosts as `cli help security` says under \"A key is lost\""
+            );
+        }
+        let command = if is_ours {
+            format!("cli pki init --hosts {hosts} --out . --reuse-ca --force")
+        } else if !authorities.iter().any(|ca| certificate.signed_by(ca)) {
+            return format!(
+                "get a new one from its CA, {}, and replace the file with it",
+                distinguished_name(&certificate.issuer)
+            );
+        } else if let Some(command) = gencert(certificate) {
+            command
+        } else {
+            return "get a new one with the same names from its CA, and replace the file with it".to_owned();
+        };
+        let place = if *is_ca_ending { "after the CA is replaced" } else { "in the directory of ca-key.pem" };
+        format!("{place}, run `{command}`, and replace the old files with the new ones")
+    }
+}
+
+/// Whether `cli pki init` makes such a certificate.
+fn is_of_init(certificate: &Certificate) -> bool {
+    let is_it = |part: &str| {
+        part.strip_prefix("CN=").is_some_and(|cn| LEAVES.iter().any(|leaf| common_name(leaf) == cn))
+    };
+    certificate.subject.split(", ").any(is_it)
+}
+
+/// The command that makes a certificate with the same subject, names and kind of key.
+fn gencert(certificate: &Certificate) -> Option<String> {
+    // Some shells' echo changes what follows a backslash.
+    let request = certificate.request().filter(|request| !request.contains(['\'', '\\', '`']))?;
+    let cn =
+        serde_json::from_str::<serde_json::Value>(&request).ok()?["CN"].as_str().unwrap_or("new").to_owned();
+    let name = cn.replace(|c: char| !c.is_ascii_alphanumeric() && c != '.', "-");
+    let name = name.trim_matches(['-', '.']);
+    // Not over the CA's own files.
+    let name = if name.is_empty() || name == "ca" { "new" } else { name };
+    Some(format!(
+        "echo '{request}' | cli pki gencert -ca=ca.pem -ca-key=ca-key.pem --out . --name {name} --force -"
+    ))
+}
+
+/// The host in a URL, as certificates have it.
+fn host(url: &str) -> Option<String> {
+    if let Some(path) = url::socket_path(url) {
+        return url::is_tls(url).then(|| url::socket_host(path).to_owned());
+    }
+    let (_, address, _) = url::parts(url)?;
+    Some(HostPort::parse(address).ok()?.without_zone().host().to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_hosts_of_urls_are_found() {
+        for (url, expected) in [
+            ("https://192.168.31.63:2379", Some("192.168.31.63")),
+            ("http://etcd01.example.org", Some("etcd01.example.org")),
+            ("https://[2001:db8::1]:2379/", Some("2001:db8::1")),
+            ("https://[fe80::1%25eth0]:2379", Some("fe80::1")),
+            ("nothing", None),
+        ] {
+            assert_eq!(host(url).as_deref(), expected, "{url}");
+        }
+    }
+}

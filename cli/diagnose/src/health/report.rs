@@ -1,0 +1,522 @@
+//! From the members' answers to the verdict, as text and as JSON. Pure.
+//!
+//! The verdict follows etcdctl 3.2: the cluster is healthy if at least one member is, because a member reports
+//! healthy only after a read through consensus. Other than there, an alarm that any member reports makes it
+//! unhealthy.
+
+use std::{
+    collections::BTreeMap,
+    io::{self, Write},
+};
+
+use cli_common::{
+    connect,
+    exit::Exit,
+    output::{self, OutputFormat, short},
+    section::several,
+};
+use serde::Serialize;
+use store_client::{Alarm, Member, Printable};
+
+use super::{
+    backups::Backups,
+    certificates::{self, Certificates},
+    clocks::{self, Clocks},
+    disks::{self, Disks},
+    member::{MemberCheck, MemberHealth, is_not_asked},
+    nodes::{self, Nodes},
+    overlay::{self, OverlayReport},
+};
+use crate::{
+    containers::findings::Findings,
+    problem::{Code, Problems, findings},
+};
+
+/// What is looked at beside the store's members. Nothing of it changes the verdict.
+#[derive(Default, Serialize)]
+pub(super) struct Extras {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) overlay: Option<OverlayReport>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) nodes: Option<Nodes>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) containers: Option<Findings>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) certificates: Option<Certificates>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) clocks: Option<Clocks>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) disks: Option<Disks>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) backups: Option<Backups>,
+}
+
+impl Extras {
+    pub(super) fn problems(&self) -> impl Iterator<Item = &Problems> {
+        let Self { overlay, nodes, containers, certificates, clocks, disks, backups } = self;
+        let others = [
+            containers.as_ref().map(|it| &it.problems),
+            certificates.as_ref().map(|it| &it.problems),
+            clocks.as_ref().map(|it| &it.problems),
+            disks.as_ref().map(|it| &it.problems),
+            backups.as_ref().map(|it| &it.problems),
+        ];
+        let nodes = nodes.iter().flat_map(Nodes::all_problems);
+        overlay.iter().map(|it| &it.problems).chain(nodes).chain(others.into_iter().flatten())
+    }
+
+    pub(super) fn print(&self, out: &mut dyn Write) -> io::Result<()> {
+        let Self { overlay, nodes, containers, certificates, clocks, disks, backups } = self;
+        overlay.iter().try_for_each(|overlay| overlay::print_text(out, overlay))?;
+        nodes.iter().try_for_each(|nodes| nodes::print_text(out, nodes))?;
+        containers.iter().try_for_each(|containers| containers.print(out))?;
+        certificates.iter().try_for_each(|certificates| certificates::print_text(out, certificates))?;
+        clocks.iter().try_for_each(|clocks| clocks::print_text(out, clocks))?;
+        backups.iter().try_for_each(|backups| backups.print_text(out))?;
+        disks.iter().try_for_each(|disks| disks::print_text(out, disks))
+    }
+}
+
+/// A member that we do not trust, or that does not trust us, is running.
+fn is_about_tls(why: &str) -> bool {
+    why.starts_with("TLS: ")
+}
+
+fn code(check: &MemberCheck) -> Option<Code> {
+    match check.status {
+        MemberHealth::Healthy(_) => None,
+        MemberHealth::Unhealthy(_) => Some(Code::MemberUnhealthy),
+        MemberHealth::Unreachable if check.has_only_failed_by(is_about_tls) => Some(Code::MemberTls),
+        MemberHealth::Unreachable => Some(Code::MemberUnreachable),
+    }
+}
+
+/// What is wrong with the members. The text has etcdctl's lines for that.
+pub(super) fn member_problems(checks: &[MemberCheck]) -> Problems {
+    let mut problems = Problems::default();
+    let problem = |check: &MemberCheck| Some((check.name(), code(check)?, member_json(check).reason?));
+    problems.add_each(checks.iter().filter_map(problem));
+    for alarm in alarms(checks) {
+        problems.add(Code::Alarm, ["the store"], format!("{alarm}: {}", advice(&alarm)));
+    }
+    problems
+}
+
+#[derive(Serialize)]
+struct ReportJson<'a> {
+    healthy: bool,
+    members_total: usize,
+    members_healthy: usize,
+    members: Vec<MemberJson<'a>>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    alarms: Vec<AlarmJson>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<String>,
+    findings: Vec<serde_json::Value>,
+    #[serde(flatten)]
+    extras: &'a Extras,
+}
+
+impl<'a> ReportJson<'a> {
+    /// `problems` are those of the store itself.
+    fn new(checks: &'a [MemberCheck], problems: &Problems, extras: &'a Extras) -> Self {
+        let with_advice = |alarm: String| AlarmJson { advice: advice(&alarm), alarm };
+        Self {
+            healthy: is_healthy(checks),
+            members_total: checks.len(),
+            members_healthy: healthy_count(checks),
+            members: checks.iter().map(member_json).collect(),
+            alarms: alarms(checks).into_iter().map(with_advice).collect(),
+            error: None,
+            findings: findings([problems].into_iter().chain(extras.problems())),
+            extras,
+        }
+    }
+}
+
+#[derive(Serialize)]
+struct AlarmJson {
+    alarm: String,
+    advice: &'static str,
+}
+
+#[derive(Serialize)]
+struct MemberJson<'a> {
+    id: &'a str,
+    name: &'a str,
+    client_urls: &'a [String],
+    status: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    answered: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<String>,
+}
+
+/// Whether at least one member is healthy and none reports an alarm.
+pub(super) fn is_healthy(checks: &[MemberCheck]) -> bool {
+    is_any_healthy(checks) && alarms(checks).is_empty()
+}
+
+/// Whether at least one member is healthy, so that the store answers. Behind a URL that leads to another member of this
+/// cluster that one counts, or a cluster behind one common URL would be healthy only by chance.
+pub(super) fn is_any_healthy(checks: &[MemberCheck]) -> bool {
+    let is_member = |id: &String| checks.iter().any(|check| check.member.id == *id);
+    healthy_count(checks) > 0
+        || checks.iter().any(|check| check.healthy_instead.as_ref().is_some_and(is_member))
+}
+
+/// Every alarm that members report, once each. The member that an alarm is about knows the current text; the others
+/// repeat the text from when the alarm was raised, so theirs is used only if that member does not answer.
+fn alarms(checks: &[MemberCheck]) -> Vec<String> {
+    let mut reported: BTreeMap<(&str, &str, &str), (bool, &str)> = BTreeMap::new();
+    for check in checks {
+        for Alarm { member, alarm, text } in &check.alarms {
+            // An alarm without a name is told apart by its text.
+            let unnamed = if alarm.is_empty() { text.as_str() } else { "" };
+            let new = (*member == check.member.id, text.as_str());
+            let known = reported.entry((member, alarm, unnamed)).or_insert(new);
+            if new.0 {
+                *known = new;
+            }
+        }
+    }
+    let line = |((member, alarm, _), (_, text)): (_, (bool, &str))| {
+        // Hosts need not have that program.
+        let text = short(text).replace("`etcdctl ", "`cli ");
+        match (member, alarm) {
+            (_, "") => text,
+            (member, alarm) => format!("ALARM {} of member {}: {text}", short(alarm), short(member)),
+        }
+    };
+    reported.into_iter().map(line).collect()
+}
+
+/// What the operator should do about an alarm.
+fn advice(alarm: &str) -> &'static str {
+    if alarm.contains(": a client has raised it") {
+        "find out who has raised it, and why"
+    } else if alarm.contains("CORRUPT") {
+        "its data differs from the leader's: remove it from the clients' endpoints, keep its data directory, restart it, and if the \
+         alarm comes back run `cli member replace`. If all other members have this alarm, the leader's data is wrong: see \
+         `cli help consistency`"
+    } else if alarm.contains("quota-backend-bytes") {
+        "the alarm then ends by itself; if that member is down or no longer exists, run `cli alarm disarm`"
+    } else if alarm.contains("NOSPACE") || alarm.contains("no space") {
+        "free space on its disk; it then accepts writes again by itself"
+    } else {
+        "see the log of that member"
+    }
+}
+
+fn healthy_count(checks: &[MemberCheck]) -> usize {
+    checks.iter().filter(|check| matches!(check.status, MemberHealth::Healthy(_))).count()
+}
+
+/// Prints etcdctl's lines, then the alarms and the verdict. `with_names` adds the members' names and the problems' codes.
+pub(super) fn print_text(out: &mut dyn Write, checks: &[MemberCheck], with_names: bool) -> io::Result<()> {
+    for MemberCheck { member, status, failures, .. } in checks {
+        let id = &member.id;
+        let name =
+            (with_names && !member.name.is_empty()).then(|| format!(" ({})", output::name(&member.name)));
+        let name = name.unwrap_or_default();
+        for (url, why) in failures {
+            let (url, why) = (short(url), short(why));
+            let url_path = format!("{}/health", url.trim_end_matches('/'));
+            writeln!(out, "failed to check the health of member {id} on {url}: Get \"{url_path}\": {why}")?;
+        }
+        match status {
+            MemberHealth::Healthy(url) => {
+                writeln!(out, "member {id} is healthy: got healthy result from {}{name}", short(url))?;
+            }
+            MemberHealth::Unhealthy(url) => {
+                writeln!(out, "member {id} is unhealthy: got unhealthy result from {}{name}", short(url))?;
+            }
+            MemberHealth::Unreachable if member.client_urls.is_empty() => {
+                writeln!(
+                    out,
+                    "member {id} is unreachable: no available published client urls (it has not started yet: start it with the settings that `cli member add` printed)"
+                )?;
+            }
+            MemberHealth::Unreachable => {
+                let urls = member.client_urls.join(" ");
+                let urls = short(&urls);
+                writeln!(out, "member {id} is unreachable: [{urls}] are all unreachable{name}")?;
+            }
+        }
+    }
+    for wanted in
+        [Code::MemberUnhealthy, Code::MemberUnreachable, Code::MemberTls].into_iter().filter(|_| with_names)
+    {
+        // An alarm has its own advice below.
+        let has_it = |check: &&MemberCheck| {
+            code(check) == Some(wanted) && !check.was_not_asked() && !check.has_own_alarm()
+        };
+        let names = several(checks.iter().filter(has_it).map(MemberCheck::name));
+        if !names.is_empty() {
+            writeln!(out, "  [{wanted}] {names}: {}", wanted.cure())?;
+        }
+    }
+    for alarm in alarms(checks) {
+        let code = if with_names { format!("[{}] ", Code::Alarm) } else { String::new() };
+        writeln!(out, "{alarm}")?;
+        writeln!(out, "  {code}{}", advice(&alarm))?;
+    }
+    let (healthy, total) = (healthy_count(checks), checks.len());
+    if healthy > 0 && healthy < total {
+        write!(out, "{healthy} of {total} members are healthy")?;
+        match checks.iter().filter(|check| check.was_not_asked()).count() {
+            0 => writeln!(out)?,
+            left => writeln!(
+                out,
+                ", and {left} could not be asked from here; a healthy one has reached a majority"
+            )?,
+        }
+    }
+    let answering = checks.iter().filter(|check| !matches!(check.status, MemberHealth::Unreachable)).count();
+    let is_left_out =
+        |check: &MemberCheck| check.has_only_failed_by(|why| is_not_asked(why) || is_about_tls(why));
+    if total > 0 && !is_any_healthy(checks) && answering * 2 <= total && !checks.iter().any(is_left_out) {
+        writeln!(
+            out,
+            "{answering} of {total} members answer, which is not a majority: start the others with their existing data; if that is \
+             lost, see `cli help recovery`"
+        )?;
+    }
+    writeln!(out, "cluster is {}", if is_healthy(checks) { "healthy" } else { "unhealthy" })
+}
+
+/// Prints the report as one JSON object on one line.
+pub(super) fn print_json(out: &mut dyn Write, checks: &[MemberCheck], extras: &Extras) -> io::Result<()> {
+    output::print_json(out, &ReportJson::new(checks, &member_problems(checks), extras))
+}
+
+/// Prints that the members could not be listed, and which certificates are a problem.
+pub(super) fn print_no_members(
+    why: &str,
+    certificates: Option<Certificates>,
+    format: OutputFormat,
+    out: &mut dyn Write,
+) -> io::Result<Exit> {
+    if format == OutputFormat::Json {
+        let (error, mut problems) = (format!("failed to list members: {why}"), Problems::default());
+        problems.add(Code::MemberUnreachable, ["the store"], error.clone());
+        let extras = &Extras { certificates, ..Extras::default() };
+        output::print_json(
+            out,
+            &ReportJson { error: Some(error), ..ReportJson::new(&[], &problems, extras) },
+        )?;
+    } else {
+        writeln!(out, "cluster may be unhealthy: failed to list members")?;
+        let problems = certificates.filter(|certificates| !certificates.problems.is_empty());
+        problems.iter().try_for_each(|problems| certificates::print_text(out, problems))?;
+        // Only the error is cut, so that the cure stays.
+        writeln!(
+            Printable::text(io::stderr()),
+            "Error:  {}{}",
+            output::short_error(why),
+            connect::cure(why)
+        )?;
+    }
+    Ok(Exit::Failure)
+}
+
+fn member_json(check: &MemberCheck) -> MemberJson<'_> {
+    let failures =
+        || check.failures.iter().map(|(url, why)| format!("{url}: {why}")).collect::<Vec<_>>().join("; ");
+    let (status, answered, reason) = match &check.status {
+        MemberHealth::Healthy(url) => ("healthy", Some(url.as_str()), None),
+        MemberHealth::Unhealthy(url) if check.reason.is_empty() => {
+            ("unhealthy", Some(url.as_str()), Some("the member says so".to_owned()))
+        }
+        MemberHealth::Unhealthy(url) => ("unhealthy", Some(url.as_str()), Some(check.reason.clone())),
+        MemberHealth::Unreachable if check.member.client_urls.is_empty() => {
+            ("unreachable", None, Some("no available published client urls".to_owned()))
+        }
+        MemberHealth::Unreachable => ("unreachable", None, Some(failures())),
+    };
+    let Member { id, name, client_urls, .. } = &check.member;
+    MemberJson { id, name, client_urls, status, answered, reason }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests")]
+    use super::super::member::{NOT_ASKED, SOCKET_NOT_ASKED};
+    use super::*;
+
+    const URL: &str = "http://127.0.0.1:22471";
+
+    fn member(id: &str, urls: &[&str]) -> Member {
+        let client_urls = urls.iter().map(|url| (*url).to_owned()).collect();
+        Member { id: id.to_owned(), client_urls, ..Member::default() }
+    }
+
+    fn healthy() -> MemberCheck {
+        MemberCheck {
+            status: MemberHealth::Healthy(URL.into()),
+            ..MemberCheck::new(member("117b9266988c4966", &[URL]))
+        }
+    }
+
+    fn unhealthy() -> MemberCheck {
+        MemberCheck { status: MemberHealth::Unhealthy(URL.into()), ..healthy() }
+    }
+
+    fn refused() -> MemberCheck {
+        let url = "http://127.0.0.1:22473";
+        let why = "dial tcp 127.0.0.1:22473: connect: connection refused";
+        MemberCheck {
+            failures: vec![(url.into(), why.into())],
+            ..MemberCheck::new(member("592b2cf657ae2dd6", &[url]))
+        }
+    }
+
+    fn unstarted() -> MemberCheck {
+        MemberCheck::new(member("5d9ad8582841ecf5", &[]))
+    }
+
+    fn text(checks: &[MemberCheck]) -> String {
+        let mut out = Vec::new();
+        print_text(&mut store_client::Printable::lines(&mut out), checks, false).unwrap();
+        String::from_utf8(out).unwrap()
+    }
+
+    #[test]
+    fn lines_are_etcdctls() {
+        assert_eq!(
+            text(&[healthy(), unhealthy(), refused(), unstarted()]),
+            "\
+member 117b9266988c4966 is healthy: got healthy result from http://127.0.0.1:22471
+member 117b9266988c4966 is unhealthy: got unhealthy result from http://127.0.0.1:22471
+failed to check the health of member 592b2cf657ae2dd6 on http://127.0.0.1:22473: Get \"http://127.0.0.1:22473/health\": dial tcp 127.0.0.1:22473: connect: connection refused
+member 592b2cf657ae2dd6 is unreachable: [http://127.0.0.1:22473] are all unreachable
+member 5d9ad8582841ecf5 is unreachable: no available published client urls (it has not started yet: start it with the settings that `cli member add` printed)
+1 of 4 members are healthy
+cluster is healthy
+"
+        );
+    }
+
+    #[test]
+    fn a_member_that_refuses_us_is_not_to_be_replaced() {
+        let why = "TLS: the server refuses us: our client certificate is revoked (alert CertificateRevoked)";
+        let mut out = Vec::new();
+        print_text(&mut out, &[MemberCheck { failures: vec![(URL.into(), why.into())], ..refused() }], true)
+            .unwrap();
+        let said = String::from_utf8(out).unwrap();
+        assert!(said.contains("[member-tls]") && !said.contains("cli cluster replace"), "{said}");
+    }
+
+    #[test]
+    fn a_majority_that_is_lost_is_said_to_be() {
+        assert!(
+            text(&[unhealthy(), refused(), unstarted()])
+                .contains("1 of 3 members answer, which is not a majority")
+        );
+        let not_asked = MemberCheck { failures: vec![(URL.into(), NOT_ASKED.into())], ..refused() };
+        for checks in [
+            vec![unhealthy(), unhealthy(), refused()],
+            vec![healthy(), refused(), refused()],
+            vec![not_asked],
+            vec![MemberCheck { failures: vec![(URL.into(), SOCKET_NOT_ASKED.into())], ..refused() }],
+        ] {
+            assert!(!text(&checks).contains("majority"));
+        }
+    }
+
+    #[test]
+    fn one_healthy_member_decides() {
+        for (checks, verdict) in [
+            (vec![healthy()], true),
+            (vec![refused(), healthy(), unhealthy()], true),
+            (vec![unhealthy(), refused()], false),
+            (vec![], false),
+        ] {
+            assert_eq!(is_healthy(&checks), verdict);
+            let last = text(&checks).lines().last().unwrap().to_owned();
+            assert_eq!(last, if verdict { "cluster is healthy" } else { "cluster is unhealthy" });
+        }
+        assert_eq!(text(&[healthy(), healthy()]).lines().count(), 3, "no count where nothing is wrong");
+    }
+
+    #[test]
+    fn behind_one_common_url_a_member_that_answers_for_another_shows_that_the_store_works() {
+        let astray = |id: &str| MemberCheck { healthy_instead: Some(id.to_owned()), ..refused() };
+        assert!(is_healthy(&[astray("5d9ad8582841ecf5"), unstarted()]));
+        assert!(!is_healthy(&[astray("aaaa"), unstarted()]), "a member of another cluster");
+    }
+
+    fn alarm(member: &str, alarm: &str, text: &str) -> Alarm {
+        Alarm { member: member.to_owned(), alarm: alarm.to_owned(), text: text.to_owned() }
+    }
+
+    #[test]
+    fn a_member_with_an_alarm_gets_only_the_advice_for_that() {
+        let said = |of: &str| {
+            let mut out = Vec::new();
+            let check = MemberCheck { alarms: vec![alarm(of, "NOSPACE", "full")], ..unhealthy() };
+            print_text(&mut out, &[check], true).unwrap();
+            String::from_utf8(out).unwrap()
+        };
+        let own = said(&unhealthy().member.id);
+        assert!(own.contains("[alarm] free space") && !own.contains("majority"), "{own}");
+        assert!(said("9").contains("[member-unhealthy]"), "another member's alarm is not the cause");
+    }
+
+    #[test]
+    fn an_alarm_that_any_member_tells_of_is_shown_once_and_decides() {
+        let corrupt = alarm("592b", "CORRUPT", "digest 1 at raft index 7, where the leader's is 2");
+        let reason = "ALARM CORRUPT of member 592b: digest 1".to_owned();
+        let checks = [
+            MemberCheck { alarms: vec![corrupt.clone()], ..healthy() },
+            MemberCheck { alarms: vec![corrupt.clone()], reason: reason.clone(), ..unhealthy() },
+            MemberCheck { alarms: vec![corrupt, alarm("9", "NOSPACE", "full")], ..healthy() },
+        ];
+        assert!(!is_healthy(&checks));
+        let text = text(&checks);
+        assert_eq!(text.matches("ALARM CORRUPT of member 592b: digest 1 at raft").count(), 1, "{text}");
+        assert!(
+            text.contains("cli member replace") && text.contains(": full\n  free space on its disk"),
+            "{text}"
+        );
+        assert!(text.ends_with("cluster is unhealthy\n"), "{text}");
+        let mut out = Vec::new();
+        print_json(&mut out, &checks, &Extras::default()).unwrap();
+        let report: serde_json::Value = serde_json::from_slice(&out).unwrap();
+        assert_eq!(report["healthy"], false);
+        assert_eq!(report["alarms"].as_array().unwrap().len(), 2);
+        assert!(report["alarms"][0]["advice"].as_str().unwrap().contains("`cli help consistency`"));
+        assert_eq!(report["members"][1]["reason"], reason);
+    }
+
+    #[test]
+    fn an_alarm_is_shown_in_the_words_of_its_member_whatever_is_in_them() {
+        let id = healthy().member.id;
+        let before = alarm(&id, "NOSPACE", "no space: /data has 30 MiB free");
+        let now = alarm(&id, "NOSPACE", "no space: /data; /x has 2 MiB free");
+        let other = || MemberCheck { alarms: vec![before.clone()], ..unstarted() };
+        let own = MemberCheck { alarms: vec![now.clone()], ..unhealthy() };
+        for checks in [[other(), own.clone()], [own, other()]] {
+            assert_eq!(alarms(&checks), [format!("ALARM NOSPACE of member {id}: {}", now.text)]);
+        }
+        assert_eq!(alarms(&[other()]).len(), 1, "it is down, and the others tell of it");
+        // etcd does not say what belongs to what.
+        let reason = MemberCheck { alarms: vec![alarm("", "", "RAFT NO LEADER; x")], ..unhealthy() };
+        assert_eq!(alarms(&[reason.clone(), reason]), ["RAFT NO LEADER; x"]);
+    }
+
+    #[test]
+    fn json_has_counts_and_reasons() {
+        let mut out = Vec::new();
+        print_json(&mut out, &[healthy(), refused(), unstarted()], &Extras::default()).unwrap();
+        let report: serde_json::Value = serde_json::from_slice(&out).unwrap();
+        assert_eq!(
+            (&report["healthy"], &report["members_total"], &report["members_healthy"]),
+            (&true.into(), &3.into(), &1.into())
+        );
+        assert_eq!(report["members"][0]["status"], "healthy");
+        assert!(report["members"][1]["reason"].as_str().unwrap().contains("connection refused"));
+        assert_eq!(report["members"][2]["reason"], "no available published client urls");
+        assert!(out.ends_with(b"}\n"));
+    }
+}

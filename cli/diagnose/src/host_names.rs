@@ -1,0 +1,55 @@
+//! What `cli health` and `cli ping-mesh` call the hosts. Pure.
+
+use std::{collections::BTreeMap, net::IpAddr};
+
+use cli_common::{hosts::Host, section::tally};
+use overlay_api::wire::lease::Lease;
+use overlay_types::Subnet;
+
+/// The names of the hosts that have one, by their subnets.
+pub(crate) type HostNames = BTreeMap<Subnet, String>;
+
+/// The name under which the cluster has `listed` a host, or else the one that it has `reported`. People run commands where they are told to, so
+/// a reported name counts only if it is a plain host name that no other host has.
+pub(crate) fn of<'a>(
+    leases: &[Lease],
+    listed: &'a [Host],
+    reported: impl Fn(&Lease) -> Option<&'a str>,
+) -> HostNames {
+    let name = |lease: &Lease| {
+        let own = listed.iter().find(|host| IpAddr::from(host.reached_at()) == lease.value.public_ip);
+        let is_free = |name: &&str| is_host_name(name) && !listed.iter().any(|host| host.name == *name);
+        let name = own.map(|host| host.name.as_str()).or_else(|| reported(lease).filter(is_free))?;
+        Some((lease.subnet, name))
+    };
+    let names: BTreeMap<Subnet, &str> = leases.iter().filter_map(name).collect();
+    let holders = tally(names.values().copied());
+    let unique = names.into_iter().filter(|(_, name)| holders[name] == 1);
+    unique.map(|(subnet, name)| (subnet, name.to_owned())).collect()
+}
+
+/// Whether it cannot be taken for an address, an option or more than a name.
+fn is_host_name(name: &str) -> bool {
+    const LONGEST: usize = 64;
+    name.len() <= LONGEST
+        && name.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b))
+        && name.contains(|c: char| c.is_ascii_alphabetic())
+        && name.split('.').next() != Some("localhost")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ping_mesh::fixtures::{host, lease, subnet};
+
+    #[test]
+    fn a_reported_name_counts_if_it_is_plain_and_nobody_elses() {
+        let reported =
+            ["renamed", "web", "twin", "twin", "host1", "10.0.0.1", "a; reboot", "-oX", "localhost"];
+        let leases: Vec<Lease> = (1..=10).map(lease).collect();
+        let by_lease = |of: &Lease| reported.get(leases.iter().position(|it| it == of)?).copied();
+        let names = [(subnet(1), "host1".to_owned()), (subnet(2), "web".to_owned())];
+        assert_eq!(of(&leases, &[host(1)], by_lease), names.into());
+    }
+}

@@ -1,0 +1,108 @@
+//! What `cli health` and `cli ping-mesh` need of a cluster whose subnets come from Kubernetes. They talk to the API server alone.
+//!
+//! | file | job |
+//! |---|---|
+//! | this one | the options; reads the Nodes and the network config |
+//! | [`nodes`] | which Nodes are in the network, and why the others are not |
+//! | [`ask`] | asks the Nodes' overlayd, as [`overlay::exports::mailbox`] describes |
+//! | [`pods`] | why pods get no network |
+//! | [`reach`] | the pods and Services of `cli reach` |
+
+pub(crate) mod ask;
+pub(crate) mod nodes;
+pub(crate) mod pods;
+pub(crate) mod reach;
+
+use std::{path::PathBuf, time::Duration};
+
+use clap::Args;
+use cli_common::{
+    kube::{Api, CONFIG_MAP, KubeError},
+    output::quoted,
+};
+use overlay_api::config::Prefix;
+use serde_json::Value;
+
+use self::nodes::{ListedNode, Members};
+use crate::picture::Picture;
+
+/// Where flannel's manifests put it: those of today, and older ones.
+const NAMESPACES: [&str; 2] = ["kube-flannel", "kube-system"];
+
+/// How to reach Kubernetes.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Kubernetes options")]
+#[group(id = "kubernetes", conflicts_with_all = ["endpoints", "prefix"])]
+pub(crate) struct KubeArgs {
+    /// Ask Kubernetes instead of the store, where overlayd runs with -kube-subnet-mgr. The other options here imply it
+    #[arg(long)]
+    kube: bool,
+    /// How to reach the cluster [default: KUBECONFIG, or ~/.kube/config]
+    #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
+    kubeconfig: Option<PathBuf>,
+    /// The kubeconfig's context [default: its current one]
+    #[arg(long, value_name = "NAME")]
+    context: Option<String>,
+    /// File with the network config [default: net-conf.json in the config map kube-flannel-cfg]
+    #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
+    net_config_path: Option<PathBuf>,
+    /// overlayd's option of this name [default: flannel.alpha.coreos.com]
+    #[arg(long, value_name = "PREFIX", value_parser = Prefix::parse)]
+    kube_annotation_prefix: Option<Prefix>,
+}
+
+impl KubeArgs {
+    pub(crate) fn is_given(&self) -> bool {
+        let Self { kube, kubeconfig, context, net_config_path, kube_annotation_prefix } = self;
+        *kube
+            || kubeconfig.is_some()
+            || context.is_some()
+            || net_config_path.is_some()
+            || kube_annotation_prefix.is_some()
+    }
+}
+
+async fn network_config(api: &Api) -> Result<String, KubeError> {
+    let file = |map: &Value| map["data"]["net-conf.json"].as_str().map(str::to_owned);
+    for namespace in NAMESPACES {
+        match api.find(&format!("/api/v1/namespaces/{namespace}/configmaps/{CONFIG_MAP}")).await {
+            Ok(Some(map)) => return file(&map).ok_or(KubeError::NoConfig),
+            Ok(None) => {}
+            Err(KubeError::Api(error)) if error.code() == Some(403) => {
+                return Err(KubeError::ConfigRefused(error));
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    // A chart puts it anywhere, but looking there takes more rights.
+    let anywhere = api
+        .list("/api/v1/configmaps", &[("fieldSelector", &format!("metadata.name={CONFIG_MAP}"))], file)
+        .await;
+    anywhere.unwrap_or_default().pop().ok_or(KubeError::NoConfig)
+}
+
+/// A cluster as its API server shows it.
+pub(crate) struct Cluster {
+    pub(crate) api: Api,
+    pub(crate) picture: Picture,
+    pub(crate) nodes: Vec<ListedNode>,
+    pub(crate) members: Members,
+}
+
+impl Cluster {
+    /// Each request may take `limit`.
+    pub(crate) async fn read(args: &KubeArgs, limit: Duration) -> Result<Self, KubeError> {
+        let if_slow = "raise --total-timeout to wait longer";
+        let api = Api::open(args.kubeconfig.as_deref(), args.context.as_deref(), limit, if_slow).await?;
+        let written = match &args.net_config_path {
+            Some(path) => std::fs::read_to_string(path)
+                .map_err(|source| KubeError::File { path: path.clone(), source })?,
+            None => network_config(&api).await?,
+        };
+        let (config, config_text) = overlay_kube::network_config(&written)
+            .map_err(|error| KubeError::Config(quoted(&error.to_string())))?;
+        let nodes = api.list("/api/v1/nodes", &[], ListedNode::read).await?;
+        let members = Members::of(&nodes, &config, &args.kube_annotation_prefix.clone().unwrap_or_default());
+        Ok(Self { api, picture: Picture::of_kubernetes(config, config_text, &members), nodes, members })
+    }
+}

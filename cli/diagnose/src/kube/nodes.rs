@@ -1,0 +1,211 @@
+//! Says which Nodes are in the overlay network, and why the others are not. Pure.
+
+use std::{collections::BTreeMap, net::IpAddr};
+
+use cli_common::{
+    kube::{condition, text},
+    output::{self, quoted},
+};
+use overlay_api::{
+    config::{Prefix, network::NetworkConfig},
+    wire::lease::Lease,
+};
+use overlay_kube::{
+    Families, Node,
+    annotations::{self, AnnotationError},
+};
+use overlay_types::{Family, Subnet};
+use serde::Deserialize as _;
+use serde_json::Value;
+
+use crate::{
+    answer::LOOK_AT_POD,
+    host_names::HostNames,
+    problem::{Code, Problems},
+};
+
+/// Why a Node is not in the network, and what to do.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Outside {
+    #[error(
+        "no {family} podCIDR is assigned: start kube-controller-manager with --allocate-node-cidrs and with {network} in --cluster-cidr \
+         (kubeadm: podSubnet)"
+    )]
+    NoPodCidr { family: Family, network: Subnet },
+    #[error(
+        "it has no {family} podCIDR, and a Node's podCIDRs never change: turn {family} off in net-conf.json, or add {network} to \
+         --cluster-cidr of kube-controller-manager (kubeadm: podSubnet), delete the Node and restart its kubelet"
+    )]
+    OtherFamily { family: Family, network: Subnet },
+    #[error(
+        "its podCIDR {subnet} is outside the network {network}: set the network in net-conf.json to the --cluster-cidr of \
+         kube-controller-manager (kubeadm: podSubnet), and restart overlayd on all Nodes"
+    )]
+    OtherNetwork { subnet: Subnet, network: Subnet },
+    #[error("the other Nodes ignore it: {}", quoted(&.0.to_string()))]
+    Ignored(#[from] AnnotationError),
+    #[error("neither overlayd nor flanneld has announced it to the other Nodes: {LOOK_AT_POD}")]
+    Unannounced,
+    #[error("its podCIDR {subnet} is that of {holder}: delete one of the two Nodes")]
+    Taken { subnet: Subnet, holder: String },
+}
+
+/// A Node with what its kubelet says of it.
+#[derive(Debug)]
+pub(crate) struct ListedNode {
+    pub(crate) node: Node,
+    /// The conditions that keep pods away from it, in words.
+    conditions: Vec<String>,
+}
+
+impl ListedNode {
+    pub(crate) fn read(object: &Value) -> Option<Self> {
+        let (ready, network) = (condition(object, "Ready"), condition(object, "NetworkUnavailable"));
+        let not_ready = (!ready.is_null() && ready["status"] != "True")
+            .then(|| format!("not ready: {}", quoted(text(&ready["message"]))));
+        let unavailable = (network["status"] == "True").then(|| {
+            format!(
+                "no pods are scheduled there, because another program has set its condition NetworkUnavailable ({}): stop that, as with \
+                 --configure-cloud-routes=false of the controller manager, and restart overlayd there",
+                quoted(text(&network["reason"]))
+            )
+        });
+        Some(Self {
+            node: Node::deserialize(object).ok()?,
+            conditions: not_ready.into_iter().chain(unavailable).collect(),
+        })
+    }
+}
+
+/// The Nodes, sorted by whether they have announced a subnet.
+#[derive(Debug, Default)]
+pub(crate) struct Members {
+    pub(crate) leases: Vec<Lease>,
+    /// The names of the Nodes that hold them.
+    pub(crate) names: HostNames,
+    /// The names of the other Nodes, each with the reason and what to do.
+    pub(crate) outside: BTreeMap<String, Outside>,
+    /// What else is wrong with Nodes, by their names.
+    faults: Vec<(String, Code, String)>,
+    /// The addresses that Nodes announce in place of their own, each with the name of the annotation.
+    pub(crate) overwrites: BTreeMap<IpAddr, String>,
+}
+
+impl Members {
+    pub(crate) fn of(nodes: &[ListedNode], config: &NetworkConfig, prefix: &Prefix) -> Self {
+        let mut members = Self::default();
+        for ListedNode { node, conditions } in nodes {
+            members
+                .faults
+                .extend(conditions.iter().map(|text| (node.name.clone(), Code::NodeNotReady, text.clone())));
+        }
+        let mut nodes: Vec<&Node> = nodes.iter().map(|listed| &listed.node).collect();
+        // Of two with the same podCIDR the older one has it.
+        nodes.sort_by_key(|node| node.created_s);
+        for node in nodes {
+            match members.lease(node, config, prefix) {
+                Ok(lease) => {
+                    members.names.insert(lease.subnet, node.name.clone());
+                    members.note_addresses(node, &lease, prefix);
+                    members.leases.push(lease);
+                }
+                Err(why) => drop(members.outside.insert(node.name.clone(), why)),
+            }
+        }
+        members
+    }
+
+    pub(crate) fn problems(&self) -> Problems {
+        let outside = self.outside.iter().map(|(name, why)| (name.clone(), Code::NoLease, why.to_string()));
+        let mut problems = Problems::default();
+        problems.add_each(
+            outside
+                .chain(self.faults.clone())
+                .map(|(name, code, text)| (output::name(&name).into_owned(), code, text)),
+        );
+        problems
+    }
+
+    /// Notes what the user's annotations have to do with the addresses of a Node's `lease`.
+    fn note_addresses(&mut self, node: &Node, lease: &Lease, prefix: &Prefix) {
+        let ipv6 = lease.value.ipv6.as_ref().and_then(|half| half.public_ip);
+        for announced in [lease.value.public_ip].into_iter().chain(ipv6) {
+            let family = Family::of(announced);
+            if let Some((key, address)) = annotations::overwrite(node, prefix, family) {
+                self.overwrites.insert(address, key);
+            } else if let Some(wanted) =
+                annotations::node_public_ip(node, prefix, family).filter(|it| *it != announced)
+            {
+                let key = annotations::node_public_ip_key(prefix, family);
+                let why = format!(
+                    "it announces {announced}, and its annotation {key} says {wanted}. overlayd waits while that is no address of the host, and \
+                     flanneld reads it only at its start: correct or remove the annotation"
+                );
+                self.faults.push((node.name.clone(), Code::NodeAnnotation, why));
+            }
+        }
+    }
+
+    fn lease(&self, node: &Node, config: &NetworkConfig, prefix: &Prefix) -> Result<Lease, Outside> {
+        config.networks().try_for_each(|network| check_pod_cidr(node, network))?;
+        let lease = annotations::lease(node, prefix, Families::of(config))?.ok_or(Outside::Unannounced)?;
+        match self.names.get(&lease.subnet) {
+            Some(holder) => Err(Outside::Taken { subnet: lease.subnet, holder: holder.clone() }),
+            None => Ok(lease),
+        }
+    }
+}
+
+fn check_pod_cidr(node: &Node, network: Subnet) -> Result<(), Outside> {
+    let family = network.family();
+    match node.subnet(family) {
+        Some(subnet) if network.contains_subnet(subnet) => Ok(()),
+        Some(subnet) => Err(Outside::OtherNetwork { subnet, network }),
+        None if node.pod_cidrs.is_empty() => Err(Outside::NoPodCidr { family, network }),
+        None => Err(Outside::OtherFamily { family, network }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn node(name: &str, cidr: &str, backend: Option<&str>) -> ListedNode {
+        let annotations = backend.map(|backend| {
+            let address = format!("192.168.0.{}", name.len());
+            let values =
+                [("kube-subnet-manager", "true"), ("backend-type", backend), ("public-ip", address.as_str())];
+            BTreeMap::from(values.map(|(key, value)| (Prefix::default().key(key), value.to_owned())))
+        });
+        let object =
+            json!({"metadata": {"name": name, "annotations": annotations}, "spec": {"podCIDR": cidr}});
+        ListedNode::read(&object).expect("a Node")
+    }
+
+    #[test]
+    fn each_node_outside_the_network_has_its_reason() {
+        let text = r#"{"Network": "10.244.0.0/16", "Backend": {"Type": "host-gw"}}"#;
+        let (config, _) = overlay_kube::network_config(text).expect("a config");
+        let nodes = [
+            node("a", "10.244.0.0/24", Some("host-gw")),
+            node("twin", "10.244.0.0/24", Some("host-gw")),
+            node("far", "10.9.0.0/24", Some("host-gw")),
+            node("new", "", None),
+            node("six", "fd00:244::/64", None),
+            node("silent", "10.244.2.0/24", None),
+        ];
+        let members = Members::of(&nodes, &config, &Prefix::default());
+        assert_eq!((members.leases.len(), members.names.values().next().map(String::as_str)), (1, Some("a")));
+        for (name, why) in [
+            ("twin", "is that of a:"),
+            ("far", "10.9.0.0/24 is outside the network 10.244.0.0/16"),
+            ("new", "--allocate-node-cidrs"),
+            ("six", "delete the Node and restart its kubelet"),
+            ("silent", "has announced it"),
+        ] {
+            assert!(members.outside[name].to_string().contains(why), "{members:?}");
+        }
+    }
+}

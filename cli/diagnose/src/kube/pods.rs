@@ -1,0 +1,96 @@
+//! Finds the Nodes on which pods get no network. Only the container runtime knows which plugins it finds, and it says so in the pods' events.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use cli_common::{
+    kube::{Api, KubeError, condition, text},
+    output::quoted,
+};
+use serde_json::Value;
+
+/// The plugins that flannel's CNI list needs of the host.
+const STANDARD: [&str; 4] = ["bridge", "host-local", "loopback", "portmap"];
+
+/// An event that says why a pod has got no sandbox.
+struct Failure {
+    pod_uid: String,
+    time: String,
+    message: String,
+}
+
+/// The names of the Nodes on which a pod still waits for its sandbox, each with the latest reason.
+pub(crate) async fn without_network(api: &Api) -> Result<BTreeMap<String, String>, KubeError> {
+    let read = |event: &Value| {
+        let pod_uid = text(&event["involvedObject"]["uid"]).to_owned();
+        Some(Failure {
+            pod_uid,
+            time: text(&event["lastTimestamp"]).to_owned(),
+            message: text(&event["message"]).to_owned(),
+        })
+    };
+    let mut failures =
+        api.list("/api/v1/events", &[("fieldSelector", "reason=FailedCreatePodSandBox")], read).await?;
+    if failures.is_empty() {
+        return Ok(BTreeMap::new());
+    }
+    // Events stay for an hour after the fault is mended.
+    let failed: BTreeSet<String> = failures.iter().map(|failure| failure.pod_uid.clone()).collect();
+    let read = |pod: &Value| {
+        let uid = text(&pod["metadata"]["uid"]).to_owned();
+        let waits = failed.contains(&uid) && condition(pod, "PodReadyToStartContainers")["status"] != "True";
+        waits.then(|| (uid, text(&pod["spec"]["nodeName"]).to_owned()))
+    };
+    let nodes: BTreeMap<String, String> = api
+        .list("/api/v1/pods", &[("fieldSelector", "status.phase=Pending")], read)
+        .await?
+        .into_iter()
+        .collect();
+    failures.sort_by(|a, b| a.time.cmp(&b.time));
+    Ok(failures
+        .iter()
+        .filter_map(|failure| Some((nodes.get(&failure.pod_uid)?.clone(), in_words(&failure.message))))
+        .collect())
+}
+
+fn in_words(message: &str) -> String {
+    match missing_plugin(message) {
+        Some(("flannel", directories)) => format!(
+            "pods do not start, because the CNI plugin flannel is not in {}: the DaemonSet copies it to /opt/cni/bin, so have the container \
+             runtime look there (containerd: bin_dir)",
+            quoted(directories)
+        ),
+        Some((plugin, directories)) if STANDARD.contains(&plugin) => format!(
+            "pods do not start, because the CNI plugin {plugin} is not in {}: install the standard plugins there (containernetworking-plugins)",
+            quoted(directories)
+        ),
+        _ => format!("pods do not start: {}", quoted(message)),
+    }
+}
+
+/// The plugin and the directories in `failed to find plugin "bridge" in path [/opt/cni/bin]`. Our own plugin writes no brackets.
+fn missing_plugin(message: &str) -> Option<(&str, &str)> {
+    let (plugin, rest) = message.split_once("failed to find plugin ")?.1.split_once(" in path ")?;
+    Some((
+        plugin.trim_matches(['"', '\\']),
+        rest.trim_start_matches('[').split(']').next()?.split(": ").next()?,
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missing_plugin_is_named_and_other_reasons_are_quoted() {
+        let of = |plugin: &str| {
+            in_words(&format!(r#"failed (add): failed to find plugin "{plugin}" in path [/usr/lib/cni]"#))
+        };
+        assert!(of("bridge").contains(r#"plugin bridge is not in "/usr/lib/cni": install"#));
+        assert_eq!(
+            missing_plugin(r#"failed to find plugin "bridge" in path /a:/b: install"#),
+            Some(("bridge", "/a:/b"))
+        );
+        assert!(of("flannel").contains("bin_dir"));
+        assert!(of("x: run reboot").starts_with("pods do not start: \"failed"));
+    }
+}

@@ -1,0 +1,166 @@
+//! The part of [`cli reach`](crate::reach) that knows pods and Services, and asks their Nodes.
+
+use std::{collections::BTreeSet, net::IpAddr, time::Duration};
+
+use anyhow::{Context as _, Result, ensure};
+use cli_common::{
+    connect::{self, StoreArgs},
+    kube::{items, text},
+    section::count,
+};
+use overlay_api::wire::mesh::reach::{Inquiry, Port};
+use overlay_kube::escape;
+use overlay_types::Subnet;
+use serde_json::{Value, json};
+
+use super::{Cluster, KubeArgs, ask};
+use crate::reach::case::{self, Case, End, Hosts, Replies};
+
+/// Labels that differ from pod to pod, or from one rollout to the next.
+const PASSING: [&str; 4] = ["-hash", "/pod-name", "/pod-index", "controller-uid"];
+
+pub(crate) async fn open(args: &KubeArgs, store: &StoreArgs) -> Result<Cluster> {
+    Ok(Cluster::read(args, connect::report_timeout(store)).await?)
+}
+
+/// An address to connect to, with its pod if it is one's.
+type Server = (IpAddr, Port, Option<Value>);
+
+fn addresses(pod: &Value) -> impl Iterator<Item = IpAddr> {
+    items(&pod["status"]["podIPs"]).iter().filter_map(|it| text(&it["ip"]).parse().ok())
+}
+
+/// The rule of a NetworkPolicy that admits this peer. `key` is `from` or `to`.
+fn rule(key: &str, pod: Option<&Value>, address: IpAddr, port: Port) -> Value {
+    let peer = pod.filter(|pod| pod["spec"]["hostNetwork"] != true).map_or_else(
+        || json!({"ipBlock": {"cidr": Subnet::host(address)}}),
+        |pod| {
+            let mut labels = pod["metadata"]["labels"].as_object().cloned().unwrap_or_default();
+            labels.retain(|label, _| !PASSING.iter().any(|ending| label.ends_with(ending)));
+            let namespace = json!({"kubernetes.io/metadata.name": pod["metadata"]["namespace"]});
+            json!({"namespaceSelector": {"matchLabels": namespace}, "podSelector": {"matchLabels": labels}})
+        },
+    );
+    json!({key: [peer], "ports": [{"protocol": port.protocol.to_string().to_uppercase(), "port": port.number}]})
+}
+
+impl Cluster {
+    async fn pod(&self, name: &str) -> Result<Value> {
+        let (namespace, pod) =
+            name.split_once('/').with_context(|| format!("write {name} as NAMESPACE/POD"))?;
+        let found =
+            self.api.find(&format!("/api/v1/namespaces/{}/pods/{}", escape(namespace), escape(pod))).await?;
+        let is_running = |pod: &Value| {
+            addresses(pod).next().is_some()
+                && !["Succeeded", "Failed"].contains(&text(&pod["status"]["phase"]))
+        };
+        found.filter(is_running).with_context(|| format!("there is no running pod {name} with an address"))
+    }
+
+    fn end(&self, address: IpAddr, pod: Option<&Value>) -> End {
+        let has_it = |subnet: Subnet| subnet.contains(address);
+        let lease =
+            self.members.leases.iter().find(|it| has_it(it.subnet) || it.name().ipv6().is_some_and(has_it));
+        let name = |pod: &Value| {
+            format!("{}/{}", text(&pod["metadata"]["namespace"]), text(&pod["metadata"]["name"]))
+        };
+        End {
+            name: pod.map_or_else(|| address.to_string(), name),
+            address,
+            host: lease.and_then(|lease| self.members.names.get(&lease.subnet).cloned()),
+            subnet: lease.map(|lease| lease.subnet),
+        }
+    }
+
+    /// What a pod in this namespace means by `to`, in words, and where its connections go.
+    async fn servers(&self, namespace: &str, to: &str, port: Port) -> Result<(String, Vec<Server>)> {
+        if to.contains('/') {
+            let pod = self.pod(to).await?;
+            return Ok((
+                "a pod".to_owned(),
+                addresses(&pod).map(|it| (it, port, Some(pod.clone()))).collect(),
+            ));
+        }
+        let service = if let Ok(address) = to.parse() {
+            let has_it =
+                |it: &Value| items(&it["spec"]["clusterIPs"]).iter().any(|it| it == to).then(|| it.clone());
+            let Some(service) = self.api.list("/api/v1/services", &[], has_it).await?.pop() else {
+                return Ok(("an address".to_owned(), vec![(address, port, None)]));
+            };
+            service
+        } else {
+            let mut parts = to.split('.');
+            let (name, namespace) = (parts.next().unwrap_or_default(), parts.next().unwrap_or(namespace));
+            let path = format!("/api/v1/namespaces/{}/services/{}", escape(namespace), escape(name));
+            let found = self.api.find(&path).await?.filter(|_| !name.is_empty());
+            found.with_context(|| format!("there is no Service {namespace}/{name}: for a pod write NAMESPACE/POD, for the outside an address"))?
+        };
+        self.endpoints(&service, port).await
+    }
+
+    /// Policies see the ports of the pods, and not those of the Service.
+    async fn endpoints(&self, service: &Value, port: Port) -> Result<(String, Vec<Server>)> {
+        let [namespace, name] = ["namespace", "name"].map(|key| text(&service["metadata"][key]));
+        let is_it = |it: &&Value| {
+            it["port"] == port.number
+                && text(&it["protocol"]).eq_ignore_ascii_case(&port.protocol.to_string())
+        };
+        let (its, is_headless) =
+            (items(&service["spec"]["ports"]).iter().find(is_it), service["spec"]["clusterIP"] == "None");
+        ensure!(its.is_some() || is_headless, "the Service {namespace}/{name} has no port {port}");
+        let path = format!("/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices");
+        let selector = format!("kubernetes.io/service-name={name}");
+        let mut servers = Vec::new();
+        for slice in self.api.list(&path, &[("labelSelector", &selector)], |it| Some(it.clone())).await? {
+            let target = items(&slice["ports"])
+                .iter()
+                .find(|it| its.is_some_and(|its| text(&its["name"]) == text(&it["name"])));
+            let target = target.and_then(|it| u16::try_from(it["port"].as_u64()?).ok());
+            let Some(number) = is_headless.then_some(port.number).or(target) else { continue };
+            for endpoint in items(&slice["endpoints"]).iter().filter(|it| it["conditions"]["ready"] != false)
+            {
+                let Ok(address) = text(&endpoint["addresses"][0]).parse() else { continue };
+                let pod = match endpoint["targetRef"]["name"].as_str() {
+                    Some(pod) => self.pod(&format!("{namespace}/{pod}")).await.ok(),
+                    None => None,
+                };
+                servers.push((address, Port { number, ..port }, pod));
+            }
+        }
+        Ok((
+            format!("the Service {namespace}/{name}, with {}", count(servers.len(), "ready endpoint")),
+            servers,
+        ))
+    }
+}
+
+impl Hosts for Cluster {
+    async fn cases(&self, from: &str, to: &str, port: Port) -> Result<(String, Vec<Case>)> {
+        let client = self.pod(from).await?;
+        ensure!(
+            client["spec"]["hostNetwork"] != true,
+            "{from} is in its host's network, so it counts as its Node: no policy selects it"
+        );
+        let (meaning, servers) = self.servers(text(&client["metadata"]["namespace"]), to, port).await?;
+        let case = |(server, port, pod): Server| {
+            let address = addresses(&client).find(|it| it.is_ipv4() == server.is_ipv4())?;
+            let cures = [
+                format!("add to that policy's ingress: {}", rule("from", Some(&client), address, port)),
+                format!("add to that policy's egress: {}", rule("to", pod.as_ref(), server, port)),
+            ];
+            Some(Case {
+                from: self.end(address, Some(&client)),
+                to: self.end(server, pod.as_ref()),
+                port,
+                cures,
+            })
+        };
+        Ok((format!("for {from}, {to} is {meaning}"), servers.into_iter().filter_map(case).collect()))
+    }
+
+    async fn ask(&self, inquiry: &Inquiry, hosts: &BTreeSet<Subnet>) -> Result<Replies> {
+        let fetched =
+            ask::exchange(self, Some(serde_json::to_value(inquiry)?), Duration::ZERO, hosts).await?;
+        Ok(case::replies(hosts, fetched))
+    }
+}

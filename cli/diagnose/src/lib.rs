@@ -1,0 +1,23 @@
+//! The commands that show the state of a cluster and explain its faults: [`health`], [`ping_mesh`], [`reach`], [`datapath`] and
+//! [`containers`].
+//!
+//! Only `cli drain` and `cli containers --forget` make lasting changes. They are in [`containers`] because they select from its inventory.
+
+#![forbid(unsafe_code)]
+#![allow(clippy::missing_errors_doc, reason = "an internal crate, whose errors describe themselves")]
+
+mod answer;
+mod collect;
+pub mod containers;
+pub mod datapath;
+pub mod health;
+pub(crate) mod host_names;
+pub(crate) mod kube;
+mod picture;
+pub mod ping_mesh;
+mod problem;
+pub mod reach;
+
+// Linking this crate removes the user's variables, which tests that parse a command line would read.
+#[cfg(test)]
+use weft_test_support as _;

@@ -1,0 +1,163 @@
+//! What the source of leases says of a network. `cli health` and `cli ping-mesh` run the same checks on it, whether it comes from the
+//! store or from Kubernetes.
+
+use std::net::IpAddr;
+
+use cli_common::{
+    output::{self, quoted, read_json},
+    section::several,
+};
+use overlay_api::{
+    config::network::NetworkConfig,
+    keys::Keys,
+    leases::events::{self, Listing},
+    wire::{
+        lease::{Lease, lease_key, leases_dir},
+        refusal::{self, Refusal, refusals_dir},
+    },
+};
+use store_client::{ClientError, Node, Response};
+
+use crate::{
+    host_names::HostNames,
+    kube::nodes::Members,
+    ping_mesh::cure::Needs,
+    problem::{Code, Problems},
+};
+
+#[derive(Debug, Default)]
+pub(crate) struct Picture {
+    /// The prefix of its keys in the store; `None` in Kubernetes.
+    pub(crate) prefix: Option<String>,
+    pub(crate) config_text: Option<String>,
+    /// `None` if it is missing or invalid.
+    pub(crate) config: Option<NetworkConfig>,
+    /// Also those that hosts ignore.
+    pub(crate) leases: Vec<Lease>,
+    /// The names that the source has for their holders.
+    pub(crate) names: HostNames,
+    /// What only this kind of source can have wrong.
+    pub(crate) problems: Problems,
+}
+
+impl Picture {
+    /// Reads the store through a quorum. `with_times` is as in [`Keys::list`].
+    pub(crate) async fn read(keys: &Keys, prefix: &str, with_times: bool) -> Result<Self, ClientError> {
+        let or_empty = |answer: Result<Response, ClientError>| match answer {
+            Err(error) if error.is_key_not_found() => Ok(Response::default()),
+            answer => answer,
+        };
+        let (config, leases, refusals) =
+            (format!("{prefix}/config"), leases_dir(prefix), refusals_dir(prefix));
+        let (config, leases, refusals) =
+            tokio::join!(keys.get(&config), keys.list(&leases, with_times), keys.list(&refusals, with_times));
+        // A role may be allowed the leases alone.
+        let config = or_empty(config).or_else(|error| {
+            if error.is_permission_denied() && !with_times { Ok(Response::default()) } else { Err(error) }
+        })?;
+        let refusals = refusals.ok().and_then(|listing| listing.node).unwrap_or_default().nodes;
+        Ok(Self::of_store(
+            prefix,
+            config.node.map(|node| node.value.unwrap_or_default()),
+            events::listing(&or_empty(leases)?),
+            &refusals,
+        ))
+    }
+
+    pub(crate) fn of_store(
+        prefix: &str,
+        config_text: Option<String>,
+        listing: Listing,
+        refusals: &[Node],
+    ) -> Self {
+        let (key, mut problems) = (format!("{prefix}/config"), Problems::default());
+        let config = config_text.as_deref().map(NetworkConfig::parse);
+        let line = match &config {
+            Some(Ok(_)) => None,
+            None if listing.leases.is_empty() && listing.invalid.is_empty() => None,
+            Some(Err(error)) => Some(format!(
+                "the network config is invalid: {}. Hosts keep using the last valid one; correct the key {key}",
+                quoted(&error.to_string())
+            )),
+            None => Some(format!(
+                "there is no network config, and overlayd waits for it when it starts: write it to the key {key}"
+            )),
+        };
+        if let Some(line) = line {
+            problems.add(Code::ConfigInvalid, [&key], line);
+        }
+        for invalid in &listing.invalid {
+            let (key, why) = (output::name(&invalid.key), quoted(&invalid.why));
+            problems.add(
+                Code::LeaseIgnored,
+                [&key],
+                format!("the key {key} is ignored, because it is not a lease: {why}"),
+            );
+        }
+        for (host, line) in refusals.iter().filter_map(|refusal| refused(&listing.leases, refusal)) {
+            problems.add(Code::SameAddress, [host], line);
+        }
+        let (prefix, config) = (Some(prefix.to_owned()), config.and_then(Result::ok));
+        Self { prefix, config_text, config, leases: listing.leases, names: HostNames::new(), problems }
+    }
+
+    pub(crate) fn of_kubernetes(config: NetworkConfig, config_text: String, members: &Members) -> Self {
+        let (leases, names, problems) = (members.leases.clone(), members.names.clone(), members.problems());
+        Self { prefix: None, config_text: Some(config_text), config: Some(config), leases, names, problems }
+    }
+
+    /// Whether there is no overlay network.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.config_text.is_none() && self.problems.is_empty()
+    }
+
+    pub(crate) fn needs(&self) -> Needs {
+        let needs = self.config.as_ref().map(Needs::of).unwrap_or_default();
+        if self.prefix.is_none() { needs.in_kubernetes() } else { needs }
+    }
+
+    /// What people call the holder of a lease.
+    pub(crate) fn holder(&self, lease: &Lease) -> String {
+        let address: IpAddr = lease.value.lost_address().unwrap_or(lease.value.public_ip);
+        self.names
+            .get(&lease.subnet)
+            .map_or_else(|| address.to_string(), |name| output::name(name).into_owned())
+    }
+
+    /// What they find the lease by.
+    pub(crate) fn lease_name(&self, lease: &Lease) -> String {
+        self.prefix
+            .as_ref()
+            .map_or_else(|| lease.subnet.to_string(), |prefix| lease_key(prefix, lease.name()))
+    }
+}
+
+/// The name of a host that got no lease and the line about it, unless it has got one since with another address.
+fn refused(leases: &[Lease], node: &Node) -> Option<(String, String)> {
+    let Refusal { hostname, public_ip, addresses, holder, neighbour } =
+        read_json(node.value.as_deref()?, "").ok()?;
+    let hostname = output::name(&hostname).into_owned();
+    let is_later = |lease: &Lease| lease.modified_index > node.modified_index;
+    if leases.iter().any(|lease| is_later(lease) && addresses.contains(&lease.value.public_ip)) {
+        return None;
+    }
+    let left = node.ttl.and_then(|ttl| u64::try_from(ttl).ok()).unwrap_or_default();
+    let also = if addresses.is_empty() { String::new() } else { format!(" (also {})", several(&addresses)) };
+    let why = match neighbour {
+        Some(card) => format!(
+            "another machine in its LAN, with the MAC address {}, has the same address {public_ip}; give one of the two another address",
+            output::name(&card)
+        ),
+        None => format!(
+            "it advertises {public_ip}, which belongs to {} with the lease {}; give it an address of its own with overlayd's -iface or \
+             -public-ip",
+            output::name(&holder.hostname),
+            holder.subnet
+        ),
+    };
+    let line = format!(
+        "the host {hostname}{also} got no lease {} s ago: {why}",
+        refusal::TTL_S.saturating_sub(left)
+    );
+    Some((hostname, line))
+}

@@ -1,0 +1,129 @@
+//! Asks the hosts for probes through the store, and collects their reports.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use cli_common::output::read_json;
+use overlay_api::{
+    keys::{Condition, Keys},
+    wire::{
+        lease::parse_subnet_key,
+        mesh::{
+            self, ProbeReport,
+            node_report::{NodeReport, reports_dir},
+        },
+    },
+};
+use overlay_types::Subnet;
+use store_client::{ClientError, Node};
+use time::OffsetDateTime;
+use tokio::time::{Instant, timeout};
+
+use crate::{
+    answer::{Fetched, Silence, Written},
+    collect::{Awaited, collect},
+};
+
+/// How long to wait for reports after the last probe can have been answered: for any host, and for one that has said that it probes.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+const STARTED_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// What each host has said of itself last. Without an answer nothing is missing but some names.
+pub(super) async fn last_reports(keys: &Keys, prefix: &str) -> Vec<NodeReport> {
+    let listing = keys.list(&reports_dir(prefix), false).await;
+    let nodes = listing.ok().and_then(|listing| listing.node).unwrap_or_default().nodes;
+    nodes.into_iter().filter_map(|node| read_json(&node.value?, "certificate").ok()).collect()
+}
+
+/// The hosts of a network in the store.
+pub(crate) struct StoreHosts<'a> {
+    pub(crate) keys: &'a Keys,
+    pub(crate) prefix: &'a str,
+    /// Those whose overlayd runs, for all that their last reports say, and how long these may take.
+    pub(crate) running: BTreeSet<Subnet>,
+    pub(crate) limit: Duration,
+}
+
+impl StoreHosts<'_> {
+    /// Writes the request, which takes the `hosts` at most this `duration`, and collects reports until they have written theirs or the
+    /// time is up.
+    pub(crate) async fn exchange(
+        &self,
+        request: String,
+        duration: Duration,
+        hosts: &BTreeSet<Subnet>,
+    ) -> Result<Fetched, ClientError> {
+        let (Self { keys, prefix, limit, .. }, id) = (self, mesh::format_id(rand::random()));
+        let (key, results) = (mesh::request_key(prefix, &id), mesh::results_dir(prefix, &id));
+        let answered = async {
+            let latest = Instant::now() + Duration::from_secs(mesh::TTL_S - 2);
+            keys.make_dir(&results, mesh::TTL_S).await?;
+            keys.put(&key, request, Some(mesh::TTL_S), Condition::Always).await?;
+            let patience = |host: &Subnet| {
+                if self.running.contains(host) { REPORT_TIMEOUT.max(*limit) } else { REPORT_TIMEOUT }
+            };
+            let missing = hosts.iter().map(|host| (*host, patience(host))).collect();
+            let mut awaited =
+                Results { missing, probed: Instant::now() + duration, latest, reports: Fetched::new() };
+            collect(keys, &results, *limit, &mut awaited).await.map(|()| awaited.reports)
+        }
+        .await;
+        // Both would go with their TTL. The request goes first: an overlayd that finds it removed writes no report.
+        let _ =
+            timeout(*limit, async { (keys.delete_all(&key).await, keys.delete_all(&results).await) }).await;
+        answered
+    }
+}
+
+/// The reports that have come, and how long to wait for the others.
+struct Results {
+    /// For each host, counted from `probed`.
+    missing: BTreeMap<Subnet, Duration>,
+    probed: Instant,
+    /// Before the keys expire.
+    latest: Instant,
+    reports: Fetched,
+}
+
+impl Awaited for Results {
+    fn add(&mut self, node: Node) {
+        if let Some(subnet) = mesh::parse_started_key(&node.key) {
+            let Some(patience) = self.missing.get_mut(&subnet) else { return };
+            *patience = STARTED_TIMEOUT.max(*patience);
+            self.reports.insert(subnet, Err(Silence::Unfinished));
+        } else if let Some(subnet) = parse_subnet_key(&node.key) {
+            self.missing.remove(&subnet);
+            self.reports.insert(subnet, Ok((node.value.unwrap_or_default(), OffsetDateTime::now_utc())));
+        }
+    }
+
+    fn deadline(&self) -> Option<Instant> {
+        Some(self.latest.min(self.probed + *self.missing.values().max()?))
+    }
+}
+
+pub(super) fn parse_report(written: Written) -> Result<ProbeReport, Silence> {
+    let (json, _) = written?;
+    let report: ProbeReport =
+        read_json(&json, "").map_err(|error| Silence::UnreadableReport(error.to_string()))?;
+    if report.version == mesh::VERSION { Ok(report) } else { Err(Silence::Version(report.version)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ping_mesh::fixtures::subnet;
+
+    #[test]
+    fn a_host_that_has_begun_is_waited_for_and_not_called_silent() {
+        let (probed, missing) = (Instant::now(), [(subnet(1), REPORT_TIMEOUT)].into());
+        let mut awaited =
+            Results { missing, probed, latest: probed + 2 * STARTED_TIMEOUT, reports: Fetched::new() };
+        assert_eq!(awaited.deadline(), Some(probed + REPORT_TIMEOUT));
+        awaited.add(Node { key: mesh::started_key("/p", "id", subnet(1)), ..Node::default() });
+        assert_eq!(awaited.deadline(), Some(probed + STARTED_TIMEOUT));
+        assert_eq!(awaited.reports[&subnet(1)], Err(Silence::Unfinished));
+    }
+}

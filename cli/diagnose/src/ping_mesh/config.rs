@@ -1,0 +1,145 @@
+//! The network config in the store, and the cures that change it. Pure.
+
+use cli_common::network_config::{Setting, edit};
+use overlay_api::{
+    config::network::NetworkConfig,
+    wire::mesh::turns::{SHORTEST_INTERVAL_S, wireguard_turn},
+};
+use overlay_types::{Family, Mtu};
+use serde_json::Value;
+
+/// Seconds between keepalives that hold a way through usual firewalls and NAT open.
+const KEEPALIVE_S: u16 = 25;
+
+const IPV4_MIN: u16 = 576;
+
+pub(super) struct StoredConfig {
+    pub(super) parsed: NetworkConfig,
+    text: String,
+    /// The command that changes it, up to the keys, if one does.
+    write: Option<String>,
+}
+
+impl StoredConfig {
+    /// `None` if it is not valid.
+    pub(super) fn new(text: &str, write: Option<String>) -> Option<Self> {
+        Some(Self { parsed: NetworkConfig::parse(text).ok()?, text: text.to_owned(), write })
+    }
+
+    /// What makes containers send packets that arrive, given the `longest` that do.
+    pub(super) fn shorter_packets(&self, longest: &[(Family, u16)]) -> Option<String> {
+        let backend = &self.parsed.backend;
+        let outer = |(family, longest): &(Family, u16)| {
+            u32::from(*longest) + u32::from(backend.below_mtu_option(*family).unwrap_or_default())
+        };
+        let (family, longest) = *longest.iter().min_by_key(|longest| outer(longest))?;
+        // overlayd refuses an MTU below what IPv6 needs, and no network has one below what every IPv4 host takes.
+        let least = if self.parsed.networks().any(|it| it.family() == Family::V6) {
+            Mtu::IPV6_MIN.get()
+        } else {
+            IPV4_MIN
+        };
+        if longest < least {
+            return Some(format!(
+                "the network between the hosts drops containers' packets that are longer than {longest} bytes, and they need at least \
+                 {least}; correct its MTU, or the rule that drops them"
+            ));
+        }
+        let Some(overhead) = backend.below_mtu_option(family) else {
+            return Some(format!(
+                "the network between the hosts drops containers' packets that are longer than {longest} bytes; correct its MTU, or lower \
+                 that of the hosts' interfaces, and then restart overlayd, the container runtime and the containers on every host"
+            ));
+        };
+        Some(format!(
+            "the network between the hosts drops packets that are longer than {longest} bytes and the tunnel's {overhead}; correct its \
+             MTU, or restart overlayd, the container runtime and the containers on every host after you {}",
+            // The config has the MTU of the underlay.
+            self.set(&[("MTU", outer(&(family, longest)).into())])
+        ))
+    }
+
+    /// What takes packets to hosts in other LANs.
+    pub(super) fn tunnel(&self) -> String {
+        format!(
+            "to use a tunnel between LANs only, restart overlayd, the container runtime and the containers on every host after you {}",
+            self.set(&[("Type", "vxlan".into()), ("DirectRouting", true.into())])
+        )
+    }
+
+    /// What keeps WireGuard's way to a host open whose port is closed; `None` if keepalives cannot come more often.
+    pub(super) fn keepalive(&self) -> Option<String> {
+        let (what, seconds) = match self.parsed.backend.keepalive_turn() {
+            None => ("keepalives hold", KEEPALIVE_S),
+            turn if turn > wireguard_turn(SHORTEST_INTERVAL_S) => {
+                ("more frequent keepalives may hold", SHORTEST_INTERVAL_S)
+            }
+            Some(_) => return None,
+        };
+        Some(format!(
+            "where a port cannot be opened, {what} the way open: restart overlayd on every host after you {}",
+            self.set(&[("PersistentKeepaliveInterval", seconds.into())])
+        ))
+    }
+
+    /// How to set these keys of `Backend`: a command, unless that would be refused.
+    fn set(&self, options: &[(&str, Value)]) -> String {
+        let settings: Vec<Setting> = options
+            .iter()
+            .map(|(key, value)| Setting(format!("Backend.{key}"), Some(value.clone())))
+            .collect();
+        let is_valid = edit(&self.text, &settings).is_ok_and(|edited| !edited.ends_encryption);
+        let words = |between: &str| -> Vec<String> {
+            options
+                .iter()
+                .map(|(key, value)| format!("Backend.{key}{between}{}", value.to_string().trim_matches('"')))
+                .collect()
+        };
+        match self.write.as_ref().filter(|_| is_valid) {
+            Some(write) => format!("run: {write} {}", words("=").join(" ")),
+            None => format!("set {} in the network config", words(" to ").join(" and ")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn shorter(config: &str, longest: &[(Family, u16)]) -> String {
+        let config = StoredConfig::new(config, Some("cli overlay config".to_owned()));
+        config.and_then(|config| config.shorter_packets(longest)).unwrap_or_default()
+    }
+
+    #[test]
+    fn the_command_names_only_its_key() {
+        let cure = |config: &str| shorter(config, &[(Family::V4, 1350)]);
+        for config in
+            ["\u{feff}{\"Network\":\"10.5.0.0/16\"}", r#"{"Network":"10.5.0.0/16","PKS":"It's secret"}"#]
+        {
+            assert!(
+                cure(config).ends_with("after you run: cli overlay config Backend.MTU=1400"),
+                "{}",
+                cure(config)
+            );
+        }
+        assert_eq!(cure("[]"), "");
+        assert!(
+            shorter(r#"{"Network":"10.5.0.0/16"}"#, &[(Family::V4, 52)])
+                .ends_with("or the rule that drops them")
+        );
+    }
+
+    #[test]
+    fn the_command_for_shorter_packets_is_that_of_the_backend() {
+        let cure = |backend: &str, longest: &[(Family, u16)]| {
+            shorter(&format!(r#"{{"Network":"10.5.0.0/16","Backend":{{"Type":"{backend}"}}}}"#), longest)
+        };
+        assert!(cure("wireguard", &[(Family::V4, 1320)]).contains("MTU=1400"));
+        assert!(cure("vxlan", &[(Family::V4, 1350), (Family::V6, 1320)]).contains("MTU=1390"));
+        let without_option = cure("host-gw", &[(Family::V4, 1400)]);
+        assert!(
+            without_option.contains("lower that of the hosts' interfaces") && !without_option.contains("cli")
+        );
+    }
+}

@@ -1,0 +1,64 @@
+//! `cli ping-mesh --kubeconfig`: the mesh of a Kubernetes cluster's Nodes.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use anyhow::{Result, ensure};
+use cli_common::connect;
+use overlay_api::wire::mesh::ProbeRequest;
+use overlay_types::Subnet;
+
+use super::{
+    PingMeshArgs, examine,
+    matrix::{Mesh, MeshNode, PathResult},
+};
+use crate::{
+    kube::{Cluster, ask::exchange, nodes::Members},
+    problem::Code,
+};
+
+/// The cures name the package's service.
+const RESTART: &str = "where overlayd runs as a DaemonSet, this restarts it: kubectl rollout restart -n kube-flannel daemonset/kube-flannel-ds";
+
+/// Has the Nodes probe each other, and returns what they found.
+pub(super) async fn gather(args: &PingMeshArgs, request: &ProbeRequest) -> Result<Mesh> {
+    let cluster = Cluster::read(&args.kube, connect::report_timeout(&args.store)).await?;
+    let Members { leases, names, outside, overwrites, .. } = &cluster.members;
+    let (inside, all) = (leases.len(), cluster.nodes.len());
+    ensure!(
+        inside > 1,
+        "there is no mesh: {inside} of {all} Nodes are in the network; `cli health --kube` says why a Node is not"
+    );
+    let ask = async |request: &ProbeRequest, hosts: &BTreeSet<Subnet>| {
+        exchange(&cluster, serde_json::to_value(request).ok(), request.duration(), hosts).await
+    };
+    let mut mesh = examine(args, request, &cluster.picture, |_| names.clone(), ask).await?;
+    mesh.missing = outside.iter().map(|(name, why)| (name.clone(), format!("{name}: {why}"))).collect();
+    for (name, line) in mesh.families().flat_map(|mesh| doubted(mesh, overwrites)).collect::<Vec<_>>() {
+        mesh.cures.add(Code::NodeAnnotation, [name], line);
+    }
+    if mesh.all_problems(true).lines().iter().any(|problem| problem.contains("restart overlayd")) {
+        mesh.cures.add(Code::PathTunnel, ["the DaemonSet"], RESTART.to_owned());
+    }
+    Ok(mesh)
+}
+
+/// The name and a line for each Node that no probe reaches at one of the `overwrites`. Probes cannot tell a wrong address from a closed port.
+fn doubted(mesh: &Mesh, overwrites: &BTreeMap<IpAddr, String>) -> Vec<(String, String)> {
+    let line = |node: &MeshNode| {
+        let (name, address) = (&node.name, node.public_ip);
+        let key = overwrites.get(&address)?;
+        let paths = || mesh.pairs().filter(|(_, to, _)| to.subnet == node.subnet).map(|(.., path)| path);
+        let is_lost = paths().any(|path| matches!(path, PathResult::Unreachable { .. }))
+            && !paths().any(|path| matches!(path, PathResult::Reached { .. } | PathResult::Cut { .. }));
+        is_lost.then(|| {
+            (name.clone(), format!(
+                "no probe reaches {name} at {address}, which its annotation {key} gives: check first that a router translates that address to \
+                 this Node, and otherwise correct or remove the annotation"
+            ))
+        })
+    };
+    mesh.nodes.iter().filter_map(line).collect()
+}

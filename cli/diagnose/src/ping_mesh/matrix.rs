@@ -1,0 +1,495 @@
+//! Combines leases and reports into a matrix of paths. Pure.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem::discriminant,
+    net::IpAddr,
+};
+
+use cli_common::{hosts::Host, output, section::tally};
+use overlay_api::wire::{
+    lease::Lease,
+    mesh::{
+        HostState, PathDetails, Probe, Rtt, Unprobed,
+        node_report::{ENDED, NodeReport},
+    },
+};
+use overlay_types::{Family, Subnet};
+
+use super::{
+    Reports,
+    cure::Needs,
+    way::{PathFault, PathSide, first_fault},
+};
+use crate::{
+    answer::{Silence, end_in_words},
+    host_names::HostNames,
+    problem::Problems,
+};
+
+/// Why no container's packets were probed at a node that does not say why.
+pub(super) const EARLIER_RELEASE: &str = "overlayd there is of an earlier release";
+
+/// A node: the holder of a lease.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct MeshNode {
+    /// The subnet by which its host is known in requests and reports: that of IPv4, also for a node of [`Mesh::ipv6`].
+    pub(super) id: Subnet,
+    pub(super) subnet: Subnet,
+    pub(super) public_ip: IpAddr,
+    /// The name to print: the host's own, or else the public address, with the subnet if several leases have the same address.
+    pub(super) name: String,
+    /// Whether that is the host's own.
+    pub(super) is_named: bool,
+    /// From the node's report, or the last one of a node that does not answer.
+    pub(super) hostname: Option<String>,
+    /// Why there is no report of this node.
+    pub(super) no_report: Option<Silence>,
+    /// The host's state; `None` without a report, or with one of an earlier release.
+    pub(super) host: Option<HostState>,
+}
+
+/// How well one node reaches another.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum PathResult {
+    /// At least one probe was answered, and nothing else is known to be wrong.
+    Reached { sent: u32, received: u32, rtt: Option<Rtt> },
+    /// Probes between the hosts were answered, but containers' packets are lost.
+    Cut { sent: u32, received: u32, rtt: Option<Rtt>, fault: PathFault },
+    /// No probe was answered.
+    Unreachable { sent: u32, why: Option<String>, fault: Option<PathFault> },
+    /// The probing node did not know the other's lease.
+    NotProbed,
+    /// The probing node has not reported.
+    NoReport,
+    /// Probes were lost, which shows nothing.
+    NotTested { sent: u32, received: u32, doubt: Doubt },
+}
+
+/// Why lost probes are no evidence.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Doubt {
+    /// The receiver has never reported. `is_down`: nor does it answer a ping.
+    Absent { is_down: bool },
+    /// One of the two has paused, or missed a step.
+    Busy { is_sender: bool },
+    /// One of the two cannot tell whether its stand-in was there.
+    EarlierRelease,
+    /// The two tries had different results.
+    Differs,
+}
+
+/// Paths, by the [ids](MeshNode::id) of their senders and receivers.
+pub(super) type Pairs = BTreeSet<(Subnet, Subnet)>;
+
+impl PathResult {
+    /// Whether there is nothing to say about it.
+    pub(super) fn is_sound(&self) -> bool {
+        matches!(self, Self::Reached { sent, received, .. } if received >= sent)
+    }
+
+    /// Whether the sender has reported that probes were lost or not sent.
+    pub(super) fn has_losses(&self) -> bool {
+        !self.is_sound() && *self != Self::NoReport
+    }
+
+    /// The probes that were sent, and answered.
+    pub(super) fn counts(&self) -> (u32, u32) {
+        match *self {
+            Self::Reached { sent, received, .. }
+            | Self::Cut { sent, received, .. }
+            | Self::NotTested { sent, received, .. } => (sent, received),
+            Self::Unreachable { sent, .. } => (sent, 0),
+            Self::NotProbed | Self::NoReport => (0, 0),
+        }
+    }
+
+    pub(super) fn fails(&self) -> bool {
+        matches!(self, Self::Cut { .. } | Self::Unreachable { .. } | Self::NotProbed)
+    }
+
+    /// The length of the longest packet that passes, if longer ones are lost and it was found.
+    pub(super) fn longest(&self) -> Option<u16> {
+        if let PathFault::Length { longest: longest @ 1.., .. } = self.fault()? {
+            Some(longest)
+        } else {
+            None
+        }
+    }
+
+    /// What does not work, as far as that is known.
+    pub(super) fn fault(&self) -> Option<PathFault> {
+        match self {
+            Self::Cut { fault, .. } => Some(*fault),
+            Self::Unreachable { fault, .. } => *fault,
+            Self::Reached { .. } | Self::NotProbed | Self::NoReport | Self::NotTested { .. } => None,
+        }
+    }
+}
+
+/// The whole mesh.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Mesh {
+    pub(super) nodes: Vec<MeshNode>,
+    /// The places of the nodes, by their ids.
+    places: BTreeMap<Subnet, usize>,
+    /// By the places of the sender and the receiver.
+    pub(super) paths: BTreeMap<(usize, usize), PathResult>,
+    /// Whether only some paths were to be probed.
+    pub(super) is_sample: bool,
+    /// The same for the IPv6 subnets of a dual-stack network. Only where it differs is it shown.
+    pub(super) ipv6: Option<Box<Mesh>>,
+    /// The paths on which packets were seen encrypted.
+    pub(super) encrypted: Pairs,
+    /// The paths of which nobody has seen whether they can be begun after a silence, and which rely on keepalives for that.
+    pub(super) unseen_when_idle: Pairs,
+    /// What the network config asks for.
+    pub(super) needs: Needs,
+    /// The changes to it that would mend paths.
+    pub(super) cures: Problems,
+    /// Hosts that should have a lease and have none, by their addresses or names, with a line for each.
+    pub(super) missing: BTreeMap<String, String>,
+}
+
+impl Mesh {
+    /// The mesh of hosts without names.
+    #[cfg(test)]
+    pub(super) fn new(leases: &[Lease], reports: &Reports) -> Self {
+        Self::of(leases, reports, &HostNames::new(), None)
+    }
+
+    /// The mesh with its nodes in the order of their public addresses, then of their subnets. Every loss counts, until it is
+    /// [set aside](Self::set_aside).
+    pub(super) fn of(leases: &[Lease], reports: &Reports, names: &HostNames, sample: Option<&Pairs>) -> Self {
+        let whole = leases.iter().map(|lease| (lease.subnet, lease.clone()));
+        let mut mesh = Self::of_one_family(whole.collect(), reports, names, sample);
+        let halves: BTreeMap<Subnet, Lease> =
+            leases.iter().filter_map(|lease| Some((lease.subnet, lease.of_ipv6()?))).collect();
+        if !halves.is_empty() {
+            mesh.add_ipv6(Self::of_one_family(Vec::from_iter(halves), reports, names, sample));
+        }
+        mesh
+    }
+
+    /// Marks paths that carry only IPv4 as broken. What a host says of both families is kept once.
+    fn add_ipv6(&mut self, mut ipv6: Self) {
+        for ((from, to), path) in &mut self.paths {
+            let (from, to) = (&self.nodes[*from], &self.nodes[*to]);
+            if let PathResult::Reached { sent, received, rtt } = *path
+                && let Some(by_ipv6 @ (PathResult::Cut { .. } | PathResult::Unreachable { .. })) =
+                    ipv6.path(from.id, to.id)
+            {
+                // Where one device carries both families, its port is closed for both.
+                let shared =
+                    from.host.as_ref().map(|host| PathFault::OnlyAnswers { wrapping: host.wrapping() });
+                let fault = by_ipv6.fault().filter(|fault| Some(*fault) == shared);
+                *path = PathResult::Cut { sent, received, rtt, fault: fault.unwrap_or(PathFault::Ipv6) };
+            }
+        }
+        for half in &mut ipv6.nodes {
+            let Some(node) = self.node(half.id) else { continue };
+            // People know a host by one name.
+            half.name.clone_from(&node.name);
+            if let Some((first, second)) = node.host.as_ref().zip(half.host.as_mut()) {
+                second.faults.retain(|fault| !first.faults.contains(fault));
+                let why = first.unprobed.as_ref().map(discriminant);
+                second.unprobed.take_if(|also| why == Some(discriminant(also)));
+            }
+        }
+        self.encrypted.retain(|ids| ipv6.path(ids.0, ids.1).is_none() || ipv6.encrypted.contains(ids));
+        self.unseen_when_idle.extend(&ipv6.unseen_when_idle);
+        self.ipv6 = Some(Box::new(ipv6));
+    }
+
+    /// This mesh, and that of IPv6 in a dual-stack network.
+    pub(super) fn families(&self) -> impl Iterator<Item = &Self> {
+        [self].into_iter().chain(self.ipv6.as_deref())
+    }
+
+    /// The nodes of both families.
+    pub(super) fn all_nodes(&self) -> impl Iterator<Item = &MeshNode> {
+        self.families().flat_map(|mesh| &mesh.nodes)
+    }
+
+    /// Each of the `leases` comes with the id of its node.
+    fn of_one_family(
+        mut leases: Vec<(Subnet, Lease)>,
+        reports: &Reports,
+        names: &HostNames,
+        sample: Option<&Pairs>,
+    ) -> Self {
+        leases.sort_by_key(|(_, lease)| (lease.value.public_ip, lease.subnet));
+        leases.dedup_by_key(|(id, _)| *id);
+        let holders = tally(leases.iter().map(|(_, lease)| lease.value.public_ip));
+        let mut nodes: Vec<MeshNode> =
+            leases.iter().map(|(id, lease)| node(*id, lease, reports, &holders, names)).collect();
+        leave_out_earlier_stand_ins(&mut nodes);
+        let places: BTreeMap<Subnet, usize> = nodes.iter().map(|node| node.id).zip(0..).collect();
+        let ends: Vec<(usize, usize)> = match sample {
+            Some(pairs) => {
+                pairs.iter().filter_map(|(from, to)| Some((*places.get(from)?, *places.get(to)?))).collect()
+            }
+            None => (0..nodes.len())
+                .flat_map(|from| (0..nodes.len()).filter(move |to| *to != from).map(move |to| (from, to)))
+                .collect(),
+        };
+        let mut mesh = Self { nodes, places, is_sample: sample.is_some(), ..Self::default() };
+        for ends in ends {
+            let (from, to) = (&mesh.nodes[ends.0], &mesh.nodes[ends.1]);
+            let (path, probe) = (path(from, to, reports), probe_of(reports, from, to));
+            if probe.is_some_and(|probe| is_encrypted(from, probe)) {
+                mesh.encrypted.insert((from.id, to.id));
+            }
+            let way = probe.and_then(|probe| probe.way).unwrap_or_default();
+            if matches!(path, PathResult::Reached { .. } | PathResult::NoReport)
+                && is_unseen_when_idle(from, to, way)
+            {
+                mesh.unseen_when_idle.insert((from.id, to.id));
+            }
+            mesh.paths.insert(ends, path);
+        }
+        // Where every probe passes, only rules against single containers can be in the way, or what is at hosts whose containers
+        // could not be probed.
+        if mesh.pairs().all(|(_, _, path)| matches!(path, PathResult::Reached { .. })) {
+            for host in mesh.nodes.iter_mut().filter_map(|node| node.host.as_mut()) {
+                let is_unprobed = host.unprobed.is_some();
+                host.faults.retain(|fault| fault.concerns_some || is_unprobed);
+            }
+        }
+        mesh.leave_out_guesses();
+        mesh
+    }
+
+    pub(super) fn node(&self, id: Subnet) -> Option<&MeshNode> {
+        Some(&self.nodes[*self.places.get(&id)?])
+    }
+
+    pub(super) fn path(&self, from: Subnet, to: Subnet) -> Option<&PathResult> {
+        self.paths.get(&(*self.places.get(&from)?, *self.places.get(&to)?))
+    }
+
+    /// The pairs of hosts between which probes were lost or not sent, each once.
+    pub(super) fn doubtful(&self) -> Pairs {
+        let pairs = self.pairs().filter(|(.., path)| path.has_losses());
+        pairs.map(|(from, to, _)| (from.id.min(to.id), from.id.max(to.id))).collect()
+    }
+
+    /// Counts the failed paths as not tested for which there is a `doubt`.
+    pub(super) fn set_aside(&mut self, doubt: impl Fn(Subnet, Subnet, &PathResult) -> Option<Doubt>) {
+        for ((from, to), path) in self.paths.iter_mut().filter(|(_, path)| path.fails()) {
+            let (from, to) = (self.nodes[*from].id, self.nodes[*to].id);
+            let Some(doubt) = doubt(from, to, path) else { continue };
+            let (sent, received) = path.counts();
+            *path = PathResult::NotTested { sent, received, doubt };
+            if let Some(ipv6) = &mut self.ipv6
+                && let Some((from, to)) = ipv6.places.get(&from).zip(ipv6.places.get(&to))
+            {
+                ipv6.paths.insert((*from, *to), path.clone());
+            }
+        }
+        self.leave_out_guesses();
+        self.ipv6.iter_mut().for_each(|ipv6| ipv6.leave_out_guesses());
+    }
+
+    /// Adds what the hosts that do not answer have said `last`, as long as the store has it: their names, and why their overlayd has ended.
+    pub(super) fn add_last_reports(&mut self, last: &[NodeReport]) {
+        for node in self.nodes.iter_mut().filter(|node| node.no_report == Some(Silence::NoReport)) {
+            let is_of_node =
+                |report: &&NodeReport| (report.subnet, report.public_ip) == (node.subnet, node.public_ip);
+            let Some(report) = last.iter().find(is_of_node) else { continue };
+            node.hostname = Some(report.hostname.clone());
+            node.no_report = Some(end_in_words(report).map_or(Silence::NoReport, Silence::Ended));
+        }
+        let has_failed = |report: &NodeReport| report.complaints.iter().any(|why| why.starts_with(ENDED));
+        for report @ NodeReport { public_ip, hostname, .. } in last {
+            // One that has started again may have another subnet or address.
+            if has_failed(report) && !self.has_node(*public_ip, hostname) {
+                let (name, end) = (output::name(hostname), end_in_words(report).unwrap_or_default());
+                self.missing.insert(
+                    public_ip.to_string(),
+                    format!("{name} at {public_ip} has no lease any more: {end}"),
+                );
+            }
+        }
+    }
+
+    /// Whether a node has this address or this name.
+    fn has_node(&self, address: IpAddr, name: &str) -> bool {
+        self.nodes.iter().any(|node| node.public_ip == address || node.hostname.as_deref() == Some(name))
+    }
+
+    /// Adds the hosts that are `listed` as those of the cluster and have no lease, unless they have said why.
+    pub(super) fn add_absent(&mut self, listed: &[Host]) {
+        for Host { name, address, .. } in listed {
+            if self.has_node((*address).into(), name) {
+                continue;
+            }
+            self.missing.entry(address.to_string()).or_insert_with(|| {
+                format!(
+                    "{name} at {address} has no lease, so no container there is reached: run `cli cluster up`, which starts overlayd there, or \
+                     `cli cluster remove {name}` if the host is gone for good"
+                )
+            });
+        }
+    }
+
+    /// Leaves out what a node only guesses, unless one of its paths is broken and neither end of that has found the reason.
+    fn leave_out_guesses(&mut self) {
+        let knows = |node: &MeshNode| node.found().any(|fault| !fault.is_guess);
+        let unexplained = self
+            .pairs()
+            .filter(|(from, to, path)| {
+                path.fault().is_some_and(PathFault::may_have_a_reason_at_a_host) && !knows(from) && !knows(to)
+            })
+            .flat_map(|(from, to, _)| [from.subnet, to.subnet]);
+        let unexplained: BTreeSet<Subnet> = unexplained.collect();
+        for node in self.nodes.iter_mut().filter(|node| !unexplained.contains(&node.subnet)) {
+            node.host.iter_mut().for_each(|host| host.faults.retain(|fault| !fault.is_guess));
+        }
+    }
+
+    /// Whether there are two nodes or more, every node reaches every other, and none has found something that keeps
+    /// containers' packets from passing. Lost probes alone do not matter, nor hosts with flannel, which never report.
+    pub(super) fn is_complete(&self) -> bool {
+        self.nodes.len() > 1
+            && self.passes().all(|passes| passes)
+            && !self.all_nodes().any(|node| node.is_cut_off_in_part() || node.has_lost_overlayd())
+            && self.missing.is_empty()
+    }
+
+    /// Whether anything was seen to be wrong. If not, a mesh that is not complete is only not fully tested.
+    pub(super) fn is_broken(&self) -> bool {
+        self.paths.values().any(PathResult::fails)
+            || self.all_nodes().any(|node| node.has_ended() || node.has_found_a_fault())
+            || !self.missing.is_empty()
+    }
+
+    /// The paths, with their senders and receivers.
+    pub(super) fn pairs(&self) -> impl Iterator<Item = (&MeshNode, &MeshNode, &PathResult)> {
+        self.paths.iter().map(|((from, to), path)| (&self.nodes[*from], &self.nodes[*to], path))
+    }
+
+    /// Whether packets pass, for every path. An answered echo has gone both ways, which tells it for a node without a report.
+    fn passes(&self) -> impl Iterator<Item = bool> {
+        let is_reached = |ends| matches!(self.paths.get(&ends), Some(PathResult::Reached { .. }));
+        self.paths.iter().map(move |(&(from, to), path)| {
+            is_reached((from, to)) || *path == PathResult::NoReport && is_reached((to, from))
+        })
+    }
+
+    /// The number of paths that work, and of all: those of the sample, or else with those of missing hosts.
+    pub(super) fn reached(&self) -> (usize, usize) {
+        let reached = self.passes().filter(|passes| *passes).count();
+        let all = self.nodes.len() + self.missing.len();
+        (reached, if self.is_sample { self.paths.len() } else { all * all.saturating_sub(1) })
+    }
+
+    /// The length of the longest packet that all hosts' containers can send each other, for each family where that is too short.
+    pub(super) fn longest(&self) -> Vec<(Family, u16)> {
+        let lengths =
+            self.pairs().filter_map(|(from, _, path)| Some((from.subnet.family(), path.longest()?)));
+        let own = lengths.min_by_key(|(_, longest)| *longest);
+        own.into_iter().chain(self.ipv6.iter().flat_map(|ipv6| ipv6.longest())).collect()
+    }
+}
+
+fn node(
+    id: Subnet,
+    lease: &Lease,
+    reports: &Reports,
+    holders: &BTreeMap<IpAddr, usize>,
+    names: &HostNames,
+) -> MeshNode {
+    let report = reports.get(&id).map_or(Err(&Silence::NoReport), Result::as_ref);
+    let public_ip = lease.value.lost_address().unwrap_or(lease.value.public_ip);
+    let name = match (holders.get(&lease.value.public_ip), report) {
+        // People may not find it by an address that it has no more.
+        (_, Ok(report)) if lease.value.has_no_address() => {
+            format!("{} ({public_ip})", output::name(&report.hostname))
+        }
+        (Some(2..), _) => format!("{public_ip} ({})", lease.subnet),
+        _ => public_ip.to_string(),
+    };
+    let host =
+        report.ok().and_then(|it| if id == lease.subnet { it.host.clone() } else { it.ipv6_host.clone() });
+    MeshNode {
+        id,
+        subnet: lease.subnet,
+        public_ip,
+        name: names.get(&id).cloned().unwrap_or(name),
+        is_named: names.contains_key(&id),
+        hostname: report.ok().map(|report| report.hostname.clone()),
+        no_report: report.err().cloned(),
+        host,
+    }
+}
+
+/// The stand-ins for containers of an earlier release, which tells no VNI, and those of later ones do not answer each other. That
+/// says nothing about containers, so where there are both, the earlier ones count as not there.
+fn leave_out_earlier_stand_ins(nodes: &mut [MeshNode]) {
+    let is_later = |node: &MeshNode| node.host.as_ref().is_some_and(|host| host.vni.is_some());
+    if !nodes.iter().any(is_later) {
+        return;
+    }
+    for host in nodes.iter_mut().filter_map(|node| node.host.as_mut()).filter(|host| host.vni.is_none()) {
+        let error = EARLIER_RELEASE.to_owned();
+        host.unprobed.get_or_insert(Unprobed::Failed { error });
+    }
+}
+
+fn path(from: &MeshNode, to: &MeshNode, reports: &Reports) -> PathResult {
+    let Some(probe) = probe_of(reports, from, to) else {
+        return if from.no_report.is_some() { PathResult::NoReport } else { PathResult::NotProbed };
+    };
+    let back = probe_of(reports, to, from);
+    let side = PathSide::new(from.host.as_ref(), Some(probe));
+    let fault = side.and_then(|side| first_fault(probe, side, PathSide::new(to.host.as_ref(), back)));
+    let Probe { sent, received, rtt_us, error, way, .. } = probe;
+    let (sent, received, rtt) = (*sent, *received, *rtt_us);
+    // Echoes to a host that leaves out our lease get no answer, whatever is between the two.
+    if let Some(why) =
+        back.filter(|back| back.sent == 0 && sent > 0 && received == 0).and_then(|b| b.error.as_ref())
+    {
+        let why = format!("{} sends nothing to {}: {why}", to.name, from.subnet);
+        return PathResult::Unreachable { sent, why: Some(why), fault: Some(PathFault::Tunnel) };
+    }
+    let crossing = way.and_then(|way| way.containers).filter(|containers| containers.longest > 0);
+    match (fault, crossing) {
+        (Some(fault), _) if fault.is_behind_tunnel() => PathResult::Cut { sent, received, rtt, fault },
+        (None, _) if received > 0 => PathResult::Reached { sent, received, rtt },
+        // overlayd itself does not answer, but containers do.
+        (None, Some(containers)) => {
+            let rtt = containers.rtt_us.map(|us| Rtt { min: us, median: us, max: us });
+            PathResult::Reached { sent: 1, received: 1, rtt }
+        }
+        (fault, _) => PathResult::Unreachable { sent, why: error.clone(), fault },
+    }
+}
+
+/// Whether probes were answered while WireGuard carried packets both ways, and the sender's packet filter left them no other way.
+fn is_encrypted(from: &MeshNode, probe: &Probe) -> bool {
+    let way = probe.way.unwrap_or_default();
+    let is_answered = probe.received > 0 || way.containers.is_some_and(|it| it.longest > 0);
+    let is_tunnel_only = from.host.as_ref().and_then(|host| host.encryption?.is_tunnel_only);
+    way.is_encrypted && is_answered && is_tunnel_only == Some(true)
+}
+
+/// Whether only keepalives can show that the path is open, with IP in IP or behind a closed port, and have not done so yet.
+fn is_unseen_when_idle(from: &MeshNode, to: &MeshNode, way: PathDetails) -> bool {
+    let has_no_ports = [from, to].iter().filter_map(|node| node.host.as_ref()).any(|host| host.is_ip_in_ip);
+    let is_held_open =
+        |host: &HostState| host.answers_port_test == Some(true) && host.has_wireguard_keepalives();
+    let is_closed = way.is_port_open == Some(false) && to.host.as_ref().is_some_and(is_held_open);
+    (has_no_ports || is_closed) && way.is_open_when_idle.is_none()
+}
+
+/// A report's probes are sorted.
+fn probe_of<'r>(reports: &'r Reports, from: &MeshNode, to: &MeshNode) -> Option<&'r Probe> {
+    let report = reports.get(&from.id)?.as_ref().ok()?;
+    let probes = if from.id == from.subnet { &report.probes } else { &report.ipv6 };
+    probes.get(probes.binary_search_by_key(&to.subnet, |probe| probe.subnet).ok()?)
+}
+
+#[cfg(test)]
+#[path = "matrix_tests.rs"]
+mod tests;

@@ -1,0 +1,460 @@
+//! What is said of a mesh, given leases and reports.
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+use overlay_api::wire::{
+    lease::{Ipv6Half, LeaseValue},
+    mesh::{Crossing, Encryption, PathDetails, ProbeReport, node_report::STOPPED},
+};
+use proptest::prelude::*;
+use serde_json::json;
+
+use super::*;
+use crate::ping_mesh::{
+    config::StoredConfig,
+    fixtures::{host, ip, lease, probe, report, subnet},
+};
+
+/// The report of a host whose probes have all been answered.
+fn reported(from: u8, to: u8, host: HostState, way: PathDetails) -> (Subnet, Result<ProbeReport, Silence>) {
+    let (subnet, told) = report(from, vec![Probe { way: Some(way), ..probe(to, 3, 3) }]);
+    (subnet, told.map(|told| ProbeReport { host: Some(host), ..told }))
+}
+
+/// Two hosts with WireGuard that reach each other. The first is as it should be.
+fn encrypted_pair(second: HostState, is_port_open: Option<bool>, is_encrypted: bool) -> Mesh {
+    let first = PathDetails { heard: 3, is_port_open, is_encrypted: true, ..PathDetails::default() };
+    let back = PathDetails { is_port_open: Some(true), is_encrypted, ..first };
+    let reports = [reported(1, 2, wireguard(0, Some(true)), first), reported(2, 1, second, back)];
+    Mesh::new(&[lease(1), lease(2)], &reports.into())
+}
+
+fn wireguard(keepalive_s: u16, is_tunnel_only: Option<bool>) -> HostState {
+    let encryption = Some(Encryption {
+        peers: 1,
+        oldest_handshake_s: 7,
+        keepalive_s,
+        is_tunnel_only,
+        psk_fingerprint: None,
+    });
+    let answers_port_test = is_tunnel_only.map(|_| true);
+    HostState { port: 51820, vni: Some(1), encryption, answers_port_test, ..HostState::default() }
+}
+
+#[test]
+fn encrypted_is_said_of_the_paths_on_which_it_was_seen() {
+    let notes = |second, is_encrypted| encrypted_pair(second, Some(true), is_encrypted).notes().join("\n");
+    let all = notes(wireguard(0, Some(true)), true);
+    assert!(
+        all.contains("encrypted on 2 of 2 paths, with keys that are at most 7 s old; not covered: published")
+    );
+    assert_eq!(all.lines().count(), 1, "{all}");
+    for (second, is_encrypted, why) in [
+        (wireguard(0, Some(true)), false, ""),
+        (wireguard(0, Some(false)), true, "no packet filter keeps packets in the tunnel at 192.168.31.2"),
+        (
+            wireguard(0, None),
+            false,
+            "at 192.168.31.2: overlayd there is of an earlier release\nnot tested whether",
+        ),
+    ] {
+        let notes = notes(second, is_encrypted);
+        assert!(notes.contains("encrypted on 1 of 2 paths") && notes.contains(why), "{notes}");
+    }
+}
+
+#[test]
+fn a_path_that_only_the_other_side_can_begin_is_broken() {
+    let closed = encrypted_pair(wireguard(0, Some(true)), Some(false), true);
+    assert_eq!((closed.is_complete(), closed.reached()), (false, (1, 2)));
+    assert!(closed.problems()[0].contains("UDP port 51820 of 192.168.31.2 lets in only answers"));
+    let is_complete = |second, is_open| encrypted_pair(second, is_open, true).is_complete();
+    assert!(is_complete(wireguard(25, Some(true)), Some(false)), "keepalives hold it open");
+    assert!(is_complete(wireguard(0, None), Some(false)), "an earlier release does not answer");
+    assert!(is_complete(wireguard(0, Some(true)), None), "it has got the request late");
+}
+
+#[test]
+fn a_path_that_rests_on_keepalives_is_open_only_as_far_as_they_were_answered() {
+    let mesh = |host: &HostState, is_port_open, is_open_when_idle| {
+        let back = PathDetails { heard: 3, is_open_when_idle: Some(true), ..PathDetails::default() };
+        let first = PathDetails { is_port_open, is_open_when_idle, ..back };
+        let reports = [reported(1, 2, host.clone(), first), reported(2, 1, host.clone(), back)];
+        Mesh::new(&[lease(1), lease(2)], &reports.into())
+    };
+    let shown = |mesh: Mesh| {
+        let mut shown = Vec::new();
+        crate::ping_mesh::show::text(&mut shown, &mesh, "/").unwrap();
+        String::from_utf8(shown).unwrap()
+    };
+    let (ipip, wireguard) =
+        (HostState { is_ip_in_ip: true, ..HostState::default() }, wireguard(25, Some(true)));
+    for (host, is_port_open, cure) in [
+        (&ipip, None, "let IP protocol 4 in at the firewall of 192.168.31.2"),
+        (&wireguard, Some(false), "90 s without traffic); open it in the firewall before 192.168.31.2"),
+    ] {
+        let [open, unseen, closed] =
+            [Some(true), None, Some(false)].map(|seen| shown(mesh(host, is_port_open, seen)));
+        assert!(
+            open.ends_with("complete: 2 hosts, 2 of 2 paths\n") && !open.contains("not seen yet"),
+            "{open}"
+        );
+        assert!(
+            unseen.contains("not seen yet whether keepalives hold the way to 192.168.31.2 open"),
+            "{unseen}"
+        );
+        assert!(unseen.ends_with("2 of 2 paths, but 1 not tested when idle\n"), "{unseen}");
+        assert!(closed.contains(cure) && closed.ends_with("broken: 2 hosts, 1 of 2 paths\n"), "{closed}");
+    }
+    assert!(mesh(&wireguard, Some(true), Some(false)).is_complete(), "the port has been opened since");
+}
+
+#[test]
+fn a_closed_port_gets_the_next_step_with_keepalives() {
+    let advice = |wanted: u16, running: [u16; 2]| {
+        let [first, second] = running.map(|seconds| wireguard(seconds, Some(true)));
+        let back = PathDetails { heard: 3, ..PathDetails::default() };
+        let closed = PathDetails { is_port_open: Some(false), is_open_when_idle: Some(false), ..back };
+        let reports = [reported(1, 2, first, closed), reported(2, 1, second, back)];
+        let mut mesh = Mesh::new(&[lease(1), lease(2)], &reports.into());
+        let backend = json!({"Type": "wireguard", "PersistentKeepaliveInterval": wanted});
+        let config =
+            StoredConfig::new(&json!({"Network": "10.5.0.0/16", "Backend": backend}).to_string(), None)
+                .unwrap();
+        mesh.needs = Needs::of(&config.parsed);
+        mesh.add_cures(&config);
+        let mut lines = [mesh.problems(), mesh.notes()].concat();
+        lines.retain(|line| line.contains("KeepaliveInterval"));
+        lines.join("\n")
+    };
+    for (wanted, running, words) in [
+        (0, [0, 0], "Interval to 25 in"),
+        (25, [25, 0], "than 192.168.31.2; to apply it"),
+        (25, [0, 25], "than 192.168.31.1; to apply it"),
+        (25, [25, 25], "Interval to 3 in"),
+        (3, [3, 25], "than 192.168.31.2; to apply it"),
+    ] {
+        let advice = advice(wanted, running);
+        assert!(advice.contains(words) && advice.lines().count() == 1, "{advice}");
+    }
+    assert_eq!(advice(3, [3, 3]), "");
+}
+
+#[test]
+fn a_stopped_overlayd_is_not_blamed_for_its_release() {
+    let reports = [reported(1, 2, wireguard(0, Some(true)), PathDetails::default())];
+    let mut mesh = Mesh::new(&[lease(1), lease(2)], &reports.into());
+    assert!(mesh.notes().concat().contains("CAP_NET_RAW"), "it may be flanneld");
+    mesh.nodes[1].hostname = Some("web2".to_owned());
+    assert!(!mesh.notes().concat().contains("CAP_NET_RAW"));
+}
+
+#[test]
+fn a_small_mtu_of_a_bridge_is_not_laid_to_the_network() {
+    let mesh = |longest| {
+        let reported = |from, to, bridge_mtu, longest| {
+            let containers = Some(Crossing { longest, heard: 3, ..Crossing::default() });
+            let way = Some(PathDetails { heard: 3, containers, ..PathDetails::default() });
+            let host = Some(HostState { vni: Some(1), mtu: 1450, bridge_mtu, ..HostState::default() });
+            let (subnet, told) = report(from, vec![Probe { way, ..probe(to, 3, 3) }]);
+            (subnet, told.map(|told| ProbeReport { host, ..told }))
+        };
+        let reports = [reported(1, 2, None, 1450), reported(2, 1, Some(1400), longest)];
+        Mesh::new(&[lease(1), lease(2)], &reports.into())
+    };
+    assert!(mesh(1400).is_complete() && mesh(1400).longest().is_empty());
+    let notes = mesh(1400).notes().join("\n");
+    assert!(
+        notes.contains("1400 bytes probed at 192.168.31.2: that is the MTU of the containers' bridge"),
+        "{notes}"
+    );
+    assert_eq!(mesh(1300).longest(), [(Family::V4, 1300)]);
+}
+
+#[test]
+fn hosts_are_called_by_their_names() {
+    let reports = [report(1, vec![probe(2, 3, 0)])].into();
+    let names = [1, 2].map(|n| (subnet(n), format!("web{n}"))).into();
+    let problems = Mesh::of(&[lease(1), lease(2)], &reports, &names, None).problems();
+    assert!(problems[0].starts_with("web2 at 192.168.31.2 (172.17.2.0/24): no report"), "{problems:?}");
+    assert_eq!(problems[1], "web1 -> web2: unreachable: none of 3 probes answered");
+}
+
+#[test]
+fn a_path_without_ipv6_is_not_whole_in_a_dual_stack_network() {
+    let second = |number: u8| format!("fd00:17:0:{number}::/64").parse().unwrap();
+    let leases = [63, 66].map(|n| {
+        let Lease { value, .. } = lease(n);
+        let half = Ipv6Half { public_ip: format!("fd99::{n}").parse().ok(), backend_data: None };
+        let value = LeaseValue { ipv6: Some(half), ..value };
+        Lease { rest: format!("&fd00:17:0:{n}::-64"), value, ..lease(n) }
+    });
+    for (received, is_complete) in [(3, true), (0, false)] {
+        let reports = [(63, 66), (66, 63)].map(|(from, to)| {
+            let (subnet, report) = report(from, vec![probe(to, 3, 3)]);
+            let ipv6 = vec![Probe { subnet: second(to), ..probe(to, 3, received) }];
+            (subnet, report.map(|report| ProbeReport { ipv6, ..report }))
+        });
+        assert_eq!(Mesh::new(&leases, &reports.into()).is_complete(), is_complete);
+    }
+}
+
+#[test]
+fn a_whole_mesh_is_complete() {
+    let leases = [lease(66), lease(63)];
+    let reports = [report(63, vec![probe(66, 3, 3)]), report(66, vec![probe(63, 3, 3)])].into();
+    let mesh = Mesh::new(&leases, &reports);
+    assert!(mesh.is_complete());
+    assert_eq!(mesh.problems(), [""; 0]);
+    assert_eq!(
+        mesh.nodes.iter().map(|n| n.name.as_str()).collect::<Vec<_>>(),
+        ["192.168.31.63", "192.168.31.66"]
+    );
+    assert_eq!(mesh.nodes[0].hostname.as_deref(), Some("host63"));
+    assert!(mesh.paths.keys().eq(&[(0, 1), (1, 0)]));
+    assert_eq!(mesh.reached(), (2, 2));
+}
+
+#[test]
+fn loss_is_told_but_does_not_break() {
+    let reports = [report(1, vec![probe(2, 3, 2)]), report(2, vec![probe(1, 3, 3)])].into();
+    let mesh = Mesh::new(&[lease(1), lease(2)], &reports);
+    assert!(mesh.is_complete());
+    assert_eq!(mesh.problems(), ["192.168.31.1 -> 192.168.31.2: 1 of 3 probes lost"]);
+}
+
+#[test]
+fn one_direction_broken_is_named_as_such() {
+    let mut vain = probe(2, 3, 0);
+    vain.error = Some("No route to host".to_owned());
+    let reports = [report(1, vec![vain]), report(2, vec![probe(1, 3, 3)])].into();
+    let mesh = Mesh::new(&[lease(1), lease(2)], &reports);
+    assert!(!mesh.is_complete());
+    assert_eq!(
+        mesh.problems(),
+        ["192.168.31.1 -> 192.168.31.2: unreachable: none of 3 probes answered (\"No route to host\")"]
+    );
+    assert_eq!(mesh.reached(), (1, 2));
+}
+
+#[test]
+fn a_host_that_leaves_out_a_lease_is_named_and_no_firewall() {
+    let left_out = Probe { error: Some("overlaps 172.17.1.0/24 of eth1".to_owned()), ..probe(1, 0, 0) };
+    let reports = [report(1, vec![probe(2, 3, 0)]), report(2, vec![left_out])].into();
+    let mesh = Mesh::new(&[lease(1), lease(2)], &reports);
+    assert_eq!(
+        mesh.problems(),
+        [
+            "192.168.31.1 -> 192.168.31.2: unreachable: none of 3 probes answered (\"192.168.31.2 sends nothing to \
+             172.17.1.0/24: overlaps 172.17.1.0/24 of eth1\")",
+            "192.168.31.2 -> 192.168.31.1: unreachable: not probed (\"overlaps 172.17.1.0/24 of eth1\")"
+        ]
+    );
+}
+
+#[test]
+fn silence_and_unreadable_reports_and_unknown_leases_are_told_apart() {
+    let reports =
+        [report(1, vec![probe(2, 3, 3)]), (subnet(2), Err(Silence::UnreadableReport("x".to_owned())))].into();
+    let mesh = Mesh::new(&[lease(1), lease(2), lease(3)], &reports);
+    assert!(!mesh.is_complete());
+    let problems = mesh.problems();
+    assert_eq!(problems.len(), 3, "{problems:?}");
+    assert_eq!(problems[0], "192.168.31.2 (172.17.2.0/24): its report cannot be read: \"x\"");
+    assert!(problems[1].starts_with("192.168.31.3 (172.17.3.0/24): no report: overlayd is down"));
+    assert_eq!(
+        problems[2],
+        "192.168.31.1 -> 192.168.31.3: not probed: overlayd on 192.168.31.1 does not know the lease of 172.17.3.0/24"
+    );
+}
+
+#[test]
+fn hosts_that_are_gone_are_named_with_the_reason_that_they_gave() {
+    let last = |number: u8, complaint: &str| NodeReport {
+        subnet: subnet(number),
+        public_ip: ip(number),
+        hostname: format!("web{number}"),
+        overlayd: "0.1.0".to_owned(),
+        time_s: 0,
+        interface: "eth0".to_owned(),
+        address: ip(number),
+        mtu: 1450,
+        ip_forward: Some(true),
+        docker0: None,
+        complaints: vec![complaint.to_owned()],
+        codes: vec![],
+        warnings: vec![],
+        encryption: vec![],
+        renew_margin_s: 3600,
+        certificate: None,
+        separation: None,
+    };
+    // With a flannel, which is reached and never says anything.
+    let reports = [report(1, vec![probe(2, 3, 3)])].into();
+    let mut pair = Mesh::new(&[lease(1), lease(2)], &reports);
+    assert!(pair.is_complete() && pair.problems().len() == 1);
+    pair.add_last_reports(&[last(2, "x")]);
+    assert!(!pair.is_complete());
+
+    let reports = [report(1, vec![probe(2, 3, 3), probe(3, 3, 3), probe(4, 3, 3)])].into();
+    let mut mesh = Mesh::new(&[lease(1), lease(2), lease(3), lease(4)], &reports);
+    let other = NodeReport { public_ip: ip(9), ..last(4, STOPPED) };
+    let failed = |number| last(number, "overlayd has ended there: eth0 is \"gone\"");
+    // 6 was stopped and removed on purpose, and 7 has the name of a host that answers.
+    let renamed = NodeReport { hostname: "host1".to_owned(), ..failed(7) };
+    mesh.add_last_reports(&[last(2, STOPPED), last(3, "x"), other, failed(5), last(6, STOPPED), renamed]);
+    let rest = "no report: overlayd is down there or cannot reach the store, or it is a flanneld";
+    assert_eq!(
+        mesh.problems(),
+        [
+            "web5 at 192.168.31.5 has no lease any more: overlayd has ended there: \"eth0 is 'gone'\""
+                .to_owned(),
+            format!("192.168.31.4 (172.17.4.0/24) and web3 at 192.168.31.3 (172.17.3.0/24): {rest}"),
+            "web2 at 192.168.31.2 (172.17.2.0/24): no report: overlayd was stopped there".to_owned(),
+        ]
+    );
+}
+
+#[test]
+fn a_host_of_the_cluster_without_a_lease_is_missed() {
+    let reports = [report(1, vec![probe(2, 3, 3)]), report(2, vec![probe(1, 3, 3)])].into();
+    let mut mesh = Mesh::new(&[lease(1), lease(2)], &reports);
+    // The second one is known by another address.
+    mesh.add_absent(&[host(1), Host { address: host(9).address, ..host(2) }]);
+    assert!(mesh.is_complete());
+    mesh.add_absent(&[host(1), host(2), host(3)]);
+    assert!(!mesh.is_complete());
+    assert_eq!(mesh.reached(), (2, 6));
+    assert!(mesh.problems()[0].starts_with("host3 at 192.168.31.3 has no lease"), "{:?}", mesh.problems());
+}
+
+#[test]
+fn what_a_node_guesses_is_told_where_nothing_else_explains_a_broken_path() {
+    let reported = |from: u8, faults: &[(&str, bool)]| {
+        let cut = |to| Probe {
+            way: Some(PathDetails {
+                heard: 3,
+                containers: Some(Crossing::default()),
+                ..PathDetails::default()
+            }),
+            ..probe(to, 3, 3)
+        };
+        let (subnet, told) = report(from, (1..=3).filter(|to| *to != from).map(cut).collect());
+        let fault = |(what, is_guess): &(&str, bool)| overlay_api::wire::mesh::Fault {
+            what: (*what).to_owned(),
+            cure: "do it".to_owned(),
+            is_guess: *is_guess,
+            ..Default::default()
+        };
+        let host = HostState {
+            port: 8472,
+            vni: Some(1),
+            mtu: 1450,
+            faults: faults.iter().map(fault).collect(),
+            ..HostState::default()
+        };
+        (subnet, told.map(|told| ProbeReport { host: Some(host), ..told }))
+    };
+    let told = |third: &[(&str, bool)]| {
+        let reports = [reported(1, &[("perhaps", true)]), reported(2, &[]), reported(3, third)].into();
+        Mesh::new(&[lease(1), lease(2), lease(3)], &reports).problems().join("\n")
+    };
+    let text = told(&[]);
+    assert!(text.starts_with("192.168.31.1 (172.17.1.0/24): \"perhaps; to fix that, do it\"\n"), "{text}");
+    // The third explains its own paths, and not that between the others.
+    let text = told(&[("certainly", false)]);
+    assert!(text.contains("perhaps") && text.contains("certainly"), "{text}");
+
+    let both = [reported(1, &[("perhaps", true)]), reported(3, &[("certainly", false)])].into();
+    let text = Mesh::new(&[lease(1), lease(3)], &both).problems().join("\n");
+    assert!(!text.contains("perhaps") && text.contains("certainly"), "{text}");
+}
+
+#[test]
+fn fewer_than_two_nodes_are_no_mesh() {
+    assert!(!Mesh::new(&[], &Reports::new()).is_complete());
+    let reports = [report(1, vec![])].into();
+    assert!(!Mesh::new(&[lease(1)], &reports).is_complete());
+}
+
+#[test]
+fn while_hosts_are_updated_their_containers_are_not_said_to_be_cut_off() {
+    let way = PathDetails { heard: 3, containers: Some(Crossing::default()), ..PathDetails::default() };
+    let reported = |from, to, vni| {
+        let (subnet, told) = report(from, vec![Probe { way: Some(way), ..probe(to, 3, 3) }]);
+        let (unprobed, faults) = (None, vec![]);
+        let host = HostState { port: 8472, vni, unprobed, mtu: 1450, faults, ..HostState::default() };
+        (subnet, told.map(|told| ProbeReport { host: Some(host), ..told }))
+    };
+    let mesh = |first, second| {
+        let reports = [reported(1, 2, first), reported(2, 1, second)].into();
+        Mesh::new(&[lease(1), lease(2)], &reports)
+    };
+    let updating = mesh(None, Some(1));
+    assert!(updating.is_complete(), "{:?}", updating.problems());
+    assert_eq!(
+        updating.notes(),
+        ["no container's packets probed at 192.168.31.1: overlayd there is of an earlier release"]
+    );
+    for vni in [None, Some(1)] {
+        assert!(!mesh(vni, vni).is_complete(), "of one release they answer each other");
+    }
+}
+
+#[test]
+fn packets_that_are_no_udp_have_no_port() {
+    use overlay_types::Wrapping;
+    let mesh = Mesh::new(&[lease(1), lease(2)], &Reports::new());
+    for (wrapping, words) in [
+        (Wrapping::IpInIp, "packets of IP protocol 4 are lost from 192.168.31.1 to 192.168.31.2;"),
+        (Wrapping::Bare, "packets with containers' addresses are lost from 192.168.31.1 to 192.168.31.2;"),
+    ] {
+        let fault = PathFault::Port { wrapping, is_back: false, no_ping: false };
+        let said = crate::ping_mesh::words::fault_in_words(fault, &mesh.nodes[0], &mesh.nodes[1]);
+        assert!(said.starts_with(words), "{said}");
+    }
+}
+
+#[test]
+fn two_leases_of_one_address_are_told_apart() {
+    let mut second = lease(2);
+    second.value.public_ip = ip(1);
+    let mesh = Mesh::new(&[lease(1), second], &Reports::new());
+    assert_eq!(mesh.nodes[0].name, "192.168.31.1 (172.17.1.0/24)");
+    assert_eq!(mesh.nodes[1].name, "192.168.31.1 (172.17.2.0/24)");
+}
+
+proptest! {
+    /// Complete exactly when every ordered pair was reached; every pair that was not is named in a problem.
+    #[test]
+    fn the_verdict_is_the_sum_of_its_pairs(
+        answers in proptest::collection::vec(proptest::collection::vec(proptest::option::of(0u32..=3), 4), 4),
+        reporting in proptest::collection::vec(any::<bool>(), 4),
+    ) {
+        let leases: Vec<_> = (0..4u8).map(|n| lease(n + 1)).collect();
+        let mut reports = Reports::new();
+        for from in 0..4u8 {
+            let probes = (0..4u8).filter(|to| *to != from).filter_map(|to| {
+                let received = answers[usize::from(from)][usize::from(to)]?;
+                Some(probe(to + 1, 3, received))
+            });
+            if reporting[usize::from(from)] {
+                reports.extend([report(from + 1, probes.collect())]);
+            }
+        }
+        let mesh = Mesh::new(&leases, &reports);
+        let mut all = true;
+        for from in 0..4usize {
+            for to in (0..4usize).filter(|to| *to != from) {
+                let reached = reporting[from] && answers[from][to].is_some_and(|received| received > 0);
+                all &= reached;
+                let (a, b) = (mesh.nodes[from].name.clone(), mesh.nodes[to].name.clone());
+                let named = mesh.problems().iter().any(|p| {
+                    p.starts_with(&format!("{a} -> {b}: un")) || p.starts_with(&format!("{a} -> {b}: not"))
+                        || p.contains(&format!("{a} ("))
+                });
+                prop_assert_eq!(!reached, named);
+            }
+        }
+        prop_assert_eq!(mesh.is_complete(), all);
+    }
+}

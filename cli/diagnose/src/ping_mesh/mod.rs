@@ -1,0 +1,220 @@
+//! `cli ping-mesh`: lets every node probe every other over the overlay, and shows the results as a matrix.
+//!
+//! The command talks only to the store, or through [`kube`] to Kubernetes. [`ask`] writes a request there. Each node's overlayd sends the
+//! probes and writes back a report (see [`overlay_api::wire::mesh`]). The rest is pure: [`survey`] decides who probes whom,
+//! [`matrix`] combines leases and reports, [`way`] locates the
+//! fault between two nodes, [`problems`] and [`notes`] describe it, and [`cure`] and [`config`] suggest commands that fix it.
+
+pub(crate) mod ask;
+mod config;
+pub(crate) mod cure;
+#[cfg(test)]
+pub(crate) mod fixtures;
+mod kube;
+mod matrix;
+mod notes;
+mod problems;
+mod show;
+mod survey;
+mod way;
+mod words;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::{self, Write},
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result};
+use clap::Args;
+use cli_common::{
+    connect::StoreArgs,
+    exit::Exit,
+    hosts,
+    kube::KubeError,
+    network::Network,
+    output::{OutputFormat, say, with_causes, wrong_usage},
+};
+use overlay_api::wire::mesh::{ProbeReport, ProbeRequest};
+use overlay_types::Subnet;
+use store_client::Printable;
+
+pub(crate) use self::words::NOT_ENCRYPTED;
+use self::{
+    ask::{StoreHosts, last_reports, parse_report},
+    config::StoredConfig,
+    matrix::Mesh,
+    survey::Survey,
+};
+use crate::{
+    answer::{Fetched, Silence},
+    host_names::{self, HostNames},
+    kube::KubeArgs,
+    picture::Picture,
+};
+
+/// Probes every host from every other over the overlay and shows the matrix
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  cli ping-mesh
+  cli ping-mesh --endpoints https://192.168.31.63:2379 --ca-file ca.pem
+  cli ping-mesh --count 20 --interval-ms 50 -o json
+  cli ping-mesh --watch 10
+  cli ping-mesh --sample
+  cli ping-mesh --kube
+
+Each row is a host that sends probes, each column one that answers; a cell holds the median round trip and \
+the loss. The hosts' overlayd send the probes: `no report` means that a host runs none, or flanneld. They also \
+send packets as a container on each host would, short ones and full-size ones, and some by the shortcut. What does \
+not work is named, with the command that fixes it. A path fails only in two tries in which both hosts took part; \
+otherwise it is `not tested`. `cli help problems` explains the codes.
+
+Exit codes: 0 every probed path works; 1 one fails or is not tested, or there are fewer than two hosts; 2 usage")]
+pub struct PingMeshArgs {
+    /// Key under which overlayd keeps its network in the store
+    #[arg(long, value_name = "KEY", default_value = "/coreos.com/network")]
+    prefix: String,
+    /// Number of probes from each host to each other
+    #[arg(long, value_name = "N", default_value_t = 3)]
+    count: u32,
+    /// Milliseconds between two probes to the same host
+    #[arg(long, value_name = "MS", default_value_t = 100)]
+    interval_ms: u64,
+    /// Milliseconds to wait for answers after the last probe
+    #[arg(long, value_name = "MS", default_value_t = 1000)]
+    timeout_ms: u64,
+    /// Probe each host with four others, and with more where that fails [default above 256 hosts]
+    #[arg(long)]
+    sample: bool,
+    /// Probe all paths, also above 256 hosts
+    #[arg(long, conflicts_with = "sample")]
+    all: bool,
+    /// Probe again every SECONDS seconds, until interrupted
+    #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "5")]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=3600))]
+    watch: Option<u64>,
+    #[command(flatten)]
+    pub store: StoreArgs,
+    #[command(flatten)]
+    kube: KubeArgs,
+}
+
+/// With more hosts, all paths take minutes.
+const SAMPLE_ABOVE: usize = 256;
+
+/// The nodes' reports by their subnets; an error if a report cannot be read.
+type Reports = BTreeMap<Subnet, Result<ProbeReport, Silence>>;
+
+/// Runs `cli ping-mesh`.
+///
+/// # Errors
+/// Those of `out`. Any other error is printed and gives the exit code.
+pub async fn run(args: &PingMeshArgs, out: &mut dyn Write) -> io::Result<Exit> {
+    let request = &ProbeRequest {
+        containers: true,
+        ..ProbeRequest::new(args.count, args.interval_ms, args.timeout_ms)
+    };
+    if let Err(error) = request.check() {
+        return Ok(wrong_usage(format_args!("--count, --interval-ms, --timeout-ms: {error}")));
+    }
+    if args.store.output == OutputFormat::Extended {
+        return Ok(wrong_usage("--output extended is for key commands; ping-mesh has simple and json"));
+    }
+    let out = &mut Printable::lines(out);
+    let Some(seconds) = args.watch else { return once(args, request, out).await };
+    let rounds = async {
+        loop {
+            let next = tokio::time::Instant::now() + Duration::from_secs(seconds);
+            if let Exit::Usage = once(args, request, out).await? {
+                return Ok(Exit::Usage);
+            }
+            tokio::time::sleep_until(next).await;
+            if args.store.output != OutputFormat::Json {
+                writeln!(out)?;
+            }
+        }
+    };
+    tokio::select! {
+        outcome = rounds => outcome,
+        _ = tokio::signal::ctrl_c() => Ok(Exit::Success),
+    }
+}
+
+/// Probes and prints once.
+async fn once(args: &PingMeshArgs, request: &ProbeRequest, out: &mut dyn Write) -> io::Result<Exit> {
+    let (mesh, prefix) = match Box::pin(gather(args, request)).await {
+        Ok(Some(found)) => found,
+        Ok(None) => return Ok(Exit::Usage),
+        Err(error) => {
+            say(format_args!("Error:  {}", with_causes(&error)));
+            return Ok(error.downcast_ref().map_or(Exit::Failure, KubeError::exit));
+        }
+    };
+    match args.store.output {
+        OutputFormat::Json => show::json(out, &mesh)?,
+        OutputFormat::Simple | OutputFormat::Extended => show::text(out, &mesh, &prefix)?,
+    }
+    out.flush()?;
+    Ok(if mesh.is_complete() { Exit::Success } else { Exit::Failure })
+}
+
+/// Reads the leases, has the nodes probe each other, and returns what they found, and the prefix of the network's keys.
+/// `None` after wrong usage, which it has reported.
+async fn gather(args: &PingMeshArgs, request: &ProbeRequest) -> Result<Option<(Mesh, String)>> {
+    if args.kube.is_given() {
+        return Ok(Some((kube::gather(args, request).await?, String::new())));
+    }
+    let Some(network) = Network::open(&args.store, &args.prefix).await? else { return Ok(None) };
+    let Network { store, keys, prefix, report_timeout, .. } = &network;
+    let picture = network.in_time(Picture::read(keys, prefix, false)).await?;
+    let picture = picture.with_context(|| format!("cannot read the leases under {prefix}/subnets"))?;
+    let last = network.in_time(last_reports(keys, prefix)).await.unwrap_or_default();
+    let listed = hosts::of_cluster(store, prefix).await;
+    let running = last.iter().filter(|report| !report.is_last()).map(|report| report.subnet).collect();
+    let hosts = StoreHosts { keys, prefix, running, limit: *report_timeout };
+    let before: BTreeMap<_, _> =
+        last.iter().map(|it| ((it.subnet, it.public_ip), it.hostname.as_str())).collect();
+    let names = |reports: &Reports| {
+        host_names::of(&picture.leases, &listed, |lease| {
+            let now =
+                reports.get(&lease.subnet).and_then(|report| Some(report.as_ref().ok()?.hostname.as_str()));
+            now.or(before.get(&(lease.subnet, lease.value.public_ip)).copied())
+        })
+    };
+    let ask = async |request: &ProbeRequest, awaited: &BTreeSet<Subnet>| {
+        hosts.exchange(serde_json::to_string(request).unwrap_or_default(), request.duration(), awaited).await
+    };
+    let mesh = examine(args, request, &picture, names, ask).await;
+    let mut mesh = mesh.with_context(|| format!("the probes' request and reports under {prefix}/mesh"))?;
+    mesh.add_last_reports(&last);
+    mesh.add_absent(&listed);
+    Ok(Some((mesh, prefix.clone())))
+}
+
+/// Has the hosts of either source probe each other.
+async fn examine<E>(
+    args: &PingMeshArgs,
+    request: &ProbeRequest,
+    picture: &Picture,
+    names: impl Fn(&Reports) -> HostNames,
+    fetch: impl AsyncFn(&ProbeRequest, &BTreeSet<Subnet>) -> Result<Fetched, E>,
+) -> Result<Mesh, E> {
+    let ask = async |request: &ProbeRequest, hosts: &BTreeSet<Subnet>| {
+        let fetched = fetch(request, hosts).await?;
+        Ok(fetched.into_iter().map(|(host, written)| (host, parse_report(written))).collect())
+    };
+    let is_sample = args.sample || picture.leases.len() > SAMPLE_ABOVE && !args.all;
+    let seed = rand::random::<u32>().into();
+    let mut mesh = Box::pin(Survey::new(&picture.leases, request, ask).run(is_sample, seed, names)).await?;
+    mesh.needs = picture.needs();
+    // No command changes the network config of Kubernetes.
+    let write = picture.prefix.as_deref().map(|prefix| match prefix {
+        hosts::NETWORK_PREFIX => "cli overlay config".to_owned(),
+        other => format!("cli overlay config --prefix {other}"),
+    });
+    if let Some(config) = picture.config_text.as_ref().and_then(|text| StoredConfig::new(text, write)) {
+        mesh.add_cures(&config);
+    }
+    Ok(mesh)
+}

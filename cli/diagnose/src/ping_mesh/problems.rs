@@ -1,0 +1,158 @@
+//! The lines below the matrix: what is wrong at which host and on which path, and what mends it. Pure.
+
+use cli_common::{
+    inconclusive::{TOO_BUSY, TRIES_DIFFER},
+    output,
+    section::tally,
+};
+
+use super::{
+    config::StoredConfig,
+    matrix::{Doubt, Mesh, MeshNode, PathResult},
+    way::PathFault,
+    words::{fault_in_words, in_parentheses},
+};
+use crate::problem::{Code, Problems};
+
+/// More hosts than this with the same fault share a line.
+const FEW: usize = 3;
+
+impl PathResult {
+    fn code(&self) -> Code {
+        match self {
+            Self::Reached { .. } => Code::PathLoss,
+            Self::NotTested { .. } | Self::NoReport => Code::PathNotTested,
+            Self::NotProbed | Self::Unreachable { sent: 0, .. } => Code::LeaseIgnored,
+            Self::Cut { .. } | Self::Unreachable { .. } => {
+                self.fault().map_or(Code::PathTunnel, PathFault::code)
+            }
+        }
+    }
+
+    /// What there is to say about one that [has losses](Self::has_losses), and leads `from` one node `to` another.
+    fn trouble(&self, from: &MeshNode, to: &MeshNode) -> String {
+        match self {
+            Self::NoReport => String::new(),
+            Self::Reached { sent, received, .. } => {
+                let or_not = if to.no_report.is_some() {
+                    ", or its kernel answers only a few in a second"
+                } else {
+                    ""
+                };
+                format!("{} of {sent} probes lost{or_not}", sent.saturating_sub(*received))
+            }
+            Self::Cut { fault, .. } => fault_in_words(*fault, from, to),
+            Self::Unreachable { sent: 0, why, .. } => {
+                format!("unreachable: not probed{}", in_parentheses(why.as_ref()))
+            }
+            Self::Unreachable { sent, why, fault } => {
+                let fault =
+                    fault.map(|fault| fault_in_words(fault, from, to)).filter(|words| !words.is_empty());
+                let fault = fault.map_or_else(String::new, |words| format!("; {words}"));
+                format!("unreachable: none of {sent} probes answered{}{fault}", in_parentheses(why.as_ref()))
+            }
+            Self::NotTested { doubt, .. } => match *doubt {
+                Doubt::Absent { is_down } => {
+                    let ping = if is_down { ", nor a ping on the underlay" } else { "" };
+                    format!("not tested: {} has not taken part, and answers no probe{ping}", to.name)
+                }
+                Doubt::Busy { is_sender } => {
+                    format!("not tested: {} {TOO_BUSY}", if is_sender { &from.name } else { &to.name })
+                }
+                Doubt::EarlierRelease => {
+                    "not tested: probes were lost, and an overlayd of an earlier release may have come late"
+                        .to_owned()
+                }
+                Doubt::Differs => format!("not tested: {TRIES_DIFFER}"),
+            },
+            Self::NotProbed => {
+                format!("not probed: overlayd on {} does not know the lease of {}", from.name, to.subnet)
+            }
+        }
+    }
+}
+
+impl Mesh {
+    #[cfg(test)]
+    pub(super) fn problems(&self) -> Vec<String> {
+        self.all_problems(false).lines()
+    }
+
+    /// Nodes without a report, what nodes have found out about themselves, then the paths. If it is to be `short`, only the first path of
+    /// each node and code has a line: one node that nobody reaches would have hundreds.
+    pub(super) fn all_problems(&self, is_short: bool) -> Problems {
+        let mut problems = self.problems_of_nodes();
+        let broken = || self.pairs().filter(|(.., path)| path.has_losses());
+        let counts = tally(broken().flat_map(|(from, to, _)| [from.subnet, to.subnet]));
+        // A path counts for the end that has more broken paths.
+        let has_more = |to: &MeshNode, from: &MeshNode| counts[&to.subnet] > counts[&from.subnet];
+        let with_hubs =
+            || broken().map(|(from, to, path)| (from, to, path, if has_more(to, from) { to } else { from }));
+        let mut alike =
+            tally(with_hubs().filter(|_| is_short).map(|(.., path, hub)| (hub.subnet, path.code())));
+        for (from, to, path, hub) in with_hubs() {
+            let more = match alike.remove(&(hub.subnet, path.code())) {
+                None if is_short => continue,
+                None | Some(..2) => String::new(),
+                Some(all) => format!("; and {} more paths from or to {}", all - 1, hub.name),
+            };
+            let (name, what) = (format!("{} -> {}", from.name, to.name), self.trouble(from, to, path));
+            problems.add(path.code(), [&name], format!("{name}: {what}{more}"));
+        }
+        problems
+    }
+
+    fn problems_of_nodes(&self) -> Problems {
+        let mut problems = Problems::default();
+        for (host, line) in &self.missing {
+            problems.add(Code::NoLease, [host], line.clone());
+        }
+        problems.add_each(self.nodes.iter().filter_map(|node| {
+            let hostname = node.hostname.as_ref().filter(|_| !node.is_named);
+            let hostname =
+                hostname.map(|hostname| format!("{} at ", output::name(hostname))).unwrap_or_default();
+            let code = if node.has_ended() { Code::OverlaydStopped } else { Code::NoReport };
+            Some((hostname + &node.whole_name(), code, node.no_report.as_ref()?.to_string()))
+        }));
+        let counts = tally(self.all_nodes().flat_map(MeshNode::found).map(|fault| fault.what.as_str()));
+        problems.add_each(
+            self.all_nodes()
+                .flat_map(|node| node.faults(&self.needs, |fault| counts[fault.what.as_str()] > FEW)),
+        );
+        problems.append(self.cures.clone());
+        problems
+    }
+
+    /// What there is to say of a path, with the reason if it carries only IPv4.
+    fn trouble(&self, from: &MeshNode, to: &MeshNode, path: &PathResult) -> String {
+        let what = path.trouble(from, to);
+        let ipv6 = self.ipv6.as_ref().filter(|_| path.fault() == Some(PathFault::Ipv6));
+        let why =
+            ipv6.and_then(|it| Some(it.path(from.id, to.id)?.trouble(it.node(from.id)?, it.node(to.id)?)));
+        why.map_or_else(|| what.clone(), |why| format!("{what}: {why}"))
+    }
+
+    /// Adds the changes of the network config that would mend paths.
+    pub(super) fn add_cures(&mut self, config: &StoredConfig) {
+        let has = |wanted: fn(PathFault, &MeshNode) -> bool| {
+            let mut pairs = self.families().flat_map(Self::pairs);
+            pairs.any(|(_, to, path)| path.fault().is_some_and(|fault| wanted(fault, to)))
+        };
+        let is_far = has(|fault, _| fault == PathFault::OtherLan);
+        let is_closed =
+            has(|fault, to| matches!(fault, PathFault::OnlyAnswers { .. }) && !to.has_found_a_fault());
+        // What the config asks for comes first, and a note says where to restart.
+        let is_applied = !self.nodes.iter().any(|node| node.has_other_keepalives(&self.needs));
+        let cures = [
+            (Code::PathLength, config.shorter_packets(&self.longest())),
+            (Code::PathUnderlay, is_far.then(|| config.tunnel())),
+            (
+                Code::PathUnderlay,
+                config.keepalive().filter(|_| is_closed && is_applied && self.needs.is_encrypted),
+            ),
+        ];
+        for (code, cure) in cures.into_iter().filter_map(|(code, cure)| Some((code, cure?))) {
+            self.cures.add(code, ["the network config"], cure);
+        }
+    }
+}

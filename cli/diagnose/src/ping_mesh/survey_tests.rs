@@ -1,0 +1,131 @@
+//! Surveys of simulated hosts, which are late, busy or gone.
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+use std::convert::Infallible;
+
+use futures_util::FutureExt as _;
+use overlay_api::wire::mesh::{Crossing, HostState, PathDetails};
+use proptest::prelude::*;
+
+use super::*;
+use crate::ping_mesh::fixtures::{lease, probe, report, subnet};
+
+#[derive(Debug, Default)]
+struct World {
+    hosts: u8,
+    /// No packet passes from or to these.
+    closed: BTreeSet<u8>,
+    gone: BTreeSet<u8>,
+    /// Requests by their numbers, each with a host that pauses during it.
+    pauses: BTreeSet<(usize, u8)>,
+}
+
+impl World {
+    /// Returns the mesh, and the most peers that a host had in each request.
+    fn survey(&self, is_sample: bool, seed: u64) -> (Mesh, Vec<usize>) {
+        let leases: Vec<Lease> = (1..=self.hosts).map(lease).collect();
+        let (mut loads, mut paused) = (Vec::new(), BTreeSet::new());
+        let ask = async |request: &ProbeRequest, _: &BTreeSet<Subnet>| {
+            let (step, number) = (request.step.as_ref().unwrap(), loads.len());
+            if matches!(step, Step::Attend { .. }) {
+                paused.clear();
+            }
+            let pauses = |host: u8| self.pauses.contains(&(number, host));
+            paused.extend((1..=self.hosts).filter(|host| pauses(*host)));
+            let answer = |from: u8| {
+                let others = || (1..=self.hosts).filter(move |to| *to != from);
+                let peers =
+                    step.peers(subnet(from), others().map(subnet)).filter(|_| !self.gone.contains(&from))?;
+                let probe = |to: u8| {
+                    let is_cut =
+                        self.gone.contains(&to) || self.closed.contains(&from) || self.closed.contains(&to);
+                    // As when a stand-in comes up just before the peer gives up.
+                    let longest = if is_cut {
+                        0
+                    } else if pauses(to) || pauses(from) {
+                        52
+                    } else {
+                        1450
+                    };
+                    let way = PathDetails {
+                        containers: Some(Crossing { longest, ..Crossing::default() }),
+                        ..PathDetails::default()
+                    };
+                    Probe { way: Some(way), ..probe(to, 3, if is_cut { 0 } else { 3 }) }
+                };
+                let (subnet, report) =
+                    report(from, others().filter(|to| peers.contains(&subnet(*to))).map(probe).collect());
+                let host = Some(HostState { port: 8472, vni: Some(1), mtu: 1450, ..HostState::default() });
+                Some((
+                    subnet,
+                    report.map(|report| ProbeReport {
+                        host,
+                        was_steady: Some(!paused.contains(&from)),
+                        ..report
+                    }),
+                ))
+            };
+            let reports: Reports = (1..=self.hosts).filter_map(answer).collect();
+            loads
+                .push(reports.values().flatten().map(|report| report.probes.len()).max().unwrap_or_default());
+            Ok::<_, Infallible>(reports)
+        };
+        let request = ProbeRequest::to_one(Subnet::ANY);
+        let mesh =
+            Survey::new(&leases, &request, ask).run(is_sample, seed, |_| HostNames::new()).now_or_never();
+        (mesh.unwrap().unwrap(), loads)
+    }
+}
+
+#[test]
+fn a_sound_mesh_is_probed_once_and_in_small_steps() {
+    let (mesh, loads) = World { hosts: 100, ..World::default() }.survey(false, 1);
+    assert_eq!(
+        (mesh.is_complete(), mesh.reached(), loads),
+        (true, (9900, 9900), vec![16, 16, 16, 16, 16, 16, 3])
+    );
+}
+
+#[test]
+fn a_sample_covers_every_host_and_looks_closer_at_the_broken_one() {
+    let (mesh, loads) = World { hosts: 250, ..World::default() }.survey(true, 1);
+    assert_eq!((mesh.is_complete(), mesh.reached(), loads), (true, (1000, 1000), vec![4]));
+    let (mesh, _) = World { hosts: 250, closed: [7].into(), ..World::default() }.survey(true, 1);
+    assert_eq!((mesh.is_broken(), mesh.reached()), (true, (992, 1032)));
+}
+
+#[test]
+fn a_late_host_passes_at_the_second_try_and_a_busy_one_is_not_tested() {
+    let with = |pauses: &[usize]| {
+        World { hosts: 4, pauses: pauses.iter().map(|at| (*at, 2)).collect(), ..World::default() }
+            .survey(false, 1)
+            .0
+    };
+    assert!(with(&[0]).is_complete());
+    let busy = with(&[0, 2]);
+    assert!(!busy.is_complete() && !busy.is_broken() && busy.longest().is_empty());
+    assert!(busy.problems()[0].contains("not tested: 192.168.31.2 was too busy"), "{:?}", busy.problems());
+}
+
+proptest! {
+    #[test]
+    fn only_closed_hosts_are_blamed_and_steady_ones_always(
+        hosts in 2..24_u8,
+        closed in prop::collection::btree_set(1..24_u8, 0..3),
+        gone in prop::collection::btree_set(1..24_u8, 0..3),
+        pauses in prop::collection::btree_set((0..9_usize, 1..24_u8), 0..30),
+        is_sample: bool,
+        seed in 0..u64::MAX / 2,
+    ) {
+        let world = World { hosts, closed, gone, pauses };
+        let (mesh, _) = world.survey(is_sample, seed);
+        for (from, to) in (1..=hosts).flat_map(|from| (1..=hosts).map(move |to| (from, to))) {
+            let Some(path) = mesh.path(subnet(from), subnet(to)) else { continue };
+            let is_closed = world.closed.contains(&from) || world.closed.contains(&to);
+            let is_there = |host: &u8| !world.gone.contains(host);
+            let is_steady = |host: &u8| is_there(host) && world.pauses.iter().all(|(_, paused)| paused != host);
+            prop_assert!(!path.fails() || is_closed && [from, to].iter().all(is_there), "{from} {to} {path:?}");
+            prop_assert!(path.fails() == is_closed || ![from, to].iter().all(is_steady), "{from} {to} {path:?}");
+        }
+    }
+}

@@ -1,0 +1,328 @@
+//! Finds the first thing on the way from one node to another that does not work, from the reports of both. Pure.
+//!
+//! A container's packet needs all of this, in this order: the UDP port of the tunnel in both directions, the tunnel, hosts
+//! that forward what containers send, room for its full length, and the shortcut where a host has it.
+
+use overlay_api::wire::mesh::{HostState, PathDetails, Probe, Unprobed};
+use overlay_types::{Routing, Wrapping};
+
+use crate::problem::Code;
+
+/// What does not work.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum PathFault {
+    /// The other host has not reported, and does not even answer a ping on the underlay.
+    Down,
+    /// The hosts' tunnels use different UDP ports.
+    Ports { here: u16, there: u16 },
+    /// The hosts' tunnels have different VXLAN network identifiers.
+    Vnis { here: u32, there: u32 },
+    /// None of these packets arrives: at the other host, or on the way back. `no_ping`: nor does that host answer a ping.
+    Port { wrapping: Wrapping, is_back: bool, no_ping: bool },
+    /// Probes pass only because the other host sends too: it does not let in these packets when this one begins.
+    OnlyAnswers { wrapping: Wrapping },
+    /// A router is between the hosts, and the backend has no tunnel.
+    OtherLan,
+    /// Packets are lost that the operator is to route. `is_in_lan`: no router is between the hosts.
+    NoRoute { is_back: bool, is_in_lan: bool },
+    /// Packets are lost that the cloud is to route.
+    Cloud { is_back: bool },
+    /// The port is open in both directions, and WireGuard carries nothing.
+    Keys,
+    /// The hosts' packets arrive, or it is not known whether they do, but the echoes do not come back.
+    Tunnel,
+    /// Hosts reach each other; containers do not. `is_back`: their packets arrive, and the answers are lost.
+    Forwarding { is_back: bool },
+    /// One of the two hosts, whose containers could not be probed, says itself what keeps them from being reached.
+    Told,
+    /// Longer packets are lost, though containers send packets of up to `mtu` bytes. `longest` is 0 if it was not found.
+    Length { longest: u16, mtu: u16 },
+    /// Packets pass by the ordinary way, and those that take the shortcut are lost. `here`, `there`: which of the two hosts have it.
+    Shortcut { here: bool, there: bool },
+    /// Only IPv4 passes, and the network has IPv6 too. The mesh of that family knows more.
+    Ipv6,
+}
+
+impl PathFault {
+    pub(super) fn code(self) -> Code {
+        match self {
+            Self::Down
+            | Self::Port { .. }
+            | Self::OnlyAnswers { .. }
+            | Self::OtherLan
+            | Self::NoRoute { .. }
+            | Self::Cloud { .. } => Code::PathUnderlay,
+            Self::Ports { .. } | Self::Vnis { .. } | Self::Keys | Self::Tunnel => Code::PathTunnel,
+            Self::Forwarding { .. } | Self::Told => Code::PathForwarding,
+            Self::Length { .. } => Code::PathLength,
+            Self::Shortcut { .. } => Code::PathShortcut,
+            Self::Ipv6 => Code::PathIpv6,
+        }
+    }
+
+    /// Whether something at one of the two hosts may be the reason, which the reports do not show by themselves.
+    pub(super) fn may_have_a_reason_at_a_host(self) -> bool {
+        !matches!(
+            self,
+            Self::Ports { .. }
+                | Self::Vnis { .. }
+                | Self::OtherLan
+                | Self::Length { .. }
+                | Self::Shortcut { .. }
+                | Self::Ipv6
+        )
+    }
+
+    /// Whether the hosts themselves reach each other.
+    pub(super) fn is_behind_tunnel(self) -> bool {
+        matches!(
+            self,
+            Self::OnlyAnswers { .. }
+                | Self::Forwarding { .. }
+                | Self::Told
+                | Self::Length { .. }
+                | Self::Shortcut { .. }
+                | Self::Ipv6
+        )
+    }
+}
+
+/// One side: its state, and what it knows about the other.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PathSide<'a> {
+    pub(super) host: &'a HostState,
+    pub(super) way: PathDetails,
+}
+
+impl<'a> PathSide<'a> {
+    /// `None` if the node's overlayd is of a release that does not look at the containers' way.
+    pub(super) fn new(host: Option<&'a HostState>, probe: Option<&Probe>) -> Option<Self> {
+        Some(Self { host: host?, way: probe?.way.unwrap_or_default() })
+    }
+
+    /// That none of its packets arrives at the other side.
+    fn lost(&self, is_back: bool) -> PathFault {
+        let (is_in_lan, no_ping) = (self.way.is_in_lan == Some(true), self.way.answers_ping == Some(false));
+        match self.host.routing {
+            Routing::Operator => PathFault::NoRoute { is_back, is_in_lan },
+            Routing::Cloud => PathFault::Cloud { is_back },
+            Routing::DirectInLan if is_in_lan => {
+                PathFault::Port { wrapping: Wrapping::Bare, is_back, no_ping }
+            }
+            _ => PathFault::Port { wrapping: self.host.wrapping(), is_back, no_ping },
+        }
+    }
+
+    /// What the port test says of the other side, if that has taken part.
+    fn is_port_open(&self, other: PathSide<'_>) -> Option<bool> {
+        let takes_part = other.host.answers_port_test == Some(true) && other.host.port == self.host.port;
+        self.way.is_port_open.filter(|_| takes_part)
+    }
+
+    /// Whether anything has arrived from the other side.
+    fn has_heard(&self) -> bool {
+        self.way.heard > 0 || self.way.containers.is_some_and(|containers| containers.heard > 0)
+    }
+}
+
+/// The first fault on the way of `probe`, which `from` has sent; `to` is the other side, if it has reported.
+pub(super) fn first_fault(probe: &Probe, from: PathSide<'_>, to: Option<PathSide<'_>>) -> Option<PathFault> {
+    let found = fault_of_probes(probe, from, to);
+    let is_closed = match to.and_then(|to| from.is_port_open(to)) {
+        Some(true) => false,
+        Some(false) if !to.is_some_and(|to| to.host.has_wireguard_keepalives()) => true,
+        _ => from.way.is_open_when_idle == Some(false) && probe.received > 0,
+    };
+    // The port comes before everything that is seen through the tunnel.
+    if is_closed && found.is_none_or(|fault| fault.is_behind_tunnel() || fault == PathFault::Tunnel) {
+        return Some(PathFault::OnlyAnswers { wrapping: from.host.wrapping() });
+    }
+    found
+}
+
+fn fault_of_probes(probe: &Probe, from: PathSide<'_>, to: Option<PathSide<'_>>) -> Option<PathFault> {
+    let HostState { port, vni, mtu, bridge_mtu, .. } = *from.host;
+    let mtu = bridge_mtu.unwrap_or(mtu);
+    let vnis = vni.zip(to.and_then(|to| to.host.vni)).filter(|(here, there)| here != there);
+    // A stand-in that is not there does not answer.
+    let is_there = |side: PathSide<'_>| side.host.unprobed.is_none();
+    let containers = from.way.containers.filter(|_| is_there(from) && to.is_some_and(is_there));
+    match containers {
+        // What containers reach is reached, also where a packet filter keeps overlayd itself from answering.
+        Some(containers) if containers.longest >= mtu => {
+            let (here, there) = (containers.by_shortcut, to.and_then(|to| to.way.containers?.by_shortcut));
+            // A host tests both directions of its own shortcut, so that also tells for a peer without one.
+            let fault = PathFault::Shortcut { here: here.is_some(), there: there.is_some() };
+            (here.or(there) == Some(false)).then_some(fault)
+        }
+        Some(containers) if containers.longest > 0 => Some(PathFault::Length {
+            longest: if containers.is_unfinished { 0 } else { containers.longest },
+            mtu,
+        }),
+        _ if probe.received == 0 && vnis.is_some() => {
+            vnis.map(|(here, there)| PathFault::Vnis { here, there })
+        }
+        _ if from.host.routing == Routing::OneLan && from.way.is_in_lan == Some(false) => {
+            Some(PathFault::OtherLan)
+        }
+        _ if probe.received == 0 => Some(match to {
+            Some(to) if to.host.port != port => PathFault::Ports { here: port, there: to.host.port },
+            Some(to) if to.host.drops_echoes || from.host.drops_echoes => PathFault::Tunnel,
+            // Without a handshake neither side hears anything, whichever direction is closed.
+            Some(to) if from.is_port_open(to) == Some(true) => match to.is_port_open(from) {
+                Some(true) if from.host.encryption.is_some() && !to.has_heard() => PathFault::Keys,
+                Some(true) => PathFault::Tunnel,
+                _ => to.lost(true),
+            },
+            // Both have reported, so both are up. Many networks drop pings, which says nothing about the port.
+            Some(to) if !to.has_heard() => from.lost(false),
+            Some(to) if !from.has_heard() => to.lost(true),
+            None if from.way.answers_ping == Some(false) => PathFault::Down,
+            _ => PathFault::Tunnel,
+        }),
+        Some(_) => {
+            let heard = to.and_then(|to| to.way.containers).map_or(0, |containers| containers.heard);
+            Some(PathFault::Forwarding { is_back: heard > 0 })
+        }
+        None => {
+            let sides = [Some(from), to].into_iter().flatten();
+            let is_cut_off = |side: PathSide<'_>| {
+                side.host.cuts_off || matches!(side.host.unprobed, Some(Unprobed::OtherAddress { .. }))
+            };
+            sides.into_iter().any(is_cut_off).then_some(PathFault::Told)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_api::wire::mesh::Crossing;
+
+    use super::*;
+    use crate::ping_mesh::fixtures::probe;
+
+    fn host(unprobed: Option<Unprobed>) -> HostState {
+        HostState { port: 8472, vni: Some(1), mtu: 1450, unprobed, ..HostState::default() }
+    }
+
+    /// Echoes answered; then for both sides: echoes heard, and the containers' longest packet and what was heard of them.
+    fn found(received: u32, ping: Option<bool>, sides: [(u32, Option<(u16, u32)>); 2]) -> Option<PathFault> {
+        let state = host(None);
+        let [from, to] = sides.map(|(heard, containers)| {
+            let containers =
+                containers.map(|(longest, heard)| Crossing { longest, heard, ..Crossing::default() });
+            PathSide {
+                host: &state,
+                way: PathDetails { heard, answers_ping: ping, containers, ..PathDetails::default() },
+            }
+        });
+        first_fault(&probe(2, 3, received), from, Some(to))
+    }
+
+    #[test]
+    fn the_first_thing_that_fails_is_named() {
+        let (all, none) = (Some((1450, 3)), Some((0, 0)));
+        assert_eq!(found(3, None, [(3, all), (3, all)]), None);
+        assert_eq!(found(0, Some(true), [(0, all), (0, all)]), None, "only overlayd's own port is shut");
+        let length = PathFault::Length { longest: 1350, mtu: 1450 };
+        assert_eq!(found(3, None, [(3, Some((1350, 3))), (3, all)]), Some(length));
+        let closed =
+            |is_back, no_ping| Some(PathFault::Port { wrapping: Wrapping::Udp(8472), is_back, no_ping });
+        let port = |is_back| closed(is_back, false);
+        assert_eq!(found(0, Some(true), [(3, none), (0, none)]), port(false));
+        assert_eq!(found(0, Some(true), [(0, none), (3, none)]), port(true));
+        assert_eq!(found(0, Some(true), [(0, none), (0, none)]), port(false));
+        assert_eq!(found(0, Some(false), [(0, none), (0, none)]), closed(false, true), "it has reported");
+        assert_eq!(found(0, Some(false), [(3, none), (0, none)]), closed(false, true));
+        assert_eq!(found(0, Some(false), [(0, none), (3, none)]), closed(true, true));
+        assert_eq!(found(0, Some(true), [(3, none), (3, none)]), Some(PathFault::Tunnel));
+        assert_eq!(found(3, None, [(3, none), (3, none)]), Some(PathFault::Forwarding { is_back: false }));
+        assert_eq!(
+            found(3, None, [(3, none), (3, Some((0, 2)))]),
+            Some(PathFault::Forwarding { is_back: true })
+        );
+    }
+
+    #[test]
+    fn a_broken_shortcut_cuts_both_directions_and_is_laid_to_those_that_have_one() {
+        let state = host(None);
+        let found = |verdicts: [Option<bool>; 2]| {
+            let [from, to] = verdicts.map(|by_shortcut| {
+                let containers = Some(Crossing { longest: 1450, by_shortcut, ..Crossing::default() });
+                PathSide { host: &state, way: PathDetails { containers, ..PathDetails::default() } }
+            });
+            first_fault(&probe(2, 3, 3), from, Some(to))
+        };
+        assert_eq!((found([Some(true); 2]), found([None; 2]), found([None, Some(true)])), (None, None, None));
+        assert_eq!(found([Some(false); 2]), Some(PathFault::Shortcut { here: true, there: true }));
+        assert_eq!(found([Some(false), None]), Some(PathFault::Shortcut { here: true, there: false }));
+        assert_eq!(found([None, Some(false)]), Some(PathFault::Shortcut { here: false, there: true }));
+    }
+
+    #[test]
+    fn different_ports_and_networks_come_before_closed_ports() {
+        let found = |there: HostState| {
+            let here = host(None);
+            let [from, to] = [&here, &there].map(|host| PathSide { host, way: PathDetails::default() });
+            first_fault(&probe(2, 3, 0), from, Some(to))
+        };
+        let ports = PathFault::Ports { here: 8472, there: 4789 };
+        assert_eq!(found(HostState { port: 4789, ..host(None) }), Some(ports));
+        assert_eq!(
+            found(HostState { vni: Some(5), ..host(None) }),
+            Some(PathFault::Vnis { here: 1, there: 5 })
+        );
+        let closed = PathFault::Port { wrapping: Wrapping::Udp(8472), is_back: false, no_ping: false };
+        assert_eq!(found(HostState { vni: None, ..host(None) }), Some(closed), "an earlier release");
+    }
+
+    #[test]
+    fn what_is_lost_is_what_the_backend_sends_to_that_host() {
+        let lost = |wrapping| PathFault::Port { wrapping, is_back: false, no_ping: false };
+        for (routing, port, is_in_lan, fault) in [
+            (Routing::DirectInLan, 8472, true, lost(Wrapping::Bare)),
+            (Routing::DirectInLan, 8472, false, lost(Wrapping::Udp(8472))),
+            (Routing::OneLan, 0, true, lost(Wrapping::Bare)),
+            (Routing::OneLan, 0, false, PathFault::OtherLan),
+            (Routing::Cloud, 0, true, PathFault::Cloud { is_back: false }),
+            (Routing::Operator, 0, true, PathFault::NoRoute { is_back: false, is_in_lan: true }),
+        ] {
+            let way = PathDetails { is_in_lan: Some(is_in_lan), ..PathDetails::default() };
+            let side = PathSide { host: &HostState { port, routing, ..host(None) }, way };
+            assert_eq!(first_fault(&probe(2, 3, 0), side, Some(side)), Some(fault), "{routing:?}");
+        }
+    }
+
+    #[test]
+    fn a_host_without_containers_is_judged_by_its_tunnel() {
+        let other = Unprobed::OtherAddress { bridge: "docker0".to_owned(), addresses: vec![] };
+        let crossing = Some(Crossing::default());
+        let good = host(None);
+        let taken = || Unprobed::Taken { address: [172, 17, 3, 254].into() };
+        for (unprobed, cuts_off, received, fault) in [
+            (Unprobed::NoBridge, false, 3, None),
+            (
+                Unprobed::NoBridge,
+                false,
+                0,
+                Some(PathFault::Port { wrapping: Wrapping::Udp(8472), is_back: false, no_ping: false }),
+            ),
+            (taken(), false, 3, None),
+            (taken(), true, 3, Some(PathFault::Told)),
+            (other, false, 3, Some(PathFault::Told)),
+        ] {
+            let there = HostState { cuts_off, ..host(Some(unprobed)) };
+            let from =
+                PathSide { host: &good, way: PathDetails { containers: crossing, ..PathDetails::default() } };
+            let to = PathSide { host: &there, way: PathDetails::default() };
+            assert_eq!(first_fault(&probe(2, 3, received), from, Some(to)), fault);
+        }
+        let deaf = HostState { drops_echoes: true, ..host(Some(Unprobed::NoBridge)) };
+        let from =
+            PathSide { host: &good, way: PathDetails { containers: crossing, ..PathDetails::default() } };
+        let to = PathSide { host: &deaf, way: PathDetails::default() };
+        assert_eq!(first_fault(&probe(2, 3, 0), from, Some(to)), Some(PathFault::Tunnel));
+        assert_eq!(first_fault(&probe(2, 3, 3), from, None), None, "an earlier release");
+        assert_eq!(first_fault(&probe(2, 3, 0), from, None), Some(PathFault::Tunnel));
+    }
+}

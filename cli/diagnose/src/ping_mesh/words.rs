@@ -1,0 +1,245 @@
+//! Says in words what is wrong at a node or between two, and what mends it. Pure.
+
+use cli_common::output::{self, quoted};
+use overlay_api::{
+    runtimes::Runtime,
+    wire::mesh::{
+        Fault, HostState, Unprobed,
+        turns::{UNTIL_SEEN_S, wireguard_turn},
+    },
+};
+use overlay_types::Wrapping;
+
+use super::{
+    cure::{self, Needs},
+    matrix::{EARLIER_RELEASE, MeshNode},
+    way::PathFault,
+};
+use crate::{answer::Silence, problem::Code};
+
+/// What is said wherever "encrypted" is.
+pub(crate) const NOT_ENCRYPTED: &str =
+    "not covered: published ports, and other packets to or from addresses outside the leased subnets";
+
+/// The first few names, and how many more there are.
+pub(super) fn some(names: impl IntoIterator<Item = impl ToString>) -> String {
+    const NAMED: usize = 5;
+    let names: Vec<String> = names.into_iter().map(|name| name.to_string()).collect();
+    match names.len().checked_sub(NAMED) {
+        Some(more @ 1..) => format!("{} and {more} more", names[..NAMED].join(", ")),
+        _ => names.join(", "),
+    }
+}
+
+impl MeshNode {
+    /// With the address and the subnet.
+    pub(super) fn whole_name(&self) -> String {
+        if self.is_named {
+            return format!("{} at {} ({})", self.name, self.public_ip, self.subnet);
+        }
+        if self.name.contains('(') { self.name.clone() } else { format!("{} ({})", self.name, self.subnet) }
+    }
+
+    /// What keeps containers' packets from passing through this node, with what mends it.
+    /// `is_common` says whether so many nodes have a fault that they share its line.
+    pub(super) fn faults(
+        &self,
+        needs: &Needs,
+        is_common: impl Fn(&Fault) -> bool,
+    ) -> Vec<(String, Code, String)> {
+        let found = self.found().map(|fault| {
+            let host = if is_common(fault) { "each of them" } else { &self.name };
+            (fault.code, cure::complaint(&fault.in_words(), host, needs))
+        });
+        let elsewhere = self.other_address().map(|what| (Code::BridgeAddress, what));
+        elsewhere.into_iter().chain(found).map(|(code, what)| (self.whole_name(), code, what)).collect()
+    }
+
+    /// The faults in its report.
+    pub(super) fn found(&self) -> impl Iterator<Item = &Fault> {
+        self.host.iter().flat_map(|host| &host.faults)
+    }
+
+    /// What to say if its containers' bridge is not in its subnet.
+    fn other_address(&self) -> Option<String> {
+        let Unprobed::OtherAddress { bridge, addresses } = self.host.as_ref()?.unprobed.as_ref()? else {
+            return None;
+        };
+        let has = if addresses.is_empty() { "no address".to_owned() } else { some(addresses) };
+        let cure = match Runtime::of_bridge(bridge) {
+            Runtime::Docker => format!(
+                "let docker take its options from subnet.env, and run on {}: systemctl restart docker",
+                self.name
+            ),
+            other => other.new_subnet().to_owned(),
+        };
+        let (bridge, wanted) = (output::name(bridge), self.subnet.first_host());
+        Some(format!(
+            "{bridge} has {has} and not {wanted}, so no container there is reached; to fix that, {cure}"
+        ))
+    }
+
+    /// Whether it has found out for certain that something keeps packets from passing there.
+    pub(super) fn has_found_a_fault(&self) -> bool {
+        self.other_address().is_some() || self.found().any(|fault| !fault.is_guess)
+    }
+
+    /// Whether something keeps packets from some containers there, which no probe would show.
+    pub(super) fn is_cut_off_in_part(&self) -> bool {
+        self.found().any(|fault| fault.concerns_some)
+    }
+
+    /// Whether its overlayd has said that it ends.
+    pub(super) fn has_ended(&self) -> bool {
+        matches!(self.no_report, Some(Silence::Ended(_)))
+    }
+
+    /// Whether its overlayd has been there, and does not answer.
+    pub(super) fn has_lost_overlayd(&self) -> bool {
+        self.no_report.is_some() && self.hostname.is_some()
+    }
+
+    /// Whether its WireGuard sends keepalives at other times than the network config asks for.
+    pub(super) fn has_other_keepalives(&self, needs: &Needs) -> bool {
+        // Earlier releases take no part in the port test, and do not report the interval.
+        let keys = self.host.as_ref().and_then(|host| host.answers_port_test.and(host.encryption));
+        needs.is_encrypted
+            && keys.is_some_and(|keys| {
+                keys.peers > 0 && wireguard_turn(keys.keepalive_s) != needs.keepalive_turn
+            })
+    }
+
+    /// Why no container's packets were probed at this node, if that is no fault.
+    pub(super) fn unprobed(&self, is_kubernetes: bool) -> Option<String> {
+        let Some(host) = &self.host else {
+            return Some(EARLIER_RELEASE.to_owned());
+        };
+        Some(match host.unprobed.as_ref()? {
+            Unprobed::OtherAddress { .. } => return None,
+            Unprobed::NoBridge if is_kubernetes => {
+                "no bridge has the Node's podCIDR yet; the next pod that starts there sets it up".to_owned()
+            }
+            Unprobed::NoBridge => {
+                "there is no bridge for containers yet; docker makes it when it starts, other runtimes with the first container".to_owned()
+            }
+            Unprobed::Taken { address } => {
+                format!("a container has the address {address}, which the probes need")
+            }
+            Unprobed::Failed { error } if error == EARLIER_RELEASE => error.clone(),
+            Unprobed::Failed { error } => quoted(error),
+            Unprobed::Unknown => {
+                "overlayd there is of a later release and gives a reason that is not known here".to_owned()
+            }
+        })
+    }
+}
+
+/// What is wrong on the way between two nodes, and what to do about it if neither node has found that out.
+pub(super) fn fault_in_words(fault: PathFault, from: &MeshNode, to: &MeshNode) -> String {
+    let is_explained = [from, to].iter().any(|node| node.has_found_a_fault());
+    let direction = |is_back| if is_back { [to, from] } else { [from, to] };
+    match fault {
+        // An earlier release does not tell how its host is.
+        PathFault::Down if to.no_report.is_none() => String::new(),
+        PathFault::Down => format!("{} does not answer a ping on the underlay either", to.name),
+        PathFault::Ports { here, there } => format!(
+            "the tunnel uses UDP port {here} at {} and {there} at {}; to have both take the port of the network config, run \
+             on both: systemctl restart overlayd",
+            from.name, to.name
+        ),
+        PathFault::Vnis { here, there } => format!(
+            "the tunnel has the VNI {here} at {} and {there} at {}; to have both take that of the network config, run on both: \
+             systemctl restart overlayd",
+            from.name, to.name
+        ),
+        PathFault::Port { .. } | PathFault::NoRoute { .. } | PathFault::Cloud { .. } | PathFault::Keys if is_explained => String::new(),
+        PathFault::OnlyAnswers { wrapping: Wrapping::IpInIp } => format!(
+            "keepalives are lost, so packets arrive only shortly after {0} has sent one itself; let IP protocol 4 in \
+             at the firewall of {0} and at any before it, and ask again after {UNTIL_SEEN_S} s without probes",
+            to.name
+        ),
+        PathFault::OnlyAnswers { wrapping } => {
+            let (host, port) = (&to.name, wrapping.port());
+            let in_vain = if to.host.as_ref().is_some_and(HostState::has_wireguard_keepalives) {
+                format!(", in spite of keepalives (a new test takes {UNTIL_SEEN_S} s without traffic)")
+            } else {
+                String::new()
+            };
+            let cure = format!("; open it in the firewall before {host} (of the cloud, or a router), or have the NAT there forward it");
+            format!(
+                "UDP port {port} of {host} lets in only answers, so packets are lost unless {host} has just sent some itself{in_vain}{}",
+                if to.has_found_a_fault() { "" } else { &cure }
+            )
+        }
+        PathFault::OtherLan => format!("{} is not in the LAN of {}, and the backend has no tunnel", to.name, from.name),
+        PathFault::NoRoute { is_back, is_in_lan } => no_route(direction(is_back), is_in_lan),
+        PathFault::Cloud { is_back } => {
+            let [sender, receiver] = direction(is_back);
+            format!(
+                "the cloud does not carry packets from {} to {}; `cli health` says if a route is missing. Otherwise let the cloud's \
+                 firewall admit the overlay network, and with aws-vpc name the route tables of all hosts in Backend.RouteTableID",
+                sender.name, receiver.subnet
+            )
+        }
+        PathFault::Keys => "the tunnel's port is open, but WireGuard carries nothing; if a host's address has changed, that may last 3 \
+                            minutes; if the network config has changed, run on both: systemctl restart overlayd"
+            .to_owned(),
+        PathFault::Port { wrapping, is_back, no_ping } => {
+            let [sender, receiver] = direction(is_back).map(|node| &node.name);
+            let address = format!(
+                "; pings are not answered either, so if {receiver} has several networks, make sure that this is its address in \
+                 the right one (overlayd's -iface there)"
+            );
+            let shut = match wrapping {
+                Wrapping::Udp(port) => format!("UDP port {port} is closed"),
+                Wrapping::IpInIp => "packets of IP protocol 4 are lost".to_owned(),
+                Wrapping::Bare => "packets with containers' addresses are lost".to_owned(),
+            };
+            // Each host would have named a rule of its own.
+            format!(
+                "{shut} from {sender} to {receiver}; look for a firewall between them (of the cloud, or a \
+                 router){}",
+                if no_ping { &address } else { "" }
+            )
+        }
+        PathFault::Tunnel => String::new(),
+        PathFault::Forwarding { is_back } => {
+            let lost = if is_back { "answers are" } else { "packets are" };
+            let [sender, receiver] = direction(is_back).map(|node| &node.name);
+            format!("containers cannot reach each other: their {lost} lost from {sender} to {receiver}")
+        }
+        PathFault::Told => "containers cannot reach each other".to_owned(),
+        PathFault::Length { longest: 0, mtu } => format!("short packets pass, but not those of {mtu} bytes, which containers send"),
+        PathFault::Length { longest, mtu } => {
+            format!("packets of more than {longest} bytes are lost, and containers send up to {mtu}")
+        }
+        PathFault::Shortcut { here, there } => {
+            let hosts = [(here, from), (there, to)].into_iter().filter(|(has_it, _)| *has_it);
+            let hosts: Vec<&str> = hosts.map(|(_, node)| node.name.as_str()).collect();
+            format!(
+                "the first packet of a flow arrives, and those that take the shortcut are lost; to do without it, restart overlayd on \
+                 {} with -datapath-shortcut=false (FLANNELD_DATAPATH_SHORTCUT=false)",
+                hosts.join(" and ")
+            )
+        }
+        PathFault::Ipv6 => "IPv4 passes, but not IPv6".to_owned(),
+    }
+}
+
+/// What to do where the operator's routes do not take the packets of `sender` to the subnet of `receiver`.
+fn no_route([sender, receiver]: [&MeshNode; 2], is_in_lan: bool) -> String {
+    let (host, subnet, address) = (&sender.name, receiver.subnet, receiver.public_ip);
+    let cure = if is_in_lan {
+        format!(
+            "if there is none, until the next boot, run on {host}: ip route replace {subnet} via {address}"
+        )
+    } else {
+        format!("{host} and the routers behind it need one that leads to {address}")
+    };
+    format!("the backend leaves the route to {subnet} to you; {cure}")
+}
+
+/// overlayd's reason in parentheses; nothing for `no answer`, which the line says already.
+pub(super) fn in_parentheses(why: Option<&String>) -> String {
+    why.filter(|why| *why != "no answer").map_or_else(String::new, |why| format!(" ({})", quoted(why)))
+}

@@ -1,0 +1,129 @@
+//! The problems that `cli health`, `cli ping-mesh` and `cli containers` find, as lines and as JSON. Pure.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::{self, Write},
+};
+
+use cli_common::section::{count, grouped, several};
+pub(crate) use overlay_api::wire::problem::{Code, Severity};
+use serde::{Serialize, Serializer};
+use serde_json::{Value, json};
+
+/// A list with more lines than this shows only the first `OF_A_CODE` of each code.
+const MOST_LINES: usize = 20;
+const OF_A_CODE: usize = 2;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Problem {
+    code: Code,
+    /// The hosts, members, keys or paths that have it.
+    subjects: Vec<String>,
+    /// Who has it, what it is, and what to do.
+    line: String,
+}
+
+/// In JSON it is the list of its lines. [`findings`] has all fields.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Problems(Vec<Problem>);
+
+impl Problems {
+    /// Adds a problem whose line names its subjects.
+    pub(crate) fn add(
+        &mut self,
+        code: Code,
+        subjects: impl IntoIterator<Item = impl ToString>,
+        line: String,
+    ) {
+        let subjects = subjects.into_iter().map(|it| it.to_string()).collect();
+        self.0.push(Problem { code, subjects, line });
+    }
+
+    /// Adds problems as a subject, a code and a text each. Subjects with the same one share a line.
+    pub(crate) fn add_each(&mut self, found: impl IntoIterator<Item = (String, Code, String)>) {
+        let subjects: BTreeMap<_, BTreeSet<_>> =
+            grouped(found.into_iter().map(|(subject, code, text)| ((text, code), subject)));
+        for ((text, code), subjects) in subjects {
+            self.add(code, &subjects, format!("{}: {text}", several(&subjects)));
+        }
+    }
+
+    pub(crate) fn append(&mut self, other: Self) {
+        self.0.extend(other.0);
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn lines(&self) -> Vec<String> {
+        self.0.iter().map(|problem| problem.line.clone()).collect()
+    }
+
+    /// Whether anything fails, or could not be tested.
+    pub(crate) fn is_serious(&self) -> bool {
+        self.0.iter().any(|problem| problem.code.severity() != Severity::Warning)
+    }
+
+    /// Prints a heading that ends with the number of problems, and their lines.
+    pub(crate) fn print_section(&self, out: &mut dyn Write, heading: &str) -> io::Result<()> {
+        writeln!(out, "{heading}, {}", count(self.0.len(), "problem"))?;
+        self.print(out, "  ")
+    }
+
+    pub(crate) fn print(&self, out: &mut dyn Write, indent: &str) -> io::Result<()> {
+        let most = if self.0.len() > MOST_LINES { OF_A_CODE } else { MOST_LINES };
+        let mut by_code: BTreeMap<Code, Vec<&Problem>> = BTreeMap::new();
+        for problem @ Problem { code, line, .. } in &self.0 {
+            let alike = by_code.entry(*code).or_default();
+            alike.push(problem);
+            if alike.len() <= most {
+                writeln!(out, "{indent}[{code}] {line}")?;
+            }
+        }
+        for (code, alike) in by_code.iter().filter(|(_, alike)| alike.len() > most) {
+            let rest = &alike[most..];
+            let subjects = several(rest.iter().flat_map(|it| &it.subjects).collect::<BTreeSet<_>>());
+            writeln!(out, "{indent}[{code}] and {} more, of {subjects}; -o json has them all", rest.len())?;
+        }
+        Ok(())
+    }
+}
+
+impl Serialize for Problems {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(self.0.iter().map(|problem| &problem.line))
+    }
+}
+
+/// The field `findings` of a report.
+pub(crate) fn findings<'a>(all: impl IntoIterator<Item = &'a Problems>) -> Vec<Value> {
+    let finding = |Problem { code, subjects, line }: &Problem| json!({"code": code, "severity": code.severity(), "subjects": subjects, "text": line, "cure": code.cure()});
+    all.into_iter().flat_map(|problems| &problems.0).map(finding).collect()
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_thousand_hosts_take_a_few_lines() {
+        let mut problems = Problems::default();
+        problems.add_each((0..1000).map(|n| (format!("web{n:03}"), Code::IpForward, "the same".to_owned())));
+        problems.add_each((0..1000).map(|n| (format!("web{n:03}"), Code::Clock, format!("{n:03} s"))));
+        let mut out = Vec::new();
+        problems.print(&mut out, "").unwrap();
+        assert_eq!(
+            String::from_utf8(out).unwrap(),
+            "[ip-forward] web000, web001, web002 and 997 more: the same\n[clock] web000: 000 s\n[clock] web001: 001 s\n\
+             [clock] and 998 more, of web002, web003, web004 and 995 more; -o json has them all\n"
+        );
+        let first = &findings([&problems])[0];
+        assert!(
+            first["severity"] == "error"
+                && first["subjects"][999] == "web999"
+                && first["cure"] == Code::IpForward.cure()
+        );
+    }
+}

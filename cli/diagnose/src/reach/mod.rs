@@ -1,0 +1,231 @@
+//! `cli reach`: whether one container or pod may connect to another, and why. The hosts answer from the rules in their kernels.
+//!
+//! [`crate::containers::reach`] finds the two ends through the store, and [`crate::kube::reach`] through Kubernetes.
+
+pub(crate) mod case;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::Write,
+};
+
+use anyhow::{Context as _, Result};
+use clap::Args;
+use cli_common::{
+    connect::StoreArgs,
+    exit::Exit,
+    output::{OutputFormat, print_json},
+};
+use overlay_api::wire::mesh::reach::{Decision, Flow, Inquiry, Port, Question, Side};
+use overlay_types::Subnet;
+use serde::Serialize;
+use store_client::Printable;
+
+use self::case::{Case, End, Hosts, Replies};
+use crate::{
+    containers,
+    kube::{self, KubeArgs},
+};
+
+/// The replies about so many connections fit into the annotations of a Node.
+const ASKED_AT_ONCE: usize = 200;
+
+/// Says whether a container or pod may connect to another, and why
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  cli reach web.shop db:5432
+  cli reach traefik-1 dns.infra:53/udp
+  cli reach --kube shop/web-0 db:5432
+  cli reach --if-isolated
+
+It sends no packet: the hosts read their rules back from the kernel. `cli ping-mesh` tests the paths, and \
+`cli help separation` says more.
+
+Exit codes: 0 allowed to all its addresses; 1 refused, or not known; 2 usage")]
+pub struct ReachArgs {
+    /// A container, a Compose service or an address; in Kubernetes NAMESPACE/POD
+    #[arg(required_unless_present = "if_isolated")]
+    from: Option<String>,
+    /// A name or an address as FROM would use it, or NAMESPACE/POD, with a port such as 80 or 53/udp
+    #[arg(value_name = "TO:PORT", value_parser = destination, required_unless_present = "if_isolated")]
+    to: Option<(String, Port)>,
+    /// List the recent connections that `cli cluster up --isolate` would cut
+    #[arg(long, conflicts_with_all = ["from", "kubernetes"])]
+    if_isolated: bool,
+    /// Key under which overlayd keeps its network in the store
+    #[arg(long, value_name = "KEY", default_value = "/coreos.com/network")]
+    prefix: String,
+    #[command(flatten)]
+    pub store: StoreArgs,
+    #[command(flatten)]
+    kube: KubeArgs,
+}
+
+fn destination(text: &str) -> Result<(String, Port)> {
+    let (name, port) = text.rsplit_once(':').context("add a port, as in db:5432")?;
+    let name = name.trim_start_matches('[').trim_end_matches([']', '.']).to_ascii_lowercase();
+    Ok((name, port.parse()?))
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Status {
+    Allowed,
+    Refused,
+    Unknown,
+}
+
+#[derive(Debug, Serialize)]
+struct Judged {
+    #[serde(flatten)]
+    case: Case,
+    status: Status,
+    reasons: Vec<String>,
+    cures: BTreeSet<String>,
+}
+
+pub async fn run(args: &ReachArgs, out: &mut (dyn Write + Send)) -> Result<Exit> {
+    let (out, is_json) = (&mut Printable::lines(out), args.store.output == OutputFormat::Json);
+    let asked = args.from.as_deref().zip(args.to.as_ref());
+    if let Some(asked) = asked.filter(|_| args.kube.is_given()) {
+        return Box::pin(explain(&kube::reach::open(&args.kube, &args.store).await?, asked, is_json, out))
+            .await;
+    }
+    let Some(hosts) = Box::pin(containers::reach::open(&args.store, &args.prefix)).await? else {
+        return Ok(Exit::Usage);
+    };
+    if let Some(asked) = asked {
+        return Box::pin(explain(&hosts, asked, is_json, out)).await;
+    }
+    let cut = Box::pin(hosts.cut_by_isolation()).await?;
+    if is_json {
+        print_json(out, &cut)?;
+    } else {
+        cut.lines().iter().try_for_each(|line| writeln!(out, "{line}"))?;
+    }
+    Ok(Exit::Success)
+}
+
+async fn explain(
+    hosts: &impl Hosts,
+    (from, (to, port)): (&str, &(String, Port)),
+    is_json: bool,
+    out: &mut dyn Write,
+) -> Result<Exit> {
+    let (resolved, cases) = hosts.cases(from, to, *port).await?;
+    let (mut cases, mut judged) = (cases.into_iter().peekable(), Vec::new());
+    while cases.peek().is_some() {
+        let cases: Vec<Case> = cases.by_ref().take(ASKED_AT_ONCE).collect();
+        let flows =
+            cases.iter().map(|it| Flow { client: it.from.address, server: it.to.address, port: it.port });
+        let asked: BTreeSet<Subnet> =
+            cases.iter().flat_map(|it| [it.from.subnet, it.to.subnet]).flatten().collect();
+        let inquiry = Inquiry::new(asked.iter().copied().collect(), Question::Judge(flows.collect()));
+        let replies = if asked.is_empty() { Replies::new() } else { hosts.ask(&inquiry, &asked).await? };
+        judged.extend(cases.into_iter().enumerate().map(|(place, case)| judge(case, place, &replies)));
+    }
+    let is_allowed = !judged.is_empty() && judged.iter().all(|it| it.status == Status::Allowed);
+    if is_json {
+        print_json(
+            out,
+            &serde_json::json!({"allowed": is_allowed, "resolves": resolved, "connections": judged}),
+        )?;
+    } else {
+        writeln!(out, "{resolved}")?;
+        for Judged { case: Case { from, to, port, .. }, status, reasons, cures } in &judged {
+            let status = format!("{status:?}").to_lowercase();
+            writeln!(out, "{} -> {}, port {port}: {status}", from.in_words(), to.in_words())?;
+            reasons.iter().chain(cures).try_for_each(|line| writeln!(out, "  {line}"))?;
+        }
+    }
+    Ok(if is_allowed { Exit::Success } else { Exit::Failure })
+}
+
+impl End {
+    fn in_words(&self) -> String {
+        let on = self.host.as_ref().map(|host| format!(" on {host}")).unwrap_or_default();
+        let address = self.address.to_string();
+        if self.name == address { address + &on } else { format!("{} ({address}{on})", self.name) }
+    }
+}
+
+/// One refusal is enough. To be allowed, a connection needs the word of both hosts.
+fn judge(case: Case, place: usize, replies: &Replies) -> Judged {
+    let (mut reasons, mut cures, mut is_refused, mut is_known) = (Vec::new(), BTreeSet::new(), false, true);
+    let ends = [&case.from, &case.to].into_iter().filter_map(|end| Some((end.subnet?, end.host.as_deref()?)));
+    for (subnet, host) in ends.collect::<BTreeMap<_, _>>() {
+        let (decisions, doubt) = match replies.get(&subnet) {
+            Some(Ok(reply)) => (reply.decisions.get(place).map(Vec::as_slice), reply.doubt.clone()),
+            other => (None, other.and_then(|it| it.as_ref().err()).map(ToString::to_string)),
+        };
+        is_known &= decisions.is_some() && doubt.is_none();
+        reasons.extend(doubt.map(|why| format!("{host}: {why}")));
+        for Decision { side, is_allowed, by } in decisions.unwrap_or_default() {
+            let (end, cure) = if *side == Side::Ingress {
+                (&case.to, &case.cures[0])
+            } else {
+                (&case.from, &case.cures[1])
+            };
+            let what = if *side == Side::Ingress { "incoming" } else { "outgoing" };
+            let reason = match (is_allowed, by.join(", ")) {
+                (true, by) => format!("allowed by {by}, for {what} connections of {}", end.name),
+                (false, by) if by.is_empty() => format!(
+                    "{host} keeps {} closed, because it does not know whose address that is",
+                    end.address
+                ),
+                (false, by) => {
+                    cures.insert(format!("to allow it, {cure}"));
+                    format!("refused by {by}, for {what} connections of {}", end.name)
+                }
+            };
+            is_refused |= !is_allowed;
+            if !reasons.contains(&reason) {
+                reasons.push(reason);
+            }
+        }
+    }
+    if reasons.is_empty() {
+        reasons.push("the hosts enforce no label or policy for either".to_owned());
+    }
+    let status = match (is_refused, is_known) {
+        (true, _) => Status::Refused,
+        (false, true) => Status::Allowed,
+        (false, false) => Status::Unknown,
+    };
+    Judged { case, status, reasons, cures }
+}
+
+#[cfg(test)]
+mod tests {
+    use overlay_api::wire::mesh::reach::Reply;
+
+    use super::*;
+    use crate::{answer::Silence, ping_mesh::fixtures::subnet};
+
+    #[test]
+    fn a_silent_host_allows_nothing_and_one_refusal_is_enough() {
+        let end = |n| End {
+            name: format!("c{n}"),
+            address: subnet(n).first_host(),
+            host: Some(format!("h{n}")),
+            subnet: Some(subnet(n)),
+        };
+        let says = |is_allowed| {
+            let decision = Decision { side: Side::Ingress, is_allowed, by: vec!["a label".to_owned()] };
+            Ok(Reply { decisions: vec![vec![decision]], ..Reply::default() })
+        };
+        let doubtful = says(true).map(|reply| Reply { doubt: Some("no br_netfilter".to_owned()), ..reply });
+        for (first, second, status) in [
+            (says(true), says(true), Status::Allowed),
+            (says(true), Err(Silence::NoReply), Status::Unknown),
+            (says(true), doubtful, Status::Unknown),
+            (says(false), Err(Silence::NoReply), Status::Refused),
+        ] {
+            let port = Port { protocol: overlay_api::wire::mesh::reach::Protocol::Tcp, number: 80 };
+            let case = Case { from: end(1), to: end(2), port, cures: Default::default() };
+            let judged = judge(case, 0, &Replies::from([(subnet(1), first), (subnet(2), second)]));
+            assert_eq!((judged.status, judged.cures.len()), (status, usize::from(status == Status::Refused)));
+        }
+    }
+}

@@ -1,0 +1,178 @@
+//! Makes the v2 copy and the v3 copy finish together. Both first copy all keys, and then follow changes until the old store's clients have
+//! stopped.
+
+use std::convert::Infallible;
+use std::fmt::Display;
+use std::io::{self, Write};
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use cli_common::output::name;
+use store_client::Printable;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+/// Pause before a store that has not answered is asked again.
+pub(super) const PAUSE: Duration = Duration::from_secs(1);
+
+/// The clients of the old store count as stopped when none has written for this long.
+const QUIET_TIME: Duration = Duration::from_secs(3);
+/// The same with `--once`: the clients should have stopped before the command was started.
+const QUIET_TIME_ONCE: Duration = Duration::from_millis(200);
+/// How long clients may keep writing before the command warns.
+pub(super) const WARN_AFTER: Duration = Duration::from_secs(10);
+
+/// The progress of both copies, and when they may end.
+pub(super) struct Coordinator {
+    /// How many of the two copies do not have all keys yet.
+    behind: watch::Sender<usize>,
+    is_over: watch::Sender<bool>,
+    /// Whether clients have stopped writing v2 keys. Until then v3 keys are followed, and their leases renewed.
+    is_v2_quiet: watch::Sender<bool>,
+    /// Whether all v3 keys are copied.
+    v3_is_done: watch::Sender<bool>,
+    pub(super) once: bool,
+}
+
+impl Coordinator {
+    /// With `once` the command ends when everything is copied, otherwise when the user presses Ctrl-C.
+    pub(super) fn new(with_v2: bool, with_v3: bool, once: bool) -> Self {
+        Self {
+            behind: watch::Sender::new(usize::from(with_v2) + usize::from(with_v3)),
+            is_over: watch::Sender::new(once),
+            is_v2_quiet: watch::Sender::new(!with_v2),
+            v3_is_done: watch::Sender::new(!with_v3),
+            once,
+        }
+    }
+
+    /// Called by each copy when it has all keys that were there at its start.
+    pub(super) fn caught_up(&self) {
+        self.behind.send_modify(|parts| *parts = parts.saturating_sub(1));
+    }
+
+    /// The clients of the old store count as stopped when none has written for this long.
+    pub(super) fn quiet_time(&self) -> Duration {
+        if self.once { QUIET_TIME_ONCE } else { QUIET_TIME }
+    }
+
+    /// Waits until the copy of v2 keys should end.
+    pub(super) async fn v2_may_end(&self) {
+        until(&self.is_over).await;
+    }
+
+    /// Waits until the copy of v3 keys should end.
+    pub(super) async fn v3_may_end(&self) {
+        until(&self.is_over).await;
+        until(&self.is_v2_quiet).await;
+    }
+
+    /// Called when clients have stopped writing v2 keys. Waits until all v3 keys are copied.
+    pub(super) async fn v2_finished(&self) {
+        self.is_v2_quiet.send_replace(true);
+        until(&self.v3_is_done).await;
+    }
+
+    /// All v3 keys are copied.
+    pub(super) fn v3_finished(&self) {
+        self.v3_is_done.send_replace(true);
+    }
+
+    /// Tells the user that a client still writes to the old store. With `once` that is an error.
+    pub(super) fn report_writer(&self, key: &str) -> Result<()> {
+        let key = name(key);
+        let line = format!("a client still writes to the old store, for example the key {key}: stop it");
+        if self.once {
+            bail!("{line}, and run this command again");
+        }
+        say(&format!("{line}; this command waits until it has stopped"))
+    }
+
+    /// Waits for Ctrl-C once all keys are copied. Before that, Ctrl-C ends the program as usual.
+    pub(super) async fn wait_for_interrupts(&self) -> Result<Infallible> {
+        let _ = self.behind.subscribe().wait_for(|parts| *parts == 0).await;
+        if self.once {
+            return std::future::pending().await;
+        }
+        // Before the line is printed: whoever reads it may press Ctrl-C at once.
+        let mut interrupts = signal(SignalKind::interrupt())?;
+        say("Following the changes of the old store. Stop the clients, then press Ctrl-C to end")?;
+        interrupts.recv().await;
+        self.is_over.send_replace(true);
+        interrupts.recv().await;
+        bail!("interrupted before everything was copied: run the command again")
+    }
+}
+
+async fn until(signal: &watch::Sender<bool>) {
+    // `self` holds the sender, so the channel cannot close.
+    let _ = signal.subscribe().wait_for(|is_so| *is_so).await;
+}
+
+/// Pauses before a retry. Prints the reason unless it `is_known`.
+pub(super) async fn wait(why: &str, is_known: bool) -> Result<()> {
+    if !is_known {
+        say(&format!("{why}; trying again"))?;
+    }
+    sleep(PAUSE).await;
+    Ok(())
+}
+
+/// An error on one line: one about several endpoints has a line for each.
+pub(super) fn one_line(error: &impl Display) -> String {
+    error.to_string().replace('\n', "")
+}
+
+pub(super) fn say_all(lines: impl IntoIterator<Item = String>) -> Result<()> {
+    lines.into_iter().try_for_each(|line| say(&line))
+}
+
+pub(super) fn say(line: &str) -> Result<()> {
+    // Names of keys come from whoever may write to the old store.
+    let mut out = Printable::lines(io::stdout());
+    writeln!(out, "{line}")?;
+    out.flush()?;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures_util::FutureExt as _;
+    use store_client::ClientError;
+
+    use super::*;
+
+    /// Or what is written by the one API while the other one's keys are still copied would be lost.
+    #[tokio::test]
+    async fn v3_keys_are_followed_until_nobody_writes_v2_keys() {
+        let coordinator = Coordinator::new(true, true, true);
+        assert_eq!(
+            (coordinator.v2_may_end().now_or_never(), coordinator.v3_may_end().now_or_never()),
+            (Some(()), None)
+        );
+        let mut is_v2_quiet = pin!(coordinator.v2_finished());
+        assert_eq!(is_v2_quiet.as_mut().now_or_never(), None);
+        assert_eq!(coordinator.v3_may_end().now_or_never(), Some(()));
+        coordinator.v3_finished();
+        assert_eq!(is_v2_quiet.now_or_never(), Some(()));
+    }
+
+    #[test]
+    fn a_client_that_was_forgotten_is_waited_for_unless_the_command_runs_once() {
+        let told = |once| Coordinator::new(true, false, once).report_writer("/a");
+        assert!(told(false).is_ok());
+        let refused = told(true).map_err(|error| error.to_string());
+        let words = "a client still writes to the old store, for example the key /a: stop it, and run this command again";
+        assert_eq!(refused, Err(words.to_owned()));
+    }
+
+    #[test]
+    fn the_errors_of_several_endpoints_are_in_one_line() {
+        let attempts = ["a", "b"].map(|host| (host.to_owned(), "refused".to_owned())).to_vec();
+        let line = one_line(&ClientError::Unavailable { attempts });
+        assert!(line.ends_with("; error #0: a: refused; error #1: b: refused"), "{line}");
+    }
+}

@@ -1,0 +1,243 @@
+//! `cli migrate`: copies the keys of a running etcd, and follows its changes until the clients have moved.
+//!
+//! | file | job |
+//! |---|---|
+//! | `v2` | makes the new store's v2 keys equal to the old one's, from any starting state |
+//! | `v3` | replays the revisions since a backup, so that they keep their numbers |
+//! | `coordinator` | makes both finish together |
+
+mod coordinator;
+mod v2;
+mod v3;
+
+use std::mem;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use clap::Args;
+use cli_common::{
+    connect::{self, StoreArgs, login::Api},
+    exit::Exit,
+};
+use store_client::{
+    ClientError, Config,
+    v3::{Apis, Client},
+};
+
+use coordinator::{Coordinator, PAUSE, one_line, say};
+
+/// The default timeout for a request. It is long because one answer may contain all keys.
+const LIMIT: Duration = Duration::from_secs(60);
+/// Default timeout for short requests: after it, the next member is asked.
+const SHORT_LIMIT: Duration = Duration::from_secs(5);
+/// The timeout for listing users, which only feeds a note in the output.
+const USERS_TIMEOUT: Duration = Duration::from_secs(5);
+/// How many times to ask again if the new store does not serve the v3 API yet.
+const V3_TRIES: u32 = 10;
+const SAME_CLUSTER: &str = "--from: this is the new store itself. If it is another cluster, both have the same id: create the new one \
+with another --initial-cluster-token";
+
+/// Copies the keys of a running etcd to this store, and keeps copying changes
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Example:
+  cli migrate --from https://192.168.31.10:2379 --from-ca-file old-ca.pem
+
+The command copies all keys, and then each change. Stop the clients, press Ctrl-C, and start them with the new store. If a client still \
+writes then, the command names a key and waits.
+
+Keys of the v3 API keep their revisions. For that the new store must start from a backup of the old etcd. Start this command before the \
+new members: it waits for them, and renews leases that would expire there. If the backup has users, give root with --username.
+  cli backup save old.db --endpoints https://192.168.31.10:2379 --ca-file old-ca.pem
+  cli backup restore old.db ...           # on each host of the new store
+  cli migrate --from https://192.168.31.10:2379 --from-ca-file old-ca.pem
+No other client may write to the new store meanwhile. If the command is interrupted, run it again within an hour: it continues where it \
+stopped. Later it needs --overwrite if there are v2 keys.
+
+Keys of the v2 API are copied with their remaining times to live. Keys whose name begins with _ are hidden: no listing has them. Those \
+that change meanwhile, or were among the last 1000 changes, are copied too. Name the others; `cli store dump --hidden DIR` finds them \
+in the data directory of the old etcd:
+  cli migrate --from https://192.168.31.10:2379 --prefix / --prefix /_registry --prefix /jobs/_locks
+
+Exit codes: 0 copied; 1 failed; 2 usage")]
+pub struct MigrateArgs {
+    /// Client URLs of the old etcd, separated by commas
+    #[arg(long, value_name = "URLS", value_delimiter = ',', required = true)]
+    from: Vec<String>,
+    /// File with the CA that signed its certificates [default: the system's]
+    #[arg(long, value_name = "FILE")]
+    from_ca_file: Option<String>,
+    /// File with the client certificate for it
+    #[arg(long, value_name = "FILE")]
+    from_cert_file: Option<String>,
+    /// File with the private key of that certificate
+    #[arg(long, value_name = "FILE")]
+    from_key_file: Option<String>,
+    /// User name and password for it
+    #[arg(long, value_name = "NAME[:PASSWORD]")]
+    from_username: Option<String>,
+    /// Copy the keys of this API only [default: of both]
+    #[arg(long, value_enum, value_name = "API")]
+    only: Option<Api>,
+    /// Copy only this directory or key of the v2 API. Can be given several times
+    #[arg(long, value_name = "KEY", default_value = "/")]
+    prefix: Vec<String>,
+    /// End when everything is copied, and wait neither for the new store nor for clients to stop
+    #[arg(long)]
+    once: bool,
+    /// Replace the v2 keys that the new store has already, and delete those that the old one has not
+    #[arg(long)]
+    overwrite: bool,
+    #[command(flatten)]
+    pub store: StoreArgs,
+}
+
+pub async fn run(args: &MigrateArgs) -> Result<Exit> {
+    let username = match &args.from_username {
+        Some(name) if !name.contains(':') => {
+            let password = connect::ask_password("Password for the old store: ")?;
+            let password = password
+                .with_context(|| format!("--from-username {name}: no password: write {name}:PASSWORD"))?;
+            Some(format!("{name}:{password}"))
+        }
+        known => known.clone(),
+    };
+    let from = StoreArgs {
+        endpoints: args.from.clone(),
+        ca_file: args.from_ca_file.clone(),
+        cert_file: args.from_cert_file.clone(),
+        key_file: args.from_key_file.clone(),
+        username,
+        ..args.store.clone()
+    };
+    let client = |settings: Config, limit: Duration| {
+        Client::new(Config { request_timeout: Some(args.store.timeout.unwrap_or(limit)), ..settings })
+    };
+    // Pass no environment: its variables describe the new store.
+    let old = client(connect::settings(&from, &|_| None)?, LIMIT).context("--from")?;
+    let settings = connect::settings_here(&args.store)?;
+    // An answer may have all keys in it.
+    let new = client(settings.clone(), LIMIT)?;
+    let quick = client(settings, SHORT_LIMIT)?;
+
+    let has_user = args.from_username.is_some();
+    let served = old.apis().await.context("the old store")?;
+    let wants_v3 = served.v3 && args.only != Some(Api::V2);
+    let takes = when_it_answers(&quick, wants_v3, args.once).await?;
+    let mut with_v2 = served.v2 && args.only != Some(Api::V3);
+    if with_v2 && !takes.v2 {
+        if args.only.is_some() || v2::has_keys(old.v2()).await.map_err(|error| explain(error, has_user))? {
+            bail!(
+                "the new store does not serve the v2 API: start it with --enable-v2, or copy only v3 keys with --only v3"
+            );
+        }
+        with_v2 = false;
+    }
+    let mut replayer = None;
+    if wants_v3 && takes.v3 {
+        match v3::begin(old.clone(), new.clone(), quick).await? {
+            v3::StartState::Same(ready) => replayer = Some(ready),
+            v3::StartState::Unused if with_v2 => {}
+            v3::StartState::Unused => bail!("the old store has no keys"),
+        }
+    } else if wants_v3 && args.only.is_none() && v3::has_keys(&old).await.context("the old store")? {
+        bail!("the new store does not serve the v3 API: upgrade it, or copy only v2 keys with --only v2");
+    } else if !with_v2 {
+        bail!(
+            "the two stores serve no API in common that has these keys: to copy v2 keys, start etcd with --enable-v2"
+        );
+    }
+
+    let coordinator = Coordinator::new(with_v2, replayer.is_some(), args.once);
+    let copying = async {
+        let wanted = v2::CopyOptions { prefixes: &args.prefix, overwrites: args.overwrite, has_user };
+        if with_v2 { v2::run(old.v2(), new.v2(), wanted, &coordinator).await } else { Ok(None) }
+    };
+    let replayer = async {
+        match replayer {
+            // Boxed because this future is large.
+            Some(replayer) => {
+                let done = Box::pin(replayer.run(&coordinator)).await;
+                coordinator.v3_finished();
+                done
+            }
+            None => Ok(None),
+        }
+    };
+    let (index, revision) = tokio::select! {
+        copied = async { tokio::try_join!(copying, replayer) } => copied?,
+        ended = coordinator.wait_for_interrupts() => match ended? {},
+    };
+    if with_v2 {
+        v2::remove_marker(new.v2()).await;
+    }
+    say(&copied(index, revision))?;
+    Ok(Exit::Success)
+}
+
+/// The last line: up to which index and revision the keys are copied.
+fn copied(index: Option<u64>, revision: Option<i64>) -> String {
+    let v2 = index.map(|index| format!("v2 keys up to index {index}"));
+    let v3 = revision.map(|revision| format!("v3 keys up to revision {revision}"));
+    let both: Vec<String> = v2.into_iter().chain(v3).collect();
+    match both.join(", and ") {
+        none if none.is_empty() => "Everything is copied: the old store has no such keys".to_owned(),
+        some => format!("Everything is copied: {some} of the old store"),
+    }
+}
+
+/// Waits until the new store answers, and returns the APIs that it serves. This command may be started before the store, and a member
+/// that has just started may not serve the v3 API yet.
+async fn when_it_answers(new: &Client, wants_v3: bool, once: bool) -> Result<Apis> {
+    let (mut is_waiting, mut tries) = (false, 0);
+    loop {
+        match new.apis().await {
+            Ok(apis) if wants_v3 && !apis.v3 && !once && tries < V3_TRIES => {
+                tries += 1;
+                tokio::time::sleep(PAUSE).await;
+            }
+            Err(error) if error.is_unavailable() && !once => {
+                if !mem::replace(&mut is_waiting, true) {
+                    say(&format!(
+                        "The new store does not answer yet ({}); waiting for it",
+                        one_line(&error)
+                    ))?;
+                }
+                tokio::time::sleep(PAUSE).await;
+            }
+            answer => return answer.context("the new store"),
+        }
+    }
+}
+
+/// Adds advice to an error of the old store.
+fn explain(error: ClientError, has_user: bool) -> anyhow::Error {
+    let wants_user = matches!(error, ClientError::Api { status: 401, .. });
+    let place = if wants_user && !has_user {
+        "the old store requires a user: give one with --from-username"
+    } else {
+        "the old store"
+    };
+    anyhow::Error::new(error).context(place)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::copied;
+
+    #[test]
+    fn the_last_line_names_the_keys_that_are_copied() {
+        for (index, revision, line) in [
+            (
+                Some(7),
+                Some(9),
+                "Everything is copied: v2 keys up to index 7, and v3 keys up to revision 9 of the old store",
+            ),
+            (None, Some(9), "Everything is copied: v3 keys up to revision 9 of the old store"),
+            (Some(7), None, "Everything is copied: v2 keys up to index 7 of the old store"),
+            (None, None, "Everything is copied: the old store has no such keys"),
+        ] {
+            assert_eq!(copied(index, revision), line);
+        }
+    }
+}

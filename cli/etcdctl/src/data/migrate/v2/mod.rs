@@ -1,0 +1,160 @@
+//! Copies the keys of the v2 API: reads both stores, makes the new one equal, and then replays each change.
+//!
+//! Listings omit hidden keys, and so do watches for future changes. A watch for past changes does report them, which is how recently
+//! changed hidden keys are found.
+
+mod copying;
+mod plan;
+mod prefixes;
+
+use std::mem;
+
+use anyhow::{Context as _, Result, bail};
+use cli_common::output::name;
+use store_client::{Client, ClientError, GetOptions, UsersRequest};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{
+    USERS_TIMEOUT,
+    coordinator::{Coordinator, WARN_AFTER, one_line, say, say_all, wait},
+    explain,
+};
+use copying::Copying;
+pub(super) use copying::remove_marker;
+use prefixes::Prefixes;
+
+/// How many hidden keys are named in the output.
+const MOST_SHOWN: usize = 8;
+
+/// What to copy, and how.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct CopyOptions<'a> {
+    /// Directories and keys.
+    pub(super) prefixes: &'a [String],
+    /// Whether keys that are in the new store may be replaced.
+    pub(super) overwrites: bool,
+    /// Whether a user was named for the old store.
+    pub(super) has_user: bool,
+}
+
+/// Copies the keys, and replays each change until the command ends. Returns the old store's index up to which they are copied, or `None` if
+/// there are no keys.
+pub(super) async fn run(
+    old: &Client,
+    new: &Client,
+    wanted: CopyOptions<'_>,
+    coordinator: &Coordinator,
+) -> Result<Option<u64>> {
+    let mut copying = Copying::new(old.clone(), new.clone(), wanted.prefixes, wanted.overwrites);
+    let copied = copying.begin(|error| explain(error, wanted.has_user)).await?;
+    say_all(copying.notes())?;
+    if copied > 0 {
+        say(&format!("Copied {copied} v2 keys, up to index {} of the old store", copying.index()))?;
+        say_all(about_hidden(copying.prefixes()))?;
+    }
+    say_all(about_users(old).await)?;
+    coordinator.caught_up();
+    let mut is_cut_off = false;
+    loop {
+        let followed = tokio::select! {
+            followed = copying.follow() => followed,
+            () = coordinator.v2_may_end() => break,
+        };
+        say_all(copying.notes())?;
+        match followed {
+            Ok(()) => is_cut_off = false,
+            Err(error) if error.is_temporary() => {
+                wait(&one_line(&error), mem::replace(&mut is_cut_off, true)).await?;
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
+    end(&mut copying, coordinator).await?;
+    if copied > 0 {
+        return Ok(Some(copying.index()));
+    }
+    let has_keys = has_keys(old).await.unwrap_or_default();
+    if has_keys {
+        say_all(about_hidden(copying.prefixes()))?;
+    }
+    Ok(has_keys.then(|| copying.index()))
+}
+
+/// Copies the last changes, and checks that all clients have stopped writing.
+async fn end(copying: &mut Copying, coordinator: &Coordinator) -> Result<()> {
+    copy_rest(copying).await?;
+    let mut until = Instant::now() + WARN_AFTER;
+    loop {
+        sleep(coordinator.quiet_time()).await;
+        let Some(key) = copy_rest(copying).await? else { break };
+        if Instant::now() >= until {
+            coordinator.report_writer(&key)?;
+            until = Instant::now() + WARN_AFTER;
+        }
+    }
+    coordinator.v2_finished().await;
+    // Too late: v3 keys are no longer followed.
+    if let Some(key) = copy_rest(copying).await? {
+        bail!(
+            "a client wrote the key {} of the old store at the last moment: stop it, and run this command again",
+            name(&key)
+        );
+    }
+    Ok(())
+}
+
+/// Copies what has changed. Returns a key that was written.
+async fn copy_rest(copying: &mut Copying) -> Result<Option<String>> {
+    let mut is_cut_off = false;
+    loop {
+        let done = copying.end().await;
+        say_all(copying.notes())?;
+        match done {
+            Err(error) if error.is_temporary() && error.is_new() => {
+                wait(&one_line(&error), mem::replace(&mut is_cut_off, true)).await?;
+            }
+            Err(error) if error.is_temporary() => {
+                let index = copying.index();
+                return Err(error).with_context(|| {
+                    format!(
+                        "the new store has all v2 keys up to index {index}, but the old one no longer answers: later changes may be \
+                         missing"
+                    )
+                });
+            }
+            done => return Ok(done?),
+        }
+    }
+}
+
+/// Whether a store lists any key.
+pub(super) async fn has_keys(store: &Client) -> Result<bool, ClientError> {
+    let listed = store.get("/", GetOptions::default()).await?;
+    Ok(listed.node.is_some_and(|root| !root.nodes.is_empty()))
+}
+
+/// The note about hidden keys. `None` if the user asked for hidden keys only.
+fn about_hidden(prefixes: &Prefixes) -> Option<String> {
+    let hidden = prefixes.hidden();
+    if hidden.len() == prefixes.all().len() {
+        return None;
+    }
+    let shown = hidden.iter().take(MOST_SHOWN).map(|place| name(place)).collect::<Vec<_>>().join(", ");
+    let copied = match hidden.len() {
+        0 => "none was found".to_owned(),
+        1..=MOST_SHOWN => format!("found and copied: {shown}"),
+        all => format!("found and copied: {shown} and {} more", all - MOST_SHOWN),
+    };
+    Some(format!(
+        "Keys whose name begins with _ are hidden ({copied}). To find all, run `cli store dump --hidden DIR` on the old data directory; \
+         add those that are missing with --prefix"
+    ))
+}
+
+/// The note about the old store's users, if it has any and lists them.
+async fn about_users(old: &Client) -> Option<String> {
+    let users = timeout(USERS_TIMEOUT, old.v2_users(&["users"], UsersRequest::Get)).await.ok()?.ok()?;
+    (!users["users"].is_null()).then(|| {
+        "The old store also has users of the v2 API, which are not copied: add them with `ETCDCTL_API=2 cli user add`".to_owned()
+    })
+}

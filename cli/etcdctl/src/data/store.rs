@@ -1,0 +1,62 @@
+//! `cli store`: reads a store's data directory. The program `store` does the work.
+
+use std::convert::Infallible;
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+use anyhow::Result;
+use clap::{Args, Subcommand};
+use cli_common::{output::TextOrJson, store_binary::become_store};
+
+/// Looks into the data directory of a store
+#[derive(Debug, Args)]
+pub struct StoreCommandArgs {
+    #[command(subcommand)]
+    command: StoreCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum StoreCommand {
+    /// Prints all keys in a data directory, with their remaining times to live
+    #[command(after_help = "\
+Examples:
+  cli store dump /var/lib/etcd
+  cli store dump /var/lib/etcd -o json | jq -r 'select(.api == \"v2\") | .key'
+  cli store dump --hidden /var/lib/etcd
+
+The directory is not changed, and the store may be running. Hidden v2 keys are printed too, and so are writes at the end of the raft \
+log that were never acknowledged.
+
+Exit codes: 0 printed; 1 failed; 2 usage")]
+    Dump {
+        /// Data directory of the store
+        #[arg(value_name = "DIR")]
+        dir: PathBuf,
+        /// Directory of the raft log, if the store was given one of its own
+        #[arg(long, value_name = "DIR")]
+        wal_dir: Option<PathBuf>,
+        /// Output format: text, or one JSON object a line
+        #[arg(short, long, value_enum, default_value = "text")]
+        output: TextOrJson,
+        /// Print only hidden v2 keys, whose names begin with _. DIR can also be the data directory of an etcd
+        #[arg(long, conflicts_with = "output")]
+        hidden: bool,
+    },
+}
+
+pub fn run(args: StoreCommandArgs) -> Result<Infallible> {
+    let StoreCommand::Dump { dir, wal_dir, output, hidden } = args.command;
+    let output = match output {
+        TextOrJson::Text => "--output=text",
+        TextOrJson::Json => "--output=json",
+    };
+    let mut words: Vec<OsString> = vec!["dump".into(), output.into()];
+    if hidden {
+        words.push("--hidden".into());
+    }
+    if let Some(wal_dir) = wal_dir {
+        words.extend(["--wal-dir".into(), wal_dir.into()]);
+    }
+    words.extend(["--".into(), dir.into()]);
+    become_store(&words)
+}

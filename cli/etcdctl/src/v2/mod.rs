@@ -1,0 +1,318 @@
+//! `cli get|set|ls|mk|mkdir|setdir|updatedir|rm|rmdir|update|watch` and `cli member`: read and write v2 keys
+//! with the flags, output and exit codes of etcdctl 3.4 in its v2 mode.
+//!
+//! What differs from etcdctl: surplus arguments are refused and not ignored, an unknown output format is an
+//! error and not a success, endpoints are tried in the given order and not shuffled, and the list of failed
+//! endpoints is printed once and not twice, and a value from standard input is stored as UTF-8 without a byte-order mark.
+
+mod args;
+mod members;
+mod print;
+mod users;
+
+use std::{
+    io::{self, Read, Write},
+    time::Duration,
+};
+
+use cli_common::{
+    connect::{self, ConnectError, StoreArgs},
+    exit::Exit,
+    output::{OutputFormat, say},
+};
+use store_client::{ClientError, DeleteOptions, GetOptions, PutOptions, Response};
+use weft_common::text;
+
+use args::{DirArgs, LsArgs, ValueArgs, WatchArgs};
+pub use args::{KeyCommand, MemberArgs};
+pub use members::run_member;
+use print::print_key;
+pub use users::{UsersLine, is_users_command, run_users, understands_users};
+
+/// Pause before the next request if the server ends a watch without a change; limits the load on a server that
+/// does so at once.
+const WATCH_PAUSE: Duration = Duration::from_millis(100);
+
+/// Why a key command or `member` failed. [`StoreError::exit`] gives the exit code.
+#[derive(Debug, thiserror::Error)]
+pub enum StoreError {
+    /// Bad arguments; the text is etcdctl's.
+    #[error("Error:  {0}")]
+    Arguments(String),
+    /// `get` of a directory.
+    #[error("{0}: is a directory")]
+    Directory(String),
+    /// No client can be made, or the members cannot be listed.
+    #[error("Error:  {0}")]
+    Connect(#[from] ConnectError),
+    /// The store has answered with an error, or not at all.
+    #[error("Error:  {}{}", .0, connect::cure(&.0.to_string()))]
+    Server(#[from] ClientError),
+    /// `member list` cannot tell which member is the leader.
+    #[error("Failed to get leader:  {0}")]
+    NoLeader(ClientError),
+    /// A command of `member` has bad arguments, or the members cannot be changed; the text is etcdctl's.
+    #[error("{0}")]
+    Members(String),
+    /// A command about users has bad arguments, or the store refuses it; the text is etcdctl's or the store's.
+    #[error("{0}")]
+    Users(String),
+    /// The command took longer than `--total-timeout`.
+    #[error(
+        "Error:  no result within {0:?}; `cli health` shows whether members are missing, and --total-timeout waits longer"
+    )]
+    TotalTimeout(Duration),
+    /// Standard input or output failed.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+impl StoreError {
+    /// etcdctl's exit code for this error.
+    pub(crate) fn exit(&self) -> Exit {
+        match self {
+            Self::Arguments(_)
+            | Self::Directory(_)
+            | Self::NoLeader(_)
+            | Self::Members(_)
+            | Self::Users(_)
+            | Self::Io(_)
+            | Self::Connect(ConnectError::Settings(_)) => Exit::Failure,
+            Self::Connect(ConnectError::Sync(_)) => Exit::BadConnection,
+            Self::Server(_) | Self::TotalTimeout(_) => Exit::ServerError,
+        }
+    }
+}
+
+/// Prints the error of a key command; returns the exit code.
+pub fn exit_of(result: Result<(), StoreError>) -> io::Result<Exit> {
+    match result {
+        Ok(()) => Ok(Exit::Success),
+        Err(StoreError::Io(error)) => Err(error),
+        Err(error) => {
+            let text = error.to_string();
+            let commands = if text.ends_with("use the v3 API") {
+                ": `cli kv get` and its like, `cli member list -w simple`"
+            } else {
+                ""
+            };
+            say(format_args!("{text}{commands}"));
+            Ok(error.exit())
+        }
+    }
+}
+
+/// Runs a key command.
+///
+/// # Errors
+/// The caller prints the error and nothing else.
+pub async fn run(
+    mut command: KeyCommand,
+    stdin: &mut (dyn Read + Send),
+    out: &mut (dyn Write + Send),
+) -> Result<(), StoreError> {
+    if let KeyCommand::Watch(args) = &command {
+        // A watch has no time limit.
+        return tokio::select! {
+            done = watch(args, out) => done,
+            // As in etcdctl, an interrupted watch has succeeded.
+            signal = tokio::signal::ctrl_c() => signal.map_err(StoreError::Io),
+        };
+    }
+    let store = command.store_mut();
+    let (limit, format) = (connect::total_timeout(store), store.output);
+    tokio::time::timeout(limit, execute(&command, format, stdin, out))
+        .await
+        .unwrap_or(Err(StoreError::TotalTimeout(limit)))
+}
+
+async fn execute(
+    command: &KeyCommand,
+    format: OutputFormat,
+    stdin: &mut (dyn Read + Send),
+    out: &mut (dyn Write + Send),
+) -> Result<(), StoreError> {
+    let print = |out: &mut dyn Write, response: &Response| print_key(out, response, format);
+    let print_unless_simple = |out: &mut dyn Write, response: &Response| {
+        if format == OutputFormat::Simple { Ok(()) } else { print_key(out, response, format) }
+    };
+    match command {
+        KeyCommand::Get(args) => {
+            let key = required(args.key.as_deref(), "key")?;
+            let options = GetOptions { sorted: args.sort, quorum: args.quorum, recursive: false };
+            let response = connect::synced_client(&args.store).await?.get(key, options).await?;
+            match &response.node {
+                Some(node) if node.dir => return Err(StoreError::Directory(node.key.clone())),
+                _ => print(out, &response)?,
+            }
+        }
+        KeyCommand::Set(args) => {
+            let (key, value) = key_and_value(&args.value, stdin)?;
+            let options = PutOptions {
+                value: Some(value),
+                ttl: positive(args.value.ttl),
+                prev_value: Some(args.swap_with_value.clone()).filter(|value| !value.is_empty()),
+                prev_index: Some(args.swap_with_index).filter(|index| *index > 0),
+                ..PutOptions::default()
+            };
+            print(out, &connect::synced_client(&args.value.store).await?.put(key, options).await?)?;
+        }
+        KeyCommand::Mk(args) => {
+            let (key, value) = key_and_value(&args.value, stdin)?;
+            let client = connect::synced_client(&args.value.store).await?;
+            let ttl = positive(args.value.ttl);
+            let response = if args.in_order {
+                client.post(key, &value, ttl).await?
+            } else {
+                let options =
+                    PutOptions { value: Some(value), ttl, prev_exist: Some(false), ..PutOptions::default() };
+                client.put(key, options).await?
+            };
+            print(out, &response)?;
+        }
+        KeyCommand::Update(args) => {
+            let (key, value) = key_and_value(args, stdin)?;
+            let options = PutOptions {
+                value: Some(value),
+                ttl: positive(args.ttl),
+                prev_exist: Some(true),
+                ..PutOptions::default()
+            };
+            print(out, &connect::synced_client(&args.store).await?.put(key, options).await?)?;
+        }
+        KeyCommand::Ls(args) => ls(args, out).await?,
+        KeyCommand::Mkdir(args) => print_unless_simple(out, &put_dir(args, Some(false)).await?)?,
+        KeyCommand::Setdir(args) => print_unless_simple(out, &put_dir(args, None).await?)?,
+        KeyCommand::Updatedir(args) => print_unless_simple(out, &put_dir(args, Some(true)).await?)?,
+        KeyCommand::Rm(args) => {
+            let options = DeleteOptions {
+                dir: args.dir,
+                recursive: args.recursive,
+                prev_value: Some(args.with_value.clone()).filter(|value| !value.is_empty()),
+                prev_index: Some(args.with_index).filter(|index| *index > 0),
+            };
+            let response = delete(args.key.as_deref(), options, &args.store).await?;
+            print_removed(out, &response, format)?;
+        }
+        KeyCommand::Rmdir(args) => {
+            let options = DeleteOptions { dir: true, ..DeleteOptions::default() };
+            let response = delete(args.key.as_deref(), options, &args.store).await?;
+            print_removed(out, &response, format)?;
+        }
+        KeyCommand::Watch(args) => watch(args, out).await?,
+    }
+    Ok(())
+}
+
+fn required<'a>(word: Option<&'a str>, what: &str) -> Result<&'a str, StoreError> {
+    word.ok_or_else(|| StoreError::Arguments(format!("{what} required")))
+}
+
+/// The key and the value; the value comes from stdin if the command line has none.
+fn key_and_value<'a>(
+    args: &'a ValueArgs,
+    stdin: &mut (dyn Read + Send),
+) -> Result<(&'a str, String), StoreError> {
+    let key = required(args.key.as_deref(), "key")?;
+    if let Some(value) = &args.value {
+        return Ok((key, value.clone()));
+    }
+    let mut bytes = Vec::new();
+    stdin.read_to_end(&mut bytes)?;
+    // Notepad and PowerShell save a byte-order mark, which would confuse other readers of the key.
+    match String::from_utf8(text::utf8(&bytes).into_owned()) {
+        Ok(value) if value.is_empty() => Err(StoreError::Arguments("value required".to_owned())),
+        Ok(value) => Ok((key, value)),
+        Err(_) => Err(StoreError::Arguments(
+            "the value on stdin is not UTF-8, and the v2 API stores nothing else".to_owned(),
+        )),
+    }
+}
+
+/// A TTL as etcdctl sends it: 0 and negative numbers mean none.
+fn positive(ttl: i64) -> Option<u64> {
+    u64::try_from(ttl).ok().filter(|ttl| *ttl > 0)
+}
+
+async fn put_dir(args: &DirArgs, prev_exist: Option<bool>) -> Result<Response, StoreError> {
+    let key = required(args.key.as_deref(), "key")?;
+    let options = PutOptions { dir: true, ttl: positive(args.ttl), prev_exist, ..PutOptions::default() };
+    Ok(connect::synced_client(&args.store).await?.put(key, options).await?)
+}
+
+async fn delete(
+    key: Option<&str>,
+    options: DeleteOptions,
+    store: &StoreArgs,
+) -> Result<Response, StoreError> {
+    let key = required(key, "key")?;
+    Ok(connect::synced_client(store).await?.delete(key, options).await?)
+}
+
+fn print_removed(out: &mut dyn Write, response: &Response, format: OutputFormat) -> io::Result<()> {
+    let was_dir = response.node.as_ref().is_some_and(|node| node.dir);
+    if was_dir && format == OutputFormat::Simple { Ok(()) } else { print_key(out, response, format) }
+}
+
+async fn ls(args: &LsArgs, out: &mut (dyn Write + Send)) -> Result<(), StoreError> {
+    let options = GetOptions { sorted: args.sort, recursive: args.recursive, quorum: args.quorum };
+    let response = connect::synced_client(&args.store).await?.get(&args.key, options).await?;
+    if args.store.output != OutputFormat::Simple {
+        return Ok(print_key(out, &response, args.store.output)?);
+    }
+    let Some(node) = &response.node else { return Ok(()) };
+    if !node.dir {
+        writeln!(out, "{}", node.key)?;
+    }
+    // Not recursive: the server decides how deep the tree is.
+    let mut pending: Vec<_> = node.nodes.iter().rev().collect();
+    while let Some(node) = pending.pop() {
+        let slash = if node.dir && args.slash { "/" } else { "" };
+        writeln!(out, "{}{slash}", node.key)?;
+        pending.extend(node.nodes.iter().rev());
+    }
+    Ok(())
+}
+
+async fn watch(args: &WatchArgs, out: &mut (dyn Write + Send)) -> Result<(), StoreError> {
+    let key = required(args.key.as_deref(), "key")?;
+    let client = connect::synced_client(&args.store).await?;
+    let mut wait_index = Some(args.after_index).filter(|index| *index > 0).map(|index| index + 1);
+    loop {
+        let Some(response) = client.watch_once(key, wait_index, args.recursive).await? else {
+            tokio::time::sleep(WATCH_PAUSE).await;
+            continue;
+        };
+        let Some(node) = &response.node else { continue };
+        wait_index = Some(node.modified_index + 1);
+        if node.dir {
+            continue;
+        }
+        if args.recursive {
+            writeln!(out, "[{}] {}", response.action, node.key)?;
+        }
+        print_key(out, &response, args.store.output)?;
+        out.flush()?;
+        if !args.forever {
+            return Ok(());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests")]
+    use super::*;
+
+    #[test]
+    fn a_value_from_a_file_is_stored_as_it_was_meant() {
+        let args = ValueArgs { key: Some("/a".into()), value: None, ttl: 0, store: StoreArgs::default() };
+        let json = "{\"Network\":\"172.17.0.0/16\"}\r\n";
+        let marked = ["\u{feff}", json].concat();
+        let utf16: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in [json.as_bytes(), marked.as_bytes(), &utf16] {
+            assert_eq!(key_and_value(&args, &mut &bytes[..]).unwrap(), ("/a", json.to_owned()));
+        }
+        assert!(key_and_value(&args, &mut &b"M\xfcnchen"[..]).unwrap_err().to_string().contains("not UTF-8"));
+    }
+}

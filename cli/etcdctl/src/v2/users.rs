@@ -1,0 +1,342 @@
+//! `cli user|role|auth` where `ETCDCTL_API` is 2, and the same for a link called `etcdctl`: users of the v2 API, with the arguments,
+//! output and exit codes of etcdctl.
+
+use std::{
+    ffi::OsString,
+    io::{self, Write},
+    process::ExitCode,
+};
+
+use clap::{Args, Parser, Subcommand};
+use cli_common::{
+    command_line::parse,
+    connect::{self, StoreArgs, login::Api},
+    output::print_json,
+};
+use serde_json::{Value, json};
+use store_client::{Client, ClientError, UsersRequest};
+
+use super::{StoreError, args::lists_as_json};
+use crate::{
+    unprotected_api,
+    v3::{self, ask_password},
+};
+
+#[derive(Debug, Parser)]
+#[command(max_term_width = 100)]
+#[command(about = "Lists and changes the users of the v2 API, and what they may do")]
+pub struct UsersLine {
+    #[command(subcommand)]
+    command: V2Command,
+    #[command(flatten)]
+    store: StoreArgs,
+}
+
+#[derive(Debug, Subcommand)]
+enum V2Command {
+    /// Changes users
+    #[command(subcommand)]
+    User(V2UserCommand),
+    /// Changes roles
+    #[command(subcommand)]
+    Role(V2RoleCommand),
+    /// Requires users, or lets everybody in
+    #[command(subcommand)]
+    Auth(V2AuthCommand),
+}
+
+#[derive(Debug, Subcommand)]
+enum V2UserCommand {
+    /// Adds a user, and asks for the password
+    Add(NameArg),
+    /// Prints the roles of a user
+    Get(NameArg),
+    /// Lists the users
+    List,
+    /// Removes a user
+    Remove(NameArg),
+    /// Gives a user roles
+    Grant(RolesArgs),
+    /// Takes roles from a user
+    Revoke(RolesArgs),
+    /// Gives a user another password
+    Passwd(NameArg),
+}
+
+#[derive(Debug, Subcommand)]
+enum V2RoleCommand {
+    /// Adds a role
+    Add(NameArg),
+    /// Prints what a role permits
+    Get(NameArg),
+    /// Lists the roles
+    List,
+    /// Removes a role
+    Remove(NameArg),
+    /// Lets the users of a role read or write keys
+    Grant(PermissionArgs),
+    /// Takes such a permission from a role
+    Revoke(PermissionArgs),
+}
+
+#[derive(Debug, Clone, Copy, Subcommand)]
+enum V2AuthCommand {
+    /// Requires users; whoever names none has the permissions of the role guest
+    Enable,
+    /// Lets everybody in
+    Disable,
+}
+
+#[derive(Debug, Args)]
+struct NameArg {
+    /// The user or the role
+    name: Option<String>,
+}
+
+#[derive(Debug, Args)]
+struct RolesArgs {
+    #[command(flatten)]
+    user: NameArg,
+    /// The roles, separated by commas
+    #[arg(long, value_delimiter = ',')]
+    roles: Vec<String>,
+}
+
+#[derive(Debug, Args)]
+struct PermissionArgs {
+    #[command(flatten)]
+    role: NameArg,
+    /// The key, or a directory with everything in it, such as /a/*
+    #[arg(long)]
+    path: Option<String>,
+    /// Permission to read
+    #[arg(long)]
+    read: bool,
+    /// Permission to write
+    #[arg(long)]
+    write: bool,
+    /// Permission to read and write
+    #[arg(long, visible_alias = "rw")]
+    readwrite: bool,
+}
+
+/// Whether a command is one of these.
+pub fn is_users_command(name: &str) -> bool {
+    V2Command::has_subcommand(name)
+}
+
+/// Whether a command line can be run here.
+pub fn understands_users(words: &[OsString]) -> bool {
+    parse::<UsersLine>(words).is_ok()
+}
+
+/// Runs a command line about users of the v2 API; returns the exit code.
+pub fn run_users(words: &[OsString]) -> ExitCode {
+    let mut line = match parse::<UsersLine>(words) {
+        Ok(line) => line,
+        Err(error) => {
+            let _ = error.print();
+            if error.use_stderr() && v3::understands(words) {
+                let _ = writeln!(io::stderr(), "\nfor the users of the v3 API set ETCDCTL_API=3");
+            }
+            return ExitCode::from(u8::from(error.use_stderr()));
+        }
+    };
+    if let Err(error) = connect::ask_missing_password(&mut line.store, connect::PASSWORD) {
+        let _ = writeln!(io::stderr(), "{error}");
+        return ExitCode::FAILURE;
+    }
+    let (debug, limit) = (line.store.debug, connect::total_timeout(&line.store));
+    let mut out = cli_common::output::key_output(io::stdout());
+    let work = async {
+        // Asked before the time runs.
+        let password = match &line.command {
+            V2Command::User(V2UserCommand::Add(name) | V2UserCommand::Passwd(name)) => {
+                Some(new_password(name)?)
+            }
+            _ => None,
+        };
+        let done = tokio::time::timeout(limit, run(&line, password, &mut out)).await;
+        done.unwrap_or(Err(StoreError::TotalTimeout(limit)))
+    };
+    let exit = cli_common::runtime::with_runtime(debug, work).and_then(super::exit_of);
+    exit.map_or(ExitCode::FAILURE, Into::into)
+}
+
+async fn run(
+    line: &UsersLine,
+    password: Option<(String, String)>,
+    out: &mut (dyn Write + Send),
+) -> Result<(), StoreError> {
+    let store = connect::synced_store(&line.store).await?;
+    let client = store.v2().clone();
+    if lists_as_json(&line.store)
+        && let Some(path) = line.command.listed()?
+    {
+        return Ok(print_json(out, &ask(&client, &path, UsersRequest::Get).await?)?);
+    }
+    let text = match &line.command {
+        V2Command::User(command) => user(&client, command, password).await?,
+        V2Command::Role(command) => role(&client, command).await?,
+        V2Command::Auth(V2AuthCommand::Enable) => {
+            ask(&client, &["enable"], UsersRequest::Put(Value::Null)).await?;
+            unprotected_api::warn_if_other_is_open(Api::V2, &store).await;
+            "Authentication Enabled\n".to_owned()
+        }
+        V2Command::Auth(V2AuthCommand::Disable) => {
+            ask(&client, &["enable"], UsersRequest::Delete).await?;
+            "Authentication Disabled\n".to_owned()
+        }
+    };
+    Ok(write!(out, "{text}")?)
+}
+
+/// Sends a request. If the store refuses it, the error is the store's own message.
+async fn ask(client: &Client, path: &[&str], request: UsersRequest) -> Result<Value, StoreError> {
+    client.v2_users(path, request).await.map_err(|error| match error {
+        ClientError::Http { status: 400..500, body, .. } => StoreError::Users(body),
+        other => StoreError::Users(other.to_string()),
+    })
+}
+
+fn wrong<T>(text: &str) -> Result<T, StoreError> {
+    Err(StoreError::Users(text.to_owned()))
+}
+
+impl V2Command {
+    /// Where the store has what this command shows, if it only shows something.
+    fn listed(&self) -> Result<Option<Vec<&str>>, StoreError> {
+        Ok(match self {
+            Self::User(V2UserCommand::List) => Some(vec!["users"]),
+            Self::User(V2UserCommand::Get(name)) => Some(vec!["users", name.user()?]),
+            Self::Role(V2RoleCommand::List) => Some(vec!["roles"]),
+            Self::Role(V2RoleCommand::Get(name)) => Some(vec!["roles", name.role()?]),
+            _ => None,
+        })
+    }
+}
+
+impl NameArg {
+    fn user(&self) -> Result<&str, StoreError> {
+        self.name.as_deref().map_or_else(|| wrong("Please provide a username"), Ok)
+    }
+
+    fn role(&self) -> Result<&str, StoreError> {
+        self.name.as_deref().map_or_else(|| wrong("Please provide a role name"), Ok)
+    }
+}
+
+/// The name and the password, which may stand behind it.
+fn new_password(given: &NameArg) -> Result<(String, String), StoreError> {
+    let given = given.user()?;
+    if let Some((name, password)) = given.split_once(':') {
+        return Ok((name.to_owned(), password.to_owned()));
+    }
+    let password = ask_password(given, true).map_err(|error| StoreError::Users(error.to_string()))?;
+    Ok((given.to_owned(), password))
+}
+
+async fn user(
+    client: &Client,
+    command: &V2UserCommand,
+    password: Option<(String, String)>,
+) -> Result<String, StoreError> {
+    let (user, password) = password.unwrap_or_default();
+    Ok(match command {
+        V2UserCommand::Add(_) => {
+            let fields = json!({ "user": user, "password": password });
+            ask(client, &["users", &user], UsersRequest::Put(fields)).await?;
+            format!("User {user} created\n")
+        }
+        V2UserCommand::Passwd(_) => {
+            // A put would create it.
+            ask(client, &["users", &user], UsersRequest::Get).await?;
+            let fields = json!({ "user": user, "password": password });
+            ask(client, &["users", &user], UsersRequest::Put(fields)).await?;
+            "Password updated\n".to_owned()
+        }
+        V2UserCommand::Get(name) => {
+            let found = ask(client, &["users", name.user()?], UsersRequest::Get).await?;
+            let roles = names(&found["roles"], "role").join(" ");
+            format!("User: {}\nRoles: {roles}\n", found["user"].as_str().unwrap_or_default())
+        }
+        V2UserCommand::List => lines(&ask(client, &["users"], UsersRequest::Get).await?["users"], "user"),
+        V2UserCommand::Remove(name) => {
+            let name = name.user()?;
+            ask(client, &["users", name], UsersRequest::Delete).await?;
+            format!("User {name} removed\n")
+        }
+        V2UserCommand::Grant(args) => change_roles(client, args, "grant").await?,
+        V2UserCommand::Revoke(args) => change_roles(client, args, "revoke").await?,
+    })
+}
+
+async fn change_roles(client: &Client, args: &RolesArgs, how: &str) -> Result<String, StoreError> {
+    if args.roles.is_empty() {
+        return wrong("No roles specified; please use `--roles`");
+    }
+    let user = args.user.user()?;
+    let fields = json!({ "user": user, how: args.roles });
+    ask(client, &["users", user], UsersRequest::Put(fields)).await?;
+    Ok(format!("User {user} updated\n"))
+}
+
+async fn role(client: &Client, command: &V2RoleCommand) -> Result<String, StoreError> {
+    Ok(match command {
+        V2RoleCommand::Add(name) => {
+            let name = name.role()?;
+            if ask(client, &["roles", name], UsersRequest::Get).await.is_ok() {
+                return wrong(&format!("Role {name} already exists"));
+            }
+            ask(client, &["roles", name], UsersRequest::Put(json!({ "role": name }))).await?;
+            format!("Role {name} created\n")
+        }
+        V2RoleCommand::Get(name) => {
+            let found = ask(client, &["roles", name.role()?], UsersRequest::Get).await?;
+            let paths = |what: &str| {
+                let paths = found["permissions"]["kv"][what].as_array().into_iter().flatten();
+                paths.filter_map(Value::as_str).flat_map(|path| ["\t", path, "\n"]).collect::<String>()
+            };
+            let name = found["role"].as_str().unwrap_or_default();
+            format!("Role: {name}\nKV Read:\n{}KV Write:\n{}", paths("read"), paths("write"))
+        }
+        V2RoleCommand::List => lines(&ask(client, &["roles"], UsersRequest::Get).await?["roles"], "role"),
+        V2RoleCommand::Remove(name) => {
+            let name = name.role()?;
+            ask(client, &["roles", name], UsersRequest::Delete).await?;
+            format!("Role {name} removed\n")
+        }
+        V2RoleCommand::Grant(args) => change_permission(client, args, "grant").await?,
+        V2RoleCommand::Revoke(args) => change_permission(client, args, "revoke").await?,
+    })
+}
+
+async fn change_permission(client: &Client, args: &PermissionArgs, how: &str) -> Result<String, StoreError> {
+    let Some(path) = &args.path else { return wrong("No path specified; please use `--path`") };
+    if !path.starts_with('/') {
+        return wrong(&format!("Not canonical path; please use `--path=/{path}`"));
+    }
+    let (reads, writes) = match (args.read, args.write, args.readwrite) {
+        (true, false, false) => (true, false),
+        (false, true, false) => (false, true),
+        (false, false, true) => (true, true),
+        _ => return wrong("Please specify exactly one of --read, --write or --readwrite"),
+    };
+    let paths = |wanted: bool| if wanted { vec![path] } else { Vec::new() };
+    let role = args.role.role()?;
+    // A put would create it.
+    ask(client, &["roles", role], UsersRequest::Get).await?;
+    let fields = json!({ "role": role, how: { "kv": { "read": paths(reads), "write": paths(writes) } } });
+    ask(client, &["roles", role], UsersRequest::Put(fields)).await?;
+    Ok(format!("Role {role} updated\n"))
+}
+
+/// The names in a list, which holds them as they are or as a field of objects.
+fn names<'a>(list: &'a Value, field: &str) -> Vec<&'a str> {
+    let entries = list.as_array().into_iter().flatten();
+    entries.filter_map(|entry| entry.as_str().or_else(|| entry[field].as_str())).collect()
+}
+
+fn lines(list: &Value, field: &str) -> String {
+    names(list, field).into_iter().flat_map(|name| [name, "\n"]).collect()
+}

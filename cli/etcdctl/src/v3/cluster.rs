@@ -1,0 +1,236 @@
+//! `endpoint`, `defrag` and `alarm`.
+
+use std::{
+    pin::pin,
+    time::{Duration, Instant},
+};
+
+use anyhow::{anyhow, bail, ensure};
+use cli_common::{
+    connect::{UnusableUrl, is_socket, why_not_used},
+    output::say,
+};
+use etcd_proto::etcdserverpb::{
+    AlarmMember, AlarmRequest, AlarmResponse, HashKvRequest, Member, MemberListRequest, RangeRequest,
+    alarm_request::AlarmAction,
+};
+use futures_util::future::join_all;
+use store_client::{ClientError, v3::Client};
+use tokio::time::timeout;
+
+use super::{
+    V3Session,
+    args::{AlarmCommand, AskedMembersArgs, EndpointArgs, EndpointCommand},
+    error::V3CommandError,
+    print::{AnswerFormat, EndpointHash, EndpointHealth, EndpointStatus},
+};
+
+/// How long `defrag` waits for a member before it says so.
+const QUIET: Duration = Duration::from_secs(5);
+
+/// An endpoint as it is printed, and its URL.
+type NamedEndpoint = (String, String);
+
+impl V3Session<'_> {
+    /// Asks each endpoint for its health, status or hash.
+    pub(super) async fn endpoint(&mut self, args: EndpointArgs) -> Result<(), V3CommandError> {
+        let endpoints = self.endpoints(args.which).await?;
+        match args.command {
+            EndpointCommand::Health => self.health(&endpoints).await,
+            EndpointCommand::Status => self.status(&endpoints).await,
+            EndpointCommand::HashKv { rev } => self.hash(&endpoints, rev).await,
+        }
+    }
+
+    /// The given endpoints, or all members'.
+    async fn endpoints(&self, which: AskedMembersArgs) -> Result<Vec<NamedEndpoint>, V3CommandError> {
+        if !which.cluster {
+            let given = self.settings.endpoints.iter().cloned();
+            return Ok(given.zip(self.settings.client.endpoints.iter().cloned()).collect());
+        }
+        let members = self.client.member_list(MemberListRequest { linearizable: true }).await?.members;
+        let given = &self.settings.client.endpoints;
+        let mut urls = Vec::new();
+        for member in &members {
+            let (before, mut problem) = (urls.len(), None);
+            for url in &member.client_ur_ls {
+                let why = match why_not_used(url, given) {
+                    Some(UnusableUrl::Socket) => Some("is a Unix socket on its own host".to_owned()),
+                    Some(UnusableUrl::Plain) => {
+                        Some("is not encrypted, but your endpoints are https".to_owned())
+                    }
+                    None => {
+                        let other = self.other_member_at(url, member, &members).await;
+                        other.map(|other| format!("leads from here to the member {other}"))
+                    }
+                };
+                match why {
+                    Some(why) => problem = problem.or(Some((url, why))),
+                    None => urls.push(url.clone()),
+                }
+            }
+            if let Some((url, why)) = problem.filter(|_| urls.len() == before) {
+                return Err(V3CommandError::ClientSettings(format!(
+                    "--cluster: a member advertises {url}, which {why}: name the members with --endpoints instead"
+                )));
+            }
+        }
+        Ok(urls.into_iter().map(|url| (url.clone(), url)).collect())
+    }
+
+    /// The id of the member that answers at a URL of `member`, if it is another one. Only doubtful URLs are asked: a socket's path is
+    /// that of the member's own host, and a URL that several members advertise cannot lead to all of them.
+    async fn other_member_at(&self, url: &String, member: &Member, members: &[Member]) -> Option<String> {
+        let is_shared = members.iter().any(|other| other.id != member.id && other.client_ur_ls.contains(url));
+        if !is_shared && !is_socket(url) {
+            return None;
+        }
+        let answering = self.client.v2().identity(url).await.ok()?.member?;
+        (u64::from_str_radix(&answering, 16) != Ok(member.id)).then_some(answering)
+    }
+
+    async fn health(&mut self, endpoints: &[NamedEndpoint]) -> Result<(), V3CommandError> {
+        let client = &self.client;
+        let health: Vec<_> = join_all(endpoints.iter().map(|endpoint| health(client, endpoint))).await;
+        self.print(health.as_slice())?;
+        let mut is_healthy = true;
+        for EndpointHealth { endpoint, error, .. } in &health {
+            let Some(error) = error else { continue };
+            is_healthy = false;
+            if self.settings.style.format == AnswerFormat::Simple {
+                say(format_args!("{endpoint} is unhealthy: failed to commit proposal: {error}"));
+            }
+        }
+        if is_healthy { Ok(()) } else { Err(V3CommandError::Unhealthy) }
+    }
+
+    async fn status(&mut self, endpoints: &[NamedEndpoint]) -> Result<(), V3CommandError> {
+        let asked = join_all(endpoints.iter().map(|(_, url)| self.client.status(url))).await;
+        let (mut answers, mut failed) = (Vec::new(), None);
+        for ((endpoint, _), answer) in endpoints.iter().zip(asked) {
+            match answer {
+                Ok(status) => answers.push(EndpointStatus { endpoint: endpoint.clone(), status }),
+                Err(error) => {
+                    let why = why(&error);
+                    say(format_args!("Failed to get the status of endpoint {endpoint} ({why})"));
+                    failed = Some(V3CommandError::Reported);
+                }
+            }
+        }
+        self.print(answers.as_slice())?;
+        failed.map_or(Ok(()), Err)
+    }
+
+    async fn hash(&mut self, endpoints: &[NamedEndpoint], revision: i64) -> Result<(), V3CommandError> {
+        let ask = |url| self.client.hash_kv(url, HashKvRequest { revision });
+        let asked = join_all(endpoints.iter().map(|(_, url)| ask(url))).await;
+        let (mut answers, mut failed) = (Vec::new(), None);
+        for ((endpoint, _), answer) in endpoints.iter().zip(asked) {
+            match answer {
+                Ok(hash) => answers.push(EndpointHash { endpoint: endpoint.clone(), hash }),
+                Err(error) => {
+                    let why = why(&error);
+                    say(format_args!("Failed to get the hash of endpoint {endpoint} ({why})"));
+                    failed = Some(error);
+                }
+            }
+        }
+        self.print(answers.as_slice())?;
+        failed.map_or(Ok(()), |error| Err(error.into()))
+    }
+
+    /// Defragments one member after the other, because each stands still for that time.
+    pub(super) async fn defragment(&mut self, which: AskedMembersArgs) -> Result<(), V3CommandError> {
+        let mut failed = None;
+        for (endpoint, url) in self.endpoints(which).await? {
+            match self.defragment_member(&endpoint, &url).await {
+                Ok(()) => writeln!(self.out, "Finished defragmenting etcd member[{endpoint}]")?,
+                Err(why) => {
+                    say(format_args!("Failed to defragment etcd member[{endpoint}] ({why})"));
+                    failed = Some(V3CommandError::Reported);
+                }
+            }
+            self.out.flush()?;
+        }
+        failed.map_or(Ok(()), Err)
+    }
+
+    /// A large member takes minutes, so only a timeout that the user has given ends the wait.
+    async fn defragment_member(&self, endpoint: &str, url: &str) -> Result<(), String> {
+        let mut work = pin!(self.client.defragment(url));
+        let limit = self.settings.given_timeout;
+        let done = match (timeout(limit.unwrap_or(QUIET), &mut work).await, limit) {
+            (Ok(done), _) => done,
+            (Err(_), Some(limit)) => {
+                return Err(format!("no answer within {limit:?}; it may still be working"));
+            }
+            (Err(_), None) => {
+                say(format_args!(
+                    "Still waiting for etcd member[{endpoint}]. `cli health` shows slow disks, and --command-timeout limits the wait"
+                ));
+                work.await
+            }
+        };
+        done.map(drop).map_err(|error| why(&error))
+    }
+
+    /// Lists the alarms, or disarms all of them and prints which there were.
+    pub(super) async fn alarm(&mut self, command: AlarmCommand) -> Result<(), V3CommandError> {
+        let answer = self.ask_for_alarms(AlarmAction::Get, AlarmMember::default()).await?;
+        let AlarmCommand::Disarm = command else { return self.print(&answer) };
+        let mut disarmed = AlarmResponse::default();
+        for alarm in answer.alarms {
+            let answer = self.ask_for_alarms(AlarmAction::Deactivate, alarm).await?;
+            disarmed.alarms.extend(answer.alarms);
+        }
+        self.print(&disarmed)
+    }
+
+    /// Asks the first endpoint that can answer.
+    async fn ask_for_alarms(
+        &self,
+        action: AlarmAction,
+        alarm: AlarmMember,
+    ) -> Result<AlarmResponse, ClientError> {
+        let request = AlarmRequest { action: action.into(), member_id: alarm.member_id, alarm: alarm.alarm };
+        let mut attempts = Vec::new();
+        for url in &self.settings.client.endpoints {
+            match self.client.alarm(url, request).await {
+                Err(error) if error.is_unavailable() => attempts.push((url.clone(), error.to_string())),
+                answer => return answer,
+            }
+        }
+        Err(ClientError::Unavailable { attempts })
+    }
+}
+
+/// Reads a key through one endpoint, which takes a majority, and then looks for alarms.
+#[expect(clippy::disallowed_methods, reason = "it measures the time of an answer")]
+async fn health(client: &Client, (endpoint, url): &NamedEndpoint) -> EndpointHealth {
+    let start = Instant::now();
+    let error = problem(client, url).await.err().map(|error| error.to_string());
+    EndpointHealth { endpoint: endpoint.clone(), took: start.elapsed(), error }
+}
+
+async fn problem(client: &Client, url: &str) -> anyhow::Result<()> {
+    let only = client.with_endpoints(&[url.to_owned()])?;
+    let request = RangeRequest { key: "health".into(), ..RangeRequest::default() };
+    match only.range(request).await {
+        // Who may not read a key learns this from a majority, too.
+        Err(error) if !error.is_permission_denied() => bail!(why(&error)),
+        _ => {}
+    }
+    let answer = client.alarm(url, AlarmRequest::default()).await;
+    let alarms = answer.map_err(|_| anyhow!("Unable to fetch the alarm list"))?.alarms;
+    let names: Vec<_> = alarms.iter().map(|alarm| alarm.alarm().as_str_name()).collect();
+    ensure!(names.is_empty(), "Active Alarm(s): {}", names.join(" "));
+    Ok(())
+}
+
+/// An error of one endpoint, without the words for a cluster.
+fn why(error: &ClientError) -> String {
+    match error {
+        ClientError::Unavailable { attempts } if attempts.len() == 1 => attempts[0].1.clone(),
+        other => other.to_string(),
+    }
+}

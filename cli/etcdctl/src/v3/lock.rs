@@ -1,0 +1,180 @@
+//! `lock` and `elect`.
+
+use std::{ffi::OsString, io, os::unix::ffi::OsStringExt as _};
+
+use cli_common::output::say;
+use etcd_proto::{
+    etcdserverpb::{RangeRequest, RangeResponse, WatchCreateRequest, range_request::SortOrder},
+    mvccpb::event::EventType,
+};
+use store_client::v3::end_of_prefix;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+use super::{
+    OutageNotice, V3Session,
+    args::{ElectArgs, LockArgs},
+    error::V3CommandError,
+    queue::{self, QueueEntry},
+    watch,
+};
+
+/// For how long a leader stays that cannot renew its lease, in seconds.
+const ELECTION_TTL_S: i64 = 60;
+
+impl V3Session<'_> {
+    /// Holds a lock while a command runs, or until interrupted.
+    pub(super) async fn lock(&mut self, args: LockArgs) -> Result<(), V3CommandError> {
+        let missing = "lock takes a lock name argument and an optional command to execute";
+        let name = args.name.ok_or_else(|| V3CommandError::Arguments(missing.to_owned()))?;
+        let mut signals = StopSignals::new()?;
+        let entry = QueueEntry::with_lease(&self.client, &name.clone().into_vec(), args.ttl).await?;
+        let done = self.hold(&entry, &name, &args.command, &mut signals).await;
+        let left = entry.leave().await;
+        done.and(left.map_err(V3CommandError::from))
+    }
+
+    async fn hold(
+        &mut self,
+        entry: &QueueEntry,
+        name: &OsString,
+        command: &[OsString],
+        signals: &mut StopSignals,
+    ) -> Result<(), V3CommandError> {
+        let revision = first(entry, Vec::new(), name, signals).await?;
+        if command.is_empty() {
+            return self.stay(entry, signals).await;
+        }
+        let key = String::from_utf8_lossy(&entry.key()).into_owned();
+        let variables = [("ETCD_LOCK_KEY", key), ("ETCD_LOCK_REV", revision.to_string())];
+        let (mut running, mut expired) =
+            (std::pin::pin!(watch::run(command, &variables)), std::pin::pin!(entry.until_lost()));
+        let mut is_held = true;
+        let status = loop {
+            tokio::select! {
+                status = &mut running => break status?,
+                // Nobody knows better than the command whether it can be stopped half-way.
+                error = &mut expired, if is_held => {
+                    say(format_args!("the lock is lost, but the command still runs: {error}"));
+                    is_held = false;
+                }
+                // The terminal sends the signal to the command too; the lock is held until that has ended.
+                () = signals.next() => {}
+            }
+        };
+        if status.success() { Ok(()) } else { Err(V3CommandError::Command { status }) }
+    }
+
+    /// Prints the key that this program holds, and keeps it until interrupted.
+    async fn stay(&mut self, entry: &QueueEntry, signals: &mut StopSignals) -> Result<(), V3CommandError> {
+        let own = RangeRequest { key: entry.key().into(), ..RangeRequest::default() };
+        let answer = self.client.range(own).await?;
+        self.print(&answer)?;
+        tokio::select! {
+            error = entry.until_lost() => Err(error),
+            () = signals.next() => Ok(()),
+        }
+    }
+
+    /// Leads until interrupted, as soon as nobody else does; or prints the leaders.
+    pub(super) async fn elect(&mut self, args: ElectArgs) -> Result<(), V3CommandError> {
+        let wrong = |text: &str| Err(V3CommandError::Arguments(text.to_owned()));
+        let Some(name) = args.name else {
+            return wrong("elect takes one election name argument and an optional proposal argument");
+        };
+        let mut signals = StopSignals::new()?;
+        let proposal = match (args.proposal, args.listen) {
+            (None, false) => return wrong("no proposal argument but -l not set"),
+            (Some(_), true) => return wrong("proposal given but -l is set"),
+            (Some(proposal), false) => proposal,
+            (None, true) => {
+                let name = name.into_vec();
+                return tokio::select! {
+                    done = self.observe(&name) => done,
+                    () = signals.next() => Ok(()),
+                };
+            }
+        };
+        let entry = QueueEntry::with_lease(&self.client, &name.clone().into_vec(), ELECTION_TTL_S).await?;
+        let done = match first(&entry, proposal.into_vec(), &name, &mut signals).await {
+            Ok(_) => self.stay(&entry, &mut signals).await,
+            Err(error) => Err(error),
+        };
+        let left = entry.leave().await;
+        done.and(left.map_err(V3CommandError::from))
+    }
+
+    /// Prints each leader, and each change of what it proposes.
+    async fn observe(&mut self, name: &[u8]) -> Result<(), V3CommandError> {
+        let prefix = queue::prefix(name);
+        let mut outage = OutageNotice::default();
+        loop {
+            let answer = self.client.range(queue::last(&prefix, SortOrder::Ascend)).await?;
+            let header = answer.header;
+            let leader = answer.kvs.into_iter().next();
+            let mut request = WatchCreateRequest {
+                key: prefix.clone().into(),
+                range_end: end_of_prefix(&prefix).into(),
+                start_revision: header.map_or(0, |header| header.revision) + 1,
+                ..WatchCreateRequest::default()
+            };
+            let is_led = leader.is_some();
+            if let Some(kv) = leader {
+                (request.key, request.range_end) = (kv.key.clone(), Vec::new().into());
+                self.print(&RangeResponse { header, kvs: vec![kv], ..RangeResponse::default() })?;
+            }
+            let mut changes = self.client.watch(request);
+            // Until the leader has gone, or the first one has come.
+            'term: loop {
+                let answer = match watch::next(&mut changes, &mut outage).await {
+                    Err(error) if error.is_compacted() => break,
+                    answer => answer?,
+                };
+                for event in answer.events {
+                    if !is_led || event.r#type() == EventType::Delete {
+                        break 'term;
+                    }
+                    let kvs = event.kv.into_iter().collect();
+                    self.print(&RangeResponse { header: answer.header, kvs, ..RangeResponse::default() })?;
+                }
+            }
+        }
+    }
+}
+
+/// Waits until the entry is the first in its queue, and returns the revision then.
+async fn first(
+    entry: &QueueEntry,
+    value: Vec<u8>,
+    name: &OsString,
+    signals: &mut StopSignals,
+) -> Result<i64, V3CommandError> {
+    tokio::select! {
+        revision = entry.wait(value) => Ok(revision?),
+        error = entry.until_lost() => Err(error),
+        () = signals.next() => {
+            Err(V3CommandError::Interrupted(format!("while another holds {}", name.to_string_lossy())))
+        },
+    }
+}
+
+/// What asks this program to end.
+pub(super) struct StopSignals {
+    interrupt: Signal,
+    terminate: Signal,
+}
+
+impl StopSignals {
+    /// From here on, the signals do not end the program.
+    pub(super) fn new() -> io::Result<Self> {
+        let (interrupt, terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+        Ok(Self { interrupt, terminate })
+    }
+
+    /// Waits for the next one.
+    pub(super) async fn next(&mut self) {
+        tokio::select! {
+            _ = self.interrupt.recv() => {}
+            _ = self.terminate.recv() => {}
+        }
+    }
+}

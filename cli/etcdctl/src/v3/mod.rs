@@ -1,0 +1,252 @@
+//! etcdctl 3: `cli kv|lease|lock|elect|alarm|defrag|endpoint|user|role|auth|check|compact`, and all commands of a link called
+//! `etcdctl` where `ETCDCTL_API` is 3. Names, flags, output and exit codes are those of etcdctl 3.4 and 3.5.
+//!
+//! | module | does |
+//! |---|---|
+//! | [`args`], [`member_args`], [`user_args`], [`range_args`], [`options`], [`refused`] | the command line |
+//! | [`requests`], [`txn`], [`quoted`] | from arguments to requests, without a store |
+//! | [`print`] | the formats of the answers |
+//! | [`kv`], [`watch`], [`lease`], [`lock`], [`members`], [`users`], [`cluster`], [`check`] | carry out the commands |
+//! | [`replace`] | whether and how a dead member can be replaced |
+//! | [`queue`] | etcd's recipe for locks and elections |
+
+mod args;
+mod check;
+mod cluster;
+mod error;
+mod kv;
+mod lease;
+mod lock;
+mod member_args;
+mod members;
+mod options;
+mod print;
+mod queue;
+mod quoted;
+mod range_args;
+mod refused;
+mod replace;
+mod requests;
+mod txn;
+mod user_args;
+mod users;
+mod watch;
+
+use std::{
+    ffi::{OsStr, OsString},
+    io::{self, BufWriter, Write},
+    process::ExitCode,
+};
+
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+use cli_common::{
+    backup::backup_file,
+    command_line::parse,
+    connect::{self, StoreArgs},
+    exit::Exit,
+    output::say,
+    store_binary,
+};
+use store_client::{ClientError, v3::Client};
+
+use args::{CheckCommand, EtcdctlCommand, EtcdutlCommand, KvCommand, SnapshotCommand};
+pub use args::{CliCommand, Etcdctl, Etcdutl};
+use error::V3CommandError;
+pub(crate) use member_args::MemberCommand;
+use options::{ClientOptions, ClientSettings};
+use print::{PrintAnswer, SnapshotStatus, Style};
+use refused::instead_of_etcdutl;
+pub use txn::TxnLine;
+pub(crate) use users::ask_password;
+
+/// Runs etcdctl's own command line: the program's name, then options and a command in any order.
+pub fn etcdctl(words: &[OsString]) -> ExitCode {
+    match parse::<Etcdctl>(words) {
+        Ok(line) => run(line.command, &line.options),
+        Err(error) => usage(&error),
+    }
+}
+
+/// Runs the command line of etcdutl. Of its commands only those for snapshots make sense for Weft.
+pub fn etcdutl(words: &[OsString]) -> ExitCode {
+    match parse::<Etcdutl>(words) {
+        Ok(Etcdutl { command: EtcdutlCommand::Snapshot(command), options }) => {
+            run(EtcdctlCommand::Snapshot(command), &options)
+        }
+        Ok(Etcdutl { command: EtcdutlCommand::Version, options }) => run(EtcdctlCommand::Version, &options),
+        Ok(Etcdutl { command: EtcdutlCommand::Other(words), .. }) => {
+            let name = words.first().map(|name| name.to_string_lossy()).unwrap_or_default();
+            say(format_args!("Error: etcdutl {name} is not supported: {}", instead_of_etcdutl(&name)));
+            ExitCode::FAILURE
+        }
+        Err(error) => usage(&error),
+    }
+}
+
+pub fn run_cli(command: CliCommand) -> ExitCode {
+    let (command, options) = command.into_parts();
+    run(command, &options)
+}
+
+/// Runs a command of `member` with the options that the other commands for the store have.
+pub fn run_member(command: MemberCommand, store: &StoreArgs) -> ExitCode {
+    run(EtcdctlCommand::Member(command), &store.into())
+}
+
+/// Whether a `member` command line has etcdctl 3's option for the output format, and so is meant for etcdctl 3.
+pub fn names_format(words: &[OsString]) -> bool {
+    let mut words = words.iter().filter_map(|word| word.to_str());
+    words.any(|word| word.starts_with("-w") || word.starts_with("--write-out"))
+}
+
+/// Whether etcdctl 3 understands a command line.
+pub fn understands(words: &[OsString]) -> bool {
+    parse::<Etcdctl>(words).is_ok()
+}
+
+/// The exit code for a usage error. etcdctl has a code of its own for surplus arguments, and the general one for everything else.
+pub fn usage_exit(error: &clap::Error) -> ExitCode {
+    let is_word =
+        |value: &ContextValue| matches!(value, ContextValue::String(word) if !word.starts_with('-'));
+    match error.kind() {
+        _ if !error.use_stderr() => Exit::Success.into(),
+        ErrorKind::UnknownArgument if error.get(ContextKind::InvalidArg).is_some_and(is_word) => {
+            ExitCode::from(error::BAD_ARGUMENTS)
+        }
+        _ => Exit::Failure.into(),
+    }
+}
+
+/// Prints help, or what is wrong with a command line of etcdctl.
+fn usage(error: &clap::Error) -> ExitCode {
+    let _ = error.print();
+    usage_exit(error)
+}
+
+/// Runs a command to its end, says on standard error what is wrong, and gives the exit code.
+fn run(command: EtcdctlCommand, options: &ClientOptions) -> ExitCode {
+    let mut out = cli_common::output::key_output(BufWriter::new(io::stdout()));
+    let done = cli_common::runtime::with_runtime(options.is_debug(), execute(command, options, &mut *out));
+    let done = done.unwrap_or_else(|error| Err(error.into()));
+    match done.and_then(|()| Ok(out.flush()?)) {
+        Ok(()) => Exit::Success.into(),
+        Err(V3CommandError::Io(error)) if error.kind() == io::ErrorKind::BrokenPipe => Exit::Success.into(),
+        Err(error) => {
+            let _ = out.flush();
+            if !matches!(error, V3CommandError::Reported) {
+                let text = error.to_string();
+                say(format_args!("Error: {text}{}", connect::cure(&text)));
+            }
+            ExitCode::from(error.code())
+        }
+    }
+}
+
+/// Tells the user that the store cannot be reached: once for each outage.
+#[derive(Debug, Default)]
+struct OutageNotice {
+    is_told: bool,
+}
+
+impl OutageNotice {
+    fn tell(&mut self, error: &ClientError) {
+        if !std::mem::replace(&mut self.is_told, true) {
+            say(format_args!("{error}; trying again"));
+        }
+    }
+
+    fn clear(&mut self) {
+        self.is_told = false;
+    }
+}
+
+async fn execute(
+    command: EtcdctlCommand,
+    options: &ClientOptions,
+    out: &mut (dyn Write + Send),
+) -> Result<(), V3CommandError> {
+    let refused =
+        |(name, instead)| Err(V3CommandError::Unsupported(format!("{name} is not supported: {instead}")));
+    match &command {
+        EtcdctlCommand::Refused(command) => return refused(command.instead()),
+        EtcdctlCommand::Version => {
+            let version = env!("CARGO_PKG_VERSION");
+            return Ok(writeln!(out, "etcdctl version: {version} (Weft's cli)\nAPI version: 3.5")?);
+        }
+        EtcdctlCommand::Snapshot(SnapshotCommand::Restore { words }) => {
+            return become_store("restore", words);
+        }
+        _ => {}
+    }
+    let is_offline = matches!(&command, EtcdctlCommand::Snapshot(SnapshotCommand::Status { .. }));
+    let has_files = options.cacert.is_some() && options.cert.is_some();
+    let env = cli_common::connect::own_cluster::environment(&options.endpoints, has_files || is_offline);
+    let mut options = options.clone();
+    if !is_offline && options.lacks_password(&env) {
+        options.password = connect::ask_password(connect::PASSWORD)?;
+    }
+    let settings = options.settings(&env)?;
+    if let EtcdctlCommand::Snapshot(SnapshotCommand::Status { file }) = &command {
+        return snapshot_status(file, settings.style, out);
+    }
+    let client = Client::new(settings.client.clone()).map_err(|error| options::flag_at_fault(&error))?;
+    let mut session = V3Session { client, settings, out };
+    match command {
+        EtcdctlCommand::Kv(KvCommand::Get(args)) => session.get(args).await,
+        EtcdctlCommand::Kv(KvCommand::Put(args)) => session.put(args).await,
+        EtcdctlCommand::Kv(KvCommand::Del(args)) => session.del(args).await,
+        EtcdctlCommand::Kv(KvCommand::Txn(args)) => session.txn(&args).await,
+        EtcdctlCommand::Kv(KvCommand::Compact(args)) => session.compact(&args).await,
+        EtcdctlCommand::Kv(KvCommand::Watch(args)) => session.watch(args).await,
+        EtcdctlCommand::Lease(command) => session.lease(command).await,
+        EtcdctlCommand::Lock(args) => session.lock(args).await,
+        EtcdctlCommand::Elect(args) => session.elect(args).await,
+        EtcdctlCommand::Alarm(command) => session.alarm(command).await,
+        EtcdctlCommand::Defrag(args) => session.defragment(args).await,
+        EtcdctlCommand::Endpoint(args) => session.endpoint(args).await,
+        EtcdctlCommand::Check(CheckCommand::Perf(args)) => session.check_performance(args).await,
+        EtcdctlCommand::Member(command) => session.member(command).await,
+        EtcdctlCommand::User(command) => session.user(command).await,
+        EtcdctlCommand::Role(command) => session.role(command).await,
+        EtcdctlCommand::Auth(command) => session.auth(command).await,
+        EtcdctlCommand::MoveLeader(args) => session.move_leader(&args).await,
+        EtcdctlCommand::Snapshot(SnapshotCommand::Save { file }) => {
+            let saved = backup_file::save(&file, &session.client, session.client.v2()).await;
+            saved.map_err(|error| V3CommandError::Snapshot(format!("{error:#}")))?;
+            Ok(writeln!(session.out, "Snapshot saved at {}", file.display())?)
+        }
+        EtcdctlCommand::Snapshot(_) | EtcdctlCommand::Refused(_) | EtcdctlCommand::Version => Ok(()),
+    }
+}
+
+/// Prints a snapshot's status, which the program `store` reads from the file.
+fn snapshot_status(file: &OsStr, style: Style, out: &mut dyn Write) -> Result<(), V3CommandError> {
+    let words: [OsString; 3] = ["status".into(), file.to_owned(), "--output=json".into()];
+    let told =
+        store_binary::ask_store(&words).map_err(|error| V3CommandError::Snapshot(format!("{error:#}")))?;
+    let status: SnapshotStatus = serde_json::from_slice(&told.ok_or(V3CommandError::Reported)?).map_err(|error| {
+        V3CommandError::Snapshot(format!("cannot read the answer of the program `store`: {error}; install `store` and `cli` of the same release"))
+    })?;
+    print::print(out, &status, style)
+}
+
+fn become_store(command: &str, words: &[OsString]) -> Result<(), V3CommandError> {
+    let words: Vec<OsString> = [command.into()].into_iter().chain(words.iter().cloned()).collect();
+    match store_binary::become_store(&words)
+        .map_err(|error| V3CommandError::Snapshot(format!("{error:#}")))? {}
+}
+
+/// The state of one command. Each command is a method, defined in its group's module.
+struct V3Session<'a> {
+    client: Client,
+    settings: ClientSettings,
+    out: &'a mut (dyn Write + Send),
+}
+
+impl V3Session<'_> {
+    /// Prints an answer at once, also if it is not the last one.
+    fn print(&mut self, answer: &(impl PrintAnswer + ?Sized)) -> Result<(), V3CommandError> {
+        print::print(self.out, answer, self.settings.style)?;
+        Ok(self.out.flush()?)
+    }
+}

@@ -1,0 +1,280 @@
+//! The options of the v3 commands: etcdctl's global flags with their variables.
+
+use std::time::Duration;
+
+use clap::Args;
+use cli_common::{
+    connect::{
+        DEFAULT_ANSWER_TIMEOUT, DEFAULT_DIAL_TIMEOUT, StoreArgs,
+        login::{Api, GivenLogin},
+    },
+    output,
+};
+use store_client::{ClientError, Config, TlsFiles};
+use weft_common::{duration, flags::parse_bool};
+
+use super::{
+    error::V3CommandError,
+    print::{AnswerFormat, Style},
+};
+
+/// The endpoint if neither an option nor a variable names one.
+const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
+
+/// How to reach the store and how to print its answers. A flag takes precedence over a `WEFT_` variable, and that over
+/// etcdctl's `ETCDCTL_` variable.
+#[derive(Debug, Clone, Default, Args)]
+#[command(next_help_heading = "Store options")]
+#[expect(clippy::doc_markdown, reason = "these are help texts, and backticks would be shown")]
+pub(crate) struct ClientOptions {
+    /// Client URLs of the store, separated by commas [env: WEFT_ENDPOINTS, ETCDCTL_ENDPOINTS] [default:
+    /// http://127.0.0.1:2379]
+    #[arg(long, global = true, value_name = "URLS", value_delimiter = ',')]
+    pub(super) endpoints: Vec<String>,
+    /// File with the CA that signed the store's certificates [env: WEFT_CA_FILE, ETCDCTL_CACERT] [default: the
+    /// system's]
+    #[arg(long, alias = "ca-file", global = true, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
+    pub(super) cacert: Option<String>,
+    /// File with this client's certificate [env: WEFT_CERT_FILE, ETCDCTL_CERT]
+    #[arg(long, alias = "cert-file", global = true, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
+    pub(super) cert: Option<String>,
+    /// File with the private key of that certificate [env: WEFT_KEY_FILE, ETCDCTL_KEY]
+    #[arg(long = "key", alias = "key-file", global = true, value_name = "FILE")]
+    #[arg(value_hint = clap::ValueHint::FilePath)]
+    pub(super) key_file: Option<String>,
+    /// User name, or user name and password [env: WEFT_USERNAME, ETCDCTL_USER]
+    #[arg(long, alias = "username", short_alias = 'u', global = true, value_name = "NAME[:PASSWORD]")]
+    pub(super) user: Option<String>,
+    /// Password, if --user has none [env: WEFT_PASSWORD, ETCDCTL_PASSWORD]
+    #[arg(long, global = true, value_name = "PASSWORD")]
+    pub(super) password: Option<String>,
+    /// How long to wait for a connection, such as 2s or 500ms [env: ETCDCTL_DIAL_TIMEOUT] [default: 2s]
+    #[arg(long, alias = "timeout", global = true, value_name = "DURATION")]
+    pub(super) dial_timeout: Option<String>,
+    /// How long to wait for the store's answer, except for commands that wait for a change [env: ETCDCTL_COMMAND_TIMEOUT]
+    /// [default: 10s]
+    #[arg(long, alias = "total-timeout", global = true, value_name = "DURATION")]
+    pub(super) command_timeout: Option<String>,
+    /// Output format: simple, fields, json, table or protobuf [env: ETCDCTL_WRITE_OUT] [default: simple]
+    #[arg(long, short = 'w', alias = "output", short_alias = 'o', global = true, value_name = "FORMAT")]
+    pub(super) write_out: Option<String>,
+    /// Print keys and values in hexadecimal, with -w simple [env: ETCDCTL_HEX]
+    #[arg(long, global = true)]
+    pub(super) hex: bool,
+    /// Show on stderr which endpoints fail, and why [env: ETCDCTL_DEBUG]
+    #[arg(long, global = true)]
+    debug: bool,
+    #[command(flatten)]
+    rare: RareOptions,
+}
+
+/// Options of etcdctl that are seldom used. Those that would have no effect here are refused if the user could miss it.
+#[derive(Debug, Clone, Default, Args)]
+struct RareOptions {
+    #[arg(long, global = true, hide = true, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    insecure_transport: Option<String>,
+    #[arg(long, global = true, hide = true)]
+    insecure_skip_tls_verify: bool,
+    #[arg(long, global = true, hide = true)]
+    insecure_discovery: bool,
+    #[arg(long, short = 'd', global = true, hide = true)]
+    discovery_srv: Option<String>,
+    #[arg(long, global = true, hide = true)]
+    discovery_srv_name: Option<String>,
+    #[arg(long, global = true, hide = true)]
+    keepalive_time: Option<String>,
+    #[arg(long, global = true, hide = true)]
+    keepalive_timeout: Option<String>,
+}
+
+/// The result of options, variables and defaults.
+pub(super) struct ClientSettings {
+    /// For the client. Each endpoint has a scheme.
+    pub(super) client: Config,
+    /// The endpoints as they were given, for messages.
+    pub(super) endpoints: Vec<String>,
+    /// `--command-timeout` if it is given, for what may take much longer than the default.
+    pub(super) given_timeout: Option<Duration>,
+    /// How to print answers.
+    pub(super) style: Style,
+}
+
+impl From<&StoreArgs> for ClientOptions {
+    /// The same options as other commands have them.
+    fn from(store: &StoreArgs) -> Self {
+        let text = |span: Duration| format!("{}ms", span.as_millis().max(1));
+        let format = match store.output {
+            output::OutputFormat::Simple => None,
+            output::OutputFormat::Extended => Some("extended"),
+            output::OutputFormat::Json => Some("json"),
+        };
+        Self {
+            endpoints: store.endpoints.clone(),
+            cacert: store.ca_file.clone(),
+            cert: store.cert_file.clone(),
+            key_file: store.key_file.clone(),
+            user: store.username.clone(),
+            dial_timeout: store.timeout.map(text),
+            command_timeout: store.total_timeout.map(text),
+            write_out: format.map(str::to_owned),
+            debug: store.debug,
+            ..Self::default()
+        }
+    }
+}
+
+impl ClientOptions {
+    /// Whether the client's log is wanted.
+    pub(super) fn is_debug(&self) -> bool {
+        self.debug || is_on(std::env::var("ETCDCTL_DEBUG").ok())
+    }
+
+    /// Whether a user is named without a password.
+    pub(super) fn lacks_password(&self, env: &dyn Fn(&str) -> Option<String>) -> bool {
+        matches!(self.login(env), GivenLogin::WithoutPassword(_))
+    }
+
+    fn login(&self, env: &dyn Fn(&str) -> Option<String>) -> GivenLogin {
+        GivenLogin::new(self.user.as_ref(), self.password.as_ref(), Api::V3, env)
+    }
+
+    /// Combines flags, environment and defaults, in this order. Pure: the environment is passed in.
+    ///
+    /// # Errors
+    /// Names the flag or variable that cannot be used.
+    pub(super) fn settings(
+        &self,
+        env: &dyn Fn(&str) -> Option<String>,
+    ) -> Result<ClientSettings, V3CommandError> {
+        let var = |names: &[&str]| names.iter().find_map(|name| env(name).filter(|value| !value.is_empty()));
+        let given = |flag: &Option<String>, names: &[&str]| flag.clone().or_else(|| var(names));
+        self.refuse_unsupported(&var)?;
+
+        let cacert = given(&self.cacert, &["WEFT_CA_FILE", "ETCDCTL_CACERT", "ETCDCTL_CA_FILE"]);
+        let cert = given(&self.cert, &["WEFT_CERT_FILE", "ETCDCTL_CERT", "ETCDCTL_CERT_FILE"]);
+        let key = given(&self.key_file, &["WEFT_KEY_FILE", "ETCDCTL_KEY", "ETCDCTL_KEY_FILE"]);
+        let insecure = given(&self.rare.insecure_transport, &["ETCDCTL_INSECURE_TRANSPORT"]);
+        let is_tls = cacert.is_some()
+            || cert.is_some()
+            || key.is_some()
+            || insecure.is_some_and(|text| parse_bool(&text) == Some(false));
+
+        let mut endpoints = self.endpoints.clone();
+        if endpoints.is_empty() {
+            let list = var(&["WEFT_ENDPOINTS", "ETCDCTL_ENDPOINTS"]);
+            endpoints = list.as_deref().unwrap_or(DEFAULT_ENDPOINT).split(',').map(str::to_owned).collect();
+        }
+        let endpoints: Vec<String> =
+            endpoints.iter().map(|url| url.trim().to_owned()).filter(|url| !url.is_empty()).collect();
+
+        let (username, password) = match self.login(env) {
+            GivenLogin::Nobody => (None, None),
+            GivenLogin::Known(name, password) => (Some(name), Some(password)),
+            GivenLogin::WithoutPassword(name) => {
+                return Err(V3CommandError::ClientSettings(format!(
+                    "--user {name}: no password: write {name}:PASSWORD, or give it with --password or ETCDCTL_PASSWORD"
+                )));
+            }
+        };
+
+        let limit = |flag: &Option<String>, name: &str| {
+            given(flag, &[&variable(name)]).map(|text| positive_duration(name, &text)).transpose()
+        };
+        let given_timeout = limit(&self.command_timeout, "command-timeout")?;
+        let format = given(&self.write_out, &["ETCDCTL_WRITE_OUT"]).unwrap_or_else(|| "simple".to_owned());
+        let format = AnswerFormat::parse(&format).ok_or_else(|| {
+            let known = "simple, fields, json, table or protobuf";
+            V3CommandError::Unsupported(format!("unsupported output format {format:?}: use {known}"))
+        })?;
+        Ok(ClientSettings {
+            client: Config {
+                endpoints: endpoints.iter().map(|url| with_scheme(url, is_tls)).collect(),
+                tls: TlsFiles {
+                    ca: cacert.map(Into::into),
+                    cert: cert.map(Into::into),
+                    key: key.map(Into::into),
+                },
+                username,
+                password,
+                dial_timeout: limit(&self.dial_timeout, "dial-timeout")?.unwrap_or(DEFAULT_DIAL_TIMEOUT),
+                request_timeout: Some(given_timeout.unwrap_or(DEFAULT_ANSWER_TIMEOUT)),
+            },
+            endpoints,
+            given_timeout,
+            style: Style { format, hex: self.hex || is_on(var(&["ETCDCTL_HEX"])), value_only: false },
+        })
+    }
+
+    /// Refuses options that would not do what the user expects. Others are accepted and ignored: the client chooses keepalive times
+    /// itself, and endpoints without TLS are always allowed.
+    fn refuse_unsupported(&self, var: &dyn Fn(&[&str]) -> Option<String>) -> Result<(), V3CommandError> {
+        let rare = &self.rare;
+        let no_discovery = "name the endpoints in --endpoints";
+        let refused = [
+            (
+                rare.discovery_srv.is_some() || var(&["ETCDCTL_DISCOVERY_SRV"]).is_some(),
+                "discovery-srv",
+                no_discovery,
+            ),
+            (rare.discovery_srv_name.is_some(), "discovery-srv-name", no_discovery),
+            (
+                rare.insecure_skip_tls_verify || is_on(var(&["ETCDCTL_INSECURE_SKIP_TLS_VERIFY"])),
+                "insecure-skip-tls-verify",
+                "name the CA of the servers with --cacert; `cli pki inspect` shows certificates",
+            ),
+        ];
+        match refused.iter().find(|(is_given, ..)| *is_given) {
+            Some((_, name, instead)) => Err(V3CommandError::Unsupported(format!(
+                "--{name} ({}) is not supported: {instead}",
+                variable(name)
+            ))),
+            None => Ok(()),
+        }
+    }
+}
+
+/// The error for a configuration that the client does not take, with the flag at fault.
+pub(super) fn flag_at_fault(error: &ClientError) -> V3CommandError {
+    let flag = match error {
+        ClientError::Config { field: "tls.ca", .. } => "--cacert",
+        ClientError::Config { field: "tls.cert", .. } => "--cert",
+        ClientError::Config { field: "tls.key", .. } => "--key",
+        ClientError::Config { field: "username", .. } => "--user",
+        _ => "--endpoints",
+    };
+    V3CommandError::ClientSettings(format!("{flag}: {error}"))
+}
+
+/// Whether a variable turns a switch on.
+fn is_on(variable: Option<String>) -> bool {
+    variable.is_some_and(|text| parse_bool(&text) == Some(true))
+}
+
+/// The variable that stands in for a flag.
+fn variable(flag: &str) -> String {
+    format!("ETCDCTL_{}", flag.to_uppercase().replace('-', "_"))
+}
+
+/// An endpoint as a URL. etcdctl takes `host:port` too, and then uses TLS if a certificate or a CA is given. It does the same with
+/// `unix://`.
+fn with_scheme(endpoint: &str, is_tls: bool) -> String {
+    if let Some(path) = weft_common::url::socket_path(endpoint) {
+        return if is_tls { format!("unixs://{path}") } else { endpoint.to_owned() };
+    }
+    let scheme = if is_tls { "https" } else { "http" };
+    if endpoint.contains("://") { endpoint.to_owned() } else { format!("{scheme}://{endpoint}") }
+}
+
+/// A limit. With zero every request would time out.
+fn positive_duration(flag: &str, text: &str) -> Result<Duration, V3CommandError> {
+    let wrong = |why: String| V3CommandError::Value(format!("--{flag} ({}): {why}", variable(flag)));
+    match duration::parse(text) {
+        Ok(Duration::ZERO) => Err(wrong("must be longer than zero".to_owned())),
+        Ok(span) => Ok(span),
+        Err(error) => Err(wrong(error.to_string())),
+    }
+}
+
+#[cfg(test)]
+#[path = "options_tests.rs"]
+mod tests;

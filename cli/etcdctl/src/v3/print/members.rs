@@ -1,0 +1,178 @@
+//! Answers about members.
+
+use std::io::{self, Write};
+
+use etcd_proto::etcdserverpb::{
+    Member, MemberAddResponse, MemberListResponse, MemberRemoveResponse, ResponseHeader,
+};
+use prost::Message as _;
+
+use super::{PrintAnswer, Style, header_fields, json::JsonObject, rows, table::Table};
+use crate::v3::quoted::quote;
+
+impl PrintAnswer for MemberListResponse {
+    fn simple(&self, out: &mut dyn Write, _: Style) -> io::Result<()> {
+        rows(out, &self.members.iter().map(cells).collect::<Vec<_>>())
+    }
+
+    fn fields(&self, out: &mut dyn Write) -> io::Result<()> {
+        fields(out, self.header.as_ref(), &self.members)
+    }
+
+    fn json(&self, text: &mut String) {
+        JsonObject::write(text, |object| {
+            object.header(self.header.as_ref());
+            object.list("members", &self.members, member_json);
+        });
+    }
+
+    fn table(&self) -> Option<Table> {
+        Some(table(&self.members))
+    }
+
+    fn protobuf(&self) -> Option<Vec<u8>> {
+        Some(self.encode_to_vec())
+    }
+}
+
+/// One member was added, removed, changed or promoted.
+#[derive(Debug)]
+pub(in crate::v3) struct PrintedMemberChange {
+    /// Such as `removed from`.
+    what: &'static str,
+    id: u64,
+    header: Option<ResponseHeader>,
+    /// Those that there are now.
+    members: Vec<Member>,
+    /// The one that was added.
+    pub(in crate::v3) added: Option<Member>,
+    /// The variables that it is to be started with.
+    pub(in crate::v3) settings: Vec<(&'static str, String)>,
+}
+
+impl PrintedMemberChange {
+    /// A change without new member.
+    pub(in crate::v3) fn new(
+        what: &'static str,
+        id: u64,
+        header: Option<ResponseHeader>,
+        members: Vec<Member>,
+    ) -> Self {
+        Self { what, id, header, members, added: None, settings: Vec::new() }
+    }
+}
+
+impl PrintAnswer for PrintedMemberChange {
+    fn simple(&self, out: &mut dyn Write, _: Style) -> io::Result<()> {
+        let cluster = self.header.map_or(0, |header| header.cluster_id);
+        writeln!(out, "Member {:>16x} {} cluster {cluster:>16x}", self.id, self.what)?;
+        if !self.settings.is_empty() {
+            writeln!(out)?;
+        }
+        print_settings(out, &self.settings)
+    }
+
+    fn fields(&self, out: &mut dyn Write) -> io::Result<()> {
+        fields(out, self.header.as_ref(), &self.members)
+    }
+
+    fn json(&self, text: &mut String) {
+        JsonObject::write(text, |object| {
+            object.header(self.header.as_ref());
+            if let Some(member) = &self.added {
+                member_json(object.name("member"), member);
+            }
+            object.list("members", &self.members, member_json);
+        });
+    }
+
+    fn table(&self) -> Option<Table> {
+        Some(table(&self.members))
+    }
+
+    fn protobuf(&self) -> Option<Vec<u8>> {
+        let (header, members) = (self.header, self.members.clone());
+        Some(match self.added.clone() {
+            Some(member) => MemberAddResponse { header, member: Some(member), members }.encode_to_vec(),
+            // The other answers have the same fields.
+            None => MemberRemoveResponse { header, members }.encode_to_vec(),
+        })
+    }
+}
+
+/// A dead member was replaced.
+#[derive(Debug)]
+pub(in crate::v3) struct Replaced {
+    /// The dead member's id, unless it was removed before.
+    pub(in crate::v3) removed: Option<u64>,
+    /// The new member's id.
+    pub(in crate::v3) added: u64,
+    /// The variables that the new one is to be started with.
+    pub(in crate::v3) settings: Vec<(&'static str, String)>,
+}
+
+impl PrintAnswer for Replaced {
+    fn simple(&self, out: &mut dyn Write, _: Style) -> io::Result<()> {
+        print_settings(out, &self.settings)
+    }
+
+    fn fields(&self, out: &mut dyn Write) -> io::Result<()> {
+        print_settings(out, &self.settings)
+    }
+
+    fn json(&self, text: &mut String) {
+        JsonObject::write(text, |object| {
+            if let Some(removed) = self.removed {
+                object.text("removed", &format!("{removed:x}"));
+            }
+            object.text("added", &format!("{:x}", self.added));
+            object.object("settings", |object| {
+                self.settings.iter().for_each(|(name, value)| object.text(name, value));
+            });
+        });
+    }
+}
+
+/// Variables as an environment file has them.
+fn print_settings(out: &mut dyn Write, settings: &[(&'static str, String)]) -> io::Result<()> {
+    settings.iter().try_for_each(|(name, value)| writeln!(out, "{name}={}", quote(value.as_bytes())))
+}
+
+fn fields(out: &mut dyn Write, header: Option<&ResponseHeader>, members: &[Member]) -> io::Result<()> {
+    header_fields(out, header)?;
+    for member in members {
+        writeln!(out, "\"ID\" : {}\n\"Name\" : {}", member.id, quote(member.name.as_bytes()))?;
+        for (name, urls) in [("PeerURL", &member.peer_ur_ls), ("ClientURL", &member.client_ur_ls)] {
+            urls.iter().try_for_each(|url| writeln!(out, "\"{name}\" : {}", quote(url.as_bytes())))?;
+        }
+        writeln!(out, "\"IsLearner\" : {}\n", member.is_learner)?;
+    }
+    Ok(())
+}
+
+fn member_json(text: &mut String, member: &Member) {
+    let url = |text: &mut String, url: &String| store_client::json::write_string(text, url);
+    JsonObject::write(text, |object| {
+        object.value("ID", member.id);
+        object.text("name", &member.name);
+        object.list("peerURLs", &member.peer_ur_ls, url);
+        object.list("clientURLs", &member.client_ur_ls, url);
+        object.value("isLearner", member.is_learner);
+    });
+}
+
+fn table(members: &[Member]) -> Table {
+    let header = &["ID", "STATUS", "NAME", "PEER ADDRS", "CLIENT ADDRS", "IS LEARNER"];
+    Table { header, rows: members.iter().map(cells).collect() }
+}
+
+fn cells(member: &Member) -> Vec<String> {
+    vec![
+        format!("{:x}", member.id),
+        if member.name.is_empty() { "unstarted" } else { "started" }.to_owned(),
+        member.name.clone(),
+        member.peer_ur_ls.join(","),
+        member.client_ur_ls.join(","),
+        member.is_learner.to_string(),
+    ]
+}

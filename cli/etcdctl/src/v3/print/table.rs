@@ -1,0 +1,71 @@
+//! Tables as etcdctl draws them.
+
+use std::io::{self, Write};
+
+use store_client::printable;
+
+/// A table: as many cells in each row as in the header.
+pub(in crate::v3) struct Table {
+    /// The columns' names, in capitals.
+    pub(super) header: &'static [&'static str],
+    pub(super) rows: Vec<Vec<String>>,
+}
+
+impl Table {
+    /// Draws the table: the header in the middle of each column, the cells at its right.
+    ///
+    /// etcdctl breaks cells of more than 30 characters at a blank. Here a row is always one line.
+    ///
+    /// # Errors
+    /// Those of `out`.
+    pub(super) fn print(&self, out: &mut dyn Write) -> io::Result<()> {
+        let rows: Vec<Vec<_>> =
+            self.rows.iter().map(|row| row.iter().map(|cell| printable(cell)).collect()).collect();
+        let width = |column: usize| {
+            let cells = rows.iter().map(|row| row[column].chars().count());
+            cells.chain([self.header[column].len()]).max().unwrap_or_default()
+        };
+        let widths: Vec<usize> = (0..self.header.len()).map(width).collect();
+        let line = |out: &mut dyn Write| {
+            widths.iter().try_for_each(|width| write!(out, "+{}", "-".repeat(width + 2)))?;
+            writeln!(out, "+")
+        };
+        line(out)?;
+        self.header.iter().zip(&widths).try_for_each(|(name, width)| write!(out, "| {name:^width$} "))?;
+        writeln!(out, "|")?;
+        line(out)?;
+        for row in &rows {
+            row.iter().zip(&widths).try_for_each(|(cell, width)| write!(out, "| {cell:>width$} "))?;
+            writeln!(out, "|")?;
+        }
+        if rows.is_empty() { Ok(()) } else { line(out) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests")]
+    use super::*;
+
+    #[test]
+    fn columns_are_as_wide_as_their_widest_cell() {
+        let row = |cells: [&str; 2]| cells.map(str::to_owned).to_vec();
+        let table = Table {
+            header: &["ID", "NAME"],
+            rows: vec![row(["32215547b370f057", "default"]), row(["1", "é"])],
+        };
+        let mut out = Vec::new();
+        table.print(&mut out).unwrap();
+        assert_eq!(
+            String::from_utf8(out).unwrap(),
+            "\
++------------------+---------+
+|        ID        |  NAME   |
++------------------+---------+
+| 32215547b370f057 | default |
+|                1 |       é |
++------------------+---------+
+"
+        );
+    }
+}

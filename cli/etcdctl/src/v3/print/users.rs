@@ -1,0 +1,207 @@
+//! Answers about users and roles.
+
+use std::io::{self, Write};
+
+use etcd_proto::{
+    authpb::{Permission, permission::Type},
+    etcdserverpb::{
+        AuthEnableResponse, AuthRoleGetResponse, AuthRoleListResponse, AuthUserGetResponse,
+        AuthUserListResponse, ResponseHeader,
+    },
+};
+use prost::Message as _;
+use store_client::{json::write_string, v3::end_of_prefix};
+
+use super::{PrintAnswer, Style, header_fields, json::JsonObject};
+use crate::v3::quoted::quote;
+
+/// A change that was made. Its answer has only a header.
+pub(in crate::v3) struct Changed {
+    text: String,
+    header: Option<ResponseHeader>,
+}
+
+impl Changed {
+    /// What was changed, in words.
+    pub(in crate::v3) fn new(text: String, header: Option<ResponseHeader>) -> Self {
+        Self { text, header }
+    }
+}
+
+impl PrintAnswer for Changed {
+    fn simple(&self, out: &mut dyn Write, _: Style) -> io::Result<()> {
+        writeln!(out, "{}", self.text)
+    }
+
+    fn fields(&self, out: &mut dyn Write) -> io::Result<()> {
+        header_fields(out, self.header.as_ref())
+    }
+
+    fn json(&self, text: &mut String) {
+        JsonObject::write(text, |object| object.header(self.header.as_ref()));
+    }
+
+    fn protobuf(&self) -> Option<Vec<u8>> {
+        // All these answers have the header as their first field.
+        Some(AuthEnableResponse { header: self.header }.encode_to_vec())
+    }
+}
+
+/// The names of all users, or of all roles.
+pub(in crate::v3) struct NameList {
+    header: Option<ResponseHeader>,
+    names: Vec<String>,
+    /// The field's name in JSON.
+    field: &'static str,
+}
+
+impl NameList {
+    pub(in crate::v3) fn users(answer: AuthUserListResponse) -> Self {
+        Self { header: answer.header, names: answer.users, field: "users" }
+    }
+
+    pub(in crate::v3) fn roles(answer: AuthRoleListResponse) -> Self {
+        Self { header: answer.header, names: answer.roles, field: "roles" }
+    }
+}
+
+impl PrintAnswer for NameList {
+    fn simple(&self, out: &mut dyn Write, _: Style) -> io::Result<()> {
+        self.names.iter().try_for_each(|name| writeln!(out, "{name}"))
+    }
+
+    fn fields(&self, out: &mut dyn Write) -> io::Result<()> {
+        header_fields(out, self.header.as_ref())?;
+        name_fields(out, self.field, &self.names)
+    }
+
+    fn json(&self, text: &mut String) {
+        JsonObject::write(text, |object| {
+            object.header(self.header.as_ref());
+            object.list(self.field, &self.names, |text, name| write_string(text, name));
+        });
+    }
+
+    fn protobuf(&self) -> Option<Vec<u8>> {
+        // Both answers have the same fields.
+        Some(AuthUserListResponse { header: self.header, users: self.names.clone() }.encode_to_vec())
+    }
+}
+
+/// A field with several names, such as `"Roles" : "a" "b"`.
+fn name_fields(out: &mut dyn Write, field: &str, names: &[String]) -> io::Result<()> {
+    let (first, rest) = field.split_at(1);
+    write!(out, "\"{}{rest}\" :", first.to_uppercase())?;
+    names.iter().try_for_each(|name| write!(out, " {}", quote(name.as_bytes())))?;
+    writeln!(out)
+}
+
+pub(in crate::v3) struct UserRoles {
+    pub(in crate::v3) name: String,
+    pub(in crate::v3) answer: AuthUserGetResponse,
+}
+
+impl PrintAnswer for UserRoles {
+    fn simple(&self, out: &mut dyn Write, _: Style) -> io::Result<()> {
+        let roles: String = self.answer.roles.iter().flat_map(|role| [" ", role]).collect();
+        writeln!(out, "User: {}\nRoles:{roles}", self.name)
+    }
+
+    fn fields(&self, out: &mut dyn Write) -> io::Result<()> {
+        header_fields(out, self.answer.header.as_ref())?;
+        name_fields(out, "roles", &self.answer.roles)
+    }
+
+    fn json(&self, text: &mut String) {
+        JsonObject::write(text, |object| {
+            object.header(self.answer.header.as_ref());
+            object.list("roles", &self.answer.roles, |text, role| write_string(text, role));
+        });
+    }
+
+    fn protobuf(&self) -> Option<Vec<u8>> {
+        Some(self.answer.encode_to_vec())
+    }
+}
+
+/// What a role permits.
+pub(in crate::v3) struct RolePermissions {
+    pub(in crate::v3) role: String,
+    pub(in crate::v3) answer: AuthRoleGetResponse,
+}
+
+impl PrintAnswer for RolePermissions {
+    fn simple(&self, out: &mut dyn Write, _: Style) -> io::Result<()> {
+        writeln!(out, "Role {}", self.role)?;
+        for (title, other) in [("KV Read:", Type::Write), ("KV Write:", Type::Read)] {
+            writeln!(out, "{title}")?;
+            for permission in self.answer.perm.iter().filter(|one| one.perm_type() != other) {
+                writeln!(out, "\t{}", keys(permission))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn fields(&self, out: &mut dyn Write) -> io::Result<()> {
+        header_fields(out, self.answer.header.as_ref())?;
+        self.answer.perm.iter().try_for_each(|one| {
+            // Two blanks, as etcdctl has them.
+            writeln!(out, "\"PermType\" :  {}", one.perm_type().as_str_name())?;
+            writeln!(out, "\"Key\" : {}\n\"RangeEnd\" : {}", quote(&one.key), quote(&one.range_end))
+        })
+    }
+
+    fn json(&self, text: &mut String) {
+        JsonObject::write(text, |object| {
+            object.header(self.answer.header.as_ref());
+            object.list("perm", &self.answer.perm, |text, one| {
+                JsonObject::write(text, |object| {
+                    object.value("permType", one.perm_type);
+                    object.bytes("key", &one.key);
+                    object.bytes("range_end", &one.range_end);
+                });
+            });
+        });
+    }
+
+    fn protobuf(&self) -> Option<Vec<u8>> {
+        Some(self.answer.encode_to_vec())
+    }
+}
+
+/// The keys of a permission, as etcdctl shows them.
+fn keys(permission: &Permission) -> String {
+    let Permission { key, range_end, .. } = permission;
+    let name = String::from_utf8_lossy(key);
+    if range_end.is_empty() {
+        return name.into_owned();
+    }
+    let is_prefix = end_of_prefix(key) == **range_end;
+    let prefix = if is_prefix { format!(" (prefix {name})") } else { String::new() };
+    range_text(key, range_end) + &prefix
+}
+
+/// A range of keys. Without an end it has no closing bracket, as with etcdctl.
+pub(in crate::v3) fn range_text(key: &[u8], range_end: &[u8]) -> String {
+    let key = String::from_utf8_lossy(key);
+    match range_end {
+        [0] => format!("[{key}, <open ended>"),
+        end => format!("[{key}, {})", String::from_utf8_lossy(end)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_keys_of_a_permission_are_shown_as_etcdctl_does() {
+        let shown = |key: &'static str, end: &'static str| {
+            keys(&Permission { key: key.into(), range_end: end.into(), ..Permission::default() })
+        };
+        assert_eq!(shown("/a", ""), "/a");
+        assert_eq!(shown("/a/", "/a0"), "[/a/, /a0) (prefix /a/)");
+        assert_eq!(shown("a", "c"), "[a, c)");
+        assert_eq!(shown("a", "\0"), "[a, <open ended>");
+    }
+}

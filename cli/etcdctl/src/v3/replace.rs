@@ -1,0 +1,487 @@
+//! `member replace`: removes a dead member, and adds another in its place. [`ReplacePlan`] decides what is to be done.
+//! The dead member is removed first: then no more members are needed for a majority, and etcd adds no member while one is down. After an
+//! interruption the command can be run again: the list of members shows what is left to do.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use cli_common::output::say;
+use etcd_proto::etcdserverpb::{Member, MemberAddRequest, MemberListRequest, MemberRemoveRequest};
+use futures_util::future::join_all;
+use store_client::{ClientError, peer_urls};
+use tokio::time::{Instant, sleep};
+use weft_common::url::{self, HostPort};
+
+use super::{
+    V3Session,
+    error::V3CommandError,
+    member_args::ReplaceArgs,
+    print::{AnswerFormat, Replaced},
+};
+
+/// How long a step is repeated while the members may be electing a leader.
+const STEP_LIMIT: Duration = Duration::from_secs(30);
+const PAUSE: Duration = Duration::from_millis(250);
+
+impl V3Session<'_> {
+    pub(super) async fn replace(&mut self, args: ReplaceArgs) -> Result<(), V3CommandError> {
+        if let AnswerFormat::Table | AnswerFormat::Protobuf = self.settings.style.format {
+            let formats = "--write-out: `member replace` supports simple, fields and json";
+            return Err(V3CommandError::Unsupported(formats.to_owned()));
+        }
+        let asked = ReplaceRequest { old: args.old, urls: peer_urls(&args.peer_url)?, name: args.name };
+        let members = self.list(false).await?;
+        let working = self.working(&members).await;
+        // Without a majority there is this list only, and the plan says so.
+        ReplacePlan::new(&members, &working, &asked)?;
+        let plan = ReplacePlan::new(&self.list(true).await?, &working, &asked)?;
+
+        if let Some(old) = &plan.old {
+            self.remove_surely(old.id).await?;
+            say(format_args!("removed {}", shown(old)));
+        }
+        let urls = asked.urls.join(",");
+        let (added, members) = match plan.added {
+            Some(id) => (id, self.list(true).await?),
+            None => self.add_surely(&asked.urls).await.map_err(|error| plan.half_done(&urls, &error))?,
+        };
+        say(format_args!(
+            "added {} ({added:x}): start it at {urls} with these settings, an empty data directory and certificates for its address",
+            plan.name
+        ));
+        if plan.client_url.is_none() {
+            say(format_args!(
+                "its client URL is not known: add ETCD_LISTEN_CLIENT_URLS and ETCD_ADVERTISE_CLIENT_URLS to the settings"
+            ));
+        }
+        let settings = plan.settings(&asked.urls, &members, added);
+        self.print(&Replaced { removed: plan.old.map(|old| old.id), added, settings })
+    }
+
+    async fn list(&self, linearizable: bool) -> Result<Vec<Member>, ClientError> {
+        Ok(self.client.member_list(MemberListRequest { linearizable }).await?.members)
+    }
+
+    /// The ids of the members that answer at the URLs that they advertise.
+    async fn working(&self, members: &[Member]) -> BTreeSet<u64> {
+        let asked = members.iter().flat_map(|member| {
+            member.client_ur_ls.iter().map(async |url| {
+                let header = self.client.status(url).await.ok()?.header?;
+                // Another member may answer there.
+                (header.member_id == member.id).then_some(member.id)
+            })
+        });
+        join_all(asked).await.into_iter().flatten().collect()
+    }
+
+    /// Removes a member, and waits until no list has it any more.
+    async fn remove_surely(&self, id: u64) -> Result<(), ClientError> {
+        let deadline = Instant::now() + STEP_LIMIT;
+        loop {
+            let Err(error) = self.client.member_remove(MemberRemoveRequest { id }).await else {
+                return Ok(());
+            };
+            // An earlier request may have removed it, and only the answer was lost.
+            let is_leaving = error.is_member_not_found();
+            if !is_leaving && !may_pass(&error) || Instant::now() >= deadline {
+                return Err(error);
+            }
+            sleep(PAUSE).await;
+            if self.list(true).await.is_ok_and(|members| members.iter().all(|member| member.id != id)) {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Adds a member, and finds out whether it is there if the answer was lost. Returns its id, and all members.
+    async fn add_surely(&self, urls: &[String]) -> Result<(u64, Vec<Member>), ClientError> {
+        let deadline = Instant::now() + STEP_LIMIT;
+        loop {
+            let request = MemberAddRequest { peer_ur_ls: urls.to_vec(), is_learner: false };
+            let error = match self.client.member_add(request).await {
+                Ok(answer) => return Ok((answer.member.unwrap_or_default().id, answer.members)),
+                Err(error) => error,
+            };
+            if !may_pass(&error) || Instant::now() >= deadline {
+                return Err(error);
+            }
+            sleep(PAUSE).await;
+            if let Ok(members) = self.list(true).await
+                && let Some(added) = members.iter().find(|member| is_at(member, urls))
+            {
+                return Ok((added.id, members));
+            }
+        }
+    }
+}
+
+/// Whether it may help to try again.
+fn may_pass(error: &ClientError) -> bool {
+    error.is_unavailable() || matches!(error, ClientError::Unanswered { .. })
+}
+
+/// What the command line asks for.
+#[derive(Debug)]
+struct ReplaceRequest {
+    /// Name or id of the dead member.
+    old: String,
+    /// The new one's peer URLs, sorted.
+    urls: Vec<String>,
+    name: Option<String>,
+}
+
+/// What is still to be done, and what the new member is to be started with.
+#[derive(Debug)]
+struct ReplacePlan {
+    /// The dead member, unless it has been removed before.
+    old: Option<Member>,
+    /// The new one's id, if it has been added before.
+    added: Option<u64>,
+    name: String,
+    /// Where clients are to reach it.
+    client_url: Option<String>,
+    /// Those of the others that do not answer.
+    down: Vec<Member>,
+}
+
+impl ReplacePlan {
+    /// Compares the members with what is asked for. `working` has the ids of those that answer.
+    fn new(
+        members: &[Member],
+        working: &BTreeSet<u64>,
+        asked: &ReplaceRequest,
+    ) -> Result<Self, V3CommandError> {
+        let wrong = |why: String| Err(V3CommandError::Members(why));
+        let urls = asked.urls.join(",");
+        let id = u64::from_str_radix(&asked.old, 16).ok();
+        let is_old = |member: &&Member| member.name == asked.old || Some(member.id) == id;
+        let found: Vec<&Member> = members.iter().filter(is_old).collect();
+        if found.len() > 1 {
+            return wrong(format!(
+                "several members are called {}: {}; give the id of the dead one",
+                asked.old,
+                list(&found)
+            ));
+        }
+        let old = found.first().copied();
+        let others: Vec<&Member> =
+            members.iter().filter(|member| old.is_none_or(|old| old.id != member.id)).collect();
+        let added = others.iter().find(|member| member.name.is_empty() && is_at(member, &asked.urls));
+        let added = added.map(|member| member.id);
+        let has_url = |member: &&&Member| member.peer_ur_ls.iter().any(|url| asked.urls.contains(url));
+        if let Some(other) = others.iter().filter(|other| Some(other.id) != added).find(has_url) {
+            return wrong(format!(
+                "--peer-url {urls} belongs to {}: give the URL of the new member",
+                shown(other)
+            ));
+        }
+        let down: Vec<&Member> = others
+            .iter()
+            .copied()
+            .filter(|other| Some(other.id) != added && !working.contains(&other.id))
+            .collect();
+        let name = asked.name.clone().unwrap_or_else(|| new_name(old, asked));
+        if let Some(other) = others.iter().find(|member| member.name == name) {
+            return wrong(format!("--name: {} has the name {name} already; choose another", shown(other)));
+        }
+        match old {
+            Some(old) if working.contains(&old.id) => {
+                return wrong(format!(
+                    "{} still answers: stop it first. To keep it until the new one works, run `cli member add NAME --peer-urls=URL`, \
+                     start the new member, and then run `cli member remove {:x}`",
+                    shown(old),
+                    old.id
+                ));
+            }
+            Some(old) => check_majority(old, &others, working)?,
+            // After the removal of one member, the others answer, and there is an even number of them.
+            None if added.is_none() && (!down.is_empty() || members.len() % 2 == 1) => {
+                return wrong(format!(
+                    "no member is called {}: the members are {}. If it is removed already, run `cli member add {name} \
+                     --peer-urls={urls}`",
+                    asked.old,
+                    list(&others)
+                ));
+            }
+            None => {}
+        }
+        // Members in one host have different ports, and only the dead one's is free.
+        let is_taken = |url: &String| others.iter().any(|other| other.client_ur_ls.contains(url));
+        let known =
+            old.into_iter().chain(others.iter().copied()).find_map(|member| member.client_ur_ls.first());
+        let client_url =
+            known.and_then(|client| at_host_of(client, &asked.urls[0])).filter(|url| !is_taken(url));
+        Ok(Self { old: old.cloned(), added, name, client_url, down: down.into_iter().cloned().collect() })
+    }
+
+    /// What to do after the dead member was removed and the new one was not added.
+    fn half_done(&self, urls: &str, error: &ClientError) -> V3CommandError {
+        let down: Vec<&Member> = self.down.iter().collect();
+        let cure = match down.first() {
+            None => String::new(),
+            Some(first) => format!(
+                " (etcd adds no member while another one is down: start {}, or run `cli member remove {:x}`)",
+                list(&down),
+                first.id
+            ),
+        };
+        let name = &self.name;
+        V3CommandError::Members(format!(
+            "the dead member is removed, but {urls} cannot be added: {error}{cure}. Solve that, then run `cli member add {name} \
+             --peer-urls={urls}`"
+        ))
+    }
+
+    /// The variables that the new member is to be started with.
+    fn settings(&self, urls: &[String], members: &[Member], added: u64) -> Vec<(&'static str, String)> {
+        let cluster = members.iter().flat_map(|member| {
+            member.peer_ur_ls.iter().map(move |url| match member.name.as_str() {
+                _ if member.id == added => format!("{}={url}", self.name),
+                // It has not started yet.
+                "" => format!("{}={url}", address(url)),
+                name => format!("{name}={url}"),
+            })
+        });
+        let mut settings = vec![
+            ("ETCD_NAME", self.name.clone()),
+            ("ETCD_LISTEN_PEER_URLS", urls.iter().map(|url| listening(url)).collect::<Vec<_>>().join(",")),
+            ("ETCD_INITIAL_ADVERTISE_PEER_URLS", urls.join(",")),
+        ];
+        if let Some(url) = &self.client_url {
+            settings.push(("ETCD_LISTEN_CLIENT_URLS", listening(url)));
+            settings.push(("ETCD_ADVERTISE_CLIENT_URLS", url.clone()));
+        }
+        settings.push(("ETCD_INITIAL_CLUSTER", cluster.collect::<Vec<_>>().join(",")));
+        settings.push(("ETCD_INITIAL_CLUSTER_STATE", "existing".to_owned()));
+        settings
+    }
+}
+
+/// The new member's name where none is given: that of the dead one, also if only the command line still has it.
+fn new_name(old: Option<&Member>, asked: &ReplaceRequest) -> String {
+    match old {
+        Some(old) if !old.name.is_empty() => old.name.clone(),
+        None if !looks_like_id(&asked.old) => asked.old.clone(),
+        // No other member has the same.
+        _ => address(&asked.urls[0]).to_owned(),
+    }
+}
+
+/// Checks that the members can agree on a change at all.
+fn check_majority(old: &Member, others: &[&Member], working: &BTreeSet<u64>) -> Result<(), V3CommandError> {
+    let voters = others.iter().copied().filter(|member| !member.is_learner);
+    let (up, down): (Vec<&Member>, Vec<&Member>) = voters.partition(|member| working.contains(&member.id));
+    let size = up.len() + down.len() + usize::from(!old.is_learner);
+    let majority = size / 2 + 1;
+    if up.len() >= majority {
+        return Ok(());
+    }
+    let down = if down.is_empty() { shown(old) } else { list(&down) };
+    Err(V3CommandError::Members(format!(
+        "{} of {size} members answer, but {majority} are needed to change the members: start {down} first, with its existing data; if \
+         that is lost, start the newest member once with --force-new-cluster",
+        up.len(),
+    )))
+}
+
+/// Whether a word is more likely an id than a name: ids are random, and so hardly ever short.
+fn looks_like_id(word: &str) -> bool {
+    word.len() > 8 && u64::from_str_radix(word, 16).is_ok()
+}
+
+fn is_at(member: &Member, sorted_urls: &[String]) -> bool {
+    let mut urls: Vec<&String> = member.peer_ur_ls.iter().collect();
+    urls.sort_unstable();
+    urls.into_iter().eq(sorted_urls)
+}
+
+/// Name and id of a member, for messages.
+fn shown(member: &Member) -> String {
+    let name = if member.name.is_empty() { "unstarted" } else { &member.name };
+    format!("{name} ({:x})", member.id)
+}
+
+fn list(members: &[&Member]) -> String {
+    members.iter().map(|member| shown(member)).collect::<Vec<_>>().join(", ")
+}
+
+/// `host:port` of a URL.
+fn address(url: &str) -> &str {
+    url::parts(url).map_or(url, |(_, address, _)| address)
+}
+
+/// Scheme, host and port of a URL.
+fn parts(url: &str) -> Option<(&str, HostPort, u16)> {
+    let (scheme, address, _) = url::parts(url)?;
+    let address = HostPort::parse(address).ok()?;
+    let port = address.port()?;
+    Some((scheme, address, port))
+}
+
+/// `url` with the host of another one.
+fn at_host_of(url: &str, other: &str) -> Option<String> {
+    let ((scheme, _, port), (_, other, _)) = (parts(url)?, parts(other)?);
+    Some(format!("{scheme}://{}", HostPort::new(other.host(), port)))
+}
+
+/// Where to listen for what is sent to `url`: a member listens on addresses only.
+fn listening(url: &str) -> String {
+    match parts(url) {
+        Some((scheme, address, port)) if url::ip(address.host()).is_none() => {
+            format!("{scheme}://0.0.0.0:{port}")
+        }
+        _ => url.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests")]
+    use super::*;
+
+    const NEW: &str = "https://10.0.0.9:2380";
+
+    fn cluster(size: u64) -> Vec<Member> {
+        let member = |id| Member {
+            id,
+            name: format!("etcd{id}"),
+            peer_ur_ls: vec![format!("https://10.0.0.{id}:2380")],
+            client_ur_ls: vec![format!("https://10.0.0.{id}:2379")],
+            is_learner: false,
+        };
+        (1..=size).map(member).collect()
+    }
+
+    fn asked(old: &str, urls: &[&str]) -> ReplaceRequest {
+        ReplaceRequest {
+            old: old.to_owned(),
+            urls: urls.iter().map(ToString::to_string).collect(),
+            name: None,
+        }
+    }
+
+    fn plan(
+        members: &[Member],
+        working: &[u64],
+        old: &str,
+        url: &str,
+    ) -> Result<ReplacePlan, V3CommandError> {
+        let working = working.iter().copied().collect();
+        ReplacePlan::new(members, &working, &asked(old, &[url]))
+    }
+
+    #[test]
+    fn the_new_member_gets_the_settings_of_the_dead_one_at_its_own_address() {
+        let mut members = cluster(4);
+        let plan = plan(&members, &[1, 3, 4], "etcd2", "https://new.example.com:2380").unwrap();
+        assert_eq!(plan.old.as_ref().unwrap().id, 2);
+        let urls = ["https://new.example.com:2380".to_owned()];
+        members[1] = Member { id: 9, peer_ur_ls: urls.to_vec(), ..Member::default() };
+        // One that was added and has not started has no name yet, and etcd wants to see all members.
+        members[3].name = String::new();
+        let settings: Vec<String> = plan
+            .settings(&urls, &members, 9)
+            .into_iter()
+            .map(|(name, value)| format!("{name}={value}"))
+            .collect();
+        assert_eq!(
+            settings,
+            [
+                "ETCD_NAME=etcd2",
+                "ETCD_LISTEN_PEER_URLS=https://0.0.0.0:2380",
+                "ETCD_INITIAL_ADVERTISE_PEER_URLS=https://new.example.com:2380",
+                "ETCD_LISTEN_CLIENT_URLS=https://0.0.0.0:2379",
+                "ETCD_ADVERTISE_CLIENT_URLS=https://new.example.com:2379",
+                "ETCD_INITIAL_CLUSTER=etcd1=https://10.0.0.1:2380,etcd2=https://new.example.com:2380,etcd3=https://10.0.0.3:2380,\
+                 10.0.0.4:2380=https://10.0.0.4:2380",
+                "ETCD_INITIAL_CLUSTER_STATE=existing",
+            ]
+        );
+        for url in ["https://[::1]:2380", "https://[fe80::1%25eth0]:2380"] {
+            assert_eq!(listening(url), url);
+        }
+        assert_eq!(at_host_of("https://h:2379", "http://[::1]:2380").unwrap(), "https://[::1]:2379");
+    }
+
+    #[test]
+    fn without_a_majority_nothing_is_begun() {
+        for (size, working, says) in [
+            (
+                1,
+                &[][..],
+                "0 of 1 members answer, but 1 are needed to change the members: start etcd1 (1) first",
+            ),
+            (2, &[1], "1 of 2 members answer, but 2 are needed to change the members: start etcd2 (2) first"),
+            (3, &[1], "1 of 3 members answer, but 2 are needed to change the members: start etcd3 (3) first"),
+            (
+                5,
+                &[1, 3],
+                "2 of 5 members answer, but 3 are needed to change the members: start etcd4 (4), etcd5 (5) first",
+            ),
+            (3, &[1, 2, 3], "etcd2 (2) still answers: stop it first"),
+        ] {
+            let old = if size == 1 { "etcd1" } else { "etcd2" };
+            let error = plan(&cluster(size), working, old, NEW).unwrap_err().to_string();
+            assert!(error.contains(says), "{size} {working:?}: {error}");
+        }
+        assert_eq!(plan(&cluster(5), &[1, 3, 4], "etcd2", NEW).unwrap().down[0].id, 5);
+        // A learner has no vote.
+        let mut members = cluster(4);
+        members[3].is_learner = true;
+        plan(&members, &[1, 3], "etcd2", NEW).unwrap();
+        assert!(plan(&members, &[1, 4], "etcd2", NEW).is_err());
+    }
+
+    #[test]
+    fn a_command_that_was_cut_off_goes_on() {
+        let mut members = cluster(3);
+        // The dead member is gone.
+        let dead = members.remove(1);
+        let next = plan(&members, &[1, 3], "etcd2", &dead.peer_ur_ls[0]).unwrap();
+        assert!(next.old.is_none() && next.added.is_none());
+        assert_eq!(next.name, "etcd2");
+        assert_eq!(next.client_url.as_deref(), Some("https://10.0.0.2:2379"));
+        // In the host of another one, that one's port for clients is taken.
+        let next = plan(&members, &[1, 3], "etcd4", "https://10.0.0.1:2381").unwrap();
+        assert_eq!(next.client_url, None);
+        // The new one is there, too.
+        members.push(Member {
+            id: 9,
+            peer_ur_ls: dead.peer_ur_ls.clone(),
+            is_learner: true,
+            ..Member::default()
+        });
+        let next = plan(&members, &[1, 3], "etcd2", &dead.peer_ur_ls[0]).unwrap();
+        assert!(next.old.is_none());
+        assert_eq!((next.added, next.name.as_str()), (Some(9), "etcd2"));
+        // Nobody knows the name of an id that is gone.
+        let next = plan(&members, &[1, 3], "fd9073b56d4868cb", &dead.peer_ur_ls[0]).unwrap();
+        assert_eq!((next.added, next.name.as_str()), (Some(9), "10.0.0.2:2380"));
+        // Somebody has added it before the dead one was removed.
+        members.push(Member { peer_ur_ls: vec![NEW.to_owned()], ..dead });
+        let next = plan(&members, &[1, 3], "2", "https://10.0.0.2:2380").unwrap();
+        assert_eq!((next.old.unwrap().id, next.added), (2, Some(9)));
+    }
+
+    #[test]
+    fn what_is_not_clear_is_refused() {
+        let mut members = cluster(3);
+        for (old, working, url, says) in [
+            (
+                "etcd7",
+                &[1, 3][..],
+                NEW,
+                "no member is called etcd7: the members are etcd1 (1), etcd2 (2), etcd3 (3). If",
+            ),
+            ("etcd7", &[1, 2, 3], NEW, "run `cli member add etcd7 --peer-urls=https://10.0.0.9:2380`"),
+            ("etcd2", &[1, 3], "https://10.0.0.3:2380", "https://10.0.0.3:2380 belongs to etcd3 (3)"),
+        ] {
+            let error = plan(&members, working, old, url).unwrap_err().to_string();
+            assert!(error.contains(says), "{error}");
+        }
+        // A new disk in the old host.
+        plan(&members, &[1, 3], "etcd2", "https://10.0.0.2:2380").unwrap();
+        members[1].name = "etcd1".to_owned();
+        let error = plan(&members, &[1, 3], "etcd1", NEW).unwrap_err().to_string();
+        assert!(error.contains("several members are called etcd1: etcd1 (1), etcd1 (2)"), "{error}");
+    }
+}

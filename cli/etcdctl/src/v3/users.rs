@@ -1,0 +1,256 @@
+//! `user`, `role` and `auth`: who may do what, as etcdctl 3 manages it.
+
+use std::io::{self, IsTerminal as _};
+
+use cli_common::connect::login::Api;
+use etcd_proto::{
+    authpb::{Permission, UserAddOptions, permission::Type},
+    etcdserverpb::{
+        AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest, AuthRoleGetRequest,
+        AuthRoleGrantPermissionRequest, AuthRoleListRequest, AuthRoleRevokePermissionRequest,
+        AuthStatusRequest, AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserDeleteRequest,
+        AuthUserGetRequest, AuthUserGrantRoleRequest, AuthUserListRequest, AuthUserRevokeRoleRequest,
+    },
+};
+
+use super::{
+    V3Session,
+    error::V3CommandError,
+    print::{Changed, NameList, RolePermissions, UserRoles, range_text},
+    requests::range,
+    user_args::{AuthCommand, NameArgs, RoleCommand, UserCommand},
+};
+use crate::unprotected_api;
+
+/// The user and the role that may do everything.
+const ROOT: &str = "root";
+
+impl V3Session<'_> {
+    pub(super) async fn user(&mut self, command: UserCommand) -> Result<(), V3CommandError> {
+        let client = self.client.clone();
+        let changed = match command {
+            UserCommand::Add { name, new_user_password, no_password, how } => {
+                let [given] = words(name, "user add command requires user name as its argument")?;
+                let (name, password) = new_user(given, new_user_password, no_password, how.interactive)?;
+                let options = Some(UserAddOptions { no_password });
+                let request =
+                    AuthUserAddRequest { name: name.clone(), password, options, ..Default::default() };
+                Changed::new(format!("User {name} created"), client.user_add(request).await?.header)
+            }
+            UserCommand::Get { name, detail } => {
+                let [name] = words(name, "user get command requires user name as its argument")?;
+                return self.show_user(name, detail).await;
+            }
+            UserCommand::List => {
+                let answer = client.user_list(AuthUserListRequest {}).await?;
+                return self.print(&NameList::users(answer));
+            }
+            UserCommand::Delete(name) => {
+                let [name] = words(name, "user delete command requires user name as its argument")?;
+                let text = format!("User {name} deleted");
+                Changed::new(text, client.user_delete(AuthUserDeleteRequest { name }).await?.header)
+            }
+            UserCommand::Passwd { name, how } => {
+                let [name] = words(name, "user passwd command requires user name as its argument")?;
+                let password = ask_password(&name, how.interactive)?;
+                let request = AuthUserChangePasswordRequest { name, password, ..Default::default() };
+                Changed::new(
+                    "Password updated".to_owned(),
+                    client.user_change_password(request).await?.header,
+                )
+            }
+            UserCommand::GrantRole(names) => {
+                let needed = "user grant command requires user name and role name as its argument";
+                let [user, role] = words(names, needed)?;
+                let text = format!("Role {role} is granted to user {user}");
+                let request = AuthUserGrantRoleRequest { user, role };
+                Changed::new(text, client.user_grant_role(request).await?.header)
+            }
+            UserCommand::RevokeRole(names) => {
+                let needed = "user revoke-role requires user name and role name as its argument";
+                let [name, role] = words(names, needed)?;
+                let text = format!("Role {role} is revoked from user {name}");
+                let request = AuthUserRevokeRoleRequest { name, role };
+                Changed::new(text, client.user_revoke_role(request).await?.header)
+            }
+        };
+        self.print(&changed)
+    }
+
+    async fn show_user(&mut self, name: String, with_roles: bool) -> Result<(), V3CommandError> {
+        let answer = self.client.user_get(AuthUserGetRequest { name: name.clone() }).await?;
+        if !with_roles {
+            return self.print(&UserRoles { name, answer });
+        }
+        writeln!(self.out, "User: {name}")?;
+        for role in answer.roles {
+            writeln!(self.out)?;
+            self.show_role(role).await?;
+        }
+        Ok(())
+    }
+
+    async fn show_role(&mut self, role: String) -> Result<(), V3CommandError> {
+        let answer = self.client.role_get(AuthRoleGetRequest { role: role.clone() }).await?;
+        self.print(&RolePermissions { role, answer })
+    }
+
+    pub(super) async fn role(&mut self, command: RoleCommand) -> Result<(), V3CommandError> {
+        let client = self.client.clone();
+        let changed = match command {
+            RoleCommand::Add(name) => {
+                let [name] = words(name, "role add command requires role name as its argument")?;
+                let text = format!("Role {name} created");
+                Changed::new(text, client.role_add(AuthRoleAddRequest { name }).await?.header)
+            }
+            RoleCommand::Get(name) => {
+                let [role] = words(name, "role get command requires role name as its argument")?;
+                return self.show_role(role).await;
+            }
+            RoleCommand::List => {
+                let answer = client.role_list(AuthRoleListRequest {}).await?;
+                return self.print(&NameList::roles(answer));
+            }
+            RoleCommand::Delete(name) => {
+                let [role] = words(name, "role delete command requires role name as its argument")?;
+                let text = format!("Role {role} deleted");
+                Changed::new(text, client.role_delete(AuthRoleDeleteRequest { role }).await?.header)
+            }
+            RoleCommand::GrantPermission(args) => {
+                let needed = "role grant command requires role name, permission type, and key [endkey] as its argument";
+                let missing = || V3CommandError::Arguments(needed.to_owned());
+                let (role, access) = (args.role.ok_or_else(missing)?, args.access.ok_or_else(missing)?);
+                let perm_type = match access.to_ascii_lowercase().as_str() {
+                    "read" => Type::Read,
+                    "write" => Type::Write,
+                    "readwrite" => Type::Readwrite,
+                    _ => {
+                        return Err(V3CommandError::Arguments(format!(
+                            "invalid permission type: {access}: use read, write or readwrite"
+                        )));
+                    }
+                } as i32;
+                let (key, range_end) = range(args.keys, needed)?;
+                let text = format!("Role {role} updated");
+                let perm = Some(Permission { perm_type, key: key.into(), range_end: range_end.into() });
+                let request = AuthRoleGrantPermissionRequest { name: role, perm };
+                Changed::new(text, client.role_grant_permission(request).await?.header)
+            }
+            RoleCommand::RevokePermission(args) => {
+                let needed =
+                    "role revoke-permission command requires role name and key [endkey] as its argument";
+                let role = args.role.ok_or_else(|| V3CommandError::Arguments(needed.to_owned()))?;
+                let (key, range_end) = range(args.keys, needed)?;
+                let what = match range_end.as_slice() {
+                    [] => format!("key {}", String::from_utf8_lossy(&key)),
+                    end => format!("range {}", range_text(&key, end)),
+                };
+                let text = format!("Permission of {what} is revoked from role {role}");
+                let (key, range_end) = (key.into(), range_end.into());
+                let request = AuthRoleRevokePermissionRequest { role, key, range_end };
+                Changed::new(text, client.role_revoke_permission(request).await?.header)
+            }
+        };
+        self.print(&changed)
+    }
+
+    /// Requires users, or does not. As with etcdctl, the user root gets its role by itself.
+    pub(super) async fn auth(&mut self, command: AuthCommand) -> Result<(), V3CommandError> {
+        let client = &self.client;
+        let text = match command {
+            AuthCommand::Status => {
+                let answer = client.auth_status(AuthStatusRequest {}).await?;
+                format!("Authentication Status: {}\nAuthRevision: {}", answer.enabled, answer.auth_revision)
+            }
+            AuthCommand::Disable => {
+                client.auth_disable(AuthDisableRequest {}).await?;
+                "Authentication Disabled".to_owned()
+            }
+            AuthCommand::Enable => {
+                let enabled = client.auth_enable(AuthEnableRequest {}).await;
+                if enabled
+                    .as_ref()
+                    .is_err_and(|error| error.to_string().contains("root user does not have root role"))
+                {
+                    // It may be there.
+                    let _ = client.role_add(AuthRoleAddRequest { name: ROOT.to_owned() }).await;
+                    let (user, role) = (ROOT.to_owned(), ROOT.to_owned());
+                    client.user_grant_role(AuthUserGrantRoleRequest { user, role }).await?;
+                    client.auth_enable(AuthEnableRequest {}).await?;
+                } else {
+                    enabled?;
+                }
+                unprotected_api::warn_if_other_is_open(Api::V3, client).await;
+                "Authentication Enabled".to_owned()
+            }
+        };
+        Ok(writeln!(self.out, "{text}")?)
+    }
+}
+
+/// As many names as the command needs.
+fn words<const N: usize>(given: NameArgs, needed: &str) -> Result<[String; N], V3CommandError> {
+    given.words.try_into().map_err(|_| V3CommandError::Arguments(needed.to_owned()))
+}
+
+/// The name of a new user and its password, which may stand behind the name.
+fn new_user(
+    given: String,
+    password: Option<String>,
+    has_none: bool,
+    is_asked: bool,
+) -> Result<(String, String), V3CommandError> {
+    if has_none {
+        return Ok((given, String::new()));
+    }
+    if let Some(password) = password.filter(|password| !password.is_empty()) {
+        return Ok((given, password));
+    }
+    match given.split_once(':') {
+        Some(("", _)) => Err(V3CommandError::Arguments("empty user name is not allowed".to_owned())),
+        Some((name, password)) => Ok((name.to_owned(), password.to_owned())),
+        None => {
+            let password = ask_password(&given, is_asked)?;
+            Ok((given, password))
+        }
+    }
+}
+
+/// Asks for a new password twice. Where nobody is to be asked, or standard input is no terminal, reads a line.
+pub(crate) fn ask_password(name: &str, is_asked: bool) -> Result<String, V3CommandError> {
+    let wrong = |text: &str| Err(V3CommandError::Arguments(text.to_owned()));
+    if !is_asked || !io::stdin().is_terminal() {
+        let mut line = String::new();
+        io::stdin().read_line(&mut line)?;
+        let password = line.trim_end_matches(['\r', '\n']);
+        return if password.is_empty() {
+            wrong("no password on standard input")
+        } else {
+            Ok(password.to_owned())
+        };
+    }
+    let password = rpassword::prompt_password(format!("Password of {name}: "))?;
+    if password.is_empty() {
+        return wrong("empty password");
+    }
+    let again = rpassword::prompt_password(format!("Type password of {name} again for confirmation: "))?;
+    if again == password { Ok(password) } else { wrong("given passwords are different") }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests")]
+    use super::*;
+
+    #[test]
+    fn a_password_may_stand_behind_the_name() {
+        let user = |given: &str, password: Option<&str>, has_none| {
+            new_user(given.to_owned(), password.map(str::to_owned), has_none, true).unwrap()
+        };
+        let pair = |name: &str, password: &str| (name.to_owned(), password.to_owned());
+        assert_eq!(user("root:a:b", None, false), pair("root", "a:b"));
+        assert_eq!(user("a:b", Some("c"), false), pair("a:b", "c"));
+        assert_eq!(user("a:b", None, true), pair("a:b", ""));
+        assert!(new_user(":a".to_owned(), None, false, true).is_err());
+    }
+}

@@ -1,0 +1,89 @@
+//! `watch`, and what other commands that wait for a change share with it.
+
+use std::{
+    ffi::OsString,
+    process::{ExitStatus, Stdio},
+};
+
+use cli_common::output::say;
+use etcd_proto::{etcdserverpb::WatchResponse, mvccpb::Event};
+use store_client::{ClientError, v3::Watch};
+use tokio::process::Command;
+
+use super::{
+    OutageNotice, V3Session, args::KvWatchArgs, error::V3CommandError, print::event_type, quoted::quote,
+    requests,
+};
+
+impl V3Session<'_> {
+    /// Prints changes until interrupted, and runs a command for each.
+    pub(super) async fn watch(&mut self, args: KvWatchArgs) -> Result<(), V3CommandError> {
+        if args.interactive {
+            let instead = "--interactive is not supported: start a watch for each key";
+            return Err(V3CommandError::Unsupported(instead.to_owned()));
+        }
+        let mut watch = self.client.watch(requests::watch(&args, |name| std::env::var_os(name))?);
+        let mut outage = OutageNotice::default();
+        loop {
+            let answer = match next(&mut watch, &mut outage).await {
+                Ok(answer) => answer,
+                Err(error) => {
+                    say(format_args!("watch was canceled ({error})"));
+                    return Err(V3CommandError::WatchCanceled);
+                }
+            };
+            let revision = answer.header.map_or(0, |header| header.revision);
+            if answer.events.is_empty() {
+                writeln!(self.out, "progress notify: {revision}")?;
+            }
+            self.print(&answer)?;
+            if !args.command.is_empty() {
+                for event in &answer.events {
+                    run_for(event, revision, &args.command).await?;
+                }
+            }
+        }
+    }
+}
+
+/// Waits for the next events, for as long as it takes to reach the store.
+pub(super) async fn next(watch: &mut Watch, outage: &mut OutageNotice) -> Result<WatchResponse, ClientError> {
+    loop {
+        match watch.next().await {
+            Err(error) if error.is_unavailable() => outage.tell(&error),
+            answer => {
+                outage.clear();
+                return answer;
+            }
+        }
+    }
+}
+
+async fn run_for(event: &Event, revision: i64, words: &[OsString]) -> Result<(), V3CommandError> {
+    let kv = event.kv.clone().unwrap_or_default();
+    let variables = [
+        ("ETCD_WATCH_REVISION", revision.to_string()),
+        ("ETCD_WATCH_EVENT_TYPE", quote(event_type(event).as_bytes())),
+        ("ETCD_WATCH_KEY", quote(&kv.key)),
+        ("ETCD_WATCH_VALUE", quote(&kv.value)),
+    ];
+    let status = run(words, &variables).await?;
+    if status.success() {
+        return Ok(());
+    }
+    say(format_args!("command {words:?} error ({status})"));
+    Err(V3CommandError::Reported)
+}
+
+/// Runs a command to its end. It has no standard input, as with etcdctl.
+pub(super) async fn run(
+    words: &[OsString],
+    variables: &[(&str, String)],
+) -> Result<ExitStatus, V3CommandError> {
+    let [program, arguments @ ..] = words else { return Ok(ExitStatus::default()) };
+    let mut command = Command::new(program);
+    command.args(arguments).stdin(Stdio::null());
+    command.envs(variables.iter().map(|(name, value)| (name, value)));
+    let program = || program.to_string_lossy().into_owned();
+    command.status().await.map_err(|error| V3CommandError::Start { program: program(), error })
+}

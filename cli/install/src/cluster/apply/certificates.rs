@@ -1,0 +1,106 @@
+//! Issues certificates for keys that the hosts generate themselves, and distributes the trusted CAs.
+
+use std::net::IpAddr;
+
+use anyhow::Result;
+use cli_common::hosts::{self, Host, Roster};
+use overlay_api::{host_networks::is_overlay_device, runtimes::RUNTIME_BRIDGES};
+use pki::identity::HostIdentity;
+
+use super::steps::Cluster;
+use crate::cluster::{
+    authority::Authority,
+    planning::{
+        credentials::{Credentials, TrustedCas},
+        plan::newest_crl,
+        target::Target,
+    },
+    protocol::files,
+    remote::{Operation, Remote},
+};
+
+/// The identity to put into a host's certificates.
+pub(crate) fn identity(
+    Target { id, host, machine, credentials, work, .. }: &Target,
+    all: &[Host],
+) -> HostIdentity {
+    let is_node = !host.is_store && (work.limit || credentials.is_limited());
+    // Operators may have told overlayd to use another address of the host.
+    let own = machine.facts.addresses.iter().filter(|address| {
+        let name = address.interface.as_str();
+        !address.ip.is_loopback()
+            && !RUNTIME_BRIDGES.contains(&name)
+            && !name.starts_with("br-")
+            && !is_overlay_device(name)
+    });
+    let chosen = machine
+        .file(files::OVERLAYD_ENV)
+        .and_then(|text| files::variable(text, "FLANNELD_PUBLIC_IP")?.parse().ok());
+    let mut addresses: Vec<IpAddr> = Vec::new();
+    for address in
+        [host.reached_at(), host.address].into_iter().chain(chosen).chain(own.map(|address| address.ip))
+    {
+        let is_of_another = all.iter().any(|other| other != host && other.reached_at() == address);
+        if is_node && !is_of_another && !addresses.contains(&address.into()) {
+            addresses.push(address.into());
+        }
+    }
+    HostIdentity { id: *id, is_node, addresses }
+}
+
+impl<R: Remote> Cluster<'_, R> {
+    /// Issues the missing certificates of the chosen hosts.
+    pub(crate) async fn certify(
+        &mut self,
+        authority: &Authority,
+        is_chosen: impl Fn(&Target) -> bool,
+    ) -> Result<()> {
+        let (remote, all, trusted) = (self.remote, self.roster.list(), TrustedCas::new(&authority.pem));
+        let crl = newest_crl(self.targets.iter().map(|target| &target.machine)).map(str::to_owned);
+        let certify = async |target: &mut Target| {
+            // An empty list comes first. It marks the files as `cli cluster`'s if this command is interrupted.
+            if target.machine.file(files::HOSTS).is_none() {
+                target.write(remote, files::HOSTS, 0o644, &hosts::print(&[])).await?;
+            }
+            target.write(remote, files::CA, 0o644, &authority.pem).await?;
+            if let Some(crl) = &crl {
+                target.write(remote, files::CRL, 0o644, crl).await?;
+            }
+            let identity = identity(target, &all);
+            for name in std::mem::take(&mut target.work.certificates) {
+                let [certificate, key] = files::certificate(name);
+                if target.work.limit {
+                    // The old key has certificates with full rights, so it cannot be reused.
+                    target.apply(remote, Operation::Delete { path: &key }).await?;
+                }
+                let request = remote.signing_request(&target.machine, &key).await?;
+                let signed = authority.sign(name, &target.host, &identity, &request)?;
+                target.write(remote, &certificate, 0o644, &signed).await?;
+            }
+            target.credentials = Credentials::new(&target.machine, &trusted);
+            Ok(())
+        };
+        self.each(|target| is_chosen(target) && !target.work.certificates.is_empty(), certify).await.map(drop)
+    }
+
+    /// Records the hosts' keys in the roster.
+    pub(crate) async fn record_keys(&mut self) -> Result<()> {
+        let keys: Vec<_> = self.targets.iter().map(|target| (target.id, target.credentials.keys())).collect();
+        self.update_roster(|roster: &mut Roster| {
+            for (id, keys) in &keys {
+                if let Some(entry) = roster.entry_mut(*id) {
+                    entry.keys.extend(keys);
+                }
+            }
+        })
+        .await
+    }
+
+    /// Lets every host trust these CAs.
+    pub(crate) async fn trust(&mut self, authorities: &str) -> Result<()> {
+        let remote = self.remote;
+        self.each(|_| true, async |target| target.write(remote, files::CA, 0o644, authorities).await)
+            .await
+            .map(drop)
+    }
+}

@@ -1,0 +1,317 @@
+//! Manages the store's members: founds the store, starts, adds and removes members, and puts aside the data of removed ones.
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use cli_common::hosts;
+
+use super::steps::{Cluster, on_hosts};
+use crate::cluster::{
+    planning::{
+        credentials::{Credentials, TrustedCas},
+        recognize::member_on,
+        target::Target,
+        upkeep,
+    },
+    protocol::{
+        files,
+        store_wire::{Member, StoreChange, StoreState},
+        wire::{Diagnosis, Service},
+    },
+    remote::{Operation, Remote},
+};
+
+/// How long all members may take to become healthy, in seconds.
+const START_S: u64 = 60;
+
+/// The settings of a member that has not started yet. `cluster` names all members with their peer URLs.
+pub(crate) fn settings(
+    Target { host, machine, work, .. }: &Target,
+    name: &str,
+    cluster: &str,
+    is_new: bool,
+) -> String {
+    let present =
+        machine.file(files::STORE_ENV).unwrap_or(include_str!("../../../../../packaging/store.env"));
+    let mut variables = files::store_settings(host, name, cluster, is_new);
+    if machine.file(files::CRL).is_some() {
+        // Only the CRL has what an earlier release revoked.
+        variables.extend(files::crl_settings());
+    }
+    variables.extend(work.upkeep.store.iter().filter(|(name, _)| *name != files::COMPACTION).cloned());
+    variables.extend(upkeep::compaction(present));
+    files::with_variables(present, "", &variables)
+}
+
+/// Returns the name for the new member at `url`, and its `ETCD_INITIAL_CLUSTER`. The host's name may be taken, because a member keeps its
+/// name when its host is renamed.
+fn joining(host: &str, url: &str, members: &[Member]) -> Result<(String, String)> {
+    let is_it = |member: &Member| member.peer_urls.iter().any(|own| own == url);
+    let id = members.iter().find(|member| is_it(member)).context("the store has not added its member")?.id;
+    let is_taken = members.iter().any(|member| member.name == host && !is_it(member));
+    let name = if is_taken { format!("{host}-{id:x}") } else { host.to_owned() };
+    let mut all = Vec::new();
+    for member in members {
+        let other =
+            if hosts::is_name(&member.name) { member.name.clone() } else { format!("{:x}", member.id) };
+        for url in &member.peer_urls {
+            ensure!(hosts::is_destination(url), "the store has a member with the URL {url:?}");
+            all.push(format!("{}={url}", if is_it(member) { &name } else { &other }));
+        }
+    }
+    Ok((name, all.join(",")))
+}
+
+impl<R: Remote> Cluster<'_, R> {
+    /// Starts the first members, which need each other for a majority.
+    pub(crate) async fn found_store(&mut self) -> Result<()> {
+        let (remote, all) = (self.remote, self.roster.list());
+        let cluster = files::initial_cluster(all.iter().filter(|host| host.is_store));
+        // Write all settings first. After an interruption they distinguish a founder that has yet to start from a host that lost its data.
+        let configure = async |target: &mut Target| {
+            let settings = settings(target, &target.host.name, &cluster, true);
+            target.write(remote, files::STORE_ENV, 0o640, &settings).await?;
+            (target.work.new_member, target.work.start_store) = (false, true);
+            target.work.upkeep.store.clear();
+            Ok(())
+        };
+        let configured = self.each(|target| target.host.is_store, configure).await?;
+        ensure!(
+            2 * configured > all.iter().filter(|host| host.is_store).count(),
+            "too few hosts are left for the store. Run the same command again when this is fixed"
+        );
+        let healthy = self.start_members().await?;
+        self.screen.step(&healthy);
+        Ok(())
+    }
+
+    /// Starts the members that do not run, and waits for them. Returns how many are healthy.
+    pub(crate) async fn start_members(&mut self) -> Result<String> {
+        let remote = self.remote;
+        let start = async |target: &mut Target| {
+            target.apply(remote, Operation::StartStore).await?;
+            target.work.start_store = false;
+            Ok(())
+        };
+        self.each(|target| target.work.start_store, start).await?;
+        self.wait_for_store().await.context("the store does not start")
+    }
+
+    /// Starts the members that do not run, and adds those that are new, one after the other.
+    pub(crate) async fn complete_store(&mut self) -> Result<()> {
+        if !self.targets.iter().any(|target| target.work.new_member || target.work.start_store) {
+            return Ok(());
+        }
+        let mut healthy = self.start_members().await?;
+        while let Some(mut target) = self.targets.iter().find(|target| target.work.new_member).cloned() {
+            let joined = self.join(&mut target).await;
+            target.work.new_member = false;
+            let id = target.id;
+            self.targets.iter_mut().filter(|old| old.id == id).for_each(|old| old.clone_from(&target));
+            let failure = joined.err().map(|error| cli_common::output::with_causes(&error));
+            if let Some(why) = failure {
+                self.each(|target| target.id == id, async |_| Err(anyhow!("{why}"))).await?;
+            }
+            healthy = self.wait_for_store().await?;
+        }
+        self.screen.step(&healthy);
+        Ok(())
+    }
+
+    /// Adds a member with a new id for this host. An existing member at its address has lost its data, and is removed: it must not return
+    /// with its old id.
+    async fn join(&self, target: &mut Target) -> Result<()> {
+        let url = files::peer_url(target.host.reached_at());
+        if let Some(member) = self.read_store().await?.member_at(&url) {
+            if member.is_serving {
+                // An earlier command started it just before this one inspected the host.
+                return Ok(());
+            }
+            self.remove_member(member.id).await?;
+        }
+        self.ensure_no_member(target).await?;
+        target.apply(self.remote, Operation::PutDataAside).await?;
+        self.change_store(StoreChange::AddMember { peer_url: url.clone() }).await?;
+        let (name, cluster) = joining(&target.host.name, &url, &self.read_store().await?.members)?;
+        let settings = settings(target, &name, &cluster, false);
+        target.write(self.remote, files::STORE_ENV, 0o640, &settings).await?;
+        target.work.upkeep.store.clear();
+        target.apply(self.remote, Operation::StartStore).await
+    }
+
+    /// Restarts the members that get new settings, one at a time, and only while all others work.
+    pub(crate) async fn restart_members(&mut self) -> Result<()> {
+        let remote = self.remote;
+        let mut due: Vec<&Target> =
+            self.targets.iter().filter(|it| !it.work.upkeep.store.is_empty()).collect();
+        if due.is_empty() {
+            return Ok(());
+        }
+        let store = self.read_store().await?;
+        // The leader comes last, so that it changes only once.
+        due.sort_by_key(|it| {
+            member_on(&it.machine, Some(&it.host), &store).is_some_and(|member| member.is_leader)
+        });
+        for (id, name) in due.into_iter().map(|it| (it.id, it.host.name.clone())).collect::<Vec<_>>() {
+            if !self.read_store().await?.members.iter().all(|member| member.is_serving) {
+                self.fail(&format!("{name}: its member is not restarted while another one does not work. Run the same command again then"));
+                continue;
+            }
+            let restart = async |target: &mut Target| {
+                let settings = target.machine.facts.weft.file(files::STORE_ENV);
+                let settings = files::with_variables(settings, "", &target.work.upkeep.store);
+                target.write(remote, files::STORE_ENV, 0o640, &settings).await?;
+                target.apply(remote, Operation::Restart(Service::Store)).await
+            };
+            if self.each(|target| target.id == id, restart).await? > 0 {
+                let healthy = self.wait_for_store().await?;
+                self.screen.step(&format!("{name}: the member has its new settings. {healthy}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Turns the daily backups on.
+    pub(crate) async fn start_backups(&mut self) -> Result<()> {
+        let remote = self.remote;
+        let start = async |target: &mut Target| target.apply(remote, Operation::StartBackups).await;
+        let count = self.each(|target| target.work.upkeep.backups, start).await?;
+        if count > 0 {
+            // A first backup that has failed has its own line.
+            self.screen.step(&format!("backups: the timer runs on {}", on_hosts(count)));
+        }
+        Ok(())
+    }
+
+    /// Removes the members of the hosts that stay without one. That waits until all other members work.
+    pub(crate) async fn retire_members(&mut self) -> Result<()> {
+        for mut target in self.targets.iter().filter(|it| it.work.retire_member).cloned().collect::<Vec<_>>()
+        {
+            let failure =
+                self.retire(&mut target).await.err().map(|error| cli_common::output::with_causes(&error));
+            let note = async |old: &mut Target| {
+                old.clone_from(&target);
+                failure.as_ref().map_or(Ok(()), |why| Err(anyhow!("{why}")))
+            };
+            if self.each(|other| other.id == target.id, note).await? > 0 {
+                let healthy = self.wait_for_store().await?;
+                self.screen.step(&format!("{} has no member any more. {healthy}", target.host.name));
+            }
+        }
+        Ok(())
+    }
+
+    async fn retire(&self, target: &mut Target) -> Result<()> {
+        let store = self.read_store().await?;
+        if let Some(member) = member_on(&target.machine, Some(&target.host), &store) {
+            for host in self.roster.list().iter().filter(|host| host.is_store) {
+                let its = store.member_at(&files::peer_url(host.reached_at()));
+                ensure!(
+                    its.is_some_and(|it| it.is_serving),
+                    "it keeps its member, because that of {} does not work",
+                    host.name
+                );
+            }
+            self.remove_member(member.id).await?;
+        }
+        self.ensure_no_member(target).await?;
+        target.apply(self.remote, Operation::DisableStore).await?;
+        target.apply(self.remote, Operation::PutDataAside).await?;
+        // The member's certificate goes last, because it shows that this is still to do.
+        let ([admin, admin_key], [server, server_key]) =
+            (files::certificate("admin"), files::certificate("server"));
+        for path in [files::STORE_ENV, files::CLI_ENV, &admin, &admin_key, &server_key, &server] {
+            target.apply(self.remote, Operation::Delete { path }).await?;
+            target.machine.facts.weft.files.remove(path);
+        }
+        target.machine.facts.weft.has_data = false;
+        let trusted = TrustedCas::new(target.machine.facts.weft.file(files::CA));
+        target.credentials = Credentials::new(&target.machine, &trusted);
+        Ok(())
+    }
+
+    /// Removes a member, and waits until the store no longer lists it.
+    pub(crate) async fn remove_member(&self, id: u64) -> Result<()> {
+        let end = self.remote.elapsed_s() + START_S;
+        loop {
+            let removed = self.change_store(StoreChange::RemoveMember { id }).await;
+            if self.read_store().await?.members.iter().all(|member| member.id != id) {
+                return Ok(());
+            }
+            removed.context("its member cannot be removed")?;
+            ensure!(self.remote.elapsed_s() < end, "its member is still in the store after {START_S} s");
+            self.remote.pause().await;
+        }
+    }
+
+    /// Confirms with a majority that a host's data belongs to no member. Called before that data is put aside.
+    pub(crate) async fn ensure_no_member(&self, target: &Target) -> Result<()> {
+        if let Some(member) = member_on(&target.machine, Some(&target.host), &self.read_store().await?) {
+            bail!("its files are left as they are, because it has the member {:x} of the store", member.id);
+        }
+        Ok(())
+    }
+
+    /// Waits until a majority is healthy, including the members on all targets. Returns a line that says how many are. Marks a host as
+    /// unfinished if its member does not come up.
+    pub(crate) async fn wait_for_store(&mut self) -> Result<String> {
+        let end = self.remote.elapsed_s() + START_S;
+        loop {
+            let read = self
+                .ask(async |through, endpoints| self.remote.read_store(&through.machine, endpoints).await)
+                .await;
+            let nothing = StoreState::default();
+            let store = read.as_ref().unwrap_or(&nothing);
+            let is_late = |Target { id, host, machine, work, .. }: &&Target| {
+                let is_expected = self.roster.entry(*id).is_some()
+                    && host.is_store
+                    && !work.new_member
+                    && !self.unfinished.contains(&host.name);
+                is_expected && !member_on(machine, Some(host), store).is_some_and(|member| member.is_serving)
+            };
+            let late: Vec<&Target> = self.targets.iter().filter(is_late).collect();
+            let healthy = store.members.iter().filter(|member| member.is_serving).count();
+            let mut text = match &read {
+                Ok(store) => format!("store: {healthy} of {} members are healthy", store.members.len()),
+                Err(error) => {
+                    format!("store: no member answers ({})", cli_common::output::with_causes(error))
+                }
+            };
+            self.screen.wait(&text);
+            if store.has_majority && late.is_empty() {
+                return Ok(text);
+            }
+            if self.remote.elapsed_s() >= end {
+                text = format!("{text} after {START_S} s");
+                for Target { host, machine, .. } in &late {
+                    let log = self.remote.diagnose(machine, &[], Diagnosis::StoreLog).await;
+                    let log = log.map_or_else(|error| error.to_string(), |log| log.stdout);
+                    text = format!("{text}\n  {}: its member does not serve: {}", host.name, log.trim());
+                }
+                let names: Vec<String> = late.iter().map(|target| target.host.name.clone()).collect();
+                self.unfinished.extend(names);
+                return if store.has_majority { Ok(text) } else { Err(anyhow!(text)) };
+            }
+            self.remote.pause().await;
+        }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_member_gets_a_name_that_no_other_has() {
+        let member = |id: u64, name: &str| Member {
+            id,
+            name: name.to_owned(),
+            peer_urls: vec![format!("https://10.0.0.{id}:2380")],
+            ..Member::default()
+        };
+        // The host of the first has another name by now, and the second has never started.
+        let members = [member(1, "web1"), member(2, ""), member(3, "")];
+        let (name, all) = joining("web1", "https://10.0.0.3:2380", &members).unwrap();
+        assert_eq!(name, "web1-3");
+        assert_eq!(all, "web1=https://10.0.0.1:2380,2=https://10.0.0.2:2380,web1-3=https://10.0.0.3:2380");
+    }
+}

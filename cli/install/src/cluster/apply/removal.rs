@@ -1,0 +1,201 @@
+//! Removes hosts and keys from the cluster. A certificate is reported as revoked only when every member has been seen to refuse it.
+
+use anyhow::Result;
+use cli_common::{
+    hosts::{Entry, Leaver, Roster},
+    output::with_causes,
+};
+use pki::identity::{KeyHash, Revocation};
+
+use super::steps::Cluster;
+use crate::cluster::{
+    planning::{obstacles, target::Target},
+    protocol::{
+        files,
+        store_wire::{Enforces, Member, StoreChange},
+    },
+    remote::{Operation, Remote},
+};
+
+/// How long members may take to learn of a revocation, in seconds.
+const SPREAD_S: u64 = 5;
+
+impl<R: Remote> Cluster<'_, R> {
+    /// Removes the members, files, certificates and leases of the hosts that leave. Returns those whose member is gone.
+    pub(crate) async fn remove_leavers(&mut self) -> Result<Vec<Leaver>> {
+        let mut leavers = self.roster.leaving.clone();
+        if leavers.is_empty() {
+            return Ok(leavers);
+        }
+        // Remove working members last: the majority needs them until the dead ones are gone.
+        let store = self.read_store().await?;
+        leavers.sort_by_key(|leaver| {
+            store.members.iter().any(|member| Some(member.id) == leaver.member && member.is_serving)
+        });
+        let mut removed = Vec::new();
+        for leaver in leavers {
+            match self.remove_leaver(&leaver).await {
+                Ok(()) => removed.push(leaver),
+                Err(error) => self.fail(&format!(
+                    "{} is not out of the cluster yet: {}. When that is fixed, run `cli cluster up`",
+                    leaver.entry.host.name,
+                    with_causes(&error)
+                )),
+            }
+        }
+        Ok(removed)
+    }
+
+    async fn remove_leaver(&mut self, Leaver { entry, member }: &Leaver) -> Result<()> {
+        if let Some(target) = self.departures.iter().find(|target| target.id == entry.id) {
+            // Now, because after the revocation it can tell the others nothing.
+            target.apply(self.remote, Operation::WithdrawNames).await?;
+        }
+        if let Some(id) = member {
+            self.remove_member(*id).await?;
+        }
+        let revocations = self.roster.revocations_of(entry);
+        self.revoke(revocations.clone()).await?;
+        if let Some(target) = self.departures.iter().find(|target| target.id == entry.id) {
+            self.ensure_no_member(target).await?;
+            target.leave(self.remote).await?;
+        }
+        // If another host has this address now, it takes over the subnet.
+        let address = entry.host.reached_at();
+        if self.roster.hosts.iter().all(|other| other.host.reached_at() != address) {
+            self.change_store(StoreChange::DeleteLeases {
+                address: address.into(),
+                certificates: revocations,
+            })
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Writes the revocations to the store, if any member's release supports them. Otherwise [`Self::unconfirmed_revocations`] reports why.
+    pub(crate) async fn revoke(&self, revocations: Vec<Revocation>) -> Result<()> {
+        let members = self.read_store().await?.members;
+        if members
+            .iter()
+            .any(|member| matches!(member.enforces, Enforces::Revocations(_) | Enforces::Nothing))
+        {
+            self.change_store(StoreChange::Revoke { revocations }).await?;
+        }
+        Ok(())
+    }
+
+    /// Puts aside the files that joining hosts have from an earlier cluster.
+    pub(crate) async fn put_former_aside(&mut self, has_store: bool) -> Result<()> {
+        for target in self.targets.iter().filter(|target| target.work.put_aside).cloned().collect::<Vec<_>>()
+        {
+            let done = async {
+                if has_store {
+                    self.ensure_no_member(&target).await?;
+                }
+                target.take_down(self.remote).await
+            };
+            if let Err(why) = done.await.map_err(|error| with_causes(&error)) {
+                self.each(|other| other.id == target.id, async |_| Err(anyhow::anyhow!("{why}"))).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Asks every member whether it refuses these certificates. Returns the reason and the fix for each member that does not.
+    pub(crate) async fn unconfirmed_revocations(&self, revocations: &[Revocation]) -> Result<Vec<String>> {
+        let end = self.remote.elapsed_s() + SPREAD_S;
+        loop {
+            let mut members = self.read_store().await?.members;
+            members.retain(|member| !revocations.iter().all(|one| member.refuses(one)));
+            if members.is_empty() || self.remote.elapsed_s() >= end {
+                return Ok(members.iter().map(|member| self.why_unconfirmed(member)).collect());
+            }
+            self.remote.pause().await;
+        }
+    }
+
+    fn why_unconfirmed(&self, member: &Member) -> String {
+        let is_its = |entry: &&Entry| member.peer_urls.contains(&files::peer_url(entry.host.reached_at()));
+        let host = self.roster.hosts.iter().find(is_its);
+        let name =
+            host.map_or_else(|| format!("the member {:x}", member.id), |entry| entry.host.name.clone());
+        match member.enforces {
+            Enforces::Unknown => {
+                format!("{name} does not answer: run `cli cluster up` when it is back, or replace it")
+            }
+            Enforces::TooOld => {
+                format!("{name} has an earlier release: run `cli cluster upgrade`, and then `cli cluster up`")
+            }
+            Enforces::Nothing => format!(
+                "{name} serves clients without a certificate: see to ETCD_CLIENT_CERT_AUTH and the URLs in its {}, and run `cli cluster up`",
+                files::STORE_ENV
+            ),
+            Enforces::Revocations(_) => format!("{name} has not caught up: run `cli cluster up` again"),
+        }
+    }
+
+    /// Reports whether every member refuses these hosts, and drops the refused ones from the roster.
+    pub(crate) async fn verify_removals(&mut self, removed: &[Leaver]) -> Result<()> {
+        for Leaver { entry, .. } in removed {
+            let name = &entry.host.name;
+            let is_address_reused =
+                self.roster.hosts.iter().any(|other| other.host.reached_at() == entry.host.reached_at());
+            let who =
+                if is_address_reused { format!("the earlier installation of {name}") } else { name.clone() };
+            let unconfirmed = self.unconfirmed_revocations(&self.roster.revocations_of(entry)).await?;
+            if !unconfirmed.is_empty() {
+                let unconfirmed = unconfirmed.join("\n  ");
+                self.fail(&format!("{who} is no longer in the cluster, but its certificates may still be accepted:\n  {unconfirmed}"));
+                continue;
+            }
+            let is_complete = self.roster.can_revoke(entry);
+            if is_complete {
+                self.screen.step(&format!(
+                    "{who} is no longer in the cluster. Its certificates are revoked at every member"
+                ));
+            } else {
+                self.fail(&format!("{who}: {}", obstacles::UNREVOKED));
+            }
+            self.update_roster(|roster: &mut Roster| {
+                roster.leaving.retain(|leaver| leaver.entry.id != entry.id);
+                roster.unrevoked.extend((!is_complete).then(|| name.clone()));
+            })
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Revokes the previous keys of nodes whose overlayd has been restarted with a new key.
+    pub(crate) async fn revoke_old_keys(&mut self) -> Result<()> {
+        for Target { id, host, credentials, .. } in
+            self.targets.clone().into_iter().filter(|target| target.work.revoke_old_keys)
+        {
+            let Some(entry) = self.roster.entry(id) else { continue };
+            let old: Vec<KeyHash> = entry.keys.difference(&credentials.keys()).copied().collect();
+            let own = old.iter().filter(|key| !self.roster.is_shared(key, id));
+            let revocations: Vec<Revocation> = own.copied().map(Revocation::Key).collect();
+            self.revoke(revocations.clone()).await?;
+            let unconfirmed = self.unconfirmed_revocations(&revocations).await?;
+            let name = &host.name;
+            if !unconfirmed.is_empty() {
+                self.fail(&format!(
+                    "{name} has a new key, but the old one may still be accepted:\n  {}",
+                    unconfirmed.join("\n  ")
+                ));
+                continue;
+            }
+            self.screen.step(&if revocations.len() == old.len() {
+                format!("{name} may only do what overlayd needs. Its old key is revoked at every member")
+            } else {
+                format!("{name} has a new key. The old one stays valid, because another host has it too")
+            });
+            self.update_roster(|roster: &mut Roster| {
+                if let Some(entry) = roster.entry_mut(id) {
+                    entry.keys.retain(|key| !old.contains(key));
+                }
+            })
+            .await?;
+        }
+        Ok(())
+    }
+}

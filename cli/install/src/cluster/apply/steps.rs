@@ -1,0 +1,437 @@
+//! The cluster during a change, and the steps that all hosts share. Each step is idempotent.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use cli_common::{
+    exit::Exit,
+    hosts::{self, Host, Roster},
+    inconclusive::is_worth_repeating,
+    output::with_causes,
+    run::Output,
+};
+use futures_util::future::join_all;
+
+use crate::cluster::{
+    planning::{
+        finding::Finding, inspected::InspectedHost, layout::Layout, names, plan::newest_crl, ports,
+        target::Target, tunnel,
+    },
+    protocol::{
+        files,
+        store_wire::{StoreChange, StoreState},
+        wire::{Diagnosis, Service},
+    },
+    remote::{Operation, Remote},
+    screen::Screen,
+};
+
+/// How long requests to the store are retried while it may be electing a leader, in seconds.
+const RETRY_S: u64 = 15;
+
+/// The state that the steps share.
+pub(crate) struct Cluster<'a, R> {
+    pub(crate) remote: &'a R,
+    pub(crate) screen: &'a Screen,
+    /// Every host, reached or not.
+    pub(crate) roster: Roster,
+    /// The revision of the roster from which the plan was made.
+    revision: i64,
+    /// The hosts that are still worked on.
+    pub(crate) targets: Vec<Target>,
+    /// The hosts that leave, and still have their files.
+    pub(crate) departures: Vec<Target>,
+    /// The store's URL while it does not listen at its usual ones, during a restore.
+    pub(crate) only_endpoint: Option<String>,
+    /// The hosts on which a step has failed.
+    pub(crate) unfinished: BTreeSet<String>,
+    /// Whether another failure has been printed, which makes the exit code 1.
+    pub(crate) has_failed: bool,
+}
+
+pub(crate) fn on_hosts(count: usize) -> String {
+    if count == 1 { "1 host".to_owned() } else { format!("{count} hosts") }
+}
+
+impl Target {
+    pub(crate) async fn apply(&self, remote: &impl Remote, operation: Operation<'_>) -> Result<()> {
+        remote.apply(&self.host, &self.machine, operation).await
+    }
+
+    pub(crate) async fn restart_overlayd(&self, remote: &impl Remote) -> Result<()> {
+        self.apply(remote, Operation::Restart(Service::Overlayd)).await?;
+        self.apply(remote, Operation::VerifyTunnel).await
+    }
+
+    /// The host as it is now.
+    pub(crate) async fn inspect_again(&self, remote: &impl Remote) -> Result<InspectedHost> {
+        let inspected = remote.inspect(std::slice::from_ref(&self.machine.ssh)).await.pop();
+        inspected.context("it was not inspected")?
+    }
+
+    /// Removes the cluster's services and files from the host, and verifies that.
+    pub(crate) async fn take_down(&self, remote: &impl Remote) -> Result<()> {
+        self.apply(remote, Operation::PutAllAside).await?;
+        let machine = self.inspect_again(remote).await?;
+        for service in ["store", "overlayd"] {
+            ensure!(!machine.runs(service), "{service} still runs");
+        }
+        ensure!(!machine.has_data() && machine.file(files::HOSTS).is_none(), "its files are still in place");
+        Ok(())
+    }
+
+    /// The same for a host that does not join again at once. Ports come first: afterwards no command would find the host.
+    pub(crate) async fn leave(&self, remote: &impl Remote) -> Result<()> {
+        self.apply(remote, Operation::ClosePorts).await?;
+        self.take_down(remote).await
+    }
+
+    /// Replaces a file of the host, unless it has these contents.
+    pub(crate) async fn write(
+        &mut self,
+        remote: &impl Remote,
+        path: &str,
+        mode: u32,
+        contents: &str,
+    ) -> Result<()> {
+        if self.machine.file(path) != Some(contents) {
+            self.apply(remote, Operation::Write { path, mode, contents }).await?;
+            self.machine.facts.weft.files.insert(path.to_owned(), contents.to_owned());
+        }
+        Ok(())
+    }
+}
+
+impl<'a, R: Remote> Cluster<'a, R> {
+    pub(crate) fn new(remote: &'a R, screen: &'a Screen, layout: &Layout) -> Self {
+        Self {
+            remote,
+            screen,
+            roster: layout.roster.clone(),
+            revision: layout.store.revision,
+            targets: layout.targets.clone(),
+            departures: layout.departures.clone(),
+            only_endpoint: None,
+            unfinished: BTreeSet::new(),
+            has_failed: false,
+        }
+    }
+
+    /// Runs `step` concurrently on all hosts that have work. A host that fails is reported and dropped from the targets. Returns how many
+    /// succeeded.
+    ///
+    /// # Errors
+    /// All hosts have failed.
+    pub(crate) async fn each(
+        &mut self,
+        has_work: impl Fn(&Target) -> bool,
+        step: impl AsyncFn(&mut Target) -> Result<()>,
+    ) -> Result<usize> {
+        let attempts = self
+            .targets
+            .iter_mut()
+            .map(async |target| if has_work(target) { step(target).await.map(|()| true) } else { Ok(false) });
+        let mut done = join_all(attempts).await.into_iter();
+        let mut count = 0;
+        let (screen, unfinished) = (self.screen, &mut self.unfinished);
+        self.targets.retain(|target| match done.next() {
+            Some(Err(error)) => {
+                screen.step(&format!("{}: {}", target.host.name, with_causes(&error)));
+                unfinished.insert(target.host.name.clone());
+                false
+            }
+            worked => {
+                count += usize::from(matches!(worked, Some(Ok(true))));
+                true
+            }
+        });
+        ensure!(
+            !self.targets.is_empty(),
+            "every host has failed. Run the same command again when this is fixed"
+        );
+        Ok(count)
+    }
+
+    /// Prints a failure. The command continues, and ends with exit code 1.
+    pub(crate) fn fail(&mut self, text: &str) {
+        self.screen.step(text);
+        self.has_failed = true;
+    }
+
+    fn endpoints(&self) -> Vec<String> {
+        if let Some(url) = &self.only_endpoint {
+            return vec![url.clone()];
+        }
+        let mut urls = files::client_urls(&self.roster.list());
+        // While the store is stopped, the roster may be out of date.
+        for target in self.targets.iter().filter(|target| target.machine.has_data()) {
+            let url = cli_common::hosts::client_url(target.host.reached_at());
+            if !urls.contains(&url) {
+                urls.push(url);
+            }
+        }
+        urls
+    }
+
+    /// Asks the store through the first host that gets an answer.
+    pub(crate) async fn ask<T>(&self, question: impl AsyncFn(&Target, &[String]) -> Result<T>) -> Result<T> {
+        let mut admins: Vec<&Target> =
+            self.targets.iter().filter(|target| target.credentials.has("admin")).collect();
+        admins.sort_by_key(|target| !target.machine.has_data());
+        let (endpoints, mut failure) =
+            (self.endpoints(), anyhow!("no host with a member of the store is left to ask"));
+        for target in admins {
+            match question(target, &endpoints).await {
+                Ok(answer) => return Ok(answer),
+                Err(error) => failure = error.context(target.host.name.clone()),
+            }
+        }
+        Err(failure)
+    }
+
+    /// Like [`Self::ask`], but retries for [`RETRY_S`] seconds.
+    async fn ask_with_retries<T>(
+        &self,
+        question: impl AsyncFn(&Target, &[String]) -> Result<T>,
+    ) -> Result<T> {
+        let end = self.remote.elapsed_s() + RETRY_S;
+        loop {
+            match self.ask(&question).await {
+                Err(_) if self.remote.elapsed_s() < end => self.remote.pause().await,
+                answer => return answer,
+            }
+        }
+    }
+
+    /// Reads the store's state from a majority.
+    pub(crate) async fn read_store(&self) -> Result<StoreState> {
+        self.ask_with_retries(async |through, endpoints| {
+            let store = self.remote.read_store(&through.machine, endpoints).await?;
+            ensure!(store.has_majority, "no majority of the store's members answers");
+            Ok(store)
+        })
+        .await
+    }
+
+    pub(crate) async fn change_store(&self, change: StoreChange) -> Result<bool> {
+        self.ask_with_retries(async |through, endpoints| {
+            self.remote.change_store(&through.machine, endpoints, &change).await
+        })
+        .await
+    }
+
+    /// Writes the planned roster, unless the stored one has changed since the plan was made.
+    pub(crate) async fn record_roster(&self) -> Result<()> {
+        self.roster.check().map_err(|why| anyhow!("the list of hosts is left as it is: {why}"))?;
+        let json = self.roster.to_json();
+        let change = StoreChange::Roster { json: json.clone(), revision: self.revision };
+        // The comparison also fails if an earlier attempt succeeded and its answer was lost.
+        if !self.change_store(change).await? && self.read_store().await?.roster != Some(json) {
+            bail!(
+                "somebody else has changed the list of hosts meanwhile. Run the same command again, which plans anew"
+            );
+        }
+        Ok(())
+    }
+
+    /// Applies `update` to the store's present roster, and retries on a conflict.
+    pub(crate) async fn update_roster(&mut self, update: impl Fn(&mut Roster)) -> Result<()> {
+        const ATTEMPTS: usize = 10;
+        let before = self.roster.clone();
+        update(&mut self.roster);
+        if self.roster == before {
+            return Ok(());
+        }
+        for _ in 0..ATTEMPTS {
+            let StoreState { roster, revision, .. } = self.read_store().await?;
+            let json = roster.context("somebody has deleted the store's list of hosts")?;
+            let mut roster =
+                Roster::parse(&json).map_err(|why| anyhow!("the store's list of hosts: {why}"))?;
+            update(&mut roster);
+            if self.change_store(StoreChange::Roster { json: roster.to_json(), revision }).await? {
+                return Ok(());
+            }
+        }
+        bail!("somebody else keeps changing the list of hosts. Run the same command again")
+    }
+
+    /// Opens ports in the hosts' firewalls and tests them again. Returns the findings, and updates `path_mtu`.
+    pub(crate) async fn open_ports(&mut self, path_mtu: &mut Option<u16>) -> Result<Vec<Finding>> {
+        let remote = self.remote;
+        let open = async |target: &mut Target| match target.machine.facts.firewall {
+            Some(firewall) => target.apply(remote, Operation::OpenPorts(firewall, &target.work.open)).await,
+            None => Ok(()),
+        };
+        if self.each(|target| !target.work.open.is_empty(), open).await? == 0 {
+            return Ok(Vec::new());
+        }
+        let machines: Vec<_> = self.targets.iter().map(|target| (&target.host, &target.machine)).collect();
+        let sent = remote.test_ports(&machines).await?;
+        let is_open = |Target { host, work, .. }: &&Target| {
+            !work.open.is_empty() && !sent.iter().any(|sent| sent.is_lost_at(host))
+        };
+        let count = self.targets.iter().filter(is_open).count();
+        if count > 0 {
+            self.screen.step(&format!("ports are opened on {}", on_hosts(count)));
+        }
+        let known = std::mem::replace(path_mtu, ports::path_mtu(&sent));
+        let mut found = ports::findings(&machines, &sent);
+        // Do not repeat a warning about the same MTU.
+        found.retain(|finding| finding.is_problem || known != *path_mtu);
+        Ok(found)
+    }
+
+    /// Installs the programs where they are missing.
+    pub(crate) async fn install(&mut self) -> Result<()> {
+        let remote = self.remote;
+        if self.targets.iter().any(|target| target.work.install) {
+            self.screen.wait("copying the programs");
+        }
+        let count = self
+            .each(|target| target.work.install, async |target| target.apply(remote, Operation::Install).await)
+            .await?;
+        if count > 0 {
+            self.screen.step(&format!("the programs are on {}", on_hosts(count)));
+        }
+        Ok(())
+    }
+
+    /// Writes the store's endpoints and the list of hosts to each host.
+    pub(crate) async fn write_settings(&mut self) -> Result<()> {
+        let (remote, all) = (self.remote, self.roster.list());
+        let crl = newest_crl(self.targets.iter().map(|target| &target.machine)).map(str::to_owned);
+        let write = async |target: &mut Target| {
+            if let Some(crl) = &crl {
+                target.write(remote, files::CRL, 0o644, crl).await?;
+            }
+            for (path, mode, contents) in settings(target, &all) {
+                target.write(remote, path, mode, &contents).await?;
+            }
+            Ok(())
+        };
+        self.each(|target| target.work.settings || target.work.list, write).await.map(drop)
+    }
+
+    /// Starts overlayd where it does not run, or where its settings or its key have changed.
+    pub(crate) async fn start_overlay(&mut self) -> Result<()> {
+        let remote = self.remote;
+        let is_due = |target: &Target| target.work.restarts_overlayd();
+        if self.targets.iter().any(is_due) {
+            self.screen.wait("waiting until every host has a subnet");
+        }
+        let count = self.each(is_due, async |target| target.restart_overlayd(remote).await).await?;
+        if count > 0 {
+            self.screen.step(&format!("network: containers have a subnet on {}", on_hosts(count)));
+        }
+        Ok(())
+    }
+
+    /// Configures the container runtimes for the subnet and names, one host at a time. A host where that fails stays a target, because it
+    /// can still reach the store.
+    pub(crate) async fn configure_runtimes(&mut self) {
+        for target @ Target { work, machine, .. } in &self.targets {
+            let configure = async {
+                target.apply(self.remote, Operation::Docker(&work.docker)).await?;
+                if work.names.is_due() || work.docker.restart && machine.network_settings().is_some() {
+                    target.apply(self.remote, Operation::Names(&work.names)).await?;
+                }
+                anyhow::Ok(())
+            };
+            if let Err(error) = configure.await {
+                self.screen.step(&format!("{}: {}", target.host.name, with_causes(&error)));
+                self.unfinished.insert(target.host.name.clone());
+            }
+        }
+    }
+
+    pub(super) async fn diagnose(&self, what: Diagnosis) -> Result<Output> {
+        self.ask(async |through, endpoints| self.remote.diagnose(&through.machine, endpoints, what).await)
+            .await
+    }
+
+    /// Runs `cli ping-mesh`. A moment of lag must not fail a command that has worked, nor keep a harmful change from being taken back.
+    pub(super) async fn ping_mesh(&self, is_json: bool) -> Result<Output> {
+        const REPEATS: usize = 2;
+        self.screen.wait("testing whether the hosts reach each other");
+        let mut said = self.diagnose(Diagnosis::Mesh { is_json }).await?;
+        for _ in 0..REPEATS {
+            if self.has_failed || said.code == Some(0) || !is_worth_repeating(&said.stdout) {
+                break;
+            }
+            self.remote.pause().await;
+            said = self.diagnose(Diagnosis::Mesh { is_json }).await?;
+        }
+        Ok(said)
+    }
+
+    /// Tests all paths between the hosts.
+    pub(crate) async fn test_paths(&mut self) -> Result<()> {
+        if self.roster.hosts.len() < 2 {
+            return Ok(());
+        }
+        let is_json = self.screen.is_json();
+        let output = self.ping_mesh(is_json).await?;
+        self.has_failed |= output.code != Some(0);
+        match output.stdout.lines().last() {
+            _ if is_json => self.screen.answer("mesh", &output.stdout),
+            Some(line) if output.code == Some(0) => self.screen.step(line),
+            _ => {
+                self.fail("not all hosts were seen to reach each other:");
+                self.screen.print((output.stdout + &output.stderr).trim_end());
+            }
+        }
+        Ok(())
+    }
+
+    /// Shows what `cli health` says.
+    pub(crate) async fn show_health(&mut self) -> Result<()> {
+        let health = self.diagnose(Diagnosis::Health { is_json: self.screen.is_json() }).await?;
+        self.has_failed |= health.code != Some(0);
+        self.screen.answer("health", &(health.stdout + &health.stderr));
+        Ok(())
+    }
+
+    /// Ends the command: names the hosts that were not reached, and returns the exit code.
+    pub(crate) fn end(&self) -> Exit {
+        let is_away = |entry: &&hosts::Entry| {
+            !self.targets.iter().any(|target| target.id == entry.id)
+                && !self.unfinished.contains(&entry.host.name)
+        };
+        let away: Vec<&str> =
+            self.roster.hosts.iter().filter(is_away).map(|entry| entry.host.name.as_str()).collect();
+        if !away.is_empty() {
+            self.screen.print(&format!(
+                "not reached: {}. Run the same command again when they are back",
+                away.join(", ")
+            ));
+        }
+        if away.is_empty() && self.unfinished.is_empty() && !self.has_failed {
+            Exit::Success
+        } else {
+            Exit::Failure
+        }
+    }
+}
+
+/// The files with the store's endpoints and the list of hosts, as path, mode and contents. The operator's own settings in them are kept.
+pub(crate) fn settings(
+    Target { host, machine, work, .. }: &Target,
+    all: &[Host],
+) -> Vec<(&'static str, u32, String)> {
+    let overlayd =
+        machine.file(files::OVERLAYD_ENV).unwrap_or(include_str!("../../../../../packaging/overlayd.env"));
+    let mut variables = vec![(files::ENDPOINTS, files::endpoints(all))];
+    variables.extend(tunnel::settings(host, &machine.facts));
+    variables.extend(work.names.serve.then(|| (names::SERVE, true.to_string())));
+    variables.extend(machine.cni_setting());
+    variables.extend(work.upkeep.overlayd.iter().cloned());
+    let mut all_files = vec![(files::OVERLAYD_ENV, 0o640, files::with_variables(overlayd, "", &variables))];
+    if host.is_store {
+        let cli =
+            machine.file(files::CLI_ENV).unwrap_or(include_str!("../../../../../packaging/weft-cli.sh"));
+        let cli = files::with_variables(cli, "export ", &files::cli_settings(files::endpoints(all)));
+        all_files.push((files::CLI_ENV, 0o644, cli));
+    }
+    all_files.push((files::HOSTS, 0o644, hosts::print(all)));
+    all_files
+}

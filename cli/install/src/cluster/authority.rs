@@ -1,0 +1,252 @@
+//! The cluster's CA. The operator's machine needs only its key, which never leaves it. The hosts have its certificate, and generate their
+//! own keys.
+
+#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+
+use std::{
+    fs,
+    os::unix::fs::PermissionsExt as _,
+    path::{Path, PathBuf},
+    time::SystemTime,
+};
+
+use anyhow::{Context as _, Result, ensure};
+use cli_common::hosts::{self, Host};
+use pki::{
+    cluster::{self, ClusterSpec, EXPIRY, file_names},
+    disk::{self, Access, File},
+    host::Host as Name,
+    identity::HostIdentity,
+    issue::{self, IssueError},
+    key::{Curve, KeySpec},
+    renew,
+    serial::Serial,
+    signing_request::SigningRequest,
+};
+use time::OffsetDateTime;
+
+use super::{planning::credentials, protocol::files};
+
+/// The last line of a certificate.
+const END: &str = "-----END CERTIFICATE-----\n";
+/// The file in a CA's directory with the address of the cluster's first host.
+const FIRST_HOST: &str = "first-host";
+
+/// The directory that has this user's CAs, each in a directory of its own. `None` if the user has no home.
+pub(crate) struct CaFolders(pub(crate) Option<PathBuf>);
+
+impl CaFolders {
+    pub(crate) fn of_user() -> Self {
+        Self(hosts::config_dir())
+    }
+
+    fn root(&self) -> Result<&Path> {
+        self.0.as_deref().context(
+            "HOME is not set, so it is not clear where the CA's key is kept: name a directory with --ca",
+        )
+    }
+
+    /// The directory with the key of the first of these CAs.
+    pub(crate) fn folder_of(&self, trusted: &str, given: Option<&Path>) -> Result<PathBuf> {
+        if let Some(given) = given {
+            let key = &files_of(given)[1];
+            ensure!(key.exists(), "--ca {}: there is no ca-key.pem", given.display());
+            ensure!(
+                has_key_of(given, trusted),
+                "{}: this CA has not signed the hosts' certificates",
+                given.display()
+            );
+            return Ok(given.to_owned());
+        }
+        let root = self.root()?;
+        hosts::ca_folders(root).find(|folder| has_key_of(folder, trusted)).with_context(|| {
+            format!(
+                "the key of the cluster's CA is not on this machine. Copy ca-key.pem, from the machine where the first `cli cluster up` ran, into \
+                 a directory below {}, or name its directory with --ca",
+                root.display()
+            )
+        })
+    }
+
+    /// The CA that the hosts trust.
+    pub(crate) fn find(&self, trusted: &str, given: Option<&Path>) -> Result<Authority> {
+        Authority::open(self.folder_of(trusted, given)?, trusted)
+    }
+
+    /// The CA in the `given` directory, or a new one.
+    pub(crate) fn for_new_cluster(&self, first: &Host, given: Option<&Path>) -> Result<Authority> {
+        let Some(given) = given else { return self.create(first) };
+        let there = files_of(given).iter().any(|file| file.exists());
+        ensure!(there, "--ca {}: there is no ca.pem with its ca-key.pem", given.display());
+        Authority::read(given.to_owned())
+    }
+
+    /// Creates a CA in a new directory, named after the cluster's first host. An existing CA is never reused: it may be another cluster's,
+    /// or its key may be stolen.
+    pub(crate) fn create(&self, first: &Host) -> Result<Authority> {
+        let folder = self.numbered(&first.name)?.find(|folder| !folder.exists()).context("a free name")?;
+        disk::create_dir(&folder)?;
+        fs::set_permissions(&folder, fs::Permissions::from_mode(0o700))?;
+        // The name includes the second, because two CAs that are trusted together need different names.
+        let (date, (hour, minute, second)) = (now().date(), now().time().as_hms());
+        let name = format!("Weft CA of {date} {hour:02}:{minute:02}:{second:02}");
+        let (identity, _) = cluster::make_ca_called(&name, &spec(Vec::new()), now())?;
+        let note = File {
+            path: folder.join(FIRST_HOST),
+            contents: format!("{}\n", first.address),
+            access: Access::Public,
+        };
+        disk::write_all(&identity.files(&folder).into_iter().chain([note]).collect::<Vec<_>>(), false)?;
+        Authority::read(folder)
+    }
+
+    /// The newest CA of a cluster with this first host. `pack` reuses it, so that its files match those of an earlier run.
+    pub(crate) fn with_first_host(&self, first: &Host) -> Result<Option<PathBuf>> {
+        let newest = self.numbered(&first.name)?.take_while(|folder| folder.exists()).last();
+        Ok(newest.filter(|folder| {
+            let read = |path: PathBuf| fs::read_to_string(path).unwrap_or_default();
+            // Earlier releases kept copies of the certificates.
+            let copies =
+                credentials::certificates(&read(folder.join("issued").join(&first.name).join("server.pem")));
+            read(folder.join(FIRST_HOST)).trim() == first.address.to_string()
+                || copies.iter().any(|copy| copy.names.contains(&format!("IP:{}", first.address)))
+        }))
+    }
+
+    /// The directories for clusters with this first host: `NAME`, `NAME-2`, `NAME-3` and so on.
+    fn numbered(&self, first: &str) -> Result<impl Iterator<Item = PathBuf>> {
+        ensure!(hosts::is_name(first), "{first:?} is no name of a host");
+        let root = self.root()?;
+        let names =
+            std::iter::once(first.to_owned()).chain((2..).map(move |number| format!("{first}-{number}")));
+        Ok(names.map(move |name| root.join(name)))
+    }
+}
+
+/// A CA that can sign.
+pub(crate) struct Authority {
+    signer: issue::Authority,
+    /// The certificates that hosts trust: this CA's, and during a change that of the CA it replaces.
+    pub(crate) pem: String,
+    folder: PathBuf,
+}
+
+impl Authority {
+    /// Opens the first CA in `trusted`, whose key is in `folder`.
+    pub(crate) fn open(folder: PathBuf, trusted: &str) -> Result<Self> {
+        let key = &files_of(&folder)[1];
+        let (secret, key_name) = (disk::read(key)?, key.display().to_string());
+        let signer = issue::Authority::new(files::CA, trusted.as_bytes(), &key_name, &secret, now())?;
+        Ok(Self { signer, pem: trusted.to_owned(), folder })
+    }
+
+    fn read(folder: PathBuf) -> Result<Self> {
+        let [certificate, key] = files_of(&folder);
+        let (pem, secret) = (disk::read(&certificate)?, disk::read(&key)?);
+        let [name, key_name] = [&certificate, &key].map(|path| path.display().to_string());
+        let signer = issue::Authority::new(&name, &pem, &key_name, &secret, now())?;
+        Ok(Self { signer, pem: String::from_utf8(pem).context(name)?, folder })
+    }
+
+    /// Renews the CA's certificate for ten years with the same key, even if it has expired. Certificates that it signed stay valid.
+    pub(crate) fn renew(folder: PathBuf, trusted: &str) -> Result<Self> {
+        let [certificate, key] = files_of(&folder);
+        let (secret, key_name) = (disk::read(&key)?, key.display().to_string());
+        let pem = renew::renew(files::CA, trusted.as_bytes(), &key_name, &secret, Serial::random()?, now())?;
+        disk::write_all(&[File { path: certificate, contents: pem, access: Access::Public }], true)?;
+        Self::read(folder)
+    }
+
+    pub(crate) fn own_certificate(&self) -> &str {
+        self.pem.split_inclusive(END).next().unwrap_or_default()
+    }
+
+    /// Adds the CAs that this one replaces to what hosts trust. This one stays first, because the key is found by the first certificate.
+    pub(crate) fn beside(self, others: &str) -> Self {
+        let pem = if others.contains(&self.pem) { others.to_owned() } else { self.pem + others };
+        Self { pem, ..self }
+    }
+
+    /// Where its key is.
+    pub(crate) fn key(&self) -> PathBuf {
+        files_of(&self.folder)[1].clone()
+    }
+
+    /// Whether an earlier release signed with this CA. Such certificates have no host id.
+    pub(crate) fn is_of_earlier_release(&self) -> bool {
+        self.folder.join("issued").exists()
+    }
+
+    /// Issues the certificate `name` for the key in a signing request. Only the key is taken from the request.
+    pub(crate) fn sign(
+        &self,
+        name: &str,
+        host: &Host,
+        identity: &HostIdentity,
+        request: &str,
+    ) -> Result<String> {
+        self.sign_with(host, request, |spec| cluster::leaf_of_host(name, spec, identity))
+    }
+
+    /// Issues a certificate as earlier releases did.
+    #[cfg(test)]
+    pub(crate) fn sign_without_id(&self, name: &str, host: &Host, request: &str) -> Result<String> {
+        self.sign_with(host, request, |spec| cluster::leaf(name, spec))
+    }
+
+    fn sign_with(
+        &self,
+        host: &Host,
+        request: &str,
+        leaf: impl Fn(&ClusterSpec) -> (pki::request::CertRequest, pki::profile::Profile),
+    ) -> Result<String> {
+        let addresses = [host.address].into_iter().chain(host.public).map(|ip| Name::Ip(ip.into()));
+        let (wanted, profile) = leaf(&spec(addresses.chain([Name::parse(&host.name)?]).collect()));
+        let key = SigningRequest::from_pem(&format!("the request of {}", host.name), request.as_bytes())?;
+        Ok(self.signer.issue_for(&key, &wanted, &profile, Serial::random()?, now())?.cert_pem)
+    }
+}
+
+/// The certificate of the CA in a directory, and its key.
+fn files_of(folder: &Path) -> [PathBuf; 2] {
+    file_names("ca").map(|file| folder.join(file))
+}
+
+/// Whether the key in this directory matches a CA certificate, even one that is expired or not yet valid.
+fn has_key_of(folder: &Path, certificate: &str) -> bool {
+    let Ok(key) = disk::read(&files_of(folder)[1]) else { return false };
+    let read = issue::Authority::new("", certificate.as_bytes(), "", &key, now());
+    matches!(read, Ok(_) | Err(IssueError::NotValidNow { .. }))
+}
+
+fn spec(hosts: Vec<Name>) -> ClusterSpec {
+    ClusterSpec { hosts, key: KeySpec::Ecdsa(Curve::P256), expiry: EXPIRY }
+}
+
+fn now() -> OffsetDateTime {
+    SystemTime::now().into()
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_ca_is_found_by_its_key_alone_and_never_given_to_another_cluster() {
+        let dir = tempfile::tempdir().unwrap();
+        let folders = CaFolders(Some(dir.path().to_owned()));
+        let [web1, other] = ["web1 10.0.0.1", "web1 10.0.0.2"].map(|line| hosts::readable(line).remove(0));
+        let first = folders.create(&web1).unwrap();
+        assert_eq!(folders.with_first_host(&web1).unwrap(), Some(first.folder.clone()));
+        assert_eq!(folders.with_first_host(&other).unwrap(), None);
+        for file in ["ca.pem", FIRST_HOST] {
+            fs::remove_file(first.folder.join(file)).unwrap();
+        }
+        let second = folders.create(&web1).unwrap();
+        assert_eq!(second.folder, dir.path().join("web1-2"));
+        assert_eq!(folders.find(&first.pem, None).unwrap().folder, first.folder);
+        let why = folders.find(&first.pem, Some(&second.folder)).err().unwrap().to_string();
+        assert!(why.ends_with("this CA has not signed the hosts' certificates"), "{why}");
+    }
+}

@@ -1,0 +1,73 @@
+//! `cli cluster backup`: saves the store's keys in a new file of this machine.
+
+use std::{fs::File, path::Path};
+
+use anyhow::{Context as _, Result};
+use cli_common::{exit::Exit, output::with_causes};
+use time::OffsetDateTime;
+
+use super::{session::Session, survey};
+use crate::cluster::{
+    planning::{
+        finding::Finding,
+        obstacles,
+        recognize::{Machine, is_at},
+    },
+    protocol::files,
+    remote::Remote,
+};
+
+pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, file: Option<&Path>) -> Result<Exit> {
+    if let Some(file) = file.filter(|file| file.symlink_metadata().is_ok()) {
+        return Ok(session.give_up(&format!(": {} exists. Name another file.", file.display())));
+    }
+    let folder =
+        file.and_then(Path::parent).filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let cannot_write = || format!("cannot write into {}", folder.display());
+    let directory = File::open(folder).with_context(cannot_write)?;
+    let Some(survey) = survey::survey(session, false).await? else { return Ok(Exit::Usage) };
+    let hosts = survey.present_roster().list();
+    let can_ask = |machine: &&Machine| {
+        machine.credentials.has("admin") && hosts.iter().any(|host| is_at(&machine.inspected, host))
+    };
+    let mut admins: Vec<&Machine> = survey.machines.iter().filter(can_ask).collect();
+    admins.sort_by_key(|machine| !machine.inspected.runs("store"));
+    let mut found: Vec<Finding> =
+        survey.failures.iter().map(|(host, why)| Finding::note("login", host, why.as_str())).collect();
+    found.extend(obstacles::other_cluster(&survey));
+    session.screen.findings(survey.machines.len(), &found);
+    let Some(first) = admins.first() else {
+        session.screen.print("There is no backup: no host with a member of the store is reached.");
+        return Ok(Exit::Failure);
+    };
+    let now = OffsetDateTime::from_unix_timestamp(first.inspected.facts.unix_ms / 1000)?;
+    let file = file.map_or_else(|| files::backup_name(now), Path::to_owned);
+    // The temporary file is private, and gets its final name only after the check.
+    let part =
+        tempfile::Builder::new().prefix(".weft-backup").tempfile_in(folder).with_context(cannot_write)?;
+    for machine in admins {
+        session.screen.wait("saving the store's keys");
+        let fetched =
+            session.remote.fetch_backup(&machine.inspected, &machine.endpoints(), part.path()).await;
+        let checked =
+            fetched.and_then(|is_current| Ok((is_current, session.remote.check_backup(part.path())?)));
+        let (is_current, summary) = match checked {
+            Ok(checked) => checked,
+            Err(error) => {
+                session.screen.step(&format!("{}: {}", machine.inspected.facts.name, with_causes(&error)));
+                continue;
+            }
+        };
+        part.as_file().sync_all().with_context(cannot_write)?;
+        part.persist_noclobber(&file).map_err(|failure| failure.error).with_context(cannot_write)?;
+        directory.sync_all().with_context(cannot_write)?;
+        session.screen.step(&format!("{} is saved and checked: {summary}", file.display()));
+        if is_current {
+            return Ok(Exit::Success);
+        }
+        session.screen.print("No majority of the store's members answers, so it may lack the last changes.");
+        return Ok(Exit::Failure);
+    }
+    session.screen.print("There is no backup. `cli cluster check` says what is wrong with the store.");
+    Ok(Exit::Failure)
+}

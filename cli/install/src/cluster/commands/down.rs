@@ -1,0 +1,129 @@
+//! `cli cluster down`: ends the cluster on all hosts. It does not need the store, so it can be repeated when most members are gone.
+
+use std::fmt::Write as _;
+
+use anyhow::Result;
+use cli_common::{exit::Exit, hosts::Host, output::with_causes};
+use futures_util::future::join_all;
+
+use super::{session::Session, survey};
+use crate::cluster::{
+    apply::steps::on_hosts,
+    args::ConsentArgs,
+    planning::{
+        finding::Finding,
+        layout::{DesiredChange, Layout, NOT_IN_CLUSTER},
+        obstacles, plan,
+        recognize::{Machine, is_at},
+        target::Target,
+    },
+    protocol::files,
+    remote::Remote,
+};
+
+pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, consent: &ConsentArgs) -> Result<Exit> {
+    let desired = DesiredChange { stops_store: true, ..DesiredChange::default() };
+    let Some(layout) = survey::inspect(session, desired).await? else { return Ok(Exit::Usage) };
+    let mut left: Vec<Host> = layout.local_list();
+    left.retain(|host| !layout.is_reached(host));
+    let mut found = findings(&layout, &left);
+    let has_problems = session.has_problems(&mut found);
+    session.screen.findings(layout.survey.machines.len(), &found);
+    if has_problems || layout.survey.machines.is_empty() {
+        return Ok(session.refuse());
+    }
+    let targets = targets(&layout);
+    if !targets.is_empty() {
+        let stops_containers = targets.iter().any(plan::has_containers);
+        if let Some(exit) = session.confirm(consent, &in_words(&targets), stops_containers)? {
+            return Ok(exit);
+        }
+        // Save the list here, because the hosts are about to lose their copies.
+        session.write_list(&layout.local_list())?;
+    }
+    // Members go last, so that overlayd has a store for as long as it runs.
+    for is_store in [false, true] {
+        let group: Vec<&Target> = targets.iter().filter(|target| target.host.is_store == is_store).collect();
+        let results = join_all(group.iter().map(|target| target.leave(session.remote))).await;
+        for (Target { host, machine, .. }, result) in group.into_iter().zip(results) {
+            match result {
+                Ok(()) => {
+                    session.screen.step(&format!("{}: stopped, and its files are put aside", host.name));
+                }
+                Err(error) => {
+                    session.screen.step(&format!("{}: {}", host.name, with_causes(&error)));
+                    if host.same_among(&left).is_none() {
+                        left.push(Host { ssh: machine.ssh.clone(), ..host.clone() });
+                    }
+                }
+            }
+        }
+    }
+    session.write_list(&left)?;
+    if left.is_empty() {
+        // A host that has left without being reached may still run.
+        let names: Vec<&str> = targets.iter().map(|target| target.host.name.as_str()).collect();
+        session.screen.step(&if targets.is_empty() {
+            "nothing to do: none of these hosts is in the cluster any more".to_owned()
+        } else {
+            format!("there is no cluster any more on {}", names.join(", "))
+        });
+        return Ok(Exit::Success);
+    }
+    let names: Vec<&str> = left.iter().map(|host| host.name.as_str()).collect();
+    session.screen.print(&format!(
+        "The cluster may still run on {}: {}. Run the same command again when that is fixed. For hosts that are gone, delete {}.",
+        on_hosts(names.len()),
+        names.join(", "),
+        session.args.list.display()
+    ));
+    Ok(Exit::Failure)
+}
+
+/// Only failed logins matter: no other problem keeps a host from leaving.
+fn findings(layout: &Layout, away: &[Host]) -> Vec<Finding> {
+    let matters = |finding: &&Finding| {
+        finding.check == "login" && (finding.is_problem || away.iter().any(|host| host.name == finding.host))
+    };
+    let text =
+        "it would keep its services, keys and data. With --ignore login, the cluster ends on the others";
+    let problems = away.iter().map(|host| Finding::problem("login", &host.name, text));
+    let other = obstacles::other_cluster(&layout.survey).map(|note| Finding { is_problem: true, ..note });
+    let reworded = |finding: &Finding| {
+        if finding.text == NOT_IN_CLUSTER {
+            let text = "it is not among the cluster's hosts: do not name it. `down` ends the whole cluster, and `remove` takes one host out";
+            Finding::problem("login", &finding.host, text)
+        } else {
+            finding.clone()
+        }
+    };
+    layout.findings.iter().filter(matters).map(reworded).chain(problems).chain(other).collect()
+}
+
+/// The machines that have files of this cluster, including those that were joining or leaving.
+fn targets(layout: &Layout) -> Vec<Target> {
+    let mut all: Vec<Target> = layout.targets.iter().chain(&layout.departures).cloned().collect();
+    for entry in layout.roster.hosts.iter().filter(|entry| layout.target(entry.id).is_none()) {
+        let is_joining = |one: &&Machine| one.credentials.is_empty() && is_at(&one.inspected, &entry.host);
+        let joining = layout.survey.machines.iter().find(is_joining);
+        all.extend(joining.map(|one| Target::new(entry, one.inspected.clone(), one.credentials.clone())));
+    }
+    all.retain(|target| target.machine.file(files::HOSTS).is_some());
+    all
+}
+
+fn in_words(targets: &[Target]) -> String {
+    let names: Vec<&str> = targets.iter().map(|target| target.host.name.as_str()).collect();
+    let mut text =
+        "  the cluster ends: containers lose their network, and nobody can read the store's keys then\n"
+            .to_owned();
+    let _ = writeln!(
+        text,
+        "  {}: services stop, and settings, certificates and data get other names",
+        names.join(", ")
+    );
+    for target in targets {
+        text += &plan::release_in_words(&target.host.name, target);
+    }
+    text
+}

@@ -1,0 +1,141 @@
+//! The part of `cli cluster up` that follows a host to its new address. The host keeps its keys, its member and its subnet.
+//!
+//! The roster gets the address last, so the same command repeats the steps after an interruption. `up` then tells the other hosts.
+
+use std::net::Ipv4Addr;
+
+use anyhow::{Context as _, Result};
+use cli_common::{
+    exit::Exit,
+    hosts::{Entry, Host},
+    output::with_causes,
+};
+
+use super::session::Session;
+use crate::cluster::{
+    apply::steps::{self, Cluster},
+    args::ConsentArgs,
+    planning::{
+        address,
+        layout::{Layout, Status},
+        target::Target,
+        tunnel,
+    },
+    protocol::{files, store_wire::StoreChange, wire::Service},
+    remote::{Operation, Remote},
+};
+
+/// How many hosts are asked whether they reach the old address.
+const WITNESSES: usize = 2;
+
+/// A host that the operator has named, which has lost its address and has another one.
+fn candidate(layout: &Layout) -> Option<(Target, Ipv4Addr)> {
+    let (hosts, is_stopped) = (&layout.roster.hosts, layout.status == Status::Stopped);
+    let members: Vec<&Entry> = hosts.iter().filter(|entry| entry.host.is_store).collect();
+    layout.survey.machines.iter().filter(|machine| machine.is_named).find_map(|machine| {
+        let target = match (layout.status, &members[..]) {
+            (Status::Working, _) => {
+                layout.targets.iter().find(|it| it.machine.ssh == machine.inspected.ssh)?.clone()
+            }
+            // The only member cannot listen, and so cannot tell the hosts' ids.
+            (Status::Stopped, [only])
+                if machine.inspected.has_data() && machine.credentials.has("server") =>
+            {
+                let entry = Entry { id: machine.credentials.id()?, ..(*only).clone() };
+                Target::new(&entry, machine.inspected.clone(), machine.credentials.clone())
+            }
+            (Status::Stopped | Status::Missing, _) => return None,
+        };
+        let is_known = is_stopped || target.credentials.is_trusted();
+        let new = address::replacement(&target.host, &target.machine, &layout.roster.list())?;
+        is_known.then_some((target, new))
+    })
+}
+
+/// The host to follow, with its new address. A machine may also be the copy of one that others still reach, and must not take its place.
+pub(super) async fn find<R: Remote>(
+    session: &Session<'_, R>,
+    layout: &Layout,
+) -> Result<Option<(Target, Ipv4Addr)>> {
+    let Some((target, new)) = candidate(layout) else { return Ok(None) };
+    for other in layout
+        .targets
+        .iter()
+        .filter(|it| it.id != target.id && !session.args.ignores("address"))
+        .take(WITNESSES)
+    {
+        if session
+            .remote
+            .reaches(&other.machine, target.host.address)
+            .await
+            .context(other.host.name.clone())?
+        {
+            return Ok(None);
+        }
+    }
+    Ok(Some((target, new)))
+}
+
+/// Returns the exit code if the command stops here.
+pub(super) async fn follow<R: Remote>(
+    session: &Session<'_, R>,
+    layout: &Layout,
+    consent: &ConsentArgs,
+    (mut target, new): (Target, Ipv4Addr),
+) -> Result<Option<Exit>> {
+    let authority = match session.authorities.find(&layout.trusted().pem, consent.ca.as_deref()) {
+        Ok(authority) => authority,
+        Err(error) => return Ok(Some(session.give_up(&format!(": {}.", with_causes(&error))))),
+    };
+    let (remote, old, name) = (session.remote, target.host.address, target.host.name.clone());
+    let member = if target.host.is_store { " and its member of the store" } else { "" };
+    let plan = format!(
+        "  {name}: address {new} in place of {old}, with new certificates. It keeps its subnet{member}\n  then look again what else is to do"
+    );
+    if let Some(exit) = session.confirm(consent, &plan, false)? {
+        return Ok(Some(exit));
+    }
+    target.host = Host { address: new, ssh: target.machine.ssh.clone(), ..target.host };
+    target.work.certificates = files::certificates_of(&target.host).to_vec();
+    let (id, host) = (target.id, target.host.clone());
+    let replace = |hosts: &mut [Entry]| {
+        let is_it = |entry: &&mut Entry| entry.host.address == old && entry.host.public.is_none();
+        hosts.iter_mut().filter(is_it).for_each(|entry| entry.host = host.clone());
+    };
+    let mut cluster = Cluster::new(remote, session.screen, layout);
+    cluster.targets.retain(|other| other.machine.ssh != target.machine.ssh);
+    cluster.targets.insert(0, target);
+    cluster.certify(&authority, |target| target.id == id).await?;
+    let mut target =
+        cluster.targets.first().filter(|it| it.id == id).context("it has no certificates")?.clone();
+
+    if host.is_store {
+        let change = StoreChange::MoveMember { from: files::peer_url(old), to: files::peer_url(new) };
+        if layout.status == Status::Working {
+            cluster.change_store(change.clone()).await?;
+        }
+        let settings = target.machine.facts.weft.file(files::STORE_ENV);
+        let settings = settings.replace(&format!("//{old}:"), &format!("//{new}:"));
+        target.write(remote, files::STORE_ENV, 0o640, &settings).await?;
+        target.apply(remote, Operation::StartStore).await?;
+        cluster.change_store(change).await?;
+        session.screen.step(&cluster.wait_for_store().await?);
+    }
+    cluster.change_store(StoreChange::MoveLeases { from: old.into(), to: new.into() }).await?;
+    let settings = tunnel::with_address(target.machine.facts.weft.file(files::OVERLAYD_ENV), old, new);
+    target.write(remote, files::OVERLAYD_ENV, 0o640, &settings).await?;
+    let mut roster = cluster.roster.clone();
+    replace(&mut roster.hosts);
+    for (path, mode, contents) in steps::settings(&target, &roster.list()) {
+        target.write(remote, path, mode, &contents).await?;
+    }
+    target.apply(remote, Operation::Restart(Service::Overlayd)).await.context(name.clone())?;
+    let mut list = layout.local_list();
+    list.iter_mut()
+        .filter(|line| line.address == old && line.public.is_none())
+        .for_each(|line| line.clone_from(&host));
+    cluster.update_roster(|roster| replace(&mut roster.hosts)).await?;
+    session.write_list(&list)?;
+    session.screen.step(&format!("{name} has the address {new}"));
+    Ok(None)
+}

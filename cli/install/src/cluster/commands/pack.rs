@@ -1,0 +1,222 @@
+//! `cli cluster pack`: sets up hosts that SSH does not reach. Each gets a self-extracting file with programs, settings and keys, which does
+//! locally what `up` does remotely.
+
+use std::{
+    fs::{self, File, OpenOptions},
+    io::{Seek as _, Write as _},
+    os::unix::fs::OpenOptionsExt as _,
+    path::Path,
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result, ensure};
+use cli_common::{
+    exit::Exit,
+    hosts::{self, Entry, Host, Roster},
+    output::OutputFormat,
+};
+
+use crate::cluster::{
+    apply::{certificates, members, steps},
+    args::PackArgs,
+    authority::{Authority, CaFolders},
+    planning::{credentials::Credentials, inspected::InspectedHost, target::Target},
+    protocol::{
+        files,
+        store_wire::StoreChange,
+        wire::{Facts, Request, Service},
+    },
+    remote::Operation,
+    screen::Screen,
+    transport::{
+        connection::Connection,
+        operations::Executor,
+        programs::{Programs, Release},
+    },
+};
+
+/// How long a host waits for the others.
+const OTHERS: Duration = Duration::from_secs(24 * 3600);
+/// The shell script at the start of a file. The program `cli` follows it, and then the requests.
+const HEAD: &str = "#!/bin/sh
+# Makes this machine a host of a Weft cluster. It has a private key: delete it afterwards.
+[ \"$(id -u)\" = 0 ] || exec sudo sh \"$0\"
+set -e
+for dir in /var/tmp /tmp /root; do
+    program=$(mktemp \"$dir/.weft-XXXXXXXX\") || continue
+    chmod 700 \"$program\"
+    \"$program\" 2>/dev/null && break
+    rm -f \"$program\"
+done
+tail -c +BEGIN \"$0\" | head -c LENGTH >\"$program\"
+exec \"$program\" host unpack \"$0\" OFFSET
+exit
+";
+
+pub(crate) async fn run(args: &PackArgs) -> Result<Exit> {
+    let programs = Programs::find(args.programs.as_slice())?;
+    let programs = programs.only();
+    let mut all = args.hosts.clone();
+    hosts::choose_stores(&mut all, |_| true);
+    let mut roster =
+        Roster { hosts: all.iter().cloned().map(Entry::founding).collect(), ..Roster::default() };
+    roster.check()?;
+    let folders = CaFolders::of_user();
+    let earlier = if args.ca.is_some() { None } else { folders.with_first_host(&all[0])? };
+    let authority = folders.for_new_cluster(&all[0], args.ca.as_deref().or(earlier.as_deref()))?;
+    for entry in &mut roster.hosts {
+        entry.has_unknown_keys = authority.is_of_earlier_release();
+    }
+    fs::create_dir_all(&args.out).with_context(|| args.out.display().to_string())?;
+    let mut names = Vec::new();
+    for entry in &roster.hosts {
+        let path = args.out.join(format!("{}.weft", entry.host.name));
+        let packed = pack(entry, &roster, args, programs, &authority, &path).await;
+        packed.with_context(|| path.display().to_string())?;
+        names.push(path.display().to_string());
+    }
+    let screen = Screen::new(OutputFormat::Simple);
+    screen.print(&format!(
+        "{}: programs, settings, certificates and keys. Each is for its host alone. There run: sh {}.weft",
+        names.join(", "),
+        all[0].name
+    ));
+    screen.print(&format!("Keep a copy of {} where nobody else can read it.", authority.key().display()));
+    Ok(Exit::Success)
+}
+
+/// Creates a host's file, and writes everything that comes before the requests.
+fn begin(host: &Host, programs: &Release, path: &Path) -> Result<File> {
+    // It has a key, so nobody else may read it.
+    let _ = fs::remove_file(path);
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+    let cli = fs::read(programs.cli().0)?;
+    let number = |value: usize| format!("{value:<12}");
+    let begin = HEAD.len() - "BEGINLENGTHOFFSET".len() + 3 * number(0).len();
+    let head = HEAD
+        .replace("BEGIN", &number(begin + 1))
+        .replace("LENGTH", &number(cli.len()))
+        .replace("OFFSET", &number(begin + cli.len()));
+    file.write_all(head.as_bytes())?;
+    file.write_all(&cli)?;
+    ensure!(file.stream_position()? == (begin + cli.len()) as u64, "the head of the file has another length");
+    file.write_all(hosts::line(host).as_bytes())?;
+    Ok(file)
+}
+
+/// Puts a new key into the file, and returns a signing request for it.
+async fn make_key(to: &mut Connection, path: &str) -> Result<String> {
+    let folder = tempfile::tempdir()?;
+    let made = folder.path().join("key.pem");
+    let request = crate::cluster::host_key::key(&made)?;
+    to.write(path, 0o600, &fs::read(made)?).await?;
+    Ok(request)
+}
+
+async fn pack(
+    entry: &Entry,
+    roster: &Roster,
+    args: &PackArgs,
+    programs: &Release,
+    authority: &Authority,
+    path: &Path,
+) -> Result<()> {
+    let (host, all) = (&entry.host, roster.list());
+    let to = &mut Connection::File(begin(host, programs, path)?);
+    // Assume a recent systemd: the units must be chosen before the host can be inspected.
+    let machine = InspectedHost {
+        facts: Facts { systemd: Some(u32::MAX), ..Facts::default() },
+        ..InspectedHost::default()
+    };
+    let mut target = Target::new(entry, machine, Credentials::default());
+    target.work.limit = !host.is_store;
+    let executor =
+        Executor { host, machine: &target.machine, programs, screen: &Screen::new(OutputFormat::Simple) };
+    executor.apply(to, Operation::Install).await?;
+    to.write(files::HOSTS, 0o644, hosts::print(&[]).as_bytes()).await?;
+    to.write(files::CA, 0o644, authority.pem.as_bytes()).await?;
+    for name in files::certificates_of(host) {
+        let [certificate, key] = files::certificate(name);
+        let signed =
+            authority.sign(name, host, &certificates::identity(&target, &all), &make_key(to, &key).await?)?;
+        to.write(&certificate, 0o644, signed.as_bytes()).await?;
+    }
+    for (path, mode, contents) in steps::settings(&target, &all) {
+        to.write(path, mode, contents.as_bytes()).await?;
+    }
+    to.ask::<()>(Request::Tell { text: "installed".to_owned() }).await?;
+    let stores = || all.iter().filter(|host| host.is_store);
+    if host.is_store {
+        let settings = members::settings(&target, &host.name, &files::initial_cluster(stores()), true);
+        to.write(files::STORE_ENV, 0o640, settings.as_bytes()).await?;
+        to.ask::<()>(Request::KeepRevocations).await?;
+        executor.apply(to, Operation::StartStore).await?;
+    }
+    let names: Vec<&str> = stores().map(|host| host.name.as_str()).collect();
+    let waiting =
+        format!("waiting for the store, which needs most of {}: run their files, too", names.join(", "));
+    to.ask::<()>(Request::Tell { text: waiting }).await?;
+    if host.is_store {
+        to.ask::<()>(Request::WaitForStore { endpoints: files::client_urls(&all) }).await?;
+        let config = files::network_config(args.network, args.ipv6_network, None, args.encrypt);
+        // Neither change overwrites a value that the store already has.
+        for change in
+            [StoreChange::Roster { json: roster.to_json(), revision: 0 }, StoreChange::Network { config }]
+        {
+            to.ask::<()>(Request::ChangeStore { endpoints: files::client_urls(&all), change }).await?;
+        }
+        executor.apply(to, Operation::StartBackups).await?;
+    }
+    to.ask::<()>(Request::SetUpNames).await?;
+    to.ask::<()>(Request::Restart { service: Service::Overlayd, limit_s: Some(OTHERS.as_secs()) }).await?;
+    to.ask::<serde::de::IgnoredAny>(Request::ConfigureDocker { restart: false, settings: None }).await?;
+    let done = "done. Docker uses the host's subnet when it is restarted, which stops its containers: systemctl restart docker";
+    to.ask::<()>(Request::Tell { text: done.to_owned() }).await
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+    use crate::cluster::{args::host, transport::programs::tests::scripts};
+
+    #[tokio::test]
+    #[ignore = "needs root: tests/run"]
+    async fn a_shell_finds_the_program_and_the_requests() {
+        let folder = tempfile::tempdir().unwrap();
+        let programs = scripts(folder.path());
+        let args = PackArgs {
+            hosts: vec![host("web1=192.168.31.63").unwrap(), host("web2=192.168.31.65").unwrap()],
+            network: "172.17.0.0/16".parse().unwrap(),
+            ipv6_network: None,
+            encrypt: true,
+            programs: None,
+            out: folder.path().to_owned(),
+            ca: None,
+        };
+        let authority = CaFolders(Some(folder.path().join("ca"))).create(&args.hosts[0]).unwrap();
+        let roster =
+            Roster { hosts: args.hosts.iter().cloned().map(Entry::founding).collect(), ..Roster::default() };
+        let path = folder.path().join("web1.weft");
+        pack(&roster.hosts[0], &roster, &args, &programs, &authority, &path).await.unwrap();
+
+        // Without its own directories: the program only prints its arguments.
+        let ran = std::process::Command::new("sh").arg(&path).output().unwrap();
+        let said = String::from_utf8(ran.stdout).unwrap();
+        let (_, offset) = said.trim().rsplit_once(' ').unwrap();
+        let packed = fs::read(&path).unwrap();
+        let mut rest = &packed[offset.parse::<usize>().unwrap()..];
+        let mut line = || {
+            let (line, after) = rest.split_at(rest.iter().position(|byte| *byte == b'\n')? + 1);
+            rest = after;
+            let request = serde_json::from_slice::<Request>(line);
+            if let Ok(Request::Write { size, .. }) = &request {
+                rest = &rest[usize::try_from(*size).unwrap()..];
+            }
+            Some((String::from_utf8(line.to_owned()).unwrap(), request.is_ok()))
+        };
+        assert_eq!(line().unwrap().0, "web1 192.168.31.63 ssh=192.168.31.63\n");
+        let requests: Vec<_> = std::iter::from_fn(line).collect();
+        assert!(requests.len() > 10 && requests.iter().all(|(_, is_request)| *is_request), "{requests:?}");
+    }
+}

@@ -1,0 +1,339 @@
+//! `cli cluster restore`: replaces the store's keys with those of a backup. The cluster keeps its present hosts and revocations.
+//!
+//! 1. One host restores the file into a new data directory, beside its own, and saves the [`Journal`].
+//! 2. All members are stopped, and their data is put aside.
+//! 3. That host starts a store of one member. It listens on loopback until the journal has been applied to it.
+//! 4. [`up`] gives the other hosts new members, and finishes the removals.
+
+use std::{fmt::Write as _, net::Ipv4Addr, path::Path};
+
+use anyhow::{Context as _, Result, ensure};
+use cli_common::{
+    exit::Exit,
+    hosts::{self, Roster},
+    output::with_causes,
+};
+use futures_util::future::join_all;
+use pki::identity::{HostId, Revocation};
+use tempfile::NamedTempFile;
+
+use super::{session::Session, survey, up};
+use crate::cluster::{
+    apply::{members, steps::Cluster},
+    args::ChangeArgs,
+    planning::{
+        finding::Finding,
+        journal::{self, Journal},
+        layout::{DesiredChange, Layout},
+        obstacles,
+        recognize::{Machine, is_at},
+        target::Target,
+    },
+    protocol::{files, store_wire::StoreChange, wire::Service},
+    remote::{BackupSummary, Operation, Remote},
+};
+
+/// How much the revision is raised, so that clients never see it go back, and reread all keys.
+const BUMP: i64 = 1_000_000_000;
+
+const INCOMPLETE: &str = "no majority of the members could be asked, so revocations from after the backup may be missing. If hosts \
+                          were removed or got new keys since then, run `cli cluster renew --new-ca` afterwards";
+
+/// What is going to be done.
+struct Plan<'a> {
+    layout: &'a Layout,
+    file: &'a Path,
+    /// Where the operator has that backup.
+    place: String,
+    backup: BackupSummary,
+    /// The host that gets the first member.
+    first: &'a Target,
+    journal: Journal,
+}
+
+pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &ChangeArgs, file: &Path) -> Result<Exit> {
+    let on_host = file.to_str().filter(|_| !file.exists()).and_then(|text| text.split_once(':'));
+    let (copy, place) = match on_host.filter(|(host, _)| !host.contains('/')) {
+        Some((host, path)) => match Box::pin(copy_from(session, host, path)).await {
+            Ok(Some((copy, place))) => (Some(copy), place),
+            Ok(None) => return Ok(Exit::Usage),
+            Err(error) => return Ok(session.give_up(&format!(": {host}: {}.", with_causes(&error)))),
+        },
+        None => (None, file.display().to_string()),
+    };
+    let file = copy.as_ref().map_or(file, NamedTempFile::path);
+    let backup = match session.remote.check_backup(file) {
+        Ok(backup) => backup,
+        Err(error) => {
+            let why = with_causes(&error).replace(&file.display().to_string(), &place);
+            return Ok(session.give_up(&format!(": {why}.")));
+        }
+    };
+    if session.args.hosts.is_empty() && session.read_list()?.is_empty() {
+        cli_common::output::say(format_args!(
+            "no hosts: there is no {} here that has them, so name one after the file. If the cluster has ended, make a new one with \
+             `cli cluster up HOST`, and restore with --ignore backup",
+            session.args.list.display()
+        ));
+        return Ok(Exit::Usage);
+    }
+    let desired = DesiredChange { stops_store: true, ..DesiredChange::default() };
+    let Some(layout) = survey::inspect(session, desired).await? else { return Ok(Exit::Usage) };
+    let mut found = [layout.findings.clone(), still_there(session.remote, &layout).await?].concat();
+    found.extend(journal::foreign(&layout, backup.roster.as_ref()));
+    session.args.drop_ignored(&mut found);
+    found.extend(fatal_problems(&layout, &backup.revoked));
+    session.screen.findings(layout.survey.machines.len(), &found);
+    let Some(first) =
+        first_host(&layout, &backup.revoked).filter(|_| !found.iter().any(|finding| finding.is_problem))
+    else {
+        return Ok(session.refuse());
+    };
+    let plan = Plan { layout: &layout, file, place, backup, first, journal: Journal::new(&layout) };
+    if let Some(exit) = session.confirm(&args.consent, &plan.in_words(), false)? {
+        return Ok(exit);
+    }
+    let is_verified = Box::pin(plan.apply(session)).await?;
+    let rest = Box::pin(up::run(session, args, None, None)).await;
+    if let Some(warning) = journal::split(&layout) {
+        session.screen.print(&format!("Note: {warning}."));
+    }
+    if !plan.journal.is_complete {
+        session.screen.print(&format!("Note: {INCOMPLETE}."));
+    }
+    if is_verified && matches!(rest, Ok(Exit::Success)) {
+        return Ok(Exit::Success);
+    }
+    session
+        .screen
+        .print("The keys are restored. Do not repeat the restore: `cli cluster up` does what is left.");
+    rest.map(|_| Exit::Failure)
+}
+
+/// Copies a backup from a host into a private file, and says where it is there. An empty `path` means its newest whole one. `None` if it is
+/// unclear which cluster is meant.
+async fn copy_from<R: Remote>(
+    session: &Session<'_, R>,
+    name: &str,
+    path: &str,
+) -> Result<Option<(NamedTempFile, String)>> {
+    let Some(survey) = survey::survey(session, true).await? else { return Ok(None) };
+    let host = survey.present_roster().list().into_iter().find(|host| host.is_called(name));
+    let is_it = |Machine { inspected, .. }: &&Machine| {
+        host.as_ref()
+            .map_or(inspected.facts.name == name || inspected.ssh == name, |host| is_at(inspected, host))
+    };
+    let machine = survey.machines.iter().find(is_it).context("no such host of the cluster is reached")?;
+    // /tmp may be in memory.
+    let mut builder = tempfile::Builder::new();
+    let copy = builder
+        .prefix(".weft-backup")
+        .tempfile_in(session.args.list.with_file_name("."))
+        .or_else(|_| builder.tempfile())?;
+    session.screen.wait(&format!("{name}: fetching the backup"));
+    let path = Some(Path::new(path)).filter(|_| !path.is_empty());
+    let path = session.remote.copy_backup(&machine.inspected, path, copy.path()).await?;
+    Ok(Some((copy, format!("{name}:{path}"))))
+}
+
+/// Chooses the host for the first member. Prefers one that the operator named, then the host of an earlier attempt. The backup must not
+/// have revoked its certificates.
+fn first_host<'a>(layout: &'a Layout, revoked: &[Revocation]) -> Option<&'a Target> {
+    let is_accepted = |target: &&Target| !target.credentials.revocations().any(|one| revoked.contains(&one));
+    let is_able = |Target { host, machine, credentials, .. }: &&Target| {
+        host.is_store && credentials.has("server") && credentials.has("admin") && !machine.lacks_programs()
+    };
+    layout.targets.iter().filter(is_able).filter(is_accepted).min_by_key(|Target { machine, .. }| {
+        (!layout.survey.named.contains(&machine.ssh), machine.file(files::JOURNAL).is_none())
+    })
+}
+
+/// The hosts that have a member, or may have one.
+fn old_members(layout: &Layout) -> impl Iterator<Item = &Target> {
+    let all = layout.targets.iter().chain(&layout.departures);
+    all.filter(|target| target.host.is_store || target.machine.has_data())
+}
+
+/// The problems that `--ignore` cannot override.
+fn fatal_problems(layout: &Layout, revoked: &[Revocation]) -> Vec<Finding> {
+    let mut found = Vec::new();
+    if first_host(layout, &[]).is_some() && first_host(layout, revoked).is_none() {
+        // The ids of a cluster's founders derive from their addresses, so an earlier cluster may have revoked them.
+        let text = "the backup has revoked earlier hosts at the addresses of all members, and would refuse these too. Add a member first \
+                    (cli cluster up HOST --store HOST), or restore into a new cluster of one host, and add the others then";
+        found.push(Finding::problem("store", "all hosts", text));
+    }
+    if first_host(layout, &[]).is_none() && !layout.survey.machines.is_empty() {
+        let text = "no host is reached that has the programs and certificates of a member. If all of those are lost, make a new cluster \
+                    first, as `cli help recovery` says";
+        found.push(Finding::problem("store", "all hosts", text));
+    }
+    for Target { host, machine, .. } in old_members(layout) {
+        let setting =
+            |name| files::variable(machine.file(files::STORE_ENV)?, name).filter(|it| !it.is_empty());
+        if setting("ETCD_DATA_DIR").is_some_and(|it| it != files::DATA) || setting("ETCD_WAL_DIR").is_some() {
+            let text = "its member has ETCD_DATA_DIR or ETCD_WAL_DIR of its own: restore by hand, as `cli help recovery` says";
+            found.push(Finding::problem("store", &host.name, text));
+        }
+    }
+    found
+}
+
+/// Asks the other hosts whether they reach the members that seem lost. A running member cannot be stopped without a login.
+async fn still_there(remote: &impl Remote, layout: &Layout) -> Result<Vec<Finding>> {
+    let mut found = Vec::new();
+    for entry in journal::lost(layout) {
+        let asked =
+            layout.targets.iter().map(|target| remote.reaches(&target.machine, entry.host.reached_at()));
+        for (reaches, target) in join_all(asked).await.into_iter().zip(&layout.targets) {
+            if reaches.with_context(|| target.host.name.clone())? {
+                found.push(obstacles::still_there(&entry.host, &target.host.name));
+                break;
+            }
+        }
+    }
+    Ok(found)
+}
+
+impl Plan<'_> {
+    fn in_words(&self) -> String {
+        let names: Vec<&str> = old_members(self.layout).map(|target| target.host.name.as_str()).collect();
+        let mut text = format!(
+            "  the store gets the keys of {} ({}), and loses what was written since\n  {}: stop the store, and put its data aside\n  \
+             {}: a new member with the keys of the backup\n",
+            self.place,
+            self.backup,
+            names.join(", "),
+            self.first.host.name
+        );
+        for entry in journal::lost(self.layout) {
+            let name = &entry.host.name;
+            let _ = writeln!(
+                text,
+                "  {name}: the cluster forgets it. It never comes back as a member, also if it is found again"
+            );
+        }
+        if let Some(warning) = journal::split(self.layout) {
+            let _ = writeln!(text, "  {warning}");
+        }
+        text += "  hosts that were added since the backup stay, and those that were removed stay out\n";
+        if !self.journal.is_complete {
+            let _ = writeln!(text, "  {INCOMPLETE}");
+        }
+        text + "  restart overlayd on every host. Then look again what else is to do\n"
+    }
+
+    /// Leaves a store of one member. Returns whether that member was seen to refuse all revoked certificates.
+    async fn apply<R: Remote>(&self, session: &Session<'_, R>) -> Result<bool> {
+        let (remote, name) = (session.remote, &self.first.host.name);
+        let bump = self.journal.revision.saturating_sub(self.backup.revision).max(0).saturating_add(BUMP);
+        // A new cluster token keeps the old members out of the new store.
+        let token = HostId::from_bytes(session.seed).to_string();
+        session.screen.wait(&format!("{name}: copying the backup"));
+        let staged =
+            self.first.apply(remote, Operation::StageBackup { file: self.file, token: &token, bump }).await;
+        staged.with_context(|| format!("{name} cannot restore the backup, so the store is left as it is"))?;
+        session.write_list(&self.layout.local_list())?;
+
+        let mut cluster = Cluster::new(remote, session.screen, self.layout);
+        (cluster.targets, cluster.departures) = (vec![self.first.clone()], Vec::new());
+        let has_network = Box::pin(self.replace_store(&mut cluster, bump))
+            .await
+            .context("the restore is not finished. Run the same command again when this is fixed")?;
+        let is_verified = !cluster.has_failed;
+
+        // The backup may lack a host's lease, which overlayd then takes again.
+        cluster.targets.clone_from(&self.layout.targets);
+        let restart =
+            async |target: &mut Target| target.apply(remote, Operation::Restart(Service::Overlayd)).await;
+        // `each` prints the failures, and `up` retries with new settings.
+        let _ = cluster.each(|target| has_network && target.machine.runs("overlayd"), restart).await;
+        if self.first.machine.facts.weft.backup_timer.as_deref() == Some("enabled") {
+            // The restored store knows only the backups before its own.
+            let _ = self.first.apply(remote, Operation::StartBackups).await;
+        }
+        Ok(is_verified)
+    }
+
+    /// The steps between writing the journal and deleting it. Returns whether the backup has a network configuration.
+    async fn replace_store<R: Remote>(&self, cluster: &mut Cluster<'_, R>, bump: i64) -> Result<bool> {
+        let (remote, name, mut first) = (cluster.remote, &self.first.host.name, self.first.clone());
+        first.write(remote, files::JOURNAL, 0o600, &serde_json::to_string(&self.journal)?).await?;
+        for target in old_members(self.layout).filter(|target| target.id != self.first.id) {
+            stop_member(remote, target).await.with_context(|| target.host.name.clone())?;
+        }
+        let public =
+            members::settings(&first, name, &files::initial_cluster([&first.host].into_iter()), false);
+        let local = hosts::client_url(Ipv4Addr::LOCALHOST);
+        let urls = [
+            ("ETCD_LISTEN_PEER_URLS", files::peer_url(Ipv4Addr::LOCALHOST)),
+            ("ETCD_LISTEN_CLIENT_URLS", local.clone()),
+            ("ETCD_ADVERTISE_CLIENT_URLS", local.clone()),
+        ];
+        first.write(remote, files::STORE_ENV, 0o640, &files::with_variables(&public, "", &urls)).await?;
+        for operation in [Operation::PutDataAside, Operation::UseBackup, Operation::Restart(Service::Store)] {
+            first.apply(remote, operation).await.with_context(|| name.clone())?;
+        }
+
+        cluster.only_endpoint = Some(local);
+        cluster.wait_for_store().await?;
+        let revocations = self.carry_over(cluster).await?;
+        first.write(remote, files::STORE_ENV, 0o640, &public).await?;
+        first.apply(remote, Operation::Restart(Service::Store)).await.with_context(|| name.clone())?;
+        cluster.only_endpoint = None;
+        cluster.wait_for_store().await?;
+
+        let store = cluster.read_store().await?;
+        let is_restored =
+            store.members.len() == 1 && store.revision > self.backup.revision.saturating_add(bump);
+        ensure!(is_restored, "the store that answers is not the restored one");
+        cluster.screen.step(&format!("{name} serves the keys of {}", self.place));
+        let unconfirmed = cluster.unconfirmed_revocations(&revocations).await?;
+        if !unconfirmed.is_empty() {
+            cluster.fail(&format!("revoked certificates may be accepted:\n  {}", unconfirmed.join("\n  ")));
+        } else if !revocations.is_empty() {
+            cluster.screen.step(&format!("{name} refuses all certificates that are known to be revoked"));
+        }
+        let others = self.layout.targets.iter().filter(|target| target.id != first.id);
+        for target in others.filter(|target| target.machine.file(files::JOURNAL).is_some()).chain([&first]) {
+            target.apply(remote, Operation::Delete { path: files::JOURNAL }).await?;
+        }
+        Ok(store.network.is_some())
+    }
+
+    /// Writes the present roster and revocations to the restored store. Returns the revocations.
+    async fn carry_over<R: Remote>(&self, cluster: &mut Cluster<'_, R>) -> Result<Vec<Revocation>> {
+        let store = cluster.read_store().await?;
+        let saved = store.roster.and_then(|json| Roster::parse(&json).ok()).unwrap_or_default();
+        let roster = self.journal.merge(saved, store.revision);
+        let mut revocations = self.journal.revocations.clone();
+        revocations.extend(roster.leaving.iter().flat_map(|leaver| roster.revocations_of(&leaver.entry)));
+        let revocations: Vec<Revocation> = revocations.into_iter().collect();
+        cluster.revoke(revocations.clone()).await?;
+        let json = roster.to_json();
+        cluster.change_store(StoreChange::Roster { json: json.clone(), revision: store.revision }).await?;
+        ensure!(
+            cluster.read_store().await?.roster == Some(json),
+            "the store has not taken the list of hosts"
+        );
+        cluster.roster = roster;
+        // Delete the leases of departed hosts: newer hosts may have their subnets by now.
+        let mut finished = cluster.remove_leavers().await?;
+        // A removal that was finished after the backup needs nothing more, so `up` must not repeat it.
+        finished.retain(|leaver| self.journal.has_removed(&leaver.entry));
+        cluster.update_roster(|roster| roster.leaving.retain(|leaver| !finished.contains(leaver))).await?;
+        Ok(revocations)
+    }
+}
+
+/// Stops a member permanently. Its state becomes `existing`, so that it does not found a new store at the next boot.
+async fn stop_member(remote: &impl Remote, target: &Target) -> Result<()> {
+    if let Some(settings) = target.machine.file(files::STORE_ENV) {
+        let state = [("ETCD_INITIAL_CLUSTER_STATE", "existing".to_owned())];
+        let contents = files::with_variables(settings, "", &state);
+        target
+            .apply(remote, Operation::Write { path: files::STORE_ENV, mode: 0o640, contents: &contents })
+            .await?;
+    }
+    target.apply(remote, Operation::PutDataAside).await
+}

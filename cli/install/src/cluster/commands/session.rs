@@ -1,0 +1,138 @@
+//! What every phase of a command needs: access to the hosts, the terminal, and the operator's files.
+
+use std::{cell::Cell, fs, io};
+
+use anyhow::{Context as _, Result, anyhow};
+use cli_common::{
+    exit::Exit,
+    hosts::{self, Fingerprints, Host},
+};
+
+use crate::cluster::{
+    args::{ConsentArgs, HostsArgs},
+    authority::CaFolders,
+    planning::{finding::Finding, target::Target},
+    protocol::files,
+    screen::Screen,
+};
+
+/// One run of a command.
+pub(crate) struct Session<'a, R> {
+    pub(crate) remote: &'a R,
+    pub(crate) screen: &'a Screen,
+    pub(crate) args: &'a HostsArgs,
+    pub(crate) authorities: CaFolders,
+    /// Random, so that the ids of new hosts differ from all earlier ones.
+    pub(crate) seed: [u8; 16],
+    /// Whether the operator has agreed to a plan.
+    has_begun: Cell<bool>,
+}
+
+impl<'a, R> Session<'a, R> {
+    pub(crate) fn new(
+        remote: &'a R,
+        screen: &'a Screen,
+        args: &'a HostsArgs,
+        authorities: CaFolders,
+    ) -> Self {
+        Self { remote, screen, args, authorities, seed: rand::random(), has_begun: Cell::new(false) }
+    }
+
+    /// The hosts in `weft.hosts`.
+    pub(crate) fn read_list(&self) -> Result<Vec<Host>> {
+        let path = self.args.list.display();
+        match fs::read_to_string(&self.args.list) {
+            Ok(text) => hosts::parse(&text).map_err(|why| anyhow!("{path}: {why}")),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+            Err(error) => Err(error).context(path.to_string()),
+        }
+    }
+
+    /// The fingerprints in `weft.hosts`, which identify the cluster that the file was written for.
+    pub(crate) fn fingerprints(&self) -> Fingerprints {
+        Fingerprints::read(&fs::read_to_string(&self.args.list).unwrap_or_default())
+    }
+
+    /// Replaces the fingerprints in `weft.hosts`, if the file exists.
+    pub(crate) fn set_fingerprints(&self, new: &Fingerprints) -> Result<()> {
+        let path = &self.args.list;
+        match fs::read_to_string(path) {
+            Ok(text) if Fingerprints::read(&text) != *new => {
+                cli_common::replace::replace(path, &new.written_into(&text))
+                    .with_context(|| path.display().to_string())
+            }
+            Ok(_) | Err(_) => Ok(()),
+        }
+    }
+
+    /// Adds these hosts' fingerprints to `weft.hosts`. Earlier ones are kept, because their members may only be unreachable.
+    pub(crate) fn add_fingerprints(&self, targets: &[Target]) {
+        let mut known = self.fingerprints();
+        let [server, _] = files::certificate("server");
+        for Target { machine, .. } in targets.iter().filter(|target| target.credentials.is_trusted()) {
+            known.add(
+                [files::CA, server.as_str()]
+                    .into_iter()
+                    .filter_map(|path| machine.file(path))
+                    .flat_map(hosts::keys_in),
+            );
+        }
+        // A read-only `weft.hosts` worked with earlier releases, so this is not an error.
+        if let Err(error) = self.set_fingerprints(&known) {
+            self.screen.print(&format!("Note: the cluster's fingerprints are not saved: {error:#}"));
+        }
+    }
+
+    /// Writes `weft.hosts` for the same cluster, or removes it if there are no hosts.
+    pub(crate) fn write_list(&self, list: &[Host]) -> Result<()> {
+        if self.read_list().is_ok_and(|present| present == list) {
+            return Ok(());
+        }
+        let (path, text) = (&self.args.list, self.fingerprints().written_into(&hosts::print(list)));
+        hosts::parse(&text).map_err(|why| anyhow!("{} is left as it is: {why}", path.display()))?;
+        let written =
+            if list.is_empty() { fs::remove_file(path) } else { cli_common::replace::replace(path, &text) };
+        written.with_context(|| path.display().to_string())
+    }
+
+    /// Drops the problems that `--ignore` names. Returns whether any remain.
+    pub(crate) fn has_problems(&self, found: &mut Vec<Finding>) -> bool {
+        self.args.drop_ignored(found);
+        found.iter().any(|finding| finding.is_problem)
+    }
+
+    /// Ends the command before its plan is carried out. Prints "Nothing was changed", followed by `rest`.
+    pub(crate) fn give_up(&self, rest: &str) -> Exit {
+        let (nothing, exit) =
+            if self.has_begun.get() { ("Nothing else", Exit::Failure) } else { ("Nothing", Exit::Unchanged) };
+        self.screen.print(&format!("{nothing} was changed{rest}"));
+        exit
+    }
+
+    /// Ends the command because of problems that have already been printed.
+    pub(crate) fn refuse(&self) -> Exit {
+        self.give_up(" on any host. Run the same command again when this is fixed.")
+    }
+
+    /// Shows a plan and asks for confirmation. Returns the exit code if the command must stop.
+    pub(crate) fn confirm(
+        &self,
+        consent: &ConsentArgs,
+        plan: &str,
+        stops_containers: bool,
+    ) -> Result<Option<Exit>> {
+        self.screen.to_do(plan);
+        if consent.yes && stops_containers && !consent.restart_docker {
+            let why = ": with --yes, containers are stopped only if --restart-docker is given, too.";
+            return Ok(Some(self.give_up(why)));
+        }
+        Ok(match if consent.yes { Some(true) } else { self.screen.ask()? } {
+            Some(true) => {
+                self.has_begun.set(true);
+                None
+            }
+            Some(false) => Some(self.give_up(".")),
+            None => Some(self.give_up(": nobody can be asked. Add --yes to go on.")),
+        })
+    }
+}

@@ -1,0 +1,253 @@
+//! The first phase of every command: logs in to the hosts, inspects them, and reads the roster from the store. It changes nothing.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Result, anyhow};
+use cli_common::{
+    hosts::{self, Host, Roster},
+    output::with_causes,
+};
+use futures_util::future::join_all;
+
+use super::session::Session;
+use crate::cluster::{
+    planning::{
+        checks,
+        credentials::{Credentials, TrustedCas},
+        finding::Finding,
+        inspected::InspectedHost,
+        journal::Journal,
+        layout::{DesiredChange, Layout},
+        network, obstacles, ports,
+        recognize::{Machine, Survey, is_at, leads_to},
+        target::Target,
+    },
+    protocol::{files, store_wire::StoreState},
+    remote::Remote,
+};
+
+/// How long running members get to elect a leader, in seconds.
+const ELECTION_S: u64 = 4;
+
+/// Surveys the cluster, computes its new layout, and checks the hosts against that. If it is unclear which hosts are meant, prints why and
+/// returns `None`.
+pub(crate) async fn inspect<R: Remote>(
+    session: &Session<'_, R>,
+    desired: DesiredChange<'_>,
+) -> Result<Option<Layout>> {
+    let Some(survey) = survey(session, desired.stops_store).await? else { return Ok(None) };
+    let mut layout = match Layout::new(survey, desired, &session.seed) {
+        Ok(layout) => layout,
+        Err(why) => {
+            cli_common::output::say(why);
+            return Ok(None);
+        }
+    };
+    let found = obstacles::identities(&layout);
+    layout.findings.extend(found);
+    layout.findings.extend(obstacles::other_cluster(&layout.survey));
+    if !desired.stops_store && Journal::find(&layout.survey).is_some() {
+        let text = "a restore is not finished: run `cli cluster restore FILE` again";
+        layout.findings.push(Finding::problem("store", "all hosts", text));
+    }
+    if session.has_problems(&mut layout.findings) {
+        return Ok(Some(layout));
+    }
+    network::plan(&mut layout, desired.network);
+    let mut sent = session.remote.test_ports(&layout.machines()).await?;
+    for Target { host, machine, .. } in &mut layout.targets {
+        let is_shut = |sent: &ports::ProbeResult| sent.is_lost_at(host);
+        machine.opens = machine.facts.firewall.filter(|_| desired.may_open && sent.iter().any(is_shut));
+        sent.retain(|sent| machine.opens.is_none() || !is_shut(sent));
+    }
+    layout.path_mtu = ports::path_mtu(&sent);
+    let found = [checks::hosts(&layout.machines()), ports::findings(&layout.machines(), &sent)].concat();
+    layout.findings.extend(found);
+    Ok(Some(layout))
+}
+
+/// Logs in to the hosts and reads the store, without any checks. If no host is known, or `weft.hosts` belongs to another cluster, prints
+/// that and returns `None`. With `uses_journal`, the roster comes from the journal of an interrupted restore, because the store may hold
+/// the backup's roster.
+pub(crate) async fn survey<R: Remote>(
+    session: &Session<'_, R>,
+    uses_journal: bool,
+) -> Result<Option<Survey>> {
+    session.screen.begin_checks();
+    let named = &session.args.hosts;
+    let mut listed = session.read_list()?;
+    if listed.is_empty() && named.is_empty() {
+        cli_common::output::say(format_args!(
+            "no hosts: name them, as in `cli cluster up root@192.168.31.63 root@192.168.31.65`. There is no {} here that has them",
+            session.args.list.display()
+        ));
+        return Ok(None);
+    }
+    // Use one destination for each host: a second login would wait for the first one's lock.
+    let mut destination = |name: &String| match listed.iter_mut().find(|host| leads_to(name, host)) {
+        Some(host) if host.is_called(name) => host.ssh.clone(),
+        Some(host) => {
+            host.ssh.clone_from(name);
+            name.clone()
+        }
+        None => name.clone(),
+    };
+    let named: Vec<String> = named.iter().map(&mut destination).collect();
+    let mut survey = Survey { listed, named, ..Survey::default() };
+    let first = survey.listed.iter().map(|host| host.ssh.clone()).chain(survey.named.clone()).collect();
+    log_in(session.remote, &mut survey, first).await;
+    loop {
+        if !survey.has_majority() {
+            read_store(session.remote, &mut survey).await?;
+        }
+        if uses_journal && let Some(roster) = Journal::roster(&survey) {
+            survey.roster = Some(roster);
+        }
+        let more = unvisited(&survey);
+        if more.is_empty() {
+            if session.fingerprints().exclude(&survey.keys()) {
+                refuse_other_cluster(session, &survey);
+                return Ok(None);
+            }
+            if survey.machines.iter().any(|machine| machine.is_named) {
+                session
+                    .remote
+                    .find_nat(survey.machines.iter_mut().map(|machine| &mut machine.inspected).collect())
+                    .await?;
+            }
+            return Ok(Some(survey));
+        }
+        log_in(session.remote, &mut survey, more).await;
+    }
+}
+
+fn refuse_other_cluster<R>(session: &Session<'_, R>, survey: &Survey) {
+    let ours = survey.machines.iter().filter(|machine| machine.is_of_cluster);
+    let names: Vec<&str> = ours.map(|machine| machine.inspected.facts.name.as_str()).collect();
+    session.give_up(&format!(
+        ": {} was written for another cluster than that on {}, which has neither its CA nor one of its members. Delete the file, and name a \
+         host of the cluster that you mean: `cli cluster up HOST` writes it anew.",
+        session.args.list.display(),
+        names.join(", ")
+    ));
+}
+
+async fn log_in(remote: &impl Remote, survey: &mut Survey, wanted: Vec<String>) {
+    let mut destinations: Vec<String> = Vec::new();
+    for destination in wanted {
+        if !destinations.contains(&destination) {
+            destinations.push(destination);
+        }
+    }
+    let mut reached = Vec::new();
+    for (inspected, destination) in remote.inspect(&destinations).await.into_iter().zip(destinations) {
+        match inspected {
+            Ok(inspected) => reached.push(inspected),
+            Err(why) => drop(survey.failures.insert(destination, why.to_string())),
+        }
+    }
+    let mut all: Vec<InspectedHost> = survey.machines.drain(..).map(|machine| machine.inspected).collect();
+    all.extend(reached);
+    if survey.store.is_none() {
+        survey.trusted = authorities(&all, &survey.listed, &survey.named);
+    }
+    let machine = |inspected: InspectedHost| Machine {
+        credentials: Credentials::new(&inspected, &survey.trusted),
+        is_named: survey.named.contains(&inspected.ssh),
+        is_of_cluster: survey.trusted.covers(&inspected),
+        inspected,
+    };
+    survey.machines = all.into_iter().map(machine).collect();
+}
+
+/// The cluster's CAs, by a vote of the listed hosts, or else of the named ones. Some of them may have joined another cluster.
+fn authorities(machines: &[InspectedHost], listed: &[Host], named: &[String]) -> TrustedCas {
+    let is_managed =
+        |machine: &&InspectedHost| machine.file(files::HOSTS).is_some() && machine.file(files::CA).is_some();
+    let is_new = |machine: &&InspectedHost| {
+        named.contains(&machine.ssh) && !listed.iter().any(|host| host.ssh == machine.ssh)
+    };
+    let (new, old): (Vec<&InspectedHost>, Vec<&InspectedHost>) =
+        machines.iter().filter(is_managed).partition(is_new);
+    let voters = if old.is_empty() { new } else { old };
+    let mut candidates: BTreeMap<&str, usize> = BTreeMap::new();
+    for (at, pem) in voters.iter().filter_map(|machine| machine.file(files::CA)).enumerate() {
+        candidates.entry(pem).or_insert(at);
+    }
+    let ranked = candidates.into_iter().map(|(pem, at)| {
+        let trusted = TrustedCas::new(pem);
+        let votes = voters.iter().filter(|machine| trusted.covers(machine)).count();
+        // Prefer a file with two CAs: it comes from an interrupted change of the CA.
+        ((votes, trusted.count(), std::cmp::Reverse(at)), trusted)
+    });
+    ranked.max_by_key(|(rank, _)| *rank).map(|(_, trusted)| trusted).unwrap_or_default()
+}
+
+/// Asks the store through each of these hosts. Returns the best answer, or why there is none.
+async fn ask_store(remote: &impl Remote, through: &[&Machine]) -> Result<StoreState, Option<String>> {
+    let is_running = through.iter().any(|machine| machine.inspected.runs("store"));
+    let end = remote.elapsed_s() + ELECTION_S;
+    loop {
+        let ask = async |machine: &Machine| remote.read_store(&machine.inspected, &machine.endpoints()).await;
+        let (mut answers, mut failure) = (Vec::new(), None);
+        for answer in join_all(through.iter().map(|machine| ask(machine))).await {
+            match answer {
+                Ok(state) => answers.push(state),
+                Err(error) => failure = Some(with_causes(&error)),
+            }
+        }
+        let best = answers.into_iter().max_by_key(|state| (state.has_majority, state.revision));
+        if !is_running || best.as_ref().is_some_and(|state| state.has_majority) || remote.elapsed_s() >= end {
+            return best.ok_or(failure);
+        }
+        remote.pause().await;
+    }
+}
+
+async fn read_store(remote: &impl Remote, survey: &mut Survey) -> Result<()> {
+    let admins = survey.machines.iter().filter(|machine| machine.credentials.has("admin"));
+    // A host that is to be added may be in another cluster with the same CA.
+    let (new, old): (Vec<&Machine>, Vec<&Machine>) = admins.partition(|machine| survey.is_new(machine));
+    let answer = match ask_store(remote, &old).await {
+        Ok(state) => Ok(state),
+        Err(failure) => ask_store(remote, &new).await.map_err(|other| failure.or(other)),
+    };
+    let (best, failure) = (answer.clone().ok(), answer.err().flatten());
+    let json = best.as_ref().and_then(|state| state.roster.as_deref());
+    survey.roster = json.map(Roster::parse).transpose().map_err(|why| {
+        anyhow!(
+            "the store's list of hosts cannot be read: {why}. After `cli kv del {}` on a host, `cli cluster up` makes it anew",
+            hosts::KEY
+        )
+    })?;
+    survey.store_failure = failure;
+    survey.store = best;
+    Ok(())
+}
+
+/// The SSH destinations of the cluster's hosts that have not been tried yet. If the store has no majority, the hosts' own lists supply
+/// more.
+fn unvisited(survey: &Survey) -> Vec<String> {
+    let is_tried = |destination: &String| {
+        survey.failures.contains_key(destination)
+            || survey.machines.iter().any(|one| one.inspected.ssh == *destination)
+    };
+    let roster = survey.present_roster();
+    let entries = roster.hosts.iter().chain(roster.leaving.iter().map(|leaver| &leaver.entry));
+    let unseen = entries.filter(|entry| !survey.machines.iter().any(|one| one.credentials.are_of(entry)));
+    let mut wanted: Vec<Host> = unseen.map(|entry| entry.host.clone()).collect();
+    if !survey.has_majority() {
+        wanted.extend(survey.lists().into_iter().flatten().filter(|host| host.is_store));
+    }
+    let mut hosts: Vec<Host> = Vec::new();
+    for host in wanted {
+        let is_reached = survey.machines.iter().any(|one| is_at(&one.inspected, &host));
+        if !is_reached
+            && !is_tried(&host.ssh)
+            && !hosts.iter().any(|other| other.reached_at() == host.reached_at())
+        {
+            hosts.push(host);
+        }
+    }
+    hosts.into_iter().map(|host| host.ssh).collect()
+}

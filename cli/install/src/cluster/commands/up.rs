@@ -1,0 +1,376 @@
+//! `cli cluster up`, and `replace` and `remove`, which also take a host out: inspect, plan, confirm, apply, verify.
+
+use anyhow::{Context as _, Result};
+use cli_common::{
+    exit::Exit,
+    hosts::{Fingerprints, Leaver},
+    output::with_causes,
+};
+use futures_util::future::join_all;
+use overlay_api::{config::network::NetworkConfig, wire::env::SubnetFile};
+use overlay_types::{Family, Subnet};
+
+use super::{new_address, session::Session, survey};
+use crate::cluster::{
+    apply::steps::Cluster,
+    args::{ChangeArgs, ConsentArgs, UpArgs},
+    authority::Authority,
+    planning::{
+        change::Wanted,
+        checks,
+        finding::Finding,
+        layout::{Departure, DesiredChange, Layout, Status},
+        names::{self, Scope},
+        network, obstacles,
+        plan::{self, OptionalFeatures, VERSION},
+        recognize::is_at,
+        target::Target,
+        upkeep,
+    },
+    protocol::{files, store_wire::StoreChange},
+    remote::Remote,
+};
+
+/// What is going to be done.
+struct Plan {
+    layout: Layout,
+    /// The containers' network.
+    network: Subnet,
+    /// The cluster's CA, if it has one and something is to be signed.
+    authority: Option<Authority>,
+}
+
+/// Does the missing work, and removes the host in `departure`. Only `up` itself passes `up`, and applies the [`OptionalFeatures`] to
+/// all hosts.
+pub(crate) async fn run<R: Remote>(
+    session: &Session<'_, R>,
+    args: &ChangeArgs,
+    up: Option<&UpArgs>,
+    departure: Option<Departure<'_>>,
+) -> Result<Exit> {
+    let asked = &up.map(|up| up.network.wanted()).unwrap_or_default();
+    let desired = DesiredChange {
+        may_add: true,
+        departure,
+        stores: &args.store,
+        no_stores: &args.no_store,
+        may_open: args.open_ports,
+        network: up.map(|_| asked),
+        stops_store: false,
+    };
+    let scope = if session.args.ignores("names") {
+        Scope::Nowhere
+    } else if departure.is_some() {
+        Scope::NewHosts
+    } else if args.consent.yes && !args.consent.restart_docker {
+        // A script that adds a host with `--yes` must not fail because other hosts would need a restart of Docker.
+        Scope::WithoutStops
+    } else {
+        Scope::Everywhere
+    };
+    let features = OptionalFeatures {
+        backups: !session.args.ignores("timer"),
+        metrics: up.and_then(UpArgs::metrics),
+        limits: !session.args.ignores("rights"),
+        scope,
+        to_all: up.is_some(),
+    };
+    let (mut may_restart, mut moved) = (true, Vec::new());
+    loop {
+        let Some(layout) = survey::inspect(session, desired).await? else { return Ok(Exit::Usage) };
+        let found = if up.is_some() { new_address::find(session, &layout).await? } else { None };
+        if let Some(found) = found.filter(|(target, _)| !moved.contains(&target.id)) {
+            moved.push(found.0.id);
+            match Box::pin(new_address::follow(session, &layout, &args.consent, found)).await? {
+                Some(exit) => return Ok(exit),
+                None => continue,
+            }
+        }
+        let mut plan = match plan(session, layout, (args, asked), departure, may_restart, features).await? {
+            Ok(plan) => plan,
+            Err(exit) => return Ok(exit),
+        };
+        if plan.layout.change.as_ref().is_some_and(|change| change.isolation.is_some()) {
+            let cut = Cluster::new(session.remote, session.screen, &plan.layout).cut_by_isolation().await;
+            plan.layout.change.iter_mut().for_each(|change| change.isolation = Some(cut.clone()));
+        }
+        if let Some(exit) = confirm(session, &mut plan, &args.consent)? {
+            if features.metrics == Some(true) && plan::is_empty(&plan.layout) {
+                show_prometheus_settings(session, &plan.layout);
+            }
+            return Ok(exit);
+        }
+        let mut cluster = Cluster::new(session.remote, session.screen, &plan.layout);
+        if plan.layout.roster.hosts.is_empty() {
+            return end_cluster(session, &cluster).await;
+        }
+        if plan.layout.status == Status::Stopped {
+            // Only the store can say who belongs to the cluster.
+            restart_store(&mut cluster, plan.authority.as_ref()).await?;
+            may_restart = false;
+            continue;
+        }
+        let Some(removed) = apply(session, &mut cluster, &mut plan, &args.consent, asked).await? else {
+            return Ok(session.refuse());
+        };
+        let exit = verify(session, &mut cluster, &plan, &removed).await?;
+        if features.metrics == Some(true) || plan.layout.targets.iter().any(|it| it.work.upkeep.opens_metrics)
+        {
+            show_prometheus_settings(session, &plan.layout);
+        }
+        return Ok(exit);
+    }
+}
+
+fn show_prometheus_settings<R>(session: &Session<'_, R>, layout: &Layout) {
+    let hosts =
+        layout.roster.hosts.iter().map(|entry| (&entry.host, layout.target(entry.id).map(|it| &it.machine)));
+    session.screen.print(&upkeep::prometheus_settings(&hosts.collect::<Vec<_>>()));
+}
+
+/// Computes the plan and prints the findings. If a problem stops the command, the inner error is its exit code.
+async fn plan<R: Remote>(
+    session: &Session<'_, R>,
+    mut layout: Layout,
+    (args, asked): (&ChangeArgs, &Wanted),
+    departure: Option<Departure<'_>>,
+    may_restart: bool,
+    features: OptionalFeatures,
+) -> Result<Result<Plan, Exit>> {
+    plan::assign_work(&mut layout, features);
+    let mut found = std::mem::take(&mut layout.findings);
+    found.extend(names::postponed(&layout.machines(), features.scope));
+    let network = ipv4_network(&layout, asked).map_err(|finding| found.push(finding)).ok().or(asked.network);
+    if let Some(network) = network {
+        let networks = plan::networks(&layout, network, asked.ipv6);
+        found.extend(plan::assign_openings(
+            &mut layout,
+            &networks,
+            args.open_ports,
+            features.metrics == Some(true),
+        ));
+    }
+    if features.to_all {
+        found.extend(plan::assign_docker_restarts(
+            &mut layout,
+            args.consent.restart_docker,
+            asked.ipv6.is_some(),
+        ));
+    }
+    if !session.has_problems(&mut found) {
+        if layout.targets.iter().any(|target| target.machine.lacks_programs()) {
+            found.extend(checks::versions(&layout.machines(), VERSION, false));
+        }
+        found.extend(network::notes(&layout));
+        let opening = layout.targets.iter().filter(|target| target.work.upkeep.opens_metrics);
+        found.extend(opening.flat_map(|target| upkeep::obstacles(&target.host, &target.machine)));
+        found.extend(obstacles::lost_data(&layout));
+        found.extend(obstacles::leftovers(&layout));
+        found.extend(match obstacles::leaving(&layout, departure.is_some_and(|it| it.is_replaced)) {
+            None => still_there(session.remote, &layout).await?,
+            finding => finding,
+        });
+    }
+    let is_ending = layout.roster.hosts.is_empty() && !layout.departures.is_empty();
+    let can_restart = may_restart && departure.is_none() && !plan::is_empty(&layout);
+    // No `--ignore` helps here: without the store nothing can be changed safely.
+    let is_stuck = !is_ending
+        && match layout.status {
+            Status::Stopped => !can_restart,
+            Status::Missing => layout.departing.is_some() || layout.targets.is_empty(),
+            Status::Working => layout.targets.is_empty(),
+        };
+    let has_problems = session.has_problems(&mut found);
+    if is_stuck && !has_problems {
+        found.push(obstacles::stopped(&layout));
+    }
+    session.screen.findings(layout.survey.machines.len(), &found);
+    Ok(match network {
+        Some(network) if !has_problems && !is_stuck => Ok(Plan { layout, network, authority: None }),
+        None | Some(_) => Err(session.refuse()),
+    })
+}
+
+/// The containers' network: the one that the cluster has already, or else a new one.
+fn ipv4_network(layout: &Layout, asked: &Wanted) -> Result<Subnet, Finding> {
+    let stored = layout.store.network.as_deref().and_then(|config| NetworkConfig::parse(config).ok());
+    let used = layout.targets.iter().find_map(|target| {
+        SubnetFile::parse(target.machine.file(files::SUBNET_ENV)?).network(Family::V4).parse()
+    });
+    let present = stored.map(|config| config.network).or(used);
+    present.map_or_else(|| checks::network(&layout.machines(), asked.network), Ok)
+}
+
+/// Asks the other hosts whether they reach a departing host that does not answer here. Perhaps only this machine cannot log in.
+async fn still_there(remote: &impl Remote, layout: &Layout) -> Result<Option<Finding>> {
+    let Some(entry) = &layout.departing else { return Ok(None) };
+    let is_reached = layout.departures.iter().any(|target| target.id == entry.id)
+        || layout.survey.machines.iter().any(|machine| is_at(&machine.inspected, &entry.host));
+    if is_reached {
+        return Ok(None);
+    }
+    let asked = layout.targets.iter().map(|target| remote.reaches(&target.machine, entry.host.reached_at()));
+    let mut by = Vec::new();
+    for (reaches, target) in join_all(asked).await.into_iter().zip(&layout.targets) {
+        if reaches.with_context(|| target.host.name.clone())? {
+            by.push(target.host.name.as_str());
+        }
+    }
+    Ok((!by.is_empty()).then(|| obstacles::still_there(&entry.host, &by.join(", "))))
+}
+
+/// Finds the CA's key, shows the plan, and asks for confirmation. Returns the exit code if the command stops here.
+fn confirm<R: Remote>(
+    session: &Session<'_, R>,
+    plan: &mut Plan,
+    consent: &ConsentArgs,
+) -> Result<Option<Exit>> {
+    let layout = &plan.layout;
+    if plan::is_empty(layout) && layout.departing.is_none() {
+        session.screen.print("nothing to do");
+        session.write_list(&layout.local_list())?;
+        if layout.has_worked() {
+            session.add_fingerprints(&layout.targets);
+        }
+        return Ok(Some(Cluster::new(session.remote, session.screen, layout).end()));
+    }
+    let trusted = &layout.trusted().pem;
+    if !trusted.is_empty() && layout.targets.iter().any(|target| !target.work.certificates.is_empty()) {
+        match session.authorities.find(trusted, consent.ca.as_deref()) {
+            Ok(authority) => plan.authority = Some(authority),
+            Err(error) => return Ok(Some(session.give_up(&format!(": {}.", with_causes(&error))))),
+        }
+    }
+    session.confirm(
+        consent,
+        &plan::in_words(layout, &plan.network.to_string()),
+        plan::stops_containers(layout),
+    )
+}
+
+async fn restart_store<R: Remote>(cluster: &mut Cluster<'_, R>, authority: Option<&Authority>) -> Result<()> {
+    // New members can be added only when the store works.
+    cluster.targets.retain(|target| target.machine.has_data() || target.work.start_store);
+    cluster.install().await?;
+    if let Some(authority) = authority {
+        cluster.certify(authority, |_| true).await?;
+    }
+    let healthy = cluster.start_members().await?;
+    cluster.screen.step(&healthy);
+    Ok(())
+}
+
+/// Runs all steps in order. Returns the hosts that have left, or `None` if ports are still blocked.
+async fn apply<R: Remote>(
+    session: &Session<'_, R>,
+    cluster: &mut Cluster<'_, R>,
+    Plan { layout, network, authority }: &mut Plan,
+    consent: &ConsentArgs,
+    asked: &Wanted,
+) -> Result<Option<Vec<Leaver>>> {
+    let mut found = cluster.open_ports(&mut layout.path_mtu).await?;
+    let is_shut = session.has_problems(&mut found);
+    session.screen.found(&found);
+    if is_shut {
+        return Ok(None);
+    }
+    let mut removed = Vec::new();
+    if layout.status == Status::Missing {
+        if authority.is_none() && layout.trusted().pem.is_empty() {
+            *authority = Some(
+                session.authorities.for_new_cluster(&layout.roster.hosts[0].host, consent.ca.as_deref())?,
+            );
+        }
+        if layout.trusted().pem.is_empty() {
+            // The list may be left from a cluster that has ended.
+            session.set_fingerprints(&Fingerprints::default())?;
+        }
+        session.write_list(&layout.local_list())?;
+        cluster.put_former_aside(false).await?;
+        cluster.install().await?;
+        // The other hosts get no certificate before the roster has them.
+        if let Some(authority) = authority {
+            cluster.certify(authority, |target| target.host.is_store).await?;
+        }
+        cluster.found_store().await?;
+        cluster.record_roster().await?;
+    } else {
+        // From here on any admin's next command knows what this one is about to do.
+        cluster.record_roster().await?;
+        session.write_list(&layout.local_list())?;
+        // Start stopped members first: a member can be removed only if the others form a majority without it.
+        let stopped = || cluster.targets.iter().map(|target| &target.work).filter(|work| work.start_store);
+        if !layout.roster.leaving.is_empty()
+            && stopped().count() > 0
+            && stopped().all(|work| !work.install && work.certificates.is_empty())
+        {
+            let healthy = cluster.start_members().await?;
+            session.screen.step(&healthy);
+        }
+        removed = cluster.remove_leavers().await?;
+        cluster.put_former_aside(true).await?;
+        cluster.install().await?;
+    }
+    if let Some(authority) = authority {
+        cluster.certify(authority, |_| true).await?;
+    }
+    cluster.record_keys().await?;
+    session.add_fingerprints(&cluster.targets);
+    cluster.write_settings().await?;
+    cluster.complete_store().await?;
+    if layout.store.network.is_none() {
+        let config = asked.new_config(*network, layout.path_mtu)?;
+        cluster.change_store(StoreChange::Network { config }).await?;
+    }
+    if let Some(change) = &layout.change {
+        Box::pin(cluster.change_network(change)).await?;
+        cluster.retire_members().await?;
+    } else {
+        cluster.start_overlay().await?;
+        cluster.retire_members().await?;
+        cluster.configure_runtimes().await;
+    }
+    cluster.restart_members().await?;
+    cluster.start_backups().await?;
+    Ok(Some(removed))
+}
+
+/// Verifies the result, and prints what remains to be done.
+async fn verify<R: Remote>(
+    session: &Session<'_, R>,
+    cluster: &mut Cluster<'_, R>,
+    plan: &Plan,
+    removed: &[Leaver],
+) -> Result<Exit> {
+    cluster.verify_removals(removed).await?;
+    cluster.revoke_old_keys().await?;
+    cluster.test_paths().await?;
+    let screen = session.screen;
+    for name in &cluster.unfinished {
+        screen.print(&format!("{name} is not finished. When that is fixed, run `cli cluster up`."));
+    }
+    let members = cluster.roster.hosts.iter().filter(|entry| entry.host.is_store).count();
+    if members == 2 {
+        screen.print("The store has two members, and takes no writes if one fails: add a host soon.");
+    } else if members > 0 && members % 2 == 0 {
+        let fewer = members - 1;
+        screen.print(&format!(
+            "The store has {members} members, and no more of them may fail than of {fewer}: add one, or remove a host that has one."
+        ));
+    }
+    screen.print(&format!("The hosts are in {}, without secrets.", session.args.list.display()));
+    if let Some(authority) = plan.authority.as_ref().filter(|_| !plan.layout.has_worked()) {
+        screen.print(&format!("Keep a copy of {} where nobody else can read it.", authority.key().display()));
+    }
+    Ok(cluster.end())
+}
+
+/// Takes the last host out of the cluster.
+async fn end_cluster<R: Remote>(session: &Session<'_, R>, cluster: &Cluster<'_, R>) -> Result<Exit> {
+    for target @ Target { host, .. } in &cluster.departures {
+        target.leave(session.remote).await.with_context(|| host.name.clone())?;
+    }
+    session.write_list(&[])?;
+    session.screen.step("there is no cluster any more");
+    Ok(Exit::Success)
+}

@@ -1,0 +1,80 @@
+//! `cli cluster`: installs a cluster on bare hosts over SSH, and maintains it.
+//!
+//! | folder | job | uses |
+//! |---|---|---|
+//! | [`commands`] | each command: inspect, plan, confirm, apply, verify | all below |
+//! | [`apply`] | the steps that change hosts and store | `planning`, [`remote`] |
+//! | [`transport`] | reaches the hosts by `ssh` | `planning`, [`remote`] |
+//! | [`planning`] | finds problems, and computes the remaining work; pure | `protocol` |
+//! | [`protocol`] | requests, answers, and the files of a host | |
+//!
+//! Commands reach the hosts and the store only through the trait [`remote::Remote`]. [`transport`] implements it, and so does a seeded
+//! model in the tests. On each host, `cli_agent::host` runs as root and answers the requests.
+//!
+//! A command first updates the list of hosts in the store ([`cli_common::hosts::Roster`]), and then changes the hosts. It records no progress,
+//! but inspects the hosts on every run. So any admin can repeat an interrupted command, which then does what is missing.
+
+mod apply;
+mod args;
+mod authority;
+mod commands;
+pub mod host_key;
+#[cfg(test)]
+mod model;
+pub mod planning;
+pub mod protocol;
+mod remote;
+pub mod screen;
+mod transport;
+
+use anyhow::Result;
+use cli_common::exit::Exit;
+
+pub use self::args::ClusterArgs;
+use self::{
+    args::ClusterCommand,
+    authority::CaFolders,
+    commands::{backup, check, down, pack, restore, session::Session, up, upkeep},
+    planning::layout::Departure,
+    remote::Remote,
+    screen::Screen,
+    transport::{over_ssh::OverSsh, programs::Programs},
+};
+
+/// Runs the command.
+pub async fn run(args: &ClusterArgs) -> Result<Exit> {
+    if let ClusterCommand::Pack(args) = &args.command {
+        return pack::run(args).await;
+    }
+    let Some(hosts) = args.command.hosts() else { return Ok(Exit::Usage) };
+    if matches!(args.command, ClusterCommand::Replace { .. }) && hosts.hosts.is_empty() {
+        cli_common::output::say("name the new host, as in `cli cluster replace web3 root@192.168.31.70`");
+        return Ok(Exit::Usage);
+    }
+    let screen = Screen::new(hosts.output);
+    let remote = OverSsh::new(Programs::find(&hosts.programs)?, &screen)?;
+    let done = dispatch(&args.command, &Session::new(&remote, &screen, hosts, CaFolders::of_user())).await;
+    remote.close().await;
+    let has_failed = screen.has_failed();
+    screen.end()?;
+    done.map(|exit| if has_failed && exit == Exit::Success { Exit::Failure } else { exit })
+}
+
+async fn dispatch<R: Remote>(command: &ClusterCommand, session: &Session<'_, R>) -> Result<Exit> {
+    match command {
+        ClusterCommand::Up(args) => up::run(session, &args.change, Some(args), None).await,
+        ClusterCommand::Replace { change, old } => {
+            up::run(session, change, None, Some(Departure { name: old, is_replaced: true })).await
+        }
+        ClusterCommand::Remove { change, name } => {
+            up::run(session, change, None, Some(Departure { name, is_replaced: false })).await
+        }
+        ClusterCommand::Check(_) => check::run(session).await,
+        ClusterCommand::Down(args) => down::run(session, &args.consent).await,
+        ClusterCommand::Upgrade(args) => upkeep::upgrade(session, &args.consent).await,
+        ClusterCommand::Renew(args) => upkeep::renew(session, &args.upkeep.consent, args.new_ca).await,
+        ClusterCommand::Backup { file, .. } => backup::run(session, file.as_deref()).await,
+        ClusterCommand::Restore { file, change } => restore::run(session, change, file).await,
+        ClusterCommand::Pack(args) => pack::run(args).await,
+    }
+}

@@ -1,0 +1,301 @@
+//! An admin who runs the real commands against the [`World`]. A command yields before each operation, so a test can inject anything between
+//! two of them.
+
+use std::{
+    cell::{Cell, RefCell},
+    fs,
+    future::poll_fn,
+    net::Ipv4Addr,
+    path::{Path, PathBuf},
+    pin::Pin,
+    rc::Rc,
+    task::{Context, Poll, Waker},
+};
+
+use anyhow::{Context as _, Result, ensure};
+use clap::{Args as _, FromArgMatches as _};
+use cli_common::{
+    exit::Exit,
+    hosts::{self, Host},
+    output::{OutputFormat, with_causes},
+    run::Output,
+};
+use rand::RngExt as _;
+use tempfile::TempDir;
+
+use super::world::{Release, World};
+use crate::cluster::{
+    args::ClusterArgs,
+    authority::CaFolders,
+    commands::session::Session,
+    dispatch,
+    planning::{inspected::InspectedHost, ports::ProbeResult},
+    protocol::{
+        store_wire::{StoreChange, StoreState},
+        wire::Diagnosis,
+    },
+    remote::{BackupSummary, Operation, Remote},
+    screen::Screen,
+};
+
+/// An admin's machine.
+pub(super) struct Admin(TempDir);
+
+impl Admin {
+    pub(super) fn new() -> Self {
+        // Waiting for a disk would take most of the time.
+        Self(tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap())
+    }
+
+    pub(super) fn authorities(&self) -> CaFolders {
+        CaFolders(Some(self.0.path().join("config")))
+    }
+
+    /// Where this admin keeps a file.
+    pub(super) fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
+    }
+
+    pub(super) fn list(&self) -> Vec<Host> {
+        hosts::parse(&fs::read_to_string(self.0.path().join("weft.hosts")).unwrap_or_default())
+            .expect("a list that can be read")
+    }
+
+    pub(super) fn set_list(&self, list: &[Host]) {
+        fs::write(self.0.path().join("weft.hosts"), hosts::print(list)).unwrap();
+    }
+
+    /// Copies the keys of the CAs that the other admin has made, and nothing else.
+    pub(super) fn copy_keys_of(&self, other: &Self) {
+        for folder in fs::read_dir(other.0.path().join("config")).into_iter().flatten().flatten() {
+            let name = folder.file_name().into_string().unwrap();
+            let copy = self.0.path().join("config").join(format!("copy-{name}"));
+            if !name.starts_with("copy-") && fs::create_dir_all(&copy).is_ok() {
+                fs::copy(folder.path().join("ca-key.pem"), copy.join("ca-key.pem")).unwrap();
+            }
+        }
+    }
+
+    /// Starts `cli cluster WORDS`. `id` must be unique among all commands.
+    pub(super) fn types(&self, world: &Rc<RefCell<World>>, id: usize, words: &str) -> Command {
+        let list = self.0.path().join("weft.hosts");
+        let yes = (!words.starts_with("check") && !words.starts_with("backup")).then_some("--yes");
+        let all = ["cluster"]
+            .into_iter()
+            .chain(words.split_whitespace())
+            .chain(["--list", list.to_str().unwrap()])
+            .chain(yes);
+        let matches =
+            ClusterArgs::augment_args(clap::Command::new("cluster")).try_get_matches_from(all).unwrap();
+        let command = ClusterArgs::from_arg_matches(&matches).unwrap().command;
+        let screen = Rc::new(Screen::new(OutputFormat::Json));
+        let remote =
+            Rc::new(Simulated { world: Rc::clone(world), id, seconds: Cell::new(0), changes: Cell::new(0) });
+        let (own_screen, own_remote, authorities) =
+            (Rc::clone(&screen), Rc::clone(&remote), self.authorities());
+        let run = async move {
+            dispatch(
+                &command,
+                &Session::new(&*own_remote, &own_screen, command.hosts().unwrap(), authorities),
+            )
+            .await
+        };
+        Command { run: Box::pin(run), screen, remote }
+    }
+}
+
+/// A running command. Dropping it interrupts it.
+pub(super) struct Command {
+    run: Pin<Box<dyn Future<Output = Result<Exit>>>>,
+    screen: Rc<Screen>,
+    remote: Rc<Simulated>,
+}
+
+impl Command {
+    /// Runs the command's next operation. Returns its output, and its exit code if it has ended.
+    pub(super) fn step(&mut self) -> (Vec<String>, Option<Exit>) {
+        let polled = self.run.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+        let mut lines = self.screen.take_lines();
+        let exit = match polled {
+            Poll::Pending => None,
+            Poll::Ready(Ok(exit)) => Some(exit),
+            Poll::Ready(Err(error)) => {
+                lines.push(format!("Error: {}", with_causes(&error)));
+                Some(Exit::Failure)
+            }
+        };
+        (lines, exit)
+    }
+
+    pub(super) fn has_changed_anything(&self) -> bool {
+        self.remote.changes.get() > 0
+    }
+}
+
+impl Drop for Command {
+    fn drop(&mut self) {
+        if let Ok(mut world) = self.remote.world.try_borrow_mut() {
+            for computer in &mut world.computers {
+                computer.login = computer.login.filter(|login| *login != self.remote.id);
+            }
+        }
+    }
+}
+
+struct Simulated {
+    world: Rc<RefCell<World>>,
+    id: usize,
+    seconds: Cell<u64>,
+    changes: Cell<usize>,
+}
+
+async fn wait_for_turn() {
+    let mut has_waited = false;
+    poll_fn(|_| if std::mem::replace(&mut has_waited, true) { Poll::Ready(()) } else { Poll::Pending }).await;
+}
+
+impl Simulated {
+    /// Does something on a computer to which this command is logged in.
+    async fn on<T>(
+        &self,
+        machine: &InspectedHost,
+        act: impl FnOnce(&mut World, usize) -> Result<T>,
+    ) -> Result<T> {
+        wait_for_turn().await;
+        let world = &mut *self.world.borrow_mut();
+        let at = world.at(machine.facts.addresses[0].ip);
+        ensure!(world.computers[at].login == Some(self.id), "the connection is lost");
+        act(world, at)
+    }
+
+    /// Like [`Self::on`], for a change whose answer may get lost.
+    async fn change<T>(
+        &self,
+        machine: &InspectedHost,
+        act: impl FnOnce(&mut World, usize) -> Result<T>,
+    ) -> Result<T> {
+        self.on(machine, |world, at| {
+            self.changes.set(self.changes.get() + 1);
+            let done = act(world, at);
+            ensure!(!world.has_faults || !world.rng.random_bool(0.01), "the answer is lost");
+            done
+        })
+        .await
+    }
+}
+
+impl Remote for Simulated {
+    async fn inspect(&self, destinations: &[String]) -> Vec<Result<InspectedHost>> {
+        wait_for_turn().await;
+        let world = &mut *self.world.borrow_mut();
+        let inspect = |destination: &String| {
+            let at = world.computers.iter().position(|computer| computer.destination() == *destination);
+            let at = at.context("No route to host")?;
+            let computer = &mut world.computers[at];
+            ensure!(computer.is_on && computer.has_ssh, "Connection timed out");
+            ensure!(
+                *computer.login.get_or_insert(self.id) == self.id,
+                "another `cli cluster` works on this host"
+            );
+            Ok(InspectedHost { ssh: destination.clone(), facts: world.facts(at), ..InspectedHost::default() })
+        };
+        destinations.iter().map(inspect).collect()
+    }
+
+    async fn find_nat(&self, _: Vec<&mut InspectedHost>) -> Result<()> {
+        Ok(())
+    }
+
+    async fn test_ports(&self, _: &[(&Host, &InspectedHost)]) -> Result<Vec<ProbeResult>> {
+        Ok(Vec::new())
+    }
+
+    async fn reaches(&self, from: &InspectedHost, address: Ipv4Addr) -> Result<bool> {
+        self.on(from, |world, _| Ok(world.computers.iter().any(|it| it.address == address && it.is_on))).await
+    }
+
+    fn has_other_programs(&self, machine: &InspectedHost) -> bool {
+        machine.facts.weft.sums == [format!("{:?}", Release::Earlier)]
+    }
+
+    async fn apply(&self, _: &Host, machine: &InspectedHost, operation: Operation<'_>) -> Result<()> {
+        self.change(machine, |world, at| world.apply(at, operation)).await
+    }
+
+    async fn signing_request(&self, machine: &InspectedHost, key: &str) -> Result<String> {
+        self.change(machine, |world, at| Ok(world.signing_request(at, key))).await
+    }
+
+    async fn read_store(&self, through: &InspectedHost, endpoints: &[String]) -> Result<StoreState> {
+        self.on(through, |world, at| world.read_store(at, endpoints)).await
+    }
+
+    async fn change_store(
+        &self,
+        through: &InspectedHost,
+        endpoints: &[String],
+        change: &StoreChange,
+    ) -> Result<bool> {
+        self.change(through, |world, at| world.change_store(at, endpoints, change)).await
+    }
+
+    async fn back_up(&self, through: &InspectedHost, endpoints: &[String]) -> Result<String> {
+        self.read_store(through, endpoints).await.map(|_| "backup.db".to_owned())
+    }
+
+    async fn fetch_backup(&self, through: &InspectedHost, endpoints: &[String], file: &Path) -> Result<bool> {
+        self.on(through, |world, at| {
+            let is_current = world.read_store(at, endpoints)?.has_majority;
+            fs::write(file, world.backups.len().to_string())?;
+            world.backups.push(world.store.clone());
+            Ok(is_current)
+        })
+        .await
+    }
+
+    async fn copy_backup(&self, from: &InspectedHost, _: Option<&Path>, file: &Path) -> Result<String> {
+        self.on(from, |world, at| {
+            let number =
+                world.computers[at].disk.backup.ok_or_else(|| anyhow::anyhow!("it has no backup"))?;
+            fs::write(file, number.to_string())?;
+            Ok("daily.db".to_owned())
+        })
+        .await
+    }
+
+    fn check_backup(&self, file: &Path) -> Result<BackupSummary> {
+        let backup = self.world.borrow().backup(file)?.clone();
+        let roster = backup.roster.map(|json| hosts::Roster::parse(&json).unwrap());
+        Ok(BackupSummary {
+            keys: 2,
+            v2_keys: 0,
+            revision: backup.revision,
+            roster,
+            revoked: backup.revoked.into_iter().collect(),
+        })
+    }
+
+    async fn diagnose(&self, through: &InspectedHost, _: &[String], what: Diagnosis) -> Result<Output> {
+        self.on(through, |world, _| {
+            let is_mesh = matches!(what, Diagnosis::Mesh { .. });
+            if is_mesh && let Some(stdout) = world.disturbed_probes.pop_front().flatten() {
+                return Ok(Output { code: Some(1), stdout, ..Output::default() });
+            }
+            let paths = if is_mesh { world.paths() } else { Vec::new() };
+            let is_good = world.has_majority() && paths.iter().all(|path| path["status"] == "reached");
+            let stdout = serde_json::json!({"paths": paths, "problems": []}).to_string();
+            Ok(Output { code: Some(i32::from(!is_good)), stdout, ..Output::default() })
+        })
+        .await
+    }
+
+    async fn pause(&self) {
+        wait_for_turn().await;
+        // A fast clock means fewer waiting steps, so more faults hit the steps that change something.
+        self.seconds.set(self.seconds.get() + 4);
+    }
+
+    fn elapsed_s(&self) -> u64 {
+        self.seconds.get()
+    }
+}

@@ -1,0 +1,255 @@
+//! Runs the real commands against simulated hosts and store.
+//!
+//! | invariant | checked in |
+//! |---|---|
+//! | no member's data is put aside, no second store is founded, no host is installed that is not in the roster, every list can be read | [`world`] |
+//! | statements about certificates and members, and "nothing was changed", are true when they are printed | [`Scene::step`] |
+//! | when the faults end, `up` ends with a working cluster | [`Scene::assert_works`] |
+//!
+//! [`seeded`] generates random histories, and [`accounts`] replays those that happened on real hosts. [`recovery`] tests backups, and
+//! commands that stop the store. [`changes`] tests changes of a running cluster's settings.
+
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+mod accounts;
+mod admin;
+mod changes;
+mod recovery;
+mod seeded;
+mod world;
+
+use std::{
+    cell::{RefCell, RefMut},
+    rc::Rc,
+};
+
+use cli_common::{
+    exit::Exit,
+    hosts::{self, Entry, Host},
+};
+
+use self::{
+    admin::{Admin, Command},
+    world::{Disk, Release, World, identity},
+};
+use super::{
+    apply::{members, steps},
+    planning::{credentials::Credentials, dockerd, inspected::InspectedHost, target::Target},
+    protocol::files,
+};
+
+/// Some computers and two admins.
+struct Scene {
+    world: Rc<RefCell<World>>,
+    admins: [Admin; 2],
+    commands: usize,
+    /// The command that restores a backup, if this history includes restores.
+    restore: Option<String>,
+    /// The history so far, which is printed if the test fails.
+    log: Vec<String>,
+}
+
+impl Drop for Scene {
+    #[expect(clippy::print_stdout, reason = "a test's output")]
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            println!("{}", self.log.join("\n"));
+        }
+    }
+}
+
+impl Scene {
+    fn new(seed: u64, computers: u8) -> Self {
+        let world = Rc::new(RefCell::new(World::new(seed, computers)));
+        Self {
+            world,
+            admins: [Admin::new(), Admin::new()],
+            commands: 0,
+            restore: None,
+            log: vec![format!("seed {seed}")],
+        }
+    }
+
+    fn world(&self) -> RefMut<'_, World> {
+        self.world.borrow_mut()
+    }
+
+    /// `@3` stands for the destination of the third computer.
+    fn start(&mut self, admin: usize, words: &str) -> Command {
+        self.admins[admin].copy_keys_of(&self.admins[1 - admin]);
+        self.commands += 1;
+        self.log.push(format!("{admin}$ {words}"));
+        self.admins[admin].types(&self.world, self.commands, &words.replace(" @", " root@10.91.0."))
+    }
+
+    /// Runs a command's next operation, and checks its output.
+    fn step(&mut self, admin: usize, command: &mut Command) -> Option<Exit> {
+        let (lines, exit) = command.step();
+        for line in lines {
+            self.log.push(format!("{admin}  {line}"));
+            self.assert_true(&line, command);
+        }
+        if let Some(exit) = exit {
+            self.log.push(format!("{admin}  {exit:?}"));
+            assert!(matches!(exit, Exit::Success | Exit::Failure) || !command.has_changed_anything());
+        }
+        self.world().settle();
+        exit
+    }
+
+    fn assert_true(&self, line: &str, command: &Command) {
+        let mut world = self.world();
+        assert!(!line.starts_with("Nothing was changed") || !command.has_changed_anything());
+        if let Some(healthy) =
+            line.strip_prefix("store: ").filter(|line| line.ends_with("members are healthy"))
+        {
+            let serving = world.store.members.iter().filter(|member| world.running(member).is_some()).count();
+            assert_eq!(healthy, format!("{serving} of {} members are healthy", world.store.members.len()));
+        }
+        let certificates = if let Some((who, _)) =
+            line.split_once(" is no longer in the cluster. Its certificates are revoked")
+        {
+            let name = who.rsplit(' ').next().unwrap();
+            let roster = world.roster().unwrap();
+            // The other admin may have finished the same removal.
+            let leaver = roster
+                .leaving
+                .iter()
+                .find(|leaver| leaver.entry.host.name == name && roster.can_revoke(&leaver.entry));
+            leaver.map(|leaver| world.removals[&leaver.entry.id].clone()).unwrap_or_default()
+        } else if let Some((name, _)) = line.split_once(" may only do what overlayd needs. Its old key") {
+            let roster = world.roster().unwrap();
+            let entry = roster.hosts.iter().find(|entry| entry.host.name == name);
+            let its = world
+                .issued
+                .iter()
+                .filter(|(to, _)| entry.is_some_and(|entry| *to == world.at(entry.host.address)));
+            its.map(|(_, it)| it.clone())
+                .filter(|it| !identity(it).unwrap().host.is_some_and(|host| host.is_node))
+                .collect()
+        } else {
+            return;
+        };
+        for member in world.store.members.clone() {
+            let at = world.at(world.running(&member).expect("a member that was seen").address);
+            assert!(!certificates.iter().any(|it| world.accepts(at, it)), "{} accepts it", member.name);
+        }
+    }
+
+    /// Runs a command to its end. Returns its exit code and its output.
+    fn run(&mut self, admin: usize, words: &str) -> (Exit, String) {
+        let begin = self.log.len();
+        let mut command = self.start(admin, words);
+        loop {
+            if let Some(exit) = self.step(admin, &mut command) {
+                return (exit, self.log[begin..].join("\n"));
+            }
+        }
+    }
+
+    /// Runs a command, which must end with `exit` and print `says`.
+    #[track_caller]
+    fn expect(&mut self, admin: usize, words: &str, exit: Exit, says: &str) {
+        let (ended, said) = self.run(admin, words);
+        assert!(ended == exit && said.contains(says), "not {exit:?} with `{says}`");
+    }
+
+    fn reinstall(&mut self, at: usize) {
+        self.log.push(format!("# @{} is reinstalled", at + 1));
+        let computer = &mut self.world().computers[at];
+        (computer.disk, computer.login) = (Disk::default(), None);
+    }
+
+    /// Makes a cluster of the first computers as the earlier release did: without a roster, and without ids in certificates.
+    fn make_earlier_cluster(&mut self, count: usize) {
+        let host = |computer: &world::Computer| Host {
+            name: computer.name.clone(),
+            address: computer.address,
+            public: None,
+            is_store: false,
+            ssh: computer.destination(),
+        };
+        let mut list: Vec<Host> = self.world().computers[..count].iter().map(host).collect();
+        hosts::choose_stores(&mut list, |_| true);
+        let authority = self.admins[0].authorities().create(&list[0]).unwrap();
+        let cluster = files::initial_cluster(list.iter().filter(|host| host.is_store));
+        let mut world = self.world();
+        for (at, host) in list.iter().enumerate() {
+            world.write(at, files::CA, &authority.pem);
+            world.write(at, files::CRL, "revoked");
+            for name in files::certificates_of(host) {
+                let [certificate, key] = files::certificate(name);
+                let request = world.signing_request(at, &key);
+                world.write(at, &certificate, &authority.sign_without_id(name, host, &request).unwrap());
+            }
+            let machine = InspectedHost { facts: world.facts(at), ..Default::default() };
+            let target = Target::new(&Entry::founding(host.clone()), machine, Credentials::default());
+            for (path, _, contents) in steps::settings(&target, &list) {
+                world.write(at, path, &contents);
+            }
+            if host.is_store {
+                world.write(at, files::STORE_ENV, &members::settings(&target, &host.name, &cluster, true));
+            }
+        }
+        drop(world);
+        self.start_earlier_cluster(&list);
+    }
+
+    /// Starts the services of the first computers, which have their files.
+    fn start_earlier_cluster(&mut self, list: &[Host]) {
+        let mut world = self.world();
+        for (at, host) in list.iter().enumerate() {
+            world.computers[at].disk.programs = Some(Release::Earlier);
+            world.write(at, dockerd::DROP_IN, "[Service]");
+            if host.is_store {
+                world.start_store(at);
+            }
+        }
+        world.settle();
+        world.store.network =
+            Some(files::network_config("172.17.0.0/16".parse().unwrap(), None, None, false));
+        for at in 0..list.len() {
+            world.start_overlayd(at).unwrap();
+        }
+        for admin in &self.admins {
+            admin.set_list(list);
+        }
+    }
+
+    /// Asserts that every host of the roster works and has no more rights than it needs, and that nothing is left of the others.
+    fn assert_works(&self) {
+        let mut world = self.world();
+        let roster = world.roster().unwrap();
+        assert_eq!((&roster.leaving[..], &world.store.network_before), (&[][..], &None));
+        assert!(world.paths().iter().all(|path| path["status"] == "reached"), "{:?}", world.paths());
+        let stores: Vec<usize> =
+            roster.hosts.iter().filter(|it| it.host.is_store).map(|it| world.at(it.host.address)).collect();
+        assert_eq!(world.store.members.len(), stores.len());
+        assert!(world.store.members.iter().all(|member| world.running(member).is_some()));
+        assert_eq!(world.store.leases, roster.hosts.iter().map(|entry| entry.host.address).collect());
+        for Entry { host, .. } in &roster.hosts {
+            let computer = world.computers[world.at(host.address)].clone();
+            assert_eq!((&computer.name, world.is_member(&computer)), (&host.name, host.is_store));
+            assert_eq!(hosts::parse(computer.file(files::HOSTS)).unwrap(), roster.list());
+            let (endpoints, in_use) = computer.disk.overlayd.clone().unwrap();
+            assert_eq!(endpoints, files::endpoints(&roster.list()));
+            if computer.disk.programs == Some(Release::This) {
+                assert_eq!(computer.disk.backup.is_some(), host.is_store, "backups of {}", host.name);
+            }
+            let names = &computer.disk.names;
+            let has_names = names.is_served && names.services.len() == 2;
+            assert_eq!(has_names, computer.disk.programs == Some(Release::This), "{}", host.name);
+            let [in_use, on_disk] =
+                [&in_use, computer.certificate("overlay")].map(|pem| identity(pem).unwrap());
+            assert_eq!(in_use.key, on_disk.key, "{}", host.name);
+            assert_eq!(on_disk.host.is_some_and(|host| host.is_node), !host.is_store, "{}", host.name);
+            for name in files::certificates_of(host) {
+                assert!(
+                    stores.iter().all(|&member| world.accepts(member, computer.certificate(name))),
+                    "{name} of {}",
+                    host.name
+                );
+            }
+        }
+    }
+}

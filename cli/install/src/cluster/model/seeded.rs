@@ -1,0 +1,254 @@
+//! Histories from a seed: two admins type commands, also at once, while hosts are renamed, reinstalled and unreachable, and commands are cut off.
+//! In some histories they also restore a backup.
+//!
+//! `WEFT_SEEDS=1000..2000` runs other seeds.
+
+use std::ops::Range;
+
+use cli_common::{exit::Exit, hosts};
+use rand::{RngExt as _, seq::IndexedRandom as _};
+
+use super::{Scene, admin::Command, world::Computer};
+use crate::cluster::protocol::files;
+
+const COMPUTERS: u8 = 6;
+const COMMANDS: usize = 10;
+
+fn seeds() -> Range<u64> {
+    let Ok(range) = std::env::var("WEFT_SEEDS") else { return 0..20 };
+    let (first, end) = range.split_once("..").expect("WEFT_SEEDS=FIRST..END");
+    first.parse().unwrap()..end.parse().unwrap()
+}
+
+#[test]
+fn a_new_cluster_survives_any_history() {
+    for seed in seeds() {
+        Scene::new(seed, COMPUTERS).live();
+    }
+}
+
+#[test]
+fn so_does_one_of_the_earlier_release() {
+    for seed in seeds() {
+        let mut scene = Scene::new(seed, COMPUTERS);
+        let count = scene.below(5) + 1;
+        scene.make_earlier_cluster(count);
+        scene.live();
+    }
+}
+
+#[test]
+fn so_does_one_that_is_restored() {
+    for seed in seeds() {
+        let mut scene = Scene::new(seed, COMPUTERS);
+        scene.expect(0, "up @1 @2 @3 @4", Exit::Success, "");
+        let file = scene.admins[0].path("store.db").display().to_string();
+        scene.world().store.value = 1;
+        scene.expect(0, &format!("backup {file}"), Exit::Success, "");
+        scene.world().store.value = 2;
+        scene.restore = Some(format!("restore {file}"));
+        scene.live();
+        let is_restored = scene.log.iter().any(|line| line.contains("serves the keys of"));
+        assert!(!is_restored || scene.world().store.value == 1);
+    }
+}
+
+impl Scene {
+    fn below(&self, end: usize) -> usize {
+        self.world().rng.random_range(0..end)
+    }
+
+    fn live(&mut self) {
+        self.world().has_faults = true;
+        let first =
+            (1..=self.below(5) + 1).fold("up".to_owned(), |words, number| format!("{words} @{number}"));
+        let mut running: [Option<Command>; 2] = [None, None];
+        while self.commands < COMMANDS || running.iter().any(Option::is_some) {
+            let admin = self.below(2);
+            if let Some(command) = &mut running[admin] {
+                if self.step(admin, command).is_some() {
+                    running[admin] = None;
+                } else if self.below(60) == 0 {
+                    self.log.push(format!("{admin}  is cut off"));
+                    running[admin] = None;
+                } else if self.below(50) == 0 {
+                    self.fault();
+                }
+            } else if self.commands < COMMANDS && (running[1 - admin].is_none() || self.below(60) == 0) {
+                for _ in 0..self.below(3) {
+                    self.fault();
+                }
+                let words =
+                    if self.world().store.has_worked { self.any_command(admin) } else { first.clone() };
+                let mut command = self.start(admin, &words);
+                // It logs in before the host that was named can change.
+                let has_ended = (0..2).any(|_| self.step(admin, &mut command).is_some());
+                running[admin] = (!has_ended).then_some(command);
+            }
+        }
+        self.recover(&first);
+    }
+
+    fn fault(&mut self) {
+        let at = self.below(COMPUTERS.into());
+        let kind = self.below(12);
+        if kind < 2 {
+            if self.may_lose_disk(at) {
+                self.reinstall(at);
+            }
+            return;
+        }
+        let name = format!("db{}", self.log.len());
+        let mut world = self.world();
+        let computer = &mut world.computers[at];
+        let what = match kind {
+            2 | 3 => {
+                computer.name.clone_from(&name);
+                format!("is called {name}")
+            }
+            4 | 5 => {
+                (computer.is_on, computer.login) = (false, None);
+                "is off".to_owned()
+            }
+            6 => {
+                (computer.has_ssh, computer.login) = (false, None);
+                "has no ssh".to_owned()
+            }
+            7 => {
+                computer.disk.store = None;
+                "has no store running".to_owned()
+            }
+            _ => {
+                for computer in &mut world.computers {
+                    (computer.is_on, computer.has_ssh) = (true, true);
+                }
+                "and all others are back".to_owned()
+            }
+        };
+        drop(world);
+        self.log.push(format!("# @{} {what}", at + 1));
+    }
+
+    /// Whether this computer's disk may be wiped. No command can recover a store that has lost most of its disks.
+    fn may_lose_disk(&self, at: usize) -> bool {
+        let world = self.world();
+        if world.computers.iter().any(|computer| !computer.file(files::JOURNAL).is_empty()) {
+            return false;
+        }
+        let is_founder = |at: usize| !world.computers[at].file(files::STORE_ENV).is_empty();
+        if !world.store.has_worked {
+            return !is_founder(at) || (0..world.computers.len()).filter(|at| is_founder(*at)).count() == 3;
+        }
+        let others = world
+            .computers
+            .iter()
+            .enumerate()
+            .filter(|(other, computer)| *other != at && world.is_member(computer));
+        !world.is_member(&world.computers[at]) || 2 * others.count() > world.store.members.len()
+    }
+
+    /// The host that an admin must name if their `weft.hosts` no longer lists any member.
+    fn contact(&self, admin: usize) -> String {
+        let world = self.world();
+        let is_restoring = |computer: &Computer| !computer.file(files::JOURNAL).is_empty();
+        let members: Vec<_> = world
+            .computers
+            .iter()
+            .filter(|computer| world.is_member(computer) || is_restoring(computer))
+            .collect();
+        if self.admins[admin]
+            .list()
+            .iter()
+            .any(|host| members.iter().any(|member| member.address == host.address))
+        {
+            return String::new();
+        }
+        format!(" {}", members[0].destination())
+    }
+
+    fn any_command(&mut self, admin: usize) -> String {
+        if self.below(10) == 0 {
+            self.admins[admin].set_list(&[]);
+        }
+        let contact = self.contact(admin);
+        if let Some(restore) = self.restore.as_ref().filter(|_| self.below(4) == 0) {
+            return format!("{restore}{contact}");
+        }
+        let (kind, any) = (self.below(15), self.below(COMPUTERS.into()) + 1);
+        let mut world = self.world();
+        let world = &mut *world;
+        let list = world
+            .roster()
+            .map_or_else(|| hosts::readable(world.computers[0].file(files::HOSTS)), |roster| roster.list());
+        // The cluster is not to end.
+        let host = list.choose(&mut world.rng).filter(|_| list.len() > 2);
+        match (kind, host) {
+            (0..3, Some(host)) => format!("remove {}{contact}", host.name),
+            (3 | 4, Some(host)) if contact.is_empty() => {
+                let dead = list.iter().find(|host| !world.computers[world.at(host.address)].is_on);
+                format!("replace {} @{any}", dead.unwrap_or(host).name)
+            }
+            (5, _) => format!("renew{}{contact}", if any > 3 { " --new-ca" } else { "" }),
+            (6, _) => format!("upgrade{contact}"),
+            (7, _) => format!("up{contact}"),
+            (12.., _) => {
+                let flags = [
+                    "--encrypt",
+                    "--encrypt --metrics",
+                    "--no-encrypt",
+                    "--mtu 1400",
+                    "--datapath kernel --isolate",
+                    "--no-metrics",
+                ];
+                format!("up{contact} {}", flags[any - 1])
+            }
+            _ => format!("up{contact} @{any}"),
+        }
+    }
+
+    /// Ends the faults, and lets one admin follow the commands' advice.
+    fn recover(&mut self, first: &str) {
+        self.log.push("# the faults end".to_owned());
+        self.world().has_faults = false;
+        for computer in &mut self.world().computers {
+            (computer.is_on, computer.has_ssh) = (true, true);
+        }
+        self.world().settle();
+        let admin = self.below(2);
+        if !self.world().store.has_worked {
+            self.expect(admin, first, Exit::Success, "");
+        }
+        // The other admin may have changed both the CA and all members.
+        let check = format!("check{}", self.contact(admin));
+        if self.run(admin, &check).1.contains("was written for another cluster") {
+            self.admins[admin].set_list(&[]);
+        }
+        if let Some(restore) = self.restore.clone() {
+            let up = format!("up{}", self.contact(admin));
+            if self.run(admin, &up).1.contains("cli cluster restore FILE") {
+                let restore = format!("{restore}{}", self.contact(admin));
+                self.run(admin, &restore);
+            }
+        }
+        for command in ["up", "upgrade", "up"] {
+            let words = format!("{command}{}", self.contact(admin));
+            if self.run(admin, &words).1.contains("--new-ca") {
+                self.run(admin, "renew --new-ca");
+            }
+        }
+        let has_two = |computer: &Computer| computer.file(files::CA).matches("BEGIN").count() > 1;
+        if self.world().computers.iter().any(has_two) {
+            self.expect(admin, "renew", Exit::Success, "");
+        }
+        if self.restore.is_some() {
+            self.world().retake_leases();
+        }
+        if self.restore.is_some() && self.run(admin, "check").1.contains("another network config") {
+            // A host that was off during the restore reads its config at its next start.
+            self.expect(admin, "up --encrypt", Exit::Success, "");
+        }
+        self.expect(admin, "up", Exit::Success, "nothing to do");
+        self.expect(admin, "check", Exit::Success, "");
+        self.assert_works();
+    }
+}

@@ -1,0 +1,668 @@
+//! Simulated computers and their store. They panic when a command does what it must never do.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    net::Ipv4Addr,
+    path::Path,
+};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use cli_common::hosts::{self, Roster};
+use overlay_types::Subnet;
+use pki::{
+    identity::{CertificateIdentity, HostId, Revocation},
+    issue,
+    key::{KeySpec, PrivateKey},
+    request::{CertRequest, Subject},
+};
+use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
+use serde_json::{Value, json};
+
+use crate::cluster::{
+    planning::{credentials::certificates, dockerd, names, plan::VERSION},
+    protocol::{
+        files, settings,
+        store_wire::{Enforces, Member, StoreChange, StoreState},
+        wire::{Address, Facts, Installed, Names, Service},
+    },
+    remote::Operation,
+};
+
+/// A release of the programs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Release {
+    /// Its store knows no revocations.
+    Earlier,
+    This,
+}
+
+/// Everything that reinstalling the computer wipes.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Disk {
+    pub(super) programs: Option<Release>,
+    pub(super) files: BTreeMap<String, String>,
+    /// A signing request for each key.
+    pub(super) keys: BTreeMap<String, String>,
+    /// The member whose data it has.
+    pub(super) data: Option<u64>,
+    /// A restored backup that is not in use yet.
+    pub(super) staged: Option<Store>,
+    /// The revocations that this computer's member has applied.
+    pub(super) revoked: BTreeSet<Revocation>,
+    /// The release of the store that runs.
+    pub(super) store: Option<Release>,
+    /// The endpoints and the certificate with which overlayd runs.
+    pub(super) overlayd: Option<(String, String)>,
+    /// What it runs for names.
+    pub(super) names: Names,
+    /// The watched settings with which its services have started.
+    in_force: BTreeMap<String, String>,
+    /// Its daily backup, as an index of [`World::backups`], if the timer is on.
+    pub(super) backup: Option<usize>,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Computer {
+    pub(super) name: String,
+    pub(super) address: Ipv4Addr,
+    pub(super) disk: Disk,
+    pub(super) is_on: bool,
+    pub(super) has_ssh: bool,
+    /// Whether something on the way to it drops encrypted packets.
+    pub(super) drops_encrypted: bool,
+    /// The command that is logged in, and holds the lock.
+    pub(super) login: Option<usize>,
+}
+
+impl Computer {
+    pub(super) fn file(&self, path: &str) -> &str {
+        self.disk.files.get(path).map_or("", String::as_str)
+    }
+
+    pub(super) fn certificate(&self, name: &str) -> &str {
+        self.file(&files::certificate(name)[0])
+    }
+
+    /// Whether its member listens for other computers.
+    pub(super) fn is_public(&self) -> bool {
+        let urls = files::variable(self.file(files::STORE_ENV), "ETCD_LISTEN_CLIENT_URLS");
+        urls != Some(cli_common::hosts::client_url(Ipv4Addr::LOCALHOST).as_str())
+    }
+
+    fn is_encrypting(&self) -> bool {
+        self.file(files::CONFIG_IN_USE).contains("wireguard")
+    }
+
+    fn note_settings(&mut self, service: Service) {
+        for name in files::WATCHED.iter().filter(|(its, _)| *its == service).flat_map(|(_, names)| *names) {
+            let value =
+                files::variable(self.file(files::settings_of(service)), name).unwrap_or_default().to_owned();
+            self.disk.in_force.insert((*name).to_owned(), value);
+        }
+    }
+
+    pub(super) fn destination(&self) -> String {
+        format!("root@{}", self.address)
+    }
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Voter {
+    pub(super) id: u64,
+    pub(super) url: String,
+    /// Empty until it has started with a majority.
+    pub(super) name: String,
+    /// Whether it counts for the majority. An added member does once it has started.
+    pub(super) votes: bool,
+    pub(super) has_had_data: bool,
+}
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct Store {
+    /// The `ETCD_INITIAL_CLUSTER` of its founders.
+    pub(super) founders: String,
+    pub(super) members: Vec<Voter>,
+    /// Once it has worked, it may hold users' data.
+    pub(super) has_worked: bool,
+    pub(super) roster: Option<String>,
+    pub(super) revision: i64,
+    /// How many revisions the next write skips.
+    bump: i64,
+    pub(super) network: Option<String>,
+    pub(super) network_before: Option<String>,
+    pub(super) revoked: BTreeSet<Revocation>,
+    pub(super) leases: BTreeSet<Ipv4Addr>,
+    /// Stands for the keys of its users.
+    pub(super) value: u32,
+}
+
+pub(super) struct World {
+    pub(super) rng: StdRng,
+    pub(super) computers: Vec<Computer>,
+    pub(super) store: Store,
+    /// A backup's file contains its index in this list.
+    pub(super) backups: Vec<Store>,
+    /// Whether answers get lost, and members lag.
+    pub(super) has_faults: bool,
+    /// What the next runs of `cli ping-mesh` print in place of their result. `None` is a run that nothing disturbs.
+    pub(super) disturbed_probes: VecDeque<Option<String>>,
+    /// Whether an admin wants to end the cluster.
+    pub(super) is_ending: bool,
+    /// Every certificate that a computer has been given, unless it belongs to a removal.
+    pub(super) issued: Vec<(usize, String)>,
+    /// The certificates that had been given to the computer when this host began to leave.
+    pub(super) removals: BTreeMap<HostId, Vec<String>>,
+    /// Whether the CAs in a file have signed a certificate.
+    signatures: BTreeMap<(String, String), bool>,
+    next_member: u64,
+}
+
+pub(super) fn identity(pem: &str) -> Option<CertificateIdentity> {
+    CertificateIdentity::from_pem(pem.as_bytes()).ok()
+}
+
+impl World {
+    pub(super) fn new(seed: u64, count: u8) -> Self {
+        let computer = |number| Computer {
+            name: format!("web{number}"),
+            address: Ipv4Addr::new(10, 91, 0, number),
+            disk: Disk::default(),
+            is_on: true,
+            has_ssh: true,
+            drops_encrypted: false,
+            login: None,
+        };
+        Self {
+            rng: StdRng::seed_from_u64(seed),
+            computers: (1..=count).map(computer).collect(),
+            store: Store::default(),
+            backups: Vec::new(),
+            has_faults: false,
+            disturbed_probes: VecDeque::new(),
+            is_ending: false,
+            issued: Vec::new(),
+            removals: BTreeMap::new(),
+            signatures: BTreeMap::new(),
+            next_member: 0,
+        }
+    }
+
+    pub(super) fn roster(&self) -> Option<Roster> {
+        self.store.roster.as_deref().map(|json| Roster::parse(json).unwrap())
+    }
+
+    pub(super) fn backup(&self, file: &Path) -> Result<&Store> {
+        let number: usize = std::fs::read_to_string(file)?.parse().context("it is not a backup")?;
+        Ok(&self.backups[number])
+    }
+
+    pub(super) fn at(&self, address: Ipv4Addr) -> usize {
+        self.computers.iter().position(|computer| computer.address == address).unwrap()
+    }
+
+    /// The computer on which this member runs.
+    pub(super) fn running(&self, member: &Voter) -> Option<&Computer> {
+        let is_it = |computer: &&Computer| {
+            computer.disk.data == Some(member.id) && files::peer_url(computer.address) == member.url
+        };
+        self.computers.iter().find(is_it).filter(|computer| computer.is_on && computer.disk.store.is_some())
+    }
+
+    fn is_majority_without(&self, id: Option<u64>) -> bool {
+        let voters = || self.store.members.iter().filter(|member| member.votes && Some(member.id) != id);
+        2 * voters().filter(|member| self.running(member).is_some()).count() > voters().count()
+    }
+
+    pub(super) fn has_majority(&self) -> bool {
+        self.is_majority_without(None)
+    }
+
+    pub(super) fn is_member(&self, computer: &Computer) -> bool {
+        self.store.members.iter().any(|member| {
+            Some(member.id) == computer.disk.data && member.url == files::peer_url(computer.address)
+        })
+    }
+
+    /// Lets the members make the progress that needs no command.
+    pub(super) fn settle(&mut self) {
+        if !self.has_majority() {
+            return;
+        }
+        self.store.has_worked = true;
+        for at in 0..self.computers.len() {
+            let is_member = self.is_member(&self.computers[at]);
+            let lags = self.has_faults && self.rng.random_bool(0.3);
+            let computer = &mut self.computers[at];
+            if !computer.is_on || computer.disk.store.is_none() {
+                continue;
+            }
+            if !is_member {
+                // It hears that it was removed.
+                computer.disk.store = None;
+                continue;
+            }
+            let member =
+                self.store.members.iter_mut().find(|member| Some(member.id) == computer.disk.data).unwrap();
+            files::variable(computer.file(files::STORE_ENV), "ETCD_NAME")
+                .unwrap()
+                .clone_into(&mut member.name);
+            member.votes = true;
+            if !lags {
+                computer.disk.revoked.clone_from(&self.store.revoked);
+            }
+        }
+    }
+
+    pub(super) fn has_signed(&mut self, authorities: &str, certificate: &str) -> bool {
+        *self.signatures.entry((authorities.to_owned(), certificate.to_owned())).or_insert_with(|| {
+            certificates(certificate)
+                .first()
+                .is_some_and(|first| certificates(authorities).iter().any(|ca| first.signed_by(ca)))
+        })
+    }
+
+    /// Whether a member that runs lets this certificate in.
+    pub(super) fn accepts(&mut self, member: usize, certificate: &str) -> bool {
+        let Computer { disk, .. } = &self.computers[member];
+        let is_revoked = |identity: CertificateIdentity| {
+            disk.store == Some(Release::This) && identity.revocations().any(|one| disk.revoked.contains(&one))
+        };
+        let authorities = self.computers[member].file(files::CA).to_owned();
+        !identity(certificate).is_none_or(is_revoked) && self.has_signed(&authorities, certificate)
+    }
+
+    /// Fails unless a member at one of these endpoints lets a computer in with this certificate.
+    fn connect(&mut self, from: usize, name: &str, endpoints: &[String]) -> Result<()> {
+        let certificate = self.computers[from].certificate(name).to_owned();
+        let running = self.store.members.iter().filter_map(|member| self.running(member));
+        let is_asked = |it: &&Computer| {
+            let address = if it.is_public() { it.address } else { Ipv4Addr::LOCALHOST };
+            endpoints.contains(&cli_common::hosts::client_url(address))
+                && (it.is_public() || it.address == self.computers[from].address)
+        };
+        let asked: Vec<Ipv4Addr> = running.filter(is_asked).map(|it| it.address).collect();
+        ensure!(!asked.is_empty(), "connection refused");
+        ensure!(
+            asked.into_iter().any(|address| self.accepts(self.at(address), &certificate)),
+            "our client certificate is refused"
+        );
+        Ok(())
+    }
+
+    pub(super) fn facts(&self, at: usize) -> Facts {
+        let Computer { name, address, disk, .. } = &self.computers[at];
+        let network = Subnet::containing((*address).into(), 24).unwrap();
+        let services = [("store", disk.store.is_some()), ("overlayd", disk.overlayd.is_some())];
+        let weft = Installed {
+            version: disk.programs.map(|_| format!("cli {VERSION}")),
+            files: disk.files.clone(),
+            sums: disk.programs.iter().map(|release| format!("{release:?}")).collect(),
+            has_data: disk.data.is_some(),
+            running: services.iter().filter(|(_, runs)| *runs).map(|(name, _)| (*name).to_owned()).collect(),
+            outdated: disk
+                .store
+                .iter()
+                .filter(|release| Some(**release) != disk.programs)
+                .map(|_| "store".to_owned())
+                .collect(),
+            in_force: disk
+                .in_force
+                .clone()
+                .into_iter()
+                .filter(|(name, _)| name != files::ENDPOINTS || disk.overlayd.is_some())
+                .collect(),
+            backup_timer: (disk.programs == Some(Release::This))
+                .then(|| if disk.backup.is_some() { "enabled" } else { "disabled" }.to_owned()),
+            has_names: disk.programs == Some(Release::This),
+            ..Installed::default()
+        };
+        Facts {
+            name: name.clone(),
+            machine_id: at.to_string(),
+            systemd: Some(252),
+            has_vxlan: true,
+            has_wireguard: true,
+            has_memory_limits: true,
+            has_packet_filter: true,
+            has_other_runtime: false,
+            free: 10 << 30,
+            addresses: vec![Address { ip: *address, network, interface: "eth0".to_owned() }],
+            names: Names {
+                is_served: disk.names.is_served && disk.overlayd.is_some(),
+                has_netavark: true,
+                ..disk.names.clone()
+            },
+            weft,
+            ..Facts::default()
+        }
+    }
+
+    pub(super) fn signing_request(&mut self, at: usize, path: &str) -> String {
+        let make = || {
+            let key = KeySpec::new("ecdsa", 256).unwrap();
+            let request =
+                CertRequest { subject: Subject::common_name("weft"), hosts: Vec::new(), key, ca: None };
+            issue::csr(&request, &PrivateKey::generate(key).unwrap()).unwrap()
+        };
+        self.computers[at].disk.keys.entry(path.to_owned()).or_insert_with(make).clone()
+    }
+
+    pub(super) fn write(&mut self, at: usize, path: &str, contents: &str) {
+        if path == files::HOSTS {
+            hosts::parse(contents).expect("a list that can be read");
+        }
+        if files::CERTIFICATES.iter().any(|name| files::certificate(name)[0] == path) {
+            self.issued.push((at, contents.to_owned()));
+        }
+        self.computers[at].disk.files.insert(path.to_owned(), contents.to_owned());
+    }
+
+    pub(super) fn apply(&mut self, at: usize, operation: Operation<'_>) -> Result<()> {
+        let address = self.computers[at].address;
+        let is_listed =
+            self.roster().is_none_or(|roster| roster.hosts.iter().any(|entry| entry.host.address == address));
+        match operation {
+            Operation::OpenPorts(..)
+            | Operation::ClosePorts
+            | Operation::VerifyTunnel
+            | Operation::WithdrawNames => {}
+            Operation::DisableStore => self.computers[at].disk.backup = None,
+            Operation::StartBackups => {
+                self.computers[at].disk.backup.get_or_insert(self.backups.len());
+                self.backups.push(self.store.clone());
+            }
+            Operation::Install => {
+                assert!(is_listed, "{address} is not in the cluster, and gets the programs");
+                self.computers[at].disk.programs = Some(Release::This);
+            }
+            Operation::Write { path, contents, .. } => self.write(at, path, contents),
+            Operation::Delete { path } => {
+                self.computers[at].disk.keys.remove(path);
+                self.computers[at].disk.files.remove(path);
+            }
+            Operation::StageBackup { file, bump, .. } => {
+                let backup = self.backup(file)?.clone();
+                self.computers[at].disk.staged = Some(Store { bump, ..backup });
+            }
+            Operation::UseBackup => self.use_backup(at),
+            Operation::StartStore => self.start_store(at),
+            Operation::Restart(Service::Store) => {
+                self.start_store(at);
+                ensure!(
+                    self.computers[at].disk.store.is_some() && self.has_majority(),
+                    "store does not start"
+                );
+            }
+            Operation::Restart(Service::Overlayd) => self.start_overlayd(at)?,
+            Operation::Docker(work) => {
+                self.write(at, dockerd::DROP_IN, "[Service]");
+                if let Some(new) = work.settings {
+                    assert!(
+                        self.computers[at].disk.names.is_served,
+                        "containers at {address} would ask a server that is not there"
+                    );
+                    self.write(at, settings::FILE, &new.render());
+                }
+            }
+            Operation::Names(work) => {
+                let disk = &mut self.computers[at].disk;
+                assert_eq!(disk.programs, Some(Release::This), "{address} has no such services");
+                assert!(
+                    !work.start.contains(&crate::cluster::protocol::settings::UNIT)
+                        || disk.files.contains_key(settings::FILE)
+                );
+                disk.names.services.extend(work.start.iter().map(ToString::to_string));
+            }
+            Operation::PutDataAside | Operation::PutAllAside => {
+                let is_last = is_listed && self.roster().is_some_and(|roster| roster.hosts.len() == 1);
+                let is_end = (is_last || self.is_ending) && matches!(operation, Operation::PutAllAside);
+                let is_restore = self
+                    .computers
+                    .iter()
+                    .any(|it| it.disk.staged.is_some() && !it.file(files::JOURNAL).is_empty());
+                assert!(
+                    is_end || is_restore || !self.is_member(&self.computers[at]),
+                    "the data of the member at {address} is put aside"
+                );
+                let disk = &mut self.computers[at].disk;
+                (disk.data, disk.store, disk.revoked) = (None, None, BTreeSet::new());
+                if matches!(operation, Operation::PutAllAside) {
+                    *disk = Disk { programs: disk.programs, ..Disk::default() };
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn use_backup(&mut self, at: usize) {
+        // One that was lost when the plan was made may be back.
+        let mut running = self.store.members.iter().filter_map(|member| self.running(member));
+        assert!(running.all(|computer| computer.login != self.computers[at].login), "an old member runs");
+        assert_eq!(self.computers[at].disk.data, None, "data is overwritten");
+        let backup = self.computers[at].disk.staged.take().unwrap();
+        self.store = Store { members: Vec::new(), ..backup };
+        self.add_member(&files::peer_url(self.computers[at].address), true);
+        self.store.members[0].has_had_data = true;
+        self.computers[at].disk.data = Some(self.next_member);
+    }
+
+    pub(super) fn start_store(&mut self, at: usize) {
+        let computer = &self.computers[at];
+        let setting = |name| files::variable(computer.file(files::STORE_ENV), name).unwrap().to_owned();
+        let (cluster, url) = (setting("ETCD_INITIAL_CLUSTER"), files::peer_url(computer.address));
+        let (names, urls): (BTreeSet<&str>, BTreeSet<&str>) =
+            cluster.split(',').map(|one| one.split_once('=').unwrap()).unzip();
+        assert!(names.len() == urls.len() && urls.len() == cluster.split(',').count(), "{cluster}");
+        assert!(cluster.split(',').any(|one| one == format!("{}={url}", setting("ETCD_NAME"))), "{cluster}");
+        let is_founder = setting("ETCD_INITIAL_CLUSTER_STATE") == "new";
+        if computer.disk.data.is_none() {
+            if is_founder && cluster != self.store.founders {
+                let has_data = self.computers.iter().any(|computer| computer.disk.data.is_some());
+                assert!(!self.store.has_worked && !has_data, "a second store is founded at {url}");
+                self.store = Store { founders: cluster.clone(), ..Store::default() };
+                for url in urls {
+                    self.add_member(url, true);
+                }
+            }
+            let has_worked = self.store.has_worked;
+            let Some(member) = self.store.members.iter_mut().find(|member| member.url == url) else { return };
+            if member.has_had_data {
+                // The others refuse it, unless those without data are a majority.
+                assert!(!is_founder || !has_worked, "the member at {url} founds the store once more");
+                if has_worked {
+                    return;
+                }
+            }
+            member.has_had_data = true;
+            self.computers[at].disk.data = Some(member.id);
+        }
+        self.computers[at].note_settings(Service::Store);
+        let disk = &mut self.computers[at].disk;
+        disk.store = disk.programs;
+    }
+
+    fn add_member(&mut self, url: &str, votes: bool) {
+        self.next_member += 1;
+        let member = Voter {
+            id: self.next_member,
+            url: url.to_owned(),
+            name: String::new(),
+            votes,
+            has_had_data: false,
+        };
+        self.store.members.push(member);
+    }
+
+    pub(super) fn start_overlayd(&mut self, at: usize) -> Result<()> {
+        self.computers[at].disk.overlayd = None;
+        let endpoints = files::variable(self.computers[at].file(files::OVERLAYD_ENV), files::ENDPOINTS)
+            .context("no settings")?
+            .to_owned();
+        self.connect(at, "overlay", &endpoints.split(',').map(str::to_owned).collect::<Vec<_>>())?;
+        ensure!(self.has_majority() && self.store.network.is_some(), "overlayd does not start");
+        let computer = &mut self.computers[at];
+        computer.note_settings(Service::Overlayd);
+        computer.disk.files.insert(files::CONFIG_IN_USE.to_owned(), self.store.network.clone().unwrap());
+        computer.disk.overlayd = Some((endpoints, computer.certificate("overlay").to_owned()));
+        computer.disk.names.is_served =
+            files::variable(computer.file(files::OVERLAYD_ENV), names::SERVE).is_some();
+        self.store.leases.insert(computer.address);
+        Ok(())
+    }
+
+    /// The paths between the hosts with a lease, as `cli ping-mesh` prints them.
+    pub(super) fn paths(&self) -> Vec<Value> {
+        let hosts = || {
+            self.store
+                .leases
+                .iter()
+                .filter_map(|address| self.computers.iter().find(|it| it.address == *address))
+        };
+        let path = |(from, to): (&Computer, &Computer)| {
+            let status = if [from, to].iter().any(|it| !it.is_on || it.disk.overlayd.is_none()) {
+                "not tested"
+            } else if from.is_encrypting() != to.is_encrypting() || to.is_encrypting() && to.drops_encrypted {
+                "unreachable"
+            } else {
+                "reached"
+            };
+            json!({"from": from.address, "to": to.address, "status": status})
+        };
+        hosts().flat_map(|from| hosts().map(move |to| (from, to))).map(path).collect()
+    }
+
+    /// overlayd ends when it finds that a restored store lacks its lease, and systemd starts it again.
+    pub(super) fn retake_leases(&mut self) {
+        for address in self.roster().unwrap().list().into_iter().map(|host| host.address) {
+            let at = self.at(address);
+            if self.computers[at].disk.overlayd.is_some() && !self.store.leases.contains(&address) {
+                self.start_overlayd(at).unwrap();
+            }
+        }
+    }
+
+    pub(super) fn read_store(&mut self, through: usize, endpoints: &[String]) -> Result<StoreState> {
+        self.connect(through, "admin", endpoints)?;
+        let has_majority = self.has_majority();
+        let member = |member: &Voter| {
+            let disk = self.running(member).map(|computer| &computer.disk);
+            Member {
+                id: member.id,
+                name: member.name.clone(),
+                peer_urls: vec![member.url.clone()],
+                is_serving: has_majority && disk.is_some(),
+                is_leader: false,
+                enforces: match disk {
+                    None => Enforces::Unknown,
+                    Some(disk) if disk.store == Some(Release::Earlier) => Enforces::TooOld,
+                    Some(disk) => Enforces::Revocations(disk.revoked.clone()),
+                },
+            }
+        };
+        ensure!(self.store.has_worked, "it waits for the other founders");
+        Ok(StoreState {
+            has_majority,
+            roster: self.store.roster.clone(),
+            revision: self.store.revision,
+            members: self.store.members.iter().map(member).collect(),
+            network: self.store.network.clone().filter(|_| has_majority),
+            network_before: self.store.network_before.clone().filter(|_| has_majority),
+            is_network_v2: false,
+        })
+    }
+
+    pub(super) fn change_store(
+        &mut self,
+        through: usize,
+        endpoints: &[String],
+        change: &StoreChange,
+    ) -> Result<bool> {
+        self.connect(through, "admin", endpoints)?;
+        ensure!(self.has_majority(), "the store takes no changes");
+        match change {
+            StoreChange::Roster { revision, .. } if *revision != self.store.revision => return Ok(false),
+            StoreChange::Roster { json, .. } => self.write_roster(json),
+            StoreChange::Network { config } => drop(self.store.network.get_or_insert_with(|| config.clone())),
+            StoreChange::ReplaceNetwork { from, to } => {
+                assert!(self.store.network_before.is_some() || self.has_faults, "there is no way back");
+                let stored = self.store.network.as_mut().context("no config")?;
+                if stored == from {
+                    stored.clone_from(to);
+                }
+                return Ok(stored == to);
+            }
+            StoreChange::NetworkBefore { json: None } => self.store.network_before = None,
+            StoreChange::NetworkBefore { json: Some(json) } => {
+                self.store.network_before.get_or_insert_with(|| json.clone());
+            }
+            StoreChange::AddMember { peer_url }
+                if self.store.members.iter().any(|member| member.url == *peer_url) =>
+            {
+                return Ok(false);
+            }
+            StoreChange::AddMember { peer_url } => self.add_member(peer_url, false),
+            StoreChange::RemoveMember { id } => {
+                ensure!(self.is_majority_without(Some(*id)), "not enough started members");
+                self.store.members.retain(|member| member.id != *id);
+            }
+            StoreChange::MoveMember { from, to } => {
+                self.store
+                    .members
+                    .iter_mut()
+                    .filter(|it| it.url == *from)
+                    .for_each(|it| it.url.clone_from(to));
+            }
+            StoreChange::MoveLeases { from, to } => {
+                let moved = |address: &Ipv4Addr| {
+                    if *address == *from { to.to_string().parse().unwrap() } else { *address }
+                };
+                self.store.leases = self.store.leases.iter().map(moved).collect();
+            }
+            StoreChange::Revoke { revocations } => {
+                let can = |member: &Voter| {
+                    self.running(member).is_some_and(|it| it.disk.store == Some(Release::This))
+                };
+                ensure!(self.store.members.iter().any(can), "no member answers that can revoke certificates");
+                for computer in self.computers.iter().filter(|computer| self.is_member(computer)) {
+                    let own = identity(computer.certificate("server")).unwrap();
+                    assert!(
+                        !own.revocations().any(|one| revocations.contains(&one)),
+                        "the member {} is shut out",
+                        computer.name
+                    );
+                }
+                self.store.revoked.extend(revocations);
+            }
+            StoreChange::DeleteLeases { address, .. } => {
+                let std::net::IpAddr::V4(address) = address else { bail!("no IPv4 address") };
+                self.store.leases.remove(address);
+            }
+        }
+        Ok(true)
+    }
+
+    fn write_roster(&mut self, json: &str) {
+        let roster = Roster::parse(json).expect("a roster that can be read");
+        for before in self.roster().unwrap_or_default().hosts {
+            let is_kept = roster
+                .hosts
+                .iter()
+                .chain(roster.leaving.iter().map(|leaver| &leaver.entry))
+                .any(|entry| entry.id == before.id);
+            assert!(is_kept, "{} has vanished from the roster", before.host.name);
+        }
+        for entry in roster.leaving.iter().map(|leaver| &leaver.entry) {
+            if !self.removals.contains_key(&entry.id) {
+                let at = self.at(entry.host.address);
+                let its = self
+                    .issued
+                    .extract_if(.., |(to, _)| *to == at)
+                    .map(|(_, certificate)| certificate)
+                    .collect();
+                self.removals.insert(entry.id, its);
+            }
+        }
+        self.store.roster = Some(json.to_owned());
+        self.store.revision += 1 + std::mem::take(&mut self.store.bump);
+    }
+}

@@ -1,0 +1,207 @@
+//! Chooses by which address the other hosts reach a host. Pure.
+//!
+//! | a host that | gets |
+//! |---|---|
+//! | is in the list | the address that it has there |
+//! | is added to hosts which share a network, and is in that too | its address in that network |
+//! | was named by one of its addresses | that one |
+//! | was named by an address that it lacks, and is reached at none of its own (1:1 NAT) | that of its default route, with the named one as its public address |
+//! | shares a network with all others | its address in that network |
+//! | has one address | that one |
+
+use std::net::Ipv4Addr;
+
+use cli_common::hosts::Host;
+use overlay_types::{Subnet, not_of_a_host};
+
+use super::{checks, finding::Finding, inspected::InspectedHost};
+use crate::cluster::protocol::wire::{Address, Facts};
+
+/// Interfaces that no other host reaches.
+const LOCAL: [&str; 9] = ["lo", "docker", "br-", "veth", "virbr", "cni", "flannel", "weft.", "podman"];
+
+/// A host's own address, and its public one if it is behind NAT.
+type Chosen = (Ipv4Addr, Option<Ipv4Addr>);
+
+/// The address in a destination such as `root@10.0.0.7` or `ssh://10.0.0.7:2222`.
+pub(crate) fn typed(inspected: &InspectedHost) -> Option<Ipv4Addr> {
+    let host = inspected.ssh.trim_start_matches("ssh://").rsplit('@').next()?.split([':', '/']).next()?;
+    host.parse().ok().filter(|ip: &Ipv4Addr| not_of_a_host((*ip).into()).is_none())
+}
+
+/// The addresses at which other hosts may be able to reach this one.
+pub(crate) fn outward(facts: &Facts) -> impl Iterator<Item = &Address> {
+    facts.addresses.iter().filter(|Address { ip, interface, .. }| {
+        not_of_a_host((*ip).into()).is_none()
+            && !ip.is_link_local()
+            && !LOCAL.iter().any(|prefix| interface.starts_with(prefix))
+    })
+}
+
+pub(crate) fn own(facts: &Facts, ip: Ipv4Addr) -> Option<&Address> {
+    facts.addresses.iter().find(|address| address.ip == ip)
+}
+
+/// Chooses an address for each host that was reached, in the same order.
+///
+/// # Errors
+/// A host no longer has its listed address, or the choice is ambiguous.
+pub(crate) fn choose(listed: &[Host], inspected: &[InspectedHost]) -> Result<Vec<Chosen>, Finding> {
+    let listed_as = |inspected: &InspectedHost| listed.iter().find(|host| host.name == inspected.facts.name);
+    if let Some(lost) =
+        inspected.iter().find_map(|inspected| checks::has_address(listed_as(inspected)?, inspected))
+    {
+        return Err(lost);
+    }
+    let of_listed = inspected.iter().filter_map(|inspected| {
+        let host = listed_as(inspected)?;
+        Some(
+            own(&inspected.facts, host.address)
+                .filter(|_| host.public.is_none())
+                .map(|address| address.network),
+        )
+    });
+    let of_cluster = of_listed.reduce(|one, other| one.filter(|_| one == other)).flatten();
+    let narrowed: Vec<(Vec<&Address>, Option<Ipv4Addr>)> = inspected
+        .iter()
+        .map(|inspected| match listed_as(inspected) {
+            Some(host) => (Vec::from_iter(own(&inspected.facts, host.address)), host.public),
+            None => (candidates(inspected, of_cluster), inspected.nat),
+        })
+        .collect();
+    let direct = || narrowed.iter().filter(|(_, public)| public.is_none()).map(|(addresses, _)| addresses);
+    let is_common = |network: &Subnet| {
+        let found: Option<Vec<Ipv4Addr>> =
+            direct().map(|addresses| in_network(addresses, *network)).collect();
+        // Vagrant gives every machine 10.0.2.15.
+        found.is_some_and(|found| (1..found.len()).all(|at| !found[..at].contains(&found[at])))
+    };
+    let common = direct().next().into_iter().flatten().map(|address| address.network).find(is_common);
+    let mut chosen: Vec<Chosen> = Vec::new();
+    for ((addresses, public), InspectedHost { facts, .. }) in narrowed.iter().zip(inspected) {
+        let address = match addresses[..] {
+            [only] => Some(only.ip),
+            _ => common.and_then(|network| in_network(addresses, network)),
+        };
+        let is_free = |ip: &Ipv4Addr| {
+            chosen.iter().all(|(other, outer)| outer.unwrap_or(*other) != public.unwrap_or(*ip))
+        };
+        let Some(address) = address.filter(is_free) else {
+            let list: Vec<String> = outward(facts).map(|address| address.ip.to_string()).collect();
+            let text = format!(
+                "it shares no network with all others, and has the addresses {}: write the right one into weft.hosts, as in \
+                 `{} ADDRESS ssh=DESTINATION`. Behind NAT, add public=ADDRESS",
+                list.join(", "),
+                facts.name
+            );
+            return Err(Finding::problem("address", &facts.name, text));
+        };
+        chosen.push((address, *public));
+    }
+    Ok(chosen)
+}
+
+/// The address that takes the place of a host's own, if it has lost that and the choice is clear. `all` are the cluster's hosts.
+pub(crate) fn replacement(host: &Host, inspected: &InspectedHost, all: &[Host]) -> Option<Ipv4Addr> {
+    let facts = &inspected.facts;
+    if host.public.is_some() || own(facts, host.address).is_some() {
+        return None;
+    }
+    let others = || all.iter().filter(|other| other.address != host.address);
+    let shared = outward(facts).find(|it| others().any(|other| it.network.contains(other.address)));
+    let [new] = candidates(inspected, shared.map(|address| address.network))[..] else { return None };
+    others().all(|other| other.reached_at() != new.ip).then_some(new.ip)
+}
+
+fn in_network(addresses: &[&Address], network: Subnet) -> Option<Ipv4Addr> {
+    addresses.iter().find(|address| address.network == network).map(|address| address.ip)
+}
+
+/// The addresses that a new host may get. `of_cluster` is the network that the cluster's hosts share.
+fn candidates(inspected: &InspectedHost, of_cluster: Option<Subnet>) -> Vec<&Address> {
+    let facts = &inspected.facts;
+    let preferred = if inspected.nat.is_some() {
+        facts.default_address.and_then(|ip| own(facts, ip))
+    } else {
+        let typed = typed(inspected).and_then(|ip| own(facts, ip));
+        // Prefer the cluster's network: the other hosts' tunnels are bound to it.
+        let beside_others =
+            typed.into_iter().chain(outward(facts)).find(|address| Some(address.network) == of_cluster);
+        beside_others.or(typed)
+    };
+    preferred.map_or_else(|| outward(facts).collect(), |address| vec![address])
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    /// A host with an interface for each address, and the default route at the first.
+    fn inspected(name: &str, ssh: &str, cidrs: &[&str]) -> InspectedHost {
+        let address = |(at, cidr): (usize, &&str)| {
+            let (ip, len) = cidr.split_once('/').unwrap();
+            let ip: Ipv4Addr = ip.parse().unwrap();
+            let network = Subnet::containing(ip.into(), len.parse().unwrap()).unwrap();
+            Address { ip, network, interface: format!("eth{at}") }
+        };
+        let addresses: Vec<Address> = cidrs.iter().enumerate().map(address).collect();
+        let default_address = Some(addresses[0].ip);
+        let facts = Facts { name: name.to_owned(), addresses, default_address, ..Facts::default() };
+        InspectedHost { ssh: ssh.to_owned(), facts, ..InspectedHost::default() }
+    }
+
+    fn chosen(list: &str, inspected: &[InspectedHost]) -> String {
+        let in_words =
+            |(own, public): Chosen| public.map_or(own.to_string(), |public| format!("{own}={public}"));
+        match choose(&cli_common::hosts::parse(list).unwrap(), inspected) {
+            Ok(all) => all.into_iter().map(in_words).collect::<Vec<_>>().join(" "),
+            Err(finding) => finding.text,
+        }
+    }
+
+    #[test]
+    fn the_typed_address_is_preferred() {
+        let both = |a, b| {
+            [
+                inspected("a", a, &["192.168.31.7/24", "10.0.0.7/24"]),
+                inspected("b", b, &["192.168.31.8/24", "10.0.0.8/24"]),
+            ]
+        };
+        assert_eq!(chosen("", &both("a", "b")), "192.168.31.7 192.168.31.8");
+        assert_eq!(chosen("", &both("root@10.0.0.7", "ssh://me@10.0.0.8:2222")), "10.0.0.7 10.0.0.8");
+        assert_eq!(chosen("", &both("a", "10.0.0.8:2222")), "10.0.0.7 10.0.0.8");
+        assert_eq!(
+            chosen("a 10.0.0.7", &both("a", "192.168.31.8")),
+            "10.0.0.7 10.0.0.8",
+            "the cluster has a network"
+        );
+        assert!(chosen("a 10.0.0.9", &both("a", "b")).starts_with("its address is 10.0.0.9 in the list"));
+    }
+
+    #[test]
+    fn an_address_that_several_have_is_not_taken() {
+        let vagrant = |name, own| inspected(name, "vagrant@127.0.0.1:2222", &["10.0.2.15/24", own]);
+        assert_eq!(
+            chosen("", &[vagrant("a", "192.168.56.11/24"), vagrant("b", "192.168.56.12/24")]),
+            "192.168.56.11 192.168.56.12"
+        );
+        let same = ["a", "b"].map(|name| inspected(name, name, &["10.0.2.15/24"]));
+        assert!(chosen("", &same).contains("has the addresses 10.0.2.15"));
+        let routed = [inspected("a", "a", &["203.0.113.5/32"]), inspected("b", "b", &["198.51.100.7/24"])];
+        assert_eq!(chosen("", &routed), "203.0.113.5 198.51.100.7");
+    }
+
+    #[test]
+    fn behind_nat_hosts_may_have_the_same_address() {
+        let mut hosts = [
+            inspected("a", "a", &["10.0.0.2/24"]),
+            inspected("b", "198.51.100.8", &["10.0.0.2/24", "10.9.0.2/24"]),
+        ];
+        hosts[1].nat = typed(&hosts[1]);
+        assert_eq!(
+            chosen("a 10.0.0.2 public=198.51.100.7", &hosts),
+            "10.0.0.2=198.51.100.7 10.0.0.2=198.51.100.8"
+        );
+    }
+}

@@ -1,0 +1,181 @@
+//! A change of the containers' network: what the operator wants, and the config that follows from it. Pure.
+
+use std::{collections::BTreeSet, fmt::Write as _, net::IpAddr};
+
+use anyhow::{Context as _, Result, ensure};
+use cli_common::network_config::{self, Edited, Setting};
+use overlay_api::config::network::NetworkConfig;
+use overlay_types::{Subnet, Wrapping};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::tunnel::USUAL_TUNNEL;
+use crate::cluster::protocol::files;
+
+/// What the operator has named. The default changes nothing.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Wanted {
+    pub(crate) network: Option<Subnet>,
+    pub(crate) ipv6: Option<Subnet>,
+    pub(crate) encrypt: Option<bool>,
+    /// Between the hosts. 0 is that of each interface.
+    pub(crate) mtu: Option<u16>,
+    pub(crate) datapath: Option<String>,
+    pub(crate) isolate: Option<bool>,
+}
+
+/// From one host's address to another's.
+pub(crate) type Path = (IpAddr, IpAddr);
+
+/// The network before a change. The store has it until the change is verified or taken back, so any admin can finish.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Before {
+    pub(crate) config: String,
+    /// The paths that did not work then either.
+    pub(crate) faulty: BTreeSet<Path>,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct Change {
+    /// The config in the store.
+    pub(crate) stored: String,
+    pub(crate) wanted: String,
+    /// The config that the hosts have worked with.
+    pub(crate) working: String,
+    /// Of an interrupted command.
+    pub(crate) before: Option<Before>,
+    /// A line for each key that differs.
+    pub(super) lines: Vec<String>,
+    /// Whether hosts with the new config cannot reach those with the old one.
+    pub(crate) is_at_once: bool,
+    /// Whether containers get another MTU, or other addresses.
+    pub(crate) concerns_containers: bool,
+    pub(crate) added_ipv6: Option<Subnet>,
+    pub(super) ends_encryption: bool,
+    /// If it turns `Isolate` on, what that does to the open connections. Only the hosts can say that.
+    pub(crate) isolation: Option<Vec<String>>,
+}
+
+impl Wanted {
+    /// A config with these settings, and otherwise as it was.
+    pub(crate) fn applied_to(&self, text: &str) -> Result<Edited> {
+        let present = NetworkConfig::parse(text)
+            .context("the network config is invalid: correct it with `cli overlay config`")?;
+        let ipv6 = present.ipv6.map(|(network, _)| network);
+        for (has, wanted) in [(Some(present.network), self.network), (ipv6, self.ipv6)] {
+            if let Some((has, wanted)) = has.zip(wanted) {
+                ensure!(
+                    has == wanted,
+                    "the cluster has a network already, with {has}, and its containers cannot move to {wanted}"
+                );
+            }
+        }
+        let mut settings = Vec::new();
+        let mut set = |key: &str, value: Value| settings.push(Setting(key.to_owned(), Some(value)));
+        let was_encrypted = present.backend.is_encrypted();
+        let is_encrypted = self.encrypt.unwrap_or(was_encrypted);
+        if is_encrypted != was_encrypted {
+            set("Backend.Type", if is_encrypted { "wireguard" } else { "vxlan" }.into());
+            if !matches!(present.wrappings()[..], [Wrapping::Udp(_), ..]) {
+                set("Backend.ListenPort", USUAL_TUNNEL.into());
+            }
+        }
+        if let Some(added) = self.ipv6.filter(|_| ipv6.is_none()) {
+            set("EnableIPv6", true.into());
+            set("IPv6Network", added.to_string().into());
+        }
+        // One tunnel then carries both families, through the port that is open already.
+        let is_new_pair = is_encrypted && ipv6.or(self.ipv6).is_some() && !(was_encrypted && ipv6.is_some());
+        if is_new_pair && network_config::value(text, "Backend.Mode").is_none() {
+            set("Backend.Mode", "ipv4".into());
+        }
+        if let Some(datapath) = &self.datapath {
+            set("Backend.Datapath", datapath.as_str().into());
+        }
+        let isolate = self.isolate.filter(|isolate| *isolate != present.is_isolated);
+        settings.extend(isolate.map(|isolate| Setting("Isolate".to_owned(), isolate.then(|| true.into()))));
+        settings.extend(self.mtu.map(|mtu| Setting("Backend.MTU".to_owned(), (mtu > 0).then(|| mtu.into()))));
+        network_config::edit(text, &settings)
+    }
+
+    /// The config of a new network. `path_mtu` was measured.
+    pub(crate) fn new_config(&self, network: Subnet, path_mtu: Option<u16>) -> Result<String> {
+        let usual = files::network_config(network, self.ipv6, path_mtu, self.encrypt == Some(true));
+        let edited = self.applied_to(&usual)?;
+        Ok(if edited.changes.is_empty() { usual } else { edited.text })
+    }
+}
+
+impl Change {
+    /// Its lines in the plan.
+    pub(crate) fn in_words(&self) -> String {
+        let mut text = String::new();
+        if self.before.is_some() {
+            text += "  finish the change of the network that was interrupted\n";
+        }
+        for line in &self.lines {
+            let _ = writeln!(text, "  network config: {line}");
+        }
+        for line in self.isolation.iter().flatten() {
+            let _ = writeln!(text, "  {line}");
+        }
+        if self.ends_encryption {
+            text += "  containers' packets are no longer encrypted\n";
+        }
+        text += if self.is_at_once {
+            "  restart overlayd on all hosts at once, which pauses containers' packets for a few seconds\n"
+        } else {
+            "  restart overlayd on one host, and then on the others\n"
+        };
+        text + "  if hosts then lose contact, go back to the present network\n"
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use cli_common::output::with_causes;
+    use serde_json::json;
+
+    use super::*;
+
+    fn backend(wanted: &Wanted, before: &Value) -> Result<Value> {
+        let edited = wanted.applied_to(&json!({"Network": "10.5.0.0/16", "Backend": before}).to_string())?;
+        Ok(serde_json::from_str::<Value>(&edited.text)?["Backend"].take())
+    }
+
+    #[test]
+    fn only_what_is_named_changes_and_no_port_does() {
+        let ipv6 = Wanted { ipv6: "fd00:17::/48".parse().ok(), ..Wanted::default() };
+        let encrypted = json!({"Type": "wireguard", "ListenPort": 4789, "Datapath": "kernel", "MTU": 1400});
+        let plain = json!({"Type": "vxlan", "Port": 4789, "Datapath": "kernel", "MTU": 1400});
+        let encrypt = |is_on| Wanted { encrypt: Some(is_on), ..Wanted::default() };
+        assert_eq!(backend(&encrypt(true), &plain).unwrap(), encrypted);
+        assert_eq!(backend(&encrypt(false), &encrypted).unwrap(), plain);
+        assert_eq!(backend(&ipv6, &plain).unwrap(), plain);
+        assert_eq!(backend(&ipv6, &encrypted).unwrap()["Mode"], "ipv4");
+        assert_eq!(backend(&ipv6, &json!({"Type": "wireguard", "mode": "auto"})).unwrap()["mode"], "auto");
+        let routed = json!({"Type": "host-gw"});
+        assert_eq!(backend(&encrypt(false), &routed).unwrap(), routed);
+        assert_eq!(backend(&encrypt(true), &routed).unwrap()["ListenPort"], 8472);
+        assert_eq!(backend(&Wanted { mtu: Some(0), ..Wanted::default() }, &plain).unwrap().get("MTU"), None);
+    }
+
+    #[test]
+    fn what_would_stop_overlayd_is_refused() {
+        let ipv6 = "fd00:17::/48".parse().ok();
+        for (wanted, kind, says) in [
+            (
+                Wanted { network: "10.6.0.0/16".parse().ok(), ..Wanted::default() },
+                "vxlan",
+                "cannot move to 10.6",
+            ),
+            (Wanted { mtu: Some(600), ..Wanted::default() }, "vxlan", "MTU"),
+            (Wanted { mtu: Some(1300), ipv6, ..Wanted::default() }, "wireguard", "MTU of 1360"),
+            (Wanted { ipv6, ..Wanted::default() }, "ipip", "IPv6"),
+        ] {
+            let error = with_causes(&backend(&wanted, &json!({"Type": kind})).unwrap_err());
+            assert!(error.contains(says), "{error}");
+        }
+    }
+}

@@ -1,0 +1,445 @@
+//! Checks whether single hosts can be part of a cluster. Each finding says what is wrong, its effect, and the command that fixes it. Pure.
+
+use std::{cmp::Ordering, time::Duration};
+
+use cli_common::hosts::Host;
+use overlay_types::Subnet;
+
+use super::{dockerd, finding::Finding, inspected::InspectedHost, names, ports, tunnel};
+use crate::cluster::protocol::{files, wire::Facts};
+
+/// The free disk space that the store needs, in MiB.
+const ROOM_MIB: u64 = 768;
+/// A disk with a longer fsync makes every write to the store slow.
+const SLOW_DISK_US: u64 = 10_000;
+/// Certificates are backdated by five minutes, so a larger offset makes hosts refuse them.
+const WRONG_CLOCK_MS: i64 = 240_000;
+const LATE_CLOCK_MS: i64 = 10_000;
+/// A slower `sudo` gets a warning, because every command has to wait for it.
+const SLOW_ROOT: Duration = Duration::from_secs(5);
+/// Candidates for the containers' /16 network. The first that no host uses is chosen.
+const NETWORKS: [[u8; 2]; 6] = [[172, 17], [10, 77], [10, 78], [172, 29], [10, 177], [192, 168]];
+
+/// Checks that a host has the address by which the others are to reach it.
+pub fn has_address(host: &Host, inspected: &InspectedHost) -> Option<Finding> {
+    if inspected.facts.addresses.iter().any(|address| address.ip == host.address) {
+        return None;
+    }
+    let present: Vec<String> =
+        inspected.facts.addresses.iter().map(|address| address.ip.to_string()).collect();
+    let (name, address) = (&host.name, host.address);
+    let text = format!(
+        "its address is {address} in the list of hosts, and it has {}. Give it the old one again, or name the new one: \
+         `cli cluster up root@NEW`, with --ignore address if the old one is another machine's now and this is no copy. Behind NAT its line is `{name} OWN_ADDRESS public={address}`",
+        present.join(", ")
+    );
+    Some(Finding::problem("address", &host.name, text))
+}
+
+/// Checks each host by itself, and the clocks against each other.
+pub fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
+    let mut found = Vec::new();
+    for (host, inspected) in hosts {
+        let InspectedHost { facts, root_after, .. } = inspected;
+        let mut problem = |check, text: String| found.push(Finding::problem(check, &host.name, text));
+        if facts.systemd.is_none() {
+            problem("system", format!("{} has no systemd, which starts Weft's services", facts.system));
+        }
+        if !facts.has_packet_filter {
+            problem("system", "there is neither iptables nor nft: apt-get install iptables".to_owned());
+        }
+        let is_ours = facts.weft.files.contains_key(files::HOSTS);
+        if !is_ours && (facts.weft.has_data || facts.weft.files.contains_key(files::CA)) {
+            problem("taken", "a cluster was set up there by hand, which this command leaves alone. `cli help by-hand` goes on with it".to_owned());
+        }
+        for service in &facts.rivals {
+            problem(
+                "taken",
+                format!(
+                    "{service} runs there, and is left alone. `cli help moving` says how to take the place of etcd and flannel"
+                ),
+            );
+        }
+        let is_needed = |port| ports::ALL[..2].contains(port) || inspected.tunnel_ports.ports.contains(port);
+        for (port, program) in
+            facts.taken.iter().filter(|(port, _)| !is_ours && facts.rivals.is_empty() && is_needed(port))
+        {
+            problem(
+                "taken",
+                format!("{program} uses port {port}, which Weft needs: take another host, or stop that"),
+            );
+        }
+        if host.is_store && facts.free >> 20 < ROOM_MIB && !facts.weft.has_data {
+            let free = facts.free >> 20;
+            problem("space", format!("{free} MiB are free in /var/lib, and the store needs {ROOM_MIB}"));
+        }
+        let mut note = |check, text: String| found.push(Finding::note(check, &host.name, text));
+        // Newly installed programs get the right label. Some policies start a program with any label, so this is only a warning.
+        if !facts.mislabeled.is_empty() && !inspected.lacks_programs() {
+            let programs = facts.mislabeled.join(" ");
+            let text = format!(
+                "SELinux may not let the services start, because programs have wrong labels: restorecon -v {programs}"
+            );
+            note("selinux", text);
+        }
+        if !facts.has_vxlan {
+            note(
+                "kernel",
+                "its kernel has no VXLAN devices, so overlayd carries the packets itself, which takes more time. Ubuntu for the Raspberry \
+                 Pi has them in linux-modules-extra-raspi"
+                    .to_owned(),
+            );
+        }
+        if facts.systemd.is_some_and(|version| version < files::SYSTEMD_OF_UNITS) {
+            note("system", "its systemd is older than 245, so overlayd runs as root there".to_owned());
+        }
+        if !facts.has_memory_limits {
+            let text = "its kernel does not limit the memory of containers: add cgroup_enable=memory to its command line";
+            note("cgroup", text.to_owned());
+        }
+        if *root_after > SLOW_ROOT {
+            let (name, seconds) = (&host.name, root_after.as_secs());
+            let text = format!(
+                "sudo takes {seconds} s there, mostly because nobody knows the host's own name: add \"127.0.1.1 {name}\" to /etc/hosts"
+            );
+            note("root", text);
+        }
+        if host.is_store && facts.save_us > SLOW_DISK_US {
+            let ms = facts.save_us / 1000;
+            note(
+                "disk",
+                format!(
+                    "its disk takes {ms} ms to save a write, and so does the store: put /var/lib/weft on an SSD"
+                ),
+            );
+        }
+        found.extend(tunnel::warning(host, facts).map(|text| Finding::note("address", &host.name, text)));
+        found.extend(runtimes(host, inspected));
+        found
+            .extend(names::notes(inspected).into_iter().map(|text| Finding::note("names", &host.name, text)));
+    }
+    found.extend(clocks(hosts));
+    found
+}
+
+/// Compares each clock with the median. This machine's clock counts too, because it dates the certificates.
+fn clocks(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
+    let mut all: Vec<i64> = hosts.iter().map(|(_, inspected)| inspected.ahead_ms).chain([0]).collect();
+    all.sort_unstable();
+    // Of two medians, take the one nearer to this machine's clock. A single host is its own median.
+    let middle = match hosts {
+        [(_, only)] => only.ahead_ms,
+        _ => std::cmp::min_by_key(all[(all.len() - 1) / 2], all[all.len() / 2], |ahead| ahead.abs()),
+    };
+    let in_words = |ahead: i64, others: &str| {
+        let seconds = ahead.abs() / 1000;
+        let span =
+            if seconds < 120 { format!("{seconds} s") } else { format!("{} min", (seconds + 30) / 60) };
+        format!("its clock is {span} {} {others}", if ahead > 0 { "ahead of" } else { "behind" })
+    };
+    let wrong = hosts.iter().filter(|(_, inspected)| (inspected.ahead_ms - middle).abs() >= LATE_CLOCK_MS);
+    let of_hosts = wrong.map(|(host, inspected)| {
+        let ahead = inspected.ahead_ms - middle;
+        let text = format!("{}: timedatectl set-ntp true", in_words(ahead, "the others'"));
+        Finding { is_problem: ahead.abs() >= WRONG_CLOCK_MS, ..Finding::problem("clock", &host.name, text) }
+    });
+    let own = (middle.abs() >= WRONG_CLOCK_MS).then(|| {
+        let is_problem = middle < 0;
+        let result = if is_problem { ", so they would refuse the certificates that it makes" } else { "" };
+        let text = format!(
+            "{}{result}. Where the time is wrong, run: timedatectl set-ntp true",
+            in_words(-middle, "the hosts'")
+        );
+        Finding { is_problem, ..Finding::problem("clock", "this machine", text) }
+    });
+    of_hosts.chain(own).collect()
+}
+
+/// Checks that a host's containers can get its subnet.
+fn runtimes(host: &Host, inspected: &InspectedHost) -> Vec<Finding> {
+    let Facts { docker, weft, has_other_runtime, has_cni_plugins, .. } = &inspected.facts;
+    let note = |text: &str| Finding::note("docker", &host.name, text);
+    let docker = match docker {
+        Some(docker) => docker,
+        None if !has_other_runtime && inspected.facts.names.has_netavark => return Vec::new(),
+        None if !has_other_runtime => {
+            return vec![note(
+                "there is no Docker. It will find its subnet when it is installed: apt-get install docker.io. For names, and for containerd or podman, run \
+                 `cli cluster up` again then",
+            )];
+        }
+        None if !has_cni_plugins => {
+            return vec![note(
+                "containerd and podman find no plugins for containers' networks: apt-get install containernetworking-plugins",
+            )];
+        }
+        None => return Vec::new(),
+    };
+    let (subnet_env, is_linked) = (weft.file(files::SUBNET_ENV), !weft.file(dockerd::DROP_IN).is_empty());
+    let obstacle = dockerd::obstacle(docker, subnet_env, is_linked).map(|why| {
+        // If the operator has ignored this problem once, it does not stop later commands.
+        if subnet_env.is_empty() && !is_linked {
+            Finding::problem(
+                "docker",
+                &host.name,
+                format!("{why}. With --ignore docker it keeps its own network"),
+            )
+        } else {
+            Finding { is_problem: is_linked && docker.other_unit.is_none(), ..note(&why) }
+        }
+    });
+    obstacle.into_iter().chain(dockerd::warnings(docker, subnet_env).iter().map(|text| note(text))).collect()
+}
+
+/// Stands for the containers' network before it is chosen.
+pub(crate) fn any_network() -> Subnet {
+    Subnet::new([10, 77, 0, 0].into(), 16).unwrap_or(Subnet::ANY)
+}
+
+/// Chooses a network for the containers that no host uses for anything else.
+///
+/// # Errors
+/// A host already uses the requested network, or no candidate is free.
+pub(crate) fn network(hosts: &[(&Host, &InspectedHost)], wanted: Option<Subnet>) -> Result<Subnet, Finding> {
+    let user = |network: Subnet| {
+        hosts.iter().find_map(|(host, inspected)| {
+            let taken = inspected
+                .facts
+                .networks
+                .iter()
+                .find(|(other, _)| other.len() > 0 && other.overlaps(network))?;
+            Some((&host.name, &taken.1))
+        })
+    };
+    if let Some(wanted) = wanted {
+        return match user(wanted) {
+            None => Ok(wanted),
+            Some((host, taken)) => {
+                let text = format!(
+                    "--network {wanted} overlaps {taken}: choose another one, or leave the choice to this command"
+                );
+                Err(Finding::problem("network", host, text))
+            }
+        };
+    }
+    let choices = NETWORKS.iter().filter_map(|[a, b]| Subnet::new([*a, *b, 0, 0].into(), 16));
+    let free = choices.into_iter().find(|network| user(*network).is_none());
+    free.ok_or_else(|| {
+        Finding::problem(
+            "network",
+            "every host",
+            "all usual networks are taken: name a free one with --network, for example 10.123.0.0/16",
+        )
+    })
+}
+
+/// Reports hosts that cannot encrypt containers' packets.
+pub(crate) fn encryption(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
+    let without = hosts.iter().filter(|(_, inspected)| !inspected.facts.has_wireguard);
+    let text = "its kernel has no WireGuard, which --encrypt needs: apt-get install wireguard-go";
+    without.map(|(host, _)| Finding::problem("kernel", &host.name, text)).collect()
+}
+
+/// Reports hosts that the others cannot reach by IPv6.
+pub(crate) fn ipv6(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
+    let without = hosts
+        .iter()
+        .filter(|(host, inspected)| !inspected.facts.has_ipv6 || tunnel::lacks_ipv6(host, &inspected.facts));
+    let text = "it has no IPv6 address on its interface to the others, or no IPv6 default route, which IPv6 for containers needs: give it both, or use --encrypt, which carries IPv6 in IPv4";
+    without.map(|(host, _)| Finding::problem("address", &host.name, text)).collect()
+}
+
+/// Checks that programs of version `own` may be installed: on all hosts for an upgrade, and otherwise on the new ones. A new member needs
+/// the same release as the others, and no host is downgraded.
+pub(crate) fn versions(hosts: &[(&Host, &InspectedHost)], own: &str, is_upgrade: bool) -> Vec<Finding> {
+    let number = |text: &str| -> Vec<u32> { text.split('.').map_while(|part| part.parse().ok()).collect() };
+    let found = hosts.iter().filter(|(_, inspected)| !inspected.lacks_programs()).filter_map(|(host, inspected)| {
+        let version = inspected.facts.weft.version.as_deref()?.trim_start_matches("cli ");
+        let text = match number(version).cmp(&number(own)) {
+            Ordering::Greater => {
+                format!("it has Weft {version}, and this is {own}: run the `cli` of that release")
+            }
+            Ordering::Less if !is_upgrade => {
+                format!(
+                    "it has Weft {version}, and new hosts would get {own}: run `cli cluster upgrade` first"
+                )
+            }
+            Ordering::Less | Ordering::Equal => return None,
+        };
+        Some(Finding::problem("version", &host.name, text))
+    });
+    found.collect()
+}
+
+/// Checks that no system package owns these hosts' programs.
+pub(crate) fn packages(old: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
+    let found = old.iter().filter_map(|(host, inspected)| {
+        let package = inspected.facts.weft.package.as_ref()?;
+        let text = format!(
+            "its programs belong to the package {package}: upgrade that, with `apt-get install ./weft.deb`"
+        );
+        Some(Finding::problem("package", &host.name, text))
+    });
+    found.collect()
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::*;
+    use crate::cluster::protocol::wire::{Address, Docker, Installed, Port};
+
+    fn inspected(name: &str, addresses: &[(&str, &str)]) -> InspectedHost {
+        let address = |(interface, cidr): &(&str, &str)| {
+            let (ip, len) = cidr.split_once('/').unwrap();
+            let ip: Ipv4Addr = ip.parse().unwrap();
+            Address {
+                ip,
+                network: Subnet::containing(ip.into(), len.parse().unwrap()).unwrap(),
+                interface: (*interface).to_owned(),
+            }
+        };
+        let facts = Facts {
+            name: name.to_owned(),
+            machine_id: name.to_owned(),
+            systemd: Some(252),
+            has_vxlan: true,
+            has_wireguard: true,
+            has_memory_limits: true,
+            has_packet_filter: true,
+            free: 10 << 30,
+            addresses: addresses.iter().map(address).collect(),
+            docker: Some(Docker {
+                is_running: true,
+                command: "/usr/sbin/dockerd -H fd:// $DOCKER_OPTS".to_owned(),
+                ..Docker::default()
+            }),
+            ..Facts::default()
+        };
+        InspectedHost { ssh: format!("root@{name}"), facts, ..InspectedHost::default() }
+    }
+
+    fn host(name: &str, last: u8) -> Host {
+        Host {
+            name: name.to_owned(),
+            address: Ipv4Addr::new(10, 0, 0, last),
+            public: None,
+            is_store: true,
+            ssh: name.to_owned(),
+        }
+    }
+
+    fn words(found: &[Finding]) -> Vec<String> {
+        found.iter().map(|finding| format!("{} {}: {}", finding.check, finding.host, finding.text)).collect()
+    }
+
+    #[test]
+    fn what_is_in_the_way_is_named_with_its_cure() {
+        let (one, two, mut a, mut b) =
+            (host("web1", 1), host("web2", 2), inspected("web1", &[]), inspected("web2", &[]));
+        assert_eq!(hosts(&[(&one, &a), (&two, &b)]), []);
+        a.facts.rivals = vec!["etcd".to_owned()];
+        a.facts.taken = vec![(Port::Tcp(2379), "etcd".to_owned())];
+        a.facts.free = 300 << 20;
+        b.facts.save_us = 14_200;
+        b.root_after = Duration::from_secs(20);
+        b.ahead_ms = -360_000;
+        b.facts.weft = Installed { has_data: true, ..Installed::default() };
+        let found = hosts(&[(&one, &a), (&two, &b)]);
+        let shown = words(&found);
+        for text in [
+            "taken web1: etcd runs there, and is left alone",
+            "space web1: 300 MiB are free in /var/lib, and the store needs 768",
+            "taken web2: a cluster was set up there by hand",
+            "root web2: sudo takes 20 s there",
+            "disk web2: its disk takes 14 ms to save a write",
+        ] {
+            assert!(shown.iter().any(|line| line.starts_with(text)), "no {text} in {shown:#?}");
+        }
+        assert_eq!(found.iter().filter(|finding| finding.check == "taken").count(), 2);
+        assert_eq!(found.last().map(|finding| (finding.check, finding.is_problem)), Some(("clock", true)));
+    }
+
+    #[test]
+    fn the_clock_of_this_machine_counts() {
+        let found = |minutes_ahead: &[i64]| -> Vec<(String, bool)> {
+            let of = |(at, minutes): (u8, &i64)| {
+                (
+                    host(&format!("web{at}"), at),
+                    InspectedHost { ahead_ms: minutes * 60_000, ..InspectedHost::default() },
+                )
+            };
+            let all: Vec<(Host, InspectedHost)> = (1..).zip(minutes_ahead).map(of).collect();
+            let all: Vec<_> = all.iter().map(|(host, inspected)| (host, inspected)).collect();
+            clocks(&all).into_iter().map(|finding| (finding.host, finding.is_problem)).collect()
+        };
+        for minutes in [&[-60][..], &[-60, -60], &[-60, -60, -60]] {
+            assert_eq!(found(minutes), [("this machine".to_owned(), true)]);
+        }
+        assert_eq!(found(&[60, 60]), [("this machine".to_owned(), false)], "its certificates are valid");
+        for minutes in [&[0, 10][..], &[0, -10], &[0, 10, 0]] {
+            assert_eq!(found(minutes), [("web2".to_owned(), true)]);
+        }
+        assert_eq!([found(&[]), found(&[2, 2])], [[], []]);
+    }
+
+    #[test]
+    fn wrong_labels_count_for_programs_that_stay() {
+        let (one, mut a) = (host("web1", 1), inspected("web1", &[]));
+        a.facts.mislabeled = vec!["/usr/bin/store".to_owned()];
+        assert_eq!(hosts(&[(&one, &a)]), []);
+        (a.facts.weft.version, a.facts.weft.has_names) = (Some("cli 0.1.0".to_owned()), true);
+        a.facts.weft.files.insert(files::HOSTS.to_owned(), String::new());
+        let found = words(&hosts(&[(&one, &a)])).concat();
+        assert!(
+            found.starts_with("selinux web1: ") && found.ends_with(": restorecon -v /usr/bin/store"),
+            "{found}"
+        );
+    }
+
+    #[test]
+    fn containers_get_a_network_that_nobody_uses() {
+        let (one, mut a) = (host("web1", 1), inspected("web1", &[]));
+        let network = |text: &str| text.parse::<Subnet>().unwrap();
+        assert_eq!(super::network(&[(&one, &a)], None), Ok(network("172.17.0.0/16")));
+        a.facts.networks = vec![(Subnet::ANY, String::new()), (network("172.16.0.0/12"), "a VPN".to_owned())];
+        assert_eq!(super::network(&[(&one, &a)], None), Ok(network("10.77.0.0/16")));
+        let error = super::network(&[(&one, &a)], Some(network("172.17.0.0/16"))).unwrap_err();
+        assert!(error.text.starts_with("--network 172.17.0.0/16 overlaps a VPN"), "{error:?}");
+    }
+
+    #[test]
+    fn who_cannot_encrypt_is_named() {
+        let (one, two, a) = (host("web1", 1), host("web2", 2), inspected("web1", &[]));
+        let found = words(&encryption(&[(&one, &a), (&two, &InspectedHost::default())]));
+        assert_eq!(found.len(), 1);
+        assert!(found[0].starts_with("kernel web2: its kernel has no WireGuard"), "{found:?}");
+        assert_eq!(ipv6(&[(&one, &a)]).len(), 1);
+    }
+
+    #[test]
+    fn nobody_goes_back_or_mixes_releases() {
+        let (one, two) = (host("web1", 1), host("web2", 2));
+        let mut a = inspected("web1", &[]);
+        let mut found = |version: &str, is_upgrade| {
+            a.facts.weft.version = Some(format!("cli {version}"));
+            a.facts.weft.files.insert(files::HOSTS.to_owned(), String::new());
+            words(&versions(&[(&one, &a), (&two, &InspectedHost::default())], "0.9.0", is_upgrade))
+        };
+        assert!(found("0.10.0", true)[0].starts_with("version web1: it has Weft 0.10.0, and this is 0.9.0"));
+        assert!(found("0.8.9", false)[0].ends_with("run `cli cluster upgrade` first"));
+        assert_eq!([found("0.8.9", true), found("0.9.0", false)], [const { Vec::<String>::new() }; 2]);
+    }
+
+    #[test]
+    fn an_upgrade_leaves_packages_alone() {
+        let all = [host("web1", 1), host("web2", 2), host("web3", 3)];
+        let (mut packaged, bare) = (inspected("web1", &[]), inspected("web2", &[]));
+        packaged.facts.weft.package = Some("weft".to_owned());
+        let found = packages(&[(&all[0], &packaged), (&all[1], &bare)]);
+        assert!(words(&found)[0].starts_with("package web1: its programs belong to the package weft"));
+        assert_eq!(found.len(), 1);
+    }
+}

@@ -1,0 +1,124 @@
+//! What the certificates on a machine say about it. Pure.
+
+use std::collections::BTreeSet;
+
+use cli_common::hosts::Entry;
+use pki::{
+    identity::{CertificateIdentity, HostId, KeyHash, Revocation},
+    inspect::Certificate,
+};
+use time::OffsetDateTime;
+
+use super::inspected::{self, InspectedHost};
+use crate::cluster::protocol::files;
+
+/// The CAs that a cluster trusts: one, or two while it changes to another.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct TrustedCas {
+    /// Empty if there is no cluster yet.
+    pub(crate) pem: String,
+    certificates: Vec<Certificate>,
+}
+
+impl TrustedCas {
+    pub(crate) fn new(pem: &str) -> Self {
+        Self { pem: pem.to_owned(), certificates: certificates(pem) }
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.certificates.len()
+    }
+
+    /// Whether one of them has signed the first certificate of this file.
+    fn has_signed(&self, pem: &str) -> bool {
+        let first = certificates(pem).into_iter().next();
+        first.is_some_and(|first| self.certificates.iter().any(|ca| first.signed_by(ca)))
+    }
+
+    /// Whether a machine belongs to the cluster of these CAs: judged by its certificate, or by its `ca.pem` if it has none yet.
+    pub(crate) fn covers(&self, machine: &InspectedHost) -> bool {
+        let own = files::CERTIFICATES.iter().find_map(|name| machine.file(&files::certificate(name)[0]));
+        own.or(machine.file(files::CA)).is_some_and(|pem| self.has_signed(pem))
+    }
+}
+
+/// The certificates in a file. Only their owners matter here, so the time is arbitrary.
+pub(crate) fn certificates(pem: &str) -> Vec<Certificate> {
+    inspected::certificates(pem, OffsetDateTime::UNIX_EPOCH)
+}
+
+/// A certificate of a machine.
+#[derive(Debug, Clone)]
+struct Credential {
+    name: &'static str,
+    identity: CertificateIdentity,
+    /// Whether the cluster's CA has signed it.
+    is_trusted: bool,
+}
+
+/// All certificates of a machine.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Credentials(Vec<Credential>);
+
+impl Credentials {
+    pub(crate) fn new(machine: &InspectedHost, trusted: &TrustedCas) -> Self {
+        let read = |name| {
+            let pem = machine.file(&files::certificate(name)[0])?;
+            let identity = CertificateIdentity::from_pem(pem.as_bytes()).ok()?;
+            Some(Credential { name, identity, is_trusted: trusted.has_signed(pem) })
+        };
+        Self(files::CERTIFICATES.into_iter().filter_map(read).collect())
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    fn trusted(&self) -> impl Iterator<Item = &Credential> {
+        self.0.iter().filter(|one| one.is_trusted)
+    }
+
+    pub(crate) fn is_trusted(&self) -> bool {
+        self.trusted().next().is_some()
+    }
+
+    pub(crate) fn has(&self, name: &str) -> bool {
+        self.trusted().any(|one| one.name == name)
+    }
+
+    /// The host id in its trusted certificates. Ids from another cluster's CA mean nothing here.
+    pub(crate) fn id(&self) -> Option<HostId> {
+        self.trusted().find_map(|one| Some(one.identity.host.as_ref()?.id))
+    }
+
+    /// Whether an earlier release has made one of them.
+    pub(crate) fn lacks_id(&self) -> bool {
+        self.trusted().any(|one| one.identity.host.is_none())
+    }
+
+    pub(crate) fn keys(&self) -> BTreeSet<KeyHash> {
+        self.0.iter().map(|one| one.identity.key).collect()
+    }
+
+    /// Whether the store allows it only what overlayd needs.
+    pub(crate) fn is_limited(&self) -> bool {
+        self.0.iter().any(|one| one.identity.host.as_ref().is_some_and(|host| host.is_node))
+    }
+
+    pub(crate) fn are_of(&self, entry: &Entry) -> bool {
+        self.id() == Some(entry.id) || !self.keys().is_disjoint(&entry.keys)
+    }
+
+    /// The revocations that would lock this machine out. Any one is enough.
+    pub(crate) fn revocations(&self) -> impl Iterator<Item = Revocation> {
+        self.keys().into_iter().map(Revocation::Key).chain(self.id().map(Revocation::Host))
+    }
+
+    /// Whether its certificate `name` can be kept for the host with this id and role.
+    pub(crate) fn fits(&self, name: &str, id: HostId, is_store: bool) -> bool {
+        self.trusted().any(|one| {
+            one.name == name
+                && one.identity.host.as_ref().is_none_or(|host| host.id == id && !(host.is_node && is_store))
+        })
+    }
+}

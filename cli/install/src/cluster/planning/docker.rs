@@ -1,0 +1,165 @@
+//! Docker's part of the plan: whether Docker needs the host's subnet, and which containers that stops. `cli_agent::host` does
+//! the work in one request, so that a failed step is rolled back even if the connection is lost. Pure.
+
+use std::fmt::Write as _;
+
+use super::{
+    dockerd::{self, DROP_IN, Setup},
+    inspected::InspectedHost,
+};
+use crate::cluster::protocol::{
+    files,
+    settings::Settings,
+    wire::{Container, Docker, Fate},
+};
+
+/// What is left to do for Docker on one host. The default is nothing.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Work {
+    /// Give Docker's unit the host's subnet.
+    pub(crate) configure: bool,
+    /// Restart Docker.
+    pub(crate) restart: bool,
+    /// New settings for dividing the subnet, if they change.
+    pub(crate) settings: Option<Settings>,
+    /// The containers that the restart stops.
+    containers: Vec<Container>,
+}
+
+impl Work {
+    pub(crate) fn new(inspected: &InspectedHost, settings: Option<Settings>) -> Self {
+        let weft = &inspected.facts.weft;
+        let (subnet_env, is_linked) = (weft.file(files::SUBNET_ENV), !weft.file(DROP_IN).is_empty());
+        // The drop-in is written anyway, so that a Docker which is installed later finds its subnet.
+        let Some(docker) = &inspected.facts.docker else {
+            return Self { configure: !is_linked || settings.is_some(), settings, ..Self::default() };
+        };
+        let (configure, in_force) = match Setup::of(docker, subnet_env) {
+            Setup::DropIns(second) => {
+                let in_force = settings.or(inspected.network_settings());
+                let is_enough =
+                    in_force.is_none() && second.replace(dockerd::DNS, "") == docker.command_drop_in;
+                (!is_linked || second != docker.command_drop_in && !is_enough, in_force)
+            }
+            Setup::ByOperator => (false, None),
+            Setup::Impossible(_) => return Self::default(),
+        };
+        // Only a restart proves that Docker starts with the new settings.
+        let is_outdated = configure
+            || !dockerd::has_subnet(docker, subnet_env)
+            || in_force.is_some_and(|settings| !dockerd::follows(docker, settings, subnet_env));
+        // On a former host, Docker may be waiting for the old subnet. It is started once the old files are put aside.
+        let restart = docker.is_running && is_outdated || docker.has_failed || inspected.is_former;
+        let mut work = Self { configure: configure || settings.is_some(), settings, ..Self::default() };
+        if restart {
+            work.add_restart(docker, subnet_env);
+        }
+        work
+    }
+
+    pub(crate) fn add_restart(&mut self, docker: &Docker, subnet_env: &str) {
+        (self.restart, self.containers) = (true, docker.containers.clone());
+        if docker.bridge == dockerd::gateway(subnet_env) {
+            self.containers
+                .iter_mut()
+                .filter(|it| it.fate == Fate::NeedsBridge)
+                .for_each(|it| it.fate = Fate::ComesBack);
+        }
+    }
+
+    pub(crate) fn stops_containers(&self) -> bool {
+        !self.containers.is_empty()
+    }
+
+    /// Docker's line in the printed plan, or an empty string.
+    pub(crate) fn in_words(&self, host: &str) -> String {
+        if self.restart {
+            format!("  {host}: restart Docker{}\n", stopped(&self.containers))
+        } else {
+            String::new()
+        }
+    }
+}
+
+/// The line of the plan for a Docker that gets its own network back.
+pub(crate) fn release_in_words(host: &str, docker: &Docker) -> String {
+    if docker.other_unit.is_some() {
+        return String::new();
+    }
+    let mut text = format!("  {host}: restart Docker with its own network{}\n", stopped(&docker.containers));
+    if docker.containers.iter().any(|container| container.is_in_weft) {
+        let _ = writeln!(
+            text,
+            "  {host}: weft becomes an ordinary network of Docker, whose containers find only each other"
+        );
+    }
+    for Container { name, .. } in docker.containers.iter().filter(|container| container.has_fixed_address) {
+        let _ = writeln!(
+            text,
+            "  {host}: {name} gets another fixed address. Before you create it again, take that from `docker inspect {name}`"
+        );
+    }
+    text
+}
+
+/// What a restart of Docker does to these containers.
+fn stopped(containers: &[Container]) -> String {
+    if containers.is_empty() {
+        return String::new();
+    }
+    let mut text = match containers.len() {
+        1 => ", which stops a container".to_owned(),
+        count => format!(", which stops {count} containers"),
+    };
+    for (fate, what) in [
+        (Fate::ComesBack, "These come back with new addresses"),
+        (Fate::Deleted, "These were started with --rm and are deleted, so run them again"),
+        (
+            Fate::NeedsBridge,
+            "These publish a port at their bridge's old address and stay down, so create them again with the new one",
+        ),
+    ] {
+        let names: Vec<&str> =
+            containers.iter().filter(|it| it.fate == fate).map(|it| it.name.as_str()).collect();
+        if !names.is_empty() {
+            let _ = write!(text, ". {what}: {}", names.join(", "));
+        }
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::protocol::wire::DockerOption;
+
+    #[test]
+    fn docker_is_restarted_until_it_runs_with_the_subnet_and_its_own_settings() {
+        let work = |change: &dyn Fn(&mut Docker)| {
+            let mut docker = Docker {
+                is_running: true,
+                command: "/usr/bin/dockerd -H fd://".to_owned(),
+                bridge: Some([172, 17, 9, 1].into()),
+                ..Docker::default()
+            };
+            change(&mut docker);
+            let mut inspected = InspectedHost::default();
+            inspected.facts.docker = Some(docker);
+            let contents = [(DROP_IN, "[Service]"), (files::SUBNET_ENV, "FLANNEL_SUBNET=172.17.9.1/24")];
+            inspected.facts.weft.files =
+                contents.map(|(path, text)| (path.to_owned(), text.to_owned())).into();
+            let work = Work::new(&inspected, None);
+            (work.configure, work.restart)
+        };
+        let option = |name: &str| DockerOption { name: name.to_owned(), value: "1".to_owned(), file: None };
+        assert_eq!(work(&|_| ()), (false, false));
+        assert_eq!(work(&|docker| docker.bridge = None), (false, true));
+        assert_eq!(work(&|docker| (docker.is_running, docker.has_failed) = (false, true)), (false, true));
+        assert_eq!(work(&|docker| docker.is_running = false), (false, false), "somebody has stopped it");
+        assert_eq!(work(&|docker| docker.options.push(option("mtu"))), (true, true));
+        assert_eq!(
+            work(&|docker| (docker.bridge, docker.options) = (None, vec![option("bip")])),
+            (false, false)
+        );
+    }
+}

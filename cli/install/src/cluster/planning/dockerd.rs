@@ -1,0 +1,241 @@
+//! Decides how a host's Docker can get the subnet, without changing the operator's own Docker settings. Pure.
+//!
+//! The drop-in `packaging/docker.conf` replaces the unit's command line with that of the usual packages. That could lose an option, or
+//! repeat one of `daemon.json`, which keeps dockerd from starting. In these cases a second drop-in has the unit's own command line, plus
+//! the missing options.
+
+use std::net::Ipv4Addr;
+
+use overlay_api::wire::env::SubnetFile;
+use overlay_types::Family;
+
+use crate::cluster::protocol::{
+    settings::{Layout, Settings},
+    wire::{Docker, DockerOption},
+};
+
+/// The first drop-in: a link to [`DOCKER_CONF`](crate::cluster::protocol::files::DOCKER_CONF).
+pub const DROP_IN: &str = "/etc/systemd/system/docker.service.d/weft.conf";
+/// The second drop-in. systemd reads drop-ins in the order of their names, and the last command line wins.
+pub const COMMAND_DROP_IN: &str = "/etc/systemd/system/docker.service.d/zz-weft.conf";
+
+/// The part of the second drop-in that earlier releases did not write.
+pub(crate) const DNS: &str = " $DOCKER_DNS";
+
+/// Options that give containers other addresses than those of the host's subnet.
+const ADDRESSES: [&str; 4] = ["bip", "bridge", "fixed-cidr", "default-gateway"];
+/// Options that Weft sets on a dual-stack host.
+const IPV6: [&str; 3] = ["ipv6", "fixed-cidr-v6", "bip6"];
+/// Options of the first drop-in that Docker may have already.
+const KEPT: [&str; 3] = ["mtu", "ip-masq", "containerd"];
+/// The overlay's MTU over Ethernet.
+const USUAL_MTU: u32 = 1450;
+
+/// Whether this option of dockerd affects the overlay.
+pub fn is_relevant(option: &str) -> bool {
+    [&ADDRESSES[..], &IPV6, &KEPT, &["live-restore", "dns", "dns-opt", "dns-opts"]].concat().contains(&option)
+}
+
+/// How Docker gets the subnet.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Setup {
+    /// Through our drop-ins. Holds the text of the second one, which is empty if the first is enough.
+    DropIns(String),
+    /// The operator has put it into the command line.
+    ByOperator,
+    /// Not at all, for this reason.
+    Impossible(String),
+}
+
+impl Setup {
+    /// `subnet_env` is the text of that file, or empty before the host has a subnet.
+    pub fn of(docker: &Docker, subnet_env: &str) -> Self {
+        const BY_HAND: &str = "Give dockerd the options of `cli docker-opts` yourself";
+        if let Some(unit) = &docker.other_unit {
+            return Self::Impossible(format!("Docker is started by {unit}, which is left alone. {BY_HAND}"));
+        }
+        if docker.command.contains("FLANNEL_SUBNET") {
+            return Self::ByOperator;
+        }
+        if let Some(option) = conflict(docker, subnet_env) {
+            let (name, place) = (&option.name, place(option));
+            return Self::Impossible(format!(
+                "Docker has \"{name}\" in {place}, and docker0 needs the host's subnet instead: remove that setting"
+            ));
+        }
+        let mut words = docker.command.split_whitespace().skip_while(|word| word.ends_with("/env"));
+        let Some(program) = words.next() else { return Self::DropIns(String::new()) };
+        if !program.rsplit('/').next().is_some_and(|name| name.starts_with("dockerd")) {
+            return Self::Impossible(format!("Docker's unit starts another program than dockerd. {BY_HAND}"));
+        }
+        let usual = ["-H", "fd://", "--containerd=/run/containerd/containerd.sock", "$DOCKER_OPTS"];
+        let is_set = |name| docker.option(name).is_some();
+        let is_usual = program.ends_with("dockerd")
+            && words.all(|word| usual.contains(&word))
+            && docker.command.contains("fd://")
+            && !is_set("mtu")
+            && !is_set("ip-masq")
+            && docker.option("containerd").is_none_or(|option| option.file.is_none());
+        if is_usual {
+            return Self::DropIns(String::new());
+        }
+        let mtu = if is_set("mtu") { "" } else { " --mtu=${FLANNEL_MTU}" };
+        let masquerade = if is_set("ip-masq") { "" } else { " --ip-masq=false" };
+        Self::DropIns(format!(
+            "# Docker's own command line, and the host's subnet. Run `cli cluster up` when you have changed the unit or daemon.json: it writes \
+             this file.\n[Service]\nExecStart=\nExecStart={} $DOCKER_MARK $DOCKER_IPV6{DNS} --bip=${{FLANNEL_SUBNET}}{mtu}{masquerade}\n",
+            docker.command
+        ))
+    }
+}
+
+/// Where the operator has set an option.
+pub(crate) fn place(option: &DockerOption) -> &str {
+    option.file.as_deref().unwrap_or("its command line (systemctl cat docker)")
+}
+
+/// The option that conflicts with the subnet.
+fn conflict<'a>(docker: &'a Docker, subnet_env: &str) -> Option<&'a DockerOption> {
+    let is_dual_stack = SubnetFile::parse(subnet_env).has_ipv6();
+    docker.options.iter().find(|DockerOption { name, value, file }| {
+        // An empty `bip` in the file still collides with the flag.
+        let is_given = !value.is_empty() || name == "bip";
+        is_given && ADDRESSES.contains(&name.as_str())
+            || is_dual_stack && file.is_some() && IPV6.contains(&name.as_str())
+    })
+}
+
+/// The address that docker0 is to have.
+pub fn gateway(subnet_env: &str) -> Option<Ipv4Addr> {
+    SubnetFile::parse(subnet_env).subnet(Family::V4).value?.split('/').next()?.parse().ok()
+}
+
+/// Whether docker0 has the subnet's gateway address.
+pub(crate) fn has_subnet(docker: &Docker, subnet_env: &str) -> bool {
+    docker.bridge.is_some() && docker.bridge == gateway(subnet_env)
+}
+
+/// Whether Docker runs with the slice of the subnet and the DNS server that these settings give it.
+pub(crate) fn follows(docker: &Docker, settings: Settings, subnet_env: &str) -> bool {
+    // Docker's start ignores settings that cannot be applied, so a restart would change nothing.
+    Layout::new(settings, subnet_env).ok().is_none_or(|Layout { ipv4, .. }| {
+        docker.bridge_len == Some(ipv4.slices.docker0.unwrap_or(ipv4.subnet).len())
+            && docker.asks_overlayd == (settings.names.docker && docker.option("dns").is_none())
+    })
+}
+
+/// Whether Docker has started before the overlay got its present MTU.
+pub(crate) fn has_other_mtu(docker: &Docker, subnet_env: &str) -> bool {
+    let wanted = SubnetFile::parse(subnet_env).mtu().parse::<u16>();
+    docker.option("mtu").is_none() && docker.mtu.zip(wanted).is_some_and(|(its, wanted)| its != wanted)
+}
+
+/// Why Docker does not get the subnet, or would not start the next time. `is_linked` says whether it has the first drop-in.
+pub(crate) fn obstacle(docker: &Docker, subnet_env: &str, is_linked: bool) -> Option<String> {
+    let Setup::Impossible(why) = Setup::of(docker, subnet_env) else { return None };
+    if is_linked && conflict(docker, subnet_env).is_some_and(|option| option.file.is_some()) {
+        return Some(format!("{why}. Until then Docker cannot start"));
+    }
+    (!has_subnet(docker, subnet_env)).then_some(why)
+}
+
+/// What else the operator should know.
+pub(crate) fn warnings(docker: &Docker, subnet_env: &str) -> Vec<String> {
+    let mut found = Vec::new();
+    let unit = docker.other_unit.as_deref().unwrap_or("docker");
+    if docker.has_failed {
+        found.push(format!("Docker is down, because it has failed: journalctl -u {unit}"));
+    } else if !docker.is_running {
+        found.push(format!("Docker does not run: systemctl status {unit}"));
+    }
+    let most = SubnetFile::parse(subnet_env).mtu().parse().unwrap_or(USUAL_MTU);
+    let mtu = docker.option("mtu").and_then(|option| option.value.parse::<u32>().ok());
+    if let Some(mtu) = mtu.filter(|mtu| *mtu > most) {
+        found.push(format!(
+            "Docker keeps its \"mtu\" of {mtu}, and the overlay carries {most} bytes, so long packets may get lost: remove that setting"
+        ));
+    }
+    if docker.is_on("ip-masq") {
+        found.push(
+            "Docker keeps its \"ip-masq\", so containers on other hosts may see this host's address as the sender: remove that setting"
+                .to_owned(),
+        );
+    }
+    found
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    const DEBIAN: &str =
+        "/usr/sbin/dockerd -H fd:// --containerd=/run/containerd/containerd.sock $DOCKER_OPTS";
+    const SUBNET: &str = "FLANNEL_SUBNET=172.17.9.1/24\nFLANNEL_MTU=1450\n";
+
+    fn docker(command: &str, daemon_json: &[(&str, &str)]) -> Docker {
+        let option = |&(name, value): &(&str, &str)| DockerOption {
+            name: name.to_owned(),
+            value: value.to_owned(),
+            file: Some("/etc/docker/daemon.json".to_owned()),
+        };
+        let options = daemon_json.iter().map(option).collect();
+        Docker { is_running: true, command: command.to_owned(), options, ..Docker::default() }
+    }
+
+    fn command(docker: &Docker) -> Option<String> {
+        let Setup::DropIns(text) = Setup::of(docker, SUBNET) else { panic!("{docker:?}") };
+        Some(text.lines().last()?.strip_prefix("ExecStart=").unwrap().to_owned())
+    }
+
+    #[test]
+    fn its_own_options_are_kept_and_never_repeated() {
+        for usual in [DEBIAN, "/usr/bin/dockerd -H fd://"] {
+            assert_eq!(command(&docker(usual, &[("live-restore", "true"), ("ipv6", "true")])), None);
+        }
+        let ours = "$DOCKER_MARK $DOCKER_IPV6 $DOCKER_DNS --bip=${FLANNEL_SUBNET}";
+        for own in [
+            "/usr/bin/dockerd",
+            "/usr/bin/dockerd -H fd:// $OPTIONS",
+            "/usr/bin/dockerd \"--data-root=/a b\"",
+        ] {
+            let all = format!("{own} {ours} --mtu=${{FLANNEL_MTU}} --ip-masq=false");
+            assert_eq!(command(&docker(own, &[])), Some(all));
+        }
+        let both = docker(DEBIAN, &[("mtu", "1400"), ("ip-masq", "false")]);
+        assert_eq!(command(&both), Some(format!("{DEBIAN} {ours}")));
+        assert_eq!(warnings(&both, SUBNET), [""; 0]);
+        assert_eq!(warnings(&docker(DEBIAN, &[("mtu", "1500"), ("ip-masq", "true")]), SUBNET).len(), 2);
+    }
+
+    #[test]
+    fn other_addresses_are_in_the_way() {
+        for name in ADDRESSES {
+            let why = obstacle(&docker(DEBIAN, &[(name, "x")]), "", false).unwrap();
+            assert!(why.starts_with(&format!("Docker has \"{name}\" in /etc/docker/daemon.json")), "{why}");
+        }
+        let ipv6 = docker(DEBIAN, &[("ipv6", "true")]);
+        assert!(obstacle(&ipv6, "FLANNEL_IPV6_SUBNET=fd00::1/64", false).is_some());
+        assert!(obstacle(&docker("/bin/sh -c dockerd", &[]), "", false).is_some());
+    }
+
+    #[test]
+    fn what_the_operator_has_made_work_is_left_in_peace() {
+        let mut snap = Docker { other_unit: Some("snap.docker.dockerd".to_owned()), ..docker("", &[]) };
+        assert!(obstacle(&snap, SUBNET, false).unwrap().contains("started by snap.docker.dockerd"));
+        snap.bridge = gateway(SUBNET);
+        assert_eq!(obstacle(&snap, SUBNET, false), None);
+        let copied = docker("/usr/bin/env dockerd --data-root=/d --bip=${FLANNEL_SUBNET}", &[]);
+        assert_eq!(Setup::of(&copied, SUBNET), Setup::ByOperator);
+        let fixed = Docker { bridge: gateway(SUBNET), ..docker(DEBIAN, &[("bip", "172.17.9.1/24")]) };
+        assert_eq!(obstacle(&fixed, SUBNET, false), None);
+        assert!(obstacle(&fixed, SUBNET, true).unwrap().ends_with("Docker cannot start"));
+    }
+
+    #[test]
+    fn a_docker_that_is_down_is_named() {
+        let failed = Docker { has_failed: true, ..Docker::default() };
+        assert!(warnings(&failed, SUBNET)[0].starts_with("Docker is down"));
+        assert!(warnings(&Docker::default(), SUBNET)[0].starts_with("Docker does not run"));
+    }
+}

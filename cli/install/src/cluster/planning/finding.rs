@@ -1,0 +1,32 @@
+//! The result of a check: a problem, which stops the command, or a note.
+
+use serde::Serialize;
+
+/// The checks that find problems, for `--ignore`.
+pub(crate) const NAMES: [&str; 20] = [
+    "clones", "address", "system", "taken", "space", "clock", "ports", "length", "network", "version",
+    "package", "store", "leaving", "login", "kernel", "docker", "rights", "backup", "names", "timer",
+];
+
+/// What a check has found.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Finding {
+    /// The name of the check. For a problem it is one of [`NAMES`].
+    pub(crate) check: &'static str,
+    /// The host's name, or a phrase such as "all hosts".
+    pub(crate) host: String,
+    /// Whether it stops the command.
+    pub is_problem: bool,
+    pub(crate) text: String,
+}
+
+impl Finding {
+    pub(crate) fn problem(check: &'static str, host: &str, text: impl Into<String>) -> Self {
+        debug_assert!(NAMES.contains(&check), "{check}");
+        Self { check, host: host.to_owned(), is_problem: true, text: text.into() }
+    }
+
+    pub(crate) fn note(check: &'static str, host: &str, text: impl Into<String>) -> Self {
+        Self { check, host: host.to_owned(), is_problem: false, text: text.into() }
+    }
+}

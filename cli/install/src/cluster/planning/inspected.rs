@@ -1,0 +1,103 @@
+//! What a command knows about one machine after it has logged in and inspected it. Pure.
+
+use std::{net::Ipv4Addr, time::Duration};
+
+use pki::inspect::{self, Item};
+use time::OffsetDateTime;
+
+use super::tunnel::TunnelPorts;
+use crate::cluster::protocol::{
+    files,
+    settings::{self, Settings},
+    wire::{Facts, Firewall, Installed},
+};
+
+/// A machine that was logged in to and inspected.
+#[derive(Debug, Clone, Default)]
+pub struct InspectedHost {
+    /// The SSH destination.
+    pub ssh: String,
+    pub facts: Facts,
+    /// How far its clock is ahead of this machine's.
+    pub ahead_ms: i64,
+    /// How long it took to become root there.
+    pub root_after: Duration,
+    /// It has files from an earlier time in a cluster.
+    pub is_former: bool,
+    /// The firewall in which its ports are to be opened.
+    pub opens: Option<Firewall>,
+    pub tunnel_ports: TunnelPorts,
+    /// Its public address, as the operator typed it, if the other hosts reach none of its own addresses.
+    pub nat: Option<Ipv4Addr>,
+}
+
+impl InspectedHost {
+    /// Whether the programs must be installed: some are missing, or they are left from an earlier cluster and no package owns them.
+    pub(crate) fn lacks_programs(&self) -> bool {
+        let Installed { version, files, package, .. } = &self.facts.weft;
+        version.is_none() || package.is_none() && !files.contains_key(files::HOSTS)
+    }
+
+    /// The days until the first of its certificates expires.
+    pub(crate) fn certificates_end_in(&self) -> Option<i64> {
+        let now = OffsetDateTime::from_unix_timestamp(self.facts.unix_ms / 1000).ok()?;
+        let names = ["server", "admin", "overlay"].map(|name| files::certificate(name)[0].clone());
+        let pems = names.iter().filter_map(|name| self.facts.weft.files.get(name));
+        pems.filter_map(|pem| Some(certificate(pem, now)?.days_left)).min()
+    }
+
+    pub(crate) fn file(&self, path: &str) -> Option<&str> {
+        self.facts.weft.files.get(path).map(String::as_str)
+    }
+
+    /// The host's present settings for names and the network `weft`.
+    pub(crate) fn network_settings(&self) -> Option<Settings> {
+        Settings::parse(self.file(settings::FILE)?).ok()
+    }
+
+    /// The setting by which containerd or podman gets the subnet, unless the operator has chosen a file, or none.
+    pub fn cni_setting(&self) -> Option<(&'static str, String)> {
+        let [name, file] = files::CNI_CONF;
+        let is_chosen = files::variable(self.facts.weft.file(files::OVERLAYD_ENV), name).is_some();
+        (self.facts.docker.is_none() && self.facts.has_other_runtime && !is_chosen)
+            .then(|| (name, file.to_owned()))
+    }
+
+    pub(crate) fn runs(&self, service: &str) -> bool {
+        self.facts.weft.running.iter().any(|running| running == service)
+    }
+
+    /// Whether it has a member's data. A custom `ETCD_DATA_DIR` is not inspected, and counts as data.
+    pub(crate) fn has_data(&self) -> bool {
+        let folder = self.file(files::STORE_ENV).and_then(|text| files::variable(text, "ETCD_DATA_DIR"));
+        self.facts.weft.has_data || folder.is_some_and(|folder| folder != files::DATA)
+    }
+
+    /// Treats the machine as new, although it has files of an earlier cluster.
+    pub(crate) fn forget_cluster(&mut self) {
+        self.is_former = true;
+        self.facts.taken.clear();
+        self.facts.names.services.clear();
+        let Installed { version, sums, package, has_names, backup_timer, .. } =
+            std::mem::take(&mut self.facts.weft);
+        // Putting the files aside turns the timer off.
+        let backup_timer =
+            backup_timer.map(|state| if state == "enabled" { "disabled".to_owned() } else { state });
+        self.facts.weft =
+            Installed { version, sums, package, has_names, backup_timer, ..Installed::default() };
+    }
+}
+
+/// The first certificate in a file.
+fn certificate(pem: &str, now: OffsetDateTime) -> Option<inspect::Certificate> {
+    certificates(pem, now).into_iter().next()
+}
+
+pub(crate) fn certificates(pem: &str, now: OffsetDateTime) -> Vec<inspect::Certificate> {
+    let items = inspect::parse("", pem.as_bytes(), now).unwrap_or_default();
+    let certificate = |item| match item {
+        Item::Certificate(certificate) => Some(*certificate),
+        Item::PrivateKey(_) | Item::Request(_) => None,
+    };
+    items.into_iter().filter_map(certificate).collect()
+}

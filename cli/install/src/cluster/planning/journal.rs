@@ -1,0 +1,209 @@
+//! The journal of a restore: the roster and the revocations, which the backup must not undo. It is written to a host before the first
+//! member is stopped, and deleted when the restored store has all of it. Pure.
+
+use std::{collections::BTreeSet, net::Ipv4Addr};
+
+use cli_common::hosts::{self, Entry, Leaver, Roster};
+use pki::identity::{KeyHash, Revocation};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    finding::Finding,
+    layout::Layout,
+    recognize::{Machine, Survey},
+};
+use crate::cluster::protocol::{files, store_wire::Enforces};
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Journal {
+    pub(crate) roster: Roster,
+    pub(crate) revocations: BTreeSet<Revocation>,
+    /// The roster's revision in the store, or 0 if the roster was derived from the hosts' files.
+    roster_revision: i64,
+    /// The highest revision that the store is known to have had.
+    pub(crate) revision: i64,
+    /// Whether a majority of the members has confirmed this journal's contents.
+    pub(crate) is_complete: bool,
+}
+
+/// The unreachable hosts that have a member. They are removed from the cluster, because together they could go on serving the old keys.
+pub(crate) fn lost(layout: &Layout) -> Vec<&Entry> {
+    layout
+        .roster
+        .hosts
+        .iter()
+        .filter(|entry| entry.host.is_store && !layout.is_reached(&entry.host))
+        .collect()
+}
+
+/// Warns if the lost members are a majority of the old store, which nobody can stop from here.
+pub(crate) fn split(layout: &Layout) -> Option<String> {
+    let names: Vec<&str> = lost(layout).into_iter().map(|entry| entry.host.name.as_str()).collect();
+    let members = layout.roster.hosts.iter().filter(|entry| entry.host.is_store).count();
+    (2 * names.len() > members).then(|| {
+        format!(
+            "if {} come back, they go on as a second store, whose writes are lost. Keep them off, or add each at once with `cli cluster up HOST`",
+            names.join(", ")
+        )
+    })
+}
+
+/// Reports a backup that may be another cluster's. Two clusters can have the same names and ids, but not the same keys.
+pub(crate) fn foreign(layout: &Layout, saved: Option<&Roster>) -> Option<Finding> {
+    let keys = |roster: &Roster| -> BTreeSet<KeyHash> {
+        let all = roster.hosts.iter().chain(roster.leaving.iter().map(|leaver| &leaver.entry));
+        all.flat_map(|entry| &entry.keys).copied().collect()
+    };
+    let Some(saved) = saved.filter(|saved| !keys(saved).is_empty()) else {
+        let text = "the backup has no list of hosts, so it is not known whether it is this cluster's";
+        return Some(Finding::note("backup", "all hosts", text));
+    };
+    let ours = keys(&layout.roster);
+    let is_known = |key: &KeyHash| ours.contains(key) || layout.store.has_revoked(&Revocation::Key(*key));
+    if layout.targets.is_empty() || keys(saved).iter().any(is_known) {
+        return None;
+    }
+    let names: Vec<&str> = saved.hosts.iter().map(|entry| entry.host.name.as_str()).collect();
+    let text = format!(
+        "the backup seems to be another cluster's: this one knows no key of its hosts ({}). If that is what you want, add --ignore backup",
+        names.join(", ")
+    );
+    Some(Finding::problem("backup", "all hosts", text))
+}
+
+fn entries(roster: &mut Roster) -> impl Iterator<Item = &mut Entry> {
+    roster.hosts.iter_mut().chain(roster.leaving.iter_mut().map(|leaver| &mut leaver.entry))
+}
+
+/// The restored store has none of the old members.
+fn forget_members(roster: &mut Roster) {
+    for leaver in &mut roster.leaving {
+        leaver.member = None;
+    }
+}
+
+impl Journal {
+    /// Finds the journal of an interrupted restore.
+    pub(crate) fn find(survey: &Survey) -> Option<Self> {
+        Self::with_machine(survey).map(|(journal, _)| journal)
+    }
+
+    /// The journal's roster, unless the store has a newer one. The old store may have changed since the journal was written. The restored
+    /// store has the backup's roster only while it listens on 127.0.0.1.
+    pub(crate) fn roster(survey: &Survey) -> Option<Roster> {
+        let (journal, machine) = Self::with_machine(survey)?;
+        let is_private = machine.endpoints().contains(&hosts::client_url(Ipv4Addr::LOCALHOST));
+        (is_private || !survey.has_majority() || survey.roster.is_none()).then_some(journal.roster)
+    }
+
+    fn with_machine(survey: &Survey) -> Option<(Self, &Machine)> {
+        let is_in_cluster = |Machine { credentials, .. }: &&Machine| {
+            let is_revoked =
+                |one: Revocation| survey.store.as_ref().is_some_and(|store| store.has_revoked(&one));
+            credentials.is_trusted() && !credentials.revocations().any(is_revoked)
+        };
+        survey.machines.iter().filter(is_in_cluster).find_map(|machine| {
+            let journal: Self = serde_json::from_str(machine.inspected.file(files::JOURNAL)?).ok()?;
+            journal.roster.check().is_ok().then_some((journal, machine))
+        })
+    }
+
+    /// Collects what the members, the hosts and an earlier attempt know.
+    pub(crate) fn new(layout: &Layout) -> Self {
+        let members = &layout.store.members;
+        let is_complete = layout.store.has_majority
+            && members
+                .iter()
+                .any(|member| matches!(member.enforces, Enforces::Revocations(_) | Enforces::TooOld));
+        let new = Self { is_complete, roster_revision: layout.store.revision, ..Self::default() };
+        let mut journal = Self::find(&layout.survey).unwrap_or(new);
+        journal.revision = journal.revision.max(layout.store.revision);
+        for member in members {
+            if let Enforces::Revocations(all) = &member.enforces {
+                journal.revocations.extend(all);
+            }
+        }
+        let mut roster = layout.roster.clone();
+        if layout.survey.roster.is_none() {
+            // The hosts' lists have neither ids nor keys.
+            for entry in roster.hosts.iter_mut().filter(|entry| layout.target(entry.id).is_none()) {
+                entry.has_unknown_keys = true;
+            }
+        }
+        let lost = lost(layout);
+        let gone = roster.hosts.extract_if(.., |entry| lost.iter().any(|other| other.id == entry.id));
+        roster.leaving.extend(gone.map(|entry| Leaver { entry, member: None }));
+        forget_members(&mut roster);
+        Self { roster, ..journal }
+    }
+
+    /// Whether the removal of this host was finished before the restore began.
+    pub(crate) fn has_removed(&self, entry: &Entry) -> bool {
+        self.is_complete
+            && self.revocations.contains(&Revocation::Host(entry.id))
+            && self.roster.leaving.iter().all(|leaver| leaver.entry.id != entry.id)
+    }
+
+    /// Merges the backup's roster (`saved`, written at `revision`) with the journal's. A host that only the backup lists has been removed
+    /// since.
+    pub(crate) fn merge(&self, mut saved: Roster, revision: i64) -> Roster {
+        if !self.is_complete && (1..revision).contains(&self.roster_revision) {
+            // The backup is newer: the member that supplied the journal's roster had lost contact with the others before it was made.
+            let is_gone = |entry: &mut Entry| self.roster.leaving.iter().any(|it| it.entry.id == entry.id);
+            let gone = saved.hosts.extract_if(.., is_gone);
+            saved.leaving.extend(gone.map(|entry| Leaver { entry, member: None }));
+            forget_members(&mut saved);
+            return saved;
+        }
+        let mut roster = self.roster.clone();
+        if !self.is_complete {
+            roster.unrevoked.extend(saved.unrevoked);
+        }
+        let staying = saved.hosts.into_iter().map(|entry| (entry, true));
+        for (old, was_staying) in staying.chain(saved.leaving.into_iter().map(|leaver| (leaver.entry, false)))
+        {
+            let is_known = entries(&mut roster).any(|entry| entry.id == old.id);
+            let unidentified = entries(&mut roster).find(|entry| {
+                was_staying
+                    && entry.has_unknown_keys
+                    && entry.keys.is_empty()
+                    && entry.host.reached_at() == old.host.reached_at()
+                    && (!is_known || entry.id == old.id)
+            });
+            if let Some(entry) = unidentified {
+                (entry.id, entry.keys) = (old.id, old.keys);
+            } else if !is_known {
+                roster.leaving.push(Leaver { entry: old, member: None });
+            }
+        }
+        roster
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use cli_common::hosts::parse;
+
+    use super::*;
+
+    fn roster(list: &str) -> Roster {
+        Roster { hosts: parse(list).unwrap().into_iter().map(Entry::founding).collect(), ..Roster::default() }
+    }
+
+    #[test]
+    fn the_later_roster_says_who_stays() {
+        let merged = |is_complete, roster_revision| {
+            let roster_now = roster("a 10.0.0.1\nb 10.0.0.2");
+            let journal = Journal { roster: roster_now, roster_revision, is_complete, ..Journal::default() };
+            let Roster { hosts, leaving, .. } = journal.merge(roster("a 10.0.0.1\nc 10.0.0.3"), 5);
+            let staying: String = hosts.into_iter().map(|entry| entry.host.name).collect();
+            let leaving: String = leaving.into_iter().map(|leaver| leaver.entry.host.name).collect();
+            format!("{staying} without {leaving}")
+        };
+        assert_eq!(merged(false, 6), "ab without c");
+        assert_eq!(merged(false, 0), "ab without c", "from the hosts' files");
+        assert_eq!(merged(true, 4), "ab without c", "a new cluster has low revisions");
+        assert_eq!(merged(false, 4), "ac without ");
+    }
+}

@@ -1,0 +1,536 @@
+//! Computes the cluster's next roster from the present one, the machines that were reached, and the operator's request. Pure.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use cli_common::hosts::{self, Entry, Host, Leaver, Roster};
+use pki::identity::HostId;
+
+use super::{
+    address,
+    change::{Change, Wanted},
+    credentials::{Credentials, TrustedCas},
+    finding::Finding,
+    inspected::InspectedHost,
+    recognize::{Machine, Match, Relation, Survey, is_at, member_on},
+    target::Target,
+};
+use crate::cluster::protocol::{files, store_wire::StoreState};
+
+/// The message for a host that the command cannot work on.
+pub(crate) const NOT_IN_CLUSTER: &str =
+    "it is not in the cluster, or not finished: run `cli cluster up` first";
+
+/// The host that is to leave.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Departure<'a> {
+    pub(crate) name: &'a str,
+    /// True for `replace`, where the operator declares the host dead.
+    pub(crate) is_replaced: bool,
+}
+
+/// How the operator wants the hosts to change.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct DesiredChange<'a> {
+    /// Whether hosts may join, and get members.
+    pub(crate) may_add: bool,
+    pub(crate) departure: Option<Departure<'a>>,
+    /// The hosts that `--store` names. Empty if the choice is left to the command.
+    pub(crate) stores: &'a [String],
+    /// The hosts that `--no-store` names.
+    pub(crate) no_stores: &'a [String],
+    /// Whether ports may be opened in their firewalls.
+    pub(crate) may_open: bool,
+    /// Only `up` changes the network.
+    pub(crate) network: Option<&'a Wanted>,
+    /// Whether the command will stop the store. If so, the layout is made as for [`Status::Stopped`].
+    pub(crate) stops_store: bool,
+}
+
+/// The state of the store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Status {
+    /// Every host that is to have a member was reached, and none has data.
+    Missing,
+    /// Some host has data, or may have, but no majority answers. The roster is uncertain, so no host joins or leaves.
+    Stopped,
+    Working,
+}
+
+/// The desired state of the cluster.
+#[derive(Debug, Clone)]
+pub(crate) struct Layout {
+    pub(crate) survey: Survey,
+    pub(crate) status: Status,
+    /// Empty if no member has answered.
+    pub(crate) store: StoreState,
+    pub(crate) roster: Roster,
+    /// The roster's hosts that were reached, in the roster's order.
+    pub(crate) targets: Vec<Target>,
+    /// The hosts that leave and were reached.
+    pub(crate) departures: Vec<Target>,
+    /// While the store is stopped: machines that have a member's data but are not in the roster. A majority may need them.
+    pub(crate) other_members: Vec<Target>,
+    /// The host that this command removes.
+    pub(crate) departing: Option<Entry>,
+    pub(crate) findings: Vec<Finding>,
+    /// The smallest path MTU between two hosts, if it is below the MTU of their interfaces.
+    pub(crate) path_mtu: Option<u16>,
+    pub(crate) change: Option<Change>,
+}
+
+impl Layout {
+    /// `seed` makes the ids of new hosts.
+    ///
+    /// # Errors
+    /// A name on the command line matches no host, or several.
+    pub(crate) fn new(survey: Survey, desired: DesiredChange<'_>, seed: &[u8]) -> Result<Self> {
+        let roster = survey.present_roster();
+        let mut matches = survey.recognize(&roster);
+        let mut layout = Self {
+            status: if desired.stops_store { Status::Stopped } else { status(&survey, &roster, &matches) },
+            store: survey.store.clone().unwrap_or_default(),
+            survey,
+            roster,
+            targets: Vec::new(),
+            departures: Vec::new(),
+            other_members: Vec::new(),
+            departing: None,
+            findings: Vec::new(),
+            path_mtu: None,
+            change: None,
+        };
+        layout.note_keys(&matches);
+        if let Some(departure) = desired.departure {
+            layout.depart(departure, &mut matches)?;
+        }
+        layout.note_failures(&matches);
+        let present: Vec<HostId> = layout.roster.hosts.iter().map(|entry| entry.id).collect();
+        let may_add = desired.may_add && layout.status != Status::Stopped;
+        let mut newcomers = Vec::new();
+        for one in matches {
+            layout.note_other_member(&one);
+            match one.host {
+                Some(id) => layout.keep(id, one, may_add, seed),
+                None if one.machine.is_named && may_add => newcomers.push(one),
+                None => layout.leave_out(one, desired.may_add),
+            }
+        }
+        layout.add(newcomers, seed);
+        if may_add {
+            layout.choose_stores(desired.stores, &present)?;
+            layout.take_stores_from(desired.no_stores)?;
+        }
+        layout.identify_only_founder(seed);
+        layout.finish();
+        Ok(layout)
+    }
+
+    pub(crate) fn trusted(&self) -> &TrustedCas {
+        &self.survey.trusted
+    }
+
+    pub(crate) fn machines(&self) -> Vec<(&Host, &InspectedHost)> {
+        self.targets.iter().map(|target| (&target.host, &target.machine)).collect()
+    }
+
+    pub(crate) fn target(&self, id: HostId) -> Option<&Target> {
+        self.targets.iter().find(|target| target.id == id)
+    }
+
+    /// Whether this host, or another machine at its address, was reached.
+    pub(crate) fn is_reached(&self, host: &Host) -> bool {
+        self.targets.iter().any(|target| target.host.reached_at() == host.reached_at())
+            || self.survey.machines.iter().any(|machine| is_at(&machine.inspected, host))
+    }
+
+    /// Whether the store has this roster already.
+    pub(crate) fn is_recorded(&self) -> bool {
+        self.survey.roster.as_ref() == Some(&self.roster)
+    }
+
+    /// Whether the store has ever worked.
+    pub(crate) fn has_worked(&self) -> bool {
+        self.survey.roster.is_some() || !self.survey.lists().is_empty()
+    }
+
+    /// The hosts for `weft.hosts`, each with the SSH destination that works from this machine.
+    pub(crate) fn local_list(&self) -> Vec<Host> {
+        let local = |entry: &Entry| {
+            let reached = self.target(entry.id).map(|target| &target.machine.ssh);
+            let line = self.survey.listed.iter().find(|line| line.reached_at() == entry.host.reached_at());
+            let ssh = reached.or(line.map(|line| &line.ssh)).filter(|ssh| hosts::is_destination(ssh));
+            Host { ssh: ssh.unwrap_or(&entry.host.ssh).clone(), ..entry.host.clone() }
+        };
+        self.roster.hosts.iter().map(local).collect()
+    }
+
+    fn note_keys(&mut self, matches: &[Match]) {
+        for Match { machine, host, .. } in matches.iter().filter(|one| one.relation == Relation::Known) {
+            if let Some(entry) = host.and_then(|id| self.roster.entry_mut(id)) {
+                entry.keys.extend(machine.credentials.keys());
+                entry.has_unknown_keys = false;
+            }
+        }
+    }
+
+    /// Moves a host from the roster's `hosts` to its `leaving`.
+    fn depart(
+        &mut self,
+        Departure { name, is_replaced }: Departure<'_>,
+        matches: &mut Vec<Match>,
+    ) -> Result<()> {
+        let machine_of = |id| matches.iter().position(|one: &Match| one.host == Some(id));
+        let calls_itself = |entry: &Entry| {
+            machine_of(entry.id).is_some_and(|at| matches[at].machine.inspected.facts.name == name)
+        };
+        let is_called = |entry: &&Entry| {
+            // The new host may have the name already.
+            let is_new = machine_of(entry.id).is_some_and(|at| is_replaced && matches[at].machine.is_named);
+            entry.host.is_called(name) || calls_itself(entry) && !is_new
+        };
+        let mut entry = match self.roster.hosts.iter().filter(is_called).collect::<Vec<_>>()[..] {
+            [entry] => entry.clone(),
+            [] => {
+                // An interrupted run may have removed the host already. The rest of its work is still to be done.
+                let is_leaving = self.roster.leaving.iter().any(|leaver| leaver.entry.host.is_called(name));
+                let named = || matches.iter().filter(|one| one.machine.is_named);
+                let is_in_place = is_replaced && named().all(|one| one.host.is_some());
+                // Without a store or any host, the failed logins are the error to show.
+                let is_unknown = self.status == Status::Stopped || self.survey.machines.is_empty();
+                return if is_leaving || is_in_place || is_unknown {
+                    Ok(())
+                } else {
+                    Err(anyhow!(hosts::unknown(name, &self.roster.list())))
+                };
+            }
+            [first, second, ..] => {
+                let [first, second] = [first, second].map(|entry| entry.host.reached_at());
+                bail!("two hosts are or were called {name}: name {first} or {second} instead");
+            }
+        };
+        let at = machine_of(entry.id);
+        let is_in_place = |one: &Match| one.machine.is_named && is_at(&one.machine.inspected, &entry.host);
+        if is_replaced && at.is_some_and(|at| is_in_place(&matches[at])) {
+            return Ok(());
+        }
+        if calls_itself(&entry) && hosts::is_name(name) {
+            name.clone_into(&mut entry.host.name);
+        }
+        if let Some(at) = at {
+            let Match { machine, relation, .. } = &matches[at];
+            let is_unfinished =
+                *relation == Relation::Blank && machine.inspected.file(files::HOSTS).is_some();
+            if *relation == Relation::Known || is_unfinished {
+                self.departures.push(target(&entry, matches.remove(at).machine));
+            } else {
+                matches[at].host = None;
+            }
+        }
+        self.roster.hosts.retain(|other| other.id != entry.id);
+        self.retire(entry.clone());
+        self.departing = Some(entry);
+        Ok(())
+    }
+
+    /// Marks this host's member for removal, and its certificates for revocation.
+    fn retire(&mut self, entry: Entry) {
+        let member = self.store.member_at(&files::peer_url(entry.host.reached_at())).map(|member| member.id);
+        self.roster.leaving.push(Leaver { entry, member });
+    }
+
+    /// Reports the hosts that were not reached, and outdated lines of `weft.hosts`.
+    fn note_failures(&mut self, matches: &[Match]) {
+        let Survey { listed, named, failures, machines, .. } = &self.survey;
+        let mut left: BTreeMap<&String, &String> = failures.iter().collect();
+        for Entry { id, host, .. } in &self.roster.hosts {
+            let line = listed.iter().find(|line| line.reached_at() == host.reached_at());
+            let ways: Vec<&String> = line.map(|line| &line.ssh).into_iter().chain([&host.ssh]).collect();
+            let why = ways.iter().filter_map(|way| left.remove(way)).collect::<Vec<_>>();
+            if matches.iter().any(|one| one.host == Some(*id)) {
+                continue;
+            }
+            let why = why.first().map_or("another host answers in its place", |why| why.as_str());
+            // An unreachable host is skipped, unless the operator named it or no host was reached at all.
+            self.findings.push(if machines.is_empty() || ways.iter().any(|way| named.contains(way)) {
+                Finding::problem("login", &host.name, why)
+            } else {
+                Finding::note("login", &host.name, format!("{why}. This host is skipped"))
+            });
+        }
+        for (destination, why) in left.into_iter().filter(|(destination, _)| named.contains(destination)) {
+            self.findings.push(Finding::problem("login", destination, why.clone()));
+        }
+        let all = || self.roster.hosts.iter().chain(self.roster.leaving.iter().map(|leaver| &leaver.entry));
+        for line in listed.iter().filter(|line| self.status != Status::Stopped && !named.contains(&line.ssh))
+        {
+            if !all().any(|entry| entry.host.reached_at() == line.reached_at()) {
+                let text = format!(
+                    "it is in your list of hosts, and not in the cluster, so it is left alone. `cli cluster up {}` adds it",
+                    line.ssh
+                );
+                self.findings.push(Finding::note("login", &line.name, text));
+            }
+        }
+    }
+
+    fn note_other_member(&mut self, Match { machine, relation, .. }: &Match) {
+        let InspectedHost { ssh, facts, .. } = &machine.inspected;
+        let may_be_member =
+            matches!(relation, Relation::Removed | Relation::Unlisted) && machine.is_of_cluster;
+        if self.status == Status::Stopped
+            && may_be_member
+            && let Some(address) = machine.member_address()
+        {
+            let host =
+                Host { name: facts.name.clone(), address, public: None, is_store: true, ssh: ssh.clone() };
+            self.other_members.push(target(&Entry::new(host, b"other"), machine.clone()));
+        }
+    }
+
+    /// Plans for a machine that matches a host of the roster.
+    fn keep(&mut self, id: HostId, Match { mut machine, relation, .. }: Match, may_add: bool, seed: &[u8]) {
+        let Some(at) = self.roster.hosts.iter().position(|entry| entry.id == id) else { return };
+        let entry = self.roster.hosts[at].clone();
+        // A member that has lost its certificates is still the member.
+        let is_same =
+            relation == Relation::Known || relation == Relation::Blank && machine.inspected.has_data();
+        if !is_same && !may_add {
+            let name = &entry.host.name;
+            self.findings.push(if self.status == Status::Stopped {
+                Finding::note("login", name, "it has no keys that count, and can join when the store works")
+            } else {
+                Finding::problem("login", name, NOT_IN_CLUSTER)
+            });
+            return;
+        }
+        let member = self.store.member_at(&files::peer_url(entry.host.reached_at()));
+        let member =
+            member.filter(|member| !self.roster.leaving.iter().any(|one| one.member == Some(member.id)));
+        let (is_member, has_started) =
+            (member.is_some(), member.is_some_and(|member| !member.name.is_empty()));
+        let is_reinstalled = !is_same
+            && self.status == Status::Working
+            && (!entry.keys.is_empty()
+                || entry.has_unknown_keys
+                || has_started
+                || machine.credentials.are_of(&entry));
+        if is_reinstalled {
+            self.roster.hosts[at] = Entry::new(entry.host.clone(), seed);
+            self.retire(entry);
+        }
+        if !is_same {
+            self.forget(&mut machine, relation);
+        }
+        let name = &machine.inspected.facts.name;
+        let is_free = hosts::is_name(name) && self.roster.hosts.iter().all(|other| other.host.name != *name);
+        let entry = &mut self.roster.hosts[at];
+        let renamed_from = is_free.then(|| std::mem::replace(&mut entry.host.name, name.clone()));
+        entry.host.is_store |= is_member;
+        if machine.is_named {
+            entry.host.ssh.clone_from(&machine.inspected.ssh);
+        }
+        self.targets.push(Target { renamed_from, is_reinstalled, ..target(entry, machine) });
+    }
+
+    /// Treats a machine as new, although it has files of an earlier cluster.
+    fn forget(&mut self, machine: &mut Machine, relation: Relation) {
+        if relation == Relation::Foreign {
+            let text = "it is in another cluster: take it out there first, with `cli cluster remove`. If that cluster is gone, add --ignore taken";
+            self.findings.push(Finding::problem("taken", &machine.inspected.facts.name, text));
+        }
+        if relation != Relation::Blank {
+            machine.inspected.forget_cluster();
+            machine.credentials = Credentials::default();
+        }
+    }
+
+    /// Whether its overlayd uses this cluster's store, or none yet. Clusters may share a CA.
+    fn is_client(&self, machine: &Machine) -> bool {
+        let settings = machine.inspected.file(files::OVERLAYD_ENV);
+        let ours = files::client_urls(&self.roster.list());
+        let urls = settings.and_then(|text| files::variable(text, files::ENDPOINTS));
+        urls.is_none_or(|urls| urls.split(',').any(|url| ours.iter().any(|our| our == url)))
+    }
+
+    /// Plans for a machine that matches no host and does not join.
+    fn leave_out(&mut self, Match { machine, relation, .. }: Match, is_up: bool) {
+        let leaver = self.roster.leaving.iter().find(|leaver| machine.credentials.are_of(&leaver.entry));
+        // After a restore of another cluster's backup, its hosts are listed as leaving. They must go on working in their own cluster.
+        let is_ours = machine.is_of_cluster && self.is_client(&machine);
+        if let Some(leaver) = leaver.filter(|_| relation == Relation::Removed && is_ours) {
+            self.departures.push(target(&leaver.entry, machine));
+        } else if machine.is_named && !is_up {
+            self.findings.push(Finding::problem("login", &machine.inspected.facts.name, NOT_IN_CLUSTER));
+        }
+    }
+
+    /// Chooses the addresses, and gives each new machine an entry.
+    fn add(&mut self, newcomers: Vec<Match>, seed: &[u8]) {
+        let mut listed = self.roster.list();
+        let mut machines: Vec<InspectedHost> =
+            self.targets.iter().map(|target| target.machine.clone()).collect();
+        for (machine, target) in machines.iter_mut().zip(&self.targets) {
+            machine.facts.name.clone_from(&target.host.name);
+        }
+        for Match { machine: Machine { inspected, .. }, .. } in &newcomers {
+            let name = &inspected.facts.name;
+            if let Some(other) = self.roster.hosts.iter().find(|entry| entry.host.name == *name) {
+                let text = format!(
+                    "the cluster has a host called {name}, at {}. If that one is lost: cli cluster replace {name} {}. Otherwise give this one \
+                     another name: hostnamectl set-hostname NAME",
+                    other.host.reached_at(),
+                    inspected.ssh
+                );
+                // If both were reached, the check for clones reports it.
+                let is_told = self.target(other.id).is_some_and(|other| other.machine.facts.name == *name);
+                return self
+                    .findings
+                    .extend((!is_told).then(|| Finding::problem("clones", &inspected.ssh, text)));
+            }
+            // A line in `weft.hosts` lets the operator choose the address.
+            let line =
+                self.survey.listed.iter().find(|line| line.ssh == inspected.ssh && is_at(inspected, line));
+            listed.extend(line.map(|line| Host { name: name.clone(), ..line.clone() }));
+            machines.push(inspected.clone());
+        }
+        let addresses = match address::choose(&listed, &machines) {
+            Ok(addresses) => addresses,
+            Err(finding) => return self.findings.push(finding),
+        };
+        let addresses = addresses.into_iter().skip(self.targets.len());
+        for (newcomer, (address, public)) in newcomers.into_iter().zip(addresses) {
+            let InspectedHost { ssh, facts, .. } = &newcomer.machine.inspected;
+            let host = Host { name: facts.name.clone(), address, public, is_store: false, ssh: ssh.clone() };
+            self.admit(host, newcomer, seed);
+        }
+    }
+
+    fn admit(&mut self, host: Host, Match { mut machine, mut relation, .. }: Match, seed: &[u8]) {
+        let (id, keys) = (machine.credentials.id(), machine.credentials.keys());
+        let member = member_on(&machine.inspected, Some(&host), &self.store).map(|member| member.id);
+        let mut entry =
+            if self.status == Status::Missing { Entry::founding(host) } else { Entry::new(host, seed) };
+        if relation == Relation::Unlisted {
+            // Such a host was set up by `pack`, or added after the backup that the store was restored from.
+            let is_node = id.is_some() && self.is_client(&machine) && !machine.inspected.has_data();
+            if self.status == Status::Missing || member.is_some() || is_node {
+                (entry.id, entry.keys) = (id.unwrap_or(entry.id), keys);
+                entry.host.is_store = member.is_some();
+                self.targets.push(target(&entry, machine));
+                return self.roster.hosts.push(entry);
+            }
+            // With an id it is in another cluster that shares the CA. Without one, an earlier release may have removed it.
+            relation = if id.is_some() { Relation::Foreign } else { Relation::Removed };
+        }
+        let is_leaving = self.roster.leaving.iter().any(|leaver| machine.credentials.are_of(&leaver.entry));
+        let is_revoked = machine.credentials.revocations().any(|one| self.store.has_revoked(&one));
+        if relation == Relation::Removed && !is_leaving && (!is_revoked || member.is_some()) {
+            let earlier = Entry::new(entry.host.clone(), &[seed, b"earlier"].concat());
+            self.retire(Entry { id: id.unwrap_or(earlier.id), keys, ..earlier });
+        }
+        self.forget(&mut machine, relation);
+        self.targets.push(target(&entry, machine));
+        self.roster.hosts.push(entry);
+    }
+
+    fn choose_stores(&mut self, chosen: &[String], present: &[HostId]) -> Result<()> {
+        let mut hosts = self.roster.list();
+        let target =
+            |host: &Host| self.targets.iter().find(|target| target.host.reached_at() == host.reached_at());
+        if chosen.is_empty() {
+            // A new host inherits the departing host's member.
+            let is_heir = |target: &Target| self.departing.is_some() && !present.contains(&target.id);
+            hosts::choose_stores(&mut hosts, |host| target(host).is_some_and(is_heir));
+            hosts::choose_stores(&mut hosts, |host| target(host).is_some());
+        }
+        for name in chosen {
+            let host = hosts.iter_mut().find(|host| host.is_called(name));
+            host.with_context(|| format!("--store {name}: no host is called like that"))?.is_store = true;
+        }
+        for (entry, host) in self.roster.hosts.iter_mut().zip(hosts) {
+            entry.host = host;
+        }
+        Ok(())
+    }
+
+    /// Takes the members from these hosts. Others get one where the store would otherwise be too small.
+    fn take_stores_from(&mut self, names: &[String]) -> Result<()> {
+        if names.is_empty() {
+            return Ok(());
+        }
+        for name in names {
+            let target = self.targets.iter_mut().find(|target| target.host.is_called(name));
+            let unknown = || {
+                format!(
+                    "--no-store {name}: no host of that name was reached. If it is one of the cluster and is dead, use `cli cluster replace`"
+                )
+            };
+            target.with_context(unknown)?.gives_up_member = true;
+        }
+        let target = |host: &Host| self.targets.iter().find(|it| it.host.reached_at() == host.reached_at());
+        let mut hosts = self.roster.list();
+        for host in &mut hosts {
+            host.is_store &= !target(host).is_some_and(|target| target.gives_up_member);
+        }
+        hosts::choose_stores(&mut hosts, |host| target(host).is_some_and(|target| !target.gives_up_member));
+        let mut enough = hosts.clone();
+        hosts::choose_stores(&mut enough, |_| true);
+        ensure!(
+            enough == hosts,
+            "--no-store: the store would have too few members. Add a host that can take one over"
+        );
+        for (entry, host) in self.roster.hosts.iter_mut().zip(hosts) {
+            entry.host = host;
+        }
+        Ok(())
+    }
+
+    /// Gives a single founder a random id, which no backup can have revoked. Several founders keep the ids that derive from their
+    /// addresses, because an admin must be able to compute those without reaching every founder.
+    fn identify_only_founder(&mut self, seed: &[u8]) {
+        let mut founders = self.roster.hosts.iter_mut().filter(|entry| entry.host.is_store);
+        if self.status == Status::Missing
+            && let (Some(entry), None) = (founders.next(), founders.next())
+            && let Some(target) = self.targets.iter_mut().find(|target| target.id == entry.id)
+            && target.credentials.is_empty()
+        {
+            entry.id = Entry::new(entry.host.clone(), seed).id;
+            target.id = entry.id;
+        }
+    }
+
+    fn finish(&mut self) {
+        let roster = &self.roster;
+        self.targets.sort_by_key(|target| roster.hosts.iter().position(|entry| entry.id == target.id));
+        for target in &mut self.targets {
+            if let Some(entry) = roster.entry(target.id) {
+                target.host = entry.host.clone();
+            }
+        }
+    }
+}
+
+fn target(entry: &Entry, Machine { inspected, credentials, .. }: Machine) -> Target {
+    Target::new(entry, inspected, credentials)
+}
+
+fn status(survey: &Survey, roster: &Roster, matches: &[Match]) -> Status {
+    if survey.has_majority() {
+        return Status::Working;
+    }
+    let ours = matches
+        .iter()
+        .filter(|one| one.machine.is_of_cluster || one.host.is_some() && one.relation == Relation::Blank);
+    let has_data = ours
+        .map(|one| &one.machine.inspected)
+        .any(|inspected| inspected.has_data() || inspected.runs("store"));
+    // An unreachable member may have the only copy of the data.
+    let mut members = roster.list().into_iter().chain(survey.lists().into_iter().flatten());
+    let is_unseen =
+        |host: Host| host.is_store && !survey.machines.iter().any(|machine| is_at(&machine.inspected, &host));
+    // An unreachable host may also belong to a cluster of which the others have no files left.
+    let is_unknown = survey.trusted.pem.is_empty()
+        && survey.listed.iter().any(|host| survey.failures.contains_key(&host.ssh));
+    if has_data || is_unknown || members.any(is_unseen) { Status::Stopped } else { Status::Missing }
+}

@@ -1,0 +1,377 @@
+//! Plans container names and the network `weft`: what each host supports, and the work that remains. Pure.
+
+use cli_common::hosts::Host;
+use overlay_api::runtimes::slices::Runtimes;
+
+use super::{
+    dockerd::{self, Setup},
+    finding::Finding,
+    inspected::InspectedHost,
+};
+use crate::cluster::protocol::{
+    files,
+    settings::{self, Layout, Settings},
+    wire::Docker,
+};
+
+/// The setting by which overlayd publishes its host's containers and answers DNS.
+pub const SERVE: &str = "FLANNELD_NAMES";
+/// The service that lists the host's containers for overlayd.
+pub const READER: &str = "weft-containers";
+/// Both services.
+pub const SERVICES: [&str; 2] = [READER, crate::cluster::protocol::settings::UNIT];
+
+/// Which hosts get names and the network, if they lack them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    Nowhere,
+    /// Like `WithoutStops`, but existing hosts that never had names are left unchanged.
+    NewHosts,
+    /// Hosts where no container has to stop for it. The others still publish their containers.
+    WithoutStops,
+    Everywhere,
+}
+
+impl Scope {
+    /// The scope for a host that gets no new features: only a setup that was already begun is finished.
+    pub(crate) fn as_chosen(self, inspected: &InspectedHost) -> Self {
+        if self != Self::Nowhere && chosen(inspected) == Some(true) {
+            Self::WithoutStops
+        } else {
+            Self::Nowhere
+        }
+    }
+}
+
+/// What is left to do on one host, beside Docker's part. The default is nothing.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Work {
+    /// overlayd is to be started with [`SERVE`].
+    pub serve: bool,
+    /// The services that are to be started.
+    pub start: Vec<&'static str>,
+    /// New settings, if they change. They are written, and rolled back, together with Docker's.
+    pub settings: Option<Settings>,
+}
+
+impl Work {
+    pub fn new(inspected: &InspectedHost, scope: Scope) -> Self {
+        let is_left_out = match scope {
+            Scope::Nowhere => true,
+            Scope::NewHosts => inspected.file(files::HOSTS).is_some() && chosen(inspected).is_none(),
+            Scope::WithoutStops | Scope::Everywhere => false,
+        };
+        if is_left_out || is_declined(inspected) || !has_runtime(inspected) || !is_supported(inspected) {
+            return Self::default();
+        }
+        let settings = wanted(inspected).filter(|wanted| Some(*wanted) != inspected.network_settings());
+        let settings = settings.filter(|_| scope == Scope::Everywhere || !stops_containers(inspected));
+        let names = &inspected.facts.names;
+        let needed = [
+            (READER, serves(inspected)),
+            (crate::cluster::protocol::settings::UNIT, settings.or(inspected.network_settings()).is_some()),
+        ];
+        let missing = needed
+            .into_iter()
+            .filter(|(service, is_needed)| *is_needed && !names.services.iter().any(|runs| runs == service));
+        let is_set = chosen(inspected).is_some() && names.is_served;
+        Self {
+            serve: serves(inspected) && !is_set,
+            start: missing.map(|(service, _)| service).collect(),
+            settings,
+        }
+    }
+
+    pub(crate) fn is_due(&self) -> bool {
+        *self != Self::default()
+    }
+
+    /// Its part of a host's line in the plan.
+    pub(crate) fn in_words(&self) -> &'static str {
+        match (
+            self.serve || self.start.contains(&READER),
+            self.settings.is_some() || self.start.contains(&crate::cluster::protocol::settings::UNIT),
+        ) {
+            (true, true) => "names and the network weft",
+            (true, false) => "names",
+            (false, _) => "the network weft",
+        }
+    }
+}
+
+/// The operator has turned names off before the host got the network, so docker0 keeps the whole subnet.
+fn is_declined(inspected: &InspectedHost) -> bool {
+    chosen(inspected) == Some(false) && inspected.network_settings().is_none()
+}
+
+/// A host without a container runtime gets no DNS server, and no further services that run as root.
+fn has_runtime(inspected: &InspectedHost) -> bool {
+    inspected.facts.docker.is_some()
+        || inspected.facts.has_other_runtime
+        || inspected.facts.names.has_netavark
+}
+
+fn is_supported(inspected: &InspectedHost) -> bool {
+    inspected.facts.weft.has_names || inspected.lacks_programs()
+}
+
+/// The value of [`SERVE`] in overlayd's settings, whether this command or the operator set it.
+fn chosen(inspected: &InspectedHost) -> Option<bool> {
+    weft_common::flags::parse_bool(files::variable(inspected.facts.weft.file(files::OVERLAYD_ENV), SERVE)?)
+}
+
+fn serves(inspected: &InspectedHost) -> bool {
+    chosen(inspected).unwrap_or(inspected.facts.names.port_holder.is_none())
+}
+
+fn wanted(inspected: &InspectedHost) -> Option<Settings> {
+    let network = runtimes(inspected).ok()?;
+    let docker = network.docker
+        && inspected.facts.docker.as_ref().is_none_or(|docker| own_dns(inspected, docker).is_none());
+    let names = if serves(inspected) { Runtimes { docker, ..network } } else { Runtimes::default() };
+    Some(Settings { network, names })
+}
+
+/// Whether the new settings alone would cause a restart of Docker that stops containers.
+fn stops_containers(inspected: &InspectedHost) -> bool {
+    let stops = |settings| super::docker::Work::new(inspected, settings).stops_containers();
+    stops(wanted(inspected)) && !stops(None)
+}
+
+/// The runtimes that can get the network. The error says why none can, if that is worth saying.
+fn runtimes(inspected: &InspectedHost) -> Result<Runtimes, Option<String>> {
+    let (facts, subnet_env) = (&inspected.facts, inspected.facts.weft.file(files::SUBNET_ENV));
+    let podman = facts.names.has_netavark;
+    let runtimes = match facts.docker.as_ref().map(|docker| Setup::of(docker, subnet_env)) {
+        Some(Setup::DropIns(_)) => Runtimes { docker: true, podman },
+        Some(Setup::ByOperator) => {
+            return Err(Some("Docker keeps its own command line, and gets neither names nor the network weft: see `cli help compose`".to_owned()));
+        }
+        Some(Setup::Impossible(_)) => return Err(None),
+        None if facts.has_other_runtime => {
+            return Err(podman.then(|| {
+                "containerd has the host's whole subnet, so podman gets no network weft".to_owned()
+            }));
+        }
+        None => Runtimes { docker: false, podman },
+    };
+    match Layout::new(Settings { network: runtimes, ..Settings::default() }, subnet_env) {
+        Err(error) if dockerd::gateway(subnet_env).is_some() => Err(Some(error.to_string())),
+        Ok(_) | Err(_) => Ok(runtimes),
+    }
+}
+
+/// Why Docker's containers cannot use overlayd as their DNS server.
+fn own_dns(inspected: &InspectedHost, docker: &Docker) -> Option<String> {
+    const LACK: &str = "so its containers do not find those of other hosts by name";
+    if let Some(option) = docker.option("dns") {
+        return Some(format!(
+            "Docker keeps its \"dns\" in {}, {LACK}: move these servers to FLANNELD_NAMES_UPSTREAM in {}, and run `cli cluster up`",
+            dockerd::place(option),
+            files::OVERLAYD_ENV
+        ));
+    }
+    let is_chosen = inspected.network_settings().is_some_and(|settings| settings.names.docker);
+    let network = docker.networks_without_host.first().filter(|_| !is_chosen)?;
+    Some(format!(
+        "containers in Docker's network {network} cannot reach this host's DNS server. Docker is not sent there, {LACK}: give those their own \
+         --dns, set WEFT_NAMES=docker in {}, and run `cli cluster up`",
+        settings::FILE
+    ))
+}
+
+/// The note about a host with the programs of 0.1.0.
+pub(crate) const NEEDS_UPGRADE: &str =
+    "its programs know neither names nor the network weft: run `cli cluster upgrade`, then `cli cluster up`";
+
+/// Why a host cannot have names or the network.
+pub fn notes(inspected: &InspectedHost) -> Vec<String> {
+    if !has_runtime(inspected) || is_declined(inspected) {
+        return Vec::new();
+    }
+    if !is_supported(inspected) {
+        return vec![NEEDS_UPGRADE.to_owned()];
+    }
+    let mut found = Vec::from_iter(runtimes(inspected).err().flatten());
+    if chosen(inspected) == Some(false) {
+        return found;
+    }
+    if let Some(program) = &inspected.facts.names.port_holder {
+        let cure = if program == "docker-proxy" {
+            "give the container of `docker ps --filter publish=53/udp` an address, as in -p ADDRESS:53:53/udp"
+        } else {
+            "let it listen only at its own addresses"
+        };
+        found.push(format!(
+            "{program} has port 53 at the address where containers ask for names, so this host has no names: {cure}, and run `cli cluster up`"
+        ));
+    }
+    if let Some(docker) = &inspected.facts.docker {
+        found.extend(own_dns(inspected, docker));
+        let has_ndots = |name| docker.option(name).filter(|option| option.value.contains("ndots"));
+        found.extend(has_ndots("dns-opts").or(has_ndots("dns-opt")).map(|option| {
+            let place = dockerd::place(option);
+            format!("with \"ndots\" in {place}, containers in the network weft find other hosts' only as NAME.weft.internal: remove that option")
+        }));
+    }
+    found
+}
+
+fn is_postponed(inspected: &InspectedHost, scope: Scope) -> bool {
+    scope == Scope::WithoutStops
+        && Work::new(inspected, Scope::Everywhere).settings != Work::new(inspected, scope).settings
+}
+
+/// Reports the hosts whose Docker is left unchanged in this scope.
+pub(crate) fn postponed(hosts: &[(&Host, &InspectedHost)], scope: Scope) -> Vec<Finding> {
+    let text = "Docker gets names and the network weft only with a restart, which stops its containers: cli cluster up --restart-docker";
+    let left = hosts.iter().filter(|(_, machine)| is_postponed(machine, scope));
+    left.map(|(host, _)| Finding::note("names", &host.name, text)).collect()
+}
+
+/// Reports the hosts that support names or the network, but lack them.
+pub(crate) fn missing(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
+    let lack = |(host, machine): &(&Host, &InspectedHost)| {
+        let work = Some(Work::new(machine, Scope::Everywhere))
+            .filter(|work| work.is_due() && !machine.lacks_programs())?;
+        Some(Finding::note(
+            "names",
+            &host.name,
+            format!("it lacks {}: run `cli cluster up`", work.in_words()),
+        ))
+    };
+    hosts.iter().filter_map(lack).collect()
+}
+
+/// The line in the plan for podman's containers on a host that leaves.
+pub(crate) fn release_in_words(host: &str, inspected: &InspectedHost) -> String {
+    match &inspected.facts.names.podman_containers[..] {
+        [] => String::new(),
+        names => format!(
+            "  {host}: remove podman's network weft, which stops {}. Create them again in another network\n",
+            names.join(", ")
+        ),
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+    use crate::cluster::{
+        planning::docker,
+        protocol::wire::{Container, DockerOption},
+    };
+
+    /// A host of an earlier cluster after `cli cluster upgrade`, with a container.
+    fn host() -> InspectedHost {
+        let mut inspected = InspectedHost::default();
+        let contents = [
+            (files::HOSTS, ""),
+            (dockerd::DROP_IN, "[Service]"),
+            (files::SUBNET_ENV, "FLANNEL_SUBNET=172.17.9.1/24\nFLANNEL_MTU=1450"),
+        ];
+        let weft = &mut inspected.facts.weft;
+        weft.files = contents.map(|(path, text)| (path.to_owned(), text.to_owned())).into();
+        (weft.version, weft.has_names) = (Some("cli".to_owned()), true);
+        inspected.facts.docker = Some(Docker {
+            is_running: true,
+            command: "/usr/bin/dockerd -H fd://".to_owned(),
+            bridge: Some([172, 17, 9, 1].into()),
+            bridge_len: Some(24),
+            containers: vec![Container { name: "shop".to_owned(), ..Container::default() }],
+            ..Docker::default()
+        });
+        inspected
+    }
+
+    fn settings(inspected: &InspectedHost) -> String {
+        let text = Work::new(inspected, Scope::Everywhere).settings.map(Settings::render).unwrap_or_default();
+        text.lines().filter(|line| !line.starts_with('#')).collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn an_earlier_cluster_gets_names_by_one_restart_of_docker() {
+        let mut inspected = host();
+        let work = Work::new(&inspected, Scope::Everywhere);
+        assert_eq!((work.serve, &work.start[..]), (true, &SERVICES[..]));
+        assert!(
+            docker::Work::new(&inspected, work.settings)
+                .in_words("web1")
+                .contains("restart Docker, which stops a container")
+        );
+
+        let files = [
+            (settings::FILE, work.settings.unwrap().render()),
+            (files::OVERLAYD_ENV, format!("{SERVE}=true")),
+        ];
+        inspected.facts.weft.files.extend(files.map(|(path, text)| (path.to_owned(), text)));
+        (inspected.facts.names.is_served, inspected.facts.names.services) =
+            (true, SERVICES.map(str::to_owned).into());
+        assert!(!Work::new(&inspected, Scope::Everywhere).is_due());
+        assert!(docker::Work::new(&inspected, None).restart, "the command was cut off before the restart");
+        let dockerd = inspected.facts.docker.as_mut().unwrap();
+        (dockerd.bridge_len, dockerd.asks_overlayd) = (Some(25), true);
+        assert_eq!(docker::Work::new(&inspected, None), docker::Work::default());
+    }
+
+    #[test]
+    fn containers_are_not_stopped_for_names_without_consent() {
+        let mut inspected = host();
+        let work = Work::new(&inspected, Scope::WithoutStops);
+        assert_eq!(work, Work { serve: true, start: vec![READER], settings: None });
+        assert!(is_postponed(&inspected, Scope::WithoutStops));
+        assert!(
+            !Work::new(&inspected, Scope::Nowhere).is_due()
+                && !Work::new(&inspected, Scope::NewHosts).is_due()
+        );
+        inspected.facts.docker.as_mut().unwrap().containers.clear();
+        assert!(Work::new(&inspected, Scope::WithoutStops).settings.is_some());
+        inspected.facts.weft.has_names = false;
+        assert!(
+            !Work::new(&inspected, Scope::Everywhere).is_due()
+                && notes(&inspected)[0].contains("cli cluster upgrade")
+        );
+    }
+
+    #[test]
+    fn a_host_that_has_declined_names_stays_as_it_is() {
+        let mut inspected = host();
+        inspected.facts.weft.files.insert(files::OVERLAYD_ENV.to_owned(), format!("{SERVE}=false"));
+        assert!(!Work::new(&inspected, Scope::Everywhere).is_due() && notes(&inspected).is_empty());
+    }
+
+    #[test]
+    fn what_is_in_the_way_of_names_is_kept_and_named() {
+        let mut taken = host();
+        taken.facts.names.port_holder = Some("dnsmasq".to_owned());
+        assert!(!Work::new(&taken, Scope::Everywhere).serve);
+        let mut own = host();
+        let option = DockerOption {
+            name: "dns".to_owned(),
+            value: "[]".to_owned(),
+            file: Some("daemon.json".to_owned()),
+        };
+        own.facts.docker.as_mut().unwrap().options.push(option);
+        let mut macvlan = host();
+        macvlan.facts.docker.as_mut().unwrap().networks_without_host.push("lan".to_owned());
+        for (inspected, told) in
+            [(taken, "dnsmasq has port 53"), (own, "\"dns\" in daemon.json"), (macvlan, "network lan")]
+        {
+            assert_eq!(settings(&inspected), "WEFT_NETWORK=docker WEFT_NAMES=");
+            assert!(notes(&inspected)[0].contains(told), "{:?}", notes(&inspected));
+        }
+    }
+
+    #[test]
+    fn podman_gets_a_slice_unless_containerd_has_the_subnet() {
+        let mut inspected = host();
+        inspected.facts.names.has_netavark = true;
+        assert_eq!(settings(&inspected), "WEFT_NETWORK=docker,podman WEFT_NAMES=docker,podman");
+        inspected.facts.docker = None;
+        assert_eq!(settings(&inspected), "WEFT_NETWORK=podman WEFT_NAMES=podman");
+        assert!(!Work::new(&InspectedHost::default(), Scope::Everywhere).is_due(), "no runtime");
+        inspected.facts.has_other_runtime = true;
+        assert_eq!((settings(&inspected).as_str(), notes(&inspected).len()), ("", 1));
+    }
+}

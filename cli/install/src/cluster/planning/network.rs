@@ -1,0 +1,219 @@
+//! Plans a change of the containers' network: what is in its way, and how to tell that it has done harm. Pure.
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use anyhow::{Context as _, Result, ensure};
+use cli_common::{network_config, output::with_causes};
+use overlay_api::config::network::NetworkConfig;
+use overlay_types::{Family, Wrapping};
+use serde::Deserialize;
+
+use super::{
+    change::{Before, Change, Path, Wanted},
+    checks,
+    dockerd::Setup,
+    finding::Finding,
+    inspected::InspectedHost,
+    layout::{Layout, Status},
+    tunnel::TunnelPorts,
+};
+use crate::cluster::protocol::{files, wire::Port};
+
+/// The config with which a host's overlayd runs.
+pub(crate) fn in_use(machine: &InspectedHost) -> Option<&str> {
+    machine.file(files::CONFIG_IN_USE).filter(|_| machine.runs("overlayd"))
+}
+
+/// Plans the change that is `wanted` or unfinished, and tells each machine the tunnel's ports.
+pub(crate) fn plan(layout: &mut Layout, wanted: Option<&Wanted>) {
+    let stored = layout.store.network.clone();
+    let planned = match (wanted, &stored) {
+        (Some(wanted), Some(stored)) => change(layout, wanted, stored),
+        (Some(wanted), None) => {
+            wanted.new_config(wanted.network.unwrap_or(checks::any_network()), None).map(|text| {
+                layout.findings.extend(lacking(layout, None, &text));
+                None
+            })
+        }
+        (None, _) => Ok(None),
+    };
+    match planned {
+        Ok(change) => layout.change = change,
+        Err(error) => layout.findings.push(Finding::problem("network", "every host", with_causes(&error))),
+    }
+    let ports_of = |text: &str| {
+        let udp = |wrapping| if let Wrapping::Udp(port) = wrapping { Some(Port::Udp(port)) } else { None };
+        Some(
+            NetworkConfig::parse(text).ok()?.wrappings().into_iter().filter_map(udp).collect::<BTreeSet<_>>(),
+        )
+    };
+    let text = layout.change.as_ref().map(|change| &change.wanted).or(stored.as_ref());
+    let Some(ports) = text.and_then(|text| ports_of(text)) else { return };
+    for target in &mut layout.targets {
+        let held = in_use(&target.machine).and_then(ports_of);
+        let is_new = layout.change.is_some() && held.is_some_and(|held| !ports.is_subset(&held));
+        target.machine.tunnel_ports = TunnelPorts { ports: ports.iter().copied().collect(), is_new };
+    }
+}
+
+fn change(layout: &mut Layout, wanted: &Wanted, stored: &str) -> Result<Option<Change>> {
+    let before: Option<Before> =
+        layout.store.network_before.as_deref().and_then(|json| serde_json::from_str(json).ok());
+    if layout.status != Status::Working || *wanted == Wanted::default() && before.is_none() {
+        return Ok(None);
+    }
+    let edited = wanted.applied_to(stored)?;
+    let text = if edited.changes.is_empty() { stored } else { &edited.text };
+    let new = NetworkConfig::parse(text)?;
+    let others: Vec<&str> =
+        layout.targets.iter().filter_map(|it| in_use(&it.machine)).filter(|its| *its != text).collect();
+    // `--network` alone only says which cluster is meant.
+    let is_named = Wanted { network: None, ..wanted.clone() } != Wanted::default();
+    if text == stored && before.is_none() && (others.is_empty() || !is_named) {
+        let found = if is_named { lacking(layout, Some(text), text) } else { Vec::new() };
+        layout.findings.extend(found);
+        return Ok(None);
+    }
+    let working = before.as_ref().map(|it| it.config.as_str()).or(others.first().copied()).unwrap_or(stored);
+    let old = NetworkConfig::parse(working).context("the hosts' network config cannot be read")?;
+    let ends_encryption = old.backend.is_encrypted() && !new.backend.is_encrypted();
+    ensure!(
+        !ends_encryption || wanted.encrypt.is_some() || before.is_some(),
+        "the hosts encrypt their packets, and the config in the store no longer says so: add --encrypt or --no-encrypt"
+    );
+    let tunnel = |config: &NetworkConfig| {
+        (config.backend.lease_type(), config.wrappings().first().copied(), config.backend.vni())
+    };
+    let differences = network_config::between(working, text)?;
+    let change = Change {
+        stored: stored.to_owned(),
+        wanted: text.to_owned(),
+        working: working.to_owned(),
+        is_at_once: others
+            .iter()
+            .chain([&working])
+            .any(|its| NetworkConfig::parse(its).is_ok_and(|its| tunnel(&its) != tunnel(&new))),
+        concerns_containers: differences.restarts_containers,
+        lines: differences.changes,
+        added_ipv6: new.ipv6.map(|(network, _)| network).filter(|_| old.ipv6.is_none()),
+        ends_encryption,
+        isolation: (new.is_isolated && !old.is_isolated).then(Vec::new),
+        before: before.clone(),
+    };
+    let found = [lacking(layout, Some(&change.working), text), obstacles(layout, &change, wanted)].concat();
+    layout.findings.extend(found);
+    Ok(Some(change))
+}
+
+/// Reports the hosts that cannot do what the `new` config asks. Those that run with an `old` one that asks the same have shown that they can.
+fn lacking(layout: &Layout, old: Option<&str>, new: &str) -> Vec<Finding> {
+    let needs = |text: &str| {
+        let config = NetworkConfig::parse(text).ok();
+        let only_ipv6 =
+            |it: &NetworkConfig| it.ipv6.is_some() && !it.backend.underlays_of_ipv6().contains(&Family::V4);
+        config.map_or([false; 2], |config| [config.backend.is_encrypted(), only_ipv6(&config)])
+    };
+    let (had, needed) = (old.map_or([false; 2], needs), needs(new));
+    let of = |at: usize| {
+        let mut hosts = layout.machines();
+        hosts.retain(|(_, machine)| needed[at] && !(had[at] && machine.runs("overlayd")));
+        hosts
+    };
+    [checks::encryption(&of(0)), checks::ipv6(&of(1))].concat()
+}
+
+fn obstacles(layout: &Layout, change: &Change, wanted: &Wanted) -> Vec<Finding> {
+    let mut found = Vec::new();
+    for entry in layout.roster.hosts.iter().filter(|entry| layout.target(entry.id).is_none()) {
+        let text = "it is not reached, so it would keep the old network until its overlayd restarts. If it is off, add --ignore login";
+        found.push(Finding::problem("login", &entry.host.name, text));
+    }
+    for (host, machine) in layout.machines() {
+        if machine.facts.weft.backup_timer.is_none() && !machine.lacks_programs() {
+            let text =
+                "its programs could not take a change of the network back: run `cli cluster upgrade` first";
+            found.push(Finding::problem("version", &host.name, text));
+        }
+        let own = files::variable(machine.facts.weft.file(files::OVERLAYD_ENV), "FLANNELD_DATAPATH");
+        if wanted.datapath.is_some() && own.is_some_and(|own| !own.is_empty()) {
+            found.push(Finding::note(
+                "network",
+                &host.name,
+                format!("it keeps the FLANNELD_DATAPATH of its {}", files::OVERLAYD_ENV),
+            ));
+        }
+        if let Some(docker) = machine.facts.docker.as_ref().filter(|_| change.added_ipv6.is_some())
+            && let (Setup::DropIns(_), Setup::Impossible(why)) =
+                (Setup::of(docker, ""), Setup::of(docker, "FLANNEL_IPV6_SUBNET=new"))
+        {
+            found.push(Finding::problem("docker", &host.name, why));
+        }
+    }
+    found
+}
+
+/// Notes what `up` does not change unasked.
+pub(crate) fn notes(layout: &Layout) -> Vec<Finding> {
+    if layout.change.is_some() || layout.store.network.is_none() {
+        return Vec::new();
+    }
+    if layout.store.network_before.is_some() {
+        return vec![Finding::note(
+            "network",
+            "every host",
+            "a change of the network is not finished: run `cli cluster up`",
+        )];
+    }
+    let text = "its overlayd runs with another network config than the store has: `cli overlay config` shows that, and a restart applies it";
+    let differs = |machine| in_use(machine).is_some_and(|its| Some(its) != layout.store.network.as_deref());
+    let hosts = layout.machines().into_iter().filter(|(_, machine)| differs(*machine));
+    hosts.map(|(host, _)| Finding::note("network", &host.name, text)).collect()
+}
+
+/// What `cli ping-mesh -o json` has found.
+#[derive(Debug, Default, Deserialize)]
+pub(crate) struct Mesh {
+    paths: Vec<ProbedPath>,
+    pub(crate) problems: Vec<String>,
+}
+
+#[derive(Debug, Deserialize)]
+struct ProbedPath {
+    from: IpAddr,
+    to: IpAddr,
+    status: String,
+    fault: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    Works,
+    NotTested,
+    Broken,
+}
+
+impl Mesh {
+    pub(crate) fn faulty(&self) -> impl Iterator<Item = Path> {
+        self.paths.iter().filter(|path| path.status != "reached").map(|path| (path.from, path.to))
+    }
+
+    /// Counts the paths as working on which only IPv6 is lost.
+    pub(crate) fn pass_over_ipv6(&mut self) {
+        for path in self.paths.iter_mut().filter(|path| path.fault.as_deref() == Some("ipv6")) {
+            "reached".clone_into(&mut path.status);
+        }
+    }
+
+    /// Judges the paths that `count`.
+    pub(crate) fn verdict(&self, counts: impl Fn(Path) -> bool) -> Verdict {
+        let found =
+            || self.paths.iter().filter(|path| counts((path.from, path.to))).map(|path| path.status.as_str());
+        if found().any(|status| ["unreachable", "not probed"].contains(&status)) {
+            Verdict::Broken
+        } else if self.paths.is_empty() || found().any(|status| status != "reached") {
+            Verdict::NotTested
+        } else {
+            Verdict::Works
+        }
+    }
+}

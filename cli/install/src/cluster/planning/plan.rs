@@ -1,0 +1,436 @@
+//! Computes the work that remains on each host, and describes it for the operator. Pure.
+
+use std::fmt::Write as _;
+
+use cli_common::hosts::{self, Entry, Host, Leaver};
+use overlay_api::{config::network::NetworkConfig, wire::env::SubnetFile};
+use overlay_types::Subnet;
+
+use super::{
+    docker,
+    dockerd::{self, Setup},
+    finding::Finding,
+    inspected::InspectedHost,
+    layout::{Layout, Status},
+    names::{self, Scope},
+    ports,
+    recognize::{Machine, member_on},
+    target::{Target, Work},
+    tunnel,
+    upkeep::{self, Offer},
+};
+use crate::cluster::protocol::{
+    files,
+    wire::{Docker, Opening, Port},
+};
+
+/// The release of this program, and of those beside it.
+pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// Features that hosts get by default, although the cluster works without them.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct OptionalFeatures {
+    pub(crate) backups: bool,
+    /// What the operator has said about metrics.
+    pub(crate) metrics: Option<bool>,
+    /// Whether hosts without a member get a node's limited rights.
+    pub(crate) limits: bool,
+    /// Which hosts get names.
+    pub(crate) scope: Scope,
+    /// Whether existing hosts get them too. If not, only joining hosts do, because an admin may have declined them for the others.
+    pub(crate) to_all: bool,
+}
+
+/// Compares each host with what it should be.
+pub(crate) fn assign_work(layout: &mut Layout, features: OptionalFeatures) {
+    layout.targets.append(&mut layout.other_members);
+    let of = |target| match layout.status {
+        Status::Stopped => restart_work(layout, target),
+        Status::Missing | Status::Working => completion_work(layout, target, features),
+    };
+    let all: Vec<Work> = layout.targets.iter().map(of).collect();
+    for (target, work) in layout.targets.iter_mut().zip(all) {
+        target.work = work;
+    }
+}
+
+/// Adds what to open in the hosts' firewalls. Without `may_open`, returns the commands instead. `networks` are the containers'.
+pub(crate) fn assign_openings(
+    layout: &mut Layout,
+    networks: &[Subnet],
+    may_open: bool,
+    metrics: bool,
+) -> Vec<Finding> {
+    let added = layout.change.as_ref().and_then(|change| change.added_ipv6);
+    let mut found = Vec::new();
+    for Target { host, machine, work, .. } in
+        layout.targets.iter_mut().filter(|_| layout.status != Status::Stopped)
+    {
+        let Some(firewall) = machine.facts.firewall else { continue };
+        let opened = &machine.facts.opened;
+        let mut more = Vec::from_iter(added.map(Opening::Network));
+        // No probe shows that a running tunnel's port is shut, so follow the config where we have opened an earlier one.
+        if opened.iter().any(|opening| matches!(opening, Opening::Port(Port::Udp(_)))) {
+            more.extend(machine.tunnel_ports.ports.iter().copied().map(Opening::Port));
+        }
+        if metrics || work.upkeep.opens_metrics {
+            more.extend(
+                upkeep::metrics_ports(host, machine).into_iter().map(|port| Opening::Port(Port::Tcp(port))),
+            );
+        }
+        if machine.opens.is_some() {
+            work.open = ports::openings(&ports::of(host, machine), networks);
+        }
+        more.retain(|opening| !opened.contains(opening) && !work.open.contains(opening));
+        if may_open {
+            // The usual ports stay last, because a probe of them shows that all is done.
+            work.open.splice(..0, more);
+        } else if !more.is_empty() {
+            let text = format!(
+                "its firewall may be in the way. Add --open-ports, or run there: {}",
+                ports::opening(firewall, &more)
+            );
+            found.push(Finding::note("ports", &host.name, text));
+        }
+    }
+    found
+}
+
+/// The containers' networks, of which `ipv4` is known.
+pub(crate) fn networks(layout: &Layout, ipv4: Subnet, wanted_ipv6: Option<Subnet>) -> Vec<Subnet> {
+    let stored = layout.store.network.as_deref().and_then(|config| NetworkConfig::parse(config).ok()?.ipv6);
+    [ipv4].into_iter().chain(stored.map(|(network, _)| network).or(wanted_ipv6)).collect()
+}
+
+/// Restarts Docker where it has, or is about to have, another MTU or other families than the network. Containers work with an old MTU, so they
+/// are stopped for it only if the operator says that they `may_stop`. Returns notes for the hosts that are left out.
+pub(crate) fn assign_docker_restarts(layout: &mut Layout, may_stop: bool, wants_ipv6: bool) -> Vec<Finding> {
+    let is_changing = layout
+        .change
+        .as_ref()
+        .is_some_and(|change| change.concerns_containers && change.wanted != change.stored);
+    let is_resumed = layout.change.as_ref().is_some_and(|change| change.concerns_containers);
+    let mut found = Vec::new();
+    for Target { host, machine, work, .. } in
+        layout.targets.iter_mut().filter(|_| layout.status == Status::Working)
+    {
+        let subnet_env = machine.facts.weft.file(files::SUBNET_ENV);
+        let Some(docker) = machine.facts.docker.as_ref().filter(|it| it.is_running && !work.docker.restart)
+        else {
+            continue;
+        };
+        let lacks_ipv6 = !docker.has_ipv6 && (wants_ipv6 || SubnetFile::parse(subnet_env).has_ipv6());
+        let is_late = is_resumed && super::network::in_use(machine) != layout.store.network.as_deref();
+        let is_behind = is_changing || is_late || lacks_ipv6 || dockerd::has_other_mtu(docker, subnet_env);
+        if !is_behind || !matches!(Setup::of(docker, subnet_env), Setup::DropIns(_)) {
+            continue;
+        }
+        if may_stop || docker.containers.is_empty() || lacks_ipv6 && wants_ipv6 {
+            work.docker.add_restart(docker, subnet_env);
+        } else {
+            let lack = if lacks_ipv6 { "get IPv6" } else { "work with their old MTU, and get the new one" };
+            let text = format!(
+                "its containers {lack} when Docker restarts, which stops them: cli cluster up --restart-docker"
+            );
+            found.push(Finding::note("docker", &host.name, text));
+        }
+    }
+    found
+}
+
+fn missing_certificates(Target { id, host, machine, credentials, .. }: &Target) -> Vec<&'static str> {
+    let lacks =
+        |name: &&str| !credentials.fits(name, *id, host.is_store) || machine.file(files::CA).is_none();
+    files::certificates_of(host).iter().copied().filter(lacks).collect()
+}
+
+/// The work while the store has no majority: only existing members are started. New ones could form a second, empty store.
+fn restart_work(layout: &Layout, target: &Target) -> Work {
+    let Target { id, machine, .. } = target;
+    let founders_of = |inspected: &InspectedHost| {
+        let machine = layout.survey.machines.iter().find(|machine| machine.inspected.ssh == inspected.ssh);
+        machine.map(Machine::founders).unwrap_or_default()
+    };
+    // The founders get their settings before the first one starts.
+    let founders = founders_of(machine);
+    let agreeing = layout.targets.iter().filter(|other| founders_of(&other.machine) == founders).count();
+    let may_found = !layout.has_worked() && !founders.is_empty() && 2 * agreeing > founders.len();
+    if !machine.has_data() && !may_found {
+        return Work::default();
+    }
+    if layout.roster.entry(*id).is_none() {
+        // If this member has been removed, it stops again by itself.
+        return Work { start_store: !machine.runs("store"), ..Work::default() };
+    }
+    Work {
+        install: machine.lacks_programs(),
+        certificates: missing_certificates(target),
+        start_store: !machine.runs("store"),
+        ..Work::default()
+    }
+}
+
+/// Whether a host without a member has a certificate with more rights than it needs.
+pub(crate) fn is_unlimited(layout: &Layout, Target { host, machine, credentials, .. }: &Target) -> bool {
+    let setting =
+        |name| machine.file(files::OVERLAYD_ENV).and_then(|settings| files::variable(settings, name));
+    // The store limits nodes to the v3 keys of this one network.
+    let is_usual = !layout.store.is_network_v2
+        && setting("FLANNELD_ETCD_PREFIX").is_none_or(|prefix| prefix == hosts::NETWORK_PREFIX);
+    !host.is_store && !credentials.is_limited() && is_usual
+}
+
+fn completion_work(
+    layout: &Layout,
+    target: &Target,
+    OptionalFeatures { backups, metrics, limits, scope, to_all }: OptionalFeatures,
+) -> Work {
+    let Target { id, host, machine, credentials, .. } = target;
+    let all = layout.roster.list();
+    let can_revoke = !layout.store.has_old_member();
+    // A host whose setup is unfinished has an empty list, and counts as joining.
+    let is_offered = to_all || hosts::readable(machine.facts.weft.file(files::HOSTS)).is_empty();
+    let scope = if is_offered { scope } else { scope.as_chosen(machine) };
+    let limit =
+        limits && is_unlimited(layout, target) && (can_revoke && is_offered || !credentials.has("overlay"));
+    let keys = layout.roster.entry(*id).map(|entry| entry.keys.clone()).unwrap_or_default();
+    let has_old_keys = if limit {
+        !keys.is_empty()
+    } else {
+        credentials.is_limited() && !keys.is_subset(&credentials.keys())
+    };
+    let revoke_old_keys = has_old_keys && can_revoke && !host.is_store;
+
+    let is_leaving = |id| layout.roster.leaving.iter().any(|leaver| leaver.member == Some(id));
+    let member = member_on(machine, Some(host), &layout.store).filter(|member| !is_leaving(member.id));
+    let runs = machine.runs("store");
+    // A member without a name has never started, so data on its host may be an earlier member's.
+    let is_member = match member {
+        Some(member) => member.is_serving || machine.has_data() && (runs || !member.name.is_empty()),
+        None => false,
+    };
+    let crl = newest_crl(layout.targets.iter().map(|target| &target.machine));
+    let names = names::Work::new(machine, scope);
+    let is_joining =
+        !machine.runs("overlayd") && machine.file(files::SUBNET_ENV).is_none() || host.is_store && !is_member;
+    let offer = Offer {
+        backups: backups && (is_offered || !is_member),
+        // A restart must not take the last spare member.
+        compaction: to_all && is_member && layout.store.members.iter().all(|member| member.is_serving),
+        metrics: metrics
+            .or((is_joining && layout.targets.iter().any(|it| upkeep::has_metrics(&it.machine)))
+                .then_some(true)),
+    };
+    let upkeep = upkeep::Work::new(host, machine, offer);
+    Work {
+        open: Vec::new(),
+        put_aside: machine.is_former,
+        install: machine.lacks_programs(),
+        certificates: if limit { vec!["overlay"] } else { missing_certificates(target) },
+        limit,
+        revoke_old_keys,
+        new_member: host.is_store && !is_member,
+        retire_member: layout.status == Status::Working
+            && !host.is_store
+            && credentials.has("server")
+            && (member.is_none() || target.gives_up_member),
+        start_store: host.is_store && is_member && !runs,
+        settings: lacks_endpoints(target, &all)
+            || lacks_cni(machine)
+            || names.serve
+            || !upkeep.overlayd.is_empty()
+            || tunnel::is_to_change(host, &machine.facts),
+        list: machine.file(files::HOSTS) != Some(&hosts::print(&all)) || machine.file(files::CRL) != crl,
+        start_overlayd: !machine.runs("overlayd"),
+        docker: docker::Work::new(machine, names.settings),
+        names,
+        upkeep,
+    }
+}
+
+fn lacks_endpoints(Target { host, machine, .. }: &Target, all: &[Host]) -> bool {
+    let endpoints = files::endpoints(all);
+    let has =
+        |path, name| machine.file(path).and_then(|text| files::variable(text, name)) == Some(&endpoints);
+    !has(files::OVERLAYD_ENV, files::ENDPOINTS)
+        || host.is_store && !has(files::CLI_ENV, "export WEFT_ENDPOINTS")
+        // The settings may have been written by a command that was interrupted before the restart.
+        || machine.facts.weft.in_force.get(files::ENDPOINTS).is_some_and(|used| *used != endpoints)
+}
+
+/// Whether a host without Docker still lacks the CNI list for containerd or podman. The operator may have chosen another file, or none.
+fn lacks_cni(machine: &InspectedHost) -> bool {
+    let [name, path] = files::CNI_CONF;
+    let chosen = machine.file(files::OVERLAYD_ENV).and_then(|settings| files::variable(settings, name));
+    machine.facts.docker.is_none()
+        && machine.facts.has_other_runtime
+        && chosen.is_none_or(|chosen| chosen == path && machine.file(path).is_none())
+}
+
+/// The newest CRL that an earlier release wrote. A CRL only grows, so the longest is the newest.
+pub(crate) fn newest_crl<'a>(machines: impl Iterator<Item = &'a InspectedHost>) -> Option<&'a str> {
+    machines.filter_map(|machine| machine.file(files::CRL)).max_by_key(|list| list.len())
+}
+
+/// Whether there is nothing to do on the hosts that were reached.
+pub(crate) fn is_empty(layout: &Layout) -> bool {
+    let is_complete =
+        layout.is_recorded() && layout.roster.leaving.is_empty() && layout.store.network.is_some();
+    layout.change.is_none()
+        && layout.targets.iter().all(|target| target.work.is_done())
+        && (is_complete || layout.status == Status::Stopped)
+}
+
+/// Sorts hosts for an upgrade: first those whose member is down anyway, then the other members with the leader last, then the hosts without
+/// a member.
+pub(crate) fn upgrade_order(layout: &Layout, targets: &mut [&Target]) {
+    targets.sort_by_key(|Target { host, .. }| {
+        let member = layout.store.member_at(&files::peer_url(host.reached_at()));
+        (!host.is_store, member.map(|member| (member.is_serving, member.is_leader)))
+    });
+}
+
+/// Describes the work on one host, except the parts that get lines of their own.
+fn summary(
+    layout: &Layout,
+    Target { host, machine, credentials, work, .. }: &Target,
+    network: &str,
+) -> String {
+    let has_member =
+        member_on(machine, Some(host), &layout.store).is_some_and(|member| !member.name.is_empty());
+    let steps = [
+        (work.put_aside, "put aside what it has from its earlier time in the cluster".to_owned()),
+        (work.install, format!("install Weft {VERSION}")),
+        (work.new_member && machine.has_data(), "put aside the data of its earlier member".to_owned()),
+        (work.new_member && has_member, "a new member of the store, in place of its earlier one".to_owned()),
+        (work.new_member && !has_member, "a member of the store".to_owned()),
+        (work.retire_member, "no member of the store any more. Its data is put aside".to_owned()),
+        (work.start_store, "start the store".to_owned()),
+        (
+            work.limit && credentials.has("overlay"),
+            "a new key that may only do what overlayd needs (not with --ignore rights)".to_owned(),
+        ),
+        (work.revoke_old_keys, "revoke its old key".to_owned()),
+        (work.start_overlayd, format!("containers in {network}")),
+        (work.names.is_due() && !work.install, work.names.in_words().to_owned()),
+    ];
+    let mut parts: Vec<String> =
+        steps.into_iter().filter_map(|(is_due, text)| is_due.then_some(text)).collect();
+    if parts.is_empty() && !work.certificates.is_empty() {
+        parts.push("new certificates".to_owned());
+    }
+    if parts.is_empty() && (work.settings && work.upkeep.overlayd.is_empty() || work.docker.configure) {
+        parts.push("new settings".to_owned());
+    }
+    parts.join("; ")
+}
+
+/// Docker on a host that leaves, if it has to be restarted.
+fn running_docker(target: &Target) -> Option<&Docker> {
+    target.machine.facts.docker.as_ref().filter(|docker| docker.is_running)
+}
+
+pub(crate) fn stops_containers(layout: &Layout) -> bool {
+    layout.targets.iter().any(|target| target.work.docker.stops_containers())
+        || layout.departures.iter().any(has_containers)
+}
+
+/// Whether containers are stopped when this host leaves.
+pub(crate) fn has_containers(target: &Target) -> bool {
+    running_docker(target).is_some_and(|docker| !docker.containers.is_empty())
+        || !target.machine.facts.names.podman_containers.is_empty()
+}
+
+/// What happens to the runtimes of a host that leaves.
+pub(crate) fn release_in_words(name: &str, target: &Target) -> String {
+    let docker = running_docker(target).map(|docker| docker::release_in_words(name, docker));
+    let ports = target
+        .machine
+        .facts
+        .firewall
+        .map(|_| format!("  {name}: close the ports that --open-ports has opened\n"));
+    ports.unwrap_or_default() + &docker.unwrap_or_default() + &names::release_in_words(name, &target.machine)
+}
+
+/// The whole plan, with one line for the hosts that get the same.
+pub(crate) fn in_words(layout: &Layout, network: &str) -> String {
+    let mut text = String::new();
+    if layout.roster.hosts.is_empty() {
+        text += "  the cluster ends with its last host, and nobody can read its keys then\n";
+    } else if layout.status == Status::Missing {
+        // This warns an operator who meant to add a host, but has no `weft.hosts`.
+        text += "  make a new cluster\n";
+    } else if layout.status == Status::Working && layout.survey.roster.is_none() {
+        text += "  keep the list of hosts in the store from now on\n";
+    }
+    let mut groups: Vec<(String, Vec<&str>)> = Vec::new();
+    for Target { host: Host { name, .. }, renamed_from, .. } in &layout.targets {
+        if let Some(before) = renamed_from.as_ref().filter(|_| layout.status == Status::Working) {
+            let _ = writeln!(text, "  {before} is called {name} from now on");
+        }
+    }
+    let summaries = layout.targets.iter().map(|it| (it.host.name.as_str(), summary(layout, it, network)));
+    let upkeep =
+        layout.targets.iter().map(|it| (it.host.name.as_str(), it.work.upkeep.in_words(!it.work.new_member)));
+    for (name, summary) in summaries.chain(upkeep) {
+        match groups.iter_mut().find(|(other, _)| *other == summary) {
+            _ if summary.is_empty() => {}
+            Some((_, names)) => names.push(name),
+            None => groups.push((summary, vec![name])),
+        }
+    }
+    for (summary, names) in groups {
+        let _ = writeln!(text, "  {}: {summary}", names.join(", "));
+    }
+    if layout.status == Status::Stopped {
+        return text + "  when the store works, look again what else is to do\n";
+    }
+    for Target { host, machine, .. } in &layout.targets {
+        text += &tunnel::in_words(host, &machine.facts);
+    }
+    for Target { host, machine, work, .. } in layout.targets.iter().filter(|it| !it.work.open.is_empty()) {
+        if let Some(firewall) = machine.facts.firewall {
+            let _ = writeln!(text, "  {}: {}", host.name, ports::opening_in_words(firewall, &work.open));
+        }
+    }
+    text.extend(layout.change.as_ref().map(super::change::Change::in_words));
+    for Target { host, work, .. } in &layout.targets {
+        text += &work.docker.in_words(&host.name);
+    }
+    for Leaver { entry, .. } in &layout.roster.leaving {
+        text += &leaving(layout, entry);
+    }
+    if text.is_empty() { "  every host: the new list of hosts".to_owned() } else { text }
+}
+
+/// What happens to a host that leaves.
+fn leaving(layout: &Layout, entry: &Entry) -> String {
+    let name = &entry.host.name;
+    let reached = layout.departures.iter().find(|target| target.id == entry.id);
+    let is_address_reused =
+        layout.roster.hosts.iter().any(|other| other.host.reached_at() == entry.host.reached_at());
+    let revokes = if layout.roster.hosts.is_empty() {
+        ""
+    } else if !layout.roster.can_revoke(entry) {
+        ", but does not know all its certificates"
+    } else if layout.store.has_old_member() {
+        ". Its certificates are refused only after `cli cluster upgrade`"
+    } else {
+        ", and revokes its certificates"
+    };
+    let mut text = match reached {
+        Some(_) => format!(
+            "  {name}: the cluster forgets it{revokes}. Its services stop, and its files get other names\n"
+        ),
+        None if is_address_reused => {
+            format!("  {name}: the cluster forgets what was installed there before{revokes}\n")
+        }
+        None => format!(
+            "  {name}: the cluster forgets it{revokes}. It never comes back as a member, also if it is found again\n"
+        ),
+    };
+    if let Some(target) = reached {
+        text += &release_in_words(name, target);
+    }
+    text
+}

@@ -1,0 +1,247 @@
+//! The ports that hosts must reach on each other: explains failed probes, and makes the commands that open a firewall. Pure.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::Ipv4Addr,
+};
+
+use cli_common::hosts::Host;
+use overlay_api::wire::mesh;
+use overlay_types::Subnet;
+
+use super::{finding::Finding, inspected::InspectedHost, tunnel::OVERLAY};
+use crate::cluster::protocol::wire::{Firewall, Opening, Port, Reached};
+
+/// An MTU that nearly every network carries.
+const SAFE_MTU: u16 = 1280;
+
+/// The store's client and peer ports, and the overlay's port.
+pub const ALL: [Port; 3] = [Port::Tcp(2379), Port::Tcp(2380), OVERLAY];
+pub(crate) const STORE_METRICS: u16 = 2381;
+pub(crate) const OVERLAYD_METRICS: u16 = 2382;
+pub const METRICS: [Port; 2] = [Port::Tcp(STORE_METRICS), Port::Tcp(OVERLAYD_METRICS)];
+
+/// The ports at which others must reach a host.
+pub(crate) fn of(host: &Host, machine: &InspectedHost) -> Vec<Port> {
+    [if host.is_store { &ALL[..2] } else { &[] }, &machine.tunnel_ports.ports].concat()
+}
+
+/// The result of one host's probe of another host's port.
+#[derive(Debug)]
+pub(crate) struct ProbeResult {
+    pub(crate) from: String,
+    pub(crate) reached: Reached,
+}
+
+impl ProbeResult {
+    pub(crate) fn is_lost_at(&self, host: &Host) -> bool {
+        !self.reached.arrives && self.reached.target.address == host.reached_at()
+    }
+}
+
+/// Reports blocked ports between hosts, and a small path MTU.
+pub(crate) fn findings(hosts: &[(&Host, &InspectedHost)], sent: &[ProbeResult]) -> Vec<Finding> {
+    let mut shut: BTreeMap<(Ipv4Addr, Port), Vec<&str>> = BTreeMap::new();
+    for ProbeResult { from, reached } in sent.iter().filter(|sent| !sent.reached.arrives) {
+        shut.entry((reached.target.address, reached.target.port)).or_default().push(from);
+    }
+    // Ports of one host that are blocked for the same senders share a finding.
+    let mut together: BTreeMap<(Ipv4Addr, Vec<&str>), Vec<Port>> = BTreeMap::new();
+    for ((address, port), from) in shut {
+        together.entry((address, from)).or_default().push(port);
+    }
+    let found = together.into_iter().filter_map(|((address, from), ports)| {
+        let (host, inspected) = hosts.iter().find(|(host, _)| host.reached_at() == address)?;
+        let name = &host.name;
+        if from == [name.as_str()] {
+            let text = format!(
+                "it does not reach itself at its public address, as its member of the store needs. Turn on hairpin NAT in the router, or on {name}, \
+                 and at each boot: iptables -t nat -A OUTPUT -d {address} -j DNAT --to {}",
+                host.address
+            );
+            return Some(Finding::problem("ports", name, text));
+        }
+        let them = if ports.len() == 1 { "it" } else { "them" };
+        let open = match inspected.facts.firewall.filter(|_| inspected.opens.is_none()) {
+            Some(firewall) => {
+                let command = opening(firewall, &openings(&ports, &[]));
+                format!("`cli cluster up --open-ports` opens {them}, or on {name}: {command}")
+            }
+            None => {
+                format!("Open {them} in the packet filter of {name}, and in whatever is between the hosts")
+            }
+        };
+        let text = format!("{} of {address} cannot be reached from {}. {open}", list(&ports), from.join(", "));
+        Some(Finding::problem("ports", name, text))
+    });
+    let short = path_mtu(sent).map(|mtu| {
+        let text = format!(
+            "packets between them get lost that are longer than {mtu} bytes, so containers send shorter ones"
+        );
+        Finding::note("length", "all hosts", text)
+    });
+    found.chain(hanging(hosts, sent)).chain(short).collect()
+}
+
+/// Reports hosts behind an MTU black hole. Lowering the overlay's MTU does not help the store's own TCP connections.
+fn hanging(hosts: &[(&Host, &InspectedHost)], sent: &[ProbeResult]) -> Vec<Finding> {
+    let mut pairs: Vec<[&str; 2]> = Vec::new();
+    for ProbeResult { from, reached } in sent.iter().filter(|sent| sent.reached.hangs) {
+        let to = hosts.iter().find(|(host, _)| host.reached_at() == reached.target.address);
+        pairs.extend(to.map(|(to, _)| [from.as_str(), to.name.as_str()]));
+    }
+    let mtu = path_mtu(sent).unwrap_or(SAFE_MTU);
+    let mut found = Vec::new();
+    // TCP uses the smaller MTU of its two ends, so it is enough to fix the hosts that occur in the most pairs.
+    while let Some((Host { name, address, .. }, inspected)) = hosts
+        .iter()
+        .max_by_key(|(host, _)| pairs.iter().filter(|pair| pair.contains(&host.name.as_str())).count())
+        .filter(|_| !pairs.is_empty())
+    {
+        let its = pairs.extract_if(.., |pair| pair.contains(&name.as_str()));
+        let others: BTreeSet<&str> = its.flatten().filter(|other| other != name).collect();
+        let device = inspected.facts.addresses.iter().find(|known| known.ip == *address);
+        let text = format!(
+            "long packets between it and {} get lost without a word, so connections to the store would hang. On {name}, and in its \
+             network settings: ip link set {} mtu {mtu}",
+            Vec::from_iter(others).join(", "),
+            device.map_or("INTERFACE", |known| &known.interface),
+        );
+        found.push(Finding::problem("length", name, text));
+    }
+    found
+}
+
+/// The smallest path MTU between two hosts, if it is below the MTU of their interfaces. A new network gets this MTU.
+pub(crate) fn path_mtu(sent: &[ProbeResult]) -> Option<u16> {
+    sent.iter().filter_map(|sent| sent.reached.longest).min()
+}
+
+/// What to open for these ports and the containers' `networks`. The ports come last, so open ports mean that everything is done.
+pub(crate) fn openings(ports: &[Port], networks: &[Subnet]) -> Vec<Opening> {
+    networks.iter().copied().map(Opening::Network).chain(ports.iter().copied().map(Opening::Port)).collect()
+}
+
+/// The commands that make an opening permanently, or take it back. No word has a space.
+pub fn commands(firewall: Firewall, opening: Opening, is_open: bool) -> Vec<String> {
+    let (ufw, change) = if is_open { ("ufw allow", "add") } else { ("ufw delete allow", "remove") };
+    // No reload, which would drop other people's runtime changes.
+    let twice = |change| vec![format!("firewall-cmd --permanent {change}"), format!("firewall-cmd {change}")];
+    match (firewall, opening) {
+        (Firewall::Ufw, Opening::Port(port)) => vec![format!("{ufw} {port}")],
+        // Where `cli ping-mesh` cannot send as a container, it probes overlayd itself, through the tunnel.
+        (Firewall::Ufw, Opening::Network(it)) => {
+            vec![format!("{ufw} from {it} to any port {} proto udp", mesh::PORT)]
+        }
+        (Firewall::Firewalld, Opening::Port(port)) => twice(format!("--{change}-port={port}")),
+        // It would reject containers' packets.
+        (Firewall::Firewalld, Opening::Network(it)) => {
+            twice(format!("--zone=trusted --{change}-source={it}"))
+        }
+    }
+}
+
+/// The same as one line for the operator.
+pub(crate) fn opening(firewall: Firewall, openings: &[Opening]) -> String {
+    let commands = openings.iter().flat_map(|it| commands(firewall, *it, true));
+    commands.collect::<Vec<_>>().join(" && ")
+}
+
+/// Describes [`openings`] for the plan.
+pub(crate) fn opening_in_words(firewall: Firewall, openings: &[Opening]) -> String {
+    let port = |opening: &Opening| if let Opening::Port(port) = opening { Some(*port) } else { None };
+    let ports: Vec<Port> = openings.iter().filter_map(port).collect();
+    let (name, network) = match firewall {
+        Firewall::Ufw => ("ufw", ports.is_empty().then_some("let the probes of `cli ping-mesh` through ufw")),
+        Firewall::Firewalld => (
+            "firewalld",
+            (ports.len() < openings.len()).then_some("put the containers' addresses into the zone trusted"),
+        ),
+    };
+    let ports = (!ports.is_empty()).then(|| format!("open {} in {name}, for everybody", list(&ports)));
+    ports.as_deref().into_iter().chain(network).collect::<Vec<_>>().join(", and ")
+}
+
+fn list(ports: &[Port]) -> String {
+    ports.iter().map(Port::to_string).collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::protocol::wire::Target;
+
+    #[test]
+    fn shut_ports_are_named_once_with_all_who_need_them() {
+        let (name, address) = ("web1".to_owned(), Ipv4Addr::new(10, 0, 0, 1));
+        let host = Host { ssh: name.clone(), name, address, public: None, is_store: true };
+        let mut inspected = InspectedHost::default();
+        inspected.facts.firewall = Some(Firewall::Ufw);
+        let sent = [
+            ("web2", Port::Udp(8472), false, None),
+            ("web3", Port::Udp(8472), false, None),
+            ("web2", Port::Tcp(2379), true, None),
+            ("web2", Port::Tcp(2380), false, None),
+            ("web3", Port::Tcp(2380), false, None),
+            ("web4", Port::Udp(8472), true, Some(1400)),
+        ]
+        .map(|(from, port, arrives, longest)| ProbeResult {
+            from: from.to_owned(),
+            reached: Reached { target: Target { address, port }, arrives, longest, hangs: false },
+        });
+        let found = findings(&[(&host, &inspected)], &sent);
+        assert_eq!(found.iter().map(|finding| finding.check).collect::<Vec<_>>(), ["ports", "length"]);
+        assert_eq!(found[0].host, "web1");
+        assert_eq!(
+            found[0].text,
+            "2380/tcp, 8472/udp of 10.0.0.1 cannot be reached from web2, web3. `cli cluster up --open-ports` opens them, or on web1: \
+             ufw allow 2380/tcp && ufw allow 8472/udp"
+        );
+        assert_eq!((path_mtu(&sent), path_mtu(&sent[..3])), (Some(1400), None));
+        // That was done already.
+        inspected.opens = inspected.facts.firewall;
+        assert!(findings(&[(&host, &inspected)], &sent)[0].text.ends_with("whatever is between the hosts"));
+    }
+
+    #[test]
+    fn of_hosts_that_lose_long_packets_the_one_is_named_that_mends_most() {
+        let hosts = [1, 2, 3].map(|last| {
+            let name = format!("web{last}");
+            Host {
+                ssh: name.clone(),
+                name,
+                address: Ipv4Addr::new(10, 0, 0, last),
+                public: None,
+                is_store: true,
+            }
+        });
+        let sent = [(0, 1), (1, 0), (2, 1), (1, 2)].map(|(from, to): (usize, usize)| {
+            let target = Target { address: hosts[to].address, port: Port::Tcp(2380) };
+            ProbeResult {
+                from: hosts[from].name.clone(),
+                reached: Reached { target, arrives: true, longest: None, hangs: true },
+            }
+        });
+        let inspected = InspectedHost::default();
+        let found = findings(&hosts.each_ref().map(|host| (host, &inspected)), &sent);
+        assert_eq!(
+            found.iter().map(|finding| (finding.host.as_str(), finding.is_problem)).collect::<Vec<_>>(),
+            [("web2", true)]
+        );
+        assert!(
+            found[0].text.starts_with("long packets between it and web1, web3 get lost"),
+            "{}",
+            found[0].text
+        );
+    }
+
+    #[test]
+    fn firewalld_is_changed_for_now_and_for_good_without_a_reload() {
+        let network = Subnet::new([172, 17, 0, 0].into(), 16);
+        assert_eq!(
+            opening(Firewall::Firewalld, &openings(&[Port::Udp(8472)], network.as_slice())),
+            "firewall-cmd --permanent --zone=trusted --add-source=172.17.0.0/16 && firewall-cmd --zone=trusted --add-source=172.17.0.0/16 && \
+             firewall-cmd --permanent --add-port=8472/udp && firewall-cmd --add-port=8472/udp"
+        );
+    }
+}

@@ -1,0 +1,304 @@
+//! Determines the cluster's hosts, and matches machines to them. Certificates identify a machine; its name never does. Pure.
+
+use std::{collections::BTreeMap, net::Ipv4Addr};
+
+use cli_common::hosts::{self, Entry, Host, Roster};
+use pki::identity::{HostId, KeyHash};
+
+use super::{
+    credentials::{Credentials, TrustedCas},
+    inspected::InspectedHost,
+};
+use crate::cluster::protocol::{
+    files,
+    store_wire::{Member, StoreState},
+};
+
+/// Everything that a command has learned before it changes anything.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Survey {
+    /// The hosts in `weft.hosts`.
+    pub(crate) listed: Vec<Host>,
+    /// The SSH destinations on the command line.
+    pub(crate) named: Vec<String>,
+    pub(crate) machines: Vec<Machine>,
+    /// For each destination whose login failed, the reason.
+    pub(crate) failures: BTreeMap<String, String>,
+    pub(crate) trusted: TrustedCas,
+    pub(crate) store: Option<StoreState>,
+    /// Why no member has answered, if one was asked.
+    pub(crate) store_failure: Option<String>,
+    pub(crate) roster: Option<Roster>,
+}
+
+/// A machine that was reached.
+#[derive(Debug, Clone)]
+pub(crate) struct Machine {
+    pub(crate) inspected: InspectedHost,
+    pub(crate) credentials: Credentials,
+    pub(crate) is_named: bool,
+    /// Whether it has the cluster's CA, or a certificate of it.
+    pub(crate) is_of_cluster: bool,
+}
+
+/// How a machine relates to this cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Relation {
+    /// It has the certificates of a host in the roster.
+    Known,
+    /// It has no certificates of `cli cluster`.
+    Blank,
+    /// It has certificates of this cluster that are neither in the roster nor revoked.
+    Unlisted,
+    /// It has been removed, or is being removed.
+    Removed,
+    /// It has the certificates of a host that runs on another machine.
+    Copy,
+    /// It is in another cluster.
+    Foreign,
+}
+
+/// A machine, and the roster's host that it matches, if any.
+#[derive(Debug, Clone)]
+pub(crate) struct Match {
+    pub(crate) machine: Machine,
+    pub(crate) relation: Relation,
+    pub(crate) host: Option<HostId>,
+}
+
+/// Whether this SSH destination leads to this host, perhaps as another user.
+pub(crate) fn leads_to(destination: &str, host: &Host) -> bool {
+    fn without_user(destination: &str) -> &str {
+        destination.rsplit('@').next().unwrap_or_default()
+    }
+    let name = without_user(destination);
+    host.is_called(destination) || name == without_user(&host.ssh) || name == host.reached_at().to_string()
+}
+
+/// Whether a machine has this host's address. Behind NAT several hosts may share it, so the destination must match too.
+pub(crate) fn is_at(machine: &InspectedHost, host: &Host) -> bool {
+    machine.facts.addresses.iter().any(|address| address.ip == host.address)
+        && (host.public.is_none() || leads_to(&machine.ssh, host))
+}
+
+/// The member that a machine runs, or would run if it were started.
+pub(crate) fn member_on<'a>(
+    machine: &InspectedHost,
+    host: Option<&Host>,
+    store: &'a StoreState,
+) -> Option<&'a Member> {
+    let own = machine.facts.addresses.iter().map(|address| address.ip);
+    let mut addresses = host
+        .map(Host::reached_at)
+        .into_iter()
+        .chain(own.filter(|_| host.is_none_or(|host| host.public.is_none())));
+    // An operator may have given it a URL with a host name.
+    let name = machine.file(files::STORE_ENV).and_then(|settings| files::variable(settings, "ETCD_NAME"));
+    let is_by_name = |member: &&Member| {
+        name == Some(&member.name) && member.peer_urls.iter().all(|url| files::address_of_peer(url).is_none())
+    };
+    let by_address = addresses.find_map(|address| store.member_at(&files::peer_url(address)));
+    by_address.or_else(|| store.members.iter().find(is_by_name))
+}
+
+impl Machine {
+    /// This machine's copy of the list of hosts.
+    fn list(&self) -> Vec<Host> {
+        hosts::readable(self.inspected.file(files::HOSTS).unwrap_or_default())
+    }
+
+    /// The founders in this machine's `ETCD_INITIAL_CLUSTER`. Empty if its member joined later.
+    pub(crate) fn founders(&self) -> Vec<Host> {
+        let settings = self.inspected.file(files::STORE_ENV).filter(|_| self.credentials.has("server"));
+        let settings =
+            settings.filter(|text| files::variable(text, "ETCD_INITIAL_CLUSTER_STATE") == Some("new"));
+        let members =
+            settings.and_then(|text| files::variable(text, "ETCD_INITIAL_CLUSTER")).unwrap_or_default();
+        let host = |member: &str| {
+            let (name, url) = member.split_once('=').filter(|(name, _)| hosts::is_name(name))?;
+            let address = files::address_of_peer(url)?;
+            Some(Host {
+                name: name.to_owned(),
+                address,
+                public: None,
+                is_store: true,
+                ssh: address.to_string(),
+            })
+        };
+        members.split(',').filter_map(host).collect()
+    }
+
+    /// The peer address of this machine's member, if the machine has a member's data.
+    pub(crate) fn member_address(&self) -> Option<Ipv4Addr> {
+        let settings = self.inspected.file(files::STORE_ENV).filter(|_| self.inspected.has_data())?;
+        files::address_of_peer(files::variable(settings, "ETCD_INITIAL_ADVERTISE_PEER_URLS")?)
+    }
+
+    /// The store's client URLs, according to this machine's files.
+    pub(crate) fn endpoints(&self) -> Vec<String> {
+        let own = self
+            .inspected
+            .file(files::STORE_ENV)
+            .and_then(|text| files::variable(text, "ETCD_LISTEN_CLIENT_URLS"));
+        let mut urls: Vec<String> =
+            own.into_iter().flat_map(|urls| urls.split(',')).map(str::to_owned).collect();
+        urls.retain(|url| url.starts_with("https://"));
+        let list = Some(self.list()).filter(|list| !list.is_empty()).unwrap_or_else(|| self.founders());
+        urls.extend(files::client_urls(&list));
+        urls.sort();
+        urls.dedup();
+        urls
+    }
+}
+
+impl Survey {
+    pub(crate) fn has_majority(&self) -> bool {
+        self.store.as_ref().is_some_and(|store| store.has_majority)
+    }
+
+    /// Whether the command line names this machine, and `weft.hosts` does not.
+    pub(crate) fn is_new(&self, machine: &Machine) -> bool {
+        machine.is_named && !self.listed.iter().any(|host| host.ssh == machine.inspected.ssh)
+    }
+
+    /// The copies of the list on the cluster's hosts. A host gets its copy only once the store works.
+    pub(crate) fn lists(&self) -> Vec<Vec<Host>> {
+        let ours = self.machines.iter().filter(|machine| machine.is_of_cluster);
+        ours.map(Machine::list).filter(|list| !list.is_empty()).collect()
+    }
+
+    /// The public keys of the cluster that was found: those of its CAs and of its hosts.
+    pub(crate) fn keys(&self) -> Vec<KeyHash> {
+        let mut keys = hosts::keys_in(&self.trusted.pem);
+        let ours = self.machines.iter().filter(|machine| machine.is_of_cluster);
+        keys.extend(ours.flat_map(|machine| machine.credentials.keys()));
+        keys.extend(self.roster.iter().flat_map(|roster| &roster.hosts).flat_map(|entry| &entry.keys));
+        keys
+    }
+
+    /// The store's roster, or else one that is derived from the hosts' files.
+    pub(crate) fn present_roster(&self) -> Roster {
+        self.roster.clone().unwrap_or_else(|| self.roster_from_files())
+    }
+
+    /// Derives the roster from files. Needed if an earlier release made the cluster, or if the store has never worked or does not answer.
+    fn roster_from_files(&self) -> Roster {
+        let lists = self.lists();
+        let is_member = |host: &Host| {
+            self.store
+                .as_ref()
+                .is_some_and(|store| store.member_at(&files::peer_url(host.reached_at())).is_some())
+        };
+        let mut candidates: Vec<Host> = if lists.is_empty() {
+            // Until a founder has started, the operator may choose others.
+            let founders =
+                self.machines.iter().filter(|one| one.inspected.has_data() || self.listed.is_empty());
+            self.listed.iter().cloned().chain(founders.flat_map(Machine::founders)).collect()
+        } else {
+            // A host that was down for a while may still list hosts that are gone, so the majority decides.
+            let is_in_most = |host: &Host| {
+                let has =
+                    |list: &&Vec<Host>| list.iter().any(|other| other.reached_at() == host.reached_at());
+                2 * lists.iter().filter(has).count() > lists.len()
+            };
+            lists.iter().flatten().filter(|host| is_in_most(host) || is_member(host)).cloned().collect()
+        };
+        candidates.extend(self.listed.iter().filter(|host| is_member(host)).cloned());
+        let mut list: Vec<Host> = Vec::new();
+        for host in candidates {
+            if host.same_among(&list).is_none() {
+                list.push(host);
+            }
+        }
+        let ours = || self.machines.iter().filter(|machine| machine.is_of_cluster);
+        // Only earlier releases write a list of revoked certificates.
+        let is_from_earlier_release =
+            ours().any(|one| one.credentials.lacks_id() || one.inspected.file(files::CRL).is_some());
+        let has_only_founders = |entries: &[Entry]| {
+            ours().filter_map(|one| one.credentials.id()).all(|id| entries.iter().any(|entry| entry.id == id))
+        };
+        let mut entries: Vec<Entry> = list.into_iter().map(Entry::founding).collect();
+        let has_unknown_keys = is_from_earlier_release || !lists.is_empty() && !has_only_founders(&entries);
+        for entry in &mut entries {
+            entry.has_unknown_keys = has_unknown_keys;
+            let id =
+                ours().find(|one| is_at(&one.inspected, &entry.host)).and_then(|one| one.credentials.id());
+            entry.id = id.unwrap_or(entry.id);
+        }
+        // A cloned machine has the id of its original, and needs one of its own.
+        for at in 0..entries.len() {
+            if entries[..at].iter().any(|other| other.id == entries[at].id) {
+                entries[at].id = Entry::founding(entries[at].host.clone()).id;
+            }
+        }
+        Roster { hosts: entries, ..Roster::default() }
+    }
+
+    /// Matches each machine to a host of this roster: by its certificates, or else by its address.
+    pub(crate) fn recognize(&self, roster: &Roster) -> Vec<Match> {
+        let mut all: Vec<Match> =
+            self.machines.iter().map(|machine| self.classify(machine, roster)).collect();
+        let is_free = |all: &[Match], entry: &Entry| all.iter().all(|other| other.host != Some(entry.id));
+        // Machines that have a host's certificates, but another address.
+        for at in 0..all.len() {
+            if all[at].relation == Relation::Known && all[at].host.is_none() {
+                let credentials = &all[at].machine.credentials;
+                let host =
+                    roster.hosts.iter().find(|entry| credentials.are_of(entry) && is_free(&all, entry));
+                all[at].host = host.map(|entry| entry.id);
+                all[at].relation = if host.is_some() { Relation::Known } else { Relation::Copy };
+            }
+        }
+        // Machines that have a host's address, but not its certificates.
+        for at in 0..all.len() {
+            let Match { machine: Machine { inspected, .. }, relation, host: None } = &all[at] else {
+                continue;
+            };
+            let is_its_place = |host: &Host| {
+                is_at(inspected, host) || *relation == Relation::Blank && leads_to(&inspected.ssh, host)
+            };
+            let host = roster.hosts.iter().find(|entry| is_its_place(&entry.host) && is_free(&all, entry));
+            if host.is_some() && *relation == Relation::Unlisted {
+                all[at].relation = Relation::Known;
+            }
+            all[at].host = host.map(|entry| entry.id);
+        }
+        // Two machines match one host: they are behind one NAT, or are one machine under two destinations.
+        for at in 0..all.len() {
+            if all[at].host.is_some() && all[..at].iter().any(|other| other.host == all[at].host) {
+                (all[at].host, all[at].relation) = (None, Relation::Copy);
+            }
+        }
+        all
+    }
+
+    /// Classifies a machine by its own certificates and addresses, without regard to the other machines.
+    fn classify(&self, machine: &Machine, roster: &Roster) -> Match {
+        let Machine { inspected, credentials, .. } = machine;
+        let store = self.store.as_ref();
+        let its_own = |entry: &&Entry| credentials.are_of(entry);
+        let at_home = roster.hosts.iter().filter(its_own).find(|entry| is_at(inspected, &entry.host));
+        let relation = if credentials.is_empty()
+            || inspected.file(files::HOSTS).is_none() && !credentials.is_trusted()
+        {
+            Relation::Blank
+        } else if store.is_some_and(|store| credentials.revocations().any(|one| store.has_revoked(&one))) {
+            Relation::Removed
+        } else if at_home.is_some() {
+            Relation::Known
+        } else if roster.leaving.iter().any(|leaver| credentials.are_of(&leaver.entry)) {
+            Relation::Removed
+        } else if roster.hosts.iter().any(|entry| its_own(&entry)) {
+            Relation::Known
+        } else if credentials.is_trusted() {
+            Relation::Unlisted
+        } else {
+            Relation::Foreign
+        };
+        Match {
+            machine: machine.clone(),
+            relation,
+            host: at_home.filter(|_| relation == Relation::Known).map(|entry| entry.id),
+        }
+    }
+}

@@ -1,0 +1,179 @@
+//! overlayd's settings for the address that was chosen for a host, and whether its tunnel uses that. Without them overlayd takes the interface
+//! of the default route, which may be a public one. Also the tunnel's ports. Pure.
+
+use std::net::Ipv4Addr;
+
+use cli_common::hosts::Host;
+use overlay_api::wire::env::SubnetFile;
+
+use crate::cluster::protocol::{
+    files,
+    wire::{Facts, Port, Tunnel},
+};
+
+pub(crate) const OVERLAY: Port = Port::Udp(USUAL_TUNNEL);
+/// The port of a new network's tunnel.
+pub(crate) const USUAL_TUNNEL: u16 = 8472;
+
+/// The ports that the network config gives the tunnel.
+#[derive(Debug, Clone)]
+pub struct TunnelPorts {
+    pub(crate) ports: Vec<Port>,
+    /// Whether the host's overlayd runs, and is about to use one that it does not use yet.
+    pub(crate) is_new: bool,
+}
+
+impl Default for TunnelPorts {
+    fn default() -> Self {
+        Self { ports: vec![OVERLAY], is_new: false }
+    }
+}
+
+const IFACE: &str = "FLANNELD_IFACE";
+const PUBLIC_IP: &str = "FLANNELD_PUBLIC_IP";
+
+/// Whether the operator controls overlayd's address: the settings choose another one, or the network has IPv6 and the host's interface does
+/// not.
+pub(crate) fn is_left_alone(host: &Host, facts: &Facts) -> bool {
+    let value =
+        |name| files::variable(facts.weft.file(files::OVERLAYD_ENV), name).filter(|value| !value.is_empty());
+    let is_other = |name, own: Ipv4Addr| value(name).is_some_and(|value| value.parse() != Ok(own));
+    is_other(IFACE, host.address)
+        || is_other(PUBLIC_IP, host.reached_at())
+        || value("FLANNELD_IFACE_REGEX").or(value("FLANNELD_IFACE_CAN_REACH")).is_some()
+        || SubnetFile::parse(facts.weft.file(files::SUBNET_ENV)).has_ipv6() && lacks_ipv6(host, facts)
+}
+
+fn interface<'a>(host: &Host, facts: &'a Facts) -> Option<&'a String> {
+    facts.addresses.iter().find(|address| address.ip == host.address).map(|address| &address.interface)
+}
+
+/// Whether the interface with the host's address has none for IPv6.
+pub(crate) fn lacks_ipv6(host: &Host, facts: &Facts) -> bool {
+    interface(host, facts).is_some_and(|name| !facts.ipv6_interfaces.contains(name))
+}
+
+/// The variables for overlayd.
+pub(crate) fn settings(host: &Host, facts: &Facts) -> Vec<(&'static str, String)> {
+    if is_left_alone(host, facts) {
+        return Vec::new();
+    }
+    let public = host.public.map(|public| (PUBLIC_IP, public.to_string()));
+    [(IFACE, host.address.to_string())].into_iter().chain(public).collect()
+}
+
+/// overlayd's settings with the host's new address, where they have its old one.
+pub(crate) fn with_address(settings: &str, old: Ipv4Addr, new: Ipv4Addr) -> String {
+    let names = [IFACE, PUBLIC_IP, files::HEALTH_IP]
+        .into_iter()
+        .filter(|name| files::variable(settings, name) == Some(&old.to_string()));
+    files::with_variables(settings, "", &names.map(|name| (name, new.to_string())).collect::<Vec<_>>())
+}
+
+/// The address that the tunnel uses in place of the host's.
+pub(crate) fn other_address(host: &Host, tunnel: Tunnel) -> Option<Ipv4Addr> {
+    let source = tunnel.source.filter(|source| *source != host.address);
+    source.or(tunnel.advertised.filter(|advertised| *advertised != host.reached_at()))
+}
+
+fn runs(facts: &Facts) -> bool {
+    facts.weft.running.iter().any(|service| service == "overlayd")
+}
+
+/// Whether overlayd needs the [`settings`] and a restart. If it already uses the right address without them, it keeps running.
+pub(crate) fn is_to_change(host: &Host, facts: &Facts) -> bool {
+    if runs(facts) {
+        return other_address(host, facts.tunnel).is_some() && !is_left_alone(host, facts);
+    }
+    let present = facts.weft.file(files::OVERLAYD_ENV);
+    settings(host, facts).iter().any(|(name, value)| files::variable(present, name) != Some(value))
+}
+
+/// The host's line in the plan, if its address is set or changed.
+pub(crate) fn in_words(host: &Host, facts: &Facts) -> String {
+    if !is_to_change(host, facts) {
+        return String::new();
+    }
+    let on = interface(host, facts).map_or(String::new(), |name| format!(" on {name}"));
+    let nat = host.public.map_or(String::new(), |public| format!(", behind NAT as {public}"));
+    let (name, address) = (&host.name, format!("{}{on}{nat}", host.address));
+    match other_address(host, facts.tunnel).filter(|_| runs(facts)) {
+        Some(other) => format!(
+            "  {name}: move the tunnel from {other} to {address}, which interrupts containers' packets\n"
+        ),
+        None => format!("  {name}: address {address}\n"),
+    }
+}
+
+/// Warns if containers' packets use an address that the operator may not expect.
+pub(crate) fn warning(host: &Host, facts: &Facts) -> Option<String> {
+    let address = host.reached_at();
+    if runs(facts) {
+        let other = other_address(host, facts.tunnel)?;
+        let cure = if is_left_alone(host, facts) {
+            "That is left to /etc/weft/overlayd.env"
+        } else {
+            "`cli cluster up` changes that"
+        };
+        return Some(format!(
+            "containers' packets use its address {other}, not {address} of the list of hosts. {cure}"
+        ));
+    }
+    // 100.64.0.0/10 is that of providers' own networks, and of VPNs.
+    let is_shared = address.octets()[0] == 100 && address.octets()[1] >> 6 == 1;
+    let is_public = !(address.is_private() || address.is_link_local() || is_shared);
+    (is_public && facts.weft.file(files::OVERLAYD_ENV).is_empty()).then(|| {
+        format!(
+            "the others reach it at the public address {address}. Unless the cluster is made with --encrypt, containers' packets can be read on \
+             the way. For a private network, write the host's address there into weft.hosts"
+        )
+    })
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    fn host(line: &str) -> Host {
+        cli_common::hosts::parse(line).unwrap().remove(0)
+    }
+
+    /// overlayd runs with these settings, and uses this address.
+    fn running(settings: &str, address: &str) -> Facts {
+        let mut facts = Facts::default();
+        facts.weft.running.push("overlayd".to_owned());
+        facts.weft.files.insert(files::OVERLAYD_ENV.to_owned(), settings.to_owned());
+        facts.tunnel = Tunnel { source: address.parse().ok(), advertised: address.parse().ok() };
+        facts
+    }
+
+    #[test]
+    fn a_new_host_is_given_its_addresses() {
+        let (plain, nat, new) =
+            (host("a 10.0.0.7"), host("a 10.0.0.7 public=198.51.100.7"), Facts::default());
+        assert_eq!(settings(&plain, &new), [(IFACE, "10.0.0.7".to_owned())]);
+        assert_eq!(settings(&nat, &new)[1], (PUBLIC_IP, "198.51.100.7".to_owned()));
+        assert_eq!(in_words(&nat, &new), "  a: address 10.0.0.7, behind NAT as 198.51.100.7\n");
+        assert_eq!(warning(&plain, &new), None);
+        assert!(warning(&nat, &new).unwrap().contains("--encrypt"));
+    }
+
+    #[test]
+    fn a_tunnel_is_moved_only_if_nobody_has_chosen_its_address() {
+        let host = host("a 10.0.0.7");
+        let right = running("", "10.0.0.7");
+        assert!(!is_to_change(&host, &right) && warning(&host, &right).is_none());
+        // With the second, an earlier command was cut off before the restart.
+        for settings in ["", "FLANNELD_IFACE=10.0.0.7"] {
+            let wrong = running(settings, "203.0.113.114");
+            assert!(in_words(&host, &wrong).contains("move the tunnel from 203.0.113.114 to 10.0.0.7"));
+            assert!(warning(&host, &wrong).unwrap().ends_with("`cli cluster up` changes that"));
+        }
+        for chosen in ["FLANNELD_IFACE=eth2", "FLANNELD_IFACE_REGEX=^192", "FLANNELD_PUBLIC_IP=192.168.0.7"] {
+            let own = running(chosen, "192.168.0.7");
+            assert!(!is_to_change(&host, &own) && settings(&host, &own).is_empty(), "{chosen}");
+            assert!(warning(&host, &own).unwrap().contains("192.168.0.7, not 10.0.0.7"));
+        }
+    }
+}

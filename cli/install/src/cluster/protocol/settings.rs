@@ -1,0 +1,154 @@
+//! `/etc/weft/network.env`, and what follows from it and from the host's subnet. Pure.
+
+use std::{fmt::Write as _, net::IpAddr};
+
+use anyhow::{Context as _, Result, bail};
+use overlay_api::{
+    runtimes::slices::{Runtimes, Slice, Slices},
+    wire::env::{Previous, SubnetFile, variables},
+};
+use overlay_types::{Family, Subnet};
+
+/// Without this file, docker0 has the whole subnet and there is no named network.
+pub const FILE: &str = "/etc/weft/network.env";
+/// The unit that turns the keeping of the network on.
+pub const UNIT: &str = "weft-network";
+const NETWORK: &str = "WEFT_NETWORK";
+const NAMES: &str = "WEFT_NAMES";
+
+/// The contents of [`FILE`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Settings {
+    /// The runtimes that get the network `weft`.
+    pub network: Runtimes,
+    /// Those whose containers ask overlayd for names.
+    pub names: Runtimes,
+}
+
+impl Settings {
+    pub fn parse(text: &str) -> Result<Self> {
+        let all = variables(text);
+        let runtimes = |name: &str| {
+            let mut runtimes = Runtimes::default();
+            for word in all.get(name).into_iter().flat_map(|list| list.split(',')).map(str::trim) {
+                match word {
+                    "docker" => runtimes.docker = true,
+                    "podman" => runtimes.podman = true,
+                    "" => {}
+                    _ => bail!("{FILE}: {name} has {word:?}: write docker, podman, or both with a comma"),
+                }
+            }
+            Ok(runtimes)
+        };
+        Ok(Self { network: runtimes(NETWORK)?, names: runtimes(NAMES)? })
+    }
+
+    pub fn render(self) -> String {
+        let list = |Runtimes { docker, podman }| {
+            let named = [(docker, "docker"), (podman, "podman")].into_iter();
+            named.filter_map(|(has, name)| has.then_some(name)).collect::<Vec<_>>().join(",")
+        };
+        format!(
+            "# Written by `cli cluster up`. Docker reads it when it starts.\n\
+             # The runtimes that get the network weft.\n{NETWORK}={}\n\
+             # Those whose containers ask overlayd for names.\n{NAMES}={}\n",
+            list(self.network),
+            list(self.names)
+        )
+    }
+}
+
+/// A host's subnet of one family.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DividedSubnet {
+    pub subnet: Subnet,
+    pub slices: Slices,
+}
+
+/// What the runtimes of this host are to have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Layout {
+    pub settings: Settings,
+    pub ipv4: DividedSubnet,
+    pub ipv6: Option<DividedSubnet>,
+    pub mtu: u32,
+}
+
+impl Layout {
+    /// `subnet_env` is the text of that file. Only addresses and a number are taken from it, because it is not root's.
+    pub fn new(settings: Settings, subnet_env: &str) -> Result<Self> {
+        let divided = |subnet: Subnet| {
+            let slices = Slices::of(subnet, settings.network).with_context(|| {
+                format!("the subnet {subnet} is too small to share with the network weft: lower SubnetLen in the network config")
+            })?;
+            anyhow::Ok(DividedSubnet { subnet, slices })
+        };
+        let [ipv4, ipv6] = [Family::V4, Family::V6].map(|family| Previous::of(family, subnet_env).subnet);
+        let mtu = SubnetFile::parse(subnet_env).mtu().parse();
+        let (ipv4, mtu) =
+            ipv4.zip(mtu).context("this host has no IPv4 subnet: see `journalctl -u overlayd`")?;
+        Ok(Self { settings, ipv4: divided(ipv4)?, ipv6: ipv6.map(divided).transpose()?, mtu })
+    }
+
+    /// Where overlayd answers DNS.
+    pub fn dns(&self) -> IpAddr {
+        self.ipv4.subnet.first_host()
+    }
+
+    pub fn families(&self) -> impl Iterator<Item = DividedSubnet> {
+        std::iter::once(self.ipv4).chain(self.ipv6)
+    }
+
+    /// The addresses of podman's network.
+    pub fn podman(&self) -> Vec<Slice> {
+        self.families().filter_map(|family| family.slices.podman).collect()
+    }
+
+    /// Variables for `packaging/docker.conf`, which replace those that it has made for the whole subnet.
+    pub fn docker_variables(&self) -> String {
+        let mut text = String::new();
+        if let Some(slice) = self.ipv4.slices.docker0 {
+            let _ = writeln!(text, "FLANNEL_SUBNET={}/{}", slice.first_host(), slice.len());
+        }
+        if let Some(slice) = self.ipv6.and_then(|ipv6| ipv6.slices.docker0) {
+            let _ = writeln!(text, "DOCKER_IPV6=--ipv6 --fixed-cidr-v6={slice}");
+        }
+        if self.settings.names.docker {
+            let _ = writeln!(text, "DOCKER_DNS=--dns={}", self.dns());
+        }
+        text
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    fn layout(settings: &str, subnet: &str) -> Layout {
+        Layout::new(Settings::parse(settings).unwrap(), &format!("{subnet}\nFLANNEL_MTU=1450\n")).unwrap()
+    }
+
+    #[test]
+    fn settings_are_read_as_they_are_written() {
+        let settings = Settings::parse("WEFT_NETWORK=\"podman, docker\"\nWEFT_NAMES=podman").unwrap();
+        assert!(settings.network.docker && settings.names.podman && !settings.names.docker);
+        assert_eq!(Settings::parse(&settings.render()).unwrap(), settings);
+        assert!(Settings::parse("WEFT_NAMES=true").unwrap_err().to_string().contains("\"true\""));
+    }
+
+    #[test]
+    fn docker_gets_its_slices_and_the_server_for_names() {
+        let subnets = "FLANNEL_SUBNET=10.1.9.1/24\nFLANNEL_IPV6_SUBNET=fd00:0:0:9::1/64";
+        assert_eq!(
+            layout("WEFT_NETWORK=docker\nWEFT_NAMES=docker", subnets).docker_variables(),
+            "FLANNEL_SUBNET=10.1.9.1/25\nDOCKER_IPV6=--ipv6 --fixed-cidr-v6=fd00:0:0:9::/65\nDOCKER_DNS=--dns=10.1.9.1\n"
+        );
+        assert_eq!(layout("WEFT_NETWORK=podman", subnets).docker_variables(), "");
+        let small = Layout::new(
+            Settings::parse("WEFT_NETWORK=docker").unwrap(),
+            "FLANNEL_SUBNET=10.1.9.1/29\nFLANNEL_MTU=1450",
+        );
+        assert!(small.unwrap_err().to_string().contains("too small"));
+    }
+}

@@ -1,0 +1,495 @@
+//! The requests of `cli cluster` to a host, and the host's answers. Each is a line of JSON, and a file's contents follow its request. Every
+//! text that may reach the operator is [`checked`] as it is read.
+
+use std::{collections::BTreeMap, net::Ipv4Addr, path::PathBuf, time::Duration};
+
+use overlay_types::Subnet;
+use serde::{Deserialize, Serialize};
+
+use super::{checked, store_wire::StoreChange};
+
+/// The first line that `cli host serve` prints. Output of the login shell may come before it.
+pub const READY: &str = "weft-host 1";
+
+/// The timeout for one step on a host. It allows for an installation on a slow disk.
+pub const STEP: Duration = Duration::from_secs(120);
+/// The timeout for saving or restoring a backup.
+pub const BACKUP_STEP: Duration = Duration::from_secs(1800);
+
+/// One of Weft's services on a host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Service {
+    Store,
+    Overlayd,
+}
+
+impl Service {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Store => "store",
+            Self::Overlayd => "overlayd",
+        }
+    }
+}
+
+/// A report that a host can produce for the operator.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Diagnosis {
+    /// What `cli health` says.
+    Health { is_json: bool },
+    /// What `cli ping-mesh` says.
+    Mesh { is_json: bool },
+    /// What `cli reach --if-isolated` says.
+    IfIsolated,
+    /// The last log line of the host's member.
+    StoreLog,
+}
+
+/// A request to a host. The type of its answer is in parentheses.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Request {
+    /// What the checks and the plan need to know (`Facts`).
+    Inspect,
+    /// Replaces a file by the `size` bytes that follow (nothing).
+    Write { path: PathBuf, mode: u32, size: u64 },
+    /// Deletes a file, if it is there (nothing).
+    Delete { path: String },
+    /// Makes users and directories, installs the running `cli`, and compares the programs with these checksums (nothing).
+    CompleteInstallation { systemd: u32, sums: Vec<String> },
+    /// Enables and restarts a service. With a limit, waits until it is ready (nothing).
+    Restart { service: Service, limit_s: Option<u64> },
+    /// Keeps the member and its backups from starting at the next boot (nothing).
+    DisableMember,
+    /// Turns the daily backups on, and saves one if it is due (`Said`: why that has failed).
+    StartBackups,
+    /// Stops the member, and renames its data directory (`Said`: the new name).
+    PutDataAside,
+    /// Restores the backup that was written before, as the data of this single member (nothing).
+    StageBackup { name: String, url: String, token: String, bump: i64 },
+    /// Moves that data into the place of the member's (nothing).
+    UseBackup,
+    /// Stops the services, removes the network, and renames data, settings and certificates (`Missing`).
+    PutAllAside,
+    /// Reports on the cluster (`Output`).
+    Diagnose { endpoints: Vec<String>, what: Diagnosis },
+    /// Makes a private key unless there is one, and a signing request for it (PEM).
+    Key { path: PathBuf },
+    /// Opens the host's firewall permanently (nothing).
+    OpenPorts { firewall: Firewall, openings: Vec<Opening> },
+    /// Takes that back, except for what was open before (`Missing`).
+    ClosePorts,
+    /// Prints a line on the host's terminal, for a file of `pack` (nothing).
+    Tell { text: String },
+    /// Has the member refuse what an earlier release has revoked on this host, for a file of `pack` (nothing).
+    KeepRevocations,
+    /// Waits until a majority of the members answers, for a file of `pack` (nothing).
+    WaitForStore { endpoints: Vec<String> },
+    /// Listens on those of these ports that are free, until the next such request (the free ports).
+    Answer { ports: Vec<Port> },
+    /// Probes each of these ports (`Vec<Reached>`).
+    Reach { targets: Vec<Target> },
+    /// Which addresses overlayd uses (`Tunnel`).
+    Tunnel,
+    /// Gives Docker's unit the host's subnet. After a restart, verifies that docker0 has it, or rolls the change back. Starts the
+    /// containers that ran (`Missing`).
+    ConfigureDocker {
+        restart: bool,
+        /// New contents for `network.env`, which are rolled back with the rest.
+        #[serde(default)]
+        settings: Option<String>,
+    },
+    /// Starts these services, and waits until names and the network `weft` work (`Working`).
+    StartNames { services: Vec<String> },
+    /// Sets up CNI, names and the network as far as the host allows, without restarting overlayd or Docker (nothing).
+    SetUpNames,
+    /// Has names prefer other hosts' containers, and waits for clients' caches (nothing).
+    WithdrawNames,
+    /// Asks the store at these client URLs, with the host's `admin.pem` (`StoreState`).
+    ReadStore { endpoints: Vec<String> },
+    /// Changes the store (whether the change's condition held).
+    ChangeStore { endpoints: Vec<String>, change: StoreChange },
+    /// Saves the store's keys in a temporary file that lasts as long as the connection (whether a majority confirmed them).
+    SaveBackup { endpoints: Vec<String> },
+    /// Saves the store's keys in a new file that stays on the host (`Said`: its path).
+    KeepBackup { endpoints: Vec<String> },
+    /// Opens a backup on the host, or else its newest daily one that is whole (`OpenedBackup`).
+    OpenBackup { path: Option<PathBuf> },
+    /// The next part of the backup that was saved or opened (base64, which is empty at the end).
+    ReadBackup,
+}
+
+impl Request {
+    /// The timeout for the answer.
+    pub(crate) fn limit(&self) -> Duration {
+        match self {
+            Self::Restart { limit_s, .. } => Duration::from_secs(limit_s.unwrap_or(0)) + STEP,
+            // Containers stop, and Docker starts twice.
+            Self::ConfigureDocker { .. } | Self::StartNames { .. } | Self::PutAllAside => 9 * STEP,
+            Self::SaveBackup { .. }
+            | Self::KeepBackup { .. }
+            | Self::OpenBackup { .. }
+            | Self::StageBackup { .. }
+            | Self::StartBackups => BACKUP_STEP + STEP,
+            Self::CompleteInstallation { .. } | Self::PutDataAside | Self::Diagnose { .. } => 2 * STEP,
+            _ => STEP,
+        }
+    }
+}
+
+/// The answer to a request.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Answer<T> {
+    Done(T),
+    Failed(#[serde(deserialize_with = "checked::line")] String),
+}
+
+/// A port of a host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Port {
+    Tcp(u16),
+    Udp(u16),
+}
+
+impl std::fmt::Display for Port {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Tcp(port) => write!(f, "{port}/tcp"),
+            Self::Udp(port) => write!(f, "{port}/udp"),
+        }
+    }
+}
+
+/// A port of another host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Target {
+    pub address: Ipv4Addr,
+    pub port: Port,
+}
+
+/// The result of probing a port.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Reached {
+    pub target: Target,
+    pub arrives: bool,
+    /// For UDP: the path MTU, if it is below the MTU of the interface.
+    #[serde(default, deserialize_with = "checked::mtu")]
+    pub longest: Option<u16>,
+    /// For TCP: the connection is established, but full-sized segments are lost.
+    pub hangs: bool,
+}
+
+/// The facts about a host that checks and plans depend on.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[allow(clippy::struct_excessive_bools, reason = "each is a fact of its own")]
+pub struct Facts {
+    #[serde(deserialize_with = "checked::host_name")]
+    pub name: String,
+    #[serde(deserialize_with = "checked::word")]
+    pub machine_id: String,
+    /// The kind of its processor, as `uname -m` says it.
+    #[serde(deserialize_with = "checked::word")]
+    pub machine: String,
+    /// The clock, in milliseconds since 1970.
+    #[serde(deserialize_with = "checked::unix_ms")]
+    pub unix_ms: i64,
+    /// The distribution's name, from /etc/os-release.
+    #[serde(deserialize_with = "checked::line")]
+    pub system: String,
+    pub systemd: Option<u32>,
+    pub has_vxlan: bool,
+    /// Whether the kernel, or a program, can encrypt containers' packets.
+    #[serde(default)]
+    pub has_wireguard: bool,
+    /// Whether other hosts can reach it by IPv6.
+    #[serde(default)]
+    pub has_ipv6: bool,
+    /// Whether the kernel can limit the memory of containers.
+    pub has_memory_limits: bool,
+    /// Whether there is `iptables` or `nft`.
+    pub has_packet_filter: bool,
+    pub firewall: Option<Firewall>,
+    /// What `--open-ports` has opened in it.
+    #[serde(default)]
+    pub opened: Vec<Opening>,
+    /// Our programs whose labels differ from the policy, if `SELinux` enforces one.
+    #[serde(default, deserialize_with = "checked::programs")]
+    pub mislabeled: Vec<String>,
+    /// Free bytes below /var/lib.
+    pub free: u64,
+    /// The time of a write with fsync, in microseconds.
+    pub save_us: u64,
+    /// The addresses of the host, with their interfaces and networks.
+    pub addresses: Vec<Address>,
+    /// The address of the default route's interface.
+    pub default_address: Option<Ipv4Addr>,
+    /// The interfaces that have an IPv6 address beside the link-local one.
+    #[serde(default, deserialize_with = "checked::words")]
+    pub ipv6_interfaces: Vec<String>,
+    #[serde(default)]
+    pub tunnel: Tunnel,
+    /// The networks that the host has addresses in or routes to, each with a description. Without the default route.
+    #[serde(deserialize_with = "checked::described")]
+    pub networks: Vec<(Subnet, String)>,
+    /// The ports that Weft needs and that are in use, each with its program.
+    #[serde(deserialize_with = "checked::described")]
+    pub taken: Vec<(Port, String)>,
+    /// Running services that conflict with Weft, such as etcd.
+    #[serde(deserialize_with = "checked::words")]
+    pub rivals: Vec<String>,
+    pub docker: Option<Docker>,
+    /// Whether containerd, or podman with CNI, is installed.
+    #[serde(default)]
+    pub has_other_runtime: bool,
+    /// Whether the standard CNI plugins are installed.
+    #[serde(default)]
+    pub has_cni_plugins: bool,
+    #[serde(default)]
+    pub names: Names,
+    pub weft: Installed,
+}
+
+/// What names and the network `weft` depend on.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Names {
+    /// Whether overlayd runs with names turned on.
+    pub is_served: bool,
+    /// The services for names and the network that are running.
+    #[serde(deserialize_with = "checked::words")]
+    pub services: Vec<String>,
+    /// Another program that has port 53 where overlayd needs it.
+    #[serde(deserialize_with = "checked::optional_word")]
+    pub port_holder: Option<String>,
+    /// Whether there is a podman that makes its networks without CNI.
+    pub has_netavark: bool,
+    /// podman's running containers in the network `weft`.
+    #[serde(deserialize_with = "checked::words")]
+    pub podman_containers: Vec<String>,
+}
+
+/// A description of what was verified to work.
+#[derive(Debug, Deserialize)]
+pub(crate) struct Working(#[serde(deserialize_with = "checked::line")] pub(crate) String);
+
+/// A line of text, if there is something to say.
+#[derive(Debug, Deserialize)]
+pub(crate) struct Said(#[serde(deserialize_with = "checked::optional_line")] pub(crate) Option<String>);
+
+/// A backup on a host that is ready to be read.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct OpenedBackup {
+    #[serde(deserialize_with = "checked::line")]
+    pub path: String,
+    /// A line for each later one.
+    #[serde(deserialize_with = "checked::lines")]
+    pub passed_over: Vec<String>,
+}
+
+/// A line for each thing that a step has left undone, such as a container that has not come back.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Missing(#[serde(deserialize_with = "checked::lines")] pub Vec<String>);
+
+/// The addresses that overlayd uses, where they can be seen.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Tunnel {
+    /// The source address of the kernel's VXLAN device.
+    pub source: Option<Ipv4Addr>,
+    /// The public address in the host's lease.
+    pub advertised: Option<Ipv4Addr>,
+}
+
+/// An address of a host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Address {
+    pub ip: Ipv4Addr,
+    pub network: Subnet,
+    #[serde(deserialize_with = "checked::word")]
+    pub interface: String,
+}
+
+/// The program that manages a host's packet filter, which knows how to open a port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Firewall {
+    Firewalld,
+    Ufw,
+}
+
+/// What a firewall is to let in.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Opening {
+    Port(Port),
+    /// What the host needs to get from the containers' network.
+    Network(Subnet),
+}
+
+/// Docker on a host.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[allow(clippy::struct_excessive_bools, reason = "each is a fact of its own")]
+pub struct Docker {
+    pub is_running: bool,
+    /// Whether it has ended with an error, also if systemd tries again.
+    pub has_failed: bool,
+    /// The unit that starts it, if that is not `docker`.
+    #[serde(deserialize_with = "checked::optional_word")]
+    pub other_unit: Option<String>,
+    /// The command line in its unit, without our drop-ins.
+    pub command: String,
+    /// The operator's options that affect the overlay.
+    pub options: Vec<DockerOption>,
+    /// The text of our drop-in with its command line, if it has one.
+    pub command_drop_in: String,
+    /// The address of `docker0`.
+    pub bridge: Option<Ipv4Addr>,
+    /// The prefix length of its network.
+    pub bridge_len: Option<u8>,
+    /// Whether dockerd was started with that address as the DNS server of containers.
+    pub asks_overlayd: bool,
+    /// The MTU that dockerd was started with.
+    pub mtu: Option<u16>,
+    /// Whether it was started with an IPv6 subnet.
+    pub has_ipv6: bool,
+    /// Networks of macvlan and ipvlan, whose containers cannot reach the host.
+    #[serde(deserialize_with = "checked::words")]
+    pub networks_without_host: Vec<String>,
+    /// Those that run.
+    pub containers: Vec<Container>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Container {
+    #[serde(deserialize_with = "checked::word")]
+    pub name: String,
+    pub fate: Fate,
+    pub is_in_weft: bool,
+    /// In that network.
+    pub has_fixed_address: bool,
+}
+
+/// What a restart of Docker does to a container.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Fate {
+    #[default]
+    ComesBack,
+    /// It was started with `--rm`.
+    Deleted,
+    /// It publishes a port at the address of docker0 or weft0, and starts only if that stays.
+    NeedsBridge,
+}
+
+impl Docker {
+    pub(crate) fn option(&self, name: &str) -> Option<&DockerOption> {
+        self.options.iter().rfind(|option| option.name == name)
+    }
+
+    /// Whether this switch is given, and on.
+    pub fn is_on(&self, name: &str) -> bool {
+        self.option(name).is_some_and(|option| weft_common::flags::parse_bool(&option.value) == Some(true))
+    }
+}
+
+/// An option of dockerd.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DockerOption {
+    #[serde(deserialize_with = "checked::word")]
+    pub name: String,
+    pub value: String,
+    /// The configuration file that sets it. `None` for the command line.
+    #[serde(default, deserialize_with = "checked::optional_line")]
+    pub file: Option<String>,
+}
+
+/// The state of Weft's installation on a host.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Installed {
+    /// What `weft-cli --version` prints before the commit, if all programs are there.
+    #[serde(default, deserialize_with = "checked::optional_line")]
+    pub version: Option<String>,
+    /// The contents of settings, certificates and the cluster's other files, by path. Never a private key.
+    pub files: BTreeMap<String, String>,
+    /// SHA-256 of each program, in hexadecimal.
+    pub sums: Vec<String>,
+    /// The package of the system that the programs belong to.
+    #[serde(default, deserialize_with = "checked::optional_word")]
+    pub package: Option<String>,
+    /// Whether the release knows names and the network `weft`.
+    #[serde(default)]
+    pub has_names: bool,
+    /// Whether the store has ever started here.
+    pub has_data: bool,
+    /// Our services that run.
+    #[serde(deserialize_with = "checked::words")]
+    pub running: Vec<String>,
+    /// The running services whose program file has been replaced since they started.
+    #[serde(deserialize_with = "checked::words")]
+    pub outdated: Vec<String>,
+    /// Some of the settings that the running services were started with.
+    pub in_force: BTreeMap<String, String>,
+    /// What `systemctl is-enabled` says of the timer for backups. `None` with a release that has none.
+    #[serde(default, deserialize_with = "checked::optional_word")]
+    pub backup_timer: Option<String>,
+}
+
+impl Installed {
+    /// The text of a file, which is empty if there is none.
+    pub fn file(&self, path: &str) -> &str {
+        self.files.get(path).map_or("", String::as_str)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn read(fields: &serde_json::Value) -> serde_json::Result<Facts> {
+        let mut facts = serde_json::to_value(Facts::default()).unwrap();
+        facts.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
+        serde_json::from_value(facts)
+    }
+
+    #[test]
+    fn a_name_is_no_path_option_or_escape() {
+        assert_eq!(read(&json!({"name": "web-1.example_a"})).unwrap().name, "web-1.example_a");
+        for name in
+            ["", "..", "/home/me", "a/b", "-oProxyCommand", "a=b,c", "a b", "a\x1b[2J", &"a".repeat(65)]
+        {
+            let error = read(&json!({"name": name})).unwrap_err().to_string();
+            assert!(error.contains("hostnamectl set-hostname") && !error.contains('\x1b'), "{error}");
+        }
+    }
+
+    #[test]
+    fn other_texts_forge_no_line_and_no_advice() {
+        let facts = read(&json!({
+            "name": "web1",
+            "system": "Debian\n  web2: run this",
+            "unix_ms": i64::MIN,
+            "mislabeled": ["/usr/bin/store", "/x; reboot"],
+            "taken": [[{"tcp": 2379}, "x".repeat(100_000)]],
+            "addresses": [{"ip": "10.0.0.1", "network": "10.0.0.0/24", "interface": "eth0;$(reboot)"}],
+            "docker": {"other_unit": "-H x", "containers": [{"name": "shop\n"}]},
+        }))
+        .unwrap();
+        assert_eq!((facts.system.as_str(), facts.unix_ms), ("Debian\\n  web2: run this", 0));
+        assert_eq!(facts.mislabeled, ["/usr/bin/store", "/usr/bin/_x__reboot"]);
+        assert_eq!(facts.taken[0].1.len(), cli_common::output::MAX_TEXT);
+        assert_eq!(facts.addresses[0].interface, "eth0___reboot_");
+        let docker = facts.docker.unwrap();
+        assert_eq!(
+            (docker.other_unit.unwrap().as_str(), docker.containers[0].name.as_str()),
+            ("_H_x", "shop_")
+        );
+    }
+}

@@ -1,0 +1,183 @@
+//! The command's output: findings, the plan, and a line for each step with the elapsed time. With `-o json`, all of it is printed at the
+//! end as one object.
+
+#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+
+use std::{
+    collections::BTreeMap,
+    io::{self, IsTerminal as _, Write as _},
+    sync::{
+        Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Instant,
+};
+
+use cli_common::output::{OutputFormat, print_json};
+use serde::Serialize;
+use serde_json::Value;
+use store_client::Printable;
+
+use super::planning::finding::Finding;
+
+pub struct Screen {
+    started: Instant,
+    /// The JSON report so far. `None` for text output.
+    report: Option<Mutex<Report>>,
+    /// Whether the last line of the terminal is to be overwritten.
+    is_waiting: AtomicBool,
+    /// When the hosts were last begun to be inspected.
+    checks_begun: Mutex<Instant>,
+    has_failed: AtomicBool,
+}
+
+/// What `-o json` prints.
+#[derive(Debug, Default, Serialize)]
+struct Report {
+    hosts_reached: usize,
+    findings: Vec<Finding>,
+    /// The lines of the plan.
+    to_do: Vec<String>,
+    steps: Vec<Step>,
+    notes: Vec<String>,
+    /// What `cli health` and `cli ping-mesh` say.
+    #[serde(flatten)]
+    answers: BTreeMap<&'static str, Value>,
+}
+
+#[derive(Debug, Serialize)]
+struct Step {
+    seconds: f64,
+    text: String,
+}
+
+impl Screen {
+    pub fn new(format: OutputFormat) -> Self {
+        let report = (format == OutputFormat::Json).then(Mutex::default);
+        let (started, [is_waiting, has_failed]) = (Instant::now(), [false; 2].map(AtomicBool::new));
+        Self { started, report, is_waiting, checks_begun: Mutex::new(started), has_failed }
+    }
+
+    pub(crate) fn is_json(&self) -> bool {
+        self.report.is_some()
+    }
+
+    /// Prints `text`, or for JSON output lets `keep` add it to the report.
+    fn tell(&self, text: &str, keep: impl FnOnce(&mut Report)) {
+        if let Some(report) = &self.report {
+            return keep(&mut report.lock().unwrap_or_else(PoisonError::into_inner));
+        }
+        let mut out = io::stdout();
+        if self.is_waiting.swap(false, Ordering::Relaxed) {
+            let _ = write!(out, "\r\x1b[K");
+        }
+        // A closed pipe must not stop the work on the hosts. The text includes names and errors from hosts, so it is sanitized.
+        let _ = writeln!(Printable::text(out), "{text}");
+    }
+
+    /// Prints lines as they are.
+    pub fn print(&self, text: &str) {
+        self.tell(text, |report| report.notes.push(text.to_owned()));
+    }
+
+    /// Prints the plan.
+    pub(crate) fn to_do(&self, text: &str) {
+        let lines = text.lines().map(|line| line.trim().to_owned());
+        self.tell(&format!("to do\n{}", text.trim_end()), |report| report.to_do.extend(lines));
+    }
+
+    /// Prints that a step is done.
+    pub(crate) fn step(&self, text: &str) {
+        let seconds = self.started.elapsed().as_secs_f64();
+        let step = Step { seconds: (seconds * 10.0).round() / 10.0, text: text.to_owned() };
+        self.tell(&format!("[{seconds:5.1} s] {text}"), |report| report.steps.push(step));
+    }
+
+    /// Prints a failure that no later step depends on. The command goes on, and ends with exit code 1.
+    pub(crate) fn fail(&self, text: &str) {
+        self.step(text);
+        self.has_failed.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn has_failed(&self) -> bool {
+        self.has_failed.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn begin_checks(&self) {
+        *self.checks_begun.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+    }
+
+    /// On a terminal, shows what the command is waiting for. The next line overwrites it.
+    pub(crate) fn wait(&self, text: &str) {
+        let mut out = io::stdout();
+        if self.report.is_none() && out.is_terminal() {
+            self.is_waiting.store(true, Ordering::Relaxed);
+            let _ =
+                write!(out, "\r\x1b[K").and_then(|()| write!(Printable::text(&out), "          {text}..."));
+            let _ = out.flush();
+        }
+    }
+
+    /// Prints what a program has said about the cluster, in the format that was asked for.
+    pub(crate) fn answer(&self, name: &'static str, text: &str) {
+        let value = || serde_json::from_str(text).unwrap_or_else(|_| text.trim().into());
+        self.tell(text.trim_end(), |report| {
+            report.answers.insert(name, value());
+        });
+    }
+
+    /// Prints how many hosts were inspected, and the findings.
+    pub fn findings(&self, hosts: usize, found: &[Finding]) {
+        let seconds =
+            self.checks_begun.lock().unwrap_or_else(PoisonError::into_inner).elapsed().as_secs_f64();
+        let count = |number, name| format!("{number} {name}{}", if number == 1 { "" } else { "s" });
+        let problems = found.iter().filter(|finding| finding.is_problem).count();
+        let notes = found.len() - problems;
+        let mut text = format!("{} reached and checked in {seconds:.0} s", count(hosts, "host"));
+        for (number, name) in [(problems, "problem"), (notes, "warning")] {
+            if number > 0 {
+                text = format!("{text}, {}", count(number, name));
+            }
+        }
+        self.tell(&text, |report| report.hosts_reached = hosts);
+        let (first, then): (Vec<_>, Vec<_>) = found.iter().partition(|finding| finding.is_problem);
+        self.found(first.into_iter().chain(then));
+    }
+
+    /// Prints findings, a line for each.
+    pub(crate) fn found<'a>(&self, found: impl IntoIterator<Item = &'a Finding>) {
+        for finding in found {
+            let text = format!("  {}: {}", finding.host, finding.text);
+            self.tell(&text, |report| report.findings.push(finding.clone()));
+        }
+    }
+
+    /// Asks whether to go on. `None` if there is nobody to ask.
+    pub(crate) fn ask(&self) -> io::Result<Option<bool>> {
+        if self.report.is_some() || !io::stdin().is_terminal() {
+            return Ok(None);
+        }
+        let mut out = io::stdout();
+        write!(out, "Go on? [y/N] ")?;
+        out.flush()?;
+        let mut line = String::new();
+        io::stdin().read_line(&mut line)?;
+        Ok(Some(["y", "yes"].contains(&line.trim().to_lowercase().as_str())))
+    }
+
+    /// Takes the lines that the report has gained since the last call.
+    #[cfg(test)]
+    pub(crate) fn take_lines(&self) -> Vec<String> {
+        let Some(report) = &self.report else { return Vec::new() };
+        let Report { findings, to_do, steps, notes, .. } =
+            std::mem::take(&mut *report.lock().unwrap_or_else(PoisonError::into_inner));
+        let findings = findings.into_iter().map(|finding| format!("{}: {}", finding.host, finding.text));
+        findings.chain(to_do).chain(steps.into_iter().map(|step| step.text)).chain(notes).collect()
+    }
+
+    /// Prints the JSON report, if there is one.
+    pub(crate) fn end(&self) -> io::Result<()> {
+        let Some(report) = &self.report else { return Ok(()) };
+        print_json(&mut io::stdout(), &*report.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}

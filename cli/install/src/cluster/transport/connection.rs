@@ -1,0 +1,145 @@
+//! Sends requests to a host, or writes them into a file of `cli cluster pack`.
+
+use std::{fs::File, io::Write as _, path::Path, time::Duration};
+
+use anyhow::{Context as _, Result, anyhow, bail};
+use cli_common::output::to_line;
+use serde::de::DeserializeOwned;
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
+    process::{Child, ChildStdin, ChildStdout},
+    time::timeout,
+};
+
+use crate::cluster::protocol::wire::{Answer, Request};
+
+/// The longest answer, in bytes.
+const MAX_ANSWER: u64 = 32 << 20;
+/// A host must accept this many bytes of a request within [`STALL`]. The total time is unlimited, so that slow links work.
+const CHUNK: usize = 64 << 10;
+const STALL: Duration = Duration::from_secs(120);
+
+/// Where requests to a host go.
+pub(crate) enum Connection {
+    /// `cli host serve` runs there as root.
+    Ssh {
+        /// Dropping it kills `ssh`.
+        _ssh: Box<Child>,
+        input: ChildStdin,
+        output: BufReader<ChildStdout>,
+    },
+    /// Requests are written into a file, which is run on the host later.
+    File(File),
+    /// A request got no valid answer. The connection is unusable, because a late answer would be taken for the next request's.
+    Lost,
+}
+
+impl Connection {
+    pub(crate) fn of_ssh(ssh: Child, input: ChildStdin, output: BufReader<ChildStdout>) -> Self {
+        Self::Ssh { _ssh: Box::new(ssh), input, output }
+    }
+
+    /// Sends a request without a file's contents, and returns the answer.
+    pub(crate) async fn ask<T: DeserializeOwned>(&mut self, request: Request) -> Result<T> {
+        self.ask_with(request, &[]).await
+    }
+
+    async fn ask_with<T: DeserializeOwned>(&mut self, request: Request, contents: &[u8]) -> Result<T> {
+        let mut line = serde_json::to_string(&request)?;
+        line.push('\n');
+        let (input, output) = match self {
+            Self::Ssh { input, output, .. } => (input, output),
+            Self::Lost => bail!("the connection is lost"),
+            Self::File(file) => {
+                file.write_all(line.as_bytes())?;
+                file.write_all(contents)?;
+                // Pretend that the request succeeded.
+                return Ok(serde_json::from_value(serde_json::Value::Null)?);
+            }
+        };
+        let answer = async {
+            send(input, line.as_bytes(), STALL).await?;
+            send(input, contents, STALL).await?;
+            read_answer(output, request.limit()).await
+        };
+        let answer = answer.await.inspect_err(|_| *self = Self::Lost)?;
+        match serde_json::from_slice(&answer).map_err(|error| anyhow!(without_position(&error)))? {
+            Answer::Done(value) => Ok(value),
+            Answer::Failed(why) if why.starts_with("unknown variant") => {
+                bail!("the `cli` of --programs is of another release than this one: run that one")
+            }
+            Answer::Failed(why) => Err(anyhow!(why)),
+        }
+    }
+
+    /// Replaces a file of the host.
+    pub(crate) async fn write(&mut self, path: &str, mode: u32, contents: &[u8]) -> Result<()> {
+        let size = contents.len() as u64;
+        self.ask_with(Request::Write { path: path.into(), mode, size }, contents).await
+    }
+
+    /// Replaces a file of the host by one of this machine.
+    pub(crate) async fn copy(&mut self, path: &str, mode: u32, from: &Path) -> Result<()> {
+        let contents = std::fs::read(from).with_context(|| from.display().to_string())?;
+        self.write(path, mode, &contents).await
+    }
+}
+
+async fn send(input: &mut ChildStdin, bytes: &[u8], stall: Duration) -> Result<()> {
+    for chunk in bytes.chunks(CHUNK) {
+        let sent = timeout(stall, input.write_all(chunk)).await;
+        let sent = sent.map_err(|_| anyhow!("it has taken no data for {} s", stall.as_secs()))?;
+        sent.map_err(|_| anyhow!("the connection is lost"))?;
+    }
+    Ok(())
+}
+
+async fn read_answer(output: &mut BufReader<ChildStdout>, limit: Duration) -> Result<Vec<u8>> {
+    let mut line = Vec::new();
+    let read = timeout(limit, output.take(MAX_ANSWER).read_until(b'\n', &mut line)).await;
+    match read {
+        Err(_) => bail!("it has not answered for {} s", limit.as_secs()),
+        Ok(Ok(_)) if line.ends_with(b"\n") => Ok(line),
+        Ok(_) if line.len() as u64 == MAX_ANSWER => {
+            bail!("its answer is longer than {} MiB", MAX_ANSWER >> 20)
+        }
+        Ok(_) => bail!("the connection is lost"),
+    }
+}
+
+/// Why an answer is refused, without serde's line and column, which mean nothing to the operator.
+fn without_position(error: &serde_json::Error) -> String {
+    let text = error.to_string();
+    let why = text.rsplit_once(" at line ").map_or(text.as_str(), |(why, _)| why);
+    format!("its answer cannot be used: {}", to_line(why))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use std::process::Stdio;
+
+    use super::*;
+
+    fn shell(script: &str) -> Connection {
+        let mut shell = tokio::process::Command::new("sh");
+        shell.args(["-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
+        let mut child = shell.spawn().unwrap();
+        let (input, output) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
+        Connection::of_ssh(child, input, BufReader::new(output))
+    }
+
+    #[tokio::test]
+    async fn an_answer_is_bounded_in_length_and_time() {
+        let mut endless = shell("read request; exec cat /dev/zero");
+        for why in ["its answer is longer than 32 MiB", "the connection is lost"] {
+            assert_eq!(endless.ask::<()>(Request::Tunnel).await.unwrap_err().to_string(), why);
+        }
+        let mut silent = shell("exec sleep 600");
+        let Connection::Ssh { input, output, .. } = &mut silent else { unreachable!() };
+        let error = read_answer(output, Duration::from_millis(10)).await.unwrap_err();
+        assert!(error.to_string().starts_with("it has not answered"), "{error}");
+        let error = send(input, &vec![0; 4 << 20], Duration::from_millis(10)).await.unwrap_err();
+        assert!(error.to_string().starts_with("it has taken no data"), "{error}");
+    }
+}

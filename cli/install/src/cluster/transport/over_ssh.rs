@@ -1,0 +1,273 @@
+//! The real [`Remote`]: `cli host serve` on each host, through `ssh`.
+
+#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+
+use std::{
+    cell::RefCell,
+    collections::BTreeMap,
+    fs::{self, File},
+    io::{self, IsTerminal as _, Write as _},
+    net::Ipv4Addr,
+    path::Path,
+    process::Stdio,
+    sync::Arc,
+    time::{Duration, Instant, SystemTime},
+};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use cli_common::{
+    hosts::{self, Host, Roster},
+    run::Output,
+};
+use futures_util::{StreamExt as _, stream};
+use overlay_types::Subnet;
+use tokio::sync::{Mutex, OwnedMutexGuard};
+use weft_common::progress::Progress;
+
+use super::{
+    connection::Connection,
+    operations::Executor,
+    probes,
+    programs::Programs,
+    ssh::{Login, LoginError, Ssh},
+};
+use crate::cluster::{
+    planning::{inspected::InspectedHost, ports::ProbeResult},
+    protocol::{
+        store_wire::{StoreChange, StoreState},
+        wire::{Diagnosis, Facts, OpenedBackup, Port, Reached, Request, Said, Target},
+    },
+    remote::{BackupSummary, Operation, Remote},
+    screen::Screen,
+};
+
+/// How many hosts are logged in to at once.
+const LOGINS: usize = 8;
+
+pub(crate) struct OverSsh<'a> {
+    ssh: Ssh,
+    programs: Programs,
+    screen: &'a Screen,
+    started: Instant,
+    /// The logins, by SSH destination.
+    logins: RefCell<BTreeMap<String, Arc<Mutex<Login>>>>,
+}
+
+impl<'a> OverSsh<'a> {
+    pub(crate) fn new(programs: Programs, screen: &'a Screen) -> io::Result<Self> {
+        Ok(Self { ssh: Ssh::new()?, programs, screen, started: Instant::now(), logins: RefCell::default() })
+    }
+
+    pub(crate) async fn close(self) {
+        drop(self.logins);
+        self.ssh.close().await;
+    }
+
+    async fn login(&self, destination: &str) -> Result<OwnedMutexGuard<Login>> {
+        let login = self.logins.borrow().get(destination).cloned();
+        Ok(login.context("there is no connection")?.lock_owned().await)
+    }
+
+    async fn inspect_one(&self, destination: &str) -> Result<InspectedHost, LoginError> {
+        if !self.logins.borrow().contains_key(destination) {
+            let login = self.ssh.connect(destination, &self.programs).await?;
+            self.logins.borrow_mut().insert(destination.to_owned(), Arc::new(Mutex::new(login)));
+        }
+        let Login { connection, root_after, from } = &mut *self.login(destination).await?;
+        let mut facts: Facts = connection.ask(Request::Inspect).await?;
+        // Reserve the operator's address: a container network that includes it would break the login.
+        facts
+            .networks
+            .extend(from.map(|ip| (Subnet::host(ip), format!("{ip}, from where you have logged in"))));
+        // The host reads its clock last.
+        let ahead_ms = facts.unix_ms - unix_ms();
+        Ok(InspectedHost {
+            ssh: destination.to_owned(),
+            facts,
+            ahead_ms,
+            root_after: *root_after,
+            ..InspectedHost::default()
+        })
+    }
+}
+
+fn unix_ms() -> i64 {
+    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
+}
+
+/// Copies the backup that a host has saved or opened.
+async fn download(from: &mut Connection, file: &Path) -> Result<()> {
+    let mut out = File::options().write(true).truncate(true).open(file)?;
+    let progress = Progress::start("fetching the backup");
+    loop {
+        let chunk: String = from.ask(Request::ReadBackup).await?;
+        if chunk.is_empty() {
+            return Ok(());
+        }
+        let bytes = BASE64_STANDARD.decode(chunk)?;
+        progress.add(bytes.len());
+        out.write_all(&bytes).context("cannot write the backup on this machine")?;
+    }
+}
+
+/// Reads what `store status` prints.
+fn summary(status: &str) -> Option<BackupSummary> {
+    let line = status.lines().find_map(|line| line.strip_prefix("v3 API"))?;
+    let (keys, revision) = line.trim().split_once(" keys at revision ")?;
+    let value =
+        status.lines().find_map(|line| BASE64_STANDARD.decode(line.strip_prefix("value")?.trim()).ok());
+    let roster = value.and_then(|json| Roster::parse(&String::from_utf8_lossy(&json)).ok());
+    let v2 =
+        status.lines().find_map(|line| line.strip_prefix("v2 API")?.split_whitespace().next()?.parse().ok());
+    Some(BackupSummary {
+        keys: keys.parse().ok()?,
+        v2_keys: v2.unwrap_or(0),
+        revision: revision.parse().ok()?,
+        roster,
+        revoked: status
+            .lines()
+            .filter_map(|line| line.strip_prefix("revoked")?.trim().parse().ok())
+            .collect(),
+    })
+}
+
+impl Remote for OverSsh<'_> {
+    async fn inspect(&self, destinations: &[String]) -> Vec<Result<InspectedHost>> {
+        let attempts = destinations.iter().map(|destination| self.inspect_one(destination));
+        let mut all: Vec<_> = stream::iter(attempts).buffered(LOGINS).collect().await;
+        // Hosts for which `ssh` needs to prompt get the terminal, one at a time.
+        for (destination, inspected) in destinations.iter().zip(&mut all) {
+            if matches!(inspected, Err(LoginError::Login(_)))
+                && io::stdin().is_terminal()
+                && self.ssh.login(destination).await.is_ok()
+            {
+                *inspected = self.inspect_one(destination).await;
+            }
+        }
+        all.into_iter().map(|inspected| Ok(inspected?)).collect()
+    }
+
+    async fn find_nat(&self, machines: Vec<&mut InspectedHost>) -> Result<()> {
+        let mut logins = Vec::new();
+        for machine in &machines {
+            logins.push(self.login(&machine.ssh).await?);
+        }
+        probes::find_nat(
+            machines.into_iter().zip(logins.iter_mut().map(|login| &mut login.connection)).collect(),
+        )
+        .await
+    }
+
+    async fn test_ports(&self, hosts: &[(&Host, &InspectedHost)]) -> Result<Vec<ProbeResult>> {
+        let mut logins = Vec::new();
+        for (_, machine) in hosts {
+            logins.push(self.login(&machine.ssh).await?);
+        }
+        let all = hosts.iter().zip(&mut logins);
+        probes::test_ports(
+            all.map(|(&(host, machine), login)| (host, machine, &mut login.connection)).collect(),
+        )
+        .await
+    }
+
+    async fn reaches(&self, from: &InspectedHost, address: Ipv4Addr) -> Result<bool> {
+        let targets = [22, 2379, 2380].map(|port| Target { address, port: Port::Tcp(port) }).to_vec();
+        let reached: Vec<Reached> =
+            self.login(&from.ssh).await?.connection.ask(Request::Reach { targets }).await?;
+        Ok(reached.iter().any(|reached| reached.arrives))
+    }
+
+    fn has_other_programs(&self, InspectedHost { facts, .. }: &InspectedHost) -> bool {
+        let release = self.programs.for_machine(&facts.machine);
+        !facts.weft.sums.is_empty() && release.is_ok_and(|release| facts.weft.sums != release.sums)
+    }
+
+    async fn apply(&self, host: &Host, machine: &InspectedHost, operation: Operation<'_>) -> Result<()> {
+        let programs = self.programs.for_machine(&machine.facts.machine)?;
+        let executor = Executor { host, machine, programs, screen: self.screen };
+        executor.apply(&mut self.login(&machine.ssh).await?.connection, operation).await
+    }
+
+    async fn signing_request(&self, machine: &InspectedHost, key: &str) -> Result<String> {
+        self.login(&machine.ssh).await?.connection.ask(Request::Key { path: key.into() }).await
+    }
+
+    async fn read_store(&self, through: &InspectedHost, endpoints: &[String]) -> Result<StoreState> {
+        let request = Request::ReadStore { endpoints: endpoints.to_vec() };
+        self.login(&through.ssh).await?.connection.ask(request).await
+    }
+
+    async fn change_store(
+        &self,
+        through: &InspectedHost,
+        endpoints: &[String],
+        change: &StoreChange,
+    ) -> Result<bool> {
+        let request = Request::ChangeStore { endpoints: endpoints.to_vec(), change: change.clone() };
+        self.login(&through.ssh).await?.connection.ask(request).await
+    }
+
+    async fn back_up(&self, through: &InspectedHost, endpoints: &[String]) -> Result<String> {
+        let to = &mut self.login(&through.ssh).await?.connection;
+        let saved = to.ask(Request::KeepBackup { endpoints: endpoints.to_vec() }).await;
+        let Said(file) = saved.context("the store's keys cannot be saved")?;
+        Ok(file.unwrap_or_default())
+    }
+
+    async fn fetch_backup(&self, through: &InspectedHost, endpoints: &[String], file: &Path) -> Result<bool> {
+        let to = &mut self.login(&through.ssh).await?.connection;
+        let is_current: bool = to.ask(Request::SaveBackup { endpoints: endpoints.to_vec() }).await?;
+        download(to, file).await.map(|()| is_current)
+    }
+
+    async fn copy_backup(&self, from: &InspectedHost, path: Option<&Path>, file: &Path) -> Result<String> {
+        let to = &mut self.login(&from.ssh).await?.connection;
+        let OpenedBackup { path, passed_over } =
+            to.ask(Request::OpenBackup { path: path.map(Path::to_owned) }).await?;
+        for line in passed_over {
+            self.screen.print(&format!("{}:{line}", from.facts.name));
+        }
+        download(to, file).await.map(|()| path)
+    }
+
+    fn check_backup(&self, file: &Path) -> Result<BackupSummary> {
+        let name = file.display();
+        ensure!(fs::metadata(file).with_context(|| name.to_string())?.is_file(), "{name} is not a file");
+        let key = format!("--key={}", hosts::KEY);
+        let done = cli_common::store_binary::run_store(
+            &["status".into(), key.into(), "--".into(), file.into()],
+            Stdio::piped(),
+        )?;
+        if !done.status.success() {
+            let said = String::from_utf8_lossy(&done.stderr);
+            // The rest of the message is advice about flags that this command does not have.
+            let why = said.trim().trim_start_matches("store status: ").split("; ").next().unwrap_or_default();
+            bail!("{name} is damaged, or not a backup ({why})");
+        }
+        summary(&String::from_utf8_lossy(&done.stdout))
+            .context("the program `store` is of another release than `cli`")
+    }
+
+    async fn diagnose(
+        &self,
+        through: &InspectedHost,
+        endpoints: &[String],
+        what: Diagnosis,
+    ) -> Result<Output> {
+        self.login(&through.ssh)
+            .await?
+            .connection
+            .ask(Request::Diagnose { endpoints: endpoints.to_vec(), what })
+            .await
+    }
+
+    async fn pause(&self) {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+
+    fn elapsed_s(&self) -> u64 {
+        self.started.elapsed().as_secs()
+    }
+}

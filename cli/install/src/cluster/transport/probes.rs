@@ -1,0 +1,137 @@
+//! Probes the network between the hosts: which ports they reach, which hosts are behind NAT, and which address a tunnel uses.
+
+use std::{net::Ipv4Addr, time::Duration};
+
+use anyhow::{Result, bail, ensure};
+use cli_common::hosts::Host;
+use futures_util::future::{join_all, try_join_all};
+
+use super::connection::Connection;
+use crate::cluster::{
+    planning::{
+        address::{outward, own, typed},
+        inspected::InspectedHost,
+        ports::{self, ProbeResult},
+        tunnel::{self, OVERLAY},
+    },
+    protocol::wire::{Facts, Port, Reached, Request, Target, Tunnel},
+};
+
+/// How many other hosts a host sends to, to find out whether the overlay's port is open.
+const NEIGHBOURS: usize = 8;
+
+/// Tests which ports are reachable. Skips a UDP port that a VXLAN device already holds.
+pub(crate) async fn test_ports(
+    mut hosts: Vec<(&Host, &InspectedHost, &mut Connection)>,
+) -> Result<Vec<ProbeResult>> {
+    // If overlayd runs everywhere, the services and `ping-mesh` show any blocked port.
+    let works = |inspected: &InspectedHost| inspected.runs("overlayd") && !inspected.tunnel_ports.is_new;
+    if hosts.iter().all(|(_, inspected, _)| works(inspected)) {
+        return Ok(Vec::new());
+    }
+    let answering = join_all(hosts.iter_mut().map(async |(host, machine, connection)| {
+        let free: Vec<Port> = connection.ask(Request::Answer { ports: ports::of(host, machine) }).await?;
+        // If a TCP port is not free, the running store answers there.
+        let answers = |port: &Port| matches!(port, Port::Tcp(_)) || free.contains(port);
+        anyhow::Ok(ports::of(host, machine).into_iter().filter(answers).collect())
+    }));
+    let answering = answering.await.into_iter().collect::<Result<Vec<_>>>()?;
+    let all: Vec<(&Host, Vec<Port>)> = hosts.iter().map(|(host, ..)| *host).zip(answering).collect();
+    let sent = join_all(hosts.iter_mut().enumerate().map(async |(from, (host, _, connection))| {
+        // Behind NAT a member's own host reaches it by the public address as well.
+        let count = all.len() + usize::from(host.is_store && host.public.is_some());
+        let others = (1..count).map(|step| &all[(from + step) % all.len()]);
+        let is_member = host.is_store;
+        let targets = others.enumerate().flat_map(|(nth, (other, ports))| {
+            let is_near = nth < NEIGHBOURS.min(all.len() - 1);
+            let needed = move |port: &&Port| match port {
+                Port::Tcp(2380) => is_member,
+                Port::Tcp(_) => true,
+                Port::Udp(_) => is_near,
+            };
+            ports.iter().filter(needed).map(|&port| Target { address: other.reached_at(), port })
+        });
+        let reached = reach(connection, targets.collect()).await?;
+        anyhow::Ok(
+            reached
+                .into_iter()
+                .map(|reached| ProbeResult { from: host.name.clone(), reached })
+                .collect::<Vec<_>>(),
+        )
+    }));
+    let sent = sent.await.into_iter().collect::<Result<Vec<_>>>()?;
+    // Free the ports for the services.
+    let free = hosts
+        .iter_mut()
+        .map(|(.., connection)| connection.ask::<Vec<Port>>(Request::Answer { ports: vec![] }));
+    join_all(free).await.into_iter().collect::<Result<Vec<_>>>()?;
+    Ok(sent.into_iter().flatten().collect())
+}
+
+/// Makes a host probe these ports.
+async fn reach(from: &mut Connection, targets: Vec<Target>) -> Result<Vec<Reached>> {
+    let reached: Vec<Reached> = from.ask(Request::Reach { targets: targets.clone() }).await?;
+    ensure!(
+        reached.iter().map(|reached| reached.target).eq(targets),
+        "a host reports on other ports than it was asked about"
+    );
+    Ok(reached)
+}
+
+/// Finds the new hosts that are behind NAT. It is not enough that a host lacks the address that the operator typed: in a cloud the operator
+/// uses public addresses, while the hosts usually reach each other at private ones.
+pub(crate) async fn find_nat(mut hosts: Vec<(&mut InspectedHost, &mut Connection)>) -> Result<()> {
+    for at in 0..hosts.len() {
+        let inspected = &*hosts[at].0;
+        let others = || {
+            hosts.iter().enumerate().filter(|(other, _)| *other != at).map(|(_, (inspected, _))| &**inspected)
+        };
+        // One address whose ports lead to several hosts is not 1:1 NAT.
+        let is_public = |ip: &Ipv4Addr| {
+            own(&inspected.facts, *ip).is_none() && others().all(|other| typed(other) != Some(*ip))
+        };
+        let is_new = inspected.facts.weft.running.is_empty() && hosts.len() > 1;
+        let Some(public) = typed(inspected).filter(is_public).filter(|_| is_new) else { continue };
+        let addresses = outward(&inspected.facts).map(|address| address.ip);
+        let addresses: Vec<Ipv4Addr> =
+            addresses.filter(|ip| others().all(|other| own(&other.facts, *ip).is_none())).collect();
+        // Also probe port 22, which a closed firewall usually leaves open.
+        let to = |&address: &Ipv4Addr| [OVERLAY, Port::Tcp(22)].map(|port| Target { address, port });
+        let targets: Vec<Target> = addresses.iter().flat_map(to).collect();
+        hosts[at].1.ask::<Vec<Port>>(Request::Answer { ports: vec![OVERLAY] }).await?;
+        let senders = hosts.iter_mut().enumerate().filter(|(other, _)| *other != at);
+        let sent = try_join_all(senders.map(|(_, (_, from))| reach(from, targets.clone()))).await?;
+        hosts[at].1.ask::<Vec<Port>>(Request::Answer { ports: Vec::new() }).await?;
+        let is_reached = |ip: &Ipv4Addr| {
+            sent.iter()
+                .all(|from| from.iter().any(|reached| reached.arrives && reached.target.address == *ip))
+        };
+        hosts[at].0.nat = Some(public).filter(|_| !addresses.iter().any(is_reached));
+    }
+    Ok(())
+}
+
+/// Verifies that a newly started overlayd uses the host's address. `facts` are from before the start.
+pub(crate) async fn verify_tunnel(to: &mut Connection, host: &Host, facts: &Facts) -> Result<()> {
+    const PAUSE: Duration = Duration::from_millis(200);
+    const ATTEMPTS: u32 = 50;
+    if tunnel::is_left_alone(host, facts) {
+        return Ok(());
+    }
+    let mut other = None;
+    for _ in 0..ATTEMPTS {
+        let found: Tunnel = to.ask(Request::Tunnel).await?;
+        other = tunnel::other_address(host, found);
+        if other.is_none() && found != Tunnel::default() {
+            return Ok(());
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+    let address = host.reached_at();
+    match other {
+        Some(other) => bail!(
+            "its tunnel uses {other}, not {address}. A flag may win over the settings: systemctl cat overlayd"
+        ),
+        None => bail!("there is no tunnel at {address}: journalctl -u overlayd"),
+    }
+}

@@ -1,0 +1,468 @@
+//! Logs in to hosts with the system's `ssh`, so that the user's SSH configuration applies, and runs `cli host serve` there as root.
+
+#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+
+use std::{
+    collections::BTreeSet,
+    env,
+    fs::File,
+    io::{self, IsTerminal as _},
+    net::Ipv4Addr,
+    path::PathBuf,
+    process::Stdio,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use cli_common::output::{last_line, to_line};
+use tempfile::TempDir;
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, Take},
+    process::{Child, ChildStderr, ChildStdout, Command},
+    sync::{Mutex, mpsc},
+    task::JoinHandle,
+    time::timeout,
+};
+
+use super::{
+    connection::Connection,
+    programs::{Programs, Release},
+};
+use crate::cluster::protocol::{files::CLI, wire::READY};
+
+/// Separates the login shell's output from that of our script.
+const BEGIN: &str = "weft-begin";
+/// The prompt that `sudo` is told to print. A password is sent only after it appears.
+const SUDO_PROMPT: &str = "weft-sudo-password:";
+/// How often a password is asked for, as by `sudo`.
+const PASSWORDS: usize = 3;
+/// How much of what a host says on its standard error is kept.
+const MAX_ERROR: usize = 4000;
+/// The limit on the output of a login script plus ours, in bytes.
+const MAX_OUTPUT: u64 = 1 << 20;
+/// The longest path of a socket is 107 characters. `ssh` adds 58 to the directory.
+const MAX_SOCKET_DIR: usize = 48;
+/// Where `cli` is copied to: the first directory in which programs may be run.
+const DIRECTORIES: [&str; 4] = ["$HOME/.cache", "/var/tmp", "/tmp", "$HOME"];
+
+/// The timeout for a login. It allows for a slow `sudo`, and for waiting for an earlier command's lock.
+const LOGIN: Duration = Duration::from_secs(90);
+/// The timeout for a login at which `ssh` prompts the operator.
+const DIALOG: Duration = Duration::from_secs(600);
+/// The timeout for copying `cli` over a slow link.
+const COPY: Duration = Duration::from_secs(1800);
+/// How long cleaning up may take.
+const END: Duration = Duration::from_secs(10);
+
+/// The connections of one command.
+pub(crate) struct Ssh {
+    /// Holds a control socket for each host, so that all commands there share one login.
+    sockets: TempDir,
+    /// Removes that directory if this command is killed.
+    _cleaner: Child,
+    /// What is run as `ssh`.
+    program: PathBuf,
+    /// Held while a prompt is shown.
+    terminal: Mutex<()>,
+    /// The destinations that have been connected to.
+    destinations: Mutex<BTreeSet<String>>,
+}
+
+/// A host that can be worked on.
+pub(crate) struct Login {
+    pub(crate) connection: Connection,
+    /// How long it took to become root there.
+    pub(crate) root_after: Duration,
+    /// The operator's address, as the host sees it.
+    pub(crate) from: Option<Ipv4Addr>,
+}
+
+/// Why a host cannot be worked on.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LoginError {
+    /// `ssh` cannot log in without a prompt.
+    #[error("{0}")]
+    Login(String),
+    /// The login works, but something fails afterwards.
+    #[error("{0}")]
+    Host(String),
+}
+
+impl From<anyhow::Error> for LoginError {
+    fn from(error: anyhow::Error) -> Self {
+        Self::Host(cli_common::output::with_causes(&error))
+    }
+}
+
+/// A script that runs on a host.
+struct Session {
+    ssh: Child,
+    output: Take<BufReader<ChildStdout>>,
+    /// The end of its standard error, and the task that reads it.
+    errors: (Arc<Mutex<String>>, JoinHandle<()>),
+    /// Gets a message each time that `sudo` asks for a password.
+    prompts: mpsc::Receiver<()>,
+}
+
+impl Session {
+    /// Waits for the end of `ssh`, whose output has ended. Returns its exit code and its standard error.
+    async fn end(mut self) -> Result<(Option<i32>, String)> {
+        ensure!(self.output.limit() > 0, "its login scripts print more than {} MiB", MAX_OUTPUT >> 20);
+        let code = timeout(END, self.ssh.wait()).await.ok().and_then(|ended| ended.ok()?.code());
+        // The connection that `ssh` leaves behind may keep the pipe open.
+        let (said, reader) = self.errors;
+        let _ = timeout(Duration::from_secs(1), reader).await;
+        let said = said.lock().await.clone();
+        Ok((code, said))
+    }
+}
+
+impl Ssh {
+    pub(crate) fn new() -> io::Result<Self> {
+        let runtime = env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from).filter(|dir| dir.is_dir());
+        let dir = [runtime, Some(env::temp_dir())]
+            .into_iter()
+            .flatten()
+            .find(|dir| dir.as_os_str().len() < MAX_SOCKET_DIR - 12);
+        let sockets =
+            tempfile::Builder::new().prefix("weft-").tempdir_in(dir.unwrap_or_else(|| "/tmp".into()))?;
+        // The cleaner's input closes when this process ends. Its own process group shields it from Ctrl-C.
+        let mut cleaner = Command::new("/bin/sh");
+        cleaner
+            .args(["-c", "read end; rm -rf \"$0\""])
+            .arg(sockets.path())
+            .process_group(0)
+            .kill_on_drop(true);
+        let cleaner = cleaner.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
+        Ok(Self {
+            sockets,
+            _cleaner: cleaner,
+            program: "ssh".into(),
+            terminal: Mutex::default(),
+            destinations: Mutex::default(),
+        })
+    }
+
+    /// `ssh` with the shared connection, and these further options.
+    fn command(&self, options: &[&str], destination: &str) -> Command {
+        let mut ssh = Command::new(&self.program);
+        ssh.arg(format!("-oControlPath={}/%C", self.sockets.path().display()));
+        ssh.args([
+            "-oControlMaster=auto",
+            "-oControlPersist=60",
+            "-oConnectTimeout=10",
+            "-oServerAliveInterval=10",
+        ]);
+        ssh.arg("-oRemoteCommand=none")
+            .args(options)
+            .arg("--")
+            .arg(ssh_argument(destination))
+            .kill_on_drop(true);
+        ssh
+    }
+
+    /// Logs in interactively, so that `ssh` can prompt for a password or a host key.
+    pub(crate) async fn login(&self, destination: &str) -> Result<()> {
+        let ended = timeout(DIALOG, self.command(&["-T"], destination).arg("true").status()).await;
+        ensure!(ended?.context("ssh")?.success(), "ssh {destination} does not get in");
+        Ok(())
+    }
+
+    /// Starts an `sh` script as the login user. The login shell parses it first, between single quotes, so it must avoid what some shells
+    /// treat specially there: newlines and `!` in tcsh, backslashes in fish.
+    fn start(&self, destination: &str, script: &str, input: Stdio) -> Result<Session> {
+        debug_assert!(!script.contains(['\'', '\n', '!', '\\']), "{script}");
+        // This log level hides the server's banner, which could be mistaken for a message of `ssh`.
+        let mut ssh = self.command(&["-T", "-oBatchMode=yes", "-oLogLevel=ERROR"], destination);
+        ssh.arg(format!("exec sh -c '{script}'")).stdin(input).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut ssh = ssh.spawn().context("ssh cannot be started: is it installed?")?;
+        let (output, errors) = ssh.stdout.take().zip(ssh.stderr.take()).context("ssh has no pipes")?;
+        let (said, (prompt, prompts)) = (Arc::<Mutex<String>>::default(), mpsc::channel(1));
+        let reader = tokio::spawn(listen(errors, said.clone(), prompt));
+        Ok(Session { ssh, output: BufReader::new(output).take(MAX_OUTPUT), errors: (said, reader), prompts })
+    }
+
+    /// Runs a script to its end. Returns what it prints.
+    async fn script(
+        &self,
+        destination: &str,
+        script: &str,
+        input: Stdio,
+        limit: Duration,
+    ) -> Result<String, LoginError> {
+        let mut session = self.start(destination, &format!("echo {BEGIN}; {script}"), input)?;
+        let mut printed = Vec::new();
+        let read = timeout(limit, session.output.read_to_end(&mut printed)).await;
+        read.map_err(|_| silence(destination, limit))?.context("ssh")?;
+        if let Some((_, said)) = String::from_utf8_lossy(&printed).split_once(&format!("{BEGIN}\n")) {
+            return Ok(said.to_owned());
+        }
+        Err(match session.end().await? {
+            (Some(255), said) => LoginError::Login(why_login_failed(&said, destination)),
+            (_, said) => LoginError::Host(format!("a shell script fails there: {}", last_line(&said))),
+        })
+    }
+
+    /// Starts `cli host serve` on a host, after copying it there if need be.
+    pub(crate) async fn connect(&self, destination: &str, programs: &Programs) -> Result<Login, LoginError> {
+        self.destinations.lock().await.insert(destination.to_owned());
+        let greeting =
+            format!("id -u; uname -m; echo \"$SSH_CONNECTION\"; sha256sum {CLI} 2>/dev/null | cut -c 1-64");
+        let greeting = self.script(destination, &greeting, Stdio::null(), LOGIN).await?;
+        let mut lines = greeting.lines().map(str::trim);
+        let [user, machine, from, sum] = std::array::from_fn(|_| lines.next().unwrap_or_default());
+        let programs = programs.for_machine(&to_line(machine))?;
+        let has_sudo = user != "0";
+        let sudo = if has_sudo { format!("sudo -S -p {SUDO_PROMPT} -- ") } else { String::new() };
+        let (connection, root_after) = if sum == programs.cli().1 {
+            self.serve(destination, &format!("exec {sudo}{CLI} host serve"), has_sudo, LOGIN).await?
+        } else {
+            // The copy deletes itself. If it never starts, the shell deletes it, even if this command has ended by then.
+            let copy = self.copy(destination, programs).await?;
+            let script = format!("{sudo}\"{copy}\" host serve --temporary; rm -f \"{copy}\"");
+            let served = self.serve(destination, &script, has_sudo, LOGIN).await;
+            if served.is_err() {
+                let _ = self.script(destination, &format!("rm -f \"{copy}\""), Stdio::null(), END).await;
+            }
+            served?
+        };
+        let from = from.split(' ').next().and_then(|address| address.parse().ok());
+        Ok(Login { connection, root_after, from })
+    }
+
+    /// Copies `cli` to where programs may be run. Returns its path, for a shell to read between double quotes.
+    async fn copy(&self, destination: &str, programs: &Release) -> Result<String, LoginError> {
+        let (cli, sum) = programs.cli();
+        let directories = DIRECTORIES.map(|directory| format!("\"{directory}\"")).join(" ");
+        // An empty executable file is a script that does nothing, so running it tests for `noexec`. The copy is kept only on success. If a
+        // command is killed at that moment, a later one removes its copy.
+        let script = format!(
+            "umask 077; at=0; file=; clean() {{ rm -f \"$file\"; }}; trap clean EXIT; trap exit HUP PIPE TERM; \
+             for dir in {directories}; do \
+                 at=$((at + 1)); \
+                 find \"$dir\" -maxdepth 1 -type f -name \".weft-????????\" -user \"$(id -u)\" -mmin +60 -delete 2>/dev/null; \
+                 file=$(mktemp \"$dir/.weft-XXXXXXXX\" 2>/dev/null) || continue; \
+                 chmod 700 \"$file\"; \"$file\" 2>/dev/null </dev/null && break; clean; file=; \
+             done; \
+             [ -n \"$file\" ] || {{ echo nowhere; exit; }}; \
+             cat >\"$file\"; [ \"$(sha256sum <\"$file\" | cut -c 1-64)\" = {sum} ] || {{ echo incomplete; exit; }}; \
+             version=$(\"$file\" --version 2>&1) || {{ echo fails \"$version\"; exit; }}; \
+             echo copied $at \"${{file##*-}}\" && file="
+        );
+        let program = File::open(cli).with_context(|| cli.display().to_string())?;
+        path_of_copy(&self.script(destination, &script, program.into(), COPY).await?)
+    }
+
+    async fn serve(
+        &self,
+        destination: &str,
+        script: &str,
+        has_sudo: bool,
+        limit: Duration,
+    ) -> Result<(Connection, Duration)> {
+        let mut session = self.start(destination, script, Stdio::piped())?;
+        let mut input = session.ssh.stdin.take().context("ssh has no pipes")?;
+        let (mut line, mut passwords, mut asked) = (Vec::new(), 0, Instant::now());
+        loop {
+            tokio::select! {
+                read = session.output.read_until(b'\n', &mut line) => {
+                    if read.context("ssh")? == 0 {
+                        bail!("it cannot be worked on as root: {}", why_not_root(&session.end().await?.1));
+                    }
+                    // A login script may have printed something without a line end.
+                    if line.trim_ascii_end().ends_with(READY.as_bytes()) {
+                        return Ok((Connection::of_ssh(session.ssh, input, session.output.into_inner()), asked.elapsed()));
+                    }
+                    line.clear();
+                }
+                Some(()) = session.prompts.recv(), if has_sudo => {
+                    ensure!(passwords < PASSWORDS, "sudo has refused {PASSWORDS} passwords");
+                    let password = self.password(destination).await?;
+                    input.write_all(format!("{password}\n").as_bytes()).await.context("sudo")?;
+                    (passwords, asked) = (passwords + 1, Instant::now());
+                }
+                () = tokio::time::sleep(limit.saturating_sub(asked.elapsed())) => return Err(silence(destination, limit)),
+            }
+        }
+    }
+
+    /// Asks for the password separately for each host, so that a compromised host cannot learn another's.
+    async fn password(&self, destination: &str) -> Result<String> {
+        ensure!(
+            io::stdin().is_terminal(),
+            "sudo asks for a password, and there is no terminal: log in as root, or allow sudo without one"
+        );
+        let _terminal = self.terminal.lock().await;
+        let prompt = format!("password for sudo on {}: ", to_line(destination));
+        Ok(tokio::task::spawn_blocking(move || rpassword::prompt_password(prompt)).await??)
+    }
+
+    /// Ends the shared connections.
+    pub(crate) async fn close(&self) {
+        for destination in &*self.destinations.lock().await {
+            let mut exit = self.command(&["-O", "exit"], destination);
+            let _ =
+                timeout(END, exit.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status())
+                    .await;
+        }
+    }
+}
+
+/// Collects the host's standard error, and signals when `sudo` prompts for a password.
+async fn listen(mut errors: ChildStderr, said: Arc<Mutex<String>>, prompts: mpsc::Sender<()>) {
+    let mut bytes = [0; 1024];
+    while let Ok(len @ 1..) = errors.read(&mut bytes).await {
+        let mut said = said.lock().await;
+        said.push_str(&String::from_utf8_lossy(&bytes[..len]));
+        if let Some(at) = said.find(SUDO_PROMPT) {
+            said.replace_range(at..at + SUDO_PROMPT.len(), "");
+            let _ = prompts.try_send(());
+        }
+        if let Some(more) = said.len().checked_sub(MAX_ERROR) {
+            let from = (more..said.len()).find(|at| said.is_char_boundary(*at)).unwrap_or_default();
+            said.drain(..from);
+        }
+    }
+}
+
+/// `ssh` takes a port only in a URL.
+fn ssh_argument(destination: &str) -> String {
+    let has_port = destination.rsplit_once(':').is_some_and(|(host, port)| {
+        port.parse::<u16>().is_ok()
+            && !host.starts_with("ssh://")
+            && (!host.contains(':') || host.ends_with(']'))
+    });
+    if has_port { format!("ssh://{destination}") } else { destination.to_owned() }
+}
+
+/// The `ssh` command to suggest to the operator. A destination may come from a host's list, so it is omitted if it has shell syntax.
+fn suggested_command(destination: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-._@:/[]%".contains(c);
+    let is_safe = destination.chars().all(is_plain) && !destination.starts_with('-');
+    format!("ssh {}", if is_safe { ssh_argument(destination) } else { "HOST".to_owned() })
+}
+
+fn silence(destination: &str, limit: Duration) -> anyhow::Error {
+    anyhow!(
+        "no answer after {} s. A login script may wait for input, or start another shell. Try: {} true",
+        limit.as_secs(),
+        suggested_command(destination)
+    )
+}
+
+/// Why `ssh` cannot log in, and what to try. The server can also write to `ssh`'s standard error, so no command is copied from there.
+fn why_login_failed(said: &str, destination: &str) -> String {
+    let (why, ssh) = (last_line(said), suggested_command(destination));
+    if why == "Host key verification failed." && said.contains("REMOTE HOST IDENTIFICATION HAS CHANGED") {
+        return format!(
+            "its host key is another one than before. If the machine was replaced, `{ssh}` says how to forget the old key"
+        );
+    }
+    format!("{}. Try: {ssh}", why.trim_end_matches('.'))
+}
+
+/// Why `sudo`, or the program that it runs, has ended, with the fix if one is known.
+fn why_not_root(said: &str) -> String {
+    let why = last_line(said);
+    if why.contains("must have a tty") {
+        format!("{why}. Log in as root, or add this line with visudo: Defaults:USER !requiretty")
+    } else if why.contains("sudo") && why.contains("not found") {
+        format!("{why}. Log in as root, or install sudo")
+    } else {
+        why
+    }
+}
+
+/// Parses the output of the script that copies `cli`. Only the random letters of the path are taken from the host.
+fn path_of_copy(said: &str) -> Result<String, LoginError> {
+    let words: Vec<&str> = said.split_whitespace().collect();
+    Err(LoginError::Host(match words[..] {
+        ["copied", at, letters, ..] => {
+            let directory = at.parse::<usize>().ok().and_then(|at| DIRECTORIES.get(at.checked_sub(1)?));
+            match directory
+                .filter(|_| letters.len() == 8 && letters.chars().all(|c| c.is_ascii_alphanumeric()))
+            {
+                Some(directory) => return Ok(format!("{directory}/.weft-{letters}")),
+                None => "it names a file that mktemp does not make".to_owned(),
+            }
+        }
+        ["nowhere", ..] => {
+            "no program can be run in /var/tmp, /tmp or the home directory: mount one of them without noexec"
+                .to_owned()
+        }
+        ["incomplete", ..] => "the copy of this program is not complete: is the disk full?".to_owned(),
+        ["fails", ..] => match missing_glibc(said) {
+            Some(needed) => format!(
+                "its C library is older than {needed}, which these programs need: name others with --programs, such as those that packaging/build makes"
+            ),
+            None => format!("this program does not run there: {}", to_line(&words[1..].join(" "))),
+        },
+        _ => "the connection was lost while this program was copied there".to_owned(),
+    }))
+}
+
+/// The version in `/lib/libc.so.6: version 'GLIBC_2.34' not found`.
+fn missing_glibc(said: &str) -> Option<String> {
+    let (_, rest) = said.split_once("GLIBC_")?;
+    let version = rest.split(|c: char| !c.is_ascii_digit() && c != '.').next()?;
+    said.contains("not found").then(|| to_line(&format!("glibc {version}")))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_is_only_where_it_can_be() {
+        assert_eq!(path_of_copy("copied 2 aB3dE6gH\nbye").unwrap(), "/var/tmp/.weft-aB3dE6gH");
+        for wrong in ["copied 0 aB3dE6gH", "copied 5 aB3dE6gH", "copied 1 ../../ab", "copied 1 $(id)abc", ""]
+        {
+            path_of_copy(wrong).unwrap_err();
+        }
+        let said = "fails /tmp/x: /lib/x86_64-linux-gnu/libc.so.6: version `GLIBC_2.34' not found (required by /tmp/x)";
+        assert!(
+            path_of_copy(said).unwrap_err().to_string().starts_with("its C library is older than glibc 2.34")
+        );
+    }
+
+    #[tokio::test]
+    async fn a_host_that_hangs_is_given_up() {
+        let mut ssh = Ssh::new().unwrap();
+        ssh.program = ssh.sockets.path().join("ssh");
+        // If this process wrote it, a child of another test could hold it open, and it could not be executed.
+        let write = r#"printf '#!/bin/sh\nprintf hello; exec sleep 600\n' >"$0"; chmod 755 "$0""#;
+        std::process::Command::new("sh").args(["-c", write]).arg(&ssh.program).status().unwrap();
+        let limit = Duration::from_millis(50);
+        let login = ssh.script("web1", "true", Stdio::null(), limit).await.unwrap_err().to_string();
+        let endless = File::open("/dev/zero").unwrap();
+        let copy = ssh.script("web1", "cat", endless.into(), limit).await.unwrap_err().to_string();
+        let root = ssh.serve("web1", "true", true, limit).await.err().unwrap().to_string();
+        for why in [login, copy, root] {
+            assert!(why.starts_with("no answer after") && why.ends_with("Try: ssh web1 true"), "{why}");
+        }
+    }
+
+    #[test]
+    fn a_port_may_follow_the_host() {
+        for with_port in ["root@web1:2222", "10.0.0.1:22", "me@[fd00::1]:2222"] {
+            assert_eq!(ssh_argument(with_port), format!("ssh://{with_port}"));
+        }
+        for as_it_is in ["root@web1", "ssh://root@web1:2222", "root@fd00::1", "ssh://web1"] {
+            assert_eq!(ssh_argument(as_it_is), as_it_is);
+        }
+    }
+
+    #[test]
+    fn a_refused_login_comes_with_a_cure_that_is_ours() {
+        let said =
+            "No key?\n  ssh-keygen -t ed25519; reboot\nroot@10.0.0.1: Permission denied (publickey).\r\n";
+        let why = "root@10.0.0.1: Permission denied (publickey). Try: ssh root@web1";
+        assert_eq!(why_login_failed(said, "root@web1"), why);
+        assert!(why_login_failed(said, "web1;reboot").ends_with("Try: ssh HOST"));
+        let said = "@    WARNING: REMOTE HOST IDENTIFICATION HAS CHANGED!     @\r\n  ssh-keygen -R x; reboot\r\nHost key verification failed.\r\n";
+        let why = why_login_failed(said, "root@web1");
+        assert!(why.starts_with("its host key is another") && !why.contains("reboot"), "{why}");
+    }
+}

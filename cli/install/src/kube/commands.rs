@@ -1,0 +1,579 @@
+//! `cli kube install` and `uninstall`: they look, show the plan, ask, and go.
+
+use std::{cell::Cell, io::Write as _, time::Duration};
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use cli_common::{
+    kube::{Api, items, text},
+    output::say,
+    section::{count, several},
+};
+use hyper::Method;
+use overlay_api::config::{Config, network::NetworkConfig};
+use overlay_kube::network_config;
+use overlay_types::DatapathChoice;
+use serde_json::{Value, json};
+
+use super::{
+    CommonArgs, InstallArgs, collection,
+    edit::{DATAPATH, NETWORK_POLICY, State},
+    found::{self, KubeNode, Manager, containers, full_name, words},
+    fresh, name, path,
+    probe::{Outcome, Probes},
+    rollout::{AT_ONCE, Baseline, Rollout},
+};
+use crate::cluster::screen::Screen;
+
+/// How long a Node may be without a podCIDR. A controller manager that has just started takes some seconds.
+const POD_CIDR_S: u64 = 30;
+
+pub(super) struct Session<'a> {
+    pub(super) api: &'a Api,
+    pub(super) screen: &'a Screen,
+    pub(super) args: &'a CommonArgs,
+    /// Whether anything was changed, apart from the pods of probes.
+    pub(super) has_begun: Cell<bool>,
+}
+
+/// The DaemonSet of flannel or Weft.
+struct Installed {
+    set: Value,
+    /// The place of the daemon's container.
+    daemon: usize,
+    now: State,
+    manager: Manager,
+}
+
+impl Installed {
+    fn container(&self) -> &Value {
+        &containers(&self.now.template)[self.daemon]
+    }
+
+    fn namespace(&self) -> &str {
+        text(&self.set["metadata"]["namespace"])
+    }
+
+    fn account(&self) -> &str {
+        self.now.template["spec"]["serviceAccountName"].as_str().unwrap_or("default")
+    }
+
+    /// The role that the daemon needs in this state.
+    fn role(&self, state: &State) -> Vec<Value> {
+        fresh::role(self.namespace(), self.account(), self.enforces_policies(state))
+    }
+
+    fn enforces_policies(&self, state: &State) -> bool {
+        let settings = found::settings(&containers(&state.template)[self.daemon]);
+        settings.is_ok_and(|it| it.kube.is_some_and(|it| it.enforces_policies))
+    }
+
+    fn in_words(&self) -> String {
+        let (container, spec) = (self.container(), &self.now.template["spec"]);
+        let what = if self.now.runs_weft(self.daemon) { "Weft" } else { "flannel" };
+        let by = match &self.manager {
+            Manager::Nobody => String::new(),
+            Manager::Helm { release, .. } => format!(", of the Helm release {release}"),
+            Manager::Controller(controller) => format!(", managed by {controller}"),
+        };
+        let line = words(&container["command"]).into_iter().skip(1).chain(words(&container["args"]));
+        let flags: Vec<String> = line.collect();
+        // A flag's value may be the next word.
+        let shown = flags.iter().position(|word| word.contains("password")).unwrap_or(flags.len());
+        let mut lines = vec![
+            format!("{what}: DaemonSet {}{by}", full_name(&self.set)),
+            format!("  image {}", text(&container["image"])),
+            format!("  flags {}{}", flags[..shown].join(" "), if shown < flags.len() { " ..." } else { "" }),
+        ];
+        let others =
+            items(&spec["containers"]).iter().filter(|it| *it != container).map(|it| text(&it["name"]));
+        lines.extend(others.map(|name| format!("  beside it runs {name}, which stays as it is")));
+        lines.join("\n")
+    }
+}
+
+impl Session<'_> {
+    pub(super) async fn run(&self, install: Option<&InstallArgs>) -> Result<()> {
+        let nodes = self.nodes().await?;
+        let sets = self.api.list("/apis/apps/v1/daemonsets", &[], |set| Some(set.clone())).await?;
+        self.tell(&format!("Kubernetes at {}: {}", self.api.client.server(), count(nodes.len(), "Node")));
+        let found = found::daemon_set(&sets, &nodes, self.args.daemonset.as_deref())?;
+        let Some((set, daemon)) = found.and_then(|set| Some((set, found::daemon(&set["spec"]["template"])?)))
+        else {
+            return self.install_anew(install.context("no DaemonSet runs Weft or flannel")?, &nodes).await;
+        };
+        let mut set = set.clone();
+        (set["apiVersion"], set["kind"]) = ("apps/v1".into(), "DaemonSet".into());
+        let installed = Installed { now: State::of(&set), manager: Manager::of(&set), set, daemon };
+        self.tell(&installed.in_words());
+        let settings = found::settings(installed.container())
+            .with_context(|| format!("the DaemonSet {}", full_name(&installed.set)));
+        let sets_condition =
+            settings.as_ref().is_ok_and(|it| it.kube.as_ref().is_some_and(|it| it.sets_condition));
+        let mut wanted = installed.now.clone();
+        match install {
+            Some(install) => self.plan_install(&installed, install, &*settings?, &mut wanted).await?,
+            None if installed.enforces_policies(&installed.now) && !wanted.record.images.is_empty() => bail!(
+                "flannel would leave the rules of the NetworkPolicies in place, and new pods closed: first run `cli kube install` with --no-network-policy"
+            ),
+            None if !wanted.record.images.is_empty() => wanted.undo(daemon),
+            None => ensure!(
+                !wanted.runs_weft(daemon),
+                "`cli kube install` has not replaced flannel here, so there is none to bring back. Apply flannel's manifest instead"
+            ),
+        }
+        let rollout = self.rollout(installed.set.clone(), daemon, sets_condition);
+        Box::pin(self.change(&installed, &wanted, &rollout, &nodes, install.is_some())).await
+    }
+
+    /// With `--dry-run`, standard output has the objects alone.
+    fn tell(&self, text: &str) {
+        if self.args.dry_run { text.lines().for_each(say) } else { self.screen.print(text) }
+    }
+
+    fn rollout(&self, set: Value, daemon: usize, sets_condition: bool) -> Rollout<'_> {
+        let container = text(&containers(&set["spec"]["template"])[daemon]["name"]).to_owned();
+        let limit = Duration::from_secs(self.args.timeout);
+        Rollout { api: self.api, screen: self.screen, set: set.into(), container, sets_condition, limit }
+    }
+
+    async fn plan_install(
+        &self,
+        installed: &Installed,
+        args: &InstallArgs,
+        settings: &Config,
+        wanted: &mut State,
+    ) -> Result<()> {
+        let network = self.network(installed, settings).await?;
+        let is_its_own = |given| network.as_ref().is_some_and(|it| it.networks().any(|it| it == given));
+        ensure!(
+            args.network.iter().copied().all(is_its_own),
+            "--network is for a cluster without one, and cannot change this one's"
+        );
+        wanted.set_image(installed.daemon, &args.image);
+        if let Some(datapath) = &args.datapath {
+            wanted.set_variable(installed.daemon, DATAPATH, datapath);
+        }
+        self.plan_policies(installed, args, wanted).await?;
+        let choice = found::settings(&containers(&wanted.template)[installed.daemon])?.datapath.choice;
+        let is_chosen = |given: &String| choice.is_some_and(|choice| choice.to_string() == *given);
+        ensure!(
+            args.datapath.iter().all(is_chosen),
+            "the DaemonSet's own flag -datapath overrides --datapath: remove that"
+        );
+        if choice.or(network.and_then(|it| it.datapath)) == Some(DatapathChoice::Rust) {
+            wanted.allow_shortcut(installed.daemon);
+        }
+        wanted.record.has_role |= settings.kube.is_some() && self.lacks_rights(installed, wanted).await?;
+        Ok(())
+    }
+
+    async fn plan_policies(
+        &self,
+        installed: &Installed,
+        args: &InstallArgs,
+        wanted: &mut State,
+    ) -> Result<()> {
+        let was_on = installed.enforces_policies(&installed.now);
+        let is_on = args.network_policy || was_on && !args.no_network_policy;
+        if is_on != was_on {
+            // Only an overlayd that knows the rules removes them.
+            ensure!(
+                text(&installed.container()["image"]) == args.image,
+                "the image and NetworkPolicies cannot change together, because the way back could leave pods closed: first change one, and then run the command again"
+            );
+            wanted.set_variable(installed.daemon, NETWORK_POLICY, &is_on.to_string());
+            ensure!(
+                installed.enforces_policies(wanted) == is_on,
+                "the DaemonSet's own flag -network-policy overrides this: remove that"
+            );
+        }
+        self.tell_of_policies(is_on).await;
+        Ok(())
+    }
+
+    async fn tell_of_policies(&self, is_enforced: bool) {
+        let name = |policy: &Value| Some(full_name(policy));
+        let effect = if is_enforced {
+            "overlayd will be told to enforce them"
+        } else {
+            "overlayd enforces them only with --network-policy"
+        };
+        match self.api.list("/apis/networking.k8s.io/v1/networkpolicies", &[], name).await {
+            Ok(all) if all.is_empty() => {}
+            Ok(all) => {
+                self.tell(&format!(
+                    "  NetworkPolicies {}: {effect}",
+                    several(all.iter().map(String::as_str))
+                ));
+            }
+            Err(error) => self
+                .tell(&format!("  NetworkPolicies cannot be listed ({error}). If there are any, {effect}")),
+        }
+    }
+
+    /// Reads and checks the network config, if it is in a ConfigMap.
+    async fn network(&self, installed: &Installed, settings: &Config) -> Result<Option<NetworkConfig>> {
+        let file = settings.kube.as_ref().and_then(|it| it.net_config.to_str()).unwrap_or_default();
+        let Some((map, key)) = found::config_source(&installed.now.template, installed.container(), file)
+        else {
+            self.tell("  its network config is in no ConfigMap, and is not checked");
+            return Ok(None);
+        };
+        let whole =
+            self.api.find(&format!("/api/v1/namespaces/{}/configmaps/{map}", installed.namespace())).await?;
+        let whole = whole.with_context(|| {
+            format!("its ConfigMap {map} is missing, so no new pod of the DaemonSet would start")
+        })?;
+        let (network, _) = network_config(text(&whole["data"][key]))
+            .map_err(|error| anyhow!("overlayd does not take {key} of the ConfigMap {map}: {error}"))?;
+        let ranges: Vec<String> = network.networks().map(|it| it.to_string()).collect();
+        let backend = Some(network.backend.lease_type()).filter(|it| !it.is_empty()).unwrap_or("udp");
+        self.tell(&format!("  network {} over {backend}", ranges.join(" and ")));
+        Ok(Some(network))
+    }
+
+    /// Asks the API server whether the daemon's account may do all that overlayd does. flanneld before 0.21 gets no Node.
+    async fn lacks_rights(&self, installed: &Installed, wanted: &State) -> Result<bool> {
+        let namespace = installed.namespace();
+        let user = format!("system:serviceaccount:{namespace}:{}", installed.account());
+        let groups = [
+            "system:authenticated",
+            "system:serviceaccounts",
+            &format!("system:serviceaccounts:{namespace}"),
+        ];
+        let role = installed.role(wanted);
+        let rules = items(&role[0]["rules"]).iter();
+        for (rule, resource) in
+            rules.flat_map(|rule| items(&rule["resources"]).iter().map(move |it| (rule, text(it))))
+        {
+            let (resource, subresource) = resource.split_once('/').unwrap_or((resource, ""));
+            for verb in items(&rule["verbs"]) {
+                let wish = json!({"verb": verb, "group": rule["apiGroups"][0], "resource": resource, "subresource": subresource});
+                let review = json!({"spec": {"user": user, "groups": groups, "resourceAttributes": wish}});
+                let answer = self.api.send(
+                    Method::POST,
+                    "/apis/authorization.k8s.io/v1/subjectaccessreviews",
+                    Some(&review),
+                );
+                if answer.await?["status"]["allowed"] != true {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
+    }
+
+    /// Shows the plan, and asks. Returns `false` after a dry run, which prints the `objects`.
+    fn confirm(&self, plan: &[String], objects: Vec<Value>) -> Result<bool> {
+        self.tell(&format!("to do\n  {}", plan.join("\n  ")));
+        if self.args.dry_run {
+            let list = json!({"apiVersion": "v1", "kind": "List", "items": objects.into_iter().map(as_written).collect::<Value>()});
+            writeln!(std::io::stdout(), "{list:#}")?;
+            return Ok(false);
+        }
+        match if self.args.yes { Some(true) } else { self.screen.ask()? } {
+            Some(true) => Ok(true),
+            Some(false) => bail!("you have said no"),
+            None => bail!("nobody can be asked. Add --yes to go on"),
+        }
+    }
+
+    /// Makes an object, or adds to the one of its name.
+    async fn ensure(&self, object: &Value) -> Result<Value> {
+        let written = match self.api.find(&path(object)).await? {
+            None => self.api.send(Method::POST, &collection(object), Some(object)).await?,
+            Some(existing) => match fresh::addition(&existing, object) {
+                Some(patch) => self.api.send(Method::PATCH, &path(object), Some(&patch)).await?,
+                None => existing,
+            },
+        };
+        self.has_begun.set(true);
+        Ok(written)
+    }
+
+    /// The Nodes to switch, in their order.
+    async fn order<'n>(&self, rollout: &Rollout<'_>, nodes: &'n [KubeNode]) -> Result<Vec<&'n str>> {
+        let with_pod = rollout.nodes().await?;
+        let (mut up, down): (Vec<_>, Vec<_>) =
+            nodes.iter().filter(|it| with_pod.contains_key(&it.name)).partition(|it| it.is_up);
+        if !down.is_empty() {
+            self.tell(&format!(
+                "  down, and switched when they are back: {}",
+                several(down.iter().map(|it| &*it.name))
+            ));
+        }
+        ensure!(
+            !up.is_empty(),
+            "no Node that is up runs the DaemonSet, so nothing can be checked. --no-wait writes it all the same"
+        );
+        let first = self.args.node.as_ref();
+        up.sort_by_key(|it| (Some(&it.name) != first, it.has_control_plane));
+        if let Some(first) = first {
+            ensure!(
+                up.first().is_some_and(|it| it.name == *first),
+                "--node {first}: no such Node is up and runs the DaemonSet"
+            );
+        }
+        Ok(up.into_iter().map(|it| &*it.name).collect())
+    }
+
+    async fn change(
+        &self,
+        installed: &Installed,
+        wanted: &State,
+        rollout: &Rollout<'_>,
+        nodes: &[KubeNode],
+        is_install: bool,
+    ) -> Result<()> {
+        let Installed { set, now, manager, .. } = installed;
+        let interrupted = State::interrupted(set);
+        if wanted == now && interrupted.is_none() {
+            self.tell("nothing to do");
+            return Ok(());
+        }
+        let (mut plan, values) = (now.differences(wanted), found::helm_values(set, &wanted.template));
+        if let Manager::Controller(controller) = manager {
+            let text = format!(
+                "{controller} would undo the change, so make it there:\n  {}\nFor a chart, these are the values:\n  {}",
+                plan.join("\n  "),
+                values.join("\n  ")
+            );
+            ensure!(self.args.dry_run, text);
+            self.tell(&text);
+        }
+        let order = if self.args.no_wait { Vec::new() } else { self.order(rollout, nodes).await? };
+        let role = if wanted.record.has_role { installed.role(wanted) } else { Vec::new() };
+        plan.extend(match (now.record.has_role, wanted.record.has_role) {
+            (false, true) => Some(format!(
+                "add the ClusterRole weft for the account {}, which may not do all that overlayd does",
+                installed.account()
+            )),
+            (true, false) if !self.args.no_wait => Some("delete the ClusterRole weft".to_owned()),
+            _ => None,
+        });
+        if !role.is_empty() && installed.enforces_policies(wanted) && !installed.enforces_policies(now) {
+            plan.push(
+                "let the ClusterRole weft list and watch pods, namespaces and NetworkPolicies".to_owned(),
+            );
+        }
+        plan.extend(interrupted.is_some().then(|| "go on from the rollout that was interrupted".to_owned()));
+        plan.push(match (order.is_empty(), is_install) {
+            (true, _) => "leave it to Kubernetes to replace the pods, without any check".to_owned(),
+            (false, true) => format!("try the image on {}. Switch one, and then the others; go back if a new pod then fails to reach others", count(order.len(), "Node")),
+            (false, false) => "switch one Node, and then the others; go back if flanneld does not start".to_owned(),
+        });
+        if !self.confirm(&plan, [role.clone(), vec![wanted.written_to(set, None)]].concat())? {
+            return Ok(());
+        }
+        let before = interrupted.unwrap_or_else(|| now.clone());
+        let mut probes =
+            Probes::new(self.api, &wanted.written_to(set, None), installed.daemon, rollout.limit);
+        let switch = async {
+            let baseline = if is_install && !order.is_empty() {
+                Some(self.baseline(&mut probes, &order).await?)
+            } else {
+                None
+            };
+            let mut order = order.clone();
+            order.sort_by_key(|node| baseline.as_ref().is_some_and(|it| !it.works(node)));
+            for object in &role {
+                self.ensure(object).await?;
+            }
+            rollout.write(wanted, (!order.is_empty()).then_some(&before)).await?;
+            self.has_begun.set(true);
+            if order.is_empty() {
+                return Ok(true);
+            }
+            rollout.switch(&before, wanted, &order, baseline.as_ref()).await
+        };
+        let is_done = interruptible(switch).await;
+        if !order.is_empty() {
+            probes.remove().await;
+        }
+        let is_done = is_done?;
+        let reached = if is_done { wanted } else { &before };
+        // Pods that Kubernetes has still to replace need it.
+        if (wanted.record.has_role || now.record.has_role) && !reached.record.has_role && !order.is_empty() {
+            for object in installed.role(wanted) {
+                let _ = self.api.send(Method::DELETE, &path(&object), None).await;
+            }
+        }
+        ensure!(
+            is_done,
+            "the DaemonSet is as it was before. Run the same command again when the fault above is fixed"
+        );
+        self.conclude(installed, wanted, !order.is_empty(), &values);
+        Ok(())
+    }
+
+    fn conclude(&self, installed: &Installed, wanted: &State, has_waited: bool, values: &[String]) {
+        let (namespace, set) = (installed.namespace(), name(&installed.set));
+        let what = if wanted.runs_weft(installed.daemon) { "Weft" } else { "flannel" };
+        self.screen.print(&if has_waited {
+            format!("{what} runs.{}", if wanted.record.images.is_empty() { "" } else { " `cli kube uninstall` brings flannel back." })
+        } else if wanted.strategy["type"] == "OnDelete" {
+            "The DaemonSet is written. Its strategy is OnDelete, so a Node switches when you delete its pod.".to_owned()
+        } else {
+            format!("The DaemonSet is written. Follow it with: kubectl rollout status -n {namespace} daemonset/{set}")
+        });
+        if let Manager::Helm { namespace, release } = &installed.manager {
+            if !wanted.runs_weft(installed.daemon) {
+                // As values, flannel's present images would outlast an upgrade of the chart that needs newer ones.
+                return self.screen.print(&format!(
+                    "If you have given Weft's image to Helm, take it out of what `helm get values {release} -n {namespace} -o yaml` prints, \
+                     and give that to `helm upgrade --reset-values -f`."
+                ));
+            }
+            self.screen.print(&format!(
+                "Helm does not know of this, and its next upgrade would undo it. Tell it, with your chart and its version:\n  \
+                 helm upgrade {release} CHART -n {namespace} --reuse-values --set-string {}",
+                values.join(",")
+            ));
+            if wanted.has_bpf(installed.daemon) && !installed.now.has_bpf(installed.daemon) {
+                self.screen.print(
+                    "flannel's chart has no value for CAP_BPF: after each upgrade, run this command again.",
+                );
+            }
+        }
+    }
+
+    /// Runs a pod with the new image on every Node, before anything is changed.
+    async fn baseline<'p>(&self, probes: &'p mut Probes<'_>, nodes: &[&str]) -> Result<Baseline<'p>> {
+        let baseline = self.probe(probes, nodes).await?;
+        let lines = |wanted: &dyn Fn(&Outcome) -> bool| baseline.faults(wanted).join("\n  ");
+        let without_image = lines(&|outcome| matches!(outcome, Outcome::NoImage(_)));
+        ensure!(
+            without_image.is_empty(),
+            "not every Node can run the image. Correct --image, or import it there:\n  {without_image}"
+        );
+        let working: Vec<&str> = nodes.iter().copied().filter(|node| baseline.works(node)).collect();
+        let faults = lines(&|_| true);
+        ensure!(
+            !working.is_empty(),
+            "pods do not reach each other now, so the switch cannot be checked. --no-wait makes it without checks.\n  {faults}"
+        );
+        self.screen.step(&format!(
+            "the image runs, and its pod reaches {}, on {} of {}",
+            baseline.reached(&working),
+            working.len(),
+            count(nodes.len(), "Node")
+        ));
+        if let Some(first) = self.args.node.as_ref().filter(|node| !baseline.works(node)) {
+            bail!(
+                "--node {first}: a new pod fails there now, so it cannot show whether the switch works. Name another Node, or none.\n  {faults}"
+            );
+        }
+        if !faults.is_empty() {
+            self.screen
+                .print(&format!("This fails before the switch, and is no reason to go back:\n  {faults}"));
+        }
+        Ok(baseline)
+    }
+
+    async fn probe<'p>(&self, probes: &'p mut Probes<'_>, nodes: &[&str]) -> Result<Baseline<'p>> {
+        self.screen.wait("starting a pod with the image on every Node");
+        probes.remove().await;
+        // The last Nodes answer, so that the first is tested against the daemon that it replaces.
+        let failed = probes.start_peers(&nodes.iter().rev().copied().collect::<Vec<_>>()).await?;
+        Baseline::take(probes, nodes, failed).await
+    }
+
+    /// Scripts come right after `kubeadm join`, when the controller manager has not given every Node its podCIDR yet.
+    async fn with_pod_cidrs(&self, mut nodes: Vec<KubeNode>) -> Result<Vec<KubeNode>> {
+        for _ in 0..self.args.timeout.min(POD_CIDR_S) {
+            if fresh::check_pod_cidrs(&[], &nodes).is_ok() {
+                break;
+            }
+            self.screen.wait("waiting for the Nodes' podCIDRs");
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            nodes = self.nodes().await?;
+        }
+        fresh::check_pod_cidrs(&[], &nodes).map(|()| nodes)
+    }
+
+    async fn nodes(&self) -> Result<Vec<KubeNode>> {
+        Ok(self.api.list("/api/v1/nodes", &[], |node| Some(KubeNode::read(node))).await?)
+    }
+
+    async fn install_anew(&self, args: &InstallArgs, nodes: &[KubeNode]) -> Result<()> {
+        let nodes = &self.with_pod_cidrs(nodes.to_vec()).await?;
+        let (networks, source) = if args.network.is_empty() {
+            let managers = [("labelSelector", "component=kube-controller-manager")];
+            let pods = self
+                .api
+                .list("/api/v1/namespaces/kube-system/pods", &managers, |pod| Some(pod.clone()))
+                .await?;
+            let kubeadm = self.api.find("/api/v1/namespaces/kube-system/configmaps/kubeadm-config").await?;
+            fresh::pod_range(&pods, &kubeadm.unwrap_or_default(), nodes)
+                .context("the control plane does not show the pods' range: give --cluster-cidr of kube-controller-manager as --network")?
+        } else {
+            (args.network.clone(), "--network")
+        };
+        fresh::check_pod_cidrs(&networks, nodes)?;
+        let objects = fresh::objects(
+            &args.image,
+            &networks,
+            args.datapath.as_deref().unwrap_or("rust"),
+            args.network_policy,
+        )?;
+        let ranges: Vec<String> = networks.iter().map(ToString::to_string).collect();
+        self.tell(&format!(
+            "no pod network\n  the pods' range is {}, as {source} says",
+            ranges.join(" and ")
+        ));
+        self.tell_of_policies(args.network_policy).await;
+        let plan: Vec<String> =
+            objects.iter().map(|it| format!("make the {} {}", text(&it["kind"]), name(it))).collect();
+        if !self.confirm(&plan, objects.clone())? {
+            return Ok(());
+        }
+        let mut set = Value::Null;
+        for object in &objects {
+            set = self.ensure(object).await?;
+        }
+        let up: Vec<&str> = nodes.iter().filter(|it| it.is_up && it.is_linux).map(|it| &*it.name).collect();
+        if self.args.no_wait || up.is_empty() {
+            self.screen.print("The objects are written. `cli health --kube` says whether they work.");
+            return Ok(());
+        }
+        let rollout = self.rollout(set.clone(), 0, true);
+        let (mut probes, stays) = (
+            Probes::new(self.api, &set, 0, rollout.limit),
+            "the objects stay, but the network does not work",
+        );
+        let check = async {
+            let faults = rollout.wait_for(&up, &rollout.revision().await?, AT_ONCE).await?;
+            ensure!(faults.is_empty(), "{stays}:\n  {}", faults.join("\n  "));
+            self.screen.step(&format!("the daemon runs on {}", count(up.len(), "Node")));
+            let probed = self.probe(&mut probes, &up).await?;
+            let faults = probed.faults(|_| true);
+            ensure!(
+                faults.is_empty(),
+                "{stays}. `cli ping-mesh --kube` says more.\n  {}",
+                faults.join("\n  ")
+            );
+            self.screen.step(&format!("a new pod on each reaches {}", probed.reached(&up)));
+            Ok(())
+        };
+        let outcome = interruptible(check).await;
+        probes.remove().await;
+        outcome
+    }
+}
+
+/// Ends `work` at Ctrl-C, so that the caller can remove the probes.
+async fn interruptible<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+    tokio::select! {
+        outcome = Box::pin(work) => outcome,
+        _ = tokio::signal::ctrl_c() => Err(anyhow!("interrupted. Run the same command again to go on")),
+    }
+}
+
+/// An object without what the API server adds.
+fn as_written(mut object: Value) -> Value {
+    if let Some(metadata) = object["metadata"].as_object_mut() {
+        metadata.retain(|key, _| ["name", "namespace", "labels", "annotations"].contains(&key.as_str()));
+    }
+    object.as_object_mut().and_then(|it| it.remove("status"));
+    object
+}

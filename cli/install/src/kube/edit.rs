@@ -1,0 +1,236 @@
+//! Changes flannel's pod template so that it runs Weft, and takes those changes back. Pure.
+//!
+//! The image has flannel's paths, so nothing but images must change. What the user has set stays, also what was set after the switch.
+
+use std::collections::BTreeMap;
+
+use cli_common::kube::{items, text};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::found::{containers, words};
+
+/// The annotations of the DaemonSet that hold a [`Record`], and a [`State`] while pods are replaced.
+pub(super) const RECORD: &str = "weft/changes";
+pub(super) const BEFORE: &str = "weft/before-rollout";
+
+const PROGRAM: &str = "/opt/bin/flanneld";
+/// What flannel's init containers run. The image has these too.
+const INSTALLERS: [&str; 2] = ["cp", "/opt/bin/install-conf"];
+pub(super) const DATAPATH: &str = "FLANNELD_DATAPATH";
+pub(super) const NETWORK_POLICY: &str = "FLANNELD_NETWORK_POLICY";
+/// What the Rust data path needs of the host: a volume's name, its path there, and in the container.
+const MOUNTS: [(&str, &str, &str); 2] =
+    [("weft-tun", "/dev/net/tun", "/dev/net/tun"), ("weft-sysctl", "/proc/sys/net", "/host/proc/sys/net")];
+
+/// What `install` has changed. Later releases read it.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Record {
+    /// Weft's image.
+    image: String,
+    /// flannel's images, by the containers' names. Empty if flannel has never run here.
+    pub(super) images: BTreeMap<String, String>,
+    /// flanneld's path, if that was another.
+    program: Option<String>,
+    /// Items of lists, each with the way to its list from the daemon's container, or else `volumes`.
+    added: Vec<(String, Value)>,
+    /// Whether the role `weft` was made.
+    pub(super) has_role: bool,
+}
+
+/// All of a DaemonSet that `cli kube` writes.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(super) struct State {
+    pub(super) template: Value,
+    pub(super) strategy: Value,
+    pub(super) record: Record,
+}
+
+fn annotation<T: serde::de::DeserializeOwned>(set: &Value, key: &str) -> Option<T> {
+    serde_json::from_str(set["metadata"]["annotations"][key].as_str()?).ok()
+}
+
+impl State {
+    /// As it is. During a rollout, with the user's strategy.
+    pub(super) fn of(set: &Value) -> Self {
+        Self {
+            template: set["spec"]["template"].clone(),
+            strategy: Self::interrupted(set)
+                .map_or_else(|| set["spec"]["updateStrategy"].clone(), |it| it.strategy),
+            record: annotation(set, RECORD).unwrap_or_default(),
+        }
+    }
+
+    /// As it was before a rollout that has not ended.
+    pub(super) fn interrupted(set: &Value) -> Option<Self> {
+        annotation(set, BEFORE)
+    }
+
+    /// `set` in this state. With the state from `before`, Kubernetes replaces no pod by itself.
+    pub(super) fn written_to(&self, set: &Value, before: Option<&Self>) -> Value {
+        let mut set = set.clone();
+        set["spec"]["template"] = self.template.clone();
+        set["spec"]["updateStrategy"] =
+            if before.is_some() { json!({"type": "OnDelete"}) } else { self.strategy.clone() };
+        let record = (self.record != Record::default()).then(|| json!(self.record));
+        let mut annotations = set["metadata"]["annotations"].as_object().cloned().unwrap_or_default();
+        for (key, value) in [(RECORD, record), (BEFORE, before.map(|it| json!(it)))] {
+            annotations.remove(key);
+            annotations.extend(value.map(|value| (key.to_owned(), value.to_string().into())));
+        }
+        set["metadata"]["annotations"] = annotations.into();
+        set
+    }
+
+    /// Whether the container at `daemon` has Weft's image.
+    pub(super) fn runs_weft(&self, daemon: usize) -> bool {
+        let container = &containers(&self.template)[daemon];
+        let image = text(&container["image"]);
+        image == self.record.image
+            || image.rsplit('/').next().is_some_and(|name| name.starts_with("weft"))
+            || words(&container["args"]).iter().any(|word| word.contains("-saved-subnet-file"))
+    }
+
+    /// Gives Weft's `image` to the daemon, and to the init containers that install flannel's plugin and its list.
+    pub(super) fn set_image(&mut self, daemon: usize, image: &str) {
+        let is_switch = !self.runs_weft(daemon);
+        let spec = &mut self.template["spec"];
+        let old = spec["containers"][daemon]["image"].clone();
+        let is_flannels = |container: &Value| {
+            let has_its_image = container["image"] == old || text(&container["image"]).contains("flannel");
+            has_its_image && INSTALLERS.contains(&text(&container["command"][0]))
+        };
+        let mut replace = |container: &mut Value| {
+            let old = std::mem::replace(&mut container["image"], image.into());
+            if is_switch {
+                self.record.images.insert(text(&container["name"]).to_owned(), text(&old).to_owned());
+            }
+        };
+        list_mut(spec, "initContainers").iter_mut().filter(|it| is_flannels(it)).for_each(&mut replace);
+        let container = &mut spec["containers"][daemon];
+        replace(container);
+        if let Some(program) = container.pointer_mut("/command/0").filter(|it| is_switch && **it != PROGRAM) {
+            self.record.program = std::mem::replace(program, PROGRAM.into()).as_str().map(str::to_owned);
+        }
+        if !self.record.images.is_empty() {
+            image.clone_into(&mut self.record.image);
+        }
+    }
+
+    /// Sets a flag by its variable, which flanneld passes over, and which Helm leaves alone.
+    pub(super) fn set_variable(&mut self, daemon: usize, name: &str, value: &str) {
+        let variable = json!({"name": name, "value": value});
+        let env = list_mut(&mut self.template["spec"]["containers"][daemon], "env");
+        match env.iter_mut().find(|it| it["name"] == name) {
+            Some(old) => {
+                let was_added = self.record.added.iter_mut().filter(|(_, item)| item == old);
+                was_added.for_each(|(_, item)| *item = variable.clone());
+                *old = variable;
+            }
+            None => self.add(daemon, "env", variable),
+        }
+    }
+
+    /// Whether the container at `daemon` may load BPF programs.
+    pub(super) fn has_bpf(&self, daemon: usize) -> bool {
+        let security = &containers(&self.template)[daemon]["securityContext"];
+        security["privileged"] == true || items(&security["capabilities"]["add"]).contains(&json!("BPF"))
+    }
+
+    /// Adds what the Rust data path needs and the daemon lacks.
+    pub(super) fn allow_shortcut(&mut self, daemon: usize) {
+        let container = containers(&self.template)[daemon].clone();
+        if !self.has_bpf(daemon) {
+            self.add(daemon, "securityContext/capabilities/add", json!("BPF"));
+        }
+        for (name, on_host, inside) in MOUNTS {
+            if !items(&container["volumeMounts"]).iter().any(|mount| mount["mountPath"] == inside) {
+                self.add(daemon, "volumeMounts", json!({"name": name, "mountPath": inside}));
+                self.add(daemon, "volumes", json!({"name": name, "hostPath": {"path": on_host, "type": ""}}));
+            }
+        }
+    }
+
+    fn holder(&mut self, daemon: usize, list: &str) -> &mut Value {
+        let spec = &mut self.template["spec"];
+        if list == "volumes" { spec } else { &mut spec["containers"][daemon] }
+    }
+
+    fn add(&mut self, daemon: usize, list: &str, item: Value) {
+        let place = list.split('/').fold(self.holder(daemon, list), |value, key| &mut value[key]);
+        *place = items(place).iter().chain([&item]).cloned().collect();
+        self.record.added.push((list.to_owned(), item));
+    }
+
+    /// Takes back all that the record has.
+    pub(super) fn undo(&mut self, daemon: usize) {
+        let Record { images, program, added, .. } = std::mem::take(&mut self.record);
+        for (list, item) in &added {
+            remove(self.holder(daemon, list), list, item);
+        }
+        for kind in ["initContainers", "containers"] {
+            for container in list_mut(&mut self.template["spec"], kind) {
+                if let Some(image) = images.get(text(&container["name"])) {
+                    container["image"] = image.as_str().into();
+                }
+            }
+        }
+        if let Some((place, program)) = self.holder(daemon, "").pointer_mut("/command/0").zip(program) {
+            *place = program.into();
+        }
+    }
+
+    /// How `wanted` differs, a line for each difference.
+    pub(super) fn differences(&self, wanted: &Self) -> Vec<String> {
+        let mut lines = Vec::new();
+        for kind in ["initContainers", "containers"] {
+            for (old, new) in
+                items(&self.template["spec"][kind]).iter().zip(items(&wanted.template["spec"][kind]))
+            {
+                let name = text(&old["name"]);
+                for (what, way) in [("image", "/image"), ("command", "/command/0")] {
+                    if let Some((old, new)) =
+                        old.pointer(way).zip(new.pointer(way)).filter(|(old, new)| old != new)
+                    {
+                        lines.push(format!("{name}: {what} {} -> {}", text(old), text(new)));
+                    }
+                }
+                for (verb, has, lacks) in [("remove", old, new), ("add", new, old)] {
+                    let had = extras(lacks);
+                    let new: Vec<String> = extras(has).into_iter().filter(|it| !had.contains(it)).collect();
+                    lines.extend((!new.is_empty()).then(|| format!("{name}: {verb} {}", new.join(", "))));
+                }
+            }
+        }
+        lines
+    }
+}
+
+/// A container's variables, capabilities and mounts, in words.
+fn extras(container: &Value) -> Vec<String> {
+    let variables =
+        items(&container["env"]).iter().map(|it| format!("{}={}", text(&it["name"]), text(&it["value"])));
+    let capabilities = items(&container["securityContext"]["capabilities"]["add"])
+        .iter()
+        .map(|it| format!("CAP_{}", text(it)));
+    let mounts =
+        items(&container["volumeMounts"]).iter().map(|it| format!("the mount {}", text(&it["mountPath"])));
+    variables.chain(capabilities).chain(mounts).collect()
+}
+
+fn list_mut<'a>(object: &'a mut Value, key: &str) -> &'a mut [Value] {
+    object.get_mut(key).and_then(Value::as_array_mut).map(Vec::as_mut_slice).unwrap_or_default()
+}
+
+/// Removes `item` from the list at `way`, and whatever is empty then.
+fn remove(object: &mut Value, way: &str, item: &Value) {
+    let (key, rest) = way.split_once('/').unwrap_or((way, ""));
+    let Some(map) = object.as_object_mut() else { return };
+    match map.get_mut(key) {
+        Some(Value::Array(list)) => list.retain(|it| it != item),
+        Some(inner) => remove(inner, rest, item),
+        None => {}
+    }
+    map.retain(|name, value| name != key || *value != json!([]) && *value != json!({}));
+}

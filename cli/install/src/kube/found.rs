@@ -1,0 +1,277 @@
+//! Says what network a cluster has, whether it can be replaced, and who manages it. Pure.
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use cli_common::{
+    kube::{condition, items, text},
+    section::several,
+};
+use overlay_api::config::{self, Command, Config};
+use serde_json::Value;
+
+use super::name;
+
+/// The containers by which other pod networks are known.
+const OTHERS: [(&str, &str); 10] = [
+    ("calico-node", "Calico"),
+    ("cilium-agent", "Cilium"),
+    ("weave", "Weave Net"),
+    ("kube-router", "kube-router"),
+    ("kindnet-cni", "kindnet"),
+    ("antrea-agent", "Antrea"),
+    ("aws-node", "the VPC CNI of AWS"),
+    ("cni-server", "Kube-OVN"),
+    ("ovnkube-node", "OVN-Kubernetes"),
+    ("azure-cns", "Azure CNI"),
+];
+
+/// The labels and annotations of controllers that put an object back as they want it.
+const CONTROLLERS: [(&str, &str); 7] = [
+    ("argocd.argoproj.io/tracking-id", "Argo CD"),
+    ("argocd.argoproj.io/instance", "Argo CD"),
+    ("helm.toolkit.fluxcd.io/name", "Flux"),
+    ("kustomize.toolkit.fluxcd.io/name", "Flux"),
+    ("addon.kops.k8s.io/name", "kOps"),
+    ("objectset.rio.cattle.io/hash", "the deploy controller of k3s, RKE2 or Fleet"),
+    ("config.k8s.io/owning-inventory", "the tool that has applied it, such as Talos or kpt"),
+];
+
+/// What is needed of a Node.
+#[derive(Debug, Clone, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
+pub(super) struct KubeNode {
+    pub(super) name: String,
+    /// Whether its kubelet reports. A Node without a network is not ready, but is up.
+    pub(super) is_up: bool,
+    pub(super) is_linux: bool,
+    pub(super) has_control_plane: bool,
+    pub(super) pod_cidrs: Vec<String>,
+    /// Whether a daemon has written flannel's annotations.
+    pub(super) is_announced: bool,
+    /// The command line of k3s.
+    pub(super) k3s: Option<Vec<String>>,
+}
+
+impl KubeNode {
+    pub(super) fn read(node: &Value) -> Self {
+        let (labels, annotations) = (&node["metadata"]["labels"], &node["metadata"]["annotations"]);
+        Self {
+            name: name(node).to_owned(),
+            is_up: ["True", "False"].contains(&text(&condition(node, "Ready")["status"])),
+            is_linux: labels["kubernetes.io/os"] != "windows",
+            has_control_plane: labels.get("node-role.kubernetes.io/control-plane").is_some(),
+            pod_cidrs: words(&node["spec"]["podCIDRs"]),
+            is_announced: annotations["flannel.alpha.coreos.com/kube-subnet-manager"] == "true",
+            k3s: serde_json::from_str(text(&annotations["k3s.io/node-args"])).ok(),
+        }
+    }
+}
+
+pub(super) fn words(list: &Value) -> Vec<String> {
+    items(list).iter().map(|word| text(word).to_owned()).collect()
+}
+
+/// The value of a flag on a command line.
+pub(super) fn flag<'a>(words: &'a [String], flag: &str) -> Option<&'a str> {
+    words.iter().enumerate().find_map(|(at, word)| match word.strip_prefix(flag)? {
+        "" => words.get(at + 1).map(String::as_str),
+        rest => rest.strip_prefix('='),
+    })
+}
+
+pub(super) fn full_name(object: &Value) -> String {
+    format!("{}/{}", text(&object["metadata"]["namespace"]), name(object))
+}
+
+pub(super) fn containers(template: &Value) -> &[Value] {
+    items(&template["spec"]["containers"])
+}
+
+/// The place of the container that runs flanneld or overlayd.
+pub(super) fn daemon(template: &Value) -> Option<usize> {
+    containers(template).iter().position(|container| {
+        let line = [words(&container["command"]), words(&container["args"])].concat().join(" ");
+        ["flanneld", "overlayd", "-kube-subnet-mgr"].iter().any(|word| line.contains(word))
+    })
+}
+
+/// flannel's or Weft's DaemonSet; `None` if the cluster has no network. `chosen` is `--daemonset`.
+///
+/// # Errors
+/// The network cannot be replaced.
+pub(super) fn daemon_set<'a>(
+    sets: &'a [Value],
+    nodes: &[KubeNode],
+    chosen: Option<&str>,
+) -> Result<Option<&'a Value>> {
+    let template = |set: &'a Value| &set["spec"]["template"];
+    let is_idle = |set: &Value| {
+        set["status"]["observedGeneration"].is_u64() && set["status"]["desiredNumberScheduled"] == 0
+    };
+    let other = |set: &'a Value| {
+        let has = |wanted: &str| containers(template(set)).iter().any(|it| it["name"] == wanted);
+        OTHERS
+            .into_iter()
+            .find(|(container, _)| has(container) && !is_idle(set))
+            .map(|(_, network)| (set, network))
+    };
+    let is_for_windows = |set: &Value| name(set).contains("windows");
+    let mut ours: Vec<&Value> =
+        sets.iter().filter(|set| daemon(template(set)).is_some() && !is_for_windows(set)).collect();
+    if let Some(chosen) = chosen {
+        let all = ours.iter().map(|set| full_name(set)).collect::<Vec<_>>().join(", ");
+        ours.retain(|set| full_name(set) == chosen);
+        ensure!(!ours.is_empty(), "--daemonset {chosen}: no such DaemonSet runs flannel. These do: {all}");
+    }
+    // Early manifests have one for each processor.
+    if ours.iter().any(|set| !is_idle(set)) {
+        ours.retain(|set| !is_idle(set));
+    }
+    match ours[..] {
+        [set] if other(set).is_some() => bail!(
+            "the DaemonSet {} is Canal, in which Calico starts the pods and enforces their policies. Weft cannot replace that. If you need no \
+             policies, move the cluster to plain flannel first",
+            full_name(set)
+        ),
+        [set] => return Ok(Some(set)),
+        [] => {}
+        _ => {
+            let all: Vec<String> = ours.iter().map(|set| full_name(set)).collect();
+            bail!(
+                "several DaemonSets run flannel: {}. Switch one after the other, with --daemonset",
+                all.join(", ")
+            );
+        }
+    }
+    if let Some((set, network)) = sets.iter().find_map(other) {
+        bail!(
+            "the pod network is {network} (DaemonSet {}), and Weft replaces only flannel. Remove it as its manual says, run this command \
+             again, and then restart all pods",
+            full_name(set)
+        );
+    }
+    without_daemon_set(nodes).map(|()| None)
+}
+
+/// Checks that no flannel runs outside of pods.
+fn without_daemon_set(nodes: &[KubeNode]) -> Result<()> {
+    let k3s: Vec<&Vec<String>> = nodes.iter().filter_map(|node| node.k3s.as_ref()).collect();
+    if !k3s.is_empty() {
+        ensure!(
+            k3s.iter().any(|line| flag(line, "--flannel-backend") == Some("none")),
+            "k3s runs flannel inside its own process, where it cannot be replaced. Start all its servers with --flannel-backend=none, \
+             restart its agents, put the standard CNI plugins into /opt/cni/bin, and run this command again"
+        );
+        return Ok(());
+    }
+    let announced: Vec<&str> =
+        nodes.iter().filter(|it| it.is_announced && it.is_linux).map(|it| &*it.name).collect();
+    ensure!(
+        announced.is_empty(),
+        "no DaemonSet runs flannel, but it has announced {}. If it is a service of the hosts, replace it there (`cli help moving`). If it is \
+         gone, say so: kubectl annotate nodes --all flannel.alpha.coreos.com/kube-subnet-manager-",
+        several(announced.iter().copied())
+    );
+    Ok(())
+}
+
+/// What overlayd makes of the command line and the variables of flanneld's `container`. Values that only the kubelet knows are left out.
+///
+/// # Errors
+/// overlayd would not start with them.
+pub(super) fn settings(container: &Value) -> Result<Box<Config>> {
+    let command = words(&container["command"]);
+    if let Some(program) = command.first().filter(|it| !it.ends_with("flanneld") && !it.ends_with("overlayd"))
+    {
+        bail!(
+            "it starts flanneld through {program:?}, so its flags are unknown: make /opt/bin/flanneld the container's command"
+        );
+    }
+    let mut line: Vec<String> = Vec::new();
+    for word in command.into_iter().skip(1).chain(words(&container["args"])) {
+        match (word.contains("$("), word.starts_with('-')) {
+            (false, _) => line.push(word),
+            (true, false) => drop(line.pop()),
+            (true, true) => {}
+        }
+    }
+    let env = |wanted: &str| {
+        let variable = items(&container["env"]).iter().rfind(|it| it["name"] == wanted);
+        let value = variable.and_then(|it| it["value"].as_str()).filter(|it| !it.contains("$("));
+        value.or((wanted == "NODE_NAME").then_some("node")).map(str::to_owned)
+    };
+    match config::parse(&line, &env).context("overlayd does not take its flags")? {
+        Command::Run(config) => Ok(config),
+        _ => Err(anyhow!("its flags do not start the daemon")),
+    }
+}
+
+/// The ConfigMap and its key that a pod of `template` sees at `file`.
+pub(super) fn config_source<'a>(
+    template: &'a Value,
+    container: &'a Value,
+    file: &'a str,
+) -> Option<(&'a str, &'a str)> {
+    items(&container["volumeMounts"]).iter().find_map(|mount| {
+        let rest = file.strip_prefix(text(&mount["mountPath"]).trim_end_matches('/'))?;
+        let key = if rest.is_empty() { mount["subPath"].as_str()? } else { rest.strip_prefix('/')? };
+        let map =
+            &items(&template["spec"]["volumes"]).iter().find(|it| it["name"] == mount["name"])?["configMap"];
+        let renamed = items(&map["items"]).iter().find(|it| it["path"] == key);
+        Some((map["name"].as_str()?, renamed.map_or(key, |it| text(&it["key"]))))
+    })
+}
+
+/// Who has installed a DaemonSet.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Manager {
+    Nobody,
+    /// It leaves the objects alone until the next `helm upgrade` of this release.
+    Helm {
+        namespace: String,
+        release: String,
+    },
+    /// It puts them back by itself.
+    Controller(String),
+}
+
+impl Manager {
+    pub(super) fn of(set: &Value) -> Self {
+        let metadata = &set["metadata"];
+        let mark = |key: &str| metadata["labels"][key].as_str().or(metadata["annotations"][key].as_str());
+        let owner = items(&metadata["ownerReferences"])
+            .first()
+            .map(|it| format!("the {} {}", text(&it["kind"]), text(&it["name"])));
+        let known = CONTROLLERS.into_iter().find(|(key, _)| mark(key).is_some()).map(|(_, name)| name);
+        let addons =
+            (mark("addonmanager.kubernetes.io/mode") == Some("Reconcile")).then_some("the addon manager");
+        if let Some(controller) = owner.or(known.or(addons).map(str::to_owned)) {
+            return Self::Controller(controller);
+        }
+        match mark("meta.helm.sh/release-namespace").zip(mark("meta.helm.sh/release-name")) {
+            Some((namespace, release)) => {
+                Self::Helm { namespace: namespace.to_owned(), release: release.to_owned() }
+            }
+            None => Self::Nobody,
+        }
+    }
+}
+
+/// The values with which a chart writes the images of `template`. flannel's has had two names for the plugin's, and ignores the other.
+pub(super) fn helm_values(set: &Value, template: &Value) -> Vec<String> {
+    let image = daemon(template).map(|at| text(&containers(template)[at]["image"])).unwrap_or_default();
+    if set["metadata"]["labels"]["app.kubernetes.io/name"] == "weft" {
+        return vec![format!("image={image}")];
+    }
+    let plugin =
+        items(&template["spec"]["initContainers"]).iter().find(|it| it["name"] == "install-cni-plugin");
+    let plugin = plugin.map_or(image, |it| text(&it["image"]));
+    let values = |(key, image): (&str, &str)| {
+        let (repository, tag) =
+            image.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).unwrap_or((image, "latest"));
+        [format!("flannel.{key}.repository={repository}"), format!("flannel.{key}.tag={tag}")]
+    };
+    [("image", image), ("image_cni", plugin), ("flannel_cni.image", plugin)]
+        .into_iter()
+        .flat_map(values)
+        .collect()
+}

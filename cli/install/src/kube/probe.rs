@@ -1,0 +1,266 @@
+//! Tests the pod network as an application meets it: a new pod, with Weft's image, opens TCP connections to pods on other Nodes.
+//!
+//! Unlike `cli ping-mesh`, that needs nothing of the daemons, so it works beside flanneld, and it includes the CNI plugin. The result is the
+//! pod's exit code, which the kubelet reports even where the API server does not reach the Nodes.
+
+use std::{
+    convert::Infallible,
+    io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    time::Duration,
+};
+
+use anyhow::Result;
+use cli_common::{
+    kube::{Api, KubeError, items, text},
+    output::quoted,
+};
+use futures_util::future::join_all;
+use hyper::Method;
+use serde_json::{Value, json};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{TcpListener, TcpStream},
+    time::{Instant, sleep, timeout},
+};
+
+use super::{collection, name, path};
+
+/// Nodes with a pod that answers, and their addresses in both families.
+const PEERS: usize = 3;
+pub(super) const MOST_ADDRESSES: usize = 2 * PEERS;
+/// The exit code is this, plus a bit for each address that was not reached.
+const SOME_LOST: u8 = 1 << MOST_ADDRESSES;
+const PORT: u16 = 8474;
+/// Enough for packets of full size in both directions.
+const BYTES: usize = 32 << 10;
+const ONE_TRY: Duration = Duration::from_secs(3);
+pub(super) const PAUSE: Duration = Duration::from_millis(500);
+const LABEL: &str = "weft/probe";
+/// Why a container waits, if it will not start by waiting.
+const NO_IMAGE: [&str; 4] =
+    ["ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName", "CreateContainerError"];
+
+/// In a pod: sends back what it gets.
+pub(super) async fn answer() -> io::Result<Infallible> {
+    let listener = match TcpListener::bind((Ipv6Addr::UNSPECIFIED, PORT)).await {
+        Ok(both) => both,
+        Err(_) => TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)).await?,
+    };
+    loop {
+        let (mut stream, _) = listener.accept().await?;
+        tokio::spawn(timeout(ONE_TRY, async move {
+            let mut data = vec![0; BYTES];
+            stream.read_exact(&mut data).await?;
+            stream.write_all(&data).await
+        }));
+    }
+}
+
+/// In a pod: returns the exit code.
+pub(super) async fn reach(addresses: &[IpAddr], patience: Duration) -> u8 {
+    let end = Instant::now() + patience;
+    let exchange = async |address: IpAddr| {
+        let (mut stream, mut data) = (TcpStream::connect((address, PORT)).await?, vec![0; BYTES]);
+        stream.write_all(&data).await?;
+        stream.read_exact(&mut data).await
+    };
+    let is_lost = async |address: &IpAddr| loop {
+        let is_reached = matches!(timeout(ONE_TRY, exchange(*address)).await, Ok(Ok(_)));
+        if is_reached || Instant::now() > end {
+            return !is_reached;
+        }
+        sleep(PAUSE).await;
+    };
+    let lost = join_all(addresses.iter().map(is_lost))
+        .await
+        .into_iter()
+        .rfold(0, |bits, it| bits << 1 | u8::from(it));
+    if lost == 0 { 0 } else { SOME_LOST | lost }
+}
+
+/// The Node and the address of a pod that answers.
+type Peer = (String, String);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Outcome {
+    Ran {
+        reached: Vec<Peer>,
+        lost: Vec<Peer>,
+    },
+    /// The Node cannot run the image, for this reason.
+    NoImage(String),
+    /// The pod has not run, for this reason.
+    NoPod(String),
+}
+
+/// Why a container does not start, if waiting will not help.
+pub(super) fn lacks_image(status: &Value) -> Option<String> {
+    let waiting = &status["state"]["waiting"];
+    NO_IMAGE.contains(&text(&waiting["reason"])).then(|| in_words(waiting))
+}
+
+/// A `reason` with its `message`.
+pub(super) fn in_words(state: &Value) -> String {
+    quoted([text(&state["reason"]), text(&state["message"])].join(": ").trim_matches([':', ' ']))
+}
+
+/// Why a pod's work has ended without a result, if it has.
+fn failure(pod: &Value) -> Option<Outcome> {
+    let (status, container) = (&pod["status"], &pod["status"]["containerStatuses"][0]);
+    let ended = &container["state"]["terminated"];
+    match ended["exitCode"].as_u64() {
+        // A signal has ended it, as in an eviction.
+        Some(129..) => Some(Outcome::NoPod(format!("its pod was ended: {}", in_words(ended)))),
+        Some(_) => {
+            Some(Outcome::NoImage(format!("`cli kube probe` does not run in it: {}", in_words(ended))))
+        }
+        None if status["phase"] == "Failed" => {
+            Some(Outcome::NoPod(format!("it takes no pod: {}", in_words(status))))
+        }
+        None => lacks_image(container).map(Outcome::NoImage),
+    }
+}
+
+/// Starts the pods, in the namespace and with the account of a DaemonSet.
+pub(super) struct Probes<'a> {
+    api: &'a Api,
+    pod: Value,
+    limit: Duration,
+    peers: Vec<Peer>,
+}
+
+impl<'a> Probes<'a> {
+    /// They have the image of the container at `daemon` in `set`. Each may take `limit` to start.
+    pub(super) fn new(api: &'a Api, set: &Value, daemon: usize, limit: Duration) -> Self {
+        let spec = &set["spec"]["template"]["spec"];
+        let like = &spec["containers"][daemon];
+        let pod = json!({
+            "apiVersion": "v1", "kind": "Pod",
+            "metadata": {"generateName": "weft-probe-", "namespace": set["metadata"]["namespace"], "labels": {LABEL: ""}},
+            "spec": {
+                "serviceAccountName": spec["serviceAccountName"], "automountServiceAccountToken": false,
+                "imagePullSecrets": spec["imagePullSecrets"], "tolerations": [{"operator": "Exists"}],
+                "restartPolicy": "Never", "terminationGracePeriodSeconds": 1,
+                // For those that an interrupted command leaves.
+                "activeDeadlineSeconds": 24 * 3600,
+                "containers": [{
+                    "name": "probe", "image": like["image"], "imagePullPolicy": like["imagePullPolicy"],
+                    "terminationMessagePolicy": "FallbackToLogsOnError",
+                    "securityContext": {"runAsUser": 65534, "allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]}},
+                }],
+            },
+        });
+        Self { api, pod, limit, peers: Vec::new() }
+    }
+
+    /// Starts pods that answer, on the first of these Nodes that run one. Returns why Nodes have not.
+    pub(super) async fn start_peers(&mut self, nodes: &[&str]) -> Result<Vec<(String, Outcome)>> {
+        let mut failed = Vec::new();
+        for nodes in nodes.chunks(PEERS).take(2) {
+            let is_running =
+                |pod: &Value| pod["status"]["containerStatuses"][0]["state"]["running"].is_object();
+            let started =
+                join_all(nodes.iter().map(|node| self.start(node, Vec::new(), Duration::ZERO, is_running)))
+                    .await;
+            for (node, pod) in nodes.iter().map(|it| (*it).to_owned()).zip(started) {
+                match pod? {
+                    Ok(pod) => {
+                        let addresses =
+                            items(&pod["status"]["podIPs"]).iter().map(|it| text(&it["ip"]).to_owned());
+                        self.peers.extend(addresses.map(|address| (node.clone(), address)));
+                    }
+                    Err(outcome) => failed.push((node, outcome)),
+                }
+            }
+            if !self.peers.is_empty() {
+                break;
+            }
+        }
+        Ok(failed)
+    }
+
+    pub(super) fn has_peers(&self) -> bool {
+        !self.peers.is_empty()
+    }
+
+    /// Has a new pod on `node` try the pods that answer, each for `patience`. One on its own Node counts only if there is no other.
+    pub(super) async fn run(&self, node: &str, patience: Duration) -> Result<Outcome> {
+        let is_alone = self.peers.iter().all(|(at, _)| at == node);
+        let peers: Vec<&Peer> = self.peers.iter().filter(|(at, _)| is_alone || at != node).collect();
+        let words = [format!("--patience={}", patience.as_secs())]
+            .into_iter()
+            .chain(peers.iter().map(|it| it.1.clone()));
+        let lost_bits = |pod: &Value| {
+            let code = pod["status"]["containerStatuses"][0]["state"]["terminated"]["exitCode"].as_u64()?;
+            (code == 0 || code / u64::from(SOME_LOST) == 1).then_some(code)
+        };
+        let pod = match self.start(node, words.collect(), patience, |pod| lost_bits(pod).is_some()).await? {
+            Ok(pod) => pod,
+            Err(outcome) => return Ok(outcome),
+        };
+        let _ = self.api.send(Method::DELETE, &path(&pod), None).await;
+        let bits = lost_bits(&pod).unwrap_or_default();
+        let with = |bit| {
+            peers
+                .iter()
+                .zip(0..)
+                .filter(|(_, at)| bits >> at & 1 == bit)
+                .map(|(it, _)| (*it).clone())
+                .collect()
+        };
+        Ok(Outcome::Ran { reached: with(0), lost: with(1) })
+    }
+
+    /// Starts a pod that `works` for so long, and waits until it `is_done`.
+    async fn start(
+        &self,
+        node: &str,
+        args: Vec<String>,
+        works: Duration,
+        is_done: impl Fn(&Value) -> bool,
+    ) -> Result<Result<Value, Outcome>, KubeError> {
+        let mut pod = self.pod.clone();
+        pod["spec"]["nodeName"] = node.into();
+        let container = &mut pod["spec"]["containers"][0];
+        (container["command"], container["args"]) = (json!(["cli", "kube", "probe"]), args.into());
+        pod = self.api.send(Method::POST, &collection(&pod), Some(&pod)).await?;
+        let end = Instant::now() + self.limit + works;
+        loop {
+            if is_done(&pod) {
+                return Ok(Ok(pod));
+            }
+            if let Some(outcome) = failure(&pod) {
+                return Ok(Err(outcome));
+            }
+            if Instant::now() > end {
+                let why = self.last_event(&pod).await.map(|why| format!(": {why}")).unwrap_or_default();
+                return Ok(Err(Outcome::NoPod(format!(
+                    "a new pod has not run there within {} s{why}",
+                    self.limit.as_secs()
+                ))));
+            }
+            sleep(PAUSE).await;
+            match self.api.find(&path(&pod)).await? {
+                Some(now) => pod = now,
+                None => {
+                    return Ok(Err(Outcome::NoPod("somebody has deleted the pod of the probe".to_owned())));
+                }
+            }
+        }
+    }
+
+    async fn last_event(&self, pod: &Value) -> Option<String> {
+        let path = format!("/api/v1/namespaces/{}/events", text(&pod["metadata"]["namespace"]));
+        let selector = ("fieldSelector", &*format!("involvedObject.name={},type=Warning", name(pod)));
+        self.api.list(&path, &[selector], |event| Some(in_words(event))).await.ok()?.pop()
+    }
+
+    /// Deletes all pods of probes, also those of an interrupted command.
+    pub(super) async fn remove(&self) {
+        let _ = self
+            .api
+            .send(Method::DELETE, &format!("{}?labelSelector={LABEL}", collection(&self.pod)), None)
+            .await;
+    }
+}

@@ -1,0 +1,116 @@
+//! `cli overlay config`: shows the network config in the store, and changes single keys of it. [`edit`] makes the new one.
+
+use std::io::Write;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use clap::Args;
+use cli_common::{
+    connect::StoreArgs,
+    exit::Exit,
+    network::Network,
+    network_config::{Edited, Setting},
+    output::{OutputFormat, print_json},
+};
+use overlay_api::keys::Condition;
+use serde_json::json;
+use store_client::Printable;
+
+/// Shows the network config, or changes single keys of it
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  cli overlay config
+  cli overlay config Backend.MTU=1400
+  cli overlay config EnableIPv6=true IPv6Network=fd00:17::/48
+  cli overlay config Backend.Type=wireguard --dry-run
+  cli overlay config --unset Backend.MTU
+
+All other keys stay. With another Backend.Type the tunnel keeps its UDP port, and keys that only the old backend has are removed. \
+Hosts use the new config once their overlayd has restarted. Secrets are shown as ***.
+
+Exit codes: 0 shown or changed; 1 refused, or the store does not answer; 2 usage")]
+pub(crate) struct ConfigArgs {
+    /// The keys to set; `cli help overlayd` lists them
+    #[arg(value_name = "KEY=VALUE", value_parser = Setting::parse)]
+    settings: Vec<Setting>,
+    /// Remove this key, so that its default applies
+    #[arg(long, value_name = "KEY")]
+    unset: Vec<String>,
+    /// Allow a backend that does not encrypt, in a network that does
+    #[arg(long)]
+    end_encryption: bool,
+    /// Show the change, and write nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Key under which overlayd keeps its network in the store
+    #[arg(long, value_name = "KEY", default_value = cli_common::hosts::NETWORK_PREFIX)]
+    prefix: String,
+    #[command(flatten)]
+    pub(crate) store: StoreArgs,
+}
+
+pub(crate) async fn run(args: &ConfigArgs, out: &mut (dyn Write + Send)) -> Result<Exit> {
+    let Some(network) = Network::open(&args.store, &args.prefix).await? else { return Ok(Exit::Usage) };
+    let keys = &network.keys;
+    let key = format!("{}/config", network.prefix.trim_end_matches('/'));
+    let stored = match network.in_time(keys.get(&key)).await? {
+        Err(error) if error.is_key_not_found() => {
+            bail!("there is no network config at {key}: correct --prefix, or see `cli help overlayd`")
+        }
+        read => read.with_context(|| format!("cannot read {key}"))?.node.unwrap_or_default(),
+    };
+    let (text, out) = (stored.value.unwrap_or_default(), &mut Printable::lines(out));
+    let is_json = args.store.output == OutputFormat::Json;
+    let unset = args.unset.iter().map(|key| Setting(key.clone(), None));
+    let settings: Vec<Setting> = unset.chain(args.settings.iter().cloned()).collect();
+    if settings.is_empty() {
+        let shown = cli_common::network_config::shown(&text)?;
+        if is_json {
+            print_json(out, &shown)?;
+        } else {
+            format!("{shown:#}").lines().try_for_each(|line| writeln!(out, "{line}"))?;
+        }
+        return Ok(Exit::Success);
+    }
+
+    let edited = cli_common::network_config::edit(&text, &settings).context("nothing is changed")?;
+    ensure!(
+        !edited.ends_encryption || args.end_encryption,
+        "nothing is changed: the containers' packets would no longer be encrypted. If you want that, add --end-encryption"
+    );
+    let is_written = !args.dry_run && !edited.changes.is_empty();
+    if is_written {
+        let written = keys.put(&key, edited.text.clone(), None, Condition::Unchanged(stored.modified_index));
+        let unknown = || format!("{key} may have been changed: `cli overlay config` shows it");
+        match network.in_time(written).await.with_context(unknown)? {
+            Err(error) if error.api_code() == Some(101) => {
+                bail!("{key} has been changed meanwhile: look at it, and try again")
+            }
+            Err(error) if error.is_unavailable() => return Err(error).with_context(unknown),
+            written => drop(written.with_context(|| format!("cannot write {key}"))?),
+        }
+    }
+    let Edited { changes, to_open, restarts_containers, .. } = &edited;
+    if is_json {
+        let config = cli_common::network_config::shown(&edited.text)?;
+        let report = json!({"written": is_written, "config": config, "changes": changes, "to_open": to_open, "restarts_containers": restarts_containers});
+        print_json(out, &report)?;
+    } else if changes.is_empty() {
+        writeln!(out, "the network config has these values already")?;
+    } else {
+        changes.iter().try_for_each(|change| writeln!(out, "{change}"))?;
+        writeln!(
+            out,
+            "{}",
+            if is_written {
+                "written. To apply it, on every host:"
+            } else {
+                "not written. It would take, on every host:"
+            }
+        )?;
+        to_open.iter().try_for_each(|packets| writeln!(out, "  let in {packets} from the other hosts"))?;
+        let then = if *restarts_containers { ", then the container runtime and the containers" } else { "" };
+        writeln!(out, "  restart overlayd{then}")?;
+    }
+    Ok(Exit::Success)
+}
