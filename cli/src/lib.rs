@@ -33,7 +33,7 @@ use cli_common::{
     command_line::{self, command_name, program_name},
     connect::login::Api,
     exit::Exit,
-    output::{self, key_output},
+    output::{self},
     runtime::with_runtime,
 };
 use cli_diagnose::{containers, datapath, health, ping_mesh, reach};
@@ -158,29 +158,21 @@ fn dispatch(mut command: Command) -> anyhow::Result<ExitCode> {
     }
     let mut out = io::stdout();
     let exit = match command {
-        Command::Health(args) => with_runtime(args.store.debug, health::run(&args, &mut out))??,
-        Command::PingMesh(args) => with_runtime(args.store.debug, ping_mesh::run(&args, &mut out))??,
-        Command::Containers(args) => with_runtime(args.store.debug, containers::run(&args, &mut out))??,
-        Command::Reach(args) => with_runtime(args.store.debug, reach::run(&args, &mut out))??,
-        Command::Drain(args) => with_runtime(args.store.debug, containers::drain::run(&args, &mut out))??,
-        Command::Key(mut command) => {
-            let mut stdin = io::stdin();
-            let debug = command.store_mut().debug;
-            let mut out = key_output(io::stdout());
-            v2::exit_of(with_runtime(debug, v2::run(command, &mut stdin, &mut out))?)?
-        }
+        Command::Health(args) => health::run(&args, &mut out)?,
+        Command::PingMesh(args) => ping_mesh::run(&args, &mut out)?,
+        Command::Containers(args) => containers::run(&args, &mut out)?,
+        Command::Reach(args) => reach::run(&args, &mut out)?,
+        Command::Drain(args) => containers::drain::run(&args, &mut out)?,
+        Command::Key(command) => v2::run(command)?,
         Command::Member(args) if args.is_v3() => return Ok(v3::run_member(args.command, &args.store)),
-        Command::Member(args) => v2::exit_of(with_runtime(
-            args.store.debug,
-            v2::run_member(&args, &mut key_output(io::stdout())),
-        )?)?,
+        Command::Member(args) => v2::run_member(&args)?,
         Command::V3(command) => return Ok(v3::run_cli(command)),
-        Command::Cluster(args) => with_runtime(false, cli_install::cluster::run(&args))??,
-        Command::Kube(args) => return Ok(with_runtime(false, cli_install::kube::run(&args))??.into()),
-        Command::Host(args) => with_runtime(false, cli_agent::host::run(&args))??,
-        Command::WatchContainers(args) => match with_runtime(false, watch_containers::run(&args))?? {},
+        Command::Cluster(args) => cli_install::cluster::run(&args)?,
+        Command::Kube(args) => return Ok(cli_install::kube::run(&args)?.into()),
+        Command::Host(args) => cli_agent::host::run(&args)?,
+        Command::WatchContainers(args) => match watch_containers::run(&args)? {},
         Command::DockerOpts(args) => docker_opts::run(&args)?,
-        Command::Network(command) => with_runtime(false, network::run(&command, &mut out))??,
+        Command::Network(command) => network::run(&command, &mut out)?,
         Command::EnvFile(args) => env_file::run(&args)?,
         Command::GiveKeys(args) => give_keys::run(&args)?,
         Command::CniList(args) => cni_list::run(&args)?,
@@ -188,13 +180,11 @@ fn dispatch(mut command: Command) -> anyhow::Result<ExitCode> {
             OverlayCommand::Config(args) => {
                 with_runtime(args.store.debug, network_config::run(&args, &mut out))??
             }
-            OverlayCommand::Datapath(args) => {
-                with_runtime(false, datapath::run(&args, output.into(), &mut out))??
-            }
+            OverlayCommand::Datapath(args) => datapath::run(&args, output.into(), &mut out)?,
         },
         Command::Store(args) => match store::run(args)? {},
         Command::Backup(args) => backup::run(args)?,
-        Command::Migrate(args) => with_runtime(args.store.debug, migrate::run(&args))??,
+        Command::Migrate(args) => migrate::run(&args)?,
         Command::Pki(command) => return pki::run(command),
         Command::Demo(args) => return demo::run(args),
         Command::Completions { shell } => {

@@ -2,10 +2,18 @@
 
 use std::io;
 
+use futures_util::future::LocalBoxFuture;
 use store_client::Printable;
 
 /// Runs `work` to its end on this thread. With `debug`, the store's client logs its requests.
 pub fn with_runtime<T>(debug: bool, work: impl Future<Output = T>) -> io::Result<T> {
+    let mut output = None;
+    block_on(debug, Box::pin(async { output = Some(work.await) }))?;
+    Ok(output.expect("the future has completed"))
+}
+
+/// This function is not generic, so that tokio's scheduler and the logger are compiled once for all commands.
+fn block_on(debug: bool, work: LocalBoxFuture<'_, ()>) -> io::Result<()> {
     if debug {
         // The store's client logs its requests as curl commands, and nothing else is wanted here.
         tracing_subscriber::fmt()
@@ -19,8 +27,8 @@ pub fn with_runtime<T>(debug: bool, work: impl Future<Output = T>) -> io::Result
             .init();
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let done = runtime.block_on(work);
+    runtime.block_on(work);
     // The system may still look for a name that nobody waits for any more.
     runtime.shutdown_background();
-    Ok(done)
+    Ok(())
 }

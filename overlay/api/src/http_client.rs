@@ -4,6 +4,7 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use http_body_util::Full;
 use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http1;
@@ -65,25 +66,27 @@ impl Tls {
 
 /// Connects to a server, through `proxy` if there is one. As in Go, an `https` proxy is checked with the server's `tls`, or else with the
 /// system's CAs.
-pub async fn connect(
-    host: &str,
+pub fn connect<'a>(
+    host: &'a str,
     port: u16,
-    proxy: Option<&Intercept>,
-    tls: Option<&Tls>,
-) -> Result<Box<dyn Stream>, Failure> {
-    let opening = async {
-        let Some(proxy) = proxy else { return Ok(Box::new(dial(host, port).await?) as Box<dyn Stream>) };
-        let name = host_and_port(proxy.uri()).0;
-        through(proxy, tls, host, port)
-            .await
-            .map_err(|error| format!("the proxy {name}: {}", innermost(&*error)).into())
-    };
-    let late = if proxy.is_some() {
-        "connecting through the proxy has timed out"
-    } else {
-        "connecting has timed out"
-    };
-    timeout(CONNECT, Box::pin(opening)).await.map_err(|_| late)?
+    proxy: Option<&'a Intercept>,
+    tls: Option<&'a Tls>,
+) -> BoxFuture<'a, Result<Box<dyn Stream>, Failure>> {
+    Box::pin(async move {
+        let opening = async {
+            let Some(proxy) = proxy else { return Ok(Box::new(dial(host, port).await?) as Box<dyn Stream>) };
+            let name = host_and_port(proxy.uri()).0;
+            through(proxy, tls, host, port)
+                .await
+                .map_err(|error| format!("the proxy {name}: {}", innermost(&*error)).into())
+        };
+        let late = if proxy.is_some() {
+            "connecting through the proxy has timed out"
+        } else {
+            "connecting has timed out"
+        };
+        timeout(CONNECT, Box::pin(opening)).await.map_err(|_| late)?
+    })
 }
 
 pub fn host_and_port(uri: &Uri) -> (&str, u16) {
@@ -167,20 +170,22 @@ async fn socks(
 }
 
 /// Sends a request with a whole URL, and returns the answer's head. The connection ends with the body.
-pub async fn send_http1(
-    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+pub fn send_http1(
+    stream: Box<dyn Stream>,
     mut request: Request<Full<Bytes>>,
-) -> Result<Response<Incoming>, Failure> {
-    let url = request.uri().clone().into_parts();
-    if let Some(host) = url.authority {
-        request.headers_mut().insert(HOST, HeaderValue::from_str(host.as_str())?);
-    }
-    if let Some(path) = url.path_and_query {
-        *request.uri_mut() = Uri::from(path);
-    }
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    tokio::spawn(connection);
-    Ok(sender.send_request(request).await?)
+) -> BoxFuture<'static, Result<Response<Incoming>, Failure>> {
+    Box::pin(async move {
+        let url = request.uri().clone().into_parts();
+        if let Some(host) = url.authority {
+            request.headers_mut().insert(HOST, HeaderValue::from_str(host.as_str())?);
+        }
+        if let Some(path) = url.path_and_query {
+            *request.uri_mut() = Uri::from(path);
+        }
+        let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+        tokio::spawn(connection);
+        Ok(sender.send_request(request).await?)
+    })
 }
 
 /// The first cause of an error: hyper's own words say only at which step it was.

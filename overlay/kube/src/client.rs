@@ -6,6 +6,7 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderValue, RETRY_AFTER, USER_AGENT};
@@ -96,27 +97,31 @@ impl Client {
         self.login().await.map(drop)
     }
 
-    async fn login(&self) -> Result<Login, AccessError> {
-        let Some(renewal) = &self.access.renewal else { return Ok(self.access.login.clone()) };
-        let mut last = self.granted.lock().await;
-        let granted = match last.take().filter(Granted::is_valid) {
-            Some(granted) => granted,
-            None => renewal.run().await?,
-        };
-        Ok(last.insert(granted).login.clone())
+    fn login(&self) -> BoxFuture<'_, Result<Login, AccessError>> {
+        Box::pin(async move {
+            let Some(renewal) = &self.access.renewal else { return Ok(self.access.login.clone()) };
+            let mut last = self.granted.lock().await;
+            let granted = match last.take().filter(Granted::is_valid) {
+                Some(granted) => granted,
+                None => renewal.run().await?,
+            };
+            Ok(last.insert(granted).login.clone())
+        })
     }
 
     /// Any request, with the type and the text of its body if it has one. Returns the body of the answer.
     ///
     /// # Errors
     /// When the answer is no success, or there is none.
-    pub async fn request(
-        &self,
+    pub fn request<'a>(
+        &'a self,
         method: Method,
-        path: &str,
-        body: Option<(&str, String)>,
-    ) -> Result<Bytes, ApiError> {
-        self.in_time(async { self.read(self.open(method, path, body).await?).await }).await
+        path: &'a str,
+        body: Option<(&'a str, String)>,
+    ) -> BoxFuture<'a, Result<Bytes, ApiError>> {
+        Box::pin(async move {
+            self.in_time(async { self.read(self.open(method, path, body).await?).await }).await
+        })
     }
 
     /// Reads an object. `path` may have a query.
@@ -213,44 +218,49 @@ impl Client {
     }
 
     /// The body of a successful answer, still to be read.
-    async fn open(
-        &self,
+    fn open<'a>(
+        &'a self,
         method: Method,
-        path: &str,
-        body: Option<(&str, String)>,
-    ) -> Result<Incoming, ApiError> {
-        let mut request = Request::builder()
-            .method(method)
-            .uri(format!("{}{path}", self.server()))
-            .header(ACCEPT, "application/json")
-            .header(USER_AGENT, concat!("weft/", env!("CARGO_PKG_VERSION")));
-        let login = self.login().await?;
-        if let Some(authorization) = authorization(&login)? {
-            request = request.header(AUTHORIZATION, authorization);
-        }
-        for (name, value) in &self.access.acting_as {
-            request = request.header(*name, value);
-        }
-        if let Some((content_type, _)) = &body {
-            request = request.header(CONTENT_TYPE, *content_type);
-        }
-        let body = Full::new(Bytes::from(body.map(|(_, text)| text).unwrap_or_default()));
-        let request = request.body(body).map_err(|error| self.unreachable(&error))?;
-        let tls = connection::tls(&self.access, &login)?;
-        let sent = Box::pin(connection::send(&self.access, tls, request)).await;
-        let (head, body) = sent.map_err(|error| self.unreachable(&*error))?.into_parts();
-        if head.status.is_success() {
-            return Ok(body);
-        }
-        if head.status == StatusCode::UNAUTHORIZED {
-            self.granted.lock().await.take();
-        }
-        let body = self.read(body).await?;
-        let as_it_is = || String::from_utf8_lossy(&body).trim().chars().take(SHOWN_CHARS).collect();
-        Err(ApiError::Status {
-            code: head.status.as_u16(),
-            message: message(&body).unwrap_or_else(as_it_is),
-            retry_after_s: head.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok()),
+        path: &'a str,
+        body: Option<(&'a str, String)>,
+    ) -> BoxFuture<'a, Result<Incoming, ApiError>> {
+        Box::pin(async move {
+            let mut request = Request::builder()
+                .method(method)
+                .uri(format!("{}{path}", self.server()))
+                .header(ACCEPT, "application/json")
+                .header(USER_AGENT, concat!("weft/", env!("CARGO_PKG_VERSION")));
+            let login = self.login().await?;
+            if let Some(authorization) = authorization(&login)? {
+                request = request.header(AUTHORIZATION, authorization);
+            }
+            for (name, value) in &self.access.acting_as {
+                request = request.header(*name, value);
+            }
+            if let Some((content_type, _)) = &body {
+                request = request.header(CONTENT_TYPE, *content_type);
+            }
+            let body = Full::new(Bytes::from(body.map(|(_, text)| text).unwrap_or_default()));
+            let request = request.body(body).map_err(|error| self.unreachable(&error))?;
+            let tls = connection::tls(&self.access, &login)?;
+            let sent = Box::pin(connection::send(&self.access, tls, request)).await;
+            let (head, body) = sent.map_err(|error| self.unreachable(&*error))?.into_parts();
+            if head.status.is_success() {
+                return Ok(body);
+            }
+            if head.status == StatusCode::UNAUTHORIZED {
+                self.granted.lock().await.take();
+            }
+            let body = self.read(body).await?;
+            let as_it_is = || String::from_utf8_lossy(&body).trim().chars().take(SHOWN_CHARS).collect();
+            Err(ApiError::Status {
+                code: head.status.as_u16(),
+                message: message(&body).unwrap_or_else(as_it_is),
+                retry_after_s: head
+                    .headers
+                    .get(RETRY_AFTER)
+                    .and_then(|value| value.to_str().ok()?.parse().ok()),
+            })
         })
     }
 

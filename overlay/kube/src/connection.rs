@@ -126,7 +126,7 @@ pub(crate) async fn send(
     let handshake = tls.begin(address.host(), tcp);
     let stream = timeout(CONNECT, handshake).await.map_err(|_| "the TLS handshake has timed out")??;
     if stream.get_ref().1.alpn_protocol() != Some(HTTP2) {
-        return send_http1(stream, request).await;
+        return send_http1(Box::new(stream), request).await;
     }
     let mut builder = http2::Builder::new(TokioExecutor::new());
     builder

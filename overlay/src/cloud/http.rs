@@ -112,9 +112,9 @@ async fn exchange(
 ) -> Result<Answer, Failure> {
     let answer = if request.uri().scheme_str() == Some("https") {
         let stream = Tls::of_system().await?.begin(host_and_port(request.uri()).0, stream).await?;
-        send_http1(stream, request).await?
+        send_http1(Box::new(stream), request).await?
     } else {
-        send_http1(stream, request).await?
+        send_http1(Box::new(stream), request).await?
     };
     let status = answer.status().as_u16();
     let body = Limited::new(answer.into_body(), ANSWER_BYTES).collect().await?.to_bytes();

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use futures_util::future::LocalBoxFuture;
 use overlay_api::wire::env::Previous;
 use overlay_types::{DeviceName, Family, Vni};
 use tracing::warn;
@@ -16,36 +17,38 @@ use crate::host::kernel::netlink::Netlink;
 ///
 /// # Errors
 /// When the kernel refuses.
-pub async fn remove(
-    netlink: &Netlink,
+pub fn remove<'a>(
+    netlink: &'a Netlink,
     family: Family,
-    left: &str,
+    left: &'a str,
     vni: Vni,
     prefer_nft: bool,
-) -> Result<(), DeviceError> {
-    remove_source_check(family, vni);
-    let Previous { network, subnet } = Previous::of(family, left);
-    let Some((network, subnet)) = network.zip(subnet) else { return Ok(()) };
-    let netlink = netlink.of(family);
-    let devices = remove_devices(&netlink, vni, &[network], |_| false).await?;
-    netlink.keep_routes(&[network], &BTreeSet::new(), |_| false).await?;
-    let nothing = FirewallConfig {
-        network,
-        subnet,
-        vni,
-        device: DeviceName::new(devices.first().map_or("", String::as_str)),
-        uplink: None,
-        basis: Basis::Network,
-        ip_masq: false,
-        forward: false,
-        docker: false,
-        dns: false,
-        is_divided: false,
-    };
-    if let Some(firewall) = Firewall::find(nothing, Some(network), prefer_nft) {
-        firewall.remove().await;
-    }
-    Ok(())
+) -> LocalBoxFuture<'a, Result<(), DeviceError>> {
+    Box::pin(async move {
+        remove_source_check(family, vni);
+        let Previous { network, subnet } = Previous::of(family, left);
+        let Some((network, subnet)) = network.zip(subnet) else { return Ok(()) };
+        let netlink = netlink.of(family);
+        let devices = remove_devices(&netlink, vni, &[network], |_| false).await?;
+        netlink.keep_routes(&[network], &BTreeSet::new(), |_| false).await?;
+        let nothing = FirewallConfig {
+            network,
+            subnet,
+            vni,
+            device: DeviceName::new(devices.first().map_or("", String::as_str)),
+            uplink: None,
+            basis: Basis::Network,
+            ip_masq: false,
+            forward: false,
+            docker: false,
+            dns: false,
+            is_divided: false,
+        };
+        if let Some(firewall) = Firewall::find(nothing, Some(network), prefer_nft) {
+            firewall.remove().await;
+        }
+        Ok(())
+    })
 }
 
 pub(super) fn remove_source_check(family: Family, vni: Vni) {
@@ -58,6 +61,6 @@ pub(super) fn remove_source_check(family: Family, vni: Vni) {
 ///
 /// # Errors
 /// When the filter exists and cannot be removed.
-pub async fn remove_filter(family: Family) -> Result<(), FirewallError> {
-    tunnel_filter::remove(family, true).await
+pub fn remove_filter(family: Family) -> LocalBoxFuture<'static, Result<(), FirewallError>> {
+    Box::pin(async move { tunnel_filter::remove(family, true).await })
 }

@@ -34,6 +34,7 @@ mod start;
 
 use std::time::Duration;
 
+use futures_util::future::LocalBoxFuture;
 use overlay_api::config::Config;
 use overlay_api::wire::mesh::node_report::{ENDED, STOPPED};
 use overlay_datapath::kernel::handover;
@@ -63,41 +64,43 @@ const TIDYING: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// Any fatal error. Its text names the flag, key or device at fault, and what to do.
-pub async fn run(config: Config) -> Result<(), DaemonError> {
-    // Take the descriptors from systemd before starting any child process, which would inherit them.
-    let mut files = handover::inherited().unwrap_or_else(|error| {
-        debug!("the files of the service manager cannot be used: {error}");
-        Vec::new()
-    });
-    let waiting = Waiting::inherited(&mut files);
-    let names = Names::start(&config, Role::Daemon, &mut files);
-    drop(files);
-    let mut stop = Stop::new().map_err(DaemonError::Signal)?;
-    let mut tasks = JoinSet::new();
-    let outcome = tokio::select! {
-        outcome = run_with_restarts(&config, &waiting, names.as_ref(), &mut tasks) => outcome,
-        name = stop.wait() => {
-            info!(signal = name, "shutdownHandler sent cancel signal...");
-            Ok(())
+pub fn run(config: Config) -> LocalBoxFuture<'static, Result<(), DaemonError>> {
+    Box::pin(async move {
+        // Take the descriptors from systemd before starting any child process, which would inherit them.
+        let mut files = handover::inherited().unwrap_or_else(|error| {
+            debug!("the files of the service manager cannot be used: {error}");
+            Vec::new()
+        });
+        let waiting = Waiting::inherited(&mut files);
+        let names = Names::start(&config, Role::Daemon, &mut files);
+        drop(files);
+        let mut stop = Stop::new().map_err(DaemonError::Signal)?;
+        let mut tasks = JoinSet::new();
+        let outcome = tokio::select! {
+            outcome = run_with_restarts(&config, &waiting, names.as_ref(), &mut tasks) => outcome,
+            name = stop.wait() => {
+                info!(signal = name, "shutdownHandler sent cancel signal...");
+                Ok(())
+            }
+        };
+        tasks.abort_all();
+        // The data path has ended: packets wait from now on.
+        waiting.iter().for_each(Waiting::hand_over);
+        let _ = tell(&[NotifyState::Stopping], &[]);
+        let why = outcome.as_ref().map_or_else(|error| format!("{ENDED}{error}"), |()| STOPPED.to_owned());
+        if let Some(client) = source::open(&config).ok().and_then(|source| source.store()) {
+            last_report::leave(&client, &config, why).await;
         }
-    };
-    tasks.abort_all();
-    // The data path has ended: packets wait from now on.
-    waiting.iter().for_each(Waiting::hand_over);
-    let _ = tell(&[NotifyState::Stopping], &[]);
-    let why = outcome.as_ref().map_or_else(|error| format!("{ENDED}{error}"), |()| STOPPED.to_owned());
-    if let Some(client) = source::open(&config).ok().and_then(|source| source.store()) {
-        last_report::leave(&client, &config, why).await;
-    }
-    if let Some(names) = names {
-        names.stop().await;
-    }
-    // A task tidies up when it is dropped. Otherwise the kernel closes each port's links while the process ends, which takes seconds.
-    let _ = timeout(TIDYING, tasks.shutdown()).await;
-    if outcome.is_ok() {
-        info!("Exiting cleanly...");
-    }
-    outcome
+        if let Some(names) = names {
+            names.stop().await;
+        }
+        // A task tidies up when it is dropped. Otherwise the kernel closes each port's links while the process ends, which takes seconds.
+        let _ = timeout(TIDYING, tasks.shutdown()).await;
+        if outcome.is_ok() {
+            info!("Exiting cleanly...");
+        }
+        outcome
+    })
 }
 
 /// Stands in for a daemon that is stopped, until SIGTERM or SIGINT: containers have no other name server, not even for the outside. Ends
@@ -105,13 +108,15 @@ pub async fn run(config: Config) -> Result<(), DaemonError> {
 ///
 /// # Errors
 /// When the signals cannot be caught.
-pub async fn answer_names(config: &Config) -> Result<(), DaemonError> {
-    let mut stop = Stop::new().map_err(DaemonError::Signal)?;
-    if let Some(names) = Names::start(config, Role::StandIn, &mut Vec::new()) {
-        stop.wait().await;
-        names.stop().await;
-    }
-    Ok(())
+pub fn answer_names(config: &Config) -> LocalBoxFuture<'_, Result<(), DaemonError>> {
+    Box::pin(async move {
+        let mut stop = Stop::new().map_err(DaemonError::Signal)?;
+        if let Some(names) = Names::start(config, Role::StandIn, &mut Vec::new()) {
+            stop.wait().await;
+            names.stop().await;
+        }
+        Ok(())
+    })
 }
 
 /// Waits for SIGTERM or SIGINT.

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::LocalBoxFuture;
 use overlay_api::config::Config;
 use overlay_api::config::network::NetworkConfig;
 use overlay_api::host_networks::{Reached, ReachedBy};
@@ -46,18 +47,20 @@ pub enum FilterError {
 ///
 /// # Errors
 /// When it cannot be set.
-pub async fn set_saved_filter(config: &Config) -> Result<(), FilterError> {
-    let mut state = State::load(config)?;
-    // Interfaces may not be up yet, so prefer what was saved about them.
-    if state.saved.is_empty() {
-        state.read_host().await;
-    }
-    for kept in &mut state.kept {
-        if filtered_network(kept.filter.network.family()).await.is_none() {
-            kept.ensure().await.map_err(FilterError::Install)?;
+pub fn set_saved_filter(config: &Config) -> LocalBoxFuture<'_, Result<(), FilterError>> {
+    Box::pin(async move {
+        let mut state = State::load(config)?;
+        // Interfaces may not be up yet, so prefer what was saved about them.
+        if state.saved.is_empty() {
+            state.read_host().await;
         }
-    }
-    Ok(())
+        for kept in &mut state.kept {
+            if filtered_network(kept.filter.network.family()).await.is_none() {
+                kept.ensure().await.map_err(FilterError::Install)?;
+            }
+        }
+        Ok(())
+    })
 }
 
 /// A table with the filter's names, for finding that of any network.

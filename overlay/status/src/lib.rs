@@ -130,7 +130,7 @@ impl Client {
         let stream = UnixStream::connect(&self.path).await.map_err(|error| self.unreachable(error))?;
         let request = Request::builder().method(method).uri(format!("http://overlayd{path}"));
         let request = request.body(Full::default()).map_err(|error| self.broken(error))?;
-        let response = send_http1(stream, request).await.map_err(|error| self.broken(error))?;
+        let response = send_http1(Box::new(stream), request).await.map_err(|error| self.broken(error))?;
         let status = response.status();
         if status == StatusCode::OK {
             return Ok(response);

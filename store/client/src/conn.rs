@@ -10,6 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::{HeaderMap, Request, body::Incoming, client::conn::http1};
 use hyper_util::rt::TokioIo;
@@ -81,42 +82,44 @@ impl Pool {
     ///
     /// A request that an idle connection did not take goes out on a new one. With `repeatable`, so does one
     /// that was lost on an idle connection, since the server may have been closing it just then.
-    pub(super) async fn exchange(
-        &self,
-        endpoint: &Endpoint,
+    pub(super) fn exchange<'a>(
+        &'a self,
+        endpoint: &'a Endpoint,
         mut request: Request<Full<Bytes>>,
         patience: Patience,
         repeatable: bool,
-    ) -> Result<HttpResponse, NoResponse> {
-        let deadline = match patience {
-            Patience::Answer(limit) => limit.map(|limit| Instant::now() + limit),
-            Patience::LongPoll => None,
-        };
-        while let Some(sender) = self.take_idle(endpoint).await {
-            let again = repeatable.then(|| request.clone());
-            match self.send(endpoint, sender, request, patience, deadline).await {
-                Ok(answer) => return Ok(answer),
-                Err((failure, unsent)) => match (unsent, again) {
-                    (Some(unsent), _) => request = unsent,
-                    (None, Some(again)) if !failure.timed_out => request = again,
-                    _ => return Err(failure.into()),
-                },
+    ) -> BoxFuture<'a, Result<HttpResponse, NoResponse>> {
+        Box::pin(async move {
+            let deadline = match patience {
+                Patience::Answer(limit) => limit.map(|limit| Instant::now() + limit),
+                Patience::LongPoll => None,
+            };
+            while let Some(sender) = self.take_idle(endpoint).await {
+                let again = repeatable.then(|| request.clone());
+                match self.send(endpoint, sender, request, patience, deadline).await {
+                    Ok(answer) => return Ok(answer),
+                    Err((failure, unsent)) => match (unsent, again) {
+                        (Some(unsent), _) => request = unsent,
+                        (None, Some(again)) if !failure.timed_out => request = again,
+                        _ => return Err(failure.into()),
+                    },
+                }
             }
-        }
-        let unsent = |why| NoResponse { sent: false, why };
-        let sender =
-            before(deadline, self.connect(endpoint)).await.ok_or_else(|| unsent("timed out".into()))?;
-        let (sender, connection) = sender.map_err(|error| unsent(error.to_string()))?;
-        match self.send(endpoint, sender, request, patience, deadline).await {
-            Ok(answer) => Ok(answer),
-            // The server ended the connection before it took the request. Only the connection knows why: it may have refused our
-            // certificate.
-            Err((lost, Some(_))) => match before(deadline, connection).await {
-                Some(Ok(Err(error))) => Err(unsent(reason(&error, endpoint))),
-                _ => Err(lost.into()),
-            },
-            Err((lost, None)) => Err(lost.into()),
-        }
+            let unsent = |why| NoResponse { sent: false, why };
+            let sender =
+                before(deadline, self.connect(endpoint)).await.ok_or_else(|| unsent("timed out".into()))?;
+            let (sender, connection) = sender.map_err(|error| unsent(error.to_string()))?;
+            match self.send(endpoint, sender, request, patience, deadline).await {
+                Ok(answer) => Ok(answer),
+                // The server ended the connection before it took the request. Only the connection knows why: it may have refused our
+                // certificate.
+                Err((lost, Some(_))) => match before(deadline, connection).await {
+                    Some(Ok(Err(error))) => Err(unsent(reason(&error, endpoint))),
+                    _ => Err(lost.into()),
+                },
+                Err((lost, None)) => Err(lost.into()),
+            }
+        })
     }
 
     async fn take_idle(&self, endpoint: &Endpoint) -> Option<RequestSender> {

@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use hyper::header::HeaderValue;
 use percent_encoding::percent_decode_str;
@@ -209,19 +210,24 @@ impl Dialer {
 
     /// The certificates that the server presents in a connection of their own, whether they are valid or not; none without
     /// TLS. No request is sent.
-    pub(super) async fn certificates(
-        &self,
-        endpoint: &Endpoint,
-    ) -> Result<Vec<CertificateDer<'static>>, DialError> {
-        let Some(configs) = self.tls.current().filter(|_| endpoint.https) else { return Ok(vec![]) };
-        let inspect = async {
-            let stream = secure(self.reach(endpoint).await?, endpoint, tls::unverified(&configs.http1)).await;
-            let mut stream = stream?;
-            let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
-            let _ = stream.shutdown().await;
-            Ok(certificates)
-        };
-        timeout(self.timeout.max(TLS_HANDSHAKE_TIMEOUT), inspect).await.unwrap_or(Err(DialError::TlsTimeout))
+    pub(super) fn certificates<'a>(
+        &'a self,
+        endpoint: &'a Endpoint,
+    ) -> BoxFuture<'a, Result<Vec<CertificateDer<'static>>, DialError>> {
+        Box::pin(async move {
+            let Some(configs) = self.tls.current().filter(|_| endpoint.https) else { return Ok(vec![]) };
+            let inspect = async {
+                let stream =
+                    secure(self.reach(endpoint).await?, endpoint, tls::unverified(&configs.http1)).await;
+                let mut stream = stream?;
+                let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+                let _ = stream.shutdown().await;
+                Ok(certificates)
+            };
+            timeout(self.timeout.max(TLS_HANDSHAKE_TIMEOUT), inspect)
+                .await
+                .unwrap_or(Err(DialError::TlsTimeout))
+        })
     }
 }
 

@@ -18,7 +18,7 @@ use std::{
     io::{self, Write as _},
     os::{
         fd::AsFd as _,
-        unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _},
+        unix::fs::{MetadataExt as _, OpenOptionsExt as _},
     },
     path::{Path, PathBuf},
     time::Duration,
@@ -26,6 +26,7 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, Subcommand};
+use cli_common::runtime::with_runtime;
 use cli_common::{exit::Exit, output::OutputFormat, replace::write_durably};
 use cli_install::cluster::{
     host_key::key,
@@ -74,7 +75,11 @@ enum HostCommand {
 }
 
 /// Runs the command.
-pub async fn run(args: &HostArgs) -> Result<Exit> {
+pub fn run(args: &HostArgs) -> Result<Exit> {
+    with_runtime(false, run_async(args))?
+}
+
+async fn run_async(args: &HostArgs) -> Result<Exit> {
     let temporary = match &args.command {
         HostCommand::Serve { temporary } => *temporary,
         HostCommand::Unpack { .. } => true,

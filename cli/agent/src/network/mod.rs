@@ -24,6 +24,7 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Subcommand;
+use cli_common::runtime::with_runtime;
 use cli_common::{
     exit::Exit,
     output::{TextOrJson, print_json, say, with_causes},
@@ -80,7 +81,11 @@ Exit codes: 0 printed; 1 the project cannot be read, or cannot join; 2 usage")]
     DockerEnv,
 }
 
-pub async fn run(command: &NetworkCommand, out: &mut dyn Write) -> Result<Exit> {
+pub fn run(command: &NetworkCommand, out: &mut dyn Write) -> Result<Exit> {
+    with_runtime(false, run_async(command, out))?
+}
+
+async fn run_async(command: &NetworkCommand, out: &mut dyn Write) -> Result<Exit> {
     let is_allowed = geteuid().is_root() || matches!(command, NetworkCommand::Compose(_));
     ensure!(is_allowed, "only root sees the runtimes' networks: run it with sudo");
     match command {

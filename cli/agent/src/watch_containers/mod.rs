@@ -19,6 +19,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use clap::Args;
 use cli_common::output::say;
+use cli_common::runtime::with_runtime;
 use overlay_api::{
     config::DEFAULT_CONTAINER_LIST,
     containers::{Container, List, Name, Runtime, file::Writer},
@@ -73,7 +74,11 @@ const RUNTIMES: [Runtime; 3] = [Runtime::Podman, Runtime::Docker, Runtime::Cni];
 type Parts = [Option<Part>; RUNTIMES.len()];
 
 /// Runs until the list cannot be written.
-pub async fn run(args: &WatchContainersArgs) -> Result<Infallible> {
+pub fn run(args: &WatchContainersArgs) -> Result<Infallible> {
+    with_runtime(false, run_async(args))?
+}
+
+async fn run_async(args: &WatchContainersArgs) -> Result<Infallible> {
     let failed = || format!("cannot keep the list of containers in {}", args.list.display());
     let writer = Writer::new(&args.list).with_context(failed)?;
     let (sender, parts) = watch::channel(Parts::default());

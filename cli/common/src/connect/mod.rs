@@ -12,6 +12,7 @@ use store_client::{Client, ClientError, Config, Member, TlsFiles, v3};
 use weft_common::url::{is_tls, socket_path};
 
 use crate::output::OutputFormat;
+use futures_util::future::BoxFuture;
 use login::{Api, GivenLogin};
 
 /// The endpoint if neither an option nor a variable names one.
@@ -208,29 +209,31 @@ pub async fn synced_client(args: &StoreArgs) -> Result<Client, ConnectError> {
 ///
 /// If the members advertise `https` to a client of `http` endpoints without a CA file, the given endpoints are used.
 /// etcdctl fails there.
-pub async fn synced_store(args: &StoreArgs) -> Result<v3::Client, ConnectError> {
-    let given = store(args)?;
-    // A store on a Unix socket often advertises a URL where nothing listens, or a path relative to its own directory.
-    if args.no_sync || given.endpoints().iter().all(|url| is_socket(url)) {
-        return Ok(given);
-    }
-    tracing::debug!("start to sync cluster using endpoints({})", given.endpoints().join(","));
-    let listing = failover::list_members(&given).await?;
-    let synced = match given.with_endpoints(&advertised(&listing.members, &given.endpoints())) {
-        Ok(synced) => synced,
-        Err(error) => {
-            tracing::debug!("using the given endpoints instead of the advertised URLs: {error}");
-            given
+pub fn synced_store(args: &StoreArgs) -> BoxFuture<'_, Result<v3::Client, ConnectError>> {
+    Box::pin(async move {
+        let given = store(args)?;
+        // A store on a Unix socket often advertises a URL where nothing listens, or a path relative to its own directory.
+        if args.no_sync || given.endpoints().iter().all(|url| is_socket(url)) {
+            return Ok(given);
         }
-    };
-    tracing::debug!("got endpoints({}) after sync", synced.endpoints().join(","));
-    if let Some(preferring) = listing.prefer_in(&synced) {
-        return Ok(preferring);
-    }
-    // The member that has answered advertises another URL. If none of these answers, the command's own request reports that.
-    let listing =
-        if synced.endpoints().len() > 1 { failover::list_members(&synced).await.ok() } else { None };
-    Ok(listing.and_then(|listing| listing.prefer_in(&synced)).unwrap_or(synced))
+        tracing::debug!("start to sync cluster using endpoints({})", given.endpoints().join(","));
+        let listing = failover::list_members(&given).await?;
+        let synced = match given.with_endpoints(&advertised(&listing.members, &given.endpoints())) {
+            Ok(synced) => synced,
+            Err(error) => {
+                tracing::debug!("using the given endpoints instead of the advertised URLs: {error}");
+                given
+            }
+        };
+        tracing::debug!("got endpoints({}) after sync", synced.endpoints().join(","));
+        if let Some(preferring) = listing.prefer_in(&synced) {
+            return Ok(preferring);
+        }
+        // The member that has answered advertises another URL. If none of these answers, the command's own request reports that.
+        let listing =
+            if synced.endpoints().len() > 1 { failover::list_members(&synced).await.ok() } else { None };
+        Ok(listing.and_then(|listing| listing.prefer_in(&synced)).unwrap_or(synced))
+    })
 }
 
 fn advertised(members: &[Member], given: &[String]) -> Vec<String> {

@@ -4,6 +4,7 @@ use std::{collections::BTreeSet, io::Write, time::Duration};
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
+use cli_common::runtime::with_runtime;
 use cli_common::{
     connect::{self, StoreArgs},
     exit::Exit,
@@ -55,7 +56,11 @@ pub struct DrainArgs {
     pub store: StoreArgs,
 }
 
-pub async fn run(args: &DrainArgs, out: &mut (dyn Write + Send)) -> Result<Exit> {
+pub fn run(args: &DrainArgs, out: &mut (dyn Write + Send)) -> Result<Exit> {
+    with_runtime(args.store.debug, run_async(args, out))?
+}
+
+async fn run_async(args: &DrainArgs, out: &mut (dyn Write + Send)) -> Result<Exit> {
     let Some(network) = Network::open(&args.store, &args.prefix).await? else { return Ok(Exit::Usage) };
     let inventory = read_inventory(&network).await?;
     let (host, id) = choose(&inventory, &args.name)?;

@@ -18,6 +18,7 @@ use std::{io::Write, time::Duration};
 
 use anyhow::{Context as _, Result};
 use clap::Args;
+use cli_common::runtime::with_runtime;
 use cli_common::{
     connect::StoreArgs,
     exit::Exit,
@@ -63,7 +64,11 @@ async fn read_inventory(network: &Network) -> Result<Inventory> {
     Ok(Inventory::new(&leases, published, &hosts::of_cluster(store, prefix).await))
 }
 
-pub async fn run(args: &ContainersArgs, out: &mut (dyn Write + Send)) -> Result<Exit> {
+pub fn run(args: &ContainersArgs, out: &mut (dyn Write + Send)) -> Result<Exit> {
+    with_runtime(args.store.debug, run_async(args, out))?
+}
+
+async fn run_async(args: &ContainersArgs, out: &mut (dyn Write + Send)) -> Result<Exit> {
     let Some(network) = Network::open(&args.store, &args.prefix).await? else { return Ok(Exit::Usage) };
     let (inventory, Network { store, prefix, .. }) = (read_inventory(&network).await?, &network);
     let out = &mut Printable::lines(out);

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::Args;
+use cli_common::runtime::with_runtime;
 use cli_common::{
     exit::Exit,
     output::{TextOrJson, print_json},
@@ -100,7 +101,11 @@ impl LimitArgs {
 }
 
 /// Runs `cli overlay datapath`.
-pub async fn run(datapath: &DatapathArgs, format: TextOrJson, out: &mut dyn Write) -> Result<Exit> {
+pub fn run(datapath: &DatapathArgs, format: TextOrJson, out: &mut dyn Write) -> Result<Exit> {
+    with_runtime(false, run_async(datapath, format, out))?
+}
+
+async fn run_async(datapath: &DatapathArgs, format: TextOrJson, out: &mut dyn Write) -> Result<Exit> {
     let client = Client::new(&datapath.socket);
     if let Some(file) = &datapath.pcap {
         let options = pcap::CaptureOptions { file, limits: datapath.limits.limits(), force: datapath.force };

@@ -26,6 +26,7 @@ use std::{
 };
 
 use clap::Args;
+use cli_common::runtime::with_runtime;
 use cli_common::{
     backup::rotation::Newest,
     connect::{self, StoreArgs},
@@ -91,7 +92,11 @@ pub struct HealthArgs {
 ///
 /// # Errors
 /// Those of `out`; everything about the store is in the report and the exit code.
-pub async fn run(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Exit> {
+pub fn run(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Exit> {
+    with_runtime(args.store.debug, run_async(args, out))?
+}
+
+async fn run_async(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Exit> {
     let out = &mut Printable::lines(out);
     if args.store.output == OutputFormat::Extended {
         return Ok(wrong_usage("--output extended is for key commands; health has simple and json"));

@@ -27,6 +27,7 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use clap::Args;
+use cli_common::runtime::with_runtime;
 use cli_common::{
     connect::StoreArgs,
     exit::Exit,
@@ -110,7 +111,11 @@ type Reports = BTreeMap<Subnet, Result<ProbeReport, Silence>>;
 ///
 /// # Errors
 /// Those of `out`. Any other error is printed and gives the exit code.
-pub async fn run(args: &PingMeshArgs, out: &mut dyn Write) -> io::Result<Exit> {
+pub fn run(args: &PingMeshArgs, out: &mut dyn Write) -> io::Result<Exit> {
+    with_runtime(args.store.debug, run_async(args, out))?
+}
+
+async fn run_async(args: &PingMeshArgs, out: &mut dyn Write) -> io::Result<Exit> {
     let request = &ProbeRequest {
         containers: true,
         ..ProbeRequest::new(args.count, args.interval_ms, args.timeout_ms)

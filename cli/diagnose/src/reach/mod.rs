@@ -11,6 +11,7 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use clap::Args;
+use cli_common::runtime::with_runtime;
 use cli_common::{
     connect::StoreArgs,
     exit::Exit,
@@ -85,7 +86,11 @@ struct Judged {
     cures: BTreeSet<String>,
 }
 
-pub async fn run(args: &ReachArgs, out: &mut (dyn Write + Send)) -> Result<Exit> {
+pub fn run(args: &ReachArgs, out: &mut (dyn Write + Send)) -> Result<Exit> {
+    with_runtime(args.store.debug, run_async(args, out))?
+}
+
+async fn run_async(args: &ReachArgs, out: &mut (dyn Write + Send)) -> Result<Exit> {
     let (out, is_json) = (&mut Printable::lines(out), args.store.output == OutputFormat::Json);
     let asked = args.from.as_deref().zip(args.to.as_ref());
     if let Some(asked) = asked.filter(|_| args.kube.is_given()) {

@@ -65,7 +65,7 @@ impl<'a> V2MemberChange<'a> {
 ///
 /// # Errors
 /// The caller prints the error and nothing else.
-pub async fn run_member(args: &MemberArgs, out: &mut (dyn Write + Send)) -> Result<(), StoreError> {
+pub(super) async fn run(args: &MemberArgs, out: &mut (dyn Write + Send)) -> Result<(), StoreError> {
     let change = V2MemberChange::new(&args.command)?;
     let limit = connect::total_timeout(&args.store);
     let work = async {

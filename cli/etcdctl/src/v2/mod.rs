@@ -25,7 +25,7 @@ use weft_common::text;
 
 use args::{DirArgs, LsArgs, ValueArgs, WatchArgs};
 pub use args::{KeyCommand, MemberArgs};
-pub use members::run_member;
+use cli_common::{output::key_output, runtime::with_runtime};
 use print::print_key;
 pub use users::{UsersLine, is_users_command, run_users, understands_users};
 
@@ -85,7 +85,7 @@ impl StoreError {
 }
 
 /// Prints the error of a key command; returns the exit code.
-pub fn exit_of(result: Result<(), StoreError>) -> io::Result<Exit> {
+fn exit_of(result: Result<(), StoreError>) -> io::Result<Exit> {
     match result {
         Ok(()) => Ok(Exit::Success),
         Err(StoreError::Io(error)) => Err(error),
@@ -102,11 +102,22 @@ pub fn exit_of(result: Result<(), StoreError>) -> io::Result<Exit> {
     }
 }
 
+/// Runs a key command with the standard input and output of this process.
+pub fn run(mut command: KeyCommand) -> io::Result<Exit> {
+    let debug = command.store_mut().debug;
+    exit_of(with_runtime(debug, run_async(command, &mut io::stdin(), &mut key_output(io::stdout())))?)
+}
+
+/// Runs a `member` command with the standard output of this process.
+pub fn run_member(args: &MemberArgs) -> io::Result<Exit> {
+    exit_of(with_runtime(args.store.debug, members::run(args, &mut key_output(io::stdout())))?)
+}
+
 /// Runs a key command.
 ///
 /// # Errors
 /// The caller prints the error and nothing else.
-pub async fn run(
+async fn run_async(
     mut command: KeyCommand,
     stdin: &mut (dyn Read + Send),
     out: &mut (dyn Write + Send),

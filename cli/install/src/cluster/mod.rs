@@ -29,6 +29,7 @@ mod transport;
 
 use anyhow::Result;
 use cli_common::exit::Exit;
+use cli_common::runtime::with_runtime;
 
 pub use self::args::ClusterArgs;
 use self::{
@@ -42,7 +43,11 @@ use self::{
 };
 
 /// Runs the command.
-pub async fn run(args: &ClusterArgs) -> Result<Exit> {
+pub fn run(args: &ClusterArgs) -> Result<Exit> {
+    with_runtime(false, run_async(args))?
+}
+
+async fn run_async(args: &ClusterArgs) -> Result<Exit> {
     if let ClusterCommand::Pack(args) = &args.command {
         return pack::run(args).await;
     }

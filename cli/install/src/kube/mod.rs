@@ -26,6 +26,7 @@ use std::{net::IpAddr, path::PathBuf, time::Duration};
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
+use cli_common::runtime::with_runtime;
 use cli_common::{
     exit::Exit,
     kube::{Api, text},
@@ -143,7 +144,11 @@ fn image(text: &str) -> Result<String, &'static str> {
 ///
 /// # Errors
 /// A failure after something was changed.
-pub async fn run(args: &KubeCommandArgs) -> Result<u8> {
+pub fn run(args: &KubeCommandArgs) -> Result<u8> {
+    with_runtime(false, run_async(args))?
+}
+
+async fn run_async(args: &KubeCommandArgs) -> Result<u8> {
     let (common, install) = match &args.command {
         KubeCommand::Probe { addresses, .. } if addresses.is_empty() => match probe::answer().await? {},
         KubeCommand::Probe { patience, addresses } => {

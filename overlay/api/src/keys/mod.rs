@@ -10,6 +10,7 @@ mod v3;
 
 use std::sync::atomic::AtomicI64;
 
+use futures_util::future::BoxFuture;
 use store_client::{Client, ClientError, Node, Response};
 
 use crate::leases::events::{Listing, listing_or_empty};
@@ -50,11 +51,13 @@ impl Keys {
     ///
     /// # Errors
     /// Error 100 if it is not there, or why the store does not tell.
-    pub async fn get(&self, key: &str) -> Result<Response, ClientError> {
-        match self {
-            Self::V2(client) => v2::get(client, key).await,
-            Self::V3(client) => v3::get(client, key).await,
-        }
+    pub fn get<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Response, ClientError>> {
+        Box::pin(async move {
+            match self {
+                Self::V2(client) => v2::get(client, key).await,
+                Self::V3(client) => v3::get(client, key).await,
+            }
+        })
     }
 
     /// Reads everything below a directory through a quorum, in the order of keys. The v3 API does not tell with a key how long it
@@ -62,28 +65,36 @@ impl Keys {
     ///
     /// # Errors
     /// Error 100 if there is nothing, or why the store does not tell.
-    pub async fn list(&self, dir: &str, with_times: bool) -> Result<Response, ClientError> {
-        match self {
-            Self::V2(client) => v2::list(client, dir).await,
-            Self::V3(client) => v3::list(client, dir, with_times).await,
-        }
+    pub fn list<'a>(
+        &'a self,
+        dir: &'a str,
+        with_times: bool,
+    ) -> BoxFuture<'a, Result<Response, ClientError>> {
+        Box::pin(async move {
+            match self {
+                Self::V2(client) => v2::list(client, dir).await,
+                Self::V3(client) => v3::list(client, dir, with_times).await,
+            }
+        })
     }
 
     /// Writes a key, which then lives for so many seconds, or for ever.
     ///
     /// # Errors
     /// When the condition does not hold, or the store refuses or does not answer.
-    pub async fn put(
-        &self,
-        key: &str,
+    pub fn put<'a>(
+        &'a self,
+        key: &'a str,
         value: String,
         ttl_s: Option<u64>,
         condition: Condition,
-    ) -> Result<Node, ClientError> {
-        match self {
-            Self::V2(client) => v2::put(client, key, value, ttl_s, condition).await,
-            Self::V3(client) => v3::put(client, key, value, ttl_s, condition).await,
-        }
+    ) -> BoxFuture<'a, Result<Node, ClientError>> {
+        Box::pin(async move {
+            match self {
+                Self::V2(client) => v2::put(client, key, value, ttl_s, condition).await,
+                Self::V3(client) => v3::put(client, key, value, ttl_s, condition).await,
+            }
+        })
     }
 
     /// Writes a key that always gets the same time to live. With the v3 API it reuses one `lease`, which is 0 at first, where
@@ -91,17 +102,19 @@ impl Keys {
     ///
     /// # Errors
     /// When the store refuses or does not answer.
-    pub async fn rewrite(
-        &self,
-        key: &str,
+    pub fn rewrite<'a>(
+        &'a self,
+        key: &'a str,
         value: String,
         ttl_s: u64,
-        lease: &AtomicI64,
-    ) -> Result<(), ClientError> {
-        match self {
-            Self::V2(_) => self.put(key, value, Some(ttl_s), Condition::Always).await.map(drop),
-            Self::V3(client) => v3::rewrite(client, key, value, ttl_s, lease).await,
-        }
+        lease: &'a AtomicI64,
+    ) -> BoxFuture<'a, Result<(), ClientError>> {
+        Box::pin(async move {
+            match self {
+                Self::V2(_) => self.put(key, value, Some(ttl_s), Condition::Always).await.map(drop),
+                Self::V3(client) => v3::rewrite(client, key, value, ttl_s, lease).await,
+            }
+        })
     }
 
     /// Makes a directory that goes after so many seconds, with all that is in it. With the v3 API there are no directories, and
@@ -120,22 +133,26 @@ impl Keys {
     ///
     /// # Errors
     /// As [`Self::put`].
-    pub async fn delete(&self, key: &str, index: u64) -> Result<(), ClientError> {
-        match self {
-            Self::V2(client) => v2::delete(client, key, index).await,
-            Self::V3(client) => v3::delete(client, key, index).await,
-        }
+    pub fn delete<'a>(&'a self, key: &'a str, index: u64) -> BoxFuture<'a, Result<(), ClientError>> {
+        Box::pin(async move {
+            match self {
+                Self::V2(client) => v2::delete(client, key, index).await,
+                Self::V3(client) => v3::delete(client, key, index).await,
+            }
+        })
     }
 
     /// Deletes a key and everything below it.
     ///
     /// # Errors
     /// When the store refuses or does not answer. That there is nothing may be error 100.
-    pub async fn delete_all(&self, key: &str) -> Result<(), ClientError> {
-        match self {
-            Self::V2(client) => v2::delete_all(client, key).await,
-            Self::V3(client) => v3::delete_all(client, key).await,
-        }
+    pub fn delete_all<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<(), ClientError>> {
+        Box::pin(async move {
+            match self {
+                Self::V2(client) => v2::delete_all(client, key).await,
+                Self::V3(client) => v3::delete_all(client, key).await,
+            }
+        })
     }
 
     /// Watches a key and everything below it, for what comes after `index`.
@@ -158,11 +175,13 @@ impl Changes {
     ///
     /// # Errors
     /// When the store does not answer, or [`is_gap`]. Changes may have been missed then: list, and begin another watch.
-    pub async fn next(&mut self) -> Result<Response, ClientError> {
-        match self {
-            Self::V2(changes) => changes.next().await,
-            Self::V3(changes) => changes.next().await,
-        }
+    pub fn next(&mut self) -> BoxFuture<'_, Result<Response, ClientError>> {
+        Box::pin(async move {
+            match self {
+                Self::V2(changes) => changes.next().await,
+                Self::V3(changes) => changes.next().await,
+            }
+        })
     }
 
     /// The index of the last change, or that which the watch began after.

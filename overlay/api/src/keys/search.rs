@@ -11,6 +11,7 @@
 //! The v2 API adds a leading slash to every key. In v3, `my/network` and `/my/network` are different prefixes, and flannel
 //! uses the one that it is given. If that has no config, overlayd also tries it with a leading slash.
 
+use futures_util::future::BoxFuture;
 use store_client::ClientError;
 use store_client::v3::{Apis, Client};
 use tracing::debug;
@@ -32,37 +33,43 @@ pub struct FoundNetwork {
 ///
 /// # Errors
 /// When the store does not answer, or refuses everything.
-pub async fn find(client: &Client, prefix: &str, api: EtcdApi) -> Result<FoundNetwork, ClientError> {
-    let (v2, v3) = (Keys::V2(client.v2().clone()), Keys::V3(client.clone()));
-    let rooted = format!("/{}", prefix.trim_matches('/')).trim_end_matches('/').to_owned();
-    let apis = match api {
-        EtcdApi::V2 => Apis { v2: true, v3: false },
-        EtcdApi::V3 => Apis { v2: false, v3: true },
-        EtcdApi::Auto => client.apis().await?,
-    };
-    if !apis.v3 {
-        return Ok(FoundNetwork { keys: v2, prefix: rooted, is_in_both: false });
-    }
-    if !apis.v2 && prefix.starts_with('/') {
-        return Ok(FoundNetwork { keys: v3, prefix: rooted, is_in_both: false });
-    }
-    let (config, prefix) = config_in_v3(&v3, prefix, &rooted).await;
-    if !apis.v2 {
-        // If the config cannot be read, the caller's next read reports why.
-        return Ok(FoundNetwork { keys: v3, prefix, is_in_both: false });
-    }
-    let configs = either(has(v2.get(&format!("{rooted}/config")).await), config)?;
-    let is_in_v2 = match configs {
-        (true, false) => true,
-        (false, true) => false,
-        (is_in_both, _) => {
-            let in_v2 = has(v2.list(&leases_dir(&rooted), false).await);
-            let leases = either(in_v2, has(v3.list(&leases_dir(&prefix), false).await))?;
-            decide(is_in_both, leases)
+pub fn find<'a>(
+    client: &'a Client,
+    prefix: &'a str,
+    api: EtcdApi,
+) -> BoxFuture<'a, Result<FoundNetwork, ClientError>> {
+    Box::pin(async move {
+        let (v2, v3) = (Keys::V2(client.v2().clone()), Keys::V3(client.clone()));
+        let rooted = format!("/{}", prefix.trim_matches('/')).trim_end_matches('/').to_owned();
+        let apis = match api {
+            EtcdApi::V2 => Apis { v2: true, v3: false },
+            EtcdApi::V3 => Apis { v2: false, v3: true },
+            EtcdApi::Auto => client.apis().await?,
+        };
+        if !apis.v3 {
+            return Ok(FoundNetwork { keys: v2, prefix: rooted, is_in_both: false });
         }
-    };
-    let (keys, prefix) = if is_in_v2 { (v2, rooted) } else { (v3, prefix) };
-    Ok(FoundNetwork { keys, prefix, is_in_both: configs == (true, true) })
+        if !apis.v2 && prefix.starts_with('/') {
+            return Ok(FoundNetwork { keys: v3, prefix: rooted, is_in_both: false });
+        }
+        let (config, prefix) = config_in_v3(&v3, prefix, &rooted).await;
+        if !apis.v2 {
+            // If the config cannot be read, the caller's next read reports why.
+            return Ok(FoundNetwork { keys: v3, prefix, is_in_both: false });
+        }
+        let configs = either(has(v2.get(&format!("{rooted}/config")).await), config)?;
+        let is_in_v2 = match configs {
+            (true, false) => true,
+            (false, true) => false,
+            (is_in_both, _) => {
+                let in_v2 = has(v2.list(&leases_dir(&rooted), false).await);
+                let leases = either(in_v2, has(v3.list(&leases_dir(&prefix), false).await))?;
+                decide(is_in_both, leases)
+            }
+        };
+        let (keys, prefix) = if is_in_v2 { (v2, rooted) } else { (v3, prefix) };
+        Ok(FoundNetwork { keys, prefix, is_in_both: configs == (true, true) })
+    })
 }
 
 /// Whether the v3 keyspace has a config, and under which prefix: the given one, or the same with a leading slash.

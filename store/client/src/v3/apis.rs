@@ -7,10 +7,12 @@
 //! | etcd 3.4 and 3.5 | with `--enable-v2` | yes |
 //! | etcd 3.6 | no | yes |
 
-use etcd_proto::etcdserverpb::{self, MemberListRequest, RangeRequest};
+use etcd_proto::etcdserverpb::{self, MemberListRequest, RangeRequest, RangeResponse};
+use futures_util::future::BoxFuture;
+use prost::Message as _;
 use tokio::time::Instant;
 
-use super::{Client, Code, call::FailedCall, kv};
+use super::{Client, Code, call::FailedCall, unary::Method};
 use crate::{ClientError, Member, call::HttpCall};
 
 /// Which of etcd's APIs a server has.
@@ -28,30 +30,39 @@ impl Client {
     /// # Errors
     /// What kept the servers from answering.
     pub async fn apis(&self) -> Result<Apis, ClientError> {
-        let v2 = HttpCall::get("/v2/members".to_owned());
-        let (endpoint, answer) = self.http.anywhere(&v2, self.http.patience()).await?;
-        let request = RangeRequest {
-            key: "health".into(),
-            serializable: true,
-            keys_only: true,
-            ..RangeRequest::default()
-        };
-        let rpc = |channel, request| async move { kv(channel).range(request).await };
-        let begin = Instant::now();
-        let is_late = || self.request_timeout.is_some_and(|limit| begin.elapsed() >= limit);
-        let v3 = match self.ask(endpoint, &request, self.request_timeout, &rpc).await {
-            Ok(_) => true,
-            Err(FailedCall::Refused(ClientError::Rpc { code, .. })) => code != Code::Unimplemented,
-            Err(FailedCall::Refused(error)) => return Err(error),
-            // It may be slow, and have both.
-            Err(lost @ FailedCall::Unanswered(_)) if is_late() => return Err(lost.at(endpoint)),
-            Err(FailedCall::Unanswered(_)) => {
-                // A server that lives and does not understand the question; or one that has just died.
-                self.http.at(endpoint, &v2).await?;
-                false
-            }
-        };
-        Ok(Apis { v2: answer.status != 404, v3 })
+        self.probe_apis().await
+    }
+
+    fn probe_apis(&self) -> BoxFuture<'_, Result<Apis, ClientError>> {
+        Box::pin(async move {
+            let v2 = HttpCall::get("/v2/members".to_owned());
+            let (endpoint, answer) = self.http.anywhere(&v2, self.http.patience()).await?;
+            let request = RangeRequest {
+                key: "health".into(),
+                serializable: true,
+                keys_only: true,
+                ..RangeRequest::default()
+            };
+            let request = request.encode_to_vec().into();
+            let rpc = |channel, request| {
+                Method::new::<RangeResponse>("/etcdserverpb.KV/Range").send(channel, request)
+            };
+            let begin = Instant::now();
+            let is_late = || self.request_timeout.is_some_and(|limit| begin.elapsed() >= limit);
+            let v3 = match self.ask(endpoint, &request, self.request_timeout, &rpc).await {
+                Ok(_) => true,
+                Err(FailedCall::Refused(ClientError::Rpc { code, .. })) => code != Code::Unimplemented,
+                Err(FailedCall::Refused(error)) => return Err(error),
+                // It may be slow, and have both.
+                Err(lost @ FailedCall::Unanswered(_)) if is_late() => return Err(lost.at(endpoint)),
+                Err(FailedCall::Unanswered(_)) => {
+                    // A server that lives and does not understand the question; or one that has just died.
+                    self.http.at(endpoint, &v2).await?;
+                    false
+                }
+            };
+            Ok(Apis { v2: answer.status != 404, v3 })
+        })
     }
 
     /// The members, by the v2 API where the server has it, else by v3.

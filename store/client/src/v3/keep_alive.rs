@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use etcd_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
+use etcd_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse, lease_client::LeaseClient};
+use futures_util::future::BoxFuture;
 use futures_util::stream;
 use tokio::time::{Instant, sleep_until};
 use tonic::{Code, Request, Status};
 
-use super::{Client, lease};
+use super::{ANSWER_LIMIT_BYTES, Client};
 use crate::ClientError;
 
 /// How long to wait after a failure.
@@ -48,16 +49,24 @@ impl Client {
     /// # Errors
     /// As [`KeepAlive::next`].
     pub async fn lease_keep_alive_once(&self, id: i64) -> Result<LeaseKeepAliveResponse, ClientError> {
-        let renew = |channel, request: Request<LeaseKeepAliveRequest>| async move {
-            let request = request.map(|request| stream::iter([request]));
-            let mut answers = lease(channel).lease_keep_alive(request).await?.into_inner();
-            let answer = answers.message().await?;
-            let answer = answer.ok_or_else(|| Status::unavailable("the stream ended without an answer"))?;
-            if answer.ttl <= 0 {
-                return Err(Status::new(Code::NotFound, "etcdserver: requested lease not found"));
-            }
-            Ok(tonic::Response::new(answer))
-        };
-        self.read(LeaseKeepAliveRequest { id }, renew).await
+        self.renew_lease(id).await
+    }
+
+    fn renew_lease(&self, id: i64) -> BoxFuture<'_, Result<LeaseKeepAliveResponse, ClientError>> {
+        Box::pin(async move {
+            let renew = |channel, request: Request<LeaseKeepAliveRequest>| async move {
+                let request = request.map(|request| stream::iter([request]));
+                let mut client = LeaseClient::new(channel).max_decoding_message_size(ANSWER_LIMIT_BYTES);
+                let mut answers = client.lease_keep_alive(request).await?.into_inner();
+                let answer = answers.message().await?;
+                let answer =
+                    answer.ok_or_else(|| Status::unavailable("the stream ended without an answer"))?;
+                if answer.ttl <= 0 {
+                    return Err(Status::new(Code::NotFound, "etcdserver: requested lease not found"));
+                }
+                Ok(tonic::Response::new(answer))
+            };
+            self.read(LeaseKeepAliveRequest { id }, renew).await
+        })
     }
 }

@@ -6,7 +6,7 @@ use etcd_proto::etcdserverpb::{
     MemberUpdateResponse,
 };
 
-use super::{Client, cluster};
+use super::{Client, unary::Route};
 use crate::ClientError;
 
 impl Client {
@@ -15,8 +15,7 @@ impl Client {
     /// # Errors
     /// As [`Client::range`].
     pub async fn member_list(&self, request: MemberListRequest) -> Result<MemberListResponse, ClientError> {
-        self.read(request, |channel, request| async move { cluster(channel).member_list(request).await })
-            .await
+        self.unary(Route::Read, "/etcdserverpb.Cluster/MemberList", &request).await
     }
 
     /// Adds a member, which is to be started afterwards: one that votes, or a learner.
@@ -24,8 +23,7 @@ impl Client {
     /// # Errors
     /// As [`Client::put`].
     pub async fn member_add(&self, request: MemberAddRequest) -> Result<MemberAddResponse, ClientError> {
-        self.write(request, |channel, request| async move { cluster(channel).member_add(request).await })
-            .await
+        self.unary(Route::Write, "/etcdserverpb.Cluster/MemberAdd", &request).await
     }
 
     /// Removes a member. Its id never comes back.
@@ -36,8 +34,7 @@ impl Client {
         &self,
         request: MemberRemoveRequest,
     ) -> Result<MemberRemoveResponse, ClientError> {
-        self.write(request, |channel, request| async move { cluster(channel).member_remove(request).await })
-            .await
+        self.unary(Route::Write, "/etcdserverpb.Cluster/MemberRemove", &request).await
     }
 
     /// Changes where the other members reach a member.
@@ -48,8 +45,7 @@ impl Client {
         &self,
         request: MemberUpdateRequest,
     ) -> Result<MemberUpdateResponse, ClientError> {
-        self.write(request, |channel, request| async move { cluster(channel).member_update(request).await })
-            .await
+        self.unary(Route::Write, "/etcdserverpb.Cluster/MemberUpdate", &request).await
     }
 
     /// Lets a learner vote that has caught up.
@@ -60,7 +56,6 @@ impl Client {
         &self,
         request: MemberPromoteRequest,
     ) -> Result<MemberPromoteResponse, ClientError> {
-        self.write(request, |channel, request| async move { cluster(channel).member_promote(request).await })
-            .await
+        self.unary(Route::Write, "/etcdserverpb.Cluster/MemberPromote", &request).await
     }
 }

@@ -16,6 +16,7 @@
 //! |---|---|
 //! | `channel` | connections, and gRPC over them |
 //! | `call` | which endpoint gets a call, and what its failure means |
+//! | `unary` | the one code path of all unary calls |
 //! | `login` | the token of a user |
 //! | `members` | lists and changes the members |
 //! | `users` | lists and changes users and roles |
@@ -28,6 +29,7 @@ mod channel;
 mod keep_alive;
 mod login;
 mod members;
+mod unary;
 mod users;
 mod watch;
 
@@ -40,7 +42,6 @@ use etcd_proto::etcdserverpb::{
     LeaseRevokeResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, MoveLeaderRequest,
     MoveLeaderResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, SnapshotRequest,
     SnapshotResponse, StatusRequest, StatusResponse, TxnRequest, TxnResponse, WatchCreateRequest,
-    cluster_client::ClusterClient, kv_client::KvClient, lease_client::LeaseClient,
     maintenance_client::MaintenanceClient,
 };
 use tonic::{Request, Status, Streaming};
@@ -49,6 +50,7 @@ use super::{ClientError, Config};
 use call::is_read_only;
 use channel::Links;
 use login::TokenLogin;
+use unary::Route;
 
 pub use apis::Apis;
 pub use channel::Channel;
@@ -75,19 +77,6 @@ impl fmt::Debug for Client {
         f.debug_struct("Client").field("endpoints", &self.endpoints()).finish_non_exhaustive()
     }
 }
-
-macro_rules! service {
-    ($name:ident, $client:ident) => {
-        fn $name(channel: Channel) -> $client<Channel> {
-            $client::new(channel).max_decoding_message_size(ANSWER_LIMIT_BYTES)
-        }
-    };
-}
-
-service!(kv, KvClient);
-service!(lease, LeaseClient);
-service!(cluster, ClusterClient);
-service!(maintenance, MaintenanceClient);
 
 impl Client {
     /// Checks the configuration and reads the TLS files. Opens no connection.
@@ -154,7 +143,7 @@ impl Client {
     /// # Errors
     /// [`ClientError::Rpc`] as the store answered, or what kept it from answering. This holds for every call.
     pub async fn range(&self, request: RangeRequest) -> Result<RangeResponse, ClientError> {
-        self.read(request, |channel, request| async move { kv(channel).range(request).await }).await
+        self.unary(Route::Read, "/etcdserverpb.KV/Range", &request).await
     }
 
     /// Writes a key.
@@ -162,7 +151,7 @@ impl Client {
     /// # Errors
     /// As [`Client::range`]; [`ClientError::Unanswered`] if it may have been carried out. This holds for every write.
     pub async fn put(&self, request: PutRequest) -> Result<PutResponse, ClientError> {
-        self.write(request, |channel, request| async move { kv(channel).put(request).await }).await
+        self.unary(Route::Write, "/etcdserverpb.KV/Put", &request).await
     }
 
     /// Deletes the keys of a range.
@@ -173,7 +162,7 @@ impl Client {
         &self,
         request: DeleteRangeRequest,
     ) -> Result<DeleteRangeResponse, ClientError> {
-        self.write(request, |channel, request| async move { kv(channel).delete_range(request).await }).await
+        self.unary(Route::Write, "/etcdserverpb.KV/DeleteRange", &request).await
     }
 
     /// Compares keys, and then reads and writes at one revision.
@@ -181,9 +170,8 @@ impl Client {
     /// # Errors
     /// As [`Client::put`], or as [`Client::range`] if it only reads.
     pub async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, ClientError> {
-        let is_read = is_read_only(&request);
-        let rpc = |channel, request| async move { kv(channel).txn(request).await };
-        if is_read { self.read(request, rpc).await } else { self.write(request, rpc).await }
+        let route = if is_read_only(&request) { Route::Read } else { Route::Write };
+        self.unary(route, "/etcdserverpb.KV/Txn", &request).await
     }
 
     /// Forgets the history before a revision.
@@ -191,7 +179,7 @@ impl Client {
     /// # Errors
     /// As [`Client::put`].
     pub async fn compact(&self, request: CompactionRequest) -> Result<CompactionResponse, ClientError> {
-        self.write(request, |channel, request| async move { kv(channel).compact(request).await }).await
+        self.unary(Route::Write, "/etcdserverpb.KV/Compact", &request).await
     }
 
     /// Grants a lease, to which keys can be attached.
@@ -199,7 +187,7 @@ impl Client {
     /// # Errors
     /// As [`Client::put`].
     pub async fn lease_grant(&self, request: LeaseGrantRequest) -> Result<LeaseGrantResponse, ClientError> {
-        self.write(request, |channel, request| async move { lease(channel).lease_grant(request).await }).await
+        self.unary(Route::Write, "/etcdserverpb.Lease/LeaseGrant", &request).await
     }
 
     /// Ends a lease and deletes its keys.
@@ -210,8 +198,7 @@ impl Client {
         &self,
         request: LeaseRevokeRequest,
     ) -> Result<LeaseRevokeResponse, ClientError> {
-        self.write(request, |channel, request| async move { lease(channel).lease_revoke(request).await })
-            .await
+        self.unary(Route::Write, "/etcdserverpb.Lease/LeaseRevoke", &request).await
     }
 
     /// How much time a lease has left. A lease that is unknown has a TTL of -1, which is no error.
@@ -222,8 +209,7 @@ impl Client {
         &self,
         request: LeaseTimeToLiveRequest,
     ) -> Result<LeaseTimeToLiveResponse, ClientError> {
-        self.read(request, |channel, request| async move { lease(channel).lease_time_to_live(request).await })
-            .await
+        self.unary(Route::Read, "/etcdserverpb.Lease/LeaseTimeToLive", &request).await
     }
 
     /// All leases.
@@ -234,7 +220,7 @@ impl Client {
         &self,
         request: LeaseLeasesRequest,
     ) -> Result<LeaseLeasesResponse, ClientError> {
-        self.read(request, |channel, request| async move { lease(channel).lease_leases(request).await }).await
+        self.unary(Route::Read, "/etcdserverpb.Lease/LeaseLeases", &request).await
     }
 
     /// Renews a lease again and again, for as long as the result is polled.
@@ -252,8 +238,12 @@ impl Client {
     /// # Errors
     /// As [`Client::range`].
     pub async fn status(&self, client_url: &str) -> Result<StatusResponse, ClientError> {
-        let rpc = |channel, request| async move { maintenance(channel).status(request).await };
-        self.at(client_url, StatusRequest {}, self.request_timeout, rpc).await
+        self.unary(
+            Route::At(client_url, self.request_timeout),
+            "/etcdserverpb.Maintenance/Status",
+            &StatusRequest {},
+        )
+        .await
     }
 
     /// Lists, raises or disarms alarms, through the member at exactly this URL.
@@ -261,8 +251,8 @@ impl Client {
     /// # Errors
     /// As [`Client::put`].
     pub async fn alarm(&self, client_url: &str, request: AlarmRequest) -> Result<AlarmResponse, ClientError> {
-        let rpc = |channel, request| async move { maintenance(channel).alarm(request).await };
-        self.at(client_url, request, self.request_timeout, rpc).await
+        self.unary(Route::At(client_url, self.request_timeout), "/etcdserverpb.Maintenance/Alarm", &request)
+            .await
     }
 
     /// Gives the disk space of deleted keys back, at the member at exactly this URL. It may take minutes, so there is no limit
@@ -271,8 +261,8 @@ impl Client {
     /// # Errors
     /// As [`Client::put`].
     pub async fn defragment(&self, client_url: &str) -> Result<DefragmentResponse, ClientError> {
-        let rpc = |channel, request| async move { maintenance(channel).defragment(request).await };
-        self.at(client_url, DefragmentRequest {}, None, rpc).await
+        self.unary(Route::At(client_url, None), "/etcdserverpb.Maintenance/Defragment", &DefragmentRequest {})
+            .await
     }
 
     /// Hands leadership over from the member at exactly this URL, which leads.
@@ -284,8 +274,12 @@ impl Client {
         client_url: &str,
         request: MoveLeaderRequest,
     ) -> Result<MoveLeaderResponse, ClientError> {
-        let rpc = |channel, request| async move { maintenance(channel).move_leader(request).await };
-        self.at(client_url, request, self.request_timeout, rpc).await
+        self.unary(
+            Route::At(client_url, self.request_timeout),
+            "/etcdserverpb.Maintenance/MoveLeader",
+            &request,
+        )
+        .await
     }
 
     /// The hash of the keys that the member at exactly this URL has.
@@ -297,8 +291,8 @@ impl Client {
         client_url: &str,
         request: HashKvRequest,
     ) -> Result<HashKvResponse, ClientError> {
-        let rpc = |channel, request| async move { maintenance(channel).hash_kv(request).await };
-        self.at(client_url, request, self.request_timeout, rpc).await
+        self.unary(Route::At(client_url, self.request_timeout), "/etcdserverpb.Maintenance/HashKV", &request)
+            .await
     }
 
     /// For any generated client. A call goes to the endpoint that worked last, or to the next one that takes it, and is not

@@ -9,14 +9,14 @@ use etcd_proto::etcdserverpb::{
     AuthUserAddResponse, AuthUserChangePasswordRequest, AuthUserChangePasswordResponse,
     AuthUserDeleteRequest, AuthUserDeleteResponse, AuthUserGetRequest, AuthUserGetResponse,
     AuthUserGrantRoleRequest, AuthUserGrantRoleResponse, AuthUserListRequest, AuthUserListResponse,
-    AuthUserRevokeRoleRequest, AuthUserRevokeRoleResponse, auth_client::AuthClient,
+    AuthUserRevokeRoleRequest, AuthUserRevokeRoleResponse,
 };
 
-use super::Client;
+use super::{Client, unary::Route};
 use crate::ClientError;
 
 macro_rules! calls {
-    ($($(#[$doc:meta])* $how:ident $name:ident($request:ident) -> $answer:ident;)*) => {
+    ($($(#[$doc:meta])* $route:ident $name:ident($request:ident) -> $answer:ident = $method:literal;)*) => {
         impl Client {
             $(
                 $(#[$doc])*
@@ -24,10 +24,7 @@ macro_rules! calls {
                 /// # Errors
                 /// As [`Client::range`] for what only reads, and otherwise as [`Client::put`].
                 pub async fn $name(&self, request: $request) -> Result<$answer, ClientError> {
-                    self.$how(request, |channel, request| async move {
-                        AuthClient::new(channel).$name(request).await
-                    })
-                    .await
+                    self.unary(Route::$route, concat!("/etcdserverpb.Auth/", $method), &request).await
                 }
             )*
         }
@@ -36,35 +33,35 @@ macro_rules! calls {
 
 calls! {
     /// Requires users from now on.
-    write auth_enable(AuthEnableRequest) -> AuthEnableResponse;
+    Write auth_enable(AuthEnableRequest) -> AuthEnableResponse = "AuthEnable";
     /// Lets everybody do everything again.
-    write auth_disable(AuthDisableRequest) -> AuthDisableResponse;
+    Write auth_disable(AuthDisableRequest) -> AuthDisableResponse = "AuthDisable";
     /// Whether users are required.
-    read auth_status(AuthStatusRequest) -> AuthStatusResponse;
+    Read auth_status(AuthStatusRequest) -> AuthStatusResponse = "AuthStatus";
     /// Adds a user.
-    write user_add(AuthUserAddRequest) -> AuthUserAddResponse;
+    Write user_add(AuthUserAddRequest) -> AuthUserAddResponse = "UserAdd";
     /// The roles of a user.
-    read user_get(AuthUserGetRequest) -> AuthUserGetResponse;
+    Read user_get(AuthUserGetRequest) -> AuthUserGetResponse = "UserGet";
     /// The names of all users.
-    read user_list(AuthUserListRequest) -> AuthUserListResponse;
+    Read user_list(AuthUserListRequest) -> AuthUserListResponse = "UserList";
     /// Removes a user.
-    write user_delete(AuthUserDeleteRequest) -> AuthUserDeleteResponse;
+    Write user_delete(AuthUserDeleteRequest) -> AuthUserDeleteResponse = "UserDelete";
     /// Gives a user another password.
-    write user_change_password(AuthUserChangePasswordRequest) -> AuthUserChangePasswordResponse;
+    Write user_change_password(AuthUserChangePasswordRequest) -> AuthUserChangePasswordResponse = "UserChangePassword";
     /// Gives a user a role.
-    write user_grant_role(AuthUserGrantRoleRequest) -> AuthUserGrantRoleResponse;
+    Write user_grant_role(AuthUserGrantRoleRequest) -> AuthUserGrantRoleResponse = "UserGrantRole";
     /// Takes a role from a user.
-    write user_revoke_role(AuthUserRevokeRoleRequest) -> AuthUserRevokeRoleResponse;
+    Write user_revoke_role(AuthUserRevokeRoleRequest) -> AuthUserRevokeRoleResponse = "UserRevokeRole";
     /// Adds a role.
-    write role_add(AuthRoleAddRequest) -> AuthRoleAddResponse;
+    Write role_add(AuthRoleAddRequest) -> AuthRoleAddResponse = "RoleAdd";
     /// What a role permits.
-    read role_get(AuthRoleGetRequest) -> AuthRoleGetResponse;
+    Read role_get(AuthRoleGetRequest) -> AuthRoleGetResponse = "RoleGet";
     /// The names of all roles.
-    read role_list(AuthRoleListRequest) -> AuthRoleListResponse;
+    Read role_list(AuthRoleListRequest) -> AuthRoleListResponse = "RoleList";
     /// Removes a role.
-    write role_delete(AuthRoleDeleteRequest) -> AuthRoleDeleteResponse;
+    Write role_delete(AuthRoleDeleteRequest) -> AuthRoleDeleteResponse = "RoleDelete";
     /// Lets a role's users read or write keys.
-    write role_grant_permission(AuthRoleGrantPermissionRequest) -> AuthRoleGrantPermissionResponse;
+    Write role_grant_permission(AuthRoleGrantPermissionRequest) -> AuthRoleGrantPermissionResponse = "RoleGrantPermission";
     /// Takes a role's permission back.
-    write role_revoke_permission(AuthRoleRevokePermissionRequest) -> AuthRoleRevokePermissionResponse;
+    Write role_revoke_permission(AuthRoleRevokePermissionRequest) -> AuthRoleRevokePermissionResponse = "RoleRevokePermission";
 }

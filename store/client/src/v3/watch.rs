@@ -9,6 +9,7 @@ use etcd_proto::{
     },
     mvccpb::Event,
 };
+use futures_util::future::BoxFuture;
 use futures_util::stream;
 use tokio::{
     sync::mpsc,
@@ -107,28 +108,33 @@ impl Watch {
         let _ = http.pinned.compare_exchange(endpoint, next, Ordering::Relaxed, Ordering::Relaxed);
     }
 
-    async fn open(&mut self) -> Result<(), ClientError> {
-        sleep_until(self.next_attempt).await;
-        self.next_attempt = Instant::now() + RETRY;
-        self.fragments.clear();
-        if let Some(login) = &self.client.login {
-            // etcd 3.4 says "permission denied" to a watch whose token has ended.
-            login.forget().await;
-        }
-        let (answers, requests, created) = self.client.read(self.request.clone(), create).await?;
-        let revision = created.header.as_ref().map_or(0, |header| header.revision);
-        if revision < self.seen {
-            // This member may be behind the others, or the store was replaced. A majority knows.
-            let request =
-                RangeRequest { key: self.request.key.clone(), count_only: true, ..RangeRequest::default() };
-            let now = self.client.range(request).await?.header.map_or(0, |header| header.revision);
-            if now < self.seen {
-                return Err(ClientError::WentBack { before: self.seen, now });
+    fn open(&mut self) -> BoxFuture<'_, Result<(), ClientError>> {
+        Box::pin(async move {
+            sleep_until(self.next_attempt).await;
+            self.next_attempt = Instant::now() + RETRY;
+            self.fragments.clear();
+            if let Some(login) = &self.client.login {
+                // etcd 3.4 says "permission denied" to a watch whose token has ended.
+                login.forget().await;
             }
-        }
-        let endpoint = self.client.http.pinned.load(Ordering::Relaxed) % self.client.http.endpoints.len();
-        self.stream = Some(AnswerStream { answers, _requests: requests, endpoint });
-        self.take(created).map(|_| ())
+            let (answers, requests, created) = self.client.read(self.request.clone(), create).await?;
+            let revision = created.header.as_ref().map_or(0, |header| header.revision);
+            if revision < self.seen {
+                // This member may be behind the others, or the store was replaced. A majority knows.
+                let request = RangeRequest {
+                    key: self.request.key.clone(),
+                    count_only: true,
+                    ..RangeRequest::default()
+                };
+                let now = self.client.range(request).await?.header.map_or(0, |header| header.revision);
+                if now < self.seen {
+                    return Err(ClientError::WentBack { before: self.seen, now });
+                }
+            }
+            let endpoint = self.client.http.pinned.load(Ordering::Relaxed) % self.client.http.endpoints.len();
+            self.stream = Some(AnswerStream { answers, _requests: requests, endpoint });
+            self.take(created).map(|_| ())
+        })
     }
 
     /// Notes how far the watch has come. Returns what the caller is to see of the answer.

@@ -336,7 +336,13 @@ impl Caller {
         if self.json.is_some() && bytes > INLINE_GET_BYTES {
             // The copy shares the keys and values.
             let (caller, message) = (self.clone(), message.clone());
-            return Box::pin(make_apart(&self.api, self.from, bytes, move || caller.write(&message))).await;
+            return Box::pin(make_apart(
+                &self.api,
+                self.from,
+                bytes,
+                Arc::new(move || caller.write(&message)),
+            ))
+            .await;
         }
         let reserved = self.api.admission.answers(self.from).reserve(bytes).await;
         Ok(holding_memory(self.write(message)?, reserved))
@@ -356,7 +362,13 @@ impl Caller {
         }
         let making = self.clone();
         // Boxed, so that the futures of small reads stay small.
-        Box::pin(make_apart(&self.api, self.from, work.bytes, move || making.write(&load(&making)?))).await
+        Box::pin(make_apart(
+            &self.api,
+            self.from,
+            work.bytes,
+            Arc::new(move || making.write(&load(&making)?)),
+        ))
+        .await
     }
 
     /// The answer to a completed write as it is sent. Clients that read nothing may hold all memory for answers, and its client would take

@@ -19,10 +19,10 @@ pub(super) async fn make_apart(
     api: &ApiContext,
     from: SocketAddr,
     bytes: usize,
-    make: impl Fn() -> Result<Bytes, GrpcStatus> + Send + Sync + 'static,
+    make: Arc<dyn Fn() -> Result<Bytes, GrpcStatus> + Send + Sync>,
 ) -> Result<Bytes, GrpcStatus> {
     let memory = api.admission.answers(from);
-    let (make, mut needed) = (Arc::new(make), bytes);
+    let mut needed = bytes;
     loop {
         let mut share = memory.reserve(needed).await;
         let turn = api.admission.large_gets.take(needed).await;

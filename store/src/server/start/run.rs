@@ -16,6 +16,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use futures_util::future::LocalBoxFuture;
 use nix::fcntl::Flock;
 use parking_lot::Mutex;
 use raft::eraftpb::HardState;
@@ -80,7 +81,12 @@ pub enum StoreEnd {
 ///
 /// # Errors
 /// What makes it impossible to start or to go on, with the flag, file or peer at fault.
-pub async fn run(mut config: Config, clients: runtime::Handle) -> anyhow::Result<StoreEnd> {
+pub fn run(config: Config, clients: runtime::Handle) -> LocalBoxFuture<'static, anyhow::Result<StoreEnd>> {
+    // Boxed, so that the server is compiled in this crate and not again in the binary.
+    Box::pin(run_until_stopped(config, clients))
+}
+
+async fn run_until_stopped(mut config: Config, clients: runtime::Handle) -> anyhow::Result<StoreEnd> {
     log_notes(&config);
     config.check_others()?;
     data_dir::claim(&config)?;

@@ -24,6 +24,7 @@ use store_client::{
     v3::{Apis, Client},
 };
 
+use cli_common::runtime::with_runtime;
 use coordinator::{Coordinator, PAUSE, one_line, say};
 
 /// The default timeout for a request. It is long because one answer may contain all keys.
@@ -92,7 +93,11 @@ pub struct MigrateArgs {
     pub store: StoreArgs,
 }
 
-pub async fn run(args: &MigrateArgs) -> Result<Exit> {
+pub fn run(args: &MigrateArgs) -> Result<Exit> {
+    with_runtime(args.store.debug, run_async(args))?
+}
+
+async fn run_async(args: &MigrateArgs) -> Result<Exit> {
     let username = match &args.from_username {
         Some(name) if !name.contains(':') => {
             let password = connect::ask_password("Password for the old store: ")?;

@@ -1,0 +1,121 @@
+//! Sends unary gRPC calls through one code path that is not generic over the messages.
+//!
+//! The generated clients instantiate tonic's request pipeline for each method, and the retry loop would be copied with it into every
+//! crate that calls the method. Here only the encoding and decoding of the messages are generic.
+
+use std::{any::Any, time::Duration};
+
+use bytes::{BufMut as _, Bytes};
+use futures_util::future::BoxFuture;
+use hyper::http::uri::PathAndQuery;
+use prost::{DecodeError, Message};
+use tonic::{
+    Request, Response, Status,
+    client::Grpc,
+    codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
+};
+
+use super::{ANSWER_LIMIT_BYTES, Channel, Client};
+use crate::ClientError;
+
+/// Selects the endpoints that may get a call.
+#[derive(Clone, Copy)]
+pub(super) enum Route<'a> {
+    /// Tries each endpoint in turn: see [`Client::read`].
+    Read,
+    /// Stops at the first endpoint that may have received the request: see [`Client::write`].
+    Write,
+    /// Uses only the member at this URL, with this timeout.
+    At(&'a str, Option<Duration>),
+}
+
+type AnyResponse = Box<dyn Any + Send + Sync>;
+
+/// A unary gRPC method. It is also tonic's codec for its calls, whose requests are already encoded.
+#[derive(Clone, Copy)]
+pub(super) struct Method {
+    path: &'static str,
+    decode: fn(&mut DecodeBuf<'_>) -> Result<AnyResponse, DecodeError>,
+}
+
+impl Method {
+    /// The method at `path`, which responds with an `A`.
+    pub(super) fn new<A: Message + Default + 'static>(path: &'static str) -> Self {
+        Self { path, decode: |buffer| Ok(Box::new(A::decode(buffer)?)) }
+    }
+
+    /// Sends one request, without retrying it.
+    pub(super) fn send(
+        self,
+        channel: Channel,
+        request: Request<Bytes>,
+    ) -> BoxFuture<'static, Result<Response<AnyResponse>, Status>> {
+        Box::pin(async move {
+            let mut grpc = Grpc::new(channel).max_decoding_message_size(ANSWER_LIMIT_BYTES);
+            grpc.ready().await?;
+            grpc.unary(request, PathAndQuery::from_static(self.path), self).await
+        })
+    }
+}
+
+impl Client {
+    /// Calls the method at `path`, and fails over between endpoints as `route` allows.
+    pub(super) async fn unary<A: Message + Default + 'static>(
+        &self,
+        route: Route<'_>,
+        path: &'static str,
+        request: &impl Message,
+    ) -> Result<A, ClientError> {
+        let response =
+            self.unary_encoded(route, Method::new::<A>(path), request.encode_to_vec().into()).await?;
+        Ok(*response.downcast().expect("the method decodes a response of this type"))
+    }
+
+    fn unary_encoded<'a>(
+        &'a self,
+        route: Route<'a>,
+        method: Method,
+        request: Bytes,
+    ) -> BoxFuture<'a, Result<AnyResponse, ClientError>> {
+        let rpc = move |channel, request| method.send(channel, request);
+        match route {
+            Route::Read => Box::pin(self.read(request, rpc)),
+            Route::Write => Box::pin(self.write(request, rpc)),
+            Route::At(client_url, timeout) => Box::pin(self.at(client_url, request, timeout, rpc)),
+        }
+    }
+}
+
+impl Codec for Method {
+    type Encode = Bytes;
+    type Decode = AnyResponse;
+    type Encoder = Self;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self {
+        *self
+    }
+
+    fn decoder(&mut self) -> Self {
+        *self
+    }
+}
+
+impl Encoder for Method {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn encode(&mut self, request: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        buffer.put_slice(&request);
+        Ok(())
+    }
+}
+
+impl Decoder for Method {
+    type Item = AnyResponse;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<AnyResponse>, Status> {
+        (self.decode)(buffer).map(Some).map_err(|error| Status::internal(error.to_string()))
+    }
+}
