@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use overlay_kube::{ApiError, Change, Changes, Client, WatchEvent};
+use overlay_kube::{ApiError, Client, WatchEvent};
 use tokio::sync::{Mutex, watch};
 
 use super::objects::{Kept, Namespace, NetworkPolicy, WholePod};
 use super::policies::{Cluster, Listed};
+use crate::leases::source::kube::reflector::{self, Cache};
 use crate::leases::source::kube::retry::Retry;
 
 #[derive(Debug, Default)]
@@ -43,53 +44,48 @@ impl Watched {
     }
 
     async fn follow_kind<T: Kept>(&self, client: &Client, place: Place<T>) {
-        let mut retry = Retry::default();
-        loop {
-            match Box::pin(self.list_and_watch::<T>(client, place, &mut retry)).await {
-                Ok(()) => {}
-                Err(error) if error.code() == Some(410) => retry.pause().await,
-                Err(error) => {
-                    let what =
-                        format!("new pods may stay closed, because the {} cannot be followed", T::WHAT);
-                    retry.after(&what, &error).await;
-                }
-            }
-        }
+        reflector::run(client, KindCache::<T> { watched: self, client, place }).await;
     }
+}
 
-    async fn list_and_watch<T: Kept>(
-        &self,
-        client: &Client,
-        place: Place<T>,
-        retry: &mut Retry,
-    ) -> Result<(), ApiError> {
+/// Keeps the objects of one kind in [`Watched::cluster`], and signals each change.
+struct KindCache<'a, T: Kept> {
+    watched: &'a Watched,
+    client: &'a Client,
+    place: Place<T>,
+}
+
+impl<T: Kept> Cache for KindCache<'_, T> {
+    type Object = T;
+
+    async fn relist(&mut self, _: &mut Retry) -> Result<Option<String>, ApiError> {
         let mut all = BTreeMap::new();
         let keep = |object: T| {
             let (key, value) = object.split();
             all.extend(value.map(|value| (key, value)));
         };
-        let version = client.list(keep).await?;
-        *place(&mut *self.cluster.lock().await) = Some(all);
-        self.changes.send_replace(());
-        let mut changes = Changes::<T>::after(client, version);
-        while let Some(change) = changes.next().await? {
-            let (key, value) = match change {
-                Change::Opened => {
-                    retry.succeeded();
-                    continue;
-                }
-                Change::Broken(_) | Change::Event(WatchEvent::Bookmark) => continue,
-                Change::Event(WatchEvent::Put(object)) => object.split(),
-                Change::Event(WatchEvent::Deleted(object)) => (object.split().0, None),
-            };
-            let mut cluster = self.cluster.lock().await;
-            let all = place(&mut cluster).get_or_insert_default();
-            if all.get(&key) != value.as_ref() {
-                all.remove(&key);
-                all.extend(value.map(|value| (key, value)));
-                self.changes.send_replace(());
-            }
+        let version = self.client.list(keep).await?;
+        *(self.place)(&mut *self.watched.cluster.lock().await) = Some(all);
+        self.watched.changes.send_replace(());
+        Ok(Some(version))
+    }
+
+    async fn apply(&mut self, event: WatchEvent<T>) {
+        let (key, value) = match event {
+            WatchEvent::Bookmark => return,
+            WatchEvent::Put(object) => object.split(),
+            WatchEvent::Deleted(object) => (object.split().0, None),
+        };
+        let mut cluster = self.watched.cluster.lock().await;
+        let all = (self.place)(&mut cluster).get_or_insert_default();
+        if all.get(&key) != value.as_ref() {
+            all.remove(&key);
+            all.extend(value.map(|value| (key, value)));
+            self.watched.changes.send_replace(());
         }
-        Ok(())
+    }
+
+    fn failure_warning(&self) -> String {
+        format!("new pods may stay closed, because the {} cannot be followed", T::WHAT)
     }
 }

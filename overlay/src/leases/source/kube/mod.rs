@@ -13,6 +13,7 @@ mod host;
 mod kept;
 mod own;
 pub(crate) mod peers;
+pub(crate) mod reflector;
 pub(crate) mod retry;
 
 use std::net::IpAddr;

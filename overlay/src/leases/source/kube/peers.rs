@@ -6,12 +6,13 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 use overlay_kube::table::NodeTable;
-use overlay_kube::{ApiError, Change, Changes, Node, WatchEvent};
+use overlay_kube::{ApiError, Node, WatchEvent};
 use overlay_types::Subnet;
 use tokio::sync::mpsc;
 use tracing::debug;
 
 use super::Cluster;
+use super::reflector::{self, Cache, WatchStatus};
 use super::retry::Retry;
 use crate::leases::registry::Update;
 use crate::problem::{log_info, stats};
@@ -29,8 +30,8 @@ impl Cluster {
     /// Tries until there is a complete list.
     pub(super) async fn list(&self, retry: &mut Retry) -> Listed {
         loop {
-            let (mut table, mut own) =
-                (NodeTable::new(&self.own.name, &self.own.prefix, self.families), None);
+            let mut table = self.empty_table();
+            let mut own = None;
             let mut pod_cidrs = BTreeSet::new();
             let each = |node: Node| {
                 pod_cidrs.extend(self.families.each().filter_map(|family| node.subnet(family)));
@@ -42,55 +43,22 @@ impl Cluster {
             };
             match self.client.list(each).await {
                 Ok(version) => return Listed { table, pod_cidrs, version, own },
-                Err(error) => self.fail(retry, "the Nodes cannot be listed", &error).await,
+                Err(error) => {
+                    self.set_watching(false);
+                    retry.after("the Nodes cannot be listed", &error).await;
+                }
             }
         }
+    }
+
+    fn empty_table(&self) -> NodeTable {
+        NodeTable::new(&self.own.name, &self.own.prefix, self.families)
     }
 
     /// Sends the leases of `listed`, then their changes. Ends when the receiver is dropped.
-    pub(super) async fn follow(&self, mut listed: Listed, updates: mpsc::Sender<Update>) {
-        let mut retry = Retry::default();
-        while updates.send(Update::All(listed.table.listing())).await.is_ok() {
-            stats::heard();
-            match self.watch(listed, &updates, &mut retry).await {
-                Ok(()) => {}
-                Err(error) if error.code() == Some(410) => {
-                    log_info(
-                        "listing all Nodes again: the Kubernetes API no longer has all changes since the last one",
-                    );
-                    retry.pause().await;
-                }
-                Err(error) => self.fail(&mut retry, "the Nodes cannot be watched", &error).await,
-            }
-            listed = self.list(&mut retry).await;
-            self.node.send_replace(listed.own.take());
-        }
-    }
-
-    /// Watches until it is time for a new list.
-    async fn watch(
-        &self,
-        mut listed: Listed,
-        updates: &mpsc::Sender<Update>,
-        retry: &mut Retry,
-    ) -> Result<(), ApiError> {
-        let mut changes = Changes::after(&self.client, listed.version);
-        while let Some(change) = changes.next().await? {
-            match change {
-                Change::Opened => {
-                    self.set_watching(true);
-                    if retry.succeeded() {
-                        log_info("the Kubernetes API reports changes of Nodes again");
-                    }
-                }
-                Change::Event(event) => self.forward(event, &mut listed.table, updates).await,
-                Change::Broken(error) => {
-                    debug!("the watch of the Nodes has broken: {error}");
-                    self.set_watching(false);
-                }
-            }
-        }
-        Ok(())
+    pub(super) async fn follow(&self, listed: Listed, updates: mpsc::Sender<Update>) {
+        reflector::run(&self.client, NodeCache { cluster: self, listed, is_initial_list: true, updates })
+            .await;
     }
 
     async fn forward(&self, event: WatchEvent, table: &mut NodeTable, updates: &mpsc::Sender<Update>) {
@@ -105,7 +73,7 @@ impl Cluster {
             self.node.send_replace(is_there.then_some(node));
         }
         for change in changes {
-            // `follow` notices that the receiver is gone.
+            // `relist` notices that the receiver is gone.
             let _ = updates.send(Update::One(change, 0)).await;
         }
     }
@@ -120,14 +88,63 @@ impl Cluster {
         }
     }
 
-    async fn fail(&self, retry: &mut Retry, what: &str, error: &ApiError) {
-        self.set_watching(false);
-        retry.after(what, error).await;
-    }
-
     fn set_watching(&self, is_watching: bool) {
         self.status.send_if_modified(|status| {
             std::mem::replace(&mut status.is_watching, is_watching) != is_watching
         });
+    }
+}
+
+/// Turns the list and the changes of the Nodes into updates of the leases.
+struct NodeCache<'a> {
+    cluster: &'a Cluster,
+    listed: Listed,
+    /// Whether `listed` was read during start-up, and has not been sent yet.
+    is_initial_list: bool,
+    updates: mpsc::Sender<Update>,
+}
+
+impl Cache for NodeCache<'_> {
+    type Object = Node;
+
+    async fn relist(&mut self, retry: &mut Retry) -> Result<Option<String>, ApiError> {
+        if !std::mem::take(&mut self.is_initial_list) {
+            // Free the old table first: with thousands of Nodes, two of them would raise the peak memory.
+            self.listed.table = self.cluster.empty_table();
+            self.listed = self.cluster.list(retry).await;
+            self.cluster.node.send_replace(self.listed.own.take());
+        }
+        if self.updates.send(Update::All(self.listed.table.listing())).await.is_err() {
+            return Ok(None);
+        }
+        stats::heard();
+        Ok(Some(self.listed.version.clone()))
+    }
+
+    async fn apply(&mut self, event: WatchEvent) {
+        self.cluster.forward(event, &mut self.listed.table, &self.updates).await;
+    }
+
+    fn failure_warning(&self) -> String {
+        "the Nodes cannot be watched".to_owned()
+    }
+
+    fn on_status(&self, status: WatchStatus) {
+        match status {
+            WatchStatus::Opened { after_failure } => {
+                self.cluster.set_watching(true);
+                if after_failure {
+                    log_info("the Kubernetes API reports changes of Nodes again");
+                }
+            }
+            WatchStatus::Broken(error) => {
+                debug!("the watch of the Nodes has broken: {error}");
+                self.cluster.set_watching(false);
+            }
+            WatchStatus::Expired => log_info(
+                "listing all Nodes again: the Kubernetes API no longer has all changes since the last one",
+            ),
+            WatchStatus::Failed => self.cluster.set_watching(false),
+        }
     }
 }
