@@ -21,6 +21,7 @@ use tokio::sync::OnceCell;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
+use weft_common::error::innermost;
 
 /// How long connecting may take.
 pub const CONNECT: Duration = Duration::from_secs(10);
@@ -186,11 +187,6 @@ pub fn send_http1(
         tokio::spawn(connection);
         Ok(sender.send_request(request).await?)
     })
-}
-
-/// The first cause of an error: hyper's own words say only at which step it was.
-pub fn innermost(error: &(dyn Error + 'static)) -> String {
-    error.source().map_or_else(|| error.to_string(), innermost)
 }
 
 #[cfg(test)]

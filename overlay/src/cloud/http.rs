@@ -7,9 +7,10 @@ use hyper::body::Bytes;
 use hyper::header::{HeaderValue, USER_AGENT};
 use hyper::{Method, Request, Uri};
 use hyper_util::client::proxy::matcher::Matcher;
-use overlay_api::http_client::{Failure, Tls, connect, host_and_port, innermost, send_http1};
+use overlay_api::http_client::{Failure, Tls, connect, host_and_port, send_http1};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
+use weft_common::error::innermost;
 
 use super::{CloudError, variable};
 

@@ -18,12 +18,13 @@ use std::time::Duration;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::{Bytes, Incoming};
 use hyper::{Method, Request, Response, StatusCode};
-use overlay_api::http_client::{innermost, send_http1};
+use overlay_api::http_client::send_http1;
 use overlay_api::wire::cni::NewPod;
 use overlay_datapath::capture::recording::Limits;
 use overlay_datapath::status::Report;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
+use weft_common::error::innermost;
 
 /// The longest pause of the shortcut. One that is forgotten ends by itself.
 pub const LONGEST_PAUSE: Duration = Duration::from_secs(3600);

@@ -23,6 +23,7 @@ use tokio::{
     time::{Instant, sleep, timeout, timeout_at},
 };
 use tokio_rustls::{TlsConnector, client::TlsStream};
+use weft_common::error::innermost;
 use weft_common::url::{HostPort, without_zone};
 
 use super::{
@@ -402,6 +403,5 @@ fn go_words(error: &std::io::Error) -> String {
 
 /// The sentence for an error of the connection: TLS if it was that, else the innermost cause.
 pub(super) fn reason(error: &(dyn std::error::Error + 'static), endpoint: &Endpoint) -> String {
-    let innermost = std::iter::successors(Some(error), |error| (*error).source()).last().unwrap_or(error);
-    tls::explain(error, endpoint).unwrap_or_else(|| innermost.to_string())
+    tls::explain(error, endpoint).unwrap_or_else(|| innermost(error))
 }

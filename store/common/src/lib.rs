@@ -1,7 +1,8 @@
 //! Small utilities that all three binaries share: Go's [flags] and [durations](duration), [help] texts, [hosts and ports](url),
-//! [text files](text) in any encoding, [atomic writes](mod@file), and a [progress] line.
+//! [text files](text) in any encoding, [atomic writes](mod@file), a [progress] line, the [host] name, and [error] messages.
 
 pub mod duration;
+pub mod error;
 pub mod file;
 pub mod flags;
 pub mod help;
