@@ -1,8 +1,9 @@
-//! What a newcomer meets first: the manual, `cli demo`, `cargo install`, and the scripts that run the tests.
+//! What a newcomer meets first: the manual, the layers of the code, `cli demo`, `cargo install`, and the scripts that run the tests.
 
 mod cargo_install;
 mod demo;
 mod docs;
+mod levels;
 mod limited;
 mod reference;
 mod runner;
