@@ -4,6 +4,8 @@ use std::io;
 
 use futures_util::future::LocalBoxFuture;
 use store_client::Printable;
+use tracing::Level;
+use tracing_subscriber::{filter::Targets, layer::SubscriberExt as _, util::SubscriberInitExt as _};
 
 /// Runs `work` to its end on this thread. With `debug`, the store's client logs its requests.
 pub fn with_runtime<T>(debug: bool, work: impl Future<Output = T>) -> io::Result<T> {
@@ -16,15 +18,15 @@ pub fn with_runtime<T>(debug: bool, work: impl Future<Output = T>) -> io::Result
 fn block_on(debug: bool, work: LocalBoxFuture<'_, ()>) -> io::Result<()> {
     if debug {
         // The store's client logs its requests as curl commands, and nothing else is wanted here.
-        tracing_subscriber::fmt()
-            .with_env_filter("store=debug,cli=debug")
+        let targets = Targets::new().with_targets([("store", Level::DEBUG), ("cli", Level::DEBUG)]);
+        let output = tracing_subscriber::fmt::layer()
             .with_writer(|| Printable::lines(io::stderr()))
             .with_ansi(false)
             .with_ansi_sanitization(false)
             .with_target(false)
             .with_level(false)
-            .without_time()
-            .init();
+            .without_time();
+        tracing_subscriber::registry().with(output).with(targets).init();
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(work);

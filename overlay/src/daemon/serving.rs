@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use futures_util::FutureExt as _;
 use overlay_api::host_networks::HostNetworks;
 use overlay_api::leases::peers::ThisHost;
 use overlay_api::wire::cni::CniNetwork;
@@ -109,7 +110,7 @@ impl Start<'_> {
         }
         for context in &probed {
             self.filter.restore_routes(context.wanted.subnet).await;
-            tasks.spawn(self.filter.clone().follow(context.wanted.subnet, context.targets.clone()));
+            tasks.spawn(self.filter.clone().follow(context.wanted.subnet, context.targets.clone()).boxed());
         }
         let checks = stacks.iter().filter_map(|stack| stack.source_check.clone()).collect();
         let source = setting_up.shortcut(&stacks, Arc::new(Checked { source, checks }), tasks)?;
@@ -125,7 +126,10 @@ impl Start<'_> {
         self.separation.configure(&self.network, &node.env.render()).await;
         for context in &node.probed {
             tasks.spawn(
-                self.separation.clone().follow_hosts(context.wanted.subnet.family(), context.targets.clone()),
+                self.separation
+                    .clone()
+                    .follow_hosts(context.wanted.subnet.family(), context.targets.clone())
+                    .boxed(),
             );
         }
     }
@@ -157,7 +161,7 @@ impl Start<'_> {
         let identities = self.identities(&node, bridge);
         let Node { endpoint, upkeep, name, stacks, probed, env, source } = node;
         let (updates, received) = mpsc::channel(UPDATES);
-        tasks.spawn(leases.watch(updates));
+        tasks.spawn(leases.watch(updates).boxed());
 
         let mut probers: Vec<Arc<Prober>> = Vec::new();
         for (me, context) in identities.iter().zip(probed) {
@@ -167,9 +171,9 @@ impl Start<'_> {
                 Arc::clone(&source),
                 probers.first().map(Arc::as_ref),
             ));
-            tasks.spawn(probe::respond(Arc::clone(&prober)));
-            tasks.spawn(probe::watch(Arc::clone(&prober)));
-            tasks.spawn(probe::send_keepalives(Arc::clone(&prober)));
+            tasks.spawn(probe::respond(Arc::clone(&prober)).boxed());
+            tasks.spawn(probe::watch(Arc::clone(&prober)).boxed());
+            tasks.spawn(probe::send_keepalives(Arc::clone(&prober)).boxed());
             probers.push(prober);
         }
 
@@ -177,10 +181,10 @@ impl Start<'_> {
         for stack in &stacks {
             let devices =
                 [stack.datapath.device(), &stack.host_watch.endpoint().external.name].map(str::to_owned);
-            tasks.spawn(watch_kernel(devices, device_changed.clone()));
+            tasks.spawn(watch_kernel(devices, device_changed.clone()).boxed());
         }
         let (asked, is_asked) = watch::channel(0);
-        tasks.spawn(probe::serve(self.exchange.clone(), probers, self.separation.clone(), asked));
+        tasks.spawn(probe::serve(self.exchange.clone(), probers, self.separation.clone(), asked).boxed());
         let reporter = Reporter {
             exchange: self.exchange.clone(),
             me: identities[0].clone(),
@@ -196,7 +200,7 @@ impl Start<'_> {
         };
         let reporter = Arc::new(reporter);
         self.reports.send_replace(Some(Arc::clone(&reporter)));
-        tasks.spawn(reporter.serve(is_asked));
+        tasks.spawn(reporter.serve(is_asked).boxed());
 
         let saver = Saver::new(config, self.render(&env), endpoint.public_ip);
         Ok(MainLoop {

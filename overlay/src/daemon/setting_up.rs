@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures_util::FutureExt as _;
 use overlay_api::config::Config;
 use overlay_api::config::network::{BackendConfig, NetworkConfig};
 use overlay_api::leases::peers::ThisHost;
@@ -70,7 +71,7 @@ impl StackSetup<'_> {
         let (rule_set, known_rule_set) = watch::channel(BasisChoice::of(host_watch.networks(), own));
         let earlier = Previous::of(family, left).network;
         if let Some(firewall) = Firewall::find(wanted, earlier, network.nftables) {
-            tasks.spawn(firewall.keep(config.iptables_resync, known_rule_set));
+            tasks.spawn(firewall.keep(config.iptables_resync, known_rule_set).boxed());
         }
         // With CNI, the bridge plugin turns forwarding on for the first container.
         if config.cni_conf.is_none() && sysctl::forwards(family) == Some(false) {
@@ -86,10 +87,13 @@ impl StackSetup<'_> {
         let external = &host_watch.endpoint().external;
         if let BackendConfig::Cloud(cloud) = &network.backend {
             let (address, leases, resync) = (external.address, known_targets.clone(), config.cloud_resync);
-            tasks.spawn(cloud::keep(
-                cloud.clone(),
-                CloudHost { network: us.network, own, range: network.range, address, leases, resync },
-            ));
+            tasks.spawn(
+                cloud::keep(
+                    cloud.clone(),
+                    CloudHost { network: us.network, own, range: network.range, address, leases, resync },
+                )
+                .boxed(),
+            );
         }
         let context = ProbeContext {
             wanted,
@@ -131,7 +135,7 @@ impl StackSetup<'_> {
     ) -> Result<Arc<dyn Source>, DaemonError> {
         let (options, vni, netlink) = (&self.config.datapath, self.network.backend.vni(), Netlink::open()?);
         if options.choice.or(self.network.datapath) != Some(DatapathChoice::Rust) || !options.shortcut {
-            tasks.spawn(shortcut::remove(netlink, vni));
+            tasks.spawn(shortcut::remove(netlink, vni).boxed());
             return Ok(source);
         }
         let half = |(stack, network): (&Stack, Subnet)| Half {
@@ -144,7 +148,7 @@ impl StackSetup<'_> {
         let reach = stacks.first().map_or(Reach::Device, |stack| stack.datapath.reach());
         let (source, keeping) =
             shortcut::start(netlink, vni, halves, reach, options.shortcut_outside, source);
-        tasks.spawn(keeping);
+        tasks.spawn(keeping.boxed());
         Ok(source)
     }
 }

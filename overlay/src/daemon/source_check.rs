@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use overlay_datapath::capture::Capture;
 use overlay_datapath::counters::DropReason;
 use overlay_datapath::status::{Report, Source};
@@ -26,7 +27,7 @@ pub(super) async fn start(
     let fdb = Netlink::open()?.of(family).observe(datapath.device()).await?.fdb;
     let known = fdb.into_iter().map(|(mac, public_ip)| VxlanPeer { mac, public_ip }).collect();
     let check = SourceCheck::start(family, vni, port, known);
-    tasks.spawn(check.clone().keep(every));
+    tasks.spawn(check.clone().keep(every).boxed());
     Ok(Some(check))
 }
 

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use overlay_api::config::Config;
 use overlay_api::config::network::NetworkConfig;
 use overlay_api::wire::env::Previous;
@@ -82,7 +83,7 @@ pub(super) async fn start(
         until_set_up.spawn(source_check::prolong(vni));
     }
     let source = source::open(config)?;
-    tasks.spawn(filter.clone().keep(config.iptables_resync, source.endpoints()));
+    tasks.spawn(filter.clone().keep(config.iptables_resync, source.endpoints()).boxed());
     let config = &source.adjust(config).await;
     let (host_watch, endpoint) = choose_endpoint(config, &netlink).await?;
     let resumed = resume_datapaths(config, &netlink, &endpoint.external, waiting, tasks).await;
@@ -100,7 +101,7 @@ pub(super) async fn start(
     let (reports, reporter) = watch::channel(None);
     if let Some(address) = config.healthz {
         let health = Health::bind(address).await.map_err(|error| DaemonError::Health { address, error })?;
-        tasks.spawn(health.serve(is_ready.clone(), carrying, reporter, netlink.clone()));
+        tasks.spawn(health.serve(is_ready.clone(), carrying, reporter, netlink.clone()).boxed());
     }
     let mailbox = Mailbox::default();
     let (leases, network) =
@@ -151,7 +152,7 @@ pub(super) async fn start(
         status.map(|status| status.serve_with(Arc::clone(&node.source), Some(start.separation.clone())));
 
     if let (Some(names), Some(client), Some((_, prefix))) = (names, source.store(), start.leases.keys()) {
-        tasks.spawn(node.share_names(names, client, &prefix));
+        tasks.spawn(node.share_names(names, client, &prefix).boxed());
     }
     let main_loop = start.serve(node, &bridge, ready, is_ready, tasks)?;
     Err(main_loop.run().await)
@@ -186,7 +187,7 @@ async fn resume_datapaths(
     let resumed = vxlan::resume(netlink, external, &local).await;
     let ipv6_resumed = vxlan::resume(netlink, external, &ipv6_local).await;
     for waiting in waiting {
-        tasks.spawn(waiting.clone().close_when_too_old());
+        tasks.spawn(waiting.clone().close_when_too_old().boxed());
     }
     [(local, resumed), (ipv6_local, ipv6_resumed)]
 }

@@ -1,5 +1,6 @@
 //! The rules between a reboot and the first answer of the store.
 
+use futures_util::FutureExt as _;
 use overlay_api::config::Config;
 use overlay_api::host_networks::{HostNetworks, Reached, ReachedBy};
 use overlay_api::wire::env::Previous;
@@ -54,7 +55,7 @@ pub(crate) async fn keep_rules(
             dns: config.names.is_some() && network == last.network,
         };
         if let Some(firewall) = Firewall::find(wanted, None, last.nftables) {
-            tasks.spawn(firewall.keep(config.iptables_resync, watch::channel(rule_set).1));
+            tasks.spawn(firewall.keep(config.iptables_resync, watch::channel(rule_set).1).boxed());
         }
     }
 }

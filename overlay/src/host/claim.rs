@@ -12,6 +12,7 @@ use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram, UnixListener as StdListener};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use overlay_datapath::kernel::shared_files;
 use overlay_datapath::kernel::socket_holder::{self, SocketHolder};
 use overlay_types::{Subnet, Vni, number};
@@ -87,7 +88,7 @@ impl VniClaim {
         let mut tasks = JoinSet::new();
         match listen(&lock) {
             Ok(listener) => {
-                tasks.spawn(answer(listener));
+                tasks.spawn(answer(listener).boxed());
                 Ok(Self { vni, names: Vec::from_iter(named), _lock: tasks })
             }
             Err(error) if error.kind() == ErrorKind::AddrInUse => {

@@ -8,6 +8,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use overlay_api::config::Config;
 use overlay_api::config::network::NetworkConfig;
 use overlay_api::runtimes::slices::DOCKER_BRIDGE;
@@ -57,10 +58,10 @@ pub(crate) fn offer(
     write_atomically(&own, &text).map_err(|error| HostError::CniConf { path: own.clone(), error })?;
     info!(file = %own.display(), "container runtimes get this host's subnet from {}", file.display());
     if file != own {
-        tasks.spawn(watch_roots_list(file, own.clone()));
+        tasks.spawn(watch_roots_list(file, own.clone()).boxed());
     }
-    tasks.spawn(keep(own, text));
-    tasks.spawn(free_bridge(Netlink::open()?, network));
+    tasks.spawn(keep(own, text).boxed());
+    tasks.spawn(free_bridge(Netlink::open()?, network).boxed());
     Ok(network.bridge())
 }
 

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::Arc;
 
+use futures_util::FutureExt as _;
 use overlay_api::wire::problem::Code;
 use socket2::{Domain, Socket, Type};
 use tokio::net::TcpListener;
@@ -119,10 +120,10 @@ impl Listener {
     fn serve(&mut self, socket: Socket, server: &Arc<Server>) -> io::Result<()> {
         let server = Arc::clone(server);
         match self.transport {
-            Transport::Udp => self.task.spawn(server.serve_udp(socket)?),
+            Transport::Udp => self.task.spawn(server.serve_udp(socket)?.boxed()),
             Transport::Tcp => {
                 socket.set_nonblocking(true)?;
-                self.task.spawn(server.serve_tcp(TcpListener::from_std(socket.into())?))
+                self.task.spawn(server.serve_tcp(TcpListener::from_std(socket.into())?).boxed())
             }
         };
         Ok(())

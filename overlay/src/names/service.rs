@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
+use futures_util::FutureExt as _;
 use futures_util::future::select_all;
 use nix::net::if_::if_nametoindex;
 use overlay_api::config::{Config, NamesOptions};
@@ -87,7 +88,7 @@ impl Names {
                 saved::restore(&path, &table);
             });
         }
-        tasks.spawn(Saver::new(path, server.table.subscribe()).run());
+        tasks.spawn(Saver::new(path, server.table.subscribe()).run().boxed());
         let checking = Arc::clone(&server);
         tasks.spawn(async move { checking.checker.run(&checking.table).await });
         let (sender, list) = watch::channel(LocalList::Awaited);
@@ -108,7 +109,7 @@ impl Names {
             listeners,
             server: Arc::clone(&server),
         };
-        tasks.spawn(host.follow());
+        tasks.spawn(host.follow().boxed());
         Some(Self { server, list, tasks })
     }
 

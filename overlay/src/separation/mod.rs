@@ -31,6 +31,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use overlay_api::config::Config;
 use overlay_api::config::network::NetworkConfig;
 use overlay_api::wire::cni::NewPod;
@@ -109,11 +110,11 @@ impl Separation {
         let this =
             Self(Arc::new(Shared { keeper, watched, wake: Notify::new(), sweep: Notify::new(), summary }));
         if let Some((watched, api)) = this.0.watched.clone().zip(api) {
-            tasks.spawn(this.clone().wake_at(watched.changes.subscribe()));
+            tasks.spawn(this.clone().wake_at(watched.changes.subscribe()).boxed());
             tasks.spawn(async move { watched.follow(&api).await });
         } else if let Some((list, table)) = names.map(Names::subscribe) {
-            tasks.spawn(this.clone().wake_at(list));
-            tasks.spawn(this.clone().wake_at(table));
+            tasks.spawn(this.clone().wake_at(list).boxed());
+            tasks.spawn(this.clone().wake_at(table).boxed());
         } else {
             return this;
         }
@@ -127,8 +128,8 @@ impl Separation {
             has_cause: false,
             has_new_wiring: false,
         };
-        tasks.spawn(reconciler::keep(checks, config.iptables_resync));
-        tasks.spawn(this.clone().sweep());
+        tasks.spawn(reconciler::keep(checks, config.iptables_resync).boxed());
+        tasks.spawn(this.clone().sweep().boxed());
         this
     }
 

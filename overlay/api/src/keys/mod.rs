@@ -175,13 +175,11 @@ impl Changes {
     ///
     /// # Errors
     /// When the store does not answer, or [`is_gap`]. Changes may have been missed then: list, and begin another watch.
-    pub fn next(&mut self) -> BoxFuture<'_, Result<Response, ClientError>> {
-        Box::pin(async move {
-            match self {
-                Self::V2(changes) => changes.next().await,
-                Self::V3(changes) => changes.next().await,
-            }
-        })
+    pub async fn next(&mut self) -> Result<Response, ClientError> {
+        match self {
+            Self::V2(changes) => changes.next().await,
+            Self::V3(changes) => changes.next().await,
+        }
     }
 
     /// The index of the last change, or that which the watch began after.

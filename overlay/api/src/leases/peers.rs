@@ -61,6 +61,7 @@ pub struct Verdict {
 
 impl Verdict {
     /// As it was without the leases of these subnets, which nothing else depends on.
+    #[must_use]
     pub fn without(mut self, subnets: &[Subnet]) -> Self {
         for subnet in subnets {
             if self.peers.remove(subnet).is_none() {

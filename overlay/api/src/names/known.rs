@@ -81,6 +81,7 @@ impl HostServices {
     }
 
     /// What becomes of a host's record, given its list. `is_own` tells its addresses in the overlay.
+    #[must_use]
     pub fn next(&self, list: &List, is_own: impl Fn(IpAddr) -> bool, known: &Known) -> Self {
         let inside: Vec<Container> = list.containers.iter().filter_map(|it| it.within(&is_own)).collect();
         let running: BTreeSet<Name> =
