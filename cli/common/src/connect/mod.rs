@@ -52,7 +52,7 @@ pub struct StoreArgs {
     /// How long to wait for one endpoint, such as 2s or 500ms [default: 2s to connect, 10s for its answer]
     #[arg(long, global = true, value_name = "DURATION", value_parser = duration)]
     pub timeout: Option<Duration>,
-    /// How long the whole command may take, except watch and ping-mesh [default: 30s, and 10s for the report of a host]
+    /// How long a v2 command other than watch may take, or each step of the other commands [default: 30s, and 10s for the report of a host]
     #[arg(long, global = true, value_name = "DURATION", value_parser = duration)]
     pub total_timeout: Option<Duration>,
     /// Output format
@@ -263,7 +263,7 @@ pub fn why_not_used(url: &str, given: &[String]) -> Option<UnusableUrl> {
     (!is_tls(url) && given.iter().all(|url| is_tls(url))).then_some(UnusableUrl::Plain)
 }
 
-/// How long the whole command may take.
+/// How long a whole v2 command may take, or one step of another command.
 pub fn total_timeout(args: &StoreArgs) -> Duration {
     args.total_timeout.unwrap_or(DEFAULT_TOTAL_TIMEOUT)
 }

@@ -59,7 +59,7 @@ pub enum StoreError {
     Users(String),
     /// The command took longer than `--total-timeout`.
     #[error(
-        "Error:  no result within {0:?}; `cli health` shows whether members are missing, and --total-timeout waits longer"
+        "Error:  no result within {0:?}; `cli health` shows whether members are missing, and --total-timeout waits longer. If this was a write, it may still take effect"
     )]
     TotalTimeout(Duration),
     /// Standard input or output failed.
