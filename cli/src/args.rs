@@ -4,7 +4,7 @@ use clap::{
     Parser, Subcommand,
     builder::{EnumValueParser, TypedValueParser as _},
 };
-use cli_agent::{cni_list, docker_opts, env_file, give_keys, host, watch_containers};
+use cli_agent::{cni_list, docker_opts, env_file, give_keys, host, network, watch_containers};
 use cli_common::{
     connect::StoreArgs,
     output::{OutputFormat, TextOrJson},
@@ -14,7 +14,7 @@ use cli_etcdctl::{
     data::{backup, migrate, store},
     v2, v3,
 };
-use cli_install::cluster;
+use cli_install::{cluster, kube};
 
 use crate::{complete::CompletionShell, demo, pki};
 
@@ -36,7 +36,7 @@ pub(crate) enum Command {
     Reach(reach::ReachArgs),
     Drain(containers::drain::DrainArgs),
     Cluster(cluster::ClusterArgs),
-    Kube(cli_install::kube::KubeCommandArgs),
+    Kube(kube::KubeCommandArgs),
     #[command(hide = true)]
     Host(host::HostArgs),
     #[command(hide = true)]
@@ -49,7 +49,7 @@ pub(crate) enum Command {
     DockerOpts(docker_opts::DockerOptsArgs),
     /// The network `weft` of this host, which Compose projects and podman's containers join
     #[command(subcommand)]
-    Network(cli_agent::network::NetworkCommand),
+    Network(network::NetworkCommand),
     #[command(hide = true)]
     EnvFile(env_file::EnvFileArgs),
     #[command(hide = true)]

@@ -28,7 +28,9 @@ use clap::{CommandFactory as _, FromArgMatches as _, Subcommand as _, error::Con
 #[cfg(test)]
 use weft_test_support as _;
 
-use cli_agent::{cni_list, docker_opts, env_file, flannel_plugin, give_keys, network, watch_containers};
+use cli_agent::{
+    cni_list, docker_opts, env_file, flannel_plugin, give_keys, host, network, watch_containers,
+};
 use cli_common::{
     command_line::{self, command_name, program_name},
     connect::login::Api,
@@ -43,6 +45,8 @@ use cli_etcdctl::{
 };
 
 use args::{Cli, Command, OverlayCommand, OverlayCommandArgs};
+use cli_install::cluster;
+use cli_install::kube;
 
 /// Runs the program with the process's arguments, and returns its exit code. `--version` prints `version`.
 pub fn main(version: &'static str) -> ExitCode {
@@ -167,9 +171,9 @@ fn dispatch(mut command: Command) -> anyhow::Result<ExitCode> {
         Command::Member(args) if args.is_v3() => return Ok(v3::run_member(args.command, &args.store)),
         Command::Member(args) => v2::run_member(&args)?,
         Command::V3(command) => return Ok(v3::run_cli(command)),
-        Command::Cluster(args) => cli_install::cluster::run(&args)?,
-        Command::Kube(args) => return Ok(cli_install::kube::run(&args)?.into()),
-        Command::Host(args) => cli_agent::host::run(&args)?,
+        Command::Cluster(args) => cluster::run(&args)?,
+        Command::Kube(args) => return Ok(kube::run(&args)?.into()),
+        Command::Host(args) => host::run(&args)?,
         Command::WatchContainers(args) => match watch_containers::run(&args)? {},
         Command::DockerOpts(args) => docker_opts::run(&args)?,
         Command::Network(command) => network::run(&command, &mut out)?,

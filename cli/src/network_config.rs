@@ -1,4 +1,4 @@
-//! `cli overlay config`: shows the network config in the store, and changes single keys of it. [`edit`] makes the new one.
+//! `cli overlay config`: shows the network config in the store, and changes single keys of it. [`network_config`] makes the new one.
 
 use std::io::Write;
 
@@ -7,6 +7,7 @@ use clap::Args;
 use cli_common::{
     connect::StoreArgs,
     exit::Exit,
+    hosts,
     network::Network,
     network_config::{Edited, Setting},
     output::{OutputFormat, print_json},
@@ -43,7 +44,7 @@ pub(crate) struct ConfigArgs {
     #[arg(long)]
     dry_run: bool,
     /// Key under which overlayd keeps its network in the store
-    #[arg(long, value_name = "KEY", default_value = cli_common::hosts::NETWORK_PREFIX)]
+    #[arg(long, value_name = "KEY", default_value = hosts::NETWORK_PREFIX)]
     prefix: String,
     #[command(flatten)]
     pub(crate) store: StoreArgs,

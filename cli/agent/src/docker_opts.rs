@@ -12,7 +12,7 @@ use clap::Args;
 use cli_common::{exit::Exit, replace::replace};
 use overlay_api::wire::{env::SubnetFile, shell};
 use overlay_types::Family;
-use weft_common::text;
+use weft_common::{flags, text};
 
 /// The value of every variable with this prefix becomes one of Docker's options.
 const PREFIX: &str = "DOCKER_OPT_";
@@ -161,7 +161,7 @@ fn render(
     let mtu = file.mtu().value.map(|mtu| ("MTU", format!("--mtu={mtu}")));
     let ip_masq = match file.ip_masq().value.filter(|_| wanted.ip_masq) {
         None => None,
-        Some(value) => match weft_common::flags::parse_bool(value) {
+        Some(value) => match flags::parse_bool(value) {
             // Either overlayd masquerades or Docker does, not both.
             Some(masquerades) => Some(("IPMASQ", format!("--ip-masq={}", !masquerades))),
             None => return Err(DockerOptsError::IpMasq(value.to_owned(), input_name.to_owned())),

@@ -12,6 +12,7 @@ use std::ffi::{OsStr, OsString};
 use std::path::Path;
 
 use clap::{Arg, ArgAction, Command, Parser};
+use weft_common::flags;
 
 /// The command that runs when `cli` is called by another program's name. etcdctl needs no entry: its commands have the same names here.
 const LINKS: [(&str, &[&str]); 4] = [
@@ -141,7 +142,7 @@ fn spelled(word: &OsString, known: &[&Arg]) -> Option<OsString> {
         if text.starts_with("--") || is_short(text) && !is_known(&with_dash) { text } else { &with_dash };
     let (name, value) = text.split_once('=').unwrap_or((text, ""));
     let is_switch = |arg: &&&Arg| matches!(arg.get_action(), ArgAction::SetTrue) && is_named(arg, name);
-    match weft_common::flags::parse_bool(value).filter(|_| known.iter().any(|arg| is_switch(&arg))) {
+    match flags::parse_bool(value).filter(|_| known.iter().any(|arg| is_switch(&arg))) {
         Some(true) => Some(name.into()),
         Some(false) => None,
         None => Some(text.into()),

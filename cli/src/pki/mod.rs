@@ -22,6 +22,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::path::Path;
 use std::process::ExitCode;
 
+use cli_common::output;
 use pki::InputError;
 use pki::disk::{self, DiskError};
 use pki::serial::Serial;
@@ -150,7 +151,7 @@ fn complain(line: impl Display) {
 
 /// Writes to standard output; it is not an error if the reader has closed it.
 fn print(text: &str) -> io::Result<()> {
-    let mut out = cli_common::output::key_output(io::stdout());
+    let mut out = output::key_output(io::stdout());
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Err(e) if e.kind() == ErrorKind::BrokenPipe => Ok(()),
         other => other,

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 use overlay_api::host_networks::HostNetworks;
 use overlay_api::leases::peers::ThisHost;
+use overlay_api::names;
 use overlay_api::wire::cni::CniNetwork;
 use overlay_api::wire::dns;
 use overlay_api::wire::env::SubnetEnv;
@@ -218,7 +219,7 @@ impl Start<'_> {
 
     /// The text of `subnet.env`.
     fn render(&self, env: &SubnetEnv) -> String {
-        let dns = format!("{}={}\n", overlay_api::names::ENV_VARIABLE, dns::server_address(env.subnet));
+        let dns = format!("{}={}\n", names::ENV_VARIABLE, dns::server_address(env.subnet));
         env.render() + if self.config.names.is_some() { &dns } else { "" }
     }
 

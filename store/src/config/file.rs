@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use anyhow::{Context as _, bail};
-use weft_common::flags::{FlagError, Parsed};
+use weft_common::flags::{self, FlagError, Parsed};
 use weft_common::text;
 use yaml_rust2::{Yaml, YamlLoader};
 
@@ -61,7 +61,7 @@ pub fn load(args: &[String], env: &BTreeMap<String, String>) -> Result<Invocatio
 
 fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<Parsed, FlagError> {
     let ((known, _), env) = (table::without_ignored(args), table::with_settled_variables(env));
-    weft_common::flags::parse(&table::flags(), "ETCD", &known, &|name| env.get(name).cloned())
+    flags::parse(&table::flags(), "ETCD", &known, &|name| env.get(name).cloned())
 }
 
 /// What is in a file.

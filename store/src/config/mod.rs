@@ -19,7 +19,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use weft_common::duration;
-use weft_common::flags::{FlagError, Parsed, Source};
+use weft_common::flags::{self, FlagError, Parsed, Source};
 
 pub use self::cluster::{Discovery, parse_cluster};
 pub use self::help::usage;
@@ -261,7 +261,7 @@ impl Config {
     pub fn read(args: &[String], env: &BTreeMap<String, String>) -> Result<Invocation, ConfigError> {
         let (args, mut notes) = table::without_ignored(args);
         let (flags, env) = (table::flags(), &table::with_settled_variables(env));
-        let parsed = match weft_common::flags::parse(&flags, "ETCD", &args, &|name| env.get(name).cloned()) {
+        let parsed = match flags::parse(&flags, "ETCD", &args, &|name| env.get(name).cloned()) {
             Ok(parsed) => parsed,
             Err(FlagError::Help) => return Ok(Invocation::Help),
             Err(error) => return Err(error.into()),
@@ -605,11 +605,7 @@ fn check_timing(heartbeat: Duration, election: Duration) -> Result<(), ConfigErr
     Ok(())
 }
 
-fn environment_notes(
-    flags: &[weft_common::flags::Flag],
-    parsed: &Parsed,
-    env: &BTreeMap<String, String>,
-) -> Vec<Note> {
+fn environment_notes(flags: &[flags::Flag], parsed: &Parsed, env: &BTreeMap<String, String>) -> Vec<Note> {
     let mut notes = Vec::new();
     for (name, value) in env.iter().filter(|(name, _)| name.starts_with("ETCD_")) {
         let flag = flags.iter().find(|flag| flag.variable("ETCD") == **name);

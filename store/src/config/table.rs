@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use weft_common::flags::{Flag, Kind, Parsed};
+use weft_common::flags::{self, Flag, Kind, Parsed};
 
 use super::{ConfigError, Note};
 use crate::client::without_login;
@@ -390,7 +390,7 @@ pub(super) fn check_support(parsed: &Parsed) -> Result<Vec<Note>, ConfigError> {
 
 /// Equal as text, or as booleans in any spelling.
 fn same(value: &str, allowed: &str) -> bool {
-    let bool = weft_common::flags::parse_bool;
+    let bool = flags::parse_bool;
     value == allowed || (bool(value).is_some() && bool(value) == bool(allowed))
 }
 

@@ -21,8 +21,8 @@ use crate::etcd_files::etcd_dir::{self, RestoredMember};
 use crate::keyspace::v2::Tree;
 use crate::keyspace::v3::records::ArchiveError;
 use crate::os::dirs;
-use crate::state_machine::Machine;
 use crate::state_machine::membership::{Member, Membership};
+use crate::state_machine::{Machine, revocations};
 use crate::storage::backup::{self, Fingerprint, Restored};
 use crate::storage::checkpoint::sled::SledState;
 use crate::storage::checkpoint::{MemberIdentity, StateStore as _};
@@ -189,7 +189,7 @@ pub fn status(file: &Path, is_checked: bool, key: &str) -> anyhow::Result<Backup
         let all = Bytes::from_static(b"\0");
         let all =
             RangeRequest { key: all.clone(), range_end: all, count_only: true, ..RangeRequest::default() };
-        let revoked = tree.as_ref().map(crate::state_machine::revocations::in_tree).unwrap_or_default();
+        let revoked = tree.as_ref().map(revocations::in_tree).unwrap_or_default();
         let v2 = tree.map(|tree| {
             let keys = tree.stored_nodes().iter().filter(|(path, _)| path.starts_with("/1/")).count();
             (keys, tree.index())

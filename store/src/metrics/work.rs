@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use prometheus::{Histogram, HistogramVec, IntCounter, IntGauge};
 
 use super::make::{Buckets, Maker};
-use crate::os::clock::{now, wall_clock};
+use crate::os::clock::{self, now, wall_clock};
 
 const WRITE_BUCKETS: Buckets = (0.001, 14);
 const HASH_BUCKETS: Buckets = (0.01, 15);
@@ -204,7 +204,7 @@ impl Drop for Compaction<'_> {
         if self.removed > 0 {
             self.work.totals.observe(milliseconds(self.begun));
             self.work.removed.inc_by(self.removed);
-            let seconds = crate::os::clock::unix_seconds(wall_clock());
+            let seconds = clock::unix_seconds(wall_clock());
             self.work.last.set(i64::try_from(seconds).unwrap_or_default());
         }
     }

@@ -21,6 +21,7 @@ use crate::os::clock::now;
 use crate::shared::SharedState;
 use crate::shared::disk_status::DiskStatus;
 use crate::shared::inputs::Input;
+use crate::state_machine;
 use crate::storage::checkpoint::room::{KEEP_FREE, LOW_SPACE, free_bytes};
 use crate::storage::raft_log::disk::{Disk as _, OsDisk};
 use crate::storage::raft_log::engine::WhenFull;
@@ -201,7 +202,7 @@ pub fn watch(
 }
 
 /// The other members without a disk alarm: one of them should lead.
-fn others_with_room(machine: &crate::state_machine::Machine, me: u64) -> Vec<u64> {
+fn others_with_room(machine: &state_machine::Machine, me: u64) -> Vec<u64> {
     let has_room = |id: &u64| !machine.alarms.is_disk_full(*id);
     machine.membership.ids().into_iter().filter(|id| *id != me && has_room(id)).collect()
 }

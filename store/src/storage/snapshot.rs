@@ -4,7 +4,7 @@
 //! ```text
 //! snapshot = version:u8 record..    record = length:u32 body[length]    (postcard; lengths in network order)
 //! records:   one Head, the events, the nodes (directories before what they hold); version 4 goes on with the v3 keyspace:
-//!            its summary with the leases, its records in the order of revisions (in the form of `mvcc::stored`), an empty one
+//!            its summary with the leases, its records in the order of revisions (in the form of `keyspace::v3::stored`), an empty one
 //! ```
 //!
 //! A state whose v3 keyspace was never written to has version 3, which members of the first release read too.

@@ -6,7 +6,7 @@
 //! a crash falls back to any of them, for sled's own flush never calls fsync (docs/adr/0002).
 //!
 //! The disk takes virtual time. What is appended while it is busy is written and synced together when it is free, as
-//! `log::queued` does; the member goes on meanwhile. What comes after a snapshot from the leader is written once the image has that.
+//! `raft_log::queued` does; the member goes on meanwhile. What comes after a snapshot from the leader is written once the image has that.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;

@@ -1,7 +1,7 @@
 //! Clients that watch, on one member after another, and the check that they hear of everything once, in order.
 //!
 //! A watcher asks for what comes after the last event that it has, first from the history and then from the hub, as
-//! `server::handle` does. Where the history no longer reaches back it is told so (error 401) and begins anew: only there
+//! `shared::handle` does. Where the history no longer reaches back it is told so (error 401) and begins anew: only there
 //! may events be missing.
 
 use std::cell::RefCell;

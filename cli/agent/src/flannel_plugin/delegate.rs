@@ -6,6 +6,7 @@ use overlay_api::wire::env::{SubnetFile, Variable};
 use overlay_types::{Family, Subnet};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
+use weft_common::flags;
 
 /// The plugin's configuration, as the runtime passes it.
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -188,8 +189,7 @@ impl HostSubnet {
             ranges: subnets.iter().map(|subnet| json!([{"subnet": subnet}])).collect(),
             bridge: None,
             mtu: mtu.parse().ok_or_else(|| wrong(mtu.name, bytes, "a number"))?,
-            ip_masq: weft_common::flags::parse_bool(is_on)
-                .ok_or_else(|| wrong(ip_masq.name, is_on, "true or false"))?,
+            ip_masq: flags::parse_bool(is_on).ok_or_else(|| wrong(ip_masq.name, is_on, "true or false"))?,
         })
     }
 

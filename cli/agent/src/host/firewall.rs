@@ -3,9 +3,9 @@
 use std::{fs, io, path::Path};
 
 use anyhow::{Context as _, Result, ensure};
-use cli_common::replace::write_durably;
 use cli_common::{
     output::last_line,
+    replace::write_durably,
     run::{LIMIT, output, stdout},
 };
 use cli_install::cluster::{

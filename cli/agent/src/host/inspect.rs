@@ -17,6 +17,7 @@ use cli_install::cluster::{
     planning::ports,
     protocol::{
         files::{self, INSPECTED, sha256},
+        settings,
         wire::{Address, Facts, Firewall, Installed, Tunnel},
     },
 };
@@ -242,7 +243,7 @@ async fn installed() -> Installed {
         in_force,
         backup_timer: Some(timer.trim().to_owned())
             .filter(|state| !["", "not-found"].contains(&state.as_str())),
-        has_names: text(files::DOCKER_CONF).contains(cli_install::cluster::protocol::settings::FILE),
+        has_names: text(files::DOCKER_CONF).contains(settings::FILE),
     }
 }
 

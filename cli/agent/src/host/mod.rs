@@ -26,8 +26,7 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, Subcommand};
-use cli_common::runtime::with_runtime;
-use cli_common::{exit::Exit, output::OutputFormat, replace::write_durably};
+use cli_common::{exit::Exit, output::OutputFormat, replace::write_durably, runtime::with_runtime};
 use cli_install::cluster::{
     host_key::key,
     protocol::wire::{Answer, BACKUP_STEP, READY, Request},
@@ -102,7 +101,7 @@ async fn serve() -> Result<Exit> {
     let mut input = BufReader::new(fs::File::from_std(File::from(io::stdin().as_fd().try_clone_to_owned()?)));
     let mut line = String::new();
     let mut answering = reach::Listeners::default();
-    let mut backup = crate::host::store::Backup::default();
+    let mut backup = store::Backup::default();
     while input.read_line(&mut line).await? > 0 {
         let answer = match serde_json::from_str(&line) {
             Ok(request) => answer(request, &mut input, &mut answering, &mut backup).await,
@@ -147,7 +146,7 @@ async fn answer(
     request: Request,
     input: &mut BufReader<fs::File>,
     answering: &mut reach::Listeners,
-    backup: &mut crate::host::store::Backup,
+    backup: &mut store::Backup,
 ) -> Result<serde_json::Value> {
     fn json(value: impl Serialize) -> Result<serde_json::Value> {
         Ok(serde_json::to_value(value)?)
@@ -175,9 +174,9 @@ async fn answer(
         }
         Request::UseBackup => json(data::use_backup()?),
         Request::PutAllAside => json(Box::pin(data::put_all_aside()).await?),
-        Request::Diagnose { endpoints, what } => json(crate::host::store::diagnose(&endpoints, what).await?),
+        Request::Diagnose { endpoints, what } => json(store::diagnose(&endpoints, what).await?),
         Request::KeepRevocations => json(unpack::keep_revocations()?),
-        Request::WaitForStore { endpoints } => json(crate::host::store::wait(endpoints).await?),
+        Request::WaitForStore { endpoints } => json(store::wait(endpoints).await?),
         Request::Key { path } => json(key(&path).with_context(|| path.display().to_string())?),
         Request::Answer { ports } => json(answering.start(&ports).await),
         Request::Reach { targets } => json(reach::reach(&targets).await),
@@ -188,12 +187,10 @@ async fn answer(
         Request::StartNames { services } => json(names::start(&services).await?),
         Request::SetUpNames => json(names::set_up(inspect::facts().await?).await?),
         Request::WithdrawNames => json(containers::withdraw_names().await?),
-        Request::ReadStore { endpoints } => json(crate::host::store::read(endpoints).await?),
-        Request::ChangeStore { endpoints, change } => {
-            json(crate::host::store::change(endpoints, change).await?)
-        }
+        Request::ReadStore { endpoints } => json(store::read(endpoints).await?),
+        Request::ChangeStore { endpoints, change } => json(store::change(endpoints, change).await?),
         Request::SaveBackup { endpoints } => json(backup.save(endpoints).await?),
-        Request::KeepBackup { endpoints } => json(crate::host::store::keep_backup(endpoints).await?),
+        Request::KeepBackup { endpoints } => json(store::keep_backup(endpoints).await?),
         Request::OpenBackup { path } => json(backup.open(path)?),
         Request::ReadBackup => json(backup.next_chunk()?),
         Request::OpenPorts { firewall, openings } => json(firewall::open(firewall, &openings).await?),

@@ -4,6 +4,7 @@ use std::{fs, net::Ipv4Addr, path::Path, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use cli_common::{
+    output,
     replace::replace,
     run::{LIMIT, stdout, try_stdout},
 };
@@ -22,6 +23,7 @@ use overlay::exports::host::Netlink;
 use overlay_api::{config::DEFAULT_CONTAINER_LIST, runtimes::slices::PODMAN_BRIDGE};
 use overlay_types::Subnet;
 use tokio::net::UdpSocket;
+use weft_common::flags;
 
 use super::system;
 use crate::network;
@@ -40,7 +42,7 @@ fn server() -> Option<Ipv4Addr> {
 
 async fn is_served() -> bool {
     let value = system::variable("overlayd", SERVE).await;
-    value.is_some_and(|value| weft_common::flags::parse_bool(&value) == Some(true))
+    value.is_some_and(|value| flags::parse_bool(&value) == Some(true))
 }
 
 pub(super) async fn inspect() -> Names {
@@ -119,7 +121,7 @@ pub(super) fn set_settings(text: Option<&str>) -> Result<()> {
 /// Sets up a host of `cli cluster pack`, which could not be inspected beforehand. overlayd and Docker read the settings when they start.
 pub(super) async fn set_up(facts: Facts) -> Result<()> {
     let inspected = InspectedHost { facts, ..InspectedHost::default() };
-    notes(&inspected).iter().for_each(cli_common::output::say);
+    notes(&inspected).iter().for_each(output::say);
     let work = Work::new(&inspected, Scope::Everywhere);
     let variables: Vec<_> =
         work.serve.then(|| (SERVE, true.to_string())).into_iter().chain(inspected.cni_setting()).collect();

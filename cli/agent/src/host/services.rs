@@ -3,9 +3,9 @@
 use std::{fs, os::unix::fs::symlink, path::Path, time::Duration};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use cli_common::replace::write_durably;
 use cli_common::{
     output::last_line,
+    replace::write_durably,
     run::{stdout, try_stdout},
 };
 use cli_install::cluster::{

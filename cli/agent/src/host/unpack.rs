@@ -3,8 +3,7 @@
 use std::{io::SeekFrom, path::Path};
 
 use anyhow::{Context as _, Result};
-use cli_common::replace::write_durably;
-use cli_common::{exit::Exit, hosts, output::OutputFormat};
+use cli_common::{exit::Exit, hosts, output::OutputFormat, replace::write_durably};
 use cli_install::cluster::{
     planning::{checks, inspected::InspectedHost},
     protocol::{files, wire::Request},

@@ -24,12 +24,12 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Subcommand;
-use cli_common::runtime::with_runtime;
 use cli_common::{
     exit::Exit,
     output::{TextOrJson, print_json, say, with_causes},
+    runtime::with_runtime,
 };
-use cli_install::cluster::protocol::settings::{Layout, Settings};
+use cli_install::cluster::protocol::settings::{self, Layout, Settings};
 use nix::unistd::geteuid;
 use overlay::exports::host::Netlink;
 use overlay_api::runtimes::slices::Slice;
@@ -99,14 +99,14 @@ async fn run_async(command: &NetworkCommand, out: &mut dyn Write) -> Result<Exit
 }
 
 fn read_layout() -> Result<Layout> {
-    let text = match fs::read_to_string(cli_install::cluster::protocol::settings::FILE) {
+    let text = match fs::read_to_string(settings::FILE) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             bail!(
                 "this host has no network {NAME}, because there is no {}: run `cli cluster up`, or see `cli help compose`",
-                cli_install::cluster::protocol::settings::FILE
+                settings::FILE
             )
         }
-        read => read.context(cli_install::cluster::protocol::settings::FILE)?,
+        read => read.context(settings::FILE)?,
     };
     Layout::new(Settings::parse(&text)?, &fs::read_to_string(SUBNET_ENV).unwrap_or_default())
 }

@@ -18,8 +18,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use clap::Args;
-use cli_common::output::say;
-use cli_common::runtime::with_runtime;
+use cli_common::{output::say, runtime::with_runtime};
 use overlay_api::{
     config::DEFAULT_CONTAINER_LIST,
     containers::{Container, List, Name, Runtime, file::Writer},

@@ -4,12 +4,12 @@ use std::{collections::BTreeSet, io::Write, time::Duration};
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
-use cli_common::runtime::with_runtime;
 use cli_common::{
     connect::{self, StoreArgs},
     exit::Exit,
     network::Network,
     output::{OutputFormat, name, print_json},
+    runtime::with_runtime,
     section::{count, several},
 };
 use overlay_api::{

@@ -18,13 +18,13 @@ use std::{io::Write, time::Duration};
 
 use anyhow::{Context as _, Result};
 use clap::Args;
-use cli_common::runtime::with_runtime;
 use cli_common::{
     connect::StoreArgs,
     exit::Exit,
     hosts,
     network::Network,
     output::{OutputFormat, print_json},
+    runtime::with_runtime,
 };
 use overlay_api::{containers::Name, names::published, wire::lease::Lease};
 use store_client::{Printable, v3::Client};

@@ -16,6 +16,7 @@ use super::{
     findings::Findings,
     inventory::{Entry, Host, Inventory},
 };
+use crate::problem;
 
 pub(super) fn text(out: &mut dyn Write, inventory: &Inventory) -> io::Result<()> {
     let entries = inventory.entries();
@@ -62,7 +63,7 @@ struct InventoryJson<'a> {
     containers: Vec<ContainerJson<'a>>,
     hosts: Vec<HostJson<'a>>,
     services_without_address: Vec<ServiceJson<'a>>,
-    problems: crate::problem::Problems,
+    problems: problem::Problems,
     notes: Vec<String>,
 }
 

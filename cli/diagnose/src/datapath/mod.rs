@@ -14,10 +14,10 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::Args;
-use cli_common::runtime::with_runtime;
 use cli_common::{
     exit::Exit,
     output::{TextOrJson, print_json},
+    runtime::with_runtime,
 };
 use overlay_datapath::{
     recording::{LimitError, Limits},

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cli_common::{connect, output};
+use cli_common::{connect, hosts, output};
 use store_client::{Alarm, Client, ClientError, Member};
 use time::OffsetDateTime;
 use tokio::time::{Instant, sleep};
@@ -97,10 +97,9 @@ impl MemberCheck {
     }
 
     /// A member keeps its name when its host is renamed, and the other lines speak of the host.
-    pub(super) fn take_name_of_host(&mut self, listed: &[cli_common::hosts::Host]) {
-        let is_its = |host: &&cli_common::hosts::Host| {
-            self.member.client_urls.contains(&cli_common::hosts::client_url(host.reached_at()))
-        };
+    pub(super) fn take_name_of_host(&mut self, listed: &[hosts::Host]) {
+        let is_its =
+            |host: &&hosts::Host| self.member.client_urls.contains(&hosts::client_url(host.reached_at()));
         if let Some(host) = listed.iter().find(is_its) {
             self.member.name.clone_from(&host.name);
         }

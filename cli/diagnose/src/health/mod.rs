@@ -26,13 +26,13 @@ use std::{
 };
 
 use clap::Args;
-use cli_common::runtime::with_runtime;
 use cli_common::{
     backup::rotation::Newest,
-    connect::{self, StoreArgs},
+    connect::{self, StoreArgs, own_cluster},
     exit::Exit,
     hosts::NETWORK_PREFIX,
     output::{OutputFormat, wrong_usage},
+    runtime::with_runtime,
 };
 use futures_util::future::join_all;
 use overlay_api::{
@@ -214,20 +214,12 @@ async fn read_overlay(
                     format!("there is no network config: write it to the key {key}, or correct --prefix");
                 picture.problems.add(Code::ConfigInvalid, [key], line);
             }
-            return (
-                found.keys,
-                found.prefix,
-                (!picture.is_empty()).then(|| crate::health::overlay::judge(&picture)),
-            );
+            return (found.keys, found.prefix, (!picture.is_empty()).then(|| overlay::judge(&picture)));
         }
         Ok(Err(error)) => Some(error),
         Err(_) => None,
     };
-    (
-        Keys::V2(store.v2().clone()),
-        prefix.to_owned(),
-        Some(crate::health::overlay::unread(prefix, error, limit)),
-    )
+    (Keys::V2(store.v2().clone()), prefix.to_owned(), Some(overlay::unread(prefix, error, limit)))
 }
 
 impl HealthArgs {
@@ -239,7 +231,7 @@ impl HealthArgs {
 
 /// Whether this is a host of a cluster that `cli cluster` has made.
 fn is_managed() -> bool {
-    Path::new(cli_common::hosts::FILE).exists() || cli_common::connect::own_cluster::is_beside_list()
+    Path::new(cli_common::hosts::FILE).exists() || own_cluster::is_beside_list()
 }
 
 /// How long an endpoint may take to present its certificate, after it has failed to list the members.
@@ -263,7 +255,7 @@ fn own_certificates(args: &StoreArgs) -> (Vec<CertificateUse>, Vec<CertificateUs
         return Default::default();
     };
     let read = |file: Option<PathBuf>| -> Vec<CertificateUse> {
-        let Some(file) = file.filter(|file| !cli_common::connect::own_cluster::is_made_here(file)) else {
+        let Some(file) = file.filter(|file| !own_cluster::is_made_here(file)) else {
             return vec![];
         };
         let found = pem::certificates(&file).unwrap_or_default();

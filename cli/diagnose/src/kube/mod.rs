@@ -4,7 +4,7 @@
 //! |---|---|
 //! | this one | the options; reads the Nodes and the network config |
 //! | [`nodes`] | which Nodes are in the network, and why the others are not |
-//! | [`ask`] | asks the Nodes' overlayd, as [`overlay::exports::mailbox`] describes |
+//! | [`ask`] | asks the Nodes' overlayd, as [`overlay_kube::mailbox`] describes |
 //! | [`pods`] | why pods get no network |
 //! | [`reach`] | the pods and Services of `cli reach` |
 

@@ -27,7 +27,6 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use clap::Args;
-use cli_common::runtime::with_runtime;
 use cli_common::{
     connect::StoreArgs,
     exit::Exit,
@@ -35,6 +34,7 @@ use cli_common::{
     kube::KubeError,
     network::Network,
     output::{OutputFormat, say, with_causes, wrong_usage},
+    runtime::with_runtime,
 };
 use overlay_api::wire::mesh::{ProbeReport, ProbeRequest};
 use overlay_types::Subnet;

@@ -11,11 +11,11 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use clap::Args;
-use cli_common::runtime::with_runtime;
 use cli_common::{
     connect::StoreArgs,
     exit::Exit,
     output::{OutputFormat, print_json},
+    runtime::with_runtime,
 };
 use overlay_api::wire::mesh::reach::{Decision, Flow, Inquiry, Port, Question, Side};
 use overlay_types::Subnet;

@@ -13,7 +13,7 @@ use cli_common::{
     connect::{self, StoreArgs},
     exit::Exit,
     output::TextOrJson,
-    store_binary,
+    runtime, store_binary,
 };
 
 /// Saves, checks and restores backups of the store
@@ -135,7 +135,7 @@ pub fn run(args: BackupArgs) -> Result<Exit> {
             let username = v2_username.or_else(|| store.username.clone());
             let mut for_v2 = StoreArgs { username, ..store.clone() };
             connect::ask_missing_password(&mut for_v2, "Password for the v2 API: ")?;
-            let bytes = cli_common::runtime::with_runtime(store.debug, async {
+            let bytes = runtime::with_runtime(store.debug, async {
                 let v2 = connect::store(&for_v2).context(flag)?;
                 backup_file::save(&file, &connect::store(&store)?, v2.v2()).await
             })??;
@@ -143,7 +143,7 @@ pub fn run(args: BackupArgs) -> Result<Exit> {
             return Ok(Exit::Success);
         }
         BackupCommand::Rotate { folder, keep, min_age, store } => {
-            let done = cli_common::runtime::with_runtime(store.debug, async {
+            let done = runtime::with_runtime(store.debug, async {
                 rotation::rotate(&folder, keep.get(), min_age.unwrap_or_default(), &connect::store(&store)?)
                     .await
             })??;

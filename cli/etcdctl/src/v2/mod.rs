@@ -18,14 +18,14 @@ use std::{
 use cli_common::{
     connect::{self, ConnectError, StoreArgs},
     exit::Exit,
-    output::{OutputFormat, say},
+    output::{OutputFormat, key_output, say},
+    runtime::with_runtime,
 };
 use store_client::{ClientError, DeleteOptions, GetOptions, PutOptions, Response};
 use weft_common::text;
 
 use args::{DirArgs, LsArgs, ValueArgs, WatchArgs};
 pub use args::{KeyCommand, MemberArgs};
-use cli_common::{output::key_output, runtime::with_runtime};
 use print::print_key;
 pub use users::{UsersLine, is_users_command, run_users, understands_users};
 

@@ -12,6 +12,7 @@ use cli_common::{
     command_line::parse,
     connect::{self, StoreArgs, login::Api},
     output::print_json,
+    runtime,
 };
 use serde_json::{Value, json};
 use store_client::{Client, ClientError, UsersRequest};
@@ -159,7 +160,7 @@ pub fn run_users(words: &[OsString]) -> ExitCode {
         let done = tokio::time::timeout(limit, run(&line, password, &mut out)).await;
         done.unwrap_or(Err(StoreError::TotalTimeout(limit)))
     };
-    let exit = cli_common::runtime::with_runtime(debug, work).and_then(super::exit_of);
+    let exit = runtime::with_runtime(debug, work).and_then(super::exit_of);
     exit.map_or(ExitCode::FAILURE, Into::into)
 }
 

@@ -42,10 +42,10 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use cli_common::{
     backup::backup_file,
     command_line::parse,
-    connect::{self, StoreArgs},
+    connect::{self, StoreArgs, own_cluster},
     exit::Exit,
     output::say,
-    store_binary,
+    runtime, store_binary,
 };
 use store_client::{ClientError, v3::Client};
 
@@ -126,7 +126,7 @@ fn usage(error: &clap::Error) -> ExitCode {
 /// Runs a command to its end, says on standard error what is wrong, and gives the exit code.
 fn run(command: EtcdctlCommand, options: &ClientOptions) -> ExitCode {
     let mut out = cli_common::output::key_output(BufWriter::new(io::stdout()));
-    let done = cli_common::runtime::with_runtime(options.is_debug(), execute(command, options, &mut *out));
+    let done = runtime::with_runtime(options.is_debug(), execute(command, options, &mut *out));
     let done = done.unwrap_or_else(|error| Err(error.into()));
     match done.and_then(|()| Ok(out.flush()?)) {
         Ok(()) => Exit::Success.into(),
@@ -180,7 +180,7 @@ async fn execute(
     }
     let is_offline = matches!(&command, EtcdctlCommand::Snapshot(SnapshotCommand::Status { .. }));
     let has_files = options.cacert.is_some() && options.cert.is_some();
-    let env = cli_common::connect::own_cluster::environment(&options.endpoints, has_files || is_offline);
+    let env = own_cluster::environment(&options.endpoints, has_files || is_offline);
     let mut options = options.clone();
     if !is_offline && options.lacks_password(&env) {
         options.password = connect::ask_password(connect::PASSWORD)?;

@@ -1,6 +1,7 @@
 //! The commands of `user`, `role` and `auth` with their arguments.
 
 use clap::{Args, Subcommand};
+use weft_common::flags;
 
 use super::range_args::RangeArgs;
 
@@ -92,7 +93,7 @@ pub struct Interactive {
 
 /// A boolean as Go's flags take it.
 fn boolean(text: &str) -> Result<bool, &'static str> {
-    weft_common::flags::parse_bool(text).ok_or("expected true or false")
+    flags::parse_bool(text).ok_or("expected true or false")
 }
 
 /// Names, as many as the command needs.

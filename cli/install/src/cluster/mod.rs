@@ -28,8 +28,7 @@ pub mod screen;
 mod transport;
 
 use anyhow::Result;
-use cli_common::exit::Exit;
-use cli_common::runtime::with_runtime;
+use cli_common::{exit::Exit, output, runtime::with_runtime};
 
 pub use self::args::ClusterArgs;
 use self::{
@@ -53,7 +52,7 @@ async fn run_async(args: &ClusterArgs) -> Result<Exit> {
     }
     let Some(hosts) = args.command.hosts() else { return Ok(Exit::Usage) };
     if matches!(args.command, ClusterCommand::Replace { .. }) && hosts.hosts.is_empty() {
-        cli_common::output::say("name the new host, as in `cli cluster replace web3 root@192.168.31.70`");
+        output::say("name the new host, as in `cli cluster replace web3 root@192.168.31.70`");
         return Ok(Exit::Usage);
     }
     let screen = Screen::new(hosts.output);

@@ -26,11 +26,11 @@ use std::{net::IpAddr, path::PathBuf, time::Duration};
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
-use cli_common::runtime::with_runtime;
 use cli_common::{
     exit::Exit,
     kube::{Api, text},
     output::{OutputFormat, say, with_causes},
+    runtime::with_runtime,
 };
 use overlay_types::Subnet;
 use serde_json::Value;

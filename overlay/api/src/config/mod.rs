@@ -16,7 +16,7 @@ use std::time::Duration;
 use overlay_types::Family;
 use regex::Regex;
 use store_client::TlsFiles;
-use weft_common::flags::{Flag, FlagError, Kind, Parsed};
+use weft_common::flags::{self, Flag, FlagError, Kind, Parsed};
 
 pub use self::datapath::DatapathOptions;
 pub use self::help::usage;
@@ -195,7 +195,7 @@ pub fn parse(args: &[String], env: &dyn Fn(&str) -> Option<String>) -> Result<Co
         .chain(REFUSED.iter().map(|(name, kind, _)| flag(name, *kind, "", "")))
         .collect();
     // Their units share the daemon's variables. A mistake in one that they do not use must not leave a host without filter or names.
-    let needs = weft_common::flags::parse(&known, ENV_PREFIX, args, &|_| None).map_or(&[][..], |given| {
+    let needs = flags::parse(&known, ENV_PREFIX, args, &|_| None).map_or(&[][..], |given| {
         SMALL_JOBS.iter().find(|(job, _)| given.bool(job)).map_or(&[], |(_, needs)| needs)
     });
     let is_used = |variable: &str| {
@@ -203,7 +203,7 @@ pub fn parse(args: &[String], env: &dyn Fn(&str) -> Option<String>) -> Result<Co
             || known.iter().any(|flag| needs.contains(&flag.name) && flag.variable(ENV_PREFIX) == variable)
     };
     let env = &|variable: &str| env(variable).filter(|_| is_used(variable));
-    let parsed = match weft_common::flags::parse(&known, ENV_PREFIX, args, env) {
+    let parsed = match flags::parse(&known, ENV_PREFIX, args, env) {
         Err(FlagError::Help) => return Ok(Command::Help),
         other => other?,
     };

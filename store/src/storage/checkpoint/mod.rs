@@ -19,6 +19,7 @@ pub use self::delta::Delta;
 pub use self::room::ImageSpace;
 use crate::keyspace::v2::Digest;
 use crate::state_machine::Machine;
+use crate::storage::raft_log::disk;
 use crate::storage::snapshot::Snapshot;
 
 /// The version of the image that all releases write. No release wrote versions 1 and 2.
@@ -87,9 +88,7 @@ impl StateError {
         match self {
             StateError::NoRoom { .. } => true,
             StateError::File { source, .. }
-            | StateError::Engine { source: ::sled::Error::Io(source), .. } => {
-                crate::storage::raft_log::disk::is_full(source)
-            }
+            | StateError::Engine { source: ::sled::Error::Io(source), .. } => disk::is_full(source),
             StateError::Engine { .. } | StateError::Damaged { .. } | StateError::Digest { .. } => false,
         }
     }

@@ -18,13 +18,13 @@ use clap::Args;
 use cli_common::{
     connect::{self, StoreArgs, login::Api},
     exit::Exit,
+    runtime::with_runtime,
 };
 use store_client::{
     ClientError, Config,
     v3::{Apis, Client},
 };
 
-use cli_common::runtime::with_runtime;
 use coordinator::{Coordinator, PAUSE, one_line, say};
 
 /// The default timeout for a request. It is long because one answer may contain all keys.

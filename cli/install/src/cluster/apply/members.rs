@@ -1,7 +1,7 @@
 //! Manages the store's members: founds the store, starts, adds and removes members, and puts aside the data of removed ones.
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use cli_common::hosts;
+use cli_common::{hosts, output};
 
 use super::steps::{Cluster, on_hosts};
 use crate::cluster::{
@@ -106,7 +106,7 @@ impl<R: Remote> Cluster<'_, R> {
             target.work.new_member = false;
             let id = target.id;
             self.targets.iter_mut().filter(|old| old.id == id).for_each(|old| old.clone_from(&target));
-            let failure = joined.err().map(|error| cli_common::output::with_causes(&error));
+            let failure = joined.err().map(|error| output::with_causes(&error));
             if let Some(why) = failure {
                 self.each(|target| target.id == id, async |_| Err(anyhow!("{why}"))).await?;
             }
@@ -185,8 +185,7 @@ impl<R: Remote> Cluster<'_, R> {
     pub(crate) async fn retire_members(&mut self) -> Result<()> {
         for mut target in self.targets.iter().filter(|it| it.work.retire_member).cloned().collect::<Vec<_>>()
         {
-            let failure =
-                self.retire(&mut target).await.err().map(|error| cli_common::output::with_causes(&error));
+            let failure = self.retire(&mut target).await.err().map(|error| output::with_causes(&error));
             let note = async |old: &mut Target| {
                 old.clone_from(&target);
                 failure.as_ref().map_or(Ok(()), |why| Err(anyhow!("{why}")))
@@ -272,7 +271,7 @@ impl<R: Remote> Cluster<'_, R> {
             let mut text = match &read {
                 Ok(store) => format!("store: {healthy} of {} members are healthy", store.members.len()),
                 Err(error) => {
-                    format!("store: no member answers ({})", cli_common::output::with_causes(error))
+                    format!("store: no member answers ({})", output::with_causes(error))
                 }
             };
             self.screen.wait(&text);

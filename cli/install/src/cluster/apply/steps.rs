@@ -165,7 +165,7 @@ impl<'a, R: Remote> Cluster<'a, R> {
         let mut urls = files::client_urls(&self.roster.list());
         // While the store is stopped, the roster may be out of date.
         for target in self.targets.iter().filter(|target| target.machine.has_data()) {
-            let url = cli_common::hosts::client_url(target.host.reached_at());
+            let url = hosts::client_url(target.host.reached_at());
             if !urls.contains(&url) {
                 urls.push(url);
             }

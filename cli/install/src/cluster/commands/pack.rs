@@ -20,6 +20,7 @@ use crate::cluster::{
     apply::{certificates, members, steps},
     args::PackArgs,
     authority::{Authority, CaFolders},
+    host_key,
     planning::{credentials::Credentials, inspected::InspectedHost, target::Target},
     protocol::{
         files,
@@ -108,7 +109,7 @@ fn begin(host: &Host, programs: &Release, path: &Path) -> Result<File> {
 async fn make_key(to: &mut Connection, path: &str) -> Result<String> {
     let folder = tempfile::tempdir()?;
     let made = folder.path().join("key.pem");
-    let request = crate::cluster::host_key::key(&made)?;
+    let request = host_key::key(&made)?;
     to.write(path, 0o600, &fs::read(made)?).await?;
     Ok(request)
 }

@@ -6,6 +6,7 @@ use anyhow::{Context as _, Result, anyhow};
 use cli_common::{
     exit::Exit,
     hosts::{self, Fingerprints, Host},
+    replace,
 };
 
 use crate::cluster::{
@@ -58,8 +59,7 @@ impl<'a, R> Session<'a, R> {
         let path = &self.args.list;
         match fs::read_to_string(path) {
             Ok(text) if Fingerprints::read(&text) != *new => {
-                cli_common::replace::replace(path, &new.written_into(&text))
-                    .with_context(|| path.display().to_string())
+                replace::replace(path, &new.written_into(&text)).with_context(|| path.display().to_string())
             }
             Ok(_) | Err(_) => Ok(()),
         }
@@ -90,8 +90,7 @@ impl<'a, R> Session<'a, R> {
         }
         let (path, text) = (&self.args.list, self.fingerprints().written_into(&hosts::print(list)));
         hosts::parse(&text).map_err(|why| anyhow!("{} is left as it is: {why}", path.display()))?;
-        let written =
-            if list.is_empty() { fs::remove_file(path) } else { cli_common::replace::replace(path, &text) };
+        let written = if list.is_empty() { fs::remove_file(path) } else { replace::replace(path, &text) };
         written.with_context(|| path.display().to_string())
     }
 

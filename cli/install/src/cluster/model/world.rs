@@ -86,7 +86,7 @@ impl Computer {
     /// Whether its member listens for other computers.
     pub(super) fn is_public(&self) -> bool {
         let urls = files::variable(self.file(files::STORE_ENV), "ETCD_LISTEN_CLIENT_URLS");
-        urls != Some(cli_common::hosts::client_url(Ipv4Addr::LOCALHOST).as_str())
+        urls != Some(hosts::client_url(Ipv4Addr::LOCALHOST).as_str())
     }
 
     fn is_encrypting(&self) -> bool {
@@ -277,7 +277,7 @@ impl World {
         let running = self.store.members.iter().filter_map(|member| self.running(member));
         let is_asked = |it: &&Computer| {
             let address = if it.is_public() { it.address } else { Ipv4Addr::LOCALHOST };
-            endpoints.contains(&cli_common::hosts::client_url(address))
+            endpoints.contains(&hosts::client_url(address))
                 && (it.is_public() || it.address == self.computers[from].address)
         };
         let asked: Vec<Ipv4Addr> = running.filter(is_asked).map(|it| it.address).collect();
@@ -407,10 +407,7 @@ impl World {
             Operation::Names(work) => {
                 let disk = &mut self.computers[at].disk;
                 assert_eq!(disk.programs, Some(Release::This), "{address} has no such services");
-                assert!(
-                    !work.start.contains(&crate::cluster::protocol::settings::UNIT)
-                        || disk.files.contains_key(settings::FILE)
-                );
+                assert!(!work.start.contains(&settings::UNIT) || disk.files.contains_key(settings::FILE));
                 disk.names.services.extend(work.start.iter().map(ToString::to_string));
             }
             Operation::PutDataAside | Operation::PutAllAside => {

@@ -2,6 +2,7 @@
 
 use cli_common::hosts::Host;
 use overlay_api::runtimes::slices::Runtimes;
+use weft_common::flags;
 
 use super::{
     dockerd::{self, Setup},
@@ -19,7 +20,7 @@ pub const SERVE: &str = "FLANNELD_NAMES";
 /// The service that lists the host's containers for overlayd.
 pub const READER: &str = "weft-containers";
 /// Both services.
-pub const SERVICES: [&str; 2] = [READER, crate::cluster::protocol::settings::UNIT];
+pub const SERVICES: [&str; 2] = [READER, settings::UNIT];
 
 /// Which hosts get names and the network, if they lack them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,7 +70,7 @@ impl Work {
         let names = &inspected.facts.names;
         let needed = [
             (READER, serves(inspected)),
-            (crate::cluster::protocol::settings::UNIT, settings.or(inspected.network_settings()).is_some()),
+            (settings::UNIT, settings.or(inspected.network_settings()).is_some()),
         ];
         let missing = needed
             .into_iter()
@@ -90,7 +91,7 @@ impl Work {
     pub(crate) fn in_words(&self) -> &'static str {
         match (
             self.serve || self.start.contains(&READER),
-            self.settings.is_some() || self.start.contains(&crate::cluster::protocol::settings::UNIT),
+            self.settings.is_some() || self.start.contains(&settings::UNIT),
         ) {
             (true, true) => "names and the network weft",
             (true, false) => "names",
@@ -117,7 +118,7 @@ fn is_supported(inspected: &InspectedHost) -> bool {
 
 /// The value of [`SERVE`] in overlayd's settings, whether this command or the operator set it.
 fn chosen(inspected: &InspectedHost) -> Option<bool> {
-    weft_common::flags::parse_bool(files::variable(inspected.facts.weft.file(files::OVERLAYD_ENV), SERVE)?)
+    flags::parse_bool(files::variable(inspected.facts.weft.file(files::OVERLAYD_ENV), SERVE)?)
 }
 
 fn serves(inspected: &InspectedHost) -> bool {

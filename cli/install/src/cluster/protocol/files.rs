@@ -9,12 +9,13 @@ use std::{
 };
 
 use aws_lc_rs::digest;
-use cli_common::hosts::{Host, client_url};
+use cli_common::hosts::{self, Host, client_url};
 use overlay_api::config::network::NetworkConfig;
 use overlay_types::Subnet;
 use time::OffsetDateTime;
 
 use super::wire::Service;
+use crate::cluster::protocol::settings;
 
 /// `cli` on a host.
 pub const CLI: &str = "/usr/bin/weft-cli";
@@ -24,7 +25,7 @@ pub const PROGRAMS: [&str; 3] = ["/usr/bin/store", "/usr/bin/overlayd", CLI];
 pub const DATA: &str = "/var/lib/weft/store";
 
 /// The list of hosts, which only a cluster of `cli cluster` has.
-pub(crate) const HOSTS: &str = cli_common::hosts::FILE;
+pub(crate) const HOSTS: &str = hosts::FILE;
 /// The journal of an unfinished restore.
 pub(crate) const JOURNAL: &str = "/etc/weft/restore.json";
 /// Where a backup is kept while it is restored.
@@ -62,7 +63,7 @@ pub(crate) const CERTIFICATES: [&str; 3] = ["server", "admin", "overlay"];
 
 /// What `cli cluster` reads on a host.
 pub const INSPECTED: [&str; 15] = [
-    crate::cluster::protocol::settings::FILE,
+    settings::FILE,
     HOSTS,
     JOURNAL,
     STORE_ENV,

@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, net::Ipv4Addr, path::PathBuf, time::Duration};
 
 use overlay_types::Subnet;
 use serde::{Deserialize, Serialize};
+use weft_common::flags;
 
 use super::{checked, store_wire::StoreChange};
 
@@ -393,7 +394,7 @@ impl Docker {
 
     /// Whether this switch is given, and on.
     pub fn is_on(&self, name: &str) -> bool {
-        self.option(name).is_some_and(|option| weft_common::flags::parse_bool(&option.value) == Some(true))
+        self.option(name).is_some_and(|option| flags::parse_bool(&option.value) == Some(true))
     }
 }
 

@@ -19,6 +19,7 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use cli_common::{
     hosts::{self, Host, Roster},
     run::Output,
+    store_binary,
 };
 use futures_util::{StreamExt as _, stream};
 use overlay_types::Subnet;
@@ -236,7 +237,7 @@ impl Remote for OverSsh<'_> {
         let name = file.display();
         ensure!(fs::metadata(file).with_context(|| name.to_string())?.is_file(), "{name} is not a file");
         let key = format!("--key={}", hosts::KEY);
-        let done = cli_common::store_binary::run_store(
+        let done = store_binary::run_store(
             &["status".into(), key.into(), "--".into(), file.into()],
             Stdio::piped(),
         )?;

@@ -15,7 +15,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use cli_common::output::{last_line, to_line};
+use cli_common::output::{self, last_line, to_line};
 use tempfile::TempDir;
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, Take},
@@ -91,7 +91,7 @@ pub(crate) enum LoginError {
 
 impl From<anyhow::Error> for LoginError {
     fn from(error: anyhow::Error) -> Self {
-        Self::Host(cli_common::output::with_causes(&error))
+        Self::Host(output::with_causes(&error))
     }
 }
 

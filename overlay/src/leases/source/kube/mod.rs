@@ -6,6 +6,7 @@
 //! | `peers` | follows all Nodes |
 //! | `own` | keeps the own Node's annotations and condition |
 //! | `host` | compares what the Nodes say with this host's addresses and routes |
+//! | `reflector` | the list-and-watch loop, also for NetworkPolicies |
 //! | `retry` | pauses between tries |
 //! | `kept` | what must outlive a reboot |
 

@@ -51,7 +51,7 @@ impl TestMember {
         let OpenedDataDir { identity, machine, mut log, state, archive, home, fresh, _lock: lock, .. } =
             opened;
         let position = machine.applied;
-        // As `node::Core` does.
+        // As `raft_node::Core` does.
         if fresh || log.installing() == Some(position) {
             log.reset(position, None)?;
         }
