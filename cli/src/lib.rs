@@ -24,6 +24,8 @@ use std::{
 };
 
 use clap::{CommandFactory as _, FromArgMatches as _, Subcommand as _, error::ContextKind};
+use cli_install::cluster;
+use cli_install::kube;
 // Tests that parse a command line would read the user's variables too.
 #[cfg(test)]
 use weft_test_support as _;
@@ -35,7 +37,7 @@ use cli_common::{
     command_line::{self, command_name, program_name},
     connect::login::Api,
     exit::Exit,
-    output::{self},
+    output,
     runtime::with_runtime,
 };
 use cli_diagnose::{containers, datapath, health, ping_mesh, reach};
@@ -45,8 +47,6 @@ use cli_etcdctl::{
 };
 
 use args::{Cli, Command, OverlayCommand, OverlayCommandArgs};
-use cli_install::cluster;
-use cli_install::kube;
 
 /// Runs the program with the process's arguments, and returns its exit code. `--version` prints `version`.
 pub fn main(version: &'static str) -> ExitCode {

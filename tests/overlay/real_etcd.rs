@@ -4,7 +4,7 @@
 use anyhow::{Context, Result, ensure};
 use weft_tests::cluster::Server;
 use weft_tests::fabric::Fabric;
-use weft_tests::flannel::{self};
+use weft_tests::flannel;
 use weft_tests::stage::Stage;
 use weft_tests::wait::{PATIENCE, SOON, wait_for};
 

@@ -1,6 +1,6 @@
 //! The client of overlayd's status socket, which speaks HTTP.
 //!
-//! This crate is separate from `overlay-api` because it needs the types of the data path, on which most of `cli` does not depend.
+//! This crate is separate from `overlay-api` because it needs the types of the data path, on which `cli-common` should not depend.
 //!
 //! | request | answer |
 //! |---|---|

@@ -20,7 +20,8 @@
 //!
 //! They use [`context`] (the state that all handlers share) and [`admission`] (the resources that clients hold, within the
 //! [limits](crate::shared::limits)) with its parts: `slots` for connections, `activity` for timeouts, `memory` for large bodies and
-//! pending writes, `places` for requests and streams.
+//! pending writes, `places` for requests and streams, and `shares` for fairness between hosts. `stream` wraps the socket below TLS, and
+//! `membership` changes the members for both APIs.
 //!
 //! On a host without a member, [`proxy`] serves the client port instead, and forwards each connection to a member.
 //!

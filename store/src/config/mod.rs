@@ -1,6 +1,6 @@
 //! Turns etcd's flags and `ETCD_*` variables into a checked [`Config`].
 //!
-//! It opens no file and binds no socket. Where etcd reports the same error, the text is etcd's. An unsupported flag is refused by name,
+//! It reads only the configuration file, and binds no socket. Where etcd reports the same error, the text is etcd's. An unsupported flag is refused by name,
 //! and a flag without effect is named in the log. A flag that decides membership or access is never accepted without effect.
 
 mod cluster;

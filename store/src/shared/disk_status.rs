@@ -1,6 +1,6 @@
 //! The disk alarm: whether this member accepts writes, and if not, why.
 //!
-//! `threads::space` measures the disk and sets it. The raft and image threads wait here for free space.
+//! [`super::disk_space`] measures the disk and sets it. The raft and image threads wait here for free space.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

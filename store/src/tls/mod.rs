@@ -27,6 +27,7 @@ use rustls::{
     SupportedCipherSuite, SupportedProtocolVersion,
 };
 use tokio_rustls::TlsConnector;
+use weft_common::url;
 
 use self::open::OpenCertificates;
 pub(crate) use self::open::{Guard, Guarded};
@@ -38,7 +39,6 @@ use crate::client::pem::{self, FileError};
 use crate::client::{AnyCertificate, FromFiles, ServerVerifier};
 use crate::config::{Tls, Url};
 use tokio::io::{AsyncRead, AsyncWrite};
-use weft_common::url;
 
 /// The protocols of clients, as TLS names them.
 pub(crate) const HTTP1: &[u8] = b"http/1.1";

@@ -11,11 +11,11 @@ use rcgen::{
     CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose,
 };
 use time::{Duration, OffsetDateTime};
+use weft_common::url::without_zone;
 
 use super::{load, server_name};
 use crate::config::{Tls, Url};
 use crate::os::dirs;
-use weft_common::url::without_zone;
 
 /// Clocks of others may be behind by this much.
 const SKEW: Duration = Duration::hours(1);

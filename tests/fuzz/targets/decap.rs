@@ -1,4 +1,4 @@
-//! Any bytes through `overlay::datapath::packet::decap`: see `properties::decap` for what must hold.
+//! Any bytes through `overlay_datapath::packet::decap`: see `properties::decap` for what must hold.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! Any bytes through `overlay::datapath::packet::encap`: see `properties::encap` for what must hold.
+//! Any bytes through `overlay_datapath::packet::encap`: see `properties::encap` for what must hold.
 
 #![no_main]
 

@@ -8,11 +8,11 @@ use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
 use clap::Args;
+use futures_util::future::BoxFuture;
 use store_client::{Client, ClientError, Config, Member, TlsFiles, v3};
 use weft_common::url::{is_tls, socket_path};
 
 use crate::output::OutputFormat;
-use futures_util::future::BoxFuture;
 use login::{Api, GivenLogin};
 
 /// The endpoint if neither an option nor a variable names one.

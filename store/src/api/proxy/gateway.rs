@@ -7,6 +7,7 @@ use anyhow::{Context, bail};
 use tokio::net::TcpListener;
 use tokio::runtime::Builder;
 use tokio::sync::Semaphore;
+use weft_common::url::{self, HostPort, HostPortError};
 
 use super::passing::{ProxyAccess, ProxyTarget, Targets};
 use crate::api::admission::connections_of_this_process;
@@ -14,7 +15,6 @@ use crate::api::proxy;
 use crate::net::dns;
 use crate::net::socket::Listener;
 use crate::os::signals::Signals;
-use weft_common::url::{self, HostPort, HostPortError};
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The client port, for endpoints that name none.

@@ -18,6 +18,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
+use weft_common::file::{self, Writers};
+use weft_common::url::socket_path;
 
 use self::passing::{ProxyAccess, ProxyTarget, Targets};
 use super::admission::connections_of_this_process;
@@ -32,8 +34,6 @@ use crate::peers::{self, Dialler};
 use crate::shared::limits::{ACK_TIMEOUT, HANDSHAKE_TIMEOUT};
 use crate::state_machine::membership::Member;
 use crate::tls::{self, Guard, Guarded, RevocationList, ServerTls};
-use weft_common::file::{self, Writers};
-use weft_common::url::socket_path;
 
 /// The response when no member can be reached. The words are etcd's.
 const NOBODY: &[u8] =

@@ -12,6 +12,7 @@ use rustls::ClientConfig;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, copy_bidirectional};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
+use weft_common::url::HostPort;
 
 use crate::api::stream::{send_and_close, tune};
 use crate::logging::throttle::{Admitted, LogThrottle};
@@ -19,7 +20,6 @@ use crate::os::clock::now;
 use crate::peers::PeerStream;
 use crate::shared::limits::{ACK_TIMEOUT, HEAD_BYTES, IDLE_TIMEOUT, PIECE_BYTES};
 use crate::tls::{self, ClientTls, HTTP1, HTTP2, PROXIED_HTTP1, PROXIED_HTTP2};
-use weft_common::url::HostPort;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ProxyTarget {

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use weft_common::url::{self, HostPort};
 
 use super::registered::{Discovered, InitialMembers, NextStep, Registration, next_step};
 use super::registry;
@@ -13,7 +14,6 @@ use crate::client::{self, Client, GetOptions, Node, PutOptions};
 use crate::config::{Config, Discovery, Url};
 use crate::net::dns;
 use crate::net::peer_urls::addresses;
-use weft_common::url::{self, HostPort};
 
 /// The timeout for one request, which may go through a proxy.
 const LIMIT: Duration = Duration::from_secs(30);
