@@ -1,4 +1,4 @@
-//! `cli overlay config`: shows the network config in the store, and changes single keys of it. [`network_config`] makes the new one.
+//! `cli overlay config`: shows the network config in the store, and changes single keys of it. [`cli_common::network_config`] makes the new one.
 
 use std::io::Write;
 
