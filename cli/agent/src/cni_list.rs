@@ -1,8 +1,9 @@
 //! `cli cni-list`: lets container runtimes use the subnet of an overlayd that does not run as root.
 //!
-//! Runtimes carry out as root what a CNI configuration list says, so whoever writes it can do as root what the plugins can. The list that root
-//! writes here never changes: it names the plugin `weft`, which this program is under that name. The plugin takes this host's subnet from
-//! overlayd's own list, and nothing else ([`crate::flannel_plugin`]).
+//! Runtimes execute a CNI configuration list as root, so write access to the list grants everything that the
+//! plugins can do as root. overlayd therefore writes its list to a private directory. This command runs as
+//! root and gives the runtime a static list that calls the `weft` plugin, which is a symlink to this binary.
+//! The plugin ([`crate::flannel_plugin`]) reads only this host's subnet settings from overlayd's list.
 
 use std::env;
 use std::fs::{self, DirBuilder, Permissions};
@@ -17,32 +18,33 @@ use cli_common::{exit::Exit, replace::replace};
 use nix::unistd::User;
 use overlay_api::wire::cni::{PLUGIN, own_list_path, roots_list};
 
-/// Below it, overlayd's own lists have the paths of those that root writes. The unit gives it to overlayd as `-cni-state-dir`.
+/// The directory for overlayd's private lists, whose paths below it mirror those of the root-owned lists. The
+/// unit passes it to overlayd as `-cni-state-dir`.
 const OWN: &str = "/var/lib/weft/cni";
 /// Where container runtimes look for plugins.
 const PLUGINS: [&str; 3] = ["/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cni"];
-/// How often `--keep` looks at the list.
+/// How often `--keep` checks the list.
 const CHECK: Duration = Duration::from_secs(2);
 
-/// Lets container runtimes use the subnet of an overlayd that does not run as root
+/// Install the CNI configuration for an overlayd that does not run as root
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The unit of the package runs it before overlayd, if FLANNELD_CNI_CONF is set:
+The packaged systemd unit runs this command before overlayd, if FLANNELD_CNI_CONF is set:
   cli cni-list weft-overlay /etc/cni/net.d/10-weft.conflist
 overlayd-cni.service runs it with --keep.
 
-It writes a list that calls the plugin weft, and links this program under that name to the other CNI plugins. The plugin reads the subnet \
+It writes a list that calls the weft plugin, and symlinks this binary under that name next to the other CNI plugins. The plugin reads the subnet \
 from the list that overlayd writes below /var/lib/weft/cni.
 
-Exit codes: 0 done; 1 not possible; 2 usage")]
+Exit codes: 0 done; 1 failed; 2 usage")]
 pub struct CniListArgs {
     /// The user that overlayd runs as
     #[arg(value_name = "USER")]
     user: String,
-    /// The CNI configuration list, as /etc/cni/net.d/10-weft.conflist
+    /// The CNI configuration list, such as /etc/cni/net.d/10-weft.conflist
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// Go on, and write the list again whenever it is deleted or changed
+    /// Keep running, and rewrite the list whenever it is deleted or changed
     #[arg(long)]
     keep: bool,
 }
@@ -73,32 +75,34 @@ fn text(file: &Path, own: &Path) -> String {
     format!("{:#}\n", roots_list(file, own))
 }
 
-/// Makes the list, the directory of overlayd's `own`, and the plugin's links.
+/// Creates the root-owned list `file`, the directory for overlayd's list `private_list`, and the plugin
+/// symlinks.
 fn install(user: &User, file: &Path, own: &Path) -> Result<()> {
     let dir = own.parent().context("a directory")?;
     let made = DirBuilder::new().recursive(true).mode(0o755).create(dir);
     made.and_then(|()| chown(dir, Some(user.uid.as_raw()), None))
-        .with_context(|| format!("cannot make {} for {}", dir.display(), user.name))?;
+        .with_context(|| format!("cannot create {} for {}", dir.display(), user.name))?;
     write(file, &text(file, own)).with_context(|| format!("cannot write {}", file.display()))?;
     let program = env::current_exe().context("this program's path")?;
     link_plugin(&PLUGINS.map(Path::new), &program)?;
     let lists = file.parent().context("a directory")?;
     admit(lists, user.gid.as_raw())
-        .with_context(|| format!("cannot let {} into {}", user.name, lists.display()))
+        .with_context(|| format!("cannot give {} access to {}", user.name, lists.display()))
 }
 
-/// Where overlayd has its own list.
+/// Returns the path below `base` of overlayd's private list for the runtime's list `file`.
 fn own(base: &Path, file: &Path) -> Result<PathBuf> {
     ensure!(
         file.is_absolute() && file.components().all(|part| part.as_os_str() != ".."),
-        "{}: write the whole path, as /etc/cni/net.d/10-weft.conflist",
+        "{}: use an absolute path, such as /etc/cni/net.d/10-weft.conflist",
         file.display()
     );
     Ok(own_list_path(base, file))
 }
 
-/// Lets overlayd see whether the list is still there. containerd makes the directory for root alone; overlayd's group may then open files in it
-/// that everybody may read, and not list it.
+/// Lets overlayd check whether the list still exists. containerd creates the directory with access for root
+/// only. In that case overlayd's group gets search permission, so it can open world-readable files but cannot
+/// list the directory.
 fn admit(dir: &Path, group: u32) -> std::io::Result<()> {
     let mode = fs::metadata(dir)?.mode() & 0o7777;
     if mode & 0o071 != 0 {
@@ -113,16 +117,16 @@ fn write(file: &Path, text: &str) -> std::io::Result<()> {
         fs::create_dir_all(dir)?;
     }
     match fs::symlink_metadata(file) {
-        // Its owner would keep it.
+        // Replacing the file would preserve its non-root owner.
         Ok(found) if found.uid() != 0 => fs::remove_file(file)?,
-        // Runtimes read it again whenever it is written.
+        // Skip needless writes, because each one makes the runtimes reload the list.
         Ok(_) if fs::read_to_string(file).is_ok_and(|found| found == text) => return Ok(()),
         _ => {}
     }
     replace(file, text)
 }
 
-/// Puts this program beside the plugins that it calls.
+/// Symlinks this binary as the `weft` plugin into each directory that contains the `bridge` plugin.
 fn link_plugin(dirs: &[&Path], program: &Path) -> Result<()> {
     let dirs: Vec<_> = dirs.iter().filter(|dir| dir.join("bridge").exists()).collect();
     ensure!(
@@ -131,7 +135,8 @@ fn link_plugin(dirs: &[&Path], program: &Path) -> Result<()> {
     );
     for link in dirs.iter().map(|dir| dir.join(PLUGIN)) {
         if fs::symlink_metadata(&link).is_err() {
-            symlink(program, &link).with_context(|| format!("cannot make the link {}", link.display()))?;
+            symlink(program, &link)
+                .with_context(|| format!("cannot create the symlink {}", link.display()))?;
         }
     }
     Ok(())

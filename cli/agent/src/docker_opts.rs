@@ -1,10 +1,17 @@
 //! `cli docker-opts`: turns overlayd's `subnet.env` into Docker's options, as flannel's `mk-docker-opts.sh` does.
 //!
-//! [`render`] makes the text and is pure; the rest reads one file and replaces another. What differs from the
-//! script: the output file is replaced in one step instead of truncated and written, a value that cannot be
-//! quoted is refused, a second run on the command's own output adds nothing, commands in the input file are refused
-//! and not run, it says so when Docker gets no subnet, and a dockerd that can accept packets by a mark is given one:
-//! overlayd then needs no rule in a table of Docker's. A dual-stack host's IPv6 subnet goes to Docker as well.
+//! [`render`] builds the text and performs no I/O. The rest of the module reads one file and replaces
+//! another.
+//!
+//! The command differs from the script in these ways:
+//! - The output file is replaced atomically.
+//! - A value that cannot be quoted is rejected.
+//! - A second run on the command's own output adds nothing.
+//! - Shell commands in the input file are rejected instead of executed.
+//! - A warning is printed if Docker gets no subnet.
+//! - If dockerd can accept packets by firewall mark, it is given a mark, so overlayd needs no rule in
+//!   Docker's tables.
+//! - The IPv6 subnet of a dual-stack host is passed to Docker as well.
 
 use std::{collections::BTreeMap, fs, io, path::PathBuf, process::Command};
 
@@ -17,15 +24,16 @@ use weft_common::{flags, text};
 /// The value of every variable with this prefix becomes one of Docker's options.
 const PREFIX: &str = "DOCKER_OPT_";
 
-/// Docker's option to accept packets with a mark, from version 29 on. overlayd reads the mark from Docker's rules, so it can be any.
-/// `packaging/docker.conf` has the same.
+/// The option of Docker 29 and later that accepts packets with a firewall mark. Any mark works, because
+/// overlayd reads it from Docker's rules. `packaging/docker.conf` uses the same option and mark.
 const ACCEPT_MARK: &str = "--bridge-accept-fwmark";
 const MARK: &str = "0x1000/0x1000";
 
-/// Docker's settings, which may have the option already. dockerd does not start if it is given twice.
+/// Docker's configuration file, which may already set [`ACCEPT_MARK`]. dockerd does not start if the option
+/// is set twice.
 const DOCKERS_CONFIG: &str = "/etc/docker/daemon.json";
 
-/// Turns overlayd's subnet.env into options for dockerd, as mk-docker-opts.sh does
+/// Convert overlayd's subnet.env to dockerd options, like mk-docker-opts.sh
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -72,7 +80,7 @@ struct OutputOptions<'a> {
 /// Why the options cannot be written.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 enum DockerOptsError {
-    /// The text up to the value is that of the script.
+    /// Up to and including the value, the message matches that of `mk-docker-opts.sh`.
     #[error("Invalid value of FLANNEL_IPMASQ: {0} (in {1}; must be true or false)")]
     IpMasq(String, String),
     #[error("-k {0:?}: not a variable name (use letters, digits and _, and no digit first)")]
@@ -114,7 +122,7 @@ pub fn run(args: &DockerOptsArgs) -> anyhow::Result<Exit> {
     Ok(Exit::Success)
 }
 
-/// Whether this host's dockerd has the option [`ACCEPT_MARK`], and nobody has given it one yet.
+/// Returns whether this host's dockerd supports [`ACCEPT_MARK`] and `daemon.json` does not set it yet.
 fn takes_mark() -> bool {
     let config = fs::read_to_string(DOCKERS_CONFIG).unwrap_or_default();
     let help = Command::new("dockerd").arg("--help").output();
@@ -122,7 +130,7 @@ fn takes_mark() -> bool {
         && !config.contains(ACCEPT_MARK.trim_start_matches('-'))
 }
 
-/// Why Docker gets no subnet, and what it does then.
+/// Returns a warning that explains why Docker gets no subnet, and the consequences.
 fn without_subnet(name: &str, input: Option<&str>) -> String {
     let found = match input {
         None => "the file does not exist",
@@ -136,7 +144,7 @@ fn without_subnet(name: &str, input: Option<&str>) -> String {
     )
 }
 
-/// The text of the output file, from the input file's text and the environment.
+/// Builds the content of the output file from the input file's content and the environment.
 fn render(
     input: &str,
     environment: BTreeMap<String, String>,
@@ -294,8 +302,7 @@ DOCKER_OPTS=\" --bip=172.17.11.1/24 --ip-masq=false --mtu=1450\"
             rendered("FLANNEL_MTU=1450\nFLANNEL_SUBNET = 172.17.11.1/24\n", &[], ALL)
                 .unwrap_err()
                 .to_string(),
-            "-f subnet.env: line 2: a shell would run \"FLANNEL_SUBNET\" as a command: write NAME=VALUE without blanks round \
-             the =, and a value that has blanks in quotes"
+            "-f subnet.env: line 2: a shell would run \"FLANNEL_SUBNET\" as a command: write NAME=VALUE without spaces around the =, and quote a value that contains spaces"
         );
     }
 

@@ -1,6 +1,7 @@
-//! `cli env-file`: lets systemd read the settings of a service however an editor has saved them.
+//! `cli env-file`: converts a service's environment file to plain UTF-8, so that systemd can read it however
+//! an editor has saved it.
 //!
-//! systemd ignores a file in UTF-16, and takes a byte-order mark for a part of the first name.
+//! systemd ignores a file in UTF-16, and treats a byte-order mark as part of the first variable name.
 
 use std::fs;
 use std::path::PathBuf;
@@ -10,10 +11,10 @@ use clap::Args;
 use cli_common::{exit::Exit, replace::replace};
 use weft_common::text::{self, NotText};
 
-/// Converts a service's environment file to UTF-8, the only encoding that systemd reads
+/// Convert an environment file to UTF-8, the only encoding that systemd reads
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The units of the package run it before their services:
+The packaged systemd units run this command before their services:
   cli env-file /etc/weft/store.env
 
 A file that systemd can read is not changed.
@@ -35,7 +36,7 @@ pub fn run(EnvFileArgs { file }: &EnvFileArgs) -> Result<Exit> {
     Ok(Exit::Success)
 }
 
-/// The text in the encoding that systemd reads. `None` if systemd can read `bytes` as they are.
+/// Converts `bytes` to UTF-8 without a byte-order mark. Returns `None` if systemd can already read them.
 fn converted(bytes: &[u8]) -> Result<Option<String>, NotText> {
     match text::decode(bytes) {
         Ok(text) => Ok(Some(text).filter(|text| text.as_bytes() != bytes)),

@@ -1,6 +1,9 @@
-//! `cli give-keys`: makes a service's user the owner of its private keys, which root copies to a host with mode 0600. Root runs it before
-//! each start, with paths from the service's settings. The service must not gain another file by replacing a key with a link. So every
-//! directory on the way to a key, also through links, must be controlled by root alone.
+//! `cli give-keys`: makes a service's user the owner of its private keys, which root copies to a host with
+//! mode 0600.
+//!
+//! The command runs as root before each start of the service, with paths from the service's settings. The
+//! service must not be able to take over another file by replacing a key with a symlink. Therefore only root
+//! may control the directories in a key's path, including those reached through symlinks.
 
 use std::{
     collections::VecDeque,
@@ -15,16 +18,16 @@ use clap::Args;
 use cli_common::{exit::Exit, output::say};
 use nix::{fcntl::OFlag, unistd::User};
 
-/// The most links to follow, as in the kernel.
+/// The maximum number of symlinks to follow. The kernel has the same limit.
 const MAX_LINKS: usize = 40;
 const WRITABLE_BY_GROUP: u32 = 0o020;
 const WRITABLE_BY_ALL: u32 = 0o002;
 const STICKY: u32 = 0o1000;
 
-/// Makes the user of a service the owner of its private keys
+/// Make the user of a service the owner of its private keys
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The units of the package run it before their services:
+The packaged systemd units run this command before their services:
   cli give-keys weft-store /etc/weft/ssl/server-key.pem
 
 Keys that the user owns already are not changed. If users other than root can write to a directory above a key, the key is refused, \
@@ -63,7 +66,7 @@ fn give(key: &Path, uid: u32) -> Result<()> {
     Ok(fchown(&file, Some(uid), None)?)
 }
 
-/// Resolves the links in a path. Fails unless root alone controls every entry on the way.
+/// Resolves the symlinks in a path. Fails unless only root controls every component.
 fn resolve(path: &Path) -> Result<PathBuf> {
     ensure!(path.is_absolute(), "its path must begin with /");
     let mut rest: VecDeque<OsString> = parts(path);
@@ -105,7 +108,7 @@ fn parts(path: &Path) -> VecDeque<OsString> {
     parts.map(|part| part.as_os_str().to_owned()).collect()
 }
 
-/// Whether only root can have made this entry of a directory, and can replace it.
+/// Returns whether only root can have created this directory entry, and only root can replace it.
 fn only_root_controls(dir: &Metadata, entry: &Metadata) -> bool {
     let is_open = dir.mode() & WRITABLE_BY_ALL != 0 || dir.mode() & WRITABLE_BY_GROUP != 0 && dir.gid() != 0;
     // In a sticky directory such as /tmp, users can create files but replace only their own.
@@ -133,7 +136,7 @@ mod tests {
         for name in ["ssl/key.pem", "ssl/real.pem", "shadow", "data/own.pem"] {
             fs::write(at(name), "").unwrap();
         }
-        // As certbot has them.
+        // certbot links its keys like this.
         symlink("../ssl/real.pem", at("ssl/link.pem")).unwrap();
         chown(at("data"), Some(SERVICE), None).expect("to be root");
         symlink(at("shadow"), at("data/key.pem")).unwrap();
@@ -155,7 +158,7 @@ mod tests {
             give(Path::new("key.pem"), SERVICE).unwrap_err().to_string(),
             "No such file or directory (os error 2)"
         );
-        // One that it owns already may be anywhere.
+        // A key that the service already owns is accepted in any directory.
         chown(at("data/own.pem"), Some(SERVICE), None).unwrap();
         give(&at("data/own.pem"), SERVICE).unwrap();
     }

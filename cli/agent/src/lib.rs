@@ -1,6 +1,7 @@
 //! The commands that run on a host of the cluster, started by systemd units, container runtimes or `cli cluster`.
 //!
-//! [`host`] answers the requests of `cli cluster`. This is the only crate of `cli` that imports the daemon, for netlink and teardown.
+//! [`host`] handles the requests of `cli cluster`. This is the only `cli` crate that depends on the `overlay`
+//! daemon crate, which it uses for netlink and teardown.
 
 #![forbid(unsafe_code)]
 #![allow(clippy::missing_errors_doc, reason = "an internal crate, whose errors describe themselves")]
@@ -15,6 +16,7 @@ pub mod network;
 pub(crate) mod runtime_api;
 pub mod watch_containers;
 
-// Linking this crate removes the user's variables, which tests that parse a command line would read.
+// Linking this crate clears the user's environment variables, which would otherwise affect tests that parse a
+// command line.
 #[cfg(test)]
 use weft_test_support as _;

@@ -31,17 +31,18 @@ pub fn parse<P: Parser>(words: &[OsString]) -> Result<P, clap::Error> {
     P::try_parse_from(for_clap(words, &P::command()))
 }
 
-/// The name that this program was called by.
+/// Returns the name that this binary was invoked under.
 pub fn program_name(words: &[OsString]) -> Option<&str> {
     Path::new(words.first()?).file_name()?.to_str()
 }
 
-/// The command's name in a line that [`for_clap`] has rewritten.
+/// Returns the subcommand's name from arguments that [`for_clap`] has rewritten.
 pub fn command_name(words: &[OsString]) -> Option<&str> {
     words.iter().skip(1).find_map(|word| word.to_str().filter(|word| !word.starts_with('-')))
 }
 
-/// Reorders and respells the words for clap. If they name no command they stay unchanged, and clap reports the error.
+/// Reorders and normalizes the arguments for clap. If they name no command they stay unchanged, and clap
+/// reports the error.
 pub fn for_clap(words: &[OsString], root: &Command) -> Vec<OsString> {
     let link = LINKS.iter().find(|(name, _)| program_name(words) == Some(name));
     let words = match link {
@@ -80,7 +81,8 @@ pub fn for_clap(words: &[OsString], root: &Command) -> Vec<OsString> {
     words[..1].iter().cloned().chain(arguments).collect()
 }
 
-/// Whether the next word is this option's value. The command is not known yet, so the options of all commands count.
+/// Returns whether the next argument is this option's value. The command is not known yet, so the options of
+/// all commands are considered.
 fn takes_next(option: &str, next: Option<&OsString>, root: &Command) -> bool {
     let is_long = option.starts_with("--");
     let Some(next) = next.filter(|_| !option.contains('=') && (is_long || option.len() == 2)) else {
@@ -91,7 +93,8 @@ fn takes_next(option: &str, next: Option<&OsString>, root: &Command) -> bool {
     match (found.contains(&true), found.contains(&false)) {
         (true, false) => true,
         (false, true) => false,
-        // The option is a switch in some commands, or belongs to the program `store`, so guess from the next word.
+        // The option is a switch in some commands, or belongs to the `store` binary, so guess from the next
+        // argument.
         _ => root.find_subcommand(next).is_none() && !next.as_encoded_bytes().starts_with(b"-"),
     }
 }
@@ -105,7 +108,7 @@ fn collect(command: &Command, option: &str, found: &mut Vec<bool>) {
     command.get_subcommands().for_each(|command| collect(command, option, found));
 }
 
-/// Whether `option`, with or without a value attached, names `arg`.
+/// Returns whether `option`, with or without a value attached, names `arg`.
 fn is_named(arg: &Arg, option: &str) -> bool {
     if let Some(long) = option.strip_prefix("--") {
         let name = long.split('=').next().unwrap_or(long);
@@ -116,7 +119,7 @@ fn is_named(arg: &Arg, option: &str) -> bool {
     short.is_some() && (arg.get_short() == short || aliases.into_iter().any(|alias| Some(alias) == short))
 }
 
-/// The command that a word names. As in etcdctl, an unambiguous prefix is enough.
+/// Finds the subcommand that an argument names. As in etcdctl, an unambiguous prefix is enough.
 fn subcommand<'a>(command: &'a Command, word: &OsStr) -> Option<&'a Command> {
     command.find_subcommand(word).or_else(|| {
         let beginning = word.to_str().filter(|text| !text.is_empty())?;
@@ -125,7 +128,8 @@ fn subcommand<'a>(command: &'a Command, word: &OsStr) -> Option<&'a Command> {
     })
 }
 
-/// Respells an option for clap. `None` for a switch that is turned off. Other words stay unchanged.
+/// Converts a Go-style option to clap's syntax. Returns `None` for a switch that is set to false. Other
+/// arguments stay unchanged.
 fn spelled(word: &OsString, known: &[&Arg]) -> Option<OsString> {
     let as_is = || Some(word.clone());
     let Some(text) = word.to_str().filter(|text| text.len() > 1 && text.starts_with('-')) else {

@@ -1,4 +1,4 @@
-//! Exit codes. They are part of the interface: scripts and systemd units depend on them.
+//! The exit codes of `cli`. They are part of the interface: scripts and systemd units depend on them.
 
 use std::process::ExitCode;
 
@@ -7,9 +7,9 @@ use std::process::ExitCode;
 /// The key commands and `member` use etcdctl's codes (its v2 mode), the others 0, 1 and 2.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Exit {
-    /// The command succeeded; the cluster is healthy; every node is reachable.
+    /// The command succeeded; the cluster is healthy; every host is reachable.
     Success,
-    /// The command failed; the cluster is not healthy; a node is not reachable. Key commands: bad arguments, or
+    /// The command failed; the cluster is not healthy; a host is not reachable. Key commands: bad arguments, or
     /// `get` of a directory.
     Failure,
     /// The command line or the configuration is wrong.
@@ -23,7 +23,7 @@ pub enum Exit {
 }
 
 impl Exit {
-    /// The number that the shell sees.
+    /// Returns the numeric exit code.
     pub fn code(self) -> u8 {
         match self {
             Self::Success => 0,

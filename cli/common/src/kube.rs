@@ -1,4 +1,5 @@
-//! Finds the API server as kubectl does, and repeats the requests that it asks to repeat.
+//! Kubernetes API access for `cli`. It finds the kubeconfig as kubectl does, and adds timeouts, retries and
+//! pagination to the `overlay_kube` client.
 
 use std::{
     env,
@@ -15,12 +16,12 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::exit::Exit;
 
-/// Before a request is repeated, unless the server names a time.
+/// The delay before a retry, unless the server sends `Retry-After`.
 const PAUSE: Duration = Duration::from_secs(1);
 
 pub const CONFIG_MAP: &str = "kube-flannel-cfg";
 
-/// Why nothing can be said of the cluster.
+/// An error in accessing the Kubernetes cluster or its network config.
 #[derive(Debug, thiserror::Error)]
 pub enum KubeError {
     #[error(transparent)]
@@ -54,18 +55,20 @@ impl KubeError {
     }
 }
 
-/// The API server, and how long each request to it may take.
+/// A Kubernetes API client with a timeout for each request.
 pub struct Api {
     pub client: Client,
     pub limit: Duration,
-    /// What helps if that is not enough. Not every command has an option for it.
+    /// The advice to print after a timeout. It varies, because not every command has a timeout option.
     if_slow: &'static str,
-    /// Until it has, a failure is more likely a wrong setting than a restart.
+    /// Whether any request has succeeded. Before that, a failure is more likely a misconfiguration than a
+    /// server restart.
     has_answered: AtomicBool,
 }
 
 impl Api {
-    /// Without `kubeconfig`, takes those files of `KUBECONFIG` that exist, or else the user's own.
+    /// Creates a client and logs in. Without `kubeconfig`, uses the existing files in `KUBECONFIG`, or
+    /// `~/.kube/config` if that variable is unset.
     pub async fn open(
         kubeconfig: Option<&Path>,
         context: Option<&str>,
@@ -87,7 +90,9 @@ impl Api {
         Ok(Self { client, limit, if_slow, has_answered: AtomicBool::new(false) })
     }
 
-    /// Repeats a request while the server is overloaded, and once if a login has expired. One that `is_harmless` to repeat also outlasts a restart of the server.
+    /// Runs a request within the timeout. Retries while the server is overloaded, and once if the credentials
+    /// have expired. If `is_idempotent`, also retries after connection and server errors, to ride out a
+    /// server restart.
     pub async fn in_time<T, F: Future<Output = Result<T, ApiError>>>(
         &self,
         is_harmless: bool,
@@ -106,7 +111,8 @@ impl Api {
                 Err(ApiError::Status { code: 429, retry_after_s, .. }) => {
                     retry_after_s.map_or(PAUSE, |seconds| Duration::from_secs(seconds.max(1)))
                 }
-                // The client has dropped the login that was refused, and asks its program for another.
+                // The client has discarded the rejected credentials, and gets new ones from its credential
+                // plugin.
                 Err(ApiError::Status { code: 401, .. }) if std::mem::take(&mut may_log_in) => Duration::ZERO,
                 Err(ApiError::Unreachable { .. } | ApiError::Status { code: 500.., .. })
                     if is_harmless && self.has_answered.load(Ordering::Relaxed) =>
@@ -123,7 +129,7 @@ impl Api {
         }
     }
 
-    /// Any request with JSON. `PATCH` is a merge patch.
+    /// Sends a request with an optional JSON body, and parses the response. `PATCH` sends a JSON merge patch.
     pub async fn send(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value, KubeError> {
         let kind = if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
         let request = || self.client.request(method.clone(), path, body.map(|body| (kind, body.to_string())));
@@ -131,7 +137,7 @@ impl Api {
         Ok(serde_json::from_slice(&answer).map_err(|error| ApiError::Unreadable(error.to_string()))?)
     }
 
-    /// An object, if it exists.
+    /// Gets an object. Returns `None` if it does not exist.
     pub async fn find(&self, path: &str) -> Result<Option<Value>, KubeError> {
         match self.send(Method::GET, path, None).await {
             Err(KubeError::Api(error)) if error.code() == Some(404) => Ok(None),
@@ -139,7 +145,8 @@ impl Api {
         }
     }
 
-    /// What `read` keeps of all objects at `path` that the `selectors` select.
+    /// Lists the objects at `path` that match `selectors`, page by page, and filters and maps them with
+    /// `read`.
     pub async fn list<T>(
         &self,
         path: &str,
@@ -152,8 +159,9 @@ impl Api {
         }
         loop {
             let page = self.send(Method::GET, &format!("{first}&continue={}", escape(&next)), None).await?;
-            let items =
-                page["items"].as_array().ok_or_else(|| ApiError::Unreadable(format!("{path} is no list")))?;
+            let items = page["items"]
+                .as_array()
+                .ok_or_else(|| ApiError::Unreadable(format!("{path} is not a list")))?;
             all.extend(items.iter().filter_map(&read));
             text(&page["metadata"]["continue"]).clone_into(&mut next);
             if next.is_empty() {
@@ -163,17 +171,17 @@ impl Api {
     }
 }
 
-/// A string of an object; empty if there is none.
+/// Returns `value` as a string, or an empty string if it is not one.
 pub fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-/// A list of an object; empty if there is none.
+/// Returns `value` as an array, or an empty slice if it is not one.
 pub fn items(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
-/// The condition of this type in the status of a Node or a pod; `null` if there is none.
+/// Returns the status condition of type `kind` of a node or pod, or `null` if there is none.
 pub fn condition<'a>(object: &'a Value, kind: &str) -> &'a Value {
     let mut conditions = object["status"]["conditions"].as_array().into_iter().flatten();
     conditions.find(|condition| condition["type"] == kind).unwrap_or(&Value::Null)
@@ -195,7 +203,7 @@ mod tests {
     const OK: &str = "200 OK";
     const BUSY: &str = "429 Too Many Requests\r\nRetry-After: 1";
     const EXPIRED: &str = "401 Unauthorized";
-    /// The connection ends without an answer, as in a restart.
+    /// Closes the connection without a response, as a restarting server does.
     const GONE: &str = "";
 
     async fn api(limit: Duration) -> (Api, TcpListener) {
@@ -205,7 +213,8 @@ mod tests {
         (Api { client, limit, if_slow: "wait longer", has_answered: AtomicBool::new(false) }, listener)
     }
 
-    /// Sends a request to a server with these `answers`, and then [`OK`]. Returns whether it has succeeded, and in how many tries.
+    /// Sends a request to a server that replies with `answers` and then with [`OK`]. Returns whether it
+    /// succeeded, and the number of attempts.
     async fn send((api, listener): &(Api, TcpListener), method: Method, answers: &[&str]) -> (bool, usize) {
         let tries = Cell::new(0);
         let serve = async {

@@ -2,7 +2,7 @@
 //!
 //! | modules | job |
 //! |---|---|
-//! | [`command_line`], [`exit`], [`runtime`] | parse a command line, run a command, and end with an exit code |
+//! | [`command_line`], [`exit`], [`runtime`] | parse a command line, run a command, and return an exit code |
 //! | [`output`], [`section`], [`inconclusive`] | print results and errors |
 //! | [`replace`], [`run`], [`store_binary`] | replace files, and run other programs |
 //! | [`connect`], [`member`], [`kube`] | connect to the store or to the Kubernetes API |
@@ -30,6 +30,7 @@ pub mod runtime;
 pub mod section;
 pub mod store_binary;
 
-// Linking this crate removes the user's variables, which tests that parse a command line would read.
+// Linking this crate clears the user's environment variables, which would otherwise affect tests that parse a
+// command line.
 #[cfg(test)]
 use weft_test_support as _;

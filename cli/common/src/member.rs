@@ -1,4 +1,5 @@
-//! Finds a member of the store that answers.
+//! Finds a responsive store member by reading the cluster's host list (the roster) from all endpoints at
+//! once. A linearizable read also proves that the member has a quorum.
 
 use std::time::Duration;
 
@@ -10,21 +11,22 @@ use tokio::time::timeout;
 
 use crate::hosts;
 
-/// How long a member may take to answer a question.
+/// The timeout for one request to a member.
 pub const QUESTION: Duration = Duration::from_secs(4);
 
 pub fn range(key: &str, serializable: bool) -> RangeRequest {
     RangeRequest { key: key.to_owned().into(), serializable, ..RangeRequest::default() }
 }
 
-/// Reads the roster from the member at `url` only.
+/// Reads the host list from the member at `url`. Returns a client for only that member, and the response.
 pub async fn roster_at(all: &Client, url: &str, serializable: bool) -> Result<(Client, RangeResponse)> {
     let one = all.with_endpoints(&[url.to_owned()])?;
     let answer = timeout(QUESTION, one.range(range(hosts::KEY, serializable))).await;
     Ok((one, answer.with_context(|| format!("{url} does not answer"))??))
 }
 
-/// Reads the roster from whichever member answers first, so that a hanging member costs no time.
+/// Reads the host list from all members concurrently and returns the first success, so that a hanging member
+/// causes no delay.
 pub async fn first_answer(all: &Client, serializable: bool) -> Result<(Client, RangeResponse)> {
     let urls = all.endpoints();
     let asked = urls.iter().map(|url| Box::pin(roster_at(all, url, serializable)));

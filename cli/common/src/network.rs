@@ -1,4 +1,5 @@
-//! Finds a network in the store, for the commands that need one.
+//! Connects to the store and locates an overlay network's keys, in either the v2 or the v3 API, for the `cli`
+//! commands that work on a network.
 
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use crate::{
     output::{OutputFormat, wrong_usage},
 };
 
-/// A network in the store.
+/// A store connection, and the location of one overlay network's keys.
 pub struct Network {
     pub store: Client,
     pub keys: Keys,
@@ -25,7 +26,7 @@ pub struct Network {
 }
 
 impl Network {
-    /// `None` after wrong usage, which it has reported.
+    /// Connects and finds the network under `prefix`. On a usage error, prints it and returns `None`.
     pub async fn open(args: &StoreArgs, prefix: &str) -> Result<Option<Self>> {
         if args.output == OutputFormat::Extended {
             wrong_usage("--output extended is for key commands; this one has simple and json");
@@ -37,7 +38,8 @@ impl Network {
                 wrong_usage(error);
                 return Ok(None);
             }
-            // Its text has its cause and a cure. As a chain it would repeat the cause.
+            // The message already contains the cause and a fix. Keeping the error chain would print the cause
+            // twice.
             store => store.map_err(|error| anyhow!("{error}"))?,
         };
         let found = in_time(limit, search::find(&store, prefix, EtcdApi::Auto)).await?;

@@ -1,4 +1,5 @@
-//! Changes single keys of a network config, and says what that takes. Pure.
+//! Edits individual keys of the overlay's JSON network config, validates the result, and reports the impact:
+//! ports to open, container restarts and loss of encryption. This module performs no I/O.
 
 use anyhow::{Context as _, Result, bail, ensure};
 use overlay_api::{config::network::NetworkConfig, wire::config_keys::unknown_keys};
@@ -30,7 +31,7 @@ const ONLY_OVERLAYD: [&str; 12] = [
 pub struct Setting(pub String, pub Option<Value>);
 
 impl Setting {
-    /// Reads `KEY=VALUE`. A value that is no JSON is text.
+    /// Parses `KEY=VALUE`. A value that is not valid JSON is treated as a string.
     pub fn parse(word: &str) -> Result<Self> {
         let (key, value) = word.split_once('=').context("write KEY=VALUE, such as Backend.MTU=1400")?;
         let value = serde_json::from_str(value).unwrap_or_else(|_| Value::from(value));
@@ -39,20 +40,20 @@ impl Setting {
     }
 }
 
-/// A valid config after a change.
+/// A valid edited config, and the impact of applying it.
 #[derive(Debug)]
 pub struct Edited {
     pub text: String,
-    /// A line for each key that differs. It shows no secret.
+    /// One line for each changed key, with secrets redacted.
     pub changes: Vec<String>,
     pub ends_encryption: bool,
-    /// What the hosts must let in that they did not have to before.
+    /// The traffic that the hosts' firewalls must newly allow, such as `UDP port 4789`.
     pub to_open: Vec<String>,
     pub restarts_containers: bool,
 }
 
-/// Applies the settings. With another `Backend.Type` the tunnel keeps its UDP port, which firewalls know, and the keys go that only the old
-/// backend has.
+/// Applies the settings to the config `text`. If `Backend.Type` changes, keys specific to the old backend are
+/// removed, and the tunnel keeps its UDP port, which firewalls already allow.
 ///
 /// # Errors
 /// The result is not valid, or has a new key that overlayd would ignore.
@@ -89,14 +90,15 @@ pub fn edit(text: &str, settings: &[Setting]) -> Result<Edited> {
         bail!("{}", said.collect::<String>().replacen(" is ignored", " would be ignored", 1));
     }
     let edited = between(text, &new_text)?;
-    // A fault that the config has already must not keep anything else from being set.
+    // An existing fault in the config must not block other edits.
     if check_usable(text).is_ok() {
         check_usable(&new_text)?;
     }
     Ok(edited)
 }
 
-/// Checks what overlayd would find only when it makes its device, or would pass over.
+/// Rejects settings that parse, but that overlayd would ignore or would reject only when it creates its
+/// device.
 fn check_usable(text: &str) -> Result<()> {
     let config = NetworkConfig::parse(text)?;
     let mtu = value(text, "Backend.MTU").and_then(|mtu| mtu.as_u64()).filter(|mtu| *mtu > 0);
@@ -124,10 +126,10 @@ fn check_usable(text: &str) -> Result<()> {
     Ok(())
 }
 
-/// What it takes to go from one config to another.
+/// Compares two configs, and returns the impact of changing from `text` to `new_text`.
 ///
 /// # Errors
-/// The new one is not valid.
+/// The new config is not valid.
 pub fn between(text: &str, new_text: &str) -> Result<Edited> {
     let (before, old) = (read(text)?, NetworkConfig::parse(text).ok());
     let new = NetworkConfig::parse(new_text).context("the network config would be invalid")?;
@@ -151,15 +153,15 @@ pub fn between(text: &str, new_text: &str) -> Result<Edited> {
     })
 }
 
-/// The value of a key such as `Backend.MTU`.
+/// Returns the value of a key such as `Backend.MTU`.
 pub fn value(text: &str, key: &str) -> Option<Value> {
     flat(&read(text).ok()?).into_iter().find(|(its, _)| its.eq_ignore_ascii_case(key)).map(|(_, value)| value)
 }
 
-/// The config without its secrets.
+/// Returns the config with its secrets redacted.
 ///
 /// # Errors
-/// It is no JSON object.
+/// `text` is not a JSON object.
 pub fn shown(text: &str) -> Result<Value> {
     let config = read(text)?;
     let mut shown = config.clone();
@@ -172,10 +174,10 @@ pub fn shown(text: &str) -> Result<Value> {
 fn read(text: &str) -> Result<Object> {
     serde_json::from_str(text.trim_start_matches('\u{feff}'))
         .ok()
-        .context("the network config is no JSON object: write a new one")
+        .context("the network config is not a JSON object: write a new one")
 }
 
-/// A key that overlayd does not know may be a misspelt `PSK`.
+/// Returns whether a key's value must be redacted. This includes unknown keys, which may be a misspelt `PSK`.
 fn is_secret(key: &str, config: &Object) -> bool {
     key.eq_ignore_ascii_case("Backend.PSK") || !is_known(key, config)
 }
@@ -184,7 +186,7 @@ fn is_known(key: &str, config: &Object) -> bool {
     unknown_keys(&alone(key, config)).is_empty()
 }
 
-/// A config with the backend of this one, and only this key besides.
+/// Builds a minimal config with only `key` and the backend type of `config`.
 fn alone(key: &str, config: &Object) -> String {
     let mut alone = Object::from_iter([(BACKEND.to_owned(), json!({"Type": kind(config)}))]);
     if !key.eq_ignore_ascii_case("Backend.Type") {
@@ -198,7 +200,7 @@ fn kind(config: &Object) -> String {
     found.and_then(|(_, kind)| Some(kind.as_str()?.to_lowercase())).unwrap_or_else(|| "vxlan".to_owned())
 }
 
-/// All values, by keys as the operator writes them.
+/// Flattens the config into pairs with dotted keys, such as `Backend.MTU`.
 fn flat(config: &Object) -> Vec<(String, Value)> {
     let of_key = |(key, value): (&String, &Value)| match value.as_object() {
         Some(backend) if key.eq_ignore_ascii_case(BACKEND) => {
@@ -225,14 +227,14 @@ fn apply(config: &mut Object, Setting(key, value): &Setting) {
     }
 }
 
-/// Keys are read in any case of their letters. One that is there keeps its spelling.
+/// Sets or removes a key. Keys match case-insensitively, and an existing key keeps its spelling.
 fn set(object: &mut Object, key: &str, value: Option<Value>) {
     let spelt = object.keys().find(|it| it.eq_ignore_ascii_case(key)).map_or(key, String::as_str).to_owned();
     object.retain(|it, _| !it.eq_ignore_ascii_case(key));
     object.extend(value.map(|value| (spelt, value)));
 }
 
-/// The keys that differ, each with its old and new value.
+/// Returns the keys that differ, each with a description of the form `old -> new`.
 fn differences(before: &Object, after: &Object) -> Vec<(String, String)> {
     let [old, new] = [before, after].map(|config| flat(config).into_iter().collect::<Object>());
     let keys = new.keys().chain(old.keys().filter(|key| !new.contains_key(*key)));

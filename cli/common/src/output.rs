@@ -1,4 +1,5 @@
-//! What the commands share when they print: formats, JSON lines, aligned columns.
+//! Output helpers for all `cli` commands: output formats, JSON, tables, error messages, and the truncation
+//! and sanitizing of untrusted text.
 
 use std::{
     borrow::Cow,
@@ -13,9 +14,10 @@ use store_client::{Printable, printable};
 
 use crate::exit::Exit;
 
-/// The most characters to print of a text from the store, where any client could have written megabytes.
+/// The maximum number of characters to print of a string from the store, where any client could have written
+/// megabytes.
 pub const MAX_TEXT: usize = 1000;
-/// How many characters are printed of an error, which may list every endpoint.
+/// The maximum number of characters to print of an error, which may list every endpoint.
 const MAX_ERROR: usize = 16_000;
 
 /// How results are printed.
@@ -30,7 +32,7 @@ pub enum OutputFormat {
     Json,
 }
 
-/// The formats of a command that has no options for the store.
+/// The output formats of commands that do not take the store options.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum TextOrJson {
     #[value(alias = "simple")]
@@ -53,12 +55,12 @@ pub fn print_json(out: &mut dyn Write, value: &impl Serialize) -> io::Result<()>
     writeln!(out)
 }
 
-/// A text from the store, cut to [`MAX_TEXT`].
+/// Truncates a string from the store to [`MAX_TEXT`] characters.
 pub fn short(text: &str) -> Cow<'_, str> {
     cut(text, MAX_TEXT)
 }
 
-/// An error, cut to [`MAX_ERROR`].
+/// Truncates an error message to [`MAX_ERROR`] characters.
 pub fn short_error(text: &str) -> Cow<'_, str> {
     cut(text, MAX_ERROR)
 }
@@ -73,17 +75,18 @@ fn cut(text: &str, most: usize) -> Cow<'_, str> {
     Cow::Owned(kept.chain(END.chars()).collect())
 }
 
-/// A text from the store in quotation marks, so that nobody takes it for advice of this program.
+/// Quotes a string from the store, so that it cannot be mistaken for advice from `cli`.
 pub fn quoted(text: &str) -> String {
     format!("\"{}\"", short(text).replace('"', "'"))
 }
 
-/// The name of a host, a device or a key from the store. It is quoted if it has unusual characters.
+/// Formats the name of a host, device or key from the store, quoting it if it has unusual characters.
 pub fn name(text: &str) -> Cow<'_, str> {
     plain_or_quoted(text, "_.:-/@")
 }
 
-/// The name of a certificate's subject or issuer, as in `CN=server, O=Example`.
+/// Formats a certificate's subject or issuer, such as `CN=server, O=Example`, quoting it if it has unusual
+/// characters.
 pub fn distinguished_name(text: &str) -> Cow<'_, str> {
     plain_or_quoted(text, "_.:-/@=, *+()")
 }
@@ -113,7 +116,8 @@ pub fn wrong_usage(why: impl Display) -> Exit {
     Exit::Usage
 }
 
-/// Reads JSON from the store. Its texts are cut to [`MAX_TEXT`], except for the field `whole`.
+/// Parses JSON from the store, and truncates its strings to [`MAX_TEXT`] characters, except in fields named
+/// `exempt_field`.
 pub fn read_json<T: DeserializeOwned>(json: &str, whole: &str) -> serde_json::Result<T> {
     fn shorten(value: &mut Value, whole: &str) {
         match value {
@@ -137,13 +141,14 @@ pub fn read_json<T: DeserializeOwned>(json: &str, whole: &str) -> serde_json::Re
     serde_json::from_value(value)
 }
 
-/// The lines of a table: the first column aligned left, the others right, two spaces between them. Every row has as
-/// many cells as the first. Control characters in cells are made visible, so that they have a width.
+/// Formats rows as a table, with the first column aligned left, the others aligned right, and two spaces
+/// between columns. Every row must have as many cells as the first. Control characters are made visible, so
+/// that they have a width.
 pub fn table(rows: &[impl AsRef<[String]>]) -> Vec<String> {
     aligned(rows, |cell, width| format!("{cell:>width$}"))
 }
 
-/// The same with all columns aligned left.
+/// Formats rows like [`table`], but with all columns aligned left.
 pub fn text_table(rows: &[impl AsRef<[String]>]) -> Vec<String> {
     aligned(rows, |cell, width| format!("{cell:<width$}"))
 }
@@ -163,7 +168,7 @@ fn aligned(rows: &[impl AsRef<[String]>], pad: fn(&str, usize) -> String) -> Vec
     rows.iter().map(line).collect()
 }
 
-/// An error and its causes on one line. Causes that an error names itself are not repeated.
+/// Formats an error and its causes on one line. A cause that the message already ends with is not repeated.
 pub fn with_causes(error: &anyhow::Error) -> String {
     let mut text = error.to_string();
     for cause in error.chain().skip(1) {
@@ -175,17 +180,17 @@ pub fn with_causes(error: &anyhow::Error) -> String {
     text
 }
 
-/// Whether an error means that the reader of the output has closed it, which is not reported.
+/// Returns whether the error is a broken pipe, which commands do not report.
 pub fn is_closed_pipe(error: &anyhow::Error) -> bool {
     error.downcast_ref::<io::Error>().is_some_and(|e| e.kind() == io::ErrorKind::BrokenPipe)
 }
 
-/// One line of bounded length, without control characters.
+/// Converts `text` to one line of bounded length, without control characters.
 pub fn to_line(text: &str) -> String {
     short(&printable(text)).into_owned()
 }
 
-/// The last line that is not empty.
+/// Returns the last non-empty line of a program's output, sanitized for use in an error message.
 pub fn last_line(text: &str) -> String {
     to_line(text.lines().map(str::trim).rfind(|line| !line.is_empty()).unwrap_or("it does not say why"))
 }

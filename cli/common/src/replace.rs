@@ -1,4 +1,4 @@
-//! Replaces text files atomically, and creates private files.
+//! File helpers for `cli`: atomic replacement of files, and creation of files that only their owner can read.
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Write as _};
@@ -12,8 +12,9 @@ use weft_common::file::{self, Writers};
 /// The mode of a new file.
 const MODE: u32 = 0o644;
 
-/// Replaces a file atomically. The file keeps its mode, and its owner if this user may change owners. `-` means standard output. A link
-/// that another user owns, in that user's directory, is refused because it could lead anywhere.
+/// Replaces a file atomically. The file keeps its mode, and its owner if this user may change owners. `-`
+/// means standard output. A symlink is rejected unless root or the current user owns it, because it could
+/// point anywhere.
 pub fn replace(path: &Path, text: &str) -> io::Result<()> {
     // /dev/stdout may be a link to a log file, which must not be replaced.
     if path == Path::new("/dev/stdout") || path == Path::new("-") {
@@ -86,7 +87,7 @@ mod tests {
         create_private(&path).unwrap().write_all(b"secret").unwrap();
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(io::read_to_string(&mut opened).unwrap(), "older");
-        // Nor does it get anywhere by a link.
+        // A symlink is replaced, not followed.
         fs::write(&other, "precious").unwrap();
         fs::remove_file(&path).unwrap();
         std::os::unix::fs::symlink(&other, &path).unwrap();

@@ -1,4 +1,4 @@
-//! Runs other programs, each with a time limit.
+//! Runs subprocesses for `cli` with a timeout, and captures their output.
 
 use std::{process::Stdio, time::Duration};
 
@@ -7,19 +7,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::output::last_line;
 
-/// The time limit for a program that only reports something.
+/// The timeout for a subprocess that only queries state.
 pub const LIMIT: Duration = Duration::from_secs(10);
 
-/// How a program ended. Hosts send it to `cli cluster` as JSON.
+/// The exit code and output of a subprocess. Hosts send it to `cli cluster` as JSON.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Output {
-    /// `None` if a signal or the time limit has ended it.
+    /// The exit code, or `None` if the process was killed by a signal or timed out.
     pub code: Option<i32>,
     pub stdout: String,
     pub stderr: String,
 }
 
-/// Runs a program to its end, without input.
+/// Runs a program to completion with empty standard input, and kills it after `timeout`.
 pub async fn output(command: &[impl AsRef<str>], limit: Duration) -> Result<Output> {
     let (program, arguments) = command.split_first().context("no program")?;
     let child = tokio::process::Command::new(program.as_ref())
@@ -31,20 +31,21 @@ pub async fn output(command: &[impl AsRef<str>], limit: Duration) -> Result<Outp
         .spawn()
         .with_context(|| program.as_ref().to_owned())?;
     let Ok(ended) = tokio::time::timeout(limit, child.wait_with_output()).await else {
-        return Ok(Output { stderr: format!("not done after {} s", limit.as_secs()), ..Output::default() });
+        return Ok(Output { stderr: format!("timed out after {} s", limit.as_secs()), ..Output::default() });
     };
     let ended = ended?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     Ok(Output { code: ended.status.code(), stdout: text(&ended.stdout), stderr: text(&ended.stderr) })
 }
 
-/// A program's standard output, or `None` if it fails.
+/// Runs a program and returns its standard output, or `None` if it fails.
 pub async fn try_stdout(command: &[&str]) -> Option<String> {
     let output = output(command, LIMIT).await.ok()?;
     (output.code == Some(0)).then_some(output.stdout)
 }
 
-/// A program's standard output. If it fails, its last line is the error.
+/// Runs a program and returns its standard output. If it fails, the last line of its output becomes the
+/// error.
 pub async fn stdout(command: &[&str], limit: Duration) -> Result<String> {
     let ended = output(command, limit).await?;
     ensure!(ended.code == Some(0), "{}", last_line(&(ended.stdout + &ended.stderr)));

@@ -1,4 +1,5 @@
-//! Runs the asynchronous part of a command.
+//! Runs the asynchronous part of a `cli` command on a single-threaded tokio runtime, and sets up debug
+//! logging.
 
 use std::io;
 
@@ -7,7 +8,7 @@ use store_client::Printable;
 use tracing::Level;
 use tracing_subscriber::{filter::Targets, layer::SubscriberExt as _, util::SubscriberInitExt as _};
 
-/// Runs `work` to its end on this thread. With `debug`, the store's client logs its requests.
+/// Runs `work` to completion on this thread. With `debug`, the store's client logs its requests.
 pub fn with_runtime<T>(debug: bool, work: impl Future<Output = T>) -> io::Result<T> {
     let mut output = None;
     block_on(debug, Box::pin(async { output = Some(work.await) }))?;
@@ -30,7 +31,7 @@ fn block_on(debug: bool, work: LocalBoxFuture<'_, ()>) -> io::Result<()> {
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(work);
-    // The system may still look for a name that nobody waits for any more.
+    // Do not wait for blocking tasks, because an abandoned DNS lookup may still be running.
     runtime.shutdown_background();
     Ok(())
 }

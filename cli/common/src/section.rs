@@ -1,8 +1,9 @@
-//! Groups and counts findings, and puts numbers and lists of names into words.
+//! Helpers for the reports that `cli` prints: grouping and counting findings, and formatting counts and lists
+//! of names in English.
 
 use std::collections::BTreeMap;
 
-/// The values of each key, in a list or a set.
+/// Groups the values by key into collections such as lists or sets.
 pub fn grouped<K: Ord, V, C: Default + Extend<V>>(pairs: impl IntoIterator<Item = (K, V)>) -> BTreeMap<K, C> {
     let mut groups: BTreeMap<K, C> = BTreeMap::new();
     for (key, value) in pairs {
@@ -11,7 +12,7 @@ pub fn grouped<K: Ord, V, C: Default + Extend<V>>(pairs: impl IntoIterator<Item 
     groups
 }
 
-/// How often each key occurs.
+/// Counts how often each key occurs.
 pub fn tally<K: Ord>(keys: impl IntoIterator<Item = K>) -> BTreeMap<K, usize> {
     let mut counts = BTreeMap::new();
     for key in keys {
@@ -20,7 +21,7 @@ pub fn tally<K: Ord>(keys: impl IntoIterator<Item = K>) -> BTreeMap<K, usize> {
     counts
 }
 
-/// `no leases`, `1 lease`, `2 leases`.
+/// Formats a count with its noun, such as `no leases`, `1 lease` or `2 leases`.
 pub fn count(number: usize, what: &str) -> String {
     match number {
         0 => format!("no {what}s"),
@@ -29,7 +30,7 @@ pub fn count(number: usize, what: &str) -> String {
     }
 }
 
-/// The first names, and how many there are beside them.
+/// Joins names into an English list, and abbreviates a long one as in `a, b, c and 2 more`.
 pub fn several(names: impl IntoIterator<Item = impl ToString>) -> String {
     const NAMED: usize = 3;
     let mut names: Vec<String> = names.into_iter().map(|name| name.to_string()).collect();

@@ -1,4 +1,5 @@
-//! Runs the `store` binary, which alone knows the formats of data directories and backups.
+//! Runs the `store` binary for the `cli` commands that work on data directories and backups, because only
+//! that binary implements their formats.
 
 use std::convert::Infallible;
 use std::env;
@@ -9,20 +10,22 @@ use std::process::{Command, Output, Stdio};
 
 use anyhow::{Context, Result};
 
-/// Replaces this process with the program `store`, from the directory of this one or from `PATH`.
+/// Replaces this process with the `store` binary, which is looked up next to the current executable and then
+/// in `PATH`.
 pub fn become_store(words: &[OsString]) -> Result<Infallible> {
     let program = program();
     let error = Command::new(&program).args(words).exec();
     Err(error).with_context(|| cannot_run(&program))
 }
 
-/// Runs the program `store`. Returns what it prints; `None` if it has failed, and said why on standard error.
+/// Runs `store` and returns its standard output. Returns `None` if it fails, in which case it has printed the
+/// reason to standard error.
 pub fn ask_store(words: &[OsString]) -> Result<Option<Vec<u8>>> {
     let done = run_store(words, Stdio::inherit())?;
     Ok(done.status.success().then_some(done.stdout))
 }
 
-/// Runs the program `store` to its end, with this standard error.
+/// Runs `store` to completion, with its standard error connected to `stderr`.
 pub fn run_store(words: &[OsString], errors: Stdio) -> Result<Output> {
     let program = program();
     let done = Command::new(&program).args(words).stdin(Stdio::null()).stderr(errors).output();
@@ -36,7 +39,7 @@ fn program() -> PathBuf {
 
 fn cannot_run(program: &Path) -> String {
     format!(
-        "cannot run {}: install the program `store` in the directory of `cli`, or in one that PATH names",
+        "cannot run {}: install the `store` binary in the directory of `cli`, or in a directory in PATH",
         program.display()
     )
 }

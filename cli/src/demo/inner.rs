@@ -1,9 +1,9 @@
-//! The demo's inner process: process 1 of a PID namespace, keeps the network namespaces open and starts the
-//! programs.
+//! The inner process of `cli demo`, which the supervisor starts as PID 1 of a new PID namespace. It keeps the
+//! network namespaces open and starts the daemons in them.
 //!
-//! A thread reads what the supervisor sends. When that is [`ToInner::Stop`], or the supervisor has ended, the
-//! thread ends the process, whichever step is running, and the kernel then ends every other process of the PID
-//! namespace.
+//! A thread reads the supervisor's messages. On [`ToInner::Stop`], or if the supervisor has exited, the
+//! thread terminates the process, whichever step is running. The kernel then kills every other process in the
+//! PID namespace.
 
 use std::env;
 use std::fs::{self, File};
@@ -48,14 +48,15 @@ pub(super) fn run(plan: &Path) -> Result<ExitCode> {
         remove_all(&plan.work_dir);
     }
     let progress = DemoProgress::new(plan.verbose);
-    // Before the first thread starts: threads inherit the mount namespace, and one that runs already would keep
-    // the host's.
+    // Do this before the first thread starts, because an existing thread would stay in the host's mount
+    // namespace.
     if let Err(err) = mount_empty_run(&plan) {
         progress.detail(&format!("/run stays shared with the host: {err:#}"));
     }
     let detach = listen(&socket, &progress, &plan)?;
     let result = run_cluster(plan, &progress, &socket, &detach);
-    // A step fails if the supervisor has ended, perhaps before the listening thread has noticed. That thread ends the process then.
+    // A step can fail because the supervisor has exited, before the listener thread notices. In that case
+    // wait for that thread to terminate the process.
     while progress.is_muted() || is_orphan(&socket) && detach.try_recv() == Err(mpsc::TryRecvError::Empty) {
         thread::park();
     }
@@ -72,7 +73,8 @@ enum ClusterFailure {
     Other(anyhow::Error),
 }
 
-/// Builds the network and the cluster, and takes them down; with `--keep`, after a signal has asked for it.
+/// Builds the network and the cluster, runs the demo, and tears everything down. With `--keep`, the teardown
+/// waits for a signal.
 fn run_cluster(
     plan: DemoPlan,
     progress: &DemoProgress,
@@ -115,34 +117,35 @@ fn mount_empty_run(plan: &DemoPlan) -> Result<()> {
     if let Some(path) = needed.into_iter().find(|path| path.starts_with("/run")) {
         anyhow::bail!("{} is in /run", path.display());
     }
-    unshare(CloneFlags::CLONE_NEWNS).context("cannot make a mount namespace")?;
+    unshare(CloneFlags::CLONE_NEWNS).context("cannot create a mount namespace")?;
     let none = None::<&str>;
     mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).context("cannot make / private")?;
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
     mount(Some("weft-demo"), "/run", Some("tmpfs"), flags, Some("mode=755")).context("cannot mount on /run")
 }
 
-/// Starts the thread that reads what the supervisor sends. The channel reports [`ToInner::Detach`].
+/// Starts the thread that reads the supervisor's messages. The returned channel signals [`ToInner::Detach`].
 fn listen(socket: &UnixStream, progress: &DemoProgress, plan: &DemoPlan) -> Result<mpsc::Receiver<()>> {
     let (sender, receiver) = mpsc::channel();
     let mut lines = BufReader::new(socket.try_clone()?).lines();
     let (progress, work_dir, socket) = (progress.clone(), plan.work_dir.clone(), socket.try_clone()?);
     thread::Builder::new().name("supervisor".to_owned()).spawn(move || {
         match lines.next().map(|line| line.map_err(anyhow::Error::from).and_then(|line| decode(&line))) {
-            // The supervisor may end from here on.
+            // From now on, the supervisor's exit does not stop the demo.
             Some(Ok(ToInner::Detach)) => {
                 let _ = sender.send(());
                 return;
             }
-            // The supervisor lives and removes the files.
+            // The supervisor is still running, and removes the files.
             Some(Ok(ToInner::Stop)) => {
                 progress.mute();
                 std::process::exit(STOPPED);
             }
             Some(Err(_)) | None => {}
         }
-        // The supervisor has ended without a message, so nobody else removes the files. The other threads still start programs, which
-        // would write new ones. `exec` ends those threads, and `run` then begins by cleaning up.
+        // The supervisor has exited without a message, so this process must remove the files. Its other
+        // threads may still start daemons, which would write new ones. `exec` terminates those threads, and
+        // `run` then begins by cleaning up.
         progress.mute();
         if is_orphan(&socket) {
             let _ = Command::new("/proc/self/exe").args(env::args_os().skip(1)).exec();
@@ -152,13 +155,13 @@ fn listen(socket: &UnixStream, progress: &DemoProgress, plan: &DemoPlan) -> Resu
     Ok(receiver)
 }
 
-/// Whether the supervisor has closed its end of the socket.
+/// Returns whether the supervisor has closed its end of the socket.
 fn is_orphan(socket: &UnixStream) -> bool {
     let mut polled = [PollFd::new(socket.as_fd(), PollFlags::empty())];
     poll(&mut polled, PollTimeout::ZERO).is_ok_and(|ready| ready > 0)
 }
 
-/// Kills every other process of the PID namespace, removes the directory that they wrote to, and ends this one.
+/// Kills every other process in the PID namespace, removes the demo's directory, and exits.
 fn remove_all(work_dir: &Path) -> ! {
     // `run` has checked that this is process 1 of a PID namespace, so -1 reaches the other processes in it and
     // no others, and all of them become its children.
@@ -168,7 +171,7 @@ fn remove_all(work_dir: &Path) -> ! {
     std::process::exit(STOPPED)
 }
 
-/// Leaves the terminal, keeps the cluster up until SIGTERM or SIGINT, and then stops it.
+/// Detaches from the terminal, keeps the cluster up until SIGTERM or SIGINT, and then stops it.
 fn stay_up(cluster: &mut DemoCluster, socket: &UnixStream, log: &Path) -> Result<()> {
     setsid().context("cannot leave the terminal's session")?;
     let log =

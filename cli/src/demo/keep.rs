@@ -1,7 +1,8 @@
-//! `cli demo --keep` and `--down`: a record of the demo that stays up, names for its namespaces, and the
-//! commands with which its user can look around.
+//! `cli demo --keep` and `--down`. With `--keep`, this module writes a record of the running demo to a file,
+//! registers its namespaces for `ip netns`, and prints commands to explore it. `--down` reads the record and
+//! tears the demo down.
 
-#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+#![expect(clippy::disallowed_methods, reason = "this I/O module reads the clock")]
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -26,9 +27,9 @@ use super::plan::{DemoPlan, Paths};
 use super::privilege::Privilege;
 use super::progress::DemoProgress;
 
-/// The directory in which `ip netns` looks for names.
+/// The directory in which `ip netns` looks for named namespaces.
 const NAMES_DIR: &str = "/run/netns";
-/// How long the inner process may take to stop its programs and end.
+/// How long the inner process may take to stop its daemons and exit.
 const DOWN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The record of a demo that stays up.
@@ -36,15 +37,15 @@ const DOWN_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) struct KeptDemo {
     /// The inner process.
     pid: u32,
-    /// When that process started, in clock ticks since boot; a later process with the same id has another time.
+    /// The inner process's start time in clock ticks since boot, which detects PID reuse.
     start_ticks: u64,
     work_dir: PathBuf,
-    /// This program, for the commands to print.
+    /// The path of the `cli` binary, for the printed commands.
     cli: PathBuf,
     networks: Vec<NamespaceRef>,
     /// The containers' addresses, in the order of the hosts.
     containers: Vec<Ipv4Addr>,
-    /// The files that name the networks for `ip netns`; none without root.
+    /// The namespaces' mount points in [`NETNS_DIR`]. Empty without root.
     names: Vec<PathBuf>,
     user_namespace: bool,
     /// The file this record is in.
@@ -52,7 +53,7 @@ pub(super) struct KeptDemo {
     file: PathBuf,
 }
 
-/// The file with the record. Each user has one, so one demo at a time can stay up.
+/// Returns the path of the record. There is one per user, so each user can keep only one demo running.
 fn record_path() -> PathBuf {
     if geteuid().is_root() {
         return PathBuf::from("/run/weft-demo.json");
@@ -120,10 +121,10 @@ pub(super) fn write_record(
     Ok(kept)
 }
 
-/// Removes the names and the record.
+/// Removes the namespaces' mount points and the record.
 ///
 /// # Errors
-/// Lists what could not be removed; everything else is.
+/// Lists the files that could not be removed. All others are still removed.
 pub(super) fn remove_record(kept: &KeptDemo) -> Result<()> {
     let mut problems = Vec::new();
     for name in &kept.names {
@@ -134,14 +135,14 @@ pub(super) fn remove_record(kept: &KeptDemo) -> Result<()> {
     Ok(())
 }
 
-/// Removes a name; returns what went wrong.
+/// Unmounts and removes a named namespace. Returns an error message on failure.
 fn remove_name(name: &Path) -> Option<String> {
     // Fails if nothing is mounted there, which does not matter: the file has to go.
     let _ = umount2(name, MntFlags::MNT_DETACH);
     remove(name)
 }
 
-/// Removes a file if it exists; returns what went wrong.
+/// Removes a file if it exists. Returns an error message on failure.
 fn remove(file: &Path) -> Option<String> {
     match fs::remove_file(file) {
         Err(err) if err.kind() != io::ErrorKind::NotFound => Some(format!("{}: {err}", file.display())),
@@ -149,19 +150,19 @@ fn remove(file: &Path) -> Option<String> {
     }
 }
 
-/// The file that names a network for `ip netns`.
+/// Returns the mount point under which `ip netns` finds a namespace.
 fn name_file(network: &str) -> PathBuf {
     Path::new(NAMES_DIR).join(format!("weft-demo-{network}"))
 }
 
-/// Makes the names as `ip netns` does: an empty file for each, with the namespace mounted on it.
+/// Names the namespaces as `ip netns` does, by bind-mounting each on an empty file.
 fn mount_names(kept: &KeptDemo) -> Result<()> {
     if kept.names.is_empty() {
         return Ok(());
     }
     DirBuilder::new().recursive(true).mode(0o755).create(NAMES_DIR).context(NAMES_DIR)?;
     for (name, network) in kept.names.iter().zip(&kept.networks) {
-        // There was no record, so a name that exists belongs to no running demo: somebody removed its record.
+        // No record existed, so an existing mount point is left over from a demo whose record was deleted.
         if let Some(why) = remove_name(name) {
             bail!("{why}");
         }
@@ -173,7 +174,7 @@ fn mount_names(kept: &KeptDemo) -> Result<()> {
     Ok(())
 }
 
-/// The commands with which the user can look around in a demo that stays up, and take it down.
+/// Returns the commands with which the user can explore the running demo and take it down.
 pub(super) fn instructions(kept: &KeptDemo) -> String {
     let paths = Paths::new(&kept.work_dir);
     let enter = |name: &str| {
@@ -215,7 +216,7 @@ pub(super) fn down() -> Result<ExitCode> {
     if is_alive(&kept) {
         terminate(&kept)?;
     } else {
-        progress.line(&format!("Process {} had ended before.", kept.pid));
+        progress.line(&format!("Process {} had already exited.", kept.pid));
     }
     let mut problems = Vec::new();
     if let Err(err) = fs::remove_dir_all(&kept.work_dir)
@@ -252,7 +253,7 @@ fn read(path: &Path) -> Result<KeptDemo> {
     Ok(kept)
 }
 
-/// Ends the inner process: by SIGTERM, and if it is still running after [`DOWN_TIMEOUT`], by SIGKILL.
+/// Sends SIGTERM to the inner process, and SIGKILL if it is still running after [`DOWN_TIMEOUT`].
 fn terminate(kept: &KeptDemo) -> Result<()> {
     let pid = Pid::from_raw(i32::try_from(kept.pid).context("process id")?);
     for signal in [Signal::SIGTERM, Signal::SIGKILL] {
@@ -272,12 +273,12 @@ fn is_alive(kept: &KeptDemo) -> bool {
     start_ticks(kept.pid) == Some(kept.start_ticks)
 }
 
-/// When a process started, in clock ticks since boot; `None` if it has ended.
+/// Returns a process's start time in clock ticks since boot, or `None` if it has exited.
 fn start_ticks(pid: u32) -> Option<u64> {
     parse_stat(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
 }
 
-/// The start time in the text of `/proc/PID/stat` (proc(5), field 22); `None` for a zombie (field 3).
+/// Parses the start time from `/proc/PID/stat` (proc(5), field 22). Returns `None` for a zombie (field 3).
 fn parse_stat(text: &str) -> Option<u64> {
     // Field 2, the name in parentheses, may contain blanks and parentheses.
     let mut fields = text.rsplit_once(')')?.1.split_whitespace();

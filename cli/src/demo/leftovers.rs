@@ -5,8 +5,8 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-/// The processes in any of `namespaces` (the kernel's numbers of network or PID namespaces), as `pid (name)`.
-/// Processes that may not be inspected belong to other users, so they are skipped.
+/// Lists, as `pid (name)`, the processes in any of `namespaces`, which are inode numbers of network or PID
+/// namespaces. Processes that cannot be inspected belong to other users, and are skipped.
 pub(super) fn processes_in(namespaces: &BTreeSet<u64>) -> Vec<String> {
     let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
     let mut found = Vec::new();
@@ -27,7 +27,7 @@ pub(super) fn processes_in(namespaces: &BTreeSet<u64>) -> Vec<String> {
     found
 }
 
-/// What is left of the demo, in words for the user; empty if nothing is.
+/// Describes each leftover process and directory for the user. The list is empty after a complete cleanup.
 pub(super) fn find(namespaces: &BTreeSet<u64>, work_dir: &Path) -> Vec<String> {
     let mut left: Vec<String> =
         processes_in(namespaces).into_iter().map(|process| format!("process {process}")).collect();

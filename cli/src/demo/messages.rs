@@ -1,7 +1,7 @@
-//! The messages between the demo's two processes: lines of JSON over a socket pair, in both directions.
+//! The messages between the supervisor and the inner process of `cli demo`, sent as JSON lines over a socket
+//! pair.
 //!
-//! The socket also shows each process whether the other one lives: when one ends, the other reads end-of-file
-//! and cleans up.
+//! The socket also signals liveness: when one process exits, the other reads end-of-file and cleans up.
 
 use std::io::Write;
 use std::net::Ipv4Addr;
@@ -18,10 +18,10 @@ pub(super) enum FromInner {
     /// The namespaces exist. The supervisor checks at the end that no process is left in them.
     Namespaces {
         networks: Vec<NamespaceRef>,
-        /// The kernel's number for the inner process's PID namespace.
+        /// The inode number of the inner process's PID namespace.
         pid_namespace: u64,
     },
-    /// What the last step has measured: the line with which the demo ends.
+    /// The result of the fast path benchmark, which the supervisor prints as the demo's last line.
     Measured(String),
     /// Every step has succeeded; the cluster is up and the inner process waits for [`ToInner::Detach`].
     Up {
@@ -35,13 +35,13 @@ pub(super) enum FromInner {
 /// A message from the supervisor to the inner process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum ToInner {
-    /// End at once, and everything in the namespaces with you.
+    /// Exit immediately, which kills all processes in the namespaces.
     Stop,
-    /// Go on without the supervisor.
+    /// Keep running without the supervisor.
     Detach,
 }
 
-/// A message as it is written to the socket: a line of JSON.
+/// Encodes a message as one line of JSON.
 ///
 /// # Errors
 /// None of the messages fails to encode.

@@ -14,17 +14,17 @@
 //!
 //! A run goes through the modules in this order:
 //!
-//! 1. [`supervisor`], the process that the user starts, makes the [`plan`] and a directory for all files, gets
-//!    the rights it needs ([`privilege`]) and starts this program once more as the inner process.
+//! 1. [`supervisor`], the process that the user starts, creates the [`plan`] and a directory for all files, gets
+//!    the privileges it needs ([`privilege`]) and re-executes this binary as the inner process.
 //! 2. [`inner`] is process 1 of a PID namespace. It builds the [`network`] and keeps its namespaces open.
-//! 3. [`cluster`] starts the programs in those namespaces, step by step, and checks that they work;
-//!    [`progress`] prints it.
-//! 4. The inner process ends, however that comes about. The kernel then ends every program, and the devices go
+//! 3. [`cluster`] starts the daemons in those namespaces, step by step, and checks that they work;
+//!    [`progress`] prints each step.
+//! 4. When the inner process exits, for any reason, the kernel kills all its descendants, and the devices disappear
 //!    with their namespaces.
 //! 5. The supervisor removes the files and checks that nothing is left ([`leftovers`]).
 //!
 //! The two processes exchange [`messages`]. If the supervisor is killed, the inner process notices and cleans
-//! up. With `--keep` the inner process goes on alone after step 3, until `--down` ([`keep`]).
+//! up. With `--keep` the inner process detaches and keeps running after step 3, until `--down` ([`keep`]).
 
 mod cluster;
 mod inner;
@@ -45,11 +45,11 @@ use self::plan::Datapath;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   cli demo                    build everything, show it, take it down
-  cli demo --datapath kernel  the same with flannel's data path, without the shortcut
+  cli demo --datapath kernel  the same with flannel's data path, without the fast path
   cli demo --keep             the same, but leave the cluster up
   cli demo --down             take down what --keep left up")]
 pub(crate) struct DemoArgs {
-    /// Leave the cluster up and print how to look around
+    /// Leave the cluster running, and print commands to explore it
     #[arg(long)]
     keep: bool,
 
@@ -57,11 +57,11 @@ pub(crate) struct DemoArgs {
     #[arg(long, conflicts_with_all = ["keep", "bin_dir", "datapath"])]
     down: bool,
 
-    /// Directory of the `store` and `overlayd` programs [default: that of this program]
+    /// Directory of the `store` and `overlayd` binaries [default: the directory of cli]
     #[arg(long, value_name = "DIR")]
     bin_dir: Option<PathBuf>,
 
-    /// What carries the overlay's packets [default: rust; without root auto]
+    /// Data path for the overlay's packets [default: rust, or auto without root]
     #[arg(long, value_enum)]
     datapath: Option<Datapath>,
 

@@ -1,5 +1,5 @@
-//! What a run of the demo builds and where its files are. The supervisor decides on the plan and passes it to
-//! the inner process in a file.
+//! The settings and the file layout of one `cli demo` run. The supervisor process creates the plan, and
+//! passes it in a file to the inner process, which builds the cluster.
 
 use std::path::{Path, PathBuf};
 
@@ -11,18 +11,18 @@ use super::network::hosts::DemoHost;
 /// Name of the plan's file inside the demo's directory.
 pub(super) const PLAN_FILE: &str = "plan.json";
 
-/// What the inner process is to build.
+/// The settings with which the inner process builds the cluster.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct DemoPlan {
     /// Directory for everything that the demo writes; the supervisor removes it.
     pub(super) work_dir: PathBuf,
     pub(super) store: PathBuf,
     pub(super) overlayd: PathBuf,
-    /// This program.
+    /// The path of the running `cli` binary.
     pub(super) cli: PathBuf,
-    /// What carries the overlay's packets.
+    /// The data path that overlayd uses.
     pub(super) datapath: Datapath,
-    /// Whether the demo has root's rights on the machine, and not only in a user namespace.
+    /// Whether the demo has real root privileges, as opposed to root in a user namespace.
     pub(super) is_root: bool,
     /// Leave the cluster up after the last step.
     pub(super) keep: bool,
@@ -37,12 +37,12 @@ pub(super) enum Datapath {
     Auto,
     /// The kernel's VXLAN device
     Kernel,
-    /// overlayd's BPF programs, with the shortcut through the host
+    /// overlayd's eBPF programs, including the fast path
     Rust,
 }
 
 impl Datapath {
-    /// The value as it stands behind the flag.
+    /// Returns the value to pass to `-datapath`.
     pub(super) fn as_str(self) -> &'static str {
         match self {
             Datapath::Auto => "auto",
@@ -112,7 +112,7 @@ impl Paths {
         self.root.join(host.name).join("containers.json")
     }
 
-    /// The socket at which a host's overlayd tells of its data path.
+    /// The socket on which a host's overlayd reports the status of its data path.
     pub(super) fn status_socket(&self, host: &DemoHost) -> PathBuf {
         self.subnet_env(host).with_file_name("overlayd.sock")
     }

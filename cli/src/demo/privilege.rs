@@ -1,9 +1,8 @@
-//! Gets the rights that the demo needs: those of root, or else those of root in a new user namespace, where the
-//! kernel allows one.
+//! Acquires the privileges that `cli demo` needs to create namespaces. A caller that is not root becomes root
+//! in a new user namespace, if the kernel allows that.
 //!
-//! Afterwards the next child of this process becomes process 1 of a new PID namespace. When that child ends,
-//! for whatever reason, the kernel kills every process that it has started, and their network namespaces go
-//! with them.
+//! Afterwards the next child of this process becomes PID 1 of a new PID namespace. When that child exits, for
+//! any reason, the kernel kills all its descendants, which also releases their network namespaces.
 
 use std::fs;
 
@@ -12,18 +11,19 @@ use nix::errno::Errno;
 use nix::sched::{CloneFlags, unshare};
 use nix::unistd::{getegid, geteuid};
 
-/// Where the rights come from.
+/// The source of the demo's privileges.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Privilege {
-    /// The caller has them already.
+    /// The caller already has the privileges.
     Root,
-    /// The process is root in a new user namespace, and has no further rights outside it.
+    /// The process is root in a new user namespace, and has no further privileges outside it.
     UserNamespace,
 }
 
-/// Makes the next child the first process of a new PID namespace; enters a user namespace first if that takes it.
+/// Makes the next child PID 1 of a new PID namespace, entering a new user namespace first if necessary.
 ///
-/// Must be called while the process has a single thread; afterwards the kernel refuses it a second one.
+/// Must be called while the process has a single thread. Afterwards the kernel does not let it create
+/// threads.
 ///
 /// # Errors
 /// When neither is allowed; the message names the kernel setting that forbids it.
@@ -31,7 +31,7 @@ pub(super) fn enter() -> Result<Privilege> {
     match unshare(CloneFlags::CLONE_NEWPID) {
         Ok(()) => return Ok(Privilege::Root),
         Err(Errno::EPERM) => {}
-        Err(err) => return Err(err).context("cannot make a PID namespace"),
+        Err(err) => return Err(err).context("cannot create a PID namespace"),
     }
     let (uid, gid) = (geteuid(), getegid());
     if let Err(err) = unshare(CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWPID) {
@@ -44,7 +44,8 @@ pub(super) fn enter() -> Result<Privilege> {
     Ok(Privilege::UserNamespace)
 }
 
-/// Whether this process is outside of every user namespace but the machine's own, which maps all ids. Root of a rootless container is not.
+/// Returns whether this process is in the initial user namespace, which maps all IDs. This is false for root
+/// in a rootless container.
 pub(super) fn is_machines_root() -> bool {
     read_setting("/proc/self/uid_map").is_none_or(|map| map.split_whitespace().eq(["0", "0", "4294967295"]))
 }
@@ -57,7 +58,7 @@ fn read_setting(path: &str) -> Option<String> {
     fs::read_to_string(path).ok().map(|text| text.trim().to_owned())
 }
 
-/// Why a user namespace was refused and what to do about it.
+/// Explains why the kernel refused a user namespace, and how to fix that.
 fn refusal(err: Errno, is_root: bool, setting: &dyn Fn(&str) -> Option<String>) -> String {
     let is = |path: &str, value: &str| setting(path).as_deref() == Some(value);
     let cause = if is("/proc/sys/kernel/unprivileged_userns_clone", "0") {

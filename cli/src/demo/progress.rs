@@ -1,7 +1,7 @@
-//! What the demo prints while it runs: a line when a step begins, details below it, and the error of a step
-//! that fails.
+//! The progress output of `cli demo`: a timestamped line when a step begins, details below it, and the error
+//! if the step fails.
 
-#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+#![expect(clippy::disallowed_methods, reason = "this I/O module reads the clock")]
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -32,12 +32,12 @@ impl DemoProgress {
         self.started.elapsed()
     }
 
-    /// Prints nothing from here on, in any clone: another thread is ending the demo.
+    /// Suppresses all further output, in all clones. The thread that shuts the demo down calls this.
     pub(super) fn mute(&self) {
         self.muted.store(true, Ordering::Relaxed);
     }
 
-    /// Whether another thread is ending the demo.
+    /// Returns whether output is muted because another thread is shutting the demo down.
     pub(super) fn is_muted(&self) -> bool {
         self.muted.load(Ordering::Relaxed)
     }
@@ -45,7 +45,7 @@ impl DemoProgress {
     /// Prints `title`, does `work`, and prints its error under the same title if it fails.
     ///
     /// # Errors
-    /// What `work` returns, after it has been printed.
+    /// Returns the error of `work`, after printing it.
     pub(super) fn step<T>(&self, title: &str, work: impl FnOnce() -> Result<T>) -> Result<T> {
         self.line(&format!("{} {title}", stamp(self.elapsed())));
         let result = work();
@@ -64,7 +64,7 @@ impl DemoProgress {
         self.line(&indent(text));
     }
 
-    /// As [`DemoProgress::detail`], with `--verbose` only.
+    /// Prints like [`DemoProgress::detail`], but only with `--verbose`.
     pub(super) fn trace(&self, text: &str) {
         if self.verbose {
             self.detail(text);

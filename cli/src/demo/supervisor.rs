@@ -1,7 +1,8 @@
-//! The demo's outer process, the one that the user starts: finds the programs, starts the inner process,
-//! handles signals, removes the files and checks that nothing is left.
+//! The supervisor of `cli demo`, which is the process that the user starts. It locates the binaries, starts
+//! the inner process that runs the cluster, handles signals, and finally removes the files and checks for
+//! leftovers.
 
-#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+#![expect(clippy::disallowed_methods, reason = "this I/O module reads the clock")]
 
 use std::collections::BTreeSet;
 use std::env;
@@ -31,12 +32,12 @@ use super::plan::{Datapath, DemoPlan, PLAN_FILE, Paths};
 use super::privilege::{self, Privilege};
 use super::progress::DemoProgress;
 
-/// How long the inner process may take to end after [`ToInner::Stop`].
+/// How long the inner process may take to exit after [`ToInner::Stop`].
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the kernel may take to end the last processes of the namespaces.
+/// How long the kernel may take to kill the last processes of the namespaces.
 const GONE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the path of the demo's directory may be: a socket's path has up to 107 bytes (`unix(7)`), and this is the
-/// longest of the demo's.
+/// The maximum length of the demo directory's path. A socket path is limited to 107 bytes (`unix(7)`), and
+/// the demo's longest one must fit.
 const MAX_WORK_DIR_BYTES: usize = 107 - "/host1/flannel/overlayd.sock".len();
 
 /// Runs a demo from start to end.
@@ -63,16 +64,16 @@ pub(super) fn run(
     }
     // A single thread: after `privilege::enter` the kernel refuses a second one.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    // Before anything is made that a signal could leave behind.
+    // Install the signal handlers before creating anything that needs cleanup.
     let signals = {
         let _context = runtime.enter();
         EndSignals::new()?
     };
-    // It has private keys and the stores' data.
+    // The directory holds private keys and the stores' data.
     let private = fs::Permissions::from_mode(0o700);
     let work_dir = tempfile::Builder::new().prefix("weft-demo-").permissions(private).tempdir();
     let work_dir = work_dir.with_context(|| {
-        format!("cannot make a directory in {} (set TMPDIR to use another one)", env::temp_dir().display())
+        format!("cannot create a directory in {} (set TMPDIR to use another one)", env::temp_dir().display())
     })?;
     ensure!(
         work_dir.path().as_os_str().len() <= MAX_WORK_DIR_BYTES,
@@ -104,12 +105,12 @@ pub(super) fn run(
     Ok(code)
 }
 
-/// The program called `name` in `dir`.
+/// Returns the path of the binary `name` in `dir`, or fails if it is missing.
 fn program(dir: &Path, name: &str) -> Result<PathBuf> {
     let path = dir.join(name);
     ensure!(
         path.is_file(),
-        "{}: the program is missing: build it with `cargo build`, or give the directory of `store` and `overlayd` with --bin-dir",
+        "{}: the binary is missing: build it with `cargo build`, or give the directory of `store` and `overlayd` with --bin-dir",
         path.display()
     );
     Ok(path)
@@ -120,13 +121,13 @@ fn program(dir: &Path, name: &str) -> Result<PathBuf> {
 enum DemoEnd {
     /// The inner process has ended by itself.
     Exited(ExitStatus),
-    /// This signal has asked the demo to end.
+    /// The named signal has interrupted the demo.
     Interrupted(&'static str),
-    /// `--keep`: the inner process goes on without the supervisor.
+    /// With `--keep`, the inner process has detached and keeps running.
     KeptDemo(KeptDemo),
 }
 
-/// What the supervisor knows about the inner process.
+/// The supervisor's state for the inner process.
 #[derive(Debug)]
 struct InnerProcess {
     privilege: Privilege,
@@ -134,12 +135,12 @@ struct InnerProcess {
     record: Option<PathBuf>,
     networks: Vec<NamespaceRef>,
     pid_namespace: Option<u64>,
-    /// The line with which the demo ends.
+    /// The benchmark result, which is printed last.
     measured: Option<String>,
 }
 
 impl InnerProcess {
-    /// Starts the inner process and waits until it ends, is interrupted or goes on alone.
+    /// Starts the inner process, and waits until it exits, is interrupted or detaches.
     async fn supervise(
         &mut self,
         plan: &DemoPlan,
@@ -172,7 +173,8 @@ impl InnerProcess {
                     }
                     Some(FromInner::Measured(line)) => self.measured = Some(line),
                     Some(FromInner::Up { containers }) => {
-                        // Recorded before the inner process goes on alone, so that `--down` always finds it.
+                        // Write the record before the inner process detaches, so that `--down` always finds
+                        // it.
                         let kept = match self.keep(pid, plan, containers) {
                             Ok(kept) => kept,
                             Err(err) => {
@@ -201,7 +203,7 @@ impl InnerProcess {
         keep::write_record(record, pid, plan, &self.networks, containers, self.privilege)
     }
 
-    /// The namespaces that must be empty at the end, by the kernel's numbers.
+    /// Returns the inode numbers of the namespaces that must be empty after the demo.
     fn namespaces(&self) -> BTreeSet<u64> {
         self.networks.iter().map(|network| network.inode).chain(self.pid_namespace).collect()
     }
@@ -221,7 +223,7 @@ async fn stop(child: &mut Child, write: &mut OwnedWriteHalf) -> Result<()> {
     Ok(())
 }
 
-/// Removes the directory, unless `--keep` wants it, checks that nothing else is left, and gives the exit code.
+/// Removes the directory unless `--keep` preserves it, checks for leftovers, and returns the exit code.
 fn finish(
     end: Result<DemoEnd>,
     inner: &InnerProcess,
@@ -283,8 +285,8 @@ fn finish(
     }
 }
 
-/// Waits until nothing is left, or the time is up: the kernel goes on ending processes for a moment after
-/// process 1 has ended. Returns what is left.
+/// Waits for the leftovers to disappear, and returns those that remain after the timeout. The kernel needs a
+/// moment to kill the other processes after PID 1 has exited.
 fn wait_gone(namespaces: &BTreeSet<u64>, work_dir: &Path) -> Vec<String> {
     let deadline = Instant::now() + GONE_TIMEOUT;
     loop {

@@ -1,4 +1,7 @@
-//! The commands of the CNI specification 1.1 that concern a network: `ADD`, `DEL`, `CHECK`, `STATUS` and `GC`.
+//! The `flannel` plugin's implementation of the CNI 1.1 commands `ADD`, `DEL`, `CHECK`, `STATUS` and `GC`.
+//!
+//! A delegate plugin, usually `bridge`, configures the container. This module calls it with the host's
+//! current subnet, and saves the delegate configuration of each attachment so that it can be undone later.
 
 use std::io::{self, Write as _};
 use std::path::Path;
@@ -31,6 +34,7 @@ const SUBNET_FILE: &str = "/run/flannel/subnet.env";
 /// How long `ADD` waits for overlayd after a boot. podman starts its containers only once.
 const BOOT_PATIENCE: Duration = Duration::from_secs(20);
 
+/// A CNI network: its configuration, its saved attachments and its IPAM reservations.
 pub(super) struct Network {
     config: NetworkConfig,
     state: State,
@@ -51,13 +55,14 @@ impl Network {
         Ok(Self { state: State::new(Path::new(dir), &config.name), reservations, config })
     }
 
-    /// Connects a container, and returns the result in the version that was asked for.
+    /// Handles `ADD`: connects a container, and returns the result in the requested CNI version.
     pub(super) fn add(&self, attachment: &Attachment) -> Result<Value, Failure> {
         self.check_started(BOOT_PATIENCE)?;
         let delegate = self.current()?;
         let plugin = Plugin::find(&delegate)?;
         let lock = self.state.lock()?;
-        // No container outlives a reboot, but its address does, and not every runtime gives that back.
+        // Containers do not survive a reboot, but their address reservations do, and some runtimes never
+        // release them.
         for dead in self.state.of_earlier_boots()? {
             if let Err(failure) = self.release(&dead) {
                 log(&failure);
@@ -74,7 +79,7 @@ impl Network {
         let mut result = match plugin.call("ADD") {
             Ok(result) => result,
             Err(failure) => {
-                // An interface of an earlier call or of another network must stay.
+                // Do not delete an interface that an earlier call or another network has created.
                 let undo =
                     || if was_there { plugin.release(attachment) } else { plugin.call("DEL").map(drop) };
                 if is_new && let Err(also) = undo().and_then(|()| self.state.forget(attachment)) {
@@ -96,7 +101,8 @@ impl Network {
         })
     }
 
-    /// Waits until overlayd has set the pod's NetworkPolicies. If that fails, the pod starts all the same: it is closed until they stand.
+    /// Notifies overlayd of a new pod, and waits until it has applied the pod's network policies. On failure
+    /// the pod starts anyway, and its traffic is blocked until the policies are in place.
     fn announce(&self, pod: &NewPod) {
         let client = Client::new(&beside(Path::new(self.subnet_file()), "sock"));
         if let Ok(Err(ClientError::Refused { status: 503, text, .. })) =
@@ -111,7 +117,7 @@ impl Network {
         let is_known = kept.is_some()
             || self.state.has(attachment)
             || self.reservations.holders()?.iter().any(|(container, _)| *container == attachment.container);
-        // After an earlier DEL or a reboot, the path of the namespace may lead to another container's.
+        // After an earlier DEL or a reboot, the namespace path may refer to another container's namespace.
         let is_there =
             is_known && !self.state.is_of_earlier_boot(attachment) && in_container(|| ()).is_some();
         let delete = |delegate: &Value| {
@@ -156,7 +162,7 @@ impl Network {
         self.check_reach(attachment, &current, &expected)
     }
 
-    /// Fails if the kernel shows that the container is cut off.
+    /// Fails if the kernel's devices, addresses or routes show that the container has no connectivity.
     fn check_reach(
         &self,
         attachment: &Attachment,
@@ -164,7 +170,8 @@ impl Network {
         expected: &Expected,
     ) -> Result<(), Failure> {
         let subnets = subnets(delegate);
-        // Without a tunnel, flanneld leaves nothing in the kernel to look for.
+        // The overlay is only checked under overlayd, because flanneld without a tunnel creates nothing in
+        // the kernel that could be checked.
         let is_of_overlayd =
             self.config.list.is_some() || reach::is_of_overlayd(Path::new(self.subnet_file()));
         let ask = || {
@@ -189,7 +196,7 @@ impl Network {
         self.config.subnet_file.as_deref().filter(|path| !path.is_empty()).unwrap_or(SUBNET_FILE)
     }
 
-    /// Fails where `ADD` is known to fail.
+    /// Handles `STATUS`: fails if `ADD` is known to fail.
     pub(super) fn status(&self) -> Result<(), Failure> {
         let ready = self.check_started(Duration::ZERO).and_then(|()| {
             let delegate = self.current()?;
@@ -203,7 +210,8 @@ impl Network {
         Ok(())
     }
 
-    /// Releases as much as it can of what belongs to no valid attachment.
+    /// Handles `GC`: releases all resources that belong to no attachment in `valid`, and continues after
+    /// errors.
     pub(super) fn collect_garbage(&self, valid: &[Attachment]) -> Result<(), Failure> {
         let _lock = self.state.lock()?;
         let stale = self.state.stale(valid, self.reservations.holders()?)?;
@@ -223,7 +231,7 @@ impl Network {
         failures.first().map_or(Ok(()), |first| Err(Failure::new(first.code, texts.join("; "))))
     }
 
-    /// Undoes the attachment of a container that is gone.
+    /// Releases the attachment of a container that no longer exists.
     fn release(&self, dead: &Attachment) -> Result<(), Failure> {
         let release = || {
             let delegate = self.state.delegate(dead)?.map_or_else(|| self.current(), Ok)?;
@@ -235,7 +243,8 @@ impl Network {
         })
     }
 
-    /// Fails if a file that overlayd's list says to wait for is still missing after `patience`.
+    /// Waits for the readiness file that overlayd's list names, if any. Fails if it is still missing after
+    /// `timeout`.
     fn check_started(&self, mut patience: Duration) -> Result<(), Failure> {
         const PAUSE: Duration = Duration::from_millis(100);
         let is_started = || {
@@ -244,20 +253,19 @@ impl Network {
             list[WAIT_FOR].as_str().is_none_or(|file| Path::new(file).exists())
         };
         while !is_started() {
-            let text = "overlayd has not confirmed this host's subnet since the host has booted; `systemctl status overlayd` says what it \
-                        waits for";
+            let text = "overlayd has not confirmed this host's subnet since the host booted; `systemctl status overlayd` shows what it is waiting for";
             patience = patience.checked_sub(PAUSE).ok_or_else(|| Failure::new(TRY_LATER, text))?;
             thread::sleep(PAUSE);
         }
         Ok(())
     }
 
-    /// The configuration for the other plugin, with the subnet that this host has now.
+    /// Builds the delegate configuration for this host's current subnet.
     fn current(&self) -> Result<Value, Failure> {
         let path = self.config.list.as_deref().unwrap_or_else(|| self.subnet_file());
         let text = fs::read_to_string(path).map_err(|error| {
             let cure =
-                "overlayd writes it when it has a subnet; `systemctl status overlayd` says what it waits for";
+                "overlayd writes it when it has a subnet; `systemctl status overlayd` shows what it is waiting for";
             Failure::new(TRY_LATER, format!("{path}: {error}: {cure}"))
         })?;
         let delegate = self.config.clone().delegate(&text);
@@ -265,7 +273,8 @@ impl Network {
     }
 }
 
-/// Fails if containers of an earlier subnet keep new ones off the bridge. With `remove`, a bridge that they have all left is removed.
+/// Fails if the bridge cannot take new containers because containers of a previous subnet still use it. If
+/// `remove` is set, deletes such a bridge once they have all left.
 fn prepare_bridge(delegate: &Value, remove: bool) -> Result<(), Failure> {
     let Some(bridge) = gateway_bridge(delegate) else { return Ok(()) };
     let earlier = ask_kernel(bridge, async |netlink| {
@@ -284,7 +293,7 @@ fn prepare_bridge(delegate: &Value, remove: bool) -> Result<(), Failure> {
     }
 }
 
-/// Errors begin with `subject`.
+/// Runs `query` on a new netlink connection. Error messages are prefixed with `subject`.
 fn ask_kernel<T>(
     subject: &str,
     ask: impl AsyncFnOnce(Netlink) -> Result<T, NetlinkError>,
@@ -295,7 +304,7 @@ fn ask_kernel<T>(
     answer.map_err(|error| failed(&error))
 }
 
-/// Runtimes log what a plugin writes to standard error.
+/// Writes a non-fatal failure to standard error, which the runtime logs.
 fn log(failure: &Failure) {
     let _ = writeln!(io::stderr(), "{}", failure.text);
 }

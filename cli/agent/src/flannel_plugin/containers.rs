@@ -1,5 +1,5 @@
-//! What the plugin has to do with names: it notes what a runtime says about a container, for `cli watch-containers`, and tells the
-//! runtime who answers DNS.
+//! The CNI plugin's part in service discovery. It records the metadata that a runtime passes about a
+//! container, which `cli watch-containers` reads, and adds overlayd's DNS server to the CNI result.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -21,7 +21,7 @@ use super::{
     state::{Attachment, State},
 };
 
-/// What is kept of a connected container beside its configuration.
+/// The metadata of a connected container, which is saved with its delegate configuration.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Note {
     container: Container,
@@ -29,14 +29,15 @@ pub(super) struct Note {
 }
 
 impl Note {
-    /// Of the container of this call, given the other plugin's configuration and result.
+    /// Builds the metadata for the current CNI call from the environment and the delegate's configuration and
+    /// result.
     pub(super) fn of_call(attachment: &Attachment, delegate: &Value, result: &Value) -> Self {
         let text = |name| env::var(name).unwrap_or_default();
         let container = describe(&attachment.container, &text("CNI_ARGS"), delegate, result);
         Self { container, netns: text("CNI_NETNS").into() }
     }
 
-    /// The pod of this call, if it is one.
+    /// Returns the pod of the current CNI call, or `None` if `CNI_ARGS` names no pod.
     pub(super) fn pod(&self) -> Option<NewPod> {
         let args = env::var("CNI_ARGS").ok()?;
         let args = arguments(&args);
@@ -50,7 +51,8 @@ impl Note {
         })
     }
 
-    /// Only who may trace a process can see its namespace.
+    /// Returns whether the network namespace no longer exists. Other errors do not count, because access to a
+    /// process's namespace requires ptrace permission.
     fn has_ended(&self) -> bool {
         fs::metadata(&self.netns).is_err_and(|error| error.kind() == ErrorKind::NotFound)
     }
@@ -63,17 +65,17 @@ fn arguments(args: &str) -> BTreeMap<&str, &str> {
 fn describe(id: &str, args: &str, delegate: &Value, result: &Value) -> Container {
     let args = arguments(args);
     let name = match (args.get("K8S_POD_NAME"), args.get("K8S_POD_NAMESPACE")) {
-        // podman gives the container's name as both.
+        // podman passes the container's name as both the pod name and the namespace.
         (Some(pod), Some(namespace)) if pod != namespace => Some(format!("{pod}.{namespace}")),
         (pod, _) => pod.or(args.get("NERDCTL_CNI_DHCP_HOSTNAME")).map(ToString::to_string),
     };
     let network = delegate["name"].as_str().unwrap_or_default();
-    // podman has a list for each network.
+    // podman passes a separate list of aliases for each network.
     let aliases = &delegate["runtimeConfig"]["aliases"];
     let aliases = aliases.get(network).unwrap_or(aliases).as_array().into_iter().flatten();
     let id = FullId::try_from(id.to_owned()).map_or_else(|_| Text::lossy(id), |id| Text::lossy(id.short()));
     let chosen = aliases.filter_map(Value::as_str).filter(|alias| *alias != id.as_str());
-    // Results before version 0.3.0 have no list.
+    // Results before CNI 0.3.0 have `ip4` and `ip6` instead of the `ips` list.
     let listed = result["ips"].as_array().into_iter().flatten().map(|ip| &ip["address"]);
     let addresses = listed.chain([&result["ip4"]["ip"], &result["ip6"]["ip"]]);
     let networks = vec![Network {
@@ -86,8 +88,8 @@ fn describe(id: &str, args: &str, delegate: &Value, result: &Value) -> Container
     Container::new(id, Runtime::Cni, name.as_deref().map(Text::lossy), networks)
 }
 
-/// Names overlayd's DNS server in a result that has none, if `subnet.env` has one. That file is not root's, so it can only choose an
-/// address in the container's own subnet.
+/// Adds the DNS server from `subnet.env` to a result that has no name servers. Root does not own that file,
+/// so only an address in the container's own subnet is accepted.
 pub(super) fn name_dns_server(result: &mut Value, delegate: &Value, subnet_env: &str) {
     let server = variables(subnet_env).get(ENV_VARIABLE).and_then(|server| server.parse::<IpAddr>().ok());
     let server = server.filter(|server| subnets(delegate).iter().any(|subnet| subnet.contains(*server)));
@@ -99,12 +101,13 @@ pub(super) fn name_dns_server(result: &mut Value, delegate: &Value, subnet_env: 
     }
 }
 
-/// The directory that has one for each network.
+/// Returns the directory that contains a state directory for each network.
 pub(crate) fn networks_dir(data_dir: &Path) -> PathBuf {
     data_dir.join(super::state::NETWORKS)
 }
 
-/// The containers that are connected now, but for those that an earlier release has connected: it has noted no addresses.
+/// Returns the currently connected containers. Containers that an older release connected are omitted,
+/// because it recorded no addresses.
 pub(crate) fn connected(data_dir: &Path) -> io::Result<Vec<Container>> {
     let notes = State::notes(data_dir).map_err(|Failure { text, .. }| io::Error::other(text))?;
     let notes = notes.into_iter().filter_map(|note| Note::deserialize(note).ok());

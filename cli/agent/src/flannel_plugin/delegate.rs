@@ -1,4 +1,6 @@
-//! What the plugin `flannel` asks another plugin for. No I/O.
+//! Builds the configuration that the `flannel` CNI plugin passes to its delegate plugin, usually `bridge`. It
+//! combines the runtime's configuration with this host's subnet from `subnet.env` or from overlayd's CNI
+//! list. This module performs no I/O.
 
 use std::net::IpAddr;
 
@@ -16,20 +18,20 @@ pub(super) struct NetworkConfig {
     pub(super) name: String,
     pub(super) ipam: Option<Map<String, Value>>,
     pub(super) subnet_file: Option<String>,
-    /// overlayd's own CNI list, which says the subnet instead.
+    /// The path of overlayd's private CNI list. If set, the subnet is read from it instead of `subnet_file`.
     pub(super) list: Option<String>,
     pub(super) data_dir: Option<String>,
     delegate: Option<Map<String, Value>>,
     runtime_config: Option<Value>,
     dns: Option<Value>,
-    /// For `ADD` the result of the plugins before this one, otherwise that of the whole list.
+    /// For `ADD`, the result of the preceding plugins. For other commands, the result of the whole chain.
     pub(super) prev_result: Option<Value>,
 }
 
-/// Why there is no configuration for the other plugin.
+/// An error in building the delegate configuration.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum DelegateError {
-    /// As flannel's plugin says it.
+    /// The message matches flannel's plugin.
     #[error("'delegate' dictionary, if present, must have (string) 'type' field")]
     Type,
     #[error("'delegate' dictionary must not have '{0}' field, it'll be set by flannel")]
@@ -39,17 +41,17 @@ pub(super) enum DelegateError {
          and restart overlayd"
     )]
     Missing(String),
-    #[error("is no list of overlayd's: {0}")]
+    #[error("is not a CNI list written by overlayd: {0}")]
     List(String),
     #[error("{name} is {value}, not {wanted}")]
     Value { name: &'static str, value: String, wanted: &'static str },
 }
 
 impl NetworkConfig {
-    /// The configuration for the plugin that does the work, given what `subnet.env` or overlayd's list says.
+    /// Builds the delegate configuration. `text` is the content of `subnet.env` or of overlayd's list.
     ///
     /// # Errors
-    /// When one of them or `delegate` cannot be used.
+    /// Fails if `text` or the `delegate` field is invalid.
     pub(super) fn delegate(self, text: &str) -> Result<Map<String, Value>, DelegateError> {
         let host = if self.list.is_some() { HostSubnet::of_list(text) } else { HostSubnet::parse(text) }?;
         let mut delegate = self.delegate.unwrap_or_default();
@@ -84,15 +86,16 @@ impl NetworkConfig {
     }
 }
 
-/// The subnets from which a configuration for the other plugin gives out addresses.
+/// Returns the subnets from which a delegate configuration allocates addresses.
 pub(super) fn subnets(delegate: &Value) -> Vec<Subnet> {
     let sets = delegate["ipam"]["ranges"].as_array().into_iter().flatten();
     let ranges = sets.filter_map(Value::as_array).flatten();
     ranges.filter_map(|range| range["subnet"].as_str()?.parse().ok()).collect()
 }
 
-/// The bridge that the other plugin makes as the containers' gateway, unless it replaces the address itself. One that is not named as the
-/// plugin's own are may be the operator's.
+/// Returns the bridge that the delegate creates as the containers' gateway. Returns `None` if the delegate
+/// replaces the bridge's address itself (`forceAddress`), or if the name does not start with `cni`, because
+/// such a bridge may belong to the operator.
 pub(super) fn gateway_bridge(delegate: &Value) -> Option<&str> {
     let is_gateway = delegate["isGateway"] == true || delegate["isDefaultGateway"] == true;
     let name = delegate["bridge"].as_str().unwrap_or("cni0");
@@ -103,20 +106,21 @@ pub(super) fn gateway_bridge(delegate: &Value) -> Option<&str> {
     .then_some(name)
 }
 
-/// What overlayd says of this host.
+/// This host's network settings, as published by overlayd.
 #[derive(Debug)]
 struct HostSubnet {
     /// The overlay's networks, of both families.
     networks: Vec<String>,
-    /// For `host-local`.
+    /// The address ranges for the `host-local` IPAM plugin.
     ranges: Vec<Value>,
     mtu: u32,
     ip_masq: bool,
-    /// The device that containers are to be behind, if not the plugin's own choice.
+    /// The bridge to attach containers to, or `None` for the delegate's default.
     bridge: Option<String>,
 }
 
-/// What is taken from overlayd's list. It runs without root's rights, and the plugins with them, so it may choose addresses and nothing else.
+/// The fields that are read from overlayd's list. overlayd is unprivileged and the plugins run as root, so
+/// the list may control only the addresses, the MTU and the bridge name.
 #[derive(Deserialize)]
 struct OwnList {
     plugins: Vec<Value>,
@@ -159,7 +163,7 @@ impl HostSubnet {
         };
         let ranges = ipam.ranges.iter().map(|one| one.iter().map(range).collect::<Result<Value, _>>());
         let ranges = ranges.collect::<Result<_, _>>()?;
-        // overlayd masquerades what leaves the overlay.
+        // overlayd masquerades traffic that leaves the overlay.
         Ok(Self { networks: Vec::new(), ranges, mtu, ip_masq: true, bridge: Some(bridge) })
     }
 
@@ -193,7 +197,7 @@ impl HostSubnet {
         })
     }
 
-    /// The address management, on the base of the given one.
+    /// Adds this host's ranges and the overlay's routes to the given IPAM configuration.
     fn ipam(self, mut ipam: Map<String, Value>) -> Value {
         ipam.entry("type").or_insert(json!("host-local"));
         ipam.insert("ranges".to_owned(), json!(self.ranges));
@@ -211,7 +215,7 @@ fn wrong(name: &'static str, value: &str, wanted: &'static str) -> DelegateError
     DelegateError::Value { name, value: format!("{value:?}"), wanted }
 }
 
-/// The network of an address with a length: `172.17.43.0/24` of `172.17.43.1/24`.
+/// Returns the network of a CIDR address, such as `172.17.43.0/24` for `172.17.43.1/24`.
 fn network(text: &str) -> Option<String> {
     text.parse::<Subnet>().ok().map(|network| network.to_string())
 }
@@ -228,7 +232,8 @@ mod tests {
         config.delegate(subnet_env).map(Value::Object)
     }
 
-    /// The plugin's part of flannel's `kube-flannel.yml`, with what containerd adds.
+    /// The input is the plugin configuration from flannel's `kube-flannel.yml`, plus the fields that
+    /// containerd adds.
     #[test]
     fn the_manifests_configuration_leads_to_a_bridge_in_the_hosts_subnet() {
         let config = json!({
@@ -244,7 +249,7 @@ mod tests {
         assert_eq!(delegate(config, SUBNET_ENV), Ok(expected));
     }
 
-    /// With the list that overlayd writes, all is as if the runtime had read that.
+    /// For an unmodified list, the result is the same as if the runtime had read overlayd's list directly.
     #[test]
     fn only_addresses_are_taken_from_overlayds_own_list() {
         let network = overlay_api::wire::cni::CniNetwork {

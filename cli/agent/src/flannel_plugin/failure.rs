@@ -1,4 +1,5 @@
-//! The errors that a container runtime is told, with the codes of the CNI specification.
+//! The errors that the CNI plugin returns to a container runtime, with the error codes of the CNI
+//! specification.
 
 use std::io;
 use std::path::Path;
@@ -10,7 +11,7 @@ pub(super) const UNREADABLE: u64 = 6;
 pub(super) const INVALID: u64 = 7;
 pub(super) const TRY_LATER: u64 = 11;
 pub(super) const UNAVAILABLE: u64 = 50;
-/// Codes from 100 on are each plugin's own.
+/// The container is in a subnet that this host no longer has. Codes from 100 up are plugin-specific.
 pub(super) const EARLIER_SUBNET: u64 = 100;
 pub(super) const UNREACHABLE: u64 = 101;
 

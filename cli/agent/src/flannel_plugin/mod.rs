@@ -1,5 +1,6 @@
-//! The CNI plugin `flannel`, which runs when this program is called by that name. A container runtime passes the call in the environment,
-//! and the configuration on standard input. The plugin creates no network itself: it delegates to the plugin `bridge`, with this host's
+//! The `flannel` CNI plugin, which runs when this binary is invoked under that name. A container runtime
+//! passes the command and its parameters in the environment, and the configuration on standard input. The
+//! plugin creates no network itself: it calls a delegate plugin, by default `bridge`, with this host's
 //! subnet.
 //!
 //! It takes the same configuration as flannel-io/cni-plugin. Under the name `weft` it takes the subnet from overlayd's own CNI list
@@ -35,7 +36,7 @@ use self::{
 /// Where the plugin keeps its state, unless its configuration has a `dataDir`.
 pub(crate) const DATA_DIR: &str = "/var/lib/cni/flannel";
 
-/// Answers a call of a container runtime.
+/// Handles one invocation by a container runtime, and prints the result or the error as JSON.
 pub fn main() -> ExitCode {
     let command = env::var("CNI_COMMAND").unwrap_or_default();
     if command.is_empty() {
@@ -100,7 +101,8 @@ fn attachment() -> Result<Attachment, Failure> {
     })
 }
 
-/// The call's attachment, for commands that need the container's network namespace.
+/// Returns the attachment of this call, and also requires `CNI_NETNS`, for commands that need the container's
+/// network namespace.
 fn live_attachment() -> Result<Attachment, Failure> {
     variable("CNI_NETNS", |path| !path.is_empty(), "the path of a network namespace")?;
     attachment()
@@ -114,10 +116,10 @@ fn variable(name: &str, is_valid: fn(&str) -> bool, wanted: &str) -> Result<Stri
     Err(Failure::new(ENVIRONMENT, format!("{name} is {value:?}, not {wanted}")))
 }
 
-/// The attachments that `GC` must keep. A missing list is an error: treating it as empty would free the addresses of running containers.
+/// Returns the attachments that `GC` must keep. A missing list is an error: treating it as empty would free the addresses of running containers.
 fn valid_attachments(input: &Value) -> Result<Vec<Attachment>, Failure> {
     const KEY: &str = "cni.dev/valid-attachments";
-    // The specification had the second name at first.
+    // Early versions of the CNI specification used the second key.
     let list = input.get(KEY).or_else(|| input.get("cni.dev/attachments"));
     let list = list.ok_or_else(|| Failure::new(INVALID, format!("GC needs the list {KEY}")))?;
     // Go writes an empty list as null.

@@ -1,4 +1,5 @@
-//! Runs the plugin that does the work, in a version of the specification that it knows.
+//! Finds and executes the delegate of the `flannel` CNI plugin, usually `bridge`, using a CNI version that
+//! the delegate supports.
 
 use std::env;
 use std::io::{self, Write as _};
@@ -16,12 +17,13 @@ use super::version::{WITH_LISTS, common};
 pub(super) struct Plugin {
     program: PathBuf,
     config: Map<String, Value>,
-    /// The version in which it is called.
+    /// The negotiated CNI version.
     pub(super) version: String,
 }
 
 impl Plugin {
-    /// Finds the plugin that `config` names, and asks it and its IPAM plugin for their versions.
+    /// Finds the plugin that `config` names, and negotiates a CNI version that both it and its IPAM plugin
+    /// support.
     pub(super) fn find(config: &Value) -> Result<Self, Failure> {
         let name = config["type"].as_str().unwrap_or_default();
         let program = program(name)?;
@@ -54,7 +56,7 @@ impl Plugin {
         self
     }
 
-    /// Passes on the result of `ADD`, if there is one and the plugin can take it.
+    /// Passes the result of `ADD` as `prevResult`, if there is one and the negotiated version supports it.
     pub(super) fn with_result(self, result: Option<Value>) -> Self {
         match result.filter(|_| self.version.as_str() >= WITH_LISTS) {
             Some(result) => {
@@ -65,7 +67,8 @@ impl Plugin {
         }
     }
 
-    /// Runs a command with the environment of this call, and returns the result: null if there is none.
+    /// Runs a CNI command with this process's environment. Returns the result of `ADD`, or null for other
+    /// commands.
     pub(super) fn call(&self, command: &str) -> Result<Value, Failure> {
         let output = run(&self.program, &[("CNI_COMMAND", command)], &json!(self.config))?;
         if command != "ADD" {
@@ -76,12 +79,12 @@ impl Plugin {
         })
     }
 
-    /// Runs `DEL` for this call's container, and leaves its namespace alone.
+    /// Runs `DEL` for the current container without touching its network namespace.
     pub(super) fn delete_outside(&self) -> Result<(), Failure> {
         run(&self.program, &[("CNI_COMMAND", "DEL"), ("CNI_NETNS", "")], &json!(self.config)).map(drop)
     }
 
-    /// Releases what a container has held whose namespace is gone.
+    /// Releases the resources of a container whose network namespace no longer exists.
     pub(super) fn release(&self, Attachment { container, interface }: &Attachment) -> Result<(), Failure> {
         let variables = [
             ("CNI_COMMAND", "DEL"),
@@ -109,7 +112,7 @@ fn versions(program: &Path, asked: &str) -> Result<Vec<String>, Failure> {
     let output = run(program, &[("CNI_COMMAND", "VERSION")], &json!({"cniVersion": asked}))?;
     let answer: Value = serde_json::from_slice(&output).unwrap_or_default();
     serde_json::from_value(answer["supportedVersions"].clone())
-        .map_err(|_| Failure::new(UNREADABLE, format!("{} names no supportedVersions", program.display())))
+        .map_err(|_| Failure::new(UNREADABLE, format!("{} reports no supportedVersions", program.display())))
 }
 
 fn run(program: &Path, variables: &[(&str, &str)], input: &Value) -> Result<Vec<u8>, Failure> {
@@ -118,7 +121,7 @@ fn run(program: &Path, variables: &[(&str, &str)], input: &Value) -> Result<Vec<
     command.envs(variables.iter().copied()).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut child = command.spawn().map_err(failed)?;
     if let Some(mut stdin) = child.stdin.take() {
-        // One that ends without reading says why.
+        // Ignore write errors: a plugin that exits without reading its input reports the reason itself.
         let _ = stdin.write_all(input.to_string().as_bytes());
     }
     let output = child.wait_with_output().map_err(failed)?;

@@ -1,4 +1,6 @@
-//! Asks the kernel what the plugin `bridge` overlooks: whether a container is still there, and whether other hosts can reach it.
+//! Connectivity checks of the CNI plugin that the `bridge` plugin does not perform. They query the kernel to
+//! find out whether a container's network namespace still exists, and whether other hosts can reach the
+//! container.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -16,30 +18,32 @@ use overlay_types::Subnet;
 
 use super::result::Expected;
 
-/// Does something in the network namespace of this call's container. `None` if that is gone, or is the host's own.
+/// Runs `act` in the network namespace `CNI_NETNS`. Returns `None` if that namespace no longer exists or is
+/// the host's.
 pub(super) fn in_container<T: Send>(act: impl FnOnce() -> T + Send) -> Option<T> {
     let namespace = fs::File::open(env::var_os("CNI_NETNS")?).ok()?;
     let id = |file: io::Result<fs::Metadata>| file.ok().map(|file| (file.dev(), file.ino()));
     if id(namespace.metadata()) == id(fs::metadata("/proc/self/ns/net")) {
         return None;
     }
-    // Only that thread enters the namespace.
+    // Use a separate thread, so that the rest of the process stays in the host's namespace.
     let enter = || setns(&namespace, CloneFlags::CLONE_NEWNET).ok().map(|()| act());
     thread::scope(|scope| scope.spawn(enter).join().unwrap_or_default())
 }
 
-/// The flags of an interface of this call's container, if that has one of this name.
+/// Returns the flags of `interface` in the current container, or `None` if there is no such interface.
 pub(super) fn flags_in_container(interface: &str) -> Option<InterfaceFlags> {
     in_container(|| Some(getifaddrs().ok()?.find(|it| it.interface_name == interface)?.flags))?
 }
 
-/// Whether overlayd has written this `subnet.env`, and flanneld has not replaced it since.
+/// Returns whether overlayd wrote this `subnet.env` and flanneld has not replaced it since.
 pub(super) fn is_of_overlayd(subnet_file: &Path) -> bool {
     let written = |path: &Path| fs::metadata(path).and_then(|file| file.modified()).ok();
     written(&beside(subnet_file, VERSION_FILE)) >= written(subnet_file)
 }
 
-/// What the container has lost. `netlink` is in its namespace.
+/// Describes the first expected address or route that the container lacks, if any. `netlink` must be open in
+/// the container's namespace.
 pub(super) async fn fault_in_container(
     netlink: &Netlink,
     expected: &Expected,
@@ -57,7 +61,8 @@ pub(super) async fn fault_in_container(
     Ok(None)
 }
 
-/// What keeps the container's `interface` from sending through its gateway on `bridge`.
+/// Describes the fault, if any, that prevents the container's `interface` from sending through its gateway on
+/// `bridge`.
 pub(super) async fn fault_at_gateway(
     netlink: &Netlink,
     interface: &str,
@@ -84,8 +89,9 @@ pub(super) async fn fault_at_gateway(
     Ok(None)
 }
 
-/// What keeps packets of other hosts from arriving. With every backend, overlayd receives at the base of the subnet. It need not run for
-/// that: most backends go on without it.
+/// Describes the fault, if any, that prevents packets from other hosts from arriving. With every backend,
+/// overlayd assigns the subnet's base address to a device, so that address is checked. overlayd itself need
+/// not be running, because most backends keep forwarding without it.
 pub(super) async fn fault_in_overlay(
     netlink: &Netlink,
     subnets: &[Subnet],

@@ -1,4 +1,6 @@
-//! The files in which the plugin `host-local` reserves addresses: one for each, with the name of the container and of its interface.
+//! Reads and cleans up the address reservations of the `host-local` IPAM plugin, for the garbage collection
+//! of the `flannel` CNI plugin. Each reservation is a file that is named after the address and contains the
+//! container ID and the interface name.
 
 use std::fs::{self, File};
 use std::net::IpAddr;
@@ -12,11 +14,11 @@ use super::state::{Holder, is_name, names, remove};
 
 const DIR: &str = "/var/lib/cni/networks";
 
-/// Those of one network, if it uses `host-local`.
+/// The reservation directory of one network, or `None` if the network does not use `host-local`.
 pub(super) struct Reservations(Option<PathBuf>);
 
 impl Reservations {
-    /// `ipam` is the network's IPAM configuration.
+    /// Locates the reservations of `network` from its IPAM configuration.
     pub(super) fn new(network: &str, ipam: &Value) -> Self {
         let base = ipam["dataDir"].as_str().filter(|dir| !dir.is_empty()).unwrap_or(DIR);
         Self(
@@ -31,13 +33,13 @@ impl Reservations {
         Ok(self.read()?.into_iter().filter_map(|(_, holder)| holder).collect())
     }
 
-    /// Removes those that name no container. `host-local` does not sync its files, so a power cut can leave them empty, and then nothing
-    /// releases them.
+    /// Removes reservations that name no container. `host-local` does not sync its files, so a power failure
+    /// can leave them empty, and they would never be released.
     pub(super) fn remove_damaged(&self) -> Result<(), Failure> {
         let Some(lock) = self.0.as_ref().and_then(|dir| File::open(dir.join("lock")).ok()) else {
             return Ok(());
         };
-        // While `host-local` holds it, a file may be empty because it is new.
+        // Take `host-local`'s lock, because a file that it is still creating is also empty.
         let Ok(_lock) = Flock::lock(lock, FlockArg::LockExclusive) else { return Ok(()) };
         self.read()?.iter().filter(|(_, holder)| holder.is_none()).try_for_each(|(path, _)| remove(path))
     }

@@ -1,4 +1,5 @@
-//! Converts, joins and divides the results of plugins. No I/O.
+//! Converts CNI results between versions, merges them for chained plugins, and extracts the `flannel`
+//! plugin's part for `CHECK`. This module performs no I/O.
 
 use std::net::IpAddr;
 
@@ -7,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::version::WITHOUT_FAMILY;
 
-/// A result of version 0.3.0 or later in another of these versions.
+/// Converts a result to `version`. Both versions must be 0.3.0 or later.
 pub(super) fn convert(mut result: Value, version: &str) -> Value {
     let Some(fields) = result.as_object_mut() else { return result };
     fields.insert("cniVersion".to_owned(), json!(version));
@@ -22,7 +23,7 @@ pub(super) fn convert(mut result: Value, version: &str) -> Value {
     result
 }
 
-/// The result of the plugins before this one in the list, with what `added` has made.
+/// Appends this plugin's result, `added`, to the result of the preceding plugins in the chain.
 pub(super) fn chain(previous: &Value, mut added: Value) -> Value {
     let before = list(previous, "interfaces").len() as u64;
     for index in items(&mut added, "ips").filter_map(|ip| ip.get_mut("interface")) {
@@ -40,17 +41,20 @@ pub(super) fn chain(previous: &Value, mut added: Value) -> Value {
     Value::Object(all)
 }
 
-/// What `CHECK` must find in a container.
+/// The addresses and routes that `CHECK` must find in a container.
 #[derive(Debug, Default)]
 pub(super) struct Expected {
     pub(super) addresses: Vec<IpAddr>,
-    /// Their destinations.
+    /// The destinations of the routes.
     pub(super) routes: Vec<Subnet>,
 }
 
-/// Divides the result of a whole list for `CHECK`. The standard plugins take all of it for their own, and expect its routes in the table
-/// `main`, although other plugins add interfaces and move routes. So they get only the devices that make up `interface`. The rest is what
-/// belongs to `subnets`.
+/// Splits the result of a whole plugin chain for `CHECK`.
+///
+/// The standard plugins assume that the entire result is theirs and that its routes are in the `main` table,
+/// but other plugins may add interfaces and move routes. The first return value, for the delegate, therefore
+/// has only the devices that make up `interface`. The second has the addresses and routes that belong to
+/// `subnets`, which the caller checks itself.
 pub(super) fn own_part(result: &Value, interface: &str, subnets: &[Subnet]) -> (Value, Expected) {
     let own = |text: &Value| {
         let address: IpAddr = text.as_str()?.split('/').next()?.parse().ok()?;

@@ -1,9 +1,10 @@
-//! What is kept of a network's attachments, so that each is undone with the configuration that has made it.
+//! The CNI plugin's on-disk state. It saves the delegate configuration of each attachment, so that `DEL` uses
+//! the same configuration as `ADD` did.
 //!
 //! | file below `dataDir` | holds |
 //! |---|---|
-//! | `_networks/NETWORK/CONTAINER:INTERFACE` | the delegated plugin's configuration, the boot in which it was used, and a note of the container |
-//! | `CONTAINER` | that configuration alone, from flannel's plugin or an earlier release. It is read and removed, never written |
+//! | `_networks/NETWORK/CONTAINER:INTERFACE` | the delegated plugin's configuration, the boot ID, and the container's metadata |
+//! | `CONTAINER` | legacy format: only the configuration, from flannel's plugin or an earlier release. It is read and removed, never written |
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -18,12 +19,13 @@ use weft_common::file::{self, Writers};
 
 use super::failure::Failure;
 
-/// No container's name begins like this.
+/// The subdirectory for per-network state. It cannot collide with a legacy file, because container IDs never
+/// start with `_`.
 pub(super) const NETWORKS: &str = "_networks";
-/// What runtimes call a container's first interface.
+/// The name that runtimes give to a container's first interface.
 const FIRST_INTERFACE: &str = "eth0";
 
-/// A container, with its interface if `host-local` has noted that.
+/// The owner of an address: a container ID, and the interface name if `host-local` has recorded it.
 pub(super) type Holder = (String, Option<String>);
 
 /// An interface of a container.
@@ -42,20 +44,20 @@ impl Attachment {
     }
 }
 
-/// Whether the specification allows it as the name of a network or container.
+/// Returns whether `text` is a valid network name or container ID under the CNI specification.
 pub(super) fn is_name(text: &str) -> bool {
     text.starts_with(|c: char| c.is_ascii_alphanumeric())
         && text.chars().all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c))
 }
 
-/// Whether Linux allows it as the name of an interface.
+/// Returns whether `text` is a valid Linux interface name.
 pub(super) fn is_interface(text: &str) -> bool {
     (1..16).contains(&text.len())
         && ![".", ".."].contains(&text)
         && !text.contains(|c: char| c.is_whitespace() || "/:".contains(c))
 }
 
-/// The kept attachments of one network.
+/// The saved attachments of one network.
 pub(super) struct State {
     data_dir: PathBuf,
     network: String,
@@ -64,14 +66,15 @@ pub(super) struct State {
 }
 
 impl State {
-    /// `network` must be a [name](is_name).
+    /// Locates the state of `network`, which must satisfy [`is_name`].
     pub(super) fn new(data_dir: &Path, network: &str) -> Self {
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok().map(|id| id.trim().to_owned());
         let dir = data_dir.join(NETWORKS).join(network);
         Self { data_dir: data_dir.to_owned(), network: network.to_owned(), dir, boot }
     }
 
-    /// Keeps other calls for this network waiting at their own `lock` until the result is dropped.
+    /// Creates this network's state directory, and locks it against other plugin invocations until the guard
+    /// is dropped.
     pub(super) fn lock(&self) -> Result<Flock<File>, Failure> {
         let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.dir);
         made.and_then(|()| File::open(&self.dir))
@@ -79,7 +82,8 @@ impl State {
             .map_err(|error| Failure::io(&self.dir, &error))
     }
 
-    /// Notes the configuration of an attachment. [`Self::lock`] has made the directory.
+    /// Saves an attachment's delegate configuration and container metadata. [`Self::lock`] must have created
+    /// the directory.
     pub(super) fn keep(
         &self,
         attachment: &Attachment,
@@ -93,7 +97,7 @@ impl State {
         written.map(drop).map_err(|error| Failure::io(&path, &error))
     }
 
-    /// The notes of all networks' attachments since this host has booted.
+    /// Returns the container metadata of all attachments created since the last boot, in all networks.
     pub(super) fn notes(data_dir: &Path) -> Result<Vec<Value>, Failure> {
         let mut notes = Vec::new();
         for network in names(&data_dir.join(NETWORKS))?.iter().filter(|name| is_name(name)) {
@@ -106,12 +110,12 @@ impl State {
         Ok(notes)
     }
 
-    /// Whether this very attachment is kept.
+    /// Returns whether the attachment has its own state file. A legacy file does not count.
     pub(super) fn has(&self, attachment: &Attachment) -> bool {
         self.file(attachment).exists()
     }
 
-    /// The configuration with which the attachment was made, if that is known.
+    /// Returns the delegate configuration that the attachment was created with, if it was saved.
     pub(super) fn delegate(&self, attachment: &Attachment) -> Result<Option<Value>, Failure> {
         match read(&self.file(attachment))?.and_then(|kept| kept.get("delegate").cloned()) {
             Some(delegate) => Ok(Some(delegate)),
@@ -128,7 +132,7 @@ impl State {
         Ok(())
     }
 
-    /// The attachments that were made before this host last booted.
+    /// Returns the attachments that were created before this host last booted.
     pub(super) fn of_earlier_boots(&self) -> Result<Vec<Attachment>, Failure> {
         Ok(self.kept()?.into_iter().filter(|attachment| self.is_of_earlier_boot(attachment)).collect())
     }
@@ -138,8 +142,9 @@ impl State {
         kept["bootId"].as_str().zip(self.boot.as_deref()).is_some_and(|(then, now)| then != now)
     }
 
-    /// Everything that holds something in this network and is not `valid`. The `holders` of addresses count too: `host-local` collects no
-    /// garbage itself, and may hold addresses of which nothing else is left.
+    /// Returns all attachments that hold resources in this network and are not in `valid`. This includes the
+    /// `holders` of addresses, because `host-local` does no garbage collection and may have reservations for
+    /// which no other state remains.
     pub(super) fn stale(
         &self,
         valid: &[Attachment],
@@ -169,7 +174,7 @@ impl State {
         Ok(names(&self.dir)?.iter().filter_map(attachment).collect())
     }
 
-    /// What is kept by the container's name alone, unless it is of another network.
+    /// Reads a container's legacy state file, unless it belongs to another network.
     fn of_container(&self, container: &str) -> Result<Option<Value>, Failure> {
         let kept = read(&self.data_dir.join(container))?;
         Ok(kept.filter(|kept| kept.is_null() || kept["name"] == self.network))
@@ -180,7 +185,8 @@ impl State {
     }
 }
 
-/// The JSON in a file; null if it was cut off when the host failed.
+/// Reads a JSON file. Returns `None` if it does not exist, and null if it cannot be parsed, as after
+/// truncation by a crash.
 fn read(path: &Path) -> Result<Option<Value>, Failure> {
     match fs::read(path) {
         Ok(text) => Ok(Some(serde_json::from_slice(&text).unwrap_or_default())),

@@ -1,15 +1,18 @@
-//! The versions of the CNI specification. No I/O.
+//! The versions of the CNI specification that the `flannel` plugin supports, and version negotiation with its
+//! delegate. This module performs no I/O.
 
-/// Oldest first, which is also their order as text.
+/// The supported versions, oldest first. This is also their lexical order, so they can be compared as
+/// strings.
 pub(super) const VERSIONS: [&str; 7] = ["0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 /// From this version on, results are lists of interfaces, addresses and routes, and can be converted.
 pub(super) const WITH_LISTS: &str = "0.3.0";
 pub(super) const WITH_CHECK: &str = "0.4.0";
 pub(super) const WITH_STATUS_AND_GC: &str = "1.1.0";
-/// From this version on, an address does not name its family.
+/// From this version on, addresses in results have no `version` field for the IP family.
 pub(super) const WITHOUT_FAMILY: &str = "1.0.0";
 
-/// The version in which to call plugins that support these lists of versions: the newest up to `asked`, or else the oldest after it.
+/// Chooses a version that is in all `supported` lists: the newest up to `requested`, or else the oldest after
+/// it.
 pub(super) fn common(asked: &str, supported: &[Vec<String>]) -> Option<&'static str> {
     let is_common = |version: &&str| supported.iter().all(|list| list.iter().any(|one| one == version));
     let mut usable = VERSIONS.into_iter().filter(|version| *version >= WITH_LISTS).filter(is_common);

@@ -1,4 +1,6 @@
-//! Takes this host's containers through a restart of Docker: withdraws their names, starts them again, and compares.
+//! Preserves this host's containers when `cli cluster` restarts Docker. It withdraws their DNS records
+//! beforehand, starts the containers again afterwards, and reports those that do not return to their previous
+//! state.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,9 +22,11 @@ use crate::{
     runtime_api::docker::{Container, Docker, SOCKET},
 };
 
-/// Until other hosts have heard of a withdrawal, and clients' caches have expired. `weft-drain.service` waits as long.
+/// The time for a DNS withdrawal to reach other hosts and for client caches to expire. `weft-drain.service`
+/// waits equally long.
 const CACHES: Duration = Duration::from_secs(3);
-/// How often the containers are looked at after a restart, with a pause in between. Some restart until their database is back.
+/// How many times the containers are polled after a restart. Some keep restarting until their database is
+/// available again.
 const LOOKS: u32 = 30;
 const PAUSE: Duration = Duration::from_secs(1);
 
@@ -30,7 +34,8 @@ async fn connect() -> Result<Docker<'static>> {
     Docker::connect(Path::new(SOCKET)).await
 }
 
-/// Has all names prefer other hosts' containers, until [`restore_names`], or until `weft-containers.service` ends.
+/// Makes DNS prefer containers on other hosts, until [`restore_dns_records`] is called or
+/// `weft-containers.service` stops.
 pub(super) async fn withdraw_names() -> Result<()> {
     let list = Path::new(DEFAULT_CONTAINER_LIST);
     let leaving = leaving_file(list);
@@ -45,12 +50,12 @@ pub(super) fn restore_names() {
     let _ = fs::remove_file(leaving_file(Path::new(DEFAULT_CONTAINER_LIST)));
 }
 
-/// The containers that run at one moment.
+/// A snapshot of the running containers.
 #[derive(Default)]
 pub(super) struct Running(Vec<Container>);
 
 impl Running {
-    /// None if Docker does not run.
+    /// Lists the running containers. The snapshot is empty if Docker is not running.
     pub(super) async fn now() -> Result<Self> {
         match connect().await {
             Err(error) if network::docker::is_stopped(&error) => Ok(Self::default()),
@@ -58,7 +63,8 @@ impl Running {
         }
     }
 
-    /// For the plan. `bridge` is the address of docker0.
+    /// Predicts how a Docker restart affects each container, for the installer's plan. `bridge` is the
+    /// address of docker0.
     pub(super) fn fates(&self, bridge: Option<Ipv4Addr>) -> Vec<wire::Container> {
         let in_weft = self.0.iter().filter_map(|container| container.endpoint(network::NAME));
         let bridges: BTreeSet<String> =
@@ -81,7 +87,8 @@ impl Running {
         self.0.iter().map(describe).collect()
     }
 
-    /// Stops them. One that keeps running shows later in docker0's address.
+    /// Stops the containers. Errors are ignored: if a container keeps running, docker0 keeps its old address,
+    /// which is detected later.
     pub(super) async fn stop(&self) {
         if let Ok(docker) = connect().await {
             let stop = async |it: &Container| {
@@ -91,7 +98,8 @@ impl Running {
         }
     }
 
-    /// Starts those that do not run now. Returns a line for each that then does not run with all its networks.
+    /// Starts the containers that are no longer running. Returns a message for each one that does not end up
+    /// running with all its networks.
     pub(super) async fn bring_back(&self) -> Vec<String> {
         let lasting: Vec<&Container> = self.0.iter().filter(|it| !it.is_temporary()).collect();
         if lasting.is_empty() {
@@ -110,7 +118,7 @@ impl Running {
                         lines.push(format!("the container {} is not back: {why}", before.name()));
                     }
                 }
-                // Twice, because a program may fail just after its start.
+                // Require two stable polls in a row, because a container may fail just after it starts.
                 if std::mem::replace(&mut was_whole, !may_change) && !may_change {
                     break;
                 }
@@ -124,22 +132,24 @@ impl Running {
     }
 }
 
+/// The state of a container after a Docker restart. The strings explain why it is not restored.
 enum Outcome {
     Back,
     NotYet(String),
     Lost(String),
 }
 
-/// What we have done to start a container.
+/// The attempts so far to start a container.
 #[derive(Default)]
 struct Starts {
     failed: u32,
     has_succeeded: bool,
 }
 
-/// Compares a container with what it was. It is started only once: it may be a job, which ends by itself.
+/// Compares a container with its state before the restart, and starts or pauses it to match. After one
+/// successful start it is not started again, because it may be a job that exits by itself.
 async fn look(docker: &Docker<'_>, before: &Container, starts: &mut Starts) -> Result<Outcome> {
-    /// A container may need another one's network, which starts later.
+    /// A start is retried, because a container may share the network namespace of one that starts later.
     const ATTEMPTS: u32 = 3;
     let name = before.name();
     let Some(now) = docker.container(&before.id).await? else {
@@ -156,7 +166,7 @@ async fn look(docker: &Docker<'_>, before: &Container, starts: &mut Starts) -> R
             ))
         }));
     }
-    let ends = format!("it ends with code {}. See: docker logs {name}", now.state.exit_code);
+    let ends = format!("it exited with code {}. See: docker logs {name}", now.state.exit_code);
     if now.state.status == "restarting" {
         return Ok(Outcome::NotYet(ends));
     }

@@ -1,4 +1,5 @@
-//! Moves the member's data and the cluster's other files on this host. Nothing is deleted: it gets another name.
+//! Handles the requests of `cli cluster` that restore a backup or take this host out of a cluster. The store
+//! member's data and the cluster's other files are never deleted: they are renamed with a timestamp suffix.
 
 use std::{
     fs::{self, DirBuilder, File},
@@ -29,7 +30,8 @@ use super::{
 /// Where restored data is kept until it is used.
 const STAGED: &str = "/var/lib/weft/restored";
 
-/// Appends `stamp` to the name of a file or directory, if there is one.
+/// Appends `stamp` to the name of a file or directory. Returns the new path, or `None` if `path` does not
+/// exist.
 fn put_aside(path: &str, stamp: &str) -> Result<Option<String>> {
     if fs::symlink_metadata(path).is_err() {
         return Ok(None);
@@ -39,7 +41,8 @@ fn put_aside(path: &str, stamp: &str) -> Result<Option<String>> {
     Ok(Some(aside))
 }
 
-/// Stops the member, and renames its data directory, which the unit makes again. Returns the new name.
+/// Stops the member and renames its data directory, which the unit recreates. Returns the new path, or `None`
+/// if there was no data.
 pub(super) async fn put_data_aside() -> Result<Option<String>> {
     services::stop_member().await?;
     let has_data = fs::read_dir(files::DATA).is_ok_and(|mut entries| entries.next().is_some());
@@ -68,7 +71,7 @@ pub(super) async fn stage_backup(name: &str, url: &str, token: &str, bump: i64) 
     restored.map(drop)
 }
 
-/// This fails if the member has any data.
+/// Makes the staged backup the member's data directory. Fails if that directory is not empty.
 pub(super) fn use_backup() -> Result<()> {
     fs::rename(STAGED, files::DATA).context(files::DATA)?;
     Ok(File::open(Path::new(files::DATA).with_file_name(""))?.sync_all()?)
@@ -89,7 +92,8 @@ pub(super) async fn put_all_aside() -> Result<Missing> {
     let _ = fs::remove_dir_all(Path::new(files::SUBNET_ENV).with_file_name(""));
 
     let stamp = files::stamp(OffsetDateTime::now_utc());
-    // Otherwise the next cluster's backups would push them out. The directory itself may be a mount point.
+    // Move the backups into a subdirectory, or the next cluster's rotation would delete them. The directory
+    // itself is not renamed, because it may be a mount point.
     let folder = Path::new(rotation::FOLDER);
     for saved in rotation::list(folder).unwrap_or_default() {
         let aside = folder.join(format!("until-{stamp}"));
@@ -99,9 +103,9 @@ pub(super) async fn put_all_aside() -> Result<Missing> {
     for path in [files::CNI_CONF[1], files::CLI_ENV, "/var/lib/weft"] {
         put_aside(path, &stamp)?;
     }
-    // Last, because it identifies the cluster.
+    // Rename `/etc/weft` last, because it identifies the cluster.
     let settings = put_aside("/etc/weft", &stamp)?.map(PathBuf::from);
-    // It is still there if containers mount it.
+    // `resolv.conf` still exists if containers mount it, and must then stay at its path.
     if let Some(mounted) = settings.map(|aside| aside.join("resolv.conf")).filter(|file| file.is_file()) {
         fs::create_dir("/etc/weft")?;
         fs::set_permissions("/etc/weft", fs::Permissions::from_mode(0o755))?;

@@ -1,4 +1,9 @@
-//! Docker on this host: reads its settings, gives it the subnet, and rolls that back if Docker then fails.
+//! Configures Docker on this host for `cli cluster`: inspects its settings, assigns the host's subnet to it,
+//! and rolls back if Docker then fails to start. It also undoes the configuration when the host leaves the
+//! cluster.
+//!
+//! The configuration consists of two systemd drop-ins. [`DROP_IN`] is a symlink to the packaged
+//! `docker.conf`. The optional [`COMMAND_DROP_IN`] overrides dockerd's command line.
 
 use std::{collections::BTreeMap, fs, io, net::Ipv4Addr, os::unix::fs::symlink, path::Path, time::Duration};
 
@@ -35,14 +40,14 @@ const DAEMON_JSON: &str = "/etc/docker/daemon.json";
 /// Docker's database of networks. It remembers docker0's address until Docker is given another.
 const NETWORKS: &str = "/var/lib/docker/network/files/local-kv.db";
 const SNAP: &str = "snap.docker.dockerd";
-/// What Docker, or its containers, may take to start or to stop.
+/// The timeout for starting or stopping Docker or its containers.
 const STEP: Duration = Duration::from_secs(120);
 
 fn text(path: impl AsRef<Path>) -> String {
     fs::read_to_string(path).unwrap_or_default()
 }
 
-/// What `systemctl show` says about a unit.
+/// The output of `systemctl show` for a unit.
 struct Unit(String);
 
 impl Unit {
@@ -60,9 +65,9 @@ impl Unit {
         self.all(name).next().unwrap_or_default()
     }
 
-    /// The unit's command line without our drop-ins, with its variables unexpanded.
+    /// Returns the unit's command line without Weft's drop-ins. Variables are not expanded.
     fn own_command(&self) -> String {
-        // If the first drop-in is a copy and not our link, it belongs to the operator.
+        // If `DROP_IN` is a copy instead of Weft's symlink, it belongs to the operator.
         let is_ours = |path: &str| path == COMMAND_DROP_IN || path == DROP_IN && is_linked();
         let paths = [self.get("FragmentPath")].into_iter().chain(self.get("DropInPaths").split_whitespace());
         let written =
@@ -74,9 +79,9 @@ impl Unit {
         })
     }
 
-    /// The unit's environment, without the variables that the first drop-in adds.
+    /// Returns the unit's environment, without the variables that [`DROP_IN`] adds.
     fn environment(&self) -> BTreeMap<String, String> {
-        // Quoted like the words of a shell: `A=1 "B=2 3"`.
+        // systemd uses shell-style quoting: `A=1 "B=2 3"`.
         let parts = self.get("Environment").split('"').enumerate();
         let words =
             parts.flat_map(|(at, part)| if at % 2 == 1 { vec![part] } else { part.split(' ').collect() });
@@ -95,7 +100,7 @@ fn is_linked() -> bool {
     fs::read_link(DROP_IN).is_ok_and(|target| target == Path::new(files::DOCKER_CONF))
 }
 
-/// The last command line in a unit's file.
+/// Returns the last `ExecStart` command in a unit file.
 fn exec_start(unit: &str) -> Option<String> {
     let lines: Vec<&str> = unit.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';'])).collect();
     let joined = lines.join("\n").replace("\\\n", " ");
@@ -106,7 +111,8 @@ fn exec_start(unit: &str) -> Option<String> {
     Some(command.trim().to_owned()).filter(|command| !command.is_empty())
 }
 
-/// The relevant options from a command line and from its configuration file.
+/// Collects the dockerd options that matter to Weft from a command line and from the configuration file that
+/// it uses.
 fn options(
     command: &str,
     environment: &BTreeMap<String, String>,
@@ -143,26 +149,27 @@ fn options(
     found
 }
 
-/// The unit of the dockerd in the host's network namespace. A rootless dockerd, or one in a container, does not count.
+/// Returns the unit of the dockerd in the host's network namespace. A rootless or containerized dockerd is
+/// ignored.
 fn running_unit() -> Option<String> {
     let groups = text(network::docker::process()?.join("cgroup"));
     groups.split(['/', '\n']).find_map(|part| part.strip_suffix(".service")).map(str::to_owned)
 }
 
-/// The address of docker0, and the prefix length of its network.
+/// Returns the address and prefix length of docker0.
 async fn bridge() -> Option<(Ipv4Addr, u8)> {
     let bridge = Netlink::open().ok()?.containers(BRIDGE).await.ok()??;
     let (address, len) = bridge.addresses.first()?.split_once('/')?;
     address.parse().ok().zip(len.parse().ok())
 }
 
-/// The value that the running dockerd was started with, for an option that ends with `=`.
+/// Returns the value of `option`, which must end with `=`, on the running dockerd's command line.
 fn started_with(option: &str) -> Option<String> {
     let words = text(network::docker::process()?.join("cmdline"));
     words.split('\0').filter_map(|word| word.strip_prefix(option)).next_back().map(str::to_owned)
 }
 
-/// Docker as it is now, if the host has it.
+/// Returns Docker's current state, or `None` if it has no unit on this host.
 pub(super) async fn inspect() -> Option<Docker> {
     let running = running_unit();
     let mut names = running.as_deref().into_iter().chain(["docker", SNAP]);
@@ -201,9 +208,10 @@ async fn succeed(command: &[&str]) -> Result<()> {
     stdout(command, STEP).await.map(drop)
 }
 
-/// Creates or removes the first drop-in, which is a link. Writes the second one, or removes it if `second` is empty.
+/// Creates or removes the [`DROP_IN`] symlink. Writes `command_drop_in` to [`COMMAND_DROP_IN`], or removes
+/// that file if the text is empty.
 async fn set_drop_ins(link: bool, second: &str) -> Result<()> {
-    // The second one does not work without the first.
+    // Remove `COMMAND_DROP_IN` first, because it does not work without `DROP_IN`.
     if second.is_empty() {
         remove(COMMAND_DROP_IN)?;
     }
@@ -248,7 +256,7 @@ async fn restart() -> Result<()> {
     }
 }
 
-/// Gives Docker's unit the host's subnet, divided according to `new_settings` if given. With `is_to_restart`, restarts Docker, and rolls
+/// Gives Docker's unit the host's subnet, divided according to `new_settings` if given. With `should_restart`, restarts Docker, and rolls
 /// back if that fails.
 pub(super) async fn configure(is_to_restart: bool, new_settings: Option<&str>) -> Result<Missing> {
     let (subnet_env, former_settings) = (text(files::SUBNET_ENV), fs::read_to_string(settings::FILE).ok());
@@ -279,14 +287,15 @@ pub(super) async fn configure(is_to_restart: bool, new_settings: Option<&str>) -
     let why = match (restarted, bridge().await.map(|(address, _)| address)) {
         (Err(error), _) => error.to_string(),
         (Ok(()), found) if found == gateway => {
-            // The containers need their network first. If the host is to have one, the step for names reports its faults.
+            // The containers need the `weft` network before they start. Errors are ignored here, because the
+            // DNS step reports them if the host is configured for that network.
             let _ = network::apply_to_docker().await;
             return Ok(Missing(running.bring_back().await));
         }
         (Ok(()), found) => {
             let found = found.map_or("no address".to_owned(), |address| address.to_string());
             format!(
-                "after a restart docker0 has {found}, which is not of the host's subnet: systemctl cat docker"
+                "after a restart docker0 has {found}, which is not in the host's subnet: systemctl cat docker"
             )
         }
     };
@@ -294,18 +303,20 @@ pub(super) async fn configure(is_to_restart: bool, new_settings: Option<&str>) -
         former_settings.map_or_else(|| remove(settings::FILE), |text| set_settings(Some(&text)))?;
         set_drop_ins(was_linked, &docker.command_drop_in).await
     };
-    take_back.await.with_context(|| format!("{why}. That cannot be taken back"))?;
+    take_back.await.with_context(|| format!("{why}. The rollback failed"))?;
     if let Err(error) = restart().await {
-        bail!("{why}. It has its former settings again, and is down with these, too. {error}");
+        bail!("{why}. The previous settings were restored, but Docker fails with them too. {error}");
     }
     let containers: String = running.bring_back().await.iter().flat_map(|line| ["; ", line]).collect();
     bail!("{why}. Docker runs with its former settings again{containers}")
 }
 
-/// Removes the network `weft` with its services, and gives Docker its own network back. overlayd must have ended.
+/// Removes the `weft` network and its services, and returns Docker to its default addressing. overlayd must
+/// be stopped first.
 pub(super) async fn release() -> Result<Missing> {
     let (running, netlink) = (Running::now().await.context("Docker")?, Netlink::open()?);
-    // The first is for docker0. The overlay's addresses stay free, so that the host can join again.
+    // Skip the first free network, which is for docker0. Avoid the overlay's range, so that the host can join
+    // again.
     let overlay: Option<Subnet> = SubnetFile::parse(&text(files::SUBNET_ENV)).network(Family::V4).parse();
     let mut spare = free_networks(&netlink).await.into_iter().skip(1);
     names::release(spare.find(|network| overlay.is_none_or(|overlay| !overlay.overlaps(*network)))).await?;
@@ -330,7 +341,7 @@ pub(super) async fn release() -> Result<Missing> {
             remove(files::SUBNET_ENV)?;
             fs::File::create_new(files::SUBNET_ENV)
                 .and_then(|mut file| io::Write::write_all(&mut file, subnet_env.as_bytes()))?;
-            // The drop-in wants overlayd, which must not start again.
+            // The drop-in has a dependency on overlayd, which must not start again.
             succeed(&["systemctl", "restart", "--job-mode=ignore-requirements", "docker"]).await?;
         }
     }
@@ -347,7 +358,7 @@ pub(super) async fn release() -> Result<Missing> {
     Ok(Missing(running.bring_back().await))
 }
 
-/// Those of Docker's usual networks that the host does not use for anything else.
+/// Returns the networks of Docker's default pool that the host does not use for anything else.
 async fn free_networks(netlink: &Netlink) -> Vec<Subnet> {
     let Ok(mut used) = netlink.host_state(None, Some(Subnet::ANY)).await.map(|state| state.networks) else {
         return Vec::new();

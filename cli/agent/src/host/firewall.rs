@@ -1,4 +1,5 @@
-//! Opens the cluster's ports in ufw or firewalld, and closes those again that were not open before.
+//! Opens the cluster's ports in ufw or firewalld for `cli cluster`. It records the ports that were not
+//! already open, so that only those are closed when the host leaves the cluster.
 
 use std::{fs, io, path::Path};
 
@@ -15,7 +16,8 @@ use cli_install::cluster::{
 
 use super::system;
 
-/// What `--open-ports` has opened. It is not among the cluster's files, because a joining host puts those aside after this step.
+/// The record of the ports that `--open-ports` has opened. It is kept outside the cluster's directories,
+/// because a joining host renames those after this step.
 const OPENED: &str = "/var/lib/weft-opened-ports.json";
 
 pub(super) fn opened() -> Result<Vec<(Firewall, Opening)>> {
@@ -50,7 +52,8 @@ pub(super) async fn open(firewall: Firewall, openings: &[Opening]) -> Result<()>
     Ok(())
 }
 
-/// Returns the commands that have failed. A firewall that was stopped meanwhile must not keep the host in the cluster.
+/// Closes the recorded ports, and returns a message for each failure. Failures are not fatal, because a
+/// firewall that has since been stopped must not prevent the host from leaving the cluster.
 pub(super) async fn close() -> Result<Missing> {
     let mut failed = Vec::new();
     for (firewall, opening) in opened()? {

@@ -1,6 +1,8 @@
-//! Collects the facts about this host that `cli cluster` plans with.
+//! Collects the facts about this host that the installer, `cli cluster`, needs for its preflight checks and
+//! its plan: addresses, kernel features, ports in use, disk speed, container runtimes and the installed
+//! release.
 
-#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+#![expect(clippy::disallowed_methods, reason = "this I/O module reads the clock")]
 
 use std::{
     collections::BTreeMap,
@@ -46,7 +48,7 @@ const SAVED_LEASE: &str = "/var/lib/weft/overlay/subnet.env";
 /// Services that conflict with Weft, because they do part of its job.
 const CONFLICTING_SERVICES: [&str; 7] =
     ["etcd", "flanneld", "k3s", "k3s-agent", "rke2-server", "rke2-agent", "microk8s"];
-/// Where runtimes look for the plugins that make containers' networks.
+/// The directories in which runtimes look for CNI plugins.
 const CNI_PLUGINS: [&str; 3] = ["/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cni"];
 
 /// Inspects this host.
@@ -126,7 +128,7 @@ pub(super) async fn facts() -> Result<Facts> {
     })
 }
 
-/// The addresses that overlayd uses, or has used last.
+/// Returns the tunnel source address and the advertised address that overlayd uses or last used.
 pub(super) async fn tunnel(netlink: &Netlink) -> Tunnel {
     let source = match netlink.link(VXLAN_DEVICE).await.ok().flatten().map(|link| link.kind) {
         Some(KindState::Vxlan(vxlan)) => vxlan.local.and_then(ipv4),
@@ -143,7 +145,7 @@ fn ipv4(address: IpAddr) -> Option<Ipv4Addr> {
     }
 }
 
-/// Whether overlayd would find an address for IPv6.
+/// Returns whether overlayd would find an IPv6 underlay address.
 async fn has_ipv6(netlink: &Netlink) -> bool {
     let host = netlink.of(Family::V6).host_state(None, None).await.unwrap_or_default();
     choose(&EndpointFlags { family: Family::V6, ..EndpointFlags::default() }, &host).is_ok()
@@ -154,13 +156,13 @@ fn system_name(os_release: &str) -> &str {
     name.map_or("", |name| name.trim_matches('"'))
 }
 
-/// Whether control groups have a controller for memory, in either version.
+/// Returns whether the memory controller is enabled in cgroup v2 or v1.
 fn limits_memory(controllers: &str, cgroups: &str) -> bool {
     let is_on = |line: &str| line.starts_with("memory") && line.ends_with('1');
     controllers.split_whitespace().any(|name| name == "memory") || cgroups.lines().any(is_on)
 }
 
-/// `systemd 252 (252.39-1~deb12u1)`
+/// Parses the major version from output such as `systemd 252 (252.39-1~deb12u1)`.
 fn systemd_version(text: &str) -> Option<u32> {
     text.split_whitespace().nth(1)?.parse().ok()
 }
@@ -179,20 +181,20 @@ async fn firewall() -> Option<Firewall> {
     try_stdout(&["ufw", "status"]).await.filter(|text| text.contains("Status: active")).map(|_| Firewall::Ufw)
 }
 
-/// Our programs with a wrong `SELinux` label. A moved file keeps its label, and systemd may refuse one that is labelled for /tmp or a home
+/// Returns the Weft binaries that have a wrong `SELinux` label. A moved file keeps its label, and systemd may refuse one that is labelled for /tmp or a home
 /// directory.
 async fn mislabeled() -> Vec<String> {
     if text("/sys/fs/selinux/enforce") != "1" {
         return Vec::new();
     }
-    // This only names the files that it would change.
+    // This is a dry run, which lists the files that would be relabelled.
     let command = [&["restorecon", "-inv"][..], &files::PROGRAMS].concat();
     let wrong = try_stdout(&command).await.unwrap_or_default();
     let is_named = |program: &&str| wrong.split_whitespace().any(|word| word == *program);
     files::PROGRAMS.into_iter().filter(is_named).map(str::to_owned).collect()
 }
 
-/// The average time of a small write with fsync, in microseconds.
+/// Measures the average time of a small write with fsync, in microseconds.
 fn save_us(folder: &Path) -> std::io::Result<u64> {
     const WRITES: u32 = 50;
     let mut file = tempfile::tempfile_in(folder)?;
@@ -214,7 +216,7 @@ async fn installed() -> Installed {
     let package = try_stdout(&["dpkg-query", "--search", files::PROGRAMS[0]]).await;
     let (mut running, mut outdated, mut in_force) = (Vec::new(), Vec::new(), BTreeMap::new());
     for service in active(&["store", "overlayd"]).await {
-        // While systemd waits to start it again, there is no process.
+        // A service has no process while systemd waits to restart it.
         let Some(process) = process(&service).await else { continue };
         if keeps_failing(&service).await {
             continue;
@@ -228,13 +230,13 @@ async fn installed() -> Installed {
         in_force.extend(names.filter_map(|name| Some(((*name).to_owned(), value(&environment, name)?))));
         running.push(service);
     }
-    // It fails for a timer that is not enabled.
+    // Ignore the exit code, which is nonzero for a timer that is not enabled.
     let timer =
         output(&["systemctl", "is-enabled", files::BACKUP_TIMER], LIMIT).await.unwrap_or_default().stdout;
     Installed {
         sums: files::PROGRAMS.iter().filter_map(|program| sha256(Path::new(program)).ok()).collect(),
         package: package.and_then(|text| Some(text.split_once(':')?.0.to_owned())),
-        // Without the commit: `sums` tells the builds of one version apart.
+        // Omit the commit, because `sums` already distinguishes builds of the same version.
         version: version.and_then(|text| Some(text.split('(').next()?.trim().to_owned())),
         files: INSPECTED.iter().filter_map(read).collect::<BTreeMap<_, _>>(),
         has_data: fs::read_dir(files::DATA).is_ok_and(|mut entries| entries.next().is_some()),

@@ -1,5 +1,6 @@
-//! `cli host serve`: the part of `cli cluster` that runs on a host, as root. It answers requests until its input ends. A step that has
-//! begun is finished even if the connection is lost.
+//! `cli host serve`: the agent that the installer, `cli cluster`, runs as root on each host. It reads one
+//! JSON request per line from standard input and writes each response to standard output, until the input
+//! ends. A request that has started runs to completion even if the connection is lost.
 
 mod containers;
 mod data;
@@ -44,12 +45,12 @@ use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader},
 };
 
-/// Locked by the one `cli cluster` that works on this host.
+/// The lock file that allows only one `cli cluster` command on this host at a time.
 const LOCK: &str = "/run/weft-cluster.lock";
-/// How long to wait for an earlier command to end.
+/// How long to wait for an earlier command to release the lock.
 const LOCK_LIMIT: Duration = Duration::from_secs(20);
 
-/// The part of `cli cluster` that runs on a host
+/// Run the host agent of `cli cluster`
 #[derive(Debug, Args)]
 pub struct HostArgs {
     #[command(subcommand)]
@@ -58,17 +59,17 @@ pub struct HostArgs {
 
 #[derive(Debug, Subcommand)]
 enum HostCommand {
-    /// Answers requests on standard input
+    /// Serve requests from standard input
     Serve {
-        /// Delete this program's file, which was copied here for one command
+        /// Delete this binary, which was copied here for one command
         #[arg(long)]
         temporary: bool,
     },
-    /// Does what a file of `cli cluster pack` says
+    /// Install from a file created by `cli cluster pack`
     Unpack {
-        /// The file
+        /// File created by `cli cluster pack`
         file: PathBuf,
-        /// Where its requests begin
+        /// Byte offset of the requests in the file
         offset: u64,
     },
 }
@@ -86,7 +87,7 @@ async fn run_async(args: &HostArgs) -> Result<Exit> {
     if temporary {
         std::fs::remove_file(std::env::current_exe()?)?;
     }
-    ensure!(geteuid().is_root(), "it needs root");
+    ensure!(geteuid().is_root(), "this command must run as root");
     match &args.command {
         HostCommand::Serve { .. } => serve().await,
         HostCommand::Unpack { file, offset } => unpack::unpack(file, *offset).await,
@@ -127,7 +128,7 @@ async fn lock(path: &Path, limit: Duration) -> Result<Flock<File>> {
         let file = File::options().append(true).create(true).mode(0o600).open(path)?;
         let is_public = file.metadata()?.mode() & 0o077 != 0;
         match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
-            // Another command has just replaced it.
+            // Another command has just replaced the lock file, so open it again.
             Ok(lock) if lock.metadata()?.nlink() == 0 => {}
             Ok(lock) if !is_public => return Ok(lock),
             Ok(_held) => std::fs::remove_file(path)?,
@@ -136,12 +137,13 @@ async fn lock(path: &Path, limit: Duration) -> Result<Flock<File>> {
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
             Err((_, Errno::EWOULDBLOCK)) if is_public => std::fs::remove_file(path)?,
-            Err((_, Errno::EWOULDBLOCK)) => bail!("another `cli cluster` works on this host"),
+            Err((_, Errno::EWOULDBLOCK)) => bail!("another `cli cluster` command is running on this host"),
             Err((_, error)) => bail!(error),
         }
     }
 }
 
+/// Executes one request. `input` supplies the file contents that follow a write request.
 async fn answer(
     request: Request,
     input: &mut BufReader<fs::File>,

@@ -1,4 +1,5 @@
-//! Names and the network `weft` on this host: inspects them, starts their services, and verifies that they work.
+//! Sets up container DNS and the `weft` container network on this host for `cli cluster`: inspects them,
+//! starts their services, verifies that they work, and removes them.
 
 use std::{fs, net::Ipv4Addr, path::Path, time::Duration};
 
@@ -29,13 +30,13 @@ use super::system;
 use crate::network;
 
 const DNS_PORT: u16 = 53;
-/// A question for the SOA record of `weft.internal`, which overlayd answers itself (RFC 1035 section 4.1).
+/// A DNS query for the SOA record of `weft.internal`, which overlayd answers itself (RFC 1035 section 4.1).
 const QUESTION: &[u8] = b"we\0\0\0\x01\0\0\0\0\0\0\x04weft\x08internal\0\0\x06\0\x01";
-/// How often it is checked whether all works, with a pause in between.
+/// How many times the setup is verified before the failure is reported.
 const ATTEMPTS: u32 = 60;
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Where overlayd answers, if the host has a subnet.
+/// Returns the address of overlayd's DNS server, if the host has a subnet.
 fn server() -> Option<Ipv4Addr> {
     dockerd::gateway(&fs::read_to_string(files::SUBNET_ENV).ok()?)
 }
@@ -63,7 +64,8 @@ pub(super) async fn inspect() -> Names {
     }
 }
 
-/// Starts these services, and waits until everything that the host is configured for works. Returns a description of that.
+/// Starts `services`, and waits until DNS and the networks work as configured. Returns a summary of what was
+/// verified.
 pub(super) async fn start(services: &[String]) -> Result<String> {
     for service in services {
         stdout(&["systemctl", "enable", "--now", service.as_str()], 6 * LIMIT)
@@ -85,11 +87,12 @@ async fn verify() -> Result<String> {
         let is_listed = Path::new(DEFAULT_CONTAINER_LIST).exists();
         ensure!(is_listed, "its containers are not listed: journalctl -u {READER}");
         let server = server().context("it has no subnet: journalctl -u overlayd")?;
-        // Otherwise the address comes with the first container.
+        // The bridge may not get this address until the first container starts, and the server cannot be
+        // queried before that.
         if Netlink::open()?.has_address(server.into()).await? {
-            ask(server)
-                .await
-                .with_context(|| format!("overlayd does not answer DNS at {server} (cli health says why)"))?;
+            ask(server).await.with_context(|| {
+                format!("overlayd does not answer DNS at {server} (cli health shows why)")
+            })?;
             working.push(format!("DNS answers at {server}"));
         }
     }
@@ -109,7 +112,7 @@ async fn ask(server: Ipv4Addr) -> Result<()> {
     let mut answer = [0; 512];
     tokio::time::timeout(PAUSE, socket.recv(&mut answer)).await??;
     let code = answer[3] & 0xf;
-    ensure!(answer[..2] == QUESTION[..2] && code == 0, "the answer has the code {code}");
+    ensure!(answer[..2] == QUESTION[..2] && code == 0, "the DNS response has RCODE {code}");
     Ok(())
 }
 
@@ -118,7 +121,8 @@ pub(super) fn set_settings(text: Option<&str>) -> Result<()> {
     text.map_or(Ok(()), |text| replace(Path::new(settings::FILE), text).context(settings::FILE))
 }
 
-/// Sets up a host of `cli cluster pack`, which could not be inspected beforehand. overlayd and Docker read the settings when they start.
+/// Sets up DNS and the network on a host that is installed from a `cli cluster pack` file, and so could not
+/// be inspected beforehand. overlayd and Docker read the settings when they start.
 pub(super) async fn set_up(facts: Facts) -> Result<()> {
     let inspected = InspectedHost { facts, ..InspectedHost::default() };
     notes(&inspected).iter().for_each(output::say);
@@ -134,7 +138,8 @@ pub(super) async fn set_up(facts: Facts) -> Result<()> {
     Ok(())
 }
 
-/// Removes the services, the network and its settings. Docker's options disappear at its next start. Its containers get `spare` addresses.
+/// Removes the services, the `weft` network and its settings. Docker drops the related options at its next
+/// start. Containers that were in the network get addresses from `spare`.
 pub(super) async fn release(spare: Option<Subnet>) -> Result<()> {
     for service in SERVICES {
         // Earlier releases have no such units.

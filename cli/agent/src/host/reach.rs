@@ -1,5 +1,5 @@
-//! Probes ports between hosts: one host listens, and the others send. Probes of a VXLAN port look like VXLAN, because some networks drop
-//! only such packets.
+//! Probes ports and the path MTU between hosts, for the preflight checks of `cli cluster`. One host listens,
+//! and the others send. UDP probes look like VXLAN packets, because some networks drop only those.
 
 use std::{
     io,
@@ -20,9 +20,9 @@ use tokio::{
     time::timeout,
 };
 
-/// The timeout for an answer.
+/// The timeout for the reply to a probe.
 const LIMIT: Duration = Duration::from_millis(700);
-/// How often a datagram is sent: one may be lost, or wait for ARP.
+/// How many times a datagram is sent, because one may be lost or delayed by ARP.
 const ATTEMPTS: u32 = 2;
 /// The timeout for TCP. It allows for one retransmission, which the kernel sends after a second.
 const TCP_LIMIT_MS: u32 = 1400;
@@ -34,7 +34,7 @@ const SHORTEST: u16 = 576;
 /// The smallest MTU that IPv6 allows, which most tunnels carry. Probes grow from here in steps of [`STEP`].
 const SHORT: u16 = 1280;
 const STEP: usize = 10;
-/// An IP header and a UDP header.
+/// The combined size of the IPv4 and UDP headers.
 const HEADERS: u16 = 28;
 /// A VXLAN header with VNI 0xffffff, and an Ethernet header with an experimental type and an unused destination.
 const VXLAN: [u8; 22] = [8, 0, 0, 0, 255, 255, 255, 0, 2, 0, 0, 0, 0, 1, 2, 0, 0, 0, 0, 2, 0x88, 0xb5];
@@ -56,7 +56,7 @@ impl Listeners {
                     };
                     self.0.spawn(async move {
                         while let Ok((mut stream, _)) = listener.accept().await {
-                            // The end of the connection is the answer.
+                            // Closing the connection serves as the reply.
                             tokio::spawn(async move { timeout(LIMIT * 8, stream.read(&mut [0])).await });
                         }
                     });
@@ -77,7 +77,7 @@ impl Listeners {
     }
 }
 
-/// Probes each of these ports.
+/// Probes all targets concurrently.
 pub(super) async fn reach(targets: &[Target]) -> Vec<Reached> {
     join_all(targets.iter().map(async |&target| {
         let lost = Reached { target, arrives: false, longest: None, hangs: false };
@@ -98,22 +98,24 @@ pub(super) async fn reach(targets: &[Target]) -> Vec<Reached> {
     .await
 }
 
-/// Whether a full-sized segment is never acknowledged: an MTU black hole. The kernel sends smaller ones only if a router asks for them.
+/// Returns whether a full-sized segment is never acknowledged, which indicates an MTU black hole. The kernel
+/// reduces the segment size only if a router tells it to.
 async fn hangs(mut stream: TcpStream) -> bool {
     let sent = async {
         setsockopt(&stream, sockopt::TcpUserTimeout, &TCP_LIMIT_MS)?;
         stream.write_all(&vec![0; getsockopt(&stream, sockopt::TcpMaxSeg)? as usize]).await?;
         stream.read(&mut [0]).await
     };
-    // Only the kernel's timeout counts. A program that is slow to answer is no black hole.
+    // Only the kernel's timeout indicates a black hole. The outer timeout just means that the listener is
+    // slow to reply.
     matches!(timeout(TCP_LIMIT + LIMIT, sent).await, Ok(Err(error)) if error.kind() == io::ErrorKind::TimedOut)
 }
 
-/// Probes with the interface's MTU, and if that is lost, with shorter packets. Returns the longest of the shorter ones that arrives, or
-/// `None` if the first did.
+/// Probes with a packet of the interface's MTU, and with smaller packets if that is lost. Returns `None` if
+/// the full-sized packet arrives, and otherwise the largest size that does.
 ///
 /// # Errors
-/// None arrives.
+/// Fails if no probe arrives.
 async fn datagrams(to: SocketAddr) -> io::Result<Option<u16>> {
     let first = path_mtu(&socket_to(to).await?)?.min(LONGEST);
     if datagram(to, first).await.is_ok() {
@@ -126,14 +128,15 @@ async fn datagrams(to: SocketAddr) -> io::Result<Option<u16>> {
     sent.into_iter().flatten().max().map(Some).ok_or(io::ErrorKind::TimedOut.into())
 }
 
-/// Sends a packet of this length until it is answered. Each length has its own socket, so a late answer cannot count for another.
+/// Sends a packet of this length, with retries, and waits for the reply. Each length has its own socket, so a
+/// late reply cannot be attributed to another length.
 async fn datagram(to: SocketAddr, length: u16) -> io::Result<()> {
     let socket = socket_to(to).await?;
     let mut packet = VXLAN.to_vec();
     packet.resize(usize::from(length - HEADERS), 0);
     let mut answer = [0; 64];
     for _ in 0..ATTEMPTS {
-        // An error may belong to the previous packet: the port was closed, or the packet was too long.
+        // An error may belong to the previous packet: the port was closed, or the packet was too large.
         if path_mtu(&socket)? >= length
             && socket.send(&packet).await.is_ok()
             && let Ok(Ok(len)) = timeout(LIMIT, socket.recv(&mut answer)).await
@@ -151,7 +154,7 @@ async fn socket_to(to: SocketAddr) -> io::Result<UdpSocket> {
     Ok(socket)
 }
 
-/// The kernel's path MTU for this socket, which ICMP messages from routers update.
+/// Returns the kernel's path MTU for this socket, which ICMP messages from routers update.
 fn path_mtu(socket: &UdpSocket) -> io::Result<u16> {
     Ok(u16::try_from(getsockopt(socket, sockopt::IpMtu)?).unwrap_or(u16::MAX))
 }

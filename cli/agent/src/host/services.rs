@@ -1,4 +1,5 @@
-//! Completes the installation of the programs on this host, and starts and stops their services.
+//! Handles the requests of `cli cluster` that complete the installation of Weft's binaries on this host, and
+//! that start and stop their systemd services.
 
 use std::{fs, os::unix::fs::symlink, path::Path, time::Duration};
 
@@ -22,7 +23,8 @@ pub(super) async fn systemctl(words: &[&str]) -> Result<()> {
     stdout(&[&["systemctl"], words].concat(), STEP).await.map(drop)
 }
 
-/// Makes the users, directories and links, and installs the running `cli`. `sums` are those of the programs that were sent.
+/// Creates the system users, directories and symlinks, and installs the running `cli` binary. Then verifies
+/// the installed binaries against `sums`, the SHA-256 checksums of those that were sent.
 pub(super) async fn complete_installation(systemd: u32, sums: &[String]) -> Result<()> {
     if systemd >= files::SYSTEMD_OF_UNITS {
         stdout(&["systemd-sysusers", "weft.conf"], STEP).await?;
@@ -47,21 +49,21 @@ pub(super) async fn complete_installation(systemd: u32, sums: &[String]) -> Resu
         let _ = fs::remove_file(link);
         symlink("weft-cli", link).context("/usr/bin/cli")?;
     }
-    // Only hosts with SELinux have it.
+    // Ignore failure, because only hosts with SELinux have `restorecon`.
     try_stdout(&["restorecon", "-R", files::PROGRAMS[0], files::PROGRAMS[1], "/etc/weft"]).await;
     systemctl(&["daemon-reload"]).await?;
     write_durably(Path::new(files::CLI), 0o755, &fs::read("/proc/self/exe")?).context(files::CLI)?;
     for (path, sum) in files::PROGRAMS.into_iter().zip(sums) {
         ensure!(
             files::sha256(Path::new(path)).context(path)? == *sum,
-            "{path} differs from the program that was sent"
+            "{path} differs from the binary that was sent"
         );
     }
     // These services run `cli`, and restarting them does not affect containers.
     systemctl(&[&["try-restart"][..], &names::SERVICES].concat()).await
 }
 
-/// Restarts a service, which then also starts at boot. With a `limit`, waits until it is ready.
+/// Enables and restarts a service. If `timeout` is given, waits up to that long for the service to be ready.
 pub(super) async fn restart(service: Service, limit: Option<Duration>) -> Result<()> {
     let name = service.name();
     systemctl(&["enable", "--quiet", name]).await?;
@@ -74,7 +76,7 @@ pub(super) async fn restart(service: Service, limit: Option<Duration>) -> Result
 
 pub(super) async fn stop_member() -> Result<()> {
     let stopped = systemctl(&["stop", "store"]).await;
-    // The unit may be missing.
+    // The unit may not exist, so an error matters only if the store is still running.
     if active(&["store"]).await.is_empty() { Ok(()) } else { stopped }
 }
 
@@ -86,7 +88,7 @@ pub(super) async fn disable_member() -> Result<()> {
     systemctl(&["disable", "--quiet", "store"]).await
 }
 
-/// Turns the daily backups on, and saves one if it is due. Returns why that has failed.
+/// Enables the daily backups, and saves one if it is due. Returns the reason if that backup fails.
 pub(super) async fn start_backups(limit: Duration) -> Result<Option<String>> {
     systemctl(&["enable", "--now", BACKUP_TIMER]).await?;
     let Err(error) = stdout(&["systemctl", "start", "weft-backup"], limit).await else { return Ok(None) };

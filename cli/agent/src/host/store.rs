@@ -1,4 +1,6 @@
-//! Reads and changes the store for `cli cluster`, with this host's `admin.pem`.
+//! Handles the requests of `cli cluster` that access the store: reading the cluster's state, changing members
+//! and subnet leases, revoking certificates, and transferring backups. It runs on a host and authenticates
+//! with that host's `admin.pem`.
 
 use std::{
     fs::File,
@@ -48,7 +50,7 @@ fn client(endpoints: Vec<String>) -> Result<Client> {
     Ok(Client::new(Config { endpoints, tls, dial_timeout: Duration::from_secs(2), ..Config::default() })?)
 }
 
-/// Runs the host's own `cli`, which is of the release of its overlayd.
+/// Runs a diagnostic command with the host's installed `cli`, whose release matches the host's overlayd.
 pub(super) async fn diagnose(endpoints: &[String], what: Diagnosis) -> Result<Output> {
     let (words, is_json) = match what {
         Diagnosis::Health { is_json } => (&["health"][..], is_json),
@@ -68,7 +70,7 @@ pub(super) async fn diagnose(endpoints: &[String], what: Diagnosis) -> Result<Ou
     run::output(&command, STEP).await
 }
 
-/// Waits as long as it takes until a majority answers.
+/// Waits, without a timeout, until the store has a quorum.
 pub(super) async fn wait(endpoints: Vec<String>) -> Result<()> {
     let all = client(endpoints)?;
     while first_answer(&all, false).await.is_err() {
@@ -87,7 +89,8 @@ pub(super) async fn keep_backup(endpoints: Vec<String>) -> Result<PathBuf> {
     backup_file::save(&file, &store, store.v2()).await.map(|_| file)
 }
 
-/// Asks the store, and each of its members.
+/// Reads the host list, the network configuration and the status of each member. Without a quorum, falls back
+/// to local reads and omits the network configuration.
 pub(super) async fn read(endpoints: Vec<String>) -> Result<StoreState> {
     let all = client(endpoints)?;
     let (has_majority, (store, roster)) = match first_answer(&all, false).await {
@@ -138,22 +141,23 @@ async fn inspect(store: &Client, member: pb::Member, has_majority: bool) -> Memb
     member
 }
 
-/// A backup on its way to the admin's machine.
+/// A backup file that is being transferred in chunks to the administrator's machine.
 #[derive(Default)]
 pub(super) struct Backup(Option<File>);
 
 impl Backup {
-    /// The bytes in one answer.
+    /// The number of bytes per response.
     const CHUNK: u64 = 1 << 20;
 
-    /// Saves a member's keys. Returns whether a majority confirmed that the member was current.
+    /// Saves a backup of one member to a temporary file. Returns whether a quorum confirmed that the member
+    /// was up to date.
     pub(super) async fn save(&mut self, endpoints: Vec<String>) -> Result<bool> {
         let all = client(endpoints)?;
         let (is_current, (member, _)) = match first_answer(&all, false).await {
             Ok(answer) => (true, answer),
             Err(_) => (false, first_answer(&all, true).await?),
         };
-        // /tmp may be in memory.
+        // Avoid /tmp, which may be a tmpfs.
         let mut file = tempfile::tempfile_in("/var/lib").context("/var/lib")?;
         backup_file::receive(file.try_clone()?, &member, member.v2(), |_| Ok(())).await?;
         file.rewind()?;
@@ -161,7 +165,7 @@ impl Backup {
         Ok(is_current)
     }
 
-    /// Opens a file, or else the newest daily backup that is whole.
+    /// Opens the backup at `path`, or by default the newest intact daily backup.
     pub(super) fn open(&mut self, path: Option<PathBuf>) -> Result<OpenedBackup> {
         let folder = Path::new(rotation::FOLDER);
         let (path, passed_over) = match path {
@@ -173,7 +177,7 @@ impl Backup {
         Ok(OpenedBackup { path: path.display().to_string(), passed_over })
     }
 
-    /// The backup's next bytes as base64, or an empty string at the end.
+    /// Returns the next chunk of the backup as base64, or an empty string at the end.
     pub(super) fn next_chunk(&mut self) -> Result<String> {
         let mut chunk = Vec::new();
         self.0.as_mut().context("no backup was saved")?.take(Self::CHUNK).read_to_end(&mut chunk)?;
@@ -181,10 +185,10 @@ impl Backup {
     }
 }
 
-/// Makes a change. Returns `false` if its condition does not hold.
+/// Applies a change to the store. Returns `false` if the change's precondition does not hold.
 pub(super) async fn change(endpoints: Vec<String>, change: StoreChange) -> Result<bool> {
     let all = client(endpoints)?;
-    let (store, _) = first_answer(&all, false).await.context("the store takes no changes")?;
+    let (store, _) = first_answer(&all, false).await.context("the store is not accepting writes")?;
     match change {
         StoreChange::Roster { json, revision } => return put_if(&store, hosts::KEY, json, revision).await,
         StoreChange::Network { config } => return put_if(&store, files::CONFIG_KEY, config, 0).await,
@@ -253,7 +257,7 @@ async fn put_if(store: &Client, key: &str, value: String, revision: i64) -> Resu
     Ok(store.txn(TxnRequest { compare: vec![compare], success, failure: Vec::new() }).await?.succeeded)
 }
 
-/// Revokes through a member whose release can do that.
+/// Revokes certificates through the first member whose release supports revocation.
 async fn revoke(store: &Client, revocations: &[Revocation]) -> Result<()> {
     for url in members(store).await?.into_iter().flat_map(|member| member.client_ur_ls) {
         if matches!(timeout(QUESTION, store.v2().revocations(&url)).await, Ok(Ok(Some(_)))) {
@@ -264,7 +268,7 @@ async fn revoke(store: &Client, revocations: &[Revocation]) -> Result<()> {
             return Ok(());
         }
     }
-    bail!("no member answers that can revoke certificates")
+    bail!("no reachable member supports certificate revocation")
 }
 
 fn or_none(answer: Result<store_client::Response, ClientError>) -> Result<Option<Node>> {
@@ -275,7 +279,8 @@ fn or_none(answer: Result<store_client::Response, ClientError>) -> Result<Option
     }
 }
 
-/// overlayd takes the lease that has its address. If it has taken another one meanwhile, its containers are there, and the old one goes.
+/// Moves a host's newest subnet lease from the address `from` to `to`, so that overlayd, which finds its
+/// lease by address, keeps its subnet. All other leases with either address are deleted.
 async fn move_leases(store: &Client, from: IpAddr, to: IpAddr) -> Result<()> {
     let network = search::find(store, hosts::NETWORK_PREFIX, EtcdApi::Auto).await?;
     let leases = network.keys.leases(&network.prefix).await?.leases;
@@ -308,7 +313,8 @@ async fn delete_leases(store: &Client, address: IpAddr, certificates: &[Revocati
     let (leases, reports) =
         (list(leases_dir(&network.prefix)).await?, list(reports_dir(&network.prefix)).await?);
     let keys = keys_of_host(&leases, &reports, address, certificates);
-    // First, because only its leases tell which services are the host's.
+    // Delete the host's DNS records before its leases, because only the leases identify which records belong
+    // to the host.
     let dir = leases_dir(&network.prefix);
     for lease in
         keys.iter().filter_map(|key| LeaseName::parse(key.strip_prefix(&dir)?.trim_start_matches('/')))
@@ -324,8 +330,8 @@ async fn delete_leases(store: &Client, address: IpAddr, certificates: &[Revocati
     Ok(())
 }
 
-/// The keys of a host's leases, followed by those of its reports. With an earlier release, overlayd chose its own address, which only its
-/// report shows.
+/// Returns the keys of a host's leases, followed by the keys of its reports. Reports are also matched by
+/// certificate, because in earlier releases overlayd chose its own address, which only its report shows.
 fn keys_of_host<'a>(
     leases: &'a [Node],
     reports: &'a [Node],

@@ -1,4 +1,5 @@
-//! Asks systemd and /proc about this host's services, processes and sockets. Also reads and removes files.
+//! Helpers for the host agent of `cli cluster`. They query systemd and /proc about services, processes and
+//! sockets, and read and remove files.
 
 use std::{
     fs, io,
@@ -23,18 +24,19 @@ pub(super) fn remove(path: &str) -> Result<()> {
     }
 }
 
-/// Those of these services that run.
+/// Returns the subset of `services` that is active or activating.
 pub(super) async fn active(services: &[&str]) -> Vec<String> {
     let command =
         ["systemctl", "is-active"].iter().chain(services).map(|word| (*word).to_owned()).collect::<Vec<_>>();
-    // It fails if one of them does not run.
+    // Ignore the exit code, because inactive services can make it nonzero.
     let states = output(&command, LIMIT).await.unwrap_or_default().stdout;
     let running =
         services.iter().zip(states.lines()).filter(|(_, state)| ["active", "activating"].contains(state));
     running.map(|(service, _)| (*service).to_owned()).collect()
 }
 
-/// The name of the program that listens on this port at one of these addresses. No addresses means any.
+/// Returns the name of the process that listens on `port` at one of `addresses`. An empty list matches any
+/// address.
 pub(super) fn holder(port: Port, addresses: &[Ipv4Addr]) -> Option<String> {
     let (files, number, listening) = match port {
         Port::Tcp(number) => (["tcp", "tcp6"], number, "0A"),
@@ -51,7 +53,8 @@ pub(super) fn holder(port: Port, addresses: &[Ipv4Addr]) -> Option<String> {
     }
 }
 
-/// The inode of the socket that listens at a port, from a table such as /proc/net/tcp.
+/// Finds the inode of the socket that listens on `port` in a table such as /proc/net/tcp. `listening` is the
+/// state code to match.
 fn socket_at<'a>(table: &'a str, addresses: &[Ipv4Addr], port: u16, listening: &str) -> Option<&'a str> {
     let end = format!(":{port:04X}");
     // `::` also parses as 0, and accepts IPv4 unless its program turns that off.
@@ -67,12 +70,13 @@ fn socket_at<'a>(table: &'a str, addresses: &[Ipv4Addr], port: u16, listening: &
     })
 }
 
-/// A variable in the environment of a service that runs.
+/// Returns an environment variable of a running service.
 pub(super) async fn variable(service: &str, name: &str) -> Option<String> {
     value(&fs::read(process(service).await?.join("environ")).ok()?, name)
 }
 
-/// A service's own last log line. systemd's messages about the service give no reason.
+/// Returns the last line that a service itself has logged. systemd's messages about the service are excluded,
+/// because they do not give the cause of a failure.
 pub(super) async fn last_log_line(service: &str) -> Option<String> {
     let unit = format!("_SYSTEMD_UNIT={service}.service");
     let line =
@@ -80,7 +84,7 @@ pub(super) async fn last_log_line(service: &str) -> Option<String> {
     Some(line.trim().to_owned()).filter(|line| !line.is_empty())
 }
 
-/// Whether systemd is restarting a service that failed during its start.
+/// Returns whether systemd is restarting a service that failed during its start.
 pub(super) async fn keeps_failing(service: &str) -> bool {
     let said = try_stdout(&["systemctl", "show", "--property=ActiveState,NRestarts", service]).await;
     let said = said.unwrap_or_default();
@@ -88,19 +92,19 @@ pub(super) async fn keeps_failing(service: &str) -> bool {
     said.contains("ActiveState=activating") && restarts.any(|count| count != "0")
 }
 
-/// The directory in /proc of a service that runs.
+/// Returns the /proc directory of a running service's main process.
 pub(super) async fn process(service: &str) -> Option<PathBuf> {
     let said = try_stdout(&["systemctl", "show", "--property=MainPID", service]).await?;
     let pid = said.trim().strip_prefix("MainPID=").filter(|pid| *pid != "0")?;
     Some(Path::new("/proc").join(pid))
 }
 
-/// Whether a link in /proc points to a deleted file.
+/// Returns whether a link in /proc points to a deleted file.
 pub(super) fn is_deleted(target: &Path) -> bool {
     target.as_os_str().as_encoded_bytes().ends_with(b" (deleted)")
 }
 
-/// A variable in /proc/PID/environ.
+/// Looks up a variable in the contents of /proc/PID/environ.
 pub(super) fn value(variables: &[u8], name: &str) -> Option<String> {
     let mut variables = variables.split(|byte| *byte == 0).map(String::from_utf8_lossy);
     variables.find_map(|variable| Some(variable.strip_prefix(name)?.strip_prefix('=')?.to_owned()))

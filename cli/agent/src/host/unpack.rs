@@ -1,4 +1,5 @@
-//! Checks this host, and then carries out the requests in a file of `cli cluster pack`.
+//! `cli host unpack`: installs this host from a file created by `cli cluster pack`. It runs the preflight
+//! checks, and then executes the agent requests that are stored in the file.
 
 use std::{io::SeekFrom, path::Path};
 
@@ -16,6 +17,8 @@ use tokio::{
 
 use super::{answer, inspect::facts, reach::Listeners, store::Backup};
 
+/// Reads `file` from `offset`, where a line describes the host and the requests follow. Changes nothing if a
+/// preflight check fails.
 pub(super) async fn unpack(file: &Path, offset: u64) -> Result<Exit> {
     let mut file = fs::File::open(file).await.with_context(|| file.display().to_string())?;
     file.seek(SeekFrom::Start(offset)).await?;
@@ -44,7 +47,8 @@ pub(super) async fn unpack(file: &Path, offset: u64) -> Result<Exit> {
     }
 }
 
-/// Only the CRL has what an earlier release revoked.
+/// Adds the CRL to the store's settings, if the host has one. Certificates that an earlier release revoked
+/// are listed only there.
 pub(super) fn keep_revocations() -> Result<()> {
     if !Path::new(files::CRL).exists() {
         return Ok(());

@@ -1,6 +1,8 @@
-//! `cli network compose`: the override file that brings a Compose project into the overlay. Only [`run`] does I/O.
+//! `cli network compose`: generates the override file that connects a Docker Compose project to the overlay.
+//! Only [`run`] performs I/O.
 //!
-//! Each of the project's networks becomes another name for `weft`, so the services' own settings stay as they are.
+//! The file maps each of the project's networks to the external network `weft`, so the services' own settings
+//! need not change.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,7 +20,7 @@ use yaml_rust2::{Yaml, YamlLoader};
 
 use super::NAME;
 
-/// Where Compose looks, in its order.
+/// The default file names, in Compose's order of precedence.
 const FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
 const HARMLESS_OPTIONS: [&str; 2] = ["com.docker.network.driver.mtu", "com.docker.network.bridge.name"];
 const CURE: &str = "let Compose read it: docker compose config | cli network compose --file -";
@@ -57,10 +59,10 @@ fn usual_files() -> Result<Vec<PathBuf>> {
     Ok([main.to_owned()].into_iter().chain(other).collect())
 }
 
-/// What matters of a project's files.
+/// The network-related settings of a project, merged from all its files.
 #[derive(Debug, Default)]
 struct Project {
-    /// Compose 1 wants the same in all files.
+    /// The file format version. Compose v1 requires the same version in all files.
     version: Option<String>,
     services: BTreeMap<String, Service>,
     networks: BTreeMap<String, BTreeMap<String, Yaml>>,
@@ -69,9 +71,9 @@ struct Project {
 #[derive(Debug, Default)]
 struct Service {
     mode: Option<String>,
-    /// Each with the service's aliases there.
+    /// The service's networks, each with the service's aliases in it.
     networks: BTreeMap<String, BTreeSet<String>>,
-    /// The networks in which it has a fixed address.
+    /// The networks in which the service has a fixed address.
     fixed: BTreeSet<String>,
     has_own_dns: bool,
 }
@@ -85,7 +87,8 @@ fn scalar(yaml: &Yaml) -> Option<String> {
     }
 }
 
-/// A mapping, with those that it merges by `<<`. The items of a list count as keys, as for a service's `networks`.
+/// Reads a YAML mapping and resolves `<<` merge keys. The items of a list are treated as keys, because a
+/// service's `networks` may have either form.
 fn mapping(yaml: &Yaml) -> BTreeMap<String, Yaml> {
     let mut all = BTreeMap::new();
     for item in yaml.as_vec().into_iter().flatten().rev() {
@@ -140,7 +143,7 @@ impl Service {
 impl Project {
     fn add(&mut self, text: &str) -> Result<()> {
         for document in
-            YamlLoader::load_from_str(text.trim_start_matches('\u{feff}')).context("it is no YAML")?
+            YamlLoader::load_from_str(text.trim_start_matches('\u{feff}')).context("it is not valid YAML")?
         {
             let top = mapping(&document);
             ensure!(!top.contains_key("include"), "it includes other files, so {CURE}");
@@ -168,7 +171,7 @@ impl Project {
         Ok(())
     }
 
-    /// Why a network stays as it is, if it does.
+    /// Returns the reason why a network must not be mapped to `weft`, if there is one.
     fn reason_to_keep(&self, network: &str) -> Option<&'static str> {
         let settings = self.networks.get(network)?;
         let value = |key| settings.get(key).and_then(scalar);
@@ -184,7 +187,7 @@ impl Project {
         }
     }
 
-    /// The override file, and what its user should know.
+    /// Returns the override file and notes for the user.
     fn render(&self) -> Result<(String, Vec<String>)> {
         ensure!(!self.services.is_empty(), "the project has no services");
         let (mut services, mut notes, mut joined) = (String::new(), Vec::new(), BTreeSet::new());
@@ -205,7 +208,7 @@ impl Project {
             for network in kept {
                 let why = self.reason_to_keep(network).unwrap_or_default();
                 notes.push(format!(
-                    "{called} stays in the network {}, which {why} and ends at its host",
+                    "{called} stays in the network {}, which {why} and does not extend to other hosts",
                     name(network)
                 ));
             }
@@ -215,7 +218,8 @@ impl Project {
             } else if !own.is_empty() {
                 let _ = writeln!(lines, "    volumes: [\"{RESOLV_CONF}:/etc/resolv.conf:ro\"]");
             }
-            // Compose connects it once, with the settings of any of these networks.
+            // Compose connects the service to `weft` only once, with the settings of any one of these
+            // networks, so each needs all the aliases.
             let aliases: BTreeSet<&String> =
                 own.iter().filter_map(|it| service.networks.get(*it)).flatten().collect();
             if own.len() > 1 && !aliases.is_empty() {
@@ -233,7 +237,7 @@ impl Project {
         ensure!(!joined.is_empty(), "no service can join the overlay: {}", notes.join("; "));
         if joined.len() > 1 {
             notes.push(format!(
-                "the project's networks all become {NAME}, and no longer separate its services"
+                "the project's networks all become {NAME}, and no longer isolate its services from each other"
             ));
         }
         let mut text = "# From `cli network compose`: brings this project into Weft's overlay.\n".to_owned();
@@ -244,7 +248,7 @@ impl Project {
         text += "networks:\n";
         for network in joined {
             let settings = self.networks.get(network).cloned().unwrap_or_default();
-            // Others may keep ports or packets in, and dropping them would open the project.
+            // Other options may restrict ports or traffic, so dropping them would expose the project.
             let options = settings.get("driver_opts").map(mapping).unwrap_or_default();
             if let Some(option) = options.keys().find(|option| !HARMLESS_OPTIONS.contains(&option.as_str())) {
                 bail!(
@@ -256,7 +260,8 @@ impl Project {
             let lost =
                 ["driver_opts", "ipam", "enable_ipv6"].into_iter().filter(|key| settings.contains_key(*key));
             notes.extend(lost.map(|key| format!("the network {} loses its {key}", name(network))));
-            // An external network may have no other settings. Compose knows this tag since 2.24.4.
+            // An external network must have no other settings, so `!override` discards them. The tag requires
+            // Compose 2.24.4.
             let mut keys = settings.keys();
             let tag = if keys.any(|key| key != "name" && key != "external") { " !override" } else { "" };
             let _ = writeln!(text, "  {}:{tag} {{name: {NAME}, external: true}}", quoted(network));
@@ -311,7 +316,7 @@ networks:
     #[test]
     fn what_cannot_be_converted_is_refused_with_the_cure() {
         for (text, told) in [
-            ("services: [", "no YAML"),
+            ("services: [", "not valid YAML"),
             ("", "no services"),
             ("include: [a.yaml]", "docker compose config"),
             ("services: {a: {extends: b}}", "docker compose config"),

@@ -1,4 +1,6 @@
-//! Looks at Docker's network `weft`, makes it, replaces it and removes it.
+//! Inspects, creates, replaces and removes the Docker network `weft` through Docker's API. When the network
+//! is replaced, its containers are moved to the new one. [`super::docker_network`] computes the desired
+//! state.
 
 use std::{
     fs::{self, File},
@@ -27,15 +29,16 @@ use crate::runtime_api::{
     docker::{Container, Docker, SOCKET},
 };
 
-/// The containers that are taken out of the network while it is replaced. Whoever is interrupted meanwhile finds them here.
+/// The record of the containers that are disconnected while the network is replaced. After an interruption,
+/// the next run reads it to reconnect them.
 const MOVING: &str = "/var/lib/weft/network/moving.json";
-/// Locked by whoever changes the network: the agent, or `cli cluster`.
+/// The lock file that serializes changes to the network between the reconciler and `cli cluster`.
 const LOCK: &str = "/run/weft-network.lock";
-/// `{"network":["weft"]}`, also the containers that do not run.
+/// The query for all containers in the network, including stopped ones. The filter is `{"network":["weft"]}`.
 const MEMBERS: &str = "all=1&filters=%7B%22network%22%3A%5B%22weft%22%5D%7D";
 
-/// The directory in /proc of the dockerd that runs in the host's own network, unlike one in a container or of a user. Asking its socket
-/// would start one that has been stopped.
+/// Returns the /proc directory of the dockerd in the host's network namespace, ignoring rootless and
+/// containerized ones. It scans /proc because connecting to the socket would start a stopped Docker.
 pub(crate) fn process() -> Option<PathBuf> {
     let network = fs::read_link("/proc/self/ns/net").ok()?;
     let mut processes = fs::read_dir("/proc").ok()?.flatten().map(|entry| entry.path());
@@ -48,7 +51,7 @@ pub(super) fn is_dockerd(process: &Path) -> bool {
     fs::read_to_string(process.join("comm")).is_ok_and(|name| name == "dockerd\n")
 }
 
-/// Whether the error only says that Docker does not run, or not yet.
+/// Returns whether the error only means that Docker is stopped or still starting.
 pub(crate) fn is_stopped(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref(), Some(ApiError::Stopped))
 }
@@ -69,21 +72,22 @@ async fn network(docker: &Docker<'_>, name: &str) -> Result<Option<Network>> {
     Ok(docker.get::<Vec<Network>>("networks").await?.into_iter().find(|network| network.name == name))
 }
 
-/// What is wanted, and what there is.
+/// Returns the desired `weft` network and the existing one, if any. Fails if Weft did not create the existing
+/// one.
 async fn compare(docker: &Docker<'_>, layout: &Layout) -> Result<(DesiredNetwork, Option<Network>)> {
     let default = network(docker, "bridge").await?;
     let default = default.context("Docker has no default network: remove its setting \"bridge\"")?;
     let found = network(docker, NAME).await?;
     ensure!(
         found.as_ref().is_none_or(Network::is_ours),
-        "somebody else has made a network {NAME}, which is outside the overlay: remove it with `docker network rm {NAME}`"
+        "a network named {NAME} exists that Weft did not create, and is outside the overlay: remove it with `docker network rm {NAME}`"
     );
     Ok((DesiredNetwork::new(layout, &default)?, found))
 }
 
-/// The network, if it is as it should be.
+/// Verifies that the network is up to date and that its MTU fits the overlay, and returns its settings.
 pub(super) async fn check(layout: &Layout) -> Result<DesiredNetwork> {
-    ensure!(process().is_some(), "it does not run: see `systemctl status docker`");
+    ensure!(process().is_some(), "it is not running: see `systemctl status docker`");
     match compare(&Docker::connect(Path::new(SOCKET)).await?, layout).await? {
         (wanted, Some(found)) if wanted.is(&found) => {
             ensure!(
@@ -103,20 +107,21 @@ fn members(containers: &[Container]) -> Vec<Member> {
     containers.iter().filter_map(Member::of).collect()
 }
 
-/// If it fails, the next request says so.
+/// Disconnects a container from the network. Errors are ignored, because the next request then fails too.
 async fn disconnect(docker: &Docker<'_>, member: &Member) {
     let body = json!({"Container": member.id, "Force": true});
     let _ = docker.post(&format!("networks/{NAME}/disconnect"), Some(&body)).await;
 }
 
-/// Makes the network, or replaces it and takes its containers along.
+/// Creates the network, or replaces an outdated one and moves its containers to the new one.
 pub(super) async fn apply(layout: &Layout, socket: &Path) -> Result<()> {
     let (docker, _lock) = (Docker::connect(socket).await?, lock().await?);
     let (wanted, found) = compare(&docker, layout).await?;
     make(&docker, &wanted, found.as_ref()).await
 }
 
-/// Stopped containers are moved too: Docker knows their network by its ID.
+/// Makes the network match `wanted`, and reconnects its containers. Stopped containers are moved too, because
+/// Docker refers to their network by its ID.
 async fn make(docker: &Docker<'_>, wanted: &DesiredNetwork, found: Option<&Network>) -> Result<()> {
     let saved = fs::read(MOVING).ok().and_then(|json| serde_json::from_slice::<Vec<Member>>(&json).ok());
     let mut moving = saved.unwrap_or_default();
@@ -139,7 +144,7 @@ async fn make(docker: &Docker<'_>, wanted: &DesiredNetwork, found: Option<&Netwo
         docker.post("networks/create", Some(&wanted.create())).await?;
         let subnets: Vec<String> = wanted.slices.iter().map(|slice| slice.subnet.to_string()).collect();
         say(format_args!(
-            "Docker: made the network {NAME} with {}, MTU {}",
+            "Docker: created the network {NAME} with {}, MTU {}",
             subnets.join(" and "),
             wanted.mtu
         ));
@@ -163,11 +168,12 @@ async fn make(docker: &Docker<'_>, wanted: &DesiredNetwork, found: Option<&Netwo
     Ok(())
 }
 
-/// Removes the network, if it is ours. Its containers stay: without it, or with `spare` addresses in an ordinary network of its name. Then
-/// it returns whether one of them mounts our `resolv.conf`.
+/// Removes the network if Weft created it. Its containers are disconnected or, if a `spare` subnet is given,
+/// moved to a host-local network of the same name. Returns whether a moved container mounts Weft's
+/// `resolv.conf`.
 pub(super) async fn remove(spare: Option<Subnet>) -> Result<bool> {
     let (docker, _lock) = match Docker::connect(Path::new(SOCKET)).await {
-        // It waits for a subnet that will not come.
+        // Docker is still waiting for a subnet, which it will never get.
         Err(error) if is_stopped(&error) && spare.is_some() => return Ok(Path::new(RESOLV_CONF).exists()),
         docker => (docker?, lock().await?),
     };
@@ -184,7 +190,7 @@ pub(super) async fn remove(spare: Option<Subnet>) -> Result<bool> {
     Ok(false)
 }
 
-/// The names of the networks whose containers cannot reach this host.
+/// Returns the names of the macvlan and ipvlan networks, whose containers cannot reach this host.
 pub(crate) async fn networks_without_host() -> Result<Vec<String>> {
     let all: Vec<Network> = Docker::connect(Path::new(SOCKET)).await?.get("networks").await?;
     Ok(all
@@ -194,7 +200,7 @@ pub(crate) async fn networks_without_host() -> Result<Vec<String>> {
         .collect())
 }
 
-/// Whether Docker has other networks than the three that it makes itself.
+/// Returns whether Docker has any networks besides its three built-in ones.
 pub(crate) async fn has_custom_networks() -> Result<bool> {
     let all: Vec<Network> = Docker::connect(Path::new(SOCKET)).await?.get("networks").await?;
     Ok(all.iter().any(|network| !["bridge", "host", "none"].contains(&network.name.as_str())))

@@ -1,4 +1,5 @@
-//! What Docker says about its networks and containers, and the requests that make the network `weft` and put containers there. Pure.
+//! Models the actual and the desired state of the Docker network `weft`, and builds the API requests that
+//! create it and connect containers to it. This module performs no I/O; [`super::docker`] sends the requests.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -15,11 +16,11 @@ use crate::runtime_api::docker::{Container, Endpoint};
 const BRIDGE_OPTION: &str = "com.docker.network.bridge.name";
 const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 const MASQUERADE_OPTION: &str = "com.docker.network.bridge.enable_ip_masquerade";
-/// Where `-p` publishes ports, which dockerd's `--ip` sets for docker0.
+/// The host address on which `-p` publishes ports. dockerd's `--ip` sets it for docker0.
 const BINDING_OPTION: &str = "com.docker.network.bridge.host_binding_ipv4";
-/// Marks the ordinary network that the containers get when their host leaves the overlay.
+/// The label of the host-local network that replaces the overlay network when the host leaves the overlay.
 const OUTSIDE_LABEL: &str = "weft.outside-overlay";
-/// What Docker takes without [`MTU_OPTION`].
+/// Docker's MTU if [`MTU_OPTION`] is not set.
 const DEFAULT_MTU: u32 = 1500;
 
 /// A network, as `docker network inspect` prints it.
@@ -67,7 +68,7 @@ impl Network {
         self.option(MTU_OPTION).and_then(|mtu| mtu.parse().ok()).unwrap_or(DEFAULT_MTU)
     }
 
-    /// Whether we have made it. Another one of the same name is never touched.
+    /// Returns whether Weft created this network. A foreign network of the same name is never modified.
     pub(super) fn is_ours(&self) -> bool {
         self.option(BRIDGE_OPTION) == Some(NAMED_BRIDGE) || self.is_outside()
     }
@@ -76,7 +77,8 @@ impl Network {
         self.labels.as_ref().is_some_and(|labels| labels.contains_key(OUTSIDE_LABEL))
     }
 
-    /// An ordinary network in its place, with its addresses moved into `spare`. Fixed ones keep their last bytes.
+    /// Returns a host-local replacement for this network, with its addresses translated into `spare`. Fixed
+    /// addresses keep their host bits.
     pub(super) fn outside_overlay(&self, spare: Subnet) -> Option<DesiredNetwork> {
         let own = self.subnets().into_iter().find(|subnet| subnet.base().is_ipv4())?;
         let moved = Subnet::containing(same_place(own.base(), spare), own.len().max(spare.len()))?;
@@ -89,17 +91,21 @@ impl Network {
     }
 }
 
-/// The network `weft` as it should be.
+/// The desired state of the `weft` network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct DesiredNetwork {
     pub(super) slices: Vec<Slice>,
+    /// The MTU of the containers' interfaces.
     pub(super) mtu: u32,
+    /// The default host address for published ports.
     binding: Option<IpAddr>,
+    /// Whether this is the host-local replacement for a host that has left the overlay.
     is_outside: bool,
 }
 
 impl DesiredNetwork {
-    /// It follows Docker's `default` network. That changes only with a restart of Docker, so running containers are never moved unasked.
+    /// Derives the desired state from Docker's `default` bridge network. That network changes only when
+    /// Docker restarts, so running containers are never moved unexpectedly.
     pub(super) fn new(layout: &Layout, default: &Network) -> Result<Self> {
         let found = default.subnets();
         let has = |slice: Option<Subnet>| slice.is_some_and(|slice| found.contains(&slice));
@@ -125,14 +131,14 @@ impl DesiredNetwork {
             && found.is_outside() == self.is_outside
     }
 
-    /// The request that makes it.
+    /// Returns the body of the request that creates the network.
     pub(super) fn create(&self) -> Value {
         let pool =
             |it: &Slice| json!({"Subnet": it.subnet, "IPRange": it.automatic, "Gateway": it.gateway()});
         let mut options = BTreeMap::from([(MTU_OPTION, self.mtu.to_string())]);
         options.extend(self.binding.map(|address| (BINDING_OPTION, address.to_string())));
         if !self.is_outside {
-            // overlayd masquerades.
+            // Turn off Docker's masquerading, because overlayd does it.
             options
                 .extend([(BRIDGE_OPTION, NAMED_BRIDGE.to_owned()), (MASQUERADE_OPTION, false.to_string())]);
         }
@@ -147,7 +153,7 @@ impl DesiredNetwork {
         })
     }
 
-    /// The address that has the same place in this network as `fixed` had in an earlier one.
+    /// Translates a fixed address from a previous network into this one, keeping its host bits.
     fn same_place(&self, fixed: &str) -> Option<IpAddr> {
         let fixed: IpAddr = fixed.parse().ok()?;
         Some(same_place(
@@ -157,7 +163,7 @@ impl DesiredNetwork {
     }
 }
 
-/// The address of `subnet` that ends as this one does.
+/// Returns the address in `subnet` that has the same host bits as `address`.
 fn same_place(address: IpAddr, subnet: Subnet) -> IpAddr {
     let host_bits = number(subnet.last()) - number(subnet.base());
     subnet.family().address(number(subnet.base()) | (number(address) & host_bits))
@@ -177,12 +183,12 @@ impl Member {
         Some(Self { id: container.id.as_str().to_owned(), name: container.name().to_owned(), endpoint })
     }
 
-    /// Whether it is bound to another network than the one with this ID, so that it cannot start.
+    /// Returns whether the container refers to a network ID other than `id`, which prevents it from starting.
     pub(super) fn is_left_behind(&self, id: &str) -> bool {
         !self.endpoint.network.is_empty() && self.endpoint.network != id
     }
 
-    /// The request that connects it, with its aliases and fixed addresses.
+    /// Returns the body of the request that connects the container, with its aliases and fixed addresses.
     pub(super) fn connect(&self, wanted: &DesiredNetwork) -> Value {
         let fixed =
             self.endpoint.fixed.iter().flat_map(|it| [("IPv4Address", &it.ipv4), ("IPv6Address", &it.ipv6)]);

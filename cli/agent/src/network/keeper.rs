@@ -1,4 +1,6 @@
-//! Makes the named networks again whenever something that they depend on has changed.
+//! The reconciliation loop for the `weft` networks of Docker and podman, and for the containers'
+//! `resolv.conf`. It polls cheap indicators, such as the settings and the bridges, and reapplies a network
+//! when they change. `cli watch-containers` and `cli network keep` run it.
 
 use std::{
     convert::Infallible,
@@ -15,19 +17,19 @@ use overlay_api::runtimes::slices::{DNS_BRIDGE, DOCKER_BRIDGE, NAMED_BRIDGE, POD
 
 use super::{docker, podman, read_layout, resolv_conf};
 
-/// `weft-network.service` has this file while it is active.
+/// This file exists while `weft-network.service` is active.
 const SWITCH: &str = "/run/weft-network.on";
-/// How often the host is looked at, which starts no program.
+/// The polling interval. A poll spawns no process.
 const INTERVAL: Duration = Duration::from_millis(250);
-/// After so many looks a failure is tried again, and the packet filter is checked.
+/// The number of polls after which failures are retried and the nftables rules are checked.
 const RETRY: u32 = 40;
 
-/// What shows cheaply that a network may have to be made again.
+/// Values that are cheap to read, and whose change means that a network may need to be reapplied.
 #[derive(Debug, PartialEq, Eq)]
 struct ChangeMarkers {
     layout: Layout,
     process: Option<PathBuf>,
-    /// The index of each bridge that is there.
+    /// The interface index of each bridge, or `None` if it does not exist.
     bridges: Vec<Option<u32>>,
     file: Option<Vec<u8>>,
 }
@@ -39,10 +41,10 @@ impl ChangeMarkers {
     }
 }
 
-/// One runtime's network, or a file for both.
+/// The reconciliation state of one resource, such as a runtime's network or `resolv.conf`.
 #[derive(Debug, Default)]
 struct Kept {
-    /// At the last attempt.
+    /// The markers at the last attempt.
     markers: Option<ChangeMarkers>,
     failure: Option<String>,
 }
@@ -54,7 +56,7 @@ impl Kept {
         has_changed || retries && self.failure.is_some()
     }
 
-    /// Logs a failure once.
+    /// Records the outcome of an attempt, and logs a failure unless it repeats the previous one.
     fn note<T>(&mut self, subject: &str, outcome: Result<T>) -> Option<T> {
         let failure = outcome.as_ref().err().map(with_causes);
         if let Some(text) = failure.as_ref().filter(|_| failure != self.failure) {
@@ -65,7 +67,7 @@ impl Kept {
     }
 }
 
-/// Keeps the networks whenever `weft-network.service` is active. `socket` is Docker's.
+/// Reconciles the networks whenever `weft-network.service` is active. `socket` is Docker's API socket.
 pub(crate) async fn keep_while_on(socket: &Path) -> Infallible {
     let (is_on, mut kernel) = (|| Path::new(SWITCH).exists(), Kept::default());
     loop {
@@ -78,24 +80,24 @@ pub(crate) async fn keep_while_on(socket: &Path) -> Infallible {
     }
 }
 
-/// Runs for as long as it `is_on`.
+/// Reconciles the networks until `is_on` returns false.
 pub(super) async fn keep(netlink: &Netlink, socket: &Path, is_on: impl Fn() -> bool) {
     let [mut settings, mut of_names, mut of_docker, mut of_podman] = std::array::from_fn(|_| Kept::default());
     let mut dockerd: Option<PathBuf> = None;
     for round in (0..RETRY).cycle().take_while(|_| is_on()) {
         let retries = round == 0;
         if let Some(layout) = settings.note("waiting", read_layout()) {
-            of_names.note("names", resolv_conf::apply(layout.dns()));
+            of_names.note("DNS", resolv_conf::apply(layout.dns()));
             let markers = ChangeMarkers::new(&layout, &[DOCKER_BRIDGE, NAMED_BRIDGE]);
             if layout.settings.network.docker && markers.bridges[0].is_some() {
-                // Going through all processes is not cheap.
+                // Scanning /proc is expensive, so do it only on every fourth poll.
                 let search = || (round % 4 == 0).then(docker::process).flatten();
                 dockerd = dockerd.filter(|process| docker::is_dockerd(process)).or_else(search);
                 if dockerd.is_some()
                     && of_docker.is_due(ChangeMarkers { process: dockerd.clone(), ..markers }, retries)
                 {
                     match docker::apply(&layout, socket).await {
-                        // It is still starting.
+                        // Docker is still starting, so try again on the next poll.
                         Err(error) if docker::is_stopped(&error) => of_docker.markers = None,
                         outcome => drop(of_docker.note("Docker", outcome)),
                     }

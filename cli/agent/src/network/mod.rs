@@ -1,13 +1,14 @@
-//! `cli network`: the named network `weft`, by which Compose projects and podman's containers join the overlay.
+//! `cli network`: manages the Docker and podman network named `weft`, through which Compose projects and
+//! podman containers join the overlay.
 //!
-//! | file | does | pure |
+//! | module | purpose | free of I/O |
 //! |---|---|---|
-//! | [`settings`] | says which slices of the host's subnet the runtimes get | yes |
-//! | [`docker_network`] | says how Docker's network should be | yes |
-//! | [`docker`], [`podman`] | look at a runtime's network, make it and remove it | |
-//! | [`resolv_conf`] | writes the file by which a container asks overlayd alone | |
-//! | [`keeper`] | does so whenever something has changed | |
-//! | [`compose`] | prints the file that brings a Compose project in | |
+//! | [`settings`] | decides which slices of the host's subnet the runtimes get | yes |
+//! | [`docker_network`] | computes the desired state of Docker's network | yes |
+//! | [`docker`], [`podman`] | inspect, create and remove a runtime's network | |
+//! | [`resolv_conf`] | writes the file that makes overlayd a container's only DNS server | |
+//! | [`reconciler`] | reapplies the networks and that file after every change | |
+//! | [`compose`] | prints the override file that connects a Compose project | |
 
 mod compose;
 pub(crate) mod docker;
@@ -39,28 +40,28 @@ use serde_json::json;
 pub(crate) use self::keeper::keep_while_on;
 use crate::runtime_api::docker::SOCKET;
 
-/// What users call the network.
+/// The network's name in Docker and podman.
 pub(crate) const NAME: &str = "weft";
-/// Where to look if the network is not as it should be.
+/// The troubleshooting hint for errors about a missing or outdated network.
 const SEE: &str = "see `systemctl status weft-network weft-containers`";
 const SUBNET_ENV: &str = "/run/flannel/subnet.env";
 const DAEMON_JSON: &str = "/etc/docker/daemon.json";
 
-/// The network `weft` of this host, which Compose projects and podman's containers join
+/// Manage this host's `weft` network for Compose projects and podman containers
 #[derive(Debug, Subcommand)]
 pub enum NetworkCommand {
-    /// Checks the network, and prints which addresses may be given as fixed ones
+    /// Check the network, and show its automatic and fixed address ranges
     #[command(after_help = "\
 Examples:
   cli network show
 
-Exit codes: 0 the network is as it should be; 1 it is not; 2 usage")]
+Exit codes: 0 the network is set up correctly; 1 it is not; 2 usage")]
     Show {
         /// Output format
         #[arg(short, long, value_enum, default_value = "text", value_name = "FORMAT")]
         output: TextOrJson,
     },
-    /// Prints the override file that brings a Compose project into the overlay
+    /// Print an override file that connects a Compose project to the overlay
     #[command(after_help = "\
 Examples:
   cli network compose >compose.weft.yaml
@@ -70,13 +71,15 @@ It changes no file, and needs neither root nor Docker. The result is the same fo
 
 Exit codes: 0 printed; 1 the project cannot be read, or cannot join; 2 usage")]
     Compose(compose::ComposeArgs),
-    /// Makes the network, and makes it again when it is gone or out of date, as weft-network.service has it done
+    /// Create the network, and recreate it whenever it is missing or outdated
+    ///
+    /// weft-network.service turns on the same behaviour.
     #[command(after_help = "Examples:\n  cli network keep")]
     Keep,
-    /// Removes the network. Docker's containers go on without it, and podman's are stopped
+    /// Remove the network. Docker containers keep running; podman containers stop
     #[command(after_help = "Examples:\n  systemctl disable --now weft-network && cli network remove")]
     Remove,
-    /// Prints variables for Docker's unit
+    /// Print environment variables for Docker's systemd unit
     #[command(hide = true)]
     DockerEnv,
 }
@@ -87,7 +90,7 @@ pub fn run(command: &NetworkCommand, out: &mut dyn Write) -> Result<Exit> {
 
 async fn run_async(command: &NetworkCommand, out: &mut dyn Write) -> Result<Exit> {
     let is_allowed = geteuid().is_root() || matches!(command, NetworkCommand::Compose(_));
-    ensure!(is_allowed, "only root sees the runtimes' networks: run it with sudo");
+    ensure!(is_allowed, "only root can access the container runtimes' networks: run it with sudo");
     match command {
         NetworkCommand::Show { output } => return show(&read_layout()?, *output, out).await,
         NetworkCommand::Compose(args) => compose::run(args, out)?,
@@ -111,7 +114,7 @@ fn read_layout() -> Result<Layout> {
     Layout::new(Settings::parse(&text)?, &fs::read_to_string(SUBNET_ENV).unwrap_or_default())
 }
 
-/// The variables for Docker's unit. They omit options that `daemon.json` has gained since the settings were written, because dockerd does
+/// Returns the variables for Docker's unit. They omit options that `daemon.json` has gained since the settings were written, because dockerd does
 /// not start with a duplicate.
 fn docker_variables() -> Result<String> {
     let mut layout = read_layout()?;
@@ -126,10 +129,10 @@ fn docker_variables() -> Result<String> {
     Ok(layout.docker_variables())
 }
 
-/// A runtime, and the addresses of its network or what is wrong with that.
+/// A runtime's name, with its network's address ranges or the problem that was found.
 type Checked = (&'static str, Result<Vec<Slice>>);
 
-/// Checks the networks, but not that of a Docker that is stopped or not installed yet.
+/// Checks the runtimes' networks. Skips Docker if it is stopped or not installed yet.
 pub(crate) async fn check_running() -> Result<Vec<Checked>> {
     check(&read_layout()?, docker::process().is_some()).await
 }
@@ -176,15 +179,16 @@ async fn show(layout: &Layout, format: TextOrJson, out: &mut dyn Write) -> Resul
     Ok(if problems.is_empty() { Exit::Success } else { Exit::Failure })
 }
 
-/// Makes Docker's network as it should be now, if the host is to have it.
+/// Writes the containers' `resolv.conf`, and reconciles Docker's `weft` network if the settings enable it.
 pub(crate) async fn apply_to_docker() -> Result<()> {
     let layout = read_layout()?;
     resolv_conf::apply(layout.dns())?;
     if layout.settings.network.docker { docker::apply(&layout, Path::new(SOCKET)).await } else { Ok(()) }
 }
 
-/// Removes the networks. The service must have ended, or it makes them again. With `spare` addresses, Docker's containers get an ordinary
-/// network of the same name, and keep a `resolv.conf` that works there.
+/// Removes the `weft` networks. The reconciler must be stopped first, or it recreates them. If a `spare`
+/// subnet is given, Docker's containers move to a host-local network of the same name, and keep a
+/// `resolv.conf` that works there.
 pub(crate) async fn remove(spare: Option<Subnet>) -> Result<()> {
     let mut is_mounted = false;
     if docker::process().is_some() {

@@ -1,7 +1,8 @@
-//! podman's network `weft`, for netavark.
+//! Creates, checks and removes the podman network `weft`, for podman's netavark backend.
 //!
-//! It is a file that podman reads for each container. Unlike `podman network rm`, which removes the containers too, rewriting the file takes
-//! stopped containers along to a new subnet.
+//! The network is defined by a file that podman reads for each container. This module rewrites the file
+//! directly, which moves stopped containers to a new subnet. `podman network rm` would remove the containers
+//! instead.
 
 use std::{fmt::Write as _, fs, io, path::Path};
 
@@ -22,12 +23,13 @@ use serde_json::{Value, json};
 use super::{NAME, SEE};
 
 pub(crate) const FILE: &str = "/etc/containers/networks/weft.json";
-/// Containers refer to their network by it, so it never changes.
+/// The network's ID. It must never change, because containers refer to their network by ID.
 const ID: &str = "7765667430c1a94be2d86f3517a0c4e9b85d2f61730ea9c84d1b6f0e52a7c398";
-/// Ours, of nftables, in the family `inet`.
+/// Weft's nftables table for podman, in the `inet` family.
 const TABLE: &str = "weft-podman";
 
-/// The contents of [`FILE`]. podman's own DNS server knows this host's containers, and asks overlayd for all other names.
+/// Returns the desired contents of [`FILE`]. podman's DNS server resolves this host's containers, and
+/// forwards all other queries to overlayd.
 fn definition(layout: &Layout) -> Value {
     let subnet = |slice: Slice| {
         let [start, end] = slice.automatic_range();
@@ -48,8 +50,11 @@ fn definition(layout: &Layout) -> Value {
     })
 }
 
-/// netavark masquerades all that leaves its bridge, in a table of its own. The first translation of a connection counts, so these come before
-/// it and change nothing. Connections to published ports are left to netavark.
+/// Returns the nftables rules that exempt overlay traffic from masquerading.
+///
+/// netavark masquerades everything that leaves its bridge, in its own table. Only the first SNAT of a
+/// connection takes effect, so these rules run earlier and translate the source address to itself.
+/// Connections to published ports are left to netavark.
 fn ruleset(layout: &Layout) -> String {
     let mut text = format!(
         "add table inet {TABLE}\nflush table inet {TABLE}\n\
@@ -67,7 +72,7 @@ fn ruleset(layout: &Layout) -> String {
     text
 }
 
-/// What [`FILE`] has, unless it is somebody else's.
+/// Reads [`FILE`], if it exists. Fails if Weft did not write it.
 fn read() -> Result<Option<Value>> {
     let text = match fs::read(FILE) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -76,16 +81,16 @@ fn read() -> Result<Option<Value>> {
     let found: Value = serde_json::from_slice(&text).context(FILE)?;
     ensure!(
         found["id"] == ID,
-        "somebody else has made a network {NAME}, which is outside the overlay: remove it with `podman network rm {NAME}`"
+        "a network named {NAME} exists that Weft did not create, and is outside the overlay: remove it with `podman network rm {NAME}`"
     );
     Ok(Some(found))
 }
 
-/// Whether the file is to be written.
+/// Returns whether the file is missing or outdated. Fails if it is outdated but the network is still in use.
 async fn is_due(layout: &Layout, netlink: &Netlink) -> Result<bool> {
     let Some(found) = read()? else { return Ok(true) };
     let is_outdated = found != definition(layout);
-    // podman cleans up after a container by what the file says then.
+    // The file must not change while containers run, because podman reads it again to clean up after them.
     ensure!(
         !is_outdated || netlink.link(PODMAN_BRIDGE).await?.is_none(),
         "the network {NAME} is out of date: {}",
@@ -94,7 +99,7 @@ async fn is_due(layout: &Layout, netlink: &Netlink) -> Result<bool> {
     Ok(is_outdated)
 }
 
-/// Fails unless podman has the network as it should be.
+/// Verifies that the file is up to date and that podman uses it.
 pub(super) async fn check(layout: &Layout, netlink: &Netlink) -> Result<()> {
     ensure!(!is_due(layout, netlink).await?, "the network {NAME} is missing or out of date: {SEE}");
     let inspect = ["podman", "network", "inspect", "--format={{.ID}}", NAME];
@@ -117,14 +122,15 @@ pub(super) async fn apply(layout: &Layout, netlink: &Netlink) -> Result<()> {
         replace(Path::new(FILE), &format!("{:#}\n", definition(layout))).context(FILE)?;
         say(format_args!("podman: wrote the network {NAME} to {FILE}"));
     }
-    // Without nft, netavark's rules are in the chain of iptables in which overlayd's come first.
+    // Without nft no rules are needed: netavark then uses an iptables chain in which overlayd's rules come
+    // first.
     if try_stdout(&["nft", "--version"]).await.is_some() {
         stdout(&["nft", ruleset(layout).as_str()], LIMIT).await.context("nft")?;
     }
     Ok(())
 }
 
-/// Whether somebody has removed our rules, as `nft flush ruleset` does.
+/// Returns whether Weft's table has been removed, for example by `nft flush ruleset`.
 pub(super) async fn lacks_rules() -> bool {
     try_stdout(&["nft", "list", "tables", "inet"]).await.is_some_and(|tables| !tables.contains(TABLE))
 }
@@ -136,7 +142,8 @@ async fn remove_dns_bridge(netlink: &Netlink) -> Result<()> {
     Ok(())
 }
 
-/// Removes the network, if it is ours. Its containers are stopped first, or podman could not clean up after them.
+/// Removes the network if Weft created it. Stops its containers first, because podman needs the file to clean
+/// up after them.
 pub(super) async fn remove(netlink: &Netlink) -> Result<()> {
     if read().is_ok_and(|found| found.is_some()) {
         let filter = format!("--filter=network={NAME}");
@@ -149,7 +156,7 @@ pub(super) async fn remove(netlink: &Netlink) -> Result<()> {
         }
         fs::remove_file(FILE).context(FILE)?;
     }
-    // There may be no such table, and no nft.
+    // Ignore failure, because the table or nft itself may be missing.
     try_stdout(&["nft", "delete", "table", "inet", TABLE]).await;
     remove_dns_bridge(netlink).await
 }

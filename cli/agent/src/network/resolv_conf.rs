@@ -1,4 +1,5 @@
-//! The `resolv.conf` that a container mounts to ask overlayd, and not the DNS server of Docker or podman, which knows only this host.
+//! Maintains the `resolv.conf` that containers bind-mount to use overlayd as their DNS server. The built-in
+//! DNS servers of Docker and podman know only this host's containers.
 
 use std::fs::{self, OpenOptions, Permissions};
 use std::io;
@@ -14,7 +15,8 @@ use overlay_api::{
 
 use super::SEE;
 
-/// The `host`'s options and search domains, after our own, with overlayd as the only server.
+/// Renders the file with `server` as the only name server. Weft's search domain comes first, followed by the
+/// search domains and options from `host`, the host's own `resolv.conf`.
 fn render(host: &[u8], server: IpAddr) -> String {
     let search = [vec![SEARCH_DOMAIN.to_owned()], Resolvers::parse(host, &[], None, |_| None).search]
         .concat()
@@ -44,25 +46,27 @@ pub(super) fn apply(server: IpAddr) -> Result<()> {
     overwrite(Path::new(RESOLV_CONF), &wanted(server)).context(RESOLV_CONF)
 }
 
-/// Has those that mount the file ask Docker's own DNS server, after the host has left the overlay.
+/// Points the file at Docker's embedded DNS server, for containers that still mount it after the host has
+/// left the overlay.
 pub(super) fn leave_to_docker() -> Result<()> {
     let text = "# For containers that still mount this file. 127.0.0.11 is Docker's DNS server.\nnameserver 127.0.0.11\noptions ndots:0\n";
     overwrite(Path::new(RESOLV_CONF), text).context(RESOLV_CONF)
 }
 
-/// Writes into the file that is there, because running containers have mounted that one.
+/// Overwrites the file in place, because running containers have bind-mounted its inode.
 fn overwrite(path: &Path, text: &str) -> io::Result<()> {
     let before = fs::read(path).unwrap_or_default();
     if before == text.as_bytes() {
         return Ok(());
     }
-    // Docker makes a directory of a volume that is missing.
+    // Docker creates a directory if the source of a bind mount is missing.
     if path.is_dir() {
         fs::remove_dir(path)?;
     }
     let file = OpenOptions::new().write(true).create(true).truncate(false).open(path)?;
     file.set_permissions(Permissions::from_mode(0o644))?;
-    // Readers see neither an empty file nor the end of the old text.
+    // Pad to the old length before truncating, so that readers see neither an empty file nor a remnant of the
+    // old text.
     let padding = "\n".repeat(before.len().saturating_sub(text.len()));
     file.write_all_at([text, &padding].concat().as_bytes(), 0)?;
     file.set_len(text.len() as u64)
@@ -72,7 +76,7 @@ pub(super) fn remove() -> Result<()> {
     remove_at(Path::new(RESOLV_CONF)).context(RESOLV_CONF)
 }
 
-/// Also the directory that Docker may have made in the file's place.
+/// Removes the file, or the directory that Docker may have created at its path.
 fn remove_at(path: &Path) -> io::Result<()> {
     match fs::remove_dir(path).or_else(|_| fs::remove_file(path)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

@@ -1,7 +1,9 @@
-//! Says whether a connection to Docker's socket would start Docker.
+//! Detects whether connecting to Docker's socket would start Docker through systemd's socket activation.
 //!
-//! After `systemctl stop docker`, systemd still listens on the socket, and starts Docker for whoever connects. It does so also for a
-//! connection that came while Docker was stopping, when its containers' last events give most reason to ask. So systemd is asked first.
+//! After `systemctl stop docker`, systemd still listens on the socket and starts Docker for the next
+//! connection. This includes a connection made while Docker is stopping, which is likely, because the
+//! containers' exit events trigger requests. The API client therefore checks the units' states before it
+//! connects.
 
 use std::cell::Cell;
 use std::path::Path;
@@ -13,9 +15,9 @@ use tokio::time::{Instant, timeout};
 
 use super::docker::SOCKET;
 
-/// dockerd has it while it runs, unless it is told another one.
+/// dockerd's default PID file, which exists while it runs.
 const PID_FILE: &str = "/run/docker.pid";
-/// Without that file, systemd is not asked more often than this.
+/// The minimum interval between queries to systemd while Docker is stopped and [`PID_FILE`] is missing.
 const ASK_AGAIN: Duration = Duration::from_secs(5);
 const PATIENCE: Duration = Duration::from_secs(5);
 
@@ -46,7 +48,8 @@ async fn states() -> Option<String> {
     String::from_utf8(timeout(PATIENCE, systemctl.output()).await.ok()?.ok()?.stdout).ok()
 }
 
-/// From the states of the socket and the service.
+/// Returns whether a connection would activate the service, given the `systemctl is-active` output for the
+/// socket and the service.
 fn waits_for_a_client(states: &str) -> Option<bool> {
     let mut states = states.lines();
     let (socket, service) = (states.next()?, states.next()?);

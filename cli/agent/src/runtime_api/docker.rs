@@ -1,4 +1,5 @@
-//! Docker's containers and networks, for the code that changes them.
+//! A typed client for Docker's API. The installer's host agent and the `weft` network reconciler use it to
+//! inspect and change containers and networks.
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
@@ -12,7 +13,7 @@ use super::{Api, ApiError};
 
 /// Docker's usual socket.
 pub(crate) const SOCKET: &str = "/run/docker.sock";
-/// Containers may take long to start and to stop.
+/// The timeout for mutating requests. Containers may take a long time to start and to stop.
 const LIMIT: Duration = Duration::from_secs(120);
 
 pub(crate) struct Docker<'a> {
@@ -20,7 +21,8 @@ pub(crate) struct Docker<'a> {
     version: ApiVersion,
 }
 
-/// A container, as `docker inspect` prints it. Go writes null for what is empty.
+/// A container, as `docker inspect` prints it. Collections are optional, because Go encodes empty ones as
+/// null.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Container {
@@ -52,7 +54,7 @@ struct NetworkSettings {
     networks: Option<BTreeMap<String, Endpoint>>,
 }
 
-/// A container's place in a network.
+/// A container's attachment to a network.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Endpoint {
     #[serde(rename = "NetworkID")]
@@ -88,7 +90,7 @@ impl Container {
         self.state.status == "paused"
     }
 
-    /// Whether Docker deletes it when it stops.
+    /// Returns whether Docker deletes the container when it stops (`--rm`).
     pub(crate) fn is_temporary(&self) -> bool {
         self.host_config.auto_remove
     }
@@ -97,7 +99,7 @@ impl Container {
         self.network_settings.networks.as_ref()?.get(network)
     }
 
-    /// The networks in which it has an address.
+    /// Returns the networks in which the container has an address.
     pub(crate) fn networks(&self) -> impl Iterator<Item = &str> {
         let all = self.network_settings.networks.iter().flatten();
         all.filter(|(_, endpoint)| !endpoint.address.is_empty()).map(|(name, _)| name.as_str())
@@ -120,13 +122,14 @@ impl<'a> Docker<'a> {
         Ok(Self { api, version })
     }
 
-    /// `path` has only constants and Docker's IDs.
+    /// Sends a GET request and parses the response. `path` is not escaped, so it may contain only constants
+    /// and Docker IDs.
     pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
         let json = self.api.get(&format!("/v{}/{path}", self.version)).await?;
-        // Without serde's message, which may quote a container's environment.
+        // Discard serde's error message, which may quote a container's environment.
         serde_json::from_slice(&json)
             .ok()
-            .with_context(|| format!("its answer to GET /{path} cannot be read"))
+            .with_context(|| format!("cannot parse its response to GET /{path}"))
     }
 
     pub(crate) async fn post(&self, path: &str, body: Option<&Value>) -> Result<(), ApiError> {
@@ -137,7 +140,7 @@ impl<'a> Docker<'a> {
         self.api.change(Method::DELETE, &format!("/v{}/{path}", self.version), None, LIMIT).await
     }
 
-    /// `None` if it has been removed.
+    /// Inspects a container. Returns `None` if it has been removed.
     pub(crate) async fn container(&self, id: &FullId) -> Result<Option<Container>> {
         match self.get(&format!("containers/{}/json", id.as_str())).await {
             Err(error) if matches!(error.downcast_ref(), Some(ApiError::Refused(StatusCode::NOT_FOUND))) => {
@@ -147,7 +150,7 @@ impl<'a> Docker<'a> {
         }
     }
 
-    /// Those that `GET /containers/json` lists with this query.
+    /// Inspects all containers that `GET /containers/json` lists for `query`.
     pub(crate) async fn containers(&self, query: &str) -> Result<Vec<Container>> {
         let listed = self.api.get(&format!("/v{}/containers/json?{query}", self.version)).await?;
         let mut all = Vec::new();

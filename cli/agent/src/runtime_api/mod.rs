@@ -1,4 +1,5 @@
-//! The HTTP API on the Unix socket of Docker or podman. All of `cli` asks Docker through this.
+//! A client for the HTTP API on the Unix socket of Docker or podman. All requests from `cli` to Docker go
+//! through it.
 //!
 //! [`activation`] keeps a request from starting a stopped Docker, and [`docker`] has the types for changing its containers and networks.
 
@@ -24,25 +25,25 @@ use tokio::time::timeout;
 use self::activation::Activation;
 
 const PATIENCE: Duration = Duration::from_secs(10);
-/// The list of containers has all their labels.
+/// The size limit for a response. It is large because the container list includes all labels.
 const LONGEST_ANSWER: usize = 64 << 20;
-/// So has an event, of one container.
+/// The size limit for one event, which includes all labels of one container.
 const LONGEST_LINE: usize = 4 << 20;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ApiError {
-    #[error("it does not run")]
+    #[error("it is not running")]
     Stopped,
     #[error("it has closed the connection")]
     Closed,
     #[error("no answer within {0:?}")]
     Silent(Duration),
-    /// With the runtime's own words.
+    /// A change has failed. Contains the runtime's error message.
     #[error("{0}")]
     NotDone(String),
-    #[error("it answers {0}")]
+    #[error("it responded with {0}")]
     Refused(StatusCode),
-    #[error("its answer is cut off or too long")]
+    #[error("its response is truncated or too large")]
     Incomplete,
     #[error(transparent)]
     Invalid(#[from] InvalidAnswer),
@@ -55,11 +56,11 @@ type Connection = SendRequest<Full<Bytes>>;
 pub(crate) struct Api<'a> {
     socket: &'a Path,
     activation: Activation,
-    /// Connections are used again, because a new one may take a question to systemd.
+    /// Idle connections are reused, because opening a new one may require a query to systemd.
     idle: RefCell<Vec<Connection>>,
 }
 
-/// An answer that does not end.
+/// A streaming response, which is read line by line.
 pub(crate) struct Lines {
     body: Incoming,
     unread: Vec<u8>,
@@ -83,7 +84,8 @@ impl<'a> Api<'a> {
         timeout(PATIENCE, ask).await.map_err(|_| ApiError::Silent(PATIENCE))?
     }
 
-    /// Sends a request that is never repeated, and so on a new connection. It is no error if there was nothing to do.
+    /// Sends a mutating request. It is never retried, so it always uses a new connection. `304 Not Modified`
+    /// counts as success.
     async fn change(
         &self,
         method: Method,
@@ -151,14 +153,14 @@ impl<'a> Api<'a> {
             if is_absent { ApiError::Stopped } else { ApiError::Connect(error) }
         })?;
         let (connection, driver) = handshake(TokioIo::new(stream)).await.map_err(|_| ApiError::Closed)?;
-        // It ends when the connection is dropped.
+        // The task exits when the connection is dropped.
         tokio::spawn(driver);
         Ok(connection)
     }
 }
 
 impl Lines {
-    /// The next line. Nothing is lost if this is cancelled.
+    /// Returns the next line. This method is cancel safe.
     pub(crate) async fn next(&mut self) -> Result<Vec<u8>, ApiError> {
         loop {
             if let Some(end) = self.unread.iter().position(|byte| *byte == b'\n') {

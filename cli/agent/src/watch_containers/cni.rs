@@ -1,4 +1,5 @@
-//! Follows the containers that our CNI plugin has connected, by the files that it keeps of them.
+//! The CNI source of `cli watch-containers`. It tracks the containers that Weft's CNI plugin has connected by
+//! polling the plugin's state files.
 
 use std::convert::Infallible;
 use std::fs;
@@ -12,7 +13,8 @@ use super::Part;
 use crate::flannel_plugin::containers;
 
 const POLL: Duration = Duration::from_millis(200);
-/// After so many polls the files are read even if no directory has changed: a container can end without a call of the plugin.
+/// The number of polls after which the files are reread even if no directory has changed, because a container
+/// can exit without a call to the plugin.
 const POLLS_BETWEEN_READS: u32 = 10;
 
 pub(super) async fn follow(data_dir: &Path, report: &dyn Fn(Part)) -> Infallible {
@@ -34,7 +36,7 @@ pub(super) async fn follow(data_dir: &Path, report: &dyn Fn(Part)) -> Infallible
     }
 }
 
-/// When a file was last made, replaced or removed.
+/// Returns when a state file was last created, replaced or removed.
 fn changed_at(data_dir: &Path) -> Option<SystemTime> {
     let networks = fs::read_dir(containers::networks_dir(data_dir)).ok()?;
     networks.filter_map(|network| network.ok()?.metadata().ok()?.modified().ok()).max()

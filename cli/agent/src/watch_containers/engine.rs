@@ -1,7 +1,8 @@
-//! Follows the containers of Docker or podman.
+//! The Docker and podman source of `cli watch-containers`. It tracks a runtime's containers through its API.
 //!
-//! It subscribes to events before it lists the containers, so no change falls between the two. An event only says which container to
-//! inspect. Each is inspected by itself, so one that hangs keeps no other from its name.
+//! It subscribes to events before it lists the containers, so no change is missed in between. An event only
+//! identifies the container to inspect. Containers are inspected independently, so a hanging request does not
+//! delay the DNS records of the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -25,15 +26,17 @@ use crate::{
     runtime_api::{Api, ApiError, Lines},
 };
 
-/// `{"type":["container","network"]}`
+/// The event subscription. The filter is `{"type":["container","network"]}`.
 const EVENTS: &str = "events?filters=%7B%22type%22%3A%5B%22container%22%2C%22network%22%5D%7D";
-/// `{"label":["com.docker.compose.service"]}`, also those that do not run.
+/// Lists all Compose containers, including stopped ones. The filter is
+/// `{"label":["com.docker.compose.service"]}`.
 const OF_COMPOSE: &str =
     "containers/json?all=1&filters=%7B%22label%22%3A%5B%22com.docker.compose.service%22%5D%7D";
 const INSPECTED_AT_ONCE: usize = 4;
-/// Runtimes confirm a subscription a moment before it holds, so the containers are listed again soon.
+/// The delay before the containers are listed again. Runtimes acknowledge a subscription shortly before it
+/// takes effect, so early events can be missed.
 const SECOND_LISTING: Duration = Duration::from_secs(2);
-/// Runtimes drop events when they are busy.
+/// The interval between later listings, which are needed because busy runtimes drop events.
 const LATER_LISTINGS: Duration = Duration::from_secs(60);
 /// How often podman's database is checked for a change.
 const DATABASE_POLL: Duration = Duration::from_millis(300);
@@ -52,39 +55,43 @@ pub(super) async fn follow(runtime: Runtime, socket: &Path, report: &dyn Fn(Part
     };
     loop {
         let Err(error) = follower.session(&api).await;
-        // podman runs containers without its socket, so one that has our network is to have that too.
+        // podman runs containers even if its socket is disabled. If it has the `weft` network, a missing
+        // socket is therefore a fault.
         let is_off = runtime == Runtime::Podman
             && matches!(error, ApiError::Stopped)
             && Path::new(PODMAN_NETWORK).exists();
         let cure = if is_off { ": run `systemctl enable --now podman.socket`" } else { "" };
         follower.log(format!("{runtime} at {}: {error}{cure}", socket.display()));
-        // Containers go on without their runtime: podman's always, Docker's with live-restore or when it has crashed.
+        // Containers can outlive their runtime's API: always with podman, and with Docker under live-restore
+        // or after a crash.
         follower.known.retain(|id, running| lives(id, running.pid));
         follower.report(is_off || !matches!(error, ApiError::Stopped) || !follower.known.is_empty());
         sleep(RETRY).await;
     }
 }
 
-/// Whether the process is still the container's. Both runtimes name its control group after the ID.
+/// Returns whether `pid` still belongs to the container. Both runtimes include the container ID in the cgroup
+/// name.
 fn lives(id: &FullId, pid: u32) -> bool {
     fs::read_to_string(format!("/proc/{pid}/cgroup")).is_ok_and(|groups| groups.contains(id.as_str()))
 }
 
+/// Tracks the containers of one runtime across reconnections.
 struct Follower<'a> {
     runtime: Runtime,
     report: &'a dyn Fn(Part),
     known: BTreeMap<FullId, Running>,
-    /// Those that have been told to stop, each with the process that it had then.
+    /// The containers that have received a stop signal, each with its PID at that time.
     stopping: BTreeMap<FullId, u32>,
-    /// One whose containers were removed stays until the next listing.
+    /// The Compose services. A service whose containers were removed stays until the next listing.
     services: Option<BTreeSet<Name>>,
-    /// Those of all containers, in any state. The same holds for them.
+    /// The names of all containers, in any state. A removed container's name stays until the next listing.
     names: BTreeSet<Name>,
     logged: String,
 }
 
 impl Follower<'_> {
-    /// Follows the runtime for as long as it answers.
+    /// Watches the runtime until it stops responding.
     async fn session(&mut self, api: &Api<'_>) -> Result<Infallible, ApiError> {
         let version = engine::negotiate(&api.get("/version").await?)?;
         let subscription = format!("/v{version}/{EVENTS}");
@@ -93,7 +100,7 @@ impl Follower<'_> {
         let mut database = Database::of(self.runtime, api, version).await;
         let mut inspections = FuturesUnordered::new();
         let (mut listed_at, mut pause) = (Instant::now(), SECOND_LISTING);
-        // A part of the containers is not reported, unless the others take long.
+        // Hold back the first report until all containers are inspected or the first resync is due.
         let (mut is_complete, mut has_changed) = (false, true);
         loop {
             while let Some(id) = queue.start() {
@@ -116,7 +123,8 @@ impl Follower<'_> {
                         }
                         has_changed |= self.note_signal(&line);
                     } else {
-                        // The listing tells whether the runtime has ended. A podman that keeps no events is polled in this way.
+                        // The event stream has ended. The next listing shows whether the runtime has stopped.
+                        // This also polls a podman whose events are disabled.
                         (events, pause) = (None, SECOND_LISTING);
                     }
                 }
@@ -140,7 +148,8 @@ impl Follower<'_> {
         }
     }
 
-    /// The containers that run, and those that ran. Also reads the services anew.
+    /// Returns the containers to inspect: those running now, and those last known to be running. Also
+    /// refreshes the services and names.
     async fn list(&mut self, api: &Api<'_>, version: ApiVersion) -> Result<BTreeSet<FullId>, ApiError> {
         self.services = Some(engine::listed_services(&api.get(&format!("/v{version}/{OF_COMPOSE}")).await?)?);
         // A host may have more stopped containers than its runtime can list in time.
@@ -151,7 +160,8 @@ impl Follower<'_> {
         Ok(listed.into_iter().chain(self.known.keys().cloned()).collect())
     }
 
-    /// Returns whether the event tells a container to stop. Inspecting it would not show that until it has ended.
+    /// Records a stop signal, and returns whether the event was one. An inspection would show no change until
+    /// the container has exited.
     fn note_signal(&mut self, event: &[u8]) -> bool {
         let Some((id, signal)) = engine::signalled(event) else { return false };
         let Some(running) = self.known.get(&id).filter(|it| it.is_stopped_by(signal)) else { return false };
@@ -159,20 +169,21 @@ impl Follower<'_> {
         true
     }
 
-    /// Returns whether the answer changes anything. Fails unless the fault can be that of this container alone.
+    /// Records the result of an inspection, and returns whether anything has changed. Fails only on
+    /// connection errors, because other errors may affect just this container.
     fn note(&mut self, id: FullId, answer: Result<Option<Running>, ApiError>) -> Result<bool, ApiError> {
         let running = match answer {
             Ok(running) => running,
             Err(ApiError::Refused(StatusCode::NOT_FOUND)) => None,
             Err(error @ (ApiError::Stopped | ApiError::Closed | ApiError::Connect(_))) => return Err(error),
             Err(error) => {
-                say(format_args!("{} does not describe the container {}: {error}", self.runtime, id.short()));
+                say(format_args!("{} cannot inspect the container {}: {error}", self.runtime, id.short()));
                 self.known.get(&id).filter(|known| lives(&id, known.pid)).cloned()
             }
         };
         let name = |running: &Running| running.container.own_name();
         if let Some(now) = running.as_ref().filter(|it| !it.container.is_temporary) {
-            // It may have been renamed.
+            // Remove the previous name, because the container may have been renamed.
             self.known.get(&id).and_then(name).inspect(|before| _ = self.names.remove(before));
             self.names.extend(name(now));
         }
@@ -213,7 +224,7 @@ async fn inspect(
 ) -> (FullId, Result<Option<Running>, ApiError>) {
     let path = format!("/v{version}/containers/{}/json", id.as_str());
     let mut answer = api.get(&path).await;
-    // podman fails while it removes the container.
+    // podman returns a server error while it is removing the container, so retry once.
     if matches!(answer, Err(ApiError::Refused(status)) if status.is_server_error()) {
         sleep(RETRY).await;
         answer = api.get(&path).await;
@@ -221,7 +232,8 @@ async fn inspect(
     (id, answer.and_then(|json| Ok(engine::inspected(&json, runtime)?)))
 }
 
-/// podman has no event for a container that is told to stop. It only notes that in its database, which reading leaves unchanged.
+/// Polls the modification time of podman's database. podman emits no event when it begins to stop a
+/// container, and only records that in the database. Reads do not change the modification time.
 struct Database {
     files: Vec<PathBuf>,
     modified: Option<SystemTime>,
@@ -236,7 +248,7 @@ impl Database {
         Self { files, modified: None, next_poll: Instant::now() }
     }
 
-    /// Nothing is lost if this is cancelled.
+    /// Waits until the database is modified. This method is cancel safe.
     async fn changed(&mut self) {
         while !self.files.is_empty() {
             sleep_until(self.next_poll).await;
@@ -254,10 +266,11 @@ impl Database {
 /// The containers to inspect.
 #[derive(Default)]
 struct Queue {
-    /// Those of events, which go first.
+    /// The containers named in events. They take priority over `listed`.
     changed: BTreeSet<FullId>,
     listed: BTreeSet<FullId>,
-    /// One of these is not inspected again until it is answered, so answers cannot overtake each other.
+    /// The inspections in flight. There is at most one per container, so its responses cannot arrive out of
+    /// order.
     started: BTreeSet<FullId>,
 }
 

@@ -1,12 +1,13 @@
-//! `cli watch-containers`: this host's agent. It keeps the list of containers in a file, for overlayd, and the [network `weft`](network).
+//! `cli watch-containers`: a per-host service that writes the list of containers to a file, from which
+//! overlayd creates DNS records. It also reconciles the [`weft` network](network).
 //!
-//! It is a separate process because access to a runtime's socket amounts to root. It listens nowhere, and passes on nothing
-//! but [`overlay_api::containers::List`].
+//! It is separate from overlayd because access to a runtime's socket is equivalent to root. It listens on no
+//! socket, and passes on only an [`overlay_api::containers::List`].
 //!
 //! | module | what it does |
 //! |---|---|
-//! | [`engine`] | follows Docker or podman, by events |
-//! | [`cni`] | follows what our CNI plugin has noted |
+//! | [`engine`] | watches Docker or podman through their event streams |
+//! | [`cni`] | watches the state files of Weft's CNI plugin |
 
 mod cni;
 mod engine;
@@ -28,20 +29,21 @@ use tokio::time::{sleep, timeout};
 
 use crate::{flannel_plugin, network, runtime_api::docker::SOCKET};
 
-/// How long the first list waits for all runtimes. overlayd keeps the list of a process that has just ended for longer.
+/// How long to wait for all runtimes before writing the first list. overlayd keeps the previous process's
+/// list for longer than this.
 const FIRST_LIST: Duration = Duration::from_secs(3);
-/// Changes that follow each other this closely are written together.
+/// The minimum interval between writes. Changes within it are batched.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Keeps the list of this host's containers in a file, from which overlayd gives them names
+/// Watch this host's containers, and list them in a file for overlayd's DNS
 #[derive(Debug, Args)]
 #[command(after_help = "\
-weft-containers.service runs it. The list counts only while it runs. A runtime that is not there is waited for. \
-While weft-network.service is active, it also keeps the network weft.
+weft-containers.service runs this command. The list is valid only while it runs. It waits for runtimes that are not running. \
+While weft-network.service is active, it also maintains the weft network.
 
 Exit codes: 1 the list cannot be written; 2 usage")]
 pub struct WatchContainersArgs {
-    /// File to write, as overlayd's -containers-file
+    /// File to write; must match overlayd's -containers-file
     #[arg(long, value_name = "FILE", default_value = DEFAULT_CONTAINER_LIST)]
     list: PathBuf,
     /// Docker's socket; '' for none
@@ -55,13 +57,13 @@ pub struct WatchContainersArgs {
     cni_state: String,
 }
 
-/// What is known of one runtime.
+/// The last known state of one runtime.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Part {
     containers: Vec<Container>,
-    /// `None` until the runtime has listed them.
+    /// The Compose services, or `None` until the runtime has listed them.
     services: Option<BTreeSet<Name>>,
-    /// The names of the containers that do not run.
+    /// The names of the stopped containers.
     stopped: BTreeSet<Name>,
     is_unreachable: bool,
 }
@@ -69,7 +71,7 @@ struct Part {
 /// The runtimes, most authoritative first: podman may also serve Docker's socket, and calls CNI plugins.
 const RUNTIMES: [Runtime; 3] = [Runtime::Podman, Runtime::Docker, Runtime::Cni];
 
-/// A part for each of [`RUNTIMES`], once it is known.
+/// The state of each of [`RUNTIMES`], or `None` before its first report.
 type Parts = [Option<Part>; RUNTIMES.len()];
 
 /// Runs until the list cannot be written.
@@ -116,7 +118,7 @@ async fn write(mut writer: Writer, mut parts: watch::Receiver<Parts>) -> Result<
         writer.write(&list)?;
         if std::mem::replace(&mut left_out, list.left_out) == 0 && left_out > 0 {
             say(format_args!(
-                "the list is full with {} containers: the others get no names",
+                "the list is full with {} containers: the others get no DNS names",
                 list.containers.len()
             ));
         }

@@ -1,4 +1,4 @@
-//! Receives a backup into a file, and compares the checksum at its end.
+//! Downloads a backup of the store into a file, and verifies its trailing SHA-256 checksum.
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Read as _, Write};
@@ -11,10 +11,11 @@ use weft_common::progress::Progress;
 
 use crate::{connect, replace::create_private};
 
-/// Bytes of the checksum, which comes last.
+/// The length of the checksum at the end of a backup.
 const SUM_BYTES: usize = 32;
 
-/// Saves a backup. Returns its size in bytes. `v2` has the user for the v2 API, if that requires one.
+/// Saves a backup atomically, and returns its size in bytes. `v2` carries the credentials for the v2 API, if
+/// it requires any.
 pub async fn save(path: &Path, client: &Client, v2: &store_client::Client) -> Result<u64> {
     let mut part = path.as_os_str().to_owned();
     part.push(".part");
@@ -34,7 +35,8 @@ pub async fn save(path: &Path, client: &Client, v2: &store_client::Client) -> Re
     saved
 }
 
-/// Writes a backup into an open file, and compares its checksum. `make_room` is told its size before anything is written.
+/// Downloads a backup into an open file and verifies its checksum. Calls `ensure_space` with the backup's
+/// size before writing anything.
 pub async fn receive(
     file: File,
     client: &Client,
@@ -68,7 +70,7 @@ pub async fn receive(
     Ok(bytes)
 }
 
-/// Whether a backup's file still ends with its checksum.
+/// Returns whether a backup file matches its trailing checksum.
 pub(super) fn is_whole(path: &Path) -> io::Result<bool> {
     let mut file = File::open(path)?;
     let Some(bytes) = file.metadata()?.len().checked_sub(SUM_BYTES as u64) else { return Ok(false) };

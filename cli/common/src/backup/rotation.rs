@@ -1,4 +1,4 @@
-//! `cli backup rotate`: keeps a bounded number of backups in a directory, and notes the newest one in the store.
+//! `cli backup rotate`: keeps a bounded number of backups in a directory, and records the newest one in the store.
 
 use std::{
     fs::{self, DirBuilder, File},
@@ -26,23 +26,26 @@ use crate::{member, output::last_line, replace::create_private, store_binary::ru
 
 /// Where `weft-backup.service` keeps its backups.
 pub const FOLDER: &str = "/var/backups/weft";
-/// The key with the [`Newest`] backup. Members read it for `/metrics`. Below it is a key for each host, with that host's newest.
+/// The key that records the cluster's newest backup as a [`BackupRecord`]. Members read it for `/metrics`. A
+/// subkey for each host records that host's newest backup.
 const KEY: &str = "/weft/backup";
-/// Only files with such names are ever deleted. The time is UTC.
+/// The format of backup file names, with the time in UTC. Files with other names are never deleted.
 const NAME: &[BorrowedFormatItem<'_>] =
     format_description!("store-[year]-[month]-[day]-[hour][minute][second].db");
 const PART: &str = ".store.db.part";
-/// The bytes that stay free. A larger store gets its own size, which it needs to rewrite its files.
+/// The minimum disk space to leave free. If the backup is larger, its size is reserved instead, because the
+/// store needs that much to rewrite its files.
 const RESERVE: u64 = 512 << 20;
-/// Reading all keys of a backup takes its size in memory. Beyond this, only its checksum is compared.
+/// The largest backup that is verified by reading all its keys, which takes its size in memory. For larger
+/// ones only the checksum is verified.
 const READ_WHOLE: u64 = 256 << 20;
 
 /// The newest backup of the cluster, or of one host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Newest {
-    /// Seconds since 1970.
+    /// When the backup was saved, in seconds since the Unix epoch.
     pub saved_s: i64,
-    /// `HOST:FILE`, as `cli cluster restore` takes it.
+    /// The backup's location as `HOST:FILE`, the form that `cli cluster restore` accepts.
     pub place: String,
 }
 
@@ -51,7 +54,7 @@ impl Newest {
         Ok(Self::read_all(store, member::range(KEY, true)).await?.pop())
     }
 
-    /// The newest backup of each host that has saved one.
+    /// Reads the newest backup of each host that has saved one.
     pub async fn of_each_host(store: &Client) -> Result<Vec<Self>> {
         let below = member::range(&format!("{KEY}/"), true);
         Self::read_all(store, RangeRequest { range_end: format!("{KEY}0").into(), ..below }).await
@@ -79,7 +82,7 @@ pub struct Saved {
     bytes: u64,
 }
 
-/// The backups in a directory, the oldest first.
+/// Lists the backups in a directory, oldest first.
 pub fn list(folder: &Path) -> Result<Vec<Saved>> {
     let saved = |entry: fs::DirEntry| {
         let unix_s =
@@ -93,17 +96,21 @@ pub fn list(folder: &Path) -> Result<Vec<Saved>> {
     Ok(all)
 }
 
-/// Sorts the backups of a [`list`] so that the best comes last: the newest whole one. Returns whether there is one.
+/// Reorders the result of [`list`] into deletion order, with the newest intact backup last. Returns whether
+/// an intact backup exists.
 fn rank(saved: &mut [Saved], now: OffsetDateTime) -> bool {
-    // Those of a clock that was ahead go first, and do not count as new.
+    // Backups dated in the future come from a wrong clock. Put them first, so that they do not count as the
+    // newest.
     saved.sort_by_key(|it| it.unix_s <= now.unix_timestamp());
-    // So do damaged ones after the newest whole one, which is the one that must stay.
+    // Damaged backups that are newer than the newest intact one also move to the front, because the intact
+    // one must be kept.
     let whole = saved.iter().rposition(|it| backup_file::is_whole(&it.path).unwrap_or(false));
     saved.rotate_right(whole.map_or(0, |at| saved.len() - 1 - at));
     whole.is_some()
 }
 
-/// The newest whole backup in a directory, and a line for each later one that says why it is passed over.
+/// Returns the newest intact backup in a directory, and a message for each newer one that explains why it was
+/// skipped.
 pub fn newest_whole(folder: &Path, now: OffsetDateTime) -> Result<(PathBuf, Vec<String>)> {
     let mut saved = list(folder).unwrap_or_default();
     let has_whole = rank(&mut saved, now);
@@ -113,12 +120,13 @@ pub fn newest_whole(folder: &Path, now: OffsetDateTime) -> Result<(PathBuf, Vec<
     let line = |it: &Saved| {
         let is_ahead = it.unix_s > now.unix_timestamp();
         let why = if is_ahead { "its time is in the future" } else { "it is damaged" };
-        format!("{} is passed over: {why}", it.path.display())
+        format!("{} was skipped: {why}", it.path.display())
     };
     Ok((best.path, saved.iter().map(line).collect()))
 }
 
-/// How many of the oldest backups must go before one of `size` bytes fits. `None` if it never does: the newest one always stays.
+/// Returns how many of the oldest backups must be deleted for one of `size` bytes to fit. Returns `None` if
+/// it cannot fit without deleting the newest.
 fn in_the_way(saved: &[Saved], mut free: u64, size: u64) -> Option<usize> {
     let needed = size.saturating_add(size.max(RESERVE));
     let mut oldest = saved.iter().take(saved.len().saturating_sub(1));
@@ -134,14 +142,15 @@ fn delete(old: &[Saved]) -> Result<()> {
     old.iter().try_for_each(|it| fs::remove_file(&it.path).with_context(|| it.path.display().to_string()))
 }
 
-/// Returns a line that says what was done.
+/// Saves a backup unless an intact one is younger than `min_age`, and then deletes all but `keep` backups.
+/// Returns a one-line summary.
 pub async fn rotate(folder: &Path, keep: usize, min_age: Duration, all: &Client) -> Result<String> {
     let name = || folder.display().to_string();
     DirBuilder::new().recursive(true).mode(0o700).create(folder).with_context(name)?;
     let folder = &folder.canonicalize().with_context(name)?;
     let lock = Flock::lock(File::open(folder).with_context(name)?, FlockArg::LockExclusiveNonblock);
-    let lock = lock.map_err(|_| anyhow!("another `cli backup rotate` works in {}", name()))?;
-    // An outdated member's keys must not push good backups out.
+    let lock = lock.map_err(|_| anyhow!("another `cli backup rotate` is running in {}", name()))?;
+    // Require a quorum, so that the data of a stale member cannot displace good backups.
     let (store, _) =
         member::first_answer(all, false).await.context("no majority of the store's members answers")?;
 
@@ -162,7 +171,7 @@ pub async fn rotate(folder: &Path, keep: usize, min_age: Duration, all: &Client)
         let done = format!("Saved {bytes} bytes in {}", path.display());
         (Saved { unix_s: now.unix_timestamp(), path, bytes }, done)
     };
-    // Also without a new backup, because a restore takes this key back.
+    // Update the record even without a new backup, because a restore reverts this key.
     let noted = Newest::read(&store).await?;
     let is_newest =
         noted.is_none_or(|noted| !(newest.unix_s..=now.unix_timestamp() + 3600).contains(&noted.saved_s));
@@ -171,7 +180,7 @@ pub async fn rotate(folder: &Path, keep: usize, min_age: Duration, all: &Client)
         let value = format!("{} {host}:{}", newest.unix_s, newest.path.display());
         let put =
             store.put(PutRequest { key: key.clone().into(), value: value.into(), ..PutRequest::default() });
-        put.await.with_context(|| format!("{done}, but the store does not take the note in {key}"))?;
+        put.await.with_context(|| format!("{done}, but it cannot be recorded in the store key {key}"))?;
     }
     Ok(done)
 }
@@ -183,7 +192,7 @@ async fn save(store: &Client, part: &Path, saved: &mut Vec<Saved>) -> Result<u64
         let free = statvfs(part).map(|disk| disk.blocks_available() * disk.fragment_size())?;
         let count = in_the_way(saved, free, size).with_context(|| {
             let [size, free, reserve] = [size, free, size.max(RESERVE)].map(|bytes| bytes.div_ceil(1 << 20));
-            format!("a backup takes {size} MiB and must leave {reserve} MiB for the store, but only {free} MiB are free: make room on this disk")
+            format!("a backup takes {size} MiB and must leave {reserve} MiB for the store, but only {free} MiB are free: free up space on this disk")
         })?;
         delete(&saved.drain(..count).collect::<Vec<_>>())
     };
@@ -219,7 +228,7 @@ mod tests {
             fs::write(file(year), [b"keys", digest(&SHA256, b"keys").as_ref()].concat()).unwrap();
         }
         let lines = [(2022, "it is damaged"), (2999, "its time is in the future")]
-            .map(|(year, why)| format!("{} is passed over: {why}", file(year).display()));
+            .map(|(year, why)| format!("{} was skipped: {why}", file(year).display()));
         assert_eq!(choose().unwrap(), (file(2021), lines.into()));
     }
 

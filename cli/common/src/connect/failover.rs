@@ -1,4 +1,5 @@
-//! Finds an endpoint that answers, so that a member which hangs does not delay a command by a whole timeout.
+//! Finds a responsive store endpoint with hedged member-list requests, so that a hanging member does not
+//! delay a `cli` command by a whole timeout.
 
 use std::time::Duration;
 
@@ -6,7 +7,7 @@ use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use store_client::{ClientError, Member, v3};
 use tokio::time::timeout;
 
-/// If an endpoint has not answered within this time, the next one is asked as well. The first one may still answer.
+/// The delay after which the next endpoint is queried too. Earlier requests stay pending.
 const HEDGE_DELAY: Duration = Duration::from_millis(500);
 
 /// The members of the store, and the endpoint that has listed them.
@@ -15,10 +16,10 @@ pub struct Listing {
     pub(crate) endpoint: String,
 }
 
-/// Asks the endpoints of `store` for the members, in their order, and takes the first answer.
+/// Requests the member list from the endpoints of `store` in order, and returns the first response.
 ///
 /// # Errors
-/// As [`v3::Client::members`].
+/// Returns the errors of [`v3::Client::members`].
 pub async fn list_members(store: &v3::Client) -> Result<Listing, ClientError> {
     let ask = async |(position, endpoint): (usize, String)| {
         let members = async { store.with_endpoints(std::slice::from_ref(&endpoint))?.members().await }.await;
@@ -44,7 +45,8 @@ pub async fn list_members(store: &v3::Client) -> Result<Listing, ClientError> {
 }
 
 impl Listing {
-    /// A client for the endpoints of `store` that tries the responsive one first. `None` if that is not among them.
+    /// Returns a client for the endpoints of `store` that tries the responsive endpoint first, or `None` if
+    /// that endpoint is not among them.
     pub fn prefer_in(&self, store: &v3::Client) -> Option<v3::Client> {
         let mut endpoints = store.endpoints();
         let position = endpoints.iter().position(|url| *url == self.endpoint)?;

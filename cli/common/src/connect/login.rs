@@ -1,8 +1,10 @@
-//! Which user a command logs in as: one rule for all commands. Pure.
+//! Resolves the store user name and password from options and environment variables, with the same precedence
+//! for all commands. This module performs no I/O.
 
 use clap::ValueEnum;
 
-/// etcd's two APIs, each with keys and users of its own. etcdctl has different variables for their users: those of a command's own API take precedence.
+/// etcd's two APIs, which have separate keys and users. etcdctl has a different user variable for each, and
+/// the one for the command's API takes precedence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Api {
     /// The keys that `cli get` shows
@@ -11,7 +13,7 @@ pub enum Api {
     V3,
 }
 
-/// The user that options and variables name.
+/// The credentials given by options and environment variables.
 #[derive(Debug, PartialEq, Eq)]
 pub enum GivenLogin {
     /// No user is named.
@@ -43,7 +45,7 @@ impl GivenLogin {
         if let Some((name, password)) = user.split_once(':') {
             return Self::Known(name.to_owned(), password.to_owned());
         }
-        // The password in the variables belongs only to the user in the variables.
+        // A password from the environment is not used if the environment names a different user.
         let is_other = named.is_some_and(|named| named.split(':').next() != Some(&user));
         match var(&["WEFT_PASSWORD", "ETCDCTL_PASSWORD"]).filter(|_| !is_other) {
             Some(password) => Self::Known(user, password),

@@ -1,4 +1,5 @@
-//! The options for reaching the store, and the client that is built from them and the environment.
+//! The store connection options that the `cli` commands share. This module builds a store client from the
+//! flags, environment variables and defaults, and adds advice to common connection errors.
 
 pub mod failover;
 pub mod login;
@@ -17,11 +18,13 @@ use login::{Api, GivenLogin};
 
 /// The endpoint if neither an option nor a variable names one.
 const DEFAULT_ENDPOINT: &str = "http://127.0.0.1:2379";
-/// The kernel of a busy host still accepts a connection at once, so a host that is down need not delay a command for long.
+/// The connect timeout. It is short, so that a host that is down causes little delay; even a busy host's
+/// kernel accepts connections at once.
 pub const DEFAULT_DIAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// This is longer than the 7 s after which the store itself gives up on a write, so that its verdict arrives.
+/// The response timeout. It exceeds the store's own 7 s write timeout, so that the store's error reaches the
+/// client.
 pub const DEFAULT_ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// If a member hangs in the middle of a command, this leaves time for the others.
+/// The overall timeout. It leaves time to try other members if one hangs in the middle of a command.
 const DEFAULT_TOTAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How to reach the store. A flag takes precedence over a `WEFT_` variable, and that over etcdctl's `ETCDCTL_`
@@ -45,7 +48,7 @@ pub struct StoreArgs {
     /// File with the private key of that certificate [env: WEFT_KEY_FILE, ETCDCTL_KEY_FILE]
     #[arg(long, global = true, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
     pub key_file: Option<String>,
-    /// User name and password, if the store requires users [env: WEFT_USERNAME, ETCDCTL_USERNAME, ETCDCTL_USER; the
+    /// User name and password, if authentication is enabled [env: WEFT_USERNAME, ETCDCTL_USERNAME, ETCDCTL_USER; the
     /// password alone: WEFT_PASSWORD, ETCDCTL_PASSWORD]
     #[arg(long, short, alias = "user", global = true, value_name = "NAME[:PASSWORD]")]
     pub username: Option<String>,
@@ -66,14 +69,15 @@ pub struct StoreArgs {
     pub debug: bool,
 }
 
-/// A duration in Go's notation, as etcdctl takes it. With zero every request would time out.
+/// Parses a duration in Go's notation, as etcdctl does. Zero is rejected, because every request would time
+/// out.
 pub fn duration(text: &str) -> anyhow::Result<Duration> {
     let span = pki::duration::parse(text)?;
     anyhow::ensure!(!span.is_zero(), "must be longer than zero");
     Ok(span)
 }
 
-/// Why no client for the store could be made.
+/// An error in creating a store client.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
     /// An option or a file is wrong; the text names it.
@@ -84,18 +88,19 @@ pub enum ConnectError {
     Sync(#[from] ClientError),
 }
 
-/// A line of advice to print below a client's error. The error's own text is etcdctl's, and names no fix.
+/// Returns a line of advice to print below a client error, or an empty string. The error text itself imitates
+/// etcdctl and suggests no fix.
 pub fn cure(error: &str) -> &'static str {
     if error.contains("dial tcp 127.0.0.1:2379: ") && !error.contains("error #1: ") {
         if own_cluster::needs_root() {
-            "\nRun this as root, who may read in /etc/weft where the store of this host's cluster is"
+            "\nRun this as root: only root can read the endpoints of this host's cluster from /etc/weft"
         } else {
             "\nIf the store is on other machines, name it with --endpoints or WEFT_ENDPOINTS"
         }
     } else if error.contains("timed out waiting for the answer") {
-        "\n`cli health` shows whether too many members are missing"
+        "\n`cli health` shows whether too many members are down"
     } else if error.ends_with("connect: connection refused") {
-        "\nNo store is running there: `systemctl status store` on its hosts says why"
+        "\nNo store is running there: `systemctl status store` on its hosts shows why"
     } else if error.contains("dial unix ") && error.ends_with("no such file or directory") {
         "\nNo store is running there, or its --listen-client-urls names another path"
     } else if error.contains("dial unix ") && error.ends_with("permission denied") {
@@ -111,8 +116,8 @@ pub fn cure(error: &str) -> &'static str {
     }
 }
 
-/// The client's configuration from flags, environment and defaults, in this order. Pure: the environment is
-/// passed in.
+/// Builds the client configuration from flags, environment variables and defaults, in that order of
+/// precedence. It performs no I/O: the environment is passed in.
 pub fn settings(args: &StoreArgs, env: &dyn Fn(&str) -> Option<String>) -> Result<Config, ConnectError> {
     let var = |names: &[&str]| names.iter().find_map(|name| env(name).filter(|value| !value.is_empty()));
     let flag_or = |flag: &Option<String>, name: &str| {
@@ -149,7 +154,7 @@ pub fn settings(args: &StoreArgs, env: &dyn Fn(&str) -> Option<String>) -> Resul
     })
 }
 
-/// [`settings`] with this process's environment, completed from the files of `cli cluster`.
+/// Calls [`settings`] with this process's environment, plus defaults from the files that `cli cluster` wrote.
 pub fn settings_here(args: &StoreArgs) -> Result<Config, ConnectError> {
     let has_files = args.ca_file.is_some() && args.cert_file.is_some();
     settings(args, &own_cluster::environment(&args.endpoints, has_files))
@@ -158,8 +163,8 @@ pub fn settings_here(args: &StoreArgs) -> Result<Config, ConnectError> {
 /// etcdctl's prompt for a password.
 pub const PASSWORD: &str = "Password: ";
 
-/// Asks for a password, as etcdctl does if a user is named without one. `None` if there is no terminal. Call it before the command's
-/// timeout starts.
+/// Prompts for a password, as etcdctl does if a user is given without one. Returns `None` if there is no
+/// terminal. Call it before the command's timeout starts.
 ///
 /// # Errors
 /// The password cannot be read.
@@ -171,7 +176,7 @@ pub fn ask_password(prompt: &str) -> io::Result<Option<String>> {
     rpassword::prompt_password(prompt).map(Some).map_err(told)
 }
 
-/// Completes the options with a password that is [asked for](ask_password), if one is missing.
+/// [Prompts](ask_password) for the password if a user is given without one, and adds it to `args`.
 ///
 /// # Errors
 /// The password cannot be read.
@@ -185,7 +190,7 @@ pub fn ask_missing_password(args: &mut StoreArgs, prompt: &str) -> io::Result<()
     Ok(())
 }
 
-/// A client of both APIs for the given endpoints.
+/// Creates a client of both APIs for the given endpoints, without discovering the other members.
 pub fn store(args: &StoreArgs) -> Result<v3::Client, ConnectError> {
     let config = settings_here(args)?;
     v3::Client::new(config).map_err(|error| match &error {
@@ -200,12 +205,13 @@ pub fn store(args: &StoreArgs) -> Result<v3::Client, ConnectError> {
     })
 }
 
-/// The v2 client of [`synced_store`].
+/// Returns the v2 client of [`synced_store`].
 pub async fn synced_client(args: &StoreArgs) -> Result<Client, ConnectError> {
     Ok(synced_store(args).await?.v2().clone())
 }
 
-/// A client for the URLs that the members advertise, as in etcdctl; with `--no-sync` or Unix sockets, for the given endpoints.
+/// Creates a client for the URLs that the members advertise, as etcdctl does. With `--no-sync` or Unix
+/// sockets, it uses the given endpoints.
 ///
 /// If the members advertise `https` to a client of `http` endpoints without a CA file, the given endpoints are used.
 /// etcdctl fails there.
@@ -229,7 +235,8 @@ pub fn synced_store(args: &StoreArgs) -> BoxFuture<'_, Result<v3::Client, Connec
         if let Some(preferring) = listing.prefer_in(&synced) {
             return Ok(preferring);
         }
-        // The member that has answered advertises another URL. If none of these answers, the command's own request reports that.
+        // The responding member advertises a different URL, so probe the advertised ones. If none responds,
+        // the command's own request reports the error.
         let listing =
             if synced.endpoints().len() > 1 { failover::list_members(&synced).await.ok() } else { None };
         Ok(listing.and_then(|listing| listing.prefer_in(&synced)).unwrap_or(synced))
@@ -241,7 +248,7 @@ fn advertised(members: &[Member], given: &[String]) -> Vec<String> {
     urls.filter(|url| why_not_used(url, given).is_none()).collect()
 }
 
-/// Whether a URL names a Unix socket.
+/// Returns whether a URL names a Unix socket.
 pub fn is_socket(url: &str) -> bool {
     socket_path(url).is_some()
 }
@@ -249,13 +256,14 @@ pub fn is_socket(url: &str) -> bool {
 /// Why a URL that a member advertises is not used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UnusableUrl {
-    /// It has no TLS, and all endpoints that the user has given have it.
+    /// The URL is plaintext, but all endpoints that the user gave use TLS.
     Plain,
-    /// It is a Unix socket, and the user has given none. The member may be on another host, and the path may lead to another program here.
+    /// The URL is a Unix socket, but the user gave none. The member may be on another host, and the path may
+    /// belong to another program on this one.
     Socket,
 }
 
-/// Why a URL that a member advertises must not be used; `None` if it may.
+/// Returns why an advertised URL must not be used, or `None` if it is usable.
 pub fn why_not_used(url: &str, given: &[String]) -> Option<UnusableUrl> {
     if is_socket(url) && !given.iter().any(|url| is_socket(url)) {
         return Some(UnusableUrl::Socket);
@@ -263,23 +271,24 @@ pub fn why_not_used(url: &str, given: &[String]) -> Option<UnusableUrl> {
     (!is_tls(url) && given.iter().all(|url| is_tls(url))).then_some(UnusableUrl::Plain)
 }
 
-/// How long a whole v2 command may take, or one step of another command.
+/// Returns the timeout for a whole v2 command, or for one step of another command.
 pub fn total_timeout(args: &StoreArgs) -> Duration {
     args.total_timeout.unwrap_or(DEFAULT_TOTAL_TIMEOUT)
 }
 
-/// How long one member may take to answer. With a short `--total-timeout` the default shrinks, which leaves time for another member.
+/// Returns the timeout for one member's response. A short `--total-timeout` reduces the default, to leave
+/// time for another member.
 pub fn answer_timeout(args: &StoreArgs) -> Duration {
     args.timeout.unwrap_or((total_timeout(args) / 3).clamp(DEFAULT_DIAL_TIMEOUT, DEFAULT_ANSWER_TIMEOUT))
 }
 
-/// How long to wait for a host's report, or for the Kubernetes API. A host that has lost power delays a command by this time, so the
+/// Returns how long to wait for a host's report, or for the Kubernetes API. A host that has lost power delays a command by this time, so the
 /// default is shorter than that of [`total_timeout`].
 pub fn report_timeout(args: &StoreArgs) -> Duration {
     args.total_timeout.unwrap_or(DEFAULT_ANSWER_TIMEOUT)
 }
 
-/// The flag that sets a field of the client's configuration.
+/// Returns the flag that sets a field of the client's configuration.
 fn flag_of(field: &str) -> &'static str {
     match field {
         "tls.ca" => "--ca-file",
@@ -374,7 +383,7 @@ mod tests {
         };
         let told = |endpoint| ConnectError::Sync(refused(endpoint)).to_string();
         assert!(told("127.0.0.1:2379").ends_with("name it with --endpoints or WEFT_ENDPOINTS"));
-        assert!(told("10.0.0.1:2379").ends_with("`systemctl status store` on its hosts says why"));
+        assert!(told("10.0.0.1:2379").ends_with("`systemctl status store` on its hosts shows why"));
     }
 
     #[test]

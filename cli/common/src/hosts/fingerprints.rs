@@ -1,4 +1,4 @@
-//! Records which cluster `weft.hosts` was written for, in a comment that earlier releases ignore. Pure.
+//! Records which cluster `weft.hosts` was written for, in a comment that earlier releases ignore. This module performs no I/O.
 //!
 //! Addresses cannot identify a cluster, because another one may have them by now. The public keys of the CA and of the members can. The CA
 //! outlives replaced hosts, and the members' keys outlive `renew --new-ca`, so one matching key is enough.
@@ -8,10 +8,11 @@ use std::collections::BTreeSet;
 use pki::identity::{CertificateIdentity, KeyHash};
 
 const PREFIX: &str = "# Fingerprints of the cluster's CA and members:";
-/// Hex digits of a key's hash. They only guard against mistakes: TLS and SSH guard against forgery.
+/// The number of hex digits kept of a key's hash. Fingerprints only guard against mistakes; TLS and SSH guard
+/// against forgery.
 const DIGITS: usize = 16;
 
-/// Some public keys of one cluster.
+/// Truncated hashes of the public keys of a cluster's CA and members.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Fingerprints(BTreeSet<String>);
 
@@ -43,7 +44,8 @@ impl Fingerprints {
         self.0.extend(keys.into_iter().map(fingerprint));
     }
 
-    /// Whether a cluster with these keys is certainly a different one. False if either side has no keys.
+    /// Returns whether `keys` definitely belong to a different cluster. Returns false if either side has no
+    /// keys.
     pub fn exclude(&self, keys: &[KeyHash]) -> bool {
         !self.0.is_empty() && !keys.is_empty() && !keys.iter().any(|key| self.0.contains(&fingerprint(*key)))
     }
@@ -53,7 +55,7 @@ fn fingerprint(key: KeyHash) -> String {
     key.to_string().chars().take(DIGITS).collect()
 }
 
-/// The keys of all certificates in a PEM file.
+/// Returns the public key hashes of all certificates in a PEM file.
 pub fn keys_in(pem: &str) -> Vec<KeyHash> {
     let certificates = pem.split_inclusive("-----END CERTIFICATE-----\n");
     certificates

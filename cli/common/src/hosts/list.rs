@@ -1,5 +1,6 @@
-//! The text format of `weft.hosts` and `/etc/weft/hosts`: a line for each host, such as `web1 192.168.31.63 store ssh=root@web1`. These
-//! files are only copies, which say where to read the [`super::Roster`]. Pure.
+//! The format of the inventory files `weft.hosts` and `/etc/weft/hosts`: one line per host, such as
+//! `web1 192.168.31.63 store ssh=root@web1`. The files are only copies, used to locate the store, which holds
+//! the authoritative [`super::Roster`]. This module performs no I/O.
 
 use std::net::Ipv4Addr;
 
@@ -14,24 +15,25 @@ const STORES: usize = 3;
 pub struct Host {
     /// The machine's host name.
     pub name: String,
-    /// The address of its interface to the other hosts.
+    /// The address of the interface that connects this host to the others.
     pub address: Ipv4Addr,
-    /// Where the other hosts reach it instead, if it is behind 1:1 NAT.
+    /// The host's public address, if it is behind 1:1 NAT.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub public: Option<Ipv4Addr>,
-    /// Whether it has a member of the store.
+    /// Whether the host runs a store member.
     pub is_store: bool,
     /// The SSH destination.
     pub ssh: String,
 }
 
 impl Host {
-    /// The address at which the other hosts reach it. Unlike `address`, it is unique in the cluster.
+    /// Returns the address at which the other hosts reach this one. Unlike `address`, it is unique in the
+    /// cluster.
     pub fn reached_at(&self) -> Ipv4Addr {
         self.public.unwrap_or(self.address)
     }
 
-    /// Whether `name` on a command line refers to this host.
+    /// Returns whether `name` on a command line refers to this host.
     pub fn is_called(&self, name: &str) -> bool {
         self.name == name || self.ssh == name || self.reached_at().to_string() == name
     }
@@ -42,24 +44,26 @@ impl Host {
     }
 }
 
-/// Whether this is a valid host name. Names go into settings, certificates, and commands that people copy.
+/// Returns whether `name` is a valid host name. The rules are strict, because names appear in settings,
+/// certificates, and commands that users copy.
 pub fn is_name(name: &str) -> bool {
     name.len() <= 253
         && name.starts_with(|c: char| c.is_ascii_alphanumeric())
         && name.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c))
 }
 
-/// Whether this is safe to pass to `ssh`. Lists also come from hosts, so a destination must contain neither an option nor shell syntax.
+/// Returns whether `destination` is safe to pass to `ssh`. Inventories also come from remote hosts, so it
+/// must contain neither an option nor shell syntax.
 pub fn is_destination(destination: &str) -> bool {
     !destination.is_empty()
         && !destination.starts_with('-')
         && destination.chars().all(|c| c.is_alphanumeric() || "-._@:/[]%+".contains(c))
 }
 
-/// Reads the list.
+/// Parses an inventory file.
 ///
 /// # Errors
-/// The line that is wrong, and why.
+/// A line is invalid or duplicates another host. The error gives the line number.
 pub fn parse(text: &str) -> Result<Vec<Host>> {
     let mut hosts: Vec<Host> = Vec::new();
     for (number, line) in (1..).zip(text.lines()) {
@@ -80,9 +84,9 @@ fn host(line: &str) -> Result<Host> {
     let mut words = line.split_whitespace();
     let (name, address) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
     let address = address.parse().map_err(|_| {
-        anyhow!("{address:?} is no IPv4 address; a line has a name and an address, as in `web1 192.168.31.63 store`")
+        anyhow!("{address:?} is not an IPv4 address; a line has a name and an address, as in `web1 192.168.31.63 store`")
     })?;
-    ensure!(is_name(name), "{name:?} is no name of a host");
+    ensure!(is_name(name), "{name:?} is not a valid host name");
     let mut host =
         Host { name: name.to_owned(), address, public: None, is_store: false, ssh: address.to_string() };
     for word in words {
@@ -92,7 +96,7 @@ fn host(line: &str) -> Result<Host> {
                 destination.clone_into(&mut host.ssh);
             }
             Some(("public", public)) => {
-                host.public = Some(public.parse().map_err(|_| anyhow!("{public:?} is no IPv4 address"))?);
+                host.public = Some(public.parse().map_err(|_| anyhow!("{public:?} is not an IPv4 address"))?);
             }
             _ => bail!("{word:?} is neither `store` nor `public=ADDRESS` nor `ssh=DESTINATION`"),
         }
@@ -111,27 +115,27 @@ pub fn readable(text: &str) -> Vec<Host> {
     hosts
 }
 
-/// The error message for a name that none of these hosts has.
+/// Returns the error message for a name that none of these hosts has.
 pub fn unknown(name: &str, hosts: &[Host]) -> String {
     let names: Vec<&str> = hosts.iter().map(|host| host.name.as_str()).collect();
     format!("no host of the cluster is called {name}. Its hosts: {}", names.join(", "))
 }
 
-/// Writes the list.
+/// Formats the hosts as an inventory file.
 pub fn print(hosts: &[Host]) -> String {
     let about = "# The hosts of this Weft cluster, for `cli cluster`: name, address, whether it has a store, and how ssh reaches it.\n";
     hosts.iter().fold(about.to_owned(), |text, host| text + &line(host))
 }
 
-/// The line of a host.
+/// Formats one host as an inventory line.
 pub fn line(Host { name, address, public, is_store, ssh }: &Host) -> String {
     let store = if *is_store { " store" } else { "" };
     let public = public.map_or(String::new(), |public| format!(" public={public}"));
     format!("{name} {address}{public}{store} ssh={ssh}\n")
 }
 
-/// Chooses the hosts with a member: three if there are that many, otherwise the first. Existing members stay, and only hosts that pass
-/// `can` get a new one.
+/// Chooses the hosts that run a store member: three if there are that many hosts, otherwise one. Existing
+/// members stay, and only hosts that satisfy `is_eligible` get a new one.
 pub fn choose_stores(hosts: &mut [Host], can: impl Fn(&Host) -> bool) {
     let wanted = if hosts.len() < STORES { 1 } else { STORES };
     let mut missing = wanted.saturating_sub(hosts.iter().filter(|host| host.is_store).count());
@@ -159,8 +163,8 @@ mod tests {
         assert_eq!(hosts[1].ssh, "192.168.31.65");
         assert_eq!(parse(&print(&hosts)).unwrap(), hosts);
         for (text, why) in [
-            ("web1", "line 1: \"\" is no IPv4 address"),
-            ("../a 10.0.0.1", "line 1: \"../a\" is no name of a host"),
+            ("web1", "line 1: \"\" is not an IPv4 address"),
+            ("../a 10.0.0.1", "line 1: \"../a\" is not a valid host name"),
             ("a 10.0.0.1 stores", "line 1: \"stores\" is neither `store` nor"),
             ("a 10.0.0.1 ssh=-oProxyCommand=x", "line 1: \"ssh=-oProxyCommand=x\" is neither"),
             ("a 10.0.0.1\nb 10.0.0.1", "line 2: a has the same name or address"),

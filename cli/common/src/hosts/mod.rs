@@ -1,4 +1,5 @@
-//! The hosts of a cluster that `cli cluster` made. The store holds the [`Roster`]; files hold copies of its names and addresses.
+//! The inventory of a cluster installed by `cli cluster`. The authoritative host list is the [`Roster`] in
+//! the store. The files [`FILE`] and [`LIST`] hold copies of its names and addresses.
 
 mod fingerprints;
 mod list;
@@ -20,37 +21,38 @@ pub use self::{
     roster::{Entry, Leaver, Roster},
 };
 
-/// A host's copy of the list, which only a cluster of `cli cluster` has.
+/// Each host's copy of the inventory. It exists only on hosts installed by `cli cluster`.
 pub const FILE: &str = "/etc/weft/hosts";
-/// The admin's copy, in the working directory.
+/// The administrator's copy of the inventory, in the working directory.
 pub const LIST: &str = "weft.hosts";
-/// The v3 key of the roster. Nodes may read it.
+/// The v3 key of the roster. Worker hosts may read it.
 pub const KEY: &str = "/weft/hosts";
-/// Where the network of such a cluster is in the store.
+/// The store prefix of the network that `cli cluster` configures.
 pub const NETWORK_PREFIX: &str = "/coreos.com/network";
 /// The timeout for reading the roster, which only supplies host names for the output.
 const LIMIT: Duration = Duration::from_secs(2);
 
-/// Where clients reach the member at this address.
+/// Returns the client URL of the member at `address`.
 pub fn client_url(address: Ipv4Addr) -> String {
     format!("https://{address}:2379")
 }
 
-/// The directory in which this user keeps the clusters' CAs. `None` if the user has no home.
+/// Returns the directory in which this user keeps the clusters' CAs, or `None` if the user has no home
+/// directory.
 pub fn config_dir() -> Option<PathBuf> {
     let home = || Some(PathBuf::from(env::var_os("HOME")?).join(".config"));
     let dir = env::var_os("XDG_CONFIG_HOME").map(PathBuf::from).filter(|dir| dir.is_absolute()).or_else(home);
     dir.map(|dir| dir.join("weft"))
 }
 
-/// The directories that may hold a CA's key: the [`config_dir`] and its subdirectories.
+/// Returns the directories that may hold a CA's key: the [`config_dir`] and its subdirectories.
 pub fn ca_folders(root: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     let folders = fs::read_dir(root).into_iter().flatten().flatten().map(|entry| entry.path());
     folders.chain([root.to_owned()])
 }
 
-/// The hosts of the cluster that this store belongs to. Empty if `prefix` is not that cluster's network, or if the cluster was made by
-/// hand. Works without a majority.
+/// Returns the hosts of the cluster that this store belongs to. The list is empty if `prefix` is not that
+/// cluster's network, or if the cluster was installed manually. No quorum is needed.
 pub async fn of_cluster(store: &Client, prefix: &str) -> Vec<Host> {
     if prefix.trim_end_matches('/') != NETWORK_PREFIX {
         return Vec::new();
@@ -62,7 +64,8 @@ pub async fn of_cluster(store: &Client, prefix: &str) -> Vec<Host> {
     if let Some(roster) = stored {
         return roster.list();
     }
-    // An earlier release has made the cluster, or the store does not answer.
+    // Fall back to the files: either an earlier release created the cluster without a roster, or the store
+    // does not respond.
     let endpoints = store.endpoints();
     let is_its_store = |host: &Host| host.is_store && endpoints.contains(&client_url(host.reached_at()));
     let mut lists =

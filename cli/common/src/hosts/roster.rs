@@ -1,4 +1,6 @@
-//! The roster, which is the list of hosts in the store: who belongs to the cluster, with which keys, and whose removal is unfinished. Pure.
+//! The roster: the authoritative list of a cluster's hosts, which `cli cluster` keeps in the store as JSON.
+//! It records each host's identity and public keys, and the hosts whose removal is unfinished. This module
+//! performs no I/O.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::list::{Host, is_destination, is_name};
 
-/// The format of the roster. A release that does not know it must not write it.
+/// The version of the roster format. A release must not write a roster whose version it does not know.
 const FORMAT: u32 = 1;
 
 /// The hosts of a cluster. A command updates it by compare-and-swap before it changes any host.
@@ -28,7 +30,8 @@ pub struct Entry {
     /// The id in the host's certificates.
     pub id: HostId,
     pub host: Host,
-    /// The keys that were seen in its certificates. They identify certificates of earlier releases, which have no id.
+    /// The public keys seen in the host's certificates. They identify certificates from earlier releases,
+    /// which contain no host id.
     pub keys: BTreeSet<KeyHash>,
     /// The host may have certificates without its id, and has not been reached since the roster was created.
     pub has_unknown_keys: bool,
@@ -38,7 +41,8 @@ pub struct Entry {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Leaver {
     pub entry: Entry,
-    /// The id of its member. The address would not do, because a new member may get the same one.
+    /// The id of the host's store member. An address cannot identify the member, because a new member may
+    /// reuse it.
     pub member: Option<u64>,
 }
 
@@ -50,14 +54,14 @@ struct Stored<T> {
 }
 
 impl Entry {
-    /// An entry for a host that has no certificates yet. Its id derives from `seed` and its address.
+    /// Creates an entry for a host that has no certificates yet. Its id derives from `seed` and its address.
     pub fn new(host: Host, seed: &[u8]) -> Self {
         let sum = digest::digest(&digest::SHA256, &[seed, &host.reached_at().octets()].concat());
         let id = HostId::from_bytes(std::array::from_fn(|at| sum.as_ref()[at]));
         Self { id, host, keys: BTreeSet::new(), has_unknown_keys: false }
     }
 
-    /// An entry for a host that joined before there was a roster. Its id derives from its address alone, so every admin computes the same
+    /// Creates an entry for a host that joined before there was a roster. Its id derives from its address alone, so every admin computes the same
     /// one.
     pub fn founding(host: Host) -> Self {
         Self::new(host, b"founding")
@@ -68,7 +72,7 @@ impl Roster {
     /// Parses and validates the stored roster. Anyone with write access to the store may have written it.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// The JSON is malformed, has another format version, or fails [`Self::check`].
     pub fn parse(json: &str) -> Result<Self> {
         #[derive(Deserialize)]
         struct Format {
@@ -90,18 +94,18 @@ impl Roster {
     /// Checks that the roster can be read back, both from the store and as a list in a file.
     ///
     /// # Errors
-    /// The host that is at fault, and why.
+    /// A host has an invalid name or SSH destination, or duplicates another host.
     pub fn check(&self) -> Result<()> {
         let all = self.hosts.iter().chain(self.leaving.iter().map(|leaver| &leaver.entry));
         for Host { name, ssh, .. } in all.map(|entry| &entry.host) {
-            ensure!(is_name(name), "{name:?} is no name of a host");
+            ensure!(is_name(name), "{name:?} is not a valid host name");
             ensure!(
                 is_destination(ssh),
-                "{ssh:?} cannot stand in a list of hosts: give it a plain name in ~/.ssh/config"
+                "{ssh:?} is not allowed in a list of hosts: give it a simple alias in ~/.ssh/config"
             );
         }
         if let Some(name) = self.unrevoked.iter().find(|name| !is_name(name)) {
-            bail!("{name:?} is no name of a host");
+            bail!("{name:?} is not a valid host name");
         }
         let hosts = self.list();
         for (at, host) in hosts.iter().enumerate() {
@@ -114,7 +118,7 @@ impl Roster {
         Ok(())
     }
 
-    /// Names and addresses, for the files.
+    /// Returns the hosts without their identities, as the inventory files list them.
     pub fn list(&self) -> Vec<Host> {
         self.hosts.iter().map(|entry| entry.host.clone()).collect()
     }
@@ -127,18 +131,18 @@ impl Roster {
         self.hosts.iter_mut().find(|entry| entry.id == id)
     }
 
-    /// Whether a host other than `of` has this key too, as a cloned machine does.
+    /// Returns whether a host other than `owner` also has this key, as happens with cloned machines.
     pub fn is_shared(&self, key: &KeyHash, of: HostId) -> bool {
         self.hosts.iter().any(|other| other.id != of && other.keys.contains(key))
     }
 
-    /// The revocations that lock this host out without affecting a host that stays.
+    /// Returns the revocations that lock this host out without affecting a host that stays.
     pub fn revocations_of(&self, entry: &Entry) -> Vec<Revocation> {
         let keys = entry.keys.iter().filter(|key| !self.is_shared(key, entry.id));
         keys.copied().map(Revocation::Key).chain([Revocation::Host(entry.id)]).collect()
     }
 
-    /// Whether [`Self::revocations_of`] covers all of this host's certificates.
+    /// Returns whether [`Self::revocations_of`] covers all of this host's certificates.
     pub fn can_revoke(&self, entry: &Entry) -> bool {
         !entry.has_unknown_keys && !entry.keys.iter().any(|key| self.is_shared(key, entry.id))
     }
@@ -160,9 +164,9 @@ mod tests {
         assert_eq!(Roster::parse(&json).unwrap(), roster);
         for (from, to, why) in [
             ("\"format\":1", "\"format\":2", "of a later release"),
-            ("\"web2\"", "\"../x\"", "is no name of a host"),
+            ("\"web2\"", "\"../x\"", "is not a valid host name"),
             ("\"web2\"", "\"web1\"", "has the name or the address of web1 (10.0.0.1)"),
-            ("\"ssh\":\"10.0.0.2\"", "\"ssh\":\"-oProxyCommand=x\"", "cannot stand in a list"),
+            ("\"ssh\":\"10.0.0.2\"", "\"ssh\":\"-oProxyCommand=x\"", "is not allowed in a list"),
         ] {
             let error = Roster::parse(&json.replace(from, to)).unwrap_err().to_string();
             assert!(error.contains(why), "{error}");

@@ -1,6 +1,7 @@
-//! The steps that show that the cluster works: health, the mesh, and traffic between containers.
+//! The steps of `cli demo` that verify the cluster: `cli health`, `cli ping-mesh`, and ICMP and TCP traffic
+//! from the containers.
 
-#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+#![expect(clippy::disallowed_methods, reason = "this I/O module reads the clock")]
 
 use std::net::Ipv4Addr;
 use std::thread;
@@ -30,7 +31,7 @@ impl DemoCluster {
         Ok(())
     }
 
-    /// Shows `cli ping-mesh` on the first host, once every node reaches every other.
+    /// Shows `cli ping-mesh` on the first host, once every host reaches every other.
     pub(super) fn ping_mesh(&self) -> Result<()> {
         let output = retry_for(TRAFFIC_TIMEOUT, || self.run_cli("ping-mesh"))?;
         self.progress.detail(&output);
@@ -94,7 +95,7 @@ impl DemoCluster {
         self.run_cli_for(0, command)
     }
 
-    /// The same for a command that is to end with this exit code.
+    /// Runs a command like [`Self::run_cli`], but expects the exit code `code`.
     pub(super) fn run_cli_for(&self, code: i32, command: &str) -> Result<String> {
         let namespace = &self.network.hosts[0].namespace;
         let args: Vec<String> =

@@ -1,4 +1,5 @@
-//! Commands for the programs that the demo starts: a small environment and a search path that finds `iptables`.
+//! Builds the subprocess commands of `cli demo`, with a minimal environment and a `PATH` that finds
+//! `iptables`.
 
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -8,7 +9,7 @@ use anyhow::{Context, Result};
 
 use crate::demo::network::namespace::DemoNamespace;
 
-/// A command for `program` without the caller's environment: an `ETCD_*` or proxy variable would change what
+/// Creates a command for `program` without the caller's environment: an `ETCD_*` or proxy variable would change what
 /// the demo shows.
 pub(super) fn clean_command(program: &Path, args: &[String]) -> Command {
     let mut command = Command::new(program);
@@ -18,7 +19,8 @@ pub(super) fn clean_command(program: &Path, args: &[String]) -> Command {
             command.env(kept, value);
         }
     }
-    // A process group of its own: Ctrl-C at the terminal reaches the demo alone, which stops its programs in order.
+    // Use a separate process group, so that Ctrl-C reaches only the demo, which then stops its daemons in
+    // order.
     command.process_group(0);
     command
 }
@@ -32,7 +34,7 @@ pub(super) fn run_in(namespace: &DemoNamespace, command: &mut Command) -> Result
     namespace.run(|| command.output())?.with_context(|| format!("cannot run {program}"))
 }
 
-/// The caller's `PATH`, with the `sbin` directories added.
+/// Returns the caller's `PATH`, with the `sbin` directories added.
 fn search_path() -> String {
     match std::env::var("PATH") {
         Ok(path) if !path.is_empty() => with_sbin(&path),
@@ -40,8 +42,8 @@ fn search_path() -> String {
     }
 }
 
-/// `path` and the `sbin` beside each of its `bin`s: `iptables` and `nft` are there, and the path of a user who
-/// is not root may lack it.
+/// Appends the matching `sbin` directory for each `bin` in `path`. `iptables` and `nft` are installed there,
+/// and a non-root user's `PATH` may lack it.
 fn with_sbin(path: &str) -> String {
     let given: Vec<&str> = path.split(':').collect();
     let beside =

@@ -8,7 +8,7 @@ pub(super) const NETWORK_CONFIG: &str = r#"{ "Network": "172.17.0.0/16", "Backen
 /// The key that holds the network configuration.
 pub(super) const CONFIG_KEY: &str = "/coreos.com/network/config";
 
-/// The arguments of the store on `host`. With `--client-cert-auth`, clients need a certificate as well.
+/// Returns the arguments of the store on `host`. With `--client-cert-auth`, clients need a certificate as well.
 pub(super) fn store_args(host: &DemoHost, paths: &Paths) -> Vec<String> {
     let cluster: Vec<String> =
         HOSTS.iter().map(|host| format!("{}={}", host.member, host.peer_url())).collect();
@@ -34,7 +34,8 @@ pub(super) fn store_args(host: &DemoHost, paths: &Paths) -> Vec<String> {
     ]
 }
 
-/// The arguments of overlayd on `host`. It has its own client certificate, and answers for containers' names.
+/// Returns the arguments of overlayd on `host`. It uses its own client certificate, and serves DNS for the
+/// containers.
 pub(super) fn overlayd_args(
     host: &DemoHost,
     paths: &Paths,
@@ -62,7 +63,7 @@ pub(super) fn overlayd_args(
     args
 }
 
-/// The options with which `cli` reaches the stores.
+/// Returns the options with which `cli` reaches the stores.
 pub(crate) fn store_options(paths: &Paths) -> [String; 4] {
     [
         format!("--endpoints={}", endpoints().join(",")),
@@ -72,12 +73,12 @@ pub(crate) fn store_options(paths: &Paths) -> [String; 4] {
     ]
 }
 
-/// A command line to print, which a shell reads back as these words.
+/// Joins arguments into a shell-quoted command line for display.
 pub(crate) fn shell_line(words: &[String]) -> String {
     words.iter().map(|word| shell_word(word)).collect::<Vec<_>>().join(" ")
 }
 
-/// A word as a shell reads it back: in quotes if a character of it may have a meaning there.
+/// Quotes an argument for the shell if it is empty or contains special characters.
 pub(crate) fn shell_word(word: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "%+,-./:=@_".contains(c);
     if !word.is_empty() && word.chars().all(is_plain) {

@@ -3,7 +3,7 @@
 //!
 //! A program reports that it is ready as it does to systemd: by a datagram to the socket in `NOTIFY_SOCKET`.
 
-#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+#![expect(clippy::disallowed_methods, reason = "this I/O module reads the clock")]
 
 use std::fs::{self, File};
 use std::io;
@@ -21,8 +21,8 @@ use super::command::clean_command;
 use crate::demo::network::namespace::DemoNamespace;
 use crate::demo::plan::Paths;
 
-/// How long one look for a program's ready datagram waits; between two of them the programs are checked for
-/// having ended.
+/// How long one poll waits for a readiness notification. Between polls, the programs are checked for having
+/// exited.
 const READY_POLL: Duration = Duration::from_millis(50);
 /// How many lines of a log an error quotes.
 const TAIL_LINES: usize = 15;
@@ -33,7 +33,8 @@ pub(crate) struct DemoProgram {
     name: String,
     child: Child,
     log: PathBuf,
-    /// Until the program is ready: nobody is to wait for a reader afterwards.
+    /// The notify socket. It is closed once the program is ready, so that later notifications cannot block on
+    /// an unread socket.
     notify: Option<UnixDatagram>,
 }
 
@@ -64,7 +65,7 @@ impl DemoProgram {
     /// Checks that the program is still running.
     ///
     /// # Errors
-    /// When it has ended; with the last lines of its log.
+    /// The program has exited. The error includes the last lines of its log.
     pub(crate) fn check_alive(&mut self) -> Result<()> {
         match self.child.try_wait()? {
             None => Ok(()),
@@ -72,7 +73,7 @@ impl DemoProgram {
         }
     }
 
-    /// The last lines of the program's log, under a heading that names the file.
+    /// Returns the last lines of the program's log, under a heading that names the file.
     pub(crate) fn log_tail(&self) -> String {
         match fs::read(&self.log) {
             Ok(bytes) => {
@@ -113,7 +114,7 @@ impl Drop for DemoProgram {
 /// Waits until every program has reported that it is ready, and calls `on_ready` with the name of each that does.
 ///
 /// # Errors
-/// When a program ends, or is not ready within `timeout`; with the last lines of its log.
+/// A program exits, or is not ready within `timeout`. The error includes the last lines of its log.
 pub(crate) fn wait_ready(
     daemons: &mut [DemoProgram],
     timeout: Duration,
@@ -136,8 +137,8 @@ pub(crate) fn wait_ready(
     }
 }
 
-/// Sends SIGTERM to all programs and waits for them to end; kills those that still run after `grace`. Returns
-/// what went wrong.
+/// Sends SIGTERM to all programs, waits for them to exit, and kills those still running after `grace`.
+/// Returns a message for each problem.
 pub(crate) fn stop_all(daemons: &mut [DemoProgram], grace: Duration) -> Vec<String> {
     let mut problems = Vec::new();
     let mut pending: Vec<&mut DemoProgram> = Vec::new();
@@ -188,12 +189,12 @@ fn exit_problem(name: &str, status: ExitStatus) -> Option<String> {
     (!status.success()).then(|| format!("{name} ended with {status} after SIGTERM"))
 }
 
-/// Whether a notify datagram (lines of `KEY=value`, `sd_notify(3)`) reports that the program is ready.
+/// Returns whether a notify datagram (lines of `KEY=value`, `sd_notify(3)`) reports that the program is ready.
 fn says_ready(datagram: &[u8]) -> bool {
     datagram.split(|byte| *byte == b'\n').any(|line| line == b"READY=1")
 }
 
-/// The last `count` lines of `text`, each behind a `|`.
+/// Returns the last `count` lines of `text`, each prefixed with `|`.
 fn tail(text: &str, count: usize) -> String {
     let lines: Vec<&str> = text.lines().collect();
     if lines.is_empty() {

@@ -1,8 +1,9 @@
-//! The demo's cluster, step by step: certificates, stores, network configuration, overlay,
-//! containers, and then the checks that all of it works.
+//! Builds and exercises the cluster of `cli demo` step by step: certificates, stores, network configuration,
+//! overlay and containers, followed by checks that everything works.
 //!
-//! [`DemoCluster::run`] lists the steps. Those in [`setup`] build the cluster, those in [`checks`] test it, [`names`] tries names and labels, and
-//! [`shortcut`] measures. A step that fails quotes the logs of the programs that may have caused it.
+//! [`DemoCluster::run`] lists the steps. [`setup`] builds the cluster, [`checks`] tests its connectivity,
+//! [`dns`] demonstrates DNS and network isolation, and [`fast_path`] benchmarks the eBPF fast path. A failed
+//! step quotes the logs of the daemons that may have caused it.
 
 mod checks;
 mod command;
@@ -29,10 +30,10 @@ use super::{
     progress::DemoProgress,
 };
 
-/// How long the programs may take to end after SIGTERM.
+/// How long the daemons may take to exit after SIGTERM.
 const STOP_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// The cluster as far as it is built.
+/// The demo's cluster, with the daemons that have been started so far.
 #[derive(Debug)]
 pub(super) struct DemoCluster {
     plan: DemoPlan,
@@ -42,19 +43,19 @@ pub(super) struct DemoCluster {
     overlayds: Vec<DemoProgram>,
     /// The writers of the hosts' container lists. A list is valid only while its writer exists.
     lists: Vec<Writer>,
-    // The last field is dropped last: the programs end before their namespaces go.
+    // This field must be last, so that the daemons are killed before their namespaces are dropped.
     network: DemoNetwork,
 }
 
 impl DemoCluster {
-    /// A cluster without any program yet.
+    /// Creates a cluster in which no daemon runs yet.
     pub(super) fn new(plan: DemoPlan, progress: &DemoProgress, network: DemoNetwork) -> Self {
         let paths = Paths::new(&plan.work_dir);
         let progress = progress.clone();
         Self { plan, paths, progress, stores: Vec::new(), overlayds: Vec::new(), lists: Vec::new(), network }
     }
 
-    /// Goes through all steps; returns the containers' addresses, and a line with what was measured.
+    /// Runs all steps. Returns the containers' addresses and the benchmark result.
     ///
     /// # Errors
     /// The first step that fails; it has been printed.
@@ -77,7 +78,7 @@ impl DemoCluster {
         progress.step("cli ping-mesh: every host to every other over the overlay", || {
             with_logs(self.ping_mesh(), &self.overlayds)
         })?;
-        progress.step("ping from container to container, with the longest packets that fit", || {
+        progress.step("ping from container to container, with the largest packets that fit", || {
             with_logs(self.ping_containers(&bridges), &self.overlayds)
         })?;
         progress.step("TCP from container to container, 1 MiB there and back", || {
@@ -93,21 +94,20 @@ impl DemoCluster {
                 progress.detail(&format!("skipped: masquerading to the outside, because {why}"));
             }
         }
-        let measured = progress
-            .step("TCP round trips, with the shortcut through the hosts and without", || {
-                with_logs(self.measure_shortcut(&bridges), &self.overlayds)
-            })?;
-        progress.step("a label refuses a stranger", || {
+        let measured = progress.step("TCP round trips, with and without the eBPF fast path", || {
+            with_logs(self.measure_shortcut(&bridges), &self.overlayds)
+        })?;
+        progress.step("`weft.allow` blocks a container that it does not list", || {
             let outcome = self.refuse_stranger(&bridges);
             with_logs(outcome, &self.overlayds)
         })?;
         Ok((bridges.iter().map(|bridge| bridge.container().address).collect(), measured))
     }
 
-    /// Stops the programs: every overlayd, then the stores that they use.
+    /// Stops the daemons: first every overlayd, then the stores that they use.
     ///
     /// # Errors
-    /// When a program had ended before, does not end in time or ends with a failure.
+    /// A daemon had already exited, does not exit in time, or exits with an error.
     pub(super) fn stop(&mut self) -> Result<()> {
         let mut problems = stop_all(&mut self.overlayds, STOP_TIMEOUT);
         problems.extend(stop_all(&mut self.stores, STOP_TIMEOUT));

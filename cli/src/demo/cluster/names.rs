@@ -1,4 +1,5 @@
-//! The steps in which a container finds another by its name, and a label refuses one.
+//! The steps of `cli demo` that demonstrate DNS and network isolation: containers resolve each other's names,
+//! and a `weft.allow` label blocks a container that it does not list.
 
 use std::time::Duration;
 
@@ -15,7 +16,8 @@ use super::{
 use crate::demo::network::{hosts::DockerBridge, probe::tcp_exchange};
 
 impl DemoCluster {
-    /// Writes each host's list of containers, as `cli watch-containers` does where there is a runtime to ask.
+    /// Writes each host's container list, as `cli watch-containers` does on a host with a real container
+    /// runtime.
     pub(super) fn list_containers(&mut self, bridges: &[DockerBridge]) -> Result<()> {
         for (place, node) in self.network.hosts.iter().enumerate() {
             let file = self.paths.containers(&node.host);
@@ -26,7 +28,8 @@ impl DemoCluster {
         Ok(())
     }
 
-    /// The list of the host at this place, whose container has the label `allow`.
+    /// Builds the container list of the host at `index`. `allow` is the value of its container's `weft.allow`
+    /// label.
     fn list(&self, place: usize, bridges: &[DockerBridge], allow: Option<&str>) -> List {
         let name = Text::lossy(self.network.hosts[place].host.container);
         let addresses = vec![bridges[place].container().address.into()];
@@ -36,7 +39,7 @@ impl DemoCluster {
         List::new(vec![container], Vec::new())
     }
 
-    /// Has the third container admit only the first for a moment, and shows that the second is refused.
+    /// Temporarily labels the third container to allow only the first, and shows that the second is blocked.
     pub(super) fn refuse_stranger(&mut self, bridges: &[DockerBridge]) -> Result<()> {
         let [friend, stranger, server] = [0, 1, 2].map(|place| self.network.hosts[place].host.container);
         let (address, labelled) = (bridges[2].container().address, self.list(2, bridges, Some(friend)));
@@ -55,7 +58,7 @@ impl DemoCluster {
             Ok(said)
         })?;
         retry_for(TRAFFIC_TIMEOUT, || connect(0))?;
-        // A kernel without nftables refuses nobody, and the text says so.
+        // Without nftables the kernel blocks nothing, and the output of `cli reach` explains that.
         self.progress.detail(&format!("{friend} connects. cli reach {stranger} {server}:80 says:\n{said}"));
         let plain = self.list(2, bridges, None);
         self.lists[2].write(&plain)?;
@@ -66,7 +69,7 @@ impl DemoCluster {
         .map(drop)
     }
 
-    /// Has every container ask its host for the container of the next one.
+    /// Resolves, from each container, the name of the next host's container through the local DNS server.
     pub(super) fn resolve_names(&self, bridges: &[DockerBridge]) -> Result<()> {
         let hosts = || self.network.hosts.iter().zip(bridges);
         for ((from, bridge), (to, target)) in hosts().zip(hosts().cycle().skip(1)) {

@@ -1,4 +1,5 @@
-//! The steps that build the cluster.
+//! The steps of `cli demo` that build the cluster: they create certificates, start the stores, write the
+//! network configuration, start overlayd, and connect the containers.
 
 use std::fs;
 use std::path::Path;
@@ -17,13 +18,13 @@ use super::daemon::{DemoProgram, wait_ready};
 use crate::demo::network::HostNetwork;
 use crate::demo::network::hosts::{DockerBridge, HOSTS};
 
-/// How long all programs of a kind may take to become ready.
+/// How long all stores, or all overlayd processes, may take to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the store may take to answer a request.
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl DemoCluster {
-    /// Makes the certificates that `cli pki init` makes.
+    /// Creates the same certificates as `cli pki init`.
     pub(super) fn make_certificates(&self) -> Result<()> {
         let spec = ClusterSpec {
             hosts: HOSTS.iter().map(|host| pki::host::Host::Ip(host.address.into())).collect(),
@@ -80,8 +81,8 @@ impl DemoCluster {
         Ok(())
     }
 
-    /// The packet filter program that works here; or why there is none, in which case overlayd runs without
-    /// masquerading.
+    /// Returns the firewall tool that works here, `iptables` or `nft`. If neither does, the error explains
+    /// why, and overlayd runs without masquerading.
     pub(super) fn find_packet_filter(&self) -> Result<&'static str> {
         let mut problems = Vec::new();
         for (program, args) in [("iptables", ["-t", "nat", "-S"]), ("nft", ["-a", "list", "tables"])] {
@@ -98,7 +99,8 @@ impl DemoCluster {
         bail!(problems.join(" and "))
     }
 
-    /// Starts overlayd on every host and waits until all are ready; with `--ip-masq` if there is a packet filter.
+    /// Starts overlayd on every host and waits until all are ready. Passes `--ip-masq` if a firewall tool was
+    /// found.
     pub(super) fn start_overlayds(&mut self, packet_filter: &Result<&'static str>) -> Result<()> {
         if let Err(why) = packet_filter {
             self.progress.detail(&format!("without --ip-masq, because {why}"));
@@ -165,8 +167,8 @@ impl DemoCluster {
     }
 }
 
-/// Makes a directory inside the demo's, but not the demo's own: if that is gone the demo has been taken down,
-/// and nothing may be written any more.
+/// Creates a subdirectory of the demo's directory. Parents are deliberately not created: if the demo's
+/// directory is missing, the demo has been torn down and must not write any more files.
 fn make_dir(dir: &Path) -> Result<()> {
     fs::create_dir(dir).with_context(|| format!("{}", dir.display()))
 }

@@ -1,4 +1,5 @@
-//! The last step: counts TCP round trips between two containers, with the shortcut through their hosts and without it.
+//! The benchmark step of `cli demo`: measures TCP round trips per second between containers on two hosts,
+//! with and without the eBPF fast path.
 
 use std::time::Duration;
 
@@ -16,20 +17,20 @@ use crate::demo::{
     plan::Datapath,
 };
 
-/// Both ways take turns, so that what else the machine does slows both.
+/// The number of rounds per path. Fast and slow path alternate, so that background load affects both equally.
 const ROUNDS: usize = 5;
 const ROUND: Duration = Duration::from_millis(100);
-/// Longer than a round can take. The next round ends it.
+/// How long the fast path is paused. This exceeds any round; the next round resumes it early.
 const PAUSE: Duration = Duration::from_secs(60);
-/// Each host counts the question and the answer of a round trip.
+/// The packets counted per round trip: both hosts count the request and the response.
 const COUNTS_PER_TRIP: u64 = 4;
 
-/// The rounds of one way.
+/// The measurements for one path, fast or slow.
 #[derive(Debug, Default)]
 struct Rounds {
     per_second: Vec<u64>,
     trips: u64,
-    /// Packets that the hosts have counted on the shortcut meanwhile.
+    /// The packets that the hosts counted on the fast path during these rounds.
     by_shortcut: u64,
 }
 
@@ -58,10 +59,10 @@ impl Overlayd<'_> {
     }
 
     fn shortcut(&self) -> Result<ShortcutReport> {
-        self.report()?.shortcut.with_context(|| format!("{} reports no shortcut", self.node.host.name))
+        self.report()?.shortcut.with_context(|| format!("{} reports no fast path", self.node.host.name))
     }
 
-    /// Why the host has no shortcut, unless it has one or only lags.
+    /// Returns why the host has no fast path, or `None` if it is on or is only off because the host is busy.
     fn why_none(&self) -> Result<Option<String>> {
         let Report { shortcut, engine, .. } = self.report()?;
         Ok(match shortcut {
@@ -70,19 +71,20 @@ impl Overlayd<'_> {
         })
     }
 
-    /// Pauses the shortcut or ends the pause, and waits until that holds.
+    /// Resumes or pauses the fast path, and waits until the change takes effect.
     fn switch(&self, on: bool) -> Result<()> {
         self.runtime.block_on(self.client.pause_shortcut(if on { Duration::ZERO } else { PAUSE }))?;
         retry_for(TRAFFIC_TIMEOUT, || {
             let now = self.shortcut()?;
-            ensure!(now.on == on, "the shortcut of {} ignores the pause: {now:?}", self.node.host.name);
+            ensure!(now.on == on, "the fast path of {} ignores the pause: {now:?}", self.node.host.name);
             Ok(())
         })
     }
 }
 
 impl DemoCluster {
-    /// Measures from the first container to the last. Returns the result in one line, or why there is none.
+    /// Runs the benchmark from the first container to the last. Returns one line with the result, or with the
+    /// reason why it was skipped.
     pub(super) fn measure_shortcut(&self, bridges: &[DockerBridge]) -> Result<String> {
         if !self.plan.is_root {
             return Ok(unmeasured(
@@ -106,14 +108,15 @@ impl DemoCluster {
         }
         let (client, server) = (&hosts[0].node.container, &hosts[1].node.container);
         let connection = Connection::new(server, client, bridges[last].container().address, TRAFFIC_TIMEOUT)?;
-        // On older kernels a port gets the shortcut only some time after its container has begun to send.
+        // On older kernels the fast path attaches to a bridge port only some time after its container begins
+        // to send.
         let attached = retry_for(TRAFFIC_TIMEOUT, || {
             connection.round_trips(Duration::ZERO)?;
             hosts.iter().try_for_each(|host| {
                 let port = host.node.host.container;
                 ensure!(
                     host.shortcut()?.ports.iter().any(|has| has == port),
-                    "the port of {port} did not get it"
+                    "it was not attached to the port of {port}"
                 );
                 Ok(())
             })
@@ -123,7 +126,7 @@ impl DemoCluster {
         }
         let (mut with, mut without) = (Rounds::default(), Rounds::default());
         for _ in 0..ROUNDS {
-            // In this order the shortcut is on at the end.
+            // This order leaves the fast path on at the end.
             round(&hosts, &connection, false, &mut without)?;
             round(&hosts, &connection, true, &mut with)?;
         }
@@ -139,7 +142,7 @@ fn round(hosts: &[Overlayd<'_>], connection: &Connection, on: bool, rounds: &mut
     let before = counted()?;
     let way = if on { "with" } else { "without" };
     let (trips, took) =
-        connection.round_trips(ROUND).with_context(|| format!("round trips {way} the shortcut"))?;
+        connection.round_trips(ROUND).with_context(|| format!("round trips {way} the fast path"))?;
     rounds.by_shortcut += counted()?.saturating_sub(before);
     rounds.trips += trips;
     rounds.per_second.push(u64::try_from(u128::from(trips) * 1_000_000 / took.as_micros().max(1))?);
@@ -151,10 +154,10 @@ fn is_on_or_lags(shortcut: &ShortcutReport) -> bool {
 }
 
 fn unmeasured(why: &str) -> String {
-    format!("The shortcut was not measured: {why}.")
+    format!("The fast path was not measured: {why}.")
 }
 
-/// The result, if the hosts' counters bear out that the packets took the ways that they were to take.
+/// Formats the result, provided that the hosts' counters confirm that the packets took the intended paths.
 fn in_words(with: &Rounds, without: &Rounds) -> String {
     let (on, off) = (with.percent_by_shortcut(), without.percent_by_shortcut());
     if on < 90 || off > 0 {
@@ -163,7 +166,7 @@ fn in_words(with: &Rounds, without: &Rounds) -> String {
     let (with, without) = (with.median(), without.median());
     let tenths = (with * 10 + without / 2) / without.max(1);
     format!(
-        "TCP round trips per second between two hosts' containers: {with} with the shortcut, {without} without ({}.{} times).",
+        "TCP round trips per second between two hosts' containers: {with} with the fast path, {without} without ({}.{} times).",
         tenths / 10,
         tenths % 10
     )
@@ -185,10 +188,10 @@ mod tests {
             |rates: [u64; 3], by_shortcut| Rounds { per_second: rates.into(), trips: 100, by_shortcut };
         let (fast, slow) = ([900, 20, 880], [500, 510, 9000]);
         let line = in_words(&rounds(fast, 396), &rounds(slow, 0));
-        assert!(line.ends_with(": 880 with the shortcut, 510 without (1.7 times)."), "{line}");
+        assert!(line.ends_with(": 880 with the fast path, 510 without (1.7 times)."), "{line}");
         assert_eq!(
             in_words(&rounds(fast, 200), &rounds(slow, 0)),
-            "The shortcut was not measured: 50% of the packets took it, and 0% while it was paused."
+            "The fast path was not measured: 50% of the packets took it, and 0% while it was paused."
         );
         assert!(in_words(&rounds(fast, 400), &rounds(slow, 40)).ends_with("10% while it was paused."));
     }

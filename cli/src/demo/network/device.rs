@@ -45,7 +45,7 @@ impl std::str::FromStr for Cidr {
 }
 
 impl DemoNamespace {
-    /// Makes a bridge and brings it up; with `mtu` 0 it keeps the kernel's default.
+    /// Creates a bridge and brings it up; with `mtu` 0 it keeps the kernel's default.
     ///
     /// # Errors
     /// When the kernel refuses.
@@ -128,8 +128,8 @@ impl DemoNamespace {
     }
 }
 
-/// The request for a veth pair. The kernel makes the far end in the other namespace, so its name cannot collide
-/// with one here.
+/// Builds the netlink request for a veth pair. The kernel creates the far end directly in the other
+/// namespace, so its name cannot collide with a device in this one.
 fn veth(near: &str, far: &str, far_namespace: RawFd, mtu: u32) -> LinkMessage {
     let end = |name: &str| {
         let builder = LinkUnspec::new_with_name(name);

@@ -1,4 +1,5 @@
-//! Names and addresses of the demo's network, as values: three machines and their bridges.
+//! The fixed names and addresses of the three hosts of `cli demo`, and the `docker0` settings that are
+//! derived from each host's `subnet.env`. This module performs no I/O.
 
 use std::net::Ipv4Addr;
 
@@ -14,7 +15,7 @@ pub(super) const FABRIC_BRIDGE: &str = "fabric0";
 pub(crate) const GATEWAY: Cidr = Cidr { address: Ipv4Addr::new(192, 168, 31, 1), prefix_len: 24 };
 /// The Ethernet device of a host and of a container.
 pub(super) const UPLINK: &str = "eth0";
-/// The bridge of a host's containers, called as Docker calls it.
+/// The bridge for a host's containers, with Docker's default name.
 pub(super) const DOCKER_BRIDGE: &str = "docker0";
 
 /// The port at which a store serves clients.
@@ -27,11 +28,11 @@ const PEER_PORT: u16 = 2380;
 pub(crate) struct DemoHost {
     /// Name of the host and of its namespace.
     pub(crate) name: &'static str,
-    /// Name of its store member.
+    /// Name of the host's store member.
     pub(crate) member: &'static str,
-    /// Name of its container and of the container's namespace.
+    /// Name of the host's container and of the container's namespace.
     pub(crate) container: &'static str,
-    /// Its address in the network that joins the hosts.
+    /// The host's underlay address.
     pub(crate) address: Ipv4Addr,
 }
 
@@ -52,7 +53,7 @@ impl DemoHost {
     }
 }
 
-/// Each runs a member of the store, overlayd and one container.
+/// The demo's hosts. Each runs a store member, overlayd and one container.
 pub(crate) const HOSTS: [DemoHost; 3] = [
     DemoHost {
         name: "host1",

@@ -1,5 +1,5 @@
-//! The demo's network: a bridge that joins three hosts, and behind each host's `docker0` a container, all of them
-//! network namespaces.
+//! The virtual network of `cli demo`: a bridge that connects three hosts, each with one container behind its
+//! `docker0`. Every host and container is a network namespace.
 //!
 //! | module | holds |
 //! |---|---|
@@ -20,10 +20,10 @@ use anyhow::Result;
 use self::hosts::{DOCKER_BRIDGE, DemoHost, DockerBridge, FABRIC_BRIDGE, GATEWAY, HOSTS, UPLINK};
 use self::namespace::{DemoNamespace, NamespaceRef};
 
-/// MTU between the hosts, that of plain Ethernet.
+/// The MTU between the hosts, which is Ethernet's default.
 const FABRIC_MTU: u32 = 1500;
 
-/// Every namespace of the demo. They go when this is dropped and the programs inside have ended.
+/// All namespaces of the demo. The kernel deletes them once this is dropped and their processes have exited.
 #[derive(Debug)]
 pub(super) struct DemoNetwork {
     /// Holds the bridge that joins the hosts.
@@ -43,7 +43,7 @@ pub(super) struct HostNetwork {
 }
 
 impl DemoNetwork {
-    /// Makes the namespaces and joins the hosts. Containers have no network until
+    /// Creates the namespaces and connects the hosts. Containers have no network until
     /// [`HostNetwork::connect_container`].
     ///
     /// # Errors
@@ -56,7 +56,7 @@ impl DemoNetwork {
         Ok(Self { fabric, hosts })
     }
 
-    /// How other processes find each of the namespaces.
+    /// Returns references with which other processes can find the namespaces.
     ///
     /// # Errors
     /// When a namespace's file cannot be read.
@@ -78,7 +78,7 @@ impl HostNetwork {
         Ok(Self { host, namespace, container })
     }
 
-    /// Makes `docker0` and connects the container to it, as dockerd would.
+    /// Creates `docker0` and connects the container to it, as dockerd would.
     ///
     /// # Errors
     /// When the kernel refuses a device, address or route.

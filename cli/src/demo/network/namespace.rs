@@ -1,9 +1,9 @@
-//! Network namespaces that exist only as long as this process keeps them open.
+//! The anonymous network namespaces of `cli demo`, which exist only as long as this process keeps them open.
 //!
-//! A short-lived thread makes a [`DemoNamespace`] by unsharing its own network; after that only an open file keeps
-//! the namespace alive. It has no name under `/run/netns`, so nothing is left behind however the process ends.
-//! Work inside a namespace is done by further short-lived threads, which enter it with `setns`; the calling
-//! thread stays where it is. A socket or child process that is made inside stays inside, whoever uses it later.
+//! A short-lived thread creates a [`DemoNamespace`] with `unshare`; after that only an open file keeps the
+//! namespace alive. It has no name under `/run/netns`, so nothing is left behind however the process exits.
+//! Other short-lived threads enter it with `setns` to do work, so the calling thread never changes its
+//! namespace. A socket or child process stays in the namespace in which it was created.
 //!
 //! Needs `CAP_SYS_ADMIN` in the current user namespace.
 
@@ -28,19 +28,20 @@ pub(crate) struct DemoNamespace {
     file: File,
 }
 
-/// How another process finds a [`DemoNamespace`]: `/proc/PID/fd/FD`, where PID is the process that keeps it open.
+/// A reference with which another process can open a [`DemoNamespace`], as `/proc/PID/fd/FD` of the owning
+/// process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NamespaceRef {
-    /// Its name in the demo, such as `host1`.
+    /// The namespace's name in the demo, such as `host1`.
     pub(crate) name: String,
-    /// The file descriptor that keeps it open.
+    /// The file descriptor that keeps the namespace open.
     pub(crate) fd: i32,
-    /// The kernel's number for it, as `readlink /proc/PID/ns/net` shows it.
+    /// The namespace's inode number, as `readlink /proc/PID/ns/net` shows it.
     pub(crate) inode: u64,
 }
 
 impl DemoNamespace {
-    /// Makes an empty network namespace whose loopback device is up. `name` is for messages only.
+    /// Creates an empty network namespace whose loopback device is up. `name` is for messages only.
     ///
     /// # Errors
     /// When the kernel does not allow it; the message names the namespace.
@@ -49,7 +50,7 @@ impl DemoNamespace {
             unshare(CloneFlags::CLONE_NEWNET)?;
             File::open("/proc/thread-self/ns/net")
         });
-        let file = made.with_context(|| format!("{name}: cannot make a network namespace"))?;
+        let file = made.with_context(|| format!("{name}: cannot create a network namespace"))?;
         let namespace = Self { name: name.to_owned(), file };
         namespace
             .netlink(async |handle| {
@@ -69,7 +70,7 @@ impl DemoNamespace {
         self.file.as_raw_fd()
     }
 
-    /// How other processes find the namespace.
+    /// Returns a reference with which other processes can find the namespace.
     ///
     /// # Errors
     /// When its file cannot be read, which does not happen to an open one.
@@ -102,7 +103,7 @@ impl DemoNamespace {
     /// Runs `work` with a route-netlink connection of this namespace.
     ///
     /// # Errors
-    /// What `work` returns, or when the namespace cannot be entered or netlink cannot be opened.
+    /// `work` fails, the namespace cannot be entered, or netlink cannot be opened.
     pub(crate) fn netlink<T: Send>(&self, work: impl AsyncFnOnce(Handle) -> Result<T> + Send) -> Result<T> {
         self.run(|| {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;

@@ -1,9 +1,10 @@
-//! Measures whether one namespace reaches another: ICMP echo through a raw socket, a TCP exchange, and round trips.
+//! Connectivity probes between the namespaces of `cli demo`: ICMP echo through a raw socket, a TCP echo
+//! exchange, and a TCP round-trip benchmark.
 //!
 //! Pure functions build and read the packets, [`ping`] and [`tcp_exchange`] send them; the `ping` program is
 //! not needed.
 
-#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+#![expect(clippy::disallowed_methods, reason = "this I/O module reads the clock")]
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -20,7 +21,7 @@ use super::namespace::DemoNamespace;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Echoes {
     pub(crate) sent: u16,
-    /// Round-trip times of those answered in time, in the order sent.
+    /// The round-trip times of the requests that were answered in time, in the order sent.
     pub(crate) round_trips: Vec<Duration>,
 }
 
@@ -51,7 +52,8 @@ pub(crate) fn ping(
 ) -> io::Result<Echoes> {
     let socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::ICMPV4))?;
     socket.connect(&SocketAddr::from((target, 0)).into())?;
-    // Every raw socket of the namespace receives every reply; the id marks those to this call.
+    // Every raw socket in the namespace receives every reply, so a random ID identifies the replies to this
+    // call.
     let id: u16 = rand::random();
     let mut echoes = Echoes::default();
     let mut buffer = vec![0; 65536];
@@ -77,14 +79,14 @@ pub(crate) fn ping(
     Ok(echoes)
 }
 
-/// An echo request (RFC 792) whose payload counts up from 0, `payload_len` bytes long.
+/// Builds an echo request (RFC 792) whose payload counts up from 0, `payload_len` bytes long.
 fn echo_request(id: u16, seq: u16, payload_len: usize) -> Vec<u8> {
     let payload = pattern(payload_len);
     let header = Icmpv4Header::with_checksum(Icmpv4Type::EchoRequest(IcmpEchoHeader { id, seq }), &payload);
     [header.to_bytes().as_slice(), &payload].concat()
 }
 
-/// Whether `packet`, an IPv4 packet as a raw socket receives it, is the complete reply to [`echo_request`].
+/// Returns whether `packet`, an IPv4 packet as a raw socket receives it, is the complete reply to [`echo_request`].
 fn is_reply(packet: &[u8], id: u16, seq: u16, payload_len: usize) -> bool {
     let Ok(ip) = Ipv4Slice::from_slice(packet) else { return false };
     if ip.payload_ip_number() != IpNumber::ICMP {
@@ -99,10 +101,10 @@ fn pattern(len: usize) -> Vec<u8> {
     (0..=u8::MAX).cycle().take(len).collect()
 }
 
-/// Sends `len` bytes over TCP from `client` to `address` in `server` and back; returns how long both ways took.
+/// Sends `len` bytes over TCP from `client` to `address` in `server` and back. Returns the total time.
 ///
 /// # Errors
-/// When the connection is not made within `timeout`, nothing moves for as long, or other bytes come back.
+/// Connecting or transferring stalls for `timeout`, or the echoed data differs.
 pub(crate) fn tcp_exchange(
     server: &DemoNamespace,
     client: &DemoNamespace,
@@ -139,7 +141,7 @@ fn connect(
     address: Ipv4Addr,
     timeout: Duration,
 ) -> Result<(TcpListener, TcpStream)> {
-    // A socket stays in the namespace it was made in, so only making it needs a thread there.
+    // A socket stays in the namespace in which it was created, so only its creation needs a thread there.
     let listener =
         server.run(|| TcpListener::bind((address, 0)))?.with_context(|| format!("listen on {address}"))?;
     let target = listener.local_addr()?;
@@ -173,13 +175,13 @@ impl Connection {
         Ok(Self(ends))
     }
 
-    /// Sends a byte there and back for `time` at least; returns how often, and how long that took. One thread serves both ends, so
-    /// that the time is the network's and not the scheduler's.
+    /// Bounces one byte back and forth for at least `time`. Returns the number of round trips and the elapsed
+    /// time. One thread drives both ends, so that the result measures the network and not the scheduler.
     ///
     /// # Errors
     /// When a byte does not arrive in time.
     pub(crate) fn round_trips(&self, time: Duration) -> io::Result<(u64, Duration)> {
-        /// Round trips between two looks at the clock.
+        /// The number of round trips between two clock reads.
         const BATCH: u64 = 100;
         let [mut client, mut server] = self.0.each_ref();
         let (started, mut trips, mut byte) = (Instant::now(), 0, [0]);

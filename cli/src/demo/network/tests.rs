@@ -1,4 +1,5 @@
-//! The demo's network against the real kernel; needs root. The namespaces have no names and go with the test.
+//! Tests the network of `cli demo` against the real kernel, which requires root. The namespaces are anonymous
+//! and disappear with each test.
 //!
 //! ```text
 //!   a: eth0 10.9.0.1/24 --- near | br0 | near --- eth0 10.9.0.2/24 :b
@@ -59,7 +60,7 @@ fn two_namespaces_reach_each_other_over_a_bridge_and_the_host_sees_nothing_of_it
     assert_eq!((device.mtu, device.addresses), (1400, vec![Cidr { address: A, prefix_len: 24 }]));
     let names: Vec<String> = devices(&hub).into_iter().map(|device| device.name).collect();
     assert_eq!(names, ["lo", "br0", "near-a", "near-b"]);
-    // Other programs may come and go on the host: what counts is that none of these names did.
+    // Other programs may create devices on the host, so only check that none of this test's devices appeared.
     let ours = ["br0", "near-a", "near-b"].map(String::from);
     assert!(host_devices().difference(&before).all(|name| !ours.contains(name)));
 }
@@ -117,10 +118,10 @@ fn the_lab_joins_hosts_to_the_fabric_and_containers_to_their_hosts() {
     first.connect_container(&bridge).unwrap();
     let inside = device(&first.container, "eth0");
     assert_eq!((inside.mtu, inside.addresses), (1450, vec![bridge.container()]));
-    // Through docker0 and the host's forwarding to its own address on the fabric.
+    // The container reaches its host's fabric address through docker0.
     let uplink = first.host.address;
     reach(&first.container, uplink);
-    // Without an overlay the fabric knows no way back to a container.
+    // Without an overlay, the fabric has no return route to a container.
     let lost = first.container.run(|| ping(GATEWAY.address, 1, 8, SILENCE)).unwrap().unwrap();
     assert_eq!(lost.median(), None);
 }

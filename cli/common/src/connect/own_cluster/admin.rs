@@ -1,7 +1,8 @@
-//! Logs in from the admin's machine: `weft.hosts` locates the store, and the CA's key signs a certificate for this one command. That
-//! certificate and its key exist only in memory, so there is nothing to keep, renew or lose.
+//! Gives `cli` access to the store from the administrator's machine. The endpoints come from `weft.hosts`,
+//! and the cluster CA's key signs a client certificate for this one command. That certificate and its key
+//! exist only in memory, so they never need to be stored or renewed.
 
-#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+#![expect(clippy::disallowed_methods, reason = "this I/O module reads the clock")]
 
 use std::{
     fs::{self, File},
@@ -43,7 +44,8 @@ static FOUND: OnceLock<Option<Access>> = OnceLock::new();
 
 struct Access {
     endpoints: Vec<String>,
-    /// The CA's certificate, this command's, and its key. Empty if they cannot be had.
+    /// The CA certificate, the client certificate and its key. Empty if the command has its own or they could
+    /// not be created.
     files: Vec<PemFile>,
 }
 
@@ -56,26 +58,26 @@ struct PemFile {
 
 impl PemFile {
     fn in_memory(pem: &str) -> Result<Self> {
-        // rustix makes the system call itself. glibc 2.17, for which we release, has no function for it.
+        // rustix makes the system call directly. Releases target glibc 2.17, which has no wrapper for it.
         let mut file = File::from(memfd_create("weft", MemfdFlags::CLOEXEC)?);
         file.write_all(pem.as_bytes())?;
         Ok(Self { path: format!("/proc/self/fd/{}", file.as_raw_fd()), memory: Some(file) })
     }
 }
 
-/// The endpoints, followed by the paths of the CA, a certificate and its key, unless the command `has_files` of its own. `None` without a
-/// list of hosts.
+/// Returns the endpoints followed, unless `has_files` is set, by the paths of the CA certificate, a client
+/// certificate and its key. Returns `None` if there is no usable `weft.hosts`.
 pub(super) fn settings(has_files: bool) -> Option<Vec<String>> {
     let Access { endpoints, files } = FOUND.get_or_init(|| find(has_files)).as_ref()?;
     Some([endpoints.join(",")].into_iter().chain(files.iter().map(|file| file.path.clone())).collect())
 }
 
-/// Whether this command uses the store of `weft.hosts`.
+/// Returns whether this command took its endpoints from `weft.hosts`.
 pub fn is_found() -> bool {
     matches!(FOUND.get(), Some(Some(_)))
 }
 
-/// Whether this is one of the in-memory files of this command.
+/// Returns whether `path` is one of the in-memory files created for this command.
 pub fn is_made_here(path: &Path) -> bool {
     let mut files = FOUND.get().into_iter().flatten().flat_map(|access| &access.files);
     files.any(|file| file.memory.is_some() && Path::new(&file.path) == path)
@@ -87,7 +89,7 @@ fn find(has_files: bool) -> Option<Access> {
     let mut endpoints: Vec<String> =
         listed.iter().filter(|host| host.is_store).map(|host| hosts::client_url(host.reached_at())).collect();
     if endpoints.is_empty() {
-        say(format_args!("{} names no host with a store: `cli cluster up` writes it anew", hosts::LIST));
+        say(format_args!("{} names no host with a store: `cli cluster up` rewrites it", hosts::LIST));
         return None;
     }
     let mut files = Vec::new();
@@ -100,7 +102,8 @@ fn find(has_files: bool) -> Option<Access> {
     Some(Access { endpoints, files })
 }
 
-/// Finds the CA that has signed a member's certificate, and signs an admin's. That member becomes the first endpoint.
+/// Finds the local CA that signed a member's certificate, and issues an admin certificate from it. That
+/// member becomes the first endpoint.
 fn log_in(endpoints: &mut [String], known: &Fingerprints, now: OffsetDateTime) -> Result<Vec<PemFile>> {
     let spec = ClusterSpec { hosts: vec![pki::host::Host::parse("localhost")?], key: KEY, expiry: EXPIRY };
     // A client needs a CA even if it verifies nothing.
@@ -122,8 +125,7 @@ fn log_in(endpoints: &mut [String], known: &Fingerprints, now: OffsetDateTime) -
     keys.extend(CertificateIdentity::from_der(&der).ok().map(|identity| identity.key));
     ensure!(
         !known.exclude(&keys),
-        "it was written for another cluster than that at {}, whose CA and key it does not name. `cli cluster up` updates the file, or says \
-         what to do",
+        "it belongs to a different cluster: its fingerprints match neither the CA nor the key of {}. `cli cluster up` updates the file, or explains what to do",
         endpoints[0]
     );
     let leaves = cluster::make_leaves(&spec, &authority, now)?;
@@ -131,7 +133,7 @@ fn log_in(endpoints: &mut [String], known: &Fingerprints, now: OffsetDateTime) -
     Ok(vec![ca, PemFile::in_memory(&admin.cert_pem)?, PemFile::in_memory(&admin.key_pem)?])
 }
 
-/// The index of the first endpoint to present its certificate, and that certificate.
+/// Returns the index of the first endpoint to present its certificate, and that certificate.
 fn first_certificate(endpoints: &[String], ca: &str) -> Option<(usize, Vec<u8>)> {
     let ask = async || {
         let tls = TlsFiles { ca: Some(ca.into()), ..TlsFiles::default() };
@@ -150,7 +152,7 @@ fn first_certificate(endpoints: &[String], ca: &str) -> Option<(usize, Vec<u8>)>
         });
         Some(tokio::time::timeout(DEFAULT_ANSWER_TIMEOUT, select_ok(asked)).await.ok()?.ok()?.0)
     };
-    // The caller may be inside the command's runtime, where no other can be started.
+    // Use a new thread, because the caller may be inside a tokio runtime, and runtimes cannot be nested.
     thread::scope(|scope| scope.spawn(|| with_runtime(false, ask()).ok().flatten()).join().ok().flatten())
 }
 
@@ -162,7 +164,7 @@ fn certificates(file: &[u8], now: OffsetDateTime) -> Vec<Certificate> {
     inspect::parse("", file, now).unwrap_or_default().into_iter().filter_map(certificate).collect()
 }
 
-/// The CA in this directory with its certificate, if it has signed that of the member.
+/// Loads the CA in `folder` and its certificate file, if that CA signed the member's certificate.
 fn authority_of(member: &Certificate, folder: &Path, now: OffsetDateTime) -> Option<(PemFile, Authority)> {
     let [path, key] = file_names("ca").map(|name| folder.join(name));
     let key = disk::read(&key).ok()?;
@@ -173,7 +175,8 @@ fn authority_of(member: &Certificate, folder: &Path, now: OffsetDateTime) -> Opt
     if let Some(authority) = disk::read(&path).ok().and_then(|pem| open(&pem)) {
         return Some((PemFile { path: path.display().to_string(), memory: None }, authority));
     }
-    // An admin need only keep the key. To TLS a CA is its name and its key, and the member's certificate has the name.
+    // Recreate the CA certificate, so that an administrator only needs to keep the key. TLS identifies a CA
+    // by name and key, and the name is the issuer of the member's certificate.
     let subject = Subject::common_name(member.issuer.strip_prefix("CN=")?);
     let request = CertRequest { subject, hosts: Vec::new(), key: KEY, ca: None };
     let private = PrivateKey::from_pem("", &key).ok()?;

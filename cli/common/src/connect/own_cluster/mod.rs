@@ -1,5 +1,8 @@
-//! Finds the store of `cli cluster` when a command is given no endpoints. This works on the cluster's hosts, also under ssh and cron, which
-//! read no profile, and on the [`admin`]'s machine.
+//! Supplies default endpoints and TLS files for a cluster installed by `cli cluster`, when a command is given
+//! no endpoints.
+//!
+//! On the cluster's hosts they come from `/etc/weft`, which also works under ssh and cron, where no shell
+//! profile is read. On the administrator's machine, [`admin`] supplies them.
 
 mod admin;
 
@@ -14,7 +17,7 @@ use pki::cluster::file_names;
 pub use self::admin::{is_found as is_beside_list, is_made_here};
 
 const SETTINGS: &str = "/etc/weft";
-/// The variables that are filled in, each with its other names.
+/// The variables that get defaults: endpoints, CA, certificate and key. Each is followed by its aliases.
 const NAMES: [&[&str]; 4] = [
     &["WEFT_ENDPOINTS", "ETCDCTL_ENDPOINTS", "ETCDCTL_ENDPOINT", "ETCDCTL_PEERS"],
     &["WEFT_CA_FILE", "ETCDCTL_CA_FILE", "ETCDCTL_CACERT"],
@@ -22,8 +25,9 @@ const NAMES: [&[&str]; 4] = [
     &["WEFT_KEY_FILE", "ETCDCTL_KEY_FILE", "ETCDCTL_KEY"],
 ];
 
-/// This process's environment, for a command with these `--endpoints`. If nothing names a store, the missing variables are filled in.
-/// `has_files` says whether options already name the CA and a certificate.
+/// Returns a lookup function for this process's environment. If neither `endpoints` nor a variable names a
+/// store, unset variables default to the cluster's settings. `has_files` is true if options already give the
+/// CA and a certificate.
 pub fn environment(endpoints: &[String], has_files: bool) -> impl Fn(&str) -> Option<String> + use<> {
     let given = |name: &str| std::env::var(name).ok();
     let find = || {
@@ -34,12 +38,13 @@ pub fn environment(endpoints: &[String], has_files: bool) -> impl Fn(&str) -> Op
     move |name: &str| found.get(name).cloned().or_else(|| given(name))
 }
 
-/// Whether this is a host of a cluster whose settings this user may not read.
+/// Returns whether this host belongs to a cluster but the current user cannot read its settings.
 pub(crate) fn needs_root() -> bool {
     endpoints(Path::new(SETTINGS)) == Err(ErrorKind::PermissionDenied)
 }
 
-/// The store's endpoints from overlayd's settings. Fails on a host that was installed by hand, which has no list of hosts.
+/// Reads the store's endpoints from overlayd's settings. Fails on a manually installed host, which has no
+/// host list.
 fn endpoints(dir: &Path) -> Result<String, ErrorKind> {
     if !dir.join("hosts").exists() {
         return Err(ErrorKind::NotFound);
@@ -50,10 +55,10 @@ fn endpoints(dir: &Path) -> Result<String, ErrorKind> {
         .ok_or(ErrorKind::NotFound)
 }
 
-/// The values of [`NAMES`] on a host of a cluster.
+/// Returns the values for [`VARIABLES`] on a host of a cluster.
 fn of_host(dir: &Path) -> Option<Vec<String>> {
     let ssl = dir.join("ssl");
-    // A node has only the certificate of overlayd.
+    // A worker host has only overlayd's certificate.
     let own = if ssl.join("admin.pem").exists() { "admin" } else { "overlay" };
     let [certificate, key] = file_names(own);
     let file = |name: &str| ssl.join(name).display().to_string();
@@ -64,7 +69,8 @@ fn is_set(names: &[&str], given: &dyn Fn(&str) -> Option<String>) -> bool {
     names.iter().any(|name| given(name).is_some_and(|value| !value.is_empty()))
 }
 
-/// The variables that `given` lacks. Empty if it names a store, so that this cluster's certificate is never presented to another.
+/// Returns defaults for the variables that `given` lacks. Returns none if `given` names a store, so that this
+/// cluster's certificate is never presented to another cluster.
 fn missing(
     given: &dyn Fn(&str) -> Option<String>,
     find: impl FnOnce() -> Option<Vec<String>>,
@@ -91,7 +97,7 @@ mod tests {
             found.into_values().map(|value| value.replace(&prefix, "")).collect::<Vec<_>>()
         };
         write("overlayd.env", "# The overlay.\nFLANNELD_ETCD_ENDPOINTS=\"https://a:1,https://b:1\"\n");
-        assert!(with("").is_empty(), "installed by hand");
+        assert!(with("").is_empty(), "installed manually");
         write("hosts", "");
         assert_eq!(with(""), ["ca.pem", "overlay.pem", "https://a:1,https://b:1", "overlay-key.pem"]);
         fs::create_dir(dir.path().join("ssl")).unwrap();
