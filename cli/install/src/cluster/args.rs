@@ -18,7 +18,7 @@ use super::{
     protocol::files,
 };
 
-/// Installs a cluster on bare hosts over SSH, upgrades it, and replaces hosts
+/// Install, upgrade and maintain a cluster over SSH
 #[derive(Debug, Args)]
 pub struct ClusterArgs {
     #[command(subcommand)]
@@ -27,53 +27,53 @@ pub struct ClusterArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
-    /// Makes the cluster, finishes it, adds the hosts named, or changes its network
+    /// Create or complete a cluster, add hosts, or change the network settings
     #[command(after_help = "\
 Examples:
   cli cluster up root@192.168.31.63 root@192.168.31.65 root@192.168.31.66
-  cli cluster up root@192.168.31.67      one more host, or a host's new address
-  cli cluster up --store web4 --no-store web3      move a member of the store
-  cli cluster up --encrypt               also in a running cluster. Flags that are left out change nothing
-  cli cluster up --metrics               prints the settings for Prometheus
-  cli cluster up -o json                 what is left to do, for scripts. With --yes it is done
+  cli cluster up root@192.168.31.67      add a host, or update a host's address
+  cli cluster up --store web4 --no-store web3      move a store member
+  cli cluster up --encrypt               also works on a running cluster. Omitted flags change nothing
+  cli cluster up --metrics               enable metrics and print the Prometheus config
+  cli cluster up -o json                 print the plan as JSON. Add --yes to apply it
 
-It looks at the hosts first, says what it is going to do, and asks. Run it again at any time: it does what is missing. \
-Hosts are reached by the system's ssh, as root or with sudo, and get the programs that are beside this one.
+The command inspects the hosts, prints a plan, and asks for confirmation. It is safe to rerun: it does only the remaining work. \
+It connects with the system's ssh, as root or with sudo, and installs the binaries from its own directory.
 
-Exit codes: 0 done, or nothing to do; 1 stopped half way, or a host was not reached; 2 usage; 3 nothing was changed")]
+Exit codes: 0 done, or nothing to do; 1 incomplete, or a host was unreachable; 2 usage; 3 nothing was changed")]
     Up(UpArgs),
-    /// Looks for what could be in the way, and changes nothing
+    /// Run the preflight checks without changing anything
     #[command(after_help = "\
 Examples:
   cli cluster check root@192.168.31.63 root@192.168.31.65      before there is a cluster
   cli cluster check                                            the hosts in ./weft.hosts
   cli cluster check -o json                                    for scripts
 
-A running cluster is tested as by `cli health` and `cli ping-mesh`.
+On a running cluster, it also runs `cli health` and `cli ping-mesh`.
 
-Exit codes: 0 nothing is in the way; 1 there are problems; 2 usage")]
+Exit codes: 0 all checks passed; 1 problems were found; 2 usage")]
     Check(HostsArgs),
-    /// Gives the hosts the programs that are beside this one, one host after the other
+    /// Upgrade the hosts to this release, one at a time
     #[command(after_help = "\
-Containers run on meanwhile. It stops at the first host that does not come back.
+Installs the binaries from this binary's directory. Containers keep running. The upgrade stops at the first host that does not come back.
 
-Exit codes: 0 done, or nothing to do; 1 stopped half way, or a host was not reached; 2 usage; 3 nothing was changed")]
+Exit codes: 0 done, or nothing to do; 1 incomplete, or a host was unreachable; 2 usage; 3 nothing was changed")]
     Upgrade(UpkeepArgs),
-    /// Makes new certificates for the CA and every host, while everything runs
+    /// Renew the certificates of the CA and all hosts without downtime
     #[command(after_help = "\
-The keys stay as they are, and the old certificates valid until they end. If the CA's key is lost, or somebody else has it, --new-ca makes \
-another CA. Then nothing is accepted any more that the old one has signed.
+The keys are kept, and the old certificates stay valid until they expire. If the CA's key is lost or compromised, --new-ca creates \
+a new CA. Certificates signed by the old CA are then rejected.
 
-Exit codes: 0 done; 1 stopped half way, or a host was not reached; 2 usage; 3 nothing was changed")]
+Exit codes: 0 done; 1 incomplete, or a host was unreachable; 2 usage; 3 nothing was changed")]
     Renew(RenewArgs),
-    /// Puts a new host in the place of a dead one
+    /// Replace a dead host with a new one
     #[command(after_help = "\
 Example:
   cli cluster replace web3 root@192.168.31.70
 
-The dead host's certificates are revoked, so it never comes back as a member.
+The dead host's certificates are revoked, so it can never rejoin as a member.
 
-Exit codes: 0 done; 1 stopped half way, or a member may still accept those certificates; 2 usage; 3 nothing was changed")]
+Exit codes: 0 done; 1 incomplete, or a member may still accept those certificates; 2 usage; 3 nothing was changed")]
     Replace {
         /// The dead host's name
         #[arg(value_name = "NAME")]
@@ -81,24 +81,24 @@ Exit codes: 0 done; 1 stopped half way, or a member may still accept those certi
         #[command(flatten)]
         change: ChangeArgs,
     },
-    /// Writes a file for each host, which makes the cluster without ssh
+    /// Write an installer file for each host, to create a cluster without SSH
     #[command(after_help = "\
 Example:
   cli cluster pack web1=192.168.31.63 web2=192.168.31.65 web3=192.168.31.66
 
-Carry each file to its host, and run it there: sh web1.weft. It has a private key, so delete it afterwards.
+Copy each file to its host, and run it there: sh web1.weft. It contains a private key, so delete it afterwards.
 
 Exit codes: 0 done; 1 failed; 2 usage")]
     Pack(PackArgs),
-    /// Takes a host out of the cluster
+    /// Remove a host from the cluster
     #[command(after_help = "\
 Example:
   cli cluster remove web4
 
-If the host still answers, its services are stopped, and Docker gets its own network back. Its files are kept under other names. \
-The cluster ends with its last host.
+If the host is still reachable, its services are stopped, and Docker reverts to its own network. Its files are moved aside, not deleted. \
+Removing the last host tears down the cluster.
 
-Exit codes: 0 done; 1 stopped half way, or a member may still accept its certificates; 2 usage; 3 nothing was changed")]
+Exit codes: 0 done; 1 incomplete, or a member may still accept its certificates; 2 usage; 3 nothing was changed")]
     Remove {
         /// The host's name
         #[arg(value_name = "NAME")]
@@ -106,22 +106,22 @@ Exit codes: 0 done; 1 stopped half way, or a member may still accept its certifi
         #[command(flatten)]
         change: ChangeArgs,
     },
-    /// Ends the cluster on all hosts
+    /// Tear down the cluster on all hosts
     #[command(after_help = "\
-On every host the services are stopped, and Docker gets its own network back. Settings, certificates and data are kept under other names, \
-and the programs stay. It needs no working store.
+On every host the services are stopped, and Docker reverts to its own network. Settings, certificates and data are moved aside, not deleted, \
+and the binaries stay installed. This works even if the store is down.
 
-Exit codes: 0 done, or nothing to do; 1 stopped half way, or a host was not reached; 2 usage; 3 nothing was changed")]
+Exit codes: 0 done, or nothing to do; 1 incomplete, or a host was unreachable; 2 usage; 3 nothing was changed")]
     Down(UpkeepArgs),
-    /// Saves the store's keys in a new file on this machine
+    /// Back up the store to a new file on this machine
     #[command(after_help = "\
 Examples:
   cli cluster backup
   cli cluster backup /srv/backups/monday.db
 
-The file is checked before it gets its name, and only you can read it. A file that exists is never overwritten.
+The file is verified before it gets its final name, and only you can read it. An existing file is never overwritten.
 
-Exit codes: 0 saved; 1 failed, or saved without a majority of the members; 2 usage; 3 the file exists")]
+Exit codes: 0 saved; 1 failed, or saved without quorum; 2 usage; 3 the file exists")]
     Backup {
         /// File to write [default: weft-DATE-TIME.db]
         #[arg(value_name = "FILE")]
@@ -129,17 +129,17 @@ Exit codes: 0 saved; 1 failed, or saved without a majority of the members; 2 usa
         #[command(flatten)]
         hosts: HostsArgs,
     },
-    /// Gives the store the keys of a backup, also if most members are lost
+    /// Restore the store from a backup, even if quorum is lost
     #[command(after_help = "\
 Examples:
   cli cluster restore weft-2026-12-19-031500.db
   cli cluster restore web1:                                the newest daily backup of that host
   cli cluster restore web1:store-2026-12-19-031500.db      another one in /var/backups/weft, or any path there
 
-All members are stopped, and their data is kept under other names. The list of hosts and the revoked certificates stay as they are now, as \
-far as the members and hosts that are left know them. Hosts with a member that are lost leave the cluster. If it is cut off, run it again.
+All members are stopped, and their data is moved aside, not deleted. The list of hosts and the revoked certificates stay as they are now, as \
+far as the remaining members and hosts know them. Hosts with a store member are removed from the cluster if they are lost. If the restore is interrupted, run it again.
 
-Exit codes: 0 done; 1 stopped half way, or a host was not reached; 2 usage; 3 nothing was changed")]
+Exit codes: 0 done; 1 incomplete, or a host was unreachable; 2 usage; 3 nothing was changed")]
     Restore {
         /// A backup on this machine, or HOST:FILE
         #[arg(value_name = "FILE")]
@@ -150,7 +150,7 @@ Exit codes: 0 done; 1 stopped half way, or a host was not reached; 2 usage; 3 no
 }
 
 impl ClusterCommand {
-    /// The options that select the hosts. `None` for `pack`, which logs in nowhere.
+    /// Returns the options that select the hosts, or `None` for `pack`, which does not connect to any host.
     pub(crate) fn hosts(&self) -> Option<&HostsArgs> {
         match self {
             Self::Up(UpArgs { change, .. })
@@ -169,19 +169,20 @@ impl ClusterCommand {
 /// The options that select the hosts.
 #[derive(Debug, Args)]
 pub(crate) struct HostsArgs {
-    /// Hosts, as ssh takes them, beside those of the list
+    /// SSH destinations of hosts, in addition to those in the inventory file
     #[arg(value_name = "HOST")]
     pub(crate) hosts: Vec<String>,
-    /// Names some of the cluster's hosts, which are asked for the others
+    /// Inventory file. Hosts that it does not list are discovered
     #[arg(long, value_name = "FILE", default_value = hosts::LIST)]
     pub(crate) list: PathBuf,
-    /// Directory with store, overlayd and cli for the hosts, one for each kind of processor. Repeatable [default: that of this program]
+    /// Directory with the store, overlayd and cli binaries to install. Repeat it for each CPU architecture
+    /// [default: this binary's directory]
     #[arg(long, value_name = "DIR")]
     pub(crate) programs: Vec<PathBuf>,
     /// Ignore the problems that this check finds. Repeatable
     #[arg(long, value_name = "CHECK", value_parser = PossibleValuesParser::new(finding::NAMES))]
     pub(crate) ignore: Vec<String>,
-    /// How to print the result: simple, or json for scripts, which are not asked anything
+    /// Output format. With json, the command never prompts for confirmation
     #[arg(long, short, value_enum, default_value_t, value_name = "FORMAT")]
     pub(crate) output: OutputFormat,
 }
@@ -191,22 +192,22 @@ impl HostsArgs {
         self.ignore.iter().any(|name| name == check)
     }
 
-    /// Drops the problems that are to be ignored.
+    /// Drops the problems whose check is named in `--ignore`.
     pub(crate) fn drop_ignored(&self, found: &mut Vec<Finding>) {
         found.retain(|finding| !finding.is_problem || !self.ignores(finding.check));
     }
 }
 
-/// The options that answer the command's questions in advance.
+/// The options shared by commands that ask for confirmation before they change anything.
 #[derive(Debug, Args)]
 pub(crate) struct ConsentArgs {
-    /// Directory with ca-key.pem; for a new cluster also with ca.pem [default: below ~/.config/weft]
+    /// Directory with ca-key.pem, and with ca.pem for a new cluster [default: under ~/.config/weft]
     #[arg(long, value_name = "DIR")]
     pub(crate) ca: Option<PathBuf>,
-    /// Do not ask. Containers are stopped only with --restart-docker
+    /// Skip the confirmation prompt. Containers are stopped only with --restart-docker
     #[arg(long, short)]
     pub(crate) yes: bool,
-    /// With --yes: restart Docker also where containers run
+    /// With --yes: restart Docker even on hosts with running containers
     #[arg(long)]
     pub(crate) restart_docker: bool,
 }
@@ -220,7 +221,7 @@ pub(crate) struct UpArgs {
     /// Serve metrics at the hosts' addresses, on TCP ports 2381 and 2382, and print the settings for Prometheus
     #[arg(long)]
     metrics: bool,
-    /// Stop serving them
+    /// Stop serving metrics
     #[arg(long, conflicts_with = "metrics")]
     no_metrics: bool,
 }
@@ -236,45 +237,46 @@ impl UpArgs {
 pub(crate) struct ChangeArgs {
     #[command(flatten)]
     pub(crate) hosts: HostsArgs,
-    /// Hosts with a member of the store, separated by commas [default: the first three, or the first of two]
+    /// Comma-separated hosts that run a store member [default: the first three, or the first of two]
     #[arg(long, value_name = "HOSTS", value_delimiter = ',')]
     pub(crate) store: Vec<String>,
-    /// Hosts that give up their member of the store, and stay in the cluster
+    /// Hosts whose store member is removed. They stay in the cluster as worker hosts
     #[arg(long, value_name = "HOSTS", value_delimiter = ',')]
     pub(crate) no_store: Vec<String>,
-    /// Open the cluster's ports in ufw or firewalld, on hosts where they are shut
+    /// Open the cluster's ports in ufw or firewalld, on hosts where they are blocked
     #[arg(long)]
     pub(crate) open_ports: bool,
     #[command(flatten)]
     pub(crate) consent: ConsentArgs,
 }
 
-/// The containers' network.
+/// The options that configure the container network.
 #[derive(Debug, Args)]
 #[allow(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub(crate) struct NetworkArgs {
-    /// Addresses for containers, such as 10.77.0.0/16; without it, a network that no host uses
+    /// Container network, such as 10.77.0.0/16. By default, a network that no host uses is chosen
     #[arg(long, value_name = "NETWORK", value_parser = files::ipv4_network)]
     pub(crate) network: Option<Subnet>,
-    /// IPv6 addresses for containers as well, such as `fd00:17::/48`
+    /// Additional IPv6 container network, such as `fd00:17::/48`
     #[arg(long, value_name = "NETWORK", value_parser = files::ipv6_network)]
     pub(crate) ipv6_network: Option<Subnet>,
-    /// Encrypt containers' packets between the hosts (WireGuard)
+    /// Encrypt container traffic between the hosts (WireGuard)
     #[arg(long)]
     encrypt: bool,
-    /// Stop encrypting them
+    /// Stop encrypting container traffic
     #[arg(long, conflicts_with = "encrypt")]
     no_encrypt: bool,
-    /// The longest packet that passes between the hosts; 0 for that of each interface
+    /// MTU of the network between the hosts; 0 uses the MTU of each host's interface
     #[arg(long, value_name = "BYTES")]
     mtu: Option<u16>,
-    /// The data path; rust has the shortcut
+    /// Data path to use; rust enables the eBPF fast path
     #[arg(long, value_name = "PATH", value_parser = ["rust", "kernel", "auto"])]
     datapath: Option<String>,
-    /// Let a container without the label weft.allow admit only its own Compose project
+    /// Isolate by default: a container without a weft.allow label accepts connections only from its own
+    /// Compose project
     #[arg(long)]
     isolate: bool,
-    /// Let it admit all again
+    /// Let containers without a weft.allow label accept all connections again
     #[arg(long, conflicts_with = "isolate")]
     no_isolate: bool,
 }
@@ -294,7 +296,7 @@ impl NetworkArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct RenewArgs {
-    /// Make another CA. It takes no key of the old one, and every host must be reached
+    /// Replace the CA. The old CA's key is not needed, but every host must be reachable
     #[arg(long)]
     pub(crate) new_ca: bool,
     #[command(flatten)]
@@ -314,30 +316,31 @@ pub(crate) struct PackArgs {
     /// All hosts of the cluster, with their addresses
     #[arg(value_name = "NAME=ADDRESS", required = true, value_parser = host)]
     pub(crate) hosts: Vec<Host>,
-    /// Addresses for containers, which no host uses for anything else
+    /// Container network. It must not overlap a network that any host uses
     #[arg(long, value_name = "NETWORK", default_value = "172.17.0.0/16", value_parser = files::ipv4_network)]
     pub(crate) network: Subnet,
-    /// IPv6 addresses for containers as well, such as `fd00:17::/48`
+    /// Additional IPv6 container network, such as `fd00:17::/48`
     #[arg(long, value_name = "NETWORK", value_parser = files::ipv6_network)]
     pub(crate) ipv6_network: Option<Subnet>,
-    /// Encrypt containers' packets between the hosts (WireGuard)
+    /// Encrypt container traffic between the hosts (WireGuard)
     #[arg(long)]
     pub(crate) encrypt: bool,
-    /// Directory with store, overlayd and cli for the hosts [default: that of this program]
+    /// Directory with the store, overlayd and cli binaries to install [default: this binary's directory]
     #[arg(long, value_name = "DIR")]
     pub(crate) programs: Option<PathBuf>,
-    /// Directory for the files
+    /// Output directory for the installer files
     #[arg(long, value_name = "DIR", default_value = ".")]
     pub(crate) out: PathBuf,
-    /// Directory of the CA, which has ca.pem and ca-key.pem [default: below ~/.config/weft]
+    /// Directory with the CA's ca.pem and ca-key.pem [default: under ~/.config/weft]
     #[arg(long, value_name = "DIR")]
     pub(crate) ca: Option<PathBuf>,
 }
 
+/// Parses a `NAME=ADDRESS` argument of `pack`.
 pub(crate) fn host(text: &str) -> Result<Host> {
     let (name, address) = text.split_once('=').context("write it as web1=192.168.31.63")?;
-    ensure!(hosts::is_name(name), "{name:?} is no name of a host");
-    let address: Ipv4Addr = address.parse().map_err(|_| anyhow!("{address:?} is no IPv4 address"))?;
+    ensure!(hosts::is_name(name), "{name:?} is not a valid host name");
+    let address: Ipv4Addr = address.parse().map_err(|_| anyhow!("{address:?} is not an IPv4 address"))?;
     Ok(Host { name: name.to_owned(), address, public: None, is_store: false, ssh: address.to_string() })
 }
 

@@ -1,7 +1,9 @@
-//! The cluster's CA. The operator's machine needs only its key, which never leaves it. The hosts have its certificate, and generate their
-//! own keys.
+//! Creates, finds and renews the cluster's CA on the operator's machine, and signs host certificates with it.
+//!
+//! That machine needs only the CA's private key, which never leaves it. The hosts store the CA's certificate,
+//! and generate their own keys.
 
-#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+#![expect(clippy::disallowed_methods, reason = "this I/O module reads the clock")]
 
 use std::{
     fs,
@@ -32,7 +34,7 @@ const END: &str = "-----END CERTIFICATE-----\n";
 /// The file in a CA's directory with the address of the cluster's first host.
 const FIRST_HOST: &str = "first-host";
 
-/// The directory that has this user's CAs, each in a directory of its own. `None` if the user has no home.
+/// The directory that holds this user's CAs, one per subdirectory. `None` if the user has no home directory.
 pub(crate) struct CaFolders(pub(crate) Option<PathBuf>);
 
 impl CaFolders {
@@ -46,7 +48,8 @@ impl CaFolders {
         )
     }
 
-    /// The directory with the key of the first of these CAs.
+    /// Returns the directory with the private key of the first CA in the PEM bundle `trusted`. `given` is the
+    /// value of `--ca`.
     pub(crate) fn folder_of(&self, trusted: &str, given: Option<&Path>) -> Result<PathBuf> {
         if let Some(given) = given {
             let key = &files_of(given)[1];
@@ -68,12 +71,12 @@ impl CaFolders {
         })
     }
 
-    /// The CA that the hosts trust.
+    /// Finds the key of the first CA in the PEM bundle `trusted`, and opens that CA.
     pub(crate) fn find(&self, trusted: &str, given: Option<&Path>) -> Result<Authority> {
         Authority::open(self.folder_of(trusted, given)?, trusted)
     }
 
-    /// The CA in the `given` directory, or a new one.
+    /// Opens the CA in the `given` directory, or creates a new CA if no directory is given.
     pub(crate) fn for_new_cluster(&self, first: &Host, given: Option<&Path>) -> Result<Authority> {
         let Some(given) = given else { return self.create(first) };
         let there = files_of(given).iter().any(|file| file.exists());
@@ -100,7 +103,7 @@ impl CaFolders {
         Authority::read(folder)
     }
 
-    /// The newest CA of a cluster with this first host. `pack` reuses it, so that its files match those of an earlier run.
+    /// Returns the directory of the newest CA of a cluster with this first host. `pack` reuses it, so that its files match those of an earlier run.
     pub(crate) fn with_first_host(&self, first: &Host) -> Result<Option<PathBuf>> {
         let newest = self.numbered(&first.name)?.take_while(|folder| folder.exists()).last();
         Ok(newest.filter(|folder| {
@@ -113,9 +116,9 @@ impl CaFolders {
         }))
     }
 
-    /// The directories for clusters with this first host: `NAME`, `NAME-2`, `NAME-3` and so on.
+    /// Returns the candidate directories for clusters with this first host: `NAME`, `NAME-2`, `NAME-3` and so on.
     fn numbered(&self, first: &str) -> Result<impl Iterator<Item = PathBuf>> {
-        ensure!(hosts::is_name(first), "{first:?} is no name of a host");
+        ensure!(hosts::is_name(first), "{first:?} is not a valid host name");
         let root = self.root()?;
         let names =
             std::iter::once(first.to_owned()).chain((2..).map(move |number| format!("{first}-{number}")));
@@ -123,10 +126,10 @@ impl CaFolders {
     }
 }
 
-/// A CA that can sign.
+/// A CA whose private key is loaded, so that it can sign certificates.
 pub(crate) struct Authority {
     signer: issue::Authority,
-    /// The certificates that hosts trust: this CA's, and during a change that of the CA it replaces.
+    /// The PEM bundle that hosts trust: this CA's certificate, followed by the old CA's during a CA rotation.
     pub(crate) pem: String,
     folder: PathBuf,
 }
@@ -161,13 +164,14 @@ impl Authority {
         self.pem.split_inclusive(END).next().unwrap_or_default()
     }
 
-    /// Adds the CAs that this one replaces to what hosts trust. This one stays first, because the key is found by the first certificate.
+    /// Appends the CAs that are being replaced to the trust bundle. This CA stays first, because the key is
+    /// looked up by the first certificate.
     pub(crate) fn beside(self, others: &str) -> Self {
         let pem = if others.contains(&self.pem) { others.to_owned() } else { self.pem + others };
         Self { pem, ..self }
     }
 
-    /// Where its key is.
+    /// Returns the path of the CA's private key.
     pub(crate) fn key(&self) -> PathBuf {
         files_of(&self.folder)[1].clone()
     }
@@ -207,7 +211,7 @@ impl Authority {
     }
 }
 
-/// The certificate of the CA in a directory, and its key.
+/// Returns the paths of the CA's certificate and key in `folder`.
 fn files_of(folder: &Path) -> [PathBuf; 2] {
     file_names("ca").map(|file| folder.join(file))
 }

@@ -10,7 +10,7 @@ use pki::{
     request::{CertRequest, Subject},
 };
 
-/// A signing request for the key in this file, which is made if there is none.
+/// Returns a PEM signing request for the private key at `path`. Generates the key if the file does not exist.
 pub fn key(path: &Path) -> Result<String> {
     let name = path.display().to_string();
     let spec = KeySpec::new("ecdsa", 256)?;

@@ -5,14 +5,19 @@
 //! | [`commands`] | each command: inspect, plan, confirm, apply, verify | all below |
 //! | [`apply`] | the steps that change hosts and store | `planning`, [`remote`] |
 //! | [`transport`] | reaches the hosts by `ssh` | `planning`, [`remote`] |
-//! | [`planning`] | finds problems, and computes the remaining work; pure | `protocol` |
-//! | [`protocol`] | requests, answers, and the files of a host | |
+//! | [`planning`] | finds problems and computes the remaining work, without I/O | `protocol` |
+//! | [`protocol`] | requests, responses, and the files of a host | |
 //!
 //! Commands reach the hosts and the store only through the trait [`remote::Remote`]. [`transport`] implements it, and so does a seeded
 //! model in the tests. On each host, `cli_agent::host` runs as root and answers the requests.
 //!
-//! A command first updates the list of hosts in the store ([`cli_common::hosts::Roster`]), and then changes the hosts. It records no progress,
-//! but inspects the hosts on every run. So any admin can repeat an interrupted command, which then does what is missing.
+//! A command first updates the *roster*, which is the authoritative list of hosts in the store
+//! ([`cli_common::hosts::Roster`]), and then changes the hosts. It records no progress, but inspects the
+//! hosts on every run. Any admin can therefore rerun an interrupted command, which then does only the
+//! remaining work.
+//!
+//! The *inventory* (`weft.hosts`) is a file on the operator's machine that tells a command which hosts to
+//! contact first. A *member* is a Raft member of the store, and a *worker host* is a host without one.
 
 mod apply;
 mod args;

@@ -1,4 +1,5 @@
-//! Everything that the commands can do to hosts and to the store. They use nothing else, so tests can replace both with a model.
+//! The [`Remote`] trait: everything that `cli cluster` commands can do to the hosts and the store. The
+//! commands have no other access, so tests can replace SSH with a simulated cluster.
 
 use std::{fmt, net::Ipv4Addr, path::Path};
 
@@ -21,9 +22,9 @@ use super::{
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Operation<'a> {
     OpenPorts(Firewall, &'a [Opening]),
-    /// Closes the ports that were not open before.
+    /// Closes the ports that `OpenPorts` opened. Ports that were already open before stay open.
     ClosePorts,
-    /// Installs the programs, units and users.
+    /// Installs the binaries, units and users.
     Install,
     Write {
         path: &'a str,
@@ -33,16 +34,17 @@ pub(crate) enum Operation<'a> {
     Delete {
         path: &'a str,
     },
-    /// Starts the member without waiting, because it may need other members for a majority.
+    /// Starts the store member without waiting for it, because it may need other members for a quorum.
     StartStore,
     /// Restarts a service, and waits until the store serves or the host has a subnet.
     Restart(Service),
     /// Verifies that overlayd uses the host's address.
     VerifyTunnel,
+    /// Configures Docker for the host's subnet, and restarts it if the plan requires that.
     Docker(&'a docker::Work),
-    /// Starts the services for names and the network `weft`, and verifies both.
+    /// Starts the services for DNS and for the container network `weft`, and verifies both.
     Names(&'a names::Work),
-    /// Has names prefer other hosts' containers, and waits for clients' caches.
+    /// Makes DNS prefer containers on other hosts, and waits for client caches to expire.
     WithdrawNames,
     /// Turns the daily backups on, and saves one if it is due.
     StartBackups,
@@ -65,12 +67,12 @@ pub(crate) enum Operation<'a> {
 /// A summary of a backup's contents.
 #[derive(Debug, Clone)]
 pub(crate) struct BackupSummary {
-    /// The keys of the v3 API.
+    /// The number of v3 keys.
     pub(crate) keys: u64,
     pub(crate) revision: i64,
-    /// The keys and directories of the v2 API.
+    /// The number of v2 keys and directories.
     pub(crate) v2_keys: u64,
-    /// Its list of hosts, if it has one that can be read.
+    /// The list of hosts stored in the backup, if there is one and it can be parsed.
     pub(crate) roster: Option<Roster>,
     pub(crate) revoked: Vec<Revocation>,
 }
@@ -93,24 +95,26 @@ pub(crate) trait Remote {
     /// Finds out which of these machines are behind NAT.
     async fn find_nat(&self, machines: Vec<&mut InspectedHost>) -> Result<()>;
 
-    /// Tests which of each other's ports these hosts reach.
+    /// Tests whether these hosts can reach each other's cluster ports.
     async fn test_ports(&self, hosts: &[(&Host, &InspectedHost)]) -> Result<Vec<ProbeResult>>;
 
-    /// Whether the host `from` gets an answer from this address.
+    /// Returns whether the host `from` can reach `address`.
     async fn reaches(&self, from: &InspectedHost, address: Ipv4Addr) -> Result<bool>;
 
-    /// Whether a host's programs differ from those that would be installed.
+    /// Returns whether a host's binaries differ from those that this command would install.
     fn has_other_programs(&self, machine: &InspectedHost) -> bool;
 
     async fn apply(&self, host: &Host, machine: &InspectedHost, operation: Operation<'_>) -> Result<()>;
 
-    /// A signing request for the key in this file, which the host makes if there is none.
+    /// Returns a signing request for the private key at the path `key` on the host. The host generates the
+    /// key if it does not exist.
     async fn signing_request(&self, machine: &InspectedHost, key: &str) -> Result<String>;
 
     /// Reads the store at these client URLs, with the `admin.pem` of a host.
     async fn read_store(&self, through: &InspectedHost, endpoints: &[String]) -> Result<StoreState>;
 
-    /// Returns `false` if the change's condition does not hold. After an error, the change may still have been made.
+    /// Applies `change` to the store. Returns `false` if the change's precondition does not hold. After an
+    /// error, the change may still have been applied.
     async fn change_store(
         &self,
         through: &InspectedHost,
@@ -118,18 +122,21 @@ pub(crate) trait Remote {
         change: &StoreChange,
     ) -> Result<bool>;
 
-    /// Saves the store's keys in a new file on that host, and returns its path.
+    /// Saves a backup of the store in a new file on the host `through`, and returns its path.
     async fn back_up(&self, through: &InspectedHost, endpoints: &[String]) -> Result<String>;
 
-    /// Saves the store's keys in an existing file on this machine. Returns whether a majority confirmed that they are current.
+    /// Downloads a backup of the store into an existing local file. Returns whether a quorum confirmed that
+    /// it is current.
     async fn fetch_backup(&self, through: &InspectedHost, endpoints: &[String], file: &Path) -> Result<bool>;
 
-    /// Copies a host's backup, or else its newest whole daily one, into an existing file on this machine. Returns its path on the host.
+    /// Copies the backup at `path` on a host into an existing local file, and returns its path on the host.
+    /// Without `path`, copies the newest intact daily backup.
     async fn copy_backup(&self, from: &InspectedHost, path: Option<&Path>, file: &Path) -> Result<String>;
 
     /// Reads a whole backup on this machine, and verifies its checksum.
     fn check_backup(&self, file: &Path) -> Result<BackupSummary>;
 
+    /// Runs a diagnostic command, such as `cli health`, on the host `through`.
     async fn diagnose(
         &self,
         through: &InspectedHost,
@@ -140,6 +147,6 @@ pub(crate) trait Remote {
     /// Waits for a second.
     async fn pause(&self);
 
-    /// Seconds since the command began.
+    /// Returns the seconds since the command started.
     fn elapsed_s(&self) -> u64;
 }

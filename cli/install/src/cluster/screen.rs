@@ -1,7 +1,7 @@
-//! The command's output: findings, the plan, and a line for each step with the elapsed time. With `-o json`, all of it is printed at the
-//! end as one object.
+//! Terminal output of the installer: check findings, the plan, and one line per step with the elapsed time.
+//! With `-o json`, the output is collected and printed at the end as one object.
 
-#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+#![expect(clippy::disallowed_methods, reason = "this I/O module reads the clock")]
 
 use std::{
     collections::BTreeMap,
@@ -20,18 +20,19 @@ use store_client::Printable;
 
 use super::planning::finding::Finding;
 
+/// Reports a command's progress as text or JSON, and prompts for confirmation.
 pub struct Screen {
     started: Instant,
     /// The JSON report so far. `None` for text output.
     report: Option<Mutex<Report>>,
-    /// Whether the last line of the terminal is to be overwritten.
+    /// Whether the terminal's last line is a progress message, which the next output overwrites.
     is_waiting: AtomicBool,
-    /// When the hosts were last begun to be inspected.
+    /// The time at which the latest inspection of the hosts started.
     checks_begun: Mutex<Instant>,
     has_failed: AtomicBool,
 }
 
-/// What `-o json` prints.
+/// The object that `-o json` prints.
 #[derive(Debug, Default, Serialize)]
 struct Report {
     hosts_reached: usize,
@@ -40,7 +41,7 @@ struct Report {
     to_do: Vec<String>,
     steps: Vec<Step>,
     notes: Vec<String>,
-    /// What `cli health` and `cli ping-mesh` say.
+    /// The output of `cli health` and `cli ping-mesh`.
     #[serde(flatten)]
     answers: BTreeMap<&'static str, Value>,
 }
@@ -93,7 +94,7 @@ impl Screen {
         self.tell(&format!("[{seconds:5.1} s] {text}"), |report| report.steps.push(step));
     }
 
-    /// Prints a failure that no later step depends on. The command goes on, and ends with exit code 1.
+    /// Prints a failure that no later step depends on. The command continues, but exits with code 1.
     pub(crate) fn fail(&self, text: &str) {
         self.step(text);
         self.has_failed.store(true, Ordering::Relaxed);
@@ -118,7 +119,8 @@ impl Screen {
         }
     }
 
-    /// Prints what a program has said about the cluster, in the format that was asked for.
+    /// Prints the output of a diagnostic command such as `cli health`, or adds it to the JSON report under
+    /// `name`.
     pub(crate) fn answer(&self, name: &'static str, text: &str) {
         let value = || serde_json::from_str(text).unwrap_or_else(|_| text.trim().into());
         self.tell(text.trim_end(), |report| {
@@ -152,13 +154,13 @@ impl Screen {
         }
     }
 
-    /// Asks whether to go on. `None` if there is nobody to ask.
+    /// Prompts for confirmation. Returns `None` if the output is JSON or standard input is not a terminal.
     pub(crate) fn ask(&self) -> io::Result<Option<bool>> {
         if self.report.is_some() || !io::stdin().is_terminal() {
             return Ok(None);
         }
         let mut out = io::stdout();
-        write!(out, "Go on? [y/N] ")?;
+        write!(out, "Continue? [y/N] ")?;
         out.flush()?;
         let mut line = String::new();
         io::stdin().read_line(&mut line)?;

@@ -19,7 +19,8 @@ use crate::cluster::{
     remote::{Operation, Remote},
 };
 
-/// The identity to put into a host's certificates.
+/// Returns the identity to put into a host's certificates. A restricted worker certificate also lists the
+/// addresses that the host may use.
 pub(crate) fn identity(
     Target { id, host, machine, credentials, work, .. }: &Target,
     all: &[Host],
@@ -58,7 +59,8 @@ impl<R: Remote> Cluster<'_, R> {
         let (remote, all, trusted) = (self.remote, self.roster.list(), TrustedCas::new(&authority.pem));
         let crl = newest_crl(self.targets.iter().map(|target| &target.machine)).map(str::to_owned);
         let certify = async |target: &mut Target| {
-            // An empty list comes first. It marks the files as `cli cluster`'s if this command is interrupted.
+            // Write an empty host list first. If this command is interrupted, that file shows that
+            // `cli cluster` manages the host.
             if target.machine.file(files::HOSTS).is_none() {
                 target.write(remote, files::HOSTS, 0o644, &hosts::print(&[])).await?;
             }
@@ -70,7 +72,7 @@ impl<R: Remote> Cluster<'_, R> {
             for name in std::mem::take(&mut target.work.certificates) {
                 let [certificate, key] = files::certificate(name);
                 if target.work.limit {
-                    // The old key has certificates with full rights, so it cannot be reused.
+                    // The old key has certificates with full permissions, so it cannot be reused.
                     target.apply(remote, Operation::Delete { path: &key }).await?;
                 }
                 let request = remote.signing_request(&target.machine, &key).await?;
@@ -83,7 +85,8 @@ impl<R: Remote> Cluster<'_, R> {
         self.each(|target| is_chosen(target) && !target.work.certificates.is_empty(), certify).await.map(drop)
     }
 
-    /// Records the hosts' keys in the roster.
+    /// Records the hashes of the hosts' public keys in the roster (the list of hosts in the store), so that
+    /// they can be revoked later.
     pub(crate) async fn record_keys(&mut self) -> Result<()> {
         let keys: Vec<_> = self.targets.iter().map(|target| (target.id, target.credentials.keys())).collect();
         self.update_roster(|roster: &mut Roster| {
@@ -96,7 +99,7 @@ impl<R: Remote> Cluster<'_, R> {
         .await
     }
 
-    /// Lets every host trust these CAs.
+    /// Writes the CA bundle `authorities` to every host.
     pub(crate) async fn trust(&mut self, authorities: &str) -> Result<()> {
         let remote = self.remote;
         self.each(|_| true, async |target| target.write(remote, files::CA, 0o644, authorities).await)

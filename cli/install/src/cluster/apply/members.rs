@@ -1,4 +1,5 @@
-//! Manages the store's members: founds the store, starts, adds and removes members, and puts aside the data of removed ones.
+//! The steps of `cli cluster` that manage store members: bootstrapping the store, starting, adding and
+//! removing members, and moving the data of removed members aside.
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use cli_common::{hosts, output};
@@ -22,7 +23,8 @@ use crate::cluster::{
 /// How long all members may take to become healthy, in seconds.
 const START_S: u64 = 60;
 
-/// The settings of a member that has not started yet. `cluster` names all members with their peer URLs.
+/// Returns the contents of `store.env` for a member that has not started yet. `cluster` is its
+/// `ETCD_INITIAL_CLUSTER`.
 pub(crate) fn settings(
     Target { host, machine, work, .. }: &Target,
     name: &str,
@@ -33,7 +35,7 @@ pub(crate) fn settings(
         machine.file(files::STORE_ENV).unwrap_or(include_str!("../../../../../packaging/store.env"));
     let mut variables = files::store_settings(host, name, cluster, is_new);
     if machine.file(files::CRL).is_some() {
-        // Only the CRL has what an earlier release revoked.
+        // Certificates that an earlier release revoked are listed only in the CRL.
         variables.extend(files::crl_settings());
     }
     variables.extend(work.upkeep.store.iter().filter(|(name, _)| *name != files::COMPACTION).cloned());
@@ -61,11 +63,13 @@ fn joining(host: &str, url: &str, members: &[Member]) -> Result<(String, String)
 }
 
 impl<R: Remote> Cluster<'_, R> {
-    /// Starts the first members, which need each other for a majority.
+    /// Bootstraps the store: configures the initial members and starts them together, because they need each
+    /// other for a quorum.
     pub(crate) async fn found_store(&mut self) -> Result<()> {
         let (remote, all) = (self.remote, self.roster.list());
         let cluster = files::initial_cluster(all.iter().filter(|host| host.is_store));
-        // Write all settings first. After an interruption they distinguish a founder that has yet to start from a host that lost its data.
+        // Write all settings first. After an interruption, they distinguish an initial member that has not
+        // started yet from a host that has lost its data.
         let configure = async |target: &mut Target| {
             let settings = settings(target, &target.host.name, &cluster, true);
             target.write(remote, files::STORE_ENV, 0o640, &settings).await?;
@@ -83,7 +87,8 @@ impl<R: Remote> Cluster<'_, R> {
         Ok(())
     }
 
-    /// Starts the members that do not run, and waits for them. Returns how many are healthy.
+    /// Starts the stopped members, and waits for them. Returns a status line with the number of healthy
+    /// members.
     pub(crate) async fn start_members(&mut self) -> Result<String> {
         let remote = self.remote;
         let start = async |target: &mut Target| {
@@ -95,7 +100,7 @@ impl<R: Remote> Cluster<'_, R> {
         self.wait_for_store().await.context("the store does not start")
     }
 
-    /// Starts the members that do not run, and adds those that are new, one after the other.
+    /// Starts the stopped members, and then adds the new members one at a time.
     pub(crate) async fn complete_store(&mut self) -> Result<()> {
         if !self.targets.iter().any(|target| target.work.new_member || target.work.start_store) {
             return Ok(());
@@ -137,7 +142,7 @@ impl<R: Remote> Cluster<'_, R> {
         target.apply(self.remote, Operation::StartStore).await
     }
 
-    /// Restarts the members that get new settings, one at a time, and only while all others work.
+    /// Restarts the members whose settings change, one at a time, and only while all members are healthy.
     pub(crate) async fn restart_members(&mut self) -> Result<()> {
         let remote = self.remote;
         let mut due: Vec<&Target> =
@@ -146,13 +151,13 @@ impl<R: Remote> Cluster<'_, R> {
             return Ok(());
         }
         let store = self.read_store().await?;
-        // The leader comes last, so that it changes only once.
+        // Restart the leader last, so that leadership changes only once.
         due.sort_by_key(|it| {
             member_on(&it.machine, Some(&it.host), &store).is_some_and(|member| member.is_leader)
         });
         for (id, name) in due.into_iter().map(|it| (it.id, it.host.name.clone())).collect::<Vec<_>>() {
             if !self.read_store().await?.members.iter().all(|member| member.is_serving) {
-                self.fail(&format!("{name}: its member is not restarted while another one does not work. Run the same command again then"));
+                self.fail(&format!("{name}: its member was not restarted, because another member is unhealthy. Run the same command again when that is fixed"));
                 continue;
             }
             let restart = async |target: &mut Target| {
@@ -175,13 +180,14 @@ impl<R: Remote> Cluster<'_, R> {
         let start = async |target: &mut Target| target.apply(remote, Operation::StartBackups).await;
         let count = self.each(|target| target.work.upkeep.backups, start).await?;
         if count > 0 {
-            // A first backup that has failed has its own line.
+            // Report only the timer here. A failed first backup is reported separately.
             self.screen.step(&format!("backups: the timer runs on {}", on_hosts(count)));
         }
         Ok(())
     }
 
-    /// Removes the members of the hosts that stay without one. That waits until all other members work.
+    /// Removes the members of hosts that stay in the cluster as worker hosts. A member is removed only if all
+    /// remaining members are healthy.
     pub(crate) async fn retire_members(&mut self) -> Result<()> {
         for mut target in self.targets.iter().filter(|it| it.work.retire_member).cloned().collect::<Vec<_>>()
         {
@@ -205,7 +211,7 @@ impl<R: Remote> Cluster<'_, R> {
                 let its = store.member_at(&files::peer_url(host.reached_at()));
                 ensure!(
                     its.is_some_and(|it| it.is_serving),
-                    "it keeps its member, because that of {} does not work",
+                    "it keeps its member, because the member on {} is unhealthy",
                     host.name
                 );
             }
@@ -214,7 +220,7 @@ impl<R: Remote> Cluster<'_, R> {
         self.ensure_no_member(target).await?;
         target.apply(self.remote, Operation::DisableStore).await?;
         target.apply(self.remote, Operation::PutDataAside).await?;
-        // The member's certificate goes last, because it shows that this is still to do.
+        // Delete the server certificate last: its presence tells a rerun that this step is unfinished.
         let ([admin, admin_key], [server, server_key]) =
             (files::certificate("admin"), files::certificate("server"));
         for path in [files::STORE_ENV, files::CLI_ENV, &admin, &admin_key, &server_key, &server] {
@@ -241,16 +247,17 @@ impl<R: Remote> Cluster<'_, R> {
         }
     }
 
-    /// Confirms with a majority that a host's data belongs to no member. Called before that data is put aside.
+    /// Confirms with a quorum read that the host has no current member. Call this before moving the host's
+    /// data aside.
     pub(crate) async fn ensure_no_member(&self, target: &Target) -> Result<()> {
         if let Some(member) = member_on(&target.machine, Some(&target.host), &self.read_store().await?) {
-            bail!("its files are left as they are, because it has the member {:x} of the store", member.id);
+            bail!("its files were left in place, because it still hosts the store member {:x}", member.id);
         }
         Ok(())
     }
 
-    /// Waits until a majority is healthy, including the members on all targets. Returns a line that says how many are. Marks a host as
-    /// unfinished if its member does not come up.
+    /// Waits until the store has a quorum and the members on all targets are healthy. Returns a status line
+    /// with the number of healthy members. Marks a host as unfinished if its member does not come up.
     pub(crate) async fn wait_for_store(&mut self) -> Result<String> {
         let end = self.remote.elapsed_s() + START_S;
         loop {
@@ -283,7 +290,7 @@ impl<R: Remote> Cluster<'_, R> {
                 for Target { host, machine, .. } in &late {
                     let log = self.remote.diagnose(machine, &[], Diagnosis::StoreLog).await;
                     let log = log.map_or_else(|error| error.to_string(), |log| log.stdout);
-                    text = format!("{text}\n  {}: its member does not serve: {}", host.name, log.trim());
+                    text = format!("{text}\n  {}: its member is not serving: {}", host.name, log.trim());
                 }
                 let names: Vec<String> = late.iter().map(|target| target.host.name.clone()).collect();
                 self.unfinished.extend(names);
@@ -307,7 +314,7 @@ mod tests {
             peer_urls: vec![format!("https://10.0.0.{id}:2380")],
             ..Member::default()
         };
-        // The host of the first has another name by now, and the second has never started.
+        // The first member's host has since been renamed, and the second member has never started.
         let members = [member(1, "web1"), member(2, ""), member(3, "")];
         let (name, all) = joining("web1", "https://10.0.0.3:2380", &members).unwrap();
         assert_eq!(name, "web1-3");

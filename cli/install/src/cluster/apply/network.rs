@@ -1,4 +1,5 @@
-//! Changes the network of a running cluster: notes how it was, writes the config, restarts overlayd, and goes back if hosts lose contact.
+//! Changes the network config of a running cluster for `cli cluster up`: saves a rollback point in the store,
+//! writes the new config, restarts overlayd, and rolls back if hosts lose connectivity.
 
 use std::net::IpAddr;
 
@@ -17,20 +18,20 @@ use crate::cluster::{
     remote::{Operation, Remote},
 };
 
-/// How often the paths are tested. Hosts need a moment to hear of each other's new leases.
+/// The maximum number of connectivity tests. Hosts need a moment to learn of each other's new leases.
 const TRIES: usize = 3;
-/// So many faulty paths fit into one key of the store.
+/// The maximum number of faulty paths in the rollback point, which must fit into one store key.
 const MOST_FAULTY: usize = 10_000;
-/// How many lines of `cli ping-mesh` say why the change is taken back.
+/// The maximum number of `cli ping-mesh` lines that are shown as reasons for a rollback.
 const REASONS: usize = 6;
 
-const UNFINISHED: &str = "the change of the network is not finished. Run `cli cluster up` when this is fixed";
+const UNFINISHED: &str = "the network change is not finished. Run `cli cluster up` when this is fixed";
 
 impl<R: Remote> Cluster<'_, R> {
-    /// Makes the change, and configures the container runtimes.
+    /// Applies the network change, and configures the container runtimes.
     ///
     /// # Errors
-    /// It was taken back, or could not be verified.
+    /// Fails if the change was rolled back, or could not be verified.
     pub(crate) async fn change_network(&mut self, change: &Change) -> Result<()> {
         let before = if let Some(before) = &change.before {
             before.clone()
@@ -46,7 +47,8 @@ impl<R: Remote> Cluster<'_, R> {
             it.work.restarts_overlayd() || network::in_use(&it.machine) != Some(&change.wanted)
         };
         let due: Vec<Target> = self.targets.iter().filter(is_due).cloned().collect();
-        // A config that stops overlayd then stops only one.
+        // Restart one host first where possible, so that a config that crashes overlayd affects only that
+        // host.
         let (first, others) = due.split_at(if change.is_at_once { due.len() } else { due.len().min(1) });
         let mut harm = self.restart_overlayd(first).await;
         if harm.is_empty() {
@@ -65,20 +67,24 @@ impl<R: Remote> Cluster<'_, R> {
             self.configure_runtimes().await;
         }
         if !restarted.is_empty() {
-            // Only now are containers' packets as long as they may be.
+            // Test again, because containers use the new MTU only after Docker has restarted.
             harm = self.harm(&before, false).await?;
         }
-        // An interrupted command may have been on its way back already.
+        // If the desired config equals the saved one, an interrupted command may already have been rolling
+        // back.
         if harm.is_empty() || before.config == change.wanted {
             ensure!(harm.is_empty(), "{UNFINISHED}:\n  {}", harm.join("\n  "));
             return self.change_store(StoreChange::NetworkBefore { json: None }).await.map(drop);
         }
-        self.screen
-            .step(&format!("the new network does not work, and is taken back:\n  {}", harm.join("\n  ")));
+        self.screen.step(&format!(
+            "the new network does not work, and is being rolled back:\n  {}",
+            harm.join("\n  ")
+        ));
         self.go_back(change, &before, &restarted).await
     }
 
-    /// Always ends with an error, which says how far it got. Docker was `restarted` with the new network on these hosts.
+    /// Restores the previous network config. Always returns an error, which reports how far the rollback got.
+    /// `restarted` lists the hosts whose Docker was already restarted with the new network.
     async fn go_back(&mut self, change: &Change, before: &Before, restarted: &[Target]) -> Result<()> {
         self.replace_config(&change.wanted, &before.config).await?;
         let mut harm = self.restart_overlayd(&self.targets).await;
@@ -92,28 +98,29 @@ impl<R: Remote> Cluster<'_, R> {
         }
         ensure!(
             harm.is_empty(),
-            "the store has the earlier config again, but {UNFINISHED}:\n  {}",
+            "the previous config was restored in the store, but {UNFINISHED}:\n  {}",
             harm.join("\n  ")
         );
         self.change_store(StoreChange::NetworkBefore { json: None }).await?;
         let seen = if self.targets.len() < 2 {
             "overlayd has started with it. There is no other host to probe"
         } else {
-            "hosts that reached each other do so again"
+            "connectivity between the hosts is restored"
         };
         bail!(
-            "the network is as it was before, and {seen}. Run the same command again when the fault above is fixed"
+            "the previous network config is back in use, and {seen}. Run the same command again when the fault above is fixed"
         )
     }
 
-    /// Says which open connections isolation would cut, or why that is not known.
+    /// Returns lines that list the open connections that network isolation would block, or explain why these
+    /// are unknown.
     pub(crate) async fn cut_by_isolation(&self) -> Vec<String> {
         let why = match self.diagnose(Diagnosis::IfIsolated).await {
             Ok(said) if said.code == Some(0) => return said.stdout.lines().map(to_line).collect(),
             Ok(said) => last_line(&said.stderr),
             Err(error) => with_causes(&error),
         };
-        vec![format!("it is not known which open connections isolation cuts: {why}")]
+        vec![format!("cannot determine which open connections isolation would block: {why}")]
     }
 
     async fn replace_config(&self, from: &str, to: &str) -> Result<()> {
@@ -122,12 +129,13 @@ impl<R: Remote> Cluster<'_, R> {
             .await?;
         ensure!(
             is_done,
-            "somebody else has changed the network config meanwhile. Run the same command again, which plans anew"
+            "somebody else has changed the network config in the meantime. Run the same command again to get a new plan"
         );
         Ok(())
     }
 
-    /// Restarts it on these hosts at once. Returns a line for each failure. They stay targets, because they must go back too.
+    /// Restarts overlayd on these hosts concurrently, and returns a line for each failure. Failed hosts
+    /// remain targets, because the rollback must include them.
     async fn restart_overlayd(&self, hosts: &[Target]) -> Vec<String> {
         self.screen.wait("restarting overlayd");
         let restart = async |target: &Target| {
@@ -143,10 +151,11 @@ impl<R: Remote> Cluster<'_, R> {
             .map_err(|_| anyhow!("the paths cannot be tested: {}", last_line(&said.stderr)))
     }
 
-    /// Why paths that worked `before` now fail. Empty if all work.
+    /// Tests connectivity, and returns the reasons why paths that worked `before` now fail. The result is
+    /// empty if all of them work.
     ///
     /// # Errors
-    /// Some could not be tested, which is no reason to go back.
+    /// Fails if some paths could not be tested, which does not justify a rollback.
     async fn harm(&self, before: &Before, lacks_ipv6: bool) -> Result<Vec<String>> {
         if self.targets.len() < 2 {
             return Ok(Vec::new());
@@ -172,7 +181,7 @@ impl<R: Remote> Cluster<'_, R> {
         let mut lines: Vec<String> = mesh.problems.iter().take(REASONS).map(|line| to_line(line)).collect();
         match mesh.verdict(counts) {
             Verdict::Works => lines.clear(),
-            Verdict::Broken => lines.insert(0, "hosts have lost contact".to_owned()),
+            Verdict::Broken => lines.insert(0, "hosts have lost connectivity".to_owned()),
             Verdict::NotTested => {
                 bail!("some paths could not be tested, so {UNFINISHED}:\n  {}", lines.join("\n  "))
             }

@@ -1,4 +1,6 @@
-//! Removes hosts and keys from the cluster. A certificate is reported as revoked only when every member has been seen to refuse it.
+//! The steps of `cli cluster` that remove hosts and revoke keys. A certificate is reported as revoked only
+//! after every store member has confirmed that it rejects it. Until then, the host stays in the `leaving`
+//! list of the roster (the list of hosts in the store).
 
 use anyhow::Result;
 use cli_common::{
@@ -21,13 +23,14 @@ use crate::cluster::{
 const SPREAD_S: u64 = 5;
 
 impl<R: Remote> Cluster<'_, R> {
-    /// Removes the members, files, certificates and leases of the hosts that leave. Returns those whose member is gone.
+    /// Removes the members, files, certificates and leases of the departing hosts. Returns the hosts for
+    /// which this succeeded.
     pub(crate) async fn remove_leavers(&mut self) -> Result<Vec<Leaver>> {
         let mut leavers = self.roster.leaving.clone();
         if leavers.is_empty() {
             return Ok(leavers);
         }
-        // Remove working members last: the majority needs them until the dead ones are gone.
+        // Remove healthy members last: the quorum needs them until the dead ones have been removed.
         let store = self.read_store().await?;
         leavers.sort_by_key(|leaver| {
             store.members.iter().any(|member| Some(member.id) == leaver.member && member.is_serving)
@@ -37,7 +40,7 @@ impl<R: Remote> Cluster<'_, R> {
             match self.remove_leaver(&leaver).await {
                 Ok(()) => removed.push(leaver),
                 Err(error) => self.fail(&format!(
-                    "{} is not out of the cluster yet: {}. When that is fixed, run `cli cluster up`",
+                    "{} has not been removed from the cluster yet: {}. When that is fixed, run `cli cluster up`",
                     leaver.entry.host.name,
                     with_causes(&error)
                 )),
@@ -48,7 +51,8 @@ impl<R: Remote> Cluster<'_, R> {
 
     async fn remove_leaver(&mut self, Leaver { entry, member }: &Leaver) -> Result<()> {
         if let Some(target) = self.departures.iter().find(|target| target.id == entry.id) {
-            // Now, because after the revocation it can tell the others nothing.
+            // Drain the host's DNS records first, because it cannot notify other hosts once its certificates
+            // are revoked.
             target.apply(self.remote, Operation::WithdrawNames).await?;
         }
         if let Some(id) = member {
@@ -84,7 +88,7 @@ impl<R: Remote> Cluster<'_, R> {
         Ok(())
     }
 
-    /// Puts aside the files that joining hosts have from an earlier cluster.
+    /// Moves aside the files that joining hosts still have from an earlier cluster.
     pub(crate) async fn put_former_aside(&mut self, has_store: bool) -> Result<()> {
         for target in self.targets.iter().filter(|target| target.work.put_aside).cloned().collect::<Vec<_>>()
         {
@@ -127,14 +131,15 @@ impl<R: Remote> Cluster<'_, R> {
                 format!("{name} has an earlier release: run `cli cluster upgrade`, and then `cli cluster up`")
             }
             Enforces::Nothing => format!(
-                "{name} serves clients without a certificate: see to ETCD_CLIENT_CERT_AUTH and the URLs in its {}, and run `cli cluster up`",
+                "{name} serves clients without a certificate: check ETCD_CLIENT_CERT_AUTH and the URLs in its {}, and run `cli cluster up`",
                 files::STORE_ENV
             ),
             Enforces::Revocations(_) => format!("{name} has not caught up: run `cli cluster up` again"),
         }
     }
 
-    /// Reports whether every member refuses these hosts, and drops the refused ones from the roster.
+    /// Reports whether every member rejects the certificates of these removed hosts, and drops the confirmed
+    /// hosts from the roster.
     pub(crate) async fn verify_removals(&mut self, removed: &[Leaver]) -> Result<()> {
         for Leaver { entry, .. } in removed {
             let name = &entry.host.name;
@@ -165,7 +170,7 @@ impl<R: Remote> Cluster<'_, R> {
         Ok(())
     }
 
-    /// Revokes the previous keys of nodes whose overlayd has been restarted with a new key.
+    /// Revokes the previous keys of worker hosts whose overlayd has been restarted with a new key.
     pub(crate) async fn revoke_old_keys(&mut self) -> Result<()> {
         for Target { id, host, credentials, .. } in
             self.targets.clone().into_iter().filter(|target| target.work.revoke_old_keys)
@@ -185,7 +190,7 @@ impl<R: Remote> Cluster<'_, R> {
                 continue;
             }
             self.screen.step(&if revocations.len() == old.len() {
-                format!("{name} may only do what overlayd needs. Its old key is revoked at every member")
+                format!("{name} has only the permissions that overlayd needs. Its old key is revoked at every member")
             } else {
                 format!("{name} has a new key. The old one stays valid, because another host has it too")
             });

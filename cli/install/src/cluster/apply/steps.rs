@@ -1,4 +1,6 @@
-//! The cluster during a change, and the steps that all hosts share. Each step is idempotent.
+//! [`Cluster`], the state of a `cli cluster` command while it applies its plan, and the steps that are common
+//! to all hosts, such as installing binaries, writing settings and starting overlayd. Each step is
+//! idempotent.
 
 use std::collections::BTreeSet;
 
@@ -33,19 +35,21 @@ const RETRY_S: u64 = 15;
 pub(crate) struct Cluster<'a, R> {
     pub(crate) remote: &'a R,
     pub(crate) screen: &'a Screen,
-    /// Every host, reached or not.
+    /// The list of all hosts of the cluster, including unreachable ones.
     pub(crate) roster: Roster,
     /// The revision of the roster from which the plan was made.
     revision: i64,
-    /// The hosts that are still worked on.
+    /// The hosts that the command is still working on. [`Self::for_each_target`] drops a host when its step
+    /// fails.
     pub(crate) targets: Vec<Target>,
-    /// The hosts that leave, and still have their files.
+    /// The departing hosts that still have their files.
     pub(crate) departures: Vec<Target>,
-    /// The store's URL while it does not listen at its usual ones, during a restore.
+    /// The URL to use during a restore, while the store does not listen at its usual URLs.
     pub(crate) only_endpoint: Option<String>,
     /// The hosts on which a step has failed.
     pub(crate) unfinished: BTreeSet<String>,
-    /// Whether another failure has been printed, which makes the exit code 1.
+    /// Whether a failure other than those in `unfinished` has been printed. Either kind makes the exit code
+    /// 1.
     pub(crate) has_failed: bool,
 }
 
@@ -63,13 +67,13 @@ impl Target {
         self.apply(remote, Operation::VerifyTunnel).await
     }
 
-    /// The host as it is now.
+    /// Inspects the host again, and returns its current state.
     pub(crate) async fn inspect_again(&self, remote: &impl Remote) -> Result<InspectedHost> {
         let inspected = remote.inspect(std::slice::from_ref(&self.machine.ssh)).await.pop();
         inspected.context("it was not inspected")?
     }
 
-    /// Removes the cluster's services and files from the host, and verifies that.
+    /// Stops the cluster's services on the host, moves its files aside, and verifies both.
     pub(crate) async fn take_down(&self, remote: &impl Remote) -> Result<()> {
         self.apply(remote, Operation::PutAllAside).await?;
         let machine = self.inspect_again(remote).await?;
@@ -80,13 +84,15 @@ impl Target {
         Ok(())
     }
 
-    /// The same for a host that does not join again at once. Ports come first: afterwards no command would find the host.
+    /// Closes the host's firewall ports and calls [`Self::take_down`], for a host that does not rejoin
+    /// immediately. The ports are closed first, because no command would find the host after its files have
+    /// been moved.
     pub(crate) async fn leave(&self, remote: &impl Remote) -> Result<()> {
         self.apply(remote, Operation::ClosePorts).await?;
         self.take_down(remote).await
     }
 
-    /// Replaces a file of the host, unless it has these contents.
+    /// Writes a file on the host, unless it already has these contents.
     pub(crate) async fn write(
         &mut self,
         remote: &impl Remote,
@@ -173,13 +179,14 @@ impl<'a, R: Remote> Cluster<'a, R> {
         urls
     }
 
-    /// Asks the store through the first host that gets an answer.
+    /// Runs a store request through each host with an admin certificate in turn, and returns the first
+    /// successful result.
     pub(crate) async fn ask<T>(&self, question: impl AsyncFn(&Target, &[String]) -> Result<T>) -> Result<T> {
         let mut admins: Vec<&Target> =
             self.targets.iter().filter(|target| target.credentials.has("admin")).collect();
         admins.sort_by_key(|target| !target.machine.has_data());
         let (endpoints, mut failure) =
-            (self.endpoints(), anyhow!("no host with a member of the store is left to ask"));
+            (self.endpoints(), anyhow!("no host with a store member is available"));
         for target in admins {
             match question(target, &endpoints).await {
                 Ok(answer) => return Ok(answer),
@@ -189,7 +196,7 @@ impl<'a, R: Remote> Cluster<'a, R> {
         Err(failure)
     }
 
-    /// Like [`Self::ask`], but retries for [`RETRY_S`] seconds.
+    /// Calls [`Self::with_store`], and retries failures for [`RETRY_TIMEOUT_S`] seconds.
     async fn ask_with_retries<T>(
         &self,
         question: impl AsyncFn(&Target, &[String]) -> Result<T>,
@@ -203,11 +210,11 @@ impl<'a, R: Remote> Cluster<'a, R> {
         }
     }
 
-    /// Reads the store's state from a majority.
+    /// Reads the store's state with a quorum read.
     pub(crate) async fn read_store(&self) -> Result<StoreState> {
         self.ask_with_retries(async |through, endpoints| {
             let store = self.remote.read_store(&through.machine, endpoints).await?;
-            ensure!(store.has_majority, "no majority of the store's members answers");
+            ensure!(store.has_majority, "the store has no quorum");
             Ok(store)
         })
         .await
@@ -222,19 +229,19 @@ impl<'a, R: Remote> Cluster<'a, R> {
 
     /// Writes the planned roster, unless the stored one has changed since the plan was made.
     pub(crate) async fn record_roster(&self) -> Result<()> {
-        self.roster.check().map_err(|why| anyhow!("the list of hosts is left as it is: {why}"))?;
+        self.roster.check().map_err(|why| anyhow!("the list of hosts was not updated: {why}"))?;
         let json = self.roster.to_json();
         let change = StoreChange::Roster { json: json.clone(), revision: self.revision };
-        // The comparison also fails if an earlier attempt succeeded and its answer was lost.
+        // The comparison also fails if an earlier attempt succeeded and its response was lost.
         if !self.change_store(change).await? && self.read_store().await?.roster != Some(json) {
             bail!(
-                "somebody else has changed the list of hosts meanwhile. Run the same command again, which plans anew"
+                "somebody else has changed the list of hosts in the meantime. Run the same command again to get a new plan"
             );
         }
         Ok(())
     }
 
-    /// Applies `update` to the store's present roster, and retries on a conflict.
+    /// Applies `update` to the store's current roster, and retries on a conflict.
     pub(crate) async fn update_roster(&mut self, update: impl Fn(&mut Roster)) -> Result<()> {
         const ATTEMPTS: usize = 10;
         let before = self.roster.clone();
@@ -281,17 +288,17 @@ impl<'a, R: Remote> Cluster<'a, R> {
         Ok(found)
     }
 
-    /// Installs the programs where they are missing.
+    /// Installs the binaries where they are missing.
     pub(crate) async fn install(&mut self) -> Result<()> {
         let remote = self.remote;
         if self.targets.iter().any(|target| target.work.install) {
-            self.screen.wait("copying the programs");
+            self.screen.wait("copying the binaries");
         }
         let count = self
             .each(|target| target.work.install, async |target| target.apply(remote, Operation::Install).await)
             .await?;
         if count > 0 {
-            self.screen.step(&format!("the programs are on {}", on_hosts(count)));
+            self.screen.step(&format!("the binaries are installed on {}", on_hosts(count)));
         }
         Ok(())
     }
@@ -326,7 +333,7 @@ impl<'a, R: Remote> Cluster<'a, R> {
         Ok(())
     }
 
-    /// Configures the container runtimes for the subnet and names, one host at a time. A host where that fails stays a target, because it
+    /// Configures the container runtimes for the subnet and DNS, one host at a time. A host where that fails stays a target, because it
     /// can still reach the store.
     pub(crate) async fn configure_runtimes(&mut self) {
         for target @ Target { work, machine, .. } in &self.targets {
@@ -349,7 +356,8 @@ impl<'a, R: Remote> Cluster<'a, R> {
             .await
     }
 
-    /// Runs `cli ping-mesh`. A moment of lag must not fail a command that has worked, nor keep a harmful change from being taken back.
+    /// Runs `cli ping-mesh`, and repeats it if the result is inconclusive. A brief delay must neither fail a
+    /// successful command nor prevent the rollback of a harmful change.
     pub(super) async fn ping_mesh(&self, is_json: bool) -> Result<Output> {
         const REPEATS: usize = 2;
         self.screen.wait("testing whether the hosts reach each other");
@@ -376,14 +384,14 @@ impl<'a, R: Remote> Cluster<'a, R> {
             _ if is_json => self.screen.answer("mesh", &output.stdout),
             Some(line) if output.code == Some(0) => self.screen.step(line),
             _ => {
-                self.fail("not all hosts were seen to reach each other:");
+                self.fail("connectivity could not be confirmed between all hosts:");
                 self.screen.print((output.stdout + &output.stderr).trim_end());
             }
         }
         Ok(())
     }
 
-    /// Shows what `cli health` says.
+    /// Runs `cli health`, and prints its output.
     pub(crate) async fn show_health(&mut self) -> Result<()> {
         let health = self.diagnose(Diagnosis::Health { is_json: self.screen.is_json() }).await?;
         self.has_failed |= health.code != Some(0);
@@ -391,7 +399,7 @@ impl<'a, R: Remote> Cluster<'a, R> {
         Ok(())
     }
 
-    /// Ends the command: names the hosts that were not reached, and returns the exit code.
+    /// Prints the hosts that were unreachable, and returns the command's exit code.
     pub(crate) fn end(&self) -> Exit {
         let is_away = |entry: &&hosts::Entry| {
             !self.targets.iter().any(|target| target.id == entry.id)
@@ -413,7 +421,8 @@ impl<'a, R: Remote> Cluster<'a, R> {
     }
 }
 
-/// The files with the store's endpoints and the list of hosts, as path, mode and contents. The operator's own settings in them are kept.
+/// Returns the path, mode and contents of a host's settings files for overlayd and `cli`, and of its copy of
+/// the host list. The operator's own settings in these files are preserved.
 pub(crate) fn settings(
     Target { host, machine, work, .. }: &Target,
     all: &[Host],

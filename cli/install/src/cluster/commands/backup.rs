@@ -1,4 +1,5 @@
-//! `cli cluster backup`: saves the store's keys in a new file of this machine.
+//! `cli cluster backup`: downloads a backup of the store through one of the hosts, verifies it, and saves it
+//! in a new local file.
 
 use std::{fs::File, path::Path};
 
@@ -37,7 +38,7 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, file: Option<&Path>
     found.extend(obstacles::other_cluster(&survey));
     session.screen.findings(survey.machines.len(), &found);
     let Some(first) = admins.first() else {
-        session.screen.print("There is no backup: no host with a member of the store is reached.");
+        session.screen.print("No backup was saved: no host with a store member is reachable.");
         return Ok(Exit::Failure);
     };
     let now = OffsetDateTime::from_unix_timestamp(first.inspected.facts.unix_ms / 1000)?;
@@ -65,9 +66,9 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, file: Option<&Path>
         if is_current {
             return Ok(Exit::Success);
         }
-        session.screen.print("No majority of the store's members answers, so it may lack the last changes.");
+        session.screen.print("The store has no quorum, so the backup may lack the latest changes.");
         return Ok(Exit::Failure);
     }
-    session.screen.print("There is no backup. `cli cluster check` says what is wrong with the store.");
+    session.screen.print("No backup was saved. Run `cli cluster check` to diagnose the store.");
     Ok(Exit::Failure)
 }

@@ -1,4 +1,5 @@
-//! `cli cluster check`: says what is wrong, and changes nothing.
+//! `cli cluster check`: runs the preflight checks, and on a running cluster also `cli health` and
+//! `cli ping-mesh`. It changes nothing.
 
 use anyhow::Result;
 use cli_common::exit::Exit;

@@ -1,4 +1,5 @@
-//! `cli cluster down`: ends the cluster on all hosts. It does not need the store, so it can be repeated when most members are gone.
+//! `cli cluster down`: tears down the cluster on all hosts. It does not need the store, so it can be rerun
+//! after quorum is lost.
 
 use std::fmt::Write as _;
 
@@ -38,17 +39,17 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, consent: &ConsentAr
         if let Some(exit) = session.confirm(consent, &in_words(&targets), stops_containers)? {
             return Ok(exit);
         }
-        // Save the list here, because the hosts are about to lose their copies.
+        // Save the host list in the local inventory, because the hosts are about to lose their copies.
         session.write_list(&layout.local_list())?;
     }
-    // Members go last, so that overlayd has a store for as long as it runs.
+    // Stop the store hosts last, so that overlayd has a store for as long as it runs.
     for is_store in [false, true] {
         let group: Vec<&Target> = targets.iter().filter(|target| target.host.is_store == is_store).collect();
         let results = join_all(group.iter().map(|target| target.leave(session.remote))).await;
         for (Target { host, machine, .. }, result) in group.into_iter().zip(results) {
             match result {
                 Ok(()) => {
-                    session.screen.step(&format!("{}: stopped, and its files are put aside", host.name));
+                    session.screen.step(&format!("{}: stopped, and its files are moved aside", host.name));
                 }
                 Err(error) => {
                     session.screen.step(&format!("{}: {}", host.name, with_causes(&error)));
@@ -61,7 +62,7 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, consent: &ConsentAr
     }
     session.write_list(&left)?;
     if left.is_empty() {
-        // A host that has left without being reached may still run.
+        // Name the hosts, because a host that was removed earlier while unreachable may still be running.
         let names: Vec<&str> = targets.iter().map(|target| target.host.name.as_str()).collect();
         session.screen.step(&if targets.is_empty() {
             "nothing to do: none of these hosts is in the cluster any more".to_owned()
@@ -72,7 +73,7 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, consent: &ConsentAr
     }
     let names: Vec<&str> = left.iter().map(|host| host.name.as_str()).collect();
     session.screen.print(&format!(
-        "The cluster may still run on {}: {}. Run the same command again when that is fixed. For hosts that are gone, delete {}.",
+        "The cluster may still run on {}: {}. Run the same command again when that is fixed. For hosts that no longer exist, delete {}.",
         on_hosts(names.len()),
         names.join(", "),
         session.args.list.display()
@@ -80,18 +81,19 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, consent: &ConsentAr
     Ok(Exit::Failure)
 }
 
-/// Only failed logins matter: no other problem keeps a host from leaving.
+/// Returns the findings that matter for `down`. These concern only logins, because no other problem prevents
+/// a teardown.
 fn findings(layout: &Layout, away: &[Host]) -> Vec<Finding> {
     let matters = |finding: &&Finding| {
         finding.check == "login" && (finding.is_problem || away.iter().any(|host| host.name == finding.host))
     };
     let text =
-        "it would keep its services, keys and data. With --ignore login, the cluster ends on the others";
+        "it would keep its services, keys and data. With --ignore login, only the other hosts are torn down";
     let problems = away.iter().map(|host| Finding::problem("login", &host.name, text));
     let other = obstacles::other_cluster(&layout.survey).map(|note| Finding { is_problem: true, ..note });
     let reworded = |finding: &Finding| {
         if finding.text == NOT_IN_CLUSTER {
-            let text = "it is not among the cluster's hosts: do not name it. `down` ends the whole cluster, and `remove` takes one host out";
+            let text = "it is not among the cluster's hosts: do not name it. `down` tears down the whole cluster, and `remove` removes one host";
             Finding::problem("login", &finding.host, text)
         } else {
             finding.clone()
@@ -100,7 +102,7 @@ fn findings(layout: &Layout, away: &[Host]) -> Vec<Finding> {
     layout.findings.iter().filter(matters).map(reworded).chain(problems).chain(other).collect()
 }
 
-/// The machines that have files of this cluster, including those that were joining or leaving.
+/// Returns the machines that have files of this cluster, including those that were joining or leaving.
 fn targets(layout: &Layout) -> Vec<Target> {
     let mut all: Vec<Target> = layout.targets.iter().chain(&layout.departures).cloned().collect();
     for entry in layout.roster.hosts.iter().filter(|entry| layout.target(entry.id).is_none()) {
@@ -115,11 +117,11 @@ fn targets(layout: &Layout) -> Vec<Target> {
 fn in_words(targets: &[Target]) -> String {
     let names: Vec<&str> = targets.iter().map(|target| target.host.name.as_str()).collect();
     let mut text =
-        "  the cluster ends: containers lose their network, and nobody can read the store's keys then\n"
+        "  tear down the cluster: containers lose their network, and the store's keys become unavailable\n"
             .to_owned();
     let _ = writeln!(
         text,
-        "  {}: services stop, and settings, certificates and data get other names",
+        "  {}: stop the services, and move settings, certificates and data aside",
         names.join(", ")
     );
     for target in targets {

@@ -1,4 +1,5 @@
-//! One module for each command. All except [`pack`] run in a [`session`], and begin with a [`survey`].
+//! The subcommands of `cli cluster`. All except [`pack`] run in a [`session`], and begin with a [`survey`]
+//! that inspects the hosts and the store.
 
 pub(super) mod backup;
 pub(super) mod check;

@@ -1,6 +1,8 @@
-//! The part of `cli cluster up` that follows a host to its new address. The host keeps its keys, its member and its subnet.
+//! The part of `cli cluster up` that handles a host whose IP address has changed. The host keeps its keys,
+//! its store member and its subnet.
 //!
-//! The roster gets the address last, so the same command repeats the steps after an interruption. `up` then tells the other hosts.
+//! The roster (the list of hosts in the store) is updated last, so rerunning an interrupted command repeats
+//! the steps. Afterwards, `up` updates the other hosts.
 
 use std::net::Ipv4Addr;
 
@@ -25,10 +27,11 @@ use crate::cluster::{
     remote::{Operation, Remote},
 };
 
-/// How many hosts are asked whether they reach the old address.
+/// The number of other hosts that probe the old address.
 const WITNESSES: usize = 2;
 
-/// A host that the operator has named, which has lost its address and has another one.
+/// Finds a host on the command line that no longer has its recorded address, and returns it with its new
+/// address.
 fn candidate(layout: &Layout) -> Option<(Target, Ipv4Addr)> {
     let (hosts, is_stopped) = (&layout.roster.hosts, layout.status == Status::Stopped);
     let members: Vec<&Entry> = hosts.iter().filter(|entry| entry.host.is_store).collect();
@@ -37,7 +40,8 @@ fn candidate(layout: &Layout) -> Option<(Target, Ipv4Addr)> {
             (Status::Working, _) => {
                 layout.targets.iter().find(|it| it.machine.ssh == machine.inspected.ssh)?.clone()
             }
-            // The only member cannot listen, and so cannot tell the hosts' ids.
+            // The only member cannot bind its old address, so the store cannot supply the host's id. Take it
+            // from the certificates.
             (Status::Stopped, [only])
                 if machine.inspected.has_data() && machine.credentials.has("server") =>
             {
@@ -52,7 +56,8 @@ fn candidate(layout: &Layout) -> Option<(Target, Ipv4Addr)> {
     })
 }
 
-/// The host to follow, with its new address. A machine may also be the copy of one that others still reach, and must not take its place.
+/// Returns the host whose address has changed, with its new address. Returns `None` if other hosts still
+/// reach the old address: the machine may then be a clone, which must not replace the original.
 pub(super) async fn find<R: Remote>(
     session: &Session<'_, R>,
     layout: &Layout,
@@ -76,7 +81,8 @@ pub(super) async fn find<R: Remote>(
     Ok(Some((target, new)))
 }
 
-/// Returns the exit code if the command stops here.
+/// Moves the host's certificates, member, leases and settings to its new address. Returns the exit code if
+/// the command stops here.
 pub(super) async fn follow<R: Remote>(
     session: &Session<'_, R>,
     layout: &Layout,
@@ -88,9 +94,9 @@ pub(super) async fn follow<R: Remote>(
         Err(error) => return Ok(Some(session.give_up(&format!(": {}.", with_causes(&error))))),
     };
     let (remote, old, name) = (session.remote, target.host.address, target.host.name.clone());
-    let member = if target.host.is_store { " and its member of the store" } else { "" };
+    let member = if target.host.is_store { " and its store member" } else { "" };
     let plan = format!(
-        "  {name}: address {new} in place of {old}, with new certificates. It keeps its subnet{member}\n  then look again what else is to do"
+        "  {name}: address {new} in place of {old}, with new certificates. It keeps its subnet{member}\n  then plan the remaining work"
     );
     if let Some(exit) = session.confirm(consent, &plan, false)? {
         return Ok(Some(exit));

@@ -1,5 +1,5 @@
-//! `cli cluster pack`: sets up hosts that SSH does not reach. Each gets a self-extracting file with programs, settings and keys, which does
-//! locally what `up` does remotely.
+//! `cli cluster pack`: sets up hosts without SSH. It writes a self-extracting installer for each host, with
+//! binaries, settings and keys. The installer replays locally the requests that `up` would send over SSH.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -38,7 +38,8 @@ use crate::cluster::{
 
 /// How long a host waits for the others.
 const OTHERS: Duration = Duration::from_secs(24 * 3600);
-/// The shell script at the start of a file. The program `cli` follows it, and then the requests.
+/// The shell script at the start of an installer. It is followed by the `cli` binary, and then by the
+/// requests.
 const HEAD: &str = "#!/bin/sh
 # Makes this machine a host of a Weft cluster. It has a private key: delete it afterwards.
 [ \"$(id -u)\" = 0 ] || exec sudo sh \"$0\"
@@ -78,7 +79,7 @@ pub(crate) async fn run(args: &PackArgs) -> Result<Exit> {
     }
     let screen = Screen::new(OutputFormat::Simple);
     screen.print(&format!(
-        "{}: programs, settings, certificates and keys. Each is for its host alone. There run: sh {}.weft",
+        "{}: binaries, settings, certificates and keys. Copy each file only to its own host, and run it there: sh {}.weft",
         names.join(", "),
         all[0].name
     ));
@@ -88,7 +89,7 @@ pub(crate) async fn run(args: &PackArgs) -> Result<Exit> {
 
 /// Creates a host's file, and writes everything that comes before the requests.
 fn begin(host: &Host, programs: &Release, path: &Path) -> Result<File> {
-    // It has a key, so nobody else may read it.
+    // The file contains a private key, so only its owner may read it.
     let _ = fs::remove_file(path);
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
     let cli = fs::read(programs.cli().0)?;
@@ -100,12 +101,15 @@ fn begin(host: &Host, programs: &Release, path: &Path) -> Result<File> {
         .replace("OFFSET", &number(begin + cli.len()));
     file.write_all(head.as_bytes())?;
     file.write_all(&cli)?;
-    ensure!(file.stream_position()? == (begin + cli.len()) as u64, "the head of the file has another length");
+    ensure!(
+        file.stream_position()? == (begin + cli.len()) as u64,
+        "the installer's header has an unexpected length"
+    );
     file.write_all(hosts::line(host).as_bytes())?;
     Ok(file)
 }
 
-/// Puts a new key into the file, and returns a signing request for it.
+/// Generates a private key, adds it to the installer, and returns a signing request for it.
 async fn make_key(to: &mut Connection, path: &str) -> Result<String> {
     let folder = tempfile::tempdir()?;
     let made = folder.path().join("key.pem");
@@ -114,6 +118,7 @@ async fn make_key(to: &mut Connection, path: &str) -> Result<String> {
     Ok(request)
 }
 
+/// Writes the installer for one host to `path`.
 async fn pack(
     entry: &Entry,
     roster: &Roster,
@@ -154,8 +159,10 @@ async fn pack(
         executor.apply(to, Operation::StartStore).await?;
     }
     let names: Vec<&str> = stores().map(|host| host.name.as_str()).collect();
-    let waiting =
-        format!("waiting for the store, which needs most of {}: run their files, too", names.join(", "));
+    let waiting = format!(
+        "waiting for the store, which needs a quorum of {}: run their installers, too",
+        names.join(", ")
+    );
     to.ask::<()>(Request::Tell { text: waiting }).await?;
     if host.is_store {
         to.ask::<()>(Request::WaitForStore { endpoints: files::client_urls(&all) }).await?;
@@ -201,7 +208,7 @@ mod tests {
         let path = folder.path().join("web1.weft");
         pack(&roster.hosts[0], &roster, &args, &programs, &authority, &path).await.unwrap();
 
-        // Without its own directories: the program only prints its arguments.
+        // The test needs no sandbox, because the fake `cli` only prints its arguments.
         let ran = std::process::Command::new("sh").arg(&path).output().unwrap();
         let said = String::from_utf8(ran.stdout).unwrap();
         let (_, offset) = said.trim().rsplit_once(' ').unwrap();

@@ -1,9 +1,11 @@
-//! `cli cluster restore`: replaces the store's keys with those of a backup. The cluster keeps its present hosts and revocations.
+//! `cli cluster restore`: replaces the store's keys with those of a backup. The cluster keeps its current hosts and revocations.
 //!
-//! 1. One host restores the file into a new data directory, beside its own, and saves the [`Journal`].
-//! 2. All members are stopped, and their data is put aside.
-//! 3. That host starts a store of one member. It listens on loopback until the journal has been applied to it.
-//! 4. [`up`] gives the other hosts new members, and finishes the removals.
+//! 1. One host restores the file into a staging directory next to its data directory, and saves the
+//!    [`Journal`], which holds the current list of hosts (the roster) and the revocations.
+//! 2. All members are stopped, and their data is moved aside.
+//! 3. That host starts a single-member store. It listens on loopback until the journal has been applied to
+//!    it.
+//! 4. [`up`] adds new members on the other hosts, and finishes the removals.
 
 use std::{fmt::Write as _, net::Ipv4Addr, path::Path};
 
@@ -33,17 +35,17 @@ use crate::cluster::{
     remote::{BackupSummary, Operation, Remote},
 };
 
-/// How much the revision is raised, so that clients never see it go back, and reread all keys.
+/// The amount added to the revision, so that clients never see it decrease, and reread all keys.
 const BUMP: i64 = 1_000_000_000;
 
-const INCOMPLETE: &str = "no majority of the members could be asked, so revocations from after the backup may be missing. If hosts \
+const INCOMPLETE: &str = "no quorum of the members could be queried, so revocations from after the backup may be missing. If hosts \
                           were removed or got new keys since then, run `cli cluster renew --new-ca` afterwards";
 
-/// What is going to be done.
+/// The plan for a restore.
 struct Plan<'a> {
     layout: &'a Layout,
     file: &'a Path,
-    /// Where the operator has that backup.
+    /// The backup's location as shown to the operator: a local path or `HOST:PATH`.
     place: String,
     backup: BackupSummary,
     /// The host that gets the first member.
@@ -71,8 +73,7 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &ChangeArgs, 
     };
     if session.args.hosts.is_empty() && session.read_list()?.is_empty() {
         cli_common::output::say(format_args!(
-            "no hosts: there is no {} here that has them, so name one after the file. If the cluster has ended, make a new one with \
-             `cli cluster up HOST`, and restore with --ignore backup",
+            "no hosts: {} is missing or empty, so name a host after the file. If the cluster was torn down, create a new one with `cli cluster up HOST`, and restore with --ignore backup",
             session.args.list.display()
         ));
         return Ok(Exit::Usage);
@@ -104,14 +105,15 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &ChangeArgs, 
     if is_verified && matches!(rest, Ok(Exit::Success)) {
         return Ok(Exit::Success);
     }
-    session
-        .screen
-        .print("The keys are restored. Do not repeat the restore: `cli cluster up` does what is left.");
+    session.screen.print(
+        "The keys are restored. Do not repeat the restore: `cli cluster up` completes the remaining work.",
+    );
     rest.map(|_| Exit::Failure)
 }
 
-/// Copies a backup from a host into a private file, and says where it is there. An empty `path` means its newest whole one. `None` if it is
-/// unclear which cluster is meant.
+/// Copies a backup from a host into a private temporary file. Returns that file and the source as
+/// `HOST:PATH`, or `None` if it is unclear which cluster is meant. An empty `path` selects the host's newest
+/// intact backup.
 async fn copy_from<R: Remote>(
     session: &Session<'_, R>,
     name: &str,
@@ -123,8 +125,8 @@ async fn copy_from<R: Remote>(
         host.as_ref()
             .map_or(inspected.facts.name == name || inspected.ssh == name, |host| is_at(inspected, host))
     };
-    let machine = survey.machines.iter().find(is_it).context("no such host of the cluster is reached")?;
-    // /tmp may be in memory.
+    let machine = survey.machines.iter().find(is_it).context("no such host of the cluster is reachable")?;
+    // Prefer the inventory's directory, because /tmp may be a tmpfs.
     let mut builder = tempfile::Builder::new();
     let copy = builder
         .prefix(".weft-backup")
@@ -148,31 +150,31 @@ fn first_host<'a>(layout: &'a Layout, revoked: &[Revocation]) -> Option<&'a Targ
     })
 }
 
-/// The hosts that have a member, or may have one.
+/// Returns the hosts that have a member, or may have one.
 fn old_members(layout: &Layout) -> impl Iterator<Item = &Target> {
     let all = layout.targets.iter().chain(&layout.departures);
     all.filter(|target| target.host.is_store || target.machine.has_data())
 }
 
-/// The problems that `--ignore` cannot override.
+/// Returns the problems that `--ignore` cannot override.
 fn fatal_problems(layout: &Layout, revoked: &[Revocation]) -> Vec<Finding> {
     let mut found = Vec::new();
     if first_host(layout, &[]).is_some() && first_host(layout, revoked).is_none() {
-        // The ids of a cluster's founders derive from their addresses, so an earlier cluster may have revoked them.
+        // The host ids of the initial members derive from their addresses, so an earlier cluster may have
+        // revoked the same ids.
         let text = "the backup has revoked earlier hosts at the addresses of all members, and would refuse these too. Add a member first \
                     (cli cluster up HOST --store HOST), or restore into a new cluster of one host, and add the others then";
         found.push(Finding::problem("store", "all hosts", text));
     }
     if first_host(layout, &[]).is_none() && !layout.survey.machines.is_empty() {
-        let text = "no host is reached that has the programs and certificates of a member. If all of those are lost, make a new cluster \
-                    first, as `cli help recovery` says";
+        let text = "no reachable host has the binaries and certificates of a member. If all such hosts are lost, create a new cluster first: see `cli help recovery`";
         found.push(Finding::problem("store", "all hosts", text));
     }
     for Target { host, machine, .. } in old_members(layout) {
         let setting =
             |name| files::variable(machine.file(files::STORE_ENV)?, name).filter(|it| !it.is_empty());
         if setting("ETCD_DATA_DIR").is_some_and(|it| it != files::DATA) || setting("ETCD_WAL_DIR").is_some() {
-            let text = "its member has ETCD_DATA_DIR or ETCD_WAL_DIR of its own: restore by hand, as `cli help recovery` says";
+            let text = "its member uses a custom ETCD_DATA_DIR or ETCD_WAL_DIR: restore manually, as described in `cli help recovery`";
             found.push(Finding::problem("store", &host.name, text));
         }
     }
@@ -199,8 +201,7 @@ impl Plan<'_> {
     fn in_words(&self) -> String {
         let names: Vec<&str> = old_members(self.layout).map(|target| target.host.name.as_str()).collect();
         let mut text = format!(
-            "  the store gets the keys of {} ({}), and loses what was written since\n  {}: stop the store, and put its data aside\n  \
-             {}: a new member with the keys of the backup\n",
+            "  restore the store from {} ({}). All later writes are lost\n  {}: stop the store, and move its data aside\n  {}: start a new member from the backup\n",
             self.place,
             self.backup,
             names.join(", "),
@@ -210,7 +211,7 @@ impl Plan<'_> {
             let name = &entry.host.name;
             let _ = writeln!(
                 text,
-                "  {name}: the cluster forgets it. It never comes back as a member, also if it is found again"
+                "  {name}: remove it from the cluster. It can never rejoin as a member, even if it comes back"
             );
         }
         if let Some(warning) = journal::split(self.layout) {
@@ -220,10 +221,11 @@ impl Plan<'_> {
         if !self.journal.is_complete {
             let _ = writeln!(text, "  {INCOMPLETE}");
         }
-        text + "  restart overlayd on every host. Then look again what else is to do\n"
+        text + "  restart overlayd on every host. Then plan the remaining work\n"
     }
 
-    /// Leaves a store of one member. Returns whether that member was seen to refuse all revoked certificates.
+    /// Replaces the store with a single member restored from the backup. Returns whether that member was
+    /// confirmed to reject all revoked certificates.
     async fn apply<R: Remote>(&self, session: &Session<'_, R>) -> Result<bool> {
         let (remote, name) = (session.remote, &self.first.host.name);
         let bump = self.journal.revision.saturating_sub(self.backup.revision).max(0).saturating_add(BUMP);
@@ -242,20 +244,21 @@ impl Plan<'_> {
             .context("the restore is not finished. Run the same command again when this is fixed")?;
         let is_verified = !cluster.has_failed;
 
-        // The backup may lack a host's lease, which overlayd then takes again.
+        // The backup may lack a host's lease. Restarting overlayd makes it acquire the lease again.
         cluster.targets.clone_from(&self.layout.targets);
         let restart =
             async |target: &mut Target| target.apply(remote, Operation::Restart(Service::Overlayd)).await;
-        // `each` prints the failures, and `up` retries with new settings.
+        // `for_each_target` prints the failures, and `up` retries with new settings.
         let _ = cluster.each(|target| has_network && target.machine.runs("overlayd"), restart).await;
         if self.first.machine.facts.weft.backup_timer.as_deref() == Some("enabled") {
-            // The restored store knows only the backups before its own.
+            // The restored store has records only of backups older than the restored one, so run the backup
+            // job now.
             let _ = self.first.apply(remote, Operation::StartBackups).await;
         }
         Ok(is_verified)
     }
 
-    /// The steps between writing the journal and deleting it. Returns whether the backup has a network configuration.
+    /// Runs the steps between writing the journal and deleting it. Returns whether the backup has a network configuration.
     async fn replace_store<R: Remote>(&self, cluster: &mut Cluster<'_, R>, bump: i64) -> Result<bool> {
         let (remote, name, mut first) = (cluster.remote, &self.first.host.name, self.first.clone());
         first.write(remote, files::JOURNAL, 0o600, &serde_json::to_string(&self.journal)?).await?;
@@ -301,7 +304,7 @@ impl Plan<'_> {
         Ok(store.network.is_some())
     }
 
-    /// Writes the present roster and revocations to the restored store. Returns the revocations.
+    /// Writes the current roster and revocations to the restored store. Returns the revocations.
     async fn carry_over<R: Remote>(&self, cluster: &mut Cluster<'_, R>) -> Result<Vec<Revocation>> {
         let store = cluster.read_store().await?;
         let saved = store.roster.and_then(|json| Roster::parse(&json).ok()).unwrap_or_default();
@@ -314,7 +317,7 @@ impl Plan<'_> {
         cluster.change_store(StoreChange::Roster { json: json.clone(), revision: store.revision }).await?;
         ensure!(
             cluster.read_store().await?.roster == Some(json),
-            "the store has not taken the list of hosts"
+            "the store did not accept the list of hosts"
         );
         cluster.roster = roster;
         // Delete the leases of departed hosts: newer hosts may have their subnets by now.
@@ -326,7 +329,7 @@ impl Plan<'_> {
     }
 }
 
-/// Stops a member permanently. Its state becomes `existing`, so that it does not found a new store at the next boot.
+/// Stops a member permanently. Its state becomes `existing`, so that it does not bootstrap a new store at the next boot.
 async fn stop_member(remote: &impl Remote, target: &Target) -> Result<()> {
     if let Some(settings) = target.machine.file(files::STORE_ENV) {
         let state = [("ETCD_INITIAL_CLUSTER_STATE", "existing".to_owned())];

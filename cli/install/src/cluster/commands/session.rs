@@ -1,4 +1,5 @@
-//! What every phase of a command needs: access to the hosts, the terminal, and the operator's files.
+//! The context shared by all phases of a `cli cluster` command: access to the hosts, the terminal, the CA
+//! directories, and the local inventory file (`weft.hosts`).
 
 use std::{cell::Cell, fs, io};
 
@@ -23,7 +24,7 @@ pub(crate) struct Session<'a, R> {
     pub(crate) screen: &'a Screen,
     pub(crate) args: &'a HostsArgs,
     pub(crate) authorities: CaFolders,
-    /// Random, so that the ids of new hosts differ from all earlier ones.
+    /// A random seed that makes the ids of new hosts differ from all earlier ones.
     pub(crate) seed: [u8; 16],
     /// Whether the operator has agreed to a plan.
     has_begun: Cell<bool>,
@@ -39,7 +40,7 @@ impl<'a, R> Session<'a, R> {
         Self { remote, screen, args, authorities, seed: rand::random(), has_begun: Cell::new(false) }
     }
 
-    /// The hosts in `weft.hosts`.
+    /// Returns the hosts in the inventory file, or an empty list if the file does not exist.
     pub(crate) fn read_list(&self) -> Result<Vec<Host>> {
         let path = self.args.list.display();
         match fs::read_to_string(&self.args.list) {
@@ -49,7 +50,7 @@ impl<'a, R> Session<'a, R> {
         }
     }
 
-    /// The fingerprints in `weft.hosts`, which identify the cluster that the file was written for.
+    /// Returns the key fingerprints in `weft.hosts`, which identify the cluster that the file was written for.
     pub(crate) fn fingerprints(&self) -> Fingerprints {
         Fingerprints::read(&fs::read_to_string(&self.args.list).unwrap_or_default())
     }
@@ -83,13 +84,13 @@ impl<'a, R> Session<'a, R> {
         }
     }
 
-    /// Writes `weft.hosts` for the same cluster, or removes it if there are no hosts.
+    /// Replaces the hosts in `weft.hosts` and keeps its fingerprints. Removes the file if `list` is empty.
     pub(crate) fn write_list(&self, list: &[Host]) -> Result<()> {
         if self.read_list().is_ok_and(|present| present == list) {
             return Ok(());
         }
         let (path, text) = (&self.args.list, self.fingerprints().written_into(&hosts::print(list)));
-        hosts::parse(&text).map_err(|why| anyhow!("{} is left as it is: {why}", path.display()))?;
+        hosts::parse(&text).map_err(|why| anyhow!("{} was not updated: {why}", path.display()))?;
         let written = if list.is_empty() { fs::remove_file(path) } else { replace::replace(path, &text) };
         written.with_context(|| path.display().to_string())
     }
@@ -131,7 +132,7 @@ impl<'a, R> Session<'a, R> {
                 None
             }
             Some(false) => Some(self.give_up(".")),
-            None => Some(self.give_up(": nobody can be asked. Add --yes to go on.")),
+            None => Some(self.give_up(": cannot prompt for confirmation. Add --yes to continue.")),
         })
     }
 }

@@ -1,4 +1,6 @@
-//! The first phase of every command: logs in to the hosts, inspects them, and reads the roster from the store. It changes nothing.
+//! The discovery phase of a `cli cluster` command: logs in to the hosts, inspects them, and reads the roster
+//! (the authoritative list of hosts) from the store. It starts with the hosts on the command line and in the
+//! inventory (`weft.hosts`), and discovers the others from there. It changes nothing.
 
 use std::collections::BTreeMap;
 
@@ -78,7 +80,7 @@ pub(crate) async fn survey<R: Remote>(
     let mut listed = session.read_list()?;
     if listed.is_empty() && named.is_empty() {
         cli_common::output::say(format_args!(
-            "no hosts: name them, as in `cli cluster up root@192.168.31.63 root@192.168.31.65`. There is no {} here that has them",
+            "no hosts: name them, as in `cli cluster up root@192.168.31.63 root@192.168.31.65`. The inventory {} is missing or empty",
             session.args.list.display()
         ));
         return Ok(None);
@@ -125,13 +127,13 @@ fn refuse_other_cluster<R>(session: &Session<'_, R>, survey: &Survey) {
     let ours = survey.machines.iter().filter(|machine| machine.is_of_cluster);
     let names: Vec<&str> = ours.map(|machine| machine.inspected.facts.name.as_str()).collect();
     session.give_up(&format!(
-        ": {} was written for another cluster than that on {}, which has neither its CA nor one of its members. Delete the file, and name a \
-         host of the cluster that you mean: `cli cluster up HOST` writes it anew.",
+        ": {} was written for another cluster than the one on {}: neither the CA nor any member matches. Delete the file, and run `cli cluster up HOST` with a host of the intended cluster to recreate it.",
         session.args.list.display(),
         names.join(", ")
     ));
 }
 
+/// Inspects the `wanted` SSH destinations, and adds the machines and login failures to `survey`.
 async fn log_in(remote: &impl Remote, survey: &mut Survey, wanted: Vec<String>) {
     let mut destinations: Vec<String> = Vec::new();
     for destination in wanted {
@@ -160,7 +162,8 @@ async fn log_in(remote: &impl Remote, survey: &mut Survey, wanted: Vec<String>) 
     survey.machines = all.into_iter().map(machine).collect();
 }
 
-/// The cluster's CAs, by a vote of the listed hosts, or else of the named ones. Some of them may have joined another cluster.
+/// Determines the cluster's CAs by a vote among the inventory's hosts, or else among the hosts on the command
+/// line. A vote is needed because some hosts may have joined another cluster.
 fn authorities(machines: &[InspectedHost], listed: &[Host], named: &[String]) -> TrustedCas {
     let is_managed =
         |machine: &&InspectedHost| machine.file(files::HOSTS).is_some() && machine.file(files::CA).is_some();
@@ -177,13 +180,14 @@ fn authorities(machines: &[InspectedHost], listed: &[Host], named: &[String]) ->
     let ranked = candidates.into_iter().map(|(pem, at)| {
         let trusted = TrustedCas::new(pem);
         let votes = voters.iter().filter(|machine| trusted.covers(machine)).count();
-        // Prefer a file with two CAs: it comes from an interrupted change of the CA.
+        // Prefer a file with two CAs: it comes from an interrupted CA rotation.
         ((votes, trusted.count(), std::cmp::Reverse(at)), trusted)
     });
     ranked.max_by_key(|(rank, _)| *rank).map(|(_, trusted)| trusted).unwrap_or_default()
 }
 
-/// Asks the store through each of these hosts. Returns the best answer, or why there is none.
+/// Reads the store through each of these hosts. Returns the best response (quorum first, then highest
+/// revision), or the reason why there is none.
 async fn ask_store(remote: &impl Remote, through: &[&Machine]) -> Result<StoreState, Option<String>> {
     let is_running = through.iter().any(|machine| machine.inspected.runs("store"));
     let end = remote.elapsed_s() + ELECTION_S;
@@ -216,7 +220,7 @@ async fn read_store(remote: &impl Remote, survey: &mut Survey) -> Result<()> {
     let json = best.as_ref().and_then(|state| state.roster.as_deref());
     survey.roster = json.map(Roster::parse).transpose().map_err(|why| {
         anyhow!(
-            "the store's list of hosts cannot be read: {why}. After `cli kv del {}` on a host, `cli cluster up` makes it anew",
+            "the store's list of hosts cannot be read: {why}. After `cli kv del {}` on a host, `cli cluster up` recreates it",
             hosts::KEY
         )
     })?;
@@ -225,8 +229,8 @@ async fn read_store(remote: &impl Remote, survey: &mut Survey) -> Result<()> {
     Ok(())
 }
 
-/// The SSH destinations of the cluster's hosts that have not been tried yet. If the store has no majority, the hosts' own lists supply
-/// more.
+/// Returns the SSH destinations of the cluster's hosts that have not been tried yet. If the store has no
+/// quorum, this includes the store hosts in each host's own copy of the host list.
 fn unvisited(survey: &Survey) -> Vec<String> {
     let is_tried = |destination: &String| {
         survey.failures.contains_key(destination)

@@ -1,4 +1,5 @@
-//! `cli cluster up`, and `replace` and `remove`, which also take a host out: inspect, plan, confirm, apply, verify.
+//! `cli cluster up`, which brings the cluster to its desired state, and `replace` and `remove`, which also
+//! remove a host. All three run the same phases: inspect, plan, confirm, apply and verify.
 
 use anyhow::{Context as _, Result};
 use cli_common::{
@@ -31,17 +32,17 @@ use crate::cluster::{
     remote::Remote,
 };
 
-/// What is going to be done.
+/// The plan that the operator confirms.
 struct Plan {
     layout: Layout,
     /// The containers' network.
     network: Subnet,
-    /// The cluster's CA, if it has one and something is to be signed.
+    /// The cluster's CA, if it already exists and certificates must be signed.
     authority: Option<Authority>,
 }
 
-/// Does the missing work, and removes the host in `departure`. Only `up` itself passes `up`, and applies the [`OptionalFeatures`] to
-/// all hosts.
+/// Does the remaining work, and removes the host in `departure`. The argument `up` is set only for
+/// `cli cluster up` itself, which applies the [`OptionalFeatures`] to all hosts.
 pub(crate) async fn run<R: Remote>(
     session: &Session<'_, R>,
     args: &ChangeArgs,
@@ -105,7 +106,7 @@ pub(crate) async fn run<R: Remote>(
             return end_cluster(session, &cluster).await;
         }
         if plan.layout.status == Status::Stopped {
-            // Only the store can say who belongs to the cluster.
+            // Only the store knows which hosts belong to the cluster, so start it and then plan again.
             restart_store(&mut cluster, plan.authority.as_ref()).await?;
             may_restart = false;
             continue;
@@ -191,7 +192,7 @@ async fn plan<R: Remote>(
     })
 }
 
-/// The containers' network: the one that the cluster has already, or else a new one.
+/// Returns the cluster's existing IPv4 container network, or chooses a new one.
 fn ipv4_network(layout: &Layout, asked: &Wanted) -> Result<Subnet, Finding> {
     let stored = layout.store.network.as_deref().and_then(|config| NetworkConfig::parse(config).ok());
     let used = layout.targets.iter().find_map(|target| {
@@ -201,7 +202,8 @@ fn ipv4_network(layout: &Layout, asked: &Wanted) -> Result<Subnet, Finding> {
     present.map_or_else(|| checks::network(&layout.machines(), asked.network), Ok)
 }
 
-/// Asks the other hosts whether they reach a departing host that does not answer here. Perhaps only this machine cannot log in.
+/// Probes a departing host from the other hosts if it is unreachable from here. It may still be running, with
+/// only the SSH login failing.
 async fn still_there(remote: &impl Remote, layout: &Layout) -> Result<Option<Finding>> {
     let Some(entry) = &layout.departing else { return Ok(None) };
     let is_reached = layout.departures.iter().any(|target| target.id == entry.id)
@@ -282,23 +284,24 @@ async fn apply<R: Remote>(
             );
         }
         if layout.trusted().pem.is_empty() {
-            // The list may be left from a cluster that has ended.
+            // The inventory may be left over from a cluster that was torn down.
             session.set_fingerprints(&Fingerprints::default())?;
         }
         session.write_list(&layout.local_list())?;
         cluster.put_former_aside(false).await?;
         cluster.install().await?;
-        // The other hosts get no certificate before the roster has them.
+        // Worker hosts get their certificates only after they are recorded in the roster (the list of hosts
+        // in the store).
         if let Some(authority) = authority {
             cluster.certify(authority, |target| target.host.is_store).await?;
         }
         cluster.found_store().await?;
         cluster.record_roster().await?;
     } else {
-        // From here on any admin's next command knows what this one is about to do.
+        // Record the roster first, so that any admin's next command can finish this change.
         cluster.record_roster().await?;
         session.write_list(&layout.local_list())?;
-        // Start stopped members first: a member can be removed only if the others form a majority without it.
+        // Start stopped members first: a member can be removed only if the others form a quorum without it.
         let stopped = || cluster.targets.iter().map(|target| &target.work).filter(|work| work.start_store);
         if !layout.roster.leaving.is_empty()
             && stopped().count() > 0
@@ -351,21 +354,24 @@ async fn verify<R: Remote>(
     }
     let members = cluster.roster.hosts.iter().filter(|entry| entry.host.is_store).count();
     if members == 2 {
-        screen.print("The store has two members, and takes no writes if one fails: add a host soon.");
+        screen.print("The store has two members, and cannot accept writes if one fails: add a host soon.");
     } else if members > 0 && members % 2 == 0 {
         let fewer = members - 1;
         screen.print(&format!(
-            "The store has {members} members, and no more of them may fail than of {fewer}: add one, or remove a host that has one."
+            "The store has {members} members, and tolerates no more failures than with {fewer}: add one, or remove a host that has one."
         ));
     }
-    screen.print(&format!("The hosts are in {}, without secrets.", session.args.list.display()));
+    screen.print(&format!(
+        "The hosts are listed in {}, which contains no secrets.",
+        session.args.list.display()
+    ));
     if let Some(authority) = plan.authority.as_ref().filter(|_| !plan.layout.has_worked()) {
         screen.print(&format!("Keep a copy of {} where nobody else can read it.", authority.key().display()));
     }
     Ok(cluster.end())
 }
 
-/// Takes the last host out of the cluster.
+/// Removes the last host, which tears down the cluster.
 async fn end_cluster<R: Remote>(session: &Session<'_, R>, cluster: &Cluster<'_, R>) -> Result<Exit> {
     for target @ Target { host, .. } in &cluster.departures {
         target.leave(session.remote).await.with_context(|| host.name.clone())?;

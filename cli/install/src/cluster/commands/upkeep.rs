@@ -1,4 +1,5 @@
-//! `cli cluster upgrade` and `cli cluster renew`: new programs and new certificates.
+//! The maintenance commands: `cli cluster upgrade` does a rolling upgrade of the binaries, and
+//! `cli cluster renew` reissues the certificates, optionally with a new CA.
 
 use anyhow::{Result, ensure};
 use cli_common::{exit::Exit, hosts::Roster, output::with_causes};
@@ -30,7 +31,8 @@ fn report_findings<R>(session: &Session<'_, R>, layout: &Layout, more: Vec<Findi
     has_problems
 }
 
-/// Begins the work. If the store is writable, first records the hosts' present names and keys in it.
+/// Creates the [`Cluster`] that the steps run on. If the store is writable, first records the hosts' current
+/// names and keys in it.
 async fn begin<'a, R: Remote>(session: &Session<'a, R>, layout: &Layout) -> Result<Cluster<'a, R>> {
     let cluster = Cluster::new(session.remote, session.screen, layout);
     if layout.status == Status::Working {
@@ -43,7 +45,7 @@ async fn begin<'a, R: Remote>(session: &Session<'a, R>, layout: &Layout) -> Resu
     Ok(cluster)
 }
 
-/// Installs this machine's programs on the hosts.
+/// Installs this machine's binaries on the hosts.
 pub(crate) async fn upgrade<R: Remote>(session: &Session<'_, R>, consent: &ConsentArgs) -> Result<Exit> {
     let Some(mut layout) = survey::inspect(session, DesiredChange::default()).await? else {
         return Ok(Exit::Usage);
@@ -53,10 +55,11 @@ pub(crate) async fn upgrade<R: Remote>(session: &Session<'_, R>, consent: &Conse
         // An interrupted `up` has not created this host's member yet.
         target.work.new_member = target.host.is_store && !target.machine.has_data();
     }
-    // That note advises this very command. Its second half is told at the end.
+    // Hide the warning that recommends this very command. Its advice to run `up` afterwards is printed at the
+    // end.
     let lacks_names = layout.findings.iter().any(|finding| finding.text == NEEDS_UPGRADE);
     layout.findings.retain(|finding| finding.text != NEEDS_UPGRADE);
-    // After an interrupted upgrade, a host may have the new programs and still run the old ones.
+    // After an interrupted upgrade, a host may have the new binaries and still run the old ones.
     let is_old = |target: &&Target| target.work.install || !target.machine.facts.weft.outdated.is_empty();
     let mut old: Vec<&Target> = layout.targets.iter().filter(is_old).collect();
     let mut found = checks::versions(&layout.machines(), VERSION, true);
@@ -71,7 +74,7 @@ pub(crate) async fn upgrade<R: Remote>(session: &Session<'_, R>, consent: &Conse
         return Ok(session.refuse());
     }
     if old.is_empty() {
-        session.screen.print("nothing to do: every host that was reached has these programs");
+        session.screen.print("nothing to do: every reachable host already has these binaries");
         return Ok(Cluster::new(session.remote, session.screen, &layout).end());
     }
     let before = layout.targets.iter().filter_map(|target| target.machine.facts.weft.version.as_deref());
@@ -80,7 +83,7 @@ pub(crate) async fn upgrade<R: Remote>(session: &Session<'_, R>, consent: &Conse
     plan::upgrade_order(&layout, &mut old);
     let names: Vec<&str> = old.iter().map(|target| target.host.name.as_str()).collect();
     let text = format!(
-        "  a backup of the store's keys\n  {}: new programs{versions}, one host after the other. Containers run on. You may not be able to go back",
+        "  back up the store\n  {}: new binaries{versions}, one host at a time. Containers keep running. A downgrade may not be possible",
         names.join(", ")
     );
     if let Some(exit) = session.confirm(consent, &text, false)? {
@@ -94,11 +97,11 @@ pub(crate) async fn upgrade<R: Remote>(session: &Session<'_, R>, consent: &Conse
     replace_programs(&mut cluster, &old).await?;
     cluster.test_paths().await?;
     if lacks_names {
-        session.screen.print("Now run `cli cluster up`, which adds names and the network weft.");
+        session.screen.print("Now run `cli cluster up`, which adds DNS and the network weft.");
     } else if old.iter().any(|target| target.machine.facts.weft.backup_timer.is_none()) {
-        session
-            .screen
-            .print("Now run `cli cluster up`, which adds daily backups, and bounds the store's history.");
+        session.screen.print(
+            "Now run `cli cluster up`, which adds daily backups and compaction of the store's history.",
+        );
     }
     Ok(cluster.end())
 }
@@ -121,7 +124,7 @@ async fn replace_programs<R: Remote>(cluster: &mut Cluster<'_, R>, order: &[&Tar
             let count = cluster.each(|target| target.id == *id, restart).await?;
             if service == Service::Store && has_member && count > 0 {
                 let healthy = cluster.wait_for_store().await?;
-                cluster.screen.step(&format!("{name}: new programs. {healthy}"));
+                cluster.screen.step(&format!("{name}: new binaries. {healthy}"));
             }
             // Do not stop another host while this one is down.
             let missing = cluster.unfinished.first().map_or("", String::as_str);
@@ -133,18 +136,19 @@ async fn replace_programs<R: Remote>(cluster: &mut Cluster<'_, R>, order: &[&Tar
     }
     let verify = async |target: &mut Target| {
         let machine = target.inspect_again(remote).await?;
-        ensure!(!remote.has_other_programs(&machine), "it has other programs than it was given");
+        ensure!(!remote.has_other_programs(&machine), "its binaries differ from those that were installed");
         ensure!(machine.runs("overlayd"), "overlayd does not run: journalctl -u overlayd");
         let outdated = machine.facts.weft.outdated.join(" ");
-        ensure!(outdated.is_empty(), "the old program still runs: systemctl restart {outdated}");
+        ensure!(outdated.is_empty(), "the old binary still runs: systemctl restart {outdated}");
         Ok(())
     };
     let count = cluster.each(|target| order.iter().any(|old| old.id == target.id), verify).await?;
-    cluster.screen.step(&format!("the new programs run on {}", on_hosts(count)));
+    cluster.screen.step(&format!("the new binaries run on {}", on_hosts(count)));
     Ok(())
 }
 
-/// Issues new certificates for all keys. This does not need the store, which may be down because they have expired.
+/// Issues new certificates for all keys. This does not need the store, which may be down because the
+/// certificates have expired.
 pub(crate) async fn renew<R: Remote>(
     session: &Session<'_, R>,
     consent: &ConsentArgs,
@@ -154,7 +158,7 @@ pub(crate) async fn renew<R: Remote>(
         return Ok(Exit::Usage);
     };
     let trusted = layout.trusted().pem.clone();
-    // A change of the CA may have been interrupted.
+    // Two trusted CAs mean that a CA rotation was interrupted.
     let is_changing = layout.trusted().count() > 1;
     let changes_ca = new_ca || is_changing;
     let mut found = if changes_ca { obstacles::locked_out(&layout) } else { Vec::new() };
@@ -165,7 +169,7 @@ pub(crate) async fn renew<R: Remote>(
         return Ok(session.refuse());
     }
     if trusted.is_empty() || layout.targets.is_empty() {
-        session.screen.print("nothing to do: there is no cluster yet. `cli cluster up` makes one");
+        session.screen.print("nothing to do: there is no cluster yet. `cli cluster up` creates one");
         return Ok(Exit::Success);
     }
     let folder = match session.authorities.folder_of(&trusted, consent.ca.as_deref()) {
@@ -176,11 +180,13 @@ pub(crate) async fn renew<R: Remote>(
         Ok(_) | Err(_) => None,
     };
     let names: Vec<&str> = layout.targets.iter().map(|target| target.host.name.as_str()).collect();
-    let by = if changes_ca { " by another CA" } else { "" };
+    let by = if changes_ca { " from a new CA" } else { "" };
     let ends = layout.targets.iter().filter_map(|target| target.machine.certificates_end_in()).min();
-    let ends = ends.map_or(String::new(), |days| format!(". The present ones end in {days} days"));
-    let text =
-        format!("  {}: new certificates{by}, valid for ten years{ends}. Nothing stops", names.join(", "));
+    let ends = ends.map_or(String::new(), |days| format!(". The current ones expire in {days} days"));
+    let text = format!(
+        "  {}: new certificates{by}, valid for ten years{ends}. There is no downtime",
+        names.join(", ")
+    );
     if let Some(exit) = session.confirm(consent, &text, false)? {
         return Ok(exit);
     }
@@ -206,7 +212,8 @@ pub(crate) async fn renew<R: Remote>(
         cluster.targets.len(),
         cluster.roster.hosts.len()
     ));
-    // Members look at their files once a second. Until then `health` would count old and new certificates.
+    // Members reload their certificate files once a second. Until then, `health` would see a mix of old and
+    // new certificates.
     for _ in 0..2 {
         session.remote.pause().await;
     }
@@ -214,13 +221,15 @@ pub(crate) async fn renew<R: Remote>(
     Ok(cluster.end())
 }
 
+/// Rotates the CA: makes the hosts trust both CAs, reissues all certificates, and then removes the old CA.
 async fn change_ca<R: Remote>(
     cluster: &mut Cluster<'_, R>,
     new: Authority,
     trusted: &str,
     status: Status,
 ) -> Result<()> {
-    const UNFINISHED: &str = "the old CA still counts. Run the same command again when every host is there";
+    const UNFINISHED: &str =
+        "the old CA is still trusted. Run the same command again when every host is reachable";
     // Hosts trust both CAs until every host has its new certificates.
     let (alone, both) = (new.own_certificate().to_owned(), new.beside(trusted));
     cluster.trust(&both.pem).await?;

@@ -1,4 +1,5 @@
-//! Scenarios that once went wrong on real hosts, with the output that the commands must give.
+//! Regression tests for `cli cluster`: simulates scenarios that failed on real hosts, and checks the
+//! commands' output. In a command line, `@N` is the SSH destination of the host `webN`.
 
 use std::{fs, path::Path};
 
@@ -14,7 +15,7 @@ const REVOKED: &str = "is no longer in the cluster. Its certificates are revoked
 
 pub(super) fn cluster(hosts: &str) -> Scene {
     let mut scene = Scene::new(0, 5);
-    scene.expect(0, &format!("up {hosts}"), Success, "make a new cluster");
+    scene.expect(0, &format!("up {hosts}"), Success, "create a new cluster");
     scene.admins[1].set_list(&scene.admins[0].list());
     scene.assert_works();
     scene
@@ -26,14 +27,15 @@ fn a_renamed_host_keeps_its_member() {
     let data = scene.world().computers[0].disk.data;
     "db1".clone_into(&mut scene.world().computers[0].name);
     scene.expect(0, "check", Success, "db1: the cluster knows it as web1");
-    scene.expect(0, "up", Success, "web1 is called db1 from now on");
+    scene.expect(0, "up", Success, "rename web1 to db1");
     assert_eq!(scene.world().computers[0].disk.data, data);
     "db2".clone_into(&mut scene.world().computers[1].name);
     scene.expect(1, "remove web2", Success, REVOKED);
     scene.assert_works();
 }
 
-/// Runs a command that is cut off after so many steps, and then again. Returns whether the first run came to its end.
+/// Interrupts a command after `steps` steps, and reruns it. Returns whether the first run finished before the
+/// interruption.
 pub(super) fn cut_and_repeat(scene: &mut Scene, words: &str, steps: usize) -> bool {
     let mut command = scene.start(0, words);
     let has_ended = (0..steps).any(|_| scene.step(0, &mut command).is_some());
@@ -98,7 +100,7 @@ fn most_members_without_data_found_no_empty_store() {
     scene.reinstall(2);
     scene.expect(0, "up --ignore store", Unchanged, "web1 runs, web2 has no data, web3 has no data");
     scene.world().computers[0].is_on = false;
-    scene.expect(0, "up", Unchanged, "web1 is not reached");
+    scene.expect(0, "up", Unchanged, "web1 is unreachable");
 }
 
 #[test]
@@ -107,7 +109,7 @@ fn a_stopped_store_is_started_and_renewed() {
     for computer in &mut scene.world().computers {
         computer.disk.store = None;
     }
-    scene.expect(0, "remove web3", Unchanged, "web3: without it, the store takes no changes");
+    scene.expect(0, "remove web3", Unchanged, "web3: without it, the store cannot accept writes");
     scene.expect(1, "renew", Failure, "3 of 3 hosts have new certificates");
     scene.expect(0, "up @4", Success, "web1, web2, web3: start the store");
     assert_eq!(scene.admins[0].list().len(), 4);
@@ -118,7 +120,7 @@ fn a_stopped_store_is_started_and_renewed() {
 fn a_stale_list_brings_no_host_back() {
     let mut scene = cluster("@1 @2 @3 @4");
     scene.expect(0, "remove web4", Success, REVOKED);
-    scene.expect(1, "upgrade", Success, "web4: it is in your list of hosts, and not in the cluster");
+    scene.expect(1, "upgrade", Success, "web4: it is in your inventory but not in the cluster");
     scene.expect(1, "up", Success, "nothing to do");
     assert_eq!(scene.admins[1].list(), scene.admins[0].list());
 }
@@ -126,7 +128,7 @@ fn a_stale_list_brings_no_host_back() {
 #[test]
 fn revoked_is_said_when_every_member_refuses() {
     let mut scene = cluster("@1 @2 @3 @4 @5");
-    // The other members still reach it.
+    // Only SSH to web1 fails. The other members can still reach it.
     scene.world().computers[0].has_ssh = false;
     scene.expect(0, "remove web4", Failure, REVOKED);
     scene.world().computers[0].is_on = false;
@@ -165,7 +167,7 @@ fn a_copy_of_a_member_joins_as_a_host_of_its_own() {
     scene.world().computers[2].has_ssh = false;
     scene.expect(0, "up @4", Unchanged, "its address is 10.91.0.3 in the list of hosts");
     scene.world().computers[2].has_ssh = true;
-    scene.expect(0, "up @4", Success, "web4: put aside what it has");
+    scene.expect(0, "up @4", Success, "web4: move aside the files");
     assert!(scene.world().store.revoked.is_empty());
     scene.assert_works();
 }
@@ -178,7 +180,8 @@ fn a_cluster_ends_with_its_last_host() {
     scene.expect(1, "remove web1", Success, "there is no cluster any more");
 }
 
-/// The files of two hosts, as the last release without a roster left them. The CA's key is missing.
+/// Loads the files of two hosts as left by the last release that kept no roster in the store. The CA's key is
+/// missing.
 fn sample() -> Scene {
     let mut scene = Scene::new(0, 2);
     for (at, host) in ["web1", "web2"].into_iter().enumerate() {
@@ -205,7 +208,7 @@ fn a_cluster_of_the_earlier_release_is_taken_over_as_it_is() {
     scene.expect(0, "up", Success, "nothing to do");
     assert_eq!(files(&scene), before);
     scene.expect(0, "remove web2", Failure, "web1 has an earlier release: run `cli cluster upgrade`");
-    scene.expect(0, "upgrade", Success, "the new programs run on 1 host");
+    scene.expect(0, "upgrade", Success, "the new binaries run on 1 host");
     scene.expect(0, "up", Success, &format!("web2 {REVOKED}"));
     assert_eq!(scene.world().computers[0].disk.store, Some(Release::This));
 }
@@ -219,9 +222,14 @@ fn nodes_of_the_earlier_release_get_limited_rights() {
     scene.expect(1, "remove web5 --ignore rights", Failure, "run: cli cluster renew --new-ca");
     scene.expect(0, "up --ignore rights --ignore names", Success, "backups: the timer runs on 3 hosts");
     scene.expect(0, "up --ignore rights --ignore names", Success, "nothing to do");
-    scene.expect(0, "up --ignore rights", Success, "web1, web2, web3, web4: names and the network weft");
-    scene.expect(0, "up", Success, "web4 may only do what overlayd needs. Its old key is revoked");
-    scene.expect(0, "check", Success, "web5: it is out of the cluster, but");
+    scene.expect(0, "up --ignore rights", Success, "web1, web2, web3, web4: DNS and the network weft");
+    scene.expect(
+        0,
+        "up",
+        Success,
+        "web4 has only the permissions that overlayd needs. Its old key is revoked",
+    );
+    scene.expect(0, "check", Success, "web5: it was removed from the cluster, but");
     scene.expect(0, "renew --new-ca", Success, "");
     assert!(scene.world().roster().unwrap().unrevoked.is_empty());
     scene.assert_works();
@@ -232,7 +240,7 @@ fn a_removal_brings_nothing_that_was_declined() {
     let mut scene = Scene::new(0, 5);
     scene.expect(0, "up @1 @2 @3 @4 @5 --ignore names --ignore rights", Success, "");
     let (exit, said) = scene.run(0, "remove web5");
-    assert!(exit == Success && !said.contains("names and the network") && !said.contains("a new key"));
-    scene.expect(0, "up", Success, "web4 may only do what overlayd needs");
+    assert!(exit == Success && !said.contains("DNS and the network") && !said.contains("a new key"));
+    scene.expect(0, "up", Success, "web4 has only the permissions that overlayd needs");
     scene.assert_works();
 }

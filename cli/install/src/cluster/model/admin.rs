@@ -1,5 +1,5 @@
-//! An admin who runs the real commands against the [`World`]. A command yields before each operation, so a test can inject anything between
-//! two of them.
+//! A simulated admin who runs the real `cli cluster` commands against the simulated [`World`]. A command
+//! yields before each operation, so a test can inject a fault between any two operations.
 
 use std::{
     cell::{Cell, RefCell},
@@ -38,12 +38,12 @@ use crate::cluster::{
     screen::Screen,
 };
 
-/// An admin's machine.
+/// An admin's machine: a temporary directory with the inventory and the CA keys.
 pub(super) struct Admin(TempDir);
 
 impl Admin {
     pub(super) fn new() -> Self {
-        // Waiting for a disk would take most of the time.
+        // Prefer a tmpfs, because disk syncs would dominate the run time.
         Self(tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap())
     }
 
@@ -51,7 +51,7 @@ impl Admin {
         CaFolders(Some(self.0.path().join("config")))
     }
 
-    /// Where this admin keeps a file.
+    /// Returns the path of a file in this admin's directory.
     pub(super) fn path(&self, name: &str) -> PathBuf {
         self.0.path().join(name)
     }
@@ -76,7 +76,7 @@ impl Admin {
         }
     }
 
-    /// Starts `cli cluster WORDS`. `id` must be unique among all commands.
+    /// Starts `cli cluster` with the arguments in `command_line`. `id` must be unique among all commands.
     pub(super) fn types(&self, world: &Rc<RefCell<World>>, id: usize, words: &str) -> Command {
         let list = self.0.path().join("weft.hosts");
         let yes = (!words.starts_with("check") && !words.starts_with("backup")).then_some("--yes");
@@ -142,6 +142,7 @@ impl Drop for Command {
     }
 }
 
+/// The [`Remote`] of one simulated command, with a virtual clock and a count of attempted changes.
 struct Simulated {
     world: Rc<RefCell<World>>,
     id: usize,
@@ -155,7 +156,7 @@ async fn wait_for_turn() {
 }
 
 impl Simulated {
-    /// Does something on a computer to which this command is logged in.
+    /// Yields once, and then runs `act` on a computer. Fails if this command is no longer logged in there.
     async fn on<T>(
         &self,
         machine: &InspectedHost,
@@ -168,7 +169,8 @@ impl Simulated {
         act(world, at)
     }
 
-    /// Like [`Self::on`], for a change whose answer may get lost.
+    /// Runs `act` like [`Self::on`], but counts it as a change, and may drop its response while faults are
+    /// enabled.
     async fn change<T>(
         &self,
         machine: &InspectedHost,
@@ -195,7 +197,7 @@ impl Remote for Simulated {
             ensure!(computer.is_on && computer.has_ssh, "Connection timed out");
             ensure!(
                 *computer.login.get_or_insert(self.id) == self.id,
-                "another `cli cluster` works on this host"
+                "another `cli cluster` command is running on this host"
             );
             Ok(InspectedHost { ssh: destination.clone(), facts: world.facts(at), ..InspectedHost::default() })
         };

@@ -1,4 +1,4 @@
-//! Changes of a running cluster's network, metrics and backups.
+//! Simulation tests for `cli cluster up` changing the network, metrics and backups of a running cluster.
 
 use cli_common::exit::Exit::{Failure, Success, Unchanged};
 
@@ -41,7 +41,8 @@ fn a_change_that_cuts_hosts_off_is_taken_back_even_after_an_interruption() {
         assert_eq!((encrypting(&scene), scene.world().store.network.clone()), (0, config));
         if let Some(exit) = ended {
             assert!(
-                exit == Failure && scene.log.iter().any(|line| line.contains("the network is as it was"))
+                exit == Failure
+                    && scene.log.iter().any(|line| line.contains("the previous network config is back"))
             );
             break;
         }
@@ -51,7 +52,7 @@ fn a_change_that_cuts_hosts_off_is_taken_back_even_after_an_interruption() {
 #[test]
 fn a_moment_of_lag_changes_no_outcome() {
     let busy = r#"{"paths": [], "problems": ["web1 -> web3: not tested: web1 was too busy to take part"]}"#;
-    // A store that does not answer in time leaves nothing but an error.
+    // The empty output stands for a store timeout, where `ping-mesh` prints only an error.
     let differs =
         r#"{"paths": [], "problems": ["web1 -> web3: not tested: two tries had different results"]}"#;
     for printed in [busy, differs, ""] {
@@ -61,7 +62,7 @@ fn a_moment_of_lag_changes_no_outcome() {
             scene.world().disturbed_probes =
                 std::iter::repeat_n(None, undisturbed).chain([Some(printed.to_owned())]).collect();
             let (exit, words) = if is_harmful {
-                (Failure, "the network is as it was")
+                (Failure, "the previous network config is back")
             } else {
                 (Success, "has the new config")
             };
@@ -76,7 +77,7 @@ fn lag_that_lasts_leaves_a_change_for_the_next_command() {
     let mut scene = cluster("@1 @2 @3");
     scene.world().disturbed_probes = [None].into_iter().chain(vec![Some(busy.to_owned()); 100]).collect();
     scene.expect(0, "up --encrypt", Failure, "some paths could not be tested");
-    assert!(!scene.world().disturbed_probes.is_empty(), "it has probed without end");
+    assert!(!scene.world().disturbed_probes.is_empty(), "the number of probes is unbounded");
     scene.world().disturbed_probes.clear();
     scene.expect(0, "up", Success, "has the new config");
 }
@@ -104,7 +105,7 @@ fn flags_that_are_left_out_change_nothing() {
 fn a_host_that_is_off_stops_a_change_unless_it_is_ignored() {
     let mut scene = cluster("@1 @2 @3 @4");
     scene.world().computers[3].is_on = false;
-    scene.expect(0, "up --encrypt", Unchanged, "web4: it is not reached, so it would keep the old network");
+    scene.expect(0, "up --encrypt", Unchanged, "web4: it is unreachable, so it would keep the old network");
     scene.expect(0, "up --encrypt --ignore login", Failure, "not reached: web4");
     scene.world().computers[3].is_on = true;
     scene.expect(0, "up --encrypt", Success, "");

@@ -1,12 +1,12 @@
-//! Runs the real commands against simulated hosts and store.
+//! Simulation tests that run the real `cli cluster` commands against simulated hosts and a simulated store.
 //!
 //! | invariant | checked in |
 //! |---|---|
-//! | no member's data is put aside, no second store is founded, no host is installed that is not in the roster, every list can be read | [`world`] |
-//! | statements about certificates and members, and "nothing was changed", are true when they are printed | [`Scene::step`] |
-//! | when the faults end, `up` ends with a working cluster | [`Scene::assert_works`] |
+//! | no member's data is moved aside, no second store is bootstrapped, no host is installed that is not in the roster, every host list can be parsed | [`world`] |
+//! | statements about certificates and members, and "nothing was changed", are true when they are printed | [`Simulation::step`] |
+//! | when the faults end, `up` ends with a working cluster | [`Simulation::assert_works`] |
 //!
-//! [`seeded`] generates random histories, and [`accounts`] replays those that happened on real hosts. [`recovery`] tests backups, and
+//! [`seeded`] generates random histories, and [`regressions`] replays those that happened on real hosts. [`recovery`] tests backups, and
 //! commands that stop the store. [`changes`] tests changes of a running cluster's settings.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
@@ -38,7 +38,7 @@ use super::{
     protocol::files,
 };
 
-/// Some computers and two admins.
+/// A simulated cluster with two admins who run commands against it.
 struct Scene {
     world: Rc<RefCell<World>>,
     admins: [Admin; 2],
@@ -74,7 +74,8 @@ impl Scene {
         self.world.borrow_mut()
     }
 
-    /// `@3` stands for the destination of the third computer.
+    /// Starts a command as one of the admins. In `command_line`, `@3` stands for the SSH destination of the
+    /// third computer.
     fn start(&mut self, admin: usize, words: &str) -> Command {
         self.admins[admin].copy_keys_of(&self.admins[1 - admin]);
         self.commands += 1;
@@ -97,6 +98,7 @@ impl Scene {
         exit
     }
 
+    /// Asserts that the claims in an output line hold in the simulated world at this moment.
     fn assert_true(&self, line: &str, command: &Command) {
         let mut world = self.world();
         assert!(!line.starts_with("Nothing was changed") || !command.has_changed_anything());
@@ -117,7 +119,9 @@ impl Scene {
                 .iter()
                 .find(|leaver| leaver.entry.host.name == name && roster.can_revoke(&leaver.entry));
             leaver.map(|leaver| world.removals[&leaver.entry.id].clone()).unwrap_or_default()
-        } else if let Some((name, _)) = line.split_once(" may only do what overlayd needs. Its old key") {
+        } else if let Some((name, _)) =
+            line.split_once(" has only the permissions that overlayd needs. Its old key")
+        {
             let roster = world.roster().unwrap();
             let entry = roster.hosts.iter().find(|entry| entry.host.name == name);
             let its = world
@@ -147,7 +151,7 @@ impl Scene {
         }
     }
 
-    /// Runs a command, which must end with `exit` and print `says`.
+    /// Runs a command, and asserts that it exits with `exit` and prints `expected`.
     #[track_caller]
     fn expect(&mut self, admin: usize, words: &str, exit: Exit, says: &str) {
         let (ended, said) = self.run(admin, words);
@@ -160,7 +164,8 @@ impl Scene {
         (computer.disk, computer.login) = (Disk::default(), None);
     }
 
-    /// Makes a cluster of the first computers as the earlier release did: without a roster, and without ids in certificates.
+    /// Creates a cluster on the first `count` computers as the earlier release did: without a list of hosts
+    /// (roster) in the store, and without host ids in certificates.
     fn make_earlier_cluster(&mut self, count: usize) {
         let host = |computer: &world::Computer| Host {
             name: computer.name.clone(),
@@ -195,7 +200,7 @@ impl Scene {
         self.start_earlier_cluster(&list);
     }
 
-    /// Starts the services of the first computers, which have their files.
+    /// Starts the earlier release's services on the hosts in `list`, whose files must already be in place.
     fn start_earlier_cluster(&mut self, list: &[Host]) {
         let mut world = self.world();
         for (at, host) in list.iter().enumerate() {
@@ -216,7 +221,7 @@ impl Scene {
         }
     }
 
-    /// Asserts that every host of the roster works and has no more rights than it needs, and that nothing is left of the others.
+    /// Asserts that every host of the roster works and has no more permissions than it needs, and that nothing is left of the others.
     fn assert_works(&self) {
         let mut world = self.world();
         let roster = world.roster().unwrap();

@@ -1,4 +1,5 @@
-//! Backups, and the commands that stop the store.
+//! Simulation tests for `cli cluster backup`, `restore` and `down`, and for stale inventory files. In a
+//! command line, `@N` is the SSH destination of the host `webN`.
 
 use std::{fs, os::unix::fs::PermissionsExt as _};
 
@@ -29,7 +30,7 @@ fn a_backup_is_private_and_overwrites_nothing() {
     let saved = fs::read(&first).unwrap();
     scene.expect(0, &format!("backup {}", first.display()), Unchanged, "1.db exists");
 
-    // Nor a file that is made while it runs.
+    // A file that is created while the backup runs is not overwritten either.
     let mut command = scene.start(0, &format!("backup {}", second.display()));
     assert_eq!(scene.step(0, &mut command), None);
     fs::write(&second, &saved).unwrap();
@@ -38,10 +39,10 @@ fn a_backup_is_private_and_overwrites_nothing() {
     assert_eq!([fs::read(&first).unwrap(), fs::read(&second).unwrap()], [saved.clone(), saved]);
 
     scene.world().computers[1].is_on = false;
-    scene.expect(0, &format!("backup {}", third.display()), Failure, "it may lack the last changes");
+    scene.expect(0, &format!("backup {}", third.display()), Failure, "may lack the latest changes");
     fs::remove_file(&third).unwrap();
     scene.world().computers[2].disk.store = None;
-    scene.expect(0, &format!("backup {}", third.display()), Failure, "There is no backup");
+    scene.expect(0, &format!("backup {}", third.display()), Failure, "No backup was saved");
     assert!(!third.exists());
 }
 
@@ -80,8 +81,8 @@ fn down_can_be_cut_off_anywhere() {
     }
 }
 
-/// A cluster with a backup, after which a key is changed, web4 is removed and web5 is added. Returns the command that restores it, and the
-/// certificate of web4.
+/// Creates a cluster and backs it up, then changes a key, removes web4 and adds web5. Also returns the
+/// restore command and the certificate of web4.
 fn changed_since_backup() -> (Scene, String, String) {
     let mut scene = cluster("@1 @2 @3 @4");
     let file = scene.admins[0].path("store.db");
@@ -94,7 +95,7 @@ fn changed_since_backup() -> (Scene, String, String) {
     (scene, format!("restore {}", file.display()), removed)
 }
 
-/// No member that other hosts can reach accepts this certificate.
+/// Asserts that no member reachable from other hosts accepts this certificate.
 fn assert_refused(scene: &Scene, certificate: &str) {
     let mut world = scene.world();
     for member in world.store.members.clone() {
@@ -140,7 +141,7 @@ fn a_restore_without_any_member_says_what_it_cannot_know() {
 
 #[test]
 fn a_restore_with_most_members_lost_can_be_cut_off() {
-    // A cut after every step takes five times as long.
+    // Interrupt at every fifth step only, to keep the test fast.
     for steps in (1..).step_by(5) {
         let (mut scene, restore, removed) = changed_since_backup();
         let lost = scene.world().computers[0].certificate("admin").to_owned();
@@ -169,7 +170,7 @@ fn a_backup_of_another_cluster_is_restored_only_on_request() {
     let mut world = scene.world();
     (world.store, world.is_ending) = (Store::default(), false);
     drop(world);
-    scene.expect(0, "up @1 @2 @3", Success, "make a new cluster");
+    scene.expect(0, "up @1 @2 @3", Success, "create a new cluster");
     scene.expect(0, &restore, Unchanged, "knows no key of its hosts (web1, web2, web3, web4)");
     scene.expect(0, &format!("{restore} --ignore backup"), Success, "web1 serves the keys");
     assert_eq!(scene.world().store.value, 1);
@@ -193,7 +194,7 @@ fn a_backup_that_has_revoked_all_founders_stops_no_store() {
         let mut world = scene.world();
         (world.store, world.is_ending) = (Store::default(), false);
         drop(world);
-        scene.expect(0, &format!("up {hosts}"), Success, "make a new cluster");
+        scene.expect(0, &format!("up {hosts}"), Success, "create a new cluster");
         scene.expect(0, &restore, exit, says);
     }
 }
@@ -206,15 +207,15 @@ fn a_list_that_outlives_its_cluster_is_noticed() {
     scene.world().is_ending = true;
     scene.expect(0, "down", Success, "");
     scene.world().store = Store::default();
-    scene.expect(1, "check", Failure, "there is no cluster on the hosts of your list");
-    // A list without fingerprints may have been written for a cluster that is still to be made.
+    scene.expect(1, "check", Failure, "there is no cluster on the hosts in your inventory");
+    // An inventory without fingerprints may have been written for a cluster that does not exist yet.
     fs::write(scene.admins[1].path("weft.hosts"), by_hand).unwrap();
-    scene.expect(1, "check", Success, "there is no cluster on the hosts of your list");
-    scene.expect(0, "up @2", Success, "make a new cluster");
-    scene.expect(1, "down", Unchanged, "this may be another cluster than your list means");
+    scene.expect(1, "check", Success, "there is no cluster on the hosts in your inventory");
+    scene.expect(0, "up @2", Success, "create a new cluster");
+    scene.expect(1, "down", Unchanged, "this cluster may not match your inventory");
 }
 
-/// Gives the second admin the file of the first, with its fingerprints.
+/// Copies the first admin's inventory, including its fingerprints, to the second admin.
 fn share_list(scene: &Scene) {
     fs::copy(scene.admins[0].path("weft.hosts"), scene.admins[1].path("weft.hosts")).unwrap();
 }
@@ -233,8 +234,8 @@ fn a_list_is_refused_for_another_cluster_on_the_same_hosts() {
     scene.expect(0, &format!("backup {old}"), Success, "");
     share_list(&scene);
     end_cluster(&mut scene);
-    scene.expect(0, "up @1 @2", Success, "make a new cluster");
-    let refusal = "was written for another cluster than that on web1, web2";
+    scene.expect(0, "up @1 @2", Success, "create a new cluster");
+    let refusal = "was written for another cluster than the one on web1, web2";
     let (backup, restore) = (format!("backup {new}"), format!("restore {old} --ignore backup"));
     for words in
         ["up", "up @3", "check", "remove web2", "renew", "upgrade", "down", backup.as_str(), restore.as_str()]
@@ -247,9 +248,10 @@ fn a_list_is_refused_for_another_cluster_on_the_same_hosts() {
     scene.expect(1, "up @1", Success, "");
     scene.assert_works();
 
-    // On hosts that are in no cluster, an old list makes a new cluster, and then belongs to it.
+    // If the hosts are in no cluster, `up` creates a new one from the old inventory, which then belongs to
+    // that cluster.
     end_cluster(&mut scene);
-    scene.expect(1, "up", Success, "make a new cluster");
+    scene.expect(1, "up", Success, "create a new cluster");
     scene.expect(1, "check", Success, "");
     scene.expect(1, "down @4", Unchanged, "web4: it is not among the cluster's hosts");
 }
@@ -278,7 +280,7 @@ fn a_backup_that_has_revoked_one_founder_is_restored() {
     let file = scene.admins[0].path("store.db").display().to_string();
     scene.expect(0, &format!("backup {file}"), Success, "");
     end_cluster(&mut scene);
-    scene.expect(0, "up @1 @2 @3", Success, "make a new cluster");
+    scene.expect(0, "up @1 @2 @3", Success, "create a new cluster");
     scene.expect(0, &format!("restore {file} --ignore backup"), Success, "web2 serves the keys");
     scene.assert_works();
 }
@@ -297,6 +299,6 @@ fn a_leaving_host_that_uses_another_store_is_left_alone() {
     for computer in &mut scene.world().computers[..3] {
         (computer.disk.data, computer.disk.store) = (None, None);
     }
-    scene.expect(0, &format!("restore {with_host}"), Success, "web5: the cluster forgets it");
+    scene.expect(0, &format!("restore {with_host}"), Success, "web5: remove it from the cluster");
     assert_eq!(scene.world().computers[4].disk.files, disk.files);
 }

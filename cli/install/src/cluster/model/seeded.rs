@@ -1,5 +1,6 @@
-//! Histories from a seed: two admins type commands, also at once, while hosts are renamed, reinstalled and unreachable, and commands are cut off.
-//! In some histories they also restore a backup.
+//! Randomized simulation tests for `cli cluster`. Each seed generates a history in which two admins run
+//! commands, sometimes concurrently, while hosts are renamed, reinstalled or unreachable and commands are
+//! interrupted. Some histories also restore a backup. Once the faults stop, the cluster must recover.
 //!
 //! `WEFT_SEEDS=1000..2000` runs other seeds.
 
@@ -58,6 +59,7 @@ impl Scene {
         self.world().rng.random_range(0..end)
     }
 
+    /// Interleaves random commands and faults, and then checks that the cluster recovers.
     fn live(&mut self) {
         self.world().has_faults = true;
         let first =
@@ -69,7 +71,7 @@ impl Scene {
                 if self.step(admin, command).is_some() {
                     running[admin] = None;
                 } else if self.below(60) == 0 {
-                    self.log.push(format!("{admin}  is cut off"));
+                    self.log.push(format!("{admin}  is interrupted"));
                     running[admin] = None;
                 } else if self.below(50) == 0 {
                     self.fault();
@@ -81,7 +83,7 @@ impl Scene {
                 let words =
                     if self.world().store.has_worked { self.any_command(admin) } else { first.clone() };
                 let mut command = self.start(admin, &words);
-                // It logs in before the host that was named can change.
+                // Let the command log in before a fault can change the host that it names.
                 let has_ended = (0..2).any(|_| self.step(admin, &mut command).is_some());
                 running[admin] = (!has_ended).then_some(command);
             }
@@ -147,7 +149,8 @@ impl Scene {
         !world.is_member(&world.computers[at]) || 2 * others.count() > world.store.members.len()
     }
 
-    /// The host that an admin must name if their `weft.hosts` no longer lists any member.
+    /// Returns the extra host argument that an admin needs if their `weft.hosts` no longer lists any member,
+    /// or else an empty string.
     fn contact(&self, admin: usize) -> String {
         let world = self.world();
         let is_restoring = |computer: &Computer| !computer.file(files::JOURNAL).is_empty();
@@ -180,7 +183,7 @@ impl Scene {
         let list = world
             .roster()
             .map_or_else(|| hosts::readable(world.computers[0].file(files::HOSTS)), |roster| roster.list());
-        // The cluster is not to end.
+        // Keep enough hosts that removals cannot tear down the cluster.
         let host = list.choose(&mut world.rng).filter(|_| list.len() > 2);
         match (kind, host) {
             (0..3, Some(host)) => format!("remove {}{contact}", host.name),
@@ -206,7 +209,8 @@ impl Scene {
         }
     }
 
-    /// Ends the faults, and lets one admin follow the commands' advice.
+    /// Stops injecting faults, lets one admin follow the commands' advice, and asserts that the cluster
+    /// works.
     fn recover(&mut self, first: &str) {
         self.log.push("# the faults end".to_owned());
         self.world().has_faults = false;

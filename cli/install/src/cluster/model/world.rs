@@ -1,4 +1,6 @@
-//! Simulated computers and their store. They panic when a command does what it must never do.
+//! The simulated computers and store for the tests of `cli cluster`. The simulation panics when a command
+//! violates a safety invariant, for example by moving a live member's data aside or bootstrapping a second
+//! store.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -28,10 +30,10 @@ use crate::cluster::{
     remote::Operation,
 };
 
-/// A release of the programs.
+/// A release of the binaries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Release {
-    /// Its store knows no revocations.
+    /// A release whose store does not support revocations.
     Earlier,
     This,
 }
@@ -43,21 +45,21 @@ pub(super) struct Disk {
     pub(super) files: BTreeMap<String, String>,
     /// A signing request for each key.
     pub(super) keys: BTreeMap<String, String>,
-    /// The member whose data it has.
+    /// The id of the member whose data is on this disk.
     pub(super) data: Option<u64>,
     /// A restored backup that is not in use yet.
     pub(super) staged: Option<Store>,
     /// The revocations that this computer's member has applied.
     pub(super) revoked: BTreeSet<Revocation>,
-    /// The release of the store that runs.
+    /// The release of the running store process, or `None` if it is stopped.
     pub(super) store: Option<Release>,
     /// The endpoints and the certificate with which overlayd runs.
     pub(super) overlayd: Option<(String, String)>,
-    /// What it runs for names.
+    /// The state of the DNS services.
     pub(super) names: Names,
-    /// The watched settings with which its services have started.
+    /// The values of `files::WATCHED` with which the services were started.
     in_force: BTreeMap<String, String>,
-    /// Its daily backup, as an index of [`World::backups`], if the timer is on.
+    /// The daily backup, as an index into [`World::backups`], if the backup timer is enabled.
     pub(super) backup: Option<usize>,
 }
 
@@ -68,7 +70,7 @@ pub(super) struct Computer {
     pub(super) disk: Disk,
     pub(super) is_on: bool,
     pub(super) has_ssh: bool,
-    /// Whether something on the way to it drops encrypted packets.
+    /// Whether the network drops encrypted packets to this computer.
     pub(super) drops_encrypted: bool,
     /// The command that is logged in, and holds the lock.
     pub(super) login: Option<usize>,
@@ -83,7 +85,7 @@ impl Computer {
         self.file(&files::certificate(name)[0])
     }
 
-    /// Whether its member listens for other computers.
+    /// Returns whether this computer's member listens on an address other than loopback.
     pub(super) fn is_public(&self) -> bool {
         let urls = files::variable(self.file(files::STORE_ENV), "ETCD_LISTEN_CLIENT_URLS");
         urls != Some(hosts::client_url(Ipv4Addr::LOCALHOST).as_str())
@@ -106,23 +108,24 @@ impl Computer {
     }
 }
 
+/// A member of the simulated store.
 #[derive(Debug, Clone)]
 pub(super) struct Voter {
     pub(super) id: u64,
     pub(super) url: String,
-    /// Empty until it has started with a majority.
+    /// The member's name, which is empty until it has run in a store with a quorum.
     pub(super) name: String,
-    /// Whether it counts for the majority. An added member does once it has started.
+    /// Whether the member counts towards the quorum. An added member does so once it has started.
     pub(super) votes: bool,
     pub(super) has_had_data: bool,
 }
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Store {
-    /// The `ETCD_INITIAL_CLUSTER` of its founders.
+    /// The `ETCD_INITIAL_CLUSTER` with which the store was bootstrapped.
     pub(super) founders: String,
     pub(super) members: Vec<Voter>,
-    /// Once it has worked, it may hold users' data.
+    /// Whether the store has ever had a quorum, and so may hold user data.
     pub(super) has_worked: bool,
     pub(super) roster: Option<String>,
     pub(super) revision: i64,
@@ -132,7 +135,7 @@ pub(super) struct Store {
     pub(super) network_before: Option<String>,
     pub(super) revoked: BTreeSet<Revocation>,
     pub(super) leases: BTreeSet<Ipv4Addr>,
-    /// Stands for the keys of its users.
+    /// A value that represents the user data in the store.
     pub(super) value: u32,
 }
 
@@ -140,19 +143,20 @@ pub(super) struct World {
     pub(super) rng: StdRng,
     pub(super) computers: Vec<Computer>,
     pub(super) store: Store,
-    /// A backup's file contains its index in this list.
+    /// All backups taken so far. A simulated backup file contains only an index into this list.
     pub(super) backups: Vec<Store>,
-    /// Whether answers get lost, and members lag.
+    /// Whether responses are randomly lost, and members lag.
     pub(super) has_faults: bool,
-    /// What the next runs of `cli ping-mesh` print in place of their result. `None` is a run that nothing disturbs.
+    /// Output that replaces the results of the next `cli ping-mesh` runs. `None` lets that run report its
+    /// real result.
     pub(super) disturbed_probes: VecDeque<Option<String>>,
-    /// Whether an admin wants to end the cluster.
+    /// Whether the test is tearing down the cluster, which permits moving the data of live members aside.
     pub(super) is_ending: bool,
-    /// Every certificate that a computer has been given, unless it belongs to a removal.
+    /// Every issued certificate with the index of its computer, except those that have moved to `removals`.
     pub(super) issued: Vec<(usize, String)>,
-    /// The certificates that had been given to the computer when this host began to leave.
+    /// For each removed host, the certificates that its computer had been issued when the removal began.
     pub(super) removals: BTreeMap<HostId, Vec<String>>,
-    /// Whether the CAs in a file have signed a certificate.
+    /// A cache of signature checks, keyed by CA bundle and certificate.
     signatures: BTreeMap<(String, String), bool>,
     next_member: u64,
 }
@@ -200,7 +204,7 @@ impl World {
         self.computers.iter().position(|computer| computer.address == address).unwrap()
     }
 
-    /// The computer on which this member runs.
+    /// Returns the computer on which this member runs, or `None` if it is down.
     pub(super) fn running(&self, member: &Voter) -> Option<&Computer> {
         let is_it = |computer: &&Computer| {
             computer.disk.data == Some(member.id) && files::peer_url(computer.address) == member.url
@@ -223,7 +227,8 @@ impl World {
         })
     }
 
-    /// Lets the members make the progress that needs no command.
+    /// Simulates the store's background progress: new members become voters, removed members stop, and
+    /// revocations propagate.
     pub(super) fn settle(&mut self) {
         if !self.has_majority() {
             return;
@@ -237,7 +242,7 @@ impl World {
                 continue;
             }
             if !is_member {
-                // It hears that it was removed.
+                // The member learns that it was removed, and exits.
                 computer.disk.store = None;
                 continue;
             }
@@ -261,7 +266,7 @@ impl World {
         })
     }
 
-    /// Whether a member that runs lets this certificate in.
+    /// Returns whether the running member on the computer with index `member` accepts this certificate.
     pub(super) fn accepts(&mut self, member: usize, certificate: &str) -> bool {
         let Computer { disk, .. } = &self.computers[member];
         let is_revoked = |identity: CertificateIdentity| {
@@ -271,7 +276,7 @@ impl World {
         !identity(certificate).is_none_or(is_revoked) && self.has_signed(&authorities, certificate)
     }
 
-    /// Fails unless a member at one of these endpoints lets a computer in with this certificate.
+    /// Fails unless a member at one of `endpoints` accepts the certificate `name` of the computer `from`.
     fn connect(&mut self, from: usize, name: &str, endpoints: &[String]) -> Result<()> {
         let certificate = self.computers[from].certificate(name).to_owned();
         let running = self.store.members.iter().filter_map(|member| self.running(member));
@@ -372,7 +377,7 @@ impl World {
                 self.backups.push(self.store.clone());
             }
             Operation::Install => {
-                assert!(is_listed, "{address} is not in the cluster, and gets the programs");
+                assert!(is_listed, "{address} is not in the cluster, and gets the binaries");
                 self.computers[at].disk.programs = Some(Release::This);
             }
             Operation::Write { path, contents, .. } => self.write(at, path, contents),
@@ -419,7 +424,7 @@ impl World {
                     .any(|it| it.disk.staged.is_some() && !it.file(files::JOURNAL).is_empty());
                 assert!(
                     is_end || is_restore || !self.is_member(&self.computers[at]),
-                    "the data of the member at {address} is put aside"
+                    "the data of the member at {address} is moved aside"
                 );
                 let disk = &mut self.computers[at].disk;
                 (disk.data, disk.store, disk.revoked) = (None, None, BTreeSet::new());
@@ -432,7 +437,8 @@ impl World {
     }
 
     fn use_backup(&mut self, at: usize) {
-        // One that was lost when the plan was made may be back.
+        // Check only hosts that this command is logged in to. A member that was lost when the plan was made
+        // may be running again.
         let mut running = self.store.members.iter().filter_map(|member| self.running(member));
         assert!(running.all(|computer| computer.login != self.computers[at].login), "an old member runs");
         assert_eq!(self.computers[at].disk.data, None, "data is overwritten");
@@ -455,7 +461,7 @@ impl World {
         if computer.disk.data.is_none() {
             if is_founder && cluster != self.store.founders {
                 let has_data = self.computers.iter().any(|computer| computer.disk.data.is_some());
-                assert!(!self.store.has_worked && !has_data, "a second store is founded at {url}");
+                assert!(!self.store.has_worked && !has_data, "a second store is bootstrapped at {url}");
                 self.store = Store { founders: cluster.clone(), ..Store::default() };
                 for url in urls {
                     self.add_member(url, true);
@@ -464,8 +470,9 @@ impl World {
             let has_worked = self.store.has_worked;
             let Some(member) = self.store.members.iter_mut().find(|member| member.url == url) else { return };
             if member.has_had_data {
-                // The others refuse it, unless those without data are a majority.
-                assert!(!is_founder || !has_worked, "the member at {url} founds the store once more");
+                // The other members reject a member that has lost its data, unless the members without data
+                // form a quorum.
+                assert!(!is_founder || !has_worked, "the member at {url} bootstraps the store again");
                 if has_worked {
                     return;
                 }
@@ -507,7 +514,7 @@ impl World {
         Ok(())
     }
 
-    /// The paths between the hosts with a lease, as `cli ping-mesh` prints them.
+    /// Returns the paths between the hosts with a lease, as `cli ping-mesh` prints them.
     pub(super) fn paths(&self) -> Vec<Value> {
         let hosts = || {
             self.store
@@ -528,7 +535,7 @@ impl World {
         hosts().flat_map(|from| hosts().map(move |to| (from, to))).map(path).collect()
     }
 
-    /// overlayd ends when it finds that a restored store lacks its lease, and systemd starts it again.
+    /// Simulates overlayd exiting because a restored store lacks its lease, and systemd restarting it.
     pub(super) fn retake_leases(&mut self) {
         for address in self.roster().unwrap().list().into_iter().map(|host| host.address) {
             let at = self.at(address);
@@ -556,7 +563,7 @@ impl World {
                 },
             }
         };
-        ensure!(self.store.has_worked, "it waits for the other founders");
+        ensure!(self.store.has_worked, "it waits for the other initial members");
         Ok(StoreState {
             has_majority,
             roster: self.store.roster.clone(),
@@ -575,13 +582,16 @@ impl World {
         change: &StoreChange,
     ) -> Result<bool> {
         self.connect(through, "admin", endpoints)?;
-        ensure!(self.has_majority(), "the store takes no changes");
+        ensure!(self.has_majority(), "the store cannot accept writes");
         match change {
             StoreChange::Roster { revision, .. } if *revision != self.store.revision => return Ok(false),
             StoreChange::Roster { json, .. } => self.write_roster(json),
             StoreChange::Network { config } => drop(self.store.network.get_or_insert_with(|| config.clone())),
             StoreChange::ReplaceNetwork { from, to } => {
-                assert!(self.store.network_before.is_some() || self.has_faults, "there is no way back");
+                assert!(
+                    self.store.network_before.is_some() || self.has_faults,
+                    "no rollback point was saved"
+                );
                 let stored = self.store.network.as_mut().context("no config")?;
                 if stored == from {
                     stored.clone_from(to);
@@ -619,7 +629,10 @@ impl World {
                 let can = |member: &Voter| {
                     self.running(member).is_some_and(|it| it.disk.store == Some(Release::This))
                 };
-                ensure!(self.store.members.iter().any(can), "no member answers that can revoke certificates");
+                ensure!(
+                    self.store.members.iter().any(can),
+                    "no reachable member supports certificate revocation"
+                );
                 for computer in self.computers.iter().filter(|computer| self.is_member(computer)) {
                     let own = identity(computer.certificate("server")).unwrap();
                     assert!(

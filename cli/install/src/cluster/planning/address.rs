@@ -1,11 +1,11 @@
-//! Chooses by which address the other hosts reach a host. Pure.
+//! Chooses the underlay address at which the other hosts reach each host. This module performs no I/O.
 //!
 //! | a host that | gets |
 //! |---|---|
-//! | is in the list | the address that it has there |
+//! | is already in the list of hosts | the address that it has there |
 //! | is added to hosts which share a network, and is in that too | its address in that network |
-//! | was named by one of its addresses | that one |
-//! | was named by an address that it lacks, and is reached at none of its own (1:1 NAT) | that of its default route, with the named one as its public address |
+//! | has one of its own addresses as its SSH destination | that address |
+//! | has an SSH address that is not its own, and is unreachable at its own addresses (1:1 NAT) | the address of its default route's interface, with the SSH address as its public address |
 //! | shares a network with all others | its address in that network |
 //! | has one address | that one |
 
@@ -17,19 +17,19 @@ use overlay_types::{Subnet, not_of_a_host};
 use super::{checks, finding::Finding, inspected::InspectedHost};
 use crate::cluster::protocol::wire::{Address, Facts};
 
-/// Interfaces that no other host reaches.
+/// Name prefixes of interfaces that other hosts cannot reach.
 const LOCAL: [&str; 9] = ["lo", "docker", "br-", "veth", "virbr", "cni", "flannel", "weft.", "podman"];
 
 /// A host's own address, and its public one if it is behind NAT.
 type Chosen = (Ipv4Addr, Option<Ipv4Addr>);
 
-/// The address in a destination such as `root@10.0.0.7` or `ssh://10.0.0.7:2222`.
+/// Returns the IP address in an SSH destination such as `root@10.0.0.7` or `ssh://10.0.0.7:2222`.
 pub(crate) fn typed(inspected: &InspectedHost) -> Option<Ipv4Addr> {
     let host = inspected.ssh.trim_start_matches("ssh://").rsplit('@').next()?.split([':', '/']).next()?;
     host.parse().ok().filter(|ip: &Ipv4Addr| not_of_a_host((*ip).into()).is_none())
 }
 
-/// The addresses at which other hosts may be able to reach this one.
+/// Returns the addresses at which other hosts may be able to reach this one.
 pub(crate) fn outward(facts: &Facts) -> impl Iterator<Item = &Address> {
     facts.addresses.iter().filter(|Address { ip, interface, .. }| {
         not_of_a_host((*ip).into()).is_none()
@@ -73,7 +73,7 @@ pub(crate) fn choose(listed: &[Host], inspected: &[InspectedHost]) -> Result<Vec
     let is_common = |network: &Subnet| {
         let found: Option<Vec<Ipv4Addr>> =
             direct().map(|addresses| in_network(addresses, *network)).collect();
-        // Vagrant gives every machine 10.0.2.15.
+        // The addresses must be distinct: Vagrant, for example, gives every machine 10.0.2.15.
         found.is_some_and(|found| (1..found.len()).all(|at| !found[..at].contains(&found[at])))
     };
     let common = direct().next().into_iter().flatten().map(|address| address.network).find(is_common);
@@ -101,7 +101,8 @@ pub(crate) fn choose(listed: &[Host], inspected: &[InspectedHost]) -> Result<Vec
     Ok(chosen)
 }
 
-/// The address that takes the place of a host's own, if it has lost that and the choice is clear. `all` are the cluster's hosts.
+/// Returns the new address of a host that no longer has its recorded one, if the choice is unambiguous. `all`
+/// lists the cluster's hosts.
 pub(crate) fn replacement(host: &Host, inspected: &InspectedHost, all: &[Host]) -> Option<Ipv4Addr> {
     let facts = &inspected.facts;
     if host.public.is_some() || own(facts, host.address).is_some() {
@@ -117,7 +118,8 @@ fn in_network(addresses: &[&Address], network: Subnet) -> Option<Ipv4Addr> {
     addresses.iter().find(|address| address.network == network).map(|address| address.ip)
 }
 
-/// The addresses that a new host may get. `of_cluster` is the network that the cluster's hosts share.
+/// Returns the candidate addresses for a new host. `cluster_network` is the network that the cluster's hosts
+/// share.
 fn candidates(inspected: &InspectedHost, of_cluster: Option<Subnet>) -> Vec<&Address> {
     let facts = &inspected.facts;
     let preferred = if inspected.nat.is_some() {
@@ -137,7 +139,7 @@ fn candidates(inspected: &InspectedHost, of_cluster: Option<Subnet>) -> Vec<&Add
 mod tests {
     use super::*;
 
-    /// A host with an interface for each address, and the default route at the first.
+    /// Builds a host with one interface per address, and the default route on the first.
     fn inspected(name: &str, ssh: &str, cidrs: &[&str]) -> InspectedHost {
         let address = |(at, cidr): (usize, &&str)| {
             let (ip, len) = cidr.split_once('/').unwrap();

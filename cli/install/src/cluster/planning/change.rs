@@ -1,4 +1,5 @@
-//! A change of the containers' network: what the operator wants, and the config that follows from it. Pure.
+//! Describes a change of the container network, and applies the network flags of `cli cluster up` to a
+//! flannel-style network config. This module performs no I/O.
 
 use std::{collections::BTreeSet, fmt::Write as _, net::IpAddr};
 
@@ -12,52 +13,57 @@ use serde_json::Value;
 use super::tunnel::USUAL_TUNNEL;
 use crate::cluster::protocol::files;
 
-/// What the operator has named. The default changes nothing.
+/// The network settings given on the command line. A field that is `None` keeps its current value.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Wanted {
     pub(crate) network: Option<Subnet>,
     pub(crate) ipv6: Option<Subnet>,
     pub(crate) encrypt: Option<bool>,
-    /// Between the hosts. 0 is that of each interface.
+    /// The underlay MTU. 0 selects the MTU of each host's interface.
     pub(crate) mtu: Option<u16>,
     pub(crate) datapath: Option<String>,
     pub(crate) isolate: Option<bool>,
 }
 
-/// From one host's address to another's.
+/// A path between two hosts, as source and destination address.
 pub(crate) type Path = (IpAddr, IpAddr);
 
-/// The network before a change. The store has it until the change is verified or taken back, so any admin can finish.
+/// The state of the network before a change. It is kept in the store until the change is verified or rolled
+/// back, so that any admin can finish the change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Before {
     pub(crate) config: String,
-    /// The paths that did not work then either.
+    /// The paths that were already failing before the change.
     pub(crate) faulty: BTreeSet<Path>,
 }
 
+/// A planned change of the network config.
 #[derive(Debug, Clone)]
 pub(crate) struct Change {
     /// The config in the store.
     pub(crate) stored: String,
+    /// The config to apply.
     pub(crate) wanted: String,
-    /// The config that the hosts have worked with.
+    /// The config that the hosts used before the change.
     pub(crate) working: String,
-    /// Of an interrupted command.
+    /// The rollback point that an interrupted command left in the store.
     pub(crate) before: Option<Before>,
-    /// A line for each key that differs.
+    /// One line of description for each config key that changes.
     pub(super) lines: Vec<String>,
-    /// Whether hosts with the new config cannot reach those with the old one.
+    /// Whether all hosts must restart overlayd at once, because hosts with the new config cannot reach those
+    /// with the old one.
     pub(crate) is_at_once: bool,
     /// Whether containers get another MTU, or other addresses.
     pub(crate) concerns_containers: bool,
     pub(crate) added_ipv6: Option<Subnet>,
     pub(super) ends_encryption: bool,
-    /// If it turns `Isolate` on, what that does to the open connections. Only the hosts can say that.
+    /// If the change enables `Isolate`, the lines that describe its effect on open connections. They are
+    /// filled in later by querying the hosts.
     pub(crate) isolation: Option<Vec<String>>,
 }
 
 impl Wanted {
-    /// A config with these settings, and otherwise as it was.
+    /// Applies these options to the config `text`, and keeps all other settings.
     pub(crate) fn applied_to(&self, text: &str) -> Result<Edited> {
         let present = NetworkConfig::parse(text)
             .context("the network config is invalid: correct it with `cli overlay config`")?;
@@ -84,7 +90,7 @@ impl Wanted {
             set("EnableIPv6", true.into());
             set("IPv6Network", added.to_string().into());
         }
-        // One tunnel then carries both families, through the port that is open already.
+        // With this mode, one tunnel carries both IPv4 and IPv6 through the port that is already open.
         let is_new_pair = is_encrypted && ipv6.or(self.ipv6).is_some() && !(was_encrypted && ipv6.is_some());
         if is_new_pair && network_config::value(text, "Backend.Mode").is_none() {
             set("Backend.Mode", "ipv4".into());
@@ -98,7 +104,7 @@ impl Wanted {
         network_config::edit(text, &settings)
     }
 
-    /// The config of a new network. `path_mtu` was measured.
+    /// Returns the config for a new network. `path_mtu` is the measured path MTU between the hosts.
     pub(crate) fn new_config(&self, network: Subnet, path_mtu: Option<u16>) -> Result<String> {
         let usual = files::network_config(network, self.ipv6, path_mtu, self.encrypt == Some(true));
         let edited = self.applied_to(&usual)?;
@@ -107,11 +113,11 @@ impl Wanted {
 }
 
 impl Change {
-    /// Its lines in the plan.
+    /// Returns the lines that describe this change in the printed plan.
     pub(crate) fn in_words(&self) -> String {
         let mut text = String::new();
         if self.before.is_some() {
-            text += "  finish the change of the network that was interrupted\n";
+            text += "  finish the interrupted network change\n";
         }
         for line in &self.lines {
             let _ = writeln!(text, "  network config: {line}");
@@ -123,11 +129,11 @@ impl Change {
             text += "  containers' packets are no longer encrypted\n";
         }
         text += if self.is_at_once {
-            "  restart overlayd on all hosts at once, which pauses containers' packets for a few seconds\n"
+            "  restart overlayd on all hosts at once, which pauses container traffic for a few seconds\n"
         } else {
             "  restart overlayd on one host, and then on the others\n"
         };
-        text + "  if hosts then lose contact, go back to the present network\n"
+        text + "  roll back to the current network config if hosts lose connectivity\n"
     }
 }
 

@@ -1,4 +1,5 @@
-//! Checks whether single hosts can be part of a cluster. Each finding says what is wrong, its effect, and the command that fixes it. Pure.
+//! The per-host preflight checks of `cli cluster`. Each finding states the problem, its effect, and the
+//! command that fixes it. This module performs no I/O.
 
 use std::{cmp::Ordering, time::Duration};
 
@@ -10,17 +11,18 @@ use crate::cluster::protocol::{files, wire::Facts};
 
 /// The free disk space that the store needs, in MiB.
 const ROOM_MIB: u64 = 768;
-/// A disk with a longer fsync makes every write to the store slow.
+/// The fsync latency above which a disk gets a warning, because it slows down every write to the store.
 const SLOW_DISK_US: u64 = 10_000;
-/// Certificates are backdated by five minutes, so a larger offset makes hosts refuse them.
+/// The clock skew that fails the check. Certificates are backdated by only five minutes, and hosts reject
+/// them beyond that.
 const WRONG_CLOCK_MS: i64 = 240_000;
 const LATE_CLOCK_MS: i64 = 10_000;
-/// A slower `sudo` gets a warning, because every command has to wait for it.
+/// The `sudo` delay above which a host gets a warning, because every command has to wait for it.
 const SLOW_ROOT: Duration = Duration::from_secs(5);
 /// Candidates for the containers' /16 network. The first that no host uses is chosen.
 const NETWORKS: [[u8; 2]; 6] = [[172, 17], [10, 77], [10, 78], [172, 29], [10, 177], [192, 168]];
 
-/// Checks that a host has the address by which the others are to reach it.
+/// Checks that a host still has its recorded address.
 pub fn has_address(host: &Host, inspected: &InspectedHost) -> Option<Finding> {
     if inspected.facts.addresses.iter().any(|address| address.ip == host.address) {
         return None;
@@ -29,8 +31,7 @@ pub fn has_address(host: &Host, inspected: &InspectedHost) -> Option<Finding> {
         inspected.facts.addresses.iter().map(|address| address.ip.to_string()).collect();
     let (name, address) = (&host.name, host.address);
     let text = format!(
-        "its address is {address} in the list of hosts, and it has {}. Give it the old one again, or name the new one: \
-         `cli cluster up root@NEW`, with --ignore address if the old one is another machine's now and this is no copy. Behind NAT its line is `{name} OWN_ADDRESS public={address}`",
+        "its address is {address} in the list of hosts, but it has {}. Restore the old address, or name the new one: `cli cluster up root@NEW`. Add --ignore address if another machine now uses the old address and this host is not a clone. Behind NAT, its inventory line is `{name} OWN_ADDRESS public={address}`",
         present.join(", ")
     );
     Some(Finding::problem("address", &host.name, text))
@@ -50,13 +51,13 @@ pub fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
         }
         let is_ours = facts.weft.files.contains_key(files::HOSTS);
         if !is_ours && (facts.weft.has_data || facts.weft.files.contains_key(files::CA)) {
-            problem("taken", "a cluster was set up there by hand, which this command leaves alone. `cli help by-hand` goes on with it".to_owned());
+            problem("taken", "a cluster was set up there manually, and this command does not manage it. See `cli help manual-install`".to_owned());
         }
         for service in &facts.rivals {
             problem(
                 "taken",
                 format!(
-                    "{service} runs there, and is left alone. `cli help moving` says how to take the place of etcd and flannel"
+                    "{service} runs there, and is left alone. See `cli help migration` for how to replace etcd and flannel"
                 ),
             );
         }
@@ -66,7 +67,9 @@ pub fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
         {
             problem(
                 "taken",
-                format!("{program} uses port {port}, which Weft needs: take another host, or stop that"),
+                format!(
+                    "{program} uses port {port}, which Weft needs: use another host, or stop that process"
+                ),
             );
         }
         if host.is_store && facts.free >> 20 < ROOM_MIB && !facts.weft.has_data {
@@ -74,19 +77,19 @@ pub fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
             problem("space", format!("{free} MiB are free in /var/lib, and the store needs {ROOM_MIB}"));
         }
         let mut note = |check, text: String| found.push(Finding::note(check, &host.name, text));
-        // Newly installed programs get the right label. Some policies start a program with any label, so this is only a warning.
+        // Newly installed binaries get the right label. Some policies start a binary with any label, so this
+        // is only a warning.
         if !facts.mislabeled.is_empty() && !inspected.lacks_programs() {
             let programs = facts.mislabeled.join(" ");
             let text = format!(
-                "SELinux may not let the services start, because programs have wrong labels: restorecon -v {programs}"
+                "SELinux may not let the services start, because binaries have wrong labels: restorecon -v {programs}"
             );
             note("selinux", text);
         }
         if !facts.has_vxlan {
             note(
                 "kernel",
-                "its kernel has no VXLAN devices, so overlayd carries the packets itself, which takes more time. Ubuntu for the Raspberry \
-                 Pi has them in linux-modules-extra-raspi"
+                "its kernel has no VXLAN support, so overlayd uses the slower user-space data path. On Ubuntu for the Raspberry Pi, the module is in linux-modules-extra-raspi"
                     .to_owned(),
             );
         }
@@ -100,7 +103,7 @@ pub fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
         if *root_after > SLOW_ROOT {
             let (name, seconds) = (&host.name, root_after.as_secs());
             let text = format!(
-                "sudo takes {seconds} s there, mostly because nobody knows the host's own name: add \"127.0.1.1 {name}\" to /etc/hosts"
+                "sudo takes {seconds} s there, usually because the host's own name does not resolve: add \"127.0.1.1 {name}\" to /etc/hosts"
             );
             note("root", text);
         }
@@ -109,7 +112,7 @@ pub fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
             note(
                 "disk",
                 format!(
-                    "its disk takes {ms} ms to save a write, and so does the store: put /var/lib/weft on an SSD"
+                    "its disk takes {ms} ms per fsync, which delays every write to the store: put /var/lib/weft on an SSD"
                 ),
             );
         }
@@ -122,7 +125,8 @@ pub fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
     found
 }
 
-/// Compares each clock with the median. This machine's clock counts too, because it dates the certificates.
+/// Compares each clock with the median. This machine's clock is included, because it sets the validity period
+/// of the certificates.
 fn clocks(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
     let mut all: Vec<i64> = hosts.iter().map(|(_, inspected)| inspected.ahead_ms).chain([0]).collect();
     all.sort_unstable();
@@ -145,7 +149,7 @@ fn clocks(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
     });
     let own = (middle.abs() >= WRONG_CLOCK_MS).then(|| {
         let is_problem = middle < 0;
-        let result = if is_problem { ", so they would refuse the certificates that it makes" } else { "" };
+        let result = if is_problem { ", so they would refuse the certificates that it issues" } else { "" };
         let text = format!(
             "{}{result}. Where the time is wrong, run: timedatectl set-ntp true",
             in_words(-middle, "the hosts'")
@@ -155,7 +159,7 @@ fn clocks(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
     of_hosts.chain(own).collect()
 }
 
-/// Checks that a host's containers can get its subnet.
+/// Checks that the host's container runtimes can use its subnet.
 fn runtimes(host: &Host, inspected: &InspectedHost) -> Vec<Finding> {
     let Facts { docker, weft, has_other_runtime, has_cni_plugins, .. } = &inspected.facts;
     let note = |text: &str| Finding::note("docker", &host.name, text);
@@ -164,13 +168,12 @@ fn runtimes(host: &Host, inspected: &InspectedHost) -> Vec<Finding> {
         None if !has_other_runtime && inspected.facts.names.has_netavark => return Vec::new(),
         None if !has_other_runtime => {
             return vec![note(
-                "there is no Docker. It will find its subnet when it is installed: apt-get install docker.io. For names, and for containerd or podman, run \
-                 `cli cluster up` again then",
+                "there is no Docker. It will use the host's subnet once it is installed: apt-get install docker.io. Then run `cli cluster up` again to set up DNS. Do the same after installing containerd or podman",
             )];
         }
         None if !has_cni_plugins => {
             return vec![note(
-                "containerd and podman find no plugins for containers' networks: apt-get install containernetworking-plugins",
+                "containerd and podman find no CNI plugins: apt-get install containernetworking-plugins",
             )];
         }
         None => return Vec::new(),
@@ -191,7 +194,7 @@ fn runtimes(host: &Host, inspected: &InspectedHost) -> Vec<Finding> {
     obstacle.into_iter().chain(dockerd::warnings(docker, subnet_env).iter().map(|text| note(text))).collect()
 }
 
-/// Stands for the containers' network before it is chosen.
+/// Returns a placeholder for the container network, for use before the real one is chosen.
 pub(crate) fn any_network() -> Subnet {
     Subnet::new([10, 77, 0, 0].into(), 16).unwrap_or(Subnet::ANY)
 }
@@ -228,7 +231,7 @@ pub(crate) fn network(hosts: &[(&Host, &InspectedHost)], wanted: Option<Subnet>)
         Finding::problem(
             "network",
             "every host",
-            "all usual networks are taken: name a free one with --network, for example 10.123.0.0/16",
+            "all default networks are in use: name a free one with --network, for example 10.123.0.0/16",
         )
     })
 }
@@ -249,8 +252,8 @@ pub(crate) fn ipv6(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
     without.map(|(host, _)| Finding::problem("address", &host.name, text)).collect()
 }
 
-/// Checks that programs of version `own` may be installed: on all hosts for an upgrade, and otherwise on the new ones. A new member needs
-/// the same release as the others, and no host is downgraded.
+/// Checks that binaries of version `own` may be installed: on all hosts for an upgrade, and otherwise on the
+/// new ones. A new member needs the same release as the others, and no host is downgraded.
 pub(crate) fn versions(hosts: &[(&Host, &InspectedHost)], own: &str, is_upgrade: bool) -> Vec<Finding> {
     let number = |text: &str| -> Vec<u32> { text.split('.').map_while(|part| part.parse().ok()).collect() };
     let found = hosts.iter().filter(|(_, inspected)| !inspected.lacks_programs()).filter_map(|(host, inspected)| {
@@ -271,12 +274,12 @@ pub(crate) fn versions(hosts: &[(&Host, &InspectedHost)], own: &str, is_upgrade:
     found.collect()
 }
 
-/// Checks that no system package owns these hosts' programs.
+/// Checks that no system package owns these hosts' binaries.
 pub(crate) fn packages(old: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
     let found = old.iter().filter_map(|(host, inspected)| {
         let package = inspected.facts.weft.package.as_ref()?;
         let text = format!(
-            "its programs belong to the package {package}: upgrade that, with `apt-get install ./weft.deb`"
+            "its binaries belong to the package {package}: upgrade that, with `apt-get install ./weft.deb`"
         );
         Some(Finding::problem("package", &host.name, text))
     });
@@ -352,9 +355,9 @@ mod tests {
         for text in [
             "taken web1: etcd runs there, and is left alone",
             "space web1: 300 MiB are free in /var/lib, and the store needs 768",
-            "taken web2: a cluster was set up there by hand",
+            "taken web2: a cluster was set up there manually",
             "root web2: sudo takes 20 s there",
-            "disk web2: its disk takes 14 ms to save a write",
+            "disk web2: its disk takes 14 ms per fsync",
         ] {
             assert!(shown.iter().any(|line| line.starts_with(text)), "no {text} in {shown:#?}");
         }
@@ -439,7 +442,7 @@ mod tests {
         let (mut packaged, bare) = (inspected("web1", &[]), inspected("web2", &[]));
         packaged.facts.weft.package = Some("weft".to_owned());
         let found = packages(&[(&all[0], &packaged), (&all[1], &bare)]);
-        assert!(words(&found)[0].starts_with("package web1: its programs belong to the package weft"));
+        assert!(words(&found)[0].starts_with("package web1: its binaries belong to the package weft"));
         assert_eq!(found.len(), 1);
     }
 }

@@ -1,4 +1,5 @@
-//! What the certificates on a machine say about it. Pure.
+//! Interprets the certificates found on a machine: whether the cluster's CA signed them, which host they
+//! identify, and whether their permissions are restricted. This module performs no I/O.
 
 use std::collections::BTreeSet;
 
@@ -12,10 +13,10 @@ use time::OffsetDateTime;
 use super::inspected::{self, InspectedHost};
 use crate::cluster::protocol::files;
 
-/// The CAs that a cluster trusts: one, or two while it changes to another.
+/// The CAs that a cluster trusts: normally one, and two during a CA rotation.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct TrustedCas {
-    /// Empty if there is no cluster yet.
+    /// The PEM bundle, which is empty if there is no cluster yet.
     pub(crate) pem: String,
     certificates: Vec<Certificate>,
 }
@@ -29,7 +30,7 @@ impl TrustedCas {
         self.certificates.len()
     }
 
-    /// Whether one of them has signed the first certificate of this file.
+    /// Returns whether one of these CAs has signed the first certificate in `pem`.
     fn has_signed(&self, pem: &str) -> bool {
         let first = certificates(pem).into_iter().next();
         first.is_some_and(|first| self.certificates.iter().any(|ca| first.signed_by(ca)))
@@ -42,7 +43,7 @@ impl TrustedCas {
     }
 }
 
-/// The certificates in a file. Only their owners matter here, so the time is arbitrary.
+/// Parses the certificates in `pem`. Expiry does not matter here, so the reference time is arbitrary.
 pub(crate) fn certificates(pem: &str) -> Vec<Certificate> {
     inspected::certificates(pem, OffsetDateTime::UNIX_EPOCH)
 }
@@ -86,12 +87,12 @@ impl Credentials {
         self.trusted().any(|one| one.name == name)
     }
 
-    /// The host id in its trusted certificates. Ids from another cluster's CA mean nothing here.
+    /// Returns the host id in the trusted certificates. Ids signed by another cluster's CA are ignored.
     pub(crate) fn id(&self) -> Option<HostId> {
         self.trusted().find_map(|one| Some(one.identity.host.as_ref()?.id))
     }
 
-    /// Whether an earlier release has made one of them.
+    /// Returns whether a trusted certificate has no host id, which means that an earlier release issued it.
     pub(crate) fn lacks_id(&self) -> bool {
         self.trusted().any(|one| one.identity.host.is_none())
     }
@@ -100,7 +101,8 @@ impl Credentials {
         self.0.iter().map(|one| one.identity.key).collect()
     }
 
-    /// Whether the store allows it only what overlayd needs.
+    /// Returns whether the machine has a worker certificate, which has only the store permissions that
+    /// overlayd needs.
     pub(crate) fn is_limited(&self) -> bool {
         self.0.iter().any(|one| one.identity.host.as_ref().is_some_and(|host| host.is_node))
     }
@@ -109,12 +111,12 @@ impl Credentials {
         self.id() == Some(entry.id) || !self.keys().is_disjoint(&entry.keys)
     }
 
-    /// The revocations that would lock this machine out. Any one is enough.
+    /// Returns the revocations that would lock this machine out. Any one is enough.
     pub(crate) fn revocations(&self) -> impl Iterator<Item = Revocation> {
         self.keys().into_iter().map(Revocation::Key).chain(self.id().map(Revocation::Host))
     }
 
-    /// Whether its certificate `name` can be kept for the host with this id and role.
+    /// Returns whether the certificate `name` can be kept for a host with this id and role.
     pub(crate) fn fits(&self, name: &str, id: HostId, is_store: bool) -> bool {
         self.trusted().any(|one| {
             one.name == name

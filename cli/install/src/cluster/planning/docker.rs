@@ -1,5 +1,8 @@
-//! Docker's part of the plan: whether Docker needs the host's subnet, and which containers that stops. `cli_agent::host` does
-//! the work in one request, so that a failed step is rolled back even if the connection is lost. Pure.
+//! Plans the Docker changes on one host: whether Docker must be configured for the host's subnet and
+//! restarted, and which containers that stops. This module performs no I/O.
+//!
+//! `cli_agent::host` does the work in one request, so that a failed step is rolled back even if the
+//! connection is lost.
 
 use std::fmt::Write as _;
 
@@ -13,10 +16,10 @@ use crate::cluster::protocol::{
     wire::{Container, Docker, Fate},
 };
 
-/// What is left to do for Docker on one host. The default is nothing.
+/// The remaining Docker work on one host. The default value means that there is none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Work {
-    /// Give Docker's unit the host's subnet.
+    /// Configure Docker's systemd unit with the host's subnet.
     pub(crate) configure: bool,
     /// Restart Docker.
     pub(crate) restart: bool,
@@ -48,7 +51,8 @@ impl Work {
         let is_outdated = configure
             || !dockerd::has_subnet(docker, subnet_env)
             || in_force.is_some_and(|settings| !dockerd::follows(docker, settings, subnet_env));
-        // On a former host, Docker may be waiting for the old subnet. It is started once the old files are put aside.
+        // On a host left over from an earlier cluster, Docker may be waiting for the old subnet. It is
+        // started once the old files are moved aside.
         let restart = docker.is_running && is_outdated || docker.has_failed || inspected.is_former;
         let mut work = Self { configure: configure || settings.is_some(), settings, ..Self::default() };
         if restart {
@@ -71,7 +75,7 @@ impl Work {
         !self.containers.is_empty()
     }
 
-    /// Docker's line in the printed plan, or an empty string.
+    /// Returns Docker's line in the printed plan, or an empty string.
     pub(crate) fn in_words(&self, host: &str) -> String {
         if self.restart {
             format!("  {host}: restart Docker{}\n", stopped(&self.containers))
@@ -81,7 +85,7 @@ impl Work {
     }
 }
 
-/// The line of the plan for a Docker that gets its own network back.
+/// Returns the plan lines for a departing host, whose Docker reverts to its own network.
 pub(crate) fn release_in_words(host: &str, docker: &Docker) -> String {
     if docker.other_unit.is_some() {
         return String::new();
@@ -90,19 +94,19 @@ pub(crate) fn release_in_words(host: &str, docker: &Docker) -> String {
     if docker.containers.iter().any(|container| container.is_in_weft) {
         let _ = writeln!(
             text,
-            "  {host}: weft becomes an ordinary network of Docker, whose containers find only each other"
+            "  {host}: weft becomes an ordinary Docker network, whose containers can resolve only each other"
         );
     }
     for Container { name, .. } in docker.containers.iter().filter(|container| container.has_fixed_address) {
         let _ = writeln!(
             text,
-            "  {host}: {name} gets another fixed address. Before you create it again, take that from `docker inspect {name}`"
+            "  {host}: {name} gets a new static address. Before you recreate it, look the address up with `docker inspect {name}`"
         );
     }
     text
 }
 
-/// What a restart of Docker does to these containers.
+/// Describes the effect of a Docker restart on these containers.
 fn stopped(containers: &[Container]) -> String {
     if containers.is_empty() {
         return String::new();

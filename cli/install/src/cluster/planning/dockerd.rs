@@ -1,4 +1,5 @@
-//! Decides how a host's Docker can get the subnet, without changing the operator's own Docker settings. Pure.
+//! Decides how to configure a host's dockerd for the overlay subnet with systemd drop-ins, without changing
+//! the operator's own Docker settings. This module performs no I/O.
 //!
 //! The drop-in `packaging/docker.conf` replaces the unit's command line with that of the usual packages. That could lose an option, or
 //! repeat one of `daemon.json`, which keeps dockerd from starting. In these cases a second drop-in has the unit's own command line, plus
@@ -26,7 +27,7 @@ pub(crate) const DNS: &str = " $DOCKER_DNS";
 const ADDRESSES: [&str; 4] = ["bip", "bridge", "fixed-cidr", "default-gateway"];
 /// Options that Weft sets on a dual-stack host.
 const IPV6: [&str; 3] = ["ipv6", "fixed-cidr-v6", "bip6"];
-/// Options of the first drop-in that Docker may have already.
+/// Options that the first drop-in sets, but whose value is kept if the operator has already set them.
 const KEPT: [&str; 3] = ["mtu", "ip-masq", "containerd"];
 /// The overlay's MTU over Ethernet.
 const USUAL_MTU: u32 = 1450;
@@ -39,16 +40,18 @@ pub fn is_relevant(option: &str) -> bool {
 /// How Docker gets the subnet.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Setup {
-    /// Through our drop-ins. Holds the text of the second one, which is empty if the first is enough.
+    /// Weft's drop-ins configure the subnet. Holds the text of the second drop-in, which is empty if the
+    /// first is enough.
     DropIns(String),
-    /// The operator has put it into the command line.
+    /// The operator has already put the subnet into dockerd's command line.
     ByOperator,
-    /// Not at all, for this reason.
+    /// The subnet cannot be configured, for the given reason.
     Impossible(String),
 }
 
 impl Setup {
-    /// `subnet_env` is the text of that file, or empty before the host has a subnet.
+    /// Determines the setup for this Docker installation. `subnet_env` is the text of `subnet.env`, which is
+    /// empty until the host has a subnet.
     pub fn of(docker: &Docker, subnet_env: &str) -> Self {
         const BY_HAND: &str = "Give dockerd the options of `cli docker-opts` yourself";
         if let Some(unit) = &docker.other_unit {
@@ -89,12 +92,12 @@ impl Setup {
     }
 }
 
-/// Where the operator has set an option.
+/// Returns where the operator has set an option, for use in messages.
 pub(crate) fn place(option: &DockerOption) -> &str {
     option.file.as_deref().unwrap_or("its command line (systemctl cat docker)")
 }
 
-/// The option that conflicts with the subnet.
+/// Returns the first option that conflicts with the subnet.
 fn conflict<'a>(docker: &'a Docker, subnet_env: &str) -> Option<&'a DockerOption> {
     let is_dual_stack = SubnetFile::parse(subnet_env).has_ipv6();
     docker.options.iter().find(|DockerOption { name, value, file }| {
@@ -105,7 +108,7 @@ fn conflict<'a>(docker: &'a Docker, subnet_env: &str) -> Option<&'a DockerOption
     })
 }
 
-/// The address that docker0 is to have.
+/// Returns the subnet's gateway address, which docker0 should have.
 pub fn gateway(subnet_env: &str) -> Option<Ipv4Addr> {
     SubnetFile::parse(subnet_env).subnet(Family::V4).value?.split('/').next()?.parse().ok()
 }
@@ -117,20 +120,21 @@ pub(crate) fn has_subnet(docker: &Docker, subnet_env: &str) -> bool {
 
 /// Whether Docker runs with the slice of the subnet and the DNS server that these settings give it.
 pub(crate) fn follows(docker: &Docker, settings: Settings, subnet_env: &str) -> bool {
-    // Docker's start ignores settings that cannot be applied, so a restart would change nothing.
+    // Settings that cannot be applied are ignored when Docker starts, so a restart would change nothing.
     Layout::new(settings, subnet_env).ok().is_none_or(|Layout { ipv4, .. }| {
         docker.bridge_len == Some(ipv4.slices.docker0.unwrap_or(ipv4.subnet).len())
             && docker.asks_overlayd == (settings.names.docker && docker.option("dns").is_none())
     })
 }
 
-/// Whether Docker has started before the overlay got its present MTU.
+/// Returns whether Docker was started with an MTU other than the overlay's current one.
 pub(crate) fn has_other_mtu(docker: &Docker, subnet_env: &str) -> bool {
     let wanted = SubnetFile::parse(subnet_env).mtu().parse::<u16>();
     docker.option("mtu").is_none() && docker.mtu.zip(wanted).is_some_and(|(its, wanted)| its != wanted)
 }
 
-/// Why Docker does not get the subnet, or would not start the next time. `is_linked` says whether it has the first drop-in.
+/// Returns the reason why Docker cannot use the subnet, or would fail at its next start. `is_linked` is
+/// whether the first drop-in is installed.
 pub(crate) fn obstacle(docker: &Docker, subnet_env: &str, is_linked: bool) -> Option<String> {
     let Setup::Impossible(why) = Setup::of(docker, subnet_env) else { return None };
     if is_linked && conflict(docker, subnet_env).is_some_and(|option| option.file.is_some()) {
@@ -139,7 +143,7 @@ pub(crate) fn obstacle(docker: &Docker, subnet_env: &str, is_linked: bool) -> Op
     (!has_subnet(docker, subnet_env)).then_some(why)
 }
 
-/// What else the operator should know.
+/// Returns warnings about Docker's state and settings that do not block the command.
 pub(crate) fn warnings(docker: &Docker, subnet_env: &str) -> Vec<String> {
     let mut found = Vec::new();
     let unit = docker.other_unit.as_deref().unwrap_or("docker");
@@ -152,7 +156,7 @@ pub(crate) fn warnings(docker: &Docker, subnet_env: &str) -> Vec<String> {
     let mtu = docker.option("mtu").and_then(|option| option.value.parse::<u32>().ok());
     if let Some(mtu) = mtu.filter(|mtu| *mtu > most) {
         found.push(format!(
-            "Docker keeps its \"mtu\" of {mtu}, and the overlay carries {most} bytes, so long packets may get lost: remove that setting"
+            "Docker keeps its \"mtu\" of {mtu}, but the overlay's MTU is {most}, so large packets may be dropped: remove that setting"
         ));
     }
     if docker.is_on("ip-masq") {

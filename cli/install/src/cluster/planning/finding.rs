@@ -1,14 +1,14 @@
-//! The result of a check: a problem, which stops the command, or a note.
+//! The result of a preflight check of `cli cluster`: a problem, which stops the command, or a warning.
 
 use serde::Serialize;
 
-/// The checks that find problems, for `--ignore`.
+/// The names of the checks that `--ignore` accepts.
 pub(crate) const NAMES: [&str; 20] = [
     "clones", "address", "system", "taken", "space", "clock", "ports", "length", "network", "version",
     "package", "store", "leaving", "login", "kernel", "docker", "rights", "backup", "names", "timer",
 ];
 
-/// What a check has found.
+/// A problem or warning that a check has found.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Finding {
     /// The name of the check. For a problem it is one of [`NAMES`].

@@ -1,4 +1,5 @@
-//! What a command knows about one machine after it has logged in and inspected it. Pure.
+//! The state of one machine after `cli cluster` has logged in and inspected it, which is the input for checks
+//! and planning. This module performs no I/O.
 
 use std::{net::Ipv4Addr, time::Duration};
 
@@ -18,27 +19,28 @@ pub struct InspectedHost {
     /// The SSH destination.
     pub ssh: String,
     pub facts: Facts,
-    /// How far its clock is ahead of this machine's.
+    /// How far the host's clock is ahead of the local clock.
     pub ahead_ms: i64,
     /// How long it took to become root there.
     pub root_after: Duration,
-    /// It has files from an earlier time in a cluster.
+    /// Whether the machine has leftover files from an earlier cluster membership.
     pub is_former: bool,
-    /// The firewall in which its ports are to be opened.
+    /// The firewall in which this command will open the cluster's ports, if any.
     pub opens: Option<Firewall>,
     pub tunnel_ports: TunnelPorts,
-    /// Its public address, as the operator typed it, if the other hosts reach none of its own addresses.
+    /// The public address from the SSH destination, if the host is behind NAT: the other hosts reach none of
+    /// its own addresses.
     pub nat: Option<Ipv4Addr>,
 }
 
 impl InspectedHost {
-    /// Whether the programs must be installed: some are missing, or they are left from an earlier cluster and no package owns them.
+    /// Whether the binaries must be installed: some are missing, or they are left from an earlier cluster and no package owns them.
     pub(crate) fn lacks_programs(&self) -> bool {
         let Installed { version, files, package, .. } = &self.facts.weft;
         version.is_none() || package.is_none() && !files.contains_key(files::HOSTS)
     }
 
-    /// The days until the first of its certificates expires.
+    /// Returns the number of days until the first of the machine's certificates expires.
     pub(crate) fn certificates_end_in(&self) -> Option<i64> {
         let now = OffsetDateTime::from_unix_timestamp(self.facts.unix_ms / 1000).ok()?;
         let names = ["server", "admin", "overlay"].map(|name| files::certificate(name)[0].clone());
@@ -50,12 +52,13 @@ impl InspectedHost {
         self.facts.weft.files.get(path).map(String::as_str)
     }
 
-    /// The host's present settings for names and the network `weft`.
+    /// Returns the host's current settings for DNS and the container network `weft`.
     pub(crate) fn network_settings(&self) -> Option<Settings> {
         Settings::parse(self.file(settings::FILE)?).ok()
     }
 
-    /// The setting by which containerd or podman gets the subnet, unless the operator has chosen a file, or none.
+    /// Returns the overlayd variable that writes a CNI config for containerd or podman on a host without
+    /// Docker. Returns `None` if the operator has already set that variable, even to an empty value.
     pub fn cni_setting(&self) -> Option<(&'static str, String)> {
         let [name, file] = files::CNI_CONF;
         let is_chosen = files::variable(self.facts.weft.file(files::OVERLAYD_ENV), name).is_some();
@@ -80,7 +83,7 @@ impl InspectedHost {
         self.facts.names.services.clear();
         let Installed { version, sums, package, has_names, backup_timer, .. } =
             std::mem::take(&mut self.facts.weft);
-        // Putting the files aside turns the timer off.
+        // Moving the files aside will disable the backup timer.
         let backup_timer =
             backup_timer.map(|state| if state == "enabled" { "disabled".to_owned() } else { state });
         self.facts.weft =
@@ -88,7 +91,7 @@ impl InspectedHost {
     }
 }
 
-/// The first certificate in a file.
+/// Parses the first certificate in `pem`.
 fn certificate(pem: &str, now: OffsetDateTime) -> Option<inspect::Certificate> {
     certificates(pem, now).into_iter().next()
 }

@@ -1,5 +1,8 @@
-//! The journal of a restore: the roster and the revocations, which the backup must not undo. It is written to a host before the first
-//! member is stopped, and deleted when the restored store has all of it. Pure.
+//! The journal of `cli cluster restore`. It holds the current list of hosts (the roster) and the certificate
+//! revocations, which restoring an older backup must not undo.
+//!
+//! The journal is written to a host before the first member is stopped, and deleted once it has been applied
+//! to the restored store. This module performs no I/O.
 
 use std::{collections::BTreeSet, net::Ipv4Addr};
 
@@ -22,11 +25,12 @@ pub(crate) struct Journal {
     roster_revision: i64,
     /// The highest revision that the store is known to have had.
     pub(crate) revision: i64,
-    /// Whether a majority of the members has confirmed this journal's contents.
+    /// Whether a quorum of the members has confirmed this journal's contents.
     pub(crate) is_complete: bool,
 }
 
-/// The unreachable hosts that have a member. They are removed from the cluster, because together they could go on serving the old keys.
+/// Returns the unreachable hosts that have a member. They are removed from the cluster, because together they
+/// could keep serving the old data.
 pub(crate) fn lost(layout: &Layout) -> Vec<&Entry> {
     layout
         .roster
@@ -36,13 +40,14 @@ pub(crate) fn lost(layout: &Layout) -> Vec<&Entry> {
         .collect()
 }
 
-/// Warns if the lost members are a majority of the old store, which nobody can stop from here.
+/// Returns a split-brain warning if the lost members form a quorum of the old store, because this command
+/// cannot stop them.
 pub(crate) fn split(layout: &Layout) -> Option<String> {
     let names: Vec<&str> = lost(layout).into_iter().map(|entry| entry.host.name.as_str()).collect();
     let members = layout.roster.hosts.iter().filter(|entry| entry.host.is_store).count();
     (2 * names.len() > members).then(|| {
         format!(
-            "if {} come back, they go on as a second store, whose writes are lost. Keep them off, or add each at once with `cli cluster up HOST`",
+            "if {} come back, they form a second store, whose writes are lost. Keep them powered off, or re-add each one immediately with `cli cluster up HOST`",
             names.join(", ")
         )
     })
@@ -75,7 +80,7 @@ fn entries(roster: &mut Roster) -> impl Iterator<Item = &mut Entry> {
     roster.hosts.iter_mut().chain(roster.leaving.iter_mut().map(|leaver| &mut leaver.entry))
 }
 
-/// The restored store has none of the old members.
+/// Clears the member ids of departing hosts, because the restored store has none of the old members.
 fn forget_members(roster: &mut Roster) {
     for leaver in &mut roster.leaving {
         leaver.member = None;
@@ -88,7 +93,7 @@ impl Journal {
         Self::with_machine(survey).map(|(journal, _)| journal)
     }
 
-    /// The journal's roster, unless the store has a newer one. The old store may have changed since the journal was written. The restored
+    /// Returns the journal's roster, unless the store has a newer one. The old store may have changed since the journal was written. The restored
     /// store has the backup's roster only while it listens on 127.0.0.1.
     pub(crate) fn roster(survey: &Survey) -> Option<Roster> {
         let (journal, machine) = Self::with_machine(survey)?;
@@ -108,7 +113,8 @@ impl Journal {
         })
     }
 
-    /// Collects what the members, the hosts and an earlier attempt know.
+    /// Builds the journal from the state of the members and hosts, and from the journal of an earlier
+    /// attempt, if there is one.
     pub(crate) fn new(layout: &Layout) -> Self {
         let members = &layout.store.members;
         let is_complete = layout.store.has_majority
@@ -125,7 +131,8 @@ impl Journal {
         }
         let mut roster = layout.roster.clone();
         if layout.survey.roster.is_none() {
-            // The hosts' lists have neither ids nor keys.
+            // The roster was derived from the hosts' copies of the host list, which contain neither ids nor
+            // keys.
             for entry in roster.hosts.iter_mut().filter(|entry| layout.target(entry.id).is_none()) {
                 entry.has_unknown_keys = true;
             }
@@ -148,7 +155,8 @@ impl Journal {
     /// since.
     pub(crate) fn merge(&self, mut saved: Roster, revision: i64) -> Roster {
         if !self.is_complete && (1..revision).contains(&self.roster_revision) {
-            // The backup is newer: the member that supplied the journal's roster had lost contact with the others before it was made.
+            // The backup is newer: the member that supplied the journal's roster was partitioned from the
+            // others before the backup was taken.
             let is_gone = |entry: &mut Entry| self.roster.leaving.iter().any(|it| it.entry.id == entry.id);
             let gone = saved.hosts.extract_if(.., is_gone);
             saved.leaving.extend(gone.map(|entry| Leaver { entry, member: None }));

@@ -1,4 +1,8 @@
-//! Computes the cluster's next roster from the present one, the machines that were reached, and the operator's request. Pure.
+//! Computes the desired layout of the cluster: which hosts stay, join or leave, and which of them run a store
+//! member.
+//!
+//! The inputs are the current roster (the list of hosts in the store), the machines reached over SSH, and the
+//! operator's request. This module performs no I/O.
 
 use std::collections::BTreeMap;
 
@@ -19,9 +23,9 @@ use crate::cluster::protocol::{files, store_wire::StoreState};
 
 /// The message for a host that the command cannot work on.
 pub(crate) const NOT_IN_CLUSTER: &str =
-    "it is not in the cluster, or not finished: run `cli cluster up` first";
+    "it is not in the cluster, or its setup is incomplete: run `cli cluster up` first";
 
-/// The host that is to leave.
+/// The host that `remove` or `replace` takes out of the cluster.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Departure<'a> {
     pub(crate) name: &'a str,
@@ -32,16 +36,16 @@ pub(crate) struct Departure<'a> {
 /// How the operator wants the hosts to change.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct DesiredChange<'a> {
-    /// Whether hosts may join, and get members.
+    /// Whether hosts and store members may be added.
     pub(crate) may_add: bool,
     pub(crate) departure: Option<Departure<'a>>,
     /// The hosts that `--store` names. Empty if the choice is left to the command.
     pub(crate) stores: &'a [String],
     /// The hosts that `--no-store` names.
     pub(crate) no_stores: &'a [String],
-    /// Whether ports may be opened in their firewalls.
+    /// Whether ports may be opened in the hosts' firewalls.
     pub(crate) may_open: bool,
-    /// Only `up` changes the network.
+    /// The requested network settings. Only `up` sets them.
     pub(crate) network: Option<&'a Wanted>,
     /// Whether the command will stop the store. If so, the layout is made as for [`Status::Stopped`].
     pub(crate) stops_store: bool,
@@ -50,10 +54,12 @@ pub(crate) struct DesiredChange<'a> {
 /// The state of the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Status {
-    /// Every host that is to have a member was reached, and none has data.
+    /// No store exists: every host that should have a member was reached, and none has data.
     Missing,
-    /// Some host has data, or may have, but no majority answers. The roster is uncertain, so no host joins or leaves.
+    /// Some host has or may have data, but there is no quorum. The roster is uncertain, so no host joins or
+    /// leaves.
     Stopped,
+    /// The store has a quorum.
     Working,
 }
 
@@ -62,14 +68,15 @@ pub(crate) enum Status {
 pub(crate) struct Layout {
     pub(crate) survey: Survey,
     pub(crate) status: Status,
-    /// Empty if no member has answered.
+    /// The store's state, which is empty if no member has responded.
     pub(crate) store: StoreState,
     pub(crate) roster: Roster,
     /// The roster's hosts that were reached, in the roster's order.
     pub(crate) targets: Vec<Target>,
     /// The hosts that leave and were reached.
     pub(crate) departures: Vec<Target>,
-    /// While the store is stopped: machines that have a member's data but are not in the roster. A majority may need them.
+    /// Machines that have a member's data but are not in the roster. They are collected only while the store
+    /// is stopped, because a quorum may need them.
     pub(crate) other_members: Vec<Target>,
     /// The host that this command removes.
     pub(crate) departing: Option<Entry>,
@@ -80,7 +87,7 @@ pub(crate) struct Layout {
 }
 
 impl Layout {
-    /// `seed` makes the ids of new hosts.
+    /// Computes the layout. The ids of new hosts are derived from `seed`.
     ///
     /// # Errors
     /// A name on the command line matches no host, or several.
@@ -154,7 +161,7 @@ impl Layout {
         self.survey.roster.is_some() || !self.survey.lists().is_empty()
     }
 
-    /// The hosts for `weft.hosts`, each with the SSH destination that works from this machine.
+    /// Returns the hosts for `weft.hosts`, each with the SSH destination that works from this machine.
     pub(crate) fn local_list(&self) -> Vec<Host> {
         let local = |entry: &Entry| {
             let reached = self.target(entry.id).map(|target| &target.machine.ssh);
@@ -196,7 +203,8 @@ impl Layout {
                 let is_leaving = self.roster.leaving.iter().any(|leaver| leaver.entry.host.is_called(name));
                 let named = || matches.iter().filter(|one| one.machine.is_named);
                 let is_in_place = is_replaced && named().all(|one| one.host.is_some());
-                // Without a store or any host, the failed logins are the error to show.
+                // If the store is down or no host was reached, report the failed logins instead of an unknown
+                // name.
                 let is_unknown = self.status == Status::Stopped || self.survey.machines.is_empty();
                 return if is_leaving || is_in_place || is_unknown {
                     Ok(())
@@ -266,7 +274,7 @@ impl Layout {
         {
             if !all().any(|entry| entry.host.reached_at() == line.reached_at()) {
                 let text = format!(
-                    "it is in your list of hosts, and not in the cluster, so it is left alone. `cli cluster up {}` adds it",
+                    "it is in your inventory but not in the cluster, so it is left alone. `cli cluster up {}` adds it",
                     line.ssh
                 );
                 self.findings.push(Finding::note("login", &line.name, text));
@@ -298,7 +306,7 @@ impl Layout {
         if !is_same && !may_add {
             let name = &entry.host.name;
             self.findings.push(if self.status == Status::Stopped {
-                Finding::note("login", name, "it has no keys that count, and can join when the store works")
+                Finding::note("login", name, "it has no valid keys, and can join when the store works")
             } else {
                 Finding::problem("login", name, NOT_IN_CLUSTER)
             });
@@ -336,7 +344,7 @@ impl Layout {
     /// Treats a machine as new, although it has files of an earlier cluster.
     fn forget(&mut self, machine: &mut Machine, relation: Relation) {
         if relation == Relation::Foreign {
-            let text = "it is in another cluster: take it out there first, with `cli cluster remove`. If that cluster is gone, add --ignore taken";
+            let text = "it is in another cluster: remove it there first, with `cli cluster remove`. If that cluster is gone, add --ignore taken";
             self.findings.push(Finding::problem("taken", &machine.inspected.facts.name, text));
         }
         if relation != Relation::Blank {
@@ -345,7 +353,8 @@ impl Layout {
         }
     }
 
-    /// Whether its overlayd uses this cluster's store, or none yet. Clusters may share a CA.
+    /// Returns whether the machine's overlayd uses this cluster's store, or has no endpoints yet. The CA
+    /// alone does not show this, because clusters may share one.
     fn is_client(&self, machine: &Machine) -> bool {
         let settings = machine.inspected.file(files::OVERLAYD_ENV);
         let ours = files::client_urls(&self.roster.list());
@@ -406,6 +415,8 @@ impl Layout {
         }
     }
 
+    /// Adds a joining machine to the roster. It keeps its identity if it already belongs to this cluster, and
+    /// otherwise starts afresh.
     fn admit(&mut self, host: Host, Match { mut machine, mut relation, .. }: Match, seed: &[u8]) {
         let (id, keys) = (machine.credentials.id(), machine.credentials.keys());
         let member = member_on(&machine.inspected, Some(&host), &self.store).map(|member| member.id);
@@ -446,7 +457,7 @@ impl Layout {
         }
         for name in chosen {
             let host = hosts.iter_mut().find(|host| host.is_called(name));
-            host.with_context(|| format!("--store {name}: no host is called like that"))?.is_store = true;
+            host.with_context(|| format!("--store {name}: no host has that name"))?.is_store = true;
         }
         for (entry, host) in self.roster.hosts.iter_mut().zip(hosts) {
             entry.host = host;
@@ -454,7 +465,8 @@ impl Layout {
         Ok(())
     }
 
-    /// Takes the members from these hosts. Others get one where the store would otherwise be too small.
+    /// Applies `--no-store` to the named hosts. Other hosts get a member if the store would otherwise be too
+    /// small.
     fn take_stores_from(&mut self, names: &[String]) -> Result<()> {
         if names.is_empty() {
             return Ok(());
@@ -463,7 +475,7 @@ impl Layout {
             let target = self.targets.iter_mut().find(|target| target.host.is_called(name));
             let unknown = || {
                 format!(
-                    "--no-store {name}: no host of that name was reached. If it is one of the cluster and is dead, use `cli cluster replace`"
+                    "--no-store {name}: no host of that name was reached. If it belongs to the cluster and is dead, use `cli cluster replace`"
                 )
             };
             target.with_context(unknown)?.gives_up_member = true;
@@ -486,8 +498,9 @@ impl Layout {
         Ok(())
     }
 
-    /// Gives a single founder a random id, which no backup can have revoked. Several founders keep the ids that derive from their
-    /// addresses, because an admin must be able to compute those without reaching every founder.
+    /// Gives the host of a sole initial member a random id, which no backup can have revoked. Several initial
+    /// members keep the ids derived from their addresses, because an admin must be able to compute those
+    /// without reaching all of them.
     fn identify_only_founder(&mut self, seed: &[u8]) {
         let mut founders = self.roster.hosts.iter_mut().filter(|entry| entry.host.is_store);
         if self.status == Status::Missing
@@ -500,6 +513,7 @@ impl Layout {
         }
     }
 
+    /// Sorts the targets in roster order, and copies the final roster entries into them.
     fn finish(&mut self) {
         let roster = &self.roster;
         self.targets.sort_by_key(|target| roster.hosts.iter().position(|entry| entry.id == target.id));

@@ -1,12 +1,16 @@
-//! Computes a plan from what the survey found. Nothing here does I/O. A *machine* is what a login reaches, and a *host* is an entry of the
-//! roster. A *founder* is a member that the store starts with. A *node* is a host without a member.
+//! Computes the plan of a `cli cluster` command from the inspected state of the hosts and the store. These
+//! modules perform no I/O.
+//!
+//! The *roster* is the list of hosts in the store. A *host* is an entry of the roster, and a *machine* is
+//! whatever an SSH login reaches. An *initial member* is a member with which the store is bootstrapped. A
+//! *worker host* is a host without a store member.
 //!
 //! | question | modules |
 //! |---|---|
 //! | which machine is which host | [`inspected`], [`recognize`], [`credentials`] |
 //! | what the cluster is to become | [`layout`], [`address`], [`change`], [`network`], [`journal`] |
-//! | what prevents it | [`checks`], [`obstacles`], [`ports`], [`dockerd`], [`finding`] |
-//! | what is left to do on a host | [`plan`], [`target`], [`docker`], [`names`], [`tunnel`], [`upkeep`] |
+//! | what prevents it | [`checks`], [`cluster_checks`], [`ports`], [`dockerd`], [`finding`] |
+//! | what is left to do on a host | [`plan`], [`target`], [`docker`], [`dns`], [`tunnel`], [`maintenance`] |
 
 pub(super) mod address;
 pub(super) mod change;

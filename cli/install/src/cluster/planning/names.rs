@@ -1,4 +1,5 @@
-//! Plans container names and the network `weft`: what each host supports, and the work that remains. Pure.
+//! Plans the setup of container DNS (service discovery) and of the Docker or podman network named `weft`:
+//! what each host supports, and which work remains. This module performs no I/O.
 
 use cli_common::hosts::Host;
 use overlay_api::runtimes::slices::Runtimes;
@@ -15,26 +16,27 @@ use crate::cluster::protocol::{
     wire::Docker,
 };
 
-/// The setting by which overlayd publishes its host's containers and answers DNS.
+/// The variable that makes overlayd publish its host's containers and serve DNS.
 pub const SERVE: &str = "FLANNELD_NAMES";
 /// The service that lists the host's containers for overlayd.
 pub const READER: &str = "weft-containers";
-/// Both services.
+/// The systemd units for DNS and for the network `weft`.
 pub const SERVICES: [&str; 2] = [READER, settings::UNIT];
 
-/// Which hosts get names and the network, if they lack them.
+/// Selects the hosts on which DNS and the network `weft` are set up, if they are missing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope {
     Nowhere,
-    /// Like `WithoutStops`, but existing hosts that never had names are left unchanged.
+    /// Like `WithoutStops`, but existing hosts that never had DNS are left unchanged.
     NewHosts,
-    /// Hosts where no container has to stop for it. The others still publish their containers.
+    /// Only hosts where the setup stops no container. The other hosts still publish their containers.
     WithoutStops,
     Everywhere,
 }
 
 impl Scope {
-    /// The scope for a host that gets no new features: only a setup that was already begun is finished.
+    /// Returns the scope for a host that gets no new features, where only a setup that has already begun is
+    /// completed.
     pub(crate) fn as_chosen(self, inspected: &InspectedHost) -> Self {
         if self != Self::Nowhere && chosen(inspected) == Some(true) {
             Self::WithoutStops
@@ -44,10 +46,11 @@ impl Scope {
     }
 }
 
-/// What is left to do on one host, beside Docker's part. The default is nothing.
+/// The remaining DNS and network work on one host, apart from Docker's. The default value means that there is
+/// none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Work {
-    /// overlayd is to be started with [`SERVE`].
+    /// Whether overlayd must be restarted with [`DNS_VARIABLE`] set.
     pub serve: bool,
     /// The services that are to be started.
     pub start: Vec<&'static str>,
@@ -87,25 +90,27 @@ impl Work {
         *self != Self::default()
     }
 
-    /// Its part of a host's line in the plan.
+    /// Describes this work for the host's line in the printed plan.
     pub(crate) fn in_words(&self) -> &'static str {
         match (
             self.serve || self.start.contains(&READER),
             self.settings.is_some() || self.start.contains(&settings::UNIT),
         ) {
-            (true, true) => "names and the network weft",
-            (true, false) => "names",
+            (true, true) => "DNS and the network weft",
+            (true, false) => "DNS",
             (false, _) => "the network weft",
         }
     }
 }
 
-/// The operator has turned names off before the host got the network, so docker0 keeps the whole subnet.
+/// Returns whether the operator disabled DNS before the host got the network `weft`. In that case, docker0
+/// keeps the whole subnet.
 fn is_declined(inspected: &InspectedHost) -> bool {
     chosen(inspected) == Some(false) && inspected.network_settings().is_none()
 }
 
-/// A host without a container runtime gets no DNS server, and no further services that run as root.
+/// Returns whether the host has a container runtime. Without one, it gets no DNS server and no additional
+/// services that run as root.
 fn has_runtime(inspected: &InspectedHost) -> bool {
     inspected.facts.docker.is_some()
         || inspected.facts.has_other_runtime
@@ -116,7 +121,7 @@ fn is_supported(inspected: &InspectedHost) -> bool {
     inspected.facts.weft.has_names || inspected.lacks_programs()
 }
 
-/// The value of [`SERVE`] in overlayd's settings, whether this command or the operator set it.
+/// Returns the value of [`DNS_VARIABLE`] in overlayd's settings, whether this command or the operator set it.
 fn chosen(inspected: &InspectedHost) -> Option<bool> {
     flags::parse_bool(files::variable(inspected.facts.weft.file(files::OVERLAYD_ENV), SERVE)?)
 }
@@ -139,14 +144,15 @@ fn stops_containers(inspected: &InspectedHost) -> bool {
     stops(wanted(inspected)) && !stops(None)
 }
 
-/// The runtimes that can get the network. The error says why none can, if that is worth saying.
+/// Returns the runtimes that can get the network `weft`. If none can, the error holds the reason, if that is
+/// worth reporting.
 fn runtimes(inspected: &InspectedHost) -> Result<Runtimes, Option<String>> {
     let (facts, subnet_env) = (&inspected.facts, inspected.facts.weft.file(files::SUBNET_ENV));
     let podman = facts.names.has_netavark;
     let runtimes = match facts.docker.as_ref().map(|docker| Setup::of(docker, subnet_env)) {
         Some(Setup::DropIns(_)) => Runtimes { docker: true, podman },
         Some(Setup::ByOperator) => {
-            return Err(Some("Docker keeps its own command line, and gets neither names nor the network weft: see `cli help compose`".to_owned()));
+            return Err(Some("Docker keeps its own command line, and gets neither DNS nor the network weft: see `cli help compose`".to_owned()));
         }
         Some(Setup::Impossible(_)) => return Err(None),
         None if facts.has_other_runtime => {
@@ -162,9 +168,9 @@ fn runtimes(inspected: &InspectedHost) -> Result<Runtimes, Option<String>> {
     }
 }
 
-/// Why Docker's containers cannot use overlayd as their DNS server.
+/// Returns the reason why Docker's containers cannot use overlayd as their DNS server, if there is one.
 fn own_dns(inspected: &InspectedHost, docker: &Docker) -> Option<String> {
-    const LACK: &str = "so its containers do not find those of other hosts by name";
+    const LACK: &str = "so its containers cannot resolve containers on other hosts";
     if let Some(option) = docker.option("dns") {
         return Some(format!(
             "Docker keeps its \"dns\" in {}, {LACK}: move these servers to FLANNELD_NAMES_UPSTREAM in {}, and run `cli cluster up`",
@@ -175,17 +181,17 @@ fn own_dns(inspected: &InspectedHost, docker: &Docker) -> Option<String> {
     let is_chosen = inspected.network_settings().is_some_and(|settings| settings.names.docker);
     let network = docker.networks_without_host.first().filter(|_| !is_chosen)?;
     Some(format!(
-        "containers in Docker's network {network} cannot reach this host's DNS server. Docker is not sent there, {LACK}: give those their own \
+        "containers in Docker's network {network} cannot reach this host's DNS server. Docker is not configured to use it, {LACK}: give the containers in that network their own \
          --dns, set WEFT_NAMES=docker in {}, and run `cli cluster up`",
         settings::FILE
     ))
 }
 
-/// The note about a host with the programs of 0.1.0.
+/// The warning for a host with the binaries of 0.1.0.
 pub(crate) const NEEDS_UPGRADE: &str =
-    "its programs know neither names nor the network weft: run `cli cluster upgrade`, then `cli cluster up`";
+    "its binaries support neither DNS nor the network weft: run `cli cluster upgrade`, then `cli cluster up`";
 
-/// Why a host cannot have names or the network.
+/// Returns warnings that explain why a host cannot have DNS or the network `weft`.
 pub fn notes(inspected: &InspectedHost) -> Vec<String> {
     if !has_runtime(inspected) || is_declined(inspected) {
         return Vec::new();
@@ -204,7 +210,7 @@ pub fn notes(inspected: &InspectedHost) -> Vec<String> {
             "let it listen only at its own addresses"
         };
         found.push(format!(
-            "{program} has port 53 at the address where containers ask for names, so this host has no names: {cure}, and run `cli cluster up`"
+            "{program} uses port 53 at the address where containers send DNS queries, so this host has no container DNS: {cure}, and run `cli cluster up`"
         ));
     }
     if let Some(docker) = &inspected.facts.docker {
@@ -212,7 +218,7 @@ pub fn notes(inspected: &InspectedHost) -> Vec<String> {
         let has_ndots = |name| docker.option(name).filter(|option| option.value.contains("ndots"));
         found.extend(has_ndots("dns-opts").or(has_ndots("dns-opt")).map(|option| {
             let place = dockerd::place(option);
-            format!("with \"ndots\" in {place}, containers in the network weft find other hosts' only as NAME.weft.internal: remove that option")
+            format!("with \"ndots\" in {place}, containers in the network weft resolve containers on other hosts only as NAME.weft.internal: remove that option")
         }));
     }
     found
@@ -225,12 +231,12 @@ fn is_postponed(inspected: &InspectedHost, scope: Scope) -> bool {
 
 /// Reports the hosts whose Docker is left unchanged in this scope.
 pub(crate) fn postponed(hosts: &[(&Host, &InspectedHost)], scope: Scope) -> Vec<Finding> {
-    let text = "Docker gets names and the network weft only with a restart, which stops its containers: cli cluster up --restart-docker";
+    let text = "Docker gets DNS and the network weft only with a restart, which stops its containers: cli cluster up --restart-docker";
     let left = hosts.iter().filter(|(_, machine)| is_postponed(machine, scope));
     left.map(|(host, _)| Finding::note("names", &host.name, text)).collect()
 }
 
-/// Reports the hosts that support names or the network, but lack them.
+/// Reports the hosts that support DNS or the network `weft`, but lack them.
 pub(crate) fn missing(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
     let lack = |(host, machine): &(&Host, &InspectedHost)| {
         let work = Some(Work::new(machine, Scope::Everywhere))
@@ -244,7 +250,7 @@ pub(crate) fn missing(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
     hosts.iter().filter_map(lack).collect()
 }
 
-/// The line in the plan for podman's containers on a host that leaves.
+/// Returns the plan line about podman's containers on a departing host.
 pub(crate) fn release_in_words(host: &str, inspected: &InspectedHost) -> String {
     match &inspected.facts.names.podman_containers[..] {
         [] => String::new(),
@@ -264,7 +270,7 @@ mod tests {
         protocol::wire::{Container, DockerOption},
     };
 
-    /// A host of an earlier cluster after `cli cluster upgrade`, with a container.
+    /// Builds a host of an older cluster just after `cli cluster upgrade`, with one running container.
     fn host() -> InspectedHost {
         let mut inspected = InspectedHost::default();
         let contents = [
@@ -310,7 +316,10 @@ mod tests {
         (inspected.facts.names.is_served, inspected.facts.names.services) =
             (true, SERVICES.map(str::to_owned).into());
         assert!(!Work::new(&inspected, Scope::Everywhere).is_due());
-        assert!(docker::Work::new(&inspected, None).restart, "the command was cut off before the restart");
+        assert!(
+            docker::Work::new(&inspected, None).restart,
+            "the command was interrupted before the restart"
+        );
         let dockerd = inspected.facts.docker.as_mut().unwrap();
         (dockerd.bridge_len, dockerd.asks_overlayd) = (Some(25), true);
         assert_eq!(docker::Work::new(&inspected, None), docker::Work::default());
@@ -357,7 +366,7 @@ mod tests {
         let mut macvlan = host();
         macvlan.facts.docker.as_mut().unwrap().networks_without_host.push("lan".to_owned());
         for (inspected, told) in
-            [(taken, "dnsmasq has port 53"), (own, "\"dns\" in daemon.json"), (macvlan, "network lan")]
+            [(taken, "dnsmasq uses port 53"), (own, "\"dns\" in daemon.json"), (macvlan, "network lan")]
         {
             assert_eq!(settings(&inspected), "WEFT_NETWORK=docker WEFT_NAMES=");
             assert!(notes(&inspected)[0].contains(told), "{:?}", notes(&inspected));

@@ -1,4 +1,5 @@
-//! Plans a change of the containers' network: what is in its way, and how to tell that it has done harm. Pure.
+//! Plans a change of the container network for `cli cluster up`: finds what blocks it, and evaluates
+//! `cli ping-mesh` results to detect lost connectivity afterwards. This module performs no I/O.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -19,12 +20,12 @@ use super::{
 };
 use crate::cluster::protocol::{files, wire::Port};
 
-/// The config with which a host's overlayd runs.
+/// Returns the network config that the host's running overlayd uses.
 pub(crate) fn in_use(machine: &InspectedHost) -> Option<&str> {
     machine.file(files::CONFIG_IN_USE).filter(|_| machine.runs("overlayd"))
 }
 
-/// Plans the change that is `wanted` or unfinished, and tells each machine the tunnel's ports.
+/// Plans the requested or unfinished network change, and records the tunnel's ports for each target.
 pub(crate) fn plan(layout: &mut Layout, wanted: Option<&Wanted>) {
     let stored = layout.store.network.clone();
     let planned = match (wanted, &stored) {
@@ -67,7 +68,7 @@ fn change(layout: &mut Layout, wanted: &Wanted, stored: &str) -> Result<Option<C
     let new = NetworkConfig::parse(text)?;
     let others: Vec<&str> =
         layout.targets.iter().filter_map(|it| in_use(&it.machine)).filter(|its| *its != text).collect();
-    // `--network` alone only says which cluster is meant.
+    // `--network` alone only identifies the cluster, and requests no change.
     let is_named = Wanted { network: None, ..wanted.clone() } != Wanted::default();
     if text == stored && before.is_none() && (others.is_empty() || !is_named) {
         let found = if is_named { lacking(layout, Some(text), text) } else { Vec::new() };
@@ -79,7 +80,7 @@ fn change(layout: &mut Layout, wanted: &Wanted, stored: &str) -> Result<Option<C
     let ends_encryption = old.backend.is_encrypted() && !new.backend.is_encrypted();
     ensure!(
         !ends_encryption || wanted.encrypt.is_some() || before.is_some(),
-        "the hosts encrypt their packets, and the config in the store no longer says so: add --encrypt or --no-encrypt"
+        "the hosts encrypt their traffic, but the config in the store no longer enables encryption: add --encrypt or --no-encrypt"
     );
     let tunnel = |config: &NetworkConfig| {
         (config.backend.lease_type(), config.wrappings().first().copied(), config.backend.vni())
@@ -105,7 +106,8 @@ fn change(layout: &mut Layout, wanted: &Wanted, stored: &str) -> Result<Option<C
     Ok(Some(change))
 }
 
-/// Reports the hosts that cannot do what the `new` config asks. Those that run with an `old` one that asks the same have shown that they can.
+/// Reports the hosts that lack the WireGuard or IPv6 support that the `new` config needs. Skips hosts that
+/// already run an `old` config with the same requirement.
 fn lacking(layout: &Layout, old: Option<&str>, new: &str) -> Vec<Finding> {
     let needs = |text: &str| {
         let config = NetworkConfig::parse(text).ok();
@@ -125,13 +127,12 @@ fn lacking(layout: &Layout, old: Option<&str>, new: &str) -> Vec<Finding> {
 fn obstacles(layout: &Layout, change: &Change, wanted: &Wanted) -> Vec<Finding> {
     let mut found = Vec::new();
     for entry in layout.roster.hosts.iter().filter(|entry| layout.target(entry.id).is_none()) {
-        let text = "it is not reached, so it would keep the old network until its overlayd restarts. If it is off, add --ignore login";
+        let text = "it is unreachable, so it would keep the old network until its overlayd restarts. If it is off, add --ignore login";
         found.push(Finding::problem("login", &entry.host.name, text));
     }
     for (host, machine) in layout.machines() {
         if machine.facts.weft.backup_timer.is_none() && !machine.lacks_programs() {
-            let text =
-                "its programs could not take a change of the network back: run `cli cluster upgrade` first";
+            let text = "its binaries cannot roll back a network change: run `cli cluster upgrade` first";
             found.push(Finding::problem("version", &host.name, text));
         }
         let own = files::variable(machine.facts.weft.file(files::OVERLAYD_ENV), "FLANNELD_DATAPATH");
@@ -152,7 +153,8 @@ fn obstacles(layout: &Layout, change: &Change, wanted: &Wanted) -> Vec<Finding> 
     found
 }
 
-/// Notes what `up` does not change unasked.
+/// Warns of an unfinished network change, and of hosts whose running config differs from the stored one. `up`
+/// does not fix the latter unless a network flag is given.
 pub(crate) fn notes(layout: &Layout) -> Vec<Finding> {
     if layout.change.is_some() || layout.store.network.is_none() {
         return Vec::new();
@@ -161,7 +163,7 @@ pub(crate) fn notes(layout: &Layout) -> Vec<Finding> {
         return vec![Finding::note(
             "network",
             "every host",
-            "a change of the network is not finished: run `cli cluster up`",
+            "a network change is not finished: run `cli cluster up`",
         )];
     }
     let text = "its overlayd runs with another network config than the store has: `cli overlay config` shows that, and a restart applies it";
@@ -170,7 +172,7 @@ pub(crate) fn notes(layout: &Layout) -> Vec<Finding> {
     hosts.map(|(host, _)| Finding::note("network", &host.name, text)).collect()
 }
 
-/// What `cli ping-mesh -o json` has found.
+/// The output of `cli ping-mesh -o json`.
 #[derive(Debug, Default, Deserialize)]
 pub(crate) struct Mesh {
     paths: Vec<ProbedPath>,
@@ -197,14 +199,14 @@ impl Mesh {
         self.paths.iter().filter(|path| path.status != "reached").map(|path| (path.from, path.to))
     }
 
-    /// Counts the paths as working on which only IPv6 is lost.
+    /// Marks the paths on which only IPv6 fails as working.
     pub(crate) fn pass_over_ipv6(&mut self) {
         for path in self.paths.iter_mut().filter(|path| path.fault.as_deref() == Some("ipv6")) {
             "reached".clone_into(&mut path.status);
         }
     }
 
-    /// Judges the paths that `count`.
+    /// Returns the overall result for the paths that `is_relevant` selects.
     pub(crate) fn verdict(&self, counts: impl Fn(Path) -> bool) -> Verdict {
         let found =
             || self.paths.iter().filter(|path| counts((path.from, path.to))).map(|path| path.status.as_str());

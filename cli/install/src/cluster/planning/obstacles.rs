@@ -1,4 +1,5 @@
-//! Checks the cluster as a whole, and whether a change of it is possible. [`super::checks`] checks single hosts. Pure.
+//! The cluster-wide preflight checks of `cli cluster`: duplicate hosts, quorum, and whether a requested
+//! change is safe. The per-host checks are in [`super::checks`]. This module performs no I/O.
 
 use cli_common::{
     hosts::{self, Entry, Host, Leaver},
@@ -40,7 +41,7 @@ fn clones(machines: &[&InspectedHost]) -> Vec<Finding> {
         let mut problem = |text: String| found.push(Finding::problem("clones", ssh, text));
         if !hosts::is_name(&facts.name) || facts.name == "localhost" {
             problem(format!(
-                "its name is {}, by which nobody can tell it from others: hostnamectl set-hostname web1",
+                "its name is {}, which cannot identify a host: hostnamectl set-hostname web1",
                 quoted(&facts.name)
             ));
         }
@@ -51,7 +52,7 @@ fn clones(machines: &[&InspectedHost]) -> Vec<Finding> {
                 problem(format!("this is the same host as {}: name it once", other.ssh));
             } else if has_same_id {
                 problem(format!(
-                    "it is a copy of {}, and DHCP may give both one address. Run there: {}rm -f /etc/machine-id /var/lib/dbus/machine-id; \
+                    "it is a clone of {}, and DHCP may give both the same address. Run there: {}rm -f /etc/machine-id /var/lib/dbus/machine-id; \
                      systemd-machine-id-setup; reboot",
                     other.ssh,
                     if has_same_name { "hostnamectl set-hostname NAME; " } else { "" }
@@ -71,12 +72,12 @@ fn member_of<'a>(layout: &'a Layout, host: &Host) -> Option<&'a Member> {
     layout.store.member_at(&files::peer_url(host.reached_at()))
 }
 
-/// Says why the store has no majority, and what to do.
+/// Reports that the store has no quorum, with the state of each member and the fix.
 pub(crate) fn stopped(layout: &Layout) -> Finding {
     let state = |entry: &Entry| {
         let is_reached = layout.survey.machines.iter().any(|one| is_at(&one.inspected, &entry.host));
         let state = match layout.target(entry.id).map(|target| &target.machine) {
-            None if !is_reached => "is not reached",
+            None if !is_reached => "is unreachable",
             Some(machine) if machine.runs("store") => "runs",
             Some(machine) if machine.has_data() => "is stopped",
             None | Some(_) => "has no data",
@@ -87,11 +88,11 @@ pub(crate) fn stopped(layout: &Layout) -> Finding {
         layout.roster.hosts.iter().filter(|entry| entry.host.is_store).map(state).collect();
     let why = layout.survey.store_failure.as_ref().map_or(String::new(), |why| format!(" ({why})"));
     let cure = if layout.has_worked() || layout.targets.iter().any(|target| target.machine.has_data()) {
-        "Bring most of them back. If they are lost, `cli cluster restore FILE` goes on from a backup, and `cli help recovery` says how without one"
+        "Bring a majority of the members back up. If they are lost, `cli cluster restore FILE` recovers from a backup, and `cli help recovery` explains how to recover without one"
     } else {
-        "If there is no cluster yet, and a host is not to come, take its line out of your list of hosts"
+        "If there is no cluster yet, remove any host that will not join from your inventory"
     };
-    let text = format!("no majority of the store's members answers{why}: {}. {cure}", members.join(", "));
+    let text = format!("the store has no quorum{why}: {}. {cure}", members.join(", "));
     Finding::problem("store", "all hosts", text)
 }
 
@@ -103,17 +104,19 @@ pub(crate) fn lost_data(layout: &Layout) -> Option<Finding> {
     is_lost.then(|| Finding::problem("store", "all hosts", text))
 }
 
-/// Reports that `weft.hosts` lists store members, but its hosts are in no cluster. That is a problem only if the list has belonged to a
-/// cluster (`had_cluster`): a list may also be written by hand, before the first `up`.
+/// Reports that the inventory (`weft.hosts`) lists store members, but its hosts are in no cluster. That is a
+/// problem only if the inventory once belonged to a cluster (`had_cluster`), because it may also be written
+/// manually before the first `up`.
 pub(crate) fn no_cluster(layout: &Layout, had_cluster: bool) -> Option<Finding> {
     let Survey { listed, named, machines, .. } = &layout.survey;
     let is_expected = named.is_empty() && !machines.is_empty() && listed.iter().any(|host| host.is_store);
-    let text = "there is no cluster on the hosts of your list: it has ended, or is not made yet. `cli cluster up` makes one";
+    let text = "there is no cluster on the hosts in your inventory: it was torn down, or has not been created yet. `cli cluster up` creates one";
     (is_expected && layout.status == Status::Missing && !layout.has_worked())
         .then(|| Finding { is_problem: had_cluster, ..Finding::problem("store", "all hosts", text) })
 }
 
-/// Warns if the cluster that was found has none of the hosts to which `weft.hosts` gives a store. The others may have joined another since.
+/// Warns if the cluster that was found contains none of the store hosts in `weft.hosts`. The remaining hosts
+/// in that file may since have joined another cluster.
 pub(crate) fn other_cluster(survey: &Survey) -> Option<Finding> {
     let hosts = survey.present_roster().list();
     let is_in = |line: &Host| hosts.iter().any(|host| host.reached_at() == line.reached_at());
@@ -122,14 +125,13 @@ pub(crate) fn other_cluster(survey: &Survey) -> Option<Finding> {
         survey.named.is_empty() && stores().next().is_some() && !hosts.is_empty() && !stores().any(is_in);
     let names: Vec<&str> = hosts.iter().map(|host| host.name.as_str()).collect();
     let text = format!(
-        "this may be another cluster than your list means: it has {}, and none of the hosts with a store in the list. If it is the right one, \
-         `cli cluster up` writes the list anew",
+        "this cluster may not match your inventory: it has {}, and none of the inventory's store hosts. If it is the right cluster, `cli cluster up` rewrites the inventory",
         names.join(", ")
     );
     is_other.then(|| Finding::note("login", "all hosts", text))
 }
 
-/// Why the departing host cannot be removed, as far as that is known without probing it from the other hosts.
+/// Reports why the departing host cannot be removed, as far as that is known without probing it from the other hosts.
 pub(crate) fn leaving(layout: &Layout, is_replaced: bool) -> Option<Finding> {
     let Entry { id, host, .. } = layout.departing.as_ref()?;
     let is_reached = layout.departures.iter().any(|target| target.id == *id);
@@ -137,7 +139,7 @@ pub(crate) fn leaving(layout: &Layout, is_replaced: bool) -> Option<Finding> {
     if is_reached && is_replaced {
         let name = &host.name;
         let text = format!(
-            "it still answers. `cli cluster remove {name}` takes it out, and then `cli cluster up HOST` adds another"
+            "it still answers. `cli cluster remove {name}` removes it, and then `cli cluster up HOST` adds another"
         );
         return problem("leaving", &text);
     }
@@ -147,7 +149,7 @@ pub(crate) fn leaving(layout: &Layout, is_replaced: bool) -> Option<Finding> {
     if layout.targets.is_empty() {
         return problem(
             "leaving",
-            "no other host of the cluster is reached. If there is none, delete the list of hosts",
+            "no other host of the cluster is reachable. If there is none, delete the inventory file",
         );
     }
     let is_leaving =
@@ -155,12 +157,12 @@ pub(crate) fn leaving(layout: &Layout, is_replaced: bool) -> Option<Finding> {
     let staying: Vec<&Member> = layout.store.members.iter().filter(|member| !is_leaving(member)).collect();
     let serving = staying.iter().filter(|member| member.is_serving).count();
     if layout.status != Status::Working || member_of(layout, host).is_some() && 2 * serving <= staying.len() {
-        let text = "without it, the store takes no changes. If it has the only member, give another host one first: `cli cluster up --store NAME`. \
-                    `cli cluster up` starts members that are stopped. If most are lost, `cli help recovery` says how to go on";
+        let text = "without it, the store cannot accept writes. If it has the only member, give another host one first: `cli cluster up --store NAME`. \
+                    `cli cluster up` starts members that are stopped. If most are lost, see `cli help recovery`";
         return problem("store", text);
     }
     if !layout.targets.iter().any(|target| target.credentials.has("admin")) {
-        return problem("leaving", "no other host with a member of the store is reached");
+        return problem("leaving", "no other host with a store member is reachable");
     }
     None
 }
@@ -174,7 +176,8 @@ pub(crate) fn still_there(host: &Host, by: &str) -> Finding {
     Finding::problem("leaving", &host.name, text)
 }
 
-/// Checks that every member works, except those about to be restarted. With one more member down, the store could lose its majority.
+/// Checks that every member is healthy, except those about to be restarted. With one more member down, the
+/// store could lose quorum.
 pub(crate) fn members(layout: &Layout, is_restarted: impl Fn(&Entry) -> bool) -> Vec<Finding> {
     let is_away = |entry: &&Entry| {
         let is_new = layout.survey.present_roster().entry(entry.id).is_none_or(|known| !known.host.is_store);
@@ -189,7 +192,8 @@ pub(crate) fn members(layout: &Layout, is_restarted: impl Fn(&Entry) -> bool) ->
                 format!("Start the host, or if it is lost, run: cli cluster replace {} root@NEW", host.name)
             }
         };
-        let text = "its member of the store does not work, and the store may stop if another one fails or is restarted";
+        let text =
+            "its store member is unhealthy, and the store may stop if another one fails or is restarted";
         Finding::problem("store", &host.name, format!("{text}. {cure}"))
     };
     layout.roster.hosts.iter().filter(is_away).filter(|entry| !is_restarted(entry)).map(problem).collect()
@@ -197,7 +201,7 @@ pub(crate) fn members(layout: &Layout, is_restarted: impl Fn(&Entry) -> bool) ->
 
 /// Reports the unreachable hosts, which a new CA would lock out.
 pub(crate) fn locked_out(layout: &Layout) -> Vec<Finding> {
-    let text = "it is not reached, and would be locked out by another CA. If it is gone for good, run `cli cluster remove` first";
+    let text = "it is unreachable, and would be locked out by a new CA. If it is permanently lost, run `cli cluster remove` first";
     let away = layout.roster.hosts.iter().filter(|entry| layout.target(entry.id).is_none());
     away.map(|entry| Finding::problem("login", &entry.host.name, text)).collect()
 }
@@ -211,7 +215,7 @@ pub(crate) fn leftovers(layout: &Layout) -> Vec<Finding> {
     };
     let members = layout.store.members.iter().filter(|member| !is_known(member)).map(|Member { id, peer_urls, .. }| {
         let urls = quoted(&peer_urls.join(","));
-        let text = format!("the store has a member at {urls}, which is no host of the cluster. If it is gone: cli member remove {id:x}");
+        let text = format!("the store has a member at {urls}, which is not a host of the cluster. If it is gone: cli member remove {id:x}");
         Finding::note("store", "all hosts", text)
     });
     let unrevoked = layout.roster.unrevoked.iter().map(|name| Finding::note("rights", name, UNREVOKED));
@@ -219,10 +223,10 @@ pub(crate) fn leftovers(layout: &Layout) -> Vec<Finding> {
 }
 
 /// The message about a removed host whose keys are not all known.
-pub(crate) const UNREVOKED: &str = "it is out of the cluster, but not all of its certificates could be revoked, so the store may still accept one. If somebody \
-                                    can get at its disk, run: cli cluster renew --new-ca";
+pub(crate) const UNREVOKED: &str = "it was removed from the cluster, but not all of its certificates could be revoked, so the store may still accept one. If somebody \
+                                    can access its disk, run: cli cluster renew --new-ca";
 
-/// Reports the changes of hosts and of their rights that `up` would make.
+/// Reports the pending changes to hosts and their permissions that `up` would make.
 pub(crate) fn pending(layout: &Layout, is_unlimited: impl Fn(&Target) -> bool) -> Vec<Finding> {
     let mut found = Vec::new();
     for target @ Target { host: Host { name, .. }, .. } in &layout.targets {
@@ -230,7 +234,7 @@ pub(crate) fn pending(layout: &Layout, is_unlimited: impl Fn(&Target) -> bool) -
             found.push(Finding::problem(
                 "login",
                 name,
-                "it has lost its keys, as after a new installation: `cli cluster up` takes it in again",
+                "it has lost its keys, as after a new installation: `cli cluster up` adds it again",
             ));
         } else if let Some(before) = &target.renamed_from {
             found.push(Finding::note(
@@ -281,7 +285,7 @@ mod tests {
                 .collect::<String>()
         };
         assert_eq!(said(machine("web2", "2", 2)), "");
-        assert!(said(machine("web2", "1", 2)).starts_with("it is a copy of root@10.0.0.1"));
+        assert!(said(machine("web2", "1", 2)).starts_with("it is a clone of root@10.0.0.1"));
         assert!(
             said(machine("web1", "1", 2))
                 .contains("Run there: hostnamectl set-hostname NAME; rm -f /etc/machine-id")

@@ -1,4 +1,5 @@
-//! Computes the work that remains on each host, and describes it for the operator. Pure.
+//! Computes the work that `cli cluster` still has to do on each host, and formats it as the plan that the
+//! operator confirms. This module performs no I/O.
 
 use std::fmt::Write as _;
 
@@ -24,24 +25,25 @@ use crate::cluster::protocol::{
     wire::{Docker, Opening, Port},
 };
 
-/// The release of this program, and of those beside it.
+/// The version of this binary, and of the binaries that it installs.
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Features that hosts get by default, although the cluster works without them.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct OptionalFeatures {
     pub(crate) backups: bool,
-    /// What the operator has said about metrics.
+    /// The choice of `--metrics` or `--no-metrics`, if either was given.
     pub(crate) metrics: Option<bool>,
-    /// Whether hosts without a member get a node's limited rights.
+    /// Whether worker hosts (hosts without a store member) get restricted certificates.
     pub(crate) limits: bool,
-    /// Which hosts get names.
+    /// The hosts on which DNS is set up.
     pub(crate) scope: Scope,
-    /// Whether existing hosts get them too. If not, only joining hosts do, because an admin may have declined them for the others.
+    /// Whether existing hosts get these features too. If not, only joining hosts do, because an admin may
+    /// have declined them for the others.
     pub(crate) to_all: bool,
 }
 
-/// Compares each host with what it should be.
+/// Compares each target with its desired state, and sets its `work` to the difference.
 pub(crate) fn assign_work(layout: &mut Layout, features: OptionalFeatures) {
     layout.targets.append(&mut layout.other_members);
     let of = |target| match layout.status {
@@ -54,7 +56,8 @@ pub(crate) fn assign_work(layout: &mut Layout, features: OptionalFeatures) {
     }
 }
 
-/// Adds what to open in the hosts' firewalls. Without `may_open`, returns the commands instead. `networks` are the containers'.
+/// Adds the required firewall rules to each target's work. Without `may_open`, returns warnings with the
+/// commands to run instead. `networks` are the container networks.
 pub(crate) fn assign_openings(
     layout: &mut Layout,
     networks: &[Subnet],
@@ -69,7 +72,8 @@ pub(crate) fn assign_openings(
         let Some(firewall) = machine.facts.firewall else { continue };
         let opened = &machine.facts.opened;
         let mut more = Vec::from_iter(added.map(Opening::Network));
-        // No probe shows that a running tunnel's port is shut, so follow the config where we have opened an earlier one.
+        // The port of a running tunnel cannot be probed. If an earlier command opened a tunnel port here,
+        // open the configured ports too.
         if opened.iter().any(|opening| matches!(opening, Opening::Port(Port::Udp(_)))) {
             more.extend(machine.tunnel_ports.ports.iter().copied().map(Opening::Port));
         }
@@ -83,11 +87,12 @@ pub(crate) fn assign_openings(
         }
         more.retain(|opening| !opened.contains(opening) && !work.open.contains(opening));
         if may_open {
-            // The usual ports stay last, because a probe of them shows that all is done.
+            // Open the cluster's standard ports last, so that a successful probe of them implies that all
+            // rules are in place.
             work.open.splice(..0, more);
         } else if !more.is_empty() {
             let text = format!(
-                "its firewall may be in the way. Add --open-ports, or run there: {}",
+                "its firewall may block traffic. Add --open-ports, or run there: {}",
                 ports::opening(firewall, &more)
             );
             found.push(Finding::note("ports", &host.name, text));
@@ -96,14 +101,15 @@ pub(crate) fn assign_openings(
     found
 }
 
-/// The containers' networks, of which `ipv4` is known.
+/// Returns the container networks: `ipv4`, followed by the stored or requested IPv6 network.
 pub(crate) fn networks(layout: &Layout, ipv4: Subnet, wanted_ipv6: Option<Subnet>) -> Vec<Subnet> {
     let stored = layout.store.network.as_deref().and_then(|config| NetworkConfig::parse(config).ok()?.ipv6);
     [ipv4].into_iter().chain(stored.map(|(network, _)| network).or(wanted_ipv6)).collect()
 }
 
-/// Restarts Docker where it has, or is about to have, another MTU or other families than the network. Containers work with an old MTU, so they
-/// are stopped for it only if the operator says that they `may_stop`. Returns notes for the hosts that are left out.
+/// Schedules a Docker restart on hosts where Docker's MTU or address families differ, or are about to differ,
+/// from the network's. Containers still work with an old MTU, so an MTU change stops them only with
+/// `may_stop`. Returns warnings for the hosts that are skipped.
 pub(crate) fn assign_docker_restarts(layout: &mut Layout, may_stop: bool, wants_ipv6: bool) -> Vec<Finding> {
     let is_changing = layout
         .change
@@ -144,14 +150,16 @@ fn missing_certificates(Target { id, host, machine, credentials, .. }: &Target) 
     files::certificates_of(host).iter().copied().filter(lacks).collect()
 }
 
-/// The work while the store has no majority: only existing members are started. New ones could form a second, empty store.
+/// Returns a host's work while the store has no quorum. Only existing members are started, because new ones
+/// could form a second, empty store.
 fn restart_work(layout: &Layout, target: &Target) -> Work {
     let Target { id, machine, .. } = target;
     let founders_of = |inspected: &InspectedHost| {
         let machine = layout.survey.machines.iter().find(|machine| machine.inspected.ssh == inspected.ssh);
         machine.map(Machine::founders).unwrap_or_default()
     };
-    // The founders get their settings before the first one starts.
+    // All initial members get their settings before the first one starts, so an interrupted bootstrap can
+    // resume if most of them agree.
     let founders = founders_of(machine);
     let agreeing = layout.targets.iter().filter(|other| founders_of(&other.machine) == founders).count();
     let may_found = !layout.has_worked() && !founders.is_empty() && 2 * agreeing > founders.len();
@@ -170,16 +178,18 @@ fn restart_work(layout: &Layout, target: &Target) -> Work {
     }
 }
 
-/// Whether a host without a member has a certificate with more rights than it needs.
+/// Returns whether this is a worker host whose certificate has more permissions than it needs.
 pub(crate) fn is_unlimited(layout: &Layout, Target { host, machine, credentials, .. }: &Target) -> bool {
     let setting =
         |name| machine.file(files::OVERLAYD_ENV).and_then(|settings| files::variable(settings, name));
-    // The store limits nodes to the v3 keys of this one network.
+    // The store restricts worker certificates to the v3 keys under the default network prefix.
     let is_usual = !layout.store.is_network_v2
         && setting("FLANNELD_ETCD_PREFIX").is_none_or(|prefix| prefix == hosts::NETWORK_PREFIX);
     !host.is_store && !credentials.is_limited() && is_usual
 }
 
+/// Returns the work that brings a host to its desired state, when the store has a quorum or does not exist
+/// yet.
 fn completion_work(
     layout: &Layout,
     target: &Target,
@@ -188,7 +198,7 @@ fn completion_work(
     let Target { id, host, machine, credentials, .. } = target;
     let all = layout.roster.list();
     let can_revoke = !layout.store.has_old_member();
-    // A host whose setup is unfinished has an empty list, and counts as joining.
+    // A host whose setup is unfinished has an empty host list, and counts as joining.
     let is_offered = to_all || hosts::readable(machine.facts.weft.file(files::HOSTS)).is_empty();
     let scope = if is_offered { scope } else { scope.as_chosen(machine) };
     let limit =
@@ -215,7 +225,7 @@ fn completion_work(
         !machine.runs("overlayd") && machine.file(files::SUBNET_ENV).is_none() || host.is_store && !is_member;
     let offer = Offer {
         backups: backups && (is_offered || !is_member),
-        // A restart must not take the last spare member.
+        // Enabling compaction restarts the member, which could lose quorum unless all members are healthy.
         compaction: to_all && is_member && layout.store.members.iter().all(|member| member.is_serving),
         metrics: metrics
             .or((is_joining && layout.targets.iter().any(|it| upkeep::has_metrics(&it.machine)))
@@ -258,7 +268,8 @@ fn lacks_endpoints(Target { host, machine, .. }: &Target, all: &[Host]) -> bool 
         || machine.facts.weft.in_force.get(files::ENDPOINTS).is_some_and(|used| *used != endpoints)
 }
 
-/// Whether a host without Docker still lacks the CNI list for containerd or podman. The operator may have chosen another file, or none.
+/// Returns whether a host without Docker still lacks the CNI config for containerd or podman. It does not if
+/// the operator has chosen another file or disabled it.
 fn lacks_cni(machine: &InspectedHost) -> bool {
     let [name, path] = files::CNI_CONF;
     let chosen = machine.file(files::OVERLAYD_ENV).and_then(|settings| files::variable(settings, name));
@@ -267,7 +278,7 @@ fn lacks_cni(machine: &InspectedHost) -> bool {
         && chosen.is_none_or(|chosen| chosen == path && machine.file(path).is_none())
 }
 
-/// The newest CRL that an earlier release wrote. A CRL only grows, so the longest is the newest.
+/// Returns the newest CRL that an earlier release wrote. A CRL only grows, so the longest is the newest.
 pub(crate) fn newest_crl<'a>(machines: impl Iterator<Item = &'a InspectedHost>) -> Option<&'a str> {
     machines.filter_map(|machine| machine.file(files::CRL)).max_by_key(|list| list.len())
 }
@@ -299,16 +310,16 @@ fn summary(
     let has_member =
         member_on(machine, Some(host), &layout.store).is_some_and(|member| !member.name.is_empty());
     let steps = [
-        (work.put_aside, "put aside what it has from its earlier time in the cluster".to_owned()),
+        (work.put_aside, "move aside the files from its earlier cluster membership".to_owned()),
         (work.install, format!("install Weft {VERSION}")),
-        (work.new_member && machine.has_data(), "put aside the data of its earlier member".to_owned()),
-        (work.new_member && has_member, "a new member of the store, in place of its earlier one".to_owned()),
-        (work.new_member && !has_member, "a member of the store".to_owned()),
-        (work.retire_member, "no member of the store any more. Its data is put aside".to_owned()),
+        (work.new_member && machine.has_data(), "move aside the data of its earlier member".to_owned()),
+        (work.new_member && has_member, "replace its store member with a new one".to_owned()),
+        (work.new_member && !has_member, "add a store member".to_owned()),
+        (work.retire_member, "remove its store member, and move the data aside".to_owned()),
         (work.start_store, "start the store".to_owned()),
         (
             work.limit && credentials.has("overlay"),
-            "a new key that may only do what overlayd needs (not with --ignore rights)".to_owned(),
+            "a new key with only the permissions that overlayd needs (skip with --ignore rights)".to_owned(),
         ),
         (work.revoke_old_keys, "revoke its old key".to_owned()),
         (work.start_overlayd, format!("containers in {network}")),
@@ -325,7 +336,7 @@ fn summary(
     parts.join("; ")
 }
 
-/// Docker on a host that leaves, if it has to be restarted.
+/// Returns the state of a departing host's Docker if it is running, and so must be restarted.
 fn running_docker(target: &Target) -> Option<&Docker> {
     target.machine.facts.docker.as_ref().filter(|docker| docker.is_running)
 }
@@ -341,7 +352,7 @@ pub(crate) fn has_containers(target: &Target) -> bool {
         || !target.machine.facts.names.podman_containers.is_empty()
 }
 
-/// What happens to the runtimes of a host that leaves.
+/// Describes the changes to the firewall and container runtimes of a departing host.
 pub(crate) fn release_in_words(name: &str, target: &Target) -> String {
     let docker = running_docker(target).map(|docker| docker::release_in_words(name, docker));
     let ports = target
@@ -352,21 +363,21 @@ pub(crate) fn release_in_words(name: &str, target: &Target) -> String {
     ports.unwrap_or_default() + &docker.unwrap_or_default() + &names::release_in_words(name, &target.machine)
 }
 
-/// The whole plan, with one line for the hosts that get the same.
+/// Formats the complete plan. Hosts with identical work share one line.
 pub(crate) fn in_words(layout: &Layout, network: &str) -> String {
     let mut text = String::new();
     if layout.roster.hosts.is_empty() {
-        text += "  the cluster ends with its last host, and nobody can read its keys then\n";
+        text += "  remove the last host, which tears down the cluster. The store's keys become unavailable\n";
     } else if layout.status == Status::Missing {
         // This warns an operator who meant to add a host, but has no `weft.hosts`.
-        text += "  make a new cluster\n";
+        text += "  create a new cluster\n";
     } else if layout.status == Status::Working && layout.survey.roster.is_none() {
         text += "  keep the list of hosts in the store from now on\n";
     }
     let mut groups: Vec<(String, Vec<&str>)> = Vec::new();
     for Target { host: Host { name, .. }, renamed_from, .. } in &layout.targets {
         if let Some(before) = renamed_from.as_ref().filter(|_| layout.status == Status::Working) {
-            let _ = writeln!(text, "  {before} is called {name} from now on");
+            let _ = writeln!(text, "  rename {before} to {name}");
         }
     }
     let summaries = layout.targets.iter().map(|it| (it.host.name.as_str(), summary(layout, it, network)));
@@ -383,7 +394,7 @@ pub(crate) fn in_words(layout: &Layout, network: &str) -> String {
         let _ = writeln!(text, "  {}: {summary}", names.join(", "));
     }
     if layout.status == Status::Stopped {
-        return text + "  when the store works, look again what else is to do\n";
+        return text + "  when the store works, plan the remaining work\n";
     }
     for Target { host, machine, .. } in &layout.targets {
         text += &tunnel::in_words(host, &machine.facts);
@@ -400,10 +411,10 @@ pub(crate) fn in_words(layout: &Layout, network: &str) -> String {
     for Leaver { entry, .. } in &layout.roster.leaving {
         text += &leaving(layout, entry);
     }
-    if text.is_empty() { "  every host: the new list of hosts".to_owned() } else { text }
+    if text.is_empty() { "  every host: update the list of hosts".to_owned() } else { text }
 }
 
-/// What happens to a host that leaves.
+/// Describes the removal of one host.
 fn leaving(layout: &Layout, entry: &Entry) -> String {
     let name = &entry.host.name;
     let reached = layout.departures.iter().find(|target| target.id == entry.id);
@@ -412,21 +423,21 @@ fn leaving(layout: &Layout, entry: &Entry) -> String {
     let revokes = if layout.roster.hosts.is_empty() {
         ""
     } else if !layout.roster.can_revoke(entry) {
-        ", but does not know all its certificates"
+        ", although not all of its certificates are known"
     } else if layout.store.has_old_member() {
         ". Its certificates are refused only after `cli cluster upgrade`"
     } else {
-        ", and revokes its certificates"
+        ", and revoke its certificates"
     };
     let mut text = match reached {
         Some(_) => format!(
-            "  {name}: the cluster forgets it{revokes}. Its services stop, and its files get other names\n"
+            "  {name}: remove it from the cluster{revokes}. Its services stop, and its files are moved aside\n"
         ),
         None if is_address_reused => {
-            format!("  {name}: the cluster forgets what was installed there before{revokes}\n")
+            format!("  {name}: remove its earlier installation from the cluster{revokes}\n")
         }
         None => format!(
-            "  {name}: the cluster forgets it{revokes}. It never comes back as a member, also if it is found again\n"
+            "  {name}: remove it from the cluster{revokes}. It can never rejoin as a member, even if it comes back\n"
         ),
     };
     if let Some(target) = reached {

@@ -1,4 +1,5 @@
-//! The ports that hosts must reach on each other: explains failed probes, and makes the commands that open a firewall. Pure.
+//! Defines the ports that must be open between hosts, turns failed port and MTU probes into findings, and
+//! builds the ufw and firewalld commands that open the ports. This module performs no I/O.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,7 +22,7 @@ pub(crate) const STORE_METRICS: u16 = 2381;
 pub(crate) const OVERLAYD_METRICS: u16 = 2382;
 pub const METRICS: [Port; 2] = [Port::Tcp(STORE_METRICS), Port::Tcp(OVERLAYD_METRICS)];
 
-/// The ports at which others must reach a host.
+/// Returns the ports on this host that other hosts must be able to reach.
 pub(crate) fn of(host: &Host, machine: &InspectedHost) -> Vec<Port> {
     [if host.is_store { &ALL[..2] } else { &[] }, &machine.tunnel_ports.ports].concat()
 }
@@ -55,8 +56,7 @@ pub(crate) fn findings(hosts: &[(&Host, &InspectedHost)], sent: &[ProbeResult]) 
         let name = &host.name;
         if from == [name.as_str()] {
             let text = format!(
-                "it does not reach itself at its public address, as its member of the store needs. Turn on hairpin NAT in the router, or on {name}, \
-                 and at each boot: iptables -t nat -A OUTPUT -d {address} -j DNAT --to {}",
+                "it cannot reach itself at its public address, which its store member requires. Enable hairpin NAT in the router, or run this on {name} now and at each boot: iptables -t nat -A OUTPUT -d {address} -j DNAT --to {}",
                 host.address
             );
             return Some(Finding::problem("ports", name, text));
@@ -68,7 +68,7 @@ pub(crate) fn findings(hosts: &[(&Host, &InspectedHost)], sent: &[ProbeResult]) 
                 format!("`cli cluster up --open-ports` opens {them}, or on {name}: {command}")
             }
             None => {
-                format!("Open {them} in the packet filter of {name}, and in whatever is between the hosts")
+                format!("Open {them} in the firewall of {name}, and in whatever is between the hosts")
             }
         };
         let text = format!("{} of {address} cannot be reached from {}. {open}", list(&ports), from.join(", "));
@@ -76,7 +76,7 @@ pub(crate) fn findings(hosts: &[(&Host, &InspectedHost)], sent: &[ProbeResult]) 
     });
     let short = path_mtu(sent).map(|mtu| {
         let text = format!(
-            "packets between them get lost that are longer than {mtu} bytes, so containers send shorter ones"
+            "packets larger than {mtu} bytes are dropped between the hosts, so containers get a smaller MTU"
         );
         Finding::note("length", "all hosts", text)
     });
@@ -102,8 +102,7 @@ fn hanging(hosts: &[(&Host, &InspectedHost)], sent: &[ProbeResult]) -> Vec<Findi
         let others: BTreeSet<&str> = its.flatten().filter(|other| other != name).collect();
         let device = inspected.facts.addresses.iter().find(|known| known.ip == *address);
         let text = format!(
-            "long packets between it and {} get lost without a word, so connections to the store would hang. On {name}, and in its \
-             network settings: ip link set {} mtu {mtu}",
+            "large packets between it and {} are silently dropped, so connections to the store would hang. Run this on {name}, and persist it in its network settings: ip link set {} mtu {mtu}",
             Vec::from_iter(others).join(", "),
             device.map_or("INTERFACE", |known| &known.interface),
         );
@@ -112,20 +111,22 @@ fn hanging(hosts: &[(&Host, &InspectedHost)], sent: &[ProbeResult]) -> Vec<Findi
     found
 }
 
-/// The smallest path MTU between two hosts, if it is below the MTU of their interfaces. A new network gets this MTU.
+/// Returns the smallest path MTU between two hosts, if it is below the MTU of their interfaces. A new network gets this MTU.
 pub(crate) fn path_mtu(sent: &[ProbeResult]) -> Option<u16> {
     sent.iter().filter_map(|sent| sent.reached.longest).min()
 }
 
-/// What to open for these ports and the containers' `networks`. The ports come last, so open ports mean that everything is done.
+/// Returns the firewall rules for these ports and the container `networks`. The ports come last, so that open
+/// ports imply that all rules are in place.
 pub(crate) fn openings(ports: &[Port], networks: &[Subnet]) -> Vec<Opening> {
     networks.iter().copied().map(Opening::Network).chain(ports.iter().copied().map(Opening::Port)).collect()
 }
 
-/// The commands that make an opening permanently, or take it back. No word has a space.
+/// Returns the commands that permanently add a firewall rule, or remove it if `is_open` is false. No argument
+/// contains a space.
 pub fn commands(firewall: Firewall, opening: Opening, is_open: bool) -> Vec<String> {
     let (ufw, change) = if is_open { ("ufw allow", "add") } else { ("ufw delete allow", "remove") };
-    // No reload, which would drop other people's runtime changes.
+    // Change both the permanent and the runtime config. A reload would drop runtime changes made by others.
     let twice = |change| vec![format!("firewall-cmd --permanent {change}"), format!("firewall-cmd {change}")];
     match (firewall, opening) {
         (Firewall::Ufw, Opening::Port(port)) => vec![format!("{ufw} {port}")],
@@ -134,20 +135,20 @@ pub fn commands(firewall: Firewall, opening: Opening, is_open: bool) -> Vec<Stri
             vec![format!("{ufw} from {it} to any port {} proto udp", mesh::PORT)]
         }
         (Firewall::Firewalld, Opening::Port(port)) => twice(format!("--{change}-port={port}")),
-        // It would reject containers' packets.
+        // Without this rule, firewalld would reject container traffic.
         (Firewall::Firewalld, Opening::Network(it)) => {
             twice(format!("--zone=trusted --{change}-source={it}"))
         }
     }
 }
 
-/// The same as one line for the operator.
+/// Returns one shell command line that adds these rules, for the operator to run.
 pub(crate) fn opening(firewall: Firewall, openings: &[Opening]) -> String {
     let commands = openings.iter().flat_map(|it| commands(firewall, *it, true));
     commands.collect::<Vec<_>>().join(" && ")
 }
 
-/// Describes [`openings`] for the plan.
+/// Describes these firewall rules for the printed plan.
 pub(crate) fn opening_in_words(firewall: Firewall, openings: &[Opening]) -> String {
     let port = |opening: &Opening| if let Opening::Port(port) = opening { Some(*port) } else { None };
     let ports: Vec<Port> = openings.iter().filter_map(port).collect();
@@ -158,7 +159,7 @@ pub(crate) fn opening_in_words(firewall: Firewall, openings: &[Opening]) -> Stri
             (ports.len() < openings.len()).then_some("put the containers' addresses into the zone trusted"),
         ),
     };
-    let ports = (!ports.is_empty()).then(|| format!("open {} in {name}, for everybody", list(&ports)));
+    let ports = (!ports.is_empty()).then(|| format!("open {} in {name}, for all sources", list(&ports)));
     ports.as_deref().into_iter().chain(network).collect::<Vec<_>>().join(", and ")
 }
 
@@ -198,7 +199,7 @@ mod tests {
              ufw allow 2380/tcp && ufw allow 8472/udp"
         );
         assert_eq!((path_mtu(&sent), path_mtu(&sent[..3])), (Some(1400), None));
-        // That was done already.
+        // Once the ports have been opened in ufw, the advice no longer suggests that.
         inspected.opens = inspected.facts.firewall;
         assert!(findings(&[(&host, &inspected)], &sent)[0].text.ends_with("whatever is between the hosts"));
     }
@@ -229,7 +230,7 @@ mod tests {
             [("web2", true)]
         );
         assert!(
-            found[0].text.starts_with("long packets between it and web1, web3 get lost"),
+            found[0].text.starts_with("large packets between it and web1, web3 are silently dropped"),
             "{}",
             found[0].text
         );

@@ -1,4 +1,5 @@
-//! Determines the cluster's hosts, and matches machines to them. Certificates identify a machine; its name never does. Pure.
+//! Determines the cluster's list of hosts (the roster), and matches the machines reached over SSH to its
+//! entries. A machine is identified by its certificates, never by its host name. This module performs no I/O.
 
 use std::{collections::BTreeMap, net::Ipv4Addr};
 
@@ -26,7 +27,7 @@ pub(crate) struct Survey {
     pub(crate) failures: BTreeMap<String, String>,
     pub(crate) trusted: TrustedCas,
     pub(crate) store: Option<StoreState>,
-    /// Why no member has answered, if one was asked.
+    /// The reason why no member responded, if any was queried.
     pub(crate) store_failure: Option<String>,
     pub(crate) roster: Option<Roster>,
 }
@@ -36,8 +37,9 @@ pub(crate) struct Survey {
 pub(crate) struct Machine {
     pub(crate) inspected: InspectedHost,
     pub(crate) credentials: Credentials,
+    /// Whether the machine was named on the command line.
     pub(crate) is_named: bool,
-    /// Whether it has the cluster's CA, or a certificate of it.
+    /// Whether the machine has the cluster's CA certificate, or a certificate signed by that CA.
     pub(crate) is_of_cluster: bool,
 }
 
@@ -46,13 +48,13 @@ pub(crate) struct Machine {
 pub(crate) enum Relation {
     /// It has the certificates of a host in the roster.
     Known,
-    /// It has no certificates of `cli cluster`.
+    /// It has no certificates issued by `cli cluster`.
     Blank,
     /// It has certificates of this cluster that are neither in the roster nor revoked.
     Unlisted,
     /// It has been removed, or is being removed.
     Removed,
-    /// It has the certificates of a host that runs on another machine.
+    /// It is a clone: it has the certificates of a host that runs on another machine.
     Copy,
     /// It is in another cluster.
     Foreign,
@@ -81,7 +83,7 @@ pub(crate) fn is_at(machine: &InspectedHost, host: &Host) -> bool {
         && (host.public.is_none() || leads_to(&machine.ssh, host))
 }
 
-/// The member that a machine runs, or would run if it were started.
+/// Returns the store member that a machine runs, or would run if it were started.
 pub(crate) fn member_on<'a>(
     machine: &InspectedHost,
     host: Option<&Host>,
@@ -92,7 +94,7 @@ pub(crate) fn member_on<'a>(
         .map(Host::reached_at)
         .into_iter()
         .chain(own.filter(|_| host.is_none_or(|host| host.public.is_none())));
-    // An operator may have given it a URL with a host name.
+    // An operator may have given the member a peer URL with a host name instead of an address.
     let name = machine.file(files::STORE_ENV).and_then(|settings| files::variable(settings, "ETCD_NAME"));
     let is_by_name = |member: &&Member| {
         name == Some(&member.name) && member.peer_urls.iter().all(|url| files::address_of_peer(url).is_none())
@@ -102,12 +104,13 @@ pub(crate) fn member_on<'a>(
 }
 
 impl Machine {
-    /// This machine's copy of the list of hosts.
+    /// Returns this machine's copy of the list of hosts.
     fn list(&self) -> Vec<Host> {
         hosts::readable(self.inspected.file(files::HOSTS).unwrap_or_default())
     }
 
-    /// The founders in this machine's `ETCD_INITIAL_CLUSTER`. Empty if its member joined later.
+    /// Returns the initial members in this machine's `ETCD_INITIAL_CLUSTER`, or an empty list if its member
+    /// joined later.
     pub(crate) fn founders(&self) -> Vec<Host> {
         let settings = self.inspected.file(files::STORE_ENV).filter(|_| self.credentials.has("server"));
         let settings =
@@ -128,13 +131,13 @@ impl Machine {
         members.split(',').filter_map(host).collect()
     }
 
-    /// The peer address of this machine's member, if the machine has a member's data.
+    /// Returns the peer address of this machine's member, if the machine has a member's data.
     pub(crate) fn member_address(&self) -> Option<Ipv4Addr> {
         let settings = self.inspected.file(files::STORE_ENV).filter(|_| self.inspected.has_data())?;
         files::address_of_peer(files::variable(settings, "ETCD_INITIAL_ADVERTISE_PEER_URLS")?)
     }
 
-    /// The store's client URLs, according to this machine's files.
+    /// Returns the store's client URLs, according to this machine's files.
     pub(crate) fn endpoints(&self) -> Vec<String> {
         let own = self
             .inspected
@@ -161,13 +164,13 @@ impl Survey {
         machine.is_named && !self.listed.iter().any(|host| host.ssh == machine.inspected.ssh)
     }
 
-    /// The copies of the list on the cluster's hosts. A host gets its copy only once the store works.
+    /// Returns the copies of the list on the cluster's hosts. A host gets its copy only once the store works.
     pub(crate) fn lists(&self) -> Vec<Vec<Host>> {
         let ours = self.machines.iter().filter(|machine| machine.is_of_cluster);
         ours.map(Machine::list).filter(|list| !list.is_empty()).collect()
     }
 
-    /// The public keys of the cluster that was found: those of its CAs and of its hosts.
+    /// Returns the public keys of the cluster that was found: those of its CAs and of its hosts.
     pub(crate) fn keys(&self) -> Vec<KeyHash> {
         let mut keys = hosts::keys_in(&self.trusted.pem);
         let ours = self.machines.iter().filter(|machine| machine.is_of_cluster);
@@ -176,7 +179,7 @@ impl Survey {
         keys
     }
 
-    /// The store's roster, or else one that is derived from the hosts' files.
+    /// Returns the store's roster, or else one that is derived from the hosts' files.
     pub(crate) fn present_roster(&self) -> Roster {
         self.roster.clone().unwrap_or_else(|| self.roster_from_files())
     }
@@ -190,7 +193,7 @@ impl Survey {
                 .is_some_and(|store| store.member_at(&files::peer_url(host.reached_at())).is_some())
         };
         let mut candidates: Vec<Host> = if lists.is_empty() {
-            // Until a founder has started, the operator may choose others.
+            // Until an initial member has started, the operator may still choose different ones.
             let founders =
                 self.machines.iter().filter(|one| one.inspected.has_data() || self.listed.is_empty());
             self.listed.iter().cloned().chain(founders.flat_map(Machine::founders)).collect()
@@ -239,7 +242,7 @@ impl Survey {
         let mut all: Vec<Match> =
             self.machines.iter().map(|machine| self.classify(machine, roster)).collect();
         let is_free = |all: &[Match], entry: &Entry| all.iter().all(|other| other.host != Some(entry.id));
-        // Machines that have a host's certificates, but another address.
+        // Match the machines that have a host's certificates, but another address.
         for at in 0..all.len() {
             if all[at].relation == Relation::Known && all[at].host.is_none() {
                 let credentials = &all[at].machine.credentials;
@@ -249,7 +252,7 @@ impl Survey {
                 all[at].relation = if host.is_some() { Relation::Known } else { Relation::Copy };
             }
         }
-        // Machines that have a host's address, but not its certificates.
+        // Match the machines that have a host's address, but not its certificates.
         for at in 0..all.len() {
             let Match { machine: Machine { inspected, .. }, relation, host: None } = &all[at] else {
                 continue;

@@ -1,4 +1,5 @@
-//! A host that a command works on, and the work that remains there. Pure.
+//! [`Target`], a host that a `cli cluster` command works on, and the [`Work`] that remains there. Planning
+//! fills in the work, and the apply steps carry it out. This module performs no I/O.
 
 use cli_common::hosts::{Entry, Host};
 use pki::identity::HostId;
@@ -11,14 +12,14 @@ use crate::cluster::protocol::wire::Opening;
 pub(crate) struct Target {
     pub(crate) id: HostId,
     pub(crate) host: Host,
-    /// The steps update it when they write a file.
+    /// The inspected state of the machine. The steps update it when they write a file.
     pub(crate) machine: InspectedHost,
     pub(crate) credentials: Credentials,
     /// The host's name in the roster before this command.
     pub(crate) renamed_from: Option<String>,
     /// The machine has this host's address, but no longer its keys.
     pub(crate) is_reinstalled: bool,
-    /// The operator has named it in `--no-store`.
+    /// Whether the operator has named this host in `--no-store`.
     pub(crate) gives_up_member: bool,
     pub(crate) work: Work,
 }
@@ -39,25 +40,25 @@ impl Target {
     }
 }
 
-/// What is left to do on one host. The default is nothing.
+/// The remaining work on one host. The default value means that there is none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[expect(clippy::struct_excessive_bools, reason = "a list of things, each of which is done or not")]
+#[expect(clippy::struct_excessive_bools, reason = "each flag is an independent step")]
 pub(crate) struct Work {
-    /// Open these in the host's firewall.
+    /// Add these rules to the host's firewall.
     pub(crate) open: Vec<Opening>,
-    /// Put aside the files from an earlier cluster.
+    /// Move aside the files from an earlier cluster.
     pub(crate) put_aside: bool,
-    /// Install the programs, units and users.
+    /// Install the binaries, units and users.
     pub(crate) install: bool,
     /// Issue the certificates of these names.
     pub(crate) certificates: Vec<&'static str>,
-    /// Make a new key, with a node's limited rights.
+    /// Generate a new key with a worker certificate, which has only the permissions that overlayd needs.
     pub(crate) limit: bool,
     /// Revoke the host's previous keys.
     pub(crate) revoke_old_keys: bool,
     /// Add a member that starts without data.
     pub(crate) new_member: bool,
-    /// Remove the host's member, and what only a host with a member has.
+    /// Remove the host's store member, along with the certificates and settings that only store hosts have.
     pub(crate) retire_member: bool,
     /// Start the host's member, which exists but is stopped.
     pub(crate) start_store: bool,

@@ -1,5 +1,8 @@
-//! overlayd's settings for the address that was chosen for a host, and whether its tunnel uses that. Without them overlayd takes the interface
-//! of the default route, which may be a public one. Also the tunnel's ports. Pure.
+//! Plans the settings that bind overlayd's tunnel to the address chosen for a host, and checks whether a
+//! running tunnel uses that address. Without these settings, overlayd uses the interface of the default
+//! route, which may be a public one.
+//!
+//! This module also defines the tunnel's ports. It performs no I/O.
 
 use std::net::Ipv4Addr;
 
@@ -19,7 +22,7 @@ pub(crate) const USUAL_TUNNEL: u16 = 8472;
 #[derive(Debug, Clone)]
 pub struct TunnelPorts {
     pub(crate) ports: Vec<Port>,
-    /// Whether the host's overlayd runs, and is about to use one that it does not use yet.
+    /// Whether the host's running overlayd is about to use a port that it does not use yet.
     pub(crate) is_new: bool,
 }
 
@@ -48,12 +51,12 @@ fn interface<'a>(host: &Host, facts: &'a Facts) -> Option<&'a String> {
     facts.addresses.iter().find(|address| address.ip == host.address).map(|address| &address.interface)
 }
 
-/// Whether the interface with the host's address has none for IPv6.
+/// Returns whether the interface with the host's address has no IPv6 address.
 pub(crate) fn lacks_ipv6(host: &Host, facts: &Facts) -> bool {
     interface(host, facts).is_some_and(|name| !facts.ipv6_interfaces.contains(name))
 }
 
-/// The variables for overlayd.
+/// Returns the overlayd variables that select the host's address, unless the operator manages that address.
 pub(crate) fn settings(host: &Host, facts: &Facts) -> Vec<(&'static str, String)> {
     if is_left_alone(host, facts) {
         return Vec::new();
@@ -62,7 +65,7 @@ pub(crate) fn settings(host: &Host, facts: &Facts) -> Vec<(&'static str, String)
     [(IFACE, host.address.to_string())].into_iter().chain(public).collect()
 }
 
-/// overlayd's settings with the host's new address, where they have its old one.
+/// Replaces the host's old address with its new one in overlayd's settings.
 pub(crate) fn with_address(settings: &str, old: Ipv4Addr, new: Ipv4Addr) -> String {
     let names = [IFACE, PUBLIC_IP, files::HEALTH_IP]
         .into_iter()
@@ -70,7 +73,7 @@ pub(crate) fn with_address(settings: &str, old: Ipv4Addr, new: Ipv4Addr) -> Stri
     files::with_variables(settings, "", &names.map(|name| (name, new.to_string())).collect::<Vec<_>>())
 }
 
-/// The address that the tunnel uses in place of the host's.
+/// Returns the address that the tunnel uses, if it differs from the host's recorded address.
 pub(crate) fn other_address(host: &Host, tunnel: Tunnel) -> Option<Ipv4Addr> {
     let source = tunnel.source.filter(|source| *source != host.address);
     source.or(tunnel.advertised.filter(|advertised| *advertised != host.reached_at()))
@@ -89,7 +92,7 @@ pub(crate) fn is_to_change(host: &Host, facts: &Facts) -> bool {
     settings(host, facts).iter().any(|(name, value)| files::variable(present, name) != Some(value))
 }
 
-/// The host's line in the plan, if its address is set or changed.
+/// Returns the host's line in the plan, if its address is set or changed.
 pub(crate) fn in_words(host: &Host, facts: &Facts) -> String {
     if !is_to_change(host, facts) {
         return String::new();
@@ -99,7 +102,7 @@ pub(crate) fn in_words(host: &Host, facts: &Facts) -> String {
     let (name, address) = (&host.name, format!("{}{on}{nat}", host.address));
     match other_address(host, facts.tunnel).filter(|_| runs(facts)) {
         Some(other) => format!(
-            "  {name}: move the tunnel from {other} to {address}, which interrupts containers' packets\n"
+            "  {name}: move the tunnel from {other} to {address}, which interrupts container traffic\n"
         ),
         None => format!("  {name}: address {address}\n"),
     }
@@ -111,7 +114,7 @@ pub(crate) fn warning(host: &Host, facts: &Facts) -> Option<String> {
     if runs(facts) {
         let other = other_address(host, facts.tunnel)?;
         let cure = if is_left_alone(host, facts) {
-            "That is left to /etc/weft/overlayd.env"
+            "The settings in /etc/weft/overlayd.env control this"
         } else {
             "`cli cluster up` changes that"
         };
@@ -119,13 +122,12 @@ pub(crate) fn warning(host: &Host, facts: &Facts) -> Option<String> {
             "containers' packets use its address {other}, not {address} of the list of hosts. {cure}"
         ));
     }
-    // 100.64.0.0/10 is that of providers' own networks, and of VPNs.
+    // 100.64.0.0/10 is the shared address space of carrier-grade NAT, which VPNs also use.
     let is_shared = address.octets()[0] == 100 && address.octets()[1] >> 6 == 1;
     let is_public = !(address.is_private() || address.is_link_local() || is_shared);
     (is_public && facts.weft.file(files::OVERLAYD_ENV).is_empty()).then(|| {
         format!(
-            "the others reach it at the public address {address}. Unless the cluster is made with --encrypt, containers' packets can be read on \
-             the way. For a private network, write the host's address there into weft.hosts"
+            "the others reach it at the public address {address}. Unless the cluster is created with --encrypt, container traffic can be read in transit. To use a private network, write the host's private address into weft.hosts"
         )
     })
 }
@@ -139,7 +141,7 @@ mod tests {
         cli_common::hosts::parse(line).unwrap().remove(0)
     }
 
-    /// overlayd runs with these settings, and uses this address.
+    /// Builds the facts of a host whose overlayd runs with these settings and uses this address.
     fn running(settings: &str, address: &str) -> Facts {
         let mut facts = Facts::default();
         facts.weft.running.push("overlayd".to_owned());
@@ -164,7 +166,7 @@ mod tests {
         let host = host("a 10.0.0.7");
         let right = running("", "10.0.0.7");
         assert!(!is_to_change(&host, &right) && warning(&host, &right).is_none());
-        // With the second, an earlier command was cut off before the restart.
+        // In the second case, an earlier command was interrupted before the restart.
         for settings in ["", "FLANNELD_IFACE=10.0.0.7"] {
             let wrong = running(settings, "203.0.113.114");
             assert!(in_words(&host, &wrong).contains("move the tunnel from 203.0.113.114 to 10.0.0.7"));

@@ -1,4 +1,5 @@
-//! Plans what lets a cluster look after itself: daily backups, compaction of the store's history, and metrics. Pure.
+//! Plans the maintenance features that `cli cluster up` sets up on each host: daily backups, compaction of
+//! the store's history, and Prometheus metrics. This module performs no I/O.
 
 use std::fmt::Write as _;
 
@@ -14,21 +15,22 @@ use crate::cluster::protocol::{
     wire::{Port, Service},
 };
 
-/// Every report and every name adds to the history. An API server compacts after minutes by itself, so it needs nothing that is this old.
+/// The auto-compaction retention. Every status report and DNS record adds to the store's history. A
+/// Kubernetes API server compacts after minutes by itself, so it needs no revisions this old.
 const HISTORY: &str = "1h";
 
 type Variables = Vec<(&'static str, String)>;
 
-/// What a host is to get.
+/// The maintenance features to set up on a host.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Offer {
     pub(crate) backups: bool,
     pub(crate) compaction: bool,
-    /// `None` leaves them as they are.
+    /// Whether to enable or disable metrics. `None` keeps the current setting.
     pub(crate) metrics: Option<bool>,
 }
 
-/// What is left to do on one host. The default is nothing.
+/// The remaining maintenance work on one host. The default value means that there is none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Work {
     pub(crate) backups: bool,
@@ -42,7 +44,8 @@ fn setting<'a>(machine: &'a InspectedHost, service: Service, name: &str) -> &'a 
     files::variable(machine.facts.weft.file(files::settings_of(service)), name).unwrap_or_default()
 }
 
-/// The setting that bounds the store's history, unless the operator has chosen another one.
+/// Returns the auto-compaction setting for the store, unless the operator has configured compaction
+/// differently.
 pub(crate) fn compaction(settings: &str) -> Option<(&'static str, String)> {
     let is_other =
         |line: &str| line.starts_with("ETCD_AUTO_COMPACTION_") && line != format!("{COMPACTION}={HISTORY}");
@@ -61,7 +64,8 @@ fn store_metrics(host: &Host, machine: &InspectedHost, is_on: bool) -> Variables
     vec![(METRICS_URLS, urls.join(","))]
 }
 
-/// The port of overlayd's metrics, if the operator has chosen one. overlayd serves only one, so that stays.
+/// Returns overlayd's metrics port if the operator has chosen a custom one. That port is kept, because
+/// overlayd serves only one.
 fn own_port(machine: &InspectedHost) -> Option<u16> {
     setting(machine, Service::Overlayd, HEALTH_PORT)
         .parse()
@@ -81,12 +85,12 @@ fn overlayd_metrics(host: &Host, machine: &InspectedHost, is_on: bool) -> Variab
     }
 }
 
-/// Whether `--metrics` was given to this host. Hosts that join its cluster then get them too.
+/// Returns whether `--metrics` was applied to this host. If so, hosts that join the cluster get metrics too.
 pub(crate) fn has_metrics(machine: &InspectedHost) -> bool {
     setting(machine, Service::Overlayd, HEALTH_PORT) == OVERLAYD_METRICS.to_string()
 }
 
-/// The ports at which Prometheus reaches a host.
+/// Returns the ports that Prometheus scrapes on this host.
 pub(crate) fn metrics_ports(host: &Host, machine: &InspectedHost) -> Vec<u16> {
     host.is_store
         .then_some(STORE_METRICS)
@@ -107,7 +111,7 @@ impl Work {
             wanted
         };
         let mut store = offer.metrics.map(|is_on| store_metrics(host, machine, is_on)).unwrap_or_default();
-        // Members of an earlier release get it after their upgrade.
+        // Members of an earlier release, which has no backup timer, get compaction only after their upgrade.
         store.extend(
             compaction(weft.file(files::STORE_ENV))
                 .filter(|_| offer.compaction && weft.backup_timer.is_some()),
@@ -126,7 +130,8 @@ impl Work {
         }
     }
 
-    /// Its line in the plan, without the host. `restarts` says whether the host has a member that restarts for it.
+    /// Describes this work for the printed plan, without the host's name. `restarts` is whether the host has
+    /// an existing member that new settings would restart.
     pub(crate) fn in_words(&self, restarts: bool) -> String {
         let sets = |wanted| self.store.iter().any(|(name, _)| *name == wanted);
         let parts = [
@@ -137,10 +142,10 @@ impl Work {
                     "keep old versions of keys for an hour or two (all of them with {COMPACTION}=0 in store.env)"
                 ),
             ),
-            (self.opens_metrics, "metrics for everybody who reaches its address".to_owned()),
+            (self.opens_metrics, "serve metrics to anyone who can reach its address".to_owned()),
             (
                 !self.opens_metrics && (sets(METRICS_URLS) || !self.overlayd.is_empty()),
-                "no metrics".to_owned(),
+                "disable metrics".to_owned(),
             ),
             (restarts && !self.store.is_empty(), "restart the member, one host at a time".to_owned()),
         ];
@@ -148,7 +153,8 @@ impl Work {
     }
 }
 
-/// Reports what keeps Prometheus from the metrics that are to be opened. A service whose port is taken would not start.
+/// Checks the ports of the metrics that are about to be enabled. A service whose port is in use would fail to
+/// start.
 pub(crate) fn obstacles(host: &Host, machine: &InspectedHost) -> Vec<Finding> {
     let (name, ports, mut found) = (&host.name, metrics_ports(host, machine), Vec::new());
     for (port, program) in &machine.facts.taken {
@@ -158,7 +164,7 @@ pub(crate) fn obstacles(host: &Host, machine: &InspectedHost) -> Vec<Finding> {
             found.push(Finding::problem(
                 "taken",
                 name,
-                format!("{program} uses port {port}, which the metrics need: stop that"),
+                format!("{program} uses port {port}, which the metrics need: stop that process"),
             ));
         }
     }
@@ -172,7 +178,8 @@ pub(crate) fn obstacles(host: &Host, machine: &InspectedHost) -> Vec<Finding> {
     found
 }
 
-/// What to add to `prometheus.yml`. The alerts and the dashboard rely on these jobs and labels.
+/// Returns the snippet to add to `prometheus.yml`. The alerts and the dashboard rely on these jobs and
+/// labels.
 pub(crate) fn prometheus_settings(hosts: &[(&Host, Option<&InspectedHost>)]) -> String {
     let mut text = format!(
         "Add this to prometheus.yml. Every host has the alerts and a dashboard for Grafana in {}.\n\n\

@@ -1,12 +1,15 @@
-//! Validates the values in a host's answers as they are deserialized, so that no other code has to. A host may be broken or compromised.
-//! Its text must not become a path, an option, an extra line on the screen, or part of a command that the operator is advised to run. Pure.
+//! Serde helpers that validate or sanitize the values in a host's responses to `cli cluster`, so that no
+//! other code has to. This module performs no I/O.
+//!
+//! A host may be broken or compromised. Its text must not become a path, an option, an extra line on the
+//! screen, or part of a command that the operator is advised to run.
 
 use cli_common::output::{quoted, to_line};
 use serde::{Deserialize, Deserializer, de::Error as _};
 
-/// The longest name that Linux gives a host.
+/// The maximum length of a Linux host name.
 const MAX_NAME: usize = 64;
-/// The longest name of anything else.
+/// The maximum length of any other name, such as that of a unit or a container.
 const MAX_WORD: usize = 255;
 /// The end of the year 9999.
 const MAX_UNIX_MS: i64 = 253_402_300_799_000;
@@ -17,13 +20,14 @@ fn is_plain(c: char) -> bool {
     c.is_ascii_alphanumeric() || "-._".contains(c)
 }
 
-/// Makes a word that is literal to a shell, and that no program takes for an option or a path.
+/// Sanitizes `text` into a single word that a shell treats literally, and that no program can mistake for an
+/// option or a path.
 fn to_word(text: &str) -> String {
     let fits = |at: usize, c: char| if at == 0 { c.is_ascii_alphanumeric() } else { is_plain(c) || c == '@' };
     text.chars().take(MAX_WORD).enumerate().map(|(at, c)| if fits(at, c) { c } else { '_' }).collect()
 }
 
-/// A host's name. An invalid one is refused rather than repaired, because it goes into certificates and settings.
+/// Deserializes a host name. An invalid one is refused rather than repaired, because it goes into certificates and settings.
 pub(crate) fn host_name<'de, D: Deserializer<'de>>(from: D) -> Result<String, D::Error> {
     let name = String::deserialize(from)?;
     if name.len() <= MAX_NAME
@@ -50,7 +54,7 @@ pub(crate) fn words<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D
     Ok(Vec::<String>::deserialize(from)?.iter().map(|text| to_word(text)).collect())
 }
 
-/// Paths of programs in /usr/bin.
+/// Deserializes the paths of binaries, and confines each to /usr/bin.
 pub(crate) fn programs<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
     let path = |path: &String| format!("/usr/bin/{}", to_word(path.trim_start_matches("/usr/bin/")));
     Ok(Vec::<String>::deserialize(from)?.iter().map(path).collect())
@@ -68,7 +72,7 @@ pub(crate) fn optional_line<'de, D: Deserializer<'de>>(from: D) -> Result<Option
     Ok(Option::<String>::deserialize(from)?.as_deref().map(to_line))
 }
 
-/// Values, each with a line about it.
+/// Deserializes pairs of a value and its description, and sanitizes each description into a single line.
 pub(crate) fn described<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     from: D,
 ) -> Result<Vec<(T, String)>, D::Error> {
@@ -76,12 +80,12 @@ pub(crate) fn described<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     Ok(all.into_iter().map(|(value, text)| (value, to_line(&text))).collect())
 }
 
-/// A time, clamped so that arithmetic on it cannot overflow.
+/// Deserializes a timestamp, clamped so that arithmetic on it cannot overflow.
 pub(crate) fn unix_ms<'de, D: Deserializer<'de>>(from: D) -> Result<i64, D::Error> {
     Ok(i64::deserialize(from)?.clamp(0, MAX_UNIX_MS))
 }
 
-/// A packet length, raised to the minimum because it may become the network's MTU.
+/// Deserializes a packet size, raised to [`MIN_MTU`] because it may become the network's MTU.
 pub(crate) fn mtu<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u16>, D::Error> {
     Ok(Option::<u16>::deserialize(from)?.map(|mtu| mtu.max(MIN_MTU)))
 }

@@ -1,6 +1,8 @@
-//! The files that a host of the cluster has, and their contents.
+//! The paths and contents of the files that `cli cluster` manages on a host, and helpers that edit its
+//! environment files.
 //!
-//! The units and other system files are the package's, so hosts with and without the package are alike.
+//! The units and other system files are embedded from `packaging/`, so hosts look the same with and without
+//! the Debian package.
 
 use std::{
     io,
@@ -17,14 +19,14 @@ use time::OffsetDateTime;
 use super::wire::Service;
 use crate::cluster::protocol::settings;
 
-/// `cli` on a host.
+/// The path of the `cli` binary on a host.
 pub const CLI: &str = "/usr/bin/weft-cli";
-/// The programs in the order of installation. `cli` comes last, because it reports the version of all three.
+/// The binaries in the order of installation. `cli` comes last, because it reports the version of all three.
 pub const PROGRAMS: [&str; 3] = ["/usr/bin/store", "/usr/bin/overlayd", CLI];
 /// The store's data.
 pub const DATA: &str = "/var/lib/weft/store";
 
-/// The list of hosts, which only a cluster of `cli cluster` has.
+/// The host's copy of the list of hosts. It exists only on hosts that `cli cluster` manages.
 pub(crate) const HOSTS: &str = hosts::FILE;
 /// The journal of an unfinished restore.
 pub(crate) const JOURNAL: &str = "/etc/weft/restore.json";
@@ -61,7 +63,7 @@ pub(crate) const ENDPOINTS: &str = "FLANNELD_ETCD_ENDPOINTS";
 /// The certificates of a host with a member.
 pub(crate) const CERTIFICATES: [&str; 3] = ["server", "admin", "overlay"];
 
-/// What `cli cluster` reads on a host.
+/// The files that `cli cluster` reads when it inspects a host.
 pub const INSPECTED: [&str; 15] = [
     settings::FILE,
     HOSTS,
@@ -83,7 +85,7 @@ pub const INSPECTED: [&str; 15] = [
 /// The oldest systemd that supports the units' settings. With an older one, overlayd runs as root.
 pub const SYSTEMD_OF_UNITS: u32 = 245;
 
-/// The checksum of a file, in hexadecimal.
+/// Returns the SHA-256 checksum of a file in hexadecimal.
 pub fn sha256(path: &Path) -> io::Result<String> {
     let sum = digest::digest(&digest::SHA256, &std::fs::read(path)?);
     Ok(sum.as_ref().iter().fold(String::new(), |text, byte| text + &format!("{byte:02x}")))
@@ -96,12 +98,12 @@ pub(crate) fn settings_of(service: Service) -> &'static str {
     }
 }
 
-/// Where the certificate of this name is, and its key.
+/// Returns the paths of the certificate `name` and its key.
 pub fn certificate(name: &str) -> [String; 2] {
     pki::cluster::file_names(name).map(|file| format!("/etc/weft/ssl/{file}"))
 }
 
-/// The package's files other than the programs, as path and contents, for this version of systemd.
+/// Returns the path and contents of each packaged file other than the binaries, for this version of systemd.
 pub(crate) fn of_package(systemd: u32) -> Vec<(&'static str, &'static str)> {
     let [store, overlayd, filter, names, reader] = if systemd < SYSTEMD_OF_UNITS {
         [
@@ -161,26 +163,26 @@ pub(crate) fn of_package(systemd: u32) -> Vec<(&'static str, &'static str)> {
     ]
 }
 
-/// The certificates of a host.
+/// Returns the names of the certificates that this host needs.
 pub(crate) fn certificates_of(host: &Host) -> &'static [&'static str] {
     if host.is_store { &CERTIFICATES } else { &["overlay"] }
 }
 
-/// A time as a part of a file's name.
+/// Formats a timestamp for use in a file name.
 pub fn stamp(now: OffsetDateTime) -> String {
     let (hour, minute, second) = now.to_hms();
     format!("{}-{hour:02}{minute:02}{second:02}", now.date())
 }
 
-/// The name of a backup that is saved now.
+/// Returns the file name for a backup taken at `now`.
 pub fn backup_name(now: OffsetDateTime) -> PathBuf {
     format!("weft-{}.db", stamp(now)).into()
 }
 
-/// The key with the network's configuration.
+/// The store key of the network config.
 pub const CONFIG_KEY: &str = "/coreos.com/network/config";
 
-/// The key with the network as it was before a change that is not finished.
+/// The store key of the rollback point, which exists while a network change is unfinished.
 pub const BEFORE_KEY: &str = "/weft/network-before";
 
 /// Parses the containers' IPv4 network.
@@ -198,9 +200,10 @@ pub(crate) fn ipv6_network(text: &str) -> anyhow::Result<Subnet> {
     Ok(network)
 }
 
-/// The configuration of a new network. `mtu` is the path MTU between its hosts, if that is unusually small. WireGuard uses VXLAN's port, so
-/// that no other port must be open. One tunnel carries both families, so that hosts need no IPv6 addresses. `Datapath` turns on the
-/// shortcut.
+/// Returns the config of a new network. `mtu` is the path MTU between the hosts, if that is unusually small.
+///
+/// WireGuard uses VXLAN's port, so that no other port must be opened, and carries both address families in
+/// one tunnel, so that hosts need no IPv6 addresses. `Datapath` enables the eBPF fast path.
 pub(crate) fn network_config(
     network: Subnet,
     ipv6: Option<Subnet>,
@@ -220,7 +223,7 @@ pub(crate) fn network_config(
     )
 }
 
-/// The settings of a member that has not started yet. `cluster` names all members with their peer URLs.
+/// Returns the settings of a member that has not started yet. `cluster` names all members with their peer URLs.
 pub(crate) fn store_settings(
     host: &Host,
     name: &str,
@@ -238,12 +241,12 @@ pub(crate) fn store_settings(
     ]
 }
 
-/// The settings by which a member refuses the certificates in [`CRL`].
+/// Returns the settings that make a member reject the certificates in [`CRL`].
 pub fn crl_settings() -> [(&'static str, String); 2] {
     ["ETCD_CLIENT_CRL_FILE", "ETCD_PEER_CRL_FILE"].map(|name| (name, CRL.to_owned()))
 }
 
-/// Where members reach each other.
+/// Returns the peer URL of the member at `address`.
 pub(crate) fn peer_url(address: Ipv4Addr) -> String {
     format!("https://{address}:2380")
 }
@@ -252,22 +255,22 @@ pub(crate) fn address_of_peer(url: &str) -> Option<Ipv4Addr> {
     url.strip_prefix("https://")?.strip_suffix(":2380")?.parse().ok()
 }
 
-/// All members, as a new cluster's settings name them.
+/// Returns the value of `ETCD_INITIAL_CLUSTER` for these members.
 pub(crate) fn initial_cluster<'a>(members: impl Iterator<Item = &'a Host>) -> String {
     members.map(|host| format!("{}={}", host.name, peer_url(host.reached_at()))).collect::<Vec<_>>().join(",")
 }
 
-/// Where clients reach the store.
+/// Returns the client URLs of the hosts that run a store member.
 pub(crate) fn client_urls(hosts: &[Host]) -> Vec<String> {
     hosts.iter().filter(|host| host.is_store).map(|host| client_url(host.reached_at())).collect()
 }
 
-/// The client URLs, separated by commas.
+/// Returns the store's client URLs, separated by commas.
 pub(crate) fn endpoints(hosts: &[Host]) -> String {
     client_urls(hosts).join(",")
 }
 
-/// Where `cli` finds the store, for every login shell.
+/// Returns the variables that point `cli` at the store in every login shell.
 pub fn cli_settings(endpoints: String) -> [(&'static str, String); 4] {
     let [certificate, key] = certificate("admin");
     [
@@ -303,7 +306,7 @@ pub fn with_variables(text: &str, prefix: &str, variables: &[(&str, String)]) ->
     lines.join("\n") + "\n"
 }
 
-/// The value of a variable in such a file.
+/// Returns the last value of a variable in a file of `NAME=value` lines, without quotes.
 pub(crate) fn variable<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     let mut values = text.lines().filter_map(|line| line.trim().strip_prefix(name)?.strip_prefix('='));
     values.next_back().map(|value| value.trim().trim_matches(['"', '\'']))

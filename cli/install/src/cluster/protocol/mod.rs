@@ -1,4 +1,5 @@
-//! The protocol between the operator's machine and a host: requests, answers and the host's files. Answers are validated as they are read.
+//! The protocol between `cli cluster` on the operator's machine and its agent on a host: requests, responses
+//! and the host's files. Responses are validated during deserialization.
 
 pub(super) mod checked;
 pub mod files;

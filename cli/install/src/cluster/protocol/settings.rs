@@ -1,4 +1,6 @@
-//! `/etc/weft/network.env`, and what follows from it and from the host's subnet. Pure.
+//! Parses and renders `/etc/weft/network.env`, which selects the container runtimes that get the network
+//! `weft` and container DNS. Also derives how the host's subnet is divided among these runtimes. This module
+//! performs no I/O.
 
 use std::{fmt::Write as _, net::IpAddr};
 
@@ -9,9 +11,9 @@ use overlay_api::{
 };
 use overlay_types::{Family, Subnet};
 
-/// Without this file, docker0 has the whole subnet and there is no named network.
+/// The settings file. Without it, docker0 has the whole subnet and the network `weft` does not exist.
 pub const FILE: &str = "/etc/weft/network.env";
-/// The unit that turns the keeping of the network on.
+/// The systemd unit that enables maintenance of the network `weft`.
 pub const UNIT: &str = "weft-network";
 const NETWORK: &str = "WEFT_NETWORK";
 const NAMES: &str = "WEFT_NAMES";
@@ -21,7 +23,7 @@ const NAMES: &str = "WEFT_NAMES";
 pub struct Settings {
     /// The runtimes that get the network `weft`.
     pub network: Runtimes,
-    /// Those whose containers ask overlayd for names.
+    /// The runtimes whose containers use overlayd as their DNS server.
     pub names: Runtimes,
 }
 
@@ -58,14 +60,14 @@ impl Settings {
     }
 }
 
-/// A host's subnet of one family.
+/// A host's IPv4 or IPv6 subnet, and its division among the runtimes' networks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DividedSubnet {
     pub subnet: Subnet,
     pub slices: Slices,
 }
 
-/// What the runtimes of this host are to have.
+/// The desired addresses and MTU of this host's container runtimes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Layout {
     pub settings: Settings,
@@ -75,7 +77,8 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// `subnet_env` is the text of that file. Only addresses and a number are taken from it, because it is not root's.
+    /// Computes the layout from `subnet_env`, the text of `subnet.env`. That file is not owned by root, so
+    /// only parsed addresses and the MTU are taken from it.
     pub fn new(settings: Settings, subnet_env: &str) -> Result<Self> {
         let divided = |subnet: Subnet| {
             let slices = Slices::of(subnet, settings.network).with_context(|| {
@@ -90,7 +93,7 @@ impl Layout {
         Ok(Self { settings, ipv4: divided(ipv4)?, ipv6: ipv6.map(divided).transpose()?, mtu })
     }
 
-    /// Where overlayd answers DNS.
+    /// Returns the address at which overlayd serves DNS.
     pub fn dns(&self) -> IpAddr {
         self.ipv4.subnet.first_host()
     }
@@ -99,12 +102,13 @@ impl Layout {
         std::iter::once(self.ipv4).chain(self.ipv6)
     }
 
-    /// The addresses of podman's network.
+    /// Returns the address ranges of podman's network.
     pub fn podman(&self) -> Vec<Slice> {
         self.families().filter_map(|family| family.slices.podman).collect()
     }
 
-    /// Variables for `packaging/docker.conf`, which replace those that it has made for the whole subnet.
+    /// Returns variables for `packaging/docker.conf`. They override that drop-in's defaults, which give
+    /// docker0 the whole subnet.
     pub fn docker_variables(&self) -> String {
         let mut text = String::new();
         if let Some(slice) = self.ipv4.slices.docker0 {

@@ -1,25 +1,27 @@
-//! The store's state and changes, as `cli cluster` exchanges them with a host that has `admin.pem`. Pure.
+//! The messages with which `cli cluster` reads and changes the store. A host that has `admin.pem` executes
+//! them on the command's behalf. This module performs no I/O.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
 use pki::identity::Revocation;
 use serde::{Deserialize, Serialize};
 
-/// The store as it is now.
+/// The current state of the store.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreState {
-    /// Whether a majority has confirmed this state. Otherwise it is one member's view.
+    /// Whether a quorum has confirmed this state. Otherwise it is one member's view.
     pub has_majority: bool,
-    /// The roster as JSON.
+    /// The cluster's list of hosts (the roster), as JSON.
     pub roster: Option<String>,
     /// The roster's modification revision, or 0 if there is none.
     pub revision: i64,
     pub members: Vec<Member>,
     /// The network's configuration.
     pub network: Option<String>,
-    /// The network before a change that is not finished, as JSON.
+    /// The rollback point of an unfinished network change, as JSON.
     pub network_before: Option<String>,
-    /// Whether the configuration is a v2 key. Nodes with limited rights can use only the v3 API.
+    /// Whether the network config is a v2 key. Worker hosts with restricted certificates can use only the v3
+    /// API.
     pub is_network_v2: bool,
 }
 
@@ -27,7 +29,7 @@ pub struct StoreState {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     pub id: u64,
-    /// Empty until it has started.
+    /// The member's name, which is empty until it has started.
     pub name: String,
     pub peer_urls: Vec<String>,
     /// Whether it answers linearizable reads, and so has caught up.
@@ -36,16 +38,16 @@ pub struct Member {
     pub enforces: Enforces,
 }
 
-/// Which certificates a member says that it refuses.
+/// The certificate revocations that a member reports that it enforces.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Enforces {
-    /// It does not answer.
+    /// The member does not respond.
     #[default]
     Unknown,
-    /// Its release supports neither revocations nor limited rights for nodes.
+    /// The member's release supports neither revocations nor restricted worker certificates.
     TooOld,
-    /// It serves clients without a certificate.
+    /// The member serves clients without a certificate, so revocations have no effect.
     Nothing,
     Revocations(BTreeSet<Revocation>),
 }
@@ -63,12 +65,13 @@ pub enum StoreChange {
     Network {
         config: String,
     },
-    /// Replaces it, unless it is neither of these.
+    /// Replaces the network config `from` with `to`. The precondition fails if the stored config is neither
+    /// of them.
     ReplaceNetwork {
         from: String,
         to: String,
     },
-    /// Notes the network before a change, unless there is such a note. `None` deletes it.
+    /// Saves the rollback point of a network change, unless one exists. `None` deletes it.
     NetworkBefore {
         json: Option<String>,
     },
@@ -79,12 +82,12 @@ pub enum StoreChange {
     RemoveMember {
         id: u64,
     },
-    /// Gives the member that has one peer URL the other one.
+    /// Changes a member's peer URL from `from` to `to`.
     MoveMember {
         from: String,
         to: String,
     },
-    /// Gives a host's subnet to its new address.
+    /// Transfers a host's subnet leases to its new address.
     MoveLeases {
         from: IpAddr,
         to: IpAddr,
@@ -100,12 +103,12 @@ pub enum StoreChange {
 }
 
 impl StoreState {
-    /// The member that has this peer URL.
+    /// Returns the member that has this peer URL.
     pub(crate) fn member_at(&self, peer_url: &str) -> Option<&Member> {
         self.members.iter().find(|member| member.peer_urls.iter().any(|url| url == peer_url))
     }
 
-    /// Whether any member refuses this.
+    /// Returns whether any member enforces this revocation.
     pub(crate) fn has_revoked(&self, revocation: &Revocation) -> bool {
         self.members.iter().any(|member| member.refuses(revocation))
     }

@@ -1,5 +1,6 @@
-//! The requests of `cli cluster` to a host, and the host's answers. Each is a line of JSON, and a file's contents follow its request. Every
-//! text that may reach the operator is [`checked`] as it is read.
+//! The requests that `cli cluster` sends to its agent on a host (`cli host serve`), and the agent's
+//! responses. Each is one line of JSON, and a file's contents follow its request. Any text that may reach the
+//! operator is sanitized by [`checked`] during deserialization.
 
 use std::{collections::BTreeMap, net::Ipv4Addr, path::PathBuf, time::Duration};
 
@@ -38,96 +39,100 @@ impl Service {
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Diagnosis {
-    /// What `cli health` says.
+    /// The output of `cli health`.
     Health { is_json: bool },
-    /// What `cli ping-mesh` says.
+    /// The output of `cli ping-mesh`.
     Mesh { is_json: bool },
-    /// What `cli reach --if-isolated` says.
+    /// The output of `cli reach --if-isolated`.
     IfIsolated,
     /// The last log line of the host's member.
     StoreLog,
 }
 
-/// A request to a host. The type of its answer is in parentheses.
+/// A request to a host. The type of its response is in parentheses.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Request {
-    /// What the checks and the plan need to know (`Facts`).
+    /// Collects the facts that the checks and the plan need (`Facts`).
     Inspect,
     /// Replaces a file by the `size` bytes that follow (nothing).
     Write { path: PathBuf, mode: u32, size: u64 },
     /// Deletes a file, if it is there (nothing).
     Delete { path: String },
-    /// Makes users and directories, installs the running `cli`, and compares the programs with these checksums (nothing).
+    /// Creates users and directories, installs the running `cli`, and verifies the binaries against these
+    /// checksums (nothing).
     CompleteInstallation { systemd: u32, sums: Vec<String> },
-    /// Enables and restarts a service. With a limit, waits until it is ready (nothing).
+    /// Enables and restarts a service. If the timeout `limit_s` is given, waits until the service is ready
+    /// (nothing).
     Restart { service: Service, limit_s: Option<u64> },
     /// Keeps the member and its backups from starting at the next boot (nothing).
     DisableMember,
-    /// Turns the daily backups on, and saves one if it is due (`Said`: why that has failed).
+    /// Enables the daily backups, and saves one if it is due (`OptionalLine`: the reason if that backup
+    /// failed).
     StartBackups,
-    /// Stops the member, and renames its data directory (`Said`: the new name).
+    /// Stops the member, and renames its data directory (`OptionalLine`: the new name).
     PutDataAside,
-    /// Restores the backup that was written before, as the data of this single member (nothing).
+    /// Restores the uploaded backup into a staging directory, as the data of this single member (nothing).
     StageBackup { name: String, url: String, token: String, bump: i64 },
-    /// Moves that data into the place of the member's (nothing).
+    /// Moves the staging directory into place as the member's data directory (nothing).
     UseBackup,
-    /// Stops the services, removes the network, and renames data, settings and certificates (`Missing`).
+    /// Stops the services, removes the network, and renames data, settings and certificates (`PartialFailures`).
     PutAllAside,
     /// Reports on the cluster (`Output`).
     Diagnose { endpoints: Vec<String>, what: Diagnosis },
-    /// Makes a private key unless there is one, and a signing request for it (PEM).
+    /// Generates a private key unless it exists, and creates a signing request for it (PEM).
     Key { path: PathBuf },
     /// Opens the host's firewall permanently (nothing).
     OpenPorts { firewall: Firewall, openings: Vec<Opening> },
-    /// Takes that back, except for what was open before (`Missing`).
+    /// Reverts `OpenPorts`, except for ports that were already open before (`PartialFailures`).
     ClosePorts,
-    /// Prints a line on the host's terminal, for a file of `pack` (nothing).
+    /// Prints a line on the host's terminal. Used by the installers that `pack` writes (nothing).
     Tell { text: String },
-    /// Has the member refuse what an earlier release has revoked on this host, for a file of `pack` (nothing).
+    /// Makes the member reject the certificates that an earlier release revoked on this host. Used by `pack`
+    /// (nothing).
     KeepRevocations,
-    /// Waits until a majority of the members answers, for a file of `pack` (nothing).
+    /// Waits until the store has a quorum. Used by `pack` (nothing).
     WaitForStore { endpoints: Vec<String> },
     /// Listens on those of these ports that are free, until the next such request (the free ports).
     Answer { ports: Vec<Port> },
-    /// Probes each of these ports (`Vec<Reached>`).
+    /// Probes each of these ports (`Vec<Reachability>`).
     Reach { targets: Vec<Target> },
-    /// Which addresses overlayd uses (`Tunnel`).
+    /// Reports the addresses that overlayd uses (`Tunnel`).
     Tunnel,
-    /// Gives Docker's unit the host's subnet. After a restart, verifies that docker0 has it, or rolls the change back. Starts the
-    /// containers that ran (`Missing`).
+    /// Configures Docker's unit with the host's subnet. After a restart, verifies that docker0 has it, or
+    /// rolls the change back. Starts the containers that were running (`PartialFailures`).
     ConfigureDocker {
         restart: bool,
         /// New contents for `network.env`, which are rolled back with the rest.
         #[serde(default)]
         settings: Option<String>,
     },
-    /// Starts these services, and waits until names and the network `weft` work (`Working`).
+    /// Starts these services, and waits until DNS and the network `weft` work (`VerifiedFeatures`).
     StartNames { services: Vec<String> },
-    /// Sets up CNI, names and the network as far as the host allows, without restarting overlayd or Docker (nothing).
+    /// Sets up CNI, DNS and the network as far as the host allows, without restarting overlayd or Docker (nothing).
     SetUpNames,
-    /// Has names prefer other hosts' containers, and waits for clients' caches (nothing).
+    /// Makes DNS prefer containers on other hosts, and waits for client caches to expire (nothing).
     WithdrawNames,
-    /// Asks the store at these client URLs, with the host's `admin.pem` (`StoreState`).
+    /// Reads the store at these client URLs, with the host's `admin.pem` (`StoreState`).
     ReadStore { endpoints: Vec<String> },
     /// Changes the store (whether the change's condition held).
     ChangeStore { endpoints: Vec<String>, change: StoreChange },
-    /// Saves the store's keys in a temporary file that lasts as long as the connection (whether a majority confirmed them).
+    /// Saves the store's keys in a temporary file that lasts as long as the connection (whether a quorum confirmed them).
     SaveBackup { endpoints: Vec<String> },
-    /// Saves the store's keys in a new file that stays on the host (`Said`: its path).
+    /// Saves the store's keys in a new file that stays on the host (`OptionalLine`: its path).
     KeepBackup { endpoints: Vec<String> },
-    /// Opens a backup on the host, or else its newest daily one that is whole (`OpenedBackup`).
+    /// Opens the backup at `path`, or by default the host's newest intact daily backup (`OpenedBackup`).
     OpenBackup { path: Option<PathBuf> },
-    /// The next part of the backup that was saved or opened (base64, which is empty at the end).
+    /// Reads the next chunk of the backup that was saved or opened (base64, which is empty at the end).
     ReadBackup,
 }
 
 impl Request {
-    /// The timeout for the answer.
+    /// Returns how long to wait for the response.
     pub(crate) fn limit(&self) -> Duration {
         match self {
             Self::Restart { limit_s, .. } => Duration::from_secs(limit_s.unwrap_or(0)) + STEP,
-            // Containers stop, and Docker starts twice.
+            // Allow time for containers to stop, and for Docker to start twice.
             Self::ConfigureDocker { .. } | Self::StartNames { .. } | Self::PutAllAside => 9 * STEP,
             Self::SaveBackup { .. }
             | Self::KeepBackup { .. }
@@ -140,7 +145,7 @@ impl Request {
     }
 }
 
-/// The answer to a request.
+/// The response to a request.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Answer<T> {
@@ -165,7 +170,7 @@ impl std::fmt::Display for Port {
     }
 }
 
-/// A port of another host.
+/// A port to probe on another host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Target {
     pub address: Ipv4Addr,
@@ -192,7 +197,7 @@ pub struct Facts {
     pub name: String,
     #[serde(deserialize_with = "checked::word")]
     pub machine_id: String,
-    /// The kind of its processor, as `uname -m` says it.
+    /// The CPU architecture, as printed by `uname -m`.
     #[serde(deserialize_with = "checked::word")]
     pub machine: String,
     /// The clock, in milliseconds since 1970.
@@ -203,7 +208,7 @@ pub struct Facts {
     pub system: String,
     pub systemd: Option<u32>,
     pub has_vxlan: bool,
-    /// Whether the kernel, or a program, can encrypt containers' packets.
+    /// Whether WireGuard is available, in the kernel or in user space.
     #[serde(default)]
     pub has_wireguard: bool,
     /// Whether other hosts can reach it by IPv6.
@@ -214,10 +219,10 @@ pub struct Facts {
     /// Whether there is `iptables` or `nft`.
     pub has_packet_filter: bool,
     pub firewall: Option<Firewall>,
-    /// What `--open-ports` has opened in it.
+    /// The rules that `--open-ports` has added to the firewall.
     #[serde(default)]
     pub opened: Vec<Opening>,
-    /// Our programs whose labels differ from the policy, if `SELinux` enforces one.
+    /// Weft's binaries whose labels differ from the policy, if `SELinux` enforces one.
     #[serde(default, deserialize_with = "checked::programs")]
     pub mislabeled: Vec<String>,
     /// Free bytes below /var/lib.
@@ -254,19 +259,19 @@ pub struct Facts {
     pub weft: Installed,
 }
 
-/// What names and the network `weft` depend on.
+/// The facts that container DNS and the network `weft` depend on.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Names {
-    /// Whether overlayd runs with names turned on.
+    /// Whether overlayd runs with DNS enabled.
     pub is_served: bool,
-    /// The services for names and the network that are running.
+    /// The running services for DNS and the network `weft`.
     #[serde(deserialize_with = "checked::words")]
     pub services: Vec<String>,
-    /// Another program that has port 53 where overlayd needs it.
+    /// Another process that holds port 53 at the address that overlayd needs.
     #[serde(deserialize_with = "checked::optional_word")]
     pub port_holder: Option<String>,
-    /// Whether there is a podman that makes its networks without CNI.
+    /// Whether podman is installed and uses netavark instead of CNI.
     pub has_netavark: bool,
     /// podman's running containers in the network `weft`.
     #[serde(deserialize_with = "checked::words")]
@@ -277,7 +282,7 @@ pub struct Names {
 #[derive(Debug, Deserialize)]
 pub(crate) struct Working(#[serde(deserialize_with = "checked::line")] pub(crate) String);
 
-/// A line of text, if there is something to say.
+/// A response that consists of an optional, sanitized line of text.
 #[derive(Debug, Deserialize)]
 pub(crate) struct Said(#[serde(deserialize_with = "checked::optional_line")] pub(crate) Option<String>);
 
@@ -286,7 +291,7 @@ pub(crate) struct Said(#[serde(deserialize_with = "checked::optional_line")] pub
 pub struct OpenedBackup {
     #[serde(deserialize_with = "checked::line")]
     pub path: String,
-    /// A line for each later one.
+    /// One line for each newer backup that was skipped.
     #[serde(deserialize_with = "checked::lines")]
     pub passed_over: Vec<String>,
 }
@@ -295,7 +300,7 @@ pub struct OpenedBackup {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Missing(#[serde(deserialize_with = "checked::lines")] pub Vec<String>);
 
-/// The addresses that overlayd uses, where they can be seen.
+/// The addresses that overlayd uses, as far as they can be determined.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tunnel {
     /// The source address of the kernel's VXLAN device.
@@ -313,7 +318,7 @@ pub struct Address {
     pub interface: String,
 }
 
-/// The program that manages a host's packet filter, which knows how to open a port.
+/// The firewall manager of a host, through which ports are opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Firewall {
@@ -321,12 +326,12 @@ pub enum Firewall {
     Ufw,
 }
 
-/// What a firewall is to let in.
+/// A firewall rule that allows incoming traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Opening {
     Port(Port),
-    /// What the host needs to get from the containers' network.
+    /// The traffic that the host must accept from this container network.
     Network(Subnet),
 }
 
@@ -336,7 +341,7 @@ pub enum Opening {
 #[allow(clippy::struct_excessive_bools, reason = "each is a fact of its own")]
 pub struct Docker {
     pub is_running: bool,
-    /// Whether it has ended with an error, also if systemd tries again.
+    /// Whether Docker has exited with an error, even if systemd is restarting it.
     pub has_failed: bool,
     /// The unit that starts it, if that is not `docker`.
     #[serde(deserialize_with = "checked::optional_word")]
@@ -345,22 +350,22 @@ pub struct Docker {
     pub command: String,
     /// The operator's options that affect the overlay.
     pub options: Vec<DockerOption>,
-    /// The text of our drop-in with its command line, if it has one.
+    /// The text of Weft's drop-in that overrides Docker's command line, or an empty string.
     pub command_drop_in: String,
     /// The address of `docker0`.
     pub bridge: Option<Ipv4Addr>,
-    /// The prefix length of its network.
+    /// The prefix length of `docker0`.
     pub bridge_len: Option<u8>,
-    /// Whether dockerd was started with that address as the DNS server of containers.
+    /// Whether dockerd was started with the address of `docker0` as the containers' DNS server.
     pub asks_overlayd: bool,
     /// The MTU that dockerd was started with.
     pub mtu: Option<u16>,
     /// Whether it was started with an IPv6 subnet.
     pub has_ipv6: bool,
-    /// Networks of macvlan and ipvlan, whose containers cannot reach the host.
+    /// The macvlan and ipvlan networks, whose containers cannot reach the host.
     #[serde(deserialize_with = "checked::words")]
     pub networks_without_host: Vec<String>,
-    /// Those that run.
+    /// The running containers.
     pub containers: Vec<Container>,
 }
 
@@ -371,11 +376,11 @@ pub struct Container {
     pub name: String,
     pub fate: Fate,
     pub is_in_weft: bool,
-    /// In that network.
+    /// Whether the container has a static address in the network `weft`.
     pub has_fixed_address: bool,
 }
 
-/// What a restart of Docker does to a container.
+/// The effect of a Docker restart on a container.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Fate {
@@ -383,7 +388,8 @@ pub enum Fate {
     ComesBack,
     /// It was started with `--rm`.
     Deleted,
-    /// It publishes a port at the address of docker0 or weft0, and starts only if that stays.
+    /// It publishes a port at the address of docker0 or weft0, and restarts only if that address is
+    /// unchanged.
     NeedsBridge,
 }
 
@@ -392,7 +398,7 @@ impl Docker {
         self.options.iter().rfind(|option| option.name == name)
     }
 
-    /// Whether this switch is given, and on.
+    /// Returns whether this boolean option is set to true.
     pub fn is_on(&self, name: &str) -> bool {
         self.option(name).is_some_and(|option| flags::parse_bool(&option.value) == Some(true))
     }
@@ -412,36 +418,36 @@ pub struct DockerOption {
 /// The state of Weft's installation on a host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Installed {
-    /// What `weft-cli --version` prints before the commit, if all programs are there.
+    /// The output of `weft-cli --version` without the commit, if all binaries are installed.
     #[serde(default, deserialize_with = "checked::optional_line")]
     pub version: Option<String>,
     /// The contents of settings, certificates and the cluster's other files, by path. Never a private key.
     pub files: BTreeMap<String, String>,
-    /// SHA-256 of each program, in hexadecimal.
+    /// SHA-256 of each binary, in hexadecimal.
     pub sums: Vec<String>,
-    /// The package of the system that the programs belong to.
+    /// The system package that owns the binaries.
     #[serde(default, deserialize_with = "checked::optional_word")]
     pub package: Option<String>,
-    /// Whether the release knows names and the network `weft`.
+    /// Whether the release supports DNS and the network `weft`.
     #[serde(default)]
     pub has_names: bool,
     /// Whether the store has ever started here.
     pub has_data: bool,
-    /// Our services that run.
+    /// Weft's running services.
     #[serde(deserialize_with = "checked::words")]
     pub running: Vec<String>,
-    /// The running services whose program file has been replaced since they started.
+    /// The running services whose binary has been replaced since they started.
     #[serde(deserialize_with = "checked::words")]
     pub outdated: Vec<String>,
     /// Some of the settings that the running services were started with.
     pub in_force: BTreeMap<String, String>,
-    /// What `systemctl is-enabled` says of the timer for backups. `None` with a release that has none.
+    /// The output of `systemctl is-enabled` for the backup timer, or `None` if the release has no such timer.
     #[serde(default, deserialize_with = "checked::optional_word")]
     pub backup_timer: Option<String>,
 }
 
 impl Installed {
-    /// The text of a file, which is empty if there is none.
+    /// Returns the contents of a file, or an empty string if it does not exist.
     pub fn file(&self, path: &str) -> &str {
         self.files.get(path).map_or("", String::as_str)
     }

@@ -1,4 +1,5 @@
-//! Sends requests to a host, or writes them into a file of `cli cluster pack`.
+//! Sends JSON requests to the agent on a host over SSH, or records them in an installer file of
+//! `cli cluster pack`.
 
 use std::{fs::File, io::Write as _, path::Path, time::Duration};
 
@@ -13,15 +14,15 @@ use tokio::{
 
 use crate::cluster::protocol::wire::{Answer, Request};
 
-/// The longest answer, in bytes.
+/// The maximum size of a response, in bytes.
 const MAX_ANSWER: u64 = 32 << 20;
-/// A host must accept this many bytes of a request within [`STALL`]. The total time is unlimited, so that slow links work.
+/// A host must accept this many bytes of a request within [`STALL_TIMEOUT`]. The total time is unlimited, so that slow links work.
 const CHUNK: usize = 64 << 10;
 const STALL: Duration = Duration::from_secs(120);
 
-/// Where requests to a host go.
+/// The channel for requests to one host.
 pub(crate) enum Connection {
-    /// `cli host serve` runs there as root.
+    /// An SSH session in which `cli host serve` runs as root.
     Ssh {
         /// Dropping it kills `ssh`.
         _ssh: Box<Child>,
@@ -30,7 +31,8 @@ pub(crate) enum Connection {
     },
     /// Requests are written into a file, which is run on the host later.
     File(File),
-    /// A request got no valid answer. The connection is unusable, because a late answer would be taken for the next request's.
+    /// A request got no valid response. The connection is unusable, because a late response would be mistaken
+    /// for that of the next request.
     Lost,
 }
 
@@ -39,7 +41,7 @@ impl Connection {
         Self::Ssh { _ssh: Box::new(ssh), input, output }
     }
 
-    /// Sends a request without a file's contents, and returns the answer.
+    /// Sends a request without a payload, and returns the response.
     pub(crate) async fn ask<T: DeserializeOwned>(&mut self, request: Request) -> Result<T> {
         self.ask_with(request, &[]).await
     }
@@ -66,7 +68,9 @@ impl Connection {
         match serde_json::from_slice(&answer).map_err(|error| anyhow!(without_position(&error)))? {
             Answer::Done(value) => Ok(value),
             Answer::Failed(why) if why.starts_with("unknown variant") => {
-                bail!("the `cli` of --programs is of another release than this one: run that one")
+                bail!(
+                    "the `cli` in --binaries is from a different release than this one: run that `cli` instead"
+                )
             }
             Answer::Failed(why) => Err(anyhow!(why)),
         }
@@ -78,7 +82,7 @@ impl Connection {
         self.ask_with(Request::Write { path: path.into(), mode, size }, contents).await
     }
 
-    /// Replaces a file of the host by one of this machine.
+    /// Uploads the local file `from` to `path` on the host.
     pub(crate) async fn copy(&mut self, path: &str, mode: u32, from: &Path) -> Result<()> {
         let contents = std::fs::read(from).with_context(|| from.display().to_string())?;
         self.write(path, mode, &contents).await
@@ -88,7 +92,7 @@ impl Connection {
 async fn send(input: &mut ChildStdin, bytes: &[u8], stall: Duration) -> Result<()> {
     for chunk in bytes.chunks(CHUNK) {
         let sent = timeout(stall, input.write_all(chunk)).await;
-        let sent = sent.map_err(|_| anyhow!("it has taken no data for {} s", stall.as_secs()))?;
+        let sent = sent.map_err(|_| anyhow!("it has accepted no data for {} s", stall.as_secs()))?;
         sent.map_err(|_| anyhow!("the connection is lost"))?;
     }
     Ok(())
@@ -101,17 +105,17 @@ async fn read_answer(output: &mut BufReader<ChildStdout>, limit: Duration) -> Re
         Err(_) => bail!("it has not answered for {} s", limit.as_secs()),
         Ok(Ok(_)) if line.ends_with(b"\n") => Ok(line),
         Ok(_) if line.len() as u64 == MAX_ANSWER => {
-            bail!("its answer is longer than {} MiB", MAX_ANSWER >> 20)
+            bail!("its response is larger than {} MiB", MAX_ANSWER >> 20)
         }
         Ok(_) => bail!("the connection is lost"),
     }
 }
 
-/// Why an answer is refused, without serde's line and column, which mean nothing to the operator.
+/// Formats a deserialization error without serde's line and column, which mean nothing to the operator.
 fn without_position(error: &serde_json::Error) -> String {
     let text = error.to_string();
     let why = text.rsplit_once(" at line ").map_or(text.as_str(), |(why, _)| why);
-    format!("its answer cannot be used: {}", to_line(why))
+    format!("its response is invalid: {}", to_line(why))
 }
 
 #[cfg(test)]
@@ -132,7 +136,7 @@ mod tests {
     #[tokio::test]
     async fn an_answer_is_bounded_in_length_and_time() {
         let mut endless = shell("read request; exec cat /dev/zero");
-        for why in ["its answer is longer than 32 MiB", "the connection is lost"] {
+        for why in ["its response is larger than 32 MiB", "the connection is lost"] {
             assert_eq!(endless.ask::<()>(Request::Tunnel).await.unwrap_err().to_string(), why);
         }
         let mut silent = shell("exec sleep 600");
@@ -140,6 +144,6 @@ mod tests {
         let error = read_answer(output, Duration::from_millis(10)).await.unwrap_err();
         assert!(error.to_string().starts_with("it has not answered"), "{error}");
         let error = send(input, &vec![0; 4 << 20], Duration::from_millis(10)).await.unwrap_err();
-        assert!(error.to_string().starts_with("it has taken no data"), "{error}");
+        assert!(error.to_string().starts_with("it has accepted no data"), "{error}");
     }
 }

@@ -1,4 +1,5 @@
-//! Reaches real hosts: [`over_ssh`] logs in with [`ssh`], and sends requests over a [`connection`].
+//! The transport of `cli cluster` to real hosts: [`over_ssh`] logs in with [`ssh`], and sends requests over a
+//! [`connection`].
 
 pub(super) mod connection;
 pub(super) mod operations;

@@ -1,4 +1,5 @@
-//! How a host carries out each [`Operation`].
+//! Translates each [`Operation`] of `cli cluster` into requests to the agent on a host, and prints the
+//! results.
 
 use anyhow::{Context as _, Result};
 use cli_common::hosts::Host;
@@ -15,7 +16,7 @@ use crate::cluster::{
     screen::Screen,
 };
 
-/// The host on which operations are carried out.
+/// Carries out operations on one host.
 pub(crate) struct Executor<'a> {
     pub(crate) host: &'a Host,
     pub(crate) machine: &'a InspectedHost,
@@ -105,6 +106,8 @@ impl Executor<'_> {
         }
     }
 
+    /// Uploads the binaries that differ and the packaged files. `cli` is skipped, because the running agent
+    /// installs itself.
     async fn install(&self, to: &mut Connection) -> Result<()> {
         let systemd = self.machine.facts.systemd.unwrap_or_default();
         let [others @ .., _] = files::PROGRAMS;

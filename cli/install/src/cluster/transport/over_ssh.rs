@@ -1,6 +1,7 @@
-//! The real [`Remote`]: `cli host serve` on each host, through `ssh`.
+//! The production implementation of [`Remote`]. It runs the agent `cli host serve` on each host through
+//! `ssh`, and keeps one connection per host for the whole command.
 
-#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+#![expect(clippy::disallowed_methods, reason = "this I/O module reads the clock")]
 
 use std::{
     cell::RefCell,
@@ -43,7 +44,7 @@ use crate::cluster::{
     screen::Screen,
 };
 
-/// How many hosts are logged in to at once.
+/// The maximum number of concurrent logins.
 const LOGINS: usize = 8;
 
 pub(crate) struct OverSsh<'a> {
@@ -81,7 +82,7 @@ impl<'a> OverSsh<'a> {
         facts
             .networks
             .extend(from.map(|ip| (Subnet::host(ip), format!("{ip}, from where you have logged in"))));
-        // The host reads its clock last.
+        // The host reads its clock at the end of the inspection, so the two readings are comparable.
         let ahead_ms = facts.unix_ms - unix_ms();
         Ok(InspectedHost {
             ssh: destination.to_owned(),
@@ -113,7 +114,7 @@ async fn download(from: &mut Connection, file: &Path) -> Result<()> {
     }
 }
 
-/// Reads what `store status` prints.
+/// Parses the output of `store status`.
 fn summary(status: &str) -> Option<BackupSummary> {
     let line = status.lines().find_map(|line| line.strip_prefix("v3 API"))?;
     let (keys, revision) = line.trim().split_once(" keys at revision ")?;
@@ -248,7 +249,7 @@ impl Remote for OverSsh<'_> {
             bail!("{name} is damaged, or not a backup ({why})");
         }
         summary(&String::from_utf8_lossy(&done.stdout))
-            .context("the program `store` is of another release than `cli`")
+            .context("the `store` binary is from a different release than `cli`")
     }
 
     async fn diagnose(

@@ -17,7 +17,7 @@ use crate::cluster::{
     protocol::wire::{Facts, Port, Reached, Request, Target, Tunnel},
 };
 
-/// How many other hosts a host sends to, to find out whether the overlay's port is open.
+/// The number of other hosts whose overlay UDP port each host probes.
 const NEIGHBOURS: usize = 8;
 
 /// Tests which ports are reachable. Skips a UDP port that a VXLAN device already holds.
@@ -38,7 +38,8 @@ pub(crate) async fn test_ports(
     let answering = answering.await.into_iter().collect::<Result<Vec<_>>>()?;
     let all: Vec<(&Host, Vec<Port>)> = hosts.iter().map(|(host, ..)| *host).zip(answering).collect();
     let sent = join_all(hosts.iter_mut().enumerate().map(async |(from, (host, _, connection))| {
-        // Behind NAT a member's own host reaches it by the public address as well.
+        // Behind NAT, a store host also probes itself, because it reaches its own member through the public
+        // address.
         let count = all.len() + usize::from(host.is_store && host.public.is_some());
         let others = (1..count).map(|step| &all[(from + step) % all.len()]);
         let is_member = host.is_store;
@@ -73,7 +74,7 @@ async fn reach(from: &mut Connection, targets: Vec<Target>) -> Result<Vec<Reache
     let reached: Vec<Reached> = from.ask(Request::Reach { targets: targets.clone() }).await?;
     ensure!(
         reached.iter().map(|reached| reached.target).eq(targets),
-        "a host reports on other ports than it was asked about"
+        "a host returned results for ports that it was not asked to probe"
     );
     Ok(reached)
 }
@@ -86,7 +87,7 @@ pub(crate) async fn find_nat(mut hosts: Vec<(&mut InspectedHost, &mut Connection
         let others = || {
             hosts.iter().enumerate().filter(|(other, _)| *other != at).map(|(_, (inspected, _))| &**inspected)
         };
-        // One address whose ports lead to several hosts is not 1:1 NAT.
+        // An address that forwards ports to several hosts is not 1:1 NAT.
         let is_public = |ip: &Ipv4Addr| {
             own(&inspected.facts, *ip).is_none() && others().all(|other| typed(other) != Some(*ip))
         };
@@ -130,7 +131,7 @@ pub(crate) async fn verify_tunnel(to: &mut Connection, host: &Host, facts: &Fact
     let address = host.reached_at();
     match other {
         Some(other) => bail!(
-            "its tunnel uses {other}, not {address}. A flag may win over the settings: systemctl cat overlayd"
+            "its tunnel uses {other}, not {address}. A flag may override the settings: systemctl cat overlayd"
         ),
         None => bail!("there is no tunnel at {address}: journalctl -u overlayd"),
     }

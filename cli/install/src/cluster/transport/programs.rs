@@ -1,4 +1,5 @@
-//! The programs to install on the hosts, for each processor architecture.
+//! Finds the local `store`, `overlayd` and `cli` binaries that `cli cluster` installs on the hosts, with one
+//! set per CPU architecture.
 
 use std::{
     env,
@@ -9,27 +10,28 @@ use anyhow::{Context as _, Result, anyhow, bail};
 
 use crate::cluster::protocol::files;
 
-/// Where an ELF file has the number of its processor (elf(5), `e_machine`).
+/// The position of the CPU architecture in an ELF header (`e_machine` in elf(5)).
 const ELF_MACHINE: std::ops::Range<usize> = 18..20;
 
-/// Programs for one kind of processor.
+/// The binaries for one CPU architecture.
 pub(crate) struct Release {
-    /// What `uname -m` says on such a host.
+    /// The architecture, as printed by `uname -m`.
     machine: &'static str,
-    /// In the order of [`files::PROGRAMS`].
+    /// The local paths, in the order of [`files::BINARIES`].
     pub(crate) paths: [PathBuf; 3],
     pub(crate) sums: [String; 3],
 }
 
-/// The programs for all available architectures.
+/// The binaries for all available architectures.
 pub(crate) struct Programs(Vec<Release>);
 
 impl Programs {
-    /// Finds the programs in these directories. Without any, takes this program and those beside it.
+    /// Finds the binaries in these directories. If none is given, uses the running binary and the others in
+    /// its directory.
     pub(crate) fn find(folders: &[PathBuf]) -> Result<Self> {
         if folders.is_empty() {
             let cli = env::current_exe()?;
-            let folder = cli.parent().context("the directory of this program")?.to_owned();
+            let folder = cli.parent().context("the directory of this binary")?.to_owned();
             return Ok(Self(vec![Release::new(&folder, cli)?]));
         }
         let release = |folder: &PathBuf| {
@@ -40,19 +42,18 @@ impl Programs {
         folders.iter().map(release).collect::<Result<_>>().map(Self)
     }
 
-    /// The first architecture's programs, for hosts that cannot be inspected.
+    /// Returns the binaries of the first architecture, for hosts that cannot be inspected.
     pub(crate) fn only(&self) -> &Release {
         &self.0[0]
     }
 
-    /// The programs for a host whose `uname -m` prints `machine`.
+    /// Returns the binaries for a host whose `uname -m` prints `machine`.
     pub(crate) fn for_machine(&self, machine: &str) -> Result<&Release> {
         let found = self.0.iter().find(|release| release.machine == machine);
         found.with_context(|| {
             let present: Vec<&str> = self.0.iter().map(|release| release.machine).collect();
             format!(
-                "its processor is {machine}, and these programs are for {}: make others with `packaging/build {machine}`, and name their \
-                 directory with --programs",
+                "its CPU architecture is {machine}, but these binaries are for {}: build others with `packaging/build {machine}`, and pass their directory with --binaries",
                 present.join(", ")
             )
         })
@@ -66,19 +67,19 @@ impl Release {
         for (path, sum) in paths.iter().zip(&mut sums) {
             *sum = files::sha256(path).map_err(|error| {
                 let path = path.display();
-                anyhow!("{path}: {error}. The hosts get store, overlayd and cli from one directory: `cargo build` and `cargo install` make them")
+                anyhow!("{path}: {error}. The hosts get store, overlayd and cli from one directory: `cargo build` and `cargo install` build them")
             })?;
         }
         let head = std::fs::read(&paths[2])?;
         let machine = match head.get(ELF_MACHINE) {
             Some([62, 0]) => "x86_64",
             Some([183, 0]) => "aarch64",
-            _ => bail!("{}: it is no program for x86_64 or aarch64", paths[2].display()),
+            _ => bail!("{}: not a binary for x86_64 or aarch64", paths[2].display()),
         };
         Ok(Self { machine, paths, sums })
     }
 
-    /// `cli`, and its checksum.
+    /// Returns the path and checksum of `cli`.
     pub(crate) fn cli(&self) -> (&Path, &str) {
         let ([.., path], [.., sum]) = (&self.paths, &self.sums);
         (path, sum)
@@ -90,7 +91,7 @@ impl Release {
 pub(crate) mod tests {
     use super::*;
 
-    /// Scripts that delete themselves, as `cli host` does, and print their arguments.
+    /// Creates fake binaries: scripts that delete themselves, as `cli host` does, and print their arguments.
     pub(crate) fn scripts(folder: &Path) -> Release {
         let paths = ["store", "overlayd", "cli"].map(|name| folder.join(name));
         for path in &paths {
@@ -115,7 +116,7 @@ pub(crate) mod tests {
         assert_eq!(programs.for_machine("aarch64").unwrap().cli().0, folders[1].join("weft-cli"));
         let why = programs.for_machine("riscv64").err().unwrap().to_string();
         assert!(
-            why.starts_with("its processor is riscv64, and these programs are for x86_64, aarch64"),
+            why.starts_with("its CPU architecture is riscv64, but these binaries are for x86_64, aarch64"),
             "{why}"
         );
         std::fs::remove_file(folders[0].join("store")).unwrap();

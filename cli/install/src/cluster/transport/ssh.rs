@@ -1,6 +1,6 @@
 //! Logs in to hosts with the system's `ssh`, so that the user's SSH configuration applies, and runs `cli host serve` there as root.
 
-#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+#![expect(clippy::disallowed_methods, reason = "this I/O module reads the clock")]
 
 use std::{
     collections::BTreeSet,
@@ -35,15 +35,16 @@ use crate::cluster::protocol::{files::CLI, wire::READY};
 const BEGIN: &str = "weft-begin";
 /// The prompt that `sudo` is told to print. A password is sent only after it appears.
 const SUDO_PROMPT: &str = "weft-sudo-password:";
-/// How often a password is asked for, as by `sudo`.
+/// The number of password attempts, which matches that of `sudo`.
 const PASSWORDS: usize = 3;
-/// How much of what a host says on its standard error is kept.
+/// The number of bytes kept from the end of a host's standard error.
 const MAX_ERROR: usize = 4000;
 /// The limit on the output of a login script plus ours, in bytes.
 const MAX_OUTPUT: u64 = 1 << 20;
-/// The longest path of a socket is 107 characters. `ssh` adds 58 to the directory.
+/// The maximum length of the control socket directory. A socket path is limited to 107 characters, and `ssh`
+/// appends 58.
 const MAX_SOCKET_DIR: usize = 48;
-/// Where `cli` is copied to: the first directory in which programs may be run.
+/// The candidate directories for the temporary copy of `cli`. The first that allows execution is used.
 const DIRECTORIES: [&str; 4] = ["$HOME/.cache", "/var/tmp", "/tmp", "$HOME"];
 
 /// The timeout for a login. It allows for a slow `sudo`, and for waiting for an earlier command's lock.
@@ -59,9 +60,9 @@ const END: Duration = Duration::from_secs(10);
 pub(crate) struct Ssh {
     /// Holds a control socket for each host, so that all commands there share one login.
     sockets: TempDir,
-    /// Removes that directory if this command is killed.
+    /// A process that removes the `sockets` directory if this command is killed.
     _cleaner: Child,
-    /// What is run as `ssh`.
+    /// The `ssh` executable, which tests replace.
     program: PathBuf,
     /// Held while a prompt is shown.
     terminal: Mutex<()>,
@@ -69,7 +70,7 @@ pub(crate) struct Ssh {
     destinations: Mutex<BTreeSet<String>>,
 }
 
-/// A host that can be worked on.
+/// An established connection to the agent, which runs as root on a host.
 pub(crate) struct Login {
     pub(crate) connection: Connection,
     /// How long it took to become root there.
@@ -78,7 +79,7 @@ pub(crate) struct Login {
     pub(crate) from: Option<Ipv4Addr>,
 }
 
-/// Why a host cannot be worked on.
+/// The reason why the agent could not be started on a host.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LoginError {
     /// `ssh` cannot log in without a prompt.
@@ -99,18 +100,18 @@ impl From<anyhow::Error> for LoginError {
 struct Session {
     ssh: Child,
     output: Take<BufReader<ChildStdout>>,
-    /// The end of its standard error, and the task that reads it.
+    /// The tail of the script's standard error, and the task that reads it.
     errors: (Arc<Mutex<String>>, JoinHandle<()>),
     /// Gets a message each time that `sudo` asks for a password.
     prompts: mpsc::Receiver<()>,
 }
 
 impl Session {
-    /// Waits for the end of `ssh`, whose output has ended. Returns its exit code and its standard error.
+    /// Waits for `ssh` to exit after its output has closed. Returns its exit code and standard error.
     async fn end(mut self) -> Result<(Option<i32>, String)> {
         ensure!(self.output.limit() > 0, "its login scripts print more than {} MiB", MAX_OUTPUT >> 20);
         let code = timeout(END, self.ssh.wait()).await.ok().and_then(|ended| ended.ok()?.code());
-        // The connection that `ssh` leaves behind may keep the pipe open.
+        // The control master that `ssh` leaves running may keep the pipe open.
         let (said, reader) = self.errors;
         let _ = timeout(Duration::from_secs(1), reader).await;
         let said = said.lock().await.clone();
@@ -144,7 +145,7 @@ impl Ssh {
         })
     }
 
-    /// `ssh` with the shared connection, and these further options.
+    /// Builds an `ssh` command that uses the shared connection, with additional `options`.
     fn command(&self, options: &[&str], destination: &str) -> Command {
         let mut ssh = Command::new(&self.program);
         ssh.arg(format!("-oControlPath={}/%C", self.sockets.path().display()));
@@ -165,7 +166,7 @@ impl Ssh {
     /// Logs in interactively, so that `ssh` can prompt for a password or a host key.
     pub(crate) async fn login(&self, destination: &str) -> Result<()> {
         let ended = timeout(DIALOG, self.command(&["-T"], destination).arg("true").status()).await;
-        ensure!(ended?.context("ssh")?.success(), "ssh {destination} does not get in");
+        ensure!(ended?.context("ssh")?.success(), "ssh {destination} failed to log in");
         Ok(())
     }
 
@@ -183,7 +184,7 @@ impl Ssh {
         Ok(Session { ssh, output: BufReader::new(output).take(MAX_OUTPUT), errors: (said, reader), prompts })
     }
 
-    /// Runs a script to its end. Returns what it prints.
+    /// Runs a script to completion, and returns its standard output.
     async fn script(
         &self,
         destination: &str,
@@ -200,7 +201,7 @@ impl Ssh {
         }
         Err(match session.end().await? {
             (Some(255), said) => LoginError::Login(why_login_failed(&said, destination)),
-            (_, said) => LoginError::Host(format!("a shell script fails there: {}", last_line(&said))),
+            (_, said) => LoginError::Host(format!("a shell script failed on the host: {}", last_line(&said))),
         })
     }
 
@@ -231,7 +232,8 @@ impl Ssh {
         Ok(Login { connection, root_after, from })
     }
 
-    /// Copies `cli` to where programs may be run. Returns its path, for a shell to read between double quotes.
+    /// Copies `cli` to a directory on the host that allows execution. Returns its path, for a shell to expand
+    /// between double quotes.
     async fn copy(&self, destination: &str, programs: &Release) -> Result<String, LoginError> {
         let (cli, sum) = programs.cli();
         let directories = DIRECTORIES.map(|directory| format!("\"{directory}\"")).join(" ");
@@ -254,6 +256,8 @@ impl Ssh {
         path_of_copy(&self.script(destination, &script, program.into(), COPY).await?)
     }
 
+    /// Runs `script` to start the agent, and answers `sudo` prompts until it is ready. Also returns how long
+    /// that took after the last password.
     async fn serve(
         &self,
         destination: &str,
@@ -268,7 +272,7 @@ impl Ssh {
             tokio::select! {
                 read = session.output.read_until(b'\n', &mut line) => {
                     if read.context("ssh")? == 0 {
-                        bail!("it cannot be worked on as root: {}", why_not_root(&session.end().await?.1));
+                        bail!("cannot run as root on this host: {}", why_not_root(&session.end().await?.1));
                     }
                     // A login script may have printed something without a line end.
                     if line.trim_ascii_end().ends_with(READY.as_bytes()) {
@@ -298,7 +302,7 @@ impl Ssh {
         Ok(tokio::task::spawn_blocking(move || rpassword::prompt_password(prompt)).await??)
     }
 
-    /// Ends the shared connections.
+    /// Closes the shared connections.
     pub(crate) async fn close(&self) {
         for destination in &*self.destinations.lock().await {
             let mut exit = self.command(&["-O", "exit"], destination);
@@ -326,7 +330,7 @@ async fn listen(mut errors: ChildStderr, said: Arc<Mutex<String>>, prompts: mpsc
     }
 }
 
-/// `ssh` takes a port only in a URL.
+/// Converts `host:port` to an `ssh://` URL, because `ssh` accepts a port in a destination only in that form.
 fn ssh_argument(destination: &str) -> String {
     let has_port = destination.rsplit_once(':').is_some_and(|(host, port)| {
         port.parse::<u16>().is_ok()
@@ -336,7 +340,7 @@ fn ssh_argument(destination: &str) -> String {
     if has_port { format!("ssh://{destination}") } else { destination.to_owned() }
 }
 
-/// The `ssh` command to suggest to the operator. A destination may come from a host's list, so it is omitted if it has shell syntax.
+/// Returns the `ssh` command to suggest to the operator. A destination may come from a host's list, so it is omitted if it has shell syntax.
 fn suggested_command(destination: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-._@:/[]%".contains(c);
     let is_safe = destination.chars().all(is_plain) && !destination.starts_with('-');
@@ -351,18 +355,18 @@ fn silence(destination: &str, limit: Duration) -> anyhow::Error {
     )
 }
 
-/// Why `ssh` cannot log in, and what to try. The server can also write to `ssh`'s standard error, so no command is copied from there.
+/// Explains why `ssh` cannot log in, and what to try. The server can also write to `ssh`'s standard error, so no command is copied from there.
 fn why_login_failed(said: &str, destination: &str) -> String {
     let (why, ssh) = (last_line(said), suggested_command(destination));
     if why == "Host key verification failed." && said.contains("REMOTE HOST IDENTIFICATION HAS CHANGED") {
         return format!(
-            "its host key is another one than before. If the machine was replaced, `{ssh}` says how to forget the old key"
+            "its host key has changed. If the machine was replaced, `{ssh}` shows how to remove the old key"
         );
     }
     format!("{}. Try: {ssh}", why.trim_end_matches('.'))
 }
 
-/// Why `sudo`, or the program that it runs, has ended, with the fix if one is known.
+/// Explains why `sudo` or the agent has exited, with the fix if one is known.
 fn why_not_root(said: &str) -> String {
     let why = last_line(said);
     if why.contains("must have a tty") {
@@ -384,25 +388,25 @@ fn path_of_copy(said: &str) -> Result<String, LoginError> {
                 .filter(|_| letters.len() == 8 && letters.chars().all(|c| c.is_ascii_alphanumeric()))
             {
                 Some(directory) => return Ok(format!("{directory}/.weft-{letters}")),
-                None => "it names a file that mktemp does not make".to_owned(),
+                None => "it returned a file name that mktemp cannot have generated".to_owned(),
             }
         }
         ["nowhere", ..] => {
             "no program can be run in /var/tmp, /tmp or the home directory: mount one of them without noexec"
                 .to_owned()
         }
-        ["incomplete", ..] => "the copy of this program is not complete: is the disk full?".to_owned(),
+        ["incomplete", ..] => "the uploaded copy of cli is incomplete: is the disk full?".to_owned(),
         ["fails", ..] => match missing_glibc(said) {
             Some(needed) => format!(
-                "its C library is older than {needed}, which these programs need: name others with --programs, such as those that packaging/build makes"
+                "its C library is older than {needed}, which these binaries need: pass others with --binaries, such as those built by packaging/build"
             ),
-            None => format!("this program does not run there: {}", to_line(&words[1..].join(" "))),
+            None => format!("the cli binary does not run there: {}", to_line(&words[1..].join(" "))),
         },
-        _ => "the connection was lost while this program was copied there".to_owned(),
+        _ => "the connection was lost while uploading the cli binary".to_owned(),
     }))
 }
 
-/// The version in `/lib/libc.so.6: version 'GLIBC_2.34' not found`.
+/// Extracts the glibc version from an error such as `/lib/libc.so.6: version 'GLIBC_2.34' not found`.
 fn missing_glibc(said: &str) -> Option<String> {
     let (_, rest) = said.split_once("GLIBC_")?;
     let version = rest.split(|c: char| !c.is_ascii_digit() && c != '.').next()?;
@@ -431,7 +435,8 @@ mod tests {
     async fn a_host_that_hangs_is_given_up() {
         let mut ssh = Ssh::new().unwrap();
         ssh.program = ssh.sockets.path().join("ssh");
-        // If this process wrote it, a child of another test could hold it open, and it could not be executed.
+        // Write the script from a child process. Otherwise another test's child could inherit the open file,
+        // and executing it would fail.
         let write = r#"printf '#!/bin/sh\nprintf hello; exec sleep 600\n' >"$0"; chmod 755 "$0""#;
         std::process::Command::new("sh").args(["-c", write]).arg(&ssh.program).status().unwrap();
         let limit = Duration::from_millis(50);
@@ -463,6 +468,6 @@ mod tests {
         assert!(why_login_failed(said, "web1;reboot").ends_with("Try: ssh HOST"));
         let said = "@    WARNING: REMOTE HOST IDENTIFICATION HAS CHANGED!     @\r\n  ssh-keygen -R x; reboot\r\nHost key verification failed.\r\n";
         let why = why_login_failed(said, "root@web1");
-        assert!(why.starts_with("its host key is another") && !why.contains("reboot"), "{why}");
+        assert!(why.starts_with("its host key has changed") && !why.contains("reboot"), "{why}");
     }
 }
