@@ -1,8 +1,8 @@
-//! Decides which subnets the overlay must leave to this host, because the host reaches something else there. No I/O:
-//! [`overlay::host::kernel`] reads what the host reaches.
+//! Detects conflicts between overlay subnets and the networks that this host already reaches without the
+//! overlay. This module performs no I/O: `overlay::host::kernel` reads the host's addresses and routes.
 //!
-//! The kernel uses the most specific route. So an overlay subnet *hides* whatever this host reached by a route that is
-//! equally or less specific. More specific routes keep working.
+//! The kernel uses the most specific route, so an overlay subnet *shadows* any destination that this host
+//! reached through an equally or less specific route. More specific routes keep working.
 //!
 //! | what the host reaches | a new subnet for this host | the subnet it has already | another host's subnet |
 //! |---|---|---|---|
@@ -14,13 +14,16 @@
 //!
 //! The addresses of the overlay's other hosts are protected by [`overlay::leases::lease`].
 //!
-//! An interface may also be in a network that is larger than the overlay network and covers it, such as 10.0.0.0/8. No new
-//! subnet is leased then. But an existing cluster keeps running: a host keeps its subnet or takes a reserved one, and
-//! reaches its peers, unless a subnet contains an address that is known to be in use.
+//! An interface may also be in a network that is larger than the overlay network and covers it, such as
+//! 10.0.0.0/8. In that case no new subnet is leased, but an existing cluster keeps running: a host keeps its
+//! subnet or takes a reserved one, and reaches its peers, unless a subnet contains an address that is known
+//! to be in use.
 //!
-//! Three things are ignored. A route that is larger than the overlay network and covers it (the default route, or an
-//! aggregate), because the overlay was placed inside it on purpose. The devices of flannel networks, except for the subnets
-//! of networks that are running. And the container runtime's bridge while it still has its default address.
+//! The checks ignore:
+//! - a route that is larger than the overlay network and covers it (the default route, or an aggregate),
+//!   because the overlay was placed inside it on purpose;
+//! - the devices of flannel networks, except for the subnets of running networks;
+//! - the container runtime's bridge while it still has its default address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -31,11 +34,11 @@ use overlay_types::{Peer, Subnet};
 use crate::runtimes::is_runtime_bridge;
 use crate::runtimes::slices::has_size_of_slice;
 
-/// Something that this host reaches without the overlay.
+/// A network or address that this host reaches without this overlay network.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Reached {
     pub network: Subnet,
-    /// The interface that leads there.
+    /// The outgoing interface.
     pub interface: String,
     pub by: ReachedBy,
 }
@@ -43,20 +46,20 @@ pub struct Reached {
 /// How this host reaches a network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ReachedBy {
-    /// The interface has an address in it.
+    /// The interface has an address in the network.
     Address {
         /// Whether the interface is a bridge with the network's first address, as a containers' gateway is.
         is_gateway: bool,
     },
-    /// By a route: via this next hop, or directly through the interface.
+    /// A route leads to the network, via this next hop or directly through the interface.
     Route(Option<IpAddr>),
-    /// It is the address of a member of the store.
+    /// The destination is the address of a store member.
     Store,
-    /// It is this host's subnet in another overlay network.
+    /// The destination is this host's subnet in another overlay network.
     Overlay,
-    /// It is another host's subnet in another overlay network of this host.
+    /// The destination is a peer's subnet in another overlay network that this host has joined.
     OverlayPeer,
-    /// It is the address of this host or of a router, in the interface's network.
+    /// The destination is the address of this host or of a router in the interface's network.
     Host,
 }
 
@@ -161,7 +164,7 @@ impl HostNetworks {
         Self { inside: inside.into_iter().collect(), covering, broadcast, elsewhere }
     }
 
-    /// Other hosts' subnets in other overlay networks of this host, which a new subnet must not overlap either.
+    /// Returns the peers' subnets in this host's other overlay networks. A new subnet must not overlap them.
     pub fn elsewhere(&self) -> impl Iterator<Item = Subnet> {
         self.elsewhere.keys().copied()
     }
@@ -171,7 +174,7 @@ impl HostNetworks {
         nearest.into_iter().flatten().map(|(_, reached)| reached).find(|r| r.network.overlaps(subnet))
     }
 
-    /// What a new subnet for this host must not overlap.
+    /// Returns the host's networks that a new subnet for this host must not overlap.
     pub fn taken(&self) -> impl Iterator<Item = &Reached> {
         self.covering.iter().chain(self.inside.iter().filter(|r| !r.is_runtime_bridge()))
     }
@@ -181,7 +184,8 @@ impl HostNetworks {
         self.inside.iter().find(|r| r.by == ReachedBy::Store).map(|r| r.network.base())
     }
 
-    /// A network of the host that lies inside the overlay network but outside `own`, this host's subnet.
+    /// Returns a network of the host that overlaps the overlay network and is not contained in `own`, this
+    /// host's subnet.
     pub fn inside_besides(&self, own: Subnet) -> Option<&Reached> {
         self.taken().find(|reached| !own.contains_subnet(reached.network))
     }
@@ -210,8 +214,12 @@ impl HostNetworks {
         &self.covering
     }
 
-    /// Says what the overlay `network` overlaps outside `own`, this host's subnet. Where subnets `are_assigned`, as in Kubernetes, the
-    /// network config alone cannot move the pods. A route to one of the `peers` via that peer is no overlap: flanneld has left it.
+    /// Returns warnings about the host networks that the overlay `network` overlaps outside `own`, this
+    /// host's subnet.
+    ///
+    /// `are_assigned` means that subnets are assigned externally, as in Kubernetes. The advice then differs,
+    /// because changing the network config alone cannot move the pods. A route to one of the `peers` via that
+    /// peer is a leftover of flanneld and is not reported.
     pub fn overlaps(
         &self,
         network: Subnet,
@@ -250,7 +258,8 @@ impl HostNetworks {
         inside.chain(overlapping).collect()
     }
 
-    /// The network that this host would lose by giving the subnet `own` to a container bridge.
+    /// Returns the network that would become unreachable if this host assigned the subnet `own` to a
+    /// container bridge.
     pub fn hidden_by_own(&self, own: Subnet) -> Option<&Reached> {
         self.inside.iter().filter(|r| !r.is_runtime_bridge()).find(|r| match r.by {
             ReachedBy::Address { is_gateway } => {
@@ -279,7 +288,7 @@ impl HostNetworks {
         })
     }
 
-    /// The network that this host would lose by adding a route to a peer's `subnet`.
+    /// Returns the network that would become unreachable if this host added a route to a peer's `subnet`.
     pub fn hidden_by_peer(&self, subnet: Subnet, peer: &Peer) -> Option<&Reached> {
         let inside = self.inside.iter().find(|r| match r.by {
             // Until dockerd is restarted with our options, docker0 has its default network, which may cover the overlay
@@ -307,7 +316,8 @@ impl HostNetworks {
         })
     }
 
-    /// Why a route to this peer would harm this host; `None` if it would not.
+    /// Describes how a route to this peer would conflict with the host's networks. Returns `None` if there is
+    /// no conflict.
     pub fn harm_by(&self, subnet: Subnet, peer: &Peer) -> Option<String> {
         if let Some(interface) = self.broadcast.get(&peer.public_ip) {
             let ip = peer.public_ip;

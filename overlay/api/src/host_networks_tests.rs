@@ -1,5 +1,6 @@
-//! Which subnets are left to the host: each row of the table, and random hosts whose routes must go on to lead where
-//! they led.
+//! Tests the detection of conflicts between overlay subnets and the host's own networks. They cover each row
+//! of the table in `host_networks.rs`, and check on random hosts that accepted peers never shadow an existing
+//! route.
 
 use overlay_types::{Family, HostId};
 use proptest::prelude::*;
@@ -28,7 +29,8 @@ fn peer(public_ip: [u8; 4]) -> Peer {
 
 const OTHER: [u8; 4] = [203, 0, 113, 9];
 
-/// Whether a new subnet, the one in use and a peer's one are refused: `nop`, with a dash for each that is not.
+/// Returns one letter for each role in which `candidate` is rejected: `n` as a new subnet, `o` as the host's
+/// own subnet and `p` as a peer's subnet. A dash means that it is accepted.
 fn refused(host: &HostNetworks, candidate: &str) -> String {
     let candidate = subnet(candidate);
     let new = host.taken().any(|r| r.network.overlaps(candidate));
@@ -163,7 +165,7 @@ fn inside_the_network_of_an_interface_a_cluster_that_runs_goes_on() {
         assert_eq!(refused(&host, used), "nop", "{used}");
     }
     assert_eq!(host.covering(), [address("10.0.0.0/8", "eth0")]);
-    // Otherwise the networks protect the addresses in them.
+    // Without a covering network, an address needs no entry of its own: its network protects it.
     let host = HostNetworks::new(
         subnet("10.244.0.0/16"),
         [address("10.244.7.0/24", "eth0"), reached("10.244.7.7/32", "eth0", ReachedBy::Host)],
@@ -231,7 +233,7 @@ fn no_peer_is_at_an_address_that_reaches_everybody() {
     let harm = |public_ip| host.harm_by(subnet("172.17.5.0/24"), &peer(public_ip));
     let why = "has the PublicIP 10.99.0.255, the broadcast address of interface eth0";
     assert_eq!(harm([10, 99, 0, 255]).as_deref(), Some(why));
-    // Two hosts at a link have no such address, and behind a router it may be any host's.
+    // A /31 link has no broadcast address, and in a routed network the last address may belong to a host.
     assert_eq!((harm([10, 98, 0, 1]), harm([10, 97, 0, 255])), (None, None));
 }
 
@@ -245,14 +247,15 @@ fn a_route_into_a_part_of_a_peers_subnet_is_a_detour() {
     assert_eq!(host.detours(&peers).collect::<Vec<_>>(), [&routes[0], &routes[1]]);
 }
 
-/// The most specific of `routes` to an address; of equals the last, which is the one that replaced the other.
+/// Returns the longest-prefix match in `routes`. On a tie the last route wins, because it replaced the
+/// earlier one.
 fn lookup<'a>(routes: &'a [(Subnet, &'static str)], to: IpAddr) -> Option<&'a (Subnet, &'static str)> {
     routes.iter().filter(|(subnet, _)| subnet.contains(to)).max_by_key(|(subnet, _)| subnet.len())
 }
 
 proptest! {
-    /// Whatever the host reached before by a network that does not cover the whole overlay, it still reaches in the same
-    /// way when all peers that were let through have their routes.
+    /// Adding the routes of all accepted peers does not change how the host reaches an address, unless the
+    /// address was reached through a network that covers the whole overlay.
     #[test]
     fn no_route_of_the_host_is_hidden(
         own in prop::collection::vec((any::<u16>(), 8u8..=32, any::<bool>()), 0..8),

@@ -1,4 +1,5 @@
-//! One HTTP request on a connection of its own, for servers that overlayd asks rarely.
+//! A minimal HTTP client with TLS and proxy support. It opens one connection per request, which suits servers
+//! that overlayd contacts rarely.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -23,7 +24,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use weft_common::error::innermost;
 
-/// How long connecting may take.
+/// The connect timeout, which is also the TCP keepalive time and interval.
 pub const CONNECT: Duration = Duration::from_secs(10);
 
 pub type Failure = Box<dyn Error + Send + Sync>;
@@ -31,16 +32,16 @@ pub type Failure = Box<dyn Error + Send + Sync>;
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// Whom a client trusts, and how it shows who it is.
+/// The TLS settings of a client: its trusted CAs and its certificate.
 #[derive(Clone)]
 pub struct Tls {
     pub config: Arc<ClientConfig>,
-    /// The name that certificates must have, in place of the host's.
+    /// The name to verify in the server's certificate instead of the host name.
     pub name: Option<String>,
 }
 
 impl Tls {
-    /// Trusts the system's CAs, and has no certificate.
+    /// Returns settings that trust the system's CAs and have no client certificate.
     pub async fn of_system() -> Result<&'static Self, Failure> {
         static TLS: OnceCell<Tls> = OnceCell::const_new();
         let read = async || {
@@ -57,7 +58,7 @@ impl Tls {
         TLS.get_or_try_init(read).await
     }
 
-    /// Makes the handshake with `host`.
+    /// Performs the TLS handshake with `host`.
     pub async fn begin<S: Stream>(&self, host: &str, stream: S) -> Result<TlsStream<S>, Failure> {
         let name = self.name.as_deref().unwrap_or(weft_common::url::without_zone(host));
         let name = ServerName::try_from(name.to_owned())?;
@@ -104,7 +105,7 @@ async fn dial(host: &str, port: u16) -> Result<TcpStream, Failure> {
     let tcp =
         tcp.map_err(|last| last.map_or(Failure::from("the name has no address"), |(_, error)| error.into()))?;
     tcp.set_nodelay(true)?;
-    // A watch over HTTP/1.1 cannot tell a dead server otherwise.
+    // Without TCP keepalives, a watch over HTTP/1.1 cannot detect a dead server.
     let keepalive = socket2::TcpKeepalive::new().with_time(CONNECT).with_interval(CONNECT).with_retries(2);
     socket2::SockRef::from(&tcp).set_tcp_keepalive(&keepalive)?;
     Ok(tcp)
@@ -121,7 +122,7 @@ async fn through(
         Some("http") => Box::new(dial(proxy_host, proxy_port).await?),
         Some("https") => {
             let mut tls = if let Some(tls) = tls { tls } else { Tls::of_system().await? }.clone();
-            // The tunnel is asked for in HTTP/1.1.
+            // The `CONNECT` request uses HTTP/1.1.
             Arc::make_mut(&mut tls.config).alpn_protocols.clear();
             Box::new(tls.begin(proxy_host, dial(proxy_host, proxy_port).await?).await?)
         }
@@ -138,7 +139,8 @@ async fn through(
     Ok(stream)
 }
 
-/// RFC 1928, and RFC 1929 for the login. The proxy looks up the name, as with Go's client.
+/// Performs a SOCKS 5 handshake (RFC 1928, with RFC 1929 for authentication). The proxy resolves the host
+/// name, as with Go's client.
 async fn socks(
     tcp: &mut TcpStream,
     login: Option<(&str, &str)>,
@@ -157,7 +159,8 @@ async fn socks(
         return Err("it refuses the login, or does not speak SOCKS 5".into());
     }
     tcp.write_all(&[vec![5, 1, 0, 3], counted(host)?, port.to_be_bytes().to_vec()].concat()).await?;
-    // The proxy's own address and port follow. This has their first byte, which is the length of a name.
+    // The reply ends with the proxy's bound address and port. `head` includes the first byte of the address,
+    // which is the length if the address is a name.
     let mut head = [0; 5];
     tcp.read_exact(&mut head).await?;
     let rest = match head {
@@ -170,7 +173,8 @@ async fn socks(
     Ok(())
 }
 
-/// Sends a request with a whole URL, and returns the answer's head. The connection ends with the body.
+/// Sends a request that has an absolute URL, and returns once the response headers have arrived. The
+/// connection closes when the body ends.
 pub fn send_http1(
     stream: Box<dyn Stream>,
     mut request: Request<Full<Bytes>>,

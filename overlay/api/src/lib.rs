@@ -2,12 +2,12 @@
 //!
 //! | module | subject |
 //! |---|---|
-//! | [`keys`] | finds a network in the store, and reads and writes its keys by either API |
+//! | [`keys`] | finds a network in the store, and reads and writes its keys through etcd's v2 or v3 API |
 //! | [`leases`] | parses and validates subnet leases |
-//! | [`names`] | the DNS records in the store |
+//! | [`dns`] | the DNS records in the store |
 //! | [`config`] | overlayd's flags, and the network config |
 //! | [`containers`] | the list of a host's containers, and the parser of Docker's API that fills it |
-//! | [`host_networks`] | the host's own networks, which the overlay must not hide |
+//! | [`host_networks`] | the host's own networks, which the overlay must not shadow |
 //! | [`runtimes`] | how Docker, podman and CNI share a host's subnet |
 //! | [`wire`] | the formats of files, keys and messages |
 //! | [`http_client`] | single HTTP requests, with TLS and proxies |

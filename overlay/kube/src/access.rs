@@ -1,4 +1,5 @@
-//! Where the API server is and how to log in there: as a kubeconfig says, or as a pod's service account. No error shows a secret.
+//! The address and credentials of the Kubernetes API server, from a kubeconfig or a pod's service account.
+//! Errors never contain a secret.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -10,7 +11,7 @@ use weft_common::url::{self, HostPort};
 /// Where the kubelet puts a pod's token and the cluster's CA.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
-/// Why the API server cannot be asked with these settings.
+/// An error in the connection settings or credentials for the API server.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct AccessError(pub(crate) String);
@@ -19,7 +20,7 @@ pub struct AccessError(pub(crate) String);
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) enum Credential {
     File(PathBuf),
-    /// The kubeconfig's field, and what it holds.
+    /// The name of the kubeconfig field, and its contents.
     Inline(String, Vec<u8>),
 }
 
@@ -36,7 +37,7 @@ impl Credential {
     }
 }
 
-/// Says where it is, and never what.
+/// Shows the credential's location, never its contents.
 impl fmt::Debug for Credential {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -49,14 +50,14 @@ impl fmt::Debug for Credential {
 /// The API server's URL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Server {
-    /// Without a slash at its end.
+    /// The URL without a trailing slash.
     pub(crate) url: String,
     pub(crate) is_tls: bool,
     pub(crate) address: HostPort,
 }
 
 impl Server {
-    /// Without a scheme it is `https`.
+    /// Parses a URL. The scheme defaults to `https`.
     pub(crate) fn parse(text: &str) -> Result<Self, AccessError> {
         let whole = if text.contains("://") { text.to_owned() } else { format!("https://{text}") };
         let wrong = |why: &dyn fmt::Display| {
@@ -81,30 +82,30 @@ impl Server {
 /// Where to look for an API server.
 #[derive(Debug, Clone, Default)]
 pub struct Search {
-    /// Kubeconfig files. Of each entry the first counts.
+    /// The kubeconfig files to merge. The first definition of each entry wins.
     pub files: Vec<PathBuf>,
-    /// In place of their current context.
+    /// Overrides the current context of the kubeconfig.
     pub context: Option<String>,
-    /// In place of the context's server.
+    /// Overrides the server of the context.
     pub url: Option<String>,
-    /// The API server's URL as the kubelet tells it to a pod.
+    /// The API server's in-cluster URL, from the environment variables that the kubelet sets in a pod.
     pub in_cluster: Option<String>,
 }
 
-/// An API server, and a login there.
+/// The connection settings and credentials for an API server.
 #[derive(Debug, Clone)]
 pub struct Access {
     pub(crate) server: Server,
     pub(crate) proxy: Option<Intercept>,
-    /// Without one, the CAs that the system trusts.
+    /// The CA bundle. If it is `None`, the system's CAs are used.
     pub(crate) ca: Option<Credential>,
-    /// The name in the server's certificate, if that is not the URL's.
+    /// The name to verify in the server's certificate, if it differs from the URL's host.
     pub(crate) server_name: Option<String>,
     pub(crate) is_unverified: bool,
     pub(crate) login: Login,
-    /// What gives the login, if the kubeconfig has none that lasts.
+    /// The source of short-lived credentials, if the kubeconfig has no static ones.
     pub(crate) renewal: Option<Renewal>,
-    /// The headers that ask to act as another user.
+    /// The impersonation headers.
     pub(crate) acting_as: Vec<(&'static str, String)>,
 }
 
@@ -115,14 +116,15 @@ pub(crate) struct Login {
     pub(crate) token: Option<Credential>,
 }
 
-/// What gives a login that expires.
+/// A source of short-lived credentials.
 #[derive(Debug, Clone)]
 pub(crate) enum Renewal {
     Program(Program),
-    /// With the way to the kubeconfig.
+    /// An `auth-provider`, with the location of the kubeconfig.
     Provider(Search),
 }
 
+/// A kubeconfig's `exec` credential plugin.
 #[derive(Clone)]
 pub(crate) struct Program {
     pub(crate) path: PathBuf,
@@ -131,7 +133,7 @@ pub(crate) struct Program {
     pub(crate) cluster: Value,
 }
 
-/// Its arguments and variables may be secrets.
+/// Omits the arguments and environment variables, which may contain secrets.
 impl fmt::Debug for Program {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "the login program {}", self.path.display())
@@ -161,7 +163,8 @@ impl Access {
     }
 }
 
-/// The proxy that the variables name for a server. As in Go, none leads to this host itself, and `ALL_PROXY` does not count.
+/// Returns the proxy for `server` according to the environment. As in Go, loopback servers are never proxied
+/// and `ALL_PROXY` is ignored.
 pub(crate) fn proxy_for(server: &Server, env: &dyn Fn(&str) -> Option<String>) -> Option<Intercept> {
     let host = server.address.host();
     if host == "localhost" || host.parse().is_ok_and(|address: std::net::IpAddr| address.is_loopback()) {

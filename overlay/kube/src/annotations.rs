@@ -1,4 +1,5 @@
-//! A lease as the annotations of a Node, which are those of flanneld v0.28 byte for byte:
+//! Converts between a subnet lease and the annotations of a Kubernetes Node. The annotations match those of
+//! flanneld v0.28 byte for byte:
 //!
 //! | annotation | value |
 //! |---|---|
@@ -9,7 +10,7 @@
 //!
 //! Users write two more for each family: `node-public-ip` overrides `-public-ip`, and `public-ip-overwrite` replaces only what is announced.
 //!
-//! Departure from flanneld: a Node that lacks its IPv6 half is still reached by IPv4.
+//! Unlike with flanneld, a Node that lacks its IPv6 subnet or annotations is still reachable over IPv4.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -25,16 +26,16 @@ use crate::Node;
 const MANAGED: &str = "kube-subnet-manager";
 const BACKEND_TYPE: &str = "backend-type";
 
-/// Why what a Node announces, or what the user has written there, cannot be used.
+/// The reason why a Node's annotations, whether written by its daemon or by the user, cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AnnotationError {
     #[error("it has no {0} podCIDR")]
     NoPodCidr(Family),
     #[error("it has no annotation {0}")]
     Missing(String),
-    #[error("its annotation {key} is no {family} address")]
+    #[error("its annotation {key} is not an {family} address")]
     NoAddress { key: String, family: Family },
-    #[error("its annotation {key} is no JSON: {why}")]
+    #[error("its annotation {key} is not valid JSON: {why}")]
     NoJson { key: String, why: String },
 }
 
@@ -102,10 +103,11 @@ impl Families {
     }
 }
 
-/// The lease of a Node; `None` if no daemon has announced one there. Of two leases that of the older Node was there first.
+/// Returns the lease of a Node, or `None` if no daemon has announced one. The Node's creation time serves as
+/// the lease's creation index, so the older Node wins a conflict.
 ///
 /// # Errors
-/// Why what is announced is no lease.
+/// Fails if the annotations and pod CIDRs do not form a valid lease.
 pub fn lease(node: &Node, prefix: &Prefix, families: Families) -> Result<Option<Lease>, AnnotationError> {
     if annotation(prefix, node, MANAGED) != Some("true") {
         return Ok(None);
@@ -128,7 +130,8 @@ pub fn lease(node: &Node, prefix: &Prefix, families: Families) -> Result<Option<
     Ok(Some(Lease { subnet, rest, value, ttl_s: None, modified_index: 0, created_index: node.created_s }))
 }
 
-/// The annotations that announce `value` on `node`, which may overwrite the addresses.
+/// Returns the annotations that announce `value` on `node`. The Node's `*-overwrite` annotations replace the
+/// announced addresses.
 pub fn of_lease(value: &LeaseValue, vni: Vni, node: &Node, prefix: &Prefix) -> BTreeMap<String, String> {
     let mut all = BTreeMap::from([(MANAGED, "true".to_owned()), (BACKEND_TYPE, value.backend_type.clone())]);
     let mut add = |public_ip: IpAddr, backend_data: Option<&Value>| {
@@ -148,7 +151,8 @@ pub fn of_lease(value: &LeaseValue, vni: Vni, node: &Node, prefix: &Prefix) -> B
     all.into_iter().map(|(name, text)| (prefix.key(name), text)).collect()
 }
 
-/// With the fields in flanneld's order: it finds its former MAC address by cutting this text, and compares the texts of peers.
+/// Formats the backend data with the fields in flanneld's order. flanneld finds its previous MAC address by
+/// splitting this string, and compares peers' data as strings.
 fn data_text(backend_type: &str, data: Option<&Value>, vni: Vni) -> String {
     match data {
         None => "null".to_owned(),
@@ -174,25 +178,26 @@ pub fn node_public_ip(node: &Node, prefix: &Prefix, family: Family) -> Option<Ip
     annotated_address(prefix, node, names(family).node_public_ip, family).ok()?
 }
 
-/// The whole name of that annotation.
+/// Returns the full key of the `node-public-ip` annotation for `family`.
 pub fn node_public_ip_key(prefix: &Prefix, family: Family) -> String {
     prefix.key(names(family).node_public_ip)
 }
 
-/// The address that the user has a Node announce in place of its own, after the whole name of that annotation.
+/// Returns the full key and the value of the `public-ip-overwrite` annotation, with which the user makes a
+/// Node announce a different address.
 pub fn overwrite(node: &Node, prefix: &Prefix, family: Family) -> Option<(String, IpAddr)> {
     let name = names(family).overwrite;
     Some((prefix.key(name), annotated_address(prefix, node, name, family).ok()??))
 }
 
-/// The address at which a Node's daemon says that it is, unless the user has it announce another.
+/// Returns the address that a Node's daemon announces, or `None` if the user has overwritten it.
 pub(crate) fn own_address(node: &Node, prefix: &Prefix, family: Family) -> Option<IpAddr> {
     annotated_address(prefix, node, names(family).public_ip, family)
         .ok()?
         .filter(|_| overwrite(node, prefix, family).is_none())
 }
 
-/// What is wrong with the annotations that the user has written. These count as absent.
+/// Returns the errors in user-written annotations. Invalid annotations are treated as absent.
 pub fn mistakes(node: &Node, prefix: &Prefix) -> Vec<AnnotationError> {
     let of_family = |family| {
         let Names { node_public_ip, overwrite, .. } = names(family);

@@ -1,8 +1,9 @@
-//! Watches the objects of a kind from the version of a list, until a change may have been missed.
+//! Watches Kubernetes objects of one kind, starting at the resource version of a list. It reopens the watch
+//! as needed, and tells the caller to relist when a change may have been missed.
 //!
 //! | what happens to the watch | next step |
 //! |---|---|
-//! | the server ends it, its connection breaks, or it answers no ping | watch on from the last version |
+//! | the server ends it, its connection breaks, or it answers no ping | resume from the last version |
 //! | not even a bookmark comes, as after a restore of the cluster's store | the caller lists again |
 //! | that version is too old (410), it cannot be opened, or brings another error | the caller lists again after a pause |
 
@@ -13,19 +14,19 @@ use tokio::time::{Instant, sleep_until, timeout};
 use crate::client::{ApiError, Client, Watch};
 use crate::node::{WatchEvent, Watched};
 
-/// How long a watch may be silent. Bookmarks come about once a minute.
+/// How long a watch may be idle before the caller must relist. Bookmarks arrive about once a minute.
 const SILENCE: Duration = Duration::from_secs(150);
-/// All is listed again after a random number of seconds in this range, because a restored store may have passed our resource version
-/// unnoticed.
+/// The range of the random relist interval, in seconds. Periodic relists are needed because a restored store
+/// may have passed our resource version unnoticed.
 const RELIST_S: std::ops::Range<u64> = 1800..3600;
-/// The least time from one watch to the next, whatever the server does.
+/// The minimum interval between opening two watches.
 const SPACING: Duration = Duration::from_secs(1);
 
 pub enum Change<T> {
     /// A watch has begun.
     Opened,
     Event(WatchEvent<T>),
-    /// Its connection has broken. Another watch follows.
+    /// The connection of the watch has broken. The next call opens a new watch.
     Broken(ApiError),
 }
 
@@ -44,7 +45,7 @@ impl<'a, T: Watched> Changes<'a, T> {
         Self { client, version, watch: None, next_watch: now, next_list }
     }
 
-    /// `None` when it is time for a new list.
+    /// Returns the next change, or `None` when the caller must relist.
     pub async fn next(&mut self) -> Result<Option<Change<T>>, ApiError> {
         if let Some(mut watch) = self.watch.take() {
             let Ok(event) = timeout(SILENCE, watch.next()).await else { return Ok(None) };
@@ -79,7 +80,8 @@ mod tests {
     use crate::access::{Access, Search};
     use crate::node::Node;
 
-    /// After a restore of its store, the API server takes a watch from a version that it has not reached, and says nothing.
+    /// After its store has been restored, the API server accepts a watch from a future resource version and
+    /// sends no events.
     #[tokio::test]
     async fn all_is_listed_again_when_a_watch_is_silent_and_now_and_then_anyway() {
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -95,7 +97,8 @@ mod tests {
         });
         assert!(matches!(opened, Ok(Some(Change::Opened))));
 
-        // Only now: a paused clock would skip the time in which the kernel passes the bytes on.
+        // Pause the clock only now. Earlier it would have auto-advanced while the kernel was delivering the
+        // bytes.
         tokio::time::pause();
         let begun = Instant::now();
         assert!(matches!(changes.next().await, Ok(None)));

@@ -1,4 +1,4 @@
-//! The requests to the API server: get, list, watch and patch. None is repeated here.
+//! A minimal client for the Kubernetes API, with get, list, watch and patch. Retries are left to the caller.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -25,15 +25,16 @@ use crate::node::{Node, Page, WatchEvent, WatchLine, Watched, message};
 
 /// How long a request may take. The API server's own limit is a minute.
 const ANSWER: Duration = Duration::from_secs(65);
-/// Objects in one page of a list.
+/// The number of objects per page of a list.
 const PAGE: usize = 500;
-/// The largest answer that is read.
+/// The maximum size of a response body.
 const ANSWER_BYTES: usize = 64 << 20;
-/// The longest line of a watch. The API server takes no object above 3 MiB.
+/// The maximum length of a line in a watch. The API server accepts no object larger than 3 MiB.
 const LINE_BYTES: usize = 8 << 20;
-/// How much is shown of a refusal that is no `Status`.
+/// The number of characters to show from an error response that is not a `Status` object.
 const SHOWN_CHARS: usize = 200;
-/// After how many seconds the server is asked to end a watch. It is random, so that the hosts do not all come back at once.
+/// The range of a watch's `timeoutSeconds`. The value is random, so that the hosts do not all reconnect at
+/// once.
 const WATCH_S: std::ops::Range<u32> = 300..600;
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.');
 
@@ -52,14 +53,14 @@ pub enum ApiError {
 
 fn cure(code: u16) -> &'static str {
     match code {
-        401 => "; the token or client certificate has expired, or is not of this cluster",
-        403 => "; add that right to the ClusterRole of this user",
+        401 => "; the token or client certificate has expired, or belongs to another cluster",
+        403 => "; add that permission to the ClusterRole of this user",
         _ => "",
     }
 }
 
 impl ApiError {
-    /// The HTTP status, if the server has refused.
+    /// Returns the HTTP status code, if the server rejected the request.
     pub fn code(&self) -> Option<u16> {
         if let Self::Status { code, .. } = self { Some(*code) } else { None }
     }
@@ -69,7 +70,7 @@ impl ApiError {
 #[derive(Debug, Clone)]
 pub struct Client {
     access: Arc<Access>,
-    /// What the login program has printed last.
+    /// The cached credentials from the exec plugin or auth provider.
     granted: Arc<Mutex<Option<Granted>>>,
 }
 
@@ -77,7 +78,7 @@ impl Client {
     /// Checks the certificates and the token. Opens no connection.
     ///
     /// # Errors
-    /// When one cannot be read or used.
+    /// Fails if a certificate, key or token is unreadable or invalid.
     pub fn new(access: Access) -> Result<Self, AccessError> {
         connection::tls(&access, &access.login)?;
         authorization(&access.login)?;
@@ -89,10 +90,11 @@ impl Client {
         &self.access.server.url
     }
 
-    /// Runs the kubeconfig's login program, if it has one. Requests do so too, but in less time than a user may need.
+    /// Runs the kubeconfig's exec plugin, if it has one. Requests also run it on demand, but their timeout
+    /// may be too short for an interactive login.
     ///
     /// # Errors
-    /// When that fails.
+    /// Fails if no credentials can be obtained.
     pub async fn log_in(&self) -> Result<(), AccessError> {
         self.login().await.map(drop)
     }
@@ -109,10 +111,10 @@ impl Client {
         })
     }
 
-    /// Any request, with the type and the text of its body if it has one. Returns the body of the answer.
+    /// Sends a request and returns the response body. `body` holds the content type and the content.
     ///
     /// # Errors
-    /// When the answer is no success, or there is none.
+    /// Fails if the server does not respond or returns an error status.
     pub fn request<'a>(
         &'a self,
         method: Method,
@@ -127,7 +129,7 @@ impl Client {
     /// Reads an object. `path` may have a query.
     ///
     /// # Errors
-    /// As [`Self::request`], and when the answer is something else.
+    /// Fails if the request fails or the response cannot be parsed as `T`.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ApiError> {
         decode(&self.request(Method::GET, path, None).await?)
     }
@@ -135,7 +137,7 @@ impl Client {
     /// The Node of this name, if there is one.
     ///
     /// # Errors
-    /// As [`Self::get`].
+    /// See [`Self::get`].
     pub async fn node(&self, name: &str) -> Result<Option<Node>, ApiError> {
         match self.get(&format!("/api/v1/nodes/{}", escape(name))).await {
             Err(ApiError::Status { code: 404, .. }) => Ok(None),
@@ -146,7 +148,7 @@ impl Client {
     /// The name of the Node on which a pod runs.
     ///
     /// # Errors
-    /// As [`Self::get`], and when it has none.
+    /// Fails if [`Self::get`] fails or the pod has no Node.
     pub async fn node_of_pod(&self, namespace: &str, name: &str) -> Result<String, ApiError> {
         let pod: Value =
             self.get(&format!("/api/v1/namespaces/{}/pods/{}", escape(namespace), escape(name))).await?;
@@ -154,10 +156,11 @@ impl Client {
         node.ok_or_else(|| ApiError::Unreadable(format!("the pod {namespace}/{name} has no spec.nodeName")))
     }
 
-    /// Passes all objects of a kind to `each`, as they are at one moment, which is not in the past. Returns the version of that moment.
+    /// Lists all objects of a kind from a consistent, current snapshot, and passes them to `each`. Returns
+    /// the snapshot's resource version.
     ///
     /// # Errors
-    /// As [`Self::get`]; `each` may have had some of them.
+    /// Fails if a page cannot be read. `each` may already have received some objects.
     pub async fn list<T: Watched>(&self, mut each: impl FnMut(T)) -> Result<String, ApiError> {
         let first = format!("{}?limit={PAGE}", T::PATH);
         let mut path = first.clone();
@@ -171,10 +174,11 @@ impl Client {
         }
     }
 
-    /// Watches for what happens after `version` to all objects of a kind, or `only` to one.
+    /// Watches all objects of a kind, or just the one named `only`, for changes after the resource version
+    /// `version`.
     ///
     /// # Errors
-    /// As [`Self::request`].
+    /// See [`Self::request`].
     pub async fn watch<T: Watched>(&self, version: &str, only: Option<&str>) -> Result<Watch<T>, ApiError> {
         let selector = only.map(|name| format!("&fieldSelector=metadata.name%3D{}", escape(name)));
         let path = format!(
@@ -195,10 +199,11 @@ impl Client {
         })
     }
 
-    /// Applies a strategic merge patch to a Node's status, which takes annotations too: flannel's role may patch nothing else.
+    /// Applies a strategic merge patch to a Node's `status` subresource, which accepts annotations too.
+    /// flannel's RBAC role may patch nothing else.
     ///
     /// # Errors
-    /// As [`Self::get`].
+    /// See [`Self::get`].
     pub async fn patch_node(&self, name: &str, patch: &Value) -> Result<Node, ApiError> {
         let path = format!("/api/v1/nodes/{}/status", escape(name));
         let body = ("application/strategic-merge-patch+json", patch.to_string());
@@ -208,7 +213,7 @@ impl Client {
     /// Sets these annotations of a Node at once, and removes those without a value.
     ///
     /// # Errors
-    /// As [`Self::get`].
+    /// See [`Self::get`].
     pub async fn annotate(
         &self,
         name: &str,
@@ -217,7 +222,7 @@ impl Client {
         self.patch_node(name, &json!({ "metadata": { "annotations": annotations } })).await
     }
 
-    /// The body of a successful answer, still to be read.
+    /// Sends a request and returns the unread body of a successful response.
     fn open<'a>(
         &'a self,
         method: Method,
@@ -281,7 +286,8 @@ impl Client {
     }
 }
 
-/// The header with the token as it is now: the kubelet replaces a pod's within the hour.
+/// Builds the `Authorization` header. The token is read every time, because the kubelet rotates a pod's token
+/// within an hour.
 fn authorization(login: &Login) -> Result<Option<HeaderValue>, AccessError> {
     let Some(token) = &login.token else { return Ok(None) };
     let text = [b"Bearer ".as_slice(), token.read()?.trim_ascii()].concat();
@@ -290,7 +296,7 @@ fn authorization(login: &Login) -> Result<Option<HeaderValue>, AccessError> {
     Ok(Some(value))
 }
 
-/// A name or a value as a part of a URL.
+/// Percent-encodes a name or value for use in a URL.
 pub fn escape(text: &str) -> PercentEncode<'_> {
     utf8_percent_encode(text, ESCAPED)
 }
@@ -305,7 +311,7 @@ pub struct Watch<T = Node> {
     client: Client,
     body: Incoming,
     version: String,
-    /// What has arrived after `line`.
+    /// The received bytes that have not yet been appended to `line`.
     unread: Bytes,
     /// The beginning of the next line.
     line: Vec<u8>,
@@ -313,12 +319,12 @@ pub struct Watch<T = Node> {
 }
 
 impl<T: Watched> Watch<T> {
-    /// Where the next watch goes on.
+    /// Returns the resource version from which the next watch resumes.
     pub fn version(&self) -> &str {
         &self.version
     }
 
-    /// The next event; `None` when the server has ended the watch. May be cancelled and called again.
+    /// Returns the next event, or `None` when the server has closed the watch. This method is cancel safe.
     ///
     /// # Errors
     /// When the connection breaks or the server sends an error, which has the code 410 if the version is too old.

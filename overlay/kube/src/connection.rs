@@ -1,4 +1,5 @@
-//! One HTTP request to the API server, on a connection of its own: requests are rare, and so each one has the certificates of the moment.
+//! Sends HTTP requests to the Kubernetes API server, each on a new connection. Requests are rare, and this
+//! way each one uses the current certificates.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,11 +23,11 @@ use tokio::time::timeout;
 
 use crate::access::{Access, AccessError, Credential, Login};
 
-/// After this much silence the server is pinged, and it has as long to answer. A watch cannot tell a dead server otherwise.
+/// The interval and the timeout of HTTP/2 pings. Without pings, a watch cannot detect a dead server.
 const PING: Duration = Duration::from_secs(10);
 const HTTP2: &[u8] = b"h2";
 
-/// What TLS needs, as the files are now; `None` for a server without TLS.
+/// Builds the TLS configuration from the current files. Returns `None` for a server without TLS.
 pub(crate) fn tls(access: &Access, login: &Login) -> Result<Option<ClientConfig>, AccessError> {
     if !access.server.is_tls {
         return Ok(None);
@@ -62,14 +63,18 @@ fn identity(certificate: &Credential, key: &Credential) -> Result<CertifiedKey, 
         certificates(certificate)?,
         private.ok_or_else(|| key.wrong("no usable private key"))?,
     );
-    // Any other error means that webpki cannot read it, as one of X.509 version 1. The API server can.
+    // Any other error means that webpki cannot parse the certificate, for example because it is X.509
+    // version 1. The API server can parse it.
     if both.keys_match() == Err(InconsistentKeys::KeyMismatch.into()) {
-        return Err(certificate.wrong("cannot be used with its key: it is for another"));
+        return Err(
+            certificate.wrong("cannot be used with its key: the certificate and the key do not match")
+        );
     }
     Ok(both)
 }
 
-/// Trusts what Go does: a server whose certificate one of these has signed, or is one of these.
+/// Verifies servers as Go does: the server's certificate must be signed by a trusted certificate, or be one
+/// itself.
 #[derive(Debug)]
 struct Trust {
     roots: RootCertStore,
@@ -103,7 +108,8 @@ impl ServerCheck for Trust {
         now: UnixTime,
     ) -> Result<(), rustls::Error> {
         match trust::verify(certificate, intermediates, &self.roots, &[], now, &[CertificateRole::Server]) {
-            // Its times and purposes are checked before its issuer is looked for.
+            // Accepting a pinned certificate here is safe, because its validity period and key usages are
+            // checked before its issuer.
             Err(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer))
                 if self.pinned.contains(certificate) => {}
             outcome => outcome?,
@@ -112,7 +118,8 @@ impl ServerCheck for Trust {
     }
 }
 
-/// Sends a request with a whole URL, and returns the answer's head. The connection ends with the body.
+/// Sends a request that has an absolute URL, and returns once the response headers have arrived. The
+/// connection closes when the body ends.
 pub(crate) async fn send(
     access: &Access,
     tls: Option<ClientConfig>,

@@ -13,13 +13,15 @@ use yaml_rust2::{ScanError, Yaml, YamlLoader};
 
 use crate::access::{Access, AccessError, Credential, Login, Program, Renewal, Search, Server, proxy_for};
 
-/// How deep a document may nest. The YAML loader recurses.
+/// The maximum nesting depth of a document. The YAML loader is recursive.
 const DEPTH: usize = 32;
-/// How much its aliases may repeat. A few lines of them could fill the memory.
+/// The maximum amount of data that YAML aliases may expand to. A few lines of aliases could otherwise exhaust
+/// the memory.
 const COPIED_BYTES: usize = 16 << 20;
 
 impl Access {
-    /// Without a kubeconfig, a pod logs in with its service account; other programs do not log in.
+    /// Determines the API server and the credentials. Without a kubeconfig, a pod uses its service account,
+    /// and any other process is anonymous.
     ///
     /// # Errors
     /// When nothing names a server, or a file cannot be used.
@@ -48,10 +50,10 @@ impl Access {
         Ok(access)
     }
 
-    /// Reads one kubeconfig, whose paths are relative to `directory`. Reads no file.
+    /// Parses one kubeconfig, whose paths are relative to `directory`. This reads no file.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Fails if the kubeconfig is invalid.
     pub fn of_kubeconfig(text: &str, directory: &Path, url: Option<&str>) -> Result<Self> {
         let mut config = Kubeconfig::default();
         config.add(text.as_bytes(), directory)?;
@@ -59,19 +61,19 @@ impl Access {
     }
 }
 
-/// Files, each with the directory to which its paths are relative.
+/// The parsed kubeconfig files, each with the directory to which its paths are relative.
 #[derive(Default)]
 pub(crate) struct Kubeconfig(Vec<(Value, PathBuf)>);
 
 impl Kubeconfig {
-    /// Adds a file, in YAML or JSON. What earlier ones have stays.
+    /// Adds a YAML or JSON file. Entries from earlier files take precedence.
     pub(crate) fn add(&mut self, bytes: &[u8], directory: &Path) -> Result<()> {
         let first = documents(&decode(bytes)?)?.into_iter().next();
         self.0.push((first.unwrap_or_default(), directory.to_owned()));
         Ok(())
     }
 
-    /// What `context` or else the current one says, with the server at `url` if that is given.
+    /// Returns the settings of `context`, or else of the current context. `url` overrides the server.
     pub(crate) fn access(&self, context: Option<&str>, url: Option<&str>) -> Result<Access> {
         let current = context
             .or_else(|| self.0.iter().find_map(|(config, _)| string(config, "current-context")))
@@ -94,7 +96,7 @@ impl Kubeconfig {
         let Some(user) = string(context, "user") else { return Ok(access) };
         let (user, directory) = self.entry("user", user)?;
         let login = login(user, directory)?;
-        // As kubectl, which sends none in the clear.
+        // Like kubectl, never send credentials without TLS.
         if access.server.is_tls {
             if login == Login::default() && user["exec"].is_object() {
                 let exec = user["exec"].clone();
@@ -157,7 +159,7 @@ fn is_renewable(user: &Value) -> bool {
         && string(user, "token").or(string(user, "tokenFile")).is_none()
 }
 
-/// What a login program may ask to know of the cluster.
+/// Returns the cluster information that an exec plugin receives with `provideClusterInfo`.
 fn told_of(cluster: &Value) -> Value {
     let fields =
         ["server", "tls-server-name", "insecure-skip-tls-verify", "certificate-authority-data", "proxy-url"];
@@ -170,7 +172,7 @@ fn told_of(cluster: &Value) -> Value {
     told
 }
 
-/// PowerShell writes UTF-16.
+/// Decodes UTF-8, or UTF-16 with a byte-order mark, which PowerShell writes.
 fn decode(bytes: &[u8]) -> Result<String> {
     let wide = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
         String::from_utf16(&rest.chunks_exact(2).map(|it| unit([it[0], it[1]])).collect::<Vec<_>>()).ok()
@@ -180,27 +182,27 @@ fn decode(bytes: &[u8]) -> Result<String> {
         [0xfe, 0xff, rest @ ..] => wide(rest, u16::from_be_bytes),
         [0xef, 0xbb, 0xbf, rest @ ..] | rest => String::from_utf8(rest.to_vec()).ok(),
     };
-    text.context("it is no text in UTF-8 or UTF-16")
+    text.context("it is not UTF-8 or UTF-16 text")
 }
 
 /// The documents of a YAML text, with its aliases and merge keys resolved.
 ///
 /// # Errors
-/// What is wrong with the text.
+/// Fails if the YAML is invalid, is nested too deeply, or expands to too much data.
 pub fn documents(text: &str) -> Result<Vec<Value>> {
     check_size(text)?;
     Ok(YamlLoader::load_from_str(text).map_err(|error| invalid(&error))?.into_iter().map(as_json).collect())
 }
 
 fn invalid(error: &ScanError) -> Error {
-    anyhow!("it is no valid YAML, see line {}", error.marker().line())
+    anyhow!("it is not valid YAML, see line {}", error.marker().line())
 }
 
-/// What a value takes once it is loaded.
+/// The size of a YAML value once it is loaded.
 #[derive(Clone, Copy)]
 struct Size {
     bytes: usize,
-    /// How many lists and maps lie inside each other.
+    /// The nesting depth of lists and maps.
     depth: usize,
 }
 
@@ -258,7 +260,7 @@ fn as_json(yaml: Yaml) -> Value {
                 .into_iter()
                 .filter_map(|(key, value)| Some((key.into_string()?, as_json(value))))
                 .collect();
-            // `<<` adds the keys of one map or of several. The first to have a key counts.
+            // `<<` merges the keys of one or more maps. The first map that has a key wins.
             let merged = match own.remove("<<") {
                 Some(Value::Array(several)) => several,
                 one => Vec::from_iter(one),
@@ -276,13 +278,13 @@ pub(crate) fn string<'a>(map: &'a Value, field: &str) -> Option<&'a str> {
     map[field].as_str().filter(|text| !text.is_empty())
 }
 
-/// What `FIELD-data` holds, or else the file that `FIELD` names.
+/// Returns the inline credential in `FIELD-data`, or else the file that `FIELD` names.
 fn pem(map: &Value, field: &str, directory: &Path) -> Result<Option<Credential>> {
     let inline = format!("{field}-data");
     let Some(text) = string(map, &inline) else {
         return Ok(string(map, field).map(|file| Credential::File(directory.join(file))));
     };
     let text: String = text.split_ascii_whitespace().collect();
-    let bytes = BASE64_STANDARD.decode(text).map_err(|_| anyhow!("its {inline} is no base64"))?;
+    let bytes = BASE64_STANDARD.decode(text).map_err(|_| anyhow!("its {inline} is not valid base64"))?;
     Ok(Some(Credential::Inline(inline, bytes)))
 }

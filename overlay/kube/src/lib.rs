@@ -9,12 +9,12 @@
 //! | `login` | runs a kubeconfig's `exec` program, or has kubectl renew a token |
 //! | `connection` | one HTTP request, with TLS |
 //! | `client` | get, list, watch and patch |
-//! | `changes` | one watch after the other |
-//! | `node` | what is read of a Node and of a watch's lines |
+//! | `changes` | reopens watches, and decides when to relist |
+//! | `node` | parses Nodes and watch events |
 //! | [`annotations`] | a lease as flanneld's annotations |
 //! | `network` | `net-conf.json` |
-//! | [`table`] | which changes of Nodes are changes of leases |
-//! | [`own_node`] | what this host's Node needs |
+//! | [`table`] | translates Node events into lease events |
+//! | [`own_node`] | the checks and patches for this host's Node |
 //! | [`mailbox`] | the requests of `cli` to the daemons, and their answers |
 //!
 //! Only `login`, `connection`, `client` and `changes` do I/O, and `access` and `kubeconfig` read files.

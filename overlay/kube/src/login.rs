@@ -1,7 +1,8 @@
-//! Runs the program that a kubeconfig names with `exec`, which prints a token or a certificate. Clouds and single sign-on log in so.
-//! Older kubeconfigs have an `auth-provider`, whose token kubectl renews.
+//! Obtains short-lived Kubernetes credentials by running a kubeconfig's `exec` plugin, which prints a token
+//! or a certificate. Cloud providers and single sign-on use such plugins. Older kubeconfigs have an
+//! `auth-provider` instead, whose token is renewed by running kubectl.
 
-#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+#![expect(clippy::disallowed_methods, reason = "this module performs I/O and reads the clock")]
 
 use std::fmt;
 use std::io::{self, IsTerminal as _};
@@ -27,7 +28,7 @@ impl Renewal {
     }
 }
 
-/// What the program has printed.
+/// Credentials from an exec plugin or auth provider, with their expiry time.
 #[derive(Debug, Clone)]
 pub(crate) struct Granted {
     pub(crate) login: Login,
@@ -41,7 +42,7 @@ impl Granted {
 }
 
 impl Program {
-    /// It may talk to the user, through standard input and standard error.
+    /// Runs the plugin. It may interact with the user through standard input and standard error.
     async fn run(&self) -> Result<Granted, AccessError> {
         let exec = &self.exec;
         let wrong = |why: &dyn fmt::Display| AccessError(format!("{self:?}: {why}"));
@@ -72,8 +73,9 @@ impl Program {
     }
 }
 
-/// The login of a user with an `auth-provider`. Once its token has expired, kubectl renews it: most providers take a refresh token only once,
-/// so the new one must go into the kubeconfig, under kubectl's lock.
+/// Returns the credentials of a user with an `auth-provider`. An expired token is renewed by running kubectl:
+/// most providers accept a refresh token only once, so the new one must be saved in the kubeconfig under
+/// kubectl's lock.
 async fn of_provider(search: &Search) -> Result<Granted, AccessError> {
     let read = || Access::find(search).map(|it| Granted { until: expiry(&it.login), login: it.login });
     let before = read()?;
@@ -92,12 +94,14 @@ async fn of_provider(search: &Search) -> Result<Granted, AccessError> {
     kubectl.env("KUBECONFIG", std::env::join_paths(&search.files).map_err(|error| wrong(&error))?);
     let ended = kubectl.stdin(Stdio::null()).stdout(Stdio::null()).kill_on_drop(true).status().await;
     ended.map_err(|error| wrong(&format_args!("{error}; put kubectl on the PATH")))?;
-    // The request itself may have failed for another reason, which ours will show.
+    // Ignore kubectl's exit status. Its request may have failed for an unrelated reason, which our own
+    // request will report.
     let after = read()?;
     if after.login == before.login { Err(wrong(&"log in at the provider again")) } else { Ok(after) }
 }
 
-/// When kubectl takes a JSON Web Token for expired. `None` for any other token.
+/// Returns the time at which kubectl considers a JSON Web Token expired, or `None` for any other kind of
+/// token.
 fn expiry(login: &Login) -> Option<SystemTime> {
     const MARGIN_S: u64 = 10;
     let Some(token) = &login.token else { return Some(SystemTime::UNIX_EPOCH) };
@@ -128,7 +132,8 @@ mod tests {
     use crate::access::Server;
     use crate::client::Client;
 
-    /// The tokens of requests that get these `statuses`. The login program counts its runs, and its tokens last `until` then.
+    /// Sends one request for each of the response `statuses`, and returns the tokens that were sent. The
+    /// plugin's token grows by one `x` on each run and expires at `until`.
     async fn tokens(until: &str, statuses: &[u16]) -> Vec<String> {
         let (listener, folder) =
             (TcpListener::bind("127.0.0.1:0").await.unwrap(), tempfile::tempdir().unwrap());

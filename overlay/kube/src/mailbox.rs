@@ -1,11 +1,13 @@
-//! Requests and reports in Kubernetes, within the rights of flannel's role.
+//! How `cli` exchanges diagnostic requests and reports with the overlayd daemons in Kubernetes. The daemons
+//! need no permissions beyond flannel's RBAC role.
 //!
 //! 1. `cli` writes a [`NodeRequest`] into the annotation [`ANNOTATION`] of one Node. Every daemon sees it, because it watches all Nodes.
-//! 2. Each daemon keeps its report in memory. In an annotation, every report would go to every daemon.
+//! 2. Each daemon keeps its report in memory. A report in an annotation would be sent to every daemon.
 //! 3. `cli` fetches an [`Answer`] from [`PORT`] of each Node, through the API server's proxy.
 //!
-//! The port only hands out what was asked for, and only for the request's random number. So whoever may change a Node may ask, and whoever may
-//! read Nodes may read the answers for a minute.
+//! The port serves only reports that were requested, and only to a client that knows the request's random ID.
+//! A request therefore requires permission to modify a Node, and anyone who may read Nodes can fetch the
+//! reports for one minute.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -13,27 +15,28 @@ use serde_json::Value;
 /// The annotation that holds the latest request.
 pub const ANNOTATION: &str = "weft/request";
 
-/// The TCP port at which daemons hand out their reports.
+/// The TCP port on which daemons serve their reports.
 pub const PORT: u16 = 8473;
 
 /// The value of [`ANNOTATION`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRequest {
-    /// As [`overlay_api::wire::mesh::format_id`] writes it.
+    /// The request ID, formatted by [`overlay_api::wire::mesh::format_id`].
     pub id: String,
-    /// A [`overlay_api::wire::mesh::ProbeRequest`]. Without one a node report is wanted.
+    /// A [`overlay_api::wire::mesh::ProbeRequest`]. `None` requests the host's status report for
+    /// `cli health`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub probes: Option<Value>,
 }
 
-/// What a daemon answers to `GET /ID`.
+/// A daemon's response to `GET /ID`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "state", rename_all = "lowercase")]
 pub enum Answer {
-    /// It has not seen that request, or has forgotten it.
+    /// The daemon has not seen the request, or has already discarded it.
     Unknown,
     Working,
-    /// With the report's JSON.
+    /// The report is ready, as JSON.
     Done {
         report: String,
     },

@@ -1,18 +1,18 @@
-//! `net-conf.json`, the network config where Kubernetes gives out the subnets.
+//! Parses `net-conf.json`, the network config of a cluster in which Kubernetes assigns the subnets.
 
 use overlay_api::config::network::{ConfigError, NetworkConfig};
 use overlay_api::wire::gojson;
 use serde_json::{Value, json};
 
-/// What says how subnets are chosen. flanneld ignores these keys too.
+/// The keys that control subnet allocation, which do not apply in Kubernetes. flanneld ignores them too.
 const UNUSED: [&str; 6] =
     ["SubnetLen", "SubnetMin", "SubnetMax", "IPv6SubnetLen", "IPv6SubnetMin", "IPv6SubnetMax"];
 
-/// Reads the file's text. Also returns a text that means the same to [`NetworkConfig::parse`]. Without `Backend` the backend is `udp`, as it
-/// is for the flanneld on other Nodes.
+/// Parses the file's text. Also returns normalized JSON from which [`NetworkConfig::parse`] produces the same
+/// config. The backend defaults to `udp`, to match flanneld on other Nodes.
 ///
 /// # Errors
-/// The first rule that is broken.
+/// Returns the first validation error.
 pub fn network_config(text: &str) -> Result<(NetworkConfig, String), ConfigError> {
     let mut map = gojson::object(text)?;
     map.retain(|key, _| !UNUSED.iter().any(|unused| unused.eq_ignore_ascii_case(key)));

@@ -1,4 +1,5 @@
-//! What is read of a Node, of a list of Nodes and of the lines of a watch. A Node is mostly `status`, nearly all of which is passed over.
+//! Deserializes Kubernetes Nodes, list pages and watch events. Most of a Node is its `status`, nearly all of
+//! which is skipped.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,11 +14,11 @@ use time::format_description::well_known::Rfc3339;
 #[serde(from = "Object")]
 pub struct Node {
     pub name: String,
-    /// Another one when a Node of this name is deleted and made again.
+    /// The UID, which changes when a Node is deleted and recreated with the same name.
     pub uid: String,
     /// The `resourceVersion`, which is opaque.
     pub version: String,
-    /// When it was made, in seconds since 1970.
+    /// The creation time, as a Unix timestamp in seconds.
     pub created_s: u64,
     pub annotations: BTreeMap<String, String>,
     /// `spec.podCIDRs`, or else `spec.podCIDR`.
@@ -28,13 +29,13 @@ pub struct Node {
 }
 
 impl Node {
-    /// Reads a range of pods' addresses as Kubernetes does, which passes over host bits.
+    /// Parses a pod CIDR. As in Kubernetes, host bits are ignored.
     pub fn parse_cidr(text: &str) -> Option<Subnet> {
         let (address, len) = text.trim().split_once('/')?;
         Subnet::containing(address.parse().ok()?, len.parse().ok()?)
     }
 
-    /// Its podCIDR of this family.
+    /// Returns the Node's `podCIDR` of this family.
     pub fn subnet(&self, family: Family) -> Option<Subnet> {
         self.pod_cidrs
             .iter()
@@ -47,9 +48,10 @@ impl Node {
     }
 }
 
-/// A kind of object that is listed and watched. A bookmark reads as one that has only a version.
+/// A kind of object that can be listed and watched. A bookmark is parsed as an object that has only a
+/// resource version.
 pub trait Watched: DeserializeOwned {
-    /// Where the API has all of them.
+    /// The API path of the collection.
     const PATH: &str;
 
     fn version(&self) -> &str;
@@ -80,7 +82,7 @@ pub(crate) struct Metadata {
     pub(crate) resource_version: String,
     creation_timestamp: Option<String>,
     annotations: Option<BTreeMap<String, String>>,
-    /// Of a list: where the next page begins.
+    /// In a list, the token for the next page.
     #[serde(rename = "continue")]
     pub(crate) next_page: String,
 }
@@ -114,7 +116,7 @@ fn values(list: Option<Vec<Typed>>, kind: &str) -> impl Iterator<Item = String> 
     list.into_iter().flatten().filter(move |it| it.r#type == kind).map(|it| it.value)
 }
 
-/// A refusal. Its `status` is a word, unlike a Node's.
+/// A Kubernetes `Status` object that reports an error. Unlike a Node's, its `status` field is a string.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Refusal {
@@ -140,14 +142,15 @@ impl From<Object> for Node {
     }
 }
 
-/// One page of a list. Both fields are required, so that another server's JSON does not pass for a cluster without Nodes.
+/// One page of a list. Both fields are required, so that JSON from an unrelated server is not mistaken for a
+/// cluster without Nodes.
 #[derive(Deserialize)]
 pub(crate) struct Page<T = Node> {
     pub(crate) metadata: Metadata,
     pub(crate) items: Vec<T>,
 }
 
-/// The words of a refusal, if `body` is a `Status`.
+/// Returns the error message if `body` is a `Status` object.
 pub(crate) fn message(body: &[u8]) -> Option<String> {
     serde_json::from_slice::<Refusal>(body).ok().map(|status| status.message).filter(|text| !text.is_empty())
 }
@@ -157,22 +160,22 @@ pub enum WatchEvent<T = Node> {
     /// An object is new, or has changed.
     Put(T),
     Deleted(T),
-    /// Nothing has happened.
+    /// Only the resource version has advanced.
     Bookmark,
 }
 
 /// One line of a watch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WatchLine<T = Node> {
-    /// `version` is where a later watch goes on.
+    /// An event, with the resource version from which a later watch resumes.
     Event { event: WatchEvent<T>, version: String },
-    /// The watch ends. With the code 410 the server no longer has the changes since its version.
+    /// An error that ends the watch. Code 410 means that the requested resource version is too old.
     Error { code: u16, message: String },
 }
 
 impl<T: Watched> WatchLine<T> {
     /// # Errors
-    /// What is wrong with the line.
+    /// Fails if the line is not a valid watch event.
     pub fn parse(line: &[u8]) -> serde_json::Result<Self> {
         #[derive(Deserialize)]
         struct Line<O> {

@@ -1,4 +1,6 @@
-//! Decides what this host's own Node needs: a podCIDR, annotations, or a new start of the daemon. And which of its routes lead to no Node.
+//! Reconciles this host's Kubernetes Node: decides whether overlayd must wait for a `podCIDR`, patch the
+//! annotations, or restart. It also finds stale flanneld routes to deleted Nodes. This module performs no
+//! I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -13,8 +15,9 @@ use time::format_description::well_known::Rfc3339;
 
 use crate::{Node, annotations};
 
-/// The annotation of a Node that has left the address in it for its `InternalIP`, because other Nodes have that address too. It tells those
-/// that start later, which would find no Node that still announces it.
+/// The annotation in which a Node records an address that it gave up for its `InternalIP`, because other
+/// Nodes have that address too. Daemons that start later detect the conflict by it, even though no Node
+/// announces the address any more.
 pub const SHARED_ADDRESS: &str = "weft/shared-address";
 
 /// Why this host has no subnet.
@@ -55,15 +58,15 @@ impl NoSubnet {
 pub struct OwnNode {
     pub name: String,
     pub prefix: Prefix,
-    /// That of IPv4, or of IPv6 where that is alone.
+    /// The IPv4 overlay network, or the IPv6 network if IPv4 is disabled.
     pub network: Subnet,
-    /// That of IPv6 beside it.
+    /// The IPv6 network of a dual-stack cluster.
     pub ipv6: Option<Subnet>,
-    /// Whether no flag says which address to use, so that it is the default route's.
+    /// Whether the host's address was detected from the default route, because no flag selects one.
     pub guesses_address: bool,
 }
 
-/// What a running daemon stands on.
+/// The lease and settings that the running daemon has announced.
 #[derive(Debug, Clone)]
 pub struct Announced {
     pub name: LeaseName,
@@ -73,14 +76,14 @@ pub struct Announced {
     pub public_ips: [Option<IpAddr>; 2],
 }
 
-/// What is to be done about the Node.
+/// The action that the Node's current state requires.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Need {
     Nothing,
-    /// To write these annotations, which are missing or differ.
+    /// Write these annotations, which are missing or differ.
     Patch(BTreeMap<String, Option<String>>),
     Wait(NoSubnet),
-    /// To start anew, for this reason.
+    /// Restart the daemon, for this reason.
     Restart(String),
 }
 
@@ -88,7 +91,7 @@ impl OwnNode {
     /// The subnets that Kubernetes has given `node`.
     ///
     /// # Errors
-    /// Why there are none that fit the network.
+    /// Fails if the Node is missing or has no pod CIDRs that fit the network.
     pub fn subnets(&self, node: Option<&Node>) -> Result<LeaseName, NoSubnet> {
         let name = || self.name.clone();
         let node = node.ok_or_else(|| NoSubnet::NoNode(name()))?;
@@ -104,7 +107,7 @@ impl OwnNode {
         Ok(LeaseName::of(inside(self.network)?, self.ipv6.map(inside).transpose()?))
     }
 
-    /// What `node` has in place of `-public-ip` and `-public-ipv6`.
+    /// Returns the addresses with which `node` overrides `-public-ip` and `-public-ipv6`.
     pub fn public_ips(&self, node: &Node) -> [Option<IpAddr>; 2] {
         let has_left = self.guesses_address && node.annotations.contains_key(SHARED_ADDRESS);
         Family::ALL.map(|family| {
@@ -113,14 +116,16 @@ impl OwnNode {
         })
     }
 
-    /// Whether `other` is another Node with this host's `address`. That of a dead Node may have passed to this host for good.
+    /// Returns whether `other` is a different Node that has this host's `address`. The announcement of a dead
+    /// Node is ignored, because its address may have been reassigned to this host.
     pub fn is_twin(&self, other: &Node, address: IpAddr) -> bool {
         let announced = annotations::own_address(other, &self.prefix, Family::of(address));
         let left = other.annotations.get(SHARED_ADDRESS).and_then(|text| text.parse().ok());
         other.name != self.name && (left == Some(address) || announced == Some(address) && !other.is_silent)
     }
 
-    /// The `InternalIP` for which `node` can leave a shared `address`, unless the user has chosen that.
+    /// Returns the `InternalIP` that `node` can use instead of a shared `address`. Returns `None` if the user
+    /// chose the address explicitly.
     pub fn instead_of(&self, node: &Node, address: IpAddr) -> Option<IpAddr> {
         let family = Family::of(address);
         let is_chosen = !self.guesses_address
@@ -129,7 +134,7 @@ impl OwnNode {
         node.internal_ip(family).filter(|internal| *internal != address && !is_chosen)
     }
 
-    /// What `node` needs so that it says what is `announced`.
+    /// Returns the action that makes `node` consistent with `announced`.
     pub fn need(&self, node: Option<&Node>, announced: &Announced) -> Need {
         let (name, node) = match (self.subnets(node), node) {
             (Ok(name), Some(node)) => (name, node),
@@ -156,18 +161,20 @@ impl OwnNode {
     }
 }
 
-/// What is wrong with the annotation `key`, whose `address` lies in the network of this host's `interface`.
+/// Returns the message for an annotation `key` whose `address` is in the network of this host's `interface`
+/// but does not belong to the host.
 pub fn foreign_address(key: &str, address: IpAddr, interface: &str) -> String {
     format!(
-        "the Node's annotation {key}: {address} is no address of this host, and lies in the network of its interface {interface}, so what \
-         other Nodes send there does not arrive; write an address that this host has, or remove the annotation"
+        "the Node's annotation {key}: {address} is not an address of this host, but lies in the network of its interface {interface}, so packets from other Nodes do not arrive; set an address that this host has, or remove the annotation"
     )
 }
 
-/// The routes, with their gateways, that flanneld has left to deleted Nodes. `reached` is without overlayd's own routes.
+/// Returns the stale routes that flanneld has left to deleted Nodes, with their gateways. `reached` must not
+/// include overlayd's own routes.
 ///
-/// Nothing marks a route as flanneld's. So one counts only beside such a route to a Node that exists, which shows that flanneld ran last and
-/// what its routes look like, and only if its gateway is no router to anything else.
+/// flanneld does not mark its routes, so this is a heuristic. A route must have the same prefix length and
+/// interface as a route to an existing Node, which shows that flanneld ran last. In addition, its gateway
+/// must not be the next hop of any route outside the overlay network.
 pub fn left_by_flanneld(
     reached: &[Reached],
     network: Subnet,
@@ -191,7 +198,8 @@ pub fn left_by_flanneld(
         .collect()
 }
 
-/// The patch that tells the scheduler that pods have a network on a Node, in flanneld's words. `now_s` is in seconds since 1970.
+/// Returns the patch that tells the scheduler that a Node's pod network is ready, with flanneld's reason and
+/// message. `now_s` is a Unix timestamp in seconds.
 pub fn network_available(now_s: u64) -> Value {
     let now = i64::try_from(now_s).ok().and_then(|now_s| OffsetDateTime::from_unix_timestamp(now_s).ok());
     let now = now.and_then(|now| now.format(&Rfc3339).ok());

@@ -1,7 +1,8 @@
-//! The leases of all Nodes, and which changes of Nodes are changes of leases. Most are not: the kubelet writes a Node's status every few minutes.
+//! Tracks the subnet leases of all Kubernetes Nodes, and translates Node events into lease events. Most Node
+//! events change no lease, because the kubelet updates each Node's status every few minutes.
 //!
-//! Leases are known by their subnets, and a subnet can pass from one Node to another. While two Nodes have the same one, this host's own
-//! Node counts, or else the older one.
+//! Leases are identified by their subnets, and a subnet can move from one Node to another. While two Nodes
+//! have the same subnet, this host's own Node wins, or else the older Node.
 
 use std::collections::BTreeMap;
 
@@ -18,27 +19,27 @@ pub struct NodeTable {
     own: String,
     prefix: Prefix,
     families: Families,
-    /// By the Node's name: its lease, or why what it announces is none.
+    /// Each Node's lease or annotation error, by Node name.
     nodes: BTreeMap<String, Result<Lease, AnnotationError>>,
 }
 
 impl NodeTable {
-    /// Without a Node. `own` is the name of this host's.
+    /// Creates an empty table. `own` is the name of this host's Node.
     pub fn new(own: &str, prefix: &Prefix, families: Families) -> Self {
         Self { own: own.to_owned(), prefix: prefix.clone(), families, nodes: BTreeMap::new() }
     }
 
-    /// Takes a Node of a list, after which [`Self::listing`] is asked.
+    /// Adds a Node from a list without producing events. Call [`Self::listing`] after the last Node.
     pub fn insert(&mut self, node: &Node) {
         self.replace(&node.name, annotations::lease(node, &self.prefix, self.families).transpose());
     }
 
-    /// Takes a Node that is new or has changed.
+    /// Records a new or changed Node, and returns the resulting lease events.
     pub fn put(&mut self, node: &Node) -> Vec<LeaseEvent> {
         self.change(&node.name, annotations::lease(node, &self.prefix, self.families).transpose())
     }
 
-    /// The Node of this name has been deleted.
+    /// Removes a deleted Node, and returns the resulting lease events.
     pub fn remove(&mut self, name: &str) -> Vec<LeaseEvent> {
         self.change(name, None)
     }
@@ -48,7 +49,7 @@ impl NodeTable {
         self.leases().filter(|(name, _)| *name != self.own)
     }
 
-    /// The leases that count.
+    /// Returns the effective leases, one for each lease name.
     pub fn listing(&self) -> Listing {
         let mut holders: Vec<(&str, &Lease)> = self.leases().collect();
         holders.sort_by_key(|&(name, lease)| (lease.subnet, lease.rest.as_str(), self.rank(name, lease)));
@@ -73,7 +74,7 @@ impl NodeTable {
         (name != self.own, lease.created_index, name)
     }
 
-    /// The Node that counts for a lease's name.
+    /// Returns the Node whose lease is effective for the name `wanted`.
     fn holder(&self, wanted: &LeaseName) -> Option<(&str, &Lease)> {
         let with_it =
             self.leases().filter(|(_, lease)| lease.subnet == wanted.subnet && lease.rest == wanted.rest);
@@ -107,7 +108,7 @@ impl NodeTable {
             Some((_, lease)) => LeaseEvent::Put(lease.clone()),
             None => LeaseEvent::Gone(name),
         };
-        // The new one first, so that a route which both have stays.
+        // Emit the new lease first, so that a route that both leases need is not removed in between.
         taken.into_iter().chain(left).map(event).collect()
     }
 }

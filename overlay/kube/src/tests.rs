@@ -1,3 +1,5 @@
+//! Tests the Kubernetes integration without an API server: Node annotations, watch events, kubeconfig files and the lease table.
+
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -98,8 +100,8 @@ fn a_node_that_is_no_peer_says_why() {
     };
     assert_eq!(read("kube-subnet-manager", "True"), Ok(None));
     assert!(read("public-ip", "").unwrap_err().contains("no annotation flannel.alpha.coreos.com/public-ip"));
-    assert!(read("public-ip", "fd99::1").unwrap_err().contains("public-ip is no IPv4 address"));
-    assert!(read("backend-data", "{").unwrap_err().contains("backend-data is no JSON"));
+    assert!(read("public-ip", "fd99::1").unwrap_err().contains("public-ip is not an IPv4 address"));
+    assert!(read("backend-data", "{").unwrap_err().contains("backend-data is not valid JSON"));
     let without_cidr = annotations::lease(&good, &Prefix::default(), IPV6).unwrap_err();
     assert_eq!(without_cidr.to_string(), "it has no IPv6 podCIDR");
     let mac = |family| annotations::former_mac(&good, &Prefix::default(), family);
@@ -177,9 +179,9 @@ fn a_kubeconfig_is_read_as_by_kubectl() {
         ("current-context: b", "current-context: a", "no cluster with the name \"none\""),
         ("server:", "proxy-url: ftp://me:secret@host\n    server:", "proxy-url is not"),
         ("client-key: /keys/me.pem", "", "both a client-certificate and a client-key"),
-        ("Y2E=", "secret!", "certificate-authority-data is no base64"),
+        ("Y2E=", "secret!", "certificate-authority-data is not valid base64"),
         ("https://", "https://me:secret@", "neither a login nor a query"),
-        ("token: secret", "token: \"secret", "no valid YAML"),
+        ("token: secret", "token: \"secret", "not valid YAML"),
         ("token: secret", "a: &a [secret, *a]", "inside its own anchor"),
         ("secret", &format!("{}{}", "[".repeat(40), "]".repeat(40)), "nested more than 32 deep"),
     ] {
@@ -329,7 +331,7 @@ fn a_change_of_the_status_is_no_event() {
 }
 
 proptest! {
-    /// However subnets pass between Nodes: the events leave what a list would have.
+    /// However subnets move between Nodes, applying the events gives the same leases as a full listing.
     #[test]
     fn events_add_up_to_the_listing(steps in prop::collection::vec((0u8..4, 0u8..4, 0u64..3), 1..20)) {
         let mut table = NodeTable::new("0", &Prefix::default(), IPV4);

@@ -1,4 +1,5 @@
-//! The library from outside, without a kernel: the fuzzer's corpus.
+//! Integration tests of the overlay libraries that need no kernel networking. They replay the fuzzing corpus
+//! through the parsers.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

@@ -23,7 +23,7 @@ use overlay_kube::annotations::{self, of_lease};
 use overlay_kube::{Access, Families, WatchEvent, WatchLine};
 use overlay_types::{Mtu, Subnet, Vni, vxlan};
 
-/// The readers, in the order of the first byte.
+/// The property check of each parser, indexed by the first input byte.
 pub(crate) const READERS: [fn(&[u8]); 16] = [
     lease_key,
     lease_value,
@@ -43,18 +43,18 @@ pub(crate) const READERS: [fn(&[u8]); 16] = [
     kubeconfig,
 ];
 
-/// One input.
+/// Runs one fuzz input through the check that its first byte selects.
 pub(crate) fn overlay(data: &[u8]) {
     let Some((&first, rest)) = data.split_first() else { return };
     READERS[usize::from(first) % READERS.len()](rest);
 }
 
-/// What reaches a text parser: the transports hand on UTF-8 only.
+/// Returns `data` as text. In production, text parsers receive only valid UTF-8.
 fn text(data: &[u8]) -> Option<&str> {
     std::str::from_utf8(data).ok()
 }
 
-/// A key stands for a subnet only if it is written as we would write it.
+/// Checks that only the canonical form of a key parses as a subnet or a request ID.
 fn lease_key(data: &[u8]) {
     let Some(key) = text(data) else { return };
     if let Some(subnet) = lease::parse_subnet_key(key) {
@@ -65,7 +65,7 @@ fn lease_key(data: &[u8]) {
     }
 }
 
-/// What is read means the same when it is written again, and a MAC in use is that of one host.
+/// Checks that a lease value and its VTEP MAC address survive a round trip.
 fn lease_value(data: &[u8]) {
     let Some(Ok(value)) = text(data).map(LeaseValue::parse) else { return };
     assert_eq!(LeaseValue::parse(&value.to_json()).as_ref(), Ok(&value));
@@ -75,7 +75,7 @@ fn lease_value(data: &[u8]) {
     }
 }
 
-/// A configuration that is accepted has room for a lease, and every lease that is chosen lies in it.
+/// Checks that an accepted config has a valid subnet range, and that every allocated subnet lies in it.
 fn network_config(data: &[u8]) {
     let Some(Ok(config)) = text(data).map(NetworkConfig::parse) else { return };
     let range = config.range;
@@ -94,7 +94,7 @@ fn network_config(data: &[u8]) {
     }
 }
 
-/// `subnet.env` and what was made of it: names are names, and a subnet that is found is found again.
+/// Checks that `subnet.env` yields only valid variable names, and that a parsed subnet survives a round trip.
 fn subnet_env(data: &[u8]) {
     let Some(text) = text(data) else { return };
     for name in variables(text).keys() {
@@ -103,7 +103,8 @@ fn subnet_env(data: &[u8]) {
     if let Previous { network: Some(network), subnet: Some(subnet) } = Previous::parse(text) {
         let mtu = Mtu::try_from(1450).expect("a usual MTU");
         let env = SubnetEnv { network, subnet, ipv6: None, mtu, ip_masq: true };
-        // A /32 has no host address but its base, and a /0 none that is a network's.
+        // Skip the extreme lengths: a /32 has no host address other than its base, and a /0 is not a usable
+        // network.
         if (1..=30).contains(&subnet.len()) {
             assert_eq!(
                 Previous::parse(&env.render()),
@@ -118,7 +119,7 @@ fn handover(data: &[u8]) {
     assert_eq!(Handover::parse(&handover.render()).expect("what we write we read"), handover);
 }
 
-/// A request that is accepted is over before its keys expire.
+/// Checks that an accepted probe request finishes before its keys expire.
 fn mesh_request(data: &[u8]) {
     let Some(Ok(request)) = text(data).map(ProbeRequest::parse) else { return };
     let total = u64::from(request.count) * request.interval_ms + request.timeout_ms;
@@ -127,14 +128,15 @@ fn mesh_request(data: &[u8]) {
     assert_eq!(ProbeRequest::parse(&json).as_ref(), Ok(&request));
 }
 
-/// A report of another host, as `cli ping-mesh` reads it.
+/// Checks that a host's report for `cli ping-mesh` survives a round trip.
 fn mesh_report(data: &[u8]) {
     let Ok(report) = serde_json::from_slice::<ProbeReport>(data) else { return };
     let json = serde_json::to_vec(&report).expect("strings and numbers");
     assert_eq!(serde_json::from_slice::<ProbeReport>(&json).expect("what we write we read"), report);
 }
 
-/// Datagrams to the probe's port and VXLAN payloads: one form per meaning, and no answer is counted twice.
+/// Checks that VXLAN payloads and echo datagrams survive a round trip, and that no echo reply is counted
+/// twice.
 fn datagrams(data: &[u8]) {
     if let Ok((vni, inner)) = vxlan::decode(data) {
         let again = [&vxlan::encode(vni)[..], inner].concat();
@@ -160,12 +162,12 @@ fn datagrams(data: &[u8]) {
 }
 
 thread_local! {
-    /// Some moment: nothing depends on which.
+    /// An arbitrary start time. Its value does not affect the results.
     #[allow(clippy::disallowed_methods, reason = "an Instant cannot be made up")]
     static EPOCH: Instant = Instant::now();
 }
 
-/// The query of a capture, and the report that `cli` reads from the socket.
+/// Checks that the status socket's capture query and data path report survive a round trip.
 fn status(data: &[u8]) {
     if let Some(Ok(limits)) = text(data).map(Limits::parse) {
         assert_eq!(Limits::parse(&limits.query()), Ok(limits));
@@ -176,7 +178,8 @@ fn status(data: &[u8]) {
     }
 }
 
-/// The command line and the environment: a word a line, those with a `=` and no dash are variables.
+/// Checks that the flag parser succeeds or gives a message. Each input line is one argument, or an
+/// environment variable if it has a `=` and no leading dash.
 fn flags(data: &[u8]) {
     let Some(text) = text(data) else { return };
     let is_variable = |line: &&str| !line.starts_with('-') && line.contains('=');
@@ -189,14 +192,15 @@ fn flags(data: &[u8]) {
     }
 }
 
-/// A list that is accepted means the same when it is written again.
+/// Checks that an accepted container list survives a round trip and contains only safe text.
 fn container_list(data: &[u8]) {
     let Ok(list) = List::parse(data) else { return };
     assert_eq!(List::parse(list.to_json().as_bytes()).expect("what we write we read"), list);
     list.containers.iter().for_each(has_only_checked_text);
 }
 
-/// Whatever Docker or podman answers, overlayd can read the list that is made of it, and an ID can stand in a URL.
+/// Checks that any response of Docker or podman yields a list that overlayd can parse, and IDs that are safe
+/// in a URL.
 fn engine_answer(data: &[u8]) {
     if let Ok(Some(running)) = engine::inspected(data, Runtime::Docker) {
         has_only_checked_text(&running.container);
@@ -225,7 +229,8 @@ fn has_only_checked_text(container: &Container) {
     }
 }
 
-/// A query gets a reply to its question that fits into the client's datagram, and the reply itself gets none.
+/// Checks that a DNS reply matches its query and fits the client's size limit, and that the server never
+/// responds to a reply.
 fn dns_query(data: &[u8]) {
     let reply = match Query::parse(data, Transport::Udp) {
         Ok(query) => {
@@ -247,7 +252,8 @@ fn dns_query(data: &[u8]) {
     assert!(matches!(Query::parse(&reply, Transport::Udp), Err(None)));
 }
 
-/// A key and its value, with a space between them. Its names lead only into its host's subnets, and go with it.
+/// Checks that a DNS record's names resolve only to its host's subnets, and disappear when it is deleted. The
+/// input is a key and a value, separated by a space.
 fn names_record(data: &[u8]) {
     let Some((key, value)) = text(data).and_then(|text| text.split_once(' ')) else { return };
     let mut table = Table::default();
@@ -270,14 +276,14 @@ fn names_record(data: &[u8]) {
     );
 }
 
-/// Whatever a Node announces: the lease lies in its podCIDR, and the same host is read from what we would write for it.
+/// Checks that a Node's lease matches its `podCIDR` and survives a round trip through the annotations.
 fn node_event(data: &[u8]) {
     let Ok(WatchLine::Event { event: WatchEvent::Put(mut node), version }) = <WatchLine>::parse(data) else {
         return;
     };
     assert!(!version.is_empty());
     let prefix = Prefix::default();
-    // These replace the address that is written.
+    // Remove the `-overwrite` annotations, which would change the announced address.
     node.annotations.retain(|name, _| !name.ends_with("-overwrite"));
     for (ipv4, ipv6) in [(true, false), (true, true), (false, true)] {
         let families = Families { ipv4, ipv6 };
@@ -292,7 +298,7 @@ fn node_event(data: &[u8]) {
     }
 }
 
-/// Neither a kubeconfig that is accepted nor the error for one shows its token.
+/// Checks that the token appears neither in the debug output of a parsed kubeconfig nor in an error.
 fn kubeconfig(data: &[u8]) {
     const SECRET: &str = "Zq7secret";
     let Some(text) = text(data).filter(|text| !text.contains(SECRET)) else { return };

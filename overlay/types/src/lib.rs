@@ -1,4 +1,4 @@
-//! Checked values: subnets, VNIs, VTEP MACs, MTUs, peers.
+//! The validated value types of the overlay network: subnets, VNIs, VTEP MAC addresses, MTUs and peers.
 //!
 //! Flags, JSON and netlink messages are parsed into these types where they enter the program, so that other code need
 //! not check the values again.
@@ -18,23 +18,23 @@ use serde::{Deserialize, Serialize};
 /// Why a value was refused. The text names the value; callers add which flag, file or key it came from.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TypeError {
-    /// Not `a.b.c.d/len`. The words are Go's, which flannel's users know from its log.
+    /// The text is not `a.b.c.d/len`. The message is Go's, which flannel's users know from its log.
     #[error("invalid CIDR address: {0}")]
     Cidr(String),
     /// A VNI has 24 bits (RFC 7348 section 5).
     #[error("VNI {0} is out of range (0 to 16777215)")]
     Vni(u64),
-    /// Not a 48-bit hardware address.
+    /// The text is not a 48-bit MAC address.
     #[error("address {0}: invalid MAC address")]
     Mac(String),
     /// A multicast or all-zero MAC address cannot be a VTEP's.
     #[error("MAC address {0} is not a unicast address")]
     MacNotUnicast(VtepMac),
-    /// IPv4 needs 68 bytes (RFC 791), a link's MTU has at most 65535 here.
+    /// The MTU is below the IPv4 minimum of 68 bytes (RFC 791) or above 65535.
     #[error("MTU {0} is out of range (68 to 65535)")]
     Mtu(u64),
     /// Not 32 bytes in base64.
-    #[error("{0:?} is no WireGuard key")]
+    #[error("{0:?} is not a WireGuard key")]
     WireGuardKey(String),
     #[error("unknown data path {0:?}: must be kernel, rust or auto")]
     Datapath(String),
@@ -54,7 +54,7 @@ impl Family {
         if address.is_ipv4() { Self::V4 } else { Self::V6 }
     }
 
-    /// Bits of an address.
+    /// Returns the length of an address in bits.
     pub fn bits(self) -> u8 {
         match self {
             Self::V4 => 32,
@@ -62,7 +62,7 @@ impl Family {
         }
     }
 
-    /// No address in particular: 0.0.0.0 or ::.
+    /// Returns the unspecified address, `0.0.0.0` or `::`.
     pub fn unspecified(self) -> IpAddr {
         self.address(0)
     }
@@ -70,7 +70,7 @@ impl Family {
     /// Converts a number to an address of this family.
     pub fn address(self, number: u128) -> IpAddr {
         match self {
-            // What does not fit is cut off.
+            // Higher bits are discarded.
             #[allow(clippy::cast_possible_truncation, reason = "numbers of this family have 32 bits")]
             Self::V4 => Ipv4Addr::from(number as u32).into(),
             Self::V6 => Ipv6Addr::from(number).into(),
@@ -263,7 +263,7 @@ impl Vni {
         self.0
     }
 
-    /// The identifier that these octets are, in transmission order; 24 bits cannot be out of range.
+    /// Creates a VNI from three octets in network byte order. Any 24-bit value is valid.
     #[inline]
     pub fn from_octets([a, b, c]: [u8; 3]) -> Self {
         Self(u32::from_be_bytes([0, a, b, c]))
@@ -284,7 +284,7 @@ impl fmt::Display for Vni {
     }
 }
 
-/// The hardware address of a VXLAN tunnel endpoint: 48 bits, unicast.
+/// The unicast MAC address of a VXLAN tunnel endpoint (VTEP).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct VtepMac([u8; 6]);
 
@@ -349,7 +349,8 @@ impl fmt::Display for VtepMac {
     }
 }
 
-/// If no host can have `address`, what kind it is: `a loopback address`, for example.
+/// Describes `address`, for example as `a loopback address`, if no host can have it. Returns `None` for a
+/// usable address.
 pub fn not_of_a_host(address: IpAddr) -> Option<&'static str> {
     match address {
         a if a.is_unspecified() => Some("the unspecified address"),
@@ -385,10 +386,10 @@ impl fmt::Debug for WireGuardKey {
     }
 }
 
-/// What identifies a host in its lease, besides its address.
+/// A host's backend-specific identity in its lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HostId {
-    /// Nothing: the host is known by its address alone.
+    /// The host is identified only by its address.
     Address,
     Vtep(VtepMac),
     WireGuard(WireGuardKey),
@@ -420,9 +421,9 @@ impl fmt::Display for HostId {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Peer {
     pub id: HostId,
-    /// Its address on the underlay.
+    /// The peer's underlay address.
     pub public_ip: IpAddr,
-    /// The UDP port that it listens at, if its lease names one.
+    /// The peer's UDP port, if its lease has one.
     pub port: Option<u16>,
 }
 
@@ -433,7 +434,7 @@ pub enum Wrapping {
     Udp(u16),
     /// IP protocol 4.
     IpInIp,
-    /// The packets themselves, with the containers' addresses.
+    /// No encapsulation: packets are routed with the containers' addresses.
     Bare,
 }
 
@@ -463,7 +464,8 @@ pub enum Routing {
 }
 
 impl Routing {
-    /// Whether overlayd sets no routes to other hosts, so that the host's own routes into the overlay network are in order.
+    /// Returns whether overlayd leaves routing between hosts to others, so that the host's own routes into
+    /// the overlay network are expected.
     pub fn uses_host_routes(self) -> bool {
         matches!(self, Self::Operator | Self::Cloud)
     }
@@ -472,14 +474,14 @@ impl Routing {
 /// Another host of a VXLAN network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct VxlanPeer {
-    /// Hardware address of its VTEP.
+    /// The MAC address of the peer's VTEP.
     pub mac: VtepMac,
-    /// Its address on the underlay.
+    /// The peer's underlay address.
     pub public_ip: IpAddr,
 }
 
 impl VxlanPeer {
-    /// `None` for a host of another kind of network.
+    /// Converts a peer. Returns `None` if it is not a VXLAN peer.
     pub fn of(peer: &Peer) -> Option<Self> {
         let HostId::Vtep(mac) = peer.id else { return None };
         Some(Self { mac, public_ip: peer.public_ip })
@@ -525,9 +527,10 @@ impl fmt::Debug for DeviceName {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Mtu(u16);
 
-/// What VXLAN over IPv4 adds to a packet: outer IPv4, UDP, VXLAN and inner Ethernet headers, in bytes.
+/// The overhead of VXLAN over IPv4 in bytes: the outer IPv4, UDP and VXLAN headers, and the inner Ethernet
+/// header.
 pub const VXLAN_OVERHEAD_BYTES: u16 = 20 + 8 + 8 + 14;
-/// How much longer an IPv6 header is than one of IPv4.
+/// The number of bytes by which an IPv6 header exceeds an IPv4 header.
 pub const IPV6_MORE_BYTES: u16 = 40 - 20;
 const _: () = assert!(VXLAN_OVERHEAD_BYTES == 50); // what flannel takes off the uplink's MTU
 
@@ -545,7 +548,7 @@ impl Mtu {
     /// The MTU of a tunnel that adds `headers` bytes to packets, and sends them through a link of this MTU.
     ///
     /// # Errors
-    /// When less than the 68 bytes IPv4 needs would be left.
+    /// Fails if the result is below the IPv4 minimum of 68 bytes.
     pub fn inside(self, headers: u16) -> Result<Mtu, TypeError> {
         Mtu::try_from(u64::from(self.0.saturating_sub(headers)))
     }
@@ -678,7 +681,7 @@ mod tests {
             prop_assert!(subnet.contains(address) && subnet.contains(subnet.last()));
             let mac = VtepMac::locally_administered(mac);
             prop_assert_eq!(mac.to_string().parse::<VtepMac>(), Ok(mac));
-            prop_assert_eq!(mac.octets()[0] & 3, 2, "unicast, and of nobody's make");
+            prop_assert_eq!(mac.octets()[0] & 3, 2, "unicast and locally administered");
         }
 
         #[test]

@@ -26,7 +26,7 @@ pub enum VxlanHeaderError {
     NoVni,
 }
 
-/// The header of a network.
+/// Returns the VXLAN header for `vni`.
 pub fn encode(vni: Vni) -> [u8; HEADER_BYTES] {
     let [_, a, b, c] = vni.get().to_be_bytes();
     [FLAG_VNI, 0, 0, 0, a, b, c, 0]
@@ -35,7 +35,7 @@ pub fn encode(vni: Vni) -> [u8; HEADER_BYTES] {
 /// Splits a UDP payload into its VNI and inner frame. Reserved bits are ignored, as the RFC demands.
 ///
 /// # Errors
-/// When it is too short, or has no VNI.
+/// Fails if the payload is too short or its VNI flag is not set.
 #[inline]
 pub fn decode(payload: &[u8]) -> Result<(Vni, &[u8]), VxlanHeaderError> {
     let Some((head, inner)) = payload.split_first_chunk::<HEADER_BYTES>() else {

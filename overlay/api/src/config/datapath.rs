@@ -1,4 +1,4 @@
-//! The flags that choose and tune the data path.
+//! Parses overlayd's flags that select and tune the data path (`-datapath*`), and `-status-socket`.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use super::{UsageError, beside, number, text, value};
 /// The highest number of a CPU that a thread can be pinned to: the kernel's `cpu_set_t` has 1024 bits.
 const MAX_CPU: usize = 1023;
 
-/// They chose among several ways for packets to travel.
+/// Obsolete flags that are still accepted but have no effect.
 const WITHOUT_EFFECT: [&str; 2] = ["datapath-inject", "datapath-tier"];
 
 pub(super) fn options(parsed: &Parsed) -> Result<DatapathOptions, UsageError> {
@@ -38,7 +38,7 @@ fn cpus(given: Option<&str>, queues: usize) -> Result<Vec<usize>, UsageError> {
     let wrong = |why: &str| value("datapath-cpus", given, why);
     let number = |word: &str| word.trim().parse().ok().filter(|cpu| *cpu <= MAX_CPU);
     let cpus: Option<Vec<usize>> = given.split(',').map(number).collect();
-    let cpus = cpus.ok_or_else(|| wrong("must be numbers of CPUs, 0 to 1023, by comma"))?;
+    let cpus = cpus.ok_or_else(|| wrong("must be a comma-separated list of CPU numbers from 0 to 1023"))?;
     if cpus.len() != queues {
         let why =
             format!("names {} CPUs, and -datapath-queues is {queues}: give one for each queue", cpus.len());
@@ -55,22 +55,27 @@ pub(super) fn status_socket(parsed: &Parsed) -> Option<PathBuf> {
     }
 }
 
-/// What the command line says about how packets are carried. Everything but `choice` concerns the rust data path only.
+/// The data path options from the command line. All except `choice` apply only to the Rust data path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DatapathOptions {
     /// `-datapath`; `None` leaves it to the network config.
     pub choice: Option<DatapathChoice>,
-    /// `-datapath-spin-us`: the longest a thread stays awake for the next packet; zero is not at all.
+    /// `-datapath-spin-us`: the maximum time that a thread busy-polls for the next packet. Zero disables busy
+    /// polling.
     pub spin: Duration,
     /// `-datapath-queues`: queues of the device, each with a thread of its own; 1 to 16.
     pub queues: usize,
-    /// `-datapath-cpus`: where each thread stays; empty, or as many as there are queues.
+    /// `-datapath-cpus`: the CPU to which each thread is pinned. The list is empty or has one entry per
+    /// queue.
     pub cpus: Vec<usize>,
-    /// `-datapath-source-check`: whether only known peers at their own underlay address are listened to.
+    /// `-datapath-source-check`: whether packets are accepted only from known peers at their own underlay
+    /// address.
     pub source_check: bool,
-    /// `-datapath-shortcut`: whether packets of running flows may skip the host's bridge, packet filter and routing.
+    /// `-datapath-fast-path`: whether packets of established flows may bypass the host's bridge, firewall and
+    /// routing.
     pub shortcut: bool,
-    /// `-datapath-shortcut-outside`: whether that holds for packets from and to addresses outside the overlay too.
+    /// `-datapath-fast-path-external`: whether the fast path also handles packets from and to addresses
+    /// outside the overlay.
     pub shortcut_outside: bool,
     /// Flags that were given and have no effect any more.
     pub without_effect: Vec<&'static str>,

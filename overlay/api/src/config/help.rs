@@ -16,11 +16,11 @@ const GROUPS: &[Group] = &[
     ("Store", &["etcd-*", "subnet-lease-renew-margin"]),
     ("Kubernetes", &["kube*", "net-config-path", "set-node-network-unavailable"]),
     ("Interface and addresses", &["iface*", "public-*"]),
-    ("Packet filter and routes", &["ip-*", "iptables-*", "docker-forward-rules", "filter-only"]),
+    ("Firewall and routes", &["ip-*", "iptables-*", "docker-forward-rules", "filter-only"]),
     ("Files for container runtimes", &["subnet-file", "saved-subnet-file", "cni-*"]),
-    ("Names of containers", &["names*", "containers-file"]),
+    ("DNS", &["names*", "containers-file"]),
     ("Data path", &["datapath*"]),
-    ("Health and log", &["healthz-*", "status-socket", "log-*", "v"]),
+    ("Health and logging", &["healthz-*", "status-socket", "log-*", "v"]),
 ];
 
 const WITHOUT_EFFECT: &[&str] = &["datapath-inject", "datapath-tier", "ip-masq-fully-random-disable"];
@@ -28,7 +28,7 @@ const WITHOUT_EFFECT: &[&str] = &["datapath-inject", "datapath-tier", "ip-masq-f
 /// The text that `-help` prints.
 pub fn usage() -> String {
     let help = Help {
-        about: "Joins this host to a flannel network, so that its containers reach those of the other hosts",
+        about: "Connect this host's containers to a flannel-compatible overlay network",
         usage: &["overlayd [FLAGS]"],
         env_prefix: ENV_PREFIX,
         examples: EXAMPLES,

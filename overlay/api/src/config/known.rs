@@ -21,7 +21,7 @@ pub(crate) const FLAGS: &[Flag] = &[
         "etcd-api",
         Kind::Value,
         "auto",
-        "which of etcd's APIs to use, 2 or 3; auto is the one with which the network config was written",
+        "etcd API version: 2, 3, or auto for the API that the network config was written with",
     ),
     flag("etcd-keyfile", Kind::Value, "", "client TLS private key (PEM), with -etcd-certfile"),
     flag("etcd-certfile", Kind::Value, "", "client TLS certificate (PEM), with -etcd-keyfile"),
@@ -29,27 +29,27 @@ pub(crate) const FLAGS: &[Flag] = &[
         "etcd-cafile",
         Kind::Value,
         "",
-        "CA bundle (PEM) that signed the store's certificates; default is the system's",
+        "CA bundle (PEM) for verifying the store's certificates; defaults to the system's CAs",
     ),
-    flag("etcd-username", Kind::Value, "", "user name at the store"),
-    flag("etcd-password", Kind::Value, "", "password at the store"),
+    flag("etcd-username", Kind::Value, "", "user name for authenticating to the store"),
+    flag("etcd-password", Kind::Value, "", "password for authenticating to the store"),
     flag(
         "kube-subnet-mgr",
         Kind::Bool,
         "false",
-        "take subnets from the Nodes of Kubernetes, and use no store; needs NODE_NAME, or POD_NAME and POD_NAMESPACE",
+        "read subnets from Kubernetes Nodes instead of a store; requires NODE_NAME, or POD_NAME and POD_NAMESPACE",
     ),
     flag(
         "kubeconfig-file",
         Kind::Value,
         "",
-        "kubeconfig for -kube-subnet-mgr; default is the pod's service account",
+        "kubeconfig for -kube-subnet-mgr; defaults to the pod's service account",
     ),
     flag(
         "kube-api-url",
         Kind::Value,
         "",
-        "URL of the Kubernetes API; default is the kubeconfig's, or the one that a pod is told",
+        "URL of the Kubernetes API server; defaults to the URL in the kubeconfig, or the in-cluster URL",
     ),
     flag("kube-annotation-prefix", Kind::Value, Prefix::FLANNEL, "prefix of the Nodes' annotations"),
     flag(
@@ -74,7 +74,7 @@ pub(crate) const FLAGS: &[Flag] = &[
         "ip-blackhole-route",
         Kind::Bool,
         "false",
-        "drop packets for addresses of this host's subnet that no route leads to; for containers without a bridge",
+        "add a blackhole route that drops packets to unrouted addresses in this host's subnet; for containers without a bridge",
     ),
     flag(
         "iface",
@@ -86,23 +86,23 @@ pub(crate) const FLAGS: &[Flag] = &[
         "iface-regex",
         Kind::List,
         "",
-        "regular expression on interface addresses, then names; repeatable, tried after -iface",
+        "regular expression to match against interface addresses, then names; repeatable, tried after -iface",
     ),
     flag(
         "iface-can-reach",
         Kind::Value,
         "",
-        "address: use the interface the kernel would reach it through; tried last",
+        "use the interface through which the kernel routes to this address; tried last",
     ),
-    flag("public-ip", Kind::Value, "", "IPv4 address under which other hosts reach this one"),
-    flag("public-ipv6", Kind::Value, "", "IPv6 address under which other hosts reach this one"),
+    flag("public-ip", Kind::Value, "", "IPv4 address to advertise to other hosts"),
+    flag("public-ipv6", Kind::Value, "", "IPv6 address to advertise to other hosts"),
     flag("ip-masq", Kind::Bool, "false", "masquerade traffic that leaves the overlay"),
-    flag("iptables-resync", Kind::Value, "5", "seconds between checks of the packet filter rules"),
+    flag("iptables-resync", Kind::Value, "5", "seconds between checks of the firewall rules"),
     flag(
         "cloud-resync",
         Kind::Value,
         "30",
-        "seconds between checks of the cloud's routes, with aws-vpc and gce",
+        "seconds between checks of the cloud routes (aws-vpc and gce backends)",
     ),
     flag("iptables-forward-rules", Kind::Bool, "true", "accept the overlay's traffic in the FORWARD chain"),
     flag(
@@ -121,25 +121,25 @@ pub(crate) const FLAGS: &[Flag] = &[
         "subnet-file",
         Kind::Value,
         "/run/flannel/subnet.env",
-        "file that tells the container runtime its subnet and MTU",
+        "file to which the subnet and MTU are written for the container runtime",
     ),
     flag(
         "saved-subnet-file",
         Kind::Value,
         "",
-        "file, or directory with a slash at its end, that keeps the subnet over a reboot, for when the store does not answer then",
+        "file, or directory with a trailing slash, that persists the subnet in case the store is unreachable after a reboot",
     ),
     flag(
         "cni-conf",
         Kind::Value,
         "",
-        "file, as /etc/cni/net.d/10-weft.conflist, that tells containerd, podman and other runtimes with CNI the subnet; default is none",
+        "CNI config file to write for containerd, podman and other CNI runtimes, such as /etc/cni/net.d/10-weft.conflist; none by default",
     ),
     flag(
         "cni-state-dir",
         Kind::Value,
         "",
-        "directory, as /var/lib/weft/cni, for the subnet of an overlayd that is not root; `cli cni-list` then writes -cni-conf; default is none",
+        "directory in which a non-root overlayd records its subnet, such as /var/lib/weft/cni; `cli cni-list` then writes -cni-conf; none by default",
     ),
     flag(
         "subnet-lease-renew-margin",
@@ -151,52 +151,57 @@ pub(crate) const FLAGS: &[Flag] = &[
         "names",
         Kind::Bool,
         "false",
-        "publish this host's containers, and answer DNS queries at the subnet's first address",
+        "publish DNS records for this host's containers, and serve DNS on the subnet's first address",
     ),
     flag(
         "containers-file",
         Kind::Value,
         super::DEFAULT_CONTAINER_LIST,
-        "with -names: the list that `cli watch-containers` writes",
+        "with -dns: the container list that `cli watch-containers` writes",
     ),
     flag(
         "names-resolv-conf",
         Kind::Value,
         "/etc/resolv.conf",
-        "with -names: the file with the name servers for all other names",
+        "with -dns: the resolv.conf file that lists the upstream DNS servers",
     ),
     flag(
         "names-upstream",
         Kind::List,
         "",
-        "with -names: name server to ask instead of those, as 10.0.0.2 or 10.0.0.2:5353; repeatable",
+        "with -dns: upstream DNS server, such as 10.0.0.2 or 10.0.0.2:5353; overrides -dns-resolv-conf; repeatable",
     ),
     flag(
         "names-only",
         Kind::Bool,
         "false",
-        "with -names: only answer DNS queries, with the names that were saved; for while the daemon is stopped",
+        "with -dns: only serve DNS from the saved records, as a fallback while the daemon is stopped",
     ),
     flag("healthz-ip", Kind::Value, "0.0.0.0", "address of the health server"),
-    flag("healthz-port", Kind::Value, "0", "TCP port of the health server; 0 is off"),
+    flag("healthz-port", Kind::Value, "0", "TCP port of the health server; 0 disables it"),
     flag(
         "datapath",
         Kind::Value,
         "",
-        "what carries packets: kernel, rust or auto; default is the network config's Backend.Datapath, else auto",
+        "data path to use: kernel, rust or auto; defaults to Backend.Datapath in the network config, or else auto",
     ),
     flag(
         "datapath-spin-us",
         Kind::Value,
         "50",
-        "microseconds the rust data path's threads may wait awake for the next packet (0 to 1000; 0: never)",
+        "rust data path: microseconds that a thread may busy-poll for the next packet (0 to 1000; 0 disables busy polling)",
     ),
-    flag("datapath-queues", Kind::Value, "1", "queues, and threads, of the rust data path (1 to 16)"),
+    flag(
+        "datapath-queues",
+        Kind::Value,
+        "1",
+        "rust data path: number of queues, each with its own thread (1 to 16)",
+    ),
     flag(
         "datapath-cpus",
         Kind::Value,
         "",
-        "CPUs the rust data path's threads stay on, one for each queue, as 0,2",
+        "rust data path: CPUs to pin the threads to, one per queue, such as 0,2",
     ),
     flag(
         "datapath-source-check",
@@ -208,13 +213,13 @@ pub(crate) const FLAGS: &[Flag] = &[
         "datapath-shortcut",
         Kind::Bool,
         "true",
-        "rust data path: let packets of running flows skip the host's bridge, packet filter and routing",
+        "rust data path: enable the eBPF fast path, on which established flows bypass the host's bridge, firewall and routing",
     ),
     flag(
         "datapath-shortcut-outside",
         Kind::Bool,
         "false",
-        "rust data path: also for published ports and connections to the outside; rules then see only one of their packets a second",
+        "rust data path: also use the fast path for published ports and external connections; firewall rules then see only one of their packets per second",
     ),
     flag("datapath-inject", Kind::Bool, "true", "accepted; has no effect any more"),
     flag("datapath-tier", Kind::Value, "auto", "accepted; has no effect any more"),
@@ -222,7 +227,7 @@ pub(crate) const FLAGS: &[Flag] = &[
         "status-socket",
         Kind::Value,
         "",
-        "Unix socket that tells the data path's state; default is overlayd.sock beside subnet.env, overlayd-X.sock beside X.env; off is none",
+        "Unix socket that reports the data path's status, or off; defaults to overlayd.sock next to subnet.env (overlayd-X.sock next to X.env)",
     ),
     flag("log-level", Kind::Value, "info", "error, warn, info, debug or trace"),
     flag("log-format", Kind::Value, "text", "text or json"),
@@ -231,17 +236,18 @@ pub(crate) const FLAGS: &[Flag] = &[
         "filter-only",
         Kind::Bool,
         "false",
-        "set the packet filter of an encrypted network as it was saved (-saved-subnet-file) and exit; for the boot",
+        "restore the saved firewall rules of an encrypted network (see -saved-subnet-file) and exit; for use at boot",
     ),
     flag("version", Kind::Bool, "false", "print the version on standard error and exit"),
 ];
 
-/// Flags of flanneld that are refused, and what to do instead. They are accepted with a value that asks for nothing
-/// ([`asks_for_nothing`]).
+/// The unsupported flags of flanneld, each with advice on what to use instead. Such a flag is accepted only
+/// if its value has no effect (see [`has_no_effect`]).
 pub(super) const REFUSED: &[(&str, Kind, &str)] =
     &[("vmodule", Kind::Value, "use -log-level"), ("log_backtrace_at", Kind::Value, "use -log-level debug")];
 
-/// Whether a flag of [`REFUSED`] has the effect of being absent: an empty value, or flanneld's default, which units and charts spell out.
+/// Returns whether an [`UNSUPPORTED`] flag is absent, empty, or set to flanneld's default. systemd units and
+/// Helm charts often pass defaults explicitly.
 pub(super) fn asks_for_nothing(parsed: &Parsed, name: &str) -> bool {
     parsed.value(name).is_none_or(|value| (name, value) == ("log_backtrace_at", ":0"))
 }

@@ -1,4 +1,5 @@
-//! The flags and variables of `-kube-subnet-mgr`.
+//! Parses the flags and environment variables of `-kube-subnet-mgr`, with which overlayd takes subnets from
+//! Kubernetes instead of the store.
 
 use std::path::PathBuf;
 
@@ -16,7 +17,7 @@ const ONLY_WITH_IT: [&str; 5] =
 pub struct KubeOptions {
     pub kubeconfig: Option<PathBuf>,
     pub api_url: Option<String>,
-    /// The API server's URL as the kubelet tells it to a pod.
+    /// The API server's in-cluster URL, from the environment variables that the kubelet sets in a pod.
     pub in_cluster: Option<String>,
     /// The file with the network config.
     pub net_config: PathBuf,
@@ -27,36 +28,36 @@ pub struct KubeOptions {
     pub node: NodeName,
 }
 
-/// Which Node is this host's.
+/// Identifies this host's Node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NodeName {
     Given(String),
-    /// The one on which this pod runs.
+    /// The Node on which this pod runs.
     OfPod {
         namespace: String,
         name: String,
     },
 }
 
-/// `None` without `-kube-subnet-mgr`.
+/// Parses the Kubernetes options. Returns `None` without `-kube-subnet-mgr`.
 pub(super) fn options(
     parsed: &Parsed,
     env: &dyn Fn(&str) -> Option<String>,
 ) -> Result<Option<KubeOptions>, UsageError> {
     if !parsed.bool("kube-subnet-mgr") {
-        // Units and charts spell out the defaults.
+        // Default values are accepted, because systemd units and Helm charts pass them explicitly.
         let mut flags = FLAGS.iter().filter(|flag| ONLY_WITH_IT.contains(&flag.name));
         let given = flags.find(|flag| parsed.value(flag.name).is_some_and(|given| given != flag.default));
         return given.map_or(Ok(None), |flag| Err(UsageError::OnlyForKubernetes(flag.name)));
     }
     if parsed.bool("names") {
-        let why = "names are kept in the store, which -kube-subnet-mgr does not use; pods have the DNS of Kubernetes";
+        let why = "DNS records are kept in the store, which -kube-subnet-mgr does not use; pods use the Kubernetes cluster DNS";
         return Err(value("names", "true", why));
     }
     let prefix = text(parsed, "kube-annotation-prefix");
     let prefix = Prefix::parse(prefix).map_err(|why| value("kube-annotation-prefix", prefix, why))?;
     let api_url = parsed.value("kube-api-url");
-    // Refused here, before the start line logs it.
+    // Reject credentials here, before the URL is logged at startup.
     if let Some((_, host)) = api_url.and_then(|url| url.rsplit_once('@')) {
         return Err(value(
             "kube-api-url",
@@ -82,7 +83,7 @@ pub(super) fn options(
     }))
 }
 
-/// What the names of all annotations begin with.
+/// The prefix of the Node annotation keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Prefix(String);
 
@@ -99,7 +100,7 @@ impl Prefix {
     /// Reads the flag's value: `a.b` gives `a.b/public-ip`, and `a.b/x` gives `a.b/x-public-ip`.
     ///
     /// # Errors
-    /// What it must look like.
+    /// Returns a description of the required format.
     pub fn parse(text: &str) -> Result<Self, &'static str> {
         let (domain, rest) = text.split_once('/').unwrap_or((text, ""));
         let is_word = |word: &str| word.bytes().all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-'));
@@ -107,20 +108,20 @@ impl Prefix {
             domain.contains('.') && domain.split('.').all(|label| !label.is_empty() && is_word(label));
         if !is_domain || !is_word(rest) {
             return Err(
-                "must be a domain in lower case, as example.com, or one with a word, as example.com/blue",
+                "must be a lowercase domain with an optional suffix, such as example.com or example.com/blue",
             );
         }
         let dash = if rest.is_empty() || rest.ends_with('-') { "" } else { "-" };
         Ok(Self(format!("{domain}/{rest}{dash}")))
     }
 
-    /// The whole name of an annotation.
+    /// Returns the full key of the annotation `name`.
     pub fn key(&self, name: &str) -> String {
         [self.0.as_str(), name].concat()
     }
 }
 
-/// The API server's URL as the kubelet tells it to a pod.
+/// Returns the API server's in-cluster URL, from the environment variables that the kubelet sets in a pod.
 pub fn in_cluster_url(env: &dyn Fn(&str) -> Option<String>) -> Option<String> {
     let host = env("KUBERNETES_SERVICE_HOST").filter(|host| !host.is_empty())?;
     let port = env("KUBERNETES_SERVICE_PORT")?.parse().ok()?;

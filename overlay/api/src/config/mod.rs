@@ -1,12 +1,14 @@
-//! What the operator has asked for, as plain data: this host's flags and environment variables in a [`Config`],
-//! and the settings of all hosts in the [`network`] config. No I/O: the caller passes the text.
+//! Parses overlayd's configuration. This host's flags and environment variables become a [`Config`], and the
+//! cluster-wide settings are in the [`network`] config. This module performs no I/O: the caller passes the
+//! text.
 //!
 //! overlayd knows every flag of flanneld v0.10 and its successors, and ignores none. It either supports a flag, or refuses
 //! it with an error that says what to do instead. An unsupported flag is accepted if its value has no effect.
 //!
-//! Departures from flanneld: a wrong flag ends overlayd with a failure (flanneld exits 0); a variable whose value does
-//! not parse is an error (flanneld ignores the variable); an argument that is not a flag is an error (`-ip-masq true`
-//! makes flanneld skip all flags after it).
+//! Differences from flanneld:
+//! - An invalid flag makes overlayd exit with a failure status. flanneld exits with 0.
+//! - An environment variable whose value does not parse is an error. flanneld ignores the variable.
+//! - A positional argument is an error. With `-ip-masq true`, flanneld skips all following flags.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -38,10 +40,11 @@ pub mod kube;
 mod names;
 pub mod network;
 
-/// The prefix of environment variables: `FLANNELD_ETCD_PREFIX` stands in for `-etcd-prefix`.
+/// The prefix of environment variables: `FLANNELD_ETCD_PREFIX` sets `-etcd-prefix`.
 pub(crate) const ENV_PREFIX: &str = "FLANNELD";
 
-/// The flags that run only a part of the daemon, each with the flags whose variables it reads.
+/// The flags that run only one part of the daemon. Each is listed with the flags whose environment variables
+/// that mode reads.
 const SMALL_JOBS: [(&str, &[&str]); 2] = [
     ("filter-only", &["subnet-file", "saved-subnet-file"]),
     (
@@ -67,13 +70,14 @@ pub struct Config {
     pub endpoints: Vec<String>,
     /// TLS files for the store.
     pub tls: TlsFiles,
-    /// Basic authentication at the store.
+    /// The user name and password for the store.
     pub login: Option<Login>,
-    /// Key prefix, without a trailing slash. [`crate::keys::search::find`] says where it is in which keyspace.
+    /// The key prefix, without a trailing slash. [`crate::keys::search::find`] locates it in the v2 or v3
+    /// keyspace.
     pub prefix: String,
     /// Which etcd API to use.
     pub etcd_api: EtcdApi,
-    /// With `-kube-subnet-mgr`; the settings for the store are unused then.
+    /// The Kubernetes options, if `-kube-subnet-mgr` is set. The store settings are then unused.
     pub kube: Option<KubeOptions>,
     /// Whether to keep a blackhole route for this host's subnet.
     pub blackhole_route: bool,
@@ -88,24 +92,24 @@ pub struct Config {
     pub forward_rules: bool,
     /// Whether to accept the overlay's packets also where dockerd would drop them.
     pub docker_forward_rules: bool,
-    /// Time between checks of the packet filter rules.
+    /// The interval between checks of the firewall rules.
     pub iptables_resync: Duration,
     /// Time between checks of the cloud's routes.
     pub cloud_resync: Duration,
-    /// Where `subnet.env` goes.
+    /// The path of `subnet.env`.
     pub subnet_file: PathBuf,
-    /// Where the subnet is saved for after a reboot, if anywhere.
+    /// The file that persists the subnet across reboots, if any.
     pub saved_subnet_file: Option<PathBuf>,
-    /// Where the CNI configuration goes, if container runtimes are to have one.
+    /// The path of the CNI configuration for container runtimes, if one is to be written.
     pub cni_conf: Option<PathBuf>,
-    /// Where overlayd's own CNI list is, if root writes `cni_conf`.
+    /// The directory of overlayd's own CNI list, if overlayd is unprivileged and root writes `cni_conf`.
     pub cni_state_dir: Option<PathBuf>,
     /// How long before expiry the lease is renewed.
     pub renew_margin: Duration,
     /// Where the health server listens, if it does.
     pub healthz: Option<SocketAddr>,
     pub datapath: DatapathOptions,
-    /// How containers get names, if they do.
+    /// The DNS options, if DNS is enabled.
     pub names: Option<NamesOptions>,
     /// Where the status socket is, if there is one.
     pub status_socket: Option<PathBuf>,
@@ -117,7 +121,7 @@ pub struct Config {
 /// Which of etcd's APIs is used. Each has a keyspace of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EtcdApi {
-    /// The one whose keyspace holds the network.
+    /// Use the API whose keyspace contains the network.
     Auto,
     V2,
     V3,
@@ -137,12 +141,12 @@ pub enum LogFormat {
     Json,
 }
 
-/// What the command line asks for.
+/// The action that the command line selects.
 pub enum Command {
     Run(Box<Config>),
-    /// `-filter-only`.
+    /// Restore the saved firewall rules and exit (`-firewall-only`).
     SetFilter(Box<Config>),
-    /// `-names-only`.
+    /// Run only the DNS server (`-dns-only`).
     AnswerNames(Box<Config>),
     Version,
     Help,
@@ -164,13 +168,13 @@ pub enum UsageError {
     Value {
         name: &'static str,
         value: String,
-        /// What is wrong and what would be right.
+        /// The problem with the value, and what is accepted instead.
         why: String,
     },
-    /// flanneld's words for a margin outside 1 to 1439.
+    /// The renewal margin is outside 1 to 1439. The message follows flanneld's.
     #[error("Invalid subnet-lease-renew-margin option, out of acceptable range: {0} (1 to 1439 minutes)")]
     RenewMargin(u64),
-    /// flanneld's words for an invalid address.
+    /// The public IP address is invalid. The message follows flanneld's.
     #[error("invalid public IP address: {given} (flag {} wants an {family} address)", public_ip_flag(*family))]
     PublicIp { given: String, family: Family },
     #[error("flag -{0} is for subnets from Kubernetes: add -kube-subnet-mgr, or remove it")]
@@ -179,7 +183,7 @@ pub enum UsageError {
         "flag -kube-subnet-mgr needs the name of this host's Node: set the variable NODE_NAME, or in a pod POD_NAME and POD_NAMESPACE"
     )]
     NoNodeName,
-    /// One of certificate and key without the other.
+    /// A certificate was given without its key, or a key without its certificate.
     #[error("flag -{given} needs -{missing} as well: a client certificate and its key come together")]
     TlsPair { given: &'static str, missing: &'static str },
 }
@@ -187,14 +191,15 @@ pub enum UsageError {
 /// Reads the command line (without the program's name) and the environment.
 ///
 /// # Errors
-/// The first thing that is wrong, naming the flag or variable and what to do about it.
+/// Returns the first usage error, which names the flag or variable and the fix.
 pub fn parse(args: &[String], env: &dyn Fn(&str) -> Option<String>) -> Result<Command, UsageError> {
     let known: Vec<Flag> = FLAGS
         .iter()
         .copied()
         .chain(REFUSED.iter().map(|(name, kind, _)| flag(name, *kind, "", "")))
         .collect();
-    // Their units share the daemon's variables. A mistake in one that they do not use must not leave a host without filter or names.
+    // The systemd units of the partial modes share the daemon's environment variables. An error in a variable
+    // that they do not use must not leave the host without firewall rules or DNS.
     let needs = flags::parse(&known, ENV_PREFIX, args, &|_| None).map_or(&[][..], |given| {
         SMALL_JOBS.iter().find(|(job, _)| given.bool(job)).map_or(&[], |(_, needs)| needs)
     });
@@ -236,7 +241,7 @@ fn check(parsed: &Parsed, kube: Option<KubeOptions>) -> Result<Config, UsageErro
             "needs the URL of a member of the store; is a variable not set?",
         ));
     }
-    // Refused here, before the start line logs the endpoints; the error leaves the password out as well.
+    // Reject credentials here, before the endpoints are logged at startup. The error omits the password too.
     if let Some((_, host)) = endpoints.iter().find_map(|e| e.rsplit_once('@')) {
         return Err(value(
             "etcd-endpoints",
@@ -318,12 +323,13 @@ impl Config {
         if self.kube.is_some() { self.subnet_file.with_file_name("wgkey") } else { self.kept("wgkey") }
     }
 
-    /// The path of a file of this network beside its `subnet.env`.
+    /// Returns the path of a per-network file in the directory of `subnet.env`.
     pub fn beside(&self, ending: &str) -> PathBuf {
         beside(&self.subnet_file, ending)
     }
 
-    /// The path of a file of this network that should survive a reboot, if `-saved-subnet-file` allows it.
+    /// Returns the path of a per-network file that should survive a reboot. Without `-saved-subnet-file`, the
+    /// file is next to `subnet.env`.
     pub fn kept(&self, ending: &str) -> PathBuf {
         beside(self.saved_subnet_file.as_ref().unwrap_or(&self.subnet_file), ending)
     }
@@ -337,13 +343,14 @@ fn saved_subnet_file(given: &str, subnet_file: &Path) -> PathBuf {
     }
 }
 
-/// Runtimes read files with other extensions as the configuration of a single plugin, or ignore them.
+/// Reads `-cni-conf`, which must end in `.conflist`. Runtimes ignore files with other extensions, or read
+/// them as the configuration of a single plugin.
 fn cni_conf(parsed: &Parsed) -> Result<Option<PathBuf>, UsageError> {
     match parsed.value("cni-conf") {
         Some(path) if !path.ends_with(".conflist") => Err(value(
             "cni-conf",
             path,
-            "must be a file that ends in .conflist, as /etc/cni/net.d/10-weft.conflist",
+            "must be a file that ends in .conflist, such as /etc/cni/net.d/10-weft.conflist",
         )),
         path => Ok(path.map(PathBuf::from)),
     }
@@ -362,7 +369,7 @@ fn number(parsed: &Parsed, name: &'static str, max: u64) -> Result<u64, UsageErr
     match given.parse() {
         Ok(n) if n <= max => Ok(n),
         Ok(_) => Err(value(name, given, &format!("must be at most {max}"))),
-        // Go's words, which flanneld's users know.
+        // Use Go's error message, which flanneld's users know.
         Err(_) => Err(FlagError::no_number(name, given).into()),
     }
 }
@@ -423,7 +430,7 @@ fn logging(parsed: &Parsed) -> Result<(tracing::Level, LogFormat), UsageError> {
     }
 }
 
-/// Every setting, as the log shows it at the start: all but the password.
+/// Formats all settings except the password for the startup log line.
 fn settings(parsed: &Parsed) -> String {
     let shown = FLAGS
         .iter()

@@ -1,4 +1,4 @@
-//! The flags for the names of containers.
+//! Parses the flags of overlayd's DNS server, which resolves container names.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -14,18 +14,18 @@ pub struct NamesOptions {
     pub containers_file: PathBuf,
     /// The file with the host's name servers and search domains.
     pub resolv_conf: PathBuf,
-    /// The name servers to ask instead of those, if there are any.
+    /// The upstream DNS servers. If not empty, they replace the servers in `resolv_conf`.
     pub upstream: Vec<SocketAddr>,
 }
 
-/// `None` without `-names`.
+/// Parses the DNS options. Returns `None` without `-dns`.
 pub(super) fn options(parsed: &Parsed) -> Result<Option<NamesOptions>, UsageError> {
     const UPSTREAM: &str = "names-upstream";
     let server = |given: &str| {
         let server = given.parse().or_else(|_| given.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, PORT)));
         let server = server.ok().filter(|server| server.port() != 0 && !server.ip().is_unspecified());
         server.ok_or_else(|| {
-            value(UPSTREAM, given, "must be the address of a name server, as 10.0.0.2 or 10.0.0.2:5353")
+            value(UPSTREAM, given, "must be the address of a name server, such as 10.0.0.2 or 10.0.0.2:5353")
         })
     };
     let given = parsed.values(UPSTREAM);
@@ -41,5 +41,5 @@ pub(super) fn options(parsed: &Parsed) -> Result<Option<NamesOptions>, UsageErro
     }))
 }
 
-/// Where the list of this host's containers is unless a flag says otherwise.
+/// The default path of this host's container list (`-containers-file`).
 pub const DEFAULT_CONTAINER_LIST: &str = "/run/weft-containers/list.json";

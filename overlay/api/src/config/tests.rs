@@ -1,4 +1,4 @@
-//! Which command lines are accepted, which are refused, and with what error.
+//! Tests the parsing of overlayd's flags and environment variables, including the usage errors.
 
 use overlay_types::DatapathChoice;
 
@@ -98,9 +98,9 @@ fn kubernetes_needs_the_name_of_a_node() {
     let kube = config("-kube-subnet-mgr", &[pod[0], pod[1], ("NODE_NAME", "a")]).kube.unwrap();
     assert_eq!(kube.node, NodeName::Given("a".into()));
     assert!(error("-kube-subnet-mgr").contains("set the variable NODE_NAME"));
-    assert!(error("-kube-subnet-mgr -kube-annotation-prefix=a/b/c").contains("must be a domain"));
+    assert!(error("-kube-subnet-mgr -kube-annotation-prefix=a/b/c").contains("must be a lowercase domain"));
     assert!(!error("-kube-subnet-mgr -kube-api-url=https://me:hunter2@a").contains("hunter2"));
-    assert!(error("-kube-subnet-mgr -names").contains("names are kept in the store"));
+    assert!(error("-kube-subnet-mgr -names").contains("DNS records are kept in the store"));
     assert!(error("-kubeconfig-file=/k").contains("add -kube-subnet-mgr, or remove it"));
 }
 
@@ -200,8 +200,8 @@ fn errors_name_the_flag_and_the_value() {
         ("-datapath-spin-us -1", "for flag -datapath-spin-us"),
         ("-datapath-queues 0", "for flag -datapath-queues: must be 1 to 16"),
         ("-datapath-queues 17", "for flag -datapath-queues"),
-        ("-datapath-cpus 0,x", "for flag -datapath-cpus: must be numbers of CPUs"),
-        ("-datapath-cpus 1024", "for flag -datapath-cpus: must be numbers of CPUs"),
+        ("-datapath-cpus 0,x", "for flag -datapath-cpus: must be a comma-separated list of CPU numbers"),
+        ("-datapath-cpus 1024", "for flag -datapath-cpus: must be a comma-separated list of CPU numbers"),
         ("-datapath-cpus 0,1", "for flag -datapath-cpus: names 2 CPUs, and -datapath-queues is 1"),
         ("-log-level loud", "for flag -log-level"),
         ("-log-format xml", "for flag -log-format"),

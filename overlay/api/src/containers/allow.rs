@@ -6,17 +6,17 @@ use super::{Label, Name};
 use crate::names::ZONE;
 use crate::wire::mesh::reach::{InvalidPort, Port, Protocol};
 
-/// The server's port.
+/// The destination ports that a rule allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Ports {
-    /// Also protocols without ports.
+    /// All traffic, including protocols without ports.
     All,
     Range(Protocol, u16, u16),
     /// The id of a set of named ports. Only a NetworkPolicy can name a port.
     Named(u64),
 }
 
-/// Whom an entry of a label admits.
+/// The clients that one entry of the label allows.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Who {
     Everybody,
@@ -31,13 +31,13 @@ pub enum Who {
 pub enum InvalidLabel {
     #[error("it has more than {} characters", Label::LONGEST)]
     TooLong,
-    #[error("{0:?} is no project, service or container; put commas between them")]
+    #[error("{0:?} is not a project, service or container name; separate entries with commas")]
     Name(String),
     #[error("in {0:?}, {InvalidPort}")]
     Port(String),
 }
 
-/// Reads `shop, traefik.edge:8080, monitor:9100-9110/udp`.
+/// Parses a label value such as `shop, traefik.edge:8080, monitor:9100-9110/udp`.
 pub fn parse(label: &Label) -> Result<Vec<(Who, Ports)>, InvalidLabel> {
     let entry = |text: &str| {
         let (name, ports) = text.split_once(':').map_or((text, None), |(name, ports)| (name, Some(ports)));

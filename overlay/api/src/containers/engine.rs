@@ -1,4 +1,5 @@
-//! Reads the answers of Docker's Engine API, which podman has too.
+//! Parses responses of the Docker Engine API, which podman also implements, into entries of the host's
+//! container list. This module performs no I/O: `cli watch-containers` sends the requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -14,10 +15,11 @@ use super::{
     ALLOW, Compose, Container, Health, LocalNames, Name, Network, RESOLV_CONF, Runtime, Text, looks_generated,
 };
 
-/// The newest version of the API that this module was written for: that of Docker 29.0.
+/// The newest API version that this module supports (Docker 29.0).
 const NEWEST: ApiVersion = ApiVersion(1, 52);
 
-/// Without serde's message, which may quote a container's environment.
+/// A response that does not have the expected format. serde's message is omitted, because it may quote a
+/// container's environment.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("its answer is not {0}")]
 pub struct InvalidAnswer(&'static str);
@@ -26,32 +28,34 @@ pub struct InvalidAnswer(&'static str);
 #[serde(try_from = "String")]
 pub struct ApiVersion(u16, u16);
 
-/// The whole ID of a container: 64 hexadecimal digits, so it can stand in a URL.
+/// A full container ID. It has exactly 64 hexadecimal digits, so it is safe to use in a URL.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(try_from = "String")]
 pub struct FullId(String);
 
-/// A container that runs.
+/// A running container.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Running {
     pub container: Container,
-    /// Its first process.
+    /// The PID of the container's init process.
     pub pid: u32,
-    /// The signal by which its runtime tells it to stop.
+    /// The signal that the runtime sends to stop the container.
     stop_signal: Option<i32>,
 }
 
 impl Running {
-    /// Whether this signal ends it. Others, such as SIGHUP, only have it read its settings again.
+    /// Returns whether `signal` stops the container. Other signals, such as SIGHUP, only make it reload its
+    /// configuration.
     pub fn is_stopped_by(&self, signal: i32) -> bool {
         signal == libc::SIGKILL || self.stop_signal == Some(signal)
     }
 }
 
-/// The version to speak, given the answer to `GET /version`: the nearest to ours that the server has.
+/// Chooses the API version from the response to `GET /version`: the server's supported version that is
+/// closest to ours.
 ///
 /// # Errors
-/// When it is another answer.
+/// Fails if the response has an unexpected format.
 pub fn negotiate(json: &[u8]) -> Result<ApiVersion, InvalidAnswer> {
     #[derive(Deserialize)]
     struct Versions {
@@ -64,7 +68,8 @@ pub fn negotiate(json: &[u8]) -> Result<ApiVersion, InvalidAnswer> {
     Ok(oldest.map_or(NEWEST, |oldest| oldest.max(NEWEST)).min(newest))
 }
 
-/// The files of podman's database, given its answer to `GET /info`. Which exist depends on its version.
+/// Returns the possible paths of podman's database, given the response to `GET /info`. Which files exist
+/// depends on the podman version.
 pub fn podman_database(info: &[u8]) -> Vec<PathBuf> {
     let info: serde_json::Value = serde_json::from_slice(info).unwrap_or_default();
     let root = info["DockerRootDir"].as_str().map(Path::new);
@@ -73,10 +78,10 @@ pub fn podman_database(info: &[u8]) -> Vec<PathBuf> {
         .collect()
 }
 
-/// The containers in the answer to `GET /containers/json`, which does not have their aliases.
+/// Returns the container IDs in a response to `GET /containers/json`. That response does not include aliases.
 ///
 /// # Errors
-/// When it is another answer.
+/// Fails if the response has an unexpected format.
 pub fn listed(json: &[u8]) -> Result<Vec<FullId>, InvalidAnswer> {
     #[derive(Deserialize)]
     struct Listed {
@@ -87,10 +92,10 @@ pub fn listed(json: &[u8]) -> Result<Vec<FullId>, InvalidAnswer> {
     Ok(listed.into_iter().flatten().map(|listed| listed.id).collect())
 }
 
-/// The containers' names in such an answer.
+/// Returns the container names in a response to `GET /containers/json`.
 ///
 /// # Errors
-/// When it is another answer.
+/// Fails if the response has an unexpected format.
 pub fn listed_names(json: &[u8]) -> Result<BTreeSet<Name>, InvalidAnswer> {
     #[derive(Deserialize)]
     struct Listed {
@@ -105,14 +110,14 @@ pub fn listed_names(json: &[u8]) -> Result<BTreeSet<Name>, InvalidAnswer> {
 /// The Compose services that the containers in the answer to `GET /containers/json` belong to or depend on.
 ///
 /// # Errors
-/// When it is another answer.
+/// Fails if the response has an unexpected format.
 pub fn listed_services(json: &[u8]) -> Result<BTreeSet<Name>, InvalidAnswer> {
     let listed: Option<Vec<Config>> = parse(json, "a list of containers")?;
     Ok(listed.into_iter().flatten().filter_map(|it| it.labels).flat_map(|labels| services(&labels)).collect())
 }
 
-/// The same for the container that was made, given a line of the answer to `GET /events`. Compose makes all containers of a project before
-/// it starts the first.
+/// Returns the Compose services that a newly created container belongs to or depends on, given a line from
+/// `GET /events`. Compose creates all containers of a project before it starts any.
 pub fn created_services(line: &[u8]) -> Vec<Name> {
     let event: serde_json::Value = serde_json::from_slice(line).unwrap_or_default();
     let is_creation = event["Type"] == "container" && event["Action"] == "create";
@@ -122,28 +127,28 @@ pub fn created_services(line: &[u8]) -> Vec<Name> {
 
 fn services(labels: &BTreeMap<String, String>) -> Vec<Name> {
     let Some(Compose { project, service, .. }) = compose(labels) else { return Vec::new() };
-    // As `db:service_started:false,cache:service_healthy:false`.
+    // The label looks like `db:service_started:false,cache:service_healthy:false`.
     let needs = labels.get("com.docker.compose.depends_on").into_iter().flat_map(|list| list.split(','));
     let all = needs.filter_map(|need| need.split(':').next()).chain([service.as_str()]);
     all.filter_map(|service| format!("{service}.{project}").parse().ok()).collect()
 }
 
-/// The container whose names or addresses may have changed, given a line of the answer to `GET /events`.
+/// Returns the container whose names or addresses may have changed, given a line from `GET /events`.
 pub fn concerned(line: &[u8]) -> Option<FullId> {
     let event: serde_json::Value = serde_json::from_slice(line).ok()?;
     let (actor, action) = (&event["Actor"], event["Action"].as_str()?);
     let id = match (event["Type"].as_str()?, action) {
-        // Each health check makes three of these.
+        // Each health check emits three `exec` events.
         ("container", _) if action.starts_with("exec") => return None,
         ("container", _) => &actor["ID"],
-        // podman has the container where Docker has the network.
+        // The actor ID is the container in podman, but the network in Docker.
         ("network", "connect" | "disconnect") => actor["Attributes"].get("container").unwrap_or(&actor["ID"]),
         _ => return None,
     };
     id.as_str()?.to_owned().try_into().ok()
 }
 
-/// The container that was sent a signal, and that signal, given such a line.
+/// Returns the container and the signal of a `kill` event, given a line from `GET /events`.
 pub fn signalled(line: &[u8]) -> Option<(FullId, i32)> {
     let event: serde_json::Value = serde_json::from_slice(line).ok()?;
     (event["Action"] == "kill").then_some(())?;
@@ -154,16 +159,16 @@ pub fn signalled(line: &[u8]) -> Option<(FullId, i32)> {
 fn signal(text: &str) -> Option<i32> {
     let name = text.to_ascii_uppercase();
     let name = name.trim_start_matches("SIG");
-    // Runtimes count as glibc does.
+    // Runtimes number real-time signals as glibc does, starting at 34.
     let real_time = || 34_i32.checked_add(name.strip_prefix("RTMIN+")?.parse().ok()?);
     let named = || format!("SIG{name}").parse::<Signal>().ok().map(|signal| signal as i32);
     name.parse().ok().or_else(real_time).or_else(named)
 }
 
-/// The container in the answer to `GET /containers/ID/json`, if it runs.
+/// Parses the response to `GET /containers/ID/json`. Returns `None` if the container is not running.
 ///
 /// # Errors
-/// When it is another answer.
+/// Fails if the response has an unexpected format.
 pub fn inspected(json: &[u8], runtime: Runtime) -> Result<Option<Running>, InvalidAnswer> {
     let Inspected { id, name, state, config, host_config, mounts, network_settings } =
         parse(json, "a container")?;
@@ -178,7 +183,7 @@ pub fn inspected(json: &[u8], runtime: Runtime) -> Result<Option<Running>, Inval
     let Config { hostname, labels, stop_signal } = config.unwrap_or_default();
     let stop_signal = match stop_signal {
         serde_json::Value::String(name) if !name.is_empty() => signal(&name),
-        // Older versions of podman.
+        // Older podman versions report the signal as a number.
         serde_json::Value::Number(number) => signal(&number.to_string()),
         _ => Some(libc::SIGTERM),
     };
@@ -188,7 +193,8 @@ pub fn inspected(json: &[u8], runtime: Runtime) -> Result<Option<Running>, Inval
     let HostConfig { network_mode, auto_remove, restart_policy } = host_config.unwrap_or_default();
     let restarts = restart_policy["Name"].as_str().is_some_and(|policy| !["", "no"].contains(&policy));
     let is_temporary = auto_remove || compose.is_none() && !restarts && looks_generated(name);
-    // podman shows the other container's networks and aliases.
+    // For a container that shares a network namespace, podman reports the owner's networks and aliases, which
+    // must be ignored.
     let mode = network_mode.unwrap_or_default();
     let network_of = mode.strip_prefix("container:").map(|owner| match FullId::try_from(owner.to_owned()) {
         Ok(id) => Text::lossy(id.short()),
@@ -234,8 +240,9 @@ pub fn inspected(json: &[u8], runtime: Runtime) -> Result<Option<Running>, Inval
     }))
 }
 
-/// An image that Compose has built has the labels of project and service, and so has each container of it. Only those that Compose
-/// has started have the other two.
+/// Reads the Compose labels. Any container inherits the `project` and `service` labels from an image that
+/// Compose built, so this also requires `oneoff` or `container-number`, which only containers started by
+/// Compose have.
 fn compose(labels: &BTreeMap<String, String>) -> Option<Compose> {
     let label = |name: &str| labels.get(&format!("com.docker.compose.{name}"));
     let replica = match label("oneoff") {
@@ -253,7 +260,8 @@ fn parse<T: DeserializeOwned>(json: &[u8], what: &'static str) -> Result<T, Inva
     serde_json::from_slice(json).map_err(|_| InvalidAnswer(what))
 }
 
-/// Go writes null for what is empty.
+/// The response to `GET /containers/ID/json`. Many fields are optional because Go encodes empty values as
+/// `null`.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Inspected {
@@ -328,7 +336,8 @@ impl Endpoint {
         self.ipv4.iter().chain(&self.ipv6).filter_map(|address| address.parse().ok())
     }
 
-    /// Each is `CONTAINER:ALIAS` or `/CONTAINER:/OWNER/ALIAS`.
+    /// Returns the links as `(alias, container)` pairs. The API formats each as `CONTAINER:ALIAS` or
+    /// `/CONTAINER:/OWNER/ALIAS`.
     fn links(&self) -> impl Iterator<Item = (Name, Name)> {
         let name = |path: &str| path.rsplit('/').next()?.parse::<Name>().ok();
         let links = self.links.iter().flatten().filter_map(|link| link.split_once(':'));
@@ -337,7 +346,8 @@ impl Endpoint {
             .filter(|(alias, container)| alias != container)
     }
 
-    /// Older runtimes append the ID and then the host name to the aliases that were given.
+    /// Converts the endpoint to a [`Network`] with only the user's aliases. Older runtimes append the ID and
+    /// then the hostname to those aliases.
     fn network(self, name: &str, automatic: &[&str], id: &str, hostname: Option<&str>) -> Network {
         let aliases = self.aliases.as_deref().unwrap_or_default();
         let (given, added) =
@@ -357,7 +367,7 @@ impl FullId {
         &self.0
     }
 
-    /// As `docker ps` shows it.
+    /// Returns the short ID that `docker ps` shows.
     pub fn short(&self) -> &str {
         &self.0[..12]
     }

@@ -1,4 +1,6 @@
-//! The recorded answers are about these containers, in this order. The last one is Docker's only.
+//! Tests the Engine API parser with responses recorded from Docker and podman.
+//!
+//! The recordings cover the following containers, in this order. The last one was recorded only with Docker.
 //!
 //! ```text
 //! run --name My_App.v2 -l com.docker.compose.project=(a command and an escape sequence) -l com.docker.compose.service=x
@@ -120,7 +122,7 @@ fn the_version_is_the_nearest_that_the_server_has() {
     assert!(negotiate(br#"{"ApiVersion": "1.41/../x"}"#).is_err());
 }
 
-/// Compose's container, changed.
+/// Returns the recorded inspect response of the Compose container, after applying `change`.
 fn changed(change: impl FnOnce(&mut Value)) -> Vec<u8> {
     let mut answer: Value = serde_json::from_slice(answers(DOCKER_28, "inspect")[5]).unwrap();
     change(&mut answer);

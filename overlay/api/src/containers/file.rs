@@ -1,7 +1,9 @@
-//! The file with this host's [`List`], which counts only while its writer lives.
+//! Writes and reads the file through which `cli watch-containers` passes this host's container [`List`] to
+//! overlayd. The list is valid only while its writer is running.
 //!
-//! The writer replaces the whole file, and holds a write lock on the one that is in place. The kernel ends the lock with the
-//! process, however that ends. Only who may write the file can take such a lock, and readers take none.
+//! The writer replaces the file atomically and holds a write lock on the current file. The kernel releases
+//! the lock when the process exits for any reason, so readers test the lock to see whether the writer is
+//! alive. Only a process with write permission can take such a lock, and readers take no lock.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read as _};
@@ -14,12 +16,13 @@ use weft_common::file::{Writers, replace};
 
 use super::{InvalidList, List, MOST_BYTES, UNIT};
 
-/// The file beside the list that withdraws all its containers, because the host is about to stop them.
+/// Returns the path of the marker file that withdraws all containers in `list`, because the host is about to
+/// stop them.
 pub fn leaving_file(list: &Path) -> PathBuf {
     list.with_extension("leaving")
 }
 
-/// Why there is no list to believe.
+/// The reason why no valid list is available.
 #[derive(Debug, thiserror::Error)]
 pub enum NoList {
     #[error("{UNIT} does not run")]
@@ -30,7 +33,7 @@ pub enum NoList {
     Invalid(#[from] InvalidList),
 }
 
-/// Keeps a list in its file. When it is dropped, the list no longer counts.
+/// Publishes a list in its file. Dropping the writer releases the lock, which invalidates the list.
 #[derive(Debug)]
 pub struct Writer {
     path: PathBuf,
@@ -38,10 +41,10 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Makes the file's directory if there is none.
+    /// Creates a writer, and the file's directory if it is missing.
     ///
     /// # Errors
-    /// When another writer lives, or the system refuses.
+    /// Fails if another writer holds the lock, or on an I/O error.
     pub fn new(path: &Path) -> io::Result<Self> {
         if let Some(directory) = path.parent() {
             fs::create_dir_all(directory)?;
@@ -55,9 +58,10 @@ impl Writer {
     /// Replaces the list. A reader sees the old one or the new one.
     ///
     /// # Errors
-    /// When the system refuses. The old list is then still in place.
+    /// Fails on an I/O error. The old list then stays in place.
     pub fn write(&mut self, list: &List) -> io::Result<()> {
-        // Nobody else can open it before it is locked, and so keep the lock from us.
+        // The file has mode 0600 until it is locked, so that no other user can open it and take a conflicting
+        // lock first.
         let file = replace(&self.path, list.to_json().as_bytes(), Writers::One, 0o600, |file| {
             fcntl(file, FcntlArg::F_OFD_SETLK(&whole_file(libc::F_WRLCK)))?;
             file.set_permissions(Permissions::from_mode(0o644))
@@ -67,11 +71,11 @@ impl Writer {
     }
 }
 
-/// Follows the list in a file.
+/// Polls the list file for changes.
 #[derive(Debug)]
 pub struct Follower {
     path: PathBuf,
-    /// The file that was read last. Its writer unlocks it when it has put another in its place.
+    /// The file that was read last. The writer unlocks it after replacing it.
     last: Option<File>,
 }
 
@@ -80,10 +84,11 @@ impl Follower {
         Self { path: path.to_owned(), last: None }
     }
 
-    /// The list, or None if it is still the one that the last call returned. That takes one system call.
+    /// Returns the list, or `None` if it has not changed since the last call. The unchanged case costs one
+    /// system call.
     ///
     /// # Errors
-    /// For as long as there is no list to believe.
+    /// Fails on every call while no valid list is available.
     pub fn poll(&mut self) -> Result<Option<List>, NoList> {
         if self.last.as_ref().is_some_and(|last| is_locked(last).unwrap_or(false)) {
             return Ok(None);
@@ -98,10 +103,10 @@ impl Follower {
     }
 }
 
-/// The file at the path, if its writer lives.
+/// Opens the file at `path` if a running writer holds its lock.
 fn open_if_written(path: &Path) -> io::Result<Option<File>> {
     loop {
-        // Opening a pipe would wait for somebody to write to it.
+        // Without `O_NONBLOCK`, opening a FIFO would block until it has a writer.
         let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
         let file = match File::options().read(true).custom_flags(flags).open(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -110,7 +115,8 @@ fn open_if_written(path: &Path) -> io::Result<Option<File>> {
         if is_locked(&file)? {
             return Ok(Some(file));
         }
-        // Otherwise it was replaced just now.
+        // An unlocked file that is still linked has no writer. If it is unlinked, it has just been replaced,
+        // so retry.
         if file.metadata()?.nlink() > 0 {
             return Ok(None);
         }

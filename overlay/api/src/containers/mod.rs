@@ -1,8 +1,8 @@
-//! The containers of one host, and their names.
+//! The list of one host's containers and their DNS names, which overlayd uses for DNS and network isolation.
 //!
-//! Access to a runtime's socket equals root, so overlayd never has it. `cli watch-containers` reads the socket, and keeps a
-//! [`List`] in a [`mod@file`]. Whoever starts a container chooses the text in that list, so it is validated on every read
-//! ([`Text`], [`Name`]).
+//! Access to a container runtime's socket is equivalent to root, so overlayd never has it. Instead,
+//! `cli watch-containers` reads the socket and maintains a [`List`] in a [`mod@file`]. Anyone who can start a
+//! container controls the strings in that list, so they are validated on every read ([`Text`], [`Name`]).
 //!
 //! Only [`mod@file`] does I/O.
 
@@ -24,25 +24,25 @@ pub use self::text::{Label, Name, Text};
 /// The systemd unit that writes the list.
 pub const UNIT: &str = "weft-containers.service";
 
-/// The file that makes a container ask overlayd alone, if it is mounted as its `/etc/resolv.conf`.
+/// A container that mounts this file as its `/etc/resolv.conf` uses overlayd as its only DNS server.
 pub const RESOLV_CONF: &str = "/etc/weft/resolv.conf";
 
 /// The label that says who may connect to a container.
 pub const ALLOW: &str = "weft.allow";
 
-/// Containers in the list of one host.
+/// The maximum number of containers in one host's list.
 pub const MOST_CONTAINERS: usize = 2000;
-/// Networks of one container.
+/// The maximum number of networks per container.
 pub(crate) const MOST_NETWORKS: usize = 16;
-/// Addresses of one container in one network.
+/// The maximum number of addresses per container and network.
 pub(crate) const MOST_ADDRESSES: usize = 4;
-/// Aliases of one container in one network.
+/// The maximum number of aliases per container and network.
 pub(crate) const MOST_ALIASES: usize = 32;
-/// Links of one container. Compose makes three for each linked replica.
+/// The maximum number of links per container. Compose creates three for each linked replica.
 pub(crate) const MOST_LINKS: usize = 128;
-/// Services in the list of one host.
+/// The maximum number of services in one host's list.
 pub(crate) const MOST_SERVICES: usize = 500;
-/// The size of a list as text.
+/// The maximum size of a list as JSON.
 pub(crate) const MOST_BYTES: usize = 4 << 20;
 
 /// All running containers of a host. Fields that a later version adds are ignored.
@@ -55,46 +55,51 @@ pub struct List {
     /// How many containers are not in the list because of its limits.
     #[serde(default, skip_serializing_if = "is_default")]
     pub left_out: usize,
-    /// The Compose services, as `db.shop`, that have a container here or that one depends on, whether they run or not. Their projects
-    /// mean them by `db`, and never another container.
+    /// The Compose services, such as `db.shop`, that a container on this host belongs to or depends on,
+    /// whether or not they are running. Within the project, the short name `db` always refers to the service,
+    /// never to another container.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub services: BTreeSet<Name>,
     /// The names of the containers that exist and do not run.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub stopped: BTreeSet<Name>,
-    /// The runtimes that have listed their services. One that has not started yet is neither here nor `unreachable`.
+    /// The runtimes that have listed their services. A runtime that has not started yet is neither here nor
+    /// in `unreachable`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub answered: BTreeSet<Runtime>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Container {
-    /// As the runtime shows it: Docker's and podman's have 12 digits.
+    /// The ID as the runtime displays it. Docker and podman use 12 digits.
     pub id: Text,
     pub runtime: Runtime,
-    /// As the runtime shows it, which need not be a valid [`Name`]. A runtime may not give a CNI plugin any name.
+    /// The name as the runtime displays it, which need not be a valid [`Name`]. Some runtimes pass no name to
+    /// a CNI plugin.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<Text>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compose: Option<Compose>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub health: Health,
-    /// Whether it is drained, or about to stop. Its names then prefer any other container.
+    /// Whether the container is drained or about to stop. DNS then prefers any other container with the same
+    /// name.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_withdrawn: bool,
-    /// Whether it is meant to run once, so that its names need not outlast it.
+    /// Whether the container is meant to run only once, so that its names need not be remembered after it
+    /// exits.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_temporary: bool,
-    /// Whether it has mounted [`RESOLV_CONF`].
+    /// Whether the container has mounted [`RESOLV_CONF`].
     #[serde(default, skip_serializing_if = "is_default")]
     pub asks_overlayd: bool,
-    /// Its label [`ALLOW`].
+    /// The value of the container's [`ALLOW`] label.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allow: Option<Label>,
-    /// The ID or name of the container whose network namespace it uses, as the members of a pod do.
+    /// The ID or name of the container whose network namespace this container shares, as in a pod.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network_of: Option<Text>,
-    /// What else the runtime's own DNS server knows of it.
+    /// Additional names that the runtime's embedded DNS server knows for the container.
     #[serde(flatten)]
     pub local: LocalNames,
     /// Includes networks outside the overlay. Empty for a container that shares another's network namespace.
@@ -102,13 +107,14 @@ pub struct Container {
     pub networks: Vec<Network>,
 }
 
-/// Names that count only on the container's host. overlayd answers them for containers that do not ask their runtime.
+/// Names that are valid only on the container's host. overlayd resolves them for containers that bypass their
+/// runtime's DNS server.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LocalNames {
-    /// Its host name, unless that is its ID.
+    /// The container's hostname, unless it equals the ID.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hostname: Option<Name>,
-    /// Its own aliases for other containers, each with that container's name.
+    /// The container's links, as pairs of an alias and the target container's name.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub links: BTreeSet<(Name, Name)>,
 }
@@ -125,12 +131,13 @@ pub enum Runtime {
     Other,
 }
 
-/// What Compose's labels say.
+/// A container's Compose project, service and replica number, from its labels.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Compose {
     pub project: Text,
     pub service: Text,
-    /// Counts from 1 on each host. `None` for a container of `compose run`, which is not part of the service.
+    /// The replica number, starting at 1 on each host. It is `None` for a `compose run` container, which is
+    /// not part of the service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replica: Option<u32>,
 }
@@ -141,7 +148,8 @@ pub struct Compose {
 pub enum Health {
     Starting,
     Healthy,
-    /// Includes a paused container, and one that is withdrawn: hosts of release 0.2.0 know no other way.
+    /// Also used for paused and withdrawn containers. Hosts that run release 0.2.0 recognize a withdrawal
+    /// only by this state.
     Unhealthy,
     #[default]
     #[serde(other)]
@@ -174,13 +182,14 @@ pub enum NameKind {
 pub enum InvalidList {
     #[error("it has more than {0} {1}")]
     TooMany(usize, &'static str),
-    /// Without serde's message, which may quote the input.
-    #[error("it is no list of containers (line {line}, column {column})")]
+    /// The JSON is invalid. serde's message is omitted, because it may quote the input.
+    #[error("it is not a valid container list (line {line}, column {column})")]
     Malformed { line: usize, column: usize },
 }
 
 impl List {
-    /// A list within the limits, in an order that does not depend on the runtime's.
+    /// Creates a list that is truncated to the limits and sorted, so that the runtime's order does not
+    /// matter.
     pub fn new(mut containers: Vec<Container>, unreachable: Vec<Runtime>) -> Self {
         let all = containers.len();
         containers.iter_mut().for_each(Container::cut_to_limits);
@@ -195,7 +204,7 @@ impl List {
         Self { left_out: all - containers.len(), containers, unreachable, ..Self::default() }
     }
 
-    /// The list with as many of these services as its limits allow.
+    /// Sets the services, up to the list's limits.
     #[must_use]
     pub fn with_services(mut self, services: impl IntoIterator<Item = Name>) -> Self {
         self.services = services.into_iter().take(MOST_SERVICES).collect();
@@ -205,7 +214,7 @@ impl List {
         self
     }
 
-    /// The same for the names of stopped containers.
+    /// Sets the names of stopped containers, up to the list's limits. Auto-generated names are dropped first.
     #[must_use]
     pub fn with_stopped(mut self, names: impl IntoIterator<Item = Name>) -> Self {
         let mut names = Vec::from_iter(names);
@@ -217,10 +226,10 @@ impl List {
         self
     }
 
-    /// Reads what [`List::to_json`] has written.
+    /// Parses the output of [`List::to_json`].
     ///
     /// # Errors
-    /// When it is no such list, or exceeds a limit.
+    /// Fails if the JSON is not a valid list or exceeds a limit.
     pub fn parse(json: &[u8]) -> Result<Self, InvalidList> {
         at_most(json.len(), MOST_BYTES, "bytes")?;
         let list: Self = serde_json::from_slice(json)
@@ -232,9 +241,10 @@ impl List {
         Ok(list)
     }
 
-    /// The containers that use another's network namespace, each after the one that owns it.
+    /// Returns an `(owner, guest)` pair for each guest, which is a container that has joined the network
+    /// namespace of another container.
     pub fn guests(&self) -> Vec<(&Container, &Container)> {
-        /// A guest may name another guest.
+        /// The maximum length of a chain of references. A guest may refer to another guest.
         const MOST_STEPS: usize = 8;
         let guests: Vec<_> = self.containers.iter().filter(|it| it.network_of.is_some()).collect();
         let all = self.containers.iter().filter(|_| !guests.is_empty());
@@ -257,7 +267,7 @@ impl List {
 }
 
 impl Container {
-    /// One of which nothing else is known.
+    /// Creates a container with default values for all other fields.
     pub fn new(id: Text, runtime: Runtime, name: Option<Text>, networks: Vec<Network>) -> Self {
         Self {
             id,
@@ -279,8 +289,8 @@ impl Container {
         (self.is_withdrawn, self.health) = (true, Health::Unhealthy);
     }
 
-    /// The container with only the wanted addresses, and only the networks that have one. `None` if it has no wanted
-    /// address.
+    /// Returns a copy with only the addresses that match `is_wanted`, and only the networks that have such an
+    /// address. Returns `None` if no address matches.
     pub fn within(&self, is_wanted: impl Fn(IpAddr) -> bool) -> Option<Self> {
         let mut inside = self.clone();
         inside.networks.retain_mut(|network| {
@@ -299,12 +309,14 @@ impl Container {
         self.name.iter().chain([&self.id]).find_map(|text| text.as_str().parse().ok())
     }
 
-    /// The name that Docker and podman give it for its Compose service, whichever project asks: `db`.
+    /// Returns the unqualified Compose service name, such as `db`. Docker and podman resolve it for clients
+    /// of any project.
     pub fn bare_service(&self) -> Option<Name> {
         self.compose.as_ref().filter(|compose| compose.replica.is_some())?.service.as_str().parse().ok()
     }
 
-    /// All its names in the zone: its own (`shop-db-1`, `1.db.shop`), and those that it shares (`db.shop`, its aliases).
+    /// Returns all of the container's names in the zone: its own (`shop-db-1`, `1.db.shop`) and the shared
+    /// ones (`db.shop` and its aliases).
     pub fn names(&self) -> BTreeMap<Name, NameKind> {
         let aliases = self.networks.iter().flat_map(|network| network.aliases.iter().cloned());
         let shared = aliases.chain(self.compose.as_ref().and_then(Compose::service_name));
@@ -312,7 +324,8 @@ impl Container {
         shared.map(|name| (name, NameKind::Shared)).chain(own.map(|name| (name, NameKind::Own))).collect()
     }
 
-    /// Those, and its ID, which is its host name unless it was given another. Some programs tell that to their peers.
+    /// Returns [`Self::names`] plus the container's ID. The ID is the default hostname, which some
+    /// applications advertise to their peers.
     pub fn names_and_id(&self) -> BTreeMap<Name, NameKind> {
         let mut names = self.names();
         names.extend(self.id.as_str().parse().ok().map(|id| (id, NameKind::Own)));
@@ -320,7 +333,7 @@ impl Container {
     }
 
     /// # Errors
-    /// When it has too many links, networks, addresses or aliases.
+    /// Fails if the container has too many links, networks, addresses or aliases.
     pub fn check_limits(&self) -> Result<(), InvalidList> {
         at_most(self.local.links.len(), MOST_LINKS, "links for a container")?;
         at_most(self.networks.len(), MOST_NETWORKS, "networks for a container")?;
@@ -344,25 +357,26 @@ impl Container {
 }
 
 impl Compose {
-    /// `shop`: where the project's containers find `db`.
+    /// Returns the project's domain, such as `shop`, in which the project's containers look up short names
+    /// such as `db`.
     pub fn project_name(&self) -> Option<Name> {
         self.project.as_str().parse().ok()
     }
 
-    /// `db.shop`, for all replicas on all hosts.
+    /// Returns the name that all replicas on all hosts share, such as `db.shop`.
     pub fn service_name(&self) -> Option<Name> {
         self.replica?;
         format!("{}.{}", self.service, self.project).parse().ok()
     }
 
-    /// `1.db.shop`.
+    /// Returns the name of this replica, such as `1.db.shop`.
     pub fn replica_name(&self) -> Option<Name> {
         format!("{}.{}.{}", self.replica?, self.service, self.project).parse().ok()
     }
 }
 
 impl Health {
-    /// Whether shared names lead to the container.
+    /// Returns whether shared names resolve to a container in this state.
     pub fn is_ready(self) -> bool {
         matches!(self, Self::Healthy | Self::Unchecked)
     }
@@ -379,7 +393,8 @@ impl fmt::Display for Runtime {
     }
 }
 
-/// Whether it is a name such as `boring_wozniak`, which runtimes make up. They do not say whether they have.
+/// Returns whether `name` looks auto-generated, like `boring_wozniak`. This is a heuristic, because runtimes
+/// do not report whether they generated a name.
 fn looks_generated(name: &str) -> bool {
     let is_word = |word: &str| word.len() > 1 && word.bytes().all(|byte| byte.is_ascii_lowercase());
     name.split_once('_').is_some_and(|(first, second)| is_word(first) && is_word(second) && second.len() > 2)

@@ -1,4 +1,5 @@
-//! Containers' names, the limits of a list, and its file.
+//! Tests the container list: the DNS names of containers, validation and size limits, and the locked file
+//! that holds the list.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use serde_json::json;
@@ -45,7 +46,10 @@ fn a_list_with_unchecked_text_is_refused_without_quoting_it() {
     for word in ["0123456789ab", "Shop_db_1", "shop", "weft", "orders", "10.1.2.130"] {
         let hostile = json.replace(&format!("\"{word}\""), r#""\u001b[2J$(reboot)""#);
         let error = List::parse(hostile.as_bytes()).unwrap_err().to_string();
-        assert!(error.starts_with("it is no list of containers") && !error.contains("reboot"), "{error}");
+        assert!(
+            error.starts_with("it is not a valid container list") && !error.contains("reboot"),
+            "{error}"
+        );
     }
 }
 
@@ -72,7 +76,8 @@ fn a_new_list_is_within_the_limits_and_counts_what_it_leaves_out() {
     assert!(matches!(List::parse(too_many.to_json().as_bytes()), Err(InvalidList::TooMany(..))));
 }
 
-/// The next change. A child that another test has just forked holds the writer's lock until it executes its program.
+/// Waits for the next change. One poll is not enough, because a child that another test has just forked holds
+/// the writer's lock until it calls `exec`.
 fn next(follower: &mut Follower) -> Result<List, NoList> {
     eventually("a change of the list", PATIENCE, || follower.poll().transpose())
 }

@@ -1,4 +1,5 @@
-//! Text about containers that is safe in a terminal, a shell's word, a key of the store and a DNS message.
+//! Validated string types for untrusted container metadata. They restrict names to characters that are safe
+//! in a terminal, a shell argument, a store key and a DNS message.
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -8,13 +9,14 @@ use serde::{Deserialize, Serialize};
 
 /// RFC 1035 section 2.3.4.
 const LONGEST_LABEL: usize = 63;
-/// Leaves room for the zone in the 253 characters of a whole name.
+/// Leaves space for the zone within the 253 characters of a fully qualified name.
 const LONGEST_NAME: usize = 180;
 const LONGEST_TEXT: usize = 200;
-// Text that was cut is no name, so two containers never get one name because their names begin alike.
+// A truncated `Text` must be too long to be a `Name`. Otherwise two containers with a long common prefix
+// would get the same DNS name.
 const _: () = assert!(LONGEST_TEXT > LONGEST_NAME);
 
-/// The text is not quoted, because it is not known to be printable.
+/// The reason why a string is invalid. The messages do not quote the string, because it may not be printable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidText {
     #[error("it is empty, or has an empty part between dots")]
@@ -25,22 +27,24 @@ pub enum InvalidText {
     Character,
 }
 
-/// What a runtime calls a container, a network or a project: 1 to 200 letters, digits, `-`, `_`, `.`, and `?` for any other.
+/// A runtime's name for a container, network or project. It has 1 to 200 letters, digits, `-`, `_` or `.`,
+/// with `?` in place of any other character.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String")]
 pub struct Text(String);
 
-/// A DNS name below the zone, in lower case and without a dot at its end.
+/// A DNS name relative to the zone, in lower case and without a trailing dot.
 ///
-/// Docker's names are not all host names. Capitals count as small letters, as everywhere in DNS. Underscores stay, as in Docker's
-/// own DNS. Dots separate labels. Anything else, and what is too long, is no name: nothing is replaced or cut, since two
-/// containers could then get the same one.
+/// Not every Docker name is a valid hostname. Case is ignored, as everywhere in DNS. Underscores are allowed,
+/// as in Docker's own DNS, and dots separate labels. A name that has other characters or is too long is
+/// rejected. It is never sanitized or truncated, because two containers could then get the same name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String")]
 pub struct Name(String);
 
-/// The value of a container's label, in printable ASCII. Any other character is a `?`, and so is the end of a value that is too long. It
-/// cannot be read then, so it never means less than was written.
+/// The value of a container label, in printable ASCII. Whitespace becomes a space, other characters become
+/// `?`, and an overlong value is truncated and ends in `?`. A value with `?` fails to parse, so a label is
+/// never silently applied in part.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(from = "String")]
 pub struct Label(String);
@@ -83,7 +87,7 @@ fn check(text: &str, longest: usize, is_allowed: fn(char) -> bool) -> Result<(),
 }
 
 impl Text {
-    /// Any text, cut to length and with `?` for what is not allowed.
+    /// Converts any string by truncating it and replacing disallowed characters with `?`.
     pub fn lossy(text: &str) -> Self {
         let safe = text.chars().take(LONGEST_TEXT).map(|it| if is_in_text(it) { it } else { '?' });
         Self(if text.is_empty() { "?".to_owned() } else { safe.collect() })

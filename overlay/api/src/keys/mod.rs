@@ -1,8 +1,8 @@
-//! The keys of an overlay network by either API of etcd.
+//! Reads, writes and watches the keys of an overlay network through either etcd's v2 or v3 API.
 //!
-//! Answers and errors are in the words of the v2 API, whichever was asked: a [`Node`] is a key, its value, its indices and the
-//! seconds that it has left; error 100 says that there is no such key, 101 and 105 that a condition does not hold. What the v3
-//! API calls a revision is an index here.
+//! Responses and errors always use the v2 model. A [`Node`] holds a key, its value, its indices and its
+//! remaining TTL. Error 100 means that the key does not exist, and errors 101 and 105 mean that a
+//! precondition failed. A v3 revision is called an index here.
 
 pub mod search;
 mod v2;
@@ -16,17 +16,18 @@ use store_client::{Client, ClientError, Node, Response};
 use crate::leases::events::{Listing, listing_or_empty};
 use crate::wire::lease::leases_dir;
 
-/// On which condition a key is written.
+/// The precondition of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Condition {
     Always,
-    /// Only if there is no such key, else error 105.
+    /// The key must not exist. Otherwise the write fails with error 105.
     Absent,
-    /// Only if its modified index is still this, else error 101, or 100 if it is gone.
+    /// The key must still have this modified index. Otherwise the write fails with error 101, or 100 if the
+    /// key no longer exists.
     Unchanged(u64),
 }
 
-/// The keys of one of the two APIs, which know nothing of each other's.
+/// A client for the v2 or the v3 keyspace. The two keyspaces are independent.
 #[derive(Debug, Clone)]
 pub enum Keys {
     /// `/v2/keys`.
@@ -47,10 +48,10 @@ impl Keys {
         }
     }
 
-    /// Reads a key through a quorum.
+    /// Performs a quorum read of a key.
     ///
     /// # Errors
-    /// Error 100 if it is not there, or why the store does not tell.
+    /// Fails with error 100 if the key does not exist, or with the error of the request.
     pub fn get<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Response, ClientError>> {
         Box::pin(async move {
             match self {
@@ -60,11 +61,14 @@ impl Keys {
         })
     }
 
-    /// Reads everything below a directory through a quorum, in the order of keys. The v3 API does not tell with a key how long it
-    /// lasts: a key that has an end counts as just written, unless `with_times`, which costs a request for each and at most two seconds.
+    /// Performs a recursive quorum read of a directory, sorted by key.
+    ///
+    /// The v3 API does not return TTLs with the keys, so an expiring key is reported with the full TTL of a
+    /// subnet lease. `with_ttls` fetches the actual TTLs, which costs one request per lease and at most two
+    /// seconds.
     ///
     /// # Errors
-    /// Error 100 if there is nothing, or why the store does not tell.
+    /// Fails with error 100 if the directory does not exist, or with the error of the request.
     pub fn list<'a>(
         &'a self,
         dir: &'a str,
@@ -78,7 +82,7 @@ impl Keys {
         })
     }
 
-    /// Writes a key, which then lives for so many seconds, or for ever.
+    /// Writes a key that expires after `ttl_s` seconds, or never if `ttl_s` is `None`.
     ///
     /// # Errors
     /// When the condition does not hold, or the store refuses or does not answer.
@@ -97,8 +101,8 @@ impl Keys {
         })
     }
 
-    /// Writes a key that always gets the same time to live. With the v3 API it reuses one `lease`, which is 0 at first, where
-    /// [`Self::put`] leaves one behind each time.
+    /// Writes a key that always gets the same TTL. With the v3 API it reuses the etcd lease whose ID is in
+    /// `lease` (initially 0), whereas [`Self::put`] leaves an unused lease behind on each write.
     ///
     /// # Errors
     /// When the store refuses or does not answer.
@@ -117,8 +121,8 @@ impl Keys {
         })
     }
 
-    /// Makes a directory that goes after so many seconds, with all that is in it. With the v3 API there are no directories, and
-    /// each key goes by itself.
+    /// Creates a directory that expires with its contents after `ttl_s` seconds. This does nothing with the
+    /// v3 API, which has no directories: there each key expires individually.
     ///
     /// # Errors
     /// When the store refuses or does not answer.
@@ -132,7 +136,7 @@ impl Keys {
     /// Deletes a key whose modified index is still `index`.
     ///
     /// # Errors
-    /// As [`Self::put`].
+    /// Fails if the key has changed, or if the store rejects the request or does not respond.
     pub fn delete<'a>(&'a self, key: &'a str, index: u64) -> BoxFuture<'a, Result<(), ClientError>> {
         Box::pin(async move {
             match self {
@@ -145,7 +149,7 @@ impl Keys {
     /// Deletes a key and everything below it.
     ///
     /// # Errors
-    /// When the store refuses or does not answer. That there is nothing may be error 100.
+    /// Fails if the store rejects the request or does not respond. A missing key may result in error 100.
     pub fn delete_all<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<(), ClientError>> {
         Box::pin(async move {
             match self {
@@ -155,7 +159,7 @@ impl Keys {
         })
     }
 
-    /// Watches a key and everything below it, for what comes after `index`.
+    /// Watches a key and everything below it for changes after `index`.
     pub fn watch(&self, key: &str, index: u64) -> Changes {
         match self {
             Self::V2(client) => Changes::V2(v2::PolledChanges::new(client.clone(), key, index)),
@@ -164,6 +168,7 @@ impl Keys {
     }
 }
 
+/// A watch that [`Keys::watch`] has started.
 #[derive(Debug)]
 pub enum Changes {
     V2(v2::PolledChanges),
@@ -171,10 +176,11 @@ pub enum Changes {
 }
 
 impl Changes {
-    /// Waits for the next change: its action, and the key as it is now. A future that is dropped loses nothing.
+    /// Waits for the next change, and returns its action and the key's new state. This method is cancel safe.
     ///
     /// # Errors
-    /// When the store does not answer, or [`is_gap`]. Changes may have been missed then: list, and begin another watch.
+    /// Fails if the store does not respond or has discarded the history ([`is_gap`]). Changes may have been
+    /// missed, so the caller must list the keys again and start a new watch.
     pub async fn next(&mut self) -> Result<Response, ClientError> {
         match self {
             Self::V2(changes) => changes.next().await,
@@ -182,7 +188,7 @@ impl Changes {
         }
     }
 
-    /// The index of the last change, or that which the watch began after.
+    /// Returns the index of the last change, or the starting index if there has been none.
     pub fn index(&self) -> u64 {
         match self {
             Self::V2(changes) => changes.index(),
@@ -191,7 +197,7 @@ impl Changes {
     }
 }
 
-/// Whether a watch came too late: the store has dropped changes that it did not get.
+/// Returns whether a watch failed because the store has discarded changes that the watch had not received.
 pub fn is_gap(error: &ClientError) -> bool {
     error.api_code() == Some(401) || error.is_compacted()
 }

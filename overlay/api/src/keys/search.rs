@@ -3,7 +3,7 @@
 //! | the network config is in | and leases are in | the network is in |
 //! |---|---|---|
 //! | one of the two | | that one |
-//! | both | v2 only | v2: the hosts that have them know no other |
+//! | both | v2 only | v2: the hosts that hold those leases use only v2 |
 //! | both | else | v3, the only one that flannel knows since 0.18 |
 //! | neither | one of the two | that one |
 //! | neither | else | v2, if the store has it |
@@ -82,7 +82,8 @@ async fn config_in_v3(v3: &Keys, given: &str, rooted: &str) -> (Result<bool, Cli
     (found, given.to_owned())
 }
 
-/// Whether the network is in v2, when the location of the config does not decide it.
+/// Returns whether the network is in v2, when the location of the config is not conclusive. `leases` tells
+/// whether v2 and v3 contain leases.
 fn decide(is_in_both: bool, leases: (bool, bool)) -> bool {
     match leases {
         (true, false) => true,
@@ -100,8 +101,8 @@ fn has(answer: Result<store_client::Response, ClientError>) -> Result<bool, Clie
     }
 }
 
-/// Combines the answers of both keyspaces. One that denies access counts as empty, because each API has its own users and
-/// roles.
+/// Combines the results of both keyspaces. A keyspace that denies access is treated as empty, because each
+/// API has its own users and roles.
 fn either(v2: Result<bool, ClientError>, v3: Result<bool, ClientError>) -> Result<(bool, bool), ClientError> {
     let refuses = |error: &ClientError| !error.is_unavailable();
     match (v2, v3) {

@@ -1,4 +1,5 @@
-//! [`Keys`](super::Keys) by the v2 API.
+//! Implements [`Keys`](super::Keys), the overlay's access to the store, on etcd's v2 API. Watches use long
+//! polls, which are pipelined while the watch catches up.
 
 use std::time::Duration;
 
@@ -51,22 +52,23 @@ pub(super) async fn delete_all(client: &Client, key: &str) -> Result<(), ClientE
     client.delete(key, options).await.map(drop)
 }
 
-/// Polls at the same time, while there are changes that the watch has not got yet. With thousands of hosts they come faster than one poll
-/// after the other brings them.
+/// The maximum number of concurrent polls while the watch is catching up. With thousands of hosts, changes
+/// arrive faster than sequential polls can fetch them.
 const AT_ONCE: usize = 4;
-/// When the answer takes so long there are none, and one poll waits for the next.
+/// If a pipelined poll takes this long, the watch has caught up and returns to a single poll.
 const IS_UP_TO_DATE: Duration = Duration::from_millis(500);
 
-/// For a change with this index or a later one. The server may end a poll without any.
+/// A long poll. It yields the requested index and the first change at or after that index. The server may
+/// close a poll without a change.
 type Poll = BoxFuture<'static, (u64, Result<Option<Response>, ClientError>)>;
 
-/// A watch by long polls.
+/// A watch that uses long polls.
 #[derive(Debug)]
 pub struct PolledChanges {
     client: Client,
     key: String,
     index: u64,
-    /// For the changes after that, one by one.
+    /// The pending polls for the indices after `index`, in order.
     polls: FuturesOrdered<Poll>,
 }
 
@@ -80,7 +82,8 @@ impl PolledChanges {
     }
 
     pub(super) async fn next(&mut self) -> Result<Response, ClientError> {
-        // If this future is dropped they go with it: the member that has them may hang, and the next one asks another.
+        // Take the polls, so that dropping this future cancels them. The member that serves them may hang,
+        // and the next call then tries another member.
         let mut polls = std::mem::take(&mut self.polls);
         loop {
             if polls.is_empty() {
@@ -92,17 +95,18 @@ impl PolledChanges {
                 continue;
             };
             if asked <= self.index {
-                // It brings what an earlier one has brought.
+                // An earlier poll has already delivered this change.
                 continue;
             }
             let Some(response) = answer? else {
-                // The others do not ask for what this one has missed.
+                // The remaining polls start at later indices and could skip a change, so start over.
                 polls = FuturesOrdered::new();
                 continue;
             };
-            // It moves past every change, also one that cannot be read, so that none is delivered again.
+            // Advance past every change, even an unreadable one, so that no change is delivered twice.
             self.index = response.node.as_ref().map_or(0, |node| node.modified_index).max(asked);
-            // Unless others write most of what there is.
+            // Pipeline only if the change had exactly the requested index. Otherwise most writes are probably
+            // to unrelated keys.
             if self.index == asked {
                 let next = asked + 1 + polls.len() as u64;
                 let free = AT_ONCE.saturating_sub(polls.len());

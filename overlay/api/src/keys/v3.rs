@@ -1,7 +1,8 @@
-//! [`Keys`](super::Keys) by the v3 API, with keys, values and leases as flannel has them since 0.18.
+//! Implements [`Keys`](super::Keys), the overlay's access to the store, on etcd's v3 API. Results are
+//! converted to v2 responses and errors. Keys, values and leases are compatible with flannel 0.18 and later.
 //!
-//! A key that has an end is bound to a lease of its own. Writing it again binds it to another one, and the one before runs out
-//! without a key, as flannel's do.
+//! Each key with a TTL is attached to its own etcd lease. As in flannel, writing the key again attaches it to
+//! a new lease, and the previous lease expires without keys.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -26,7 +27,7 @@ use store_client::{ClientError, Node, Response};
 use super::Condition;
 use crate::wire::lease::TTL_S;
 
-/// How many leases are asked for at the same time.
+/// The maximum number of concurrent requests for lease TTLs.
 const CONCURRENT: usize = 64;
 const TIMES_LIMIT: Duration = Duration::from_secs(2);
 
@@ -76,10 +77,11 @@ pub(super) async fn put(
         }
     };
     let put = PutRequest { key: bytes(key), value: value.into(), lease, ..PutRequest::default() };
-    // Only a read tells when the key was made.
+    // Read the key back, because a put does not return the create revision.
     let success = vec![op(Request::RequestPut(put)), read(key)];
     let written = commit(client, key, condition, success).await;
-    // After any other error the key may have been written all the same, and would go with the lease.
+    // Revoke the lease only if the write was definitely rejected. After any other error the key may have been
+    // written, and revoking would delete it.
     if lease != 0
         && written.as_ref().is_err_and(|error| error.api_code().is_some() || error.is_permission_denied())
     {
@@ -88,7 +90,7 @@ pub(super) async fn put(
     Ok(written?.map(|kv| node(&kv, ttl)).unwrap_or_default())
 }
 
-/// Renews the `lease`, or replaces it if it has ended, and writes the key with it.
+/// Renews `lease`, or replaces it if it has expired, and writes the key with it.
 pub(super) async fn rewrite(
     client: &Client,
     key: &str,
@@ -102,7 +104,7 @@ pub(super) async fn rewrite(
         id = client.lease_grant(LeaseGrantRequest { ttl, id: 0 }).await?.id;
         lease.store(id, Ordering::Relaxed);
     }
-    // A node may write only in a transaction.
+    // A worker certificate permits writes only inside a transaction.
     let put = PutRequest { key: bytes(key), value: value.into(), lease: id, ..PutRequest::default() };
     commit(client, key, Condition::Always, vec![op(Request::RequestPut(put))]).await.map(drop)
 }
@@ -121,7 +123,8 @@ pub(super) async fn delete_all(client: &Client, key: &str) -> Result<(), ClientE
     client.txn(TxnRequest { success: delete.into(), ..TxnRequest::default() }).await.map(drop)
 }
 
-/// Carries out `success` if the condition holds for the key, and returns what the last of it has read.
+/// Runs the `success` operations in a transaction if `condition` holds for the key. Returns the key that the
+/// last operation read, if any.
 async fn commit(
     client: &Client,
     key: &str,
@@ -155,19 +158,20 @@ async fn commit(
     })
 }
 
-/// A watch over a stream, which finds another member by itself.
+/// A watch over a gRPC stream. It fails over to another member automatically.
 #[derive(Debug)]
 pub struct StreamedChanges {
     watch: Watch,
     key: String,
     index: u64,
-    /// Of the last answer, which has all changes of a revision.
+    /// The undelivered changes from the last watch response, which contains all changes of a revision.
     ready: VecDeque<Response>,
 }
 
 impl StreamedChanges {
     pub(super) fn new(client: &Client, key: &str, index: u64) -> Self {
-        // The key itself, everything below it, and names in between such as `key-1`, which are passed over.
+        // The range covers the key and everything below it. It also covers siblings such as `key-1`, which
+        // `next` filters out.
         let request = WatchCreateRequest {
             key: bytes(key),
             range_end: bytes(&format!("{key}0")),
@@ -199,7 +203,7 @@ impl StreamedChanges {
     }
 }
 
-/// An event as the v2 API puts it.
+/// Converts a v3 event to a v2 response.
 fn change(event: &Event) -> Option<Response> {
     let kv = event.kv.as_ref()?;
     let action = match event.r#type() {
@@ -210,10 +214,11 @@ fn change(event: &Event) -> Option<Response> {
     Some(Response { node: Some(node), ..response(action, unsigned(kv.mod_revision)) })
 }
 
-/// What flannel grants.
+/// The TTL of a new flannel subnet lease. It is reported when the actual TTL is unknown.
 const FULL_TTL_S: i64 = TTL_S.cast_signed();
 
-/// How long the keys' leases have left: what is known within [`TIMES_LIMIT`].
+/// Returns the remaining TTLs of the keys' leases by lease ID, omitting those that cannot be fetched within
+/// [`TTL_LOOKUP_TIMEOUT`].
 async fn times_left(client: &Client, kvs: &[KeyValue]) -> BTreeMap<i64, i64> {
     let leases: BTreeSet<i64> = kvs.iter().map(|kv| kv.lease).filter(|lease| *lease != 0).collect();
     let asked = leases.into_iter().map(|lease| async move { (lease, seconds_left(client, lease).await) });
@@ -228,12 +233,12 @@ async fn times_left(client: &Client, kvs: &[KeyValue]) -> BTreeMap<i64, i64> {
     left
 }
 
-/// How long a lease has left; none if it ends at this moment.
+/// Returns the remaining TTL of a lease, or 0 if it has just expired.
 async fn seconds_left(client: &Client, id: i64) -> Result<i64, ClientError> {
     Ok(client.lease_time_to_live(LeaseTimeToLiveRequest { id, keys: false }).await?.ttl.max(0))
 }
 
-/// Puts nodes, which are sorted, into the directories that their keys name.
+/// Builds a v2 directory tree from a flat, sorted list of nodes.
 fn nest(dir: &str, nodes: Vec<Node>) -> Vec<Node> {
     let mut nested: Vec<Node> = Vec::new();
     for node in nodes {
@@ -251,7 +256,7 @@ fn nest(dir: &str, nodes: Vec<Node>) -> Vec<Node> {
     for node in nested.iter_mut().filter(|node| node.dir) {
         node.nodes = nest(&node.key, std::mem::take(&mut node.nodes));
     }
-    // `a-1` comes before `a/1`, and after the directory `a`.
+    // Sort again, because `a-1` sorts before the key `a/1` but after the directory `a`.
     nested.sort_by(|one, other| one.key.cmp(&other.key));
     nested
 }
@@ -259,7 +264,7 @@ fn nest(dir: &str, nodes: Vec<Node>) -> Vec<Node> {
 fn node(kv: &KeyValue, ttl: Option<i64>) -> Node {
     Node {
         key: String::from_utf8_lossy(&kv.key).into_owned(),
-        // A file that Windows has saved is stored as it is.
+        // A value that came from a file saved on Windows is stored in its original encoding, so convert it.
         value: Some(String::from_utf8_lossy(&weft_common::text::utf8(&kv.value)).into_owned()),
         ttl,
         modified_index: unsigned(kv.mod_revision),
@@ -305,7 +310,7 @@ fn index(header: Option<&ResponseHeader>) -> u64 {
     unsigned(header.map_or(0, |header| header.revision))
 }
 
-/// Revisions are positive.
+/// Converts a revision, which is always positive, to an index.
 fn unsigned(revision: i64) -> u64 {
     u64::try_from(revision).unwrap_or(0)
 }

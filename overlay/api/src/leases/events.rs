@@ -1,8 +1,8 @@
-//! Reads the store's answers about `<prefix>/subnets`: each key or event is a lease, a lost lease, or a key that is no
-//! lease.
+//! Parses the store's listings and watch events for `<prefix>/subnets` into subnet leases, lease removals and
+//! invalid keys.
 //!
-//! Departures from flannel v0.10, all of them defects there: a key or value that cannot be read is reported and
-//! skipped, and does not stop the watch; deleting the whole directory ends all leases; a resync finds changed values as
+//! This avoids three defects of flannel v0.10. An unparsable key or value is reported and skipped, and does
+//! not stop the watch. Deleting the whole directory removes all leases. A resync detects changed values as
 //! well as missing keys.
 
 use overlay_types::Subnet;
@@ -10,15 +10,15 @@ use store_client::{ClientError, Node, Response};
 
 use crate::wire::lease::{Lease, LeaseName, LeaseValue, claimed, leases_dir};
 
-/// A key below the leases' directory that is no lease, and why.
+/// A key in the lease directory that is not a valid lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InvalidKey {
     pub key: String,
-    /// Its last part, if that is a lease's.
+    /// The last component of the key, if it is a valid lease name.
     pub name: Option<LeaseName>,
-    /// The store's index when it was written.
+    /// The modified index of the key.
     pub index: u64,
-    /// What is wrong with it.
+    /// The reason why the key is invalid.
     pub why: String,
 }
 
@@ -27,33 +27,34 @@ pub enum LeaseEvent {
     Put(Lease),
     /// A lease was deleted or has expired.
     Gone(LeaseName),
-    /// A key was written that is no lease. If it names a subnet, that subnet has no usable lease any more.
+    /// A key that is not a valid lease was written. If it names a subnet, that subnet no longer has a usable
+    /// lease.
     Invalid(InvalidKey),
     /// The directory of all leases was deleted.
     AllGone,
     Unrelated,
 }
 
-/// Everything below the leases' directory at one moment.
+/// A snapshot of the lease directory.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Listing {
     pub leases: Vec<Lease>,
     pub invalid: Vec<InvalidKey>,
-    /// The store's index at that moment; the watch goes on after it.
+    /// The store's index at the time of the snapshot. The watch resumes after it.
     pub index: u64,
 }
 
 impl Listing {
-    /// The subnets of keys that are no leases. Somebody may have them all the same.
+    /// Returns the subnets that invalid keys name. A host may still be using them.
     pub fn claimed(&self) -> impl Iterator<Item = Subnet> {
         self.invalid.iter().filter_map(|invalid| claimed(&invalid.key))
     }
 }
 
-/// Reads a node as a lease.
+/// Parses a v2 node as a lease.
 ///
 /// # Errors
-/// The node as [`InvalidKey`] when key or value is not a lease's.
+/// Returns [`InvalidKey`] if the key or the value is malformed.
 pub fn lease(node: &Node) -> Result<Lease, InvalidKey> {
     let invalid =
         |name, why: String| InvalidKey { key: node.key.clone(), name, index: node.modified_index, why };
@@ -67,14 +68,14 @@ pub fn lease(node: &Node) -> Result<Lease, InvalidKey> {
         Ok(value) => value,
         Err(error) => return Err(invalid(Some(name), error.to_string())),
     };
-    // The lease expires at this moment.
+    // A negative TTL means that the lease is just expiring.
     let ttl_s = node.ttl.map(|s| u64::try_from(s).unwrap_or(0));
     let Node { modified_index, created_index, .. } = *node;
     let LeaseName { subnet, rest } = name;
     Ok(Lease { subnet, rest, value, ttl_s, modified_index, created_index })
 }
 
-/// Reads the answer to a recursive GET of the leases' directory.
+/// Parses the response to a recursive GET of the lease directory.
 pub fn listing(response: &Response) -> Listing {
     let mut listing = Listing { index: response.etcd_index, ..Listing::default() };
     for node in response.node.iter().flat_map(|dir| &dir.nodes) {
@@ -86,7 +87,7 @@ pub fn listing(response: &Response) -> Listing {
     listing
 }
 
-/// Reads the answer to a watch of the leases' directory below `prefix`.
+/// Parses a watch response for the lease directory below `prefix`.
 pub fn event(prefix: &str, response: &Response) -> LeaseEvent {
     let Some(node) = &response.node else { return LeaseEvent::Unrelated };
     let removed = matches!(response.action.as_str(), "delete" | "expire" | "compareAndDelete");
@@ -188,7 +189,7 @@ mod tests {
             (dual_stack.subnet.to_string().as_str(), dual_stack.rest.as_str()),
             ("172.17.33.0/24", "&fd00::-64")
         );
-        // Nobody else may lease what a key without a lease names.
+        // No other host may lease the subnet that an invalid key names.
         assert_eq!(
             listing.claimed().map(|subnet| subnet.to_string()).collect::<Vec<_>>(),
             ["172.17.31.0/24"]

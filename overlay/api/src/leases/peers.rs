@@ -1,8 +1,8 @@
 //! Decides which leases become peers, that is, which hosts get routes and packets.
 //!
-//! Any host may write any lease, by mistake too. A lease that would take packets away from others, or that no host can
-//! have, is left out with the reason. Of two leases that exclude each other the better one stays ([`by_right`]), which
-//! every host judges in the same way, because the judgement rests on the store's keys alone.
+//! Any host can write any lease, even by mistake. A lease that is invalid or would divert another host's
+//! traffic is skipped, with a reason. When two leases conflict, the one with the better [`priority`] wins.
+//! The priority depends only on the store's keys, so every host resolves the conflict in the same way.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,7 +14,8 @@ use overlay_types::{HostId, Peer, Subnet, not_of_a_host};
 use crate::host_networks::HostNetworks;
 use crate::wire::lease::{Lease, LeaseName, VXLAN};
 
-/// The shortest prefix that a subnet from the store can have: there is room for four.
+/// Returns the shortest valid prefix length of a leased subnet. The network must be able to hold four such
+/// subnets.
 pub fn shortest(network: Subnet) -> u8 {
     network.len() + 2
 }
@@ -24,43 +25,46 @@ fn longest(network: Subnet) -> u8 {
     network.family().bits() - 2
 }
 
-/// A lease that is not programmed, and why.
+/// A lease that gets no route, with the reason.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Skipped {
     pub subnet: Subnet,
     pub why: String,
-    /// Whether it has our own [`HostId`] and is older than our lease: then we are the copy of that host.
+    /// Whether the lease has this host's [`HostId`] and is older than this host's lease, which means that
+    /// this host is a clone of its holder.
     pub is_our_original: bool,
 }
 
+/// The properties of the local host that affect which leases it accepts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ThisHost {
-    /// The name of its lease, with its subnet.
+    /// The name of this host's lease, which contains its subnet.
     pub name: LeaseName,
     pub id: HostId,
-    /// The `BackendType` of those who can send packets to it.
+    /// The `BackendType` that a peer's lease must have.
     pub backend: &'static str,
     pub network: Subnet,
-    /// The shortest prefix that a host's subnet can have there.
+    /// The shortest valid prefix length of a subnet in `network`.
     pub shortest: u8,
-    /// What it reaches without the overlay.
+    /// The networks that this host reaches without the overlay.
     pub networks: HostNetworks,
 }
 
-/// The peers among the leases: every usable lease but the host's own, and those that are left out. What excludes its
-/// own lease is left out, however old it is.
+/// The other hosts' leases, divided into accepted peers and skipped leases. A lease that conflicts with this
+/// host's own lease is always skipped, even if it is older.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Verdict {
-    /// The other hosts that get packets.
+    /// The accepted peers, by subnet.
     pub peers: BTreeMap<Subnet, Peer>,
-    /// What every host leaves out, in order.
+    /// The leases that every host skips, sorted.
     pub skipped: Vec<Skipped>,
-    /// What only this host leaves out, because a route there would hide what it reaches by itself; in order.
+    /// The leases that only this host skips, because their routes would shadow one of its own networks. The
+    /// list is sorted.
     pub apart: Vec<Skipped>,
 }
 
 impl Verdict {
-    /// As it was without the leases of these subnets, which nothing else depends on.
+    /// Removes the entries for `subnets`. No other entry may depend on those leases.
     #[must_use]
     pub fn without(mut self, subnets: &[Subnet]) -> Self {
         for subnet in subnets {
@@ -72,27 +76,27 @@ impl Verdict {
         self
     }
 
-    /// All that this host leaves out.
+    /// Returns all leases that this host skips, for any reason.
     pub fn left_out(&self) -> impl Iterator<Item = &Skipped> {
         self.skipped.iter().chain(&self.apart)
     }
 }
 
-/// A verdict, and what it takes to go on with it.
+/// Computes a [`PeerSelection`], and keeps the state that is needed to add leases incrementally.
 #[derive(Debug)]
 pub struct Judgement {
     verdict: Verdict,
     us: Option<ThisHost>,
     ours: Option<Lease>,
-    /// The length of the subnets that are leased today.
+    /// The currently configured prefix length of subnets.
     len: u8,
     accepted: Accepted,
-    /// The right of the lease that was judged last.
+    /// The priority of the most recently evaluated lease.
     last: Option<Right>,
 }
 
 impl Judgement {
-    /// Judges all `leases` for the host `us`.
+    /// Evaluates all `leases` from the point of view of `this_host`.
     pub fn new<'a>(leases: impl IntoIterator<Item = &'a Lease>, us: ThisHost) -> Self {
         let (ours, others): (Vec<&Lease>, Vec<&Lease>) =
             leases.into_iter().partition(|lease| lease.name() == us.name);
@@ -105,8 +109,8 @@ impl Judgement {
         judgement.judge_all(others)
     }
 
-    /// Judges all `leases` of `network` as somebody who has none. `len` is the length of the subnets that are leased today, `backend`
-    /// their `BackendType`.
+    /// Evaluates all `leases` of `network` for an observer that holds no lease. `len` is the configured
+    /// prefix length of subnets, and `backend` is the expected `BackendType`.
     pub fn of_nobody<'a>(
         leases: impl IntoIterator<Item = &'a Lease>,
         network: Subnet,
@@ -125,7 +129,7 @@ impl Judgement {
         &self.verdict
     }
 
-    /// The verdict, as it stays.
+    /// Consumes the selector and returns its result.
     pub fn into_verdict(self) -> Verdict {
         self.verdict
     }
@@ -134,8 +138,8 @@ impl Judgement {
         self.us.as_ref()
     }
 
-    /// Judges one more lease, which takes no longer with thousands of others. `false` if that cannot be done without the
-    /// others: it is not new, or does not come last.
+    /// Evaluates one more lease without re-evaluating the others. Returns `false` if a full evaluation is
+    /// needed, because the lease is already known, is this host's own, or does not sort last by priority.
     #[must_use]
     pub fn add(&mut self, lease: &Lease) -> bool {
         let is_last = self.last.is_none_or(|last| last < by_right(lease, self.len));
@@ -173,7 +177,7 @@ impl Judgement {
         let is_its = |peer: &Peer| {
             peer.public_ip == lease.value.public_ip && lease.value.host_id().as_ref() == Ok(&peer.id)
         };
-        // A host that gets an IPv6 subnet has two keys for a moment.
+        // A host briefly has two keys while it acquires an IPv6 subnet.
         if self.verdict.peers.get(&subnet).is_some_and(is_its) {
             return;
         }
@@ -198,26 +202,27 @@ impl Judgement {
     }
 }
 
-/// Whether a host could have leased `subnet` under some configuration of `network`: it lies inside, there is room for at
-/// least four of its size, and it has a few addresses.
+/// Returns whether a host could have leased `subnet` under some configuration of `network`. The subnet must
+/// lie inside the network, be at most a quarter of it, and have at least four addresses.
 pub fn is_possible(subnet: Subnet, network: Subnet) -> bool {
     network.contains_subnet(subnet) && (shortest(network)..=longest(network)).contains(&subnet.len())
 }
 
-/// Orders the leases as they are accepted: first those of the length that is leased today, since another one is a mistake
-/// or from an earlier configuration; then those that were there first.
+/// The sort key that decides conflicts: the lower value wins. Leases with the configured prefix length come
+/// first, because any other length is a mistake or comes from an earlier configuration. Within each group,
+/// older leases come first.
 type Right = (bool, u64, Subnet);
 
 fn by_right(lease: &Lease, len: u8) -> Right {
     (lease.subnet.len() != len, lease.created_index, lease.subnet)
 }
 
-/// Who has a subnet or an address.
+/// The holder of a subnet, host ID or public IP address.
 #[derive(Debug, Clone, Copy)]
 struct Claimant {
     subnet: Subnet,
     public_ip: Option<IpAddr>,
-    /// Whether it is the host that judges.
+    /// Whether the holder is the local host.
     is_self: bool,
 }
 
@@ -231,13 +236,13 @@ impl fmt::Display for Claimant {
     }
 }
 
-/// What the leases that were accepted so far occupy.
+/// The subnets, host IDs and public IP addresses of the leases accepted so far.
 #[derive(Debug, Clone)]
 struct Accepted {
     network: Subnet,
     shortest: u8,
     backend: &'static str,
-    /// By their first address; none overlaps another.
+    /// The accepted subnets by their first address. They do not overlap.
     subnets: BTreeMap<IpAddr, Claimant>,
     ids: BTreeMap<HostId, Claimant>,
     public_ips: BTreeMap<IpAddr, Claimant>,
@@ -259,7 +264,7 @@ impl Accepted {
         }
     }
 
-    /// Accepts a lease as a peer, or says why not.
+    /// Accepts a lease as a peer, or returns the reason for skipping it.
     fn take(&mut self, lease: &Lease) -> Result<Peer> {
         let peer = self.peer(lease)?;
         let holder = Claimant { subnet: lease.subnet, public_ip: Some(peer.public_ip), is_self: false };
@@ -267,20 +272,21 @@ impl Accepted {
         Ok(peer)
     }
 
-    /// The peer that a lease describes, or why there can be none beside those that were accepted.
+    /// Returns the peer that a lease describes. Fails if the lease is invalid or conflicts with an accepted
+    /// lease.
     fn peer(&self, lease: &Lease) -> Result<Peer> {
         let Lease { subnet, value, .. } = lease;
         let public_ip = value.public_ip;
         if value.backend_type != self.backend {
             let (ours, theirs) = (self.backend, &value.backend_type);
-            ensure!(!ours.is_empty(), "is of another backend: its BackendType is {theirs:?}");
-            bail!("is no {ours} lease: its BackendType is {theirs:?}");
+            ensure!(!ours.is_empty(), "belongs to another backend: its BackendType is {theirs:?}");
+            bail!("does not use the {ours} backend: its BackendType is {theirs:?}");
         }
         ensure!(self.network.contains_subnet(*subnet), "is outside the overlay network {}", self.network);
         let Self { network, shortest, .. } = *self;
         ensure!(
             (shortest..=longest(network)).contains(&subnet.len()),
-            "is no host's subnet: those of {network} are between /{shortest} and /{}",
+            "has an invalid size: subnets of {network} must be between /{shortest} and /{}",
             longest(network)
         );
         ensure!(
@@ -314,7 +320,8 @@ impl Accepted {
                  it takes another one"
             );
         }
-        // A route to such a subnet would lead the packets between the hosts into the overlay itself.
+        // A route to a subnet that contains a host's public IP would send underlay traffic into the overlay
+        // itself.
         if let Some((ip, other)) = self.public_ips.range(subnet.base()..=subnet.last()).next() {
             bail!("contains {ip}, the PublicIP of {other}");
         }
@@ -326,8 +333,8 @@ impl Accepted {
 
     /// One of the accepted subnets that overlap `subnet`.
     fn overlapping(&self, subnet: Subnet) -> Option<Claimant> {
-        // Accepted subnets do not overlap each other: of those that begin before the end of `subnet` the last one
-        // reaches furthest.
+        // Accepted subnets do not overlap each other, so only the last one that starts before the end of
+        // `subnet` needs to be checked.
         let (_, nearest) = self.subnets.range(..=subnet.last()).next_back()?;
         Some(*nearest).filter(|other| other.subnet.overlaps(subnet))
     }

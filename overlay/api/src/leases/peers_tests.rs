@@ -1,4 +1,4 @@
-//! Which leases become peers, and what is said of the others.
+//! Tests which subnet leases are accepted as peers, and the reasons that are reported for skipped leases.
 
 use overlay_types::{Family, VtepMac, number};
 use proptest::prelude::*;
@@ -10,7 +10,7 @@ pub(crate) fn mac(n: u8) -> VtepMac {
     VtepMac::locally_administered([2, 0, 0, 0, 0, n])
 }
 
-/// A lease of the host 10.0.0.`host`, made at the store's index `created`.
+/// Returns a lease of the host 10.0.0.`host`, created at the store index `created`.
 pub(crate) fn vxlan(subnet: &str, host: u8, mac_of: u8, created: u64) -> Lease {
     let value = LeaseValue::vxlan([10, 0, 0, host].into(), mac(mac_of));
     let subnet = subnet.parse().unwrap();
@@ -34,7 +34,8 @@ pub(crate) fn us() -> ThisHost {
     }
 }
 
-/// What the host 10.0.0.1 makes of these leases and its own: the subnets of its peers, and what it says of the others.
+/// Evaluates `others` together with the lease of the host 10.0.0.1, from that host's point of view. Returns
+/// the peers' subnets and the reasons for the skipped leases.
 fn seen_by_first(others: Vec<Lease>) -> (Vec<String>, Vec<String>) {
     let mut leases = others;
     leases.push(vxlan("172.17.1.0/24", 1, 1, 10));
@@ -59,11 +60,11 @@ fn a_lease_that_no_host_can_have_is_left_out() {
         (vxlan("10.3.0.0/24", 9, 9, 1), "10.3.0.0/24 is outside the overlay network 172.17.0.0/16"),
         (
             vxlan("172.17.0.0/16", 9, 9, 1),
-            "172.17.0.0/16 is no host's subnet: those of 172.17.0.0/16 are between /18 and /30",
+            "172.17.0.0/16 has an invalid size: subnets of 172.17.0.0/16 must be between /18 and /30",
         ),
         (
             vxlan("172.17.9.1/32", 9, 9, 1),
-            "172.17.9.1/32 is no host's subnet: those of 172.17.0.0/16 are between /18 and /30",
+            "172.17.9.1/32 has an invalid size: subnets of 172.17.0.0/16 must be between /18 and /30",
         ),
         (
             with_public_ip("127.0.0.1"),
@@ -85,7 +86,7 @@ fn a_lease_that_no_host_can_have_is_left_out() {
             with_public_ip("172.17.1.5"),
             "172.17.9.0/24 has the PublicIP 172.17.1.5, which lies in this host's own subnet 172.17.1.0/24",
         ),
-        (other_type, "172.17.9.0/24 is no vxlan lease: its BackendType is \"\""),
+        (other_type, "172.17.9.0/24 does not use the vxlan backend: its BackendType is \"\""),
     ] {
         assert_eq!(seen_by_first(vec![lease]), (vec![], vec![why.to_owned()]));
     }
@@ -93,7 +94,8 @@ fn a_lease_that_no_host_can_have_is_left_out() {
 
 #[test]
 fn what_flannel_writes_and_accepts_becomes_a_peer() {
-    // Another length, as after a change of SubnetLen; two subnets of one host; a reservation; addresses between hosts.
+    // The cases are other prefix lengths (as after a change of `SubnetLen`), two subnets of one host, a
+    // reservation, and a link-local public IP.
     let reservation = Lease { ttl_s: None, ..vxlan("172.17.40.0/24", 4, 4, 3) };
     let mut link_local = vxlan("172.17.50.0/24", 5, 5, 3);
     link_local.value.public_ip = [169, 254, 7, 7].into();
@@ -158,7 +160,8 @@ fn a_host_knows_whether_it_is_the_copy() {
         assert!(skipped[0].why.starts_with("carries this host's own VTEP address 02:00:00:00:00:01:"));
         assert_eq!(skipped[0].is_our_original, is_our_original, "{created}");
     }
-    // An older lease of our own, or one that is left out for another reason, makes no copy of us.
+    // An older lease of this host, or a lease that is skipped for another reason, does not mark this host as
+    // a clone.
     let mut earlier = vxlan("172.17.9.0/24", 1, 1, 3);
     let elsewhere = vxlan("172.17.8.0/24", 8, 8, 2);
     for (lease, why) in [
@@ -169,7 +172,7 @@ fn a_host_knows_whether_it_is_the_copy() {
         assert!(skipped.len() == 1 && skipped[0].why.starts_with(why), "{skipped:?}");
         assert!(!skipped[0].is_our_original);
     }
-    // Before our lease is listed nothing is older than it.
+    // Until this host's lease is listed, no lease is considered older than it.
     earlier.value.public_ip = [10, 0, 0, 9].into();
     let Verdict { skipped, .. } = Judgement::new(&[earlier], us()).verdict;
     assert!(!skipped[0].is_our_original);
@@ -193,8 +196,9 @@ prop_compose! {
 }
 
 proptest! {
-    /// Whatever anybody writes: the peers exclude neither each other nor us, every lease is a peer or has a reason, and
-    /// a good lease that is older than all that it conflicts with is a peer.
+    /// For arbitrary leases, the peers conflict neither with each other nor with this host, every lease is
+    /// accepted or skipped with a reason, and a valid lease that is older than all conflicting leases is
+    /// accepted.
     #[test]
     fn no_lease_takes_anything_away(leases in prop::collection::vec(any_lease(), 0..12)) {
         let by_name: BTreeMap<LeaseName, Lease> = leases.into_iter().map(|l| (l.name(), l)).collect();
@@ -217,7 +221,7 @@ proptest! {
         }
     }
 
-    /// Leases that come one by one are judged as all at once, or not at all.
+    /// `add` either gives the same result as a full evaluation or asks for one.
     #[test]
     fn one_more_lease_changes_nothing_for_the_others(leases in prop::collection::vec(any_lease(), 1..12)) {
         let own: Subnet = "172.17.1.0/24".parse().unwrap();

@@ -1,5 +1,5 @@
-//! The leases of all hosts, and which of them become peers. They are judged anew after a change, and one by one as long as
-//! only new ones come: in a large network that is what happens most.
+//! Tracks the subnet leases of all hosts and keeps the selection of peers up to date. New leases, the most
+//! common event in a large network, are evaluated incrementally. Any other change re-evaluates all leases.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,30 +8,30 @@ use overlay_types::{Peer, Subnet};
 use crate::leases::peers::{Judgement, ThisHost, Verdict};
 use crate::wire::lease::{Lease, LeaseName};
 
-/// The leases, and the judgement on them.
+/// The known leases, and the peers that were selected from them.
 #[derive(Debug)]
 pub struct LeaseTable {
     leases: BTreeMap<LeaseName, Lease>,
     judged: Judgement,
-    /// A lease has changed or gone since.
+    /// Whether a lease was changed or removed since the last evaluation.
     is_outdated: bool,
-    /// Leases that have come since.
+    /// The leases that were added since the last evaluation.
     new: Vec<LeaseName>,
 }
 
-/// How the verdict has changed.
+/// How the selection of peers has changed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum VerdictChange {
     /// These peers are new, and nothing else has changed.
     Added(BTreeMap<Subnet, Peer>),
-    /// In any way, if at all. This is how it was before.
+    /// Anything may have changed. This holds the previous selection.
     Other(Verdict),
 }
 
 impl LeaseTable {
-    /// Without a lease.
+    /// Creates an empty table.
     pub fn new(us: ThisHost) -> Self {
-        // The first verdict is news, also that there is nobody else.
+        // Start as outdated, so that the first evaluation is reported even if there are no peers.
         let (judged, is_outdated) = (Judgement::new([], us), true);
         Self { leases: BTreeMap::new(), judged, is_outdated, new: Vec::new() }
     }
@@ -40,13 +40,15 @@ impl LeaseTable {
         self.leases.values()
     }
 
-    /// Which of them are peers, as of [`LeaseTable::judge`].
+    /// Returns the selection of peers as of the last call to [`LeaseTable::evaluate`].
     pub fn verdict(&self) -> &Verdict {
         self.judged.verdict()
     }
 
-    /// Takes a lease over. Any host may write any lease by mistake: one that no host can have does not end a good one, unless its
-    /// host says that it has lost its address. `false` if that is why the earlier one stays.
+    /// Inserts or updates a lease. Returns `false` if the update is ignored.
+    ///
+    /// Any host can overwrite any lease by mistake, so an invalid value does not replace a valid one, unless
+    /// it is the holder's announcement that it has lost its address.
     #[must_use]
     pub fn take(&mut self, lease: Lease) -> bool {
         let name = lease.name();
@@ -59,7 +61,7 @@ impl LeaseTable {
             {
                 return false;
             }
-            // Renewed.
+            // A renewal does not affect the selection.
             Some(known) if (&known.value, known.created_index) == (&lease.value, lease.created_index) => {}
             Some(_) => self.is_outdated = true,
         }
@@ -67,19 +69,20 @@ impl LeaseTable {
         true
     }
 
-    /// The lease of this name has gone.
+    /// Removes the lease with this name.
     pub fn remove(&mut self, name: &LeaseName) {
         self.is_outdated |= self.leases.remove(name).is_some();
     }
 
-    /// Only these are left.
+    /// Removes all leases that are not in `listed`.
     pub fn retain(&mut self, listed: &BTreeSet<LeaseName>) {
         let before = self.leases.len();
         self.leases.retain(|name, _| listed.contains(name));
         self.is_outdated |= self.leases.len() != before;
     }
 
-    /// Brings the verdict up to date. While only new leases come, that takes no longer with thousands of others.
+    /// Updates the selection of peers, and returns `None` if there was nothing to do. If leases were only
+    /// added, the existing ones are normally not re-evaluated.
     pub fn judge(&mut self, us: &ThisHost) -> Option<VerdictChange> {
         let is_valid = !self.is_outdated && self.judged.us() == Some(us);
         if is_valid && self.new.is_empty() {
@@ -145,7 +148,7 @@ mod tests {
         let peer = Peer { id: HostId::Vtep(mac(7)), public_ip: [10, 0, 0, 7].into(), port: None };
         let added = [("172.17.7.0/24".parse().unwrap(), peer)].into();
         assert_eq!(news_of(vxlan("172.17.7.0/24", 7, 7, 4)), Some(VerdictChange::Added(added)));
-        // One that is left out is told as well.
+        // A skipped lease is reported too.
         let news = news_of(vxlan("172.17.7.128/25", 8, 8, 5));
         assert!(
             matches!(news, Some(VerdictChange::Other(before)) if before.peers.len() == 2 && before.skipped.is_empty())
@@ -174,14 +177,15 @@ mod tests {
             assert!(table.judge(&us()).is_some());
             assert_eq!(table.verdict().peers.len(), peers);
         }
-        // Somebody else's mistake has another VTEP address, or none.
+        // A value that another host wrote by mistake has a different VTEP address, or none.
         let other = vxlan("172.17.6.0/24", 7, 7, 4);
         assert!(!table.take(Lease { value: other.value.without_address(), ..other }));
     }
 
     #[test]
     fn a_lease_that_gets_another_key_leaves_its_route_alone() {
-        // flannel's hosts are made dual-stack so: the value is put under the new key, then the old one is deleted.
+        // flannel makes a host dual-stack by writing the value under the new key and then deleting the old
+        // key.
         let ipv4 = vxlan("172.17.6.0/24", 6, 6, 3);
         let both = Lease { rest: "&fd00::-64".to_owned(), created_index: 4, ..ipv4.clone() };
         let mut table = LeaseTable::new(us());
@@ -212,7 +216,7 @@ mod tests {
     }
 
     proptest! {
-        /// However the leases came: the peers are those of somebody who sees them all for the first time.
+        /// After any sequence of changes, the selection equals a fresh evaluation of the current leases.
         #[test]
         fn the_past_makes_no_difference(steps in prop::collection::vec(any_step(), 1..30)) {
             let by = ReachedBy::Address { is_gateway: false };

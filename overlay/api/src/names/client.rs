@@ -1,4 +1,5 @@
-//! Asks one name server, for `cli demo` and for measurements. The [`checker`](overlay::names::checker) shares its messages.
+//! A minimal blocking DNS client for `cli demo` and for benchmarks. overlayd's DNS checker also uses its
+//! functions to build queries and parse replies.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
@@ -10,12 +11,13 @@ use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
 
 use crate::wire::dns::PORT;
 
-/// A socket to one name server, in the network namespace in which it was made.
+/// A UDP socket that is connected to one DNS server. It stays in the network namespace in which it was
+/// created.
 #[derive(Debug)]
 pub struct DnsClient(UdpSocket);
 
 impl DnsClient {
-    /// It waits for each reply for at most `patience`.
+    /// Creates a client that waits at most `timeout` for each reply.
     ///
     /// # Errors
     /// When there is no route to the server.
@@ -29,7 +31,7 @@ impl DnsClient {
     /// The sorted IPv4 addresses of a name; none if there is no such name.
     ///
     /// # Errors
-    /// When the server fails, refuses or is silent.
+    /// Fails if the server returns an error, refuses the query or does not respond.
     pub fn lookup(&self, name: &str) -> io::Result<Vec<Ipv4Addr>> {
         let (id, message) = question(name, Family::V4)?;
         self.0.send(&message)?;
@@ -44,7 +46,7 @@ impl DnsClient {
     }
 }
 
-/// A query for a name's addresses, with its random ID.
+/// Builds an A or AAAA query. Returns its random ID and the encoded message.
 pub fn question(name: &str, family: Family) -> io::Result<(u16, Vec<u8>)> {
     let mut query = Packet::new_query(rand::random());
     query.set_flags(PacketFlag::RECURSION_DESIRED);

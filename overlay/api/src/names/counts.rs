@@ -1,21 +1,22 @@
-//! A set of names to which several hosts or containers contribute. No I/O.
+//! A reference-counted set of DNS names. Several hosts or containers can add the same name, which stays until
+//! all of them have removed it.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-/// Each name with how often it was added.
+/// The reference count of each name.
 #[derive(Debug, Default)]
 pub struct Counts(BTreeMap<String, usize>);
 
 impl Counts {
-    /// Counts a name in, or out.
+    /// Increments the count of `name` if `is_added` is set, and otherwise decrements it.
     pub fn count(&mut self, name: &str, is_added: bool) {
         let before = self.0.remove(name).unwrap_or(0);
         let now = if is_added { before + 1 } else { before.saturating_sub(1) };
         self.0.extend((now > 0).then(|| (name.to_owned(), now)));
     }
 
-    /// The same for `db.shop` and `shop`, given `1.db.shop`.
+    /// Updates the counts of all parent domains of `name`: for `1.db.shop`, these are `db.shop` and `shop`.
     pub fn count_parents(&mut self, name: &str, is_added: bool) {
         name.match_indices('.').for_each(|(dot, _)| self.count(&name[dot + 1..], is_added));
     }

@@ -1,4 +1,5 @@
-//! What `cli drain` has asked of a host. The host withdraws those containers, and publishes them as such. No I/O.
+//! The store record in which `cli drain` tells a host which containers to drain. The host publishes those
+//! containers as withdrawn, so that DNS prefers other containers. This module performs no I/O.
 
 use std::collections::BTreeSet;
 
@@ -7,15 +8,16 @@ use serde::{Deserialize, Serialize};
 use crate::containers::Text;
 use crate::wire::lease::LeaseName;
 
-/// What the record's key has in place of a container's ID.
+/// The last component of the record's key, where container records have the container ID.
 const ID: &str = "+drain";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Drain {
-    /// The host's name, if all its containers are meant. A later holder of the subnet has another name, and is not drained.
+    /// The hostname, if the whole host is drained. A later holder of the subnet has a different hostname and
+    /// is not drained.
     pub host: Option<Text>,
-    /// Their IDs, so a container that replaces one is not drained.
+    /// The IDs of the drained containers. A replacement container has a new ID and is not drained.
     pub containers: BTreeSet<Text>,
 }
 
@@ -23,18 +25,18 @@ pub(super) fn key(lease: &LeaseName) -> String {
     format!("{lease}/{ID}")
 }
 
-/// The host, if this is the key of such a record.
+/// Returns the host's lease name if `key` is the key of a drain record.
 pub fn host_of(key: &str) -> Option<LeaseName> {
     LeaseName::parse(key.strip_suffix(ID)?.strip_suffix('/')?)
 }
 
 impl Drain {
-    /// A value that cannot be read drains nothing.
+    /// Parses a drain record. An invalid value drains nothing.
     pub fn parse(value: &str) -> Self {
         serde_json::from_str(value).unwrap_or_default()
     }
 
-    /// The record's value; `None` if the store need not have one.
+    /// Serializes the record. Returns `None` if nothing is drained, so that no key is needed.
     pub(super) fn value(&self) -> Option<String> {
         (*self != Self::default()).then(|| serde_json::to_string(self).expect("it has no map and no float"))
     }

@@ -1,7 +1,8 @@
-//! Which names exist, whether or not they have an address now. No I/O.
+//! Tracks which DNS names exist in the cluster, even while they have no address. This module performs no I/O.
 //!
-//! A host's other records expire with it. If its names went too, `db` would lead to another project's database, and
-//! `db.shop` to the internet. So each host also has a record without a lease, which has no addresses.
+//! A host's container records expire when the host goes down. If its names were forgotten too, `db` could
+//! resolve to another project's database, and `db.shop` would be forwarded to the internet. Each host
+//! therefore also has a persistent record, without an etcd lease, that lists its names but no addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -13,25 +14,28 @@ use super::counts::Counts;
 use crate::containers::{Container, List, MOST_SERVICES, Name, Runtime, Text};
 use crate::wire::lease::LeaseName;
 
-/// What the record's key has in place of a container's ID, none of which has a `+`. The store lets nodes write this key
-/// without a lease.
+/// The last component of the record's key. It cannot collide with a container ID, which never contains `+`.
+/// The store lets worker hosts write this key without a lease.
 const ID: &str = "+services";
 
-/// The services that have run in the overlay on one host, each as `db.shop`.
+/// A host's persistent record of the services (such as `db.shop`) and containers that have run in the overlay
+/// on that host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HostServices {
     pub hostname: Option<Text>,
-    /// Those that still have a container there, in any state.
+    /// The services that still have a container on the host, in any state.
     services: BTreeSet<Name>,
-    /// Those that have none. They stay while any host has a container of their project, which may ask for them.
+    /// The services that no longer have a container on the host. They are kept while any host has a container
+    /// of their project, which may look them up.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     former: BTreeSet<Name>,
-    /// Containers' names and aliases of one word, and host names as `rabbit.shop`. Each lasts as long as its owner: a service, or else the
-    /// container with that name.
+    /// Maps single-label container names and aliases, and hostnames such as `rabbit.shop`, to their owner.
+    /// The owner is a service, or else a container. A name is kept as long as its owner exists.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     names: BTreeMap<Name, Name>,
-    /// The runtimes that have told of them. After a boot, a service is not gone just because its runtime has yet to start.
+    /// The runtimes that have reported to this record. After a boot, services are kept until all of these
+    /// runtimes have responded again.
     runtimes: BTreeSet<Runtime>,
 }
 
@@ -44,13 +48,13 @@ fn is_key(key: &str) -> bool {
     key.split_once('/').is_some_and(|(lease, id)| id == ID && LeaseName::parse(lease).is_some())
 }
 
-/// `shop` of `db.shop`.
+/// Returns the project of a service name: `shop` for `db.shop`.
 pub fn project_of(service: &str) -> &str {
     service.rsplit('.').next().unwrap_or_default()
 }
 
 impl HostServices {
-    /// `None` for any other record, and for one that fails a check.
+    /// Parses a record. Returns `None` for another kind of key or an invalid value.
     pub fn parse(key: &str, value: &str) -> Option<Self> {
         let host: Self = serde_json::from_str(is_key(key).then_some(value)?).ok()?;
         let is_valid = host.all_services().count().max(host.names.len()) <= MOST_SERVICES
@@ -58,12 +62,12 @@ impl HostServices {
         is_valid.then_some(host)
     }
 
-    /// The record's value; `None` if the store need not have one.
+    /// Serializes the record. Returns `None` if it is empty, so that no key is needed.
     pub fn value(&self) -> Option<String> {
         self.all().next().map(|_| serde_json::to_string(self).expect("it has no map and no float"))
     }
 
-    /// The services, and the containers that belong to none.
+    /// Returns the services, and the containers that belong to no service.
     pub fn all(&self) -> impl Iterator<Item = &Name> {
         let containers = self.names.iter().filter(|(name, owner)| name == owner && is_word(owner));
         self.all_services().chain(containers.map(|(name, _)| name))
@@ -73,14 +77,15 @@ impl HostServices {
         self.services.iter().chain(&self.former)
     }
 
-    /// Keeps only these services and containers.
+    /// Keeps only the services and containers for which `keep` returns `true`.
     pub(super) fn retain(&mut self, stays: impl Fn(&Name) -> bool) {
         self.services.retain(&stays);
         self.former.retain(&stays);
         self.names.retain(|_, owner| stays(owner));
     }
 
-    /// What becomes of a host's record, given its list. `is_own` tells its addresses in the overlay.
+    /// Returns the record updated from the host's current container `list`. `is_own` tests whether an address
+    /// is in the host's overlay subnets.
     #[must_use]
     pub fn next(&self, list: &List, is_own: impl Fn(IpAddr) -> bool, known: &Known) -> Self {
         let inside: Vec<Container> = list.containers.iter().filter_map(|it| it.within(&is_own)).collect();
@@ -94,7 +99,7 @@ impl HostServices {
         };
         let (mut services, mut former): (BTreeSet<Name>, BTreeSet<Name>) =
             self.all_services().cloned().partition(|name| is_there(&name));
-        // At the limit, services that are known already keep their places.
+        // At the limit, known services take precedence over new ones.
         let new: Vec<Name> =
             running.difference(&services).take(MOST_SERVICES - services.len()).cloned().collect();
         services.extend(new);
@@ -105,7 +110,7 @@ impl HostServices {
         let mut names: BTreeMap<Name, Name> = inside.iter().flat_map(lasting_names).collect();
         names.retain(|_, owner| is_word(owner) || is_service(owner));
         let active: BTreeSet<&Name> = names.values().chain(&running).collect();
-        // An owner that runs has just the names that it shows, and those of its stopped containers.
+        // A running owner keeps only its current names and the names of its stopped containers.
         let stays = |(name, owner): &(&Name, &Name)| {
             let is_there =
                 if is_word(owner) { !is_whole || list.stopped.contains(*owner) } else { is_service(owner) };
@@ -124,13 +129,13 @@ fn is_word(name: &Name) -> bool {
     !name.as_str().contains('.')
 }
 
-/// A container's part of [`HostServices::names`].
+/// Returns the `(name, owner)` entries that a container contributes to [`HostServices::names`].
 fn lasting_names(container: &Container) -> Vec<(Name, Name)> {
     let owner = match &container.compose {
         Some(compose) => compose.service_name(),
         None => container.own_name().filter(is_word),
     };
-    // Nobody tells us whether a container of the CNI plugin is stopped or removed.
+    // CNI containers are excluded, because the plugin cannot tell a stopped container from a removed one.
     let Some(owner) = owner.filter(|_| !container.is_temporary && container.runtime != Runtime::Cni) else {
         return Vec::new();
     };
@@ -140,17 +145,17 @@ fn lasting_names(container: &Container) -> Vec<(Name, Name)> {
     words.chain(hostname).map(|name| (name, owner.clone())).collect()
 }
 
-/// The names in all hosts' records.
+/// An index of the names in all hosts' persistent records.
 #[derive(Debug, Default)]
 pub struct Known {
     services: Counts,
-    /// Those with a service that has a container.
+    /// The projects that have a service with a container.
     projects: Counts,
     names: Counts,
 }
 
 impl Known {
-    /// Counts a host's record in, or out.
+    /// Adds a host's record to the index if `is_added` is set, and otherwise removes it.
     pub fn count(&mut self, host: &HostServices, is_added: bool) {
         host.all_services().for_each(|name| self.services.count(name.as_str(), is_added));
         host.services.iter().for_each(|name| self.projects.count(project_of(name.as_str()), is_added));

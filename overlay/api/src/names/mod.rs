@@ -1,6 +1,6 @@
 //! The data of DNS service discovery. The server is in the daemon, and `docs/dev/names.md` explains the design.
 //!
-//! | module | job | pure |
+//! | module | job | free of I/O |
 //! |---|---|---|
 //! | [`records`] | the keys and values in the store | yes |
 //! | [`known`] | the names that exist, even while they have no address | yes |
@@ -20,8 +20,10 @@ pub mod resolvers;
 /// The domain of all containers' names. Not `internal` itself, which Google Cloud uses.
 pub const ZONE: &str = "weft.internal";
 
-/// Before the host's search domains, it lets a project's `db` win over `db.corp.example`. With the zone there, a container called `example.com` would win too.
+/// The search domain for short names. It precedes the host's search domains, so that a project's `db` wins
+/// over `db.corp.example`. [`ZONE`] cannot serve this purpose, because a container named `example.com` would
+/// then shadow the real domain.
 pub const SEARCH_DOMAIN: &str = "weft-short.internal";
 
-/// The variable in `subnet.env` with the address at which overlayd answers, if it does.
+/// The variable in `subnet.env` that holds the address of overlayd's DNS server, if DNS is enabled.
 pub const ENV_VARIABLE: &str = "WEFT_DNS";

@@ -18,14 +18,14 @@ use super::records::{self, Change, HostContainers, Records};
 use crate::containers::Name;
 use crate::wire::lease::LeaseName;
 
-/// Records in one answer of a listing.
+/// The number of records per page of a listing.
 const PAGE: i64 = 2000;
 
-/// What the hosts have published.
+/// The parsed DNS records of all hosts.
 #[derive(Debug, Default)]
 pub struct Published {
     pub hosts: Vec<HostContainers>,
-    /// By the keys of their records. Hosts that are down have one too.
+    /// The persistent name records, by key. They include hosts that are down.
     pub services: BTreeMap<String, HostServices>,
     pub drains: BTreeMap<Subnet, Drain>,
 }
@@ -41,7 +41,7 @@ pub async fn read(client: &Client, prefix: &str) -> Result<Published, ClientErro
     Ok(Published { hosts: records::hosts(&records), services: services.collect(), drains: drains.collect() })
 }
 
-/// Changes what is asked of the host with this lease.
+/// Applies `change` to the drain record of the host with this lease, and retries after a concurrent write.
 ///
 /// # Errors
 /// When the store refuses or does not answer.
@@ -62,7 +62,8 @@ pub async fn change_drain(
     }
 }
 
-/// Takes services out of all hosts' records. A host puts back those that run there.
+/// Removes the matching services from all hosts' persistent records. A host adds back the services that still
+/// run on it.
 ///
 /// # Errors
 /// When the store refuses or does not answer.
@@ -82,7 +83,7 @@ pub async fn forget(client: &Client, prefix: &str, goes: impl Fn(&Name) -> bool)
     }
 }
 
-/// Deletes the lasting records of a host that has left the cluster. The others expire.
+/// Deletes the persistent records of a host that has left the cluster. The host's other records expire.
 ///
 /// # Errors
 /// When the store refuses or does not answer.
@@ -92,7 +93,8 @@ pub async fn forget_host(client: &Client, prefix: &str, lease: &LeaseName) -> Re
     client.txn(TxnRequest { success, ..TxnRequest::default() }).await.map(drop)
 }
 
-/// Changes a record that has no lease, if it has the `stored` value. Returns whether it had.
+/// Performs a compare-and-swap on a persistent record. Returns whether the record still had the `stored`
+/// value and was changed.
 pub async fn replace(
     client: &Client,
     dir: &str,

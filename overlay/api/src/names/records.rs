@@ -1,13 +1,15 @@
-//! The keys and values by which hosts publish their containers. No I/O.
+//! The format of the DNS records through which hosts publish their containers in the store. This module
+//! performs no I/O.
 //!
 //! | key below `PREFIX/names/` | value |
 //! |---|---|
 //! | `LEASE` | the host's name, how complete its list is, and its Compose services |
 //! | `LEASE/ID` | a [`Container`] |
 //! | `LEASE/+services` | [the names that exist there](super::known) |
-//! | `LEASE/+drain` | [what `cli drain` has asked of the host](super::drain) |
+//! | `LEASE/+drain` | [the containers that `cli drain` has drained](super::drain) |
 //!
-//! The last two outlast the host. `LEASE` is the name of the host's key below `PREFIX/subnets/`, so it says which addresses the host may publish.
+//! The last two keys are persistent, whereas the others expire when the host goes down. `LEASE` is the name
+//! of the host's key below `PREFIX/subnets/`, so it determines which addresses the host may publish.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -24,7 +26,7 @@ pub type Records = BTreeMap<String, String>;
 /// A key below [`dir`] and its new value; `None` if it is deleted.
 pub type Change = (String, Option<String>);
 
-/// What all keys begin with.
+/// Returns the key prefix of all DNS records.
 pub fn dir(prefix: &str) -> String {
     format!("{}/names/", prefix.trim_end_matches('/'))
 }
@@ -33,15 +35,17 @@ pub fn dir(prefix: &str) -> String {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostContainers {
     pub subnet: Subnet,
-    /// Its second subnet in a dual-stack network.
+    /// The host's IPv6 subnet in a dual-stack network.
     pub ipv6: Option<Subnet>,
     pub hostname: Text,
-    /// Also the containers outside the overlay. `None` while nothing writes the list there.
+    /// The host's containers, including those outside the overlay. It is `None` while no process maintains
+    /// the list on that host.
     pub list: Option<List>,
 }
 
 impl HostContainers {
-    /// Whether other hosts reach this address of one of its containers.
+    /// Returns whether `address` is in one of the host's overlay subnets, and so is reachable from other
+    /// hosts.
     pub fn is_in_overlay(&self, address: IpAddr) -> bool {
         self.subnet.contains(address) || self.ipv6.is_some_and(|subnet| subnet.contains(address))
     }
@@ -59,7 +63,7 @@ struct HostRecord {
     services: BTreeSet<Name>,
 }
 
-/// What the store is to hold for the host with this lease.
+/// Returns the records that the host with this lease should publish.
 pub fn of_host(lease: &LeaseName, hostname: &str, list: Option<&List>) -> Records {
     fn json(value: &impl Serialize) -> String {
         serde_json::to_string(value).expect("it has no map and no float")
@@ -76,21 +80,23 @@ pub fn of_host(lease: &LeaseName, hostname: &str, list: Option<&List>) -> Record
     containers.chain([(lease.to_string(), json(&host))]).collect()
 }
 
-/// Whether the record with this key has no lease. No container's ID has a `+`.
+/// Returns whether the record with this key is persistent, that is, has no etcd lease. Container IDs never
+/// contain `+`.
 pub fn is_lasting(key: &str) -> bool {
     key.contains("/+")
 }
 
-/// Those of `records` that the host with this lease has published, and that expire with it.
+/// Returns the non-persistent records that the host with this lease has published.
 pub fn published_by(lease: &LeaseName, records: &Records) -> Records {
     let lease = lease.to_string();
-    // `0` follows the slash.
+    // `0` is the next ASCII character after `/`, so the range covers all keys below the lease name.
     let near = records.range(lease.clone()..format!("{lease}0"));
     let own = near.filter(|(key, _)| key.split('/').next() == Some(lease.as_str()) && !is_lasting(key));
     own.map(|(key, value)| (key.clone(), value.clone())).collect()
 }
 
-/// What makes `wanted` of `stored`. Deletions come first, so that an address never has its old and its new name at once.
+/// Returns the changes that turn `stored` into `wanted`. Deletions come first, so that an address never has
+/// its old and its new name at once.
 pub fn changes(stored: &Records, wanted: &Records) -> Vec<Change> {
     let deleted = stored.keys().filter(|key| !wanted.contains_key(*key)).map(|key| (key.clone(), None));
     let written = wanted.iter().filter(|(key, value)| stored.get(*key) != Some(value));
@@ -105,7 +111,7 @@ pub fn container(key: &str, value: &str) -> Option<(LeaseName, Container)> {
     is_valid.then_some((LeaseName::parse(lease)?, container))
 }
 
-/// The Compose services in a host's own record. None for any other record.
+/// Returns the Compose services in a host record, or nothing for another kind of record.
 pub fn services(key: &str, value: &str) -> impl Iterator<Item = Name> + use<> {
     let host = LeaseName::parse(key).and_then(|_| serde_json::from_str::<HostRecord>(value).ok());
     host.into_iter().flat_map(|host| host.services).take(MOST_SERVICES)

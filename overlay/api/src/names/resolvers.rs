@@ -1,7 +1,8 @@
-//! The name servers and search domains of the host, from the text of its `resolv.conf`. No I/O.
+//! Parses the host's `resolv.conf` into the upstream servers and search domains for overlayd's DNS server.
+//! This module performs no I/O.
 //!
-//! systemd-resolved's stub is a name server like any other: overlayd asks from the host, so it reaches 127.0.0.53, and the stub knows
-//! which domains belong to a VPN.
+//! The stub resolver of systemd-resolved is used like any other server. overlayd sends its queries from the
+//! host, so it can reach 127.0.0.53, and the stub knows which domains belong to a VPN.
 
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV6};
 
@@ -9,14 +10,14 @@ use resolv_conf::{Config, ScopedIp};
 
 use crate::wire::dns::{MOST_SERVERS, PORT};
 
-/// Where systemd-resolved answers.
+/// The address of systemd-resolved's stub resolver.
 const STUB: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 53);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Resolvers {
-    /// In the order in which they are asked.
+    /// The upstream servers, in query order.
     pub servers: Vec<SocketAddr>,
-    /// In lower case, without dots at their ends.
+    /// The search domains, in lower case and without leading or trailing dots.
     pub search: Vec<String>,
 }
 
@@ -26,8 +27,9 @@ impl Resolvers {
         self.servers == [SocketAddr::from((STUB, PORT))]
     }
 
-    /// Skips what it cannot read, as the C library does. `given` servers replace those of the file. `own` is where overlayd answers, and is
-    /// left out. `index_of` tells the number of an interface.
+    /// Parses a `resolv.conf`, skipping invalid lines as the C library does. The `given` servers, if any,
+    /// replace those in the file. `own` is overlayd's own listening address, which is excluded. `index_of`
+    /// maps an interface name to its index.
     pub fn parse(
         file: &[u8],
         given: &[SocketAddr],

@@ -1,4 +1,5 @@
-//! The container runtimes: their bridges, and how to make each use a new subnet or MTU. No I/O.
+//! Identifies container runtimes by their bridges, and provides the advice that messages give for switching
+//! each runtime to a new subnet or MTU. This module performs no I/O.
 
 pub mod slices;
 
@@ -40,7 +41,7 @@ impl Runtime {
         }
     }
 
-    /// Advice on moving its containers to the host's new subnet.
+    /// Returns advice on moving the runtime's containers to the host's new subnet.
     pub fn new_subnet(self) -> &'static str {
         match self {
             Self::Docker => "restart Docker",
@@ -52,7 +53,7 @@ impl Runtime {
         }
     }
 
-    /// Advice on giving its containers this MTU.
+    /// Returns advice on giving the runtime's containers this MTU.
     pub fn new_mtu(self, mtu: u16) -> String {
         match self {
             Self::Docker => {
@@ -65,7 +66,7 @@ impl Runtime {
         }
     }
 
-    /// Advice on giving its containers addresses in this IPv6 subnet too.
+    /// Returns advice on giving the runtime's containers additional addresses in this IPv6 subnet.
     pub fn add_ipv6(self, subnet: Subnet) -> String {
         match self {
             Self::Docker => {

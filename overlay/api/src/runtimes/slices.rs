@@ -1,4 +1,5 @@
-//! How a host's subnet is divided between docker0 and the named network `weft`. Pure.
+//! Divides a host's subnet into slices for `docker0` and for the Docker and podman networks named `weft`, and
+//! checks their bridges. This module performs no I/O.
 //!
 //! Docker refuses networks that overlap, so each bridge has a slice of its own. Other hosts know only the whole subnet.
 //!
@@ -16,7 +17,7 @@ use super::Runtime;
 use crate::wire::mesh::node_report::Containers;
 use crate::wire::problem::Code;
 
-/// The bridge that dockerd makes.
+/// The default bridge of dockerd.
 pub const DOCKER_BRIDGE: &str = "docker0";
 /// The bridge of Docker's network `weft`.
 pub const NAMED_BRIDGE: &str = "weft0";
@@ -28,7 +29,7 @@ pub const DNS_BRIDGE: &str = "weft-dns";
 /// The bridges that have containers in a divided subnet.
 pub const BRIDGES: [&str; 3] = [DOCKER_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE];
 
-/// The smallest half has 8 addresses.
+/// The minimum number of host bits of a subnet that can be halved. Each half then has 8 addresses.
 const LEAST_HOST_BITS: u8 = 4;
 
 /// Which runtimes share a subnet.
@@ -38,7 +39,7 @@ pub struct Runtimes {
     pub podman: bool,
 }
 
-/// The parts of a host's subnet. What a runtime does not get is `None`.
+/// The slices of a host's subnet. The slices of an absent runtime are `None`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Slices {
     pub docker0: Option<Subnet>,
@@ -47,7 +48,7 @@ pub struct Slices {
 }
 
 impl Slices {
-    /// `None` if the subnet is too small for these runtimes.
+    /// Divides `subnet` among `runtimes`. Returns `None` if the subnet is too small.
     pub fn of(subnet: Subnet, runtimes: Runtimes) -> Option<Self> {
         let [first, second] = halves(subnet)?;
         let second = Some(Slice::new(second)?);
@@ -63,7 +64,8 @@ impl Slices {
     }
 }
 
-/// The addresses of a named network. The runtime assigns those of the first half, so that the second is free for fixed ones.
+/// The address range of a named network. The runtime assigns addresses from the first half, which leaves the
+/// second half for static addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Slice {
     pub subnet: Subnet,
@@ -72,7 +74,7 @@ pub struct Slice {
 }
 
 impl Slice {
-    /// `None` if the subnet is too small.
+    /// Splits `subnet` into its automatic and static halves. Returns `None` if the subnet is too small.
     pub fn new(subnet: Subnet) -> Option<Self> {
         let [automatic, fixed] = halves(subnet)?;
         Some(Self { subnet, automatic, fixed })
@@ -125,8 +127,8 @@ impl Containers {
     }
 }
 
-/// The faults of the `named` bridges, Docker's and podman's, each with its cure. `first` has, or should have, the subnet's
-/// first address.
+/// Returns the problems of the `named` bridges (Docker's, then podman's), each with a message that includes
+/// the fix. `first` is the bridge that has, or should have, the subnet's first address.
 pub fn faults(
     subnet: Subnet,
     mtu: u16,

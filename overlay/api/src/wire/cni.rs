@@ -1,8 +1,9 @@
-//! The CNI network configuration list, from which container runtimes (containerd, podman, Nomad) learn this host's subnet. The standard plugins
-//! bridge, host-local and portmap carry it out.
+//! Generates the CNI network configuration list, from which container runtimes (containerd, podman, Nomad)
+//! learn this host's subnet. It uses the standard plugins `bridge`, `host-local` and `portmap`.
 //!
-//! `ipMasq` stays off: the bridge plugin spares only packets within the host's own subnet, so other hosts would see the address of this
-//! host's `flannel.1` instead of the container's. overlayd masquerades what leaves the overlay (`-ip-masq`).
+//! `ipMasq` stays off, because the bridge plugin exempts only traffic within the host's own subnet. Other
+//! hosts would see the address of this host's `flannel.1` instead of the container's. overlayd itself
+//! masquerades traffic that leaves the overlay (`-ip-masq`).
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -13,18 +14,20 @@ use serde_json::{Value, json};
 use super::env::{Previous, SubnetFile};
 use super::mesh::probe_address;
 
-/// The plugin that takes the subnet from the list of an overlayd that is not root.
+/// The name of Weft's CNI plugin, which reads the subnet from the list that an unprivileged overlayd writes.
 pub const PLUGIN: &str = "weft";
 
-/// The key of overlayd's list that names a file without which that plugin connects no container.
+/// A key in overlayd's list. It names a file that must exist before [`PLUGIN`] attaches any container.
 pub const WAIT_FOR: &str = "waitFor";
 
-/// Where such an overlayd has its own list: below `dir`, with the path of root's `file`.
+/// Returns the path of an unprivileged overlayd's own list: the path of the root-owned `file`, placed below
+/// `dir`.
 pub fn own_list_path(dir: &Path, file: &Path) -> PathBuf {
     dir.join(file.strip_prefix("/").unwrap_or(file))
 }
 
-/// What root writes to `file`, so that runtimes get the subnet from the list `own`. `10-weft.conflist` has the network `weft`.
+/// Returns the list that root writes to `file`. It makes runtimes call [`PLUGIN`], which reads the subnet
+/// from overlayd's list `own`. The network is named after the file: `10-weft.conflist` gives `weft`.
 pub fn roots_list(file: &Path, own: &Path) -> Value {
     let name = file.file_stem().unwrap_or_default().to_string_lossy();
     let name = name.trim_start_matches(|c: char| c.is_ascii_digit()).trim_start_matches('-');
@@ -36,18 +39,19 @@ pub fn roots_list(file: &Path, own: &Path) -> Value {
     json!({"cniVersion": "0.4.0", "name": if name.is_empty() { PLUGIN } else { name }, "plugins": plugins})
 }
 
-/// What the plugin tells overlayd before a pod's containers start. The kubelet publishes the addresses only after that.
+/// The notification that the CNI plugin sends to overlayd before a pod's containers start. The kubelet
+/// publishes the pod's addresses only later.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NewPod {
     pub namespace: String,
     pub name: String,
-    /// Empty if the runtime does not tell it.
+    /// The pod's UID, or an empty string if the runtime does not pass it.
     pub uid: String,
     pub addresses: Vec<IpAddr>,
 }
 
 impl NewPod {
-    /// At the status socket.
+    /// The request path on overlayd's status socket.
     pub const PATH: &str = "/v1/pod";
 
     pub fn request(&self) -> String {
@@ -72,18 +76,19 @@ impl NewPod {
     }
 }
 
-/// What a runtime is told about this host's part of an overlay network.
+/// The settings that a runtime needs for this host's part of an overlay network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CniNetwork {
     pub subnet: Subnet,
-    /// The IPv6 subnet besides.
+    /// The IPv6 subnet of a dual-stack host.
     pub ipv6: Option<Subnet>,
     pub mtu: Mtu,
     pub vni: Vni,
 }
 
 impl CniNetwork {
-    /// What a `subnet.env` says, if it is complete.
+    /// Reads the settings from the text of a `subnet.env`. Returns `None` if the subnet or the MTU is
+    /// missing.
     pub fn of(subnet_env: &str, vni: Vni) -> Option<Self> {
         let mut subnets =
             Family::ALL.into_iter().filter_map(|family| Previous::of(family, subnet_env).subnet);
@@ -101,16 +106,18 @@ impl CniNetwork {
         if self.vni == Vni::DEFAULT { "cni0".to_owned() } else { format!("cni-{}", self.vni) }
     }
 
-    /// The text of the file, for containers that must not start before `file` exists.
+    /// Renders the configuration list with [`WAIT_FOR`], so that containers do not start before `file`
+    /// exists.
     pub fn render_waiting_for(&self, file: &Path) -> String {
         self.render().replacen('{', &format!("{{\n  \"{WAIT_FOR}\": {},", json!(file.to_string_lossy())), 1)
     }
 
-    /// The text of the file.
+    /// Renders the configuration list.
     pub fn render(&self) -> String {
         let Self { subnet, ipv6, mtu, .. } = self;
         let ipv6 = ipv6.map_or_else(String::new, |ipv6| format!(", [{{\"subnet\": \"{ipv6}\"}}]"));
-        // `cli ping-mesh` sends its probes from the last address, which in IPv6 no container ever gets.
+        // Reserve the last host address for the probes of `cli ping-mesh`. IPv6 needs no reservation, because
+        // allocation never gets that far.
         let last = probe_address(*subnet).filter(IpAddr::is_ipv4).map_or_else(String::new, |probe| {
             format!(", \"rangeEnd\": \"{}\"", subnet.family().address(number(probe) - 1))
         });
@@ -186,7 +193,7 @@ mod tests {
         let list: Value = serde_json::from_str(&network("10.5.0.0/30", 16_777_215).render()).unwrap();
         assert_eq!(list["name"], "weft-16777215");
         assert_eq!(list["plugins"][0]["bridge"], "cni-16777215");
-        // Too few addresses for one that containers do not get.
+        // The subnet is too small to reserve a probe address.
         assert_eq!(list["plugins"][0]["ipam"]["ranges"], json!([[{"subnet": "10.5.0.0/30"}]]));
     }
 }

@@ -1,5 +1,6 @@
-//! Finds the keys of a network config that count for nothing, and what their writer may have meant. flannel ignores them in silence, so a
-//! slip leaves a network unencrypted. No value is ever shown: it may be the `PSK`.
+//! Finds keys in a network config that have no effect, and suggests what was probably meant. flannel silently
+//! ignores such keys, so a typo can leave a network unencrypted. Messages never include a value, because it
+//! may be the `PSK`.
 
 use std::fmt;
 
@@ -37,7 +38,7 @@ const OF_BACKENDS: [(&str, &[&str]); 8] = [
     ("gce", &[]),
 ];
 
-/// What other programs, or other backends, call our keys.
+/// Maps the key names of other programs or backends to our equivalents.
 const SYNONYMS: [(&str, &str); 7] = [
     ("port", "ListenPort"),
     ("listenport", "Port"),
@@ -48,12 +49,12 @@ const SYNONYMS: [(&str, &str); 7] = [
     ("flannelbackend", "Type"),
 ];
 
-/// So many are named at most.
+/// The maximum number of keys to report.
 const MOST: usize = 8;
-/// A longer key is no slip, and may be a secret in the wrong place.
+/// The longest key that is quoted in a message. A longer key is not a typo, and may be a misplaced secret.
 const LONGEST: usize = 40;
 
-/// A key that counts for nothing. It is displayed as a sentence.
+/// An ignored key. Its `Display` output is a complete message with a hint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UnknownKey {
     key: String,
@@ -61,20 +62,21 @@ pub struct UnknownKey {
     meaning: Meaning,
 }
 
+/// The likely explanation of an ignored key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Meaning {
     Unknown,
-    /// This key, in the same place.
+    /// The key is a misspelling of this key at the same level.
     Misspelt(&'static str),
-    /// This key of `Backend`.
+    /// The key is at the top level, but resembles this key of `Backend`.
     InBackend(&'static str),
-    /// This key beside `Backend`.
+    /// The key is in `Backend`, but resembles this top-level key.
     AtTheTop(&'static str),
-    /// A key of this other backend.
+    /// The key belongs to this other backend type.
     OfBackend(&'static str),
-    /// It asks for encryption.
+    /// The key looks like an attempt to enable encryption.
     Encryption,
-    /// The key is there a second time, in other capitals.
+    /// The key duplicates this key, with different capitalization.
     Twice(&'static str),
 }
 
@@ -91,7 +93,7 @@ impl fmt::Display for UnknownKey {
             Meaning::Misspelt(key) => write!(f, "did you mean \"{key}\"?"),
             Meaning::InBackend(key) => write!(f, "did you mean \"Backend\": {{\"{key}\": ...}}?"),
             Meaning::AtTheTop(key) => write!(f, "did you mean \"{key}\" beside Backend, not in it?"),
-            Meaning::OfBackend(kind) => write!(f, "it counts only where Backend.Type is \"{kind}\""),
+            Meaning::OfBackend(kind) => write!(f, "it applies only where Backend.Type is \"{kind}\""),
             Meaning::Encryption => {
                 write!(f, "packets are encrypted only where Backend.Type is \"wireguard\"")
             }
@@ -100,7 +102,7 @@ impl fmt::Display for UnknownKey {
     }
 }
 
-/// The keys in the text of a network config that count for nothing, whether it is valid or not.
+/// Returns the ignored keys in the text of a network config. The config does not have to be valid.
 pub fn unknown_keys(text: &str) -> Vec<UnknownKey> {
     let Ok(top) = gojson::object(text) else { return Vec::new() };
     let mut found = ignored(&top, AT_THE_TOP, false, |key| {
@@ -136,7 +138,7 @@ fn ignored(
     let judge = |key: &String| {
         let meaning = match known.iter().find(|name| name.eq_ignore_ascii_case(key)) {
             Some(name) => {
-                // As in `gojson::field`.
+                // Determine which spelling takes effect, by the same rule as `gojson::field`.
                 let first = object.keys().find(|other| other.eq_ignore_ascii_case(name));
                 let counts = if object.contains_key(*name) { key == name } else { first == Some(key) };
                 (!counts).then_some(Meaning::Twice(name))?
@@ -152,7 +154,7 @@ fn ignored(
     object.keys().filter_map(judge).take(MOST).collect()
 }
 
-/// Without capitals, spaces and punctuation.
+/// Converts `text` to lower case and removes everything but letters and digits.
 fn letters(text: &str) -> String {
     text.chars().filter(char::is_ascii_alphanumeric).map(|c| c.to_ascii_lowercase()).collect()
 }

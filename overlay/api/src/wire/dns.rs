@@ -1,4 +1,5 @@
-//! Where overlayd answers DNS queries, and how many servers it forwards to. Flags, packet filter rules and the server share these.
+//! The address, port and upstream limit of overlayd's DNS server. The flag parser, the firewall rules and the
+//! server share these definitions.
 
 use std::net::IpAddr;
 
@@ -6,10 +7,10 @@ use overlay_types::Subnet;
 
 /// The port of DNS.
 pub const PORT: u16 = 53;
-/// How many name servers are asked, as in resolv.conf(5).
+/// The maximum number of upstream DNS servers, as in resolv.conf(5).
 pub(crate) const MOST_SERVERS: usize = 3;
 
-/// Where the host with this subnet answers queries: at the address of its containers' bridge.
+/// Returns the DNS server address of the host with this subnet, which is the address of its container bridge.
 pub fn server_address(subnet: Subnet) -> IpAddr {
     subnet.first_host()
 }

@@ -7,11 +7,13 @@
 //! FLANNEL_IPMASQ=true
 //! ```
 //!
-//! A dual-stack host has `FLANNEL_IPV6_NETWORK` and `FLANNEL_IPV6_SUBNET` behind the first two lines, one with IPv6 alone in their place.
+//! A dual-stack host adds `FLANNEL_IPV6_NETWORK` and `FLANNEL_IPV6_SUBNET` after the first two lines. On an
+//! IPv6-only host they replace those lines.
 //!
-//! At start overlayd reads the file to ask for the same subnet again. Departure from flannel: where `mk-docker-opts.sh
-//! -d` writes to this same file, as the usual unit does, the `FLANNEL_*` lines are gone; overlayd then reads the subnet
-//! from Docker's `--bip`, so that the host gets its earlier subnet even when its lease has expired.
+//! At startup, overlayd reads the file to request the same subnet again. The usual systemd unit lets
+//! `mk-docker-opts.sh -d` overwrite this file, which removes the `FLANNEL_*` lines. Unlike flannel, overlayd
+//! then reads the subnet from Docker's `--bip` option, so that the host gets its previous subnet even if its
+//! lease has expired.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -25,12 +27,12 @@ use super::shell;
 const MTU: &str = "FLANNEL_MTU";
 const IP_MASQ: &str = "FLANNEL_IPMASQ";
 
-/// What overlayd writes to `subnet.env`. [`SubnetFile`] reads it.
+/// The values that overlayd writes to `subnet.env`. [`SubnetFile`] reads the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SubnetEnv {
     pub network: Subnet,
     pub subnet: Subnet,
-    /// Network and subnet of IPv6 beside those of IPv4.
+    /// The IPv6 network and subnet of a dual-stack host.
     pub ipv6: Option<(Subnet, Subnet)>,
     pub mtu: Mtu,
     /// Whether we masquerade, so that the runtime must not.
@@ -52,12 +54,12 @@ impl SubnetEnv {
     }
 }
 
-/// The ending of a file [`beside`] `subnet.env`, with overlayd's version. Unless it is older, it tells the CNI plugin that the
-/// subnet is not flanneld's.
+/// The suffix of the [`sibling_file`] that holds overlayd's version. If that file is not older than
+/// `subnet.env`, the CNI plugin knows that overlayd wrote the subnet, not flanneld.
 pub const VERSION_FILE: &str = "version";
 
-/// A file of ours beside `subnet.env`: `overlayd.sock`. Beside `blue.env` it is `overlayd-blue.sock`, so that the
-/// networks of a host can share a directory.
+/// Returns the path of an overlayd file next to `subnet_file`. The suffix `sock` gives `overlayd.sock` for
+/// `subnet.env` and `overlayd-blue.sock` for `blue.env`, so that a host's networks can share a directory.
 pub fn beside(subnet_file: &Path, ending: &str) -> PathBuf {
     let name = subnet_file.file_name().unwrap_or_default().to_string_lossy();
     let name = match name.strip_suffix(".env").unwrap_or(&name) {
@@ -79,7 +81,7 @@ fn names(family: Family) -> [&'static str; 2] {
 #[derive(Debug)]
 pub struct SubnetFile(pub BTreeMap<String, String>);
 
-/// One of them, with its name for messages.
+/// A variable of `subnet.env`, with its name for use in messages.
 #[derive(Debug, Clone, Copy)]
 pub struct Variable<'a> {
     pub name: &'static str,
@@ -88,7 +90,7 @@ pub struct Variable<'a> {
 }
 
 impl Variable<'_> {
-    /// `None` also if the value is invalid.
+    /// Parses the value. Returns `None` if it is missing or invalid.
     pub fn parse<T: FromStr>(self) -> Option<T> {
         self.value?.parse().ok()
     }
@@ -125,7 +127,8 @@ impl SubnetFile {
     }
 }
 
-/// What an earlier run left of a family in `subnet.env`, as far as it is of use.
+/// The network and subnet of one address family that a previous run left in `subnet.env`, where they are
+/// valid.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Previous {
     pub network: Option<Subnet>,
@@ -133,12 +136,13 @@ pub struct Previous {
 }
 
 impl Previous {
-    /// Reads what a `subnet.env`, or what `mk-docker-opts.sh` made of it, says of IPv4. Unusable text gives nothing.
+    /// Reads the IPv4 values from a `subnet.env`, or from the output of `mk-docker-opts.sh`. Invalid values
+    /// become `None`.
     pub fn parse(text: &str) -> Self {
         Self::of(Family::V4, text)
     }
 
-    /// The same for any family.
+    /// Reads the values of `family`, as [`Self::parse`] does for IPv4.
     pub fn of(family: Family, text: &str) -> Self {
         let file = SubnetFile::parse(text);
         let subnet = file.subnet(family).parse::<Subnet>().or_else(|| file.0.values().find_map(|v| bip(v)));

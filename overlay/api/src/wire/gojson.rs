@@ -1,11 +1,12 @@
-//! Reads JSON objects by the rules of Go's `encoding/json`, as flannel does: a key matches exactly or else in any case,
-//! unknown keys are ignored, `null` leaves the default, and a value of the wrong type is an error.
+//! Reads JSON objects by the rules of Go's `encoding/json`, as flannel does: a key matches exactly or else
+//! case-insensitively, unknown keys are ignored, `null` leaves the default, and a value of the wrong type is
+//! an error.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use serde_json::{Map, Value};
 
-/// What is wrong with a JSON text. `field` is the name as documented, not as spelled in the text.
+/// An error in a JSON text. `field` is the documented name, which may differ in case from the text.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum JsonError {
     /// The text is not JSON at all.
@@ -19,7 +20,8 @@ pub enum JsonError {
     Field { field: &'static str, want: &'static str, found: String },
 }
 
-/// Parses `text` into an object. A byte-order mark in front comes from a file that was stored as it is.
+/// Parses `text` as an object. A leading byte-order mark, left over from a file that was stored verbatim, is
+/// skipped.
 pub fn object(text: &str) -> Result<Map<String, Value>, JsonError> {
     match serde_json::from_str(text.trim_start_matches('\u{feff}'))
         .map_err(|e| JsonError::Syntax(e.to_string()))?
@@ -56,7 +58,7 @@ fn typed<T>(
 ) -> Result<Option<T>, JsonError> {
     field(map, field_name)
         .map(|value| {
-            // A misplaced brace may have put a secret into it.
+            // Never print an array or object: after a misplaced brace it may contain a secret.
             let found = || {
                 if value.is_array() || value.is_object() { kind(value).to_owned() } else { value.to_string() }
             };

@@ -1,9 +1,10 @@
-//! The handover file, beside `subnet.env`: what the next process needs to carry packets before the store has answered.
-//! Only our own data path writes it.
+//! The handover file next to `subnet.env`. It lets a restarted overlayd forward packets before the store has
+//! responded. Only the Rust data path writes it.
 //!
-//! With a kernel device the kernel keeps this data (FDB entries) and forwards while no daemon runs. With our own data
-//! path packets wait in the TAP's queue until a process reads them. The first listing of the leases replaces the file's
-//! peers, and the file is useless once the device is deleted.
+//! A kernel device needs no such file, because the kernel keeps the FDB entries and forwards while no daemon
+//! runs. With the user-space data path, packets wait in the TAP device's queue until a process reads them.
+//! The first listing of the leases replaces the peers from the file, and the file is obsolete once the device
+//! is deleted.
 //!
 //! ```json
 //! {"version":1,"device":"flannel.1","vni":1,"port":8472,"local":"10.99.0.2","mac":"62:3b:27:aa:b8:86","mtu":1450,
@@ -18,12 +19,12 @@ use serde::{Deserialize, Serialize};
 
 const VERSION: u32 = 1;
 
-/// A data path as it was last.
+/// The last known state of a data path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Handover {
     pub device: String,
     pub vni: Vni,
-    /// UDP port, ours and the peers'.
+    /// The UDP port of this host and its peers.
     pub port: u16,
     /// Our address on the underlay.
     pub local: IpAddr,
@@ -33,7 +34,7 @@ pub struct Handover {
     pub peers: BTreeMap<Subnet, VxlanPeer>,
 }
 
-/// Why a file is of no use.
+/// The reason why a handover file cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum HandoverError {
     #[error(transparent)]
@@ -68,7 +69,7 @@ impl Handover {
     /// Reads the file's text.
     ///
     /// # Errors
-    /// When another release wrote it, or something else did.
+    /// Fails if the file is malformed or has another format version.
     pub fn parse(text: &str) -> Result<Self, HandoverError> {
         let form: Form = serde_json::from_str(text)?;
         if form.version != VERSION {

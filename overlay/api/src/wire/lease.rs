@@ -6,8 +6,9 @@
 //! {"PublicIP":"10.99.0.2","BackendType":"vxlan","BackendData":{"VtepMAC":"62:3b:27:aa:b8:86"}}
 //! ```
 //!
-//! Those of other backends have another `BackendType`, or none (`udp`), and other data, or none. A dual-stack host adds `PublicIPv6` and
-//! `BackendV6Data`. In a network with IPv6 alone they stand without `BackendData`, and `PublicIP` is 0.0.0.0.
+//! Leases of other backends have a different `BackendType` or none (`udp`), and different data or none. A
+//! dual-stack host adds `PublicIPv6` and `BackendV6Data`. An IPv6-only host writes these two without
+//! `BackendData`, and sets `PublicIP` to 0.0.0.0.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -25,34 +26,35 @@ pub const TTL_S: u64 = 86_400;
 /// The `BackendType` of a VXLAN lease.
 pub const VXLAN: &str = "vxlan";
 
-/// That of a WireGuard lease.
+/// The `BackendType` of a WireGuard lease.
 pub const WIREGUARD: &str = "wireguard";
 
-/// Where the lease of a host without an address has the last one; other programs pass it over.
+/// The backend data field in which a host that has lost its address records that address. Other programs
+/// ignore the field.
 const LOST: &str = "LostIP";
 
 /// The value of a lease: who holds the subnet and how to reach it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeaseValue {
-    /// The holder's address on the underlay; that of IPv6 only if there is no other.
+    /// The holder's underlay address. It is an IPv6 address only in an IPv6-only lease.
     pub public_ip: IpAddr,
-    /// `vxlan`, `host-gw`...; empty when the value does not say.
+    /// The backend type, such as `vxlan` or `host-gw`. It is empty if the value has none.
     pub backend_type: String,
     /// Backend data as found: for VXLAN an object with `VtepMAC`, for WireGuard one with `PublicKey` and `Port`.
     pub backend_data: Option<Value>,
-    /// The same for the IPv6 half of a dual-stack host.
+    /// The IPv6 address and backend data of a dual-stack host.
     pub ipv6: Option<Ipv6Half>,
 }
 
 /// How to reach a dual-stack host by IPv6.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ipv6Half {
-    /// `None` if its IPv6 packets travel in IPv4, which WireGuard can do.
+    /// The host's IPv6 underlay address, or `None` if IPv6 is tunnelled over IPv4, which WireGuard supports.
     pub public_ip: Option<IpAddr>,
     pub backend_data: Option<Value>,
 }
 
-/// Why a lease's value is of no use.
+/// The reason why a lease value is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LeaseValueError {
     #[error(transparent)]
@@ -86,13 +88,14 @@ struct Written<'a> {
 }
 
 impl LeaseValue {
-    /// Whether a host can have it.
+    /// Returns whether the value has a valid host address and valid backend data.
     pub fn is_possible(&self) -> bool {
         not_of_a_host(self.public_ip).is_none() && self.host_id().is_ok()
     }
 
-    /// The same for a host that has lost its address: nobody sends packets there, and the subnet stays taken. The host knows the lease
-    /// by the address that it had. A lease without data has no room for that, and stays as it is.
+    /// Returns the value that a host publishes after losing its address. Peers stop sending to the host, but
+    /// the subnet stays leased. The old address is recorded in the backend data, so that the host can
+    /// recognize its lease. A value without backend data cannot record it and is returned unchanged.
     #[must_use]
     pub fn without_address(&self) -> Self {
         let mut value = self.clone();
@@ -103,7 +106,7 @@ impl LeaseValue {
         value
     }
 
-    /// The address that its host has lost.
+    /// Returns the address that the holder has lost, if any.
     pub fn lost_address(&self) -> Option<IpAddr> {
         self.backend_data.as_ref()?[LOST].as_str()?.parse().ok().filter(|_| self.has_no_address())
     }
@@ -166,10 +169,10 @@ impl LeaseValue {
         serde_json::to_string(&written).expect("strings and JSON values always serialise")
     }
 
-    /// What its host is known by besides the address.
+    /// Returns the holder's backend-specific identity, such as its VTEP MAC address or WireGuard public key.
     ///
     /// # Errors
-    /// When the backend data has nothing of the kind that its backend needs.
+    /// Fails if the backend data lacks a valid identity of the kind that the backend needs.
     pub fn host_id(&self) -> Result<HostId, LeaseValueError> {
         match self.backend_type.as_str() {
             VXLAN => self.vtep_mac().map(HostId::Vtep),
@@ -186,7 +189,7 @@ impl LeaseValue {
         }
     }
 
-    /// The UDP port that its host listens at, if it names one.
+    /// Returns the holder's UDP port, if the backend data has one.
     pub fn port(&self) -> Option<u16> {
         let Some(Value::Object(map)) = &self.backend_data else { return None };
         let port = gojson::unsigned(map, "Port").ok()??;
@@ -210,7 +213,7 @@ impl LeaseValue {
 pub struct Lease {
     /// The subnet, from the key.
     pub subnet: Subnet,
-    /// What follows the subnet in the key, see [`LeaseName`].
+    /// The suffix that follows the subnet in the key. See [`LeaseName`].
     pub rest: String,
     /// The holder, from the value.
     pub value: LeaseValue,
@@ -218,8 +221,8 @@ pub struct Lease {
     pub ttl_s: Option<u64>,
     /// The store's index of the last change.
     pub modified_index: u64,
-    /// The store's index when the key was made. Renewals keep it (flanneld's by the v2 API do not), so of two leases the one with the
-    /// lower index was there first.
+    /// The store index at which the key was created. Renewals preserve it (except flanneld's through the v2
+    /// API), so the lease with the lower index is older.
     pub created_index: u64,
 }
 
@@ -271,7 +274,7 @@ mod tests {
         }
     }
 
-    /// As flannel writes them (v0.20, over etcd), but for the VNI.
+    /// The values are those that flannel v0.20 writes to etcd, without the VNI.
     #[test]
     fn both_families_and_ipv6_alone_are_written_as_they_are_read() {
         let both = r#"{"PublicIP":"10.99.0.2","PublicIPv6":"fd99::2","BackendType":"vxlan","BackendData":{"VtepMAC":"b6:68:dc:13:1a:1d"},"BackendV6Data":{"VtepMAC":"22:a6:45:a8:a1:2f"}}"#;

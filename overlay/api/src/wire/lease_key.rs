@@ -1,5 +1,5 @@
-//! The key of a lease, `<prefix>/subnets/<name>`. The name is the host's subnet; a dual-stack host adds its IPv6 subnet, and a host of a network
-//! with IPv6 alone has no subnet before that:
+//! Parses and formats the key of a subnet lease, `<prefix>/subnets/<name>`. The name is the host's subnet. A
+//! dual-stack host appends its IPv6 subnet, and an IPv6-only host uses a placeholder for the IPv4 subnet:
 //!
 //! ```text
 //! 172.17.71.0-24
@@ -7,11 +7,12 @@
 //! 0.0.0.0-0&fd00:0:0:5::-64
 //! ```
 //!
-//! Whatever follows the `&` is kept as it is, and the subnet before it counts as leased: a form that a later flannel may bring must not
-//! make a host's subnet look free.
+//! Any text after the `&` is kept verbatim, and the subnet before it is treated as leased, so that a future
+//! flannel key format cannot make a host's subnet look free.
 //!
-//! Departure from flannel: a key is a lease only if its whole name has this form and the address has no host bits. flannel searches for
-//! the pattern anywhere in the name and takes `x172.17.1.0-24y` for a lease. No host leases such a subnet ([`claimed`]).
+//! Unlike in flannel, a key is a lease only if its whole name has this form and the address has no host bits.
+//! flannel searches for the pattern anywhere in the name, and so treats `x172.17.1.0-24y` as a lease.
+//! overlayd avoids leasing such a subnet (see [`claimed`]).
 
 use std::fmt;
 use std::net::Ipv4Addr;
@@ -20,25 +21,25 @@ use std::sync::LazyLock;
 use overlay_types::{Family, Subnet};
 use regex::Regex;
 
-/// What a name begins with where there is no IPv4 subnet.
+/// The placeholder for the IPv4 subnet in an IPv6-only lease name.
 const NO_IPV4: &str = "0.0.0.0-0";
 
 /// The last part of a lease's key.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LeaseName {
-    /// The host's subnet; that of IPv6 only if there is no other.
+    /// The host's IPv4 subnet, or its IPv6 subnet if it is IPv6-only.
     pub subnet: Subnet,
-    /// What follows it: the `&` and the IPv6 subnet of a dual-stack host, else nothing.
+    /// The suffix after the subnet: `&` and the IPv6 subnet for a dual-stack host, and otherwise empty.
     pub rest: String,
 }
 
 impl LeaseName {
-    /// The name for a host with this subnet, and perhaps one of IPv6 besides.
+    /// Creates the name for a host with `subnet` and an optional additional IPv6 subnet.
     pub fn of(subnet: Subnet, ipv6: Option<Subnet>) -> Self {
         Self { subnet, rest: ipv6.map(|ipv6| format!("&{}", subnet_key(ipv6))).unwrap_or_default() }
     }
 
-    /// Reads the name; `key` may be a full key or its last part. `None` when that is no lease's.
+    /// Parses a full key or its last component. Returns `None` if it is not a valid lease name.
     pub fn parse(key: &str) -> Option<Self> {
         let name = key.rsplit('/').next()?;
         let (ipv4, rest) = name.split_at(name.find('&').unwrap_or(name.len()));
@@ -52,7 +53,8 @@ impl LeaseName {
         plain(self.rest.strip_prefix('&')?).filter(|subnet| subnet.family() == Family::V6)
     }
 
-    /// How the IPv6 half of a dual-stack host is told from others.
+    /// Returns a name that identifies the IPv6 half of a dual-stack lease: the IPv6 subnet, with the IPv4
+    /// subnet as the suffix.
     pub fn of_ipv6(&self) -> Option<Self> {
         Some(Self { subnet: self.ipv6()?, rest: format!("&{}", subnet_key(self.subnet)) })
     }
@@ -79,7 +81,7 @@ pub fn subnet_key(subnet: Subnet) -> String {
     format!("{}-{}", subnet.base(), subnet.len())
 }
 
-/// Reads what [`subnet_key`] writes, and nothing else.
+/// Parses exactly the format that [`subnet_key`] writes.
 fn plain(text: &str) -> Option<Subnet> {
     let (base, len) = text.rsplit_once('-')?;
     let subnet = Subnet::new(base.parse().ok()?, len.parse().ok()?)?;
@@ -96,12 +98,14 @@ pub fn leases_dir(prefix: &str) -> String {
     format!("{}/subnets", prefix.trim_end_matches('/'))
 }
 
-/// The subnet that a key names, a lease's or one of a host; `key` may be a full key or its last part. `None` when it names no subnet.
+/// Returns the subnet in a lease key or another per-host key, if there is one. `key` may be a full key or its
+/// last component.
 pub fn parse_subnet_key(key: &str) -> Option<Subnet> {
     LeaseName::parse(key).map(|name| name.subnet).or_else(|| plain(key.rsplit('/').next()?))
 }
 
-/// The subnet that a flannel finds in a key, though it is no lease's name: hosts with flannel may send its packets elsewhere.
+/// Returns the subnet that flannel would read from `key`, even if it is not a valid lease name. flannel hosts
+/// may route that subnet elsewhere.
 pub fn claimed(key: &str) -> Option<Subnet> {
     static PATTERN: LazyLock<Regex> =
         LazyLock::new(|| Regex::new(r"(\d+\.\d+\.\d+\.\d+)-(\d+)").expect("the pattern is valid"));

@@ -1,8 +1,9 @@
-//! The formats that overlayd reads and writes: lease keys and values, refusals, `subnet.env` and what is saved
-//! of it, the CNI configuration, the variables of files that a shell sources, the handover file, and the
-//! messages of `cli health` and `cli ping-mesh`. No I/O.
+//! The formats that overlayd reads and writes: lease keys and values, lease refusals, `subnet.env` and its
+//! persistent copy, the CNI configuration, shell variable files, the handover file, and the messages of
+//! `cli health` and `cli ping-mesh`. These modules perform no I/O.
 //!
-//! Files and keys that flannel also uses have its format, byte for byte; each module lists its departures.
+//! Files and keys that flannel also uses follow its format byte for byte. Each module lists its differences
+//! from flannel.
 
 pub mod cni;
 pub mod config_keys;

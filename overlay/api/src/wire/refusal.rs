@@ -1,5 +1,6 @@
-//! What a host leaves in the store when it gets no lease because another host advertises its address, at
-//! `<prefix>/refused/<public address>`. `cli health` shows it, since nothing else tells of a host without a lease.
+//! The record that a host writes to `<prefix>/refused/<public address>` when it gets no lease because another
+//! host advertises the same address. `cli health` shows the record, because a host without a lease is
+//! otherwise invisible.
 //!
 //! ```json
 //! {"hostname":"web2","public_ip":"10.0.2.15","addresses":["192.168.33.12"],
@@ -11,21 +12,23 @@ use std::net::IpAddr;
 use overlay_types::Subnet;
 use serde::{Deserialize, Serialize};
 
-/// How long it stays in the store, in seconds. A service manager starts the host's overlayd again long before.
+/// The TTL of the record, in seconds. The service manager restarts the host's overlayd long before it
+/// expires.
 pub const TTL_S: u64 = 600;
 
 /// A host without a lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refusal {
-    /// Its name, which a copy shares with the original.
+    /// The hostname, which a cloned machine shares with its original.
     pub hostname: String,
     /// The address that two hosts advertise.
     pub public_ip: IpAddr,
-    /// Its other addresses, by which it can be found.
+    /// The host's other addresses, which help the operator to find it.
     pub addresses: Vec<IpAddr>,
-    /// The host that was there first.
+    /// The host that already holds the lease.
     pub holder: Holder,
-    /// The MAC address of the machine in the LAN that has the address too, if that alone is known.
+    /// The MAC address of another machine on the LAN that has the same address, if nothing else is known
+    /// about that machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub neighbour: Option<String>,
 }

@@ -1,4 +1,5 @@
-//! What a host keeps of its lease over a reboot: `subnet.env`, and how long the lease is valid. No clock and no files.
+//! The format in which a host persists its lease across reboots: the contents of `subnet.env`, followed by
+//! the lease's validity. This module performs no I/O and reads no clock.
 //!
 //! ```text
 //! FLANNEL_NETWORK=172.17.0.0/16
@@ -10,8 +11,8 @@
 //! LEASE_SAVED=1797572418
 //! ```
 //!
-//! Times are seconds since 1970. A reservation, which does not expire, has no `LEASE_EXPIRES`. A file that lacks its end
-//! has no `LEASE_SAVED`, and is nothing.
+//! Times are Unix timestamps in seconds. A reservation does not expire and has no `LEASE_EXPIRES`.
+//! `LEASE_SAVED` comes last, so that a truncated file is detected and ignored.
 
 use std::fmt::Write as _;
 use std::net::IpAddr;
@@ -42,7 +43,7 @@ impl SavedSubnet {
         text
     }
 
-    /// Reads the text of a file; `None` if it is not whole.
+    /// Parses the file. Returns `None` if it is truncated or invalid.
     pub fn parse(text: &str) -> Option<Self> {
         let (subnet_env, _) = text.strip_suffix('\n').and(text.split_once("LEASE_"))?;
         let variables = variables(text);
@@ -59,8 +60,9 @@ impl SavedSubnet {
         })
     }
 
-    /// Whether nobody else can have the subnet at this time. A host with another address may be a copy of the one that
-    /// has it. A clock that is behind the time of saving has been reset, and says nothing.
+    /// Returns whether the saved lease is certain to still belong to this host at `now_s`. A host with a
+    /// different address may be a clone of the holder. A clock that is earlier than the time of saving has
+    /// been reset and cannot be trusted.
     pub fn belongs_to(&self, public_ip: IpAddr, now_s: u64) -> bool {
         let is_valid = self.saved_s <= now_s && self.expires_s.is_none_or(|expires_s| now_s < expires_s);
         is_valid && self.public_ip == public_ip

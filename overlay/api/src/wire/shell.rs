@@ -1,53 +1,53 @@
-//! Reads the variables of a file as `sh` has them after sourcing it: `mk-docker-opts.sh` sources `subnet.env`, and people
-//! write comments, quotes and `$NAME` into it. What would run a command is refused, with its line.
+//! Parses a file of variable assignments as `sh` would when sourcing it. This is needed because
+//! `mk-docker-opts.sh` sources `subnet.env`, and users add comments, quotes and `$NAME` to that file.
+//! Anything that would run a command is rejected with its line number.
 //!
 //! Source: POSIX.1-2017, Shell Command Language, sections 2.2, 2.3 and 2.6.2.
 
 use std::collections::BTreeMap;
 
-/// A line that is not read. The text says what to write instead.
+/// A rejected line. The message says what to write instead.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {why}")]
 pub struct Refused {
-    /// The line, from 1.
+    /// The line number, starting at 1.
     pub line: usize,
     pub why: Why,
 }
 
-/// Why a line is not read.
+/// The reason why a line is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Why {
     #[error(
-        "a shell would run {0:?} as a command: write NAME=VALUE without blanks round the =, and a value that has blanks in \
-         quotes"
+        "a shell would run {0:?} as a command: write NAME=VALUE without spaces around the =, and quote a value that contains spaces"
     )]
     Command(String),
-    /// An argument of `export` that is no name.
-    #[error("{0:?} is no variable name: write export NAME=VALUE without blanks round the =")]
+    /// An argument of `export` that is not a variable name.
+    #[error("{0:?} is not a variable name: write export NAME=VALUE without spaces around the =")]
     Name(String),
     /// `$(...)` or backticks.
     #[error("commands are not run: write the value itself")]
     Substitution,
-    /// Any other expansion than that of a variable.
+    /// An expansion other than a simple variable reference.
     #[error("only $NAME and ${{NAME}} are read: write the value itself")]
     Expansion,
-    /// A character with a meaning of its own.
+    /// An unquoted shell metacharacter.
     #[error("{0:?} has a meaning for a shell: put the value in quotes")]
     Operator(char),
     #[error("a quote is not closed")]
     Quote,
 }
 
-/// What was read of a file.
+/// The result of parsing a file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Sourced {
-    /// The variables that it sets; of two values for one name the later counts.
+    /// The variables that the file sets. The last assignment wins.
     pub variables: BTreeMap<String, String>,
     /// The lines that were skipped.
     pub refused: Vec<Refused>,
 }
 
-/// Reads a whole file; `environment` has the variables that are set before.
+/// Parses a file. `environment` holds the variables that are already set.
 pub fn source(text: &str, environment: &BTreeMap<String, String>) -> Sourced {
     let mut reader = ShellReader { text, at: 0, environment, sourced: Sourced::default() };
     while reader.peek().is_some() {
@@ -61,13 +61,13 @@ pub fn source(text: &str, environment: &BTreeMap<String, String>) -> Sourced {
 
 struct ShellReader<'a> {
     text: &'a str,
-    /// Where the next character begins.
+    /// The byte offset of the next character.
     at: usize,
     environment: &'a BTreeMap<String, String>,
     sourced: Sourced,
 }
 
-/// Where the text is refused, and why.
+/// The byte offset and the reason of an error.
 type SyntaxError = (usize, Why);
 
 impl<'a> ShellReader<'a> {
@@ -85,7 +85,7 @@ impl<'a> ShellReader<'a> {
         Some(next)
     }
 
-    /// Takes a name, which may be empty.
+    /// Consumes a variable name, which may be empty.
     fn name(&mut self) -> &'a str {
         let rest = self.rest();
         let is_part = |c: char| c.is_ascii_alphanumeric() || c == '_';
@@ -98,7 +98,7 @@ impl<'a> ShellReader<'a> {
     /// Reads up to the end of a line, or to a semicolon.
     fn command(&mut self) -> Result<(), SyntaxError> {
         let mut is_export = false;
-        // Set only when all words of the command are read, unlike plain assignments.
+        // Unlike ordinary assignments, the arguments of `export` take effect only at the end of the command.
         let mut exported = Vec::new();
         loop {
             let start = self.at;
@@ -141,7 +141,7 @@ impl<'a> ShellReader<'a> {
                 is_export = true;
                 continue;
             }
-            // As in `export "NAME=VALUE"`, or without a value.
+            // The argument is either quoted, as in `export "NAME=VALUE"`, or a name without a value.
             let (name, value) =
                 word.split_once('=').map_or((&*word, None), |(name, value)| (name, Some(value)));
             if !is_name(name) {
@@ -151,14 +151,14 @@ impl<'a> ShellReader<'a> {
         }
     }
 
-    /// Takes a word, without its quotes and with the values of its variables.
+    /// Consumes a shell word, removing quotes and expanding variables.
     fn word(&mut self) -> Result<String, SyntaxError> {
         let mut word = String::new();
         loop {
             let start = self.at;
             match self.peek() {
                 None | Some(' ' | '\t' | '\n' | ';') => return Ok(word),
-                // The end of a line as Windows writes it.
+                // A Windows (CRLF) line ending.
                 Some('\r') if self.rest()[1..].is_empty() || self.rest()[1..].starts_with('\n') => {
                     return Ok(word);
                 }
@@ -187,7 +187,7 @@ impl<'a> ShellReader<'a> {
         }
     }
 
-    /// Takes the rest of what is between double quotes; `start` is where the first is.
+    /// Consumes the rest of a double-quoted string. `start` is the offset of the opening quote.
     fn quoted(&mut self, start: usize, word: &mut String) -> Result<(), SyntaxError> {
         loop {
             match self.peek() {
@@ -218,7 +218,7 @@ impl<'a> ShellReader<'a> {
         }
     }
 
-    /// Takes a dollar sign and what belongs to it. A variable that is not set is empty.
+    /// Consumes a `$` expansion. An unset variable expands to the empty string.
     fn expand(&mut self, word: &mut String) -> Result<(), SyntaxError> {
         let start = self.at;
         self.next();

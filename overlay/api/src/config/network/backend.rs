@@ -1,4 +1,5 @@
-//! `Backend` in the network config: which backend all hosts use, its options, and what follows from them.
+//! Parses `Backend` in the network config, which selects the backend of all hosts, and describes each
+//! backend's properties, such as its encapsulation and routing.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -32,7 +33,7 @@ pub enum BackendConfig {
     },
     /// `alloc`: subnets are leased and written to `subnet.env`, and the operator routes the packets.
     Alloc,
-    /// As `alloc`, and each host keeps its own route in the cloud.
+    /// Like `alloc`, but each host also maintains the cloud route to its own subnet.
     Cloud(CloudConfig),
 }
 
@@ -47,7 +48,7 @@ pub enum CloudConfig {
 }
 
 impl CloudConfig {
-    /// Its `Backend.Type`.
+    /// Returns the value of `Backend.Type` for this cloud.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Aws { .. } => "aws-vpc",
@@ -60,7 +61,7 @@ impl CloudConfig {
             Some(Value::Array(several)) => several.iter().collect(),
             one => Vec::from_iter(one.filter(|one| *one != "")),
         };
-        // A filter of EC2 would take `*` for all tables.
+        // Validate the IDs, because an EC2 filter treats `*` as a wildcard that matches all tables.
         let is_id = |id: &&str| {
             id.strip_prefix("rtb-")
                 .is_some_and(|rest| !rest.is_empty() && rest.bytes().all(|it| it.is_ascii_alphanumeric()))
@@ -76,7 +77,7 @@ impl BackendConfig {
     /// Parses the backend called `kind`, in lower case, with its `options`.
     ///
     /// # Errors
-    /// When there is none of this name, or an option is wrong.
+    /// Fails if the backend is unknown or unsupported, or if an option is invalid.
     pub(super) fn read(kind: &str, options: &Map<String, Value>) -> Result<Self, BackendError> {
         match kind {
             "vxlan" => VxlanConfig::read(options).map(Self::Vxlan),
@@ -107,14 +108,14 @@ impl BackendConfig {
         Ok(Self::Udp { port: if port == 0 { UDP_PORT } else { port } })
     }
 
-    /// The `BackendType` of its hosts' leases.
+    /// Returns the `BackendType` that hosts with this backend write in their leases.
     pub fn lease_type(&self) -> &'static str {
         match self {
             Self::Vxlan(_) => VXLAN,
             Self::WireGuard(_) => WIREGUARD,
             Self::HostGw => "host-gw",
             Self::IpIp { .. } => "ipip",
-            // Their leases do not say what they are.
+            // The leases of these backends have no `BackendType`.
             Self::Udp { .. } | Self::Alloc | Self::Cloud(_) => "",
         }
     }
@@ -135,12 +136,14 @@ impl BackendConfig {
         }
     }
 
-    /// Whether its packets leave from the UDP port that they go to, so that firewalls take both directions for one flow.
+    /// Returns whether the backend uses the same UDP source and destination port, so that stateful firewalls
+    /// treat both directions as one flow.
     pub fn is_one_flow(&self) -> bool {
         matches!(self, Self::WireGuard(_) | Self::Udp { .. })
     }
 
-    /// After how long a silence two hosts exchange [keepalives](crate::wire::mesh::turns); `None` if they need none.
+    /// Returns the idle time after which two hosts exchange [keepalives](crate::wire::mesh::keepalive), or
+    /// `None` if they need none.
     pub fn keepalive_turn(&self) -> Option<Duration> {
         match self {
             // WireGuard's own keepalives get no answer, so nothing would show that they come often enough.
@@ -150,7 +153,8 @@ impl BackendConfig {
         }
     }
 
-    /// Which routes it needs between the hosts. The open data path says whether some packets bypass the tunnel.
+    /// Returns the kind of routing that the backend needs between hosts. Only the running data path knows
+    /// whether some packets bypass the tunnel.
     pub fn routing(&self) -> Routing {
         match self {
             Self::HostGw => Routing::OneLan,
@@ -169,7 +173,8 @@ impl BackendConfig {
         }
     }
 
-    /// Why it cannot carry this family, and what to do; `None` if it can.
+    /// Returns the reason why the backend cannot carry `family`, with the fix. Returns `None` if the family
+    /// is supported.
     pub fn lacks(&self, family: Family) -> Option<&'static str> {
         match self {
             Self::Vxlan(vxlan) => vxlan.lacks(family),
@@ -193,13 +198,13 @@ impl BackendConfig {
         matches!(self, Self::WireGuard(_) | Self::Udp { .. })
     }
 
-    /// Whether it encrypts containers' packets.
+    /// Returns whether the backend encrypts container traffic.
     pub fn is_encrypted(&self) -> bool {
         matches!(self, Self::WireGuard(_))
     }
 }
 
-/// [`BackendConfig::lacks`] for a backend that supports only IPv4.
+/// Implements [`BackendConfig::unsupported_reason`] for a backend that supports only IPv4.
 fn no_ipv6(family: Family) -> Option<&'static str> {
     let why = "the network's backend carries no IPv6 packets: set Backend.Type to \"vxlan\", \"wireguard\" or \"host-gw\" in the network config";
     (family == Family::V6).then_some(why)

@@ -1,7 +1,7 @@
 //! The network config, the JSON at `<prefix>/config`. It is checked as flannel v0.10 checks it: the same defaults, the
 //! same order, the same error texts.
 //!
-//! Departures: `Network` is required, and must be a range that containers can use (given `{}`, flannel v0.10 leases from
+//! Differences from flannel: `Network` is required, and must be a range that containers can use (given `{}`, flannel v0.10 leases from
 //! 0.0.1.0 upwards; newer flannels require it too). An option that overlayd does not support is refused by name. The default
 //! backend is `vxlan`, where flannel's is `udp`.
 
@@ -23,9 +23,9 @@ pub(crate) use crate::wire::gojson::JsonError;
 /// The checked configuration of the whole overlay network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NetworkConfig {
-    /// The IPv4 network; the IPv6 network if there is only that.
+    /// The IPv4 network, or the IPv6 network if IPv4 is disabled.
     pub network: Subnet,
-    /// Where in it subnets are leased, and how large they are.
+    /// The part of `network` from which subnets are leased, and their size.
     pub range: Range,
     /// The IPv6 network and its range of subnets, if the network is dual-stack.
     pub ipv6: Option<(Subnet, Range)>,
@@ -34,7 +34,7 @@ pub struct NetworkConfig {
     pub datapath: Option<DatapathChoice>,
     /// Whether `Backend` is missing, so that `vxlan` is only our default.
     pub is_backend_missing: bool,
-    /// `EnableNFTables`: keep the packet filter rules with nftables even where `iptables` is installed.
+    /// `EnableNFTables`: manage the firewall rules with nftables even if `iptables` is installed.
     pub nftables: bool,
     /// `Isolate`: a container without the label `weft.allow` admits only its own project.
     pub is_isolated: bool,
@@ -46,7 +46,7 @@ impl NetworkConfig {
         [Some(self.network), self.ipv6.map(|(network, _)| network)].into_iter().flatten()
     }
 
-    /// How packets travel between the hosts, for each of the [networks](Self::networks).
+    /// Returns the encapsulation between hosts for each of the [networks](Self::networks).
     pub fn wrappings(&self) -> Vec<Wrapping> {
         self.networks().map(|network| self.backend.wrapping(network.family())).collect()
     }
@@ -103,7 +103,8 @@ impl NetworkConfig {
     /// Parses and checks the value of the config key.
     ///
     /// # Errors
-    /// The first rule that is broken, in flannel's order and words. [`ConfigError::is_fatal`] tells whether to wait.
+    /// Returns the first violated rule, with flannel's order of checks and error messages.
+    /// [`ConfigError::is_fatal`] tells whether to exit or to wait for a valid config.
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
         let map = gojson::object(text)?;
         // Go decodes the whole object before any rule is checked, so wrong types come first.
@@ -126,8 +127,8 @@ impl NetworkConfig {
     }
 }
 
-/// The shortest prefix of a network: that of the largest private range, 10.0.0.0/8. The packet filter rules cover the whole
-/// network, so with a larger one they would accept and masquerade foreign traffic.
+/// The shortest allowed network prefix, which matches the largest private range, 10.0.0.0/8. The firewall
+/// rules cover the whole network, so with a larger one they would accept and masquerade unrelated traffic.
 const MIN_NETWORK_LEN: u8 = 8;
 
 fn example(family: Family) -> &'static str {
@@ -137,6 +138,7 @@ fn example(family: Family) -> &'static str {
     }
 }
 
+/// Returns the reason why containers cannot use `network`, if there is one.
 fn not_for_containers(network: Subnet) -> Option<String> {
     let special = [
         ("224.0.0.0/4", "multicast addresses"),
@@ -155,7 +157,7 @@ fn not_for_containers(network: Subnet) -> Option<String> {
     (network.len() < MIN_NETWORK_LEN).then(|| format!("is larger than a /{MIN_NETWORK_LEN}"))
 }
 
-/// The names of a family's keys, and how long its subnets are.
+/// The JSON key names and the default subnet length of one address family.
 struct FamilyNames {
     family: Family,
     network: &'static str,
@@ -216,7 +218,7 @@ impl FamilyKeys {
         })
     }
 
-    /// The network, and where in it subnets are leased.
+    /// Validates the values, and returns the network and its range of leasable subnets.
     fn check(&self) -> Result<(Subnet, Range), ConfigError> {
         let key = self.names.network;
         let network = self.network.filter(|n| n.len() > 0).ok_or(ConfigError::NoNetwork(key))?;
@@ -285,7 +287,7 @@ pub struct Range {
 }
 
 impl Range {
-    /// Whether a lease of `subnet` fits the configuration of today: same length, base within the range.
+    /// Returns whether `subnet` has the configured prefix length and its base is within the range.
     pub fn fits(&self, subnet: Subnet) -> bool {
         subnet.len() == self.len && (self.min..=self.max).contains(&subnet.base())
     }

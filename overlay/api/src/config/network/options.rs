@@ -1,4 +1,5 @@
-//! What the options of all backends share: their errors, and the key `Datapath`.
+//! The parts of the network config's `Backend` parser that all backends share: the error type and the
+//! `Datapath` key.
 
 use overlay_types::{DatapathChoice, TypeError};
 use serde_json::{Map, Value};
@@ -17,18 +18,19 @@ pub enum BackendError {
     /// A backend that flannel does not have either.
     #[error("Error fetching backend: unknown backend type: {0}; set Backend.Type to {advice}", advice = advice(.0))]
     Unknown(String),
-    /// One of its options is wrong.
+    /// A backend option is invalid.
     #[error("error decoding {backend} backend config: {why}")]
     Options { backend: &'static str, why: String },
 }
 
-/// What to write instead of an unknown `Backend.Type`.
+/// Suggests a replacement for an unknown `Backend.Type`.
 fn advice(given: &str) -> String {
     let any = || r#""vxlan", or to "wireguard" for encryption"#.to_owned();
     likely_backend(given).map_or_else(any, |likely| format!("{likely:?}"))
 }
 
-/// Reads `Datapath`, which every backend has. flannel ignores the key, so hosts of both kinds can share one config.
+/// Reads `Datapath`, which every backend accepts. flannel ignores the key, so flanneld and overlayd hosts can
+/// share one config.
 ///
 /// # Errors
 /// When the value is invalid.

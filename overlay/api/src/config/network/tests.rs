@@ -1,4 +1,4 @@
-//! The rules and words of the network config.
+//! Tests the defaults, validation rules and error messages of the network config, which follow flannel's.
 
 use proptest::prelude::*;
 

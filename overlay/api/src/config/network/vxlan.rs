@@ -18,16 +18,16 @@ pub struct VxlanConfig {
     pub gbp: bool,
     /// `Learning`: let the device learn from what it receives (flannel 0.12 and later).
     pub learning: bool,
-    /// `MTU` of the external interface, where it should not be the interface's own (newer flannels).
+    /// `MTU`: overrides the MTU of the external interface, as in newer flannel versions.
     pub mtu: Option<Mtu>,
-    /// `Datapath`: what carries packets on hosts without the flag `-datapath`.
+    /// `Datapath`: the data path of hosts that do not set `-datapath`.
     pub datapath: Option<DatapathChoice>,
     /// `DirectRouting`: no tunnel to hosts in the same LAN.
     pub direct_routing: bool,
 }
 
 impl VxlanConfig {
-    /// What a config without options comes to.
+    /// The default options.
     pub const DEFAULT: Self = Self {
         vni: Vni::DEFAULT,
         port: None,
@@ -38,12 +38,13 @@ impl VxlanConfig {
         direct_routing: false,
     };
 
-    /// The UDP port that this comes to.
+    /// Returns the effective UDP port.
     pub fn udp_port(&self) -> u16 {
         self.port.unwrap_or(LINUX_PORT)
     }
 
-    /// Why it cannot carry this family, and what to do; `None` if it can.
+    /// Returns the reason why these options do not work for `family`, with the fix. Returns `None` if the
+    /// family is supported.
     pub(super) fn lacks(&self, family: Family) -> Option<&'static str> {
         let is_too_long = device_name(self.vni, family).len() > LONGEST_NAME;
         is_too_long.then_some(
@@ -51,7 +52,7 @@ impl VxlanConfig {
         )
     }
 
-    /// Reads them from the network config.
+    /// Parses the options from the network config's `Backend` object.
     pub(super) fn read(options: &Map<String, Value>) -> Result<Self, BackendError> {
         let wrong =
             |e: &dyn std::fmt::Display| BackendError::Options { backend: "VXLAN", why: e.to_string() };

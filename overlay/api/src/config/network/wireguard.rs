@@ -6,12 +6,14 @@ use serde_json::{Map, Value};
 use super::options::BackendError;
 use crate::wire::gojson;
 
-/// What WireGuard over IPv6 adds to a packet, in bytes. flannel takes it off for IPv4 as well, which needs 20 less.
+/// The name of the encapsulation and its overhead over IPv6, in bytes. flannel subtracts the same amount for
+/// IPv4, which needs 20 bytes less.
 pub const OVERHEAD: (&str, u16) = ("WireGuard", 80);
 
-/// flannel's and WireGuard's usual port, and flannel's for the IPv6 device.
+/// The default port of flannel and WireGuard.
 const PORT: u16 = 51820;
 
+/// flannel's default port for the IPv6 device.
 const PORT_V6: u16 = 51821;
 
 /// The options in the network config.
@@ -22,12 +24,12 @@ pub struct WireGuardConfig {
     pub port_v6: u16,
     pub mode: Mode,
     pub mtu: Option<Mtu>,
-    /// `PSK`: a secret that all hosts share besides their keys.
+    /// `PSK`: a pre-shared key that all hosts use in addition to their own keys.
     pub shared_key: Option<[u8; 32]>,
     pub keepalive_s: u16,
 }
 
-/// Without the secret.
+/// Omits the pre-shared key.
 impl std::fmt::Debug for WireGuardConfig {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("WireGuard")
@@ -54,7 +56,7 @@ impl WireGuardConfig {
         let keepalive = unsigned("PersistentKeepaliveInterval")?.unwrap_or_default();
         let keepalive_s = u16::try_from(keepalive)
             .map_err(|_| wrong(&"PersistentKeepaliveInterval: must be 0 to 65535 seconds"))?;
-        // No error shows the value.
+        // The error must not reveal the key.
         let no_key = || wrong(&"PSK: must be 32 bytes in base64, as `wg genpsk` prints them");
         let shared_key = match text("PSK").map_err(|_| no_key())? {
             key if key.is_empty() => None,
@@ -86,13 +88,13 @@ impl WireGuardConfig {
 /// How packets travel between the hosts of a network with both address families.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// Each family has a device, and travels in packets of its own kind.
+    /// Each family has its own device, and is tunnelled over the same family.
     Separate,
-    /// One device carries both in IPv4, so the hosts need no IPv6 addresses.
+    /// One device tunnels both families over IPv4, so the hosts need no IPv6 addresses.
     Ipv4,
-    /// One device carries both in IPv6.
+    /// One device tunnels both families over IPv6.
     Ipv6,
-    /// One device carries both in IPv4, but in IPv6 to hosts that only this reaches.
+    /// One device tunnels both families over IPv4, or over IPv6 to hosts that are reachable only by IPv6.
     Auto,
 }
 
@@ -105,7 +107,7 @@ mod tests {
         WireGuardConfig::read(&serde_json::from_str(options).unwrap())
     }
 
-    /// What a config without options comes to.
+    /// The default options.
     const USUAL: WireGuardConfig = WireGuardConfig {
         port: 51820,
         port_v6: 51821,

@@ -1,4 +1,4 @@
-//! The echo datagrams between daemons.
+//! The UDP echo requests and replies that overlayd daemons exchange for `cli ping-mesh`.
 //!
 //! A datagram has [`ECHO_BYTES`] bytes, numbers in network order. Datagrams of any other form are not answered.
 //!
@@ -9,15 +9,15 @@
 
 /// Length of an echo datagram.
 pub const ECHO_BYTES: usize = 24;
-/// What it begins with.
+/// The first bytes of every echo datagram.
 pub const MAGIC: [u8; 4] = *b"WEFT";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Echo {
     pub reply: bool,
-    /// The request it belongs to.
+    /// The ID of the probe request.
     pub id: u64,
-    /// Which probe of the request, from 0.
+    /// The sequence number within the request, starting at 0.
     pub sequence: u32,
 }
 
@@ -42,7 +42,7 @@ impl Echo {
             id: u64::from_be_bytes(*id),
             sequence: u32::from_be_bytes(*sequence),
         };
-        // One form per meaning: what we would not send we do not answer.
+        // Accept only the canonical encoding. This also checks the magic, the version and the reserved bytes.
         (echo.encode() == *bytes).then_some(echo)
     }
 }
@@ -63,7 +63,7 @@ mod tests {
         #[test]
         fn noise_is_no_echo(mut bytes in prop::collection::vec(any::<u8>(), 0..64), flip in 0usize..24) {
             let _ = Echo::decode(&bytes);
-            // What differs in one reserved or fixed byte is not ours.
+            // A change in any reserved or fixed byte makes the datagram invalid.
             bytes = Echo { reply: false, id: 1, sequence: 2 }.encode().to_vec();
             if !(8..20).contains(&flip) {
                 bytes[flip] ^= 0x80;

@@ -1,4 +1,6 @@
-//! The messages of `cli ping-mesh`. [`node_report`] has those of `cli health`, and [`reach`] those of `cli reach`. No I/O.
+//! The messages that `cli ping-mesh` exchanges with the overlayd daemons through the store. The messages of
+//! `cli health` are in [`node_report`], and those of `cli reach` are in [`reach`]. This module performs no
+//! I/O.
 //!
 //! 1. `cli` writes a [`ProbeRequest`] to `<prefix>/mesh/requests/<id>` (id: 16 hex digits; TTL [`TTL_S`]).
 //! 2. Every daemon sees it, sends an [`Echo`] over the overlay to the device address (the subnet base) of every other
@@ -8,8 +10,9 @@
 //!
 //! One run of `cli ping-mesh` has several requests: see [`step`].
 //!
-//! With [`ProbeRequest::containers`], each daemon briefly acts as a container on its host, the *stand-in*.
-//! Probes between stand-ins take the path of containers' packets. `diagnosis::rounds` lists all kinds of probes.
+//! With [`ProbeRequest::containers`], each daemon briefly emulates a container on its host, the *probe
+//! endpoint*. Probes between these endpoints take the same path as container traffic. overlayd's `diagnosis`
+//! module describes all kinds of probes.
 //!
 //! A daemon that needs longer writes [`started_key`], and `cli` then waits for it.
 //!
@@ -48,7 +51,7 @@ pub const MAX_DURATION: Duration = Duration::from_secs(50);
 pub const MAX_COUNT: u32 = 100;
 const STARTED: &str = "started-";
 
-/// What `cli ping-mesh` asks for.
+/// A request from `cli ping-mesh` to the daemons.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProbeRequest {
     /// [`VERSION`].
@@ -62,15 +65,15 @@ pub struct ProbeRequest {
     /// probe and report anyway.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub only: Option<Subnet>,
-    /// Whether to probe the path of containers' packets as well. Earlier releases do not know this field either.
+    /// Whether to probe the path of container traffic as well. Earlier releases ignore this field.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub containers: bool,
-    /// Which hosts take part, and how. Without one, each host probes all others.
+    /// Selects which hosts take part, and how. Without a step, each host probes all others.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub step: Option<Step>,
 }
 
-/// Why a request is not carried out.
+/// The reason why a request is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
     #[error("not a request of `cli ping-mesh`: {0}")]
@@ -115,7 +118,7 @@ impl ProbeRequest {
     /// Checks the limits.
     ///
     /// # Errors
-    /// The limit that is broken.
+    /// Returns the first limit that the request violates.
     pub fn check(&self) -> Result<(), RequestError> {
         if self.version != VERSION {
             return Err(RequestError::Version(self.version));
@@ -130,34 +133,36 @@ impl ProbeRequest {
     }
 }
 
+/// One daemon's response to a [`ProbeRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProbeReport {
     /// [`VERSION`].
     pub version: u32,
     pub subnet: Subnet,
-    /// Its address on the underlay.
+    /// The reporting host's underlay address.
     pub public_ip: IpAddr,
     pub hostname: String,
-    /// One entry for every lease that it was to probe, by subnet.
+    /// One entry for each lease that the host was asked to probe, by subnet.
     pub probes: Vec<Probe>,
     /// The state of the host itself, if the request has `containers`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<HostState>,
-    /// `probes` by IPv6 in a dual-stack network, one for each host that has an IPv6 subnet.
+    /// The IPv6 probe results in a dual-stack network, one for each host that has an IPv6 subnet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ipv6: Vec<Probe>,
-    /// `host` for IPv6.
+    /// The IPv6 counterpart of `host`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ipv6_host: Option<HostState>,
-    /// After [`Step::Release`]: whether the host has run without a pause since [`Step::Attend`].
+    /// In response to [`Step::Release`], whether the host has run without stalling since [`Step::Attend`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub was_steady: Option<bool>,
 }
 
+/// The result of probing one peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Probe {
     pub subnet: Subnet,
-    /// Its address on the underlay.
+    /// The peer's underlay address.
     pub public_ip: IpAddr,
     pub sent: u32,
     /// Answers that came in time.
@@ -187,7 +192,8 @@ pub fn request_key(prefix: &str, id: &str) -> String {
     format!("{}/{id}", requests_dir(prefix))
 }
 
-/// The directory of a request's reports. Make it with a TTL of [`TTL_S`], or it stays after its keys have gone.
+/// Returns the directory of a request's reports. Create it with a TTL of [`TTL_S`], or it remains after its
+/// keys have expired.
 pub fn results_dir(prefix: &str, id: &str) -> String {
     format!("{}/mesh/results/{id}", prefix.trim_end_matches('/'))
 }
@@ -202,33 +208,34 @@ pub fn started_key(prefix: &str, id: &str, subnet: Subnet) -> String {
     format!("{}/{STARTED}{}", results_dir(prefix, id), subnet_key(subnet))
 }
 
-/// The subnet in such a key.
+/// Returns the subnet in a [`started_key`].
 pub fn parse_started_key(key: &str) -> Option<Subnet> {
     parse_subnet_key(key.rsplit('/').next()?.strip_prefix(STARTED)?)
 }
 
-/// The number in a request's key (full, or its last part); `None` unless it is 16 lower-case hex digits.
+/// Parses the request ID from a full key or its last component. Returns `None` unless it is 16 lower-case hex
+/// digits.
 pub fn parse_id(key: &str) -> Option<u64> {
     let name = key.rsplit('/').next()?;
     let valid = name.len() == 16 && name.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
     u64::from_str_radix(name, 16).ok().filter(|_| valid)
 }
 
-/// The text form of a request's number.
+/// Formats a request ID.
 pub fn format_id(id: u64) -> String {
     format!("{id:016x}")
 }
 
-/// Another host's lease, as the daemon passes it to the probes, the names and the packet filter.
+/// Another host's lease, as the daemon passes it to the probes, the DNS server and the firewall.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProbeTarget {
-    /// Its subnet; the base address is what answers.
+    /// The peer's subnet. Probes are sent to its base address.
     pub subnet: Subnet,
-    /// The subnet by which `cli` knows its host: that of IPv4, if this is the IPv6 half of a lease.
+    /// The subnet by which `cli` identifies the peer. For the IPv6 half of a lease, this is the IPv4 subnet.
     pub host: Subnet,
-    /// Its address on the underlay.
+    /// The peer's underlay address.
     pub public_ip: IpAddr,
-    /// Why it is not programmed and so cannot be probed, if so.
+    /// The reason why the lease has no route and so cannot be probed, if it was skipped.
     pub skip: Option<String>,
 }
 

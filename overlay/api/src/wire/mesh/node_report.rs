@@ -1,14 +1,15 @@
-//! What every node tells `cli health` of itself. No I/O.
+//! The status report that each host's overlayd writes to the store for `cli health`. This module performs no
+//! I/O.
 //!
 //! 1. `cli` writes [`request_key`], with a TTL of [`REQUEST_TTL_S`].
 //! 2. Every daemon sees it among the requests of [`crate::wire::mesh`], which it watches anyway, and writes its [`NodeReport`] to
 //!    [`report_key`], with a TTL of [`REPORT_TTL_S`].
 //! 3. `cli` reads the reports that are newer than its request.
 //!
-//! The last report of a host that is gone names it, and says why: a daemon also writes one at its start and twice a day, and at its end it adds
-//! the reason.
+//! A daemon also writes a report at startup, twice a day, and on exit, when it adds the reason. The last
+//! report of a host that is down therefore identifies the host and explains why it stopped.
 //!
-//! A daemon of an earlier release passes over the request, because its name is no number.
+//! Daemons of earlier releases ignore the request, because its key is not a numeric request ID.
 
 use std::net::IpAddr;
 
@@ -21,94 +22,98 @@ use crate::wire::problem::Code;
 
 /// How long a request stays in the store, in seconds.
 pub const REQUEST_TTL_S: u64 = 10;
-/// How long a report stays in the store, in seconds: as long as the lease of a host that is gone.
+/// The TTL of a report in seconds. It equals the lease TTL, so the report of a host that is down lasts as
+/// long as its lease.
 pub const REPORT_TTL_S: u64 = TTL_S;
-/// What an overlayd that was stopped has said last.
+/// The final complaint of an overlayd that was told to stop.
 pub const STOPPED: &str = "overlayd was stopped there";
-/// What one has said last that has ended by itself, before the reason.
+/// The prefix of the final complaint of an overlayd that exited by itself. The reason follows.
 pub const ENDED: &str = "overlayd has ended there: ";
 
-/// A node as its overlayd sees it.
+/// The status of a host, as its overlayd reports it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeReport {
     pub subnet: Subnet,
-    /// The address that it advertises.
+    /// The address that the host advertises.
     pub public_ip: IpAddr,
     pub hostname: String,
     pub overlayd: String,
-    /// Its clock, in seconds since 1970.
+    /// The host's clock, as a Unix timestamp in seconds.
     pub time_s: i64,
     /// The interface through which packets leave.
     pub interface: String,
-    /// The address that they leave from.
+    /// The source address of outgoing packets.
     pub address: IpAddr,
     pub mtu: u16,
     /// Whether the kernel forwards IPv4 packets; `None` if that cannot be read.
     pub ip_forward: Option<bool>,
-    /// The bridge of this subnet's containers, which is docker0 or has a name.
+    /// The container bridge of this subnet. It is `docker0` unless its `name` is set.
     pub docker0: Option<Containers>,
-    /// What is wrong and overlayd cannot mend: packet filters of others, entries that the kernel refuses, an address that is
-    /// gone. Each says what to do.
+    /// The problems that overlayd cannot fix itself, such as other programs' firewall rules, entries that the
+    /// kernel rejects, or a lost address. Each message says what to do.
     pub complaints: Vec<String>,
-    /// One for each complaint. Earlier releases tell none.
+    /// The problem code of each complaint. Earlier releases report no codes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub codes: Vec<Code>,
-    /// What else it has warned of in its log.
+    /// The other warnings in overlayd's log.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<Warning>,
-    /// For each address family, if its backend encrypts. Earlier releases do not tell.
+    /// The encryption state of each address family, if the backend encrypts. Earlier releases do not report
+    /// it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub encryption: Vec<Encryption>,
-    /// How long before its end the lease is renewed, in seconds.
+    /// How long before expiry the lease is renewed, in seconds.
     pub renew_margin_s: u64,
-    /// The certificate that overlayd shows to the store, in DER and base64.
+    /// overlayd's client certificate for the store, as base64-encoded DER.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificate: Option<String>,
-    /// `None` if its overlayd reads neither labels nor NetworkPolicies.
+    /// The state of network isolation, or `None` if overlayd reads neither labels nor NetworkPolicies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub separation: Option<Separating>,
 }
 
-/// How a host separates applications. If it fails to, it complains.
+/// The state of network isolation on a host. Failures to enforce it are reported as complaints.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Separating {
-    /// How many of its addresses a label or a policy guards.
+    /// The number of the host's addresses that a label or a policy protects.
     pub guarded: usize,
 }
 
 impl NodeReport {
-    /// The problems that its other fields show. Reports of earlier releases have these too.
+    /// Derives problems from the reported forwarding and bridge settings. This also works for reports of
+    /// earlier releases.
     pub fn faults(&self) -> Vec<Code> {
-        // Without a bridge there are no containers yet. Who makes it turns forwarding on.
+        // Without a bridge there are no containers yet. The runtime enables forwarding when it creates the
+        // bridge.
         let Some(bridge) = &self.docker0 else { return Vec::new() };
         let checks = [
             (Code::IpForward, self.ip_forward == Some(false)),
-            // overlayd looks after the bridges of other runtimes, and complains itself.
+            // overlayd checks the bridges of other runtimes and reports their problems itself.
             (Code::BridgeAddress, bridge.name.is_none() && bridge.network_in(self.subnet).is_none()),
             (Code::ContainerMtu, bridge.containers_mtu.is_some_and(|mtu| mtu > u32::from(self.mtu))),
         ];
         checks.into_iter().filter_map(|(code, fails)| fails.then_some(code)).collect()
     }
 
-    /// Those of its complaints, faults and warnings.
+    /// Returns the problem codes of all complaints, faults and warnings.
     pub fn all_codes(&self) -> Vec<Code> {
         let warnings = self.warnings.iter().filter_map(|warning| warning.code);
         self.codes.iter().copied().chain(self.faults()).chain(warnings).collect()
     }
 
-    /// Whether its overlayd has written it as it ended.
+    /// Returns whether overlayd wrote this report on exit.
     pub fn is_last(&self) -> bool {
         self.complaints.first().is_some_and(|why| why == STOPPED || why.starts_with(ENDED))
     }
 }
 
-/// A warning of the log.
+/// A warning from overlayd's log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Warning {
     pub text: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<Code>,
-    /// How long ago it was logged last, in seconds; `None` if it is known to hold now.
+    /// The seconds since the warning was last logged, or `None` if it is known to still apply.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub age_s: Option<u64>,
 }
@@ -122,7 +127,7 @@ pub fn reports_dir(prefix: &str) -> String {
     format!("{}/mesh/nodes", prefix.trim_end_matches('/'))
 }
 
-/// The key of a node's report.
+/// Returns the key of a host's report.
 pub fn report_key(prefix: &str, subnet: Subnet) -> String {
     format!("{}/{}", reports_dir(prefix), subnet_key(subnet))
 }
@@ -133,9 +138,9 @@ pub struct Containers {
     /// The bridge, if it is not `docker0`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// Its IPv4 addresses with the lengths of their networks.
+    /// The bridge's IPv4 addresses in CIDR notation.
     pub addresses: Vec<String>,
-    /// The largest MTU of a container there; `None` without containers.
+    /// The largest MTU of a container on the bridge, or `None` if it has no containers.
     pub containers_mtu: Option<u32>,
 }
 

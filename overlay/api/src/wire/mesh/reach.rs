@@ -1,4 +1,6 @@
-//! What `cli reach` asks the hosts, and their replies. They travel as the requests and reports of [probes](super) do. No I/O.
+//! The queries that `cli reach` sends to the hosts to find out whether network isolation allows a connection,
+//! and their replies. They use the same transport as the requests and reports of [probes](super). This module
+//! performs no I/O.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -41,7 +43,7 @@ pub struct Port {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("a port is a number from 1 to 65535, perhaps with /tcp, /udp or /sctp")]
+#[error("a port is a number from 1 to 65535, optionally followed by /tcp, /udp or /sctp")]
 pub struct InvalidPort;
 
 impl FromStr for Port {
@@ -64,7 +66,7 @@ impl fmt::Display for Port {
     }
 }
 
-/// A connection, after any translation of its destination.
+/// A connection, after any destination NAT.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Flow {
     pub client: IpAddr,
@@ -72,14 +74,14 @@ pub struct Flow {
     pub port: Port,
 }
 
-/// Whose rules: a connection needs the consent of both.
+/// The side of a connection to which rules apply. Both sides must allow a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Side {
-    /// The server's.
+    /// The server's rules.
     #[serde(alias = "Ingress")]
     Ingress,
-    /// The client's.
+    /// The client's rules.
     #[serde(alias = "Egress")]
     Egress,
 }
@@ -90,32 +92,33 @@ impl fmt::Display for Side {
     }
 }
 
-/// What one side's rules say of a flow. A side without rules says nothing.
+/// The decision of one side's rules on a flow. A side without rules produces no decision.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Decision {
     pub side: Side,
     pub is_allowed: bool,
-    /// The labels or policies that allow it, or else all of that side. None if the host does not know whose the address is.
+    /// The labels or policies that allow the flow, or all those of this side if it is denied. The list is
+    /// empty if the host does not know the owner of the address.
     pub by: Vec<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Question {
-    /// The addresses that a container of this host gets for a name.
+    /// Resolve `name` as the container `client` on this host would.
     Resolve { client: IpAddr, name: String },
-    /// What the rules in this host's kernel say of each flow.
+    /// Evaluate each flow against the rules in this host's kernel.
     Judge(Vec<Flow>),
-    /// The open connections to this host's containers that `Isolate` would cut.
+    /// List the open connections to this host's containers that enabling `Isolate` would block.
     IfIsolated,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Inquiry {
-    /// A request to nobody, which earlier releases pass over.
+    /// A probe request that addresses no host, so that earlier releases ignore the message.
     #[serde(flatten)]
     pub probes: ProbeRequest,
-    /// Who is to reply; all if there are none.
+    /// The hosts that should reply. An empty list means all hosts.
     pub hosts: Vec<Subnet>,
     pub question: Question,
 }
@@ -126,24 +129,26 @@ impl Inquiry {
     }
 }
 
-/// Has the field that its question asks for.
+/// A host's reply. Only the field that corresponds to the query is filled in.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Reply {
-    /// `None` if the name is no container's.
+    /// The resolved addresses, or `None` if the name does not belong to a container.
     pub addresses: Option<Vec<IpAddr>>,
-    /// For each flow.
+    /// The decisions for each flow of the query.
     pub decisions: Vec<Vec<Decision>>,
+    /// The connections that enabling `Isolate` would block.
     pub cut: Vec<Flow>,
     /// Why the reply cannot be relied on.
     pub doubt: Option<String>,
 }
 
 impl Reply {
-    /// So many flows fit into a key of the store.
+    /// The maximum number of flows that fit into one value in the store.
     const MOST_CUT: usize = 2000;
 
-    /// The reply to [`Question::IfIsolated`]. If not all flows fit, each server's port is named before any is named again.
+    /// Builds the reply to [`ReachQuery::IfIsolated`]. One flow for each server and port is listed first, so
+    /// that truncation drops repetitions first.
     pub fn of_cut(all: BTreeSet<Flow>, are_bridges_tracked: bool) -> Self {
         let mut seen = BTreeSet::new();
         let (mut cut, again): (Vec<_>, Vec<_>) =

@@ -1,5 +1,6 @@
-//! The steps of one `cli ping-mesh`. Each is a request of its own, and the next begins when all hosts have reported. So the hosts set the
-//! pace, and `cli` knows in which order they have done things without comparing clocks.
+//! The steps of one `cli ping-mesh` run. Each step is a separate request, and the next one starts when all
+//! hosts have reported. The hosts thus set the pace, and `cli` knows the order of events without comparing
+//! clocks.
 //!
 //! Earlier releases do not know steps: they probe all hosts each time.
 
@@ -11,18 +12,20 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Step {
-    /// Each host probes those that are `nearest` to `farthest` places before and after it in the [`ring`].
+    /// Each host probes the hosts that are `nearest` to `farthest` positions before and after it in the
+    /// [`ring`].
     Ring { seed: u64, nearest: usize, farthest: usize },
-    /// The two hosts of each pair probe each other. In a second try they also look for the cause of a loss.
+    /// The two hosts of each pair probe each other. On the second attempt they also diagnose any loss.
     Pairs { pairs: Vec<(Subnet, Subnet)>, is_second_try: bool },
-    /// These hosts keep their stand-ins, and watch whether they run without a pause.
+    /// These hosts keep their probe endpoints (emulated containers) up, and monitor whether they stall.
     Attend { session: u64, hosts: BTreeSet<Subnet> },
-    /// They end that, and report [`super::ProbeReport::was_steady`].
+    /// These hosts end the session that `Attend` started, and report [`super::ProbeReport::was_steady`].
     Release { session: u64, hosts: BTreeSet<Subnet> },
 }
 
 impl Step {
-    /// The hosts that the one with the subnet `own` probes, among the `others`. `None` if the step is not for it.
+    /// Returns the hosts that the host with the subnet `own` must probe, or `None` if it does not take part
+    /// in this step. `others` lists all other hosts.
     pub fn peers(&self, own: Subnet, others: impl Iterator<Item = Subnet>) -> Option<BTreeSet<Subnet>> {
         match self {
             Self::Ring { seed, nearest, farthest } => {
@@ -40,7 +43,8 @@ impl Step {
         }
     }
 
-    /// Whether hosts look for what drops packets: even without a loss, and after one. That costs far more than probes.
+    /// Returns whether hosts search for causes of packet drops, as `(even without a loss, after a loss)`. The
+    /// search costs far more than the probes.
     pub fn examines(step: Option<&Self>) -> (bool, bool) {
         match step {
             None | Some(Self::Pairs { is_second_try: true, .. }) => (true, true),
@@ -49,7 +53,8 @@ impl Step {
     }
 }
 
-/// The hosts in a random order that all who know the seed agree on. A host that lacks one lease differs only near that.
+/// Sorts the hosts into a pseudo-random order that depends only on `seed`. If a host has missed a lease, its
+/// ring differs only around that lease's position.
 pub fn ring(seed: u64, hosts: impl Iterator<Item = Subnet>) -> Vec<Subnet> {
     // The mixing function of SplitMix64.
     let mix = |number: u64| {
@@ -65,7 +70,8 @@ pub fn ring(seed: u64, hosts: impl Iterator<Item = Subnet>) -> Vec<Subnet> {
     ring
 }
 
-/// The hosts that are `nearest` to `farthest` places away from `at`, by the shorter way round.
+/// Returns the hosts whose shortest distance around the ring from the index `at` is between `nearest` and
+/// `farthest`.
 pub fn neighbours(
     ring: &[Subnet],
     at: usize,

@@ -1,20 +1,23 @@
-//! How long a path is silent before a host sends a keepalive. All hosts and `cli` must agree on it.
+//! The keepalive intervals: how long the path between two hosts may be idle before overlayd sends a
+//! keepalive, which holds stateful firewalls open. All hosts and `cli` must use the same values.
 
 use std::time::Duration;
 
-/// Linux forgets an idle flow without ports after 600 s.
+/// The keepalive interval of the `ipip` backend. Linux conntrack expires an idle flow without ports after 600
+/// s.
 pub const IPIP_TURN: Duration = Duration::from_secs(15);
 
-/// How long a silent path takes at most to be shown open, also after a loss.
+/// The maximum time in seconds until keepalives confirm that an idle path is open, allowing for a lost
+/// packet.
 pub const UNTIL_SEEN_S: u64 = 6 * IPIP_TURN.as_secs();
 
-/// The `PersistentKeepaliveInterval` that gives the shortest turn.
+/// The `PersistentKeepaliveInterval` that gives overlayd's shortest keepalive interval.
 pub const SHORTEST_INTERVAL_S: u16 = 3;
 
-/// The turn with this `PersistentKeepaliveInterval`; `None` for 0.
+/// Returns overlayd's keepalive interval for this `PersistentKeepaliveInterval`, or `None` if that is 0.
 ///
-/// It ends before WireGuard sends a packet by itself, which would open the firewall just before the peer tests it: after the interval, and
-/// 10 s after an answer.
+/// WireGuard sends its own keepalives after `interval_s`, and 10 s after a reply. The result is chosen to
+/// elapse before then, because such a packet would open the firewall just before the peer tests it.
 pub fn wireguard_turn(interval_s: u16) -> Option<Duration> {
     (interval_s > 0).then(|| Duration::from_secs(u64::from(interval_s.clamp(SHORTEST_INTERVAL_S, 8) - 1)))
 }
