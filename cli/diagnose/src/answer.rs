@@ -1,4 +1,7 @@
-//! A host's answer to a request, through the store or through Kubernetes, and the reasons why there is none. Pure.
+//! Types for a host's response to a diagnostic request, and the reasons why a response can be missing.
+//!
+//! `cli health`, `cli ping-mesh` and `cli reach` send requests to each host's overlayd through the store or
+//! through Kubernetes. This module performs no I/O.
 
 use std::collections::BTreeMap;
 
@@ -11,26 +14,24 @@ use overlay_kube::mailbox::PORT;
 use overlay_types::Subnet;
 use time::OffsetDateTime;
 
-/// Where to look if a Node's overlayd does not do its work.
+/// The advice to print when a Node's overlayd is not working.
 pub(crate) const LOOK_AT_POD: &str =
-    "`kubectl get pods -n kube-flannel -o wide` shows its pod, whose log says more";
+    "find its pod with `kubectl get pods -n kube-flannel -o wide` and check the log";
 
-/// The JSON that a host has written and when it was read, or why there is none.
+/// A host's unparsed JSON response and the time at which it was read, or the reason why there is no response.
 pub(crate) type Written = Result<(String, OffsetDateTime), Silence>;
-/// The same by the subnets of the hosts of which anything is known.
+/// The raw responses, keyed by host subnet. A host about which nothing is known has no entry.
 pub(crate) type Fetched = BTreeMap<Subnet, Written>;
 
-/// Why there is no report or reply of a host.
+/// The reason why there is no usable report or reply from a host.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Silence {
     #[error("no report: overlayd is down there or cannot reach the store, or it is a flanneld")]
     NoReport,
-    /// With [`end_in_words`].
+    /// The host's overlayd has exited. The text comes from [`exit_reason`].
     #[error("no report: {0}")]
     Ended(String),
-    #[error(
-        "overlayd there has begun to probe and has not finished: the host is overloaded, or overlayd has ended since"
-    )]
+    #[error("overlayd started probing but did not finish: the host is overloaded, or overlayd has exited")]
     Unfinished,
     #[error("its report cannot be read: {}", quoted(.0))]
     UnreadableReport(String),
@@ -40,32 +41,34 @@ pub(crate) enum Silence {
     NoReply,
     #[error("its reply cannot be read")]
     UnreadableReply,
-    #[error("unseen: {0}")]
+    #[error("status unknown: {0}")]
     Unseen(#[from] Unseen),
 }
 
-/// Why the API server's proxy has brought no report of a Node.
+/// The reason why a Node's report could not be fetched through the API server's proxy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Unseen {
-    #[error("it was not asked, because the other Nodes have taken too long")]
+    #[error("it was not queried, because the other Nodes took too long")]
     NotAsked,
     #[error("the API server is overloaded")]
     Overloaded,
     #[error(
-        "the API server gets no answer from its TCP port {PORT}: the Node is down, or a firewall is in the way"
+        "the API server gets no answer from its TCP port {PORT}: the Node is down, or a firewall blocks the port"
     )]
     NoAnswer,
     #[error(
         "it runs flanneld, which does not report, or overlayd does not run there, or a firewall refuses TCP port {PORT}"
     )]
     Refused,
-    #[error("the API server does not reach its TCP port {PORT}: {}", quoted(.0))]
+    #[error("the API server cannot reach its TCP port {PORT}: {}", quoted(.0))]
     Unreached(String),
-    #[error("another program than overlayd answers at its TCP port {PORT}")]
+    #[error("a program other than overlayd is listening on its TCP port {PORT}")]
     OtherProgram,
-    #[error("overlayd runs there, but its watch of Nodes has not brought it the request: {LOOK_AT_POD}")]
+    #[error(
+        "overlayd is running there, but has not received the request through its Node watch: {LOOK_AT_POD}"
+    )]
     NoRequest,
-    #[error("overlayd there has the request and has not finished: {LOOK_AT_POD}")]
+    #[error("overlayd received the request but did not finish it: {LOOK_AT_POD}")]
     Unfinished,
     #[error("its report cannot be read: use the same release of cli and overlayd")]
     Unreadable,
@@ -73,7 +76,7 @@ pub(crate) enum Unseen {
     OtherSubnet { found: Subnet, wanted: Subnet },
 }
 
-/// Why a host's overlayd has ended, if its last report says so.
+/// Returns the reason why a host's overlayd exited, if its last report records an exit.
 pub(crate) fn end_in_words(report: &NodeReport) -> Option<String> {
     let why = report.complaints.first()?;
     let error = why.strip_prefix(ENDED).map(|error| format!("{ENDED}{}", quoted(error)));

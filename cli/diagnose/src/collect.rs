@@ -1,4 +1,7 @@
-//! Collects the reports that hosts write to the store.
+//! Collects the reports that hosts write to the store in response to a diagnostic request.
+//!
+//! [`collect`] lists a directory and then watches it. The caller's [`Collector`] keeps the reports and
+//! decides how long to wait.
 
 use std::time::Duration;
 
@@ -6,15 +9,17 @@ use overlay_api::keys::Keys;
 use store_client::{ClientError, Node};
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// The hosts' answers to one request, as they arrive in the store.
+/// Accumulates the hosts' responses to one request as they arrive in the store.
 pub(crate) trait Awaited {
+    /// Records a key that was listed or has changed.
     fn add(&mut self, node: Node);
 
-    /// Until when to wait for the others; `None` if all have answered.
+    /// Returns the deadline for the outstanding responses, or `None` if all hosts have responded.
     fn deadline(&self) -> Option<Instant>;
 }
 
-/// Passes on the keys below `dir` and their changes, for as long as any is awaited. A listing may take `limit` in any case.
+/// Passes the keys under `dir` and their changes to `collector`, until it has all responses or its deadline
+/// passes. A listing is always allowed at least `limit`, even beyond the deadline.
 pub(crate) async fn collect(
     keys: &Keys,
     dir: &str,
@@ -37,13 +42,14 @@ pub(crate) async fn collect(
         for node in nodes {
             awaited.add(node);
         }
-        // The others one by one: all reports together are long.
+        // Watch for the remaining reports instead of polling, because a listing of all reports is large.
         let mut changes = keys.watch(dir, index);
         while let Some(end) = awaited.deadline() {
             match timeout_at(end, changes.next()).await {
                 Err(_) => return Ok(()),
                 Ok(Ok(change)) => awaited.add(change.node.unwrap_or_default()),
-                // The endpoint has ended, or the store's history no longer reaches back.
+                // The endpoint has gone down, or the store's history no longer contains the index. List
+                // again.
                 Ok(Err(error)) => {
                     tracing::debug!("watching {dir}: {error}");
                     sleep(RETRY).await;

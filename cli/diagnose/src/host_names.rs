@@ -1,4 +1,4 @@
-//! What `cli health` and `cli ping-mesh` call the hosts. Pure.
+//! Chooses the host names that the diagnostic commands print. This module performs no I/O.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -6,11 +6,14 @@ use cli_common::{hosts::Host, section::tally};
 use overlay_api::wire::lease::Lease;
 use overlay_types::Subnet;
 
-/// The names of the hosts that have one, by their subnets.
+/// Display names, keyed by host subnet. A host without a usable name has no entry.
 pub(crate) type HostNames = BTreeMap<Subnet, String>;
 
-/// The name under which the cluster has `listed` a host, or else the one that it has `reported`. People run commands where they are told to, so
-/// a reported name counts only if it is a plain host name that no other host has.
+/// Returns a name for each lease holder: the name in the cluster's inventory (`listed`), or else the name
+/// that the host has `reported`.
+///
+/// Operators run commands on the host that the output names. A reported name is therefore accepted only if it
+/// is a valid host name that no other host uses.
 pub(crate) fn of<'a>(
     leases: &[Lease],
     listed: &'a [Host],
@@ -28,7 +31,8 @@ pub(crate) fn of<'a>(
     unique.map(|(subnet, name)| (subnet, name.to_owned())).collect()
 }
 
-/// Whether it cannot be taken for an address, an option or more than a name.
+/// Returns whether `name` is a simple host name that cannot be mistaken for an address, an option or shell
+/// syntax.
 fn is_host_name(name: &str) -> bool {
     const LONGEST: usize = 64;
     name.len() <= LONGEST

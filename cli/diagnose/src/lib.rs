@@ -1,7 +1,8 @@
 //! The commands that show the state of a cluster and explain its faults: [`health`], [`ping_mesh`], [`reach`], [`datapath`] and
 //! [`containers`].
 //!
-//! Only `cli drain` and `cli containers --forget` make lasting changes. They are in [`containers`] because they select from its inventory.
+//! Only `cli drain` and `cli containers --forget` make persistent changes. They are in [`containers`] because
+//! they select from its inventory.
 
 #![forbid(unsafe_code)]
 #![allow(clippy::missing_errors_doc, reason = "an internal crate, whose errors describe themselves")]
@@ -18,6 +19,7 @@ pub mod ping_mesh;
 mod problem;
 pub mod reach;
 
-// Linking this crate removes the user's variables, which tests that parse a command line would read.
+// Linking this crate clears the user's environment variables, which would affect tests that parse a command
+// line.
 #[cfg(test)]
 use weft_test_support as _;

@@ -1,5 +1,6 @@
-//! What the source of leases says of a network. `cli health` and `cli ping-mesh` run the same checks on it, whether it comes from the
-//! store or from Kubernetes.
+//! A snapshot of an overlay network's config and leases, read from the store or from Kubernetes.
+//!
+//! `cli health` and `cli ping-mesh` run the same checks on it, regardless of the source.
 
 use std::net::IpAddr;
 
@@ -25,23 +26,24 @@ use crate::{
     problem::{Code, Problems},
 };
 
+/// The config and leases of one overlay network.
 #[derive(Debug, Default)]
 pub(crate) struct Picture {
-    /// The prefix of its keys in the store; `None` in Kubernetes.
+    /// The network's key prefix in the store, or `None` in Kubernetes.
     pub(crate) prefix: Option<String>,
     pub(crate) config_text: Option<String>,
-    /// `None` if it is missing or invalid.
+    /// The parsed network config, or `None` if it is missing or invalid.
     pub(crate) config: Option<NetworkConfig>,
-    /// Also those that hosts ignore.
+    /// All leases, including those that hosts ignore.
     pub(crate) leases: Vec<Lease>,
-    /// The names that the source has for their holders.
+    /// The names of the lease holders, if the source provides them.
     pub(crate) names: HostNames,
-    /// What only this kind of source can have wrong.
+    /// The problems that are specific to the source, such as a malformed key or a Node without a lease.
     pub(crate) problems: Problems,
 }
 
 impl Picture {
-    /// Reads the store through a quorum. `with_times` is as in [`Keys::list`].
+    /// Reads the network from the store with quorum reads. `with_times` is passed to [`Keys::list`].
     pub(crate) async fn read(keys: &Keys, prefix: &str, with_times: bool) -> Result<Self, ClientError> {
         let or_empty = |answer: Result<Response, ClientError>| match answer {
             Err(error) if error.is_key_not_found() => Ok(Response::default()),
@@ -51,7 +53,7 @@ impl Picture {
             (format!("{prefix}/config"), leases_dir(prefix), refusals_dir(prefix));
         let (config, leases, refusals) =
             tokio::join!(keys.get(&config), keys.list(&leases, with_times), keys.list(&refusals, with_times));
-        // A role may be allowed the leases alone.
+        // The client's role may have permission to read only the leases.
         let config = or_empty(config).or_else(|error| {
             if error.is_permission_denied() && !with_times { Ok(Response::default()) } else { Err(error) }
         })?;
@@ -64,6 +66,8 @@ impl Picture {
         ))
     }
 
+    /// Builds the state from the store's keys. `refusals` are the keys that record hosts that were denied a
+    /// lease.
     pub(crate) fn of_store(
         prefix: &str,
         config_text: Option<String>,
@@ -106,7 +110,7 @@ impl Picture {
         Self { prefix: None, config_text: Some(config_text), config: Some(config), leases, names, problems }
     }
 
-    /// Whether there is no overlay network.
+    /// Returns `true` if there is no overlay network.
     pub(crate) fn is_empty(&self) -> bool {
         self.config_text.is_none() && self.problems.is_empty()
     }
@@ -116,7 +120,7 @@ impl Picture {
         if self.prefix.is_none() { needs.in_kubernetes() } else { needs }
     }
 
-    /// What people call the holder of a lease.
+    /// Returns the display name of a lease's holder: its name if known, or else its address.
     pub(crate) fn holder(&self, lease: &Lease) -> String {
         let address: IpAddr = lease.value.lost_address().unwrap_or(lease.value.public_ip);
         self.names
@@ -124,7 +128,8 @@ impl Picture {
             .map_or_else(|| address.to_string(), |name| output::name(name).into_owned())
     }
 
-    /// What they find the lease by.
+    /// Returns the identifier under which an operator finds the lease: its key in the store, or its subnet in
+    /// Kubernetes.
     pub(crate) fn lease_name(&self, lease: &Lease) -> String {
         self.prefix
             .as_ref()
@@ -132,7 +137,8 @@ impl Picture {
     }
 }
 
-/// The name of a host that got no lease and the line about it, unless it has got one since with another address.
+/// Returns the name of a host that was denied a lease, and a message that explains why. Returns `None` if the
+/// record is unreadable, or if the host has since acquired a lease with another address.
 fn refused(leases: &[Lease], node: &Node) -> Option<(String, String)> {
     let Refusal { hostname, public_ip, addresses, holder, neighbour } =
         read_json(node.value.as_deref()?, "").ok()?;

@@ -1,4 +1,5 @@
-//! The problems that `cli health`, `cli ping-mesh` and `cli containers` find, as lines and as JSON. Pure.
+//! Collects the problems that `cli health`, `cli ping-mesh` and `cli containers` find, and formats them as
+//! text or JSON.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,25 +11,25 @@ pub(crate) use overlay_api::wire::problem::{Code, Severity};
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
-/// A list with more lines than this shows only the first `OF_A_CODE` of each code.
+/// A list with more problems than this shows only the first `MAX_LINES_PER_CODE` problems of each code.
 const MOST_LINES: usize = 20;
 const OF_A_CODE: usize = 2;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Problem {
     code: Code,
-    /// The hosts, members, keys or paths that have it.
+    /// The affected hosts, members, keys or paths.
     subjects: Vec<String>,
-    /// Who has it, what it is, and what to do.
+    /// The message, which names the subjects, the problem and the fix.
     line: String,
 }
 
-/// In JSON it is the list of its lines. [`findings`] has all fields.
+/// A list of problems. It serializes as an array of messages; [`findings`] produces JSON with all fields.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Problems(Vec<Problem>);
 
 impl Problems {
-    /// Adds a problem whose line names its subjects.
+    /// Adds a problem. `line` must already name the subjects.
     pub(crate) fn add(
         &mut self,
         code: Code,
@@ -39,7 +40,8 @@ impl Problems {
         self.0.push(Problem { code, subjects, line });
     }
 
-    /// Adds problems as a subject, a code and a text each. Subjects with the same one share a line.
+    /// Adds problems given as `(subject, code, text)`. Subjects with the same code and text are merged into
+    /// one line.
     pub(crate) fn add_each(&mut self, found: impl IntoIterator<Item = (String, Code, String)>) {
         let subjects: BTreeMap<_, BTreeSet<_>> =
             grouped(found.into_iter().map(|(subject, code, text)| ((text, code), subject)));
@@ -60,12 +62,13 @@ impl Problems {
         self.0.iter().map(|problem| problem.line.clone()).collect()
     }
 
-    /// Whether anything fails, or could not be tested.
+    /// Returns whether any problem is more than a warning, which means that something fails or could not be
+    /// tested.
     pub(crate) fn is_serious(&self) -> bool {
         self.0.iter().any(|problem| problem.code.severity() != Severity::Warning)
     }
 
-    /// Prints a heading that ends with the number of problems, and their lines.
+    /// Prints the heading with the number of problems, followed by the problems.
     pub(crate) fn print_section(&self, out: &mut dyn Write, heading: &str) -> io::Result<()> {
         writeln!(out, "{heading}, {}", count(self.0.len(), "problem"))?;
         self.print(out, "  ")
@@ -84,7 +87,11 @@ impl Problems {
         for (code, alike) in by_code.iter().filter(|(_, alike)| alike.len() > most) {
             let rest = &alike[most..];
             let subjects = several(rest.iter().flat_map(|it| &it.subjects).collect::<BTreeSet<_>>());
-            writeln!(out, "{indent}[{code}] and {} more, of {subjects}; -o json has them all", rest.len())?;
+            writeln!(
+                out,
+                "{indent}[{code}] and {} more, affecting {subjects}; -o json lists them all",
+                rest.len()
+            )?;
         }
         Ok(())
     }
@@ -96,7 +103,7 @@ impl Serialize for Problems {
     }
 }
 
-/// The field `findings` of a report.
+/// Builds the `findings` field of a JSON report, with one object for each problem.
 pub(crate) fn findings<'a>(all: impl IntoIterator<Item = &'a Problems>) -> Vec<Value> {
     let finding = |Problem { code, subjects, line }: &Problem| json!({"code": code, "severity": code.severity(), "subjects": subjects, "text": line, "cure": code.cure()});
     all.into_iter().flat_map(|problems| &problems.0).map(finding).collect()
@@ -117,7 +124,7 @@ mod tests {
         assert_eq!(
             String::from_utf8(out).unwrap(),
             "[ip-forward] web000, web001, web002 and 997 more: the same\n[clock] web000: 000 s\n[clock] web001: 001 s\n\
-             [clock] and 998 more, of web002, web003, web004 and 995 more; -o json has them all\n"
+             [clock] and 998 more, affecting web002, web003, web004 and 995 more; -o json lists them all\n"
         );
         let first = &findings([&problems])[0];
         assert!(

@@ -6,6 +6,7 @@
 pub mod cluster;
 pub mod kube;
 
-// Linking this crate removes the user's variables, which tests that parse a command line would read.
+// Linking this crate clears the user's environment variables, which would affect tests that parse a command
+// line.
 #[cfg(test)]
 use weft_test_support as _;

@@ -1,4 +1,7 @@
-//! `cli drain`: withdraws the names of a host or a container before it is stopped.
+//! `cli drain`: withdraws one container, or all containers of a host, from DNS before they are stopped.
+//!
+//! The command records the drain in the store, and polls the host's container list until the host confirms
+//! it. It then waits for the clients' DNS caches to expire.
 
 use std::{collections::BTreeSet, io::Write, time::Duration};
 
@@ -24,32 +27,32 @@ use super::{
     read_inventory,
 };
 
-/// How long a host may take to confirm.
+/// How long to wait for the host to confirm the change.
 const PATIENCE: Duration = Duration::from_secs(15);
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// Sends new clients of a host or a container to other replicas, before you stop it
+/// Send new clients to other replicas before you stop a host or container
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  cli drain web2                  all its containers, also after a reboot
+  cli drain web2                  all its containers, even after a reboot
   cli drain web2/shop-web-1       one container, until it is replaced
   cli drain --undo web2
 
-The containers run on, and keep their connections. A name keeps leading to them if it has no other container that is ready.
+The containers keep running and keep their connections. A DNS name still resolves to them if it has no other ready container.
 
-Exit codes: 0 the host has confirmed, and the wait is over; 1 it has not, or there is no such host or container; 2 usage")]
+Exit codes: 0 the host has confirmed, and the wait is over; 1 the host did not confirm, or there is no such host or container; 2 usage")]
 pub struct DrainArgs {
     /// A host, a container's name or ID, or HOST/CONTAINER
     #[arg(value_name = "NAME")]
     name: String,
-    /// Give it its names back. For a host, that includes all its containers
+    /// End the drain and restore the DNS records. For a host, this includes all its containers
     #[arg(long)]
     undo: bool,
-    /// How long clients may keep an address. Java keeps it for 30s
+    /// How long to wait for the clients' DNS caches to expire. Java caches an address for 30s
     #[arg(long, value_name = "DURATION", default_value = "3s", value_parser = connect::duration)]
     wait: Duration,
-    /// Key under which overlayd keeps its network in the store
+    /// Key prefix of the overlay network in the store
     #[arg(long, value_name = "KEY", default_value = "/coreos.com/network")]
     prefix: String,
     #[command(flatten)]
@@ -110,7 +113,7 @@ async fn run_async(args: &DrainArgs, out: &mut (dyn Write + Send)) -> Result<Exi
                 "its release may be 0.2.0, which cannot drain"
             };
             bail!(
-                "{} has not confirmed that for {} within {PATIENCE:?}: {why}. See `cli health`",
+                "{} has not confirmed the change for {} within {PATIENCE:?}: {why}. See `cli health`",
                 host.name,
                 several(left)
             );
@@ -137,7 +140,7 @@ async fn run_async(args: &DrainArgs, out: &mut (dyn Write + Send)) -> Result<Exi
     Ok(Exit::Success)
 }
 
-/// The host, and the ID of the container if one is meant.
+/// Resolves the command's argument to a host, and to a container ID if the argument names a container.
 pub(super) fn choose<'a>(inventory: &'a Inventory, wanted: &str) -> Result<(&'a Host, Option<Text>)> {
     let is_host = |host: &Host, word: &str| host.name == word || host.address.to_string() == word;
     let (on, container) = wanted.split_once('/').map_or((None, wanted), |(host, rest)| (Some(host), rest));
@@ -151,18 +154,23 @@ pub(super) fn choose<'a>(inventory: &'a Inventory, wanted: &str) -> Result<(&'a 
         }
     }
     if found.len() > 1 {
-        bail!("{} is not clear: name one of {}", name(wanted), several(found.iter().map(|it| it.2.as_str())));
+        bail!(
+            "{} is ambiguous: specify one of {}",
+            name(wanted),
+            several(found.iter().map(|it| it.2.as_str()))
+        );
     }
     let unknown = || {
         format!(
-            "no host and no container in the overlay is called {}: take a word from the first two columns of `cli containers`",
+            "no host and no container in the overlay is called {}: use a name from the first two columns of `cli containers`",
             name(wanted)
         )
     };
     found.pop().map(|(host, id, _)| (host, id)).with_context(unknown)
 }
 
-/// The service, or else the name, of each drained container that no other container can take over.
+/// Returns the names that no other ready container serves. Each drained container is represented by its
+/// Compose service, or else its first alias, or else its own name.
 fn without_others(drained: &[Entry<'_>], others: &[Entry<'_>]) -> BTreeSet<Name> {
     let ready = others.iter().filter_map(|it| it.inside.as_ref()).filter(|it| it.health.is_ready());
     let served: BTreeSet<Name> = ready.flat_map(|it| it.names().into_keys()).collect();

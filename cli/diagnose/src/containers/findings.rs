@@ -1,4 +1,8 @@
-//! What is missing or surprising about the hosts' containers, in words. Pure.
+//! Checks the container inventory, and produces the problems and notes that `cli containers` and `cli health`
+//! print.
+//!
+//! Problems are missing container lists and containers outside the overlay. Notes describe setups that may be
+//! intentional, such as a DNS name that several hosts use.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
@@ -16,16 +20,16 @@ use super::{
 };
 use crate::problem::{Code, Problems};
 
-/// How many notes are printed at most. The JSON has all.
+/// The maximum number of notes in the text output. The JSON output contains all notes.
 const MOST_LINES: usize = 20;
 
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct Findings {
     in_overlay: usize,
     outside: usize,
-    /// What is wrong, each with what to do.
+    /// The problems found, each with its fix.
     pub(crate) problems: Problems,
-    /// What may be meant as it is.
+    /// Observations that may be intentional.
     pub(super) notes: Vec<String>,
 }
 
@@ -57,7 +61,7 @@ impl Findings {
         }
     }
 
-    /// Prints a line with the numbers, and one for each problem and note.
+    /// Prints a summary line, followed by one line for each problem and note.
     pub(crate) fn print(&self, out: &mut dyn Write) -> io::Result<()> {
         let outside = if self.outside > 0 { format!(", {} outside", self.outside) } else { String::new() };
         self.problems
@@ -70,14 +74,14 @@ impl Findings {
     }
 }
 
-/// Hosts with the same finding share a line.
+/// Prefixes each finding with its hosts. Hosts with the same finding share a line.
 fn with_hosts<'a>(findings: impl IntoIterator<Item = (String, &'a Host)>) -> Vec<String> {
     let found: BTreeMap<_, BTreeSet<_>> =
         grouped(findings.into_iter().map(|(text, host)| (text, &host.name)));
     found.into_iter().map(|(finding, hosts)| format!("{}: {finding}", several(hosts))).collect()
 }
 
-/// Why containers of a host may be missing.
+/// Returns the reasons why a host's container list is missing or incomplete.
 fn of_list(host: &Host, is_managed: bool) -> Vec<String> {
     if host.published.is_none() && host.had_names {
         return vec![
@@ -87,9 +91,9 @@ fn of_list(host: &Host, is_managed: bool) -> Vec<String> {
     }
     if host.published.is_none() {
         let cure =
-            if is_managed { "run `cli cluster up`" } else { "set FLANNELD_NAMES=true (`cli help names`)" };
+            if is_managed { "run `cli cluster up`" } else { "set FLANNELD_NAMES=true (`cli help dns`)" };
         return vec![format!(
-            "no list of containers, so they have no names: the host or its overlayd is down, or names are off there. If it is up, {cure}"
+            "no list of containers, so they have no names: the host or its overlayd is down, or DNS is disabled there. If it is up, {cure}"
         )];
     }
     let Some(list) = host.list() else {
@@ -107,12 +111,13 @@ fn of_list(host: &Host, is_managed: bool) -> Vec<String> {
     };
     let full = (list.left_out > 0).then(|| {
         let missing = count(list.left_out, "container");
-        format!("{missing} without names: a host's list takes {MOST_CONTAINERS} containers and 4 MiB; run fewer there")
+        format!("{missing} without names: a host's list is limited to {MOST_CONTAINERS} containers and 4 MiB; run fewer there")
     });
     list.unreachable.iter().copied().map(silent).chain(full).collect()
 }
 
-/// The containers that other hosts cannot reach. A project with a part in the overlay is taken to keep the rest private on purpose.
+/// Returns messages about the containers that other hosts cannot reach. If part of a Compose project is in
+/// the overlay, its other containers on that host are assumed to be private on purpose.
 fn stranded<'a>(entries: &[Entry<'a>], is_managed: bool) -> Vec<(String, &'a Host)> {
     let project =
         |entry: &Entry<'a>| entry.container.compose.as_ref().map(|compose| compose.project.as_str());
@@ -140,28 +145,31 @@ fn stranded<'a>(entries: &[Entry<'a>], is_managed: bool) -> Vec<(String, &'a Hos
     groups.into_iter().map(line).collect()
 }
 
-/// An internal network has no way to overlayd. The list does not say which networks are internal.
+/// Returns a note for a container outside the overlay that uses overlayd as its DNS server. An internal
+/// network has no route to overlayd, but the container list does not record which networks are internal.
 fn may_lack_a_server<'a>(entry: &Entry<'a>) -> Option<(String, &'a Host)> {
     let name = (entry.container.asks_overlayd && entry.is_stranded()).then(|| entry.name())?;
-    let line =
-        format!("{name} finds no names if its networks are internal: then remove its volume {RESOLV_CONF}");
+    let line = format!(
+        "{name} cannot resolve names if its networks are internal: in that case, remove its volume {RESOLV_CONF}"
+    );
     Some((line, entry.host))
 }
 
-/// How to bring a container into the overlay. A host without the network `weft` has its whole subnet on Docker's default network.
+/// Returns advice on how to attach a container to the overlay. On a host without the `weft` network, Docker's
+/// default network has the host's whole subnet.
 fn cure(container: &Container, has_weft: bool) -> &'static str {
     match (container.runtime, container.compose.is_some()) {
         (Runtime::Cni | Runtime::Other, _) => {
-            "make such containers anew, with addresses of the subnet that the host has now"
+            "recreate such containers, so that they get addresses from the host's current subnet"
         }
         (Runtime::Docker, _) if is_in(container, "bridge") => {
-            "Docker's default network does not have this host's subnet; `cli health` has the cure below `hosts`"
+            "Docker's default network does not have this host's subnet; `cli health` shows the fix under `hosts`"
         }
         _ if is_in(container, "weft") => {
             "the network weft does not have this host's subnet; see `cli network show` there"
         }
         (Runtime::Docker, true) if !has_weft => {
-            "give its services `network_mode: bridge` in compose.yaml, and run `docker compose up -d` (`cli help names`)"
+            "give its services `network_mode: bridge` in compose.yaml, and run `docker compose up -d` (`cli help dns`)"
         }
         (Runtime::Docker, false) if !has_weft => {
             "run `docker network connect bridge NAME`, or start without `--network`"
@@ -179,12 +187,13 @@ fn cure(container: &Container, has_weft: bool) -> &'static str {
 fn drained(host: &Host) -> Option<(String, &Host)> {
     let name = host.is_drained().then_some(&host.name)?;
     Some((
-        format!("drained, so names prefer other hosts' containers: `cli drain --undo {name}` ends that"),
+        format!("drained, so DNS prefers other hosts' containers: `cli drain --undo {name}` ends the drain"),
         host,
     ))
 }
 
-/// A line for each set of hosts that run the same services. `depends_on` starts a second database just as it does a replica.
+/// Returns a note for each set of hosts that run the same Compose services. A second database that
+/// `depends_on` started by accident looks the same as an intended replica.
 fn services_of_several_hosts(entries: &[Entry<'_>]) -> Vec<String> {
     let service =
         |inside: &Container| Vec::from_iter(inside.compose.as_ref().and_then(Compose::service_name));
@@ -197,7 +206,8 @@ fn services_of_several_hosts(entries: &[Entry<'_>]) -> Vec<String> {
     in_common(entries, service).into_iter().map(line).collect()
 }
 
-/// The sets of several hosts, each with the names that `names` gives for containers of all of them.
+/// Returns the names that more than one host uses, grouped by the formatted list of those hosts. `names`
+/// yields the names of one container.
 fn in_common(entries: &[Entry<'_>], names: impl Fn(&Container) -> Vec<Name>) -> BTreeMap<String, Vec<Name>> {
     let users: BTreeMap<_, BTreeSet<_>> = grouped(
         entries
@@ -208,7 +218,7 @@ fn in_common(entries: &[Entry<'_>], names: impl Fn(&Container) -> Vec<Name>) -> 
     grouped(shared.map(|(name, hosts)| (several(hosts), name)))
 }
 
-/// A line for each set of hosts that have other names in common than those of their replicas.
+/// Returns a note for each set of hosts that share DNS names, except for the names of Compose replicas.
 fn names_of_several_hosts(entries: &[Entry<'_>]) -> Vec<String> {
     let names = |inside: &Container| {
         let is_of_project = |name: &Name| {
@@ -219,16 +229,20 @@ fn names_of_several_hosts(entries: &[Entry<'_>]) -> Vec<String> {
     let line = |(hosts, names): (String, Vec<Name>)| {
         let (what, each) = if let [name] = &names[..] { ("name", name.as_str()) } else { ("names", "NAME") };
         let names = several(&names);
-        format!("{hosts} use the {what} {names}: {each}.{ZONE} leads to the containers of all of them")
+        format!("{hosts} use the {what} {names}: {each}.{ZONE} resolves to the containers of all of them")
     };
     in_common(entries, names).into_iter().map(line).collect()
 }
 
+/// Returns a note if the container's name is not a valid DNS name.
 fn nameless<'a>(entry: &Entry<'a>) -> Option<(String, &'a Host)> {
     let inside = entry.inside.as_ref()?;
     let why = inside.name.as_ref()?.as_str().parse::<Name>().err()?;
     Some((
-        format!("the container {} goes by its ID, because its name is none in DNS: {why}", inside.id),
+        format!(
+            "the container {} is registered under its ID, because its name is not valid in DNS: {why}",
+            inside.id
+        ),
         entry.host,
     ))
 }

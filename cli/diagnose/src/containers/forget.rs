@@ -1,4 +1,5 @@
-//! Chooses the services that `cli containers --forget` ends. Pure.
+//! Selects the stopped services whose DNS names `cli containers --forget` removes. This module performs no
+//! I/O.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +8,8 @@ use overlay_api::{containers::Name, names::known::project_of};
 
 use super::inventory::Inventory;
 
-/// The service with this name, or all of the project with it.
+/// Returns the service called `name`, or all services of the Compose project called `name`. Fails if nothing
+/// matches, or if a matching service is still running.
 pub(super) fn choose(inventory: &Inventory, name: &Name) -> Result<BTreeSet<Name>> {
     let is_meant = |service: &&Name| *service == name || project_of(service.as_str()) == name.as_str();
     let meant: BTreeSet<Name> = inventory.services.keys().filter(is_meant).cloned().collect();

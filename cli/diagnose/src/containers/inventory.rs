@@ -1,4 +1,7 @@
-//! All hosts that have a lease, each with its containers if it has published them. Pure.
+//! The container inventory: every host that has a lease, with the containers that it has published in the
+//! store.
+//!
+//! `cli containers`, `cli drain`, `cli reach` and `cli health` all use it. This module performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -16,30 +19,32 @@ use crate::host_names;
 #[derive(Debug)]
 pub(super) struct Inventory {
     pub(super) hosts: Vec<Host>,
-    /// Whether `cli cluster` has made the cluster, whose hosts have the network `weft`.
+    /// Whether the cluster was installed with `cli cluster`, in which case its hosts have the `weft`
+    /// container network.
     pub(super) is_managed: bool,
-    /// The Compose services and other containers that exist, each with the hosts where it has run.
+    /// The known Compose services and standalone containers, each with the hosts on which it has run.
     pub(super) services: BTreeMap<Name, BTreeSet<String>>,
 }
 
 #[derive(Debug)]
 pub(super) struct Host {
-    /// Its address, if it has no name of its own.
+    /// The host's name, or its address if it has no usable name.
     pub(crate) name: String,
     pub(super) address: IpAddr,
     pub(super) subnet: Subnet,
     pub(super) lease: LeaseName,
     pub(super) drain: Drain,
-    /// Whether it has published containers at some time.
+    /// Whether the host has ever published containers.
     pub(super) had_names: bool,
-    /// None if its overlayd publishes nothing.
+    /// The host's published record, or `None` if its overlayd publishes nothing.
     pub(super) published: Option<HostContainers>,
 }
 
-/// A container, and the part of it that is in the overlay.
+/// A container together with its host.
 pub(super) struct Entry<'a> {
     pub(super) host: &'a Host,
     pub(super) container: &'a Container,
+    /// The container restricted to its overlay addresses, or `None` if it is outside the overlay.
     pub(super) inside: Option<Container>,
 }
 
@@ -57,7 +62,7 @@ impl Inventory {
             published.hosts.into_iter().map(|host| (host.subnet, host)).collect();
         let names =
             host_names::of(leases, listed, |lease| Some(published.get(&lease.subnet)?.hostname.as_str()));
-        // A reservation has no backend until its host takes it.
+        // Skip unclaimed reservations, which have no TTL and no backend type.
         let taken =
             leases.iter().filter(|lease| lease.ttl_s.is_some() || !lease.value.backend_type.is_empty());
         let host = |lease: &Lease| {
@@ -82,26 +87,26 @@ impl Inventory {
         Self { hosts, is_managed: !listed.is_empty(), services }
     }
 
-    /// Whether any host gives names.
+    /// Returns whether any host publishes its containers for DNS.
     pub(super) fn has_names(&self) -> bool {
         self.hosts.iter().any(|host| host.published.is_some())
     }
 
-    /// The services of which no container runs in the overlay, as far as the hosts tell.
+    /// Returns the services for which no host reports a running container in the overlay.
     pub(super) fn services_down(&self) -> Vec<(&Name, &BTreeSet<String>)> {
         let inside = self.entries().into_iter().filter_map(|entry| entry.inside);
         let running: BTreeSet<Name> = inside.flat_map(|it| it.names().into_keys()).collect();
         self.services.iter().filter(|(service, _)| !running.contains(*service)).collect()
     }
 
-    /// By host, and then by name.
+    /// Returns all containers, sorted by host and then by name.
     pub(super) fn entries(&self) -> Vec<Entry<'_>> {
         self.hosts.iter().flat_map(Host::entries).collect()
     }
 }
 
 impl Host {
-    /// Whether `cli drain` has withdrawn all its containers.
+    /// Returns whether `cli drain` has withdrawn all containers of this host from DNS.
     pub(super) fn is_drained(&self) -> bool {
         self.published.as_ref().is_some_and(|own| self.drain.host.as_ref() == Some(&own.hostname))
     }
@@ -122,12 +127,12 @@ impl Host {
 }
 
 impl<'a> Entry<'a> {
-    /// What its runtime calls it.
+    /// Returns the container's name in its runtime, or its ID if it has no name.
     pub(super) fn name(&self) -> &'a str {
         self.container.name.as_ref().unwrap_or(&self.container.id).as_str()
     }
 
-    /// Its names in DNS, the container's first.
+    /// Returns the container's DNS names, starting with its own name.
     pub(super) fn names(&self) -> Vec<String> {
         let Some(inside) = &self.inside else { return Vec::new() };
         let own = inside.own_name();
@@ -136,12 +141,13 @@ impl<'a> Entry<'a> {
         names.iter().map(ToString::to_string).collect()
     }
 
-    /// Its addresses in the overlay.
+    /// Returns the container's overlay addresses.
     pub(super) fn addresses(&self) -> Vec<IpAddr> {
         self.inside.iter().flat_map(Container::addresses).collect()
     }
 
-    /// Whether it has an address of its own, but none in the overlay. One in the host's network has none.
+    /// Returns whether the container has addresses, but none in the overlay. This is `false` with host
+    /// networking, where a container has no address of its own.
     pub(super) fn is_stranded(&self) -> bool {
         self.inside.is_none() && self.container.addresses().next().is_some()
     }

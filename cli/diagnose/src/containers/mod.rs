@@ -1,8 +1,14 @@
-//! `cli containers`: the containers of all hosts, from the lists that their overlayd publish.
+//! `cli containers`: lists the containers of all hosts, using the lists that each host's overlayd publishes
+//! in the store.
 //!
-//! This file reads the store. [`inventory`] joins lists and leases, [`findings`] reports what is missing or surprising, also for `cli
-//! health`, [`shadowed`] finds names that resolve to the wrong container, [`forget`] chooses what `--forget` ends, and [`show`]
-//! prints. [`drain`] is the command of that name, and [`reach`] a part of one.
+//! This file reads the store. The submodules do the rest:
+//!
+//! - [`inventory`] joins the container lists with the leases.
+//! - [`findings`] reports problems and notes, which `cli health` also prints.
+//! - [`shadowed`] finds DNS names that resolve to the wrong container.
+//! - [`forget`] selects the services that `--forget` removes.
+//! - [`show`] prints the result.
+//! - [`drain`] implements `cli drain`, and [`reach`] implements `cli reach` for containers.
 
 pub mod drain;
 pub(crate) mod findings;
@@ -32,7 +38,7 @@ use store_client::{Printable, v3::Client};
 use self::{findings::Findings, inventory::Inventory};
 use crate::problem::Code;
 
-/// Lists the containers of all hosts, with their names and addresses
+/// List the containers of all hosts, with their DNS names and addresses
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -40,15 +46,16 @@ Examples:
   cli containers -o json | jq -r '.containers[] | select(.service == \"db\") | .addresses[]'
   cli containers --forget db.shop
 
-Below the list are the services that have no address, the containers outside the overlay, with how to bring them in, the names \
+The list is followed by the services that have no address, the containers outside the overlay and how to attach them, the names \
 that several hosts use, and the hosts whose containers are not known.
 
-Exit codes: 0 the store has answered, also if the lists of some hosts are missing; 1 it has not, or --forget names no service that is down; 2 usage")]
+Exit codes: 0 the store responded, even if some hosts' lists are missing; 1 the store did not respond, or --forget matches no stopped service; 2 usage")]
 pub struct ContainersArgs {
-    /// Key under which overlayd keeps its network in the store
+    /// Key prefix of the overlay network in the store
     #[arg(long, value_name = "KEY", default_value = "/coreos.com/network")]
     prefix: String,
-    /// Ends a Compose service (db.shop), a project (shop) or a container that no longer runs. Its names may then lead to other containers, or to the internet
+    /// Remove the DNS names of a stopped Compose service (db.shop), project (shop) or container. The names
+    /// may then resolve to other containers or to internet hosts
     #[arg(long, value_name = "NAME")]
     forget: Option<Name>,
     #[command(flatten)]
@@ -91,7 +98,8 @@ async fn run_async(args: &ContainersArgs, out: &mut (dyn Write + Send)) -> Resul
     Ok(Exit::Success)
 }
 
-/// The part of `cli health` about containers. None if no host gives names, or this client may not read them.
+/// Runs the container checks of `cli health`. Returns `None` if no host has DNS enabled, or if this client
+/// may not read the container lists.
 pub(crate) async fn check(
     store: &Client,
     prefix: &str,

@@ -1,4 +1,7 @@
-//! The part of [`cli reach`](crate::reach) that knows containers, and asks their hosts through the store.
+//! Implements [`cli reach`](crate::reach) for containers: looks up both endpoints in the inventory, and
+//! queries their hosts through the store.
+//!
+//! It also implements `--if-isolated`, which lists the recent connections that network isolation would block.
 
 use std::{
     collections::{
@@ -27,37 +30,39 @@ use crate::{
     reach::case::{self, Case, End, Hosts, Replies},
 };
 
+/// The container inventory, with the store connection through which the hosts are queried.
 pub(crate) struct Containers {
     network: Network,
     inventory: Inventory,
 }
 
-/// `None` after wrong usage, which it has reported.
+/// Connects to the store and reads the inventory. Returns `None` after printing a usage error.
 pub(crate) async fn open(args: &StoreArgs, prefix: &str) -> Result<Option<Containers>> {
     let Some(network) = Network::open(args, prefix).await? else { return Ok(None) };
     Ok(Some(Containers { inventory: read_inventory(&network).await?, network }))
 }
 
-/// What `Isolate` would do to the connections that the hosts have seen lately.
+/// The recently seen connections that enabling `Isolate` in the network config would block.
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct Cut {
     servers: BTreeMap<String, CutServer>,
-    /// The hosts of which that is not fully known, and why.
+    /// The hosts whose results are missing or incomplete, each with the reason.
     unseen: Vec<String>,
 }
 
+/// A server that would refuse some of its current clients.
 #[derive(Debug, Default, Serialize)]
 struct CutServer {
-    /// As `web.shop at port 80`.
+    /// The clients that would be blocked, formatted like `web.shop at port 80`.
     clients: BTreeSet<String>,
-    /// The label that admits them, as far as a label can.
+    /// The `weft.allow` label that would allow these clients, as far as a label can refer to them.
     label: Option<String>,
 }
 
 impl Cut {
     pub(crate) fn lines(&self) -> Vec<String> {
         let line = |(server, CutServer { clients, label }): (&String, &CutServer)| {
-            let cure = label.as_ref().map(|label| format!("; to keep that, give it the label {label}"));
+            let cure = label.as_ref().map(|label| format!("; to allow that, give it the label {label}"));
             format!(
                 "  {server} would refuse {}{}",
                 several(clients.iter().map(String::as_str)),
@@ -65,10 +70,10 @@ impl Cut {
             )
         };
         let what = match (self.servers.is_empty(), self.unseen.is_empty()) {
-            (true, true) => "cuts none of the",
-            (true, false) => "may cut, on the hosts below,",
-            (false, true) => "cuts these",
-            (false, false) => "cuts at least these",
+            (true, true) => "blocks none of the",
+            (true, false) => "may block, on the hosts below,",
+            (false, true) => "blocks these",
+            (false, false) => "blocks at least these",
         };
         let heading =
             format!("isolation {what} connections of the last minute or two; rarer ones are not known");
@@ -76,7 +81,8 @@ impl Cut {
     }
 }
 
-/// What a label calls a container: its service if it has one.
+/// Returns the name by which a `weft.allow` label refers to a container: `service.project` for a Compose
+/// service, or else the container's name.
 fn label_name(entry: &Entry<'_>) -> String {
     entry
         .container
@@ -85,7 +91,8 @@ fn label_name(entry: &Entry<'_>) -> String {
         .map_or_else(|| entry.name().to_owned(), |it| format!("{}.{}", it.service, it.project))
 }
 
-/// The label that `server` needs in order to have these entries as well. What cannot be read of its present one admits nobody.
+/// Returns the `weft.allow` label of `server`, extended by the `added` entries. Unparsable entries of the
+/// current label are dropped, because they allow no client.
 fn label(server: &Entry<'_>, added: impl IntoIterator<Item = String>) -> String {
     let own = server.container.compose.as_ref().map(|compose| compose.project.as_str());
     let present = server.container.allow.as_ref().map(Label::as_str).or(own).unwrap_or_default();
@@ -94,8 +101,8 @@ fn label(server: &Entry<'_>, added: impl IntoIterator<Item = String>) -> String 
     format!("{ALLOW}=\"{}\"", kept.chain(added).collect::<Vec<_>>().join(", "))
 }
 
-/// Of the containers that share an address, the one whose label to change: one that has a label, and a pod's member rather than podman's own
-/// container in it.
+/// Maps each address to the container whose label should be changed. If several containers share an address,
+/// this prefers one that already has a label, and a pod's member over podman's infra container.
 fn holders<'a, 'b>(users: &'a [(Entry<'b>, Vec<IpAddr>)]) -> BTreeMap<IpAddr, &'a Entry<'b>> {
     let mut users = Vec::from_iter(users);
     users.sort_by_key(|(it, _)| {
@@ -105,7 +112,8 @@ fn holders<'a, 'b>(users: &'a [(Entry<'b>, Vec<IpAddr>)]) -> BTreeMap<IpAddr, &'
 }
 
 impl Containers {
-    /// The containers in the overlay with their addresses, also those that use another's network.
+    /// Returns the containers in the overlay with their addresses, including those that share another
+    /// container's network namespace.
     fn users(&self) -> Vec<(Entry<'_>, Vec<IpAddr>)> {
         let entries = self.inventory.entries();
         let own: BTreeMap<_, _> =
@@ -131,7 +139,7 @@ impl Containers {
         End { name, address, host: host.map(|it| it.name.clone()), subnet: host.map(|it| it.subnet) }
     }
 
-    /// The addresses that the client's own host would give it.
+    /// Resolves `name` on the client's host, which returns the addresses that the client would get from DNS.
     async fn resolve(&self, client: &Entry<'_>, asker: IpAddr, name: &str) -> Result<Vec<IpAddr>> {
         if let Ok(address) = name.parse() {
             return Ok(vec![address]);
@@ -139,14 +147,14 @@ impl Containers {
         let (host, question) =
             (client.host.subnet, Question::Resolve { client: asker, name: name.to_owned() });
         let reply = self.ask(&Inquiry::new(vec![host], question), &[host].into()).await?.remove(&host);
-        let reply = reply
-            .transpose()
-            .map_err(|why| anyhow!("{} cannot say what {name} is: {why}", client.host.name))?;
+        let reply =
+            reply.transpose().map_err(|why| anyhow!("{} cannot resolve {name}: {why}", client.host.name))?;
         reply.and_then(|reply| reply.addresses).with_context(|| {
-            format!("for {}, {name} is no container's name; `cli containers` lists those. Labels never limit the way to the outside", client.name())
+            format!("for {}, {name} does not resolve to a container; `cli containers` lists the names. Labels never restrict traffic to external addresses", client.name())
         })
     }
 
+    /// Queries all hosts for the recent connections that network isolation would block.
     pub(crate) async fn cut_by_isolation(&self) -> Result<Cut> {
         let all = self.inventory.hosts.iter().map(|host| host.subnet).collect();
         let (mut replies, mut cut) =
@@ -207,7 +215,7 @@ impl Hosts for Containers {
         let holders = holders(&users);
         let (mut said, mut cases, mut resolved) = (BTreeSet::new(), Vec::new(), BTreeMap::new());
         for (client, addresses) in users.iter().filter(is_it) {
-            // A host gives all replicas of a service the same answer.
+            // A host resolves a name identically for all replicas of a service, so one query is enough.
             let servers = match resolved.entry((client.host.subnet, label_name(client))) {
                 Occupied(known) => known.into_mut(),
                 Vacant(new) => new.insert(self.resolve(client, addresses[0], to).await?),
@@ -254,7 +262,8 @@ impl Hosts for Containers {
         let fetched = store.exchange(serde_json::to_string(inquiry)?, Duration::ZERO, hosts).await;
         Ok(case::replies(
             hosts,
-            fetched.with_context(|| format!("cannot ask the hosts by the keys under {prefix}/mesh"))?,
+            fetched
+                .with_context(|| format!("cannot query the hosts through the keys under {prefix}/mesh"))?,
         ))
     }
 }

@@ -1,8 +1,13 @@
-//! Finds short names that lead to another container than their users will expect. Pure.
+//! Finds short DNS names that can resolve to a different container than the client expects. This module
+//! performs no I/O.
 //!
-//! In the network `weft`, the DNS of Docker or podman answers before overlayd, unless the asker has mounted our `resolv.conf`. It
-//! knows only its own host, and takes the name of a Compose service for that of the container, whichever project asks. overlayd knows
-//! the asker's project, but the services of a host with an earlier release only while that host is up.
+//! There are two causes:
+//!
+//! - In the `weft` network, the embedded DNS server of Docker or podman responds before overlayd, unless the
+//!   client has mounted Weft's `resolv.conf`. That server knows only its own host, and resolves the name of a
+//!   Compose service regardless of the client's project.
+//! - overlayd takes the client's project into account, but it knows the services of a host with an older
+//!   release only while that host is up.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,10 +19,11 @@ use overlay_api::{
 
 use super::inventory::{Entry, Host, Inventory, is_in};
 
-/// The containers that one runtime's DNS knows in the overlay, and so its clients.
+/// The overlay containers that one runtime's embedded DNS server knows. They are also the clients of that
+/// server.
 type Neighbours<'a> = Vec<(&'a Entry<'a>, &'a Container)>;
 
-/// A line for each such name on each host.
+/// Returns a note for each shadowed name on each host.
 pub(super) fn shadowed<'a>(inventory: &Inventory, entries: &'a [Entry<'a>]) -> Vec<(String, &'a Host)> {
     let Inventory { hosts, services, .. } = inventory;
     let mut all: BTreeSet<Name> =
@@ -39,7 +45,9 @@ pub(super) fn shadowed<'a>(inventory: &Inventory, entries: &'a [Entry<'a>]) -> V
         .collect()
 }
 
-/// Those services among `forgotten` that a project has only on other hosts, and whose short name a stranger has too.
+/// Returns notes about services that are shadowed while their host is down. This applies to a service in
+/// `unpersisted` if it runs only on other hosts than the client, and a container outside its project has the
+/// same short name.
 fn while_away<'a>(entries: &[Entry<'a>], forgotten: &BTreeSet<Name>) -> Vec<(String, &'a Host)> {
     let mut words: BTreeMap<Name, BTreeSet<Option<Name>>> = BTreeMap::new();
     let (mut askers, mut at_hand) = (BTreeMap::<Name, BTreeMap<_, &Host>>::new(), BTreeSet::new());
@@ -63,7 +71,7 @@ fn while_away<'a>(entries: &[Entry<'a>], forgotten: &BTreeSet<Name>) -> Vec<(Str
             let is_listed = host.list().is_some_and(|list| list.services.contains(own));
             if !is_listed && !at_hand.contains(&(host.subnet, own.clone())) {
                 let line = format!(
-                    "while the host of {own} is down, {word} can lead the project {project} to another container: write {own}"
+                    "while the host of {own} is down, {word} can resolve to another container for the project {project}: use {own}"
                 );
                 lines.push((line, *host));
             }
@@ -72,6 +80,8 @@ fn while_away<'a>(entries: &[Entry<'a>], forgotten: &BTreeSet<Name>) -> Vec<(Str
     lines
 }
 
+/// Returns notes about the names that one runtime's embedded DNS server shadows. `all` contains every name in
+/// the cluster.
 fn among<'a>(neighbours: &Neighbours<'a>, all: &BTreeSet<Name>) -> Vec<(String, &'a Host)> {
     let mut holders: BTreeMap<Name, Neighbours<'a>> = BTreeMap::new();
     for &(entry, inside) in neighbours {
@@ -90,7 +100,7 @@ fn among<'a>(neighbours: &Neighbours<'a>, all: &BTreeSet<Name>) -> Vec<(String, 
                 .filter(|own| all.contains(own.as_str()));
             let is_wrong = |holder: &Container| {
                 let is_of_asker = asker.is_some() && project(holder) == *asker;
-                // Without a service of its own, the asker means the name that all hosts know.
+                // If the client's project has no such service, the client means the cluster-wide name.
                 !is_of_asker && (own.is_some() || all.contains(name) && !holder.names().contains_key(name))
             };
             let wrong: Vec<&Entry<'a>> =
@@ -99,14 +109,16 @@ fn among<'a>(neighbours: &Neighbours<'a>, all: &BTreeSet<Name>) -> Vec<(String, 
             let wrong = several(wrong.iter().map(|entry| entry.name()));
             let line = match asker.as_ref().zip(own) {
                 Some((asker, own)) => {
-                    format!("{name} can lead the project {asker} to {wrong}: write {own} for its own service")
+                    format!(
+                        "{name} can resolve to {wrong} for the project {asker}: use {own} for its own service"
+                    )
                 }
                 None => format!(
-                    "{name} can lead to {wrong} in the network weft: write {name}.{ZONE} for the container of that name"
+                    "{name} can resolve to {wrong} in the network weft: use {name}.{ZONE} for the container of that name"
                 ),
             };
             lines.insert(
-                format!("{line}, or give those that ask the volume {RESOLV_CONF}:/etc/resolv.conf:ro"),
+                format!("{line}, or give the clients the volume {RESOLV_CONF}:/etc/resolv.conf:ro"),
                 first.host,
             );
         }

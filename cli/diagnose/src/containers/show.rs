@@ -1,4 +1,4 @@
-//! Prints the containers as a table or as JSON. Pure.
+//! Formats the output of `cli containers`: the container inventory and its findings, as a table or as JSON.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
@@ -27,7 +27,7 @@ pub(super) fn text(out: &mut dyn Write, inventory: &Inventory) -> io::Result<()>
     }
     let down = inventory.services_down();
     if !down.is_empty() {
-        writeln!(out, "names without an address, which `cli containers --forget NAME` ends for good:")?;
+        writeln!(out, "names without an address, which `cli containers --forget NAME` removes permanently:")?;
     }
     for (service, hosts) in down {
         writeln!(out, "  {service} has run on {}", several(hosts))?;

@@ -1,4 +1,5 @@
-//! What `cli containers` prints for lists that hosts have published.
+//! Tests the output of `cli containers` for given container lists, and how `--forget` and `cli drain` select
+//! their targets.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use overlay_api::{
@@ -28,7 +29,7 @@ fn published(number: u8, list: Value) -> HostContainers {
     }
 }
 
-/// As hosts of release 0.2.0 publish it.
+/// Returns the records as hosts of release 0.2.0 publish them: only container lists.
 fn of(hosts: Vec<HostContainers>) -> Published {
     Published { hosts, ..Published::default() }
 }
@@ -70,7 +71,7 @@ web2  Cache       172.17.2.2    cache
 web2  a..b        172.17.2.3    0123456789ab
 web2  stray       -             (outside the overlay, in the network mine)
 containers: 4 in the overlay, 4 outside, 5 problems
-  [names-no-list] host4: no list of containers, so they have no names: the host or its overlayd is down, or names are off there. If it is up, run \
+  [names-no-list] host4: no list of containers, so they have no names: the host or its overlayd is down, or DNS is disabled there. If it is up, run \
 `cli cluster up`
   [names-no-list] web3: no list of containers, so they have no names: weft-containers.service does not run; run `systemctl enable --now \
 weft-containers.service` there
@@ -79,8 +80,8 @@ weft-containers.service` there
 network connect weft NAME`
   [container-outside] web1: the Compose project blog is outside the overlay, so other hosts cannot reach it: `cli network compose` prints an override \
 file that brings it in
-  note: web1 and web2 use the name cache: cache.weft.internal leads to the containers of all of them
-  note: web2: the container 0123456789ab goes by its ID, because its name is none in DNS: it is empty, or has an empty part between dots
+  note: web1 and web2 use the name cache: cache.weft.internal resolves to the containers of all of them
+  note: web2: the container 0123456789ab is registered under its ID, because its name is not valid in DNS: it is empty, or has an empty part between dots
 ";
     assert_eq!(text(&inventory(&[host(4)])), wanted);
 }
@@ -127,7 +128,7 @@ fn our_resolv_conf_outside_the_overlay_is_noted() {
     private["asks_overlayd"] = json!(true);
     let text =
         text(&Inventory::new(&[lease(1)], of(vec![published(1, json!({"containers": [private]}))]), &[]));
-    assert!(text.contains("note: web1: worker finds no names if its networks are internal"), "{text}");
+    assert!(text.contains("note: web1: worker cannot resolve names if its networks are internal"), "{text}");
 }
 
 #[test]
@@ -151,11 +152,11 @@ fn a_short_name_that_docker_answers_with_a_stranger_is_noted() {
         super::Findings::of(&Inventory::new(&[1, 2].map(lease), of(lists), &[])).notes
     };
     let wanted = [
-        "web2: db can lead to shop-db-1 in the network weft: write db.weft.internal for the container of that name, \
-         or give those that ask the volume /etc/weft/resolv.conf:/etc/resolv.conf:ro",
-        "web2: pg can lead the project shop to blog-pg-1: write pg.shop for its own service, \
-         or give those that ask the volume /etc/weft/resolv.conf:/etc/resolv.conf:ro",
-        "web1: while the host of db.shop is down, db can lead the project shop to another container: write db.shop",
+        "web2: db can resolve to shop-db-1 in the network weft: use db.weft.internal for the container of that name, \
+         or give the clients the volume /etc/weft/resolv.conf:/etc/resolv.conf:ro",
+        "web2: pg can resolve to blog-pg-1 for the project shop: use pg.shop for its own service, \
+         or give the clients the volume /etc/weft/resolv.conf:/etc/resolv.conf:ro",
+        "web1: while the host of db.shop is down, db can resolve to another container for the project shop: use db.shop",
     ];
     assert_eq!(notes(&second), wanted);
     for container in second["containers"].as_array_mut().unwrap() {
@@ -171,7 +172,7 @@ fn only_services_without_an_address_are_listed_below_the_table_and_can_be_forgot
     let list = json!({"containers": [container("shop-db-1", "weft", Some("172.17.1.130"), Some("shop"))]});
     let services = [("key".to_owned(), serde_json::from_value(services).unwrap())].into();
     let inventory = Inventory::new(&[lease(1)], Published { services, ..of(vec![published(1, list)]) }, &[]);
-    let down = "for good:\n  db.blog has run on web2\n  mq.shop has run on web2\n  old.blog has run on web2\ncontainers:";
+    let down = "permanently:\n  db.blog has run on web2\n  mq.shop has run on web2\n  old.blog has run on web2\ncontainers:";
     assert!(text(&inventory).contains(down), "{}", text(&inventory));
     for (name, wanted) in [
         ("mq.shop", r#"["mq.shop"]"#),
@@ -193,7 +194,7 @@ fn drain_takes_a_host_or_one_container() {
         ("192.168.31.2", "web2 None"),
         ("shop-db-1", "web1 Some"),
         ("web2/Cache", "web2 Some"),
-        ("0123456789ab", "0123456789ab is not clear: name one of web1/cache"),
+        ("0123456789ab", "0123456789ab is ambiguous: specify one of web1/cache"),
         ("web2/shop-db-1", "no host and no container"),
         ("agent", "no host and no container"),
     ] {

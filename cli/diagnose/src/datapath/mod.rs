@@ -1,6 +1,8 @@
-//! `cli overlay datapath`: shows which packets this host's overlayd carries and drops, and captures them.
+//! `cli overlay datapath`: shows the traffic and drop counters of this host's data path, captures packets, or
+//! pauses the eBPF fast path.
 //!
-//! The command asks overlayd over its Unix socket ([`overlay_datapath::status`]); the store is not needed.
+//! The command queries overlayd over its Unix socket ([`overlay_datapath::status`]) and does not need the
+//! store.
 
 mod number;
 mod pause;
@@ -26,7 +28,7 @@ use overlay_datapath::{
 use overlay_status::Client;
 use store_client::Printable;
 
-/// Shows which packets this host's overlayd carries and drops, or captures them
+/// Show this host's data path counters, or capture its packets
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -37,14 +39,14 @@ Examples:
   cli overlay datapath --pcap - | tcpdump -n -r -
   cli overlay datapath --pause 5m && tcpdump -n -i flannel.1
 
-Packets that take the shortcut pass neither the containers' bridge nor the packet filter, nor flannel.1. \
---pcap shows them all the same; --pause shows them to other programs.
+Packets on the eBPF fast path bypass the container bridge, netfilter and flannel.1. \
+--pcap still captures them; --pause makes them visible to other tools.
 
 A capture holds frames as overlayd's data path sees them: TCP and UDP in super-frames of up to 64 KB, with \
 checksums that are not filled in yet. It ends at the first limit that is reached.
 
 Exit codes: 0 shown, saved, paused; 1 overlayd does not answer, its data path has stopped, the capture is not \
-complete, or there is no shortcut to pause; 2 usage")]
+complete, or there is no fast path to pause; 2 usage")]
 pub struct DatapathArgs {
     /// overlayd's status socket (its -status-socket)
     #[arg(long, value_name = "PATH", default_value = DEFAULT_SOCKET, value_hint = clap::ValueHint::FilePath)]
@@ -56,7 +58,7 @@ pub struct DatapathArgs {
     /// Save a capture as pcapng; - for stdout
     #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
     pcap: Option<PathBuf>,
-    /// Have all packets take the ordinary way for this long, such as 30s or 5m, at most 1h; 0 ends a pause
+    /// Pause the eBPF fast path for this long, such as 30s or 5m, at most 1h; 0 resumes it
     #[arg(long, value_name = "TIME", value_parser = pause::time, conflicts_with_all = ["pcap", "watch"])]
     pause: Option<Duration>,
     /// Replace FILE if it exists
@@ -126,7 +128,8 @@ async fn run_async(datapath: &DatapathArgs, format: TextOrJson, out: &mut dyn Wr
         TextOrJson::Json => print_json(out, &report)?,
         TextOrJson::Text => show::text(out, &report)?,
     }
-    // overlayd restarts a data path that has stopped, or ends; a script learns of it from the exit code.
+    // overlayd either restarts a stopped data path or exits. The exit code lets scripts detect the stopped
+    // state.
     let works = report.engine.as_ref().is_none_or(|engine| engine.running);
     Ok(if works { Exit::Success } else { Exit::Failure })
 }

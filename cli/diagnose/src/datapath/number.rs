@@ -1,13 +1,14 @@
-//! Formats numbers for people. All of it is integer arithmetic, so a count is not rounded before it is formatted.
+//! Formats sizes, rates and durations for `cli overlay datapath`. Only integer arithmetic is used, so
+//! counters lose no precision before they are formatted.
 
 use overlay_datapath::status::Share;
 
-/// A number of bytes with a decimal prefix: `999 B`, `1.21 GB`.
+/// Formats a byte count with a decimal prefix: `999 B`, `1.21 GB`.
 pub(super) fn bytes(n: u64) -> String {
     scaled(n, "B")
 }
 
-/// Bits per second from bytes and milliseconds.
+/// Formats the bit rate of `bytes` transferred in `ms` milliseconds.
 pub(super) fn bit_rate(bytes: u64, ms: u64) -> String {
     scaled(per_second(bytes.saturating_mul(8), ms), "bit/s")
 }
@@ -21,13 +22,13 @@ fn scaled(n: u64, unit: &str) -> String {
     format!("{n} {unit}")
 }
 
-/// The rate per second of `n` events in `ms` milliseconds, rounded.
+/// Returns the rounded rate per second of `n` events in `ms` milliseconds.
 pub(super) fn per_second(n: u64, ms: u64) -> u64 {
     let ms = u128::from(ms.max(1));
     u64::try_from((u128::from(n) * 1000 + ms / 2) / ms).unwrap_or(u64::MAX)
 }
 
-/// `part / whole` with two decimals; `-` if `whole` is 0.
+/// Formats `part / whole` with two decimals, or `-` if `whole` is 0.
 pub(super) fn ratio(part: u64, whole: u64) -> String {
     if whole == 0 {
         return "-".to_owned();
@@ -37,14 +38,14 @@ pub(super) fn ratio(part: u64, whole: u64) -> String {
     format!("{}.{:02}", hundredths / 100, hundredths % 100)
 }
 
-/// `part` as a percentage of `whole`, with one decimal.
+/// Formats `part` as a percentage of `whole`, with one decimal.
 pub(super) fn percent(part: u64, whole: u64) -> String {
     let (part, whole) = (u128::from(part), u128::from(whole.max(1)));
     let thousandths = (part * 1000 + whole / 2) / whole;
     format!("{}.{}%", thousandths / 10, thousandths % 10)
 }
 
-/// The part of all packets that took the shortcut; `-` without packets.
+/// Formats the percentage of packets that took the fast path, or `-` if there were no packets.
 pub(super) fn share(Share { shortcut, ordinary }: Share) -> String {
     match shortcut.saturating_add(ordinary) {
         0 => "-".to_owned(),
@@ -52,7 +53,7 @@ pub(super) fn share(Share { shortcut, ordinary }: Share) -> String {
     }
 }
 
-/// The two largest units of a duration: `2 d 3 h`, `4 min 5 s`, `6.7 s`, `8.9 ms`.
+/// Formats a duration with its two largest units: `2 d 3 h`, `4 min 5 s`, `6.7 s`, `8.9 ms`.
 pub(super) fn span(nanoseconds: u64) -> String {
     let ms = nanoseconds / 1_000_000;
     let s = ms / 1000;
@@ -65,7 +66,7 @@ pub(super) fn span(nanoseconds: u64) -> String {
     }
 }
 
-/// `1 peer`, `2 peers`.
+/// Formats a count with a singular or plural noun: `1 peer`, `2 peers`.
 pub(super) fn count(n: u64, what: &str) -> String {
     format!("{n} {what}{}", if n == 1 { "" } else { "s" })
 }

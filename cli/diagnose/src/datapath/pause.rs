@@ -1,4 +1,5 @@
-//! `cli overlay datapath --pause`: has all packets take the ordinary way through the host for a while.
+//! `cli overlay datapath --pause`: temporarily disables the eBPF fast path, so that all packets take the
+//! kernel's normal path, where tools such as tcpdump see them.
 
 use std::io::Write;
 use std::time::Duration;
@@ -13,14 +14,15 @@ use serde_json::json;
 
 use super::number::span;
 
-/// Reads the option's value: seconds as in the command's other options, or a time with units.
+/// Parses the value of `--pause`: either a number of seconds, as in the command's other options, or a
+/// duration with units.
 pub(super) fn time(text: &str) -> Result<Duration> {
     let time = text.parse().map(Duration::from_secs).or_else(|_| pki::duration::parse(text));
     let time = time.ok().filter(|time| *time <= LONGEST_PAUSE);
     time.with_context(|| format!("must be a time such as 30s or 5m, at most {} s", LONGEST_PAUSE.as_secs()))
 }
 
-/// Asks for the pause, and says what overlayd has granted.
+/// Requests the pause from overlayd and prints a confirmation. A duration of zero resumes the fast path.
 pub(super) async fn ask(
     client: &Client,
     time: Duration,
@@ -30,10 +32,10 @@ pub(super) async fn ask(
     client.pause_shortcut(time).await?;
     match format {
         TextOrJson::Json => print_json(out, &json!({"paused_ms": time.as_millis()}))?,
-        TextOrJson::Text if time.as_millis() == 0 => writeln!(out, "the shortcut is not paused any more")?,
+        TextOrJson::Text if time.as_millis() == 0 => writeln!(out, "the fast path is no longer paused")?,
         TextOrJson::Text => {
             let time = span(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX));
-            writeln!(out, "all packets take the ordinary way for {time}; --pause 0 ends that sooner")?;
+            writeln!(out, "the fast path is paused for {time}; --pause 0 resumes it sooner")?;
         }
     }
     Ok(Exit::Success)

@@ -25,11 +25,11 @@ const MODE: u32 = 0o600;
 
 const EXISTS: &str = "the file exists: choose another name, or replace it with --force";
 
-/// Which capture to save, and where.
+/// The destination and limits of a capture.
 pub(super) struct CaptureOptions<'a> {
     /// The file; `-` is stdout.
     pub(super) file: &'a Path,
-    /// When the capture ends.
+    /// The limits at which the capture stops.
     pub(super) limits: Limits,
     /// Whether to replace a file that exists.
     pub(super) force: bool,
@@ -44,14 +44,15 @@ impl CaptureOptions<'_> {
 /// How a capture ended.
 #[derive(Debug, PartialEq, Eq)]
 enum CaptureEnd {
-    /// At one of its limits.
+    /// The capture reached one of its limits.
     Limit,
     /// The user interrupted it.
     Interrupted,
-    /// By the error in the text.
+    /// The capture failed with this error message.
     Failed(String),
 }
 
+/// The summary of a capture for `-o json`.
 #[derive(Debug, Serialize)]
 struct Saved {
     file: String,
@@ -65,7 +66,8 @@ struct Saved {
     error: Option<String>,
 }
 
-/// Saves a capture and prints how much was saved: to stderr, or with `-o json` and a file to stdout.
+/// Saves a capture and prints a summary. The summary goes to stderr, or to stdout if the format is JSON and
+/// the capture goes to a file.
 pub(super) async fn save(
     client: &Client,
     options: &CaptureOptions<'_>,
@@ -86,7 +88,7 @@ pub(super) async fn save(
         return Err(of_file(ErrorKind::AlreadyExists.into()));
     }
     let mut interrupted = signal(SignalKind::interrupt())?;
-    // The file is made only after overlayd has accepted the capture.
+    // Create the file only after overlayd has accepted the capture.
     let mut stream = client.capture(options.limits).await?;
     let (scanner, bytes, end) = if options.is_stdout() {
         match copy(&mut stream, &mut interrupted, out).await {
@@ -120,7 +122,8 @@ fn create(options: &CaptureOptions<'_>) -> io::Result<File> {
     OpenOptions::new().write(true).create_new(true).mode(MODE).open(options.file)
 }
 
-/// Copies the capture to `out` until it ends; the error is one of `out`.
+/// Copies the capture to `out` until it ends. Returns the scanner, the number of bytes, and how the capture
+/// ended. An I/O error always comes from writing to `out`.
 async fn copy(
     stream: &mut CaptureStream,
     interrupted: &mut Signal,

@@ -1,4 +1,4 @@
-//! Prints the data path's report as text.
+//! Formats overlayd's data path report as the text output of `cli overlay datapath`.
 
 use std::io::{self, Write};
 
@@ -13,7 +13,7 @@ use super::number::{bytes, count, percent, ratio, share, span};
 /// The ranges of [`overlay_datapath::counters::Histogram`]'s buckets.
 const SIZES: [&str; 7] = ["1", "2-3", "4-7", "8-15", "16-31", "32-63", "64+"];
 
-/// The most ports that are named.
+/// The maximum number of ports that are listed by name.
 const PORTS: usize = 10;
 
 pub(super) fn text(out: &mut dyn Write, report: &Report) -> io::Result<()> {
@@ -21,30 +21,31 @@ pub(super) fn text(out: &mut dyn Write, report: &Report) -> io::Result<()> {
     report.shortcut.as_ref().map_or(Ok(()), |found| shortcut(out, found))
 }
 
-/// Prints whether packets may take the shortcut, which may not, and how many have.
+/// Prints whether the fast path is enabled, which ports are excluded from it, and how many packets have taken
+/// it.
 fn shortcut(out: &mut dyn Write, shortcut: &ShortcutReport) -> io::Result<()> {
     let ShortcutReport { on, reason, ports, shaped_ports, sent, received } = shortcut;
     let state = if *on { format!("on at {}", count(ports.len() as u64, "port")) } else { "OFF".to_owned() };
     let why = if reason.is_empty() { String::new() } else { format!(": {reason}") };
     writeln!(out)?;
-    writeln!(out, "  shortcut {state}{why}")?;
+    writeln!(out, "  fast path {state}{why}")?;
     if !shaped_ports.is_empty() {
         let (named, more) = shaped_ports.split_at(shaped_ports.len().min(PORTS));
         let more = if more.is_empty() { String::new() } else { format!(" and {} more", more.len()) };
         writeln!(
             out,
-            "  not at ports with a queue or a filter of tc, BPF or nftables: {}{more}",
+            "  excluded ports, which have a qdisc or a tc, BPF or nftables filter: {}{more}",
             named.join(", ")
         )?;
     }
-    let mut rows = vec![["", "by the shortcut", "the ordinary way", "share"].map(str::to_owned)];
+    let mut rows = vec![["", "fast path", "slow path", "share"].map(str::to_owned)];
     rows.extend([("  sent", sent), ("  received", received)].map(|(name, packets)| {
         [name.to_owned(), packets.shortcut.to_string(), packets.ordinary.to_string(), share(*packets)]
     }));
     table(out, &rows)
 }
 
-/// Prints what carries the packets between the hosts, and what it has counted.
+/// Prints the backend or data path that carries packets between the hosts, with its counters.
 fn carrier(out: &mut dyn Write, report: &Report) -> io::Result<()> {
     let Report { device, version, subnet, underlay, port, vni, mtu, mac, peers, .. } = report;
     if let Some(backend) = &report.backend {
@@ -76,7 +77,7 @@ fn carrier(out: &mut dyn Write, report: &Report) -> io::Result<()> {
     }
 }
 
-/// Prints what WireGuard says of each peer.
+/// Prints the last WireGuard handshake and the byte counters of each peer.
 fn keys(out: &mut dyn Write, peers: &[PeerReport]) -> io::Result<()> {
     if peers.is_empty() {
         return Ok(());
@@ -97,7 +98,7 @@ fn keys(out: &mut dyn Write, peers: &[PeerReport]) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether BPF programs carry all packets, so that overlayd has no worker threads.
+/// Returns whether eBPF programs handle all packets, so that overlayd has no worker threads.
 fn has_no_workers(engine: &Engine) -> bool {
     engine.tier.name == "ebpf" && engine.workers.is_empty()
 }
@@ -112,7 +113,7 @@ fn state(engine: Option<&Engine>) -> String {
     }
 }
 
-/// Prints the commands that show the kernel's counters, and what was counted for each peer.
+/// Prints the commands that show the kernel's counters, followed by the per-peer counters.
 fn kernel(out: &mut dyn Write, report: &Report) -> io::Result<()> {
     let Report { device, peers, traffic, knows_drops, .. } = report;
     writeln!(out, "  {}; the kernel carries the packets and counts them:", count(*peers as u64, "peer"))?;
@@ -132,6 +133,7 @@ fn kernel(out: &mut dyn Write, report: &Report) -> io::Result<()> {
     table(out, &rows)
 }
 
+/// Prints the settings and counters of the Rust data path.
 fn engine(out: &mut dyn Write, engine: &Engine) -> io::Result<()> {
     settings(out, engine)?;
     writeln!(out)?;

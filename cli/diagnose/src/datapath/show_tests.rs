@@ -1,4 +1,4 @@
-//! The text of the data path's reports.
+//! Tests the text output of `cli overlay datapath`.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use overlay_datapath::{
@@ -123,7 +123,7 @@ flannel.1: overlayd's own data path, running for 1 h 1 min (overlayd 0.1.0)
 
   1246 packets dropped:
     flood        12  broadcast and multicast do not cross the overlay: harmless unless an application needs them
-    wrong_vni  1234  VXLAN of another VNI: compare the network configs of the hosts
+    wrong_vni  1234  VXLAN with a different VNI: compare the network configs of the hosts
 
   2 peers
                          underlay     sent    bytes  received     bytes  dropped
@@ -242,11 +242,11 @@ fn the_shortcut_is_shown_with_any_backend() {
     };
     let end = "
 
-  shortcut on at 2 ports
-  not at ports with a queue or a filter of tc, BPF or nftables: veth3
-              by the shortcut  the ordinary way  share
-    sent                 1990                10  99.5%
-    received                0                 0      -
+  fast path on at 2 ports
+  excluded ports, which have a qdisc or a tc, BPF or nftables filter: veth3
+              fast path  slow path  share
+    sent           1990         10  99.5%
+    received          0          0      -
 ";
     let rust = Report { datapath: Kind::Rust, shortcut: Some(shortcut.clone()), ..kernel() };
     let routed = Report { backend: Some("host-gw".into()), ..rust.clone() };
@@ -257,7 +257,7 @@ fn the_shortcut_is_shown_with_any_backend() {
     shortcut.shaped_ports = (1..=12).map(|n| format!("veth{n}")).collect();
     let text = shown(&Report { shortcut: Some(shortcut), ..routed });
     assert!(
-        text.contains("  shortcut OFF: it is paused\n") && text.contains("veth10 and 2 more\n"),
+        text.contains("  fast path OFF: it is paused\n") && text.contains("veth10 and 2 more\n"),
         "{text}"
     );
 }

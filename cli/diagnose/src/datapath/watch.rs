@@ -1,4 +1,4 @@
-//! `cli overlay datapath --watch`: prints a line with rates for each interval.
+//! `cli overlay datapath --watch`: polls overlayd's counters, and prints one line of rates for each interval.
 
 use std::io::Write;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use super::number::{bit_rate, per_second, percent, ratio, share};
 /// The number of lines after which the column titles are repeated.
 const LINES_PER_HEAD: u64 = 20;
 
-/// Prints until overlayd no longer answers.
+/// Prints a line at every interval until overlayd stops responding.
 pub(super) async fn follow(
     client: &Client,
     every: Duration,
@@ -57,17 +57,17 @@ pub(super) async fn follow(
     }
 }
 
-/// The titles of the columns that [`rates`] fills.
+/// Returns the titles of the columns that [`rates`] fills.
 fn titles(report: &Report) -> String {
     let packets = if report.engine.is_some() { head() } else { pair("sent/s", "received/s") };
     if report.shortcut.is_none() {
         return packets;
     }
-    format!("{packets} {}", pair("shortcut out", "shortcut in"))
+    format!("{packets} {}", pair("fast path out", "fast path in"))
 }
 
-/// What has happened in the `time` between two reports; `None` if overlayd was restarted. Without an engine only the shortcut's programs
-/// count packets.
+/// Formats the rates for the `time` between two reports. Returns `None` if overlayd was restarted. If the
+/// reports have no [`Engine`], the packet counts come from the fast path's eBPF programs.
 fn rates(before: &Report, after: &Report, time: Duration) -> Option<String> {
     let engines = before.engine.as_ref().zip(after.engine.as_ref());
     let Some(shortcut) = &after.shortcut else { return engines.and_then(|(old, new)| line(old, new)) };
@@ -85,7 +85,7 @@ fn rates(before: &Report, after: &Report, time: Duration) -> Option<String> {
     Some(format!("{packets} {}", pair(&sent, &received)))
 }
 
-/// What was sent and received between two reports.
+/// Returns the packets sent and received between two reports, or `None` if a counter has decreased.
 fn since(before: &ShortcutReport, after: &ShortcutReport) -> Option<[Share; 2]> {
     let more = |old: Share, new: Share| {
         let shortcut = new.shortcut.checked_sub(old.shortcut)?;
@@ -104,8 +104,8 @@ fn head() -> String {
     row(["sent/s", "", "received/s", "", "dropped/s", "calls/pkt", "spin", "sleeps/s"].map(str::to_owned))
 }
 
-/// The rates between two reports; `None` if the counters have started again from zero, because overlayd was
-/// restarted.
+/// Formats the engine's rates between two reports. Returns `None` if a restart of overlayd has reset the
+/// counters.
 fn line(before: &Engine, after: &Engine) -> Option<String> {
     let ms = after.uptime_ms.checked_sub(before.uptime_ms)?;
     let (old, new) = (&before.total, &after.total);
@@ -170,7 +170,7 @@ mod tests {
             [Some(titles(&after)), rates(&before, &after, time), rates(&after, &paused, time)]
                 .map(Option::unwrap_or_default),
             [
-                "       sent/s   received/s  shortcut out  shortcut in",
+                "       sent/s   received/s fast path out fast path in",
                 "          100            0         99.0%            -",
                 "           50            0           off          off",
             ]

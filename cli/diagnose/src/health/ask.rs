@@ -1,4 +1,5 @@
-//! Asks every overlayd for a report through the store. [`overlay_api::wire::mesh::node_report`] defines request and report.
+//! Requests a health report from every host's overlayd through the store, for `cli health`.
+//! [`overlay_api::wire::mesh::node_report`] defines the request and the report.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -20,33 +21,34 @@ use crate::{
     collect::{Awaited, collect},
 };
 
-/// How long to wait for a host that has never reported, as flanneld does not, or whose overlayd has ended.
+/// How long to wait for a host whose overlayd has exited, or that has never reported (flanneld never does).
 const PATIENCE: Duration = Duration::from_secs(1);
-/// How many complaints and warnings of a host, and addresses of its bridge, are printed at most.
+/// The maximum number of problems, of warnings and of bridge addresses that are printed for one host.
 pub(super) const MOST: usize = 20;
 
-/// The hosts' reports by their subnets.
+/// The hosts' reports, keyed by subnet.
 #[derive(Debug, Default)]
 pub(super) struct Answers {
-    /// Those that were written for the request, each with the time when it was read.
+    /// The reports written in response to this request, each with the time at which it was read.
     pub(super) fresh: BTreeMap<Subnet, (NodeReport, OffsetDateTime)>,
-    /// What the other hosts have written before, or as they ended.
+    /// The reports written before this request, or when overlayd exited.
     pub(super) earlier: BTreeMap<Subnet, NodeReport>,
-    /// Why a host has sent none, where that is known.
+    /// The reason why a host sent no report, where it is known.
     pub(super) unseen: BTreeMap<Subnet, Silence>,
 }
 
 impl Answers {
-    /// What the holder of a lease has said before, if it has not answered.
+    /// Returns the previous report of the lease's holder, for use when the host has not responded.
     pub(super) fn earlier_of(&self, lease: &Lease) -> Option<&NodeReport> {
         self.earlier.get(&lease.subnet).filter(|report| report.public_ip == lease.value.public_ip)
     }
 }
 
-/// Asks the holders of `leases`, and waits until all have answered. A host whose overlayd should be running has time until `limit`.
+/// Requests a report from the holders of `leases`, and waits for their responses. A host whose overlayd
+/// should be running may take up to `limit`.
 ///
 /// # Errors
-/// What kept the store from taking the request or returning the reports.
+/// Fails if the request cannot be written to the store, or the reports cannot be read.
 pub(super) async fn ask(
     keys: &Keys,
     prefix: &str,
@@ -63,7 +65,7 @@ pub(super) async fn ask(
 struct Reports<'a> {
     prefix: &'a str,
     leases: &'a [Lease],
-    /// The index of the request.
+    /// The store index at which the request was written. Only later reports are responses to it.
     asked: u64,
     begin: Instant,
     limit: Duration,
@@ -96,7 +98,7 @@ impl Awaited for Reports<'_> {
     }
 }
 
-/// Reads a report, without what is too long to print.
+/// Parses a report, and truncates the fields that are too long to print.
 pub(super) fn read(json: &str) -> Option<NodeReport> {
     let mut report: NodeReport = read_json(json, "certificate").ok()?;
     report.complaints.truncate(MOST);

@@ -1,4 +1,5 @@
-//! Says how old the newest daily backup is, and which hosts save none. Pure.
+//! The backup section of `cli health`: reports the age of the newest daily backup, and the hosts that have no
+//! recent one.
 
 use std::io::{self, Write};
 
@@ -8,7 +9,8 @@ use time::OffsetDateTime;
 
 use crate::problem::{Code, Problems};
 
-/// Every host has then missed a whole day. The alert `WeftBackupOld` has the same limit.
+/// The age in hours at which a backup is too old: every host has then missed a whole day. The `WeftBackupOld`
+/// alert has the same threshold.
 const OLD_H: i64 = 50;
 
 #[derive(Debug, Serialize)]
@@ -18,7 +20,7 @@ pub(super) struct Backups {
     pub(super) problems: Problems,
 }
 
-/// `None` if there is no backup, and none `is_expected`.
+/// Checks the age of the newest backup. Returns `None` if there is no backup and `is_expected` is false.
 pub(super) fn judge(newest: Option<Newest>, is_expected: bool, now: OffsetDateTime) -> Option<Backups> {
     const LOG: &str = "`journalctl -u weft-backup` on a member's host says why";
     let age_s = newest.as_ref().map(|it| now.unix_timestamp().saturating_sub(it.saved_s).max(0));
@@ -43,14 +45,15 @@ pub(super) fn judge(newest: Option<Newest>, is_expected: bool, now: OffsetDateTi
 }
 
 impl Backups {
-    /// Adds the members' `hosts` that have no recent backup among the `noted` ones, unless the whole cluster lacks one.
+    /// Adds a problem for the store hosts that have no recent backup in `records`. Does nothing if the whole
+    /// cluster lacks a recent backup.
     pub(super) fn add_missed(&mut self, hosts: &[Host], noted: &[Newest], now: OffsetDateTime) {
         if !self.problems.is_empty() {
             return;
         }
         let is_recent = |it: &&Newest| now.unix_timestamp().saturating_sub(it.saved_s) < OLD_H * 3600;
         let has_one = |host: &Host| noted.iter().filter(is_recent).any(|it| it.host() == host.name);
-        let text = "the store knows no backup of the last two days from there: read `journalctl -u weft-backup` there";
+        let text = "no backup was recorded in the last two days: check `journalctl -u weft-backup` there";
         let missed = hosts.iter().filter(|host| host.is_store && !has_one(host));
         self.problems.add_each(missed.map(|host| (host.name.clone(), Code::BackupMissed, text.to_owned())));
     }

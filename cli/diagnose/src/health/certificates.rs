@@ -1,4 +1,5 @@
-//! How long the certificates in use are valid, and how to replace those that expire soon. Pure.
+//! The certificate section of `cli health`: reports when the certificates in use expire, and how to replace
+//! those that expire soon.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,16 +14,16 @@ use time::OffsetDateTime;
 use super::renewal::Renewal;
 use crate::problem::{Code, Problems};
 
-/// A certificate is a problem when it has fewer days left.
+/// A certificate with fewer days left than this is reported as a problem.
 const WARN_DAYS: i64 = 30;
 
-/// What the name of a node's overlayd begins with in [`CertificateUse::by`].
+/// The prefix of [`CertificateUse::by`] for a certificate that a host's overlayd uses.
 pub(super) const HOST: &str = "host ";
 
-/// A certificate, and who uses it.
+/// A certificate together with one of its users.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct CertificateUse {
-    /// Such as `member etcd01`.
+    /// The user of the certificate, such as `member etcd01`.
     pub(super) by: String,
     pub(super) der: Vec<u8>,
 }
@@ -30,7 +31,7 @@ pub(super) struct CertificateUse {
 #[derive(Debug, Serialize)]
 pub(super) struct Certificates {
     in_use: Vec<InUse>,
-    /// What is wrong, each with what to do.
+    /// The problems found, each with its fix.
     pub(super) problems: Problems,
 }
 
@@ -43,8 +44,10 @@ struct InUse {
     days_left: i64,
 }
 
-/// Checks the certificates that members, nodes and this command use, and the CAs that signed them. `None` if there are none. `urls` are
-/// those of all members. `is_managed` says that `cli cluster` takes care of the cluster.
+/// Checks the certificates that members, hosts and this command use, and the CAs that signed them. Returns
+/// `None` if no certificate is in use.
+///
+/// `urls` contains the URLs of all members. `is_managed` is true if `cli cluster` manages the cluster.
 pub(super) fn judge(
     uses: &[CertificateUse],
     ca_file: &[CertificateUse],
@@ -66,7 +69,8 @@ pub(super) fn judge(
         })
         .collect();
     let ends_soon = |certificate: &Certificate| certificate.days_left < WARN_DAYS;
-    // Any client of the store could have written the certificate in a node's report.
+    // Any store client could have forged a host's report, so its certificate must not contribute names to the
+    // renewal command.
     let is_shown = |users: &BTreeSet<&str>| !users.iter().all(|user| user.starts_with(HOST));
     let renewal = Renewal::new(
         known.values().filter(|(_, users)| is_shown(users)).map(|(certificate, _)| certificate),
@@ -84,7 +88,7 @@ pub(super) fn judge(
             Status::NotYetValid => {
                 return Some(format!(
                     "the certificate {subject} of {} is not valid before {not_before}: the clock of this machine is wrong, or that of \
-                     the machine where it was made; run `timedatectl set-ntp true` on both",
+                     the machine where it was issued; run `timedatectl set-ntp true` on both",
                     several(users)
                 ));
             }
@@ -130,7 +134,7 @@ fn days(days: i64) -> String {
     }
 }
 
-/// Prints a line about all certificates, and one for each problem.
+/// Prints a summary line, followed by one line for each problem.
 pub(super) fn print_text(out: &mut dyn Write, certificates: &Certificates) -> io::Result<()> {
     let Certificates { in_use, problems } = certificates;
     let first = match in_use.first().map_or(0, |first| first.days_left) {

@@ -1,5 +1,5 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
-//! What is said of certificates.
+//! Tests the certificate section of `cli health`: expiry warnings and renewal commands.
 
 use pki::{
     cluster::{ClusterSpec, make_ca, make_leaves},
@@ -16,7 +16,8 @@ use super::*;
 
 const BEGIN: OffsetDateTime = datetime!(2026-01-01 12:00 UTC);
 
-/// The certificates of a cluster by name, as PEM; all are valid for 100 days.
+/// Returns a cluster's certificates as PEM, keyed by name. Those that `cli pki init` creates are valid for
+/// 100 days.
 fn issued() -> BTreeMap<&'static str, Vec<u8>> {
     let made = BEGIN + BACKDATE;
     let spec = ClusterSpec {
@@ -34,7 +35,8 @@ fn used(by: &str, der: &[u8]) -> CertificateUse {
     CertificateUse { by: by.to_owned(), der: der.to_owned() }
 }
 
-/// A certificate for the API server of Kubernetes, which no `cli pki init` makes.
+/// Issues a certificate for the Kubernetes API server, as an example of one that `cli pki init` does not
+/// create.
 fn others(authority: &Authority) -> Vec<u8> {
     let json =
         r#"{"CN":"kube-apiserver","hosts":["kubernetes.default","10.96.0.1"],"names":[{"O":"Example"}]}"#;
@@ -45,7 +47,7 @@ fn others(authority: &Authority) -> Vec<u8> {
     issued.unwrap().cert_pem.into_bytes()
 }
 
-/// What is printed when so many days have passed.
+/// Returns the output as it would be `days` days after the certificates became valid.
 fn shown(uses: &[CertificateUse], ca_file: &[CertificateUse], days: i64) -> String {
     let mut out = Vec::new();
     print_text(&mut out, &judge(uses, ca_file, &[], false, BEGIN + Duration::days(days)).unwrap()).unwrap();

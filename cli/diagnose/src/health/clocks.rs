@@ -1,4 +1,4 @@
-//! Finds clocks that are wrong: times to live and certificates depend on them. Pure.
+//! The clock section of `cli health`: detects clock skew, which affects TTLs and certificate validity.
 
 use std::io::{self, Write};
 use std::time::Duration;
@@ -8,15 +8,15 @@ use time::{OffsetDateTime, format_description::well_known::Rfc2822};
 
 use crate::problem::{Code, Problems};
 
-/// Smaller differences are ignored: the header `Date` can be two seconds old.
+/// Offsets below this many seconds are ignored, because the `Date` header can be two seconds old.
 const TOLERATED_S: i64 = 10;
 
-/// A clock, compared with this machine's.
+/// The offset of a remote clock from this machine's clock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(super) struct ClockOffset {
-    /// Whose it is, such as `member etcd01`.
+    /// The owner of the clock, such as `member etcd01`.
     pub(super) of: String,
-    /// How far it is ahead; negative if behind.
+    /// The number of seconds by which the clock is ahead; negative if it is behind.
     pub(super) ahead_s: i64,
 }
 
@@ -24,16 +24,17 @@ pub(super) struct ClockOffset {
 #[derive(Debug, Serialize)]
 pub(super) struct Clocks {
     compared: Vec<ClockOffset>,
-    /// What is wrong, each with what to do.
+    /// The problems found, each with its fix.
     pub(super) problems: Problems,
 }
 
-/// How far the clock is ahead that gave an answer's header `Date`.
+/// Returns the number of seconds by which a response's `Date` header is ahead of `now`.
 pub(super) fn ahead_s(date: &str, now: OffsetDateTime) -> Option<i64> {
     Some((OffsetDateTime::parse(date, &Rfc2822).ok()? - now).whole_seconds())
 }
 
-/// Finds wrong clocks. `None` if there are none.
+/// Reports the skewed clocks, or returns `None` if there are none. If all remote clocks agree with each
+/// other, this machine's clock is reported instead.
 pub(super) fn judge(compared: Vec<ClockOffset>) -> Option<Clocks> {
     let least = compared.iter().map(|clock| clock.ahead_s).min()?;
     let most = compared.iter().map(|clock| clock.ahead_s).max()?;

@@ -1,4 +1,4 @@
-//! Finds slow disks. Pure.
+//! The disk section of `cli health`: reports store members whose disks are slow to persist writes.
 
 use std::io::{self, Write};
 
@@ -6,29 +6,30 @@ use serde::Serialize;
 
 use crate::problem::{Code, Problems};
 
-/// From this time on a disk is slow. SSDs take less than a millisecond to save a write, hard disks about 10.
+/// The write latency from which a disk is reported as slow. SSDs take less than 1 ms to persist a write, and
+/// hard disks about 10 ms.
 const SLOW_MS: u64 = 30;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(super) struct DiskLatency {
-    /// Whose it is, such as `member etcd01`.
+    /// The owner of the disk, such as `member etcd01`.
     pub(super) of: String,
-    /// How long it takes to save a write.
+    /// The time that the disk takes to persist a write.
     pub(super) save_time_ms: u64,
 }
 
-/// All disks, if one is slow.
+/// The latencies of all disks. This section is reported only if a disk is slow.
 #[derive(Debug, Serialize)]
 pub(super) struct Disks {
     measured: Vec<DiskLatency>,
-    /// What is wrong, each with what to do.
+    /// The problems found, each with its fix.
     pub(super) problems: Problems,
 }
 
-/// Finds slow disks. `None` if there are none.
+/// Reports the slow disks, or returns `None` if there are none.
 pub(super) fn judge(measured: Vec<DiskLatency>) -> Option<Disks> {
     let is_slow = |disk: &&DiskLatency| disk.save_time_ms >= SLOW_MS;
-    // A write is done when a majority has saved it.
+    // A write is committed once a quorum has persisted it.
     let slow = measured.iter().filter(is_slow).count();
     let effect = if slow > measured.len().saturating_sub(1) / 2 {
         "so every write takes at least as long"

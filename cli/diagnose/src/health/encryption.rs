@@ -1,8 +1,11 @@
-//! Says on how many paths the hosts have encrypted packets. Pure.
+//! The encryption section of `cli health`: counts the host-to-host paths on which WireGuard encryption was
+//! observed.
 //!
-//! A path counts if the sending host's WireGuard has agreed on keys with the other host, and its packet filter leaves containers' packets no
-//! other way. What the network config asks for does not count. Nor does a path between hosts with different preshared keys: its last
-//! session outlives the change by minutes, and the device remembers that handshake for ever.
+//! A path is counted if the sender has completed a WireGuard handshake with the receiver, and the sender's
+//! firewall rules keep container traffic from bypassing the tunnel. The network config alone is no evidence.
+//!
+//! A path between hosts with different preshared keys (PSKs) is not counted. Its last session outlives the
+//! key change by minutes, and the device reports that handshake indefinitely.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -16,7 +19,7 @@ use crate::{
     problem::{Code, Problems},
 };
 
-/// WireGuard uses no key for longer than this, in seconds.
+/// The maximum lifetime of a WireGuard session key, in seconds.
 const KEY_LIFETIME_S: u64 = 180;
 
 /// The part of the report about encryption.
@@ -24,13 +27,16 @@ const KEY_LIFETIME_S: u64 = 180;
 pub(super) struct EncryptedPaths {
     paths_seen: usize,
     paths_total: usize,
-    /// How long ago the path with the oldest keys agreed on them.
+    /// The longest time since the last handshake on any path.
     oldest_handshake_s: u64,
     pub(super) problems: Problems,
 }
 
 impl EncryptedPaths {
-    /// Judges the names and states of the hosts that have reported, among those of so many `leases`. `None` if nobody encrypts, or `is_wanted` to.
+    /// Counts the encrypted paths. `hosts` contains the name of each host that has reported, and its state
+    /// for each IP family. `leases` is the total number of hosts.
+    ///
+    /// Returns `None` if no host encrypts and the network config does not require it (`is_wanted`).
     pub(super) fn of(hosts: &[(&str, &[Encryption])], leases: usize, is_wanted: bool) -> Option<Self> {
         if !is_wanted && hosts.iter().all(|(_, families)| families.is_empty()) {
             return None;
@@ -47,7 +53,7 @@ impl EncryptedPaths {
         let paths_seen = hosts.iter().filter_map(|(_, families)| families.iter().map(seen).min()).sum();
         let open = hosts.iter().filter(|(_, families)| !families.iter().all(is_filtered));
         let text =
-            "no packet filter keeps packets in the tunnel: run `journalctl -u overlayd` there to see why";
+            "no firewall rule keeps packets in the tunnel: run `journalctl -u overlayd` there to see why";
         let mut problems = Problems::default();
         problems.add_each(open.map(|(name, _)| ((*name).to_owned(), Code::Encryption, text.to_owned())));
         problems.add_each(different_psks(by_psk));
@@ -64,14 +70,15 @@ impl EncryptedPaths {
         let Self { paths_seen, paths_total, oldest_handshake_s, problems } = self;
         let stale = if *paths_seen > 0 && *oldest_handshake_s > KEY_LIFETIME_S {
             format!(
-                ", but on some, which are idle or cut, up to {} minutes ago",
+                ", but on some, which are idle or broken, up to {} minutes ago",
                 oldest_handshake_s.div_ceil(60)
             )
         } else {
             String::new()
         };
-        // Keys may have been agreed on through a port that lets in answers only, or before it was closed.
-        let untested = "whether the ports are open, only `cli ping-mesh` tests";
+        // A handshake may have passed a firewall that allows only replies, or may predate the closing of the
+        // port.
+        let untested = "run `cli ping-mesh` to test whether the ports are open";
         writeln!(
             out,
             "encryption: seen on {paths_seen} of {paths_total} paths{stale}; {NOT_ENCRYPTED}; {untested}"
@@ -80,13 +87,14 @@ impl EncryptedPaths {
     }
 }
 
-/// The names of the hosts that tell which preshared key they have, by its fingerprint.
+/// Groups the host names by the fingerprint of their preshared key. Hosts that report no fingerprint are
+/// omitted.
 fn hosts_by_psk<'a>(hosts: &[(&'a str, &[Encryption])]) -> BTreeMap<u32, Vec<&'a str>> {
     let psk = |families: &[Encryption]| families.iter().find_map(|family| family.psk_fingerprint);
     grouped(hosts.iter().filter_map(|(name, families)| Some((psk(families)?, *name))))
 }
 
-/// The hosts whose key is not that of most.
+/// Returns a problem for each host whose preshared key differs from the most common one.
 fn different_psks(by_psk: BTreeMap<u32, Vec<&str>>) -> Vec<(String, Code, String)> {
     let mut groups: Vec<_> = by_psk.into_values().collect();
     groups.sort_by_key(|names| (names.len(), names.first().copied()));
@@ -123,7 +131,7 @@ mod tests {
     fn keys_that_have_expired_are_said_to_be_old() -> io::Result<()> {
         for (oldest_handshake_s, said) in [
             (180, "2 of 2 paths; not"),
-            (3_601, "2 of 2 paths, but on some, which are idle or cut, up to 61 minutes ago; not"),
+            (3_601, "2 of 2 paths, but on some, which are idle or broken, up to 61 minutes ago; not"),
         ] {
             let new = Encryption { peers: 1, is_tunnel_only: Some(true), ..Encryption::default() };
             let (old, mut text) = (Encryption { oldest_handshake_s, ..new }, Vec::new());

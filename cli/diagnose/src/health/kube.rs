@@ -1,4 +1,5 @@
-//! `cli health --kubeconfig`: says what is wrong with the Nodes of a Kubernetes cluster, by the API server and by their reports.
+//! `cli health --kube`: checks the Nodes of a Kubernetes cluster, using the API server's objects and the
+//! reports of each Node's overlayd.
 
 use std::io::{self, Write};
 use std::time::Duration;
@@ -45,7 +46,7 @@ impl Report {
     }
 }
 
-/// What the API server knows.
+/// The part of the report that comes from the API server's objects.
 #[derive(Serialize)]
 struct ClusterReport {
     server: String,
@@ -107,7 +108,7 @@ async fn gather(args: &HealthArgs) -> Result<Report, KubeError> {
         Err(error) => problems.add(
             Code::Unread,
             [&server],
-            format!("whether pods get their network is unseen: {error}"),
+            format!("cannot check whether pods get their network: {error}"),
         ),
     }
     let healthy = problems.is_empty() && nodes.problems.is_empty();
@@ -118,11 +119,13 @@ async fn gather(args: &HealthArgs) -> Result<Report, KubeError> {
     Ok(Report { findings: findings(report.problems()), ..report })
 }
 
-/// How many `NetworkPolicies` are known. If the list has failed, that is added to the `problems`.
+/// Returns the number of `NetworkPolicies`, or 0 if they cannot be listed. An unexpected error is added to
+/// `problems`.
 fn count_policies(listed: Result<Vec<()>, KubeError>, server: &str, problems: &mut Problems) -> usize {
     match listed {
         Ok(policies) => return policies.len(),
-        // flannel's role may not list them, and a server without that API has none.
+        // flannel's role has no permission to list policies (403), and a server without that API has none
+        // (404).
         Err(KubeError::Api(error)) if matches!(error.code(), Some(403 | 404)) => {}
         Err(error) => {
             problems.add(Code::Unread, [server], format!("cannot list the NetworkPolicies: {error}"));
@@ -131,6 +134,7 @@ fn count_policies(listed: Result<Vec<()>, KubeError>, server: &str, problems: &m
     0
 }
 
+/// Parses a report, and checks that it comes from the Node with the subnet `wanted`.
 fn report_of(wanted: Subnet, json: &str) -> Result<NodeReport, Unseen> {
     let report = ask::read(json).ok_or(Unseen::Unreadable)?;
     if report.subnet == wanted {

@@ -1,4 +1,5 @@
-//! One member of the store: asks it at the URLs that it advertises, and keeps what it answered.
+//! Checks one store member for `cli health`: queries its advertised client URLs, and records its health,
+//! alarms, certificates, clock offset and disk latency.
 
 use std::time::Duration;
 
@@ -9,17 +10,18 @@ use tokio::time::{Instant, sleep};
 
 use super::{certificates::CertificateUse, clocks};
 
-/// Why a URL was left alone.
+/// The reason for skipping a plaintext URL when the given endpoints use TLS.
 pub(super) const NOT_ASKED: &str = "not asked, because it is not https like the --endpoints";
-/// Why a member is not asked at the Unix socket that it advertises.
+/// The reason for skipping an advertised Unix socket.
 pub(super) const SOCKET_NOT_ASKED: &str =
     "not asked, because it is a Unix socket: on the member's host, name it with --endpoints";
 
-/// The same where each host has its member at one path.
+/// The reason for skipping a Unix socket that belongs to another member. This happens when all hosts use the
+/// same socket path.
 pub(super) const SOCKET_OF_ANOTHER: &str =
     "not asked, because another member has this Unix socket here: run this command on the member's host";
 
-/// Whether this is one of the reasons for which a URL was left alone.
+/// Returns whether `why` is one of the reasons for skipping a URL.
 pub(super) fn is_not_asked(why: &str) -> bool {
     [NOT_ASKED, SOCKET_NOT_ASKED, SOCKET_OF_ANOTHER].contains(&why)
 }
@@ -36,59 +38,59 @@ pub(super) enum MemberHealth {
     Unreachable,
 }
 
-/// What one member answered.
+/// The result of checking one member.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct MemberCheck {
     pub(super) member: Member,
     pub(super) status: MemberHealth,
     /// The alarms that the member reports, its own and those of other members.
     pub(super) alarms: Vec<Alarm>,
-    /// Why the member is not healthy, in its own words; empty if it is.
+    /// The reason that the member gives for being unhealthy; empty if it is healthy.
     pub(super) reason: String,
-    /// Each URL that did not answer, or leads to another member, with the error.
+    /// The URLs that did not respond or that reach another member, each with the error.
     pub(super) failures: Vec<(String, String)>,
-    /// The member that says at one of these URLs that it is healthy, if that is another one.
+    /// The ID of another member that responded at one of this member's URLs and reported itself healthy.
     pub(super) healthy_instead: Option<String>,
-    /// The certificates that were presented at its URLs, in DER.
+    /// The certificates presented at the member's client URLs, in DER.
     pub(super) certificates: Vec<Vec<u8>>,
-    /// The certificate that it shows to the other members.
+    /// The certificate that the member presents to its peers.
     pub(super) peer_certificate: Option<Vec<u8>>,
-    /// How far its clock is ahead of this machine's.
+    /// The number of seconds by which the member's clock is ahead of this machine's.
     pub(super) ahead_s: Option<i64>,
-    /// How long its disk takes to save a write.
+    /// The time that the member's disk takes to persist a write.
     pub(super) save_time_ms: Option<u64>,
 }
 
 impl MemberCheck {
-    /// The member before it has answered.
+    /// Creates the result for a member that has not responded yet.
     pub(super) fn new(member: Member) -> Self {
         Self { member, ..Self::default() }
     }
 
-    /// Whether none of its URLs can be used from here, so that nothing is known about its health.
+    /// Returns whether all of the member's URLs were skipped, so that its health is unknown.
     pub(super) fn was_not_asked(&self) -> bool {
         self.has_only_failed_by(is_not_asked)
     }
 
-    /// Whether it reports an alarm about itself, which is enough to make it unhealthy.
+    /// Returns whether the member reports an alarm about itself, which is enough to make it unhealthy.
     pub(super) fn has_own_alarm(&self) -> bool {
         self.alarms.iter().any(|alarm| alarm.member == self.member.id)
     }
 
-    /// Whether it is unreachable, and each of its URLs for such a reason.
+    /// Returns whether the member is unreachable and the error of every URL satisfies `predicate`.
     pub(super) fn has_only_failed_by(&self, is_such: impl Fn(&str) -> bool) -> bool {
         self.status == MemberHealth::Unreachable
             && !self.failures.is_empty()
             && self.failures.iter().all(|(_, why)| is_such(why))
     }
 
-    /// The member as it is named in the report.
+    /// Returns the member's display name for the report.
     pub(super) fn name(&self) -> String {
         let Member { id, name, .. } = &self.member;
         format!("member {}", output::name(if name.is_empty() { id } else { name }))
     }
 
-    /// Its certificates for clients, and that for its peers if it is another one.
+    /// Returns the certificates of the member's client port, plus its peer certificate if that is different.
     pub(super) fn certificates(&self) -> impl Iterator<Item = CertificateUse> {
         let used = |port, der: &Vec<u8>| CertificateUse { by: self.name() + port, der: der.clone() };
         let other = self.peer_certificate.as_ref().filter(|der| !self.certificates.contains(der));
@@ -96,7 +98,8 @@ impl MemberCheck {
         self.certificates.iter().map(move |der| used("", der)).chain(other)
     }
 
-    /// A member keeps its name when its host is renamed, and the other lines speak of the host.
+    /// Replaces the member's name with its host's name from the inventory. A member keeps its name when its
+    /// host is renamed, but the rest of the report uses host names.
     pub(super) fn take_name_of_host(&mut self, listed: &[hosts::Host]) {
         let is_its =
             |host: &&hosts::Host| self.member.client_urls.contains(&hosts::client_url(host.reached_at()));
@@ -106,8 +109,10 @@ impl MemberCheck {
     }
 }
 
-/// The given endpoint at which this member answers, where Unix sockets are involved. A member that serves on one may advertise a URL where
-/// nothing listens, and the socket that a member advertises may be on another host.
+/// Returns the endpoint among `given` at which this member responds, if Unix sockets are involved.
+///
+/// The advertised URLs are unreliable in that case. A member that serves on a socket may advertise a URL
+/// where nothing listens, and an advertised socket may be on another host.
 async fn given_endpoint<'a>(client: &Client, member: &Member, given: &'a [String]) -> Option<&'a String> {
     let urls = &member.client_urls;
     let has_only_sockets = !urls.is_empty() && urls.iter().all(|url| connect::is_socket(url));
@@ -119,8 +124,10 @@ async fn given_endpoint<'a>(client: &Client, member: &Member, given: &'a [String
     None
 }
 
-/// Checks a member. A member calls itself unhealthy after one second without a quorum, which an election or a busy host can cause.
-/// Unless it names an alarm as the reason, it is therefore asked again until `grace` has passed.
+/// Checks a member, and retries an unhealthy one until `grace` has passed.
+///
+/// A member reports itself unhealthy after one second without a quorum, which an election or a busy host can
+/// cause. A member with an alarm of its own is not retried.
 pub(super) async fn check(client: &Client, member: Member, grace: Duration) -> MemberCheck {
     const PAUSE: Duration = Duration::from_millis(500);
     let end = Instant::now() + grace;
@@ -134,7 +141,7 @@ pub(super) async fn check(client: &Client, member: Member, grace: Duration) -> M
     }
 }
 
-/// Asks the member at its URLs, in order, until it answers.
+/// Queries the member's URLs in order until it responds.
 async fn check_once(client: &Client, member: Member) -> MemberCheck {
     let given = client.endpoints();
     let urls = match given_endpoint(client, &member, &given).await {
@@ -186,7 +193,7 @@ async fn check_once(client: &Client, member: Member) -> MemberCheck {
     check
 }
 
-/// The error without the URL, which is printed beside it.
+/// Returns the error message without the URL, which the caller prints separately.
 pub(super) fn reason(error: ClientError) -> String {
     match error {
         ClientError::Unavailable { attempts } => {

@@ -1,9 +1,12 @@
-//! `cli health`: asks every member of the store whether it is healthy, as etcdctl's `cluster-health` does.
+//! `cli health`: checks every member of the store, like etcdctl's `cluster-health`, and then the rest of the
+//! cluster.
 //!
-//! The list of members comes from the given endpoints. All members are asked concurrently, each for its own `/health`, at one advertised
-//! client URL after the other. [`report`] interprets and prints the answers. Further sections follow: [`overlay`] checks the network's
-//! keys, [`ask`] collects reports from the hosts with leases, and [`nodes`] and [`encryption`] evaluate those. [`certificates`],
-//! [`clocks`], [`disks`], [`backups`] and [`containers`] check what their names say.
+//! The member list comes from the given endpoints. All members are queried concurrently for `/health`, trying
+//! each member's advertised client URLs in order. [`report`] interprets and prints the responses.
+//!
+//! Further sections follow. [`overlay`] checks the network config and leases. [`query`] collects reports from
+//! the hosts with leases, which [`nodes`] and [`encryption`] evaluate. The remaining sections come from
+//! [`certificates`], [`clocks`], [`disks`], [`backups`] and [`containers`].
 
 mod ask;
 mod backups;
@@ -59,7 +62,7 @@ use crate::{
     problem::{Code, Problems},
 };
 
-/// Shows whether the store works, and what the hosts report
+/// Check the health of the store and the hosts
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -69,17 +72,18 @@ Examples:
   cli health --strict
   cli health --kube
 
-Exit codes: 0 healthy (at least one member is healthy, which takes a working majority, and no member \
+Exit codes: 0 healthy (at least one member is healthy, which requires a quorum, and no member \
 reports an alarm); 1 not healthy; 2 usage. Problems with leases, hosts, certificates, clocks and slow disks are shown, but do not \
 change the exit code without --strict; `cli help problems` explains their codes. With --kube, healthy means that every Node has reported, and that no Node has a problem")]
 pub struct HealthArgs {
-    /// Key under which overlayd keeps its network in the store
+    /// Key prefix of the overlay network in the store
     #[arg(long, value_name = "KEY", default_value = NETWORK_PREFIX)]
     prefix: String,
-    /// Exit with 1 after any problem, also if something could not be checked
+    /// Exit with 1 if there is any problem, or if something could not be checked
     #[arg(long)]
     strict: bool,
-    /// Whether it was called as `cluster-health`. Then the lines about members omit the host names, as etcdctl's do.
+    /// Whether the command was invoked as `cluster-health`. If so, the member lines omit the host names, as
+    /// etcdctl does.
     #[arg(skip)]
     pub as_etcdctl: bool,
     #[command(flatten)]
@@ -91,7 +95,7 @@ pub struct HealthArgs {
 /// Runs `cli health`.
 ///
 /// # Errors
-/// Those of `out`; everything about the store is in the report and the exit code.
+/// Fails if writing to `out` fails. Store errors are reflected in the report and the exit code instead.
 pub fn run(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Exit> {
     with_runtime(args.store.debug, run_async(args, out))?
 }
@@ -99,7 +103,7 @@ pub fn run(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Exit> {
 async fn run_async(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Exit> {
     let out = &mut Printable::lines(out);
     if args.store.output == OutputFormat::Extended {
-        return Ok(wrong_usage("--output extended is for key commands; health has simple and json"));
+        return Ok(wrong_usage("--output extended is for key commands; health supports simple and json"));
     }
     if args.kube.is_given() {
         return kube::run(args, out).await;
@@ -116,7 +120,7 @@ async fn run_async(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Exit> {
     let (store, members) = match listed {
         Ok(listing) => (listing.prefer_in(&store).unwrap_or(store), listing.members),
         Err(why) => {
-            // The certificates may be why no member answers.
+            // A certificate problem may be the reason why no member responds.
             let certificates = certificates_without_members(store.v2(), &args.store).await;
             return report::print_no_members(&why, certificates, args.store.output, out);
         }
@@ -124,9 +128,9 @@ async fn run_async(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Exit> {
     let client = store.v2();
     let grace = connect::answer_timeout(&args.store);
     let mut checks = join_all(members.into_iter().map(|member| member::check(client, member, grace))).await;
-    // Without a majority, a quorum read would never be answered.
+    // Without a quorum, a quorum read would never complete.
     let (keys, prefix, mut overlay) = if report::is_any_healthy(&checks) {
-        // A store may be used without an overlay, but then nobody names one.
+        // A store may be used without an overlay, but a managed cluster or a custom `--prefix` implies one.
         let is_expected =
             args.strict && (is_managed() || args.prefix.trim_end_matches('/') != NETWORK_PREFIX);
         read_overlay(&store, args.prefix.trim_end_matches('/'), is_expected, limit).await
@@ -182,7 +186,8 @@ async fn run_async(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Exit> {
     Ok(args.exit(report::is_healthy(&checks), extras.problems().chain([&of_members])))
 }
 
-/// Reads and judges the notes of the daily backups. Only a cluster of `cli cluster` has `listed` hosts, and must have backups.
+/// Reads and checks the records of the daily backups. Backups are required only in a cluster that
+/// `cli cluster` manages, which is the case if `listed` is not empty.
 async fn read_backups(
     store: &store_client::v3::Client,
     listed: &[cli_common::hosts::Host],
@@ -195,7 +200,8 @@ async fn read_backups(
     Some(found)
 }
 
-/// Finds the network's keys, and judges them. There is no report if there is no overlay network, and none `is_expected`.
+/// Locates the network's keys and checks them. Returns the key client, the actual prefix and the report. The
+/// report is `None` if there is no overlay network and `is_expected` is false.
 async fn read_overlay(
     store: &store_client::v3::Client,
     prefix: &str,
@@ -229,7 +235,7 @@ impl HealthArgs {
     }
 }
 
-/// Whether this is a host of a cluster that `cli cluster` has made.
+/// Returns whether this machine belongs to a cluster that was installed with `cli cluster`.
 fn is_managed() -> bool {
     Path::new(cli_common::hosts::FILE).exists() || own_cluster::is_beside_list()
 }
@@ -249,7 +255,8 @@ async fn certificates_without_members(client: &Client, args: &StoreArgs) -> Opti
     certificates::judge(&uses, &ca_file, &client.endpoints(), is_managed(), OffsetDateTime::now_utc())
 }
 
-/// The client certificate of this command, and its CA certificates. The files are those that the client has read already.
+/// Returns this command's client certificates and its CA certificates, from the files that the store client
+/// has already loaded.
 fn own_certificates(args: &StoreArgs) -> (Vec<CertificateUse>, Vec<CertificateUse>) {
     let Ok(files) = connect::settings_here(args).map(|config| config.tls) else {
         return Default::default();

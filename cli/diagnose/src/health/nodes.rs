@@ -1,6 +1,7 @@
-//! Says from the hosts' reports what is wrong on which host. Pure.
+//! The host section of `cli health`: derives each host's problems from the report of its overlayd.
 //!
-//! Any client of the store can write a report. So its texts are quoted, and [`cure`] decides which commands are shown.
+//! Reports are untrusted, because any store client can write one. Their text is therefore quoted, and [`fix`]
+//! decides which of their commands are suggested to the operator.
 
 use std::{
     collections::BTreeMap,
@@ -38,17 +39,17 @@ use crate::{
     problem::{Code, Problems, Severity},
 };
 
-/// How late a lease may be renewed before it is a problem.
+/// The number of seconds by which a lease renewal may be overdue before it is reported.
 const LATE_S: u64 = 120;
 
-/// The part of the report about the nodes.
+/// The host section of the health report.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Nodes {
-    /// The nodes that have a lease, by their subnets.
+    /// The hosts that have a lease, keyed by subnet.
     by_subnet: BTreeMap<Subnet, NodeState>,
-    /// What is wrong, each with what to do.
+    /// The problems found, each with its fix.
     pub(super) problems: Problems,
-    /// What else their logs warn of.
+    /// Further warnings, mostly from the logs of overlayd.
     warnings: Problems,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) encryption: Option<EncryptedPaths>,
@@ -64,14 +65,14 @@ impl Nodes {
 
 #[derive(Debug, Serialize)]
 struct NodeState {
-    /// For how long the node has not renewed its lease; `None` for a reservation.
+    /// The time since the host last renewed its lease; `None` for a reservation.
     #[serde(skip_serializing_if = "Option::is_none")]
     lease_age_s: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     report: Option<NodeReport>,
 }
 
-/// The hosts that were asked, and what they have answered.
+/// The hosts that were queried, with their reports and display names.
 pub(super) struct Hosts<'a> {
     leases: &'a [Lease],
     answers: Answers,
@@ -79,7 +80,8 @@ pub(super) struct Hosts<'a> {
 }
 
 impl<'a> Hosts<'a> {
-    /// `known` has the names that the source of the leases gives.
+    /// Resolves the hosts' display names. `listed` is the cluster's inventory. `known` contains the names
+    /// from the source of the leases, which take precedence.
     pub(super) fn new(leases: &'a [Lease], answers: Answers, listed: &[Host], known: &HostNames) -> Self {
         let mut names = host_names::of(leases, listed, |lease| {
             let fresh = answers.fresh.get(&lease.subnet).map(|(report, _)| report);
@@ -112,7 +114,7 @@ impl<'a> Hosts<'a> {
         self.leases.iter().filter_map(|lease| Some((lease, &self.answers.fresh.get(&lease.subnet)?.0)))
     }
 
-    /// Finds what is wrong. Hosts with the same problem share a line.
+    /// Checks all reports. Hosts with the same problem share a line.
     pub(super) fn judge(&self, needs: &Needs) -> Nodes {
         let mut found = self.no_reports();
         found.add_each(self.reports().flat_map(|(lease, report)| {
@@ -143,7 +145,8 @@ impl<'a> Hosts<'a> {
         }
     }
 
-    /// A line for each warning, with the hosts that have it, and the time of the latest.
+    /// Returns one line for each distinct warning, with the affected hosts and the age of its latest
+    /// occurrence.
     fn warnings(&self) -> Problems {
         let mut found: BTreeMap<(&str, Code), BTreeMap<String, Option<u64>>> = BTreeMap::new();
         for (_, report) in self.reports() {
@@ -162,7 +165,7 @@ impl<'a> Hosts<'a> {
         warnings
     }
 
-    /// The lines about the hosts that sent no report, one for each reason.
+    /// Returns the problems for the hosts that sent no report, grouped by reason.
     fn no_reports(&self) -> Problems {
         const SILENT: &str = "overlayd has stopped there, cannot reach the store";
         let Answers { fresh, unseen, .. } = &self.answers;
@@ -205,28 +208,30 @@ impl<'a> Hosts<'a> {
     }
 }
 
-/// The part of the report if the nodes cannot be asked.
+/// Returns the host section for the case that the request through the store failed.
 pub(super) fn not_asked(prefix: &str, why: &ClientError) -> Nodes {
     let (key, mut nodes) = (request_key(prefix), Nodes::default());
     nodes.problems.add(Code::Unread, [&key], format!("cannot ask the hosts through the key {key}: {why}"));
     nodes
 }
 
-/// How the pods of a Node get its new subnet or MTU.
+/// The advice for applying a Node's new subnet or MTU to its pods.
 const NEW_PODS: &str =
     "recreate the pods there (`kubectl drain`, then `kubectl uncordon`, and delete those of DaemonSets)";
 
-/// What a node complains of. A Node's bridge keeps an earlier podCIDR until pods are made anew, and that may be another Node's by now.
+/// Formats a problem that a host has reported, and adds the advice to recreate the pods where it applies. A
+/// Node's bridge keeps its previous podCIDR until the pods are recreated, and that range may now belong to
+/// another Node.
 fn complaint(text: &str, needs: &Needs) -> String {
     let complaint = cure::complaint(text, "that host", needs);
     let has_old_pods = text.contains("the lease ") && text.ends_with("the network of interface cni0");
     if needs.is_kubernetes && has_old_pods { format!("{complaint}: {NEW_PODS}") } else { complaint }
 }
 
-/// What is wrong with one node, each with what to do there.
+/// Returns the problems of one host, each with its fix.
 fn problems(lease: &Lease, report: &NodeReport, needs: &Needs) -> Vec<(Code, String)> {
     let codes = report.codes.iter().copied().chain(std::iter::repeat(Code::Other));
-    // The part about containers has that.
+    // The container section already reports a missing container list.
     let complaints = codes.zip(&report.complaints).filter(|(code, _)| *code != Code::NamesNoList);
     let mut problems: Vec<_> = complaints.map(|(code, text)| (code, complaint(text, needs))).collect();
     let subnet = report.subnet;
@@ -241,7 +246,7 @@ fn problems(lease: &Lease, report: &NodeReport, needs: &Needs) -> Vec<(Code, Str
     problems
 }
 
-/// One of [`NodeReport::faults`], in words.
+/// Returns the message for one of [`NodeReport::faults`].
 fn fault(code: Code, report: &NodeReport, needs: &Needs) -> Option<String> {
     let (bridge, NodeReport { subnet, mtu: wanted, .. }) = (report.docker0.as_ref()?, report);
     Some(match code {
@@ -269,7 +274,7 @@ fn fault(code: Code, report: &NodeReport, needs: &Needs) -> Option<String> {
     })
 }
 
-/// Prints a line about all nodes, and one for each problem.
+/// Prints a summary line for all hosts, followed by the problems, the encryption status and the warnings.
 pub(super) fn print_text(out: &mut dyn Write, nodes: &Nodes) -> io::Result<()> {
     let Nodes { by_subnet, problems, warnings, encryption } = nodes;
     let reported = by_subnet.values().filter(|node| node.report.is_some()).count();

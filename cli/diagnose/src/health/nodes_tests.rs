@@ -1,5 +1,5 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
-//! What is said of nodes.
+//! Tests the host section of `cli health` with constructed leases and reports.
 
 use overlay_api::wire::{
     lease::LeaseValue,
@@ -16,7 +16,7 @@ fn lease(n: u8, ttl_s: u64) -> Lease {
     Lease { subnet, rest: String::new(), value, ttl_s: Some(ttl_s), modified_index: 1, created_index: 1 }
 }
 
-/// A node with nothing wrong.
+/// Returns the report of a healthy host.
 fn report(n: u8) -> NodeReport {
     NodeReport {
         subnet: Subnet::new([172, 17, n, 0].into(), 24).unwrap(),
@@ -98,7 +98,7 @@ fn bridges_of_other_runtimes_count_too() {
         addresses: vec!["172.17.3.1/24".into()],
         containers_mtu: mtu,
     };
-    // overlayd itself complains of the earlier address.
+    // The stale bridge address is not flagged here, because overlayd reports it itself.
     let [sound, large] = [None, Some(1500)].map(|mtu| NodeReport { docker0: Some(cni0(mtu)), ..report(1) });
     assert_eq!(shown(&[lease(1, 80_000)], vec![sound]), "hosts: 1 of 1 report, no problems\n");
     assert_eq!(

@@ -1,6 +1,7 @@
-//! Finds what is wrong with a network's config and leases, from whichever source they come. Pure.
+//! The overlay section of `cli health`: checks the network config and the leases, whether they come from the
+//! store or from Kubernetes.
 //!
-//! Hosts ignore invalid leases, so the overlay works; only this report shows them.
+//! Hosts ignore invalid leases and the overlay keeps working, so only this report reveals them.
 
 use std::{
     collections::BTreeMap,
@@ -34,20 +35,22 @@ use crate::{
 pub(super) struct OverlayReport {
     /// The containers' address space; `None` if there is no valid config.
     pub(super) network: Option<Subnet>,
-    /// Whether the hosts have seen that on all paths. The keys do not tell.
+    /// Whether the hosts have observed encryption on all paths. The config and leases cannot show this, so
+    /// the caller sets it.
     pub(super) encrypted: bool,
     /// The number of leases, including those that are ignored.
     leases: usize,
-    /// What is wrong, each with what to do.
+    /// The problems found, each with its fix.
     pub(super) problems: Problems,
-    /// The leases of the hosts to ask: those that other hosts use, and those of hosts that have lost their address.
+    /// The leases of the hosts to query: those that other hosts use, and those of hosts that have lost their
+    /// address.
     #[serde(skip)]
     pub(super) in_use: Vec<Lease>,
     #[serde(skip)]
     pub(super) needs: Needs,
 }
 
-/// The report if there may be a network, but its keys cannot be read. Without `error` there was no answer.
+/// Returns the report for a network whose keys cannot be read. `error` is `None` if the read timed out.
 pub(super) fn unread(prefix: &str, error: Option<ClientError>, limit: Duration) -> OverlayReport {
     let why = error.map_or_else(|| format!("no answer within {limit:?}"), super::member::reason);
     let mut report = OverlayReport::default();
@@ -55,6 +58,7 @@ pub(super) fn unread(prefix: &str, error: Option<ClientError>, limit: Duration) 
     report
 }
 
+/// Checks the config and the leases, and determines which hosts to query for reports.
 pub(super) fn judge(picture: &Picture) -> OverlayReport {
     let (Picture { leases, config, .. }, needs) = (picture, picture.needs());
     let mut problems = picture.problems.clone();
@@ -64,13 +68,13 @@ pub(super) fn judge(picture: &Picture) -> OverlayReport {
     let network = config.as_ref().map(|config| config.network);
     let (len, backend) =
         config.as_ref().map_or((DEFAULT_LEN, VXLAN), |it| (it.range.len, it.backend.lease_type()));
-    // Kubernetes chooses the length, and has no reservations.
+    // Kubernetes chooses the prefix length itself, and has no reservations.
     let len =
         leases.iter().map(|lease| lease.subnet.len()).min().filter(|_| needs.is_kubernetes).unwrap_or(len);
-    // A reservation has neither a type nor an end until its host takes it.
+    // A reservation has neither a backend type nor a TTL until its host claims it.
     let waits =
         |lease: &&Lease| !needs.is_kubernetes && lease.ttl_s.is_none() && lease.value.backend_type.is_empty();
-    // Their hosts run with the config of before, and reach each other.
+    // Hosts with another backend still run with the previous config, and can reach each other.
     let is_behind =
         |lease: &&Lease| network.is_some() && !waits(lease) && lease.value.backend_type != backend;
     add_other_backends(picture, &leases.iter().filter(is_behind).collect::<Vec<_>>(), &mut problems);
@@ -107,7 +111,7 @@ pub(super) fn judge(picture: &Picture) -> OverlayReport {
 /// The prefix length of the hosts' subnets if there is no valid config.
 const DEFAULT_LEN: u8 = 24;
 
-/// Adds the line about hosts whose `leases` are of another backend than the network config's.
+/// Adds a problem for the hosts whose `leases` have a different backend than the network config.
 fn add_other_backends(picture: &Picture, leases: &[&Lease], problems: &mut Problems) {
     let names: Vec<String> =
         leases.iter().map(|lease| format!("{} ({})", picture.holder(lease), lease.subnet)).collect();
@@ -117,14 +121,15 @@ fn add_other_backends(picture: &Picture, leases: &[&Lease], problems: &mut Probl
         if needs.is_kubernetes { "delete overlayd's pod" } else { "run `systemctl restart overlayd`" };
     if !names.is_empty() {
         let line = format!(
-            "hosts use another backend than the network config's, so {readable}those with that one ignore their leases: {restart} on {}",
+            "hosts use a different backend than the network config, so {readable}hosts with the configured backend ignore their leases: {restart} on {}",
             several(&names)
         );
         problems.add(Code::BackendDiffers, &names, line);
     }
 }
 
-/// Adds the lines about different hosts with the same public address. In the store, a host may still have an earlier lease with its id.
+/// Adds a problem for each public address that different hosts share. Leases with the same host ID are
+/// treated as one, because a host may still have an old lease in the store.
 fn add_shared_addresses(picture: &Picture, problems: &mut Problems) {
     let leases = picture.leases.iter().filter(|lease| !lease.value.has_no_address());
     let holders: BTreeMap<_, BTreeMap<_, &Lease>> = grouped(leases.filter_map(|lease| {

@@ -1,5 +1,5 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
-//! What is said of an overlay network's keys.
+//! Tests the overlay section of `cli health`: the checks of the network config and the leases.
 
 use overlay_api::{config::Prefix, leases::events};
 use serde_json::json;
@@ -26,7 +26,7 @@ fn lease(subnet: &str, host: u8, mac: u8, created_index: u64) -> Node {
     file(&format!("subnets/{subnet}"), &value, created_index)
 }
 
-/// What is printed of a store with this config, if any, and these leases and refusals.
+/// Returns the output for a store with the given config, leases and records of denied leases.
 fn shown(config: Option<&str>, leases: Vec<Node>, refusals: &[Node]) -> Option<String> {
     let dir =
         |name: &str, nodes| Node { key: format!("{PREFIX}/{name}"), dir: true, nodes, ..Node::default() };
@@ -98,7 +98,7 @@ fn a_host_that_has_a_lease_at_last_is_no_problem_any_more() {
         );
         text.unwrap().lines().count() - 1
     };
-    // One from before, and one from after.
+    // The lease is older than the refusal in the first case, and newer in the second.
     assert_eq!((problems(8), problems(10)), (1, 0));
 }
 
@@ -118,10 +118,10 @@ fn a_bad_config_is_named_and_the_leases_are_judged_all_the_same() {
     assert!(text.contains("there is no network config, and overlayd waits for it when it starts"), "{text}");
 }
 
-/// Hosts as their subnet's third byte, their address's last byte, and their backend.
+/// Test hosts, each given as the third byte of its subnet, the third byte of its address, and its backend.
 type Hosts<'a> = &'a [(u8, u8, &'a str)];
 
-/// The same cluster in the store and in Kubernetes.
+/// Builds the state of the same cluster twice: from the store and from Kubernetes.
 fn on_every_source(config: &str, hosts: Hosts<'_>) -> [Picture; 2] {
     let data = |third: &u8| json!({"VNI": 1, "VtepMAC": format!("02:00:00:00:00:0{third}")});
     let key = |(third, address, backend): &(u8, u8, &str)| {

@@ -1,5 +1,8 @@
-//! The command that replaces a certificate. Pure.
-//! People copy these commands into a shell, so nothing from certificates and URLs may be more than a plain name there.
+//! Builds the advice that `cli health` prints for replacing an expiring certificate. This module performs no
+//! I/O.
+//!
+//! Operators paste the suggested commands into a shell, so text from certificates and URLs must never be able
+//! to inject shell syntax.
 
 use std::collections::BTreeSet;
 
@@ -11,20 +14,21 @@ use pki::{
 };
 use weft_common::url::{self, HostPort};
 
-/// What is known of the cluster that new certificates are for.
+/// The facts about a cluster that determine how its certificates are renewed.
 pub(super) struct Renewal {
-    /// The members' names and addresses, as `cli pki init` takes them.
+    /// The members' names and addresses, in the format of `cli pki init --hosts`.
     hosts: String,
-    /// The CAs in the CA file that have signed something.
+    /// The CAs in the CA file that have signed a certificate in use.
     authorities: Vec<Certificate>,
-    /// Whether one of them has to be replaced first.
+    /// Whether one of the CAs expires soon and must be replaced first.
     is_ca_ending: bool,
-    /// Whether `cli cluster` takes care of this cluster.
+    /// Whether `cli cluster` manages this cluster.
     is_managed: bool,
 }
 
 impl Renewal {
-    /// `urls` are the members'; also of those that are down and show no certificate.
+    /// Collects the host names from the certificates in use and from `urls`. The URLs cover all members,
+    /// including those that are down and present no certificate.
     pub(super) fn new<'a>(
         used: impl Iterator<Item = &'a Certificate>,
         urls: &[String],
@@ -36,7 +40,7 @@ impl Renewal {
             used.filter(|certificate| is_of_init(certificate)).flat_map(|certificate| &certificate.names);
         let names = names.filter_map(|name| name.strip_prefix("IP:").or_else(|| name.strip_prefix("DNS:")));
         let hosts = names.map(str::to_owned).chain(urls.iter().filter_map(|url| host(url)));
-        // The command adds this machine's own names by itself.
+        // `cli pki init` adds the loopback names itself.
         let hosts = hosts.filter(|name| !["localhost", "127.0.0.1", "::1"].contains(&name.as_str()));
         let hosts: BTreeSet<String> =
             hosts.filter(|name| matches!(Host::parse(name), Ok(Host::Dns(_) | Host::Ip(_)))).collect();
@@ -48,15 +52,15 @@ impl Renewal {
         Self { hosts, authorities, is_ca_ending, is_managed }
     }
 
-    /// How to get a new certificate like this one.
+    /// Returns instructions for replacing `certificate`.
     pub(super) fn of(&self, certificate: &Certificate) -> String {
         let Self { hosts, authorities, is_ca_ending, is_managed } = self;
         let is_ours = is_of_init(certificate) || authorities.contains(certificate);
         if is_ours && *is_managed {
-            return "run `cli cluster renew` on the machine from which the cluster was made".to_owned();
+            return "run `cli cluster renew` on the machine from which the cluster was installed".to_owned();
         }
         if is_ours && *is_ca_ending {
-            // What a CA signs is of no use for longer than the CA itself.
+            // A certificate becomes unusable when its CA expires.
             return format!(
                 "replace the CA and all that it signed: `cli pki init --hosts {hosts} --out DIR --force`, then copy the files \
                  to the hosts as `cli help security` says under \"A key is lost\""
@@ -79,7 +83,7 @@ impl Renewal {
     }
 }
 
-/// Whether `cli pki init` makes such a certificate.
+/// Returns whether the certificate has one of the common names that `cli pki init` issues.
 fn is_of_init(certificate: &Certificate) -> bool {
     let is_it = |part: &str| {
         part.strip_prefix("CN=").is_some_and(|cn| LEAVES.iter().any(|leaf| common_name(leaf) == cn))
@@ -87,22 +91,23 @@ fn is_of_init(certificate: &Certificate) -> bool {
     certificate.subject.split(", ").any(is_it)
 }
 
-/// The command that makes a certificate with the same subject, names and kind of key.
+/// Returns the command that issues a certificate with the same subject, names and key type, or `None` if no
+/// safe command can be built.
 fn gencert(certificate: &Certificate) -> Option<String> {
-    // Some shells' echo changes what follows a backslash.
+    // Reject quoting characters, and also backslashes, which `echo` interprets in some shells.
     let request = certificate.request().filter(|request| !request.contains(['\'', '\\', '`']))?;
     let cn =
         serde_json::from_str::<serde_json::Value>(&request).ok()?["CN"].as_str().unwrap_or("new").to_owned();
     let name = cn.replace(|c: char| !c.is_ascii_alphanumeric() && c != '.', "-");
     let name = name.trim_matches(['-', '.']);
-    // Not over the CA's own files.
+    // Do not overwrite the CA's own files.
     let name = if name.is_empty() || name == "ca" { "new" } else { name };
     Some(format!(
         "echo '{request}' | cli pki gencert -ca=ca.pem -ca-key=ca-key.pem --out . --name {name} --force -"
     ))
 }
 
-/// The host in a URL, as certificates have it.
+/// Returns the host of a URL in the form that certificates use.
 fn host(url: &str) -> Option<String> {
     if let Some(path) = url::socket_path(url) {
         return url::is_tls(url).then(|| url::socket_host(path).to_owned());

@@ -1,7 +1,7 @@
-//! From the members' answers to the verdict, as text and as JSON. Pure.
+//! Derives the verdict of `cli health` from the members' responses, and formats the report as text or JSON.
 //!
-//! The verdict follows etcdctl 3.2: the cluster is healthy if at least one member is, because a member reports
-//! healthy only after a read through consensus. Other than there, an alarm that any member reports makes it
+//! The verdict follows etcdctl 3.2: the cluster is healthy if at least one member is, because a member
+//! reports healthy only after a quorum read. Unlike in etcdctl, an alarm on any member makes the cluster
 //! unhealthy.
 
 use std::{
@@ -32,7 +32,7 @@ use crate::{
     problem::{Code, Problems, findings},
 };
 
-/// What is looked at beside the store's members. Nothing of it changes the verdict.
+/// The sections of the report that follow the store's members. They do not affect the verdict.
 #[derive(Default, Serialize)]
 pub(super) struct Extras {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -77,7 +77,8 @@ impl Extras {
     }
 }
 
-/// A member that we do not trust, or that does not trust us, is running.
+/// Returns whether `why` is a TLS error. In that case the member is running, but one side does not trust the
+/// other.
 fn is_about_tls(why: &str) -> bool {
     why.starts_with("TLS: ")
 }
@@ -91,7 +92,8 @@ fn code(check: &MemberCheck) -> Option<Code> {
     }
 }
 
-/// What is wrong with the members. The text has etcdctl's lines for that.
+/// Returns the members' problems for the JSON output and `--strict`. The text output uses etcdctl's lines
+/// instead.
 pub(super) fn member_problems(checks: &[MemberCheck]) -> Problems {
     let mut problems = Problems::default();
     let problem = |check: &MemberCheck| Some((check.name(), code(check)?, member_json(check).reason?));
@@ -118,7 +120,7 @@ struct ReportJson<'a> {
 }
 
 impl<'a> ReportJson<'a> {
-    /// `problems` are those of the store itself.
+    /// Builds the JSON report. `problems` contains the problems of the store itself.
     fn new(checks: &'a [MemberCheck], problems: &Problems, extras: &'a Extras) -> Self {
         let with_advice = |alarm: String| AlarmJson { advice: advice(&alarm), alarm };
         Self {
@@ -152,26 +154,30 @@ struct MemberJson<'a> {
     reason: Option<String>,
 }
 
-/// Whether at least one member is healthy and none reports an alarm.
+/// Returns whether at least one member is healthy and none reports an alarm.
 pub(super) fn is_healthy(checks: &[MemberCheck]) -> bool {
     is_any_healthy(checks) && alarms(checks).is_empty()
 }
 
-/// Whether at least one member is healthy, so that the store answers. Behind a URL that leads to another member of this
-/// cluster that one counts, or a cluster behind one common URL would be healthy only by chance.
+/// Returns whether at least one member is healthy, which means that the store can serve requests.
+///
+/// A member of this cluster that responds at another member's URL also qualifies. Otherwise a cluster behind
+/// one shared URL would be healthy only by chance.
 pub(super) fn is_any_healthy(checks: &[MemberCheck]) -> bool {
     let is_member = |id: &String| checks.iter().any(|check| check.member.id == *id);
     healthy_count(checks) > 0
         || checks.iter().any(|check| check.healthy_instead.as_ref().is_some_and(is_member))
 }
 
-/// Every alarm that members report, once each. The member that an alarm is about knows the current text; the others
-/// repeat the text from when the alarm was raised, so theirs is used only if that member does not answer.
+/// Returns the alarms that the members report, without duplicates.
+///
+/// The affected member has the current text, while the others repeat the text from when the alarm was raised.
+/// Their text is used only if the affected member does not respond.
 fn alarms(checks: &[MemberCheck]) -> Vec<String> {
     let mut reported: BTreeMap<(&str, &str, &str), (bool, &str)> = BTreeMap::new();
     for check in checks {
         for Alarm { member, alarm, text } in &check.alarms {
-            // An alarm without a name is told apart by its text.
+            // An alarm without a name is identified by its text.
             let unnamed = if alarm.is_empty() { text.as_str() } else { "" };
             let new = (*member == check.member.id, text.as_str());
             let known = reported.entry((member, alarm, unnamed)).or_insert(new);
@@ -181,7 +187,7 @@ fn alarms(checks: &[MemberCheck]) -> Vec<String> {
         }
     }
     let line = |((member, alarm, _), (_, text)): (_, (bool, &str))| {
-        // Hosts need not have that program.
+        // etcdctl may not be installed on the hosts.
         let text = short(text).replace("`etcdctl ", "`cli ");
         match (member, alarm) {
             (_, "") => text,
@@ -191,7 +197,7 @@ fn alarms(checks: &[MemberCheck]) -> Vec<String> {
     reported.into_iter().map(line).collect()
 }
 
-/// What the operator should do about an alarm.
+/// Returns the advice for the operator about an alarm.
 fn advice(alarm: &str) -> &'static str {
     if alarm.contains(": a client has raised it") {
         "find out who has raised it, and why"
@@ -200,7 +206,7 @@ fn advice(alarm: &str) -> &'static str {
          alarm comes back run `cli member replace`. If all other members have this alarm, the leader's data is wrong: see \
          `cli help consistency`"
     } else if alarm.contains("quota-backend-bytes") {
-        "the alarm then ends by itself; if that member is down or no longer exists, run `cli alarm disarm`"
+        "the alarm then clears automatically; if that member is down or no longer exists, run `cli alarm disarm`"
     } else if alarm.contains("NOSPACE") || alarm.contains("no space") {
         "free space on its disk; it then accepts writes again by itself"
     } else {
@@ -247,7 +253,7 @@ pub(super) fn print_text(out: &mut dyn Write, checks: &[MemberCheck], with_names
     for wanted in
         [Code::MemberUnhealthy, Code::MemberUnreachable, Code::MemberTls].into_iter().filter(|_| with_names)
     {
-        // An alarm has its own advice below.
+        // Skip members with an alarm, which gets its own advice below.
         let has_it = |check: &&MemberCheck| {
             code(check) == Some(wanted) && !check.was_not_asked() && !check.has_own_alarm()
         };
@@ -309,7 +315,7 @@ pub(super) fn print_no_members(
         writeln!(out, "cluster may be unhealthy: failed to list members")?;
         let problems = certificates.filter(|certificates| !certificates.problems.is_empty());
         problems.iter().try_for_each(|problems| certificates::print_text(out, problems))?;
-        // Only the error is cut, so that the cure stays.
+        // Truncate only the error, so that the advice is always printed.
         writeln!(
             Printable::text(io::stderr()),
             "Error:  {}{}",
@@ -499,8 +505,8 @@ cluster is healthy
         for checks in [[other(), own.clone()], [own, other()]] {
             assert_eq!(alarms(&checks), [format!("ALARM NOSPACE of member {id}: {}", now.text)]);
         }
-        assert_eq!(alarms(&[other()]).len(), 1, "it is down, and the others tell of it");
-        // etcd does not say what belongs to what.
+        assert_eq!(alarms(&[other()]).len(), 1, "the member is down, and the others report its alarm");
+        // etcd reports one string, which cannot be split into members and alarms.
         let reason = MemberCheck { alarms: vec![alarm("", "", "RAFT NO LEADER; x")], ..unhealthy() };
         assert_eq!(alarms(&[reason.clone(), reason]), ["RAFT NO LEADER; x"]);
     }

@@ -1,24 +1,28 @@
-//! Names the hosts that do not separate applications as the cluster asks. One that tries and fails complains itself. Pure.
+//! Finds, for `cli health`, the hosts that do not enforce the network isolation that the cluster requires.
+//!
+//! A host that attempts enforcement and fails reports that itself. This module performs no I/O.
 
 use cli_common::section::count;
 use overlay_api::wire::mesh::node_report::Separating;
 
 use crate::problem::Code;
 
-/// What the cluster asks for.
+/// The kind of network isolation that the cluster requires.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Asked {
-    /// Only what containers' labels may say.
+    /// Only containers with a `weft.allow` label are protected.
     #[default]
     Labels,
+    /// The network config sets `Isolate`.
     Isolation,
-    /// So many NetworkPolicies.
+    /// The Kubernetes cluster has this number of NetworkPolicies.
     Policies(usize),
 }
 
-/// Takes the hosts that have reported, each with its name.
+/// Returns `(host, code, message)` for each host that does not enforce `mode`. `hosts` contains the name and
+/// isolation state of each host that has reported; the state is `None` if the host enforces nothing.
 pub(super) fn judge(asked: Asked, hosts: &[(String, Option<Separating>)]) -> Vec<(String, Code, String)> {
-    const CANNOT: &str = "its overlayd runs without -names, or is of an earlier release";
+    const CANNOT: &str = "its overlayd runs without -dns, or is an older release";
     let (is_any_able, has_guards) =
         (hosts.iter().any(|it| it.1.is_some()), hosts.iter().filter_map(|it| it.1).any(|it| it.guarded > 0));
     let fault = |state: Option<Separating>| {

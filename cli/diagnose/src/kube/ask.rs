@@ -1,4 +1,7 @@
-//! Asks the Nodes' overlayd for reports, and fetches them through the API server's proxy.
+//! Sends a diagnostic request to the overlayd of Kubernetes Nodes, and fetches the responses.
+//!
+//! The request is written to an annotation of one Node, where every overlayd sees it through its Node watch.
+//! Each Node is then polled for its response through the API server's proxy.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,15 +22,18 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::Cluster;
 use crate::answer::{Fetched, Unseen, Written};
 
-/// How many Nodes are asked at a time.
+/// The maximum number of Nodes that are polled concurrently.
 const AT_ONCE: usize = 64;
-/// The pause before a Node is asked again. It grows as time goes by.
+/// The minimum delay between two polls of a Node. The delay grows with the age of the request.
 const PAUSE: Duration = Duration::from_millis(50);
-/// How long a Node may take beyond its probes, once it has said that it works.
+/// The time that a Node gets beyond the duration of its probes, once it has confirmed that it is working on
+/// the request.
 const WORKING: Duration = Duration::from_secs(30);
 
-/// Asks the Nodes with these subnets for `probes`, which take them at most this `duration`, or else for their node reports. Returns the
-/// outcomes by the Nodes' subnets.
+/// Sends a request to the Nodes with the subnets in `hosts`, and returns their responses, keyed by subnet.
+///
+/// The Nodes run `probes`, which take at most `duration`. If `probes` is `None`, they return their health
+/// reports.
 pub(crate) async fn exchange(
     cluster: &Cluster,
     probes: Option<serde_json::Value>,
@@ -35,7 +41,7 @@ pub(crate) async fn exchange(
     hosts: &BTreeSet<Subnet>,
 ) -> Result<Fetched, KubeError> {
     let (api, names) = (&cluster.api, &cluster.members.names);
-    // The same one each time, so that a request that was left behind is overwritten.
+    // Always annotate the same Node, so that a leftover request is overwritten.
     let Some(carrier) = names.values().min() else { return Ok(Fetched::new()) };
     let id = mesh::format_id(rand::random());
     let request = NodeRequest { id: id.clone(), probes };
@@ -46,22 +52,23 @@ pub(crate) async fn exchange(
     let wanted = names.iter().filter(|(subnet, _)| hosts.contains(subnet));
     let fetches: Vec<_> = wanted.map(|(subnet, name)| asked.fetch(*subnet, name)).collect();
     let fetched = stream::iter(fetches).buffer_unordered(AT_ONCE).try_collect().await;
-    // If it stays, each overlayd only answers it once more when it starts.
+    // Ignore errors: a leftover annotation only makes each overlayd process the request once more at startup.
     let _ = api.in_time(true, || api.client.annotate(carrier, &done)).await;
     fetched
 }
 
-/// A request that is under way.
+/// A request whose responses are being fetched.
 struct Asked<'a> {
     api: &'a Api,
     id: String,
     since: Instant,
-    /// How long its probes take at most.
+    /// The maximum duration of the request's probes.
     duration: Duration,
 }
 
 impl Asked<'_> {
-    /// Fails only if no other Node could be asked either.
+    /// Polls one Node until it responds or the time is up. Returns `Err` only for errors that would affect
+    /// every Node.
     async fn fetch(&self, subnet: Subnet, name: &str) -> Result<(Subnet, Written), KubeError> {
         let path = format!("/api/v1/nodes/{}:{PORT}/proxy/{}", escape(name), self.id);
         let forgotten = self.since + Duration::from_secs(mesh::TTL_S - 2);

@@ -1,12 +1,13 @@
-//! What `cli health` and `cli ping-mesh` need of a cluster whose subnets come from Kubernetes. They talk to the API server alone.
+//! Kubernetes support for `cli health`, `cli ping-mesh` and `cli reach`, for clusters whose subnets come from
+//! Kubernetes. The commands connect only to the API server.
 //!
 //! | file | job |
 //! |---|---|
-//! | this one | the options; reads the Nodes and the network config |
-//! | [`nodes`] | which Nodes are in the network, and why the others are not |
-//! | [`ask`] | asks the Nodes' overlayd, as [`overlay_kube::mailbox`] describes |
-//! | [`pods`] | why pods get no network |
-//! | [`reach`] | the pods and Services of `cli reach` |
+//! | this one | defines the options, and reads the Nodes and the network config |
+//! | [`nodes`] | determines which Nodes are in the network, and why the others are not |
+//! | [`query`] | queries each Node's overlayd, as [`overlay_kube::mailbox`] describes |
+//! | [`pods`] | finds out why pods get no network |
+//! | [`reach`] | resolves pods and Services for `cli reach` |
 
 pub(crate) mod ask;
 pub(crate) mod nodes;
@@ -26,27 +27,28 @@ use serde_json::Value;
 use self::nodes::{ListedNode, Members};
 use crate::picture::Picture;
 
-/// Where flannel's manifests put it: those of today, and older ones.
+/// The namespaces in which current and older flannel manifests put the `ConfigMap`.
 const NAMESPACES: [&str; 2] = ["kube-flannel", "kube-system"];
 
-/// How to reach Kubernetes.
+/// The options for connecting to Kubernetes.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Kubernetes options")]
 #[group(id = "kubernetes", conflicts_with_all = ["endpoints", "prefix"])]
 pub(crate) struct KubeArgs {
-    /// Ask Kubernetes instead of the store, where overlayd runs with -kube-subnet-mgr. The other options here imply it
+    /// Query Kubernetes instead of the store, if overlayd runs with -kube-subnet-mgr. Implied by the other
+    /// Kubernetes options
     #[arg(long)]
     kube: bool,
-    /// How to reach the cluster [default: KUBECONFIG, or ~/.kube/config]
+    /// Path of the kubeconfig file [default: KUBECONFIG, or ~/.kube/config]
     #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
     kubeconfig: Option<PathBuf>,
-    /// The kubeconfig's context [default: its current one]
+    /// Kubeconfig context to use [default: the current context]
     #[arg(long, value_name = "NAME")]
     context: Option<String>,
     /// File with the network config [default: net-conf.json in the config map kube-flannel-cfg]
     #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
     net_config_path: Option<PathBuf>,
-    /// overlayd's option of this name [default: flannel.alpha.coreos.com]
+    /// Prefix of the Node annotations, as given to overlayd [default: flannel.alpha.coreos.com]
     #[arg(long, value_name = "PREFIX", value_parser = Prefix::parse)]
     kube_annotation_prefix: Option<Prefix>,
 }
@@ -62,6 +64,7 @@ impl KubeArgs {
     }
 }
 
+/// Reads `net-conf.json` from flannel's `ConfigMap`.
 async fn network_config(api: &Api) -> Result<String, KubeError> {
     let file = |map: &Value| map["data"]["net-conf.json"].as_str().map(str::to_owned);
     for namespace in NAMESPACES {
@@ -74,14 +77,14 @@ async fn network_config(api: &Api) -> Result<String, KubeError> {
             Err(error) => return Err(error),
         }
     }
-    // A chart puts it anywhere, but looking there takes more rights.
+    // A Helm chart can use any namespace. Search all of them last, because that requires more permissions.
     let anywhere = api
         .list("/api/v1/configmaps", &[("fieldSelector", &format!("metadata.name={CONFIG_MAP}"))], file)
         .await;
     anywhere.unwrap_or_default().pop().ok_or(KubeError::NoConfig)
 }
 
-/// A cluster as its API server shows it.
+/// A connection to the API server, with the Nodes and the network config that were read from it.
 pub(crate) struct Cluster {
     pub(crate) api: Api,
     pub(crate) picture: Picture,
@@ -90,7 +93,8 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Each request may take `limit`.
+    /// Connects to the API server, and reads the network config and the Nodes. `limit` is the timeout of each
+    /// request.
     pub(crate) async fn read(args: &KubeArgs, limit: Duration) -> Result<Self, KubeError> {
         let if_slow = "raise --total-timeout to wait longer";
         let api = Api::open(args.kubeconfig.as_deref(), args.context.as_deref(), limit, if_slow).await?;

@@ -1,4 +1,6 @@
-//! Says which Nodes are in the overlay network, and why the others are not. Pure.
+//! Determines which Kubernetes Nodes are in the overlay network, and why the others are not.
+//!
+//! A Node's lease is derived from its podCIDR and its annotations. This module performs no I/O.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -24,7 +26,7 @@ use crate::{
     problem::{Code, Problems},
 };
 
-/// Why a Node is not in the network, and what to do.
+/// The reason why a Node is not in the overlay network, with the fix.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Outside {
     #[error(
@@ -46,15 +48,15 @@ pub(crate) enum Outside {
     Ignored(#[from] AnnotationError),
     #[error("neither overlayd nor flanneld has announced it to the other Nodes: {LOOK_AT_POD}")]
     Unannounced,
-    #[error("its podCIDR {subnet} is that of {holder}: delete one of the two Nodes")]
+    #[error("its podCIDR {subnet} is already used by {holder}: delete one of the two Nodes")]
     Taken { subnet: Subnet, holder: String },
 }
 
-/// A Node with what its kubelet says of it.
+/// A Node together with its problematic status conditions.
 #[derive(Debug)]
 pub(crate) struct ListedNode {
     pub(crate) node: Node,
-    /// The conditions that keep pods away from it, in words.
+    /// Descriptions of the conditions that prevent pods from being scheduled on the Node.
     conditions: Vec<String>,
 }
 
@@ -77,17 +79,18 @@ impl ListedNode {
     }
 }
 
-/// The Nodes, sorted by whether they have announced a subnet.
+/// The cluster's Nodes, divided into those that have announced a subnet and those that have not.
 #[derive(Debug, Default)]
 pub(crate) struct Members {
     pub(crate) leases: Vec<Lease>,
-    /// The names of the Nodes that hold them.
+    /// The names of the Nodes that hold the leases.
     pub(crate) names: HostNames,
-    /// The names of the other Nodes, each with the reason and what to do.
+    /// The Nodes without a lease, keyed by name, each with the reason.
     pub(crate) outside: BTreeMap<String, Outside>,
-    /// What else is wrong with Nodes, by their names.
+    /// Other problems, as `(Node name, code, message)`.
     faults: Vec<(String, Code, String)>,
-    /// The addresses that Nodes announce in place of their own, each with the name of the annotation.
+    /// The addresses that an annotation makes Nodes announce instead of their own, each with the annotation's
+    /// key.
     pub(crate) overwrites: BTreeMap<IpAddr, String>,
 }
 
@@ -100,7 +103,7 @@ impl Members {
                 .extend(conditions.iter().map(|text| (node.name.clone(), Code::NodeNotReady, text.clone())));
         }
         let mut nodes: Vec<&Node> = nodes.iter().map(|listed| &listed.node).collect();
-        // Of two with the same podCIDR the older one has it.
+        // If two Nodes have the same podCIDR, the older one keeps it.
         nodes.sort_by_key(|node| node.created_s);
         for node in nodes {
             match members.lease(node, config, prefix) {
@@ -126,7 +129,8 @@ impl Members {
         problems
     }
 
-    /// Notes what the user's annotations have to do with the addresses of a Node's `lease`.
+    /// Compares the addresses in a Node's `lease` with the user's annotations, and records overrides and
+    /// mismatches.
     fn note_addresses(&mut self, node: &Node, lease: &Lease, prefix: &Prefix) {
         let ipv6 = lease.value.ipv6.as_ref().and_then(|half| half.public_ip);
         for announced in [lease.value.public_ip].into_iter().chain(ipv6) {
@@ -138,8 +142,8 @@ impl Members {
             {
                 let key = annotations::node_public_ip_key(prefix, family);
                 let why = format!(
-                    "it announces {announced}, and its annotation {key} says {wanted}. overlayd waits while that is no address of the host, and \
-                     flanneld reads it only at its start: correct or remove the annotation"
+                    "it announces {announced}, and its annotation {key} says {wanted}. overlayd waits until the host has that address, and \
+                     flanneld reads it only at startup: correct or remove the annotation"
                 );
                 self.faults.push((node.name.clone(), Code::NodeAnnotation, why));
             }
@@ -199,7 +203,7 @@ mod tests {
         let members = Members::of(&nodes, &config, &Prefix::default());
         assert_eq!((members.leases.len(), members.names.values().next().map(String::as_str)), (1, Some("a")));
         for (name, why) in [
-            ("twin", "is that of a:"),
+            ("twin", "is already used by a:"),
             ("far", "10.9.0.0/24 is outside the network 10.244.0.0/16"),
             ("new", "--allocate-node-cidrs"),
             ("six", "delete the Node and restart its kubelet"),

@@ -1,4 +1,7 @@
-//! Finds the Nodes on which pods get no network. Only the container runtime knows which plugins it finds, and it says so in the pods' events.
+//! Finds the Nodes on which pod network setup fails, for `cli health --kube`.
+//!
+//! Only the container runtime knows which CNI plugins it can find, so this module reads the runtime's errors
+//! from the pods' events.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,17 +11,18 @@ use cli_common::{
 };
 use serde_json::Value;
 
-/// The plugins that flannel's CNI list needs of the host.
+/// The CNI plugins that flannel's CNI configuration requires on the host.
 const STANDARD: [&str; 4] = ["bridge", "host-local", "loopback", "portmap"];
 
-/// An event that says why a pod has got no sandbox.
+/// A `FailedCreatePodSandBox` event.
 struct Failure {
     pod_uid: String,
     time: String,
     message: String,
 }
 
-/// The names of the Nodes on which a pod still waits for its sandbox, each with the latest reason.
+/// Returns the names of the Nodes on which a pod is still waiting for its sandbox, each with the latest
+/// reason.
 pub(crate) async fn without_network(api: &Api) -> Result<BTreeMap<String, String>, KubeError> {
     let read = |event: &Value| {
         let pod_uid = text(&event["involvedObject"]["uid"]).to_owned();
@@ -33,7 +37,7 @@ pub(crate) async fn without_network(api: &Api) -> Result<BTreeMap<String, String
     if failures.is_empty() {
         return Ok(BTreeMap::new());
     }
-    // Events stay for an hour after the fault is mended.
+    // Events remain for an hour after the fault is fixed, so check that the pods are still waiting.
     let failed: BTreeSet<String> = failures.iter().map(|failure| failure.pod_uid.clone()).collect();
     let read = |pod: &Value| {
         let uid = text(&pod["metadata"]["uid"]).to_owned();
@@ -52,6 +56,7 @@ pub(crate) async fn without_network(api: &Api) -> Result<BTreeMap<String, String
         .collect())
 }
 
+/// Turns an event's message into a problem description, with a fix if a known plugin is missing.
 fn in_words(message: &str) -> String {
     match missing_plugin(message) {
         Some(("flannel", directories)) => format!(
@@ -67,7 +72,8 @@ fn in_words(message: &str) -> String {
     }
 }
 
-/// The plugin and the directories in `failed to find plugin "bridge" in path [/opt/cni/bin]`. Our own plugin writes no brackets.
+/// Extracts the plugin and the directories from `failed to find plugin "bridge" in path [/opt/cni/bin]`.
+/// Weft's own plugin omits the brackets.
 fn missing_plugin(message: &str) -> Option<(&str, &str)> {
     let (plugin, rest) = message.split_once("failed to find plugin ")?.1.split_once(" in path ")?;
     Some((

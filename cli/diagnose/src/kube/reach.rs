@@ -1,4 +1,5 @@
-//! The part of [`cli reach`](crate::reach) that knows pods and Services, and asks their Nodes.
+//! Implements [`cli reach`](crate::reach) for Kubernetes: resolves pods and Services to connections, and
+//! queries the Nodes involved.
 
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
@@ -16,21 +17,22 @@ use serde_json::{Value, json};
 use super::{Cluster, KubeArgs, ask};
 use crate::reach::case::{self, Case, End, Hosts, Replies};
 
-/// Labels that differ from pod to pod, or from one rollout to the next.
+/// Suffixes of labels that differ between pods or between rollouts, and are therefore unsuitable for a
+/// selector.
 const PASSING: [&str; 4] = ["-hash", "/pod-name", "/pod-index", "controller-uid"];
 
 pub(crate) async fn open(args: &KubeArgs, store: &StoreArgs) -> Result<Cluster> {
     Ok(Cluster::read(args, connect::report_timeout(store)).await?)
 }
 
-/// An address to connect to, with its pod if it is one's.
+/// A destination address and port, with the pod that has the address, if any.
 type Server = (IpAddr, Port, Option<Value>);
 
 fn addresses(pod: &Value) -> impl Iterator<Item = IpAddr> {
     items(&pod["status"]["podIPs"]).iter().filter_map(|it| text(&it["ip"]).parse().ok())
 }
 
-/// The rule of a NetworkPolicy that admits this peer. `key` is `from` or `to`.
+/// Builds a NetworkPolicy rule that allows the given peer. `key` is `from` or `to`.
 fn rule(key: &str, pod: Option<&Value>, address: IpAddr, port: Port) -> Value {
     let peer = pod.filter(|pod| pod["spec"]["hostNetwork"] != true).map_or_else(
         || json!({"ipBlock": {"cidr": Subnet::host(address)}}),
@@ -72,7 +74,8 @@ impl Cluster {
         }
     }
 
-    /// What a pod in this namespace means by `to`, in words, and where its connections go.
+    /// Resolves `to` (a pod, a Service or an address) for a client in `namespace`. Returns a description and
+    /// the destinations.
     async fn servers(&self, namespace: &str, to: &str, port: Port) -> Result<(String, Vec<Server>)> {
         if to.contains('/') {
             let pod = self.pod(to).await?;
@@ -93,12 +96,13 @@ impl Cluster {
             let (name, namespace) = (parts.next().unwrap_or_default(), parts.next().unwrap_or(namespace));
             let path = format!("/api/v1/namespaces/{}/services/{}", escape(namespace), escape(name));
             let found = self.api.find(&path).await?.filter(|_| !name.is_empty());
-            found.with_context(|| format!("there is no Service {namespace}/{name}: for a pod write NAMESPACE/POD, for the outside an address"))?
+            found.with_context(|| format!("there is no Service {namespace}/{name}: for a pod write NAMESPACE/POD, and for an external destination an address"))?
         };
         self.endpoints(&service, port).await
     }
 
-    /// Policies see the ports of the pods, and not those of the Service.
+    /// Returns the ready endpoints of a Service with their target ports, because policies apply to the pod's
+    /// port and not to the Service's.
     async fn endpoints(&self, service: &Value, port: Port) -> Result<(String, Vec<Server>)> {
         let [namespace, name] = ["namespace", "name"].map(|key| text(&service["metadata"][key]));
         let is_it = |it: &&Value| {

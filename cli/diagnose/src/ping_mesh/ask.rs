@@ -1,4 +1,5 @@
-//! Asks the hosts for probes through the store, and collects their reports.
+//! Sends a request of `cli ping-mesh` or `cli reach` to the hosts through the store, and collects their
+//! reports.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,29 +27,32 @@ use crate::{
     collect::{Awaited, collect},
 };
 
-/// How long to wait for reports after the last probe can have been answered: for any host, and for one that has said that it probes.
+/// How long to wait for a host's report after its probes should have finished.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The longer timeout for a host that has confirmed that it is probing.
 const STARTED_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What each host has said of itself last. Without an answer nothing is missing but some names.
+/// Returns the latest health report of each host. Errors are ignored, because the reports only add details
+/// such as host names.
 pub(super) async fn last_reports(keys: &Keys, prefix: &str) -> Vec<NodeReport> {
     let listing = keys.list(&reports_dir(prefix), false).await;
     let nodes = listing.ok().and_then(|listing| listing.node).unwrap_or_default().nodes;
     nodes.into_iter().filter_map(|node| read_json(&node.value?, "certificate").ok()).collect()
 }
 
-/// The hosts of a network in the store.
+/// Sends requests to the hosts of a network whose leases are in the store.
 pub(crate) struct StoreHosts<'a> {
     pub(crate) keys: &'a Keys,
     pub(crate) prefix: &'a str,
-    /// Those whose overlayd runs, for all that their last reports say, and how long these may take.
+    /// The hosts whose overlayd is running, according to their latest reports.
     pub(crate) running: BTreeSet<Subnet>,
+    /// How long to wait for a running host, and for a store operation.
     pub(crate) limit: Duration,
 }
 
 impl StoreHosts<'_> {
-    /// Writes the request, which takes the `hosts` at most this `duration`, and collects reports until they have written theirs or the
-    /// time is up.
+    /// Writes the request, and collects reports until all `hosts` have responded or timed out. `duration` is
+    /// the maximum time that a host needs to execute the request.
     pub(crate) async fn exchange(
         &self,
         request: String,
@@ -70,19 +74,20 @@ impl StoreHosts<'_> {
             collect(keys, &results, *limit, &mut awaited).await.map(|()| awaited.reports)
         }
         .await;
-        // Both would go with their TTL. The request goes first: an overlayd that finds it removed writes no report.
+        // Errors are ignored, because both keys have a TTL. Delete the request first: an overlayd that finds
+        // it deleted writes no report.
         let _ =
             timeout(*limit, async { (keys.delete_all(&key).await, keys.delete_all(&results).await) }).await;
         answered
     }
 }
 
-/// The reports that have come, and how long to wait for the others.
+/// The reports received so far, and the timeouts for the outstanding ones.
 struct Results {
-    /// For each host, counted from `probed`.
+    /// The timeout of each host that has not reported yet, measured from `probes_end`.
     missing: BTreeMap<Subnet, Duration>,
     probed: Instant,
-    /// Before the keys expire.
+    /// The hard deadline, shortly before the keys expire.
     latest: Instant,
     reports: Fetched,
 }

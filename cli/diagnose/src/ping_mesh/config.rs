@@ -1,4 +1,5 @@
-//! The network config in the store, and the cures that change it. Pure.
+//! Suggests changes to the network config for faults that `cli ping-mesh` finds: a lower MTU, a tunnel
+//! between LANs, or WireGuard keepalives. This module performs no I/O.
 
 use cli_common::network_config::{Setting, edit};
 use overlay_api::{
@@ -8,32 +9,37 @@ use overlay_api::{
 use overlay_types::{Family, Mtu};
 use serde_json::Value;
 
-/// Seconds between keepalives that hold a way through usual firewalls and NAT open.
+/// A keepalive interval, in seconds, that keeps a flow open through typical firewalls and NAT.
 const KEEPALIVE_S: u16 = 25;
 
+/// The packet size that every IPv4 host must accept.
 const IPV4_MIN: u16 = 576;
 
+/// The current network config, parsed and as text.
 pub(super) struct StoredConfig {
     pub(super) parsed: NetworkConfig,
     text: String,
-    /// The command that changes it, up to the keys, if one does.
+    /// The command that edits the config, without its `KEY=VALUE` arguments. `None` if there is no such
+    /// command.
     write: Option<String>,
 }
 
 impl StoredConfig {
-    /// `None` if it is not valid.
+    /// Parses the config. Returns `None` if it is invalid.
     pub(super) fn new(text: &str, write: Option<String>) -> Option<Self> {
         Some(Self { parsed: NetworkConfig::parse(text).ok()?, text: text.to_owned(), write })
     }
 
-    /// What makes containers send packets that arrive, given the `longest` that do.
+    /// Returns advice for a path MTU that is too small. `longest` contains the size of the largest container
+    /// packet that arrives, for each affected IP family.
     pub(super) fn shorter_packets(&self, longest: &[(Family, u16)]) -> Option<String> {
         let backend = &self.parsed.backend;
         let outer = |(family, longest): &(Family, u16)| {
             u32::from(*longest) + u32::from(backend.below_mtu_option(*family).unwrap_or_default())
         };
         let (family, longest) = *longest.iter().min_by_key(|longest| outer(longest))?;
-        // overlayd refuses an MTU below what IPv6 needs, and no network has one below what every IPv4 host takes.
+        // overlayd rejects an MTU below the IPv6 minimum, and no real network has an MTU below the IPv4
+        // minimum.
         let least = if self.parsed.networks().any(|it| it.family() == Family::V6) {
             Mtu::IPV6_MIN.get()
         } else {
@@ -41,25 +47,25 @@ impl StoredConfig {
         };
         if longest < least {
             return Some(format!(
-                "the network between the hosts drops containers' packets that are longer than {longest} bytes, and they need at least \
+                "the network between the hosts drops containers' packets that are larger than {longest} bytes, and they need at least \
                  {least}; correct its MTU, or the rule that drops them"
             ));
         }
         let Some(overhead) = backend.below_mtu_option(family) else {
             return Some(format!(
-                "the network between the hosts drops containers' packets that are longer than {longest} bytes; correct its MTU, or lower \
+                "the network between the hosts drops containers' packets that are larger than {longest} bytes; correct its MTU, or lower \
                  that of the hosts' interfaces, and then restart overlayd, the container runtime and the containers on every host"
             ));
         };
         Some(format!(
-            "the network between the hosts drops packets that are longer than {longest} bytes and the tunnel's {overhead}; correct its \
+            "the network between the hosts drops packets that are larger than {longest} bytes plus the tunnel's {overhead}; correct its \
              MTU, or restart overlayd, the container runtime and the containers on every host after you {}",
-            // The config has the MTU of the underlay.
+            // `Backend.MTU` is the MTU of the underlay.
             self.set(&[("MTU", outer(&(family, longest)).into())])
         ))
     }
 
-    /// What takes packets to hosts in other LANs.
+    /// Returns advice for reaching hosts in other LANs.
     pub(super) fn tunnel(&self) -> String {
         format!(
             "to use a tunnel between LANs only, restart overlayd, the container runtime and the containers on every host after you {}",
@@ -67,7 +73,8 @@ impl StoredConfig {
         )
     }
 
-    /// What keeps WireGuard's way to a host open whose port is closed; `None` if keepalives cannot come more often.
+    /// Returns advice on using WireGuard keepalives to reach a host whose port is closed. Returns `None` if
+    /// the interval is already at its minimum.
     pub(super) fn keepalive(&self) -> Option<String> {
         let (what, seconds) = match self.parsed.backend.keepalive_turn() {
             None => ("keepalives hold", KEEPALIVE_S),
@@ -77,12 +84,13 @@ impl StoredConfig {
             Some(_) => return None,
         };
         Some(format!(
-            "where a port cannot be opened, {what} the way open: restart overlayd on every host after you {}",
+            "where a port cannot be opened, {what} the path open: restart overlayd on every host after you {}",
             self.set(&[("PersistentKeepaliveInterval", seconds.into())])
         ))
     }
 
-    /// How to set these keys of `Backend`: a command, unless that would be refused.
+    /// Returns instructions for setting these `Backend` keys: a command if there is one that would accept the
+    /// change, or else a description.
     fn set(&self, options: &[(&str, Value)]) -> String {
         let settings: Vec<Setting> = options
             .iter()

@@ -1,8 +1,10 @@
-//! What nodes say of their faults, and the commands that mend them. Pure.
+//! Formats the faults that hosts report, and checks their suggested commands against an allowlist. This
+//! module performs no I/O.
 //!
-//! People run these commands as root, and whoever may write to the store can write a report. So the words of a report are only quoted. A
-//! command among them is shown only if it has one of the forms in [`COMMANDS`], which let the overlay's packets through and do nothing
-//! else. A network, port or protocol must be one that the network config names.
+//! Operators run these commands as root, and anyone with write access to the store can forge a report. The
+//! text of a report is therefore only quoted. A command is presented as a fix only if it matches a pattern in
+//! [`COMMANDS`], all of which do nothing but allow overlay traffic. Its networks, ports and protocols must be
+//! those of the network config.
 
 use std::{str::FromStr, time::Duration};
 
@@ -16,7 +18,8 @@ use overlay_types::{Subnet, Wrapping};
 
 use crate::health::separation::Asked;
 
-/// What overlayd says of how long a command counts, before the command.
+/// The phrases that overlayd puts before a command to say how long its effect lasts, or how to make it
+/// permanent.
 const LASTING: [&str; 7] = [
     UNTIL_BOOT,
     "add the same rules to /etc/ufw/before.rules, and ",
@@ -26,16 +29,19 @@ const LASTING: [&str; 7] = [
     "add the same rules to /etc/sysconfig/ip6tables, and ",
     "add the same rules to the file that makes the table, and ",
 ];
-/// What it says that a cure is for. Those of earlier releases say it in other words.
+/// The phrases with which overlayd introduces a fix, including those of older releases.
 const PURPOSES: [&str; 3] = [FIX, "to let their packets through", "to mend that"];
 
-/// The commands of overlayd, also those of earlier releases, which name no senders. `(a|b)` is a choice, and `<kind>` a value that
-/// [`Needs::admits`]. `IPTABLES` and `NFT` stand for the beginnings below.
+/// Patterns for the commands that overlayd suggests, including those of older releases, which have no source
+/// address.
+///
+/// `(a|b)` is an alternative, and `<kind>` is a placeholder that [`Requirements::allows`] validates.
+/// `IPTABLES` and `NFT` expand to the constants below.
 const COMMANDS: [&str; 24] = [
     "sysctl -w net.ipv4.ip_forward=1",
     "sysctl -w net.ipv6.conf.all.forwarding=1",
     "sysctl -w net.ipv4.conf.(<bridge>|<sysctl tunnel>).forwarding=1",
-    // From strict to loose, for one interface.
+    // Switches reverse path filtering from strict to loose on one interface.
     "sysctl -w net.ipv4.conf.<sysctl device>.rp_filter=2",
     "ip link set <bridge> up",
     "chgrp <number> /proc/net/(ip|ip6)_tables_names",
@@ -48,7 +54,7 @@ const COMMANDS: [&str; 24] = [
     "NFT (ether type arp|arp ptype ip) accept",
     "NFT (|ip saddr <sender> |ip6 saddr <sender> )udp dport <port> accept",
     "NFT (|ip saddr <sender> |ip6 saddr <sender> )meta l4proto (ipv6-icmp|<ipip>) accept",
-    // Questions for hardware addresses alone.
+    // Any interface is allowed here, because the rule matches only ARP.
     "nft (insert|add) rule arp <name> <name>(| position <handle>) (iifname|oifname) <name> accept",
     "ufw (|prepend |delete )allow (in|out) <port>/udp",
     "ufw (|prepend |delete )allow in proto udp from <sender> to any port <port>",
@@ -64,10 +70,11 @@ const IPTABLES: &str =
     "(iptables|ip6tables)(|-legacy|-nft)(| -t raw| -t mangle| -t security) (-I|-A) <name>(| <number>)";
 const NFT: &str = "nft (insert|add) rule <name> <name> <name>(| position <handle>)";
 
-/// Less than any kernel's limit on connections.
+/// A lower bound for `nf_conntrack_max`, which is below the limit of any kernel.
 const FEWEST_CONNECTIONS: u32 = 1024;
 
-/// What the network config and its backend ask for; nothing if there is no valid config.
+/// The requirements that the network config and its backend place on the hosts. They are empty if there is no
+/// valid config.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Needs {
     networks: Vec<Subnet>,
@@ -75,7 +82,7 @@ pub(crate) struct Needs {
     pub(crate) is_encrypted: bool,
     pub(crate) is_one_flow: bool,
     pub(super) keepalive_turn: Option<Duration>,
-    /// Whether the subnets are the podCIDRs of Kubernetes, where some cures are others.
+    /// Whether the subnets are Kubernetes podCIDRs, in which case some fixes differ.
     pub(crate) is_kubernetes: bool,
     pub(crate) separation: Asked,
 }
@@ -94,14 +101,14 @@ impl Needs {
         }
     }
 
-    /// The same, where the subnets are the podCIDRs of Kubernetes.
+    /// Marks the requirements as those of a Kubernetes cluster.
     pub(crate) fn in_kubernetes(self) -> Self {
         Self { is_kubernetes: true, ..self }
     }
 
-    /// Whether `value` may stand for this `kind` in a `command`.
+    /// Returns whether `value` is allowed for the placeholder `kind` in `command`.
     fn admits(&self, kind: &str, value: &str, command: &str) -> bool {
-        // sysctl takes a slash for the dot in a name.
+        // In a sysctl key, a dot in an interface name is written as a slash.
         let dotted = || Some(value.replace('/', ".")).filter(|_| !value.contains('.'));
         match kind {
             "name" => is_name(value),
@@ -113,14 +120,14 @@ impl Needs {
             "sysctl device" => dotted().is_some_and(|device| {
                 is_name(&device) && !device.starts_with('.') && !["all", "default"].contains(&value)
             }),
-            // The same one all through the command.
+            // The command must use the same overlay network throughout.
             "network" => {
                 let mut networks = self.networks.iter().map(Subnet::to_string);
                 networks.find(|network| command.contains(network)).is_some_and(|network| network == value)
             }
-            // Any network will do, because a sender only narrows what a command opens.
+            // Any source network is safe, because it only narrows what the command opens.
             "sender" => exactly::<Subnet>(value).is_some(),
-            // That of the tunnel, or of the probes.
+            // Only the tunnel port and the probe port are allowed.
             "port" => exactly(value)
                 .is_some_and(|port| port == PORT || self.wrappings.contains(&Wrapping::Udp(port))),
             "ipip" => value == "4" && self.wrappings.contains(&Wrapping::IpInIp),
@@ -129,7 +136,8 @@ impl Needs {
     }
 }
 
-/// What a node complains of, with the host named at the command that mends it.
+/// Quotes a fault that a host has reported. If the text ends with an allowed command, that command is shown
+/// outside the quotes as a fix to run on `host`.
 pub(crate) fn complaint(text: &str, host: &str, needs: &Needs) -> String {
     let Some((before, cure)) = cure(text, host, needs) else { return quoted(text) };
     let before = before.trim_end_matches([' ', ',']);
@@ -139,11 +147,12 @@ pub(crate) fn complaint(text: &str, host: &str, needs: &Needs) -> String {
     format!("{}; {}", quoted(what), with_purpose(purpose.unwrap_or(FIX), &cure))
 }
 
-/// The command at the end of a text, with the host and how long it counts, and what stands before that.
+/// Splits `text` into the description and the instruction to run its trailing commands on `host`. Returns
+/// `None` if there is no command, or if any command is not allowed.
 fn cure<'a>(text: &'a str, host: &str, needs: &Needs) -> Option<(&'a str, String)> {
     let (before, commands) = text.rsplit_once("run: ")?;
     let commands = commands.split(" && ").map(|text| command(text, needs)).collect::<Option<Vec<_>>>()?;
-    // A rule is deleted only to be put first.
+    // A rule may be deleted only if the next command inserts it again at the top.
     let is_put_back = |(at, command): (usize, &&str)| {
         !command.contains(" delete ")
             || commands.get(at + 1).is_some_and(|next| *next == command.replace(" delete ", " prepend "))
@@ -153,11 +162,12 @@ fn cure<'a>(text: &'a str, host: &str, needs: &Needs) -> Option<(&'a str, String
     Some((before.strip_suffix(lasting)?, format!("{lasting}run on {host}: {commands}")))
 }
 
-/// What to show for a command of overlayd's; `None` for any other.
+/// Returns the command to display if `text` is on the allowlist, or else `None`.
 fn command<'a>(text: &'a str, needs: &Needs) -> Option<&'a str> {
     if let Some(most) = text.strip_prefix("sysctl -w net.netfilter.nf_conntrack_max=") {
         most.parse::<u32>().ok().filter(|most| *most >= FEWEST_CONNECTIONS)?;
-        // Only the host knows whether a number is more than it has.
+        // The reported number could be below the current limit, which only the host knows. Double the limit
+        // instead.
         return Some(
             "sysctl -w net.netfilter.nf_conntrack_max=$((2 * $(sysctl -n net.netfilter.nf_conntrack_max)))",
         );
@@ -166,7 +176,8 @@ fn command<'a>(text: &'a str, needs: &Needs) -> Option<&'a str> {
     forms.any(|form| fits(&form, text, &|kind, value| needs.admits(kind, value, text))).then_some(text)
 }
 
-/// Whether all of `text` has this `form`, with values that the caller `admits` for their kinds.
+/// Returns whether all of `text` matches the pattern `form`. `allows` validates the value of each
+/// placeholder.
 fn fits(form: &str, text: &str, admits: &impl Fn(&str, &str) -> bool) -> bool {
     let Some((literal, form)) = form.find(['(', '<']).map(|at| form.split_at(at)) else {
         return form == text;
@@ -176,22 +187,23 @@ fn fits(form: &str, text: &str, admits: &impl Fn(&str, &str) -> bool) -> bool {
         return choices.split('|').any(|choice| fits(&format!("{choice}{rest}"), text, admits));
     }
     let Some((kind, rest)) = form[1..].split_once('>') else { return false };
-    // A value is a word, or the beginning of one.
+    // A placeholder matches a word or a prefix of a word.
     let mut splits = (1..=text.find(' ').unwrap_or(text.len())).filter_map(|end| text.split_at_checked(end));
     splits.any(|(value, after)| fits(rest, after, admits) && admits(kind, value))
 }
 
-/// The value, if it is written as overlayd writes it. Another program may read any other spelling differently.
+/// Parses `text` only if it is in canonical form, as overlayd writes it. Other programs might interpret
+/// another spelling differently.
 fn exactly<T: FromStr + ToString>(text: &str) -> Option<T> {
     text.parse().ok().filter(|value: &T| value.to_string() == text)
 }
 
-/// Whether it is the device of a backend.
+/// Returns whether `device` is the name of a backend's tunnel device.
 fn is_tunnel(device: &str) -> bool {
     is_name(device) && device.starts_with("flannel")
 }
 
-/// Whether neither a shell nor a program takes the word for something else.
+/// Returns whether `word` cannot be interpreted as shell syntax or as an option.
 fn is_name(word: &str) -> bool {
     !word.starts_with('-') && word.bytes().all(|b| b.is_ascii_alphanumeric() || b"_.-".contains(&b))
 }

@@ -1,4 +1,5 @@
-//! Leases and reports for tests.
+//! Builds leases, probes and reports for this crate's tests. Host `n` has the subnet `172.17.n.0/24` and the
+//! address `192.168.31.n`.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::net::IpAddr;

@@ -1,4 +1,5 @@
-//! `cli ping-mesh --kubeconfig`: the mesh of a Kubernetes cluster's Nodes.
+//! `cli ping-mesh --kube`: runs the probes between the Nodes of a Kubernetes cluster, and adds advice that is
+//! specific to Kubernetes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,10 +20,10 @@ use crate::{
     problem::Code,
 };
 
-/// The cures name the package's service.
+/// Additional advice for Kubernetes, because the generic fixes refer to the systemd service.
 const RESTART: &str = "where overlayd runs as a DaemonSet, this restarts it: kubectl rollout restart -n kube-flannel daemonset/kube-flannel-ds";
 
-/// Has the Nodes probe each other, and returns what they found.
+/// Makes the Nodes probe each other, and returns the results.
 pub(super) async fn gather(args: &PingMeshArgs, request: &ProbeRequest) -> Result<Mesh> {
     let cluster = Cluster::read(&args.kube, connect::report_timeout(&args.store)).await?;
     let Members { leases, names, outside, overwrites, .. } = &cluster.members;
@@ -45,7 +46,8 @@ pub(super) async fn gather(args: &PingMeshArgs, request: &ProbeRequest) -> Resul
     Ok(mesh)
 }
 
-/// The name and a line for each Node that no probe reaches at one of the `overwrites`. Probes cannot tell a wrong address from a closed port.
+/// Returns the name and a message for each Node that no probe reaches and whose address comes from an
+/// annotation in `overwrites`. Probes cannot distinguish a wrong address from a closed port.
 fn doubted(mesh: &Mesh, overwrites: &BTreeMap<IpAddr, String>) -> Vec<(String, String)> {
     let line = |node: &MeshNode| {
         let (name, address) = (&node.name, node.public_ip);

@@ -1,4 +1,7 @@
-//! Combines leases and reports into a matrix of paths. Pure.
+//! Combines the leases and probe reports of `cli ping-mesh` into a [`Mesh`], which has one result for each
+//! path. A path is an ordered pair of hosts.
+//!
+//! This module performs no I/O.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,29 +30,32 @@ use crate::{
     problem::Problems,
 };
 
-/// Why no container's packets were probed at a node that does not say why.
+/// The reason shown when a host's overlayd is too old for container traffic to be probed.
 pub(super) const EARLIER_RELEASE: &str = "overlayd there is of an earlier release";
 
-/// A node: the holder of a lease.
+/// A host in the mesh, which is the holder of a lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct MeshNode {
-    /// The subnet by which its host is known in requests and reports: that of IPv4, also for a node of [`Mesh::ipv6`].
+    /// The subnet that identifies the host in requests and reports. In a dual-stack network this is the IPv4
+    /// subnet, even in [`Mesh::ipv6`].
     pub(super) id: Subnet,
     pub(super) subnet: Subnet,
     pub(super) public_ip: IpAddr,
-    /// The name to print: the host's own, or else the public address, with the subnet if several leases have the same address.
+    /// The display name: the host's name, or else its public address, followed by the subnet if several
+    /// leases share the address.
     pub(super) name: String,
-    /// Whether that is the host's own.
+    /// Whether `name` is a host name rather than an address.
     pub(super) is_named: bool,
-    /// From the node's report, or the last one of a node that does not answer.
+    /// The host name from the probe report, or from the last health report if the host does not respond.
     pub(super) hostname: Option<String>,
-    /// Why there is no report of this node.
+    /// The reason why the host's report is missing, if it is.
     pub(super) no_report: Option<Silence>,
-    /// The host's state; `None` without a report, or with one of an earlier release.
+    /// The state that the host has reported. `None` if there is no report, or if it comes from an older
+    /// release.
     pub(super) host: Option<HostState>,
 }
 
-/// How well one node reaches another.
+/// The result of probing the path from one host to another.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum PathResult {
     /// At least one probe was answered, and nothing else is known to be wrong.
@@ -58,42 +64,42 @@ pub(super) enum PathResult {
     Cut { sent: u32, received: u32, rtt: Option<Rtt>, fault: PathFault },
     /// No probe was answered.
     Unreachable { sent: u32, why: Option<String>, fault: Option<PathFault> },
-    /// The probing node did not know the other's lease.
+    /// The sender did not know the receiver's lease.
     NotProbed,
-    /// The probing node has not reported.
+    /// The sender has not reported.
     NoReport,
-    /// Probes were lost, which shows nothing.
+    /// Probes were lost, but the loss is inconclusive.
     NotTested { sent: u32, received: u32, doubt: Doubt },
 }
 
-/// Why lost probes are no evidence.
+/// The reason why lost probes do not prove a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Doubt {
-    /// The receiver has never reported. `is_down`: nor does it answer a ping.
+    /// The receiver has never reported. `is_down` is set if it does not respond to a ping either.
     Absent { is_down: bool },
-    /// One of the two has paused, or missed a step.
+    /// One of the two hosts stalled or missed a step.
     Busy { is_sender: bool },
-    /// One of the two cannot tell whether its stand-in was there.
+    /// One of the two hosts runs an older release, which does not report whether its probe endpoint was up.
     EarlierRelease,
-    /// The two tries had different results.
+    /// The two attempts had different results.
     Differs,
 }
 
-/// Paths, by the [ids](MeshNode::id) of their senders and receivers.
+/// A set of paths, each given by the [IDs](MeshHost::id) of its sender and receiver.
 pub(super) type Pairs = BTreeSet<(Subnet, Subnet)>;
 
 impl PathResult {
-    /// Whether there is nothing to say about it.
+    /// Returns whether the path works without any loss.
     pub(super) fn is_sound(&self) -> bool {
         matches!(self, Self::Reached { sent, received, .. } if received >= sent)
     }
 
-    /// Whether the sender has reported that probes were lost or not sent.
+    /// Returns whether the sender has reported that probes were lost or not sent.
     pub(super) fn has_losses(&self) -> bool {
         !self.is_sound() && *self != Self::NoReport
     }
 
-    /// The probes that were sent, and answered.
+    /// Returns the numbers of probes sent and answered.
     pub(super) fn counts(&self) -> (u32, u32) {
         match *self {
             Self::Reached { sent, received, .. }
@@ -108,7 +114,8 @@ impl PathResult {
         matches!(self, Self::Cut { .. } | Self::Unreachable { .. } | Self::NotProbed)
     }
 
-    /// The length of the longest packet that passes, if longer ones are lost and it was found.
+    /// Returns the size of the largest packet that passes, if larger ones are lost and the size was
+    /// determined.
     pub(super) fn longest(&self) -> Option<u16> {
         if let PathFault::Length { longest: longest @ 1.., .. } = self.fault()? {
             Some(longest)
@@ -117,7 +124,7 @@ impl PathResult {
         }
     }
 
-    /// What does not work, as far as that is known.
+    /// Returns the fault, if it is known.
     pub(super) fn fault(&self) -> Option<PathFault> {
         match self {
             Self::Cut { fault, .. } => Some(*fault),
@@ -127,39 +134,39 @@ impl PathResult {
     }
 }
 
-/// The whole mesh.
+/// The results of all probed paths between the hosts.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Mesh {
     pub(super) nodes: Vec<MeshNode>,
-    /// The places of the nodes, by their ids.
+    /// The index of each host in `nodes`, keyed by its ID.
     places: BTreeMap<Subnet, usize>,
-    /// By the places of the sender and the receiver.
+    /// The results, keyed by the indexes of the sender and the receiver.
     pub(super) paths: BTreeMap<(usize, usize), PathResult>,
-    /// Whether only some paths were to be probed.
+    /// Whether only a sample of the paths was probed.
     pub(super) is_sample: bool,
-    /// The same for the IPv6 subnets of a dual-stack network. Only where it differs is it shown.
+    /// The mesh of the IPv6 subnets in a dual-stack network. It is shown only where it differs from IPv4.
     pub(super) ipv6: Option<Box<Mesh>>,
     /// The paths on which packets were seen encrypted.
     pub(super) encrypted: Pairs,
-    /// The paths of which nobody has seen whether they can be begun after a silence, and which rely on keepalives for that.
+    /// The paths that rely on keepalives to stay open while idle, and for which this has not been verified.
     pub(super) unseen_when_idle: Pairs,
-    /// What the network config asks for.
+    /// The requirements of the network config.
     pub(super) needs: Needs,
-    /// The changes to it that would mend paths.
+    /// Suggested changes to the network config that would fix paths.
     pub(super) cures: Problems,
-    /// Hosts that should have a lease and have none, by their addresses or names, with a line for each.
+    /// A message for each host that should have a lease but has none, keyed by its address or name.
     pub(super) missing: BTreeMap<String, String>,
 }
 
 impl Mesh {
-    /// The mesh of hosts without names.
+    /// Builds a mesh whose hosts have no names.
     #[cfg(test)]
     pub(super) fn new(leases: &[Lease], reports: &Reports) -> Self {
         Self::of(leases, reports, &HostNames::new(), None)
     }
 
-    /// The mesh with its nodes in the order of their public addresses, then of their subnets. Every loss counts, until it is
-    /// [set aside](Self::set_aside).
+    /// Builds the mesh, with the hosts sorted by public address and then by subnet. Every loss is treated as
+    /// real until [`Self::mark_inconclusive`] is called.
     pub(super) fn of(leases: &[Lease], reports: &Reports, names: &HostNames, sample: Option<&Pairs>) -> Self {
         let whole = leases.iter().map(|lease| (lease.subnet, lease.clone()));
         let mut mesh = Self::of_one_family(whole.collect(), reports, names, sample);
@@ -171,7 +178,8 @@ impl Mesh {
         mesh
     }
 
-    /// Marks paths that carry only IPv4 as broken. What a host says of both families is kept once.
+    /// Attaches the IPv6 mesh, and marks the paths that carry only IPv4 as broken. Faults that a host reports
+    /// for both families are kept only once.
     fn add_ipv6(&mut self, mut ipv6: Self) {
         for ((from, to), path) in &mut self.paths {
             let (from, to) = (&self.nodes[*from], &self.nodes[*to]);
@@ -188,7 +196,7 @@ impl Mesh {
         }
         for half in &mut ipv6.nodes {
             let Some(node) = self.node(half.id) else { continue };
-            // People know a host by one name.
+            // Use the same display name in both families.
             half.name.clone_from(&node.name);
             if let Some((first, second)) = node.host.as_ref().zip(half.host.as_mut()) {
                 second.faults.retain(|fault| !first.faults.contains(fault));
@@ -201,17 +209,17 @@ impl Mesh {
         self.ipv6 = Some(Box::new(ipv6));
     }
 
-    /// This mesh, and that of IPv6 in a dual-stack network.
+    /// Returns this mesh, followed by the IPv6 mesh in a dual-stack network.
     pub(super) fn families(&self) -> impl Iterator<Item = &Self> {
         [self].into_iter().chain(self.ipv6.as_deref())
     }
 
-    /// The nodes of both families.
+    /// Returns the hosts of both families.
     pub(super) fn all_nodes(&self) -> impl Iterator<Item = &MeshNode> {
         self.families().flat_map(|mesh| &mesh.nodes)
     }
 
-    /// Each of the `leases` comes with the id of its node.
+    /// Builds the mesh of one IP family. Each entry of `leases` is paired with the ID of its host.
     fn of_one_family(
         mut leases: Vec<(Subnet, Lease)>,
         reports: &Reports,
@@ -248,8 +256,8 @@ impl Mesh {
             }
             mesh.paths.insert(ends, path);
         }
-        // Where every probe passes, only rules against single containers can be in the way, or what is at hosts whose containers
-        // could not be probed.
+        // If all paths work, a reported fault matters only if it affects individual containers, or a host
+        // whose container traffic could not be probed.
         if mesh.pairs().all(|(_, _, path)| matches!(path, PathResult::Reached { .. })) {
             for host in mesh.nodes.iter_mut().filter_map(|node| node.host.as_mut()) {
                 let is_unprobed = host.unprobed.is_some();
@@ -268,13 +276,13 @@ impl Mesh {
         self.paths.get(&(*self.places.get(&from)?, *self.places.get(&to)?))
     }
 
-    /// The pairs of hosts between which probes were lost or not sent, each once.
+    /// Returns the unordered pairs of hosts between which probes were lost or not sent.
     pub(super) fn doubtful(&self) -> Pairs {
         let pairs = self.pairs().filter(|(.., path)| path.has_losses());
         pairs.map(|(from, to, _)| (from.id.min(to.id), from.id.max(to.id))).collect()
     }
 
-    /// Counts the failed paths as not tested for which there is a `doubt`.
+    /// Marks a failed path as not tested if `reason_for` returns a reason for it.
     pub(super) fn set_aside(&mut self, doubt: impl Fn(Subnet, Subnet, &PathResult) -> Option<Doubt>) {
         for ((from, to), path) in self.paths.iter_mut().filter(|(_, path)| path.fails()) {
             let (from, to) = (self.nodes[*from].id, self.nodes[*to].id);
@@ -291,7 +299,8 @@ impl Mesh {
         self.ipv6.iter_mut().for_each(|ipv6| ipv6.leave_out_guesses());
     }
 
-    /// Adds what the hosts that do not answer have said `last`, as long as the store has it: their names, and why their overlayd has ended.
+    /// Adds the names and exit reasons of unresponsive hosts, from the `last` health reports that are still
+    /// in the store.
     pub(super) fn add_last_reports(&mut self, last: &[NodeReport]) {
         for node in self.nodes.iter_mut().filter(|node| node.no_report == Some(Silence::NoReport)) {
             let is_of_node =
@@ -302,7 +311,7 @@ impl Mesh {
         }
         let has_failed = |report: &NodeReport| report.complaints.iter().any(|why| why.starts_with(ENDED));
         for report @ NodeReport { public_ip, hostname, .. } in last {
-            // One that has started again may have another subnet or address.
+            // A host that has restarted may have a different subnet or address.
             if has_failed(report) && !self.has_node(*public_ip, hostname) {
                 let (name, end) = (output::name(hostname), end_in_words(report).unwrap_or_default());
                 self.missing.insert(
@@ -313,12 +322,13 @@ impl Mesh {
         }
     }
 
-    /// Whether a node has this address or this name.
+    /// Returns whether a host in the mesh has this address or this name.
     fn has_node(&self, address: IpAddr, name: &str) -> bool {
         self.nodes.iter().any(|node| node.public_ip == address || node.hostname.as_deref() == Some(name))
     }
 
-    /// Adds the hosts that are `listed` as those of the cluster and have no lease, unless they have said why.
+    /// Marks the hosts of the inventory (`listed`) that have no lease as missing. A reason that a host has
+    /// reported itself is kept.
     pub(super) fn add_absent(&mut self, listed: &[Host]) {
         for Host { name, address, .. } in listed {
             if self.has_node((*address).into(), name) {
@@ -327,13 +337,14 @@ impl Mesh {
             self.missing.entry(address.to_string()).or_insert_with(|| {
                 format!(
                     "{name} at {address} has no lease, so no container there is reached: run `cli cluster up`, which starts overlayd there, or \
-                     `cli cluster remove {name}` if the host is gone for good"
+                     `cli cluster remove {name}` if the host was removed permanently"
                 )
             });
         }
     }
 
-    /// Leaves out what a node only guesses, unless one of its paths is broken and neither end of that has found the reason.
+    /// Drops the faults that a host only suspects, unless the host has a broken path for which neither end
+    /// has found a definite cause.
     fn leave_out_guesses(&mut self) {
         let knows = |node: &MeshNode| node.found().any(|fault| !fault.is_guess);
         let unexplained = self
@@ -348,8 +359,9 @@ impl Mesh {
         }
     }
 
-    /// Whether there are two nodes or more, every node reaches every other, and none has found something that keeps
-    /// containers' packets from passing. Lost probes alone do not matter, nor hosts with flannel, which never report.
+    /// Returns whether there are at least two hosts, every host reaches every other, and no host has found
+    /// anything that blocks container traffic. Partial loss is tolerated, and so are hosts with flannel,
+    /// which never report.
     pub(super) fn is_complete(&self) -> bool {
         self.nodes.len() > 1
             && self.passes().all(|passes| passes)
@@ -357,19 +369,21 @@ impl Mesh {
             && self.missing.is_empty()
     }
 
-    /// Whether anything was seen to be wrong. If not, a mesh that is not complete is only not fully tested.
+    /// Returns whether a fault was observed. A mesh that is neither complete nor broken is "not fully
+    /// tested".
     pub(super) fn is_broken(&self) -> bool {
         self.paths.values().any(PathResult::fails)
             || self.all_nodes().any(|node| node.has_ended() || node.has_found_a_fault())
             || !self.missing.is_empty()
     }
 
-    /// The paths, with their senders and receivers.
+    /// Returns each path as its sender, receiver and result.
     pub(super) fn pairs(&self) -> impl Iterator<Item = (&MeshNode, &MeshNode, &PathResult)> {
         self.paths.iter().map(|((from, to), path)| (&self.nodes[*from], &self.nodes[*to], path))
     }
 
-    /// Whether packets pass, for every path. An answered echo has gone both ways, which tells it for a node without a report.
+    /// Returns, for each path, whether packets pass. If the sender has not reported, the reverse path
+    /// decides, because an answered echo has travelled in both directions.
     fn passes(&self) -> impl Iterator<Item = bool> {
         let is_reached = |ends| matches!(self.paths.get(&ends), Some(PathResult::Reached { .. }));
         self.paths.iter().map(move |(&(from, to), path)| {
@@ -377,14 +391,16 @@ impl Mesh {
         })
     }
 
-    /// The number of paths that work, and of all: those of the sample, or else with those of missing hosts.
+    /// Returns the number of working paths and the total. The total is the size of the sample, or else
+    /// includes the paths of missing hosts.
     pub(super) fn reached(&self) -> (usize, usize) {
         let reached = self.passes().filter(|passes| *passes).count();
         let all = self.nodes.len() + self.missing.len();
         (reached, if self.is_sample { self.paths.len() } else { all * all.saturating_sub(1) })
     }
 
-    /// The length of the longest packet that all hosts' containers can send each other, for each family where that is too short.
+    /// Returns the smallest path MTU between containers, for each IP family in which full-size packets are
+    /// lost.
     pub(super) fn longest(&self) -> Vec<(Family, u16)> {
         let lengths =
             self.pairs().filter_map(|(from, _, path)| Some((from.subnet.family(), path.longest()?)));
@@ -424,8 +440,11 @@ fn node(
     }
 }
 
-/// The stand-ins for containers of an earlier release, which tells no VNI, and those of later ones do not answer each other. That
-/// says nothing about containers, so where there are both, the earlier ones count as not there.
+/// Marks the container traffic of hosts with an older release as not probed, if the mesh also has newer
+/// hosts.
+///
+/// An older release is recognized by not reporting a VNI. Its probe endpoint (an emulated container) and
+/// those of newer releases do not respond to each other, which says nothing about real containers.
 fn leave_out_earlier_stand_ins(nodes: &mut [MeshNode]) {
     let is_later = |node: &MeshNode| node.host.as_ref().is_some_and(|host| host.vni.is_some());
     if !nodes.iter().any(is_later) {
@@ -437,6 +456,7 @@ fn leave_out_earlier_stand_ins(nodes: &mut [MeshNode]) {
     }
 }
 
+/// Determines the result of one path from the reports of both hosts.
 fn path(from: &MeshNode, to: &MeshNode, reports: &Reports) -> PathResult {
     let Some(probe) = probe_of(reports, from, to) else {
         return if from.no_report.is_some() { PathResult::NoReport } else { PathResult::NotProbed };
@@ -446,7 +466,7 @@ fn path(from: &MeshNode, to: &MeshNode, reports: &Reports) -> PathResult {
     let fault = side.and_then(|side| first_fault(probe, side, PathSide::new(to.host.as_ref(), back)));
     let Probe { sent, received, rtt_us, error, way, .. } = probe;
     let (sent, received, rtt) = (*sent, *received, *rtt_us);
-    // Echoes to a host that leaves out our lease get no answer, whatever is between the two.
+    // A host that ignores the sender's lease cannot reply, regardless of the network between the two.
     if let Some(why) =
         back.filter(|back| back.sent == 0 && sent > 0 && received == 0).and_then(|b| b.error.as_ref())
     {
@@ -466,7 +486,8 @@ fn path(from: &MeshNode, to: &MeshNode, reports: &Reports) -> PathResult {
     }
 }
 
-/// Whether probes were answered while WireGuard carried packets both ways, and the sender's packet filter left them no other way.
+/// Returns whether probes were answered while WireGuard carried packets in both directions, and the sender's
+/// firewall rules kept them from bypassing the tunnel.
 fn is_encrypted(from: &MeshNode, probe: &Probe) -> bool {
     let way = probe.way.unwrap_or_default();
     let is_answered = probe.received > 0 || way.containers.is_some_and(|it| it.longest > 0);
@@ -474,7 +495,8 @@ fn is_encrypted(from: &MeshNode, probe: &Probe) -> bool {
     way.is_encrypted && is_answered && is_tunnel_only == Some(true)
 }
 
-/// Whether only keepalives can show that the path is open, with IP in IP or behind a closed port, and have not done so yet.
+/// Returns whether only keepalives can show that the path stays open while idle, and they have not done so
+/// yet. This applies to IP-in-IP, and to WireGuard behind a closed port.
 fn is_unseen_when_idle(from: &MeshNode, to: &MeshNode, way: PathDetails) -> bool {
     let has_no_ports = [from, to].iter().filter_map(|node| node.host.as_ref()).any(|host| host.is_ip_in_ip);
     let is_held_open =
@@ -483,7 +505,7 @@ fn is_unseen_when_idle(from: &MeshNode, to: &MeshNode, way: PathDetails) -> bool
     (has_no_ports || is_closed) && way.is_open_when_idle.is_none()
 }
 
-/// A report's probes are sorted.
+/// Finds the probe from `from` to `to`. The probes in a report are sorted by subnet.
 fn probe_of<'r>(reports: &'r Reports, from: &MeshNode, to: &MeshNode) -> Option<&'r Probe> {
     let report = reports.get(&from.id)?.as_ref().ok()?;
     let probes = if from.id == from.subnet { &report.probes } else { &report.ipv6 };

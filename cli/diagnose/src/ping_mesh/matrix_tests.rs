@@ -1,4 +1,4 @@
-//! What is said of a mesh, given leases and reports.
+//! Tests the verdict, problems and notes that `cli ping-mesh` derives from leases and probe reports.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use overlay_api::wire::{
@@ -14,13 +14,13 @@ use crate::ping_mesh::{
     fixtures::{host, ip, lease, probe, report, subnet},
 };
 
-/// The report of a host whose probes have all been answered.
+/// Returns the report of a host whose probes were all answered.
 fn reported(from: u8, to: u8, host: HostState, way: PathDetails) -> (Subnet, Result<ProbeReport, Silence>) {
     let (subnet, told) = report(from, vec![Probe { way: Some(way), ..probe(to, 3, 3) }]);
     (subnet, told.map(|told| ProbeReport { host: Some(host), ..told }))
 }
 
-/// Two hosts with WireGuard that reach each other. The first is as it should be.
+/// Returns a mesh of two WireGuard hosts that reach each other. The first host is configured correctly.
 fn encrypted_pair(second: HostState, is_port_open: Option<bool>, is_encrypted: bool) -> Mesh {
     let first = PathDetails { heard: 3, is_port_open, is_encrypted: true, ..PathDetails::default() };
     let back = PathDetails { is_port_open: Some(true), is_encrypted, ..first };
@@ -50,7 +50,7 @@ fn encrypted_is_said_of_the_paths_on_which_it_was_seen() {
     assert_eq!(all.lines().count(), 1, "{all}");
     for (second, is_encrypted, why) in [
         (wireguard(0, Some(true)), false, ""),
-        (wireguard(0, Some(false)), true, "no packet filter keeps packets in the tunnel at 192.168.31.2"),
+        (wireguard(0, Some(false)), true, "no firewall rule keeps packets in the tunnel at 192.168.31.2"),
         (
             wireguard(0, None),
             false,
@@ -66,7 +66,7 @@ fn encrypted_is_said_of_the_paths_on_which_it_was_seen() {
 fn a_path_that_only_the_other_side_can_begin_is_broken() {
     let closed = encrypted_pair(wireguard(0, Some(true)), Some(false), true);
     assert_eq!((closed.is_complete(), closed.reached()), (false, (1, 2)));
-    assert!(closed.problems()[0].contains("UDP port 51820 of 192.168.31.2 lets in only answers"));
+    assert!(closed.problems()[0].contains("UDP port 51820 of 192.168.31.2 accepts only replies"));
     let is_complete = |second, is_open| encrypted_pair(second, is_open, true).is_complete();
     assert!(is_complete(wireguard(25, Some(true)), Some(false)), "keepalives hold it open");
     assert!(is_complete(wireguard(0, None), Some(false)), "an earlier release does not answer");
@@ -89,17 +89,17 @@ fn a_path_that_rests_on_keepalives_is_open_only_as_far_as_they_were_answered() {
     let (ipip, wireguard) =
         (HostState { is_ip_in_ip: true, ..HostState::default() }, wireguard(25, Some(true)));
     for (host, is_port_open, cure) in [
-        (&ipip, None, "let IP protocol 4 in at the firewall of 192.168.31.2"),
-        (&wireguard, Some(false), "90 s without traffic); open it in the firewall before 192.168.31.2"),
+        (&ipip, None, "allow IP protocol 4 in the firewall of 192.168.31.2"),
+        (&wireguard, Some(false), "90 s without traffic); open it in the firewall in front of 192.168.31.2"),
     ] {
         let [open, unseen, closed] =
             [Some(true), None, Some(false)].map(|seen| shown(mesh(host, is_port_open, seen)));
         assert!(
-            open.ends_with("complete: 2 hosts, 2 of 2 paths\n") && !open.contains("not seen yet"),
+            open.ends_with("complete: 2 hosts, 2 of 2 paths\n") && !open.contains("not yet verified"),
             "{open}"
         );
         assert!(
-            unseen.contains("not seen yet whether keepalives hold the way to 192.168.31.2 open"),
+            unseen.contains("not yet verified whether keepalives hold the path to 192.168.31.2 open"),
             "{unseen}"
         );
         assert!(unseen.ends_with("2 of 2 paths, but 1 not tested when idle\n"), "{unseen}");
@@ -288,7 +288,7 @@ fn hosts_that_are_gone_are_named_with_the_reason_that_they_gave() {
         certificate: None,
         separation: None,
     };
-    // With a flannel, which is reached and never says anything.
+    // The second host looks like flannel: it is reachable but never reports.
     let reports = [report(1, vec![probe(2, 3, 3)])].into();
     let mut pair = Mesh::new(&[lease(1), lease(2)], &reports);
     assert!(pair.is_complete() && pair.problems().len() == 1);
@@ -299,7 +299,7 @@ fn hosts_that_are_gone_are_named_with_the_reason_that_they_gave() {
     let mut mesh = Mesh::new(&[lease(1), lease(2), lease(3), lease(4)], &reports);
     let other = NodeReport { public_ip: ip(9), ..last(4, STOPPED) };
     let failed = |number| last(number, "overlayd has ended there: eth0 is \"gone\"");
-    // 6 was stopped and removed on purpose, and 7 has the name of a host that answers.
+    // Host 6 was stopped and removed on purpose, and host 7 has the name of a host that responds.
     let renamed = NodeReport { hostname: "host1".to_owned(), ..failed(7) };
     mesh.add_last_reports(&[last(2, STOPPED), last(3, "x"), other, failed(5), last(6, STOPPED), renamed]);
     let rest = "no report: overlayd is down there or cannot reach the store, or it is a flanneld";
@@ -318,7 +318,7 @@ fn hosts_that_are_gone_are_named_with_the_reason_that_they_gave() {
 fn a_host_of_the_cluster_without_a_lease_is_missed() {
     let reports = [report(1, vec![probe(2, 3, 3)]), report(2, vec![probe(1, 3, 3)])].into();
     let mut mesh = Mesh::new(&[lease(1), lease(2)], &reports);
-    // The second one is known by another address.
+    // The inventory lists the second host under another address.
     mesh.add_absent(&[host(1), Host { address: host(9).address, ..host(2) }]);
     assert!(mesh.is_complete());
     mesh.add_absent(&[host(1), host(2), host(3)]);
@@ -360,7 +360,7 @@ fn what_a_node_guesses_is_told_where_nothing_else_explains_a_broken_path() {
     };
     let text = told(&[]);
     assert!(text.starts_with("192.168.31.1 (172.17.1.0/24): \"perhaps; to fix that, do it\"\n"), "{text}");
-    // The third explains its own paths, and not that between the others.
+    // The third host's fault explains its own paths, but not the path between the other two.
     let text = told(&[("certainly", false)]);
     assert!(text.contains("perhaps") && text.contains("certainly"), "{text}");
 
@@ -393,10 +393,10 @@ fn while_hosts_are_updated_their_containers_are_not_said_to_be_cut_off() {
     assert!(updating.is_complete(), "{:?}", updating.problems());
     assert_eq!(
         updating.notes(),
-        ["no container's packets probed at 192.168.31.1: overlayd there is of an earlier release"]
+        ["container traffic was not probed at 192.168.31.1: overlayd there is of an earlier release"]
     );
     for vni in [None, Some(1)] {
-        assert!(!mesh(vni, vni).is_complete(), "of one release they answer each other");
+        assert!(!mesh(vni, vni).is_complete(), "hosts of the same release must respond to each other");
     }
 }
 
@@ -424,7 +424,8 @@ fn two_leases_of_one_address_are_told_apart() {
 }
 
 proptest! {
-    /// Complete exactly when every ordered pair was reached; every pair that was not is named in a problem.
+    /// The mesh is complete exactly when every ordered pair was reached, and every other pair appears in a
+    /// problem.
     #[test]
     fn the_verdict_is_the_sum_of_its_pairs(
         answers in proptest::collection::vec(proptest::collection::vec(proptest::option::of(0u32..=3), 4), 4),

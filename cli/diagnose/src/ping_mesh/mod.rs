@@ -1,9 +1,17 @@
-//! `cli ping-mesh`: lets every node probe every other over the overlay, and shows the results as a matrix.
+//! `cli ping-mesh`: makes every host probe every other host over the overlay, and shows the results as a
+//! matrix.
 //!
-//! The command talks only to the store, or through [`kube`] to Kubernetes. [`ask`] writes a request there. Each node's overlayd sends the
-//! probes and writes back a report (see [`overlay_api::wire::mesh`]). The rest is pure: [`survey`] decides who probes whom,
-//! [`matrix`] combines leases and reports, [`way`] locates the
-//! fault between two nodes, [`problems`] and [`notes`] describe it, and [`cure`] and [`config`] suggest commands that fix it.
+//! The command connects only to the store, or to Kubernetes through [`kube`]. [`query`] writes a request to
+//! the store. Each host's overlayd sends the probes and writes back a report (see
+//! [`overlay_api::wire::mesh`]).
+//!
+//! The analysis performs no I/O:
+//!
+//! - [`survey`] decides which hosts probe which.
+//! - [`matrix`] combines the leases and reports.
+//! - [`path_fault`] locates the fault between two hosts.
+//! - [`problems`] and [`notes`] describe the results.
+//! - [`fix`] and [`config`] suggest commands that fix the faults.
 
 pub(crate) mod ask;
 mod config;
@@ -54,7 +62,7 @@ use crate::{
     picture::Picture,
 };
 
-/// Probes every host from every other over the overlay and shows the matrix
+/// Test overlay connectivity between all hosts and show the matrix
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -67,13 +75,13 @@ Examples:
 
 Each row is a host that sends probes, each column one that answers; a cell holds the median round trip and \
 the loss. The hosts' overlayd send the probes: `no report` means that a host runs none, or flanneld. They also \
-send packets as a container on each host would, short ones and full-size ones, and some by the shortcut. What does \
-not work is named, with the command that fixes it. A path fails only in two tries in which both hosts took part; \
+send packets as a container on each host would, both small and full-size, and some over the fast path. Each \
+fault is listed with the command that fixes it. A path fails only after two failed attempts in which both hosts took part; \
 otherwise it is `not tested`. `cli help problems` explains the codes.
 
 Exit codes: 0 every probed path works; 1 one fails or is not tested, or there are fewer than two hosts; 2 usage")]
 pub struct PingMeshArgs {
-    /// Key under which overlayd keeps its network in the store
+    /// Key prefix of the overlay network in the store
     #[arg(long, value_name = "KEY", default_value = "/coreos.com/network")]
     prefix: String,
     /// Number of probes from each host to each other
@@ -85,10 +93,10 @@ pub struct PingMeshArgs {
     /// Milliseconds to wait for answers after the last probe
     #[arg(long, value_name = "MS", default_value_t = 1000)]
     timeout_ms: u64,
-    /// Probe each host with four others, and with more where that fails [default above 256 hosts]
+    /// Probe only four peers per host, and more where probes fail [default above 256 hosts]
     #[arg(long)]
     sample: bool,
-    /// Probe all paths, also above 256 hosts
+    /// Probe all paths, even above 256 hosts
     #[arg(long, conflicts_with = "sample")]
     all: bool,
     /// Probe again every SECONDS seconds, until interrupted
@@ -101,16 +109,17 @@ pub struct PingMeshArgs {
     kube: KubeArgs,
 }
 
-/// With more hosts, all paths take minutes.
+/// The number of hosts above which only a sample is probed by default, because probing all paths would take
+/// minutes.
 const SAMPLE_ABOVE: usize = 256;
 
-/// The nodes' reports by their subnets; an error if a report cannot be read.
+/// Each host's probe report, or the reason why it is unavailable, keyed by subnet.
 type Reports = BTreeMap<Subnet, Result<ProbeReport, Silence>>;
 
 /// Runs `cli ping-mesh`.
 ///
 /// # Errors
-/// Those of `out`. Any other error is printed and gives the exit code.
+/// Fails if writing to `out` fails. Any other error is printed and determines the exit code.
 pub fn run(args: &PingMeshArgs, out: &mut dyn Write) -> io::Result<Exit> {
     with_runtime(args.store.debug, run_async(args, out))?
 }
@@ -124,7 +133,7 @@ async fn run_async(args: &PingMeshArgs, out: &mut dyn Write) -> io::Result<Exit>
         return Ok(wrong_usage(format_args!("--count, --interval-ms, --timeout-ms: {error}")));
     }
     if args.store.output == OutputFormat::Extended {
-        return Ok(wrong_usage("--output extended is for key commands; ping-mesh has simple and json"));
+        return Ok(wrong_usage("--output extended is for key commands; ping-mesh supports simple and json"));
     }
     let out = &mut Printable::lines(out);
     let Some(seconds) = args.watch else { return once(args, request, out).await };
@@ -164,8 +173,8 @@ async fn once(args: &PingMeshArgs, request: &ProbeRequest, out: &mut dyn Write) 
     Ok(if mesh.is_complete() { Exit::Success } else { Exit::Failure })
 }
 
-/// Reads the leases, has the nodes probe each other, and returns what they found, and the prefix of the network's keys.
-/// `None` after wrong usage, which it has reported.
+/// Reads the leases and makes the hosts probe each other. Returns the results and the network's key prefix,
+/// or `None` after printing a usage error.
 async fn gather(args: &PingMeshArgs, request: &ProbeRequest) -> Result<Option<(Mesh, String)>> {
     if args.kube.is_given() {
         return Ok(Some((kube::gather(args, request).await?, String::new())));
@@ -191,13 +200,15 @@ async fn gather(args: &PingMeshArgs, request: &ProbeRequest) -> Result<Option<(M
         hosts.exchange(serde_json::to_string(request).unwrap_or_default(), request.duration(), awaited).await
     };
     let mesh = examine(args, request, &picture, names, ask).await;
-    let mut mesh = mesh.with_context(|| format!("the probes' request and reports under {prefix}/mesh"))?;
+    let mut mesh =
+        mesh.with_context(|| format!("cannot exchange the probe request and reports under {prefix}/mesh"))?;
     mesh.add_last_reports(&last);
     mesh.add_absent(&listed);
     Ok(Some((mesh, prefix.clone())))
 }
 
-/// Has the hosts of either source probe each other.
+/// Runs the probes, and adds suggested config changes to the result. `fetch` delivers each request through
+/// the store or through Kubernetes.
 async fn examine<E>(
     args: &PingMeshArgs,
     request: &ProbeRequest,
@@ -213,7 +224,7 @@ async fn examine<E>(
     let seed = rand::random::<u32>().into();
     let mut mesh = Box::pin(Survey::new(&picture.leases, request, ask).run(is_sample, seed, names)).await?;
     mesh.needs = picture.needs();
-    // No command changes the network config of Kubernetes.
+    // In Kubernetes there is no prefix, and no `cli` command can change the network config.
     let write = picture.prefix.as_deref().map(|prefix| match prefix {
         hosts::NETWORK_PREFIX => "cli overlay config".to_owned(),
         other => format!("cli overlay config --prefix {other}"),

@@ -1,4 +1,5 @@
-//! What there is to say of a mesh besides its problems: what was seen encrypted, and what could not be tested. Pure.
+//! Builds the informational notes that `cli ping-mesh` prints below the matrix: where encryption was
+//! observed, and what could not be tested. This module performs no I/O.
 
 use std::collections::BTreeSet;
 
@@ -11,19 +12,20 @@ use super::{
 };
 
 impl Mesh {
-    /// A line for each.
+    /// Returns all notes, one line each.
     pub(super) fn notes(&self) -> Vec<String> {
         let ports = [self.untested_ports(), self.other_keepalives(), self.unseen_when_idle()];
         [self.encryption(), ports.into_iter().flatten().collect(), self.unprobed(), self.small_bridges()]
             .concat()
     }
 
+    /// Formats the names of the hosts that satisfy `which`, or returns `None` if there are none.
     fn names(&self, which: impl Fn(&MeshNode) -> bool) -> Option<String> {
         let names = some(self.nodes.iter().filter(|node| which(node)).map(|node| &node.name));
         (!names.is_empty()).then_some(names)
     }
 
-    /// On how many paths packets were seen encrypted, and why not on the others.
+    /// Returns notes on how many paths were observed to be encrypted, and why the others were not.
     fn encryption(&self) -> Vec<String> {
         let keys = |node: &MeshNode| node.host.as_ref()?.encryption;
         let oldest = self.nodes.iter().filter_map(keys).map(|keys| keys.oldest_handshake_s).max();
@@ -50,13 +52,14 @@ impl Mesh {
         for (filter, why) in unfiltered {
             let names = self.names(|node| keys(node).is_some_and(|keys| keys.is_tunnel_only == filter));
             lines.extend(
-                names.map(|names| format!("no packet filter keeps packets in the tunnel at {names}: {why}")),
+                names.map(|names| format!("no firewall rule keeps packets in the tunnel at {names}: {why}")),
             );
         }
         lines
     }
 
-    /// Where the probes may have opened a stateful firewall for each other.
+    /// Returns a note about the hosts whose tunnel port was not tested. Their own probes may have opened a
+    /// stateful firewall for the probes of their peers.
     fn untested_ports(&self) -> Option<String> {
         let mut hosts = self.nodes.iter().filter_map(|node| node.host.as_ref());
         if !hosts.any(|host| host.answers_port_test.is_some() || host.encryption.is_some()) {
@@ -71,30 +74,32 @@ impl Mesh {
         };
         let names = self.names(is_untested)?;
         Some(format!(
-            "not tested whether the tunnel's port lets in what others begin at {names}: that takes an overlayd of this release with \
-             CAP_NET_RAW"
+            "not tested whether the tunnel port accepts unsolicited packets at {names}: the test requires an overlayd of this release with CAP_NET_RAW"
         ))
     }
 
+    /// Returns a note about the hosts whose keepalive interval differs from the network config.
     fn other_keepalives(&self) -> Option<String> {
         let names = self.names(|node| node.has_other_keepalives(&self.needs))?;
         Some(format!(
-            "the network config has another PersistentKeepaliveInterval than {names}; to apply it, run there: systemctl restart overlayd"
+            "the network config has a different PersistentKeepaliveInterval than {names}; to apply it, run there: systemctl restart overlayd"
         ))
     }
 
-    /// Where probes pass, but a firewall that lets in only replies may still cut idle containers off.
+    /// Returns a note about the hosts that probes reach, but that a firewall which allows only replies may
+    /// still block once the path is idle.
     fn unseen_when_idle(&self) -> Option<String> {
         let ends: BTreeSet<_> = self.unseen_when_idle.iter().map(|(_, to)| *to).collect();
         let names = self.names(|node| ends.contains(&node.id))?;
         let traffic = if self.needs.is_encrypted { "probes or containers' packets" } else { "probes" };
         Some(format!(
-            "not seen yet whether keepalives hold the way to {names} open when it is idle: ask again after {UNTIL_SEEN_S} s without {traffic}; \
+            "not yet verified whether keepalives hold the path to {names} open when it is idle: try again after {UNTIL_SEEN_S} s without {traffic}; \
              paths from flanneld or earlier releases stay untested"
         ))
     }
 
-    /// Where the containers' bridge takes shorter packets than the overlay, one line for each MTU.
+    /// Returns notes about the hosts whose container bridge has a smaller MTU than the overlay, one for each
+    /// MTU.
     fn small_bridges(&self) -> Vec<String> {
         let notes = grouped(self.nodes.iter().filter_map(|node| {
             let host = node.host.as_ref()?;
@@ -110,15 +115,15 @@ impl Mesh {
         notes.into_iter().map(line).collect()
     }
 
-    /// Why containers' packets were not probed where they were not, one line for each reason.
+    /// Returns notes about the hosts whose container traffic was not probed, one for each reason.
     fn unprobed(&self) -> Vec<String> {
         let notes = grouped(self.all_nodes().filter(|node| node.no_report.is_none()).filter_map(|node| {
-            // What is said of an earlier release holds for both families.
+            // The note about an older release covers both families, so do not repeat it for IPv6.
             let family = if node.id == node.subnet { "" } else { node.host.as_ref().and(Some("IPv6 "))? };
             Some(((family, node.unprobed(self.needs.is_kubernetes)?), node.name.as_str()))
         }));
         let line = |((family, why), names): ((&str, String), Vec<&str>)| {
-            format!("no container's {family}packets probed at {}: {why}", some(names))
+            format!("{family}container traffic was not probed at {}: {why}", some(names))
         };
         notes.into_iter().map(line).collect()
     }

@@ -1,4 +1,5 @@
-//! The lines below the matrix: what is wrong at which host and on which path, and what mends it. Pure.
+//! Builds the problem list that `cli ping-mesh` prints below the matrix: the faults of hosts and paths, and
+//! their fixes. This module performs no I/O.
 
 use cli_common::{
     inconclusive::{TOO_BUSY, TRIES_DIFFER},
@@ -14,7 +15,7 @@ use super::{
 };
 use crate::problem::{Code, Problems};
 
-/// More hosts than this with the same fault share a line.
+/// If more hosts than this have the same fault, they share one line.
 const FEW: usize = 3;
 
 impl PathResult {
@@ -29,13 +30,13 @@ impl PathResult {
         }
     }
 
-    /// What there is to say about one that [has losses](Self::has_losses), and leads `from` one node `to` another.
+    /// Describes a path from `from` to `to` that [has losses](Self::has_losses).
     fn trouble(&self, from: &MeshNode, to: &MeshNode) -> String {
         match self {
             Self::NoReport => String::new(),
             Self::Reached { sent, received, .. } => {
                 let or_not = if to.no_report.is_some() {
-                    ", or its kernel answers only a few in a second"
+                    ", or its kernel rate-limits the replies"
                 } else {
                     ""
                 };
@@ -60,7 +61,7 @@ impl PathResult {
                     format!("not tested: {} {TOO_BUSY}", if is_sender { &from.name } else { &to.name })
                 }
                 Doubt::EarlierRelease => {
-                    "not tested: probes were lost, and an overlayd of an earlier release may have come late"
+                    "not tested: probes were lost, and an overlayd of an earlier release may have started probing late"
                         .to_owned()
                 }
                 Doubt::Differs => format!("not tested: {TRIES_DIFFER}"),
@@ -78,13 +79,16 @@ impl Mesh {
         self.all_problems(false).lines()
     }
 
-    /// Nodes without a report, what nodes have found out about themselves, then the paths. If it is to be `short`, only the first path of
-    /// each node and code has a line: one node that nobody reaches would have hundreds.
+    /// Returns all problems: hosts without a report, then the faults that hosts have reported, then the
+    /// paths.
+    ///
+    /// If `is_short` is set, only the first path for each host and code gets a line, because one unreachable
+    /// host would otherwise produce hundreds.
     pub(super) fn all_problems(&self, is_short: bool) -> Problems {
         let mut problems = self.problems_of_nodes();
         let broken = || self.pairs().filter(|(.., path)| path.has_losses());
         let counts = tally(broken().flat_map(|(from, to, _)| [from.subnet, to.subnet]));
-        // A path counts for the end that has more broken paths.
+        // Attribute each path to the end that has more broken paths (its "hub").
         let has_more = |to: &MeshNode, from: &MeshNode| counts[&to.subnet] > counts[&from.subnet];
         let with_hubs =
             || broken().map(|(from, to, path)| (from, to, path, if has_more(to, from) { to } else { from }));
@@ -123,7 +127,7 @@ impl Mesh {
         problems
     }
 
-    /// What there is to say of a path, with the reason if it carries only IPv4.
+    /// Describes a path, and appends the IPv6 fault if the path carries only IPv4.
     fn trouble(&self, from: &MeshNode, to: &MeshNode, path: &PathResult) -> String {
         let what = path.trouble(from, to);
         let ipv6 = self.ipv6.as_ref().filter(|_| path.fault() == Some(PathFault::Ipv6));
@@ -132,7 +136,7 @@ impl Mesh {
         why.map_or_else(|| what.clone(), |why| format!("{what}: {why}"))
     }
 
-    /// Adds the changes of the network config that would mend paths.
+    /// Adds suggestions for changes to the network config that would fix paths.
     pub(super) fn add_cures(&mut self, config: &StoredConfig) {
         let has = |wanted: fn(PathFault, &MeshNode) -> bool| {
             let mut pairs = self.families().flat_map(Self::pairs);
@@ -141,7 +145,8 @@ impl Mesh {
         let is_far = has(|fault, _| fault == PathFault::OtherLan);
         let is_closed =
             has(|fault, to| matches!(fault, PathFault::OnlyAnswers { .. }) && !to.has_found_a_fault());
-        // What the config asks for comes first, and a note says where to restart.
+        // Suggest a new interval only once all hosts use the configured one. Until then, a note lists the
+        // hosts to restart.
         let is_applied = !self.nodes.iter().any(|node| node.has_other_keepalives(&self.needs));
         let cures = [
             (Code::PathLength, config.shorter_packets(&self.longest())),

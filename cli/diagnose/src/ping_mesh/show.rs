@@ -1,4 +1,4 @@
-//! Prints the mesh: as a matrix with a list of problems, and as JSON.
+//! Formats the output of `cli ping-mesh`: a matrix followed by notes, problems and a summary line, or JSON.
 
 use std::{
     cmp::Reverse,
@@ -18,8 +18,9 @@ use super::{
 };
 use crate::problem::{Problems, findings};
 
-/// The most nodes of which all are in the matrix, how many are in that of a larger mesh. `-o json` has everything.
+/// The maximum number of hosts for which the full matrix is printed. `-o json` always includes all hosts.
 const NODES: usize = 16;
+/// The number of hosts in the matrix of a larger mesh.
 const WORST: usize = 8;
 
 /// Prints the matrix, then the problems, then whether the mesh is complete.
@@ -75,7 +76,8 @@ pub(super) fn text(out: &mut dyn Write, mesh: &Mesh, prefix: &str) -> io::Result
     writeln!(out, "mesh is {verdict}: {hosts}{of_all} hosts, {reached} of {all} paths{sample}{but}")
 }
 
-/// The nodes for the matrix: all, or of a large mesh those with the most paths that are not sound.
+/// Returns the indexes of the hosts to show: all of them, or in a large mesh those with the most unhealthy
+/// paths.
 fn worst(mesh: &Mesh) -> Vec<usize> {
     if mesh.nodes.len() <= NODES {
         return (0..mesh.nodes.len()).collect();
@@ -89,7 +91,7 @@ fn worst(mesh: &Mesh) -> Vec<usize> {
     worst
 }
 
-/// A row for each node that probes, a column for each that answers.
+/// Builds the table, with a row for each sender and a column for each receiver.
 fn matrix(mesh: &Mesh, shown: &[usize]) -> Vec<Vec<String>> {
     let head = once("from \\ to".to_owned()).chain(shown.iter().map(|node| mesh.nodes[*node].name.clone()));
     let mut rows: Vec<Vec<String>> = vec![head.collect()];
@@ -113,7 +115,7 @@ fn cell(path: Option<&PathResult>) -> String {
         Some(PathResult::Cut { fault, .. }) => match fault {
             PathFault::Length { longest: 0, .. } => "full size lost".to_owned(),
             PathFault::Length { longest, .. } => format!(">{longest} bytes lost"),
-            PathFault::Shortcut { .. } => "shortcut broken".to_owned(),
+            PathFault::Shortcut { .. } => "fast path broken".to_owned(),
             PathFault::Ipv6 => "IPv4 only".to_owned(),
             PathFault::OnlyAnswers { wrapping: Wrapping::IpInIp } => "replies only".to_owned(),
             PathFault::OnlyAnswers { .. } => "port closed".to_owned(),
@@ -130,7 +132,8 @@ fn milliseconds(us: u64) -> String {
     format!("{}.{:03} ms", us / 1000, us % 1000)
 }
 
-/// The loss in percent, rounded; 0 and 100 only if no probe was lost and if all were.
+/// Returns the loss as a rounded percentage. The result is 0 only if no probe was lost, and 100 only if all
+/// were.
 fn lost_percent(sent: u32, received: u32) -> u32 {
     let lost = sent.saturating_sub(received);
     match lost {
@@ -145,7 +148,7 @@ struct MeshJson<'a> {
     complete: bool,
     nodes: Vec<NodeJson<'a>>,
     paths: Vec<PathJson>,
-    /// Whether `paths` has only some of them.
+    /// Whether `paths` contains only a sample of the paths.
     sample: bool,
     findings: Vec<serde_json::Value>,
     problems: Problems,
@@ -154,14 +157,14 @@ struct MeshJson<'a> {
 
 #[derive(Serialize)]
 struct NodeJson<'a> {
-    /// As the problems call it.
+    /// The display name that the problem messages use.
     name: &'a str,
     public_ip: IpAddr,
     subnet: Subnet,
     hostname: Option<&'a str>,
     reported: bool,
     host: Option<&'a HostState>,
-    /// What differs by IPv6, in a dual-stack network.
+    /// The host's IPv6 state in a dual-stack network, without the faults that `host` already lists.
     #[serde(skip_serializing_if = "Option::is_none")]
     ipv6_host: Option<&'a HostState>,
 }
@@ -178,12 +181,12 @@ struct PathJson {
     lost_percent: u32,
     rtt_us: Option<Rtt>,
     error: Option<String>,
-    /// What does not work: `underlay`, `tunnel`, `forwarding`, `length`, `shortcut` or `ipv6`.
+    /// The kind of fault: `underlay`, `tunnel`, `forwarding`, `length`, `shortcut` (the fast path) or `ipv6`.
     fault: Option<String>,
     longest_packet: Option<u16>,
-    /// Whether its packets were seen encrypted.
+    /// Whether encryption was observed on the path.
     encrypted: bool,
-    /// Whether it relies on keepalives that were not seen to suffice.
+    /// Whether the path relies on keepalives that have not been verified to keep it open.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     untested_when_idle: bool,
 }
@@ -270,9 +273,9 @@ from \\ to      192.168.31.63  192.168.31.65      192.168.31.66
 192.168.31.63              -       0.365 ms  0.366 ms 33% lost
 192.168.31.65       0.363 ms              -        unreachable
 192.168.31.66      no report      no report                  -
-no container's packets probed at 192.168.31.63, 192.168.31.65: overlayd there is of an earlier release
+container traffic was not probed at 192.168.31.63, 192.168.31.65: overlayd there is of an earlier release
 [no-report] 192.168.31.66 (172.17.66.0/24): no report: overlayd is down there or cannot reach the store, or it is a flanneld
-[path-loss] 192.168.31.63 -> 192.168.31.66: 1 of 3 probes lost, or its kernel answers only a few in a second
+[path-loss] 192.168.31.63 -> 192.168.31.66: 1 of 3 probes lost, or its kernel rate-limits the replies
 [path-tunnel] 192.168.31.65 -> 192.168.31.66: unreachable: none of 3 probes answered
 mesh is broken: 3 hosts, 4 of 6 paths; 1 not tested
 "
@@ -318,7 +321,7 @@ mesh is broken: 3 hosts, 4 of 6 paths; 1 not tested
             shown(&Mesh::new(&leases, &reports)),
             "\
 no host has a problem; -o json has all 100 hosts
-no container's packets probed at 192.168.31.1, 192.168.31.2, 192.168.31.3, 192.168.31.4, 192.168.31.5 and 95 more: \
+container traffic was not probed at 192.168.31.1, 192.168.31.2, 192.168.31.3, 192.168.31.4, 192.168.31.5 and 95 more: \
 overlayd there is of an earlier release
 mesh is complete: 100 hosts, 9900 of 9900 paths
 "

@@ -1,7 +1,10 @@
-//! Decides which hosts probe which, step by step, and which losses count. The caller carries the requests.
+//! Schedules the probes of `cli ping-mesh`, and decides which losses prove a fault. The caller delivers the
+//! requests to the hosts.
 //!
-//! A path fails only if it fails in two tries, and both hosts were there without a pause during the second. Any other loss is "not
-//! tested": a late host, or a busy one, loses probes in a sound network.
+//! The hosts are arranged in a ring, and each step probes peers at a greater distance. Pairs with losses are
+//! then probed again. A path is reported as failed only if both attempts fail, and both hosts ran without
+//! stalling during the second. Any other loss is "not tested", because a late or busy host loses probes even
+//! in a healthy network.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,26 +25,28 @@ use super::{
 };
 use crate::host_names::HostNames;
 
-/// In one step a host probes so many hosts before it in the ring, and as many after it. In a sample that is `SAMPLE`.
+/// The number of peers on each side in the ring that a host probes in one step.
 const WIDTH: usize = 8;
+/// The number of peers on each side that a host probes when sampling.
 const SAMPLE: usize = 2;
-/// How many hosts of a sample get a closer look.
+/// The maximum number of hosts with losses that probe additional peers when sampling.
 const SUSPECTS: usize = 8;
-/// The most pairs in one request, which every host reads.
+/// The maximum number of pairs in one request. The size matters because every host reads the request.
 const MOST_PAIRS: usize = 2000;
 
+/// The state of one probe run across all its steps.
 pub(super) struct Survey<'a, Ask> {
     leases: &'a [Lease],
     request: &'a ProbeRequest,
-    /// Sends a request, and returns the reports of these hosts.
+    /// The callback that sends a request and returns the reports of the given hosts.
     ask: Ask,
     /// Each host's state and its latest probe of each peer.
     reports: Reports,
-    /// The hosts that are not waited for any more.
+    /// The hosts that have failed to respond, and are no longer waited for.
     silent: BTreeSet<Subnet>,
-    /// The hosts that have made a second try.
+    /// The hosts that have made a second attempt.
     examined: BTreeSet<Subnet>,
-    /// The paths of a sample.
+    /// The sampled paths, or `None` if all paths are probed.
     sample: Option<Pairs>,
 }
 
@@ -51,7 +56,7 @@ impl<'a, E, Ask: AsyncFnMut(&ProbeRequest, &BTreeSet<Subnet>) -> Result<Reports,
         Self { leases, request, ask, reports: Reports::new(), silent, examined, sample: None }
     }
 
-    /// `names` says what the hosts are called, given their reports.
+    /// Runs all steps and returns the mesh. `names` derives the hosts' display names from their reports.
     pub(super) async fn run(
         mut self,
         is_sample: bool,
@@ -65,7 +70,7 @@ impl<'a, E, Ask: AsyncFnMut(&ProbeRequest, &BTreeSet<Subnet>) -> Result<Reports,
         for nearest in (1..=end).step_by(WIDTH) {
             self.probe(Step::Ring { seed, nearest, farthest: end.min(nearest + WIDTH - 1) }, &hosts).await?;
         }
-        // One that has missed a step gets another chance.
+        // A host that missed a step but has reported before gets another chance.
         self.silent.retain(|host| !matches!(self.reports.get(host), Some(Ok(_))));
         if is_sample {
             self.sample = Some(pairs_around(&ring, 0..ring.len(), 1, SAMPLE));
@@ -88,7 +93,7 @@ impl<'a, E, Ask: AsyncFnMut(&ProbeRequest, &BTreeSet<Subnet>) -> Result<Reports,
         Mesh::of(self.leases, &self.reports, names, self.sample.as_ref())
     }
 
-    /// Has the hosts with the most losses probe more peers.
+    /// Extends the sample by making the hosts with the most losses probe more peers.
     async fn look_closer(&mut self, ring: &[Subnet]) -> Result<(), E> {
         let doubtful = self.mesh(&HostNames::new()).doubtful();
         let losses = tally(doubtful.iter().flat_map(|(a, b)| [*a, *b]));
@@ -104,13 +109,15 @@ impl<'a, E, Ask: AsyncFnMut(&ProbeRequest, &BTreeSet<Subnet>) -> Result<Reports,
         self.probe(Step::Pairs { pairs, is_second_try: false }, &hosts).await.map(drop)
     }
 
+    /// Probes `pairs` a second time, and returns how reliably each host took part. The requests before and
+    /// after the probes establish whether a host stalled in between.
     async fn try_again(
         &mut self,
         session: u64,
         pairs: &[(Subnet, Subnet)],
     ) -> Result<BTreeMap<Subnet, Presence>, E> {
         let hosts = hosts_of(pairs);
-        // Earlier releases probe at every request. This keeps that short.
+        // Older releases probe on every request, so keep the probes of these two requests minimal.
         let brief = |step| ProbeRequest {
             count: 1,
             timeout_ms: 0,
@@ -136,7 +143,7 @@ impl<'a, E, Ask: AsyncFnMut(&ProbeRequest, &BTreeSet<Subnet>) -> Result<Reports,
         Ok(hosts.iter().map(|host| (*host, presence(host))).collect())
     }
 
-    /// Waits for those of these hosts that have answered so far.
+    /// Sends a request, and waits for those of `hosts` that have been responsive so far.
     async fn send(&mut self, request: &ProbeRequest, hosts: &BTreeSet<Subnet>) -> Result<Reports, E> {
         let awaited = hosts - &self.silent;
         let answers = if awaited.is_empty() { Reports::new() } else { (self.ask)(request, &awaited).await? };
@@ -144,7 +151,7 @@ impl<'a, E, Ask: AsyncFnMut(&ProbeRequest, &BTreeSet<Subnet>) -> Result<Reports,
         Ok(answers)
     }
 
-    /// Returns the hosts that have reported.
+    /// Runs one step and merges its reports. Returns the hosts that have reported.
     async fn probe(&mut self, step: Step, hosts: &BTreeSet<Subnet>) -> Result<BTreeSet<Subnet>, E> {
         let request = ProbeRequest { step: Some(step.clone()), ..self.request.clone() };
         let ipv4_of: BTreeMap<Subnet, Subnet> =
@@ -159,7 +166,7 @@ impl<'a, E, Ask: AsyncFnMut(&ProbeRequest, &BTreeSet<Subnet>) -> Result<Reports,
                 }
             };
             if let Step::Pairs { .. } = step {
-                // An earlier release also probes hosts that take no part.
+                // An older release also probes hosts outside this step. Discard those results.
                 let Some(peers) = step.peers(host, std::iter::empty()) else { continue };
                 new.probes.retain(|probe| peers.contains(&probe.subnet));
                 new.ipv6.retain(|probe| ipv4_of.get(&probe.subnet).is_some_and(|peer| peers.contains(peer)));
@@ -174,7 +181,10 @@ impl<'a, E, Ask: AsyncFnMut(&ProbeRequest, &BTreeSet<Subnet>) -> Result<Reports,
     }
 }
 
-/// Takes the `new` probes. The host's state comes from its first report, or its first of a second try; later faults are added.
+/// Merges a `new` report into the `known` one, keeping the latest probe of each peer.
+///
+/// The host's state comes from its first report, or from its first report of a second attempt
+/// (`replaces_state`). Other reports only add faults.
 fn merge(known: Option<ProbeReport>, new: ProbeReport, replaces_state: bool) -> ProbeReport {
     let mut all = known.unwrap_or_else(|| new.clone());
     let families = [
@@ -196,7 +206,8 @@ fn merge(known: Option<ProbeReport>, new: ProbeReport, replaces_state: bool) -> 
     all
 }
 
-/// Both directions between the hosts at these `places` and their neighbours.
+/// Returns the paths in both directions between the hosts at `indexes` and their ring neighbours at distances
+/// `nearest` to `farthest`.
 fn pairs_around(
     ring: &[Subnet],
     places: impl Iterator<Item = usize>,
@@ -214,19 +225,24 @@ fn hosts_of(pairs: &[(Subnet, Subnet)]) -> BTreeSet<Subnet> {
     pairs.iter().flat_map(|(a, b)| [*a, *b]).collect()
 }
 
-/// What is known of a host during a second try.
+/// How reliably a host took part in the second attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Presence {
+    /// The host ran throughout without stalling.
     Steady,
-    /// It has reported before and after, but its release does not say whether its stand-in was there between.
+    /// The host reported before and after, but its release does not report whether its probe endpoint was up
+    /// in between.
     Unwatched,
+    /// The host stalled or missed a request.
     Busy,
+    /// The host has never reported.
     Absent,
 }
 
-/// Why the loss on a path does not count, given its `first` try and the presence of its sender and receiver in the second.
+/// Returns the reason why a path's failure is inconclusive, or `None` if it is confirmed. `first` is the
+/// result of the first attempt, and `ends` is the participation of the sender and the receiver in the second.
 fn doubt(first: Option<&PathResult>, path: &PathResult, ends: Option<[Presence; 2]>) -> Option<Doubt> {
-    // The sender has left out that lease, which takes no probe to know.
+    // The sender ignores the receiver's lease, which is certain without any probe.
     if matches!(path, PathResult::Unreachable { sent: 0, .. }) {
         return None;
     }
@@ -239,7 +255,7 @@ fn doubt(first: Option<&PathResult>, path: &PathResult, ends: Option<[Presence; 
         (Some(PathFault::Length { longest: before, .. }), Some(PathFault::Length { longest, .. })) => {
             before == longest || before.min(longest) == 0
         }
-        // A late peer causes other losses, so the first try must have shown this one.
+        // A late peer can cause other kinds of loss, so the first attempt must also have shown an MTU fault.
         (_, Some(PathFault::Length { .. })) => false,
         _ => first.is_some_and(PathResult::fails),
     };

@@ -1,4 +1,5 @@
-//! Surveys of simulated hosts, which are late, busy or gone.
+//! Tests the probe scheduling of `cli ping-mesh` against simulated hosts that are late, busy, blocked or
+//! down.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::convert::Infallible;
@@ -13,15 +14,17 @@ use crate::ping_mesh::fixtures::{lease, probe, report, subnet};
 #[derive(Debug, Default)]
 struct World {
     hosts: u8,
-    /// No packet passes from or to these.
+    /// The hosts whose traffic is blocked in both directions.
     closed: BTreeSet<u8>,
+    /// The hosts that are down and never report.
     gone: BTreeSet<u8>,
-    /// Requests by their numbers, each with a host that pauses during it.
+    /// Stalls, each given as the number of a request and the host that stalls during it.
     pauses: BTreeSet<(usize, u8)>,
 }
 
 impl World {
-    /// Returns the mesh, and the most peers that a host had in each request.
+    /// Runs a survey. Returns the mesh and, for each request, the largest number of peers that any host
+    /// probed.
     fn survey(&self, is_sample: bool, seed: u64) -> (Mesh, Vec<usize>) {
         let leases: Vec<Lease> = (1..=self.hosts).map(lease).collect();
         let (mut loads, mut paused) = (Vec::new(), BTreeSet::new());
@@ -39,7 +42,8 @@ impl World {
                 let probe = |to: u8| {
                     let is_cut =
                         self.gone.contains(&to) || self.closed.contains(&from) || self.closed.contains(&to);
-                    // As when a stand-in comes up just before the peer gives up.
+                    // A stall lets only small packets through, as when a probe endpoint comes up just before
+                    // the peer gives up.
                     let longest = if is_cut {
                         0
                     } else if pauses(to) || pauses(from) {

@@ -1,45 +1,58 @@
-//! Finds the first thing on the way from one node to another that does not work, from the reports of both. Pure.
+//! Finds the first fault on the path from one host to another, using the `cli ping-mesh` reports of both.
+//! This module performs no I/O.
 //!
-//! A container's packet needs all of this, in this order: the UDP port of the tunnel in both directions, the tunnel, hosts
-//! that forward what containers send, room for its full length, and the shortcut where a host has it.
+//! Container traffic needs the following, in this order:
+//!
+//! 1. The tunnel's UDP port is open in both directions.
+//! 2. The tunnel works.
+//! 3. The hosts forward container traffic.
+//! 4. The path MTU allows full-size packets.
+//! 5. The eBPF fast path works, on hosts that use it.
 
 use overlay_api::wire::mesh::{HostState, PathDetails, Probe, Unprobed};
 use overlay_types::{Routing, Wrapping};
 
 use crate::problem::Code;
 
-/// What does not work.
+/// The cause of a broken path.
+///
+/// In the variants, `here` refers to the sender and `there` to the receiver. `is_back` means that the loss is
+/// on the return path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PathFault {
-    /// The other host has not reported, and does not even answer a ping on the underlay.
+    /// The receiver has not reported, and does not respond to a ping on the underlay.
     Down,
     /// The hosts' tunnels use different UDP ports.
     Ports { here: u16, there: u16 },
     /// The hosts' tunnels have different VXLAN network identifiers.
     Vnis { here: u32, there: u32 },
-    /// None of these packets arrives: at the other host, or on the way back. `no_ping`: nor does that host answer a ping.
+    /// No packet with this encapsulation arrives. `no_ping` is set if pings are not answered either.
     Port { wrapping: Wrapping, is_back: bool, no_ping: bool },
-    /// Probes pass only because the other host sends too: it does not let in these packets when this one begins.
+    /// The receiver's firewall allows only replies. The probes pass only because the receiver is sending too.
     OnlyAnswers { wrapping: Wrapping },
     /// A router is between the hosts, and the backend has no tunnel.
     OtherLan,
-    /// Packets are lost that the operator is to route. `is_in_lan`: no router is between the hosts.
+    /// Packets are lost, and the backend leaves routing to the operator. `is_in_lan` is set if there is no
+    /// router between the hosts.
     NoRoute { is_back: bool, is_in_lan: bool },
-    /// Packets are lost that the cloud is to route.
+    /// Packets are lost, and the backend relies on the cloud's routes.
     Cloud { is_back: bool },
-    /// The port is open in both directions, and WireGuard carries nothing.
+    /// The port is open in both directions, but no traffic passes through WireGuard.
     Keys,
-    /// The hosts' packets arrive, or it is not known whether they do, but the echoes do not come back.
+    /// The echoes get no reply, although the underlay is not known to lose packets.
     Tunnel,
-    /// Hosts reach each other; containers do not. `is_back`: their packets arrive, and the answers are lost.
+    /// The hosts reach each other, but their containers do not.
     Forwarding { is_back: bool },
-    /// One of the two hosts, whose containers could not be probed, says itself what keeps them from being reached.
+    /// Container traffic could not be probed, but one of the hosts reports a fault that makes its containers
+    /// unreachable.
     Told,
-    /// Longer packets are lost, though containers send packets of up to `mtu` bytes. `longest` is 0 if it was not found.
+    /// Packets larger than `longest` are lost, although containers send up to `mtu` bytes. `longest` is 0 if
+    /// it could not be determined.
     Length { longest: u16, mtu: u16 },
-    /// Packets pass by the ordinary way, and those that take the shortcut are lost. `here`, `there`: which of the two hosts have it.
+    /// Packets pass on the slow path but are lost on the fast path. The fields indicate which of the hosts
+    /// use the fast path.
     Shortcut { here: bool, there: bool },
-    /// Only IPv4 passes, and the network has IPv6 too. The mesh of that family knows more.
+    /// Only IPv4 passes in a dual-stack network. The IPv6 mesh has the details.
     Ipv6,
 }
 
@@ -60,7 +73,8 @@ impl PathFault {
         }
     }
 
-    /// Whether something at one of the two hosts may be the reason, which the reports do not show by themselves.
+    /// Returns whether the cause may be something on one of the two hosts that the probe results do not
+    /// identify.
     pub(super) fn may_have_a_reason_at_a_host(self) -> bool {
         !matches!(
             self,
@@ -73,7 +87,7 @@ impl PathFault {
         )
     }
 
-    /// Whether the hosts themselves reach each other.
+    /// Returns whether the hosts themselves reach each other despite this fault.
     pub(super) fn is_behind_tunnel(self) -> bool {
         matches!(
             self,
@@ -87,7 +101,7 @@ impl PathFault {
     }
 }
 
-/// One side: its state, and what it knows about the other.
+/// One end of a path: the host's state, and its observations about the other end.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PathSide<'a> {
     pub(super) host: &'a HostState,
@@ -95,12 +109,13 @@ pub(super) struct PathSide<'a> {
 }
 
 impl<'a> PathSide<'a> {
-    /// `None` if the node's overlayd is of a release that does not look at the containers' way.
+    /// Returns `None` if the probe or the host's state is missing, as with a release that does not probe
+    /// container traffic.
     pub(super) fn new(host: Option<&'a HostState>, probe: Option<&Probe>) -> Option<Self> {
         Some(Self { host: host?, way: probe?.way.unwrap_or_default() })
     }
 
-    /// That none of its packets arrives at the other side.
+    /// Returns the fault for the case that none of this host's packets reach the other end.
     fn lost(&self, is_back: bool) -> PathFault {
         let (is_in_lan, no_ping) = (self.way.is_in_lan == Some(true), self.way.answers_ping == Some(false));
         match self.host.routing {
@@ -113,19 +128,21 @@ impl<'a> PathSide<'a> {
         }
     }
 
-    /// What the port test says of the other side, if that has taken part.
+    /// Returns whether the tunnel port of `other` is open, or `None` if `other` did not take part in the port
+    /// test.
     fn is_port_open(&self, other: PathSide<'_>) -> Option<bool> {
         let takes_part = other.host.answers_port_test == Some(true) && other.host.port == self.host.port;
         self.way.is_port_open.filter(|_| takes_part)
     }
 
-    /// Whether anything has arrived from the other side.
+    /// Returns whether any packet has arrived from the other end.
     fn has_heard(&self) -> bool {
         self.way.heard > 0 || self.way.containers.is_some_and(|containers| containers.heard > 0)
     }
 }
 
-/// The first fault on the way of `probe`, which `from` has sent; `to` is the other side, if it has reported.
+/// Returns the first fault on the path of `probe`. `from` is the sender, and `to` is the receiver if it has
+/// reported.
 pub(super) fn first_fault(probe: &Probe, from: PathSide<'_>, to: Option<PathSide<'_>>) -> Option<PathFault> {
     let found = fault_of_probes(probe, from, to);
     let is_closed = match to.and_then(|to| from.is_port_open(to)) {
@@ -133,25 +150,28 @@ pub(super) fn first_fault(probe: &Probe, from: PathSide<'_>, to: Option<PathSide
         Some(false) if !to.is_some_and(|to| to.host.has_wireguard_keepalives()) => true,
         _ => from.way.is_open_when_idle == Some(false) && probe.received > 0,
     };
-    // The port comes before everything that is seen through the tunnel.
+    // A closed port takes precedence over any fault that is observed through the tunnel.
     if is_closed && found.is_none_or(|fault| fault.is_behind_tunnel() || fault == PathFault::Tunnel) {
         return Some(PathFault::OnlyAnswers { wrapping: from.host.wrapping() });
     }
     found
 }
 
+/// Derives a fault from the results of the host echoes and the container probes.
 fn fault_of_probes(probe: &Probe, from: PathSide<'_>, to: Option<PathSide<'_>>) -> Option<PathFault> {
     let HostState { port, vni, mtu, bridge_mtu, .. } = *from.host;
     let mtu = bridge_mtu.unwrap_or(mtu);
     let vnis = vni.zip(to.and_then(|to| to.host.vni)).filter(|(here, there)| here != there);
-    // A stand-in that is not there does not answer.
+    // The container probes are meaningful only if both hosts have a probe endpoint.
     let is_there = |side: PathSide<'_>| side.host.unprobed.is_none();
     let containers = from.way.containers.filter(|_| is_there(from) && to.is_some_and(is_there));
     match containers {
-        // What containers reach is reached, also where a packet filter keeps overlayd itself from answering.
+        // If container traffic passes, the path works, even if a firewall keeps overlayd itself from
+        // responding.
         Some(containers) if containers.longest >= mtu => {
             let (here, there) = (containers.by_shortcut, to.and_then(|to| to.way.containers?.by_shortcut));
-            // A host tests both directions of its own shortcut, so that also tells for a peer without one.
+            // A host tests its fast path in both directions, so its result also applies to a peer without a
+            // fast path.
             let fault = PathFault::Shortcut { here: here.is_some(), there: there.is_some() };
             (here.or(there) == Some(false)).then_some(fault)
         }
@@ -168,7 +188,8 @@ fn fault_of_probes(probe: &Probe, from: PathSide<'_>, to: Option<PathSide<'_>>) 
         _ if probe.received == 0 => Some(match to {
             Some(to) if to.host.port != port => PathFault::Ports { here: port, there: to.host.port },
             Some(to) if to.host.drops_echoes || from.host.drops_echoes => PathFault::Tunnel,
-            // Without a handshake neither side hears anything, whichever direction is closed.
+            // Without a handshake neither end receives anything, so only the port test shows which direction
+            // is closed.
             Some(to) if from.is_port_open(to) == Some(true) => match to.is_port_open(from) {
                 Some(true) if from.host.encryption.is_some() && !to.has_heard() => PathFault::Keys,
                 Some(true) => PathFault::Tunnel,
@@ -205,7 +226,8 @@ mod tests {
         HostState { port: 8472, vni: Some(1), mtu: 1450, unprobed, ..HostState::default() }
     }
 
-    /// Echoes answered; then for both sides: echoes heard, and the containers' longest packet and what was heard of them.
+    /// Returns the fault for `received` answered echoes. Each of `sides` is `(echoes received, (largest
+    /// container packet, container packets received))`.
     fn found(received: u32, ping: Option<bool>, sides: [(u32, Option<(u16, u32)>); 2]) -> Option<PathFault> {
         let state = host(None);
         let [from, to] = sides.map(|(heard, containers)| {

@@ -1,4 +1,5 @@
-//! Says in words what is wrong at a node or between two, and what mends it. Pure.
+//! Builds the messages of `cli ping-mesh` that describe a fault of a host or a path, and its fix. This module
+//! performs no I/O.
 
 use cli_common::output::{self, quoted};
 use overlay_api::{
@@ -17,11 +18,11 @@ use super::{
 };
 use crate::{answer::Silence, problem::Code};
 
-/// What is said wherever "encrypted" is.
+/// The caveat that accompanies every statement that traffic is encrypted.
 pub(crate) const NOT_ENCRYPTED: &str =
     "not covered: published ports, and other packets to or from addresses outside the leased subnets";
 
-/// The first few names, and how many more there are.
+/// Joins the first few names, and appends the number of remaining ones.
 pub(super) fn some(names: impl IntoIterator<Item = impl ToString>) -> String {
     const NAMED: usize = 5;
     let names: Vec<String> = names.into_iter().map(|name| name.to_string()).collect();
@@ -32,7 +33,7 @@ pub(super) fn some(names: impl IntoIterator<Item = impl ToString>) -> String {
 }
 
 impl MeshNode {
-    /// With the address and the subnet.
+    /// Returns the host's display name with its address and subnet.
     pub(super) fn whole_name(&self) -> String {
         if self.is_named {
             return format!("{} at {} ({})", self.name, self.public_ip, self.subnet);
@@ -40,8 +41,8 @@ impl MeshNode {
         if self.name.contains('(') { self.name.clone() } else { format!("{} ({})", self.name, self.subnet) }
     }
 
-    /// What keeps containers' packets from passing through this node, with what mends it.
-    /// `is_common` says whether so many nodes have a fault that they share its line.
+    /// Returns the faults that block container traffic on this host, as `(host, code, message with fix)`.
+    /// `is_common` returns whether so many hosts have a fault that they share one line.
     pub(super) fn faults(
         &self,
         needs: &Needs,
@@ -55,12 +56,12 @@ impl MeshNode {
         elsewhere.into_iter().chain(found).map(|(code, what)| (self.whole_name(), code, what)).collect()
     }
 
-    /// The faults in its report.
+    /// Returns the faults in the host's report.
     pub(super) fn found(&self) -> impl Iterator<Item = &Fault> {
         self.host.iter().flat_map(|host| &host.faults)
     }
 
-    /// What to say if its containers' bridge is not in its subnet.
+    /// Returns a message if the address of the host's container bridge is not in the host's subnet.
     fn other_address(&self) -> Option<String> {
         let Unprobed::OtherAddress { bridge, addresses } = self.host.as_ref()?.unprobed.as_ref()? else {
             return None;
@@ -79,27 +80,27 @@ impl MeshNode {
         ))
     }
 
-    /// Whether it has found out for certain that something keeps packets from passing there.
+    /// Returns whether the host has found a definite fault that blocks traffic.
     pub(super) fn has_found_a_fault(&self) -> bool {
         self.other_address().is_some() || self.found().any(|fault| !fault.is_guess)
     }
 
-    /// Whether something keeps packets from some containers there, which no probe would show.
+    /// Returns whether a fault blocks only some of the host's containers, which the probes cannot detect.
     pub(super) fn is_cut_off_in_part(&self) -> bool {
         self.found().any(|fault| fault.concerns_some)
     }
 
-    /// Whether its overlayd has said that it ends.
+    /// Returns whether the host's overlayd has reported its exit.
     pub(super) fn has_ended(&self) -> bool {
         matches!(self.no_report, Some(Silence::Ended(_)))
     }
 
-    /// Whether its overlayd has been there, and does not answer.
+    /// Returns whether the host's overlayd has reported in the past but does not respond now.
     pub(super) fn has_lost_overlayd(&self) -> bool {
         self.no_report.is_some() && self.hostname.is_some()
     }
 
-    /// Whether its WireGuard sends keepalives at other times than the network config asks for.
+    /// Returns whether the host's WireGuard keepalive interval differs from the network config.
     pub(super) fn has_other_keepalives(&self, needs: &Needs) -> bool {
         // Earlier releases take no part in the port test, and do not report the interval.
         let keys = self.host.as_ref().and_then(|host| host.answers_port_test.and(host.encryption));
@@ -109,7 +110,8 @@ impl MeshNode {
             })
     }
 
-    /// Why no container's packets were probed at this node, if that is no fault.
+    /// Returns the reason why container traffic was not probed on this host, unless that reason is reported
+    /// as a fault.
     pub(super) fn unprobed(&self, is_kubernetes: bool) -> Option<String> {
         let Some(host) = &self.host else {
             return Some(EARLIER_RELEASE.to_owned());
@@ -120,7 +122,7 @@ impl MeshNode {
                 "no bridge has the Node's podCIDR yet; the next pod that starts there sets it up".to_owned()
             }
             Unprobed::NoBridge => {
-                "there is no bridge for containers yet; docker makes it when it starts, other runtimes with the first container".to_owned()
+                "there is no bridge for containers yet; docker creates it when it starts, other runtimes with the first container".to_owned()
             }
             Unprobed::Taken { address } => {
                 format!("a container has the address {address}, which the probes need")
@@ -134,28 +136,28 @@ impl MeshNode {
     }
 }
 
-/// What is wrong on the way between two nodes, and what to do about it if neither node has found that out.
+/// Describes a fault on the path between two hosts. General advice is omitted if either host has found a
+/// definite cause, so the result can be empty.
 pub(super) fn fault_in_words(fault: PathFault, from: &MeshNode, to: &MeshNode) -> String {
     let is_explained = [from, to].iter().any(|node| node.has_found_a_fault());
     let direction = |is_back| if is_back { [to, from] } else { [from, to] };
     match fault {
-        // An earlier release does not tell how its host is.
+        // The host has reported, so it is up. It runs an older release, which does not report its state.
         PathFault::Down if to.no_report.is_none() => String::new(),
         PathFault::Down => format!("{} does not answer a ping on the underlay either", to.name),
         PathFault::Ports { here, there } => format!(
-            "the tunnel uses UDP port {here} at {} and {there} at {}; to have both take the port of the network config, run \
+            "the tunnel uses UDP port {here} at {} and {there} at {}; to apply the port from the network config, run \
              on both: systemctl restart overlayd",
             from.name, to.name
         ),
         PathFault::Vnis { here, there } => format!(
-            "the tunnel has the VNI {here} at {} and {there} at {}; to have both take that of the network config, run on both: \
+            "the tunnel has the VNI {here} at {} and {there} at {}; to apply the VNI from the network config, run on both: \
              systemctl restart overlayd",
             from.name, to.name
         ),
         PathFault::Port { .. } | PathFault::NoRoute { .. } | PathFault::Cloud { .. } | PathFault::Keys if is_explained => String::new(),
         PathFault::OnlyAnswers { wrapping: Wrapping::IpInIp } => format!(
-            "keepalives are lost, so packets arrive only shortly after {0} has sent one itself; let IP protocol 4 in \
-             at the firewall of {0} and at any before it, and ask again after {UNTIL_SEEN_S} s without probes",
+            "keepalives are lost, so packets arrive only shortly after {0} has sent one itself; allow IP protocol 4 in the firewall of {0} and in any firewall in front of it, and try again after {UNTIL_SEEN_S} s without probes",
             to.name
         ),
         PathFault::OnlyAnswers { wrapping } => {
@@ -165,9 +167,9 @@ pub(super) fn fault_in_words(fault: PathFault, from: &MeshNode, to: &MeshNode) -
             } else {
                 String::new()
             };
-            let cure = format!("; open it in the firewall before {host} (of the cloud, or a router), or have the NAT there forward it");
+            let cure = format!("; open it in the firewall in front of {host} (of the cloud, or a router), or have the NAT there forward it");
             format!(
-                "UDP port {port} of {host} lets in only answers, so packets are lost unless {host} has just sent some itself{in_vain}{}",
+                "UDP port {port} of {host} accepts only replies, so packets are lost unless {host} has just sent some itself{in_vain}{}",
                 if to.has_found_a_fault() { "" } else { &cure }
             )
         }
@@ -195,7 +197,8 @@ pub(super) fn fault_in_words(fault: PathFault, from: &MeshNode, to: &MeshNode) -
                 Wrapping::IpInIp => "packets of IP protocol 4 are lost".to_owned(),
                 Wrapping::Bare => "packets with containers' addresses are lost".to_owned(),
             };
-            // Each host would have named a rule of its own.
+            // The firewall must be between the hosts, because each host would have reported a blocking rule
+            // of its own.
             format!(
                 "{shut} from {sender} to {receiver}; look for a firewall between them (of the cloud, or a \
                  router){}",
@@ -209,7 +212,7 @@ pub(super) fn fault_in_words(fault: PathFault, from: &MeshNode, to: &MeshNode) -
             format!("containers cannot reach each other: their {lost} lost from {sender} to {receiver}")
         }
         PathFault::Told => "containers cannot reach each other".to_owned(),
-        PathFault::Length { longest: 0, mtu } => format!("short packets pass, but not those of {mtu} bytes, which containers send"),
+        PathFault::Length { longest: 0, mtu } => format!("small packets pass, but not those of {mtu} bytes, which containers send"),
         PathFault::Length { longest, mtu } => {
             format!("packets of more than {longest} bytes are lost, and containers send up to {mtu}")
         }
@@ -217,8 +220,7 @@ pub(super) fn fault_in_words(fault: PathFault, from: &MeshNode, to: &MeshNode) -
             let hosts = [(here, from), (there, to)].into_iter().filter(|(has_it, _)| *has_it);
             let hosts: Vec<&str> = hosts.map(|(_, node)| node.name.as_str()).collect();
             format!(
-                "the first packet of a flow arrives, and those that take the shortcut are lost; to do without it, restart overlayd on \
-                 {} with -datapath-shortcut=false (FLANNELD_DATAPATH_SHORTCUT=false)",
+                "the first packet of a flow arrives, but packets on the fast path are lost; to disable the fast path, restart overlayd on {} with -datapath-fast-path=false (FLANNELD_DATAPATH_SHORTCUT=false)",
                 hosts.join(" and ")
             )
         }
@@ -226,7 +228,8 @@ pub(super) fn fault_in_words(fault: PathFault, from: &MeshNode, to: &MeshNode) -
     }
 }
 
-/// What to do where the operator's routes do not take the packets of `sender` to the subnet of `receiver`.
+/// Returns advice for the case that the operator's routes do not deliver packets from `sender` to the subnet
+/// of `receiver`.
 fn no_route([sender, receiver]: [&MeshNode; 2], is_in_lan: bool) -> String {
     let (host, subnet, address) = (&sender.name, receiver.subnet, receiver.public_ip);
     let cure = if is_in_lan {
@@ -239,7 +242,8 @@ fn no_route([sender, receiver]: [&MeshNode; 2], is_in_lan: bool) -> String {
     format!("the backend leaves the route to {subnet} to you; {cure}")
 }
 
-/// overlayd's reason in parentheses; nothing for `no answer`, which the line says already.
+/// Formats overlayd's reason in parentheses. Returns an empty string for `no answer`, which the message
+/// already states.
 pub(super) fn in_parentheses(why: Option<&String>) -> String {
     why.filter(|why| *why != "no answer").map_or_else(String::new, |why| format!(" ({})", quoted(why)))
 }

@@ -1,4 +1,5 @@
-//! What `cli reach` needs from the store or from Kubernetes: the connections to ask about, and the hosts' replies.
+//! The interface between `cli reach` and its two data sources, the store and Kubernetes: the connections to
+//! check, and the hosts' replies.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,27 +19,28 @@ use crate::answer::{Fetched, Silence};
 pub(crate) struct End {
     pub(crate) name: String,
     pub(crate) address: IpAddr,
-    /// Its host's name, if it is in the overlay.
+    /// The name of the endpoint's host, if the address is in the overlay.
     pub(crate) host: Option<String>,
     #[serde(skip)]
     pub(crate) subnet: Option<Subnet>,
 }
 
-/// A connection to ask about.
+/// A connection to check against the isolation rules.
 #[derive(Debug, Serialize)]
 pub(crate) struct Case {
     pub(crate) from: End,
     pub(crate) to: End,
     pub(crate) port: Port,
-    /// What would let it through the rules of the server, and of the client.
+    /// The fixes to suggest if the connection is refused: first for the server's ingress rules, then for the
+    /// client's egress rules.
     #[serde(skip)]
     pub(crate) cures: [String; 2],
 }
 
-/// The hosts' replies, or why there is none.
+/// Each host's reply, or the reason why it is missing, keyed by subnet.
 pub(crate) type Replies = BTreeMap<Subnet, Result<Reply, Silence>>;
 
-/// Reads what was fetched from these hosts.
+/// Parses the raw responses of `hosts`.
 pub(crate) fn replies(hosts: &BTreeSet<Subnet>, mut fetched: Fetched) -> Replies {
     let mut reply = |host| {
         let (json, _) = fetched.remove(host).ok_or(Silence::NoReply)??;
@@ -47,10 +49,11 @@ pub(crate) fn replies(hosts: &BTreeSet<Subnet>, mut fetched: Fetched) -> Replies
     hosts.iter().map(|host| (*host, reply(host))).collect()
 }
 
-/// Where the containers or pods are known.
+/// A data source that can resolve containers or pods, and query their hosts.
 pub(crate) trait Hosts {
-    /// What `to` stands for, in words, and the connections that `from` would make.
+    /// Returns a description of what `to` resolves to, and the connections that `from` would make to it.
     async fn cases(&self, from: &str, to: &str, port: Port) -> Result<(String, Vec<Case>)>;
 
+    /// Sends `inquiry` to `hosts` and returns their replies.
     async fn ask(&self, inquiry: &Inquiry, hosts: &BTreeSet<Subnet>) -> Result<Replies>;
 }

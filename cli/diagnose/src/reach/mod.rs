@@ -1,6 +1,8 @@
-//! `cli reach`: whether one container or pod may connect to another, and why. The hosts answer from the rules in their kernels.
+//! `cli reach`: explains whether network isolation allows one container or pod to connect to another. The
+//! hosts evaluate the rules in their kernels, and no packet is sent.
 //!
-//! [`crate::containers::reach`] finds the two ends through the store, and [`crate::kube::reach`] through Kubernetes.
+//! [`crate::containers::reach`] resolves the two endpoints through the store, and [`crate::kube::reach`]
+//! through Kubernetes.
 
 pub(crate) mod case;
 
@@ -28,10 +30,10 @@ use crate::{
     kube::{self, KubeArgs},
 };
 
-/// The replies about so many connections fit into the annotations of a Node.
+/// The maximum number of connections in one query, chosen so that the data fits into a Node's annotations.
 const ASKED_AT_ONCE: usize = 200;
 
-/// Says whether a container or pod may connect to another, and why
+/// Explain whether a container or pod may connect to another
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -41,9 +43,9 @@ Examples:
   cli reach --if-isolated
 
 It sends no packet: the hosts read their rules back from the kernel. `cli ping-mesh` tests the paths, and \
-`cli help separation` says more.
+`cli help isolation` explains the rules.
 
-Exit codes: 0 allowed to all its addresses; 1 refused, or not known; 2 usage")]
+Exit codes: 0 allowed to all addresses of TO; 1 refused, or not known; 2 usage")]
 pub struct ReachArgs {
     /// A container, a Compose service or an address; in Kubernetes NAMESPACE/POD
     #[arg(required_unless_present = "if_isolated")]
@@ -51,10 +53,10 @@ pub struct ReachArgs {
     /// A name or an address as FROM would use it, or NAMESPACE/POD, with a port such as 80 or 53/udp
     #[arg(value_name = "TO:PORT", value_parser = destination, required_unless_present = "if_isolated")]
     to: Option<(String, Port)>,
-    /// List the recent connections that `cli cluster up --isolate` would cut
+    /// List the recent connections that `cli cluster up --isolate` would block
     #[arg(long, conflicts_with_all = ["from", "kubernetes"])]
     if_isolated: bool,
-    /// Key under which overlayd keeps its network in the store
+    /// Key prefix of the overlay network in the store
     #[arg(long, value_name = "KEY", default_value = "/coreos.com/network")]
     prefix: String,
     #[command(flatten)]
@@ -77,6 +79,7 @@ enum Status {
     Unknown,
 }
 
+/// The result for one connection, with the reasons and the suggested fixes.
 #[derive(Debug, Serialize)]
 struct Judged {
     #[serde(flatten)]
@@ -112,6 +115,8 @@ async fn run_async(args: &ReachArgs, out: &mut (dyn Write + Send)) -> Result<Exi
     Ok(Exit::Success)
 }
 
+/// Resolves the source and destination to connections, queries their hosts in batches, and prints the
+/// verdicts.
 async fn explain(
     hosts: &impl Hosts,
     (from, (to, port)): (&str, &(String, Port)),
@@ -155,7 +160,8 @@ impl End {
     }
 }
 
-/// One refusal is enough. To be allowed, a connection needs the word of both hosts.
+/// Combines the hosts' decisions about the connection at `index` in the batch. One refusal is enough to
+/// refuse it, and it is allowed only if both hosts confirm that.
 fn judge(case: Case, place: usize, replies: &Replies) -> Judged {
     let (mut reasons, mut cures, mut is_refused, mut is_known) = (Vec::new(), BTreeSet::new(), false, true);
     let ends = [&case.from, &case.to].into_iter().filter_map(|end| Some((end.subnet?, end.host.as_deref()?)));
@@ -175,10 +181,9 @@ fn judge(case: Case, place: usize, replies: &Replies) -> Judged {
             let what = if *side == Side::Ingress { "incoming" } else { "outgoing" };
             let reason = match (is_allowed, by.join(", ")) {
                 (true, by) => format!("allowed by {by}, for {what} connections of {}", end.name),
-                (false, by) if by.is_empty() => format!(
-                    "{host} keeps {} closed, because it does not know whose address that is",
-                    end.address
-                ),
+                (false, by) if by.is_empty() => {
+                    format!("{host} blocks {}, because it does not know whose address that is", end.address)
+                }
                 (false, by) => {
                     cures.insert(format!("to allow it, {cure}"));
                     format!("refused by {by}, for {what} connections of {}", end.name)

@@ -1,4 +1,8 @@
-//! `cli kube install` and `uninstall`: they look, show the plan, ask, and go.
+//! Implements `cli kube install` and `cli kube uninstall`. Both inspect the cluster, show a plan, ask for
+//! confirmation, and apply the plan.
+//!
+//! An existing DaemonSet of flannel or Weft is edited in place and rolled out with [`Rollout`]. A cluster
+//! without a pod network gets the objects of the bundled manifest.
 
 use std::{cell::Cell, io::Write as _, time::Duration};
 
@@ -24,21 +28,23 @@ use super::{
 };
 use crate::cluster::screen::Screen;
 
-/// How long a Node may be without a podCIDR. A controller manager that has just started takes some seconds.
+/// How many seconds to wait for every Node to have a podCIDR. A controller manager that has just started
+/// needs a few seconds.
 const POD_CIDR_S: u64 = 30;
 
+/// The context of one run of `install` or `uninstall`.
 pub(super) struct Session<'a> {
     pub(super) api: &'a Api,
     pub(super) screen: &'a Screen,
     pub(super) args: &'a CommonArgs,
-    /// Whether anything was changed, apart from the pods of probes.
+    /// Whether the cluster has been changed, apart from probe pods.
     pub(super) has_begun: Cell<bool>,
 }
 
 /// The DaemonSet of flannel or Weft.
 struct Installed {
     set: Value,
-    /// The place of the daemon's container.
+    /// The index of the container that runs flanneld or overlayd.
     daemon: usize,
     now: State,
     manager: Manager,
@@ -57,7 +63,7 @@ impl Installed {
         self.now.template["spec"]["serviceAccountName"].as_str().unwrap_or("default")
     }
 
-    /// The role that the daemon needs in this state.
+    /// Returns the `ClusterRole` and its binding that the daemon needs in `state`.
     fn role(&self, state: &State) -> Vec<Value> {
         fresh::role(self.namespace(), self.account(), self.enforces_policies(state))
     }
@@ -77,7 +83,7 @@ impl Installed {
         };
         let line = words(&container["command"]).into_iter().skip(1).chain(words(&container["args"]));
         let flags: Vec<String> = line.collect();
-        // A flag's value may be the next word.
+        // Hide everything from the first password flag on, because its value may be the next argument.
         let shown = flags.iter().position(|word| word.contains("password")).unwrap_or(flags.len());
         let mut lines = vec![
             format!("{what}: DaemonSet {}{by}", full_name(&self.set)),
@@ -86,12 +92,13 @@ impl Installed {
         ];
         let others =
             items(&spec["containers"]).iter().filter(|it| *it != container).map(|it| text(&it["name"]));
-        lines.extend(others.map(|name| format!("  beside it runs {name}, which stays as it is")));
+        lines.extend(others.map(|name| format!("  sidecar {name}, which is left unchanged")));
         lines.join("\n")
     }
 }
 
 impl Session<'_> {
+    /// Runs `install` with the given arguments, or `uninstall` if there are none.
     pub(super) async fn run(&self, install: Option<&InstallArgs>) -> Result<()> {
         let nodes = self.nodes().await?;
         let sets = self.api.list("/apis/apps/v1/daemonsets", &[], |set| Some(set.clone())).await?;
@@ -113,19 +120,19 @@ impl Session<'_> {
         match install {
             Some(install) => self.plan_install(&installed, install, &*settings?, &mut wanted).await?,
             None if installed.enforces_policies(&installed.now) && !wanted.record.images.is_empty() => bail!(
-                "flannel would leave the rules of the NetworkPolicies in place, and new pods closed: first run `cli kube install` with --no-network-policy"
+                "flannel would leave the rules of the NetworkPolicies in place, and new pods blocked: first run `cli kube install` with --no-network-policy"
             ),
             None if !wanted.record.images.is_empty() => wanted.undo(daemon),
             None => ensure!(
                 !wanted.runs_weft(daemon),
-                "`cli kube install` has not replaced flannel here, so there is none to bring back. Apply flannel's manifest instead"
+                "`cli kube install` has not replaced flannel here, so there is nothing to restore. Apply flannel's manifest instead"
             ),
         }
         let rollout = self.rollout(installed.set.clone(), daemon, sets_condition);
         Box::pin(self.change(&installed, &wanted, &rollout, &nodes, install.is_some())).await
     }
 
-    /// With `--dry-run`, standard output has the objects alone.
+    /// Prints a message. With `--dry-run` it goes to stderr, so that stdout contains only the objects.
     fn tell(&self, text: &str) {
         if self.args.dry_run { text.lines().for_each(say) } else { self.screen.print(text) }
     }
@@ -136,6 +143,8 @@ impl Session<'_> {
         Rollout { api: self.api, screen: self.screen, set: set.into(), container, sets_condition, limit }
     }
 
+    /// Applies the options of `install` to the target state `wanted`, and rejects those that cannot take
+    /// effect.
     async fn plan_install(
         &self,
         installed: &Installed,
@@ -147,7 +156,7 @@ impl Session<'_> {
         let is_its_own = |given| network.as_ref().is_some_and(|it| it.networks().any(|it| it == given));
         ensure!(
             args.network.iter().copied().all(is_its_own),
-            "--network is for a cluster without one, and cannot change this one's"
+            "--network is only for a cluster without a pod network, and cannot change the existing one"
         );
         wanted.set_image(installed.daemon, &args.image);
         if let Some(datapath) = &args.datapath {
@@ -176,10 +185,11 @@ impl Session<'_> {
         let was_on = installed.enforces_policies(&installed.now);
         let is_on = args.network_policy || was_on && !args.no_network_policy;
         if is_on != was_on {
-            // Only an overlayd that knows the rules removes them.
+            // A rollback must keep the image, because only an overlayd that supports the rules can remove
+            // them.
             ensure!(
                 text(&installed.container()["image"]) == args.image,
-                "the image and NetworkPolicies cannot change together, because the way back could leave pods closed: first change one, and then run the command again"
+                "the image and NetworkPolicies cannot change together, because a rollback could leave pods blocked: first change one, and then run the command again"
             );
             wanted.set_variable(installed.daemon, NETWORK_POLICY, &is_on.to_string());
             ensure!(
@@ -191,6 +201,7 @@ impl Session<'_> {
         Ok(())
     }
 
+    /// Prints the cluster's NetworkPolicies, and whether they will be enforced.
     async fn tell_of_policies(&self, is_enforced: bool) {
         let name = |policy: &Value| Some(full_name(policy));
         let effect = if is_enforced {
@@ -216,7 +227,7 @@ impl Session<'_> {
         let file = settings.kube.as_ref().and_then(|it| it.net_config.to_str()).unwrap_or_default();
         let Some((map, key)) = found::config_source(&installed.now.template, installed.container(), file)
         else {
-            self.tell("  its network config is in no ConfigMap, and is not checked");
+            self.tell("  its network config is not in a ConfigMap, and is not checked");
             return Ok(None);
         };
         let whole =
@@ -225,14 +236,15 @@ impl Session<'_> {
             format!("its ConfigMap {map} is missing, so no new pod of the DaemonSet would start")
         })?;
         let (network, _) = network_config(text(&whole["data"][key]))
-            .map_err(|error| anyhow!("overlayd does not take {key} of the ConfigMap {map}: {error}"))?;
+            .map_err(|error| anyhow!("overlayd does not accept {key} of the ConfigMap {map}: {error}"))?;
         let ranges: Vec<String> = network.networks().map(|it| it.to_string()).collect();
         let backend = Some(network.backend.lease_type()).filter(|it| !it.is_empty()).unwrap_or("udp");
         self.tell(&format!("  network {} over {backend}", ranges.join(" and ")));
         Ok(Some(network))
     }
 
-    /// Asks the API server whether the daemon's account may do all that overlayd does. flanneld before 0.21 gets no Node.
+    /// Returns whether the daemon's service account lacks a permission that overlayd needs, according to the
+    /// API server. For example, flanneld before 0.21 does not `get` Nodes.
     async fn lacks_rights(&self, installed: &Installed, wanted: &State) -> Result<bool> {
         let namespace = installed.namespace();
         let user = format!("system:serviceaccount:{namespace}:{}", installed.account());
@@ -263,7 +275,7 @@ impl Session<'_> {
         Ok(false)
     }
 
-    /// Shows the plan, and asks. Returns `false` after a dry run, which prints the `objects`.
+    /// Shows the plan and asks for confirmation. In a dry run, prints the `objects` and returns `false`.
     fn confirm(&self, plan: &[String], objects: Vec<Value>) -> Result<bool> {
         self.tell(&format!("to do\n  {}", plan.join("\n  ")));
         if self.args.dry_run {
@@ -273,12 +285,12 @@ impl Session<'_> {
         }
         match if self.args.yes { Some(true) } else { self.screen.ask()? } {
             Some(true) => Ok(true),
-            Some(false) => bail!("you have said no"),
-            None => bail!("nobody can be asked. Add --yes to go on"),
+            Some(false) => bail!("the plan was declined"),
+            None => bail!("cannot ask for confirmation. Add --yes to continue"),
         }
     }
 
-    /// Makes an object, or adds to the one of its name.
+    /// Creates an object, or patches the existing object of that name with whatever it lacks.
     async fn ensure(&self, object: &Value) -> Result<Value> {
         let written = match self.api.find(&path(object)).await? {
             None => self.api.send(Method::POST, &collection(object), Some(object)).await?,
@@ -291,7 +303,8 @@ impl Session<'_> {
         Ok(written)
     }
 
-    /// The Nodes to switch, in their order.
+    /// Returns the Nodes to switch, in order: the one given with `--node` first, and control plane Nodes
+    /// last.
     async fn order<'n>(&self, rollout: &Rollout<'_>, nodes: &'n [KubeNode]) -> Result<Vec<&'n str>> {
         let with_pod = rollout.nodes().await?;
         let (mut up, down): (Vec<_>, Vec<_>) =
@@ -304,7 +317,7 @@ impl Session<'_> {
         }
         ensure!(
             !up.is_empty(),
-            "no Node that is up runs the DaemonSet, so nothing can be checked. --no-wait writes it all the same"
+            "no Node that is up runs the DaemonSet, so nothing can be checked. --no-wait writes it anyway"
         );
         let first = self.args.node.as_ref();
         up.sort_by_key(|it| (Some(&it.name) != first, it.has_control_plane));
@@ -317,6 +330,8 @@ impl Session<'_> {
         Ok(up.into_iter().map(|it| &*it.name).collect())
     }
 
+    /// Moves an existing DaemonSet to the state `wanted`: confirms the plan, measures the baseline, rolls
+    /// out, and cleans up.
     async fn change(
         &self,
         installed: &Installed,
@@ -345,7 +360,7 @@ impl Session<'_> {
         let role = if wanted.record.has_role { installed.role(wanted) } else { Vec::new() };
         plan.extend(match (now.record.has_role, wanted.record.has_role) {
             (false, true) => Some(format!(
-                "add the ClusterRole weft for the account {}, which may not do all that overlayd does",
+                "add the ClusterRole weft for the account {}, which lacks permissions that overlayd needs",
                 installed.account()
             )),
             (true, false) if !self.args.no_wait => Some("delete the ClusterRole weft".to_owned()),
@@ -356,11 +371,11 @@ impl Session<'_> {
                 "let the ClusterRole weft list and watch pods, namespaces and NetworkPolicies".to_owned(),
             );
         }
-        plan.extend(interrupted.is_some().then(|| "go on from the rollout that was interrupted".to_owned()));
+        plan.extend(interrupted.is_some().then(|| "resume the interrupted rollout".to_owned()));
         plan.push(match (order.is_empty(), is_install) {
             (true, _) => "leave it to Kubernetes to replace the pods, without any check".to_owned(),
-            (false, true) => format!("try the image on {}. Switch one, and then the others; go back if a new pod then fails to reach others", count(order.len(), "Node")),
-            (false, false) => "switch one Node, and then the others; go back if flanneld does not start".to_owned(),
+            (false, true) => format!("try the image on {}. Switch one, and then the others; roll back if a new pod then fails to reach others", count(order.len(), "Node")),
+            (false, false) => "switch one Node, and then the others; roll back if flanneld does not start".to_owned(),
         });
         if !self.confirm(&plan, [role.clone(), vec![wanted.written_to(set, None)]].concat())? {
             return Ok(());
@@ -392,7 +407,8 @@ impl Session<'_> {
         }
         let is_done = is_done?;
         let reached = if is_done { wanted } else { &before };
-        // Pods that Kubernetes has still to replace need it.
+        // Keep the role if there was no rollout, because the pods that Kubernetes has yet to replace still
+        // need it.
         if (wanted.record.has_role || now.record.has_role) && !reached.record.has_role && !order.is_empty() {
             for object in installed.role(wanted) {
                 let _ = self.api.send(Method::DELETE, &path(&object), None).await;
@@ -406,6 +422,7 @@ impl Session<'_> {
         Ok(())
     }
 
+    /// Prints the result, and the follow-up steps for a Helm release.
     fn conclude(&self, installed: &Installed, wanted: &State, has_waited: bool, values: &[String]) {
         let (namespace, set) = (installed.namespace(), name(&installed.set));
         let what = if wanted.runs_weft(installed.daemon) { "Weft" } else { "flannel" };
@@ -418,7 +435,8 @@ impl Session<'_> {
         });
         if let Manager::Helm { namespace, release } = &installed.manager {
             if !wanted.runs_weft(installed.daemon) {
-                // As values, flannel's present images would outlast an upgrade of the chart that needs newer ones.
+                // Do not suggest flannel's current images as values: they would stay pinned when a chart
+                // upgrade needs newer ones.
                 return self.screen.print(&format!(
                     "If you have given Weft's image to Helm, take it out of what `helm get values {release} -n {namespace} -o yaml` prints, \
                      and give that to `helm upgrade --reset-values -f`."
@@ -437,7 +455,8 @@ impl Session<'_> {
         }
     }
 
-    /// Runs a pod with the new image on every Node, before anything is changed.
+    /// Runs a probe pod with the new image on every Node before anything is changed. Fails if a Node cannot
+    /// run the image, or if the switch could not be verified.
     async fn baseline<'p>(&self, probes: &'p mut Probes<'_>, nodes: &[&str]) -> Result<Baseline<'p>> {
         let baseline = self.probe(probes, nodes).await?;
         let lines = |wanted: &dyn Fn(&Outcome) -> bool| baseline.faults(wanted).join("\n  ");
@@ -450,7 +469,7 @@ impl Session<'_> {
         let faults = lines(&|_| true);
         ensure!(
             !working.is_empty(),
-            "pods do not reach each other now, so the switch cannot be checked. --no-wait makes it without checks.\n  {faults}"
+            "pods do not reach each other now, so the switch cannot be checked. --no-wait switches without checks.\n  {faults}"
         );
         self.screen.step(&format!(
             "the image runs, and its pod reaches {}, on {} of {}",
@@ -464,8 +483,9 @@ impl Session<'_> {
             );
         }
         if !faults.is_empty() {
-            self.screen
-                .print(&format!("This fails before the switch, and is no reason to go back:\n  {faults}"));
+            self.screen.print(&format!(
+                "These checks already fail before the switch, and will not cause a rollback:\n  {faults}"
+            ));
         }
         Ok(baseline)
     }
@@ -473,12 +493,14 @@ impl Session<'_> {
     async fn probe<'p>(&self, probes: &'p mut Probes<'_>, nodes: &[&str]) -> Result<Baseline<'p>> {
         self.screen.wait("starting a pod with the image on every Node");
         probes.remove().await;
-        // The last Nodes answer, so that the first is tested against the daemon that it replaces.
+        // Run the echo servers on the last Nodes, so that the first switched Node is tested against the old
+        // daemon.
         let failed = probes.start_peers(&nodes.iter().rev().copied().collect::<Vec<_>>()).await?;
         Baseline::take(probes, nodes, failed).await
     }
 
-    /// Scripts come right after `kubeadm join`, when the controller manager has not given every Node its podCIDR yet.
+    /// Waits until every Node has a podCIDR. A script may run this command right after `kubeadm join`, before
+    /// the controller manager has assigned them.
     async fn with_pod_cidrs(&self, mut nodes: Vec<KubeNode>) -> Result<Vec<KubeNode>> {
         for _ in 0..self.args.timeout.min(POD_CIDR_S) {
             if fresh::check_pod_cidrs(&[], &nodes).is_ok() {
@@ -495,6 +517,7 @@ impl Session<'_> {
         Ok(self.api.list("/api/v1/nodes", &[], |node| Some(KubeNode::read(node))).await?)
     }
 
+    /// Installs Weft in a cluster without a pod network, and checks that pods reach each other.
     async fn install_anew(&self, args: &InstallArgs, nodes: &[KubeNode]) -> Result<()> {
         let nodes = &self.with_pod_cidrs(nodes.to_vec()).await?;
         let (networks, source) = if args.network.is_empty() {
@@ -523,7 +546,7 @@ impl Session<'_> {
         ));
         self.tell_of_policies(args.network_policy).await;
         let plan: Vec<String> =
-            objects.iter().map(|it| format!("make the {} {}", text(&it["kind"]), name(it))).collect();
+            objects.iter().map(|it| format!("create the {} {}", text(&it["kind"]), name(it))).collect();
         if !self.confirm(&plan, objects.clone())? {
             return Ok(());
         }
@@ -561,15 +584,15 @@ impl Session<'_> {
     }
 }
 
-/// Ends `work` at Ctrl-C, so that the caller can remove the probes.
+/// Cancels `work` on Ctrl-C, so that the caller can still delete the probe pods.
 async fn interruptible<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     tokio::select! {
         outcome = Box::pin(work) => outcome,
-        _ = tokio::signal::ctrl_c() => Err(anyhow!("interrupted. Run the same command again to go on")),
+        _ = tokio::signal::ctrl_c() => Err(anyhow!("interrupted. Run the same command again to resume")),
     }
 }
 
-/// An object without what the API server adds.
+/// Strips the status and metadata that the API server adds to an object.
 fn as_written(mut object: Value) -> Value {
     if let Some(metadata) = object["metadata"].as_object_mut() {
         metadata.retain(|key, _| ["name", "namespace", "labels", "annotations"].contains(&key.as_str()));

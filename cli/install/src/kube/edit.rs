@@ -1,6 +1,9 @@
-//! Changes flannel's pod template so that it runs Weft, and takes those changes back. Pure.
+//! Edits flannel's pod template so that it runs Weft, for `cli kube install`, and reverts the edits for
+//! `uninstall`. This module performs no I/O.
 //!
-//! The image has flannel's paths, so nothing but images must change. What the user has set stays, also what was set after the switch.
+//! Weft's image has the same file paths as flannel's, so only the images have to change. The user's own
+//! settings are preserved, including those made after the switch. Throughout this file, `daemon` is the index
+//! of the container that runs flanneld or overlayd.
 
 use std::collections::BTreeMap;
 
@@ -10,36 +13,38 @@ use serde_json::{Value, json};
 
 use super::found::{containers, words};
 
-/// The annotations of the DaemonSet that hold a [`Record`], and a [`State`] while pods are replaced.
+/// The DaemonSet annotation that holds the [`ChangeRecord`].
 pub(super) const RECORD: &str = "weft/changes";
+/// The DaemonSet annotation that holds the previous [`State`] during a rollout.
 pub(super) const BEFORE: &str = "weft/before-rollout";
 
 const PROGRAM: &str = "/opt/bin/flanneld";
-/// What flannel's init containers run. The image has these too.
+/// The commands that flannel's init containers run. Weft's image provides them too.
 const INSTALLERS: [&str; 2] = ["cp", "/opt/bin/install-conf"];
 pub(super) const DATAPATH: &str = "FLANNELD_DATAPATH";
 pub(super) const NETWORK_POLICY: &str = "FLANNELD_NETWORK_POLICY";
-/// What the Rust data path needs of the host: a volume's name, its path there, and in the container.
+/// The host mounts that the Rust data path needs, as `(volume name, host path, container path)`.
 const MOUNTS: [(&str, &str, &str); 2] =
     [("weft-tun", "/dev/net/tun", "/dev/net/tun"), ("weft-sysctl", "/proc/sys/net", "/host/proc/sys/net")];
 
-/// What `install` has changed. Later releases read it.
+/// The changes that `install` has made, so that `uninstall` can revert them. Later releases read this format.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Record {
     /// Weft's image.
     image: String,
-    /// flannel's images, by the containers' names. Empty if flannel has never run here.
+    /// flannel's original images, keyed by container name. Empty if flannel has never run here.
     pub(super) images: BTreeMap<String, String>,
-    /// flanneld's path, if that was another.
+    /// The original path of flanneld, if it differed from [`DAEMON_PATH`].
     program: Option<String>,
-    /// Items of lists, each with the way to its list from the daemon's container, or else `volumes`.
+    /// The items that were added to lists, each with the path of its list. Paths are relative to the daemon's
+    /// container, except for `volumes`.
     added: Vec<(String, Value)>,
-    /// Whether the role `weft` was made.
+    /// Whether the `weft` role was created.
     pub(super) has_role: bool,
 }
 
-/// All of a DaemonSet that `cli kube` writes.
+/// The parts of a DaemonSet that `cli kube` writes.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct State {
     pub(super) template: Value,
@@ -52,7 +57,8 @@ fn annotation<T: serde::de::DeserializeOwned>(set: &Value, key: &str) -> Option<
 }
 
 impl State {
-    /// As it is. During a rollout, with the user's strategy.
+    /// Reads the current state. During a rollout, it contains the user's update strategy instead of the
+    /// temporary `OnDelete`.
     pub(super) fn of(set: &Value) -> Self {
         Self {
             template: set["spec"]["template"].clone(),
@@ -62,12 +68,13 @@ impl State {
         }
     }
 
-    /// As it was before a rollout that has not ended.
+    /// Returns the state from before an unfinished rollout, if there is one.
     pub(super) fn interrupted(set: &Value) -> Option<Self> {
         annotation(set, BEFORE)
     }
 
-    /// `set` in this state. With the state from `before`, Kubernetes replaces no pod by itself.
+    /// Returns a copy of `set` with this state applied. If `before` is given, it is saved in an annotation
+    /// and the strategy becomes `OnDelete`, so that Kubernetes replaces no pod by itself.
     pub(super) fn written_to(&self, set: &Value, before: Option<&Self>) -> Value {
         let mut set = set.clone();
         set["spec"]["template"] = self.template.clone();
@@ -83,7 +90,7 @@ impl State {
         set
     }
 
-    /// Whether the container at `daemon` has Weft's image.
+    /// Returns whether the daemon's container uses Weft's image.
     pub(super) fn runs_weft(&self, daemon: usize) -> bool {
         let container = &containers(&self.template)[daemon];
         let image = text(&container["image"]);
@@ -92,7 +99,8 @@ impl State {
             || words(&container["args"]).iter().any(|word| word.contains("-saved-subnet-file"))
     }
 
-    /// Gives Weft's `image` to the daemon, and to the init containers that install flannel's plugin and its list.
+    /// Sets Weft's `image` on the daemon, and on the init containers that install flannel's CNI plugin and
+    /// configuration.
     pub(super) fn set_image(&mut self, daemon: usize, image: &str) {
         let is_switch = !self.runs_weft(daemon);
         let spec = &mut self.template["spec"];
@@ -118,7 +126,7 @@ impl State {
         }
     }
 
-    /// Sets a flag by its variable, which flanneld passes over, and which Helm leaves alone.
+    /// Sets an overlayd flag through its environment variable, which flanneld ignores and Helm preserves.
     pub(super) fn set_variable(&mut self, daemon: usize, name: &str, value: &str) {
         let variable = json!({"name": name, "value": value});
         let env = list_mut(&mut self.template["spec"]["containers"][daemon], "env");
@@ -132,13 +140,13 @@ impl State {
         }
     }
 
-    /// Whether the container at `daemon` may load BPF programs.
+    /// Returns whether the daemon's container may load eBPF programs.
     pub(super) fn has_bpf(&self, daemon: usize) -> bool {
         let security = &containers(&self.template)[daemon]["securityContext"];
         security["privileged"] == true || items(&security["capabilities"]["add"]).contains(&json!("BPF"))
     }
 
-    /// Adds what the Rust data path needs and the daemon lacks.
+    /// Adds the capability and the mounts that the Rust data path needs, where they are missing.
     pub(super) fn allow_shortcut(&mut self, daemon: usize) {
         let container = containers(&self.template)[daemon].clone();
         if !self.has_bpf(daemon) {
@@ -152,18 +160,20 @@ impl State {
         }
     }
 
+    /// Returns the object that the path `list` is relative to: the pod spec or the daemon's container.
     fn holder(&mut self, daemon: usize, list: &str) -> &mut Value {
         let spec = &mut self.template["spec"];
         if list == "volumes" { spec } else { &mut spec["containers"][daemon] }
     }
 
+    /// Appends `item` to the list at the path `list`, and records the change.
     fn add(&mut self, daemon: usize, list: &str, item: Value) {
         let place = list.split('/').fold(self.holder(daemon, list), |value, key| &mut value[key]);
         *place = items(place).iter().chain([&item]).cloned().collect();
         self.record.added.push((list.to_owned(), item));
     }
 
-    /// Takes back all that the record has.
+    /// Reverts all recorded changes.
     pub(super) fn undo(&mut self, daemon: usize) {
         let Record { images, program, added, .. } = std::mem::take(&mut self.record);
         for (list, item) in &added {
@@ -181,7 +191,7 @@ impl State {
         }
     }
 
-    /// How `wanted` differs, a line for each difference.
+    /// Returns one line for each difference between this state and `wanted`.
     pub(super) fn differences(&self, wanted: &Self) -> Vec<String> {
         let mut lines = Vec::new();
         for kind in ["initContainers", "containers"] {
@@ -207,7 +217,7 @@ impl State {
     }
 }
 
-/// A container's variables, capabilities and mounts, in words.
+/// Describes a container's environment variables, capabilities and mounts.
 fn extras(container: &Value) -> Vec<String> {
     let variables =
         items(&container["env"]).iter().map(|it| format!("{}={}", text(&it["name"]), text(&it["value"])));
@@ -223,7 +233,7 @@ fn list_mut<'a>(object: &'a mut Value, key: &str) -> &'a mut [Value] {
     object.get_mut(key).and_then(Value::as_array_mut).map(Vec::as_mut_slice).unwrap_or_default()
 }
 
-/// Removes `item` from the list at `way`, and whatever is empty then.
+/// Removes `item` from the list at `path`, and then any list or object along the path that has become empty.
 fn remove(object: &mut Value, way: &str, item: &Value) {
     let (key, rest) = way.split_once('/').unwrap_or((way, ""));
     let Some(map) = object.as_object_mut() else { return };

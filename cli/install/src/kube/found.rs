@@ -1,4 +1,5 @@
-//! Says what network a cluster has, whether it can be replaced, and who manages it. Pure.
+//! Detects, for `cli kube`, which pod network a cluster has, whether Weft can replace it, and which tool
+//! manages it. This module performs no I/O.
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use cli_common::{
@@ -10,7 +11,7 @@ use serde_json::Value;
 
 use super::name;
 
-/// The containers by which other pod networks are known.
+/// The container names that identify other pod networks, each with the network's name.
 const OTHERS: [(&str, &str); 10] = [
     ("calico-node", "Calico"),
     ("cilium-agent", "Cilium"),
@@ -24,7 +25,7 @@ const OTHERS: [(&str, &str); 10] = [
     ("azure-cns", "Azure CNI"),
 ];
 
-/// The labels and annotations of controllers that put an object back as they want it.
+/// The labels and annotations that identify controllers which revert manual changes to an object.
 const CONTROLLERS: [(&str, &str); 7] = [
     ("argocd.argoproj.io/tracking-id", "Argo CD"),
     ("argocd.argoproj.io/instance", "Argo CD"),
@@ -35,19 +36,20 @@ const CONTROLLERS: [(&str, &str); 7] = [
     ("config.k8s.io/owning-inventory", "the tool that has applied it, such as Talos or kpt"),
 ];
 
-/// What is needed of a Node.
+/// The properties of a Node that the installer needs.
 #[derive(Debug, Clone, Default)]
 #[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 pub(super) struct KubeNode {
     pub(super) name: String,
-    /// Whether its kubelet reports. A Node without a network is not ready, but is up.
+    /// Whether the Node's kubelet reports its status. A Node without a pod network is up, although it is not
+    /// ready.
     pub(super) is_up: bool,
     pub(super) is_linux: bool,
     pub(super) has_control_plane: bool,
     pub(super) pod_cidrs: Vec<String>,
     /// Whether a daemon has written flannel's annotations.
     pub(super) is_announced: bool,
-    /// The command line of k3s.
+    /// The arguments of k3s, if the Node runs it.
     pub(super) k3s: Option<Vec<String>>,
 }
 
@@ -66,11 +68,12 @@ impl KubeNode {
     }
 }
 
+/// Converts a JSON array to a list of strings.
 pub(super) fn words(list: &Value) -> Vec<String> {
     items(list).iter().map(|word| text(word).to_owned()).collect()
 }
 
-/// The value of a flag on a command line.
+/// Returns the value of `flag` in an argument list.
 pub(super) fn flag<'a>(words: &'a [String], flag: &str) -> Option<&'a str> {
     words.iter().enumerate().find_map(|(at, word)| match word.strip_prefix(flag)? {
         "" => words.get(at + 1).map(String::as_str),
@@ -86,7 +89,7 @@ pub(super) fn containers(template: &Value) -> &[Value] {
     items(&template["spec"]["containers"])
 }
 
-/// The place of the container that runs flanneld or overlayd.
+/// Returns the index of the container that runs flanneld or overlayd.
 pub(super) fn daemon(template: &Value) -> Option<usize> {
     containers(template).iter().position(|container| {
         let line = [words(&container["command"]), words(&container["args"])].concat().join(" ");
@@ -94,10 +97,11 @@ pub(super) fn daemon(template: &Value) -> Option<usize> {
     })
 }
 
-/// flannel's or Weft's DaemonSet; `None` if the cluster has no network. `chosen` is `--daemonset`.
+/// Returns the DaemonSet of flannel or Weft, or `None` if the cluster has no pod network. `chosen` is the
+/// value of `--daemonset`.
 ///
 /// # Errors
-/// The network cannot be replaced.
+/// Fails if the pod network cannot be replaced, or if the DaemonSet cannot be determined.
 pub(super) fn daemon_set<'a>(
     sets: &'a [Value],
     nodes: &[KubeNode],
@@ -122,7 +126,7 @@ pub(super) fn daemon_set<'a>(
         ours.retain(|set| full_name(set) == chosen);
         ensure!(!ours.is_empty(), "--daemonset {chosen}: no such DaemonSet runs flannel. These do: {all}");
     }
-    // Early manifests have one for each processor.
+    // Early flannel manifests have one DaemonSet for each CPU architecture. Ignore those without pods.
     if ours.iter().any(|set| !is_idle(set)) {
         ours.retain(|set| !is_idle(set));
     }
@@ -167,17 +171,17 @@ fn without_daemon_set(nodes: &[KubeNode]) -> Result<()> {
         nodes.iter().filter(|it| it.is_announced && it.is_linux).map(|it| &*it.name).collect();
     ensure!(
         announced.is_empty(),
-        "no DaemonSet runs flannel, but it has announced {}. If it is a service of the hosts, replace it there (`cli help moving`). If it is \
-         gone, say so: kubectl annotate nodes --all flannel.alpha.coreos.com/kube-subnet-manager-",
+        "no DaemonSet runs flannel, but it has announced {}. If it runs as a service on the hosts, replace it there (`cli help migration`). If it was removed, delete its annotation: kubectl annotate nodes --all flannel.alpha.coreos.com/kube-subnet-manager-",
         several(announced.iter().copied())
     );
     Ok(())
 }
 
-/// What overlayd makes of the command line and the variables of flanneld's `container`. Values that only the kubelet knows are left out.
+/// Parses the arguments and environment of flanneld's `container` as overlayd would. Values that only the
+/// kubelet can expand are omitted.
 ///
 /// # Errors
-/// overlayd would not start with them.
+/// Fails if overlayd would not start with these settings.
 pub(super) fn settings(container: &Value) -> Result<Box<Config>> {
     let command = words(&container["command"]);
     if let Some(program) = command.first().filter(|it| !it.ends_with("flanneld") && !it.ends_with("overlayd"))
@@ -199,13 +203,13 @@ pub(super) fn settings(container: &Value) -> Result<Box<Config>> {
         let value = variable.and_then(|it| it["value"].as_str()).filter(|it| !it.contains("$("));
         value.or((wanted == "NODE_NAME").then_some("node")).map(str::to_owned)
     };
-    match config::parse(&line, &env).context("overlayd does not take its flags")? {
+    match config::parse(&line, &env).context("overlayd does not accept its flags")? {
         Command::Run(config) => Ok(config),
         _ => Err(anyhow!("its flags do not start the daemon")),
     }
 }
 
-/// The ConfigMap and its key that a pod of `template` sees at `file`.
+/// Returns the ConfigMap and the key that are mounted at `file` in `container`.
 pub(super) fn config_source<'a>(
     template: &'a Value,
     container: &'a Value,
@@ -221,16 +225,16 @@ pub(super) fn config_source<'a>(
     })
 }
 
-/// Who has installed a DaemonSet.
+/// The tool that manages a DaemonSet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Manager {
     Nobody,
-    /// It leaves the objects alone until the next `helm upgrade` of this release.
+    /// Helm, which leaves the objects unchanged until the next `helm upgrade` of this release.
     Helm {
         namespace: String,
         release: String,
     },
-    /// It puts them back by itself.
+    /// A controller that reverts changes automatically.
     Controller(String),
 }
 
@@ -256,7 +260,8 @@ impl Manager {
     }
 }
 
-/// The values with which a chart writes the images of `template`. flannel's has had two names for the plugin's, and ignores the other.
+/// Returns the Helm values that make a chart use the images of `template`. flannel's chart has used two keys
+/// for the plugin image, and ignores the one that it does not know, so both are set.
 pub(super) fn helm_values(set: &Value, template: &Value) -> Vec<String> {
     let image = daemon(template).map(|at| text(&containers(template)[at]["image"])).unwrap_or_default();
     if set["metadata"]["labels"]["app.kubernetes.io/name"] == "weft" {

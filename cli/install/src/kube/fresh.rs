@@ -1,4 +1,5 @@
-//! The objects of `packaging/kube-weft.yml`, for a cluster without a network, and the pods' range there. Pure.
+//! Builds the Kubernetes objects for a cluster without a pod network from `packaging/kube-weft.yml`, and
+//! determines the cluster's pod CIDR. `cli kube install` applies the objects; this module performs no I/O.
 
 use anyhow::{Result, anyhow, bail, ensure};
 use cli_common::{
@@ -13,14 +14,14 @@ use super::found::{KubeNode, flag, words};
 
 const MANIFEST: &str = include_str!("../../../../packaging/kube-weft.yml");
 
-/// What begins the lines that enforce NetworkPolicies.
+/// The comment prefix of the manifest lines that are enabled to enforce NetworkPolicies.
 const FOR_POLICIES: &str = "#policies ";
 
 fn manifest(enforces_policies: bool) -> Vec<Value> {
     documents(&MANIFEST.replace(FOR_POLICIES, if enforces_policies { "" } else { "#" })).unwrap_or_default()
 }
 
-/// The role that overlayd needs, and its binding to a service account.
+/// Returns the role that overlayd needs, and its binding to a service account.
 pub(super) fn role(namespace: &str, account: &str, enforces_policies: bool) -> Vec<Value> {
     let mut objects = manifest(enforces_policies);
     objects.retain(|object| text(&object["kind"]).starts_with("ClusterRole"));
@@ -30,10 +31,10 @@ pub(super) fn role(namespace: &str, account: &str, enforces_policies: bool) -> V
     objects
 }
 
-/// All objects, with the DaemonSet last.
+/// Returns all objects to create, with the DaemonSet last.
 ///
 /// # Errors
-/// overlayd would refuse these `networks`.
+/// Fails if overlayd would reject `networks`.
 pub(super) fn objects(
     image: &str,
     networks: &[Subnet],
@@ -65,7 +66,8 @@ pub(super) fn objects(
     Ok(objects)
 }
 
-/// What the control plane says of the pods' range, and who says it. `pods` are the controller managers', `kubeadm` is its ConfigMap.
+/// Returns the cluster's pod CIDRs and the name of the component that specifies them. `pods` are the pods of
+/// kube-controller-manager, and `kubeadm` is kubeadm's ConfigMap.
 pub(super) fn pod_range(
     pods: &[Value],
     kubeadm: &Value,
@@ -107,7 +109,8 @@ pub(super) fn check_pod_cidrs(networks: &[Subnet], nodes: &[KubeNode]) -> Result
     Ok(())
 }
 
-/// The patch that makes an `existing` object serve as `wanted`, if it does not. It takes no right away.
+/// Returns the patch that gives `existing` the data, rules or subjects of `wanted`, or `None` if no patch is
+/// needed. The patch never removes a permission.
 pub(super) fn addition(existing: &Value, wanted: &Value) -> Option<Value> {
     if let Some(data) = wanted.get("data") {
         return Some(json!({"data": data}));

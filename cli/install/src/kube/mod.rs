@@ -1,16 +1,17 @@
-//! `cli kube`: makes overlayd the pod network of a Kubernetes cluster, and takes that back. It talks to the API server alone.
+//! `cli kube`: installs overlayd as the pod network of a Kubernetes cluster, or restores flannel. It connects
+//! only to the API server.
 //!
 //! | file | job |
 //! |---|---|
 //! | this one | the command line |
-//! | [`commands`] | `install` and `uninstall`: look, show the plan, ask, and go |
-//! | [`found`] | what is installed, and who manages it |
-//! | [`edit`] | the changes to flannel's pod template, and their inverse |
-//! | [`fresh`] | the objects for a cluster without a network |
-//! | [`rollout`] | replaces the DaemonSet's pods, and goes back |
-//! | [`probe`] | pods that test whether pods reach each other |
+//! | [`commands`] | `install` and `uninstall`: inspect the cluster, show the plan, confirm, and apply it |
+//! | [`detect`] | detects what is installed, and who manages it |
+//! | [`edit`] | changes flannel's pod template, and reverts the changes |
+//! | [`manifest`] | builds the objects for a cluster without a network |
+//! | [`rollout`] | replaces the DaemonSet's pods, and rolls back on failure |
+//! | [`probe`] | runs pods that test pod-to-pod connectivity |
 //!
-//! `found`, `edit` and `fresh` are pure.
+//! `detect`, `edit` and `manifest` perform no I/O.
 
 mod commands;
 mod edit;
@@ -38,13 +39,14 @@ use serde_json::Value;
 use self::commands::Session;
 use crate::cluster::screen::Screen;
 
-/// How long one request may take.
+/// The timeout of one request to the API server.
 const REQUEST: Duration = Duration::from_secs(30);
-const IF_SLOW: &str = "see whether it is reached and not overloaded, and run the same command again";
+const IF_SLOW: &str = "check that it is reachable and not overloaded, and run the same command again";
 
-const EXIT_CODES: &str = "Exit codes: 0 done; 1 it has failed, and says in what state the cluster is; 2 usage; 3 nothing was changed";
+const EXIT_CODES: &str =
+    "Exit codes: 0 done; 1 failed (the output describes the cluster's state); 2 usage; 3 nothing was changed";
 
-/// Switches a Kubernetes cluster from flannel to Weft, and back
+/// Switch a Kubernetes cluster from flannel to Weft, or back
 #[derive(Debug, Args)]
 pub struct KubeCommandArgs {
     #[command(subcommand)]
@@ -53,29 +55,29 @@ pub struct KubeCommandArgs {
 
 #[derive(Debug, Subcommand)]
 enum KubeCommand {
-    /// Replaces flannel Node by Node, installs a pod network where there is none, or upgrades
+    /// Install or upgrade the pod network, replacing flannel Node by Node
     #[command(after_help = format!("\
 Examples:
   cli kube install --image localhost/weft:{0}
   cli kube install --image localhost/weft:{0} --datapath rust
   cli kube install --image localhost/weft:{0} --dry-run
 
-Shows its plan and asks. Then it checks that every Node can run the image, switches one Node, and checks that \
-a new pod there reaches pods on others. It does so with the rest, and goes back if a check fails. Run it again \
-after an interruption. `cli help kubernetes` says more.
+The command shows its plan and asks for confirmation. Then it checks that every Node can run the image, switches one Node, and checks that \
+a new pod there reaches pods on other Nodes. It repeats this for the remaining Nodes, and rolls back if a check fails. Run it again \
+to resume after an interruption. See `cli help kubernetes`.
 
 {EXIT_CODES}", env!("CARGO_PKG_VERSION")))]
     Install(InstallArgs),
-    /// Brings flannel back as it was before `install`
+    /// Restore flannel as it was before `install`
     #[command(after_help = EXIT_CODES)]
     Uninstall(CommonArgs),
-    /// What the pods of `install` run
+    /// Run the connectivity test inside a probe pod of `install`
     #[command(hide = true)]
     Probe {
-        /// Seconds for which each address is tried
+        /// Seconds for which each address is retried
         #[arg(long, default_value_t = 0)]
         patience: u64,
-        /// Without any, it answers other probes
+        /// Addresses to connect to. Without any, run the echo server for other probes
         #[arg(num_args = 0..=probe::MOST_ADDRESSES)]
         addresses: Vec<IpAddr>,
     },
@@ -83,19 +85,22 @@ after an interruption. `cli help kubernetes` says more.
 
 #[derive(Debug, Args)]
 struct InstallArgs {
-    /// Weft's image, as the Nodes find it
+    /// Weft's container image, under the name that the Nodes use
     #[arg(long, value_parser = image)]
     image: String,
-    /// The data path; rust has the shortcut, and gets a capability and two mounts for it [default: as it is]
+    /// Data path; rust provides the eBPF fast path, and adds a capability and two mounts for it [default:
+    /// unchanged]
     #[arg(long, value_name = "PATH", value_parser = ["rust", "kernel"])]
     datapath: Option<String>,
-    /// Enforce the cluster's NetworkPolicies, and let overlayd read pods and namespaces for that [default: as it is]
+    /// Enforce the cluster's NetworkPolicies, and allow overlayd to read pods and namespaces [default:
+    /// unchanged]
     #[arg(long)]
     network_policy: bool,
-    /// Stop enforcing them
+    /// Stop enforcing NetworkPolicies
     #[arg(long, conflicts_with = "network_policy")]
     no_network_policy: bool,
-    /// The pods' range, for a cluster without a network; both families with a comma [default: the control plane's]
+    /// Pod CIDR for a cluster without a pod network; separate IPv4 and IPv6 with a comma [default: from the
+    /// control plane]
     #[arg(long, value_name = "CIDR", value_delimiter = ',')]
     network: Vec<Subnet>,
     #[command(flatten)]
@@ -104,33 +109,34 @@ struct InstallArgs {
 
 #[derive(Debug, Args)]
 struct CommonArgs {
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(long, short)]
     yes: bool,
-    /// Print the objects as they would be, and change nothing
+    /// Print the resulting objects without changing anything
     #[arg(long)]
     dry_run: bool,
     /// Only write the objects: Kubernetes replaces the pods, and nothing is checked
     #[arg(long)]
     no_wait: bool,
-    /// The Node to begin with [default: one without the control plane]
+    /// Node to switch first [default: a Node outside the control plane]
     #[arg(long, value_name = "NAME")]
     node: Option<String>,
     /// flannel's DaemonSet, if there are several
     #[arg(long, value_name = "NAMESPACE/NAME")]
     daemonset: Option<String>,
-    /// Seconds that a pod may take to start, with the download of its image
+    /// Seconds that a pod may take to start, including the image pull
     #[arg(long, value_name = "SECONDS", default_value_t = 180, value_parser = clap::value_parser!(u64).range(1..=3600))]
     timeout: u64,
-    /// How to reach the cluster [default: KUBECONFIG, or ~/.kube/config]
+    /// Path of the kubeconfig file [default: KUBECONFIG, or ~/.kube/config]
     #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
     kubeconfig: Option<PathBuf>,
-    /// The kubeconfig's context [default: its current one]
+    /// Kubeconfig context to use [default: the current context]
     #[arg(long, value_name = "NAME")]
     context: Option<String>,
 }
 
-/// The name also goes into commands that are printed for the user.
+/// Validates an image name. It must be safe in a shell, because it appears in commands that are printed for
+/// the user.
 fn image(text: &str) -> Result<String, &'static str> {
     let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-/:@".contains(&byte));
     if is_plain && text.starts_with(|first: char| first.is_ascii_alphanumeric()) {
@@ -143,7 +149,7 @@ fn image(text: &str) -> Result<String, &'static str> {
 /// Runs the command, and returns its exit code.
 ///
 /// # Errors
-/// A failure after something was changed.
+/// Returns an error if the command fails after it has changed the cluster.
 pub fn run(args: &KubeCommandArgs) -> Result<u8> {
     with_runtime(false, run_async(args))?
 }
@@ -181,7 +187,7 @@ fn name(object: &Value) -> &str {
     text(&object["metadata"]["name"])
 }
 
-/// Where the API server has the objects of this one's kind and namespace.
+/// Returns the API path of the collection for the object's kind and namespace.
 fn collection(object: &Value) -> String {
     let (version, namespace) = (text(&object["apiVersion"]), text(&object["metadata"]["namespace"]));
     let root = if version.contains('/') { "apis" } else { "api" };

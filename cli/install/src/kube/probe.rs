@@ -1,7 +1,9 @@
-//! Tests the pod network as an application meets it: a new pod, with Weft's image, opens TCP connections to pods on other Nodes.
+//! Tests the pod network for `cli kube install` as an application would use it: a new pod with Weft's image
+//! opens TCP connections to echo pods on other Nodes.
 //!
-//! Unlike `cli ping-mesh`, that needs nothing of the daemons, so it works beside flanneld, and it includes the CNI plugin. The result is the
-//! pod's exit code, which the kubelet reports even where the API server does not reach the Nodes.
+//! Unlike `cli ping-mesh`, this test needs no support from the daemons, so it also works with flanneld, and
+//! it covers the CNI plugin. The result is the pod's exit code, which the kubelet reports even if the API
+//! server cannot reach the Nodes.
 
 use std::{
     convert::Infallible,
@@ -26,22 +28,23 @@ use tokio::{
 
 use super::{collection, name, path};
 
-/// Nodes with a pod that answers, and their addresses in both families.
+/// The number of Nodes that run an echo pod.
 const PEERS: usize = 3;
+/// The maximum number of addresses to probe: one for each echo pod and IP family.
 pub(super) const MOST_ADDRESSES: usize = 2 * PEERS;
-/// The exit code is this, plus a bit for each address that was not reached.
+/// The base exit code of a failed probe. One lower bit is set for each address that was not reached.
 const SOME_LOST: u8 = 1 << MOST_ADDRESSES;
 const PORT: u16 = 8474;
-/// Enough for packets of full size in both directions.
+/// The payload size, which is large enough to produce full-size packets in both directions.
 const BYTES: usize = 32 << 10;
 const ONE_TRY: Duration = Duration::from_secs(3);
 pub(super) const PAUSE: Duration = Duration::from_millis(500);
 const LABEL: &str = "weft/probe";
-/// Why a container waits, if it will not start by waiting.
+/// The reasons for a waiting container that further waiting will not resolve.
 const NO_IMAGE: [&str; 4] =
     ["ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName", "CreateContainerError"];
 
-/// In a pod: sends back what it gets.
+/// Runs the TCP echo server inside an echo pod.
 pub(super) async fn answer() -> io::Result<Infallible> {
     let listener = match TcpListener::bind((Ipv6Addr::UNSPECIFIED, PORT)).await {
         Ok(both) => both,
@@ -57,7 +60,7 @@ pub(super) async fn answer() -> io::Result<Infallible> {
     }
 }
 
-/// In a pod: returns the exit code.
+/// Runs the client inside a probe pod, retrying each address for `retry_for`. Returns the pod's exit code.
 pub(super) async fn reach(addresses: &[IpAddr], patience: Duration) -> u8 {
     let end = Instant::now() + patience;
     let exchange = async |address: IpAddr| {
@@ -79,9 +82,10 @@ pub(super) async fn reach(addresses: &[IpAddr], patience: Duration) -> u8 {
     if lost == 0 { 0 } else { SOME_LOST | lost }
 }
 
-/// The Node and the address of a pod that answers.
+/// The Node name and the address of an echo pod.
 type Peer = (String, String);
 
+/// The result of running a probe pod on one Node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Outcome {
     Ran {
@@ -94,35 +98,36 @@ pub(super) enum Outcome {
     NoPod(String),
 }
 
-/// Why a container does not start, if waiting will not help.
+/// Returns the reason why a container cannot start, if waiting will not help.
 pub(super) fn lacks_image(status: &Value) -> Option<String> {
     let waiting = &status["state"]["waiting"];
     NO_IMAGE.contains(&text(&waiting["reason"])).then(|| in_words(waiting))
 }
 
-/// A `reason` with its `message`.
+/// Formats the `reason` and `message` of a status or event.
 pub(super) fn in_words(state: &Value) -> String {
     quoted([text(&state["reason"]), text(&state["message"])].join(": ").trim_matches([':', ' ']))
 }
 
-/// Why a pod's work has ended without a result, if it has.
+/// Returns the outcome for a pod that has failed without a probe result, or `None` if it may still produce
+/// one.
 fn failure(pod: &Value) -> Option<Outcome> {
     let (status, container) = (&pod["status"], &pod["status"]["containerStatuses"][0]);
     let ended = &container["state"]["terminated"];
     match ended["exitCode"].as_u64() {
-        // A signal has ended it, as in an eviction.
-        Some(129..) => Some(Outcome::NoPod(format!("its pod was ended: {}", in_words(ended)))),
+        // The container was killed by a signal, for example during an eviction.
+        Some(129..) => Some(Outcome::NoPod(format!("its pod was killed: {}", in_words(ended)))),
         Some(_) => {
             Some(Outcome::NoImage(format!("`cli kube probe` does not run in it: {}", in_words(ended))))
         }
         None if status["phase"] == "Failed" => {
-            Some(Outcome::NoPod(format!("it takes no pod: {}", in_words(status))))
+            Some(Outcome::NoPod(format!("it rejected the pod: {}", in_words(status))))
         }
         None => lacks_image(container).map(Outcome::NoImage),
     }
 }
 
-/// Starts the pods, in the namespace and with the account of a DaemonSet.
+/// Starts probe and echo pods, using the namespace and the service account of a DaemonSet.
 pub(super) struct Probes<'a> {
     api: &'a Api,
     pod: Value,
@@ -131,7 +136,8 @@ pub(super) struct Probes<'a> {
 }
 
 impl<'a> Probes<'a> {
-    /// They have the image of the container at `daemon` in `set`. Each may take `limit` to start.
+    /// Prepares a pod template with the image of the container at index `daemon` in `set`. `limit` is the
+    /// startup timeout of each pod.
     pub(super) fn new(api: &'a Api, set: &Value, daemon: usize, limit: Duration) -> Self {
         let spec = &set["spec"]["template"]["spec"];
         let like = &spec["containers"][daemon];
@@ -142,7 +148,7 @@ impl<'a> Probes<'a> {
                 "serviceAccountName": spec["serviceAccountName"], "automountServiceAccountToken": false,
                 "imagePullSecrets": spec["imagePullSecrets"], "tolerations": [{"operator": "Exists"}],
                 "restartPolicy": "Never", "terminationGracePeriodSeconds": 1,
-                // For those that an interrupted command leaves.
+                // This stops pods that an interrupted command leaves behind.
                 "activeDeadlineSeconds": 24 * 3600,
                 "containers": [{
                     "name": "probe", "image": like["image"], "imagePullPolicy": like["imagePullPolicy"],
@@ -154,7 +160,8 @@ impl<'a> Probes<'a> {
         Self { api, pod, limit, peers: Vec::new() }
     }
 
-    /// Starts pods that answer, on the first of these Nodes that run one. Returns why Nodes have not.
+    /// Starts echo pods on the first [`PEERS`] of `nodes`, and tries the next group if none of them starts.
+    /// Returns the Nodes that failed, with their outcomes.
     pub(super) async fn start_peers(&mut self, nodes: &[&str]) -> Result<Vec<(String, Outcome)>> {
         let mut failed = Vec::new();
         for nodes in nodes.chunks(PEERS).take(2) {
@@ -184,7 +191,8 @@ impl<'a> Probes<'a> {
         !self.peers.is_empty()
     }
 
-    /// Has a new pod on `node` try the pods that answer, each for `patience`. One on its own Node counts only if there is no other.
+    /// Runs a probe pod on `node`, which retries each echo pod for `retry_for`. An echo pod on the same Node
+    /// is used only if there is no other.
     pub(super) async fn run(&self, node: &str, patience: Duration) -> Result<Outcome> {
         let is_alone = self.peers.iter().all(|(at, _)| at == node);
         let peers: Vec<&Peer> = self.peers.iter().filter(|(at, _)| is_alone || at != node).collect();
@@ -212,7 +220,8 @@ impl<'a> Probes<'a> {
         Ok(Outcome::Ran { reached: with(0), lost: with(1) })
     }
 
-    /// Starts a pod that `works` for so long, and waits until it `is_done`.
+    /// Starts a pod on `node`, and waits until `is_done` returns true for it. `run_time` is added to the
+    /// startup timeout.
     async fn start(
         &self,
         node: &str,
@@ -244,7 +253,7 @@ impl<'a> Probes<'a> {
             match self.api.find(&path(&pod)).await? {
                 Some(now) => pod = now,
                 None => {
-                    return Ok(Err(Outcome::NoPod("somebody has deleted the pod of the probe".to_owned())));
+                    return Ok(Err(Outcome::NoPod("the probe pod was deleted".to_owned())));
                 }
             }
         }
@@ -256,7 +265,7 @@ impl<'a> Probes<'a> {
         self.api.list(&path, &[selector], |event| Some(in_words(event))).await.ok()?.pop()
     }
 
-    /// Deletes all pods of probes, also those of an interrupted command.
+    /// Deletes all probe and echo pods, including those left by an interrupted command.
     pub(super) async fn remove(&self) {
         let _ = self
             .api

@@ -1,7 +1,9 @@
-//! Replaces the pods of the network's DaemonSet: on one Node, and then in growing groups. Goes back if a Node fails.
+//! Rolls out a change to the pod network's DaemonSet for `cli kube`: first on one Node, then in growing
+//! batches. Rolls back if a Node fails.
 //!
-//! Kubernetes' own rolling update does not do: it trusts a container that has only started, and stalls behind a Node that is down. So the
-//! DaemonSet has the strategy `OnDelete` meanwhile, and its earlier state in an annotation, from which an interrupted command goes on.
+//! The rolling update of Kubernetes is not sufficient: it trusts a container that has merely started, and it
+//! stalls on a Node that is down. During the rollout the DaemonSet therefore has the `OnDelete` strategy. Its
+//! previous state is saved in an annotation, so that an interrupted command can resume.
 
 use std::{
     cell::RefCell,
@@ -28,35 +30,35 @@ use super::{
 };
 use crate::cluster::screen::Screen;
 
-/// The most Nodes that are worked on at a time.
+/// The maximum number of Nodes that are processed concurrently.
 pub(super) const AT_ONCE: usize = 50;
-/// How long a probe tries before the switch, and after it.
+/// How long a probe retries before the switch (index 0) and after it (index 1).
 const PATIENCE: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(20)];
 const REVISION: &str = "controller-revision-hash";
-/// How many Nodes' faults are told.
+/// The maximum number of Nodes whose faults are printed.
 const TOLD: usize = 5;
 
-const UNFINISHED: &str = "the switch is not finished, and goes on when you run the same command again";
+const UNFINISHED: &str = "the switch is not finished; run the same command again to resume it";
 
-/// How many of so many Nodes may be without their daemon at a time.
+/// Returns how many Nodes may be without their daemon at the same time, in a cluster of `nodes` Nodes.
 fn largest_group(nodes: usize) -> usize {
     (nodes / 10).clamp(1, AT_ONCE)
 }
 
-/// The sizes of the groups for so many Nodes: one, and then twice as many each time, up to a tenth of all.
+/// Returns the batch sizes, which start at one and double up to [`max_batch_size`].
 pub(super) fn groups(nodes: usize) -> impl Iterator<Item = usize> {
     let most = largest_group(nodes);
     std::iter::successors(Some(1), move |size| Some(most.min(2 * size)))
 }
 
-/// The probes, and what they have found on each Node before the switch.
+/// The probe results of each Node before the switch, against which later results are compared.
 pub(super) struct Baseline<'a> {
     probes: &'a Probes<'a>,
     pub(super) outcomes: BTreeMap<String, Outcome>,
 }
 
 impl<'a> Baseline<'a> {
-    /// `known` has the Nodes on which a pod has failed already.
+    /// Probes all `nodes`, except those in `known`, on which a pod has already failed.
     pub(super) async fn take(
         probes: &'a Probes<'a>,
         nodes: &[&str],
@@ -71,12 +73,14 @@ impl<'a> Baseline<'a> {
         Ok(Self { probes, outcomes })
     }
 
-    /// Whether a probe can show that the switch harms this Node.
+    /// Returns whether the Node reached any peer before the switch, so that a probe can detect a regression
+    /// there.
     pub(super) fn works(&self, node: &str) -> bool {
         matches!(self.outcomes.get(node), Some(Outcome::Ran { reached, .. }) if !reached.is_empty())
     }
 
-    /// In words, whom the new pods on these Nodes have reached. A Node that has the only pod that answers has probed itself.
+    /// Describes what the probe pods on `nodes` have reached. A Node that has the only echo pod has probed
+    /// itself.
     pub(super) fn reached(&self, nodes: &[&str]) -> &'static str {
         let has_left = |node: &&&str| matches!(self.outcomes.get(**node), Some(Outcome::Ran { reached, .. }) if reached.iter().any(|(at, _)| at != **node));
         match nodes.iter().filter(has_left).count() {
@@ -86,7 +90,7 @@ impl<'a> Baseline<'a> {
         }
     }
 
-    /// A line for each of the first Nodes whose outcome is `wanted` and no full success.
+    /// Returns a line for each failed Node whose outcome satisfies `wanted`, up to [`MAX_REPORTED_FAULTS`].
     pub(super) fn faults(&self, wanted: impl Fn(&Outcome) -> bool) -> Vec<String> {
         let outcomes = self.outcomes.iter().filter(|(_, outcome)| wanted(outcome));
         let mut lines: Vec<String> =
@@ -98,7 +102,7 @@ impl<'a> Baseline<'a> {
         lines
     }
 
-    /// What has worked on `node` and does not now.
+    /// Probes `node` again, and describes what worked in the baseline but fails now.
     async fn harm(&self, node: &str) -> Result<Option<String>> {
         let Some(Outcome::Ran { reached: before, .. }) = self.outcomes.get(node).filter(|_| self.works(node))
         else {
@@ -124,7 +128,8 @@ fn fault(outcome: &Outcome) -> Option<String> {
     }
 }
 
-/// Runs `check` for these Nodes, so many `at_once`. Returns a line for each of the first that fail.
+/// Runs `check` on `nodes`, `concurrency` at a time. Returns a line for each failure, up to
+/// [`MAX_REPORTED_FAULTS`].
 async fn faults_of(
     nodes: &[&str],
     at_once: usize,
@@ -135,10 +140,11 @@ async fn faults_of(
     Ok(faults.into_iter().flatten().take(TOLD).collect())
 }
 
+/// Updates a DaemonSet and replaces its pods.
 pub(super) struct Rollout<'a> {
     pub(super) api: &'a Api,
     pub(super) screen: &'a Screen,
-    /// The DaemonSet, as it was read or written last.
+    /// The DaemonSet as it was last read or written.
     pub(super) set: RefCell<Value>,
     /// The name of the daemon's container.
     pub(super) container: String,
@@ -149,12 +155,12 @@ pub(super) struct Rollout<'a> {
 }
 
 impl Rollout<'_> {
-    /// Writes `state`, unless somebody else has changed the DaemonSet. See [`State::written_to`].
+    /// Writes `state`, and fails if another client has changed the DaemonSet. See [`State::applied_to`].
     pub(super) async fn write(&self, state: &State, before: Option<&State>) -> Result<()> {
         loop {
             let set = state.written_to(&self.unchanged().await?, before);
             match self.api.send(Method::PUT, &path(&set), Some(&set)).await {
-                // Its status changes all the time.
+                // Retry on a conflict, because the DaemonSet's status changes constantly.
                 Err(KubeError::Api(error)) if error.code() == Some(409) => sleep(PAUSE / 10).await,
                 written => {
                     let written = written?;
@@ -166,11 +172,12 @@ impl Rollout<'_> {
         }
     }
 
-    /// The API server notes who has set each field, and refuses another's server-side apply of it. That would be Helm's next upgrade.
+    /// Removes Weft's entries from `managedFields`. The API server records who set each field, and rejects a
+    /// server-side apply of it by another manager, such as the next Helm upgrade.
     async fn disown(&self, set: &Value) {
         let mut others: Vec<Value> = items(&set["metadata"]["managedFields"]).to_vec();
         others.retain(|entry| entry["manager"] != "weft");
-        // An empty list would change nothing.
+        // The API server ignores an empty list, so send one empty entry to clear it.
         others.extend(others.is_empty().then(|| json!({})));
         let patch = json!({"metadata": {"managedFields": others}});
         if let Err(error) = self.api.send(Method::PATCH, &path(set), Some(&patch)).await {
@@ -180,17 +187,18 @@ impl Rollout<'_> {
         }
     }
 
+    /// Fetches the DaemonSet, and fails if another client has deleted it or changed its spec.
     async fn unchanged(&self) -> Result<Value> {
         let last = self.set.borrow().clone();
         let now = self.api.find(&path(&last)).await?.context("somebody has deleted the DaemonSet")?;
         ensure!(
             now["spec"] == last["spec"],
-            "somebody else has changed the DaemonSet meanwhile. If that is a controller, give the image to it"
+            "somebody else has changed the DaemonSet meanwhile. If that is a controller, set the image there"
         );
         Ok(now)
     }
 
-    /// The objects of this kind that the DaemonSet has made.
+    /// Lists the objects of `kind` that the DaemonSet owns.
     async fn own<T>(
         &self,
         root: &str,
@@ -210,7 +218,7 @@ impl Rollout<'_> {
         Ok(self.api.list(&path, &query, |it| is_own(it).then(|| read(it))).await?)
     }
 
-    /// The Nodes that have a pod of the DaemonSet, each with the pod's revision.
+    /// Returns the Nodes that have a pod of the DaemonSet, each with the pod's revision.
     pub(super) async fn nodes(&self) -> Result<BTreeMap<String, String>> {
         let read = |pod: &Value| {
             (text(&pod["spec"]["nodeName"]).to_owned(), text(&pod["metadata"]["labels"][REVISION]).to_owned())
@@ -223,7 +231,7 @@ impl Rollout<'_> {
             .collect())
     }
 
-    /// The revision of the template, once the DaemonSet's controller has seen that.
+    /// Waits until the DaemonSet controller has observed the current template, and returns its revision hash.
     pub(super) async fn revision(&self) -> Result<String> {
         let end = Instant::now() + self.limit;
         loop {
@@ -240,17 +248,17 @@ impl Rollout<'_> {
             }
             ensure!(
                 Instant::now() < end,
-                "kube-controller-manager does not act on the DaemonSet: see whether it runs"
+                "kube-controller-manager does not act on the DaemonSet: check that it is running"
             );
             sleep(PAUSE / 2).await;
         }
     }
 
-    /// Replaces the pods of these `nodes` in their order, after `wanted` was [written](Self::write) with the state from `before`. Returns
-    /// `false` if it has gone back instead.
+    /// Replaces the pods on `nodes` in order. The caller must already have [written](Self::write) `wanted`,
+    /// with `before` as the saved state. Returns `true` on success, and `false` after a rollback.
     ///
     /// # Errors
-    /// It has done neither.
+    /// Fails if neither the rollout nor the rollback could be completed.
     pub(super) async fn switch(
         &self,
         before: &State,
@@ -262,11 +270,12 @@ impl Rollout<'_> {
         if faults.is_empty() {
             return self.write(wanted, None).await.context(UNFINISHED).map(|()| true);
         }
-        self.screen.step(&format!("this does not work, and is taken back:\n  {}", faults.join("\n  ")));
-        self.go_back(before, nodes, baseline).await.context("going back has failed").map(|()| false)
+        self.screen.step(&format!("the switch failed and is being rolled back:\n  {}", faults.join("\n  ")));
+        self.go_back(before, nodes, baseline).await.context("the rollback failed").map(|()| false)
     }
 
-    /// Stops at the first group in which Nodes fail, and returns a line for each.
+    /// Switches the Nodes batch by batch. Stops at the first batch with failures, and returns a line for each
+    /// failed Node.
     async fn advance(&self, nodes: &[&str], baseline: Option<&Baseline<'_>>) -> Result<Vec<String>> {
         let revision = self.revision().await?;
         let (mut rest, mut sizes, mut gone) = (nodes, groups(nodes.len()), BTreeSet::new());
@@ -281,7 +290,8 @@ impl Rollout<'_> {
             let mut faults = Vec::new();
             for (node, fault) in group.iter().zip(join_all(group.iter().map(switch)).await) {
                 match fault? {
-                    // The switch may be what takes Nodes down, so this holds neither for the first nor for many.
+                    // Tolerate a Node that has gone down, unless it is the first or one of many: then the
+                    // switch may be the cause.
                     Some(_)
                         if rest.len() < nodes.len()
                             && gone.len() < AT_ONCE.min(nodes.len() / 10 + 1)
@@ -318,10 +328,11 @@ impl Rollout<'_> {
         Ok(Vec::new())
     }
 
+    /// Restores the state `before` and its pods, and checks that connectivity is back at the baseline.
     async fn go_back(&self, before: &State, nodes: &[&str], baseline: Option<&Baseline<'_>>) -> Result<()> {
         self.write(before, Some(before)).await?;
         let (revision, now) = (self.revision().await?, self.nodes().await?);
-        // The last ones first: they are the ones that fail.
+        // Start with the most recently switched Nodes, because they are the ones that fail.
         let due: Vec<&str> =
             nodes.iter().rev().copied().filter(|node| now.get(*node) != Some(&revision)).collect();
         let faults = self.wait_for(&due, &revision, largest_group(nodes.len())).await?;
@@ -336,12 +347,13 @@ impl Rollout<'_> {
         let probed: Vec<&str> =
             due.into_iter().filter(|node| baseline.is_some_and(|it| it.works(node))).collect();
         let Some(baseline) = baseline.filter(|_| !probed.is_empty()) else { return Ok(()) };
-        // Only now, because a probe also fails for a Node at its other end that has not gone back.
+        // Probe only after all Nodes are rolled back, because a probe also fails if its peer's Node is still
+        // broken.
         self.screen.wait("testing whether new pods reach each other again");
         let faults = faults_of(&probed, AT_ONCE, async |node| baseline.harm(node).await).await?;
         ensure!(
             faults.is_empty(),
-            "the DaemonSet is as it was, but pods do not reach all that they did. `cli ping-mesh --kube` says more.\n  {}",
+            "the DaemonSet is as it was, but pod connectivity is not fully restored. `cli ping-mesh --kube` says more.\n  {}",
             faults.join("\n  ")
         );
         let reached = baseline.reached(&probed);
@@ -349,7 +361,8 @@ impl Rollout<'_> {
         Ok(())
     }
 
-    /// Gives these Nodes a running pod of `revision`, so many `at_once`. Returns a line for each of the first that fail.
+    /// Ensures that each of `nodes` runs a pod of `revision`, `concurrency` at a time. Returns a line for
+    /// each failure, up to [`MAX_REPORTED_FAULTS`].
     pub(super) async fn wait_for(
         &self,
         nodes: &[&str],
@@ -367,22 +380,24 @@ impl Rollout<'_> {
         Ok(KubeNode::read(&self.node(node).await?).is_up)
     }
 
-    /// When a daemon has last said that the Node has its network.
+    /// Returns the time at which a daemon last updated the Node's `NetworkUnavailable` condition, which it
+    /// does at startup.
     async fn last_start(&self, node: &str) -> Result<Value> {
         Ok(condition(&self.node(node).await?, "NetworkUnavailable")["lastHeartbeatTime"].clone())
     }
 
-    /// Deletes the Node's pod, unless that has `revision`, and waits until the daemon of the new one has started. Returns why it has not.
+    /// Deletes the Node's pod unless it already has `revision`, and waits for the new daemon to start.
+    /// Returns `None` on success, or else the reason for the failure.
     async fn replace(&self, node: &str, revision: &str) -> Result<Option<String>> {
         let (end, on_node) = (Instant::now() + self.limit, format!("spec.nodeName={node}"));
         let (mut earlier_start, mut is_replaced) = (Value::Null, false);
         loop {
-            let mut why = "Kubernetes has not made its pod".to_owned();
+            let mut why = "Kubernetes has not created its pod".to_owned();
             for pod in self.own("/api/v1", "pods", &on_node, Value::clone).await? {
                 let path =
                     format!("/api/v1/namespaces/{}/pods/{}", text(&pod["metadata"]["namespace"]), name(&pod));
                 if pod["metadata"]["deletionTimestamp"].is_string() {
-                    "its earlier pod has not ended".clone_into(&mut why);
+                    "its previous pod has not terminated".clone_into(&mut why);
                 } else if pod["metadata"]["labels"][REVISION] != revision {
                     (earlier_start, is_replaced) = (self.last_start(node).await?, true);
                     match self.api.send(Method::DELETE, &path, None).await {
@@ -414,7 +429,8 @@ impl Rollout<'_> {
         }
     }
 
-    /// The end of a container's log, to follow a sentence. Going back deletes it.
+    /// Returns the last line of a container's log, formatted as a suffix for an error message. It must be
+    /// read now, because a rollback deletes the pod and its log.
     async fn last_words(&self, pod: &str, container: &str) -> String {
         for is_previous in [false, true] {
             let path =
@@ -431,15 +447,17 @@ impl Rollout<'_> {
     }
 }
 
+/// The startup status of a daemon's pod.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Progress {
     Ready,
     Waiting(String),
-    /// The container, and what has happened to it.
+    /// The name of the failed container, and a description of the failure.
     Failed(String, String),
 }
 
-/// How far a pod's `daemon` is. Other containers beside it are not ours to judge. In a pod that `is_new`, a single restart is a failure.
+/// Returns the startup status of the container `daemon` and the init containers. Sidecars are ignored. If
+/// `is_new` is set, a single restart is a failure.
 pub(super) fn progress(pod: &Value, daemon: &str, is_new: bool) -> Progress {
     let status = &pod["status"];
     let own = items(&status["containerStatuses"]).iter().find(|it| it["name"] == daemon);
@@ -458,7 +476,7 @@ pub(super) fn progress(pod: &Value, daemon: &str, is_new: bool) -> Progress {
         if let Some(end) = failure.filter(|_| container["ready"] != true || name == daemon) {
             return Progress::Failed(
                 name.to_owned(),
-                format!("{name} has ended with code {}: {}", end["exitCode"], in_words(end)),
+                format!("{name} exited with code {}: {}", end["exitCode"], in_words(end)),
             );
         }
     }

@@ -1,3 +1,6 @@
+//! Tests the parts of `cli kube` that need no API server: network detection, template edits, the manifest and
+//! rollout decisions.
+
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
@@ -20,7 +23,7 @@ fn flanneld(args: &[&str]) -> Value {
 }
 
 proptest! {
-    /// Whatever `install` has done, how often, and whatever the user has set between.
+    /// This holds for any sequence of `install` runs, with any changes by the user in between.
     #[test]
     fn uninstall_leaves_flannel_with_the_users_changes(steps in prop::collection::vec(0u8..6, 0..10)) {
         let mut stored = set("a", &json!([{"name": "policies"}, flanneld(&[])]));
