@@ -1,4 +1,5 @@
-//! The rules between a reboot and the first answer of the store.
+//! Installs the forwarding and masquerading rules for the saved subnet after a reboot, so that containers
+//! have connectivity before the store first responds.
 
 use futures_util::FutureExt as _;
 use overlay_api::config::Config;
@@ -16,8 +17,9 @@ use crate::host::kernel::netlink::Netlink;
 use crate::host::saved_config::read_config;
 use crate::host::watch::HostWatch;
 
-/// Maintains the packet filter rules for the subnet from before the reboot, until `tasks` is dropped. Without
-/// masquerading they cannot reach the outside. No tunnel exists yet, so the rules are those of a backend without a tunnel.
+/// Maintains the firewall rules for the subnet from before the reboot, until `tasks` is dropped. Without
+/// masquerading, containers could not reach external networks. No tunnel exists yet, so the rules are those
+/// of a backend without a tunnel.
 pub(crate) async fn keep_rules(
     config: &Config,
     saved: &SavedSubnet,
@@ -32,7 +34,8 @@ pub(crate) async fn keep_rules(
         let before = Previous::of(family, &saved.subnet_env);
         let Some((network, subnet)) = before.network.zip(before.subnet) else { continue };
         let netlink = netlink.of(family);
-        // There was no reboot, only the file was deleted: the tunnel and its rules still exist.
+        // If the overlay's address exists, the host did not reboot and only `subnet.env` was deleted. The
+        // tunnel and its rules are still in place.
         if netlink.has_address(subnet.base()).await.unwrap_or(true) {
             continue;
         }

@@ -1,15 +1,15 @@
-//! The packet filter rules. They let containers' packets pass the host's firewall and Docker's, masquerade those
-//! that leave the overlay, and keep plain packets out of an encrypted network. Other programs change the same
-//! tables, so overlayd keeps comparing and repairing its rules.
+//! overlayd's netfilter rules. They let container traffic pass the host's firewall and Docker's, masquerade
+//! traffic that leaves the overlay, and keep unencrypted packets out of an encrypted network. Other programs
+//! change the same tables, so overlayd continuously checks and repairs its rules.
 //!
-//! | module | job | pure |
+//! | module | purpose | free of I/O |
 //! |---|---|---|
 //! | [`rules`] | which rules the host needs, and the commands that install them | yes |
 //! | [`reconciler`] | compares and repairs the rules of the modules below; runs `iptables` or `nft` | |
-//! | [`firewall`] | keeps the rules that forward and masquerade | |
+//! | [`firewall`] | maintains the forwarding and masquerading rules | |
 //! | [`tunnel_filter`] | keeps the filter of an encrypted network up to date, from boot on | |
-//! | [`source_check`] | keeps strangers' datagrams from the VXLAN device | |
-//! | [`after_reboot`] | keeps the rules of `firewall` until the store answers | |
+//! | [`source_check`] | drops VXLAN datagrams from unknown peers | |
+//! | [`after_reboot`] | maintains the rules of `firewall` from a reboot until the store responds | |
 
 pub(crate) mod after_reboot;
 pub(crate) mod firewall;

@@ -1,5 +1,9 @@
-//! Keeps the table of [`sources`] in step with the peers, and reads back what it has dropped. It is written by
-//! netlink: that needs no program on the host, and is quick enough to come before each new peer's route.
+//! Maintains the source check: an nftables table that drops VXLAN datagrams unless they come from a known
+//! peer. [`sources`] defines the rules. This module keeps them in sync with the peers, and reads their drop
+//! counters.
+//!
+//! The table is written over netlink, which needs no `nft` binary and is fast enough to run before each new
+//! peer's route is added. Enforcement expires unless overlayd renews it periodically.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -18,9 +22,9 @@ use crate::host::kernel::nftables::table::{NetlinkTable, TableChange, means_no_n
 use crate::host::system::mutex::lock;
 use crate::problem::Problems;
 
-/// How often the lapse is put off.
+/// How often the check's expiry is renewed.
 const RENEWAL: Duration = Duration::from_secs(30);
-/// What `nftables.service` loads at boot.
+/// The files that `nftables.service` loads at boot.
 const SAVED_RULESETS: [&str; 2] = ["/etc/nftables.conf", "/etc/sysconfig/nftables.conf"];
 
 /// The source check of one network and address family. It stays in the kernel when this is dropped.
@@ -29,9 +33,9 @@ pub struct SourceCheck(Arc<Mutex<State>>);
 
 struct State {
     wanted: Sources,
-    /// `None` until the table is written, and after a failure.
+    /// The table as it was installed. `None` before the first write and after a failure.
     written: Option<Written>,
-    /// As last read. A table that is written again counts on from here.
+    /// The drop counters as last read. A rewritten table starts from these values.
     drops: Drops,
     record: Record,
     spoilt_rulesets: Problems,
@@ -39,15 +43,16 @@ struct State {
 
 struct Written {
     table: NetlinkTable,
-    /// The rules as the kernel listed them then.
+    /// The encoded rules, as the kernel listed them right after they were written.
     code: Vec<Vec<u8>>,
     renewed: Instant,
-    /// The generation of nftables in which the sets were last found right.
+    /// The nftables generation at which the sets were last verified.
     verified: Option<u32>,
 }
 
 impl SourceCheck {
-    /// Sets the check. Until [`Self::set_peers`] it accepts the `known` peers, and those of the previous run.
+    /// Installs the check. Until [`Self::set_peers`] is called, it accepts the `known` peers and those of the
+    /// previous run.
     pub fn start(family: Family, vni: Vni, port: u16, mut known: BTreeSet<VxlanPeer>) -> Self {
         let left = open(family, vni).and_then(|table| table.elements(PEERS)).unwrap_or_default();
         known.extend(left.keys().filter_map(|key| sources::peer_of(key)));
@@ -64,13 +69,14 @@ impl SourceCheck {
         Self(Arc::new(Mutex::new(state)))
     }
 
-    /// Checks the table at this interval and after changes, and keeps it from lapsing.
+    /// Verifies the table at this interval and after ruleset changes, and renews it so that it does not
+    /// expire.
     pub async fn keep(self, every: Duration) {
         reconciler::keep(self, every.min(RENEWAL)).await;
     }
 
-    /// Accepts exactly these peers from now on. If the only change since the last call is that some are `new`,
-    /// the others are not looked at.
+    /// Accepts exactly the peers in `all` from now on. If peers have only been added since the last call,
+    /// pass them as `new` to skip comparing the others.
     pub fn set_peers(&self, all: &BTreeMap<Subnet, Peer>, new: Option<&BTreeMap<Subnet, Peer>>) {
         let mut state = lock(&self.0);
         let State { wanted, written, drops, .. } = &mut *state;
@@ -95,7 +101,7 @@ impl SourceCheck {
         }
     }
 
-    /// Asks the kernel whether the check is in force, and what it has dropped since [`Self::start`].
+    /// Returns whether the kernel enforces the check, and the drop counters since [`Self::start`].
     pub(crate) fn read(&self) -> (bool, Drops) {
         let mut state = lock(&self.0);
         (state.is_in_force().unwrap_or(false), state.drops.clone())
@@ -117,10 +123,10 @@ impl State {
         let Sources { family, vni, port, .. } = self.wanted;
         let result = self.ensure().map_err(|error| {
             self.written = None;
-            // A table that does not follow the leases would drop new hosts' packets.
-            remove(family, vni).unwrap_or_else(|error| debug!("the source check stays: {error}"));
+            // Remove the table, because an outdated one would drop packets from new hosts.
+            remove(family, vni).unwrap_or_else(|error| debug!("cannot remove the source check: {error}"));
             let cure = match error.raw_os_error() {
-                Some(libc::EPERM) => format!("end the program that owns the table {}", table_name(vni)),
+                Some(libc::EPERM) => format!("stop the program that owns the table {}", table_name(vni)),
                 _ => "run `modprobe nf_tables`".to_owned(),
             };
             anyhow::anyhow!(
@@ -133,7 +139,8 @@ impl State {
         self.record.note(result, &repaired, &format!("{check} is set"));
     }
 
-    /// Warns before the next boot, which would leave the host without its firewall.
+    /// Warns if a saved ruleset will fail to load, which would leave the host without its firewall after the
+    /// next boot.
     fn check_saved_rulesets(&mut self) {
         let Sources { family, vni, .. } = self.wanted;
         let is_spoilt = |file: &&str| {
@@ -149,7 +156,7 @@ impl State {
     }
 
     fn ensure(&mut self) -> io::Result<Outcome> {
-        // Twice, because the kernel's listing may skip elements while it resizes a set.
+        // Try twice, because a dump may skip elements while the kernel resizes a set.
         let is_right = (0..2).any(|_| self.is_right().unwrap_or(false));
         if is_right && self.written.as_mut().is_some_and(|written| written.renew(self.wanted.port).is_ok()) {
             return Ok(Outcome::Unchanged);
@@ -159,13 +166,14 @@ impl State {
         let changes = self.wanted.table(&self.drops);
         table.change(&changes)?;
         let mut code: Vec<Vec<u8>> = table.rules()?.into_iter().map(|rule| rule.code).collect();
-        // If somebody has removed or added a rule meanwhile, the next check finds a difference.
+        // Store the expected number of rules, so that the next check notices if another program has just
+        // added or removed one.
         code.resize(changes.iter().filter(|it| matches!(it, TableChange::Rule { .. })).count(), Vec::new());
         self.written = Some(Written { table, code, renewed: Instant::now(), verified: None });
         Ok(outcome)
     }
 
-    /// Whether the kernel has our rules and enforces them. Takes over their counts.
+    /// Returns whether the kernel has our rules and enforces them. Also copies their counters into `drops`.
     fn is_in_force(&mut self) -> io::Result<bool> {
         let Some(Written { table, code, .. }) = &self.written else { return Ok(false) };
         let rules = table.rules()?;
@@ -188,7 +196,8 @@ impl State {
         Ok(is_enforced && table.is_awake()? == Some(true))
     }
 
-    /// Whether the check is in force for exactly our peers. Lists them only if nftables has changed.
+    /// Returns whether the check is enforced for exactly our peers. Dumps the sets only if the nftables
+    /// generation has changed.
     fn is_right(&mut self) -> io::Result<bool> {
         let (true, Some(Written { table, verified, .. })) = (self.is_in_force()?, &mut self.written) else {
             return Ok(false);
@@ -218,7 +227,7 @@ fn open(family: Family, vni: Vni) -> io::Result<NetlinkTable> {
     NetlinkTable::open(family, table_name(vni))
 }
 
-/// Keeps the previous run's check from lapsing, unless it has lapsed. For the time until the store answers.
+/// Keeps renewing the previous run's check, unless it has already expired. Runs until the store responds.
 pub(crate) async fn prolong(vni: Vni) {
     let renew = |table: NetlinkTable| {
         table.elements(ENFORCED)?.into_keys().try_for_each(|port| table.change(&sources::renewal(port)))
@@ -227,7 +236,7 @@ pub(crate) async fn prolong(vni: Vni) {
         for family in Family::ALL {
             open(family, vni)
                 .and_then(renew)
-                .unwrap_or_else(|error| debug!("no source check to prolong: {error}"));
+                .unwrap_or_else(|error| debug!("no source check to renew: {error}"));
         }
         sleep(RENEWAL).await;
     }

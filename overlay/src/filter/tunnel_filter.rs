@@ -1,5 +1,6 @@
-//! Maintains the packet filter of an encrypted network ([`super::rules::tunnel_only`]), starting before the store answers,
-//! and saves it for the next boot. The filter stays when overlayd exits.
+//! Maintains the tunnel filter ([`super::rules::tunnel_only`]): the firewall rules that drop an encrypted
+//! network's packets unless they go through the tunnel. The filter is installed before the store responds, is
+//! saved for the next boot, and stays in the kernel when overlayd exits.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -35,18 +36,18 @@ const LOOKUP: Duration = Duration::from_secs(30);
 /// Why [`set_saved_filter`] failed.
 #[derive(Debug, thiserror::Error)]
 pub enum FilterError {
-    /// The packet filter of an encrypted network cannot be installed.
+    /// The tunnel filter of an encrypted network cannot be installed.
     #[error("{0}")]
     Install(anyhow::Error),
     #[error(transparent)]
     Netlink(#[from] NetlinkError),
 }
 
-/// Installs the filter of the previous run, if the network was encrypted then. For `-filter-only`, which runs before the
+/// Installs the filter of the previous run, if the network was encrypted then. For `-firewall-only`, which runs before the
 /// host's network is up.
 ///
 /// # Errors
-/// When it cannot be set.
+/// When the filter cannot be installed.
 pub fn set_saved_filter(config: &Config) -> LocalBoxFuture<'_, Result<(), FilterError>> {
     Box::pin(async move {
         let mut state = State::load(config)?;
@@ -63,12 +64,13 @@ pub fn set_saved_filter(config: &Config) -> LocalBoxFuture<'_, Result<(), Filter
     })
 }
 
-/// A table with the filter's names, for finding that of any network.
+/// Returns a placeholder table with the filter's table and chain names, for finding or removing the filter of
+/// any network.
 fn any_table(family: Family) -> Table {
     TunnelOnly::new(Subnet::host(family.unspecified())).table()
 }
 
-/// The network whose filter the kernel has for this family, if any.
+/// Returns the network whose filter is installed for this family, if any.
 pub(crate) async fn filtered_network(family: Family) -> Option<Subnet> {
     installer::find_in(&any_table(family), network_of).await
 }
@@ -78,7 +80,7 @@ pub(crate) async fn remove(family: Family, is_expected: bool) -> Result<(), Fire
     installer::remove(&any_table(family), is_expected).await
 }
 
-/// The filters of both families.
+/// A shared handle to the tunnel filters of both address families.
 #[derive(Clone)]
 pub(crate) struct TunnelFilter {
     state: Arc<Mutex<State>>,
@@ -89,15 +91,16 @@ pub(crate) struct TunnelFilter {
 struct State {
     netlink: Netlink,
     file: PathBuf,
-    /// What the file holds.
+    /// The filters that are saved in `file`.
     saved: Vec<TunnelOnly>,
-    /// Empty if the network is not encrypted.
+    /// One filter per address family. Empty if the network is not encrypted.
     kept: Vec<Kept>,
+    /// The addresses of the store's members.
     members: BTreeSet<IpAddr>,
     /// Whether this process is known to serve the host's one encrypted network. Until then it leaves another network's filter alone.
     is_owner: bool,
     unsaved: Problems,
-    /// The routes that containers may not take.
+    /// The warnings about routes that the filter blocks for containers.
     gaps: Problems,
 }
 
@@ -112,11 +115,11 @@ impl Kept {
         Self { filter, installer: Installer::default(), record: Record::default() }
     }
 
-    /// Sets the filter, and warns if it has dropped packets since the last call. The error is a sentence with the
-    /// cause and the cure.
+    /// Installs the filter, and warns if it has dropped packets since the last call. The error message names
+    /// the cause and the fix.
     async fn ensure(&mut self) -> anyhow::Result<Outcome> {
         let network = self.filter.network;
-        let before = [("postrouting", "leaving packets for"), ("prerouting", "arriving packets from")]
+        let before = [("postrouting", "outgoing packets for"), ("prerouting", "incoming packets from")]
             .map(|(chain, packets)| (chain, packets, self.installer.dropped(chain)));
         let outcome = self.installer.ensure(&self.filter.table()).await.map_err(|error| {
             let why =
@@ -126,13 +129,11 @@ impl Kept {
             )
         })?;
         for (chain, packets, dropped) in before {
-            // No complaint, because dropping may be just what the filter is for. Without the counts it stays one
-            // line in `cli health`.
+            // Log this without raising a standing problem, because the drops may be intended. The message
+            // omits the counts, so that repetitions appear as one line in `cli health`.
             if outcome == Outcome::Unchanged && self.installer.dropped(chain) > dropped {
                 log_warn(&format!(
-                    "the filter of the encrypted network has dropped {packets} addresses of {network} outside the tunnel. That is normal \
-                     while hosts switch to encryption. If other machines than containers have such addresses, give this host a route to their \
-                     network through their interface, or choose a Network that nothing else uses; otherwise look for a route that leads past the tunnel"
+                    "the filter of the encrypted network has dropped {packets} addresses of {network} outside the tunnel. That is normal while hosts switch to encryption. If machines other than containers have such addresses, give this host a route to their network through their interface, or choose a Network that nothing else uses; otherwise look for a route that bypasses the tunnel"
                 ));
             }
         }
@@ -141,7 +142,7 @@ impl Kept {
 }
 
 impl TunnelFilter {
-    /// Sets the filter if the network was encrypted when overlayd ran last.
+    /// Installs the filter if the network was encrypted in overlayd's previous run.
     pub(crate) async fn resume(config: &Config) -> Result<Self, NetlinkError> {
         let mut state = State::load(config)?;
         state.read_host().await;
@@ -149,14 +150,15 @@ impl TunnelFilter {
         Ok(Self { state: Arc::new(Mutex::new(state)), changed: Arc::default() })
     }
 
-    /// Sets or removes the filter, as the store's config asks. The process has claimed the network's VNI.
+    /// Installs or removes the filter according to the network config from the store. The caller must have
+    /// claimed the network's VNI.
     pub(crate) async fn configure(&self, config: &NetworkConfig, is_kubernetes: bool) {
         let mut state = self.state.lock().await;
         let networks = encrypted(config);
         let had_one = !state.kept.is_empty() || !state.saved.is_empty();
         state.keep_for(&networks);
         state.is_owner = true;
-        // Kubernetes gives out subnets without regard to the range.
+        // Kubernetes assigns subnets regardless of the configured range.
         let ranges = [Some(config.range), config.ipv6.map(|(_, range)| range)]
             .map(|range| range.filter(|_| !is_kubernetes));
         for Kept { filter, .. } in &mut state.kept {
@@ -168,7 +170,7 @@ impl TunnelFilter {
             for family in Family::ALL.into_iter().filter(|of| !networks.iter().any(|it| it.family() == *of)) {
                 if let Err(error) = remove(family, had_one).await {
                     warn!(
-                        "the filter of an encrypted network stays, and drops containers' {family} packets: {error}"
+                        "the filter of an encrypted network cannot be removed, and drops containers' {family} packets: {error}"
                     );
                 }
             }
@@ -208,7 +210,7 @@ impl TunnelFilter {
 
     /// Checks the filter at this interval, and at once when rules or interfaces change.
     pub(crate) async fn keep(self, every: Duration, endpoints: Vec<String>) {
-        // Most networks never have one.
+        // Most networks are not encrypted, so stay idle until there is a filter.
         while self.state.lock().await.kept.is_empty() {
             self.changed.notified().await;
         }
@@ -251,13 +253,13 @@ impl Subject for TunnelFilter {
     }
 }
 
-/// The networks that need the filter.
+/// Returns the networks that need the filter.
 fn encrypted(config: &NetworkConfig) -> Vec<Subnet> {
     config.networks().filter(|_| config.backend.is_encrypted()).collect()
 }
 
-/// The leased subnets, except one that contains a host's underlay address: it has no containers, and the tunnel needs that
-/// address.
+/// Returns the leased subnets, except any that contains a host's underlay address. Such a subnet has no
+/// containers, and the tunnel needs that address.
 fn leased(targets: &[ProbeTarget]) -> BTreeSet<Subnet> {
     let hosts: BTreeSet<IpAddr> = targets.iter().map(|target| target.public_ip).collect();
     let subnets = targets.iter().map(|target| target.subnet);
@@ -265,7 +267,8 @@ fn leased(targets: &[ProbeTarget]) -> BTreeSet<Subnet> {
 }
 
 impl State {
-    /// The saved network config decides whether there is a filter, because earlier releases saved nothing else.
+    /// Loads the saved filters. The saved network config decides which networks have one, because earlier
+    /// releases saved only that config.
     fn load(config: &Config) -> Result<Self, NetlinkError> {
         let file = config.kept("filter.json");
         let text = file::read(&file, true).unwrap_or_default();
@@ -342,21 +345,23 @@ impl State {
                 self.unsaved.resolve();
             }
             Err(error) => self.unsaved.warn(&format!(
-                "the next boot begins with an outdated packet filter, because {} cannot be written: {error}",
+                "the next boot begins with outdated firewall rules, because {} cannot be written: {error}",
                 self.file.display()
             )),
         }
     }
 }
 
-/// The host's networks and its routes in all tables, and the interfaces to those `members` of the store that have addresses of `network`.
+/// Returns the host's networks, its routes in all tables, and the interfaces that lead to those store
+/// `members` whose addresses are in `network`.
 async fn reached(
     netlink: &Netlink,
     network: Subnet,
     members: &BTreeSet<IpAddr>,
 ) -> Result<Vec<Reached>, NetlinkError> {
     let mut host = netlink.host_state(None, Some(network)).await?;
-    // A policy route for the whole network would take the packets for every new host, until its lease is known here.
+    // Skip a policy route that covers the whole network: it would carry the packets for every new host until
+    // that host's lease is known here.
     host.networks
         .extend(host.policy_routes.drain(..).filter(|route| !route.network.contains_subnet(network)));
     for member in members.iter().filter(|member| network.contains(**member)) {

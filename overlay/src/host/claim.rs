@@ -1,9 +1,10 @@
-//! Keeps two networks of one host from using the same VNI, and so the same device: the second would take the first
-//! one's peers away.
+//! Prevents two overlay networks on one host from using the same VNI. They would share one device, and the
+//! second overlayd would remove the peers of the first.
 //!
-//! Who has a VNI is written into the name of an abstract Unix socket. It belongs to the network namespace, as the device
-//! does, and goes with the process. Anybody may make such a socket, but only who can make devices can have the VNI:
-//! whoever connects to a socket learns from the kernel whose it is.
+//! The lock for a VNI is an abstract Unix socket whose name contains the VNI. Like the device, the socket
+//! belongs to the network namespace, and it is released when the process exits. Any user can bind such a
+//! socket, so a claim is honoured only if its owner is privileged enough to create devices. The kernel
+//! reports the owner's credentials to any process that connects.
 
 use std::fmt;
 use std::fs;
@@ -23,18 +24,18 @@ use tracing::warn;
 use super::system::retry::retry_while_taken;
 use super::underlay::iface::Interface;
 
-/// Longest name of an abstract socket.
+/// The maximum length of an abstract socket's name.
 const NAME_BYTES: usize = 107;
-/// Begins the name that has a VNI and its subnet on this host.
+/// The prefix of the socket name that advertises this host's subnet for a VNI.
 const SUBNETS: &str = "weft/subnet/";
 
-/// Another process has the VNI.
+/// The error returned when another process has claimed the VNI.
 #[derive(Debug, PartialEq, Eq)]
 pub struct VniTaken {
     vni: Vni,
-    /// Our network, by its key prefix in the store.
+    /// Our network, identified by its key prefix in the store.
     network: String,
-    /// The other's, if it can be found out.
+    /// The other process's network, if it can be determined.
     other: Option<String>,
     holder: SocketHolder,
 }
@@ -50,18 +51,18 @@ impl fmt::Display for VniTaken {
             }
             other => write!(
                 f,
-                "the network {network} has the VNI {vni}, which the network {} of this host uses ({holder}): set another \
-                 Backend.VNI in one of the two configs (only the Type vxlan has one), and restart overlayd on all hosts",
+                "the network {network} has the VNI {vni}, which the network {} already uses on this host ({holder}): set another Backend.VNI in one of the two configs (only the vxlan backend has this option), and restart overlayd on all hosts",
                 other.as_deref().unwrap_or("(unknown)")
             ),
         }
     }
 }
 
-/// The right to use a VNI on this host, while it lives.
+/// An exclusive claim on a VNI on this host. Dropping it releases the VNI.
 #[derive(Debug)]
 pub(crate) struct VniClaim {
     vni: Vni,
+    /// The sockets whose names advertise our network and subnets to other overlayd processes.
     names: Vec<UnixDatagram>,
     _lock: JoinSet<()>,
 }
@@ -70,19 +71,21 @@ impl VniClaim {
     /// Claims a VNI for a network, which is named by its key prefix in the store.
     ///
     /// # Errors
-    /// When another process has it, and keeps it.
+    /// When another process holds the VNI and does not release it in time.
     pub(crate) async fn take(vni: Vni, network: &str) -> Result<Self, VniTaken> {
         retry_while_taken(|| Self::try_take(vni, network), |_| true).await
     }
 
-    /// Tells the overlayds of other networks which subnet this one has. Not every backend has a device that shows it.
+    /// Advertises this network's subnet to the overlayd processes of other networks. Not every backend has a
+    /// device from which they could read it.
     pub(crate) fn show(&mut self, subnet: Subnet) {
         self.names.extend(bind(&format!("{SUBNETS}{}/{subnet}", self.vni)).ok());
     }
 
-    /// As [`Self::take`], without waiting for the other process to end.
+    /// Claims a VNI like [`Self::take`], but does not wait for the current holder to exit.
     pub(crate) fn try_take(vni: Vni, network: &str) -> Result<Self, VniTaken> {
-        // The name first, so that whoever is refused can read it.
+        // Advertise the network before taking the lock, so that a process that fails to get the lock can name
+        // the holder.
         let named = bind(&shown(vni, network)).ok();
         let lock = lock_name(vni);
         let mut tasks = JoinSet::new();
@@ -99,7 +102,8 @@ impl VniClaim {
                 }
                 let names = fs::read_to_string("/proc/thread-self/net/unix").unwrap_or_default();
                 let network = network.to_owned();
-                // Our own name is there as well, unless the other one has the same.
+                // Skip our own entry in the table. If we could not bind that name, the entry belongs to the
+                // other process.
                 let other = others(&names, vni, named.is_some().then_some(&network));
                 Err(VniTaken { vni, network, other, holder })
             }
@@ -111,13 +115,14 @@ impl VniClaim {
     }
 }
 
-/// Whether the containers of another network are behind this bridge: one that an overlayd of this host serves, and not `own`.
+/// Returns whether `bridge` belongs to another overlay network, that is, one that an overlayd on this host
+/// serves with a VNI other than `own`.
 pub(crate) fn is_of_another_network(bridge: &str, own: Vni, interfaces: &[Interface]) -> bool {
     let sockets = fs::read_to_string("/proc/thread-self/net/unix").unwrap_or_default();
     serves_another(bridge, own, interfaces, &sockets)
 }
 
-/// The devices of networks, other than `own`, that an overlayd of this host serves.
+/// Returns the devices of the networks other than `own` that an overlayd on this host serves.
 pub(crate) fn of_other_networks(own: Vni, interfaces: &[Interface]) -> Vec<&Interface> {
     let sockets = fs::read_to_string("/proc/thread-self/net/unix").unwrap_or_default();
     served(own, interfaces, &sockets).collect()
@@ -140,7 +145,8 @@ fn serves_another(bridge: &str, own: Vni, interfaces: &[Interface], sockets: &st
     if shown.any(|(vni, subnet)| is_anothers(vni, own, sockets) && subnet.parse().is_ok_and(has_address_in)) {
         return true;
     }
-    // Release 0.2.0 shows no subnet. The first address of one is its device's, the second one the bridge's.
+    // Release 0.2.0 does not advertise its subnet, so infer it: the overlay device has the subnet's first
+    // address, and the bridge has the second.
     let mut others = served(own, interfaces, sockets).flat_map(|device| &device.addresses);
     others.any(|base| {
         bridge.addresses.iter().any(|address| number(*address).checked_sub(1) == Some(number(*base)))
@@ -153,7 +159,7 @@ fn listen(name: &str) -> io::Result<UnixListener> {
     UnixListener::from_std(listener)
 }
 
-/// Takes the connections of those who ask whose the socket is.
+/// Accepts and closes the connections that other processes open to find the socket's owner.
 async fn answer(listener: UnixListener) {
     loop {
         if listener.accept().await.is_err() {
@@ -166,12 +172,12 @@ fn bind(name: &str) -> io::Result<UnixDatagram> {
     UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(name)?)
 }
 
-/// The name that only one process can have for each VNI.
+/// Returns the name of the socket that serves as the lock for a VNI.
 fn lock_name(vni: impl fmt::Display) -> String {
     format!("weft/vni/{vni}")
 }
 
-/// The name that tells which network has the VNI.
+/// Returns the socket name that advertises which network holds the VNI.
 fn shown(vni: Vni, network: &str) -> String {
     let mut name = format!("weft/network/{vni}{network}");
     let end = (0..=NAME_BYTES.min(name.len())).rev().find(|at| name.is_char_boundary(*at));
@@ -179,7 +185,8 @@ fn shown(vni: Vni, network: &str) -> String {
     name
 }
 
-/// The network, other than `own`, that has this VNI, in the kernel's table of Unix sockets.
+/// Searches `table`, the contents of `/proc/net/unix`, for a network other than `own` that advertises this
+/// VNI.
 fn others(table: &str, vni: Vni, own: Option<&String>) -> Option<String> {
     let start = format!("@{}", shown(vni, "/"));
     let names = table.lines().filter_map(|line| line.find(&start).map(|at| &line[at + start.len() - 1..]));
@@ -208,7 +215,7 @@ mod tests {
         let sockets = "0: 00000002 00000000 00010000 0001 01 7 @weft/vni/1\n0: 00000002 00000000 00010000 0001 01 8 @weft/vni/2\n";
         assert!(serves_another("docker0", vni(2), &interfaces, sockets));
         assert!(!serves_another("docker0", vni(1), &interfaces, sockets), "it is ours");
-        assert!(!serves_another("docker0", vni(2), &interfaces, ""), "docker has to start anew");
+        assert!(!serves_another("docker0", vni(2), &interfaces, ""), "Docker needs a restart");
         assert!(!serves_another("docker0", vni(2), &interfaces[..2], sockets), "there is none");
         // The first network has a backend without such a device.
         let is_of_first = |own, subnet| {
@@ -217,10 +224,11 @@ mod tests {
             serves_another("docker0", vni(own), &interfaces[1..], &sockets)
         };
         assert!(is_of_first(2, "172.17.5.0/24") && !is_of_first(1, "172.17.5.0/24"));
-        assert!(!is_of_first(2, "172.17.6.0/24"), "docker has to start anew");
+        assert!(!is_of_first(2, "172.17.6.0/24"), "Docker needs a restart");
     }
 
-    /// A child of another test would hold copies of the sockets until its `exec`.
+    /// Runs in its own process, because a child forked by another test would hold copies of the sockets until
+    /// its `exec`.
     #[tokio::test]
     #[ignore = "needs a process of its own: tests/run"]
     async fn a_vni_is_one_networks_and_the_refusal_names_both() {
@@ -228,7 +236,7 @@ mod tests {
         let claim = VniClaim::try_take(vni, "/coreos.com/network").unwrap();
         let me = format!("process {}", std::process::id());
         let refusal = VniClaim::try_take(vni, "/blue/network").unwrap_err().to_string();
-        let words = "the network /blue/network has the VNI 16777201, which the network /coreos.com/network of this host uses \
+        let words = "the network /blue/network has the VNI 16777201, which the network /coreos.com/network already uses on this host \
             (process ";
         assert!(refusal.starts_with(words) && refusal.contains(&me), "{refusal}");
         assert!(refusal.contains("another Backend.VNI in one of the two configs"), "{refusal}");

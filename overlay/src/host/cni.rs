@@ -1,7 +1,8 @@
-//! Gives container runtimes this host's subnet through CNI, where `-cni-conf` asks for it.
+//! Maintains the CNI configuration list (conflist) that gives container runtimes this host's subnet, if
+//! `-cni-conf` is set.
 //!
-//! overlayd normally writes its CNI list to that file. With `-cni-state-dir`, root owns that file, which then refers to
-//! overlayd's list in the state directory.
+//! overlayd normally writes its conflist to the `-cni-conf` file. With `-cni-state-dir`, root owns that file,
+//! which then refers to overlayd's conflist in the state directory.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -26,23 +27,27 @@ use super::saved_config::read_config;
 use super::system::file::{read, remove, write_atomically};
 use crate::problem::{Problems, log_warn};
 
-/// How often the lists are checked, and a bridge that still has an earlier subnet.
+/// The interval for checking the conflists, and for rechecking a bridge that still has an address of an
+/// earlier subnet.
 const CHECK: Duration = Duration::from_secs(5);
 
-/// Where overlayd writes its list, if it does.
+/// Returns the path of the conflist that overlayd writes, or `None` without `-cni-conf`.
 fn own_list(config: &Config) -> Option<PathBuf> {
     let file = config.cni_conf.as_ref()?;
     Some(config.cni_state_dir.as_ref().map_or_else(|| file.clone(), |dir| own_list_path(dir, file)))
 }
 
-/// The list survives a reboot, but the lease may not, nor does the packet filter of an encrypted network. So the plugin waits for
-/// `subnet.env`, which is written when both are there.
+/// Renders a conflist that makes the plugin wait for `subnet.env`.
+///
+/// The conflist survives a reboot, but the lease may expire, and the firewall rules of an encrypted network
+/// are lost. `subnet.env` is written only when both are in place.
 fn render(config: &Config, network: &CniNetwork) -> String {
     let file = &config.subnet_file;
     network.render_waiting_for(&std::path::absolute(file).unwrap_or_else(|_| file.clone()))
 }
 
-/// Writes the configuration, if one is asked for, and keeps it. Returns the name of the bridge that the container runtime will have.
+/// Writes the conflist if `-cni-conf` is set, and spawns the tasks that maintain it. Returns the name of the
+/// bridge that the container runtime will use.
 ///
 /// # Errors
 /// When the file cannot be written.
@@ -65,7 +70,8 @@ pub(crate) fn offer(
     Ok(network.bridge())
 }
 
-/// While the store is unreachable, lets containers start in the subnet that `subnet.env` names, as Docker's do.
+/// Restores the conflist from `subnet.env`, so that CNI containers, like Docker's, can start while the store
+/// is unreachable.
 pub(crate) fn restore(config: &Config) {
     let Some(own) = own_list(config) else { return };
     let Some(NetworkConfig { backend, .. }) = read_config(&config.kept("config.json")) else { return };
@@ -76,8 +82,8 @@ pub(crate) fn restore(config: &Config) {
     }
 }
 
-/// Removes the configuration, so that containers wait until this host has a subnet. Unlike `subnet.env`, it would survive a
-/// reboot.
+/// Removes the conflist, so that containers wait until this host has a subnet. Unlike `subnet.env`, the
+/// conflist would survive a reboot.
 pub(crate) fn withdraw(config: &Config) {
     if let Some(path) = own_list(config)
         && let Err(error) = remove(&path)
@@ -86,6 +92,7 @@ pub(crate) fn withdraw(config: &Config) {
     }
 }
 
+/// Periodically rewrites overlayd's conflist if it was deleted or modified.
 async fn keep(own: PathBuf, text: String) {
     let mut failing = Problems::new(Code::Cni);
     loop {
@@ -109,7 +116,8 @@ fn repair(own: &Path, text: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Warns while the list that runtimes read differs from what `cli cni-list` writes. Only root can repair that.
+/// Warns while the root-owned conflist that runtimes read differs from what `cli cni-list` writes. Only root
+/// can repair it.
 async fn watch_roots_list(file: PathBuf, own: PathBuf) {
     let (wanted, path) = (roots_list(&file, &own), file.display());
     let cure = format!("restart overlayd, or run `cli cni-list weft-overlay {path}` as root");
@@ -128,7 +136,8 @@ async fn watch_roots_list(file: PathBuf, own: PathBuf) {
             Err(error) if error.kind() == ErrorKind::NotFound => wrong.warn(&format!(
                 "the CNI list {path} is missing, so new containers do not get this host's subnet: {cure}"
             )),
-            // For example, the directory was deleted, and containerd has recreated it for root alone.
+            // For example, the directory was deleted, and containerd has recreated it with access for root
+            // only.
             Err(error) if was_open => wrong.warn(&format!(
                 "the CNI list {path} can no longer be read, and may be missing ({}): {cure}",
                 error.kind()
@@ -143,7 +152,8 @@ async fn watch_roots_list(file: PathBuf, own: PathBuf) {
     }
 }
 
-/// Removes the runtimes' bridge if it still has the address of an earlier subnet, as soon as no container is there.
+/// Removes the CNI bridge if it still has an address of an earlier subnet, as soon as no container is
+/// attached to it.
 async fn free_bridge(netlink: Netlink, network: CniNetwork) {
     let bridge = network.bridge();
     let subnets: Vec<_> = [network.subnet].into_iter().chain(network.ipv6).collect();
@@ -153,7 +163,7 @@ async fn free_bridge(netlink: Netlink, network: CniNetwork) {
             Ok(None) => return,
             Ok(Some(EarlierAddress { address, has_containers: false })) => {
                 return info!(
-                    "removed the bridge {bridge}, which had the earlier address {address} and no containers: the next container makes it anew"
+                    "removed the bridge {bridge}, which had the earlier address {address} and no containers: it is recreated when the next container starts"
                 );
             }
             Ok(Some(earlier)) => {

@@ -1,4 +1,4 @@
-//! Why the daemon cannot go on with the host as it is.
+//! Errors about the state of the local host that make overlayd restart or exit.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -17,10 +17,10 @@ pub enum HostError {
     /// The host's underlay address has changed. The daemon restarts with the new one.
     #[error("this host has the address {} at {} now", .0.external.address, .0.external.name)]
     Moved(Box<Endpoint>),
-    /// The store does not answer, and its name now resolves to an address that one of our routes hides. The daemon restarts
-    /// to reach it there.
+    /// The store does not respond, and its name now resolves to an address that an overlay route shadows. The
+    /// daemon restarts to reach the store at that address.
     #[error(
-        "the store does not answer, and its name now leads to {address}, which lies in another host's subnet {subnet}"
+        "the store does not answer, and its name now resolves to {address}, which lies in another host's subnet {subnet}"
     )]
     StoreMoved { address: IpAddr, subnet: Subnet },
     /// The host's own subnet overlaps a network that it reaches, and has no containers yet. The daemon restarts and leases

@@ -1,13 +1,14 @@
-//! This machine: its kernel, its own networks, its container runtimes and its files. The overlay must fit in
-//! without hiding anything that the host reaches already. Nothing here talks to the store.
+//! Access to the local host: its kernel, its existing networks, its container runtimes and its files. The
+//! overlay's routes must not shadow any network that the host already reaches. These modules do not contact
+//! the store.
 //!
-//! | module | job | pure |
+//! | module | purpose | free of I/O |
 //! |---|---|---|
-//! | [`underlay`] | which interface and address to use | yes |
+//! | [`underlay`] | chooses the underlay interface and address | yes |
 //! | [`kernel`] | reads and changes devices, routes and settings | `state`, `traced` |
 //! | [`watch`] | passes the kernel's state to `underlay`, and acts on its verdict | |
 //! | [`claim`] | keeps two networks on one host from using the same VNI | |
-//! | [`cni`], [`saved_subnet`], [`saved_config`] | the files for container runtimes and for the next start | |
+//! | [`cni`], [`saved_subnet`], [`saved_config`] | manage the files for container runtimes and for the next start | |
 //! | [`system`] | files, locks, name lookups, systemd | |
 
 pub(crate) mod claim;

@@ -1,4 +1,5 @@
-//! Reads the last valid network config, which the host keeps for a start without the store.
+//! Reads the last valid network config, which overlayd saves on disk so that it can start while the store is
+//! unreachable.
 
 use std::path::Path;
 

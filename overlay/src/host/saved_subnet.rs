@@ -1,7 +1,7 @@
 //! Writes `subnet.env`, and restores it after a reboot, so that containers can start while the store is
 //! unreachable.
 
-#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+#![expect(clippy::disallowed_methods, reason = "this I/O layer reads the clock")]
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
@@ -31,7 +31,7 @@ pub(crate) fn write_subnet_env(config: &Config, text: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// The network's address family in the previous run; IPv4 if it was dual-stack.
+/// Returns the network's address family in the previous run, or IPv4 if the network was dual-stack.
 pub(crate) fn last_family(config: &Config) -> Family {
     let files = [Some(&config.subnet_file), config.saved_subnet_file.as_ref()];
     let texts = files.into_iter().flatten().filter_map(|file| file::read(file, false).ok());
@@ -39,7 +39,8 @@ pub(crate) fn last_family(config: &Config) -> Family {
     if left.any(|has| has == [false, true]) { Family::V6 } else { Family::V4 }
 }
 
-/// The subnet saved before a reboot, if its lease is still valid.
+/// Returns the subnet that was saved before a reboot, if its lease is still valid. If there is no such subnet
+/// after a reboot, removes the CNI conflist.
 pub(crate) fn from_before_reboot(config: &Config, public_ip: IpAddr) -> Option<SavedSubnet> {
     // `subnet.env` survives a restart of the daemon, but not a reboot.
     if config.subnet_file.exists() {
@@ -60,7 +61,10 @@ pub(crate) fn from_before_reboot(config: &Config, public_ip: IpAddr) -> Option<S
     saved
 }
 
-/// Writes `subnet.env` as it was before the reboot. For when the store does not answer.
+/// Writes `subnet.env` as it was before the reboot. Called when the store does not respond.
+///
+/// Containers wait for the store instead if the subnet overlaps a host network, if another machine has this
+/// host's address, or if packets could leave unencrypted.
 pub(crate) async fn restore(config: &Config, saved: &SavedSubnet, host_watch: &HostWatch, netlink: &Netlink) {
     let before = Previous::parse(&saved.subnet_env);
     if let Some(reached) = host_watch.hidden_by(&before).await {
@@ -74,12 +78,12 @@ pub(crate) async fn restore(config: &Config, saved: &SavedSubnet, host_watch: &H
         Ok(Some(card)) => {
             warn!(
                 "the machine with the MAC address {card} has this host's public address {public_ip} too, and the lease may be \
-                 its own: containers wait for the store. Give one of the two another address"
+                 that machine's: containers wait for the store. Give one of the two another address"
             );
             return cni::withdraw(config);
         }
         Ok(None) => {}
-        Err(error) => debug!("asking the LAN who has {public_ip}: {error}"),
+        Err(error) => debug!("ARP probe for {public_ip} failed: {error}"),
     }
     let network = read_config(&config.kept("config.json")).filter(|it| it.backend.is_encrypted());
     for network in network.iter().flat_map(NetworkConfig::networks) {

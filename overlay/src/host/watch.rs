@@ -1,7 +1,9 @@
 //! Monitors the host: whether it still has its underlay address, and which networks it reaches without the overlay.
-//! [`endpoint`](super::underlay::endpoint) and [`networks`](overlay_api::host_networks) decide what follows from that.
+//! [`endpoint`](super::underlay::endpoint) and [`networks`](overlay_api::host_networks) evaluate the state
+//! that this module reads from the kernel. An overlay route "hides" one of the host's networks if it captures
+//! traffic meant for that network.
 
-#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+#![expect(clippy::disallowed_methods, reason = "this I/O layer reads the clock")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -30,7 +32,8 @@ use crate::problem::{Problems, log_lasting, stats};
 /// longer than programming a new peer.
 const FRESH: Duration = Duration::from_millis(250);
 
-/// After this long without an answer, the store may have moved. An idle store is asked once a minute.
+/// After this long without a response, the store may have changed its address. When idle, overlayd queries it
+/// once a minute.
 const AWAY: Duration = Duration::from_secs(70);
 
 /// The monitor for one address family.
@@ -44,15 +47,16 @@ pub(crate) struct HostWatch {
     network: Subnet,
     vni: Vni,
     routing: Routing,
+    /// The addresses of the store members, each with the interface through which the host reaches it.
     store: Vec<Reached>,
-    /// The addresses at which the store has answered.
+    /// The addresses that the store's endpoints resolved to when the store was reachable.
     members: BTreeSet<IpAddr>,
     networks: HostNetworks,
     /// When an inspection last found nothing wrong.
     last_good: Option<Instant>,
-    /// Set while no packets can pass.
+    /// The problem that is reported while the host has no usable underlay address.
     cut_off: Problems,
-    /// Set while our own subnet hides one of the host's networks.
+    /// The problem that is reported while our own subnet hides one of the host's networks.
     hidden: Problems,
     /// The overlaps with the overlay network. `None` until the peers are known.
     overlaps: Option<Problems>,
@@ -68,7 +72,8 @@ impl HostWatch {
         Self::over(netlink, config, family, family).await
     }
 
-    /// As [`Self::new`], where packets of `family` are encapsulated in packets of the family `underlay`.
+    /// Creates a monitor like [`Self::new`], for a backend that encapsulates packets of `family` in packets
+    /// of the family `underlay`.
     pub(crate) async fn over(
         netlink: &Netlink,
         config: &Config,
@@ -101,7 +106,8 @@ impl HostWatch {
             );
         }
         if family == Family::V6 {
-            // A container cannot write the setting, and an uplink that forwards already has no advertised routes left to lose.
+            // Skip the uplink if overlayd cannot write sysctls (in a container) and the uplink already
+            // forwards, because it then has no advertised routes left to lose.
             let is_settled = sysctl::is_read_only() && sysctl::is_ipv6_router(&external.name) == Some(true);
             netlink.keep_router_advertisements((!is_settled).then_some(external.name.as_str())).await;
         }
@@ -150,8 +156,9 @@ impl HostWatch {
         }
     }
 
-    /// Removes the previous run's routes that cover the store's address. The store does not answer, and may have moved to an
-    /// address in another host's subnet. Returns the routes, because the store may also be a container there.
+    /// Removes the previous run's routes that cover the store's address. Called when the store does not
+    /// respond, because it may have moved to an address in another host's subnet. Returns the removed routes
+    /// so that they can be restored, because the store may also run in a container in that subnet.
     pub(crate) async fn remove_routes_to_store(&self, endpoints: &[String]) -> Vec<(Interface, Subnet)> {
         let host = match self.netlink.host_state(None, None).await {
             Ok(host) => host,
@@ -188,7 +195,8 @@ impl HostWatch {
         }
     }
 
-    /// The network that this host would lose if containers used the subnet from before the reboot.
+    /// Returns the network that would become unreachable if containers used the subnet from before the
+    /// reboot.
     pub(crate) async fn hidden_by(&self, before: &Previous) -> Option<Reached> {
         let (network, own) = before.network.zip(before.subnet)?;
         let host = self.netlink.host_state(None, Some(network)).await.ok()?;
@@ -225,14 +233,14 @@ impl HostWatch {
     /// Checks that the other hosts can reach this one.
     ///
     /// # Errors
-    /// When nothing can arrive at `-public-ip`.
+    /// When packets sent to `-public-ip` cannot reach this host.
     pub(crate) async fn check(&self) -> Result<(), HostError> {
         let host = self.host().await?;
         Ok(check(&self.wishes, self.watch.in_use(), &host)?)
     }
 
     /// Warns of networks that overlap the overlay network. Those inside our own subnet belong to containers, and are fine.
-    /// Once there are none, it looks no more.
+    /// Stops checking once there are no overlaps.
     pub(crate) fn warn_of_overlaps(&mut self, own: Subnet, peers: &BTreeMap<Subnet, Peer>) {
         if self.overlaps.as_ref().is_none_or(Problems::is_standing) {
             let now = self.networks.overlaps(self.network, own, peers, self.are_assigned);
@@ -240,7 +248,7 @@ impl HostWatch {
         }
     }
 
-    /// How the host reaches a member of the store.
+    /// Looks up the interface through which the host reaches a store member.
     async fn member(&self, host: &HostInterfaces, address: IpAddr) -> Result<Option<Reached>, NetlinkError> {
         let index = self.netlink.interface_towards(address).await?;
         let interface = host.interfaces.iter().find(|i| Some(i.index) == index).map(|i| i.name.clone());
@@ -251,10 +259,11 @@ impl HostWatch {
         }))
     }
 
-    /// If the store has been silent for long, checks whether it has moved to an address that a peer's route hides.
+    /// If the store has not responded for a long time, checks whether it has moved to an address that a
+    /// peer's route hides.
     ///
     /// # Errors
-    /// When it has.
+    /// When the store has moved to such an address.
     pub(crate) async fn follow_store(
         &self,
         endpoints: &[String],
@@ -272,10 +281,12 @@ impl HostWatch {
         Ok(())
     }
 
-    /// Inspects the host now. Returns whether it has its address, so that packets can pass.
+    /// Inspects the host's addresses and routes. Returns whether it still has its underlay address, so that
+    /// packets can pass.
     ///
     /// # Errors
-    /// When the host has another address to use, needs other flags, or needs another subnet and has no containers yet.
+    /// When the underlay address has changed, the flags no longer fit the host, or the host needs another
+    /// subnet and has no containers yet.
     pub(crate) async fn inspect(&mut self, own: Subnet) -> Result<bool, HostError> {
         self.last_good = None;
         let host = match self.host().await {
@@ -328,17 +339,17 @@ impl HostWatch {
         }
     }
 
-    /// The interface that packets to other hosts leave by, and this host's addresses.
+    /// Returns the underlay interface and this host's addresses.
     pub(crate) fn endpoint(&self) -> &Endpoint {
         self.watch.in_use()
     }
 
-    /// Whether the host had its address at the last inspection.
+    /// Returns whether the host had its address at the last inspection.
     pub(crate) fn has_address(&self) -> bool {
         self.watch.has_address(Instant::now())
     }
 
-    /// Whether an inspection a moment ago found nothing wrong.
+    /// Returns whether an inspection within the last `INSPECTION_TTL` found nothing wrong.
     pub(crate) fn is_fresh(&self) -> bool {
         self.last_good.is_some_and(|then| then.elapsed() < FRESH)
     }
@@ -348,7 +359,7 @@ impl HostWatch {
         self.last_good = None;
     }
 
-    /// The host's networks at the last inspection.
+    /// Returns the host's networks as of the last inspection.
     pub(crate) fn networks(&self) -> &HostNetworks {
         &self.networks
     }
@@ -364,6 +375,8 @@ impl HostWatch {
         Ok(host)
     }
 
+    /// Updates the networks that the overlay must not hide: the host's own networks, the store's addresses,
+    /// and the subnets of other overlay networks on this host.
     async fn find_networks(&mut self, host: HostInterfaces) -> Result<(), NetlinkError> {
         let mut others = Vec::new();
         for device in of_other_networks(self.vni, &host.interfaces) {

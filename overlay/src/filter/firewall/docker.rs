@@ -1,4 +1,5 @@
-//! Gets the overlay's packets past the table that dockerd keeps, as [`docker_table`] says.
+//! Installs the rules that keep dockerd's nftables table from dropping overlay traffic. [`docker_table`]
+//! defines and explains them.
 
 use tracing::info;
 
@@ -9,22 +10,23 @@ use crate::host::kernel::nftables::table::is_missing;
 use crate::problem::{log_info, should_log};
 
 impl Firewall {
-    /// Looks whether dockerd has such a table, and puts ours and our rule there right.
+    /// Checks whether dockerd has an nftables table, and reconciles both our companion table and our rules in
+    /// dockerd's table.
     ///
     /// # Errors
-    /// When `nft` cannot be run or refuses.
+    /// When `nft` cannot be run or fails.
     pub(super) async fn pass_docker_table(&mut self) -> Result<(), FirewallError> {
         let Some(program) = &self.nft else { return Ok(()) };
         let (wanted, family) = (&self.wanted, self.wanted.network.family());
         let mut dockers = String::new();
         if !is_missing(family, DOCKER_TABLE) {
             match run(program, &["-a", "list", "table", nftables::family(family), DOCKER_TABLE], None).await {
-                // It has just gone, or nothing is to get past it.
+                // Ignore the error if the Docker rules are turned off, or if the table has just been deleted.
                 Err(_) if !wanted.docker || is_missing(family, DOCKER_TABLE) => {}
                 listed => dockers = listed?,
             }
         }
-        // Our table comes before our rules in dockerd's table go.
+        // Install our table before removing our rules from dockerd's table.
         let ours = docker_table::table(wanted, Mark::accepted(&dockers));
         if dockers.is_empty() || !wanted.docker {
             remove_table(&ours).await;

@@ -1,5 +1,6 @@
-//! Warns where kube-proxy runs and bridges keep packets from the packet filter. A pod's request to a Service is translated on its way; the
-//! answer of a pod behind the same bridge is not translated back then, and the client drops it.
+//! Warns if kube-proxy runs on this host while bridged packets bypass netfilter. A pod's request to a Service
+//! undergoes DNAT. If the serving pod is on the same bridge, its reply is then not translated back, and the
+//! client drops it.
 
 use std::path::Path;
 

@@ -1,4 +1,6 @@
-//! The rules that forward and masquerade containers' packets, as a subject of the [`reconciler`].
+//! Installs and repairs the rules that forward and masquerade container traffic, using `iptables` or `nft`.
+//! The [`reconciler`] schedules the checks. This module also cleans up rules left by flannel and by earlier
+//! runs.
 
 mod docker;
 mod kube_proxy;
@@ -32,16 +34,17 @@ const FLANNELS_CHAINS: [[&str; 2]; 2] = [["nat", "FLANNEL-POSTRTG"], ["filter", 
 pub(crate) struct Firewall {
     iptables: Option<PathBuf>,
     nft: Option<PathBuf>,
-    /// Which of the two keeps the rules. The other one removes what an earlier run left with it.
+    /// Whether `nft` rather than `iptables` installs the rules. The other tool is used to remove the rules of
+    /// an earlier run.
     uses_nft: bool,
     table: Installer,
     docker_table: Installer,
     wanted: FirewallConfig,
-    /// The network of an earlier run, until its rules are gone.
+    /// The network of an earlier run, until its rules have been removed.
     previous: Option<Subnet>,
 }
 
-/// A [`Firewall`] between two checks.
+/// A [`Firewall`] together with the state that persists between checks.
 struct Kept {
     firewall: Firewall,
     every: Duration,
@@ -70,19 +73,21 @@ impl Subject for Kept {
         let is_new = firewall.follow(&self.rule_set.borrow_and_update());
         let mut result = firewall.check(self.were_right && !is_new).await;
         self.were_right = result.is_ok();
-        // Only after our own rules are in place, or packets would be dropped for a moment.
+        // Flush flannel's chains only after our own rules are in place, or packets would be dropped for a
+        // moment.
         if self.were_right && !std::mem::replace(&mut self.has_replaced_flannel, true) {
             firewall.replace_flannel().await;
         }
         let is_due = is_new || is_reported || Instant::now() >= self.docker_due;
-        // Every time while the warning stands, to notice a cure at once.
+        // While the warning is active, check every time, so that a fix is noticed immediately.
         if is_due || self.bridges.is_standing() {
             let (iptables, nft) = (firewall.iptables.as_deref(), firewall.nft.as_deref());
             kube_proxy::check(&mut self.bridges, firewall.wanted.network.family(), iptables, nft).await;
         }
         if is_due {
             let passed = firewall.pass_docker_table().await;
-            // After a failure it stays due, or the next check would end the warning without having looked.
+            // After a failure, keep this step due. Otherwise the next check would clear the warning without
+            // retrying.
             self.docker_due = Instant::now() + if passed.is_ok() { DOCKER_CHECK } else { Duration::ZERO };
             result = result.and_then(|outcome| passed.map(|()| outcome));
         }
@@ -91,16 +96,17 @@ impl Subject for Kept {
         }
         let every = self.every.as_secs();
         let warning = |error| {
-            anyhow::anyhow!("the packet filter rules cannot be set, trying again every {every} s: {error}")
+            anyhow::anyhow!("the firewall rules cannot be set, trying again every {every} s: {error}")
         };
-        let repaired = "repairing the packet filter rules: some were missing, or not in their places";
-        self.record.note(result.map_err(warning), repaired, "packet filter rules are in place again");
+        let repaired = "repairing the firewall rules: some were missing or out of order";
+        self.record.note(result.map_err(warning), repaired, "firewall rules are in place again");
     }
 }
 
 impl Firewall {
-    /// Finds a program: `iptables`, or `ip6tables` for IPv6, where it is installed, else `nft`; the other way round with `prefer_nft`
-    /// (`EnableNFTables`). `None`, with a warning that says what to install, where there is neither.
+    /// Chooses the firewall tool: `iptables` (`ip6tables` for IPv6) if it is installed, and otherwise `nft`.
+    /// `prefer_nft` (`EnableNFTables`) reverses this order. If neither is installed, reports a problem and
+    /// returns `None`.
     pub(crate) fn find(wanted: FirewallConfig, previous: Option<Subnet>, prefer_nft: bool) -> Option<Self> {
         let family = wanted.network.family();
         let name = iptables_name(family);
@@ -108,9 +114,9 @@ impl Firewall {
         let chosen_nft = nft.as_ref().filter(|_| prefer_nft || iptables.is_none());
         if let Some(path) = chosen_nft {
             let table = nftables::table(&wanted);
-            info!(program = %path.display(), "packet filter rules are kept with nftables, table {table}");
+            info!(program = %path.display(), "firewall rules are managed with nftables, table {table}");
         } else if let Some(path) = &iptables {
-            info!(program = %path.display(), "packet filter rules are kept with {name}");
+            info!(program = %path.display(), "firewall rules are managed with {name}");
         } else {
             log_lasting(
                 Code::NoPacketFilter,
@@ -125,8 +131,8 @@ impl Firewall {
         Some(Self { uses_nft: chosen_nft.is_some(), iptables, nft, table, docker_table, wanted, previous })
     }
 
-    /// Removes the rules that a previous run made with the other program, then checks our rules at this interval and after
-    /// changes. `rule_set` selects which set to keep.
+    /// Removes the rules that a previous run installed with the other tool, then reconciles our rules at this
+    /// interval and after changes. `rule_set` selects which set of rules to install.
     pub(crate) async fn keep(mut self, every: Duration, rule_set: watch::Receiver<BasisChoice>) {
         self.spare_other_networks().await;
         self.clean_other().await;
@@ -153,10 +159,11 @@ impl Firewall {
         before != rule_set.basis || was_divided != rule_set.is_divided
     }
 
-    /// Reconciles the rules once. Each change is logged, unless the rules `were_right` before.
+    /// Reconciles the rules once. Each `iptables` change is logged, unless the rules `were_in_sync` at the
+    /// previous check.
     ///
     /// # Errors
-    /// When the program cannot be run or refuses.
+    /// When the tool cannot be run or fails.
     async fn check(&mut self, were_right: bool) -> Result<Outcome, FirewallError> {
         if let Some(path) = self.iptables.as_ref().filter(|_| !self.uses_nft) {
             return Ok(match check_iptables(path, &self.wanted, self.previous, !were_right).await? {
@@ -179,14 +186,14 @@ impl Firewall {
         let Some(program) = &self.iptables else { return };
         let network = format!(" {} ", self.wanted.network);
         for [table, chain] in FLANNELS_CHAINS {
-            // Most hosts have none.
+            // Ignore errors: most hosts do not have this chain.
             let listing = run(program, &["--wait", "-t", table, "-S", chain], None).await.unwrap_or_default();
             if !listing.contains(&network) {
                 continue;
             }
             match run(program, &["--wait", "-t", table, "-F", chain], None).await {
                 Ok(_) => info!(table, "emptied {chain}, the rules that flannel has left"),
-                Err(error) => warn!("the rules that flannel has left stay: {error}"),
+                Err(error) => warn!("cannot remove the rules that flannel has left: {error}"),
             }
         }
     }
@@ -208,6 +215,8 @@ impl Firewall {
         }
     }
 
+    /// Removes this network's rules from the tool that is not in use, and from the default network's table,
+    /// where earlier versions put them.
     async fn clean_other(&self) {
         let shared = nftables::table(&FirewallConfig { vni: Vni::DEFAULT, ..self.nothing() });
         let outdated =
@@ -222,7 +231,8 @@ impl Firewall {
         }
     }
 
-    /// Removes the rules for the earlier network, unless another one of this host has its addresses by now.
+    /// Removes the earlier network's rules, unless another overlay network on this host now uses its
+    /// addresses.
     pub(crate) async fn remove(mut self) {
         self.spare_other_networks().await;
         if self.previous.is_some() {
@@ -231,7 +241,7 @@ impl Firewall {
         }
     }
 
-    /// Our network with all rules turned off.
+    /// Returns our config with all rules turned off.
     fn nothing(&self) -> FirewallConfig {
         FirewallConfig { ip_masq: false, forward: false, docker: false, dns: false, ..self.wanted }
     }
@@ -261,7 +271,7 @@ async fn check_iptables(
                 lets_in |= chain.chain == "DOCKER-USER" && is_added;
             }
             Err(error) if error.lacks_table() && !chain.needs_table() => {
-                debug!("{error}: there is no rule to pass or to remove");
+                debug!("{error}: there is no rule to bypass or to remove");
             }
             Err(error) => failure = failure.or(Some(error)),
         }
@@ -317,7 +327,8 @@ async fn remove_table(table: &Table) {
 mod tests {
     use super::*;
 
-    /// A program of this name that answers as this script does. Whoever writes it must not start others meanwhile.
+    /// Creates a fake executable that runs `script`. A child shell writes the file, because a process must
+    /// not spawn others while it has the file open for writing.
     fn program(dir: &Path, name: &str, script: &str) -> std::io::Result<PathBuf> {
         let path = dir.join(name);
         let write = r#"printf '#!/bin/sh\n%s\n' "$1" >"$2" && chmod 755 "$2""#;

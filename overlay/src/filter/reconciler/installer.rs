@@ -1,6 +1,6 @@
-//! Puts a [`Table`] into the kernel, reads it back, and removes it. It uses `nft`, because no rule in another
-//! table can accept what one table drops. Where `nft` is missing or fails, it uses `iptables` if the table
-//! allows that.
+//! Installs a [`Table`] in the kernel, reads it back, and removes it. It prefers `nft`, because a drop in one
+//! nftables table cannot be overridden by another table. If `nft` is missing or fails, it falls back to
+//! `iptables` for tables that support this.
 
 use std::path::PathBuf;
 
@@ -15,7 +15,8 @@ use crate::host::kernel::nftables::table::is_missing;
 /// Keeps one table in the kernel.
 #[derive(Debug, Default)]
 pub(in crate::filter) struct Installer {
-    /// What was written last, by which program, and how that listed it last: each version has its own spelling.
+    /// The table that was last written, the tool that wrote it, and the tool's latest listing. Changes are
+    /// detected by comparing listings, because each tool version formats rules differently.
     written: Option<(Table, Tool, Listed)>,
 }
 
@@ -32,7 +33,7 @@ impl Installer {
             outcome = Outcome::Repaired;
         }
         let tools = Tool::all(table);
-        // The previous run's table stays if it is right.
+        // Adopt the previous run's table if it is up to date.
         if let (None, Some(tool)) = (&self.written, tools.first()) {
             let listed = tool.read(table).await;
             if !listed.rules.is_empty() && table.is_recognised(&listed) {
@@ -45,7 +46,8 @@ impl Installer {
             match tool.write(table).await {
                 Ok(listed) => {
                     if self.written.as_ref().is_none_or(|(_, before, _)| before != tool) {
-                        // A copy from before `nft` was installed would go on dropping by outdated rules.
+                        // Remove any `iptables` copy from before `nft` was installed, whose outdated rules
+                        // would keep dropping packets.
                         for other in &tools[place + 1..] {
                             other.remove(table).await.unwrap_or_else(|error| debug!("{error}"));
                         }
@@ -60,13 +62,13 @@ impl Installer {
         Err(all.unwrap_or(FirewallError::NoProgram))
     }
 
-    /// The packets that a chain had dropped at the last check, since it was written.
+    /// Returns the number of packets that a chain dropped between its installation and the last check.
     pub(in crate::filter) fn dropped(&self, chain: &str) -> u64 {
         self.written.as_ref().and_then(|(.., listed)| listed.dropped.get(chain).copied()).unwrap_or(0)
     }
 }
 
-/// The first thing that `search` finds in what the programs list of this table.
+/// Lists the table with each available tool, and returns the first match that `search` finds.
 pub(in crate::filter) async fn find_in<T>(table: &Table, search: impl Fn(&Listed) -> Option<T>) -> Option<T> {
     for tool in Tool::all(table) {
         if let Some(found) = search(&tool.read(table).await) {
@@ -76,7 +78,8 @@ pub(in crate::filter) async fn find_in<T>(table: &Table, search: impl Fn(&Listed
     None
 }
 
-/// Removes a table if it exists. Unless it `is_expected`, only the program that would have set it is asked.
+/// Removes a table if it exists. Tries all tools if the table `is_expected` to exist, and otherwise only the
+/// preferred one.
 pub(in crate::filter) async fn remove(table: &Table, is_expected: bool) -> Result<(), FirewallError> {
     for tool in Tool::all(table).iter().take(if is_expected { usize::MAX } else { 1 }) {
         tool.remove(table).await?;
@@ -91,7 +94,7 @@ enum Tool {
 }
 
 impl Tool {
-    /// Those that are installed and can write the table, the better one first.
+    /// Returns the installed tools that can write the table, in order of preference.
     fn all(table: &Table) -> Vec<Self> {
         let name = iptables_name(table.family);
         let iptables = ["", "-legacy"].into_iter().find_map(|variant| {
@@ -106,14 +109,16 @@ impl Tool {
         match self {
             Self::Nft(nft) => run(nft, &["list", "table", nftables::family(*family), name], None).await,
             Self::Iptables { save, .. } => match run(save, &["-c", "-t", "mangle"], None).await {
-                // As on a kernel without `mangle`. That it was killed or did not end says nothing.
+                // Treat an exit code as an empty table, as on a kernel without `mangle`. A signal or a
+                // timeout proves nothing.
                 Err(FirewallError::Failed { status, .. }) if status.code().is_some() => Ok(String::new()),
                 listed => listed,
             },
         }
     }
 
-    /// Empty after a failure: most likely the table is missing, and writing it shows any other cause.
+    /// Lists and parses the table. A failure yields an empty listing: the table is most likely missing, and
+    /// writing it will reveal any other cause.
     async fn read(&self, table: &Table) -> Listed {
         let listing = self.list(table).await.unwrap_or_default();
         match self {
@@ -132,7 +137,8 @@ impl Tool {
 
     /// Writes the table and reads it back.
     async fn write(&self, table: &Table) -> Result<Listed, FirewallError> {
-        // A firewall that is being reloaded may remove it in between. That is no reason to take the other program.
+        // A firewall reload may remove the table before it is read back. Retry, rather than falling back to
+        // the other tool.
         for _ in 0..3 {
             let input = match self {
                 Self::Nft(_) => table.for_nft(),

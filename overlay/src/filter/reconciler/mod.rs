@@ -1,8 +1,8 @@
-//! Keeps rules in the kernel. [`keep`] decides when they are compared, [`Installer`] compares and writes a table,
-//! and [`Record`] reports what came of it.
+//! The reconciliation loop that all of overlayd's firewall rules share. [`run_loop`] schedules the checks,
+//! [`Installer`] compares and writes a table, and [`OutcomeReporter`] reports the result.
 //!
-//! Each [`Subject`] runs in a task of its own, so that an `iptables` that waits for its lock does not delay the
-//! filter of an encrypted network.
+//! Each [`Reconcile`] implementation runs in its own task, so that an `iptables` call that waits for its lock
+//! does not delay the filter of an encrypted network.
 
 pub(super) mod installer;
 pub(crate) mod program;
@@ -20,26 +20,27 @@ use crate::problem::{Problems, log_info, stats};
 /// The minimum time between two checks, for hosts whose rules or interfaces change constantly.
 pub(super) const SPACING: Duration = Duration::from_millis(200);
 
-/// Rules that are kept together.
+/// A group of rules that is checked and repaired as a unit.
 pub(crate) trait Subject {
-    /// The minimum time between a check and one that [`Self::changed`] causes.
+    /// The minimum time from one check to the next, if [`Self::changed`] triggers it.
     const WISH_SPACING: Duration = SPACING;
-    /// How long to wait after the kernel has reported a change, so that a burst of changes is checked at once.
+    /// How long to wait after a kernel notification, so that one check covers a burst of changes.
     const CHANGE_DELAY: Duration = Duration::ZERO;
-    /// The minimum time between a check and one that such a report causes.
+    /// The minimum time from one check to the next, if a kernel notification triggers it.
     const CHANGE_SPACING: Duration = SPACING;
 
-    /// Waits until other rules may be wanted. Must be safe to cancel.
+    /// Waits until the desired rules may have changed. Must be cancel safe.
     async fn changed(&mut self) {
         std::future::pending::<()>().await;
     }
 
-    /// Compares and repairs the rules once. `is_reported` says that the kernel has reported a change.
+    /// Compares and repairs the rules once. `is_notified` is true if a kernel notification triggered this
+    /// check.
     async fn check(&mut self, is_reported: bool);
 }
 
-/// Checks the rules now, at this interval, when others are wanted, and whenever the kernel reports a change to
-/// nftables, on which today's `iptables` is built.
+/// Checks the rules immediately, at this interval, when the desired rules change, and whenever the kernel
+/// reports a change to nftables, which includes changes made with `iptables-nft`.
 pub(crate) async fn keep<S: Subject>(mut subject: S, every: Duration) {
     let (reporter, mut reports) = mpsc::channel(1);
     let checking = async {
@@ -62,16 +63,16 @@ pub(crate) async fn keep<S: Subject>(mut subject: S, every: Duration) {
     tokio::join!(hooks::watch(reporter), checking);
 }
 
-/// What a check has done.
+/// The result of a successful check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Unchanged,
     Written,
-    /// Written because somebody else had changed or removed the rules.
+    /// The rules were rewritten because another program had changed or removed them.
     Repaired,
 }
 
-/// Logs and counts repairs, and keeps a warning up while the rules cannot be set.
+/// Logs and counts repairs, and reports a problem for as long as the rules cannot be installed.
 #[derive(Debug)]
 pub(crate) struct Record(Problems);
 
@@ -86,7 +87,8 @@ impl Record {
         Self(Problems::new(code))
     }
 
-    /// Takes the result of a check, whose error is the warning. The other two are lines for the log.
+    /// Reports the result of a check. An error becomes a warning. `repaired` is logged after a repair, and
+    /// `recovered` when the warning clears.
     pub(crate) fn note(&mut self, result: anyhow::Result<Outcome>, repaired: &str, recovered: &str) {
         if matches!(result, Ok(Outcome::Repaired)) {
             stats::count_repair("rule");

@@ -1,4 +1,4 @@
-//! Finds and runs `iptables` and `nft`.
+//! Locates the `iptables` and `nft` binaries, and runs them with a timeout.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -8,13 +8,14 @@ use overlay_types::Family;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
-/// A run of `iptables` may wait for the lock of another; past this it is given up until the next check.
+/// The timeout for one command. `iptables` may wait for the xtables lock, and is retried at the next check if
+/// it times out.
 const RUN_LIMIT: Duration = Duration::from_secs(30);
 
-/// Why the rules are not (all) there.
+/// The reason why some or all of the firewall rules could not be installed.
 #[derive(Debug, thiserror::Error)]
 pub enum FirewallError {
-    /// The program could not be run or did not end.
+    /// The program could not be started, or timed out.
     #[error("{command}: {why}")]
     Run { command: String, why: String },
     #[error("{command} failed ({status}): {stderr}")]
@@ -23,13 +24,13 @@ pub enum FirewallError {
     NoProgram,
     #[error("another program removes it at once")]
     Removed,
-    /// `nft` has failed, and then `iptables`.
+    /// Both `nft` and the fallback to `iptables` failed.
     #[error("{0}; {1}")]
     Both(Box<Self>, Box<Self>),
 }
 
 impl FirewallError {
-    /// Whether `iptables` has found that the kernel has no such table: it ends with 3 then.
+    /// Returns whether `iptables` exited with status 3, which means that the kernel does not have the table.
     pub(crate) fn lacks_table(&self) -> bool {
         matches!(self, Self::Failed { status, .. } if status.code() == Some(3))
     }
@@ -39,14 +40,14 @@ pub(crate) fn iptables_name(family: Family) -> &'static str {
     if family == Family::V4 { "iptables" } else { "ip6tables" }
 }
 
-/// Looks in `PATH` and in the directories where these programs live even where `PATH` leaves them out.
+/// Searches for an executable in `PATH`, and then in the `sbin` directories, which `PATH` may omit.
 pub(crate) fn find(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let usual = ["/usr/sbin", "/sbin", "/usr/local/sbin"].map(PathBuf::from);
     std::env::split_paths(&path).chain(usual).map(|dir| dir.join(name)).find(|file| file.is_file())
 }
 
-/// Runs a program to its end with this input, and returns its output.
+/// Runs a program to completion with `input` on stdin, and returns its stdout.
 pub(crate) async fn run(
     program: &Path,
     args: &[&str],
@@ -71,7 +72,7 @@ pub(crate) async fn run(
     });
     let output = ended
         .await
-        .map_err(|_| cannot(format!("did not end within {} s", RUN_LIMIT.as_secs())))?
+        .map_err(|_| cannot(format!("did not finish within {} s", RUN_LIMIT.as_secs())))?
         .map_err(|e| cannot(e.to_string()))?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());

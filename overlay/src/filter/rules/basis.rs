@@ -1,5 +1,8 @@
-//! The rules for POSTROUTING and FORWARD, which come in two sets, depending on whether the addresses of the overlay network are the
-//! overlay's alone.
+//! The masquerading (POSTROUTING) and forwarding (FORWARD) rules. There are two sets. The default set, which
+//! is flannel's, matches the whole overlay network. The other set matches only this host's subnet and the
+//! overlay device, and is used if the host has other networks inside the overlay's address range.
+//!
+//! In the code, `n` is the overlay network, `s` is this host's subnet, and `d` is the overlay device.
 
 use std::iter::once;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -13,23 +16,23 @@ use super::rule::Rule;
 /// The mark of the packets that kube-proxy is going to masquerade.
 const KUBE_PROXY_MARK: u32 = 0x4000;
 
-/// By what the rules tell the overlay's packets from others.
+/// How the rules distinguish overlay traffic from other traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Basis {
-    /// By the addresses of the overlay network.
+    /// The rules match the addresses of the whole overlay network.
     Network,
-    /// By this host's subnet and the overlay's device, because the host has networks of its own inside the overlay network: what goes
-    /// on there must be left alone.
+    /// The rules match this host's subnet and the overlay device, because the host has other networks inside
+    /// the overlay network whose traffic must not be affected.
     Subnet {
-        /// The host's subnet of before, while containers are there.
+        /// The host's previous subnet, while containers still use it.
         former: Option<Subnet>,
     },
 }
 
-/// What fits a host, and why.
+/// The rule scope that suits a host, together with the reason for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct BasisChoice {
-    /// By what the rules are to go.
+    /// The chosen scope.
     pub basis: Basis,
     /// A network of the host's own inside the overlay network, if there is one.
     pub inside: Option<Reached>,
@@ -38,7 +41,7 @@ pub(crate) struct BasisChoice {
 }
 
 impl BasisChoice {
-    /// What fits a host with the subnet `own`, and these networks.
+    /// Chooses the scope for a host with these networks and the subnet `own`.
     pub(crate) fn of(networks: &HostNetworks, own: Subnet) -> Self {
         let inside = networks.inside_besides(own).cloned();
         let by_subnet = Basis::Subnet { former: networks.former(own) };
@@ -46,15 +49,15 @@ impl BasisChoice {
         Self { basis, inside, is_divided: networks.is_divided(own) }
     }
 
-    /// Says what the rules go by from now on, and why.
+    /// Returns a log message that explains the new scope.
     pub(crate) fn explain(&self, wanted: &FirewallConfig) -> String {
         let FirewallConfig { network, subnet, .. } = wanted;
         match &self.inside {
             None => format!(
-                "this host has no other network inside {network} any more: the packet filter rules are for all of it again"
+                "this host has no other network inside {network} any more: the firewall rules cover all of it again"
             ),
             Some(reached) => format!(
-                "{reached}, overlaps the overlay network {network}: the packet filter rules are for the subnet {subnet} and \
+                "{reached}, overlaps the overlay network {network}: the firewall rules are for the subnet {subnet} and \
                  the device {} only",
                 wanted.device
             ),
@@ -63,7 +66,7 @@ impl BasisChoice {
 }
 
 impl FirewallConfig {
-    /// The rules for POSTROUTING, whether they are turned on or not.
+    /// Returns the rules for POSTROUTING, regardless of whether they are enabled.
     pub(super) fn masquerade(&self) -> Vec<Rule> {
         let (n, s, d) = (self.network, self.subnet, self.device.as_str());
         let into_tunnel = |rule: Rule| is_overlay_device(d).then(|| rule.destination(n).output(d));
@@ -83,7 +86,7 @@ impl FirewallConfig {
             .collect()
     }
 
-    /// The rules for FORWARD, whether they are turned on or not.
+    /// Returns the rules for FORWARD, regardless of whether they are enabled.
     pub(super) fn accept(&self) -> Vec<Rule> {
         let (n, s, d) = (self.network, self.subnet, self.device.as_str());
         let Basis::Subnet { former } = self.basis else { return flannels_accept(n).into() };
@@ -93,7 +96,8 @@ impl FirewallConfig {
         once(s).chain(former).flat_map(of_own).chain(of_others).map(Rule::accept).collect()
     }
 
-    /// Makes rules recognisable as ours in chains that others use as well. Those that are flannel's stay as they are.
+    /// Adds our comment to the rules, so that they can be recognised in shared chains. Rules that are
+    /// identical to flannel's get no comment.
     pub(super) fn marked(&self, rules: Vec<Rule>) -> Vec<Rule> {
         let (n, s) = (self.network, self.subnet);
         let is_flannels = |rule: &Rule| self.basis == Basis::Network && flannels(n, s).any(|it| it == *rule);
@@ -101,7 +105,7 @@ impl FirewallConfig {
     }
 }
 
-/// Where packets for groups of hosts go, in the family of this network.
+/// Returns the multicast range of this network's address family.
 fn multicast(network: Subnet) -> Subnet {
     let groups = match network.family() {
         Family::V4 => Subnet::new(Ipv4Addr::new(224, 0, 0, 0).into(), 4),
@@ -127,7 +131,8 @@ fn flannels(n: Subnet, s: Subnet) -> impl Iterator<Item = Rule> {
     flannels_masquerade(n, s).into_iter().chain(flannels_accept(n))
 }
 
-/// A comment that names the network. With a dot, a colon or a slash in it `iptables` would print it in quotes.
+/// Returns the rule comment that identifies our rules for `network`. It avoids dots, colons and slashes,
+/// which would make `iptables` print it in quotes.
 pub(super) fn mark(network: Subnet) -> String {
     format!("overlayd-{network}").replace(['.', ':', '/'], "-")
 }
@@ -136,7 +141,8 @@ fn has_mark(network: Subnet, rule: &str) -> bool {
     rule.contains(&format!(" --comment {} -j ", mark(network)))
 }
 
-/// Whether a rule is one of either set for this network, whichever subnet and device the host had when it was made.
+/// Returns whether a rule belongs to either set for this network, whichever subnet and device the host had
+/// when it was installed.
 pub(super) fn is_made_for(network: Subnet, rule: &str) -> bool {
     let mut named = rule.split(' ').filter_map(|word| word.parse().ok());
     let is_flannels = |subnet| {
@@ -145,7 +151,8 @@ pub(super) fn is_made_for(network: Subnet, rule: &str) -> bool {
     has_mark(network, rule) || named.any(is_flannels)
 }
 
-/// Whether a rule is one of [`FirewallConfig::entry_rules`] for this network, whichever subnet and device it names.
+/// Returns whether a rule is one of [`FirewallConfig::ingress_rules`] for this network, whichever subnet and
+/// device it names.
 pub(super) fn lets_in(network: Subnet, rule: &str) -> bool {
     let to = rule.strip_prefix(&format!("-s {network} -d ")).and_then(|rest| rest.strip_suffix(" -j ACCEPT"));
     let of_tunnel = to.and_then(|to| to.split_once(" -i "));

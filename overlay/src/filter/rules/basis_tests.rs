@@ -1,4 +1,5 @@
-//! Both sets of rules: what they do with packets of all kinds, and that one takes the place of the other.
+//! Tests the two sets of forwarding and masquerading rules: their verdicts on all kinds of packets, and the
+//! transition from one set to the other.
 
 use std::net::IpAddr;
 
@@ -16,7 +17,8 @@ fn beside_a_lan() -> FirewallConfig {
     FirewallConfig { basis: BY_SUBNET, ..wanted("172.17.71.0/24") }
 }
 
-/// What the first rule that matches says; the packet comes from `from` through `input`, and goes to `to` through `output`.
+/// Returns the target of the first rule that matches a packet with this source, input interface, destination
+/// and output interface.
 fn verdict(rules: &[String], [from, input, to, output]: [&str; 4]) -> String {
     let address = |text: &str| Some(Subnet::host(text.parse::<IpAddr>().unwrap()));
     let matches = |rule: &&String| {
@@ -100,7 +102,7 @@ fn settle_both(want: &FirewallConfig, [nat, filter]: [&str; 2]) -> [String; 2] {
     [settle(want, "nat", nat, ""), settle(want, "filter", filter, "")]
 }
 
-/// The LAN is at the device by which the overlay's packets go, too.
+/// The LAN and the overlay share one device.
 #[test]
 fn without_a_tunnel_containers_reach_a_lan_inside_the_network() {
     let wanted = FirewallConfig { device: DeviceName::new("eth0"), ..beside_a_lan() };
@@ -122,7 +124,7 @@ fn one_set_stands_where_the_other_one_stood() {
     let (alone, beside) = (wanted("172.17.71.0/24"), beside_a_lan());
     let before =
         settle_both(&alone, ["-A POSTROUTING -o eth7 -j ACCEPT\n", "-A FORWARD -i eth7 -j ACCEPT\n"]);
-    // What somebody has added since.
+    // Another program appends its own rules.
     let [nat, filter] = &before;
     let before = [format!("{nat}-A POSTROUTING -j SNAT\n"), format!("{filter}-A FORWARD -i eth8 -j DROP\n")];
     let [nat, filter] = &before;
@@ -135,7 +137,7 @@ fn one_set_stands_where_the_other_one_stood() {
     }
     let [nat, filter] = &after;
     assert_eq!(settle_both(&alone, [nat, filter]), before);
-    // Another subnet and another device since.
+    // The subnet and the device change.
     let moved = FirewallConfig {
         subnet: "172.17.72.0/24".parse().unwrap(),
         vni: Vni::try_from(7).unwrap(),
@@ -150,7 +152,7 @@ fn one_set_stands_where_the_other_one_stood() {
     assert_eq!(settle_both(&off, [nat, filter]).map(|text| text.lines().count()), [2, 2]);
 }
 
-/// Before a rule that ends the chain, and behind what others have there.
+/// The new set goes after other programs' rules, but before a final REJECT.
 #[test]
 fn one_set_takes_the_place_of_the_other_before_a_reject() {
     let foreign = "-P FORWARD DROP\n-A FORWARD -s 172.17.200.0/24 -j ACCEPT\n";
@@ -168,13 +170,13 @@ fn rules_of_others_stay_however_alike_they_are() {
         let want = FirewallConfig { network, vni: Vni::try_from(vni).unwrap(), ..wanted(subnet) };
         [want, FirewallConfig { basis: BY_SUBNET, ..want }].map(|want| settle_both(&want, ["", ""]))
     };
-    // For the own containers, for a LAN, and what is for the overlay's device.
+    // Foreign rules that match our containers, a LAN, and the overlay device.
     let nat = "-A POSTROUTING -s 172.17.71.0/24 ! -d 224.0.0.0/4 -j MASQUERADE\n-A POSTROUTING -s 172.17.200.0/24 ! -d 224.0.0.0/4 -j \
                MASQUERADE\n-A POSTROUTING -s 172.17.71.0/24 -d 172.17.0.0/16 -o flannel.1 -j RETURN\n";
     let filter =
         "-A FORWARD -s 172.17.0.0/16 -i flannel.1 -j ACCEPT\n-A FORWARD -s 172.17.200.0/24 -j ACCEPT\n";
     let mut kept = vec![[nat.to_owned(), filter.to_owned()]];
-    // Other networks of this host: one around this one, and one inside it.
+    // Other overlay networks on this host: one that contains ours, and one inside it.
     kept.extend(others("172.16.3.0/24", "172.16.0.0/12", 2));
     kept.extend(others("172.17.130.0/24", "172.17.128.0/17", 3));
     let alone = wanted("172.17.71.0/24");
@@ -188,7 +190,7 @@ fn rules_of_others_stay_however_alike_they_are() {
     }
 }
 
-/// Follows packets through every state of the chains, from one set to the other and from one subnet to another.
+/// Evaluates packets after every single step of a change of rule set or subnet.
 #[test]
 fn at_no_moment_is_a_packet_treated_wrongly() {
     let [here, there, lan, world] = ["172.17.71.2", "172.17.9.2", "172.17.200.5", "198.51.100.7"];
@@ -256,7 +258,7 @@ fn containers_in_the_former_subnet_go_on() {
     assert_eq!(rule_set("172.17.0.0/16", "172.17.71.0/24").basis, BY_SUBNET, "dockerd's own network");
     assert_eq!(
         rule_set("172.17.71.0/24", "172.17.71.0/24").explain(&want),
-        "172.17.200.0/24, the network of interface eth1, overlaps the overlay network 172.17.0.0/16: the packet filter rules \
+        "172.17.200.0/24, the network of interface eth1, overlaps the overlay network 172.17.0.0/16: the firewall rules \
          are for the subnet 172.17.71.0/24 and the device flannel.1 only"
     );
 }

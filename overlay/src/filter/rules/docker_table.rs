@@ -1,16 +1,19 @@
-//! Gets the overlay's packets past the table of nftables that dockerd 29 can keep (`--firewall-backend=nftables`). Input for `nft -f -` goes
-//! out, and the output of `nft list` comes in.
+//! Defines the rules that let overlay traffic through the nftables table of dockerd 29
+//! (`--firewall-backend=nftables`). This module performs no I/O: it parses the output of `nft list`, and
+//! generates input for `nft -f -`.
 //!
-//! dockerd drops there what reaches a container from elsewhere than its bridge, in two chains. An accept in another table does not
-//! override that. A rule of ours in the chains does, but dockerd fills a chain anew whenever it changes something there: the one at
-//! `raw` with each container that starts, which then cut off all others for a moment. So a table of ours does this:
+//! Two of dockerd's chains drop packets that reach a container from anywhere but its bridge, and an accept in
+//! another table cannot override that. A rule inside those chains can, but dockerd rewrites a chain whenever
+//! it changes it. It rewrites the `raw` chain at every container start, which would briefly cut off all other
+//! containers. So a separate table modifies overlay packets so that dockerd's drop rules no longer match:
 //!
-//! | dockerd's chain | drops packets by | what the overlay's packets have there |
+//! | dockerd's chain | drops packets by | our table gives overlay packets |
 //! |---|---|---|
-//! | `raw-PREROUTING` | their destination, a container | another destination, `240.0.0.2` for `172.17.71.2`, from just before that chain until just after it |
+//! | `raw-PREROUTING` | their destination, a container | a temporary destination, `240.0.0.2` for `172.17.71.2`, from just before that chain until just after it |
 //! | `filter-FORWARD` | the bridge that they leave through | the mark that dockerd accepts, if it was given one (`--bridge-accept-fwmark`) |
 //!
-//! Without such a mark one rule is in `filter-FORWARD` itself, which dockerd fills only when it starts. IPv6 has the same tables and chains.
+//! If dockerd accepts no mark, our accept rule goes into `filter-FORWARD` itself, which dockerd rewrites only
+//! when it starts. IPv6 has the same tables and chains.
 
 use std::fmt::Write as _;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
@@ -25,12 +28,13 @@ use super::{FirewallConfig, nftables};
 
 /// dockerd's table, in the families `ip` and `ip6`.
 pub(crate) const DOCKER_TABLE: &str = "docker-bridges";
-/// Where it drops what leaves through its bridges.
+/// The base chain in which dockerd filters packets that are forwarded to its bridges.
 const FORWARD: &str = "filter-FORWARD";
-/// What it calls the chains in which it does so: this, and the name of the bridge.
+/// The name prefix of dockerd's per-bridge chains, which hold the drop rules.
 const FORWARD_IN: &str = "filter-forward-in__";
 
-/// Where destinations are while dockerd's chain is asked: no host has an address there.
+/// Returns the reserved prefix to which destinations are rewritten while packets traverse dockerd's `raw`
+/// chain. No host has an address in it.
 fn elsewhere(family: Family) -> IpAddr {
     match family {
         Family::V4 => Ipv4Addr::new(240, 0, 0, 0).into(),
@@ -38,10 +42,10 @@ fn elsewhere(family: Family) -> IpAddr {
     }
 }
 
-/// The most bytes of a rule's comment.
+/// The maximum length of a rule's comment.
 const COMMENT_BYTES: usize = 128;
 
-/// A mark that dockerd accepts: a packet's has this value where the mask has ones.
+/// A firewall mark that dockerd accepts. A packet matches if `mark & mask == value`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Mark {
     value: u32,
@@ -49,7 +53,7 @@ pub(crate) struct Mark {
 }
 
 impl Mark {
-    /// The one that dockerd was given, if it was given one, in its table as `nft list` prints it.
+    /// Finds the mark from `--bridge-accept-fwmark`, if any, in the `nft list` output of dockerd's table.
     pub(crate) fn accepted(listing: &str) -> Option<Self> {
         let chains = nft_rules(listing);
         let mut rules =
@@ -57,7 +61,8 @@ impl Mark {
         rules.find_map(|rule| Self::of_rule(rule))
     }
 
-    /// `meta mark 0x00000001 ... accept ...`, or with a mask `meta mark & 0x00000003 == 0x00000001 ...`.
+    /// Parses `meta mark 0x00000001 ... accept ...`, or with a mask
+    /// `meta mark & 0x00000003 == 0x00000001 ...`.
     fn of_rule(rule: &str) -> Option<Self> {
         let mut words = rule.strip_prefix("meta mark ")?.split(' ');
         let mut number = || {
@@ -73,8 +78,9 @@ impl Mark {
     }
 }
 
-/// Our table; each network of a host has its own. Each rule has a comment that says what it was made for, because
-/// `nft` prints the rest in other words, which depend on its version.
+/// Builds our table for one overlay network. Each rule has a comment with the parameters that it was built
+/// from. Rules are compared by that comment, because `nft` lists the rest in a form that depends on its
+/// version.
 pub(crate) fn table(wanted: &FirewallConfig, mark: Option<Mark>) -> Table {
     let FirewallConfig { network, subnet, vni, .. } = *wanted;
     let family = network.family();
@@ -90,7 +96,7 @@ pub(crate) fn table(wanted: &FirewallConfig, mark: Option<Mark>) -> Table {
     let moved =
         |from, to| format!("{ip} daddr {from}/{length} {ip} daddr set {ip} daddr & {host_part} ^ {to}");
     let mut chains = vec![
-        // Those of `raw` have -300.
+        // `raw` chains have the priority -300.
         chain("before-raw", -301, &all, moved(subnet.base(), elsewhere)),
         chain("after-raw", -299, &all, moved(elsewhere, subnet.base())),
     ];
@@ -99,7 +105,7 @@ pub(crate) fn table(wanted: &FirewallConfig, mark: Option<Mark>) -> Table {
             if mask == u32::MAX { value.to_string() } else { format!("meta mark & {} ^ {value}", !mask) };
         chains.push(chain("marking", -150, entries, format!("{ip} daddr {subnet} meta mark set {marked}")));
         if !bridges.is_empty() {
-            // What stays on a bridge is left to dockerd (`--icc`).
+            // Traffic within one bridge is left to dockerd (`--icc`).
             let to_another = format!("{ip} daddr {subnet} fib daddr . iif oif missing");
             chains.push(chain("bridges", -150, bridges, format!("{to_another} meta mark set {marked}")));
         }
@@ -107,7 +113,7 @@ pub(crate) fn table(wanted: &FirewallConfig, mark: Option<Mark>) -> Table {
     Table { family, name: format!("overlayd-docker-{vni}"), chains }
 }
 
-/// Those that bring the overlay's packets, and then the bridges that share the subnet.
+/// Returns the devices on which overlay packets arrive, followed by the bridges that share the subnet.
 fn devices(wanted: &FirewallConfig) -> Vec<String> {
     let bridges = wanted.bridges().iter().map(ToString::to_string);
     wanted.entries().map(|device| device.to_string()).chain(bridges).collect()
@@ -125,8 +131,9 @@ fn purpose(wanted: &FirewallConfig, mark: Option<Mark>) -> String {
     format!("to {subnet}, {:x}", BuildHasherDefault::<DefaultHasher>::default().hash_one(text))
 }
 
-/// What is to be changed in dockerd's table, given `nft -a list table`; empty if nothing is. Earlier versions had a rule in its other
-/// chain too.
+/// Returns the `nft` commands that update our rules in dockerd's table, given the output of
+/// `nft -a list table`. The result is empty if nothing needs to change. It also deletes the rule that earlier
+/// versions put into `raw-PREROUTING`.
 pub(crate) fn docker_changes(wanted: &FirewallConfig, listing: &str) -> String {
     let FirewallConfig { network, subnet, .. } = wanted;
     let ip = nftables::family(network.family());
@@ -134,7 +141,7 @@ pub(crate) fn docker_changes(wanted: &FirewallConfig, listing: &str) -> String {
     let of = |device: DeviceName| accept(Rule::new().input(device.as_str()));
     let to_another = |bridge: &&str| accept(Rule::new().input(bridge).not_output(bridge));
     let ours: Vec<String> = wanted.entries().map(of).chain(wanted.bridges().iter().map(to_another)).collect();
-    // Whichever device and subnet it was made for.
+    // Recognise our rules whichever device and subnet they were created for.
     let is_ours = |rule: &str| {
         lets_in(rule) && rule.contains(&format!(" {ip} saddr {network} {ip} daddr "))
             || rule.starts_with(&format!("iifname \"{}\" {ip} saddr ", wanted.device))
@@ -144,7 +151,7 @@ pub(crate) fn docker_changes(wanted: &FirewallConfig, listing: &str) -> String {
     let mut changes = String::new();
     for (chain, rules) in nft_rules(listing) {
         let is_needed = is_needed && chain == FORWARD;
-        // Other networks' rules of this kind may come first as well.
+        // Our rules must be at the start of the chain, but other networks' accept rules may precede them.
         let first = rules.iter().map(|line| without_handle(line).0).take_while(|rule| lets_in(rule));
         let first: Vec<&str> = first.collect();
         let in_place =
@@ -161,13 +168,13 @@ pub(crate) fn docker_changes(wanted: &FirewallConfig, listing: &str) -> String {
     changes
 }
 
-/// Whether a rule has the form of those that let an overlay's packets in.
+/// Returns whether a rule has the form of an overlay network's accept rule.
 fn lets_in(rule: &str) -> bool {
     let has_source = rule.contains("\" ip saddr ") || rule.contains("\" ip6 saddr ");
     rule.starts_with("iifname \"") && has_source && rule.ends_with(" accept")
 }
 
-/// `RULE # handle 7` in two parts.
+/// Splits `RULE # handle 7` into the rule and the handle.
 fn without_handle(line: &str) -> (&str, &str) {
     line.rsplit_once(" # handle ").unwrap_or((line, ""))
 }
@@ -189,7 +196,8 @@ mod tests {
         table.is_recognised(&table.read_nft(listing))
     }
 
-    /// dockerd's table with these rules first in the two chains, and this one where it drops.
+    /// Returns a listing of dockerd's table, with `first` at the start of both base chains and `accepting`
+    /// before the per-bridge drop.
     fn listing(first: &str, accepting: &str) -> String {
         format!(
             "table ip docker-bridges {{ # handle 3\n\tmap m {{ # handle 9\n\t\ttype ifname : verdict\n\t}}\n\n\
@@ -206,7 +214,7 @@ mod tests {
         let want = wanted("172.17.71.0/24");
         let insert = format!("insert rule ip docker-bridges filter-FORWARD {RULE}\n");
         assert_eq!(docker_changes(&want, &listing("", "")), insert);
-        // What an earlier version has left, behind another network's.
+        // Rules left by an earlier version, after another network's rule.
         let ours = format!("\t\t{RULE} # handle 12\n");
         let blue = ours.replace("flannel.1", "flannel.2").replace("172.17", "172.21").replace("12", "13");
         let both = listing(&format!("{blue}{ours}"), "");
@@ -264,7 +272,7 @@ mod tests {
             |text: &str| text.lines().filter(|line| !line.contains(" other ")).collect::<Vec<_>>().join("\n");
         let both = there(&[&uplinks, &tunnels]);
         assert_eq!(of_forward(&docker_changes(&direct, &both)), "");
-        // Without a tunnel, and then with another one.
+        // Switch to a backend without a tunnel, and then to one with only a tunnel.
         let host_gw = FirewallConfig { device: eth0, ..want };
         let delete = |handle| format!("delete rule ip docker-bridges filter-FORWARD handle {handle}");
         assert_eq!(of_forward(&docker_changes(&host_gw, &both)), delete(21));

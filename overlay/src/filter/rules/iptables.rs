@@ -1,4 +1,6 @@
-//! Reads what `iptables -S` prints, and puts our rules in their places among those of others.
+//! Parses the output of `iptables -S`, and plans the commands that put our rules at the right position in
+//! chains that other programs share. To find that position, it simulates how a packet traverses the existing
+//! rules. This module performs no I/O.
 
 use std::collections::BTreeMap;
 
@@ -6,23 +8,23 @@ use overlay_types::Subnet;
 
 use super::basis::{is_made_for, lets_in};
 
-/// How many chains may call each other. The kernel allows no loops, and 16 levels.
+/// The maximum depth of jumps between chains. The kernel allows 16 levels and no loops.
 const DEEPEST: u8 = 16;
 
 /// The chains of a table, or one of them, as `iptables -S` prints them.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RuleListing<'a>(BTreeMap<&'a str, Vec<&'a str>>);
 
-/// The first packet of a connection.
+/// The simulated first packet of a connection.
 #[derive(Debug, Clone, Copy, Default)]
 struct FirstPacket<'a> {
-    /// The device that it comes in through; empty stands for one that no rule names.
+    /// The input interface. An empty name stands for an interface that no rule matches.
     input: &'a str,
-    /// Where it comes from and goes to; `None` stands for addresses that no rule names.
+    /// The source and the destination. `None` stands for addresses that no rule matches.
     way: Option<(Subnet, Subnet)>,
 }
 
-/// What the rules of a chain do with a packet.
+/// A verdict that ends a packet's traversal of a chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum End {
     Accepted,
@@ -31,7 +33,7 @@ enum End {
 }
 
 impl<'a> RuleListing<'a> {
-    /// Reads the output; lines that are none of `-P`, `-N` and `-A` say nothing about rules.
+    /// Parses the output of `iptables -S`. Lines other than `-P`, `-N` and `-A` are ignored.
     pub(crate) fn parse(text: &'a str) -> Self {
         let mut chains: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for line in text.lines() {
@@ -39,7 +41,7 @@ impl<'a> RuleListing<'a> {
             let (Some(verb @ ("-P" | "-N" | "-A")), Some(chain)) = (words.next(), words.next()) else {
                 continue;
             };
-            // One without any condition or target is empty.
+            // A rule without any match or target is stored as an empty string.
             let rule = (verb == "-A").then(|| words.next().unwrap_or_default());
             chains.entry(chain).or_default().extend(rule);
         }
@@ -51,23 +53,26 @@ impl<'a> RuleListing<'a> {
         self.0.contains_key(chain)
     }
 
-    /// The rules of a chain, without `-A CHAIN`; none if there is no such chain.
+    /// Returns the rules of a chain without the `-A CHAIN` prefix, or an empty list if there is no such
+    /// chain.
     pub(crate) fn rules(&self, chain: &str) -> &[&'a str] {
         self.0.get(chain).map(Vec::as_slice).unwrap_or_default()
     }
 
-    /// The first rule of a chain at which every packet ends that no earlier rule has accepted.
+    /// Returns the index of the chain's first catch-all rule, which drops or returns every packet that
+    /// reaches it.
     fn barrier(&self, chain: &str) -> Option<usize> {
         let ends = |end| matches!(end, Some(End::Dropped | End::Returned));
         (0..self.rules(chain).len()).find(|n| ends(self.apply(chain, *n, FirstPacket::default(), 0)))
     }
 
-    /// The first rule of a chain that sends this packet back to whoever has asked the chain.
+    /// Returns the index of the first rule that makes this packet return to the calling chain.
     fn way_back(&self, chain: &str, packet: FirstPacket<'_>) -> Option<usize> {
         (0..self.rules(chain).len()).find(|n| self.apply(chain, *n, packet, 0) == Some(End::Returned))
     }
 
-    /// What the n-th rule of a chain does with a packet; `None` if the next rule is asked.
+    /// Evaluates rule `n` of a chain for a packet, following jumps. Returns `None` if the packet continues to
+    /// the next rule.
     fn apply(&self, chain: &str, n: usize, packet: FirstPacket<'_>, depth: u8) -> Option<End> {
         match jump(self.rules(chain).get(n)?, packet)? {
             (_, "ACCEPT") => Some(End::Accepted),
@@ -78,13 +83,14 @@ impl<'a> RuleListing<'a> {
                 let end = rules.find_map(|n| self.apply(inner, n, packet, depth + 1));
                 end.filter(|end| *end != End::Returned).or((verb == "-g").then_some(End::Returned))
             }
-            // LOG, MARK and other targets after which the packet goes on.
+            // LOG, MARK and other non-terminating targets.
             _ => None,
         }
     }
 }
 
-/// Whether a rule jumps or goes, and where; `None` if it does not match the packet, or cannot be judged.
+/// Returns the rule's `-j` or `-g` option and its target. Returns `None` if the rule does not match the
+/// packet, or has an unsupported match.
 fn jump<'r>(rule: &'r str, packet: FirstPacket<'_>) -> Option<(&'r str, &'r str)> {
     let (from, to) = packet.way.unzip();
     let mut rest = rule;
@@ -99,7 +105,7 @@ fn jump<'r>(rule: &'r str, packet: FirstPacket<'_>) -> Option<(&'r str, &'r str)
             "-s" => covers(word(&mut rest), from),
             "-d" => covers(word(&mut rest), to),
             "-i" => is_named(word(&mut rest), packet.input),
-            // Neither the device that it leaves through nor its protocol has a rule of its own.
+            // The simulated packet has an output interface and a protocol that no rule names.
             "-o" | "-p" => {
                 word(&mut rest);
                 false
@@ -124,12 +130,12 @@ pub(super) fn covers(network: &str, addresses: Option<Subnet>) -> bool {
     addresses.zip(network.parse::<Subnet>().ok()).is_some_and(|(inner, outer)| outer.contains_subnet(inner))
 }
 
-/// Whether the name of a device in a rule, which may end in a wildcard, stands for `device`.
+/// Returns whether an interface name in a rule, which may end in the wildcard `+`, matches `device`.
 pub(super) fn is_named(rule: &str, device: &str) -> bool {
     rule.strip_suffix('+').map_or(rule == device, |start| !device.is_empty() && device.starts_with(start))
 }
 
-/// Takes the next word, which may be in double quotes; empty at the end.
+/// Consumes the next word, which may be in double quotes. Returns an empty string at the end of the rule.
 fn word<'r>(rest: &mut &'r str) -> &'r str {
     let text = rest.trim_start();
     let end = if text.starts_with('"') {
@@ -152,13 +158,13 @@ fn word<'r>(rest: &mut &'r str) -> &'r str {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::enum_variant_names, reason = "without `Before` they would name rules, not positions")]
 pub(crate) enum Position {
-    /// Appended, but before the rules by which a container runtime masquerades this subnet's containers: theirs spare only packets within the
-    /// subnet, so other hosts would not see the containers' addresses.
+    /// At the end, but before a container runtime's rules that masquerade this subnet. Those rules exempt
+    /// only traffic within the subnet, so other hosts would not see the containers' addresses.
     BeforeMasquerade(Subnet),
     /// Before a rule that ends the chain for every packet.
     BeforeBarrier,
-    /// The same, and before a rule that ends the chain for what these devices bring from one network to another. Rules that drop some of it
-    /// stay first.
+    /// Before a catch-all rule, and before any rule that returns for packets from `from` to `to` that arrive
+    /// on `devices`. Rules that drop only some of those packets stay ahead of ours.
     BeforeReturn { devices: Vec<String>, from: Subnet, to: Subnet },
     /// Before the rules that drop packets to single addresses of this subnet.
     BeforeDropsTo(Subnet),
@@ -178,19 +184,19 @@ pub(crate) struct ChainRules {
 }
 
 impl ChainRules {
-    /// Whether something is missing if the kernel has no such table. Without it nobody drops anything there, and what would only let the
-    /// overlay's packets pass is not needed.
+    /// Returns whether it is an error if the kernel lacks this table. A missing table drops nothing, so rules
+    /// that only bypass drops are not needed then.
     pub(crate) fn needs_table(&self) -> bool {
         !self.rules.is_empty() && !matches!(self.position, Position::BeforeDropsTo(_))
     }
 }
 
-/// How to recognise rules that are ours, and not wanted any more unless they are in [`ChainRules::rules`].
+/// Identifies our own rules in a chain. Such a rule is stale unless it is in [`ChainRules::rules`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Stale {
-    /// Those for POSTROUTING and FORWARD of these networks, whatever subnet and device they name.
+    /// The POSTROUTING and FORWARD rules of these networks, whichever subnet and device they name.
     OfNetworks(Vec<Subnet>),
-    /// Those for DOCKER-USER, raw PREROUTING and INPUT.
+    /// The accept rules of these networks in DOCKER-USER, raw PREROUTING and INPUT.
     Entries(Vec<Subnet>),
 }
 
@@ -209,14 +215,15 @@ pub(crate) enum IptablesCall {
     Delete(String),
     /// `-A`.
     Append(String),
-    /// `-I` at this number, from 1.
+    /// `-I` at this 1-based position.
     Insert(usize, String),
 }
 
-/// What to do to a chain, given its table's listing.
+/// Returns the `iptables` calls that bring a chain up to date, given its table's listing.
 ///
-/// Other rules are not touched. What is missing is put in, where the rules that it replaces stand. Only if ours are out of order or
-/// behind a rule that they belong before, they are all deleted first.
+/// Other programs' rules are not touched. Missing rules are inserted at the position of the rules that they
+/// replace. Our rules are deleted and added again only if they are out of order, or follow a rule that they
+/// must precede.
 pub(crate) fn fix(chain: &ChainRules, listing: &RuleListing<'_>) -> Vec<IptablesCall> {
     let listed = listing.rules(chain.chain);
     let is_ours = |rule: &str| chain.rules.iter().any(|ours| ours == rule);
@@ -264,18 +271,19 @@ pub(crate) fn fix(chain: &ChainRules, listing: &RuleListing<'_>) -> Vec<Iptables
         now.insert(at, rule);
         at += 1;
     }
-    // What takes their place is there by now, so that no packet is dropped in between.
+    // Delete stale rules last, when their replacements exist, so that no packet is dropped in between.
     steps.extend(deletions(listed.iter().copied().filter(|rule| is_stale(rule)).collect()));
     steps
 }
 
-/// First what masquerades: without the RETURN before it, it would do so with connections between containers, as long as they last.
+/// Returns the calls that delete these rules, MASQUERADE rules first. Without its preceding RETURN, such a
+/// rule would masquerade connections between containers for their whole lifetime.
 fn deletions(mut rules: Vec<&str>) -> impl Iterator<Item = IptablesCall> {
     rules.sort_by_key(|rule| !rule.ends_with(" -j MASQUERADE"));
     rules.into_iter().map(|rule| IptablesCall::Delete(rule.to_owned()))
 }
 
-/// Whether a rule is like the runtimes' `-s 172.17.71.0/24 ! -o docker0 -j MASQUERADE` or `-s 172.17.71.3/32 -j CNI-...`. Those with a destination
+/// Whether a rule is like the runtimes' `-s 172.17.71.0/24 ! -o docker0 -j MASQUERADE` or `-s 172.17.71.3/32 -j CNI-...`. Rules with a destination
 /// are for published ports.
 fn masquerades_containers(rule: &str, subnet: Subnet) -> bool {
     let source = rule.strip_prefix("-s ").and_then(|rest| rest.split(' ').next()?.parse().ok());

@@ -1,20 +1,20 @@
-//! The overlay's packet filter rules, and the steps that install them. No I/O: [`super::reconciler`] runs `iptables` or
-//! `nft`.
+//! Defines the overlay's firewall rules, and computes the steps that install them. These modules perform no
+//! I/O: [`super::reconciler`] runs `iptables` or `nft`.
 //!
 //! | file | holds |
 //! |---|---|
-//! | this one | which rules there are to be |
-//! | [`rule`], [`table`] | a rule, and a table that is ours alone, in the words of both programs |
-//! | [`basis`] | the two sets of those for POSTROUTING and FORWARD |
-//! | [`iptables`] | how to get them into chains that others use as well |
+//! | this one | the desired rules of each chain |
+//! | [`rule`], [`table`] | a rule, and a table that overlayd owns, in the syntax of both tools |
+//! | [`scope`] | the two alternative rule sets for POSTROUTING and FORWARD |
+//! | [`iptables`] | the placement of our rules in chains that other programs share |
 //! | [`nftables`] | the same rules as a table of nftables |
-//! | [`docker_table`] | the way past the table that dockerd keeps itself |
-//! | [`tunnel_only`] | the filter of an encrypted network, which stands apart from all these |
-//! | [`sources`] | the source check of VXLAN, which does too |
+//! | [`docker_table`] | the rules that bypass the drops in dockerd's nftables table |
+//! | [`tunnel_only`] | the filter of an encrypted network, which is independent of the rules above |
+//! | [`sources`] | the source check of VXLAN, which is also independent |
 //!
 //! N is the overlay network, S this host's subnet, D the overlay's device:
 //!
-//! | table, chain | rule | where the host has networks of its own inside N |
+//! | table, chain | first set (default) | second set, if the host has networks of its own inside N |
 //! |---|---|---|
 //! | nat POSTROUTING | `-s N -d N -j RETURN` | `-d S ! -o D -j RETURN` |
 //! | | `-s N ! -d 224.0.0.0/4 -j MASQUERADE` | `-s S -d N -o D -j RETURN` |
@@ -27,7 +27,7 @@
 //! | | | `-d N -o D -j ACCEPT` |
 //! | filter DOCKER-USER, raw PREROUTING | `-s N -d S -i D -j ACCEPT` | the same |
 //! | | `-s S -d S -i B -j ACCEPT` for each bridge B, if S is [divided](overlay_api::runtimes::slices) | the same |
-//! | filter INPUT, with `-names` | `-d <first address of S> -p udp --dport 53 -j ACCEPT`, and for TCP | the same |
+//! | filter INPUT, with `-dns` | `-d <first address of S> -p udp --dport 53 -j ACCEPT`, and for TCP | the same |
 //!
 //! If peers in the same LAN are routed directly, the `-d S -i D` rule exists for the uplink too. Without any tunnel, D is
 //! the uplink, which also carries the LAN's packets. The second set then has no `-i D` and `-o D` rules, and containers'
@@ -43,17 +43,17 @@
 //! mark. A remaining mark would pass to the tunnel's outer packet, which would be masqueraded too. Newer flannels return for
 //! every marked packet, but in a chain of their own.
 //!
-//! flannel has no second set. It treats a LAN that has addresses in N like any other LAN. Its rules carry a comment that
-//! names N, to tell them from similar rules of other programs. The host's previous subnet gets the same rules as S while
-//! containers still use it.
+//! The second set has no counterpart in flannel. Its rules carry a comment that names N, to distinguish them
+//! from similar rules of other programs. The host's previous subnet gets the same rules as S while containers
+//! still use it. This set treats a LAN that has addresses in N like any other LAN:
 //!
 //! | packets | FORWARD | source |
 //! |---|---|---|
-//! | between containers, here or of different hosts | accepted | stays |
-//! | from containers here to the LAN, or elsewhere | accepted | this host's address, because there is no way back to S |
-//! | from the LAN, or elsewhere, to containers here | accepted | stays |
-//! | from the LAN, or elsewhere, through this host to other hosts' containers | accepted | D's address, as what is not of N with flannel |
-//! | from the LAN to the LAN, or elsewhere | left to others' rules | stays, or as others' rules have it |
+//! | between containers, here or of different hosts | accepted | unchanged |
+//! | from containers here to the LAN, or elsewhere | accepted | this host's address, because there is no return route to S |
+//! | from the LAN, or elsewhere, to containers here | accepted | unchanged |
+//! | from the LAN, or elsewhere, through this host to other hosts' containers | accepted | D's address, as flannel does for sources outside N |
+//! | from the LAN to the LAN, or elsewhere | left to others' rules | unchanged, unless other rules change it |
 //!
 //! The rule in DOCKER-USER and raw PREROUTING is needed from dockerd 28 on, which drops packets that do not arrive through
 //! its own bridge. It drops them in its chain `DOCKER`, which precedes our rules in FORWARD, and for each container in raw
@@ -86,6 +86,7 @@ use self::basis::{Basis, lets_in, mark};
 use self::iptables::{ChainRules, Position, RuleListing, Stale};
 use self::rule::Rule;
 
+/// The inputs that determine the forwarding and masquerading rules of one network and address family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "each turns a set of rules on")]
 pub(crate) struct FirewallConfig {
@@ -97,7 +98,7 @@ pub(crate) struct FirewallConfig {
     pub device: DeviceName,
     /// The interface on which packets of directly routed peers arrive.
     pub uplink: Option<DeviceName>,
-    /// Which set of rules to keep.
+    /// Which of the two rule sets to install.
     pub basis: Basis,
     pub ip_masq: bool,
     /// Whether to accept the overlay's traffic in FORWARD.
@@ -111,7 +112,7 @@ pub(crate) struct FirewallConfig {
 }
 
 impl FirewallConfig {
-    /// The devices on which the overlay's packets arrive.
+    /// Returns the devices on which the overlay's packets arrive.
     fn entries(&self) -> impl Iterator<Item = DeviceName> {
         std::iter::once(self.device).chain(self.uplink)
     }
@@ -121,8 +122,8 @@ impl FirewallConfig {
         if self.is_divided { &slices::BRIDGES } else { &[] }
     }
 
-    /// Rules that accept packets from one of these bridges to another. If the packet `is_routed` already, so that its output
-    /// interface is known, traffic within a bridge is left to dockerd (`--icc`).
+    /// Returns rules that accept packets between the bridges that share the subnet. If the packet `is_routed`
+    /// already, so that its output interface is known, traffic within a bridge is left to dockerd (`--icc`).
     fn bridge_rules(&self, is_routed: bool) -> Vec<Rule> {
         let Self { network, subnet, .. } = *self;
         let rule = |bridge: &&str| {
@@ -132,12 +133,14 @@ impl FirewallConfig {
         self.bridges().iter().map(rule).collect()
     }
 
-    /// Rules that accept packets from the overlay to our subnet, if they arrive on one of the [`entries`](Self::entries).
+    /// Returns rules that accept packets from the overlay to our subnet, if they arrive on one of
+    /// [`Self::ingress_devices`].
     fn entry_rules(&self) -> Vec<Rule> {
         let Self { network, subnet, .. } = *self;
         let rule = |device: DeviceName| {
             let rule = Rule::new().source(network).destination(subnet).input(device.as_str()).accept();
-            // Mark the rule unless the device is ours, because another program may have the same rule.
+            // Tag the rule with our comment unless the device is ours, because another program may have the
+            // same rule.
             if is_overlay_device(device.as_str()) { rule } else { rule.comment(mark(network)) }
         };
         self.entries().map(rule).collect()
@@ -155,7 +158,7 @@ pub(crate) fn dockerd_drops(filter: &RuleListing<'_>) -> bool {
     filter.has("DOCKER-USER") && filter.rules("DOCKER").iter().any(|rule| rule.ends_with("-j DROP"))
 }
 
-/// The chains, each with our rules for it. `previous` is an earlier network whose rules are to be removed. `filter` is the
+/// Returns the chains, each with our rules for it. `previous` is an earlier network whose rules are to be removed. `filter` is the
 /// current content of the table `filter`.
 pub(crate) fn chains(
     wanted: &FirewallConfig,

@@ -1,4 +1,5 @@
-//! Our rules as a table of nftables.
+//! Builds the nftables table with the forwarding and masquerading rules, for hosts on which overlayd uses
+//! `nft` instead of `iptables`.
 
 use overlay_types::{Family, Vni};
 
@@ -6,7 +7,8 @@ use super::FirewallConfig;
 pub(crate) use super::rule::nft_family as family;
 use super::table::{Chain, Listed, Table};
 
-/// Our table. Each network of a host has its own; the default network's have the names of newer flannels'.
+/// Builds the table of one overlay network. The default network uses the same table name as newer flannel
+/// releases, and other networks append their VNI.
 pub(crate) fn table(wanted: &FirewallConfig) -> Table {
     let (family, vni) = (wanted.network.family(), wanted.vni);
     let name = if family == Family::V4 { "flannel-ipv4" } else { "flannel-ipv6" };

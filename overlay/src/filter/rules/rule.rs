@@ -1,8 +1,8 @@
-//! One packet filter rule, and how `iptables` and `nft` spell it.
+//! A builder for one firewall rule, which can be rendered in the syntax of `iptables` or `nft`.
 
 use overlay_types::{Family, Subnet};
 
-/// A family as `nft` calls it.
+/// Returns the name that `nft` uses for an address family.
 pub(crate) fn nft_family(family: Family) -> &'static str {
     match family {
         Family::V4 => "ip",
@@ -10,7 +10,7 @@ pub(crate) fn nft_family(family: Family) -> &'static str {
     }
 }
 
-/// What a packet must be like. `iptables -S` prints conditions in the order of these variants.
+/// A match condition. `iptables -S` prints conditions in the order of these variants.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Condition {
     Source(Subnet),
@@ -31,11 +31,11 @@ enum Verdict {
 }
 
 /// A rule, such as `Rule::new().source(network).not_output(device).masquerade()`. A `*` at the end of an
-/// interface's name stands for any ending.
+/// interface's name is a wildcard.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[must_use]
 pub(crate) struct Rule {
-    /// Each with whether it must hold, or must not.
+    /// The conditions, each with `false` if it is negated.
     conditions: Vec<(Condition, bool)>,
     verdict: Option<Verdict>,
     pub(super) comment: Option<String>,
@@ -114,12 +114,13 @@ impl Rule {
         self.with(Condition::NftOnly(words), true)
     }
 
-    /// For `iptables` the text must need no quotes: only letters, digits, `-` and `_`.
+    /// Sets the rule's comment. For `iptables`, the text must not need quotes, so it may contain only
+    /// letters, digits, `-` and `_`.
     pub(crate) fn comment(self, text: String) -> Self {
         Self { comment: Some(text), ..self }
     }
 
-    /// As `iptables -S` prints it, without `-A CHAIN`.
+    /// Renders the rule as `iptables -S` prints it, without `-A CHAIN`.
     pub(crate) fn for_iptables(&self) -> String {
         let pattern = |name: &str| name.strip_suffix('*').map_or(name.to_owned(), |stem| format!("{stem}+"));
         let mut conditions: Vec<_> = self.conditions.iter().collect();
@@ -146,7 +147,7 @@ impl Rule {
         conditions.chain(comment).chain(verdict.map(str::to_owned)).collect::<Vec<_>>().join(" ")
     }
 
-    /// As `nft` reads it.
+    /// Renders the rule in `nft` syntax.
     pub(crate) fn for_nft(&self) -> String {
         let ip = |addresses: &Subnet| nft_family(addresses.family());
         let conditions = self.conditions.iter().map(|(condition, holds)| {

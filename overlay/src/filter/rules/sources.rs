@@ -1,5 +1,6 @@
-//! The table of the source check: a VXLAN datagram of our network passes only if its outer source address and
-//! its inner source MAC belong to one lease. `docs/dev/overlay-packet-filters.md` lists it in the words of `nft`.
+//! Defines the nftables table of the source check: a VXLAN datagram of our network passes only if its outer
+//! source address and its inner source MAC belong to the same lease. `docs/dev/overlay-packet-filters.md`
+//! shows the table in `nft` syntax. This module performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,30 +14,32 @@ use crate::host::kernel::nftables::expression::Expression::{
 use crate::host::kernel::nftables::expression::Field;
 use crate::host::kernel::nftables::table::{Element, Hook, SetKind, TableChange};
 
-/// The set of the peers' addresses, each with the MAC.
+/// The set of the peers' pairs of underlay address and VTEP MAC.
 pub(crate) const PEERS: &str = "peers";
-/// The set of their MACs, each with a count of the datagrams that others have sent in its name.
+/// The set of the peers' VTEP MACs, each with a counter of the datagrams that spoofed it.
 pub(crate) const VTEPS: &str = "vteps";
-/// The set that holds the tunnel's port until the check lapses.
+/// The set that holds the tunnel's port with a timeout. When that element expires, the table stops dropping.
 pub(crate) const ENFORCED: &str = "enforced";
 
 /// The chain that drops datagrams with a peer's MAC from another address.
 pub(crate) const SPOOFED: &str = "spoofed";
 
-/// How long the check outlasts overlayd. flanneld and earlier releases do not know the table, which would
-/// otherwise drop the packets of every host that joins after they have taken over.
+/// How long the check stays enforced after its last renewal. It must expire because flanneld and earlier
+/// releases do not update the table. After a switch to them, it would otherwise drop the packets of every new
+/// host.
 const LAPSE: Duration = Duration::from_secs(300);
 
-/// After the host's firewall, so that only datagrams that would have got in are counted.
+/// The chain's priority. It runs after the host's firewall, so that it counts only datagrams that would have
+/// been accepted.
 const PRIORITY: i32 = 20;
 
-/// The name of the table, in the family of the underlay.
+/// Returns the table's name. The table is in the underlay's address family.
 pub(crate) fn table_name(vni: Vni) -> String {
     format!("{SOURCES}{vni}")
 }
 
-/// Whether a saved ruleset has the table as an `nft` lists it that knows no raw bytes as keys, such as Debian 11's. No
-/// `nft` loads that listing.
+/// Returns whether a saved ruleset contains this table in a form that no `nft` can load. Versions of `nft`
+/// that do not support raw payload keys, such as Debian 11's, list it in that form.
 pub(crate) fn is_saved_unloadably(ruleset: &str, family: Family, vni: Vni) -> bool {
     let head = format!("table {} {} {{", if family == Family::V4 { "ip" } else { "ip6" }, table_name(vni));
     let table = ruleset.lines().skip_while(|line| line.trim() != head);
@@ -48,11 +51,11 @@ pub(crate) fn is_saved_unloadably(ruleset: &str, family: Family, vni: Vni) -> bo
 pub(crate) struct Drops {
     pub unknown: u64,
     pub spoofed: u64,
-    /// The spoofed ones by the MAC that they claimed, while that is a peer's.
+    /// The number of spoofed datagrams for each current peer's MAC.
     pub in_name_of: BTreeMap<VtepMac, u64>,
 }
 
-/// Whose datagrams a tunnel accepts.
+/// A tunnel and the peers from which it accepts datagrams.
 #[derive(Debug)]
 pub(crate) struct Sources {
     pub family: Family,
@@ -62,7 +65,8 @@ pub(crate) struct Sources {
 }
 
 impl Sources {
-    /// Replaces the table. Its counters begin at `drops`. It drops nothing before the last change.
+    /// Returns the changes that replace the table, with counters that start at `drops`. Enforcement begins
+    /// only with the last change.
     pub(crate) fn table(&self, drops: &Drops) -> Vec<TableChange<'static>> {
         let sender = || vec![Field::Source(self.family), Field::InnerSourceMac];
         let (port, vni) = (self.port.to_be_bytes().to_vec(), self.vni.get().to_be_bytes()[1..].to_vec());
@@ -83,13 +87,13 @@ impl Sources {
             TableChange::Chain { name: "check", hook: None },
             TableChange::Chain { name: SPOOFED, hook: None },
             TableChange::Rule { chain: "input", expressions: to_tunnel, comment: "the tunnel" },
-            // The rules name what passes. IPv6 is reassembled only after this hook, and a first fragment that
-            // ends before the VNI or the MAC would get past a rule that names what is dropped.
+            // The rules are an allowlist. IPv6 is reassembled only after this hook, so a first fragment that
+            // ends before the VNI or the MAC would evade a rule that matches the packets to drop.
             check("a peer", vec![In(sender(), PEERS), Accept]),
             check("another network", vec![IsNot(Field::Vni, vni), Accept]),
         ];
         if self.family == Family::V6 {
-            // They have no port, but the kernel may read other bytes as one.
+            // Later fragments have no UDP header, but the kernel may read their payload as a port.
             changes.push(check("the first fragment decides", vec![IsLaterFragment, Accept]));
         }
         changes.extend([
@@ -107,7 +111,7 @@ impl Sources {
         changes
     }
 
-    /// Brings the sets from the peers of `before` to ours.
+    /// Returns the changes that update the sets from the peers in `before` to the current peers.
     pub(crate) fn changes_since(
         &self,
         before: &BTreeSet<VxlanPeer>,
@@ -126,7 +130,7 @@ impl Sources {
     }
 }
 
-/// Adds peers to the sets. Elements that are there already stay as they are.
+/// Returns the changes that add peers to the sets. Existing elements are not affected.
 pub(crate) fn additions(peers: &BTreeSet<VxlanPeer>, drops: &Drops) -> [TableChange<'static>; 2] {
     let counting = |peer: &VxlanPeer| {
         let packets = drops.in_name_of.get(&peer.mac).copied().unwrap_or(0);
@@ -138,7 +142,8 @@ pub(crate) fn additions(peers: &BTreeSet<VxlanPeer>, drops: &Drops) -> [TableCha
     ]
 }
 
-/// Puts off the lapse. Older kernels do not renew the timeout of an element that is added again.
+/// Returns the changes that restart the enforcement timeout. The set is flushed first, because older kernels
+/// do not reset the timeout of an element that is added again.
 pub(crate) fn renewal(port: Vec<u8>) -> [TableChange<'static>; 2] {
     [TableChange::Empty(ENFORCED), enforcement(port)]
 }

@@ -1,6 +1,6 @@
-//! Chains that only overlayd writes to, and that it replaces as a whole: a table of nftables, or chains in the
-//! table `mangle` of iptables. Input for `nft -f -` and `iptables-restore --noflush` goes out, and listings
-//! come in.
+//! A group of chains that overlayd owns and replaces as a whole: either an nftables table, or chains in the
+//! `mangle` table of iptables. This module performs no I/O. It generates input for `nft -f -` and
+//! `iptables-restore --noflush`, and parses the listings of both tools.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -23,7 +23,7 @@ pub(crate) struct Chain {
     pub kind: &'static str,
     pub hook: &'static str,
     pub priority: i16,
-    /// Its name in the table `mangle`, if iptables can stand in for nftables.
+    /// The chain's name in the `mangle` table, if iptables can be used as a fallback for nftables.
     pub in_mangle: Option<&'static str>,
     pub rules: Vec<Rule>,
 }
@@ -34,10 +34,10 @@ impl Chain {
     }
 }
 
-/// What the kernel has of a table, by the names of the chains. Chains that no packet passes are left out.
+/// A table's contents in the kernel, by chain name. Chains that packets do not traverse are omitted.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Listed {
-    /// In the program's spelling, without counters.
+    /// The rules as the tool prints them, without counters.
     pub rules: BTreeMap<String, Vec<String>>,
     pub dropped: BTreeMap<String, u64>,
 }
@@ -50,7 +50,7 @@ impl Listed {
 }
 
 impl Table {
-    /// Replaces the table in one transaction.
+    /// Returns `nft` input that replaces the table in one transaction.
     pub(crate) fn for_nft(&self) -> String {
         let mut text = self.removal_from_nft();
         let _ = writeln!(text, "table {self} {{");
@@ -62,7 +62,7 @@ impl Table {
         text + "}\n"
     }
 
-    /// Removes the table, whether it exists or not.
+    /// Returns `nft` input that removes the table, and that also succeeds if it does not exist.
     pub(crate) fn removal_from_nft(&self) -> String {
         format!("add table {self}\ndelete table {self}\n")
     }
@@ -89,12 +89,13 @@ impl Table {
         listed
     }
 
-    /// Each chain with its name in `mangle`, and the built-in chain that jumps to it.
+    /// Yields each chain with its name in `mangle`, and the built-in chain that jumps to it.
     pub(crate) fn in_mangle(&self) -> impl Iterator<Item = (&Chain, &'static str, String)> {
         self.chains.iter().filter_map(|chain| Some((chain, chain.in_mangle?, chain.hook.to_uppercase())))
     }
 
-    /// Replaces the chains in one transaction. `saved` is the table `mangle` as it is.
+    /// Returns `iptables-restore` input that replaces the chains in one transaction. `saved` is the current
+    /// `iptables-save` output for `mangle`.
     pub(crate) fn for_iptables(&self, saved: &str) -> String {
         let mut text = self.emptied(saved);
         for (chain, name, built_in) in self.in_mangle() {
@@ -104,14 +105,14 @@ impl Table {
         text + "COMMIT\n"
     }
 
-    /// Removes the chains; `None` if `saved` has none of them.
+    /// Returns `iptables-restore` input that removes the chains, or `None` if `saved` has none of them.
     pub(crate) fn removal_from_iptables(&self, saved: &str) -> Option<String> {
         let mut text = self.emptied(saved);
         text.extend(self.in_mangle().map(|(_, name, _)| format!("-X {name}\n")));
         self.in_mangle().any(|(_, name, _)| saved.contains(name)).then(|| text + "COMMIT\n")
     }
 
-    /// The beginning of a transaction, after which the chains are empty and nothing jumps to them.
+    /// Returns the start of a transaction that flushes the chains and deletes the jumps to them.
     fn emptied(&self, saved: &str) -> String {
         let mut text = "*mangle\n".to_owned();
         text.extend(self.in_mangle().map(|(_, name, _)| format!(":{name} - [0:0]\n")));
@@ -126,7 +127,7 @@ impl Table {
     pub(crate) fn read_iptables(&self, saved: &str) -> Listed {
         let mut listed = Listed::default();
         for (chain, name, built_in) in self.in_mangle() {
-            // A rule before the jump might accept anything.
+            // The jump must be the first rule, because an earlier rule might accept any packet.
             if saved_rules(saved, &built_in).next().is_some_and(|(_, rule)| jumps_to(rule, name)) {
                 for (packets, rule) in saved_rules(saved, name) {
                     listed.push(chain.name, rule.to_owned(), packets * u64::from(rule.ends_with("-j DROP")));
@@ -145,7 +146,8 @@ impl Table {
         listed.rules.len() == self.chains.len() && self.chains.iter().all(is_there)
     }
 
-    /// Whether `nft` lists each rule as we spell it, or with our comment. Never so for a table that counts.
+    /// Returns whether `nft` lists each rule exactly as we render it, or with our comment. Always false for a
+    /// table with counters.
     pub(crate) fn is_recognised(&self, listed: &Listed) -> bool {
         self.matches(listed, |rule, line| match &rule.comment {
             Some(comment) => line.ends_with(&format!(" comment \"{comment}\"")),
@@ -154,7 +156,7 @@ impl Table {
     }
 }
 
-/// The family and the name, as `nft` takes them.
+/// Formats the family and the name, as `nft` expects them.
 impl std::fmt::Display for Table {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} {}", nft_family(self.family), self.name)
@@ -174,7 +176,7 @@ fn saved_rules<'a>(saved: &'a str, chain: &'a str) -> impl Iterator<Item = (u64,
     })
 }
 
-/// The rules of each chain in what `nft list table` prints.
+/// Parses the output of `nft list table` into the rules of each chain.
 pub(super) fn nft_rules(listing: &str) -> BTreeMap<&str, Vec<&str>> {
     let mut chains: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     let mut current = None;
@@ -186,7 +188,8 @@ pub(super) fn nft_rules(listing: &str) -> BTreeMap<&str, Vec<&str>> {
         } else if line == "}" {
             current = None;
         } else if let Some(rules) = current.and_then(|name| chains.get_mut(name)) {
-            // The hook is printed in other words than it was given in, and cannot be changed in place.
+            // Skip the hook line. `nft` prints it differently from its input, and it cannot be changed in
+            // place.
             if !line.is_empty() && !line.starts_with("type ") {
                 rules.push(line);
             }

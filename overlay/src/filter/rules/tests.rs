@@ -1,4 +1,5 @@
-//! What the rules are, and where they go among those of others.
+//! Tests the forwarding and masquerading rules, and their placement among other programs' rules, against
+//! simulated `iptables` chains.
 
 use proptest::prelude::*;
 
@@ -10,7 +11,7 @@ use super::*;
 pub(super) const REJECTING: &str = "-P FORWARD ACCEPT\n-A FORWARD -m state --state RELATED,ESTABLISHED -j ACCEPT\n\
                          -A FORWARD -j REJECT --reject-with icmp-host-prohibited\n";
 
-/// What dockerd 28 makes at its start.
+/// The `filter` table that dockerd 28 creates at start-up.
 pub(crate) const DOCKER: &str = "-P FORWARD DROP\n-N DOCKER\n-N DOCKER-BRIDGE\n-N DOCKER-CT\n-N DOCKER-FORWARD\n-N DOCKER-USER\n\
     -A FORWARD -j DOCKER-USER\n-A FORWARD -j DOCKER-FORWARD\n-A DOCKER ! -i docker0 -o docker0 -j DROP\n\
     -A DOCKER-BRIDGE -o docker0 -j DOCKER\n\
@@ -112,7 +113,7 @@ fn rules_of_an_earlier_subnet_or_network_go_and_others_stay() {
     let [nat, filter] = chains_of(&want, Some("10.5.0.0/16".parse().unwrap()));
     let mut rules = vec![docker.clone()];
     rules.extend(old_nat.rules);
-    // The earlier network's, with the subnet the host had there.
+    // Add the earlier network's rules, with the subnet that the host had in it.
     let earlier = FirewallConfig {
         network: "10.5.0.0/16".parse().unwrap(),
         subnet: "10.5.33.0/24".parse().unwrap(),
@@ -127,7 +128,7 @@ fn rules_of_an_earlier_subnet_or_network_go_and_others_stay() {
     assert_eq!(rules, filter.rules);
 }
 
-/// Whoever started containers before overlayd.
+/// A runtime's rules come first if containers were started before overlayd.
 #[test]
 fn a_runtimes_masquerade_does_not_hide_containers_from_other_hosts() {
     let want = wanted("172.17.71.0/24");
@@ -165,15 +166,16 @@ fn in_forward_we_come_before_what_ends_the_chain() {
     let reject = "-A FORWARD -j REJECT --reject-with icmp-host-prohibited\n";
     let expected = format!("-P FORWARD ACCEPT\n{state}{ours}{reject}");
     assert_eq!(settle(&want, "filter", REJECTING, ""), expected);
-    // Appended by an earlier version, or by others since.
+    // Our rules are moved if they follow the REJECT, because of an earlier version or another program.
     assert_eq!(settle(&want, "filter", &format!("{REJECTING}{ours}"), ""), expected);
-    // A chain that is asked for every packet, with a comment, and one that is asked for some.
+    // The chain `last` applies to every packet, through a jump with a comment. The chain `some` applies to
+    // one interface.
     let ufw = "-P FORWARD ACCEPT\n-N last\n-N some\n-A FORWARD -i eth9 -j some\n\
                -A FORWARD -m comment --comment \"a \\\" -j b\" -j last\n-A last -j LOG --log-prefix \"[ufw -j DROP] \"\n\
                -A last -j REJECT\n-A some -j DROP\n";
     let settled = settle(&want, "filter", ufw, "");
     assert!(settled.contains(&format!("-j some\n{ours}-A FORWARD -m comment")), "{settled}");
-    // Who drops some packets only may have meant ours.
+    // A selective DROP may be aimed at overlay traffic, so it stays ahead of our rules.
     let some = "-P FORWARD ACCEPT\n-A FORWARD -s 172.17.3.0/24 -j DROP\n";
     assert_eq!(settle(&want, "filter", some, ""), format!("{some}{ours}"));
 }
@@ -190,14 +192,15 @@ fn dockerds_drops_are_passed_by_the_overlays_packets_alone() {
          -A PREROUTING -d 172.17.71.2/32 ! -i docker0 -j DROP\n"
     );
     assert_eq!(settle(&want, "raw", raw, DOCKER), expected);
-    // Rules of somebody's own, and the RETURN at which earlier versions of dockerd end the chain.
+    // Our rule goes after the user's rules, and before the RETURN with which earlier versions of dockerd end
+    // the chain.
     let own = format!("{DOCKER}-A DOCKER-USER -s 172.17.3.0/24 -j DROP\n-A DOCKER-USER -j RETURN\n");
     let settled = settle(&want, "filter", &own, &own);
     assert!(
         settled.contains(&format!("-j DROP\n-A DOCKER-USER {entry}\n-A DOCKER-USER -j RETURN")),
         "{settled}"
     );
-    // `ufw-docker` ends the chain for private addresses, behind what its user allows and denies.
+    // `ufw-docker` returns for private addresses, after the user's allow and deny rules.
     let by_ufw = "-A DOCKER-USER -j ufw-user-forward\n-A DOCKER-USER -s 10.0.0.0/8 -j RETURN\n-A DOCKER-USER -s 172.16.0.0/12 -j RETURN\n\
                   -A DOCKER-USER -d 172.16.0.0/12 -p tcp -j DROP\n-A DOCKER-USER -j RETURN\n";
     let with_ufw = format!("{DOCKER}-N ufw-user-forward\n{by_ufw}");
@@ -205,7 +208,7 @@ fn dockerds_drops_are_passed_by_the_overlays_packets_alone() {
     for settled in [settle(&want, "filter", &with_ufw, &with_ufw), settled_behind] {
         assert!(settled.contains(&format!("10.0.0.0/8 -j RETURN\n-A DOCKER-USER {entry}\n")), "{settled}");
     }
-    // The subnet has changed, and then the flag.
+    // The subnet changes, and then the Docker rules are turned off.
     let moved = wanted("172.17.72.0/24");
     let settled = settle(&moved, "filter", &settled, &own);
     assert!(!settled.contains(entry) && settled.contains("-d 172.17.72.0/24 -i flannel.1"), "{settled}");
@@ -219,7 +222,7 @@ fn dockerds_drops_are_passed_by_the_overlays_packets_alone() {
     assert!(!settle(&want, "filter", &older, &older).contains("flannel.1"));
 }
 
-/// With `host-gw` and `DirectRouting` they come through the uplink, like everything else of the LAN.
+/// With `host-gw` and `DirectRouting`, overlay packets arrive on the uplink, like all other LAN traffic.
 #[test]
 fn docker_lets_in_what_comes_without_a_tunnel() {
     let tunnel = wanted("172.17.71.0/24");
@@ -232,7 +235,8 @@ fn docker_lets_in_what_comes_without_a_tunnel() {
     let without = FirewallConfig { device: DeviceName::new("eth0"), ..tunnel };
     let alone = settle(&without, "filter", &both, DOCKER);
     assert_eq!(has(&alone), [false, true], "{alone}");
-    // Another backend: the LAN is kept out again, but for what somebody else lets in.
+    // After a switch to another backend, our uplink rule is removed, but a similar rule of another program
+    // stays.
     let theirs = format!("{by_uplink}-j ACCEPT\n");
     let encrypted = FirewallConfig { device: DeviceName::new("flannel-wg"), ..tunnel };
     let settled = settle(&encrypted, "filter", &format!("{alone}{theirs}"), DOCKER);
@@ -265,7 +269,7 @@ fn each_network_has_a_table_and_the_default_one_the_old_name() {
     assert!(ruleset(&want).contains("delete table ip flannel-ipv4\ntable ip flannel-ipv4 {"));
     assert!(ruleset(&seventh).contains("delete table ip flannel-ipv4-7\ntable ip flannel-ipv4-7 {"));
     let listed = |wanted| nftables::table(wanted).read_nft(&ruleset(wanted));
-    // Where the seventh was before, and another network.
+    // The default table is outdated for VNI 7 only if it holds that network's rules.
     assert!(nftables::is_outdated(&seventh, &listed(&want)));
     assert!(!nftables::is_outdated(&want, &listed(&want)));
     let other = FirewallConfig { network: "10.5.0.0/16".parse().unwrap(), ..want };
@@ -273,8 +277,8 @@ fn each_network_has_a_table_and_the_default_one_the_old_name() {
 }
 
 proptest! {
-    /// Whatever part of our rules is there, in whatever order and among whatever else: after one run they are all
-    /// there once, in order, the rest is as it was, and a second run does nothing.
+    /// Starts from any subset of our rules, in any order and mixed with foreign rules. After one run, each of
+    /// our rules exists once and in order, the foreign rules are unchanged, and a second run does nothing.
     #[test]
     fn one_run_repairs_and_a_second_finds_nothing(picks in prop::collection::vec(0usize..9, 0..12)) {
         let want = wanted("172.17.71.0/24");
@@ -289,7 +293,7 @@ proptest! {
         prop_assert_eq!(rest, others);
     }
 
-    /// The same in FORWARD, where a rule that ends the chain may be anywhere: no rule of ours is behind the first.
+    /// Starts from a random FORWARD chain. After one run, all of our rules precede the first catch-all rule.
     #[test]
     fn nothing_of_ours_is_behind_a_barrier(picks in prop::collection::vec(0usize..5, 0..12)) {
         let [_, forward] = chains_of(&wanted("172.17.71.0/24"), None);

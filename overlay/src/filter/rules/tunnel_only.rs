@@ -1,23 +1,27 @@
-//! The filter of an encrypted network: packets to and from its addresses pass only through the tunnel, whatever the routes say.
+//! Defines the firewall rules of an encrypted network, which let packets to and from its addresses pass only
+//! through the tunnel, regardless of the routes. This module performs no I/O.
 //!
-//! One chain judges arriving packets by source and input interface, the other leaving ones by destination and output interface, after
-//! every routing decision and DNAT. Both have the same rules:
+//! One chain filters incoming packets by source and input interface. The other filters outgoing packets by
+//! destination and output interface, after all routing decisions and DNAT. Both have the same rules, and the
+//! first match decides:
 //!
-//! | address | interface | verdict |
+//! | remote address | interface | verdict |
 //! |---|---|---|
 //! | outside the network | any | pass |
 //! | any | `lo`, the tunnel, the runtimes' bridges | pass |
 //! | a member of the store; a network in this host's subnet | the one that leads there | pass |
-//! | in one of the networks below where a host has leased or may lease, and the packet's other address is a container's here | any | drop |
+//! | in a connected or routed network that is leased or leasable, if the local address is a container's | any | drop |
 //! | in a network that the host is connected to | the one that leads there | pass |
 //! | in a leased subnet | any | drop |
 //! | in a network to which any routing table has a route | that route's | pass |
 //! | any other | any | drop |
 //!
-//! The addresses of a LAN or a route may be other machines' or those of a lease that this host has not heard of yet: no packet tells which.
-//! The host itself needs them, for ssh and for the tunnel's own packets. Its containers do without, and [`TunnelOnly::gap`] says so.
+//! An address in a connected or routed network may belong to an ordinary machine, or to a lease that this
+//! host has not seen yet, and a packet does not show which. The host itself must reach such addresses, for
+//! SSH and for the tunnel's outer packets. Its containers are blocked from them, and [`TunnelOnly::gap`]
+//! warns about that.
 //!
-//! Interfaces go by name, so the rules can be set before the interfaces exist.
+//! The rules match interfaces by name, so they can be installed before the interfaces exist.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -34,22 +38,25 @@ use super::table::{Chain, Listed, Table};
 /// The table of nftables, in the families `ip` and `ip6`.
 pub(crate) const TABLE: &str = "overlayd-tunnel-only";
 
-/// The interfaces, beside the runtimes' bridges, on which nothing readable leaves the host. `*` stands for any ending.
+/// The interfaces, besides the runtimes' bridges, through which no plaintext leaves the host. `*` is a
+/// wildcard.
 const SAFE: [&str; 4] = ["flannel-wg", "flannel-wg-v6", "lo", "cni-*"];
 
-/// What the names of containers' interfaces begin with, where each has a route of its own instead of a bridge.
+/// The name prefixes of container interfaces that are routed individually instead of being attached to a
+/// bridge.
 const CONTAINER_PREFIXES: [&str; 2] = ["veth", "cali"];
 
-/// What differs between the two chains.
+/// The parameters that differ between the incoming and the outgoing chain.
 struct Direction {
     /// The chain's name in nftables, and the hook.
     hook: &'static str,
-    /// Arriving packets are judged before connection tracking takes them for part of a connection, and leaving ones before
-    /// masquerading hides that they are a container's.
+    /// The chain's priority. Incoming packets are filtered before conntrack associates them with a
+    /// connection, and outgoing packets before masquerading hides the container's address.
     priority: i16,
     /// The chain's name in the table `mangle` of iptables.
     chain: &'static str,
-    /// The conditions for the far address, its opposite, the address on this host, and the interface.
+    /// Adds a match on the remote address. The next three fields add its negation, a match on the local
+    /// address, and a match on the interface.
     far: fn(Rule, Subnet) -> Rule,
     not_far: fn(Rule, Subnet) -> Rule,
     near: fn(Rule, Subnet) -> Rule,
@@ -82,24 +89,25 @@ pub(crate) fn is_ours(table: &str, chain: &str) -> bool {
     table == TABLE || DIRECTIONS.iter().any(|direction| direction.chain == chain)
 }
 
-/// The filter for one address family, and what it is made from. It is saved for the next boot.
+/// The inputs from which the filter of one address family is built. They are saved for the next boot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TunnelOnly {
     pub network: Subnet,
     /// This host's subnet.
     own: Option<Subnet>,
-    /// The one that it had before, while containers are still there.
+    /// This host's previous subnet, while containers still use it.
     former: Option<Subnet>,
     /// The first and the last address that hosts may lease; `None` for all.
     leasable: Option<(IpAddr, IpAddr)>,
     /// The other hosts' subnets; `None` until the store has listed them.
     leased: Option<BTreeSet<Subnet>>,
-    /// The members of the store, each with its interface. No host takes a subnet around one.
+    /// The store's members, each with the interface that leads to it. No host leases a subnet that contains a
+    /// member.
     #[serde(default)]
     members: BTreeSet<(Subnet, String)>,
-    /// What the host must reach whatever the leases say, each with its interface.
+    /// The connected networks, each with its interface. The host must reach them regardless of the leases.
     connected: BTreeSet<(Subnet, String)>,
-    /// What it reaches by other routes.
+    /// The networks that the host reaches through other routes, each with its interface.
     routed: BTreeSet<(Subnet, String)>,
 }
 
@@ -110,30 +118,31 @@ enum Step {
     Pass(Option<Subnet>, String),
     /// These addresses, or all, are dropped.
     Drop(Option<Subnet>),
-    /// The first addresses are dropped in packets from or to the second, which are containers' on this host.
+    /// Drops packets between the first subnet, which is remote, and the second, which holds this host's
+    /// containers.
     Apart(Subnet, Subnet),
 }
 
 impl TunnelOnly {
-    /// The filter of a host of which nothing is known.
+    /// Creates a filter that knows no leases and no host networks yet.
     pub(crate) fn new(network: Subnet) -> Self {
         let (members, connected, routed) = Default::default();
         Self { network, own: None, former: None, leasable: None, leased: None, members, connected, routed }
     }
 
-    /// Takes over where hosts may lease subnets; `None` if that is anywhere.
+    /// Sets the range in which hosts may lease subnets. `None` means the whole network.
     pub(crate) fn set_range(&mut self, range: Option<Range>) {
         self.leasable =
             range.and_then(|range| Some((range.min, Subnet::containing(range.max, range.len)?.last())));
     }
 
-    /// Takes over this host's subnet, and those of the others if they are known.
+    /// Sets this host's subnet, and the other hosts' subnets if they are known.
     pub(crate) fn set_leases(&mut self, own: Subnet, others: Option<BTreeSet<Subnet>>) {
         self.own = Some(own);
         self.leased = others.or(self.leased.take());
     }
 
-    /// Takes over what the host reaches: its networks and routes, and the members of the store.
+    /// Sets the destinations that the host reaches: its networks, its routes, and the store's members.
     pub(crate) fn set_host(&mut self, reached: Vec<Reached>) {
         let (members, others): (Vec<_>, Vec<_>) = reached.into_iter().partition(|r| r.by == ReachedBy::Store);
         let networks = HostNetworks::new(self.network, others);
@@ -148,18 +157,19 @@ impl TunnelOnly {
             let own = self.own.filter(|own| own.contains_subnet(*network));
             let prefix = CONTAINER_PREFIXES.iter().find(|prefix| interface.starts_with(**prefix));
             match (by, own, prefix) {
-                // Also a route into our own subnet, unless it leads to a container: somebody on that link may answer for it.
+                // This includes a route into our own subnet unless it leads to a container, because another
+                // machine on that link may answer for the address.
                 (ReachedBy::Route(Some(_)), ..)
                 | (ReachedBy::Route(None), None, _)
                 | (ReachedBy::Route(None), _, None) => self.routed.insert((*network, interface.clone())),
-                // One rule for all of them, which holds for the next container as well.
+                // One wildcard rule covers all container interfaces, including future ones.
                 (_, Some(own), Some(prefix)) => self.connected.insert((own, format!("{prefix}*"))),
                 _ => self.connected.insert((*network, interface.clone())),
             };
         }
     }
 
-    /// The rules, in their order.
+    /// Returns the rules in evaluation order.
     fn rules(&self) -> Vec<Step> {
         let pass = |(network, interface): &(Subnet, String)| {
             is_plain_name(interface).then(|| Step::Pass(Some(*network), interface.clone()))
@@ -177,7 +187,8 @@ impl TunnelOnly {
             rules.extend(closed.iter().map(|to| Step::Apart(*to, containers)));
         }
         rules.extend(around.into_iter().filter_map(pass));
-        // Without the leases a route to another network cannot be told from an old one to another host's containers.
+        // Until the leases are known, a route to another network cannot be distinguished from a stale route
+        // to another host's containers.
         if let Some(leased) = &self.leased {
             let is_routed = |subnet: &&Subnet| self.routed.iter().any(|(to, _)| to.overlaps(**subnet));
             rules.extend(leased.iter().chain(&self.own).filter(is_routed).map(|it| Step::Drop(Some(*it))));
@@ -191,7 +202,8 @@ impl TunnelOnly {
         self.own.is_some_and(|own| own.contains_subnet(addresses))
     }
 
-    /// The networks that pass for the host alone, because another host may lease a subnet there.
+    /// Returns the networks that the host may reach but its containers may not, because another host may
+    /// lease a subnet in them.
     fn closed_to_containers(&self) -> impl Iterator<Item = &(Subnet, String)> {
         self.connected.iter().chain(&self.routed).filter(|(to, interface)| {
             let is_leasable =
@@ -203,16 +215,15 @@ impl TunnelOnly {
         })
     }
 
-    /// A warning if containers do not reach a network of the host's, because a host may yet lease its addresses.
+    /// Returns a warning if containers are blocked from one of the host's networks because its addresses may
+    /// still be leased.
     pub(crate) fn gap(&self) -> Option<String> {
         let (leased, _) = self.leased.as_ref().zip(self.leasable)?;
         let is_free = |to: &Subnet| !leased.iter().any(|subnet| subnet.contains_subnet(*to));
         let (to, interface) = self.closed_to_containers().find(|(to, _)| is_free(to))?;
         let prefix = if to.base().is_ipv6() { "IPv6" } else { "" };
         Some(format!(
-            "the route to {to} through {interface} leads past the tunnel, and hosts may lease subnets there. So only this host's own \
-             packets take it, unencrypted, and its containers' are dropped. If they need it, set {prefix}SubnetMin and {prefix}SubnetMax \
-             in the network config to a range without it, and restart overlayd on all hosts"
+            "the route to {to} through {interface} bypasses the tunnel, and hosts may lease subnets there. So only this host's own packets take it, unencrypted, and its containers' packets are dropped. If containers need the route, set {prefix}SubnetMin and {prefix}SubnetMax in the network config to a range that excludes it, and restart overlayd on all hosts"
         ))
     }
 
@@ -232,14 +243,16 @@ impl TunnelOnly {
     }
 }
 
-/// Whether both programs take the name for nothing but a name. The kernel allows quotes and semicolons too.
+/// Returns whether an interface name is safe to embed in `nft` and `iptables` input. The kernel also allows
+/// names with quotes and semicolons.
 fn is_plain_name(name: &str) -> bool {
     let stem = name.strip_suffix('*').filter(|stem| CONTAINER_PREFIXES.contains(stem)).unwrap_or(name);
     stem.starts_with(|first: char| first.is_ascii_alphanumeric())
         && stem.chars().all(|c| c.is_ascii_alphanumeric() || "._-@".contains(c))
 }
 
-/// The network of the filter that the kernel has, if both chains are for the same one and end by dropping.
+/// Returns the network that an installed filter protects, if both chains name the same network and end with a
+/// drop.
 pub(crate) fn network_of(listed: &Listed) -> Option<Subnet> {
     let [arriving, leaving] = DIRECTIONS.map(|Direction { hook, not_far, .. }| {
         let [first, .., last] = listed.rules.get(hook)?.as_slice() else { return None };

@@ -1,4 +1,5 @@
-//! Which packets the filter of an encrypted network lets pass, and when it counts as installed.
+//! Tests which packets the filter of an encrypted network accepts, and when a listing shows the filter as
+//! fully installed.
 
 use super::*;
 
@@ -10,7 +11,8 @@ fn subnet(text: &str) -> Subnet {
     text.parse().unwrap()
 }
 
-/// This host has 172.17.71.0/24 and another one 172.17.9.0/24, if the store has said so.
+/// Builds the filter of a host with the subnet 172.17.71.0/24. With `is_listed`, it knows that a peer has
+/// leased 172.17.9.0/24.
 fn filter(is_listed: bool, reached: &[(&str, &str, ReachedBy)]) -> TunnelOnly {
     let mut filter = TunnelOnly::new(subnet("172.17.0.0/16"));
     filter.set_leases(subnet("172.17.71.0/24"), is_listed.then(|| [subnet("172.17.9.0/24")].into()));
@@ -62,7 +64,7 @@ fn the_hosts_own_networks_pass_and_old_routes_to_containers_do_not() {
     for (what, address, interface, is_let) in [
         ("another host's container", "172.17.9.2", "flannel-wg", true),
         ("the same by an old route", "172.17.9.2", "eth0", false),
-        ("the same by the backend of before", "172.17.9.2", "flannel.1", false),
+        ("the same by the previous backend", "172.17.9.2", "flannel.1", false),
         ("the same by a route around it", "172.17.9.2", "vpn0", false),
         ("the rest of that route", "172.17.10.2", "vpn0", true),
         ("the store", "172.17.9.77", "eth0", true),
@@ -83,7 +85,7 @@ fn no_route_counts_until_the_leases_are_known() {
     let reached = [("172.17.10.0/24", "eth0", VIA_ROUTER), ("172.17.200.0/24", "eth1", CONNECTED)];
     let unlisted = filter(false, &reached);
     assert!(!passes(&unlisted, "172.17.10.2", "eth0") && passes(&unlisted, "172.17.200.2", "eth1"));
-    // Those of the last run count until there are new ones.
+    // The previous run's leases apply until new ones arrive.
     let saved = serde_json::to_string(&filter(true, &reached)).unwrap();
     let mut saved: TunnelOnly = serde_json::from_str(&saved).unwrap();
     saved.set_leases(subnet("172.17.71.0/24"), None);

@@ -1,5 +1,6 @@
-//! Keeps the host's routes from router advertisements when it begins to forward IPv6, as container runtimes make it do. With the default
-//! `accept_ra=1` the kernel then deletes them, on every interface, and ignores further advertisements.
+//! Preserves the routes that the host has learned from router advertisements when container runtimes enable
+//! IPv6 forwarding. With the default `accept_ra=1`, the kernel would then delete those routes on every
+//! interface and ignore further advertisements.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +17,8 @@ use super::netlink::{Netlink, NetlinkError, is_made_by_itself};
 use super::sysctl;
 
 impl Netlink {
-    /// Sets `accept_ra=2` at `uplink`, and at the other interfaces that listen to routers. Logs what it does and what fails.
+    /// Sets `accept_ra=2` on `uplink` and on the other interfaces that use router advertisements. Logs each
+    /// change and each failure.
     pub async fn keep_router_advertisements(&self, uplink: Option<&str>) {
         let listening = self.of(Family::V6).listening_to_routers().await;
         let mut names = listening.unwrap_or_else(|error| {
@@ -38,8 +40,9 @@ impl Netlink {
         }
     }
 
-    /// The interfaces that have an address or a route from a router, and the network cards that would take one now. Never those of containers,
-    /// which could pose as routers.
+    /// Returns the interfaces that have an address or a route from a router advertisement, and the NICs that
+    /// would currently accept one. Container bridges are excluded, because a container could pose as a
+    /// router.
     async fn listening_to_routers(&self) -> Result<BTreeSet<String>, NetlinkError> {
         let links = self.links().await?;
         let addresses = self.addresses().await?;
@@ -62,7 +65,7 @@ impl Netlink {
             kind(link) == Some(&InfoKind::Bridge)
                 && ports.all(|port| matches!(kind(port), Some(InfoKind::Veth | InfoKind::Tun)))
         };
-        // Just after a boot its router may not have answered yet.
+        // Just after boot, a NIC may not have received its first advertisement yet.
         let is_waiting = |link: &LinkMessage| {
             matches!(kind(link), None | Some(InfoKind::Bond | InfoKind::Vlan))
                 && !link.header.flags.contains(LinkFlags::Loopback)

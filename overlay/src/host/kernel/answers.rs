@@ -1,5 +1,6 @@
-//! Reads the kernel's answers about routes, neighbours and FDB entries, of which there may be tens of thousands: only what
-//! [`crate::backend::plan`] compares, and without copies. No I/O. The counterpart of [`requests`](super::requests).
+//! Parses netlink responses about routes, neighbours and FDB entries. There may be tens of thousands, so it
+//! reads only the fields that [`crate::backend::plan`] compares, and does not copy. This module performs no
+//! I/O. It is the counterpart of [`requests`](super::requests).
 
 use std::net::IpAddr;
 
@@ -7,7 +8,7 @@ use overlay_types::{Family, Subnet, VtepMac};
 
 use super::state::Route;
 
-// Of linux/netlink.h.
+// `NLMSG_ERROR` and `NLMSG_DONE` from linux/netlink.h.
 pub(super) const ERROR: u16 = 2;
 pub(super) const DONE: u16 = 3;
 
@@ -20,23 +21,24 @@ const PERMANENT: u16 = 0x80;
 /// `NLA_TYPE_MASK`.
 const KIND: u16 = 0x3fff;
 
+/// One netlink message from the kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct AnswerMessage<'a> {
     pub(super) kind: u16,
-    /// The request's number.
+    /// The sequence number of the request.
     pub(super) number: u32,
-    /// What follows the header.
+    /// The payload after the netlink header.
     pub(super) body: &'a [u8],
 }
 
 impl AnswerMessage<'_> {
-    /// The error of an [`ERROR`] message, as a positive number; 0 for an acknowledgement.
+    /// Returns the positive errno of an [`ERROR`] message, or 0 for an acknowledgement.
     pub(super) fn error(&self) -> i32 {
         number(self.body, 0).map_or(0, |error| -error.cast_signed())
     }
 }
 
-/// The messages of what was received at once. Ends at the first that is not whole.
+/// Iterates over the messages in one datagram. Stops at the first truncated message.
 pub(super) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = AnswerMessage<'_>> {
     std::iter::from_fn(move || {
         let length = usize::try_from(number(bytes, 0)?).ok()?;
@@ -47,13 +49,15 @@ pub(super) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = AnswerMessage<'
     })
 }
 
-/// A permanent neighbour or FDB entry of the device of index `device`: `struct ndmsg` and its attributes. The state is a
-/// set of bits: what `bridge fdb add` makes is `NOARP` as well as permanent.
+/// Parses a `struct ndmsg` and its attributes, if it is a permanent neighbour or FDB entry of the interface
+/// with index `device`. The state is a bit mask: entries created by `bridge fdb add` are both `NOARP` and
+/// permanent.
 pub(super) fn neighbour(body: &[u8], device: u32) -> Option<(VtepMac, IpAddr)> {
     any_neighbour(body, device).filter(|_| short(body, 8).is_some_and(|state| state & PERMANENT != 0))
 }
 
-/// The same in any state. One that has not answered has no hardware address.
+/// Parses a neighbour or FDB entry in any state. Returns `None` for an unresolved neighbour, which has no MAC
+/// address.
 pub(super) fn any_neighbour(body: &[u8], device: u32) -> Option<(VtepMac, IpAddr)> {
     if number(body, 4)? != device {
         return None;
@@ -69,8 +73,9 @@ pub(super) fn any_neighbour(body: &[u8], device: u32) -> Option<(VtepMac, IpAddr
     Some((mac?, ip?))
 }
 
-/// A route of the main table through the device of index `device`: `struct rtmsg` and its attributes. Those that the kernel makes for IPv6
-/// addresses, and what it remembers of single destinations, are left out.
+/// Parses a `struct rtmsg` and its attributes, if it is a route in the main table through the interface with
+/// index `device`. For IPv6, skips the routes that the kernel creates for addresses, and cached routes to
+/// single destinations.
 pub(super) fn route(body: &[u8], device: u32) -> Option<Route> {
     if interface(body)? != device {
         return None;
@@ -96,12 +101,13 @@ pub(super) fn route(body: &[u8], device: u32) -> Option<Route> {
     Some(Route { to, gateway, onlink, next_hop, tos: *body.get(3)? })
 }
 
-/// The interface of a route that has one.
+/// Returns the index of a route's output interface, if it has one.
 pub(super) fn interface(body: &[u8]) -> Option<u32> {
     attribute(body, 12, 4).and_then(|value| number(value, 0))
 }
 
-/// The number of a next hop object that we have made for the device of index `device`: its gateway is the number.
+/// Returns the ID of a nexthop object that overlayd created for the interface with index `device`. Such an
+/// object is recognized by an ID that equals its IPv4 gateway address.
 pub(super) fn next_hop(body: &[u8], device: u32) -> Option<u32> {
     let value = |wanted| attribute(body, 8, wanted);
     let id = number(value(1)?, 0)?;
@@ -109,12 +115,13 @@ pub(super) fn next_hop(body: &[u8], device: u32) -> Option<u32> {
     is_ours.then_some(id)
 }
 
-/// The attribute of this kind after the `head` bytes of a structure.
+/// Returns the value of the attribute of type `wanted`. The attributes follow a fixed header of `head` bytes.
 pub(super) fn attribute(body: &[u8], head: usize, wanted: u16) -> Option<&[u8]> {
     attributes(body, head).find(|(kind, _)| *kind == wanted).map(|(_, value)| value)
 }
 
-/// The attributes after the `head` bytes of `struct ndmsg`, `rtmsg`, `nhmsg` or `nfgenmsg`; their kinds without the flags.
+/// Iterates over the attributes after the `head` bytes of a `struct ndmsg`, `rtmsg`, `nhmsg` or `nfgenmsg`.
+/// Yields each type, without its flag bits, and the value.
 pub(super) fn attributes(body: &[u8], head: usize) -> impl Iterator<Item = (u16, &[u8])> {
     let mut rest = body.get(head..).unwrap_or_default();
     std::iter::from_fn(move || {

@@ -1,8 +1,9 @@
-//! Makes [`Change`]s to the overlay's device over rtnetlink: those to the device itself one by one, those to the entries of
-//! peers all at once.
+//! Applies [`Change`]s to the overlay device over rtnetlink. Changes to the device itself are sent one by
+//! one. Changes to the peers' routes, neighbours and FDB entries are batched.
 //!
-//! The messages are those of flannel v0.10, with MTU and MAC given when the device is created, as newer flannels do:
-//! systemd's policy for persistent MACs changes only those that were not given.
+//! The messages match those of flannel v0.10, except that the MTU and MAC address are set when the device is
+//! created, as in newer flannel releases. Otherwise systemd's `MACAddressPolicy=persistent` would change the
+//! MAC address.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -21,11 +22,11 @@ use super::requests::Requests;
 use super::state::{Change, KindSpec, KindState, LinkSpec, LinkState, Route, VxlanSpec, VxlanState};
 
 impl Netlink {
-    /// Makes one change to the device of `spec`, whose interface index is `index` (unused by
-    /// [`Change::CreateLink`]). Removing what is gone already succeeds.
+    /// Applies one change to the device of `spec`, whose interface index is `index` (unused by
+    /// [`Change::CreateLink`]). Removing an object that no longer exists succeeds.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// When the kernel rejects the request.
     pub async fn apply(&self, spec: &LinkSpec, index: u32, change: &Change) -> Result<(), NetlinkError> {
         let what = format!("{}: {change}", spec.name);
         let link = |message| self.handle.link().change(message).execute();
@@ -44,9 +45,10 @@ impl Netlink {
                         let link = LinkIpIp::new(&spec.name).local(ipv4(*local)).mtu(spec.mtu.get().into());
                         self.create_plain(spec, link.build()).await
                     }
-                    KindSpec::Tap | KindSpec::Tun => {
-                        Err(NetlinkError::Other { what, why: "it is made at /dev/net/tun".to_owned() })
-                    }
+                    KindSpec::Tap | KindSpec::Tun => Err(NetlinkError::Other {
+                        what,
+                        why: "TUN and TAP devices are created through /dev/net/tun".to_owned(),
+                    }),
                 };
             }
             Change::DeleteLink(_) => {
@@ -66,7 +68,8 @@ impl Netlink {
             Change::AddAddress(ip) => {
                 // flannel sends no broadcast address; the library would, for anything but a /32.
                 let mut request = self.handle.address().add(index, *ip, Subnet::host(*ip).len());
-                // Nobody else can have it, and the kernel would take a second to make sure.
+                // Skip duplicate address detection: no other host can have the address, and the check would
+                // take a second.
                 request.message_mut().header.flags |= AddressHeaderFlags::Nodad;
                 request.execute().await
             }
@@ -80,7 +83,7 @@ impl Netlink {
         };
         match outcome.map_err(failed(what)) {
             Err(e) if e.errno().is_some_and(|errno| is_gone_already(change, errno)) => Ok(()),
-            // Only then does the kernel open the port.
+            // The kernel binds the UDP port only when the device is brought up.
             Err(e) if *change == Change::SetUp && e.errno() == Some(Errno::EADDRINUSE) => {
                 Err(self.holders(spec, |_| true).await.map_or(e, |holders| port_taken(spec, &holders)))
             }
@@ -88,18 +91,18 @@ impl Netlink {
         }
     }
 
-    /// Whether the UDP port of a VXLAN device is free, or other devices share it. They do that only with the same options, such as `external`,
-    /// which Cilium's and Open vSwitch's have.
+    /// Checks that the UDP port of a VXLAN device is free or can be shared. Devices share a port only if
+    /// options such as `external` match, which the devices of Cilium and Open vSwitch set.
     ///
     /// # Errors
-    /// Who has it, or the kernel cannot be asked.
+    /// When an incompatible device uses the port, or the netlink query fails.
     pub async fn check_port(&self, spec: &LinkSpec) -> Result<(), NetlinkError> {
         let others = self.holders(spec, |state| state.external).await?;
         if let Some(other) = others.iter().find(|name| is_overlay_device(name)) {
             return Err(NetlinkError::Other {
                 what: format!("{}: bring it up", spec.name),
                 why: format!(
-                    "UDP port {} is taken by {other}, which an earlier release has made: restart that network's overlayd too",
+                    "UDP port {} is taken by {other}, which an earlier release created: restart that network's overlayd too",
                     port(spec)
                 ),
             });
@@ -107,7 +110,8 @@ impl Netlink {
         if others.is_empty() { Ok(()) } else { Err(port_taken(spec, &others)) }
     }
 
-    /// The names of other VXLAN devices that have this one's UDP port, and of which this is true.
+    /// Returns the names of the other VXLAN devices that are up, use the UDP port of `spec`, and satisfy
+    /// `predicate`.
     async fn holders(
         &self,
         spec: &LinkSpec,
@@ -121,11 +125,11 @@ impl Netlink {
         Ok(holders.map(|link| interface(link).name).filter(|name| *name != spec.name).collect())
     }
 
-    /// Makes changes to the entries of peers, in this order, on the device called `device` of index `index`. A refusal does
-    /// not keep the others out. Removing what is gone already succeeds.
+    /// Applies changes to the peers' entries, in order, on the interface named `device` with index `index`. A
+    /// rejected change does not prevent the others. Removing an entry that no longer exists succeeds.
     ///
     /// # Errors
-    /// [`NetlinkError::Entries`] names what the kernel refuses.
+    /// [`NetlinkError::Entries`] lists the changes that the kernel rejected.
     pub async fn apply_entries(
         &self,
         device: &str,
@@ -136,7 +140,7 @@ impl Netlink {
         let mut next_hops = Requests::default();
         for (number, change) in numbered() {
             match change {
-                // First in a plan, so that the number is free.
+                // A plan lists these removals first, so that the nexthop ID can be reused.
                 Change::RemoveNextHop(_) => next_hops.push(number, index, change),
                 Change::SetRoute(Route { to, next_hop: Some(id), .. }) => {
                     next_hops.create_next_hop(number, index, *id, to.base());
@@ -144,7 +148,8 @@ impl Netlink {
                 _ => {}
             }
         }
-        // A number that is taken may be another program's: such a route names its next hop itself.
+        // A nexthop ID that is in use may belong to another program, so the affected route specifies its
+        // gateway directly.
         let taken: BTreeSet<u32> = self.bulk.send(next_hops).await?.into_iter().map(|(n, _)| n).collect();
         let mut requests = Requests::default();
         for (number, change) in numbered() {
@@ -160,8 +165,8 @@ impl Netlink {
             self.bulk.send(requests).await?.into_iter().partition(|(number, errno)| {
                 *errno == Errno::EINVAL && of(changes, *number).is_some_and(is_by_ipv6_gateway)
             });
-        // Another route of the host's, to a larger network, leads to the gateway's address, which the kernel does not take for IPv6 then. One
-        // to the address alone comes before that.
+        // For IPv6, the kernel rejects a gateway that is covered by another of the host's routes to a larger
+        // network. Add a more specific host route to the gateway, and retry.
         let mut requests = Requests::default();
         for (number, change) in hidden.into_iter().filter_map(|(n, _)| Some((n, of(changes, n)?))) {
             if let Change::SetRoute(route) = change {
@@ -223,7 +228,7 @@ impl Netlink {
     }
 }
 
-/// The UDP port of a VXLAN device.
+/// Returns the UDP port of a VXLAN device.
 fn port(spec: &LinkSpec) -> u16 {
     match &spec.kind {
         KindSpec::Vxlan(options) => options.port.unwrap_or(LINUX_PORT),
@@ -231,7 +236,8 @@ fn port(spec: &LinkSpec) -> u16 {
     }
 }
 
-/// The error of a VXLAN device whose UDP port these have, or others.
+/// Builds the error for a VXLAN device whose UDP port is in use. `holders` is empty if no other VXLAN device
+/// uses the port.
 fn port_taken(spec: &LinkSpec, holders: &[String]) -> NetlinkError {
     let whose = match holders {
         [] => String::new(),
@@ -247,7 +253,7 @@ fn port_taken(spec: &LinkSpec, holders: &[String]) -> NetlinkError {
     }
 }
 
-/// The change that a request of this number was for.
+/// Returns the change that belongs to the request with this sequence number.
 fn of(changes: &[Change], number: u32) -> Option<&Change> {
     changes.get(usize::try_from(number).ok()?)
 }

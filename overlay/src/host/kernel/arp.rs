@@ -1,4 +1,5 @@
-//! Asks the LAN whether another machine has an address of this host (address conflict detection, RFC 5227).
+//! Sends ARP probes to detect whether another machine on the LAN has an address of this host (address
+//! conflict detection, RFC 5227).
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -14,14 +15,14 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tokio::io::unix::AsyncFd;
 use tokio::time::timeout;
 
-/// How often to ask, and how long to wait for an answer each time. A machine in the LAN needs less than a millisecond; a
-/// switch may lose the first packets.
+/// The number of probes to send. A switch may lose the first packets.
 const PROBES: usize = 4;
+/// How long to wait for a reply to each probe. A machine on the LAN replies in less than a millisecond.
 const ANSWER: Duration = Duration::from_millis(250);
-/// The kernel's table of neighbours, of the network namespace that this process is in.
+/// The ARP table of this process's network namespace.
 const NEIGHBOURS: &str = "/proc/net/arp";
 
-/// The hardware address of a network card.
+/// The MAC address of a NIC.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CardMac([u8; 6]);
 
@@ -32,8 +33,11 @@ impl fmt::Display for CardMac {
     }
 }
 
-/// Another machine that answers for `address`, which one of this host's interfaces has. `None` if nobody does, if no
-/// interface has it, or if that one speaks no ARP, as for IPv6: there the kernel makes sure by itself.
+/// Returns the MAC address of another machine that answers ARP requests for `address`, one of this host's
+/// addresses.
+///
+/// Returns `None` if there is no reply, if no local interface has the address, or if the interface does not
+/// use ARP. IPv6 addresses are not probed, because the kernel runs duplicate address detection for them.
 ///
 /// # Errors
 /// Without `CAP_NET_RAW`, and when the interface is down.
@@ -46,10 +50,10 @@ pub(crate) async fn other_holder(address: IpAddr) -> io::Result<Option<CardMac>>
     bind(socket.as_raw_fd(), &link)?;
     #[expect(
         deprecated,
-        reason = "its successor is unsafe, for files that are closed too early; this one stays"
+        reason = "the replacement is unsafe because a file could be closed too early; this socket stays open"
     )]
     let socket = AsyncFd::new(socket)?;
-    // Each of this host's cards in the LAN answers for all of its addresses.
+    // Ignore our own replies: each of this host's NICs on the LAN answers for all of the host's addresses.
     let ours: BTreeSet<CardMac> =
         interfaces.iter().filter_map(|it| mac(it.address?.as_link_addr()?)).collect();
     for _ in 0..PROBES {
@@ -63,12 +67,12 @@ pub(crate) async fn other_holder(address: IpAddr) -> io::Result<Option<CardMac>>
     Ok(None)
 }
 
-/// The interface that has `address`, and its hardware address.
+/// Returns the interface that has `address`, and its MAC address.
 fn interface_of(address: Ipv4Addr, interfaces: &[InterfaceAddress]) -> Option<(LinkAddr, CardMac)> {
     let has_it = |it: &&InterfaceAddress| {
         it.address.and_then(|at| at.as_sockaddr_in().map(|at| at.ip() == address)) == Some(true)
     };
-    // With an address that has a label, this is the label: `eth0:1`.
+    // For an address with a label, `interface_name` is the label, such as `eth0:1`.
     let name = interfaces.iter().find(has_it)?.interface_name.split(':').next()?;
     let mut same = interfaces.iter().filter(|it| it.interface_name == name);
     let link = same.find_map(|it| it.address?.as_link_addr().copied())?;
@@ -79,7 +83,8 @@ fn mac(link: &LinkAddr) -> Option<CardMac> {
     link.addr().filter(|mac| *mac != [0; 6]).map(CardMac)
 }
 
-/// Who has `target`? It comes from no address, so that nobody takes note of this host for it.
+/// Builds an ARP probe for `target`. The sender address is 0.0.0.0, so that other machines do not update
+/// their ARP caches.
 fn probe(own: CardMac, target: Ipv4Addr) -> Vec<u8> {
     let ethernet = Ethernet2Header { source: own.0, destination: [0xff; 6], ether_type: EtherType::ARP };
     let question = ArpEthIpv4Packet {
@@ -109,15 +114,15 @@ async fn answer(
     }
 }
 
-/// Who says in this frame that it has `address`.
+/// Returns the sender's MAC address if `frame` is an ARP reply for `address`.
 fn answerer(frame: &[u8], address: Ipv4Addr) -> Option<CardMac> {
     let packet = ArpPacket::from_slice(frame.get(Ethernet2Header::LEN..)?).ok()?.try_eth_ipv4().ok()?;
     let is_answer = packet.operation == ArpOperation::REPLY && packet.sender_ipv4 == address.octets();
     is_answer.then_some(CardMac(packet.sender_mac))
 }
 
-/// Whether this machine also has other addresses in the kernel's table: a router that answers for everybody says nothing of
-/// who has this one.
+/// Returns whether the ARP table also maps other addresses to `mac`. A proxy ARP router answers for every
+/// address, so its reply does not indicate a conflict.
 fn answers_for_others(neighbours: &str, mac: CardMac, address: Ipv4Addr) -> bool {
     let mac = mac.to_string();
     neighbours.lines().any(|line| {
@@ -142,7 +147,7 @@ mod tests {
     fn an_answer_is_told_from_other_packets() {
         let question = probe(card(1), ADDRESS);
         assert_eq!(question.len(), 42);
-        assert_eq!(answerer(&question, ADDRESS), None, "a question says nothing of who has the address");
+        assert_eq!(answerer(&question, ADDRESS), None, "a request does not show who has the address");
         let mut answer = question;
         answer[21] = 2;
         answer[28..32].copy_from_slice(&ADDRESS.octets());

@@ -1,4 +1,5 @@
-//! Finds the bridge behind which a subnet's containers are, and attaches a device to it; says how dockerd's bridge is.
+//! Netlink operations on container bridges: finds the bridge that serves a subnet, reports its addresses and
+//! its containers' MTU, creates an empty bridge, and attaches a device to a bridge.
 
 use std::net::IpAddr;
 
@@ -23,17 +24,18 @@ pub struct Bridge {
 }
 
 impl Bridge {
-    /// The one behind which the containers of `subnet` are: it has the subnet's first address.
+    /// Finds the bridge of the containers in `subnet`, which is the bridge that has the subnet's first host
+    /// address.
     pub fn of_containers(bridges: &[Self], subnet: Subnet) -> Option<&Self> {
         bridges.iter().find(|bridge| bridge.addresses.contains(&subnet.first_host()))
     }
 }
 
 impl Netlink {
-    /// All bridges.
+    /// Lists all bridges with their addresses, except link-local ones.
     ///
     /// # Errors
-    /// When the kernel cannot be asked.
+    /// When a netlink request fails.
     pub async fn bridges(&self) -> Result<Vec<Bridge>, NetlinkError> {
         let links = self.links().await?;
         let mut bridges: Vec<Bridge> = links.iter().filter_map(bridge).collect();
@@ -49,10 +51,11 @@ impl Netlink {
         Ok(bridges)
     }
 
-    /// The host's own addresses, and the networks of the bridges that have only containers behind them, in both families.
+    /// Returns the host's own addresses, and the networks of the bridges whose ports all belong to
+    /// containers, for both address families.
     ///
     /// # Errors
-    /// When the kernel cannot be asked.
+    /// When a netlink request fails.
     pub async fn local_networks(&self) -> Result<Vec<Subnet>, NetlinkError> {
         let links = self.links().await?;
         let has_only_containers = |bridge: &u32| {
@@ -73,10 +76,11 @@ impl Netlink {
         Ok(addresses.iter().filter_map(network).collect())
     }
 
-    /// The bridge `name` and its containers, if there is one.
+    /// Returns the addresses of the bridge `name` and the largest MTU of its containers, or `None` if there
+    /// is no such bridge.
     ///
     /// # Errors
-    /// When the kernel cannot be asked.
+    /// When a netlink request fails.
     pub async fn containers(&self, name: &str) -> Result<Option<Containers>, NetlinkError> {
         let links = self.links().await?;
         let Some(bridge) = links.iter().map(interface).find(|link| link.name == name) else {
@@ -92,10 +96,11 @@ impl Netlink {
         Ok(Some(Containers { name: None, addresses: addresses.collect(), containers_mtu }))
     }
 
-    /// Makes a bridge for no containers that has the first address of `subnet`, in place of one with another address.
+    /// Ensures that the bridge `name` exists and has the first host address of `subnet`. It is not meant for
+    /// containers, so it is recreated if it has other addresses.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// When the kernel rejects the request.
     pub async fn keep_empty_bridge(&self, name: &str, subnet: Subnet) -> Result<(), NetlinkError> {
         let address = subnet.first_host();
         match self.bridges().await?.iter().find(|bridge| bridge.name == name) {
@@ -104,22 +109,32 @@ impl Netlink {
             None => {}
         }
         let bridge = LinkBridge::new(name).up().build();
-        self.handle.link().add(bridge).execute().await.map_err(failed(format!("{name}: make it")))?;
-        let gone = || NetlinkError::Other { what: name.to_owned(), why: "it has gone".to_owned() };
+        self.handle
+            .link()
+            .add(bridge)
+            .execute()
+            .await
+            .map_err(failed(format!("{name}: create the bridge")))?;
+        let gone =
+            || NetlinkError::Other { what: name.to_owned(), why: "the device no longer exists".to_owned() };
         let index = self.link(name).await?.ok_or_else(gone)?.index;
         let adding = self.handle.address().add(index, address, subnet.len());
-        adding.execute().await.map_err(failed(format!("{name}: give it {address}")))
+        adding.execute().await.map_err(failed(format!("{name}: add the address {address}")))
     }
 
-    /// Makes the device `name` a port of the bridge, with this hardware address, and brings it up. Returns the bridge
-    /// as it is then: its hardware address changes with its first port if nobody has set it.
+    /// Gives the device `name` this MAC address, attaches it to the bridge, and brings it up. Returns the
+    /// updated bridge, because a bridge without an explicit MAC address inherits that of its first port.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// When the kernel rejects the request.
     pub async fn attach(&self, name: &str, mac: [u8; 6], bridge: Bridge) -> Result<Bridge, NetlinkError> {
-        let gone = |name: &str| NetlinkError::Other { what: name.to_owned(), why: "it has gone".to_owned() };
+        let gone = |name: &str| NetlinkError::Other {
+            what: name.to_owned(),
+            why: "the device no longer exists".to_owned(),
+        };
         let link = self.link(name).await?.ok_or_else(|| gone(name))?;
-        // The bridge takes the least MTU and the least address of its ports: neither may change by ours.
+        // A bridge inherits the lowest MTU and the lowest MAC address of its ports. Set both before attaching
+        // our port, so that it changes neither.
         let own = LinkUnspec::new_with_index(link.index).mtu(bridge.mtu).address(mac.to_vec()).build();
         let port = LinkUnspec::new_with_index(link.index).controller(bridge.index).up().build();
         for change in [own, port] {
@@ -132,7 +147,8 @@ impl Netlink {
     }
 }
 
-/// Whether it is a port of the bridge with this index, and a container's: the stand-ins of `cli ping-mesh` are none.
+/// Returns whether `link` is a port of the bridge with this index. The probe endpoints of `cli ping-mesh` are
+/// excluded, because they are not containers.
 fn is_port_of(link: &LinkMessage, bridge: u32) -> bool {
     link.attributes.contains(&LinkAttribute::Controller(bridge)) && !interface(link).name.starts_with("mesh.")
 }
@@ -141,7 +157,7 @@ fn bridge(link: &LinkMessage) -> Option<Bridge> {
     if kind(link) != Some(&InfoKind::Bridge) {
         return None;
     }
-    // Without ports it may have none.
+    // A bridge without ports may have no MAC address.
     let mac = link_state(link).mac.map_or([0; 6], VtepMac::octets);
     let interface = interface(link);
     Some(Bridge {

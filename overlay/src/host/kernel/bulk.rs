@@ -1,8 +1,9 @@
-//! Sends many requests to the kernel at once, and reads long lists from it.
+//! Sends batches of netlink requests, and reads large netlink dumps.
 //!
-//! The kernel carries out what one system call brings before that returns, and answers only what it refuses. That takes
-//! a microsecond or two for an entry; a request that waits for its own answer takes several times that. The calls are
-//! made on a thread for blocking work, because they wait while another program changes the network's configuration.
+//! The kernel processes all requests in a `send` call before the call returns, and responds only to those
+//! that fail. That takes one or two microseconds per entry, whereas waiting for each acknowledgement takes
+//! several times as long. The calls run on tokio's blocking pool, because they block while another program
+//! changes the network configuration.
 
 use std::io::ErrorKind;
 use std::sync::{Arc, Mutex};
@@ -17,17 +18,17 @@ use super::answers::{DONE, ERROR, messages};
 use super::requests::{List, Requests};
 use crate::host::system::mutex::lock;
 
-/// How many requests one call brings. Answers to all of them fit into the socket's buffer by its default size (208 KiB;
-/// an answer takes 768 bytes there), so none is lost.
+/// The number of requests per `send` call. Responses to all of them fit into the default receive buffer (208
+/// KiB, at 768 bytes per response), so none is lost.
 const REQUESTS_PER_CALL: usize = 128;
 
-/// The kernel fills at most 32 KiB at once.
+/// The buffer size for responses. The kernel returns at most 32 KiB per `recv` call.
 const ANSWER_BYTES: usize = 32 << 10;
 
-/// The number of requests for lists.
+/// The sequence number used for dump requests.
 const LIST: u32 = u32::MAX;
 
-/// A socket of its own for such requests.
+/// A dedicated rtnetlink socket for batches and dumps.
 #[derive(Clone)]
 pub(super) struct Bulk(Arc<Mutex<Socket>>);
 
@@ -36,12 +37,12 @@ impl Bulk {
         let mut socket = Socket::new(NETLINK_ROUTE)?;
         socket.bind_auto()?;
         socket.connect(&SocketAddr::new(0, 0))?;
-        // Without this a refusal repeats the whole request.
+        // Without `NETLINK_CAP_ACK`, each error response would echo the whole request.
         socket.set_cap_ack(true)?;
         Ok(Self(Arc::new(Mutex::new(socket))))
     }
 
-    /// Sends all requests; returns the numbers of those that were refused, with the reasons, in their order.
+    /// Sends all requests. Returns the sequence number and errno of each rejected request, in order.
     pub(super) async fn send(&self, requests: Requests) -> std::io::Result<Vec<(u32, Errno)>> {
         if requests.is_empty() {
             return Ok(Vec::new());
@@ -59,7 +60,7 @@ impl Bulk {
         sending.await.map_err(std::io::Error::other)?
     }
 
-    /// Lists what `read` makes of the messages' bodies.
+    /// Requests a dump, and collects the values that `read` parses from the message payloads.
     pub(super) async fn list<T: Send + 'static>(
         &self,
         (list, family): (List, Family),
@@ -86,18 +87,21 @@ impl Bulk {
     }
 }
 
-/// `NLM_F_REQUEST` with `NLM_F_DUMP`, and with `NLM_F_ACK`.
+/// The flags `NLM_F_REQUEST | NLM_F_DUMP`.
 pub(super) const ALL: u16 = 0x301;
+/// The flags `NLM_F_REQUEST | NLM_F_ACK`.
 pub(super) const ONE: u16 = 5;
 
-/// A request to netfilter or generic netlink. `subject` is the first byte of their headers: a family, or a command.
+/// Encodes a request for nfnetlink or generic netlink. `subject` is the first byte after the netlink header:
+/// the address family or the command, respectively.
 pub(super) fn request([kind, flags]: [u16; 2], subject: u8, attributes: &[u8]) -> Vec<u8> {
     let length = u32::try_from(20 + attributes.len()).unwrap_or(0).to_ne_bytes();
     [&length[..], &kind.to_ne_bytes(), &flags.to_ne_bytes(), &[0; 8], &[subject, 0, 0, 0], attributes]
         .concat()
 }
 
-/// Sends a [`request`], and returns what `read` finds in each answer.
+/// Sends a [`request`], and collects the values that `read` parses from the responses. Blocks until the last
+/// response.
 pub(super) fn ask<T>(
     socket: &Socket,
     kind_and_flags: [u16; 2],

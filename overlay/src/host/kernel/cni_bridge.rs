@@ -1,4 +1,5 @@
-//! Frees the bridge of the CNI plugins from the address of an earlier subnet. The plugin `bridge` never does, and starts no container behind it.
+//! Detects and removes a CNI bridge that still has an address from one of the host's earlier subnets. The CNI
+//! `bridge` plugin never removes such an address, and refuses to start containers on that bridge.
 
 use std::net::IpAddr;
 
@@ -6,7 +7,7 @@ use overlay_types::Subnet;
 
 use super::netlink::{Netlink, NetlinkError, is_made_by_itself};
 
-/// What an operator does about containers in an earlier subnet.
+/// The fix that is suggested to the operator when containers still use an earlier subnet.
 pub const STOP_CONTAINERS: &str =
     "stop the containers that are there, or move them to other hosts (in Kubernetes: kubectl drain)";
 
@@ -18,17 +19,19 @@ pub struct EarlierAddress {
 }
 
 impl EarlierAddress {
-    /// The plugin adds a second IPv6 address to a bridge, but no second IPv4 address.
+    /// Returns whether the address prevents new containers from starting. The `bridge` plugin adds a second
+    /// IPv6 address to a bridge, but not a second IPv4 address.
     pub fn blocks_new_containers(self) -> bool {
         self.has_containers && self.address.is_ipv4()
     }
 }
 
 impl Netlink {
-    /// An address of the bridge `name` that has the family of one of this host's `subnets`, and is not that subnet's gateway.
+    /// Returns a stale address of the bridge `name`: one in the family of one of this host's `subnets`, while
+    /// the bridge lacks that subnet's gateway address.
     ///
     /// # Errors
-    /// When the kernel cannot be asked.
+    /// When a netlink request fails.
     pub async fn earlier_address(
         &self,
         name: &str,
@@ -49,10 +52,11 @@ impl Netlink {
         Ok(None)
     }
 
-    /// The same, and removes such a bridge if it has no containers. The plugin makes it anew for the next one.
+    /// Returns the bridge's stale address, if any, and in that case deletes the bridge unless it has
+    /// containers. The plugin recreates it for the next container.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// When the kernel rejects the request.
     pub async fn free_bridge(
         &self,
         name: &str,

@@ -1,5 +1,5 @@
-//! Lists and changes connection tracking's entries. The numbers of messages and attributes are those of
-//! `linux/netfilter/nfnetlink_conntrack.h`.
+//! Lists, closes, recreates and deletes conntrack entries over netlink. The message and attribute numbers are
+//! from `linux/netfilter/nfnetlink_conntrack.h`.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -14,7 +14,7 @@ use super::nftables::PROTOCOL;
 use super::nftables::batch::{attribute, nested, number};
 use super::requests::code;
 
-/// Messages, each with its flags. The first two differ in `NLM_F_CREATE` and `NLM_F_EXCL`.
+/// Message types, each with its netlink flags. `CREATE` is `CHANGE` plus `NLM_F_CREATE` and `NLM_F_EXCL`.
 const CHANGE: [u16; 2] = [0x100, 1];
 const CREATE: [u16; 2] = [0x100, 0x601];
 const LIST: [u16; 2] = [0x101, ALL];
@@ -29,38 +29,39 @@ const STATE: u16 = 4;
 const SOURCE_NAT: u16 = 6;
 const TIMEOUT: u16 = 7;
 const DESTINATION_NAT: u16 = 13;
-/// Those that are set as they are listed: with the helper, the mark, the helper's two corrections of sequence numbers, the
-/// zone and the labels.
+/// The attributes that are copied unchanged when an entry is recreated. The numbers stand for the helper, the
+/// mark, the helper's two sequence number adjustments, the zone and the labels.
 const COPIED: [u16; 9] = [ORIGINAL, STATUS, TIMEOUT, 5, 8, 15, 16, 18, 22];
 
-/// Bits of the status.
+/// Status bits (`IPS_*`).
 const IS_RELATED: u32 = 1;
 const IS_ASSURED: u32 = 4;
 const HAS_SOURCE_NAT: u32 = 0x10;
 const HAS_DESTINATION_NAT: u32 = 0x20;
 
 const TCP: u8 = 6;
-/// Its states.
+/// TCP states (`TCP_CONNTRACK_*`).
 const ESTABLISHED: u8 = 3;
 const CLOSE: u8 = 8;
 /// `IP_CT_TCP_FLAG_CLOSE_INIT`, with which a SYN replaces a closed entry.
 const REPLACEABLE: u8 = 4;
 /// `IP_CT_TCP_FLAG_BE_LIBERAL`, for an entry that has not seen the handshake and so does not know the window.
 const LIBERAL: u8 = 8;
-/// What the kernel gives a connection that it has seen being reset.
+/// The kernel's timeout for a connection after a TCP reset.
 const CLOSED_SECONDS: u32 = 10;
 
-/// Has the kernel load connection tracking, by asking for its statistics. It sees no packet until a rule needs it.
+/// Makes the kernel load the conntrack module, by requesting its statistics. Packets are not tracked until a
+/// rule needs conntrack.
 pub(crate) fn load() {
-    // The parameters show whether that has worked.
+    // Ignore the result: the presence of the conntrack sysctls shows whether the module is loaded.
     let _ = Socket::new(PROTOCOL).and_then(|socket| ask(&socket, STATISTICS, 0, &[], |_| Some(())));
 }
 
-/// Closes the entries of these connections, as `conntrack -U --state CLOSE` does. Late packets are still translated, and
-/// a new connection meets the rules.
+/// Closes the entries of these TCP connections, like `conntrack -U --state CLOSE`. NAT still applies to late
+/// packets, but a new connection is evaluated against the firewall rules.
 ///
 /// # Errors
-/// When the kernel cannot be asked. It is not looked at whether it had such entries.
+/// When the requests cannot be sent. Missing entries are not detected.
 pub(crate) fn close(connections: &[[SocketAddr; 2]]) -> io::Result<()> {
     // The kernel finds an entry by the tuple of either direction.
     let closing = |[from, to]: &[SocketAddr; 2]| {
@@ -71,36 +72,39 @@ pub(crate) fn close(connections: &[[SocketAddr; 2]]) -> io::Result<()> {
     send(&connections.iter().map(closing).collect::<Vec<_>>())
 }
 
-/// Lets the connections that are masqueraded to this address outlast its device. The kernel forgets them when the device
-/// goes down, and their next packets would get another port, or another endpoint. So each entry is replaced by one with
-/// the same translation, which belongs to no device.
+/// Preserves the connections that are masqueraded to `source` when the device with that address is replaced.
+///
+/// The kernel flushes masqueraded entries when their device goes down, and later packets would get a
+/// different port or endpoint. So each entry is replaced by one with the same NAT mapping that is not tied to
+/// a device.
 ///
 /// # Errors
-/// When the kernel cannot be asked.
+/// When a netlink request fails.
 pub(super) fn keep_masqueraded(source: IpAddr) -> io::Result<()> {
     let family = code(Family::of(source));
     send(&ask(&Socket::new(PROTOCOL)?, LIST, family, &[], |entry| replacement(entry, source))?)
 }
 
-/// A connection that is open or has ended lately.
+/// A conntrack entry for an open or recently closed connection.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Entry {
     pub protocol: u8,
     pub client: SocketAddr,
-    /// The one that answers.
+    /// The source of the reply packets, that is, the destination after DNAT.
     pub server: SocketAddr,
-    /// Whether the client has dialled another one.
+    /// Whether DNAT applies, so that the client connected to an address other than `server`.
     pub is_translated: bool,
-    /// Whether TCP's handshake has succeeded. A datagram may never get a reply, so it always counts.
+    /// Whether the TCP handshake has completed. Always true for other protocols, because a datagram may never
+    /// get a reply.
     pub has_worked: bool,
-    /// The tuple by which the kernel finds it.
+    /// The encoded tuple of the original direction, which identifies the entry to the kernel.
     original: Vec<u8>,
 }
 
-/// Lists the wanted entries of protocols with ports.
+/// Lists the entries that satisfy `is_wanted`. Protocols without ports are skipped.
 ///
 /// # Errors
-/// When the kernel cannot be asked.
+/// When a netlink request fails.
 pub(crate) fn list(is_wanted: impl Fn(&Entry) -> bool) -> io::Result<Vec<Entry>> {
     ask(&Socket::new(PROTOCOL)?, LIST, 0, &[], |entry| {
         let listed = |kind| answers::attribute(entry, 4, kind);
@@ -114,8 +118,10 @@ pub(crate) fn list(is_wanted: impl Fn(&Entry) -> bool) -> io::Result<Vec<Entry>>
     })
 }
 
+/// Deletes these entries.
+///
 /// # Errors
-/// When the kernel cannot be asked. It is not looked at whether it still had these entries.
+/// When the requests cannot be sent. Missing entries are not detected.
 pub(crate) fn delete(entries: Vec<Entry>) -> io::Result<()> {
     let deletion = |entry: Entry| message(DELETE, entry.client.ip(), &[nested(ORIGINAL, &[entry.original])]);
     send(&entries.into_iter().map(deletion).collect::<Vec<_>>())
@@ -125,7 +131,8 @@ fn protocol(tuple: &[u8]) -> Option<u8> {
     answers::attribute(answers::attribute(tuple, 0, 2)?, 0, 1)?.first().copied()
 }
 
-/// The messages that replace a listed entry, if it is an established connection with this translated source.
+/// Builds the messages that delete and recreate a dumped entry, if it is an established TCP connection with
+/// SNAT to `source`.
 fn replacement(entry: &[u8], source: IpAddr) -> Option<Vec<u8>> {
     let listed = |kind| answers::attribute(entry, 4, kind);
     let status = u32::from_be_bytes(listed(STATUS)?.try_into().ok()?);
@@ -141,7 +148,7 @@ fn replacement(entry: &[u8], source: IpAddr) -> Option<Vec<u8>> {
         COPIED.into_iter().filter_map(|kind| Some(attribute(kind, listed(kind)?))).collect();
     let deletion = message(DELETE, source, &parts);
     parts.extend([state(ESTABLISHED, LIBERAL), translation(SOURCE_NAT, masked)]);
-    // The kernel applies the translations to the reply's tuple. IPVS changes that tuple without one.
+    // The kernel applies the NAT mappings to the reply tuple. IPVS changes that tuple without a NAT mapping.
     if status & HAS_DESTINATION_NAT == 0 {
         parts.push(tuple(REPLY, server, client));
     } else {
@@ -150,7 +157,7 @@ fn replacement(entry: &[u8], source: IpAddr) -> Option<Vec<u8>> {
     Some([deletion, message(CREATE, source, &parts)].concat())
 }
 
-/// The source and the destination of a listed tuple.
+/// Parses the source and the destination of a tuple.
 fn ends(tuple: &[u8]) -> Option<[SocketAddr; 2]> {
     let mut addresses = answers::attributes(answers::attribute(tuple, 0, 1)?, 0);
     let mut end = |kind| {
@@ -161,13 +168,13 @@ fn ends(tuple: &[u8]) -> Option<[SocketAddr; 2]> {
 }
 
 fn tuple(kind: u16, from: SocketAddr, to: SocketAddr) -> Vec<u8> {
-    // `CTA_IP_V4_SRC` or `CTA_IP_V6_SRC`; that of the destination follows.
+    // `CTA_IP_V4_SRC` or `CTA_IP_V6_SRC`. The destination attribute has the next number.
     let source = if from.is_ipv4() { 1 } else { 3 };
     let addresses = [attribute(source, &Octets::of(from.ip())), attribute(source + 1, &Octets::of(to.ip()))];
     nested(kind, &[nested(1, &addresses), nested(2, &[attribute(1, &[TCP]), port(2, from), port(3, to)])])
 }
 
-/// A range of one address and one port.
+/// Encodes a NAT range that consists of one address and one port.
 fn translation(kind: u16, to: SocketAddr) -> Vec<u8> {
     // `CTA_NAT_V4_MINIP` or `CTA_NAT_V6_MINIP`.
     let lowest = attribute(if to.is_ipv4() { 1 } else { 4 }, &Octets::of(to.ip()));
@@ -178,12 +185,12 @@ fn port(kind: u16, of: SocketAddr) -> Vec<u8> {
     attribute(kind, &of.port().to_be_bytes())
 }
 
-/// TCP's state, and a flag to set in both directions. Each is followed by its mask.
+/// Encodes a TCP state, and a flag to set in both directions. Each flag byte is followed by its mask.
 fn state(state: u8, flag: u8) -> Vec<u8> {
     nested(STATE, &[nested(1, &[attribute(1, &[state]), attribute(4, &[flag; 2]), attribute(5, &[flag; 2])])])
 }
 
-/// A message about an entry of this address's family. The kernel answers it only if it refuses.
+/// Encodes a request for an entry in the family of `address`. The kernel responds only if the request fails.
 fn message(kind: [u16; 2], address: IpAddr, attributes: &[Vec<u8>]) -> Vec<u8> {
     request(kind, code(Family::of(address)), &attributes.concat())
 }

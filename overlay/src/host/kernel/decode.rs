@@ -1,4 +1,5 @@
-//! Converts rtnetlink messages into the types of [`super::state`] and [`crate::host::underlay::iface`]. No I/O.
+//! Converts rtnetlink messages into the types of [`super::state`] and [`crate::host::underlay::iface`]. This
+//! module performs no I/O.
 
 use std::net::IpAddr;
 
@@ -75,8 +76,8 @@ pub(super) fn link_state(link: &LinkMessage) -> LinkState {
     state
 }
 
-/// `IFLA_TUN_*` of Linux's `if_link.h`, as kernels from 4.17 report them: numbers of 8 bits, the counts of queues
-/// of 32.
+/// Decodes the `IFLA_TUN_*` attributes from `linux/if_link.h`, which kernels report since 4.17. The queue
+/// counts have 32 bits, and the other values have 8.
 fn tun_state(options: &[InfoTun]) -> KindState {
     const TYPE: u16 = 3;
     const VNET_HDR: u16 = 5;
@@ -126,7 +127,7 @@ fn vxlan_state(options: &[InfoVxlan]) -> VxlanState {
     state
 }
 
-/// The address of this host in a message, and the length of its network.
+/// Returns the local address in a message, and its prefix length.
 pub(super) fn local_address(message: &AddressMessage) -> Option<(IpAddr, u8)> {
     let find = |want_local: bool| {
         message.attributes.iter().find_map(|attribute| match attribute {
@@ -138,9 +139,10 @@ pub(super) fn local_address(message: &AddressMessage) -> Option<(IpAddr, u8)> {
     find(true).or_else(|| find(false)).map(|ip| (ip, message.header.prefix_len))
 }
 
-/// The same, but for temporary IPv6 addresses, which a host changes every day, and those that another host turned out to have.
+/// Works like [`local_address`], but skips IPv6 addresses that are temporary (the host rotates them daily) or
+/// have failed duplicate address detection.
 pub(super) fn lasting_address(message: &AddressMessage) -> Option<(IpAddr, u8)> {
-    // In IPv6 the same bit says that an address is temporary (IFA_F_TEMPORARY).
+    // For IPv6, the `Secondary` bit means `IFA_F_TEMPORARY`.
     let fleeting = AddressHeaderFlags::Secondary | AddressHeaderFlags::Dadfailed;
     local_address(message).filter(|(ip, _)| ip.is_ipv4() || !message.header.flags.intersects(fleeting))
 }
@@ -153,7 +155,7 @@ pub(super) fn is_main(route: &RouteMessage) -> bool {
     table.unwrap_or(route.header.table.into()) == u32::from(RouteHeader::RT_TABLE_MAIN)
 }
 
-/// The beginning of a route to this network.
+/// Starts building a route to `network`.
 pub(super) fn route_to(network: Subnet) -> RouteMessageBuilder<IpAddr> {
     let to = RouteMessageBuilder::<IpAddr>::new().destination_prefix(network.base(), network.len());
     to.expect("a prefix is never longer than an address")

@@ -1,10 +1,10 @@
-//! Reads what the kernel has counted at each device. Unlike netlink, `/proc/net/dev` never waits while another program
-//! changes a device.
+//! Reads the traffic counters of each device from `/proc/net/dev`. Unlike netlink, this file never blocks
+//! while another program changes a device.
 
 use std::collections::BTreeMap;
 use std::fs;
 
-/// What a device has counted in one direction. Segments that are still joined count as one packet.
+/// The counters of a device in one direction. A GSO or GRO packet counts as one packet.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Passed {
     pub bytes: u64,
@@ -19,12 +19,13 @@ pub(crate) struct DeviceCounts {
     pub frame_errors: u64,
 }
 
-/// Those of this thread's network namespace, by the devices' names.
+/// Returns the counters of all devices in this thread's network namespace, by device name.
 pub(crate) fn read() -> BTreeMap<String, DeviceCounts> {
     parse(&String::from_utf8_lossy(&fs::read("/proc/thread-self/net/dev").unwrap_or_default()))
 }
 
-/// `name: 8 numbers for what came in (bytes packets errs drop fifo frame ...), then 8 for what went out`.
+/// Parses `/proc/net/dev`. Each row has a name, 8 receive counters (`bytes packets errs drop fifo frame ...`)
+/// and 8 transmit counters.
 pub(crate) fn parse(table: &str) -> BTreeMap<String, DeviceCounts> {
     let row = |line: &str| {
         let (name, numbers) = line.split_once(':')?;

@@ -1,4 +1,4 @@
-//! Hears of changes to the host's packet filter.
+//! Watches the host's nftables ruleset for changes, through netlink notifications.
 
 use std::io;
 
@@ -12,16 +12,17 @@ use super::nftables::batch::{DELETE_ELEMENTS, NEW_ELEMENTS};
 use super::nftables::{PROBES, PROTOCOL, SEPARATION, SOURCES, TABLE};
 use super::notifications::notify;
 
-/// `NFNLGRP_NFTABLES` of `linux/netfilter/nfnetlink.h`: the group that hears of changes.
+/// `NFNLGRP_NFTABLES` from `linux/netfilter/nfnetlink.h`: the multicast group for ruleset changes.
 const CHANGES: u32 = 7;
-/// `NFT_MSG_NEWGEN`, which follows the changes that were made together.
+/// `NFT_MSG_NEWGEN`, which ends the notifications of a transaction.
 const END: u16 = (10 << 8) | 0xf;
 
-/// Notifies `changed` whenever a rule of nftables is added, changed or removed, until the receiver is dropped. Ends at once where the
-/// kernel has no nftables. The tables of `iptables-legacy` change unheard.
+/// Notifies `changed` whenever an nftables rule is added, changed or removed, until the receiver is dropped.
+/// Returns immediately if the kernel has no nftables. Changes made with `iptables-legacy` produce no
+/// notifications.
 pub(crate) async fn watch(changed: Sender<()>) {
     if let Err(error) = listen(&changed).await {
-        debug!("no notifications from the kernel about packet filter rules: {error}");
+        debug!("no notifications from the kernel about firewall rules: {error}");
     }
 }
 
@@ -32,7 +33,7 @@ async fn listen(changed: &Sender<()>) -> io::Result<()> {
     loop {
         let has_changed = match socket.recv_from_full().await {
             Ok((bytes, _)) => messages(&bytes).any(is_change),
-            // Notifications were lost, so there were some.
+            // The receive buffer overflowed, so assume that something has changed.
             Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => true,
             Err(error) => return Err(error),
         };
@@ -42,9 +43,12 @@ async fn listen(changed: &Sender<()>) -> io::Result<()> {
     }
 }
 
-/// The tables that trace probes drop nothing, whichever overlayd has made them. A change is a reason to probe, so two on one host would
-/// otherwise keep each other probing. The sets of the source check change with every lease and every renewal, and those that separate
-/// applications with every container.
+/// Returns whether a notification is a relevant change. Two kinds are ignored:
+///
+/// - Changes to the probe tracing tables of any overlayd. These tables drop nothing, and a change triggers
+///   probing, so two daemons on one host would keep triggering each other.
+/// - Changes to the elements of our own sets. The source check's sets change with every lease and renewal,
+///   and the network isolation sets with every container.
 fn is_change(message: AnswerMessage<'_>) -> bool {
     let is_in = |start: &str| {
         attribute(message.body, 4, TABLE).is_some_and(|table| table.starts_with(start.as_bytes()))

@@ -1,4 +1,5 @@
-//! Reads what this host reaches without the overlay: its interfaces, their networks, and its routes.
+//! Reads the host's own network configuration, without the overlay: its interfaces, their networks, and its
+//! routes. Also removes and restores routes when an overlay route shadows one of those networks.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -19,11 +20,12 @@ use crate::host::underlay::endpoint::HostInterfaces;
 use crate::host::underlay::iface::Interface;
 
 impl Netlink {
-    /// Reads the host's state, with the addresses of both families; `can_reach` is the address that `-iface-can-reach` names. Of the routes it lists those
-    /// that concern `network`: a router may have a million.
+    /// Reads the host's state, including the addresses of both families. `can_reach` is the value of
+    /// `-iface-can-reach`. Only the routes that overlap `network` are returned, because a router may have a
+    /// million.
     ///
     /// # Errors
-    /// When the kernel cannot be asked.
+    /// When a netlink request fails.
     pub async fn host_state(
         &self,
         can_reach: Option<IpAddr>,
@@ -97,10 +99,11 @@ impl Netlink {
         Ok(state)
     }
 
-    /// Removes routes that an earlier run has made to peers' subnets, where `harmful` says so. Returns them with their devices.
+    /// Removes an earlier run's routes to those peer subnets for which `harmful` returns true. Returns the
+    /// subnets with their devices.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// When the kernel rejects the request.
     pub async fn withdraw_routes(
         &self,
         state: &HostInterfaces,
@@ -120,20 +123,20 @@ impl Netlink {
         Ok(withdrawn)
     }
 
-    /// Puts back a route to a peer's subnet.
+    /// Restores the route to a peer's subnet.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// When the kernel rejects the request.
     pub async fn restore_peer(&self, device: &Interface, subnet: Subnet) -> Result<(), NetlinkError> {
         let change = Change::SetRoute(Route::to_peer(subnet));
         self.apply_entries(&device.name, device.index, &[change]).await
     }
 
-    /// Puts back the route to the network of an interface where there is none. The kernel makes it with the address, but
-    /// flannel replaces it by one to a peer's subnet. Returns whether it was missing.
+    /// Restores the connected route to an interface's network, and returns whether it was missing. The kernel
+    /// creates that route together with the address, but flannel replaces it if a peer has the same subnet.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// When the kernel rejects the request.
     pub async fn restore_route(&self, state: &HostInterfaces, network: Subnet) -> Result<bool, NetlinkError> {
         let is_connected = |r: &&Reached| r.network == network && matches!(r.by, ReachedBy::Address { .. });
         let connected = state.networks.iter().filter(is_connected);
@@ -171,7 +174,7 @@ pub(super) fn kind(link: &LinkMessage) -> Option<&InfoKind> {
     })
 }
 
-/// The interfaces of a route, without those of several next hops that are down.
+/// Returns the output interfaces of a route. For a multipath route, skips the next hops that are down.
 fn live_interfaces(route: &RouteMessage) -> Vec<u32> {
     let down = RouteNextHopFlags::Dead | RouteNextHopFlags::Linkdown;
     let hops = route.attributes.iter().find_map(|attribute| match attribute {
@@ -194,7 +197,7 @@ fn preferred_source(route: &RouteMessage) -> Option<IpAddr> {
     })
 }
 
-/// The networks that an address connects the host to: one, or at a point-to-point link the two ends.
+/// Returns the directly connected network of an address, or both ends for a point-to-point link.
 fn connected(message: &AddressMessage, local: IpAddr, len: u8) -> Vec<Subnet> {
     let remote = message.attributes.iter().find_map(|attribute| match attribute {
         AddressAttribute::Address(ip) if *ip != local => Some(*ip),
@@ -208,13 +211,14 @@ fn connected(message: &AddressMessage, local: IpAddr, len: u8) -> Vec<Subnet> {
     }
 }
 
-/// Whether packets are sent along the route. Routes that lead nowhere (blackhole, prohibit) are none, and those of other
-/// tables are asked for some packets only.
+/// Returns whether this is a unicast route in the main table. Blackhole and prohibit routes forward nothing,
+/// and other tables apply to only some packets.
 fn is_unicast(message: &RouteMessage) -> bool {
     is_main(message) && message.header.kind == RouteType::Unicast
 }
 
-/// The kernel's own routes are left out, which are those of the addresses, and ours.
+/// Returns the destination of a unicast route if it overlaps `network`. Skips the kernel's connected routes,
+/// which the addresses already cover, and overlayd's own routes.
 fn by_route(message: &RouteMessage, network: Subnet, names: &BTreeMap<u32, &str>) -> Option<Reached> {
     if message.header.kind != RouteType::Unicast
         || [RouteProtocol::Kernel, own_routes::PROTOCOL].contains(&message.header.protocol)

@@ -4,11 +4,11 @@
 //! | files | subject |
 //! |---|---|
 //! | [`apply`], [`requests`], [`bulk`], [`own_routes`] | changes to the overlay's device, routes and neighbours |
-//! | [`notifications`], [`hooks`] | changes that others make to devices and to the packet filter |
+//! | [`notifications`], [`ruleset_watch`] | changes that other programs make to devices and to netfilter |
 //! | [`host`], [`arp`] | the host's own networks and addresses |
-//! | [`bridge`], [`cni_bridge`], [`wiring`], [`device_counts`] | the containers' bridges and ports |
-//! | [`traffic_control`], [`conntrack`], [`offloads`], [`rule_effects`] | what the BPF programs need |
-//! | [`nftables`], [`probe_table`], [`trace`] | which rule drops a probe |
+//! | [`bridge`], [`cni_bridge`], [`topology`], [`device_counts`] | the containers' bridges and ports |
+//! | [`traffic_control`], [`conntrack`], [`offloads`], [`rule_effects`] | support for the eBPF fast path |
+//! | [`nftables`], [`probe_table`], [`trace`] | nftables access, and tracing which rule drops a probe |
 
 mod advertisements;
 mod answers;

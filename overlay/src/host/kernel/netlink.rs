@@ -1,4 +1,5 @@
-//! Reads links, addresses, routes, rules, neighbours and FDB entries over rtnetlink.
+//! [`Netlink`], overlayd's rtnetlink client. This file opens the sockets, reads links, addresses, routes,
+//! neighbours and FDB entries, and removes devices. Sibling modules add further methods.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -27,24 +28,25 @@ use crate::host::underlay::iface::Interface;
 /// A netlink request that failed.
 #[derive(Debug, thiserror::Error)]
 pub enum NetlinkError {
-    /// The kernel refused. `what` says what was asked.
+    /// The kernel rejected the request that `what` describes.
     #[error("{what}: {}{}", errno.desc(), hint(*errno))]
     Kernel { what: String, errno: Errno },
-    /// The kernel refused some entries of peers; the others are in place.
+    /// The kernel rejected some of the peers' entries. The others were applied.
     #[error("{device}: {}", in_words(refused))]
     Entries {
         device: String,
-        /// What was asked for, and the kernel's answer.
+        /// The description and errno of each rejected change.
         refused: Vec<(String, Errno)>,
     },
-    /// The answer could not be had or understood.
+    /// Any other failure, such as a missing or malformed response.
     #[error("{what}: {why}")]
     Other { what: String, why: String },
     #[error("netlink socket: {0}")]
     Socket(#[from] std::io::Error),
 }
 
-/// Whether it is a link-local address, which every IPv6 device gives itself.
+/// Returns whether `address` is an IPv6 link-local address, which the kernel assigns to every device
+/// automatically.
 pub(super) fn is_made_by_itself(address: IpAddr) -> bool {
     matches!(address, IpAddr::V6(ip) if ip.is_unicast_link_local())
 }
@@ -57,7 +59,7 @@ fn hint(errno: Errno) -> &'static str {
     }
 }
 
-/// The first few by name, the others by number.
+/// Describes the first few rejected changes, and counts the rest.
 fn in_words(refused: &[(String, Errno)]) -> String {
     const NAMED: usize = 5;
     let named =
@@ -88,12 +90,13 @@ pub(super) async fn list_addresses(request: AddressGetRequest) -> Result<Vec<Add
     request.execute().try_collect().await.map_err(failed("list addresses"))
 }
 
-/// A netlink socket of the network namespace in which it was opened, for what there is of one address family.
+/// An rtnetlink client for the network namespace in which it was opened. Its queries apply to one address
+/// family, initially IPv4.
 #[derive(Clone)]
 pub struct Netlink {
     pub(super) family: Family,
     pub(super) handle: Handle,
-    /// For the entries of peers, of which there may be thousands.
+    /// The socket for batches and dumps of the peers' entries, of which there may be thousands.
     pub(super) bulk: Bulk,
     /// The kernel's name for VXLAN devices; tests use another name, to simulate a kernel without them.
     vxlan: InfoKind,
@@ -103,20 +106,20 @@ impl Netlink {
     /// Opens the socket. Must be called within a tokio runtime, which then serves it.
     ///
     /// # Errors
-    /// When no socket can be had.
+    /// When the socket cannot be opened.
     pub fn open() -> Result<Self, NetlinkError> {
         let (connection, handle, _) = rtnetlink::new_connection()?;
         tokio::spawn(connection);
         Ok(Self { family: Family::V4, handle, bulk: Bulk::open()?, vxlan: InfoKind::Vxlan })
     }
 
-    /// The same for addresses, routes and neighbours of this family.
+    /// Returns a client that shares the sockets and queries the addresses, routes and neighbours of `family`.
     #[must_use]
     pub fn of(&self, family: Family) -> Self {
         Self { family, ..self.clone() }
     }
 
-    /// The address of this family that a message tells of, with the length of its network.
+    /// Returns the address and prefix length in a message, if the address is in this client's family.
     pub(super) fn address(&self, message: &AddressMessage) -> Option<(IpAddr, u8)> {
         local_address(message).filter(|(ip, _)| Family::of(*ip) == self.family)
     }
@@ -131,20 +134,20 @@ impl Netlink {
         self.handle.link().get().execute().try_collect().await.map_err(failed("list links"))
     }
 
-    /// Those of all interfaces, of both families.
+    /// Lists the addresses of all interfaces, in both families.
     pub(super) async fn addresses(&self) -> Result<Vec<AddressMessage>, NetlinkError> {
         list_addresses(self.handle.address().get()).await
     }
 
-    /// Those of one interface, of both families.
+    /// Lists the addresses of one interface, in both families.
     pub(super) async fn addresses_of(&self, interface: u32) -> Result<Vec<AddressMessage>, NetlinkError> {
         list_addresses(self.handle.address().get().set_link_index_filter(interface)).await
     }
 
-    /// All interfaces with their addresses.
+    /// Lists all interfaces with their addresses.
     ///
     /// # Errors
-    /// When the kernel cannot be asked.
+    /// When a netlink request fails.
     pub async fn interfaces(&self) -> Result<Vec<Interface>, NetlinkError> {
         let links = self.links().await?;
         let mut interfaces: Vec<Interface> = links.iter().map(interface).collect();
@@ -159,15 +162,16 @@ impl Netlink {
         Ok(interfaces)
     }
 
-    /// The interface through which the kernel would send to `address`.
+    /// Returns the interface through which the kernel would send to `address`, or `None` if there is no route
+    /// or the route rejects packets.
     ///
     /// # Errors
-    /// When the kernel cannot be asked. `None` without a route, or with one that refuses packets.
+    /// When the netlink request fails.
     pub async fn interface_towards(&self, address: IpAddr) -> Result<Option<u32>, NetlinkError> {
         Ok(self.way_to(address).await?.as_ref().and_then(output_interface))
     }
 
-    /// The route that the kernel takes to `address`, if there is one.
+    /// Looks up the route to `address`, like `ip route get`.
     pub(super) async fn way_to(&self, address: IpAddr) -> Result<Option<RouteMessage>, NetlinkError> {
         let query = route_to(Subnet::host(address)).build();
         let what = format!("route to {address}");
@@ -178,20 +182,20 @@ impl Netlink {
         }
     }
 
-    /// The stations that the kernel knows behind the device called `name`, with their hardware addresses.
+    /// Lists the resolved neighbours of the device `name`, with their MAC addresses.
     ///
     /// # Errors
-    /// When the kernel cannot be asked.
+    /// When a netlink request fails.
     pub async fn neighbours(&self, name: &str) -> Result<Vec<(VtepMac, IpAddr)>, NetlinkError> {
         let Some(link) = self.link(name).await? else { return Ok(Vec::new()) };
         let neighbour = move |body: &[u8]| answers::any_neighbour(body, link.index);
         Ok(self.bulk.list((List::Neighbours, self.family), neighbour).await?)
     }
 
-    /// Everything about the device called `name`.
+    /// Reads the device `name` with its addresses, routes, neighbours, FDB entries and nexthop objects.
     ///
     /// # Errors
-    /// When the kernel cannot be asked; a device that does not exist is no error.
+    /// When a netlink request fails. A missing device is not an error.
     pub async fn observe(&self, name: &str) -> Result<Observed, NetlinkError> {
         let family = self.family;
         let has_next_hops = family == Family::V4 && sysctl::shows_next_hops();
@@ -205,7 +209,7 @@ impl Netlink {
         let neighbours = self.bulk.list((List::Neighbours, family), neighbour).await?;
         let fdb = match link.kind {
             KindState::Vxlan(_) => self.bulk.list((List::Fdb, family), neighbour).await?,
-            _ => Vec::new(), // none of theirs has a destination
+            _ => Vec::new(), // only VXLAN FDB entries have a remote address
         };
         let routes = self.bulk.list((List::Routes, family), move |body| answers::route(body, index)).await?;
         let next_hops = if has_next_hops {
@@ -231,7 +235,7 @@ impl Netlink {
     /// Whether an interface has this address.
     ///
     /// # Errors
-    /// When the kernel cannot be asked.
+    /// When a netlink request fails.
     pub async fn has_address(&self, address: IpAddr) -> Result<bool, NetlinkError> {
         Ok(!list_addresses(self.handle.address().get().set_address_filter(address)).await?.is_empty())
     }
@@ -239,23 +243,23 @@ impl Netlink {
     /// Whether any table has a route to exactly this network.
     ///
     /// # Errors
-    /// When the kernel cannot be asked.
+    /// When a netlink request fails.
     pub async fn has_route(&self, to: Subnet) -> Result<bool, NetlinkError> {
         Ok(self.of(to.family()).routes().await?.iter().filter_map(route).any(|route| route.to == to))
     }
 
-    /// The device called `name`, if there is one.
+    /// Returns the device `name`, if it exists.
     ///
     /// # Errors
-    /// When the kernel cannot be asked.
+    /// When a netlink request fails.
     pub async fn link(&self, name: &str) -> Result<Option<LinkState>, NetlinkError> {
         Ok(self.find(name).await?.as_ref().map(link_state))
     }
 
-    /// What the kernel has counted at the device called `name`, if there is one.
+    /// Returns the traffic counters of the device `name`, if it exists.
     ///
     /// # Errors
-    /// When the kernel cannot be asked.
+    /// When a netlink request fails.
     pub async fn counts(&self, name: &str) -> Result<Option<Stats64>, NetlinkError> {
         let link = self.find(name).await?;
         Ok(link.iter().flat_map(|link| &link.attributes).find_map(|attribute| match attribute {
@@ -276,7 +280,7 @@ impl Netlink {
     /// Whether there is a device of this index.
     ///
     /// # Errors
-    /// When the kernel cannot be asked.
+    /// When a netlink request fails.
     pub async fn has_link(&self, index: u32) -> Result<bool, NetlinkError> {
         let mut links = self.handle.link().get().match_index(index).execute();
         match links.try_next().await.map_err(failed(format!("look up interface {index}"))) {
@@ -289,7 +293,7 @@ impl Netlink {
     /// Deletes the device `name`, if it is there.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// When the kernel rejects the request.
     pub async fn delete_link(&self, name: &str) -> Result<(), NetlinkError> {
         let Some(link) = self.link(name).await? else { return Ok(()) };
         match self.handle.link().del(link.index).execute().await.map_err(failed(format!("delete {name}"))) {
@@ -301,7 +305,7 @@ impl Netlink {
     /// Keeps the connections that are masqueraded to the addresses of a device that is about to be replaced.
     pub(super) async fn keep_masqueraded(&self, index: u32) -> Result<(), NetlinkError> {
         for (address, _) in self.addresses_of(index).await?.iter().filter_map(local_address) {
-            // A kernel without connection tracking refuses, and has no such connections.
+            // The request fails on a kernel without conntrack, which has no such connections anyway.
             if let Ok(Err(error)) = spawn_blocking(move || conntrack::keep_masqueraded(address)).await {
                 debug!("connections that are masqueraded to {address} cannot be kept: {error}");
             }
@@ -309,10 +313,10 @@ impl Netlink {
         Ok(())
     }
 
-    /// Takes down the device `name`, if it is there, before it is replaced. Its UDP port is free then.
+    /// Brings down the device `name`, if it exists, before it is replaced. This releases its UDP port.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// When the kernel rejects the request.
     pub async fn take_down(&self, name: &str) -> Result<(), NetlinkError> {
         let Some(link) = self.link(name).await? else { return Ok(()) };
         self.keep_masqueraded(link.index).await?;
@@ -323,15 +327,16 @@ impl Netlink {
     /// Whether the kernel has VXLAN devices. Loads the module if there is one.
     ///
     /// # Errors
-    /// When the kernel cannot be asked, or does not let us make devices.
+    /// When the netlink request fails, or this process lacks the permission to create devices.
     pub async fn has_vxlan(&self) -> Result<bool, NetlinkError> {
         self.has_kind(self.vxlan.clone()).await
     }
 
-    /// Asks for a device of this kind without the options that it requires. A kernel that has the kind refuses the
-    /// options (`vxlan_validate`, EINVAL), one that has not refuses the kind. No device is created in either case.
+    /// Tests support for a kind of device, by trying to create one without its required options. A kernel
+    /// that supports the kind rejects the options (`EINVAL` from `vxlan_validate`), and any other kernel
+    /// rejects the kind. No device is created in either case.
     async fn has_kind(&self, kind: InfoKind) -> Result<bool, NetlinkError> {
-        let what = format!("ask for {kind} devices");
+        let what = format!("check support for {kind} devices");
         let mut message = LinkMessage::default();
         message.attributes.push(LinkAttribute::LinkInfo(vec![LinkInfo::Kind(kind)]));
         match self.handle.link().add(message).execute().await.map_err(failed(what)) {
@@ -341,7 +346,8 @@ impl Netlink {
         }
     }
 
-    /// All routes but those through these interfaces: the overlay's own may be thousands.
+    /// Lists all routes except those through `interfaces`. This avoids parsing the overlay's own routes, of
+    /// which there may be thousands.
     pub(super) async fn routes_except(
         &self,
         interfaces: BTreeSet<u32>,
@@ -353,10 +359,10 @@ impl Netlink {
         Ok(self.bulk.list((List::Routes, self.family), read).await?)
     }
 
-    /// Where the routes through this interface lead.
+    /// Returns the destinations of the routes through this interface.
     ///
     /// # Errors
-    /// When the kernel cannot be asked.
+    /// When a netlink request fails.
     pub async fn destinations(&self, interface: u32) -> Result<Vec<Subnet>, NetlinkError> {
         let read = move |body: &[u8]| {
             let is_wanted = answers::interface(body) == Some(interface);
@@ -392,6 +398,6 @@ mod tests {
         let before = devices().await;
         assert!(netlink.has_vxlan().await.unwrap(), "these tests need root and the vxlan module");
         assert!(!netlink.clone().without_vxlan().has_vxlan().await.unwrap());
-        assert_eq!(devices().await, before, "the question made a device");
+        assert_eq!(devices().await, before, "the check created a device");
     }
 }

@@ -1,4 +1,5 @@
-//! The kernel's notifications about changed links, addresses and filters.
+//! Subscribes to rtnetlink notifications about links, addresses and tc filters, so that overlayd can react to
+//! changes without waiting for its next periodic check.
 
 use std::io;
 
@@ -17,10 +18,11 @@ use tokio::sync::mpsc::error::TrySendError;
 use super::decode::interface;
 use crate::problem::log_lasting;
 
-/// Notifies `changed` whenever one of `devices` or any IPv4 address is added, changed or removed, or a filter at the first of
-/// `devices` is removed. Ends when the receiver is dropped.
+/// Notifies `changed` whenever one of `devices` or any IP address is added, changed or removed, or a qdisc or
+/// tc filter is removed from the first of `devices`. Returns when the receiver is dropped.
 ///
-/// If the kernel gives no notifications, logs that and ends; changes are then found by the periodic comparison.
+/// If the subscription fails, reports the problem and returns. The periodic reconciliation then finds the
+/// changes.
 pub(crate) async fn watch_kernel(devices: [String; 2], changed: Sender<()>) {
     let groups =
         [MulticastGroup::Link, MulticastGroup::Ipv4Ifaddr, MulticastGroup::Ipv6Ifaddr, MulticastGroup::Tc];
@@ -38,7 +40,7 @@ pub(crate) async fn watch_kernel(devices: [String; 2], changed: Sender<()>) {
     };
     let is_ours =
         |index: i32| if_nametoindex(devices[0].as_str()).is_ok_and(|own| i32::try_from(own) == Ok(index));
-    // Not a task of its own, so that it ends together with this function.
+    // The connection is polled here instead of being spawned, so that it ends together with this function.
     let listen = async {
         while let Some((message, _)) = messages.next().await {
             let message = match message.payload {
@@ -65,12 +67,13 @@ pub(crate) async fn watch_kernel(devices: [String; 2], changed: Sender<()>) {
     tokio::select! { () = connection => {}, () = listen => {} }
 }
 
-/// The kernel's word that a link, an address, a queue or a filter has changed. What it says is not read: not every queue and filter can be.
+/// A subscription to changes of links, addresses, qdiscs and tc filters. The notifications are not parsed,
+/// because not every kind of qdisc and filter can be.
 pub(crate) struct WiringChanges(TokioSocket);
 
 impl WiringChanges {
     /// # Errors
-    /// When no socket can be had.
+    /// When the socket cannot be opened.
     pub(crate) fn open() -> io::Result<Self> {
         let groups =
             libc::RTMGRP_LINK | libc::RTMGRP_TC | libc::RTMGRP_IPV4_IFADDR | libc::RTMGRP_IPV6_IFADDR;
@@ -79,13 +82,13 @@ impl WiringChanges {
         Ok(Self(socket))
     }
 
-    /// Waits for a change. May be cancelled.
+    /// Waits for a change. This method is cancel safe.
     pub(crate) async fn next(&self) {
-        // An error says that some were lost.
+        // An error means that notifications were lost, which also indicates a change.
         let _ = self.0.recv_from(&mut Vec::with_capacity(16)).await;
     }
 
-    /// Forgets the changes until now.
+    /// Discards all pending notifications.
     pub(crate) fn forget(&self) {
         while self.0.socket_ref().recv(&mut Vec::with_capacity(16), libc::MSG_DONTWAIT).is_ok() {}
     }

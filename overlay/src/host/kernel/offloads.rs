@@ -1,4 +1,4 @@
-//! Asks which offloads somebody has turned off, as `ethtool -k` does.
+//! Finds the checksum and segmentation offloads that have been disabled on each device, like `ethtool -k`.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,7 +11,8 @@ use super::bulk::{ALL, ask};
 use super::requests::{NESTED, append};
 use super::wireguard::family;
 
-/// Virtual devices have these from the start. Without one, the kernel sums or cuts packets before the device gets them.
+/// The offloads that virtual devices have by default. If one is disabled, the kernel checksums or segments
+/// packets in software before the device gets them.
 const OFFLOADS: [&str; 6] = [
     "tx-checksum-ip-generic",
     "tx-scatter-gather",
@@ -28,7 +29,7 @@ const HEADER: u16 = 1;
 const CHANGEABLE: u16 = 2;
 const WANTED: u16 = 3;
 
-/// For the index of each device that lacks one, the first offload that is turned off.
+/// Returns the first disabled offload of each device that has one, by interface index.
 pub(crate) fn turned_off() -> io::Result<BTreeMap<u32, &'static str>> {
     // Older kernels want a header, even if it names no device.
     let mut header = Vec::new();
@@ -42,7 +43,8 @@ pub(crate) fn turned_off() -> io::Result<BTreeMap<u32, &'static str>> {
     Ok(found?.into_iter().collect())
 }
 
-/// A set of bits (`ETHTOOL_A_BITSET_*`) either lists only those that are set, or says of each whether it is.
+/// Returns whether the bit `name` is set in an ethtool bitset (`ETHTOOL_A_BITSET_*`). A bitset either lists
+/// only the set bits, or has a value for each bit.
 fn is_set(set: &[u8], name: &str) -> bool {
     let mut bits = attributes(attribute(set, 0, 3).unwrap_or_default(), 0).map(|(_, bit)| bit);
     bits.find(|bit| attribute(bit, 0, 2).and_then(|it| it.strip_suffix(&[0])) == Some(name.as_bytes()))

@@ -1,5 +1,6 @@
-//! Routes of ours that do not hang on a device of ours: those through the uplink to other hosts' subnets. The kernel keeps with each route who
-//! made it, so they are known by [`PROTOCOL`], also after a restart.
+//! Manages the routes that overlayd installs outside its overlay device, such as direct routes through the
+//! uplink to other hosts' subnets. They are tagged with the routing protocol number [`PROTOCOL`], so that
+//! overlayd recognizes them even after a restart.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -16,19 +17,23 @@ use super::decode::{is_main, output_interface, route, route_to};
 use super::netlink::{Netlink, NetlinkError, failed, list_addresses};
 use super::state::Route;
 
-/// `ip route` shows it as `proto 70`. No routing program is known to use it.
+/// The protocol number of our routes, which `ip route` shows as `proto 70`. No routing daemon is known to use
+/// it.
 pub(super) const PROTOCOL: RouteProtocol = RouteProtocol::Other(70);
 
+/// A route that overlayd installs and tags with its protocol number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum OwnRoute {
-    /// Packets for the subnet go to this host. `is_far` says that the host is reached through the device although no network of the device
-    /// has its address.
+    /// A route to a peer's `subnet` with the gateway `host`. `onlink` means that `host` is reached through
+    /// `device` although it is in none of the device's networks.
     ToPeer { subnet: Subnet, host: IpAddr, device: u32, is_far: bool },
-    /// Packets for this address are for this host, although no device has it.
+    /// A `local` route, which delivers packets for this address to the host although no device has the
+    /// address.
     Here(IpAddr),
-    /// No packet takes it, see [`Route::reserving`].
+    /// A route that matches no packet and only reserves the network. See [`Route::reserving`].
     Reserving { network: Subnet, device: u32 },
-    /// Packets for the network that have no other route are refused, and do not leave for the host's router.
+    /// An `unreachable` route of the lowest priority. It rejects packets for the network that would otherwise
+    /// follow the default route.
     Guard(Subnet),
     /// Packets for this host's subnet that have no other route are dropped. A bridge's route to the same subnet comes first.
     Blackhole(Subnet),
@@ -76,7 +81,7 @@ impl OwnRoute {
         }
     }
 
-    /// `None` for a route that somebody else has made.
+    /// Decodes a route. Returns `None` if overlayd did not install it.
     pub(super) fn of(message: &RouteMessage) -> Option<Self> {
         if message.header.protocol != PROTOCOL {
             return None;
@@ -99,7 +104,8 @@ impl OwnRoute {
     }
 }
 
-/// Whether the kernel takes a route without a metric to the same subnet for the same route.
+/// Returns whether the route has the default metric and TOS, so that a new route to the same subnet without a
+/// metric replaces it.
 fn has_default_metric(route: &Route, message: &RouteMessage) -> bool {
     let default = if route.to.family() == Family::V4 { 0 } else { 1024 };
     let differs = |attribute: &RouteAttribute| matches!(attribute, RouteAttribute::Priority(metric) if *metric != default);
@@ -117,11 +123,12 @@ const LOCAL_TABLE: u32 = 255;
 const LOOPBACK: u32 = 1;
 
 impl Netlink {
-    /// Whether packets for this address can arrive: a device has it that is up and has a carrier, or no device does and a route of ours makes
-    /// it local. A TUN or TAP has a carrier only while a process serves it.
+    /// Returns whether the host can receive packets for `address`: either a device that is up and has a
+    /// carrier has the address, or no device has it and one of our routes makes it local. A TUN or TAP has a
+    /// carrier only while a process has it open.
     ///
     /// # Errors
-    /// When the kernel cannot be asked.
+    /// When a netlink request fails.
     pub async fn receives_at(&self, address: IpAddr) -> Result<bool, NetlinkError> {
         let holders = list_addresses(self.handle.address().get().set_address_filter(address)).await?;
         if holders.is_empty() {
@@ -137,11 +144,12 @@ impl Netlink {
             .any(|link| link.header.flags.contains(LinkFlags::Up | LinkFlags::LowerUp)))
     }
 
-    /// Makes these routes, and removes all others that an overlayd has made inside `networks`. What else leads to one of their subnets through
-    /// the same host is a flanneld's: it goes as well if it is not wanted. Returns how many changes that took.
+    /// Installs the `wanted` routes, and removes all other overlayd routes inside `networks`. Routes that
+    /// `is_flannel_route` identifies as left over from flanneld are replaced or removed as well. Returns the
+    /// number of changes.
     ///
     /// # Errors
-    /// What the kernel refuses; the others are made.
+    /// Lists the changes that the kernel rejected. The others are applied.
     pub async fn keep_routes(
         &self,
         networks: &[Subnet],
@@ -153,7 +161,8 @@ impl Netlink {
             _ => None,
         });
         let to_peers: BTreeSet<Subnet> = to_peers.collect();
-        // Ours takes its place in one step, so that no packet finds neither.
+        // Such a flanneld route is not deleted: ours replaces it atomically, so that there is no moment
+        // without a route.
         let is_replaced = |route: &Route, message: &RouteMessage| {
             to_peers.contains(&route.to) && has_default_metric(route, message)
         };
@@ -192,10 +201,10 @@ impl Netlink {
         if refused.is_empty() { Ok(made + missing.len()) } else { Err(of_routes(refused)) }
     }
 
-    /// Makes these routes.
+    /// Adds or replaces these routes.
     ///
     /// # Errors
-    /// What the kernel refuses; the others are made.
+    /// Lists the routes that the kernel rejected. The others are installed.
     pub async fn add_routes(&self, routes: &BTreeSet<OwnRoute>) -> Result<(), NetlinkError> {
         let mut refused = Vec::new();
         for route in routes {
@@ -207,10 +216,10 @@ impl Netlink {
         if refused.is_empty() { Ok(()) } else { Err(of_routes(refused)) }
     }
 
-    /// Whether the kernel sends packets for `address` there directly, and not through a router; by which interface.
+    /// Returns the output interface if `address` is on-link, that is, reachable without a gateway.
     ///
     /// # Errors
-    /// When the kernel cannot be asked.
+    /// When a netlink request fails.
     pub async fn is_next_to(&self, address: IpAddr) -> Result<Option<u32>, NetlinkError> {
         let answer = self.way_to(address).await?;
         Ok(answer

@@ -1,7 +1,8 @@
-//! A table of nftables that is there only while probes are under way.
+//! A temporary nftables table that exists only while connectivity probes are being traced.
 //!
-//! It belongs to a socket (`NFT_TABLE_F_OWNER`, Linux 5.12), so it goes with this process, however that ends. An older kernel keeps it until
-//! the next one of that name.
+//! The table is owned by a netlink socket (`NFT_TABLE_F_OWNER`, Linux 5.12), so the kernel deletes it even if
+//! this process crashes. On older kernels, a leftover table stays until the next table of that name is
+//! opened.
 
 use std::io;
 
@@ -15,14 +16,16 @@ use super::nftables::{ARP, BRIDGE, DEVICE, INET, PROBES, PROTOCOL};
 
 /// `NFT_TABLE_F_OWNER`.
 const OWNER: u32 = 2;
-/// Before everybody else's chains.
+/// The chain priority that runs before all other chains.
 const FIRST: u32 = i32::MIN.cast_unsigned();
-/// Hooks: `NF_INET_PRE_ROUTING`, which is also `NF_ARP_IN` and `NF_NETDEV_INGRESS`, `NF_ARP_OUT`, and `NF_INET_LOCAL_OUT`.
+/// The hook `NF_INET_PRE_ROUTING`, which has the same number as `NF_ARP_IN` and `NF_NETDEV_INGRESS`.
 pub(super) const IN: u32 = 0;
+/// The hook `NF_ARP_OUT`.
 pub(super) const ARP_OUT: u32 = 1;
+/// The hook `NF_INET_LOCAL_OUT`.
 pub(super) const OUT: u32 = 3;
 
-/// The tables of one name, in all families.
+/// The tables with one name in all nftables families. Dropping it deletes them.
 pub(super) struct ProbeTable {
     pub(super) socket: TokioSocket,
     table: String,
@@ -37,7 +40,7 @@ impl ProbeTable {
         Ok(table)
     }
 
-    /// Makes a chain of this family, and the table if there is none yet.
+    /// Creates a base chain with these rules, and the table of this family if it does not exist yet.
     pub(super) fn install(
         &self,
         family: u8,
@@ -65,14 +68,14 @@ impl ProbeTable {
         })
     }
 
-    /// Takes away what is there.
+    /// Deletes the table in every family in which it exists.
     fn remove(&self) {
         for family in [INET, BRIDGE, ARP, DEVICE] {
             let _ = self.change(&[message(DELETE_TABLE, family, &[text(1, &self.table)])]);
         }
     }
 
-    /// Makes all of these changes or none.
+    /// Applies the changes in one transaction.
     fn change(&self, changes: &[Vec<u8>]) -> io::Result<()> {
         commit(self.socket.socket_ref(), &changes.concat())
     }

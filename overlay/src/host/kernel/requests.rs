@@ -1,7 +1,9 @@
-//! The bytes of the requests for peers' entries: routes, neighbours, FDB entries and next hop objects. No I/O.
+//! Encodes rtnetlink requests for the peers' routes, neighbours, FDB entries and nexthop objects. This module
+//! performs no I/O.
 //!
-//! The messages are those of flannel v0.10. They are written here, and not with the library that makes all others,
-//! because there may be tens of thousands of them, and because it does not know next hop objects:
+//! The messages match those of flannel v0.10. They are encoded here rather than with the `rtnetlink` crate,
+//! because there may be tens of thousands of them, and because the crate does not support nexthop objects.
+//! The layout is:
 //!
 //! ```text
 //!   header   length (4)  type (2)  flags (2)  sequence number (4)  port (4)      man 7 netlink
@@ -15,7 +17,7 @@ use overlay_types::{Family, Octets};
 
 use super::state::{Change, Route};
 
-// Of linux/rtnetlink.h.
+// From linux/rtnetlink.h.
 const NEW_ROUTE: u16 = 24;
 const DELETE_ROUTE: u16 = 25;
 const NEW_NEIGHBOUR: u16 = 28;
@@ -33,7 +35,7 @@ const TYPE_UNICAST: u8 = 1;
 const SCOPE_LINK: u8 = 253;
 const ONLINK: u32 = 4;
 
-// Of linux/netlink.h. Without NLM_F_ACK the kernel answers only what it refuses.
+// From linux/netlink.h. Without `NLM_F_ACK`, the kernel responds only to requests that fail.
 const REQUEST: u16 = 0x001;
 const REPLACE: u16 = 0x100;
 const EXCLUSIVE: u16 = 0x200;
@@ -41,7 +43,7 @@ const CREATE: u16 = 0x400;
 const DUMP: u16 = 0x300;
 pub(super) const NESTED: u16 = 0x8000;
 
-// Of linux/neighbour.h.
+// From linux/neighbour.h.
 const PERMANENT: u16 = 0x80;
 const SELF: u8 = 0x02;
 
@@ -49,14 +51,15 @@ const INET: u8 = 2;
 const INET6: u8 = 10;
 const BRIDGE: u8 = 7;
 
-/// Requests that are sent one after the other.
+/// A batch of encoded requests.
 #[derive(Debug, Default)]
 pub(super) struct Requests {
     bytes: Vec<u8>,
-    /// Where each request begins.
+    /// The offset of each request in `bytes`.
     starts: Vec<usize>,
 }
 
+/// The kind of object that a dump request lists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum List {
     /// Routes of all tables.
@@ -67,14 +70,14 @@ pub(super) enum List {
     NextHops,
     /// The queueing disciplines of all devices.
     Queues,
-    /// The filters of a device, at this parent.
+    /// The tc filters of a device under this parent handle.
     Filters {
         device: u32,
         parent: u32,
     },
 }
 
-/// As the kernel calls a family.
+/// Returns the kernel's `AF_*` number for an address family.
 pub(super) fn code(family: Family) -> u8 {
     match family {
         Family::V4 => INET,
@@ -83,7 +86,7 @@ pub(super) fn code(family: Family) -> u8 {
 }
 
 impl List {
-    /// The request, of this number, for what there is of this family.
+    /// Encodes the dump request for `family`, with the sequence number `number`.
     pub(super) fn request(self, number: u32, family: Family) -> Vec<u8> {
         let (kind, family, rest): (u16, u8, &[u8]) = match self {
             Self::Routes => (LIST_ROUTES, code(family), &[0; 8]),
@@ -109,15 +112,15 @@ impl Requests {
         self.starts.is_empty()
     }
 
-    /// The requests in pieces of at most `count`, each to be sent at once.
+    /// Splits the batch into chunks of at most `count` requests, one chunk per `send` call.
     pub(super) fn pieces(&self, count: usize) -> impl Iterator<Item = &[u8]> {
         let ends = self.starts.iter().skip(count).step_by(count).copied().chain([self.bytes.len()]);
         let starts = self.starts.iter().step_by(count).copied();
         starts.zip(ends).map(|(start, end)| &self.bytes[start..end])
     }
 
-    /// Adds the request that makes `change` to an entry of the device of index `device`. The kernel's refusal will carry
-    /// `number`. Changes to the device itself are not made here.
+    /// Appends the request that applies `change` to an entry of the interface with index `device`. An error
+    /// response will carry the sequence number `number`. Changes to the device itself are not supported.
     pub(super) fn push(&mut self, number: u32, device: u32, change: &Change) {
         match change {
             Change::SetNeighbour(ip, mac) => {
@@ -150,7 +153,7 @@ impl Requests {
                 if let Some(id) = route.next_hop.filter(|_| route.has_own_next_hop()) {
                     self.push(number, device, &Change::RemoveNextHop(id));
                 }
-                // See `Netlink::apply_entries`.
+                // Also remove the host route to the gateway that `Netlink::apply_entries` may have added.
                 if matches!(route.gateway, Some(IpAddr::V6(_))) {
                     self.push(number, device, &Change::RemoveRoute(Route::to_gateway(route.to)));
                 }
@@ -160,11 +163,11 @@ impl Requests {
                 self.body(&[0; 8]);
                 self.attributes(&[(1, &id.to_ne_bytes())]);
             }
-            _ => debug_assert!(false, "{change:?} is no change to an entry"),
+            _ => debug_assert!(false, "{change:?} is not a change to an entry"),
         }
     }
 
-    /// Adds the request that creates a next hop object, refused if the number is taken.
+    /// Appends a request that creates a nexthop object. The kernel rejects it if `id` is in use.
     pub(super) fn create_next_hop(&mut self, number: u32, device: u32, id: u32, gateway: IpAddr) {
         self.start(NEW_NEXT_HOP, CREATE | EXCLUSIVE, number);
         // struct nhmsg: family, scope, protocol, reserved, flags.
@@ -175,7 +178,7 @@ impl Requests {
 
     fn start(&mut self, kind: u16, flags: u16, number: u32) {
         self.starts.push(self.bytes.len());
-        self.body(&[0; 4]); // the length, which the attributes set
+        self.body(&[0; 4]); // the length, which `attributes` fills in
         self.body(&kind.to_ne_bytes());
         self.body(&(REQUEST | flags).to_ne_bytes());
         self.body(&number.to_ne_bytes());
@@ -212,7 +215,7 @@ impl Requests {
         self.attributes(&attributes);
     }
 
-    /// Writes the attributes and with them ends the request.
+    /// Writes the attributes, and completes the request by filling in its length.
     fn attributes(&mut self, attributes: &[(u16, &[u8])]) {
         append(&mut self.bytes, attributes);
         let start = self.starts.last().copied().unwrap_or_default();
@@ -221,6 +224,7 @@ impl Requests {
     }
 }
 
+/// Appends netlink attributes, each given as a type and a value.
 pub(super) fn append(bytes: &mut Vec<u8>, attributes: &[(u16, &[u8])]) {
     for (kind, value) in attributes {
         let length = u16::try_from(4 + value.len()).unwrap_or(u16::MAX);
@@ -274,7 +278,7 @@ mod tests {
         ] {
             let bytes = written(&change);
             assert_eq!(route(messages(&bytes).next().unwrap().body, DEVICE), Some(same));
-            // And by the library.
+            // The `rtnetlink` crate decodes the same route.
             let message = NetlinkMessage::<RouteNetlinkMessage>::deserialize(&bytes).unwrap();
             let NetlinkPayload::InnerMessage(
                 RouteNetlinkMessage::NewRoute(entry) | RouteNetlinkMessage::DelRoute(entry),
@@ -284,7 +288,7 @@ mod tests {
             };
             assert_eq!((output_interface(&entry), decode::route(&entry)), (Some(DEVICE), Some(same)));
         }
-        // A next hop object goes with its route.
+        // A nexthop object is deleted together with its route.
         let by_object = written(&Change::RemoveRoute(Route::by_next_hop(to_peer.to)));
         let kinds: Vec<u16> = messages(&by_object).map(|m| m.kind).collect();
         assert_eq!(kinds, [DELETE_ROUTE, DELETE_NEXT_HOP]);

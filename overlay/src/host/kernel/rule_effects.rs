@@ -1,5 +1,8 @@
-//! Finds the rules of nftables, and of the `iptables` that is built on it, whose effect does not show in the packet that
-//! has passed them. Attributes are numbered as in `linux/netfilter/nf_tables.h`.
+//! Finds nftables rules, including those of `iptables-nft`, whose side effects cannot be seen in a packet
+//! that has passed them: packet mirroring and conntrack helpers. Also finds chains that are attached to
+//! devices. The eBPF fast path needs to know about them, because it bypasses netfilter.
+//!
+//! The attribute numbers are from `linux/netfilter/nf_tables.h`.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -17,26 +20,28 @@ const GET_CHAIN: u16 = (10 << 8) | 4;
 const GET_OBJECT: u16 = (10 << 8) | 0x13;
 /// `NFT_OBJECT_CT_HELPER`.
 const HELPER: u32 = 3;
-/// kube-proxy fills these with tens of thousands of rules, and they see only the first packet of a connection.
+/// The tables that are not scanned. kube-proxy fills them with tens of thousands of rules, and they see only
+/// the first packet of a connection.
 const SKIPPED: [&str; 2] = ["nat", "kube-proxy"];
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct RuleEffects {
-    /// The names of the devices that have a chain of their own.
+    /// The name and direction of each device that has an ingress or egress chain.
     pub(crate) hooked: BTreeSet<(String, Side)>,
-    /// Each with its family, table and chain.
+    /// The effect of each such rule, and its location as `family table chain`.
     pub(crate) rules: Vec<(Effect, String)>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Effect {
-    /// `TEE` or `dup`.
+    /// The rule mirrors packets, with `TEE` or `dup`.
     Copies,
-    /// It gives connections a helper, which reads their packets. With the port if the rule is for a single one.
+    /// The rule assigns a conntrack helper, which inspects the connection's packets. Holds the destination
+    /// port if the rule matches exactly one.
     Helper(Option<u16>),
 }
 
-/// A number that changes whenever a rule does. `None` without nftables.
+/// Returns the ruleset's generation ID, which changes whenever a rule does, or `None` without nftables.
 pub(crate) fn generation() -> Option<u32> {
     nftables::generation(&Socket::new(PROTOCOL).ok()?).ok()
 }
@@ -70,7 +75,7 @@ fn value(attributes: &[u8], kind: u16) -> Option<u32> {
     attribute(attributes, 0, kind)?.first_chunk().copied().map(u32::from_be_bytes)
 }
 
-/// The devices at which a chain is hooked in, unless it is one that traces our probes.
+/// Returns the devices to which a chain is attached. Skips the chains that trace our probes.
 fn devices_of(chain: &[u8]) -> Option<Vec<(String, Side)>> {
     let hook = attribute(chain, 4, 4)?;
     // `NF_NETDEV_EGRESS`.
@@ -84,13 +89,13 @@ fn effect(expressions: &[u8], has_helpers: bool) -> Option<Effect> {
     let (mut port, mut reads_port) = (None, false);
     for (_, expression) in attributes(expressions, 0) {
         let (name, data) = (attribute(expression, 0, 1)?, attribute(expression, 0, 2).unwrap_or_default());
-        // Of an extension of iptables: its name, and its C structure.
+        // For an iptables extension, these attributes hold its name and its C structure.
         let [extension, info] = [1, 3].map(|kind| attribute(data, 0, kind).unwrap_or_default());
         match (name, extension) {
             (b"dup\0", _) | (b"target\0", b"TEE\0") => return Some(Effect::Copies),
             // The helper's name in `struct xt_ct_target_info`.
             (b"target\0", b"CT\0") if *info.get(12)? != 0 => return Some(Effect::Helper(port)),
-            // One that is looked up in a map does not say what it is.
+            // A reference through a map has no object type, so assume a helper if any helper exists.
             (b"objref\0", _) if value(data, 1).map_or(has_helpers, |kind| kind == HELPER) => {
                 return Some(Effect::Helper(port));
             }
@@ -100,13 +105,14 @@ fn effect(expressions: &[u8], has_helpers: bool) -> Option<Effect> {
             }
             _ => {}
         }
-        // Two bytes, from the second on, of the transport header.
+        // The destination port is the 2 bytes at offset 2 of the transport header.
         reads_port = name == b"payload\0" && [2, 3, 4].map(|kind| value(data, kind)) == [Some(2); 3];
     }
     None
 }
 
-/// The one destination port of a `struct xt_tcp` or `xt_udp` that negates nothing.
+/// Returns the destination port of a `struct xt_tcp` or `xt_udp`, if it matches a single port and has no
+/// inversion flags.
 fn destination_port(info: &[u8]) -> Option<u16> {
     let [_, _, _, _, a, b, c, d, 0, _, _, 0, ..] = *info else { return None };
     ([a, b] == [c, d]).then(|| u16::from_ne_bytes([a, b]))

@@ -1,5 +1,6 @@
-//! A device with its routes, neighbours and FDB entries as plain data: what is wanted, what the kernel has, and
-//! the changes that can be made. No I/O.
+//! Data types for the overlay device with its routes, neighbours and FDB entries: the desired state
+//! ([`LinkSpec`]), the state in the kernel ([`Observed`]), and the operations that change it ([`Change`]).
+//! This module performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -7,7 +8,7 @@ use std::net::IpAddr;
 
 use overlay_types::{Family, Mtu, Subnet, Vni, VtepMac, number};
 
-/// The device as it should be.
+/// The desired state of the device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LinkSpec {
     /// Device name, `flannel.<VNI>`.
@@ -15,11 +16,11 @@ pub struct LinkSpec {
     /// What kind of device it is.
     pub kind: KindSpec,
     pub mtu: Mtu,
-    /// Ignored for kinds without a hardware address.
+    /// Ignored for kinds without a MAC address.
     pub mac: VtepMac,
 }
 
-/// The kind of device wanted.
+/// The desired kind of device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum KindSpec {
     Vxlan(VxlanSpec),
@@ -45,7 +46,7 @@ impl KindSpec {
     }
 }
 
-/// The options wanted of a VXLAN device.
+/// The desired options of a VXLAN device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VxlanSpec {
     pub vni: Vni,
@@ -74,9 +75,9 @@ pub struct VxlanState {
     pub group: Option<IpAddr>,
     pub gbp: bool,
     pub learning: bool,
-    /// Whether it is an `external` device, whose destinations come from packet metadata. Release 0.2.0 made such.
+    /// Whether it is an `external` device, whose destinations come from packet metadata. Release 0.2.0 created such devices.
     pub external: bool,
-    /// Whether it reports unknown destinations.
+    /// Whether it sends netlink notifications for unknown destination MAC addresses.
     pub l2miss: bool,
 }
 
@@ -102,7 +103,7 @@ pub enum KindState {
     Tap(TapState),
     /// IP in IP, with the source address of outer packets.
     IpIp(Option<IpAddr>),
-    /// Any other, by its name.
+    /// Any other kind, with the kernel's name for it.
     Other(String),
 }
 
@@ -122,7 +123,7 @@ impl KindState {
 pub struct LinkState {
     pub index: u32,
     pub kind: KindState,
-    /// Hardware address, if it is a unicast one.
+    /// MAC address, if it is a unicast one.
     pub mac: Option<VtepMac>,
     pub mtu: u32,
     pub up: bool,
@@ -135,7 +136,7 @@ pub struct LinkState {
 pub struct Route {
     pub to: Subnet,
     pub gateway: Option<IpAddr>,
-    /// Whether the next hop counts as reachable although no route leads to it.
+    /// Whether the gateway is treated as directly reachable although no route covers it.
     pub onlink: bool,
     /// The id of its nexthop object, if it has one.
     pub next_hop: Option<u32>,
@@ -148,13 +149,13 @@ pub struct Route {
 const OF_NO_PACKET: u8 = 63 << 2;
 
 impl Route {
-    /// The route flannel makes to a peer's subnet.
+    /// Returns the route that flannel installs for a peer's subnet.
     pub fn to_peer(to: Subnet) -> Self {
         Self { to, gateway: Some(to.base()), onlink: true, next_hop: None, tos: 0 }
     }
 
-    /// A route that no packet takes, and that reserves `network`. dockerd avoids addresses to which the host has a route of
-    /// scope "link", and the routes to peers have another scope.
+    /// Returns a route that matches no packet and only reserves `network`. dockerd avoids addresses to which
+    /// the host has a route of scope `link`, and the routes to peers have another scope.
     pub fn reserving(network: Subnet) -> Self {
         Self { to: network, gateway: None, onlink: false, next_hop: None, tos: OF_NO_PACKET }
     }
@@ -179,7 +180,8 @@ impl Route {
         *self == Self::reserving(self.to)
     }
 
-    /// As [`Self::to_peer`], through a nexthop object whose id is the subnet's base address.
+    /// Returns a route like [`Self::to_peer`] that uses a nexthop object whose ID is the subnet's base
+    /// address.
     pub fn by_next_hop(to: Subnet) -> Self {
         Self { next_hop: Some(own_next_hop(to)), ..Self::to_peer(to) }
     }
@@ -195,7 +197,8 @@ impl Route {
     }
 }
 
-/// An IPv6 address does not fit into the id, so IPv6 routes use no nexthop objects.
+/// Returns the nexthop ID for a subnet, which is its base address. An IPv6 address does not fit, so IPv6
+/// routes use no nexthop objects.
 fn own_next_hop(to: Subnet) -> u32 {
     u32::try_from(number(to.base())).unwrap_or_default()
 }
@@ -205,7 +208,8 @@ fn own_next_hop(to: Subnet) -> u32 {
 pub struct Observed {
     /// The device with our name.
     pub link: Option<LinkState>,
-    /// Its addresses in the overlay's family, with prefix lengths. Automatic IPv6 addresses are left out.
+    /// The device's addresses in the overlay's family, with prefix lengths. IPv6 link-local addresses are
+    /// omitted.
     pub addresses: BTreeSet<(IpAddr, u8)>,
     /// Routes of the main table.
     pub routes: BTreeSet<Route>,
@@ -213,7 +217,7 @@ pub struct Observed {
     pub neighbours: BTreeMap<IpAddr, VtepMac>,
     /// Permanent FDB entries of the device itself. The kernel keeps one destination for each unicast address.
     pub fdb: BTreeMap<VtepMac, IpAddr>,
-    /// The ids of the nexthop objects that we have made.
+    /// The IDs of the nexthop objects that overlayd has created.
     pub next_hops: BTreeSet<u32>,
     /// Whether the kernel supports nexthop objects.
     pub has_next_hops: bool,
@@ -241,9 +245,10 @@ impl Observed {
     }
 }
 
+/// One operation on the overlay device or on its routes, neighbours and FDB entries.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Change {
-    /// Delete the device of our name, for the reason given.
+    /// Delete the existing device that has our device's name. The string is the reason.
     DeleteLink(String),
     /// Create the device. A VXLAN device gets its MAC and MTU at once, a TAP in separate changes.
     CreateLink,
@@ -298,7 +303,9 @@ impl fmt::Display for Change {
             Self::AddAddress(ip) => write!(f, "add the address {}", Subnet::host(*ip)),
             Self::SetUp => write!(f, "bring it up"),
             Self::RemoveNextHop(id) => write!(f, "remove the next hop object {id}"),
-            Self::RemoveRoute(route) if route.is_reserving() => write!(f, "reserve {} no longer", route.to),
+            Self::RemoveRoute(route) if route.is_reserving() => {
+                write!(f, "remove the reservation of {}", route.to)
+            }
             Self::RemoveRoute(route) => write!(f, "remove the route to {}", route.to),
             Self::SetNeighbour(ip, mac) => write!(f, "set the neighbour {ip} at {mac}"),
             Self::SetFdb(mac, ip) => write!(f, "set the FDB entry {mac} at {ip}"),

@@ -1,5 +1,7 @@
-//! Asks the kernel which addresses are behind the ports of the containers' bridges, and has those bridges show their packets to the packet
-//! filter. The numbers are those of `linux/if_link.h` and `linux/if_addr.h`.
+//! Discovers which containers and IP addresses are behind the ports of the container bridges, and enables
+//! bridge netfilter (`br_netfilter`) on those bridges. Network isolation needs both.
+//!
+//! The attribute numbers are from `linux/if_link.h` and `linux/if_addr.h`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -24,29 +26,33 @@ const ADDRESSES: [u16; 2] = [22, ALL];
 /// `IFLA_LINKINFO`, and `IFLA_INFO_DATA` in it.
 const SETTINGS: [u16; 2] = [18, 2];
 
-/// A network namespace behind a port: a container or a pod.
+/// The network namespace of a container or pod that is attached to a bridge.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Station {
-    /// The index of its first port. No later one has it.
+    /// The interface index of the endpoint's first port. It is not reused for later endpoints.
     pub id: u32,
-    /// Its ports at the bridges of the overlay.
+    /// The names of the endpoint's ports on the overlay's bridges.
     pub ports: Vec<String>,
-    /// Its ports at any bridge, each with the hardware address behind it. Its packets may leave by any. A later station may get a
-    /// port's name, as with podman, or its hardware address, as with Docker, but not both.
+    /// The endpoint's ports on all bridges, each with the MAC address on the container's side. Its packets
+    /// may leave through any of them. A later endpoint may reuse a port name (podman) or a MAC address
+    /// (Docker), but not both.
     pub ways: Vec<(String, [u8; 6])>,
-    /// Its addresses at the other bridges.
+    /// The endpoint's addresses on bridges outside the overlay.
     pub other_addresses: Vec<IpAddr>,
 }
 
+/// A snapshot of the endpoints on the overlay's bridges, which are the bridges with an address in this host's
+/// subnets.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Stations {
-    /// Only addresses of this host's subnets.
+    /// The endpoints by IP address. Contains only addresses in this host's subnets.
     pub by_address: BTreeMap<IpAddr, Station>,
-    /// All ports of the bridges that have such an address.
+    /// All ports of the overlay's bridges.
     pub ports: BTreeSet<String>,
     /// The host's own addresses.
     pub of_host: BTreeSet<IpAddr>,
-    /// Those bridges, each with the families whose packets it is not asked to show.
+    /// The address families for which each of the overlay's bridges has its `nf_call_*` option turned off, by
+    /// interface index.
     unfiltered: BTreeMap<u32, Vec<Family>>,
 }
 
@@ -55,22 +61,23 @@ struct Link {
     name: String,
     bridge: Option<u32>,
     namespace: Option<u32>,
-    /// The index of its other end there.
+    /// The interface index of the veth peer in `namespace`.
     peer: Option<u32>,
-    /// Of a bridge.
+    /// For a bridge, the families for which its `nf_call_*` option is off.
     unfiltered: Vec<Family>,
 }
 
-/// `IFLA_BR_NF_CALL_IPTABLES` or its like for IPv6.
+/// Returns `IFLA_BR_NF_CALL_IPTABLES` or `IFLA_BR_NF_CALL_IP6TABLES`.
 fn calls_filter(family: Family) -> u16 {
     if family == Family::V4 { 36 } else { 37 }
 }
 
 impl Stations {
-    /// If two stations have an address, it stays with the one that had it `before`.
+    /// Reads the endpoints that have addresses in the subnets `own`. If two endpoints have the same address,
+    /// the one that had it in the snapshot `before` keeps it.
     ///
     /// # Errors
-    /// When the kernel cannot be asked. It looks into other namespaces since Linux 4.20.
+    /// When a netlink request fails. Querying other namespaces requires Linux 4.20.
     pub(crate) fn read(own: &[Subnet], before: &Self) -> io::Result<Self> {
         let socket = Socket::new(NETLINK_ROUTE)?;
         socket.set_netlink_get_strict_chk(true)?;
@@ -97,7 +104,7 @@ impl Stations {
             all_ports.extend(namespace.zip(peer).map(|end| (end, name)));
         }
         for (namespace, mut station) in stations.into_iter().filter(|(_, it)| !it.ports.is_empty()) {
-            // It may have ended meanwhile.
+            // The namespace may have been deleted in the meantime.
             let devices = hardware_addresses(&socket, namespace).unwrap_or_default();
             station.ways = devices
                 .into_iter()
@@ -125,17 +132,17 @@ impl Stations {
         Some(self.by_address.get(&address)?.id)
     }
 
-    /// Whether the packet filter sees the packets between the ports of these bridges.
+    /// Returns whether netfilter sees the packets between the ports of the overlay's bridges.
     pub(crate) fn are_filtered(&self) -> bool {
         let is_on = |family: &Family| sysctl::bridges_call_filter(*family).1 == Some(true);
         has_bridge_filter() && self.unfiltered.values().flatten().all(is_on)
     }
 
-    /// Has these bridges show the packets between their ports to the packet filter, whatever the host's other bridges do. That takes
-    /// the module `br_netfilter`.
+    /// Makes the overlay's bridges pass bridged packets to netfilter, without affecting the host's other
+    /// bridges. Requires the module `br_netfilter`.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// When the kernel rejects the request.
     pub(crate) fn show_to_filter(&self) -> io::Result<()> {
         self.unfiltered.iter().try_for_each(|(index, families)| {
             let on: Vec<Vec<u8>> = families.iter().map(|it| attribute(calls_filter(*it), &[1])).collect();
@@ -164,7 +171,7 @@ fn link(body: &[u8], own: &[Subnet]) -> Option<Link> {
     })
 }
 
-/// Those of another namespace, each with its device.
+/// Returns the interface index and MAC address of each device in another namespace.
 fn hardware_addresses(socket: &Socket, namespace: u32) -> io::Result<Vec<(u32, [u8; 6])>> {
     let request = [&[0; 12], &attribute(46, &namespace.to_ne_bytes())[..]].concat();
     ask(socket, LINKS, 0, &request, |body| {
@@ -172,26 +179,29 @@ fn hardware_addresses(socket: &Socket, namespace: u32) -> io::Result<Vec<(u32, [
     })
 }
 
-/// Those of this namespace or of another one, each with its device.
+/// Returns the IP addresses in `namespace`, or in the current namespace for `None`, each with its interface
+/// index.
 fn addresses(socket: &Socket, namespace: Option<u32>) -> io::Result<Vec<(u32, IpAddr)>> {
     let target = namespace.map(|id| attribute(10, &id.to_ne_bytes())).unwrap_or_default();
     ask(socket, ADDRESSES, 0, &[&[0; 4], &target[..]].concat(), |body| {
-        // `IFA_ADDRESS` is the peer's where there is an `IFA_LOCAL`.
+        // If `IFA_LOCAL` is present, `IFA_ADDRESS` is the address of the remote end.
         let own = answers::attribute(body, 8, 2).or(answers::attribute(body, 8, 1))?;
         Some((number(body, 4)?, address(own)?))
     })
 }
 
-/// Whether bridges can show their packets to the packet filter.
+/// Returns whether `br_netfilter` is loaded.
 pub(crate) fn has_bridge_filter() -> bool {
     sysctl::bridges_call_filter(Family::V4).1.is_some()
 }
 
-/// Has the kernel load `br_netfilter`, as it does for the first rule of iptables that asks for a bridge's port. The module comes with all
-/// bridges filtered, and Docker's rules would then cut off other programs' virtual machines. So that is turned off, unless it `is_for_all`.
+/// Makes the kernel load `br_netfilter`, by briefly adding a rule with a `physdev` match.
+///
+/// By default the module filters all bridges, and Docker's rules would then cut off other programs' virtual
+/// machines. So the global setting is turned off, unless `filter_all_bridges` is set.
 ///
 /// # Errors
-/// When the kernel refuses. [`has_bridge_filter`] says whether it has worked.
+/// When the kernel rejects a change. Use [`has_bridge_filter`] to check whether the module was loaded.
 pub(crate) fn load_bridge_filter(is_for_all: bool) -> io::Result<()> {
     // `struct xt_physdev_info` with `XT_PHYSDEV_OP_BRIDGED`.
     let mut is_bridged = [0; 72];

@@ -1,4 +1,4 @@
-//! Kernel parameters under `/proc/sys`, for the network namespace of this process.
+//! Reads and writes the sysctls (`/proc/sys`) that overlayd depends on, in this process's network namespace.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -18,13 +18,13 @@ fn write(path: &str, value: &str) -> io::Result<()> {
     }
 }
 
-/// Whether `/proc/sys` is mounted as in a container.
+/// Returns whether `/proc/sys` is mounted read-only, as it is in a container.
 pub(crate) fn is_read_only() -> bool {
     let opened = fs::OpenOptions::new().write(true).open("/proc/sys/net/ipv4/ip_forward");
     opened.is_err_and(|error| error.kind() == io::ErrorKind::ReadOnlyFilesystem)
 }
 
-/// The parameter that lets the kernel forward packets of this family.
+/// Returns the name of the sysctl that enables forwarding for this family.
 pub fn forwarding(family: Family) -> &'static str {
     match family {
         Family::V4 => "net.ipv4.ip_forward",
@@ -32,7 +32,7 @@ pub fn forwarding(family: Family) -> &'static str {
     }
 }
 
-/// Whether it does. `None` when that cannot be read.
+/// Returns whether forwarding is enabled for this family, or `None` if the sysctl cannot be read.
 pub fn forwards(family: Family) -> Option<bool> {
     let path = format!("/proc/sys/{}", forwarding(family).replace('.', "/"));
     fs::read_to_string(path).ok().map(|text| text.trim() != "0")
@@ -44,8 +44,8 @@ pub(crate) fn forwards_from(device: &str) -> Option<bool> {
     fs::read_to_string(path).ok().map(|text| text.trim() != "0")
 }
 
-/// The parameter that shows bridged packets of this family to the packet filter, and whether it is on. `None` without the module
-/// `br_netfilter`.
+/// Returns the name of the sysctl that passes bridged packets of this family to netfilter, and whether it is
+/// on. The value is `None` if `br_netfilter` is not loaded.
 pub(crate) fn bridges_call_filter(family: Family) -> (&'static str, Option<bool>) {
     let parameter = match family {
         Family::V4 => "net.bridge.bridge-nf-call-iptables",
@@ -55,13 +55,14 @@ pub(crate) fn bridges_call_filter(family: Family) -> (&'static str, Option<bool>
     (parameter, value.ok().map(|text| text.trim() != "0"))
 }
 
-/// Keeps bridged packets from the packet filter, except at the bridges that ask for it.
+/// Stops passing bridged packets to netfilter, except on the bridges that enable it individually.
 pub(super) fn leave_bridges_alone() -> io::Result<()> {
     let turn_off = |tables| write(&format!("/proc/sys/net/bridge/bridge-nf-call-{tables}"), "0");
     ["iptables", "ip6tables", "arptables"].into_iter().try_for_each(turn_off)
 }
 
-/// Whether the kernel has next hop objects (Linux 5.3), and shows gateway and interface of the routes that use them.
+/// Returns whether the kernel supports nexthop objects (Linux 5.3), and reports the gateway and interface of
+/// the routes that use them.
 pub(crate) fn shows_next_hops() -> bool {
     fs::read_to_string("/proc/sys/net/ipv4/nexthop_compat_mode").is_ok_and(|text| text.trim() == "1")
 }
@@ -75,13 +76,15 @@ pub(crate) fn ignore_router_advertisements(device: &str) -> io::Result<()> {
     write(&format!("/proc/sys/net/ipv6/conf/{device}/accept_ra"), "0")
 }
 
-/// Whether `device` acts as an IPv6 router's, and by default ignores other routers. `None` when that cannot be read.
+/// Returns whether IPv6 forwarding is enabled on `device`, which by default makes it ignore router
+/// advertisements. Returns `None` if the sysctl cannot be read.
 pub(crate) fn is_ipv6_router(device: &str) -> Option<bool> {
     let path = format!("/proc/sys/net/ipv6/conf/{device}/forwarding");
     fs::read_to_string(path).ok().map(|text| text.trim() != "0")
 }
 
-/// Lets `device` take router advertisements also while the host forwards IPv6, unless it takes none at all. Returns whether there was a need to.
+/// Changes `accept_ra` from 1 to 2, so that `device` still accepts router advertisements while the host
+/// forwards IPv6. Returns whether the value was changed.
 ///
 /// # Errors
 /// When the parameter cannot be written.
@@ -94,15 +97,15 @@ pub(crate) fn keep_router_advertisements(device: &str) -> io::Result<bool> {
     Ok(is_default)
 }
 
-/// Keeps `device` without IPv6 addresses.
+/// Disables IPv6 on `device`.
 ///
 /// # Errors
-/// As [`ignore_router_advertisements`].
+/// When the parameter cannot be written. A kernel without IPv6 does not have it.
 pub(crate) fn no_ipv6(device: &str) -> io::Result<()> {
     write(&format!("/proc/sys/net/ipv6/conf/{device}/disable_ipv6"), "1")
 }
 
-/// Lets packets in from `device` that have an address of this host as source.
+/// Makes `device` accept packets whose source is one of this host's addresses.
 ///
 /// # Errors
 /// When the parameter cannot be written.
@@ -110,21 +113,24 @@ pub(crate) fn accept_local(device: &str) -> io::Result<()> {
     write(&format!("/proc/sys/net/ipv4/conf/{device}/accept_local"), "1")
 }
 
-/// Has connection tracking bear with TCP connections of which it sees a packet now and then. Returns what it has changed.
+/// Makes conntrack accept TCP connections of which it sees only sampled packets, as with the eBPF fast path.
+/// Returns the settings that were changed.
 ///
 /// # Errors
-/// Names the parameter that cannot be written. One that this kernel is too old for is no error. A missing module is one:
-/// the rule that loads it would meet the default values, and break connections.
+/// When a parameter cannot be written. Parameters that an older kernel lacks are skipped. It is also an error
+/// if conntrack is not loaded, because a rule could load it later with the default values, which would break
+/// connections.
 pub(crate) fn track_sampled_connections() -> anyhow::Result<Vec<String>> {
     let path = |name| format!("/proc/sys/net/netfilter/nf_conntrack_tcp_{name}");
     let read = |name| fs::read_to_string(path(name)).ok()?.trim().parse::<u64>().ok();
     let established = read("timeout_established")
-        .context("connection tracking is not loaded, and so cannot be set up: run `modprobe nf_conntrack`")?;
+        .context("conntrack is not loaded, so it cannot be configured: run `modprobe nf_conntrack`")?;
     let least = [
-        // A packet outside the window that it remembers would be INVALID, and so would a reset.
+        // Otherwise packets and resets outside the tracked window would be INVALID.
         ("be_liberal", 1),
         ("ignore_invalid_rst", 1),
-        // It sees data but not their acknowledgement, and would forget an idle connection after five minutes.
+        // Conntrack sees data without its acknowledgement, and would expire an idle connection after five
+        // minutes.
         ("timeout_unacknowledged", established),
     ];
     let too_low = least.into_iter().filter(|(name, least)| read(name).is_some_and(|now| now < *least));
@@ -138,7 +144,7 @@ pub(crate) fn track_sampled_connections() -> anyhow::Result<Vec<String>> {
     too_low.map(raise).collect()
 }
 
-/// The first and the last of the ports that the kernel gives to clients, and to VXLAN's outer packets.
+/// Returns the ephemeral port range, which the kernel also uses for VXLAN's outer source ports.
 pub(crate) fn local_ports() -> Option<(u16, u16)> {
     let text = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").ok()?;
     let (first, last) = text.trim().split_once('\t')?;

@@ -1,11 +1,11 @@
-//! Has the kernel say what becomes of the probes: which rule of nftables, or of today's `iptables`, drops them.
+//! Uses nftables tracing to find which nftables or `iptables-nft` rule drops overlayd's connectivity probes.
 //!
 //! ```text
-//! our tables      at the head of every hook: UDP port 8473, also inside the tunnel's packets, and questions for the stand-in: meta nftrace set 1
-//! the kernel      NFT_MSG_TRACE to the group NFNLGRP_NFTRACE, for each rule and policy that a marked packet meets
+//! our tables      run first, and set nftrace on port 8473 (also when encapsulated) and on ARP/NDP for the probe endpoint
+//! the kernel      sends NFT_MSG_TRACE to the group NFNLGRP_NFTRACE, for each rule and policy that a marked packet matches
 //! ```
 //!
-//! Nothing else is slowed down but by a comparison of ports, while probes are under way.
+//! The only cost for other traffic is a port comparison while probes are running.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -26,31 +26,33 @@ use super::traced::{IP_IN_IP, TCP, TraceEvent, UDP, icmp};
 
 /// `NFNLGRP_NFTRACE`.
 const GROUP: u32 = 9;
-/// Room for the events that wait to be read, at about 1 KiB each. One packet's events come at once, one for each rule that fits it, and the
-/// drop is the last. With firewalld's chains, a few packets fill a socket of the usual size.
+/// The receive buffer size. An event takes about 1 KiB. A packet produces a burst of events, one per matching
+/// rule, and the drop comes last. With firewalld's chains, a few packets would fill a buffer of the default
+/// size.
 const QUEUE_BYTES: usize = 16 << 20;
 /// How many events are kept at most.
 const EVENTS: usize = 20_000;
 
-/// Where probes are to be seen.
+/// Describes which packets to trace, and on which devices.
 #[derive(Debug)]
 pub(crate) struct TraceScope<'a> {
-    /// The overlay and its family, which name the tables.
+    /// The overlay's VNI. Together with `family`, it determines the table name.
     pub(crate) vni: Vni,
     pub(crate) family: Family,
     pub(crate) wrapping: Wrapping,
     /// The devices that packets come in through.
     pub(crate) devices: &'a [&'a str],
-    /// The stand-in for a container, if there is one.
+    /// The address of the probe endpoint, which emulates a container, if there is one.
     pub(crate) station: Option<IpAddr>,
 }
 
+/// An active trace. Dropping it removes the tracing rules.
 pub(crate) struct Tracing {
     table: ProbeTable,
 }
 
 impl Tracing {
-    /// Turns it on.
+    /// Installs the tracing rules, and subscribes to trace events.
     ///
     /// # Errors
     /// When the kernel has no nftables, or this process may not change it.
@@ -71,18 +73,18 @@ impl Tracing {
         others.extend(wanted.devices.iter().map(|device| (DEVICE, IN, Some(*device), &both)));
         for (family, hook, device, rules) in others {
             if let Err(error) = table.install(family, hook, device, rules) {
-                debug!(family, hook, device, "the kernel traces nothing there: {error}");
+                debug!(family, hook, device, "cannot trace packets at this hook: {error}");
             }
         }
         let socket = table.socket.socket_mut();
-        // A user namespace may not exceed the host's limit.
+        // `SO_RCVBUFFORCE` fails in a user namespace, which may not exceed the host's limit.
         setsockopt(socket, sockopt::RcvBufForce, &QUEUE_BYTES)
             .or_else(|_| setsockopt(socket, sockopt::RcvBuf, &QUEUE_BYTES))?;
         socket.add_membership(GROUP)?;
         Ok(Self { table })
     }
 
-    /// Runs `probes`, and returns the events that show a packet or its end.
+    /// Runs `probes`, and returns its result with the events that contain packet headers or report a drop.
     pub(crate) async fn during<T>(
         mut self,
         mut probes: impl Future<Output = T> + Unpin,
@@ -112,7 +114,7 @@ impl Tracing {
                 read = socket.recv_from_full(), if is_readable => is_readable = keep(read),
             }
         };
-        // The rest, without any that come later.
+        // Unsubscribe so that no new events arrive, then drain the queued ones.
         if socket.socket_mut().drop_membership(GROUP).is_ok() {
             while keep(socket.socket_ref().recv_from_full()) {}
         }
@@ -126,29 +128,29 @@ impl Drop for Tracing {
     }
 }
 
-/// Marks UDP and TCP from or to the port of the probes, the tunnel's packets with the former in them, and the errors by which containers
-/// answer them.
+/// Returns rules that trace UDP and TCP packets from or to the probe port, encapsulated UDP probes, and the
+/// ICMP errors with which containers respond to probes.
 fn ip_rules(family: Family, wrapping: Wrapping) -> Vec<Vec<u8>> {
     let header = u32::from(ip_header_bytes(family));
     let port = |at: u32, port: u16| [load(2, at, 2), equal(&port.to_be_bytes())].concat();
     let inner = |at| match wrapping {
-        // Before the inner UDP header are those of UDP, VXLAN, Ethernet and IP.
+        // The outer UDP, VXLAN, Ethernet and inner IP headers precede the inner UDP header.
         Wrapping::Udp(tunnel) => {
             Some([is(UDP), port(2, tunnel), port(8 + 8 + 14 + header + at, PORT)].concat())
         }
         Wrapping::IpInIp => Some([is(IP_IN_IP), port(header + at, PORT)].concat()),
         Wrapping::Bare => None,
     };
-    // Behind 8 bytes of ICMP and an IP header are the ports of the packet that it is about.
+    // An ICMP error quotes the original packet, whose ports follow the 8-byte ICMP header and an IP header.
     let error = [is(icmp(family)), port(8 + header, PORT)].concat();
     let plain = |protocol, at| [is(protocol), port(at, PORT)].concat();
     let all = [plain(UDP, 0), plain(UDP, 2), plain(TCP, 0), plain(TCP, 2), error].into_iter();
     all.chain(inner(0)).chain(inner(2)).map(|conditions| rule(&conditions)).collect()
 }
 
-/// Marks the questions for the stand-in's hardware address, and its own.
+/// Returns rules that trace ARP packets with the probe endpoint as sender (offset 14) or target (offset 24).
 fn arp_rules(station: Ipv4Addr) -> [Vec<u8>; 2] {
-    /// `NFT_META_PROTOCOL`, and where a packet of ARP has the addresses of sender and target.
+    /// `NFT_META_PROTOCOL`.
     const PROTOCOL: u32 = 1;
     [14, 24].map(|at| {
         let conditions =
@@ -157,7 +159,8 @@ fn arp_rules(station: Ipv4Addr) -> [Vec<u8>; 2] {
     })
 }
 
-/// The same for IPv6, whose questions and answers name the address behind 8 bytes of ICMP.
+/// Returns rules that trace IPv6 neighbour solicitations and advertisements for the probe endpoint. The
+/// target address is at offset 8.
 fn discovery_rules(station: Ipv6Addr) -> [Vec<u8>; 2] {
     NEIGHBOUR_DISCOVERY.map(|kind| {
         let is_it = [load(2, 0, 1), equal(&[kind]), load(2, 8, 16), equal(&station.octets())];
@@ -165,7 +168,7 @@ fn discovery_rules(station: Ipv6Addr) -> [Vec<u8>; 2] {
     })
 }
 
-/// `NFTA_RULE_EXPRESSIONS`: these conditions, and `meta nftrace set 1`.
+/// Encodes `NFTA_RULE_EXPRESSIONS` with these conditions, followed by `meta nftrace set 1`.
 fn rule(conditions: &[u8]) -> Vec<u8> {
     const TRACE: u32 = 12;
     let one = expression("immediate", &[number(1, 1), nested(2, &[attribute(1, &[1])])]);

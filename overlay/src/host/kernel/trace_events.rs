@@ -1,4 +1,5 @@
-//! Reads what the kernel says of a traced packet (`NFT_MSG_TRACE`). No I/O: [`trace`](super::trace) listens.
+//! Parses nftables trace messages (`NFT_MSG_TRACE`), which [`trace`](super::trace) receives. This module
+//! performs no I/O.
 
 use std::net::IpAddr;
 
@@ -11,10 +12,10 @@ use super::traced::{RuleId, TraceEvent, TracedPacket, icmp};
 /// `NFNL_SUBSYS_NFTABLES` and `NFT_MSG_TRACE`.
 const TRACE: u16 = (10 << 8) | 0x11;
 
-/// The types of ICMP by which IPv6 asks for a hardware address, and answers.
+/// The ICMP types of IPv6 neighbour solicitations and advertisements.
 pub(super) const NEIGHBOUR_DISCOVERY: [u8; 2] = [135, 136];
 
-/// Reads a message; `None` if it is another one.
+/// Parses a trace event. Returns `None` for any other message.
 pub(super) fn event(message: &AnswerMessage<'_>) -> Option<TraceEvent> {
     let body = message.body;
     let value = |kind| attribute(body, 4, kind);
@@ -65,7 +66,8 @@ mod tests {
     use super::super::answers::messages;
     use super::*;
 
-    /// A message with these attributes of a chain of the family `ip`, numbers in network order.
+    /// Builds a trace message of the family `ip` with these attributes. Numeric values must be in network
+    /// byte order.
     fn message(attributes: &[(u16, &[u8])]) -> Vec<u8> {
         let attribute = |(kind, value): &(u16, &[u8])| {
             let length = u16::try_from(4 + value.len()).unwrap_or_default();
@@ -112,7 +114,7 @@ mod tests {
             Some(TraceEvent { id: 9, packet: Some(packet), rule: rule(handle), is_dropped })
         };
         assert_eq!(read(3, 0, 1), expected(Some(7), true));
-        assert_eq!(read(3, 3, 1), expected(Some(7), true), "a program decides, if there is one");
+        assert_eq!(read(3, 3, 1), expected(Some(7), true), "a packet queued to user space counts as dropped");
         assert_eq!(read(3, 1, 0), expected(Some(7), false));
         assert_eq!(read(3, -3, 0), expected(Some(7), false), "a jump");
         assert_eq!(read(1, 0, 0), expected(None, true));

@@ -1,15 +1,16 @@
-//! The events of an nftables trace. [`super::trace`] receives them.
+//! Data types for the events of an nftables trace, which show the rule that drops a probe. [`super::trace`]
+//! receives the events.
 
 use std::net::IpAddr;
 
 use overlay_types::Family;
 
-/// Numbers of protocols.
+/// IP protocol numbers.
 pub(crate) const IP_IN_IP: u8 = 4;
 pub(crate) const TCP: u8 = 6;
 pub(crate) const UDP: u8 = 17;
 
-/// That of ICMP.
+/// Returns the IP protocol number of ICMP in this family.
 pub(crate) fn icmp(family: Family) -> u8 {
     match family {
         Family::V4 => 1,
@@ -20,36 +21,36 @@ pub(crate) fn icmp(family: Family) -> u8 {
 /// A rule of nftables, or the policy of a chain.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct RuleId {
-    /// As `nft` calls it.
+    /// The table's family, as `nft` spells it.
     pub(crate) family: &'static str,
     pub(crate) table: String,
     pub(crate) chain: String,
-    /// `None` stands for the policy.
+    /// The rule's handle, or `None` for the chain's policy.
     pub(crate) handle: Option<u64>,
 }
 
-/// The beginning of a packet, and the way that it takes.
+/// The header fields and the direction of a traced packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TracedPacket {
-    /// Whether it is on its way out. What is forwarded is too, once the kernel knows where it goes.
+    /// Whether the packet has an output interface. A forwarded packet has one after the routing decision.
     pub(crate) leaves: bool,
     pub(crate) family: Family,
-    /// Sender and receiver; `None` if it asks for a hardware address, or tells one.
+    /// The source and destination addresses, or `None` for ARP and neighbour discovery.
     pub(crate) ip: Option<[IpAddr; 2]>,
-    /// The number of the protocol in it.
+    /// The IP protocol number.
     pub(crate) protocol: u8,
-    /// The ports of the sender and of the receiver, if it has some.
+    /// The source and destination ports, or zeros if there are none.
     pub(crate) ports: [u16; 2],
 }
 
-/// What a rule or policy has done with a packet.
+/// The verdict of one rule or chain policy on a packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct TraceEvent {
-    /// The same for all events of a packet.
+    /// The trace ID, which all events of one packet share.
     pub(crate) id: u32,
-    /// Only the first event in each chain has it.
+    /// The packet's headers. Only the first event in each chain has them.
     pub(crate) packet: Option<TracedPacket>,
     pub(crate) rule: RuleId,
-    /// Whether that was its end: it is dropped, or given to a program.
+    /// Whether the packet was dropped, stolen, or queued to user space.
     pub(crate) is_dropped: bool,
 }

@@ -1,4 +1,5 @@
-//! Puts BPF programs at a device, as `tc filter` does. There they stay until the device is deleted.
+//! Attaches eBPF programs to a device's tc ingress and egress hooks, like `tc filter`. The programs stay
+//! attached after overlayd exits, until they are removed or the device is deleted.
 
 use std::collections::BTreeSet;
 use std::os::fd::{AsRawFd as _, BorrowedFd};
@@ -19,7 +20,7 @@ use super::netlink::{Netlink, NetlinkError, failed};
 use super::nftables::text;
 use super::requests::List;
 
-/// Which of a device's packets a program sees.
+/// The tc hook of a device to which a program is attached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Side {
     Arriving,
@@ -35,7 +36,8 @@ impl Side {
     }
 }
 
-/// A filter's place among those of a device's side, by which that of an earlier run is found and replaced.
+/// The priority and handle of a tc filter. They are fixed, so that a filter from an earlier run can be found
+/// and replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Slot {
     pub priority: u16,
@@ -43,10 +45,11 @@ pub struct Slot {
 }
 
 impl Slot {
-    /// That of the programs at the VXLAN device.
+    /// The slot of the programs on the VXLAN device.
     pub const TUNNEL: Self = Self { priority: 8472, handle: 1 };
 
-    /// That of a network's shortcut: after the counting, and after all that others are likely to add.
+    /// Returns the slot of a network's fast path. It runs after the programs that count packets, and after
+    /// any filter that other software is likely to add.
     pub fn shortcut(vni: Vni) -> Self {
         Self { priority: 65_472, handle: vni.get() + 1 }
     }
@@ -55,7 +58,7 @@ impl Slot {
         self.priority > Self::shortcut(Vni::DEFAULT).priority
     }
 
-    /// Whether an overlayd has put the filter there.
+    /// Returns whether the filter has one of the priorities that overlayd uses.
     pub fn is_ours(self) -> bool {
         [Self::TUNNEL, Self::shortcut(Vni::DEFAULT)].iter().any(|ours| ours.priority == self.priority)
     }
@@ -64,7 +67,7 @@ impl Slot {
 /// `ETH_P_ALL`: every packet.
 const ALL: u16 = 3;
 
-/// A request for this place at a device.
+/// Builds a tc message for this device, parent, handle and kind.
 fn at(device: u32, parent: TcHandle, handle: TcHandle, kind: &str) -> TcMessage {
     let mut message = TcMessage::with_index(i32::try_from(device).unwrap_or(0));
     (message.header.parent, message.header.handle) = (parent, handle);
@@ -72,20 +75,20 @@ fn at(device: u32, parent: TcHandle, handle: TcHandle, kind: &str) -> TcMessage 
     message
 }
 
-/// The queueing discipline that filters need. It queues nothing.
+/// Builds the request that adds the `clsact` qdisc, which holds filters and does not queue packets.
 fn queue(device: u32) -> RouteNetlinkMessage {
     let handle = TcHandle { major: 0xffff, minor: 0 };
     RouteNetlinkMessage::NewQueueDiscipline(at(device, TcHandle::CLSACT, handle, "clsact"))
 }
 
-/// The place of a filter of ours.
+/// Builds the message that identifies one of our BPF filters.
 fn place(device: u32, side: Side, slot: Slot) -> TcMessage {
     let mut filter = at(device, side.parent(), TcHandle::from(slot.handle), TcFilterBpf::KIND);
     filter.header.info = u32::from(slot.priority) << 16 | u32::from(ALL.to_be());
     filter
 }
 
-/// A filter that shows packets to `program`.
+/// Builds the request that adds a direct-action filter running `program`.
 fn filter(mut filter: TcMessage, program: BorrowedFd<'_>) -> RouteNetlinkMessage {
     let options = [
         TcFilterBpfOption::ProgFd(u32::try_from(program.as_raw_fd()).unwrap_or(0)),
@@ -97,32 +100,32 @@ fn filter(mut filter: TcMessage, program: BorrowedFd<'_>) -> RouteNetlinkMessage
 }
 
 impl Netlink {
-    /// Shows all packets that leave by the device of this index to the first program, and those that come in by it to the second. They
-    /// take the places of an earlier run's.
+    /// Attaches the programs `egress` and `ingress` to the interface with index `device`, replacing those of
+    /// an earlier run.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// When the kernel rejects the request.
     pub async fn show_packets(
         &self,
         device: u32,
         leaving: BorrowedFd<'_>,
         arriving: BorrowedFd<'_>,
     ) -> Result<(), NetlinkError> {
-        // The kernel would give it both programs, for arriving packets.
+        // With an `ingress` qdisc, the kernel would attach both programs to the ingress hook.
         if self.queues().await?.contains(&(device, "ingress".to_owned())) {
             return Err(NetlinkError::Other {
                 what: "add filters to the device".to_owned(),
-                why: "its queueing discipline `ingress` leaves no room: use `clsact`".to_owned(),
+                why: "its `ingress` qdisc has no egress hook: use `clsact`".to_owned(),
             });
         }
         self.add_filter(device, Side::Arriving, Slot::TUNNEL, arriving).await?;
         self.add_filter(device, Side::Leaving, Slot::TUNNEL, leaving).await
     }
 
-    /// Whether packets that leave by the device of this index, and those that come in by it, are shown to programs of ours.
+    /// Returns whether our tunnel programs are attached to both hooks of the interface with this index.
     ///
     /// # Errors
-    /// When the kernel cannot be asked.
+    /// When a netlink request fails.
     pub async fn shows_packets(&self, index: u32) -> Result<bool, NetlinkError> {
         for side in Side::BOTH {
             if !self.filters(index, side).await?.contains(&Slot::TUNNEL) {
@@ -132,10 +135,11 @@ impl Netlink {
         Ok(true)
     }
 
-    /// Shows a side's packets to a program, in the place of the one that is in this slot.
+    /// Attaches `program` to a hook, replacing any filter in `slot`. Adds the `clsact` qdisc if it is
+    /// missing.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// When the kernel rejects the request.
     pub async fn add_filter(
         &self,
         device: u32,
@@ -150,15 +154,18 @@ impl Netlink {
         self.ask(filter(place(device, side, slot), program), NLM_F_CREATE).await
     }
 
+    /// Removes the filter in `slot`.
+    ///
     /// # Errors
     /// When there is no filter in this slot.
     pub async fn remove_filter(&self, device: u32, side: Side, slot: Slot) -> Result<(), NetlinkError> {
         self.ask(RouteNetlinkMessage::DelTrafficFilter(place(device, side, slot)), 0).await
     }
 
-    /// The filters of a side, of whatever kind.
+    /// Lists the slots of all filters on a hook, whatever their kind.
     pub(super) async fn filters(&self, device: u32, side: Side) -> Result<Vec<Slot>, NetlinkError> {
-        // `struct tcmsg`: family, device, handle, parent, and the priority above the protocol.
+        // `struct tcmsg` holds the family, device, handle, parent and `tcm_info`, whose upper 16 bits are the
+        // priority.
         let slot = |body: &[u8]| {
             Some(Slot { priority: u16::try_from(number(body, 16)? >> 16).ok()?, handle: number(body, 8)? })
         };
@@ -166,14 +173,14 @@ impl Netlink {
         Ok(self.bulk.list((list, self.family), slot).await?)
     }
 
-    /// The queueing disciplines of all devices: the device's index, and the kind.
+    /// Lists the qdiscs of all devices, as pairs of interface index and kind.
     pub(super) async fn queues(&self) -> Result<BTreeSet<(u32, String)>, NetlinkError> {
         let queue = |body: &[u8]| Some((number(body, 4)?, text(attribute(body, 20, 1)?)));
         Ok(self.bulk.list((List::Queues, self.family), queue).await?.into_iter().collect())
     }
 
     async fn ask(&self, message: RouteNetlinkMessage, flags: u16) -> Result<(), NetlinkError> {
-        let failed = || failed("change the BPF programs at the device");
+        let failed = || failed("change the BPF programs on the device");
         let mut request = NetlinkMessage::from(message);
         request.header.flags = NLM_F_REQUEST | NLM_F_ACK | flags;
         let mut answers = self.handle.clone().request(request).map_err(failed())?;

@@ -1,5 +1,5 @@
-//! Reads and sets the keys and peers of a WireGuard device: the kernel's by generic netlink, that of a program such as `wireguard-go` through
-//! the program's socket.
+//! Reads and sets the keys and peers of a WireGuard device. A kernel device is configured over generic
+//! netlink. A user-space implementation such as `wireguard-go` is configured through its UAPI socket.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -23,28 +23,28 @@ use rtnetlink::packet_core::{
     NetlinkSerializable,
 };
 
-/// How many peers go with one message: the kernel takes 64 KiB of them.
+/// The number of peers per netlink message. The attribute that holds them is limited to 64 KiB.
 const PEERS_AT_ONCE: usize = 200;
 
-/// How long a program may take to answer.
+/// The read and write timeout of the UAPI socket.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// A peer as it should be.
+/// The desired configuration of a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct WantedPeer {
     pub key: WireGuardKey,
     pub endpoint: SocketAddr,
     pub subnets: BTreeSet<Subnet>,
     pub shared_key: Option<[u8; 32]>,
-    /// Seconds between packets that keep a way through NAT open; 0 for none.
+    /// The interval in seconds of the keepalives that hold a NAT mapping open, or 0 to disable them.
     pub keepalive_s: u16,
-    /// Whether the device asks it for a session at once, and not when there is something to send.
+    /// Whether to start a handshake immediately, rather than when there is data to send.
     pub greet: bool,
 }
 
 impl WantedPeer {
-    /// The values that its keepalive gets, one after the other. There is no request for a session, but a keepalive is sent as soon as it is
-    /// turned on.
+    /// Returns the keepalive intervals to set, in order. WireGuard has no command that starts a handshake,
+    /// but enabling keepalives sends one immediately, which has that effect.
     fn keepalives(&self) -> impl Iterator<Item = u16> {
         self.greet.then_some(1).into_iter().chain([self.keepalive_s])
     }
@@ -56,24 +56,25 @@ pub(crate) struct DeviceChange {
     pub private_key: Option<[u8; 32]>,
     pub port: Option<u16>,
     pub peers: Vec<WantedPeer>,
-    /// Are removed last, so that a subnet which gets another key is never without one.
+    /// The peers to remove. They are removed last, so that a subnet that moves to another key always has a
+    /// peer.
     pub gone: Vec<WireGuardKey>,
 }
 
-/// A peer as it is.
+/// The current state of a peer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct PeerState {
     pub endpoint: Option<SocketAddr>,
     pub allowed: BTreeSet<Subnet>,
     pub shared_key: Option<[u8; 32]>,
     pub keepalive_s: u16,
-    /// How long ago both have last agreed on a key.
+    /// The time since the latest handshake, if there was one.
     pub handshake: Option<Duration>,
     pub received_bytes: u64,
     pub sent_bytes: u64,
 }
 
-/// A device as it is.
+/// The current state of a device.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct DeviceState {
     pub private_key: Option<[u8; 32]>,
@@ -84,7 +85,7 @@ pub(crate) struct DeviceState {
 /// Reads the device.
 ///
 /// # Errors
-/// When there is none of this name, or it is no WireGuard device.
+/// When the device does not exist or is not a WireGuard device.
 pub(crate) fn read(device: &str) -> io::Result<DeviceState> {
     at_device(device, |program| read_from_program(&ask(program, "get=1\n\n")?), || read_from_kernel(device))
 }
@@ -92,7 +93,7 @@ pub(crate) fn read(device: &str) -> io::Result<DeviceState> {
 /// Changes the device.
 ///
 /// # Errors
-/// When there is none of this name, it is no WireGuard device, or the change is refused.
+/// When the device does not exist, is not a WireGuard device, or rejects the change.
 pub(crate) fn change(device: &str, change: &DeviceChange) -> io::Result<()> {
     at_device(
         device,
@@ -105,13 +106,14 @@ pub(crate) fn change(device: &str, change: &DeviceChange) -> io::Result<()> {
     )
 }
 
-/// Asks the program behind the device if one listens, and otherwise the kernel: a program that was killed leaves its socket behind.
+/// Calls `user_space` if a process listens on the device's UAPI socket, and `kernel` otherwise. It must
+/// connect to find out, because a killed process leaves its socket file behind.
 fn at_device<T>(
     device: &str,
     program: impl FnOnce(UnixStream) -> io::Result<T>,
     kernel: impl FnOnce() -> io::Result<T>,
 ) -> io::Result<T> {
-    // That is where wireguard-go listens. In a container it need not be /run.
+    // This is the path that wireguard-go uses. In a container, /var/run may differ from /run.
     match UnixStream::connect(format!("/var/run/wireguard/{device}.sock")) {
         Ok(stream) => program(stream),
         Err(refused) if refused.kind() != io::ErrorKind::NotFound && !is_in_kernel() => Err(refused),
@@ -144,7 +146,7 @@ fn read_from_kernel(device: &str) -> io::Result<DeviceState> {
     Ok(state)
 }
 
-/// One with many addresses may go on in the next message.
+/// Merges a peer's attributes into `peers`. A peer with many allowed IPs may continue in the next message.
 fn add_peer(peers: &mut BTreeMap<WireGuardKey, PeerState>, attributes: &[WireguardPeerAttribute]) {
     let key = attributes.iter().find_map(|attribute| match attribute {
         WireguardPeerAttribute::PublicKey(key) => Some(WireGuardKey(*key)),
@@ -184,14 +186,14 @@ fn subnet(attributes: &[WireguardAllowedIpAttr]) -> Option<Subnet> {
     Subnet::new(address?, length?)
 }
 
-/// How long ago this was, in seconds since 1970; `None` for never.
-#[expect(clippy::disallowed_methods, reason = "the kernel says when, and not how long ago")]
+/// Returns the time elapsed since a Unix timestamp, or `None` for 0, which means never.
+#[expect(clippy::disallowed_methods, reason = "the kernel reports a wall-clock timestamp")]
 fn age(seconds: u64) -> Option<Duration> {
     let then = UNIX_EPOCH + Duration::from_secs(seconds);
     (seconds > 0).then(|| SystemTime::now().duration_since(then).unwrap_or_default())
 }
 
-/// The messages that make a change.
+/// Builds the netlink messages that apply `change`.
 fn messages(device: &str, change: &DeviceChange) -> Vec<WireguardMessage> {
     let message = |more: Vec<WireguardAttribute>| {
         let attributes = std::iter::once(WireguardAttribute::IfName(device.to_owned())).chain(more).collect();
@@ -222,7 +224,7 @@ fn of_peer(peer: &WantedPeer) -> impl Iterator<Item = WireguardPeer> {
             WireguardAllowedIpAttr::Cidr(subnet.len()),
         ])
     };
-    // Only the first entry has them.
+    // Only the peer's first entry carries these settings, because `append` empties the vector.
     let mut settings = vec![
         WireguardPeerAttribute::Flags(WireguardPeerFlags::ReplaceAllowedIps),
         WireguardPeerAttribute::PresharedKey(peer.shared_key.unwrap_or_default()),
@@ -239,7 +241,7 @@ fn of_peer(peer: &WantedPeer) -> impl Iterator<Item = WireguardPeer> {
     })
 }
 
-/// Sends a message to the kernel's WireGuard and returns what it answers.
+/// Sends a message to the kernel's WireGuard module and returns the responses.
 fn exchange(message: WireguardMessage, flags: u16) -> io::Result<Vec<WireguardMessage>> {
     let family = family("wireguard")?;
     let mut message = GenlMessage::from_payload(message);
@@ -252,7 +254,7 @@ pub fn is_in_kernel() -> bool {
     family("wireguard").is_ok()
 }
 
-/// The number by which this kernel knows a family of generic netlink.
+/// Resolves the name of a generic netlink family to its ID.
 pub(super) fn family(name: &str) -> io::Result<u16> {
     let attributes = vec![GenlCtrlAttrs::FamilyName(name.to_owned())];
     let question = GenlMessage::from_payload(GenlCtrl { cmd: GenlCtrlCmd::GetFamily, nlas: attributes });
@@ -298,7 +300,7 @@ where
     }
 }
 
-/// Sends a request to a program and returns the lines of its answer.
+/// Sends a UAPI request, and returns the `key=value` lines of the response.
 fn ask(mut stream: UnixStream, request: &str) -> io::Result<Vec<(String, String)>> {
     stream.set_read_timeout(Some(PATIENCE))?;
     stream.set_write_timeout(Some(PATIENCE))?;
@@ -351,7 +353,7 @@ fn read_from_program(pairs: &[(String, String)]) -> io::Result<DeviceState> {
     Ok(state)
 }
 
-/// The request that makes a change.
+/// Encodes `change` as a UAPI `set` request.
 fn in_words(change: &DeviceChange) -> String {
     let mut text = "set=1\n".to_owned();
     let mut line =
@@ -366,7 +368,8 @@ fn in_words(change: &DeviceChange) -> String {
         line("public_key", &hex(&peer.key.0));
         line("preshared_key", &hex(&peer.shared_key.unwrap_or_default()));
         line("endpoint", &peer.endpoint);
-        // The program starts a new peer at the next key, and would drop packets for it until then.
+        // Repeat the key: wireguard-go starts a new peer only at the next `public_key` line, and would drop
+        // its packets until then.
         line("public_key", &hex(&peer.key.0));
         line("replace_allowed_ips", &true);
         for subnet in &peer.subnets {

@@ -1,4 +1,5 @@
-//! Lists the host's devices with their bridges, queues and filters.
+//! Lists the host's devices with their bridges, qdiscs and tc filters, and the neighbours behind each bridge
+//! port. The eBPF fast path uses this topology to decide where it can be attached.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,13 +13,13 @@ use super::netlink::{Netlink, NetlinkError};
 use super::requests::List;
 use super::traffic_control::{Side, Slot};
 
-/// A device, as far as it bears on the way of a packet through the host.
+/// The properties of a device that affect a packet's path through the host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[allow(clippy::struct_excessive_bools, reason = "each is a fact of its own")]
+#[allow(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct LinkInfo {
     pub index: u32,
     pub name: String,
-    /// As `ip link` calls it: `veth`, `bridge`, `ipip`...
+    /// The kind as `ip link` shows it, such as `veth`, `bridge` or `ipip`.
     pub kind: String,
     pub is_ethernet: bool,
     /// The bridge or bond that it is a port of.
@@ -26,24 +27,25 @@ pub struct LinkInfo {
     /// Whether its other end is in another network namespace.
     pub leads_elsewhere: bool,
     pub addresses: Vec<IpAddr>,
-    /// Whether packets wait in a queue before they leave. Virtual devices have none unless somebody shapes their traffic.
+    /// Whether the device has a root qdisc that queues packets. Virtual devices have none unless their
+    /// traffic is shaped.
     pub has_queue: bool,
-    /// Whether it has the queueing discipline `ingress`, which leaves no room for `clsact`.
+    /// Whether the device has the `ingress` qdisc, which cannot coexist with `clsact`.
     pub has_ingress_queue: bool,
-    /// Whether it has the queueing discipline `fq`, which tells flows apart by their sockets.
+    /// Whether the device has the `fq` qdisc, which identifies flows by their sockets.
     pub queues_by_socket: bool,
     pub has_xdp: bool,
-    /// The most bytes and segments that it takes in one piece (GSO).
+    /// The device's GSO limits: the maximum size in bytes, and the maximum number of segments.
     pub largest: [u32; 2],
     pub filters: Vec<(Side, Slot)>,
     pub received_packets: u64,
 }
 
 impl Netlink {
-    /// All devices.
+    /// Lists all devices with their addresses, qdiscs and tc filters.
     ///
     /// # Errors
-    /// When the kernel cannot be asked.
+    /// When a netlink request fails.
     pub async fn wiring(&self) -> Result<Vec<LinkInfo>, NetlinkError> {
         let links = self.links().await?;
         let addresses = self.addresses().await?;
@@ -63,10 +65,11 @@ impl Netlink {
         Ok(devices)
     }
 
-    /// The neighbours of these bridges, each with its hardware address and the port that the bridge has seen that at.
+    /// Lists the neighbours of these bridges, each with its MAC address and the index of the port on which
+    /// the bridge learned it.
     ///
     /// # Errors
-    /// When the kernel cannot be asked.
+    /// When a netlink request fails.
     pub async fn behind_bridges(&self, bridges: &[u32]) -> Result<Vec<(IpAddr, [u8; 6], u32)>, NetlinkError> {
         let ours = bridges.to_vec();
         // `struct ndmsg`, `NDA_MASTER` and `NDA_LLADDR`.
@@ -96,7 +99,7 @@ fn wired(link: &LinkMessage) -> LinkInfo {
         name: interface(link).name,
         kind: link_state(link).kind.name().to_owned(),
         is_ethernet: link.header.link_layer_type == LinkLayerType::Ether,
-        // More is only for BIG TCP, which takes no shortcut.
+        // Higher limits apply only to BIG TCP, which does not use the fast path.
         largest: [65_536, 65_535],
         ..LinkInfo::default()
     };
@@ -104,7 +107,7 @@ fn wired(link: &LinkMessage) -> LinkInfo {
         match attribute {
             LinkAttribute::Controller(master) => device.master = Some(*master),
             LinkAttribute::LinkNetNsId(_) => device.leads_elsewhere = true,
-            // The second is that of a device that has never been up.
+            // `noop` is the qdisc of a device that has never been up.
             LinkAttribute::Qdisc(name) => device.has_queue = !["noqueue", "noop"].contains(&name.as_str()),
             LinkAttribute::Xdp(xdp) => device.has_xdp = !xdp.contains(&LinkXdp::Attached(XdpAttached::None)),
             LinkAttribute::GsoMaxSize(bytes) | LinkAttribute::GsoIpv4MaxSize(bytes) => {

@@ -1,12 +1,14 @@
-//! What a piece of work costs, for tasks that rest in proportion to it.
+//! Measures the CPU time of a piece of work, for periodic tasks that limit their CPU use by sleeping in
+//! proportion to it.
 
 use std::time::Duration;
 
 use nix::time::ClockId;
 
-/// Runs `work`, and returns the processor time that it has taken on this thread.
+/// Runs `work`, and returns its result with the CPU time that it used on this thread.
 ///
-/// By the clock, a host that stalls for seconds in the middle would rest for minutes afterwards.
+/// Wall-clock time is unsuitable: if the host stalled for seconds during `work`, the task would sleep for
+/// minutes afterwards.
 pub(crate) fn with_cost<T>(work: impl FnOnce() -> T) -> (T, Duration) {
     let used = || ClockId::CLOCK_THREAD_CPUTIME_ID.now().map(Duration::from).unwrap_or_default();
     let before = used();

@@ -1,7 +1,9 @@
-//! Files that other processes read at the same time, in directories that may belong to other users.
+//! Atomic, symlink-safe access to files that other processes read concurrently, in directories that may
+//! belong to other users.
 //!
-//! overlayd is root, so whoever owns a directory that it writes to must not be able to send it elsewhere: links are
-//! followed only if root or overlayd's own user made them, and files are made anew, never opened for writing.
+//! overlayd may run as root, so the owner of a directory must not be able to redirect its writes. Symlinks in
+//! a path are followed only if they belong to root or to overlayd's own user. Existing files are always
+//! replaced, and never opened for writing.
 
 use std::collections::VecDeque;
 use std::ffi::{OsStr, OsString};
@@ -17,25 +19,25 @@ use nix::unistd::{UnlinkatFlags, geteuid, unlinkat};
 use weft_common::file::{Writers, replace_at};
 use weft_common::text;
 
-/// Links on the way to a directory, as many as the kernel follows.
+/// The maximum number of symlinks in a path, which equals the kernel's limit.
 const MOST_LINKS: usize = 40;
 
 const NEW_DIRECTORY: Mode = Mode::from_bits_truncate(0o755);
 const NEW_FILE: Mode = Mode::from_bits_truncate(0o644);
 
-/// Writes beside the file and renames, so that a reader sees the old or the new text, never half of it. Makes the
-/// directory if there is none.
+/// Writes a temporary file and renames it, so that readers see either the old or the new contents. Creates
+/// missing directories.
 ///
 /// # Errors
-/// When the path names no file, leads over somebody else's link, or the system refuses.
+/// When the path has no file name or contains another user's symlink, or a system call fails.
 pub(crate) fn write_atomically(file: &Path, text: &str) -> io::Result<()> {
     write(file, text, NEW_FILE)
 }
 
-/// The same for what only we and root may read.
+/// Atomically writes a file that only its owner and root can read.
 ///
 /// # Errors
-/// As [`write_atomically`].
+/// See [`write_atomically`].
 pub(crate) fn write_secret(file: &Path, text: &str) -> io::Result<()> {
     write(file, text, Mode::S_IRUSR)
 }
@@ -46,14 +48,14 @@ fn write(file: &Path, text: &str, mode: Mode) -> io::Result<()> {
         .map(drop)
 }
 
-/// Reads a file that is no link and no pipe. With `trusted` also only one that nobody but root and our own user can have
-/// written.
+/// Reads a regular file, rejecting symlinks and FIFOs. With `trusted`, the file must also belong to root or
+/// to our own user, and not be writable by anyone else.
 ///
 /// # Errors
-/// When it is not such a file, or the system refuses.
+/// When the file fails these checks, or a system call fails.
 pub(crate) fn read(file: &Path, trusted: bool) -> io::Result<String> {
     let (directory, name) = Directory::of(file)?;
-    // Opening a pipe would wait for somebody to write to it.
+    // Without `O_NONBLOCK`, opening a FIFO would block until it has a writer.
     let flags = OFlag::O_RDONLY | OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK | OFlag::O_CLOEXEC;
     let opened =
         openat(&directory.file, name.as_os_str(), flags, Mode::empty()).map_err(|errno| match errno {
@@ -73,10 +75,10 @@ pub(crate) fn read(file: &Path, trusted: bool) -> io::Result<String> {
     text::decode(&bytes).map_err(io::Error::other)
 }
 
-/// Removes a file, if it is there.
+/// Removes a file, if it exists.
 ///
 /// # Errors
-/// When the system refuses.
+/// When a system call fails.
 pub(crate) fn remove(file: &Path) -> io::Result<()> {
     match Directory::of(file) {
         Ok((directory, name)) => directory.remove(&name),
@@ -85,29 +87,30 @@ pub(crate) fn remove(file: &Path) -> io::Result<()> {
     }
 }
 
-/// An open directory: what is done in it is done there even if its path leads elsewhere by now.
+/// An open directory. Operations use its file descriptor, so later changes to the path cannot redirect them.
 #[derive(Debug)]
 pub(crate) struct Directory {
     file: OwnedFd,
 }
 
 impl Directory {
-    /// The directory of a file, and the file's name.
+    /// Opens the parent directory of `file`, and returns it with the file name.
     ///
     /// # Errors
-    /// When there is no such directory, or somebody else's link leads to it.
+    /// When the directory does not exist, or its path contains another user's symlink.
     pub(crate) fn of(file: &Path) -> io::Result<(Self, OsString)> {
         Self::open(file, false)
     }
 
-    /// As [`Directory::of`], but makes what is missing.
+    /// Works like [`Directory::open_parent`], but creates missing directories.
     ///
     /// # Errors
-    /// Also when a directory cannot be made.
+    /// When a directory cannot be created, or the path contains another user's symlink.
     pub(crate) fn make_for(file: &Path) -> io::Result<(Self, OsString)> {
         Self::open(file, true)
     }
 
+    /// Walks the path one component at a time, in order to check the owner of each symlink.
     fn open(file: &Path, make: bool) -> io::Result<(Self, OsString)> {
         let name = file.file_name().ok_or_else(|| io::Error::other("is not a file name"))?.to_owned();
         let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
@@ -141,10 +144,10 @@ impl Directory {
         Ok((Self { file: here }, name))
     }
 
-    /// Removes a file of the directory, if it is there.
+    /// Removes a file from the directory, if it exists.
     ///
     /// # Errors
-    /// When the system refuses.
+    /// When the system call fails.
     pub(crate) fn remove(&self, name: &OsStr) -> io::Result<()> {
         match unlinkat(&self.file, name, UnlinkatFlags::NoRemoveDir) {
             Ok(()) | Err(Errno::ENOENT) => Ok(()),
@@ -152,10 +155,11 @@ impl Directory {
         }
     }
 
-    /// Device and inode of a file of the directory, which differ from those of a later file of this name.
+    /// Returns the device and inode numbers of a file in the directory, which distinguish it from a later
+    /// file with the same name.
     ///
     /// # Errors
-    /// When it is not there.
+    /// When the file does not exist.
     pub(crate) fn identity(&self, name: &OsStr) -> io::Result<(u64, u64)> {
         let found = fstatat(&self.file, name, AtFlags::AT_SYMLINK_NOFOLLOW)?;
         Ok((found.st_dev, found.st_ino))
@@ -167,7 +171,7 @@ fn steps(path: &Path) -> VecDeque<OsString> {
     steps.map(|step| step.as_os_str().to_owned()).collect()
 }
 
-/// Where a link leads, if it may be followed.
+/// Returns the target of a symlink, if its owner is trusted.
 fn follow(directory: impl AsFd, name: &OsStr) -> io::Result<PathBuf> {
     let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
     let link = openat(directory, name, flags, Mode::empty())?;
@@ -195,7 +199,8 @@ fn is_trusted(found: &FileStat) -> bool {
     owner == 0 || owner == geteuid().as_raw() || (owner == NOBODY && in_user_namespace())
 }
 
-/// Whom the machine's root is in a user namespace (`cli demo`), where we can harm no more than the user who made it.
+/// The UID under which the machine's root appears inside a user namespace (`cli demo`). Trusting it there is
+/// safe, because overlayd has no more privileges than the user who created the namespace.
 const NOBODY: u32 = 65534;
 
 fn in_user_namespace() -> bool {

@@ -1,4 +1,4 @@
-//! A small HTTP server, for ports that answer by the path alone.
+//! A minimal HTTP/1 server for endpoints such as `/metrics`, whose response depends only on the request path.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -17,10 +17,11 @@ use tracing::debug;
 
 use crate::problem::Problems;
 
-/// Connections served at the same time; more wait.
+/// The maximum number of concurrent connections. Further clients wait in the listen backlog.
 const CONNECTIONS: usize = 64;
 
-/// Serves until the task is aborted. The log calls the server `name`.
+/// Serves requests until the task is aborted. `respond` receives each request's path, and `name` identifies
+/// the server in the log.
 pub(crate) async fn serve<R, F>(listener: TcpListener, name: &'static str, respond: R)
 where
     R: Fn(String) -> F + Clone + Send + 'static,

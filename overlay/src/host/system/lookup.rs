@@ -1,4 +1,4 @@
-//! Looks up the names in the store's URLs with the host's resolver.
+//! Resolves the host names in the store's URLs with the system resolver.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -10,7 +10,7 @@ use weft_common::url::{self, HostPort};
 /// The timeout for resolving a store member's name.
 const LOOKUP: Duration = Duration::from_secs(3);
 
-/// The addresses of the store's members. Names that cannot be looked up in time are left out.
+/// Returns the addresses of the store's members. Names that cannot be resolved in time are skipped.
 pub(crate) async fn addresses(endpoints: &[String]) -> BTreeSet<IpAddr> {
     let mut addresses = BTreeSet::new();
     for endpoint in endpoints {

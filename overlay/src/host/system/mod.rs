@@ -1,4 +1,5 @@
-//! Small services of the operating system and the process: files, locks, name lookups, an HTTP port, systemd.
+//! Small operating system helpers for overlayd: safe file access, locks, retries, CPU time, name lookups, an
+//! HTTP server, and systemd notifications.
 
 pub(crate) mod cost;
 pub(crate) mod file;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-/// How long to wait for a device or port that is taken. A child process holds our closed files until it runs its
-/// program (`iptables`), and an overlayd that was stopped may need a moment to end.
+/// How long to wait for a device or port that is in use. A forked child such as `iptables` holds copies of
+/// our file descriptors until its `exec`, and a stopped overlayd may need a moment to exit.
 const TAKEN: Duration = Duration::from_millis(500);
 
 const RETRY: Duration = Duration::from_millis(10);

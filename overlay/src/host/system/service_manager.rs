@@ -1,5 +1,5 @@
-//! Tells the service manager what it should know, as `sd_notify(3)` describes it, and never waits for long: one that reads nothing any
-//! more must not stop the daemon.
+//! Sends `sd_notify(3)` messages to the service manager (systemd), and uses its file descriptor store.
+//! Sending has a short timeout, so that a manager that has stopped reading cannot block the daemon.
 
 use std::io::{self, IoSlice};
 use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
@@ -13,17 +13,18 @@ use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 use sd_notify::NotifyState::{self, Custom, FdName, FdStore, FdStoreRemove};
 use tracing::debug;
 
-/// How long it may take to read what it was told before.
+/// How long to wait when the manager's receive queue is full.
 const PATIENCE: Duration = Duration::from_secs(1);
 
 pub(crate) fn is_there() -> bool {
     std::env::var_os("NOTIFY_SOCKET").is_some()
 }
 
-/// Tells it these states, and passes `files` on. Nothing happens without a service manager.
+/// Sends these states and file descriptors to the service manager. Does nothing if there is no service
+/// manager.
 ///
 /// # Errors
-/// When it cannot be reached, or does not read.
+/// When the manager's socket is unreachable, or its queue stays full.
 pub(crate) fn tell(states: &[NotifyState<'_>], files: &[BorrowedFd<'_>]) -> io::Result<()> {
     static IS_DEAF: AtomicBool = AtomicBool::new(false);
     let Some(path) = std::env::var_os("NOTIFY_SOCKET") else { return Ok(()) };
@@ -31,23 +32,24 @@ pub(crate) fn tell(states: &[NotifyState<'_>], files: &[BorrowedFd<'_>]) -> io::
     send(Path::new(&path), &text, files, &IS_DEAF)
 }
 
-/// Has it keep these files under this name while the daemon starts anew. systemd does that for units with `FileDescriptorStoreMax=`, until
-/// they are stopped; others close them at once.
+/// Asks the service manager to hold these file descriptors under `name` across a restart of the daemon.
+/// systemd holds them until the unit is stopped if it has `FileDescriptorStoreMax=`, and otherwise closes
+/// them immediately.
 pub(crate) fn keep(name: &str, files: &[BorrowedFd<'_>]) {
-    // BPF maps, and queues of a device, may look broken to it.
+    // Disable polling, because BPF maps and device queues may look broken to systemd when it polls them.
     if let Err(error) = tell(&[FdStore, FdName(name), Custom("FDPOLL=0")], files) {
         debug!("the service manager does not keep {name}: {error}");
     }
 }
 
-/// Has it close what it keeps under this name.
+/// Asks the service manager to close the file descriptors stored under `name`.
 pub(crate) fn close(name: &str) {
     if let Err(error) = tell(&[FdStoreRemove, FdName(name)], &[]) {
-        debug!("the service manager cannot be told to close {name}: {error}");
+        debug!("cannot ask the service manager to close {name}: {error}");
     }
 }
 
-/// Waits for a reader only if there was one the last time.
+/// Sends one datagram. If the previous send found the queue full, this one does not wait.
 fn send(path: &Path, text: &str, files: &[BorrowedFd<'_>], is_deaf: &AtomicBool) -> io::Result<()> {
     let socket = UnixDatagram::unbound()?;
     socket.connect(path)?;
@@ -74,7 +76,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("notify");
         let manager = UnixDatagram::bind(&path).unwrap();
-        // To wait for each of these would take far longer than the deadline.
+        // If every send waited for its timeout, the loop would far exceed the deadline.
         let sending = std::thread::spawn(move || {
             let is_deaf = AtomicBool::new(false);
             let sent = (0..2000).filter(|_| send(&path, "READY=1\n", &[], &is_deaf).is_ok()).count();
@@ -83,7 +85,7 @@ mod tests {
         eventually("the last message", wait::PATIENCE, || sending.is_finished().then_some(()));
         let (sent, path, is_deaf) = sending.join().unwrap();
         assert!(sent < 2000);
-        // It reads again.
+        // The manager resumes reading.
         let mut text = [0; 64];
         for _ in 0..sent {
             let length = manager.recv(&mut text).unwrap();

@@ -1,4 +1,5 @@
-//! Decides which interface and addresses this host uses on the underlay, and when they must change. No I/O and no clock.
+//! Decides which interface and addresses this host uses on the underlay, and when they must change. This
+//! module performs no I/O and does not read the clock.
 //!
 //! [`iface::select`](super::iface::select) picks the interface. `-public-ip` affects the choice too:
 //!
@@ -8,12 +9,12 @@
 //! | an address of this host, and no `-iface...` flag is given | that address and its interface |
 //! | another address of the chosen interface | that address, unless `-iface` names one |
 //! | elsewhere (NAT) | the address of the interface |
-//! | a free address in the interface's network, or without an `-iface...` flag in that of any | an error: what is sent there does not arrive |
+//! | not this host's, but in the interface's network (any interface's, without an `-iface...` flag) | nowhere: this is an error, because packets sent to it would not arrive |
 //!
 //! A host may have its address on `lo` or a dummy device, and uplinks without addresses (BGP unnumbered). Its address is
 //! then the one that `-public-ip` or `-iface` names, or the default route's source. The interface is still an uplink.
 //!
-//! While overlayd runs, [`Watch`] compares the host with the endpoint in use. The address is kept as long as it exists, with
+//! While overlayd runs, [`EndpointTracker`] compares the host with the endpoint in use. The address is kept as long as it exists, with
 //! two exceptions: the address that `-public-ip` asks for appears, or a deprecated address gets a successor. When the
 //! address is gone, the flags are applied again.
 
@@ -30,12 +31,13 @@ use super::iface::{External, Interface, InterfaceError, external, select};
 /// How long a new address must remain the best choice before it is used. Network managers remove and add addresses and
 /// routes one by one.
 const SETTLED: Duration = Duration::from_secs(1);
-/// The same, if the new address is on another interface and the current interface still exists. A rebooting switch takes a
-/// while, and the other hosts may not reach the second uplink.
+/// How long to wait before moving to an address on another interface while the current interface still
+/// exists. A switch takes a while to reboot, and the other hosts may not reach the second uplink.
 const ELSEWHERE: Duration = Duration::from_secs(30);
 /// How long the address that the flags ask for may be missing while its interface has another one.
 const PATIENCE: Duration = Duration::from_secs(10);
 
+/// The command-line flags that select the underlay endpoint.
 #[derive(Debug, Clone)]
 pub struct EndpointFlags {
     /// `-iface`, `-iface-regex`, `-iface-can-reach`.
@@ -58,7 +60,7 @@ pub struct HostInterfaces {
     pub interfaces: Vec<Interface>,
     /// The interfaces that are up.
     pub up: BTreeSet<u32>,
-    /// Those of them that have a carrier.
+    /// The interfaces that have a carrier.
     pub carrier: BTreeSet<u32>,
     /// The interfaces that only hold addresses: loopback and dummy devices.
     pub holders: BTreeSet<u32>,
@@ -127,7 +129,8 @@ fn choose_among(
     Ok(Endpoint { external, public_ip })
 }
 
-/// As [`select`], but also handles a host whose address is not on its uplink.
+/// Works like [`select`], but also handles a host whose address is on a loopback or dummy device rather than
+/// on its uplink.
 fn select_uplink(
     choice: &InterfaceChoice,
     interfaces: &[Interface],
@@ -179,13 +182,13 @@ pub(crate) fn check(
     })
 }
 
-/// What to do about the endpoint in use.
+/// The result of checking the endpoint in use.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum EndpointVerdict {
     Good,
     /// No packets can pass, for this reason. Check again soon.
     Waiting(String),
-    /// Use this one from now on.
+    /// Switch to this endpoint.
     Changed(Endpoint),
     /// The flags name something that is gone, and the operator must change them.
     Failed(InterfaceError),
@@ -195,11 +198,11 @@ pub(crate) enum EndpointVerdict {
 #[derive(Debug)]
 pub(crate) struct Watch {
     in_use: Endpoint,
-    /// Since when no packets have been able to pass.
+    /// The time at which the endpoint became unusable.
     gone: Option<Instant>,
-    /// Since when no interface has had its address.
+    /// The time at which the endpoint's address disappeared from the host.
     lost: Option<Instant>,
-    /// What would be chosen now, and since when.
+    /// The candidate to switch to, and the time at which it became the best choice.
     next: Option<(Endpoint, Instant)>,
 }
 
@@ -297,14 +300,15 @@ impl Watch {
             && is_local(new.address) == is_local(old.address)
     }
 
-    /// Why an unnumbered uplink is unusable despite its carrier: the default route has moved to `next`.
+    /// Returns a reason if the unnumbered uplink is unusable despite its carrier, because the default route
+    /// has moved to `next`.
     fn lost_route(&self, wishes: &EndpointFlags, host: &HostInterfaces, next: &Endpoint) -> Option<String> {
         let uplink = self.interface(host).filter(|uplink| uplink.is_unnumbered(wishes.family))?;
         (!host.uplinks.contains(&uplink.index) && host.uplinks.contains(&next.external.index))
             .then(|| format!("the default route no longer leads through {}", uplink.name))
     }
 
-    /// Since when `next` has been the best choice.
+    /// Returns the time at which `next` became the best choice.
     fn since(&self, next: &Endpoint, now: Instant) -> Instant {
         match &self.next {
             Some((before, since)) if before == next => *since,
@@ -312,7 +316,8 @@ impl Watch {
         }
     }
 
-    /// The interface in use. Its index survives a rename; its name survives being deleted and recreated.
+    /// Finds the interface in use by its index, which survives a rename, or else by its name, which survives
+    /// recreation.
     fn interface<'a>(&self, host: &'a HostInterfaces) -> Option<&'a Interface> {
         let External { index, name, .. } = &self.in_use.external;
         let by_index = host.interfaces.iter().find(|i| i.index == *index);
@@ -327,7 +332,7 @@ impl Watch {
         })
     }
 
-    /// Why no packets can pass; `None` if they can.
+    /// Returns the reason why the endpoint is unusable, or `None` if it is usable.
     fn trouble(&self, host: &HostInterfaces) -> Option<String> {
         let External { address, name, .. } = &self.in_use.external;
         let Some(interface) = self.interface(host) else {

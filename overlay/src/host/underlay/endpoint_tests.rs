@@ -1,11 +1,12 @@
-//! Which endpoint the flags choose, and what happens to it when the host's addresses change.
+//! Tests which underlay endpoint the flags select, and how the choice follows changes to the host's
+//! addresses.
 
 use overlay_types::Subnet;
 
 use super::*;
 
-/// `eth0 10.99.0.2/24 10.99.0.3/24` makes an interface. They have indexes from 1 on, are up, and the first that is not
-/// `lo` has the default route.
+/// Builds a host from interface descriptions such as `eth0 10.99.0.2/24 10.99.0.3/24`. The interfaces are up
+/// and are numbered from 1. The first one that has an address and is not `lo` has the default route.
 fn host(interfaces: &[&str]) -> HostInterfaces {
     let mut host = HostInterfaces::default();
     for (index, text) in (1u32..).zip(interfaces) {
@@ -38,7 +39,7 @@ fn wishes(iface: &[&str], public_ip: &str) -> EndpointFlags {
     EndpointFlags { interface, public_ip: public_ip.parse().ok(), family: Family::V4 }
 }
 
-/// The interface, the address that packets leave from, and the one that is advertised.
+/// Formats the chosen interface, source address and advertised address, or the error.
 fn chosen(wishes: &EndpointFlags, host: &HostInterfaces) -> String {
     match choose(wishes, host).and_then(|chosen| check(wishes, &chosen, host).map(|()| chosen)) {
         Ok(Endpoint { external, public_ip }) => format!("{} {} {public_ip}", external.name, external.address),
@@ -68,8 +69,7 @@ fn packets_leave_from_the_address_that_is_advertised_where_the_host_has_it() {
     }
     assert_eq!(
         chosen(&wishes(&["eth1"], "10.77.0.99"), &host),
-        "flag -public-ip: 10.77.0.99 is no address of this host, and lies in 10.77.0.0/24, the network of its interface \
-         eth1, so what other hosts send there does not arrive; give an address that this host has, or leave out the flag"
+        "flag -public-ip: 10.77.0.99 is not an address of this host, and lies in 10.77.0.0/24, the network of its interface eth1, so packets that other hosts send to it do not arrive; give an address that this host has, or leave out the flag"
     );
 }
 
@@ -78,14 +78,14 @@ fn a_public_address_of_the_second_interface_is_not_taken_for_one_behind_a_router
     let wishes = wishes(&[], "10.77.0.12");
     let before = host(&["eth0 192.168.1.10/24", "eth1 10.77.0.12/24"]);
     let replaced = host(&["eth0 192.168.1.10/24", "eth1 10.77.0.22/24"]);
-    let words =
-        "10.77.0.12 is no address of this host, and lies in 10.77.0.0/24, the network of its interface eth1";
+    let words = "10.77.0.12 is not an address of this host, and lies in 10.77.0.0/24, the network of its interface eth1";
     assert!(chosen(&wishes, &replaced).contains(words));
     let mut states = vec![before.clone()];
     states.extend(std::iter::repeat_n(replaced, 11));
     let said = follow(&wishes, &states);
     assert!(said[11].starts_with("failed: ") && said[11].contains(words), "{said:#?}");
-    // It is waited for while its interface is down or away, and taken when it comes only after the start.
+    // The tracker waits for the address while its interface is down or missing, and switches to it if it
+    // appears after start-up.
     let away = host(&["eth0 192.168.1.10/24"]);
     let down = HostInterfaces { up: [1].into(), ..before.clone() };
     for gone in [&away, &down] {
@@ -122,7 +122,7 @@ fn an_interface_that_is_down_is_the_last_choice() {
     assert_eq!(chosen(&wishes(&["eth0"], ""), &state), "eth0 192.168.1.10 192.168.1.10");
 }
 
-/// Follows a host through `states`, one a second; returns what was said each time.
+/// Feeds `states` to a tracker, one per second, and returns each verdict as text.
 fn follow(wishes: &EndpointFlags, states: &[HostInterfaces]) -> Vec<String> {
     let mut watch = Watch::new(choose(wishes, &states[0]).unwrap());
     let start = Instant::now();
@@ -152,7 +152,7 @@ fn a_new_address_is_used_when_the_old_one_is_gone_and_it_stays() {
     let states = [before.clone(), both, none, passing, after.clone(), after.clone()];
     let said = follow(&EndpointFlags::default(), &states);
     assert_eq!(said, ["good", "good", &no_route, GONE, GONE, "now eth0 10.77.0.99"]);
-    // The same for every way to choose the interface.
+    // The behaviour is the same with `-iface` and `-iface-can-reach`.
     let can_reach = InterfaceChoice { can_reach: Some([10, 77, 0, 1].into()), ..InterfaceChoice::default() };
     for wishes in [wishes(&["eth0"], ""), EndpointFlags { interface: can_reach, ..EndpointFlags::default() }]
     {
@@ -194,10 +194,10 @@ fn another_uplink_is_used_when_this_one_is_gone_and_not_before() {
     assert_eq!(said[..2], ["good", "good"]);
     assert!(said[2..32].iter().all(|text| text == no_carrier), "{said:#?}");
     assert_eq!(said[32], "now eth1 10.78.0.12");
-    // A switch that starts anew.
+    // A short outage, as when a switch reboots, causes no failover.
     let said = follow(&EndpointFlags::default(), &[both.clone(), pulled.clone(), pulled.clone(), both]);
     assert_eq!(said[3], "good");
-    // There is no other, or the flags allow none.
+    // There is no failover without another uplink, or if the flags exclude it.
     let only = HostInterfaces { carrier: [2].into(), ..first.clone() };
     assert_eq!(
         follow(&EndpointFlags::default(), &[first.clone(), only.clone(), only])[1..],
@@ -229,7 +229,7 @@ fn flags_that_ask_for_an_address_that_was_replaced_end_the_daemon_after_a_while(
     let mut states = vec![before.clone()];
     states.extend(std::iter::repeat_n(after, 11));
     for (wishes, words) in [
-        (wishes(&[], "10.77.0.12"), "flag -public-ip: 10.77.0.12 is no address of this host"),
+        (wishes(&[], "10.77.0.12"), "flag -public-ip: 10.77.0.12 is not an address of this host"),
         (wishes(&["10.77.0.12"], ""), "no interface can be used: 10.77.0.12: no interface has this address"),
     ] {
         let said = follow(&wishes, &states);
@@ -243,7 +243,8 @@ fn flags_that_ask_for_an_address_that_was_replaced_end_the_daemon_after_a_while(
     assert!(said[1..].iter().all(|text| text.starts_with(GONE)), "{said:#?}");
 }
 
-/// A host with its address at `lo`, whose default route leads through these of its two uplinks.
+/// Builds a host with its address on `lo` and two unnumbered uplinks, of which those in `uplinks` have a
+/// default route.
 fn unnumbered(uplinks: &[u32]) -> HostInterfaces {
     let host = host(&["lo 127.0.0.1/8 10.1.1.1/32", "eth0 fe80::2/64", "eth1"]);
     HostInterfaces { default: uplinks.first().copied(), uplinks: uplinks.iter().copied().collect(), ..host }
@@ -264,7 +265,7 @@ fn an_uplink_without_an_address_borrows_that_of_lo() {
             "{iface:?}"
         );
     }
-    // It may as well be a service's, which many hosts have.
+    // An address on `lo` is not chosen by default, because it may be a service address that many hosts share.
     assert!(chosen(&EndpointFlags::default(), &host).contains("eth0 has no IPv4 address"));
     let host = HostInterfaces { source: Some([10, 1, 1, 1].into()), ..host };
     assert_eq!(chosen(&EndpointFlags::default(), &host), "eth0 10.1.1.1 10.1.1.1");

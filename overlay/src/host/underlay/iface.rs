@@ -1,5 +1,5 @@
-//! Chooses the external interface: the one whose address other hosts send encapsulated packets to. No I/O: the caller
-//! passes the interfaces, which [`crate::host::kernel::netlink`] reads.
+//! Chooses the external interface, whose address other hosts send encapsulated packets to. This module
+//! performs no I/O: the caller passes in the interfaces, which [`crate::host::kernel::netlink`] reads.
 //!
 //! The first match is used, in this order:
 //!
@@ -8,9 +8,10 @@
 //! 3. `-iface-can-reach`
 //! 4. if none of these flags is given, the interface of the first default route
 //!
-//! This is done for each address family that the overlay has. Where an address of the other one is asked for, its interface counts.
+//! The choice is made for each address family of the overlay. If a flag names an address of the other family,
+//! the interface with that address is used.
 //!
-//! What `-public-ip` adds to this is in [`super::endpoint`].
+//! [`super::endpoint`] describes how `-public-ip` affects the choice.
 //!
 //! Departure from flannel v0.10: a regular expression is matched against all addresses of an interface, not only the
 //! first.
@@ -36,6 +37,7 @@ impl Interface {
     }
 }
 
+/// The chosen external interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct External {
     pub index: u32,
@@ -45,7 +47,7 @@ pub struct External {
     pub address: IpAddr,
 }
 
-/// Why one way of choosing gives no interface.
+/// The reason why one selector, such as an `-iface` value, matches no usable interface.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Mismatch {
     #[error("no route leads there")]
@@ -63,7 +65,7 @@ pub enum Mismatch {
 /// Why no interface could be chosen.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InterfaceError {
-    /// Nothing was asked for, and no default route shows the way.
+    /// No flag selects an interface, and there is no default route.
     #[error(
         "this host has no {0} default route that would show which interface to use: name one with -iface"
     )]
@@ -71,16 +73,14 @@ pub enum InterfaceError {
     /// The default route's interface has no usable address.
     #[error("the interface of the default route cannot be used: {0}; name another one with -iface")]
     Default(Mismatch),
-    /// Nothing that was asked for exists. Holds why, one entry for each wish.
+    /// No selector matches. Holds the reason for each selector.
     #[error("no interface can be used: {}", .0.join("; "))]
     NoMatch(Vec<String>),
     #[error("interface {0}: {1}")]
     Mtu(String, TypeError),
-    /// The address to advertise is one that this host could have, and has not.
+    /// The address to advertise is in one of the host's connected networks, but is not assigned to the host.
     #[error(
-        "flag {}: {public_ip} is no address of this host, and lies in {network}, the network of its interface \
-         {interface}, so what other hosts send there does not arrive; give an address that this host has, or leave out \
-         the flag",
+        "flag {}: {public_ip} is not an address of this host, and lies in {network}, the network of its interface {interface}, so packets that other hosts send to it do not arrive; give an address that this host has, or leave out the flag",
         public_ip_flag(Family::of(*public_ip))
     )]
     PublicIp { public_ip: IpAddr, interface: String, network: Subnet },
@@ -90,7 +90,7 @@ pub enum InterfaceError {
 /// leads to `-iface-can-reach`.
 ///
 /// # Errors
-/// When nothing fits; each wish that was not met is named.
+/// When no interface matches. The error lists each selector that failed.
 pub fn select(
     choice: &InterfaceChoice,
     family: Family,
@@ -108,7 +108,8 @@ pub fn select(
     let names = choice.names.iter().map(|name| (name.clone(), by_name(interfaces, family, name)));
     let regexes = choice.regexes.iter().map(|regex| (regex.to_string(), by_regex(interfaces, family, regex)));
     let reached = choice.can_reach.iter().map(|ip| {
-        // To an address of its own the host's route leads through `lo`.
+        // The route to one of the host's own addresses goes through `lo`, so prefer the interface that has
+        // the address.
         let own = interfaces.iter().find(|i| i.addresses.contains(ip));
         let found = own.or_else(|| reach.and_then(by_index)).ok_or(Mismatch::Route);
         (ip.to_string(), found.and_then(|i| best_address(i, family).map(|a| (i, a))))
@@ -151,8 +152,9 @@ fn by_regex<'a>(interfaces: &'a [Interface], family: Family, regex: &regex::Rege
     best_address(interface, family).map(|address| (interface, address))
 }
 
-/// The first global unicast address, else the last link-local one of IPv4; never a loopback address. Those of IPv6 say nothing without an
-/// interface, which each host would have to know of its own.
+/// Returns the first global unicast address, or else the last link-local IPv4 address, but never a loopback
+/// address. IPv6 link-local addresses are unusable, because each peer would have to know the scope (its own
+/// interface) for them.
 fn best_address(interface: &Interface, family: Family) -> Result<IpAddr, Mismatch> {
     let is_link_local = |address: &IpAddr| match address {
         IpAddr::V4(ip) => ip.is_link_local(),
@@ -168,12 +170,12 @@ fn best_address(interface: &Interface, family: Family) -> Result<IpAddr, Mismatc
         .ok_or_else(|| Mismatch::Unnumbered(interface.name.clone(), family))
 }
 
-/// `interface`, for packets from `address`.
+/// Builds an [`External`] from `interface` and the source address `address`.
 ///
 /// # Errors
 /// When its MTU is too small.
 pub(crate) fn external(interface: &Interface, address: IpAddr) -> Result<External, InterfaceError> {
-    // The loopback device has 65536; no packet of ours is longer than 65535.
+    // The loopback device has an MTU of 65536, but our packets never exceed 65535 bytes.
     let mtu = Mtu::try_from(u64::from(interface.mtu).min(65_535));
     let mtu = mtu.map_err(|e| InterfaceError::Mtu(interface.name.clone(), e))?;
     Ok(External { index: interface.index, name: interface.name.clone(), mtu, address })

@@ -1,4 +1,5 @@
-//! The netlink messages that change nftables, and their parts.
+//! Encodes the netlink messages, attributes and basic expressions that change nftables, and commits them as a
+//! transaction.
 
 use std::io;
 
@@ -6,7 +7,7 @@ use netlink_sys::{Socket, SocketAddr};
 
 use crate::host::kernel::answers::{ERROR, messages};
 
-/// `NFNL_MSG_BATCH_BEGIN` and its end, and the messages of nftables between them.
+/// `NFNL_MSG_BATCH_BEGIN` and `NFNL_MSG_BATCH_END`, which enclose the `NFT_MSG_*` messages below.
 const BEGIN: u16 = 0x10;
 const END: u16 = 0x11;
 pub(crate) const NEW_TABLE: u16 = 10 << 8;
@@ -20,11 +21,12 @@ pub(crate) const DELETE_SET: u16 = (10 << 8) | 0xb;
 pub(crate) const NEW_ELEMENTS: u16 = (10 << 8) | 0xc;
 pub(crate) const DELETE_ELEMENTS: u16 = (10 << 8) | 0xe;
 
-/// Makes all of these changes or none. The socket must not block.
+/// Applies the encoded changes in one atomic transaction. The socket must be non-blocking.
 pub(crate) fn commit(socket: &Socket, changes: &[u8]) -> io::Result<()> {
     let [begin, end] = [BEGIN, END].map(|kind| message(kind, 0, &[]));
     socket.send_to(&[&begin, changes, &end].concat(), &SocketAddr::new(0, 0), 0)?;
-    // The kernel has done it when the call returns, and has answered if it refuses. Traces may be in between.
+    // The kernel has processed the batch when `send_to` returns, and has queued any errors. Trace events may
+    // be mixed in.
     let mut outcome = Ok(());
     loop {
         let mut answer = Vec::with_capacity(8192);
@@ -39,22 +41,23 @@ pub(crate) fn commit(socket: &Socket, changes: &[u8]) -> io::Result<()> {
     }
 }
 
-/// Goes on only with this protocol (`NFT_META_L4PROTO`).
+/// Encodes a match on the transport protocol (`NFT_META_L4PROTO`).
 pub(crate) fn is(protocol: u8) -> Vec<u8> {
     [meta(16), equal(&[protocol])].concat()
 }
 
-/// Looks at something that the kernel knows of the packet.
+/// Encodes an expression that loads the packet metadata `key` into register 1.
 pub(crate) fn meta(key: u32) -> Vec<u8> {
     expression("meta", &[number(1, 1), number(2, key)])
 }
 
-/// Looks at bytes of the packet, from the network header (1) or the transport header (2).
+/// Encodes an expression that loads packet bytes into register 1. `base` is 1 for the network header and 2
+/// for the transport header.
 pub(crate) fn load(base: u32, at: u32, length: u32) -> Vec<u8> {
     expression("payload", &[number(1, 1), number(2, base), number(3, at), number(4, length)])
 }
 
-/// Goes on only if what was looked at is this.
+/// Encodes an expression that matches if register 1 equals `value`.
 pub(crate) fn equal(value: &[u8]) -> Vec<u8> {
     expression("cmp", &[number(1, 1), number(2, 0), nested(3, &[attribute(1, value)])])
 }
@@ -63,11 +66,12 @@ pub(crate) fn expression(name: &str, data: &[Vec<u8>]) -> Vec<u8> {
     nested(1, &[text(1, name), nested(2, data)])
 }
 
-/// `struct nlmsghdr` and `struct nfgenmsg` with attributes. It asks for no acknowledgement: those of a large batch would not fit
-/// into the socket.
+/// Encodes `struct nlmsghdr` and `struct nfgenmsg`, followed by the attributes. No acknowledgement is
+/// requested, because the acknowledgements of a large batch would overflow the receive buffer.
 pub(crate) fn message(kind: u16, family: u8, attributes: &[Vec<u8>]) -> Vec<u8> {
-    /// `NLM_F_REQUEST`; with `NLM_F_CREATE` and `NLM_F_APPEND`.
+    /// `NLM_F_REQUEST`.
     const PLAIN: u16 = 1;
+    /// `NLM_F_REQUEST | NLM_F_CREATE | NLM_F_APPEND`.
     const MAKE: u16 = 0xc01;
     let (flags, subsystem) = match kind {
         BEGIN | END => (PLAIN, 10_u16),

@@ -1,4 +1,5 @@
-//! The parts of a rule for [`super::table`], encoded as `nft` encodes them, so that it can list them. No I/O.
+//! The matches and actions of an nftables rule, for [`super::table`]. They are encoded as `nft` encodes them,
+//! so that `nft list` can display them. This module performs no I/O.
 
 use std::net::IpAddr;
 
@@ -10,7 +11,8 @@ use crate::host::kernel::traced::UDP;
 /// `NFT_REG32_00`, the first of the registers of 4 bytes.
 const REGISTER: u32 = 8;
 
-/// Bytes of a packet, or what the kernel knows of it. A rule does not match a packet that lacks one of its fields.
+/// A header field or an item of packet metadata. A rule does not match a packet that lacks one of the rule's
+/// fields.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Field {
     Source(Family),
@@ -21,13 +23,13 @@ pub(crate) enum Field {
     TcpFlags,
     /// The VNI of a VXLAN datagram (RFC 7348 section 5).
     Vni,
-    /// The source of the Ethernet frame in it.
+    /// The source MAC address of the Ethernet frame inside a VXLAN datagram.
     InnerSourceMac,
     SourceMac,
     DestinationMac,
     /// The EtherType on the wire, which is that of the VLAN tag if there is one.
     FrameType,
-    /// The address that an ARP packet claims.
+    /// The sender IP address of an ARP packet.
     ArpSender,
     /// The EtherType after a VLAN tag.
     PacketType,
@@ -35,18 +37,21 @@ pub(crate) enum Field {
     Family,
     /// TCP, UDP and so on.
     Protocol,
-    /// The names of the devices; in a table of bridges those of the ports.
+    /// The name of the input interface (`iifname`). In a `bridge` table, this is the bridge port.
     Arrives,
+    /// The name of the output interface (`oifname`). In a `bridge` table, this is the bridge port.
     Leaves,
-    /// What connection tracking knows: bits, 1 for a reply, and bits.
+    /// The conntrack state (`ct state`), as a bit mask.
     State,
+    /// The conntrack direction (`ct direction`), which is 1 for a reply.
     Direction,
+    /// The conntrack status (`ct status`), as a bit mask.
     Status,
-    /// `RTN_LOCAL` if the source is an address of this host.
+    /// The type of the source address (`fib saddr type`), which is `RTN_LOCAL` for an address of this host.
     SourceKind,
 }
 
-/// Where the kernel has a field.
+/// The source from which the kernel loads a field.
 enum Place {
     /// The header (0 for Ethernet, 1 for IP, 2 for UDP), and the offset in it.
     Packet(u32, u32),
@@ -55,6 +60,7 @@ enum Place {
     Routes,
 }
 
+/// One match or action of a rule.
 #[derive(Debug, Clone)]
 pub(crate) enum Expression<'a> {
     IsUdp,
@@ -70,25 +76,26 @@ pub(crate) enum Expression<'a> {
     /// The fields, each padded to 4 bytes if there are several, are a key of this set.
     In(Vec<Field>, &'a str),
     NotIn(Vec<Field>, &'a str),
-    /// Goes to the chain that this map has for the field.
+    /// Looks up the field in this verdict map, and goes to the resulting chain.
     GotoBy(Field, &'a str),
-    /// Counts packets from this number on.
+    /// A packet counter with this initial value.
     Count(u64),
     Accept,
     Drop,
-    /// Drops a TCP packet, and tells its sender.
+    /// Rejects the packet with a TCP reset.
     Reset,
-    /// Gives the connection this source.
+    /// Translates the connection's source address to this address (SNAT).
     SourceNat(IpAddr),
     Goto(&'a str),
     Jump(&'a str),
     Return,
-    /// What [`Self::encode`] has made of others.
+    /// Expressions that [`Self::encode`] has already encoded.
     Encoded(&'a [u8]),
 }
 
 impl Field {
-    /// With its length in bytes, and the number by which `nft` knows its type if a set can have it.
+    /// Returns the field's location, its length in bytes, and the ID of its `nft` data type (0 if it cannot
+    /// be a set key).
     fn place(self) -> (Place, u32, u32) {
         match self {
             Self::Source(Family::V4) => (Place::Packet(1, 12), 4, 7),
@@ -121,8 +128,9 @@ impl Field {
         self.place().1.div_ceil(4)
     }
 
-    /// How `nft` stores the field after `typeof`: its numbers for the protocol and the field, or two zeros and
-    /// the place in bits. Only keys with raw bytes need that, and those beside them.
+    /// Encodes the field as `nft` stores it for `typeof`: the IDs of the protocol and the field, or, for raw
+    /// payload bytes, two zeros followed by the header, offset and length in bits. Only raw fields, and the
+    /// fields concatenated with them, need this.
     fn type_of(self) -> Option<Vec<u8>> {
         let numbers = match (self, self.place()) {
             (Self::Source(Family::V4), _) => vec![12, 11],
@@ -141,7 +149,7 @@ impl Field {
 /// `NFT_GOTO`.
 pub(super) const GOTO: i32 = -4;
 
-/// A verdict, as an attribute of a rule or of an element of a map.
+/// Encodes a verdict, as an attribute of a rule or of a map element.
 pub(super) fn verdict(code: i32, chain: Option<&str>) -> Vec<u8> {
     let chain = chain.map(|chain| text(2, chain)).unwrap_or_default();
     nested(2, &[nested(2, &[number(1, code.cast_unsigned()), chain])])
@@ -222,14 +230,14 @@ fn load(fields: &[Field]) -> Vec<u8> {
     bytes
 }
 
-/// A counter, as an attribute of this kind.
+/// Encodes a counter as an attribute of the type `kind`.
 pub(super) fn counter(kind: u16, packets: u64) -> Vec<u8> {
     nested(kind, &[text(1, "counter"), nested(2, &[attribute(2, &packets.to_be_bytes())])])
 }
 
-/// The attributes of a set that describe its key. The kernel needs only the length. Without `typeof`, `nft`
-/// would refuse to load its own listing, and with it a firewall that somebody has saved. Versions that do not
-/// understand it list the key by its data type.
+/// Encodes the attributes that describe a set's key. The kernel needs only the length. But without `typeof`,
+/// `nft` could not load its own listing, so a saved ruleset that includes this table would fail to load.
+/// Versions of `nft` that do not understand the annotation list the key by its data type.
 pub(super) fn key_type(fields: &[Field]) -> Vec<u8> {
     let (length, byte_order, type_of) = if let [field] = fields {
         // `BYTEORDER_HOST_ENDIAN` or `BYTEORDER_BIG_ENDIAN`.
@@ -255,7 +263,8 @@ fn expression_note(kind: u32, parts: impl Iterator<Item = Vec<u8>>) -> Vec<u8> {
     [note(0, &kind.to_ne_bytes()), note(1, &parts)].concat()
 }
 
-/// User data, which the kernel stores for `nft`: a byte each for kind and length, then the value.
+/// Encodes an item of user data, which the kernel stores on behalf of `nft`: one byte each for type and
+/// length, then the value.
 pub(super) fn note(kind: u8, value: &[u8]) -> Vec<u8> {
     [&[kind, u8::try_from(value.len()).unwrap_or(u8::MAX)], value].concat()
 }

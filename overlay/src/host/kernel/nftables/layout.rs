@@ -1,4 +1,6 @@
-//! A table as it should be, and the changes that lead there from another one. Only [`KeptTable`] does I/O.
+//! Declarative management of an nftables table. A [`Layout`] describes the desired chains, rules and sets,
+//! and computes its difference from another layout. [`ManagedTable`] applies that difference, and is the only
+//! part that performs I/O.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -6,6 +8,7 @@ use std::io;
 use super::expression::{Expression, Field};
 use super::table::{Element, Hook, NetlinkTable, SetKind, TableChange};
 
+/// The desired contents of a table.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Layout {
     chains: BTreeMap<String, Chain>,
@@ -15,11 +18,11 @@ pub(crate) struct Layout {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Chain {
     hook: Option<(Hook, i32)>,
-    /// Each with its comment.
+    /// The encoded expressions and the comment of each rule.
     rules: Vec<(Vec<u8>, String)>,
 }
 
-/// Keys, each with its chain in a map.
+/// The keys of a set. In a verdict map, each key also has a target chain.
 type Elements = BTreeMap<Vec<u8>, Option<String>>;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,7 +38,8 @@ impl Chain {
         self
     }
 
-    /// Gives the last rule a comment. `nft` loads only short ones without quotes.
+    /// Sets the comment of the last rule. The text is filtered and truncated, because `nft` can load only
+    /// short comments without quotes.
     pub(crate) fn comment(&mut self, text: &str) -> &mut Self {
         if let Some((_, comment)) = self.rules.last_mut() {
             *comment = text.chars().filter(|it| (' '..='~').contains(it) && *it != '"').take(120).collect();
@@ -45,7 +49,7 @@ impl Chain {
 }
 
 impl Layout {
-    /// The chain of this name, which is made if there is none.
+    /// Returns the chain `name`, creating it if necessary.
     pub(crate) fn chain(&mut self, name: &str) -> &mut Chain {
         self.chains.entry(name.to_owned()).or_default()
     }
@@ -75,7 +79,9 @@ impl Layout {
         self.sets.insert(name.to_owned(), Set { key: vec![key], kind: SetKind::WithChains, elements });
     }
 
-    /// Makes things before others refer to them, and deletes them afterwards. A name never changes its hook or its kind of key.
+    /// Returns the changes that turn `old` into this layout. Objects are created before anything refers to
+    /// them, and deleted after their last reference. Assumes that a chain never changes its hook, and that a
+    /// set never changes its key type.
     fn changes_since<'a>(&'a self, old: &'a Self) -> Vec<TableChange<'a>> {
         let (mut changes, none) = (Vec::new(), Elements::new());
         for (name, chain) in self.chains.iter().filter(|(name, _)| !old.chains.contains_key(*name)) {
@@ -95,7 +101,8 @@ impl Layout {
         }
         let mut changed: Vec<_> =
             self.chains.iter().filter(|(name, it)| old.chains.get(*name) != Some(it)).collect();
-        // A transaction that is too long is divided, and packets must not meet half a chain then.
+        // Fill base chains last: an oversized transaction is split, and packets must not reach a half-written
+        // chain.
         changed.sort_by_key(|(_, chain)| chain.hook.is_some());
         for (chain, Chain { rules, .. }) in changed {
             changes.extend(old.chains.contains_key(chain).then_some(TableChange::DeleteRules(chain)));
@@ -119,10 +126,10 @@ fn only_in<'a>(one: &'a Elements, other: &'a Elements) -> impl Iterator<Item = E
     only.map(|(key, chain)| Element { key: key.clone(), chain: chain.clone(), ..Element::default() })
 }
 
-/// Keeps a table equal to a [`Layout`]. The table stays when this is dropped.
+/// Keeps a table in the kernel equal to a [`Layout`]. Dropping it does not delete the table.
 pub(crate) struct KeptTable {
     table: NetlinkTable,
-    /// `None` until it is written, and after a failure.
+    /// The layout that was last written. `None` before the first write and after a failure.
     written: Option<Layout>,
 }
 
@@ -131,7 +138,7 @@ impl KeptTable {
         Ok(Self { table: NetlinkTable::of(family, name)?, written: None })
     }
 
-    /// As [`NetlinkTable::may_exist`].
+    /// Returns whether the table exists or could not be queried.
     pub(crate) fn may_exist(&self) -> bool {
         self.table.may_exist()
     }
@@ -140,12 +147,13 @@ impl KeptTable {
         self.written.is_some()
     }
 
-    /// As [`NetlinkTable::generation`].
+    /// Returns the ruleset's generation ID, which changes with every nftables transaction.
     pub(crate) fn generation(&self) -> Option<u32> {
         self.table.generation().ok()
     }
 
-    /// Sends the differences, or else replaces the table. Returns whether the kernel was changed.
+    /// Applies the difference from the last written layout. If there is no such layout or the update fails,
+    /// replaces the whole table. Returns whether the kernel was changed.
     pub(crate) fn write(&mut self, wanted: Layout) -> io::Result<bool> {
         let changed = self.written.take().and_then(|old| {
             let changes = wanted.changes_since(&old);
@@ -161,15 +169,17 @@ impl KeptTable {
         Ok(changed.unwrap_or(true))
     }
 
-    /// Reads the table back. Returns whether it is as written, if it was. Otherwise the next [`Self::write`] replaces it.
+    /// Reads the table back. Returns false if it differs from the last written layout, in which case the next
+    /// [`Self::write`] replaces it.
     pub(crate) fn verify(&mut self) -> bool {
-        // Twice, because the kernel's listing may skip elements while it resizes a set.
+        // Try twice, because a dump may skip elements while the kernel resizes a set.
         let is_right = self.written.as_ref().is_none_or(|it| (0..2).any(|_| self.has(it).unwrap_or(false)));
         self.written.take_if(|_| !is_right);
         is_right
     }
 
-    /// The kernel lists rules in other words than it takes them, so they are compared by their places and comments.
+    /// Returns whether the kernel's table matches `layout`. The kernel dumps rules in a different encoding
+    /// than it accepts, so rules are compared by position and comment.
     fn has(&self, layout: &Layout) -> io::Result<bool> {
         let mut listed = self.table.rules()?;
         listed.sort_by(|one, other| one.chain.cmp(&other.chain));
@@ -183,7 +193,7 @@ impl KeptTable {
         Ok(is_right)
     }
 
-    /// The packets that the rules with each of these comments have counted.
+    /// Returns, for each comment, the total packet count of the rules with that comment.
     pub(crate) fn counted<const N: usize>(&self, comments: [&str; N]) -> [u64; N] {
         let rules = self.table.rules().unwrap_or_default();
         comments

@@ -1,8 +1,10 @@
-//! Asks the kernel which rules of nftables there are. [`table`] writes and reads a table of ours, and [`layout`] keeps one as it should be.
+//! Access to nftables over netlink, without running `nft`. This file has the shared constants and the
+//! queries. [`table`] reads and writes one of overlayd's tables, and [`layout`] reconciles a table with its
+//! desired contents.
 //!
 //! ```text
 //! request   nlmsghdr 16 | nfgenmsg: family u8, version u8, resource u16      NFT_MSG_GETRULE
-//! answer    a message for each rule, then NLMSG_DONE
+//! response  a message for each rule, then NLMSG_DONE
 //! ```
 
 pub(super) mod batch;
@@ -25,11 +27,11 @@ const GET_GENERATION: u16 = (10 << 8) | 0x10;
 /// `NFTA_TABLE_NAME`, which is also `NFTA_CHAIN_TABLE` and `NFTA_RULE_TABLE`.
 pub(super) const TABLE: u16 = 1;
 
-/// What the names of the tables begin with that [`super::probe_table`] makes.
+/// The name prefix of the tables that [`super::probe_table`] creates.
 pub(super) const PROBES: &str = "overlayd-probes-";
-/// The same for the tables of the source check.
+/// The name prefix of the source check's tables.
 pub(crate) const SOURCES: &str = "overlayd-sources-";
-/// The same for those that separate applications.
+/// The name prefix of the network isolation tables.
 pub(crate) const SEPARATION: &str = "overlayd-separation-";
 
 /// `NFPROTO_INET` of `linux/netfilter.h`.
@@ -45,7 +47,7 @@ pub(crate) const BRIDGE: u8 = 7;
 /// `NFPROTO_IPV6`.
 const IPV6: u8 = 10;
 
-/// The place of a rule in its chain, from 1; `None` if it has gone.
+/// Returns the 1-based position of a rule in its chain, or `None` if the rule no longer exists.
 pub(crate) fn place(family: &str, table: &str, chain: &str, handle: u64) -> Option<usize> {
     let family =
         [INET, IPV4, IPV6, ARP, DEVICE, BRIDGE].into_iter().find(|it| family_name(*it) == Some(family))?;
@@ -58,7 +60,7 @@ pub(crate) fn place(family: &str, table: &str, chain: &str, handle: u64) -> Opti
     rules.ok()?.iter().position(|rule| *rule == handle).map(|before| before + 1)
 }
 
-/// A family as `nft` calls it.
+/// Returns the name that `nft` uses for a family.
 pub(crate) fn family_name(family: u8) -> Option<&'static str> {
     Some(match family {
         INET => "inet",
@@ -75,13 +77,14 @@ pub(crate) fn text(name: &[u8]) -> String {
     String::from_utf8_lossy(name).trim_end_matches('\0').to_owned()
 }
 
-/// A number that changes whenever anything in nftables does.
+/// Returns the ruleset's generation ID, which changes with every nftables transaction.
 pub(super) fn generation(socket: &Socket) -> io::Result<u32> {
     let mut found = ask(socket, [GET_GENERATION, ONE], 0, &[], |body| number(attribute(body, 4, 1)?, 0))?;
     found.pop().ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
-/// What `read` finds in each of the answers.
+/// Requests a dump, and collects the values that `read` parses from the responses. A failed request yields an
+/// empty list.
 pub(super) fn list<T>(request: u16, family: u8, read: impl Fn(&[u8]) -> Option<T>) -> io::Result<Vec<T>> {
     // A kernel without nftables does not know the request.
     Ok(ask(&Socket::new(PROTOCOL)?, [request, ALL], family, &[], read).unwrap_or_default())

@@ -1,5 +1,5 @@
-//! Writes and reads a lasting table of nftables by netlink, for rules whose sets change too often to run `nft`
-//! each time. The numbers of messages and attributes are those of `linux/netfilter/nf_tables.h`.
+//! Reads and writes a persistent nftables table over netlink, for rules whose sets change too often to run
+//! `nft` each time. The message and attribute numbers are from `linux/netfilter/nf_tables.h`.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,12 +20,12 @@ use crate::host::kernel::answers::{self, attributes};
 
 const GET_TABLE: u16 = 0xa01;
 const GET_ELEMENTS: u16 = 0xa0d;
-/// An attribute holds less than 64 KiB.
+/// The number of set elements per message. The attribute that holds them must be smaller than 64 KiB.
 const ELEMENTS_PER_MESSAGE: usize = 512;
-/// The longest transaction, if the kernel grants such a buffer.
+/// The requested send buffer size, which limits the size of a transaction. The kernel may grant less.
 const TRANSACTION_BYTES: usize = 64 << 20;
 
-/// Where packets pass a chain.
+/// The netfilter hook of a base chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Hook {
     Prerouting,
@@ -33,7 +33,7 @@ pub(crate) enum Hook {
     Forward,
     Output,
     Postrouting,
-    /// The same place, for the first packet of a connection and a change of its source.
+    /// The postrouting hook in a chain of type `nat`, which sees only the first packet of each connection.
     SourceNat,
 }
 
@@ -42,7 +42,7 @@ pub(crate) enum SetKind {
     Plain,
     WithCounters,
     WithTimeouts,
-    /// A map to chains.
+    /// A verdict map whose values are chains.
     WithChains,
 }
 
@@ -50,9 +50,9 @@ pub(crate) enum SetKind {
 #[derive(Debug, Default)]
 pub(crate) struct Element {
     pub key: Vec<u8>,
-    /// Where its counter begins, if it is to have one.
+    /// The initial value of the element's counter, if it has one.
     pub packets: Option<u64>,
-    /// When the kernel is to remove it.
+    /// The time after which the kernel removes the element.
     pub timeout: Option<Duration>,
     pub chain: Option<String>,
 }
@@ -62,7 +62,7 @@ pub(crate) enum TableChange<'a> {
     /// Does nothing if the table exists.
     Create,
     Delete,
-    /// With a hook and a priority, packets pass the chain.
+    /// Creates a chain. With a hook and a priority, it is a base chain.
     Chain {
         name: &'a str,
         hook: Option<(Hook, i32)>,
@@ -90,24 +90,26 @@ pub(crate) enum TableChange<'a> {
 pub(crate) struct ListedRule {
     pub chain: String,
     pub comment: String,
-    /// Its expressions, without the counter.
+    /// The rule's encoded expressions, without the counter.
     pub code: Vec<u8>,
     pub packets: Option<u64>,
 }
 
-/// A table, which need not exist. The socket stays open, because closing it waits for the kernel's clean-up.
+/// A handle to a table, which need not exist. The socket is kept open, because closing it blocks on the
+/// kernel's clean-up.
 pub(crate) struct NetlinkTable {
     socket: Socket,
     family: u8,
     name: String,
 }
 
-/// Whether the kernel says that it has no such table. That `nft` fails to list one can have any cause.
+/// Returns whether the kernel confirms that the table does not exist. A failure of `nft list` does not prove
+/// that, because it can have any cause.
 pub(crate) fn is_missing(family: Family, name: &str) -> bool {
     means_missing(&NetlinkTable::open(family, name.to_owned()).and_then(|table| table.is_awake()))
 }
 
-/// Whether a result of [`NetlinkTable::is_awake`] proves that there is no table. An error such as `ENOBUFS` proves nothing.
+/// Whether a result of [`NetlinkTable::is_active`] proves that there is no table. An error such as `ENOBUFS` proves nothing.
 fn means_missing(answer: &io::Result<Option<bool>>) -> bool {
     answer.as_ref().map_or_else(means_no_nftables, Option::is_none)
 }
@@ -125,20 +127,20 @@ impl NetlinkTable {
         Self::of(if family == Family::V4 { IPV4 } else { IPV6 }, name)
     }
 
-    /// In any family of nftables.
+    /// Opens a table in any nftables family, given as an `NFPROTO_*` number.
     pub(crate) fn of(family: u8, name: String) -> io::Result<Self> {
         let mut socket = Socket::new(PROTOCOL)?;
         socket.bind_auto()?;
-        // The kernel answers while it is asked, so nothing is ever waited for.
+        // The kernel responds synchronously during the system call, so there is never a need to block.
         socket.set_non_blocking(true)?;
         socket.set_cap_ack(true)?;
-        // A user namespace may not exceed the host's limit.
+        // `SO_SNDBUFFORCE` fails in a user namespace, which may not exceed the host's limit.
         setsockopt(&socket, sockopt::SndBufForce, &TRANSACTION_BYTES)
             .or_else(|_| setsockopt(&socket, sockopt::SndBuf, &TRANSACTION_BYTES))?;
         Ok(Self { socket, family, name })
     }
 
-    /// Makes the changes in their order, and in one transaction unless they exceed the socket's buffer.
+    /// Applies the changes in order, and in one transaction unless they exceed the socket's buffer.
     pub(crate) fn change(&self, changes: &[TableChange<'_>]) -> io::Result<()> {
         // The kernel reports twice the size that was asked for.
         let limit = getsockopt(&self.socket, sockopt::SndBuf)? / 2;
@@ -198,7 +200,7 @@ impl NetlinkTable {
         }]
     }
 
-    /// Finds nothing if the table or the set is missing.
+    /// Queries the table or one of its sets. Returns an empty list if the table or the set is missing.
     fn ask<T>(
         &self,
         request: [u16; 2],
@@ -212,18 +214,18 @@ impl NetlinkTable {
         }
     }
 
-    /// A number that changes with every transaction of nftables, in whichever table.
+    /// Returns the ruleset's generation ID, which changes with every transaction on any table.
     pub(crate) fn generation(&self) -> io::Result<u32> {
         super::generation(&self.socket)
     }
 
-    /// Whether packets pass the table, which they do not if it is `dormant`; `None` if there is no table.
+    /// Returns whether the table is active, that is, not `dormant`. Returns `None` if it does not exist.
     pub(crate) fn is_awake(&self) -> io::Result<Option<bool>> {
         let read = |table: &[u8]| Some(answers::attribute(table, 4, 2)?.last()? & 1 == 0);
         Ok(self.ask([GET_TABLE, ONE], None, read)?.pop())
     }
 
-    /// Whether the table exists, or the kernel has failed to say.
+    /// Returns whether the table exists or could not be queried.
     pub(crate) fn may_exist(&self) -> bool {
         !means_missing(&self.is_awake())
     }
@@ -234,26 +236,26 @@ impl NetlinkTable {
         if self.may_exist() { self.change(&[TableChange::Create, TableChange::Delete]) } else { Ok(()) }
     }
 
-    /// The rules of all chains.
+    /// Lists the rules of all chains.
     pub(crate) fn rules(&self) -> io::Result<Vec<ListedRule>> {
         self.ask([GET_RULE, ALL], None, |rule| {
             let list = answers::attribute(rule, 4, 4)?;
             let expressions = || attributes(list, 0).map(|(_, expression)| expression);
             let code = expressions().filter(|it| counted(it).is_none()).flatten().copied().collect();
             let chain = super::text(answers::attribute(rule, 4, 2)?);
-            // After the kind and the length of the note.
+            // Skip the type and length bytes of the user data.
             let comment = answers::attribute(rule, 4, 7).and_then(|notes| notes.get(2..));
             let comment = comment.map(super::text).unwrap_or_default();
             Some(ListedRule { chain, comment, code, packets: expressions().find_map(counted) })
         })
     }
 
-    /// The keys of a set, each with the packets that it has counted.
+    /// Lists the keys of a set, each with its packet count.
     pub(crate) fn elements(&self, set: &str) -> io::Result<BTreeMap<Vec<u8>, u64>> {
         self.elements_with(set, |element| answers::attribute(element, 0, 7).and_then(counted).unwrap_or(0))
     }
 
-    /// The keys of a set, each with its chain if it is a map.
+    /// Lists the keys of a set, each with its target chain if the set is a verdict map.
     pub(super) fn chains_in(&self, set: &str) -> io::Result<BTreeMap<Vec<u8>, Option<String>>> {
         self.elements_with(set, |element| {
             [2, 2, 2]
@@ -285,7 +287,7 @@ impl Element {
     }
 }
 
-/// The packets of an expression that is a counter.
+/// Returns the packet count if the expression is a counter.
 fn counted(expression: &[u8]) -> Option<u64> {
     answers::attribute(expression, 0, 1).filter(|name| name == b"counter\0")?;
     let packets = answers::attribute(answers::attribute(expression, 0, 2)?, 0, 2)?;
