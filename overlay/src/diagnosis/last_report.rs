@@ -1,4 +1,4 @@
-//! Records why overlayd has ended in this host's last [node report](overlay_api::wire::mesh::node_report), so that `cli ping-mesh` can
+//! Records why overlayd exited in this host's last [node report](overlay_api::wire::mesh::node_report), so that `cli ping-mesh` can
 //! show the reason.
 
 use std::time::Duration;
@@ -24,7 +24,7 @@ const LIMIT: Duration = Duration::from_secs(1);
 pub(crate) async fn leave(client: &Client, config: &Config, why: String) {
     let written = timeout(LIMIT, write(client, config, why)).await;
     if written.unwrap_or_default().is_none() {
-        debug!("the store has not been told why overlayd ends");
+        debug!("could not record overlayd's exit reason in the store");
     }
 }
 

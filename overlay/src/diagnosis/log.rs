@@ -1,10 +1,10 @@
-//! The log on standard error.
+//! Sets up overlayd's logging to standard error.
 //!
 //! systemd restarts a failing daemon every 2 s, and each start would log the same lines. So under a service manager, lines
 //! are suppressed that earlier starts with the same configuration have logged in the last 30 s. `systemctl status` always
 //! shows the reason for the failure.
 
-#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+#![expect(clippy::disallowed_methods, reason = "this I/O layer reads the clock")]
 
 use std::collections::BTreeSet;
 use std::fmt::{Debug, Write as _};
@@ -96,7 +96,7 @@ struct Logged {
     lines: BTreeSet<String>,
 }
 
-/// What this start and the earlier ones have logged.
+/// The lines that this process and earlier starts have logged.
 #[derive(Debug)]
 struct Memory {
     earlier: BTreeSet<String>,
@@ -104,7 +104,7 @@ struct Memory {
 }
 
 impl Memory {
-    /// For the start at `now`, whose first line is `starting`.
+    /// Creates the history for a start at `now`, whose first log line is `starting`.
     fn new(earlier: Option<Logged>, starting: &str, now: u64) -> Self {
         let earlier = earlier.filter(|logged| {
             logged.lines.contains(starting) && (logged.since..logged.since + REPEAT_S).contains(&now)
@@ -113,7 +113,7 @@ impl Memory {
         Self { earlier: logged.lines.clone(), logged }
     }
 
-    /// Whether to log a line at `now`. After [`REPEAT_S`] every line is logged, and `line` is not called.
+    /// Returns whether to log a line at `now`. After [`REPEAT_S`] every line is logged, and `line` is not called.
     fn admit(&mut self, line: impl FnOnce() -> String, now: u64) -> bool {
         if now >= self.logged.since + REPEAT_S {
             return true;
@@ -163,7 +163,7 @@ impl Visit for Text {
 mod tests {
     use super::*;
 
-    /// Starts at `now` after `earlier`, logs `lines`, and returns what is seen of them.
+    /// Simulates a start at `now` that logs `lines`, and returns the lines that are not suppressed.
     fn start(earlier: &mut Option<Logged>, now: u64, lines: &[&str]) -> Vec<String> {
         let mut memory = Memory::new(earlier.take(), lines[0], now);
         let seen = lines.iter().filter(|line| memory.admit(|| (**line).to_owned(), now));
@@ -180,13 +180,13 @@ mod tests {
             (100..165).step_by(2).map(|now| start(&mut earlier, now, &failing).len()).collect();
         let full: Vec<usize> = (0..seen.len()).filter(|n| seen[*n] == 2).collect();
         assert_eq!((full, seen.iter().sum::<usize>()), (vec![0, 15, 30], 6), "{seen:?}");
-        // Another reason is news, and so is everything with another configuration.
+        // A different failure is logged, and so is every line after a configuration change.
         assert_eq!(
             start(&mut earlier, 166, &["starting: a", "no store", "no store"]),
             ["no store", "no store"]
         );
         assert_eq!(start(&mut earlier, 168, &["starting: b", "no store"]), ["starting: b", "no store"]);
-        // A clock that was set back.
+        // Nothing is suppressed after the clock was set back.
         assert_eq!(start(&mut earlier, 90, &["starting: b"]), ["starting: b"]);
     }
 

@@ -1,16 +1,16 @@
-//! What overlayd reports about itself and its paths to other hosts. A request of `cli` arrives through
-//! [`exchange`]. [`probe`] or `reporter` answers it with a message of [`overlay_api::wire::mesh`]. Only `daemon`
-//! depends on this subject.
+//! Diagnostics: overlayd's reports about itself and its paths to other hosts. A request from `cli` arrives
+//! through [`exchange`]. [`probe`] or `reporter` answers it with a message from [`overlay_api::wire::mesh`].
+//! Only `daemon` depends on this module.
 //!
-//! | module | job | pure |
+//! | module | purpose | free of I/O |
 //! |---|---|---|
-//! | [`rounds`] | which probes to send, and what their answers show | yes |
-//! | `explain` | why probes were lost, in words | yes |
+//! | [`rounds`] | decides which probes to send, and evaluates the replies | yes |
+//! | `explain` | explains why probes were lost | yes |
 //! | [`probe`] | sends and answers the probes of `cli ping-mesh`, and keepalives | |
-//! | `reporter`, [`last_report`] | the report for `cli health`; why overlayd has ended | |
+//! | `reporter`, [`last_report`] | writes the report for `cli health`; records why overlayd exited | |
 //! | [`exchange`] | carries requests and reports, through the store or Kubernetes | |
 //! | [`status_socket`] | answers `cli overlay datapath` | |
-//! | `health`, `log` | the health port with `/metrics`; the log | |
+//! | `health`, `log` | serves the health port and `/metrics`; sets up logging | |
 
 pub(crate) mod exchange;
 mod explain;

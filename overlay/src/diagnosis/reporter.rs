@@ -1,6 +1,6 @@
 //! Writes this host's [node report](overlay_api::wire::mesh::node_report) when `cli health` asks for it.
 
-#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+#![expect(clippy::disallowed_methods, reason = "this I/O layer reads the clock")]
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ use crate::separation::Separation;
 
 /// How long a report waits for the main loop to reconcile. After that it uses the result of the previous reconciliation.
 const COMPARISON: Duration = Duration::from_millis(500);
-/// How often a report is written unasked, so that the store always has one.
+/// How often a report is written without a request, so that the store always has one.
 const REFRESH: Duration = Duration::from_secs(REPORT_TTL_S / 2);
 /// The delay before a failed write is retried.
 const RETRY: Duration = Duration::from_secs(60);
@@ -40,7 +40,7 @@ pub(crate) struct Reporter {
     pub(crate) me: Identity,
     /// The IPv6 identity, in a dual-stack network.
     pub(crate) ipv6: Option<Identity>,
-    /// What containers are given.
+    /// The MTU for containers.
     pub(crate) mtu: Mtu,
     pub(crate) netlink: Netlink,
     pub(crate) external: External,
@@ -74,7 +74,7 @@ impl Reporter {
                         debug!("the report cannot be written: {error}");
                     } else {
                         warn!(
-                            "the store refuses this host's reports, so `cli health` and `cli ping-mesh` cannot say how this host is: \
+                            "the store refuses this host's reports, so `cli health` and `cli ping-mesh` cannot show its status: \
                              {error}{}",
                             self.exchange.cure()
                         );
@@ -88,7 +88,8 @@ impl Reporter {
         }
     }
 
-    /// The bridge of this host's containers. If there is none, the bridge to which the runtime should have given our subnet.
+    /// Returns the state of this host's container bridge. If no bridge has this host's subnet, uses the
+    /// bridge that the runtime should have configured.
     async fn containers(&self) -> Result<Option<Containers>, NetlinkError> {
         let bridges = self.netlink.bridges().await?;
         let own = Bridge::of_containers(&bridges, self.me.subnet);
@@ -101,7 +102,7 @@ impl Reporter {
         Ok(containers.map(|containers| Containers { name, ..containers }))
     }
 
-    /// A complaint if this host has an IPv6 subnet but its containers have no IPv6.
+    /// Returns a problem message if this host has an IPv6 subnet but its containers have no IPv6.
     async fn without_ipv6(&self, containers: Option<&Containers>) -> Result<Option<String>, NetlinkError> {
         let Some((subnet, containers)) = self.ipv6.as_ref().map(|me| me.subnet).zip(containers) else {
             return Ok(None);
@@ -115,7 +116,7 @@ impl Reporter {
         }))
     }
 
-    /// The faults of the bridges of the network `weft`. `first` is the bridge that has, or should have, the subnet's first
+    /// Returns the faults of the bridges of the network `weft`. `first` is the bridge that has, or should have, the subnet's first
     /// address.
     async fn faults_of_named_networks(
         &self,

@@ -1,4 +1,7 @@
-//! Who may ask besides this host's subnets, and how much of overlayd each client may hold.
+//! Admission control for the DNS server.
+//!
+//! Clients in this host's overlay subnets are always served. [`LocalNetworks`] decides which other clients
+//! are local and may send queries too. [`Quota`] limits the concurrent queries or connections.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,29 +15,30 @@ use tracing::debug;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::system::mutex::lock;
 
-/// The least time between two readings of the host's interfaces, however many strangers ask.
+/// The minimum time between two scans of the host's interfaces, however many unknown clients send queries.
 const SPACING: Duration = Duration::from_millis(500);
-/// How long a reading counts.
+/// How long the result of a scan is valid.
 const MAX_AGE: Duration = Duration::from_secs(60);
 
-/// The host's own addresses, and the networks of its containers' bridges. dockerd's `--dns` holds for all its networks, also for those
-/// outside the overlay.
+/// A cache of the host's own addresses and the networks of its container bridges. They are admitted because
+/// dockerd's `--dns` applies to all Docker networks, including those outside the overlay.
 #[derive(Debug, Default)]
 pub(super) struct LocalNetworks {
-    /// With the time at which the reading began.
+    /// The start time of the last scan, and the networks that it found.
     known: Mutex<Option<(Instant, Vec<Subnet>)>>,
     reading: tokio::sync::Mutex<()>,
 }
 
 impl LocalNetworks {
-    /// Whether the address was among them a short while ago.
+    /// Returns whether the cache is still valid and contains the address.
     pub(super) fn had(&self, address: IpAddr) -> bool {
         let known = lock(&self.known);
         let recent = known.as_ref().filter(|(read, _)| read.elapsed() < MAX_AGE);
         recent.is_some_and(|(_, networks)| networks.iter().any(|network| network.contains(address)))
     }
 
-    /// Whether it is among them now: a container may ask right after its bridge was made.
+    /// Returns whether the address is local. A cache miss triggers a new scan, because a container may send a
+    /// query right after its bridge was created.
     pub(super) async fn has(&self, address: IpAddr) -> bool {
         let asked = Instant::now();
         let _reading = self.reading.lock().await;
@@ -43,15 +47,18 @@ impl LocalNetworks {
             sleep_until(last.map_or(asked, |read| read + SPACING)).await;
             let read = Instant::now();
             let networks = async { Netlink::open()?.local_networks().await }.await;
-            let networks =
-                networks.inspect_err(|error| debug!("only the overlay may ask for names: {error}"));
+            let networks = networks.inspect_err(|error| {
+                debug!(
+                    "cannot list the local networks, so only overlay addresses may send DNS queries: {error}"
+                )
+            });
             *lock(&self.known) = Some((read, networks.unwrap_or_default()));
         }
         self.had(address)
     }
 }
 
-/// Bounds what is under way, so that one client cannot take all.
+/// Limits concurrent operations, in total and per client, so that one client cannot starve the others.
 #[derive(Debug)]
 pub(super) struct Quota {
     total: usize,
@@ -59,7 +66,7 @@ pub(super) struct Quota {
     used: Arc<Mutex<BTreeMap<IpAddr, usize>>>,
 }
 
-/// One unit of a [`Quota`], until it is dropped.
+/// One unit of a [`Quota`]. Dropping it releases the unit.
 #[derive(Debug)]
 pub(super) struct Permit {
     client: IpAddr,

@@ -1,18 +1,22 @@
-//! Decides which queries are answered from the table, and which go to the host's name servers. No I/O.
+//! Decides whether the DNS server answers a query from the [`Table`] of containers, or forwards it upstream
+//! to the host's name servers. This module performs no I/O.
+//!
+//! The zone is `weft.internal`. Weft's search domain, `weft-short.internal`, comes first in the `resolv.conf`
+//! that Weft provides for containers.
 //!
 //! | name | in the table | not in it |
 //! |---|---|---|
 //! | in the zone | its addresses | NXDOMAIN |
-//! | one word, or a Compose service such as `db.shop` | its addresses | forwarded |
-//! | in the search domain: a service, or a container in the client's network on this host | its addresses | NXDOMAIN |
-//! | any other, such as a container called `example.com` | forwarded; its addresses if the outside has no such name | forwarded |
-//! | a reversed address | its container's name | forwarded |
+//! | a single label, or a Compose service such as `db.shop` | its addresses | forwarded |
+//! | in Weft's search domain: a service, or a container in the client's network on this host | its addresses | NXDOMAIN |
+//! | any other, such as a container called `example.com` | forwarded; its addresses if the upstream reply is NXDOMAIN | forwarded |
+//! | a reverse lookup | the container's name | forwarded |
 //!
-//! A name that exists is in the table also while it has no address. Containers outside the overlay get only the
-//! zone and reversed addresses.
+//! A name that exists stays in the table even while it has no address. Containers outside the overlay get
+//! local answers only for the zone and for reverse lookups.
 //!
-//! A name without records of the type that was asked for gets an empty answer: after NXDOMAIN for AAAA, musl would drop the A records. So does a
-//! name in the zone that only has names below it (RFC 8020).
+//! A name without records of the requested type gets an empty answer (NODATA), because musl would discard the
+//! A records after an NXDOMAIN for AAAA. An empty non-terminal in the zone also gets NODATA (RFC 8020).
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -30,22 +34,23 @@ pub enum Decision {
     Forward(Fallback),
 }
 
-/// Our replies for when the host's name servers do not help.
+/// The replies to send if a forwarded query gets no useful upstream reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fallback {
-    /// Instead of their NXDOMAIN.
+    /// The reply that replaces an upstream NXDOMAIN.
     if_unknown: Option<Vec<u8>>,
-    /// If all of them fail or are silent.
+    /// The reply to send if all upstream servers fail or time out.
     if_failed: Vec<u8>,
-    /// Whether the client is probably on its way to a container's name, through the search domains.
+    /// Whether the name is a container's name followed by a search domain. The client is then probably
+    /// working through its search list, and will query the container's name later.
     pub is_search: bool,
-    /// Whether systemd-resolved would ask the host's links for it by LLMNR, and wait for seconds: the address of a single word, or the name
-    /// of an address in this host's subnet.
+    /// Whether systemd-resolved would try LLMNR and wait for seconds. It does so for address queries of
+    /// single-label names, and for reverse lookups in this host's subnet.
     pub is_for_links: bool,
 }
 
 impl Fallback {
-    /// The reply for the client, given that of a name server.
+    /// Returns the reply for the client, given the upstream reply, if there was one.
     pub fn choose(self, forwarded: Option<Vec<u8>>) -> Vec<u8> {
         match (forwarded, self.if_unknown) {
             (None, _) => self.if_failed,
@@ -55,7 +60,8 @@ impl Fallback {
     }
 }
 
-/// What to do about a query from the address `client`. `search` are the host's search domains, which its containers have too.
+/// Decides how to handle a query from `client`. `search` lists the host's search domains, which its
+/// containers inherit.
 pub fn decide(query: &Query, client: IpAddr, table: &Table, search: &[String]) -> Decision {
     let fallback = |code| Fallback {
         if_unknown: None,
@@ -76,7 +82,9 @@ pub fn decide(query: &Query, client: IpAddr, table: &Table, search: &[String]) -
     }
     let short = |name| table.lookup_short(name, client);
     if let Some(name) = below(name, SEARCH_DOMAIN) {
-        // Any other name is the outside's first, and the client goes on to ask for it. It would only come back for a single word.
+        // For names other than services, external DNS takes precedence, so NXDOMAIN lets the client continue
+        // its search. Without further search domains, a single label would only come back here, so answer it
+        // now.
         let found = short(name).filter(|found| found.is_service || search.is_empty() && !name.contains('.'));
         let unknown = || query.reply_with_code(RCODE::NameError);
         return Decision::Reply(
@@ -100,7 +108,7 @@ pub fn decide(query: &Query, client: IpAddr, table: &Table, search: &[String]) -
     if search.iter().filter_map(|domain| below(name, domain)).any(|name| short(name).is_some()) {
         return Decision::Forward(Fallback { is_search: true, ..fallback(RCODE::NameError) });
     }
-    // systemd-resolved fails for any single word, where a name server would not know it.
+    // systemd-resolved reports a failure for a single-label name, where other servers would answer NXDOMAIN.
     let is_for_links = is_one_word && (query.wants(TYPE::A) || query.wants(TYPE::AAAA))
         || query.reversed_address().is_some_and(|address| table.is_own(address));
     Decision::Forward(Fallback {
@@ -109,14 +117,14 @@ pub fn decide(query: &Query, client: IpAddr, table: &Table, search: &[String]) -
     })
 }
 
-/// The addresses that `client` gets for a container's name. `None` if the name is the outside's.
+/// Resolves a container's name as `client` would see it. Returns `None` for an external name.
 pub(crate) fn addresses(name: &str, client: IpAddr, table: &Table) -> Option<Vec<IpAddr>> {
     let found =
         below(name, ZONE).map_or_else(|| table.lookup_short(name, client), |name| table.lookup(name, client));
     Some(found?.addresses)
 }
 
-/// The reply to another host, which asks whether a container of this one still has its address.
+/// Answers a liveness check, in which another host asks whether a local container still has its address.
 pub(super) fn tell_other_host(query: &Query, table: &Table) -> Vec<u8> {
     match below(&query.name, ZONE).map(|id| table.own_addresses(id)) {
         Some(Some(addresses)) => query.reply_with_addresses(&addresses),
@@ -125,16 +133,17 @@ pub(super) fn tell_other_host(query: &Query, table: &Table) -> Vec<u8> {
     }
 }
 
-/// The containers on other hosts whose addresses the answer may have.
+/// Returns the remote containers whose addresses may appear in the answer, and so need a liveness check.
 pub(super) fn claims<'a>(query: &Query, client: IpAddr, table: &'a Table) -> Vec<&'a Arc<Claim>> {
     let name = [ZONE, SEARCH_DOMAIN].into_iter().find_map(|domain| below(&query.name, domain));
     table.claims(name.unwrap_or(&query.name), client)
 }
 
-/// Whether the query should wait a moment: a container can ask before its host's list has it, and its project decides what `db` means.
+/// Returns whether the query should wait for an update of the container list. A new container can send
+/// queries before it is listed, and its Compose project determines what a name such as `db` resolves to.
 pub(crate) fn is_early(query: &Query, client: IpAddr, table: &Table) -> bool {
     if let Some(name) = below(&query.name, SEARCH_DOMAIN) {
-        // Any word may be one of its links.
+        // Any single label may be one of the container's link aliases.
         return !name.contains('.') && table.is_unknown(client)
             || !table.is_own(client) && table.depends_on_unknown_client(name, client);
     }

@@ -1,7 +1,9 @@
-//! Asks other hosts whether they still have the containers whose names are in use here. [`alive`](super::table) says what follows.
+//! Liveness checks for DNS answers: asks other hosts whether they still run the containers whose names were
+//! recently queried here. The [table](super::table) uses the results to leave out stale addresses.
 //!
-//! The question is a DNS query for the container's ID, through the overlay. So it tests the way that the container's clients take, and a
-//! host of any release answers somehow. A host on which nobody looks up names asks nothing.
+//! A check is a DNS query for the container's ID, sent through the overlay. It therefore tests the path that
+//! the container's clients take, and a host of any release responds in some way. A host that receives no
+//! queries sends no checks.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -23,33 +25,35 @@ use super::table::{Claim, Table, Verdict};
 use crate::host::system::mutex::lock;
 use crate::problem::{log_info, log_warn};
 
-/// How long a container is asked about after the last query for one of its names.
+/// How long a container is checked after the last query for one of its names.
 const IN_USE: Duration = Duration::from_secs(10);
-/// How many containers are asked about. For further ones only the store counts.
+/// The maximum number of containers that are checked. For any others, the store's record is trusted.
 const MOST: usize = 256;
-/// Between an answer and the next question.
+/// The delay between a response and the next check.
 const PAUSE: Duration = Duration::from_millis(500);
-/// After this a question is repeated.
+/// The time after which an unanswered check is sent again.
 const REPEAT: Duration = Duration::from_millis(250);
-/// A host that has answered nothing for so long is silent.
+/// A host that sends no response for this long is considered unresponsive.
 pub(super) const SILENCE: Duration = Duration::from_millis(1200);
-/// A dead host's records have expired by then.
+/// How long a host may be unresponsive before a warning is logged. The records of a dead host expire within
+/// this time, so a host that still has records is probably up but unreachable.
 const OUTLIVED: Duration = Duration::from_secs(40);
 
+/// Runs one check loop for each [`Claim`] (a remote container's address) that recent answers depend on.
 #[derive(Debug, Default)]
 pub(super) struct Checker {
     state: Mutex<State>,
     has_new: Notify,
 }
 
-/// What is asked about, and what was heard. It reads no clock.
+/// The claims that are being checked, and the hosts' response times. Callers pass in the current time.
 #[derive(Debug, Default)]
 struct State {
-    /// When each was last needed.
+    /// The time at which a query last needed each claim.
     in_use: BTreeMap<Arc<Claim>, Instant>,
-    /// Those of them that have no task yet.
+    /// The claims in `in_use` whose check loop has not started yet.
     new: Vec<Arc<Claim>>,
-    /// When each host has last answered.
+    /// The time of each host's last response.
     heard: BTreeMap<Subnet, Instant>,
 }
 
@@ -70,7 +74,8 @@ impl State {
         is_ready
     }
 
-    /// Takes the answer to a question that was `asked` then, if there was one. Returns whether the table has changed.
+    /// Records the result of a check that started at `asked`. `answer` is `None` after a timeout. Returns
+    /// whether the table has changed.
     fn note(
         &mut self,
         claim: &Arc<Claim>,
@@ -80,14 +85,14 @@ impl State {
         now: Instant,
     ) -> bool {
         self.heard.extend(answer.map(|_| (claim.host, now)));
-        // One lost question says nothing about a host that answers others.
+        // One lost check does not make a host unresponsive if it answers other checks.
         let is_answering = self.heard.get(&claim.host).is_some_and(|heard| asked <= *heard);
         let before = table.verdict(claim).filter(|before| is_answering || *before == Verdict::Denied);
         table.set_verdict(claim, answer.or(before).or(Some(Verdict::Unknown)))
             | table.set_answering(claim.host, is_answering)
     }
 
-    /// Returns whether the claim is no longer to be asked about.
+    /// Stops tracking the claim if no query has needed it recently, and returns whether it did so.
     fn end_if_unused(&mut self, claim: &Arc<Claim>, table: &mut Table, now: Instant) -> bool {
         let is_unused = self.in_use.get(claim).is_none_or(|used| *used + IN_USE <= now);
         if is_unused {
@@ -99,7 +104,8 @@ impl State {
 }
 
 impl Checker {
-    /// Notes that an answer depends on these. Returns whether it can be given now.
+    /// Records that an answer depends on these claims, and starts checking new ones. Returns whether the
+    /// answer can be sent now, because every tracked claim has a verdict.
     pub(super) fn uses(&self, claims: Vec<&Arc<Claim>>, table: &Table) -> bool {
         if claims.is_empty() {
             return true;
@@ -112,7 +118,7 @@ impl Checker {
         is_ready
     }
 
-    /// Keeps the table's verdicts up to date, for ever.
+    /// Keeps the table's verdicts up to date. Never returns.
     pub(super) async fn run(&self, table: &watch::Sender<Table>) {
         let mut following = FuturesUnordered::new();
         loop {
@@ -129,11 +135,12 @@ impl Checker {
     async fn follow(&self, claim: Arc<Claim>, table: &watch::Sender<Table>) {
         let (from, mut patience) = {
             let table = table.borrow();
-            // The first query waits. That must be short if the host is known to be down, or behind a packet filter.
+            // The client's first query waits for this check, so keep it short if the host is known to be down
+            // or firewalled.
             let is_expected = table.is_answering(claim.host).unwrap_or(table.has_lapsed(&claim));
             (table.server_address(), if is_expected { SILENCE } else { REPEAT })
         };
-        // One socket for all questions, or each would leave an entry in both hosts' connection tracking.
+        // Reuse one socket, or every check would leave a conntrack entry on both hosts.
         let (mut answered, mut socket) = (Instant::now(), None);
         loop {
             let asked = Instant::now();
@@ -164,18 +171,20 @@ impl Checker {
     }
 }
 
-/// Tells what has become of a host that was answering `before`.
+/// Logs when a host stops responding, recovers or stays unresponsive. `before` is whether it responded before
+/// the latest check.
 fn log(claim: &Claim, before: Option<bool>, unanswered: Duration, table: &Table) {
     let host = claim.host;
     match before.zip(table.is_answering(host)) {
         Some((true, false)) => {
-            log_info(&format!("the host of {host} does not answer: names prefer other hosts' containers"));
+            log_info(&format!(
+                "the host of {host} does not answer: DNS now prefers containers on other hosts"
+            ));
         }
         Some((false, true)) => log_info(&format!("the host of {host} answers again")),
         Some((false, false)) if unanswered > OUTLIVED && table.records().contains_key(&claim.key) => {
             log_warn(&format!(
-                "names avoid the containers in {host}, because its host no longer answers at {}, UDP port {PORT}: if it is up, run \
-                 `cli ping-mesh`, and let that port in there",
+                "DNS avoids the containers in {host}, because their host no longer answers at {}, UDP port {PORT}: if the host is up, run `cli ping-mesh`, and open that port in its firewall",
                 server_address(host)
             ));
         }
@@ -183,7 +192,8 @@ fn log(claim: &Claim, before: Option<bool>, unanswered: Duration, table: &Table)
     }
 }
 
-/// `from` is the address by which the other host knows this one.
+/// Opens a UDP socket to `server`. If possible it is bound to `from`, the address by which the other host
+/// recognizes this host.
 async fn connect(from: Option<IpAddr>, server: IpAddr) -> io::Result<UdpSocket> {
     let any = Family::of(server).unspecified();
     let socket = match UdpSocket::bind((from.unwrap_or(any), 0)).await {
@@ -194,7 +204,7 @@ async fn connect(from: Option<IpAddr>, server: IpAddr) -> io::Result<UdpSocket> 
     Ok(socket)
 }
 
-/// Asks until there is an answer.
+/// Sends the check for `claim` repeatedly until the host responds or the socket fails.
 async fn ask(socket: &mut Option<UdpSocket>, from: Option<IpAddr>, claim: &Claim) -> io::Result<Verdict> {
     let socket = match socket {
         Some(socket) => socket,
@@ -215,7 +225,7 @@ async fn ask(socket: &mut Option<UdpSocket>, from: Option<IpAddr>, claim: &Claim
                 Ok(None) => {}
                 Err(_) => return Ok(Verdict::Unknown),
             },
-            // Its kernel says that nothing listens there.
+            // The host's kernel reports that the port is closed, so the host itself is up.
             Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => return Ok(Verdict::Unknown),
             Ok(Err(error)) => return Err(error),
             Err(_) => {}
@@ -243,7 +253,7 @@ mod tests {
         assert!(state.new.is_empty() && !uses(&mut state, &table, now));
         let claims = std::mem::take(&mut state.new);
         for (down, wanted, why) in [
-            (&[3][..], "10.1.2.2 10.1.3.2", "a packet filter may drop the questions"),
+            (&[3][..], "10.1.2.2 10.1.3.2", "a firewall may drop the checks"),
             (&[], "10.1.2.2 10.1.3.2", "both answer"),
             (&[3], "10.1.2.2", "one is silent"),
             (&[2, 3], "10.1.2.2 10.1.3.2", "one of them may only be busy"),
@@ -278,7 +288,7 @@ mod tests {
         let (after, mut state, start) =
             (watch::Sender::new(Table::default()), State::default(), Instant::now());
         after.send_modify(|table| table.set_local(&[lease(1).subnet], &[]));
-        // The answer to a single query at this second, while these hosts are up.
+        // Returns the answer to a single query at `second`, while only the hosts in `up` respond.
         let mut told = |second: u64, up: &[u8]| {
             let (asked, mut answer) = (start + Duration::from_secs(second), String::new());
             after.send_modify(|table| {

@@ -1,7 +1,9 @@
-//! Passes queries to the host's name servers, and their replies back unchanged. Nothing is cached.
+//! Forwards DNS queries to the upstream servers (the host's name servers), and returns their replies
+//! unchanged. Nothing is cached.
 //!
-//! Each query has a socket of its own and a random ID, so a reply is hard to forge. Equal queries that come while one is under way share
-//! its reply. That also ends a loop: a query that comes back from a name server waits for itself until it times out.
+//! Each query uses its own socket and a random ID, so replies are hard to spoof. Identical queries that
+//! arrive while one is in flight share its reply. This also breaks forwarding loops: a query that an upstream
+//! server sends back waits for itself until it times out.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -23,17 +25,20 @@ use super::message::{Query, Transport, code};
 use crate::host::system::mutex::lock;
 use crate::problem::log_warn;
 
-/// How long all name servers together may take. Docker's own DNS waits 4 s for us, glibc and musl 5 s.
+/// The total timeout across all upstream servers. Docker's embedded DNS server waits 4 s for overlayd, and
+/// glibc and musl wait 5 s.
 const DEADLINE: Duration = Duration::from_millis(3500);
-/// How long a name server is waited for before the next one is asked as well.
+/// How long to wait for one server before also querying the next.
 const HEAD_START: Duration = Duration::from_millis(1500);
-/// The same for one that was silent the last time. It is still asked first, because only it may know a VPN's names.
+/// The head start of a server that did not respond last time. It keeps its place in the order, because it may
+/// be the only server that knows a VPN's names.
 const SHORT_HEAD_START: Duration = Duration::from_millis(200);
-/// More than those for A and AAAA of one name, whose own servers may be at fault.
+/// The number of consecutive timeouts that indicates an outage. Two could be just the A and AAAA queries for
+/// one name whose authoritative servers are at fault.
 const OUTAGE_TIMEOUTS: u32 = 3;
 const ID_BYTES: usize = 2;
 
-/// A query without its ID.
+/// A query's transport and its bytes without the ID. Identical queries have the same key.
 type Question = (Transport, Vec<u8>);
 
 #[derive(Debug, Default)]
@@ -41,14 +46,14 @@ pub(super) struct Forwarder(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    /// Each channel is closed after its reply, or without one.
+    /// The queries in flight. Each channel is closed when its query finishes, with or without a reply.
     pending: BTreeMap<Question, watch::Receiver<Option<Vec<u8>>>>,
     silent: BTreeSet<SocketAddr>,
     /// How many queries have timed out since the last reply of any server.
     timeouts: u32,
 }
 
-/// Ends a question's time among the pending ones, also when its task is cancelled.
+/// Removes a query from the pending queries when dropped, so that a cancelled task cleans up too.
 struct Pending<'a>(&'a Forwarder, Question);
 
 impl Drop for Pending<'_> {
@@ -58,7 +63,7 @@ impl Drop for Pending<'_> {
 }
 
 impl Forwarder {
-    /// The first reply that is no failure.
+    /// Forwards the query, and returns the first reply that is not a server failure.
     pub(super) async fn forward(&self, query: &Query, servers: &[SocketAddr]) -> Option<Vec<u8>> {
         let (id, rest) = query.bytes().split_at(ID_BYTES);
         let question = (query.transport, rest.to_vec());
@@ -80,7 +85,7 @@ impl Forwarder {
         Some(reply)
     }
 
-    /// Whether all name servers seem to be silent.
+    /// Returns whether all upstream servers appear to be unreachable.
     pub(super) fn is_outage(&self) -> bool {
         self.state().timeouts >= OUTAGE_TIMEOUTS
     }
@@ -91,7 +96,7 @@ impl Forwarder {
         drop(state);
         if self.is_outage() {
             log_warn(&format!(
-                "containers cannot look up names of the outside, because the name servers {servers:?} do not answer: mend /etc/resolv.conf, or -names-upstream"
+                "containers cannot resolve external names, because the name servers {servers:?} do not answer: fix /etc/resolv.conf or -dns-upstream"
             ));
         }
     }
@@ -114,7 +119,7 @@ impl Forwarder {
                     match outcome {
                         Ok(reply) if !is_failure(&reply) => return Some(reply),
                         Ok(reply) => debug!("the name server {server} answers {:?}", code(&reply)),
-                        Err(error) => debug!("the name server {server} cannot be asked: {error}"),
+                        Err(error) => debug!("cannot query the name server {server}: {error}"),
                     }
                 }
                 () = sleep(head_start), if next.is_some() => self.state().silent.extend(next),
@@ -127,12 +132,12 @@ impl Forwarder {
     }
 }
 
-/// After these the C library asks the next name server.
+/// Returns whether the reply has a response code after which libc would try the next name server.
 fn is_failure(reply: &[u8]) -> bool {
     matches!(code(reply), RCODE::ServerFailure | RCODE::NotImplemented | RCODE::Refused)
 }
 
-/// Asks by the client's transport, so a truncated reply makes the client ask again over TCP.
+/// Queries one server over the client's transport, so that a truncated reply makes the client retry over TCP.
 async fn ask(server: SocketAddr, query: &Query) -> io::Result<Vec<u8>> {
     let id: u16 = rand::random();
     let message = [&id.to_be_bytes()[..], &query.bytes()[ID_BYTES..]].concat();
@@ -140,7 +145,7 @@ async fn ask(server: SocketAddr, query: &Query) -> io::Result<Vec<u8>> {
         let mut stream = TcpStream::connect(server).await?;
         write_message(&mut stream, &message).await?;
         let reply = Some(read_message(&mut stream).await?).filter(|reply| query.is_answered_by(reply, id));
-        return reply.ok_or_else(|| io::Error::other("it answers another question"));
+        return reply.ok_or_else(|| io::Error::other("the reply does not match the query"));
     }
     let socket = UdpSocket::bind((Family::of(server.ip()).unspecified(), 0)).await?;
     socket.connect(server).await?;
@@ -154,7 +159,7 @@ async fn ask(server: SocketAddr, query: &Query) -> io::Result<Vec<u8>> {
     }
 }
 
-/// Over TCP a message follows its length.
+/// Reads one length-prefixed DNS message from a TCP stream.
 pub(super) async fn read_message(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
     let mut message = vec![0; stream.read_u16().await?.into()];
     stream.read_exact(&mut message).await?;

@@ -1,4 +1,5 @@
-//! Opens the sockets of the DNS server, and has systemd keep them, so that queries wait in them while overlayd restarts.
+//! Opens the DNS server's sockets and puts them into systemd's file descriptor store, so that queries queue
+//! up in them while overlayd restarts.
 
 use std::io;
 use std::net::SocketAddr;
@@ -20,32 +21,34 @@ use crate::problem::Problems;
 
 const BACKLOG: i32 = 128;
 
-/// Which process answers.
+/// The kind of overlayd process that serves DNS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Role {
     Daemon,
-    /// `-names-only`. It advises nothing about a port that is taken, because a daemon that was killed keeps it for its next start.
+    /// The fallback DNS server (`-dns-only`), which runs while the daemon is stopped. It suggests no fix if
+    /// the port is in use, because systemd holds the sockets of a killed daemon for its next start.
     StandIn,
 }
 
-/// The socket of one transport.
+/// Manages the UDP or the TCP socket, and the task that serves it.
 #[derive(Debug)]
 pub(super) struct Listener {
     transport: Transport,
     role: Role,
-    /// That of the process before this one.
+    /// The socket inherited from the previous overlayd process.
     inherited: Option<Socket>,
-    /// Whether the service manager may have one.
+    /// Whether systemd's file descriptor store may hold a socket for this transport.
     is_kept: bool,
     address: Option<SocketAddr>,
     task: JoinSet<()>,
-    /// Why the last attempt has failed.
+    /// The error of the last attempt to listen.
     failure: Option<io::ErrorKind>,
     trouble: Problems,
 }
 
 impl Listener {
-    /// Takes its socket from the service manager's `files`, if it is among them.
+    /// Creates a listener. If `files`, the descriptors passed by systemd, include its socket, takes that
+    /// socket.
     pub(super) fn new(transport: Transport, role: Role, files: &mut Vec<(OwnedFd, String)>) -> Self {
         let ours = files.extract_if(.., |(_, name)| name == kept_name(transport));
         let inherited = ours.map(|(file, _)| Socket::from(file)).last();
@@ -62,7 +65,7 @@ impl Listener {
         }
     }
 
-    /// Gives up the port.
+    /// Stops serving and releases the port.
     pub(super) fn close(&mut self) {
         (self.inherited, self.address, self.failure, self.task) = (None, None, None, JoinSet::new());
         self.trouble.set(None);
@@ -71,7 +74,8 @@ impl Listener {
         }
     }
 
-    /// Has `server` answer at this address, and no longer at another. To be called again and again: a failure is a complaint until then.
+    /// Makes `server` listen at `address` instead of any previous address. Call this periodically: a failure
+    /// is reported as a problem until a later call succeeds.
     pub(super) fn listen(&mut self, address: SocketAddr, server: &Arc<Server>) {
         let is_there = |socket: &Socket| socket.local_addr().is_ok_and(|at| at.as_socket() == Some(address));
         let inherited = self.inherited.take().filter(is_there);
@@ -101,12 +105,12 @@ impl Listener {
         let is_tcp = self.transport == Transport::Tcp;
         let socket =
             Socket::new(Domain::for_address(address), if is_tcp { Type::STREAM } else { Type::DGRAM }, None)?;
-        // The runtime makes the bridge with this address later.
+        // The container runtime may create the bridge with this address later.
         match address {
             SocketAddr::V4(_) => socket.set_freebind_v4(true)?,
             SocketAddr::V6(_) => socket.set_freebind_v6(true)?,
         }
-        // With UDP it would silently take the queries of a program that listens on all addresses.
+        // With UDP, `SO_REUSEADDR` would silently steal queries from a process that listens on all addresses.
         socket.set_reuse_address(is_tcp)?;
         socket.bind(&address.into())?;
         if is_tcp {
@@ -148,15 +152,15 @@ impl Listener {
     }
 }
 
-/// Has the service manager close the sockets that it keeps, if there is one. After a failure the next starts may fail too, again and
-/// again, and `-names-only` needs the port meanwhile.
+/// Tells systemd, if present, to close the stored DNS sockets. After a failure the daemon may keep failing to
+/// start, and the fallback server (`-dns-only`) needs the port in the meantime.
 pub fn free_port() {
     for transport in [Transport::Udp, Transport::Tcp] {
         service_manager::close(kept_name(transport));
     }
 }
 
-/// The service manager's name for the socket.
+/// Returns the socket's name in systemd's file descriptor store.
 fn kept_name(transport: Transport) -> &'static str {
     match transport {
         Transport::Udp => "weft-dns-udp",

@@ -1,4 +1,5 @@
-//! Reads DNS queries and writes replies, with `simple-dns`. No I/O.
+//! Parses DNS queries and encodes replies for overlayd's DNS server, using `simple-dns`. This module performs
+//! no I/O.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -15,15 +16,15 @@ const HEADER_BYTES: usize = 12;
 const TYPE_AND_CLASS_BYTES: usize = 4;
 /// Type A, class IN.
 const A_IN: [u8; TYPE_AND_CLASS_BYTES] = [0, 1, 0, 1];
-/// The longest datagram for a client without EDNS (RFC 1035).
+/// The maximum UDP payload for a client without EDNS (RFC 1035).
 const PLAIN_UDP_BYTES: u16 = 512;
-/// And with it: this passes any IPv6 path unfragmented.
+/// The maximum UDP payload with EDNS. It crosses any IPv6 path without fragmentation.
 const EDNS_UDP_BYTES: u16 = 1232;
-/// An OPT record without options.
+/// The size of an OPT record without options.
 const OPT_BYTES: usize = 11;
-/// A record without its data, if its name points to the question.
+/// The size of a record without its data, if its name is a compression pointer to the question.
 const RECORD_BYTES: usize = 12;
-/// How long clients may keep an answer, in seconds.
+/// How long clients may cache an answer, in seconds.
 const TTL_S: u32 = 1;
 /// The type that asks for all records.
 const ANY: u16 = 255;
@@ -39,23 +40,26 @@ pub enum Transport {
 pub struct Query {
     bytes: Vec<u8>,
     question_end: usize,
-    /// The name as it was asked: some clients check that its case comes back.
+    /// The name exactly as the client sent it. Some clients check that the reply preserves its case.
     asked: Name<'static>,
-    /// The same in lower case, without a dot at its end. A dot inside a label, and what is not printable, is `?`.
+    /// The name in lower case, without a trailing dot. Unprintable bytes and dots inside a label become `?`.
     pub name: String,
     pub transport: Transport,
-    /// The longest datagram that the client takes, if it speaks EDNS.
+    /// The client's maximum UDP payload, if it uses EDNS.
     edns_bytes: Option<u16>,
 }
 
 impl Query {
+    /// Parses a standard query with exactly one question.
+    ///
     /// # Errors
-    /// The reply to what is no such query. There is none to a reply, lest two servers answer each other for ever.
+    /// Returns the error reply to send for any other message. A response gets no reply (`None`), so that two
+    /// servers cannot answer each other forever. Neither does a message without a complete header.
     pub fn parse(bytes: &[u8], transport: Transport) -> Result<Self, Option<Vec<u8>>> {
         if bytes.len() < HEADER_BYTES || header_buffer::has_flags_unchecked(bytes, PacketFlag::RESPONSE) {
             return Err(None);
         }
-        // The header alone, with the query's ID and opcode.
+        // An error reply is only a header, with the query's ID and opcode.
         let refusal = |code: RCODE| {
             let mut header = vec![0; HEADER_BYTES];
             header[..4].copy_from_slice(&[bytes[0], bytes[1], bytes[2] & 0x79 | 0x80, code as u8]);
@@ -65,7 +69,8 @@ impl Query {
             return Err(refusal(RCODE::NotImplemented));
         }
         let question_end = question_end(bytes).ok_or_else(|| refusal(RCODE::FormatError))?;
-        // The library refuses types that it does not know, such as SSHFP, and those must be forwarded too.
+        // `simple-dns` rejects types that it does not know, such as SSHFP, but they must be forwarded too. So
+        // parse a copy whose type is A.
         let mut known = bytes.to_vec();
         known[question_end - TYPE_AND_CLASS_BYTES..question_end].copy_from_slice(&A_IN);
         let packet = Packet::parse(&known).map_err(|_| refusal(RCODE::FormatError))?;
@@ -89,28 +94,31 @@ impl Query {
         query.reply_to_unknown_edns().map_or(Ok(query), |reply| Err(Some(reply)))
     }
 
-    /// BADVERS, if the query has a later version of EDNS than 0 (RFC 6891). The library reads and writes these two fields at other places.
+    /// Returns a BADVERS reply if the query's EDNS version is above 0 (RFC 6891). This works on raw bytes,
+    /// because `simple-dns` uses different offsets for the version and the extended response code.
     fn reply_to_unknown_edns(&self) -> Option<Vec<u8>> {
         let after_question = self.edns_bytes.map(|_| &self.bytes[self.question_end..])?;
-        // The root's name, the type OPT, the size, the upper bits of the response code, the version.
+        // The fields are the root name, the type OPT, the payload size, the extended response code and the
+        // version.
         let [0, 0, 41, _, _, _, 1..=u8::MAX, ..] = after_question else { return None };
-        // Its code is split: the header has the lower bits, which are 0.
+        // BADVERS is split: the header holds the lower bits, which are 0, and the OPT record holds the upper
+        // bits.
         let mut reply = self.reply_with_code(RCODE::Refused);
         (reply[3], reply[self.question_end + 5]) = (reply[3] & 0xf0, 1);
         Some(reply)
     }
 
-    /// The whole message.
+    /// Returns the raw message.
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// Whether it asks in the class IN.
+    /// Returns whether the query's class is IN.
     pub fn is_internet(&self) -> bool {
         self.type_and_class()[2..] == A_IN[2..]
     }
 
-    /// Whether it asks for records of this type.
+    /// Returns whether the query requests records of this type.
     pub fn wants(&self, kind: TYPE) -> bool {
         let asked = u16::from_be_bytes([self.type_and_class()[0], self.type_and_class()[1]]);
         asked == ANY || asked == u16::from(kind)
@@ -124,7 +132,7 @@ impl Query {
         header_buffer::id_unchecked(&self.bytes)
     }
 
-    /// The address that a name below `in-addr.arpa` or `ip6.arpa` stands for.
+    /// Returns the address of a reverse lookup, if the name is below `in-addr.arpa` or `ip6.arpa`.
     pub fn reversed_address(&self) -> Option<IpAddr> {
         if let Some(octets) = self.name.strip_suffix(".in-addr.arpa") {
             return Some(Ipv4Addr::from_bits(octets.parse::<Ipv4Addr>().ok()?.to_bits().swap_bytes()).into());
@@ -135,7 +143,7 @@ impl Query {
         Some(Ipv6Addr::from_bits(bits).into())
     }
 
-    /// Whether `reply` answers this question, asked with this ID.
+    /// Returns whether `reply` is a response to this question and has the given ID.
     pub fn is_answered_by(&self, reply: &[u8], id: u16) -> bool {
         let is_ours = reply.len() >= HEADER_BYTES
             && header_buffer::id_unchecked(reply) == id
@@ -153,17 +161,20 @@ impl Query {
         })
     }
 
-    /// A reply without an answer, unless the question is for the zone's SOA record.
+    /// Builds a reply with this response code. It has no answer records, unless the query is for the zone's
+    /// SOA record.
     pub fn reply_with_code(&self, code: RCODE) -> Vec<u8> {
         self.reply(code, Vec::new(), false)
     }
 
-    /// A reply with those of `addresses` that were asked for, which may be none. If they do not fit, it has some and is marked as truncated:
-    /// musl before 1.2.4 never asks again over TCP.
+    /// Builds a reply with the addresses of the requested family, which may be none. If they do not all fit,
+    /// the reply holds as many as fit and is marked as truncated, because musl before 1.2.4 never retries
+    /// over TCP.
     pub fn reply_with_addresses(&self, addresses: &[IpAddr]) -> Vec<u8> {
         let is_wanted = |address: &&IpAddr| self.wants(if address.is_ipv4() { TYPE::A } else { TYPE::AAAA });
         let mut wanted: Vec<IpAddr> = addresses.iter().filter(is_wanted).copied().collect();
-        // Clients choose IDs at random, and many take the first address.
+        // Many clients use the first address, so spread the load by rotating by the query's ID, which is
+        // random.
         let first = usize::from(self.id()).checked_rem(wanted.len()).unwrap_or(0);
         wanted.rotate_left(first);
         let mut room =
@@ -181,13 +192,13 @@ impl Query {
         self.reply(RCODE::NoError, fitting, is_truncated)
     }
 
-    /// A reply to a reverse lookup. It always fits: the question has at most 78 bytes, and the name at most 255.
+    /// Builds the reply to a reverse lookup. It always fits: the question has at most 78 bytes, and the name at most 255.
     pub fn reply_with_name(&self, name: &str) -> Vec<u8> {
         let data = self.wants(TYPE::PTR).then(|| RData::PTR(PTR(Name::new_unchecked(name))));
         self.reply(RCODE::NoError, Vec::from_iter(data), false)
     }
 
-    /// The longest reply that the client takes.
+    /// Returns the size of the largest reply that the client accepts.
     pub fn limit(&self) -> usize {
         usize::from(match self.transport {
             Transport::Udp => self.edns_bytes.unwrap_or(0).clamp(PLAIN_UDP_BYTES, EDNS_UDP_BYTES),
@@ -224,7 +235,7 @@ impl Query {
     }
 }
 
-/// The zone's SOA record. It tells caches how long a negative answer holds (RFC 2308).
+/// Returns the zone's SOA record, which tells resolvers how long to cache a negative answer (RFC 2308).
 fn start_of_zone() -> ResourceRecord<'static> {
     let zone = || Name::new_unchecked(ZONE);
     // Nobody transfers the zone, so the other numbers do not matter.
@@ -240,17 +251,18 @@ fn start_of_zone() -> ResourceRecord<'static> {
     ResourceRecord::new(zone(), CLASS::IN, TTL_S, RData::SOA(data))
 }
 
-/// The response code of a message that has a whole header.
+/// Returns the response code of a message with a complete header.
 pub(crate) fn code(reply: &[u8]) -> RCODE {
     header_buffer::rcode(reply).unwrap_or(RCODE::ServerFailure)
 }
 
-/// Whether a reply of ours has no records.
+/// Returns whether a locally built reply has no answer records.
 pub(super) fn is_empty(reply: &[u8]) -> bool {
     header_buffer::answers(reply).is_ok_and(|count| count == 0)
 }
 
-/// Where the only question of a message ends. Its name has no pointer, since there is nothing before it to point to.
+/// Returns the offset at which the message's single question ends. The name cannot be compressed, because
+/// there is no earlier name to point to.
 fn question_end(message: &[u8]) -> Option<usize> {
     let mut at = (header_buffer::questions_unchecked(message) == 1).then_some(HEADER_BYTES)?;
     loop {

@@ -1,19 +1,22 @@
-//! Containers find each other by name: overlayd publishes this host's containers in the store, follows those of all hosts, and answers
-//! DNS queries from memory. `docs/dev/names.md` explains the design. The formats are in [`overlay_api::containers`] and [`overlay_api::names`].
+//! DNS-based service discovery for containers.
 //!
-//! | file | job | pure |
+//! overlayd publishes this host's containers in the store, watches the records of all hosts, and answers DNS
+//! queries from memory. `docs/dev/names.md` explains the design. The formats are in
+//! [`overlay_api::containers`] and [`overlay_api::names`].
+//!
+//! | module | purpose | free of I/O |
 //! |---|---|---|
-//! | [`table`] | which addresses a name has, and which name an address | yes |
-//! | `private` | the same for networks outside the overlay | yes |
-//! | [`message`] | reads queries and writes replies | yes |
-//! | [`answer`] | which queries are answered here and how, and which are forwarded | yes |
-//! | `searches` | keeps a search for a service that is down from the search domains | yes |
-//! | `service` | starts the rest, and follows the host's files | |
-//! | `store` | publishes this host's records and follows all | |
+//! | [`table`] | maps names to addresses, and addresses to names | yes |
+//! | `private` | maps names to addresses in networks outside the overlay | yes |
+//! | [`message`] | parses queries and encodes replies | yes |
+//! | [`answer`] | decides whether a query is answered locally or forwarded | yes |
+//! | `searches` | stops the name of a stopped service from resolving through a search domain | yes |
+//! | `service` | starts the other parts, and polls the host's files | |
+//! | `store` | publishes this host's records and watches the records of all hosts | |
 //! | `checker` | asks other hosts whether their containers are alive | |
-//! | `listener`, `port_holder` | opens the sockets; says who has the port instead | |
-//! | `server`, `admission`, `forward` | serves them; decides who may ask; asks the host's name servers | |
-//! | `saved` | keeps the table for a start without the store | |
+//! | `listener`, `port_holder` | opens the sockets; identifies a process that occupies the port | |
+//! | `server`, `admission`, `forward` | serves queries; controls access; queries the upstream servers | |
+//! | `saved` | saves the table on disk, for a start while the store is unreachable | |
 
 mod admission;
 pub(crate) mod answer;
@@ -41,7 +44,7 @@ pub use self::listener::free_port;
 pub(crate) use self::service::{LocalList, Names};
 pub use self::store::{Publisher, follow};
 
-/// What `name` has before `domain`.
+/// Returns `name` without the suffix `.domain`, or `None` if `name` is not a subdomain of `domain`.
 fn below<'a>(name: &'a str, domain: &str) -> Option<&'a str> {
     name.strip_suffix(domain)?.strip_suffix('.')
 }

@@ -1,5 +1,8 @@
-//! A seeded model of hosts whose containers, runtimes, power and store come and go in any order. Several projects have
-//! services of the same names, their containers swap addresses, and no answer may lead from one into another, or to the outside.
+//! A seeded simulation test of DNS answers, in which containers, runtimes, hosts and the store start and stop
+//! in random order.
+//!
+//! Several Compose projects have services with the same names, and their containers swap addresses. The test
+//! checks that a service name never resolves to another project's container and is never forwarded upstream.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,21 +21,22 @@ const HOSTS: [u8; 3] = [1, 2, 3];
 const PROJECTS: [&str; 2] = ["shop", "blog"];
 const SERVICES: [&str; 2] = ["db", "web"];
 
+/// A Compose project and one of its services.
 type Service = (&'static str, &'static str);
 
 #[derive(Default)]
 struct Host {
-    /// Each container with whether it runs.
+    /// Whether each container is running.
     containers: BTreeMap<Service, bool>,
-    /// Those that the store has seen running. A project without any has been removed.
+    /// The services that were published in the store as running. A project without any counts as removed.
     published: BTreeSet<Service>,
     /// `None` while the host is off.
     table: Option<Table>,
     has_docker: bool,
-    /// How often its containers have passed their addresses on.
+    /// How many times the containers' addresses have been rotated.
     turns: usize,
     saved: Records,
-    /// The services that it has heard of, and whose projects have had a container ever since.
+    /// The services that this host has seen in the store, and whose projects have had a container ever since.
     heard: BTreeSet<Service>,
 }
 
@@ -102,7 +106,7 @@ impl Cluster {
             }
             12 => host.turns += 1,
             13 => self.backup = self.store.clone(),
-            // Worse than a restore, which leaves these records out.
+            // Roll the leased records back. This is harsher than a real restore, which omits them.
             14 => {
                 self.store.retain(|key, _| records::is_lasting(key));
                 self.store.extend(self.backup.clone().into_iter().filter(|it| !records::is_lasting(&it.0)));
@@ -122,7 +126,7 @@ impl Cluster {
         }
     }
 
-    /// A host reads all records, and writes its own.
+    /// Makes a host read all records and publish its own.
     fn talk_to_store(&mut self, number: u8) {
         let host = self.hosts.get_mut(&number).unwrap();
         let (list, lease) = (host.list(number), lease(number));
@@ -149,7 +153,7 @@ impl Cluster {
         }
     }
 
-    /// Has a host ask the others about the containers that a name may mean, as the checker does.
+    /// Simulates the liveness checks that a host runs for the containers to which `name` may resolve.
     fn check(&mut self, number: u8, name: &str, client: &str) {
         let table = self.hosts[&number].table.as_ref().unwrap();
         let claims: Vec<_> =
@@ -170,7 +174,8 @@ impl Cluster {
         }
     }
 
-    /// Each running container, as its host and address, with the services of its project that it knows of.
+    /// Returns the queries to test, as (host, client address, service). Each running container queries every
+    /// service of its project that its host knows.
     fn questions(&self) -> Vec<(u8, String, Service)> {
         let mut all = Vec::new();
         for (number, host) in self.hosts.iter().filter(|(_, host)| host.has_docker) {
@@ -182,11 +187,11 @@ impl Cluster {
         all
     }
 
-    /// Asks all those questions. Returns how many got no address.
+    /// Runs all queries and checks the answers. Returns how many answers had no address.
     fn ask(&mut self) -> anyhow::Result<usize> {
         let mut without_address = 0;
         for (number, client, service @ (project, word)) in self.questions() {
-            // An address of a host that is off leads nowhere.
+            // A stale address is harmless if its host is powered off.
             let is_harmless = |cluster: &Self, address: &str| {
                 cluster.hosts.iter().any(|(number, host)| match host.table {
                     Some(_) => address == host.address(*number, service),
@@ -217,7 +222,7 @@ fn no_answer_leads_into_another_project_or_outside() {
                 cluster.ask().unwrap_or_else(|wrong| panic!("seed {seed}, step {step}: {wrong}"));
         }
 
-        // Nothing is left of projects that are removed.
+        // Removed projects must leave no records behind.
         for number in [HOSTS, HOSTS, HOSTS].concat() {
             let table = Some(Table::default());
             cluster.hosts.insert(number, Host { table, has_docker: true, ..Host::default() });

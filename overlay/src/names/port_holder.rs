@@ -1,5 +1,8 @@
-//! Names the program that has the DNS port. As a user of its own overlayd cannot see other processes' sockets, but the kernel tells
-//! anybody a socket's cgroup (`sock_diag(7)`, Linux 5.9), which is the unit's name.
+//! Identifies the process that occupies the DNS port, for the error message after a failed `bind`.
+//!
+//! When overlayd runs as a dedicated user, it cannot see other processes' file descriptors. But the kernel
+//! reports a socket's cgroup to any user (`sock_diag(7)`, Linux 5.9), and the cgroup is named after the
+//! systemd unit.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
@@ -17,15 +20,15 @@ const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const INET_DIAG_CGROUP_ID: u16 = 21;
 /// `NLM_F_REQUEST | NLM_F_DUMP`.
 const DUMP: u16 = 0x301;
-/// `struct nlmsghdr`.
+/// The size of `struct nlmsghdr`.
 const HEADER_BYTES: usize = 16;
-/// That and `struct inet_diag_req_v2`.
+/// The size of `struct nlmsghdr` plus `struct inet_diag_req_v2`.
 const REQUEST_BYTES: u8 = 72;
-/// `struct inet_diag_msg`.
+/// The size of `struct inet_diag_msg`.
 const SOCKET_BYTES: usize = 72;
 /// The states of a listening TCP socket and of an unconnected UDP socket.
 const LISTENING: u32 = 1 << 10 | 1 << 7;
-/// How far below the root of the cgroups a unit or a container is looked for.
+/// How many levels of the cgroup hierarchy are searched for a unit or container.
 const DEEPEST: u8 = 4;
 
 struct OpenSocket {
@@ -34,7 +37,7 @@ struct OpenSocket {
     cgroup: Option<u64>,
 }
 
-/// Who keeps us from binding this address, in words.
+/// Returns a description of the process or unit whose socket conflicts with `address`.
 pub(super) fn find(address: SocketAddr, transport: Transport) -> String {
     let is_in_the_way = |socket: &OpenSocket| {
         let ip = socket.address.ip();
@@ -45,7 +48,8 @@ pub(super) fn find(address: SocketAddr, transport: Transport) -> String {
     let name = all.find(is_in_the_way).and_then(|socket| match of_inode(socket.inode.into()) {
         process @ SocketHolder::Process { .. } => Some(process.to_string()),
         SocketHolder::Kernel | SocketHolder::Unknown => {
-            // Beside cgroups of version 1, whose inodes mean nothing here, those of version 2 have a folder of their own.
+            // In the hybrid layout, cgroup v2 is mounted at `unified`. The inodes of cgroup v1 are
+            // meaningless here.
             let root = ["/sys/fs/cgroup/unified", "/sys/fs/cgroup"]
                 .map(Path::new)
                 .into_iter()
@@ -68,7 +72,7 @@ fn list(family: i32, transport: Transport) -> Option<Vec<OpenSocket>> {
     request.extend(LISTENING.to_ne_bytes());
     request.resize(REQUEST_BYTES.into(), 0);
     let socket = Socket::new(NETLINK_SOCK_DIAG).ok()?;
-    // The kernel has the next part ready whenever one was read.
+    // The kernel queues the next part of the dump during each read, so there is no need to block.
     socket.set_non_blocking(true).ok()?;
     socket.send(&request, 0).ok()?;
     let mut found = Vec::new();
@@ -86,7 +90,7 @@ fn list(family: i32, transport: Transport) -> Option<Vec<OpenSocket>> {
     Some(found)
 }
 
-/// Reads `struct inet_diag_msg` and the attributes behind it.
+/// Parses `struct inet_diag_msg` and the attributes that follow it.
 fn parse(message: &[u8]) -> Option<OpenSocket> {
     let is_ipv4 = i32::from(*message.first()?) == libc::AF_INET;
     let ip =
@@ -106,7 +110,7 @@ fn field<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
     bytes.get(at..)?.first_chunk().copied()
 }
 
-/// The name of the cgroup with this ID, which is the inode of its directory.
+/// Finds the name of the cgroup with this ID, which is the inode of its directory.
 fn cgroup_name(dir: &Path, id: u64, depth: u8) -> Option<String> {
     let mut dirs =
         fs::read_dir(dir).ok()?.flatten().filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));

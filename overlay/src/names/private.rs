@@ -1,18 +1,20 @@
-//! The names in this host's networks outside the overlay, which only their members get. No I/O.
+//! DNS names in private networks, which are this host's container networks outside the overlay. Only the
+//! members of a network can resolve its names. This module performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use overlay_api::containers::{Container, Name, Runtime, Text};
 
-/// Docker and podman may each have a network of the same name.
+/// Identifies a network. It includes the runtime, because Docker and podman may use the same network name.
 pub(super) type NetworkId = (Runtime, Text);
 
 #[derive(Debug, Default)]
 pub(super) struct PrivateNames(BTreeMap<Name, Vec<(NetworkId, IpAddr)>>);
 
 impl PrivateNames {
-    /// Adds a container's names in each of these networks, and returns the networks.
+    /// Adds a container's names in each of its networks, and returns those networks. `outside` is the
+    /// container restricted to its addresses outside the overlay.
     pub(super) fn add(&mut self, outside: &Container) -> BTreeSet<NetworkId> {
         let without_aliases = Container { networks: Vec::new(), ..outside.clone() };
         let others = outside.bare_service().into_iter().chain(outside.local.hostname.clone());
@@ -29,12 +31,12 @@ impl PrivateNames {
         networks
     }
 
-    /// Whether any network has the name.
+    /// Returns whether the name exists in any private network.
     pub(super) fn has(&self, name: &str) -> bool {
         self.0.contains_key(name)
     }
 
-    /// The addresses of the name in these networks.
+    /// Returns the addresses of the name in these networks.
     pub(super) fn find(&self, name: &str, networks: &BTreeSet<NetworkId>) -> BTreeSet<IpAddr> {
         let all = self.0.get(name).into_iter().flatten();
         all.filter(|(network, _)| networks.contains(network)).map(|(_, address)| *address).collect()

@@ -1,4 +1,5 @@
-//! Keeps the other hosts' records in a file, so that their names are known when overlayd starts while the store is away.
+//! Caches the other hosts' DNS records in a file, so that their containers can be resolved when overlayd
+//! starts while the store is unreachable.
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
@@ -16,17 +17,20 @@ use super::table::Table;
 use crate::host::system::file;
 use crate::problem::Problems;
 
-/// The least time between two writes.
+/// The minimum time between two writes.
 const SPACING: Duration = Duration::from_secs(1);
-/// A larger file is written less often, so that a busy cluster does not wear out disks.
+/// Each multiple of this file size delays the next write by another interval, so that a busy cluster does not
+/// wear out disks.
 const BYTES_PER_SPACING: usize = 32 << 10;
 
+/// The content of the file. It is generic so that it can be written from borrowed data.
 #[derive(Serialize, Deserialize)]
 struct Saved<P, R> {
     peers: P,
     records: R,
+    /// Stale records: the last known containers of hosts that have no records in the store now.
     lapsed: Option<R>,
-    /// The hosts whose silence counts.
+    /// The hosts that have ever answered a liveness check. Only these can be marked as unresponsive.
     #[serde(default)]
     answered: BTreeSet<Subnet>,
 }
@@ -41,7 +45,8 @@ fn add_answered(table: &mut Table, hosts: BTreeSet<Subnet>) {
     }
 }
 
-/// Takes the names from the file, but no address that its host does not confirm. [`restore`] says what is wrong with the file.
+/// Loads the file after a reboot. The container records count as stale, so an address is served only if its
+/// host confirms it. Errors are ignored here, because [`restore`] reports them.
 pub(super) fn recall(path: &Path, table: &watch::Sender<Table>) {
     if let Ok(Saved { peers, records, lapsed, answered }) = read(path) {
         table.send_modify(|table| {
@@ -77,7 +82,7 @@ pub(super) fn restore(path: &Path, table: &watch::Sender<Table>) {
 pub(super) struct Saver {
     path: PathBuf,
     table: watch::Receiver<Table>,
-    /// The table's version in the file.
+    /// The version of the table that was last saved.
     version: u64,
     trouble: Problems,
 }
@@ -95,7 +100,7 @@ impl Saver {
         }
     }
 
-    /// Returns how many bytes it has written.
+    /// Writes the file if the table is complete and has changed. Returns the number of bytes written.
     fn save(&mut self) -> usize {
         let table = self.table.borrow();
         if !table.is_complete() || std::mem::replace(&mut self.version, table.version()) == table.version() {
@@ -112,7 +117,7 @@ impl Saver {
         let text = text.expect("its keys are strings");
         self.trouble.set(file::write_secret(&self.path, &text).err().map(|error| {
             let path = self.path.display();
-            format!("other hosts' names will be unknown if overlayd starts while the store is away: {path} cannot be written: {error}")
+            format!("containers on other hosts will not resolve if overlayd starts while the store is unreachable: {path} cannot be written: {error}")
         }));
         text.len()
     }

@@ -1,7 +1,10 @@
-//! Ends a client's search for a service that is down. No I/O.
+//! Stops the name of a service that is down from resolving through a DNS search domain. This module performs
+//! no I/O.
 //!
-//! After an empty answer for `db`, glibc goes on to the host's search domains, and would take `db.corp.example` for the
-//! service. That query looks like one for the name itself. Only the one before it tells them apart.
+//! After an empty answer for `db`, glibc tries the host's search domains, and would mistake `db.corp.example`
+//! for the service. That query looks exactly like a deliberate lookup of `db.corp.example`. To tell them
+//! apart, this module remembers recent empty answers, and replies NXDOMAIN to the same client's follow-up
+//! queries.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -16,17 +19,18 @@ use super::below;
 use super::message::{Query, is_empty};
 use super::table::Table;
 
-/// How long a search may take. glibc repeats a lost query after 5 s.
+/// How long a client may take to work through its search list. glibc retries a lost query after 5 s.
 const LONGEST: Duration = Duration::from_secs(10);
-/// How many are remembered.
+/// The maximum number of empty answers that are remembered.
 const MOST: usize = 4096;
 
-/// When each client was last told that a service has no address.
+/// The time of the last empty answer, by client and service name.
 #[derive(Debug, Default)]
 pub(super) struct Searches(BTreeMap<(IpAddr, String), Instant>);
 
 impl Searches {
-    /// Takes what the table has decided. `domains` are the host's search domains.
+    /// Records an empty answer, or replaces the forwarding of a follow-up query with NXDOMAIN. Returns the
+    /// final decision. `domains` lists the host's search domains.
     pub(super) fn review(
         &mut self,
         decision: Decision,

@@ -1,4 +1,7 @@
-//! Serves DNS over UDP and TCP. What the table answers is sent at once; only queries that have to wait get a task.
+//! Serves the containers' DNS queries over UDP and TCP.
+//!
+//! Answers from the in-memory table are sent immediately. A query gets its own task only if it has to wait
+//! for an upstream server, a liveness check, admission control or an update of the container list.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -26,25 +29,28 @@ use super::table::Table;
 use crate::host::system::mutex::lock;
 use crate::problem::log_warn;
 
-/// How many queries may wait for the host's name servers or for the list: in all, and of one client.
+/// The limits (total, per client) on queries that wait for an upstream server or the container list.
 const WAITING: (usize, usize) = (256, 128);
-/// The same for TCP connections.
+/// The limits (total, per client) on TCP connections.
 const CONNECTIONS: (usize, usize) = (128, 32);
-/// The same for addresses that are not known to be local. They have a quota of their own, so they cannot take that of containers.
+/// The limits (total, per client) on requests from addresses that are not known to be local. They have a
+/// separate quota, so that they cannot starve containers.
 const STRANGERS: (usize, usize) = (64, 16);
-/// How long a query waits for the list to have its client.
+/// How long a query waits for its client to appear in the container list.
 const LIST_PATIENCE: Duration = Duration::from_secs(1);
-/// How long silent name servers may hold up a client that tries the search domains before a container's name.
+/// The upstream timeout during an outage, for a client that tries the search domains before a container's
+/// name.
 const SEARCH_PATIENCE: Duration = Duration::from_millis(200);
-/// How long systemd-resolved may take for what it either knows at once, or asks its links for. Docker's own DNS never asks those.
+/// The timeout for queries that systemd-resolved either answers immediately or tries over LLMNR. Docker's
+/// embedded DNS server never uses LLMNR.
 const LINK_PATIENCE: Duration = Duration::from_millis(50);
-/// How long a connection may take to bring a query or to take a reply.
+/// The timeout for reading a query from a TCP connection, or writing a reply to it.
 const IDLE: Duration = Duration::from_secs(10);
-/// No query is longer, even with padding and a signature.
+/// The size of the receive buffer. It fits any query, even with padding and a signature.
 const QUERY_BYTES: usize = 4096;
-/// How long the thread waits for a datagram before it checks whether it is to end.
+/// How long the UDP thread waits for a datagram before it checks whether it should exit.
 const END_CHECK: Duration = Duration::from_millis(500);
-/// After an error of a socket, such as too many open files.
+/// The delay after a socket error, such as too many open files.
 const PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
@@ -77,8 +83,9 @@ impl Server {
         }
     }
 
-    /// Starts a thread that blocks in the socket, so an answer from the table takes two system calls and no turn of the runtime. The
-    /// future answers the other queries. When it is dropped, the thread ends and closes the socket.
+    /// Starts a thread that does blocking reads on the socket, so that an answer from the table costs two
+    /// system calls and bypasses the async runtime. The returned future answers the queries that have to
+    /// wait. When it is dropped, the thread exits and closes the socket.
     pub(super) fn serve_udp(self: Arc<Self>, socket: Socket) -> io::Result<impl Future<Output = ()> + use<>> {
         socket.set_nonblocking(false)?;
         socket.set_read_timeout(Some(END_CHECK))?;
@@ -167,7 +174,8 @@ impl Server {
         is_own || self.networks.had(client)
     }
 
-    /// Whether this is the host or one of its containers; `None` if too many strangers are asking to find out.
+    /// Returns whether the client is this host or one of its containers, or `None` if the quota for unknown
+    /// clients is exhausted.
     async fn admits(&self, client: IpAddr) -> Option<bool> {
         if self.is_known(client) {
             return Some(true);
@@ -182,7 +190,8 @@ impl Server {
         lock(&self.searches).review(decision, (query, client), (&table, &resolvers.search), Instant::now())
     }
 
-    /// Whether the hosts have been asked about the containers that the answer may have.
+    /// Requests liveness checks for the remote containers that the answer may contain. Returns whether their
+    /// results are available.
     fn is_checked(&self, query: &Query, client: IpAddr, table: &Table) -> bool {
         self.checker.uses(claims(query, client, table), table)
     }
@@ -218,7 +227,7 @@ impl Server {
         };
         if permit.is_none() {
             log_warn(
-                "DNS queries of containers fail, because too many wait for the host's name servers: see whether those answer",
+                "DNS queries of containers fail, because too many are waiting for the host's name servers: check that those servers respond",
             );
             return query.reply_with_code(RCODE::ServerFailure);
         }
@@ -235,7 +244,7 @@ impl Server {
     }
 }
 
-/// Never waits: a client that is gone or slow must not hold up the others.
+/// Sends a reply without blocking, so that a slow or vanished client cannot delay the others.
 fn send(socket: &UdpSocket, reply: &[u8], to: SocketAddr) {
     let _ = SockRef::from(socket).send_to_with_flags(reply, &to.into(), MSG_DONTWAIT);
 }

@@ -1,5 +1,7 @@
-//! Runs the DNS server from overlayd's first moment to its last, whatever the store does, and follows the files that it depends on:
-//! `subnet.env`, the list of containers and `resolv.conf`.
+//! Runs the DNS service for overlayd's entire lifetime, whether or not the store is reachable.
+//!
+//! It polls the files that the server depends on: `subnet.env`, `resolv.conf`, and the container list that
+//! `cli watch-containers` writes.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -43,23 +45,24 @@ use crate::problem::Problems;
 
 /// How often the files are checked, with one system call each.
 const POLL: Duration = Duration::from_millis(100);
-/// How long the last list counts while there is none: its writer restarts in a second.
+/// How long to keep the last container list after it has become unavailable. Its writer restarts within a
+/// second.
 const LIST_PATIENCE: Duration = Duration::from_secs(5);
-/// How long the store may take after a reboot before the saved names are used. Other hosts may have rebooted too, and their containers
-/// may have swapped addresses.
+/// How long to wait for the store after a reboot before trusting the saved records. Other hosts may have
+/// rebooted too, and their containers may have swapped addresses.
 const STORE_PATIENCE: Duration = Duration::from_secs(10);
 
-/// What is known of this host's containers.
+/// The state of this host's container list.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) enum LocalList {
-    /// overlayd has only just started, and so may the list's writer.
+    /// There is no list yet. overlayd has only just started, and the list's writer may be starting too.
     #[default]
     Awaited,
     Missing,
     Present(List),
 }
 
-/// The names of containers on this host.
+/// The running DNS service: the server and its background tasks.
 #[derive(Debug)]
 pub(crate) struct Names {
     server: Arc<Server>,
@@ -68,7 +71,8 @@ pub(crate) struct Names {
 }
 
 impl Names {
-    /// Begins to answer if the config asks for it. Takes its sockets from the service manager's `files`, or has it close them.
+    /// Starts the service, reusing any DNS sockets among `files`, the descriptors passed by systemd. If DNS
+    /// is disabled, tells systemd to close those sockets and returns `None`.
     pub(crate) fn start(config: &Config, role: Role, files: &mut Vec<(OwnedFd, String)>) -> Option<Self> {
         let mut listeners =
             [Transport::Udp, Transport::Tcp].map(|transport| Listener::new(transport, role, files));
@@ -77,7 +81,7 @@ impl Names {
             return None;
         };
         let (server, mut tasks, path) = (Arc::new(Server::new()), JoinSet::new(), config.kept("names.json"));
-        // After a restart without a reboot the file is there.
+        // `subnet.env` survives a restart of overlayd, but not a reboot.
         if config.subnet_file.exists() {
             saved::restore(&path, &server.table);
         } else {
@@ -113,8 +117,8 @@ impl Names {
         Some(Self { server, list, tasks })
     }
 
-    /// Publishes this host's containers and follows those of its peers, for as long as it has this lease. `peers` has one entry for each
-    /// address family.
+    /// Returns a future that publishes this host's containers and watches those of its peers. Run it for as
+    /// long as the host holds `lease`. `peers` has one entry for each address family.
     pub(crate) fn share(
         &self,
         client: Client,
@@ -147,7 +151,8 @@ impl Names {
             let publish =
                 Publisher::new(client.clone(), &prefix, lease.clone()).run(to_publish, table.subscribe());
             let subscribe = async {
-                // Without the peers no record would count, not even a saved one.
+                // Wait for the peers first. With an empty set of peers, all records would be ignored, even
+                // the saved ones.
                 for family in &mut peers {
                     let _ = family.wait_for(Option::is_some).await;
                 }
@@ -157,12 +162,13 @@ impl Names {
         }
     }
 
-    /// The containers of this host, and of all hosts.
+    /// Subscribes to this host's container list, and to the table of all hosts' containers.
     pub(crate) fn subscribe(&self) -> (watch::Receiver<LocalList>, watch::Receiver<Table>) {
         (self.list.clone(), self.server.table.subscribe())
     }
 
-    /// Saves the table. The records stay in the store, and the sockets with the service manager, for the next start.
+    /// Stops the tasks and saves the table. For the next start, the records stay in the store and systemd
+    /// keeps the sockets.
     pub(crate) async fn stop(mut self) {
         self.tasks.shutdown().await;
     }
@@ -179,7 +185,7 @@ async fn follow_peers(
             subnets.extend(targets.iter().flatten().filter(|it| it.skip.is_none()).map(|it| it.subnet));
         }
         table.send_modify(|table| table.set_peers(subnets));
-        // Thousands of hosts may join at once.
+        // Batch the updates, because thousands of hosts may join at once.
         sleep(POLL).await;
         if select_all(peers.iter_mut().map(|family| Box::pin(family.changed()))).await.0.is_err() {
             return;
@@ -187,27 +193,28 @@ async fn follow_peers(
     }
 }
 
-/// Which of this host's containers are to get no new clients.
+/// The local containers that are being drained, and so should get no new clients.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Withdrawn {
     all: bool,
     ids: BTreeSet<Text>,
 }
 
+/// Polls the host's files and applies their changes to the server.
 struct HostFiles {
     options: NamesOptions,
     subnet_env: FileWatch,
-    /// What it says; the first is where the server answers.
+    /// The subnets from `subnet.env`. The DNS server listens in the first.
     subnets: Vec<Subnet>,
     follower: Follower,
-    /// The list as its writer has it.
+    /// The container list as read from the file.
     read: LocalList,
     /// Whether the host is about to stop its containers.
     is_leaving: bool,
     withdrawn: Withdrawn,
-    /// The list as it is answered and published.
+    /// The list that is served and published, in which drained containers are marked as withdrawn.
     list: watch::Sender<LocalList>,
-    /// When there was a list last.
+    /// The last time at which a list was available.
     listed: Instant,
     no_list: Problems,
     list_trouble: Problems,
@@ -233,7 +240,7 @@ impl HostFiles {
             if self.resolv_conf.has_changed() || has_moved {
                 self.read_resolvers(address);
             }
-            // Last, because queries may have waited in them.
+            // Start the listeners last, because queries may already be queued in their sockets.
             for listener in &mut self.listeners {
                 match address {
                     Some(address) => listener.listen(address, &self.server),
@@ -252,7 +259,7 @@ impl HostFiles {
                 .filter(|it| *all || ids.contains(&it.id))
                 .for_each(Container::withdraw);
         }
-        // First, because those whom the table wakes read the list too.
+        // Update the list first, because tasks that wake up on a table change also read the list.
         self.list.send_replace(list.clone());
         self.server.table.send_modify(|table| {
             let present = if let LocalList::Present(list) = &list { list } else { &List::default() };
@@ -263,7 +270,7 @@ impl HostFiles {
         });
     }
 
-    /// Returns whether other containers are withdrawn now.
+    /// Updates the set of withdrawn containers, and returns whether it has changed.
     fn poll_withdrawn(&mut self) -> bool {
         let Drain { host, containers } = self.server.table.borrow().drain(&self.subnets).unwrap_or_default();
         let all = self.is_leaving || host.is_some_and(|host| host == Text::lossy(&hostname()));
@@ -273,7 +280,7 @@ impl HostFiles {
 
     /// Returns whether there is a new list.
     fn poll_list(&mut self) -> bool {
-        // Before the list, because systemd deletes this file when the list's writer has ended.
+        // Check this file before reading the list, because systemd deletes it when the list's writer exits.
         let is_leaving = leaving_file(&self.options.containers_file).exists();
         let list = match self.follower.poll() {
             Ok(list) => {
@@ -292,7 +299,7 @@ impl HostFiles {
                 Some(LocalList::Missing)
             }
         };
-        // A list that is written again may look the same: a container has restarted.
+        // A rewritten list counts as new even if it is identical, because a container may have restarted.
         list.filter(|list| *list != self.read || *list != LocalList::Missing)
             .map(|list| self.read = list)
             .is_some()
@@ -311,7 +318,7 @@ impl HostFiles {
             resolvers.servers.is_empty().then(|| "overlayd itself is the only name server".to_owned());
         let why = unreadable.filter(|_| self.options.upstream.is_empty()).or(only_us);
         self.resolver_trouble.set(why.map(|why| {
-            format!("containers cannot look up names of the outside, because {why}: name another one in {path}, or with -names-upstream")
+            format!("containers cannot resolve external names, because {why}: set another name server in {path} or with -dns-upstream")
         }));
         if self.server.resolvers.send_replace(resolvers.clone()).servers != resolvers.servers {
             info!("forwarding other DNS queries to {:?}", resolvers.servers);
@@ -319,10 +326,11 @@ impl HostFiles {
     }
 }
 
-/// Tells when a file was written, replaced or removed, also behind a link.
+/// Detects that a file was written, replaced or removed. It follows symbolic links.
 struct FileWatch {
     path: PathBuf,
-    /// Its inode, length and time of change, which are zeros while there is no file; `None` before the first check.
+    /// The file's inode, size and ctime. They are zero if the file is missing, and `None` before the first
+    /// check.
     stamp: Option<(u64, u64, i64, i64)>,
 }
 

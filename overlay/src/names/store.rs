@@ -1,7 +1,8 @@
-//! Publishes this host's [`records`] in the store, and follows those of all hosts.
+//! Publishes this host's DNS [`records`] in the store, and watches the records of all hosts.
 //!
-//! They are in the v3 keyspace also where the network is in that of v2. All keys of a host are bound to one lease, so one renewal keeps
-//! them all, no watch hears of it, and they go together when the host dies. Only those without addresses have none.
+//! The records are in the v3 keyspace even if the network uses v2. A host's keys share one etcd lease, so a
+//! single renewal keeps them all alive without any watch event, and they expire together when the host dies.
+//! Only the persistent records, which hold no addresses, have no lease.
 
 use std::time::Duration;
 
@@ -26,16 +27,19 @@ use crate::problem::Problems;
 /// How long a host's records outlive its last renewal. The store does not count the time in which it has no leader.
 const TTL_S: i64 = 24;
 const RENEWAL: Duration = Duration::from_secs(8);
-/// After the store has not answered.
+/// The delay before a retry when the store is unavailable.
 const RETRY: Duration = Duration::from_secs(1);
-/// The least time between two looks at this host's services. Every host's containers change the table.
+/// The minimum time between two checks of this host's services. A container change on any host triggers a
+/// check.
 const SERVICES_SPACING: Duration = Duration::from_millis(100);
-/// What one transaction takes. etcd's defaults allow 128 operations and 1.5 MiB.
+/// The limits of one transaction. etcd's defaults allow 128 operations and 1.5 MiB.
 const BATCH_CHANGES: usize = 100;
 const BATCH_BYTES: usize = 512 << 10;
 
-/// Keeps the record of this host's services as `change` wants it, for ever. That also gives the value that the table has, so a
-/// table that lags undoes nothing.
+/// Keeps the persistent record of this host's services up to date.
+///
+/// `change` returns the required change and the record's value in the table. The write is a compare-and-swap
+/// against that value, so a lagging table cannot undo a newer write.
 pub(super) async fn keep_services(
     client: &Client,
     prefix: &str,
@@ -69,13 +73,13 @@ pub(super) async fn keep_services(
     }
 }
 
-/// The end of a sentence about a write that the store has refused.
+/// Returns a "because ..." clause that explains a failed write, with the fix if one is known.
 fn refusal(dir: &str, error: &ClientError) -> String {
     if error.is_unavailable() {
         return format!("because the store does not answer: {error}");
     }
     let cure = if error.to_string().contains("a node's certificate") {
-        "; members of earlier releases do not let nodes write there: upgrade them".to_owned()
+        "; store members of earlier releases do not let worker hosts write there: upgrade them".to_owned()
     } else if error.is_permission_denied() {
         format!(
             "; if overlayd's role there is `overlay`, run: cli role grant-permission overlay readwrite {dir} --prefix"
@@ -86,7 +90,8 @@ fn refusal(dir: &str, error: &ClientError) -> String {
     format!("because the store refuses keys below {dir}: {error}{cure}")
 }
 
-/// Keeps the table's records equal to those in the store, for ever. While the store is away they stay as they are.
+/// Mirrors the store's records into the table, and never returns. While the store is unreachable, the table
+/// keeps its records.
 pub async fn follow(client: &Client, prefix: &str, table: &watch::Sender<Table>) {
     let (dir, mut trouble) = (records::dir(prefix), Problems::new(Code::NamesStore));
     loop {
@@ -102,7 +107,7 @@ pub async fn follow(client: &Client, prefix: &str, table: &watch::Sender<Table>)
             Err(error) => error,
         };
         let why = if client.apis().await.is_ok_and(|apis| !apis.v3) {
-            Some("the store lacks etcd's v3 API: upgrade it, or start overlayd without -names".to_owned())
+            Some("the store lacks etcd's v3 API: upgrade it, or start overlayd without -dns".to_owned())
         } else {
             (!error.is_unavailable()).then(|| format!("the store refuses to list {dir}: {error}"))
         };
@@ -114,7 +119,7 @@ pub async fn follow(client: &Client, prefix: &str, table: &watch::Sender<Table>)
     }
 }
 
-/// Applies the changes after `revision`, until the watch cannot go on.
+/// Applies the changes after `revision` until the watch fails permanently, and returns that error.
 async fn watch_after(client: &Client, dir: &str, revision: i64, table: &watch::Sender<Table>) -> ClientError {
     let mut watch = client.watch(WatchCreateRequest {
         key: dir.to_owned().into(),
@@ -128,7 +133,8 @@ async fn watch_after(client: &Client, dir: &str, revision: i64, table: &watch::S
     };
     loop {
         match watch.next().await {
-            // All at once: two containers that swap addresses never have the same one.
+            // Apply the events atomically, so that two containers that swap addresses never appear to share
+            // one.
             Ok(answer) => {
                 table.send_modify(|table| table.apply_all(answer.events.iter().filter_map(change).collect()));
             }
@@ -146,20 +152,22 @@ pub struct Publisher {
     host: LeaseName,
     /// The store's lease that the records are bound to.
     lease: Option<i64>,
-    /// Whether to go on with the lease of the overlayd before this one, so that no other host hears of a restart.
+    /// Whether to reuse the lease of the previous overlayd process, so that other hosts do not notice a
+    /// restart.
     may_adopt: bool,
-    /// What the store has, if that is known.
+    /// This host's records in the store, or `None` if they have to be read again.
     stored: Option<Records>,
 }
 
 impl Publisher {
-    /// For the host whose key below `prefix/subnets` has this name.
+    /// Creates a publisher for the host whose key below `prefix/subnets` is named `host`.
     pub fn new(client: Client, prefix: &str, host: LeaseName) -> Self {
         Self { client, dir: records::dir(prefix), host, lease: None, may_adopt: true, stored: None }
     }
 
-    /// Keeps the store equal to `wanted`, and as it is while that is `None`. `seen` has what the store tells all hosts, and so shows
-    /// changes by somebody else. Ends when the sender of `wanted` is dropped.
+    /// Keeps this host's records in the store equal to `wanted`, and leaves them unchanged while `wanted` is
+    /// `None`. `seen` mirrors the store, and so reveals changes by other writers. Returns when the sender of
+    /// `wanted` is dropped.
     pub async fn run(mut self, mut wanted: watch::Receiver<Option<Records>>, seen: watch::Receiver<Table>) {
         let (mut due, mut trouble) = (Instant::now(), Problems::new(Code::NamesStore));
         loop {
@@ -202,7 +210,8 @@ impl Publisher {
         }
     }
 
-    /// Reads this host's records, and sees to a lease. Records with another lease count as empty, so that they are written again.
+    /// Reads this host's records, and adopts or creates a lease if needed. Records bound to another lease are
+    /// returned with empty values, so that they are rewritten.
     async fn read(&mut self) -> Result<Records, ClientError> {
         let key = format!("{}{}", self.dir, self.host);
         let range = RangeRequest {
@@ -227,7 +236,8 @@ impl Publisher {
     }
 
     async fn write(&mut self, wanted: Option<Records>) -> Result<(), ClientError> {
-        // After a failure it stays unknown: a write that timed out may have been made.
+        // After a failure `stored` remains `None`, because a write that timed out may still have been
+        // applied.
         let stored = match self.stored.take() {
             Some(stored) => stored,
             None => self.read().await?,
@@ -243,18 +253,19 @@ impl Publisher {
         Ok(())
     }
 
-    /// Returns whether it is a refusal that trying again will not end.
+    /// Updates the state after an error. Returns whether the error is a rejection that a retry will not fix.
     fn note_failure(&mut self, error: &ClientError) -> bool {
         debug!("this host's containers cannot be published: {error}");
         if error.is_unavailable() || error.is_lease_not_found() {
             return false;
         }
-        // The lease is that of an earlier installation of this host, with another certificate.
+        // The adopted lease belongs to an earlier installation of this host, which had another certificate.
         if std::mem::take(&mut self.may_adopt) && self.lease.take().is_some() {
             self.stored = None;
             return false;
         }
-        // A member of an earlier release refuses a node's renewal too, in words that would mislead.
+        // Forget the lease: a member of an earlier release also rejects a worker host's renewal, with a
+        // misleading message.
         if error.is_permission_denied() {
             (self.lease, self.stored) = (None, None);
         }
@@ -266,7 +277,7 @@ impl Publisher {
     }
 }
 
-/// Divides changes into transactions, in their order.
+/// Splits the changes into transactions, preserving their order.
 pub(super) fn batches(changes: Vec<Change>) -> Vec<Vec<Change>> {
     let (mut batches, mut bytes) = (Vec::<Vec<Change>>::new(), 0);
     for change in changes {

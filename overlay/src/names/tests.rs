@@ -1,4 +1,5 @@
-//! The pure parts together: records into the table, queries out of it.
+//! Unit tests of the DNS modules that perform no I/O. Most tests load container records into a table and
+//! check the answers to queries.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -41,7 +42,7 @@ pub(super) fn replica(project: &str, service: &str, number: u32, address: &str) 
     Container { compose: Some(compose), ..container(&format!("{project}-{service}-{number}"), &[address]) }
 }
 
-/// The lease of host 2 is `10.1.2.0/24` with `fd00:2::/64`.
+/// Returns a host's lease. For example, host 2 has `10.1.2.0/24` and `fd00:2::/64`.
 pub(super) fn lease(host: u8) -> LeaseName {
     LeaseName::parse(&format!("10.1.{host}.0-24&fd00:{host}::-64")).unwrap()
 }
@@ -50,7 +51,7 @@ fn published(host: u8, containers: Vec<Container>) -> Records {
     records::of_host(&lease(host), "web", Some(&List::new(containers, vec![])))
 }
 
-/// The table of host 1, whose peers are 2 and 3.
+/// Builds the table of host 1, whose peers are 2 and 3.
 pub(super) fn table(local: &[Container], remote: Vec<(u8, Vec<Container>)>) -> Table {
     let subnets = |host| [lease(host).subnet, lease(host).ipv6().unwrap()];
     let mut table = Table::default();
@@ -74,7 +75,7 @@ pub(super) fn query(name: &str, kind: TYPE) -> Query {
     Query::parse(&message(name, kind, None), Transport::Udp).unwrap()
 }
 
-/// The sorted records of a reply, or its code if there are none.
+/// Formats the sorted records of a reply, or its response code if there are none.
 pub(super) fn in_words(reply: &[u8]) -> String {
     let packet = Packet::parse(reply).unwrap();
     let records = packet.answers.iter().map(|record| match &record.rdata {
@@ -87,7 +88,8 @@ pub(super) fn in_words(reply: &[u8]) -> String {
     if records.is_empty() { format!("{:?}", packet.rcode()) } else { records.join(" ") }
 }
 
-/// What `client` is told if the host's name servers reply with this code, or not at all.
+/// Returns the answer that `client` gets if the upstream servers reply with the code `upstream`, or do not
+/// reply (`None`).
 fn told(table: &Table, client: &str, name: &str, kind: TYPE, upstream: Option<RCODE>) -> String {
     let query = query(name, kind);
     match decide(&query, ip(client), table, &["corp.example".to_owned()]) {
@@ -261,7 +263,7 @@ fn a_service_is_that_of_the_clients_project() {
     }
 }
 
-/// The record of a host on which these containers have run, and nothing else of it.
+/// Returns only the persistent services record of a host on which these containers have run.
 fn services_of(host: u8, containers: Vec<Container>) -> Records {
     let mut own = table(&[], vec![]);
     own.set_local(&[lease(host).subnet], &containers);
@@ -318,7 +320,7 @@ fn only_the_client_that_searches_for_such_a_service_loses_its_name_in_a_search_d
         (11, "10.1.1.2", "db.corp.example", true),
         (11, HOST, "db.shop", false),
         (11, HOST, "db.shop.corp.example", false),
-        // It runs, and only lacks an address of this family.
+        // `api` is running, and only lacks an address of this family.
         (11, "10.1.1.2", "api", false),
         (11, "10.1.1.2", "api.corp.example", true),
     ] {
@@ -619,7 +621,7 @@ fn odd_messages_get_the_replies_that_they_should() {
 fn a_later_version_of_edns_gets_badvers() {
     let mut bytes = message("db", TYPE::A, Some(1232));
     let flags = bytes.len() - 4;
-    // The flag that asks for DNSSEC's records is no version.
+    // The DNSSEC OK flag must not be mistaken for a version.
     bytes[flags] = 0x80;
     assert!(Query::parse(&bytes, Transport::Udp).is_ok());
     bytes[flags - 1] = 1;

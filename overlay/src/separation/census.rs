@@ -1,8 +1,12 @@
-//! Which container has which address, on all hosts. Pure.
+//! Tracks which container has which address on all hosts, as input for the isolation rules. This module
+//! performs no I/O.
 //!
-//! A list may lack containers that run: its writer has ended, a runtime does not answer, or a host's records have expired. Their
-//! connections must go on, so they are remembered. A list may also have containers that have ended. On this host the kernel shows that,
-//! because their ports are gone.
+//! Each host's container list, which `cli watch-containers` writes, can be wrong in two ways:
+//!
+//! - It may omit running containers, because its writer has exited, a runtime does not respond, or the host's
+//!   records have expired. Their connections must keep working, so the inventory remembers them.
+//! - It may include containers that have exited. On this host that can be detected, because their bridge
+//!   ports have disappeared.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,31 +16,33 @@ use overlay_api::names::records::HostContainers;
 use overlay_types::Subnet;
 use serde::{Deserialize, Serialize};
 
-/// How long a container outlasts a complete list that lacks it. A long list comes in several parts.
+/// How long a container is kept after a complete list has omitted it. A long list arrives in several parts.
 pub(super) const LINGERS_MS: u64 = 1000;
-/// A writer that lives has heard of a container's end after so long. If its list stays the same, only the port was made anew.
+/// The time within which a running list writer notices that a container has exited. If the list is still
+/// unchanged by then, only the container's bridge port was recreated.
 const HEARD_MS: u64 = 1000;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Entry {
-    /// With only its addresses in the overlay.
+    /// The container, restricted to its overlay addresses.
     pub container: Container,
-    /// The containers that use its network, as the members of a pod do.
+    /// The containers that share this container's network namespace, as the members of a pod do.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub guests: Vec<Container>,
     pub is_listed: bool,
-    /// Its [station](crate::host::kernel::stations::Station), on this host.
+    /// For a local container, the ID of its [bridge endpoint](crate::host::kernel::stations::Station).
     station: Option<u32>,
-    /// Since when a complete list has lacked it.
+    /// The time since which a complete list has omitted the container.
     #[serde(skip)]
     missing: Option<u64>,
-    /// The moment at which its addresses were found to have left that station.
+    /// The moment at which the container's addresses were found to have left that endpoint. While this is
+    /// set, the addresses may belong to another container.
     #[serde(skip)]
     pub doubted: Option<Moment>,
 }
 
 impl Entry {
-    /// All containers that have its addresses.
+    /// Returns all containers that share this entry's addresses.
     pub(super) fn containers(&self) -> impl Iterator<Item = &Container> {
         std::iter::once(&self.container).chain(&self.guests)
     }
@@ -46,19 +52,20 @@ impl Entry {
     }
 }
 
+/// A point in time, measured both in milliseconds and in updates of the local container list.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Moment {
     pub ms: u64,
-    /// How many lists this host has had.
+    /// The number of local container lists received so far.
     pub lists: u64,
 }
 
-/// By the first subnets of the hosts, and the containers' IDs.
+/// The containers of all hosts, keyed by the host's first subnet and then by container ID.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Census(pub BTreeMap<Subnet, BTreeMap<Text, Entry>>);
 
 impl Census {
-    /// Takes what a host says now. One that says nothing has no list.
+    /// Merges a host's current container list. For a host that publishes nothing, `host.list` is `None`.
     pub(super) fn take(&mut self, host: &HostContainers, now_ms: u64) {
         let entries = self.0.entry(host.subnet).or_default();
         for entry in entries.values_mut() {
@@ -95,7 +102,8 @@ impl Census {
         });
     }
 
-    /// Compares this host's containers with the stations that hold their addresses.
+    /// Checks the local containers against the kernel's state, and sets or clears `doubted`. `holder` returns
+    /// the ID of the bridge endpoint that has an address.
     pub(super) fn compare(
         &mut self,
         own: Subnet,
@@ -113,13 +121,14 @@ impl Census {
                 entry.station = station;
             }
             entry.doubted = (entry.station != station).then(|| entry.doubted.unwrap_or(now));
-            // It may only have restarted, with its label, while no list can say so.
+            // Keep a labelled container protected: it may only have restarted while no list is available to
+            // report that.
             let stays_closed = entry.has_label() && entry.missing.is_none();
             entry.is_listed || entry.doubted.is_none() || stays_closed
         });
     }
 
-    /// Whether time alone will change something.
+    /// Returns whether an entry may change just because time passes.
     pub(super) fn is_waiting(&self) -> bool {
         self.entries().any(|entry| entry.missing.is_some() || entry.doubted.is_some())
     }
@@ -128,7 +137,7 @@ impl Census {
         self.0.values().flat_map(BTreeMap::values)
     }
 
-    /// The entries that a restart could not read from the lists.
+    /// Returns the entries that could not be rebuilt from the lists after a restart.
     pub(super) fn worth_saving(&self, own: Subnet) -> Self {
         let hosts = self.0.iter().filter(|(host, entries)| {
             **host == own || entries.values().any(|entry| !entry.is_listed && entry.missing.is_none())

@@ -1,4 +1,5 @@
-//! Takes the containers from the lists that [`crate::names`] follows, and keeps in a file what a restart could not take from there.
+//! The source of the label-based isolation rules. It builds the container inventory from the lists that
+//! [`crate::names`] watches, and saves to a file the entries that could not be rebuilt after a restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -29,12 +30,15 @@ pub(super) struct Containers {
     pub(super) census: Census,
     /// The other hosts' addresses on the underlay.
     pub(super) hosts: BTreeMap<Family, Vec<IpAddr>>,
-    /// Beside `subnet.env`, so that it goes with the containers at a reboot.
+    /// The file of the saved inventory. It is next to `subnet.env`, so a reboot removes it along with the
+    /// containers.
     file: PathBuf,
     saved: Census,
     started: Instant,
+    /// The number of local container lists received so far.
     lists: u64,
-    /// The table's version when it was searched for a label last, and whether it had one.
+    /// The cached result of the last search for labels: the table's version, and whether any record had a
+    /// label.
     searched: Option<(u64, bool)>,
     faults: [Problems; 3],
 }
@@ -66,17 +70,19 @@ impl Containers {
         }
     }
 
-    /// Whether this host's list, or its lack, and the other hosts' records are known.
+    /// Returns whether the other hosts' records are loaded, and the local list is either loaded or known to
+    /// be missing.
     pub(super) fn is_complete(&self) -> bool {
         *self.list.borrow() != LocalList::Awaited && self.table.borrow().is_complete()
     }
 
-    /// Whether this host's list has all its containers.
+    /// Returns whether the local list includes all of this host's containers.
     pub(super) fn has_whole_list(&self) -> bool {
         matches!(&*self.list.borrow(), LocalList::Present(list) if list.unreachable.is_empty() && list.left_out == 0)
     }
 
-    /// Whether any container may have a label. It costs little, because most clusters have none.
+    /// Returns whether any container may have a `weft.allow` label. The check is kept cheap, because most
+    /// clusters have none.
     pub(super) fn has_labels(&mut self) -> bool {
         let table = self.table.borrow();
         let search =
@@ -88,14 +94,14 @@ impl Containers {
             || matches!(&*self.list.borrow(), LocalList::Present(list) if list.containers.iter().any(|it| it.allow.is_some()))
     }
 
-    /// Whether this host has a new list since the last call. [`Self::update`] uses what was there then.
+    /// Returns whether the local list has changed since the last call, and a copy of it for [`Self::update`].
     pub(super) fn take_list(&mut self) -> (bool, LocalList) {
         let list = self.list.borrow_and_update();
         self.lists += u64::from(list.has_changed());
         (list.has_changed(), list.clone())
     }
 
-    /// Brings the census up to date.
+    /// Updates and saves the inventory, and reports problems with the labels of local containers.
     pub(super) fn update(&mut self, own: &[Subnet], list: LocalList, stations: &Stations) {
         let now = Moment {
             ms: self.started.elapsed().as_millis().try_into().unwrap_or(u64::MAX),
@@ -120,7 +126,8 @@ impl Containers {
         for host in hosts.values() {
             self.census.take(host, now.ms);
         }
-        // A list counts for some seconds after its writer has ended.
+        // Check the file itself, because the cached list stays valid for some seconds after its writer has
+        // exited.
         let has_writer = || Follower::new(&self.list_file).poll().is_ok();
         self.census.compare(own[0], |address| stations.holder(address), now, has_writer);
         let [unreadable, unmatched] = labels::faults(self.census.0[&own[0]].values(), &self.census);
@@ -143,7 +150,7 @@ impl Containers {
         labels::compile(rules, &self.census, &hosts)
     }
 
-    /// Nothing is to be separated.
+    /// Clears the inventory and its problems, when there is nothing to isolate.
     pub(super) fn clear(&mut self) {
         self.census = Census::default();
         self.faults.iter_mut().for_each(|problems| problems.set(None));

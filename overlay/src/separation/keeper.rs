@@ -1,4 +1,5 @@
-//! Brings the kernel's tables in step with the rules, and answers from what the kernel has. Its calls block.
+//! Enforces network isolation: compiles the rules, reconciles the kernel's nftables tables with them, and
+//! answers the queries of `cli reach` from the installed rules. The calls in this module block.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -28,7 +29,7 @@ use crate::problem::Problems;
 
 /// Where the rules come from.
 pub(super) enum Source {
-    /// Neither `-names` nor `-network-policy` is given.
+    /// Neither `-dns` nor `-network-policy` is given.
     Nowhere,
     Containers(Box<Containers>),
     Pods(Arc<Watched>),
@@ -39,18 +40,19 @@ pub(super) enum Source {
 pub(super) struct Scope {
     pub vni: Vni,
     pub networks: Vec<Subnet>,
-    /// One in each of them.
+    /// This host's subnet in each of `networks`.
     pub own: Vec<Subnet>,
-    /// How packets are wrapped, unless they are encrypted.
+    /// The tunnel encapsulations. The list is empty if the backend encrypts.
     pub tunnels: Vec<Wrapping>,
     pub is_isolated: bool,
 }
 
-/// The tables of one network.
+/// The two nftables tables of one network. `ports` binds addresses to bridge ports, and `connections` filters
+/// flows.
 pub(super) struct Tables {
     ports: KeptTable,
     connections: KeptTable,
-    /// The generation of nftables in which they were last known to be right.
+    /// The nftables generation in which the tables were last known to be correct.
     verified: Option<u32>,
 }
 
@@ -64,7 +66,8 @@ impl Tables {
         self.connections.remove().and(self.ports.remove())
     }
 
-    /// Reads them back if anybody has changed nftables. Returns whether they are as written.
+    /// Returns whether the tables are still as written. Reads them back only if the nftables generation has
+    /// changed.
     fn verify(&mut self) -> bool {
         let now = self.connections.generation();
         let is_right =
@@ -74,24 +77,29 @@ impl Tables {
     }
 }
 
+/// Owns the isolation tables of one network, and the state from which they are built.
 pub(super) struct Keeper {
     pub(super) source: Source,
     scope: Option<Scope>,
     tables: Option<Tables>,
-    /// Those in the kernel, if this process has written them.
+    /// The rules in the kernel, if this process has written them.
     pub(super) rules: Option<Rules>,
+    /// The containers attached to this host's bridges, as the kernel reports them.
     stations: Stations,
-    /// Whether they are to be read again.
+    /// Whether the bridge endpoints have to be read again.
     pub(super) has_new_wiring: bool,
-    /// What ran before there were any rules, by address and station. It stays open for as long as it is not known what it is.
+    /// The addresses and endpoint IDs of containers that were running before any rules existed. They stay
+    /// unrestricted until they are identified.
     earlier: BTreeMap<IpAddr, u32>,
     pub(super) leftovers: Leftovers,
-    /// Whether the rules were written before all was known. Any others stay while it is not.
+    /// Whether the rules were written from incomplete input. Only such rules are replaced while the input is
+    /// incomplete.
     is_provisional: bool,
     has_tried_module: bool,
-    /// Why the kernel may not do as the rules say.
+    /// The reason why the kernel's behaviour may differ from the rules.
     doubt: Option<String>,
     record: Record,
+    /// The problems that leave gaps in the enforcement.
     gaps: Problems,
 }
 
@@ -127,22 +135,22 @@ impl Keeper {
         (!matches!(self.source, Source::Nowhere)).then_some(Separating { guarded })
     }
 
-    /// Whether time alone will change the rules.
+    /// Returns whether the rules may change just because time passes.
     pub(super) fn is_waiting(&self) -> bool {
         matches!(&self.source, Source::Containers(it) if it.census.is_waiting())
     }
 
-    /// Compares and repairs once.
+    /// Runs one reconciliation: compares the kernel's tables with the desired rules, and repairs them.
     pub(super) fn check(&mut self) {
         let Some(scope) = self.scope.clone() else { return };
         self.doubt = None;
         let result = self.ensure(&scope).map_err(|error| {
-            anyhow::anyhow!("applications are not separated as they should be, because nftables refuses the rules: {error}; run `modprobe nf_tables`")
+            anyhow::anyhow!("network isolation is not enforced correctly, because nftables refuses the rules: {error}; run `modprobe nf_tables`")
         });
         if let Err(why) = &result {
             (self.doubt, self.rules) = (Some(why.to_string()), None);
         }
-        let what = "the rules that separate applications";
+        let what = "the network isolation rules";
         self.record.note(
             result,
             &format!("{what} were removed or changed: they are set again"),
@@ -152,7 +160,8 @@ impl Keeper {
 
     fn ensure(&mut self, scope: &Scope) -> io::Result<Outcome> {
         let watched = if let Source::Pods(watched) = &self.source { Some(Arc::clone(watched)) } else { None };
-        // Locked until the rules are made: the pods are forgotten with the last policy, and rules without them would close all.
+        // Hold the lock until the rules are compiled. Deleting the last policy clears the pods, and rules
+        // compiled without pods would block all traffic.
         let cluster = watched.as_ref().map(|watched| watched.cluster.blocking_lock());
         let (is_wanted, is_complete) = match (&mut self.source, &cluster) {
             (Source::Containers(containers), _) => {
@@ -168,7 +177,7 @@ impl Keeper {
         };
         let outcome = if !is_complete && !self.is_provisional && tables.connections.may_exist() {
             self.doubt =
-                Some("overlayd keeps its earlier rules until it has read all that they depend on".to_owned());
+                Some("overlayd keeps its previous rules until it has loaded all of their inputs".to_owned());
             Ok(Outcome::Unchanged)
         } else if is_wanted {
             self.write(scope, &mut tables, is_complete, cluster.filter(|_| is_complete))
@@ -201,7 +210,7 @@ impl Keeper {
         let is_right = tables.verify();
         let (mut rules, looked) = self.compile(scope, cluster);
         if is_first {
-            info!("separating applications, by the nftables tables {SEPARATION}{}", scope.vni);
+            info!("enforcing network isolation with the nftables tables {SEPARATION}{}", scope.vni);
             self.earlier =
                 self.stations.by_address.iter().map(|(address, station)| (*address, station.id)).collect();
         }
@@ -214,7 +223,7 @@ impl Keeper {
             self.leftovers.follow(&rules);
         }
 
-        // The ports first, so that no address is allowed before it is tied to its own.
+        // Write the port table first, so that no address is allowed before it is bound to its bridge port.
         let ports = tables.ports.write(tables::ports(&rules, &scope.networks, &self.stations));
         let has_written =
             tables.connections.write(tables::connections(&rules, &scope.networks, &scope.tunnels))?;
@@ -222,14 +231,13 @@ impl Keeper {
         tables.verified = tables.verified.map(|generation| generation.wrapping_add(own_changes));
         let forgeable = looked.and(ports.map(drop)).err().map(|error| {
             format!(
-                "a container can get in by a neighbour's address, because addresses cannot be tied to the bridges' ports: {error}; that \
-                 needs Linux 5.3 with CONFIG_NF_TABLES_BRIDGE"
+                "a container can bypass isolation by spoofing a neighbour's address, because addresses cannot be bound to bridge ports: {error}; this needs Linux 5.3 with CONFIG_NF_TABLES_BRIDGE"
             )
         });
         let unfiltered = self.filter_bridges(&rules);
         self.doubt = unfiltered
             .clone()
-            .or((!is_complete).then(|| "overlayd has not read all that the rules depend on".to_owned()));
+            .or((!is_complete).then(|| "overlayd has not loaded all inputs of the rules yet".to_owned()));
         self.gaps.set(forgeable.into_iter().chain(unfiltered));
         if is_complete {
             self.leftovers.delete_allowed(&rules);
@@ -238,7 +246,8 @@ impl Keeper {
         Ok(if is_right { Outcome::Unchanged } else { Outcome::Repaired })
     }
 
-    /// The rules as they should be now, and whether the stations could be read. Pods have no `cluster` while it is not complete.
+    /// Returns the desired rules, and the result of reading the bridge endpoints. For pods, `cluster` is
+    /// `None` until it is fully loaded.
     fn compile(
         &mut self,
         scope: &Scope,
@@ -261,7 +270,8 @@ impl Keeper {
         match &mut self.source {
             Source::Nowhere => (rules, Ok(())),
             Source::Containers(containers) => {
-                // A container gets its address without a word from the kernel, but before it is listed.
+                // The kernel sends no notification when a container gets its address. That happens before the
+                // container is listed, so scan again after each new list.
                 let (is_new, list) = containers.take_list();
                 let looked = look(is_new);
                 containers.update(&scope.own, list, &self.stations);
@@ -286,7 +296,8 @@ impl Keeper {
         }
     }
 
-    /// Sees to it that packets between the containers of one bridge meet the rules. Says why they do not.
+    /// Ensures that packets between containers on the same bridge pass through netfilter. Returns a problem
+    /// message if they do not.
     fn filter_bridges(&mut self, rules: &Rules) -> Option<String> {
         if !rules.closes_unknown && !rules.guards.keys().any(|it| rules.is_own(it.1)) {
             return None;
@@ -298,12 +309,12 @@ impl Keeper {
         let why = match self.stations.show_to_filter() {
             Ok(()) if has_bridge_filter() => return None,
             Ok(()) => "the kernel lacks br_netfilter: run `modprobe br_netfilter`".to_owned(),
-            Err(error) => format!("their bridge does not take nf_call_iptables: {error}"),
+            Err(error) => format!("nf_call_iptables cannot be set on their bridge: {error}"),
         };
-        Some(format!("containers on one bridge are not separated from each other, because {why}"))
+        Some(format!("containers on one bridge are not isolated from each other, because {why}"))
     }
 
-    /// The packets that were refused at the receiver, and at the sender.
+    /// Returns the numbers of packets that the ingress rules and the egress rules have rejected.
     pub(super) fn refused(&self) -> [u64; 2] {
         let tables = self.tables.as_ref().filter(|tables| tables.connections.is_written());
         tables.map(|tables| tables.connections.counted(["ingress", "egress"])).unwrap_or_default()
@@ -316,7 +327,7 @@ impl Keeper {
                 reply.addresses = containers.resolve(&name, client);
             }
             (Question::Judge(flows), _) => {
-                // That reads the tables back.
+                // Reconcile first, so that the reply reflects the kernel's tables.
                 self.check();
                 let judge = |flow| self.rules.as_ref().map(|rules| rules.judge(flow)).unwrap_or_default();
                 (reply.decisions, reply.doubt) = (flows.into_iter().map(judge).collect(), self.doubt.clone());
@@ -326,13 +337,13 @@ impl Keeper {
                 Err(error) => reply.doubt = Some(format!("its connections cannot be listed: {error}")),
             },
             _ => {
-                reply.doubt =
-                    Some("overlayd runs there without -names, so it knows no containers".to_owned());
+                reply.doubt = Some("overlayd runs there without -dns, so it knows no containers".to_owned());
             }
         }
         reply
     }
 
+    /// Returns the existing flows to local containers that enabling `Isolate` would block.
     fn cut_by_isolation(&mut self) -> io::Result<BTreeSet<Flow>> {
         let Some(scope) = self.scope.clone() else { return Ok(BTreeSet::new()) };
         self.has_new_wiring = true;

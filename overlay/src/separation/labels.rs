@@ -1,4 +1,5 @@
-//! Turns the `weft.allow` labels of all containers into [`Rules`]. Pure.
+//! Compiles the `weft.allow` labels of all containers into isolation [`Rules`]. A label lists the clients
+//! that may connect to its container. This module performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -10,10 +11,10 @@ use overlay_api::wire::mesh::reach::Side;
 use super::census::{Census, Entry};
 use super::rules::{Id, Peers, Policy, Rules, id};
 
-/// All that a label can call a container.
+/// Returns all names by which a label can refer to the container.
 fn names(container: &Container) -> impl Iterator<Item = Who> {
     let compose = container.compose.as_ref();
-    // Also for a container of `compose run`, which does its service's work.
+    // The service name also covers a `compose run` container, which acts on behalf of its service.
     let service = compose.and_then(|it| format!("{}.{}", it.service, it.project).parse().ok());
     let named = [
         container.own_name(),
@@ -24,7 +25,8 @@ fn names(container: &Container) -> impl Iterator<Item = Who> {
     named.into_iter().flatten().map(Who::Named).chain(compose.map(|it| Who::Project(it.project.to_string())))
 }
 
-/// The name of a container's policy and whom it admits; `None` if it is open.
+/// Returns the name of the container's policy and the clients that it allows, or `None` if the container is
+/// unrestricted.
 fn admitted(container: &Container, is_isolated: bool) -> Option<(String, Vec<(Who, Ports)>)> {
     Some(match (&container.allow, &container.compose) {
         (Some(label), _) => match parse(label) {
@@ -40,11 +42,13 @@ fn admitted(container: &Container, is_isolated: bool) -> Option<(String, Vec<(Wh
     })
 }
 
-/// Completes `rules`, which have this host's subnets. `hosts` are the addresses from which the other hosts themselves connect.
+/// Adds the policies of all containers to `rules`, which must already hold this host's subnets. `hosts` lists
+/// the source addresses of the other hosts themselves.
 pub(super) fn compile(mut rules: Rules, census: &Census, hosts: &BTreeSet<IpAddr>) -> Rules {
     let mut places: BTreeMap<String, usize> = BTreeMap::new();
     for entry @ Entry { container, is_listed, doubted, .. } in census.entries() {
-        // Containers with one address admit whom any of their labels names. One without a label opens nothing for the others.
+        // Containers that share an address allow the union of their labels. An unlabelled container among
+        // them allows nothing extra.
         let deciding = entry.containers().filter(|it| it.allow.is_some() == entry.has_label());
         let guards: Vec<_> = deciding.filter_map(|it| admitted(it, rules.closes_unknown)).collect();
         if doubted.is_some() {
@@ -52,7 +56,7 @@ pub(super) fn compile(mut rules: Rules, census: &Census, hosts: &BTreeSet<IpAddr
             continue;
         }
         rules.holders.extend(container.addresses().map(|address| (address, id(&container.id))));
-        // Another host's address may be a new container's by now, and that host knows.
+        // An unlisted remote address may belong to a new container by now, so leave the decision to its host.
         let is_certain = *is_listed || container.addresses().any(|address| rules.is_own(address));
         if guards.is_empty() || !is_certain {
             continue;
@@ -85,7 +89,7 @@ fn group(groups: &mut BTreeMap<Id, BTreeSet<IpAddr>>, who: &Who) -> Peers {
     Peers::Group(id(who))
 }
 
-/// Names the containers that have a label, and no address that it could guard.
+/// Returns a warning for each container that has a label, but no address for the label to protect.
 pub(super) fn without_effect(list: &List) -> Vec<String> {
     let owners: BTreeMap<_, _> = list.guests().into_iter().map(|(owner, guest)| (&guest.id, owner)).collect();
     let has_network = |container: &Container| {
@@ -102,7 +106,8 @@ pub(super) fn without_effect(list: &List) -> Vec<String> {
     list.containers.iter().filter(|it| it.allow.is_some() && !has_network(it)).map(say).collect()
 }
 
-/// What is wrong with the labels of these containers: those that cannot be read, and those that most likely mean something else.
+/// Checks the labels of the `local` containers. Returns the messages for labels that cannot be parsed, and
+/// for labels that probably name a service without its project.
 pub(super) fn faults<'a>(local: impl Iterator<Item = &'a Entry>, census: &Census) -> [Vec<String>; 2] {
     let known: BTreeSet<Id> =
         census.entries().flat_map(Entry::containers).flat_map(names).map(|who| id(&who)).collect();

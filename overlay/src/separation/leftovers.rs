@@ -1,9 +1,11 @@
-//! What connection tracking still has of an address's last holder. Only datagrams matter: with TCP the next holder has other sequence
-//! numbers.
+//! Cleans up the conntrack entries that remain when a container's address passes to a new owner, so that the
+//! new owner cannot bypass network isolation. TCP entries are ignored, because the new owner has different
+//! sequence numbers.
 //!
-//! Such an entry must go, or datagrams to or from the next holder would pass as replies. But that of a client stays for as long as the rules
-//! refuse it, and so stops both directions. Without it a server's late answer would start a flow of its own, and the next holder could
-//! reply.
+//! A stale entry must be deleted, or datagrams to or from the new owner would pass as replies. There is one
+//! exception: if the previous owner was the client, the entry is kept for as long as the rules reject its
+//! flow, and so blocks both directions. Without it, a late response from the server would start a new flow,
+//! to which the new owner could reply.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -19,32 +21,35 @@ use crate::host::kernel::conntrack::{self, Entry};
 use crate::host::system::file;
 use crate::problem::Problems;
 
-/// Its id is saved with the holders, whose ids mean nothing to a build that hashes in another way.
+/// The hash of this string is saved along with the owners' IDs. If it differs on loading, the file comes from
+/// a build with another hash function, and the IDs are meaningless.
 const SAMPLE: &str = "holders";
 
+/// Maps each address to the ID of the container or pod that owns it.
 type Holders = BTreeMap<IpAddr, Id>;
 
-/// All that the next process needs to go on.
+/// The state that is saved for the next overlayd process.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 struct State {
     sample: Id,
-    /// As the last rules had them.
+    /// The owners according to the last rules.
     holders: Holders,
-    /// Addresses whose entries are yet to be found, each with its last holder.
+    /// The released addresses whose entries have not been searched for yet, each with its previous owner.
     given_up: Holders,
-    /// The entries of clients that are gone.
+    /// The entries of former clients, which are kept to block their flows.
     kept: BTreeSet<Entry>,
 }
 
 pub(super) struct Leftovers {
     state: State,
-    /// It is beside `subnet.env`, so that it goes with connection tracking at a reboot.
+    /// The state file. It is next to `subnet.env`, so a reboot clears it along with the conntrack table.
     file: PathBuf,
     unsaved: Problems,
     undeleted: Problems,
 }
 
-/// The entries that clients with these addresses have left, and those from earlier searches that have not expired.
+/// The entries left by former clients at the `searched` addresses, plus the unexpired entries from earlier
+/// searches.
 pub(super) struct Found {
     searched: Holders,
     entries: Vec<Entry>,
@@ -61,8 +66,8 @@ impl Leftovers {
         Self { state, file, unsaved, undeleted }
     }
 
-    /// Takes note of the addresses that have changed hands, by rules that are complete. To be called before the kernel gets them, so that
-    /// no holder has had rights of which the next process does not know.
+    /// Records which addresses have changed owners. `rules` must be complete. Call this before installing
+    /// them, so that the saved state includes every owner that was ever granted access.
     pub(super) fn follow(&mut self, rules: &Rules) {
         if self.state.holders != rules.holders {
             self.state.given_up.extend(rules.given_up_since(&self.state.holders));
@@ -73,11 +78,11 @@ impl Leftovers {
         }
     }
 
-    /// Nothing is to be separated.
+    /// Discards all state, when there is nothing to isolate.
     pub(super) fn clear(&mut self) {
         let state = std::mem::take(&mut self.state);
         if state != State::default() {
-            // They would do no harm, and expire.
+            // Ignore a failure, because the entries are harmless and will expire.
             conntrack::delete(state.kept.into_iter().collect()).ok();
             file::remove(&self.file).ok();
         }
@@ -89,7 +94,9 @@ impl Leftovers {
         !self.state.given_up.is_empty()
     }
 
-    /// The work that the keeper must not wait for: it reads all of connection tracking. It deletes the entries of servers that are gone.
+    /// Returns a job that searches the conntrack table, if a search is due. The job deletes the entries of
+    /// former servers and returns those of former clients. It reads the entire table, so run it without the
+    /// enforcer's lock.
     pub(super) fn search(&self) -> Option<impl FnOnce() -> io::Result<Found> + use<>> {
         let (searched, kept) =
             self.is_search_due().then(|| (self.state.given_up.clone(), self.state.kept.clone()))?;
@@ -107,12 +114,11 @@ impl Leftovers {
         })
     }
 
-    /// Takes the result of a search. After a failure it is still due.
+    /// Stores the result of a search. After a failure the search remains due.
     pub(super) fn keep(&mut self, found: io::Result<Found>, rules: Option<&Rules>) {
         self.undeleted.set(found.as_ref().err().map(|error| {
             format!(
-                "a container may get the datagrams of its address's last holder, because connection tracking cannot be read: {error}; run \
-                 `modprobe nf_conntrack_netlink`"
+                "a container may receive datagrams meant for the previous owner of its address, because the conntrack table cannot be read: {error}; run `modprobe nf_conntrack_netlink`"
             )
         }));
         let Ok(Found { searched, entries }) = found else { return };
@@ -123,14 +129,15 @@ impl Leftovers {
         }
     }
 
-    /// To be called whenever the kernel has got new rules. Returns whether there were any such entries, and then has saved the rest.
+    /// Deletes the kept entries whose flows `rules` allow. Call this after each rule update. Returns whether
+    /// any were deleted, in which case the state has been saved.
     pub(super) fn delete_allowed(&mut self, rules: &Rules) -> bool {
         let is_allowed = |entry: &&Entry| {
             let is_published = entry.is_translated && rules.kind == Kind::Containers;
             is_published || flow_of(entry).is_none_or(|flow| rules.allows(flow))
         };
         let allowed: Vec<_> = self.state.kept.iter().filter(is_allowed).cloned().collect();
-        // After a failure they are tried again.
+        // After a failure the entries stay in `kept`, and the next call retries.
         if allowed.is_empty() || conntrack::delete(allowed.clone()).is_err() {
             return false;
         }
@@ -151,7 +158,7 @@ impl Leftovers {
     }
 }
 
-/// `None` for a protocol that rules cannot name.
+/// Converts a conntrack entry into a flow. Returns `None` for a protocol that rules cannot refer to.
 pub(super) fn flow_of(entry: &Entry) -> Option<Flow> {
     let protocol = Protocol::ALL.into_iter().find(|it| *it as u8 == entry.protocol)?;
     let port = Port { protocol, number: entry.server.port() };

@@ -1,16 +1,16 @@
-//! Separates applications: by the label `weft.allow` of containers, or by the NetworkPolicies of Kubernetes. `docs/dev/separation.md`
-//! explains the design.
+//! Network isolation between applications, based on the container label `weft.allow` or on Kubernetes
+//! NetworkPolicies, and enforced with nftables. `docs/dev/separation.md` explains the design.
 //!
-//! | file | job | pure |
+//! | module | purpose | free of I/O |
 //! |---|---|---|
-//! | `rules` | who may connect to whom | yes |
-//! | `census`, `labels` | which container has which address; rules from their labels | yes |
-//! | `objects`, `policies` | what is read from Kubernetes; rules from that | yes |
-//! | `tables` | the rules as tables of nftables | yes |
-//! | `containers`, `watching` | follow the containers' lists; follow the API server | |
-//! | `keeper` | writes the tables, and reads them back | |
-//! | `leftovers` | what connection tracking still has of an address's last holder | |
-//! | this one | decides when | |
+//! | `rules` | models which connections are allowed | yes |
+//! | `inventory`, `labels` | tracks the containers' addresses; compiles their labels into rules | yes |
+//! | `objects`, `policies` | parses Kubernetes objects; compiles them into rules | yes |
+//! | `tables` | translates the rules into nftables tables | yes |
+//! | `containers`, `watching` | watches the container lists; watches the API server | |
+//! | `enforcer` | writes the tables, and reads them back | |
+//! | `stale_flows` | deletes the conntrack entries of an address's previous owner | |
+//! | this module | starts the tasks and schedules the updates | |
 
 mod census;
 mod containers;
@@ -58,37 +58,38 @@ use crate::names::Names;
 
 /// How long a new pod may take to appear in the watch.
 const POD_PATIENCE: Duration = Duration::from_secs(3);
-/// The time between two checks while time alone changes the rules.
+/// The interval between checks while a pending timeout may change the rules.
 const TICK: Duration = Duration::from_millis(census::LINGERS_MS / 4);
-/// The pause after connection tracking could not be read.
+/// The delay before a retry when the conntrack table could not be read.
 const SEARCH_RETRY: Duration = Duration::from_secs(5);
 
-/// Why a new pod has no rules yet. It stays closed until it has.
+/// The reason why a new pod has no rules yet. Its traffic is blocked until it has them.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum NotAdmitted {
-    #[error("the Kubernetes API has not told overlayd of the pod yet")]
+    #[error("the Kubernetes API has not reported the pod to overlayd yet")]
     Unknown,
     #[error("overlayd cannot set the pod's rules: see its log")]
     NoRules,
 }
 
-/// The separation of one network's applications. Its rules stay in the kernel when this is dropped.
+/// A handle to the isolation of one network. The rules stay in the kernel when it is dropped.
 #[derive(Clone)]
 pub(crate) struct Separation(Arc<Shared>);
 
 struct Shared {
     keeper: Arc<Mutex<Keeper>>,
     watched: Option<Arc<Watched>>,
-    /// Asks for a check.
+    /// Triggers a check of the rules.
     wake: Notify,
-    /// Asks for a search for the entries of given-up addresses.
+    /// Triggers a search for the conntrack entries of released addresses.
     sweep: Notify,
-    /// As of the last check.
+    /// The status as of the last check.
     summary: watch::Sender<Option<Separating>>,
 }
 
 impl Separation {
-    /// Follows what the flags ask for. Nothing is written before [`Self::configure`].
+    /// Starts watching containers or pods, depending on the flags. No rules are written before
+    /// [`Self::configure`].
     pub(crate) fn start(
         config: &Config,
         names: Option<&Names>,
@@ -118,8 +119,11 @@ impl Separation {
         } else {
             return this;
         }
-        let wiring =
-            WiringChanges::open().inspect_err(|error| debug!("new ports are found late: {error}")).ok();
+        let wiring = WiringChanges::open()
+            .inspect_err(|error| {
+                debug!("cannot watch for link changes, so new bridge ports are detected late: {error}")
+            })
+            .ok();
         let checks = Checks {
             separation: this.clone(),
             wiring,
@@ -133,7 +137,8 @@ impl Separation {
         this
     }
 
-    /// Sets the rules for the subnets of this `subnet.env`, if it has them all.
+    /// Writes the rules for the subnets in `subnet_env`. Does nothing unless it has a subnet for each address
+    /// family of the network.
     pub(crate) async fn configure(&self, network: &NetworkConfig, subnet_env: &str) {
         let networks: Vec<_> = network.networks().collect();
         let own = networks.iter().map(|it| Previous::of(it.family(), subnet_env).subnet).collect();
@@ -149,7 +154,8 @@ impl Separation {
         .await;
     }
 
-    /// Follows the other hosts' addresses on the underlay, from which they connect where there is no tunnel.
+    /// Tracks the other hosts' underlay addresses, which are their source addresses if the backend has no
+    /// tunnel.
     pub(crate) async fn follow_hosts(
         self,
         family: Family,
@@ -168,7 +174,7 @@ impl Separation {
             containers.hosts.insert(family, peers);
             drop(keeper);
             self.0.wake.notify_one();
-            // Thousands of hosts may join at once.
+            // Batch the updates, because thousands of hosts may join at once.
             sleep(TICK).await;
             if targets.changed().await.is_err() {
                 return;
@@ -197,17 +203,17 @@ impl Separation {
         self.with(|keeper| keeper.answer(question)).await
     }
 
-    /// As [`Keeper::refused`].
+    /// Returns the numbers of packets that the ingress rules and the egress rules have rejected.
     pub(crate) async fn refused(&self) -> [u64; 2] {
         self.with(|keeper| keeper.refused()).await
     }
 
-    /// `None` if the flags ask for none.
+    /// Returns the status for this host's report, or `None` if the flags do not enable isolation.
     pub(crate) fn summary(&self) -> Option<Separating> {
         *self.0.summary.borrow()
     }
 
-    /// Lets the keeper work on a thread that may block.
+    /// Runs `work` with the enforcer on a thread that may block.
     async fn with<T: Default + Send + 'static>(
         &self,
         work: impl FnOnce(&mut Keeper) -> T + Send + 'static,
@@ -230,8 +236,9 @@ impl Separation {
         }
     }
 
-    /// Keeps an address's next holder from the datagrams of its last one. That may read all of connection tracking, so it takes at most a
-    /// tenth of a processor.
+    /// Cleans up stale conntrack entries, so that the next owner of an address does not receive the previous
+    /// owner's datagrams. A search may read the entire conntrack table, so it is throttled to a tenth of a
+    /// CPU.
     async fn sweep(self) {
         loop {
             self.0.sweep.notified().await;
@@ -248,7 +255,8 @@ impl Separation {
 /// Removes a network's rules, if there are any.
 ///
 /// # Errors
-/// When the kernel refuses, or cannot be asked. A kernel without nftables has no tables, which is no error.
+/// Fails if the kernel rejects the request or netlink is unavailable. A kernel without nftables has no
+/// tables, which is not an error.
 pub fn remove(vni: Vni) -> io::Result<()> {
     match Tables::open(vni) {
         Err(error) if means_no_nftables(&error) => Ok(()),
@@ -256,10 +264,11 @@ pub fn remove(vni: Vni) -> io::Result<()> {
     }
 }
 
+/// Tells the generic reconciler loop when and how to check the isolation rules.
 struct Checks {
     separation: Separation,
     wiring: Option<WiringChanges>,
-    /// Until then the keeper rests, so that constant changes take at most a quarter of a processor.
+    /// The earliest time of the next check. It limits the cost of constant changes to a quarter of a CPU.
     rested: Instant,
     is_waiting: bool,
     /// Whether something has changed. Otherwise the next check is the periodic one.

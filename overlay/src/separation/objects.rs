@@ -1,4 +1,5 @@
-//! What is read of NetworkPolicies, pods and namespaces. Pure.
+//! The fields of Kubernetes NetworkPolicies, pods and namespaces that network isolation needs. This module
+//! performs no I/O.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,12 +12,14 @@ pub(super) type Labels = BTreeMap<String, String>;
 /// A namespace and a name.
 pub(super) type Key = (String, String);
 
-/// A kind of object, of which only what bears on the rules is kept. Most changes of pods then change nothing.
+/// A kind of Kubernetes object that is cached. Only the fields that affect the rules are kept, so most pod
+/// updates trigger no work.
 pub(super) trait Kept: Watched + Send {
     const WHAT: &str;
     type Value: PartialEq + Send;
 
-    /// No value for an object that does not count.
+    /// Returns the object's cache key and value. The value is `None` if the object is irrelevant to the
+    /// rules.
     fn split(self) -> (Key, Option<Self::Value>);
 }
 
@@ -67,7 +70,8 @@ impl Selector {
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct PolicySpec {
     pub pod_selector: Selector,
-    /// As stored. The rules of any other side do not count.
+    /// The directions to which the policy applies, as the API server stores them. Rules for another direction
+    /// are ignored.
     pub policy_types: Vec<Side>,
     pub ingress: Vec<Rule>,
     pub egress: Vec<Rule>,
@@ -132,7 +136,7 @@ pub(super) struct WholePod {
     status: PodStatus,
 }
 
-/// Go writes null for the containers of a bookmark.
+/// `containers` is optional, because the API server sends `null` for it in a bookmark event.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct PodSpec {
@@ -145,7 +149,7 @@ struct PodSpec {
 #[serde(default, rename_all = "camelCase")]
 struct PodContainer {
     ports: Vec<ContainerPort>,
-    /// An init container that has one is a sidecar.
+    /// An init container with a restart policy is a sidecar.
     restart_policy: Option<String>,
 }
 
@@ -169,7 +173,7 @@ struct PodStatus {
 #[derive(Debug, PartialEq)]
 pub(super) struct Pod {
     pub uid: String,
-    /// In RFC 3339 and UTC, so that the texts have the order of the times.
+    /// The creation time in RFC 3339 and UTC, so that string order is chronological order.
     pub created: Option<String>,
     pub labels: Labels,
     pub addresses: Vec<IpAddr>,
@@ -216,7 +220,8 @@ impl Kept for WholePod {
     const WHAT: &str = "pods";
     type Value = Pod;
 
-    /// A pod in the host's network counts as its Node. One that has finished still shows an address, which is another's by now.
+    /// Ignores a `hostNetwork` pod, which is treated as its node. Also ignores a finished pod, whose status
+    /// still shows an address that may have been reassigned.
     fn split(self) -> (Key, Option<Pod>) {
         let Self {
             metadata: Metadata { namespace, name, uid, creation_timestamp, labels, .. },

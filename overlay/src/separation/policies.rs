@@ -1,4 +1,5 @@
-//! Makes [`Rules`] of the NetworkPolicies that select this host's pods. Pure.
+//! Compiles the NetworkPolicies that select this host's pods into isolation [`Rules`]. This module performs
+//! no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -11,23 +12,25 @@ use overlay_types::{Subnet, number};
 use super::objects::{Block, Key, Labels, NumberOrName, Peer, Pod, PolicyPort, PolicySpec, Rule};
 use super::rules::{Peers, Policy, Rules, id};
 
-/// All objects of a kind, once they are listed.
+/// All objects of one kind, or `None` until they have been listed.
 pub(super) type Listed<T> = Option<BTreeMap<Key, T>>;
 
+/// The cached Kubernetes objects from which the rules are compiled.
 #[derive(Debug, Default)]
 pub(super) struct Cluster {
     pub policies: Listed<PolicySpec>,
     pub pods: Listed<Pod>,
     pub namespaces: Listed<Labels>,
-    /// The addresses that the CNI plugin has given to this host's pods, with their UIDs. They count before those of the API.
+    /// The UIDs and addresses that the CNI plugin has reported for local pods. They take precedence over the
+    /// addresses from the API server.
     announced: BTreeMap<Key, (String, Vec<IpAddr>)>,
 }
 
-/// By their namespaces.
+/// The pods and their addresses, grouped by namespace.
 type Addressed<'a> = BTreeMap<&'a str, Vec<(IpAddr, &'a Pod)>>;
 
 impl Cluster {
-    /// Whether there are policies; `None` until that is known.
+    /// Returns whether any NetworkPolicy exists, or `None` until they have been listed.
     pub(super) fn has_policies(&self) -> Option<bool> {
         self.policies.as_ref().map(|policies| !policies.is_empty())
     }
@@ -36,7 +39,8 @@ impl Cluster {
         self.policies.is_some() && self.pods.is_some() && self.namespaces.is_some()
     }
 
-    /// Takes the plugin's word, and returns the pod's UID. `None` while the pod or its namespace is unknown.
+    /// Records the addresses that the CNI plugin reports for a new pod, and returns the pod's UID. Returns
+    /// `None` while the pod or its namespace is unknown.
     pub(super) fn announce(&mut self, new: &NewPod) -> Option<String> {
         let key = (new.namespace.clone(), new.name.clone());
         self.namespaces.as_ref()?.get(&(new.namespace.clone(), String::new()))?;
@@ -50,7 +54,8 @@ impl Cluster {
         Some(pod.uid.clone())
     }
 
-    /// Each address with its pod. If several pods show one, the plugin's word counts, and then the youngest.
+    /// Assigns each address to one pod. If several pods claim it, the one reported by the CNI plugin wins, or
+    /// else the newest.
     fn addressed(&self) -> Addressed<'_> {
         let mut holders: BTreeMap<IpAddr, (bool, &str, &Pod)> = BTreeMap::new();
         for (key, pod) in self.pods.iter().flatten() {
@@ -72,7 +77,7 @@ impl Cluster {
         addressed
     }
 
-    /// Completes `rules`, which have this host's subnets.
+    /// Adds the policies to `rules`, which must already hold this host's subnets.
     pub(super) fn compile(&self, mut rules: Rules) -> Rules {
         let all = self.addressed();
         rules.holders = all.values().flatten().map(|(address, pod)| (*address, id(&pod.uid))).collect();
@@ -107,7 +112,8 @@ struct Compiler<'a> {
 }
 
 impl Compiler<'_> {
-    /// An empty list stands for all.
+    /// Returns the combinations of peers and ports that a rule allows. An empty list in the rule matches
+    /// everything.
     fn allows(&mut self, rule: &Rule, namespace: &str, side: Side) -> Vec<(Peers, Ports)> {
         let mut peers: Vec<Peers> = rule.peers.iter().flat_map(|peer| self.peers(peer, namespace)).collect();
         peers.extend(rule.peers.is_empty().then_some(Peers::All));
@@ -117,7 +123,7 @@ impl Compiler<'_> {
     }
 
     fn peers(&mut self, Peer { pod_selector, namespace_selector, ip_block }: &Peer, own: &str) -> Vec<Peers> {
-        // A kind of peer that a later Kubernetes adds admits nobody.
+        // An unknown kind of peer, from a later Kubernetes version, matches nothing.
         if pod_selector.is_none() && namespace_selector.is_none() {
             return ip_block.as_ref().and_then(ranges).unwrap_or_default();
         }
@@ -143,7 +149,7 @@ impl Compiler<'_> {
             }
             Some(NumberOrName::Name(name)) => name,
         };
-        // Each server has its own number for the name.
+        // A named port can have a different number in each pod.
         let (servers, group) =
             (if side == Side::Ingress { self.local } else { self.all }, id(&(name, protocol, side)));
         self.rules.named_ports.entry(group).or_insert_with(|| {
@@ -159,7 +165,8 @@ impl Compiler<'_> {
     }
 }
 
-/// What is left of a block without its exceptions. They narrow only this block, so they are no rules of their own.
+/// Returns the address ranges of an `ipBlock` minus its exceptions. The exceptions apply only to this block,
+/// so they cannot become deny rules.
 fn ranges(block: &Block) -> Option<Vec<Peers>> {
     let whole = subnet(&block.cidr)?;
     let mut holes: Vec<Subnet> = block.except.iter().map(|text| subnet(text)).collect::<Option<_>>()?;
@@ -178,7 +185,7 @@ fn ranges(block: &Block) -> Option<Vec<Peers>> {
     Some(ranges)
 }
 
-/// The API server keeps host bits and leading zeros, which it reads as decimal.
+/// Parses a CIDR as the API server does: host bits are allowed, and octets with leading zeros are decimal.
 fn subnet(text: &str) -> Option<Subnet> {
     let (address, len) = text.split_once('/')?;
     let with_zeros = || {

@@ -1,4 +1,5 @@
-//! Who may connect to whom, as sets of addresses and ports. Labels and NetworkPolicies both become this. Pure.
+//! The model of the isolation rules: which connections are allowed, as sets of addresses and ports. Both
+//! container labels and NetworkPolicies are compiled into it. This module performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher as _};
@@ -8,7 +9,7 @@ use overlay_api::containers::allow::Ports;
 use overlay_api::wire::mesh::reach::{Decision, Flow, Port, Side};
 use overlay_types::Subnet;
 
-/// Stands for a group, or for a container. Equal things have the same one.
+/// A hash that identifies a group or a container. Equal values have the same ID.
 pub(super) type Id = u64;
 
 pub(super) fn id(of: &impl Hash) -> Id {
@@ -23,24 +24,25 @@ pub(super) enum Peers {
     All,
     /// One of [`Rules::groups`].
     Group(Id),
-    /// The first and the last address.
+    /// An inclusive range of addresses.
     Block(IpAddr, IpAddr),
 }
 
-/// A label, or one side of a NetworkPolicy.
+/// A `weft.allow` label, or one direction of a NetworkPolicy.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) struct Policy {
-    /// As messages call it.
+    /// The policy's name in messages.
     pub name: String,
     pub allows: Vec<(Peers, Ports)>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// Only servers have rules, and published ports get in. A host also checks its clients against other hosts' labels, because it alone
-    /// knows for certain who they are.
+    /// Rules from container labels. There are only ingress rules, and published ports are exempt. A host also
+    /// checks its own clients against remote labels, because only it knows for certain who those clients are.
     #[default]
     Containers,
+    /// Rules from NetworkPolicies, for ingress and egress.
     Pods,
 }
 
@@ -55,17 +57,18 @@ pub(super) struct Rules {
     pub kind: Kind,
     /// This host's subnets.
     pub own: Vec<Subnet>,
-    /// The addresses of all hosts' containers, each with its holder.
+    /// The addresses of the containers on all hosts, each with its owner's ID.
     pub holders: BTreeMap<IpAddr, Id>,
-    /// The addresses that this host's containers have in other networks, each with the one in the overlay.
+    /// Maps a local container's addresses in other networks to its overlay address.
     pub aliases: BTreeMap<IpAddr, IpAddr>,
-    /// Whether this host's other addresses are closed.
+    /// Whether addresses in this host's subnets are blocked if they belong to no known container.
     pub closes_unknown: bool,
-    /// Those that stay open all the same.
+    /// The addresses that are exempt from `denies_unknown`.
     pub spared: BTreeSet<IpAddr>,
-    /// Those that are closed in any case, because they may have changed hands.
+    /// The addresses that are always blocked, because their owner may have changed.
     pub doubted: BTreeSet<IpAddr>,
-    /// An address with a guard has only the connections that one of these policies allows. They are places in `policies`.
+    /// The policies that guard each address in each direction, as indexes into `policies`. A connection of a
+    /// guarded address must be allowed by at least one of them.
     pub guards: BTreeMap<(Side, IpAddr), Vec<usize>>,
     pub policies: Vec<Policy>,
     pub groups: BTreeMap<Id, BTreeSet<IpAddr>>,
@@ -77,17 +80,18 @@ impl Rules {
         self.own.iter().any(|subnet| subnet.contains(address))
     }
 
-    /// The addresses of this host's containers.
+    /// Returns the addresses of this host's containers.
     pub(super) fn local(&self) -> impl Iterator<Item = IpAddr> {
         self.own.iter().flat_map(|own| self.holders.range(own.base()..=own.last())).map(|it| *it.0)
     }
 
-    /// Those of the holders `before` that no longer have their address.
+    /// Returns the entries of `before` whose owner no longer has the address.
     pub(super) fn given_up_since(&self, before: &BTreeMap<IpAddr, Id>) -> impl Iterator<Item = (IpAddr, Id)> {
         before.iter().map(|(address, id)| (*address, *id)).filter(|it| self.holders.get(&it.0) != Some(&it.1))
     }
 
-    /// What this host does with a connection that it forwards. [`super::tables`] says the same to the kernel.
+    /// Returns this host's decisions for a forwarded connection. [`super::tables`] implements the same logic
+    /// in nftables.
     pub(super) fn judge(&self, flow: Flow) -> Vec<Decision> {
         self.kind.sides().iter().filter_map(|side| self.judge_side(*side, flow)).collect()
     }

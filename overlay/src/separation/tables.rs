@@ -1,8 +1,9 @@
-//! [`Rules`] as tables of nftables. The one of the family `inet` judges connections by their addresses. The one of the family `bridge` sees
-//! to it that those are true. Pure.
+//! Translates the isolation [`Rules`] into two nftables tables. The `inet` table filters connections by
+//! address. The `bridge` table prevents spoofing, by binding each address to its bridge port. This module
+//! performs no I/O.
 //!
-//! Every packet is judged, a reply with its addresses swapped. So a change of the rules stops a running flow in both directions, without
-//! a mark and without a change to connection tracking.
+//! Every packet is evaluated, and replies are evaluated with their addresses swapped. A rule change therefore
+//! stops an established flow in both directions, without packet marks or changes to conntrack.
 
 use std::net::IpAddr;
 
@@ -20,24 +21,27 @@ use crate::host::kernel::nftables::layout::{Chain, Layout};
 use crate::host::kernel::nftables::table::Hook;
 use crate::host::kernel::stations::Stations;
 
-/// After the host's firewall, so that only packets that would have got in are counted, and before IPVS changes a reply's source.
+/// The filter chains run after the host's firewall, so that they count only packets that it accepts, and
+/// before IPVS rewrites a reply's source.
 const PRIORITY: i32 = 20;
-/// After IPVS has taken the packets for Services. They come back with their real destination, as if from this host.
+/// The input chain runs after IPVS has taken the packets for Services. Those reappear in the output hook with
+/// their real destination.
 const INPUT_PRIORITY: i32 = 120;
-/// Before the runtimes masquerade.
+/// The NAT chain runs before the container runtimes' masquerading.
 const NAT_PRIORITY: i32 = 90;
-/// Before `br_netfilter`.
+/// The bridge chains run before `br_netfilter`.
 const BRIDGE_PRIORITY: i32 = -200;
 
 const IS_RELATED: u32 = 4;
 const IS_EXPECTED: u32 = 1;
 const HAS_DESTINATION_NAT: u32 = 0x20;
 const ARP: [u8; 2] = [8, 6];
-/// Types of ICMPv6: solicitations and advertisements of neighbours, and reports of multicast listeners.
+/// The ICMPv6 types of neighbour solicitations and advertisements.
 const NEIGHBOURS: [u8; 2] = [135, 136];
+/// The ICMPv6 types of multicast listener reports.
 const LISTENERS: [u8; 2] = [131, 143];
 
-/// One side's rules, for the packets of one direction.
+/// Selects the ingress or egress rules, applied to either original or reply packets.
 #[derive(Clone, Copy)]
 struct View {
     side: Side,
@@ -49,13 +53,13 @@ impl View {
         format!("{}{}", self.side, if self.is_reply { "_replies" } else { "" })
     }
 
-    /// The fields with the addresses of the client and of the server.
+    /// Returns the packet fields that hold the client's and the server's address.
     fn ends(self, family: Family) -> [Field; 2] {
         let [from, to] = [Field::Source(family), Field::Destination(family)];
         if self.is_reply { [to, from] } else { [from, to] }
     }
 
-    /// Those of the guarded end, and of the other one.
+    /// Returns the packet fields that hold the guarded address and its peer's address.
     fn subject_and_peer(self, family: Family) -> [Field; 2] {
         let [client, server] = self.ends(family);
         if self.side == Side::Ingress { [server, client] } else { [client, server] }
@@ -74,7 +78,7 @@ fn keys(family: Family, addresses: impl Iterator<Item = IpAddr>) -> impl Iterato
     addresses.filter(move |address| Family::of(*address) == family).map(bytes)
 }
 
-/// A set's name with its family.
+/// Appends the address family to the name of a set or chain.
 fn named(name: &str, family: Family) -> String {
     format!("{name}_{}", if family == Family::V4 { "v4" } else { "v6" })
 }
@@ -101,8 +105,10 @@ fn accept_icmpv6(chain: &mut Chain, is_ipv6: &Expression<'_>, types: [u8; 2]) {
     }
 }
 
-/// The table that judges connections. Its counters have the names of the sides as their comments. `networks` are the overlay's, one
-/// for each of this host's subnets, and `tunnels` are those that believe any sender.
+/// Builds the `inet` table, which filters connections. Its counters have the comment `ingress` or `egress`.
+///
+/// `networks` lists the overlay networks, one for each of this host's subnets. `tunnels` lists the
+/// encapsulations that do not authenticate the sender.
 pub(super) fn connections(rules: &Rules, networks: &[Subnet], tunnels: &[Wrapping]) -> Layout {
     let mut layout = Layout::default();
     close_tunnels(&mut layout, rules, networks, tunnels);
@@ -126,7 +132,8 @@ pub(super) fn connections(rules: &Rules, networks: &[Subnet], tunnels: &[Wrappin
     layout
 }
 
-/// A container could otherwise wrap a packet with any source, and send it to a host's end of the tunnel.
+/// Drops tunnel packets that come from containers. A container could otherwise encapsulate a packet with a
+/// forged source, and send it to a host's tunnel endpoint.
 fn close_tunnels(layout: &mut Layout, rules: &Rules, networks: &[Subnet], tunnels: &[Wrapping]) {
     for (own, network) in rules.own.iter().zip(networks) {
         let (family, from) = (own.family(), Field::Source(own.family()));
@@ -152,8 +159,11 @@ fn close_tunnels(layout: &mut Layout, rules: &Rules, networks: &[Subnet], tunnel
     }
 }
 
-/// What another network of this host sends to another host is masqueraded, so it is judged there, by the address that it gets. A container
-/// that is in the overlay too may send through either network, and gets its own.
+/// Handles clients in this host's non-overlay networks.
+///
+/// Their traffic to other hosts is masqueraded, so it is accepted here, and the receiving host evaluates the
+/// translated address. A container that is also in the overlay may send through either network, so its source
+/// is translated to its own overlay address.
 fn add_other_networks(layout: &mut Layout, rules: &Rules, networks: &[Subnet]) {
     for (own, network) in rules.own.iter().zip(networks) {
         let family = own.family();
@@ -186,7 +196,8 @@ fn add_hooks(layout: &mut Layout, rules: &Rules) {
     }
     forward.rule([Goto("judge")]);
     if rules.kind == Kind::Pods {
-        // Most packets here are the tunnel's, and asking the routes about them would cost more.
+        // Accept by address first: most packets in these hooks belong to the tunnel, and a route lookup would
+        // cost more.
         for own in &rules.own {
             let [from, to] =
                 [Field::Source, Field::Destination].map(|field| is_outside(field(own.family()), *own));
@@ -198,7 +209,8 @@ fn add_hooks(layout: &mut Layout, rules: &Rules) {
             layout.hooked("output", Hook::Output, PRIORITY).rule([is_of(own.family()), from, to, Accept]);
         }
         let output = layout.chain("output");
-        // The lowest address of an IPv6 subnet is the tunnel's, but the routes call it anycast.
+        // The lowest address of an IPv6 subnet belongs to the tunnel device, but a route lookup classifies it
+        // as anycast.
         for own in rules.own.iter().filter(|own| own.family() == Family::V6) {
             output.rule([is_of(Family::V6), Is(Field::Source(Family::V6), bytes(own.base())), Accept]);
         }
@@ -211,7 +223,8 @@ fn add_hooks(layout: &mut Layout, rules: &Rules) {
     }
 }
 
-/// Adds the chains in which packets end that no rule allows. What must always pass is looked for only there, which spares all others.
+/// Adds the chains that reject packets which no rule allows. The exemptions are checked only in these chains,
+/// so that allowed packets do not pay for them.
 fn add_refusals(layout: &mut Layout, rules: &Rules, side: Side) {
     let (name, exempt) = (side.to_string(), "exempt");
     if !layout.has_chain(exempt) {
@@ -224,7 +237,8 @@ fn add_refusals(layout: &mut Layout, rules: &Rules, side: Side) {
         }
     }
     let refuse = layout.chain(&format!("refuse_{side}")).rule([Jump(exempt)]);
-    // Other clients may only be too new to be known here, and TCP tries again after silence.
+    // Send a TCP reset only to known local clients. Another client may just be too new to be known here, and
+    // TCP retries after a silent drop.
     for family in rules.own.iter().map(|own| own.family()).filter(|_| rules.kind == Kind::Containers) {
         let known = named("known", family);
         let is_known = [is_of(family), In(vec![Field::Source(family)], &known)];
@@ -235,7 +249,8 @@ fn add_refusals(layout: &mut Layout, rules: &Rules, side: Side) {
     layout.chain(&format!("closed_{side}")).rule([Jump(exempt)]).rule([Count(0), Drop]).comment(&name);
 }
 
-/// Adds the chain that finds an address's guard, and the guards' chains. A packet that returns from them is allowed.
+/// Adds the chain that dispatches on the guarded address, and one chain for each combination of policies. A
+/// packet that returns from these chains is allowed.
 fn add_guards(layout: &mut Layout, rules: &Rules, view: View) {
     let (name, closed) = (view.name(), format!("closed_{}", view.side));
     if !view.is_reply {
@@ -319,7 +334,7 @@ fn port_key(name: impl AsRef<str>) -> Vec<u8> {
     name.as_ref().bytes().chain(std::iter::repeat(0)).take(16).collect()
 }
 
-/// The table that ties containers' addresses to their ports.
+/// Builds the `bridge` table, which binds each container's addresses to its bridge ports and MAC addresses.
 pub(super) fn ports(rules: &Rules, networks: &[Subnet], stations: &Stations) -> Layout {
     let mut layout = Layout::default();
     let all = || {
@@ -336,7 +351,8 @@ pub(super) fn ports(rules: &Rules, networks: &[Subnet], stations: &Stations) -> 
     {
         let with_guard = bound().filter(|(address, _)| is_guarded(side, *address));
         layout.set(name, &[Field::Arrives], with_guard.flat_map(|it| &it.1.ports).map(port_key));
-        // Only what the other table judges gets through: no link-local address, broadcast or VLAN tag.
+        // Accept only traffic that the `inet` table evaluates, which excludes link-local addresses,
+        // broadcasts and VLAN tags.
         let chain = layout.chain(name);
         for own in &rules.own {
             let family = own.family();
@@ -370,7 +386,8 @@ pub(super) fn ports(rules: &Rules, networks: &[Subnet], stations: &Stations) -> 
         layout.set(&tied, &tie(Field::Arrives, from), pairs);
         let is_ip = Is(Field::PacketType, ether_type(family));
         let strays = |port, address| [In(vec![address], &claimed), NotIn(tie(port, address), &tied), Drop];
-        // Nearly all packets are of a container at its own port. One look-up decides that no rule below drops them.
+        // Nearly all packets match their container's binding. One set lookup accepts them, and skips the
+        // rules below.
         let is_sound = |port, address| {
             [
                 Is(Field::FrameType, ether_type(family)),
@@ -410,7 +427,7 @@ pub(super) fn ports(rules: &Rules, networks: &[Subnet], stations: &Stations) -> 
     layout
 }
 
-/// The key by which an address is tied to the port that a packet arrives at, or leaves by.
+/// Returns the set key (port, MAC address, IP address) for a packet's ingress or egress port.
 fn tie(port: Field, address: Field) -> Vec<Field> {
     vec![port, if port == Field::Arrives { Field::SourceMac } else { Field::DestinationMac }, address]
 }

@@ -1,3 +1,6 @@
+//! Unit tests of network isolation: they compile labels and NetworkPolicies into rules, and check which flows
+//! are allowed.
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -16,7 +19,7 @@ use super::objects::{Kept, Key, Namespace, NetworkPolicy, WholePod};
 use super::policies::Cluster;
 use super::rules::{Kind, Rules};
 
-/// `1.2` is 10.0.1.2, and this host has 10.0.1.0/24.
+/// Expands a short address: `1.2` means 10.0.1.2. The local host has 10.0.1.0/24.
 fn ip(short: &str) -> IpAddr {
     short.parse().or_else(|_| format!("10.0.{short}").parse()).unwrap()
 }
@@ -30,7 +33,7 @@ fn passes(rules: &Rules, client: &str, server: &str, port: &str) -> bool {
     rules.allows(flow)
 }
 
-/// `name` is `SERVICE.PROJECT`, or that of a container without a project.
+/// Builds a container. `name` is `SERVICE.PROJECT`, or a plain name for a container without a project.
 fn container(name: &str, address: &str, allow: Option<&str>) -> Container {
     let compose =
         name.split_once('.').map(|(service, project)| json!({"project": project, "service": service}));
@@ -79,7 +82,8 @@ fn a_label_admits_projects_services_containers_and_hosts_at_its_ports() {
             assert!(!refused.iter().any(|port| passes(rules, client, "1.2", port)), "{client}");
         }
     }
-    // Without a label; a container with the project's name is not of it. Then an unknown address here, and one elsewhere.
+    // These servers have no label. A container that is only named like a project does not belong to it. The
+    // last two cases are an unknown local address and an unknown remote address.
     for (client, server, is_kept) in [
         ("2.7", "1.3", true),
         ("2.6", "1.3", false),
@@ -145,7 +149,7 @@ fn a_client_outlasts_its_hosts_list_but_not_its_address() {
         (host(2, Some(&[container("web.blog", "2.2", None)])), 182_001, false),
     ] {
         census.take(&said, now_ms);
-        // As after a restart.
+        // Save and reload the inventory, as a restart does.
         let saved: Census = serde_json::from_str(&json!(census.worth_saving(subnet(1))).to_string()).unwrap();
         assert!(saved.0.contains_key(&subnet(2)) || ![60_000, 120_000].contains(&now_ms));
         assert_eq!(passes(&by_labels(&census, false), "2.2", "1.2", "80"), is_admitted, "at {now_ms}");
@@ -246,7 +250,7 @@ fn listed<T: Kept>(objects: impl IntoIterator<Item = Value>) -> BTreeMap<Key, T:
     split.filter_map(|(key, value)| Some((key, value?))).collect()
 }
 
-/// `name` is `NAMESPACE/APP`. The port `http` is 8000 and the last number of its address.
+/// Builds a pod. `name` is `NAMESPACE/APP`. The named port `http` is 8000 plus the last octet of the address.
 fn pod(name: &str, address: &str) -> Value {
     let (namespace, app) = name.split_once('/').unwrap();
     let ports = json!([{"name": "http", "containerPort": 8000 + address.rsplit('.').next().unwrap().parse::<u16>().unwrap()}]);
@@ -257,7 +261,7 @@ fn pod(name: &str, address: &str) -> Value {
     })
 }
 
-/// With one policy, in the namespace `shop`.
+/// Builds a cluster with one policy, in the namespace `shop`.
 fn cluster(spec: &Value) -> Cluster {
     let mut finished = pod("shop/job", "2.4");
     finished["status"]["phase"] = "Succeeded".into();

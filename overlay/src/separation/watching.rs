@@ -1,4 +1,5 @@
-//! Follows the NetworkPolicies, and while there are any, all pods and namespaces. What is known stays while the API server is away.
+//! Watches the Kubernetes objects that network isolation needs: NetworkPolicies and, while any exist, all
+//! pods and namespaces. The cache keeps its content while the API server is unreachable.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,7 @@ pub(super) struct Watched {
     pub changes: watch::Sender<()>,
 }
 
-/// Where the objects of a kind are kept.
+/// Selects the field of [`Cluster`] that caches one kind of object.
 type Place<T> = fn(&mut Cluster) -> &mut Listed<<T as Kept>::Value>;
 
 impl Watched {
@@ -48,7 +49,7 @@ impl Watched {
     }
 }
 
-/// Keeps the objects of one kind in [`Watched::cluster`], and signals each change.
+/// Keeps the objects of one kind in [`ClusterWatcher::cluster`], and signals each change.
 struct KindCache<'a, T: Kept> {
     watched: &'a Watched,
     client: &'a Client,
@@ -86,6 +87,6 @@ impl<T: Kept> Cache for KindCache<'_, T> {
     }
 
     fn failure_warning(&self) -> String {
-        format!("new pods may stay closed, because the {} cannot be followed", T::WHAT)
+        format!("new pods may stay blocked, because the {} cannot be watched", T::WHAT)
     }
 }

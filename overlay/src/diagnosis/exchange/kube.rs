@@ -1,6 +1,8 @@
-//! Receives the requests of `cli` in Kubernetes, and serves the reports. [`overlay_kube::mailbox`] describes the protocol.
+//! Exchanges diagnostic requests and reports with `cli` in Kubernetes. A request arrives as a Node
+//! annotation, and `cli` fetches the report over HTTP through the API server's proxy.
+//! [`overlay_kube::mailbox`] describes the protocol.
 
-#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+#![expect(clippy::disallowed_methods, reason = "this I/O layer reads the clock")]
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -23,13 +25,14 @@ use super::Request;
 use crate::host::system::mutex::lock;
 use crate::problem::Problems;
 
-/// How many requests are answered at a time. The oldest gives way.
+/// The maximum number of open requests. A new request evicts the oldest.
 const OPEN: usize = 8;
-/// How many are remembered. A request comes again with every change of its Node, until `cli` has removed it.
+/// How many request IDs are remembered to detect duplicates. A request is delivered again with every update
+/// of its Node, until `cli` removes it.
 const REMEMBERED: usize = 256;
 const RETRY: Duration = Duration::from_secs(5);
 
-/// The requests of the last minute with their answers. Pure.
+/// The requests of the last minute, with their answers. This type performs no I/O.
 #[derive(Default)]
 struct Requests {
     known: VecDeque<u64>,
@@ -39,14 +42,14 @@ struct Requests {
 struct OpenRequest {
     id: u64,
     since: Instant,
-    /// Until the daemon has taken it.
+    /// The request, until the daemon takes it for processing.
     waiting: Option<Request>,
     is_for_probes: bool,
     answer: Answer,
 }
 
 impl Requests {
-    /// Takes the value of an annotation. Returns whether it is a new request.
+    /// Adds the request in an annotation's value. Returns whether it is valid and new.
     fn add(&mut self, text: &str, now: Instant) -> bool {
         let Ok(NodeRequest { id, probes }) = serde_json::from_str(text) else { return false };
         let Some(id) = mesh::parse_id(&id).filter(|id| !self.known.contains(id)) else { return false };
@@ -66,12 +69,13 @@ impl Requests {
         true
     }
 
-    /// The oldest request that the daemon has not taken yet.
+    /// Takes the oldest request that the daemon has not started yet.
     fn take(&mut self) -> Option<Request> {
         self.open.iter_mut().rev().find_map(|open| open.waiting.take())
     }
 
-    /// Answers the probes with this number; without one, all who wait for a node report.
+    /// Completes the probe request with the ID `probes`. With `None`, completes all started requests for a
+    /// node report.
     fn finish(&mut self, probes: Option<u64>, json: &str) {
         for open in
             self.open.iter_mut().filter(|open| open.waiting.is_none() && open.answer == Answer::Working)
@@ -89,7 +93,7 @@ impl Requests {
     }
 }
 
-/// Where the watch of Nodes puts requests, and where reports wait for `cli`.
+/// Holds the requests that the Node watch finds, and the reports until `cli` fetches them.
 #[derive(Clone, Default)]
 pub(crate) struct Mailbox {
     requests: Arc<Mutex<Requests>>,
@@ -134,7 +138,7 @@ impl Mailbox {
     async fn serve(&self) {
         let mut failing = Problems::new(Code::PortTaken);
         let listener = loop {
-            // A kernel may be without IPv6.
+            // Fall back to IPv4 on a kernel without IPv6.
             match listen((Ipv6Addr::UNSPECIFIED, PORT).into()).or_else(|_| listen((Ipv4Addr::UNSPECIFIED, PORT).into())) {
                 Ok(listener) => break listener,
                 Err(error) => failing.warn(&format!(
@@ -153,7 +157,8 @@ impl Mailbox {
     }
 }
 
-/// For both families, if the address is of IPv6: the API server may know the Node by either.
+/// Listens at `address`. An IPv6 socket is dual-stack, because the API server may reach the node over either
+/// family.
 fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM.nonblocking(), None)?;
     if address.is_ipv6() {
@@ -168,7 +173,8 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 fn response(answer: &Answer) -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::new(serde_json::to_vec(answer).unwrap_or_default().into()));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    // A connection that the API server kept would outlive this mailbox when the daemon starts anew.
+    // Disable keep-alive, or the API server's connection would outlive this mailbox when the daemon
+    // reinitializes.
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     response
 }

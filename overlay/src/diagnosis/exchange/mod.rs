@@ -1,6 +1,6 @@
-//! How the requests of `cli health` and `cli ping-mesh` reach this host, and how its reports get back.
+//! Delivers the requests of `cli health` and `cli ping-mesh` to this host, and carries its reports back.
 //!
-//! | file | way |
+//! | module | transport |
 //! |---|---|
 //! | `store` | keys in the store |
 //! | [`kube`] | an annotation of a Node, and a port that the API server's proxy reaches |
@@ -14,12 +14,13 @@ use tokio::sync::mpsc;
 
 pub(crate) use self::store::{REPORT_LEASE, StoreKeys};
 
-/// What `cli` asks for.
+/// A request from `cli`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Request {
-    /// A [`overlay_api::wire::mesh::node_report`]. The number tells one request from the next.
+    /// A request for a [`overlay_api::wire::mesh::node_report`]. The number distinguishes successive
+    /// requests.
     Report(u64),
-    /// Probes. `text` is an unparsed [`overlay_api::wire::mesh::ProbeRequest`]. The same request may arrive more than once.
+    /// A request to send probes. `text` is an unparsed [`overlay_api::wire::mesh::ProbeRequest`]. The same request may arrive more than once.
     Probes { id: u64, text: String },
 }
 
@@ -53,7 +54,7 @@ impl Exchange {
         }
     }
 
-    /// What to do if reports are refused.
+    /// Returns the advice to append to the warning about rejected reports. It may be empty.
     pub(crate) fn cure(&self) -> String {
         match self {
             Self::Store(store) => store.cure(),
@@ -65,7 +66,7 @@ impl Exchange {
     pub(crate) async fn started(&self, id: u64, subnet: Subnet) {
         match self {
             Self::Store(store) => store.started(id, subnet).await,
-            // The port announces every request that this host has seen.
+            // The HTTP endpoint already reports every received request as in progress.
             Self::Kube(_) => {}
         }
     }

@@ -1,4 +1,5 @@
-//! Requests and reports as keys in the store. [`overlay_api::wire::mesh`] and [`overlay_api::wire::mesh::node_report`] name the keys.
+//! Exchanges diagnostic requests and reports with `cli` through keys in the store.
+//! [`overlay_api::wire::mesh`] and [`overlay_api::wire::mesh::node_report`] define the keys.
 
 use std::sync::atomic::AtomicI64;
 use std::time::Duration;
@@ -20,7 +21,8 @@ const RETRY: Duration = Duration::from_secs(1);
 /// quorum read, which a member that hangs or is cut off cannot answer.
 const RESYNC: Duration = Duration::from_secs(30);
 
-/// The v3 lease of this process's reports. The one that the key has may be another identity's, which a node may not renew.
+/// The v3 lease of this process's reports. The key's existing lease is not reused, because it may belong to
+/// another identity, and a worker host may not renew such a lease.
 pub(crate) static REPORT_LEASE: AtomicI64 = AtomicI64::new(0);
 
 /// The keys of one network.
@@ -34,7 +36,8 @@ impl StoreKeys {
     pub(super) async fn receive(&self, received: mpsc::Sender<Request>) {
         let (dir, for_nodes) = (mesh::requests_dir(&self.prefix), request_key(&self.prefix));
         let mut watch = None;
-        // The kernel tracks connections since our first rules, and knows those from before only once something is sent there.
+        // Keep the first timeout short. conntrack starts with overlayd's first firewall rules, and learns of
+        // an older connection only when something is sent on it.
         let mut patience = RETRY * 2;
         loop {
             let nodes = match requests(&self.keys, &dir, &mut watch, &mut patience).await {
@@ -63,7 +66,7 @@ impl StoreKeys {
         self.keys.rewrite(&report_key(&self.prefix, subnet), json, REPORT_TTL_S, &REPORT_LEASE).await
     }
 
-    /// With the command that lets the role `overlay` write reports.
+    /// Returns advice with the command that allows the role `overlay` to write reports.
     pub(super) fn cure(&self) -> String {
         let prefix = &self.prefix;
         let command = match self.keys {
@@ -84,7 +87,8 @@ impl StoreKeys {
     }
 }
 
-/// The next requests: all of them where there is no watch, or if none comes within `patience`; else the one that comes next.
+/// Returns the next requests. Without a watch, lists all requests and starts one. Otherwise waits for the
+/// next event, and drops the watch after `watch_timeout`, so that the next call lists again.
 async fn requests(
     keys: &Keys,
     dir: &str,
@@ -98,8 +102,8 @@ async fn requests(
             Err(ClientError::Api { code: 100, index, .. }) => (vec![], index),
             Err(error) => return Err(error),
         };
-        // The watch keeps one connection to itself, and reports need another. Where the host's table of connections is full, there may be
-        // no second one, so that requests are listed again and again.
+        // The watch occupies one connection, and reports need a second. If the host's conntrack table is
+        // full, a second connection may fail. In that case keep polling instead of watching.
         match second {
             Err(_) => {}
             Ok(Err(error)) if error.is_unavailable() => sleep(RETRY).await,
@@ -122,13 +126,15 @@ async fn requests(
 
 /// Writes a key among the results of the request called `name`.
 async fn write_result(keys: &Keys, prefix: &str, name: &str, key: &str, value: String) {
-    // The request is deleted, and its results too: a late report would create their directory again, without a TTL.
+    // Skip the write if the request and its results were deleted: a late report would recreate their
+    // directory without a TTL.
     let request = mesh::request_key(prefix, name);
     let asked = keys.get(&request).await;
     if asked.is_err_and(|error| error.is_key_not_found()) {
         return debug!(id = name, "mesh report not written: the request is gone");
     }
-    // Only if there is none: after a restart the daemon sees the same request again, and its first report counts.
+    // Never overwrite a result: after a restart the daemon sees the same request again, and the first report
+    // must win.
     match keys.put(key, value, Some(mesh::TTL_S), Condition::Absent).await {
         Ok(_) => {}
         Err(error) if error.api_code() == Some(105) => {

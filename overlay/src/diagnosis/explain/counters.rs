@@ -1,4 +1,4 @@
-//! Says in plain words what the kernel has counted while probes were lost.
+//! Explains lost probes of `cli ping-mesh` by comparing the kernel's drop counters before and after probing.
 
 use std::collections::BTreeMap;
 
@@ -7,12 +7,13 @@ use overlay_api::wire::problem::Code;
 
 use crate::host::kernel::device_counts;
 
-/// What the kernel has counted up to a moment.
+/// A snapshot of the kernel's counters, by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Counts(BTreeMap<String, u64>);
 
 impl Counts {
-    /// Reads `/proc/net/netstat` and `/proc/net/snmp`: a line of names, and one of values, both with the protocol before them.
+    /// Parses `/proc/net/netstat` and `/proc/net/snmp`, which alternate lines of names and of values, each
+    /// prefixed with the protocol.
     pub(crate) fn add_protocols(&mut self, text: &str) {
         let lines: Vec<&str> = text.lines().collect();
         for pair in lines.chunks_exact(2) {
@@ -24,7 +25,8 @@ impl Counts {
         }
     }
 
-    /// Reads `/proc/net/snmp6`: a name and a value in each line. The names are those of IPv4, but for a 6.
+    /// Parses `/proc/net/snmp6`, which has a name and a value on each line. The `6` is removed, so that the
+    /// names match those of IPv4.
     pub(crate) fn add_ipv6(&mut self, text: &str) {
         let count = |line: &str| {
             let (name, count) = line.split_once(char::is_whitespace)?;
@@ -33,7 +35,7 @@ impl Counts {
         self.0.extend(text.lines().filter_map(count));
     }
 
-    /// Reads `/proc/net/stat/nf_conntrack`: a line of names, and one of hexadecimal values for each processor.
+    /// Reads `/proc/net/stat/nf_conntrack`: a line of names, and one of hexadecimal values for each CPU.
     pub(crate) fn add_connections(&mut self, text: &str) {
         let mut lines = text.lines().map(str::split_whitespace);
         let place = lines.next().and_then(|mut names| names.position(|name| name == "drop"));
@@ -54,16 +56,17 @@ impl Counts {
     }
 }
 
-/// The table of connections, if it is full.
+/// Returns a fault if the conntrack table is full.
 pub(crate) fn full_table(count: u64, most: u64) -> Option<Fault> {
     let what =
-        format!("its table of connections (conntrack) is full with {most}, so the kernel drops new ones");
+        format!("its conntrack table is full with {most} entries, so the kernel drops new connections");
     let cure =
         format!("{UNTIL_BOOT}run: sysctl -w net.netfilter.nf_conntrack_max={}", most.saturating_mul(2));
     (count >= most).then(|| Fault::new(Code::KernelDrops, what, cure))
 }
 
-/// What explains lost packets, given the counters before and after, the tunnel's device and the one that its packets go through.
+/// Returns a fault for the first drop counter that has increased. `tunnel` is the overlay device, and
+/// `uplink` is the underlay interface.
 pub(crate) fn explain(before: &Counts, after: &Counts, tunnel: &str, uplink: &str) -> Option<Fault> {
     let fault = |counter: &str, what: &str, cure: &str| {
         after.has_risen(before, counter).then(|| Fault::new(Code::KernelDrops, what, cure))
@@ -82,9 +85,7 @@ pub(crate) fn explain(before: &Counts, after: &Counts, tunnel: &str, uplink: &st
         fault(
             "UdpInCsumErrors",
             "packets arrive with a wrong checksum",
-            &format!(
-                "turn off the checksums of the network card on the hosts that send: `ethtool -K {uplink} tx off`"
-            ),
+            &format!("turn off checksum offload on the sending hosts: `ethtool -K {uplink} tx off`"),
         ),
         fault("UdpRcvbufErrors", "a queue for UDP packets is full", "raise net.core.rmem_max"),
     ];

@@ -1,4 +1,4 @@
-//! Finds the rules at which probes have ended, among everything that the kernel has traced.
+//! Finds the firewall rules that dropped probes in an nftables trace, and classifies the dropped traffic.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -7,40 +7,42 @@ use overlay_types::{Family, Subnet, Wrapping};
 
 use crate::host::kernel::traced::{IP_IN_IP, RuleId, TCP, TraceEvent, TracedPacket, icmp};
 
-/// What does not get through, in the order in which a container needs it.
+/// A kind of dropped traffic. The variants are ordered so that the most fundamental for containers comes
+/// first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Stage {
-    /// The tunnel's packets of other hosts.
+    /// Tunnel packets from other hosts.
     Arriving,
-    /// This host's own packets of the tunnel.
+    /// Tunnel packets that this host sends.
     Leaving,
     /// Packets between containers of different hosts.
     Containers,
-    /// The same, as far as they go to this container.
+    /// Packets from other hosts' containers to this particular container.
     Container(IpAddr),
     /// TCP between containers of different hosts, and nothing else.
     Tcp,
-    /// Questions for hardware addresses between the host and its containers.
+    /// ARP or neighbour discovery between the host and its containers.
     Arp,
-    /// What overlayd itself is asked through the tunnel. No container needs it.
+    /// Echo probes to or from overlayd itself, through the tunnel. Containers do not depend on them.
     Echoes,
 }
 
-/// This host, as far as its probes show it.
+/// The properties of this host that are needed to classify traced packets.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ProbingHost {
-    /// The overlay. The host may be in another one too, whose probes are traced at the same time.
+    /// The overlay network. The host may be in a second overlay, whose probes are traced at the same time.
     pub(crate) network: Subnet,
     pub(crate) subnet: Subnet,
-    /// The kind and the family of the tunnel's own packets.
+    /// The tunnel's encapsulation. `underlay` is the address family of its outer headers.
     pub(crate) wrapping: Wrapping,
     pub(crate) underlay: Family,
-    /// The stand-in for a container.
+    /// The address of the probe endpoint, which emulates a container.
     pub(crate) station: Option<IpAddr>,
 }
 
 impl ProbingHost {
-    /// What a packet belongs to; `None` if to another overlay, or to the other family of this one.
+    /// Classifies a packet. Returns `None` for irrelevant traffic, such as that of another overlay or address
+    /// family.
     fn stage(&self, packet: &TracedPacket) -> Option<Stage> {
         let Some([from, to]) = packet.ip else {
             return (packet.family == self.subnet.family()).then_some(Stage::Arp);
@@ -56,7 +58,8 @@ impl ProbingHost {
         }
         Some(match packet.protocol {
             _ if !self.network.contains(from) => return None,
-            // Another host's container answers a probe, or its stand-in connects to this host itself. No container needs that to pass.
+            // This is a remote container's reply to a probe, or a remote probe endpoint connecting to this
+            // host itself. Containers depend on neither.
             protocol if [icmp(packet.family), TCP].contains(&protocol) && [from, to].contains(&own) => {
                 return None;
             }
@@ -68,7 +71,7 @@ impl ProbingHost {
     }
 }
 
-/// The rules at which probes have ended, each with what it has stopped.
+/// Returns the rules that dropped probes, each with the kinds of traffic that it dropped.
 pub(crate) fn drops(here: &ProbingHost, events: &[TraceEvent]) -> BTreeMap<RuleId, BTreeSet<Stage>> {
     let mut packets = BTreeMap::new();
     let mut drops: BTreeMap<RuleId, BTreeSet<Stage>> = BTreeMap::new();

@@ -1,4 +1,5 @@
-//! Says what to do where probes to a host are lost, and the kernel reaches that host by another interface than the one that overlayd uses.
+//! Explains lost probes, and suggests a fix, when the kernel routes to a peer through an interface other than
+//! overlayd's underlay interface (the uplink).
 
 use std::net::IpAddr;
 
@@ -11,9 +12,10 @@ use overlay_types::Subnet;
 pub(crate) struct OtherInterface<'a> {
     pub(crate) peer: IpAddr,
     pub(crate) name: &'a str,
-    /// Its own network, if the peer's address is in that.
+    /// The interface's connected network, if it contains the peer's address.
     pub(crate) network: Option<Subnet>,
-    /// Whether it is a bridge at which the peer has not answered, such as one of `docker compose`.
+    /// Whether the interface is a bridge on which the peer is not a neighbour, such as a bridge of
+    /// `docker compose`.
     pub(crate) is_bridge_without_peer: bool,
     /// The interface that overlayd uses, and the address there.
     pub(crate) uplink: &'a str,
@@ -37,24 +39,26 @@ impl OtherInterface<'_> {
             // A loose `rp_filter` would let the peer's packets in, but ours would still take that route.
             None if self.is_in_uplinks_network => (
                 format!("{peer} is in the LAN of {uplink}, but a route leads packets for it through {name}"),
-                format!(
-                    "take away that route, or keep the LAN out of the VPN: `ip route get {peer}` shows it"
-                ),
+                format!("remove that route, or exclude the LAN from the VPN: `ip route get {peer}` shows it"),
                 false,
             ),
-            // The uplink is the right one, and a VPN or a second card has the route.
+            // The uplink is correct, but the route goes through a VPN or a second NIC.
             network if self.is_strict && (self.is_in_uplinks_network || network.is_none()) => (
                 format!(
                     "the kernel drops what {peer} sends to {uplink}, because its own route to that host leads through {name} (rp_filter)"
                 ),
-                // sysctl takes a slash for the dot in a name.
+                // In sysctl keys, a dot in an interface name is written as a slash.
                 format!("{UNTIL_BOOT}run: sysctl -w net.ipv4.conf.{}.rp_filter=2", uplink.replace('.', "/")),
                 false,
             ),
             network => (
                 format!(
                     "overlayd uses the address {address} of {uplink}, but this host reaches {peer} through {name}{}",
-                    if self.is_strict { ", and rp_filter drops what arrives by another way" } else { "" }
+                    if self.is_strict {
+                        ", and rp_filter drops packets that arrive on another interface"
+                    } else {
+                        ""
+                    }
                 ),
                 format!(
                     "restart overlayd with -iface={name} (FLANNELD_IFACE={name}), or correct the route to {peer}"
@@ -88,7 +92,7 @@ mod tests {
             (OtherInterface { is_in_uplinks_network: true, ..card }, "eth0/7.rp_filter=2", false),
             (
                 OtherInterface { network: None, is_in_uplinks_network: true, ..card },
-                "take away that route",
+                "remove that route",
                 false,
             ),
             (OtherInterface { network: None, ..card }, "eth0/7.rp_filter=2", false),

@@ -1,18 +1,18 @@
-//! Finds the rule of `iptables-legacy` that has dropped something between two outputs of `iptables-legacy-save -c`: the kernel traces
-//! these rules nowhere that a program could easily read.
+//! Finds the `iptables-legacy` rule that dropped probes, by comparing the counters in two outputs of
+//! `iptables-legacy-save -c`. Unlike nftables, these rules have no trace that a program can easily read.
 
-/// A rule with its place, or the policy of a chain.
+/// A rule with its position, or the policy of a chain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct CountedRule {
     pub(crate) table: String,
     pub(crate) chain: String,
-    /// From 1; 0 stands for the policy.
+    /// The position in the chain, starting at 1, or 0 for the chain's policy.
     pub(crate) number: usize,
-    /// As `iptables -S` prints it, without `-A CHAIN`.
+    /// The rule as `iptables -S` prints it, without `-A CHAIN`.
     pub(crate) text: String,
 }
 
-/// The first rule that has dropped packets in between.
+/// Returns the first dropping rule whose counter has increased between the two outputs.
 pub(crate) fn dropped(before: &str, after: &str) -> Option<CountedRule> {
     let (before, after) = (rules(before), rules(after));
     let has_risen = |(rule, count): &(CountedRule, u64)| {
@@ -21,7 +21,7 @@ pub(crate) fn dropped(before: &str, after: &str) -> Option<CountedRule> {
     after.into_iter().find(has_risen).map(|(rule, _)| rule)
 }
 
-/// What drops packets, each with the number of those that it has dropped.
+/// Parses the rules and chain policies that drop or reject packets, each with its packet count.
 fn rules(saved: &str) -> Vec<(CountedRule, u64)> {
     let (mut table, mut chain, mut number, mut found) = ("", "", 0, Vec::new());
     for line in saved.lines() {

@@ -1,13 +1,13 @@
-//! Explains why probes were lost, from the kernel's traces and counters. No I/O: [`super::probe`] sends the probes and
-//! collects the data.
+//! Explains why probes were lost, from the kernel's traces and counters. This module performs no I/O:
+//! [`super::probe`] sends the probes and collects the data.
 //!
-//! | file | says |
+//! | module | determines |
 //! |---|---|
-//! | [`drops`] | which probes ended at which rule, from a trace |
+//! | [`drops`] | which rule dropped which probes, from an nftables trace |
 //! | [`rule`] | what such a rule does, and the command that lets the packets through |
 //! | [`legacy`] | which rule of `iptables-legacy` has dropped something |
-//! | [`interface`] | what to do where another host is reached by another interface than overlayd's |
-//! | [`counters`] | what else the kernel has counted: a full table of connections, a way back that leads elsewhere |
+//! | [`interface`] | the fix if the route to a peer does not use overlayd's interface |
+//! | [`counters`] | other causes from kernel counters, such as a full conntrack table or `rp_filter` |
 
 pub(super) mod counters;
 pub(super) mod drops;

@@ -1,4 +1,5 @@
-//! Says what a rule does to the overlay's packets, and which command lets them through.
+//! Describes a firewall rule that drops overlay traffic, and builds the iptables, nft, ufw or firewalld
+//! command that allows the traffic. The result appears in `cli ping-mesh` and in overlayd's log.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -13,33 +14,35 @@ use crate::filter::rules::docker_table::DOCKER_TABLE;
 use crate::filter::rules::{FirewallConfig, nftables, tunnel_only};
 use crate::host::kernel::nftables::SOURCES;
 
-/// The cure where our own rules were turned off.
+/// The fix if overlayd's own forwarding rules were turned off.
 const WITH_DOCKER: &str = "leave out -docker-forward-rules=false and -iptables-forward-rules=false";
 
-/// The cure where our own filter keeps packets from going unencrypted, which nobody is to open.
-const PAST_THE_TUNNEL: &str = "take away the route that leads them past the encrypted tunnel: `ip rule` and `ip route show table all` show it";
+/// The fix if overlayd's own filter stops packets from leaving unencrypted. That filter must never be opened.
+const PAST_THE_TUNNEL: &str =
+    "remove the route that bypasses the encrypted tunnel: `ip rule` and `ip route show table all` show it";
 
-/// The cure where our source check drops them. A rule that is added to its table would not last.
+/// The fix if overlayd's source check drops the packets. A rule added to that table would be overwritten.
 const WRONG_SOURCE: &str = "give the sending host a -public-ip that its packets arrive from, or give this one -datapath-source-check=false";
 
-/// How the tables and chains begin in which Kubernetes' network policies are enforced.
+/// The name prefixes of the tables and chains that enforce Kubernetes network policies.
 const POLICIES: [&str; 6] =
     ["kube-network-policies", "KUBE-NWPLCY", "KUBE-POD-FW", "cali", "CILIUM", "WEAVE-NPC"];
 const A_POLICY: &str = "change the network policy that makes this rule, unless it is meant to drop them";
 
-/// So many hosts get a command each. More of them get one for their common network.
+/// Up to this many peers get one command each. More peers get a single command for their common network.
 const FEW_HOSTS: usize = 4;
 
 /// The packets that other hosts send to this one.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Tunnel<'a> {
     pub(crate) wrapping: Wrapping,
-    /// The addresses in their leases.
+    /// The peers' underlay addresses, from their leases.
     pub(crate) peers: &'a [IpAddr],
 }
 
 impl Tunnel<'_> {
-    /// The senders to let in. Empty if they are too many, and too far apart for one rule.
+    /// Returns the source networks to allow. The list is empty if the peers are too many and too far apart
+    /// for one rule.
     fn senders(self, rule: &Rule) -> Vec<Subnet> {
         let mut peers: BTreeSet<IpAddr> = self.peers.iter().copied().collect();
         if let Some(only) = rule.only_sender() {
@@ -48,7 +51,7 @@ impl Tunnel<'_> {
         let (Some(first), Some(last), true) = (peers.first(), peers.last(), peers.len() > FEW_HOSTS) else {
             return peers.into_iter().map(Subnet::host).collect();
         };
-        // At most the size of one site.
+        // Never allow a network larger than one site: /16 for IPv4, or /48 for IPv6.
         let lengths = if first.is_ipv4() { 16..32 } else { 48..128 };
         let mut networks = lengths.rev().filter_map(|len| Subnet::containing(*first, len));
         Vec::from_iter(networks.find(|network| network.contains(*last)))
@@ -58,32 +61,33 @@ impl Tunnel<'_> {
 /// A rule that drops something, or the policy of a chain.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Rule {
-    /// What changes it: `iptables`, `iptables-nft`, `iptables-legacy`, one of these for IPv6, or `nft`.
+    /// The tool that manages the rule: `iptables`, `iptables-nft`, `iptables-legacy`, their IPv6 equivalents,
+    /// or `nft`.
     pub(crate) program: &'static str,
-    /// The family of its table, for `nft`.
+    /// The family of the rule's table, for `nft`.
     pub(crate) family: &'static str,
     pub(crate) table: String,
     pub(crate) chain: String,
-    /// Its place in the chain, from 1; 0 stands for the policy.
+    /// The position in the chain, starting at 1, or 0 for the chain's policy.
     pub(crate) number: usize,
-    /// What names it in nftables, if other rules come before it.
+    /// The nftables handle, unless the rule is the first in its chain.
     pub(crate) handle: Option<u64>,
-    /// As its program prints it.
+    /// The rule as `program` prints it.
     pub(crate) text: String,
-    /// The rules of the chain that are asked before it.
+    /// The rules that precede this one in the chain.
     pub(crate) before: Vec<String>,
-    /// Where the host keeps the rules that `iptables` gets at boot.
+    /// The file from which the host restores its iptables rules at boot.
     pub(crate) file: Option<&'static str>,
 }
 
-/// Programs that make their rules anew again and again, so that a change has to go through them.
+/// A firewall front end that regenerates its rules, so that changes must be made through it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum FirewallManager {
     Firewalld,
     Ufw,
 }
 
-/// What there is to say of a rule that has stopped all this.
+/// Builds the description and the fix for a rule that dropped these kinds of traffic.
 pub(crate) fn fault(
     rule: &Rule,
     stages: &BTreeSet<Stage>,
@@ -112,9 +116,14 @@ pub(crate) fn fault(
     }
 }
 
-/// What counts of all that a rule has stopped. A rule against single containers counts if it names them, as dockerd's do: otherwise somebody
-/// wants it so, such as a network policy of Kubernetes. Without a stand-in, one that has stopped what went to all `tried` addresses, of which
-/// one is unused, is against all. It may have stopped more, because other hosts send probes too.
+/// Returns the drops of a rule that count as faults.
+///
+/// A drop for an individual container counts only if the rule names its address, as dockerd's rules do.
+/// Otherwise it is taken as intentional, like a Kubernetes network policy.
+///
+/// If there is no probe endpoint, `tried` lists the probed addresses, one of which is unused. A rule that
+/// dropped the probes to all of them affects all containers. `stages` may hold further addresses, because
+/// other hosts send probes too.
 pub(crate) fn counting(rule: &Rule, stages: &BTreeSet<Stage>, tried: Option<&[IpAddr]>) -> BTreeSet<Stage> {
     let is_stopped = |to: &IpAddr| stages.contains(&Stage::Container(*to));
     let is_against_all = tried.is_some_and(|tried| !tried.is_empty() && tried.iter().all(is_stopped));
@@ -132,7 +141,7 @@ fn whose(stage: Stage, more: usize) -> String {
         Stage::Arriving => "what other hosts send through the tunnel".to_owned(),
         Stage::Leaving => "what this host sends through the tunnel".to_owned(),
         Stage::Tcp => "TCP between containers of different hosts".to_owned(),
-        Stage::Arp => "questions for containers' hardware addresses".to_owned(),
+        Stage::Arp => "ARP or neighbour discovery for containers".to_owned(),
         Stage::Containers => "packets between containers of different hosts".to_owned(),
         Stage::Container(to) if more == 0 => format!("what other hosts' containers send to {to}"),
         Stage::Container(to) => format!("what other hosts' containers send to {to} and {more} more"),
@@ -170,7 +179,7 @@ fn cure(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, tunnel: 
     command_for(rule, stages, wanted, tunnel)
 }
 
-/// The commands that let these packets past a rule, and how long they count.
+/// Returns the commands that let the traffic past the rule, preceded by advice on whether they persist.
 fn command_for(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, tunnel: Tunnel<'_>) -> String {
     let Rule { program, family, table, chain, number, .. } = rule;
     let network = wanted.network;
@@ -181,7 +190,7 @@ fn command_for(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, t
         _ => Wrapping::Bare,
     };
     let (keeper, file) = match rule.keeper() {
-        // Its commands do not know this protocol.
+        // ufw's commands do not support IP-in-IP.
         Some(FirewallManager::Ufw) if stages.iter().any(|stage| wrapping(stage) == Wrapping::IpInIp) => {
             (None, Some("/etc/ufw/before.rules"))
         }
@@ -210,7 +219,7 @@ fn command_for(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, t
         {
             ["in", "out"].map(|way| rule.ufw(" route", &format!("{way} on {}", wanted.device))).join(" && ")
         }
-        // Packets come through an interface that has others too.
+        // The interface also carries other traffic, so match by network.
         (Some(FirewallManager::Ufw), ..) => rule.ufw(" route", &format!("from {network} to {network}")),
         (None, "nft", wrapping) => {
             let packets = match wrapping {
@@ -223,7 +232,8 @@ fn command_for(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, t
                     format!("{0} saddr {network} {0} daddr {network}", nftables::family(network.family()))
                 }
             };
-            // Only as early as needed, so that earlier rules still drop what they are meant to.
+            // Insert the new rule as late as possible, so that earlier rules still drop what they are meant
+            // to.
             let verb = if *number == 0 { "add" } else { "insert" };
             let position = rule.handle.map(|handle| format!(" position {handle}")).unwrap_or_default();
             let from =
@@ -262,7 +272,7 @@ fn command_for(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, t
     format!("{lasting}run: {}", commands.join(" && "))
 }
 
-/// The command by which firewalld lets in a tunnel's packets.
+/// Returns the firewalld command that allows incoming tunnel packets.
 fn firewalld(from: Option<Subnet>, wrapping: Wrapping) -> String {
     let packets = match wrapping {
         Wrapping::Udp(port) => format!("port port={port} protocol=udp"),
@@ -274,7 +284,7 @@ fn firewalld(from: Option<Subnet>, wrapping: Wrapping) -> String {
 }
 
 impl Rule {
-    /// The address, if this is a rule of iptables against a single sender.
+    /// Returns the source address, if this is an iptables rule that matches a single sender.
     fn only_sender(&self) -> Option<IpAddr> {
         let source = self.text.strip_prefix("-s ").filter(|_| self.keeper().is_none())?.split(' ').next()?;
         source
@@ -285,17 +295,19 @@ impl Rule {
             .ok()
     }
 
-    /// The commands that make ufw allow these `packets` before this rule. `kind` is empty, or ` route`.
+    /// Returns the commands that make ufw allow these `packets` before this rule. `kind` is empty, or ` route`.
     fn ufw(&self, kind: &str, packets: &str) -> String {
         let prepend = format!("ufw{kind} prepend allow {packets}");
         if !self.chain.contains("-user-") {
             return prepend;
         }
-        // ufw prepends nothing if the user has a rule for the same packets, whatever it does with them. A plain `allow` replaces that one.
+        // `ufw prepend` does nothing if a user rule matches the same packets, whatever its action. So first
+        // replace that rule with a plain `allow`, and delete it.
         format!("ufw{kind} allow {packets} && ufw{kind} delete allow {packets} && {prepend}")
     }
 
-    /// Who keeps it: whoever has made the chain, or a chain that is asked before.
+    /// Detects the firewall manager from the names of the rule's table and chain, or of a chain that an
+    /// earlier rule jumps to.
     fn keeper(&self) -> Option<FirewallManager> {
         if self.program == "nft" {
             return (self.table == "firewalld").then_some(FirewallManager::Firewalld);

@@ -1,4 +1,5 @@
-//! The answer to `GET /metrics`, in the text format of Prometheus (version 0.0.4). Pure.
+//! Renders overlayd's response to `GET /metrics` in the Prometheus text format (version 0.0.4). This module
+//! performs no I/O.
 
 use std::fmt::{Display, Write};
 use std::time::Instant;
@@ -9,19 +10,21 @@ use overlay_datapath::status::{PeerReport, Report, ShortcutReport};
 
 use crate::problem::stats::{REPAIRS, Stats};
 
-/// What is counted for each peer: name, what it is, and the number. Drops come last, because they are not always known.
+/// A per-peer metric: its name, help text and accessor.
 type OfPeer = (&'static str, &'static str, fn(&PeerReport) -> u64);
+/// The drop counter comes last, because it is not always available.
 const OF_PEERS: [OfPeer; 5] = [
     ("peer_sent_packets_total", "Packets sent to each peer.", |peer| peer.counters.sent_frames),
-    ("peer_sent_bytes_total", "Their bytes.", |peer| peer.counters.sent_bytes),
+    ("peer_sent_bytes_total", "Bytes sent to each peer.", |peer| peer.counters.sent_bytes),
     ("peer_received_packets_total", "Packets received from each peer.", |peer| peer.counters.received_frames),
-    ("peer_received_bytes_total", "Their bytes.", |peer| peer.counters.received_bytes),
+    ("peer_received_bytes_total", "Bytes received from each peer.", |peer| peer.counters.received_bytes),
     ("peer_dropped_packets_total", "Packets dropped on the way to or from each peer.", |peer| {
         peer.counters.dropped
     }),
 ];
 
-/// Adds a metric with its samples, each labels and a number. The name of a counter ends in `_total`.
+/// Appends a metric. Each sample consists of its labels and a value. A name that ends in `_total` is a
+/// counter.
 fn add<L: Display, N: Display>(
     text: &mut String,
     name: &str,
@@ -36,13 +39,13 @@ fn add<L: Display, N: Display>(
     }
 }
 
-/// One label. The values are names and subnets, in which nothing needs to be escaped.
+/// Formats one label. The values are names and subnets, which need no escaping.
 fn label(name: &str, value: impl Display) -> String {
     format!("{{{name}=\"{value}\"}}")
 }
 
-/// Writes what is known at `now`. There is no data path before the network config is read. `device` is what the kernel has
-/// counted, if its device carries the packets.
+/// Renders the metrics as of `now`. `datapath` is `None` until the network config has been read. `device`
+/// holds the kernel's counters, if a kernel device carries the packets.
 pub(crate) fn render(
     is_ready: bool,
     complaints: usize,
@@ -57,20 +60,25 @@ pub(crate) fn render(
     add(
         t,
         "complaints",
-        "What is wrong and overlayd cannot mend; `cli health` says what.",
+        "Errors that overlayd cannot fix by itself; `cli health` lists them.",
         [("", complaints)],
     );
     add(t, "leases", "Leases in the store.", [("", stats.leases)]);
     let repairs = REPAIRS.map(|what| (label("what", what), stats.repairs.get(what).unwrap_or(&0)));
-    add(t, "repairs_total", "What differed from what it should be and was put right.", repairs);
+    add(t, "repairs_total", "Repairs of state that differed from the desired state.", repairs);
     add(
         t,
         "store_answers_total",
-        "Answers of the store, without those to watches.",
+        "Responses from the store, excluding watches.",
         [("", stats.store_answers)],
     );
     let seconds = stats.store_time.as_secs_f64();
-    add(t, "store_answer_seconds_total", "Time that these answers took.", [("", seconds)]);
+    add(
+        t,
+        "store_answer_seconds_total",
+        "Total time spent waiting for responses from the store.",
+        [("", seconds)],
+    );
     add(t, "store_failures_total", "Requests that the store did not answer.", [("", stats.store_failures)]);
     let age = stats.heard.map(|heard| ("", now.saturating_duration_since(heard).as_secs()));
     add(t, "watch_age_seconds", "Time since the watch of the leases last heard from the store.", age);
@@ -86,20 +94,20 @@ pub(crate) fn render(
     text
 }
 
-/// The end of the certificate that overlayd shows to the store.
+/// Appends the expiry time of overlayd's client certificate for the store.
 pub(crate) fn add_certificate(text: &mut String, expiry_s: Option<i64>) {
     let help = "When the certificate for the store expires, Unix time.";
     add(text, "certificate_expiry_timestamp_seconds", help, expiry_s.map(|end| ("", end)));
 }
 
-/// What labels and policies have refused, at the receiver and at the sender.
+/// Appends the numbers of packets that network isolation has rejected at ingress and egress.
 pub(crate) fn add_refusals(text: &mut String, packets: [u64; 2]) {
     let samples =
         ["ingress", "egress"].map(|direction| label("direction", direction)).into_iter().zip(packets);
     add(text, "refused_packets_total", "Packets that labels or NetworkPolicies have refused.", samples);
 }
 
-/// Every code that was found, with its number.
+/// Appends the number of current problems for each problem code.
 pub(crate) fn add_problems(text: &mut String, found: &[Code]) {
     let sample = |code: &Code| {
         let number = found.iter().filter(|it| *it == code).count();
@@ -113,42 +121,37 @@ pub(crate) fn add_problems(text: &mut String, found: &[Code]) {
     );
 }
 
-/// Whether packets may take the shortcut through the host, and how many have.
+/// Appends the state and the packet counters of the eBPF fast path.
 fn shortcut(t: &mut String, report: &ShortcutReport) {
-    add(
-        t,
-        "shortcut_on",
-        "Whether packets may take the shortcut through the host.",
-        [("", u8::from(report.on))],
-    );
+    add(t, "shortcut_on", "Whether the eBPF fast path is enabled.", [("", u8::from(report.on))]);
     let ports = [("on", &report.ports), ("shaped", &report.shaped_ports)];
     let ports = ports.map(|(state, ports)| (label("state", state), ports.len()));
     add(
         t,
         "shortcut_ports",
-        "Containers' ports that have it, and those that traffic control keeps from it.",
+        "Container ports that use the fast path, and those excluded by traffic shaping.",
         ports,
     );
     let packets = [("sent", report.sent), ("received", report.received)].map(|(direction, share)| {
         [("shortcut", share.shortcut), ("ordinary", share.ordinary)]
             .map(|(way, packets)| (format!("{{direction=\"{direction}\",way=\"{way}\"}}"), packets))
     });
-    let help = "Packets from and to this host's containers, by the way that they took through the host.";
+    let help = "Packets from and to this host's containers, by fast or slow path.";
     add(t, "shortcut_packets_total", help, packets.into_iter().flatten());
 }
 
-/// What the kernel's device has carried since it was made. It counts TCP and UDP as it gets them, before they are cut into
-/// packets, and without the Ethernet header that each has.
+/// Appends the kernel device's counters since its creation. The device counts TCP and UDP before segmentation
+/// (GSO), and without Ethernet headers.
 fn carried_by_kernel(t: &mut String, device: &Stats64) {
     const ETHERNET_HEADER_BYTES: u64 = 14;
     let ways =
         [("sent", device.tx_packets, device.tx_bytes), ("received", device.rx_packets, device.rx_bytes)];
     let packets = ways.map(|(way, packets, _)| (label("direction", way), packets));
-    add(t, "packets_total", "Packets; what the kernel handles in one piece of up to 64 KB is one.", packets);
+    add(t, "packets_total", "Packets; a GSO or GRO packet of up to 64 KB counts as one.", packets);
     let bytes = ways.map(|(way, packets, bytes)| {
         (label("direction", way), bytes.wrapping_add(packets.wrapping_mul(ETHERNET_HEADER_BYTES)))
     });
-    add(t, "bytes_total", "Their bytes, with Ethernet headers and without the tunnel's.", bytes);
+    add(t, "bytes_total", "Bytes, including Ethernet headers and excluding the outer headers.", bytes);
     let drops = [
         ("tx_dropped", device.tx_dropped),
         ("tx_errors", device.tx_errors),
@@ -159,7 +162,7 @@ fn carried_by_kernel(t: &mut String, device: &Stats64) {
     add(t, "dropped_packets_total", "Packets dropped, by the device's counters.", drops);
 }
 
-/// What the data path has carried, as far as overlayd itself counts it.
+/// Appends the traffic counters that overlayd maintains itself.
 fn carried(t: &mut String, report: &Report) {
     add(t, "peers", "Hosts that are programmed.", [("", report.peers)]);
     let (peers, numbers) = match &report.engine {
@@ -175,7 +178,7 @@ fn carried(t: &mut String, report: &Report) {
     let packets = ways.map(|(way, traffic)| (label("direction", way), traffic.frames));
     add(t, "packets_total", "Packets as on the wire.", packets);
     let bytes = ways.map(|(way, traffic)| (label("direction", way), traffic.bytes));
-    add(t, "bytes_total", "Their bytes, with Ethernet headers and without the tunnel's.", bytes);
+    add(t, "bytes_total", "Bytes, including Ethernet headers and excluding the outer headers.", bytes);
     let drops = engine.total.drops.iter().map(|(reason, packets)| (label("reason", reason), packets));
     add(t, "dropped_packets_total", "Packets dropped.", drops);
 }

@@ -1,8 +1,8 @@
 //! The health server of `-healthz-port`. `/healthz` answers 200 while the process runs. `/readyz` answers 200 once the
 //! subnet is leased and the peers are programmed, and 503 again when programming fails or the host has lost its address on
-//! the underlay (flannel's keeps answering 200). `/metrics` has numbers for Prometheus.
+//! the underlay (flannel's keeps answering 200). `/metrics` serves Prometheus metrics.
 
-#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+#![expect(clippy::disallowed_methods, reason = "this I/O layer reads the clock")]
 
 mod metrics;
 
@@ -38,7 +38,7 @@ impl Health {
         Ok(Self { listener: TcpListener::bind(address).await? })
     }
 
-    /// Serves until the task is aborted. `datapath` and `reporter` are there once the daemon has started; `netlink` reads the
+    /// Serves until the task is aborted. `datapath` and `reporter` are set once the daemon has started; `netlink` reads the
     /// counters of the kernel's device.
     pub(crate) async fn serve(
         self,
@@ -71,7 +71,7 @@ async fn metrics(
     let device = match &report {
         Some(report) if report.engine.is_none() => {
             netlink.counts(&report.device).await.unwrap_or_else(|error| {
-                debug!("/metrics is without packets: {error}");
+                debug!("/metrics omits the packet counters: {error}");
                 None
             })
         }

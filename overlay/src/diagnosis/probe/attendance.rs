@@ -1,4 +1,8 @@
-//! Lets `cli` know that this host has taken part in a second try: its stand-ins were there all the time, and it never paused.
+//! Confirms to `cli ping-mesh` that this host took part in the retry of paths that lost probes.
+//!
+//! A stalled host loses probes even in a healthy network. So `cli` opens a session before the retry and
+//! releases it afterwards. During the session, this module keeps the probe endpoints attached and checks that
+//! the process never stalls.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -13,7 +17,7 @@ use super::{CONCURRENT, Prober};
 use crate::host::system::mutex::lock;
 
 const TICK: Duration = Duration::from_millis(50);
-/// A longer pause can make a peer give up on an answer.
+/// A longer stall can make a peer's probe time out.
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// The open sessions of `cli`, oldest first.
@@ -23,11 +27,12 @@ pub(super) struct Attendance(Mutex<VecDeque<Session>>);
 struct Session {
     number: u64,
     release: oneshot::Sender<()>,
-    /// Returns whether the host was steady.
+    /// The monitoring task. It returns whether the session ran without a stall.
     task: JoinSet<bool>,
 }
 
 impl Attendance {
+    /// Opens a session, which lasts until it is released or expires.
     pub(super) async fn attend(&self, number: u64, probers: &[Arc<Prober>]) {
         let mut stand_ins = Vec::new();
         for prober in probers {
@@ -53,7 +58,7 @@ impl Attendance {
         sessions.push_back(Session { number, release, task });
     }
 
-    /// Returns whether this host has attended that session without a pause.
+    /// Closes the session, and returns whether this host took part in all of it without a stall.
     pub(super) async fn release(&self, number: u64) -> bool {
         let session = {
             let mut sessions = lock(&self.0);

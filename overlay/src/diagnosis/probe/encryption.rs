@@ -1,4 +1,5 @@
-//! What the WireGuard device shows of the packets that it has encrypted.
+//! Reads the WireGuard device's handshakes and counters, so that `cli health` and `cli ping-mesh` can report
+//! whether traffic is encrypted.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,8 @@ use super::Identity;
 use crate::filter::tunnel_filter::filtered_network;
 use crate::host::kernel::wireguard::{self, PeerState};
 
-/// The device's peers at one moment, by their subnets of one family. There are none where the backend does not encrypt.
+/// A snapshot of the WireGuard peers, keyed by their subnets in one address family. It is empty if the
+/// backend does not encrypt.
 #[derive(Default)]
 pub(super) struct Sessions(BTreeMap<Subnet, PeerState>);
 
@@ -29,7 +31,7 @@ impl Sessions {
         Self(by_subnet.filter(|(subnet, _)| subnet.family() == me.subnet.family()).collect())
     }
 
-    /// Whether the device has both sent to and received from the host of `subnet` since `before`.
+    /// Returns whether the device has both sent to and received from the host of `subnet` since `before`.
     pub(super) fn has_carried(&self, before: &Self, subnet: Subnet) -> bool {
         self.0.get(&subnet).zip(before.0.get(&subnet)).is_some_and(|(now, then)| {
             now.handshake.is_some()
@@ -38,29 +40,31 @@ impl Sessions {
         })
     }
 
-    /// What it has sent to each host, and received from it.
+    /// Returns the bytes sent to and received from each peer.
     pub(super) fn bytes(&self) -> impl Iterator<Item = (Subnet, [u64; 2])> {
         self.0.iter().map(|(subnet, peer)| (*subnet, [peer.sent_bytes, peer.received_bytes]))
     }
 
-    /// The family of the packets in which it sends to that host. One device may carry both families.
+    /// Returns the underlay address family used for the host of `subnet`. One device may use both families.
     pub(super) fn underlay(&self, subnet: Subnet) -> Option<Family> {
         Some(Family::of(self.0.get(&subnet)?.endpoint?.ip()))
     }
 
-    /// Seconds between keepalives; 0 unless it sends them to every peer.
+    /// Returns the shortest persistent keepalive interval in seconds, which is 0 unless every peer has one.
     pub(super) fn keepalive_s(&self) -> u16 {
         self.0.values().map(|peer| peer.keepalive_s).min().unwrap_or_default()
     }
 
-    /// The first bytes of the preshared key's hash. All peers have the same key, and WireGuard takes zeros for none.
+    /// Returns the first bytes of the preshared key's hash. All peers share the key, and WireGuard treats all
+    /// zeros as no key.
     fn psk_fingerprint(&self) -> Option<u32> {
         let key = self.0.values().next()?.shared_key.unwrap_or_default();
         digest(&SHA256, &key).as_ref().first_chunk().copied().map(u32::from_be_bytes)
     }
 }
 
-/// The host's keys and its filter as they are now; `None` where the backend does not encrypt.
+/// Returns the state of the handshakes and of the filter that blocks unencrypted traffic, or `None` if the
+/// backend does not encrypt.
 pub(crate) async fn state(me: &Identity) -> Option<Encryption> {
     if !me.is_encrypted {
         return None;

@@ -1,13 +1,14 @@
 //! Sends probes with nftables tracing on, to find out what on this host drops them. There are three kinds:
 //!
 //! ```text
-//! host        flannel.1 ==> peer                  as the echoes of `cli ping-mesh`
-//! stand-in    docker0 -> flannel.1 ==> peer       as a container that begins a connection
-//! outside     flannel.1 ==> peer ==> flannel.1 -> docker0 -> stand-in, containers
-//!                                                 as a container of the peer that begins one
+//! host        flannel.1 ==> peer                  like the echoes of `cli ping-mesh`
+//! endpoint    docker0 -> flannel.1 ==> peer       like a local container that opens a connection
+//! injected    flannel.1 ==> peer ==> flannel.1 -> docker0 -> endpoint, containers
+//!                                                 like a remote container that opens a connection
 //! ```
 //!
-//! The peer's overlayd only has to answer, so it may be of any release.
+//! The endpoint is the probe endpoint, which emulates a container. The peer's overlayd only has to reply, so
+//! it may be of any release.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::read_to_string;
@@ -53,7 +54,7 @@ const CONTAINERS: usize = 32;
 
 #[derive(Debug, Default)]
 pub(super) struct Findings {
-    /// What blocks the packets. Only the first cause on their path is listed.
+    /// The faults that block the packets. Only the first cause on their path is listed.
     pub(super) faults: Vec<Fault>,
     /// Whether only the echoes addressed to overlayd itself are dropped.
     pub(super) drops_echoes: bool,
@@ -72,7 +73,7 @@ impl Findings {
 struct Lost {
     /// The host's own echoes.
     echoes: bool,
-    /// Probes from or to the stand-in container.
+    /// Probes from or to the probe endpoint.
     containers: bool,
     /// Whether this host could not send at all.
     unsent: bool,
@@ -87,7 +88,7 @@ impl Prober {
         self.examine_from(&self.stand_ins, peers, were_lost).await
     }
 
-    /// As [`Self::examine`], from the bridge of these stand-ins.
+    /// Works like [`Self::examine`], but probes from the bridge of the given endpoint.
     pub(super) async fn examine_from(
         &self,
         stand_ins: &StandIns,
@@ -118,7 +119,7 @@ impl Prober {
         let is_lost = were_lost || lost.echoes || lost.containers || lost.unsent;
         // The source check is meant to drop the probes of hosts without a lease.
         drops.retain(|rule, _| !rule.table.starts_with(SOURCES) || is_lost && rule.chain == SPOOFED);
-        // And labels and policies are meant to drop those to containers.
+        // Likewise, network isolation is meant to drop probes to containers.
         drops.retain(|rule, _| !rule.table.starts_with(SEPARATION));
         let is_unprobed = stand_in.is_none() && !self.bridge(None).await.is_empty();
         if (is_lost || is_unprobed)
@@ -132,7 +133,8 @@ impl Prober {
             return traced;
         }
         if !is_lost {
-            // Nothing was lost, but iptables-legacy may drop what goes to containers. Its counters do not tell to which.
+            // Nothing was lost, but iptables-legacy may drop packets to containers. Its counters do not show
+            // the destination, so probe only an unused address.
             let saved = named::legacy_counters(family).await.unwrap_or_default();
             if !saved.is_empty() {
                 self.send_probes(peers, None, 0).await;
@@ -151,7 +153,8 @@ impl Prober {
             (false, false) => Stage::Echoes,
         };
         let counted = self.found_in_counters(stage, &counted, saved).await;
-        // For example a device that overlayd cannot create. Such complaints include their cure.
+        // Fall back to a known problem, such as a device that overlayd cannot create. Its message includes
+        // the fix.
         counted.unwrap_or_else(|| Findings::of(route.or_else(|| complaint(true))))
     }
 
@@ -190,13 +193,14 @@ impl Prober {
         match Tracing::start(&wanted) {
             Ok(tracing) => tracing.during(probes).await,
             Err(error) => {
-                debug!("the kernel traces nothing: {error}");
+                debug!("cannot start nftables tracing: {error}");
                 (probes.await, Vec::new())
             }
         }
     }
 
-    /// Probes at `most` so many of the host's containers.
+    /// Sends all three kinds of probes, to at most `max_containers` local containers, and returns which were
+    /// lost.
     async fn send_probes(&self, peers: &[ProbeTarget], stand_in: Option<&StandIn>, most: usize) -> Lost {
         // No request has an id below 65536. Each id selects a port of its own.
         let [host, leaving, arriving, to_containers] =
@@ -205,7 +209,8 @@ impl Prober {
             peers.iter().map(|peer| (peer.subnet, peer.subnet.base())).collect();
         let (tunnel, least) = (self.context.wanted.device, least(self.me.subnet.family()));
         let outside = Outside::open(tunnel.as_str(), self.neighbours(tunnel.as_str()).await);
-        let outside = outside.inspect_err(|error| debug!("sending in the name of containers: {error}")).ok();
+        let outside =
+            outside.inspect_err(|error| debug!("cannot inject probes on behalf of containers: {error}")).ok();
         let containers = async {
             let Some(stand_in) = stand_in else { return false };
             stand_in.announce();
@@ -229,7 +234,8 @@ impl Prober {
         });
         let all: Vec<IpAddr> = single.collect();
         let mut single: Vec<IpAddr> = all.iter().copied().take(most).collect();
-        // A rule that lets an unused address pass is somebody's policy for the containers.
+        // Also probe an unused address. A rule that lets it pass is a deliberate policy for specific
+        // containers.
         if stand_in.is_none() && !all.is_empty() {
             let (family, last) = (self.me.subnet.family(), number(self.me.subnet.last()));
             single.extend(
@@ -253,13 +259,13 @@ impl Prober {
         Lost { echoes, containers, unsent, tried: single }
     }
 
-    /// The neighbour entries of a device.
+    /// Returns the neighbour entries of a device.
     async fn neighbours(&self, device: &str) -> Vec<(VtepMac, IpAddr)> {
         let Ok(netlink) = self.me.netlink() else { return Vec::new() };
         netlink.neighbours(device).await.unwrap_or_default()
     }
 
-    /// The containers' bridge; empty if there is none.
+    /// Returns the name of the container bridge, or an empty string if there is none.
     pub(super) async fn bridge(&self, stand_in: Option<&StandIn>) -> String {
         if let Some(stand_in) = stand_in {
             return stand_in.bridge().to_owned();
@@ -304,8 +310,8 @@ impl Prober {
         found.into_iter().min_by_key(|fault| fault.is_guess)
     }
 
-    /// The rules that dropped packets at the earliest stage of their path. `tried` has the containers that were probed if
-    /// there is no stand-in.
+    /// Reports the rules that dropped packets at the earliest stage of their path. If there is no probe
+    /// endpoint, `tried` lists the probed container addresses.
     async fn found_in_the_trace(
         &self,
         drops: &BTreeMap<RuleId, BTreeSet<Stage>>,
@@ -328,7 +334,7 @@ impl Prober {
         }
     }
 
-    /// A counter of the kernel or of a rule that rose while probes were lost.
+    /// Looks for a kernel or rule counter that increased while probes were lost.
     async fn found_in_counters(
         &self,
         stage: Stage,
@@ -348,7 +354,7 @@ impl Prober {
         Some(Findings::of([fault]))
     }
 
-    /// The `iptables-legacy` rule that has dropped packets since the counters were `saved`, with its chain.
+    /// Returns the `iptables-legacy` rule that has dropped packets since the counters were `saved`, with its chain.
     async fn dropped_by_legacy(&self, stage: Stage, saved: &str) -> Option<(String, Fault)> {
         let family = self.me.subnet.family();
         let dropped = legacy::dropped(saved, &named::legacy_counters(family).await.ok()?)?;
@@ -365,23 +371,23 @@ impl Prober {
     }
 }
 
-/// The problem of overlayd that explains lost packets best, as a fault.
+/// Returns the current overlayd problem that best explains lost packets, as a fault.
 fn complaint(is_guess: bool) -> Option<Fault> {
     let (code, text) = likeliest_cause(problem::errors().into_iter().map(|it| (it.code, it.text)))?;
     Some(Fault { is_guess, ..Fault::new(code, text, "") })
 }
 
-/// The first of these problems that can cost packets. A lost address or interface goes before all others: it makes routes fail too,
-/// and overlayd may notice that first.
+/// Returns the oldest problem that can cause packet loss. A lost address or interface takes precedence,
+/// because it also breaks routes, and overlayd may notice those first.
 fn likeliest_cause<T>(oldest_first: impl IntoIterator<Item = (Code, T)>) -> Option<(Code, T)> {
     let of_names = [Code::NamesNoList, Code::NamesList, Code::NamesStore, Code::NamesServer];
-    // Probes show for themselves whether a difference of the config matters, and no label refuses them.
+    // The probes themselves reveal whether a config mismatch matters, and isolation never rejects them.
     let harmless = [Code::ConfigDiffers, Code::Separation, Code::LabelUnreadable];
     let is_suspect = |(code, _): &(Code, T)| !of_names.contains(code) && !harmless.contains(code);
     oldest_first.into_iter().filter(is_suspect).min_by_key(|(code, _)| *code != Code::HostAddress)
 }
 
-/// A fault if the conntrack table is full.
+/// Returns a fault if the conntrack table is full.
 pub(crate) fn connections() -> Option<Fault> {
     let read = |name| {
         let text = read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{name}")).ok()?;

@@ -1,4 +1,5 @@
-//! What on this host keeps containers' packets from being forwarded, besides packet filters.
+//! Checks this host for causes of container packet loss other than firewall rules: disabled IP forwarding,
+//! devices that are down, and wrong routes.
 
 use std::fs::read_to_string;
 use std::net::IpAddr;
@@ -16,15 +17,15 @@ use crate::host::kernel::bridge::Bridge;
 use crate::host::kernel::netlink::{Netlink, NetlinkError};
 use crate::host::kernel::sysctl;
 
-/// What there is to say where the kernel forwards nothing.
+/// Returns the fault to report when IP forwarding is disabled.
 pub(super) fn not_forwarding(family: Family) -> Fault {
     let parameter = sysctl::forwarding(family);
     let what = format!("it forwards no packets of containers: {parameter} is 0");
     Fault::new(Code::IpForward, what, format!("{UNTIL_BOOT}run: sysctl -w {parameter}=1"))
 }
 
-/// Devices on the way of this host's containers that are down or from which nothing is forwarded. `net.ipv4.ip_forward`, which is
-/// for all, is told apart from these.
+/// Returns a fault for each device on the containers' path that is down or has forwarding disabled. The
+/// global `net.ipv4.ip_forward` is reported separately.
 pub(crate) async fn shut_devices(netlink: &Netlink, me: &Identity) -> Vec<Fault> {
     let bridges = netlink.bridges().await.unwrap_or_default();
     let bridge = Bridge::of_containers(&bridges, me.subnet).map_or(me.bridge.as_str(), |bridge| &bridge.name);
@@ -33,7 +34,7 @@ pub(crate) async fn shut_devices(netlink: &Netlink, me: &Identity) -> Vec<Fault>
         faults.push(Fault::new(Code::IpForward, what + ", so containers cannot reach other hosts", cure));
     };
     if netlink.link(bridge).await.is_ok_and(|link| link.is_some_and(|link| !link.up)) {
-        // Whoever makes the bridge at the next boot brings it up.
+        // This fix need not persist, because the bridge is brought up when it is created at the next boot.
         let command = format!("run: ip link set {bridge} up");
         add(
             format!("{bridge} is down"),
@@ -43,7 +44,7 @@ pub(crate) async fn shut_devices(netlink: &Netlink, me: &Identity) -> Vec<Fault>
     if me.subnet.family() == Family::V4 && sysctl::forwards(Family::V4) == Some(true) {
         let tunnel = me.device.as_str();
         for device in [bridge, tunnel].into_iter().filter(|it| sysctl::forwards_from(it) == Some(false)) {
-            // sysctl takes a slash for the dot in a name.
+            // In sysctl keys, a dot in an interface name is written as a slash.
             let command =
                 format!("{UNTIL_BOOT}run: sysctl -w net.ipv4.conf.{}.forwarding=1", device.replace('.', "/"));
             let is_known = device == tunnel || is_runtime_bridge(device);
@@ -54,7 +55,7 @@ pub(crate) async fn shut_devices(netlink: &Netlink, me: &Identity) -> Vec<Fault>
     faults
 }
 
-/// Whether the kernel's way to another host leads elsewhere than through the interface that overlayd uses.
+/// Returns a fault if the kernel routes to `peer` through an interface other than overlayd's uplink.
 pub(super) async fn other_interface(netlink: &Netlink, peer: IpAddr, own: &ProbeContext) -> Option<Fault> {
     let netlink = netlink.of(Family::of(peer));
     let index = netlink.interface_towards(peer).await.ok()??;
@@ -79,20 +80,21 @@ pub(super) async fn other_interface(netlink: &Netlink, peer: IpAddr, own: &Probe
     Some(found.fault())
 }
 
-/// Whether the kernel drops what arrives at `device` if the answer would leave elsewhere. The higher of two values counts.
+/// Returns whether `device` has strict reverse path filtering. The kernel uses the higher of the values for
+/// `all` and for the device.
 fn has_strict_rp_filter(device: &str) -> bool {
     let read = |name| read_to_string(format!("/proc/sys/net/ipv4/conf/{name}/rp_filter")).unwrap_or_default();
     read("all").max(read(device)).trim() == "1"
 }
 
-/// Whether the kernel sends packets to another host's `subnet` elsewhere than overlayd's routes do. Rules and tables of other programs
-/// go before these.
+/// Returns a fault if packets to a peer's `subnet` bypass overlayd's routes. Other programs' policy rules and
+/// routing tables can take precedence over them.
 pub(super) async fn detour(netlink: &Netlink, context: &ProbeContext, subnet: Subnet) -> Option<Fault> {
     let wanted = &context.wanted;
     let tunnel = wanted.device;
     let is_right =
         |name: &str| [Some(tunnel), wanted.uplink].into_iter().flatten().any(|it| it.as_str() == name);
-    let unread = |error: &NetlinkError| debug!("looking for the way to {subnet}: {error}");
+    let unread = |error: &NetlinkError| debug!("looking up the route to {subnet}: {error}");
     let towards = netlink.interface_towards(subnet.base()).await.inspect_err(unread).ok()?;
     let interfaces = netlink.interfaces().await.inspect_err(unread).ok()?;
     let way = match interfaces.iter().find(|interface| Some(interface.index) == towards) {
@@ -104,7 +106,7 @@ pub(super) async fn detour(netlink: &Netlink, context: &ProbeContext, subnet: Su
         format!("add a route to {} through the gateway of {tunnel}", wanted.network)
     } else {
         format!(
-            "take away what another program (a VPN, for example) has added there: `ip rule` and `ip route get {}` show it",
+            "remove the route or rule that another program (a VPN, for example) has added there: `ip rule` and `ip route get {}` show it",
             subnet.base()
         )
     };

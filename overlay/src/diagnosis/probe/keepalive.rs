@@ -1,4 +1,5 @@
-//! Sends the [keepalives](crate::diagnosis::rounds::keepalive).
+//! Sends the keepalives that hold stateful firewalls between hosts open, and test them.
+//! [`crate::diagnosis::rounds::keepalive`] schedules them and evaluates the results.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -20,7 +21,7 @@ pub(crate) async fn send_keepalives(prober: Arc<Prober>) {
     let Some(keepalives) = &prober.keepalives else { return };
     let mut targets = prober.context.targets.clone();
     targets.mark_changed();
-    // A silent peer must not delay the turns of the others.
+    // Each round has its own task, so that an unresponsive peer does not delay the keepalives to others.
     let mut rounds = JoinSet::new();
     while let Ok(has_changed) = targets.has_changed() {
         let (sessions, now) = (Sessions::read(&prober.me), Instant::now());

@@ -1,11 +1,12 @@
 //! The daemon's part of `cli ping-mesh`: answers echo datagrams, and probes the other hosts when `cli` asks
 //! ([`super::exchange`]). [`overlay_api::wire::mesh`] defines the messages.
 //!
-//! Limits against abuse: echoes are answered on the overlay address only, to addresses of the overlay only, at most
-//! [`REPLIES_PER_S`] a second, and a reply is as long as its request. Whoever may write to the store may request
-//! probes. With [`ProbeRequest::containers`] they also go from and to a stand-in for a container ([`stand_in`]).
+//! To limit abuse, echoes are answered only on the overlay address, only to overlay addresses, and at most
+//! [`REPLIES_PER_S`] times a second, and a reply is the same size as its request. Any client that may write
+//! to the store can request probes. With [`ProbeRequest::containers`], probes also run between probe
+//! endpoints, which emulate containers ([`endpoint`]).
 
-#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+#![expect(clippy::disallowed_methods, reason = "this I/O layer reads the clock")]
 
 mod attendance;
 pub(super) mod encryption;
@@ -59,19 +60,21 @@ use crate::host::system::mutex::lock;
 use crate::problem::{log_warn, should_log};
 use crate::separation::Separation;
 
-/// The most echoes answered in a second.
+/// The maximum number of echoes answered per second.
 pub(crate) const REPLIES_PER_S: u32 = 5_000;
-/// Requests carried out at the same time; more are refused with a warning.
+/// The maximum number of requests that run at the same time.
 const CONCURRENT: usize = 4;
-/// With those that wait for their turn. `cli` is told that they have begun, so it waits too.
+/// The maximum number of running and queued requests. Further ones are ignored with a warning. Queued
+/// requests are reported as started, so that `cli` waits for them.
 const ACCEPTED: usize = 4 * CONCURRENT;
-/// Datagrams sent back to back before a pause of a millisecond, so that a large mesh does not flood its uplink.
+/// How many datagrams are sent back to back before a 1 ms pause, so that a large mesh does not flood the
+/// uplink.
 const BURST: usize = 64;
-/// Requests remembered so as not to be carried out twice.
+/// How many request IDs are remembered, so that no request runs twice.
 const REMEMBERED: usize = 256;
 /// How long WireGuard may take to agree on keys.
 const HANDSHAKE: Duration = Duration::from_millis(300);
-/// After so long `cli` is told that the report will come.
+/// If probing takes longer than this, `cli` is notified that a report will follow.
 const SLOW: Duration = Duration::from_secs(1);
 const RETRY: Duration = Duration::from_secs(1);
 
@@ -98,7 +101,7 @@ pub(crate) struct Identity {
 }
 
 impl Identity {
-    /// A netlink socket for this address family.
+    /// Opens a netlink socket for this address family.
     fn netlink(&self) -> Result<Netlink, NetlinkError> {
         Ok(Netlink::open()?.of(self.subnet.family()))
     }
@@ -129,7 +132,7 @@ pub(crate) async fn respond(prober: Arc<Prober>) {
     }
 }
 
-/// A socket bound to this host's overlay address. Without a tunnel, that address has only a local route and is on no device,
+/// Opens a socket bound to this host's overlay address. Without a tunnel, that address has only a local route and is on no device,
 /// so IPv6 needs `IPV6_FREEBIND`.
 fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM.nonblocking(), None)?;
@@ -167,15 +170,16 @@ async fn answer(socket: &UdpSocket, prober: &Prober) -> io::Result<()> {
     }
 }
 
-/// What [`serve`] needs to find out why packets do not arrive.
+/// The configuration that [`serve`] needs to find out why packets do not arrive.
 pub(crate) struct ProbeContext {
-    /// The overlay, as packet filter rules see it.
+    /// The desired firewall configuration of the overlay.
     pub wanted: FirewallConfig,
     /// The interface that the tunnel's packets go through.
     pub uplink: String,
-    /// This host's address there.
+    /// This host's address on the uplink.
     pub address: IpAddr,
-    /// See [`crate::backend::Backend::is_one_flow`]. The kernel cannot see probes inside the UDP of these backends.
+    /// Whether the tunnel between two hosts is a single UDP flow, as with WireGuard. The kernel cannot see
+    /// the probes inside it. See [`crate::backend::Backend::is_one_flow`].
     pub is_one_flow: bool,
     /// See [`crate::backend::Backend::keepalive_turn`].
     pub keepalive_turn: Option<Duration>,
@@ -227,7 +231,7 @@ pub(crate) async fn serve(
     tokio::join!(Box::pin(server.exchange.receive(received)), performing);
 }
 
-/// What all requests share.
+/// The state that all requests share.
 struct Server {
     exchange: Exchange,
     probers: Vec<Arc<Prober>>,
@@ -236,6 +240,7 @@ struct Server {
     turns: Semaphore,
 }
 
+/// Runs one request from `cli reach` or `cli ping-mesh`, and publishes the result.
 async fn carry_out(server: Arc<Server>, id: u64, text: String) {
     let Server { exchange, probers, separation, attendance, turns } = &*server;
     let name = mesh::format_id(id);
@@ -349,12 +354,12 @@ fn refused(targets: &[ProbeTarget], why: &str) -> Vec<Probe> {
     ProbeRound::new(0, skipped.collect()).finish()
 }
 
-/// Why a probe was not sent, without the error's number.
+/// Describes why a probe could not be sent, without the errno number.
 fn unsent(error: &io::Error) -> String {
     let text = error.to_string();
     let words = match error.kind() {
-        io::ErrorKind::AddrNotAvailable => "the tunnel's device is gone there, or has no address",
-        io::ErrorKind::PermissionDenied => "dropped there before they left",
+        io::ErrorKind::AddrNotAvailable => "the sender's tunnel device is missing or has no address",
+        io::ErrorKind::PermissionDenied => "dropped on the sending host",
         _ => text.split(" (os error").next().unwrap_or_default(),
     };
     words.to_owned()

@@ -1,9 +1,10 @@
-//! Finds the words for a rule that has dropped packets, and reads the counters of `iptables-legacy`.
+//! Looks up the text of a firewall rule that dropped probes, by running the tool that manages it. Also reads
+//! the counters of `iptables-legacy`.
 //!
-//! | kept by the kernel in | the rule is in the words of |
+//! | the rule is in | it is printed by |
 //! |---|---|
-//! | tables of `iptables-legacy` | `iptables-legacy`, or `iptables` where that is the same |
-//! | tables of `iptables-nft` | `iptables`, or `iptables-nft` where that is another one |
+//! | tables of `iptables-legacy` | `iptables-legacy`, or `iptables` if that is the legacy variant |
+//! | tables of `iptables-nft` | `iptables`, or `iptables-nft` if `iptables` is the legacy variant |
 //! | other tables of nftables | `nft` |
 //!
 //! For IPv6 the programs are called `ip6tables`.
@@ -25,13 +26,15 @@ use crate::filter::rules;
 use crate::host::kernel::nftables;
 use crate::host::kernel::traced::RuleId;
 
-/// What `iptables` and its files are called for one address family.
+/// The names of the iptables binaries and files for one address family.
 struct Names {
-    /// The usual program, the one for the old tables, and the one for nftables.
+    /// The default binary, the legacy variant and the nftables variant.
     programs: [&'static str; 3],
-    /// The file in `/proc/net` with the old tables, one on each line. Only root and the file's group may read it.
+    /// The file in `/proc/net` that lists the legacy tables, one per line. Only root and the file's group may
+    /// read it.
     legacy_tables: &'static str,
-    /// Where Debian's `netfilter-persistent` and Red Hat's `iptables-services` have the rules that it gets at boot.
+    /// The files from which Debian's `netfilter-persistent` and Red Hat's `iptables-services` restore the
+    /// rules at boot.
     files: [&'static str; 2],
 }
 
@@ -53,18 +56,18 @@ fn names(family: Family) -> Names {
 /// The tables of `iptables`.
 const TABLES: [&str; 5] = ["raw", "mangle", "nat", "filter", "security"];
 
-/// In what the kernel keeps the rules of a program called `iptables`. A packet has to pass the rules of both kinds.
+/// The kernel backend of an `iptables` binary. A packet has to pass the rules of both backends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Variant {
     Legacy,
     Nft,
 }
 
-/// The program for one of the variants: `iptables` if that is the one.
+/// Finds the binary for a variant, preferring plain `iptables` if it is that variant.
 async fn iptables(family: Family, wanted: Variant) -> Option<(&'static str, PathBuf)> {
     let [usual, legacy, nft] = names(family).programs;
     if let Some(path) = find(usual) {
-        // Before 1.8 there was no word in brackets, and one variant.
+        // Versions before 1.8 print no variant, and are always legacy.
         let version = run(&path, &["--version"], None).await.unwrap_or_default();
         let is = if version.contains("(nf_tables)") { Variant::Nft } else { Variant::Legacy };
         if is == wanted {
@@ -75,7 +78,7 @@ async fn iptables(family: Family, wanted: Variant) -> Option<(&'static str, Path
     Some((name, find(name)?))
 }
 
-/// The rule that the kernel has named.
+/// Looks up the rule that a trace event refers to.
 pub(crate) async fn rule(id: &RuleId) -> Rule {
     let RuleId { family, table, chain, handle } = id;
     let place = handle.map_or(Some(0), |handle| nftables::place(family, table, chain, handle));
@@ -110,7 +113,7 @@ pub(crate) async fn rule(id: &RuleId) -> Rule {
     }
 }
 
-/// The rule of `iptables-legacy` whose counter has risen.
+/// Looks up an `iptables-legacy` rule whose counter has increased.
 pub(crate) async fn legacy_rule(family: Family, rule: legacy::CountedRule) -> Option<Rule> {
     of_iptables(family, Variant::Legacy, &rule.table, &rule.chain, rule.number).await
 }
@@ -132,7 +135,7 @@ async fn of_iptables(
         Some(before) => (*rules.get(before)?, &rules[..before]),
     };
     let before = before.iter().map(|rule| (*rule).to_owned()).collect();
-    // It has the rules of `iptables` alone.
+    // The boot-time file holds only the rules of the default binary.
     let Names { programs: [usual, ..], files, .. } = names(family);
     let file = files.into_iter().find(|file| program == usual && Path::new(file).exists());
     let [table, chain, text] = [table, chain, text].map(str::to_owned);
@@ -149,10 +152,10 @@ async fn of_iptables(
     })
 }
 
-/// The rules of `iptables-legacy` with their counters; empty if there are none.
+/// Returns the output of `iptables-legacy-save -c`, or an empty string if there are no legacy tables.
 ///
 /// # Errors
-/// What to say if there are some that cannot be read.
+/// Returns the fault to report if legacy rules may exist but cannot be read.
 pub(crate) async fn legacy_counters(family: Family) -> Result<String, Fault> {
     let Names { programs: [_, legacy, _], legacy_tables, .. } = names(family);
     let unread = |are: &str, cure: String| Fault {

@@ -1,7 +1,9 @@
-//! Sends and answers the datagrams of the [port test](crate::diagnosis::rounds::port_check).
+//! Sends and answers the datagrams of the [port test](crate::diagnosis::rounds::port_check), with which
+//! `cli ping-mesh` checks that each host's tunnel port accepts new inbound flows.
 //!
-//! The tunnel has the port. A raw socket gets a copy of what has passed the host's packet filter, and can answer from the same port. It is
-//! there only for a request, and answers only what has the request's number.
+//! The tunnel owns that UDP port, so this module uses a raw socket. It receives a copy of the packets that
+//! pass the host's firewall, and can reply from the same port. The socket exists only for one request, and
+//! answers only datagrams with that request's ID.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -26,31 +28,33 @@ use crate::host::system::mutex::lock;
 
 /// Time between two datagrams to the same host.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// How long answers go on after every host has asked, in case one is lost.
+/// How long to keep replying after every host has been heard, in case a reply is lost.
 const GRACE: Duration = Duration::from_secs(2);
-/// Room for a datagram with its headers.
+/// The buffer size for a datagram with its headers.
 const PACKET_BYTES: usize = 128;
 
-/// This host in one test.
+/// This host's identity in one port test.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Tester {
     pub(super) id: u64,
-    /// The base of its subnet.
+    /// The base address of this host's subnet.
     pub(super) base: IpAddr,
-    /// Its address on the underlay, with the tunnel's port.
+    /// This host's underlay address, with the tunnel's port.
     pub(super) tunnel: SocketAddr,
 }
 
-/// What answers for the latest requests. A host that is slow asks when this one has long reported.
+/// The responder tasks of the latest requests. They outlive this host's report, because a slow peer may send
+/// its probes much later.
 #[derive(Default)]
 pub(super) struct Listeners(Mutex<VecDeque<JoinSet<()>>>);
 
 impl Listeners {
-    /// Answers these `hosts`, given by the bases of their subnets; also at `public_ip`, if this host has that address. Returns those that have
-    /// not asked yet.
+    /// Starts answering probes from `hosts`, which are identified by their subnets' base addresses. Also
+    /// listens at `public_ip` if that is a local address. Returns a channel with the hosts that have not sent
+    /// a probe yet.
     ///
     /// # Errors
-    /// Without `CAP_NET_RAW`, or when the host's address is gone.
+    /// Fails without `CAP_NET_RAW`, or if the host's address has been removed.
     pub(super) fn listen(
         &self,
         me: Tester,
@@ -84,7 +88,7 @@ impl Listeners {
     }
 }
 
-/// A socket for the test's datagrams to `tunnel`. The kernel keeps the tunnel's own from it.
+/// Opens a raw socket for test datagrams to `tunnel`. A BPF filter excludes the tunnel's real traffic.
 fn raw_socket(tunnel: SocketAddr) -> io::Result<UdpSocket> {
     let filter = [
         // x = where the payload of IP begins: `ldxb 4*([0]&0xf)`, or `ldx #0`.
@@ -95,7 +99,7 @@ fn raw_socket(tunnel: SocketAddr) -> io::Result<UdpSocket> {
         // `ld [x+8]`, `jeq`: the beginning of the datagram.
         SockFilter::new(0x40, 0, 0, 8),
         SockFilter::new(0x15, 0, 1, u32::from_be_bytes(MAGIC)),
-        // `ret`: all of it, or nothing.
+        // `ret`: accept the whole packet, or drop it.
         SockFilter::new(0x06, 0, 0, u32::MAX),
         SockFilter::new(0x06, 0, 0, 0),
     ];
@@ -130,8 +134,8 @@ async fn answer(
     }
 }
 
-/// Asks `hosts`, which has their public addresses by the bases of their subnets, until all have answered or it is `end`. Returns whether their
-/// ports are open, where that is known.
+/// Probes the tunnel ports of `hosts` until all have replied or `end` is reached. `hosts` maps subnet base
+/// addresses to public addresses. Returns whether each port is open, omitting inconclusive results.
 ///
 /// # Errors
 /// When the host's address is gone.
@@ -147,7 +151,7 @@ pub(super) async fn ask(
     while !test.is_complete() && Instant::now() < end {
         for some in test.send(&is_listening).chunks(BURST) {
             for host in some {
-                // A rule that drops it is what is tested.
+                // Ignore errors: a local rule that drops the datagram is part of what is tested.
                 let _ = socket.send_to(&question, (hosts[host], me.tunnel.port())).await;
             }
             gather(&socket, me, &mut test, Duration::from_millis(1)).await;

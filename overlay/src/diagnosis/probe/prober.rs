@@ -1,4 +1,5 @@
-//! The state that all probes of one address family share. The other files of this folder add its methods.
+//! Defines [`Prober`], the state that all diagnostic probes of one address family share. The sibling modules
+//! add its probing methods.
 
 use std::sync::Arc;
 
@@ -15,31 +16,32 @@ use super::{Identity, ProbeContext};
 use crate::diagnosis::rounds::heard::Senders;
 use crate::diagnosis::rounds::keepalive::Keepalives;
 
-/// Peers that are asked for answers.
+/// How many peers [`choose`] selects.
 const PEERS: usize = 3;
 
-/// What probes by one address family, and what it needs for that.
+/// Probes the paths to other hosts in one address family.
 pub(crate) struct Prober {
     pub(super) me: Identity,
     pub(super) context: ProbeContext,
-    /// Tells of the shortcut.
+    /// The data path's status, which includes the state of the fast path.
     pub(super) status: Arc<dyn Source>,
+    /// The main probe endpoint, which emulates a container.
     pub(super) stand_ins: StandIns,
-    /// For docker0, where the other one is at the bridge of the network `weft`.
+    /// A second probe endpoint on docker0, used if the main one is on the bridge of the network `weft`.
     pub(super) first_stand_ins: StandIns,
     pub(super) listeners: Listeners,
-    /// Who has sent echoes to this host.
+    /// The number of echo requests received from each sender.
     pub(super) heard: std::sync::Mutex<Senders>,
-    /// Held while a path is examined, because the kernel's counters are for all.
+    /// Held while a path is examined, because the kernel's counters are global.
     pub(super) examining: Mutex<()>,
-    /// `None` if the backend needs none.
+    /// The keepalive state, or `None` if the backend needs no keepalives.
     pub(super) keepalives: Option<std::sync::Mutex<Keepalives>>,
     /// Whether the prober of the other family has the same tunnel, and tests it.
     is_second: bool,
 }
 
 impl Prober {
-    /// `first` is the prober of the other family, if there is one already.
+    /// Creates a prober. `first` is the prober of the other address family, if it already exists.
     pub(crate) fn new(
         me: Identity,
         context: ProbeContext,
@@ -62,7 +64,8 @@ impl Prober {
         }
     }
 
-    /// Whether this prober tests the tunnel to the peer. One device may carry both, and two tests of one flow would disturb each other.
+    /// Returns whether this prober is responsible for testing the tunnel to `peer`. One device may carry both
+    /// families, and two tests of one flow would interfere.
     pub(super) fn tests_tunnel_to(&self, peer: &ProbeTarget, sessions: &Sessions) -> bool {
         let family = Family::of(self.context.address);
         !self.is_second
@@ -70,13 +73,13 @@ impl Prober {
             && sessions.underlay(peer.subnet).is_none_or(|by| by == family)
     }
 
-    /// The other hosts, as far as they are known.
+    /// Returns the other hosts, or an empty list until their leases are known.
     pub(super) fn targets(&self) -> Vec<ProbeTarget> {
         self.context.targets.borrow().clone().unwrap_or_default()
     }
 }
 
-/// A few of those that can be reached: one stands for all.
+/// Returns a small random sample of the reachable targets, to represent all of them.
 pub(super) fn choose(targets: &[ProbeTarget]) -> Vec<ProbeTarget> {
     let reachable = targets.iter().filter(|target| target.skip.is_none());
     reachable.sample(&mut rand::rng(), PEERS).into_iter().cloned().collect()

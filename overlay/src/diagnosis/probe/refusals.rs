@@ -1,5 +1,7 @@
-//! Echoes that the kernel of the other host refuses, because nobody listens there: it runs flannel, or its overlayd is down. They have arrived,
-//! and the refusal has come back through the tunnel, so it is as good as an answer.
+//! Reads ICMP port unreachable errors for echo probes from the socket's error queue.
+//!
+//! A peer refuses an echo if it runs flannel or its overlayd is down. The echo has still arrived, and the
+//! error has come back through the tunnel, so it counts as a reply.
 
 use std::io::{self, IoSliceMut};
 use std::net::IpAddr;
@@ -11,10 +13,10 @@ use overlay_api::wire::mesh::ECHO_BYTES;
 use overlay_types::Family;
 use tokio::net::UdpSocket;
 
-/// Room for what the kernel says of an error.
+/// The buffer size for an error's control message.
 const ERROR_BYTES: usize = 128;
 
-/// Has the kernel keep refusals for [`next`].
+/// Makes the kernel queue ICMP errors on the socket, for [`next`] to read.
 pub(super) fn keep(socket: &UdpSocket) -> io::Result<()> {
     match Family::of(socket.local_addr()?.ip()) {
         Family::V4 => setsockopt(socket, sockopt::Ipv4RecvErr, &true)?,
@@ -23,7 +25,7 @@ pub(super) fn keep(socket: &UdpSocket) -> io::Result<()> {
     Ok(())
 }
 
-/// The next echo that was refused, and where it was sent; `None` if there is none.
+/// Returns the destination and the payload of the next refused echo, if there is one.
 pub(super) fn next(socket: &UdpSocket) -> Option<(IpAddr, Vec<u8>)> {
     loop {
         let (mut datagram, mut control) = ([0; ECHO_BYTES], [0; ERROR_BYTES]);

@@ -1,6 +1,8 @@
-//! Tests the shortcut through this host with trains of echoes from the stand-in ([`crate::diagnosis::rounds::train`]).
+//! Tests this host's eBPF fast path for `cli ping-mesh`, with bursts of echoes from the probe endpoint, which
+//! emulates a container. [`crate::diagnosis::rounds::burst`] has the logic.
 //!
-//! The echoes leave by it and their answers come in by it. So a host tests both directions of its own, whatever the peer has.
+//! Both the echoes and their replies take this host's fast path. So a host tests both of its own directions,
+//! whichever data path the peer uses.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,12 +15,12 @@ use tokio::time::{Instant, sleep};
 use super::prober::Prober;
 use super::stand_in::{Place, StandIn};
 
-/// How long a new port may take to get the shortcut, and how often the status is read meanwhile.
+/// How long the fast path may take to attach to a new port.
 const ATTACHING: Duration = Duration::from_millis(500);
 const CHECK: Duration = Duration::from_millis(25);
 
 impl Prober {
-    /// Waits until the stand-in's port has the shortcut. Returns whether it has.
+    /// Waits for the fast path to attach to the probe endpoint's port, and returns whether it did.
     pub(super) async fn stand_in_has_shortcut(&self) -> bool {
         let (port, end) = (Place::Last.device(&self.me), Instant::now() + ATTACHING);
         while let Some(shortcut) = self.status.report().shortcut.filter(|shortcut| shortcut.on) {
@@ -33,7 +35,8 @@ impl Prober {
         false
     }
 
-    /// Notes whether packets of full size come back by the shortcut from those `stations` from which they do by the ordinary way.
+    /// Records in `crossings` whether full-size packets return over the fast path. Tests only the remote
+    /// endpoints from which they returned over the slow path.
     pub(super) async fn probe_shortcut(
         &self,
         stand_in: &StandIn,
@@ -47,7 +50,8 @@ impl Prober {
         let taken = || self.status.report().shortcut.map(|now| (now.sent.shortcut, now.received.shortcut));
         let before = taken();
         let found = stand_in.send_trains(id, mtu, sound).await;
-        // Where the host marks or changes these packets, none takes the shortcut, and they say nothing about it.
+        // If the host marks or rewrites these packets, none takes the fast path, and the result is
+        // meaningless.
         if taken() == before {
             return;
         }

@@ -1,8 +1,11 @@
-//! The stand-in for a container: a TAP device at a port of the bridge, behind which this process is a station of its own
-//! ([`crate::diagnosis::rounds::frames`]). It needs no namespace, and goes with the process, however that ends.
+//! The probe endpoint: an emulated container with which `cli ping-mesh` tests the containers' path.
 //!
-//! All requests that are carried out at the same time share one. It stays until the last of them can be over on the other
-//! hosts too, because it answers their echoes.
+//! It is a TAP device on the container bridge, behind which overlayd has its own MAC and IP address
+//! ([`crate::diagnosis::rounds::frames`]). It needs no network namespace, and disappears however the process
+//! exits.
+//!
+//! Concurrent requests share one endpoint. It also answers other hosts' echoes, so it stays until those hosts
+//! have had time to finish the last request.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -32,35 +35,35 @@ use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::sysctl;
 use crate::host::system::mutex::lock;
 
-/// How long a container that has the address may take to say so.
+/// How long duplicate address detection waits for a container to claim the address.
 const TWIN: Duration = Duration::from_millis(100);
 /// Time between two packets to the same peer.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// How often it is checked whether all is answered.
+/// How often to check whether all replies have arrived.
 const CHECK: Duration = Duration::from_millis(10);
-/// How long the last echo of a train may take to come back.
+/// How long to wait for the reply to the last echo of a burst.
 const LAST_ANSWER: Duration = Duration::from_millis(300);
-/// How long the device of the stand-in before may take to go.
+/// How long to wait for the previous endpoint's device to disappear.
 const LEAVING: Duration = Duration::from_millis(500);
-/// Room for the longest frame.
+/// The buffer size for the largest frame.
 const FRAME_BYTES: usize = 65_536 + 18;
 
-/// At which bridge a stand-in is.
+/// The bridge to which a probe endpoint is attached.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Place {
-    /// The one with the subnet's last addresses, to which the other hosts send their echoes.
+    /// The bridge that has the subnet's last addresses. Other hosts send their echoes to this endpoint.
     #[default]
     Last,
-    /// docker0, where that has only a [slice](overlay_api::runtimes::slices) of the subnet.
+    /// docker0, if it has only a [slice](overlay_api::runtimes::slices) of the subnet.
     First,
 }
 
-/// Where requests find the stand-in.
+/// Creates the probe endpoint of one bridge on demand, and shares it between requests.
 #[derive(Default)]
 pub(super) struct StandIns {
     place: Place,
     current: tokio::sync::Mutex<Weak<StandIn>>,
-    /// Ends with this.
+    /// The tasks that read from the TAP devices. Dropping the slot aborts them.
     readers: Mutex<JoinSet<()>>,
 }
 
@@ -81,7 +84,7 @@ struct StandInState {
     has_duplicate: bool,
     /// Whether the address is certainly free, so that it may be used.
     is_settled: bool,
-    /// When it ends; `None` when it has.
+    /// The time at which the endpoint expires, or `None` once it has stopped.
     until: Option<Instant>,
 }
 
@@ -90,14 +93,14 @@ impl StandIns {
         Self { place, ..Self::default() }
     }
 
-    /// The stand-in, which stays for `time` at least.
+    /// Returns the endpoint, creating it if needed, and keeps it alive for at least `time`.
     ///
     /// # Errors
-    /// Why there is none.
+    /// Returns the reason why no endpoint can be created.
     pub(super) async fn get(&self, me: &Identity, time: Duration) -> Result<Arc<StandIn>, Unprobed> {
         let mut current = self.current.lock().await;
         let netlink = me.netlink().map_err(failed)?;
-        // Looked for each time: docker may have started anew.
+        // Look up the bridge every time, because Docker may have restarted.
         let (bridge, subnet) = self.place.find(me, &netlink).await?;
         if let Some(stand_in) = current.upgrade().filter(|stand_in| stand_in.stay(&bridge, time)) {
             return Ok(stand_in);
@@ -116,7 +119,7 @@ impl StandIns {
 }
 
 impl Place {
-    /// The bridge, and the network of which the stand-in takes the last address.
+    /// Returns the bridge, and the network whose last host address the endpoint uses.
     async fn find(self, me: &Identity, netlink: &Netlink) -> Result<(Bridge, Subnet), Unprobed> {
         let bridges = netlink.bridges().await.map_err(failed)?;
         let docker0 = netlink.containers(DOCKER_BRIDGE).await.map_err(failed)?;
@@ -126,7 +129,7 @@ impl Place {
             return docker0.zip(slice).ok_or(Unprobed::NoBridge);
         }
         match choose(&bridges, me.subnet, &me.bridge) {
-            // The network `weft` is missing, and with it the way to the last address.
+            // The network `weft` is missing, so there is no route to the subnet's last address.
             Ok(bridge) if slice.is_some() && bridge.name == DOCKER_BRIDGE => Err(Unprobed::NoBridge),
             Err(other @ Unprobed::OtherAddress { .. }) => {
                 let interfaces = netlink.interfaces().await.map_err(failed)?;
@@ -140,7 +143,7 @@ impl Place {
         }
     }
 
-    /// The device of the stand-in there, for a network and family.
+    /// Returns the name of the TAP device for this bridge, network and address family.
     pub(super) fn device(self, me: &Identity) -> String {
         match (self, me.subnet.family()) {
             (Self::Last, Family::V4) => format!("mesh.{}", me.vni),
@@ -163,10 +166,10 @@ impl StandIn {
         })?;
         let name = place.device(me);
         let tap = open(&name).await.map_err(failed)?;
-        // It is a port, not a station of the host.
+        // The device is only a bridge port, so the host must not configure IPv6 on it.
         let _ = sysctl::no_ipv6(&name);
         let [.., a, b, c, d] = station.mac;
-        // The highest there is, so that the bridge goes on with its own.
+        // A bridge adopts the lowest MAC address of its ports, so use a very high one.
         let port = [0xfe, 0xff, a, b, c, d];
         let bridge = netlink.attach(&name, port, bridge).await.map_err(failed)?;
         #[expect(
@@ -193,11 +196,12 @@ impl StandIn {
         Ok(())
     }
 
-    /// Stays for `time` at least. Returns whether it can: it has not ended, and is at this bridge.
+    /// Keeps the endpoint alive for at least `time`. Returns `false` if it has stopped or is on another
+    /// bridge.
     fn stay(&self, bridge: &Bridge, time: Duration) -> bool {
         self.send(&self.station.question());
         self.with(|state| {
-            // Another one may not have its device while it is there.
+            // Stop this endpoint if the bridge has changed, because its replacement needs the device name.
             state.until = state.until.filter(|_| self.bridge == *bridge).map(|until| until.max(now() + time));
             state.until.is_some()
         })
@@ -207,7 +211,8 @@ impl StandIn {
         act(&mut lock(&self.state))
     }
 
-    /// Answers until its time is over and no probe uses it. On a busy host a probe takes longer than planned.
+    /// Handles incoming frames until the endpoint has expired and no probe uses it. On a busy host a probe
+    /// can take longer than planned.
     async fn serve(self: Arc<Self>) {
         let mut frame = vec![0; FRAME_BYTES];
         let mut limit = RateLimit::new(REPLIES_PER_S, now());
@@ -228,7 +233,7 @@ impl StandIn {
                 Ok(Some(length)) => self.handle(&frame[..length], &mut limit),
                 Ok(None) => {}
                 Err(error) => {
-                    debug!("stand-in for a container: {error}");
+                    debug!("probe endpoint: {error}");
                     sleep(INTERVAL).await;
                 }
             }
@@ -237,7 +242,7 @@ impl StandIn {
 
     fn handle(&self, frame: &[u8], limit: &mut RateLimit) {
         match self.station.hear(frame) {
-            // The address is the container's, also if it was started later.
+            // Yield the address to a real container, even one that started later.
             Some(FrameMeaning::Duplicate) => {
                 self.with(|state| (state.has_duplicate, state.until) = (true, None));
             }
@@ -263,10 +268,10 @@ impl StandIn {
         }
     }
 
-    /// Sends a frame; one that the device does not take is lost, as on any link.
+    /// Sends a frame. A failed write counts as packet loss.
     fn send(&self, frame: &[u8]) {
         if let Err(error) = self.tap.get_ref().write(frame) {
-            debug!("stand-in for a container: {error}");
+            debug!("probe endpoint: {error}");
         }
     }
 
@@ -282,17 +287,17 @@ impl StandIn {
         u16::try_from(self.bridge.mtu).unwrap_or(u16::MAX)
     }
 
-    /// Whether an echo of the request `id` has come from this address.
+    /// Returns whether an echo of the request `id` has come from this address.
     pub(super) fn has_heard(&self, id: u64, from: IpAddr) -> bool {
         self.with(|state| state.heard.of(id, from) > 0)
     }
 
-    /// Tells the bridge that it is there, as containers do.
+    /// Announces the endpoint's address on the bridge, as containers do.
     pub(super) fn announce(&self) {
         self.send(&self.station.announcement());
     }
 
-    /// Begins a TCP connection from this port, as a container does.
+    /// Sends a TCP SYN from this source port, like a container that opens a connection.
     pub(super) fn connect(&self, to: IpAddr, port: u16) {
         self.send(&self.station.connect(self.bridge.mac, to, port));
     }
@@ -308,7 +313,8 @@ impl StandIn {
         self.send(&self.station.echo_with_ttl(self.bridge.mac, to, echo, length, hops));
     }
 
-    /// Sends a train of echoes of this length to each of the `stations`. Returns whether it came back, where the answers tell.
+    /// Sends a burst of echoes of this length to each remote endpoint. Returns whether each burst was
+    /// answered, omitting inconclusive results.
     pub(super) async fn send_trains(
         &self,
         id: u64,
@@ -340,13 +346,14 @@ impl StandIn {
         stations: &BTreeMap<Subnet, IpAddr>,
         time: Duration,
     ) -> BTreeMap<Subnet, Crossing> {
-        // The answer to a longer one would not fit the bridge. A container's peer is told so, and sends shorter ones.
+        // The reply to a larger packet would exceed the bridge's MTU. Real containers adapt to that through
+        // path MTU discovery.
         let full = mtu.min(self.bridge_mtu());
         self.probe(id, full, stations, time, |to, id, length| self.send_echo(to, id, length)).await
     }
 
-    /// Has `send` send echoes to these `stations`, given the address, the echo's number and its length, until all that can be known is
-    /// known, or `time` is over. `full` is the MTU of containers.
+    /// Probes the remote endpoints until the results are complete or `time` has passed. `send` transmits one
+    /// echo, given its destination, ID and length. `full` is the containers' MTU.
     pub(super) async fn probe(
         &self,
         id: u64,
@@ -375,7 +382,8 @@ impl StandIn {
         stations.iter().filter_map(|(subnet, station)| Some((*subnet, *found.get(station)?))).collect()
     }
 
-    /// Notes how many echoes have come from these `stations`. Those that answer send some too, which may take until `end`.
+    /// Records how many echo requests have arrived from each remote endpoint. An endpoint that replied also
+    /// sends its own requests, so this waits for them until `end`.
     pub(super) async fn count_heard(
         &self,
         id: u64,
@@ -398,7 +406,7 @@ impl StandIn {
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+#[expect(clippy::disallowed_methods, reason = "this I/O layer reads the clock")]
 fn now() -> Instant {
     Instant::now()
 }
@@ -408,7 +416,8 @@ fn failed(error: impl ToString) -> Unprobed {
     Unprobed::Failed { error: error.to_string() }
 }
 
-/// Makes the device. That of a stand-in that has ended stays until the last probe has let go of it.
+/// Creates the TAP device. Retries for a while, because a stopped endpoint's device remains until the last
+/// probe releases it.
 async fn open(name: &str) -> Result<File, TapError> {
     let end = now() + LEAVING;
     loop {
@@ -419,7 +428,8 @@ async fn open(name: &str) -> Result<File, TapError> {
     }
 }
 
-/// The bridge behind which the subnet's containers are; `expected` is the one that the runtime makes for them.
+/// Selects the bridge of the subnet's containers. `expected` names the bridge that the runtime creates for
+/// them.
 fn choose(bridges: &[Bridge], subnet: Subnet, expected: &str) -> Result<Bridge, Unprobed> {
     let expected = bridges.iter().find(|bridge| bridge.name == expected);
     let other = expected.map(|bridge| Unprobed::OtherAddress {
@@ -456,7 +466,7 @@ mod tests {
         assert_eq!(choose(&[bridge("br0", [10, 0, 0, 1])], subnet, "docker0"), Err(Unprobed::NoBridge));
         let divided = [bridge("docker0", [172, 17, 5, 1]), bridge("weft0", [172, 17, 5, 129])];
         assert_eq!(choose(&divided, subnet, "docker0").unwrap().name, "weft0");
-        // A Docker that nobody uses, beside a runtime that has not started a container yet.
+        // Docker is installed but unused, and the actual runtime has not started a container yet.
         assert_eq!(choose(slice::from_ref(&docker), subnet, "cni0"), Err(Unprobed::NoBridge));
         let addresses = docker.addresses.clone();
         let elsewhere = Unprobed::OtherAddress { bridge: "docker0".to_owned(), addresses };

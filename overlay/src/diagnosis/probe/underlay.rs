@@ -1,4 +1,5 @@
-//! Probes on the underlay: they tell a host that is down from one whose UDP port is closed, and show what closes it.
+//! Probes on the underlay network, outside the tunnel. ICMP pings distinguish a host that is down from one
+//! whose UDP port is blocked, and traceable datagrams reveal the rule that blocks it.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -15,29 +16,31 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, timeout_at};
 
-/// How often each host is asked, and how long each time.
+/// How many pings each host gets. Each attempt waits for [`WAIT`].
 const TRIES: u16 = 3;
 const WAIT: Duration = Duration::from_millis(100);
 
-/// Sends a datagram from the address `own` to the tunnel's `port` at these hosts. It comes from the port of the probes, so both kernels trace
-/// it, as they cannot do with probes that are encrypted. Like the port test it belongs to no flow that is open.
+/// Sends a datagram from the address `own` to the tunnel's `port` on each host. Its source port is the probe
+/// port, so both kernels trace it, which they cannot do for encrypted probes. Like the port test, it belongs
+/// to no established flow.
 ///
 /// # Errors
-/// When there is no such socket.
+/// Fails if the socket cannot be opened or bound.
 pub(super) fn knock(own: IpAddr, hosts: impl Iterator<Item = IpAddr>, port: u16) -> io::Result<()> {
     let own = SocketAddr::new(own, PORT);
     let socket = Socket::new(Domain::for_address(own), Type::DGRAM.nonblocking(), None)?;
-    // The other family of the overlay may do the same.
+    // The prober of the other address family may bind the same address.
     socket.set_reuse_address(true)?;
     socket.bind(&own.into())?;
     for host in hosts {
-        // A rule that drops it is what is looked for.
+        // Ignore errors: the trace shows any rule that drops the datagram.
         let _ = socket.send_to(&[], &SocketAddr::new(host, port).into());
     }
     Ok(())
 }
 
-/// Which of `hosts` answer. `id` tells the answers from those to other programs.
+/// Pings `hosts`, and returns those that reply. `id` distinguishes the replies from those for other
+/// processes.
 ///
 /// # Errors
 /// When this process may not ping (`CAP_NET_RAW`).
@@ -54,7 +57,7 @@ async fn ping_by(family: Family, hosts: BTreeSet<IpAddr>, id: u16) -> io::Result
         Family::V6 => Socket::new(Domain::IPV6, Type::RAW, Some(Protocol::ICMPV6))?,
     };
     socket.set_nonblocking(true)?;
-    // Sending and receiving is the same for all sockets of datagrams; only the port has no meaning.
+    // Tokio's `UdpSocket` works for a raw socket too. The port is then ignored.
     let socket = UdpSocket::from_std(socket.into())?;
     let mut answering = BTreeSet::new();
     let mut buffer = [0; 256];
@@ -81,7 +84,7 @@ async fn ping_by(family: Family, hosts: BTreeSet<IpAddr>, id: u16) -> io::Result
     Ok(answering)
 }
 
-/// Whether a packet answers one of ours. Only those of IPv4 come with their IP header.
+/// Returns whether a packet is an echo reply with this ID. A raw socket includes the IP header only for IPv4.
 fn is_reply(family: Family, packet: &[u8], id: u16) -> bool {
     if family == Family::V6 {
         let kind = Icmpv6Slice::from_slice(packet).map(|icmp| icmp.icmp_type());

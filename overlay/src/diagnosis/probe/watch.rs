@@ -1,5 +1,6 @@
-//! Probes for what keeps this host's containers from others, when [`Obstacles`] says so, and warns of it. The
-//! warnings also stand in the report for `cli health`.
+//! A background task that probes for anything on this host that blocks container traffic, such as a firewall
+//! rule. [`Blockers`] schedules the checks. Confirmed findings are logged, and appear in the report for
+//! `cli health`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use crate::diagnosis::rounds::obstacles::{DELAY, Look, Obstacles};
 use crate::host::kernel::hooks;
 use crate::problem::{self, Problems};
 
-/// Looks until the task is aborted.
+/// Runs the checks until the task is aborted.
 pub(crate) async fn watch(prober: Arc<Prober>) {
     let (changed, mut changes) = mpsc::channel(1);
     let watching = async {
@@ -34,13 +35,13 @@ pub(crate) async fn watch(prober: Arc<Prober>) {
                 else => std::future::pending().await,
             }
             let peers = choose(prober.context.targets.borrow().as_deref().unwrap_or_default());
-            // Without others, or containers, nothing can be in the way.
+            // There is nothing to test without peers or without a container bridge.
             if peers.is_empty() || prober.bridge(None).await.is_empty() {
                 sleep(DELAY).await;
                 continue;
             }
             if obstacles.note_look(look(&prober, &peers).await, now()) {
-                info!("nothing is in the way of the overlay's packets any more");
+                info!("the overlay's packets are no longer blocked");
             }
             let confirmed = obstacles.confirmed();
             for (code, _) in confirmed {
@@ -59,7 +60,7 @@ async fn look(prober: &Prober, peers: &[ProbeTarget]) -> Look {
     if findings.has_passed {
         return Look::Passed;
     }
-    // What the log complains of is in the report already.
+    // Skip the faults that are already reported as problems.
     let known = problem::errors();
     let is_new = |fault: &&Fault| !fault.is_guess && known.iter().all(|it| it.text != fault.what);
     Look::NotPassed(

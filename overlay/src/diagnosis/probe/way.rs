@@ -1,4 +1,6 @@
-//! Probes the way of containers' packets, and finds out what on this host is in it.
+//! Runs the tests of `cli ping-mesh` for the container-to-container path: probes between probe endpoints
+//! (emulated containers), the fast path test and the tunnel port test. If packets are lost, it looks for the
+//! cause on this host.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -22,14 +24,14 @@ use super::underlay;
 use crate::diagnosis::rounds::frames::StandInAddress;
 use crate::host::system::mutex::lock;
 
-/// How long the way of containers is probed at least. Searching for the longest packet that passes takes this long.
+/// The minimum time allowed for probing the containers' path. The path MTU search takes this long.
 const CROSSING: Duration = Duration::from_millis(1300);
 /// How much later than this host another may see a request.
 const DELAY: Duration = Duration::from_secs(1);
-/// Peers to whom the way is probed once more.
+/// How many peers are probed again, with tracing, after a loss.
 const EXAMINED: usize = 3;
 
-/// What the port test has shown, by the bases of the peers' subnets.
+/// The results of the port test, keyed by the base addresses of the peers' subnets.
 #[derive(Default)]
 struct Ports {
     /// Whether this host has answered; `None` if the backend needs no test.
@@ -45,7 +47,8 @@ impl Ports {
     }
 }
 
-/// Counts a way as lost if it is lost from the `other` bridge. Returns whether only that has lost some.
+/// Marks a path as lost if it failed from the `other` bridge. Returns whether any path failed only from that
+/// bridge.
 fn take_worse(crossings: &mut BTreeMap<Subnet, Crossing>, other: &BTreeMap<Subnet, Crossing>) -> bool {
     let mut is_worse = false;
     for (subnet, crossing) in crossings {
@@ -57,7 +60,7 @@ fn take_worse(crossings: &mut BTreeMap<Subnet, Crossing>, other: &BTreeMap<Subne
 }
 
 impl Prober {
-    /// This host, with what was found to be wrong.
+    /// Builds this host's part of the report, including the faults that were found.
     async fn state(
         &self,
         unprobed: Option<Unprobed>,
@@ -82,7 +85,8 @@ impl Prober {
         }
     }
 
-    /// Probes the way of containers while the `echoes` are sent, and then finds out why packets were lost, if some were.
+    /// Probes the containers' paths concurrently with the host-to-host `echoes`, and then diagnoses any
+    /// losses.
     pub(super) async fn probe_ways(
         &self,
         id: u64,
@@ -108,12 +112,13 @@ impl Prober {
             let own = self.stand_ins.get(&self.me, time + DELAY).await?;
             Ok::<_, Unprobed>(self.cross(stand_in.get_or_init(|| own), id, &stations, time, end).await)
         };
-        // From docker0 as well, if the host's subnet is divided.
+        // Also probe from docker0, if the host's subnet is split between bridges.
         let from_first = async {
             let own = self.first_stand_ins.get(&self.me, time + DELAY).await.ok()?;
             Some(own.cross(id, self.me.mtu.get(), &stations, time).await)
         };
-        // Also where all is well: rules may be against single containers, which the other probes do not meet.
+        // Trace even if nothing is lost: a rule may block individual containers, which the other probes would
+        // miss.
         let (some, (examines, examines_loss)) = (choose(targets), Step::examines(request.step.as_ref()));
         let examining =
             async { if examines { self.examine(&some, false).await } else { Findings::default() } };
@@ -141,7 +146,7 @@ impl Prober {
             after.keepalive_s() == 0 && ports.has_failed(peer)
                 || match crossings.get(&probe.subnet) {
                     Some(crossing) => crossing.longest == 0 || crossing.heard == 0,
-                    // A filter may let answers in and no echoes.
+                    // A stateful firewall may accept replies but drop the peer's requests.
                     None => probe.sent == 0 || probe.received == 0 || heard(peer) == 0,
                 }
         };
@@ -152,7 +157,7 @@ impl Prober {
         peers.sort_by_key(fate);
         let peers: Vec<ProbeTarget> = peers.into_iter().take(EXAMINED).cloned().collect();
         if examines_loss && peers.first().is_some_and(|first| !fate(&first).0) {
-            // The other end sees the same, and both are to look at the same time.
+            // The peer sees the same loss. Wait, so that both hosts trace at the same time.
             sleep_until(end).await;
             findings = self.examine_from(suspect, &peers, true).await;
         }
@@ -175,7 +180,8 @@ impl Prober {
         (probes, self.state(unprobed, bridge_mtu, &ports, findings).await)
     }
 
-    /// Probes from the stand-in to those of the peers for `time`, and waits for their probes until `end`.
+    /// Probes the peers' endpoints from the local endpoint for `time`, and waits for their probes until
+    /// `end`.
     async fn cross(
         &self,
         stand_in: &StandIn,
@@ -213,7 +219,7 @@ impl Prober {
         let all = peers.iter().map(|peer| peer.subnet.base()).collect();
         let listening = self.listeners.listen(me, self.me.public_ip, all);
         let listening = listening.inspect_err(|error| debug!("answering the port test: {error}")).ok();
-        // Packets to hosts in the LAN need no tunnel then.
+        // With direct routing, packets to hosts in the same LAN do not use the tunnel.
         if self.context.routing == Routing::DirectInLan
             && let Ok(netlink) = self.me.netlink()
         {
@@ -234,7 +240,8 @@ impl Prober {
         ports
     }
 
-    /// Adds how the underlay reaches the peers that have not answered.
+    /// For each peer that did not reply, records whether it answers an underlay ping and whether it is in the
+    /// LAN.
     async fn examine_underlay(&self, probes: &mut [Probe]) {
         let is_silent = |probe: &Probe| probe.sent > 0 && probe.received == 0;
         let silent: BTreeSet<IpAddr> =

@@ -1,8 +1,8 @@
-//! The echoes between this host's stand-in and those of the others: what to send next, and what came of it. The caller
-//! passes the time and sends.
+//! Measures reachability and the path MTU between this host's probe endpoint (an emulated container) and
+//! those of its peers. The caller passes in the current time and sends the packets.
 //!
-//! Each peer gets a short packet and one of the containers' full size, until both are answered. If only the short one is,
-//! the longest that arrives is searched for, with [`STEPS`] lengths at a time.
+//! Each peer gets a small packet and one of the containers' full MTU, until both are answered. If only the
+//! small one is answered, a search finds the largest size that passes, trying [`STEPS`] sizes at a time.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,13 +13,13 @@ use overlay_types::Family;
 
 use super::frames::least;
 
-/// The most packets of a kind to each peer.
+/// The maximum number of small packets sent to each peer.
 const TRIES: u32 = 50;
-/// Full-size packets that may be lost before shorter ones are tried.
+/// How many full-size packets may be lost before smaller sizes are tried.
 const FULL_TRIES: u32 = 3;
-/// Lengths tried at a time.
+/// How many sizes are tried at a time.
 const STEPS: u16 = 16;
-/// Peers for which the longest packet is searched: many at once would be a flood, and would not say more.
+/// The maximum number of concurrent searches. More would flood the network without adding information.
 const SEARCHES: usize = 8;
 
 #[derive(Debug, Default)]
@@ -31,11 +31,12 @@ struct CrossingTally {
     full_tries: u32,
     /// The longest packet that came back; 0 if none did.
     passed: u16,
-    /// The shortest of the longer ones that did not, by the time when the next were due; 0 if there is none.
+    /// The smallest size above `passed` that was unanswered when the next round was due, or 0 if there is
+    /// none.
     lost: u16,
 }
 
-/// The bookkeeping of one request.
+/// The state of the measurement for one request.
 #[derive(Debug)]
 pub(crate) struct Crossings {
     full: u16,
@@ -43,13 +44,13 @@ pub(crate) struct Crossings {
 }
 
 impl Crossings {
-    /// Starts with the stand-ins to reach, and the MTU that containers use.
+    /// Creates a measurement for these remote endpoints. `full` is the containers' MTU.
     pub(crate) fn new(full: u16, stations: impl IntoIterator<Item = IpAddr>) -> Self {
         let peers = stations.into_iter().map(|station| (station, CrossingTally::default())).collect();
         Self { full, peers }
     }
 
-    /// What to send at `now`: stations and lengths.
+    /// Returns the destination and size of each packet to send at `now`.
     pub(crate) fn send(&mut self, now: Instant) -> Vec<(IpAddr, u16)> {
         let full = self.full;
         let mut searches = 0;
@@ -62,7 +63,7 @@ impl Crossings {
                 tally.tries += 1;
                 lengths.push(least(Family::of(*station)));
             }
-            // Without an answer to a short one nothing is known about the long ones yet.
+            // The loss of a full-size packet means nothing until a small packet has been answered.
             let is_worth_it = tally.passed > 0 || tally.tries <= FULL_TRIES;
             if tally.passed < full && tally.full_tries < FULL_TRIES && is_worth_it {
                 tally.full_tries += u32::from(tally.passed > 0);
@@ -79,7 +80,7 @@ impl Crossings {
         due
     }
 
-    /// A reply of `length` bytes came from `station` at `now`.
+    /// Records a reply of `length` bytes from `remote`.
     pub(crate) fn received(&mut self, station: IpAddr, length: u16, now: Instant) {
         let Some(tally) = self.peers.get_mut(&station) else { return };
         let Some(sent) = tally.waiting.remove(&length) else { return };
@@ -88,20 +89,21 @@ impl Crossings {
         tally.passed = tally.passed.max(length);
     }
 
-    /// A router has said that a packet of `length` bytes to `station` was too long. Containers are told as well, so that is as good
-    /// as an answer. Longer ones may be lost before they come to the router, and nobody is told.
+    /// Records an ICMP "packet too big" error for a packet of `length` bytes. It counts as a reply, because
+    /// containers get the same error and adapt. Larger packets may still be dropped silently before they
+    /// reach that router.
     pub(crate) fn told(&mut self, station: IpAddr, length: u16) {
         if let Some(tally) = self.peers.get_mut(&station).filter(|tally| tally.passed > 0) {
             tally.passed = tally.passed.max(length.min(self.full));
         }
     }
 
-    /// Whether nothing more can be learnt.
+    /// Returns whether the result is final for every peer.
     pub(crate) fn is_complete(&self) -> bool {
         self.peers.values().all(|tally| tally.is_complete(self.full))
     }
 
-    /// The result for each station.
+    /// Returns the result for each remote endpoint.
     pub(crate) fn finish(self) -> BTreeMap<IpAddr, Crossing> {
         let full = self.full;
         let crossing = |tally: CrossingTally| Crossing {
@@ -119,7 +121,7 @@ impl CrossingTally {
         self.passed >= full || (self.passed > 0 && self.lost == self.passed + 1)
     }
 
-    /// Lengths between the longest that passed and the shortest that was lost, evenly spread.
+    /// Returns evenly spaced sizes between the largest that passed and the smallest that was lost.
     fn search(&self) -> Vec<u16> {
         let step = self.lost.saturating_sub(self.passed).div_ceil(STEPS + 1).max(1);
         (1..=STEPS)
@@ -140,7 +142,8 @@ mod tests {
 
     const PEER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(172, 17, 6, 254));
 
-    /// Lets packets of up to `limit` bytes pass; returns the result and how often something was sent.
+    /// Simulates a path that passes packets of up to `limit` bytes. Returns the result and the number of
+    /// rounds.
     fn run(full: u16, limit: u16) -> (Crossing, u32) {
         let mut crossings = Crossings::new(full, [PEER]);
         let start = Instant::now();
@@ -179,7 +182,7 @@ mod tests {
         assert!(!crossings.is_complete());
         crossings.received(PEER, least(Family::V4), now);
         crossings.told(PEER, 1354);
-        assert!(!crossings.is_complete(), "longer ones do not come as far as who tells");
+        assert!(!crossings.is_complete(), "larger packets may be dropped before that router");
         crossings.told(PEER, 1450);
         assert!(crossings.is_complete());
         assert_eq!(crossings.finish()[&PEER].longest, 1450);

@@ -1,8 +1,11 @@
-//! The frames of the stand-in: a container that overlayd is itself for the time of a request, at a port of the bridge.
+//! Builds and parses the Ethernet frames of the probe endpoint, a container that overlayd emulates on the
+//! bridge during a diagnostic request. This module performs no I/O.
 //!
-//! Its packets take the way of every container's: through the bridge, the host's routing and packet filter, the tunnel,
-//! and the same on the other host. Echoes between stand-ins are those of [`Echo`], to UDP port [`PORT`] from one of the
-//! request's own ([`ports`]), with the DF bit in IPv4, followed by zeros up to the length that is to be tried. Their `sequence` is the
+//! The endpoint's packets take the same path as a real container's: the bridge, the host's routing and
+//! firewall, the tunnel, and the reverse on the other host.
+//!
+//! A probe is an [`Echo`], padded with zeros to the size under test, with the DF bit set in IPv4. It goes to
+//! UDP port [`PORT`] from a source port specific to the request ([`ports`]). Its `sequence` field holds the
 //! length of the IP packet.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -19,13 +22,12 @@ use overlay_types::{Family, Subnet, ipv4, ipv6, number};
 const BROADCAST: [u8; 6] = [0xff; 6];
 /// The TTL that containers send with.
 pub(super) const HOPS: u8 = 64;
-/// The groups of all stations of a link and of its routers, and the first of those in which each station hears questions for its address
-/// (RFC 4291 section 2.7.1).
+/// The all-nodes and all-routers multicast groups, and the solicited-node prefix (RFC 4291 section 2.7.1).
 const ALL_STATIONS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 const ALL_ROUTERS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 2);
 const ASKED: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00, 0);
 
-/// The least length of an echo's IP packet: the headers of IP and UDP, and the datagram.
+/// Returns the minimum length of an echo's IP packet: the IP and UDP headers plus the unpadded echo.
 pub(crate) fn least(family: Family) -> u16 {
     const _: () = assert!(ECHO_BYTES == 24);
     ip_header_bytes(family) + 8 + 24
@@ -33,18 +35,18 @@ pub(crate) fn least(family: Family) -> u16 {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct StandInAddress {
-    /// On the overlay.
+    /// The probe endpoint's overlay address.
     pub ip: IpAddr,
-    /// On the bridge.
+    /// The probe endpoint's MAC address on the bridge.
     pub mac: [u8; 6],
 }
 
-/// What a frame means for a stand-in.
+/// A received frame that is relevant to the probe endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum FrameMeaning {
-    /// Somebody asks for its hardware address.
+    /// An ARP request or neighbour solicitation for the endpoint's address, with the reply to send.
     Question { answer: Vec<u8> },
-    /// Another station has its IP address.
+    /// Another device on the bridge uses the endpoint's IP address.
     Duplicate,
     /// An echo request or reply.
     Echo {
@@ -53,34 +55,38 @@ pub(crate) enum FrameMeaning {
         /// The length of its IP packet.
         length: u16,
     },
-    /// A router says that a packet was too long. Containers then send shorter ones, so that nothing is lost.
+    /// An ICMP error that reports a packet as too big. Containers then send smaller packets, so nothing is
+    /// lost.
     TooLong { to: IpAddr, length: u16 },
 }
 
 impl StandInAddress {
-    /// The stand-in of a subnet: the last host address, which container runtimes give away last. `None` if there are too
-    /// few addresses. The hardware address is the one that dockerd would make of it, so that neighbour entries that are
-    /// left behind are right for a container that gets the address later.
+    /// Returns the addresses of a subnet's probe endpoint, or `None` if the subnet is too small.
+    ///
+    /// The IP address is the last host address, which container runtimes assign last. The MAC address is
+    /// derived from it as dockerd does, so that leftover neighbour entries are correct for a container that
+    /// gets the address later.
     pub(crate) fn of(subnet: Subnet) -> Option<Self> {
         let ip = probe_address(subnet)?;
         let [.., a, b, c, d] = number(ip).to_be_bytes();
-        // A bridge has a stand-in for each family.
+        // A bridge has one endpoint for each address family, and their MAC addresses must differ.
         let maker = if ip.is_ipv4() { 0x42 } else { 0x46 };
         Some(Self { ip, mac: [0x02, maker, a, b, c, d] })
     }
 
-    /// Asks who has the address, without claiming it (RFC 5227 section 2.1.1, RFC 4862 section 5.4.2).
+    /// Builds a probe for duplicate address detection (RFC 5227 section 2.1.1, RFC 4862 section 5.4.2).
     pub(crate) fn question(&self) -> Vec<u8> {
         let IpAddr::V6(own) = self.ip else { return self.arp([Ipv4Addr::UNSPECIFIED, ipv4(self.ip)], None) };
         let group = Ipv6Addr::from_bits(ASKED.to_bits() | own.to_bits() & 0xff_ffff);
         self.discovery([Ipv6Addr::UNSPECIFIED, group], None, Icmpv6Type::NeighborSolicitation, &own.octets())
     }
 
-    /// Tells the host that it has the address (RFC 5227 section 2.3). A host that has asked for it in vain would ask again
-    /// only after a second.
+    /// Builds a frame that announces the address to the host (RFC 5227 section 2.3). After a failed lookup,
+    /// the host would otherwise retry only a second later.
     ///
-    /// In IPv6 it asks for routers, which note who asks (RFC 4861 section 6.2.6). That works at once also at a bridge without containers,
-    /// whose own addresses the kernel uses only a second or two after the first port has come.
+    /// In IPv6 this is a router solicitation, whose sender a router adds to its neighbour cache (RFC 4861
+    /// section 6.2.6). That works immediately even on a bridge without containers, whose own addresses become
+    /// usable only a second or two after the first port is added.
     pub(crate) fn announcement(&self) -> Vec<u8> {
         match self.ip {
             IpAddr::V4(own) => self.arp([own, own], None),
@@ -91,7 +97,8 @@ impl StandInAddress {
         }
     }
 
-    /// A message of neighbour discovery (RFC 4861), to the station with this hardware address or else to a group.
+    /// Builds a neighbour discovery message (RFC 4861). It is unicast to `mac`, or multicast if that is
+    /// `None`.
     fn discovery(
         &self,
         [from, to]: [Ipv6Addr; 2],
@@ -102,12 +109,13 @@ impl StandInAddress {
         let [.., a, b, c, d] = to.octets();
         let packet = PacketBuilder::ethernet2(self.mac, mac.unwrap_or([0x33, 0x33, a, b, c, d]));
         let mut frame = Vec::new();
-        // Writing to a vector does not fail. The most hops show that no router was on the way.
+        // Writing to a vector does not fail. The hop limit of 255 proves that no router has forwarded the
+        // packet.
         let _ = packet.ipv6(from.octets(), to.octets(), u8::MAX).icmpv6(kind).write(&mut frame, body);
         frame
     }
 
-    /// The headers of a packet to `to`, by way of the bridge.
+    /// Builds the Ethernet and IP headers of a packet to `to`, with the bridge as the gateway.
     fn packet(&self, bridge: [u8; 6], to: IpAddr, hops: u8) -> PacketBuilderStep<IpHeaders> {
         let frame = PacketBuilder::ethernet2(self.mac, bridge);
         match self.ip {
@@ -116,7 +124,7 @@ impl StandInAddress {
         }
     }
 
-    /// A message of ARP: an answer to the station with this hardware address, or else a question to all.
+    /// Builds an ARP reply to `mac`, or a broadcast request if that is `None`.
     fn arp(&self, [from, to]: [Ipv4Addr; 2], mac: Option<[u8; 6]>) -> Vec<u8> {
         let packet = ArpEthIpv4Packet {
             operation: if mac.is_some() { ArpOperation::REPLY } else { ArpOperation::REQUEST },
@@ -132,12 +140,13 @@ impl StandInAddress {
         frame
     }
 
-    /// An echo to another stand-in in an IP packet of `length` bytes, [`least`] or more, by way of the bridge.
+    /// Builds an echo with the bridge as the gateway. Its IP packet has `length` bytes, but at least
+    /// [`min_packet_length`].
     pub(crate) fn echo(&self, bridge: [u8; 6], to: IpAddr, echo: &Echo, length: u16) -> Vec<u8> {
         self.echo_with_ttl(bridge, to, echo, length, HOPS)
     }
 
-    /// The same with a TTL of `hops`.
+    /// Builds an echo like [`Self::echo`], with a TTL of `hops`.
     pub(crate) fn echo_with_ttl(
         &self,
         bridge: [u8; 6],
@@ -151,13 +160,13 @@ impl StandInAddress {
         let (source, destination) = ports(echo);
         let packet = self.packet(bridge, to, hops).udp(source, destination);
         let mut frame = Vec::with_capacity(packet.size(payload.len()));
-        // The one error there can be is a payload that is too long, which a u16 cannot say.
+        // Writing fails only for an oversized payload, which a `u16` length rules out.
         let _ = packet.write(&mut frame, &payload);
         frame
     }
 
-    /// The beginning of a TCP connection to the port of the echoes at another host, by way of the bridge. Nobody listens there, and the host
-    /// says so.
+    /// Builds a TCP SYN to the probe port of another host, with the bridge as the gateway. Nothing listens
+    /// there, so the host replies with a reset.
     pub(crate) fn connect(&self, bridge: [u8; 6], to: IpAddr, port: u16) -> Vec<u8> {
         let packet = self.packet(bridge, to, HOPS).tcp(port, PORT, 1, u16::MAX).syn();
         let mut frame = Vec::new();
@@ -166,7 +175,7 @@ impl StandInAddress {
         frame
     }
 
-    /// What a frame from the bridge means; `None` if nothing.
+    /// Parses a frame from the bridge. Returns `None` if it is irrelevant to this endpoint.
     pub(crate) fn hear(&self, frame: &[u8]) -> Option<FrameMeaning> {
         let packet = SlicedPacket::from_ethernet(frame).ok()?;
         let (from, to, length): (IpAddr, IpAddr, u16) = match packet.net? {
@@ -203,7 +212,7 @@ impl StandInAddress {
             TransportSlice::Icmpv6(icmp) if matches!(icmp.icmp_type(), Icmpv6Type::PacketTooBig { .. }) => {
                 too_long(icmp.payload()).filter(|_| to == self.ip)
             }
-            // The sender's hardware address follows the receiver's.
+            // The source MAC address is at offset 6 of the frame.
             TransportSlice::Icmpv6(icmp) => {
                 self.discovered(&icmp, ipv6(from), *frame.get(6..)?.first_chunk()?)
             }
@@ -211,7 +220,7 @@ impl StandInAddress {
         }
     }
 
-    /// What a message of neighbour discovery means, given the addresses of its sender.
+    /// Interprets a neighbour discovery message, given its source IP and MAC addresses.
     fn discovered(&self, icmp: &Icmpv6Slice<'_>, from: Ipv6Addr, mac: [u8; 6]) -> Option<FrameMeaning> {
         let IpAddr::V6(own) = self.ip else { return None };
         if !icmp.payload().starts_with(&own.octets()) {
@@ -220,7 +229,7 @@ impl StandInAddress {
         match icmp.icmp_type() {
             Icmpv6Type::NeighborAdvertisement(_) => (mac != self.mac).then_some(FrameMeaning::Duplicate),
             Icmpv6Type::NeighborSolicitation => {
-                // Whoever wants the address has none to be answered at.
+                // A sender that runs duplicate address detection has no address yet, so reply by multicast.
                 let solicited = !from.is_unspecified();
                 let (to, mac) = if solicited { (from, Some(mac)) } else { (ALL_STATIONS, None) };
                 let kind = NeighborAdvertisementHeader { router: false, solicited, r#override: true };
@@ -237,24 +246,26 @@ impl StandInAddress {
         if packet.sender_ipv4 == own.octets() {
             return (packet.sender_mac != self.mac).then_some(FrameMeaning::Duplicate);
         }
-        // Probes are answered too: whoever wants the address has to know that it is taken.
+        // ARP probes are answered too, so that their sender learns that the address is taken.
         let is_question = packet.operation == ArpOperation::REQUEST && packet.target_ipv4 == own.octets();
         let answer = || self.arp([own, packet.sender_ipv4.into()], Some(packet.sender_mac));
         is_question.then(|| FrameMeaning::Question { answer: answer() })
     }
 }
 
-/// The ports that an echo goes from and to. Each request has a port of its own, as each connection of a container has: to a
-/// packet filter that lets only answers through, echoes between the same two ports would be answers to those of the other
-/// host, and to those of the last minutes.
+/// Returns an echo's source and destination ports.
+///
+/// Each request has its own source port, like a container's connection. With fixed ports, a stateful firewall
+/// would accept echoes as replies to the other host's echoes, or to those of the last few minutes.
 fn ports(echo: &Echo) -> (u16, u16) {
     let [.., high, low] = echo.id.to_be_bytes();
-    // One of the ports for that purpose (RFC 6335 section 6).
+    // Use a port in the dynamic range (RFC 6335 section 6).
     let own = u16::from_be_bytes([high, low]) | 0xc000;
     if echo.reply { (PORT, own) } else { (own, PORT) }
 }
 
-/// What it means that a packet was too long, given its beginning, which the error quotes (RFC 792, RFC 4443 section 3.2).
+/// Parses the start of the original packet, as quoted in a "packet too big" error (RFC 792, RFC 4443 section
+/// 3.2).
 fn too_long(quoted: &[u8]) -> Option<FrameMeaning> {
     let packet = LaxIpSlice::from_slice(quoted).ok()?.0;
     let length = match &packet {

@@ -1,11 +1,13 @@
-//! Who has sent us echoes, for each request: so a report tells which of two directions is cut.
+//! Counts the echo requests that this host receives, by request and sender. The counts let `cli ping-mesh`
+//! tell which direction of a path is broken.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 
-/// Requests remembered, the latest ones. Anybody on the overlay may make up more.
+/// How many of the latest requests are tracked. The limit is needed because any sender in the overlay can
+/// invent request IDs.
 const REQUESTS: usize = 16;
-/// Senders counted for each.
+/// The maximum number of senders tracked per request.
 const SENDERS: usize = 8192;
 
 /// Counts of echoes by request and sender.
@@ -13,7 +15,7 @@ const SENDERS: usize = 8192;
 pub(crate) struct Senders(VecDeque<(u64, BTreeMap<IpAddr, u32>)>);
 
 impl Senders {
-    /// An echo of the request `id` came from this address.
+    /// Counts an echo of the request `id` from this address.
     pub(crate) fn count(&mut self, id: u64, from: IpAddr) {
         let at = self.0.iter().position(|(known, _)| *known == id).unwrap_or_else(|| {
             if self.0.len() == REQUESTS {
@@ -29,7 +31,7 @@ impl Senders {
         }
     }
 
-    /// How many echoes of the request came from this address.
+    /// Returns how many echoes of the request came from this address.
     pub(crate) fn of(&self, id: u64, from: IpAddr) -> u32 {
         let request = self.0.iter().find(|(known, _)| *known == id);
         request.and_then(|(_, senders)| senders.get(&from)).copied().unwrap_or_default()

@@ -1,10 +1,13 @@
-//! When keepalives are due, and what they have shown. The caller passes the time.
+//! Schedules keepalives between hosts, and infers from their replies whether a stateful firewall blocks an
+//! idle path. The caller passes in the current time and sends the packets.
 //!
-//! With IP in IP and WireGuard, a firewall takes all packets between two hosts for one flow, and probes from both sides open it for each
-//! other. So two hosts take turns: each sends a keepalive after a turn of silence, and the other only answers. That holds a stateful
-//! firewall open. The path is never idle for longer, so an answer also shows that the sender's containers can begin at any time.
+//! With IP-in-IP and WireGuard, a firewall sees all packets between two hosts as one flow, so probes from
+//! either side open it for the other. The two hosts therefore take turns: after an idle period (a *turn*),
+//! one sends a keepalive and the other only replies. This holds a stateful firewall open. The path is never
+//! idle for longer than a turn, so a reply also proves that the sender's containers can open a connection at
+//! any time.
 //!
-//! An answer shows nothing if other packets have passed during the turn.
+//! A reply proves nothing if other packets have passed during the turn.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,24 +15,27 @@ use std::time::{Duration, Instant};
 
 use overlay_api::wire::mesh::{Probe, ProbeTarget};
 
-/// The number of the request in the echoes that are keepalives.
+/// The request ID that marks an echo as a keepalive.
 pub(crate) const ID: u64 = 0;
 /// How often the caller asks what is due, and passes the tunnel's counters.
 pub(crate) const STEP: Duration = Duration::from_millis(500);
-/// The counters show the peer's keepalive a step late, which shortens the silence after it.
+/// The tolerance for the idle time. The counters show the peer's keepalive one step late, which shortens the
+/// measured idle time.
 const SLACK: Duration = Duration::from_millis(750);
 /// How long after the peer's keepalive was due this host sends another of its own.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
-/// How long a path counts as closed without another loss. One that is always busy is never tested again.
+/// How long a path is considered closed without a further loss. The verdict must expire, because a path that
+/// is always busy is never retested.
 const CLOSED_TTL: Duration = Duration::from_secs(600);
-/// The length of a keepalive of WireGuard itself. Those go on when the path is idle, so they are no traffic.
+/// The size of WireGuard's own keepalive packets. They continue on an idle path, so they do not count as
+/// traffic.
 const EMPTY_PACKET_BYTES: u64 = 32;
 
 #[derive(Debug)]
 pub(crate) struct Keepalives {
     /// How long after a peer's keepalive this host sends its own.
     turn: Duration,
-    /// By the bases of their subnets.
+    /// The peers, keyed by the base addresses of their subnets.
     peers: BTreeMap<IpAddr, Peer>,
 }
 
@@ -37,13 +43,13 @@ pub(crate) struct Keepalives {
 struct Peer {
     target: ProbeTarget,
     due: Instant,
-    /// The last keepalive to it.
+    /// The last keepalive sent to the peer.
     sent: Option<Attempt>,
-    /// When an echo last came from it.
+    /// The time of the last echo request from the peer.
     heard: Option<Instant>,
-    /// When a packet last went to it or came from it, as far as this host knows.
+    /// The time of the last known packet to or from the peer.
     busy: Instant,
-    /// What the tunnel has sent to it, and received.
+    /// The tunnel's counters of bytes sent to and received from the peer.
     bytes: Option<[u64; 2]>,
     verdict: Verdict,
 }
@@ -51,21 +57,23 @@ struct Peer {
 #[derive(Debug, Clone, Copy)]
 struct Attempt {
     at: Instant,
-    /// How long the path was silent before.
+    /// How long the path was idle before this keepalive.
     silence: Duration,
-    /// The peer's last echo before.
+    /// The time of the peer's last echo request before this keepalive.
     heard: Option<Instant>,
 }
 
-/// What the keepalives to one peer have shown. `proofs` counts the answers after a whole turn of silence, since the last loss.
+/// The state of the idle path to one peer. `proofs` counts the replies since the last loss that followed a
+/// full idle turn.
 #[derive(Debug, Clone, Copy)]
 enum Verdict {
     Untested,
-    /// It outlasts one answer without a silence, so that a round of probes does not undo it.
+    /// The path is open. This state survives one reply on a path that was not idle, so that a round of probes
+    /// does not reset it.
     Open {
         is_fresh: bool,
     },
-    /// One keepalive was lost after a silence. The peer or the network may have been down.
+    /// One keepalive was lost on an idle path. The peer or the network may just have been down.
     InDoubt {
         lost: Instant,
         answers: u8,
@@ -78,7 +86,8 @@ enum Verdict {
 }
 
 impl Verdict {
-    /// After a loss one proof is too little: a packet of the peer may have opened its firewall, and been lost at this host's.
+    /// Returns the state after a reply. After a loss, two proofs are required: a packet from the peer may
+    /// have opened the peer's firewall and then been dropped, unnoticed, by this host's.
     fn answered(self, is_proof: bool, now: Instant) -> Self {
         let more = u8::from(is_proof);
         match self {
@@ -101,7 +110,7 @@ impl Verdict {
         }
     }
 
-    /// A keepalive was lost after a silence.
+    /// Returns the state after a keepalive was lost on an idle path.
     fn lost(self, attempt: Attempt) -> Self {
         let closed = Self::Closed { lost: attempt.at, proofs: 0 };
         match self {
@@ -117,12 +126,13 @@ impl Keepalives {
         Self { turn, peers: BTreeMap::new() }
     }
 
-    /// Keepalives of two hosts that are closer than this have crossed, and no firewall forgets a flow so soon.
+    /// Returns the time within which the keepalives of two hosts count as simultaneous. No firewall expires a
+    /// flow this quickly.
     fn collision_window(&self) -> Duration {
         (self.turn / 2).min(Duration::from_secs(3))
     }
 
-    /// Forgets all other peers, and what it has seen of those whose address has changed.
+    /// Replaces the set of peers, and resets the state of any peer whose address has changed.
     pub(crate) fn set_peers(&mut self, targets: &[ProbeTarget], now: Instant) {
         let mut known = std::mem::take(&mut self.peers);
         for target in targets.iter().filter(|target| target.skip.is_none()) {
@@ -140,7 +150,8 @@ impl Keepalives {
         }
     }
 
-    /// Takes the tunnel's counters of the bytes to and from a peer. IP in IP has none, so there only echoes count as traffic.
+    /// Records the tunnel's byte counters for a peer. IP-in-IP has no such counters, so there only echoes
+    /// count as traffic.
     pub(crate) fn count(&mut self, peer: IpAddr, bytes: [u64; 2], now: Instant) {
         let Some(peer) = self.peers.get_mut(&peer) else { return };
         let before = peer.bytes.replace(bytes).unwrap_or(bytes);
@@ -149,7 +160,7 @@ impl Keepalives {
         }
     }
 
-    /// The peers that get a keepalive now.
+    /// Returns the peers whose keepalive is due, and records it as sent.
     pub(crate) fn take_due(&mut self, now: Instant) -> Vec<ProbeTarget> {
         let mut due = Vec::new();
         for peer in self.peers.values_mut().filter(|peer| peer.due <= now) {
@@ -160,7 +171,7 @@ impl Keepalives {
         due
     }
 
-    /// Takes the results of the keepalives that were due.
+    /// Records the results of the keepalives that were sent.
     pub(crate) fn finish(&mut self, results: &[Probe], now: Instant) {
         let collision_window = self.collision_window();
         for result in results {
@@ -169,7 +180,7 @@ impl Keepalives {
             if result.received > 0 {
                 peer.verdict = peer.verdict.answered(attempt.silence + SLACK >= self.turn, now);
             } else if !super::round::was_sent(result) {
-                // A peer is known before its route is there.
+                // Retry at once: a peer can be known before its route is installed.
                 peer.due = now;
             } else if attempt.silence >= collision_window {
                 peer.verdict = peer.verdict.lost(attempt);
@@ -179,20 +190,22 @@ impl Keepalives {
         }
     }
 
-    /// An echo of the request `id` came to this host, which has the address `own`.
+    /// Records an incoming echo of the request `id`. `own` is this host's address.
     pub(crate) fn heard(&mut self, id: u64, from: IpAddr, own: IpAddr, now: Instant) {
         let collision_window = self.collision_window();
         let Some(peer) = self.peers.get_mut(&from) else { return };
         (peer.busy, peer.heard) = (now, Some(now));
         if id == ID {
-            // Or both would send at the same moment for ever.
+            // After a collision the lower address goes first. Otherwise both hosts would keep sending
+            // simultaneously.
             let goes_first =
                 own < from && peer.sent.is_some_and(|sent| now.duration_since(sent.at) < collision_window);
             peer.due = now + if goes_first { self.turn / 2 } else { self.turn };
         }
     }
 
-    /// Whether this host can begin to send to the peer after a silence, as far as that was seen.
+    /// Returns whether this host can initiate traffic to the peer on an idle path, or `None` if that is
+    /// unknown.
     pub(crate) fn is_open(&self, peer: IpAddr) -> Option<bool> {
         match self.peers.get(&peer)?.verdict {
             Verdict::Open { .. } => Some(true),

@@ -1,4 +1,4 @@
-//! Two hosts with firewalls between them, simulated.
+//! Tests the keepalive logic by simulating two hosts behind stateful firewalls.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests")]
 
 use overlay_api::wire::mesh::Echo;
@@ -12,14 +12,15 @@ use crate::diagnosis::rounds::round::ProbeRound;
 
 const WIREGUARD_TURN: Duration = Duration::from_secs(7);
 
-/// Two hosts, in steps of a second.
+/// Two simulated hosts. Time advances in steps of one second.
 struct Pair {
     hosts: [Keepalives; 2],
-    /// For a host behind a firewall that lets in only replies: after how many idle seconds that forgets the flow.
+    /// The idle timeout in seconds of each host's firewall, which accepts only replies. `None` means no
+    /// firewall.
     timeouts: [Option<u64>; 2],
     /// The last second in which each firewall still knows the flow.
     open_until: [Option<u64>; 2],
-    /// What each host has sent and received.
+    /// The bytes that each host has sent and received.
     bytes: [[u64; 2]; 2],
     is_cut: bool,
     start: Instant,
@@ -63,7 +64,7 @@ impl Pair {
         !self.is_cut && (self.timeouts[to].is_none() || self.open_until[to] >= Some(self.second))
     }
 
-    /// Returns whether it arrives.
+    /// Sends a packet, and returns whether it arrives.
     fn packet(&mut self, from: usize, length: u64) -> bool {
         let arrives = self.can_begin(from);
         for (host, direction) in [(from, 0), (1 - from, 1)].into_iter().take(1 + usize::from(arrives)) {
@@ -89,7 +90,7 @@ impl Pair {
         }
     }
 
-    /// A container of the second host sends a packet in each of these seconds.
+    /// Runs the simulation while a container on the second host sends one packet per second.
     fn run_busy(&mut self, seconds: u64, length: u64) {
         for _ in 0..seconds {
             self.packet(1, length);
@@ -168,7 +169,7 @@ fn a_firewall_that_forgets_too_soon_is_found_and_so_is_its_cure() {
         pair.echo(7, 1);
         pair.run(3, &[0, 1]);
     }
-    assert_eq!(pair.seen()[0], None, "it has grown old");
+    assert_eq!(pair.seen()[0], None, "the verdict has expired");
 }
 
 #[test]
@@ -180,7 +181,7 @@ fn containers_packets_neither_show_a_path_open_nor_undo_that_it_was_closed() {
     pair.run_busy(CLOSED_TTL.as_secs() - 20, 128);
     assert_eq!(pair.seen()[0], Some(false));
     pair.run_busy(40, 128);
-    assert_eq!(pair.seen()[0], None, "the firewall may have been mended since");
+    assert_eq!(pair.seen()[0], None, "the firewall may have been fixed since");
     pair.run_busy(40, EMPTY_PACKET_BYTES);
     assert_eq!(pair.seen()[0], Some(true), "WireGuard's own keepalives hold it open");
 }

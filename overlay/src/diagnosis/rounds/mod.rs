@@ -1,14 +1,14 @@
-//! Decides which probes to send, and what their answers show. No I/O: [`super::probe`] has the sockets and
-//! passes the time.
+//! Decides which diagnostic probes to send, and evaluates the replies. This module performs no I/O:
+//! [`super::probe`] owns the sockets and passes in the current time.
 //!
 //! | file | tests |
 //! |---|---|
 //! | [`round`], [`heard`] | the path between two daemons, and which direction fails |
-//! | [`crossing`], [`frames`] | the path of containers' packets, between stand-ins for containers |
-//! | [`train`] | the shortcut |
+//! | [`path_mtu`], [`frames`] | the path of containers' packets, between probe endpoints (emulated containers) |
+//! | [`burst`] | the eBPF fast path |
 //! | [`port_check`] | whether each host can start a flow through a stateful firewall |
-//! | [`keepalive`] | the same without ports, or behind a closed one |
-//! | [`obstacles`] | this host's packet filter, after the start and after changes |
+//! | [`keepalive`] | whether an idle path stays open, if the tunnel has no port or its port is blocked |
+//! | [`blockers`] | this host's firewall rules, after the start and after changes |
 
 pub(super) mod crossing;
 pub(crate) mod frames;

@@ -1,27 +1,28 @@
-//! When overlayd probes for obstacles by itself, and what it may say of them. The caller passes the time.
+//! Schedules overlayd's background checks for blockers, such as firewall rules that drop overlay traffic, and
+//! decides which findings to report. The caller passes in the current time and runs the probes.
 //!
-//! Only probes that pass show that the way is free. After any other result overlayd looks again, because the
-//! kernel announces neither the end of a busy moment nor every cure.
+//! Only successful probes prove that the path is clear. After any other result overlayd checks again, because
+//! the kernel sends no notification when a temporary overload ends, nor for every kind of fix.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use overlay_api::wire::problem::Code;
 
-/// How long after a change to look: overlayd puts its own rules right first.
+/// The delay between a firewall change and the check. It lets overlayd repair its own rules first.
 pub(crate) const DELAY: Duration = Duration::from_secs(2);
-/// The time between two looks, where others change rules all the time.
+/// The interval between checks while other programs change rules constantly.
 const SPACING: Duration = Duration::from_secs(10);
-/// How many changes in a row get a look sooner than that.
+/// How many consecutive changes are checked promptly before throttling starts.
 const QUICK: u32 = 5;
-/// While probes do not pass, the pause between looks doubles up to this.
+/// While probes fail, the delay between checks doubles up to this limit.
 const LONGEST_PAUSE: Duration = Duration::from_secs(300);
 
 /// The result of one round of probes.
 #[derive(Debug)]
 pub(crate) enum Look {
     Passed,
-    /// They were lost or not sent. These obstacles were seen, which may be none.
+    /// The probes were lost or not sent. The set holds the blockers that were found, and may be empty.
     NotPassed(BTreeSet<(Code, String)>),
 }
 
@@ -29,12 +30,12 @@ pub(crate) enum Look {
 pub(crate) struct Obstacles {
     confirmed: BTreeSet<(Code, String)>,
     last_seen: BTreeSet<(Code, String)>,
-    /// Whether one was confirmed since probes last passed.
+    /// Whether a blocker was confirmed since probes last passed.
     was_blocked: bool,
     looked: Instant,
     due: Option<Instant>,
     pause: Duration,
-    /// Whether rules have changed since the last look.
+    /// Whether rules have changed since the last check.
     has_changed: bool,
     changes_in_a_row: u32,
 }
@@ -53,30 +54,31 @@ impl Obstacles {
         }
     }
 
-    /// When to look next; `None` if only after a change.
+    /// Returns the time of the next check, or `None` if none is needed until the rules change.
     pub(crate) fn due(&self) -> Option<Instant> {
         self.due
     }
 
-    /// What to warn of. It takes two looks in a row, because a starting program's rules may come before ours
-    /// for a moment.
+    /// Returns the blockers to warn about. A blocker must appear in two consecutive checks, because the rules
+    /// of a starting program may briefly precede overlayd's.
     pub(crate) fn confirmed(&self) -> &BTreeSet<(Code, String)> {
         &self.confirmed
     }
 
-    /// Somebody has changed the packet filter.
+    /// Records a change of the firewall rules, and schedules a check.
     pub(crate) fn note_change(&mut self, now: Instant) {
         if std::mem::replace(&mut self.has_changed, true) {
             return;
         }
-        // Somebody who mends something waits for the answer; programs that change rules all the time do not.
+        // Respond quickly to an operator who is fixing a rule, but throttle programs that change rules
+        // constantly.
         self.changes_in_a_row = if now < self.looked + SPACING { self.changes_in_a_row + 1 } else { 0 };
         self.pause = if self.changes_in_a_row > QUICK { SPACING } else { DELAY };
         let next = now + self.pause;
         self.due = Some(self.due.map_or(next, |due| due.min(next)));
     }
 
-    /// Returns whether the way has been blocked, and is now seen to be free.
+    /// Records the result of a check. Returns whether the path was blocked and is now clear.
     pub(crate) fn note_look(&mut self, look: Look, now: Instant) -> bool {
         (self.looked, self.has_changed) = (now, false);
         let Look::NotPassed(seen) = look else {
@@ -85,7 +87,8 @@ impl Obstacles {
             self.due = None;
             return std::mem::take(&mut self.was_blocked);
         };
-        // With a dead peer probes never pass, so a warning also ends when two looks have missed its cause.
+        // Probes to a dead peer never pass, so a warning is also cleared when two consecutive checks do not
+        // find its cause.
         self.confirmed.retain(|line| seen.contains(line) || self.last_seen.contains(line));
         self.confirmed.extend(seen.intersection(&self.last_seen).cloned());
         self.was_blocked |= !self.confirmed.is_empty();
@@ -104,7 +107,7 @@ mod tests {
         Look::NotPassed(lines.iter().map(|&line| (Code::PacketFilter, line.to_owned())).collect())
     }
 
-    /// An hour of virtual time. Returns the seconds at which overlayd looked, and what it said when.
+    /// Simulates one hour. Returns the seconds at which checks ran, and the reports with their times.
     #[expect(clippy::disallowed_methods, reason = "virtual time needs a start")]
     fn hour(changes: impl Fn(u64) -> bool, probes: impl Fn(u64) -> Look) -> (Vec<u64>, Vec<String>) {
         let start = Instant::now();

@@ -1,10 +1,13 @@
-//! The test whether a host's tunnel port lets in what another host begins.
+//! The packet format and the state of the port test, which checks whether a host's tunnel port accepts flows
+//! that another host initiates. This module performs no I/O.
 //!
-//! WireGuard sends from the port that it listens on. So for a stateful firewall or NAT both directions are one flow, which either host opens
-//! for the other by sending: probes through the tunnel pass, and containers' packets are lost after an idle time. A datagram from a new source
-//! port belongs to no flow that anybody has opened.
+//! WireGuard sends from the port on which it listens. A stateful firewall or NAT therefore sees both
+//! directions as one flow, which either host opens for the other by sending. Probes through the tunnel then
+//! pass, although containers' packets are lost after an idle period. The test sends from a new source port,
+//! which belongs to no established flow.
 //!
-//! A datagram is an [`Echo`], and behind it the base of the sender's subnet in 16 bytes. NAT leaves that alone.
+//! A datagram is an [`Echo`] followed by the base address of the sender's subnet, in 16 bytes. That
+//! identifies the sender even behind NAT.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -16,11 +19,11 @@ use overlay_types::{Family, ipv4, ipv6, number};
 /// How many datagrams to a host that listens must stay unanswered before its port counts as closed.
 const TRIES: u32 = 3;
 
-/// A question to the tunnel's port, or its answer.
+/// A probe to the tunnel's port, or the reply to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PortProbe {
     pub reply: bool,
-    /// The request it belongs to.
+    /// The ID of the `cli` request.
     pub id: u64,
     /// The base of the sender's subnet.
     pub from: IpAddr,
@@ -45,14 +48,15 @@ impl PortProbe {
         Some(Self { reply: echo.reply, id: echo.id, from })
     }
 
-    /// Reads what a raw socket for UDP has received, which has its IP header only by IPv4. Also returns the source port.
+    /// Parses a packet from a raw UDP socket, which includes the IP header only for IPv4. Also returns the
+    /// source port.
     pub(crate) fn from_raw(family: Family, packet: &[u8]) -> Option<(Self, u16)> {
         let ip_header = if family == Family::V4 { usize::from(packet.first()? & 0x0f) * 4 } else { 0 };
         let (header, payload) = UdpHeader::from_slice(packet.get(ip_header..)?).ok()?;
         Some((Self::decode(payload)?, header.source_port))
     }
 
-    /// With its UDP header, for a raw socket.
+    /// Encodes the probe with a UDP header, for a raw socket.
     pub(crate) fn to_raw(self, from: SocketAddr, to: SocketAddr) -> Option<Vec<u8>> {
         let payload = self.encode();
         let mut header = UdpHeader::without_ipv4_checksum(from.port(), to.port(), payload.len()).ok()?;
@@ -66,10 +70,10 @@ impl PortProbe {
     }
 }
 
-/// The bookkeeping of one test. Hosts are known by the bases of their subnets.
+/// The state of one port test. Hosts are identified by the base addresses of their subnets.
 #[derive(Debug)]
 pub(crate) struct PortTest {
-    /// Those that have not answered, and how often each was asked while it listened.
+    /// The hosts that have not replied, each with the number of probes sent while it was listening.
     waiting: BTreeMap<IpAddr, u32>,
     open: BTreeSet<IpAddr>,
 }
@@ -79,7 +83,8 @@ impl PortTest {
         Self { waiting: hosts.into_iter().map(|host| (host, 0)).collect(), open: BTreeSet::new() }
     }
 
-    /// The hosts to ask now. Silence means nothing before a host `is_listening`: it may get the request late.
+    /// Returns the hosts to probe now. An attempt counts only once the host `is_listening`, because it may
+    /// receive the `cli` request late.
     pub(crate) fn send(&mut self, is_listening: impl Fn(IpAddr) -> bool) -> Vec<IpAddr> {
         for (host, tries) in &mut self.waiting {
             *tries += u32::from(is_listening(*host));
@@ -97,7 +102,7 @@ impl PortTest {
         self.waiting.is_empty()
     }
 
-    /// Whether the port is open, for the hosts of which that is known.
+    /// Returns whether each host's port is open, omitting inconclusive results.
     pub(crate) fn finish(self) -> BTreeMap<IpAddr, bool> {
         let closed = self.waiting.into_iter().filter(|(_, tries)| *tries >= TRIES);
         closed.map(|(host, _)| (host, false)).chain(self.open.into_iter().map(|host| (host, true))).collect()

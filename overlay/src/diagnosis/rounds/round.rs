@@ -1,4 +1,5 @@
-//! The results of one round of probes: which were sent, which were answered, and how fast. The caller passes the time.
+//! Tracks one round of host-to-host echo probes: which were sent, which were answered, and their round-trip
+//! times. The caller passes in the current time and sends the packets.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,7 +18,7 @@ struct ProbeTally {
     error: Option<String>,
 }
 
-/// The bookkeeping of one request: what was sent, what came back.
+/// The probes sent and the replies received for one request.
 #[derive(Debug)]
 pub struct ProbeRound {
     id: u64,
@@ -33,23 +34,24 @@ impl ProbeRound {
         Self { id, targets, tallies }
     }
 
-    /// The addresses to send to, in order.
+    /// Returns the addresses to send to, in order.
     pub fn addresses(&self) -> Vec<IpAddr> {
         self.tallies.keys().copied().collect()
     }
 
-    /// The address of the containers' bridge on the host at this one. A refusal from there counts for the host.
+    /// Returns the address of the container bridge of the host whose overlay address is `host`. A refusal
+    /// from the bridge counts as a reply from the host.
     pub fn bridge_of(host: IpAddr) -> IpAddr {
         Family::of(host).address(number(host) + 1)
     }
 
-    /// The datagram of probe `sequence`.
+    /// Returns the datagram of probe `sequence`.
     pub fn echo(&self, sequence: u32) -> [u8; ECHO_BYTES] {
         Echo { reply: false, id: self.id, sequence }.encode()
     }
 
-    /// Probe `sequence` leaves for `to` at `now`. Called before sending, since an answer may come before the call
-    /// that sends returns.
+    /// Records that probe `sequence` is sent to `to`. Call this before sending, because the reply may arrive
+    /// before the send call returns.
     pub fn sent(&mut self, to: IpAddr, sequence: u32, now: Instant) {
         if let Some(tally) = self.tallies.get_mut(&to) {
             tally.sent += 1;
@@ -57,20 +59,20 @@ impl ProbeRound {
         }
     }
 
-    /// A probe to `to` could not be sent after all.
+    /// Records that a probe to `to` could not be sent.
     pub fn failed(&mut self, to: IpAddr, why: String) {
         if let Some(tally) = self.tallies.get_mut(&to) {
             tally.error.get_or_insert(why);
         }
     }
 
-    /// A datagram came from `from` at `now`. Returns whether it answers a probe of ours, for the first time.
+    /// Records a datagram from `from`. Returns whether it is the first reply to one of this round's probes.
     pub fn received(&mut self, from: IpAddr, datagram: &[u8], now: Instant) -> bool {
         self.answered(from, Echo::decode(datagram).filter(|echo| echo.reply), now)
     }
 
-    /// The kernel of the host at `to` has told us, at `now`, that nobody there takes this datagram of ours. So it has arrived, and an answer
-    /// has come back. Returns the same.
+    /// Records an ICMP port unreachable error for a datagram sent to `to`. It proves that both directions
+    /// work, so it counts as a reply. Returns whether it is the first reply to that probe.
     pub fn refused(&mut self, to: IpAddr, datagram: &[u8], now: Instant) -> bool {
         let before = self.tallies.range(..to).next_back().map(|(host, _)| *host);
         let host = before.filter(|host| Self::bridge_of(*host) == to).unwrap_or(to);
@@ -80,18 +82,18 @@ impl ProbeRound {
     fn answered(&mut self, from: IpAddr, echo: Option<Echo>, now: Instant) -> bool {
         let Some(echo) = echo.filter(|echo| echo.id == self.id) else { return false };
         let Some(tally) = self.tallies.get_mut(&from) else { return false };
-        // Forgotten once answered: a duplicate is not a second answer.
+        // Remove the probe, so that a duplicate reply is not counted.
         let Some(sent) = tally.waiting.remove(&echo.sequence) else { return false };
         tally.rtts_us.push(u64::try_from((now - sent).as_micros()).unwrap_or(u64::MAX));
         true
     }
 
-    /// Whether every probe was answered, so that waiting longer is of no use.
+    /// Returns whether every probe has been answered.
     pub fn is_complete(&self) -> bool {
         self.tallies.values().all(|t| t.waiting.is_empty())
     }
 
-    /// The result for every target, by subnet.
+    /// Returns the result for every target, sorted by subnet.
     pub fn finish(self) -> Vec<Probe> {
         let Self { targets, mut tallies, .. } = self;
         let result = |target: &ProbeTarget| match &target.skip {
@@ -123,7 +125,7 @@ fn probe(target: &ProbeTarget, mut tally: ProbeTally) -> Probe {
     }
 }
 
-/// Whether the kernel has accepted all echo requests of the probe.
+/// Returns whether the kernel has accepted all echo requests of the probe.
 pub(super) fn was_sent(probe: &Probe) -> bool {
     probe.error.as_deref().is_none_or(|error| error == NO_ANSWER)
 }
@@ -170,7 +172,7 @@ mod tests {
         assert!(!round.received(five, &reply(8, 1), at(301)), "another round's");
         assert!(!round.received(five, &reply(7, 9), at(301)), "never sent");
         assert!(!round.received(five, &round.echo(1), at(301)), "our own");
-        assert!(!round.received([10, 0, 0, 1].into(), &reply(7, 1), at(301)), "a stranger");
+        assert!(!round.received([10, 0, 0, 1].into(), &reply(7, 1), at(301)), "an unknown sender");
         assert!(!round.refused(five, &reply(7, 2), at(100)), "we have sent no answer");
         let last = Echo { reply: false, id: 7, sequence: 2 }.encode();
         assert!(!round.refused([172, 17, 5, 2].into(), &last, at(100)), "a container");

@@ -1,32 +1,35 @@
-//! Tests the shortcut between this host's stand-in and the peers': decides which echoes to send next, and evaluates the
-//! answers. The caller sends them, and pauses between rounds.
+//! Tests the eBPF fast path between this host's probe endpoint (an emulated container) and those of its
+//! peers. It decides which echoes to send next, and evaluates the replies. The caller sends them, and pauses
+//! between rounds.
 //!
-//! A packet train is a series of equal echoes. They form one flow, so the first takes the normal path and the rest take the
-//! shortcut. If those get no answer, control echoes that take the normal path ([`TtlChooser`]) are sent alongside. The
-//! shortcut is blamed only if all controls are answered, because a lossy link loses both kinds. The peer only has to answer,
-//! so it may be of any release.
+//! A burst is a series of identical echoes. They form one flow, so the first takes the slow path and the rest
+//! take the fast path. If those get no reply, control echoes that take the slow path ([`TtlChooser`]) are
+//! sent alongside. The fast path is blamed only if all controls are answered, because a lossy link loses both
+//! kinds. The peer only has to reply, so it may be of any release.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use super::frames::HOPS;
 
-/// The upper six bytes of the ids of a train's echoes, and of the controls. The lower two bytes select the port.
+/// The upper six bytes of the IDs of burst echoes and of control echoes. The lower two bytes select the port.
 const TRAIN: u64 = u64::from_be_bytes(*b"short\0\0\0");
 const BESIDE: u64 = u64::from_be_bytes(*b"usual\0\0\0");
 const PORT_BITS: u64 = 0xffff;
-/// This many answers show that the shortcut works. Two may have taken the normal path: the first, and one a second later.
+/// This many replies prove that the fast path works. Two may have taken the slow path: the first, and the
+/// revalidation a second later.
 const ENOUGH: u32 = 3;
-/// How many controls are sent. A link with random loss then looks like a broken shortcut less than once in 10,000 times.
+/// How many controls are sent. A link with random loss then looks like a broken fast path less than once in 10,000 times.
 const CONTROLS: u32 = 10;
 
-/// Chooses the TTL of a stand-in's echoes. To the shortcut, a changed TTL starts a new flow. So echoes with a changing TTL
-/// all take the normal path through the packet filter, like the first packets of containers.
+/// Chooses the TTL of the probe endpoint's echoes. The fast path treats a changed TTL as a new flow. So
+/// echoes with a varying TTL all take the slow path through the firewall, like the first packet of a
+/// container's flow.
 #[derive(Debug, Default)]
 pub(crate) struct TtlChooser(u8);
 
 impl TtlChooser {
-    /// The TTL of the next echo with this number, or of the answer to it.
+    /// Returns the TTL for the next echo request or reply with this ID.
     pub(crate) fn of(&mut self, id: u64) -> u8 {
         if id & !PORT_BITS == TRAIN {
             return HOPS;
@@ -36,7 +39,7 @@ impl TtlChooser {
     }
 }
 
-/// What one peer has answered.
+/// The numbers of replies from one peer.
 #[derive(Debug, Default)]
 struct Answers {
     train: u32,
@@ -53,18 +56,19 @@ pub(crate) struct PacketTrains {
 }
 
 impl PacketTrains {
-    /// Starts with the request's id, and the stand-ins that answer on the normal path.
+    /// Creates the test for the request `id` and the remote endpoints that reply over the slow path.
     pub(crate) fn new(id: u64, stations: impl IntoIterator<Item = IpAddr>) -> Self {
         let peers = stations.into_iter().map(|station| (station, Answers::default())).collect();
-        // Ports that differ from each other, and from that of the request's other echoes.
+        // Choose ports that differ from each other, and from that of the request's other echoes.
         let [train, beside] = [TRAIN | (id ^ 0x1000) & PORT_BITS, BESIDE | (id ^ 0x2000) & PORT_BITS];
         Self { train, beside, rounds: 0, peers }
     }
 
-    /// The next round: the destination and id of each echo. Empty when all are sent.
+    /// Returns the destination and ID of each echo in the next round. The list is empty when all have been
+    /// sent.
     pub(crate) fn send(&mut self) -> Vec<(IpAddr, u64)> {
         self.rounds = self.rounds.saturating_add(1);
-        // The train's echo goes first, so that it is overdue by the time the control is answered.
+        // The burst's echo goes first, so that it is overdue by the time the control is answered.
         let ids = match self.rounds.saturating_sub(ENOUGH) {
             0 => &[self.train][..],
             1..=CONTROLS => &[self.train, self.beside],
@@ -74,7 +78,7 @@ impl PacketTrains {
         open.flat_map(|(station, _)| ids.iter().map(|id| (*station, *id))).collect()
     }
 
-    /// An answer with this number came from `station`.
+    /// Records a reply with this ID from `remote`.
     pub(crate) fn received(&mut self, station: IpAddr, id: u64) {
         if let Some(answers) = self.peers.get_mut(&station) {
             answers.train = answers.train.saturating_add(u32::from(id == self.train));
@@ -82,16 +86,16 @@ impl PacketTrains {
         }
     }
 
-    /// Whether nothing more can be learnt.
+    /// Returns whether the result is final for every peer.
     pub(crate) fn is_complete(&self) -> bool {
         self.peers.values().all(|answers| answers.train >= ENOUGH || answers.beside >= CONTROLS)
     }
 
-    /// Whether the train came back, for each station where the answers tell.
+    /// Returns whether the fast path works for each remote endpoint, omitting inconclusive results.
     pub(crate) fn finish(self) -> BTreeMap<IpAddr, bool> {
         let verdict = |answers: &Answers| match answers.train {
             ENOUGH.. => Some(true),
-            // Not even the first echo was answered, so something other than the shortcut blocks this flow.
+            // Not even the first echo was answered, so something other than the fast path blocks this flow.
             0 => None,
             _ => (answers.beside >= CONTROLS).then_some(false),
         };
@@ -107,7 +111,8 @@ mod tests {
 
     const PEER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(172, 17, 6, 254));
 
-    /// Answers the echoes that `pass`, given how many were sent before and whether one had this TTL. Returns the verdict, and how many were sent.
+    /// Runs a test in which `pass` decides whether an echo is answered, given its index and whether its TTL
+    /// was seen before. Returns the verdict and the number of echoes sent.
     fn run(pass: impl Fn(u32, bool) -> bool) -> (Option<bool>, u32) {
         let (mut trains, mut hops) = (PacketTrains::new(7, [PEER]), TtlChooser::default());
         let (mut flows, mut sent) = (BTreeSet::new(), 0);

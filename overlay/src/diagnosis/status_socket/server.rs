@@ -1,4 +1,5 @@
-//! The status server: HTTP/1.1 on a Unix socket that only root may open.
+//! overlayd's status server: HTTP/1.1 on a Unix socket that only root may open. It serves the data path's
+//! status, packet captures and fast path pauses to `cli`, and accepts new pods from the CNI plugin.
 //!
 //! A connection serves one request. The number of connections is limited, and so is their time: a client that does not
 //! send its request or does not read the answer is disconnected after 5 s, so a capture always ends at its time limit.
@@ -40,21 +41,21 @@ use crate::host::system::file::Directory;
 use crate::problem::log_warn;
 use crate::separation::Separation;
 
-/// Connections served at the same time; more wait.
+/// The maximum number of concurrent connections. Further clients wait.
 const CONNECTIONS: usize = 16;
 
-/// How long a client may take over its request, and over reading the answer once all of it is there.
+/// The timeouts for a client to send its request, and to read the response once that is complete.
 const PATIENCE: [Duration; 2] = [Duration::from_secs(5); 2];
 
 /// Only root may open the socket, because a capture shows the traffic of all containers, and a pause slows it.
 const MODE: Mode = Mode::S_IRUSR.union(Mode::S_IWUSR);
 
-/// Why there is no status server.
+/// The reason why the status server cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum StatusError {
     #[error("{}: another overlayd answers there: stop it, or give each network a -subnet-file of its own", .0.display())]
     InUse(PathBuf),
-    /// There is something that is no socket; it is left alone.
+    /// The path exists but is not a socket. It is left untouched.
     #[error("{}: exists and is not a socket: remove it, or choose another path", .0.display())]
     NotASocket(PathBuf),
     #[error("{}: {doing}: {error}", path.display())]
@@ -69,7 +70,7 @@ pub struct StatusServer {
     patience: [Duration; 2],
 }
 
-/// A server at work. Dropping it ends the server, with all connections and captures, and removes the socket.
+/// A running server. Dropping it stops the server, with all connections and captures, and removes the socket.
 #[derive(Debug)]
 #[must_use = "dropping it ends the server"]
 pub struct Serving {
@@ -83,7 +84,7 @@ struct SocketFile {
     path: PathBuf,
     directory: Directory,
     name: OsString,
-    /// Differs from that of a later server's socket.
+    /// The file's device and inode, which distinguish it from a later server's socket.
     identity: (u64, u64),
 }
 
@@ -92,12 +93,12 @@ impl StatusServer {
     /// an overlayd that was killed, is replaced.
     ///
     /// # Errors
-    /// When another server answers on it, when it is no socket, or when the system refuses.
+    /// Fails if another server listens at the path, if the path is not a socket, or if a system call fails.
     pub fn bind(path: &Path) -> Result<Self, StatusError> {
         let failed =
             |doing| move |error: io::Error| StatusError::System { path: path.to_owned(), doing, error };
         let (directory, name) = Directory::make_for(path).map_err(failed("making its directory"))?;
-        match occupant(path).map_err(failed("seeing who is there"))? {
+        match occupant(path).map_err(failed("checking for a running server"))? {
             Occupant::Nobody => {}
             Occupant::Dead => {
                 directory.remove(&name).map_err(failed("removing a socket without a server"))?;
@@ -117,7 +118,7 @@ impl StatusServer {
         self.serve_with(source, None)
     }
 
-    /// The same, and takes the CNI plugin's word of new pods.
+    /// Serves like [`Self::serve`], and also passes new pods from the CNI plugin to `isolation`.
     pub(crate) fn serve_with(self, source: Arc<dyn Source>, separation: Option<Separation>) -> Serving {
         let task = tokio::spawn(accept(self.listener, self.patience, source, separation));
         Serving { task, _place: self.place }
@@ -139,7 +140,7 @@ impl Drop for SocketFile {
     }
 }
 
-/// What is at the socket's path.
+/// The state of the socket's path before binding.
 enum Occupant {
     Nobody,
     Dead,
@@ -154,7 +155,7 @@ fn occupant(path: &Path) -> io::Result<Occupant> {
         Ok(found) if !found.file_type().is_socket() => return Ok(Occupant::NotASocket),
         Ok(_) => {}
     }
-    // Not blocking: connecting to a socket whose backlog is full would wait.
+    // Use a non-blocking socket, because connecting would block if the backlog is full.
     let probe = stream_socket()?;
     match socket::connect(probe.as_raw_fd(), &UnixAddr::new(path)?) {
         Err(Errno::ECONNREFUSED) => Ok(Occupant::Dead),
@@ -207,7 +208,7 @@ async fn accept(
     }
 }
 
-/// One connection: one request, one answer.
+/// Serves the single request of one connection.
 async fn converse(
     stream: UnixStream,
     [for_request, for_answer]: [Duration; 2],
@@ -223,7 +224,7 @@ async fn converse(
         async move {
             let Some((separation, pod)) = pod else { return Ok::<_, Infallible>(response) };
             Ok(match separation.admit(pod).await {
-                Ok(()) => text(StatusCode::OK, "the pod's rules stand".to_owned()),
+                Ok(()) => text(StatusCode::OK, "the pod's rules are installed".to_owned()),
                 Err(why) => text(StatusCode::SERVICE_UNAVAILABLE, why.to_string()),
             })
         }
@@ -256,7 +257,7 @@ async fn passed(mut deadline: watch::Receiver<Instant>) {
 
 type Answer = Response<UnsyncBoxBody<Bytes, Infallible>>;
 
-/// The answer to a request, and how long it takes until the answer is complete.
+/// Returns the response to a request, and how long its body may take to complete.
 fn respond(request: &Request<Incoming>, source: &dyn Source) -> (Answer, Duration) {
     let query = request.uri().query().unwrap_or_default();
     let answer = match request.uri().path() {
@@ -281,7 +282,7 @@ fn respond(request: &Request<Incoming>, source: &dyn Source) -> (Answer, Duratio
     (answer, Duration::ZERO)
 }
 
-/// Refuses a request that has another method than this one.
+/// Builds a 405 response that names `method` as the allowed one.
 fn only(method: &'static str, request: &Request<Incoming>) -> Answer {
     let words = format!("{} is not possible here: use {method}", request.method());
     let mut answer = text(StatusCode::METHOD_NOT_ALLOWED, words);
@@ -296,15 +297,15 @@ fn pause(query: &str, source: &dyn Source) -> Answer {
         return text(StatusCode::BAD_REQUEST, format!("a pause takes ms=N, with a number from 0 to {most}"));
     };
     if !source.pause_shortcut(time) {
-        let words = "this overlayd has no shortcut to pause: all packets take the ordinary way already";
+        let words = "this overlayd has no fast path to pause: all packets already take the slow path";
         return text(StatusCode::NOT_IMPLEMENTED, words.to_owned());
     }
     let done = if time.is_zero() {
-        "the shortcut is not paused any more".to_owned()
+        "the fast path is not paused any more".to_owned()
     } else {
-        format!("the shortcut is paused for {time:?}")
+        format!("the fast path is paused for {time:?}")
     };
-    info!("{done}, as asked at the status socket");
+    info!("{done}, as requested through the status socket");
     text(StatusCode::OK, done)
 }
 

@@ -1,4 +1,5 @@
-//! The status server over real sockets: with its own client, and with clients that send or read nothing.
+//! Tests the status server over real sockets, with the real client and with clients that send or read
+//! nothing.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -16,7 +17,7 @@ use weft_test_support::wait::{LONG, PATIENCE};
 use super::super::doubles::{Fixed, kernel};
 use super::*;
 
-/// The patience of a server that must lose it.
+/// A server timeout that the test expects to expire.
 const SHORT: Duration = Duration::from_millis(100);
 
 struct Bench {
@@ -26,7 +27,7 @@ struct Bench {
 }
 
 impl Bench {
-    /// A server with an engine's source.
+    /// Starts a server whose data path supports captures.
     fn new() -> Self {
         Self::with_patience([LONG; 2])
     }
@@ -65,7 +66,7 @@ impl Bench {
         UnixStream::connect(self.path()).await.unwrap()
     }
 
-    /// As many connections as the server takes at once.
+    /// Opens as many connections as the server handles at once.
     async fn occupy(&self) -> Vec<UnixStream> {
         let mut streams = Vec::new();
         for _ in 0..CONNECTIONS {
@@ -74,7 +75,7 @@ impl Bench {
         streams
     }
 
-    /// Sends a request as it is and reads until the server has done with the connection.
+    /// Sends a raw request, and reads until the server closes the connection.
     async fn raw(&self, request: &str) -> String {
         let mut stream = self.connect().await;
         stream.write_all(request.as_bytes()).await.unwrap();
@@ -87,7 +88,7 @@ impl Bench {
 
     async fn wait_until_off(&self) {
         wait_until(|| !self.capture.is_on()).await;
-        // Off comes first, then it can be started again.
+        // A capture is switched off slightly before a new one can start.
         wait_until(|| self.capture.start(1).is_ok()).await;
     }
 }
@@ -109,7 +110,7 @@ async fn wait_until(mut condition: impl FnMut() -> bool) {
 
 async fn read_all(stream: &mut UnixStream) -> String {
     let mut text = Vec::new();
-    // A server that leaves resets the connection if there was more to read for it.
+    // Ignore errors: the connection is reset if the server closes it with unread data.
     let _ = timeout(PATIENCE, stream.read_to_end(&mut text)).await.unwrap();
     String::from_utf8_lossy(&text).into_owned()
 }
@@ -158,7 +159,7 @@ async fn a_socket_nobody_accepts_on_counts_as_live() {
     let _listener = listen(&path).unwrap();
     let address = UnixAddr::new(&path).unwrap();
     let mut waiting = Vec::new();
-    // Until the backlog is full.
+    // Connect until the backlog is full.
     loop {
         let client = stream_socket().unwrap();
         let outcome = socket::connect(client.as_raw_fd(), &address);
@@ -223,7 +224,7 @@ async fn wrong_requests_are_told_what_is_right() {
         ("POST /v1/datapath/pause HTTP/1.1", "400 Bad Request", "a number from 0 to 3600000"),
         ("POST /v1/datapath/pause?ms=-1 HTTP/1.1", "400 Bad Request", "a number from 0 to 3600000"),
         ("POST /v1/datapath/pause?ms=3600001 HTTP/1.1", "400 Bad Request", "a number from 0 to 3600000"),
-        ("POST /v1/datapath/pause?ms=3600000 HTTP/1.1", "501 Not Implemented", "no shortcut to pause"),
+        ("POST /v1/datapath/pause?ms=3600000 HTTP/1.1", "501 Not Implemented", "no fast path to pause"),
         ("HELP ME", "400 Bad Request", ""),
     ] {
         let answer = bench.raw(&format!("{line}\r\nHost: x\r\n\r\n")).await;
@@ -323,7 +324,7 @@ async fn a_client_that_waits_is_served_when_another_goes() {
 async fn silent_clients_are_left_and_others_get_their_turn() {
     let bench = Bench::with_patience([SHORT, LONG]);
     let mut silent = bench.occupy().await;
-    // It is one too many, so it can be left only after it has got its turn.
+    // This connection exceeds the limit, so it can time out only after it has been given a slot.
     let mut half = bench.connect().await;
     half.write_all(b"GET /v1/datapath HTTP/1.1\r\nHost:").await.unwrap();
     for stream in &mut silent {

@@ -1,15 +1,15 @@
-//! Which of the other hosts' addresses are alive. No I/O.
+//! Decides which addresses of remote containers may appear in DNS answers. This module performs no I/O.
 //!
-//! The store only says what a host has published last, and that it still renews its lease. So a host is also asked about those of its
-//! containers whose names are in use here.
+//! The store only shows what a host last published, and that the host still renews its lease. So overlayd
+//! also sends the host a liveness check for each container whose name was recently queried here.
 //!
-//! | the container's record | its host says | its address is |
+//! | container's record | result of the check | the address is |
 //! |---|---|---|
-//! | any | that the container lacks that address | never given |
-//! | is in the store | yes, or gives no useful answer | given |
-//! | is in the store | nothing, although it has answered before | given only if the name has no better one |
-//! | has lapsed: it went with its host's lease, or is from before a reboot | yes | given |
-//! | has lapsed | anything else | not given. [`known`](overlay_api::names::known) says whether the name still exists |
+//! | any | the container does not have the address | never served |
+//! | in the store | confirmed or inconclusive | served |
+//! | in the store | no response from a host that has responded before | served only if the name has no better one |
+//! | stale: expired with its host's lease, or saved before a reboot | confirmed | served |
+//! | stale | anything else | not served. [`known`](overlay_api::names::known) says whether the name still exists |
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -21,7 +21,7 @@ use overlay_types::Subnet;
 use super::index::{Claim, Target};
 use super::{Table, subnets};
 
-/// What a host has said about a [`Claim`].
+/// The result of the liveness check of a [`Claim`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Confirmed,
@@ -30,7 +30,8 @@ pub(crate) enum Verdict {
 }
 
 impl Table {
-    /// Applies the changes of one revision or more. If a host's own record goes, those of its containers lapse.
+    /// Applies the changes of one or more revisions. If a host's own record is deleted, its container records
+    /// are kept as stale.
     pub fn apply_all(&mut self, changes: Vec<Change>) {
         let deleted = changes.iter().filter(|(key, value)| value.is_none() && !key.contains('/'));
         let gone: BTreeSet<String> = deleted.map(|(key, _)| key.clone()).collect();
@@ -44,7 +45,7 @@ impl Table {
         }
     }
 
-    /// Takes these as the last records of hosts that have none now.
+    /// Adds stale records: the last known containers of hosts that have no current records.
     pub(crate) fn add_lapsed(&mut self, lapsed: Records) {
         for (key, value) in lapsed {
             self.lapse(key, value);
@@ -74,12 +75,12 @@ impl Table {
         self.lapsed.contains_key(&claim.key)
     }
 
-    /// `None` until its host has been asked.
+    /// Returns the result of the claim's liveness check, or `None` if it has not been checked.
     pub(crate) fn verdict(&self, claim: &Claim) -> Option<Verdict> {
         self.verdicts.get(claim).copied()
     }
 
-    /// Returns whether that changes anything.
+    /// Sets or clears the claim's verdict, and returns whether it has changed.
     pub(crate) fn set_verdict(&mut self, claim: &Arc<Claim>, verdict: Option<Verdict>) -> bool {
         let before = match verdict {
             Some(verdict) => self.verdicts.insert(Arc::clone(claim), verdict),
@@ -88,8 +89,8 @@ impl Table {
         before != verdict
     }
 
-    /// Notes whether a host answers. Returns whether that changes anything. Silence counts only after an answer, because a packet filter
-    /// may drop all our questions.
+    /// Records whether a host responds, and returns whether that has changed. A host is marked as
+    /// unresponsive only if it has responded before, because a firewall may drop all liveness checks.
     pub(crate) fn set_answering(&mut self, host: Subnet, is_answering: bool) -> bool {
         self.version += u64::from(is_answering && !self.answering.contains_key(&host));
         (is_answering || self.answering.contains_key(&host))
@@ -100,12 +101,12 @@ impl Table {
         self.answering.keys().copied().collect()
     }
 
-    /// `None` if this host has never answered.
+    /// Returns whether the host currently responds, or `None` if it never has.
     pub(crate) fn is_answering(&self, host: Subnet) -> Option<bool> {
         self.answering.get(&host).copied()
     }
 
-    /// Whether the address may be given to a client.
+    /// Returns whether the address may appear in an answer.
     pub(super) fn is_usable(&self, target: &Target) -> bool {
         match self.verdict(&target.claim) {
             Some(Verdict::Confirmed) => true,
@@ -114,12 +115,14 @@ impl Table {
         }
     }
 
-    /// Whether its container counts as there.
+    /// Returns whether the target's container is considered to exist: its record is current, or its host has
+    /// confirmed it.
     pub(super) fn is_present(&self, target: &Target) -> bool {
         !self.has_lapsed(&target.claim) || self.is_usable(target)
     }
 
-    /// The sorted addresses of those that are ready and alive, or else of all that may be.
+    /// Returns the sorted addresses of the usable targets that are ready and whose hosts respond. If there
+    /// are none, returns the addresses of all usable targets.
     pub(super) fn best<'a>(&self, targets: impl IntoIterator<Item = &'a Target>) -> Vec<IpAddr> {
         let mut targets: Vec<&Target> = targets.into_iter().filter(|it| self.is_usable(it)).collect();
         let is_good = |it: &&Target| it.is_ready && self.is_answering(it.claim.host) != Some(false);
@@ -133,14 +136,15 @@ impl Table {
         addresses
     }
 
-    /// Whether `client` is another host's overlayd, which may ask about this host's containers.
+    /// Returns whether `client` is another host's overlayd, which may ask about this host's containers.
     pub(crate) fn is_other_host(&self, client: IpAddr) -> bool {
         let Some(len) = self.own.first().map(|own| own.len()) else { return false };
         Subnet::containing(client, len)
             .is_some_and(|it| self.peers.contains(&it) && [it.base(), it.first_host()].contains(&client))
     }
 
-    /// The addresses of this host's container with that ID. `None` while there has been no list.
+    /// Returns the addresses of the local container with this ID, or `None` while the local containers are
+    /// not known yet.
     pub(crate) fn own_addresses(&self, id: &str) -> Option<Vec<IpAddr>> {
         let targets = self.local.names.get(id).into_iter().flatten();
         let own = targets.filter(|target| target.claim.key.eq_ignore_ascii_case(id));

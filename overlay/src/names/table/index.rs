@@ -1,4 +1,5 @@
-//! Containers by their names and addresses. No I/O.
+//! Indexes containers by name and by address, for forward and reverse DNS lookups. The table has one index
+//! for local containers and one for remote containers. This module performs no I/O.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,21 +14,22 @@ use super::PUBLIC_DOMAINS;
 #[derive(Debug, Default)]
 pub(super) struct Index {
     pub(super) names: BTreeMap<Name, Vec<Target>>,
-    /// What follows a dot in those.
+    /// The parent domains of the keys of `names`, with reference counts.
     pub(super) parents: Counts,
-    /// With the container's name, and its ID.
+    /// The targets by address, each with its container's name and ID.
     pub(super) reverse: BTreeMap<IpAddr, Vec<(Target, [Name; 2])>>,
-    /// By the project, and the host name that a container of it was given.
+    /// The targets by Compose project and explicit host name.
     pub(super) hostnames: BTreeMap<(Text, Name), Vec<Target>>,
 }
 
-/// What a record says about a container, in a form that its host can confirm.
+/// A record's claim that a container has an address. A liveness check asks the container's host to confirm
+/// it.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Claim {
     /// The record's key, which ends with the container's ID.
     pub(crate) key: String,
     pub(crate) address: IpAddr,
-    /// The first subnet of its host.
+    /// The first subnet of the container's host, which identifies that host.
     pub(crate) host: Subnet,
 }
 
@@ -36,9 +38,9 @@ pub(crate) struct Claim {
 pub(super) struct Target {
     pub(super) claim: Arc<Claim>,
     pub(super) address: IpAddr,
-    /// Its host's subnet with that address.
+    /// The subnet of the container's host that contains `address`.
     pub(super) subnet: Subnet,
-    /// Whether the name should lead here, if it has the choice.
+    /// Whether this address is preferred: the container is not withdrawn and, for a shared name, is healthy.
     pub(super) is_ready: bool,
     pub(super) is_service: bool,
 }

@@ -1,4 +1,5 @@
-//! What a name means to the container that asks: its project, networks and links decide. No I/O.
+//! Resolves a DNS name from the point of view of the querying container. The result depends on the
+//! container's Compose project, networks and links. This module performs no I/O.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -13,7 +14,7 @@ impl Found {
     /// A service that exists, and has no address now.
     pub(super) const DOWN: Self = Self { addresses: Vec::new(), is_service: true };
 
-    /// For a name that hides one of the outside; `None` without addresses.
+    /// Returns a result that takes precedence over external DNS, or `None` if there are no addresses.
     fn hiding(addresses: impl IntoIterator<Item = IpAddr>) -> Option<Self> {
         let addresses = Vec::from_iter(BTreeSet::from_iter(addresses));
         (!addresses.is_empty()).then_some(Self { addresses, is_service: true })
@@ -21,7 +22,7 @@ impl Found {
 }
 
 impl Table {
-    /// Whether this is the host, or a container with an address in the overlay.
+    /// Returns whether the client is this host, or a container with an address in the overlay.
     fn is_in_overlay(&self, client: IpAddr) -> bool {
         self.is_own(client) || self.client(client).is_some_and(|client| !client.joined.is_empty())
     }
@@ -30,8 +31,10 @@ impl Table {
         self.clients.get(self.ids.get(&address)?)
     }
 
-    /// What `name` means to whoever has the address `client`: a service of its own Compose project, or else what it means to all. While
-    /// that service does not run it has no address, lest the client log in to another application's database.
+    /// Resolves `name` as a service of the client's own Compose project, or else globally.
+    ///
+    /// A stopped service resolves to no address instead of falling back, so that the client cannot log in to
+    /// another application's database.
     pub fn lookup(&self, name: &str, client: IpAddr) -> Option<Found> {
         let client = self.client(client);
         let Some(project) = client.and_then(|client| client.compose.as_ref()?.project_name()) else {
@@ -45,8 +48,8 @@ impl Table {
         in_project.or_else(|| if is_service { Some(Found::DOWN) } else { self.find(name) })
     }
 
-    /// What `name` means without the zone. After the project's services, a neighbour in a private network comes before the strangers in
-    /// the overlay.
+    /// Resolves a name that lacks the zone suffix. The services of the client's project come first, then the
+    /// containers in its private networks, and then other containers in the overlay.
     pub fn lookup_short(&self, name: &str, client: IpAddr) -> Option<Found> {
         match self.client(client).filter(|own| own.asks_overlayd) {
             Some(own) => self.lookup_for_runtime(name, client, own),
@@ -55,7 +58,8 @@ impl Table {
     }
 
     fn lookup_near(&self, name: &str, client: IpAddr) -> Option<Found> {
-        // dockerd sends us the queries of all its networks. Those that have not joined the overlay keep their own meaning of `db`.
+        // dockerd forwards queries from all its networks. For clients outside the overlay, a short name such
+        // as `db` must not resolve to an overlay container.
         let is_in_overlay = self.is_in_overlay(client);
         let found = self.lookup(name, client).filter(|_| is_in_overlay);
         if found.as_ref().is_some_and(|found| found.is_service && *found != Found::DOWN) {
@@ -65,8 +69,12 @@ impl Table {
         own.and_then(|own| Found::hiding(self.private.find(name, &own.private))).or(found)
     }
 
-    /// The same for a container that asks overlayd alone. It also gets what its runtime would have answered: its links, its project's host
-    /// names, and `NAME.NETWORK`. As there, a container in one of its networks on this host hides a name of the outside.
+    /// Resolves a short name for a container that queries overlayd directly, bypassing its runtime's DNS
+    /// server.
+    ///
+    /// This also covers the names that the runtime would have resolved: link aliases, host names in the
+    /// project, and `NAME.NETWORK`. As with the runtime, a local container in one of the client's networks
+    /// shadows an external name.
     fn lookup_for_runtime(&self, name: &str, client: IpAddr, own: &LocalClient) -> Option<Found> {
         let neighbour = |address| self.client(address).filter(|other| !other.joined.is_disjoint(&own.joined));
         let linked = |name: &str| {
@@ -107,7 +115,7 @@ impl Table {
             .or_else(|| own.joined.iter().chain(&own.private).find_map(in_network))
     }
 
-    /// The containers on other hosts that have this host name in the project of `own`.
+    /// Returns the containers on other hosts that have this host name in the project of `own`.
     fn with_hostname(&self, name: &str, own: &LocalClient) -> impl Iterator<Item = &Target> + use<'_> {
         let key = own.project().filter(|_| !own.joined.is_empty()).cloned().zip(name.parse().ok());
         key.and_then(|key| self.remote.hostnames.get(&key))
@@ -116,7 +124,7 @@ impl Table {
             .filter(|it| self.is_peer(it))
     }
 
-    /// The containers on other hosts that `name` may mean to `client`, whether or not they are alive.
+    /// Returns the remote containers to which `name` may resolve for `client`, whether or not they are alive.
     pub(crate) fn claims(&self, name: &str, client: IpAddr) -> Vec<&Arc<Claim>> {
         let named =
             |name: &str| self.remote.names.get(name).into_iter().flatten().filter(|it| self.is_peer(it));
@@ -130,19 +138,20 @@ impl Table {
         targets.into_iter().map(|target| &target.claim).collect()
     }
 
-    /// Whether this is neither the host nor a container in its list.
+    /// Returns whether the client is neither this host nor a listed local container.
     pub fn is_unknown(&self, client: IpAddr) -> bool {
         let is_host = self.own.iter().any(|subnet| [subnet.base(), subnet.first_host()].contains(&client));
         !is_host && !self.ids.contains_key(&client)
     }
 
-    /// Whether `name` is `NAME.NETWORK` for a network of this host's containers.
+    /// Returns whether `name` is `NAME.NETWORK` for a network of this host's containers.
     pub fn is_in_network(&self, name: &str) -> bool {
         name.rsplit_once('.').is_some_and(|(_, network)| self.networks.contains(network))
     }
 
-    /// Whether `client` may be a container that has only just started, and its place in the list decides what `name` means: by its project,
-    /// or by an address in the overlay beside the one that it asks from.
+    /// Returns whether `client` may be a new container that is not listed yet, and whose entry would affect
+    /// how `name` resolves. The entry could reveal its project, or an overlay address besides the query's
+    /// source address.
     pub fn depends_on_unknown_client(&self, name: &str, client: IpAddr) -> bool {
         if !self.is_unknown(client) {
             return false;
@@ -150,7 +159,7 @@ impl Table {
         if !self.is_own(client) && self.find(name).is_some() || self.private.has(name) {
             return true;
         }
-        // The slash follows the dot.
+        // `/` follows `.` in ASCII, so this range covers all names that start with `name.`.
         let (from, to) = (format!("{name}."), format!("{name}/"));
         let range = (Bound::Included(from.as_str()), Bound::Excluded(to.as_str()));
         let longer =

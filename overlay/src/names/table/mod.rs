@@ -1,7 +1,9 @@
-//! The names of all hosts' containers. No I/O.
+//! The in-memory table from which the DNS server answers: the names and addresses of the containers on all
+//! hosts. This module performs no I/O.
 //!
-//! This host's containers come from its own list, so they have names while the store is away. The others come from the store's records,
-//! and count only with addresses in their host's subnets, and only while that host is a peer.
+//! Local containers come from this host's container list, so they resolve even while the store is
+//! unreachable. Remote containers come from the store's records. A remote address is accepted only if it lies
+//! in its host's subnets, and only while that host is a peer.
 
 mod alive;
 mod index;
@@ -25,41 +27,44 @@ pub(super) use self::index::Claim;
 use self::index::{Index, Target};
 use super::private::{NetworkId, PrivateNames};
 
-/// Top-level domains that a Compose project of the same name does not hide: `github` in the project `com` would be `github.com` for all.
+/// Top-level domains that a Compose project of the same name must not shadow. Otherwise the service `github`
+/// in the project `com` would replace `github.com` for all clients.
 const PUBLIC_DOMAINS: [&str; 6] = ["com", "edu", "gov", "io", "net", "org"];
 
 #[derive(Debug, Default)]
 pub struct Table {
     /// This host's subnets.
     own: Vec<Subnet>,
-    /// This host's containers by their IDs, also those outside the overlay.
+    /// The local containers by ID, including those outside the overlay.
     clients: BTreeMap<Text, LocalClient>,
-    /// Their IDs by their addresses.
+    /// The IDs of the local containers, by address.
     ids: BTreeMap<IpAddr, Text>,
     local: Index,
     private: PrivateNames,
-    /// The names of their networks, in lower case.
+    /// The names of the local containers' networks, in lower case.
     networks: BTreeSet<String>,
-    /// The addresses in the overlay of those that were given a host name.
+    /// The overlay addresses of the local containers that have an explicit host name, by that name.
     hostnames: BTreeMap<Name, Vec<IpAddr>>,
     /// The Compose services that this host knows of, whether they run or not.
     local_services: BTreeSet<Name>,
-    /// The names of its containers that do not run.
+    /// The names of the stopped local containers.
     stopped: BTreeSet<Name>,
     /// Whether it is known which containers this host has.
     has_list: bool,
-    /// All that the store has, this host's too.
+    /// All DNS records in the store, including this host's.
     records: Records,
-    /// The last records of containers whose hosts have none now.
+    /// Stale records: the last known containers of hosts that have no entry in `records` now.
     lapsed: Records,
-    /// The containers of both.
+    /// The index of the containers in `records` and `stale`.
     remote: Index,
+    /// The results of the liveness checks of remote containers.
     verdicts: BTreeMap<Arc<Claim>, Verdict>,
-    /// The hosts that have ever answered a question about a container, each with whether it still does.
+    /// The hosts that have ever answered a liveness check, and whether each still responds.
     answering: BTreeMap<Subnet, bool>,
-    /// Those of all hosts' records.
+    /// The Compose services that the hosts' records list.
     remote_services: Counts,
     drains: BTreeMap<Subnet, Drain>,
+    /// The names that exist even while they have no address.
     known: Known,
     peers: BTreeSet<Subnet>,
     /// Whether the other hosts' records have been read.
@@ -68,24 +73,26 @@ pub struct Table {
     version: u64,
 }
 
-/// A container of this host, as far as it decides what a name means.
+/// The properties of a local container that affect how its queries are resolved.
 #[derive(Debug)]
 struct LocalClient {
     compose: Option<Compose>,
+    /// Whether the container queries overlayd directly, bypassing its runtime's DNS server.
     asks_overlayd: bool,
     links: BTreeSet<(Name, Name)>,
-    /// Its networks in the overlay.
+    /// The container's networks in the overlay.
     joined: BTreeSet<NetworkId>,
-    /// Its networks outside the overlay.
+    /// The container's networks outside the overlay.
     private: BTreeSet<NetworkId>,
 }
 
 /// The addresses of a name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Found {
-    /// Sorted. A name whose containers are down has none.
+    /// The addresses in sorted order. The list is empty if the name's containers are down.
     pub addresses: Vec<IpAddr>,
-    /// Whether it is a name such as `db.shop`, or one that the runtime would have answered, which hides a name of the outside.
+    /// Whether the name takes precedence over external DNS. This holds for a service such as `db.shop`, and
+    /// for a name that the container runtime would have resolved.
     pub is_service: bool,
 }
 
@@ -126,13 +133,15 @@ impl Table {
         }
     }
 
-    /// Takes from this host's list what is there without running.
+    /// Records the services and the stopped containers from this host's list. They exist even if nothing is
+    /// running.
     pub fn set_present(&mut self, list: &List) {
         (self.local_services, self.stopped, self.has_list) =
             (list.services.clone(), list.stopped.clone(), true);
     }
 
-    /// Takes the records of before a reboot. Their addresses may be other containers' by now, so they have lapsed.
+    /// Loads records that were saved before a reboot. Container records are marked as stale, because their
+    /// addresses may belong to other containers by now.
     pub(super) fn recall(&mut self, records: Records) {
         let (lasting, others): (Records, Records) =
             records.into_iter().partition(|(key, _)| records::is_lasting(key));
@@ -142,7 +151,7 @@ impl Table {
         self.add_lapsed(others);
     }
 
-    /// What `cli drain` has asked of the host with these subnets.
+    /// Returns the `cli drain` request for the host with these subnets.
     pub(super) fn drain(&self, subnets: &[Subnet]) -> Option<Drain> {
         self.drains.get(subnets.first()?).cloned()
     }
@@ -151,7 +160,7 @@ impl Table {
         self.own.first().copied().map(server_address)
     }
 
-    /// How this host's record of its services has to change, if at all, and the value that it has now.
+    /// Returns the change that this host's services record needs, if any, and the record's current value.
     pub(super) fn change_of_services(
         &self,
         lease: &LeaseName,
@@ -186,7 +195,7 @@ impl Table {
         self.take_records(records.clone());
     }
 
-    /// The same without a copy of them. Deletions come first, as in [`records::changes`].
+    /// Replaces all records without copying them. Deletions come first, as in [`records::changes`].
     pub fn take_records(&mut self, records: Records) {
         let deleted = self.records.keys().filter(|key| !records.contains_key(*key));
         self.apply_all(deleted.map(|key| (key.clone(), None)).collect());
@@ -199,6 +208,7 @@ impl Table {
         self.is_complete = true;
     }
 
+    /// Applies one put or deletion from the store, and updates the indexes.
     pub fn apply(&mut self, (key, value): Change) {
         self.version += 1;
         let old = self.records.remove(&key);
@@ -217,7 +227,8 @@ impl Table {
             self.remote.remove(&key, &old);
         }
         let Some(value) = value else { return };
-        // The record itself, or all of a host that is back. `0` follows the slash.
+        // A new record replaces its stale copy, and a host's own record replaces all of that host's stale
+        // records. The range ends at `0`, which follows `/` in ASCII.
         let near = self.lapsed.range(key.clone()..format!("{key}0")).map(|(key, _)| key);
         let is_replaced = |old: &&String| **old == key || old[key.len()..].starts_with('/');
         let replaced: Vec<String> = near.filter(is_replaced).cloned().collect();
@@ -225,7 +236,7 @@ impl Table {
             self.drop_lapsed(&key);
         }
         if let Some((lease, container)) = records::container(&key, &value) {
-            // This is later news than a denial.
+            // The new record supersedes an earlier failed liveness check.
             let its = self.verdicts.iter_mut().filter(|(claim, _)| claim.key == key);
             its.filter(|(_, it)| **it == Verdict::Denied).for_each(|(_, it)| *it = Verdict::Unknown);
             self.remote.add(&key, &container, &subnets(&lease));
@@ -241,22 +252,24 @@ impl Table {
         &self.peers
     }
 
-    /// Whether a name that is not here is known to be nowhere.
+    /// Returns whether the other hosts' records have been loaded, so that a missing name is known not to
+    /// exist.
     pub fn is_complete(&self) -> bool {
         self.is_complete
     }
 
-    /// Grows whenever records or peers change.
+    /// Returns a counter that increases whenever records or peers change.
     pub fn version(&self) -> u64 {
         self.version
     }
 
-    /// Whether this is an address of this host's subnets.
+    /// Returns whether the address is in one of this host's subnets.
     pub fn is_own(&self, address: IpAddr) -> bool {
         self.own.iter().any(|subnet| subnet.contains(address))
     }
 
-    /// A name of the container with this address that leads to no other: its ID, if others have its name too.
+    /// Returns an unambiguous name for a reverse lookup: the container's name, or its ID if other containers
+    /// share that name.
     pub fn name_of(&self, address: IpAddr) -> Option<&Name> {
         let local = self.local.reverse.get(&address).into_iter().flatten();
         let remote = self.remote.reverse.get(&address).into_iter().flatten();
@@ -274,7 +287,7 @@ impl Table {
         local.chain(self.remote.names.get(name).into_iter().flatten().filter(|target| self.is_peer(target)))
     }
 
-    /// What a name means to all.
+    /// Resolves a name globally, without regard to the client's project or networks.
     fn find(&self, name: &str) -> Option<Found> {
         let targets: Vec<&Target> = self.targets(name).filter(|target| self.is_present(target)).collect();
         let is_service = targets.iter().any(|target| target.is_service);
@@ -282,12 +295,13 @@ impl Table {
             return Some(Found::DOWN);
         }
         let exists = !targets.is_empty() || self.known.has_word(name);
-        // Such a container has hidden the outside's name from its neighbours, and still does.
+        // A stopped local container keeps shadowing the external name, as it did for its neighbours while it
+        // ran.
         let is_service = is_service || targets.is_empty() && self.stopped.contains(name);
         exists.then(|| Found { addresses: self.best(targets), is_service })
     }
 
-    /// Whether a name exists that ends with a dot and this one.
+    /// Returns whether any subdomain of `name` exists.
     pub(super) fn has_names_below(&self, name: &str) -> bool {
         self.local.parents.has(name) || self.remote.parents.has(name) || self.known.has_project(name)
     }
