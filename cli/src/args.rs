@@ -1,4 +1,5 @@
-//! The commands of `cli` with their arguments.
+//! The top-level clap definition of `cli`. Most subcommands define their arguments and help text in the crate
+//! that implements them.
 
 use clap::{
     Parser, Subcommand,
@@ -26,7 +27,8 @@ pub(crate) struct Cli {
     pub(crate) command: Command,
 }
 
-// `help.rs` gives the visible commands their order. Only units and `cli cluster` run the hidden ones.
+// `help.rs` groups and orders the visible commands. The hidden ones are run only by systemd units and by
+// `cli cluster`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     #[command(visible_alias = "cluster-health")]
@@ -47,7 +49,7 @@ pub(crate) enum Command {
     #[command(flatten)]
     V3(v3::CliCommand),
     DockerOpts(docker_opts::DockerOptsArgs),
-    /// The network `weft` of this host, which Compose projects and podman's containers join
+    /// Manage this host's `weft` network for Compose projects and podman containers
     #[command(subcommand)]
     Network(network::NetworkCommand),
     #[command(hide = true)]
@@ -60,12 +62,12 @@ pub(crate) enum Command {
     Store(store::StoreCommandArgs),
     Backup(backup::BackupArgs),
     Migrate(migrate::MigrateArgs),
-    /// Makes and shows certificates: a whole set, or one by one from cfssl's files
+    /// Create and inspect certificates, for a whole cluster or from cfssl files
     #[command(subcommand)]
     Pki(pki::PkiCommand),
-    /// Runs a cluster of three hosts on this machine, with store, overlay and containers
+    /// Run a three-host demo cluster (store, overlay, containers) on this machine
     Demo(demo::DemoArgs),
-    /// Prints the completion script of a shell
+    /// Print a shell completion script
     #[command(after_help = "\
 Examples:
   cli completions bash > /etc/bash_completion.d/cli
@@ -77,13 +79,14 @@ Examples:
     },
 }
 
-/// Shows or changes the overlay network, and shows its packets on this host
+/// Show or change the overlay's configuration, and inspect this host's data path
 #[derive(Debug, clap::Args)]
 pub(crate) struct OverlayCommandArgs {
     #[command(subcommand)]
     pub(crate) command: OverlayCommand,
     /// Output format
-    // It has the type that the store's options give it, because clap shares its value with them.
+    // This must have the same type as `--output` in `StoreArgs`, because clap shares the value between the
+    // two.
     #[arg(long, short, global = true, default_value = "text", value_name = "FORMAT")]
     #[arg(value_parser = EnumValueParser::new().map(|format| match format {
         TextOrJson::Text => OutputFormat::Simple,
@@ -99,7 +102,8 @@ pub(crate) enum OverlayCommand {
 }
 
 impl Command {
-    /// The options for the store, if the command asks it and has none of etcdctl 3.
+    /// Returns the connection options if the command connects to the store. The etcdctl 3 commands return
+    /// `None`, because they have their own options.
     pub(crate) fn store_mut(&mut self) -> Option<&mut StoreArgs> {
         match self {
             Command::Health(args) => Some(&mut args.store),

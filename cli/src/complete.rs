@@ -1,4 +1,4 @@
-//! `cli completions`: prints the completion script of a shell.
+//! `cli completions`: generates a completion script for bash, zsh or fish from the clap definition.
 
 use std::io::{self, Write};
 
@@ -18,7 +18,7 @@ pub(crate) enum CompletionShell {
 /// Writes the script that completes `command`, without its hidden subcommands.
 ///
 /// # Errors
-/// Those of `out`.
+/// Returns any error from writing to `out`.
 pub(crate) fn print(shell: CompletionShell, command: &Command, out: &mut dyn Write) -> io::Result<()> {
     let generator = match shell {
         CompletionShell::Bash => clap_complete::Shell::Bash,
@@ -28,7 +28,8 @@ pub(crate) fn print(shell: CompletionShell, command: &Command, out: &mut dyn Wri
     // The generator would offer hidden subcommands too.
     let visible = command.get_subcommands().filter(|inner| !inner.is_hide_set()).cloned();
     let mut offered = Command::new("cli").version(env!("CARGO_PKG_VERSION")).subcommands(visible);
-    // Into memory first: the generator panics if its writer fails, and a closed pipe must not print anything.
+    // Generate into a buffer first. The generator panics if its writer fails, and a closed pipe must not
+    // cause a panic message.
     let mut script = Vec::new();
     clap_complete::generate(generator, &mut offered, "cli", &mut script);
     out.write_all(&script)

@@ -1,4 +1,5 @@
-//! The page that `cli --help` prints. clap lists all commands in one block, so this file lists them, grouped by purpose.
+//! Builds the top-level `cli --help` page. clap would list all commands in one block, so this module supplies
+//! a template that groups them by purpose.
 
 use std::fmt::Write as _;
 
@@ -26,7 +27,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
 
 const AFTER_OPTIONS: &str = "\
 Options can come before or after the command. `cli COMMAND --help` explains a command, and
-`cli get --help` lists the options for the store (--endpoints, --ca-file, --output, ...).
+`cli get --help` lists the store connection options (--endpoints, --ca-file, --output, ...).
 
 Examples:
   cli cluster up root@192.168.31.63 root@192.168.31.65 root@192.168.31.66

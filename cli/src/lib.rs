@@ -7,7 +7,7 @@
 //! | [`cli_install`] | `cluster` and `kube` |
 //! | [`cli_diagnose`] | `health`, `ping-mesh`, `containers`, `reach`, `drain` and `overlay datapath` |
 //! | [`cli_etcdctl`] | the commands of etcdctl, `backup`, `migrate` and `store` |
-//! | [`cli_common`] | none: it has the code that the others share |
+//! | [`cli_common`] | none: this crate has the code that the others share |
 
 mod args;
 mod complete;
@@ -26,7 +26,8 @@ use std::{
 use clap::{CommandFactory as _, FromArgMatches as _, Subcommand as _, error::ContextKind};
 use cli_install::cluster;
 use cli_install::kube;
-// Tests that parse a command line would read the user's variables too.
+// Linking this crate clears the developer's environment variables, which would otherwise affect tests that
+// parse a command line.
 #[cfg(test)]
 use weft_test_support as _;
 
@@ -49,13 +50,16 @@ use cli_etcdctl::{
 use args::{Cli, Command, OverlayCommand, OverlayCommandArgs};
 
 /// Runs the program with the process's arguments, and returns its exit code. `--version` prints `version`.
+///
+/// This is a multi-call binary: depending on the name under which it is invoked, it acts as `etcdctl`,
+/// `etcdutl` or a CNI plugin, among others.
 pub fn main(version: &'static str) -> ExitCode {
     let words: Vec<OsString> = std::env::args_os().collect();
     let api = std::env::var("ETCDCTL_API").unwrap_or_default();
     match (program_name(&words), api.as_str()) {
         (Some("etcdctl"), "3") => v3::etcdctl(&words),
         (Some("etcdutl"), _) => v3::etcdutl(&words),
-        // Runtimes give a plugin no arguments.
+        // Container runtimes invoke a CNI plugin without arguments.
         (Some("flannel"), _) => flannel_plugin::main(),
         (Some("weft"), _) if words.len() == 1 => flannel_plugin::main(),
         (Some("etcdctl"), "") | (_, "2") => run(&words, Api::V2, version),
@@ -67,8 +71,8 @@ pub fn main(version: &'static str) -> ExitCode {
     }
 }
 
-/// The named definitions of all command lines. Unlike `--help` they include hidden commands, flags and aliases, so a test can check that
-/// nothing released has been removed.
+/// Returns the clap definitions of all command lines, by name. Unlike `--help`, they include hidden commands,
+/// flags and aliases, so a test can check that nothing released has been removed.
 pub fn definitions() -> [(&'static str, clap::Command); 5] {
     [
         ("cli", Cli::command()),
@@ -79,8 +83,8 @@ pub fn definitions() -> [(&'static str, clap::Command); 5] {
     ]
 }
 
-/// Runs a command line of `cli`, or of a program that `cli` replaces. Both APIs have `user`, `role` and `auth`: `users` selects whose are
-/// meant.
+/// Runs a command line of `cli`, or of a program that `cli` replaces. Both etcd APIs have `user`, `role` and
+/// `auth` commands, and `auth_api` selects which API they apply to.
 fn run(words: &[OsString], users: Api, version: &'static str) -> ExitCode {
     if let Some(page) = manual::page(words) {
         // A pager may close the pipe.
@@ -122,7 +126,7 @@ fn usage(mut error: clap::Error, words: &[OsString]) -> ExitCode {
     }
     let hint = hint(words);
     if hint.is_some() {
-        // The hint is more useful than clap's guess by spelling.
+        // The hint is more useful than clap's spelling suggestion.
         error.remove(ContextKind::SuggestedSubcommand);
     }
     let _ = error.print();
@@ -143,7 +147,7 @@ fn usage(mut error: clap::Error, words: &[OsString]) -> ExitCode {
 fn hint(words: &[OsString]) -> Option<String> {
     match command_name(words)? {
         name @ ("put" | "del" | "txn") => Some(format!(
-            "{name} is a command of etcd's v3 API: run `cli kv {name}`, or set ETCDCTL_API=3 for a link called etcdctl"
+            "{name} is a command of etcd's v3 API: run `cli kv {name}`, or set ETCDCTL_API=3 when using the etcdctl symlink"
         )),
         name if v2::is_users_command(name) => {
             v2::understands_users(words).then(|| "for the users of the v2 API set ETCDCTL_API=2".to_owned())

@@ -1,8 +1,10 @@
-//! `cli help TOPIC`: the pages of the manual that messages refer to. Hosts have no other copy of them.
+//! `cli help TOPIC`: prints the manual pages that messages refer to. The pages are embedded in the binary,
+//! because hosts have no other copy of them.
 
 use std::ffi::OsString;
 
-/// No topic has the name of a command, whose help `cli help` prints too.
+/// The topics and their pages. A topic must not have the name of a command, because `cli help COMMAND` prints
+/// that command's help.
 const PAGES: [(&str, &str); 17] = [
     ("application", include_str!("../../docs/start/application.md")),
     ("by-hand", include_str!("../../docs/install/manual.md")),
@@ -23,13 +25,13 @@ const PAGES: [(&str, &str); 17] = [
     ("users", include_str!("../../docs/guides/users.md")),
 ];
 
-/// The page that this command line asks for.
+/// Returns the page if the command line is `cli help TOPIC`.
 pub(crate) fn page(words: &[OsString]) -> Option<&'static str> {
     let [_, help, topic] = words else { return None };
     PAGES.into_iter().find(|(name, _)| help == "help" && topic == name).map(|(_, page)| page)
 }
 
-/// For `cli --help`, in two lines.
+/// Returns the topic names on two lines, for `cli --help`.
 pub(crate) fn topics() -> String {
     PAGES
         .map(|(name, _)| name)

@@ -1,4 +1,6 @@
-//! `cli overlay config`: shows the network config in the store, and changes single keys of it. [`cli_common::network_config`] makes the new one.
+//! `cli overlay config`: shows the overlay's network config, which is a JSON value in the store, or changes
+//! individual settings in it. [`cli_common::network_config`] computes the edited config, and this module
+//! writes it with a compare-and-swap.
 
 use std::io::Write;
 
@@ -16,7 +18,7 @@ use overlay_api::keys::Condition;
 use serde_json::json;
 use store_client::Printable;
 
-/// Shows the network config, or changes single keys of it
+/// Show the network config, or change individual settings
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -26,10 +28,11 @@ Examples:
   cli overlay config Backend.Type=wireguard --dry-run
   cli overlay config --unset Backend.MTU
 
-All other keys stay. With another Backend.Type the tunnel keeps its UDP port, and keys that only the old backend has are removed. \
-Hosts use the new config once their overlayd has restarted. Secrets are shown as ***.
+All other keys are preserved. When Backend.Type changes, the tunnel keeps its UDP port, and keys that apply \
+only to the old backend are removed. Each host applies the new config when its overlayd restarts. Secrets \
+are shown as ***.
 
-Exit codes: 0 shown or changed; 1 refused, or the store does not answer; 2 usage")]
+Exit codes: 0 shown or changed; 1 refused, or the store is unreachable; 2 usage")]
 pub(crate) struct ConfigArgs {
     /// The keys to set; `cli help overlayd` lists them
     #[arg(value_name = "KEY=VALUE", value_parser = Setting::parse)]
@@ -37,13 +40,13 @@ pub(crate) struct ConfigArgs {
     /// Remove this key, so that its default applies
     #[arg(long, value_name = "KEY")]
     unset: Vec<String>,
-    /// Allow a backend that does not encrypt, in a network that does
+    /// Allow switching an encrypted network to a backend without encryption
     #[arg(long)]
     end_encryption: bool,
-    /// Show the change, and write nothing
+    /// Show the change without writing it
     #[arg(long)]
     dry_run: bool,
-    /// Key under which overlayd keeps its network in the store
+    /// Key prefix of the overlay network in the store
     #[arg(long, value_name = "KEY", default_value = hosts::NETWORK_PREFIX)]
     prefix: String,
     #[command(flatten)]
@@ -85,7 +88,7 @@ pub(crate) async fn run(args: &ConfigArgs, out: &mut (dyn Write + Send)) -> Resu
         let unknown = || format!("{key} may have been changed: `cli overlay config` shows it");
         match network.in_time(written).await.with_context(unknown)? {
             Err(error) if error.api_code() == Some(101) => {
-                bail!("{key} has been changed meanwhile: look at it, and try again")
+                bail!("{key} was changed by another client: review it and try again")
             }
             Err(error) if error.is_unavailable() => return Err(error).with_context(unknown),
             written => drop(written.with_context(|| format!("cannot write {key}"))?),
@@ -106,10 +109,10 @@ pub(crate) async fn run(args: &ConfigArgs, out: &mut (dyn Write + Send)) -> Resu
             if is_written {
                 "written. To apply it, on every host:"
             } else {
-                "not written. It would take, on every host:"
+                "not written. Applying it would require, on every host:"
             }
         )?;
-        to_open.iter().try_for_each(|packets| writeln!(out, "  let in {packets} from the other hosts"))?;
+        to_open.iter().try_for_each(|packets| writeln!(out, "  allow {packets} from the other hosts"))?;
         let then = if *restarts_containers { ", then the container runtime and the containers" } else { "" };
         writeln!(out, "  restart overlayd{then}")?;
     }

@@ -1,4 +1,5 @@
-//! `cli pki certinfo`, `version` and `print-defaults`: what cfssl prints without making anything.
+//! `cli pki certinfo`, `version` and `print-defaults`: the cfssl-compatible commands that only print
+//! information.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -16,10 +17,10 @@ use super::{LogArgs, print, read_input, usage};
 Example:
   cli pki certinfo -cert server.pem
 
-The output is cfssl's JSON. `cli pki inspect` shows more, and finds problems."
+The output is in cfssl's JSON format. `cli pki inspect` shows more detail and checks for problems."
 )]
 pub(crate) struct CertinfoArgs {
-    /// File with the certificate as PEM, or - for standard input
+    /// Certificate file in PEM format, or - for standard input
     #[arg(long, value_name = "FILE")]
     cert: Option<PathBuf>,
     #[arg(long, hide = true)]
@@ -36,14 +37,14 @@ pub(crate) struct CertinfoArgs {
     _log: LogArgs,
 }
 
-/// What `print-defaults` can print.
+/// The examples that `print-defaults` can print.
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
 pub(crate) enum Defaults {
     /// Signing profiles, for -config
     Config,
-    /// A request for a certificate
+    /// A certificate request
     Csr,
-    /// These names
+    /// The names of the available examples
     List,
 }
 
@@ -58,7 +59,8 @@ pub(super) fn certinfo(args: &CertinfoArgs) -> anyhow::Result<ExitCode> {
 }
 
 impl CertinfoArgs {
-    /// What to do where there is no -cert.
+    /// Returns the usage error for a missing `-cert`. If an unsupported cfssl flag was given, it suggests an
+    /// alternative.
     fn instead(&self) -> String {
         if let Some(file) = &self.csr {
             return format!("--csr is not supported: use `cli pki inspect {file}`");
@@ -77,7 +79,8 @@ impl CertinfoArgs {
     }
 }
 
-/// The form is cfssl's, the version ours: scripts look for the line, and people should see what they have.
+/// Prints Weft's version in cfssl's format. Scripts look for the `Version:` line, and users should see which
+/// tool they are running.
 pub(super) fn version() -> anyhow::Result<ExitCode> {
     let text = concat!("Version: ", env!("CARGO_PKG_VERSION"), "\nRuntime: Weft, in place of cfssl\n");
     print(text).context("standard output")?;

@@ -1,4 +1,5 @@
-//! `cli pki gencert`: makes a key and a certificate, with the flags, files and output of `cfssl gencert`.
+//! `cli pki gencert`: generates a key and a certificate, with the flags, input files and output of
+//! `cfssl gencert`. It can also create or renew a CA.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -34,18 +35,18 @@ Examples:
 The input files and the JSON on standard output have cfssl's format."
 )]
 pub(crate) struct GencertArgs {
-    /// Make a CA, whose certificate is signed by its own key
+    /// Create a new self-signed CA
     #[arg(long)]
     initca: bool,
-    /// Make a new certificate for the CA of -ca and -ca-key, valid for as long as the old one was
+    /// Renew the CA given by -ca and -ca-key, with the same validity period as before
     #[arg(long)]
     renewca: bool,
     #[command(flatten)]
     signer: SignerArgs,
-    /// Hosts, separated by commas, instead of those in the request
+    /// Comma-separated hosts that replace those in the request
     #[arg(long, value_name = "HOSTS")]
     hostname: Option<String>,
-    /// Common name, instead of the one in the request
+    /// Common name that replaces the one in the request
     #[arg(long, value_name = "NAME")]
     cn: Option<String>,
     #[command(flatten)]
@@ -53,13 +54,13 @@ pub(crate) struct GencertArgs {
     /// Write NAME.pem, NAME-key.pem and NAME.csr into this directory instead of printing JSON
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
-    /// Name of the files [default: ca, or the request's file name without -csr.json]
+    /// Base name of the output files [default: ca, or the request's file name without -csr.json]
     #[arg(long, value_name = "NAME", requires = "out")]
     name: Option<String>,
-    /// Replace files that exist
+    /// Overwrite existing files
     #[arg(long, requires = "out")]
     force: bool,
-    /// Request as cfssl's CSR JSON, or - for standard input; -renewca needs none
+    /// Certificate request in cfssl's CSR JSON format, or - for standard input. Not used with -renewca
     #[arg(value_name = "CSR_JSON", required_unless_present = "renewca")]
     request: Option<PathBuf>,
 }
@@ -87,7 +88,7 @@ pub(super) fn run(args: &GencertArgs) -> anyhow::Result<ExitCode> {
 }
 
 impl GencertArgs {
-    /// What is wrong with the combination of flags.
+    /// Returns a usage error if the combination of flags is invalid.
     fn usage_error(&self) -> Option<&'static str> {
         if self.renewca {
             return (self.initca || self.request.is_some())
@@ -97,10 +98,10 @@ impl GencertArgs {
         if !self.initca {
             return self.signer.usage_error();
         }
-        self.signer.ca().map(|_| "-initca makes a new CA, but -ca names an existing one: give one of them")
+        self.signer.ca().map(|_| "-initca creates a new CA, but -ca names an existing one: give one of them")
     }
 
-    /// The name of the files: `server` for `server-csr.json`.
+    /// Returns the base name of the output files, for example `server` for `server-csr.json`.
     fn file_name(&self) -> anyhow::Result<String> {
         if let Some(name) = &self.name {
             return Ok(name.clone());
@@ -113,7 +114,7 @@ impl GencertArgs {
         Ok(stem.strip_suffix("-csr").unwrap_or(stem).to_owned())
     }
 
-    /// Makes a CA, or a key and a certificate that the CA signs.
+    /// Generates a new CA, or a key and a certificate signed by the given CA.
     fn make(&self, request: &Path) -> anyhow::Result<Envelope> {
         let (file, mut request) = read_request(request, &self.log)?;
         if let Some(cn) = self.cn.as_ref().filter(|cn| !cn.is_empty()) {
@@ -130,7 +131,7 @@ impl GencertArgs {
         request.require_no_ca(&file)?;
         if request.subject.is_empty() && request.hosts.is_empty() {
             self.log.warn(format_args!(
-                "{file}: the request has no CN, names or hosts, so the certificate does not say whose it is"
+                "{file}: the request has no CN, names or hosts, so the certificate does not identify its owner"
             ));
         }
         let now = OffsetDateTime::now_utc();
@@ -152,7 +153,7 @@ impl GencertArgs {
     }
 }
 
-/// Makes a CA. If a key is given, it is used and not printed, as in cfssl.
+/// Creates a self-signed CA. As in cfssl, an existing key that is passed in is not included in the output.
 pub(super) fn new_ca(request: &CertRequest, key: Option<&Path>, log: &LogArgs) -> anyhow::Result<Envelope> {
     let (key, printed_key) = if let Some(source) = key {
         let (name, pem) = read_pem(source)?;
@@ -185,7 +186,8 @@ pub(super) fn read_request(path: &Path, log: &LogArgs) -> anyhow::Result<(String
     Ok((file, request))
 }
 
-/// The hosts of `-hostname`, which replace those of a request; `None` without any.
+/// Parses `-hostname`, whose hosts replace those in the request. Returns `None` if the flag is absent or
+/// empty.
 pub(super) fn hosts_of_flag(list: Option<&str>, log: &LogArgs) -> anyhow::Result<Option<Vec<Host>>> {
     let Some(list) = list.filter(|list| !list.is_empty()) else { return Ok(None) };
     let (hosts, empty): (Vec<&str>, Vec<&str>) = list.split(',').partition(|host| !host.trim().is_empty());

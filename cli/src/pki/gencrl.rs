@@ -1,4 +1,5 @@
-//! `cli pki gencrl`: makes a list of revoked certificates from their serial numbers, as `cfssl gencrl` does.
+//! `cli pki gencrl`: generates a certificate revocation list (CRL) from serial numbers, as `cfssl gencrl`
+//! does.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -18,18 +19,18 @@ use super::{LogArgs, print, read_input, usage};
 Example:
   cli pki gencrl serials.txt ca.pem ca-key.pem | base64 --decode > revoked.crl
 
-The list is printed as DER in base64. One of the three files may be - for standard input.")]
+The CRL is printed as base64-encoded DER. One of the three files may be - for standard input.")]
 pub(crate) struct GencrlArgs {
-    /// Serial numbers of the certificates, in decimal, one on each line
+    /// File with the serial numbers to revoke, in decimal, one per line
     #[arg(value_name = "SERIALS")]
     serials: PathBuf,
-    /// The certificate of the CA that signed them
+    /// Certificate of the issuing CA
     #[arg(value_name = "CA")]
     ca: PathBuf,
-    /// Its private key
+    /// Private key of the CA
     #[arg(value_name = "CA_KEY")]
     ca_key: PathBuf,
-    /// How long the list is valid; 0 stands for a week
+    /// Validity period of the CRL in seconds; 0 means one week
     #[arg(value_name = "SECONDS", default_value_t = 0)]
     seconds: u32,
     #[command(flatten)]

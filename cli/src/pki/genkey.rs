@@ -1,4 +1,5 @@
-//! `cli pki genkey`, `gencsr` and `selfsign`: what cfssl makes without a CA.
+//! `cli pki genkey`, `gencsr` and `selfsign`: the cfssl-compatible commands that generate keys, signing
+//! requests and self-signed certificates without an existing CA.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -17,7 +18,7 @@ use super::gencert::{new_ca, read_request};
 use super::signer::{ProfileArgs, read_pem};
 use super::{LogArgs, print};
 
-/// How long a certificate of `selfsign` is valid without a configuration: three months, as in cfssl.
+/// The default validity period for `selfsign`: three months, as in cfssl.
 const SELF_SIGNED_EXPIRY: Duration = Duration::from_secs(2_190 * 3_600);
 
 /// Flags of `cfssl genkey`, with one dash or two.
@@ -27,14 +28,14 @@ const SELF_SIGNED_EXPIRY: Duration = Duration::from_secs(2_190 * 3_600);
     after_help = "Example:\n  cli pki genkey server-csr.json | cli pki json -bare server"
 )]
 pub(crate) struct GenkeyArgs {
-    /// Make a CA, whose certificate is signed by its own key
+    /// Create a new self-signed CA
     #[arg(long)]
     initca: bool,
     #[command(flatten)]
     profile: ProfileArgs,
     #[command(flatten)]
     log: LogArgs,
-    /// Request as cfssl's CSR JSON, or - for standard input
+    /// Certificate request in cfssl's CSR JSON format, or - for standard input
     #[arg(value_name = "CSR_JSON")]
     request: PathBuf,
 }
@@ -51,7 +52,7 @@ pub(crate) struct GencsrArgs {
     key: PathBuf,
     #[command(flatten)]
     log: LogArgs,
-    /// Request as cfssl's CSR JSON, or - for standard input
+    /// Certificate request in cfssl's CSR JSON format, or - for standard input
     #[arg(value_name = "CSR_JSON")]
     request: PathBuf,
 }
@@ -64,17 +65,17 @@ pub(crate) struct GencsrArgs {
 Example:
   cli pki selfsign test.example.org server-csr.json | cli pki json -bare test
 
-Clients refuse such a certificate unless you make them trust it. For a cluster use `cli pki init`."
+Clients reject a self-signed certificate unless they are configured to trust it. For a cluster, use `cli pki init`."
 )]
 pub(crate) struct SelfsignArgs {
     #[command(flatten)]
     profile: ProfileArgs,
     #[command(flatten)]
     log: LogArgs,
-    /// Host of the certificate, beside those of the request
+    /// Host name for the certificate, in addition to those in the request
     #[arg(value_name = "HOSTNAME")]
     hostname: String,
-    /// Request as cfssl's CSR JSON, or - for standard input
+    /// Certificate request in cfssl's CSR JSON format, or - for standard input
     #[arg(value_name = "CSR_JSON")]
     request: PathBuf,
 }
@@ -116,7 +117,7 @@ pub(super) fn selfsign(args: &SelfsignArgs) -> anyhow::Result<ExitCode> {
     let now = OffsetDateTime::now_utc();
     let issued = self_signed_server(&request, &profile, &key, Serial::random()?, now)?;
     args.log.warn_all(&issued.warnings);
-    args.log.warn("a self-signed certificate is only for tests: no client can check whose it is");
+    args.log.warn("a self-signed certificate is only for tests: clients cannot verify who owns it");
     let envelope = Envelope {
         cert: Some(issued.cert_pem),
         csr: Some(issued.csr_pem),

@@ -1,4 +1,5 @@
-//! `cli pki init`: makes every certificate of a cluster.
+//! `cli pki init`: creates a CA and all certificates that a Weft cluster needs, and writes them to a
+//! directory. With `--kubernetes`, it delegates to the `kubernetes` module.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -18,17 +19,17 @@ use super::print;
 #[command(after_help = "\
 Examples:
   cli pki init --hosts 192.168.31.63,192.168.31.65,192.168.31.66 --out ssl
-  cli pki init --out ssl --reuse-ca --force       new certificates for the same hosts, by the same CA
+  cli pki init --out ssl --reuse-ca --force       reissue for the same hosts with the same CA
 
 Writes these files, and a -key.pem for each:
-  ca.pem          for the CA; no machine of the cluster needs its key
-  server.pem      for the store's members, as server and client (plus localhost, 127.0.0.1, ::1)
-  admin.pem       for the operator, as client
-  kube-proxy.pem  for kube-proxy, as client
-  overlay.pem     for overlayd, as client
+  ca.pem          the CA certificate; no host in the cluster needs its key
+  server.pem      server and client certificate for store members (plus localhost, 127.0.0.1, ::1)
+  admin.pem       client certificate for the operator
+  kube-proxy.pem  client certificate for kube-proxy
+  overlay.pem     client certificate for overlayd
 
   cli pki init --kubernetes --hosts 192.168.31.63 --nodes 192.168.31.65,192.168.31.66 --out kubernetes
-makes the certificates and kubeconfig files of a Kubernetes cluster")]
+creates the certificates and kubeconfig files for a Kubernetes cluster instead.")]
 pub(crate) struct InitArgs {
     #[command(flatten)]
     options: InitOptions,
@@ -63,7 +64,7 @@ pub(super) fn run(InitArgs { options: args, kubernetes }: &InitArgs) -> anyhow::
     Ok(ExitCode::SUCCESS)
 }
 
-/// The written files, one a line. Prints the warnings to stderr.
+/// Returns the paths of the written files, one per line, and prints the warnings to stderr.
 fn report(identities: &[Identity], dir: &Path) -> String {
     let mut text = String::new();
     for identity in identities {
@@ -77,7 +78,7 @@ fn report(identities: &[Identity], dir: &Path) -> String {
     text
 }
 
-/// Each warning once, with the names of the certificates that it is about.
+/// Returns each distinct warning with the names of the certificates that it applies to.
 fn warnings(identities: &[Identity]) -> Vec<(Vec<&'static str>, &Warning)> {
     let mut found: Vec<(Vec<&'static str>, &Warning)> = Vec::new();
     for identity in identities {

@@ -1,4 +1,4 @@
-//! The options of `cli pki init` that count with and without `--kubernetes`.
+//! Defines and validates the options of `cli pki init` that apply both with and without `--kubernetes`.
 
 use std::path::PathBuf;
 
@@ -19,19 +19,20 @@ pub(super) struct InitOptions {
     /// Addresses and names of the store's members, separated by commas [default with --reuse-ca: those in server.pem]
     #[arg(long, value_name = "HOSTS", required_unless_present = "reuse_ca")]
     pub(super) hosts: Option<String>,
-    /// Directory for the files; it is created if it does not exist
+    /// Output directory. It is created if it does not exist
     #[arg(long, value_name = "DIR")]
     pub(super) out: PathBuf,
-    /// Replace files that exist. Without --reuse-ca this replaces the CA too, and certificates of the old one are no longer accepted
+    /// Overwrite existing files. Without --reuse-ca this also replaces the CA, so certificates signed by the
+    /// old CA are no longer accepted
     #[arg(long)]
     pub(super) force: bool,
     /// Sign with the existing ca.pem and ca-key.pem in DIR, and keep them
     #[arg(long)]
     pub(super) reuse_ca: bool,
-    /// Algorithm of every key
+    /// Key algorithm
     #[arg(long, value_name = "ALGO", default_value = "rsa", value_parser = ["rsa", "ecdsa", "ed25519"])]
     key_algo: String,
-    /// Size of every key: rsa 2048, 3072, 4096; ecdsa 256, 384, 521 [default: 2048 or 256]
+    /// Key size in bits: rsa 2048, 3072, 4096; ecdsa 256, 384, 521 [default: 2048 or 256]
     #[arg(long, value_name = "BITS")]
     key_size: Option<u64>,
     /// How long the certificates are valid, as a Go duration
@@ -45,7 +46,8 @@ impl InitOptions {
             Some(hosts) => parse_hosts("--hosts", hosts)?,
             None => self.known_hosts(is_kubernetes).context("--hosts")?,
         };
-        // A certificate may have others, but no client looks for a server by them.
+        // A certificate can also contain email and URI names, but clients do not verify servers against
+        // those.
         if let Some(host) = hosts.iter().find(|host| !matches!(host, Host::Dns(_) | Host::Ip(_))) {
             bail!(
                 "--hosts: \"{host}\" is neither an address nor a name; write the host alone, as in 192.168.31.63"
@@ -60,7 +62,7 @@ impl InitOptions {
         Ok(ClusterSpec { hosts, key, expiry })
     }
 
-    /// The hosts of the server's certificate, which is to be replaced.
+    /// Returns the hosts in the existing server certificate, which is about to be replaced.
     fn known_hosts(&self, is_kubernetes: bool) -> anyhow::Result<Vec<Host>> {
         let (name, whose) =
             if is_kubernetes { ("apiserver.pem", "API servers") } else { ("server.pem", "store's members") };
@@ -74,7 +76,7 @@ impl InitOptions {
             Item::PrivateKey(_) | Item::Request(_) => &[],
         });
         let hosts = names.filter_map(|name| name.strip_prefix("IP:").or_else(|| name.strip_prefix("DNS:")));
-        // These are added in any case.
+        // Skip the names that are always added.
         let hosts = hosts.filter(|host| {
             !["127.0.0.1", "::1"].contains(host) && !pki::kubernetes::API_NAMES.contains(host)
         });
@@ -86,7 +88,7 @@ impl InitOptions {
         Ok(hosts)
     }
 
-    /// Checks that no file would be replaced. Done before the keys are made, because that takes longest.
+    /// Checks that no file would be overwritten. This runs before key generation, which is the slowest step.
     pub(super) fn check_no_file_exists(&self) -> anyhow::Result<()> {
         if self.force {
             return Ok(());
@@ -98,13 +100,13 @@ impl InitOptions {
         if paths.is_empty() { Ok(()) } else { bail!(self.exists_error(&paths)) }
     }
 
-    /// Lists files that exist, and says how to replace them.
+    /// Returns an error message that lists the existing files and explains how to overwrite them.
     pub(super) fn exists_error(&self, paths: &[PathBuf]) -> String {
         let list = paths.iter().map(|p| p.display().to_string()).collect::<Vec<_>>().join(", ");
         let advice = if self.reuse_ca {
             "to replace them and keep the CA, add --force"
         } else {
-            "to replace them and keep the CA, add --reuse-ca --force; --force alone makes a new CA too, and certificates of the old one \
+            "to replace them and keep the CA, add --reuse-ca --force; --force alone also creates a new CA, and certificates of the old one \
              are no longer accepted"
         };
         format!("these files exist: {list}; nothing was written ({advice})")

@@ -1,4 +1,5 @@
-//! `cli pki inspect`: shows certificates, keys and signing requests, and which of them belong together.
+//! `cli pki inspect`: prints the contents of certificates, keys and signing requests, and reports which keys
+//! and issuers match them.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -20,8 +21,8 @@ Examples:
   cli pki inspect ssl/*.pem
   cli pki inspect server.crt server.key ca.crt -o json
 
-If there is a NAME-key.pem beside NAME.pem, it is read too. The exit code is 1 if a file cannot be read, a \
-certificate is not valid now, or a key does not belong to its certificate.")]
+For each NAME.pem, a NAME-key.pem in the same directory is also read. The exit code is 1 if a file cannot be \
+read, a certificate is expired or not yet valid, or a key does not match its certificate.")]
 pub(crate) struct InspectArgs {
     /// Output format
     #[arg(short, long, value_name = "FORMAT", default_value = "text", value_parser = ["text", "json"])]
@@ -35,7 +36,7 @@ pub(crate) struct InspectArgs {
 #[derive(Debug, Serialize)]
 struct FileReport {
     file: String,
-    /// The path, to find `NAME-key.pem` beside `NAME.pem`.
+    /// The file's path, which is used to find the `NAME-key.pem` next to `NAME.pem`.
     #[serde(skip)]
     path: PathBuf,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -48,13 +49,13 @@ struct FileReport {
 struct ItemReport {
     #[serde(flatten)]
     item: Item,
-    /// The file with its private key.
+    /// The file that contains the matching private key.
     #[serde(skip_serializing_if = "Option::is_none")]
     private_key: Option<String>,
-    /// The file that should hold its private key, but holds another.
+    /// The file that was expected to contain the private key, but contains a different key.
     #[serde(skip_serializing_if = "Option::is_none")]
     wrong_private_key: Option<String>,
-    /// The file with the certificate of its issuer.
+    /// The file that contains the issuer's certificate.
     #[serde(skip_serializing_if = "Option::is_none")]
     signed_by: Option<String>,
 }
@@ -75,7 +76,8 @@ pub(super) fn run(args: &InspectArgs) -> anyhow::Result<ExitCode> {
     Ok(if valid { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// The given files, and behind each `NAME.pem` its `NAME-key.pem`, if that exists and is not given itself.
+/// Returns the given files, inserting `NAME-key.pem` after each `NAME.pem` if it exists and was not given
+/// explicitly.
 fn with_keys_beside(files: &[PathBuf]) -> Vec<PathBuf> {
     let mut all = Vec::new();
     for file in files {
@@ -90,7 +92,7 @@ fn with_keys_beside(files: &[PathBuf]) -> Vec<PathBuf> {
     all
 }
 
-/// The path of `NAME-key.pem` for `NAME.pem`.
+/// Returns the path of the `NAME-key.pem` next to `NAME.pem`.
 fn key_beside(cert: &Path) -> Option<PathBuf> {
     let stem = cert.file_name()?.to_str()?.strip_suffix(".pem").filter(|stem| !stem.ends_with("-key"))?;
     Some(cert.with_file_name(format!("{stem}-key.pem")))
@@ -133,7 +135,7 @@ fn find_relations(reports: &mut [FileReport]) {
             Item::PrivateKey(_) | Item::Request(_) => None,
         })
         .collect();
-    // One certificate and one key are compared with each other, whatever their files are called.
+    // If there is exactly one certificate and one key, expect them to match regardless of their file names.
     let a_pair = keys.len() == 1 && certificates.len() == 1;
     for report in reports {
         let beside = key_beside(&report.path);
@@ -146,7 +148,8 @@ fn find_relations(reports: &mut [FileReport]) {
             entry.private_key =
                 keys.iter().find(|(_, _, key)| belongs(key)).map(|(file, _, _)| (*file).clone());
             if let Item::Certificate(cert) = &entry.item {
-                // In a chain only the first certificate has its key in the file beside; the others are its CAs.
+                // In a chain, only the first certificate is expected to match the key file. The others are
+                // CAs.
                 if entry.private_key.is_none() && index == 0 {
                     let expected = keys.iter().find(|(_, path, _)| a_pair || Some(*path) == beside.as_ref());
                     entry.wrong_private_key = expected.map(|(file, _, _)| (*file).clone());
@@ -173,7 +176,7 @@ impl FileReport {
     }
 
     fn to_text(&self) -> String {
-        // A line end in a name would forge a line.
+        // Escape the name, because a newline in it could forge a line of output.
         let mut text = format!("{}\n", printable(&self.file));
         if let Some(error) = &self.error {
             // The error starts with the file's name, which the line above has already.

@@ -16,14 +16,14 @@ use super::{print, read_input, usage};
     after_help = "\
 Examples:
   cli pki gencert -initca ca-csr.json | cli pki json -bare ca -
-  cli pki json server answer.json
+  cli pki json server response.json
 
-Writes NAME.pem, NAME-key.pem and NAME.csr, if the JSON has them. Existing files are replaced only with --force, or if cli is called \
-through a link named cfssljson."
+Writes NAME.pem, NAME-key.pem and NAME.csr, if the JSON contains them. Existing files are overwritten only \
+with --force, or if cli is invoked through a symlink named cfssljson."
 )]
 #[expect(clippy::struct_excessive_bools, reason = "one for each of the command's switches")]
 pub(crate) struct JsonArgs {
-    /// The JSON is gencert's and not an API answer; both are recognised without this flag
+    /// The input is bare gencert output, not an API response. Optional, since the format is detected
     #[arg(long)]
     bare: bool,
     /// File with the JSON, or - for standard input
@@ -32,12 +32,12 @@ pub(crate) struct JsonArgs {
     /// Print the PEM instead of writing files
     #[arg(long)]
     stdout: bool,
-    /// Replace files that exist
+    /// Overwrite existing files
     #[arg(long)]
     force: bool,
     #[arg(long, hide = true)]
     version: bool,
-    /// Name of the files, with or without a directory in front
+    /// Base name of the output files, optionally with a directory
     #[arg(value_name = "NAME", default_value = "cert")]
     name: PathBuf,
     /// File with the JSON, or - for standard input
@@ -55,11 +55,11 @@ pub(super) fn run(args: &JsonArgs) -> anyhow::Result<ExitCode> {
     let (file, json) = read_input(args.file.as_ref().unwrap_or(&args.input))?;
     let envelope = Envelope::parse(&file, &json)?;
     if args.bare && is_api_answer(&json) {
-        // cfssljson would write nothing here, and not say so.
-        super::complain(format_args!("note: {file} is an API answer; -bare is not needed"));
+        // cfssljson would silently write nothing in this case.
+        super::complain(format_args!("note: {file} is an API response; -bare is not needed"));
     }
     if args.stdout {
-        // In cfssljson's order: some programs take the first block only.
+        // Keep cfssljson's order, because some programs read only the first PEM block.
         let parts = [&envelope.cert, &envelope.key, &envelope.csr].into_iter().flatten();
         let text: String = parts.flat_map(|pem| [pem.as_str(), "\n"]).collect();
         print(&text).context("standard output")?;
@@ -73,10 +73,11 @@ fn is_api_answer(json: &[u8]) -> bool {
     serde_json::from_slice::<serde_json::Value>(json).is_ok_and(|v| v.get("success").is_some())
 }
 
-/// The files for the parts of an envelope: `NAME-key.pem`, `NAME.pem` and `NAME.csr`.
+/// Returns the files for the parts that are present in cfssl's JSON output: `NAME-key.pem`, `NAME.pem` and
+/// `NAME.csr`.
 pub(super) fn envelope_files(envelope: &Envelope, name: &Path) -> Vec<File> {
     let with = |suffix: &str| {
-        // Not by with_extension, because a name may contain dots, as in etcd.example.org.
+        // `with_extension` would truncate a name that contains dots, such as `etcd.example.org`.
         let mut path = name.as_os_str().to_owned();
         path.push(suffix);
         PathBuf::from(path)
@@ -93,7 +94,8 @@ pub(super) fn envelope_files(envelope: &Envelope, name: &Path) -> Vec<File> {
     .collect()
 }
 
-/// Writes the files; the error names --force if some exist. A request that was signed is there already, and stays.
+/// Writes the files, and suggests `--force` if any already exist. A public file that already has the same
+/// contents, such as the request that was just signed, is skipped.
 pub(super) fn write(files: &[File], force: bool) -> anyhow::Result<()> {
     let is_there = |file: &&File| {
         file.access == Access::Public

@@ -1,4 +1,4 @@
-//! `cli pki init --kubernetes`: makes the certificates and kubeconfig files of a Kubernetes cluster.
+//! `cli pki init --kubernetes`: creates the certificates and kubeconfig files of a Kubernetes cluster.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -22,25 +22,27 @@ use super::{init_options::InitOptions, print};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct KubernetesArgs {
-    /// Make the certificates and kubeconfig files of a Kubernetes cluster instead, with a CA of its own. --hosts then names its API servers
+    /// Create the certificates and kubeconfig files for a Kubernetes cluster instead, with a separate CA.
+    /// --hosts then lists the API servers
     #[arg(long)]
     pub(super) kubernetes: bool,
-    /// With --kubernetes: the nodes with a kubelet, as 192.168.31.65,192.168.31.66 or web1=192.168.31.65. With --reuse-ca and without --hosts, only their files
-    /// are made
+    /// With --kubernetes: the nodes that run a kubelet, such as 192.168.31.65,192.168.31.66 or
+    /// web1=192.168.31.65. With --reuse-ca and without --hosts, only the nodes' files are created
     #[arg(long, value_name = "NODES", value_delimiter = ',', requires = "kubernetes", value_parser = parse_node)]
     nodes: Vec<Node>,
-    /// With --kubernetes: the addresses of services, as in the API server's --service-cluster-ip-range
+    /// With --kubernetes: the service CIDR, as in the API server's --service-cluster-ip-range
     #[arg(long, value_name = "NETWORK", default_value = "10.96.0.0/12", requires = "kubernetes", value_parser = first_service)]
     service_cidr: IpAddr,
-    /// With --kubernetes: where clients find the API server [default: port 6443 of the first of --hosts; without --hosts, that of admin.kubeconfig]
+    /// With --kubernetes: the API server URL for clients [default: port 6443 on the first of --hosts; without
+    /// --hosts, the URL in admin.kubeconfig]
     #[arg(long, value_name = "URL", requires = "kubernetes", value_parser = ApiServer::parse)]
     api_server: Option<ApiServer>,
 }
 
-/// Where clients find the API server.
+/// The API server address that is written into the kubeconfig files.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct ApiServer {
-    /// It has nothing that YAML gives a meaning to.
+    /// The URL, which contains no characters that would need escaping in YAML.
     url: String,
     /// The name that clients verify.
     host: Host,
@@ -60,7 +62,8 @@ impl ApiServer {
         Ok(ApiServer { url: text.clone(), host })
     }
 
-    /// The one that is given; or that of an earlier run, if the hosts are those of that run too; or the first host.
+    /// Returns `--api-server` if it is given. Otherwise uses the URL in an existing `admin.kubeconfig` if
+    /// `--hosts` is omitted, and finally falls back to the first host.
     fn choose(args: &InitOptions, given: &KubernetesArgs, first: &Host) -> anyhow::Result<ApiServer> {
         if let Some(given) = &given.api_server {
             return Ok(given.clone());
@@ -72,8 +75,9 @@ impl ApiServer {
             Some(url) => (url.to_owned(), path.display().to_string()),
             None => (format!("https://{}", HostPort::new(&first.to_string(), 6443)), "--hosts".to_owned()),
         };
-        ApiServer::parse(&url)
-            .map_err(|why| anyhow!("{source}: {url:?} is no URL of an API server. Give --api-server: {why}"))
+        ApiServer::parse(&url).map_err(|why| {
+            anyhow!("{source}: {url:?} is not a valid API server URL. Give --api-server: {why}")
+        })
     }
 }
 
@@ -84,14 +88,18 @@ fn parse_node(text: &str) -> anyhow::Result<Node> {
     if url::ip(name).is_some_and(|ip| ip.is_ipv6()) {
         bail!("a node cannot have the name {name}: write NAME={name}");
     }
-    ensure!(is_name, "{name:?} is not the name of a node: it has small letters, digits, - and . only");
-    ensure!(!NAMES.contains(&name), "{name:?} is the name of another file");
+    ensure!(is_name, "{name:?} is not a valid node name: use only lowercase letters, digits, - and .");
+    ensure!(
+        !NAMES.contains(&name),
+        "{name:?} cannot be a node name, because another generated file has that name"
+    );
     let address: Option<IpAddr> =
         address.map(|ip| url::ip(ip).with_context(|| format!("{ip:?} is not an address"))).transpose()?;
     Ok(Node { name: name.to_owned(), address })
 }
 
-/// The address of the service `kubernetes`: the first one of the network, or of the first of two networks.
+/// Returns the cluster IP of the `kubernetes` service, which is the first host address of the first service
+/// CIDR.
 fn first_service(networks: &str) -> anyhow::Result<IpAddr> {
     let first = networks.split(',').next().unwrap_or_default();
     let network = first.parse::<Subnet>().ok().filter(|network| *network != Subnet::host(network.base()));

@@ -1,7 +1,8 @@
-//! `cli pki`: makes and shows certificates.
+//! `cli pki`: creates and inspects certificates.
 //!
-//! `init` makes every certificate of a cluster; `inspect` shows what is in a file; the others take the command lines
-//! of `cfssl` and `cfssljson`. The rules are in the `pki` library; the flags, files and texts are here.
+//! `init` creates all certificates for a cluster, and `inspect` shows the contents of a file. Most other
+//! subcommands accept the command lines of `cfssl` and `cfssljson`. The certificate logic is in the `pki`
+//! crate. This module handles flags, files and messages.
 
 mod certinfo;
 mod gencert;
@@ -35,41 +36,41 @@ pub(crate) use refused::instead;
 /// The certificate commands.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum PkiCommand {
-    /// Makes the certificates of a whole cluster: a CA, the store's, and those of its clients
+    /// Create a cluster's CA and the certificates for the store and its clients
     Init(init::InitArgs),
-    /// Makes a key and a certificate from cfssl's JSON files, with cfssl's flags
+    /// Generate a key and a certificate from JSON files, like `cfssl gencert`
     Gencert(gencert::GencertArgs),
-    /// Writes the certificate and key that gencert prints into files, as cfssljson does
+    /// Write the output of gencert to certificate and key files, like cfssljson
     Json(json::JsonArgs),
-    /// Shows certificates, keys and signing requests
+    /// Inspect certificates, keys and certificate signing requests
     Inspect(inspect::InspectArgs),
-    /// Makes a key and a signing request from cfssl's JSON file
+    /// Generate a key and a signing request (CSR) from a cfssl JSON file
     Genkey(genkey::GenkeyArgs),
-    /// Makes a signing request for an existing key
+    /// Generate a signing request (CSR) for an existing key
     Gencsr(genkey::GencsrArgs),
-    /// Signs a signing request
+    /// Sign a certificate signing request (CSR)
     Sign(sign::SignArgs),
-    /// Revokes certificates: writes the list by which the store refuses them
+    /// Revoke certificates by writing a revocation list (CRL) for the store
     Revoke(revoke::RevokeArgs),
-    /// Prints a list of revoked certificates, made from their serial numbers as in cfssl
+    /// Generate a revocation list (CRL) from serial numbers, like `cfssl gencrl`
     Gencrl(gencrl::GencrlArgs),
-    /// Makes a key and a self-signed certificate, for tests
+    /// Generate a key and a self-signed certificate, for testing
     Selfsign(genkey::SelfsignArgs),
-    /// Shows a certificate as cfssl's JSON
+    /// Print a certificate in cfssl's JSON format
     Certinfo(certinfo::CertinfoArgs),
-    /// Prints examples of cfssl's JSON files
+    /// Print an example cfssl JSON file
     PrintDefaults {
-        /// Which file
+        /// The example to print
         name: certinfo::Defaults,
     },
-    /// Prints the version, as cfssl does
+    /// Print the version in cfssl's format
     Version,
 }
 
-/// cfssl's flag for what is logged.
+/// cfssl's `-loglevel` flag.
 #[derive(Debug, clap::Args)]
 struct LogArgs {
-    /// What to log, from 0 (everything) to 5 (only fatal errors); from 3 on there are no warnings
+    /// Log level, from 0 (everything) to 5 (only fatal errors). Level 3 and above suppress warnings
     #[arg(long, value_name = "LEVEL", default_value_t = 1, value_parser = clap::value_parser!(u8).range(0..=5))]
     loglevel: u8,
 }

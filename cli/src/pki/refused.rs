@@ -1,4 +1,5 @@
-//! The commands of cfssl that `cli pki` does not have, and what to use instead.
+//! Lists the cfssl commands that `cli pki` does not implement, so that the usage error can suggest an
+//! alternative.
 
 use std::ffi::OsString;
 
@@ -14,7 +15,7 @@ const REFUSED: [(&str, &str); 9] = [
          with `cli pki inspect bundle.pem`",
     ),
     ("crl", NO_REVOCATION),
-    ("info", "it asks a server of cfssl about its CA: use `cli pki inspect ca.pem` instead"),
+    ("info", "it queries a cfssl server for its CA: use `cli pki inspect ca.pem` instead"),
     ("ocspdump", NO_REVOCATION),
     ("ocsprefresh", NO_REVOCATION),
     ("ocspserve", NO_REVOCATION),
@@ -23,7 +24,7 @@ const REFUSED: [(&str, &str); 9] = [
     ("serve", NO_SERVER),
 ];
 
-/// What to use instead, for a command line that asks for one of them.
+/// Returns an error message with an alternative if the command line invokes an unsupported cfssl command.
 pub(crate) fn instead(words: &[OsString]) -> Option<String> {
     let [_, pki, command, ..] = words else { return None };
     let (name, instead) = REFUSED.iter().find(|(name, _)| pki == "pki" && command == name)?;

@@ -1,4 +1,5 @@
-//! `cli pki revoke`: writes the list of certificates that the store is not to accept any more.
+//! `cli pki revoke`: creates or extends a certificate revocation list (CRL), so that the store rejects the
+//! revoked certificates.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -16,18 +17,19 @@ use super::signer::read_pem;
 Example:
   cli pki revoke --ca ssl/ca.pem --ca-key ssl/ca-key.pem --out crl.pem overlay.pem
 
-Copy the list to every member, to the file that ETCD_CLIENT_CRL_FILE names: the next connections are checked by it.")]
+On every member, copy the CRL to the path in ETCD_CLIENT_CRL_FILE. New connections are then checked against \
+it.")]
 pub(crate) struct RevokeArgs {
-    /// Certificates, PEM
+    /// Certificates to revoke, in PEM format
     #[arg(required = true, value_name = "CERTIFICATE")]
     certificates: Vec<PathBuf>,
-    /// The certificate of the CA that signed them
+    /// Certificate of the issuing CA
     #[arg(long, value_name = "FILE", default_value = "ca.pem")]
     ca: PathBuf,
-    /// Its private key
+    /// Private key of the CA
     #[arg(long, value_name = "FILE", default_value = "ca-key.pem")]
     ca_key: PathBuf,
-    /// The list to write; if it exists, the certificates are added to it
+    /// CRL file to write. If it exists, the certificates are added to it
     #[arg(long, value_name = "FILE", default_value = "crl.pem")]
     out: PathBuf,
 }

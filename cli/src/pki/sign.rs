@@ -1,4 +1,5 @@
-//! `cli pki sign`: signs a request that somebody else has made, as `cfssl sign` does.
+//! `cli pki sign`: issues a certificate for an existing certificate signing request (CSR), as `cfssl sign`
+//! does.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -26,15 +27,15 @@ Examples:
 pub(crate) struct SignArgs {
     #[command(flatten)]
     signer: SignerArgs,
-    /// Hosts, separated by commas, instead of those in the request
+    /// Comma-separated hosts that replace those in the request
     #[arg(long, value_name = "HOSTS")]
     hostname: Option<String>,
-    /// The request, as a flag
+    /// Signing request, as an alternative to the CSR argument
     #[arg(long, value_name = "FILE", conflicts_with = "request")]
     csr: Option<PathBuf>,
     #[command(flatten)]
     log: LogArgs,
-    /// Signing request as PEM, or - for standard input
+    /// Signing request in PEM format, or - for standard input
     #[arg(value_name = "CSR", required_unless_present = "csr")]
     request: Option<PathBuf>,
     #[arg(hide = true)]

@@ -1,4 +1,5 @@
-//! The flags of `gencert` and `sign` that choose the CA and what it grants.
+//! The cfssl-compatible flags with which `cli pki gencert` and `cli pki sign` select the signing CA and the
+//! signing profile, and the code that loads both.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -12,40 +13,41 @@ use time::OffsetDateTime;
 
 use super::LogArgs;
 
-/// As in cfssl. In Go an empty value is the same as none, and scripts pass empty variables.
+/// The flags that select the CA. As in cfssl, an empty value counts as unset, because scripts pass empty
+/// variables.
 #[derive(Debug, clap::Args)]
 pub(super) struct SignerArgs {
     /// The CA's certificate: a file, or env:VARIABLE
     #[arg(long, value_name = "FILE", value_parser = maybe_empty())]
     ca: Option<PathBuf>,
-    /// The CA's private key, in the same form; with -initca, an existing key for the new CA
+    /// The CA's private key: a file, or env:VARIABLE. With -initca, an existing key for the new CA
     #[arg(long, value_name = "FILE", value_parser = maybe_empty())]
     ca_key: Option<PathBuf>,
     #[command(flatten)]
     pub(super) profile: ProfileArgs,
     #[arg(long, hide = true)]
     remote: Option<String>,
-    /// Of use with -remote only
+    /// Ignored, because it applies only to -remote
     #[arg(long, hide = true)]
     label: Option<String>,
     #[arg(long, hide = true)]
     db_config: Option<String>,
 }
 
-/// What a certificate may be used for, and how long.
+/// The flags that select the signing profile, which sets a certificate's usages and validity period.
 #[derive(Debug, clap::Args)]
 pub(super) struct ProfileArgs {
-    /// File with signing profiles (ca-config.json); without it, certificates are valid for a year as server and
-    /// client
+    /// File with signing profiles (ca-config.json). Without it, certificates are valid for one year, for both
+    /// server and client authentication
     #[arg(long, value_name = "FILE", value_parser = maybe_empty())]
     config: Option<PathBuf>,
-    /// Profile of -config to sign with; without it, the default profile
+    /// Signing profile from -config. If omitted, the default profile is used
     #[arg(long, value_name = "NAME")]
     profile: Option<String>,
 }
 
 impl SignerArgs {
-    /// What is wrong with the combination of flags, if a CA is to sign.
+    /// Returns a usage error if the flags do not allow signing with a CA.
     pub(super) fn usage_error(&self) -> Option<&'static str> {
         if let Some(problem) = self.refused() {
             return Some(problem);
@@ -56,7 +58,7 @@ impl SignerArgs {
         self.ca_key().is_none().then_some("need a CA key (provide one with -ca-key)")
     }
 
-    /// What to do instead, if a flag asks for what there is not.
+    /// Returns an error message with an alternative if an unsupported flag was given.
     pub(super) fn refused(&self) -> Option<&'static str> {
         let is_given = |value: &Option<String>| value.as_ref().is_some_and(|value| !value.is_empty());
         if is_given(&self.remote) {
@@ -79,13 +81,13 @@ impl SignerArgs {
         given(self.ca_key.as_ref())
     }
 
-    /// The CA, checked.
+    /// Loads and validates the CA.
     pub(super) fn authority(&self, now: OffsetDateTime) -> anyhow::Result<Authority> {
         let [(ca, ca_pem), (key, key_pem)] = self.ca_files()?;
         Ok(Authority::new(&ca, &ca_pem, &key, &key_pem, now)?)
     }
 
-    /// Names and contents of the CA's certificate and key.
+    /// Returns the names and contents of the CA's certificate and key.
     pub(super) fn ca_files(&self) -> anyhow::Result<[(String, Vec<u8>); 2]> {
         let (Some(ca), Some(key)) = (self.ca(), self.ca_key()) else { bail!("need -ca and -ca-key") };
         Ok([read_pem(ca)?, read_pem(key)?])
@@ -93,7 +95,7 @@ impl SignerArgs {
 }
 
 impl ProfileArgs {
-    /// The chosen profile; `default` without -config.
+    /// Returns the selected profile, or `default` if `-config` is not given.
     pub(super) fn granted(&self, default: Profile, log: &LogArgs) -> anyhow::Result<Profile> {
         let Some((file, config)) = self.read(log)? else {
             if self.name().is_some() {
@@ -106,7 +108,7 @@ impl ProfileArgs {
         Ok(config.profile(&file, self.name())?.clone())
     }
 
-    /// For a new CA, whose certificate no profile concerns. cfssl reads the file all the same.
+    /// Warns that profiles do not apply to a new CA's own certificate. The file is still parsed, as in cfssl.
     pub(super) fn warn_of_no_effect(&self, log: &LogArgs) -> anyhow::Result<()> {
         if self.read(log)?.is_some() {
             log.warn(
@@ -142,7 +144,7 @@ pub(super) fn read_pem(source: &Path) -> anyhow::Result<(String, Vec<u8>)> {
     Ok((file.display().to_string(), disk::read(file)?))
 }
 
-/// Reads a path, also an empty one, which clap refuses.
+/// Returns a path parser that accepts an empty value, which clap's default parser rejects.
 fn maybe_empty() -> impl TypedValueParser<Value = PathBuf> {
     OsStringValueParser::new().map(PathBuf::from)
 }

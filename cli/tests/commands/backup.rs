@@ -1,4 +1,5 @@
-//! `cli backup rotate`, against a real member.
+//! Tests `cli backup rotate`, and the JSON output of the listing commands, against a real single-member
+//! store.
 
 use std::fs;
 
@@ -15,7 +16,7 @@ fn rotation_keeps_the_newest_backups_and_nobody_elses_files_go() {
         names.sort();
         names
     };
-    // The last but one is of a clock that was wrong.
+    // The third file is dated in the future, as if the clock had been wrong.
     let old = [
         "store-2020-01-01-000000.db",
         "store-2020-01-02-000000.db",
@@ -31,7 +32,7 @@ fn rotation_keeps_the_newest_backups_and_nobody_elses_files_go() {
     let kept = names();
     assert!(kept.len() == 3 && kept[0] == old[1] && kept[2] == old[3], "{kept:?}");
 
-    // As after a restore.
+    // Simulate a restore, which brings back an outdated record of the last backup.
     cli(&["kv", "put", "/weft/backup", "1000 web1:/old.db"]);
     let health = cli(&["health", "--strict"]);
     assert!(health.code == 1 && health.stdout.contains("[backup-old]"), "{health:?}");
@@ -42,7 +43,7 @@ fn rotation_keeps_the_newest_backups_and_nobody_elses_files_go() {
         "{health}"
     );
 
-    // A damaged backup is neither new enough, nor does it push a whole one out.
+    // A corrupt backup neither counts as recent nor causes an intact one to be deleted.
     let whole = folder.path().join("store-2021-01-01-000000.db");
     fs::copy(folder.path().join(&kept[1]), &whole).unwrap();
     fs::remove_file(folder.path().join(&kept[1])).unwrap();

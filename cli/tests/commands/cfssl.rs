@@ -1,4 +1,5 @@
-//! Runs command lines of `cfssl`, `cfssljson` and `cfssl-certinfo` as guides have them, through links of these names.
+//! Tests that `cfssl`, `cfssljson` and `cfssl-certinfo` command lines from common setup guides work with
+//! `cli`, which is invoked through symlinks with those names.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -7,7 +8,7 @@ use std::process::Command;
 
 use weft_test_support::programs::ours;
 
-/// A directory with the links, and a CA as `ca.pem`.
+/// Creates a temporary directory with the symlinks and a CA in `ca.pem`.
 fn guide() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     for name in ["cfssl", "cfssljson", "cfssl-certinfo"] {
@@ -26,7 +27,7 @@ fn try_sh(dir: &Path, script: &str) -> (bool, String, String) {
     (output.status.success(), out, err)
 }
 
-/// As [`try_sh`], but must succeed; returns standard output and standard error.
+/// Runs a script that must succeed, and returns its standard output and standard error.
 fn sh(dir: &Path, script: &str) -> (String, String) {
     let (success, out, err) = try_sh(dir, script);
     assert!(success, "{script}: {err}");
@@ -185,7 +186,7 @@ fn certinfo_and_version_print_what_scripts_look_for() {
     assert_eq!(info["subject"], info["issuer"]);
     assert_eq!(info["sigalg"], "ECDSAWithSHA256");
     assert_eq!(info["pem"], fs::read_to_string(dir.join("ca.pem")).unwrap());
-    // Compared as a number: openssl leaves out the zeros that one in 256 begins with.
+    // Compare numerically, because openssl omits the leading zeros that one serial number in 256 has.
     let (serial, _) =
         sh(dir, "python3 -c \"print(0x$(openssl x509 -in ca.pem -noout -serial | cut -d= -f2))\"");
     assert_eq!(info["serial_number"], serial.trim_end());
@@ -217,7 +218,7 @@ fn harmless_input_is_accepted_with_a_warning() {
         ),
     ] {
         let said = sh(dir, &command).1;
-        // As cfssl says of each certificate that it signs.
+        // cfssl logs this line for each certificate that it signs.
         let (before, serial) = said.split_once(" [INFO] signed certificate with serial number ").expect(&said);
         assert_eq!(&before[..before.len() - "2006/01/02 15:04:05".len()], warning, "{command}");
         assert!(serial.trim_end().parse::<f64>().is_ok(), "{said}");
@@ -230,7 +231,7 @@ fn harmless_input_is_accepted_with_a_warning() {
     assert!(err.contains("warning: a self-signed certificate is only for tests"), "{err}");
 }
 
-/// As etcd makes the list for its tests.
+/// This is how etcd generates the CRL for its own tests.
 #[test]
 #[ignore = "needs openssl: tests/run"]
 fn gencrl_revokes_the_serial_number_that_gencert_has_logged() {

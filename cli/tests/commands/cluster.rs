@@ -1,4 +1,5 @@
-//! `cli cluster` where no host answers, and `cli` beside its list of hosts. `tests/machines/install_guide.rs` has hosts that do.
+//! Tests `cli cluster` when no host is reachable, and how `cli` finds the store from a `weft.hosts` inventory
+//! in the working directory. `tests/machines/install_guide.rs` covers reachable hosts.
 
 use std::process::Command;
 
@@ -17,7 +18,8 @@ fn a_cluster_that_is_away_is_neither_sound_nor_missing() {
     }
 }
 
-/// A store as `cli cluster` sets it up, and an admin who has the CAs of two clusters.
+/// A script that starts a store configured as by `cli cluster`, and accesses it as an administrator who has
+/// the CAs of two clusters.
 const BESIDE_THE_LIST: &str = r#"set -e
 ip link set lo up
 cli pki init --hosts 127.0.0.2 --out ssl >/dev/null
@@ -52,7 +54,7 @@ fn beside_the_list_of_hosts_the_key_of_the_ca_is_enough() {
         "weft.hosts: the key of this cluster's CA is not on this machine",
         "ca-key.pem: found",
         "ca.pem: found",
-        "weft.hosts: it was written for another cluster than that at https://127.0.0.2:2379",
+        "weft.hosts: it belongs to a different cluster: its fingerprints match neither the CA nor the key of https://127.0.0.2:2379",
     ] {
         assert!(said.contains(words), "no `{words}` in {out}");
     }

@@ -1,4 +1,5 @@
-//! How `cli cluster` logs in. A script stands in for `ssh`, and gives the command to a real shell, with a name and a network of its own.
+//! Tests how `cli cluster` logs in to hosts. A fake `ssh` script runs the remote command in a real login
+//! shell, in namespaces with their own host name and network.
 
 use std::{fs, os::unix::fs::PermissionsExt as _, process::Command};
 
@@ -18,7 +19,8 @@ exec unshare --uts --net --mount sh -c 'hostname "${HOST%:*}"; mount -t tmpfs ru
     exec "$LOGIN_SHELL" -c "$0"' "$3"
 "#;
 
-/// The operator's directory, which has the hosts' home directory and the programs that stand in for others.
+/// The operator's working directory. It contains the fake executables and the home directory of the simulated
+/// hosts.
 struct Stage(TempDir);
 
 impl Stage {
@@ -33,7 +35,7 @@ impl Stage {
         Self(dir)
     }
 
-    /// Runs a line of the operator, and sees that nothing stays on the hosts.
+    /// Runs an operator's shell command, and asserts that it leaves no files in the hosts' `~/.cache`.
     fn run(&self, login_shell: &str, line: &str, input: &str) -> Output {
         let (dir, ours) = (self.0.path(), programs::directory().unwrap());
         let path = format!("{}:{}:{}", dir.display(), ours.display(), std::env::var("PATH").unwrap());

@@ -20,7 +20,7 @@ use overlay_datapath::{
 use tokio::runtime::Runtime;
 use weft_test_support::{programs::ours, wait::PATIENCE};
 
-/// The status socket of an overlayd, without the rest of it.
+/// A fake overlayd that consists only of the real status socket server.
 struct Daemon {
     folder: tempfile::TempDir,
     capture: Arc<Capture>,
@@ -87,7 +87,7 @@ impl Daemon {
         self.start_words(&format!("overlay datapath --socket s.sock {line}"))
     }
 
-    /// Starts a capture that outlasts the test, so that its time limit cannot be what ends it.
+    /// Starts a capture whose time limit is long enough not to expire during the test.
     fn start_capture(&self, line: &str) -> Child {
         self.start(&format!("{line} --seconds 3600"))
     }
@@ -123,7 +123,7 @@ fn frame(n: u16) -> Vec<u8> {
     bytes
 }
 
-/// Exit code, stdout and stderr.
+/// Waits for the process to exit, and returns its exit code, stdout and stderr.
 fn ended(mut child: Child) -> (i32, String, String) {
     let (mut out, mut err) = (child.stdout.take(), child.stderr.take().unwrap());
     let reader = thread::spawn(move || {
@@ -146,12 +146,12 @@ fn ended(mut child: Child) -> (i32, String, String) {
 fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + PATIENCE;
     while !condition() {
-        assert!(Instant::now() < deadline, "waited in vain for {what}");
+        assert!(Instant::now() < deadline, "timed out waiting for {what}");
         thread::sleep(Duration::from_millis(5));
     }
 }
 
-/// What tcpdump prints for a file: one line for each frame.
+/// Runs tcpdump and returns its output, which has one line per frame.
 fn tcpdump(args: &str, input: Stdio) -> Vec<String> {
     let mut command = Command::new("tcpdump");
     command.args(args.split_whitespace()).env("TZ", "UTC").stdin(input);
@@ -194,7 +194,7 @@ fn a_stopped_engine_is_a_failure_and_the_kernel_is_not() {
     assert!(!kernel.file().exists());
     let (code, _, err) = kernel.run("--pause 1m");
     assert_eq!(code, 1);
-    assert!(err.contains("no shortcut to pause"), "{err}");
+    assert!(err.contains("no fast path to pause"), "{err}");
 }
 
 #[test]
@@ -298,7 +298,7 @@ fn tcpdump_reads_a_capture_as_it_comes() {
     assert_eq!((code, err.as_str()), (0, ""));
 }
 
-/// How many complete packets (blocks of type 6) a capture file has so far.
+/// Returns how many complete packets (blocks of type 6) a capture file has so far.
 fn packets_in(file: &Path) -> usize {
     let text = fs::read(file).unwrap_or_default();
     let (mut rest, mut packets) = (text.as_slice(), 0);

@@ -1,5 +1,6 @@
-//! Tests `cli demo` with failures: its error must name the step, and nothing may be left behind. Shell scripts
-//! stand in for `store` and `overlayd`; the package `weft-tests` runs the demo with the real programs.
+//! Tests how `cli demo` handles failures: the error must name the failed step, and no processes or files may
+//! be left behind. Shell scripts replace `store` and `overlayd`. The `weft-tests` package runs the demo with
+//! the real binaries.
 #![allow(clippy::disallowed_methods, reason = "tests measure real time")]
 
 use std::fs;
@@ -16,7 +17,7 @@ use tempfile::TempDir;
 use weft_test_support::programs::ours;
 use weft_test_support::wait::PATIENCE;
 
-/// A directory for everything that a demo writes, and one with the scripts.
+/// Temporary directories for the fake binaries (`bin`) and for everything that the demo writes (`tmp`).
 struct Fixture {
     bin: TempDir,
     tmp: TempDir,
@@ -56,7 +57,7 @@ impl Fixture {
         (child, output)
     }
 
-    /// Processes whose command line names a file of this demo.
+    /// Returns the command lines of all processes that refer to this demo's files.
     fn processes(&self) -> Vec<String> {
         let needles = [self.tmp.path(), self.bin.path()].map(|path| path.to_string_lossy().into_owned());
         let mut found = Vec::new();
@@ -82,7 +83,7 @@ impl Fixture {
 
     fn wait_nothing_left(&self) {
         let deadline = Instant::now() + PATIENCE;
-        // A process has no command line for a moment while it starts a program, so one empty list proves nothing.
+        // A process's command line is briefly empty during `exec`, so require several empty results in a row.
         let mut empty = 0;
         while Instant::now() < deadline && empty < 10 {
             empty = if self.processes().is_empty() && self.files().is_empty() { empty + 1 } else { 0 };
@@ -148,7 +149,7 @@ fn signals_take_everything_down() {
 #[test]
 #[ignore = "needs root: tests/run"]
 fn even_a_killed_demo_leaves_nothing() {
-    // The first step ends with a message to the process that is killed.
+    // The first step is covered because it ends by sending a message to the process that is killed.
     for step in ["three hosts", STORES] {
         let fixture = Fixture::new(STUCK);
         let (mut child, _output) = fixture.start_until(step);
@@ -174,7 +175,7 @@ fn missing_programs_and_misuse_are_explained() {
     fs::remove_file(fixture.bin.path().join("overlayd")).unwrap();
     let missing = fixture.command(&[]).output().unwrap();
     assert_eq!(missing.status.code(), Some(1));
-    assert!(text(&missing).contains("overlayd: the program is missing"), "{}", text(&missing));
+    assert!(text(&missing).contains("overlayd: the binary is missing"), "{}", text(&missing));
     let by_hand = Command::new(ours("cli").unwrap()).args(["demo", "--stage", "/x"]).output().unwrap();
     assert!(!by_hand.status.success());
     assert!(text(&by_hand).contains("run `cli demo`"), "{}", text(&by_hand));

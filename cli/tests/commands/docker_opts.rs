@@ -1,4 +1,5 @@
-//! Tests `cli docker-opts` from outside, beside the shell whose rules its input file has.
+//! End-to-end tests of `cli docker-opts`, which converts `subnet.env` into options for dockerd. The input
+//! file has shell syntax, so its parsing is compared with a real shell's.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -7,7 +8,7 @@ use std::process::{Command, Output};
 
 use weft_test_support::programs::ours;
 
-/// Runs it as `mk-docker-opts.sh`, the way docker's unit does, with `subnet.env` as the input file.
+/// Runs `cli` as `mk-docker-opts.sh`, as Docker's systemd unit does, with `subnet.env` as the input file.
 fn mk_docker_opts(dir: &Path) -> Output {
     let link = dir.join("mk-docker-opts.sh");
     if !link.exists() {

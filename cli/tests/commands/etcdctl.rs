@@ -21,7 +21,7 @@ fn both(
     (cli.normal(ours), etcdctl.normal(theirs))
 }
 
-/// The command lines, in this order for both programs, so that the indexes are equal.
+/// The command lines to compare. Both programs run them in this order, so that the stores' indexes match.
 const COMMANDS: &[&[&str]] = &[
     &["set", "/a", "1"],
     &["set", "/a", "2", "--ttl", "10000"],
@@ -145,7 +145,7 @@ fn every_command_prints_and_exits_as_etcdctl() {
     assert!(differences.is_empty(), "{} differ:\n{}", differences.len(), differences.join("\n"));
 }
 
-/// Flags stand before the names: etcdctl takes them nowhere else.
+/// The authentication commands to compare. Flags precede the names, because etcdctl accepts them only there.
 const USERS: &[&[&str]] = &[
     &["role", "add", "reader"],
     &["role", "add", "reader"],
@@ -191,19 +191,20 @@ fn users_of_the_v2_api_are_changed_as_by_etcdctl() {
     let mut differences = Vec::new();
     for args in USERS {
         let mut expected = run("etcdctl", &theirs, args).normal(&theirs);
-        // etcdctl prints a blank for each role before their names.
+        // etcdctl prints one extra space per role before the role names.
         expected.stdout = expected.stdout.replace("Roles:  ", "Roles: ");
         for (program, name, server) in [
             (link.as_str(), "etcd", &etcd),
             (&link, "store", &stores[0]),
             ("etcdctl", "store", &stores[1]),
-            // The variable says which API is meant here too.
+            // `ETCDCTL_API` also selects the API of these commands when the binary is invoked as `cli`.
             (&cli(), "store", &by_cli),
         ] {
             let mut found = run(program, server, args).normal(server);
             found.stdout = found.stdout.replace("Roles:  ", "Roles: ");
             let is_on = args.ends_with(&["auth", "enable"]) && found.code == 0 && program != "etcdctl";
-            // etcd 3.4 does not tell.
+            // etcd 3.4 does not report its v3 authentication status, so only Weft's store triggers the
+            // warning.
             assert_eq!(found.takes_warning("v3"), is_on && name == "store", "{args:?}: {found:?}");
             if found != expected {
                 differences.push(format!(
@@ -213,7 +214,7 @@ fn users_of_the_v2_api_are_changed_as_by_etcdctl() {
         }
     }
     assert!(differences.is_empty(), "{} differ:\n{}", differences.len(), differences.join("\n"));
-    // Where both have users there is nothing to warn of.
+    // There is no warning once both APIs require authentication.
     assert!(run(&cli(), &by_cli, &["auth", "enable"]).takes_warning("v3"));
     by_cli.api = "3";
     assert_eq!(run(&cli(), &by_cli, &["--user", "root:secret", "user", "add", "root:secret"]).code, 0);
@@ -230,7 +231,7 @@ fn a_password_that_is_missing_is_asked_for_and_never_shown() {
     }
     let options = format!("--endpoints {} {}", store.url, etcdctl_timeouts("2").join(" "));
     for program in [cli().as_str(), "etcdctl"] {
-        // On a terminal.
+        // Run the command on a terminal, using `script`.
         let line = format!("ETCDCTL_API=2 {program} {options} --debug -u root user get root");
         let shown = run_program("script", &["-qec", &line, "/dev/null"], "secret\n");
         assert!(shown.stdout.contains("Password: ") && shown.stdout.contains("User: root"), "{shown:?}");
@@ -275,7 +276,7 @@ fn every_command_asks_for_a_missing_password() {
         (save("a", "-u root --v2-username root:secret"), "secret\n", "Saved"),
         (save("b", "-u root --v2-username root"), "secret\nsecret\n", "Password for the v2 API: "),
     ] {
-        // On a terminal, and without one.
+        // Run the command first on a terminal, and then without one.
         let told = run_program("script", &["-qec", &line, "/dev/null"], passwords);
         assert!(told.code == 0 && told.stdout.contains("Password: "), "{line}: {told:?}");
         assert!(told.stdout.contains(shown), "{line}: {told:?}");

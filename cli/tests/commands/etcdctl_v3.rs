@@ -1,6 +1,6 @@
-//! Compares `cli`, linked as `etcdctl`, with the real etcdctl where `ETCDCTL_API` is 3: the same command lines, each on a
-//! new etcd, and ours on a new `store` too. Standard output and exit code must be equal, byte for byte, and standard error
-//! where it says as much.
+//! Compares `cli`, symlinked as `etcdctl`, with the real etcdctl under `ETCDCTL_API=3`. Each runs the same
+//! command lines against a fresh etcd, and `cli` also against a fresh `store`. Standard output and the exit
+//! code must match byte for byte. So must standard error, except where `cli` gives more detail.
 //!
 //! Needs Debian's packages `etcd-server` and `etcd-client`; without them the tests fail.
 
@@ -20,11 +20,11 @@ fn start_store() -> SingleEtcd {
     store
 }
 
-/// What differs between two servers, with the word that stands for it: ids in decimal and in hexadecimal, and the URL.
+/// Maps the values that differ between servers (decimal and hexadecimal IDs, and URLs) to fixed placeholders.
 struct Names(Vec<(String, &'static str)>);
 
 impl Names {
-    /// Asks the server, and grants a lease that commands can use as `LEASE`.
+    /// Queries the server's IDs, and grants a lease that commands can refer to as `LEASE`.
     fn of(etcd: &SingleEtcd) -> Self {
         let number = |text: &str, name: &str| -> u64 {
             let rest = text.split_once(name).unwrap().1;
@@ -47,7 +47,7 @@ impl Names {
         args.iter().map(|arg| arg.replace("LEASE", lease)).collect()
     }
 
-    /// The outcome with the words, without the log lines that etcd's client writes, and without times.
+    /// Substitutes the placeholders in a result, masks durations, and removes the log lines of etcd's client.
     fn normal(&self, outcome: CommandResult) -> CommandResult {
         let clean = |text: String| {
             let text = self.0.iter().fold(text, |text, (id, name)| text.replace(id, name));
@@ -58,7 +58,7 @@ impl Names {
     }
 }
 
-/// The line without the time that an answer took, or that a lease has left.
+/// Masks the response time or the remaining lease TTL in a line.
 fn without_time(line: &str) -> String {
     for (begin, end) in
         [("took = ", ""), ("\"took\":\"", "\""), ("\"Took\" : ", ""), ("remaining(", "s)"), ("\"ttl\":", ",")]
@@ -71,7 +71,8 @@ fn without_time(line: &str) -> String {
     line.to_owned()
 }
 
-/// Command lines with standard input, in this order for both programs, so that the revisions are equal.
+/// The command lines to compare, with their standard input. Both programs run them in this order, so that the
+/// revisions match.
 const EQUAL: &[(&[&str], &str)] = &[
     (&["put", "foo", "bar"], ""),
     (&["put", "foo", "baz", "--prev-kv"], ""),
@@ -178,7 +179,7 @@ const EQUAL: &[(&[&str], &str)] = &[
     (&["elect", "name", "me", "--listen"], ""),
 ];
 
-/// As [`EQUAL`], but our standard error says more than etcdctl's.
+/// Command lines for which standard error is not compared, because `cli` gives more detail than etcdctl.
 const EQUAL_BUT_FOR_STDERR: &[(&[&str], &str)] = &[
     (&["get", "foo", "--bogus"], ""),
     (&["get", "foo", "--limit", "x"], ""),
@@ -218,7 +219,7 @@ fn every_command_prints_and_exits_as_etcdctl() {
     }
 }
 
-/// What a program makes of all command lines.
+/// Runs all command lines with one program and returns the normalized results.
 fn outcomes(program: &str, server: &SingleEtcd) -> Vec<(&'static [&'static str], CommandResult)> {
     let names = Names::of(server);
     let run = |(args, stdin): &(&'static [&'static str], &str)| {
@@ -230,7 +231,7 @@ fn outcomes(program: &str, server: &SingleEtcd) -> Vec<(&'static [&'static str],
         assert!(outcome.code == 0 || !outcome.stderr.is_empty(), "{args:?}: {outcome:?}");
         outcome.stderr.clear();
         if outcome.stdout.starts_with("NAME:") {
-            // etcdctl's whole help, which we print only if asked.
+            // etcdctl prints its full help here, whereas `cli` prints help only on request.
             outcome.stdout.clear();
         }
         (args, outcome)
@@ -238,7 +239,8 @@ fn outcomes(program: &str, server: &SingleEtcd) -> Vec<(&'static [&'static str],
     EQUAL.iter().map(run).chain(EQUAL_BUT_FOR_STDERR.iter().map(run).map(without_stderr)).collect()
 }
 
-/// Command lines about users, in this order. From `auth enable` on, only users are let in.
+/// The authentication commands to compare, in order. Once `auth enable` has succeeded, requests need
+/// credentials.
 const USERS: &[&[&str]] = &[
     &["auth", "enable"],
     &["user", "add", "root:rp"],
@@ -347,7 +349,7 @@ fn users_are_managed_as_by_etcdctl() {
 fn the_state_of_a_member_is_shown_as_by_etcdctl() {
     let (link, etcd) = (Link::new(), start());
     assert_eq!(run(&link.path(), &etcd, &["put", "a", "b"]).code, 0);
-    // etcd would write its database a moment later, which changes the size between two answers.
+    // Flush etcd's database now. A later flush would change its size between two responses.
     assert_eq!(run("etcdctl", &etcd, &["defrag"]).code, 0);
     let members = ["member", "list", "-w", "table"];
     assert_eq!(run(&link.path(), &etcd, &members), run("etcdctl", &etcd, &members));
@@ -375,7 +377,7 @@ fn a_snapshot_is_told_as_by_etcdctl() {
             let args = ["snapshot", "status", &file, "-w", format];
             assert_eq!(run(&link.path(), &server, &args), run("etcdctl", &server, &args), "{args:?}");
         }
-        // etcd 3.5 has the commands for files in a program of their own.
+        // etcd 3.5 has a separate binary, etcdutl, for the commands that work on files.
         let (etcdutl, data) = (dir.path().join("etcdutl"), dir.path().join(format!("{name}.data")));
         let _ = std::os::unix::fs::symlink(cli(), &etcdutl);
         let data_dir = ["--data-dir", data.to_str().unwrap()];
@@ -391,7 +393,7 @@ fn a_snapshot_is_told_as_by_etcdctl() {
 fn alarms_are_shown_and_disarmed_as_by_etcdctl() {
     let (link, ours, theirs) = (Link::new(), start(), start());
     let (our_names, their_names) = (Names::of(&ours), Names::of(&theirs));
-    // One after the other, because etcd lists several in any order.
+    // Raise one alarm at a time, because etcd lists multiple alarms in arbitrary order.
     for (member, alarm) in [(5, "NOSPACE"), (6, "CORRUPT")] {
         for etcd in [&ours, &theirs] {
             let request = format!(r#"{{"action":"ACTIVATE","memberID":{member},"alarm":"{alarm}"}}"#);
@@ -460,7 +462,7 @@ fn locks_and_elections_are_shared_with_etcdctl() {
         assert!(line[0].starts_with(&name) && line[1] == value, "{line:?}");
         for program in [link.as_str(), "etcdctl", &link] {
             let mut next = RunningCommand::start(program, &etcd, command);
-            wait_for("the next one to stand in line", || keys(&name) == 2);
+            wait_for("the next contender to join the queue", || keys(&name) == 2);
             assert!(next.is_silent(), "{program} does not wait");
             assert_eq!(holder.interrupt(), Some(0));
             let line = next.lines(2);
@@ -468,11 +470,11 @@ fn locks_and_elections_are_shared_with_etcdctl() {
             holder = next;
         }
         let waiting = RunningCommand::start(&link, &etcd, command);
-        wait_for("the last one to stand in line", || keys(&name) == 2);
+        wait_for("the last contender to join the queue", || keys(&name) == 2);
         assert_eq!(waiting.interrupt(), Some(1));
         assert_eq!(keys(&name), 1);
         assert_eq!(holder.interrupt(), Some(0));
-        assert_eq!(keys(&name), 0, "the place is given up");
+        assert_eq!(keys(&name), 0, "the key is deleted on exit");
     }
 }
 
@@ -522,7 +524,7 @@ fn the_variable_decides_between_the_two_apis() {
     etcd.api = "3";
     assert_eq!(run(&link, &etcd, &["put", "/a", "v3"]).stdout, "OK\n");
     assert_eq!(run(&link, &etcd, &["get", "/a"]).stdout, "/a\nv3\n");
-    // Under its own name, the program does not look at the variable.
+    // When invoked as `cli`, the key commands ignore `ETCDCTL_API`.
     assert_eq!(run(&cli(), &etcd, &["get", "/a"]).stdout, "v2\n");
     assert_eq!(
         run(&cli(), &etcd, &["-w", "json", "kv", "get", "/a"]).stdout,
@@ -590,13 +592,13 @@ fn a_value_is_whole_for_a_program_and_harmless_on_a_terminal() {
     let command = format!("{program} {}", args.join(" "));
     let shown = run_program("script", &["-qec", &command, "/dev/null"], "");
     assert_eq!(shown.stdout.replace('\r', ""), "one\ttwo\n\\u001b]0;title\\u0007\n");
-    // As `expect` types a password.
+    // Enter a password on the terminal, as `expect` would.
     let command = format!("{program} user add typed --interactive=false");
     let shown = run_program("script", &["-qec", &command, "/dev/null"], "secret\n");
     assert!(shown.stdout.contains("User typed created") && !shown.stdout.contains("assword"), "{shown:?}");
 }
 
-/// Guides write the options of a command before it as well.
+/// Some published guides put a command's options before the command.
 #[test]
 #[ignore = "needs etcd: tests/run"]
 fn options_may_stand_before_the_command() {

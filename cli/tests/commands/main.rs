@@ -1,4 +1,5 @@
-//! The commands of `cli` from outside, most of them beside the program that they replace.
+//! End-to-end tests that run the `cli` binary. Most of them compare it with the program that it replaces,
+//! such as etcdctl.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

@@ -1,5 +1,5 @@
-//! Changes of the members: the same command lines with `cli`, linked as `etcdctl`, and with the real etcdctl; and members that
-//! are started with what the commands print.
+//! Tests the `member` commands. One test compares `cli`, symlinked as `etcdctl`, with the real etcdctl. The
+//! other starts new members with the settings that the commands print.
 //!
 //! Needs Debian's packages `etcd-server` and `etcd-client`; without them the tests fail.
 
@@ -9,7 +9,7 @@ use weft_test_support::held_port::HeldPort;
 
 use crate::support::{CommandResult, Link, SingleEtcd, cli, run, wait_for};
 
-/// The members as etcdctl 3 lists them, each with its id, state, name and peer URL.
+/// Returns the ID, status, name and peer URL of each member.
 fn members(etcd: &SingleEtcd) -> Vec<[String; 4]> {
     let listed = run(&cli(), etcd, &["member", "list", "-w", "simple"]);
     assert_eq!(listed.code, 0, "{listed:?}");
@@ -18,8 +18,8 @@ fn members(etcd: &SingleEtcd) -> Vec<[String; 4]> {
     listed.stdout.lines().map(row).collect()
 }
 
-/// A command's outcome without ids, ports and the log lines that etcd's client writes. Lists of members are sorted, because
-/// their order is that of the ids.
+/// Masks IDs and ports in a command's result, and removes the log lines of etcd's client. Member lists are
+/// sorted, because their original order depends on the IDs.
 fn normal(outcome: &CommandResult) -> CommandResult {
     let clean = |text: &str| {
         let mut words = String::new();
@@ -30,7 +30,7 @@ fn normal(outcome: &CommandResult) -> CommandResult {
                 from.split_at(from.find(|c: char| !c.is_ascii_hexdigit()).unwrap_or(from.len()));
             words.push_str(before);
             let is_own = number.len() > 10 || words.ends_with("127.0.0.1:");
-            // A short id is padded.
+            // Remove the padding before a short ID.
             while is_own && words.ends_with("  ") {
                 words.pop();
             }
@@ -58,7 +58,8 @@ fn normal(outcome: &CommandResult) -> CommandResult {
     CommandResult { stdout: clean(&outcome.stdout), stderr: clean(&outcome.stderr), code: outcome.code }
 }
 
-/// Command lines for one member, in this order. `PEER` stands for its peer URL, `NEW` for the id of another member.
+/// The v3 command lines, which run in order against a single-member cluster. `PEER` is replaced with that
+/// member's peer URL, and `NEW` with the ID of the added member.
 const V3: &[&[&str]] = &[
     &["member", "add"],
     &["member", "add", "n2"],
@@ -95,7 +96,8 @@ const V3: &[&[&str]] = &[
     &["member", "add", "n5", "--peer-urls=http://127.0.0.5:1"],
 ];
 
-/// The same for etcdctl's v2 mode, beginning with a learner that has not started.
+/// The command lines for etcdctl's v2 mode, with the same placeholders. The cluster initially also has an
+/// unstarted learner.
 const V2: &[&[&str]] = &[
     &["member", "list"],
     &["member", "remove", "NEW"],
@@ -132,7 +134,8 @@ fn every_command_prints_and_exits_as_etcdctl() {
             etcd.api = api;
             let (peer, mut new) = (members(&etcd).swap_remove(0)[3].clone(), String::new());
             if api == "2" {
-                // With a second voter that never starts, etcd has no leader a second later, and lists nobody any more.
+                // Add a learner, not a voter. With a second voter that never starts, etcd would lose its
+                // leader a second later and stop listing members.
                 let learner = ["member", "add", "n1", "--learner", "--peer-urls=http://127.0.0.6:1"];
                 assert_eq!(run(&cli(), &etcd, &learner).code, 0);
             }
@@ -158,7 +161,7 @@ fn every_command_prints_and_exits_as_etcdctl() {
     assert!(differences.is_empty(), "{} differ:\n{}", differences.len(), differences.join("\n"));
 }
 
-/// A URL on loopback where nobody listens. It is held until this process ends.
+/// Returns a loopback URL on which nothing listens. The port stays reserved until this process exits.
 fn free_url() -> String {
     let port = HeldPort::new().unwrap();
     let url = format!("http://{}", port.address);
@@ -169,13 +172,14 @@ fn free_url() -> String {
 /// A member that was started with printed settings; it is killed when this is dropped.
 struct Joined {
     process: Child,
-    /// Where clients reach it.
+    /// The member's client URL.
     url: String,
     _data: tempfile::TempDir,
 }
 
 impl Joined {
-    /// Starts a member with the variables in `printed`, and those that every member needs where there are none.
+    /// Starts a member with the variables in `printed`, and with defaults for the required variables that it
+    /// lacks.
     fn start(program: &str, printed: &str, peer_url: &str) -> Self {
         let data = tempfile::tempdir().unwrap();
         let url = free_url();
@@ -217,7 +221,7 @@ fn wait_started(etcd: &SingleEtcd, name: &str) {
 #[test]
 #[ignore = "needs etcd: tests/run"]
 fn members_start_with_what_is_printed_and_a_dead_one_is_replaced() {
-    // What our store does with the same commands is in `tests/store/replace.rs`.
+    // `tests/store/replace.rs` tests the same commands against Weft's store.
     let program = "etcd";
     let etcd = SingleEtcd::start();
     let ok = |args: &[&str]| {
@@ -240,11 +244,11 @@ fn members_start_with_what_is_printed_and_a_dead_one_is_replaced() {
     };
     ok(&["set", "/kept", "yes"]);
 
-    // A voting member, by v2.
+    // Add a voting member through the v2 API.
     let peer_url = free_url();
     let second = Joined::start(program, &ok(&["member", "add", "second", &peer_url]), &peer_url);
     wait_started(&etcd, "second");
-    // A learner, by v3. It is promoted when it has caught up.
+    // Add a learner through the v3 API, and promote it once it has caught up.
     let peer_url = free_url();
     let printed = settled(&["member", "add", "third", "--learner", &format!("--peer-urls={peer_url}")]);
     let third = Joined::start(program, &printed, &peer_url);
@@ -275,13 +279,13 @@ fn members_start_with_what_is_printed_and_a_dead_one_is_replaced() {
         run(&cli(), &etcd, &args).stdout == "yes\n"
     });
 
-    // One of two that are left cannot do without the other.
+    // With only two members left, losing one loses the quorum, so it cannot be replaced.
     let id = members(&etcd).into_iter().find(|member| member[2] == "third").unwrap()[0].clone();
     let mut said = String::new();
     wait_for("the removal", || {
         let outcome = run(&cli(), &etcd, &["member", "remove", &id]);
         said += &outcome.stdout;
-        // etcd may carry it out and still answer with an error.
+        // etcd may apply the removal and still return an error.
         outcome.code == 0 || outcome.stderr.contains("Couldn't find a member")
     });
     assert!(said.is_empty() || said == format!("Removed member {id} from cluster\n"), "{said}");

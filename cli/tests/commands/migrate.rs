@@ -1,4 +1,4 @@
-//! `cli migrate` from Debian's etcd to our store, and back.
+//! Tests `cli migrate` with v2 keys, from Debian's etcd to Weft's store and back.
 //!
 //! Needs Debian's packages `etcd-server` and `etcd-client`; without them the tests fail.
 
@@ -6,7 +6,7 @@ use weft_test_support::wait::LONG;
 
 use crate::support::{RunningCommand, SingleEtcd, cli, run, run_program, wait_for};
 
-/// All keys of a store with their values, as etcdctl prints them.
+/// Returns all keys of a store with their values, as etcdctl prints them.
 fn keys(store: &SingleEtcd) -> Vec<(String, String)> {
     let list = run("etcdctl", store, &["ls", "--recursive", "--sort", "-p"]).stdout;
     let value = |key: &str| {
@@ -44,7 +44,7 @@ fn keys_move_and_changes_follow_until_the_switch() {
         assert!((100_000 - LONG.as_secs()..=100_000).contains(&ttl.unwrap()), "{shown}");
     };
     lives_on(&new, "/short");
-    // The next name in order comes after those that were copied.
+    // A new in-order key must sort after the copied ones.
     assert!(new.post("/v2/keys/queue?value=x", "").contains(" 201 "));
     let names = |store: &SingleEtcd| {
         at(store, &["ls", "--sort", "/queue"]).lines().map(str::to_owned).collect::<Vec<_>>()
@@ -66,7 +66,7 @@ fn keys_move_and_changes_follow_until_the_switch() {
     wait_for("the changes", || keys(&new) == keys(&old));
     assert_eq!(following.interrupt(), Some(0));
 
-    // The way back.
+    // Migrate back to etcd.
     at(&new, &["set", "/written/here", "2", "--ttl", "100000"]);
     at(&new, &["rm", "/later"]);
     let back = run(&cli(), &old, &["migrate", "--from", &new.url, "--once", "--overwrite"]);
@@ -75,7 +75,7 @@ fn keys_move_and_changes_follow_until_the_switch() {
     lives_on(&old, "/written/here");
 }
 
-/// What etcdctl prints for a key.
+/// Returns the output of `etcdctl get` for a key.
 fn value(store: &SingleEtcd, key: &str) -> String {
     run("etcdctl", store, &["get", key]).stdout
 }
@@ -90,7 +90,7 @@ fn hidden_names_are_found_where_that_is_possible_and_can_be_named() {
         for key in ["/_quiet/a", "/jobs/_quiet", "/jobs/1", "/_quiet/b/_deep"] {
             set(key, "1");
         }
-        // So much that their changes are forgotten.
+        // Write enough to push the changes above out of the store's history.
         for n in 0..1000 {
             assert!(old.post("/v2/keys/many?value=x", "").contains(" 201 "), "{n}");
         }
@@ -111,13 +111,13 @@ fn hidden_names_are_found_where_that_is_possible_and_can_be_named() {
         );
         assert_eq!([value(&new, "/jobs/_busy/2"), value(&new, "/jobs/_quiet")], ["1\n", ""]);
 
-        // All that were listed, but for one.
+        // Pass the hidden keys that were not discovered as prefixes, except `/jobs/_quiet`.
         let places = ["--overwrite", "--prefix=/", "--prefix=/_quiet", "--prefix=/_quiet/b/_deep"];
         let mut following = RunningCommand::start(&cli(), &new, &[&from[..], &places].concat());
         let lines = following.lines(3);
         assert!(lines[1].contains("/_quiet, /_quiet/b/_deep, /jobs/_busy"), "{lines:?}");
         assert_eq!([value(&new, "/_quiet/a"), value(&new, "/_quiet/b/_deep")], ["1\n", "1\n"]);
-        // Changes of hidden names alone, which wake no watch above them.
+        // Change only hidden keys, which does not trigger a watch on their parent directories.
         set("/_quiet/a", "2");
         set("/_new/x", "1");
         set("/jobs/_quiet", "2");

@@ -1,4 +1,5 @@
-//! Tests `cli pki` from outside: runs command lines and checks files, texts and exit codes.
+//! End-to-end tests of `cli pki`. They run command lines and check the files, the messages and the exit
+//! codes.
 
 use std::fs;
 use std::io::Write as _;
@@ -20,7 +21,7 @@ struct PkiOutput {
     err: String,
 }
 
-/// Runs `cli` with the words of `line` in `dir`, with `input` on standard input.
+/// Runs `cli` in `dir` with the arguments in `line`, and with `input` on standard input.
 fn cli_with(dir: &Path, line: &str, input: &str) -> PkiOutput {
     let mut child = Command::new(ours("cli").unwrap())
         .args(line.split_whitespace())
@@ -46,14 +47,14 @@ fn cli(dir: &Path, line: &str) -> PkiOutput {
     cli_with(dir, line, "")
 }
 
-/// As [`cli`], but must succeed; returns standard output.
+/// Runs `cli`, asserts that it succeeds, and returns its standard output.
 fn ok(dir: &Path, line: &str) -> String {
     let outcome = cli(dir, line);
     assert_eq!(outcome.code, 0, "{line}: {}", outcome.err);
     outcome.out
 }
 
-/// As [`cli`], but must fail with this exit code; returns standard error.
+/// Runs `cli`, asserts that it fails with `code`, and returns its standard error.
 fn fails(dir: &Path, line: &str, code: i32) -> String {
     let outcome = cli(dir, line);
     assert_eq!((outcome.code, outcome.out.as_str()), (code, ""), "{line}: {}", outcome.err);
@@ -67,6 +68,7 @@ fn shell(dir: &Path, script: &str) {
     assert!(status.success(), "{script}");
 }
 
+/// Creates a temporary directory with the cfssl input files of an etcd setup tutorial.
 fn tutorial() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     for (name, contents) in FILES {
@@ -143,7 +145,7 @@ fn gencert_prints_cfssls_envelope_or_writes_files() {
     let text = ok(dir, "pki inspect ssl/node.pem");
     assert!(text.contains("CN=other\n") && text.contains("names:       DNS:node1, IP:10.0.0.1\n"), "{text}");
 
-    // The request from standard input, and a CA with an existing key, which is then not printed.
+    // Read the request from standard input and reuse an existing CA key, which must not be printed.
     let request = String::from_utf8(FILES[1].1.to_vec()).unwrap();
     let again = cli_with(dir, "pki gencert -initca -ca-key ssl/ca-key.pem -", &request);
     assert!(
@@ -326,7 +328,7 @@ fn init_makes_a_whole_cluster_and_guards_it() {
         "{text}"
     );
     assert!(text.contains("usages:      digital signature, server auth, client auth\n"), "{text}");
-    // For a key that is lost: nobody wants to look the hosts up.
+    // Reissuing, for example after losing a key, takes the hosts from the existing certificate.
     ok(dir, "pki init --out a/ssl --reuse-ca --force --key-algo ecdsa");
     let text = ok(dir, "pki inspect a/ssl/server.pem a/ssl/ca.pem");
     assert!(text.contains("names:       DNS:localhost, IP:10.0.0.1, IP:127.0.0.1, IP:::1\n"), "{text}");
@@ -422,7 +424,7 @@ fn a_list_of_revoked_certificates_grows_and_openssl_trusts_it() {
     }
     let revoke = |files: &str| format!("pki revoke --ca ssl/ca.pem --ca-key ssl/ca-key.pem {files}");
     ok(dir, &revoke("ssl/overlay.pem"));
-    // One that is in the list already stays there once.
+    // A certificate that is already in the CRL is not added twice.
     ok(dir, &revoke("ssl/admin.pem ssl/overlay.pem"));
     shell(
         dir,

@@ -1,4 +1,5 @@
-//! Text that other hosts put into the store cannot rewrite the terminal or forge a line, and programs get every byte.
+//! Tests the escaping of untrusted text. Values that other hosts wrote to the store must not inject terminal
+//! escape sequences or forge output lines, while `cli get` must write them unchanged to a pipe.
 
 use overlay_api::wire::mesh::MAX_DURATION;
 
@@ -16,7 +17,7 @@ fn a_report_cannot_fake_a_whole_mesh() {
     for host in [5, 6] {
         set(&format!("subnets/172.17.{host}.0-24"), &format!(r#"{{"PublicIP":"10.0.0.{host}"}}"#));
     }
-    // The longest that ping-mesh can wait for the reports below.
+    // Use the maximum timeout, so that `ping-mesh` waits for the reports that are written below.
     let longest = MAX_DURATION.as_millis().to_string();
     let args = ["ping-mesh", "--count", "1", "--interval-ms", "0", "--timeout-ms", &longest];
     let outcome = std::thread::scope(|scope| {

@@ -1,4 +1,5 @@
-//! For the tests of `cli`: starts etcd, and runs `cli` and etcdctl.
+//! Helpers for the end-to-end tests of `cli`. They start a single-member etcd or `store`, run `cli` or
+//! etcdctl against it, and normalize the output for comparison.
 
 use std::{
     io::{BufRead as _, BufReader, Read as _, Write as _},
@@ -11,12 +12,12 @@ use std::{
 use weft_test_support::held_port::HeldPort;
 use weft_test_support::wait::{PATIENCE, etcdctl_timeouts, eventually};
 
-/// The path of our `cli`.
+/// Returns the path of the `cli` binary under test.
 pub(crate) fn cli() -> String {
     weft_test_support::programs::ours("cli").unwrap().to_str().unwrap().to_owned()
 }
 
-/// Our program under the name `etcdctl`.
+/// A temporary symlink named `etcdctl` that points to `cli`.
 pub(crate) struct Link(tempfile::TempDir);
 
 impl Link {
@@ -31,22 +32,23 @@ impl Link {
     }
 }
 
-/// An etcd with one member and the v2 API, in a directory of its own; it is killed when this is dropped.
+/// A single-member etcd or `store` with the v2 API enabled and a temporary data directory. Dropping it kills
+/// the process.
 pub(crate) struct SingleEtcd {
     process: Option<Child>,
     pub(crate) url: String,
-    /// `ETCDCTL_API` for the commands that are run against it.
+    /// The value of `ETCDCTL_API` for commands that run against this server.
     pub(crate) api: &'static str,
     folder: Option<tempfile::TempDir>,
 }
 
 impl SingleEtcd {
-    /// Starts one on free ports and waits until it answers.
+    /// Starts etcd on free ports and waits until it responds.
     pub(crate) fn start() -> Self {
         Self::start_program("etcd")
     }
 
-    /// Starts our `store` in its place.
+    /// Starts Weft's `store` instead of etcd.
     pub(crate) fn start_store() -> Self {
         Self::start_program(weft_test_support::programs::ours("store").unwrap().to_str().unwrap())
     }
@@ -71,7 +73,7 @@ impl SingleEtcd {
             assert_eq!(ended, None, "{program} has ended");
             TcpStream::connect(ports[0].address).is_ok() && etcd.get("/health").contains("true")
         });
-        // etcd sets the cluster's version after it has started to serve, which takes an index.
+        // etcd sets the cluster version only after it has started serving, and that write consumes an index.
         wait_for("etcd to decide on the cluster's version", || {
             let version = etcd.get("/version");
             version.contains("etcdcluster") && !version.contains("not_decided")
@@ -79,17 +81,17 @@ impl SingleEtcd {
         etcd
     }
 
-    /// Where it keeps its data.
+    /// Returns the path of the data directory.
     pub(crate) fn data_dir(&self) -> String {
         self.folder.as_ref().unwrap().path().join("data").to_str().unwrap().to_owned()
     }
 
-    /// The answer to a plain `GET`, head included.
+    /// Sends an HTTP `GET` and returns the response, including its headers.
     fn get(&self, path: &str) -> String {
         self.exchange(&format!("GET {path} HTTP/1.0\r\n\r\n"))
     }
 
-    /// The answer to a `POST` of JSON, head included.
+    /// Sends JSON in an HTTP `POST` and returns the response, including its headers.
     pub(crate) fn post(&self, path: &str, json: &str) -> String {
         self.exchange(&format!("POST {path} HTTP/1.0\r\nContent-Length: {}\r\n\r\n{json}", json.len()))
     }
@@ -102,7 +104,7 @@ impl SingleEtcd {
         answer
     }
 
-    /// An endpoint where nothing listens.
+    /// Returns an endpoint on which nothing listens.
     pub(crate) fn nobody() -> Self {
         Self { process: None, url: "http://127.0.0.1:1".to_owned(), api: "2", folder: None }
     }
@@ -117,7 +119,7 @@ impl Drop for SingleEtcd {
     }
 }
 
-/// What a command did.
+/// The output and exit code of a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct CommandResult {
     pub(crate) stdout: String,
@@ -126,7 +128,7 @@ pub(crate) struct CommandResult {
 }
 
 impl CommandResult {
-    /// The outcome without what differs between two servers: ports, ids, and times of expiry.
+    /// Masks the values that differ between servers: ports, IDs and expiry times.
     pub(crate) fn normal(&self, etcd: &SingleEtcd) -> Self {
         let clean = |text: &str| {
             let mut words = text.replace(&etcd.url, "URL");
@@ -140,7 +142,7 @@ impl CommandResult {
             for begin in ["\"ttl\":", "TTL: "] {
                 words = without_numbers_after(&words, begin);
             }
-            // The id at the beginning of a line of `member list`.
+            // Mask the ID at the start of a `member list` line.
             match words.split_once(": name=") {
                 Some((id, rest)) if id.bytes().all(|b| b.is_ascii_hexdigit()) => format!("*: name={rest}"),
                 _ => words,
@@ -150,7 +152,7 @@ impl CommandResult {
     }
 }
 
-/// `text` with `*` for each number after `words`, unless it is 0.
+/// Replaces each nonzero number that follows `label` with `*`.
 fn without_numbers_after(text: &str, words: &str) -> String {
     let mut parts = text.split(words);
     let mut out = parts.next().unwrap_or_default().to_owned();
@@ -167,7 +169,7 @@ pub(crate) fn run(program: &str, etcd: &SingleEtcd, args: &[&str]) -> CommandRes
     run_with_stdin(program, etcd, args, "")
 }
 
-/// As [`run`], with `stdin` on standard input.
+/// Runs a client program like [`run`], with `stdin` on its standard input.
 pub(crate) fn run_with_stdin(program: &str, etcd: &SingleEtcd, args: &[&str], stdin: &str) -> CommandResult {
     finish(command(program, etcd, args), stdin)
 }
@@ -182,7 +184,7 @@ pub(crate) fn run_program(program: &str, args: &[&str], stdin: &str) -> CommandR
 fn command(program: &str, etcd: &SingleEtcd, args: &[&str]) -> Command {
     let mut command = Command::new(program);
     command.env_clear().env("PATH", std::env::var_os("PATH").unwrap()).env("ETCDCTL_API", etcd.api);
-    // A server that is there may stall for longer than etcd's own etcdctl waits.
+    // A running server may stall for longer than the real etcdctl's default timeouts.
     if program == "etcdctl" && etcd.process.is_some() {
         command.args(etcdctl_timeouts(etcd.api));
     }
@@ -206,7 +208,7 @@ fn finish(mut command: Command, stdin: &str) -> CommandResult {
         text
     });
     let (done, finished) = mpsc::channel::<()>();
-    // A command that does not end is killed, so that the test can show its output.
+    // Kill a command that hangs, so that the test can show its output.
     let pid = nix::unistd::Pid::from_raw(i32::try_from(child.id()).unwrap());
     let guard = std::thread::spawn(move || {
         if finished.recv_timeout(PATIENCE).is_err_and(|e| e == mpsc::RecvTimeoutError::Timeout) {
@@ -238,12 +240,12 @@ impl RunningCommand {
         Self { child, lines }
     }
 
-    /// The next lines it prints.
+    /// Waits for the next `count` lines of output.
     pub(crate) fn lines(&mut self, count: usize) -> Vec<String> {
         (0..count).map(|_| self.lines.recv_timeout(PATIENCE).expect("no further line in time")).collect()
     }
 
-    /// Whether it has printed nothing since the last line that was taken.
+    /// Returns whether the command has printed nothing since the last line that was read.
     pub(crate) fn is_silent(&self) -> bool {
         self.lines.try_recv().is_err()
     }
@@ -270,7 +272,8 @@ impl Drop for RunningCommand {
 }
 
 impl CommandResult {
-    /// Takes away what `cli` says of the other API when users are switched on, which etcdctl does not. Returns whether it was there.
+    /// Removes the warning about the unprotected `other` API, which `cli` prints after `auth enable` and
+    /// etcdctl does not. Returns whether the warning was present.
     pub(crate) fn takes_warning(&mut self, other: &str) -> bool {
         let end = format!("still read and write every {other} key");
         let is_there = self.stderr.starts_with("warning: only ")

@@ -1,13 +1,15 @@
-//! What a release offered is still there: the public items of `store-client` and `pki`, and the flags and subcommands of the programs.
-//! If one of these tests fails or does not compile, bring the old name back, as an alias if it has a new one. It may be hidden.
+//! Backward-compatibility tests. They check that everything an earlier release offered still exists: the
+//! public items of `store-client` and `pki`, and the flags and subcommands of the binaries. If a test fails
+//! or does not compile, restore the old name. A renamed item can keep it as an alias, which may be hidden.
 //!
-//! | list | has | for a new release |
+//! | list | contents | how to update it for a new release |
 //! |---|---|---|
-//! | `items.rs` | the public items | run `record-items`, whose first lines say how |
-//! | `cli.txt` | what `cli` takes, also under its other names | when the tests have passed, copy `target/tmp/released-cli.txt` over it |
-//! | `daemons.txt` | what `store` and `overlayd` take | add the new rows of their tables of flags |
+//! | `items.rs` | the public items | run `record-items`, as its header comment explains |
+//! | `cli.txt` | the arguments of `cli` and of its symlinks | when the tests have passed, copy `target/tmp/released-cli.txt` over it |
+//! | `daemons.txt` | the arguments of `store` and `overlayd` | add the new rows of their tables of flags |
 //!
-//! In the two text files a paragraph has commands, a colon, and the words that each of these commands takes. `--flag=` takes a value.
+//! In the two text files, each paragraph lists commands, then a colon, and then the arguments that all of
+//! those commands accept. `--flag=` denotes a flag with a value.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 #[rustfmt::skip]
@@ -21,7 +23,7 @@ use std::process::Command;
 use overlay_api::config::UsageError;
 use weft_test_support::{command, programs::ours};
 
-/// The words that each command takes.
+/// The flags, fixed values and subcommands that each command accepts.
 type Words = BTreeMap<String, BTreeSet<String>>;
 
 fn read_list(text: &str) -> Words {
@@ -36,7 +38,8 @@ fn read_list(text: &str) -> Words {
     list
 }
 
-/// Words that the same commands take share a paragraph, or the options for the store would be there a hundred times.
+/// Formats the list. Arguments that the same set of commands accepts share a paragraph, because the store
+/// options would otherwise be repeated for every command.
 fn write_list(list: &Words) -> String {
     let mut commands_of: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (command, words) in list {
@@ -85,7 +88,8 @@ fn collect(path: &str, command: &clap::Command, list: &mut Words) {
     list.insert(path.to_owned(), words);
 }
 
-/// Asks the definitions: starting `cli` for each of some thousand words would take minutes.
+/// Inspects the clap definitions, because running `cli` for each of several thousand arguments would take
+/// minutes.
 #[test]
 fn cli_has_every_released_subcommand_and_flag() {
     let mut offered = Words::new();
@@ -97,9 +101,13 @@ fn cli_has_every_released_subcommand_and_flag() {
     for (command, words) in &mut gone {
         words.retain(|word| !offered.get(command).is_some_and(|now| now.contains(word)));
     }
-    assert!(gone.values().all(BTreeSet::is_empty), "released, and gone:\n\n{}", write_list(&gone));
+    assert!(
+        gone.values().all(BTreeSet::is_empty),
+        "released earlier but now missing:\n\n{}",
+        write_list(&gone)
+    );
     let for_next_release = Path::new(env!("CARGO_TARGET_TMPDIR")).join("released-cli.txt");
-    // Whoever runs the test may not be allowed to write there.
+    // Ignore errors, because the user who runs the test may lack write permission.
     std::fs::write(for_next_release, write_list(&offered)).ok();
 }
 
@@ -136,8 +144,9 @@ fn the_programs_answer_to_their_released_names() {
     }
 }
 
-/// The programs complain of the first flag that they do not know. So if that is one behind all others they take these, and yet nothing
-/// is started. Each switch has a run of its own: if it has come to need a value, it swallows the first unknown flag.
+/// The daemons report the first unknown flag and exit without starting. If they report the unknown flag that
+/// is appended last, they have accepted all flags before it. Each boolean flag is tested separately: if it
+/// now required a value, it would consume `--first-unknown`.
 #[test]
 fn store_and_overlayd_take_every_released_subcommand_and_flag() {
     for (line, flags) in read_list(include_str!("daemons.txt")) {
@@ -148,22 +157,26 @@ fn store_and_overlayd_take_every_released_subcommand_and_flag() {
             let mut program = Command::new(ours(words.next().unwrap()).unwrap());
             program.env_clear().args(words).args(flags).args(["--first-unknown", "--second-unknown"]);
             let out = command::run(&mut program).unwrap();
-            assert!(out.stderr.contains("-first-unknown"), "released, and gone: {out}");
+            assert!(out.stderr.contains("-first-unknown"), "released earlier but now missing: {out}");
         }
     }
 }
 
-/// overlayd knows some flags of flanneld only to refuse them.
+/// overlayd recognizes some flanneld flags only in order to reject them. No released flag may be among those.
 #[test]
 fn overlayd_refuses_no_released_flag() {
     for flag in &read_list(include_str!("daemons.txt"))["overlayd"] {
         let word = format!("{}=1", flag.trim_end_matches('='));
         let parsed = overlay_api::config::parse(&[word], &|_| None);
-        assert!(!matches!(parsed, Err(UsageError::Refused { .. })), "released, and refused: {flag}");
+        assert!(
+            !matches!(parsed, Err(UsageError::Refused { .. })),
+            "released earlier but now rejected: {flag}"
+        );
     }
 }
 
-/// Generic methods cannot be named without their types, so `record-items` leaves them to this place.
+/// Checks the generic methods. `record-items` skips them, because they cannot be named without type
+/// arguments.
 const _: fn(&Path) = |path| {
     use store_client::{FromFiles, Printable, pem::FileError};
     let _ = FileError::new(path, "");

@@ -1,4 +1,5 @@
-//! `cli backup`: saves all keys of a running store in one file. The program `store` checks and restores such files.
+//! `cli backup`: saves all keys of a running store to a single file. Verifying and restoring such a file is
+//! delegated to the `store` binary.
 
 use std::ffi::OsString;
 use std::io::{self, Write};
@@ -16,7 +17,7 @@ use cli_common::{
     runtime, store_binary,
 };
 
-/// Saves, checks and restores backups of the store
+/// Save, verify and restore backups of the store
 #[derive(Debug, Args)]
 pub struct BackupArgs {
     #[command(subcommand)]
@@ -25,81 +26,85 @@ pub struct BackupArgs {
 
 #[derive(Debug, Subcommand)]
 pub enum BackupCommand {
-    /// Saves all keys of a running store, as they are at one moment
+    /// Save a point-in-time backup of a running store
     #[command(after_help = "\
 Examples:
   cli backup save /var/backups/store-$(date +%F).db
 
-A backup has the keys of both APIs with their times to live, but not the list of members. etcd can restore it too, except for the keys \
-of the v2 API. If FILE exists, it is replaced once the new backup is complete. Only its owner can read it.
+A backup contains the keys of both APIs with their TTLs, but not the member list. etcd can also restore it, \
+except for the v2 keys. An existing FILE is replaced only once the new backup is complete. The file is \
+readable only by its owner.
 
-If the store requires users, only root can save a backup. If both APIs require them, root needs a password for each: give the one for \
-the v2 API with --v2-username if it differs.
+If authentication is enabled, only root can save a backup. Each API has its own root user: if both APIs \
+require authentication and the passwords differ, pass the v2 credentials with --v2-username.
 
 Exit codes: 0 saved; 1 failed; 2 usage")]
     Save {
         /// File to write
         #[arg(value_name = "FILE")]
         file: PathBuf,
-        /// User root of the v2 API and its password, if they differ from --username
+        /// Root credentials for the v2 API, if they differ from --username
         #[arg(long, value_name = "NAME[:PASSWORD]")]
         v2_username: Option<String>,
         #[command(flatten)]
         store: StoreArgs,
     },
-    /// Saves a backup in a directory, checks it, and deletes the oldest ones
+    /// Save a backup to a directory, verify it and delete the oldest backups
     #[command(after_help = "\
 Examples:
   cli backup rotate /var/backups/weft
   cli backup rotate --keep 24 /srv/hourly
 
-The files are called store-DATE-TIME.db, and no others are deleted. A backup leaves 512 MiB free, or its own size if that is more. Older \
-backups give way for that, except the newest. It takes a majority of the members. The keys /weft/backup and /weft/backup/HOST tell `cli health` about the newest.
+Backups are named store-DATE-TIME.db, and other files are never deleted. A backup must leave 512 MiB of disk \
+space free, or its own size if that is larger. Older backups, except the newest, are deleted to make room. \
+The store must have a quorum. The latest backup is recorded in the keys /weft/backup and /weft/backup/HOST, \
+which `cli health` reads.
 
 Exit codes: 0 saved, or not due; 1 failed; 2 usage")]
     Rotate {
-        /// Directory of the backups. It is made if it is missing
+        /// Backup directory. It is created if it does not exist
         #[arg(value_name = "DIR")]
         folder: PathBuf,
-        /// How many backups to keep
+        /// Number of backups to keep
         #[arg(long, value_name = "NUMBER", default_value = "7")]
         keep: NonZeroUsize,
-        /// Save none while the newest is younger than this, such as 23h
+        /// Skip the backup if the newest one is younger than this duration, such as 23h
         #[arg(long, value_name = "DURATION", value_parser = connect::duration)]
         min_age: Option<Duration>,
         #[command(flatten)]
         store: StoreArgs,
     },
-    /// Checks a backup, and shows what is in it
+    /// Verify a backup and summarize its contents
     Status {
-        /// A backup, a snapshot of etcd, or the data directory of a stopped store or etcd
+        /// A backup, an etcd snapshot, or the data directory of a stopped store or etcd
         #[arg(value_name = "FILE")]
         file: PathBuf,
-        /// Accept a file without a checksum, which was copied from the data directory of an etcd
+        /// Accept a file that has no checksum because it was copied from an etcd data directory
         #[arg(long)]
         skip_hash_check: bool,
         /// Output format
         #[arg(short, long, value_enum, default_value = "text", value_name = "FORMAT")]
         output: TextOrJson,
     },
-    /// Creates a member's data directory for a new cluster from a backup
+    /// Restore a backup into a member's data directory for a new cluster
     #[command(after_help = "\
 Examples:
   cli backup restore store.db --name=etcd01 --data-dir=/var/lib/etcd \\
     --initial-advertise-peer-urls=https://192.168.31.63:2380 \\
     --initial-cluster=etcd01=https://192.168.31.63:2380,etcd02=https://192.168.31.65:2380
 
-FLAGS are flags of the program store. The ETCD_ variables of the flags above, of --initial-cluster-token and of --wal-dir count too. \
-Run it \
-on every host, with the same file and the same --initial-cluster, before you start the members.
+FLAGS are passed to the store binary. The flags above, --initial-cluster-token and --wal-dir can also be set \
+with their ETCD_ environment variables. Before you start the members, run this command on each member's host \
+with the same file and the same --initial-cluster.
 
-If clients watch v3 keys, as Kubernetes does, add --bump-revision=1000000000 --mark-compacted on every host. The revision of \
-the v3 keys is then that much higher than in the backup: clients never see it go back, and read all keys again.
+If clients watch v3 keys, as Kubernetes does, add --bump-revision=1000000000 --mark-compacted on every host. \
+This raises the revision by that amount, so clients never see it decrease, and makes them read all keys \
+again.
 
 Exit codes: 0 restored; 1 failed, nothing was changed; 2 usage")]
     Restore {
-        /// A backup, a snapshot of etcd, or the data directory of a stopped store or etcd; then flags of the program store, and
-        /// --skip-hash-check for a file that was copied from the data directory of an etcd
+        /// A backup, an etcd snapshot, or the data directory of a stopped store or etcd, followed by flags
+        /// for the store binary. Add --skip-hash-check for a file that was copied from an etcd data directory
         #[arg(
             value_name = "FILE [FLAGS]",
             required = true,
@@ -111,7 +116,7 @@ Exit codes: 0 restored; 1 failed, nothing was changed; 2 usage")]
 }
 
 impl BackupCommand {
-    /// The options for the store, if it is asked.
+    /// Returns the connection options, if the subcommand connects to the store.
     pub fn store_mut(&mut self) -> Option<&mut StoreArgs> {
         match self {
             BackupCommand::Save { store, .. } | BackupCommand::Rotate { store, .. } => Some(store),
@@ -120,14 +125,15 @@ impl BackupCommand {
     }
 }
 
-/// What to run instead of `etcdctl backup`, which copies the files of an etcd.
+/// Returns a hint to use `cli backup save` if the arguments look like `etcdctl backup` (which copies etcd's
+/// files) or `etcdctl snapshot save`.
 pub fn hint(words: &[OsString]) -> Option<String> {
     let is_etcdctls = words.iter().any(|word| word.to_string_lossy().starts_with("--backup-dir"));
     let is_etcdctls = is_etcdctls || words.windows(2).any(|pair| pair == ["snapshot", "save"]);
     is_etcdctls.then(|| "to back up a running store, run `cli backup save FILE`".to_owned())
 }
 
-/// Runs the command. For `status` and `restore`, the program `store` replaces this process.
+/// Runs the command. For `status` and `restore`, this process is replaced by the `store` binary.
 pub fn run(args: BackupArgs) -> Result<Exit> {
     let words: Vec<OsString> = match args.command {
         BackupCommand::Save { file, v2_username, store } => {

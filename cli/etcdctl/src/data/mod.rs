@@ -1,4 +1,5 @@
-//! The commands that work on all of a store's data: they save it, inspect it on disk, or copy it from etcd.
+//! The commands that operate on a store's entire data set: `cli backup` saves and restores it, `cli store`
+//! inspects it on disk, and `cli migrate` copies it from etcd.
 
 pub mod backup;
 pub mod migrate;

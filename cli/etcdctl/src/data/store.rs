@@ -1,4 +1,5 @@
-//! `cli store`: reads a store's data directory. The program `store` does the work.
+//! `cli store`: inspects a store's data directory by executing the `store` binary with the corresponding
+//! arguments.
 
 use std::convert::Infallible;
 use std::ffi::OsString;
@@ -8,7 +9,7 @@ use anyhow::Result;
 use clap::{Args, Subcommand};
 use cli_common::{output::TextOrJson, store_binary::become_store};
 
-/// Looks into the data directory of a store
+/// Inspect the data directory of a store
 #[derive(Debug, Args)]
 pub struct StoreCommandArgs {
     #[command(subcommand)]
@@ -17,28 +18,28 @@ pub struct StoreCommandArgs {
 
 #[derive(Debug, Subcommand)]
 enum StoreCommand {
-    /// Prints all keys in a data directory, with their remaining times to live
+    /// Print all keys in a data directory with their remaining TTLs
     #[command(after_help = "\
 Examples:
   cli store dump /var/lib/etcd
   cli store dump /var/lib/etcd -o json | jq -r 'select(.api == \"v2\") | .key'
   cli store dump --hidden /var/lib/etcd
 
-The directory is not changed, and the store may be running. Hidden v2 keys are printed too, and so are writes at the end of the raft \
-log that were never acknowledged.
+The directory is not modified, and the store may be running. The output includes hidden v2 keys, and any \
+writes at the end of the Raft log that were never acknowledged.
 
 Exit codes: 0 printed; 1 failed; 2 usage")]
     Dump {
         /// Data directory of the store
         #[arg(value_name = "DIR")]
         dir: PathBuf,
-        /// Directory of the raft log, if the store was given one of its own
+        /// Directory of the Raft log, if it is separate from the data directory
         #[arg(long, value_name = "DIR")]
         wal_dir: Option<PathBuf>,
-        /// Output format: text, or one JSON object a line
+        /// Output format: text, or one JSON object per line
         #[arg(short, long, value_enum, default_value = "text")]
         output: TextOrJson,
-        /// Print only hidden v2 keys, whose names begin with _. DIR can also be the data directory of an etcd
+        /// Print only hidden v2 keys, whose names begin with _. DIR can then also be an etcd data directory
         #[arg(long, conflicts_with = "output")]
         hidden: bool,
     },

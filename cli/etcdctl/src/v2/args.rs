@@ -1,4 +1,5 @@
-//! The arguments of the key commands and of `member`, as in etcdctl.
+//! The clap definitions of the v2 key commands (`cli get`, `cli set` and so on) and of `cli member`. The
+//! arguments match etcdctl's, and the doc comments are the `--help` text.
 
 use clap::{Args, Subcommand};
 use cli_common::{command_line::program_name, connect::StoreArgs, output::OutputFormat};
@@ -7,7 +8,7 @@ use crate::v3::MemberCommand;
 
 #[derive(Debug, Subcommand)]
 pub enum KeyCommand {
-    /// Prints the value of a key
+    /// Print the value of a key
     #[command(after_help = "\
 Examples:
   cli get /coreos.com/network/config
@@ -17,7 +18,7 @@ Examples:
 Exit codes: 0 printed; 1 bad arguments or a directory; 2 cannot connect; 4 error from the store (no such \
 key, ...)")]
     Get(GetArgs),
-    /// Sets the value of a key, which is created if it does not exist
+    /// Set the value of a key, creating the key if necessary
     #[command(after_help = "\
 Examples:
   cli set /coreos.com/network/config '{\"Network\":\"172.17.0.0/16\",\"Backend\":{\"Type\":\"vxlan\",\"Datapath\":\"rust\"}}'
@@ -27,53 +28,53 @@ Examples:
 
 Exit codes: 0 set; 1 bad arguments; 2 cannot connect; 4 error from the store (compare failed, ...)")]
     Set(SetArgs),
-    /// Creates a key that must not exist yet
+    /// Create a key, failing if it already exists
     #[command(after_help = "\
 Examples:
   cli mk /lock me --ttl 30
   cli mk --in-order /queue job")]
     Mk(MkArgs),
-    /// Changes a key that must exist
+    /// Update the value of an existing key
     #[command(after_help = "Example:\n  cli update /a 3")]
     Update(ValueArgs),
-    /// Lists a directory
+    /// List a directory
     #[command(after_help = "\
 Examples:
   cli ls --sort -r -p /
   cli ls /coreos.com/network/subnets")]
     Ls(LsArgs),
-    /// Creates a directory that must not exist yet
+    /// Create a directory, failing if it already exists
     #[command(after_help = "Example:\n  cli mkdir /jobs --ttl 3600")]
     Mkdir(DirArgs),
-    /// Creates a directory, or replaces a key with one
+    /// Create a directory, or replace a key with a directory
     #[command(after_help = "Example:\n  cli setdir /jobs")]
     Setdir(DirArgs),
-    /// Changes the TTL of a directory
+    /// Update the TTL of a directory
     #[command(after_help = "Example:\n  cli updatedir /jobs --ttl 7200")]
     Updatedir(DirArgs),
-    /// Removes a key, or a directory with --dir or --recursive
+    /// Remove a key, or a directory with --dir or --recursive
     #[command(after_help = "\
 Examples:
   cli rm /a
   cli rm /a --with-value 1
   cli rm -r /coreos.com/network/subnets")]
     Rm(RmArgs),
-    /// Removes an empty directory or a key
+    /// Remove an empty directory or a key
     #[command(after_help = "Example:\n  cli rmdir /jobs")]
     Rmdir(RmdirArgs),
-    /// Waits for a change of a key and prints it
+    /// Wait for a key to change and print the change
     #[command(after_help = "\
 Examples:
   cli watch /a
   cli watch -r -f /coreos.com/network/subnets
   cli watch /a --after-index 41
 
-Without --forever the command ends after the first change. Its exit code after an interruption is 0.")]
+Without --forever the command exits after the first change. If interrupted, it exits with code 0.")]
     Watch(WatchArgs),
 }
 
 impl KeyCommand {
-    /// The command's store options.
+    /// Returns the command's connection options.
     pub fn store_mut(&mut self) -> &mut StoreArgs {
         match self {
             Self::Get(args) => &mut args.store,
@@ -96,7 +97,7 @@ pub struct GetArgs {
     /// Sort the result
     #[arg(long)]
     pub(super) sort: bool,
-    /// Read what a majority has, not only the member that answers
+    /// Perform a quorum read instead of reading one member's local state
     #[arg(long, short)]
     pub(super) quorum: bool,
     #[command(flatten)]
@@ -108,7 +109,7 @@ pub struct GetArgs {
 pub struct ValueArgs {
     /// The key
     pub(super) key: Option<String>,
-    /// The value; without it, the value is read from stdin. Write `--` before a value that begins with `-`
+    /// The value, read from stdin if omitted. Put `--` before a value that begins with `-`
     pub(super) value: Option<String>,
     /// Time to live in seconds; 0 means forever
     #[arg(long, default_value_t = 0, allow_negative_numbers = true)]
@@ -133,7 +134,7 @@ pub struct SetArgs {
 pub struct MkArgs {
     #[command(flatten)]
     pub(super) value: ValueArgs,
-    /// Create a key below this one, with a name that sorts after those created before
+    /// Create a key under the directory KEY, with a generated name that sorts in creation order
     #[arg(long)]
     pub(super) in_order: bool,
 }
@@ -153,7 +154,7 @@ pub struct LsArgs {
     /// Append a slash to directories
     #[arg(short = 'p')]
     pub(super) slash: bool,
-    /// Read what a majority has, not only the member that answers
+    /// Perform a quorum read instead of reading one member's local state
     #[arg(long, short)]
     pub(super) quorum: bool,
     #[command(flatten)]
@@ -175,7 +176,7 @@ pub struct DirArgs {
 pub struct RmArgs {
     /// The key
     pub(super) key: Option<String>,
-    /// Remove an empty directory too
+    /// Allow removing an empty directory
     #[arg(long)]
     pub(super) dir: bool,
     /// Remove a directory with everything below it
@@ -216,7 +217,7 @@ pub struct WatchArgs {
     pub(super) store: StoreArgs,
 }
 
-/// Lists and changes the members of the store
+/// Manage the members of the store
 #[derive(Debug, Args)]
 pub struct MemberArgs {
     #[command(subcommand)]
@@ -225,7 +226,8 @@ pub struct MemberArgs {
     pub store: StoreArgs,
 }
 
-/// Whether members, users and roles are listed as JSON. etcdctl ignores `-o json` for them, and scripts that call it expect the text.
+/// Returns whether to list members, users and roles as JSON. This is never done when invoked as `etcdctl`,
+/// because etcdctl ignores `-o json` for these lists and scripts expect text.
 pub(super) fn lists_as_json(store: &StoreArgs) -> bool {
     let words: Vec<_> = std::env::args_os().collect();
     store.output == OutputFormat::Json && program_name(&words) != Some("etcdctl")

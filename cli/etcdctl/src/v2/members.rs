@@ -17,7 +17,7 @@ use super::{
 use crate::v3::MemberCommand;
 
 impl MemberArgs {
-    /// Whether the command is one that only etcdctl 3 has, or is written as there.
+    /// Returns whether the command exists only in etcdctl 3, or uses etcdctl 3's flags.
     pub fn is_v3(&self) -> bool {
         match &self.command {
             MemberCommand::List | MemberCommand::Remove(_) => false,
@@ -28,7 +28,7 @@ impl MemberArgs {
     }
 }
 
-/// A change of the members, from arguments that are complete.
+/// A membership change with validated arguments.
 enum V2MemberChange<'a> {
     Add { name: &'a str, url: &'a str },
     Remove { id: &'a str },
@@ -36,7 +36,7 @@ enum V2MemberChange<'a> {
 }
 
 impl<'a> V2MemberChange<'a> {
-    /// Reads the arguments; `None` if nothing is to be changed.
+    /// Validates the arguments. Returns `None` if the command is not a v2 membership change.
     fn new(command: &'a MemberCommand) -> Result<Option<Self>, StoreError> {
         let wrong = |text: &str| Err(StoreError::Members(text.to_owned()));
         Ok(Some(match command {
@@ -61,10 +61,10 @@ impl<'a> V2MemberChange<'a> {
     }
 }
 
-/// Runs a command that the v2 API has too.
+/// Runs a `member` command through the v2 API.
 ///
 /// # Errors
-/// The caller prints the error and nothing else.
+/// The error's text is the complete message for the caller to print.
 pub(super) async fn run(args: &MemberArgs, out: &mut (dyn Write + Send)) -> Result<(), StoreError> {
     let change = V2MemberChange::new(&args.command)?;
     let limit = connect::total_timeout(&args.store);
@@ -144,16 +144,16 @@ async fn remove(client: &Client, id: &str, out: &mut (dyn Write + Send)) -> Resu
     Ok(writeln!(out, "Removed member {id} from cluster")?)
 }
 
-/// The store's own message, with a hint where the v2 API does not give the reason.
+/// Returns the store's error message, with a hint where the v2 API does not give the reason.
 fn why(error: &ClientError) -> String {
     match error {
         ClientError::Http { status: 412, body, .. } if body.contains("unhealthy cluster") => {
-            format!("{body}: the other connected members would not be a majority; see `cli health`")
+            format!("{body}: the other connected members would not form a quorum; see `cli health`")
         }
         ClientError::Http { status: 400..500, body, .. } => body.clone(),
         ClientError::Http { status: 500.., .. } => {
             format!(
-                "{error}; changing members needs a majority that is started and connected: see `cli health`"
+                "{error}; a membership change needs a quorum of started and connected members: see `cli health`"
             )
         }
         other => other.to_string(),

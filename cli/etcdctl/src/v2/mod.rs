@@ -1,9 +1,12 @@
 //! `cli get|set|ls|mk|mkdir|setdir|updatedir|rm|rmdir|update|watch` and `cli member`: read and write v2 keys
 //! with the flags, output and exit codes of etcdctl 3.4 in its v2 mode.
 //!
-//! What differs from etcdctl: surplus arguments are refused and not ignored, an unknown output format is an
-//! error and not a success, endpoints are tried in the given order and not shuffled, and the list of failed
-//! endpoints is printed once and not twice, and a value from standard input is stored as UTF-8 without a byte-order mark.
+//! The differences from etcdctl are:
+//! - Extra arguments are rejected instead of ignored.
+//! - An unknown output format is an error.
+//! - Endpoints are tried in the given order instead of being shuffled.
+//! - The list of failed endpoints is printed once instead of twice.
+//! - A value from standard input is stored as UTF-8 without a byte-order mark.
 
 mod args;
 mod members;
@@ -29,37 +32,38 @@ pub use args::{KeyCommand, MemberArgs};
 use print::print_key;
 pub use users::{UsersLine, is_users_command, run_users, understands_users};
 
-/// Pause before the next request if the server ends a watch without a change; limits the load on a server that
-/// does so at once.
+/// The delay before restarting a watch that the server closed without a change. It limits the load on a
+/// server that closes watches immediately.
 const WATCH_PAUSE: Duration = Duration::from_millis(100);
 
-/// Why a key command or `member` failed. [`StoreError::exit`] gives the exit code.
+/// An error from a v2 command. [`StoreError::exit`] returns its exit code.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// Bad arguments; the text is etcdctl's.
     #[error("Error:  {0}")]
     Arguments(String),
-    /// `get` of a directory.
+    /// `get` was called on a directory.
     #[error("{0}: is a directory")]
     Directory(String),
-    /// No client can be made, or the members cannot be listed.
+    /// The client cannot be created, or the members cannot be listed.
     #[error("Error:  {0}")]
     Connect(#[from] ConnectError),
-    /// The store has answered with an error, or not at all.
+    /// The store returned an error or did not respond.
     #[error("Error:  {}{}", .0, connect::cure(&.0.to_string()))]
     Server(#[from] ClientError),
     /// `member list` cannot tell which member is the leader.
     #[error("Failed to get leader:  {0}")]
     NoLeader(ClientError),
-    /// A command of `member` has bad arguments, or the members cannot be changed; the text is etcdctl's.
+    /// A `member` command has invalid arguments, or the membership change failed. The text matches etcdctl's.
     #[error("{0}")]
     Members(String),
-    /// A command about users has bad arguments, or the store refuses it; the text is etcdctl's or the store's.
+    /// A `user`, `role` or `auth` command has invalid arguments, or the store rejected it. The text is
+    /// etcdctl's or the store's.
     #[error("{0}")]
     Users(String),
     /// The command took longer than `--total-timeout`.
     #[error(
-        "Error:  no result within {0:?}; `cli health` shows whether members are missing, and --total-timeout waits longer. If this was a write, it may still take effect"
+        "Error:  no result within {0:?}; run `cli health` to check for unreachable members, or increase --total-timeout. If this was a write, it may still take effect"
     )]
     TotalTimeout(Duration),
     /// Standard input or output failed.
@@ -68,7 +72,7 @@ pub enum StoreError {
 }
 
 impl StoreError {
-    /// etcdctl's exit code for this error.
+    /// Returns etcdctl's exit code for this error.
     pub(crate) fn exit(&self) -> Exit {
         match self {
             Self::Arguments(_)
@@ -92,7 +96,7 @@ fn exit_of(result: Result<(), StoreError>) -> io::Result<Exit> {
         Err(error) => {
             let text = error.to_string();
             let commands = if text.ends_with("use the v3 API") {
-                ": `cli kv get` and its like, `cli member list -w simple`"
+                ": for example `cli kv get` or `cli member list -w simple`"
             } else {
                 ""
             };
@@ -116,7 +120,7 @@ pub fn run_member(args: &MemberArgs) -> io::Result<Exit> {
 /// Runs a key command.
 ///
 /// # Errors
-/// The caller prints the error and nothing else.
+/// The error's text is the complete message for the caller to print.
 async fn run_async(
     mut command: KeyCommand,
     stdin: &mut (dyn Read + Send),
@@ -219,7 +223,7 @@ fn required<'a>(word: Option<&'a str>, what: &str) -> Result<&'a str, StoreError
     word.ok_or_else(|| StoreError::Arguments(format!("{what} required")))
 }
 
-/// The key and the value; the value comes from stdin if the command line has none.
+/// Returns the key and the value. The value is read from stdin if the command line has none.
 fn key_and_value<'a>(
     args: &'a ValueArgs,
     stdin: &mut (dyn Read + Send),
@@ -235,12 +239,12 @@ fn key_and_value<'a>(
         Ok(value) if value.is_empty() => Err(StoreError::Arguments("value required".to_owned())),
         Ok(value) => Ok((key, value)),
         Err(_) => Err(StoreError::Arguments(
-            "the value on stdin is not UTF-8, and the v2 API stores nothing else".to_owned(),
+            "the value on stdin is not UTF-8, and the v2 API can only store UTF-8".to_owned(),
         )),
     }
 }
 
-/// A TTL as etcdctl sends it: 0 and negative numbers mean none.
+/// Converts a TTL argument as etcdctl does: zero and negative numbers mean no TTL.
 fn positive(ttl: i64) -> Option<u64> {
     u64::try_from(ttl).ok().filter(|ttl| *ttl > 0)
 }
@@ -275,7 +279,7 @@ async fn ls(args: &LsArgs, out: &mut (dyn Write + Send)) -> Result<(), StoreErro
     if !node.dir {
         writeln!(out, "{}", node.key)?;
     }
-    // Not recursive: the server decides how deep the tree is.
+    // Use an explicit stack instead of recursion, because the server controls the depth of the tree.
     let mut pending: Vec<_> = node.nodes.iter().rev().collect();
     while let Some(node) = pending.pop() {
         let slash = if node.dir && args.slash { "/" } else { "" };

@@ -1,4 +1,4 @@
-//! Prints the store's answers about keys as etcdctl does.
+//! Prints the responses of the v2 key commands in etcdctl's `simple`, `extended` and `json` formats.
 
 use std::{
     fmt::Write as _,
@@ -8,8 +8,9 @@ use std::{
 use cli_common::output::OutputFormat;
 use store_client::{Node, Response, json};
 
-/// An answer as etcdctl's JSON, without a line end. Not by `serde_json`, because the order of the fields and
-/// the escapes are Go's. Writing to a `String` cannot fail.
+/// Formats a response as etcdctl's JSON, without a trailing newline. `serde_json` is not used because the
+/// field order and the escapes must match Go's. Write errors are ignored, since writing to a `String` cannot
+/// fail.
 pub(crate) fn response_json(response: &Response) -> String {
     let mut text = String::from("{\"action\":");
     json::write_string(&mut text, &response.action);
@@ -61,10 +62,10 @@ fn push_node(text: &mut String, node: &Node) {
     text.push('}');
 }
 
-/// Prints an answer about a key as etcdctl's `printResponseKey` does.
+/// Prints a response as etcdctl's `printResponseKey` does.
 ///
 /// # Errors
-/// Those of `out`.
+/// Returns any error from writing to `out`.
 pub(crate) fn print_key(out: &mut dyn Write, response: &Response, format: OutputFormat) -> io::Result<()> {
     let empty = Node::default();
     let node = response.node.as_ref().unwrap_or(&empty);

@@ -1,5 +1,5 @@
-//! `cli user|role|auth` where `ETCDCTL_API` is 2, and the same for a link called `etcdctl`: users of the v2 API, with the arguments,
-//! output and exit codes of etcdctl.
+//! `cli user|role|auth` with `ETCDCTL_API=2`, also available through a symlink named `etcdctl`. These
+//! commands manage authentication for the v2 API, with the arguments, output and exit codes of etcdctl.
 
 use std::{
     ffi::OsString,
@@ -25,7 +25,7 @@ use crate::{
 
 #[derive(Debug, Parser)]
 #[command(max_term_width = 100)]
-#[command(about = "Lists and changes the users of the v2 API, and what they may do")]
+#[command(about = "Manage users, roles and authentication for the v2 API")]
 pub struct UsersLine {
     #[command(subcommand)]
     command: V2Command,
@@ -35,62 +35,62 @@ pub struct UsersLine {
 
 #[derive(Debug, Subcommand)]
 enum V2Command {
-    /// Changes users
+    /// Manage users
     #[command(subcommand)]
     User(V2UserCommand),
-    /// Changes roles
+    /// Manage roles
     #[command(subcommand)]
     Role(V2RoleCommand),
-    /// Requires users, or lets everybody in
+    /// Enable or disable authentication
     #[command(subcommand)]
     Auth(V2AuthCommand),
 }
 
 #[derive(Debug, Subcommand)]
 enum V2UserCommand {
-    /// Adds a user, and asks for the password
+    /// Add a user, prompting for the password
     Add(NameArg),
-    /// Prints the roles of a user
+    /// Print the roles of a user
     Get(NameArg),
-    /// Lists the users
+    /// List all users
     List,
-    /// Removes a user
+    /// Remove a user
     Remove(NameArg),
-    /// Gives a user roles
+    /// Grant roles to a user
     Grant(RolesArgs),
-    /// Takes roles from a user
+    /// Revoke roles from a user
     Revoke(RolesArgs),
-    /// Gives a user another password
+    /// Change the password of a user
     Passwd(NameArg),
 }
 
 #[derive(Debug, Subcommand)]
 enum V2RoleCommand {
-    /// Adds a role
+    /// Add a role
     Add(NameArg),
-    /// Prints what a role permits
+    /// Print the permissions of a role
     Get(NameArg),
-    /// Lists the roles
+    /// List all roles
     List,
-    /// Removes a role
+    /// Remove a role
     Remove(NameArg),
-    /// Lets the users of a role read or write keys
+    /// Grant a role permission to read or write keys
     Grant(PermissionArgs),
-    /// Takes such a permission from a role
+    /// Revoke a permission from a role
     Revoke(PermissionArgs),
 }
 
 #[derive(Debug, Clone, Copy, Subcommand)]
 enum V2AuthCommand {
-    /// Requires users; whoever names none has the permissions of the role guest
+    /// Enable authentication. Anonymous clients get the guest role
     Enable,
-    /// Lets everybody in
+    /// Disable authentication
     Disable,
 }
 
 #[derive(Debug, Args)]
 struct NameArg {
-    /// The user or the role
+    /// Name of the user or role
     name: Option<String>,
 }
 
@@ -121,17 +121,17 @@ struct PermissionArgs {
     readwrite: bool,
 }
 
-/// Whether a command is one of these.
+/// Returns whether `name` is `user`, `role` or `auth`.
 pub fn is_users_command(name: &str) -> bool {
     V2Command::has_subcommand(name)
 }
 
-/// Whether a command line can be run here.
+/// Returns whether the arguments parse as a v2 `user`, `role` or `auth` command.
 pub fn understands_users(words: &[OsString]) -> bool {
     parse::<UsersLine>(words).is_ok()
 }
 
-/// Runs a command line about users of the v2 API; returns the exit code.
+/// Runs a v2 `user`, `role` or `auth` command line and returns the exit code.
 pub fn run_users(words: &[OsString]) -> ExitCode {
     let mut line = match parse::<UsersLine>(words) {
         Ok(line) => line,
@@ -150,7 +150,7 @@ pub fn run_users(words: &[OsString]) -> ExitCode {
     let (debug, limit) = (line.store.debug, connect::total_timeout(&line.store));
     let mut out = cli_common::output::key_output(io::stdout());
     let work = async {
-        // Asked before the time runs.
+        // Prompt for the password before the timeout starts.
         let password = match &line.command {
             V2Command::User(V2UserCommand::Add(name) | V2UserCommand::Passwd(name)) => {
                 Some(new_password(name)?)
@@ -205,7 +205,7 @@ fn wrong<T>(text: &str) -> Result<T, StoreError> {
 }
 
 impl V2Command {
-    /// Where the store has what this command shows, if it only shows something.
+    /// Returns the API path that a `list` or `get` command reads, or `None` for any other command.
     fn listed(&self) -> Result<Option<Vec<&str>>, StoreError> {
         Ok(match self {
             Self::User(V2UserCommand::List) => Some(vec!["users"]),
@@ -227,7 +227,7 @@ impl NameArg {
     }
 }
 
-/// The name and the password, which may stand behind it.
+/// Splits `NAME:PASSWORD` into its parts, or prompts for the password if only a name is given.
 fn new_password(given: &NameArg) -> Result<(String, String), StoreError> {
     let given = given.user()?;
     if let Some((name, password)) = given.split_once(':') {
@@ -250,7 +250,7 @@ async fn user(
             format!("User {user} created\n")
         }
         V2UserCommand::Passwd(_) => {
-            // A put would create it.
+            // Check that the user exists, because the PUT would otherwise create it.
             ask(client, &["users", &user], UsersRequest::Get).await?;
             let fields = json!({ "user": user, "password": password });
             ask(client, &["users", &user], UsersRequest::Put(fields)).await?;
@@ -325,14 +325,14 @@ async fn change_permission(client: &Client, args: &PermissionArgs, how: &str) ->
     };
     let paths = |wanted: bool| if wanted { vec![path] } else { Vec::new() };
     let role = args.role.role()?;
-    // A put would create it.
+    // Check that the role exists, because the PUT would otherwise create it.
     ask(client, &["roles", role], UsersRequest::Get).await?;
     let fields = json!({ "role": role, how: { "kv": { "read": paths(reads), "write": paths(writes) } } });
     ask(client, &["roles", role], UsersRequest::Put(fields)).await?;
     Ok(format!("Role {role} updated\n"))
 }
 
-/// The names in a list, which holds them as they are or as a field of objects.
+/// Returns the names in a JSON array whose entries are either strings or objects with the name in `field`.
 fn names<'a>(list: &'a Value, field: &str) -> Vec<&'a str> {
     let entries = list.as_array().into_iter().flatten();
     entries.filter_map(|entry| entry.as_str().or_else(|| entry[field].as_str())).collect()

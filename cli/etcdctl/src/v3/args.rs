@@ -1,4 +1,5 @@
-//! The commands of etcdctl 3 with their arguments, for `cli` and for a link that is called `etcdctl`.
+//! The clap definitions of the etcdctl 3 commands, both as subcommands of `cli` and for the symlinks named
+//! `etcdctl` and `etcdutl`. The doc comments on commands and arguments are the `--help` text.
 
 use std::{ffi::OsString, path::PathBuf};
 
@@ -12,16 +13,16 @@ use super::{
     user_args::{AuthCommand, RoleCommand, UserCommand},
 };
 
-/// The command line of a link called `etcdctl` with `ETCDCTL_API=3`.
+/// The command line when the binary is invoked as `etcdctl` with `ETCDCTL_API=3`.
 #[derive(Debug, Parser)]
 #[command(
     name = "etcdctl",
     version,
-    about = "Reads and writes a store by etcd's v3 API, as etcdctl 3 does",
+    about = "A client for etcd's v3 API, compatible with etcdctl 3",
     infer_subcommands = true,
     args_override_self = true,
     max_term_width = 100,
-    after_help = "With ETCDCTL_API=2, and without this variable, the commands are those of etcd's v2 API."
+    after_help = "With ETCDCTL_API=2, or if the variable is not set, the commands use etcd's v2 API instead."
 )]
 pub struct Etcdctl {
     #[command(subcommand)]
@@ -30,12 +31,12 @@ pub struct Etcdctl {
     pub(super) options: ClientOptions,
 }
 
-/// The command line of a link called `etcdutl`.
+/// The command line when the binary is invoked as `etcdutl`.
 #[derive(Debug, Parser)]
 #[command(
     name = "etcdutl",
     version,
-    about = "Restores a snapshot, and shows what is in it, as etcd's etcdutl does",
+    about = "Restore and inspect snapshots, like etcd's etcdutl",
     infer_subcommands = true,
     args_override_self = true,
     max_term_width = 100
@@ -49,12 +50,12 @@ pub struct Etcdutl {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum EtcdutlCommand {
-    /// Saves all keys to a file, and restores them
+    /// Save, inspect and restore snapshots
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
-    /// Prints the version
+    /// Print the version
     Version,
-    /// Those for the files of an etcd.
+    /// Any other etcdutl command. These operate on etcd's own files and are not supported.
     #[command(external_subcommand)]
     Other(Vec<OsString>),
 }
@@ -64,67 +65,67 @@ pub(super) enum EtcdutlCommand {
 pub(super) enum EtcdctlCommand {
     #[command(flatten)]
     Kv(KvCommand),
-    /// Grants, renews and revokes leases
+    /// Grant, renew and revoke leases
     #[command(subcommand)]
     Lease(LeaseCommand),
-    /// Holds a lock, for as long as a command runs or until interrupted
+    /// Hold a distributed lock while a command runs, or until interrupted
     Lock(LockArgs),
-    /// Takes part in the election of a leader, or observes it
+    /// Campaign in a leader election, or observe it
     Elect(ElectArgs),
-    /// Lists and disarms alarms
+    /// List and disarm alarms
     #[command(subcommand)]
     Alarm(AlarmCommand),
-    /// Frees space that the members no longer use on their disks
+    /// Reclaim unused disk space on the members
     Defrag(AskedMembersArgs),
-    /// Asks each endpoint for its health, status and hash
+    /// Show the health, status or keyspace hash of each endpoint
     Endpoint(EndpointArgs),
-    /// Lists and changes the members
+    /// Manage the members of the store
     #[command(subcommand)]
     Member(MemberCommand),
-    /// Makes another member the leader
+    /// Transfer leadership to another member
     MoveLeader(IdArgs),
-    /// Lists and changes users
+    /// Manage users
     #[command(subcommand)]
     User(UserCommand),
-    /// Lists and changes roles, which say what users may do
+    /// Manage roles and their permissions
     #[command(subcommand)]
     Role(RoleCommand),
-    /// Requires users, or lets everybody in
+    /// Enable or disable authentication
     #[command(subcommand)]
     Auth(AuthCommand),
-    /// Saves all keys to a file, and restores them
+    /// Save, inspect and restore snapshots
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
-    /// Tests how fast the store is
+    /// Check the performance of the store
     #[command(subcommand)]
     Check(CheckCommand),
-    /// Prints the version
+    /// Print the version
     Version,
     #[command(flatten)]
     Refused(RefusedCommand),
 }
 
-/// The commands of `snapshot`. `cli backup` has them too.
+/// The `snapshot` subcommands, which `cli backup` also provides.
 #[derive(Debug, Subcommand)]
 pub(super) enum SnapshotCommand {
-    /// Saves all keys of a running store
+    /// Save a snapshot of a running store
     Save {
         /// File to write
         file: PathBuf,
     },
-    /// Shows what is in a snapshot
+    /// Summarize the contents of a snapshot
     Status {
         /// The snapshot
         file: OsString,
     },
-    /// Creates a member's data directory for a new cluster from a snapshot
+    /// Restore a snapshot into a member's data directory for a new cluster
     #[command(after_help = "\
 Example:
   etcdutl snapshot restore snapshot.db --name=etcd01 --data-dir=/var/lib/etcd --bump-revision=1000000000 --mark-compacted
 
-The last two flags are for clients that watch keys, as Kubernetes does. `cli backup restore --help` says more.")]
+The last two flags are for clients that watch keys, as Kubernetes does. See `cli backup restore --help` for details.")]
     Restore {
-        /// The snapshot, and flags of the program store
+        /// The snapshot file, followed by flags for the store binary
         #[arg(
             value_name = "FILE [FLAGS]",
             required = true,
@@ -135,54 +136,55 @@ The last two flags are for clients that watch keys, as Kubernetes does. `cli bac
     },
 }
 
-/// The same commands in `cli`, where others have some of the names. Each takes the store options.
+/// The etcdctl 3 commands as `cli` exposes them. The key commands are grouped under `kv`, because the v2
+/// commands already use names such as `get`. Each command takes the connection options.
 #[derive(Debug, Subcommand)]
 pub enum CliCommand {
-    /// Reads and writes the keys of etcd's v3 API, as etcdctl 3 does
+    /// Read and write v3 keys, like etcdctl 3
     Kv(Group<KvCommand>),
-    /// Grants, renews and revokes leases of v3 keys
+    /// Grant, renew and revoke leases for v3 keys
     Lease(Group<LeaseCommand>),
-    /// Holds a lock in the v3 keys, for as long as a command runs or until interrupted
+    /// Hold a distributed lock while a command runs, or until interrupted (v3)
     #[command(after_help = "Example:\n  cli lock backup -- tar -cf /backup/etc.tar /etc")]
     Lock(Single<LockArgs>),
-    /// Takes part in the election of a leader in the v3 keys, or observes it
+    /// Campaign in a leader election, or observe it (v3)
     #[command(after_help = "\
 Examples:
   cli elect scheduler host1
   cli elect scheduler --listen")]
     Elect(Single<ElectArgs>),
-    /// Lists and disarms the alarms of the store
+    /// List and disarm the store's alarms
     Alarm(Group<AlarmCommand>),
-    /// Frees space that the members no longer use on their disks
+    /// Reclaim unused disk space on the members
     Defrag(Single<AskedMembersArgs>),
-    /// Makes another member the leader
+    /// Transfer leadership to another member
     #[command(after_help = "Example:\n  cli move-leader fd9073b56d4868cb")]
     MoveLeader(Single<IdArgs>),
-    /// Asks each endpoint for its health, status and hash
+    /// Show the health, status or keyspace hash of each endpoint
     Endpoint(Single<EndpointArgs>),
-    /// Lists and changes the users of the v3 keys
-    #[command(after_help = "For the users of the v2 keys set ETCDCTL_API=2.")]
+    /// Manage users for the v3 API
+    #[command(after_help = "To manage users for the v2 API, set ETCDCTL_API=2.")]
     User(Group<UserCommand>),
-    /// Lists and changes roles, which say what users may do with the v3 keys
-    #[command(after_help = "For the users of the v2 keys set ETCDCTL_API=2.")]
+    /// Manage roles and their permissions for the v3 API
+    #[command(after_help = "To manage roles for the v2 API, set ETCDCTL_API=2.")]
     Role(Group<RoleCommand>),
-    /// Requires users for the v3 keys, or lets everybody in
+    /// Enable or disable authentication for the v3 API
     #[command(after_help = "\
 Example:
   cli user add root
   cli auth enable
 
-For the users of the v2 keys set ETCDCTL_API=2.")]
+To manage authentication for the v2 API, set ETCDCTL_API=2.")]
     Auth(Group<AuthCommand>),
-    /// Tests how fast the store is
+    /// Check the performance of the store
     Check(Group<CheckCommand>),
-    /// Deletes the history of the v3 keys before a revision
+    /// Discard the history of v3 keys before a revision
     #[command(visible_alias = "compaction")]
     Compact(Single<CompactArgs>),
 }
 
 impl CliCommand {
-    /// The command as etcdctl knows it, and the store options.
+    /// Splits this command into the equivalent etcdctl command and the connection options.
     pub(super) fn into_parts(self) -> (EtcdctlCommand, ClientOptions) {
         match self {
             Self::Kv(group) => (EtcdctlCommand::Kv(group.command), group.options),
@@ -202,7 +204,7 @@ impl CliCommand {
     }
 }
 
-/// Commands that share a first word, with the store options.
+/// A group of subcommands with the connection options.
 #[derive(Debug, Args)]
 #[command(args_override_self = true)]
 pub struct Group<C: Subcommand> {
@@ -212,7 +214,7 @@ pub struct Group<C: Subcommand> {
     options: ClientOptions,
 }
 
-/// One command with the store options.
+/// A single command with the connection options.
 #[derive(Debug, Args)]
 #[command(args_override_self = true)]
 pub struct Single<A: Args> {
@@ -225,27 +227,28 @@ pub struct Single<A: Args> {
 /// The commands for keys.
 #[derive(Debug, Subcommand)]
 pub enum KvCommand {
-    /// Prints a key or a range of keys
+    /// Print a key or a range of keys
     #[command(after_help = "\
 Examples:
   cli kv get /registry/ --prefix --keys-only
   cli kv get a --rev 41 -w json
-  cli kv get a m                  every key from a up to m, without m")]
+  cli kv get a m                  every key from a up to, but not including, m")]
     Get(KvGetArgs),
-    /// Writes a key
+    /// Write a key
     #[command(after_help = "\
 Examples:
   cli kv put greeting hello
   cli kv put motd < motd.txt
   cli kv put number -- -1         a value that begins with -")]
     Put(KvPutArgs),
-    /// Deletes a key or a range of keys
+    /// Delete a key or a range of keys
     #[command(after_help = "Example:\n  cli kv del jobs/ --prefix --prev-kv")]
     Del(KvDelArgs),
-    /// Carries out several requests in one transaction, if conditions hold
+    /// Run several requests in one conditional transaction
     #[command(after_help = "\
-Standard input has three parts, each followed by an empty line: the conditions, the requests if all conditions hold, and the requests \
-otherwise. Keys and values can be in quotes, with Go's escapes.
+The transaction is read from standard input in three sections, each followed by an empty line: the \
+conditions, the requests to run if all conditions hold, and the requests to run otherwise. Keys and values \
+can be quoted, with Go's escape sequences.
 
 Example:
   cli kv txn <<'END'
@@ -258,16 +261,16 @@ Example:
 
   END
 
-What can be compared: create, mod, version, value, lease; with =, !=, < and >.")]
+A condition compares create, mod, version, value or lease, using =, !=, < or >.")]
     Txn(TxnArgs),
-    /// Prints each change of a key or a range of keys, until interrupted
+    /// Print each change to a key or a range of keys, until interrupted
     #[command(after_help = "\
 Examples:
   cli kv watch /registry/ --prefix
   cli kv watch a --rev 41 --prev-kv
   cli kv watch a -- sh -c 'echo $ETCD_WATCH_EVENT_TYPE $ETCD_WATCH_KEY'")]
     Watch(KvWatchArgs),
-    /// Deletes the history before a revision
+    /// Discard the history before a revision
     #[command(visible_alias = "compaction")]
     Compact(CompactArgs),
 }
@@ -290,16 +293,16 @@ pub struct KvGetArgs {
     /// Sort by KEY, VERSION, CREATE, MODIFY or VALUE
     #[arg(long, value_name = "TARGET")]
     pub(super) sort_by: Option<String>,
-    /// l (linearizable) asks a majority; s (serializable) takes what the answering member has
+    /// Read consistency: l (linearizable) needs a quorum; s (serializable) reads one member's local state
     #[arg(long, value_name = "l|s", default_value = "l")]
     pub(super) consistency: String,
-    /// Print no values
+    /// Print only the keys
     #[arg(long)]
     pub(super) keys_only: bool,
     /// Get only the number of keys, with -w fields or json
     #[arg(long)]
     pub(super) count_only: bool,
-    /// Print no keys, with -w simple
+    /// Print only the values, with -w simple
     #[arg(long)]
     pub(super) print_value_only: bool,
 }
@@ -308,9 +311,9 @@ pub struct KvGetArgs {
 pub struct KvPutArgs {
     /// The key
     pub(super) key: Option<OsString>,
-    /// The value; without it, the value is read from standard input. Write `--` before one that begins with `-`
+    /// The value, read from standard input if omitted. Put `--` before a value that begins with `-`
     pub(super) value: Option<OsString>,
-    /// Delete the key when this lease ends (an id in hexadecimal)
+    /// Attach the key to this lease (hexadecimal ID), so that it is deleted when the lease ends
     #[arg(long, value_name = "LEASE")]
     pub(super) lease: Option<String>,
     /// Print the previous value too
@@ -328,17 +331,17 @@ pub struct KvPutArgs {
 pub struct KvDelArgs {
     #[command(flatten)]
     pub(super) keys: RangeArgs,
-    /// Print what was deleted
+    /// Print the deleted keys and values
     #[arg(long)]
     pub(super) prev_kv: bool,
-    /// Says that `RANGE_END` is meant, for etcdctl 3.6
+    /// Confirm that `RANGE_END` is intended. Accepted for compatibility with etcdctl 3.6
     #[arg(long, hide = true)]
     pub(super) range: bool,
 }
 
 #[derive(Debug, Args)]
 pub struct TxnArgs {
-    /// Ask for each part
+    /// Prompt for each section of the transaction
     #[arg(long, short)]
     pub(super) interactive: bool,
 }
@@ -346,17 +349,17 @@ pub struct TxnArgs {
 #[derive(Debug, Args)]
 #[expect(clippy::struct_excessive_bools, reason = "one for each of the command's switches")]
 pub struct KvWatchArgs {
-    /// The key; without it, the one in the variable `ETCDCTL_WATCH_KEY`
+    /// The key. If omitted, it is taken from the environment variable `ETCDCTL_WATCH_KEY`
     pub(super) key: Option<OsString>,
-    /// Watch every key from KEY up to this one, which is left out
+    /// Watch every key from KEY up to, but not including, this one
     pub(super) range_end: Option<OsString>,
-    /// A command to run for each change; the variables `ETCD_WATCH_*` say what has changed
+    /// Command to run for each change. The `ETCD_WATCH_*` environment variables describe the change
     #[arg(last = true, value_name = "COMMAND")]
     pub(super) command: Vec<OsString>,
     /// Watch every key that begins with KEY
     #[arg(long)]
     pub(super) prefix: bool,
-    /// Begin with the changes of this revision [default: the next change]
+    /// Start watching at this revision [default: the next change]
     #[arg(long, value_name = "REVISION", default_value_t = 0, allow_negative_numbers = true)]
     #[arg(hide_default_value = true)]
     pub(super) rev: i64,
@@ -381,37 +384,37 @@ pub struct CompactArgs {
 
 #[derive(Debug, Subcommand)]
 pub enum LeaseCommand {
-    /// Creates a lease; keys that are put with it are deleted when it ends
+    /// Create a lease. Keys attached to it are deleted when it expires
     #[command(after_help = "\
 Example:
   cli lease grant 60
   cli kv put host1 alive --lease=694d81417acd4754")]
     Grant {
-        /// Its time to live in seconds
+        /// Time to live in seconds
         #[arg(allow_negative_numbers = true)]
         ttl: Option<String>,
     },
-    /// Ends a lease and deletes its keys
+    /// Revoke a lease and delete its keys
     Revoke {
-        /// The lease's id, in hexadecimal
+        /// Lease ID, in hexadecimal
         id: Option<String>,
     },
-    /// Prints how long a lease lives
+    /// Print the remaining TTL of a lease
     #[command(name = "timetolive")]
     TimeToLive {
-        /// The lease's id, in hexadecimal
+        /// Lease ID, in hexadecimal
         id: Option<String>,
-        /// Print its keys too
+        /// Also print the keys attached to the lease
         #[arg(long)]
         keys: bool,
     },
-    /// Lists the leases
+    /// List all leases
     List,
-    /// Renews a lease until interrupted, or until it has ended
+    /// Keep renewing a lease until interrupted, or until the lease ends
     KeepAlive {
-        /// The lease's id, in hexadecimal
+        /// Lease ID, in hexadecimal
         id: Option<String>,
-        /// Renew it once
+        /// Renew the lease once and exit
         #[arg(long)]
         once: bool,
     },
@@ -421,9 +424,9 @@ Example:
 pub struct LockArgs {
     /// The lock's name
     pub(super) name: Option<OsString>,
-    /// A command to run while the lock is held. Write `--` before one with options
+    /// Command to run while the lock is held. Put `--` before a command that has options
     pub(super) command: Vec<OsString>,
-    /// Seconds after which the lock is released if this program cannot renew it
+    /// Seconds after which the lock is released if this process cannot renew it
     #[arg(long, value_name = "SECONDS", default_value_t = 10)]
     pub(super) ttl: i64,
 }
@@ -432,25 +435,25 @@ pub struct LockArgs {
 pub struct ElectArgs {
     /// The election's name
     pub(super) name: Option<OsString>,
-    /// A text that others see while this program leads
+    /// Value that observers see while this process is the leader
     pub(super) proposal: Option<OsString>,
-    /// Print each leader, without taking part
+    /// Observe the election and print each leader, without campaigning
     #[arg(long, short)]
     pub(super) listen: bool,
 }
 
 #[derive(Debug, Clone, Copy, Subcommand)]
 pub enum AlarmCommand {
-    /// Lists the alarms
+    /// List all alarms
     List,
-    /// Disarms every alarm
+    /// Disarm all alarms
     Disarm,
 }
 
-/// Which members are asked.
+/// Selects the members that a command contacts.
 #[derive(Debug, Clone, Copy, Args)]
 pub struct AskedMembersArgs {
-    /// Ask all members at the URLs that they advertise, not only the endpoints
+    /// Contact all members at their advertised URLs, not only the given endpoints
     #[arg(long, global = true)]
     pub(super) cluster: bool,
 }
@@ -465,14 +468,14 @@ pub struct EndpointArgs {
 
 #[derive(Debug, Clone, Copy, Subcommand)]
 pub(crate) enum EndpointCommand {
-    /// Tests each endpoint by a read that needs a majority, and looks for alarms
+    /// Check each endpoint with a quorum read, and check for alarms
     Health,
-    /// Prints each endpoint's version, size and raft state
+    /// Print each endpoint's version, database size and Raft state
     Status,
-    /// Prints a hash over the keys and their history, which is equal on all members
+    /// Print a hash of the keys and their history, for comparing members
     #[command(name = "hashkv")]
     HashKv {
-        /// Up to this revision [default: the newest]
+        /// Hash the history up to this revision [default: the newest]
         #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
         rev: i64,
     },
@@ -480,22 +483,22 @@ pub(crate) enum EndpointCommand {
 
 #[derive(Debug, Subcommand)]
 pub enum CheckCommand {
-    /// Writes at a steady rate and says whether the store keeps up
+    /// Write at a fixed rate and report whether the store keeps up
     Perf(PerfArgs),
 }
 
 #[derive(Debug, Args)]
 pub struct PerfArgs {
-    /// How much is written: s (150 keys a second), m (1,000), l (8,000) or xl (15,000)
+    /// Workload size: s (150 writes per second), m (1,000), l (8,000) or xl (15,000)
     #[arg(long, default_value = "s")]
     pub(super) load: String,
-    /// What the keys begin with; they are deleted afterwards
+    /// Prefix of the test keys, which are deleted afterwards
     #[arg(long, default_value = "/etcdctl-check-perf/")]
     pub(super) prefix: String,
-    /// How many seconds to write
+    /// Duration of the test in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=3600))]
     pub(super) duration: u64,
-    /// Delete the history afterwards
+    /// Compact the history afterwards
     #[arg(long)]
     pub(super) auto_compact: bool,
     /// Defragment the endpoints afterwards

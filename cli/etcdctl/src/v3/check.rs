@@ -1,4 +1,5 @@
-//! `check perf`: writes at a steady rate for a minute and judges how the store keeps up.
+//! `cli check perf`: writes v3 keys at a fixed rate, for a minute by default, and reports whether the store's
+//! throughput and latency are acceptable.
 
 use std::{
     collections::BTreeMap,
@@ -17,24 +18,24 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{V3Session, args::PerfArgs, error::V3CommandError, lock::StopSignals};
 
-/// The size of the keys and values that are written, as etcdctl has them.
+/// The sizes of the test keys and values, which match etcdctl's.
 const KEY_BYTES: usize = 256;
 const VALUE_BYTES: usize = 1024;
-/// How many writes share a connection at the same time.
+/// The number of concurrent writes per connection.
 const WRITES_PER_CONNECTION: usize = 50;
-/// For how long the keys may take to be deleted.
+/// The timeout for deleting the test keys.
 const CLEANUP: Duration = Duration::from_secs(30);
 
-/// What a size of cluster is expected to take.
+/// The workload that a cluster of a given size is expected to sustain.
 #[derive(Debug, Clone, Copy)]
 struct LoadProfile {
     writes_per_second: u32,
-    /// How many writes can be on their way at the same time.
+    /// The maximum number of writes in flight.
     clients: usize,
 }
 
 impl LoadProfile {
-    /// Reads etcdctl's name of a load.
+    /// Parses the value of `--load`.
     fn parse(name: &str) -> Option<Self> {
         let (writes_per_second, clients) = match name {
             "s" | "small" => (150, 50),
@@ -47,7 +48,7 @@ impl LoadProfile {
     }
 }
 
-/// What came of the writes.
+/// The measured latencies and errors of the writes.
 #[derive(Debug, Default)]
 struct PerfReport {
     elapsed: Duration,
@@ -64,7 +65,7 @@ impl PerfReport {
     }
 
     /// Prints the verdict in etcdctl's words. Returns whether the store keeps up.
-    #[expect(clippy::cast_precision_loss, reason = "counts of a minute")]
+    #[expect(clippy::cast_precision_loss, reason = "the number of writes in a test is small")]
     fn judge(&self, load: LoadProfile, out: &mut dyn Write) -> io::Result<bool> {
         let mut passes = Vec::new();
         if !self.errors.is_empty() {
@@ -144,7 +145,7 @@ impl V3Session<'_> {
         }
     }
 
-    /// As many connections as the writes need, spread over the endpoints.
+    /// Creates enough connections for the workload, spread across the endpoints.
     fn connections(&self, load: LoadProfile) -> Result<Vec<Client>, ClientError> {
         let connect = |number: usize| {
             let mut config = self.settings.client.clone();
@@ -156,7 +157,7 @@ impl V3Session<'_> {
     }
 }
 
-/// Writes at the load's rate, or as fast as the store answers.
+/// Writes at the workload's rate, or as fast as the store responds if that is slower.
 async fn write(clients: &[Client], load: LoadProfile, args: &PerfArgs) -> PerfReport {
     let start = Instant::now();
     let end = start + Duration::from_secs(args.duration);

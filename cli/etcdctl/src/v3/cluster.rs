@@ -1,4 +1,5 @@
-//! `endpoint`, `defrag` and `alarm`.
+//! Implements the etcdctl 3 maintenance commands `endpoint health|status|hashkv`, `defrag` and `alarm`. They
+//! send their requests to individual members instead of to the cluster as a whole.
 
 use std::{
     pin::pin,
@@ -25,14 +26,14 @@ use super::{
     print::{AnswerFormat, EndpointHash, EndpointHealth, EndpointStatus},
 };
 
-/// How long `defrag` waits for a member before it says so.
+/// How long `defrag` waits for a member before it prints that it is still waiting.
 const QUIET: Duration = Duration::from_secs(5);
 
-/// An endpoint as it is printed, and its URL.
+/// An endpoint's display name and its URL.
 type NamedEndpoint = (String, String);
 
 impl V3Session<'_> {
-    /// Asks each endpoint for its health, status or hash.
+    /// Queries each endpoint for its health, status or hash.
     pub(super) async fn endpoint(&mut self, args: EndpointArgs) -> Result<(), V3CommandError> {
         let endpoints = self.endpoints(args.which).await?;
         match args.command {
@@ -42,7 +43,7 @@ impl V3Session<'_> {
         }
     }
 
-    /// The given endpoints, or all members'.
+    /// Returns the configured endpoints or, with `--cluster`, the usable client URLs of all members.
     async fn endpoints(&self, which: AskedMembersArgs) -> Result<Vec<NamedEndpoint>, V3CommandError> {
         if !which.cluster {
             let given = self.settings.endpoints.iter().cloned();
@@ -61,7 +62,7 @@ impl V3Session<'_> {
                     }
                     None => {
                         let other = self.other_member_at(url, member, &members).await;
-                        other.map(|other| format!("leads from here to the member {other}"))
+                        other.map(|other| format!("reaches a different member ({other}) from this host"))
                     }
                 };
                 match why {
@@ -78,8 +79,9 @@ impl V3Session<'_> {
         Ok(urls.into_iter().map(|url| (url.clone(), url)).collect())
     }
 
-    /// The id of the member that answers at a URL of `member`, if it is another one. Only doubtful URLs are asked: a socket's path is
-    /// that of the member's own host, and a URL that several members advertise cannot lead to all of them.
+    /// Returns the ID of the member that responds at `url` if it is not `member`. Only ambiguous URLs are
+    /// probed: Unix sockets, whose paths refer to the member's own host, and URLs that several members
+    /// advertise.
     async fn other_member_at(&self, url: &String, member: &Member, members: &[Member]) -> Option<String> {
         let is_shared = members.iter().any(|other| other.id != member.id && other.client_ur_ls.contains(url));
         if !is_shared && !is_socket(url) {
@@ -139,7 +141,7 @@ impl V3Session<'_> {
         failed.map_or(Ok(()), |error| Err(error.into()))
     }
 
-    /// Defragments one member after the other, because each stands still for that time.
+    /// Defragments the members one at a time, because each is blocked while it defragments.
     pub(super) async fn defragment(&mut self, which: AskedMembersArgs) -> Result<(), V3CommandError> {
         let mut failed = None;
         for (endpoint, url) in self.endpoints(which).await? {
@@ -155,7 +157,8 @@ impl V3Session<'_> {
         failed.map_or(Ok(()), Err)
     }
 
-    /// A large member takes minutes, so only a timeout that the user has given ends the wait.
+    /// Defragments one member. This can take minutes, so only an explicit `--command-timeout` limits the
+    /// wait.
     async fn defragment_member(&self, endpoint: &str, url: &str) -> Result<(), String> {
         let mut work = pin!(self.client.defragment(url));
         let limit = self.settings.given_timeout;
@@ -174,7 +177,7 @@ impl V3Session<'_> {
         done.map(drop).map_err(|error| why(&error))
     }
 
-    /// Lists the alarms, or disarms all of them and prints which there were.
+    /// Lists the alarms, or disarms all of them and prints those that were disarmed.
     pub(super) async fn alarm(&mut self, command: AlarmCommand) -> Result<(), V3CommandError> {
         let answer = self.ask_for_alarms(AlarmAction::Get, AlarmMember::default()).await?;
         let AlarmCommand::Disarm = command else { return self.print(&answer) };
@@ -186,7 +189,7 @@ impl V3Session<'_> {
         self.print(&disarmed)
     }
 
-    /// Asks the first endpoint that can answer.
+    /// Sends an alarm request to the first available endpoint.
     async fn ask_for_alarms(
         &self,
         action: AlarmAction,
@@ -204,8 +207,8 @@ impl V3Session<'_> {
     }
 }
 
-/// Reads a key through one endpoint, which takes a majority, and then looks for alarms.
-#[expect(clippy::disallowed_methods, reason = "it measures the time of an answer")]
+/// Checks one endpoint with a quorum read and an alarm query, and measures how long that takes.
+#[expect(clippy::disallowed_methods, reason = "it measures the response time")]
 async fn health(client: &Client, (endpoint, url): &NamedEndpoint) -> EndpointHealth {
     let start = Instant::now();
     let error = problem(client, url).await.err().map(|error| error.to_string());
@@ -216,7 +219,7 @@ async fn problem(client: &Client, url: &str) -> anyhow::Result<()> {
     let only = client.with_endpoints(&[url.to_owned()])?;
     let request = RangeRequest { key: "health".into(), ..RangeRequest::default() };
     match only.range(request).await {
-        // Who may not read a key learns this from a majority, too.
+        // "Permission denied" counts as healthy, because that response also requires a quorum.
         Err(error) if !error.is_permission_denied() => bail!(why(&error)),
         _ => {}
     }
@@ -227,7 +230,7 @@ async fn problem(client: &Client, url: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// An error of one endpoint, without the words for a cluster.
+/// Formats the error of a single endpoint without the prefix that says the cluster is unavailable.
 fn why(error: &ClientError) -> String {
     match error {
         ClientError::Unavailable { attempts } if attempts.len() == 1 => attempts[0].1.clone(),

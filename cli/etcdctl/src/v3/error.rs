@@ -1,4 +1,4 @@
-//! Why a v3 command failed, and etcdctl's exit code for it.
+//! The error type of the etcdctl 3 commands, and its mapping to etcdctl's exit codes.
 
 use std::io;
 
@@ -7,62 +7,63 @@ use store_client::ClientError;
 /// etcdctl's exit code for bad arguments.
 pub(super) const BAD_ARGUMENTS: u8 = 128;
 
-/// Why a command failed. The texts are etcdctl's where those say what is wrong.
+/// An error from a v3 command. The messages match etcdctl's wherever those explain the problem.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum V3CommandError {
-    /// An argument is missing, or does not go with another one.
+    /// An argument is missing or conflicts with another one.
     #[error("{0}")]
     Arguments(String),
     /// Standard input is not a transaction.
     #[error("{0}")]
     Input(String),
-    /// An option has a value that does not exist here, or the command does not.
+    /// The command, or the value of an option, is not supported.
     #[error("{0}")]
     Unsupported(String),
-    /// An option has a value of another kind.
+    /// An option's value is invalid, such as a malformed duration.
     #[error("{0}")]
     Value(String),
-    /// The options do not say how to reach the store.
+    /// The connection options are invalid or incomplete.
     #[error("{0}")]
     ClientSettings(String),
-    /// The store has answered with an error, or not at all.
+    /// The store returned an error or did not respond.
     #[error(transparent)]
     Store(#[from] ClientError),
-    /// The same where etcdctl has the exit code of a bad connection, whatever it was.
+    /// A store error in a command for which etcdctl exits with its "bad connection" code regardless of the
+    /// cause.
     #[error("{0}")]
     Connection(ClientError),
-    /// The store has not granted or revoked a lease.
+    /// The store failed to grant or revoke a lease.
     #[error("failed to {action} lease ({error})")]
     Lease {
-        /// What was asked for.
+        /// The operation that failed: `grant` or `revoke`.
         action: &'static str,
         error: ClientError,
     },
-    /// The members are in no state for the change.
+    /// The cluster's state does not allow the membership change.
     #[error("{0}")]
     Members(String),
     /// A snapshot cannot be saved or read.
     #[error("{0}")]
     Snapshot(String),
-    /// The server has ended a watch.
+    /// The server canceled a watch.
     #[error("watch is canceled by the server")]
     WatchCanceled,
-    /// The lease behind a lock or a place in an election has ended.
+    /// The lease that backs a lock or an election candidacy has expired.
     #[error("session expired: {0}")]
     Expired(String),
-    /// A signal came before the command was done.
+    /// A signal arrived before the command finished.
     #[error("interrupted {0}")]
     Interrupted(String),
     /// An endpoint is not healthy.
     #[error("unhealthy cluster")]
     Unhealthy,
-    /// What is wrong was said already, endpoint by endpoint.
+    /// The failure has already been printed, for example once per endpoint.
     #[error("see above")]
     Reported,
-    /// A command that was to be run cannot be started.
+    /// The child command of `lock` or `watch` could not be started.
     #[error("{program}: {error}")]
     Start { program: String, error: io::Error },
-    /// A command that was run has failed.
+    /// The child command exited unsuccessfully.
     #[error("{status}")]
     Command { status: std::process::ExitStatus },
     /// Standard input or output failed.
@@ -71,7 +72,7 @@ pub(crate) enum V3CommandError {
 }
 
 impl V3CommandError {
-    /// etcdctl's exit code for this error.
+    /// Returns etcdctl's exit code for this error.
     pub(super) fn code(&self) -> u8 {
         match self {
             Self::Store(error) if error.is_wrong_password() => 2,

@@ -1,4 +1,5 @@
-//! `get`, `put`, `del`, `txn` and `compact`.
+//! Implements the etcdctl 3 key commands `get`, `put`, `del`, `txn` and `compact`. Each builds a request from
+//! its arguments, sends it to the store and prints the response.
 
 use std::io::{self, BufReader, Read as _};
 
@@ -45,7 +46,7 @@ impl V3Session<'_> {
         self.print(&answer)
     }
 
-    /// Carries out a transaction from standard input.
+    /// Reads a transaction from standard input and executes it.
     pub(super) async fn txn(&mut self, args: &TxnArgs) -> Result<(), V3CommandError> {
         let out = &mut self.out;
         let prompt = |part: &str| {

@@ -1,4 +1,5 @@
-//! `lease grant|revoke|timetolive|list|keep-alive`.
+//! Implements the etcdctl 3 commands `lease grant|revoke|timetolive|list|keep-alive`. A v3 lease has a TTL,
+//! and the keys attached to it are deleted when it expires.
 
 use etcd_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
@@ -54,7 +55,7 @@ impl V3Session<'_> {
         self.print(&answer.map_err(|error| V3CommandError::Lease { action: "grant", error })?)
     }
 
-    /// Renews a lease until it has ended. A store that cannot be reached is asked again.
+    /// Renews a lease until it expires or is revoked. Retries while the store is unreachable.
     async fn keep_alive(&mut self, id: i64) -> Result<(), V3CommandError> {
         let mut renewals = self.client.lease_keep_alive(id);
         let mut outage = OutageNotice::default();

@@ -1,4 +1,6 @@
-//! `lock` and `elect`.
+//! Implements the etcdctl 3 commands `lock` (a distributed mutex) and `elect` (leader election). Both put a
+//! key into a wait queue in the store, which the `queue` module provides, and proceed when that key is the
+//! oldest.
 
 use std::{ffi::OsString, io, os::unix::ffi::OsStringExt as _};
 
@@ -18,7 +20,8 @@ use super::{
     watch,
 };
 
-/// For how long a leader stays that cannot renew its lease, in seconds.
+/// The TTL of a candidate's lease in seconds. A leader that cannot renew its lease remains the leader for
+/// this long.
 const ELECTION_TTL_S: i64 = 60;
 
 impl V3Session<'_> {
@@ -52,19 +55,19 @@ impl V3Session<'_> {
         let status = loop {
             tokio::select! {
                 status = &mut running => break status?,
-                // Nobody knows better than the command whether it can be stopped half-way.
+                // Do not kill the command, because it may not be safe to stop it halfway.
                 error = &mut expired, if is_held => {
                     say(format_args!("the lock is lost, but the command still runs: {error}"));
                     is_held = false;
                 }
-                // The terminal sends the signal to the command too; the lock is held until that has ended.
+                // The terminal also sends the signal to the command. Keep the lock until the command exits.
                 () = signals.next() => {}
             }
         };
         if status.success() { Ok(()) } else { Err(V3CommandError::Command { status }) }
     }
 
-    /// Prints the key that this program holds, and keeps it until interrupted.
+    /// Prints the key that this process holds, and keeps it until interrupted.
     async fn stay(&mut self, entry: &QueueEntry, signals: &mut StopSignals) -> Result<(), V3CommandError> {
         let own = RangeRequest { key: entry.key().into(), ..RangeRequest::default() };
         let answer = self.client.range(own).await?;
@@ -75,7 +78,7 @@ impl V3Session<'_> {
         }
     }
 
-    /// Leads until interrupted, as soon as nobody else does; or prints the leaders.
+    /// Campaigns for leadership and keeps it until interrupted. With `--listen`, prints each leader instead.
     pub(super) async fn elect(&mut self, args: ElectArgs) -> Result<(), V3CommandError> {
         let wrong = |text: &str| Err(V3CommandError::Arguments(text.to_owned()));
         let Some(name) = args.name else {
@@ -103,7 +106,7 @@ impl V3Session<'_> {
         done.and(left.map_err(V3CommandError::from))
     }
 
-    /// Prints each leader, and each change of what it proposes.
+    /// Prints each new leader, and each change to the leader's proposal.
     async fn observe(&mut self, name: &[u8]) -> Result<(), V3CommandError> {
         let prefix = queue::prefix(name);
         let mut outage = OutageNotice::default();
@@ -123,7 +126,7 @@ impl V3Session<'_> {
                 self.print(&RangeResponse { header, kvs: vec![kv], ..RangeResponse::default() })?;
             }
             let mut changes = self.client.watch(request);
-            // Until the leader has gone, or the first one has come.
+            // Watch until the leader's key is deleted or, if there is no leader, until a candidate appears.
             'term: loop {
                 let answer = match watch::next(&mut changes, &mut outage).await {
                     Err(error) if error.is_compacted() => break,
@@ -141,7 +144,7 @@ impl V3Session<'_> {
     }
 }
 
-/// Waits until the entry is the first in its queue, and returns the revision then.
+/// Waits until the entry is at the head of its queue, and returns the store's revision at that point.
 async fn first(
     entry: &QueueEntry,
     value: Vec<u8>,
@@ -152,25 +155,25 @@ async fn first(
         revision = entry.wait(value) => Ok(revision?),
         error = entry.until_lost() => Err(error),
         () = signals.next() => {
-            Err(V3CommandError::Interrupted(format!("while another holds {}", name.to_string_lossy())))
+            Err(V3CommandError::Interrupted(format!("while another client holds {}", name.to_string_lossy())))
         },
     }
 }
 
-/// What asks this program to end.
+/// A listener for SIGINT and SIGTERM.
 pub(super) struct StopSignals {
     interrupt: Signal,
     terminate: Signal,
 }
 
 impl StopSignals {
-    /// From here on, the signals do not end the program.
+    /// Installs the signal handlers. From then on, these signals no longer terminate the process.
     pub(super) fn new() -> io::Result<Self> {
         let (interrupt, terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
         Ok(Self { interrupt, terminate })
     }
 
-    /// Waits for the next one.
+    /// Waits for the next signal.
     pub(super) async fn next(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => {}

@@ -1,4 +1,5 @@
-//! `member`: lists and changes the members, as etcdctl 3 does.
+//! Implements `member list|add|remove|update|promote` and `move-leader` through the v3 API, with the output
+//! and errors of etcdctl 3.
 
 use etcd_proto::etcdserverpb::{
     Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
@@ -37,7 +38,7 @@ impl V3Session<'_> {
         self.print(&change)
     }
 
-    /// Has the leader hand over to another member. It must be among the given endpoints.
+    /// Transfers leadership to another member. The current leader must be among the configured endpoints.
     pub(super) async fn move_leader(&mut self, args: &IdArgs) -> Result<(), V3CommandError> {
         let [id] = args.words.as_slice() else {
             return Err(V3CommandError::Arguments("move-leader command needs 1 argument".to_owned()));
@@ -90,7 +91,7 @@ impl V3Session<'_> {
     }
 }
 
-/// The peer URLs, of which there must be one.
+/// Returns the peer URLs, or an error if none was given.
 fn given(urls: Vec<String>) -> Result<Vec<String>, V3CommandError> {
     if urls.iter().all(String::is_empty) {
         return Err(V3CommandError::Arguments("member peer urls not provided".to_owned()));
@@ -102,7 +103,7 @@ fn id(args: &IdArgs) -> Result<u64, V3CommandError> {
     parse_id(&args.words)
 }
 
-/// The only word, as a member's id.
+/// Parses the single positional argument as a member ID.
 fn parse_id(words: &[String]) -> Result<u64, V3CommandError> {
     let [text] = words else { return Err(V3CommandError::Arguments("member ID is not provided".to_owned())) };
     read_id(text).map_err(|error| {
@@ -110,7 +111,7 @@ fn parse_id(words: &[String]) -> Result<u64, V3CommandError> {
     })
 }
 
-/// A number in hexadecimal. What is wrong with it is said in the words of Go's library, which etcdctl prints.
+/// Parses a hexadecimal ID. The errors imitate Go's `strconv`, whose messages etcdctl prints.
 fn read_id(text: &str) -> Result<u64, V3CommandError> {
     u64::from_str_radix(text, 16).map_err(|error| {
         let why = match error.kind() {
@@ -121,7 +122,8 @@ fn read_id(text: &str) -> Result<u64, V3CommandError> {
     })
 }
 
-/// The value of `--initial-cluster` for a member that joins. It has no name in the list yet.
+/// Returns the value of `--initial-cluster` for a joining member. Its name is passed separately, because the
+/// member list has no name for it until it starts.
 pub(super) fn initial_cluster(members: &[Member], new: u64, name: &str) -> String {
     let urls = members.iter().flat_map(|member| {
         let name = if member.id == new { name } else { &member.name };

@@ -1,13 +1,15 @@
-//! etcdctl 3: `cli kv|lease|lock|elect|alarm|defrag|endpoint|user|role|auth|check|compact`, and all commands of a link called
-//! `etcdctl` where `ETCDCTL_API` is 3. Names, flags, output and exit codes are those of etcdctl 3.4 and 3.5.
+//! The etcdctl 3 commands: `cli
+//! kv|lease|lock|elect|alarm|defrag|endpoint|user|role|auth|check|compact`, and all commands of a symlink named `etcdctl` when `ETCDCTL_API`
+//! is 3. Names, flags, output and exit codes match etcdctl 3.4 and 3.5. This file parses the command line,
+//! connects and dispatches.
 //!
-//! | module | does |
+//! | module | purpose |
 //! |---|---|
-//! | [`args`], [`member_args`], [`user_args`], [`range_args`], [`options`], [`refused`] | the command line |
-//! | [`requests`], [`txn`], [`quoted`] | from arguments to requests, without a store |
-//! | [`print`] | the formats of the answers |
-//! | [`kv`], [`watch`], [`lease`], [`lock`], [`members`], [`users`], [`cluster`], [`check`] | carry out the commands |
-//! | [`replace`] | whether and how a dead member can be replaced |
+//! | [`args`], [`member_args`], [`user_args`], [`range_args`], [`options`], [`unsupported`] | the command line |
+//! | [`requests`], [`txn`], [`quoted`] | convert arguments to requests, without contacting the store |
+//! | [`print`] | the output formats |
+//! | [`kv`], [`watch`], [`lease`], [`lock`], [`members`], [`users`], [`cluster`], [`check`] | execute the commands |
+//! | [`replace`] | plans the replacement of a failed member |
 //! | [`queue`] | etcd's recipe for locks and elections |
 
 mod args;
@@ -67,7 +69,7 @@ pub fn etcdctl(words: &[OsString]) -> ExitCode {
     }
 }
 
-/// Runs the command line of etcdutl. Of its commands only those for snapshots make sense for Weft.
+/// Runs an etcdutl command line. Only its snapshot commands apply to Weft.
 pub fn etcdutl(words: &[OsString]) -> ExitCode {
     match parse::<Etcdutl>(words) {
         Ok(Etcdutl { command: EtcdutlCommand::Snapshot(command), options }) => {
@@ -88,23 +90,25 @@ pub fn run_cli(command: CliCommand) -> ExitCode {
     run(command, &options)
 }
 
-/// Runs a command of `member` with the options that the other commands for the store have.
+/// Runs a `member` command through the v3 API, given the v2-style connection options of `cli member`.
 pub fn run_member(command: MemberCommand, store: &StoreArgs) -> ExitCode {
     run(EtcdctlCommand::Member(command), &store.into())
 }
 
-/// Whether a `member` command line has etcdctl 3's option for the output format, and so is meant for etcdctl 3.
+/// Returns whether the arguments contain `-w` or `--write-out`, which marks a `member` command as etcdctl 3
+/// syntax.
 pub fn names_format(words: &[OsString]) -> bool {
     let mut words = words.iter().filter_map(|word| word.to_str());
     words.any(|word| word.starts_with("-w") || word.starts_with("--write-out"))
 }
 
-/// Whether etcdctl 3 understands a command line.
+/// Returns whether the arguments parse as an etcdctl 3 command line.
 pub fn understands(words: &[OsString]) -> bool {
     parse::<Etcdctl>(words).is_ok()
 }
 
-/// The exit code for a usage error. etcdctl has a code of its own for surplus arguments, and the general one for everything else.
+/// Returns the exit code for a usage error. etcdctl uses a dedicated code for extra positional arguments, and
+/// the general failure code for everything else.
 pub fn usage_exit(error: &clap::Error) -> ExitCode {
     let is_word =
         |value: &ContextValue| matches!(value, ContextValue::String(word) if !word.starts_with('-'));
@@ -117,13 +121,13 @@ pub fn usage_exit(error: &clap::Error) -> ExitCode {
     }
 }
 
-/// Prints help, or what is wrong with a command line of etcdctl.
+/// Prints the help text or the usage error, and returns the exit code.
 fn usage(error: &clap::Error) -> ExitCode {
     let _ = error.print();
     usage_exit(error)
 }
 
-/// Runs a command to its end, says on standard error what is wrong, and gives the exit code.
+/// Runs a command to completion, prints any error to standard error, and returns the exit code.
 fn run(command: EtcdctlCommand, options: &ClientOptions) -> ExitCode {
     let mut out = cli_common::output::key_output(BufWriter::new(io::stdout()));
     let done = runtime::with_runtime(options.is_debug(), execute(command, options, &mut *out));
@@ -142,7 +146,7 @@ fn run(command: EtcdctlCommand, options: &ClientOptions) -> ExitCode {
     }
 }
 
-/// Tells the user that the store cannot be reached: once for each outage.
+/// Reports that the store is unreachable, once per outage.
 #[derive(Debug, Default)]
 struct OutageNotice {
     is_told: bool,
@@ -219,13 +223,13 @@ async fn execute(
     }
 }
 
-/// Prints a snapshot's status, which the program `store` reads from the file.
+/// Prints a snapshot's status, which it obtains by running the `store` binary on the file.
 fn snapshot_status(file: &OsStr, style: Style, out: &mut dyn Write) -> Result<(), V3CommandError> {
     let words: [OsString; 3] = ["status".into(), file.to_owned(), "--output=json".into()];
     let told =
         store_binary::ask_store(&words).map_err(|error| V3CommandError::Snapshot(format!("{error:#}")))?;
     let status: SnapshotStatus = serde_json::from_slice(&told.ok_or(V3CommandError::Reported)?).map_err(|error| {
-        V3CommandError::Snapshot(format!("cannot read the answer of the program `store`: {error}; install `store` and `cli` of the same release"))
+        V3CommandError::Snapshot(format!("cannot parse the output of the `store` binary: {error}; install `store` and `cli` from the same release"))
     })?;
     print::print(out, &status, style)
 }
@@ -244,7 +248,7 @@ struct V3Session<'a> {
 }
 
 impl V3Session<'_> {
-    /// Prints an answer at once, also if it is not the last one.
+    /// Prints a response and flushes it, so that streaming commands show each response immediately.
     fn print(&mut self, answer: &(impl PrintAnswer + ?Sized)) -> Result<(), V3CommandError> {
         print::print(self.out, answer, self.settings.style)?;
         Ok(self.out.flush()?)

@@ -1,4 +1,5 @@
-//! The options of the v3 commands: etcdctl's global flags with their variables.
+//! Defines the connection and output options of the v3 commands, which are etcdctl's global flags, and
+//! resolves them against environment variables and defaults.
 
 use std::time::Duration;
 
@@ -21,8 +22,8 @@ use super::{
 /// The endpoint if neither an option nor a variable names one.
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
 
-/// How to reach the store and how to print its answers. A flag takes precedence over a `WEFT_` variable, and that over
-/// etcdctl's `ETCDCTL_` variable.
+/// The connection and output options. A flag takes precedence over a `WEFT_` variable, which takes precedence
+/// over etcdctl's `ETCDCTL_` variable.
 #[derive(Debug, Clone, Default, Args)]
 #[command(next_help_heading = "Store options")]
 #[expect(clippy::doc_markdown, reason = "these are help texts, and backticks would be shown")]
@@ -31,27 +32,27 @@ pub(crate) struct ClientOptions {
     /// http://127.0.0.1:2379]
     #[arg(long, global = true, value_name = "URLS", value_delimiter = ',')]
     pub(super) endpoints: Vec<String>,
-    /// File with the CA that signed the store's certificates [env: WEFT_CA_FILE, ETCDCTL_CACERT] [default: the
-    /// system's]
+    /// CA certificate file for verifying the store [env: WEFT_CA_FILE, ETCDCTL_CACERT] [default: the system's
+    /// CAs]
     #[arg(long, alias = "ca-file", global = true, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
     pub(super) cacert: Option<String>,
-    /// File with this client's certificate [env: WEFT_CERT_FILE, ETCDCTL_CERT]
+    /// Client certificate file [env: WEFT_CERT_FILE, ETCDCTL_CERT]
     #[arg(long, alias = "cert-file", global = true, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
     pub(super) cert: Option<String>,
-    /// File with the private key of that certificate [env: WEFT_KEY_FILE, ETCDCTL_KEY]
+    /// Private key file for the client certificate [env: WEFT_KEY_FILE, ETCDCTL_KEY]
     #[arg(long = "key", alias = "key-file", global = true, value_name = "FILE")]
     #[arg(value_hint = clap::ValueHint::FilePath)]
     pub(super) key_file: Option<String>,
     /// User name, or user name and password [env: WEFT_USERNAME, ETCDCTL_USER]
     #[arg(long, alias = "username", short_alias = 'u', global = true, value_name = "NAME[:PASSWORD]")]
     pub(super) user: Option<String>,
-    /// Password, if --user has none [env: WEFT_PASSWORD, ETCDCTL_PASSWORD]
+    /// Password, if --user does not include one [env: WEFT_PASSWORD, ETCDCTL_PASSWORD]
     #[arg(long, global = true, value_name = "PASSWORD")]
     pub(super) password: Option<String>,
-    /// How long to wait for a connection, such as 2s or 500ms [env: ETCDCTL_DIAL_TIMEOUT] [default: 2s]
+    /// Connection timeout, such as 2s or 500ms [env: ETCDCTL_DIAL_TIMEOUT] [default: 2s]
     #[arg(long, alias = "timeout", global = true, value_name = "DURATION")]
     pub(super) dial_timeout: Option<String>,
-    /// How long to wait for the store's answer, except for commands that wait for a change [env: ETCDCTL_COMMAND_TIMEOUT]
+    /// Request timeout, except for commands that wait for a change [env: ETCDCTL_COMMAND_TIMEOUT]
     /// [default: 10s]
     #[arg(long, alias = "total-timeout", global = true, value_name = "DURATION")]
     pub(super) command_timeout: Option<String>,
@@ -68,7 +69,7 @@ pub(crate) struct ClientOptions {
     rare: RareOptions,
 }
 
-/// Options of etcdctl that are seldom used. Those that would have no effect here are refused if the user could miss it.
+/// Rarely used etcdctl options. An unsupported one is rejected if ignoring it could mislead the user.
 #[derive(Debug, Clone, Default, Args)]
 struct RareOptions {
     #[arg(long, global = true, hide = true, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
@@ -87,20 +88,21 @@ struct RareOptions {
     keepalive_timeout: Option<String>,
 }
 
-/// The result of options, variables and defaults.
+/// The effective settings, resolved from flags, environment variables and defaults.
 pub(super) struct ClientSettings {
-    /// For the client. Each endpoint has a scheme.
+    /// The client's configuration, in which every endpoint has a URL scheme.
     pub(super) client: Config,
     /// The endpoints as they were given, for messages.
     pub(super) endpoints: Vec<String>,
-    /// `--command-timeout` if it is given, for what may take much longer than the default.
+    /// `--command-timeout`, if it was set explicitly. Operations that may take much longer than the default
+    /// timeout apply only this one.
     pub(super) given_timeout: Option<Duration>,
-    /// How to print answers.
+    /// The output format.
     pub(super) style: Style,
 }
 
 impl From<&StoreArgs> for ClientOptions {
-    /// The same options as other commands have them.
+    /// Converts the v2-style connection options that the other `cli` commands take.
     fn from(store: &StoreArgs) -> Self {
         let text = |span: Duration| format!("{}ms", span.as_millis().max(1));
         let format = match store.output {
@@ -124,12 +126,12 @@ impl From<&StoreArgs> for ClientOptions {
 }
 
 impl ClientOptions {
-    /// Whether the client's log is wanted.
+    /// Returns whether debug logging is enabled.
     pub(super) fn is_debug(&self) -> bool {
         self.debug || is_on(std::env::var("ETCDCTL_DEBUG").ok())
     }
 
-    /// Whether a user is named without a password.
+    /// Returns whether a user name was given without a password.
     pub(super) fn lacks_password(&self, env: &dyn Fn(&str) -> Option<String>) -> bool {
         matches!(self.login(env), GivenLogin::WithoutPassword(_))
     }
@@ -138,10 +140,11 @@ impl ClientOptions {
         GivenLogin::new(self.user.as_ref(), self.password.as_ref(), Api::V3, env)
     }
 
-    /// Combines flags, environment and defaults, in this order. Pure: the environment is passed in.
+    /// Resolves the settings from the flags, the environment and the defaults, in that order of precedence.
+    /// This performs no I/O, because the environment is passed in.
     ///
     /// # Errors
-    /// Names the flag or variable that cannot be used.
+    /// The error names the invalid flag or variable.
     pub(super) fn settings(
         &self,
         env: &dyn Fn(&str) -> Option<String>,
@@ -209,7 +212,7 @@ impl ClientOptions {
     /// itself, and endpoints without TLS are always allowed.
     fn refuse_unsupported(&self, var: &dyn Fn(&[&str]) -> Option<String>) -> Result<(), V3CommandError> {
         let rare = &self.rare;
-        let no_discovery = "name the endpoints in --endpoints";
+        let no_discovery = "list the endpoints in --endpoints";
         let refused = [
             (
                 rare.discovery_srv.is_some() || var(&["ETCDCTL_DISCOVERY_SRV"]).is_some(),
@@ -220,7 +223,7 @@ impl ClientOptions {
             (
                 rare.insecure_skip_tls_verify || is_on(var(&["ETCDCTL_INSECURE_SKIP_TLS_VERIFY"])),
                 "insecure-skip-tls-verify",
-                "name the CA of the servers with --cacert; `cli pki inspect` shows certificates",
+                "pass the servers' CA certificate with --cacert; `cli pki inspect` shows certificates",
             ),
         ];
         match refused.iter().find(|(is_given, ..)| *is_given) {
@@ -233,7 +236,7 @@ impl ClientOptions {
     }
 }
 
-/// The error for a configuration that the client does not take, with the flag at fault.
+/// Converts a client configuration error into an error that names the responsible flag.
 pub(super) fn flag_at_fault(error: &ClientError) -> V3CommandError {
     let flag = match error {
         ClientError::Config { field: "tls.ca", .. } => "--cacert",
@@ -245,18 +248,18 @@ pub(super) fn flag_at_fault(error: &ClientError) -> V3CommandError {
     V3CommandError::ClientSettings(format!("{flag}: {error}"))
 }
 
-/// Whether a variable turns a switch on.
+/// Returns whether a boolean environment variable is set to true.
 fn is_on(variable: Option<String>) -> bool {
     variable.is_some_and(|text| parse_bool(&text) == Some(true))
 }
 
-/// The variable that stands in for a flag.
+/// Returns the name of the `ETCDCTL_` environment variable for a flag.
 fn variable(flag: &str) -> String {
     format!("ETCDCTL_{}", flag.to_uppercase().replace('-', "_"))
 }
 
-/// An endpoint as a URL. etcdctl takes `host:port` too, and then uses TLS if a certificate or a CA is given. It does the same with
-/// `unix://`.
+/// Converts an endpoint to a URL. As in etcdctl, a bare `host:port` or a `unix://` endpoint uses TLS if a
+/// certificate or a CA is given.
 fn with_scheme(endpoint: &str, is_tls: bool) -> String {
     if let Some(path) = weft_common::url::socket_path(endpoint) {
         return if is_tls { format!("unixs://{path}") } else { endpoint.to_owned() };
@@ -265,7 +268,7 @@ fn with_scheme(endpoint: &str, is_tls: bool) -> String {
     if endpoint.contains("://") { endpoint.to_owned() } else { format!("{scheme}://{endpoint}") }
 }
 
-/// A limit. With zero every request would time out.
+/// Parses a timeout. Zero is rejected, because every request would time out.
 fn positive_duration(flag: &str, text: &str) -> Result<Duration, V3CommandError> {
     let wrong = |why: String| V3CommandError::Value(format!("--{flag} ({}): {why}", variable(flag)));
     match duration::parse(text) {

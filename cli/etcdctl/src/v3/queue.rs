@@ -1,8 +1,9 @@
-//! The queue by which etcd's clients lock and elect: each puts a key below a common prefix, and the oldest key holds the lock, or leads.
-//! The others wait until the key before theirs is deleted.
+//! The wait queue behind `cli lock` and `cli elect`. Each contender puts a key under a common prefix, and the
+//! owner of the oldest key holds the lock or is the leader. Every other contender waits for the key before
+//! its own to be deleted.
 //!
-//! A key is deleted with its lease, so that nobody waits for a program that has died. Source: the package `concurrency` of etcd's
-//! client; its locks and elections are the same ones.
+//! Each key is attached to a lease, so a crashed process does not block the queue. The algorithm is that of
+//! the `concurrency` package in etcd's client, and interoperates with its locks and elections.
 
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{OutageNotice, error::V3CommandError, watch};
 
-/// One program's key in a queue. [`QueueEntry::leave`] deletes it; otherwise it stays until its lease ends.
+/// One process's key in a queue. [`QueueEntry::leave`] deletes it; otherwise it stays until its lease ends.
 pub(super) struct QueueEntry {
     client: Client,
     /// The name of the queue, with a slash at its end.
@@ -38,12 +39,12 @@ impl QueueEntry {
         Ok(Self { client: client.clone(), prefix: prefix(name), lease: lease.id, time_to_live })
     }
 
-    /// The key of this entry.
+    /// Returns this entry's key: the prefix followed by the lease ID.
     pub(super) fn key(&self) -> Vec<u8> {
         [self.prefix.as_slice(), format!("{:x}", self.lease).as_bytes()].concat()
     }
 
-    /// Enters the queue, and waits until this entry is the first. Returns the store's revision then.
+    /// Joins the queue and waits until this entry is at its head. Returns the store's revision at that point.
     pub(super) async fn wait(&self, value: Vec<u8>) -> Result<i64, ClientError> {
         let put = PutRequest {
             key: self.key().into(),
@@ -64,7 +65,8 @@ impl QueueEntry {
         }
     }
 
-    /// Renews the lease until it has expired, or may have, because the store cannot be reached. Returns why.
+    /// Keeps the lease alive. Returns an error once it has expired, or may have expired because the store was
+    /// unreachable for a whole TTL.
     pub(super) async fn until_lost(&self) -> V3CommandError {
         let mut renewals = self.client.lease_keep_alive(self.lease);
         let mut outage = OutageNotice::default();
@@ -79,7 +81,7 @@ impl QueueEntry {
                 Ok(Err(error)) => return V3CommandError::Expired(error.to_string()),
                 Err(_) => {
                     let time = self.time_to_live;
-                    return V3CommandError::Expired(format!("the store was not reached for {time:?}"));
+                    return V3CommandError::Expired(format!("the store was unreachable for {time:?}"));
                 }
             }
         }
@@ -98,12 +100,13 @@ impl QueueEntry {
     }
 }
 
-/// What all keys of a queue begin with.
+/// Returns the key prefix of the queue with this name.
 pub(super) fn prefix(name: &[u8]) -> Vec<u8> {
     [name, b"/"].concat()
 }
 
-/// A request for one key of a queue: the newest, or with ascending order the oldest.
+/// Builds a request for the key at one end of a queue: the newest in descending order, or the oldest in
+/// ascending order.
 pub(super) fn last(prefix: &[u8], order: SortOrder) -> RangeRequest {
     RangeRequest {
         key: prefix.to_vec().into(),
@@ -115,7 +118,7 @@ pub(super) fn last(prefix: &[u8], order: SortOrder) -> RangeRequest {
     }
 }
 
-/// Waits until a key is deleted that existed at `revision`.
+/// Waits for the deletion of a key that existed at `revision`.
 async fn wait_for_end(client: &Client, kv: &KeyValue, revision: i64) -> Result<(), ClientError> {
     let request = WatchCreateRequest {
         key: kv.key.clone(),
@@ -129,7 +132,7 @@ async fn wait_for_end(client: &Client, kv: &KeyValue, revision: i64) -> Result<(
                 return Ok(());
             }
             Ok(_) => {}
-            // The caller looks again who is there.
+            // After a compaction, let the caller read the queue again.
             Err(error) if error.is_compacted() => return Ok(()),
             Err(error) => return Err(error),
         }

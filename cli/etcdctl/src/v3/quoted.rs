@@ -1,24 +1,25 @@
-//! Text in Go's quotes: how etcdctl prints keys and values with `-w fields`, and how they are written in a transaction.
+//! Quotes and unquotes strings in Go's syntax. etcdctl uses it for keys and values in `-w fields` output and
+//! in the input of `txn`.
 //!
 //! Source: `strconv.Quote` and `strconv.Unquote` of Go's standard library.
 
 use std::{ffi::OsString, fmt::Write as _, os::unix::ffi::OsStringExt as _};
 
-/// Why a quoted text cannot be read.
+/// An error from parsing a quoted string.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum QuoteError {
-    /// Something else stands where a quote is expected.
+    /// The opening quote is missing.
     #[error("{0:?} is not in quotes")]
     Missing(String),
-    /// The text ends before the quotes do.
+    /// The closing quote is missing.
     #[error("the quote before {0:?} is not closed")]
     Open(String),
-    /// A backslash with something that Go does not know.
+    /// An escape sequence is not valid in Go.
     #[error("{0:?} begins with an unknown escape; a byte is written as \\x and two hexadecimal digits")]
     Escape(String),
 }
 
-/// `bytes` in double quotes, as Go's `%q` writes a string.
+/// Returns `bytes` in double quotes, escaped like Go's `%q`.
 pub(super) fn quote(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len() + 2);
     text.push('"');
@@ -48,20 +49,21 @@ pub(super) fn quote(bytes: &[u8]) -> String {
     text
 }
 
-/// Whether Go prints the character as it is: letters, marks, numbers, punctuation, symbols and the blank.
+/// Returns whether Go prints the character unescaped: letters, marks, numbers, punctuation, symbols and the
+/// ASCII space.
 fn is_printable(c: char) -> bool {
     if c.is_ascii() {
         return c == ' ' || c.is_ascii_graphic();
     }
-    // The standard library knows which characters those are, but tells only by escaping the others. A mark is escaped
-    // at the beginning of a text.
+    // Rust's standard library exposes this property only through `escape_debug`. Prepend a letter, because a
+    // combining mark is escaped at the start of a string.
     format!("a{c}").escape_debug().count() == 2
 }
 
-/// Reads the quoted text at the beginning of `text`: its bytes, and what follows the closing quote.
+/// Parses the quoted string at the start of `text`. Returns its bytes and the text after the closing quote.
 ///
 /// # Errors
-/// If there are no quotes, they do not end, or an escape is unknown.
+/// Fails if a quote is missing or an escape sequence is invalid.
 pub(super) fn unquote(text: &str) -> Result<(Vec<u8>, &str), QuoteError> {
     if let Some(rest) = text.strip_prefix('`') {
         let (raw, after) = rest.split_once('`').ok_or_else(|| QuoteError::Open(rest.to_owned()))?;
@@ -79,7 +81,7 @@ pub(super) fn unquote(text: &str) -> Result<(Vec<u8>, &str), QuoteError> {
     }
 }
 
-/// Appends what the escape at the beginning of `text` stands for; returns what follows it.
+/// Decodes the escape sequence at the start of `text` into `bytes`, and returns the remaining text.
 fn escape<'a>(text: &'a str, bytes: &mut Vec<u8>) -> Option<&'a str> {
     let kind = text.chars().nth(1)?;
     let number = |from: usize, digits: usize, radix: u32| {
@@ -117,7 +119,8 @@ fn escape<'a>(text: &'a str, bytes: &mut Vec<u8>) -> Option<&'a str> {
     text.get(2..)
 }
 
-/// The words of a line: separated by blanks, in single quotes as they stand, in double quotes with Go's escapes.
+/// Splits a line into arguments at whitespace. Single quotes preserve their contents, and double quotes allow
+/// Go's escapes.
 ///
 /// # Errors
 /// If a quote is not closed or an escape is unknown.

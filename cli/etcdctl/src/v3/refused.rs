@@ -1,10 +1,11 @@
-//! The commands of etcdctl 3 that do not exist here, and what to use instead.
+//! The etcdctl 3 and etcdutl commands that Weft does not implement. They are recognized so that the error can
+//! suggest an alternative.
 
 use std::ffi::OsString;
 
 use clap::{Args, Subcommand};
 
-/// Commands of the first level.
+/// The unsupported top-level commands of etcdctl.
 #[derive(Debug, Subcommand)]
 pub(super) enum RefusedCommand {
     #[command(hide = true)]
@@ -16,7 +17,7 @@ pub(super) enum RefusedCommand {
 }
 
 impl RefusedCommand {
-    /// The command's name, and what to use instead.
+    /// Returns the command's name and the suggested alternative.
     pub(super) fn instead(&self) -> (&'static str, &'static str) {
         match self {
             Self::Completion(_) => ("completion", "use `cli completions`"),
@@ -26,14 +27,14 @@ impl RefusedCommand {
     }
 }
 
-/// What to use instead of a command of etcdutl.
+/// Returns the suggested alternative to an unsupported etcdutl command.
 pub(super) fn instead_of_etcdutl(command: &str) -> &'static str {
     match command {
-        "backup" | "migrate" => "`cli backup restore` takes the data directory of any etcd as it is",
+        "backup" | "migrate" => "`cli backup restore` accepts any etcd data directory directly",
         "completion" => "use `cli completions`",
         "defrag" => "start the store, and run `cli defrag`",
         "hashkv" => {
-            "`etcdutl snapshot status` prints a hash of a file, and `cli endpoint hashkv` those of running members"
+            "`etcdutl snapshot status` prints a hash of a file, and `cli endpoint hashkv` prints the hashes of running members"
         }
         _ => {
             "use `etcdutl snapshot restore`, or `etcdutl snapshot status`; `cli store dump` prints the keys in a data directory"
@@ -41,7 +42,7 @@ pub(super) fn instead_of_etcdutl(command: &str) -> &'static str {
     }
 }
 
-/// Whatever follows; it is not looked at.
+/// The remaining arguments, which are ignored.
 #[derive(Debug, Args)]
 #[command(disable_help_flag = true)]
 pub(super) struct IgnoredArgs {

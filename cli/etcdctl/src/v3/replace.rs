@@ -1,6 +1,9 @@
-//! `member replace`: removes a dead member, and adds another in its place. [`ReplacePlan`] decides what is to be done.
-//! The dead member is removed first: then no more members are needed for a majority, and etcd adds no member while one is down. After an
-//! interruption the command can be run again: the list of members shows what is left to do.
+//! `cli member replace`: removes a dead member of the store and adds a new one in its place. [`ReplacePlan`]
+//! validates the request and determines the remaining steps.
+//!
+//! The dead member is removed first, so that the quorum size does not grow, and because etcd refuses to add a
+//! member while one is down. An interrupted command can be run again, because the remaining steps are derived
+//! from the member list.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -18,7 +21,7 @@ use super::{
     print::{AnswerFormat, Replaced},
 };
 
-/// How long a step is repeated while the members may be electing a leader.
+/// How long to retry a step, which may fail while the members are electing a leader.
 const STEP_LIMIT: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(250);
 
@@ -31,7 +34,8 @@ impl V3Session<'_> {
         let asked = ReplaceRequest { old: args.old, urls: peer_urls(&args.peer_url)?, name: args.name };
         let members = self.list(false).await?;
         let working = self.working(&members).await;
-        // Without a majority there is this list only, and the plan says so.
+        // Plan with one member's local list first. Without a quorum the linearizable read below would fail,
+        // whereas this plan reports the cause.
         ReplacePlan::new(&members, &working, &asked)?;
         let plan = ReplacePlan::new(&self.list(true).await?, &working, &asked)?;
 
@@ -61,26 +65,26 @@ impl V3Session<'_> {
         Ok(self.client.member_list(MemberListRequest { linearizable }).await?.members)
     }
 
-    /// The ids of the members that answer at the URLs that they advertise.
+    /// Returns the IDs of the members that respond at their advertised client URLs.
     async fn working(&self, members: &[Member]) -> BTreeSet<u64> {
         let asked = members.iter().flat_map(|member| {
             member.client_ur_ls.iter().map(async |url| {
                 let header = self.client.status(url).await.ok()?.header?;
-                // Another member may answer there.
+                // The URL may lead to a different member.
                 (header.member_id == member.id).then_some(member.id)
             })
         });
         join_all(asked).await.into_iter().flatten().collect()
     }
 
-    /// Removes a member, and waits until no list has it any more.
+    /// Removes a member, retrying until the request succeeds or the member is no longer listed.
     async fn remove_surely(&self, id: u64) -> Result<(), ClientError> {
         let deadline = Instant::now() + STEP_LIMIT;
         loop {
             let Err(error) = self.client.member_remove(MemberRemoveRequest { id }).await else {
                 return Ok(());
             };
-            // An earlier request may have removed it, and only the answer was lost.
+            // An earlier request, whose response was lost, may have removed the member.
             let is_leaving = error.is_member_not_found();
             if !is_leaving && !may_pass(&error) || Instant::now() >= deadline {
                 return Err(error);
@@ -92,7 +96,8 @@ impl V3Session<'_> {
         }
     }
 
-    /// Adds a member, and finds out whether it is there if the answer was lost. Returns its id, and all members.
+    /// Adds a member. Before each retry, checks whether a request whose response was lost has already added
+    /// it. Returns the new member's ID and the member list.
     async fn add_surely(&self, urls: &[String]) -> Result<(u64, Vec<Member>), ClientError> {
         let deadline = Instant::now() + STEP_LIMIT;
         loop {
@@ -114,37 +119,37 @@ impl V3Session<'_> {
     }
 }
 
-/// Whether it may help to try again.
+/// Returns whether a retry may succeed.
 fn may_pass(error: &ClientError) -> bool {
     error.is_unavailable() || matches!(error, ClientError::Unanswered { .. })
 }
 
-/// What the command line asks for.
+/// The replacement that was requested on the command line.
 #[derive(Debug)]
 struct ReplaceRequest {
     /// Name or id of the dead member.
     old: String,
-    /// The new one's peer URLs, sorted.
+    /// The new member's peer URLs, sorted.
     urls: Vec<String>,
     name: Option<String>,
 }
 
-/// What is still to be done, and what the new member is to be started with.
+/// The remaining steps of a replacement, and the new member's settings.
 #[derive(Debug)]
 struct ReplacePlan {
     /// The dead member, unless it has been removed before.
     old: Option<Member>,
-    /// The new one's id, if it has been added before.
+    /// The new member's ID, if it has already been added.
     added: Option<u64>,
     name: String,
-    /// Where clients are to reach it.
+    /// The client URL for the new member, if one can be derived.
     client_url: Option<String>,
-    /// Those of the others that do not answer.
+    /// The other members that do not respond.
     down: Vec<Member>,
 }
 
 impl ReplacePlan {
-    /// Compares the members with what is asked for. `working` has the ids of those that answer.
+    /// Validates the request against the member list. `working` holds the IDs of the members that respond.
     fn new(
         members: &[Member],
         working: &BTreeSet<u64>,
@@ -193,7 +198,8 @@ impl ReplacePlan {
                 ));
             }
             Some(old) => check_majority(old, &others, working)?,
-            // After the removal of one member, the others answer, and there is an even number of them.
+            // The old member is not listed. Assume that an interrupted run removed it only if all members
+            // respond and their number is even.
             None if added.is_none() && (!down.is_empty() || members.len() % 2 == 1) => {
                 return wrong(format!(
                     "no member is called {}: the members are {}. If it is removed already, run `cli member add {name} \
@@ -204,7 +210,7 @@ impl ReplacePlan {
             }
             None => {}
         }
-        // Members in one host have different ports, and only the dead one's is free.
+        // Members on the same host use different ports, and only the dead member's port is known to be free.
         let is_taken = |url: &String| others.iter().any(|other| other.client_ur_ls.contains(url));
         let known =
             old.into_iter().chain(others.iter().copied()).find_map(|member| member.client_ur_ls.first());
@@ -213,13 +219,14 @@ impl ReplacePlan {
         Ok(Self { old: old.cloned(), added, name, client_url, down: down.into_iter().cloned().collect() })
     }
 
-    /// What to do after the dead member was removed and the new one was not added.
+    /// Returns the error, with recovery steps, for when the dead member was removed but the new one could not
+    /// be added.
     fn half_done(&self, urls: &str, error: &ClientError) -> V3CommandError {
         let down: Vec<&Member> = self.down.iter().collect();
         let cure = match down.first() {
             None => String::new(),
             Some(first) => format!(
-                " (etcd adds no member while another one is down: start {}, or run `cli member remove {:x}`)",
+                " (etcd does not add a member while another one is down: start {}, or run `cli member remove {:x}`)",
                 list(&down),
                 first.id
             ),
@@ -231,12 +238,12 @@ impl ReplacePlan {
         ))
     }
 
-    /// The variables that the new member is to be started with.
+    /// Returns the environment variables with which to start the new member.
     fn settings(&self, urls: &[String], members: &[Member], added: u64) -> Vec<(&'static str, String)> {
         let cluster = members.iter().flat_map(|member| {
             member.peer_ur_ls.iter().map(move |url| match member.name.as_str() {
                 _ if member.id == added => format!("{}={url}", self.name),
-                // It has not started yet.
+                // A member that has not started yet has no name.
                 "" => format!("{}={url}", address(url)),
                 name => format!("{name}={url}"),
             })
@@ -256,17 +263,18 @@ impl ReplacePlan {
     }
 }
 
-/// The new member's name where none is given: that of the dead one, also if only the command line still has it.
+/// Returns the default name for the new member: the dead member's name, taken from the command line if that
+/// member is no longer listed.
 fn new_name(old: Option<&Member>, asked: &ReplaceRequest) -> String {
     match old {
         Some(old) if !old.name.is_empty() => old.name.clone(),
         None if !looks_like_id(&asked.old) => asked.old.clone(),
-        // No other member has the same.
+        // Fall back to the peer address, which is unique.
         _ => address(&asked.urls[0]).to_owned(),
     }
 }
 
-/// Checks that the members can agree on a change at all.
+/// Checks that enough voters respond to commit a membership change.
 fn check_majority(old: &Member, others: &[&Member], working: &BTreeSet<u64>) -> Result<(), V3CommandError> {
     let voters = others.iter().copied().filter(|member| !member.is_learner);
     let (up, down): (Vec<&Member>, Vec<&Member>) = voters.partition(|member| working.contains(&member.id));
@@ -283,7 +291,8 @@ fn check_majority(old: &Member, others: &[&Member], working: &BTreeSet<u64>) -> 
     )))
 }
 
-/// Whether a word is more likely an id than a name: ids are random, and so hardly ever short.
+/// Returns whether an argument is more likely an ID than a name. IDs are random, so they are almost never
+/// short.
 fn looks_like_id(word: &str) -> bool {
     word.len() > 8 && u64::from_str_radix(word, 16).is_ok()
 }
@@ -294,7 +303,7 @@ fn is_at(member: &Member, sorted_urls: &[String]) -> bool {
     urls.into_iter().eq(sorted_urls)
 }
 
-/// Name and id of a member, for messages.
+/// Formats a member's name and ID for messages.
 fn shown(member: &Member) -> String {
     let name = if member.name.is_empty() { "unstarted" } else { &member.name };
     format!("{name} ({:x})", member.id)
@@ -304,12 +313,12 @@ fn list(members: &[&Member]) -> String {
     members.iter().map(|member| shown(member)).collect::<Vec<_>>().join(", ")
 }
 
-/// `host:port` of a URL.
+/// Returns the `host:port` of a URL.
 fn address(url: &str) -> &str {
     url::parts(url).map_or(url, |(_, address, _)| address)
 }
 
-/// Scheme, host and port of a URL.
+/// Splits a URL into scheme, host and port.
 fn parts(url: &str) -> Option<(&str, HostPort, u16)> {
     let (scheme, address, _) = url::parts(url)?;
     let address = HostPort::parse(address).ok()?;
@@ -317,13 +326,14 @@ fn parts(url: &str) -> Option<(&str, HostPort, u16)> {
     Some((scheme, address, port))
 }
 
-/// `url` with the host of another one.
+/// Returns `url` with its host replaced by the host of `other`.
 fn at_host_of(url: &str, other: &str) -> Option<String> {
     let ((scheme, _, port), (_, other, _)) = (parts(url)?, parts(other)?);
     Some(format!("{scheme}://{}", HostPort::new(other.host(), port)))
 }
 
-/// Where to listen for what is sent to `url`: a member listens on addresses only.
+/// Returns the listen URL for an advertised URL. A host name becomes `0.0.0.0`, because a member can only
+/// listen on IP addresses.
 fn listening(url: &str) -> String {
     match parts(url) {
         Some((scheme, address, port)) if url::ip(address.host()).is_none() => {
@@ -376,7 +386,7 @@ mod tests {
         assert_eq!(plan.old.as_ref().unwrap().id, 2);
         let urls = ["https://new.example.com:2380".to_owned()];
         members[1] = Member { id: 9, peer_ur_ls: urls.to_vec(), ..Member::default() };
-        // One that was added and has not started has no name yet, and etcd wants to see all members.
+        // An unstarted member has no name yet, but etcd requires all members in the initial cluster.
         members[3].name = String::new();
         let settings: Vec<String> = plan
             .settings(&urls, &members, 9)
@@ -434,16 +444,16 @@ mod tests {
     #[test]
     fn a_command_that_was_cut_off_goes_on() {
         let mut members = cluster(3);
-        // The dead member is gone.
+        // The dead member has already been removed.
         let dead = members.remove(1);
         let next = plan(&members, &[1, 3], "etcd2", &dead.peer_ur_ls[0]).unwrap();
         assert!(next.old.is_none() && next.added.is_none());
         assert_eq!(next.name, "etcd2");
         assert_eq!(next.client_url.as_deref(), Some("https://10.0.0.2:2379"));
-        // In the host of another one, that one's port for clients is taken.
+        // On another member's host, the derived client port is already in use.
         let next = plan(&members, &[1, 3], "etcd4", "https://10.0.0.1:2381").unwrap();
         assert_eq!(next.client_url, None);
-        // The new one is there, too.
+        // The new member has also been added.
         members.push(Member {
             id: 9,
             peer_ur_ls: dead.peer_ur_ls.clone(),
@@ -453,10 +463,10 @@ mod tests {
         let next = plan(&members, &[1, 3], "etcd2", &dead.peer_ur_ls[0]).unwrap();
         assert!(next.old.is_none());
         assert_eq!((next.added, next.name.as_str()), (Some(9), "etcd2"));
-        // Nobody knows the name of an id that is gone.
+        // A removed member's name cannot be recovered from its ID.
         let next = plan(&members, &[1, 3], "fd9073b56d4868cb", &dead.peer_ur_ls[0]).unwrap();
         assert_eq!((next.added, next.name.as_str()), (Some(9), "10.0.0.2:2380"));
-        // Somebody has added it before the dead one was removed.
+        // The new member was added before the dead one was removed.
         members.push(Member { peer_ur_ls: vec![NEW.to_owned()], ..dead });
         let next = plan(&members, &[1, 3], "2", "https://10.0.0.2:2380").unwrap();
         assert_eq!((next.old.unwrap().id, next.added), (2, Some(9)));
@@ -478,7 +488,7 @@ mod tests {
             let error = plan(&members, working, old, url).unwrap_err().to_string();
             assert!(error.contains(says), "{error}");
         }
-        // A new disk in the old host.
+        // Reusing the dead member's URL is allowed, for example after replacing its disk.
         plan(&members, &[1, 3], "etcd2", "https://10.0.0.2:2380").unwrap();
         members[1].name = "etcd1".to_owned();
         let error = plan(&members, &[1, 3], "etcd1", NEW).unwrap_err().to_string();

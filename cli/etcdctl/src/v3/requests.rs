@@ -1,4 +1,5 @@
-//! From arguments to requests.
+//! Validates the arguments of `cli kv get|put|del|watch` and converts them to gRPC requests for etcd's v3
+//! API. This module does not contact the store.
 
 use std::{ffi::OsString, os::unix::ffi::OsStringExt as _};
 
@@ -14,13 +15,13 @@ use super::{
     range_args::RangeArgs,
 };
 
-/// The end of a range that has none, and its beginning at the first key.
+/// The key `\0`. As a range end it means "no upper bound", and as a range start it precedes all keys.
 const NO_END: &[u8] = b"\0";
 
-/// The request of `get`.
+/// Builds the request for `get`.
 ///
 /// # Errors
-/// Says which arguments do not go together.
+/// Fails if arguments are missing, invalid or conflicting.
 pub(super) fn get(args: KvGetArgs) -> Result<RangeRequest, V3CommandError> {
     let missing = "get command needs one argument as key and an optional argument as range_end";
     let (key, range_end) = range(args.keys, missing)?;
@@ -61,10 +62,10 @@ pub(super) fn get(args: KvGetArgs) -> Result<RangeRequest, V3CommandError> {
     })
 }
 
-/// The request of `put`. `input` gives the value if the command line has none.
+/// Builds the request for `put`. `input` supplies the value if the command line has none.
 ///
 /// # Errors
-/// Says what is missing or too much.
+/// Fails if arguments are missing, invalid or conflicting.
 pub(super) fn put(
     args: KvPutArgs,
     input: impl FnOnce() -> Result<Vec<u8>, V3CommandError>,
@@ -93,20 +94,21 @@ pub(super) fn put(
     })
 }
 
-/// The request of `del`.
+/// Builds the request for `del`.
 ///
 /// # Errors
-/// Says which arguments do not go together.
+/// Fails if arguments are missing or conflicting.
 pub(super) fn del(args: KvDelArgs) -> Result<DeleteRangeRequest, V3CommandError> {
     let missing = "del command needs one argument as key and an optional argument as range_end";
     let (key, range_end) = range(args.keys, missing)?;
     Ok(DeleteRangeRequest { key: key.into(), range_end: range_end.into(), prev_kv: args.prev_kv })
 }
 
-/// The request of `watch`, where `env` gives the variables that stand in for the key and the end of the range.
+/// Builds the request for `watch`. `env` looks up the environment variables that can supply the key and the
+/// range end.
 ///
 /// # Errors
-/// Says which arguments do not go together.
+/// Fails if arguments are missing or conflicting.
 pub(super) fn watch(
     args: &KvWatchArgs,
     env: impl Fn(&str) -> Option<OsString>,
@@ -141,10 +143,10 @@ pub(super) fn watch(
     })
 }
 
-/// A lease's id as etcdctl prints it.
+/// Parses a lease ID in the form that etcdctl prints.
 ///
 /// # Errors
-/// If it is no hexadecimal number.
+/// Fails if the text is not a hexadecimal number.
 pub(super) fn lease_id(text: &str) -> Result<i64, V3CommandError> {
     i64::from_str_radix(text, 16).map_err(|_| {
         V3CommandError::Arguments(format!(
@@ -153,10 +155,10 @@ pub(super) fn lease_id(text: &str) -> Result<i64, V3CommandError> {
     })
 }
 
-/// The first key of a range, and the end as the API has it.
+/// Returns the API's `key` and `range_end` fields for the range arguments.
 ///
 /// # Errors
-/// `missing` without a key; or says what does not go together.
+/// Fails with the message `missing` if there is no key. Also fails if the arguments conflict.
 pub(super) fn range(args: RangeArgs, missing: &str) -> Result<(Vec<u8>, Vec<u8>), V3CommandError> {
     let wrong = |text: &str| Err(V3CommandError::Arguments(text.to_owned()));
     let RangeArgs { key, range_end, prefix, from_key } = args;

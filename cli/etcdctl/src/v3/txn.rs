@@ -1,4 +1,5 @@
-//! The language of `txn`: what etcdctl reads from standard input.
+//! Parses the transaction that `cli kv txn` reads from standard input. The syntax is etcdctl's: the
+//! conditions, the requests to run if they hold, and the requests to run otherwise.
 //!
 //! ```text
 //! mod("key1") > "0"
@@ -46,10 +47,10 @@ enum TxnOperation {
     Del(KvDelArgs),
 }
 
-/// Reads a transaction. `prompt` is told which part comes next.
+/// Reads a transaction. `prompt` is called with the heading of each part before that part is read.
 ///
 /// # Errors
-/// Names the line that cannot be read.
+/// The error quotes the line that cannot be parsed.
 pub(super) fn read(
     input: &mut dyn BufRead,
     mut prompt: impl FnMut(&str) -> io::Result<()>,
@@ -73,7 +74,7 @@ fn part<T>(
         let mut line = Vec::new();
         input.read_until(b'\n', &mut line)?;
         if line.last() != Some(&b'\n') {
-            // What was cut off might be a request, so nothing is carried out.
+            // Truncated input may be missing a request, so reject the whole transaction.
             let cut = "the transaction is not complete: write an empty line after each of its three parts";
             return Err(V3CommandError::Input(cut.to_owned()));
         }

@@ -1,4 +1,5 @@
-//! The commands of `user`, `role` and `auth` with their arguments.
+//! The clap definitions of the v3 `user`, `role` and `auth` subcommands, which manage authentication. The doc
+//! comments are the `--help` text.
 
 use clap::{Args, Subcommand};
 use weft_common::flags;
@@ -7,99 +8,100 @@ use super::range_args::RangeArgs;
 
 #[derive(Debug, Subcommand)]
 pub enum UserCommand {
-    /// Adds a user
+    /// Add a user
     #[command(after_help = "\
 Examples:
-  cli user add root                       asks for the password
+  cli user add root                       prompts for the password
   cli user add backup < password.txt
-  cli user add host1 --no-password        the common name of its certificate says who it is")]
+  cli user add host1 --no-password        authenticates by its certificate's common name")]
     Add {
         #[command(flatten)]
         name: NameArgs,
-        /// The new user's password. Other users of this host can see it in the process list: the prompt or standard input is safer
+        /// Password of the new user. Other users of this host can see it in the process list, so prefer the
+        /// prompt or standard input
         #[arg(long, value_name = "PASSWORD")]
         new_user_password: Option<String>,
-        /// The user has a certificate and no password
+        /// Create a user without a password, who authenticates with a client certificate
         #[arg(long)]
         no_password: bool,
         #[command(flatten)]
         how: Interactive,
     },
-    /// Prints the roles of a user
+    /// Print the roles of a user
     Get {
         #[command(flatten)]
         name: NameArgs,
-        /// Print what the roles permit, too
+        /// Also print the permissions of each role
         #[arg(long)]
         detail: bool,
     },
-    /// Lists the users
+    /// List all users
     List,
-    /// Removes a user
+    /// Delete a user
     Delete(NameArgs),
-    /// Gives a user another password
+    /// Change the password of a user
     Passwd {
         #[command(flatten)]
         name: NameArgs,
         #[command(flatten)]
         how: Interactive,
     },
-    /// Gives a user a role
+    /// Grant a role to a user
     #[command(after_help = "Example:\n  cli user grant-role backup reader")]
     GrantRole(NameArgs),
-    /// Takes a role from a user
+    /// Revoke a role from a user
     RevokeRole(NameArgs),
 }
 
 #[derive(Debug, Subcommand)]
 pub enum RoleCommand {
-    /// Adds a role
+    /// Add a role
     Add(NameArgs),
-    /// Prints what a role permits
+    /// Print the permissions of a role
     Get(NameArgs),
-    /// Lists the roles
+    /// List all roles
     List,
-    /// Removes a role, also from its users
+    /// Delete a role and revoke it from all users
     Delete(NameArgs),
-    /// Lets the users of a role read or write keys
+    /// Grant a role permission to read or write keys
     #[command(after_help = "\
 Examples:
   cli role grant-permission reader read /registry/ --prefix
   cli role grant-permission deploy readwrite /app")]
     GrantPermission(GrantPermissionArgs),
-    /// Takes a permission from a role
+    /// Revoke a permission from a role
     #[command(after_help = "Example:\n  cli role revoke-permission reader /registry/ --prefix")]
     RevokePermission(RevokePermissionArgs),
 }
 
 #[derive(Debug, Clone, Copy, Subcommand)]
 pub enum AuthCommand {
-    /// Requires users; one must be called root
+    /// Enable authentication. A user named root must exist
     Enable,
-    /// Lets everybody in
+    /// Disable authentication
     Disable,
-    /// Prints whether the store requires users
+    /// Print whether authentication is enabled
     Status,
 }
 
-/// How a new password is given.
+/// Selects how a new password is read.
 #[derive(Debug, Clone, Copy, Args)]
 pub struct Interactive {
-    /// Ask for the password twice; with =false, read it from standard input without asking
+    /// Prompt for the password twice. With =false, read it from standard input instead
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     #[arg(default_value = "true", hide_default_value = true, value_parser = boolean, action = clap::ArgAction::Set)]
     pub(super) interactive: bool,
 }
 
-/// A boolean as Go's flags take it.
+/// Parses a boolean with the syntax of Go's flags.
 fn boolean(text: &str) -> Result<bool, &'static str> {
     flags::parse_bool(text).ok_or("expected true or false")
 }
 
-/// Names, as many as the command needs.
+/// The user and role names. Each command checks how many it was given.
 #[derive(Debug, Args)]
 pub struct NameArgs {
-    /// The user, the role, or both in this order
+    /// User name, role name, or a user name followed by a role name
     #[arg(value_name = "NAME")]
     pub(super) words: Vec<String>,
 }

@@ -1,4 +1,5 @@
-//! `user`, `role` and `auth`: who may do what, as etcdctl 3 manages it.
+//! Implements the etcdctl 3 commands `user`, `role` and `auth`, which manage authentication and permissions
+//! for the v3 API.
 
 use std::io::{self, IsTerminal as _};
 
@@ -22,7 +23,7 @@ use super::{
 };
 use crate::unprotected_api;
 
-/// The user and the role that may do everything.
+/// The name of the superuser and of its role.
 const ROOT: &str = "root";
 
 impl V3Session<'_> {
@@ -154,7 +155,8 @@ impl V3Session<'_> {
         self.print(&changed)
     }
 
-    /// Requires users, or does not. As with etcdctl, the user root gets its role by itself.
+    /// Enables or disables authentication, or prints its status. As in etcdctl, enabling it grants the `root`
+    /// role to the `root` user if necessary.
     pub(super) async fn auth(&mut self, command: AuthCommand) -> Result<(), V3CommandError> {
         let client = &self.client;
         let text = match command {
@@ -172,7 +174,7 @@ impl V3Session<'_> {
                     .as_ref()
                     .is_err_and(|error| error.to_string().contains("root user does not have root role"))
                 {
-                    // It may be there.
+                    // Ignore the error, because the role may already exist.
                     let _ = client.role_add(AuthRoleAddRequest { name: ROOT.to_owned() }).await;
                     let (user, role) = (ROOT.to_owned(), ROOT.to_owned());
                     client.user_grant_role(AuthUserGrantRoleRequest { user, role }).await?;
@@ -188,12 +190,13 @@ impl V3Session<'_> {
     }
 }
 
-/// As many names as the command needs.
+/// Returns exactly `N` names, or fails with the message `needed`.
 fn words<const N: usize>(given: NameArgs, needed: &str) -> Result<[String; N], V3CommandError> {
     given.words.try_into().map_err(|_| V3CommandError::Arguments(needed.to_owned()))
 }
 
-/// The name of a new user and its password, which may stand behind the name.
+/// Returns a new user's name and password. The password comes from the flag, from `NAME:PASSWORD`, or from a
+/// prompt.
 fn new_user(
     given: String,
     password: Option<String>,
@@ -216,7 +219,8 @@ fn new_user(
     }
 }
 
-/// Asks for a new password twice. Where nobody is to be asked, or standard input is no terminal, reads a line.
+/// Prompts twice for a new password. Reads one line from standard input instead if `interactive` is false or
+/// the input is not a terminal.
 pub(crate) fn ask_password(name: &str, is_asked: bool) -> Result<String, V3CommandError> {
     let wrong = |text: &str| Err(V3CommandError::Arguments(text.to_owned()));
     if !is_asked || !io::stdin().is_terminal() {

@@ -1,4 +1,5 @@
-//! `watch`, and what other commands that wait for a change share with it.
+//! Implements `cli kv watch`. Its helpers for receiving watch events and running a child command are also
+//! used by `lock` and `elect`.
 
 use std::{
     ffi::OsString,
@@ -46,7 +47,7 @@ impl V3Session<'_> {
     }
 }
 
-/// Waits for the next events, for as long as it takes to reach the store.
+/// Waits for the next watch response, retrying indefinitely while the store is unreachable.
 pub(super) async fn next(watch: &mut Watch, outage: &mut OutageNotice) -> Result<WatchResponse, ClientError> {
     loop {
         match watch.next().await {
@@ -75,7 +76,7 @@ async fn run_for(event: &Event, revision: i64, words: &[OsString]) -> Result<(),
     Err(V3CommandError::Reported)
 }
 
-/// Runs a command to its end. It has no standard input, as with etcdctl.
+/// Runs a child command and waits for it to exit. As in etcdctl, its standard input is `/dev/null`.
 pub(super) async fn run(
     words: &[OsString],
     variables: &[(&str, String)],

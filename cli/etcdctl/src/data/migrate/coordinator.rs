@@ -1,5 +1,6 @@
-//! Makes the v2 copy and the v3 copy finish together. Both first copy all keys, and then follow changes until the old store's clients have
-//! stopped.
+//! Coordinates the v2 copy and the v3 copy of `cli migrate` so that they finish together. Each first copies
+//! all existing keys, and then replicates changes until the old store's clients have stopped writing. This
+//! module also has their output and retry helpers.
 
 use std::convert::Infallible;
 use std::fmt::Display;
@@ -13,19 +14,19 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-/// Pause before a store that has not answered is asked again.
+/// The delay before retrying a request to a store that did not respond.
 pub(super) const PAUSE: Duration = Duration::from_secs(1);
 
-/// The clients of the old store count as stopped when none has written for this long.
+/// The old store's clients are considered stopped after this long without a write.
 const QUIET_TIME: Duration = Duration::from_secs(3);
-/// The same with `--once`: the clients should have stopped before the command was started.
+/// Replaces `QUIET_TIME` with `--once`, where the clients should have stopped before the command started.
 const QUIET_TIME_ONCE: Duration = Duration::from_millis(200);
 /// How long clients may keep writing before the command warns.
 pub(super) const WARN_AFTER: Duration = Duration::from_secs(10);
 
-/// The progress of both copies, and when they may end.
+/// Tracks the progress of the v2 and v3 copies and tells them when to finish.
 pub(super) struct Coordinator {
-    /// How many of the two copies do not have all keys yet.
+    /// The number of copies (v2 and v3) that have not completed their initial sync.
     behind: watch::Sender<usize>,
     is_over: watch::Sender<bool>,
     /// Whether clients have stopped writing v2 keys. Until then v3 keys are followed, and their leases renewed.
@@ -36,7 +37,8 @@ pub(super) struct Coordinator {
 }
 
 impl Coordinator {
-    /// With `once` the command ends when everything is copied, otherwise when the user presses Ctrl-C.
+    /// Creates a coordinator. With `once`, the migration finishes as soon as everything is copied. Otherwise
+    /// it finishes when the user presses Ctrl-C.
     pub(super) fn new(with_v2: bool, with_v3: bool, once: bool) -> Self {
         Self {
             behind: watch::Sender::new(usize::from(with_v2) + usize::from(with_v3)),
@@ -47,12 +49,12 @@ impl Coordinator {
         }
     }
 
-    /// Called by each copy when it has all keys that were there at its start.
+    /// Records that one of the copies has completed its initial sync.
     pub(super) fn caught_up(&self) {
         self.behind.send_modify(|parts| *parts = parts.saturating_sub(1));
     }
 
-    /// The clients of the old store count as stopped when none has written for this long.
+    /// Returns how long the old store must go without a write before its clients are considered stopped.
     pub(super) fn quiet_time(&self) -> Duration {
         if self.once { QUIET_TIME_ONCE } else { QUIET_TIME }
     }
@@ -74,7 +76,7 @@ impl Coordinator {
         until(&self.v3_is_done).await;
     }
 
-    /// All v3 keys are copied.
+    /// Records that all v3 keys have been copied.
     pub(super) fn v3_finished(&self) {
         self.v3_is_done.send_replace(true);
     }
@@ -89,13 +91,14 @@ impl Coordinator {
         say(&format!("{line}; this command waits until it has stopped"))
     }
 
-    /// Waits for Ctrl-C once all keys are copied. Before that, Ctrl-C ends the program as usual.
+    /// Handles Ctrl-C after the initial sync: the first one asks the copies to finish, and the second aborts
+    /// with an error. Before the initial sync is complete, Ctrl-C terminates the process as usual.
     pub(super) async fn wait_for_interrupts(&self) -> Result<Infallible> {
         let _ = self.behind.subscribe().wait_for(|parts| *parts == 0).await;
         if self.once {
             return std::future::pending().await;
         }
-        // Before the line is printed: whoever reads it may press Ctrl-C at once.
+        // Install the handler before printing the prompt, because the user may press Ctrl-C immediately.
         let mut interrupts = signal(SignalKind::interrupt())?;
         say("Following the changes of the old store. Stop the clients, then press Ctrl-C to end")?;
         interrupts.recv().await;
@@ -110,7 +113,7 @@ async fn until(signal: &watch::Sender<bool>) {
     let _ = signal.subscribe().wait_for(|is_so| *is_so).await;
 }
 
-/// Pauses before a retry. Prints the reason unless it `is_known`.
+/// Sleeps before a retry. Prints the reason first, unless it has already been reported.
 pub(super) async fn wait(why: &str, is_known: bool) -> Result<()> {
     if !is_known {
         say(&format!("{why}; trying again"))?;
@@ -119,7 +122,7 @@ pub(super) async fn wait(why: &str, is_known: bool) -> Result<()> {
     Ok(())
 }
 
-/// An error on one line: one about several endpoints has a line for each.
+/// Formats an error as a single line. An error that covers several endpoints normally has one line for each.
 pub(super) fn one_line(error: &impl Display) -> String {
     error.to_string().replace('\n', "")
 }
@@ -129,7 +132,7 @@ pub(super) fn say_all(lines: impl IntoIterator<Item = String>) -> Result<()> {
 }
 
 pub(super) fn say(line: &str) -> Result<()> {
-    // Names of keys come from whoever may write to the old store.
+    // Escape control characters, because any client of the old store can choose key names.
     let mut out = Printable::lines(io::stdout());
     writeln!(out, "{line}")?;
     out.flush()?;
@@ -145,7 +148,7 @@ mod tests {
 
     use super::*;
 
-    /// Or what is written by the one API while the other one's keys are still copied would be lost.
+    /// Otherwise, writes to one API would be lost while the other API's keys are still being copied.
     #[tokio::test]
     async fn v3_keys_are_followed_until_nobody_writes_v2_keys() {
         let coordinator = Coordinator::new(true, true, true);

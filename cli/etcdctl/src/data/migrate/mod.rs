@@ -1,10 +1,11 @@
-//! `cli migrate`: copies the keys of a running etcd, and follows its changes until the clients have moved.
+//! `cli migrate`: copies the keys of a running etcd (the old store) to the new store, and then replicates
+//! each change until the clients are ready to switch over.
 //!
 //! | file | job |
 //! |---|---|
-//! | `v2` | makes the new store's v2 keys equal to the old one's, from any starting state |
+//! | `v2` | synchronizes the new store's v2 keys with the old store's, from any starting state |
 //! | `v3` | replays the revisions since a backup, so that they keep their numbers |
-//! | `coordinator` | makes both finish together |
+//! | `coordinator` | makes the v2 copy and the v3 copy finish together |
 
 mod coordinator;
 mod v2;
@@ -27,37 +28,40 @@ use store_client::{
 
 use coordinator::{Coordinator, PAUSE, one_line, say};
 
-/// The default timeout for a request. It is long because one answer may contain all keys.
+/// The default request timeout. It is long because a single response may contain all keys.
 const LIMIT: Duration = Duration::from_secs(60);
-/// Default timeout for short requests: after it, the next member is asked.
+/// The default timeout for small requests, after which the client tries the next member.
 const SHORT_LIMIT: Duration = Duration::from_secs(5);
 /// The timeout for listing users, which only feeds a note in the output.
 const USERS_TIMEOUT: Duration = Duration::from_secs(5);
-/// How many times to ask again if the new store does not serve the v3 API yet.
+/// The number of retries while the new store does not serve the v3 API yet.
 const V3_TRIES: u32 = 10;
 const SAME_CLUSTER: &str = "--from: this is the new store itself. If it is another cluster, both have the same id: create the new one \
 with another --initial-cluster-token";
 
-/// Copies the keys of a running etcd to this store, and keeps copying changes
+/// Copy the keys of a running etcd to this store and replicate its changes
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Example:
   cli migrate --from https://192.168.31.10:2379 --from-ca-file old-ca.pem
 
-The command copies all keys, and then each change. Stop the clients, press Ctrl-C, and start them with the new store. If a client still \
-writes then, the command names a key and waits.
+The command copies all keys and then replicates each change. To switch over, stop the clients, press Ctrl-C, \
+and restart the clients with the new store's endpoints. If a client is still writing, the command prints a \
+key that it wrote and waits.
 
-Keys of the v3 API keep their revisions. For that the new store must start from a backup of the old etcd. Start this command before the \
-new members: it waits for them, and renews leases that would expire there. If the backup has users, give root with --username.
+v3 keys keep their revisions, which requires restoring the new store from a backup of the old etcd. Start \
+this command before the new members: it waits for them, and renews leases that would otherwise expire in the \
+new store. If the backup has authentication enabled, pass root's credentials with --username.
   cli backup save old.db --endpoints https://192.168.31.10:2379 --ca-file old-ca.pem
   cli backup restore old.db ...           # on each host of the new store
   cli migrate --from https://192.168.31.10:2379 --from-ca-file old-ca.pem
-No other client may write to the new store meanwhile. If the command is interrupted, run it again within an hour: it continues where it \
-stopped. Later it needs --overwrite if there are v2 keys.
+No other client may write to the new store during the migration. If the command is interrupted, run it again \
+within an hour to resume. After an hour, it needs --overwrite if there are v2 keys.
 
-Keys of the v2 API are copied with their remaining times to live. Keys whose name begins with _ are hidden: no listing has them. Those \
-that change meanwhile, or were among the last 1000 changes, are copied too. Name the others; `cli store dump --hidden DIR` finds them \
-in the data directory of the old etcd:
+v2 keys are copied with their remaining TTLs. Keys whose names begin with _ are hidden and do not appear in \
+listings. A hidden key is copied automatically if it changes during the migration or was among the last 1000 \
+changes. To find the others, run `cli store dump --hidden DIR` on the old etcd's data directory, and pass \
+them with --prefix:
   cli migrate --from https://192.168.31.10:2379 --prefix / --prefix /_registry --prefix /jobs/_locks
 
 Exit codes: 0 copied; 1 failed; 2 usage")]
@@ -65,28 +69,28 @@ pub struct MigrateArgs {
     /// Client URLs of the old etcd, separated by commas
     #[arg(long, value_name = "URLS", value_delimiter = ',', required = true)]
     from: Vec<String>,
-    /// File with the CA that signed its certificates [default: the system's]
+    /// CA certificate file for verifying the old etcd [default: the system's CAs]
     #[arg(long, value_name = "FILE")]
     from_ca_file: Option<String>,
-    /// File with the client certificate for it
+    /// Client certificate file for the old etcd
     #[arg(long, value_name = "FILE")]
     from_cert_file: Option<String>,
-    /// File with the private key of that certificate
+    /// Private key file for --from-cert-file
     #[arg(long, value_name = "FILE")]
     from_key_file: Option<String>,
-    /// User name and password for it
+    /// User name and password for the old etcd
     #[arg(long, value_name = "NAME[:PASSWORD]")]
     from_username: Option<String>,
-    /// Copy the keys of this API only [default: of both]
+    /// Copy only the keys of this API [default: both]
     #[arg(long, value_enum, value_name = "API")]
     only: Option<Api>,
-    /// Copy only this directory or key of the v2 API. Can be given several times
+    /// Copy only this v2 directory or key. Can be repeated
     #[arg(long, value_name = "KEY", default_value = "/")]
     prefix: Vec<String>,
-    /// End when everything is copied, and wait neither for the new store nor for clients to stop
+    /// Exit when everything is copied, without waiting for the new store to start or for clients to stop
     #[arg(long)]
     once: bool,
-    /// Replace the v2 keys that the new store has already, and delete those that the old one has not
+    /// Overwrite existing v2 keys in the new store, and delete those that the old store does not have
     #[arg(long)]
     overwrite: bool,
     #[command(flatten)]
@@ -118,10 +122,10 @@ async fn run_async(args: &MigrateArgs) -> Result<Exit> {
     let client = |settings: Config, limit: Duration| {
         Client::new(Config { request_timeout: Some(args.store.timeout.unwrap_or(limit)), ..settings })
     };
-    // Pass no environment: its variables describe the new store.
+    // Ignore the environment variables, because they configure the connection to the new store.
     let old = client(connect::settings(&from, &|_| None)?, LIMIT).context("--from")?;
     let settings = connect::settings_here(&args.store)?;
-    // An answer may have all keys in it.
+    // Use the long timeout, because a response may contain all keys.
     let new = client(settings.clone(), LIMIT)?;
     let quick = client(settings, SHORT_LIMIT)?;
 
@@ -180,7 +184,7 @@ async fn run_async(args: &MigrateArgs) -> Result<Exit> {
     Ok(Exit::Success)
 }
 
-/// The last line: up to which index and revision the keys are copied.
+/// Formats the final output line, which gives the v2 index and the v3 revision up to which keys were copied.
 fn copied(index: Option<u64>, revision: Option<i64>) -> String {
     let v2 = index.map(|index| format!("v2 keys up to index {index}"));
     let v3 = revision.map(|revision| format!("v3 keys up to revision {revision}"));
@@ -191,7 +195,7 @@ fn copied(index: Option<u64>, revision: Option<i64>) -> String {
     }
 }
 
-/// Waits until the new store answers, and returns the APIs that it serves. This command may be started before the store, and a member
+/// Waits until the new store responds, and returns the APIs that it serves. This command may be started before the store, and a member
 /// that has just started may not serve the v3 API yet.
 async fn when_it_answers(new: &Client, wants_v3: bool, once: bool) -> Result<Apis> {
     let (mut is_waiting, mut tries) = (false, 0);
@@ -215,11 +219,11 @@ async fn when_it_answers(new: &Client, wants_v3: bool, once: bool) -> Result<Api
     }
 }
 
-/// Adds advice to an error of the old store.
+/// Adds context to an error from the old store, including a hint if credentials are missing.
 fn explain(error: ClientError, has_user: bool) -> anyhow::Error {
     let wants_user = matches!(error, ClientError::Api { status: 401, .. });
     let place = if wants_user && !has_user {
-        "the old store requires a user: give one with --from-username"
+        "the old store requires authentication: pass a user with --from-username"
     } else {
         "the old store"
     };

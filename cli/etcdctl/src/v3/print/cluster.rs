@@ -1,4 +1,5 @@
-//! Answers about alarms and endpoints, and what a snapshot has.
+//! Prints the results of `alarm`, `endpoint health|status|hashkv` and `snapshot status` in the output formats
+//! of etcdctl 3.
 
 use std::{
     io::{self, Write},
@@ -52,7 +53,7 @@ impl PrintAnswer for AlarmResponse {
     }
 }
 
-/// An alarm as Go's protobuf library prints it, with a blank after each field.
+/// Formats an alarm as Go's protobuf library does, with a space after each field.
 fn alarm_text(alarm: &AlarmMember) -> String {
     let mut text = String::new();
     if alarm.member_id != 0 {
@@ -67,9 +68,9 @@ fn alarm_text(alarm: &AlarmMember) -> String {
 /// The health of one endpoint.
 #[derive(Debug)]
 pub(in crate::v3) struct EndpointHealth {
-    /// Its URL as it was given.
+    /// The endpoint as the user specified it.
     pub(in crate::v3) endpoint: String,
-    /// How long the answer took.
+    /// The duration of the health check.
     pub(in crate::v3) took: Duration,
     pub(in crate::v3) error: Option<String>,
 }
@@ -83,7 +84,7 @@ impl PrintAnswer for [EndpointHealth] {
                 health.endpoint,
                 duration::format(health.took)
             ),
-            // The caller prints it on standard error, as etcdctl does.
+            // The caller prints unhealthy endpoints to standard error, as etcdctl does.
             Some(_) => Ok(()),
         })
     }
@@ -128,10 +129,10 @@ impl PrintAnswer for [EndpointHealth] {
     }
 }
 
-/// The status that one endpoint tells.
+/// The status reported by one endpoint.
 #[derive(Debug)]
 pub(in crate::v3) struct EndpointStatus {
-    /// Its URL as it was given.
+    /// The endpoint as the user specified it.
     pub(in crate::v3) endpoint: String,
     pub(in crate::v3) status: StatusResponse,
 }
@@ -155,7 +156,7 @@ impl EndpointStatus {
     }
 }
 
-/// A size as etcdctl prints it: `25 kB`, `2.1 MB`.
+/// Formats a size as etcdctl does, for example `25 kB` or `2.1 MB`.
 fn bytes(size: i64) -> String {
     let size = u64::try_from(size).unwrap_or_default();
     let units = ["kB", "MB", "GB", "TB", "PB", "EB"];
@@ -169,7 +170,7 @@ fn bytes(size: i64) -> String {
     if whole < 10 {
         return format!("{whole}.{rest} {name}");
     }
-    // Go rounds a half to the even number.
+    // Go rounds half to even.
     let is_up = rest > 5 || (rest == 5 && whole % 2 == 1);
     format!("{} {name}", whole + u128::from(is_up))
 }
@@ -241,10 +242,10 @@ fn status_json(object: &mut JsonObject<'_>, status: &StatusResponse) {
     }
 }
 
-/// The hash that one endpoint tells.
+/// The keyspace hash reported by one endpoint.
 #[derive(Debug)]
 pub(in crate::v3) struct EndpointHash {
-    /// Its URL as it was given.
+    /// The endpoint as the user specified it.
     pub(in crate::v3) endpoint: String,
     pub(in crate::v3) hash: HashKvResponse,
 }
@@ -286,7 +287,7 @@ impl PrintAnswer for [EndpointHash] {
     }
 }
 
-/// What a snapshot has, as the program `store` tells it.
+/// The summary of a snapshot, as reported by the `store` binary.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(in crate::v3) struct SnapshotStatus {

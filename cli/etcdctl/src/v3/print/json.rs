@@ -1,4 +1,5 @@
-//! JSON as Go's `encoding/json` writes etcd's messages: the fields in the order of their numbers, and none that is empty.
+//! A small JSON writer for `--write-out=json`. It reproduces how Go's `encoding/json` writes etcd's messages:
+//! fields appear in the order of their protobuf numbers, and empty fields are omitted.
 
 use std::fmt::{Display, Write as _};
 
@@ -6,7 +7,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use etcd_proto::etcdserverpb::ResponseHeader;
 use store_client::json;
 
-/// An object that is being written. Writing to a `String` cannot fail.
+/// A JSON object that is being written. Write errors are ignored, because writing to a `String` cannot fail.
 pub(super) struct JsonObject<'a> {
     text: &'a mut String,
     is_empty: bool,
@@ -28,26 +29,26 @@ impl JsonObject<'_> {
         self.text
     }
 
-    /// A number or boolean, also if it is 0 or false.
+    /// Writes a number or a boolean, even if it is 0 or false.
     pub(super) fn always(&mut self, name: &str, value: impl Display) {
         let _ = write!(self.name(name), "{value}");
     }
 
-    /// A number or boolean, unless it is 0 or false.
+    /// Writes a number or a boolean, unless it is 0 or false.
     pub(super) fn value<T: Display + Default + PartialEq>(&mut self, name: &str, value: T) {
         if value != T::default() {
             self.always(name, value);
         }
     }
 
-    /// A string, unless it is empty.
+    /// Writes a string, unless it is empty.
     pub(super) fn text(&mut self, name: &str, value: &str) {
         if !value.is_empty() {
             json::write_string(self.name(name), value);
         }
     }
 
-    /// Bytes in base64, unless there are none.
+    /// Writes bytes as base64, unless they are empty.
     pub(super) fn bytes(&mut self, name: &str, value: &[u8]) {
         if !value.is_empty() {
             bytes(self.name(name), value);
@@ -58,14 +59,14 @@ impl JsonObject<'_> {
         JsonObject::write(self.name(name), write);
     }
 
-    /// A list, unless it is empty.
+    /// Writes an array, unless it is empty.
     pub(super) fn list<T>(&mut self, name: &str, items: &[T], write: impl Fn(&mut String, &T)) {
         if !items.is_empty() {
             list(self.name(name), items, write);
         }
     }
 
-    /// The field `header`, if there is one.
+    /// Writes the `header` field, if the response has a header.
     pub(super) fn header(&mut self, header: Option<&ResponseHeader>) {
         if let Some(header) = header {
             self.object("header", |object| object.header_fields(header));

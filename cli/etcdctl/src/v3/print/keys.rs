@@ -1,4 +1,4 @@
-//! Answers about keys: reads, writes, transactions and watches.
+//! Prints the responses to reads, writes, transactions and watches in the output formats of etcdctl 3.
 
 use std::io::{self, Write};
 
@@ -130,7 +130,7 @@ impl PrintAnswer for TxnResponse {
     }
 }
 
-/// The answer to one request of a transaction.
+/// Returns the printable response to one operation of a transaction.
 fn answer(response: &Response) -> &dyn PrintAnswer {
     match response {
         Response::ResponseRange(response) => response,
@@ -140,7 +140,7 @@ fn answer(response: &Response) -> &dyn PrintAnswer {
     }
 }
 
-/// The name of its field in Go.
+/// Returns the name of the Go struct field that holds this kind of response.
 fn go_name(response: &Response) -> &'static str {
     match response {
         Response::ResponseRange(_) => "ResponseRange",
@@ -169,7 +169,8 @@ impl PrintAnswer for WatchResponse {
         Ok(())
     }
 
-    /// Unlike the other answers, etcd's client has a type of its own for this one.
+    /// The field names differ from those of other responses, because etcd's Go client has its own type for
+    /// watch responses.
     fn json(&self, text: &mut String) {
         JsonObject::write(text, |object| {
             object.object("Header", |object| {
@@ -187,7 +188,7 @@ impl PrintAnswer for WatchResponse {
     }
 }
 
-/// `PUT` or `DELETE`.
+/// Returns `PUT` or `DELETE`.
 pub(in crate::v3) fn event_type(event: &Event) -> &'static str {
     event.r#type().as_str_name()
 }
@@ -206,7 +207,7 @@ fn event_json(text: &mut String, event: &Event) {
     });
 }
 
-/// A key and its value, each on a line.
+/// Writes a key and its value on separate lines.
 fn pair(out: &mut dyn Write, kv: &KeyValue, style: Style) -> io::Result<()> {
     let mut line = |bytes: &[u8]| {
         if style.hex {

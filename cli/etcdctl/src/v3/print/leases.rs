@@ -1,4 +1,4 @@
-//! Answers about leases.
+//! Prints the responses of the `lease` commands in the output formats of etcdctl 3.
 
 use std::io::{self, Write};
 
@@ -85,10 +85,10 @@ impl PrintAnswer for LeaseKeepAliveResponse {
     }
 }
 
-/// How long a lease lives.
+/// The result of `lease timetolive`.
 pub(in crate::v3) struct TimeToLive {
     pub(in crate::v3) response: LeaseTimeToLiveResponse,
-    /// Whether its keys were asked for.
+    /// Whether the attached keys were requested (`--keys`).
     pub(in crate::v3) keys: bool,
 }
 

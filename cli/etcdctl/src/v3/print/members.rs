@@ -1,4 +1,4 @@
-//! Answers about members.
+//! Prints the results of the `member` commands in the output formats of etcdctl 3.
 
 use std::io::{self, Write};
 
@@ -35,23 +35,23 @@ impl PrintAnswer for MemberListResponse {
     }
 }
 
-/// One member was added, removed, changed or promoted.
+/// The result of adding, removing, updating or promoting a member.
 #[derive(Debug)]
 pub(in crate::v3) struct PrintedMemberChange {
-    /// Such as `removed from`.
+    /// The verb phrase for the message, such as `removed from`.
     what: &'static str,
     id: u64,
     header: Option<ResponseHeader>,
-    /// Those that there are now.
+    /// The member list after the change.
     members: Vec<Member>,
-    /// The one that was added.
+    /// The new member, for `member add`.
     pub(in crate::v3) added: Option<Member>,
-    /// The variables that it is to be started with.
+    /// The environment variables with which to start the new member.
     pub(in crate::v3) settings: Vec<(&'static str, String)>,
 }
 
 impl PrintedMemberChange {
-    /// A change without new member.
+    /// Creates a result without a new member.
     pub(in crate::v3) fn new(
         what: &'static str,
         id: u64,
@@ -94,20 +94,20 @@ impl PrintAnswer for PrintedMemberChange {
         let (header, members) = (self.header, self.members.clone());
         Some(match self.added.clone() {
             Some(member) => MemberAddResponse { header, member: Some(member), members }.encode_to_vec(),
-            // The other answers have the same fields.
+            // The update and promote responses have the same fields as this one.
             None => MemberRemoveResponse { header, members }.encode_to_vec(),
         })
     }
 }
 
-/// A dead member was replaced.
+/// The result of `member replace`.
 #[derive(Debug)]
 pub(in crate::v3) struct Replaced {
     /// The dead member's id, unless it was removed before.
     pub(in crate::v3) removed: Option<u64>,
     /// The new member's id.
     pub(in crate::v3) added: u64,
-    /// The variables that the new one is to be started with.
+    /// The environment variables with which to start the new member.
     pub(in crate::v3) settings: Vec<(&'static str, String)>,
 }
 
@@ -133,7 +133,7 @@ impl PrintAnswer for Replaced {
     }
 }
 
-/// Variables as an environment file has them.
+/// Writes variables in the syntax of an environment file.
 fn print_settings(out: &mut dyn Write, settings: &[(&'static str, String)]) -> io::Result<()> {
     settings.iter().try_for_each(|(name, value)| writeln!(out, "{name}={}", quote(value.as_bytes())))
 }

@@ -1,7 +1,8 @@
-//! Prints the store's answers as etcdctl 3 does, in each of its formats.
+//! Prints the store's responses in each of the `--write-out` formats of etcdctl 3.
 //!
-//! The formats of an answer stand side by side: [`keys`] for reads, writes, transactions and watches, [`leases`], and
-//! [`members`], [`users`], and [`cluster`] for alarms, endpoints and snapshots.
+//! Each response type implements all of its formats in one place: [`keys`] covers reads, writes, transactions
+//! and watches, [`cluster`] covers alarms, endpoints and snapshots, and [`leases`], [`members`] and [`users`]
+//! cover the rest.
 
 mod cluster;
 mod json;
@@ -26,21 +27,21 @@ use super::error::V3CommandError;
 /// The value of `--write-out`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum AnswerFormat {
-    /// For people and shell scripts: no more than was asked for.
+    /// Minimal text for people and shell scripts.
     #[default]
     Simple,
     /// A line for each field.
     Fields,
     /// One line of JSON, with keys and values in base64.
     Json,
-    /// A drawn table, for members and endpoints.
+    /// An ASCII table, for members and endpoints.
     Table,
-    /// The answer as it came.
+    /// The response as a binary protobuf message.
     Protobuf,
 }
 
 impl AnswerFormat {
-    /// Reads etcdctl's name of a format.
+    /// Parses a value of `--write-out`.
     pub(super) fn parse(name: &str) -> Option<Self> {
         Some(match name {
             "simple" => Self::Simple,
@@ -62,32 +63,32 @@ pub(super) struct Style {
     pub(super) value_only: bool,
 }
 
-/// An answer that can be printed.
+/// A response that can be printed in etcdctl's formats.
 pub(super) trait PrintAnswer {
-    /// The format for people.
+    /// Writes the default, human-readable format.
     fn simple(&self, out: &mut dyn Write, style: Style) -> io::Result<()>;
 
-    /// A line for each field.
+    /// Writes one line per field.
     fn fields(&self, out: &mut dyn Write) -> io::Result<()>;
 
-    /// Appends the answer as JSON.
+    /// Appends the response as JSON.
     fn json(&self, text: &mut String);
 
-    /// The answer as a table, if it has one.
+    /// Returns the response as a table, or `None` if it does not support that format.
     fn table(&self) -> Option<table::Table> {
         None
     }
 
-    /// The answer as a protobuf message, if it is one.
+    /// Returns the encoded protobuf message, or `None` if the response does not support that format.
     fn protobuf(&self) -> Option<Vec<u8>> {
         None
     }
 }
 
-/// Prints `answer`.
+/// Prints a response in the selected format.
 ///
 /// # Errors
-/// The answer has no form in this format, or writing to `out` fails.
+/// Fails if the response does not support the format, or if writing to `out` fails.
 pub(super) fn print(
     out: &mut dyn Write,
     answer: &(impl PrintAnswer + ?Sized),
@@ -111,12 +112,12 @@ pub(super) fn print(
     Ok(())
 }
 
-/// The rows of a table for the simple format.
+/// Writes table rows as comma-separated lines, for the `simple` format.
 fn rows(out: &mut dyn Write, rows: &[Vec<String>]) -> io::Result<()> {
     rows.iter().try_for_each(|row| writeln!(out, "{}", row.join(", ")))
 }
 
-/// The header's fields, also if there is none: then they are 0.
+/// Writes the response header in the `fields` format. A missing header is printed as zeros.
 fn header_fields(out: &mut dyn Write, header: Option<&ResponseHeader>) -> io::Result<()> {
     let header = header.copied().unwrap_or_default();
     writeln!(out, "\"ClusterID\" : {}", header.cluster_id)?;

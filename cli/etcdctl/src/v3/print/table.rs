@@ -1,10 +1,10 @@
-//! Tables as etcdctl draws them.
+//! Draws the ASCII tables of `--write-out=table` in the style of etcdctl.
 
 use std::io::{self, Write};
 
 use store_client::printable;
 
-/// A table: as many cells in each row as in the header.
+/// A table. Every row must have as many cells as the header.
 pub(in crate::v3) struct Table {
     /// The columns' names, in capitals.
     pub(super) header: &'static [&'static str],
@@ -12,12 +12,13 @@ pub(in crate::v3) struct Table {
 }
 
 impl Table {
-    /// Draws the table: the header in the middle of each column, the cells at its right.
+    /// Draws the table with centered headers and right-aligned cells.
     ///
-    /// etcdctl breaks cells of more than 30 characters at a blank. Here a row is always one line.
+    /// etcdctl wraps cells longer than 30 characters at a space, whereas this function prints each row on one
+    /// line.
     ///
     /// # Errors
-    /// Those of `out`.
+    /// Returns any error from writing to `out`.
     pub(super) fn print(&self, out: &mut dyn Write) -> io::Result<()> {
         let rows: Vec<Vec<_>> =
             self.rows.iter().map(|row| row.iter().map(|cell| printable(cell)).collect()).collect();

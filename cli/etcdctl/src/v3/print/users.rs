@@ -1,4 +1,4 @@
-//! Answers about users and roles.
+//! Prints the responses of the `user` and `role` commands in the output formats of etcdctl 3.
 
 use std::io::{self, Write};
 
@@ -15,14 +15,14 @@ use store_client::{json::write_string, v3::end_of_prefix};
 use super::{PrintAnswer, Style, header_fields, json::JsonObject};
 use crate::v3::quoted::quote;
 
-/// A change that was made. Its answer has only a header.
+/// The confirmation of a change to a user or role. The store's response contains only a header.
 pub(in crate::v3) struct Changed {
     text: String,
     header: Option<ResponseHeader>,
 }
 
 impl Changed {
-    /// What was changed, in words.
+    /// Creates a confirmation. `text` describes the change in the `simple` format.
     pub(in crate::v3) fn new(text: String, header: Option<ResponseHeader>) -> Self {
         Self { text, header }
     }
@@ -42,7 +42,7 @@ impl PrintAnswer for Changed {
     }
 
     fn protobuf(&self) -> Option<Vec<u8>> {
-        // All these answers have the header as their first field.
+        // All of these responses have the header as their first field, so they encode identically.
         Some(AuthEnableResponse { header: self.header }.encode_to_vec())
     }
 }
@@ -83,12 +83,12 @@ impl PrintAnswer for NameList {
     }
 
     fn protobuf(&self) -> Option<Vec<u8>> {
-        // Both answers have the same fields.
+        // The user list and role list responses encode identically.
         Some(AuthUserListResponse { header: self.header, users: self.names.clone() }.encode_to_vec())
     }
 }
 
-/// A field with several names, such as `"Roles" : "a" "b"`.
+/// Writes a field with several names, such as `"Roles" : "a" "b"`.
 fn name_fields(out: &mut dyn Write, field: &str, names: &[String]) -> io::Result<()> {
     let (first, rest) = field.split_at(1);
     write!(out, "\"{}{rest}\" :", first.to_uppercase())?;
@@ -124,7 +124,7 @@ impl PrintAnswer for UserRoles {
     }
 }
 
-/// What a role permits.
+/// A role and its permissions.
 pub(in crate::v3) struct RolePermissions {
     pub(in crate::v3) role: String,
     pub(in crate::v3) answer: AuthRoleGetResponse,
@@ -145,7 +145,7 @@ impl PrintAnswer for RolePermissions {
     fn fields(&self, out: &mut dyn Write) -> io::Result<()> {
         header_fields(out, self.answer.header.as_ref())?;
         self.answer.perm.iter().try_for_each(|one| {
-            // Two blanks, as etcdctl has them.
+            // etcdctl prints two spaces here.
             writeln!(out, "\"PermType\" :  {}", one.perm_type().as_str_name())?;
             writeln!(out, "\"Key\" : {}\n\"RangeEnd\" : {}", quote(&one.key), quote(&one.range_end))
         })
@@ -169,7 +169,7 @@ impl PrintAnswer for RolePermissions {
     }
 }
 
-/// The keys of a permission, as etcdctl shows them.
+/// Formats the key range of a permission as etcdctl does.
 fn keys(permission: &Permission) -> String {
     let Permission { key, range_end, .. } = permission;
     let name = String::from_utf8_lossy(key);
@@ -181,7 +181,7 @@ fn keys(permission: &Permission) -> String {
     range_text(key, range_end) + &prefix
 }
 
-/// A range of keys. Without an end it has no closing bracket, as with etcdctl.
+/// Formats a key range. As in etcdctl, an open-ended range has no closing bracket.
 pub(in crate::v3) fn range_text(key: &[u8], range_end: &[u8]) -> String {
     let key = String::from_utf8_lossy(key);
     match range_end {

@@ -1,4 +1,5 @@
-//! Reads both stores, and writes to the new one.
+//! Performs the requests of the v2 part of `cli migrate`: the initial copy, the replay of each change, and
+//! periodic full comparisons of both stores. The `plan` module decides what to write to the new store.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,9 +13,10 @@ use super::plan::{CopyStep, KeyStats, is_gone, newest, plan};
 use super::prefixes::{KeyScope, Prefixes};
 use crate::data::migrate::{SAME_CLUSTER, coordinator::say};
 
-/// How often all keys are compared: watches do not report a refreshed time to live.
+/// The interval between full comparisons, which are needed because watches do not report TTL refreshes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(20);
-/// How often a watch is started again: it reports changes of hidden keys only if they came before it.
+/// The interval at which the watch is restarted. A watch reports a change to a hidden key only if the change
+/// happened before the watch started.
 const ASK_AGAIN: Duration = Duration::from_secs(2);
 /// How many past changes a store keeps.
 const HISTORY: u64 = 1000;
@@ -22,11 +24,12 @@ const HISTORY: u64 = 1000;
 const CHANGES_PER_TASK: u64 = 32;
 /// The timeout for a watch of a past change. If there is no such change, the store never answers.
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(2);
-/// How many requests may be under way at the same time.
+/// The maximum number of concurrent requests.
 const AT_ONCE: usize = 64;
-/// A key that is written again and again to raise the index.
+/// A scratch key that is written repeatedly to raise the new store's index.
 const COUNTER: &str = "/_cli-migrate";
-/// The marker: a key in the new store that says what is being copied, and from which cluster. It is removed at the end.
+/// The resume marker: a key in the new store that records which prefixes are being copied from which cluster.
+/// It is removed when the migration completes.
 const MARKER: &str = "/_cli-migrate-begun";
 /// How long the marker outlives an interrupted command. After that the new store may be in use.
 const MARKER_TTL_S: u64 = 3600;
@@ -38,7 +41,8 @@ pub(super) struct Copying {
     prefixes: Prefixes,
     /// Whether keys of the new store may be replaced (`--overwrite`).
     overwrites: bool,
-    /// What an interrupted run has begun to copy from the same cluster. This may be replaced too.
+    /// The prefixes that an interrupted run started to copy from the same cluster. They may be overwritten
+    /// without `--overwrite`.
     begun: Prefixes,
     cluster_id: String,
     /// Hidden keys that are not copied, because the new store has them already.
@@ -46,14 +50,14 @@ pub(super) struct Copying {
     /// The old store's index up to which everything is copied.
     index: u64,
     next_comparison: Instant,
-    /// Whether any in-order keys were seen.
+    /// Whether any in-order keys (keys that the store names after its index) were seen.
     has_order: bool,
     notes: Vec<String>,
-    /// A key that was written since the last call of [`Copying::end`].
+    /// One of the keys that clients have written since the last call to [`Copier::copy_remaining`].
     written: Option<String>,
 }
 
-/// A request to one of the stores has failed.
+/// A failed request to the old or the new store.
 #[derive(Debug, thiserror::Error)]
 #[error("{store}: {error}")]
 pub(super) struct CopyError {
@@ -70,7 +74,7 @@ impl CopyError {
         Self { store: "the new store", error }
     }
 
-    /// Whether it may help to try again. All requests here can be repeated.
+    /// Returns whether a retry may succeed. All requests in this module are safe to repeat.
     pub(super) fn is_temporary(&self) -> bool {
         self.error.is_unavailable() || matches!(self.error, ClientError::Unanswered { .. })
     }
@@ -80,7 +84,7 @@ impl CopyError {
     }
 }
 
-/// The same key in both stores. An answer without a node means that the store does not have it.
+/// The responses of both stores for the same key. A response has no node if that store does not have the key.
 struct OldAndNew {
     old: Response,
     new: Response,
@@ -104,26 +108,27 @@ impl Copying {
         }
     }
 
-    /// The old store's index up to which everything is copied.
+    /// Returns the old store's index up to which everything has been copied.
     pub(super) fn index(&self) -> u64 {
         self.index
     }
 
-    /// What is copied.
+    /// Returns the directories and keys that are being copied.
     pub(super) fn prefixes(&self) -> &Prefixes {
         &self.prefixes
     }
 
-    /// Notes for the user since the last call.
+    /// Takes the notes for the user that have accumulated since the last call.
     pub(super) fn notes(&mut self) -> Vec<String> {
         std::mem::take(&mut self.notes)
     }
 
-    /// Copies all keys. Returns their number. `explain` says what to do about an error of the old store.
+    /// Performs the initial copy and returns the number of keys. `explain` adds advice to errors from the old
+    /// store.
     pub(super) async fn begin(&mut self, explain: impl Fn(ClientError) -> anyhow::Error) -> Result<usize> {
         let mut pairs = Vec::new();
         let begun = match read(&self.new, MARKER).await {
-            // A user who may use only some keys cannot read this one, and has written none.
+            // A user who is restricted to certain keys cannot read the marker, and cannot have written one.
             Err(ClientError::Api { .. }) => Response::default(),
             answer => answer.map_err(CopyError::new)?,
         };
@@ -147,7 +152,8 @@ impl Copying {
             }
             pairs.push(OldAndNew { old, new });
         }
-        // The store may have forgotten the changes by which an earlier run has found hidden keys.
+        // Take over the hidden keys that an earlier run found. The changes that revealed them may no longer
+        // be in the old store's history.
         for name in self.begun.all() {
             if matches!(self.prefixes.scope_of(name), KeyScope::Hidden(_)) {
                 self.prefixes.add(name.clone());
@@ -186,7 +192,7 @@ impl Copying {
             }
             Ok(Ok(None)) => {}
             Err(_) if until < self.next_comparison => {}
-            // It is time to compare, or the store no longer has the next change.
+            // A comparison is due, or the next change is no longer in the old store's history (error 401).
             Err(_) | Ok(Err(CopyError { error: ClientError::Api { code: 401, .. }, .. })) => {
                 self.compare().await?;
                 self.write_marker().await;
@@ -204,7 +210,7 @@ impl Copying {
         Ok(self.written.take())
     }
 
-    /// The first change after those that are copied.
+    /// Waits for the first change that has not been copied yet.
     async fn next_change(&self) -> Result<Option<Response>, CopyError> {
         let (watched, next) = (self.prefixes.common(), self.index + 1);
         let change = self.old.watch_once(&watched, Some(next), true).await.map_err(CopyError::old)?;
@@ -212,7 +218,8 @@ impl Copying {
         if change.as_ref().is_none_or(is_next) {
             return Ok(change);
         }
-        // Hidden keys may have changed before it. Those changes are now in the past, so a second watch reports them.
+        // Hidden keys may have changed at the skipped indexes. Those changes are now in the past, so a second
+        // watch reports them.
         self.old.watch_once(&watched, Some(next), true).await.map_err(CopyError::old)
     }
 
@@ -234,7 +241,7 @@ impl Copying {
         }
     }
 
-    /// Reads both stores and makes their keys equal.
+    /// Reads all keys from both stores and corrects any differences in the new store.
     async fn compare(&mut self) -> Result<(), CopyError> {
         let since = self.index;
         let mut pairs = Vec::new();
@@ -272,7 +279,8 @@ impl Copying {
         Ok(copied)
     }
 
-    /// Copies a hidden key from now on. Returns the number of keys in it; `None` if it is not copied.
+    /// Copies a hidden key and adds it to the replicated prefixes. Returns the number of keys under it, or
+    /// `None` if it is skipped.
     async fn copy_hidden(&mut self, name: String) -> Result<Option<usize>, CopyError> {
         // The old store may have been the new store of an earlier migration.
         if self.kept.contains(&name) || name == MARKER {
@@ -289,7 +297,7 @@ impl Copying {
         if pair.old.node.is_none() && pair.new.node.is_none() {
             return Ok(None);
         }
-        // First, so that it is compared again even if copying fails.
+        // Add the prefix first, so that the next comparison includes it even if this copy fails.
         self.prefixes.add(name);
         self.write_marker().await;
         self.make_equal(&pair).await.map(Some)
@@ -301,7 +309,7 @@ impl Copying {
         Ok(OldAndNew { old, new })
     }
 
-    /// Makes the new keys equal to the old ones. Returns their number.
+    /// Synchronizes one subtree of the new store with the old store. Returns the number of keys in it.
     async fn make_equal(&mut self, pair: &OldAndNew) -> Result<usize, CopyError> {
         let nothing = Node::default();
         let [old, new] = [&pair.old, &pair.new].map(|response| response.node.as_ref().unwrap_or(&nothing));
@@ -342,7 +350,7 @@ impl Copying {
             }
         };
         match done {
-            // The key has expired by itself.
+            // The key has already expired in the new store.
             Err(ClientError::Api { code: 100, .. }) if matches!(step, CopyStep::Delete(_)) => Ok(()),
             other => other.map(drop).map_err(CopyError::new),
         }
@@ -357,7 +365,7 @@ impl Copying {
         let counter = read(&self.new, COUNTER).await.map_err(CopyError::new)?;
         let (from, until) = (counter.etcd_index, self.index);
         if from < until {
-            // If standard output is closed, the next line reports it.
+            // If standard output is closed, printing the next message reports the error.
             let _ = say(&format!(
                 "Raising the index of the new store to {until}, so that new in-order keys come after the copied ones"
             ));
@@ -381,7 +389,7 @@ pub(in crate::data::migrate) async fn remove_marker(new: &Client) {
     let _ = new.delete(MARKER, DeleteOptions::default()).await;
 }
 
-/// Reads a key with all below it. The answer has no node if the store has no such key.
+/// Reads a key recursively. The response has no node if the key does not exist.
 async fn read(store: &Client, place: &str) -> Result<Response, ClientError> {
     let options = GetOptions { recursive: true, quorum: true, ..GetOptions::default() };
     match store.get(place, options).await {
@@ -392,7 +400,7 @@ async fn read(store: &Client, place: &str) -> Result<Response, ClientError> {
     }
 }
 
-/// The keys below a directory, including hidden ones, that changed at an index in `next..end`, as far as the store's history reaches.
+/// Returns the keys below a directory, including hidden ones, that changed at an index in `next..end`, as far as the store's history reaches.
 async fn changed_keys(
     store: &Client,
     directory: &str,
@@ -420,7 +428,7 @@ fn stats(response: &Response) -> KeyStats {
     response.node.as_ref().map(KeyStats::of).unwrap_or_default()
 }
 
-/// The index up to which all answers of the old store are complete.
+/// Returns the lowest index among the old store's responses. All of them are complete up to that index.
 fn first_index(pairs: &[OldAndNew]) -> u64 {
     pairs.iter().map(|pair| pair.old.etcd_index).min().unwrap_or_default()
 }

@@ -1,4 +1,5 @@
-//! Copies the keys of the v2 API: reads both stores, makes the new one equal, and then replays each change.
+//! The v2 part of `cli migrate`: reads both stores, synchronizes the new one with the old one, and then
+//! replays each change.
 //!
 //! Listings omit hidden keys, and so do watches for future changes. A watch for past changes does report them, which is how recently
 //! changed hidden keys are found.
@@ -23,17 +24,17 @@ use copying::Copying;
 pub(super) use copying::remove_marker;
 use prefixes::Prefixes;
 
-/// How many hidden keys are named in the output.
+/// The maximum number of hidden keys to list in the output.
 const MOST_SHOWN: usize = 8;
 
-/// What to copy, and how.
+/// The options for copying v2 keys.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct CopyOptions<'a> {
-    /// Directories and keys.
+    /// The directories and keys to copy (`--prefix`).
     pub(super) prefixes: &'a [String],
     /// Whether keys that are in the new store may be replaced.
     pub(super) overwrites: bool,
-    /// Whether a user was named for the old store.
+    /// Whether `--from-username` was given.
     pub(super) has_user: bool,
 }
 
@@ -93,7 +94,7 @@ async fn end(copying: &mut Copying, coordinator: &Coordinator) -> Result<()> {
         }
     }
     coordinator.v2_finished().await;
-    // Too late: v3 keys are no longer followed.
+    // A write at this point is an error, because v3 changes are no longer being replicated.
     if let Some(key) = copy_rest(copying).await? {
         bail!(
             "a client wrote the key {} of the old store at the last moment: stop it, and run this command again",
@@ -103,7 +104,7 @@ async fn end(copying: &mut Copying, coordinator: &Coordinator) -> Result<()> {
     Ok(())
 }
 
-/// Copies what has changed. Returns a key that was written.
+/// Copies the remaining changes. Returns one of the keys that were written since the last call, if any.
 async fn copy_rest(copying: &mut Copying) -> Result<Option<String>> {
     let mut is_cut_off = false;
     loop {
@@ -127,13 +128,13 @@ async fn copy_rest(copying: &mut Copying) -> Result<Option<String>> {
     }
 }
 
-/// Whether a store lists any key.
+/// Returns whether the store has any v2 key that is not hidden.
 pub(super) async fn has_keys(store: &Client) -> Result<bool, ClientError> {
     let listed = store.get("/", GetOptions::default()).await?;
     Ok(listed.node.is_some_and(|root| !root.nodes.is_empty()))
 }
 
-/// The note about hidden keys. `None` if the user asked for hidden keys only.
+/// Returns a note for the user about hidden keys, or `None` if only hidden keys are being copied.
 fn about_hidden(prefixes: &Prefixes) -> Option<String> {
     let hidden = prefixes.hidden();
     if hidden.len() == prefixes.all().len() {
@@ -151,7 +152,7 @@ fn about_hidden(prefixes: &Prefixes) -> Option<String> {
     ))
 }
 
-/// The note about the old store's users, if it has any and lists them.
+/// Returns a note that v2 users are not copied, if the old store has any and allows listing them.
 async fn about_users(old: &Client) -> Option<String> {
     let users = timeout(USERS_TIMEOUT, old.v2_users(&["users"], UsersRequest::Get)).await.ok()?.ok()?;
     (!users["users"].is_null()).then(|| {

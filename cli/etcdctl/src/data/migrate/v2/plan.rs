@@ -1,20 +1,22 @@
-//! Which changes make the keys of one store equal to those of another. Pure.
+//! Computes the writes and deletions with which `cli migrate` synchronizes the new store's v2 keys with the
+//! old store's. This module performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use store_client::{Node, Response};
 
-/// Digits in the name of an in-order key, which the store has chosen.
+/// The number of digits in the name of an in-order key. The store generates these names.
 const IN_ORDER_DIGITS: usize = 20;
-/// Times to live that differ by less count as equal, because the two stores are read one after the other.
+/// TTLs that differ by less than this many seconds are treated as equal, because the two stores are not read
+/// at the same instant.
 const NEARLY_S: i64 = 5;
 
-/// A change of the new store.
+/// An operation to apply to the new store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum CopyStep {
-    /// Remove a key with all below it.
+    /// Deletes a key recursively.
     Delete(String),
-    /// Make a directory, or change how long it lives.
+    /// Creates a directory or updates its TTL.
     Directory {
         key: String,
         ttl: Option<u64>,
@@ -27,7 +29,7 @@ pub(super) enum CopyStep {
 }
 
 impl CopyStep {
-    /// The step that replays a change of the old store. `None` if the change has no key.
+    /// Returns the step that replays a change from the old store, or `None` if the change has no key.
     pub(super) fn replaying(change: &Response) -> Option<Self> {
         let node = change.node.as_ref()?;
         Some(if is_gone(change) { Self::Delete(node.key.clone()) } else { Self::writing(node) })
@@ -43,12 +45,12 @@ impl CopyStep {
     }
 }
 
-/// Whether a change has removed its key.
+/// Returns whether a change removed its key.
 pub(super) fn is_gone(change: &Response) -> bool {
     matches!(change.action.as_str(), "delete" | "expire" | "compareAndDelete")
 }
 
-/// A node with all nodes below it, by their keys. The root of a store has no key, and is left out.
+/// Returns a node and all of its descendants, indexed by key. The store's root has no key and is omitted.
 fn below(root: &Node) -> BTreeMap<&str, &Node> {
     let (mut all, mut left) = (BTreeMap::new(), vec![root]);
     if !root.key.is_empty() {
@@ -61,7 +63,8 @@ fn below(root: &Node) -> BTreeMap<&str, &Node> {
     all
 }
 
-/// The steps from `new` to `old`, in the order in which the old store got its keys.
+/// Returns the steps that turn the tree `new` into `old`: first the deletions, then the writes in the order
+/// in which the old store created the keys.
 pub(super) fn plan(old: &Node, new: &Node) -> Vec<CopyStep> {
     let (old, new) = (below(old), below(new));
     let (mut steps, mut deleted) = (Vec::new(), BTreeSet::new());
@@ -92,7 +95,7 @@ pub(super) fn plan(old: &Node, new: &Node) -> Vec<CopyStep> {
     steps
 }
 
-/// The key that was written last.
+/// Returns the most recently modified node.
 pub(super) fn newest(root: &Node) -> Option<&Node> {
     below(root).into_values().max_by_key(|node| node.modified_index)
 }
@@ -100,7 +103,7 @@ pub(super) fn newest(root: &Node) -> Option<&Node> {
 /// Statistics of a key, or of all keys in a directory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct KeyStats {
-    /// How many there are.
+    /// The number of keys.
     pub(super) count: usize,
     /// Whether there are in-order keys, whose names the store has chosen.
     pub(super) has_order: bool,

@@ -1,26 +1,28 @@
-//! Which v2 keys are copied: the directories and keys that the user has named, and hidden ones that were found in them. Pure.
+//! Tracks which v2 keys `cli migrate` copies: the directories and keys given with `--prefix`, and the hidden
+//! keys discovered under them. This module performs no I/O.
 //!
 //! A key whose name begins with `_` is hidden: listings and watches of the directories above it leave it out.
 
-/// The directories and keys to copy, as absolute paths without a slash at the end. None is in the listing of another.
+/// The directories and keys to copy, as absolute paths without a trailing slash. No entry appears in the
+/// recursive listing of another entry.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Prefixes(Vec<String>);
 
-/// Whether a key of the old store is copied.
+/// The position of a key relative to the prefixes, which determines whether it is copied.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum KeyScope {
-    /// It is, with one of the prefixes.
+    /// The key is covered by a prefix and is copied.
     Inside,
-    /// Not yet: it is in or below this hidden key, which has to become a prefix first.
+    /// The key is at or below the given hidden key, which must be added as a prefix before it is copied.
     Hidden(String),
-    /// No, but these prefixes are below it: if it is deleted, they are gone too.
+    /// The key is not copied, but it is an ancestor of the given prefixes. Deleting it also deletes them.
     Above(Vec<String>),
-    /// No, and no prefix is below it.
+    /// The key is not copied, and no prefix is below it.
     Elsewhere,
 }
 
 impl Prefixes {
-    /// The prefixes that the user has named.
+    /// Normalizes the paths that the user gave, and drops those that another path already covers.
     pub(super) fn new(named: &[String]) -> Self {
         let mut prefixes = Self::default();
         // Shorter ones first, because they may contain the longer ones.
@@ -34,12 +36,14 @@ impl Prefixes {
         prefixes
     }
 
-    /// The value of the marker in the new store: which cluster these keys are being copied from.
+    /// Encodes the source cluster's ID and the prefixes as the value of the marker key, which lets an
+    /// interrupted migration resume.
     pub(super) fn to_marker(&self, cluster_id: &str) -> String {
         format!("{cluster_id}\n{}", self.0.join("\n"))
     }
 
-    /// Reads a [marker](Self::to_marker); empty if it is of another cluster.
+    /// Parses a [marker](Self::to_marker). Returns no prefixes if it was written for a different source
+    /// cluster.
     pub(super) fn from_marker(noted: &str, cluster_id: &str) -> Self {
         match noted.split_once('\n') {
             Some((from, prefixes)) if from == cluster_id && !from.is_empty() => {
@@ -49,12 +53,12 @@ impl Prefixes {
         }
     }
 
-    /// All prefixes, in the order in which they were added.
+    /// Returns all prefixes, in the order in which they were added.
     pub(super) fn all(&self) -> &[String] {
         &self.0
     }
 
-    /// The prefixes that are hidden keys, or below one.
+    /// Returns the prefixes that are hidden keys, or below one.
     pub(super) fn hidden(&self) -> Vec<&str> {
         self.0.iter().map(String::as_str).filter(|path| path.contains("/_")).collect()
     }
@@ -64,7 +68,7 @@ impl Prefixes {
         self.0.push(path);
     }
 
-    /// The deepest directory that contains all prefixes.
+    /// Returns the deepest directory that contains all prefixes.
     pub(super) fn common(&self) -> String {
         let mut paths = self.0.iter();
         let mut common: Vec<&str> = paths.next().map(|path| names(path).collect()).unwrap_or_default();
@@ -75,9 +79,10 @@ impl Prefixes {
         format!("/{}", common.join("/"))
     }
 
-    /// Whether a key is copied.
+    /// Returns the position of `key` relative to the prefixes.
     pub(super) fn scope_of(&self, key: &str) -> KeyScope {
-        // The longest one: a prefix below a hidden key makes that part visible.
+        // Use the longest matching prefix, because a prefix at or below a hidden key makes that subtree
+        // visible.
         let around =
             self.0.iter().filter(|place| below(place, key).is_some()).max_by_key(|place| place.len());
         let Some(rest) = around.and_then(|place| below(place, key)) else {
@@ -100,7 +105,8 @@ fn clean(path: &str) -> String {
     format!("/{}", names(path).collect::<Vec<_>>().join("/"))
 }
 
-/// What follows the path of a directory in that of a key, with the slash before it; nothing if it is the same.
+/// Returns the part of `key` after `directory`, including the leading slash. The result is empty if they are
+/// equal, and `None` if the key is outside the directory.
 fn below<'a>(directory: &str, key: &'a str) -> Option<&'a str> {
     let rest = key.strip_prefix(directory.trim_end_matches('/'))?;
     (rest.is_empty() || rest.starts_with('/')).then_some(rest)

@@ -1,6 +1,9 @@
-//! Compares both stores' keys at a revision. The stores' own hashes do not help: etcd's covers the history since the last compaction, and
-//! `store` uses a different one. So all keys are compared by name, lease, revisions and version, and the most recently written ones by
-//! value too. That distinguishes even two new clusters that were set up in the same way.
+//! Verifies for `cli migrate` that the old and the new store have the same v3 keys at a given revision.
+//!
+//! The stores' own hashes cannot be compared: etcd's covers the history since the last compaction, and
+//! `store` computes a different one. Instead, all keys are compared by name, lease, revisions and version,
+//! and the most recently written keys also by value. This distinguishes even two new clusters that were set
+//! up in the same way.
 
 use std::collections::BTreeSet;
 
@@ -12,12 +15,12 @@ use super::revision::after;
 use super::store::StoreAccess;
 use super::{ALL, Stores, history_is_lost};
 
-/// Keys in one answer, without their values.
+/// The number of keys per range response. Values are not fetched.
 const PAGE: usize = 10_000;
 /// How many keys are also compared by value.
 const VALUES_COMPARED: usize = 64;
 
-/// The first key in which the stores differ.
+/// Returns the first key that is found to differ between the stores at `revision`.
 pub(super) async fn difference(stores: &Stores, revision: i64) -> Result<Option<Vec<u8>>> {
     let mut last_written = BTreeSet::new();
     let mut next = ALL.to_vec();
@@ -66,7 +69,7 @@ async fn read(store: &StoreAccess, request: &RangeRequest) -> Result<Vec<KeyValu
     }
 }
 
-/// The first key that is not the same in two answers, both in order.
+/// Returns the first key that differs between two sorted lists.
 fn first_difference(old: &[KeyValue], new: &[KeyValue]) -> Option<Vec<u8>> {
     let at = old.iter().zip(new).position(|(old, new)| old != new).unwrap_or(old.len().min(new.len()));
     let keys = [old.get(at), new.get(at)].into_iter().flatten().map(|kv| kv.key.to_vec());

@@ -1,9 +1,10 @@
-//! When to tell the user how far the new store is behind the old one. Pure.
+//! Decides when `cli migrate` reports that the new store lags behind the old one, or has caught up. This
+//! module performs no I/O.
 
-/// The result of the last comparison of both stores.
+/// Tracks the replication lag between periodic comparisons of the two stores' revisions.
 #[derive(Debug, Default)]
 pub(super) struct Distance {
-    /// The old store's revision then.
+    /// The old store's revision at the previous comparison.
     goal: Option<i64>,
     is_behind: bool,
 }
@@ -11,7 +12,7 @@ pub(super) struct Distance {
 impl Distance {
     /// Compares the revisions of both stores. Returns the line to print, if there is one.
     ///
-    /// While clients write, some revisions are always under way. So the new store counts as behind only if it has not reached the old one's
+    /// While clients write, some revisions are always in flight. So the new store counts as behind only if it has not reached the old one's
     /// revision at the previous comparison.
     pub(super) fn update(&mut self, new: i64, old: i64) -> Option<String> {
         let was_behind = self.is_behind;

@@ -1,7 +1,9 @@
-//! Keeps leases of the new store alive as long as in the old one.
+//! Mirrors v3 leases during `cli migrate`: keeps each lease alive in the new store for as long as it exists
+//! in the old one.
 //!
-//! If a lease expired in the new store by itself, its keys would be deleted at a revision at which the old store has another change. So
-//! all leases are renewed there until the old store no longer has them and their last key is deleted.
+//! If a lease expired in the new store, deleting its keys would use up a revision number that belongs to a
+//! different change in the old store. Every lease is therefore renewed until the old store no longer has it
+//! and its last key has been deleted.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,17 +25,17 @@ use super::store::StoreAccess;
 
 /// How often to check for due renewals. etcd's shortest lease lasts 2 seconds.
 const TICK: Duration = Duration::from_millis(200);
-/// A pause before a renewal is tried again.
+/// The delay before retrying a failed renewal.
 const RETRY: Duration = Duration::from_millis(500);
-/// Requests at the same time.
+/// The maximum number of concurrent requests.
 const AT_ONCE: usize = 64;
 /// The TTL for a lease that has ended in the old store, but is needed to replay earlier changes.
 const ENDED_TTL_S: i64 = 60;
 
-/// The leases of the new store.
+/// The leases in the new store that this command keeps alive.
 pub(super) struct RenewedLeases {
     stores: Rc<Stores>,
-    /// When each is to be renewed.
+    /// The time of the next renewal, by lease ID.
     due: RefCell<BTreeMap<i64, Instant>>,
 }
 
@@ -50,7 +52,7 @@ impl RenewedLeases {
         Ok(())
     }
 
-    /// Renews each when a third of its time is over.
+    /// Runs forever, renewing each lease after a third of its TTL.
     pub(super) async fn keep(&self) -> Infallible {
         loop {
             let now = Instant::now();
@@ -61,7 +63,7 @@ impl RenewedLeases {
         }
     }
 
-    /// Grants those of these leases that the new store does not have.
+    /// Grants each of the given leases that the new store does not have yet.
     pub(super) async fn need(&self, ids: BTreeSet<i64>) -> Result<()> {
         let missing: Vec<i64> = ids.into_iter().filter(|id| !self.due.borrow().contains_key(id)).collect();
         stream::iter(missing).map(|id| self.grant(id)).buffer_unordered(AT_ONCE).try_collect().await
@@ -73,13 +75,13 @@ impl RenewedLeases {
         self.need(ids).await
     }
 
-    /// The leases of the old store; `None` if it cannot list them.
+    /// Returns the IDs of the old store's leases, or `None` if it cannot list them.
     pub(super) async fn living(&self) -> Result<Option<BTreeSet<i64>>> {
         ids(&self.stores.old).await
     }
 
-    /// Grants the leases that are new in the old store, and revokes those that have ended there. Meanwhile no key may be put with a
-    /// lease.
+    /// Grants the leases that are new in the old store, and revokes those that have ended there. The caller
+    /// must ensure that no key is attached to a lease while this runs.
     pub(super) async fn follow(&self, living: Option<BTreeSet<i64>>) -> Result<()> {
         let Some(living) = living else { return Ok(()) };
         let ended: Vec<i64> = self.due.borrow().keys().filter(|id| !living.contains(id)).copied().collect();
@@ -103,7 +105,7 @@ impl RenewedLeases {
         let renewed = self.stores.quick.client.lease_keep_alive_once(id).await;
         let mut leases = self.due.borrow_mut();
         let pause = match renewed {
-            // If keys were deleted with it, the check of the revision finds that.
+            // If the lease's expiry deleted any keys, the periodic revision check detects it.
             Err(error) if error.is_lease_not_found() => {
                 leases.remove(&id);
                 return;
@@ -154,7 +156,7 @@ async fn time_to_live(store: &StoreAccess, id: i64, keys: bool) -> Result<LeaseT
         .map_err(|error| store.explain(error))
 }
 
-/// The ids of a store's leases. `None` if it cannot list them, like etcd before 3.3.
+/// Returns the IDs of a store's leases, or `None` if it cannot list them (etcd before 3.3).
 async fn ids(store: &StoreAccess) -> Result<Option<BTreeSet<i64>>> {
     match store.ask(|| store.client.lease_leases(LeaseLeasesRequest {})).await {
         Ok(answer) => Ok(Some(answer.leases.into_iter().map(|lease| lease.id).collect())),

@@ -1,11 +1,12 @@
-//! Copies the keys of the v3 API: replays each revision of the old store in the new one, which was restored from its backup.
+//! The v3 part of `cli migrate`: watches the old store and replays each of its revisions in the new store,
+//! which was restored from a backup of the old one. Keys therefore keep their revision numbers.
 //!
 //! | file | job |
 //! |---|---|
-//! | `revision` | builds the transaction that replays a revision; pure |
-//! | `leases` | keeps leases of the new store alive as long as in the old one |
-//! | `difference` | whether both stores have the same keys |
-//! | `distance` | how far the new store lags, and when to print that; pure |
+//! | `revision` | builds the transaction that replays a revision, without I/O |
+//! | `leases` | keeps each lease alive in the new store while it exists in the old one |
+//! | `difference` | checks whether both stores have the same keys |
+//! | `lag` | decides when to report the replication lag, without I/O |
 //! | `store` | retries requests to one store, and adds advice to its errors |
 
 mod difference;
@@ -46,54 +47,54 @@ use revision::{MigratedRevision, revisions, sent_together};
 
 /// How often the leases and the new store's revision are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How often the user is told how far the new store is behind.
+/// The interval between reports of the replication lag.
 const REPORT_AGAIN: Duration = Duration::from_secs(5);
-/// How many changes are taken from the watch at once.
+/// The number of watch events after which no more are added to a batch.
 const MOST_TAKEN: usize = 1000;
-/// The most transactions in flight. One at a time would be too slow for a busy store. They are sent in order, and nearly all arrive in
-/// order.
+/// The maximum number of transactions in flight. Sending one at a time would not keep up with a busy store.
+/// They are sent in order, and nearly all of them arrive in order.
 const AT_ONCE: usize = 30;
-/// The revision of a store to which nobody has written.
+/// The revision of a store that has never been written to.
 const FIRST: i64 = 1;
-/// As a key, the first of all keys. As a range's end, no limit.
+/// Selects all keys: it is the lowest possible key, and as a range end it means "no upper bound".
 const ALL: [u8; 1] = [0];
 const BEGIN_AGAIN: &str = "start again with a new backup: run `cli backup save` on the old store, `cli backup restore` on each new \
 host, then this command, and start the new members last. To copy only v2 keys, use --only v2";
 
-/// The two stores.
+/// The connections to the old (source) and the new (destination) store.
 struct Stores {
     old: StoreAccess,
     new: StoreAccess,
-    /// The new store, with a short timeout after which another member is asked.
+    /// A second client for the new store. Its short timeout makes it fail over to another member quickly.
     quick: StoreAccess,
 }
 
 /// How the two stores relate when the command starts.
 pub(super) enum StartState {
-    /// Nothing: the old store has never had keys.
+    /// There is nothing to replay, because the old store has never had v3 keys.
     Unused,
-    /// The new store equals an earlier revision of the old one.
+    /// The new store matches the old store at some revision, from which the replay can start.
     Same(Box<Replayer>),
 }
 
 /// Replays the old store's revisions in the new one.
 ///
-/// Several tasks renew leases, follow changes and check both stores. None may be suspended while another one waits: it could hold the
-/// lock of a user's token that the other one needs.
+/// Concurrent futures renew leases, follow changes and check both stores. All of them must keep being polled,
+/// because a suspended one could hold the lock on the authentication token that another one needs.
 pub(super) struct Replayer {
     stores: Rc<Stores>,
     leases: RenewedLeases,
     /// The revision up to which both stores are equal.
     revision: Cell<i64>,
-    /// A comparison that holds in the new store at that revision, until another client writes there. Only the task that holds this lock may
-    /// write keys or revoke leases.
+    /// A transaction condition that holds in the new store at `revision`, until another client writes there.
+    /// Only the holder of this lock may write keys or revoke leases.
     last: Mutex<Option<Compare>>,
     /// The revision and the key of the last put.
     written: RefCell<Option<(i64, Vec<u8>)>>,
 }
 
-/// Checks whether the new store has the history of the old one. `quick` is a client of the new store with a short timeout; the others
-/// leave time for large answers.
+/// Verifies that the new store was restored from the old one, and prepares the replay. `quick` is a client
+/// for the new store with a short timeout. `old` and `new` have timeouts that allow for large responses.
 pub(super) async fn begin(old: Client, new: Client, quick: Client) -> Result<StartState> {
     let stores = Rc::new(Stores {
         old: StoreAccess::old(old),
@@ -206,13 +207,13 @@ impl Replayer {
         self.end(&mut watch, coordinator).await
     }
 
-    /// Grants and revokes leases as in the old store, and checks that no other client writes to the new one. While the old store has no
-    /// v3 keys, those of the new one do not matter.
+    /// Periodically mirrors the old store's lease grants and revocations, and checks that no other client
+    /// writes to the new store. Does nothing while the old store has no v3 keys.
     async fn sync_leases(&self) -> Result<Infallible> {
         loop {
             sleep(CHECK_INTERVAL).await;
             if self.revision.get() > FIRST {
-                // Ask before taking the lock, because the old store may be slow.
+                // List the leases before taking the lock, because the old store may be slow.
                 let living = self.leases.living().await?;
                 let _turn = self.last.lock().await;
                 self.leases.follow(living).await?;
@@ -227,7 +228,7 @@ impl Replayer {
         if now == expected { Ok(()) } else { Err(written_by_others(now, expected)) }
     }
 
-    /// Tells the user how far the new store is behind, if it is.
+    /// Periodically prints the replication lag while the new store is behind.
     async fn report(&self) -> Result<Infallible> {
         let mut distance = Distance::default();
         loop {
@@ -260,7 +261,7 @@ impl Replayer {
         Ok(events)
     }
 
-    /// The next changes that the watch reports.
+    /// Returns the events of the next watch response, retrying on temporary errors.
     async fn next_told(&self, watch: &mut Watch) -> Result<Vec<Event>> {
         loop {
             match watch.next().await {
@@ -288,7 +289,7 @@ impl Replayer {
         Ok(())
     }
 
-    /// Replays revisions that can be sent together.
+    /// Replays a batch of revisions that may be in flight concurrently.
     async fn repeat(&self, revisions: &[MigratedRevision]) -> Result<()> {
         let Some(first) = revisions.first() else { return Ok(()) };
         let mut last = self.last.lock().await;
@@ -329,11 +330,11 @@ impl Replayer {
         Ok(())
     }
 
-    /// Sends transactions in order. Returns how many were applied before one overtook its predecessor. That one fails its comparison, and
-    /// so do all after it.
+    /// Sends transactions concurrently, in order, and returns how many were applied. A transaction that
+    /// overtakes its predecessor fails its condition, and so do all later ones.
     async fn send(&self, requests: &[(&MigratedRevision, TxnRequest)]) -> Result<usize> {
         let sent = requests.iter().take(AT_ONCE).map(|(revision, request)| self.carry_out(revision, request));
-        // A server may start with the newest of several simultaneous requests, so the last one is a dummy read.
+        // A server may process the newest of several simultaneous requests first, so send a dummy read last.
         let (answers, _) = tokio::join!(join_all(sent), self.stores.quick.client.range(at_this_member()));
         let answers: Vec<bool> = answers.into_iter().collect::<Result<_>>()?;
         let count = answers.iter().take_while(|is_done| **is_done).count();
@@ -341,8 +342,8 @@ impl Replayer {
         Ok(count)
     }
 
-    /// Retries a transaction until it is answered, while earlier ones may still be in flight. Returns `false` if it arrived too early to be
-    /// applied.
+    /// Sends one transaction, retrying until the store responds. Earlier ones may still be in flight. Returns
+    /// `false` if it arrived before its predecessor and was not applied.
     async fn carry_out(&self, revision: &MigratedRevision, request: &TxnRequest) -> Result<bool> {
         let (number, new) = (revision.number, &self.stores.quick);
         let mut is_in_doubt = false;
@@ -357,7 +358,7 @@ impl Replayer {
                     if now < number - 1 {
                         return Ok(false);
                     }
-                    // It may have been carried out the first time.
+                    // An earlier attempt, whose response was lost, may have been applied.
                     let is_done = is_in_doubt && now >= number;
                     return if is_done { Ok(true) } else { Err(written_by_others(now, number - 1)) };
                 }
@@ -367,7 +368,8 @@ impl Replayer {
                 Err(error) if is_temporary(&error) => {
                     is_in_doubt = true;
                     new.wait(&error).await;
-                    // If another client made this revision, the next comparison fails.
+                    // If another client created this revision instead, the next transaction's condition
+                    // fails.
                     if new.revision().await? >= number {
                         return Ok(true);
                     }
@@ -417,7 +419,7 @@ impl Replayer {
     }
 }
 
-/// The error when the new store refuses a revision, with what to do.
+/// Builds the error for a revision that the new store rejected, including the suggested fix.
 fn refused(new: &StoreAccess, error: ClientError, number: i64, bytes: usize) -> anyhow::Error {
     let text = error.to_string();
     let cure = if text.contains("too large") || text.contains("larger than max") {
@@ -434,17 +436,17 @@ fn refused(new: &StoreAccess, error: ClientError, number: i64, bytes: usize) -> 
         .context(format!("the new store refused revision {number} of the old one ({bytes} bytes): {cure}"))
 }
 
-/// A read that any member answers at once.
+/// Returns an empty serializable read, which any member can serve immediately.
 fn at_this_member() -> RangeRequest {
     RangeRequest { serializable: true, ..empty_read() }
 }
 
-/// Whether a store has v3 keys, or has had some.
+/// Returns whether a store has ever had v3 keys.
 pub(super) async fn has_keys(store: &Client) -> Result<bool, ClientError> {
     Ok(store.range(at_this_member()).await?.header.is_some_and(|header| header.revision > FIRST))
 }
 
-/// Whether a store has users, as far as it reveals that.
+/// Returns whether a store appears to have users. Being denied the user list counts as having them.
 async fn has_users(store: &Client) -> bool {
     match timeout(USERS_TIMEOUT, store.user_list(AuthUserListRequest {})).await {
         Ok(Ok(answer)) => !answer.users.is_empty(),

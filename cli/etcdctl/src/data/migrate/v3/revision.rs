@@ -1,5 +1,9 @@
-//! Builds the transactions that replay one store's revisions in another. Pure. All changes of a transaction share one revision, and each
-//! transaction with changes takes the next number. So one transaction for each revision gives the keys the same revisions and versions.
+//! Builds the transactions with which `cli migrate` replays the old store's revisions in the new store. This
+//! module performs no I/O.
+//!
+//! All changes in a transaction share one revision, and each transaction that changes something takes the
+//! next revision number. Sending one transaction per revision therefore reproduces the keys' revisions and
+//! versions.
 //!
 //! A transaction's comparisons let it take effect only once, and only after the previous revision. So several can be in flight: one that
 //! arrives too early, twice, or after another client's write does nothing.
@@ -12,7 +16,7 @@ use etcd_proto::etcdserverpb::request_op::Request;
 use etcd_proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
 use etcd_proto::mvccpb::{Event, KeyValue, event::EventType};
 
-/// How many operations a store takes in one transaction by default (`--max-txn-ops`).
+/// The default limit on the operations in one transaction (`--max-txn-ops`).
 const MOST_OPS: usize = 128;
 
 /// The changes of one revision, in their order.
@@ -24,7 +28,7 @@ pub(super) struct MigratedRevision {
 
 #[derive(Debug, Clone, PartialEq)]
 struct KeyChange {
-    /// After a deletion only the key.
+    /// The key and its new state. For a deletion, only the key is meaningful.
     kv: KeyValue,
     is_delete: bool,
 }
@@ -45,10 +49,12 @@ pub(super) fn revisions(events: Vec<Event>) -> Vec<MigratedRevision> {
     revisions
 }
 
-/// How many of these revisions can be under way at the same time, so that each takes effect only after the one before.
+/// Returns how many of the leading revisions can be in flight concurrently while still being guaranteed to
+/// apply in order.
 ///
-/// One with [very many changes](MigratedRevision::range_of_many) must be the first. One that deletes a key which another of them created
-/// must be the last: the key is missing both before and after, so its absence proves no order.
+/// A revision with a [bulk deletion](MigratedRevision::bulk_delete_range) must be the first of its batch. A
+/// revision that deletes a key created in the same batch must be the last: the key is absent both before and
+/// after, so its absence cannot enforce an order.
 pub(super) fn sent_together(revisions: &[MigratedRevision]) -> usize {
     let mut created = BTreeSet::new();
     for (at, revision) in revisions.iter().enumerate() {
@@ -66,20 +72,21 @@ pub(super) fn sent_together(revisions: &[MigratedRevision]) -> usize {
 }
 
 impl MigratedRevision {
-    /// The leases of the keys that it puts.
+    /// Returns the leases of the keys that this revision puts.
     pub(super) fn leases(&self) -> BTreeSet<i64> {
         self.changes.iter().map(|change| change.kv.lease).filter(|lease| *lease != 0).collect()
     }
 
-    /// A key that this revision changes twice. In etcd a transaction can delete a range and then put one of its keys, which cannot be
+    /// Returns a key that this revision changes twice. In etcd a transaction can delete a range and then put one of its keys, which cannot be
     /// replayed.
     pub(super) fn key_changed_twice(&self) -> Option<&[u8]> {
         let mut keys = BTreeSet::new();
         self.changes.iter().map(|change| &*change.kv.key).find(|key| !keys.insert(*key))
     }
 
-    /// The range of keys that it deletes, if it has more changes than a transaction takes. With the keys that the new store has in this
-    /// range, [`MigratedRevision::request`] can delete many in one operation.
+    /// Returns the range that spans the deleted keys, if this revision has more changes than fit in a
+    /// transaction. Given the new store's keys in this range, [`MigratedRevision::request`] can merge the
+    /// deletions into range deletions.
     pub(super) fn range_of_many(&self) -> Option<(Vec<u8>, Vec<u8>)> {
         if self.changes.len() <= MOST_OPS {
             return None;
@@ -90,18 +97,19 @@ impl MigratedRevision {
         Some((deleted.first()?.to_vec(), after(deleted.last()?)))
     }
 
-    /// The change that shows whether a store has this revision: the last key that was put, because it keeps the revision's number.
+    /// Returns the change that shows whether a store has applied this revision. This is the last put, whose
+    /// key records the revision number, or else the last deletion.
     fn mark(&self) -> Option<&KeyChange> {
         self.changes.iter().rfind(|change| !change.is_delete).or(self.changes.last())
     }
 
-    /// A key that it puts; `None` if it only deletes.
+    /// Returns a key that this revision puts, or `None` if it only deletes.
     pub(super) fn written(&self) -> Option<&[u8]> {
         self.mark().filter(|mark| !mark.is_delete).map(|mark| &*mark.kv.key)
     }
 
-    /// A condition that is true in a store that has this revision and no later one, but not in one that has only earlier ones. For a
-    /// revision that only deletes, this is so since the deleted key was created.
+    /// Returns a condition that holds when this is a store's latest revision, but not at earlier revisions.
+    /// If this revision only deletes, the condition also holds before the deleted key was created.
     pub(super) fn applied_condition(&self) -> Option<Compare> {
         let KeyChange { kv, is_delete } = self.mark()?;
         Some(if *is_delete {
@@ -111,7 +119,7 @@ impl MigratedRevision {
         })
     }
 
-    /// A condition that is true in a store that has the revision before, but not this one.
+    /// Returns a condition that holds at the previous revision, but no longer once this one is applied.
     fn next_condition(&self) -> Option<Compare> {
         let KeyChange { kv, is_delete } = self.changes.first()?;
         Some(if *is_delete {
@@ -121,8 +129,8 @@ impl MigratedRevision {
         })
     }
 
-    /// The transaction that replays this revision if `before` holds. `present` are the store's keys in the [range of many
-    /// changes](Self::range_of_many).
+    /// Builds the transaction that replays this revision if `before` holds. `present` lists the new store's
+    /// keys in [`Self::bulk_delete_range`].
     pub(super) fn request(&self, before: Option<&Compare>, present: &[KeyValue]) -> TxnRequest {
         TxnRequest {
             compare: before.cloned().into_iter().chain(self.next_condition()).collect(),
@@ -131,8 +139,8 @@ impl MigratedRevision {
         }
     }
 
-    /// The operations in the order of the changes. Neighbouring deletions become one if no key between them stays, or is put in the same
-    /// transaction.
+    /// Returns the operations in the order of the changes. Consecutive deletions are merged into a range
+    /// deletion, unless a key between them must survive or is put in the same transaction.
     fn operations(&self, present: &[KeyValue]) -> Vec<RequestOp> {
         let puts = self.changes.iter().filter(|change| !change.is_delete).map(|change| &*change.kv.key);
         let keys: BTreeSet<&[u8]> = present.iter().map(|kv| &*kv.key).chain(puts).collect();
@@ -167,7 +175,7 @@ impl MigratedRevision {
     }
 }
 
-/// The first possible key after this one.
+/// Returns the smallest key that sorts after `key`.
 pub(super) fn after(key: &[u8]) -> Vec<u8> {
     [key, &[0]].concat()
 }
@@ -186,8 +194,8 @@ fn compare(kv: &KeyValue, target: CompareTarget, result: CompareResult, wanted: 
     }
 }
 
-/// Packs operations into nested transactions if there are more than `most`. A nested transaction's limit is `most` minus the operations of
-/// its parent.
+/// Packs operations into nested transactions if there are more than `max_ops`. The limit of a nested
+/// transaction is `max_ops` minus the number of operations in its parent.
 fn nested(mut operations: Vec<RequestOp>, most: usize) -> Vec<RequestOp> {
     let groups = most / 2;
     if operations.len() <= most || groups == 0 {

@@ -6,14 +6,14 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// A keyspace as etcd has it, as far as transactions of this module go.
+/// A model of etcd's keyspace that supports only the transactions that `revision` builds.
 #[derive(Debug, Clone, Default, PartialEq)]
 struct Store {
     revision: i64,
     keys: BTreeMap<Vec<u8>, KeyValue>,
 }
 
-/// Changes as they are written down in tests: a key with its new value, or without one when it is deleted.
+/// A list of changes: each key has its new value, or `None` for a deletion.
 type WrittenChanges<'a> = &'a [(&'a str, Option<&'a str>)];
 
 impl Store {
@@ -67,7 +67,7 @@ impl Store {
         if compare.result() == CompareResult::Greater { is > wanted } else { is == wanted }
     }
 
-    /// Carries a transaction out. Returns what a watch would tell.
+    /// Executes a transaction and returns the events that a watch would report.
     fn txn(&mut self, txn: &TxnRequest) -> Vec<Event> {
         check(txn, MOST_OPS);
         let mut events = Vec::new();
@@ -78,7 +78,7 @@ impl Store {
         events
     }
 
-    /// Makes some changes at one revision, as many as there are.
+    /// Applies any number of changes as one revision, ignoring the transaction size limit.
     fn change(&mut self, changes: WrittenChanges<'_>) -> Vec<Event> {
         let operations: Vec<RequestOp> = changes
             .iter()
@@ -100,8 +100,8 @@ impl Store {
         events
     }
 
-    /// Repeats revisions of another store. Transactions that are sent together arrive in an order that `dice` decide, and again
-    /// until they were carried out.
+    /// Replays another store's revisions. The transactions of a batch arrive in an order chosen by `rng`, and
+    /// are resent until they have been applied.
     fn repeat(
         &mut self,
         events: Vec<Event>,
@@ -127,14 +127,14 @@ impl Store {
                 if under_way.is_empty() {
                     break;
                 }
-                // The dice may never show the one whose turn it is.
+                // The random sequence may never pick the transaction that is due, so force it periodically.
                 let at =
                     if tries % 100 == 99 { 0 } else { dice.next().unwrap_or_default() % under_way.len() };
                 let events = self.txn(&under_way[at]);
                 if !events.is_empty() {
                     told.extend(events);
                     let done = under_way.remove(at);
-                    assert_eq!(self.txn(&done), [], "it was carried out twice");
+                    assert_eq!(self.txn(&done), [], "it was applied twice");
                 }
             }
         }
@@ -142,7 +142,7 @@ impl Store {
     }
 }
 
-/// What etcd and the store check of the size of a transaction.
+/// Asserts the transaction size limit that etcd and the store enforce.
 fn check(txn: &TxnRequest, most: usize) {
     let size = txn.compare.len().max(txn.success.len());
     assert!(size <= most, "{size} operations, and {most} are allowed");
@@ -178,7 +178,7 @@ fn nothing_happens_if_another_revision_came_before() {
     let mut before = None;
     let events = old.change(&[("a", Some("1"))]);
     new.repeat(events, &mut before, std::iter::empty());
-    // Somebody else writes.
+    // Another client writes to the new store.
     new.change(&[("a", Some("x"))]);
     let parted = new.clone();
     for changes in [&[("b", Some("1"))], &[("a", None)]] {
@@ -196,7 +196,7 @@ fn a_large_deletion_spares_the_keys_between() {
     let mut old = Store::default();
     old.change(&all.iter().map(|key| (key.as_str(), Some("1"))).collect::<Vec<_>>());
     let mut new = old.clone();
-    // One stays, and one is new.
+    // Within the deleted range, one key survives and one is created.
     let new_key = format!("{}x", name(3000));
     let mut changes: Vec<(&str, Option<&str>)> = vec![(&new_key, Some("2"))];
     changes.extend(all.iter().filter(|key| **key != name(7000)).map(|key| (key.as_str(), None)));
@@ -209,7 +209,7 @@ fn a_large_deletion_spares_the_keys_between() {
     assert_eq!((new.keys.len(), &new), (2, &old));
 }
 
-/// What a watch tells of changes that `store` has.
+/// Returns the watch events for changes that `store` has just applied.
 fn old_events(store: &Store, changes: WrittenChanges<'_>) -> Vec<Event> {
     let events = changes.iter().map(|(key, value)| {
         if value.is_some() {
@@ -239,12 +239,13 @@ fn what_was_created_and_deleted_is_waited_for() {
     for changes in [&[("lock", Some("1"))], &[("lock", None)], &[("b", Some("1"))], &[("a", None)]] {
         events.extend(old.change(changes));
     }
-    // That there is no lock would hold at the beginning too.
+    // The batch ends after `lock` is deleted, because "`lock` is absent" also holds before the batch.
     assert_eq!(sent_together(&revisions(events)), 3);
 }
 
 proptest! {
-    /// Whatever the old store has done, the new one has the same keys, versions and revisions, and tells its watchers the same.
+    /// For any history of the old store, the new store ends up with the same keys, versions and revisions,
+    /// and emits the same watch events.
     #[test]
     fn what_is_repeated_is_equal(
         steps in proptest::collection::vec(
@@ -258,7 +259,7 @@ proptest! {
         let mut events = Vec::new();
         let name = |n: usize| format!("k{n:03}");
         for (n, (from, count, others)) in steps.iter().enumerate() {
-            // A range is written or deleted, but for some keys in it with which something else happens.
+            // Write or delete a range, except for a few keys that get an operation of their own.
             let writes = n % 2 == 0;
             let value = n.to_string();
             let range = (*from..from + count).filter(|key| !others.contains_key(key)).map(|key| (key, writes));
@@ -270,7 +271,7 @@ proptest! {
                 all.iter().map(|(key, puts)| (key.as_str(), puts.then_some(value.as_str()))).collect();
             events.extend(old.change(&changes));
         }
-        // Single keys come and go, as those of locks do.
+        // Create and delete single keys, as locks do.
         for (key, puts) in small {
             events.extend(old.change(&[(&name(key), puts.then_some("small"))]));
         }

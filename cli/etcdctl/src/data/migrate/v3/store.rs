@@ -1,4 +1,5 @@
-//! Access to one of the two stores: repeats requests until it answers, and says what to do about its errors.
+//! Wraps the v3 client for the old or the new store of `cli migrate`. It retries requests after temporary
+//! errors, and adds advice to permanent ones.
 
 use std::cell::Cell;
 
@@ -13,10 +14,11 @@ use store_client::{
 use super::ALL;
 use crate::data::migrate::coordinator::{one_line, wait};
 
+/// A retrying client for one of the two stores.
 pub(super) struct StoreAccess {
     pub(super) client: Client,
     is_old: bool,
-    /// Whether the user was told that the store does not answer.
+    /// Whether the current outage has already been reported to the user.
     is_cut_off: Cell<bool>,
 }
 
@@ -37,7 +39,7 @@ impl StoreAccess {
         Self { client, is_old: false, is_cut_off: Cell::default() }
     }
 
-    /// Retries until there is an answer or a permanent error.
+    /// Repeats a request until it succeeds or fails with a permanent error.
     pub(super) async fn ask<T, F>(&self, asking: impl Fn() -> F) -> Result<T, ClientError>
     where
         F: Future<Output = Result<T, ClientError>>,
@@ -53,18 +55,18 @@ impl StoreAccess {
         }
     }
 
-    /// Waits before the next try, and tells the user why, the first time.
+    /// Sleeps before the next attempt. Prints the error once per outage.
     pub(super) async fn wait(&self, error: &ClientError) {
-        // If standard output is closed, the next line reports it.
+        // If standard output is closed, printing the next message reports the error.
         let _ = wait(&format!("{}: {}", self.name(), one_line(error)), self.is_cut_off.replace(true)).await;
     }
 
-    /// To be called when the store has answered, so that the next outage is reported again.
+    /// Records that the store has responded, so that the next outage is reported again.
     pub(super) fn note_answer(&self) {
         self.is_cut_off.set(false);
     }
 
-    /// The cluster's id, its revision and the number of keys.
+    /// Returns the cluster ID, the current revision and the number of keys.
     pub(super) async fn state(&self) -> Result<StoreState> {
         let all = RangeRequest {
             key: ALL.to_vec().into(),
@@ -77,17 +79,17 @@ impl StoreAccess {
         Ok(StoreState { cluster_id: header.cluster_id, revision: header.revision, keys: count })
     }
 
-    /// The last revision.
+    /// Returns the current revision.
     pub(super) async fn revision(&self) -> Result<i64> {
         Ok(self.read(empty_read()).await?.header.map_or(0, |header| header.revision))
     }
 
-    /// The error if the store does not answer now.
+    /// Probes the store once, and returns the error if it is unavailable.
     pub(super) async fn outage(&self) -> Option<ClientError> {
         self.client.range(empty_read()).await.err().filter(is_temporary)
     }
 
-    /// The keys of a range, without their values.
+    /// Returns the keys in a range, without their values.
     pub(super) async fn keys(&self, key: Vec<u8>, end: Vec<u8>) -> Result<Vec<KeyValue>> {
         let request = RangeRequest {
             key: key.into(),
@@ -102,16 +104,16 @@ impl StoreAccess {
         self.ask(|| self.client.range(request.clone())).await.map_err(|error| self.explain(error))
     }
 
-    /// An error with what to do about it.
+    /// Adds context to an error: the suggested fix if one is known, and otherwise which store failed.
     pub(super) fn explain(&self, error: ClientError) -> anyhow::Error {
         let context = if error.is_permission_denied() {
             "this user may not read and write all v3 keys: use root, or copy only v2 keys with --only v2"
         } else if !error.to_string().contains("user name is empty") {
             self.name()
         } else if self.is_old {
-            "the old store requires a user: give root with --from-username, or copy only v2 keys with --only v2"
+            "the old store requires authentication: pass root with --from-username, or copy only v2 keys with --only v2"
         } else {
-            "the new store requires a user, because the backup has users: give root with --username, or copy only v2 keys with --only v2"
+            "the new store requires authentication, because the backup has users: pass root with --username, or copy only v2 keys with --only v2"
         };
         anyhow::Error::new(error).context(context)
     }
@@ -121,16 +123,17 @@ impl StoreAccess {
     }
 }
 
-/// A read of no keys: only the header of the answer matters.
+/// Returns a read that fetches no keys, for callers that only need the response header.
 pub(super) fn empty_read() -> RangeRequest {
     RangeRequest { key: ALL.to_vec().into(), count_only: true, ..RangeRequest::default() }
 }
 
-/// Whether a retry may help. A write may have been applied despite the error.
+/// Returns whether a retry may help. A write may have been applied despite the error.
 pub(super) fn is_temporary(error: &ClientError) -> bool {
     match error {
         ClientError::Unavailable { .. } | ClientError::Unanswered { .. } => true,
-        // Too many requests, or a full disk; but also a request that is too large.
+        // This code means too many requests or a full disk, which are temporary, but also an oversized
+        // request, which is not.
         ClientError::Rpc { code: Code::ResourceExhausted, message, .. } => {
             !message.contains("larger than max")
         }
