@@ -47,7 +47,7 @@ fn a_report_cannot_fake_a_whole_mesh() {
 from \\ to     10.0.0.5     10.0.0.6
 10.0.0.5             -  unreachable
 10.0.0.6   unreachable            -
-no container's packets probed at 10.0.0.5, 10.0.0.6: overlayd there is of an earlier release
+container traffic was not probed at 10.0.0.5, 10.0.0.6: overlayd there is of an earlier release
 [lease-ignored] 10.0.0.5 -> 10.0.0.6: unreachable: not probed ({forged})
 [lease-ignored] 10.0.0.6 -> 10.0.0.5: unreachable: not probed ({forged})
 mesh is broken: 2 hosts, 0 of 2 paths

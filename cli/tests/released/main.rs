@@ -117,7 +117,7 @@ fn the_programs_answer_to_their_released_names() {
         ("cli", "", "cli --help", "ping-mesh"),
         ("cli", "", "cli env-file --help", "UTF-8"),
         ("cli", "", "cli give-keys --help", "private keys"),
-        ("cli", "", "cli cni-list --help", "container runtimes"),
+        ("cli", "", "cli cni-list --help", "CNI configuration"),
         ("cli", "", "etcdctl --help", "mkdir"),
         ("cli", "", "etcdctl role grant --help", "--readwrite"),
         ("cli", "2", "cli role grant --help", "--readwrite"),
