@@ -14,15 +14,15 @@ const PAGES: [(&str, &str); 17] = [
     ("install", include_str!("../../docs/install/README.md")),
     ("kubernetes", include_str!("../../docs/guides/kubernetes.md")),
     ("monitoring", include_str!("../../docs/guides/monitoring.md")),
-    ("moving", include_str!("../../docs/install/moving.md")),
-    ("names", include_str!("../../docs/concepts/names.md")),
+    ("moving", include_str!("../../docs/install/migration.md")),
+    ("names", include_str!("../../docs/concepts/service-discovery.md")),
     ("overlayd", include_str!("../../docs/guides/overlay.md")),
     ("problems", include_str!("../../docs/troubleshooting/problems.md")),
     ("recovery", include_str!("../../docs/guides/recovery.md")),
     ("security", include_str!("../../docs/concepts/security.md")),
-    ("separation", include_str!("../../docs/guides/separation.md")),
+    ("separation", include_str!("../../docs/guides/isolation.md")),
     ("troubleshooting", include_str!("../../docs/troubleshooting/network.md")),
-    ("users", include_str!("../../docs/guides/users.md")),
+    ("users", include_str!("../../docs/guides/authentication.md")),
 ];
 
 /// Returns the page if the command line is `cli help TOPIC`.
