@@ -1,4 +1,5 @@
-//! The programs' decisions, on packets that `etherparse` makes and reads.
+//! Tests the logic of the eBPF fast path in user space: parsing, sampling, flow entries, header rewriting and
+//! VXLAN. `etherparse` builds and checks the packets.
 
 use core::net::IpAddr;
 
@@ -36,7 +37,7 @@ fn settings() -> Settings {
     }
 }
 
-/// An IP packet: TCP with this header, or else UDP.
+/// Builds an IP packet with `payload` bytes of data: TCP if a header is given, otherwise UDP.
 fn ip(from: &str, to: &str, tcp: Option<TcpHeader>, payload: usize) -> Vec<u8> {
     let headers = match (from.parse().unwrap(), to.parse().unwrap()) {
         (IpAddr::V4(from), IpAddr::V4(to)) => IpHeaders::Ipv4(
@@ -71,7 +72,8 @@ fn segment() -> TcpHeader {
     TcpHeader { ack: true, acknowledgment_number: 99, ..TcpHeader::new(4000, 80, 1234, 512) }
 }
 
-/// TCP and UDP in both families, each with the length of its IP header.
+/// Returns TCP and UDP packets over IPv4 and IPv6 from a local container to a remote one, each with the
+/// length of its IP header.
 fn outgoing(payload: usize) -> impl Iterator<Item = (Vec<u8>, usize)> {
     let ends = [("172.21.1.130", "172.22.2.2", 20), ("fd00:17:0:1::2", "fd00:17:0:2::2", 40)];
     ends.into_iter().flat_map(move |(from, to, header)| {
@@ -79,7 +81,8 @@ fn outgoing(payload: usize) -> impl Iterator<Item = (Vec<u8>, usize)> {
     })
 }
 
-/// As the programs read it: what follows a short packet is left from an earlier one.
+/// Parses a packet as the programs do. Their buffer is reused, so the bytes after a small packet are filled
+/// with `stale`.
 fn read_with(bytes: &[u8], segment: u32, stale: u8) -> Option<Packet> {
     let mut head = [stale; HEAD_BYTES];
     head.iter_mut().zip(bytes).for_each(|(place, byte)| *place = *byte);
@@ -94,7 +97,8 @@ fn read(bytes: &[u8]) -> Packet {
     read_with(bytes, 0, 0xee).unwrap()
 }
 
-/// The packet in another flow, with its checksum corrected as the kernel does that.
+/// Returns the packet rewritten to the flow `to`, with its TCP or UDP checksum updated as the kernel would do
+/// it.
 fn rewritten(bytes: &[u8], to: &Flow) -> Vec<u8> {
     let (mut rewrite, mut changed) = (Rewrite::default(), [bytes, &[0; HEAD_BYTES]].concat());
     rewrite.learn(&read(bytes).flow, to);
@@ -105,32 +109,36 @@ fn rewritten(bytes: &[u8], to: &Flow) -> Vec<u8> {
     changed[..bytes.len()].to_vec()
 }
 
+/// Returns the packet as it looks after routing, with its TTL decremented.
 fn forwarded(bytes: &[u8]) -> Vec<u8> {
     rewritten(bytes, &Flow { hops: 63, ..read(bytes).flow })
 }
 
-/// About a packet from a container.
+/// Returns the sample that is recorded when this packet arrives from a container.
 fn question(bytes: &[u8], now: u64) -> Question {
     let Packet { flow, details, longest, .. } = read(bytes);
     let key = Key { flow, origin: Origin { entrance: Entrance::Port, ..Origin::default() } };
     Question { key, details, term: Term::new(longest, &settings(), now), hash: HASH, is_carried: false }
 }
 
+/// Updates `entry` as if the sampled packet had left the slow path through `device`.
 fn answer_at(way: &mut Way, bytes: &[u8], device: u32, now: u64) {
     let answer = Answer { exit: Exit::Container, device, addresses: &[2; 12], packet: &read(bytes) };
     way.learn(&question(bytes, now), answer, &settings(), now);
 }
 
+/// Updates `entry` as if the packet with this sample ID had left the slow path through device 7.
 fn answer(way: &mut Way, bytes: &[u8], ticket: Ticket, now: u64) {
     answer_at(way, bytes, 7, now);
     way.release(ticket);
 }
 
-/// What would become of a packet.
+/// Returns the action for a packet, without changing `entry`.
 fn step(packet: &Packet, way: &Way, settings: &Settings, now: u64) -> Step {
     { *way }.step(packet, settings, now)
 }
 
+/// Returns a valid flow entry, learned from this packet at `NOW`.
 fn way(bytes: &[u8]) -> Way {
     let mut way = Way::default();
     way.hold(1);
@@ -174,12 +182,12 @@ fn the_host_sees_whatever_is_not_plain() {
         ("IP options", changed(plain.clone(), 0, &[0x46])),
         ("a first fragment", changed(plain.clone(), 6, &[0x20, 0])),
         ("a later fragment", changed(plain.clone(), 6, &[0, 1])),
-        ("the last hop", changed(plain.clone(), 8, &[1])),
+        ("a TTL of 1", changed(plain.clone(), 8, &[1])),
         ("ICMP", changed(plain.clone(), 9, &[1])),
         ("a TCP header that is too short", changed(plain.clone(), 32, &[0x40])),
-        ("one that is longer than the packet", changed(plain.clone(), 32, &[0xf0])),
-        ("less than it says", plain[..60].to_vec()),
-        ("more than it says", [&plain[..], &[0; 4]].concat()),
+        ("a TCP header that is longer than the packet", changed(plain.clone(), 32, &[0xf0])),
+        ("shorter than its IP length", plain[..60].to_vec()),
+        ("longer than its IP length", [&plain[..], &[0; 4]].concat()),
         ("an extension header", changed(ipv6.clone(), 6, &[44])),
         ("UDP without a checksum", changed(ipv6.clone(), 46, &[0, 0])),
     ] {
@@ -259,19 +267,19 @@ fn a_flow_waits_for_the_last_packet_of_a_burst_and_keeps_the_longest() {
         answer(&mut way, bytes, ticket, NOW);
         assert_eq!(next(&way), then, "after {ticket}");
     }
-    // One that asks nothing, such as a fragment, is behind them.
+    // An unsampled packet, such as a fragment, follows the sample on the slow path, so the entry stays held.
     way.hold(4);
     way.hold(NO_TICKET);
     answer(&mut way, &long, 4, NOW);
     assert_eq!(next(&way), Step::Ask);
-    // The queue never runs empty.
+    // If the slow path's queue never drains, the hold still ends after many samples.
     let answers = (0..5000).position(|_| {
         way.hold(6);
         answer(&mut way, &long, 5, NOW);
         next(&way) == Step::Shortcut
     });
     assert!(answers.is_some_and(|answers| answers > 1000), "{answers:?}");
-    // Answers to short packets keep no long ones on the shortcut.
+    // Samples of small packets do not keep large packets on the fast path.
     let later = NOW + u64::from(TICKS);
     for now in [later - 1, later] {
         answer(&mut way, &short, 7, now);
@@ -361,7 +369,8 @@ fn a_packet_that_is_yet_to_be_cut_is_as_long_as_its_segments() {
     assert_eq!((packet.longest, packet.segments, packet.wire_bytes), (1450, 3, 2821 + 3 * 40));
 }
 
-/// Every bit of the headers, but for addresses, ports, checksums, and flags that change when segments are joined.
+/// Flips each bit of the headers in turn. Only addresses, ports, checksums and the flags that GRO changes may
+/// differ from the sample.
 #[test]
 fn a_packet_that_the_host_has_changed_is_no_answer() {
     for (bytes, ip_bytes) in outgoing(30) {
@@ -386,7 +395,7 @@ fn a_packet_that_the_host_has_changed_is_no_answer() {
     }
 }
 
-/// What a VXLAN device at 192.0.2.1 puts before a packet for 192.0.2.2.
+/// Returns the headers that a VXLAN device at 192.0.2.1 prepends to a packet for 192.0.2.2.
 fn envelope(inner: &[u8]) -> Envelope {
     let payload = [&[8, 0, 0, 0, 0, 0, 7, 0][..], &[4; 6], &[6; 6], &[8, 0], inner].concat();
     let mut frame = Vec::new();
@@ -417,7 +426,7 @@ fn only_whole_packets_of_this_tunnel_are_unwrapped() {
         ("TCP", 23, 6),
         ("another UDP length", 39, 1),
         ("a group policy", 42, 0x88),
-        ("a tag inside", 62, 0x81),
+        ("an inner VLAN tag", 62, 0x81),
     ] {
         let mut other = good;
         other[place] = byte;
@@ -454,7 +463,8 @@ proptest! {
         let after = rewritten(&bytes, &to);
         prop_assert_eq!(read(&after).flow, to);
         let sum = |bytes: &[u8]| etherparse::checksum::Sum16BitWords::new().add_slice(bytes).ones_complement();
-        // From the addresses on, that is the pseudo-header's changing part and all behind it.
+        // The bytes from the addresses on cover the part of the pseudo-header that changes, and the whole TCP
+        // or UDP packet.
         let addresses = if ip_bytes == 20 { 12 } else { 8 };
         prop_assert_eq!(sum(&after[addresses..]), sum(&bytes[addresses..]));
         prop_assert!(ip_bytes == 40 || sum(&after[..20]) == 0);
@@ -490,7 +500,7 @@ proptest! {
         prop_assert_eq!((udp.checksum(), udp.payload()), (0, &frame[ENVELOPE_BYTES - 22..]));
     }
 
-    /// The programs read into a buffer that still has the packet before.
+    /// The programs read into a buffer that still holds the previous packet.
     #[test]
     fn what_follows_a_packet_does_not_decide(
         which in 0_usize..4,

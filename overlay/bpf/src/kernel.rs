@@ -1,7 +1,10 @@
-//! The kernel's packets, maps and helpers as safe types. Nothing here runs on the host.
+//! Safe wrappers for the kernel's BPF interface: packet contexts, maps and helper functions. This code runs
+//! only inside the kernel.
 //!
-//! The kernel checks each program before it runs, so none can reach memory that is not its own. Packets are read and written by helpers:
-//! pointers into a packet need `CAP_PERFMON` on older kernels, and have every shared packet copied, also those that are not ours.
+//! The verifier checks each program when it is loaded, so no program can access memory that it does not own.
+//! Packets are read and written through helpers. Direct packet access would need `CAP_PERFMON` on older
+//! kernels, and would make the kernel copy every cloned packet, including those that do not belong to the
+//! overlay.
 
 #![allow(unsafe_code, reason = "the one module that calls the kernel")]
 
@@ -12,28 +15,31 @@ use core::sync::atomic::{AtomicU64, Ordering};
 
 use crate::question::Ticket;
 
-/// Calls the helper of this number, which `linux/bpf.h` lists. To the compiler the number is its address.
+/// Calls the BPF helper with this number from `linux/bpf.h`. The compiler treats the number as the function's
+/// address.
 macro_rules! helper {
     ($number:literal, fn($($argument:expr => $kind:ty),*) -> $result:ty) => {{
-        // SAFETY: the kernel refuses a program whose arguments do not fit the helper, or whose pointers and lengths do not fit each other.
+        // SAFETY: the verifier rejects a program whose arguments do not match the helper's signature, or
+        // whose pointers and lengths do not match each other.
         unsafe { core::mem::transmute::<usize, unsafe extern "C" fn($($kind),*) -> $result>($number)($($argument),*) }
     }};
 }
 
-/// What traffic control is to do with a packet.
+/// A program's return value. For tc programs it is a `TC_ACT_*` action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(transparent)]
 pub struct Verdict(pub i64);
 
 impl Verdict {
-    /// To the next filter, and then on as ever.
+    /// `TC_ACT_UNSPEC`: the packet goes to the next filter, and then continues normally.
     pub const GO_ON: Self = Self(-1);
+    /// `TC_ACT_SHOT`.
     pub const DROP: Self = Self(2);
-    /// It is done with, and does not count as dropped.
+    /// `TC_ACT_STOLEN`: the packet is freed, but not counted as dropped.
     const CONSUMED: Self = Self(4);
 }
 
-/// The kernel has refused, and left the packet as it was.
+/// A helper call failed and left the packet unchanged.
 #[derive(Debug)]
 pub struct Refused;
 
@@ -41,10 +47,10 @@ fn done(result: i64) -> Result<(), Refused> {
     if result == 0 { Ok(()) } else { Err(Refused) }
 }
 
-/// `struct __sk_buff`: a packet at a device.
+/// `struct __sk_buff`: the packet context of a tc program.
 ///
-/// The kernel translates each access to a field, and takes only one instruction with the field's place in it. The compiler would now and
-/// then compute the address first.
+/// The verifier rewrites each access to a field, and accepts only a single load or store with a constant
+/// offset. The compiler sometimes computes the address first, so the accessors use inline assembly.
 #[derive(Debug)]
 #[repr(C)]
 pub struct Skb([u32; 48]);
@@ -53,7 +59,7 @@ impl Skb {
     #[cfg(target_arch = "bpf")]
     fn field<const PLACE: usize>(&self) -> u32 {
         let value: u64;
-        // SAFETY: it reads a field of what `self` refers to.
+        // SAFETY: the instruction reads a field inside `*self`.
         unsafe {
             core::arch::asm!("{} = *(u32 *)({} + {})", lateout(reg) value, in(reg) self, const PLACE, options(nostack, readonly));
         }
@@ -62,7 +68,7 @@ impl Skb {
 
     #[cfg(target_arch = "bpf")]
     fn set_field<const PLACE: usize>(&mut self, value: u32) {
-        // SAFETY: it writes a field of what `self` refers to.
+        // SAFETY: the instruction writes a field inside `*self`.
         unsafe {
             core::arch::asm!("*(u32 *)({} + {}) = {}", in(reg) self, const PLACE, in(reg) u64::from(value), options(nostack));
         }
@@ -79,6 +85,7 @@ impl Skb {
     }
 }
 
+/// Defines getters for the fields of `struct __sk_buff`, given their byte offsets.
 macro_rules! fields {
     ($($(#[$doc:meta])* $name:ident at $place:literal;)+) => {$(
         $(#[$doc])*
@@ -88,23 +95,27 @@ macro_rules! fields {
     )+};
 }
 
-#[allow(clippy::missing_errors_doc, reason = "`Refused` says it")]
+#[allow(clippy::missing_errors_doc, reason = "`HelperError` documents the only error")]
 impl Skb {
     fields! {
+        /// `len`: the length of the packet.
         bytes at 0;
-        /// 0 if it is addressed to this host.
+        /// The packet type: 0 (`PACKET_HOST`) if the frame is addressed to this host.
         addressee at 4;
         mark at 8;
         protocol at 16;
         has_vlan_tag at 20;
         priority at 32;
+        /// `ifindex`: the device at which the program runs.
         device at 40;
         index at 44;
-        /// Of its flow; 0 if nobody has needed it yet.
+        /// The flow hash, or 0 if the kernel has not computed it yet.
         hash at 68;
-        /// Of all segments, at a device that it leaves by.
+        /// `wire_len`: the total length of all segments on the wire. It is valid only at egress.
         wire_bytes at 160;
+        /// `gso_segs`: the number of segments in a GSO packet.
         segments at 164;
+        /// The payload size of each segment of a GSO packet, or 0 for any other packet.
         segment_bytes at 176;
     }
 
@@ -117,7 +128,8 @@ impl Skb {
         self.set_field::<32>(priority);
     }
 
-    /// It is kept in `tc_index`, which stays with a packet on its way through the host. Unlike the mark, no rule and no route looks at that.
+    /// Returns the packet's sample ID. It is stored in `tc_index`, which stays with the packet through the
+    /// network stack. Unlike the mark, that field affects no firewall rule and no route.
     pub fn ticket(&self) -> Ticket {
         let [low, high, ..] = self.index().to_le_bytes();
         Ticket::from_le_bytes([low, high])
@@ -127,7 +139,7 @@ impl Skb {
         self.set_field::<44>(ticket.into());
     }
 
-    /// The hash of its flow, which the kernel works out now if it has not yet.
+    /// Returns the flow hash, and computes it first if necessary (`bpf_get_hash_recalc`).
     pub fn make_hash(&mut self) -> u32 {
         helper!(34, fn(self => *mut Self) -> u32)
     }
@@ -136,12 +148,14 @@ impl Skb {
         helper!(48, fn(self => *mut Self, hash => u32) -> i64);
     }
 
-    /// Has it count as addressed to whoever receives it.
+    /// Sets the packet type to `PACKET_HOST`, so that the receiver accepts the packet as its own
+    /// (`bpf_skb_change_type`).
     pub fn address_to_receiver(&mut self) {
         helper!(32, fn(self => *mut Self, 0 => u32) -> i64);
     }
 
-    /// Corrects the checksum of TCP or UDP at this place for a change in the sum of the ports, or of the addresses.
+    /// Updates the TCP or UDP checksum at `offset` (`bpf_l4_csum_replace`). `delta` is the change in the sum
+    /// of the addresses if `in_pseudo_header` is set, and otherwise in the sum of the ports.
     pub fn correct_checksum(
         &mut self,
         place: usize,
@@ -149,56 +163,61 @@ impl Skb {
         is_udp: bool,
         of_addresses: bool,
     ) -> Result<(), Refused> {
-        // A change of 4 bytes, `BPF_F_PSEUDO_HDR`, and `BPF_F_MARK_MANGLED_0`.
+        // The flags are the field size of 4 bytes, `BPF_F_PSEUDO_HDR` and `BPF_F_MARK_MANGLED_0`.
         let flags = 4 | u64::from(of_addresses) << 4 | u64::from(is_udp) << 5;
         done(
             helper!(11, fn(self => *mut Self, place => usize, 0 => u64, change.into() => u64, flags => u64) -> i64),
         )
     }
 
-    /// As [`send_by`], with a clone in its place, which belongs to no socket.
+    /// Transmits a clone of the packet on `device`, and consumes the original (`bpf_clone_redirect`). Unlike
+    /// with [`redirect`], the transmitted packet belongs to no socket.
     pub fn send_clone_by(&mut self, device: u32) -> Verdict {
         helper!(13, fn(self => *mut Self, device => u32, 0 => u64) -> i64);
         Verdict::CONSUMED
     }
 
-    /// Copies bytes from this place on; `to` is not empty.
+    /// Copies the bytes at `offset` into `to`, which must not be empty (`bpf_skb_load_bytes`).
     pub fn read(&self, place: usize, to: &mut [u8]) -> Result<(), Refused> {
         done(
             helper!(26, fn(self => *const Self, place => usize, to.as_mut_ptr() => *mut u8, to.len() => usize) -> i64),
         )
     }
 
-    /// Replaces the first bytes.
+    /// Overwrites the start of the packet (`bpf_skb_store_bytes`).
     pub fn write(&mut self, from: &[u8]) -> Result<(), Refused> {
         done(
             helper!(9, fn(self => *mut Self, 0 => u32, from.as_ptr() => *const u8, from.len() => usize, 0 => u64) -> i64),
         )
     }
 
-    /// Inserts bytes behind the Ethernet header, or removes some there.
+    /// Inserts bytes after the Ethernet header, or removes them if `bytes` is negative
+    /// (`bpf_skb_adjust_room`).
     pub fn adjust_room(&mut self, bytes: i32, flags: u64) -> Result<(), Refused> {
         const BEHIND_ETHERNET: u32 = 1;
         done(helper!(50, fn(self => *mut Self, bytes => i32, BEHIND_ETHERNET => u32, flags => u64) -> i64))
     }
 
-    /// Makes room for an Ethernet header before a packet that has none.
+    /// Prepends space for an Ethernet header to a packet that has none (`bpf_skb_change_head`).
     pub fn add_header(&mut self, bytes: usize) -> Result<(), Refused> {
         done(helper!(43, fn(self => *mut Self, bytes => usize, 0 => u64) -> i64))
     }
 
-    /// The outermost of the checksums that the card has checked is gone.
+    /// Tells the kernel that the outermost checksum that the NIC verified was removed by decapsulation
+    /// (`bpf_csum_level`).
     pub fn drop_checked_checksum(&mut self) {
         const ONE_LESS: u64 = 2;
         helper!(135, fn(self => *mut Self, ONE_LESS => u64) -> i64);
     }
 
-    /// Corrects the card's sum of the whole packet, if it has one.
+    /// Adds `delta` to the NIC's checksum of the whole packet (`CHECKSUM_COMPLETE`), if there is one
+    /// (`bpf_csum_update`).
     pub fn add_to_sum(&mut self, change: u32) {
         helper!(40, fn(self => *mut Self, change => u32) -> i64);
     }
 
-    /// Whether `IPsec` has decrypted it, or the card is to encrypt it.
+    /// Returns whether `IPsec` has decrypted the packet, or the NIC is going to encrypt it
+    /// (`bpf_skb_get_xfrm_state`).
     pub fn has_ipsec(&self) -> bool {
         let mut state = core::mem::MaybeUninit::<[u32; 7]>::uninit();
         helper!(66, fn(self => *const Self, 0 => u32, state.as_mut_ptr() => *mut [u32; 7], 28 => u32, 0 => u64) -> i64)
@@ -206,58 +225,63 @@ impl Skb {
     }
 }
 
-/// Sends the packet out of a device.
+/// Transmits the packet on `device` (`bpf_redirect`).
 pub fn send_by(device: u32) -> Verdict {
     Verdict(helper!(23, fn(device => u32, 0 => u64) -> i64))
 }
 
-/// The same with the route that leads to the packet's destination through this device.
+/// Transmits the packet on `device`, after looking up the route to its destination through that device
+/// (`bpf_redirect_neigh`).
 pub fn route_by(device: u32) -> Verdict {
     Verdict(helper!(152, fn(device => u32, ptr::null() => *const c_void, 0 => u32, 0 => u64) -> i64))
 }
 
-/// Has the packet arrive at a device.
+/// Delivers the packet as if `device` had received it (`bpf_redirect` with `BPF_F_INGRESS`).
 pub fn arrive_at(device: u32) -> Verdict {
     Verdict(helper!(23, fn(device => u32, 1 => u64) -> i64))
 }
 
-/// Has the packet arrive at once at the other end of a device, which is in another network namespace.
+/// Delivers the packet, without queueing, to the peer of `device` in another network namespace
+/// (`bpf_redirect_peer`).
 pub fn arrive_behind(device: u32) -> Verdict {
     Verdict(helper!(155, fn(device => u32, 0 => u64) -> i64))
 }
 
-/// The kernel's coarse clock, which costs nothing to read.
+/// Returns the kernel's tick counter, a coarse clock that is very cheap to read (`bpf_jiffies64`).
 pub fn ticks() -> u64 {
     helper!(118, fn() -> u64)
 }
 
-/// The monotonic clock.
+/// Returns the time of the monotonic clock (`bpf_ktime_get_ns`).
 pub fn nanoseconds() -> u64 {
     helper!(5, fn() -> u64)
 }
 
+/// Returns a pseudo-random number (`bpf_get_prandom_u32`).
 pub fn random() -> u16 {
     helper!(7, fn() -> u16)
 }
 
+/// Returns the number of the current CPU (`bpf_get_smp_processor_id`).
 pub fn processor() -> u32 {
     helper!(8, fn() -> u32)
 }
 
-/// Adds to a count that other processors add to as well.
+/// Adds atomically to a counter that several CPUs share.
 pub fn add(count: &mut u64, more: u64) {
-    // SAFETY: it comes from a reference, and the kernel aligns a map's values.
+    // SAFETY: the pointer comes from a reference, and the kernel aligns map values.
     unsafe { AtomicU64::from_ptr(count) }.fetch_add(more, Ordering::Relaxed);
 }
 
-/// A map. overlayd puts the real one where a program names the symbol.
+/// A BPF map. When overlayd loads a program, it replaces each reference to the map's symbol with the real
+/// map.
 #[derive(Debug)]
 #[repr(C)]
 pub struct Map<K, V>(u8, PhantomData<fn(K) -> V>);
 
 impl<K, V> Map<K, V> {
-    /// The value stays there until the program ends. Other processors may have it too, so it consists of integers for which a lost
-    /// or late update does no harm.
+    /// Looks up a value, which stays valid until the program returns. Other CPUs may access it concurrently,
+    /// so it must consist of integers for which a lost or late update is harmless.
     #[allow(clippy::mut_from_ref, reason = "the value is the kernel's")]
     pub fn get(&self, key: &K) -> Option<&mut V> {
         let value = helper!(1, fn(ptr::from_ref(self).cast() => *const c_void, ptr::from_ref(key) => *const K) -> *mut V);
@@ -265,7 +289,8 @@ impl<K, V> Map<K, V> {
         unsafe { value.as_mut() }
     }
 
-    /// Others see the old value or the new one, never a part of each. Does nothing if the kernel has no room.
+    /// Inserts or replaces a value. Other CPUs see either the old or the new value, never a mix. Does nothing
+    /// if the kernel has no space for it.
     pub fn set(&self, key: &K, value: &V) {
         helper!(2, fn(ptr::from_ref(self).cast() => *const c_void, ptr::from_ref(key) => *const K, ptr::from_ref(value) => *const V, 0 => u64) -> i64);
     }
@@ -281,30 +306,32 @@ impl<K, V> Map<K, V> {
 pub struct Datagram(u8);
 
 impl Datagram {
-    /// The number at this place, counted from the UDP header.
+    /// Reads a big-endian `u32` at `offset` from the start of the UDP header (`bpf_skb_load_bytes`).
     pub fn number(&self, place: u32) -> Option<u32> {
         let mut bytes = [0; 4];
         let read = helper!(26, fn(self => *const Self, place => u32, bytes.as_mut_ptr() => *mut u8, 4 => u32) -> i64);
         (read == 0).then(|| u32::from_be_bytes(bytes))
     }
 
-    /// The same counted from the IP header.
+    /// Reads a big-endian `u32` at `offset` from the start of the IP header (`bpf_skb_load_bytes_relative`).
     pub fn number_in_ip(&self, place: u32) -> Option<u32> {
         let mut bytes = [0; 4];
         let read = helper!(68, fn(self => *const Self, place => u32, bytes.as_mut_ptr() => *mut u8, 4 => u32, 1 => u32) -> i64);
         (read == 0).then(|| u32::from_be_bytes(bytes))
     }
 
-    /// Gives it to the socket of this number, if there is one.
+    /// Delivers the datagram to the socket at `index` in `sockets`, if there is one
+    /// (`bpf_sk_select_reuseport`).
     pub fn give_to(&mut self, sockets: &Map<u32, u32>, number: u32) {
         helper!(82, fn(self => *mut Self, ptr::from_ref(sockets).cast() => *const c_void, &raw const number => *const u32, 0 => u64) -> i64);
     }
 }
 
-/// Declares what overlayd puts in when it loads a program: maps, and the one value of a map with settings.
+/// Declares the symbols that overlayd resolves by name when it loads a program: maps, and the single value of
+/// a settings map.
 macro_rules! given {
     ($($(#[$doc:meta])* $name:ident: $kind:ty;)+) => {
-        #[allow(unsafe_code, reason = "overlayd makes each from the same type")]
+        #[allow(unsafe_code, reason = "overlayd creates each map from the same types")]
         unsafe extern "C" {
             $($(#[$doc])* safe static $name: $kind;)+
         }
@@ -316,20 +343,20 @@ pub(crate) use given;
 macro_rules! programs {
     ($($(#[$doc:meta])* fn $name:ident($packet:ident: &mut $kind:ty) $body:block)+) => {$(
         $(#[$doc])*
-        #[allow(unsafe_code, reason = "the name is the program's alone")]
+        #[allow(unsafe_code, reason = "each program has a unique name")]
         #[cfg_attr(target_arch = "bpf", unsafe(no_mangle), unsafe(link_section = concat!("program/", stringify!($name))))]
         pub extern "C" fn $name($packet: &mut $kind) -> $crate::kernel::Verdict $body
     )+};
 }
 pub(crate) use programs;
 
-/// By which `build --check` knows the source.
+/// A digest of the source code, with which `build --check` detects an outdated `programs.o`.
 #[cfg(target_arch = "bpf")]
 #[unsafe(no_mangle)]
 #[unsafe(link_section = "source")]
 static SOURCE: [u8; 64] = *env!("SOURCE_DIGEST").as_bytes().first_chunk().unwrap();
 
-/// Nothing calls it: overlayd refuses a program that could panic.
+/// The panic handler is never called, because overlayd refuses to load a program that could panic.
 #[cfg(target_arch = "bpf")]
 #[panic_handler]
 fn panic(_: &core::panic::PanicInfo) -> ! {

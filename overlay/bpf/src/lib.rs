@@ -1,19 +1,25 @@
-//! overlayd's BPF programs. `overlay/bpf/build` compiles them to `programs.o`, which lies in the repository.
+//! overlayd's eBPF programs. `overlay/bpf/build` compiles them to `programs.o`, which is checked in.
 //!
-//! What they decide is in plain functions, which tests call on the host. overlayd takes the types of the maps from here.
+//! Most of this crate implements the *fast path*, a flow cache at the tc hooks of the host's devices. About
+//! once a second, a packet of each flow is *sampled*: it takes the *slow path* (the kernel's bridge,
+//! netfilter and routing), and the programs record where it leaves and how its headers have changed. They
+//! then rewrite the flow's other packets in the same way and redirect them straight to that device.
 //!
-//! | module | holds |
+//! The logic is in ordinary functions, so that unit tests can call it in user space. overlayd also imports
+//! the key and value types of the maps from this crate.
+//!
+//! | module | purpose |
 //! |---|---|
-//! | [`packet`] | reads a packet's flow |
-//! | [`rewrite`] | changes a packet's headers as the host has changed an earlier one's |
+//! | [`packet`] | parses IP, TCP and UDP headers |
+//! | [`rewrite`] | applies a flow's cached NAT and TTL changes |
 //! | [`vxlan`] | reads and writes the outer headers |
-//! | [`question`] | what the shortcut asks of the host, and which answers it can repeat |
-//! | [`way`] | what it learns, and when it uses that |
-//! | [`resident`] | which port may answer |
-//! | [`shortcut`] | what overlayd tells the shortcut, and what that counts |
-//! | [`tunnel`] | what is counted for each peer |
-//! | `programs` | the entry points |
-//! | `kernel` | the kernel's packets, maps and helpers as safe types |
+//! | [`sample`] | describes sampled packets, and decides which results can be cached |
+//! | [`flow_entry`] | defines the entries of the flow cache, and decides which path a packet takes |
+//! | [`endpoint`] | identifies the container behind a bridge port |
+//! | [`fast_path`] | defines the fast path's settings, counters and map sizes |
+//! | [`tunnel`] | defines the per-peer traffic counters |
+//! | `programs` | contains the entry points |
+//! | `kernel` | wraps the kernel's packets, maps and helpers in safe types |
 
 #![cfg_attr(not(test), no_std)]
 #![cfg_attr(target_arch = "bpf", feature(asm_experimental_arch))]
@@ -33,14 +39,14 @@ pub mod tunnel;
 pub mod vxlan;
 pub mod way;
 
-/// The compiled programs: an ELF object with a section for each.
+/// The compiled programs: an ELF object with one section per program.
 #[cfg(not(target_arch = "bpf"))]
 pub const OBJECT: &[u8] = include_bytes!("../programs.o");
 
-/// A type that overlayd and the programs exchange through a map.
+/// Plain old data: a type that overlayd and the programs can exchange as raw bytes through a map.
 ///
 /// # Safety
-/// It has the layout of C without padding, and any bytes are a value.
+/// The type must have C layout without padding, and every bit pattern must be a valid value.
 #[allow(unsafe_code, reason = "the compiler cannot check a layout")]
 pub unsafe trait Plain: Copy + Default {}
 
@@ -51,7 +57,8 @@ mod plain {
     macro_rules! plain {
         ($($name:ty: $bytes:literal,)+) => {$(
             const _: () = assert!(size_of::<$name>() == $bytes);
-            // SAFETY: it is `repr(C)` and consists of integers, whose sizes add up to its own.
+            // SAFETY: the type is `repr(C)` and consists of integers whose sizes add up to its own, so it has
+            // no padding.
             unsafe impl Plain for $name {}
         )+};
     }
@@ -67,25 +74,30 @@ mod plain {
     }
 }
 
-/// Has the compiler write a value to memory here, and read it from there afterwards. Otherwise it keeps more in registers than BPF has,
-/// and puts the rest on the stack. After each write to the stack the kernel makes the processor wait, unless overlayd has `CAP_PERFMON`.
+/// Forces the compiler to store `value` to memory at this point, and to reload it afterwards.
 ///
-/// At the end of two branches it keeps the compiler from joining them into one with a computed address, which the kernel refuses then.
+/// The barrier emits no instruction. It solves two problems that arise when overlayd lacks `CAP_PERFMON`:
+///
+/// - Without it, the compiler keeps more values live than BPF has registers, and spills the rest to the
+///   stack. That is slow, because the kernel inserts a speculation barrier after each write to the stack.
+/// - At the end of two branches, it stops the compiler from merging them into one access with a computed
+///   address, which the verifier would reject.
 fn settle<T>(value: &mut T) {
     #[cfg(target_arch = "bpf")]
     #[allow(unsafe_code, reason = "no safe function does this without the stack")]
-    // SAFETY: it is no instruction.
+    // SAFETY: the assembly is only a comment and emits no instruction.
     unsafe {
         core::arch::asm!("/* {} */", in(reg) core::ptr::from_mut(value), options(nostack, preserves_flags));
     }
     let _ = value;
 }
 
-/// Has the compiler work a number out here. It would otherwise begin all parts of a long sum at once, on the stack.
+/// Returns `number` unchanged, but forces the compiler to compute it at this point. The compiler would
+/// otherwise start all terms of a long expression at once, and spill them to the stack.
 fn settled(number: u64) -> u64 {
     #[cfg(target_arch = "bpf")]
     #[allow(unsafe_code, reason = "no safe function does this without the stack")]
-    // SAFETY: it is no instruction.
+    // SAFETY: the assembly is only a comment and emits no instruction.
     let number = unsafe {
         let same;
         core::arch::asm!("/* {} */", inout(reg) number => same, options(nostack, preserves_flags));
@@ -94,20 +106,22 @@ fn settled(number: u64) -> u64 {
     number
 }
 
-/// `N` bytes from this place on. The programs give only constants for it, so the compiler sees that they are there.
+/// Returns the `N` bytes at `offset`. The programs pass only constant offsets, so the compiler removes the
+/// bounds check.
 fn at<const N: usize>(bytes: &[u8], place: usize) -> [u8; N] {
     let mut part = [0; N];
     part.copy_from_slice(&bytes[place..place + N]);
     part
 }
 
-/// Writes bytes to this place, which is a constant as well.
+/// Writes `part` at `offset`. In the programs the offset must be a constant, so that the compiler removes the
+/// bounds check.
 fn put<const N: usize>(bytes: &mut [u8], place: usize, part: [u8; N]) {
     bytes[place..place + N].copy_from_slice(&part);
 }
 
-/// The internet checksum's sum of words that add up to this (RFC 1071). It is the same in either byte order, and with
-/// words of any length.
+/// Folds a sum of words into the 16-bit one's complement sum of the internet checksum (RFC 1071). This works
+/// in either byte order, and for words of any width.
 fn fold(mut sum: u64) -> u16 {
     for _ in 0..3 {
         sum = (sum & 0xffff) + (sum >> 16);

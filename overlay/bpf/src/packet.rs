@@ -1,4 +1,5 @@
-//! Reads the flow of an IP packet.
+//! Parses the IP and TCP or UDP headers of a packet for the eBPF fast path. The result, a [`Packet`],
+//! identifies the packet's flow and says whether the packet is eligible for the fast path.
 
 use core::net::IpAddr;
 
@@ -8,7 +9,7 @@ pub const ETHERNET_BYTES: usize = 14;
 pub const IPV4_BYTES: usize = 20;
 pub const IPV6_BYTES: usize = 40;
 const UDP_BYTES: u32 = 8;
-/// What is read of a packet: enough for IPv6 and TCP.
+/// The number of bytes that are parsed: enough for an IPv6 header and a TCP header up to its checksum.
 pub const HEAD_BYTES: usize = IPV6_BYTES + 16;
 
 pub const TCP: u8 = 6;
@@ -17,34 +18,37 @@ const IPV6_FRAGMENT: u8 = 44;
 pub const ETHER_IPV4: u16 = 0x0800;
 pub const ETHER_IPV6: u16 = 0x86dd;
 
-/// The two bits of congestion control (RFC 3168).
+/// The mask of the two ECN bits in the traffic class (RFC 3168).
 pub(crate) const ECN: u8 = 3;
-/// "More fragments" and the fragment's offset.
+/// The mask of IPv4's "more fragments" flag and fragment offset.
 pub(crate) const FRAGMENT: u16 = 0x3fff;
-/// PSH and CWR, which change when segments are joined, in their word of the header.
+/// The mask of PSH and CWR in the fourth word of the TCP header. These flags change when segments are
+/// coalesced (GRO).
 const JOINED_FLAGS: u32 = 0x88 << 16;
 
-/// An address as it is in a packet. IPv4 takes the first word.
+/// An IP address in network byte order. An IPv4 address occupies the first word.
 pub type Address = [u32; 4];
 
-/// What packets have in common that a host treats alike.
+/// One direction of a connection: the 5-tuple, traffic class and TTL. The kernel is expected to treat all
+/// packets of a flow alike.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[repr(C, align(8))]
 pub struct Flow {
     pub source: Address,
     pub destination: Address,
+    /// The source and destination ports, in network byte order.
     pub ports: [u8; 4],
     pub protocol: u8,
-    /// The traffic class without congestion marks.
+    /// The traffic class without the ECN bits.
     pub class: u8,
     /// Time to live, or hop limit.
     pub hops: u8,
-    /// 4 or 6.
+    /// The IP version, 4 or 6.
     pub version: u8,
 }
 
 impl Flow {
-    /// Becomes the addresses and ports of the TCP packets that answer those of another flow.
+    /// Sets `self` to the reply direction of the TCP flow `flow`, with a traffic class and TTL of 0.
     pub fn reply_to(&mut self, flow: &Self) {
         self.source = flow.destination;
         self.destination = flow.source;
@@ -54,55 +58,64 @@ impl Flow {
     }
 }
 
-/// The headers' other fields that a host may change, but neither routing nor NAT does.
+/// The header fields that neither routing nor NAT changes. They are compared to recognize a sampled packet at
+/// egress, and to detect that something else on the host has modified it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[repr(C, align(8))]
 pub struct Details {
     /// Identification and flags of IPv4; the flow label of IPv6.
     ip: [u8; 4],
     ecn: u32,
-    /// TCP's numbers of sequence and acknowledgement, header length, flags and window; or UDP's length.
+    /// TCP's sequence and acknowledgement numbers, header length, flags and window; or UDP's length.
     transport: [u32; 4],
 }
 
-/// How long the kernel says that a packet is.
+/// The size of a packet according to the kernel, which may differ from what its headers claim.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Size {
-    /// From the IP header on.
+    /// The length from the start of the IP header.
     pub bytes: u32,
-    /// The payload of each segment if it is yet to be cut (GSO), else 0.
+    /// The payload size of each segment of a GSO packet, or 0 for any other packet.
     pub segment: u32,
 }
 
+/// A parsed packet. It is filled in place, because the programs avoid the BPF stack.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[repr(C)]
 pub struct Packet {
     pub flow: Flow,
-    /// Left as it was until [`Self::read_details`], which only packets on the ordinary way need.
+    /// Stale until [`Self::parse_fingerprint`] is called. Only packets on the slow path need it.
     pub details: Details,
-    /// The longest of the packets that it is on the wire, how many they are, and all their bytes.
+    /// The length on the wire, from the IP header on. For a GSO packet it is the length of the largest
+    /// segment.
     pub longest: u32,
+    /// The number of packets on the wire, which is 1 without GSO.
     pub segments: u32,
+    /// The total length of all segments, including the headers of each.
     pub wire_bytes: u32,
-    /// Whether it is whole TCP or UDP with a checksum, and with nothing in its IP header that the host has to see.
+    /// Whether the fast path can handle the packet: it is complete TCP or UDP with a checksum, and nothing in
+    /// its IP header needs the kernel (options, fragmentation, an expiring TTL).
     pub is_plain: bool,
     pub is_fragment: bool,
-    /// Whether anything follows the headers, if it is plain.
+    /// Whether the packet has a payload. Valid only if `is_eligible` is set.
     pub has_data: bool,
     pub signal: Signal,
 }
 
-/// What a packet of TCP says about its connection.
+/// The change of connection state that a packet's TCP flags announce.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Signal {
+    /// The packet has no SYN, FIN or RST, or is not TCP.
     #[default]
     None,
     Opens,
-    /// The host has to see that, but does with it what it will do with the data that follow.
+    /// A SYN-ACK must take the slow path. It can serve as a sample, because the kernel treats it like the
+    /// data that follows.
     Accepts,
+    /// A FIN, a RST that refuses a new connection, or an invalid combination of flags.
     Closes,
-    /// Not the refusal of a new connection, which has no sequence number.
+    /// A RST that aborts an existing connection. Unlike a refusal, it has a non-zero sequence number.
     Resets,
 }
 
@@ -122,7 +135,7 @@ impl Signal {
     }
 }
 
-/// An address as it is in a packet.
+/// Converts an IP address to its representation in packets and maps.
 pub fn address(ip: IpAddr) -> Address {
     match ip {
         IpAddr::V4(ip) => [u32::from_ne_bytes(ip.octets()), 0, 0, 0],
@@ -131,7 +144,8 @@ pub fn address(ip: IpAddr) -> Address {
 }
 
 impl Packet {
-    /// Reads the packet that begins with `head`. Bytes of it past the packet's end may be anything. Returns whether it is IP.
+    /// Parses the packet that begins with `head`, and returns whether it is IP. Bytes of `head` beyond the
+    /// end of the packet may have any value.
     pub fn read(&mut self, ether_type: u16, head: &[u8; HEAD_BYTES], size: Size) -> bool {
         let word = |place| u32::from_ne_bytes(at(head, place));
         let number = |place| u16::from_be_bytes(at(head, place));
@@ -165,10 +179,11 @@ impl Packet {
         true
     }
 
-    /// `ip` is the length of the IP header, and `stated` the packet's by that header.
+    /// Parses the TCP or UDP header in `head`, and decides whether the packet is eligible. `total_len` is the
+    /// packet's length according to its IP header.
     fn read_transport(&mut self, head: &[u8], ip: u32, stated: u32, size: Size) {
         settle(self);
-        // Ethernet pads short frames.
+        // The two lengths must agree, except that Ethernet pads a small payload to 46 bytes.
         if self.flow.hops <= 1 || stated > size.bytes || (stated < size.bytes && size.bytes > 46) {
             return;
         }
@@ -177,7 +192,8 @@ impl Packet {
         }
         let headers = match self.flow.protocol {
             TCP if head[12] >= 5 << 4 => ip + u32::from(head[12] >> 4) * 4,
-            // Without a checksum of its own only the tunnel's protects it, which the shortcut does not check.
+            // UDP without a checksum is protected only by the tunnel's outer checksum, which the fast path
+            // does not verify.
             UDP if at(head, 6) != [0; 2] => ip + UDP_BYTES,
             _ => return,
         };
@@ -189,7 +205,7 @@ impl Packet {
         }
     }
 
-    /// Reads the rest of the same packet.
+    /// Fills in `fingerprint`. `head` must be the packet that was last passed to [`Self::parse`].
     pub fn read_details(&mut self, head: &[u8; HEAD_BYTES]) {
         if self.flow.version == 4 {
             self.set_details(at(head, 4), head[1], &head[IPV4_BYTES..]);

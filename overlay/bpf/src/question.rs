@@ -1,45 +1,49 @@
-//! What the shortcut asks of the host, and which answers it can repeat.
+//! Sampled packets, from which the eBPF fast path learns how the kernel forwards a flow.
 //!
-//! A packet whose flow has no way goes through the host as ever, and carries the number of a [`Question`]. Where it
-//! comes out, it is the host's answer.
+//! A packet whose flow has no valid entry in the flow cache takes the slow path (bridge, netfilter and
+//! routing). The ingress program records its headers in a [`Sample`], and tags the packet with the sample's
+//! ID. The egress program compares the packet with that record, and caches the result if the fast path can
+//! reproduce it.
 
 use crate::packet::{Details, Flow, Packet};
 use crate::shortcut::Settings;
 
-/// Every path carries packets of this length, so the host need not be asked for each length up to it.
+/// Packets up to this length fit the MTU of every path, so any sample validates at least this length.
 const ALWAYS_FITS: u32 = 512;
 
-/// The number of a question, which its packet carries.
+/// The index of a [`Sample`] in its map. The sampled packet carries it in `tc_index`.
 pub type Ticket = u16;
 pub const NO_TICKET: Ticket = 0;
 
-/// How a packet comes into the host.
+/// How a packet enters the host's network stack.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[repr(u32)]
 pub enum Entrance {
-    /// By the uplink, or by the overlay's device.
+    /// Through the uplink or the overlay device.
     #[default]
     Network,
-    /// By the uplink, and still in VXLAN.
+    /// Through the uplink, still encapsulated in VXLAN.
     Tunnel,
-    /// By a container's port.
+    /// Through a container's bridge port.
     Port,
 }
 
-/// Where a packet comes from. Whoever sends another's flow from elsewhere has to ask for himself.
+/// Where a packet comes from. The origin is part of the [`FlowKey`], so spoofed packets from elsewhere miss
+/// the flow cache.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[repr(C, align(8))]
 pub struct Origin {
-    /// The frame's two hardware addresses; in a tunnel, the inner ones.
+    /// The frame's destination and source MAC addresses. For a VXLAN packet they are the inner ones.
     pub addresses: [u8; 12],
-    /// The index of the device.
+    /// The index of the ingress device.
     pub device: u32,
-    /// Who has sent it through the tunnel, if it is still in there.
+    /// The outer source address if the packet is still encapsulated, otherwise zero.
     pub host: [u8; 4],
     pub entrance: Entrance,
 }
 
-/// What a way is found by. That of a peer has the default flow.
+/// The key of the flow cache. In the key of a peer entry, which covers all flows to or from another host,
+/// `flow` is all zeros.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[repr(C)]
 pub struct Key {
@@ -47,15 +51,16 @@ pub struct Key {
     pub origin: Origin,
 }
 
-/// For how long an answer counts, and for which packets.
+/// How long the result of a sample is valid, and up to which packet size.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[repr(C)]
 pub struct Term {
-    /// The tick from which it no longer counts. That is reckoned from the question, so that a rule which is added while
-    /// the packet is under way holds in time as well.
+    /// The expiry time in jiffies. It is measured from the moment of sampling, so that a firewall rule that
+    /// is added while the packet is in flight also takes effect in time.
     pub until: u64,
+    /// The value of [`Settings::epoch`] when the packet was sampled.
     epoch: u32,
-    /// The longest packet that is known to fit.
+    /// The length of the largest packet that is known to fit the path's MTU.
     pub longest: u32,
 }
 
@@ -73,22 +78,24 @@ impl Term {
     }
 }
 
-/// A packet that is on the ordinary way.
+/// The record of a sampled packet, taken at ingress before the packet enters the slow path.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[repr(C)]
 pub struct Question {
     pub key: Key,
     pub details: Details,
     pub term: Term,
-    /// The kernel's hash of the flow. It stays with the packet when the host changes addresses and ports.
+    /// The kernel's flow hash. It stays the same when NAT changes the packet's addresses and ports.
     pub hash: u32,
-    /// Whether the packet has come out of the tunnel by its peer's way, and so says nothing new about that.
+    /// Whether the fast path decapsulated the packet with a peer entry. The kernel has then not seen the
+    /// outer packet, so this sample must not revalidate that entry.
     pub is_carried: bool,
 }
 
 impl Question {
-    /// Whether this is its packet. The ticket alone does not say so: it is used again while a packet waits in a queue.
-    /// Nor do the headers, which a container can imitate.
+    /// Returns whether `packet` is the packet that was sampled. The sample ID alone does not prove that,
+    /// because it can be reused while a packet waits in a queue. The headers alone do not either, because a
+    /// container can forge them.
     pub fn is_about(&self, packet: &Packet, hash: u32) -> bool {
         let (before, after) = (&self.key.flow, &packet.flow);
         self.details == packet.details
@@ -96,11 +103,13 @@ impl Question {
             && self.hash == hash
     }
 
-    /// Whether the host has done no more with its packet than the shortcut repeats: bridged or routed it, and replaced
-    /// addresses and ports. `to_port` says whether it goes to a container.
+    /// Returns whether the fast path may reproduce what the kernel did to the sampled packet. The kernel must
+    /// only have bridged or routed it, and translated its addresses and ports. `packet` is the packet at
+    /// egress, and `to_port` says whether it goes to a local container.
     pub fn is_as_expected(&self, packet: &Packet, to_port: bool, settings: &Settings) -> bool {
         let (before, after) = (&self.key.flow, &packet.flow);
         let from_port = self.key.origin.entrance == Entrance::Port;
+        // Routing decrements the TTL by 1. Bridging between two local containers leaves it unchanged.
         let hops = before.hops.wrapping_sub(after.hops);
         packet.is_plain
             && before.class == after.class

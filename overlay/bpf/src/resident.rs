@@ -1,19 +1,22 @@
-//! Who is behind a port.
+//! Local endpoints: which container addresses are behind which bridge port.
 //!
-//! A packet also leaves by ports that it is not for: the bridge floods it, or a rule copies it to somebody who watches. So only a port
-//! that its destination has sent from can answer for a flow.
+//! The eBPF fast path learns a flow's egress port by watching where a sampled packet leaves. But a packet can
+//! also leave through other ports, when the bridge floods it or a rule mirrors it. So the fast path learns a
+//! port only if the packet's destination has itself sent from that port.
 
 use crate::packet::{Address, ETHER_IPV4, ETHER_IPV6, Flow};
 use crate::{at, settle};
 
 const ETHER_ARP: u16 = 0x0806;
-/// A frame's bytes up to the end of every sender's address.
+/// The number of bytes of a frame that include the source address in IPv4, ARP and IPv6.
 pub const FRAME_BYTES: usize = 38;
 
+/// A local container's IP address, MAC address and bridge port. It is the key of the map of known endpoints.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[repr(C)]
 pub struct Resident {
     pub address: Address,
+    /// The interface index of the bridge port.
     pub port: u32,
     mac: [u8; 6],
     unused: u16,
@@ -24,13 +27,14 @@ impl Resident {
         Self { address, port, mac, unused: 0 }
     }
 
-    /// Becomes the one who has sent this frame. Returns the version of its address, if it names one.
+    /// Sets `self` to the sender of `frame`. Returns the IP version of its address, or `None` if the frame is
+    /// neither IP nor ARP.
     pub fn of_sender(&mut self, ether_type: u16, frame: &[u8; FRAME_BYTES], port: u32) -> Option<u8> {
         let word = |place| u32::from_ne_bytes(at(frame, place));
         (self.mac, self.port) = (at(frame, 6), port);
         match ether_type {
             ETHER_IPV4 => self.set([word(26), 0, 0, 0]),
-            // All that some receivers ever send.
+            // A container that only receives traffic may never send anything but ARP.
             ETHER_ARP => self.set([word(28), 0, 0, 0]),
             ETHER_IPV6 => self.set([word(22), word(26), word(30), word(34)]),
             _ => return None,
@@ -38,7 +42,7 @@ impl Resident {
         Some(if ether_type == ETHER_IPV6 { 6 } else { 4 })
     }
 
-    /// Becomes the one whom this frame is for.
+    /// Sets `self` to the receiver of `frame`.
     pub fn of_receiver(&mut self, flow: &Flow, frame: &[u8; FRAME_BYTES], port: u32) {
         (self.mac, self.port) = (at(frame, 0), port);
         self.set(flow.destination);

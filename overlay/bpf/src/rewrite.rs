@@ -1,26 +1,32 @@
-//! Changes a packet's headers as the host has changed an earlier one's: routing takes a hop, and NAT replaces addresses
-//! and ports. Checksums are corrected and not made anew (RFC 1624), so a wrong one stays wrong.
+//! Header rewriting for the eBPF fast path. It applies the changes that the kernel made to a sampled packet
+//! to the later packets of the flow: routing decrements the TTL, and NAT replaces addresses and ports.
+//!
+//! Checksums are updated incrementally (RFC 1624), so a corrupt packet keeps an invalid checksum.
 
 use crate::packet::{Flow, HEAD_BYTES, IPV4_BYTES, IPV6_BYTES};
 use crate::{at, fold, put, settle};
 
+/// The new header values of a flow, with precomputed checksum deltas.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[repr(C)]
 pub struct Rewrite {
+    /// The flow after routing and NAT.
     pub to: Flow,
-    /// What the change adds to the sum of the addresses, of the ports, and of the IP header without its checksum.
+    /// The change in the one's complement sum of the two addresses.
     pub in_addresses: u16,
+    /// The change in the sum of the two ports.
     pub in_ports: u16,
+    /// The change in the sum of the IP header (addresses and TTL), without its checksum field.
     pub in_header: u16,
 }
 
-/// What replacing a word adds to a sum.
+/// Returns the amount by which a one's complement sum changes when the word `from` is replaced with `to`.
 fn difference(from: u32, to: u32) -> u64 {
     u64::from(!from) + u64::from(to)
 }
 
 impl Rewrite {
-    /// Becomes the change from one flow to the other.
+    /// Sets `self` to the rewrite that turns the flow `from` into the flow `to`.
     pub fn learn(&mut self, from: &Flow, to: &Flow) {
         (self.to, self.in_addresses, self.in_ports) = (*to, 0, 0);
         settle(self);
@@ -36,12 +42,13 @@ impl Rewrite {
         if from.ports != to.ports {
             self.in_ports = fold(difference(u32::from_ne_bytes(from.ports), u32::from_ne_bytes(to.ports)));
         }
+        // The TTL is the first byte of its 16-bit word in IPv4, and the second in IPv6.
         let word = |hops| u16::from_ne_bytes(if to.version == 4 { [hops, 0] } else { [0, hops] }).into();
         self.in_header = fold(u64::from(self.in_addresses) + difference(word(from.hops), word(to.hops)));
     }
 
-    /// Changes a plain packet up to its ports. The kernel has to correct the checksum of TCP or UDP, because that may
-    /// be yet to be completed.
+    /// Rewrites the IP header and the ports of an eligible packet. The caller must update the TCP or UDP
+    /// checksum with a kernel helper, because checksum offload may have left it incomplete.
     pub fn apply(&self, head: &mut [u8; HEAD_BYTES]) {
         let Flow { source, destination, ports, hops, version, .. } = &self.to;
         if *version == 4 {

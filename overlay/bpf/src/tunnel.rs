@@ -1,11 +1,12 @@
-//! What the programs count for each peer.
+//! The key and value types of the `PEERS` map, in which the eBPF programs count the VXLAN traffic to and from
+//! each peer (another host of the overlay). overlayd adds the peers and reads the counters.
 
-/// Most peers that the programs know.
+/// The maximum number of peers in the map.
 pub const PEERS: u32 = 1 << 16;
-/// Sockets among which the datagrams of a network are spread, where workers carry them.
+/// The number of socket slots over which the user-space data path spreads the datagrams of one network.
 pub const SOCKETS_EACH: u32 = 16;
 
-/// The hardware address of a peer's VXLAN device.
+/// The MAC address of a peer's VXLAN device.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[repr(C)]
 pub struct PeerKey(u64);
@@ -15,19 +16,21 @@ impl PeerKey {
         Self(u64::from_le_bytes([mac[0], mac[1], mac[2], mac[3], mac[4], mac[5], 0, 0]))
     }
 
-    /// Where packets for no peer are counted: those for a single station, or those for a group.
+    /// Returns the reserved key that counts frames for which there is no peer. There is one for unicast, and
+    /// one for multicast and broadcast. Bit 48 keeps both distinct from every MAC address.
     pub fn nobody(is_group: bool) -> Self {
         Self(1 << 48 | u64::from(is_group))
     }
 }
 
+/// The traffic counters of one direction.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[repr(C)]
 pub struct Traffic {
-    /// As on the wire.
+    /// The number of frames on the wire. Every segment of a GSO packet is counted.
     pub frames: u64,
     pub bytes: u64,
-    /// What they were inside this host.
+    /// The number of packets inside this host, where a GSO or GRO packet counts once.
     pub super_frames: u64,
 }
 

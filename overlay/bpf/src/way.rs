@@ -1,10 +1,15 @@
-//! What the shortcut learns from the host's answers, and when it uses that.
+//! The entries of the eBPF fast path's flow cache, and the decision which path a packet takes.
 //!
-//! The ordinary way has queues that the shortcut lacks. So that no packet overtakes another, a flow's way is *held* from
-//! the moment that a packet goes the ordinary way until the last such packet has come out.
+//! A [`FlowEntry`] records what the slow path (the kernel's bridge, netfilter and routing) did with a sampled
+//! packet. It is valid for about a second, and then the flow is sampled again.
 //!
-//! A *peer* has a way too, in each direction: what the host does with the tunnel's outer packets. Packets of a *young*
-//! TCP connection take that one when they cannot take their own. The host's rules then see them as inner packets only.
+//! The slow path has queues that the fast path bypasses. To prevent reordering, an entry is *held* from the
+//! moment that a packet of its flow enters the slow path until the last such packet has left it. A held entry
+//! is not used.
+//!
+//! The cache also has a *peer entry* for each remote host and direction, which records what the kernel does
+//! with the outer VXLAN packets. A *new* TCP connection (see [`FlowEntry::is_new_connection`]) uses the peer
+//! entry while it cannot use its own. The host's firewall then sees only the inner packets.
 
 use crate::packet::{Packet, Signal, TCP};
 use crate::question::{NO_TICKET, Question, Term, Ticket};
@@ -13,25 +18,26 @@ use crate::shortcut::Settings;
 use crate::vxlan::Envelope;
 use crate::{at, settle};
 
-/// A stream of TCP has no shorter packets than this.
+/// A bulk TCP transfer has packets of at least this length.
 const FULL_SEGMENT: u32 = 1200;
-/// A flow stays held for so many answers to other packets than its last. A host that cannot keep up never sees the last
-/// one come out.
+/// A hold ends after this many samples have completed, even if later ones are still in flight. On an
+/// overloaded host the slow path never drains, so the hold would otherwise last forever.
 const MOST_IN_QUEUES: u16 = 4096;
 
-/// How a packet is handed over.
+/// Where the fast path redirects a flow's packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Exit {
-    /// Not at all: the flow is left to the host, and to the programs at later devices.
+    /// The packets are not redirected. The kernel handles them, and so may the programs at later devices.
     Later,
-    /// It leaves by the uplink or the overlay's device, with an Ethernet header.
+    /// To the uplink or the overlay device, with an Ethernet header.
     Frame,
-    /// The same by a device that has no Ethernet headers.
+    /// To an uplink or overlay device that has no Ethernet headers, such as `ipip`.
     Bare,
-    /// It leaves by a container's port.
+    /// To a container's bridge port.
     Port,
-    /// The same, or it [arrives at once](Way::arrives_at_once) at the port's other end.
+    /// To a bridge port whose peer device is in another network namespace. Packets [may be delivered
+    /// directly](FlowEntry::can_redirect_peer) to that device.
     Container,
 }
 
@@ -41,57 +47,67 @@ impl Exit {
     }
 }
 
-/// Where and how a question's packet has come out.
+/// Where a sampled packet left the slow path, and with which headers.
 #[derive(Debug, Clone, Copy)]
 pub struct Answer<'a> {
     pub exit: Exit,
     pub device: u32,
-    /// The frame's two hardware addresses; 0 at a bare device.
+    /// The frame's destination and source MAC addresses, or zeros at an L3 device.
     pub addresses: &'a [u8; 12],
     pub packet: &'a Packet,
 }
 
-/// What the host did with a packet of a flow.
+/// An entry of the flow cache: how the kernel forwarded a sampled packet of the flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(C)]
 pub struct Way {
     pub term: Term,
-    /// The tick of the last answer, but for those of a handshake, which may be overtaken.
+    /// When the last sample completed, in jiffies. Handshake packets do not update it, because overtaking
+    /// them is harmless.
     answered: u64,
     pub rewrite: Rewrite,
+    /// The destination and source MAC addresses at egress.
     pub addresses: [u8; 12],
-    /// 0 until the first answer.
+    /// The index of the egress device, or 0 until the first sample completes.
     pub device: u32,
-    /// What the device's queues go by.
+    /// The sampled packet's `skb->priority`, by which the device's qdisc classifies packets.
     pub priority: u32,
+    /// The sampled packet's flow hash, by which the device selects a queue.
     pub hash: u32,
-    /// The ticket of the last packet that went the ordinary way.
+    /// The sample ID of the last packet that entered the slow path, or `NO_SAMPLE` if that packet was not
+    /// sampled.
     last: Ticket,
-    /// 0 unless it is held; then 1, and one more for each answer.
+    /// 0 if the entry is not held. Otherwise 1 plus the number of samples that have completed during the
+    /// hold.
     held: u16,
-    /// The identification of the next outer packet.
+    /// The IPv4 identification field of the next outer packet.
     pub id: u16,
     pub exit: Exit,
-    /// Whether it is TCP in its first term, and no packet has gone the whole ordinary way. The peer's way would overtake
-    /// that one.
+    /// Whether the flow may use a peer entry. That is true for a TCP connection in its first validity period,
+    /// until one of its packets takes the entire slow path, including the kernel's VXLAN code. Packets that
+    /// use the peer entry could overtake that packet.
     pub is_young: bool,
-    /// If `device` is the tunnel's: the longest packet that has then left by `uplink`, in `envelope`.
+    /// The length of the largest packet that the fast path may encapsulate itself, or 0 for none. If `device`
+    /// is the VXLAN device, this is the largest sample that has then left through `uplink` with
+    /// `outer_headers`. In an inbound peer entry it limits decapsulation instead.
     pub wrapped: u32,
+    /// The index of the device through which the encapsulated sample left the host, or 0 if it is unknown.
     pub uplink: u32,
     pub envelope: Envelope,
 }
 
-/// What becomes of a packet.
+/// The path that a packet takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
+    /// The packet is rewritten and redirected as its flow entry says.
     Shortcut,
-    /// The ordinary way, with a question.
+    /// The packet takes the slow path as a sample.
     Ask,
-    /// The ordinary way, without.
+    /// The packet takes the slow path, and is not sampled.
     Pass,
 }
 
-/// That of a flow of which nothing is known.
+/// The default entry describes a flow about which nothing has been learned.
 impl Default for Way {
     fn default() -> Self {
         Self {
@@ -115,7 +131,8 @@ impl Default for Way {
 }
 
 impl Way {
-    /// Decides about a packet of its flow at the tick `now`.
+    /// Decides which path a packet of this flow takes, and updates the entry's connection state. `now` is in
+    /// jiffies.
     pub fn step(&mut self, packet: &Packet, settings: &Settings, now: u64) -> Step {
         if matches!(packet.signal, Signal::Opens | Signal::Accepts) {
             self.forget();
@@ -123,6 +140,7 @@ impl Way {
         settle(self);
         let counts = self.term.counts(settings, now);
         if !counts {
+            // An expiry time of 0 means that the first validity period has not begun yet.
             self.is_young &= self.term.until == 0 && packet.flow.protocol == TCP;
         }
         settle(self);
@@ -132,9 +150,10 @@ impl Way {
             return Step::Pass;
         }
         match packet.signal {
-            // Its answer would say little: rules treat a connection's first packet in their own way.
+            // A SYN is a poor sample, because firewall rules treat the first packet of a connection
+            // specially.
             Signal::Opens => Step::Pass,
-            // Connection tracking is to see the last acknowledgement too.
+            // Keep the flow on the slow path, so that conntrack also sees the final ACK.
             Signal::Closes | Signal::Resets => {
                 self.leave(settings, now);
                 Step::Pass
@@ -146,20 +165,25 @@ impl Way {
         }
     }
 
-    /// Addresses and ports are in use for a new connection, which the host may lead elsewhere.
+    /// Discards what was learned. A new connection is reusing the addresses and ports, and the kernel may
+    /// forward it elsewhere.
     pub fn forget(&mut self) {
         (self.term.until, self.device, self.uplink, self.is_young) = (0, 0, 0, true);
         self.hold(NO_TICKET);
     }
 
-    /// Whether the host has seen all of the connection's packets, because none has been answered since its SYN.
+    /// Returns whether no sample has completed since the connection's SYN. If so, conntrack has seen all of
+    /// its packets.
     pub fn is_opening(&self) -> bool {
         self.term.until == 0 && self.held != 0
     }
 
-    /// Whether a packet may skip the queue behind the container's port as well. Nothing says when that is empty, so the
-    /// first packet to do so may overtake those that came together with it. That is left to TCP, which puts them in
-    /// order, and to flows that send a short packet at a time and gain most.
+    /// Returns whether a packet may be delivered with `bpf_redirect_peer`, which also bypasses the queue
+    /// behind the container's port.
+    ///
+    /// The programs cannot tell when that queue is empty, so the first such packet may overtake packets that
+    /// arrived together with it. This is therefore limited to TCP, which restores the order, and to flows
+    /// that send one small packet at a time, which gain the most.
     pub fn arrives_at_once(&self, now: u64) -> bool {
         self.exit == Exit::Container
             && self.rewrite.to.protocol == TCP
@@ -167,25 +191,28 @@ impl Way {
             && now > self.answered + 1
     }
 
-    /// A packet goes the ordinary way, with this ticket.
+    /// Holds the entry because a packet with this sample ID enters the slow path. See [`Self::release`].
     pub fn hold(&mut self, ticket: Ticket) {
         (self.last, self.held) = (ticket, self.held.max(1));
     }
 
-    /// Leaves the flow to the host for a term, whatever that answers meanwhile.
+    /// Keeps the flow on the slow path for one validity period, regardless of samples that complete in the
+    /// meantime.
     pub fn leave(&mut self, settings: &Settings, now: u64) {
         (self.exit, self.term) = (Exit::Later, Term::new(0, settings, now));
         self.hold(NO_TICKET);
     }
 
-    /// The same after an answer that cannot be repeated.
+    /// Suspends the entry after a result that the fast path cannot reproduce. The flow also stops using the
+    /// peer entry.
     pub fn refuse(&mut self, settings: &Settings, now: u64) {
         self.is_young = false;
         self.leave(settings, now);
     }
 
-    /// Notes an answer. One that differs from the last counts only when it is given again in the next term: it may be a
-    /// rule's copy, or a packet that was not translated because it is damaged.
+    /// Records the result of a sample. A result that differs from the previous one is used only if the next
+    /// validity period confirms it. It might come from a copy that a rule has made, or from a corrupt packet
+    /// that NAT has skipped.
     pub fn learn(&mut self, question: &Question, answer: Answer<'_>, settings: &Settings, now: u64) {
         if self.device != answer.device
             || self.addresses != *answer.addresses
@@ -204,8 +231,9 @@ impl Way {
         }
     }
 
-    /// Begins a term unless one is running. That one is not prolonged, or what was seen to fit before would never be
-    /// asked for again.
+    /// Starts a new validity period, or only raises the size limit if the entry is still valid. A running
+    /// period is never extended, because samples of small packets would then keep large packets from ever
+    /// being revalidated.
     pub fn renew(&mut self, term: &Term, exit: Exit, settings: &Settings, now: u64) {
         if self.term.counts(settings, now) {
             self.term.longest = self.term.longest.max(term.longest);
@@ -214,21 +242,23 @@ impl Way {
         }
     }
 
-    /// The packet with this ticket has come out.
+    /// Records that the packet with this sample ID has left the slow path. The hold ends if no packet has
+    /// entered after it.
     pub fn release(&mut self, ticket: Ticket) {
         let is_free = ticket == self.last || self.held == 0 || self.held >= MOST_IN_QUEUES;
         self.held = if is_free { 0 } else { self.held + 1 };
     }
 
-    /// Notes how a packet of this length has left the host behind the tunnel's device. As in [`Self::learn`], a new
-    /// next hop has to be seen twice.
+    /// Records the outer headers and the uplink with which an encapsulated sample of `max_len` bytes left the
+    /// host. As in [`Self::learn`], a changed next hop is used only after it has been seen twice.
     pub fn learn_envelope(&mut self, envelope: &Envelope, uplink: u32, longest: u32) {
+        // The outer headers begin with the MAC address of the next hop.
         let is_same = self.uplink == uplink && at::<8>(&self.envelope, 0) == at(envelope, 0);
         self.wrapped = if is_same || self.uplink == 0 { self.wrapped.max(longest) } else { 0 };
         (self.envelope, self.uplink) = (*envelope, uplink);
     }
 
-    /// Whether this way of a peer takes the packet.
+    /// Returns whether this peer entry is valid for encapsulating or decapsulating the packet.
     pub fn carries(&self, packet: &Packet, settings: &Settings, now: u64) -> bool {
         packet.is_plain && packet.longest <= self.wrapped && self.term.counts(settings, now)
     }

@@ -1,5 +1,5 @@
-//! What the data path counts: [`Counters`] for each worker, [`PeerCounters`] for each peer, and both as plain numbers
-//! ([`Snapshot`], [`PeerSnapshot`]).
+//! The data path's statistics: [`Counters`] for each worker thread, [`PeerCounters`] for each peer, and
+//! serializable copies of both ([`Snapshot`], [`PeerSnapshot`]).
 //!
 //! Each worker writes only its own [`Counters`], so [`bump`] is a plain load and store instead of an atomic addition. A
 //! reader adds up the workers' snapshots. All workers share [`PeerCounters`], which use atomic additions. All accesses
@@ -19,8 +19,8 @@ pub fn bump(counter: &AtomicU64, n: u64) {
 
 macro_rules! drops {
     ($($(#[doc = $doc:literal])+ $variant:ident = $name:literal, $hint:literal;)+) => {
-        /// Why a frame or datagram went no further. Each has a stable name (in JSON and on the command line) and a hint
-        /// for the operator.
+        /// Why a frame or datagram was dropped. Each reason has a stable name (in JSON and on the command
+        /// line) and a hint for the operator.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum DropReason {
             $($(#[doc = $doc])+ $variant,)+
@@ -30,12 +30,12 @@ macro_rules! drops {
             /// Every reason, in order of declaration.
             pub const ALL: &'static [DropReason] = &[$(DropReason::$variant),+];
 
-            /// The reason's name, `snake_case`.
+            /// Returns the reason's name in `snake_case`.
             pub fn name(self) -> &'static str {
                 match self { $(DropReason::$variant => $name,)+ }
             }
 
-            /// What it means and what to look at, one line for the operator.
+            /// Returns one line that tells the operator what the reason means and what to check.
             pub fn hint(self) -> &'static str {
                 match self { $(DropReason::$variant => $hint,)+ }
             }
@@ -45,47 +45,50 @@ macro_rules! drops {
 
 drops! {
     /// A frame from the TAP or inside a datagram that is too short for its own headers, or whose lengths contradict
-    /// each other. Look at what sends it: `cli overlay datapath --pcap`.
+    /// each other. Find the sender with `cli overlay datapath --pcap`.
     Malformed = "malformed", "frame shorter than its headers say: find its sender with --pcap";
-    /// A unicast frame to a hardware address that is no peer's. Usual for moments around a peer's restart or expiry;
-    /// lasting, the neighbour entries of the device and the leases disagree.
+    /// A unicast frame to a MAC address that belongs to no peer. This is briefly normal when a peer restarts
+    /// or its lease expires. If it persists, the device's neighbour entries disagree with the leases.
     UnknownDestination = "unknown_destination", "no peer has this VTEP MAC: compare `ip neigh show dev flannel.1` with the leases";
     /// A broadcast or multicast frame that is not answered locally. The overlay is routed and floods nothing, as with
-    /// flannel; DHCP, mDNS and IPv6 router solicitations of the host end here.
+    /// flannel; DHCP, mDNS and IPv6 router solicitations of the host are dropped here.
     Flood = "flood", "broadcast and multicast do not cross the overlay: harmless unless an application needs them";
-    /// The TAP delivered a frame with a segmentation type that was not asked for, or could not deliver it. A fault of
-    /// the kernel or of another program that changed the device's offloads.
-    UnknownGso = "unknown_gso", "the TAP's offloads were changed by somebody else: restart overlayd";
-    /// A datagram on the overlay's port that is no VXLAN (RFC 7348 section 5): too short, or without the VNI flag.
+    /// The TAP delivered a frame with a GSO type that was not enabled, or failed to deliver a frame. The
+    /// cause is a kernel bug, or another process that changed the device's offloads.
+    UnknownGso = "unknown_gso", "the TAP's offloads were changed by another process: restart overlayd";
+    /// A datagram on the overlay's port that is not VXLAN (RFC 7348 section 5): too short, or without the VNI flag.
     /// Something else sends to this port; a firewall should keep it out.
-    BadVxlan = "bad_vxlan", "not VXLAN: find who sends to the overlay's UDP port";
-    /// VXLAN of another network. Two overlays share the port, or a node has another `VNI` in its network config.
-    WrongVni = "wrong_vni", "VXLAN of another VNI: compare the network configs of the hosts";
-    /// The inner source is no peer's VTEP MAC; without the source check only if it is our own or no host's. Usual for
-    /// moments after a peer joined, before its lease was seen; lasting, somebody injects frames, or a node sends whose
-    /// lease has expired.
-    UnknownSource = "unknown_source", "sender has no lease: check the time of its last renewal, or who it is";
-    /// The inner source is a peer's, the datagram came from another address than this peer's underlay address. NAT or a
-    /// second address between the nodes, or somebody injects frames. `-datapath-source-check=false` lets them in.
+    BadVxlan = "bad_vxlan", "not VXLAN: find out what is sending to the overlay's UDP port";
+    /// A VXLAN packet of another network. Two overlays share the port, or a host has a different `VNI` in its
+    /// network config.
+    WrongVni = "wrong_vni", "VXLAN with a different VNI: compare the network configs of the hosts";
+    /// The inner source address is not the VTEP MAC of any peer. With the source check off, only this host's
+    /// own MAC and invalid ones are dropped. This is briefly normal after a peer joins, until its lease is
+    /// seen. If it persists, frames are being injected, or the sender's lease has expired.
+    UnknownSource = "unknown_source", "sender has no lease: identify the sender, and check when it last renewed its lease";
+    /// The inner source MAC belongs to a peer, but the datagram did not come from that peer's underlay
+    /// address. The cause is NAT between the hosts, a second address, or injected frames.
+    /// `-datapath-source-check=false` accepts such frames.
     SpoofedSource = "spoofed_source", "peer's frames from another address: NAT, a wrong -public-ip, or an intruder";
-    /// Outer header marked "congestion experienced", inner not capable of ECN: RFC 6040 section 4.2 demands the drop. A
-    /// router marks although the tunnel said it could not bear it.
-    EcnMismatch = "ecn_mismatch", "a router on the underlay sets ECN marks on packets that forbid it";
-    /// A packet that does not fit the device's MTU and must not be fragmented. Its sender got an ICMP error, rate
-    /// limited (`too_big_signalled`). Lasting: the sender, or a firewall before it, ignores the ICMP.
+    /// The outer header is marked "congestion experienced", but the inner packet is not ECN-capable. RFC 6040
+    /// section 4.2 requires the drop. A router is marking packets that do not support ECN.
+    EcnMismatch = "ecn_mismatch", "a router on the underlay sets ECN marks on packets that are not ECN-capable";
+    /// A packet that exceeds the device's MTU and must not be fragmented. Its sender gets a rate-limited ICMP
+    /// error (`too_big_signalled`). If this persists, the sender ignores the error or a firewall blocks it.
     TooBig = "too_big", "packet exceeds the overlay's MTU: container MTU too large, or ICMP blocked";
     /// The kernel refused to send a datagram: no route to the peer, a firewall (`EPERM`), the uplink down, or the MTU
     /// of the underlay has shrunk.
     SendFailed = "send_failed", "the kernel refused the datagram: check route, firewall and link to the peer";
     /// The socket's send buffer or the uplink's queue was full. Normal under overload: the uplink is the bottleneck.
-    SendFull = "send_full", "uplink slower than the load: normal in bursts, else see its queue and `net.core.wmem_max`";
-    /// Datagrams came faster than the worker took them, and the receiving socket's buffer ran full. One stands for a
-    /// whole run if the kernel had coalesced datagrams. The machine, or the one worker, is the bottleneck.
-    ReceiveFull = "receive_full", "datagrams arrive faster than they are carried: more -datapath-queues, or a faster CPU";
-    /// The host gave packets to the TAP faster than the worker read them, and the device's queue (`txqueuelen`) ran
-    /// full. The kernel counts these, for the device as a whole, so they are in the total only, and no peer's. The
-    /// machine, or the one worker, is the bottleneck.
-    QueueFull = "queue_full", "packets leave faster than they are carried: more -datapath-queues, or a faster CPU";
+    SendFull = "send_full", "uplink slower than the load: normal in bursts, otherwise check its queue and `net.core.wmem_max`";
+    /// Datagrams arrived faster than the worker read them, and the socket's receive buffer overflowed.
+    /// Datagrams that the kernel had coalesced count as one. The machine, or a single worker, is the
+    /// bottleneck.
+    ReceiveFull = "receive_full", "datagrams arrive faster than they are processed: raise -datapath-queues, or use a faster CPU";
+    /// The host sent packets to the TAP faster than the worker read them, and the device's queue
+    /// (`txqueuelen`) overflowed. The kernel counts these drops per device, so they appear only in the total
+    /// and not per peer. The machine, or a single worker, is the bottleneck.
+    QueueFull = "queue_full", "packets are sent faster than they are processed: raise -datapath-queues, or use a faster CPU";
     /// The TAP's queue was full. The host's stack does not keep up with what arrives.
     TapFull = "tap_full", "the host's network stack is overloaded: look at softirq time";
     /// The TAP refused a frame: the device is down (`EIO`), or the kernel found the frame or its offload header
@@ -97,7 +100,7 @@ impl DropReason {
     /// The number of reasons.
     pub const COUNT: usize = DropReason::ALL.len();
 
-    /// The reason of this name.
+    /// Returns the reason with this name.
     pub fn from_name(name: &str) -> Option<DropReason> {
         DropReason::ALL.iter().copied().find(|reason| reason.name() == name)
     }
@@ -109,14 +112,14 @@ impl std::fmt::Display for DropReason {
     }
 }
 
-/// Traffic one way. Encap: from the device to the underlay; decap: the reverse.
+/// The traffic counters of one direction: encap (from the device to the underlay) or decap (the reverse).
 #[derive(Debug, Default)]
 pub struct Traffic {
-    /// Frames as they are on the wire: segments.
+    /// The number of frames on the wire. Every segment is counted.
     pub frames: AtomicU64,
-    /// Frames as the system calls transfer them: a super-frame of many segments counts once.
+    /// The number of frames that system calls transferred. A super-frame (GSO packet) counts once.
     pub super_frames: AtomicU64,
-    /// Inner bytes, Ethernet header included, headers of segments as on the wire.
+    /// The bytes of the inner frames, including the Ethernet and other headers of every segment.
     pub bytes: AtomicU64,
 }
 
@@ -138,7 +141,8 @@ impl Traffic {
     }
 }
 
-/// How often a batch had which size: bucket `i` counts sizes from 2^i to 2^(i+1) - 1, the last everything from 64.
+/// A histogram of batch sizes. Bucket `i` counts sizes from 2^i to 2^(i+1) - 1, and the last bucket counts 64
+/// and more.
 #[derive(Debug, Default)]
 pub struct Histogram([AtomicU64; Histogram::BUCKETS]);
 
@@ -146,7 +150,7 @@ impl Histogram {
     /// Number of buckets: 1, 2, 4, 8, 16, 32, 64 and more.
     pub const BUCKETS: usize = 7;
 
-    /// Counts one batch; an empty one is not a batch. Only the worker that owns it may call this.
+    /// Counts one batch, unless it is empty. Only the worker that owns the histogram may call this.
     #[inline]
     pub fn record(&self, size: usize) {
         if let Some(log2) = size.checked_ilog2() {
@@ -159,12 +163,12 @@ impl Histogram {
     }
 }
 
-/// Declares the counters once and both the atomic and the plain form from it.
+/// Generates both [`Counters`] and [`Snapshot`] from one list of counters.
 macro_rules! counters {
     ($($(#[doc = $doc:literal])+ $field:ident: $kind:tt,)+) => {
-        /// What one worker counts. Only that worker writes; anybody may read.
+        /// The counters of one worker. Only that worker writes them, and any thread may read them.
         ///
-        /// The alignment keeps two workers' counters off each other's cache lines: 128 bytes, because processors fetch
+        /// The alignment keeps two workers' counters off each other's cache lines: 128 bytes, because CPUs fetch
         /// lines of 64 in pairs.
         #[derive(Debug, Default)]
         #[repr(align(128))]
@@ -184,7 +188,7 @@ macro_rules! counters {
         }
 
         impl Counters {
-            /// The numbers as they are now.
+            /// Returns the current values.
             pub fn snapshot(&self) -> Snapshot {
                 Snapshot {
                     $($field: counters!(@load $kind self.$field),)+
@@ -278,16 +282,16 @@ impl Counters {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TrafficSnapshot {
-    /// Frames as on the wire.
+    /// The number of frames on the wire.
     pub frames: u64,
-    /// What crossed the system calls.
+    /// The number of frames that system calls transferred. A super-frame counts once.
     pub super_frames: u64,
     /// Inner bytes, Ethernet header included.
     pub bytes: u64,
 }
 
 impl TrafficSnapshot {
-    /// What has come since an earlier one.
+    /// Returns the increase since an earlier snapshot.
     #[must_use]
     pub fn since(&self, before: &Self) -> Self {
         Self {
@@ -306,17 +310,17 @@ impl TrafficSnapshot {
 }
 
 impl Snapshot {
-    /// Frames dropped for this reason.
+    /// Returns the number of frames dropped for this reason.
     pub fn dropped(&self, reason: DropReason) -> u64 {
         self.drops.get(reason.name()).copied().unwrap_or(0)
     }
 
-    /// Frames dropped for any reason.
+    /// Returns the number of frames dropped for any reason.
     pub fn dropped_total(&self) -> u64 {
         self.drops.values().fold(0, |sum, frames| sum.wrapping_add(*frames))
     }
 
-    /// System calls that moved or waited for packets.
+    /// Returns the number of system calls that moved or waited for packets.
     pub fn system_calls(&self) -> u64 {
         [self.tap_reads, self.tap_writes, self.sends, self.injects, self.receives, self.polls]
             .iter()
@@ -324,18 +328,18 @@ impl Snapshot {
     }
 }
 
-/// What is counted for one peer, by all workers. Survives a change of the peer's MAC or address.
+/// The counters of one peer, shared by all workers. They survive a change of the peer's MAC or IP address.
 #[derive(Debug, Default)]
 pub struct PeerCounters {
-    /// Frames sent to it, as segments on the wire.
+    /// Frames sent to the peer, as segments on the wire.
     pub sent_frames: AtomicU64,
-    /// Their inner bytes, Ethernet header included.
+    /// Inner bytes sent, Ethernet header included.
     pub sent_bytes: AtomicU64,
-    /// Frames received from it, as segments on the wire.
+    /// Frames received from the peer, as segments on the wire.
     pub received_frames: AtomicU64,
-    /// Their inner bytes, Ethernet header included.
+    /// Inner bytes received, Ethernet header included.
     pub received_bytes: AtomicU64,
-    /// Frames to it or from it that were dropped.
+    /// Frames to or from the peer that were dropped.
     pub dropped: AtomicU64,
 }
 
@@ -360,7 +364,7 @@ impl PeerCounters {
         self.dropped.fetch_add(frames, Relaxed);
     }
 
-    /// The numbers as they are now.
+    /// Returns the current values.
     pub fn snapshot(&self) -> PeerSnapshot {
         PeerSnapshot {
             sent_frames: self.sent_frames.load(Relaxed),
@@ -378,13 +382,13 @@ impl PeerCounters {
 pub struct PeerSnapshot {
     /// Frames sent to the peer, as segments on the wire.
     pub sent_frames: u64,
-    /// Their inner bytes, Ethernet header included.
+    /// Inner bytes sent, Ethernet header included.
     pub sent_bytes: u64,
     /// Frames received from the peer, as segments on the wire.
     pub received_frames: u64,
-    /// Their inner bytes, Ethernet header included.
+    /// Inner bytes received, Ethernet header included.
     pub received_bytes: u64,
-    /// Frames to it or from it that were dropped.
+    /// Frames to or from the peer that were dropped.
     pub dropped: u64,
 }
 

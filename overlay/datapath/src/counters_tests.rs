@@ -1,4 +1,5 @@
-//! The stable names, the sums, and the alignment that keeps two workers' counters off one cache line.
+//! Tests the data path's counters: their stable JSON names, their sums, and the alignment that prevents false
+//! sharing between workers.
 
 use std::collections::BTreeSet;
 
@@ -83,7 +84,7 @@ fn buckets_are_powers_of_two() {
     assert_eq!(histogram.snapshot(), [0; Histogram::BUCKETS]);
 }
 
-/// Every counter of a worker gets its own value, so that one that is left out or mixed up shows.
+/// Returns counters that all have different values, so that a test notices one that is omitted or swapped.
 fn distinct() -> Counters {
     let counters = Counters::default();
     let mut value = 0;

@@ -1,5 +1,6 @@
-//! The data path of `-datapath=rust`. Normally the kernel carries the packets, sped up by the BPF programs that [`kernel`] loads. On a
-//! host without BPF or VXLAN, worker threads carry them between a TAP device and UDP sockets.
+//! overlayd's data path for `-datapath=rust`. Normally the kernel forwards the packets, accelerated by the
+//! eBPF programs that [`kernel`] loads. A host without BPF or VXLAN support uses the user-space data path
+//! instead, in which worker threads move packets between a TAP device and UDP sockets.
 //!
 //! | folder | holds |
 //! |---|---|
@@ -12,7 +13,7 @@
 //! Imports point downwards: `engine` uses `kernel` and `packet`, `kernel` uses `packet`, `packet` uses neither. All use
 //! [`counters`].
 //!
-//! Words: a *super-frame* is a TCP or UDP frame of up to 64 KiB that the kernel has left unsegmented (a GSO packet). A
+//! Terms: a *super-frame* is a TCP or UDP frame of up to 64 KiB that the kernel has left unsegmented (a GSO packet). A
 //! *burst* is a run of datagrams of equal length to one peer, sent in one message that the kernel splits
 //! (`UDP_SEGMENT`).
 

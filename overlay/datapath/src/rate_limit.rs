@@ -1,4 +1,5 @@
-//! Limits how often something is done within a second. The caller passes the time.
+//! A rate limiter with a fixed window of one second. The caller passes the time, so this module reads no
+//! clock.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +17,7 @@ impl RateLimit {
         Self { per_second, since: now, used: 0 }
     }
 
-    /// Whether one more event is allowed at `now`; if so, it is counted.
+    /// Returns whether another event is allowed at `now`, and counts it if so.
     pub fn take(&mut self, now: Instant) -> bool {
         if now - self.since >= Duration::from_secs(1) {
             (self.since, self.used) = (now, 0);

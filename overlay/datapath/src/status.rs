@@ -1,4 +1,5 @@
-//! The [`Report`] that `cli overlay datapath` shows, and the [`Source`] that makes it.
+//! The data path's status [`Report`], which overlayd serves on its status socket for `cli overlay datapath`,
+//! and the [`Source`] trait that produces it.
 //!
 //! Names in the JSON are stable; fields may be added. All counts are zero when overlayd starts.
 
@@ -13,9 +14,10 @@ use crate::capture::Capture;
 use crate::counters::{DropReason, PeerSnapshot, Snapshot, TrafficSnapshot};
 use crate::packet::forwarding::{Entry, ForwardingTable};
 
-/// Where the socket is unless a flag says otherwise.
+/// The default path of overlayd's status socket.
 pub const DEFAULT_SOCKET: &str = "/run/flannel/overlayd.sock";
 
+/// The data path that is in use (`-datapath`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Kind {
@@ -23,148 +25,156 @@ pub enum Kind {
     Rust,
 }
 
-/// The data path, all of it.
+/// The complete status of the data path.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Report {
     pub datapath: Kind,
     pub version: String,
-    /// What carries the packets if it is not VXLAN: `wireguard`, `host-gw`...
+    /// The backend if it is not VXLAN, such as `wireguard` or `host-gw`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backend: Option<String>,
     pub device: String,
-    /// Empty where there is none.
+    /// The device's MAC address, or empty if it has none.
     pub mac: String,
     pub mtu: u16,
-    /// 0 if it is not VXLAN.
+    /// The VNI, or 0 if the backend is not VXLAN.
     pub vni: u32,
-    /// The UDP port of the underlay; 0 if packets are no UDP.
+    /// The UDP port on the underlay, or 0 if the backend does not use UDP.
     pub port: u16,
     /// This host's address on the underlay.
     pub underlay: IpAddr,
     pub subnet: Subnet,
     pub peers: usize,
-    /// The engine's counters and settings. `None` where the kernel carries the packets.
+    /// The counters and settings of the Rust data path. `None` with the kernel data path.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub engine: Option<Engine>,
-    /// What each peer sent and got where the kernel carries the packets. Empty where the kernel cannot be made to count.
+    /// The traffic of each peer with the kernel data path. Empty if the kernel cannot count it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub traffic: Vec<PeerReport>,
-    /// Whether `traffic` has what was dropped.
+    /// Whether `traffic` includes drop counts.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub knows_drops: bool,
-    /// `None` if the shortcut through the host was not asked for.
+    /// The status of the eBPF fast path, or `None` if it is not enabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shortcut: Option<ShortcutReport>,
 }
 
-/// The [`ShortcutReport::reason`] after a stall of overlayd. It passes by itself.
+/// The [`FastPathReport::reason`] after overlayd has stalled. The condition clears by itself.
 pub const TOO_BUSY: &str = "overlayd is too busy to watch the host's devices";
 
-/// The shortcut that packets of running flows take through this host.
+/// The status of the eBPF fast path on this host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ShortcutReport {
-    /// Whether packets may take it now.
+    /// Whether the fast path is active.
     pub on: bool,
-    /// Why none may; or, if it is `on`, which may not and why. Empty if there is nothing to say.
+    /// Why the fast path is off. If it is on, this names the traffic that is excluded and why, or is empty.
     pub reason: String,
-    /// The names of the containers' ports that have it.
+    /// The names of the container ports that use the fast path.
     pub ports: Vec<String>,
-    /// Those that do not, because they have another program's queue, filter or chain.
+    /// The ports that are excluded because another program has attached a qdisc, filter or chain to them.
     pub shaped_ports: Vec<String>,
-    /// All packets from the containers, also at ports that do not have it.
+    /// All packets from containers, including those at excluded ports.
     pub sent: Share,
-    /// All to them.
+    /// All packets to containers, including those at excluded ports.
     pub received: Share,
 }
 
-/// Packets as on the wire, by the way that they took through the host.
+/// The number of packets on the wire that took each path through the host.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Share {
+    /// Packets on the eBPF fast path.
     pub shortcut: u64,
+    /// Packets on the slow path.
     pub ordinary: u64,
 }
 
-/// What overlayd's own data path counts and has found.
+/// The counters, settings and detected features of the Rust data path.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Engine {
-    /// False once a worker has ended; the log has the reason.
+    /// False once a worker has exited; the log has the reason.
     pub running: bool,
-    /// For how long it has counted, in milliseconds.
+    /// The time since the counters started, in milliseconds.
     pub uptime_ms: u64,
     pub capturing: bool,
-    /// How it was told to work.
+    /// The configured settings.
     pub settings: Settings,
-    /// How packets travel, and why not in the better way.
+    /// The variant of the data path that is in use.
     pub tier: Tier,
-    /// What kernel and device can do, as found at start.
+    /// The features of the kernel and the device, as detected at startup.
     pub features: Vec<Feature>,
-    /// All workers together, what was dropped before a worker saw it, and `offloaded`.
+    /// The sum of all workers' counters, the drops that no worker saw, and the offloaded traffic.
     pub total: Snapshot,
-    /// What BPF programs have sent, without a worker.
+    /// The traffic that the kernel and the eBPF programs have sent without a worker.
     pub offloaded: TrafficSnapshot,
+    /// The traffic that the kernel and the eBPF programs have received without a worker.
     pub offloaded_in: TrafficSnapshot,
-    /// Each worker, in the order of its queue.
+    /// The counters of each worker, in queue order.
     pub workers: Vec<Snapshot>,
-    /// Each peer, in the order of their subnets.
+    /// The peers, sorted by subnet.
     pub peers: Vec<PeerReport>,
 }
 
-/// How the engine was told to work.
+/// The configuration of the Rust data path.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Settings {
     pub queues: usize,
-    /// The longest time that a worker looks again before it sleeps, in microseconds (`-datapath-spin-us`).
+    /// The maximum time that a worker busy-polls before it sleeps, in microseconds (`-datapath-spin-us`).
     pub spin_us: u64,
-    /// The processors that workers are pinned to, in their order; empty if they are not (`-datapath-cpus`).
+    /// The CPU to which each worker is pinned, or empty if they are not pinned (`-datapath-cpus`).
     pub cpus: Vec<usize>,
-    /// Whether only known VTEPs are heard, from their own underlay address (`-datapath-source-check`).
+    /// Whether packets are accepted only from known VTEPs at their own underlay address
+    /// (`-datapath-source-check`).
     pub source_check: bool,
-    /// Has no meaning any more.
+    /// Unused. The field remains because the JSON names are stable.
     pub inject: bool,
 }
 
+/// The variant of the Rust data path: eBPF or user space.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Tier {
-    /// `ebpf` if the kernel's VXLAN device and our BPF programs carry them, `portable` if workers do; empty before these have started.
+    /// `ebpf` for the kernel's VXLAN device with the eBPF programs, or `portable` for the user-space data
+    /// path. It is empty until the workers have started.
     pub name: String,
+    /// Why the faster variant is not in use.
     pub reason: String,
 }
 
-/// Something that the kernel or the device can do or cannot.
+/// An optional feature of the kernel or the device.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Feature {
-    /// Its name, such as `udp_segment`.
+    /// The feature's name, such as `udp_segment`.
     pub name: String,
-    /// Whether it is in use.
+    /// Whether the feature is in use.
     pub on: bool,
-    /// What is done instead, or why not; may be empty.
+    /// The fallback, or the reason why the feature is off. It may be empty.
     pub note: String,
 }
 
+/// The addresses and traffic counters of one peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerReport {
-    /// The subnet that it leases.
+    /// The peer's leased subnet.
     pub subnet: Subnet,
-    /// Its address on the underlay.
+    /// The peer's address on the underlay.
     pub underlay: IpAddr,
-    /// The hardware address of its VTEP; of a WireGuard peer its public key.
+    /// The MAC address of the peer's VTEP, or the public key of a WireGuard peer.
     pub mac: String,
-    /// How long ago WireGuard has agreed with it on a key, in seconds.
+    /// The time since the last WireGuard handshake, in seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub handshake_s: Option<u64>,
-    /// What was counted for it.
+    /// The peer's traffic counters.
     #[serde(flatten)]
     pub counters: PeerSnapshot,
 }
 
 impl Feature {
-    /// A feature under its name.
+    /// Creates the status of the feature `name`.
     pub fn new(name: &str, on: bool, note: &str) -> Self {
         Self { name: name.to_owned(), on, note: note.to_owned() }
     }
@@ -183,7 +193,7 @@ impl From<&Entry> for PeerReport {
 }
 
 impl Engine {
-    /// Puts in what the workers counted, and their sum.
+    /// Sets the workers' counters, and sets `total` to their sum.
     #[must_use]
     pub fn with_workers(mut self, workers: Vec<Snapshot>) -> Self {
         self.total = Snapshot::default();
@@ -202,7 +212,7 @@ impl Engine {
         self
     }
 
-    /// Adds what was sent and received without a worker.
+    /// Adds the traffic that was sent and received without a worker.
     #[must_use]
     pub fn with_offloaded(mut self, sent: TrafficSnapshot, received: TrafficSnapshot) -> Self {
         self.total.encap.add(&sent);
@@ -211,7 +221,7 @@ impl Engine {
         self
     }
 
-    /// Puts in the peers of the table.
+    /// Sets the peers from the forwarding table.
     #[must_use]
     pub fn with_peers(mut self, table: &ForwardingTable) -> Self {
         self.peers = table.iter().map(PeerReport::from).collect();
@@ -220,19 +230,20 @@ impl Engine {
     }
 }
 
-/// Where the [`server`] gets its answers; called for each request.
+/// The data path as the status server sees it. The server calls these methods for each request.
 pub trait Source: Send + Sync {
-    /// The data path as it is now. Must not take long: it runs on the runtime's threads.
+    /// Returns the current status. It must not block, because it runs on the async runtime's threads.
     fn report(&self) -> Report;
 
-    /// Where frames are left for a capture; `None` if that is not possible.
+    /// Returns the packet capture, or `None` if this data path cannot capture packets.
     fn capture(&self) -> Option<Arc<Capture>>;
 
-    /// A capture has begun. Whoever does not see the packets anyway has to look for them now.
+    /// Notifies the data path that a capture has started. A data path that does not see the packets itself
+    /// must now start copying them.
     fn capturing(&self) {}
 
-    /// Has all packets take the ordinary way through the host for this long from now on, in the place of an earlier pause. Returns
-    /// whether there is a shortcut to pause.
+    /// Sends all packets through the slow path for the given time, which replaces any earlier pause. Returns
+    /// whether there is a fast path to pause.
     fn pause_shortcut(&self, _time: Duration) -> bool {
         false
     }

@@ -1,6 +1,6 @@
-//! Checks that the data path allocates no memory after its first packets: encapsulation and decapsulation batch by
-//! batch, and a whole worker with a TAP and sockets. It is one test, because the allocations of the whole process are
-//! counted.
+//! Checks that the user-space data path allocates no memory after its first packets. It covers encapsulation,
+//! decapsulation, and a complete worker with a TAP and sockets. This is a single test, because the
+//! allocations of the whole process are counted.
 //!
 //! ```text
 //!   own namespace: 10.5.1.0 [TAP weft-na] engine [8472] lo 127.0.0.1 ──── 127.0.0.2 [9999] the peer
@@ -31,7 +31,7 @@ use overlay_types::{Mtu, Vni, VtepMac, VxlanPeer};
 use packets::Packet;
 use weft_test_support::wait::PATIENCE;
 
-/// Counts what is asked of the system's allocator.
+/// An allocator that counts allocations and delegates to the system allocator.
 struct Counting;
 
 static ALLOCATIONS: AtomicU64 = AtomicU64::new(0);
@@ -66,7 +66,7 @@ unsafe impl GlobalAlloc for Counting {
     }
 }
 
-/// How many allocations there are while it runs, in any thread.
+/// Returns the number of allocations in all threads while `body` runs.
 fn allocations(body: impl FnOnce()) -> u64 {
     let before = ALLOCATIONS.load(Ordering::Relaxed);
     body();
@@ -87,7 +87,8 @@ fn mtu() -> Mtu {
     Mtu::try_from(1450).unwrap()
 }
 
-/// Of everything a little: super-frames, small packets, tags, what is answered and what is dropped.
+/// Returns mixed traffic: super-frames, small packets, VLAN tags, a packet to an unknown peer, and one that
+/// exceeds the MTU.
 fn traffic() -> Vec<Packet> {
     let mut traffic = Vec::new();
     for n in 0..60u16 {
@@ -178,7 +179,8 @@ fn sh(command: &str) {
     assert!(output.status.success(), "{command}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// A worker with everything it has in earnest. Traffic goes both ways in batches; each is awaited before the next.
+/// Runs a worker with a real TAP device and real sockets. Traffic flows in both directions, and each batch is
+/// awaited before the next.
 fn a_worker([local, there]: [IpAddr; 2]) {
     unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace of its own (this test needs root)");
     sh("ip link set lo up && ip addr add fd99::2/128 dev lo");
@@ -211,7 +213,7 @@ fn a_worker([local, there]: [IpAddr; 2]) {
         socket
     };
     let (peer, app) = (open((there, 9999)), open(([10, 5, 1, 0].into(), 7777)));
-    // To the container's side as the peer's datagrams do.
+    // These datagrams go from the peer to the application's socket.
     let inbound: Vec<Vec<u8>> = (0..40u16)
         .map(|n| {
             let packet = Packet {

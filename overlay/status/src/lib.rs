@@ -2,12 +2,12 @@
 //!
 //! This crate is separate from `overlay-api` because it needs the types of the data path, on which `cli-common` should not depend.
 //!
-//! | request | answer |
+//! | request | response |
 //! |---|---|
 //! | `GET /v1/datapath` | a [`Report`](overlay_datapath::status::Report), as JSON |
 //! | `GET /v1/datapath/pcap?packets=N&bytes=N&seconds=N&snaplen=N` | a capture as a pcapng stream, see [`overlay_datapath::recording`] |
-//! | `POST /v1/datapath/pause?ms=N` | a line of text, once the shortcut is paused for so long; 0 ends a pause |
-//! | `POST /v1/pod?namespace=N&name=N&uid=U&address=A` | a line of text, once the rules for a [new pod](overlay_api::wire::cni::NewPod) stand |
+//! | `POST /v1/datapath/pause?ms=N` | a line of text, once the fast path is paused for that time; 0 ends a pause |
+//! | `POST /v1/pod?namespace=N&name=N&uid=U&address=A` | a line of text, once the rules for a [new pod](overlay_api::wire::cni::NewPod) are installed |
 
 #![forbid(unsafe_code)]
 
@@ -26,27 +26,26 @@ use tokio::net::UnixStream;
 use tokio::time::timeout;
 use weft_common::error::innermost;
 
-/// The longest pause of the shortcut. One that is forgotten ends by itself.
+/// The maximum duration of a fast path pause, so that a forgotten pause ends by itself.
 pub const LONGEST_PAUSE: Duration = Duration::from_secs(3600);
 
-/// How long overlayd may take to answer, or to begin to.
+/// How long overlayd may take to respond, or to start streaming a capture.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// The longest report that is read: 5,000 peers are about 1 MB.
+/// The maximum size of a report. One with 5,000 peers has about 1 MB.
 const MAX_REPORT_BYTES: usize = 64 << 20;
 
-/// Why there is no answer. Each text names the socket.
+/// Why a request failed. Each message names the socket.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     #[error(
-        "{}: no such socket: overlayd is not running or has not got its subnet yet (see its log), \
-         or its -status-socket says another path",
+        "{}: no such socket: overlayd is not running, has no subnet yet (see its log), or uses a different -status-socket",
         .0.display()
     )]
     Absent(PathBuf),
-    #[error("{}: no server: the overlayd that created this socket has ended; start it again and see its log", .0.display())]
+    #[error("{}: no server: the overlayd that created this socket has exited; start it again and see its log", .0.display())]
     Dead(PathBuf),
-    #[error("{}: permission denied: only root may ask overlayd", .0.display())]
+    #[error("{}: permission denied: only root may query overlayd", .0.display())]
     Denied(PathBuf),
     #[error("{}: no answer within {} s: overlayd hangs or is stopped", .0.display(), PATIENCE.as_secs())]
     Slow(PathBuf),
@@ -58,14 +57,14 @@ pub enum ClientError {
     Report { path: PathBuf, error: serde_json::Error },
 }
 
-/// Asks one overlayd. Each question is a connection of its own.
+/// A client of one overlayd. Each request uses a new connection.
 #[derive(Debug, Clone)]
 pub struct Client {
     path: PathBuf,
     pub patience: Duration,
 }
 
-/// A capture as it comes. Dropping it ends it.
+/// The pcapng stream of a running capture. Dropping it stops the capture.
 #[derive(Debug)]
 pub struct CaptureStream {
     path: PathBuf,
@@ -73,15 +72,15 @@ pub struct CaptureStream {
 }
 
 impl Client {
-    /// A client of the overlayd that listens on this socket.
+    /// Creates a client for the overlayd that listens on this socket.
     pub fn new(path: &Path) -> Self {
         Self { path: path.to_owned(), patience: PATIENCE }
     }
 
-    /// The data path's report.
+    /// Fetches the data path's status report.
     ///
     /// # Errors
-    /// When there is no answer, or one that is no report.
+    /// Fails if overlayd does not respond, or the response is not a valid report.
     pub async fn report(&self) -> Result<Report, ClientError> {
         let asking = async {
             let response = self.ask(Method::GET, "/v1/datapath").await?;
@@ -95,26 +94,27 @@ impl Client {
     /// Starts a capture.
     ///
     /// # Errors
-    /// When there is no answer, another capture is running, or the kernel carries the packets.
+    /// Fails if overlayd does not respond, another capture is running, or the kernel data path is in use.
     pub async fn capture(&self, limits: Limits) -> Result<CaptureStream, ClientError> {
         let path = format!("/v1/datapath/pcap?{}", limits.query());
         let response = self.in_time(self.ask(Method::GET, &path)).await?;
         Ok(CaptureStream { path: self.path.clone(), body: response.into_body() })
     }
 
-    /// Has all packets take the ordinary way through the host for this long, in the place of an earlier pause. Zero ends a pause.
+    /// Sends all packets through the slow path for the given time, which replaces any earlier pause. Zero
+    /// ends a pause.
     ///
     /// # Errors
-    /// When there is no answer or no shortcut, or the time is longer than [`self::LONGEST_PAUSE`].
+    /// Fails if overlayd does not respond, there is no fast path, or the time exceeds [`self::MAX_PAUSE`].
     pub async fn pause_shortcut(&self, time: Duration) -> Result<(), ClientError> {
         let path = format!("/v1/datapath/pause?ms={}", time.as_millis());
         self.in_time(self.ask(Method::POST, &path)).await.map(drop)
     }
 
-    /// Tells of a new pod, and waits until its rules stand.
+    /// Notifies overlayd of a new pod, and waits until the pod's firewall rules are installed.
     ///
     /// # Errors
-    /// When there is no answer, or they do not stand.
+    /// Fails if overlayd does not respond, or the rules are not installed.
     pub async fn announce(&self, pod: &NewPod) -> Result<(), ClientError> {
         self.in_time(self.ask(Method::POST, &pod.request())).await.map(drop)
     }
@@ -126,7 +126,7 @@ impl Client {
         timeout(self.patience, asking).await.map_err(|_| ClientError::Slow(self.path.clone()))?
     }
 
-    /// The response to a request that was granted.
+    /// Sends a request, and returns the response if its status is 200.
     async fn ask(&self, method: Method, path: &str) -> Result<Response<Incoming>, ClientError> {
         let stream = UnixStream::connect(&self.path).await.map_err(|error| self.unreachable(error))?;
         let request = Request::builder().method(method).uri(format!("http://overlayd{path}"));
@@ -158,10 +158,10 @@ impl Client {
 }
 
 impl CaptureStream {
-    /// The next piece of the pcapng stream; `None` at its end.
+    /// Returns the next chunk of the pcapng stream, or `None` at its end.
     ///
     /// # Errors
-    /// When it breaks off. What came before can be used.
+    /// Fails if the connection breaks. The earlier chunks remain usable.
     pub async fn next(&mut self) -> Option<Result<Bytes, ClientError>> {
         loop {
             let frame = match self.body.frame().await? {
@@ -170,7 +170,7 @@ impl CaptureStream {
                     return Some(Err(ClientError::Broken { path: self.path.clone(), error: error.into() }));
                 }
             };
-            // What is no data would be trailers.
+            // Skip HTTP trailers.
             if let Ok(data) = frame.into_data() {
                 return Some(Ok(data));
             }

@@ -1,7 +1,9 @@
-//! The entry points, which hand the kernel's packets and maps to the decisions.
+//! The entry points of the eBPF programs. They connect the kernel's packets and maps to the logic in the rest
+//! of this crate.
 //!
-//! Without `CAP_PERFMON` the kernel also checks the branches that a program cannot take, because the processor may guess them. So what a
-//! map has returned is tested once, at once, and not passed on as an `Option`. The test `kernel_modules` loads them with such a kernel.
+//! Without `CAP_PERFMON`, the verifier also checks unreachable branches, because the CPU may execute them
+//! speculatively. The result of a map lookup must therefore be tested immediately and only once, and must not
+//! be passed on as an `Option`. The test `kernel_modules` loads the programs under these conditions.
 
 pub mod port;
 pub mod shortcut;
@@ -11,11 +13,12 @@ use crate::kernel::{Map, add, given};
 use crate::tunnel::{KnownPeer, PeerKey, Traffic};
 
 given! {
-    /// The programs at the VXLAN device share it with the shortcut.
+    /// The traffic counters of each peer. Both the fast path and the counting programs at the VXLAN device
+    /// update them.
     PEERS: Map<PeerKey, KnownPeer>;
 }
 
-/// Counts what is one packet inside this host.
+/// Counts one packet, which may be a GSO packet of `frames` segments.
 fn count(traffic: &mut Traffic, frames: u32, bytes: u32) {
     add(&mut traffic.frames, frames.into());
     add(&mut traffic.bytes, bytes.into());

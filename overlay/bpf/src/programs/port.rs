@@ -1,17 +1,21 @@
-//! Chooses among the sockets of a UDP port that the workers of several networks share.
+//! The `SO_REUSEPORT` programs that let the user-space data paths of several overlay networks share one UDP
+//! port. They select the receiving socket by a datagram's VNI and source address.
 
 use crate::kernel::{Datagram, Map, Verdict, given, programs};
 use crate::tunnel::SOCKETS_EACH;
 
 given! {
-    /// From `VNI << 8 | the last bits of the sender's address` to a key of `SOCKETS`.
+    /// Maps `VNI << 8 | the low bits of the source address` to an index into `SOCKETS`.
     NUMBERS: Map<u32, u32>;
+    /// The receiving sockets of all networks on this port.
     SOCKETS: Map<u32, u32>;
 }
 
-/// `SK_PASS`. Without a choice the kernel makes one by the hash, and whoever gets the datagram counts it as dropped.
+/// `SK_PASS`. If the program has selected no socket, the kernel picks one by hash, and its owner counts the
+/// datagram as dropped.
 const PASS: Verdict = Verdict(1);
-/// The VNI and the reserved byte behind it are the last 4 of the 8 bytes behind the UDP header.
+/// The offset of the VNI and the reserved byte after it. They follow the UDP header and the first 4 bytes of
+/// the VXLAN header.
 const VNI_AT: u32 = 8 + 4;
 
 programs! {
@@ -26,7 +30,8 @@ programs! {
     }
 }
 
-/// The last four bytes of the sender's address are at `sender_at`.
+/// Selects the socket for a datagram. `source_offset` is the offset of the last four bytes of the source
+/// address in the IP header.
 fn choose(datagram: &mut Datagram, sender_at: u32) -> Option<()> {
     let key = (datagram.number(VNI_AT)? & !0xff) | (datagram.number_in_ip(sender_at)? % SOCKETS_EACH);
     datagram.give_to(&SOCKETS, *NUMBERS.get(&key)?);

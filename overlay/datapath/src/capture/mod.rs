@@ -8,7 +8,7 @@
 //! file.
 //!
 //! A capture shows super-frames as the data path moves them: TCP or UDP frames of up to 64 KiB, not segmented as on the
-//! wire, with checksums that a network card would fill in. Captures on any device with offloads look the same.
+//! wire, with checksums that a NIC would fill in. Captures on any device with offloads look the same.
 
 pub mod pcapng;
 pub mod recording;
@@ -22,19 +22,20 @@ use tokio::sync::mpsc::{self, Receiver, Sender};
 
 pub use self::pcapng::Direction;
 
-/// Frames that may wait for the reader.
+/// The maximum number of frames in the queue.
 const QUEUE_FRAMES: usize = 16_384;
 
-/// Bytes of frames that may wait for the reader. That much memory is used only when the reader is so late.
+/// The maximum number of frame bytes in the queue. The memory is used only if the reader falls that far
+/// behind.
 const QUEUE_BYTES: usize = 8 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "another capture is running; there is one at a time: wait for its end, or stop its `cli overlay datapath --pcap`"
+    "another capture is running, and only one can run at a time: wait for it to finish, or stop its `cli overlay datapath --pcap`"
 )]
 pub struct Busy;
 
-/// Takes the frames to capture from all workers.
+/// The capture point that all workers share. It queues their frames while a capture is running.
 #[derive(Debug, Default)]
 pub struct Capture {
     on: AtomicBool,
@@ -59,15 +60,15 @@ struct QueueLevel {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CapturedFrame {
     pub direction: Direction,
-    /// When, since 1970.
+    /// The time since the Unix epoch.
     pub time: Duration,
-    /// Its own length, from the Ethernet header on.
+    /// The frame's original length, including the Ethernet header.
     pub length: usize,
-    /// What is kept of it.
+    /// The frame, truncated to `snaplen`.
     pub data: Vec<u8>,
-    /// Frames that did not fit since the one before.
+    /// The number of frames since the previous one that were lost because the queue was full.
     pub missing: u64,
-    /// Why it was dropped; else empty.
+    /// The reason if the data path dropped the frame, otherwise empty.
     pub comment: String,
 }
 
@@ -76,15 +77,16 @@ impl Capture {
         Self::default()
     }
 
-    /// Whether a capture runs: one relaxed load, so a worker may notice a change a moment late.
+    /// Returns whether a capture is running. This is a relaxed load, so a worker may notice a change slightly
+    /// late.
     #[inline]
     pub fn is_on(&self) -> bool {
         self.on.load(Ordering::Relaxed)
     }
 
-    /// Offers a frame, which consists of `parts` one after the other and begins with the Ethernet header (a vnet header
-    /// does not belong to it). `time` is only called during a capture. Never blocks; a frame that does not fit is
-    /// counted.
+    /// Captures the frame that consists of `parts`. It must begin with the Ethernet header, without a
+    /// virtio-net header. `time` is called only during a capture. Never blocks: a frame that does not fit
+    /// into the queue is only counted.
     #[inline]
     pub fn frame(&self, direction: Direction, time: impl FnOnce() -> SystemTime, parts: &[&[u8]]) {
         if self.is_on() {
@@ -92,7 +94,8 @@ impl Capture {
         }
     }
 
-    /// The same for a dropped frame; `comment` gives the reason, and is only called during a capture.
+    /// Captures a frame that the data path has dropped. `comment` returns the reason, and is called only
+    /// during a capture.
     #[inline]
     pub fn dropped(
         &self,
@@ -108,7 +111,7 @@ impl Capture {
 
     #[cold]
     fn offer(&self, direction: Direction, time: SystemTime, comment: String, parts: &[&[u8]]) {
-        // The lock is taken only while a capture begins or ends; this frame need not be in it.
+        // The write lock is held only while a capture starts or stops, and then this frame may be skipped.
         let Ok(session) = self.session.try_read() else { return };
         if let Some(session) = &*session {
             session.offer(direction, time, comment, parts);
@@ -139,7 +142,7 @@ impl Session {
         let place = match self.queue.try_reserve() {
             Ok(place) if self.level.admit(kept) => place,
             Ok(_) | Err(TrySendError::Full(())) => return self.level.miss(),
-            // It has just been stopped.
+            // The capture has just been stopped.
             Err(TrySendError::Closed(())) => return,
         };
         let mut data = Vec::with_capacity(kept);
@@ -163,7 +166,7 @@ impl QueueLevel {
     }
 }
 
-/// The capture that runs. Dropping it ends the capture.
+/// The receiving end of the running capture. Dropping it stops the capture.
 #[derive(Debug)]
 pub struct CaptureReader {
     capture: Arc<Capture>,
@@ -172,8 +175,8 @@ pub struct CaptureReader {
 }
 
 impl CaptureReader {
-    /// Waits for frames and appends what has come, `most` at a time, to `frames`. Nothing comes only after
-    /// [`CaptureReader::stop`], when the queue is empty. Cancelling it loses nothing.
+    /// Waits for frames, and appends up to `limit` of them to `frames`. It appends none only after
+    /// [`CaptureReader::stop`], once the queue is empty. This method is cancel safe.
     pub async fn receive(&mut self, frames: &mut Vec<CapturedFrame>, most: usize) {
         let before = frames.len();
         self.queue.recv_many(frames, most).await;
@@ -181,13 +184,13 @@ impl CaptureReader {
         self.level.queued.fetch_sub(bytes, Ordering::Relaxed);
     }
 
-    /// Takes no more frames; those in the queue can still be received, and no other capture can begin yet.
+    /// Stops accepting frames. Those in the queue can still be received, and no other capture can begin yet.
     pub fn stop(&mut self) {
         self.capture.on.store(false, Ordering::Relaxed);
         self.queue.close();
     }
 
-    /// Frames that found no place since the last one in the queue.
+    /// Returns the number of frames that were lost after the last queued one.
     pub fn missing(&self) -> u64 {
         self.level.missing.load(Ordering::Relaxed)
     }

@@ -17,14 +17,15 @@
 //! All numbers are little endian, which the section header declares. Times are nanoseconds since 1970. The functions
 //! append to a buffer; [`Scanner`] finds the blocks in a stream.
 //!
-//! The crate `pcap-file` would replace only the writing, for three more crates: a capture's limit needs each block's length in advance.
+//! The crate `pcap-file` is not used. It would add three dependencies and replace only the writing, while the
+//! size limit of a capture needs each block's length in advance.
 
 use std::time::Duration;
 
 /// The link type of frames that begin with an Ethernet header (`LINKTYPE_ETHERNET`).
 pub const LINKTYPE_ETHERNET: u16 = 1;
 
-/// The longest block that [`Scanner`] takes for one: a frame of 64 KB and its options, with room to spare.
+/// The largest block that [`Scanner`] accepts. It is ample for a frame of 64 KB with its options.
 pub const MAX_BLOCK_BYTES: usize = 1 << 20;
 
 const SECTION_HEADER: u32 = 0x0a0d_0d0a;
@@ -51,12 +52,12 @@ mod option {
 /// `if_tsresol`: times count units of 10^-9 seconds.
 const NANOSECONDS: u8 = 9;
 
-/// Which way a frame went, seen from this host.
+/// The direction of a frame, as seen from this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Direction {
-    /// It came from a peer and goes to the device.
+    /// From a peer to the device.
     Inbound,
-    /// It came from the device and goes to a peer.
+    /// From the device to a peer.
     Outbound,
 }
 
@@ -70,8 +71,9 @@ impl Direction {
     }
 }
 
-/// Appends the two blocks that a file begins with. `name` and `description` are of the interface, `application` is the
-/// program; texts longer than 255 bytes are cut. `snaplen` is the most bytes that are kept of a frame.
+/// Appends the section header and the interface description that begin a file. `name` and `description` refer
+/// to the interface, and `application` to the writing program. Each is truncated to 255 bytes. `snaplen` is
+/// the maximum captured length of a frame.
 pub fn begin(out: &mut Vec<u8>, application: &str, name: &str, description: &str, snaplen: u32) {
     block(out, SECTION_HEADER, |out| {
         out.extend(BYTE_ORDER.to_le_bytes());
@@ -92,9 +94,9 @@ pub fn begin(out: &mut Vec<u8>, application: &str, name: &str, description: &str
     });
 }
 
-/// Appends one frame. `time` is since 1970, `length` the frame's own length, `data` what is kept of it, `missing` how
-/// many frames were lost since the frame before, and `comment` what there is to say of it, perhaps nothing; it is cut
-/// after 255 bytes.
+/// Appends one frame. `time` counts from the Unix epoch, `length` is the frame's original length, and `data`
+/// is its captured part. `missing` is the number of frames lost since the previous one. `comment` may be
+/// empty, and is truncated to 255 bytes.
 pub fn packet(
     out: &mut Vec<u8>,
     direction: Direction,
@@ -122,7 +124,7 @@ pub fn packet(
     });
 }
 
-/// How many bytes [`packet`] appends for `kept` bytes of a frame.
+/// Returns the number of bytes that [`packet`] appends for a frame of this captured length.
 pub fn packet_bytes(kept: usize, missing: u64, comment: &str) -> usize {
     let dropcount = if missing > 0 { 12 } else { 0 };
     let comment = if comment.is_empty() { 0 } else { 4 + cut(comment).len().next_multiple_of(4) };
@@ -153,7 +155,7 @@ fn block(out: &mut Vec<u8>, kind: u32, body: impl FnOnce(&mut Vec<u8>)) {
     out[start + 4..start + 8].copy_from_slice(&length);
 }
 
-/// The upper half first, whatever the byte order.
+/// Appends a timestamp. pcapng puts the upper 32 bits first in either byte order.
 fn timestamp(out: &mut Vec<u8>, time: Duration) {
     let nanoseconds = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX).to_le_bytes();
     out.extend_from_slice(&nanoseconds[4..]);
@@ -172,7 +174,7 @@ fn text(out: &mut Vec<u8>, code: u16, value: &str) {
     push_option(out, code, cut(value).as_bytes());
 }
 
-/// At most 255 bytes, and whole letters.
+/// Truncates a string to at most 255 bytes, at a character boundary.
 fn cut(value: &str) -> &str {
     let mut length = value.len().min(255);
     while !value.is_char_boundary(length) {
@@ -190,30 +192,30 @@ fn pad(out: &mut Vec<u8>, written: usize) {
 pub enum ScanError {
     #[error("the stream is not pcapng")]
     NotPcapng,
-    /// A block's length is not one that a block can have, or its two lengths differ.
+    /// A block's length is invalid, or its two length fields differ.
     #[error("a block of the capture is damaged: its length reads {0}")]
     Length(u32),
 }
 
-/// Finds the blocks in a stream that comes in pieces, and keeps count. It never holds more than one block that is not
-/// complete yet.
+/// Splits a pcapng stream into blocks as its chunks arrive, and counts the packets. It buffers at most one
+/// incomplete block.
 #[derive(Debug, Default)]
 pub struct Scanner {
     pending: Vec<u8>,
     begun: bool,
     pub packets: u64,
-    /// Frames missing between those seen, and once the end is there, after them.
+    /// The number of lost frames so far. After the final block it includes those lost after the last packet.
     pub missing: u64,
-    /// Whether the block that ends a capture was there.
+    /// Whether the final statistics block has been seen.
     pub complete: bool,
 }
 
 impl Scanner {
-    /// Takes the next piece of the stream and appends the blocks that it completes to `out`, whole ones only, so that
-    /// `out` can be written to a file that is readable at any time.
+    /// Consumes the next chunk of the stream, and appends the completed blocks to `out`. A file that is
+    /// written from `out` is therefore readable at any time.
     ///
     /// # Errors
-    /// When the stream is not such a capture. The complete blocks before that are in `out`.
+    /// Fails if the stream is not valid pcapng. The complete blocks before the error are in `out`.
     pub fn feed(&mut self, piece: &[u8], out: &mut Vec<u8>) -> Result<(), ScanError> {
         self.pending.extend_from_slice(piece);
         let mut done = 0;
@@ -231,7 +233,7 @@ impl Scanner {
         outcome
     }
 
-    /// The length of the block that `bytes` begins with; `None` if it is not all there.
+    /// Returns the length of the block at the start of `bytes`, or `None` if the block is incomplete.
     fn next(&self, bytes: &[u8]) -> Result<Option<usize>, ScanError> {
         let Some(kind) = number(bytes, 0) else { return Ok(None) };
         if !self.begun && kind != SECTION_HEADER {
@@ -275,7 +277,7 @@ fn number(bytes: &[u8], at: usize) -> Option<u32> {
     bytes.get(at..)?.first_chunk().copied().map(u32::from_le_bytes)
 }
 
-/// The value of an option of 8 bytes.
+/// Returns the value of the 8-byte option with the code `wanted`.
 fn value(mut options: &[u8], wanted: u16) -> Option<u64> {
     loop {
         let (head, rest) = options.split_first_chunk::<4>()?;

@@ -1,4 +1,5 @@
-//! Turns a running capture into a pcapng file, piece by piece, and ends it at the first limit that is reached.
+//! Streams a running packet capture as a pcapng file for `cli overlay datapath --pcap`, and stops it when one
+//! of its [`Limits`] is reached.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -8,22 +9,22 @@ use tokio::time::{Instant, timeout_at};
 use super::pcapng;
 use super::{Busy, Capture, CaptureReader, CapturedFrame};
 
-/// Frames that are made into one piece of the file.
+/// The maximum number of frames in one chunk of the file.
 const BATCH: usize = 64;
 
-/// When a capture ends. The first limit that is reached ends it.
+/// The limits of a capture. It stops at the first limit that is reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
     pub packets: u64,
-    /// Length of the file. It is never longer.
+    /// The maximum size of the file.
     pub bytes: u64,
-    /// Time that it takes, in seconds.
+    /// The maximum duration.
     pub seconds: u64,
-    /// Bytes that are kept of each frame.
+    /// The maximum number of bytes that are captured of each frame.
     pub snaplen: u64,
 }
 
-/// One of [`Limits`], as it is called in the query of a request.
+/// The query parameter, default and range of one of the [`Limits`].
 struct Limit {
     name: &'static str,
     default: u64,
@@ -38,21 +39,21 @@ const LIMITS: [Limit; 4] = [
     Limit { name: "snaplen", default: 262_144, least: 14, most: 262_144 },
 ];
 
-/// Why a query does not say what to capture.
+/// Why the query string of a capture request is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LimitError {
-    #[error("{0:?} is no parameter of a capture: it takes packets=N, bytes=N, seconds=N and snaplen=N")]
+    #[error("{0:?} is not a capture parameter: use packets=N, bytes=N, seconds=N and snaplen=N")]
     Unknown(String),
     #[error("{0} is given more than once")]
     Twice(&'static str),
-    /// Not a number, or not one that may be.
+    /// The value is not a number, or is out of range.
     #[error("{name}={value}: must be a number from {least} to {most} (default {default})")]
     Value {
         name: &'static str,
         value: String,
         least: u64,
         most: u64,
-        /// What it is when it is not given.
+        /// The value that applies if the parameter is omitted.
         default: u64,
     },
 }
@@ -64,17 +65,17 @@ impl Default for Limits {
 }
 
 impl From<[u64; 4]> for Limits {
-    /// In the order packets, bytes, seconds, snaplen.
+    /// Takes the values in the order packets, bytes, seconds, snaplen.
     fn from([packets, bytes, seconds, snaplen]: [u64; 4]) -> Self {
         Self { packets, bytes, seconds, snaplen }
     }
 }
 
 impl Limits {
-    /// Reads the query of a request: `packets=100&seconds=5`. What is not mentioned has its default.
+    /// Parses a query string such as `packets=100&seconds=5`. Omitted limits get their defaults.
     ///
     /// # Errors
-    /// An unknown name, a name given twice, or a value out of its range; the text says what would be right.
+    /// An unknown name, a name given twice, or a value out of its range; the message says what is allowed.
     pub fn parse(query: &str) -> Result<Self, LimitError> {
         let mut values = [None; LIMITS.len()];
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
@@ -91,16 +92,16 @@ impl Limits {
         Ok(Self::from(std::array::from_fn(|_| given.next().unwrap_or_default())))
     }
 
-    /// Reads one value, by its name in a query.
+    /// Parses the value of the query parameter `name`.
     ///
     /// # Errors
-    /// As [`Limits::parse`].
+    /// Fails if the name is unknown or the value is out of range.
     pub fn value(name: &str, value: &str) -> Result<u64, LimitError> {
         let unknown = || LimitError::Unknown(name.to_owned());
         LIMITS.iter().find(|limit| limit.name == name).ok_or_else(unknown)?.parse(value)
     }
 
-    /// The query that [`Limits::parse`] reads.
+    /// Formats the limits as a query string for [`Limits::parse`].
     pub fn query(self) -> String {
         let Self { packets, bytes, seconds, snaplen } = self;
         format!("packets={packets}&bytes={bytes}&seconds={seconds}&snaplen={snaplen}")
@@ -118,7 +119,7 @@ impl Limit {
     }
 }
 
-/// Makes a file of frames and knows when it is full.
+/// Encodes frames as pcapng, and enforces the packet and size limits.
 #[derive(Debug)]
 pub struct CaptureFile {
     limits: Limits,
@@ -128,7 +129,7 @@ pub struct CaptureFile {
 }
 
 impl CaptureFile {
-    /// Appends the file's beginning; `device` and `description` say where the frames come from.
+    /// Appends the file header; `device` and `description` say where the frames come from.
     pub fn begin(limits: Limits, device: &str, description: &str, out: &mut Vec<u8>) -> Self {
         let before = out.len();
         let application = concat!("overlayd ", env!("CARGO_PKG_VERSION"));
@@ -137,7 +138,8 @@ impl CaptureFile {
         Self { limits, packets: 0, bytes: (out.len() - before) as u64, missing: 0 }
     }
 
-    /// Appends a frame, or nothing and `false` if it is one too many. The end of the file has its place in any case.
+    /// Appends a frame. Returns `false` and appends nothing if that would exceed a limit. Space for the final
+    /// block is always reserved.
     pub fn packet(&mut self, frame: &CapturedFrame, out: &mut Vec<u8>) -> bool {
         let bytes = pcapng::packet_bytes(frame.data.len(), frame.missing, &frame.comment) as u64;
         if self.is_full() || self.bytes + bytes + pcapng::END_BYTES as u64 > self.limits.bytes {
@@ -152,31 +154,32 @@ impl CaptureFile {
         true
     }
 
-    /// Whether it has all the packets that it was to have.
+    /// Returns whether the packet limit has been reached.
     pub fn is_full(&self) -> bool {
         self.packets >= self.limits.packets
     }
 
-    /// Appends the file's end: `now` since 1970, and how many more frames are missing after the last.
+    /// Appends the final block. `now` counts from the Unix epoch, and `missing` is the number of frames lost
+    /// after the last one.
     pub fn end(&self, now: Duration, missing: u64, out: &mut Vec<u8>) {
         pcapng::end(out, now, self.packets, self.missing + missing);
     }
 }
 
-/// A capture on its way into a file.
+/// A running capture that yields its pcapng file in chunks.
 #[derive(Debug)]
 pub struct Recording {
     reader: CaptureReader,
     file: CaptureFile,
     deadline: Instant,
     frames: Vec<CapturedFrame>,
-    /// The file's beginning, until it is fetched.
+    /// The file header, until it has been returned as the first chunk.
     begin: Option<Vec<u8>>,
     over: bool,
 }
 
 impl Recording {
-    /// Starts a capture; the time that it may take begins now.
+    /// Starts a capture. Its time limit counts from now.
     ///
     /// # Errors
     /// [`Busy`] while another one runs.
@@ -193,7 +196,8 @@ impl Recording {
         Ok(Self { reader, file, deadline, frames: Vec::new(), begin: Some(begin), over: false })
     }
 
-    /// The next piece of the file as soon as there is one; the first comes at once. `None` after the last.
+    /// Waits for the next chunk of the file. The header is returned immediately, and `None` follows the last
+    /// chunk.
     pub async fn next(&mut self) -> Option<Vec<u8>> {
         if self.over {
             return None;
@@ -208,16 +212,16 @@ impl Recording {
         let all_fit = self.frames.drain(..).all(|frame| file.packet(&frame, &mut piece));
         if drained || !all_fit || file.is_full() {
             self.over = true;
-            // What comes after a full file was not asked for, so it is not missing.
+            // Frames that arrive after the file is full were not requested, so they do not count as lost.
             let missing = if drained { self.reader.missing() } else { 0 };
             file.end(now(), missing, &mut piece);
         }
         Some(piece)
     }
 
-    /// Waits for frames. There are none only when time is up and the queue is empty.
+    /// Waits for frames. `self.frames` stays empty only if the deadline has passed and the queue is drained.
     async fn fetch(&mut self) {
-        // A queue that is never empty would hide from `timeout_at` that time is up.
+        // Check the deadline first, because `timeout_at` never fires while the queue has frames.
         if Instant::now() < self.deadline
             && timeout_at(self.deadline, self.reader.receive(&mut self.frames, BATCH)).await.is_ok()
         {
@@ -283,7 +287,7 @@ mod tests {
         for (query, text) in [
             (
                 "packet=3",
-                "\"packet\" is no parameter of a capture: it takes packets=N, bytes=N, seconds=N and snaplen=N",
+                "\"packet\" is not a capture parameter: use packets=N, bytes=N, seconds=N and snaplen=N",
             ),
             ("seconds=1&packets=2&seconds=1", "seconds is given more than once"),
             ("packets=0", "packets=0: must be a number from 1 to 1000000 (default 1000)"),
@@ -318,7 +322,7 @@ mod tests {
             assert!(bytes.len() <= 4096, "{size}: {}", bytes.len());
             assert!(
                 bytes.len() + pcapng::packet_bytes(size, 1, "123456") > 4096,
-                "{size}: there was place for one more"
+                "{size}: there was space for one more"
             );
             let scanner = scan(&bytes);
             assert_eq!((scanner.packets, scanner.missing), (fitted, fitted / 2 + 3));

@@ -1,4 +1,5 @@
-//! Starts and stops the worker threads, one for each queue of the device.
+//! Starts and stops the worker threads of the user-space data path. There is one worker for each queue of the
+//! TAP device, and it moves packets between that queue and its UDP sockets.
 
 mod outbox;
 pub mod packet_io;
@@ -27,7 +28,7 @@ use crate::packet::decap::DecapSettings;
 use crate::packet::encap::EncapSettings;
 use crate::packet::forwarding::Shared;
 
-/// Datagrams that one send may carry: `UDP_MAX_SEGMENTS` of kernels before 6.9.
+/// The maximum number of datagrams in one send: `UDP_MAX_SEGMENTS` of kernels before 6.9.
 const SEGMENTS: u16 = 64;
 
 #[derive(Debug, Clone)]
@@ -39,9 +40,9 @@ pub struct EngineSettings {
     pub mtu: Mtu,
     /// How long a worker polls for packets before it sleeps; zero disables polling.
     pub spin: Duration,
-    /// CPUs for the workers in turn; empty leaves them to the scheduler.
+    /// The CPUs to which the workers are pinned, round robin. If it is empty, they are not pinned.
     pub cpus: Vec<usize>,
-    /// Whether frames must come from a known VTEP's hardware address and that VTEP's underlay address.
+    /// Whether frames must come from a known VTEP's MAC address and that VTEP's underlay address.
     pub source_check: bool,
     /// Whether the sockets split bursts (`UDP_SEGMENT`).
     pub split_bursts: bool,
@@ -49,7 +50,7 @@ pub struct EngineSettings {
     pub udp_super_frames: bool,
 }
 
-/// One queue of the device and its sockets; one worker each.
+/// One queue of the TAP device with its sockets. Each worker owns one.
 #[derive(Debug)]
 pub struct Queue {
     pub tap: Tap,
@@ -57,7 +58,8 @@ pub struct Queue {
 }
 
 impl Queue {
-    /// The descriptors that must stay open for packets to queue up. The others are closed.
+    /// Returns the descriptors that must stay open so that packets are queued during a restart, and closes
+    /// the others.
     pub fn into_files(self) -> impl Iterator<Item = OwnedFd> {
         std::iter::once(self.tap.into()).chain(self.sockets.receive.into_files())
     }
@@ -67,11 +69,11 @@ impl Queue {
     }
 }
 
-/// A running data plane. Dropping it stops and joins the workers; the device stays.
+/// The running user-space data path. Dropping it stops and joins the workers, but keeps the device.
 pub struct Engine {
     workers: Vec<Handle>,
     stop: Arc<AtomicBool>,
-    /// The queues of workers that were told to stop.
+    /// The channel through which stopped workers return their queues.
     left: Receiver<Queue>,
 }
 
@@ -118,11 +120,11 @@ impl Engine {
             let name = format!("datapath-{number}");
             let thread = thread::Builder::new().name(name).spawn(move || {
                 pin(number, cpu);
-                // Made here, so that its memory is local to the CPU it runs on.
+                // Create the worker on its own thread, so that its memory is local to its CPU.
                 let ports = (queue.tap, queue.sockets);
                 let worker = Worker::new(ports, encap, decap, (spin, port), common, shared);
                 match worker.run() {
-                    // The receiver may be gone.
+                    // The engine may already have been dropped.
                     Ok((tap, sockets)) => drop(leave.send(Queue { tap, sockets })),
                     Err(error) => error!(worker = number, "a worker of the data path has stopped: {error}"),
                 }
@@ -147,7 +149,7 @@ impl Engine {
         if queues.len() == workers { queues } else { Vec::new() }
     }
 
-    /// False once a worker has ended, because its device was deleted.
+    /// Returns `false` once a worker has exited because its device was deleted.
     pub fn is_running(&self) -> bool {
         self.workers.iter().all(|worker| !worker.thread.is_finished())
     }
@@ -165,7 +167,7 @@ fn pin(worker: usize, cpu: Option<usize>) {
         warn!(
             worker,
             cpu,
-            "flag -datapath-cpus: worker {worker} cannot be pinned to CPU {cpu} and runs on any: {error}"
+            "flag -datapath-cpus: worker {worker} cannot be pinned to CPU {cpu} and runs unpinned: {error}"
         );
     }
 }

@@ -1,5 +1,8 @@
-//! Sends the bursts of a batch through the sockets and counts the results. When the kernel refuses to split a burst,
-//! its datagrams are sent one by one.
+//! The transmit step of a worker in the user-space data path: sends a batch of encapsulated frames through
+//! the UDP sockets, and counts the results.
+//!
+//! A *burst* is a series of equally long datagrams to one peer, sent as one message with UDP GSO. If the
+//! kernel refuses to segment a burst, its datagrams are sent one by one.
 
 use std::io::IoSlice;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -14,14 +17,14 @@ use crate::packet::chain::recycle;
 use crate::packet::encap::{Burst, Encap};
 use crate::packet::forwarding::ForwardingTable;
 
-/// What is to be sent.
+/// The bursts to send, with the buffers and the forwarding table that they refer to.
 pub(crate) struct Batch<'a> {
     pub(crate) encap: &'a Encap,
     pub(crate) frames: &'a [Box<[u8]>],
     pub(crate) table: &'a ForwardingTable,
 }
 
-/// Keeps the allocations between batches.
+/// Sends batches, and reuses its allocations between them.
 pub(crate) struct Outbox {
     slices: Vec<IoSlice<'static>>,
     messages: Vec<Message<'static>>,
@@ -29,12 +32,12 @@ pub(crate) struct Outbox {
 }
 
 impl Outbox {
-    /// To peers' `port`.
+    /// Creates an outbox that sends to this UDP port of the peers.
     pub(crate) fn new(port: u16) -> Self {
         Self { slices: Vec::with_capacity(4096), messages: Vec::with_capacity(256), port }
     }
 
-    /// Sends everything, in the order of each flow: a flow has one socket.
+    /// Sends all bursts of the batch. Each flow stays in order, because it always uses the same socket.
     pub(crate) fn send<U: Underlay>(&mut self, underlay: &mut U, batch: &Batch<'_>, counters: &Counters) {
         let bursts = batch.encap.bursts();
         let mut slices = recycle(std::mem::take(&mut self.slices));
@@ -72,6 +75,8 @@ impl Outbox {
     }
 }
 
+/// Sends `messages` through one socket, and continues after any that fails. `bursts` yields the burst of each
+/// message, for counting.
 fn hand_over<'a, U: Underlay>(
     underlay: &mut U,
     socket: u32,
@@ -110,13 +115,14 @@ fn sent(burst: &Burst, datagrams: usize, table: &ForwardingTable, counters: &Cou
     if datagrams == 0 {
         return;
     }
-    // All but the last are equally long; how a part of them adds up need not be exact.
+    // If only some datagrams were sent, their share of the bytes is an estimate, because the last datagram
+    // may be shorter.
     let all = usize::from(burst.datagrams);
     let bytes = (burst.chain.bytes - all * vxlan::HEADER_BYTES) * datagrams / all;
     count_sent(burst, datagrams, bytes, table, counters);
 }
 
-/// `bytes` of inner frames, as they are on the wire.
+/// Updates the worker's and the peer's counters. `bytes` is the length of the inner frames on the wire.
 fn count_sent(burst: &Burst, datagrams: usize, bytes: usize, table: &ForwardingTable, counters: &Counters) {
     counters.encap.add(datagrams as u64, bytes as u64);
     counters.segments_per_send.record(datagrams);
@@ -129,7 +135,7 @@ fn dropped(burst: &Burst, datagrams: usize, why: SendRefusal, table: &Forwarding
     table.entry(burst.peer).counters.count_drop(datagrams as u64);
 }
 
-/// As [`recycle`].
+/// Clears the vector and returns its allocation with a new lifetime, as [`recycle`] does for slices.
 fn recycle_messages<'a>(mut messages: Vec<Message<'_>>) -> Vec<Message<'a>> {
     messages.clear();
     let none = || Message { to: (Ipv4Addr::UNSPECIFIED, 0).into(), parts: &[], segment: None, ecn: 0 };

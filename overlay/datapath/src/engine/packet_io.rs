@@ -1,5 +1,5 @@
-//! What a worker reads packets from and writes them to, as traits: [`TapQueue`] for the device, [`Underlay`] for the
-//! sockets. Tests replace both with memory.
+//! The I/O traits of a worker in the user-space data path: [`TapQueue`] for the TAP device, and [`Underlay`]
+//! for the UDP sockets. Tests replace both with in-memory fakes.
 
 use std::io::{self, IoSlice};
 
@@ -9,46 +9,49 @@ use crate::kernel::wait::{EventFd, Ready, wait};
 
 /// One queue of the device.
 pub trait TapQueue {
-    /// Reads one frame behind its virtio-net header; `None` when there is none now.
+    /// Reads one frame, preceded by its virtio-net header. Returns `None` if no frame is waiting.
     ///
     /// # Errors
     /// `EINVAL`: the header cannot express how to segment the frame, and the kernel has dropped it. Any other: the
-    /// device is gone.
+    /// device was removed.
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<Option<usize>>;
 
     /// Writes one frame, its virtio-net header first.
     ///
     /// # Errors
-    /// It was not taken.
+    /// Fails if the device does not accept the frame.
     fn write(&mut self, parts: &[IoSlice<'_>]) -> io::Result<()>;
 }
 
+/// A worker's UDP sockets on the network between the hosts.
 pub trait Underlay {
-    /// How many sockets there are to send through.
+    /// Returns the number of transmit sockets.
     fn sockets(&self) -> u32;
 
-    /// Receives what is there, one datagram (or several, coalesced) into each buffer.
+    /// Receives the waiting datagrams. Each buffer gets one datagram, or several coalesced ones.
     ///
     /// # Errors
     /// The socket is broken.
     fn receive(&mut self, buffers: &mut [Box<[u8]>], out: &mut Vec<Received>) -> io::Result<usize>;
 
-    /// How many datagrams (or coalesced runs) were lost so far because the receive buffer was full, modulo 2^32.
+    /// Returns how many datagrams (or coalesced runs) were lost so far because the receive buffer was full, modulo 2^32.
     fn overflows(&self) -> u32;
 
-    /// Sends through one socket. Returns how many messages were taken, and why the next one was not.
+    /// Sends through one socket. Returns the number of messages that were sent, and the error for the next
+    /// one.
     fn send(&mut self, socket: u32, messages: &[Message<'_>]) -> (usize, Option<io::Error>);
 
-    /// Sends the datagrams of one message one by one. Returns how many were taken, and why another one was not.
+    /// Sends the datagrams of one message individually. Returns the number that were sent, and the error for
+    /// the next one.
     fn send_plain(&mut self, socket: u32, message: &Message<'_>) -> (usize, Option<io::Error>);
 }
 
 /// Waits for packets from the device or the underlay.
 pub trait Sleep<U: Underlay>: TapQueue {
-    /// Sleeps until there is something to read here or there, or `wake` is signalled.
+    /// Sleeps until the device or the underlay is readable, or `wake` is signalled.
     ///
     /// # Errors
-    /// Sleeping is not possible.
+    /// Fails if polling fails.
     fn sleep(&self, underlay: &U, wake: &EventFd) -> io::Result<Ready>;
 }
 
@@ -66,7 +69,7 @@ impl TapQueue for Tap {
 #[derive(Debug)]
 pub struct Sockets {
     pub receive: Receive,
-    /// One is chosen by the flow.
+    /// The flow hash selects one of these sockets.
     pub transmit: Vec<Transmit>,
 }
 

@@ -1,19 +1,22 @@
-//! How long a worker polls for more packets before it sleeps (the spin budget). The caller passes the times.
+//! Adaptive busy polling for the user-space data path: decides how long a worker polls for more packets
+//! before it sleeps (the spin budget). The caller passes the times, so this module reads no clock.
 //!
 //! Waking a thread costs more than handling a packet, so a worker polls for a while after it had work. That pays only
 //! if packets arrive soon. So the budget doubles when a packet arrives while polling, and halves when none does.
 //! Without traffic it is zero and the worker sleeps.
 //!
-//! A request and its reply can be so far apart, only because each hop wakes a thread, that polling would never begin.
-//! Therefore a packet that arrives soon after the worker fell asleep, within [`REACH`] times the maximum, sets the
-//! budget to the maximum. Steady traffic at that distance costs at most one part in [`REACH`] of a CPU.
+//! In request-response traffic, the wake-ups along the path can alone space the packets so far apart that
+//! polling would never start. So the budget jumps to its maximum if a packet arrives after a sleep of at most
+//! [`WAKEUP_FACTOR`] times that maximum. Steady traffic at that interval costs at most 1/[`WAKEUP_FACTOR`] of
+//! a CPU.
 
 use std::time::Duration;
 
 /// The smallest budget that is not zero.
 const STEP: Duration = Duration::from_micros(5);
 
-/// How much longer than the cap a pause may be that might be due to the wake-ups alone: a round trip has four.
+/// A sleep of up to this multiple of the cap may be due to wake-up latency alone, because a round trip has
+/// four wake-ups.
 const REACH: u32 = 4;
 
 /// The budget of one worker.
@@ -24,22 +27,22 @@ pub(crate) struct Spin {
 }
 
 impl Spin {
-    /// A budget that never exceeds `cap`; a cap of zero means never to spin.
+    /// Creates a budget that never exceeds `cap`. A cap of zero disables spinning.
     pub(crate) fn new(cap: Duration) -> Self {
         Self { cap, budget: Duration::ZERO }
     }
 
-    /// How long to look at present.
+    /// Returns how long the worker should poll now.
     pub(crate) fn budget(&self) -> Duration {
         self.budget
     }
 
-    /// A packet came while looking.
+    /// Doubles the budget, because a packet arrived while polling.
     pub(crate) fn packet_found(&mut self) {
         self.budget = (self.budget * 2).max(STEP).min(self.cap);
     }
 
-    /// Nothing came within the budget.
+    /// Halves the budget, because no packet arrived within it.
     pub(crate) fn nothing_found(&mut self) {
         self.budget /= 2;
         if self.budget < STEP {
@@ -47,7 +50,7 @@ impl Spin {
         }
     }
 
-    /// A packet came after sleeping this long.
+    /// Sets the budget to its cap if a packet arrived after only a short sleep.
     pub(crate) fn woken_after(&mut self, slept: Duration) {
         if slept <= self.cap * REACH {
             self.budget = self.cap;

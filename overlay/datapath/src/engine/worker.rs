@@ -1,4 +1,5 @@
-//! A worker: one thread with one queue of the device and its sockets, which moves packets in both directions.
+//! A worker thread of the user-space data path. It owns one queue of the TAP device and a set of UDP sockets,
+//! and moves packets between them in both directions.
 //!
 //! ```text
 //! loop: read the TAP until it is empty or the batch is full -> encapsulate -> send
@@ -9,7 +10,7 @@
 //! It allocates all its memory at the start, and holds no lock while it moves packets: the forwarding table never
 //! changes (the worker takes a new one between batches), and no other thread writes its counters.
 
-#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock to bound its spinning")]
+#![expect(clippy::disallowed_methods, reason = "this I/O module reads the clock to limit busy polling")]
 
 use std::io::{self, IoSlice};
 use std::sync::Arc;
@@ -33,23 +34,24 @@ use crate::packet::forwarding::{ForwardingTable, Shared};
 use crate::packet::vnet::{LEN as VNET_BYTES, Vnet};
 use crate::rate_limit::RateLimit;
 
-/// Frames read from the TAP before they are sent.
+/// The maximum number of frames that are read from the TAP before they are sent.
 const TAP_BATCH: usize = 64;
-/// Bytes read from the TAP before they are sent: waiting for more would only delay the first.
+/// A batch is also sent once it has this many bytes, because reading more would only delay its first frame.
 const TAP_BATCH_BYTES: usize = 128 * 1024;
-/// Receive buffers given to one system call, at least and at most: many for small packets, few for coalesced ones.
+/// The minimum and maximum number of receive buffers per system call. Small packets get many, and coalesced
+/// ones few.
 const RECEIVE_MIN: usize = 8;
 const RECEIVE_MAX: usize = 32;
-/// "Fragmentation needed" messages a worker sends within a second at most.
+/// The maximum number of "fragmentation needed" messages that a worker sends per second.
 const TOO_BIG_PER_S: u32 = 200;
-/// Receives after which a busy worker reads the socket's count of lost datagrams. It also does so before it sleeps.
+/// A busy worker reads the socket's drop counter after this many receives. It also does so before it sleeps.
 const OVERFLOW_CHECK: u32 = 256;
 /// Delay before a socket that failed is used again.
 const RECEIVE_RETRY: Duration = Duration::from_millis(10);
 /// Consecutive read errors after which the device counts as broken.
 const MAX_READ_ERRORS: u32 = 1000;
 
-/// What all workers of an engine share.
+/// The state that all workers of an engine share.
 pub(crate) struct Common {
     pub(crate) table: Arc<Shared>,
     pub(crate) capture: Arc<Capture>,
@@ -73,7 +75,7 @@ pub(crate) struct Worker<T, U> {
     buffers_offered: usize,
     /// The socket's count of lost datagrams when it was last read.
     overflows: u32,
-    /// Receives since then.
+    /// The number of receives since `overflows` was read.
     receives_unchecked: u32,
     outbox: Outbox,
     slices: Vec<IoSlice<'static>>,
@@ -120,12 +122,12 @@ impl<T: Sleep<U>, U: Underlay> Worker<T, U> {
         }
     }
 
-    /// Runs until it is told to stop, and returns what it has read from; or until its device is gone.
+    /// Moves packets until the worker is told to stop, and then returns its TAP queue and sockets.
     ///
     /// # Errors
-    /// Why the device cannot be read any more.
+    /// Fails if the device can no longer be read, for example because it was removed.
     pub(crate) fn run(mut self) -> io::Result<(T, U)> {
-        // Since when there have been no packets, and the time of the last poll.
+        // While no packets arrive: the start of the idle period, and the time of the last poll.
         let mut idle: Option<(Instant, Instant)> = None;
         while !self.common.stop.load(Ordering::Relaxed) {
             if self.move_packets()? {
@@ -217,7 +219,7 @@ impl<T: Sleep<U>, U: Underlay> Worker<T, U> {
         Ok(frames > 0 || lost)
     }
 
-    /// Whether a read error concerns only one frame, which is lost then: the kernel returns `EINVAL` for a segmentation
+    /// Returns whether a read error concerns only one frame, which is lost then: the kernel returns `EINVAL` for a segmentation
     /// that the virtio-net header cannot express (`virtio_net_hdr_from_skb`).
     fn concerns_one_frame(&mut self, error: &io::Error) -> bool {
         self.read_errors += 1;
@@ -277,14 +279,14 @@ impl<T: Sleep<U>, U: Underlay> Worker<T, U> {
         }
     }
 
-    /// Counts dropped frames with the peer that has this MAC, if one has.
+    /// Adds dropped frames to the counters of the peer with this MAC address, if there is one.
     fn count_peer_drops(&self, mac: Option<[u8; 6]>, frames: u64) {
         if let Some(peer) = mac.and_then(|mac| self.table.by_mac(mac)) {
             self.table.entry(peer).counters.count_drop(frames);
         }
     }
 
-    /// Writes the encapsulator's reply to the device.
+    /// Writes the ICMP "too big" error that the encapsulator has prepared to the device.
     fn reply(&mut self) {
         bump(&self.counters.tap_writes, 1);
         let header = Vnet::default().encode();
@@ -337,7 +339,7 @@ impl<T: Sleep<U>, U: Underlay> Worker<T, U> {
             self.decap.push(&self.table, &mut self.datagrams, datagram);
         }
         self.decap.finish(&self.datagrams);
-        // Many buffers for small packets; few for coalesced ones, which would otherwise exceed the CPU's cache.
+        // Use many buffers for small packets, and few for coalesced ones, which would otherwise exceed the CPU's cache.
         if got == buffers_offered && bytes < got * 4096 {
             self.buffers_offered = (buffers_offered * 2).min(RECEIVE_MAX);
         } else if bytes > RECEIVE_MIN * 32 * 1024 {
@@ -347,6 +349,7 @@ impl<T: Sleep<U>, U: Underlay> Worker<T, U> {
         true
     }
 
+    /// Writes the decapsulated batch to the TAP, and updates the counters.
     fn write(&mut self) {
         for (reason, peer) in self.decap.drops() {
             self.counters.count_drop(*reason, 1);
@@ -387,7 +390,7 @@ impl<T: Sleep<U>, U: Underlay> Worker<T, U> {
     }
 }
 
-/// The six bytes at an offset, if there are so many.
+/// Returns the MAC address at offset `at`, or `None` if the input is too short.
 fn mac_at<'a>(bytes: impl Iterator<Item = &'a u8>, at: usize) -> Option<[u8; 6]> {
     let mut bytes = bytes.skip(at);
     let mut mac = [0; 6];

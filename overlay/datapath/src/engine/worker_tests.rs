@@ -1,4 +1,5 @@
-//! Workers with a model of the kernel in place of device and sockets.
+//! Tests a worker thread of the user-space data path against a fake kernel, which replaces the TAP device and
+//! the UDP sockets.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -20,7 +21,7 @@ const HEADER: [u8; 8] = [8, 0, 0, 0, 0, 0, 1, 0];
 const MTU: u16 = 1450;
 const OURS: [u8; 6] = [2, 0, 0, 0, 0, 1];
 
-/// What a worker sent.
+/// A message that the worker sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Sent {
     socket: u32,
@@ -30,9 +31,9 @@ struct Sent {
     bytes: Vec<u8>,
 }
 
-/// Bytes, `UDP_GRO`, sender, ECN bits.
+/// An incoming datagram: its bytes, `UDP_GRO` segment size, sender and ECN bits.
 type Arriving = (Vec<u8>, Option<u16>, SocketAddr, u8);
-/// Why something is refused, if it is.
+/// An optional hook that decides whether an operation fails, and with which error.
 type Refuse<T> = Option<fn(&T) -> Option<Errno>>;
 
 /// The kernel's side of both the device and the sockets.
@@ -56,7 +57,7 @@ struct FakeKernel {
 }
 
 impl FakeKernel {
-    /// Does something on the kernel's side, and lets everybody look.
+    /// Runs `change` on the fake kernel's state, and wakes all waiting threads.
     fn with<T>(&self, change: impl FnOnce(&mut Kernel) -> T) -> T {
         let result = change(&mut self.kernel.lock().unwrap());
         self.changed.notify_all();
@@ -71,7 +72,7 @@ impl FakeKernel {
     }
 }
 
-/// The worker's side of it.
+/// The worker's handle to the fake kernel. It acts as both the TAP queue and the sockets.
 #[derive(Clone)]
 struct Memory(Arc<FakeKernel>);
 
@@ -162,7 +163,8 @@ impl Sleep<Memory> for Memory {
     }
 }
 
-/// A worker on its thread, and the other side of everything it has. It is stopped when dropped.
+/// A worker on its own thread, with handles to its fake kernel and shared state. Dropping it stops the
+/// worker.
 struct Rig {
     fake: Arc<FakeKernel>,
     table: Arc<Shared>,
@@ -173,7 +175,8 @@ struct Rig {
     thread: Option<JoinHandle<io::Result<()>>>,
 }
 
-/// Peers with the hardware addresses 2:0:0:0:0:2 and following, at 192.0.2.2 and following.
+/// Returns a table of `count` peers, with MAC addresses from 2:0:0:0:0:2 and IP addresses from 192.0.2.2
+/// upwards.
 fn table(count: u8) -> ForwardingTable {
     let peer = |n: u8| {
         let mac = VtepMac::try_from([2, 0, 0, 0, 0, n]).unwrap();
@@ -205,13 +208,13 @@ impl Rig {
         Self { fake, table, capture, stop, wake, counters, thread: Some(thread) }
     }
 
-    /// Frames that the host sends through the device, all there at once.
+    /// Queues frames at the TAP device, all at once.
     fn host_sends(&self, frames: impl IntoIterator<Item = Vec<u8>>) {
         self.fake.with(|kernel| kernel.to_read.extend(frames.into_iter().map(Ok)));
         self.fake.work.wake();
     }
 
-    /// Frames that arrive from the first peer, one datagram each.
+    /// Queues frames from the first peer at the socket, one per datagram.
     fn peer_sends(&self, frames: impl IntoIterator<Item = Vec<u8>>) {
         let datagram = |frame: Vec<u8>| {
             Ok(([&HEADER, &frame[..]].concat(), None, SocketAddr::new([192, 0, 2, 2].into(), 5000), 0))
@@ -255,7 +258,7 @@ impl std::ops::Drop for Rig {
     }
 }
 
-/// The inner frames of what was sent.
+/// Returns the inner frames of the sent messages.
 fn inner(sent: &[Sent]) -> Vec<Vec<u8>> {
     let cut = |sent: &Sent| {
         let length = sent.segment.map_or(sent.bytes.len(), usize::from);
@@ -377,14 +380,14 @@ mod refusals {
         packets::assert_same_flows(&inner(&sent), &expected);
         let counted = rig.counters.snapshot();
         assert_eq!((counted.gso_fallbacks, counted.encap.frames, counted.dropped_total()), (1, 9, 0));
-        // Refused, one by one, and the other flow's; the latter two go out in one call each.
+        // One call fails, one sends the single datagrams, and one sends the other flow's packet.
         assert_eq!(counted.sends, 3);
     }
 
     #[test]
     fn also_then_some_may_be_refused_and_are_counted() {
         let rig = Rig::new(Duration::ZERO);
-        // The third segment and what follows.
+        // Sending fails from the third segment on.
         rig.fake.with(|kernel| {
             kernel.refuse = Some(|sent| uncut(sent).or((sent.bytes[8 + 40] >= 10).then_some(Errno::EAGAIN)));
         });
@@ -405,7 +408,7 @@ mod refusals {
                 _ => None,
             });
         });
-        // The port is at 35; lengths differ, so that none is grouped with another.
+        // The port's low byte is at offset 35. The lengths differ, so that no two packets form a burst.
         let frames = (0..5).map(|port| out(Packet { port, ..udp(100 + usize::from(port)) }).partial());
         rig.host_sends(frames);
         assert_eq!(rig.sent().len(), 3);
@@ -533,7 +536,7 @@ fn everything_that_came_is_carried_or_counted_as_dropped() {
         ]
     );
     let peer = rig.table.current().entry(0).counters.snapshot();
-    assert_eq!(peer.dropped, 3, "spoofed, marked, and not to be cut");
+    assert_eq!(peer.dropped, 3, "spoofed source, ECN mismatch and invalid GSO size");
 }
 
 #[test]
@@ -549,7 +552,7 @@ fn a_new_table_takes_effect_with_the_next_batch() {
     assert_eq!(rig.sent()[0].to, "[2001:db8::1]:8472".parse().unwrap());
     rig.peer_sends([back(udp(9)).frame()]);
     assert!(rig.written().is_empty());
-    assert_eq!(rig.dropped(DropReason::SpoofedSource), 1, "from where it was before");
+    assert_eq!(rig.dropped(DropReason::SpoofedSource), 1, "sent from the peer's old address");
     assert_eq!(
         rig.table.current().entry(0).counters.snapshot().sent_frames,
         2,
@@ -559,7 +562,7 @@ fn a_new_table_takes_effect_with_the_next_batch() {
 
 #[test]
 fn carrying_what_was_found_while_spinning_is_not_spinning() {
-    // After the first packet it spins until it is stopped.
+    // After the first packet the worker spins until it is stopped.
     let mut rig = Rig::new(PATIENCE);
     rig.settle();
     let start = Instant::now();
@@ -586,7 +589,7 @@ fn a_worker_that_sleeps_is_stopped() {
         let mut rig = Rig::new(spin);
         rig.settle();
         assert!(rig.stop().unwrap().is_ok());
-        // At once asleep, because nothing had come: it looked once and did not spin.
+        // No packet had arrived, so the worker polled once and slept without spinning.
         let counted = rig.counters.snapshot();
         assert_eq!((counted.spins, counted.spin_ns), (0, 0));
         assert!(counted.polls == 1 && counted.receives <= 2, "{counted:?}");
@@ -628,7 +631,7 @@ async fn a_capture_shows_what_goes_no_further_and_why() {
     rig.host_sends([nobodys.whole(), out(udp(3000)).whole()]);
     rig.settle();
     let known = back(udp(1)).frame();
-    // In one buffer, as the kernel glues them: the first is fine.
+    // Two datagrams in one buffer, as UDP GRO delivers them. The first is valid.
     let glued = [&HEADER, &back(udp(9)).frame()[..], &HEADER, &strangers.frame()[..]].concat();
     let segment = u16::try_from(glued.len() / 2).unwrap();
     rig.fake.with(|kernel| {

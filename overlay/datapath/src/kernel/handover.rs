@@ -1,5 +1,7 @@
-//! What a data path leaves open when it ends, so that packets wait in it for the next one: the queues of its device, the sockets at
-//! which it received, and the maps by which networks share the port.
+//! Takes over the file descriptors of the user-space data path after a restart of overlayd.
+//!
+//! The service manager keeps the TAP queues, the receive sockets and the BPF maps for port sharing open, so
+//! packets wait in them for the next process.
 
 use std::io;
 use std::net::IpAddr;
@@ -11,9 +13,10 @@ use super::socket::{self, Receive, SocketError, Transmit};
 use super::sys;
 use super::tap::{self, Tap, TapError, TapOffloads};
 
-/// Queues that were taken over, and the sockets of each.
+/// The adopted TAP queues, the device's offloads, and the sockets of each queue.
 pub type Adopted = (Vec<Tap>, TapOffloads, Vec<(Receive, Vec<Transmit>)>);
 
+/// The configuration that the inherited descriptors must match.
 #[derive(Debug, Clone, Copy)]
 pub struct Expected<'a> {
     pub device: &'a str,
@@ -25,10 +28,10 @@ pub struct Expected<'a> {
     pub vni: Vni,
 }
 
-/// Why the files cannot be taken over.
+/// Why the descriptors cannot be taken over.
 #[derive(Debug, thiserror::Error)]
 pub enum AdoptError {
-    #[error("{queues} queues of {device} at port {port} were wanted, and {found:?} are there")]
+    #[error("expected {queues} queues of {device} at port {port}, but found {found:?} (queues, sockets)")]
     Others { device: String, queues: usize, port: u16, found: (usize, usize) },
     #[error(transparent)]
     Tap(#[from] TapError),
@@ -36,10 +39,11 @@ pub enum AdoptError {
     Socket(#[from] SocketError),
 }
 
-/// Takes over these files, in any order.
+/// Takes over the descriptors, which may be in any order.
 ///
 /// # Errors
-/// They are another device's, port's or number of queues; or the kernel refuses something. All are closed then.
+/// Fails if they do not match the expected device, port or number of queues, or if a system call fails. All
+/// descriptors are then closed.
 pub fn adopt(files: Vec<OwnedFd>, wanted: Expected<'_>) -> Result<Adopted, AdoptError> {
     let Expected { device, queues, local, port, vni } = wanted;
     let (taps, others): (Vec<_>, Vec<_>) =
@@ -55,10 +59,11 @@ pub fn adopt(files: Vec<OwnedFd>, wanted: Expected<'_>) -> Result<Adopted, Adopt
     Ok((taps, offloads, sockets))
 }
 
-/// The files that the service manager has kept for this process, with their names. There are none the second time.
+/// Returns the descriptors that the service manager has kept for this process, with their names. Later calls
+/// return none.
 ///
 /// # Errors
-/// What it has said of them in the environment makes no sense.
+/// Fails if the service manager's `LISTEN_*` environment variables are invalid.
 pub fn inherited() -> io::Result<Vec<(OwnedFd, String)>> {
     sys::inherited_files()
 }

@@ -1,5 +1,5 @@
-//! BPF programs, TAP devices, UDP sockets, and the system calls below them. What happens to a packet is decided in
-//! [`overlay_bpf`] and [`crate::packet`].
+//! The data path's interface to the kernel: the eBPF loader, TAP devices, UDP sockets, and the underlying
+//! system calls. The packet processing itself is in [`overlay_bpf`] and [`crate::packet`].
 
 pub mod handover;
 pub(crate) mod message;

@@ -1,6 +1,7 @@
-//! Copies what passes the overlay's device into a running capture, where the kernel carries the packets.
+//! Feeds a packet capture from an `AF_PACKET` socket on the overlay device. This is needed when the kernel
+//! forwards the packets, because overlayd then never sees them.
 
-#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock to say when a packet passed")]
+#![expect(clippy::disallowed_methods, reason = "this I/O module reads the clock to timestamp packets")]
 
 use std::io;
 use std::os::fd::AsRawFd as _;
@@ -18,17 +19,17 @@ use crate::capture::{Capture, Direction};
 const ALL: u16 = 3;
 /// `PACKET_OUTGOING`: a packet that this host sends.
 const OUTGOING: u8 = 4;
-/// How often it is seen that the capture is over.
+/// How often the thread checks whether the capture has ended.
 const LOOK: Duration = Duration::from_millis(200);
-/// Room for the longest super-frame.
+/// The buffer size for the largest GSO frame.
 const FRAME_BYTES: usize = 65_536 + 22;
 /// More frames than a socket holds with the kernel's default buffer.
 const EARLY_FRAMES: usize = 1024;
 
-/// Gives `capture` copies of all frames at the device until it is over, on a thread of its own.
+/// Starts a thread that copies all frames at the device into `capture`, until the capture ends.
 ///
 /// # Errors
-/// The device is gone, or the kernel lets us have no socket or thread.
+/// Fails if the device does not exist, or the socket or the thread cannot be created.
 pub fn observe(device: &str, capture: Arc<Capture>) -> io::Result<()> {
     let mut links = getifaddrs()?
         .filter(|it| it.interface_name == device)
@@ -38,7 +39,8 @@ pub fn observe(device: &str, capture: Arc<Capture>) -> io::Result<()> {
     let socket = Socket::new(Domain::PACKET, Type::RAW.cloexec(), Some(all))?;
     socket.set_read_timeout(Some(LOOK))?;
     bind(socket.as_raw_fd(), &link)?;
-    // The socket receives nothing during `bind`, so a gap would follow the frames that it has from before.
+    // Discard the frames from before `bind`. The socket receives nothing during that call, so a gap would
+    // follow them.
     for _ in 0..EARLY_FRAMES {
         if recv(socket.as_raw_fd(), &mut [0], MsgFlags::MSG_DONTWAIT).is_err() {
             break;
@@ -48,7 +50,7 @@ pub fn observe(device: &str, capture: Arc<Capture>) -> io::Result<()> {
         let mut frame = vec![0; FRAME_BYTES];
         while capture.is_on() {
             match recvfrom::<LinkAddr>(socket.as_raw_fd(), &mut frame) {
-                // Some have come from other devices before the socket was bound to this one.
+                // Skip frames that arrived from other devices before the socket was bound.
                 Ok((length, Some(from))) if from.ifindex() == link.ifindex() => {
                     let is_outgoing = from.pkttype() == OUTGOING;
                     let direction = if is_outgoing { Direction::Outbound } else { Direction::Inbound };

@@ -1,17 +1,18 @@
-//! Lets the data paths of several networks of this host receive at one UDP port, as the kernel's VXLAN devices do. The port of IPv6 is another
-//! one than that of IPv4.
+//! Lets the user-space data paths of several overlay networks on this host share one UDP port, as the
+//! kernel's VXLAN devices can. IPv4 and IPv6 ports are separate.
 //!
-//! Their sockets form a group (`SO_REUSEPORT`), over which the kernel would spread datagrams by their addresses. A BPF
-//! program on the group looks the datagram's VNI up instead, in two maps that all
+//! The sockets form an `SO_REUSEPORT` group, over which the kernel would normally spread datagrams by
+//! address. An eBPF program on the group selects the socket by VNI instead. It uses two maps, which all
 //! processes of the group fill:
 //!
 //! ```text
-//! numbers   VNI << 8 | 0..15  ->  a number    each network's own; what a process that is gone left does no harm
-//! sockets   number            ->  a socket    the kernel removes a socket when it is closed
+//! numbers   VNI << 8 | 0..15  ->  an index    per network; stale entries of an exited process are harmless
+//! sockets   index             ->  a socket    the kernel removes a socket when it is closed
 //! ```
 //!
-//! The first process makes the maps, and each gives them to the next that asks at its Unix socket, so that it finds them whoever of the
-//! others has ended since. The program comes with the second: one network alone does not need it.
+//! The first process creates the maps. Every process passes them to newcomers through its own Unix socket, so
+//! they stay available whichever processes exit. The second process attaches the program, because a single
+//! network does not need it.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -27,36 +28,39 @@ use super::programs;
 use super::shared_files::{self, SharedFiles};
 use super::sys::bpf::{self, Map, MapKind, MapSpec, Purpose};
 
-/// With room for 256 networks, running or gone.
+/// The map from VNI and slot to socket index. It has space for 256 networks, including those that have
+/// stopped.
 const NUMBERS: MapSpec = MapSpec { kind: MapKind::HASH, name: "numbers", entries: 256 * SOCKETS_EACH };
 const SOCKETS: MapSpec = MapSpec { kind: MapKind::SOCKETS, name: "sockets", entries: 1024 };
-/// The longest that the kernel is given to remove a socket from a map.
+/// How long to wait for the kernel to remove a socket from a map.
 const REMOVAL: Duration = Duration::from_millis(500);
 
 type Numbers = Map<u32, u32>;
 
-/// The maps of a port, and this process's part in them.
+/// This process's handle to the maps of a shared port.
 #[derive(Debug)]
 pub(super) struct SharedPort {
     at: (Family, u16),
     numbers: Numbers,
     sockets: Numbers,
+    /// The server that passes the maps to other processes.
     offered: Option<SharedFiles>,
 }
 
 impl SharedPort {
-    /// The maps for a port that nobody has.
+    /// Creates the maps for a port that no other process uses.
     ///
     /// # Errors
-    /// When BPF is not to be had: not in this kernel, or not for this process.
+    /// Fails if the kernel lacks BPF, or this process may not use it.
     pub(super) fn make(at: (Family, u16)) -> io::Result<Self> {
         Ok(Self { at, numbers: Map::create(NUMBERS)?, sockets: Map::create(SOCKETS)?, offered: None })
     }
 
-    /// The maps of those who have the port; `None` if they share it with nobody. Each has `limit` to answer.
+    /// Fetches the maps from a process that already uses the port. Returns `None` if no process offers them.
+    /// `timeout` applies to each process.
     ///
     /// # Errors
-    /// As [`SharedPort::make`].
+    /// Fails if the table of Unix sockets cannot be read, or no offering process supplies valid maps.
     pub(super) fn find(at: (Family, u16), limit: Duration) -> io::Result<Option<Self>> {
         let table = fs::read_to_string("/proc/thread-self/net/unix")?;
         let mut refused = None;
@@ -69,20 +73,21 @@ impl SharedPort {
         refused.map_or(Ok(None), Err)
     }
 
-    /// The maps that another process has given, if they are such maps.
+    /// Converts descriptors from another process into the two maps, after checking their types.
     fn checked(files: Vec<OwnedFd>) -> io::Result<(Numbers, Numbers)> {
         let [numbers, sockets] = <[OwnedFd; 2]>::try_from(files).map_err(|_| ErrorKind::InvalidData)?;
         Ok((Map::adopt(numbers, NUMBERS)?, Map::adopt(sockets, SOCKETS)?))
     }
 
-    /// The maps that a data path has left, with its sockets in them. `None` if these files are not such maps.
+    /// Takes over the maps of the previous process, which still contain its sockets. Returns `None` if the
+    /// descriptors are not these maps.
     pub(super) fn adopt(at: (Family, u16), mut maps: Vec<OwnedFd>) -> Option<Self> {
         maps.sort_by_key(|map| !Numbers::is(map.as_fd(), NUMBERS).unwrap_or(false));
         let (numbers, sockets) = Self::checked(maps).ok()?;
         Some(Self { at, numbers, sockets, offered: None })
     }
 
-    /// What [`SharedPort::adopt`] needs.
+    /// Returns the descriptors for [`SharedPort::adopt`].
     pub(super) fn into_maps(self) -> [OwnedFd; 2] {
         [self.numbers.into(), self.sockets.into()]
     }
@@ -91,17 +96,17 @@ impl SharedPort {
         [self.numbers.as_fd(), self.sockets.as_fd()]
     }
 
-    /// Puts the program on the port of `socket`, which others have as well.
+    /// Attaches the socket selection program to the `SO_REUSEPORT` group of `socket`.
     ///
     /// # Errors
-    /// When the kernel refuses it.
+    /// Fails if the kernel rejects the program.
     pub(super) fn direct(&self, socket: BorrowedFd<'_>) -> io::Result<()> {
         let name = if self.at.0 == Family::V4 { "choose_socket_ipv4" } else { "choose_socket_ipv6" };
         let maps = [("NUMBERS", self.numbers.as_fd()), ("SOCKETS", self.sockets.as_fd())];
         bpf::attach_port(socket, programs::load(Purpose::PORT, name, &maps)?.as_fd())
     }
 
-    /// Lets others find the maps.
+    /// Starts offering the maps to other processes.
     ///
     /// # Errors
     /// `AddrInUse` when another data path has this VNI.
@@ -111,7 +116,8 @@ impl SharedPort {
         Ok(())
     }
 
-    /// Puts a socket into a place that is free. The kernel takes a moment to remove it from a map that was closed, and allows only one.
+    /// Inserts a socket at `index` if that slot is free. A socket can be in only one map, and the kernel
+    /// takes a moment to remove it from a closed map, so this retries on `EBUSY`.
     fn put(&self, number: u32, socket: u32) -> io::Result<()> {
         let put = || self.sockets.set_new(number, socket);
         let is_decided = |outcome: &io::Result<()>| {
@@ -124,10 +130,11 @@ impl SharedPort {
         (0..500).map(|_| put()).find(is_decided).unwrap_or_else(|| Err(ErrorKind::ResourceBusy.into()))
     }
 
-    /// Spreads the datagrams of a network over these sockets, and lets others find the maps.
+    /// Spreads the datagrams of this VNI over the given sockets, and offers the maps to other processes.
     ///
     /// # Errors
-    /// As [`SharedPort::offer`]; also when there is no room, or the kernel refuses.
+    /// Returns `AddrInUse` if another data path has this VNI. Also fails if a map is full or cannot be
+    /// updated.
     pub(super) fn enter(&mut self, vni: Vni, own: &[BorrowedFd<'_>]) -> io::Result<()> {
         self.offer(vni)?;
         let mut free = 0..SOCKETS.entries;
@@ -154,10 +161,11 @@ fn start((family, port): (Family, u16)) -> String {
     }
 }
 
-/// The sockets of those who have the port, in the kernel's table of Unix sockets.
+/// Returns the abstract socket names of the processes that share the port. `table` is the content of
+/// `/proc/net/unix`.
 fn names(table: &str, at: (Family, u16)) -> impl Iterator<Item = &str> {
     let start = format!("@{}", start(at));
-    // A connection that waits there has the same name.
+    // Remove duplicates, because a pending connection is listed under the listener's name.
     table
         .lines()
         .filter_map(move |line| Some(&line[line.find(&start)? + 1..]))
@@ -194,7 +202,7 @@ mod tests {
         first.enter(vni(1), &[]).expect("a name");
         let mut second = SharedPort::find(port, PATIENCE).expect("an answer").expect("the maps");
         second.enter(vni(2), &[]).expect("a name");
-        let again = second.enter(vni(2), &[]).expect_err("a name is one data path's");
+        let again = second.enter(vni(2), &[]).expect_err("only one data path can have a VNI");
         assert_eq!(again.kind(), ErrorKind::AddrInUse);
         drop(first);
         assert!(SharedPort::find(port, PATIENCE).expect("an answer").is_some());

@@ -1,4 +1,5 @@
-//! Loads a program of [`overlay_bpf`]: finds its section in the compiled object, and puts the maps in that it names.
+//! A minimal eBPF loader. It finds a program's section in the embedded ELF object of [`overlay_bpf`],
+//! resolves the program's map symbols to file descriptors, and loads it into the kernel.
 
 use std::io;
 use std::os::fd::{AsRawFd as _, BorrowedFd, OwnedFd};
@@ -9,44 +10,48 @@ use overlay_bpf::Plain;
 
 use super::sys::bpf::{self, Instruction, Map, MapKind, MapSpec, Purpose};
 
-/// The instruction that loads a number of 64 bits. It takes two places.
+/// The opcode that loads a 64-bit immediate. It occupies two instruction slots.
 const LOAD_WIDE: u8 = 0x18;
-/// What its number is then: `BPF_PSEUDO_MAP_FD`, a map; or `BPF_PSEUDO_MAP_VALUE`, the address of that map's only value.
+/// `BPF_PSEUDO_MAP_FD`: the instruction loads a map.
 const MAP: u8 = 1;
+/// `BPF_PSEUDO_MAP_VALUE`: the instruction loads an address inside the map's only value.
 const VALUE: u8 = 2;
 
-/// Makes a map for settings, which programs read without looking them up. Its symbol ends with `SETTINGS`.
+/// Creates a single-entry map that programs read like a global variable, without a lookup. Its symbol must
+/// end with `SETTINGS`.
 pub(super) fn settings<T: Plain>(value: T) -> io::Result<Map<u32, T>> {
     let map = Map::create(MapSpec { kind: MapKind::ARRAY, name: "settings", entries: 1 })?;
     map.set(0, value)?;
     Ok(map)
 }
 
-/// Loads the program of this name, with these maps for its symbols.
+/// Loads the program `name`. `maps` gives the map for each symbol.
 pub(super) fn load(purpose: Purpose, name: &str, maps: &[(&str, BorrowedFd<'_>)]) -> io::Result<OwnedFd> {
     if cfg!(target_endian = "big") {
-        return Err(io::Error::other("the programs are compiled for little-endian processors"));
+        return Err(io::Error::other("the programs are compiled for little-endian CPUs"));
     }
     let code = link(name, maps).map_err(|why| io::Error::other(format!("{name} in programs.o: {why}")))?;
     bpf::load(purpose, name, &code)
 }
 
+/// Returns the program's instructions with its map references resolved.
 fn link(name: &str, maps: &[(&str, BorrowedFd<'_>)]) -> Result<Vec<Instruction>, Box<dyn std::error::Error>> {
     let object = ElfFile64::<LittleEndian>::parse(overlay_bpf::OBJECT)?;
-    let section = object.section_by_name(&format!("program/{name}")).ok_or("there is none")?;
+    let section = object.section_by_name(&format!("program/{name}")).ok_or("no such program")?;
     let mut code: Vec<Instruction> = section.data()?.as_chunks().0.to_vec();
     for (offset, relocation) in section.relocations() {
         let RelocationTarget::Symbol(symbol) = relocation.target() else {
-            return Err("it names no symbol".into());
+            return Err("a relocation has no symbol".into());
         };
         let symbol = object.symbol_by_index(symbol)?.name()?;
-        // A function that was not inlined, such as one that panics.
+        // Any other symbol is a function that was not inlined, such as one that panics.
         let (_, map) = maps.iter().find(|(name, _)| *name == symbol).ok_or(format!("{symbol} is no map"))?;
         let Some([first @ [LOAD_WIDE, ..], second, ..]) = code.get_mut(usize::try_from(offset / 8)?..) else {
             return Err(format!("{symbol} is not loaded as an address").into());
         };
         first[1] |= if symbol.ends_with("SETTINGS") { VALUE << 4 } else { MAP << 4 };
-        // The compiler has put the place within the value there.
+        // The compiler has put the offset within the value into the first immediate. The kernel expects it in
+        // the second, and the map's descriptor in the first.
         second[4..].copy_from_slice(&first[4..]);
         first[4..].copy_from_slice(&map.as_raw_fd().to_le_bytes());
     }

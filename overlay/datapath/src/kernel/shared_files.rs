@@ -1,5 +1,8 @@
-//! Gives open files to other processes of the same user, and root's, that ask for them at an abstract Unix socket. Anybody may make
-//! and find such a socket, so both sides learn from the kernel who the other one is.
+//! Passes file descriptors to other processes through an abstract Unix socket (`SCM_RIGHTS`). The data paths
+//! of several networks use this to share BPF maps.
+//!
+//! Any process can create or connect to such a socket, so both sides check with `SO_PEERCRED` that the other
+//! runs as the same user or as root.
 
 use std::io::{self, ErrorKind, IoSlice};
 use std::os::fd::{AsFd as _, AsRawFd, OwnedFd, RawFd};
@@ -17,10 +20,10 @@ use nix::unistd::geteuid;
 
 use super::sys;
 
-/// How long a process may take to give its files, which it has at hand.
+/// How long to wait for another process to send its descriptors.
 pub(super) const ANSWER: Duration = Duration::from_secs(1);
 
-/// Files that others may have while this lives.
+/// A server thread that offers descriptors to other processes until this value is dropped.
 #[derive(Debug)]
 pub(super) struct SharedFiles {
     listener: Arc<UnixListener>,
@@ -28,7 +31,7 @@ pub(super) struct SharedFiles {
 }
 
 impl SharedFiles {
-    /// Gives `files` to those who ask at the socket `name`.
+    /// Starts sending `files` to each trusted client that connects to the socket `name`.
     ///
     /// # Errors
     /// `AddrInUse` when another process has the name.
@@ -38,12 +41,12 @@ impl SharedFiles {
         let giving = thread::Builder::new().name("shared-files".to_owned()).spawn(move || {
             loop {
                 match asked.accept() {
-                    // Whoever has gone meanwhile needs them no more.
+                    // Ignore errors, because a client that has disconnected no longer needs the descriptors.
                     Ok((asking, _)) if is_trusted(&asking) => drop(give(&asking, &files)),
                     Ok(_) => {}
                     // The listener was shut down.
                     Err(error) if error.kind() == ErrorKind::InvalidInput => return,
-                    // Too many open files, for example.
+                    // Back off after an error such as too many open files.
                     Err(_) => thread::sleep(ANSWER),
                 }
             }
@@ -64,29 +67,32 @@ impl Drop for SharedFiles {
 fn give(asking: &UnixStream, files: &[OwnedFd]) -> nix::Result<usize> {
     let files: Vec<RawFd> = files.iter().map(AsRawFd::as_raw_fd).collect();
     let with = [ControlMessage::ScmRights(&files)];
-    // Files travel with at least one byte.
+    // `SCM_RIGHTS` needs at least one byte of data.
     sendmsg::<()>(asking.as_raw_fd(), &[IoSlice::new(&[0])], &with, MsgFlags::MSG_NOSIGNAL, None)
 }
 
-/// Has the kernel close files that are slow to close, while this process goes on or ends. They are put into a socket that
-/// holds only itself, which the kernel's garbage collector frees. Before Linux 6.9 that runs in the caller, who then
-/// waits as ever.
+/// Closes descriptors in the background, so that slow ones do not delay this process or its exit.
+///
+/// They are sent to a Unix socket whose only reference is in its own queue, so the kernel's garbage collector
+/// frees them. Before Linux 6.9 the collector runs in the calling thread, which then blocks as it would in
+/// `close`.
 pub fn close_later(mut files: Vec<OwnedFd>) {
     /// `SCM_MAX_FD`.
     const AT_ONCE: usize = 253;
     let Ok((sender, holder)) = UnixStream::pair() else { return };
     files.push(holder.into());
-    // What cannot be sent is closed here.
+    // Descriptors that cannot be sent are closed synchronously by the `drop` below.
     let _ = files.chunks(AT_ONCE).try_for_each(|some| give(&sender, some).map(drop));
     drop(files);
-    // This starts the collector.
+    // Closing a Unix socket starts the garbage collector.
     drop(sender);
 }
 
-/// The files that the process behind the socket `name` gives within `limit`.
+/// Fetches the descriptors that the process at the socket `name` offers.
 ///
 /// # Errors
-/// `PermissionDenied` when it is another user's; otherwise when nobody answers there.
+/// Returns `PermissionDenied` if the process belongs to another user. Also fails if no process responds
+/// within `timeout`.
 pub(super) fn ask(name: &str, limit: Duration) -> io::Result<Vec<OwnedFd>> {
     let asked = UnixStream::from(reach(name)?);
     if !is_trusted(&asked) {
@@ -97,7 +103,8 @@ pub(super) fn ask(name: &str, limit: Duration) -> io::Result<Vec<OwnedFd>> {
     sys::receive_files(asked.as_fd())
 }
 
-/// Connects to an abstract socket without waiting: a process that takes no connections stops nobody.
+/// Connects to an abstract socket without blocking, so that a process that does not accept connections cannot
+/// stall the caller.
 fn reach(name: &str) -> nix::Result<OwnedFd> {
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     let asking = socket(AddressFamily::Unix, SockType::Stream, flags, None)?;
@@ -105,12 +112,12 @@ fn reach(name: &str) -> nix::Result<OwnedFd> {
     Ok(asking)
 }
 
-/// Whether the abstract socket `name` takes connections, and belongs to this user or to root.
+/// Returns whether the abstract socket `name` accepts connections, and belongs to this user or to root.
 pub fn is_ours(name: &str) -> bool {
     reach(name).is_ok_and(|asked| is_trusted(&asked))
 }
 
-/// Whether the process at the other end is this user's or root's.
+/// Returns whether the process at the other end runs as this user or as root.
 fn is_trusted(socket: &impl std::os::fd::AsFd) -> bool {
     getsockopt(socket, sockopt::PeerCredentials)
         .is_ok_and(|other| other.uid() == 0 || other.uid() == geteuid().as_raw())

@@ -1,4 +1,6 @@
-//! Loads the shortcut's BPF programs with their maps. `overlay::backend::shortcut` attaches them.
+//! The user-space handle to the eBPF fast path. It creates the maps, loads the programs, writes their
+//! settings, and reads their counters and recorded TCP resets. `overlay::backend::fast_path` decides at which
+//! devices the programs are attached.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -17,10 +19,11 @@ use super::sys::bpf::{self, Map, MapKind, MapSpec, Purpose};
 use super::tunnel::PeerMap;
 use crate::status::Share;
 
-/// For how long the host's answer counts: so that a new rule holds within a second, with a tick of the kernel's clock to spare.
+/// How long a flow entry is valid. A new firewall rule thus takes effect within a second, with a jiffy to
+/// spare.
 const ANSWER_NS: i64 = 950_000_000;
 
-/// `overlay/bpf/src/programs/shortcut.rs` says what each does.
+/// An entry point of the fast path. `overlay/bpf/src/programs/shortcut/mod.rs` describes each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Program {
     FromContainer,
@@ -32,6 +35,7 @@ pub enum Program {
     ArrivingBare,
 }
 
+/// The name of each program in `programs.o`.
 const NAMES: [(Program, &str); 7] = [
     (Program::FromContainer, "from_container"),
     (Program::ToContainer, "to_container"),
@@ -42,7 +46,8 @@ const NAMES: [(Program, &str); 7] = [
     (Program::ArrivingBare, "arriving_bare"),
 ];
 
-/// The programs of one network. They are at no device yet, and learn nothing until they are told to.
+/// The loaded programs and maps of one overlay network. At first they are not attached, and they learn no
+/// flows until the settings allow it.
 #[derive(Debug)]
 pub struct Programs {
     loaded: BTreeMap<Program, OwnedFd>,
@@ -56,8 +61,11 @@ pub struct Programs {
 }
 
 impl Programs {
+    /// Creates the maps and loads the programs. `peers` is the counter map of the VXLAN device, if there is
+    /// one.
+    ///
     /// # Errors
-    /// The kernel does not let us, or is older than Linux 5.10.
+    /// Fails if this process may not use BPF, or the kernel is older than Linux 5.10.
     pub fn load(peers: Option<PeerMap>) -> io::Result<Self> {
         let possible = fs::read_to_string("/sys/devices/system/cpu/possible").unwrap_or_default();
         let last = possible.trim().rsplit(['-', ',']).next().and_then(|last| last.parse::<u32>().ok());
@@ -91,19 +99,23 @@ impl Programs {
         self.loaded[&program].as_fd()
     }
 
+    /// Replaces the settings that the programs read.
+    ///
     /// # Errors
-    /// When the kernel refuses.
+    /// Fails if the map cannot be updated.
     pub fn tell(&self, settings: Settings) -> io::Result<()> {
         self.settings.set(0, settings)
     }
 
-    /// Says who is behind a port. The programs see that for themselves as soon as it sends something.
+    /// Records that a container with these addresses is behind the bridge port. The programs also learn this
+    /// themselves as soon as the container sends a packet.
     pub fn introduce(&self, ip: IpAddr, mac: [u8; 6], port: u32) {
         let _ = self.residents.set(Resident::new(address(ip), mac, port), 0);
     }
 
-    /// Gives `tell` the two ends of each connection that was reset since the last call, if there are any. Until it returns,
-    /// the programs keep new connections from having these ends.
+    /// Passes the two socket addresses of each TCP connection that was reset since the last call to `report`,
+    /// and then forgets them. Returns `None` if there are none. Until `report` returns, the programs block
+    /// new connections between the same addresses.
     pub fn pass_on_resets<T>(&self, tell: impl FnOnce(&[[SocketAddr; 2]]) -> T) -> Option<T> {
         let ends = |flow: &Flow| {
             let end = |address: Address, port: [u8; 2]| {
@@ -123,13 +135,13 @@ impl Programs {
         let flows: Vec<Flow> = all.take(RESETS as usize).collect();
         let told = tell(&flows.iter().map(ends).collect::<Vec<_>>());
         for flow in flows {
-            // The programs may have removed it.
+            // The programs may have removed the entry already.
             let _ = self.resets.remove(flow);
         }
         Some(told)
     }
 
-    /// What was sent, and what was received.
+    /// Returns the packet counts of all CPUs as `[sent, received]`.
     pub fn counted(&self) -> [Share; 2] {
         let mut sums = [Share::default(); 2];
         for processor in (0..self.processor_count).filter_map(|number| self.processors.get(number).ok()) {
@@ -141,26 +153,29 @@ impl Programs {
         sums
     }
 
-    /// Shows a program what leaves by a device, or what comes in by it, until the file is closed (TCX). Both take some milliseconds.
+    /// Attaches a program to the egress or ingress of a device with a TCX link. Closing the returned
+    /// descriptor detaches it. Attaching and detaching each take a few milliseconds.
     ///
     /// # Errors
-    /// The device is gone, or the kernel is older than Linux 6.6.
+    /// The device was removed, or the kernel is older than Linux 6.6.
     pub fn link(&self, program: Program, device: u32, is_leaving: bool) -> io::Result<OwnedFd> {
         bpf::link(self.file(program), device, is_leaving)
     }
 }
 
-/// How many programs, ours and others', a side of a device has as by [`Programs::link`]. `None` if the kernel has no such links.
+/// Returns the number of TCX programs at the egress or ingress of a device, including those of other
+/// software. Returns `None` if the kernel has no TCX.
 pub fn linked(device: u32, is_leaving: bool) -> Option<u32> {
     bpf::linked(device, is_leaving).ok()
 }
 
-/// Asks the kernel for the length of its tick, and for the flags that it knows.
+/// Returns the settings that depend on the kernel: the validity period in jiffies, and the supported
+/// `bpf_skb_adjust_room` flags. `probe` is the program that tests the flags.
 fn basis(map: &Map<u32, Settings>, trying: BorrowedFd<'_>) -> io::Result<Settings> {
     let tick = clock_getres(ClockId::CLOCK_MONOTONIC_COARSE)?.tv_nsec().max(1);
     let mut basis = Settings { ticks: u32::try_from(ANSWER_NS / tick).unwrap_or(0), ..Settings::default() };
     let frame = [&[2; 12][..], &[8, 0, 0x45], &[0; 113]].concat();
-    // The worst first, so that a better one takes its place.
+    // Try the least preferred flags first, so that better ones replace them.
     for (wrap_flags, unwrap_flags) in Settings::WRAP_FLAGS.into_iter().zip(Settings::UNWRAP_FLAGS).rev() {
         map.set(0, Settings { wrap_flags, unwrap_flags, ..Settings::default() })?;
         let (taken, _) = bpf::try_out(trying, &frame, &mut [0; 256])?;

@@ -1,4 +1,5 @@
-//! The UDP sockets on the underlay, all of one address family. Each queue has one that receives at the VXLAN port and several that send.
+//! The UDP sockets of the user-space data path, all of one address family. Each TAP queue has one socket that
+//! receives at the VXLAN port, and several that send.
 //!
 //! The sending sockets differ in their source port, which must vary with the inner flow, so that the underlay can
 //! spread flows over paths and queues (RFC 7348 section 4, "source port"). Each has an ephemeral port, and the worker
@@ -26,20 +27,20 @@ use super::sys;
 use crate::packet::chain::recycle;
 use crate::packet::split::Splitter;
 
-/// Sending sockets of one queue, and so outer source ports.
+/// The number of sending sockets per queue, and thus of outer source ports.
 pub const SENDERS: usize = 8;
 
-/// A receive buffer of this many bytes takes every datagram and every run of datagrams.
+/// A receive buffer of this size holds any datagram, and any series of coalesced datagrams.
 pub const DATAGRAM_BUFFER_BYTES: usize = 65_536;
 
-/// Asked for behind the receiving socket: 70 ms at 1 Gbit/s.
+/// The requested `SO_RCVBUF` of the receiving socket: 70 ms at 1 Gbit/s.
 const RECEIVE_QUEUE_BYTES: usize = 8 << 20;
-/// Asked for behind each sending socket.
+/// The requested `SO_SNDBUF` of each sending socket.
 const SEND_QUEUE_BYTES: usize = 4 << 20;
-/// Errors of earlier datagrams that one call of [`Receive::receive`] passes over.
+/// The maximum number of errors from earlier datagrams that one call of [`ReceiveSocket::receive`] skips.
 const STALE_ERRORS: usize = 16;
 
-/// Why there is no socket; each text says what to do.
+/// Why a socket could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum SocketError {
     #[error(
@@ -47,39 +48,39 @@ pub enum SocketError {
          (Backend.Port in the network config)"
     )]
     PortTaken { port: u16, holder: SocketHolder },
-    /// The address to send from is not ours.
+    /// The source address does not belong to this host.
     #[error(
         "{0} is not an address of this machine (any more), so nothing can be sent from it; see -iface and -public-ip"
     )]
     NotLocal(IpAddr),
     #[error("underlay socket ({address}): {call}: {source}")]
     Kernel {
-        /// Where it is bound, or was to be.
+        /// The address to which the socket is, or was to be, bound.
         address: SocketAddr,
         call: &'static str,
         source: io::Error,
     },
 }
 
-/// What a refused message means.
+/// Why the kernel did not send a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SendRefusal {
-    /// No room now: the message is dropped, as a network card with a full queue would.
+    /// A queue is full. The message is dropped, as a NIC with a full queue would drop it.
     Full,
-    /// The kernel does not split this message (segments longer than the interface's MTU, no checksum offload, `IPsec`,
-    /// an old kernel): [`Transmit::send_plain`] sends it without the kernel's help.
+    /// The kernel cannot segment this message (segments larger than the interface's MTU, no checksum offload,
+    /// `IPsec`, or an old kernel). [`TransmitSocket::send_without_gso`] can still send it.
     Segmentation,
-    /// This message cannot be sent: no route, forbidden by a packet filter, too long.
+    /// The message cannot be sent: there is no route, the firewall blocks it, or it is too large.
     Unsendable,
 }
 
 impl SendRefusal {
-    /// Whether the error means that a queue is full at the moment.
+    /// Returns whether the error means that a queue is full at the moment.
     pub fn is_full(error: &io::Error) -> bool {
         matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::ENOBUFS | libc::ENOMEM))
     }
 
-    /// Classifies the error with which [`Transmit::send`] refused a message.
+    /// Classifies the error with which [`TransmitSocket::send`] refused a message.
     pub fn of(error: &io::Error, message: &Message<'_>) -> Self {
         match error.raw_os_error() {
             _ if Self::is_full(error) => Self::Full,
@@ -93,13 +94,13 @@ impl SendRefusal {
     }
 }
 
-/// A socket that sends. Its port is its own; what arrives there is not read.
+/// A sending socket with its own ephemeral port. Nothing is read from it.
 #[derive(Debug)]
 pub struct Transmit {
     socket: Socket,
     sender: sys::Sender,
     segmentation: bool,
-    /// Memory of [`Transmit::send_plain`]'s slices between calls; always empty.
+    /// An allocation that [`Self::send_without_gso`] reuses. It is empty between calls.
     slices: Vec<IoSlice<'static>>,
 }
 
@@ -113,7 +114,7 @@ impl Transmit {
             _ => failed("bind")(source),
         })?;
         sys::allow_fragments(socket.as_fd(), Family::of(local)).map_err(failed("MTU_DISCOVER"))?;
-        // The kernel rounds it up to the least it allows.
+        // Nothing is read here, so request the smallest buffer. The kernel rounds 0 up to its minimum.
         socket.set_recv_buffer_size(0).map_err(failed("SO_RCVBUF"))?;
         if setsockopt(&socket, sockopt::SndBufForce, &SEND_QUEUE_BYTES).is_err() {
             socket.set_send_buffer_size(SEND_QUEUE_BYTES).map_err(failed("SO_SNDBUF"))?;
@@ -123,7 +124,8 @@ impl Transmit {
         Ok(Self { socket, sender: sys::Sender::new(), segmentation, slices: Vec::new() })
     }
 
-    /// Whether the kernel knows [`Message::segment`]. It may still refuse single messages, see [`SendRefusal`].
+    /// Returns whether the kernel supports UDP GSO ([`Message::segment`]). It may still reject individual
+    /// messages: see [`SendFailure`].
     pub fn segmentation(&self) -> bool {
         self.segmentation
     }
@@ -137,7 +139,7 @@ impl Transmit {
     }
 
     /// Sends messages in their order. Returns how many of them the kernel accepted, and the error for the next one;
-    /// `None` if it accepted all. [`SendRefusal`] says what to do with the refused message; those after it were not tried.
+    /// `None` if it accepted all. [`SendFailure`] says what to do with the refused message; those after it were not tried.
     /// Never blocks or allocates.
     pub fn send(&mut self, messages: &[Message<'_>]) -> (usize, Option<io::Error>) {
         let mut done = 0;
@@ -198,9 +200,9 @@ pub struct Receive {
     receiver: sys::Receiver,
     coalescing: bool,
     queue_bytes: usize,
-    /// What the kernel had dropped when this data path began.
+    /// The socket's drop counter when this data path started.
     dropped_before: u32,
-    /// Held by the first socket of a data path, for all of them.
+    /// The maps for port sharing. Only the first socket of a data path holds them.
     shared: Option<SharedPort>,
 }
 
@@ -238,7 +240,8 @@ impl Receive {
         Ok(Self { socket, receiver, coalescing, queue_bytes, dropped_before, shared: None })
     }
 
-    /// What the next data path needs to go on with what waits here: the socket, and the maps of the port if it is shared.
+    /// Returns the descriptors that the next process needs to read the queued datagrams: the socket, and the
+    /// port's maps if it is shared.
     pub fn into_files(self) -> impl Iterator<Item = OwnedFd> {
         let maps = self.shared.map(SharedPort::into_maps).into_iter().flatten();
         std::iter::once(self.socket.into()).chain(maps)
@@ -249,27 +252,27 @@ impl Receive {
         std::iter::once(self.socket.as_fd()).chain(maps)
     }
 
-    /// Whether the kernel knows [`Received::segment`].
+    /// Returns whether the kernel supports UDP GRO ([`Received::segment`]).
     pub fn coalescing(&self) -> bool {
         self.coalescing
     }
 
-    /// Room for datagrams that wait, in bytes of kernel memory: 8 MiB were asked for.
+    /// Returns the size of the receive buffer in bytes of kernel memory. The requested size is 8 MiB.
     pub fn queue_bytes(&self) -> usize {
         self.queue_bytes
     }
 
-    /// How many datagrams the kernel has dropped because that room was full, from the data path's start, modulo
-    /// 2^32. A system call.
+    /// Returns the number of datagrams that were dropped because the receive buffer was full, since the data
+    /// path started and modulo 2^32. This makes a system call.
     ///
-    /// `SO_RXQ_OVFL` would say it with each datagram, but a kernel with hardened usercopy (seen with Linux 6.18) kills
-    /// the thread for it when the datagram is another local namespace's TCP in the kernel's vxlan: the buffers of TCP
-    /// are not meant to be read like that.
+    /// `SO_RXQ_OVFL` would report the count with each datagram. But a kernel with hardened usercopy (seen
+    /// with Linux 6.18) then kills the thread if the datagram is TCP that a kernel VXLAN device in another
+    /// local namespace has encapsulated, because TCP's buffers may not be read in that way.
     pub fn overflows(&self) -> u32 {
         sys::dropped_by(self.socket.as_fd()).unwrap_or(0).wrapping_sub(self.dropped_before)
     }
 
-    /// Where it listens.
+    /// Returns the address to which the socket is bound.
     ///
     /// # Errors
     /// None in practice: the socket is bound.
@@ -277,11 +280,11 @@ impl Receive {
         local_addr(&self.socket)
     }
 
-    /// Receives what is there, one datagram (or run) per buffer and 64 at most; the n-th entry of `out` describes the
-    /// n-th buffer. Returns how many, 0 when there is nothing now. Buffers are to have [`DATAGRAM_BUFFER_BYTES`].
+    /// Receives up to 64 waiting messages, one per buffer, and returns their number, which may be 0. `out[n]`
+    /// describes `buffers[n]`. Each buffer should have [`DATAGRAM_BUFFER_BYTES`].
     ///
     /// # Errors
-    /// Those of the socket itself. Errors that earlier datagrams brought about (ICMP) are passed over.
+    /// Returns errors of the socket itself. ICMP errors that earlier datagrams have caused are skipped.
     pub fn receive(&mut self, buffers: &mut [Box<[u8]>], out: &mut Vec<Received>) -> io::Result<usize> {
         let mut stale = 0;
         loop {
@@ -302,7 +305,7 @@ impl AsFd for Receive {
     }
 }
 
-/// Whether an error is about a datagram that was sent earlier, not about the socket.
+/// Returns whether an error is about a datagram that was sent earlier, not about the socket.
 fn is_stale(error: &io::Error) -> bool {
     matches!(
         error.raw_os_error(),
@@ -321,11 +324,11 @@ fn is_stale(error: &io::Error) -> bool {
     )
 }
 
-/// Opens the sockets of `queues` queues: each one that receives at `port` on every address, and
-/// [`SENDERS`] that send from `local`. Datagrams are spread over the receiving sockets by their outer addresses and
-/// ports, so that a flow stays on one.
+/// Opens the sockets for `queues` queues. Each queue gets one socket that receives at `port` on every
+/// address, and [`SENDERS`] sockets that send from `local`. Datagrams are spread over the receiving sockets
+/// by their outer addresses and ports, so that a flow stays on one socket.
 ///
-/// Data paths of other networks may have the port as well: each gets the datagrams with its VNI.
+/// The data paths of other networks may share the port. Each then gets the datagrams with its VNI.
 ///
 /// # Errors
 /// See [`SocketError`].
@@ -341,8 +344,8 @@ pub fn open(
     with_senders(local, receive)
 }
 
-/// As [`open`], with the sockets that a data path has left open at this port, the datagrams that wait in them, and the maps of
-/// the port if it was shared.
+/// Works like [`open`], but reuses the receiving sockets of the previous process with their queued datagrams,
+/// and the port's maps if it was shared.
 ///
 /// # Errors
 /// See [`SocketError`].
@@ -362,7 +365,7 @@ pub fn adopt(
         shared.offer(vni).map_err(failed("sharing the port"))?;
         Some(shared)
     } else {
-        // systemd before 246 does not keep them.
+        // systemd before 246 does not keep the maps across a restart.
         let found =
             SharedPort::find(at, ANSWER).and_then(|found| found.map_or_else(|| SharedPort::make(at), Ok));
         let entered = found.and_then(|shared| enter(shared, vni, &receive));
@@ -374,7 +377,7 @@ pub fn adopt(
     with_senders(local, receive)
 }
 
-/// Whether this file is a socket that receives at `port`.
+/// Returns whether the descriptor is a socket that receives at `port`.
 pub(super) fn is_receiver(file: BorrowedFd<'_>, (family, port): (Family, u16)) -> bool {
     let expected = SocketAddr::new(family.unspecified(), port);
     SockRef::from(&file).local_addr().is_ok_and(|address| address.as_socket() == Some(expected))
@@ -405,14 +408,15 @@ fn open_port(
         }
         Ok::<_, SocketError>(())
     };
-    // Without SO_REUSEPORT, so that it fails if somebody else has the port.
+    // Bind without `SO_REUSEPORT` first, so that this fails if the port is already in use.
     match Receive::open(family, port, false) {
         Ok(first) => {
             let shared = first.socket.set_reuse_port(true);
             shared.map_err(|source| SocketError::Kernel { address, call: "SO_REUSEPORT", source })?;
             let mut sockets = vec![first];
             more(&mut sockets)?;
-            // The kernel makes the group when a second socket comes, which need not stay.
+            // The kernel creates the reuseport group only when a second socket is bound. That socket can be
+            // closed again afterwards.
             let second = if queues == 1 { Some(Receive::open(family, port, true)?) } else { None };
             let shared = SharedPort::make(at).and_then(|shared| enter(shared, vni, &sockets));
             drop(second);
@@ -440,7 +444,8 @@ fn open_port(
     }
 }
 
-/// Whether the kernel's VXLAN devices can have a port, which they share with each other, but with no process.
+/// Checks that a kernel VXLAN device can use the port. Such devices share a port with each other, but not
+/// with a process.
 ///
 /// # Errors
 /// [`SocketError::PortTaken`] when a process has it.
@@ -455,7 +460,7 @@ fn udp(address: SocketAddr) -> io::Result<Socket> {
     let socket =
         Socket::new(Domain::for_address(address), Type::DGRAM.nonblocking().cloexec(), Some(Protocol::UDP))?;
     if address.is_ipv6() {
-        // The port is free for IPv4 then, where others may have it.
+        // Leave the IPv4 port with the same number free for other sockets.
         socket.set_only_v6(true)?;
     }
     Ok(socket)

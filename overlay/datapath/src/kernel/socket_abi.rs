@@ -21,7 +21,7 @@ const AF_INET: u16 = libc::AF_INET as u16;
 #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "address families are small")]
 const AF_INET6: u16 = libc::AF_INET6 as u16;
 
-/// Room for a socket address of either family.
+/// A buffer for a socket address of either family.
 #[derive(Clone, Copy)]
 #[repr(C, align(8))]
 pub(super) struct RawAddress([u8; NAME_BYTES]);
@@ -29,7 +29,7 @@ pub(super) struct RawAddress([u8; NAME_BYTES]);
 impl RawAddress {
     /// No address.
     pub(super) const EMPTY: Self = Self([0; NAME_BYTES]);
-    /// What there is room for, in bytes.
+    /// The size of the buffer in bytes.
     pub(super) const CAPACITY: u32 = 28;
 
     /// Writes an address; returns its length in bytes.
@@ -52,7 +52,7 @@ impl RawAddress {
         }
     }
 
-    /// Reads an address of `len` bytes; `None` if it is neither IPv4 nor IPv6, or cut off.
+    /// Reads an address of `len` bytes; `None` if it is neither IPv4 nor IPv6, or truncated.
     pub(super) fn get(&self, len: u32) -> Option<SocketAddr> {
         let word = |at: usize| std::array::from_fn(|n| self.0[at + n]);
         let [f0, f1, p0, p1] = word(0);
@@ -71,7 +71,8 @@ impl RawAddress {
 
 const WORD: usize = size_of::<usize>();
 const HEADER: usize = WORD + 8;
-/// Room for four control messages of up to eight bytes; two are the most that is sent, three that is received.
+/// Space for four control messages of up to eight bytes. At most two are sent, and at most three are
+/// received.
 const CONTROL_BYTES: usize = 4 * (HEADER + 8);
 
 /// The control messages of one datagram.
@@ -82,13 +83,14 @@ pub(super) struct ControlMessages([u8; CONTROL_BYTES]);
 impl ControlMessages {
     /// No control message.
     pub(super) const EMPTY: Self = Self([0; CONTROL_BYTES]);
-    /// What there is room for, in bytes.
+    /// The size of the buffer in bytes.
     pub(super) const CAPACITY: usize = CONTROL_BYTES;
 
-    /// Appends a message behind the `at` bytes that are there already; returns the length with it.
+    /// Appends a message after the first `at` bytes, and returns the new length.
     ///
     /// # Panics
-    /// When there is no room, which is a mistake of the caller: it sends at most two messages of at most 4 bytes.
+    /// Panics if the buffer is full. That would be a bug, because the caller sends at most two messages of up
+    /// to 4 bytes.
     pub(super) fn push(&mut self, at: usize, level: i32, kind: i32, data: &[u8]) -> usize {
         let end = at + HEADER + data.len();
         self.0[at..at + WORD].copy_from_slice(&(HEADER + data.len()).to_ne_bytes());
@@ -98,7 +100,8 @@ impl ControlMessages {
         end.next_multiple_of(WORD)
     }
 
-    /// The messages in the first `len` bytes: level, type, data. Ends at the first one that is not whole.
+    /// Iterates over the level, type and data of the messages in the first `len` bytes. Stops at the first
+    /// truncated message.
     pub(super) fn iter(&self, len: usize) -> Messages<'_> {
         Messages(&self.0[..len.min(CONTROL_BYTES)])
     }
@@ -121,7 +124,8 @@ impl<'a> Iterator for Messages<'a> {
     }
 }
 
-/// A number in a control message, which the kernel writes as one byte (`IP_TOS`) or as an int (all others).
+/// Parses the integer in a control message, which the kernel writes as one byte (`IP_TOS`) or as an int (all
+/// others).
 pub(super) fn number(data: &[u8]) -> Option<u32> {
     match data {
         [byte] => Some(u32::from(*byte)),

@@ -1,4 +1,5 @@
-//! Finds the process that holds a port or socket which we could not get, so that the error can name it. Reads `/proc`.
+//! Finds the process that holds a port or socket which overlayd could not bind, so that the error message can
+//! name it. The information comes from `/proc`.
 
 use std::fmt;
 use std::fs;
@@ -8,16 +9,16 @@ use overlay_types::Family;
 /// The holder of a port or socket.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SocketHolder {
-    /// A process that can be seen from here.
+    /// A process that is visible in `/proc`.
     Process {
         id: u32,
-        /// Its name, at most 15 bytes (`comm`).
+        /// The process name, at most 15 bytes (`comm`).
         name: String,
     },
-    /// The socket is there, but no process that can be seen from here has it open: a kernel device has, a process in another PID
-    /// namespace, or a service manager that lets nobody look.
+    /// The socket exists, but no visible process has it open. It belongs to a kernel device, to a process in
+    /// another PID namespace, or to a service manager whose descriptors cannot be listed.
     Kernel,
-    /// It cannot be found out.
+    /// The holder cannot be determined.
     Unknown,
 }
 
@@ -30,12 +31,13 @@ impl fmt::Display for SocketHolder {
                     "the kernel, probably for a VXLAN device (`ip -d link show type vxlan`) or an overlayd that is restarting",
                 )
             }
-            Self::Unknown => f.write_str("somebody else"),
+            Self::Unknown => f.write_str("an unknown process"),
         }
     }
 }
 
-/// The holder of a UDP port in this thread's network namespace, on any address. One for this address family comes first.
+/// Returns the holder of a UDP port on any address in this thread's network namespace. A socket of `family`
+/// is preferred.
 pub(super) fn of_udp_port(port: u16, family: Family) -> SocketHolder {
     let mut tables = ["udp", "udp6"].map(net);
     if family == Family::V6 {
@@ -44,32 +46,35 @@ pub(super) fn of_udp_port(port: u16, family: Family) -> SocketHolder {
     tables.iter().find_map(|table| udp_inode(table, port)).map_or(SocketHolder::Unknown, of_inode)
 }
 
-/// The holder of an abstract Unix socket in this thread's network namespace.
+/// Returns the holder of an abstract Unix socket in this thread's network namespace.
 pub fn of_abstract_socket(name: &str) -> SocketHolder {
     unix_inode(&net("unix"), name).map_or(SocketHolder::Unknown, of_inode)
 }
 
-/// A table of this thread's network namespace; `/proc/net` would be that of the process's first thread.
+/// Reads a socket table of this thread's network namespace. `/proc/net` would show the namespace of the main
+/// thread.
 fn net(table: &str) -> String {
     fs::read_to_string(format!("/proc/thread-self/net/{table}")).unwrap_or_default()
 }
 
-/// `sl local_address rem_address st queues timer retrnsmt uid timeout inode ...`, the port in hexadecimal.
+/// Returns the inode of the UDP socket at `port`. The columns are `sl local_address rem_address st queues
+/// timer retrnsmt uid timeout inode ...`, and ports are hexadecimal.
 fn udp_inode(table: &str, port: u16) -> Option<u64> {
     let ending = format!(":{port:04X}");
     let mut rows = table.lines().skip(1).map(|line| line.split_whitespace().collect::<Vec<_>>());
     rows.find(|row| row.get(1).is_some_and(|local| local.ends_with(&ending)))?.get(9)?.parse().ok()
 }
 
-/// `Num RefCount Protocol Flags Type St Inode Path`, an abstract path with `@` before it. A connection that nobody has
-/// accepted yet has the same path, and no inode.
+/// Returns the inode of an abstract Unix socket. The columns are
+/// `Num RefCount Protocol Flags Type St Inode Path`, and abstract paths begin with `@`. A connection that has
+/// not been accepted yet has the same path, but no inode.
 fn unix_inode(table: &str, name: &str) -> Option<u64> {
     let rows = table.lines().skip(1).map(|line| line.split_whitespace().collect::<Vec<_>>());
     let mut named = rows.filter(|row| row.get(7).and_then(|path| path.strip_prefix('@')) == Some(name));
     named.find_map(|row| row.get(6)?.parse().ok().filter(|inode| *inode != 0))
 }
 
-/// The holder of the socket with this inode.
+/// Returns the holder of the socket with this inode.
 pub fn of_inode(inode: u64) -> SocketHolder {
     let target = format!("socket:[{inode}]");
     let Ok(processes) = fs::read_dir("/proc") else { return SocketHolder::Unknown };
@@ -78,7 +83,7 @@ pub fn of_inode(inode: u64) -> SocketHolder {
         let mut files = fs::read_dir(format!("/proc/{id}/fd")).into_iter().flatten().flatten();
         files.any(|file| fs::read_link(file.path()).is_ok_and(|link| link.as_os_str() == target.as_str()))
     };
-    // The youngest: a service manager keeps what its services have open.
+    // Prefer the highest PID, because the service manager also holds the descriptors of its services.
     ids.filter(has).max().map_or(SocketHolder::Kernel, |id| {
         let name = fs::read_to_string(format!("/proc/{id}/comm")).unwrap_or_default();
         SocketHolder::Process { id, name: name.trim().to_owned() }

@@ -1,17 +1,17 @@
-//! The system calls for which no safe crate has what is needed here, each as a safe function. This is the only module
-//! of the crate with `unsafe` code.
+//! Safe wrappers for the system calls that no dependency provides in the form that the data path needs. This
+//! is the only module of the crate with `unsafe` code.
 //!
 //! * TUN/TAP `ioctl`s: no crate that we depend on has them.
 //! * `sendmmsg` and `recvmmsg`: `nix` takes one set of control messages for the whole batch, but here each datagram has
 //!   its own segment size and ECN bits; and a call must not allocate.
 //! * `IP_MTU_DISCOVER` and `IPV6_MTU_DISCOVER`, which allow fragmentation: neither `nix` nor `socket2` has it.
-//! * files that come from another process: `nix` passes them on as numbers that nobody owns.
+//! * descriptors from another process: `nix` returns them as raw, unowned numbers.
 //! * [`bpf`]: loads and attaches programs, and fills their maps. ADR 10 says why no crate does that.
 //!
 //! Everything else (`read`, `writev`, `ppoll`, eventfd, affinity, the other socket options) comes from the standard
 //! library, `nix` and `socket2`.
 
-#![allow(unsafe_code, reason = "the one module for it; each block says why it is sound")]
+#![allow(unsafe_code, reason = "the only module with unsafe code; each block says why it is sound")]
 
 pub(super) mod bpf;
 
@@ -42,7 +42,7 @@ struct InterfaceRequest {
 
 const _: () = assert!(size_of::<InterfaceRequest>() >= size_of::<libc::ifreq>());
 
-/// Attaches an open `/dev/net/tun` to the device `name` (at most 15 bytes), which is made if it is not there.
+/// Attaches an open `/dev/net/tun` to the device `name` (at most 15 bytes), which is created if it does not exist.
 pub(super) fn tun_attach(tun: BorrowedFd<'_>, name: &str, flags: u16) -> io::Result<()> {
     let mut request = InterfaceRequest { name: [0; libc::IFNAMSIZ], flags, rest: [0; 22] };
     if name.is_empty() || name.len() >= request.name.len() || name.contains('\0') {
@@ -54,19 +54,20 @@ pub(super) fn tun_attach(tun: BorrowedFd<'_>, name: &str, flags: u16) -> io::Res
     check(unsafe { libc::ioctl(tun.as_raw_fd(), libc::TUNSETIFF, ptr::from_mut(&mut request)) }).map(drop)
 }
 
-/// The file behind a TUN device that the package `tun-tap` has made.
+/// Takes ownership of the descriptor of a TUN device from the crate `tun-tap`.
 pub(super) fn file_of(tun: tun_tap::Iface) -> OwnedFd {
-    // SAFETY: it gives the descriptor away, so nobody else has it.
+    // SAFETY: `into_raw_fd` gives up ownership, so nothing else owns the descriptor.
     unsafe { OwnedFd::from_raw_fd(tun.into_raw_fd()) }
 }
 
-/// Has the runtime say when there is something to read.
+/// Registers the file with tokio for readiness events.
 pub(super) fn watch(file: File) -> io::Result<AsyncFd<File>> {
-    // SAFETY: a file owns one descriptor from its beginning to its end.
+    // SAFETY: a `File` owns the same descriptor for its whole lifetime.
     unsafe { AsyncFd::register(file) }.map_err(io::Error::from)
 }
 
-/// The device that an open `/dev/net/tun` is a queue of, and its `IFF_*` flags. `EBADFD`: of none (any more).
+/// Returns the name and the `IFF_*` flags of the device to which an open `/dev/net/tun` is attached. Fails
+/// with `EBADFD` if it is not attached.
 pub(super) fn tun_device(tun: BorrowedFd<'_>) -> io::Result<(String, u16)> {
     let mut request = InterfaceRequest { name: [0; libc::IFNAMSIZ], flags: 0, rest: [0; 22] };
     // SAFETY: TUNGETIFF writes one `struct ifreq`, which `request` is at least as large as and aligned for; it lives
@@ -76,35 +77,36 @@ pub(super) fn tun_device(tun: BorrowedFd<'_>) -> io::Result<(String, u16)> {
     Ok((String::from_utf8_lossy(name).into_owned(), request.flags))
 }
 
-/// Sets which offloads the device may ask of us (`TUN_F_*`). `EINVAL`: the kernel does not know one of them.
+/// Sets the offloads that this process handles (`TUN_F_*`). Fails with `EINVAL` if the kernel does not
+/// support one of them.
 pub(super) fn tun_set_offload(tun: BorrowedFd<'_>, bits: u32) -> io::Result<()> {
     // SAFETY: TUNSETOFFLOAD takes a number, no pointer.
     check(unsafe { libc::ioctl(tun.as_raw_fd(), libc::TUNSETOFFLOAD, libc::c_ulong::from(bits)) }).map(drop)
 }
 
-/// Keeps the device when the last process that has it open is gone.
+/// Makes the device persist after its last descriptor is closed.
 pub(super) fn tun_set_persistent(tun: BorrowedFd<'_>) -> io::Result<()> {
     // SAFETY: TUNSETPERSIST takes a number, no pointer.
     check(unsafe { libc::ioctl(tun.as_raw_fd(), libc::TUNSETPERSIST, 1 as libc::c_ulong) }).map(drop)
 }
 
-/// Sets the length of the header before each frame, in bytes.
+/// Sets the length of the virtio-net header before each frame, in bytes.
 pub(super) fn tun_set_header(tun: BorrowedFd<'_>, bytes: i32) -> io::Result<()> {
     // SAFETY: TUNSETVNETHDRSZ reads one int, which lives until the call returns.
     check(unsafe { libc::ioctl(tun.as_raw_fd(), libc::TUNSETVNETHDRSZ, ptr::from_ref(&bytes)) }).map(drop)
 }
 
-/// Makes the numbers in that header little-endian on every machine.
+/// Makes the fields of the virtio-net header little-endian on every machine.
 pub(super) fn tun_set_little_endian(tun: BorrowedFd<'_>) -> io::Result<()> {
     let on: libc::c_int = 1;
     // SAFETY: TUNSETVNETLE reads one int, which lives until the call returns.
     check(unsafe { libc::ioctl(tun.as_raw_fd(), libc::TUNSETVNETLE, ptr::from_ref(&on)) }).map(drop)
 }
 
-/// Most files that [`receive_files`] takes.
+/// The maximum number of descriptors that [`receive_files`] accepts.
 const FILES: usize = 4;
 
-/// Receives the files that another process has sent with a byte.
+/// Receives the descriptors that another process has sent with `SCM_RIGHTS` and one byte of data.
 pub(super) fn receive_files(socket: BorrowedFd<'_>) -> io::Result<Vec<OwnedFd>> {
     let (mut byte, mut room) = ([0], nix::cmsg_space!([RawFd; FILES]));
     let mut into = [IoSliceMut::new(&mut byte)];
@@ -113,37 +115,40 @@ pub(super) fn receive_files(socket: BorrowedFd<'_>) -> io::Result<Vec<OwnedFd>> 
     let mut files = Vec::new();
     for part in message.cmsgs()? {
         if let ControlMessageOwned::ScmRights(come) = part {
-            // SAFETY: the kernel has just opened these files for this process, and nobody else knows their numbers.
+            // SAFETY: the kernel has just created these descriptors for this process, and nothing else owns
+            // them.
             files.extend(come.into_iter().map(|file| unsafe { OwnedFd::from_raw_fd(file) }));
         }
     }
     Ok(files)
 }
 
-/// The files that the service manager has opened for this process, with their names. There are none the second time.
+/// Returns the descriptors that the service manager has passed to this process, with their names. Later calls
+/// return none.
 pub(super) fn inherited_files() -> io::Result<Vec<(OwnedFd, String)>> {
     static TAKEN: AtomicBool = AtomicBool::new(false);
     if TAKEN.swap(true, Ordering::Relaxed) {
         return Ok(Vec::new());
     }
     let files = sd_notify::listen_fds_with_names()?;
-    // SAFETY: `LISTEN_PID` says that these numbers were opened for this process before it began, so nothing else here has made
-    // them its own, and this is the one place that takes them, once.
+    // SAFETY: `LISTEN_PID` confirms that the descriptors were passed to this process at startup, so nothing
+    // else in it owns them. Only this function takes them, and only once.
     Ok(files.map(|(file, name)| (unsafe { OwnedFd::from_raw_fd(file) }, name)).collect())
 }
 
-/// `SO_MEMINFO` (Linux 4.12), how many numbers it gives, and which of them is the count of dropped datagrams.
+/// `SO_MEMINFO` (Linux 4.12), the length of the array that it returns, and the index of the drop counter.
 const SO_MEMINFO: libc::c_int = 55;
 const MEMINFO_NUMBERS: usize = 9;
 const MEMINFO_DROPS: usize = 8;
 
-/// How many datagrams the socket has dropped because its buffer was full, since it was made, modulo 2^32.
+/// Returns how many datagrams the socket has dropped since its creation because its buffer was full, modulo
+/// 2^32.
 pub(super) fn dropped_by(socket: BorrowedFd<'_>) -> io::Result<u32> {
     let mut numbers = [0u32; MEMINFO_NUMBERS];
     let mut bytes =
         libc::socklen_t::try_from(size_of_val(&numbers)).map_err(|_| io::ErrorKind::InvalidInput)?;
-    // SAFETY: the kernel writes at most `bytes` bytes to `numbers`, which has as many, and how many to `bytes`; both
-    // live until the call returns.
+    // SAFETY: the kernel writes at most `bytes` bytes to `numbers`, which is that large, and the actual
+    // length to `bytes`. Both live until the call returns.
     check(unsafe {
         let (level, to) = (libc::SOL_SOCKET, numbers.as_mut_ptr().cast());
         libc::getsockopt(socket.as_raw_fd(), level, SO_MEMINFO, to, &raw mut bytes)
@@ -175,7 +180,8 @@ pub(super) fn allow_fragments(socket: BorrowedFd<'_>, family: Family) -> io::Res
 const INT_BYTES: libc::socklen_t = 4;
 const _: () = assert!(size_of::<libc::c_int>() == 4);
 
-/// What a batch of `sendmmsg` or `recvmmsg` needs besides the payloads; allocated once.
+/// The headers, addresses and control messages for one call of `sendmmsg` or `recvmmsg`. They are allocated
+/// once.
 struct CallBuffers {
     headers: Box<[libc::mmsghdr]>,
     names: Box<[RawAddress]>,
@@ -200,12 +206,12 @@ impl fmt::Debug for CallBuffers {
     }
 }
 
-/// Sends batches of datagrams through one socket. Keeps memory only, no state.
+/// Sends batches of datagrams through one socket. It holds only reusable buffers, and no state.
 #[derive(Debug)]
 pub(super) struct Sender(CallBuffers);
 
-// SAFETY: the raw pointers in the headers are set anew by each call before the kernel follows them, and never followed
-// otherwise, so it does not matter which thread made the call before.
+// SAFETY: each call sets the raw pointers in the headers before the kernel dereferences them, and nothing
+// else dereferences them. So it does not matter which thread made the previous call.
 unsafe impl Send for Sender {}
 
 impl Sender {
@@ -273,7 +279,7 @@ pub(super) struct Receiver {
     slices: Box<[libc::iovec]>,
 }
 
-// SAFETY: as for `Sender`.
+// SAFETY: as in `Sender`, each call sets the raw pointers before they are used.
 unsafe impl Send for Receiver {}
 
 impl Receiver {
@@ -282,8 +288,8 @@ impl Receiver {
         Self { batch: CallBuffers::new(), slices: vec![empty; BATCH].into() }
     }
 
-    /// Receives what is there in one system call, one datagram per buffer and [`BATCH`] at most, and describes the
-    /// n-th buffer in the n-th entry of `out`. Does not wait: `WouldBlock` if there is nothing.
+    /// Receives up to [`BATCH`] waiting datagrams in one system call, one per buffer. `out[n]` describes
+    /// `buffers[n]`. Returns `WouldBlock` if none is waiting.
     pub(super) fn receive(
         &mut self,
         socket: BorrowedFd<'_>,
@@ -345,7 +351,7 @@ fn describe(header: &libc::mmsghdr, name: &RawAddress, control: &ControlMessages
     received
 }
 
-/// A count from a system call, or its error.
+/// Converts the return value of a system call into a count or an error.
 fn check(result: libc::c_int) -> io::Result<usize> {
     usize::try_from(result).map_err(|_| io::Error::last_os_error())
 }

@@ -1,4 +1,5 @@
-//! The overlay's TAP device: creates it, or opens the one that an earlier process left; one file for each queue.
+//! The TAP device of the user-space data path. This module creates the device, or reopens the one that an
+//! earlier process left, with one descriptor per queue.
 //!
 //! The device is persistent: it stays, with its addresses and routes, when the daemon restarts. It is always created
 //! with `IFF_MULTI_QUEUE`, which cannot be changed later, so that a restart can use another number of queues. Each
@@ -31,10 +32,10 @@ pub const HEADER_BYTES: usize = vnet::LEN;
 const HEADER_BYTES_INT: i32 = 10;
 const _: () = assert!(HEADER_BYTES == 10);
 
-/// A buffer of this many bytes takes every read: header, Ethernet, two VLAN tags, 64 KiB.
+/// A buffer of this many bytes holds any frame: virtio-net header, Ethernet, two VLAN tags, 64 KiB.
 pub const FRAME_BUFFER_BYTES: usize = HEADER_BYTES + 14 + 8 + 65536;
 
-/// Most queues of one device.
+/// The maximum number of queues of one device.
 pub const MAX_QUEUES: usize = 16;
 
 /// `(uid_t) -2`, which no user has.
@@ -44,20 +45,20 @@ const DEVICE_FILE: &str = "/dev/net/tun";
 
 const QUEUE_FLAGS: i32 = libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR | libc::IFF_MULTI_QUEUE;
 
-/// Why there is no TAP device; each text says what to do.
+/// Why the TAP device could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum TapError {
-    #[error("{0:?} cannot be the name of a device: 1 to 15 bytes without '/', '%' and blanks")]
+    #[error("{0:?} is not a valid device name: use 1 to 15 bytes without '/', '%' or whitespace")]
     Name(String),
-    /// 1 to [`MAX_QUEUES`].
-    #[error("{0} queues: a TAP device here has 1 to {MAX_QUEUES}; change -datapath-queues")]
+    /// The number of queues is not between 1 and [`MAX_QUEUES`].
+    #[error("{0} queues: the TAP device supports 1 to {MAX_QUEUES}; change -datapath-queues")]
     Queues(usize),
     #[error(
         "{DEVICE_FILE}: {0}; load the module (modprobe tun), in a container also pass the device in \
          (--device {DEVICE_FILE})"
     )]
     NoDriver(io::Error),
-    /// This user may not open the driver's file, whatever its capabilities.
+    /// This user may not open `/dev/net/tun`, regardless of `CAP_NET_ADMIN`.
     #[error(
         "{DEVICE_FILE}: {0}; let overlayd's user open it (chmod 0666 {DEVICE_FILE}, as on most systems), or run as root; in a \
          container also pass the device in (--device {DEVICE_FILE})"
@@ -67,11 +68,11 @@ pub enum TapError {
         "TAP device {name}: {source}; run as root or with CAP_NET_ADMIN, in a container with --device {DEVICE_FILE}"
     )]
     Denied { name: String, source: io::Error },
-    #[error("TAP device {name} is in use by {holder}; stop it, or give this one another VNI")]
+    #[error("TAP device {name} is in use by {holder}; stop it, or give this network another VNI")]
     InUse { name: String, holder: SocketHolder },
-    /// There is a device of this name that is not a TAP device with several queues.
+    /// A device of this name exists, but is not a multi-queue TAP device.
     #[error(
-        "{0}: a device of this name and another kind is there (ip -d link show {0}); remove it with: ip link del {0}"
+        "{0}: a device of another type already has this name (ip -d link show {0}); remove it with: ip link del {0}"
     )]
     OtherKind(String),
     #[error("TAP device {name}: {call}: {source}")]
@@ -79,31 +80,31 @@ pub enum TapError {
 }
 
 impl TapError {
-    /// Whether another process has the device.
+    /// Returns whether another process is using the device.
     pub fn is_in_use(&self) -> bool {
         matches!(self, Self::InUse { .. })
     }
 }
 
-/// What the kernel may leave to us in frames read from the TAP; each level includes those before it. It accepts the
-/// same in frames that are written.
+/// The work that the kernel may offload to overlayd in frames that are read from the TAP. Each level includes
+/// the previous ones. The kernel accepts the same offloads in written frames.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum TapOffloads {
-    /// Whole frames only, with checksums.
+    /// No offloads: frames are segmented and have complete checksums.
     #[default]
     Nothing,
     /// Checksums (`TUN_F_CSUM`).
     Checksum,
     /// TCP super-frames, IPv4 and IPv6 (`TUN_F_TSO4`, `TUN_F_TSO6`).
     Tcp,
-    /// Also those with CWR set (`TUN_F_TSO_ECN`).
+    /// TCP super-frames with CWR set (`TUN_F_TSO_ECN`).
     TcpEcn,
     /// UDP super-frames (`TUN_F_USO4`, `TUN_F_USO6`; Linux 6.2).
     TcpUdp,
 }
 
 impl TapOffloads {
-    /// From the highest to the lowest.
+    /// All levels, from the highest to the lowest.
     const LADDER: [Self; 5] = [Self::TcpUdp, Self::TcpEcn, Self::Tcp, Self::Checksum, Self::Nothing];
 
     fn bits(self) -> u32 {
@@ -133,13 +134,13 @@ impl fmt::Display for TapOffloads {
 #[derive(Debug)]
 pub struct Tap {
     file: File,
-    /// Held as long as any queue is, see [`claim`].
+    /// The lock on the device, which is held as long as any queue is open. See [`claim`].
     _claim: Arc<UnixDatagram>,
 }
 
 impl Tap {
-    /// Reads one frame behind its header; `None` when there is none now. What is longer than `buf` is cut off, which
-    /// cannot happen with [`FRAME_BUFFER_BYTES`].
+    /// Reads one frame, preceded by its virtio-net header. Returns `None` if no frame is waiting. A frame
+    /// that is larger than `buf` is truncated, which cannot happen with [`FRAME_BUFFER_BYTES`].
     ///
     /// # Errors
     /// `EBADFD`: the device was deleted. `EINVAL`: as for [`crate::engine::packet_io::TapQueue::read`].
@@ -147,12 +148,13 @@ impl Tap {
         read_frame(&self.file, buf)
     }
 
-    /// Writes one frame, gathered from 1024 parts at most, the header first. It is taken whole or not at all.
+    /// Writes one frame from at most 1024 parts, beginning with the virtio-net header. There are no partial
+    /// writes.
     ///
     /// # Errors
     /// * `InvalidInput` without a system call: too many parts.
-    /// * `EIO`: the device is down. `EBADFD`: it was deleted. `WouldBlock`: no room now.
-    /// * `EINVAL`: header and frame do not fit together, or this kernel does not know the kind of super-frame.
+    /// * `EIO`: the device is down. `EBADFD`: it was deleted. `WouldBlock`: the queue is full.
+    /// * `EINVAL`: header and frame are inconsistent, or this kernel does not know the kind of super-frame.
     pub fn write(&self, parts: &[IoSlice<'_>]) -> io::Result<()> {
         // The standard library would leave out the surplus parts without an error.
         if parts.len() > MAX_SLICES {
@@ -197,10 +199,10 @@ impl AsFd for Tap {
     }
 }
 
-/// Opens the device `name` with this many queues: the one an earlier process left, or a new one. Returns the queues,
-/// what the kernel agreed to leave to us, and whether the device was there before.
+/// Opens the device `name` with this many queues, and creates it if necessary. Returns the queues, the
+/// negotiated offloads, and whether the device already existed.
 ///
-/// The device is made persistent last, so nothing is left behind by a failure. A new one is down.
+/// The device is made persistent last, so a failure leaves nothing behind. A new device is down.
 ///
 /// # Errors
 /// See [`TapError`].
@@ -236,20 +238,21 @@ pub fn adopt(name: &str, queues: Vec<OwnedFd>) -> Result<(Vec<Tap>, TapOffloads)
     let claim = Arc::new(claim(name)?);
     let offloads = set_up(first.as_fd(), name)?;
     for queue in &queues {
-        // Some service managers let files block that they pass on.
+        // Some service managers clear `O_NONBLOCK` on the descriptors that they pass.
         fcntl(queue, FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).map_err(|error| refused(name, error.into()))?;
     }
     let taps = queues.into_iter().map(|file| Tap { file: file.into(), _claim: Arc::clone(&claim) }).collect();
     Ok((taps, offloads))
 }
 
-/// Whether this file is a queue of the device `name`, as [`open`] makes them.
+/// Returns whether the descriptor is a queue of the device `name`, with the flags that [`open`] sets.
 pub(super) fn is_queue(file: BorrowedFd<'_>, name: &str) -> bool {
     let flags = u16::try_from(QUEUE_FLAGS).unwrap_or(0);
     sys::tun_device(file).is_ok_and(|(device, found)| device == name && found & flags == flags)
 }
 
-/// Makes a TAP device of its own, with one queue and frames without a header, that goes when the file is closed.
+/// Creates a temporary TAP device with one queue and no virtio-net headers. Closing the file removes the
+/// device.
 ///
 /// # Errors
 /// See [`TapError`]; also when there is a device of this name.
@@ -262,9 +265,9 @@ pub fn open_short_lived(name: &str) -> Result<File, TapError> {
     Ok(file)
 }
 
-/// Makes sure that no other process of this kind uses the device: with `IFF_MULTI_QUEUE` the kernel would let it in
-/// as one more queue. An abstract Unix socket belongs to the network namespace, as the device does, and goes with the
-/// process.
+/// Locks the device against other overlayd processes, which `IFF_MULTI_QUEUE` would otherwise let attach more
+/// queues. The lock is an abstract Unix socket, because that belongs to the network namespace like the
+/// device, and is released when the process exits.
 fn claim(name: &str) -> Result<UnixDatagram, TapError> {
     let path = format!("weft/tap/{name}");
     let address = SocketAddr::from_abstract_name(&path);
@@ -283,7 +286,7 @@ pub(super) fn open_file(name: &str) -> Result<File, TapError> {
     options.open(DEVICE_FILE).map_err(|source| not_opened(name, source))
 }
 
-/// Converts the refusal to open [`DEVICE_FILE`].
+/// Converts an error from opening [`DEVICE_FILE`].
 fn not_opened(name: &str, source: io::Error) -> TapError {
     match source.raw_os_error() {
         Some(libc::ENOENT | libc::ENODEV | libc::ENXIO) => TapError::NoDriver(source),
@@ -292,7 +295,7 @@ fn not_opened(name: &str, source: io::Error) -> TapError {
     }
 }
 
-/// Finds out whether there can be TAP devices, without making one.
+/// Checks that the TAP driver can be opened, without creating a device.
 ///
 /// # Errors
 /// See [`TapError`].
@@ -300,7 +303,7 @@ pub fn check() -> Result<(), TapError> {
     open_file("").map(drop)
 }
 
-/// Attaches the first queue; returns whether the device was there.
+/// Attaches the first queue; returns whether the device already existed.
 fn attach_first(file: &File, name: &str) -> Result<bool, TapError> {
     match attach(file, name, libc::IFF_TUN_EXCL) {
         Ok(()) => Ok(false),
@@ -312,17 +315,18 @@ fn attach_first(file: &File, name: &str) -> Result<bool, TapError> {
     }
 }
 
-/// Attaches a queue of a device with virtio-net headers; `more` are further `IFF_*` flags.
+/// Attaches a queue of a device with virtio-net headers; `extra_flags` are further `IFF_*` flags.
 pub(super) fn attach(file: &File, name: &str, more: i32) -> io::Result<()> {
     let flags = u16::try_from(QUEUE_FLAGS | more).map_err(|_| ErrorKind::InvalidInput)?;
     sys::tun_attach(file.as_fd(), name, flags)
 }
 
-/// Allows only processes with `CAP_NET_ADMIN` to attach a queue. Without an owner, a device with several queues accepts
-/// every process that may open [`DEVICE_FILE`], on most hosts all: they could read its packets and send their own.
+/// Allows only processes with `CAP_NET_ADMIN` to attach a queue. A multi-queue device without an owner
+/// accepts any process that can open [`DEVICE_FILE`], which on most hosts is every process. Such a process
+/// could read and inject packets.
 pub(super) fn keep_others_out(tun: &File) -> io::Result<()> {
     match sys::tun_set_owner(tun.as_fd(), NOBODY_AT_ALL) {
-        // A user namespace need not know that user.
+        // That UID may not be mapped in a user namespace.
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
             sys::tun_set_owner(tun.as_fd(), geteuid().as_raw())
         }
@@ -330,7 +334,7 @@ pub(super) fn keep_others_out(tun: &File) -> io::Result<()> {
     }
 }
 
-/// Makes the settings that concern the whole device.
+/// Applies the device-wide settings, and returns the best offloads that the kernel supports.
 fn set_up(tun: BorrowedFd<'_>, name: &str) -> Result<TapOffloads, TapError> {
     let failed = |call| move |source| TapError::Kernel { name: name.to_owned(), call, source };
     sys::tun_set_header(tun, HEADER_BYTES_INT).map_err(failed("TUNSETVNETHDRSZ"))?;
@@ -350,28 +354,28 @@ fn set_up(tun: BorrowedFd<'_>, name: &str) -> Result<TapOffloads, TapError> {
     Ok(offloads)
 }
 
-/// Converts the kernel's refusal to attach a queue.
+/// Converts an error from attaching a queue.
 fn refused(name: &str, source: io::Error) -> TapError {
     let name = name.to_owned();
     match source.raw_os_error() {
         Some(libc::EPERM | libc::EACCES) => TapError::Denied { name, source },
-        // Not a TAP device, or one with a single queue; that one may also be busy.
+        // The device is not a TAP, or it is a single-queue TAP, which may also be busy.
         Some(libc::EINVAL | libc::EBUSY) => TapError::OtherKind(name),
         _ => TapError::Kernel { name, call: "attaching a queue", source },
     }
 }
 
-/// Checks that this process may ask for devices. Makes none.
+/// Checks that this process can open `/dev/net/tun`, without creating a device.
 ///
 /// # Errors
-/// Why it may not.
+/// Returns the error from opening the file.
 pub fn usable() -> io::Result<()> {
     let opened = File::options().read(true).write(true).open(DEVICE_FILE);
     opened.map(drop).map_err(|error| io::Error::new(error.kind(), format!("{DEVICE_FILE}: {error}")))
 }
 
-/// Makes a TUN device, which carries IP packets and no frames, and goes with the file. `%d` in its name stands for a number. Returns the name as
-/// well.
+/// Creates a TUN (layer 3) device that is removed when the file is closed. The kernel replaces `%d` in `name`
+/// with a number. Returns the actual name and the file.
 ///
 /// # Errors
 /// When there is no `/dev/net/tun`, or the kernel refuses.

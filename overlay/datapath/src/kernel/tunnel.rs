@@ -1,4 +1,5 @@
-//! Loads the two BPF programs that count at the overlay's VXLAN device, and tells them of the peers.
+//! Per-peer traffic counters for the kernel's VXLAN device. This module loads the two eBPF programs that
+//! count at the device, keeps their map of peers up to date, and reads the counters for the status report.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -13,7 +14,7 @@ use super::sys::bpf::{Map, MapKind, MapSpec, Purpose};
 use crate::counters::{PeerSnapshot, TrafficSnapshot};
 use crate::status::PeerReport;
 
-/// The peers of one device, with their counts.
+/// The BPF map from a peer's MAC address to its traffic counters.
 #[derive(Debug, Clone)]
 pub struct PeerMap(pub(super) Arc<Map<PeerKey, KnownPeer>>);
 
@@ -23,7 +24,7 @@ impl PeerMap {
     }
 }
 
-/// The programs of one device, and the peers that are behind it.
+/// The counting programs of one VXLAN device, and the peers that they count.
 #[derive(Debug)]
 pub struct Tunnel {
     known: Arc<Map<PeerKey, KnownPeer>>,
@@ -35,23 +36,24 @@ pub struct Tunnel {
 #[derive(Debug)]
 struct Counted {
     peer: VxlanPeer,
-    /// What was counted before it had this hardware address.
+    /// The counts from before the peer had its current MAC address.
     before: PeerSnapshot,
 }
 
+/// Outgoing frames that the VXLAN device drops because they are not for a peer.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Dropped {
-    /// For an address that no peer has.
+    /// Unicast frames to a MAC address that no peer has.
     pub unknown_destination: u64,
-    /// For more than one station.
+    /// Multicast and broadcast frames.
     pub flood: u64,
 }
 
 impl Tunnel {
-    /// Loads the programs. They are at no device yet.
+    /// Loads the programs, without attaching them.
     ///
     /// # Errors
-    /// The kernel does not let us, or is older than Linux 5.2.
+    /// Fails if this process may not use BPF, or the kernel is older than Linux 5.2.
     pub fn load() -> io::Result<Self> {
         let PeerMap(known) = PeerMap::create()?;
         for is_group in [false, true] {
@@ -62,12 +64,12 @@ impl Tunnel {
         Ok(Self { known, peers: BTreeMap::new(), leaving, arriving })
     }
 
-    /// For the shortcut, which counts there too.
+    /// Returns the map, so that the fast path can count the packets that bypass the device.
     pub fn peer_map(&self) -> PeerMap {
         PeerMap(Arc::clone(&self.known))
     }
 
-    /// The programs for what leaves by the device, and for what comes in by it.
+    /// Returns the programs as `[egress, ingress]`.
     ///
     /// # Errors
     /// This process has too many open files.
@@ -75,10 +77,10 @@ impl Tunnel {
         Ok([self.leaving.try_clone()?, self.arriving.try_clone()?])
     }
 
-    /// Knows exactly these peers from now on. Those that were there before keep their counts.
+    /// Replaces the set of peers. Existing peers keep their counts.
     ///
     /// # Errors
-    /// The kernel has no memory for them.
+    /// The kernel has no memory for the map entries.
     pub fn update(&mut self, peers: &BTreeMap<Subnet, VxlanPeer>) -> io::Result<()> {
         let outdated = self.peers.iter().filter(|(subnet, known)| peers.get(subnet) != Some(&known.peer));
         let outdated: Vec<Subnet> = outdated.map(|(subnet, _)| *subnet).collect();
@@ -88,7 +90,7 @@ impl Tunnel {
             before.insert(subnet, self.counted(&known));
             gone.insert(known.peer.mac);
         }
-        // For a while a host may have two leases.
+        // A host can briefly have two leases, which share one MAC address.
         let mut present: BTreeSet<VtepMac> = self.peers.values().map(|known| known.peer.mac).collect();
         let mut outcome = Ok(());
         for (subnet, peer) in peers {
@@ -102,16 +104,16 @@ impl Tunnel {
             self.peers.insert(*subnet, Counted { peer: *peer, before });
         }
         for mac in gone.difference(&present) {
-            // It is not there if there was no memory for it.
+            // The entry is missing if inserting it failed for lack of memory.
             let _ = self.known.remove(PeerKey::new(mac.octets()));
         }
         outcome
     }
 
-    /// Knows these new peers too.
+    /// Adds new peers.
     ///
     /// # Errors
-    /// The kernel has no memory for them.
+    /// The kernel has no memory for the map entries.
     pub fn add(&mut self, new: &BTreeMap<Subnet, VxlanPeer>) -> io::Result<()> {
         let mut outcome = Ok(());
         for (subnet, peer) in new {
@@ -128,7 +130,7 @@ impl Tunnel {
         self.known.set(PeerKey::new(peer.mac.octets()), KnownPeer::default())
     }
 
-    /// What there is at this address; nothing if nobody has it.
+    /// Returns the counters for this MAC address, or zeros if it is unknown.
     fn known_of(&self, mac: [u8; 6]) -> KnownPeer {
         self.known.get(PeerKey::new(mac)).unwrap_or_default()
     }
@@ -144,7 +146,7 @@ impl Tunnel {
         }
     }
 
-    /// What was counted for each peer.
+    /// Returns the counters of each peer.
     pub fn report(&self) -> Vec<PeerReport> {
         let report = |(subnet, known): (&Subnet, &Counted)| PeerReport {
             subnet: *subnet,
@@ -156,7 +158,7 @@ impl Tunnel {
         self.peers.iter().map(report).collect()
     }
 
-    /// What was sent and received, with the peers that there are now.
+    /// Returns the total traffic of the current peers as `[sent, received]`.
     pub fn traffic(&self) -> [TrafficSnapshot; 2] {
         let mut sum = [TrafficSnapshot::default(); 2];
         for mac in self.peers.values().map(|known| known.peer.mac).collect::<BTreeSet<_>>() {
@@ -183,7 +185,7 @@ mod tests {
     use super::*;
     use crate::kernel::sys::bpf::try_out;
 
-    /// What a program returns for a packet that it lets pass.
+    /// The verdict that lets a packet continue.
     const GOES_ON: u32 = u32::MAX;
 
     fn peer(last: u8) -> (Subnet, VxlanPeer) {
@@ -191,7 +193,8 @@ mod tests {
         (format!("10.0.{last}.0/24").parse().unwrap(), VxlanPeer { mac, public_ip })
     }
 
-    /// What becomes of a frame between hosts with these last bytes of their hardware addresses.
+    /// Runs the program on a frame between the MAC addresses that end in `to` and `from`, and returns its
+    /// verdict.
     fn run(program: &OwnedFd, [to, from]: [u8; 2]) -> u32 {
         let frame = [&[2, 0, 0, 0, 0, to][..], &[2, 0, 0, 0, 0, from], &[8, 0, 0x45], &[0; 59]].concat();
         let mut out = vec![0; frame.len()];
@@ -211,7 +214,7 @@ mod tests {
         }
         assert_eq!(run(&arriving, [7, 8]), GOES_ON);
         tunnel.add(&[peer(9)].into()).unwrap();
-        // One has another hardware address now.
+        // Peer 7 changes its MAC address.
         let moved = (peer(7).0, peer(6).1);
         tunnel.update(&[moved, peer(8), peer(9)].into()).unwrap();
         let counts = |peer: &PeerReport| {

@@ -1,4 +1,5 @@
-//! Waits until a queue has packets or another thread wakes the worker; pins a thread to a CPU.
+//! Scheduling helpers for the worker threads of the user-space data path: waiting for packets or for a
+//! wake-up from another thread, and pinning a thread to a CPU.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -10,12 +11,12 @@ use nix::sched::{CpuSet, sched_setaffinity};
 use nix::sys::eventfd::{EfdFlags, EventFd as Inner};
 use nix::unistd::Pid;
 
-/// Wakes a worker that sleeps in [`wait`]: what was signalled stays so until it is cleared.
+/// An eventfd that wakes a worker from [`wait`]. It stays signalled until it is cleared.
 #[derive(Debug)]
 pub struct EventFd(Inner);
 
 impl EventFd {
-    /// A new one, not signalled.
+    /// Creates an eventfd that is not signalled.
     ///
     /// # Errors
     /// When no file descriptors are left.
@@ -26,11 +27,12 @@ impl EventFd {
 
     /// Wakes the worker, or keeps it from sleeping next time. May be called from any thread; never blocks.
     pub fn wake(&self) {
-        // The one error there can be is a full counter (2^64 wake-ups), which is as good as signalled.
+        // The only possible error is a full counter (2^64 wake-ups), and then the eventfd is already
+        // signalled.
         let _ = self.0.write(1);
     }
 
-    /// Forgets what was signalled; returns whether there was something.
+    /// Clears the signal, and returns whether it was set.
     pub fn clear(&self) -> bool {
         self.0.read().is_ok()
     }
@@ -53,10 +55,10 @@ pub struct Ready {
     pub woken: bool,
 }
 
-/// Sleeps until one of the three is ready or the timeout is over.
+/// Sleeps until `tap`, `socket` or `wake` is readable, or the timeout expires.
 ///
 /// # Errors
-/// What `ppoll` reports: no memory. A file that was closed is a mistake of the program.
+/// Fails if `ppoll` runs out of memory. Passing a closed descriptor is a bug in the caller.
 pub fn wait(
     tap: &impl AsFd,
     socket: &impl AsFd,
@@ -79,7 +81,7 @@ pub fn wait(
 /// Sleeps until one of the files can be read, or `timeout` is over.
 ///
 /// # Errors
-/// As [`wait`].
+/// Fails if `ppoll` runs out of memory.
 pub fn readable(files: &[BorrowedFd<'_>], timeout: Duration) -> io::Result<()> {
     let mut files: Vec<PollFd<'_>> = files.iter().map(|file| PollFd::new(*file, PollFlags::POLLIN)).collect();
     match ppoll(&mut files, Some(timeout.into()), None) {
@@ -88,7 +90,7 @@ pub fn readable(files: &[BorrowedFd<'_>], timeout: Duration) -> io::Result<()> {
     }
 }
 
-/// Keeps the calling thread on one CPU, counted from 0.
+/// Pins the calling thread to one CPU. CPUs are numbered from 0.
 ///
 /// # Errors
 /// `EINVAL` when there is no such CPU, or the process may not run there (cpuset).

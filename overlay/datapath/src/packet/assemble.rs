@@ -1,5 +1,9 @@
-//! Turns decapsulated frames into writes to the TAP: joins the packets of a flow ([`super::coalesce`]), marks what the
-//! sender's kernel left unsegmented as a super-frame, and passes on everything else unchanged.
+//! The last step of decapsulation in the user-space data path: turns inner frames into writes to the TAP
+//! device.
+//!
+//! Consecutive packets of a flow (a *run*) are coalesced into one GSO packet (a *super-frame*) by the rules
+//! in [`super::coalesce`]. A frame that the sender's kernel left unsegmented is marked as a super-frame. All
+//! other frames pass unchanged.
 
 use overlay_types::Mtu;
 
@@ -9,15 +13,16 @@ use super::frame::{Frame, Network, Transport, put16};
 use super::segment::{self, CWR, PSH, Segment, TCP_FLAGS, checksum_field};
 use super::vnet::{Gso, LEN as VNET_BYTES, Vnet};
 
-/// Most flows whose packets are joined at the same time.
+/// The maximum number of flows that are being coalesced at the same time.
 const PENDING: usize = 16;
 
+/// One write to the TAP device: a virtio-net header and a frame.
 #[derive(Debug, Clone, Copy)]
 pub struct TapWrite {
     pub chain: Chain,
-    /// Packets in it, as they are (or would have been) on the wire.
+    /// The number of packets that the frame is, or would be, on the wire.
     pub packets: usize,
-    /// Length of all these packets in bytes, each with its headers from Ethernet's on.
+    /// The total length of these packets, including the Ethernet and other headers of each.
     pub bytes: usize,
 }
 
@@ -35,8 +40,9 @@ impl BufferRange {
     }
 }
 
-/// The size of TCP segments that fit every path, in place of a guess. The receiver's MTU may be below the device's, as in a
-/// dual-stack network. The host would then refuse the whole super-frame, and tell the sender an MTU that it already keeps to.
+/// Lowers a guessed TCP segment size to one that fits every path. The receiver's MTU may be below the
+/// device's, as in a dual-stack network. With larger segments the host would reject the whole super-frame,
+/// and report an MTU that the sender already respects.
 fn fitting_size(layout: &Frame, guess: usize) -> usize {
     let room = usize::from(Mtu::IPV6_MIN.get()).checked_sub(layout.payload_at - layout.network_at);
     room.filter(|room| (1..guess).contains(room)).unwrap_or(guess)
@@ -46,6 +52,7 @@ fn fitting_size(layout: &Frame, guess: usize) -> usize {
 struct Pending {
     run: Run,
     first: BufferRange,
+    /// Whether any packet of the run has only a partial checksum.
     is_partial: bool,
     chain: Chain,
 }
@@ -59,7 +66,8 @@ pub(crate) struct FrameAssembler {
 }
 
 impl FrameAssembler {
-    /// For a device of this MTU; `udp_super_frames` tells whether the TAP takes those.
+    /// Creates an assembler for a device with this MTU. `udp_super_frames` says whether the TAP accepts UDP
+    /// GSO packets.
     pub(crate) fn new(mtu_bytes: usize, udp_super_frames: bool) -> Self {
         Self {
             mtu_bytes,
@@ -84,7 +92,7 @@ impl FrameAssembler {
         &self.chains
     }
 
-    /// Ends the batch: writes out the packets that waited for others to join them.
+    /// Ends the batch, and flushes the runs that are still being coalesced.
     pub(crate) fn finish<B: AsRef<[u8]>>(&mut self, buffers: &[B]) {
         let mut pending = std::mem::take(&mut self.pending);
         for pending in pending.drain(..) {
@@ -93,7 +101,8 @@ impl FrameAssembler {
         self.pending = pending; // keeps its allocation
     }
 
-    /// Takes a frame. `inner` is the segment size if the frame is a UDP super-frame. Returns how many packets it holds.
+    /// Adds a frame, and returns the number of packets in it. `inner` is the segment size if it is a UDP
+    /// super-frame.
     pub(crate) fn frame<B: AsRef<[u8]>>(
         &mut self,
         buffers: &[B],
@@ -104,7 +113,7 @@ impl FrameAssembler {
         let frame = at.of(buffers);
         if layout.transport == Transport::Other {
             if layout.fragment {
-                // Only the first fragment has ports, so the flow is unknown: end all runs between the two hosts.
+                // Only the first fragment has ports, so the flow is unknown: flush all runs between the two hosts.
                 self.end_runs(buffers, |run, first| run.same_hosts(first, frame, layout));
             }
             self.plain(at, Vnet::default());
@@ -128,7 +137,7 @@ impl FrameAssembler {
         1
     }
 
-    /// The segment size of a super-frame; `None` if the frame is a single packet.
+    /// Returns the segment size of a super-frame, or `None` if the frame is a single packet.
     fn super_frame_size(&self, frame: &[u8], layout: &Frame, inner: Option<u16>) -> Option<usize> {
         match layout.transport {
             // New headers must not turn a damaged frame into a valid one.
@@ -136,7 +145,7 @@ impl FrameAssembler {
             Transport::Udp => {
                 inner.map(usize::from).filter(|size| (1..layout.payload_bytes()).contains(size))
             }
-            // The original size is unknown, but no more than the device's MTU allows.
+            // The original segment size is unknown, but is no more than the device's MTU allows.
             Transport::Tcp if layout.network_bytes() > self.mtu_bytes => {
                 self.mtu_bytes.checked_sub(layout.payload_at - layout.network_at).filter(|size| *size > 0)
             }
@@ -169,12 +178,12 @@ impl FrameAssembler {
         self.pending.push(Pending { run, first: at, is_partial, chain });
     }
 
-    /// Ends the run of a packet's flow, so that the packet, which cannot join, does not overtake it.
+    /// Flushes the run of a packet's flow, so that a packet that cannot be coalesced does not overtake it.
     fn end_run_of<B: AsRef<[u8]>>(&mut self, buffers: &[B], frame: &[u8], layout: &Frame) {
         self.end_runs(buffers, |run, first| run.same_flow(first, frame, layout));
     }
 
-    /// Ends the runs, each given with its first frame, for which this is true.
+    /// Flushes the runs that match `predicate`, which gets each run and its first frame.
     fn end_runs<B: AsRef<[u8]>>(&mut self, buffers: &[B], which: impl Fn(&Run, &[u8]) -> bool) {
         while let Some(n) = self.pending.iter().position(|p| which(&p.run, p.first.of(buffers))) {
             let ended = self.pending.remove(n);
@@ -212,8 +221,8 @@ impl FrameAssembler {
         self.joined(headers, layout, fitting, false, chain, payload.div_ceil(size));
     }
 
-    /// Writes many packets as one super-frame: the headers of the first, the total length, the checksum left to the
-    /// kernel.
+    /// Writes many packets as one super-frame. It has the headers of the first packet with the total length,
+    /// and a partial checksum for the kernel to complete.
     fn joined(
         &mut self,
         headers: &[u8],
@@ -274,7 +283,7 @@ impl FrameAssembler {
     }
 }
 
-/// The header for a frame whose checksum field holds only the pseudo-header's sum.
+/// Returns the virtio-net header for a frame whose checksum field holds only the pseudo-header's sum.
 fn partial(layout: &Frame) -> Vnet {
     Vnet {
         needs_csum: true,
@@ -284,7 +293,7 @@ fn partial(layout: &Frame) -> Vnet {
     }
 }
 
-/// Offsets and lengths inside a frame; a frame has less than 64 KiB.
+/// Converts an offset or a length. It always fits, because a frame is smaller than 64 KiB.
 fn small(n: usize) -> u16 {
     u16::try_from(n).unwrap_or(u16::MAX)
 }

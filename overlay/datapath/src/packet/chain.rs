@@ -1,11 +1,12 @@
-//! Packets as lists of slices (scatter/gather), so that payload is never copied: new headers are in an arena,
-//! everything else stays in the buffer that it was read into. The memory is reused for every batch.
+//! Scatter/gather lists for the user-space data path, so that payload is never copied. New headers are stored
+//! in an arena, and everything else stays in the buffer that it was read into. The memory is reused for every
+//! batch.
 
 use std::io::IoSlice;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SliceSource {
-    /// In the buffer of this number.
+    /// The I/O buffer with this index.
     Buffer(u32),
     Arena,
 }
@@ -20,6 +21,7 @@ struct Slice {
     next: u32,
 }
 
+/// One packet or message, as a linked list of slices that are stored in [`Chains`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Chain {
     first: u32,
@@ -29,11 +31,11 @@ pub struct Chain {
 }
 
 impl Chain {
-    /// Without slices.
+    /// A chain without slices.
     pub const EMPTY: Chain = Chain { first: END, last: END, bytes: 0, slices: 0 };
 }
 
-/// All slices of a batch and the arena.
+/// The storage for all chains of a batch: their slices, and the arena for new headers.
 #[derive(Debug)]
 pub struct Chains {
     slices: Vec<Slice>,
@@ -41,12 +43,12 @@ pub struct Chains {
 }
 
 impl Chains {
-    /// Room for this many slices and bytes of headers; more than that grows.
+    /// Preallocates space for this many slices and header bytes. The storage grows if more is needed.
     pub fn with_capacity(slices: usize, arena_bytes: usize) -> Self {
         Self { slices: Vec::with_capacity(slices), arena: Vec::with_capacity(arena_bytes) }
     }
 
-    /// Forgets everything; chains made before are void.
+    /// Clears the storage, which invalidates all existing chains.
     pub fn clear(&mut self) {
         self.slices.clear();
         self.arena.clear();
@@ -56,7 +58,7 @@ impl Chains {
         self.arena.len()
     }
 
-    /// Appends to the arena; returns where it begins, and the bytes to change.
+    /// Copies `parts` to the arena, and returns their offset and the mutable copy.
     pub fn store(&mut self, parts: &[&[u8]]) -> (usize, &mut [u8]) {
         let at = self.arena.len();
         for part in parts {
@@ -85,7 +87,7 @@ impl Chains {
         chain.slices += 1;
     }
 
-    /// Appends one chain to another; the appended one is void then.
+    /// Appends `tail` to `chain`. `tail` must not be used afterwards.
     pub fn append(&mut self, chain: &mut Chain, tail: Chain) {
         if tail.slices == 0 {
             return;
@@ -99,7 +101,7 @@ impl Chains {
         chain.slices += tail.slices;
     }
 
-    /// The slices of a chain, in order.
+    /// Returns the slices of a chain, in order.
     pub fn slices<'a, B: AsRef<[u8]>>(
         &'a self,
         chain: Chain,
@@ -123,7 +125,7 @@ impl Chains {
     }
 }
 
-/// The allocation of an emptied vector, for elements that borrow from elsewhere.
+/// Clears the vector and returns its allocation, so that it can hold slices with another lifetime.
 pub(crate) fn recycle<'a>(mut slices: Vec<IoSlice<'_>>) -> Vec<IoSlice<'a>> {
     slices.clear();
     // Collecting from the vector's own iterator into the same layout keeps its allocation.

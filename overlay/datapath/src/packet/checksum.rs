@@ -1,5 +1,5 @@
 //! The Internet checksum (RFC 1071): a running one's complement sum, and the pseudo-headers of TCP, UDP and ICMPv6. It
-//! runs over every segment that the data path splits or joins.
+//! runs over every packet that the user-space data path segments or coalesces.
 //!
 //! The sum is kept in the machine's byte order. One's complement addition gives the same result in either order,
 //! swapped (RFC 1071 section 2 (B)), so words are added as they are in memory and only [`Sum::fold`] converts.
@@ -54,8 +54,8 @@ impl Sum {
         self.plus(u64::from(v.to_be()))
     }
 
-    /// The sum folded to 16 bits, not complemented, as a number: what a packet with a checksum still to be filled in
-    /// carries in its checksum field once it is written with `to_be_bytes`.
+    /// Returns the sum folded to 16 bits, in host byte order and not complemented. A packet with a partial
+    /// (offloaded) checksum has such a value in its checksum field, written with `to_be_bytes`.
     #[must_use]
     #[inline]
     #[allow(clippy::cast_possible_truncation, reason = "folded until it fits")]
@@ -66,22 +66,22 @@ impl Sum {
         u16::from_be(((sum >> 16) + (sum & 0xffff)) as u16)
     }
 
-    /// The complement of [`Sum::fold`]: what a filled-in checksum field carries. A UDP checksum of zero must be written
-    /// as 0xffff (RFC 768), which is the caller's business.
+    /// Returns the final checksum, which is the complement of [`Sum::fold`]. The caller must write a UDP
+    /// checksum of zero as 0xffff (RFC 768).
     #[must_use]
     #[inline]
     pub fn checksum(self) -> u16 {
         !self.fold()
     }
 
-    /// Both operands are brought below 2^33 first, so no sequence of calls overflows.
+    /// Adds a sum. Both operands are brought below 2^33 first, so no sequence of calls overflows.
     #[inline]
     fn plus(self, sum: u64) -> Sum {
         Sum(halve(self.0) + halve(sum))
     }
 }
 
-/// The sum of the two 32-bit halves: the same number modulo 2^16 - 1, zero only for zero.
+/// Adds the two 32-bit halves. The result is equal modulo 2^16 - 1, and is zero only if `sum` is zero.
 #[inline]
 fn halve(sum: u64) -> u64 {
     (sum >> 32) + (sum & 0xffff_ffff)

@@ -1,4 +1,4 @@
-//! Compares the sum with the definition of RFC 1071, word by word, and with etherparse.
+//! Tests the internet checksum against a word-by-word implementation of RFC 1071, and against `etherparse`.
 
 use etherparse::checksum::Sum16BitWords;
 use etherparse::{IpNumber, Ipv4Header, TcpHeader, UdpHeader};
@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// RFC 1071 section 4.1, with the carry added at once.
+/// Computes the reference sum of RFC 1071 section 4.1, adding each carry immediately.
 fn naive(data: &[u8]) -> u16 {
     data.chunks(2).fold(0u16, |sum, pair| {
         let word = u16::from_be_bytes([pair[0], pair.get(1).copied().unwrap_or(0)]);
@@ -15,7 +15,7 @@ fn naive(data: &[u8]) -> u16 {
     })
 }
 
-/// Bytes without a pattern that 16-, 32- or 64-bit words could hide.
+/// Returns pseudo-random bytes, so that no repeating pattern hides a mistake in the handling of words.
 fn noise(length: usize) -> Vec<u8> {
     let mut state = 0x2545_f491_4f6c_dd1du64;
     let next = || {
@@ -49,7 +49,7 @@ fn long_and_extreme_data() {
 fn nothing_sums_to_zero_and_only_zeros_do() {
     assert_eq!((Sum::default().fold(), Sum::default().checksum()), (0, 0xffff));
     assert_eq!(Sum::default().add(&[0; 99]).add_u16(0).add_u32(0).fold(), 0);
-    // The other zero of one's complement: what a packet with a right checksum sums to.
+    // 0xffff is the other zero of one's complement. A packet with a valid checksum sums to it.
     assert_eq!(Sum::default().add_u16(0xffff).fold(), 0xffff);
     assert_eq!(Sum::default().add_u16(0xfffe).add_u16(1).fold(), 0xffff);
 }

@@ -1,11 +1,13 @@
-//! Joins the packets of a flow into one super-frame, as the kernel's GRO does, so that the host's network stack handles
-//! one frame instead of forty.
+//! Software GRO for the user-space data path: decides which received packets of a flow can be coalesced into
+//! one GSO packet (a super-frame), so that the host's network stack handles one frame instead of forty.
 //!
-//! Segmenting the joined frame again (same size, the last one may be shorter) must give back exactly the packets that
-//! arrived. Therefore TCP packets are joined only if their headers are equal, their sequence numbers contiguous and no
-//! flag is set but ACK (and PSH on the last); UDP packets only if headers and lengths are equal. Both need valid
-//! checksums. IPv4 packets must have no options, and either the identifications that segmentation would give or DF,
-//! with which they have no meaning (RFC 6864).
+//! Segmenting the coalesced frame again must reproduce exactly the packets that arrived. Therefore:
+//!
+//! - All payloads have the same length, except that the last may be shorter, and all checksums are valid.
+//! - TCP packets have equal headers and contiguous sequence numbers. Their only flag is ACK, plus PSH on the
+//!   last.
+//! - UDP packets have equal headers.
+//! - IPv4 packets have no options. Their IDs are consecutive, unless DF makes the IDs meaningless (RFC 6864).
 
 use super::checksum::Sum;
 use super::frame::{Frame, Network, Transport, be16, be32};
@@ -17,20 +19,21 @@ const DONT_FRAGMENT: u16 = 0x4000;
 const PACKET_MAX_BYTES: usize = 65_535;
 /// A write gathers at most 1024 slices (`UIO_MAXIOV`), one of them for the headers.
 const PACKETS_MAX: usize = 1000;
-/// As the kernel's `UDP_MAX_SEGMENTS` before 6.9: it refuses to split a message into more.
+/// `UDP_MAX_SEGMENTS` before Linux 6.9. The kernel refuses to split a message into more segments.
 const UDP_SEGMENTS_MAX: usize = 64;
 
 /// The state of a TCP or UDP packet's checksum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Checksum {
     Valid,
-    /// Only the pseudo-header's sum: the sender left the rest to a network card, but the packet passed none (veth).
+    /// The field holds only the pseudo-header's sum. The sender offloaded the rest to a NIC, but the packet
+    /// never passed one (veth).
     Partial,
     Absent,
     Bad,
 }
 
-/// Looks at the checksum of a whole TCP or UDP packet.
+/// Verifies the checksum of a complete TCP or UDP packet.
 pub(crate) fn checksum(frame: &[u8], layout: &Frame) -> Checksum {
     let transport = &frame[layout.transport_at..layout.end];
     let pseudo = pseudo(frame, layout, transport.len());
@@ -38,7 +41,7 @@ pub(crate) fn checksum(frame: &[u8], layout: &Frame) -> Checksum {
     if layout.transport == Transport::Udp && field == 0 {
         return Checksum::Absent;
     }
-    // Everything summed with its checksum gives all ones.
+    // A packet with a valid checksum sums to all ones.
     if pseudo.add(transport).fold() == 0xffff {
         Checksum::Valid
     } else if field == pseudo.fold() {
@@ -48,8 +51,8 @@ pub(crate) fn checksum(frame: &[u8], layout: &Frame) -> Checksum {
     }
 }
 
-/// Whether the IPv4 header's checksum is right and UDP's length is that of its packet. Otherwise new headers would turn
-/// a damaged packet into a valid one.
+/// Returns whether the IPv4 header checksum and the UDP length are correct. If they are not, rewriting the
+/// headers would turn a corrupt packet into a valid one.
 pub(crate) fn headers_are_valid(frame: &[u8], layout: &Frame) -> bool {
     let network = match layout.network {
         Network::V4 => Sum::default().add(&frame[layout.network_at..layout.transport_at]).fold() == 0xffff,
@@ -60,28 +63,28 @@ pub(crate) fn headers_are_valid(frame: &[u8], layout: &Frame) -> bool {
     network && (layout.transport != Transport::Udp || udp_bytes() == layout.payload_bytes() + 8)
 }
 
-/// Packets that will be written as one.
+/// Consecutive packets of one flow that will be written as one super-frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Run {
     /// Layout of the first packet.
     pub(crate) layout: Frame,
-    /// Payload of each packet in bytes; the last may have less.
+    /// The payload length of each packet. The last one may be shorter.
     pub(crate) size: usize,
-    /// Payload of all in bytes.
+    /// The total payload length.
     pub(crate) payload: usize,
     pub(crate) packets: usize,
-    /// Whether the last one carries PSH.
+    /// Whether the last packet carries PSH.
     pub(crate) push: bool,
-    /// No other packet may follow.
+    /// Whether the run accepts no more packets.
     pub(crate) closed: bool,
 }
 
 impl Run {
-    /// Begins a run with a packet that others may join; `None` if none may.
+    /// Starts a run with this packet. Returns `None` if the packet cannot be coalesced.
     ///
-    /// The caller has seen that the checksum is [`Checksum::Valid`] or [`Checksum::Partial`].
+    /// The caller must have checked that the checksum is [`Checksum::Valid`] or [`Checksum::Partial`].
     pub(crate) fn begin(frame: &[u8], layout: Frame) -> Option<Run> {
-        // Without options or extension headers.
+        // Packets with IP options or extension headers are not coalesced.
         let plain = match layout.network {
             Network::V4 => layout.transport_at == layout.network_at + 20,
             Network::V6 => layout.transport_at == layout.network_at + 40,
@@ -103,7 +106,8 @@ impl Run {
         Some(Run { layout, size: payload, payload, packets: 1, push, closed: push })
     }
 
-    /// Whether this packet may join; `first` is the run's first one. If so it is counted in.
+    /// Adds `frame` to the run if it can be coalesced, and returns whether it was added. `first` is the run's
+    /// first frame, and `next` is the result of [`Run::begin`] for `frame`.
     pub(crate) fn join(&mut self, first: &[u8], frame: &[u8], next: &Run) -> bool {
         let payload = next.payload;
         let joins = !self.closed
@@ -120,7 +124,7 @@ impl Run {
         joins
     }
 
-    /// Whether the packet belongs to the same flow: then order between the two matters.
+    /// Returns whether the packet belongs to the run's flow, in which case their order must be kept.
     pub(crate) fn same_flow(&self, first: &[u8], frame: &[u8], layout: &Frame) -> bool {
         let ours = &self.layout;
         (ours.flow, ours.transport) == (layout.flow, layout.transport)
@@ -128,7 +132,7 @@ impl Run {
             && first[ours.transport_at..][..4] == frame[layout.transport_at..][..4]
     }
 
-    /// Whether the packet goes from and to the same Ethernet and IP addresses.
+    /// Returns whether the packet has the same MAC and IP addresses as the run.
     pub(crate) fn same_hosts(&self, first: &[u8], frame: &[u8], layout: &Frame) -> bool {
         let at = self.layout.network_at;
         let addresses = if self.layout.network == Network::V4 { at + 12..at + 20 } else { at + 8..at + 40 };
@@ -155,7 +159,8 @@ impl Run {
         network && (ours.transport == Transport::Udp || self.same_tcp(first, frame))
     }
 
-    /// Sequence contiguous; acknowledgement, data offset, window, urgent pointer and options equal.
+    /// Returns whether the sequence number is contiguous, and the acknowledgement, data offset, window,
+    /// urgent pointer and options are equal.
     fn same_tcp(&self, first: &[u8], frame: &[u8]) -> bool {
         let header = self.layout.transport_at..self.layout.payload_at;
         let (a, b) = (&first[header.clone()], &frame[header]);

@@ -1,4 +1,4 @@
-//! Which packets may be joined and which may not.
+//! Tests which packets the user-space data path coalesces (software GRO), and which it does not.
 
 use super::*;
 use crate::packets::{self, ACK, FIN, PSH, Packet, SYN};
@@ -15,7 +15,7 @@ fn begin(frame: &[u8]) -> Option<Run> {
     Run::begin(frame, Frame::parse(frame).unwrap())
 }
 
-/// Whether the second packet joins a run that the first one begins.
+/// Returns whether the second packet can be coalesced with the first.
 fn joins(first: &Packet, second: &Packet) -> bool {
     let (first, second) = (first.frame(), second.frame());
     let mut run = begin(&first).unwrap();
@@ -34,7 +34,8 @@ fn a_checksum_is_right_unfilled_absent_or_wrong() {
         assert_eq!(checksum_of(&frame), Checksum::Bad);
         frame[start + offset..][..2].fill(0);
         assert_eq!(checksum_of(&frame), if packet.tcp { Checksum::Bad } else { Checksum::Absent });
-        // The complement of the pseudo-header's sum, as some libraries leave it, is not what the kernel leaves.
+        // Some libraries store the complement of the pseudo-header's sum. The kernel does not, so it is not a
+        // partial checksum.
         let sum = !packets::pseudo_sum(&unfilled, packet.network_at(), start);
         frame[start + offset..][..2].copy_from_slice(&sum.to_be_bytes());
         assert_eq!(checksum_of(&frame), Checksum::Bad);

@@ -1,5 +1,6 @@
-//! Decapsulation, from the sockets to the device: takes received datagrams (several in one buffer with `UDP_GRO`),
-//! checks their VXLAN header and sender, and turns them into writes to the TAP.
+//! Decapsulation in the user-space data path. It takes received datagrams (several per buffer with
+//! `UDP_GRO`), checks their VXLAN header and sender, and turns them into writes to the TAP device. A
+//! *super-frame* is a GSO packet.
 //!
 //! Between network namespaces of one machine a packet arrives as the sender's kernel left it: unsegmented, with no
 //! hardware to fill in checksums. Three cases need care:
@@ -20,27 +21,27 @@ use super::forwarding::ForwardingTable;
 use super::frame::{Frame, Network, be16, put16};
 use crate::counters::DropReason;
 
-/// A buffer for the longest datagram or coalesced run.
+/// The buffer size for the largest datagram or series of coalesced datagrams.
 pub const BUFFER_BYTES: usize = 65_536;
 /// ECN codepoints (RFC 3168 section 5).
 const ECT_1: u8 = 1;
 const CE: u8 = 3;
 
-/// What a decapsulator needs to know.
+/// The configuration of a [`Decap`].
 #[derive(Debug, Clone, Copy)]
 pub struct DecapSettings {
-    /// The network; other ones are dropped.
+    /// The network's VNI. Datagrams with any other VNI are dropped.
     pub vni: Vni,
     pub mtu: Mtu,
-    /// The device's MAC address; frames of other hosts cannot come from it.
+    /// The device's own MAC address. Frames with this source address are dropped.
     pub mac: VtepMac,
-    /// Whether frames must come from a known VTEP's hardware address and that VTEP's underlay address.
+    /// Whether frames must come from a known VTEP's MAC address and that VTEP's underlay address.
     pub source_check: bool,
     /// Whether the TAP takes UDP super-frames (Linux 6.2 and later).
     pub udp_super_frames: bool,
 }
 
-/// A receive buffer as the socket describes it.
+/// The metadata of one filled receive buffer.
 #[derive(Debug, Clone, Copy)]
 pub struct Datagram {
     pub buffer: u32,
@@ -58,25 +59,27 @@ pub struct Datagram {
 pub struct AcceptedFrame {
     /// The peer's index in the table.
     pub peer: u32,
-    /// Packets in it, as they would have been on the wire.
+    /// The number of packets that the frame is, or would be, on the wire.
     pub packets: usize,
-    /// Length of all these packets in bytes, each with its headers from Ethernet's on.
+    /// The total length of these packets, including the Ethernet and other headers of each.
     pub bytes: usize,
 }
 
+/// Decapsulates one batch at a time: `clear`, `push` for each buffer, `finish`, and then `writes`.
 pub struct Decap {
     settings: DecapSettings,
     assembler: FrameAssembler,
     drops: Vec<(DropReason, Option<u32>)>,
-    /// Where the dropped datagrams are, in the same order.
+    /// The location of each datagram in `drops`.
     refused: Vec<BufferRange>,
     received: Vec<AcceptedFrame>,
-    /// The sender of the last packet, which is most likely that of the next one too.
+    /// The MAC address, IP address and peer index of the last sender. They are cached, because the next
+    /// packet probably has the same sender.
     sender: Option<([u8; 6], IpAddr, u32)>,
 }
 
 impl Decap {
-    /// Allocates all the memory that it will need.
+    /// Creates a decapsulator, and preallocates all of its memory.
     pub fn new(settings: DecapSettings) -> Self {
         Self {
             settings,
@@ -100,33 +103,34 @@ impl Decap {
         self.sender = None;
     }
 
-    /// What to write, in the order of each flow; complete after [`Decap::finish`].
+    /// Returns the TAP writes, with each flow in order. The list is complete after [`Decap::finish`].
     pub fn writes(&self) -> &[TapWrite] {
         self.assembler.writes()
     }
 
-    /// The slices of the writes.
+    /// Returns the storage that the chains of the writes refer to.
     pub fn chains(&self) -> &Chains {
         self.assembler.chains()
     }
 
-    /// Packets dropped in this batch, with the peer if it is known.
+    /// Returns the reason for each drop in this batch, with the peer if it is known.
     pub fn drops(&self) -> &[(DropReason, Option<u32>)] {
         &self.drops
     }
 
-    /// Where the datagrams of [`Decap::drops`] are, in the same order: buffer and range. Some begin after the VXLAN
-    /// header.
+    /// Returns the buffer index and byte range of each datagram in [`Decap::drops`]. Some ranges begin after
+    /// the VXLAN header.
     pub fn refused(&self) -> impl Iterator<Item = (u32, Range<usize>)> {
         self.refused.iter().map(|at| (at.buffer, at.start..at.start + at.bytes))
     }
 
-    /// Frames accepted in this batch from known peers, in the order they came.
+    /// Returns the frames that were accepted from known peers in this batch, in order of arrival.
     pub fn received(&self) -> &[AcceptedFrame] {
         &self.received
     }
 
-    /// Takes the datagrams in a receive buffer. The buffers must stay as they are until the batch is written.
+    /// Decapsulates the datagrams in one receive buffer. The buffers must not change until the batch has been
+    /// written.
     pub fn push<B: AsRef<[u8]> + AsMut<[u8]>>(
         &mut self,
         table: &ForwardingTable,
@@ -151,7 +155,7 @@ impl Decap {
         }
     }
 
-    /// Ends the batch: writes out the packets that waited for others to join them.
+    /// Ends the batch, and flushes the packets that are still being coalesced.
     pub fn finish<B: AsRef<[u8]>>(&mut self, buffers: &[B]) {
         self.assembler.finish(buffers);
     }
@@ -186,9 +190,9 @@ impl Decap {
         Ok(())
     }
 
-    /// Finds the peer that sent a frame; `None` for an unknown sender, which is accepted without the source check. Our
-    /// own MAC and multicast MACs are never accepted, as by the kernel's device (`vxlan_set_mac`): such a frame has
-    /// looped or is forged.
+    /// Finds the peer that sent a frame. Returns `Ok(None)` for an unknown sender if the source check is off.
+    /// Like the kernel's device (`vxlan_set_mac`), it never accepts this host's own MAC or a multicast MAC as
+    /// the source, because such a frame has looped or is forged.
     fn sender_of(
         &mut self,
         table: &ForwardingTable,
@@ -212,14 +216,15 @@ impl Decap {
     }
 }
 
-/// Whether the buffer holds one VXLAN packet, however long: its inner IP packet fills it.
+/// Returns whether the buffer holds a single VXLAN packet, which is the case if the inner IP packet fills it.
 fn is_one_packet(bytes: &[u8]) -> bool {
     let Ok((_, frame)) = vxlan::decode(bytes) else { return false };
     Frame::parse(frame).is_some_and(|layout| layout.network != Network::Other && layout.end == frame.len())
 }
 
-/// The inner packet's type of service after decapsulation (RFC 6040 section 4.2, as Linux does it): congestion on
-/// the way is passed on, or the packet dropped (`None`) if its sender would not understand the mark.
+/// Returns the inner TOS byte after decapsulation (RFC 6040 section 4.2, as Linux implements it). An outer
+/// congestion mark is copied to it. If the inner packet is not ECN-capable, such a mark yields `None`, and
+/// the packet must be dropped.
 fn inner_tos(inner: u8, outer_ecn: u8, network: Network) -> Option<u8> {
     match (inner & 3, outer_ecn & 3) {
         _ if network == Network::Other => Some(inner),

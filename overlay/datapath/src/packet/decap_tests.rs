@@ -1,4 +1,5 @@
-//! What decapsulation makes of datagrams: joined flows, super-frames, ECN bits, checked senders, dropped datagrams.
+//! Tests VXLAN decapsulation in the user-space data path: coalescing, super-frames (GSO packets), ECN, the
+//! source check, and drop reasons.
 
 use overlay_types::{VtepMac, VxlanPeer};
 use proptest::prelude::*;
@@ -22,7 +23,7 @@ fn settings() -> DecapSettings {
     }
 }
 
-/// Peers with the hardware addresses 2:0:0:0:0:1 and following, at [`underlay`].
+/// Returns a table of peers with MAC addresses from 2:0:0:0:0:1 upwards, at the addresses of [`underlay`].
 fn table() -> ForwardingTable {
     let peer = |n: u8| {
         let mac = VtepMac::try_from([2, 0, 0, 0, 0, n]).unwrap();
@@ -56,7 +57,7 @@ impl Rig {
         Self { decap: Decap::new(settings), table: table(), buffers: Vec::new() }
     }
 
-    /// What the socket gives: bytes, `UDP_GRO`, sender, ECN bits.
+    /// Feeds one receive buffer to the decapsulator, with its `UDP_GRO` segment size, sender and ECN bits.
     fn push(&mut self, bytes: Vec<u8>, segment: Option<u16>, from: SocketAddr, ecn: u8) {
         let buffer = u32::try_from(self.buffers.len()).unwrap();
         let datagram = Datagram { buffer, bytes: bytes.len(), from, segment, ecn };
@@ -64,25 +65,25 @@ impl Rig {
         self.decap.push(&self.table, &mut self.buffers, datagram);
     }
 
-    /// One datagram of the first peer.
+    /// Feeds one datagram from the first peer.
     fn datagram(&mut self, frame: &[u8]) {
         self.push(vxlan(frame), None, underlay(1), 0);
     }
 
-    /// Datagrams of the first peer that the kernel glued together.
+    /// Feeds datagrams from the first peer in one buffer, as UDP GRO delivers them.
     fn run(&mut self, frames: &[Vec<u8>]) {
         let bytes: Vec<u8> = frames.iter().flat_map(|frame| vxlan(frame)).collect();
         let segment = u16::try_from(8 + frames[0].len()).unwrap();
         self.push(bytes, Some(segment), underlay(1), 0);
     }
 
-    /// Ends the batch; returns its writes, after a look at what every write must keep to.
+    /// Ends the batch, checks the invariants of each TAP write, and returns the writes.
     fn writes(&mut self) -> Vec<Vec<u8>> {
         self.decap.finish(&self.buffers);
         let whole = |write: &TapWrite| {
             let slices: Vec<&[u8]> = self.decap.chains().slices(write.chain, &self.buffers).collect();
             assert!(slices.len() <= 1024, "{} slices", slices.len());
-            assert!(slices[0].len() >= VNET_BYTES, "the header is in the first one");
+            assert!(slices[0].len() >= VNET_BYTES, "the header is in the first slice");
             let bytes = slices.concat();
             assert_eq!(bytes.len(), write.chain.bytes);
             packets::assert_counted(&bytes, write.packets, write.bytes);
@@ -98,7 +99,7 @@ impl Rig {
         writes
     }
 
-    /// Ends the batch; returns what leaves the device's other side.
+    /// Ends the batch, and returns the frames that result when the kernel segments the writes again.
     fn frames(&mut self) -> Vec<Vec<u8>> {
         self.writes().iter().flat_map(|write| packets::on_the_wire(write)).collect()
     }
@@ -108,7 +109,8 @@ impl Rig {
     }
 }
 
-/// Packets of one flow: sizes of their payloads, sequence numbers and identifications in order.
+/// Returns consecutive packets of one flow with these payload sizes. Their sequence numbers and IP IDs are
+/// contiguous.
 fn flow(first: &Packet, sizes: &[usize]) -> Vec<Packet> {
     let mut next = first.clone();
     let each = |(n, bytes): (usize, &usize)| {
@@ -133,7 +135,7 @@ fn transport(packet: &Packet) -> (usize, usize) {
 mod traps {
     use super::*;
 
-    /// Kinds of packet between which nothing here may differ.
+    /// Returns TCP and UDP packets with each combination of IP version, VLAN tags and TCP options.
     fn kinds(bytes: usize) -> Vec<Packet> {
         let mut kinds = Vec::new();
         for v6 in [false, true] {
@@ -173,7 +175,7 @@ mod traps {
             // The receiver's MTU may be lower than the device's.
             let segment = 1280 - (packet.headers_bytes() - packet.network_at());
             let mut expected = packet.super_frame(u16::try_from(segment).unwrap());
-            expected[1] |= 0x80; // CWR may only stay on the first
+            expected[1] |= 0x80; // CWR may only stay on the first segment
             for frame in [packet.unfilled().0, packet.frame()] {
                 let mut rig = Rig::new(settings());
                 rig.datagram(&frame);
@@ -233,7 +235,7 @@ mod traps {
         let mut rig = Rig::new(settings());
         rig.run(&frames(&run));
         assert_eq!(rig.frames(), frames(&run));
-        // And one datagram is one whatever the kernel says its size is.
+        // A single datagram stays a single packet, whichever segment size the kernel reports.
         rig.push(vxlan(&run[0].frame()), Some(1008), underlay(1), 0);
         assert_eq!(rig.writes(), [run[0].whole()]);
     }
@@ -279,7 +281,7 @@ mod traps {
         rig.run(&run);
         let expected: Vec<_> = run.iter().map(|frame| [&[0; VNET_BYTES][..], frame].concat()).collect();
         assert_eq!(rig.writes(), expected);
-        // Nor is such a super-frame cut: nobody could tell how.
+        // A super-frame without a checksum is not segmented either, because there is no way to tell how.
         let mut rig = Rig::new(settings());
         let giant = bare(udp(5000));
         rig.push(vxlan(&giant), Some(1000), underlay(1), 0);
@@ -354,7 +356,7 @@ mod passes_untouched {
 
     #[test]
     fn a_datagram_shorter_than_its_packet() {
-        // UDP's own length leaves bytes over, which putting together would lose.
+        // The UDP length does not cover the whole IP payload, and coalescing would lose the remaining bytes.
         let packet = udp(100);
         let mut frame = packet.frame();
         frame[38..40].copy_from_slice(&50u16.to_be_bytes());
@@ -442,7 +444,8 @@ mod sources {
 
     const ARRIVED: AcceptedFrame = AcceptedFrame { peer: 1, packets: 1, bytes: 52 };
 
-    /// What becomes of a frame: drops, writes, and what is counted for its peer.
+    /// Feeds one frame with this source MAC and underlay sender. Returns the drops, the number of writes, and
+    /// the frames counted for peers.
     fn pushed(settings: DecapSettings, mac: u8, from: u8) -> (Drops, usize, Vec<AcceptedFrame>) {
         let mut rig = Rig::new(settings);
         let mut packet = udp(10);
@@ -559,7 +562,7 @@ mod headers {
     }
 }
 
-/// What sets a packet apart from the one before it.
+/// How a generated packet differs from the previous packet of its flow.
 #[derive(Debug, Clone, Copy)]
 enum Twist {
     None,
@@ -605,7 +608,7 @@ fn twist() -> impl Strategy<Value = Twist> {
     prop_oneof![12 => Just(Twist::None), 4 => Just(Twist::Unfilled), 4 => rare]
 }
 
-/// A flow's next packet: the frame on the wire, and as it is to leave the device.
+/// Returns a flow's next packet twice: as it arrives on the wire, and as the TAP device should deliver it.
 fn step(next: &mut Packet, bytes: usize, twist: Twist) -> (Vec<u8>, Vec<u8>) {
     let mut packet = Packet { payload: payload(bytes, usize::from(next.id)), ..next.clone() };
     match twist {
@@ -678,7 +681,8 @@ fn flows() -> impl Strategy<Value = Vec<Packet>> {
     })
 }
 
-/// Glues datagrams as the kernel does: those of one sender, of equal length but for the last.
+/// Coalesces datagrams as UDP GRO does: they must have the same sender and length, except that the last may
+/// be shorter.
 fn glue(datagrams: &[(u8, Vec<u8>)], most: usize) -> Vec<(u8, Vec<u8>, Option<u16>)> {
     let mut runs: Vec<(u8, Vec<u8>, Option<u16>)> = Vec::new();
     let (mut count, mut open) = (0, false);
@@ -775,7 +779,8 @@ proptest! {
     }
 }
 
-/// Whatever bit of the second packet's headers is another one: putting together, if it happens, loses nothing.
+/// Flips each header bit of the second packet in turn. Whether or not the packets are coalesced, the change
+/// must survive.
 #[test]
 fn every_bit_of_the_headers_counts() {
     for first in [tcp(0), udp(0), Packet { v6: true, ..tcp(0) }, Packet { v6: true, tags: vec![5], ..udp(0) }]
@@ -783,7 +788,7 @@ fn every_bit_of_the_headers_counts() {
         let run =
             flow(&Packet { options: if first.tcp { vec![1; 4] } else { vec![] }, ..first }, &[64, 64, 64]);
         let (at, (start, field)) = (run[1].network_at(), transport(&run[1]));
-        // Whose source is a group's address is not let in.
+        // Skip the multicast bit of the source MAC, because such frames are dropped.
         for bit in (0..run[1].headers_bytes() * 8).filter(|bit| *bit != 6 * 8) {
             let mut changed = frames(&run);
             changed[1][bit / 8] ^= 1 << (bit % 8);
@@ -811,7 +816,7 @@ fn every_bit_of_the_headers_counts() {
 
 #[test]
 fn runs_end_at_the_limits_of_a_write() {
-    // 1000 packets, or 65,535 bytes, or 64 datagrams.
+    // A write holds at most 1000 TCP packets, 65,535 bytes, or 64 UDP datagrams.
     for (first, bytes, count) in
         [(tcp(0), 8, 2500), (tcp(0), 1000, 200), (udp(0), 8, 200), (udp(0), 1400, 100)]
     {

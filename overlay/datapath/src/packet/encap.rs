@@ -1,9 +1,10 @@
-//! Encapsulation, from the device to the sockets: takes frames read from the TAP (with a virtio-net header, perhaps
-//! super-frames), finds the peer for each in the forwarding table, and builds bursts of VXLAN datagrams.
+//! Encapsulation in the user-space data path. It takes frames from the TAP device, which have a virtio-net
+//! header and may be *super-frames* (GSO packets). It finds each frame's peer in the forwarding table, and
+//! builds bursts of VXLAN datagrams.
 //!
-//! The results are those of the kernel's VXLAN device: the outer ECN bits come from the inner packet (RFC 6040), outer
-//! packets have no DF bit, frames to unknown MACs are counted and dropped. Departure: a frame that is longer than the
-//! device's MTU and must not be fragmented is answered with "fragmentation needed".
+//! The behaviour matches the kernel's VXLAN device: the outer ECN bits come from the inner packet (RFC 6040),
+//! outer packets have no DF bit, and frames to unknown MACs are counted and dropped. One difference is that a
+//! frame which exceeds the device's MTU and must not be fragmented is answered with "fragmentation needed".
 //!
 //! A burst holds datagrams to one peer through one socket, all of the same length (the last may be shorter). The flow's
 //! hash selects the socket, so the outer source port differs between flows (RFC 7348 section 5) and the packets of a
@@ -21,32 +22,35 @@ use super::too_big::too_big;
 use super::vnet::{Gso, LEN as VNET_BYTES, Vnet};
 use crate::counters::DropReason;
 
-/// A buffer that the TAP reads into: virtio-net header, Ethernet header with two tags, the longest IP packet.
+/// The size of a TAP read buffer: a virtio-net header, an Ethernet header with two VLAN tags, and the largest
+/// IP packet.
 pub const BUFFER_BYTES: usize = VNET_BYTES + 22 + 65_535;
-/// Most bytes of a burst over IPv4: the longest UDP payload. IPv6 would allow 20 bytes more.
+/// The maximum size of a burst, which is the largest UDP payload over IPv4. IPv6 would allow 20 bytes more.
 const SEND_BYTES: usize = 65_507;
-/// Segments of one super-frame: what the longest one makes at the kernel's `TCP_MIN_SND_MSS` of 48 bytes. UDP's may be
-/// shorter, but there the kernel allows 128 of them (`UDP_MAX_SEGMENTS`).
+/// The maximum number of segments in a super-frame: the largest packet divided by the kernel's
+/// `TCP_MIN_SND_MSS` of 48 bytes. UDP segments may be smaller, but the kernel allows only 128 of them
+/// (`UDP_MAX_SEGMENTS`).
 const SEGMENTS_MAX: usize = 65_535 / 48;
-/// Headers of a super-frame, in bytes. Longer ones do not occur; IPv6 extension headers would have to be many.
+/// The maximum length of a super-frame's headers. Only an unusual number of IPv6 extension headers would
+/// exceed it.
 const HEADERS_MAX_BYTES: usize = 256;
-/// What the headers of one super-frame take in the arena at most.
+/// The maximum arena space that the segment headers of one super-frame need.
 const ARENA_WORST_BYTES: usize = SEGMENTS_MAX * (HEADERS_MAX_BYTES + vxlan::HEADER_BYTES);
 const ARENA_BYTES: usize = ARENA_WORST_BYTES + 64 * 1024;
 /// How many of the last bursts are searched for one to append to.
 const LOOK_BACK: usize = 16;
 
-/// What an encapsulator needs to know.
+/// The configuration of an [`Encap`].
 #[derive(Debug, Clone, Copy)]
 pub struct EncapSettings {
     pub vni: Vni,
-    /// The device's MTU, of inner IP packets.
+    /// The device's MTU, which applies to inner IP packets.
     pub mtu: Mtu,
-    /// The device's hardware address: where answers come from.
+    /// The device's MAC address, which is the source of ICMP errors.
     pub mac: VtepMac,
     /// Transmit sockets to spread flows over, at least 1.
     pub sockets: u32,
-    /// Most datagrams in a burst: 64 with `UDP_SEGMENT`, 1 without.
+    /// The maximum number of datagrams in a burst: 64 with `UDP_SEGMENT`, 1 without.
     pub segments: u16,
 }
 
@@ -58,7 +62,7 @@ pub struct Burst {
     pub socket: u32,
     /// ECN bits of the outer header.
     pub ecn: u8,
-    /// Length of each datagram in bytes, but perhaps of the last.
+    /// The length of each datagram. The last one may be shorter.
     pub segment: u16,
     pub datagrams: u16,
     pub chain: Chain,
@@ -66,16 +70,18 @@ pub struct Burst {
     closed: bool,
 }
 
-/// What became of a frame.
+/// The outcome of [`Encap::push`] for one frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pushed {
-    /// It is in a burst.
+    /// The frame was added to a burst.
     Queued,
-    /// It was too long: [`Encap::reply`] holds an ICMP error for its sender, to be written to the device.
+    /// The frame exceeds the MTU. [`Encap::reply`] holds an ICMP error for its sender, which the caller
+    /// writes to the device.
     TooBig,
     Dropped(DropReason),
 }
 
+/// Encapsulates one batch at a time: `clear`, `push` for each frame, and then `bursts`.
 pub struct Encap {
     settings: EncapSettings,
     header: [u8; vxlan::HEADER_BYTES],
@@ -93,7 +99,7 @@ struct Destination {
 }
 
 impl Encap {
-    /// Allocates all the memory that it will need.
+    /// Creates an encapsulator, and preallocates all of its memory.
     pub fn new(settings: EncapSettings) -> Self {
         Self {
             settings,
@@ -109,28 +115,28 @@ impl Encap {
         self.bursts.clear();
     }
 
-    /// Whether there is room for another frame of any kind; if not, the batch must be sent first.
+    /// Returns whether another frame of any size fits into the batch. If not, the batch must be sent first.
     pub fn has_room(&self) -> bool {
         self.chains.arena_bytes() <= ARENA_BYTES - ARENA_WORST_BYTES
     }
 
-    /// What to send, in the order of each flow.
+    /// Returns the bursts to send, with each flow in order.
     pub fn bursts(&self) -> &[Burst] {
         &self.bursts
     }
 
-    /// The slices of the bursts.
+    /// Returns the storage that the chains of the bursts refer to.
     pub fn chains(&self) -> &Chains {
         &self.chains
     }
 
-    /// The Ethernet frame to write to the device, after [`Pushed::TooBig`].
+    /// Returns the frame with the ICMP error, after [`PushOutcome::TooBig`].
     pub fn reply(&self) -> &[u8] {
         &self.reply
     }
 
-    /// Takes the frame that buffer `index` holds in its first `length` bytes, virtio-net header first. The buffer
-    /// must stay as it is until the batch is sent.
+    /// Encapsulates the frame in the first `length` bytes of `buffer`, which begin with a virtio-net header.
+    /// `index` identifies the buffer, which must not change until the batch has been sent.
     pub fn push(&mut self, table: &ForwardingTable, buffer: &mut [u8], index: u32, length: usize) -> Pushed {
         let Some((head, frame)) = buffer[..length].split_first_chunk_mut::<VNET_BYTES>() else {
             return Pushed::Dropped(DropReason::Malformed);
@@ -171,7 +177,8 @@ impl Encap {
         if vnet.needs_csum && !fill_checksum(frame, vnet.csum_start.into(), vnet.csum_offset.into()) {
             return Pushed::Dropped(DropReason::Malformed);
         }
-        // The VXLAN header goes where the virtio-net header was, so the datagram is one piece.
+        // Overwrite the end of the virtio-net header with the VXLAN header, so that the datagram is
+        // contiguous.
         head[VNET_BYTES - vxlan::HEADER_BYTES..].copy_from_slice(&self.header);
         let start = VNET_BYTES - vxlan::HEADER_BYTES;
         self.datagram(destination, (0, 0), (index, start, vxlan::HEADER_BYTES + frame.len()));
@@ -225,7 +232,8 @@ impl Encap {
         Pushed::Queued
     }
 
-    /// Appends a datagram to the last burst to the same destination if it fits there, else begins a new burst.
+    /// Appends a datagram to the last burst for its destination if it fits, and otherwise starts a new burst.
+    /// `head` is an offset and length in the arena, and `body` is a buffer index, offset and length.
     fn datagram(&mut self, destination: Destination, head: (usize, usize), body: (u32, usize, usize)) {
         let bytes = head.1 + body.2;
         let same = |s: &&mut Burst| (s.peer, s.socket) == (destination.peer, destination.socket);
@@ -266,8 +274,8 @@ impl Encap {
     }
 }
 
-/// RFC 6040 section 4.1, normal mode, as Linux does it: the inner bits, but "congestion experienced" goes out as
-/// ECT(0), since the inner header keeps it.
+/// Returns the outer ECN bits (RFC 6040 section 4.1, normal mode, as Linux implements it). They equal the
+/// inner bits, except that "congestion experienced" becomes ECT(0), because the inner header keeps the mark.
 fn outer_ecn(tos: u8) -> u8 {
     match tos & 3 {
         3 => 2,

@@ -1,4 +1,5 @@
-//! What encapsulation makes of any frame, compared with the kernel's rules; grouping into bursts; dropped frames.
+//! Tests VXLAN encapsulation in the user-space data path against a model of the kernel. It also covers the
+//! grouping of datagrams into bursts (UDP GSO messages), drop reasons and the MTU.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +21,7 @@ fn settings() -> EncapSettings {
     }
 }
 
-/// Peers with the hardware addresses 2:0:0:0:0:2 and following.
+/// Returns a table of peers with MAC addresses from 2:0:0:0:0:2 upwards.
 fn table() -> ForwardingTable {
     let peer = |n: u8| {
         let mac = VtepMac::try_from([2, 0, 0, 0, 0, n + 2]).unwrap();
@@ -43,12 +44,12 @@ impl Rig {
     fn push(&mut self, bytes: &[u8]) -> Pushed {
         let index = u32::try_from(self.buffers.len()).unwrap();
         let mut buffer = bytes.to_vec();
-        buffer.resize(BUFFER_BYTES.max(bytes.len()), 0xee); // what an earlier frame left
+        buffer.resize(BUFFER_BYTES.max(bytes.len()), 0xee); // stale bytes of an earlier frame
         self.buffers.push(buffer);
         self.encap.push(&self.table, &mut self.buffers[index as usize], index, bytes.len())
     }
 
-    /// The inner frames of every send, in order, after a look at what every send must keep to.
+    /// Checks the invariants of each burst, and returns the bursts with their inner frames.
     fn sent(&self) -> Vec<(Burst, Vec<Vec<u8>>)> {
         let cut = |burst: &Burst| {
             let bytes: Vec<u8> =
@@ -76,7 +77,7 @@ impl Rig {
     }
 }
 
-/// What is done for a packet before it reaches the TAP.
+/// The work that the kernel leaves to the reader of the TAP.
 #[derive(Debug, Clone, Copy)]
 enum Left {
     Nothing,
@@ -116,7 +117,8 @@ fn left() -> impl Strategy<Value = Left> {
     ]
 }
 
-/// Whether one datagram is too long, or there are more segments than a kernel ever asks for.
+/// Returns the expected drop reason if a datagram would be too large, or there are more segments than a
+/// kernel ever requests.
 fn refused(packet: &Packet, left: Left) -> Option<DropReason> {
     let bytes = packet.payload.len();
     match left {
@@ -152,7 +154,7 @@ proptest! {
                 continue;
             }
             prop_assert_eq!(pushed, Pushed::Queued);
-            // Without payload there is nothing to cut.
+            // Without payload there is nothing to segment.
             let bytes = if packet.payload.is_empty() { packet.partial() } else { bytes };
             expected.extend(packets::on_the_wire(&bytes));
         }
@@ -406,7 +408,7 @@ mod mtu {
             assert_eq!(rig.push(&longest.super_frame(size)), Pushed::Queued);
             assert_eq!(rig.push(&longer.partial()), Pushed::TooBig);
             assert_eq!(rig.push(&longest.super_frame(size + 1)), Pushed::TooBig);
-            // The last segment's size does not count, but a super-frame that is one segment has only that.
+            // The GSO size is irrelevant if the whole payload fits into one smaller segment.
             assert_eq!(rig.push(&packet.super_frame(size + 1)), Pushed::Queued);
         }
     }

@@ -1,8 +1,9 @@
-//! The forwarding table: decides which peer a frame goes to, by the VTEP MAC that it is addressed to
-//! ([`ForwardingTable::by_mac`]). The leases decide which peers are in it.
+//! The forwarding table of the user-space data path. It maps a frame's destination MAC, which belongs to a
+//! VXLAN tunnel endpoint (VTEP), to the peer host ([`ForwardingTable::by_mac`]). The peers come from the
+//! subnet leases.
 //!
-//! A table never changes; [`Shared`] replaces it as a whole. Each worker keeps an `Arc<ForwardingTable>` and calls
-//! [`Shared::refresh`] once per batch, which is one atomic load unless there is a new table. So a lookup takes no lock,
+//! A table never changes; [`SharedTable`] replaces it as a whole. Each worker keeps an `Arc<ForwardingTable>` and calls
+//! [`SharedTable::refresh`] once per batch, which is one atomic load unless there is a new table. So a lookup takes no lock,
 //! and publishing a table does not wait for packets.
 
 use std::collections::{BTreeMap, HashMap};
@@ -17,20 +18,20 @@ use crate::counters::PeerCounters;
 
 #[derive(Debug, Clone)]
 pub struct Entry {
-    /// The subnet it leases, which identifies it.
+    /// The peer's leased subnet, which identifies the peer.
     pub subnet: Subnet,
-    /// Its VTEP's hardware address: the destination of inner frames to it.
+    /// The MAC address of the peer's VTEP, which is the destination of inner frames.
     pub mac: VtepMac,
-    /// Its address on the underlay: the destination of outer packets to it.
+    /// The peer's underlay address, which is the destination of outer packets.
     pub underlay: IpAddr,
-    /// Its VTEP's address, the base of its subnet.
+    /// The IP address of the peer's VTEP, which is the base address of its subnet.
     pub vtep: IpAddr,
-    /// What is counted for it.
+    /// The peer's traffic counters.
     pub counters: Arc<PeerCounters>,
 }
 
 impl Entry {
-    /// The entry of a lease, with counters at zero.
+    /// Creates the entry for a lease, with counters at zero.
     pub fn new(subnet: Subnet, peer: VxlanPeer) -> Self {
         Self {
             subnet,
@@ -51,7 +52,7 @@ impl Entry {
 #[derive(Debug, Default, Clone)]
 pub struct ForwardingTable {
     first: Arc<Part>,
-    /// The entries added after `first` was built. Usually empty.
+    /// The entries added after `base` was built. Usually empty.
     last: Part,
 }
 
@@ -71,12 +72,12 @@ impl Part {
     }
 }
 
-/// `last` is merged into `first` when it has more entries than this and than the square root of `first`'s length. That
-/// minimizes the total time spent copying the two.
+/// `recent` is merged into `base` when its length exceeds both this value and the square root of `base`'s
+/// length. That minimizes the total time spent copying the two.
 const LAST: usize = 64;
 
 impl ForwardingTable {
-    /// The table of these peers. Peers of the previous table keep their counters, recognised by their subnets.
+    /// Builds a table of these peers. A peer whose subnet is in `previous` keeps its counters.
     pub fn build(
         peers: impl Iterator<Item = (Subnet, VxlanPeer)>,
         previous: &ForwardingTable,
@@ -92,7 +93,7 @@ impl ForwardingTable {
         }))
     }
 
-    /// The table of these entries, in this order.
+    /// Builds a table of these entries, in this order.
     pub fn from_entries(entries: impl IntoIterator<Item = Entry>) -> ForwardingTable {
         let entries = entries.into_iter();
         let expected = entries.size_hint().0;
@@ -106,7 +107,7 @@ impl ForwardingTable {
         ForwardingTable { first: Arc::new(first), last: Part::default() }
     }
 
-    /// The same table with more entries, which come last.
+    /// Returns a copy of the table with these entries appended.
     #[must_use]
     pub fn with_more(&self, entries: impl IntoIterator<Item = Entry>) -> ForwardingTable {
         let mut table = self.clone();
@@ -124,23 +125,23 @@ impl ForwardingTable {
         table
     }
 
-    /// The peer whose VTEP has this hardware address.
+    /// Returns the index of the peer whose VTEP has this MAC address.
     #[inline]
     pub fn by_mac(&self, mac: [u8; 6]) -> Option<u32> {
         self.find(|part| part.by_mac.get(&mac_key(mac)))
     }
 
-    /// Searches `last` first, because later entries win.
+    /// Searches `recent` first, because later entries win.
     #[inline]
     fn find<'a>(&'a self, get: impl Fn(&'a Part) -> Option<&'a u32>) -> Option<u32> {
         let last = if self.last.entries.is_empty() { None } else { get(&self.last) };
         last.or_else(|| get(&self.first)).copied()
     }
 
-    /// The entry at an index that a lookup in this same table returned.
+    /// Returns the entry at an index that a lookup in this same table returned.
     ///
     /// # Panics
-    /// When the index is of another table and past this one's end.
+    /// Panics if the index is out of range, which can happen if it comes from another table.
     #[inline]
     pub fn entry(&self, index: u32) -> &Entry {
         let (index, first) = (index as usize, &self.first.entries);
@@ -179,8 +180,8 @@ fn mac_key(mac: [u8; 6]) -> u64 {
     u64::from(u16::from_ne_bytes(high)) << 32 | u64::from(u32::from_ne_bytes([c, d, e, f]))
 }
 
-/// A hash of one multiplication. It need not resist deliberate collisions: the MACs come from the store, and whoever
-/// can write there can redirect the packets anyway.
+/// A fast hasher that needs one multiplication. It need not resist deliberate collisions, because the MACs
+/// come from the store, and a client with write access there can redirect the packets anyway.
 #[derive(Debug, Default, Clone, Copy)]
 struct MacHasher(u64);
 
@@ -212,7 +213,7 @@ impl Hasher for MacHasher {
 pub struct Shared {
     /// Counts publications, so that a worker sees without the lock whether there is something new.
     generation: AtomicU64,
-    /// Held for as long as it takes to copy or swap a pointer.
+    /// The lock is held only to copy or swap the pointer.
     table: Mutex<Arc<ForwardingTable>>,
 }
 
@@ -236,7 +237,7 @@ impl Shared {
         Arc::clone(&self.lock())
     }
 
-    /// The number of publications so far. If a caller reads this and then [`Shared::current`], the table is at least that
+    /// The number of publications so far. If a caller reads this and then [`Self::current`], the table is at least that
     /// new.
     #[inline]
     pub fn generation(&self) -> u64 {

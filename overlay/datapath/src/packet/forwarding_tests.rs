@@ -1,5 +1,5 @@
-//! Compares the table with a linear search, checks the hash with MACs as they occur, and publishes tables while others
-//! read.
+//! Tests the forwarding table of the user-space data path: lookups against a linear search, the distribution
+//! of the MAC hash, and publishing while other threads read.
 
 use std::collections::BTreeSet;
 use std::hash::BuildHasher;
@@ -48,7 +48,7 @@ fn an_empty_table_knows_nobody() {
 
 #[test]
 fn more_entries_make_the_same_table_as_all_at_once() {
-    // Some come back with the MAC of an earlier one.
+    // Some peers reuse the MAC address of an earlier peer.
     let all: Vec<_> = (0..300).map(|n| (n, peer(n % 250))).collect();
     let mut grown = build(&all[..20], &ForwardingTable::default());
     let mut rest = &all[20..];
@@ -74,17 +74,17 @@ fn counters_stay_with_the_subnet() {
     let first = build(&[(1, peer(1)), (2, peer(2))], &ForwardingTable::default());
     first.entry(0).counters.sent(3, 300);
     first.entry(1).counters.sent(5, 500);
-    // 1 came back with another MAC and address, 2 left, 3 has taken over the MAC of 2.
+    // Peer 1 returns with a new MAC and address, peer 2 leaves, and peer 3 takes over the MAC of peer 2.
     let second = build(&[(1, peer(9)), (3, peer(2))], &first);
     let sent = |table: &ForwardingTable, n| {
         let entry = table.iter().find(|entry| entry.subnet == subnet(n)).unwrap();
         entry.counters.sent_frames.load(Relaxed)
     };
     assert_eq!((sent(&second, 1), sent(&second, 3)), (3, 0));
-    // What a worker still counts on the old table is not lost.
+    // Counts that a worker adds through the old table are not lost.
     first.entry(0).counters.sent(1, 100);
     assert_eq!(sent(&second, 1), 4);
-    // Who was away starts anew.
+    // A peer that was removed starts from zero when it returns.
     assert_eq!(sent(&build(&[(2, peer(2))], &second), 2), 0);
 }
 
@@ -108,8 +108,8 @@ fn five_thousand_peers_are_all_found() {
     }
 }
 
-/// The table has 8192 places for 5,000 keys and takes the place from the low bits. Random places would leave
-/// 8192 * (1 - e^(-5000/8192)), 3,742 of them in use; few less means short probes.
+/// The hash map has 8192 buckets for 5,000 keys, and selects one by the low bits. A random hash would occupy
+/// 8192 * (1 - e^(-5000/8192)) = 3,742 buckets. A result close to that means short probe sequences.
 #[test]
 fn macs_that_differ_in_any_byte_spread_over_the_table() {
     let hasher = BuildHasherDefault::<MacHasher>::default();
@@ -120,7 +120,7 @@ fn macs_that_differ_in_any_byte_spread_over_the_table() {
         let places: BTreeSet<u64> = hashes.iter().map(|hash| hash % 8192).collect();
         let tags: BTreeSet<u64> = hashes.iter().map(|hash| hash >> 57).collect();
         let expected = keys.len() * 3_742 / 5_000 * 9 / 10;
-        assert!(places.len() > expected, "{} of {expected} places with shift {shift}", places.len());
+        assert!(places.len() > expected, "{} of {expected} buckets with shift {shift}", places.len());
         assert_eq!(tags.len(), 128, "shift {shift}");
     }
 }
@@ -132,7 +132,7 @@ fn refresh_takes_what_was_published_and_only_then() {
     assert!(!shared.refresh(&mut seen, &mut table));
     shared.publish(build(&[], &table));
     shared.publish(build(&[(1, peer(1)), (2, peer(2))], &table));
-    assert_eq!(table.len(), 1, "a worker's copy does not change under its hands");
+    assert_eq!(table.len(), 1, "a worker's copy does not change before it refreshes");
     assert!(shared.refresh(&mut seen, &mut table));
     assert_eq!((table.len(), seen), (2, 2));
     assert!(!shared.refresh(&mut seen, &mut table));
@@ -167,7 +167,7 @@ fn readers_follow_a_writer() {
 }
 
 proptest! {
-    /// Few MACs and subnets, so that they clash often.
+    /// Uses few MACs and subnets, so that duplicates are frequent.
     #[test]
     fn lookups_are_a_linear_search_from_the_end(
         peers in proptest::collection::vec((0u32..12, 0u64..12, any::<u32>()), 0..30),

@@ -1,13 +1,15 @@
-//! Finds the headers of an Ethernet frame and the flow that it belongs to. Every length is checked against the frame.
+//! The frame parser of the user-space data path. It finds the header offsets of an Ethernet frame and
+//! computes its flow hash. Every length is checked against the frame.
 //!
-//! VXLAN carries any Ethernet frame, so a frame that is not understood is no error: it is [`Network::Other`] and passes
-//! unchanged.
+//! VXLAN carries any Ethernet frame, so an unrecognized frame is not an error: it is [`Network::Other`] and
+//! passes unchanged.
 
 /// Length of an Ethernet header without tags, in bytes.
 pub const ETHERNET_BYTES: usize = 14;
-/// VLAN tags looked through (IEEE 802.1Q, and 802.1ad outside of it).
+/// The maximum number of VLAN tags that are skipped (IEEE 802.1Q, and an outer 802.1ad tag).
 const TAGS: usize = 2;
-/// IPv6 extension headers looked through. A packet with more is carried, but its transport is not looked for.
+/// The maximum number of IPv6 extension headers that are skipped. A packet with more is forwarded, but its
+/// transport header is not parsed.
 const EXTENSIONS: usize = 8;
 
 const TYPE_IPV4: u16 = 0x0800;
@@ -24,17 +26,17 @@ pub const ICMPV6: u8 = 58;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Network {
-    /// An IPv4 packet (RFC 791) whose header and lengths are sound.
+    /// An IPv4 packet (RFC 791) whose header and lengths are valid.
     V4,
-    /// An IPv6 packet (RFC 8200) whose header and lengths are sound.
+    /// An IPv6 packet (RFC 8200) whose header and lengths are valid.
     V6,
     Other,
 }
 
-/// What the IP packet carries, where it is whole and its header is there.
+/// The transport protocol of an unfragmented IP packet with a complete transport header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Transport {
-    /// TCP with a sound data offset.
+    /// TCP with a valid data offset.
     Tcp,
     Udp,
     /// Anything else, or a fragment.
@@ -45,18 +47,18 @@ pub enum Transport {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Frame {
     pub network: Network,
-    /// EtherType behind the tags.
+    /// EtherType after the VLAN tags.
     pub ethertype: u16,
-    /// Offset of what the EtherType announces; the IP header where it is IP.
+    /// Offset of the Ethernet payload, which for IP is the IP header.
     pub network_at: usize,
     pub transport: Transport,
     /// The last "next header" or the protocol field; 0 if not IP.
     pub protocol: u8,
-    /// Offset of what IP carries.
+    /// Offset of the IP payload.
     pub transport_at: usize,
     /// Offset of the transport's payload; `transport_at` where the transport is not known.
     pub payload_at: usize,
-    /// Offset behind the last byte of the IP packet; what follows in the frame is padding.
+    /// Offset of the end of the IP packet. The rest of the frame is padding.
     pub end: usize,
     /// Type of service or traffic class; the low two bits are ECN (RFC 3168).
     pub tos: u8,
@@ -67,23 +69,23 @@ pub struct Frame {
     pub flow: u32,
 }
 
-/// Reads a big-endian 16-bit number; the caller knows that it is there.
+/// Reads a big-endian 16-bit number; the caller has checked the bounds.
 pub(crate) fn be16(bytes: &[u8], at: usize) -> u16 {
     u16::from_be_bytes([bytes[at], bytes[at + 1]])
 }
 
-/// Reads a big-endian 32-bit number; the caller knows that it is there.
+/// Reads a big-endian 32-bit number; the caller has checked the bounds.
 pub(crate) fn be32(bytes: &[u8], at: usize) -> u32 {
     u32::from_be_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]])
 }
 
-/// Writes a big-endian 16-bit number; the caller knows that there is room.
+/// Writes a big-endian 16-bit number; the caller has checked the bounds.
 pub(crate) fn put16(bytes: &mut [u8], at: usize, value: u16) {
     bytes[at..at + 2].copy_from_slice(&value.to_be_bytes());
 }
 
 impl Frame {
-    /// Finds the headers. `None` if there is not even an Ethernet header.
+    /// Parses the headers. Returns `None` if the frame is shorter than an Ethernet header.
     pub fn parse(frame: &[u8]) -> Option<Frame> {
         let (ethertype, network_at) = ethernet(frame)?;
         let mut found = Frame {
@@ -113,7 +115,7 @@ impl Frame {
         Some(found)
     }
 
-    /// Returns the bytes that hold both addresses.
+    /// Parses an IPv4 header, and returns the bytes of its two addresses.
     fn ipv4<'f>(&mut self, frame: &'f [u8]) -> Option<&'f [u8]> {
         let header = frame.get(self.network_at..).filter(|h| h.len() >= 20)?;
         let header_bytes = usize::from(header[0] & 0x0f) * 4;
@@ -143,8 +145,9 @@ impl Frame {
         for _ in 0..EXTENSIONS {
             let rest = &frame[self.transport_at..self.end];
             let length = match self.protocol {
-                // On its way by others the packet has another destination in the checksum than in its header
-                // (RFC 8200 section 8.1): nothing here may touch its transport.
+                // With a routing header that has segments left, the checksum covers another destination than
+                // the one in the IP header (RFC 8200 section 8.1). So the transport header must not be
+                // touched.
                 43 if rest.len() >= 8 && rest[3] > 0 => break,
                 // hop by hop, routing, destination options: RFC 8200 section 4
                 0 | 43 | 60 if rest.len() >= 8 => (usize::from(rest[1]) + 1) * 8,
@@ -204,7 +207,7 @@ impl Frame {
     }
 }
 
-/// The EtherType behind the tags and the offset of what follows it.
+/// Returns the EtherType after the VLAN tags, and the offset of the payload.
 fn ethernet(frame: &[u8]) -> Option<(u16, usize)> {
     if frame.len() < ETHERNET_BYTES {
         return None;

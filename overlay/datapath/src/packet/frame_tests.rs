@@ -1,4 +1,5 @@
-//! Compares the layout with etherparse's; random bytes.
+//! Tests the frame parser of the user-space data path against `etherparse`, and with malformed and random
+//! input.
 
 use etherparse::{PacketBuilder, SlicedPacket, TransportSlice};
 use proptest::prelude::*;
@@ -46,7 +47,7 @@ fn flows_that_differ_in_any_one_field_spread_over_few_and_many_sockets() {
                 let mut frame = udp(b"hi");
                 frame[at] = value;
                 if at < 14 {
-                    frame[12] = 0x99; // of what is not IP, the hardware addresses are the flow
+                    frame[12] = 0x99; // non-IP frames are hashed by their MAC addresses
                 }
                 used[(Frame::parse(&frame).unwrap().flow % sockets) as usize] += 1;
             }

@@ -1,5 +1,6 @@
-//! Packet code without I/O: bytes in, bytes out; no system calls, clocks or threads. What needs the kernel belongs in
-//! [`crate::kernel`], which uses this folder; this folder never uses that one.
+//! The packet processing of the user-space data path. It works on byte buffers, and uses no system calls,
+//! clocks or threads. Code that needs the kernel belongs in [`crate::kernel`], which this module never
+//! imports.
 //!
 //! | direction | files, in the order in which a packet passes them |
 //! |---|---|

@@ -1,5 +1,6 @@
-//! Segments a super-frame into frames as they go on the wire. Lengths, identification, sequence number, flags and
-//! checksums of each are those that the kernel's own segmentation gives; tests compare them with captures of it.
+//! Software GSO for the user-space data path: computes the headers of each segment of a super-frame (GSO
+//! packet). Lengths, IP IDs, sequence numbers, flags and checksums match the kernel's own segmentation, and
+//! tests compare them with captures of it.
 
 use super::checksum::{Sum, pseudo_v4, pseudo_v6};
 use super::frame::{Frame, Network, TCP, Transport, UDP, be16, be32, put16};
@@ -17,17 +18,17 @@ pub(crate) const UDP_CHECKSUM: usize = 6;
 /// Which part of a super-frame's payload a frame gets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Segment {
-    /// Number of the frame, from 0.
+    /// The index of the segment, from 0.
     pub index: usize,
-    /// Where its payload begins in the whole payload, in bytes.
+    /// The offset of the segment's payload within the whole payload.
     pub offset: usize,
-    /// Whether it is the last one.
+    /// Whether this is the last segment.
     pub last: bool,
 }
 
 /// Turns a copy of the super-frame's headers (everything before the payload) into those of one frame.
 ///
-/// `layout` is the super-frame's; its transport is TCP or UDP.
+/// `layout` describes the super-frame, whose transport must be TCP or UDP.
 pub fn rewrite(headers: &mut [u8], layout: &Frame, segment: Segment, payload: &[u8]) {
     if layout.transport == Transport::Tcp {
         let tcp = &mut headers[layout.transport_at..];
@@ -37,7 +38,7 @@ pub fn rewrite(headers: &mut [u8], layout: &Frame, segment: Segment, payload: &[
             tcp[TCP_FLAGS] &= !(FIN | PSH);
         }
         if segment.index > 0 {
-            tcp[TCP_FLAGS] &= !CWR; // RFC 3168 section 6.1.2: answered once
+            tcp[TCP_FLAGS] &= !CWR; // RFC 3168 section 6.1.2: CWR is sent only once
         }
     }
     let identification = u16::try_from(segment.index & 0xffff).unwrap_or(0);
@@ -46,7 +47,8 @@ pub fn rewrite(headers: &mut [u8], layout: &Frame, segment: Segment, payload: &[
     put_transport_checksum(headers, layout, sum.checksum());
 }
 
-/// Writes the lengths for this much payload, adds to the IPv4 identification, and puts the IPv4 checksum right.
+/// Sets the IP and UDP lengths for this much payload, adds `id_offset` to the IPv4 ID, and recomputes the
+/// IPv4 checksum.
 pub(crate) fn network_header(headers: &mut [u8], layout: &Frame, payload_bytes: usize, identification: u16) {
     let at = layout.network_at;
     let length = |n: usize| u16::try_from(n).unwrap_or(u16::MAX); // a segment is shorter than its super-frame
@@ -67,7 +69,7 @@ pub(crate) fn network_header(headers: &mut [u8], layout: &Frame, payload_bytes: 
     }
 }
 
-/// The sum over pseudo-header and transport header, the checksum field taken as zero.
+/// Returns the sum of the pseudo-header and the transport header, without the checksum field.
 fn transport_sum(headers: &[u8], layout: &Frame, payload_bytes: usize) -> Sum {
     let transport = &headers[layout.transport_at..layout.payload_at];
     let field = checksum_field(layout);
@@ -80,8 +82,8 @@ pub(crate) fn checksum_field(layout: &Frame) -> usize {
     if layout.transport == Transport::Tcp { TCP_CHECKSUM } else { UDP_CHECKSUM }
 }
 
-/// The sum over the pseudo-header (RFC 9293 section 3.1, RFC 768, RFC 8200 section 8.1) for this length of the
-/// transport's header and payload together.
+/// Returns the sum of the pseudo-header (RFC 9293 section 3.1, RFC 768, RFC 8200 section 8.1).
+/// `transport_bytes` is the length of the transport header plus the payload.
 pub(crate) fn pseudo(headers: &[u8], layout: &Frame, transport_bytes: usize) -> Sum {
     let protocol = if layout.transport == Transport::Tcp { TCP } else { UDP };
     let length = u32::try_from(transport_bytes).unwrap_or(u32::MAX);
@@ -98,7 +100,7 @@ fn array<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
     out
 }
 
-/// Writes a checksum; for UDP zero would mean "none", so its other form is written (RFC 768).
+/// Writes the transport checksum. In UDP, zero means "no checksum", so it is written as 0xffff (RFC 768).
 fn put_transport_checksum(headers: &mut [u8], layout: &Frame, checksum: u16) {
     let checksum = if checksum == 0 && layout.transport == Transport::Udp { 0xffff } else { checksum };
     put16(headers, layout.transport_at + checksum_field(layout), checksum);

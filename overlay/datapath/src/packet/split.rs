@@ -1,12 +1,12 @@
-//! Splits gathered bytes into datagrams of equal length without copying, as the kernel does with `UDP_SEGMENT`, for the
-//! messages that it refuses to split.
+//! Splits a scatter/gather list into datagrams of equal length, without copying. The user-space data path
+//! falls back to this when the kernel refuses to segment a message with `UDP_SEGMENT`.
 
 use std::io::IoSlice;
 
-/// Takes the next piece of at most `length` bytes from a list of slices.
+/// A cursor that takes consecutive pieces from a list of slices.
 pub(crate) struct Splitter<'a> {
     parts: &'a [IoSlice<'a>],
-    /// Bytes of the first part that are gone already.
+    /// The number of bytes of the first part that have been consumed.
     taken: usize,
 }
 

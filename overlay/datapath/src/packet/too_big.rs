@@ -1,8 +1,9 @@
-//! Tells the sender of a packet that is too long for the overlay, with an ICMP error, which path MTU discovery needs.
+//! Builds the ICMP error for a packet that exceeds the overlay's MTU, so that path MTU discovery works with
+//! the user-space data path.
 //!
-//! A frame that was read from the device goes in; the frame to write back comes out, without a virtio-net header and
-//! with complete checksums. It has the VLAN tags of the frame that it is about. The caller limits the rate (RFC 1812 section 4.3.2.8,
-//! RFC 4443 section 2.4 (f)).
+//! The input is a frame from the TAP device. The output is the frame to write back, with the same VLAN tags,
+//! complete checksums and no virtio-net header. The caller limits the rate (RFC 1812 section 4.3.2.8, RFC
+//! 4443 section 2.4 (f)).
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -14,24 +15,28 @@ use super::frame::{Frame, ICMPV6, Network};
 const IPV6_HEADER_BYTES: usize = 40;
 /// The longest ICMPv4 error, its IP header included (RFC 1812 section 4.3.2.3).
 const ERROR_V4_MAX_BYTES: usize = 576;
-/// The longest ICMPv6 error, and the least MTU of IPv6 (RFC 4443 section 2.4 (c), RFC 8200 section 5).
+/// The longest ICMPv6 error, and the minimum MTU of IPv6 (RFC 4443 section 2.4 (c), RFC 8200 section 5).
 const ERROR_V6_MAX_BYTES: usize = 1280;
 
-/// Tells the sender of a packet that it is too long: ICMPv4 "fragmentation needed" with the next hop's MTU (RFC 792,
-/// RFC 1191 section 4) or ICMPv6 "packet too big" (RFC 4443 section 3.2). `mtu` is what would fit, in bytes of the IP
-/// packet; IPv6 is never told less than 1280, which its senders would ignore. Whether the packet is too long is for the
-/// caller to find out. The message goes to the hardware address the frame came from, and comes from `own`.
+/// Builds an ICMPv4 "fragmentation needed" (RFC 792, RFC 1191 section 4) or ICMPv6 "packet too big" (RFC 4443
+/// section 3.2) error about `frame`. The caller decides whether the packet is too large. `mtu` is the largest
+/// IP packet that fits. For IPv6 at least 1280 is reported, because senders ignore less. The error goes from
+/// `local_mac` to the frame's source MAC.
 ///
-/// `from` is the source of the message. It must not be an address of this host: the kernel drops what comes
-/// in from a device with one of its own addresses as source ("martian"). The VTEP of the peer that the frame was for is
-/// right; it is the next hop, and reverse path filters find it behind this device. In a network of IPv4 that has no IPv6 address, so there
-/// ICMPv6 messages carry the destination of the packet as source, as those of the kernel's own tunnels do: a link-local address would not be
-/// forwarded to a container.
+/// `from` is the error's source address. It must not belong to this host, because the kernel drops incoming
+/// packets with a local source as martians. The VTEP address of the destination peer is suitable: it is the
+/// next hop, and passes the reverse path filter. In an IPv4 network the VTEP has no IPv6 address, so ICMPv6
+/// errors use the packet's destination as their source, as the kernel's own tunnels do. A link-local source
+/// would not be forwarded to a container.
 ///
-/// Returns whether there is something to send; `out` holds it then and is empty otherwise. No error is sent about (RFC
-/// 1122 section 3.2.2, RFC 4443 section 2.4 (e)): an IPv4 packet that may be fragmented, an ICMP error or redirect, a
-/// fragment other than the first, a packet sent to a group (also by its hardware address), or one whose source does not
-/// name one host.
+/// Returns whether `out` holds an error to send. Otherwise `out` is empty. These packets get no error (RFC
+/// 1122 section 3.2.2, RFC 4443 section 2.4 (e)):
+///
+/// - IPv4 packets that may be fragmented
+/// - ICMP errors and redirects
+/// - fragments other than the first
+/// - packets to a multicast or broadcast IP or MAC address
+/// - packets whose source is not a unicast address
 pub fn too_big(frame: &[u8], mtu: u16, own: VtepMac, from: IpAddr, out: &mut Vec<u8>) -> bool {
     out.clear();
     error(frame, mtu, own, from, out).is_some()
@@ -43,7 +48,7 @@ fn error(frame: &[u8], mtu: u16, own: VtepMac, from: IpAddr, out: &mut Vec<u8>) 
     let packet = frame.get(layout.network_at..layout.end)?;
     let head = &frame[12..layout.network_at];
     if frame[0] & 1 == 1 {
-        return None; // to a group on the link
+        return None; // multicast or broadcast MAC
     }
     match layout.network {
         Network::V4 => {
@@ -69,7 +74,7 @@ fn error(frame: &[u8], mtu: u16, own: VtepMac, from: IpAddr, out: &mut Vec<u8>) 
     Some(())
 }
 
-/// The receiver of an ICMP error about this packet; `None` if none may be sent.
+/// Returns the destination for an ICMP error about this packet, or `None` if no error may be sent.
 fn addressee_v4(packet: &[u8]) -> Option<[u8; 4]> {
     const DONT_FRAGMENT: u16 = 0x4000;
     const FRAGMENT_OFFSET: u16 = 0x1fff;
@@ -83,14 +88,14 @@ fn addressee_v4(packet: &[u8]) -> Option<[u8; 4]> {
     may_answer.then_some(source)
 }
 
-/// Whether an ICMPv4 packet is known to be no error: echo, router discovery, timestamp, information, address mask,
-/// extended echo. Redirects count as errors; so does, as in the kernel, what is not known.
+/// Returns whether an ICMPv4 packet is a known query type: echo, router discovery, timestamp, information,
+/// address mask or extended echo. As in the kernel, redirects and unknown types count as errors.
 fn is_icmp_query(packet: &[u8]) -> bool {
     let kind = packet.get(usize::from(packet[0] & 0x0f) * 4);
     matches!(kind, Some(0 | 8..=10 | 13..=18 | 42 | 43))
 }
 
-/// Appends the IPv4 packet behind the Ethernet header.
+/// Appends the IPv4 and ICMP parts of the error. `out` already holds the Ethernet header.
 fn fragmentation_needed(out: &mut Vec<u8>, packet: &[u8], mtu: u16, from: [u8; 4], to: [u8; 4]) {
     let quote = &packet[..packet.len().min(ERROR_V4_MAX_BYTES - 28)];
     #[allow(clippy::cast_possible_truncation, reason = "at most 576")]
@@ -113,15 +118,16 @@ fn fragmentation_needed(out: &mut Vec<u8>, packet: &[u8], mtu: u16, from: [u8; 4
     }
 }
 
-/// Destination and source of this packet, about which an ICMPv6 error goes to the source; `None` if none may be sent.
+/// Returns the packet's destination and source addresses, or `None` if no ICMPv6 error may be sent about it.
 fn addressee_v6(packet: &[u8]) -> Option<([u8; 16], [u8; 16])> {
     let (source, destination) = (octets(packet, 8)?, octets(packet, 24)?);
     let may_answer = is_host_v6(source) && is_host_v6(destination) && !may_be_icmp_v6_error(packet);
     may_answer.then_some((destination, source))
 }
 
-/// Whether the packet is an ICMPv6 error or redirect, or that is unknown: a fragment other than the first, or extension
-/// headers that do not end within the packet (RFC 8200 section 4, RFC 4302 section 2).
+/// Returns whether the packet is, or might be, an ICMPv6 error or redirect. That cannot be determined for a
+/// fragment other than the first, or if the extension headers are truncated (RFC 8200 section 4, RFC 4302
+/// section 2).
 fn may_be_icmp_v6_error(packet: &[u8]) -> bool {
     const REDIRECT: u8 = 137;
     let (mut next, mut at) = (packet[6], IPV6_HEADER_BYTES);
@@ -151,25 +157,27 @@ fn icmp_v6(out: &mut Vec<u8>, from: [u8; 16], to: [u8; 16], hops: u8, message: &
     }
 }
 
-/// Appends an Ethernet header; `head` is the tags and the type of the frame that is answered.
+/// Appends an Ethernet header. `head` holds the VLAN tags and the EtherType of the original frame.
 fn ethernet(out: &mut Vec<u8>, to: [u8; 6], from: [u8; 6], head: &[u8]) {
     for part in [&to[..], &from, head] {
         out.extend_from_slice(part);
     }
 }
 
-/// The `N` bytes at an offset, if they are there.
+/// Returns the `N` bytes at an offset, or `None` if they are out of bounds.
 fn octets<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
     bytes.get(at..)?.first_chunk().copied()
 }
 
-/// Whether an IPv4 address may be one host's: not of network 0 or loopback, not multicast, class E or broadcast (RFC
-/// 1122 section 3.2.1.3). Broadcast addresses of subnets look like any other.
+/// Returns whether an IPv4 address can belong to a single host, which excludes network 0, loopback,
+/// multicast, class E and broadcast (RFC 1122 section 3.2.1.3). Subnet broadcast addresses cannot be
+/// recognized.
 fn is_host_v4(address: [u8; 4]) -> bool {
     !matches!(address[0], 0 | 127 | 224..)
 }
 
-/// Whether an IPv6 address may be one host's on the network: not unspecified, loopback or multicast.
+/// Returns whether an IPv6 address can belong to a single host, which excludes unspecified, loopback and
+/// multicast addresses.
 fn is_host_v6(address: [u8; 16]) -> bool {
     let address = Ipv6Addr::from(address);
     !address.is_unspecified() && !address.is_loopback() && !address.is_multicast()

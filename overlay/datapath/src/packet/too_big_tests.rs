@@ -1,4 +1,5 @@
-//! Checks the replies with etherparse; one table for each rule that forbids a reply; random bytes.
+//! Tests the ICMP "fragmentation needed" and "packet too big" errors of the user-space data path: their
+//! content according to `etherparse`, the cases in which the RFCs forbid them, and random input.
 
 use std::net::Ipv4Addr;
 
@@ -16,11 +17,11 @@ const ALL: [u8; 6] = [0xff; 6];
 
 /// The next hop that ICMP errors come from.
 const HOP4: IpAddr = IpAddr::V4(Ipv4Addr::new(172, 17, 2, 0));
-/// The same in a network of IPv6.
+/// The next hop in an IPv6 network.
 const HOP6: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfd00, 2, 0, 0, 0, 0, 0, 0));
 const MTU: u16 = 1400;
 
-/// One tag, none, two: what stands between the hardware addresses and the type.
+/// Zero, one and two VLAN tags, as they appear between the MAC addresses and the EtherType.
 const TAGS: [&[u8]; 3] = [&[], &[0x81, 0, 0, 5], &[0x88, 0xa8, 0, 9, 0x81, 0, 0xe0, 5]];
 
 fn own() -> VtepMac {
@@ -32,9 +33,9 @@ fn tagged(frame: &[u8], tags: &[u8]) -> Vec<u8> {
     [&frame[..12], tags, &frame[12..]].concat()
 }
 
-/// Takes the tags, which must be these, out of a frame.
+/// Asserts that the frame has these VLAN tags, and removes them.
 fn untagged(frame: &[u8], tags: &[u8]) -> Vec<u8> {
-    assert_eq!(frame[12..][..tags.len()], *tags, "the reply's tags are the question's");
+    assert_eq!(frame[12..][..tags.len()], *tags, "the reply has the tags of the original frame");
     [&frame[..12], &frame[12 + tags.len()..]].concat()
 }
 
@@ -50,7 +51,7 @@ const FAR4: [u8; 4] = [172, 17, 2, 5];
 const HOST6: [u8; 16] = [0xfd, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 9];
 const FAR6: [u8; 16] = [0xfd, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 5];
 
-/// An IPv4 packet with DF in a frame to the peer; `change` may alter the header before its checksum is made.
+/// An IPv4 packet with DF in a frame to the peer; `change` may alter the header before its checksum is computed.
 fn v4(protocol: u8, payload: &[u8], change: impl FnOnce(&mut Ipv4Header)) -> Vec<u8> {
     let length = u16::try_from(payload.len()).unwrap();
     let mut header = Ipv4Header::new(length, 64, IpNumber(protocol), HOST4, FAR4).unwrap();
@@ -75,7 +76,8 @@ fn v6(next: u8, payload: &[u8], source: [u8; 16], destination: [u8; 16]) -> Vec<
     parts.concat()
 }
 
-/// Checks everything about an ICMPv4 error for `frame` (untagged both), returns the quote.
+/// Checks all fields of an ICMPv4 error about `frame`, and returns the quoted packet. Both frames must be
+/// untagged.
 fn check_v4(frame: &[u8], reply: &[u8]) -> Vec<u8> {
     assert_eq!((&reply[..6], &reply[6..12]), (&frame[6..12], &OWN[..]));
     let packet = SlicedPacket::from_ethernet(reply).unwrap();
@@ -93,7 +95,8 @@ fn check_v4(frame: &[u8], reply: &[u8]) -> Vec<u8> {
     icmp.payload().to_vec()
 }
 
-/// Checks everything about an ICMPv6 error for `frame` (untagged both), returns the quote.
+/// Checks all fields of an ICMPv6 error about `frame`, and returns the quoted packet. Both frames must be
+/// untagged.
 fn check_v6(frame: &[u8], reply: &[u8], mtu: u32) -> Vec<u8> {
     assert_eq!((&reply[..6], &reply[6..12]), (&frame[6..12], &OWN[..]));
     let packet = SlicedPacket::from_ethernet(reply).unwrap();
@@ -164,7 +167,7 @@ fn padding_and_super_frames_are_quoted_rightly() {
     assert_eq!(check_v4(&options, &tell(&options).unwrap()), options[14..][..548]);
 }
 
-/// RFC 1122 section 3.2.2 and RFC 1191: the cases in which nothing may be sent, or nothing is wrong.
+/// Covers the cases in which RFC 1122 section 3.2.2 and RFC 1191 forbid an error, or need none.
 #[test]
 fn no_error_about_these_ipv4_packets() {
     assert!(tell(&v4(17, &[0; 1400], |_| ())).is_some());
@@ -188,8 +191,8 @@ fn no_error_about_these_ipv4_packets() {
         ("from a multicast address", from([239, 1, 2, 3])),
         ("from the broadcast address", from([255; 4])),
         ("from a class E address", from([240, 0, 0, 1])),
-        ("from the hardware address of a group", from_mac(ALL)),
-        ("from no hardware address", from_mac([0; 6])),
+        ("from the broadcast MAC address", from_mac(ALL)),
+        ("from the zero MAC address", from_mac([0; 6])),
         ("ICMP without a type", v4(1, &[], |_| ())),
     ];
     for (what, frame) in cases {
@@ -197,7 +200,7 @@ fn no_error_about_these_ipv4_packets() {
     }
     // The first fragment may be answered: it has the ports.
     assert!(tell(&v4(17, &[0; 1400], |h| h.more_fragments = true)).is_some());
-    // Without an address to come from there is nothing to send.
+    // No error is sent without a usable source address.
     for none in [Ipv4Addr::UNSPECIFIED, Ipv4Addr::LOCALHOST, Ipv4Addr::BROADCAST] {
         assert!(!too_big(&v4(17, &[0; 1400], |_| ()), MTU, own(), none.into(), &mut vec![]), "from {none}");
     }
@@ -273,17 +276,17 @@ fn errors_are_found_behind_extension_headers() {
         assert!(tell(&behind(58, &[128; 1400])).is_some(), "an echo request behind {what}");
         assert!(tell(&behind(17, &[1; 1400])).is_some(), "UDP behind {what}");
     }
-    // Of a later fragment nobody knows what it is part of.
+    // A later fragment does not show whether it is part of an ICMP error.
     for upper in [58, 17] {
         assert_eq!(tell(&v6(44, &[later(upper), vec![200; 1400]].concat(), HOST6, FAR6)), None);
     }
-    // No header after this one; encrypted.
+    // Protocol 59 is "no next header", and 50 is ESP.
     for next in [59, 50] {
         assert!(tell(&v6(next, &[0; 1400], HOST6, FAR6)).is_some());
     }
 }
 
-/// Whatever the reply is, it is whole.
+/// Asserts that the reply is a well-formed ICMPv4 or ICMPv6 error.
 fn check_any(frame: &[u8], reply: &[u8]) {
     let Ok(packet) = SlicedPacket::from_ethernet(reply) else { panic!("{reply:02x?} for {frame:02x?}") };
     match (packet.net, packet.transport) {
@@ -303,7 +306,8 @@ fn check_any(frame: &[u8], reply: &[u8]) {
     assert_eq!(reply[6] & 1, 0, "from one host");
 }
 
-/// An error is whole, and there is none about an error.
+/// Returns whether the frame gets an error. Asserts that the error is well-formed, and would not get an error
+/// itself.
 fn check(frame: &[u8]) -> bool {
     let Some(reply) = tell(frame) else { return false };
     check_any(frame, &reply);

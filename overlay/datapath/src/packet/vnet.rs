@@ -6,8 +6,8 @@
 //! flags | gso_type | hdr_len | gso_size | csum_start | csum_offset |
 //! ```
 //!
-//! In a frame that is read, the header says what the kernel has left to do (a checksum, segmentation); in a frame that
-//! is written, what we leave to the kernel.
+//! In a frame that overlayd reads, the header says which offloads (checksum, segmentation) the kernel has
+//! left to overlayd. In a frame that overlayd writes, it says which are left to the kernel.
 
 /// Length of the header in bytes; `TUNSETVNETHDRSZ` sets it.
 pub const LEN: usize = 10;
@@ -28,7 +28,7 @@ const GSO_ECN: u8 = 0x80;
 /// How a frame is to be segmented.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub enum Gso {
-    /// Not at all: the frame is one packet.
+    /// The frame is a single packet.
     #[default]
     None,
     /// TCP over IPv4.
@@ -39,7 +39,7 @@ pub enum Gso {
     UdpL4,
 }
 
-/// The header's meaning. `Default` is a complete, checksummed, single packet.
+/// A decoded virtio-net header. The default describes a single packet with complete checksums.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub struct Vnet {
     /// The checksum field holds only the pseudo-header's sum. Before the frame is sent, the bytes from `csum_start` to
@@ -50,19 +50,19 @@ pub struct Vnet {
     pub gso: Gso,
     /// TCP only: the packet has CWR set, and only the first segment may keep it (RFC 3168 section 6.1.2).
     pub ecn: bool,
-    /// Length of all headers, Ethernet to TCP or UDP, in bytes. A hint of the kernel when read, exact when written;
-    /// more than the frame is refused with `EINVAL`.
+    /// The length of all headers from Ethernet to TCP or UDP. It is only a hint in frames that are read, and
+    /// exact in those that are written. The kernel rejects a value beyond the frame's length with `EINVAL`.
     pub hdr_len: u16,
-    /// Payload of each segment in bytes; without meaning for [`Gso::None`].
+    /// Payload of each segment in bytes; unused for [`Gso::None`].
     pub gso_size: u16,
-    /// Where summing starts, counted from the Ethernet header; without meaning unless `needs_csum`.
+    /// Where summing starts, counted from the Ethernet header; unused unless `needs_csum`.
     pub csum_start: u16,
     /// Where the checksum field is, counted from `csum_start`: 16 in TCP, 6 in UDP.
     pub csum_offset: u16,
 }
 
-/// A kind of segmentation that was never asked for with `TUNSETOFFLOAD`: UFO (3), tunnels (0x20, 0x40), or an ECN mark
-/// on what is not TCP. The frame cannot be sent as it is; drop and count it.
+/// The header has a GSO type that was not enabled with `TUNSETOFFLOAD`: UFO (3), tunnels (0x20, 0x40), or the
+/// ECN flag without TCP. The frame cannot be sent, so the caller drops and counts it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("unknown gso type {0:#04x} in a virtio-net header")]
 pub struct Unknown(
@@ -74,7 +74,7 @@ impl Vnet {
     /// Reads a header. Unknown flag bits are ignored, as virtio 1.2 section 5.1.6.4.1 demands.
     ///
     /// # Errors
-    /// [`Unknown`] when the segmentation is none of [`Gso`].
+    /// Returns [`UnknownGsoType`] if the GSO type is not one of [`Gso`].
     #[inline]
     pub fn decode(bytes: &[u8; LEN]) -> Result<Vnet, Unknown> {
         let [flags, gso_type, h0, h1, g0, g1, s0, s1, o0, o1] = *bytes;

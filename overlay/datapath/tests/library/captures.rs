@@ -1,9 +1,10 @@
-//! Compares the data path with the kernel, byte for byte. `captures/make.sh` has recorded what a kernel's VXLAN device
-//! made of real traffic; the data path gets the same frames, and the datagrams for the way back.
+//! Compares the user-space data path with the kernel, byte for byte. `captures/make.sh` has recorded the
+//! input and output of a kernel VXLAN device for real traffic. The data path encapsulates the recorded
+//! frames, and decapsulates the recorded datagrams.
 //!
-//! Encapsulation must give exactly the same inner frames, VXLAN headers, and ECN and DF bits of the outer headers.
-//! Outer ports and identifications are not compared. Decapsulation may differ in one point, where packets are joined
-//! ([`packets::normal`]): packets with DF get new identifications.
+//! Encapsulation must give exactly the same inner frames, VXLAN headers, and outer ECN and DF bits. Outer
+//! ports and IP IDs are not compared. Decapsulation may differ in one respect ([`packets::normalize`]):
+//! coalesced packets with DF get new IP IDs.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -18,7 +19,7 @@ const SENDER: ([u8; 6], Ipv4Addr) = ([2, 0x97, 0, 0, 0, 1], Ipv4Addr::new(10, 98
 const RECEIVER: ([u8; 6], Ipv4Addr) = ([2, 0x97, 0, 0, 0, 2], Ipv4Addr::new(10, 98, 0, 2));
 const MTU: u64 = 1450;
 
-/// The packets of a capture in the classic format, little-endian, and their link type.
+/// Parses a little-endian file in the classic pcap format, and returns its link type and packets.
 fn pcap(file: &[u8]) -> (u32, Vec<&[u8]>) {
     let word = |at: usize| u32::from_le_bytes(file[at..at + 4].try_into().unwrap());
     assert_eq!(word(0), 0xa1b2_c3d4);
@@ -32,7 +33,7 @@ fn pcap(file: &[u8]) -> (u32, Vec<&[u8]>) {
     (word(20), packets)
 }
 
-/// Frames as a TAP would have delivered them, behind their virtio-net headers.
+/// Returns the recorded frames as a TAP would deliver them, each with its virtio-net header.
 fn device(file: &'static [u8]) -> Vec<&'static [u8]> {
     let (link, packets) = pcap(file);
     assert_eq!(link, 147);
@@ -46,7 +47,7 @@ struct Sent {
 }
 
 impl Sent {
-    /// The inner frame, and behind it the outer header's type of service.
+    /// Returns the inner frame with the outer TOS byte appended.
     fn inner(&self) -> Vec<u8> {
         [&self.bytes[8..], &[self.tos]].concat()
     }
@@ -70,7 +71,7 @@ fn table((mac, underlay): ([u8; 6], Ipv4Addr)) -> ForwardingTable {
     ForwardingTable::build([("10.97.9.0/24".parse().unwrap(), peer)].into_iter(), &ForwardingTable::default())
 }
 
-/// What the engine makes of these frames: datagrams, and the ECN bits that each is sent with.
+/// Encapsulates the frames, and returns each datagram with its outer ECN bits.
 fn encapsulated(frames: &[&[u8]]) -> Vec<(u8, Vec<u8>)> {
     let mut encap = Encap::new(EncapSettings {
         vni: Vni::DEFAULT,
@@ -84,7 +85,7 @@ fn encapsulated(frames: &[&[u8]]) -> Vec<(u8, Vec<u8>)> {
     for (n, frame) in frames.iter().enumerate() {
         buffers[n][..frame.len()].copy_from_slice(frame);
         let pushed = encap.push(&table, &mut buffers[n], u32::try_from(n).unwrap(), frame.len());
-        // Multicast goes nowhere with the kernel's device either.
+        // Multicast is dropped, as it is by the kernel's device.
         assert_eq!(pushed == Pushed::Queued, frame[packets::VNET_BYTES] & 1 == 0, "{pushed:?}");
     }
     let cut = |burst: &overlay_datapath::packet::encap::Burst| {
@@ -95,7 +96,8 @@ fn encapsulated(frames: &[&[u8]]) -> Vec<(u8, Vec<u8>)> {
     encap.bursts().iter().flat_map(cut).collect()
 }
 
-/// What the engine writes to the TAP when it receives these datagrams, `glued` of equal length at a time at most.
+/// Decapsulates the datagrams, and returns the TAP writes. Up to `gro_limit` datagrams of equal length share
+/// a receive buffer.
 fn decapsulated(sent: &[Sent], glued: usize) -> Vec<Vec<u8>> {
     let mut decap = Decap::new(DecapSettings {
         vni: Vni::DEFAULT,
@@ -133,7 +135,8 @@ fn decapsulated(sent: &[Sent], glued: usize) -> Vec<Vec<u8>> {
     decap.writes().iter().map(bytes).collect()
 }
 
-/// Compares both ways; returns the frames on the device and what would be written to one at the other end.
+/// Compares both directions with the recording. Returns the sender's recorded frames and the receiver's TAP
+/// writes.
 fn check(device_file: &'static [u8], underlay_file: &'static [u8]) -> (Vec<&'static [u8]>, Vec<Vec<u8>>) {
     let (frames, sent) = (device(device_file), underlay(underlay_file));
     let ours = encapsulated(&frames);
@@ -164,7 +167,7 @@ macro_rules! recorded {
     };
 }
 
-/// How many frames have this "gso type" in their virtio-net header.
+/// Counts the frames with this `gso_type` in their virtio-net header.
 fn count(frames: &[impl AsRef<[u8]>], gso: u8) -> usize {
     frames.iter().filter(|frame| frame.as_ref()[1] == gso).count()
 }
@@ -176,7 +179,7 @@ fn tcp_over_ipv4() {
     assert_eq!(super_frames.len(), 2);
     assert!(
         super_frames.iter().all(|frame| writes.iter().any(|write| write == **frame)),
-        "as they were at the start"
+        "coalescing restores the original super-frames"
     );
 }
 
@@ -187,7 +190,7 @@ fn tcp_over_ipv6() {
     assert_eq!(super_frames.len(), 2);
     assert!(
         super_frames.iter().all(|frame| writes.iter().any(|write| write == **frame)),
-        "as they were at the start"
+        "coalescing restores the original super-frames"
     );
 }
 

@@ -44,7 +44,8 @@ proptest! {
                 let length = input.len();
                 input[at % length] = *value;
             }
-            // Of one checksum in 65,536 there are two forms: have it in every other run.
+            // A checksum of zero has two encodings, but occurs only once in 65,536 packets. Force it in half
+            // of the runs.
             if let Some(kind) = input.get_mut(2).filter(|_| zero && target == "decap") {
                 *kind |= 0b10_0010;
             }
@@ -53,7 +54,7 @@ proptest! {
     }
 }
 
-/// What the fuzzer starts from: one input for each kind of packet and each path that the engine has.
+/// Writes the fuzzer's seed inputs: one for each kind of packet and each code path.
 #[test]
 #[ignore = "writes the first inputs of the corpus: run it by name when the properties' input format changes"]
 fn write_seeds() {

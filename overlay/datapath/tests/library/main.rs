@@ -1,4 +1,5 @@
-//! The data path from outside, without a kernel: recorded packets, and the fuzzer's corpus.
+//! Integration tests of the user-space data path's packet code that need no devices. They replay recorded
+//! packets and the fuzzer's corpus.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

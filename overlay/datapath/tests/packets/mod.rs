@@ -1,5 +1,6 @@
-//! Builds packets for tests, and computes what a kernel makes of a frame with a virtio-net header. It uses etherparse
-//! and plain loops and none of the code under test, so that the results can be compared.
+//! Builds packets for the data path's tests, and models how the kernel segments and checksums a frame with a
+//! virtio-net header. It uses `etherparse` and simple loops, but none of the code under test, so it can serve
+//! as a reference.
 
 #![allow(
     dead_code,
@@ -26,7 +27,7 @@ pub const ACK: u8 = 0x10;
 /// See [`FIN`].
 pub const CWR: u8 = 0x80;
 
-/// Bytes that differ from place to place, and with the seed.
+/// Returns a byte pattern that varies with the offset and the seed.
 pub fn payload(bytes: usize, seed: usize) -> Vec<u8> {
     (0..bytes).map(|n| (n * 31 + seed * 7).to_le_bytes()[0]).collect()
 }
@@ -91,7 +92,7 @@ impl Default for Packet {
 }
 
 impl Packet {
-    /// The Ethernet frame, checksums right.
+    /// Returns the Ethernet frame with valid checksums.
     pub fn frame(&self) -> Vec<u8> {
         let mut tcp = TcpHeader::new(self.port, 80, self.sequence, self.window);
         tcp.acknowledgment_number = self.acknowledgment;
@@ -183,7 +184,7 @@ impl Packet {
         14 + 4 * self.tags.len()
     }
 
-    /// As the kernel hands it to a TAP when it leaves cutting it into segments of `size` bytes to the reader.
+    /// Returns the packet as a TAP delivers it when the reader must split it into segments of `size` bytes.
     pub fn super_frame(&self, size: u16) -> Vec<u8> {
         let gso = match (self.tcp, self.v6) {
             (true, false) => 1,
@@ -194,14 +195,14 @@ impl Packet {
         vnet(gso, self.headers_bytes(), size.into(), start, offset, &frame)
     }
 
-    /// As the kernel hands it to a TAP when it leaves only the checksum to the reader.
+    /// Returns the packet as a TAP delivers it when the reader must only complete the checksum.
     pub fn partial(&self) -> Vec<u8> {
         let (frame, start, offset) = self.unfilled();
         vnet(0, 0, 0, start, offset, &frame)
     }
 
-    /// The frame with only the pseudo-header's sum in the checksum field; where the transport header is, and where
-    /// in it the field.
+    /// Returns the frame with only the pseudo-header's sum in its checksum field, the offset of the transport
+    /// header, and the offset of the checksum within that header.
     pub fn unfilled(&self) -> (Vec<u8>, usize, usize) {
         let mut frame = self.frame();
         let start = self.network_at() + if self.v6 { 40 } else { 20 };
@@ -211,21 +212,22 @@ impl Packet {
         (frame, start, offset)
     }
 
-    /// As the kernel hands it to a TAP when there is nothing left to do.
+    /// Returns the packet as a TAP delivers it without any offloads.
     pub fn whole(&self) -> Vec<u8> {
         [&[0; VNET_BYTES][..], &self.frame()].concat()
     }
 }
 
-/// Writes TCP's checksum, and avoids the one that has two forms, of which kernels write now one, now the other.
+/// Sets the TCP checksum. Avoids a checksum of zero, which kernels write sometimes as 0 and sometimes as
+/// 0xffff.
 fn settle(tcp: &mut TcpHeader, checksum: impl Fn(&TcpHeader) -> u16) {
     if matches!(checksum(tcp), 0 | 0xffff) {
-        tcp.urgent_pointer = 1; // not looked at without the flag
+        tcp.urgent_pointer = 1; // ignored without the URG flag
     }
     tcp.checksum = checksum(tcp);
 }
 
-/// A frame behind a virtio-net header that asks for its checksum.
+/// Prepends a virtio-net header with `NEEDS_CSUM` and these fields to the frame.
 pub fn vnet(gso: u8, hdr_len: usize, size: usize, start: usize, offset: usize, frame: &[u8]) -> Vec<u8> {
     let mut out = vec![1, gso];
     for number in [hdr_len, size, start, offset] {
@@ -284,7 +286,7 @@ fn put16(bytes: &mut [u8], at: usize, value: u16) {
     bytes[at..at + 2].copy_from_slice(&value.to_be_bytes());
 }
 
-/// Where the EtherType's header begins, looking through VLAN tags.
+/// Returns the offset of the Ethernet payload, after any VLAN tags.
 pub fn network_at(frame: &[u8]) -> usize {
     let mut at = 14;
     while matches!(be16(frame, at - 2), 0x8100 | 0x88a8) && frame.len() >= at + 4 && at < 22 {
@@ -293,8 +295,8 @@ pub fn network_at(frame: &[u8]) -> usize {
     at
 }
 
-/// What a kernel sends on the wire for a frame with a virtio-net header: checksum filled in, super-frame cut. Panics
-/// where it would answer `EINVAL`.
+/// Returns the frames that the kernel would send for a frame with a virtio-net header, after completing
+/// checksums and segmenting. Panics where the kernel would return `EINVAL`.
 ///
 /// The rules are those of Linux' `tcp_gso_segment`, `__udp_gso_segment` and `inet_gso_segment`: identifications count
 /// up; FIN and PSH stay on the last segment, CWR on the first.
@@ -372,11 +374,11 @@ pub fn on_the_wire(bytes: &[u8]) -> Vec<Vec<u8>> {
 /// Completes a checksum whose field holds the pseudo-header's sum.
 pub fn fill(frame: &mut [u8], start: usize, offset: usize) {
     let sum = !ones_sum(&[&frame[start..]]);
-    // As the kernel's `skb_checksum_help`, for TCP too.
+    // Like the kernel's `skb_checksum_help`, write zero as 0xffff, even for TCP.
     put16(frame, start + offset, if sum == 0 { 0xffff } else { sum });
 }
 
-/// Panics unless etherparse finds the frame sound and agrees with each of its checksums.
+/// Panics unless `etherparse` can parse the frame and confirms all of its checksums.
 pub fn assert_sound(frame: &[u8]) {
     let sliced = SlicedPacket::from_ethernet(frame).unwrap();
     let transport = sliced.transport.unwrap();
@@ -409,16 +411,16 @@ pub fn assert_sound(frame: &[u8]) {
         TransportSlice::Tcp(tcp) => tcp.checksum(),
         other => panic!("{other:?}"),
     };
-    // Both are zero in one's complement.
+    // 0 and 0xffff are both zero in one's complement.
     let zero = |sum| if sum == 0xffff { 0 } else { sum };
     assert_eq!(zero(found), zero(expected.unwrap()), "transport checksum of {frame:02x?}");
 }
 
-/// Where a sound IP packet lies in a frame.
+/// The parts of a well-formed IP packet within a frame.
 struct Ip<'a> {
     at: usize,
     v4: bool,
-    /// Without IPv6 extension headers.
+    /// The IP header, without IPv6 extension headers.
     header: &'a [u8],
     payload: &'a [u8],
 }
@@ -438,7 +440,8 @@ impl<'a> Ip<'a> {
     }
 }
 
-/// What tells one flow from another: Ethernet header, addresses, protocol, and the ports unless it is a fragment.
+/// The identity of a flow: Ethernet header, addresses, protocol, and the ports unless the packet is a
+/// fragment.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Key {
     /// Ethernet header and addresses.
@@ -447,8 +450,8 @@ pub struct Key {
     pub ports: Option<Vec<u8>>,
 }
 
-/// The flow of a TCP or UDP packet without IPv6 extension headers, or of a fragment of one; of anything else its
-/// Ethernet header.
+/// Returns the flow of a TCP or UDP packet without IPv6 extension headers, or of a fragment of one. Any other
+/// frame is identified by its Ethernet header.
 pub fn key(frame: &[u8]) -> Key {
     let mut hosts = frame[..network_at(frame)].to_vec();
     let Some(ip) = Ip::of(frame) else { return Key { hosts, ports: None } };
@@ -457,10 +460,10 @@ pub fn key(frame: &[u8]) -> Key {
     let fragment = ip.v4 && be16(ip.header, 6) & 0x3fff != 0;
     let tcp_header = ip.payload.get(12).map_or(0, |byte| usize::from(byte >> 4) * 4);
     if protocol == 6 && !fragment && !(20..=ip.payload.len()).contains(&tcp_header) {
-        return Key { hosts, ports: None }; // no receiver makes anything of it
+        return Key { hosts, ports: None }; // invalid TCP header
     }
     if protocol == 17 && !fragment && ip.payload.len() < 8 {
-        return Key { hosts, ports: None }; // nor of this
+        return Key { hosts, ports: None }; // truncated UDP header
     }
     hosts.extend(addresses);
     hosts.push(protocol);
@@ -468,7 +471,8 @@ pub fn key(frame: &[u8]) -> Key {
     Key { hosts, ports }
 }
 
-/// The frame with one of the two forms of a TCP checksum that is zero: kernels write now one, now the other, and no receiver sees a difference.
+/// Returns the frame with a TCP checksum of 0xffff replaced by 0. Kernels write either, and receivers treat
+/// them alike.
 pub fn with_one_zero(frame: &[u8]) -> Vec<u8> {
     let checksum = Ip::of(frame).and_then(|ip| {
         let protocol = if ip.v4 { ip.header[9] } else { ip.header[6] };
@@ -483,8 +487,8 @@ pub fn with_one_zero(frame: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// The frame without what may change where packets are put together: padding behind the IP packet is lost, and so are
-/// identifications of packets that DF forbids to fragment, where they mean nothing (RFC 6864).
+/// Returns the frame without the details that coalescing may change: padding after the IP packet, and the IP
+/// ID of a packet with DF, where it is meaningless (RFC 6864).
 pub fn normal(frame: &[u8]) -> Vec<u8> {
     let Some(ip) = Ip::of(frame) else { return frame.to_vec() };
     let mut frame = with_one_zero(&frame[..ip.at + ip.header.len() + ip.payload.len()]);
@@ -495,15 +499,16 @@ pub fn normal(frame: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// Puts the checksum of the IPv4 header at an offset right.
+/// Recomputes the checksum of the IPv4 header at offset `at`.
 pub fn header_checksum(frame: &mut [u8], at: usize) {
     put16(frame, at + 10, 0);
     let sum = !ones_sum(&[&frame[at..at + usize::from(frame[at] & 15) * 4]]);
     put16(frame, at + 10, sum);
 }
 
-/// Panics unless a write to the device is counted as so many packets and bytes. TCP that is to be cut for the least MTU
-/// counts as the fewer packets that its sender would have made.
+/// Panics unless a TAP write corresponds to this many packets and bytes. A TCP super-frame whose segment size
+/// was lowered to the minimum MTU counts as the smaller number of packets that its sender would have
+/// produced.
 pub fn assert_counted(write: &[u8], packets: usize, bytes: usize) {
     let wire = on_the_wire(write);
     let is_cut_short = matches!(write[1] & 0x7f, 1 | 4) && wire[0].len() - network_at(&wire[0]) == 1280;
@@ -512,8 +517,8 @@ pub fn assert_counted(write: &[u8], packets: usize, bytes: usize) {
     assert_eq!((wire.len() - more, wire.concat().len() - more * headers), (packets, bytes));
 }
 
-/// Panics unless both lists hold the same packets, those of each flow in the same order; fragments in the order of
-/// every flow between their hosts.
+/// Panics unless both lists hold the same packets, with each flow in the same order. Fragments must keep
+/// their position relative to every flow between the same hosts.
 pub fn assert_same_flows(found: &[Vec<u8>], expected: &[Vec<u8>]) {
     let flows: std::collections::BTreeSet<Key> =
         expected.iter().chain(found).map(|frame| key(frame)).collect();

@@ -1,5 +1,5 @@
 //! Properties of encapsulation and decapsulation that must hold for any input, for the fuzzer (`tests/fuzz`) and for
-//! the replay of its corpus (`tests/fuzz_corpus.rs`).
+//! the replay of its corpus (`tests/library/fuzz_corpus.rs`).
 //!
 //! An input begins with a few bytes of settings. Entries follow, each with a header that gives its length. Bits in the
 //! header tell the test to write the address of a known peer or a valid checksum, which a fuzzer would rarely find by
@@ -18,11 +18,11 @@ use overlay_types::{Mtu, Vni, VtepMac, VxlanPeer};
 
 use crate::packets::{self, VNET_BYTES, be16};
 
-/// Entries of an input that are looked at; more would only make the fuzzer slow.
+/// The maximum number of entries that are read from an input. More would only slow the fuzzer down.
 const ENTRIES: usize = 16;
 const OURS: [u8; 6] = [2, 0, 0, 0, 0, 1];
 
-/// Peers with the hardware addresses 2:0:0:0:0:2 and following, at [`underlay`].
+/// Returns a table of peers with MAC addresses from 2:0:0:0:0:2 upwards, at the addresses of [`underlay`].
 fn table() -> ForwardingTable {
     let peer = |n: u8| {
         let mac = VtepMac::try_from([2, 0, 0, 0, 0, n]).unwrap();
@@ -40,7 +40,7 @@ fn underlay(peer: u8) -> IpAddr {
     }
 }
 
-/// Takes `N` bytes; zeros where nothing is left.
+/// Takes `N` bytes from the input, padded with zeros if it is too short.
 fn take<const N: usize>(data: &mut &[u8]) -> [u8; N] {
     let (head, rest) = data.split_at(N.min(data.len()));
     *data = rest;
@@ -49,11 +49,11 @@ fn take<const N: usize>(data: &mut &[u8]) -> [u8; N] {
     out
 }
 
-/// Takes the bytes of an entry, repeated to make long ones out of short inputs.
+/// Takes the bytes of an entry, and repeats their tail so that short inputs can produce large packets.
 fn body(data: &mut &[u8], [low, high, times]: [u8; 3]) -> Vec<u8> {
     let (bytes, rest) = data.split_at(usize::from(u16::from_le_bytes([low, high & 0x0f])).min(data.len()));
     *data = rest;
-    // The headers stay single: what is repeated is the payload behind most of them.
+    // The first 100 bytes, which cover most headers, are not repeated.
     let (head, tail) = bytes.split_at(bytes.len().min(100));
     let mut out = [head, &tail.repeat(usize::from(times) + 1)].concat();
     out.truncate(decap::BUFFER_BYTES - 64);
@@ -64,8 +64,11 @@ fn mtu(byte: u8) -> Mtu {
     Mtu::try_from([68, 576, 1280, 1450, 8950, 65_535][usize::from(byte) % 6]).unwrap()
 }
 
-/// Settings: sockets, whether sends are cut, MTU. Entry: kind, length (2), repetitions; kind bit 0: to a known peer,
-/// bits 1 and 2: length fields are put right.
+/// Checks that encapsulation produces the same frames as the kernel model.
+///
+/// The settings are three bytes: the number of sockets, whether UDP GSO is on, and the MTU. An entry's header
+/// has a kind, a length (2 bytes) and a repeat count. Bit 0 of the kind addresses the frame to a known peer,
+/// and bit 1 corrects its length fields.
 pub fn encap(mut data: &[u8]) {
     let [sockets, cut_super_frames, mtu_index] = take(&mut data);
     let segments = if cut_super_frames & 1 == 1 { 64 } else { 1 };
@@ -96,7 +99,7 @@ pub fn encap(mut data: &[u8]) {
             let way = (peer, Frame::parse(frame).unwrap().flow % sockets);
             expected.entry(way).or_default().extend(sent(&given));
         } else if !matches!(pushed, Pushed::Dropped(_)) {
-            assert!(Frame::parse(engine.reply()).is_some(), "an answer is a frame");
+            assert!(Frame::parse(engine.reply()).is_some(), "the ICMP error is a valid frame");
         }
     }
     let mut found: BTreeMap<(u32, u32), Vec<Vec<u8>>> = BTreeMap::new();
@@ -122,8 +125,8 @@ pub fn encap(mut data: &[u8]) {
     assert!(found == expected, "{found:02x?}\n{expected:02x?}");
 }
 
-/// What a frame behind a virtio-net header is on the wire. Of a super-frame's header only type and size count: where
-/// the headers end is seen in the frame.
+/// Returns the expected wire frames for a frame with a virtio-net header. For a super-frame only the GSO type
+/// and size are taken from that header, and the offsets come from the frame itself.
 fn sent(given: &[u8]) -> Vec<Vec<u8>> {
     let layout = Frame::parse(&given[VNET_BYTES..]).unwrap();
     if given[1] == 0 || layout.payload_bytes() == 0 {
@@ -134,7 +137,7 @@ fn sent(given: &[u8]) -> Vec<Vec<u8>> {
     cut(&given[VNET_BYTES..], &layout, be16(&[given[5], given[4]], 0).into())
 }
 
-/// What a kernel makes of a frame when told to cut it.
+/// Returns the segments into which the kernel would split the frame.
 fn cut(frame: &[u8], layout: &Frame, size: usize) -> Vec<Vec<u8>> {
     let mut frame = frame[..layout.end].to_vec();
     let offset = if layout.transport == Transport::Tcp { 16 } else { 6 };
@@ -175,7 +178,7 @@ fn settle_lengths(frame: &mut [u8]) {
     }
 }
 
-/// Changes two bytes of the payload so that the transport's checksum is zero, of which there are two forms.
+/// Changes two bytes of the payload so that the transport's checksum is zero, which has two encodings.
 fn make_checksum_zero(frame: &mut [u8]) {
     let Some(layout) = Frame::parse(frame).filter(|layout| layout.transport != Transport::Other) else {
         return;
@@ -191,7 +194,8 @@ fn make_checksum_zero(frame: &mut [u8]) {
     frame[layout.payload_at..][..2].copy_from_slice(&(!sum).to_be_bytes());
 }
 
-/// Makes IPv4's and the transport's checksums right, or leaves only the pseudo-header's sum.
+/// Corrects the IPv4 and transport checksums. With `partial`, the transport checksum holds only the
+/// pseudo-header's sum.
 fn settle_checksums(frame: &mut [u8], unfilled: bool) {
     let Some(layout) = Frame::parse(frame).filter(|layout| layout.transport != Transport::Other) else {
         return;
@@ -207,10 +211,18 @@ fn settle_checksums(frame: &mut [u8], unfilled: bool) {
     }
 }
 
-/// Settings: bit 0 source check, bit 1 UDP super-frames; MTU. Entry: kind, ECN bits, segment size (2), length (2),
-/// repetitions; kind bit 0: VXLAN of ours from a known peer, bit 1: lengths and checksums are put right, bit 2:
-/// checksums are left unfilled, bit 3: the datagram follows the one before it in the same buffer, bit 4: the segment
-/// size counts, bit 5: the transport's checksum is zero.
+/// Checks that decapsulation delivers the same packets as a simple model.
+///
+/// The settings are a flag byte (bit 0: source check, bit 1: UDP super-frames) and the MTU. An entry's header
+/// has a kind, the ECN bits, a segment size (2 bytes), a length (2 bytes) and a repeat count. The bits of the
+/// kind mean:
+///
+/// - bit 0: use this network's VXLAN header and a known peer's MAC address
+/// - bit 1: correct the lengths and checksums
+/// - bit 2: leave the transport checksum partial
+/// - bit 3: append the datagram to the previous buffer
+/// - bit 4: use the segment size
+/// - bit 5: make the transport checksum zero
 pub fn decap(mut data: &[u8]) {
     let [flags, mtu_index] = take(&mut data);
     let settings = DecapSettings {
@@ -279,7 +291,7 @@ pub fn decap(mut data: &[u8]) {
     }
 }
 
-/// The packets in a receive buffer that are let in, as they are to leave the device.
+/// Returns the packets of a receive buffer that should be accepted, as the TAP device should deliver them.
 fn received(settings: DecapSettings, table: &ForwardingTable, buffer: &[u8], got: &Datagram) -> Vec<Vec<u8>> {
     let whole = buffer.get(8..).and_then(Frame::parse).is_some_and(|layout| {
         buffer[0] & 8 == 8 && layout.network != Network::Other && layout.end == buffer.len() - 8
@@ -299,7 +311,7 @@ fn received(settings: DecapSettings, table: &ForwardingTable, buffer: &[u8], got
     ours.flat_map(|datagram| packets_in(settings, &datagram[8..], if whole { size } else { 0 })).collect()
 }
 
-/// The packets that a frame stands for; `inner` is its segment size if it is a UDP super-frame.
+/// Returns the wire packets that a frame represents. `inner` is its segment size if it is a UDP super-frame.
 fn packets_in(settings: DecapSettings, frame: &[u8], inner: usize) -> Vec<Vec<u8>> {
     let layout = Frame::parse(frame).unwrap();
     if layout.transport == Transport::Other {

@@ -1,4 +1,6 @@
-//! Counts the packets at containers' ports that have no programs, from the devices' own counters. Pure.
+//! Counts the packets at container ports to which the eBPF fast path is not attached, so that the status can
+//! report them as slow-path traffic. The numbers come from the devices' own counters. This module performs no
+//! I/O.
 
 use std::collections::BTreeMap;
 
@@ -8,15 +10,16 @@ const ETHERNET_BYTES: u64 = 14;
 
 #[derive(Debug, Default)]
 pub(super) struct BarePorts {
-    /// The counters of each, as they were last read.
+    /// The previous counters of each port, by name.
     last: BTreeMap<String, DeviceCounts>,
-    /// The packets that their containers have sent and received.
+    /// The total numbers of packets that the containers behind these ports have sent and received.
     pub(super) sent: u64,
     pub(super) received: u64,
 }
 
 impl BarePorts {
-    /// Adds what has passed since the last call. From now on it counts at `ports`.
+    /// Adds the traffic since the previous call, and tracks `ports` from now on. `read` returns the counters
+    /// of all devices.
     pub(super) fn count(
         &mut self,
         ports: &[String],
@@ -26,7 +29,8 @@ impl BarePorts {
         if ports.is_empty() && self.last.is_empty() {
             return;
         }
-        // A device counts joined segments as one packet.
+        // A device counts a GSO or GRO packet only once, so also estimate the number of wire packets from the
+        // bytes.
         let on_wire = |now: Passed, before: Passed| {
             let full_frames = now.bytes.saturating_sub(before.bytes) / (u64::from(mtu) + ETHERNET_BYTES);
             now.packets.saturating_sub(before.packets).max(full_frames)

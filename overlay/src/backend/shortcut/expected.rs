@@ -1,7 +1,9 @@
-//! Says what a device or the packet filter does beyond what the shortcut expects. Pure.
+//! Detects the device settings and firewall rules that the eBPF fast path must not bypass. This module
+//! performs no I/O.
 //!
-//! The programs learn what the host does from one packet. That shows nothing of what treats a flow's packets unequally,
-//! or leaves no trace in their headers. [`overlay_bpf::question`] judges the packet itself.
+//! The fast path learns from one sampled packet how the kernel forwards a flow, and [`overlay_bpf::sample`]
+//! checks that packet. But a sample cannot reveal features that treat a flow's packets differently or leave
+//! their headers unchanged, such as traffic shaping. They have to be found in the host's configuration.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,20 +13,22 @@ use crate::host::kernel::rule_effects::{Effect, RuleEffects};
 use crate::host::kernel::traffic_control::Side;
 use crate::host::kernel::wiring::LinkInfo;
 
-/// Where the kernel's helpers expect FTP, TFTP, `NetBIOS`, SNMP, H.323, PPTP, SIP, SANE, IRC and Amanda. Older kernels
-/// assign them without a rule, and the rules of `iptables-legacy` are not read.
+/// The default ports of the conntrack helpers for FTP, TFTP, `NetBIOS`, SNMP, H.323, PPTP, SIP, SANE, IRC and
+/// Amanda. They always stay on the slow path, because older kernels assign helpers without a rule, and
+/// overlayd does not read the rules of `iptables-legacy`.
 const USUAL_HELPER_PORTS: [u16; 12] = [21, 69, 137, 161, 162, 1719, 1720, 1723, 5060, 6566, 6667, 10_080];
 
-/// What others have set up that the list of devices does not show.
+/// Configuration by other software that the netlink list of devices does not show.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Others {
-    /// Where they have linked BPF programs (TCX).
+    /// The device indexes and directions that have another program's TCX link.
     pub(super) linked: BTreeSet<(u32, Side)>,
+    /// The name of a disabled offload, by device index.
     pub(super) offloads_off: BTreeMap<u32, &'static str>,
     pub(super) rules: RuleEffects,
 }
 
-/// Something at a device that must get every packet.
+/// A feature of a device that must see every packet, so that bypassing the device would break it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Extra {
     Queue,
@@ -33,19 +37,20 @@ pub(super) enum Extra {
     Xdp,
     Chain(Side),
     OffloadOff(&'static str),
-    /// It takes less in one piece than the devices behind it.
+    /// The device's `gso_max_size` or `gso_max_segs` is lower than that of its lower devices.
     Limit,
 }
 
 impl Extra {
-    /// What a device of this name has, and how to see it.
+    /// Describes the conflict at the device `name`, with the command that shows it. The text follows the word
+    /// "has".
     pub(super) fn words(self, name: &str) -> String {
         match self {
             Self::Queue | Self::Filter(_) => {
-                format!("a queue or a filter of traffic control: see `tc qdisc show dev {name}`")
+                format!("a tc qdisc or filter: see `tc qdisc show dev {name}`")
             }
             Self::Program(_) | Self::Xdp => format!("another BPF program: see `bpftool net show dev {name}`"),
-            Self::Chain(_) => "a chain of nftables: see `nft list chains`".to_owned(),
+            Self::Chain(_) => "an nftables netdev chain: see `nft list chains`".to_owned(),
             Self::OffloadOff(offload) => format!("{offload} turned off: see `ethtool -k {name}`"),
             Self::Limit => format!("a lowered gso_max_size or gso_max_segs: see `ip -d link show {name}`"),
         }
@@ -53,8 +58,8 @@ impl Extra {
 }
 
 impl Others {
-    /// All that a device has beyond one fresh from the kernel. It passes packets on to the devices `behind` it, whose
-    /// limits it inherits.
+    /// Returns the features that the device has beyond the kernel's defaults. `lower` are the devices to
+    /// which it passes packets. GSO limits that it has inherited from them are not conflicts.
     pub(super) fn extras(&self, device: &LinkInfo, behind: &[&LinkInfo]) -> Vec<Extra> {
         let is_limit = |kind: usize| {
             behind.iter().map(|next| next.largest[kind]).min().is_some_and(|next| device.largest[kind] < next)
@@ -79,10 +84,10 @@ impl Others {
         found.chain(self.offloads_off.get(&device.index).copied().map(Extra::OffloadOff)).collect()
     }
 
-    /// The ports of the flows that the packet filter must see whole.
+    /// Returns the ports whose flows must stay on the slow path, because a conntrack helper may inspect them.
     ///
     /// # Errors
-    /// Why that may be any flow.
+    /// Fails if a rule might need to see every packet of any flow. The fast path must then be turned off.
     pub(super) fn helper_ports(&self) -> anyhow::Result<HelperPorts> {
         let mut ports = BTreeSet::from(USUAL_HELPER_PORTS);
         for (effect, chain) in &self.rules.rules {
@@ -91,9 +96,9 @@ impl Others {
                     ports.insert(*port);
                     continue;
                 }
-                Effect::Helper(Some(_)) => "gives one port too many a helper of connection tracking",
+                Effect::Helper(Some(_)) => "exceeds the supported number of ports with a conntrack helper",
                 Effect::Helper(None) => {
-                    "assigns a helper of connection tracking, and not for one destination port"
+                    "assigns a conntrack helper without matching a single destination port"
                 }
                 Effect::Copies => "copies packets",
             };

@@ -1,4 +1,6 @@
-//! Attaches and detaches the shortcut's programs as containers come and go.
+//! The control loop of the eBPF fast path. It attaches and detaches the programs as containers come and go,
+//! and watches for configuration that the fast path must not bypass. It also sends the programs a heartbeat,
+//! without which they stop caching flows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -29,7 +31,8 @@ use crate::host::kernel::{offloads, sysctl};
 use crate::host::system::cost::with_cost;
 use crate::problem::log_info;
 
-/// How often the keeper polls what the kernel does not report, and sends the programs a heartbeat.
+/// How often the reconciler polls the state for which the kernel sends no notifications, and sends the
+/// programs a heartbeat.
 const BEAT: Duration = Duration::from_millis(500);
 /// How often all devices are checked without a notification: soon while a port waits or something has failed, otherwise
 /// rarely.
@@ -37,9 +40,11 @@ const RECONCILE_SOON: Duration = Duration::from_secs(1);
 const RECONCILE_LATER: Duration = Duration::from_secs(60);
 /// How long to wait after a change, so that a burst of changes is handled at once.
 const CHANGE_DELAY: Duration = Duration::from_millis(20);
-/// The pause between two readings of the packet filter's rules, as a multiple of the processor time that one takes.
+/// The minimum interval between two reads of the firewall rules, as a multiple of the CPU time that one read
+/// takes.
 const RULES_PAUSE: u32 = 20;
-/// The most links at ports that overlayd waits for when it ends. The kernel takes some 15 ms for each.
+/// The maximum number of TCX links at ports that overlayd closes synchronously when it exits. Each takes
+/// about 15 ms.
 const CLOSED_AT_ONCE: usize = 16;
 /// The index of `lo`, which every network namespace has.
 const LOOPBACK: u32 = 1;
@@ -47,19 +52,21 @@ const LOOPBACK: u32 = 1;
 /// An attached program, with its BPF link unless it is a tc filter.
 type Placed = (Program, Option<OwnedFd>);
 
-/// What the keeper polls, because the kernel does not report it.
+/// The state that the reconciler has to poll, because the kernel sends no notifications for it.
 #[derive(Default)]
 pub(super) struct Seen {
     others: Others,
-    /// The devices that are asked for others' links.
+    /// The devices that are checked for other programs' TCX links.
     devices: Vec<u32>,
     /// The generation of the rules that were read last, and when they may be read again.
     generation: Option<u32>,
     rules_due: Option<Instant>,
 }
 
+/// Keeps the attached programs in line with an [`AttachPlan`]. Dropping it turns the fast path off.
 pub(super) struct Keeper {
     pub(super) netlink: Netlink,
+    /// The priority and handle of this network's tc filters.
     pub(super) slot: Slot,
     pub(super) halves: Vec<Half>,
     pub(super) tunnel: Option<End>,
@@ -67,15 +74,17 @@ pub(super) struct Keeper {
     pub(super) seen: Seen,
     pub(super) programs: Arc<Programs>,
     pub(super) switch: Arc<Switch>,
+    /// The desired state.
     pub(super) places: Places,
+    /// The programs that are attached now, by device index and direction.
     pub(super) placed: BTreeMap<(u32, Side), Placed>,
-    /// What was logged last.
+    /// The on/off state and the reason that were logged last.
     pub(super) said: Option<(bool, String)>,
 }
 
 impl Drop for Keeper {
     fn drop(&mut self) {
-        self.switch.turn_off("overlayd is ending");
+        self.switch.turn_off("overlayd is shutting down");
         let at_ports =
             self.placed.iter_mut().filter(|((device, _), _)| self.places.ports.contains_key(device));
         let links: Vec<OwnedFd> = at_ports.filter_map(|(_, (_, link))| link.take()).collect();
@@ -108,12 +117,12 @@ impl Keeper {
         }
     }
 
-    /// Looks for others' links and rules. Returns whether they have changed.
+    /// Polls for other programs' TCX links and for firewall rules. Returns whether either has changed.
     async fn poll(&mut self) -> io::Result<bool> {
         let places = self.seen.devices.iter().flat_map(|device| Side::BOTH.map(|side| (*device, side)));
         let is_ours = |place| matches!(self.placed.get(&place), Some((_, Some(_))));
         let ours: Vec<_> = places.map(|place| (place, u32::from(is_ours(place)))).collect();
-        // The kernel answers only while nobody changes a device.
+        // These queries block while any device is being reconfigured.
         let asking = spawn_blocking(move || {
             let has_more = |((device, side), ours): &((u32, Side), u32)| {
                 linked(*device, *side == Side::Leaving) > Some(*ours)
@@ -163,7 +172,7 @@ impl Keeper {
                 Err(why) => {
                     let device = devices.iter().find(|device| device.index == place.0);
                     let name = device.map_or("a device", |device| &device.name);
-                    self.places.remarks.insert(format!("{name} does not take its program: {why}"));
+                    self.places.remarks.insert(format!("cannot attach an eBPF program to {name}: {why}"));
                     is_complete = false;
                 }
             }
@@ -171,7 +180,8 @@ impl Keeper {
             self.confirm();
         }
         if self.placed.len() > before {
-            // A container that only receives would stay unknown until the host's next ARP request for it.
+            // Tell the programs which containers are behind the ports. A container that only receives would
+            // otherwise stay unknown until the host's next ARP request for it.
             for (ip, mac, port) in self.netlink.behind_bridges(&self.places.bridges).await? {
                 self.programs.introduce(ip, mac, port);
             }
@@ -192,7 +202,7 @@ impl Keeper {
         for (device, side) in
             filters.iter().filter(|place| !matches!(wanted.get(place), Some((_, Hook::Filter))))
         {
-            // If that fails, the device has just gone.
+            // A failure means that the device has just been removed.
             let _ = self.netlink.remove_filter(*device, *side, self.slot).await;
         }
         if !outdated.is_empty() {
@@ -201,6 +211,7 @@ impl Keeper {
         }
     }
 
+    /// Attaches a program. Returns its TCX link, or `None` for a tc filter.
     async fn put(
         &self,
         (device, side): (u32, Side),
@@ -215,15 +226,15 @@ impl Keeper {
         Ok(Some(spawn_blocking(move || programs.link(program, device, side == Side::Leaving)).await??))
     }
 
-    /// Publishes the current findings to the programs and the status.
+    /// Publishes the current settings to the programs and to the status report. This is also the heartbeat.
     fn confirm(&mut self) {
         let mut remarks: Vec<String> = self.places.remarks.iter().cloned().collect();
         let tracking = sysctl::track_sampled_connections();
         match &tracking {
             Ok(changed) => changed
                 .iter()
-                .for_each(|setting| log_info(&format!("the shortcut needs {setting}, which is set now"))),
-            Err(why) => remarks.push(format!("TCP does not take it, because {why}")),
+                .for_each(|setting| log_info(&format!("the fast path needs {setting}, which is set now"))),
+            Err(why) => remarks.push(format!("TCP stays on the slow path, because {why}")),
         }
         let is_placed = |port: &u32| Side::BOTH.iter().all(|side| self.placed.contains_key(&(*port, *side)));
         let names = |with_programs: bool| {
@@ -242,7 +253,7 @@ impl Keeper {
         if self.said != news {
             let (state, link) = if report.on { ("on", ", but ") } else { ("off", ": ") };
             let link = if report.reason.is_empty() { "" } else { link };
-            info!("the shortcut through the host is {state}{link}{}", report.reason);
+            info!("the fast path is {state}{link}{}", report.reason);
             self.said = news;
         }
         let (first, last) = sysctl::local_ports().unwrap_or_default();

@@ -1,14 +1,16 @@
-//! The shortcut through the host: BPF programs observe what the host does with a flow's packet, and for a second do the same
-//! to its next packets. `docs/concepts/shortcut.md` describes it for users.
+//! Manages the eBPF fast path. Its programs observe how the kernel forwards one packet of a flow, and for a
+//! second forward the flow's other packets in the same way, bypassing the bridge, netfilter and routing. This
+//! module loads the programs and keeps them attached to the right devices. `docs/concepts/shortcut.md`
+//! describes the feature for users.
 //!
-//! | file | holds |
+//! | file | purpose |
 //! |---|---|
-//! | `expected` | says what must not be skipped |
-//! | `places` | decides at which devices the programs belong |
-//! | `keeper` | puts them there while containers come and go |
-//! | `bare_ports` | counts the packets at ports without programs |
-//! | `resets` | passes on the resets that they have seen |
-//! | `switch` | turns them on and off, and reports |
+//! | `conflicts` | detects device settings and firewall rules that must not be bypassed |
+//! | `plan` | decides at which devices the programs belong |
+//! | `reconciler` | attaches and detaches the programs as containers come and go |
+//! | `unattached_ports` | counts the packets at ports without programs |
+//! | `resets` | reports TCP resets to conntrack |
+//! | `switch` | turns the fast path on and off, and reports its status |
 
 mod bare_ports;
 mod expected;
@@ -39,29 +41,33 @@ use crate::host::kernel::traffic_control::{Side, Slot};
 use crate::host::kernel::wiring::LinkInfo;
 use crate::problem::log_lasting;
 
-/// How far a data path lets the shortcut forward packets.
+/// How far a backend lets the fast path forward packets.
 #[derive(Debug, Clone)]
 pub enum Reach {
-    /// No shortcut is possible, for this reason.
+    /// The fast path is not available, for the given reason.
     Nowhere(&'static str),
-    /// To the device or uplink that the host's routes choose.
+    /// Packets are redirected to the overlay device or uplink that the host's routes select.
     Device,
-    /// Past the VXLAN device too, straight to the uplink. Only over IPv4.
+    /// The fast path also encapsulates packets and redirects them to the uplink, bypassing the VXLAN device.
+    /// This works only over IPv4.
     Uplink { end: End, peers: PeerMap },
 }
 
 /// This host's part of the network, for one address family.
 #[derive(Debug, Clone)]
 pub(crate) struct Half {
+    /// The whole overlay network.
     pub network: Subnet,
+    /// This host's subnet.
     pub own: Subnet,
     /// The device through which packets leave for other hosts; `uplink` is the interface below it.
     pub device: String,
     pub uplink: String,
 }
 
-/// Returns the data path's status extended by the shortcut's, and the future that maintains the shortcut while it is polled.
-/// With `has_outside`, packets from and to addresses outside the overlay take it too.
+/// Sets up the fast path. Returns a status source that adds the fast path's status to `source`, and the
+/// future that maintains the fast path as long as it is polled. With `allow_external`, packets from and to
+/// addresses outside the overlay use it too.
 pub(crate) fn start(
     netlink: Netlink,
     vni: Vni,
@@ -96,7 +102,7 @@ pub(crate) fn start(
                 log_lasting(
                     Code::SlowPath,
                     &format!(
-                        "there is no shortcut, so all packets pass the host's bridge, packet filter and routing: {why}"
+                        "the fast path is unavailable, so all packets pass the host's bridge, firewall and routing: {why}"
                     ),
                 );
                 switch.turn_off(&why.to_string());
@@ -107,6 +113,7 @@ pub(crate) fn start(
     (source, keeping)
 }
 
+/// Loads the programs, and subscribes to the kernel's notifications about devices.
 async fn prepare(reach: Reach) -> anyhow::Result<(Arc<Programs>, Option<End>, WiringChanges)> {
     let (tunnel, peers) = match reach {
         Reach::Nowhere(why) => bail!(why),
@@ -118,14 +125,14 @@ async fn prepare(reach: Reach) -> anyhow::Result<(Arc<Programs>, Option<End>, Wi
         Programs::load(peers)
     });
     let programs = loading.await.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(|error| {
-        anyhow!("the kernel does not take its programs, which need Linux 5.10 or later, and root or CAP_BPF: {error}")
+        anyhow!("cannot load the eBPF programs, which need Linux 5.10 or later, and root or CAP_BPF: {error}")
     })?;
-    let changes =
-        WiringChanges::open().map_err(|error| anyhow!("the kernel does not report new ports: {error}"))?;
+    let changes = WiringChanges::open()
+        .map_err(|error| anyhow!("cannot subscribe to device notifications: {error}"))?;
     Ok((Arc::new(programs), tunnel, changes))
 }
 
-/// Removes the filters of the previous run. They have been idle since it ended.
+/// Removes the tc filters that the previous overlayd process left. They have been idle since it exited.
 pub(crate) async fn remove(netlink: Netlink, vni: Vni) {
     let (slot, devices) = (Slot::shortcut(vni), netlink.wiring().await.unwrap_or_default());
     for (device, side) in filters_in(&devices, slot) {
@@ -133,7 +140,7 @@ pub(crate) async fn remove(netlink: Netlink, vni: Vni) {
     }
 }
 
-/// The devices and directions that have a filter in this slot.
+/// Returns the devices and directions that have a tc filter with the priority and handle of `slot`.
 fn filters_in(devices: &[LinkInfo], slot: Slot) -> BTreeSet<(u32, Side)> {
     let of = |device: &LinkInfo| {
         let sides = device.filters.iter().filter(|(_, found)| *found == slot);

@@ -1,7 +1,8 @@
-//! Decides where the shortcut's programs belong. Pure.
+//! Decides which program of the eBPF fast path is attached to which device, and how. This module performs no
+//! I/O.
 //!
-//! The shortcut passes over a container's port, the bridge, the VXLAN device, and what the uplink does with arriving
-//! packets, but only where these are as [expected](super::expected).
+//! The fast path bypasses a container's port, the bridge, the VXLAN device, and the ingress processing of the
+//! uplink. It may do so only where these have no [conflicting configuration](super::conflicts).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,48 +15,54 @@ use super::expected::{Extra, Others};
 use crate::host::kernel::traffic_control::Side;
 use crate::host::kernel::wiring::LinkInfo;
 
-/// A container that has sent so many packets is running. Its kernel sends fewer by itself while the network is set up.
+/// A container that has sent this many packets is considered running. Its kernel sends fewer than that while
+/// the network is being set up.
 const RUNNING: u64 = 24;
 
-/// How a program is put at a device.
+/// How a program is attached to a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Hook {
-    /// By a link (TCX), which is in nobody's way and ends with overlayd.
+    /// With a TCX link, which does not interfere with other tools and is removed when overlayd exits.
     Link,
-    /// As a filter of traffic control.
+    /// As a tc filter.
     Filter,
 }
 
-/// What the devices do not say.
+/// The inputs of the plan besides the list of devices.
 pub(super) struct Facts<'a> {
     pub(super) halves: &'a [Half],
-    /// Whether the kernel has [`Hook::Link`].
+    /// Whether the kernel supports [`AttachMode::Tcx`].
     pub(super) has_links: bool,
-    /// Whether the first half's device is one of VXLAN that the shortcut can pass over.
+    /// Whether the device of the first address family is a VXLAN device that the fast path can bypass.
     pub(super) has_tunnel: bool,
     pub(super) others: &'a Others,
 }
 
+/// The programs that should be attached, and the settings that follow from the host's devices.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Places {
-    /// By the index of the device.
+    /// The program for each device index and direction.
     pub(super) programs: BTreeMap<(u32, Side), (Program, Hook)>,
+    /// The indexes of the bridges that hold this network's containers.
     pub(super) bridges: Vec<u32>,
-    /// The containers' ports by their indexes, with programs or without.
+    /// The names of all container ports by index, whether or not they get programs.
     pub(super) ports: BTreeMap<u32, String>,
+    /// The ports that get no programs, because other software has attached a qdisc, filter, program or chain
+    /// to them.
     pub(super) shaped_ports: Vec<String>,
-    /// Whether a port is to get programs once its container runs, of which the kernel says nothing.
+    /// Whether a port will get programs once its container is running. The kernel sends no notification for
+    /// that.
     pub(super) is_waiting: bool,
-    /// The index of the VXLAN device, if packets may pass over it.
+    /// The index of the VXLAN device, if packets may bypass it.
     pub(super) tunnel_device: Option<u32>,
-    /// Whether a queue on the way out tells flows apart by their sockets.
+    /// Whether an egress qdisc tells flows apart by their sockets.
     pub(super) queues_by_socket: bool,
     pub(super) helper_ports: HelperPorts,
     /// Whether the overlay's device needs a route with each packet.
     pub(super) needs_route: bool,
-    /// Why there can be no shortcut at all.
+    /// The reason why the fast path must be off entirely.
     pub(super) obstacle: Option<String>,
-    /// Why a part of it is missing.
+    /// The reasons why parts of the fast path are unavailable.
     pub(super) remarks: BTreeSet<String>,
 }
 
@@ -93,7 +100,7 @@ impl Places {
         {
             places.add_tunnel(device, uplink, facts.others);
         }
-        // Others than these have no packets that the programs can read.
+        // The programs can parse packets only at Ethernet uplinks.
         for uplink in
             facts.halves.iter().filter_map(|half| named(&half.uplink)).filter(|uplink| uplink.is_ethernet)
         {
@@ -102,10 +109,11 @@ impl Places {
         places
     }
 
+    /// Lets the fast path bypass the VXLAN device, unless the device has a conflict.
     fn add_tunnel(&mut self, device: &LinkInfo, uplink: &LinkInfo, others: &Others) {
         if let Some(extra) = others.extras(device, &[uplink]).first() {
             self.remarks.insert(format!(
-                "packets pass {}, because it has {}",
+                "packets cannot bypass {}, because it has {}",
                 device.name,
                 extra.words(&device.name)
             ));
@@ -114,9 +122,10 @@ impl Places {
         }
     }
 
+    /// Plans the programs for one port of a container bridge.
     fn add_port(&mut self, port: &LinkInfo, facts: &Facts<'_>) {
         let is_container = port.kind == "veth" && port.leads_elsewhere;
-        // A network card in the bridge has the host's other traffic.
+        // A NIC in the bridge gets no programs, because it carries the host's other traffic.
         let is_guest = port.is_ethernet && ["veth", "tap"].contains(&port.kind.as_str());
         if is_guest {
             self.ports.insert(port.index, port.name.clone());
@@ -124,14 +133,15 @@ impl Places {
         let extras = facts.others.extras(port, &[]);
         let is_passed_over = |extra: &Extra| match extra {
             Extra::Filter(_) | Extra::Program(_) | Extra::Chain(_) => true,
-            // Packets wait in the queue of any other port as ever, and a TAP always has one.
+            // At any other port the packets still pass the qdisc, and a TAP always has one.
             Extra::Queue => is_container,
             Extra::Xdp | Extra::OffloadOff(_) | Extra::Limit => false,
         };
         if extras.iter().any(is_passed_over) {
             return self.shaped_ports.push(port.name.clone());
         }
-        // CNI's plugin `bandwidth` fails at a port that has our filters. It is done before the container runs.
+        // The CNI plugin `bandwidth` fails at a port that already has overlayd's tc filters. It finishes
+        // before the container runs, so wait until then.
         if is_container && !facts.has_links && port.received_packets < RUNNING {
             self.is_waiting = true;
             return;
@@ -140,19 +150,21 @@ impl Places {
             return;
         }
         let hook = if facts.has_links { Hook::Link } else { Hook::Filter };
-        // Older kernels leave packets that arrive at once out of the container's counters, which `docker stats` shows.
+        // Older kernels omit packets delivered with `bpf_redirect_peer` from the container's counters, which
+        // `docker stats` shows.
         let may_skip_port = is_container && facts.has_links && extras.is_empty();
         let leaving = if may_skip_port { Program::ToContainer } else { Program::ToPort };
         self.programs.insert((port.index, Side::Arriving), (Program::FromContainer, hook));
         self.programs.insert((port.index, Side::Leaving), (leaving, hook));
     }
 
-    /// The overlay's device, or the uplink.
+    /// Plans the programs for the overlay device or the uplink.
     fn add_end(&mut self, device: &LinkInfo, facts: &Facts<'_>) {
         self.queues_by_socket |= device.queues_by_socket;
         let extras = facts.others.extras(device, &[]);
-        // A filter comes after others' links, and after the counting. It stays one when those go: they may be another
-        // network's, which has changed to filters too.
+        // Use a tc filter where the program must run last: after other programs' TCX links, and after the
+        // counting programs of a VXLAN device. Keep using a filter when those links disappear, because they
+        // may belong to another overlay network that has also switched to filters.
         let comes_last = device.kind == "vxlan"
             || extras.contains(&Extra::Program(Side::Arriving))
             || device.filters.iter().any(|(_, slot)| slot.is_ours());
@@ -164,21 +176,23 @@ impl Places {
         };
         let name = &device.name;
         if hook == Hook::Filter && device.has_ingress_queue {
-            self.remarks.insert(format!(
-                "it does not reach {name}, whose queueing discipline `ingress` leaves no room for it"
-            ));
+            self.remarks
+                .insert(format!("the fast path cannot be attached to {name}, which has an `ingress` qdisc"));
             return;
         }
-        // The kernel does not show such a chain the packets that a program sends to its device.
+        // Packets that a program redirects to the device would skip its nftables egress chain.
         if let Some(chain) = extras.iter().find(|extra| **extra == Extra::Chain(Side::Leaving)) {
-            self.remarks.insert(format!("it does not reach {name}, which has {}", chain.words(name)));
+            self.remarks
+                .insert(format!("packets are not redirected to {name}, which has {}", chain.words(name)));
         } else {
             self.programs.insert((device.index, Side::Leaving), (leaving, hook));
         }
         if device.kind != "vxlan" && extras.contains(&Extra::Program(Side::Arriving)) {
-            self.remarks
-                .insert(format!("at {name} it gets only the packets that other BPF programs pass on"));
+            self.remarks.insert(format!(
+                "at {name} the fast path gets only the packets that other BPF programs pass on"
+            ));
         }
+        // A redirect at ingress would hide packets from any filter or chain that runs after the program.
         let is_behind_us = |extra: &&Extra| match extra {
             Extra::Filter(Side::Arriving) => {
                 hook == Hook::Link || device.filters.iter().any(|(_, slot)| slot.is_after_ours())
@@ -186,7 +200,8 @@ impl Places {
             _ => **extra == Extra::Chain(Side::Arriving),
         };
         if let Some(extra) = extras.iter().find(is_behind_us) {
-            self.remarks.insert(format!("it does not begin at {name}, which has {}", extra.words(name)));
+            self.remarks
+                .insert(format!("packets are not redirected from {name}, which has {}", extra.words(name)));
         } else {
             self.programs.insert((device.index, Side::Arriving), (arriving, hook));
         }

@@ -1,4 +1,5 @@
-//! Where the programs belong, for hosts with made-up devices.
+//! Tests which programs of the eBPF fast path are planned for which devices, on fake hosts with and without
+//! conflicting configuration.
 
 use overlay_types::Vni;
 
@@ -13,7 +14,7 @@ const PORT: usize = 3;
 
 const FOREIGN: Slot = Slot { priority: 49_152, handle: 1 };
 
-/// Each has its place in the list as its index.
+/// Returns the devices of a typical host. Each device's index is its position in the list.
 fn host() -> Vec<LinkInfo> {
     let kinds = [
         ("eth0", "device", None),
@@ -50,6 +51,7 @@ fn places(has_links: bool, others: &Others, change: impl FnOnce(&mut [LinkInfo])
     Places::of(&devices, &Facts { halves, has_links, has_tunnel, others })
 }
 
+/// Returns the programs that are planned for a device, as `[ingress, egress]`.
 fn at(places: &Places, device: usize) -> [Option<(Program, Hook)>; 2] {
     Side::BOTH.map(|side| places.programs.get(&(device.try_into().unwrap(), side)).copied())
 }
@@ -75,7 +77,7 @@ fn each_device_of_this_network_gets_its_programs() {
         "{found:?}"
     );
 
-    // The kernel drops what is handed to the other end of a veth in the same namespace.
+    // The kernel drops packets that `bpf_redirect_peer` sends to a veth peer in the same namespace.
     assert_eq!(
         at(&places(true, &Others::default(), |devices| devices[PORT].leads_elsewhere = false), PORT)[1],
         Some((ToPort, Link))
@@ -106,9 +108,9 @@ fn no_queue_and_no_filter_of_another_is_passed_over() {
             (at(&shaped(PORT), PORT), shaped(PORT).shaped_ports),
             ([None, None], vec!["veth1".to_owned()])
         );
-        assert!(shaped(BRIDGE).obstacle.is_some_and(|why| why.starts_with("docker0 has a queue")));
+        assert!(shaped(BRIDGE).obstacle.is_some_and(|why| why.starts_with("docker0 has a tc qdisc")));
         assert!(shaped(DEVICE).tunnel_device.is_none() && !shaped(DEVICE).remarks.is_empty());
-        // What leaves passes the uplink's queue and filters on the shortcut, too.
+        // Outgoing packets pass the uplink's qdisc and filters even on the fast path.
         assert_eq!(at(&shaped(UPLINK), UPLINK).map(|program| program.is_some()), [!is_on_arrival, true]);
     }
 }
@@ -137,11 +139,9 @@ fn no_program_and_no_chain_of_another_is_passed_over() {
 #[test]
 fn a_device_with_other_offloads_or_limits_gets_its_packets() {
     let without = |device: usize| beside(|it| it.offloads_off.extend([(device.try_into().unwrap(), "tso")]));
-    assert!(
-        without(DEVICE)
-            .remarks
-            .contains("packets pass flannel.1, because it has tso turned off: see `ethtool -k flannel.1`")
-    );
+    assert!(without(DEVICE).remarks.contains(
+        "packets cannot bypass flannel.1, because it has tso turned off: see `ethtool -k flannel.1`"
+    ));
     assert!(without(BRIDGE).obstacle.is_some());
     assert_eq!(at(&without(PORT), PORT)[1], Some((Program::ToPort, Hook::Link)));
     assert_eq!(without(UPLINK), beside(|_| {}));
@@ -149,7 +149,11 @@ fn a_device_with_other_offloads_or_limits_gets_its_packets() {
         places(true, &Others::default(), |all| some.iter().for_each(|device| all[*device].largest[0] = 9000))
     };
     assert!(limited(&[DEVICE]).tunnel_device.is_none() && limited(&[BRIDGE]).obstacle.is_some());
-    assert_eq!(limited(&[UPLINK, DEVICE, BRIDGE, PORT]), limited(&[]), "these have inherited it");
+    assert_eq!(
+        limited(&[UPLINK, DEVICE, BRIDGE, PORT]),
+        limited(&[]),
+        "an inherited limit is not a conflict"
+    );
 }
 
 #[test]

@@ -1,5 +1,7 @@
-//! Tells connection tracking of the resets that the programs have seen. It believes one only if it has seen the packets
-//! before, and would keep the entry for days, and for the next connection with the same ports.
+//! Closes the conntrack entries of TCP connections whose reset the eBPF fast path has recorded.
+//!
+//! Conntrack trusts a RST only if it has seen the preceding packets, and most of those bypass it. It would
+//! otherwise keep the entry for days, and apply it to the next connection with the same ports.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,11 +13,14 @@ use tokio::time::sleep;
 use crate::host::kernel::conntrack;
 use crate::problem::log_warn;
 
-/// The pause after resets were found: a client that resets all its connections soon needs their ports again.
+/// The polling interval after resets were found. It is short, because a client that resets all of its
+/// connections soon reuses their ports.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(5);
-/// A client sends its SYN again after a second.
+/// The polling interval when idle. The programs drop a SYN that reuses the ports of a pending reset, and the
+/// client retransmits it after a second.
 const LONGEST_PAUSE: Duration = Duration::from_millis(250);
 
+/// Polls the recorded resets forever, and backs off while there are none.
 pub(super) async fn pass_on(programs: Arc<Programs>) {
     let mut pause = LONGEST_PAUSE;
     loop {
@@ -25,7 +30,7 @@ pub(super) async fn pass_on(programs: Arc<Programs>) {
         pause = if told.is_some() { SHORTEST_PAUSE } else { LONGEST_PAUSE.min(pause * 2) };
         if let Some(Err(error)) = told {
             log_warn(&format!(
-                "connection tracking cannot be told of connections that were reset, and keeps them for days: {error}"
+                "cannot close the conntrack entries of reset connections, so they will remain for days: {error}"
             ));
         }
     }

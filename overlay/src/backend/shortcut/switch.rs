@@ -1,6 +1,10 @@
-//! Turns the shortcut on and off, and says which it is.
+//! Turns the eBPF fast path on and off by writing the programs' settings, and adds its state to the status
+//! report.
+//!
+//! The fast path is on while the host's configuration allows it, the reconciler's heartbeat is recent, and no
+//! pause or packet capture is active.
 
-#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+#![expect(clippy::disallowed_methods, reason = "this I/O module reads the clock")]
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -16,15 +20,16 @@ use crate::host::kernel::device_counts;
 use crate::host::system::mutex::lock;
 use crate::problem::log_warn;
 
-/// For how long the programs go on learning after overlayd has last looked. Without it nobody would see a port being shaped.
+/// How long the programs keep learning flows after the reconciler's last heartbeat. They must then stop,
+/// because overlayd would no longer notice changes such as traffic shaping at a port.
 const TRUST: Duration = Duration::from_secs(2);
 
-/// What the keeper has found.
+/// The result of the reconciler's latest check of the host.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Findings {
-    /// Without `learns_until` and `epoch`.
+    /// The settings, except for `learning_deadline` and `epoch`, which the switch fills in.
     pub(super) settings: Settings,
-    /// Without counts. `on` says whether the host allows it.
+    /// The status without packet counts. `on` says whether the host's configuration allows the fast path.
     pub(super) report: ShortcutReport,
     /// The containers' ports that have no programs.
     pub(super) bare_ports: Vec<String>,
@@ -35,28 +40,28 @@ struct State {
     programs: Option<Arc<Programs>>,
     findings: Findings,
     bare_ports: BarePorts,
-    /// Until when they count, by the programs' clock.
+    /// When `findings` expire, on the monotonic clock that the programs use.
     trusted_until: Duration,
     paused_until: Option<Instant>,
-    /// What the programs were told last.
+    /// The settings that were last written to the programs.
     told: Settings,
 }
 
-/// A data path's status with its shortcut.
+/// Controls the fast path, and wraps the data path's status [`Source`] to add the fast path's status.
 pub(super) struct Switch {
     inner: Arc<dyn Source>,
-    /// That of the containers.
+    /// The containers' MTU.
     mtu: u16,
     state: Mutex<State>,
 }
 
-/// The monotonic clock, as the programs read it.
+/// Returns the time of the monotonic clock, which the programs also read.
 fn now() -> Duration {
     clock_gettime(ClockId::CLOCK_MONOTONIC).map(Duration::from).unwrap_or_default()
 }
 
 impl Switch {
-    /// Off, for this reason.
+    /// Creates a switch that is off for the given reason.
     pub(super) fn new(inner: Arc<dyn Source>, reason: &str) -> Self {
         let switch = Self { mtu: inner.report().mtu, inner, state: Mutex::default() };
         switch.turn_off(reason);
@@ -69,7 +74,7 @@ impl Switch {
         self.tell(&mut state, false);
     }
 
-    /// The keeper has just found this.
+    /// Applies the reconciler's latest findings, and extends the learning deadline.
     pub(super) fn confirm(&self, programs: &Arc<Programs>, findings: Findings) {
         let mut state = lock(&self.state);
         (state.programs, state.findings, state.trusted_until) =
@@ -78,7 +83,7 @@ impl Switch {
         self.tell(&mut state, false);
     }
 
-    /// Has all flows ask for their way again.
+    /// Invalidates the flow cache, so that every flow is sampled again.
     pub(super) fn forget_ways(&self) {
         self.tell(&mut lock(&self.state), true);
     }
@@ -87,7 +92,7 @@ impl Switch {
         state.bare_ports.count(&state.findings.bare_ports, self.mtu, device_counts::read);
     }
 
-    /// Why it is off although the host allows it.
+    /// Returns why the fast path is temporarily off, even if the host's configuration allows it.
     fn hindrance(&self, state: &State) -> Option<&'static str> {
         if self.inner.capture().is_some_and(|capture| capture.is_on()) {
             Some("packets are being captured")
@@ -98,6 +103,8 @@ impl Switch {
         }
     }
 
+    /// Writes the settings to the programs. A new epoch invalidates all cached flows if `invalidate` is set,
+    /// the fast path is off, or any setting other than the deadline has changed.
     fn tell(&self, state: &mut State, is_outdated: bool) {
         let Some(programs) = &state.programs else { return };
         let is_on = state.findings.report.on && self.hindrance(state).is_none();
@@ -109,7 +116,9 @@ impl Switch {
         match programs.tell(settings) {
             Ok(()) => state.told = settings,
             Err(error) => {
-                log_warn(&format!("the shortcut ends, because its settings cannot be written: {error}"));
+                log_warn(&format!(
+                    "the fast path will turn off, because its settings cannot be written: {error}"
+                ));
             }
         }
     }

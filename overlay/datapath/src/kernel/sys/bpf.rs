@@ -1,4 +1,5 @@
-//! The system call `bpf`: programs, and the maps that they look things up in.
+//! Safe wrappers for the `bpf` system call: loading, test-running and attaching programs, and typed access to
+//! maps.
 
 use std::io;
 use std::marker::PhantomData;
@@ -23,22 +24,23 @@ const OBJ_GET_INFO_BY_FD: libc::c_long = 15;
 const PROG_QUERY: libc::c_long = 16;
 const LINK_CREATE: libc::c_long = 28;
 
-/// Room for what the kernel finds wrong with a program.
+/// The size of the buffer for the verifier's log.
 const LOG_BYTES: usize = 1 << 20;
-/// `SO_ATTACH_REUSEPORT_EBPF`, Linux 4.19 for programs that choose by a map.
+/// The socket option that attaches a reuseport program. Programs that select the socket from a map need Linux
+/// 4.19.
 const SO_ATTACH_REUSEPORT_EBPF: libc::c_int = 52;
 
 /// `struct bpf_insn`.
 pub(in crate::kernel) type Instruction = [u8; 8];
 
-/// What a program is for: `enum bpf_prog_type`, and `enum bpf_attach_type`.
+/// A program's `enum bpf_prog_type` and expected `enum bpf_attach_type`.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::kernel) struct Purpose(u32, u32);
 
 impl Purpose {
-    /// Packets at a device.
+    /// `BPF_PROG_TYPE_SCHED_CLS`: a tc program at a network device.
     pub(in crate::kernel) const DEVICE: Self = Self(3, 0);
-    /// The choice among the sockets of a UDP port.
+    /// `BPF_PROG_TYPE_SK_REUSEPORT`: a program that selects one of the sockets of a UDP port.
     pub(in crate::kernel) const PORT: Self = Self(21, 39);
 }
 
@@ -47,19 +49,19 @@ impl Purpose {
 pub(in crate::kernel) struct MapKind(u32, u32);
 
 impl MapKind {
-    /// Any keys.
+    /// A preallocated hash map.
     pub(in crate::kernel) const HASH: Self = Self(1, 0);
-    /// The same, with memory only for the entries that it has.
+    /// A hash map that allocates entries on demand (`BPF_F_NO_PREALLOC`).
     pub(in crate::kernel) const SPARSE: Self = Self(1, 1);
-    /// Any keys; when it is full, the one that was idle longest goes.
+    /// A hash map that evicts the least recently used entry when it is full.
     pub(in crate::kernel) const RECENT: Self = Self(9, 0);
-    /// Keys from zero up.
+    /// An array, indexed from zero.
     pub(in crate::kernel) const ARRAY: Self = Self(2, 0);
-    /// The same with sockets of one UDP port. A socket leaves it when it is closed.
+    /// An array of sockets that share a UDP port. The kernel removes a socket when it is closed.
     pub(in crate::kernel) const SOCKETS: Self = Self(20, 0);
 }
 
-/// How a map is made.
+/// The parameters for creating a map.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::kernel) struct MapSpec {
     pub(in crate::kernel) kind: MapKind,
@@ -67,14 +69,14 @@ pub(in crate::kernel) struct MapSpec {
     pub(in crate::kernel) entries: u32,
 }
 
-/// What `bpftool` shows: as much of `weft_<name>` as the kernel keeps.
+/// Returns the object name that `bpftool` shows: `weft_<name>`, truncated to the kernel's 15 bytes.
 fn label(name: &str) -> [u8; 16] {
     let mut label = [0; 16];
     label[..15].iter_mut().zip(format!("weft_{name}").bytes()).for_each(|(place, byte)| *place = byte);
     label
 }
 
-/// The beginning of `union bpf_attr` for `BPF_PROG_LOAD`; the kernel takes what follows as zero.
+/// The first fields of `union bpf_attr` for `BPF_PROG_LOAD`. The kernel treats the omitted fields as zero.
 #[repr(C, align(8))]
 struct LoadProgram {
     kind: u32,
@@ -91,7 +93,7 @@ struct LoadProgram {
     expected_attach: u32,
 }
 
-/// The same for `BPF_PROG_TEST_RUN`, whose answer comes in it.
+/// The attributes of `BPF_PROG_TEST_RUN`. The kernel writes the results back into them.
 #[repr(C, align(8))]
 #[derive(Default)]
 struct TryProgram {
@@ -105,7 +107,8 @@ struct TryProgram {
     duration: u32,
 }
 
-/// The same for `BPF_MAP_CREATE`. Not aligned as the others, because the kernel would read the padding at its end.
+/// The attributes of `BPF_MAP_CREATE`. The struct is not aligned to 8 bytes, because the kernel would read
+/// the trailing padding.
 #[repr(C)]
 struct CreateMap {
     kind: u32,
@@ -131,7 +134,7 @@ struct MapInfo {
     name: [u8; 16],
 }
 
-/// The same for `BPF_MAP_UPDATE_ELEM`.
+/// The attributes of `BPF_MAP_UPDATE_ELEM` and the other commands on map elements.
 #[repr(C, align(8))]
 struct UpdateMap {
     map: u32,
@@ -141,7 +144,7 @@ struct UpdateMap {
     flags: u64,
 }
 
-/// The same for `BPF_LINK_CREATE`.
+/// The attributes of `BPF_LINK_CREATE`.
 #[repr(C, align(8))]
 struct CreateLink {
     program: u32,
@@ -150,7 +153,7 @@ struct CreateLink {
     flags: u32,
 }
 
-/// All of it for `BPF_PROG_QUERY`, because the kernel writes to the end.
+/// The attributes of `BPF_PROG_QUERY`. No field is omitted, because the kernel writes to the last one.
 #[repr(C, align(8))]
 #[derive(Default)]
 struct QueryPrograms {
@@ -169,16 +172,16 @@ struct GetInfo {
     info: u64,
 }
 
-/// Loads a program. The error has what the kernel found wrong with it.
+/// Loads a program. If the verifier rejects it, the error includes the reason.
 pub(in crate::kernel) fn load(purpose: Purpose, name: &str, program: &[Instruction]) -> io::Result<OwnedFd> {
     load_with_log(purpose, name, program, &mut []).map_err(|error| {
-        // Only now, because it takes the kernel a while to write.
+        // Request the verifier's log only after a failure, because producing it is slow.
         let mut log = vec![0; LOG_BYTES];
         let _ = load_with_log(purpose, name, program, &mut log);
         let said = log.split(|&byte| byte == 0).next().unwrap_or_default();
         let said = String::from_utf8_lossy(said);
         let last = said.lines().rev().find(|line| !line.is_empty() && !line.starts_with("processed"));
-        tracing::debug!(log = %said, "the kernel refuses a BPF program");
+        tracing::debug!(log = %said, "the kernel rejected a BPF program");
         match last {
             Some(why) => io::Error::new(error.kind(), format!("{name}: {error}: {why}")),
             None => error,
@@ -207,14 +210,14 @@ fn load_with_log(
         interface: 0,
         expected_attach,
     };
-    // SAFETY: `code` and `license` point to `program`, whose length is given, and to a constant that ends with a zero;
-    // both live until the call returns and are only read. At most
-    // `log_bytes` bytes are written to `log`, which has as many and is borrowed for the call. The command makes a file.
+    // SAFETY: `code` points to `program`, whose length is given, and `license` to a NUL-terminated constant.
+    // Both live until the call returns and are only read. The kernel writes at most `log_bytes` bytes to
+    // `log`, which is that large and is borrowed for the call. The command returns a new descriptor.
     unsafe { file(PROG_LOAD, &attributes) }
 }
 
-/// Runs a program on a frame that is not sent. Returns its result, and writes what has become of the frame to `out`, whose length is
-/// returned as well.
+/// Runs a program on a test frame (`BPF_PROG_TEST_RUN`), and writes the resulting frame to `out`. Returns the
+/// program's return value and the length of that frame.
 pub(in crate::kernel) fn try_out(
     program: BorrowedFd<'_>,
     frame: &[u8],
@@ -229,13 +232,13 @@ pub(in crate::kernel) fn try_out(
         data_out: out.as_mut_ptr().expose_provenance() as u64,
         ..TryProgram::default()
     };
-    // SAFETY: the kernel reads `bytes_in` bytes of `frame` and writes at most `bytes_out` to `out`, which have as many and live
+    // SAFETY: the kernel reads `bytes_in` bytes of `frame` and writes at most `bytes_out` to `out`, which are that large and live
     // until the call returns; the attributes hold integers only.
     unsafe { call_and_answer(PROG_TEST_RUN, &mut run) }?;
     Ok((run.result, usize::try_from(run.bytes_out).map_err(|_| io::ErrorKind::InvalidData)?))
 }
 
-/// Lets a program choose among the sockets that share the port of this one.
+/// Attaches a socket selection program to the `SO_REUSEPORT` group of `socket`.
 pub(in crate::kernel) fn attach_port(socket: BorrowedFd<'_>, program: BorrowedFd<'_>) -> io::Result<()> {
     set_program(socket, SO_ATTACH_REUSEPORT_EBPF, program)
 }
@@ -250,20 +253,21 @@ fn set_program(socket: BorrowedFd<'_>, option: libc::c_int, program: BorrowedFd<
     .map(drop)
 }
 
-/// `BPF_TCX_INGRESS` and `BPF_TCX_EGRESS`.
+/// Returns `BPF_TCX_INGRESS` or `BPF_TCX_EGRESS`.
 fn hook(is_leaving: bool) -> u32 {
     46 + u32::from(is_leaving)
 }
 
-/// Shows a program what leaves by a device, or what comes in by it, after all other such programs and before traffic control. That lasts
-/// until the file is closed. Linux 6.6. Both take some milliseconds.
+/// Attaches a program to the egress or ingress of a device with a TCX link (Linux 6.6). It runs after the
+/// existing TCX programs and before tc filters. Closing the returned descriptor detaches it. Attaching and
+/// detaching each take a few milliseconds.
 pub(in crate::kernel) fn link(program: BorrowedFd<'_>, device: u32, is_leaving: bool) -> io::Result<OwnedFd> {
     let attributes = CreateLink { program: number(program)?, device, hook: hook(is_leaving), flags: 0 };
-    // SAFETY: the attributes hold no pointer, and the command makes a file.
+    // SAFETY: the attributes hold no pointer, and the command returns a new descriptor.
     unsafe { file(LINK_CREATE, &attributes) }
 }
 
-/// How many programs a device has that were put there as by [`link`].
+/// Returns the number of TCX programs at the egress or ingress of a device.
 pub(in crate::kernel) fn linked(device: u32, is_leaving: bool) -> io::Result<u32> {
     let mut query = QueryPrograms { device, hook: hook(is_leaving), ..QueryPrograms::default() };
     // SAFETY: all pointers in the attributes are null, and they consist of integers.
@@ -284,10 +288,10 @@ impl<K, V> Map<K, V> {
 
     pub(in crate::kernel) fn create(spec: MapSpec) -> io::Result<Self> {
         let attributes = Self::attributes(spec)?;
-        // SAFETY: the attributes hold no pointer, and the command makes a file.
+        // SAFETY: the attributes hold no pointer, and the command returns a new descriptor.
         let create = || unsafe { file(MAP_CREATE, &attributes) };
         let made = match create() {
-            // Before Linux 5.11 a map counts as locked memory, of which a process may have little.
+            // Before Linux 5.11, maps count against `RLIMIT_MEMLOCK`, which may be low.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
                 setrlimit(Resource::RLIMIT_MEMLOCK, RLIM_INFINITY, RLIM_INFINITY).map_err(|_| error)?;
                 create()
@@ -297,14 +301,15 @@ impl<K, V> Map<K, V> {
         Ok(Self(made?, PhantomData))
     }
 
-    /// Whether a file is a map as [`Self::create`] makes it.
+    /// Returns whether the descriptor is a map with the type, name and sizes that [`Self::create`] would use
+    /// for `spec`.
     pub(in crate::kernel) fn is(map: BorrowedFd<'_>, spec: MapSpec) -> io::Result<bool> {
         let (found, wanted) = (info(map)?, Self::attributes(spec)?);
         Ok((found.kind, found.name, found.key_bytes, found.value_bytes, found.entries)
             == (wanted.kind, wanted.name, wanted.key_bytes, wanted.value_bytes, wanted.entries))
     }
 
-    /// The map that another process has made. `InvalidData` if the file is something else.
+    /// Takes over a map that another process has created. Returns `InvalidData` if it does not match `spec`.
     pub(in crate::kernel) fn adopt(map: OwnedFd, spec: MapSpec) -> io::Result<Self> {
         if Self::is(map.as_fd(), spec)? {
             Ok(Self(map, PhantomData))
@@ -319,24 +324,24 @@ impl<K: Plain, V: Plain> Map<K, V> {
         self.call(MAP_UPDATE, key, Some(&mut value), 0)
     }
 
-    /// `AlreadyExists` if the key has a value.
+    /// Inserts a value. Returns `AlreadyExists` if the key is present.
     pub(in crate::kernel) fn set_new(&self, key: K, mut value: V) -> io::Result<()> {
         self.call(MAP_UPDATE, key, Some(&mut value), 1)
     }
 
-    /// `NotFound` if there is nothing.
+    /// Looks up a value. Returns `NotFound` if the key is absent.
     pub(in crate::kernel) fn get(&self, key: K) -> io::Result<V> {
         let mut value = V::default();
         self.call(MAP_LOOK_UP, key, Some(&mut value), 0)?;
         Ok(value)
     }
 
-    /// `NotFound` if there is nothing.
+    /// Removes an entry. Returns `NotFound` if the key is absent.
     pub(in crate::kernel) fn remove(&self, key: K) -> io::Result<()> {
         self.call(MAP_DELETE, key, None, 0)
     }
 
-    /// The key after this one, or the first. `NotFound` if there is none.
+    /// Returns the key that follows `after`, or the first key for `None`. Returns `NotFound` at the end.
     pub(in crate::kernel) fn next_key(&self, after: Option<&K>) -> io::Result<K> {
         let mut key = K::default();
         let after = after.map_or(0, |after| ptr::from_ref(after).expose_provenance() as u64);
@@ -344,7 +349,7 @@ impl<K: Plain, V: Plain> Map<K, V> {
         let attributes =
             UpdateMap { map: number(self.0.as_fd())?, _pad: 0, key: after, value: next, flags: 0 };
         // SAFETY: the kernel reads a key of the map's size at `after`, and writes one to `key`. Both live until the call
-        // returns, and are `Plain`.
+        // returns, and are `Pod`.
         unsafe { call(MAP_NEXT_KEY, &attributes) }?;
         Ok(key)
     }
@@ -357,8 +362,9 @@ impl<K: Plain, V: Plain> Map<K, V> {
             value: value.map_or(0, |value| ptr::from_mut(value).expose_provenance() as u64),
             flags,
         };
-        // SAFETY: key and value have the sizes that the map was made with or checked for, and live until the call returns. They are
-        // `Plain`, so all their bytes may be read, and any may be written. The command that takes no value is called without.
+        // SAFETY: the key and the value have the sizes that the map was created with or checked for, and live
+        // until the call returns. They are `Pod`, so the kernel may read all of their bytes and write any.
+        // `value` is `None` only for the command that takes no value.
         unsafe { call(command, &attributes) }.map(drop)
     }
 }
@@ -375,13 +381,13 @@ impl<K, V> From<Map<K, V>> for OwnedFd {
     }
 }
 
-/// What is known of a map. Of a program only the number is right.
+/// Returns the kernel's information about a map. If the descriptor is a program, only `id` is meaningful.
 fn info(map: BorrowedFd<'_>) -> io::Result<MapInfo> {
     let mut found = MapInfo::default();
     let bytes = u32::try_from(size_of::<MapInfo>()).map_err(|_| io::ErrorKind::InvalidInput)?;
     let attributes =
         GetInfo { object: number(map)?, bytes, info: ptr::from_mut(&mut found).expose_provenance() as u64 };
-    // SAFETY: the kernel writes at most `bytes` bytes to `found`, which has as many, holds integers only and lives until
+    // SAFETY: the kernel writes at most `bytes` bytes to `found`, which is that large, holds integers only and lives until
     // the call returns.
     unsafe { call(OBJ_GET_INFO_BY_FD, &attributes) }?;
     Ok(found)
@@ -391,40 +397,40 @@ fn number(file: BorrowedFd<'_>) -> io::Result<u32> {
     u32::try_from(file.as_raw_fd()).map_err(|_| io::ErrorKind::InvalidInput.into())
 }
 
-/// One call that makes a file.
+/// Runs a `bpf` command that returns a new file descriptor.
 ///
 /// # Safety
-/// The command must make a file, and addresses in `attributes` must be good for what it does with them.
+/// The command must return a new descriptor, and the pointers in `attributes` must be valid for the command.
 unsafe fn file<T>(command: libc::c_long, attributes: &T) -> io::Result<OwnedFd> {
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller guarantees that the pointers are valid.
     let file = unsafe { call(command, attributes) }?;
     // SAFETY: the kernel has just created this file descriptor for us and nothing else owns it. It closes on exec.
     Ok(unsafe { OwnedFd::from_raw_fd(file) })
 }
 
-/// One call.
+/// Runs a `bpf` command that only reads its attributes.
 ///
 /// # Safety
-/// Addresses in `attributes` must be good for what the command does with them.
+/// The pointers in `attributes` must be valid for the command.
 unsafe fn call<T>(command: libc::c_long, attributes: &T) -> io::Result<libc::c_int> {
-    // SAFETY: the kernel only reads the attributes, and as many bytes as they have; what they point to is the caller's
-    // promise.
+    // SAFETY: the kernel only reads the attributes, within their size. The caller guarantees that their
+    // pointers are valid.
     unsafe { call_at(command, ptr::from_ref(attributes).cast_mut()) }
 }
 
-/// One call whose answer is written to the attributes.
+/// Runs a `bpf` command that writes its results into the attributes.
 ///
 /// # Safety
-/// As [`call`], and any bytes must be good for the attributes.
+/// The pointers in `attributes` must be valid for the command, and every bit pattern must be a valid `T`.
 unsafe fn call_and_answer<T>(command: libc::c_long, attributes: &mut T) -> io::Result<libc::c_int> {
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller upholds the same requirements.
     unsafe { call_at(command, ptr::from_mut(attributes)) }
 }
 
 /// # Safety
-/// As [`call`]; if the command writes to the attributes, as [`call_and_answer`].
+/// The requirements of [`call`] apply, or those of [`call_mut`] if the command writes to the attributes.
 unsafe fn call_at<T>(command: libc::c_long, attributes: *mut T) -> io::Result<libc::c_int> {
-    // SAFETY: the kernel gets the attributes' length; the rest is the caller's promise.
+    // SAFETY: the kernel is given the size of the attributes, and the caller guarantees the rest.
     let result = unsafe { libc::syscall(libc::SYS_bpf, command, attributes, size_of::<T>()) };
     let result = libc::c_int::try_from(result).map_err(|_| io::ErrorKind::InvalidData)?;
     check(result)?;
