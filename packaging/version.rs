@@ -1,6 +1,7 @@
-//! The build script of the three programs. It gives them `WEFT_VERSION`, such as `0.2.0 (d4b854e40)`, for `--version`.
+//! The build script of the three binaries. It sets `WEFT_VERSION`, such as `0.2.0 (d4b854e40)`, for
+//! `--version`.
 //!
-//! No library has this value, so a new commit rebuilds only the three `main.rs`.
+//! No library uses this value, so a new commit rebuilds only the three `main.rs` files.
 #![allow(clippy::print_stdout, reason = "Cargo reads a build script's output")]
 
 use std::fs;
@@ -12,26 +13,29 @@ const ARCHIVED: &str = "$Format:%H$";
 const DIGITS: usize = 9;
 
 fn main() {
-    // Without any such line Cargo would run this script after a change of any file in the repository.
+    // Without a `rerun-if-changed` line, Cargo would rerun this script whenever any file in the repository
+    // changes.
     println!("cargo::rerun-if-changed=packaging/version.rs");
     let commit = abbreviated(ARCHIVED).or_else(checked_out);
     let commit = commit.as_deref().unwrap_or("unknown commit");
     println!("cargo::rustc-env=WEFT_VERSION={} ({commit})", env!("CARGO_PKG_VERSION"));
 }
 
-/// The commit of this checkout.
+/// Returns the abbreviated commit hash of this checkout.
 fn checked_out() -> Option<String> {
-    // Otherwise git would answer for a repository in which these sources were unpacked.
+    // Without this check, git would report the commit of an enclosing repository into which these sources
+    // were unpacked.
     if !Path::new(".git").exists() {
         return None;
     }
-    // A worktree keeps these files elsewhere. `cargo install --git` works without the program git, so this must too.
+    // Ask git for the paths, because a worktree keeps these files elsewhere. Fall back to `.git`, because
+    // `cargo install --git` works without git installed.
     let file = |name: &str| git(&["rev-parse", "--git-path", name]).unwrap_or_else(|| format!(".git/{name}"));
     let head = fs::read_to_string(file("HEAD")).ok()?;
     watch(&file("HEAD"));
     watch(&file("reftable"));
     let branch = head.trim().strip_prefix("ref: ").map(file);
-    // A branch whose reference is packed gets its file with the next commit.
+    // A packed ref has no file until the next commit creates one, so watch the directory instead.
     if branch.as_ref().is_some_and(|branch| !watch(branch)) {
         watch(&file("refs/heads"));
     }
@@ -39,7 +43,8 @@ fn checked_out() -> Option<String> {
     abbreviated(&git(&["rev-parse", "HEAD"]).or_else(from_files)?)
 }
 
-/// Has Cargo watch a path, and returns whether it exists. For a missing one Cargo would build again every time.
+/// Tells Cargo to watch `path` if it exists, and returns whether it does. Watching a missing path would cause
+/// a rebuild every time.
 fn watch(path: &str) -> bool {
     let exists = Path::new(path).exists();
     if exists {

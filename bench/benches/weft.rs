@@ -1,4 +1,4 @@
-//! The program that `cargo bench` runs. All of it is in the library.
+//! The entry point for `cargo bench`. The benchmarks are in the `weft-bench` library.
 
 fn main() -> anyhow::Result<()> {
     weft_bench::main()

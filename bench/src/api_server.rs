@@ -1,5 +1,6 @@
-//! The load of Kubernetes' API servers: one beside each member, with one connection. They update objects under a guard while each
-//! watches all of them, and list them in pages.
+//! The load generator for `store --api kubernetes`. It simulates one Kubernetes API server per store member,
+//! each with one connection. The servers update objects with compare-and-swap transactions, watch all
+//! objects, and list them in pages.
 
 #![expect(clippy::disallowed_methods, reason = "measures real time")]
 
@@ -25,7 +26,7 @@ use crate::watcher::BenchWatcher;
 
 pub(crate) const OBJECTS: usize = 5000;
 pub(crate) const OBJECT_BYTES: usize = 2000;
-/// What kubectl and the controllers ask for.
+/// The page size that kubectl and the controllers request.
 pub(crate) const PAGE: i64 = 500;
 const PREFIX: &str = "/registry/pods/";
 const PREFIX_END: &str = "/registry/pods0";
@@ -33,13 +34,14 @@ const FILLING_CLIENTS: usize = 64;
 
 type Connection = SendRequest<Bytes>;
 
-/// An object, and the revision at which its client has seen it last; 0 before it exists.
+/// A simulated Kubernetes object and the last revision that its client has seen, which is 0 before the object
+/// exists.
 struct Object {
     key: Bytes,
     revision: i64,
 }
 
-/// The objects that are client `n`'s to update.
+/// Returns the objects that client `n` updates.
 fn objects(n: usize, clients: usize) -> Vec<Object> {
     let object = |at| Object { key: format!("{PREFIX}namespace-{}/pod-{at}", at % 50).into(), revision: 0 };
     (n..OBJECTS).step_by(clients).map(object).collect()
@@ -64,10 +66,11 @@ pub(crate) fn fill(targets: &[SocketAddr], _clients: usize) -> Result<()> {
     })
 }
 
-/// Runs `operation` for `length` after `warm_up`. The time that the watches need to catch up afterwards counts too.
+/// Runs `operation` for `length` after `warm_up`. The measured time includes the time that the watches need
+/// to catch up afterwards.
 ///
 /// # Errors
-/// When a connection breaks, an answer is not a success, or a list or a watch leaves something out.
+/// Fails if a connection breaks, a request fails, or a list or a watch is incomplete.
 pub(crate) fn run(
     targets: &[SocketAddr],
     operation: LoadOperation,
@@ -78,7 +81,8 @@ pub(crate) fn run(
     let measure = async |connections: Vec<Connection>| {
         let mut watches = Vec::new();
         for connection in &connections {
-            // A linearizable read: a member that is behind would tell its watch of the objects' creation.
+            // Do a linearizable read first. Otherwise a lagging member would send the objects' creation
+            // events to the watch.
             page(connection, None, false).await?;
             watches.push(follow(connection).await?);
         }
@@ -155,7 +159,8 @@ async fn client(
     Ok((latencies, written))
 }
 
-/// Watches all objects as a watch cache does, with their previous values. Tells the last revision that has come.
+/// Watches all objects with their previous values, as the API server's watch cache does. The returned channel
+/// holds the latest revision received. It closes if an event is missing or has no previous value.
 async fn follow(connection: &Connection) -> Result<watch::Receiver<i64>> {
     let (key, range_end) = (PREFIX.into(), PREFIX_END.into());
     let create = WatchCreateRequest { key, range_end, prev_kv: true, ..WatchCreateRequest::default() };
@@ -189,7 +194,7 @@ async fn try_update(connection: &Connection, object: &mut Object) -> Result<bool
         target_union: Some(TargetUnion::ModRevision(object.revision)),
         ..Compare::default()
     };
-    // A repeated byte would be nothing to a log that compresses.
+    // Use pseudo-random data, because a compressing log would shrink a repeated byte to almost nothing.
     let value = noise(object.revision).into();
     let put = Request::RequestPut(PutRequest { key: key(), value, ..PutRequest::default() });
     let get = Request::RequestRange(RangeRequest { key: key(), ..RangeRequest::default() });
@@ -199,7 +204,7 @@ async fn try_update(connection: &Connection, object: &mut Object) -> Result<bool
     object.revision = match answer.responses.first().and_then(|op| op.response.as_ref()) {
         Some(Response::ResponsePut(_)) => answer.header.context("no header")?.revision,
         Some(Response::ResponseRange(found)) => found.kvs.first().map_or(0, |kv| kv.mod_revision),
-        _ => bail!("an update was answered with {answer:?}"),
+        _ => bail!("unexpected response to an update: {answer:?}"),
     };
     Ok(answer.succeeded)
 }

@@ -1,4 +1,5 @@
-//! Counts the failed requests of an application while its hosts are deployed, shut down and cut off, on Weft and on Docker Swarm.
+//! The `application` benchmark. It counts the failed requests of a replicated application during
+//! redeployments, shutdowns and power cuts, on Weft and on Docker Swarm.
 
 use anyhow::Result;
 use serde_json::json;
@@ -9,7 +10,8 @@ use crate::report::{BenchMachine, BenchReport};
 
 type Event = fn(&mut Application<'_>) -> Result<()>;
 
-/// They happen to web2, which has one of two replicas. Swarm gets the first three.
+/// The disruptions to measure. Those that affect one host target web2, which runs one of the two replicas.
+/// Only the first three also run on Swarm.
 const EVENTS: [(&str, Event); 7] = [
     ("redeploy, one host after the other", |app| app.deploy_again()),
     ("systemctl poweroff", |app| app.shut_down(1)),
@@ -39,7 +41,7 @@ pub(crate) fn run() -> Result<BenchReport> {
     let rows: Vec<Vec<String>> = EVENTS.iter().enumerate().map(row).collect();
     Ok(BenchReport {
         method: vec![
-            "three booted machines; 10 requests a second with a limit of 3 s; nginx has no short timeout"
+            "three booted machines; 10 requests a second with a timeout of 3 s; nginx has no short timeout"
                 .to_owned(),
         ],
         machine: BenchMachine::with_any_build(),

@@ -1,14 +1,15 @@
-//! Sets up hosts as flanneld does, with no program of Weft's: what the overlay is compared with.
+//! Configures hosts manually in the way that flanneld does, without any Weft binary. The overlay benchmarks
+//! use this as their baseline.
 
 use anyhow::Result;
 use weft_tests::fabric::{Container, Host};
 use weft_tests::wait::PATIENCE;
 use weft_tests::{command, programs};
 
-/// Joins two hosts by `backend`, `vxlan` or `host-gw`, and returns a container on each. `mtu` is that of the underlay.
+/// Connects two hosts with `backend` (`vxlan` or `host-gw`), and returns a container on each. `mtu` is the underlay's MTU.
 ///
 /// # Errors
-/// When a device, route or rule cannot be made.
+/// Fails if a device, route or rule cannot be created.
 pub(crate) fn flannel(hosts: [&Host; 2], backend: &str, mtu: u32) -> Result<[Container; 2]> {
     let mtu = if backend == "vxlan" { mtu - 50 } else { mtu };
     let set_up = |number: &str, host: &Host, peer: &Host| {

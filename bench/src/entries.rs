@@ -1,6 +1,7 @@
-//! Programs peers with nothing but prepared netlink requests: what the kernel itself takes for them.
+//! Installs the kernel entries for peers with pre-encoded netlink requests. This measures the kernel's own
+//! time, which is the baseline of the `leases` benchmark.
 //!
-//! The entries are flannel's: a neighbour, an FDB entry and an onlink route for each peer.
+//! As in flannel, each peer gets a neighbour entry, an FDB entry and an onlink route.
 
 #![expect(clippy::disallowed_methods, reason = "measures time")]
 
@@ -15,7 +16,7 @@ use nix::sys::socket::{
     AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, connect, recv, send, socket,
 };
 
-/// Requests in one system call.
+/// The number of requests per system call.
 const AT_ONCE: usize = 100;
 
 /// A host that exists only as a lease.
@@ -25,7 +26,7 @@ pub(crate) struct LeaseOnlyHost {
     pub(crate) underlay: Ipv4Addr,
 }
 
-/// The peer of that number, which is below 30,000.
+/// Returns the addresses of simulated peer `n`, which must be below 30,000.
 pub(crate) fn peer(n: u32) -> LeaseOnlyHost {
     let [_, _, high, low] = n.to_be_bytes();
     LeaseOnlyHost {
@@ -35,10 +36,10 @@ pub(crate) fn peer(n: u32) -> LeaseOnlyHost {
     }
 }
 
-/// Gives the device the entries of peers 0 to `count`; returns how many milliseconds the kernel took.
+/// Installs the entries of peers `0..count` on `device`, and returns the elapsed time in milliseconds.
 ///
 /// # Errors
-/// When it refuses one.
+/// Fails if the kernel rejects an entry.
 pub(crate) fn program(device: &str, count: u32) -> Result<f64> {
     let device = if_nametoindex(device)?.to_ne_bytes();
     let peers: Vec<LeaseOnlyHost> = (0..count).map(peer).collect();
@@ -56,32 +57,32 @@ pub(crate) fn program(device: &str, count: u32) -> Result<f64> {
         send(socket.as_raw_fd(), call, MsgFlags::empty())?;
     }
     let took = start.elapsed();
-    // Only refusals are answered.
+    // Without `NLM_F_ACK`, the kernel only responds to requests that fail.
     let answer = recv(socket.as_raw_fd(), &mut [0; 4096], MsgFlags::MSG_DONTWAIT);
     ensure!(answer == Err(Errno::EAGAIN), "the kernel refused an entry");
     Ok(took.as_secs_f64() * 1000.0)
 }
 
-/// `RTM_NEWNEIGH` with a `struct ndmsg`: permanent, unicast.
+/// Encodes `RTM_NEWNEIGH` with a `struct ndmsg` for a permanent unicast neighbour.
 fn neighbour(peer: &LeaseOnlyHost, device: [u8; 4]) -> Vec<u8> {
     let body = [[2, 0, 0, 0], device, [0x80, 0, 0, 1]].concat();
     request(28, &body, &[(1, &peer.subnet.octets()), (2, &peer.mac)])
 }
 
-/// `RTM_NEWNEIGH` for a bridge's table: permanent, of the device itself.
+/// Encodes `RTM_NEWNEIGH` for a permanent FDB entry (`AF_BRIDGE`) on the device itself (`NTF_SELF`).
 fn fdb_entry(peer: &LeaseOnlyHost, device: [u8; 4]) -> Vec<u8> {
     let body = [[7, 0, 0, 0], device, [0x80, 0, 2, 0]].concat();
     request(28, &body, &[(1, &peer.underlay.octets()), (2, &peer.mac)])
 }
 
-/// `RTM_NEWROUTE` with a `struct rtmsg`: main table, protocol boot, unicast, onlink.
+/// Encodes `RTM_NEWROUTE` with a `struct rtmsg`: main table, protocol boot, unicast, onlink.
 fn route(peer: &LeaseOnlyHost, device: [u8; 4]) -> Vec<u8> {
     let subnet = peer.subnet.octets();
     let body = [[2, 24, 0, 0], [254, 3, 0, 1], 4_u32.to_ne_bytes()].concat();
     request(24, &body, &[(1, &subnet), (4, &device), (5, &subnet)])
 }
 
-/// A request to create or replace, without acknowledgement.
+/// Encodes a netlink request that creates or replaces an entry and asks for no acknowledgement.
 fn request(kind: u16, body: &[u8], attributes: &[(u16, &[u8])]) -> Vec<u8> {
     const FLAGS: u16 = 0x501;
     let mut rest = body.to_vec();

@@ -1,4 +1,5 @@
-//! gRPC calls directly on HTTP/2, so that a request can be encoded once and sent many times.
+//! A minimal gRPC client for the load generators. It uses HTTP/2 directly, so that a request can be encoded
+//! once and sent many times.
 
 use std::net::SocketAddr;
 
@@ -9,9 +10,9 @@ use http::Request;
 use prost::Message;
 use tokio::net::TcpStream;
 
-/// This leaves the server no reason to wait.
+/// The HTTP/2 flow control window. It is large enough that the server never has to wait.
 const WINDOW_BYTES: u32 = 16 << 20;
-/// A byte that says whether a message is compressed, and its length.
+/// The size of the gRPC message prefix: a compression flag and a four-byte length.
 pub(crate) const PREFIX_BYTES: usize = 5;
 
 /// Opens a connection, which lasts as long as the runtime.
@@ -25,7 +26,7 @@ pub(crate) async fn connect(target: SocketAddr) -> Result<SendRequest<Bytes>> {
     Ok(sender)
 }
 
-/// A message as gRPC sends it.
+/// Encodes `message` with the gRPC message prefix.
 pub(crate) fn frame(message: &impl Message) -> Bytes {
     let length = message.encoded_len();
     let mut frame = BytesMut::with_capacity(5 + length);
@@ -35,7 +36,7 @@ pub(crate) fn frame(message: &impl Message) -> Bytes {
     frame.freeze()
 }
 
-/// The head of a call.
+/// Builds the HTTP request headers for a call to the gRPC method `path`.
 pub(crate) fn post(path: &str) -> http::Result<Request<()>> {
     Request::post(format!("http://bench{path}"))
         .header("content-type", "application/grpc")
@@ -43,7 +44,7 @@ pub(crate) fn post(path: &str) -> http::Result<Request<()>> {
         .body(())
 }
 
-/// Makes a call and decodes its answer.
+/// Makes a unary call and decodes its response.
 pub(crate) async fn call<A: Message + Default>(
     connection: &SendRequest<Bytes>,
     path: &str,
@@ -54,12 +55,13 @@ pub(crate) async fn call<A: Message + Default>(
     Ok(A::decode(Bytes::from(pieces.concat()).slice(PREFIX_BYTES..))?)
 }
 
-/// Sends a request, of whose answer only the success matters.
+/// Sends a pre-encoded request, checks that it succeeds, and discards the response.
 pub(crate) async fn ask(connection: &SendRequest<Bytes>, path: &str, frame: Bytes) -> Result<()> {
     exchange(connection, path, frame, drop).await
 }
 
-/// Sends a request and hands over the pieces of its answer, which must be a success.
+/// Sends a request and passes each chunk of the response body to `on_chunk`. Fails unless the gRPC status is
+/// OK.
 async fn exchange(
     connection: &SendRequest<Bytes>,
     path: &str,
@@ -87,7 +89,7 @@ async fn exchange(
     if let Some(trailers) = body.trailers().await? {
         ended = status(&trailers);
     }
-    let Some((status, message)) = ended else { bail!("an answer without a status") };
+    let Some((status, message)) = ended else { bail!("the response has no gRPC status") };
     ensure!(status == "0" && bytes > 5, "refused: status {status}, {message}");
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Measures what many hosts do at once: real daemons that `cli ping-mesh` examines, and simulated hosts that lease their subnets.
+//! The `hosts` benchmark. It times `cli ping-mesh` against many real overlayd processes, and concurrent lease
+//! acquisition by many simulated hosts.
 
 #![expect(clippy::disallowed_methods, reason = "measures time")]
 
@@ -24,13 +25,13 @@ use weft_tests::{command, programs};
 use crate::report::{BenchMachine, BenchReport};
 
 const CONFIG: &str = r#"{"Network":"10.0.0.0/8","SubnetLen":24,"Backend":{"Type":"vxlan"}}"#;
-/// All namespaces share the kernel's table of neighbours, which real hosts do not.
+/// The sysctl that limits the neighbour table. Unlike real hosts, all network namespaces share this table.
 const MOST_NEIGHBOURS: &str = "/proc/sys/net/ipv4/neigh/default/gc_thresh3";
 
-/// What to measure.
+/// Options of the `hosts` benchmark.
 #[derive(Debug, Args)]
 pub(crate) struct HostsArgs {
-    /// Real daemons.
+    /// Number of real overlayd processes.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u8).range(3..=250))]
     daemons: u8,
     /// Numbers of simulated hosts that start at once.
@@ -41,7 +42,8 @@ pub(crate) struct HostsArgs {
 /// Runs both measurements.
 ///
 /// # Errors
-/// When not root, a host gets no subnet, or `cli ping-mesh` blames a sound host.
+/// Fails if not run as root, if a host gets no subnet, or if `cli ping-mesh` reports an error for a healthy
+/// host.
 pub(crate) fn run(args: &HostsArgs) -> Result<BenchReport> {
     raise_files()?;
     let mut figures = examine(args.daemons)?;
@@ -62,9 +64,11 @@ pub(crate) fn run(args: &HostsArgs) -> Result<BenchReport> {
     })
 }
 
-/// What was measured, its seconds, and its result.
+/// The label, the duration in seconds, and the outcome of a measurement.
 type Figure = (String, f64, String);
 
+/// Times `cli ping-mesh` on a healthy cluster, and again after one host's firewall starts to drop VXLAN
+/// packets.
 fn examine(daemons: u8) -> Result<Vec<Figure>> {
     let needed = 2 * usize::from(daemons).pow(2);
     let room: usize = std::fs::read_to_string(MOST_NEIGHBOURS)?.trim().parse()?;
@@ -81,7 +85,7 @@ fn examine(daemons: u8) -> Result<Vec<Figure>> {
             host.ns.run("iptables", "-I INPUT -p udp --dport 8472 -j DROP")?.ok()?;
         }
         for flag in ["--all", "--sample"] {
-            // Until the hosts have removed the devices of the last run.
+            // Wait until the hosts have removed the devices of the previous run.
             std::thread::sleep(Duration::from_secs(5));
             let mut cli = fabric.outside.command(programs::ours("cli")?)?;
             cli.args(["ping-mesh", flag, "-o", "json"])
@@ -90,7 +94,7 @@ fn examine(daemons: u8) -> Result<Vec<Figure>> {
             let out = command::run(&mut cli)?;
             let seconds = begin.elapsed().as_secs_f64();
             let report = serde_json::from_str(&out.stdout).with_context(|| out.to_string())?;
-            let what = if closed.is_some() { "one closed firewall" } else { "all sound" };
+            let what = if closed.is_some() { "one closed firewall" } else { "all healthy" };
             let result = judge(&report, closed.map(|host| host.address))?;
             figures.push((format!("{daemons} daemons, {what}: ping-mesh {flag}"), seconds, result));
         }
@@ -98,21 +102,26 @@ fn examine(daemons: u8) -> Result<Vec<Figure>> {
     Ok(figures)
 }
 
-/// Checks that the report blames the `closed` host, and no other.
+/// Checks that the report has errors for the `closed` host, whose firewall drops VXLAN packets, and for no
+/// other host.
 fn judge(report: &Value, closed: Option<Ipv4Addr>) -> Result<String> {
     let findings = report["findings"].as_array().context("a report without findings")?;
     let of = |severity: &'static str| findings.iter().filter(move |it| it["severity"] == severity);
     let is_closed = |word: &str| closed.is_some_and(|address| word == address.to_string());
     for finding in of("error") {
         let subjects = finding["subjects"].to_string();
-        ensure!(subjects.split([' ', '"']).any(is_closed), "a sound host is blamed: {finding}");
+        ensure!(
+            subjects.split([' ', '"']).any(is_closed),
+            "an error was reported for a healthy host: {finding}"
+        );
     }
     let is_named = of("error").any(|it| it["code"] == "packet-filter");
-    ensure!(is_named == closed.is_some(), "the rule is not named: {findings:?}");
+    ensure!(is_named == closed.is_some(), "the findings do not match the firewall rules: {findings:?}");
     Ok(format!("{} errors, {} not tested", of("error").count(), of("not-tested").count()))
 }
 
-/// Each host has its own connection, and leases as overlayd does.
+/// Times concurrent lease acquisition. Each simulated host has its own connection and runs overlayd's
+/// acquisition code.
 fn start_at_once(hosts: u16, is_v3: bool) -> Result<Figure> {
     let fabric = Fabric::new(&[])?;
     let mut store = Cluster::single(&fabric.outside, Server::Weft, ROUTER)?;
@@ -145,6 +154,6 @@ fn start_at_once(hosts: u16, is_v3: bool) -> Result<Figure> {
     Ok((
         format!("{hosts} hosts lease at once, {api}"),
         seconds,
-        format!("{store_ms:.1} ms of the member for each"),
+        format!("{store_ms:.1} ms of store CPU time per host"),
     ))
 }

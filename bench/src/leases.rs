@@ -1,6 +1,11 @@
-//! Measures how long a host takes to program the leases of thousands of others: from the start of `overlayd` until every
-//! route is in the kernel, and for a burst of new leases from the store's last answer on. Beside it the same entries
-//! from prepared netlink requests, sent as fast as the kernel takes them, and another flannel if one is given.
+//! The `leases` benchmark. It measures how long a host takes to install the routes for the leases of
+//! thousands of peers:
+//!
+//! - from the start of `overlayd` until every route is in the kernel
+//! - after a burst of new leases, counted from the store's last response
+//!
+//! The baselines are pre-encoded netlink requests, sent as fast as the kernel accepts them, and optionally
+//! another flannel implementation.
 
 #![expect(clippy::disallowed_methods, reason = "measures time")]
 
@@ -31,29 +36,29 @@ use weft_tests::{programs, wait};
 use crate::entries;
 use crate::report::{BenchMachine, BenchReport};
 
-/// Hosts lease for themselves above the leases that are made up here.
+/// The network configuration. `SubnetMin` keeps the real host's subnet above the simulated leases.
 const CONFIG: &str =
     r#"{"Network":"10.0.0.0/8","SubnetLen":24,"SubnetMin":"10.200.0.0","Backend":{"Type":"vxlan"}}"#;
 const LIMIT: Duration = Duration::from_secs(60);
 /// How many connections write leases.
 const WRITERS: usize = 8;
-/// The group `RTNLGRP_IPV4_ROUTE`, as a bit.
+/// The bit mask of the netlink multicast group `RTNLGRP_IPV4_ROUTE`.
 const ABOUT_ROUTES: u32 = 1 << 6;
-/// Bytes of notifications that wait.
+/// The size of the socket buffer for route notifications.
 const ROOM: usize = 64 << 20;
-/// How long a daemon is left alone between two measurements.
+/// How long the daemon gets to settle between two measurements.
 const PAUSE: Duration = Duration::from_millis(1500);
 
-/// The API that has the leases.
+/// The store API that holds the leases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum LoadedApi {
-    /// Keys by HTTP/1.1.
+    /// The v2 API, over HTTP/1.1.
     V2,
-    /// Keys by gRPC.
+    /// The v3 API, over gRPC.
     V3,
 }
 
-/// What to measure.
+/// Options of the `leases` benchmark.
 #[derive(Debug, Args)]
 pub(crate) struct LeasesArgs {
     /// Numbers of leases in the store.
@@ -62,21 +67,21 @@ pub(crate) struct LeasesArgs {
     /// New leases in a burst.
     #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u32).range(1..=5000))]
     burst: u32,
-    /// How often each has its turn; the table shows the lowest of each figure.
+    /// Number of rounds. The table shows the lowest value of each measurement.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=50))]
     rounds: u32,
-    /// The API by which the leases are written and watched. A rival has to know it.
+    /// The API used to write and watch the leases. The --rival binary must support it.
     #[arg(long, value_enum, default_value_t = LoadedApi::V2)]
     api: LoadedApi,
-    /// Another program with flannel's flags, such as flanneld 0.10, to measure in turns with ours.
+    /// Also measure another binary that accepts flannel's flags, such as flanneld 0.10.
     #[arg(long, value_name = "PROGRAM")]
     rival: Option<PathBuf>,
 }
 
-/// Who programs the kernel.
+/// One of the compared implementations that install routes.
 struct Way {
     name: &'static str,
-    /// The program and its flags; `None` sends netlink requests alone.
+    /// The binary and its flags, or `None` for the baseline of raw netlink requests.
     daemon: Option<(PathBuf, &'static [&'static str])>,
 }
 
@@ -92,7 +97,7 @@ struct LeaseTiming {
 /// Runs the whole comparison.
 ///
 /// # Errors
-/// When not root, or something is not programmed within a minute.
+/// Fails if not run as root, or if the entries are not installed within a minute.
 pub(crate) fn run(args: &LeasesArgs) -> Result<BenchReport> {
     let overlayd = programs::ours("overlayd")?;
     let mut ways = vec![
@@ -168,7 +173,8 @@ impl LeaseBench<'_> {
         process.terminate(LIMIT)?;
         host.ns.ip("link del flannel.1")?;
         self.write(count..count + burst, false)?;
-        // Otherwise the next one would ask whether the holder of a lease with its address is another host.
+        // Delete the host's own lease. Otherwise the next daemon would find a lease with its address and
+        // check whether another host holds it.
         let own = SubnetEnv::read(&files.join("subnet.env"))?.base;
         self.change(&mut self.connect(), &format!("subnets/{own}-24"), None)?;
         Ok(result(start_ms, Some(burst_ms), Some(peak_mib)))
@@ -208,7 +214,7 @@ impl LeaseBench<'_> {
         KeepAliveConnection::new(Some(&self.fabric.outside), self.store)
     }
 
-    /// Writes or deletes a key of the network.
+    /// Writes a key under the network's prefix, or deletes it if `value` is `None`.
     fn change(&self, connection: &mut KeepAliveConnection<'_>, key: &str, value: Option<&str>) -> Result<()> {
         let key = format!("/coreos.com/network/{key}");
         let (target, body) = match self.api {
@@ -241,7 +247,7 @@ impl LeaseBench<'_> {
 /// Checks that the device has a neighbour for each route, and an FDB entry if it is a VXLAN device.
 pub(crate) fn is_complete(host: &Host, count: u32) -> Result<()> {
     let lines = |text: &str| text.lines().count();
-    // Not the route that keeps the whole network free.
+    // Count only /24 routes, to exclude the route that reserves the whole overlay network.
     let routes = host.ns.ip("-4 route show dev flannel.1")?.matches("/24 ").count();
     let neighbours = lines(&host.ns.ip("-4 neigh show dev flannel.1 nud permanent")?);
     let fdb = lines(host.ns.run("bridge", "fdb show dev flannel.1")?.ok()?);
@@ -253,7 +259,7 @@ pub(crate) fn is_complete(host: &Host, count: u32) -> Result<()> {
     Ok(())
 }
 
-/// The key of a host that does not exist, and its lease.
+/// Returns the lease key and value of simulated host `n`.
 fn lease(n: u32) -> (String, String) {
     let entries::LeaseOnlyHost { subnet, mac, underlay } = entries::peer(n);
     let mac = mac.map(|byte| format!("{byte:02x}")).join(":");
@@ -262,12 +268,12 @@ fn lease(n: u32) -> (String, String) {
     (format!("subnets/{subnet}-24"), value)
 }
 
-/// The routes to subnets that come in a network namespace. The kernel tells of each of them as it is made, which costs those who are
-/// measured little; to say how many there are it goes through all.
+/// Counts new subnet routes in a network namespace from netlink notifications. Notifications barely disturb
+/// the measured daemon, whereas polling would make the kernel walk all routes.
 pub(crate) struct NewRoutes(OwnedFd);
 
 impl NewRoutes {
-    /// Begins to count in this thread's namespace.
+    /// Subscribes to route notifications in this thread's network namespace.
     pub(crate) fn watch() -> Result<Self> {
         let (kind, flags) = (SockType::Raw, SockFlag::SOCK_CLOEXEC);
         let socket = socket(AddressFamily::Netlink, kind, flags, SockProtocol::NetlinkRoute)?;
@@ -277,12 +283,12 @@ impl NewRoutes {
         Ok(Self(socket))
     }
 
-    /// Drops the messages that have come so far.
+    /// Discards the notifications received so far.
     fn forget(&self) {
         while recv(self.0.as_raw_fd(), &mut [], MsgFlags::MSG_DONTWAIT).is_ok() {}
     }
 
-    /// How many milliseconds after `since` this many more are there.
+    /// Waits for `count` more routes, and returns the milliseconds elapsed since `since`.
     pub(crate) fn wait(&self, process: &mut Process, count: u32, since: Instant) -> Result<f64> {
         let (mut come, mut message) = (0, [0; 4096]);
         while come < count {
@@ -290,7 +296,7 @@ impl NewRoutes {
                 Ok(length) => come += u32::from(is_route_to_subnet(&message[..length])),
                 Err(Errno::EAGAIN | Errno::EINTR) => {
                     wait::not_interrupted()?;
-                    ensure!(process.is_running()?, "it has ended:\n{}", process.log_tail());
+                    ensure!(process.is_running()?, "the daemon exited:\n{}", process.log_tail());
                     ensure!(since.elapsed() < LIMIT, "not programmed in {LIMIT:?}:\n{}", process.log_tail());
                 }
                 Err(error) => return Err(error.into()),
@@ -300,7 +306,8 @@ impl NewRoutes {
     }
 }
 
-/// Whether this is `RTM_NEWROUTE` for a /24 in the main table: `struct nlmsghdr`, and `struct rtmsg` behind it.
+/// Returns whether `message` is an `RTM_NEWROUTE` for a /24 in the main table. It consists of a
+/// `struct nlmsghdr` followed by a `struct rtmsg`.
 fn is_route_to_subnet(message: &[u8]) -> bool {
     message.get(4..6) == Some(&24_u16.to_ne_bytes())
         && message.get(17) == Some(&24)
@@ -335,12 +342,11 @@ fn report(args: &LeasesArgs, ways: &[Way], measured: &[LeaseTiming]) -> BenchRep
     BenchReport {
         method: vec![
             format!(
-                "from the start of the program until all routes are there, and from the last answer to {} new leases on; \
-                 the lowest of {} rounds in turns",
+                "time until all routes are installed, from process start and from the last response to {} new leases; best of {} alternating rounds",
                 args.burst, args.rounds
             ),
             "host and store are namespaces on one machine, without TLS; netlink requests alone: neighbours, FDB entries \
-             and flannel's routes, prepared before"
+             and flannel's routes, encoded in advance"
                 .to_owned(),
         ],
         machine: BenchMachine::here(),

@@ -1,21 +1,22 @@
-//! Measures Weft beside etcd and the kernel: on the same machine, in the same run, in alternating rounds.
+//! Benchmarks Weft against etcd and the kernel's own networking. Both sides run on the same machine, in
+//! alternating rounds of the same run.
 //!
 //! | command | compares |
 //! |---|---|
 //! | `store` | three Weft stores with three members of Debian's etcd, under the same load |
 //! | `overlay` | TCP between containers over Weft's overlay, over a manually configured kernel VXLAN device, and over the underlay |
-//! | `leases` | how fast thousands of leases are programmed, with what the kernel itself takes for them |
-//! | `hosts` | `cli ping-mesh` over all paths of 100 daemons with its sample, and how long 1,000 hosts take to lease at once |
-//! | `names` | what the names of 10,000 containers cost, and the time of an answer with that of Docker's own DNS |
-//! | `nodes` | the same for the Nodes of Kubernetes, with how long its API server takes to list them |
+//! | `leases` | the time that overlayd needs to install routes for thousands of leases with that of raw netlink requests |
+//! | `hosts` | `cli ping-mesh --all` with `--sample` on 100 daemons; also times 1,000 hosts that acquire leases concurrently |
+//! | `names` | overlayd's DNS latency with Docker's; also measures the overhead of DNS records for 10,000 containers |
+//! | `nodes` | the time to install routes for thousands of Kubernetes Nodes with the time that the API server needs to list them |
 //! | `policies` | packets under 1,000 network policies with packets under none; also times a new pod's rules |
-//! | `datapath` | `-datapath=rust` with flannel's set-up and with the hosts alone, on hosts with Docker's rules |
+//! | `datapath` | `-datapath=rust` with flannel's set-up and with host-to-host traffic, on hosts with Docker's rules |
 //! | `application` | the failed requests of an application during deploys and power cuts with those on Docker Swarm |
-//! | `waits` | requests beside a stalled disk or large reads with those without; also times `cli` and a restart of overlayd |
+//! | `waits` | request latency with and without a stalled disk or large reads; also times `cli` and a restart of overlayd |
 //!
-//! Each prints a table; `--json FILE` also writes the result of every round. To run one:
-//! `cargo bench -p weft-bench -- store`. It is a bench and not a program, because `cargo install --git` wants all programs
-//! in one package.
+//! Each command prints a table, and `--json FILE` also writes the result of every round. Run one with
+//! `cargo bench -p weft-bench -- store`. This is a bench target rather than a binary, because
+//! `cargo install --git` requires all binaries to be in one package.
 
 mod api_server;
 mod application;
@@ -44,7 +45,7 @@ use clap::{Parser, Subcommand};
 use tokio::signal::unix::{SignalKind, signal};
 use weft_tests::wait;
 
-/// Measures Weft beside etcd and beside the kernel, in the same run.
+/// Benchmark Weft against etcd and the kernel's own networking.
 #[derive(Debug, Parser)]
 #[command(name = "weft-bench", version)]
 struct Args {
@@ -53,42 +54,57 @@ struct Args {
     /// Write all rounds and the summary as JSON.
     #[arg(long, global = true, value_name = "FILE")]
     json: Option<PathBuf>,
-    /// What `cargo bench` adds to every command line.
+    /// Ignored. `cargo bench` passes this flag to every benchmark.
     #[arg(long, global = true, hide = true)]
     bench: bool,
 }
 
 #[derive(Debug, Subcommand)]
 enum Benchmark {
-    /// Puts, gets and quorum gets per second, latencies and memory: three members of ours and of etcd's.
+    /// Compare throughput, latency and memory with etcd, on three members each.
     Store(store::StoreBenchArgs),
-    /// TCP throughput and round-trip time between containers on two hosts (needs root and iperf3).
+    /// Measure TCP throughput and latency across two hosts (needs root and iperf3).
     Overlay(overlay::OverlayArgs),
-    /// From the start of overlayd until thousands of leases are programmed (needs root).
+    /// Time overlayd's start-up with thousands of leases (needs root).
     Leases(leases::LeasesArgs),
-    /// The same with thousands of Nodes in Kubernetes, and what their updates cost (needs root and strace).
+    /// Measure overlayd with thousands of Kubernetes Nodes (needs root and strace).
+    ///
+    /// Reports the start-up time and the cost of Node status updates.
     Nodes(nodes::NodesArgs),
-    /// What 1,000 network policies and 10,000 pods cost a new pod, overlayd and a packet (needs root).
+    /// Measure the overhead of 1,000 network policies and 10,000 pods (needs root).
+    ///
+    /// Reports the delay for a new pod, overlayd's resource usage and the cost per packet.
     Policies(policies::PoliciesArgs),
-    /// How long ping-mesh takes to name one closed firewall among many hosts, and many hosts to lease at once (needs root).
+    /// Time ping-mesh and concurrent lease acquisition on many hosts (needs root).
+    ///
+    /// ping-mesh must find the one host whose firewall blocks VXLAN.
     Hosts(hosts::HostsArgs),
-    /// The cost of containers' names in a large cluster, and answers beside Docker's DNS (needs root and dockerd).
+    /// Measure DNS overhead and latency in a large cluster (needs root and dockerd).
+    ///
+    /// The latency is compared with Docker's embedded DNS server.
     Names(names::NamesArgs),
-    /// -datapath=rust beside flannel's set-up and the hosts alone (needs root, iperf3, ethtool, conntrack and redis-server).
+    /// Compare -datapath=rust with flannel and host-to-host traffic (needs root).
+    ///
+    /// Also needs iperf3, ethtool, conntrack and redis-server.
     Datapath(datapath::DatapathBenchArgs),
-    /// How long cli, a restart of overlayd, a stalled disk and large reads make others wait (needs root).
+    /// Time cli commands, overlayd restarts and worst-case requests (needs root).
+    ///
+    /// The requests run during a disk stall and during large reads.
     Waits(waits::WaitsArgs),
-    /// Failed requests of an application while hosts stop and die, beside Docker Swarm (needs root and what tests/run installs).
+    /// Compare failed requests during host outages with Docker Swarm (needs root).
+    ///
+    /// Also needs the tools that tests/run installs.
     Application,
 }
 
-/// Runs what the command line asks for.
+/// Runs the benchmark that the command line selects, and prints its report.
 ///
 /// # Errors
-/// When a program or device that is to be measured does not work.
+/// Fails if a program or device under test does not work.
 pub fn main() -> anyhow::Result<()> {
     let args = Args::parse();
-    // Cargo runs a bench in its package's folder, but file names on the command line are the caller's.
+    // Cargo runs a benchmark in its package directory, but paths on the command line are relative to the
+    // caller's directory.
     if let Some(folder) = std::env::var_os("PWD") {
         std::env::set_current_dir(&folder).with_context(|| PathBuf::from(folder).display().to_string())?;
     }
@@ -112,8 +128,9 @@ pub fn main() -> anyhow::Result<()> {
     }
 }
 
-/// After Ctrl-C or SIGTERM the next wait fails, so that the program unwinds and removes its namespaces,
-/// processes and files. A second signal ends the program at once; the next run then removes the namespaces.
+/// Installs handlers that make the next wait fail after Ctrl-C or SIGTERM, so that the process unwinds and
+/// removes its namespaces, processes and files. A second signal exits immediately, and the next run then
+/// removes the namespaces.
 fn unwind_on_signals() -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (mut int, mut term) = {

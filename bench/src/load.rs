@@ -1,6 +1,9 @@
-//! The load generator: HTTP/1.1 connections with keep-alive, each of which sends its next request when the last
-//! answer is complete. It does as little as possible per request, because it shares the processors with the
-//! server that it measures.
+//! The load generator for etcd's v2 API, and the types that all load generators of the `store` benchmark
+//! share.
+//!
+//! The load is closed-loop: each HTTP/1.1 keep-alive connection sends its next request when the previous
+//! response is complete. The generator does as little as possible per request, because it shares the CPUs
+//! with the server under test.
 
 #![expect(clippy::disallowed_methods, reason = "measures real time")]
 
@@ -13,7 +16,8 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{timeout, timeout_at};
 
-/// How long after the end of a measurement the last answers may come; a later one makes the measurement fail.
+/// How long to wait for outstanding responses after a measurement ends. A later response fails the
+/// measurement.
 pub(crate) const REQUEST_LIMIT: Duration = Duration::from_secs(10);
 /// The number of keys that each connection uses in turn.
 pub(crate) const KEYS: usize = 50;
@@ -25,17 +29,17 @@ pub(crate) const VALUE_BYTES: usize = 128;
 pub(crate) enum LoadOperation {
     /// Set a key.
     Put,
-    /// Read a key from the member asked.
+    /// Read a key from the member's local state.
     Get,
     /// Read a key through raft.
     QuorumGet,
-    /// Set a key, until a watch of the same client has told it so (v3 only).
+    /// Set a key and wait for its watch event (v3 only).
     Watch,
     /// Replace an object unless it has changed (Kubernetes only).
     Update,
     /// Read a page of a list (Kubernetes only).
     List,
-    /// The same without the values.
+    /// Read a page of keys without their values (Kubernetes only).
     Keys,
 }
 
@@ -51,7 +55,7 @@ pub(crate) struct LoadResult {
 }
 
 /// Writes every key that [`run`] reads with the same number of connections. Each key is written through the
-/// member that will be read from, which has applied what it has acknowledged.
+/// member that later serves its reads, because a member has applied every write that it has acknowledged.
 ///
 /// # Errors
 /// When a connection breaks or a write is refused.
@@ -79,10 +83,11 @@ pub(crate) fn fill(targets: &[SocketAddr], connections: usize) -> Result<()> {
     })
 }
 
-/// Runs `operation` for `length` after `warm_up`, on `connections` connections dealt out to `targets` in turn.
+/// Runs `operation` for `length` after `warm_up`, on `connections` connections that are assigned to `targets`
+/// round-robin.
 ///
 /// # Errors
-/// When a connection breaks or an answer is not a success.
+/// Fails if a connection breaks or a request fails.
 pub(crate) fn run(
     targets: &[SocketAddr],
     operation: LoadOperation,
@@ -97,7 +102,7 @@ pub(crate) fn run(
         let mut tasks = JoinSet::new();
         for n in 0..connections {
             let target = targets[n % targets.len()];
-            // One time limit for all requests of a connection: a timer for each would take processor time from
+            // Use one timeout for all requests of a connection. A timer per request would take CPU time from
             // the server.
             let load = timeout_at((end + REQUEST_LIMIT).into(), connection(n, target, operation, begin, end));
             tasks.spawn(async move {
@@ -116,21 +121,21 @@ pub(crate) fn run(
     summary(latencies, took)
 }
 
-/// Requests per second and latencies, from those of all requests in microseconds.
+/// Computes the throughput and the latency percentiles from per-request latencies in microseconds.
 ///
 /// # Errors
-/// When there was none.
+/// Fails if `latencies` is empty.
 pub(crate) fn summary(mut latencies: Vec<u32>, took: Duration) -> Result<LoadResult> {
     latencies.sort_unstable();
     let at = |percent: usize| latencies.get(latencies.len() * percent / 100).copied().map(f64::from);
     let (p50, p99) = (at(50), at(99));
-    let (Some(p50_us), Some(p99_us)) = (p50, p99) else { bail!("not one request was answered in {took:?}") };
+    let (Some(p50_us), Some(p99_us)) = (p50, p99) else { bail!("no request completed in {took:?}") };
     let count = u32::try_from(latencies.len())?;
     Ok(LoadResult { per_second: f64::from(count) / took.as_secs_f64(), p50_us, p99_us })
 }
 
-/// One connection's requests; returns the latencies (in microseconds) of those answered between `begin` and
-/// `end`.
+/// Sends requests on one connection. Returns the latencies, in microseconds, of the requests that completed
+/// between `begin` and `end`.
 async fn connection(
     n: usize,
     target: SocketAddr,
@@ -161,7 +166,7 @@ async fn connection(
 fn request(operation: LoadOperation, connection: usize, key: usize, target: SocketAddr) -> Vec<u8> {
     let path = format!("/v2/keys/bench/{connection}/{key}");
     let text = match operation {
-        // `store::run` refuses what only other APIs have.
+        // `store::run` rejects the operations that the v2 load does not support, so they never get here.
         LoadOperation::Put | LoadOperation::Watch | LoadOperation::Update => {
             let body = format!("value={}", "v".repeat(VALUE_BYTES));
             let length = body.len();
@@ -178,12 +183,12 @@ fn request(operation: LoadOperation, connection: usize, key: usize, target: Sock
     text.into_bytes()
 }
 
-/// Reads one answer, which must be a success.
+/// Reads one response, which must be successful.
 async fn answer(stream: &mut TcpStream, buffer: &mut Vec<u8>) -> Result<()> {
     buffer.clear();
     loop {
         if stream.read_buf(buffer).await? == 0 {
-            bail!("closed in the middle: {}", String::from_utf8_lossy(buffer));
+            bail!("connection closed mid-response: {}", String::from_utf8_lossy(buffer));
         }
         if complete(buffer)? {
             return Ok(());
@@ -191,7 +196,7 @@ async fn answer(stream: &mut TcpStream, buffer: &mut Vec<u8>) -> Result<()> {
     }
 }
 
-/// Whether the bytes are one whole answer, which must be 200 or 201.
+/// Returns whether `bytes` is a complete response. Fails unless the status is 200 or 201.
 fn complete(bytes: &[u8]) -> Result<bool> {
     let mut headers = [httparse::EMPTY_HEADER; 16];
     let mut head = httparse::Response::new(&mut headers);
@@ -207,7 +212,7 @@ fn complete(bytes: &[u8]) -> Result<bool> {
     match value("content-length") {
         Some(length) => Ok(body.len() >= std::str::from_utf8(length)?.parse()?),
         None if value("transfer-encoding").is_some() => Ok(body.ends_with(b"0\r\n\r\n")),
-        None => bail!("an answer without length: {}", String::from_utf8_lossy(bytes)),
+        None => bail!("the response has no length: {}", String::from_utf8_lossy(bytes)),
     }
 }
 

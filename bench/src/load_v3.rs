@@ -1,5 +1,6 @@
-//! The load generator for etcd's v3 API: gRPC requests that are encoded once, each client sends its next one when the last
-//! answer is complete. Up to [`SHARING`] clients share a connection, as those of one process do.
+//! The `store` benchmark's load generator for etcd's v3 API. Each client sends its next pre-encoded gRPC
+//! request when the previous response is complete. Up to [`CLIENTS_PER_CONNECTION`] clients share a
+//! connection, like the clients within one process.
 
 #![expect(clippy::disallowed_methods, reason = "measures real time")]
 
@@ -17,7 +18,7 @@ use crate::grpc::{ask, connect, frame};
 use crate::load::{KEYS, LoadOperation, LoadResult, REQUEST_LIMIT, VALUE_BYTES, summary};
 use crate::watcher::BenchWatcher;
 
-/// Clients on one connection, where there are more than 64.
+/// The number of clients that share a connection when there are more than 64 clients.
 const SHARING: usize = 10;
 
 /// Writes every key that [`run`] reads with the same number of clients.
@@ -34,10 +35,11 @@ pub(crate) fn fill(targets: &[SocketAddr], clients: usize) -> Result<()> {
     .map(drop)
 }
 
-/// Runs `operation` for `length` after `warm_up`, with `clients` clients dealt out to `targets` in turn.
+/// Runs `operation` for `length` after `warm_up`, with `clients` clients that are assigned to `targets`
+/// round-robin.
 ///
 /// # Errors
-/// When a connection breaks or an answer is not a success.
+/// Fails if a connection breaks or a request fails.
 pub(crate) fn run(
     targets: &[SocketAddr],
     operation: LoadOperation,
@@ -50,7 +52,7 @@ pub(crate) fn run(
     let latencies = in_parallel(targets, clients, move |n, connection| async move {
         let load = async {
             let mut watcher = match operation {
-                // Up to the character after the slash.
+                // `0` follows `/` in ASCII, so the range covers exactly this client's prefix.
                 LoadOperation::Watch => {
                     let (key, range_end) = (format!("bench/{n}/"), format!("bench/{n}0"));
                     Some(BenchWatcher::start(&connection, key, range_end).await?)
@@ -70,7 +72,8 @@ pub(crate) fn run(
                         watcher.changed().await?;
                         Ok(Instant::now())
                     };
-                    // Whichever comes first.
+                    // The response and the event can arrive in either order. Wait for both, and use the time
+                    // of the event.
                     tokio::try_join!(asked, told)?.1
                 } else {
                     asked.await?;
@@ -87,7 +90,7 @@ pub(crate) fn run(
     summary(latencies, length)
 }
 
-/// Runs `client` once for each client, on connections that they share; returns what all of them give.
+/// Runs `clients` instances of `client` concurrently on shared connections, and returns all their latencies.
 fn in_parallel<F>(
     targets: &[SocketAddr],
     clients: usize,
@@ -125,7 +128,7 @@ fn path(operation: LoadOperation) -> &'static str {
     }
 }
 
-/// The requests of one client, one for each of its keys.
+/// Encodes one request for each key of `client`.
 fn requests(operation: LoadOperation, client: usize) -> Vec<Bytes> {
     let request = |key| {
         let key = Bytes::from(format!("bench/{client}/{key}"));

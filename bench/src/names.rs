@@ -1,5 +1,7 @@
-//! Measures the names of containers in a large cluster. One host is real: overlayd, and a container of dockerd. The others run in this
-//! process, each with overlayd's publisher, a connection to the store and a watch of its own.
+//! The `names` benchmark. It measures DNS service discovery in a large cluster.
+//!
+//! One host is real, and runs overlayd and a Docker container. The other hosts are simulated in this process.
+//! Each of them has overlayd's record publisher, its own store connection and its own watch.
 
 #![expect(clippy::disallowed_methods, reason = "measures time")]
 
@@ -43,41 +45,41 @@ use weft_tests::{
 use crate::report::{BenchMachine, BenchReport, median};
 
 const PREFIX: &str = "/coreos.com/network";
-/// The real host leases above the others.
+/// The network configuration. `SubnetMin` keeps the real host's subnet above those of the simulated hosts.
 const CONFIG: &str =
     r#"{"Network":"10.0.0.0/8","SubnetLen":24,"SubnetMin":"10.200.0.0","Backend":{"Type":"vxlan"}}"#;
 const LIMIT: Duration = Duration::from_secs(120);
-/// Two renewals of every host.
+/// The duration of the idle measurement. It covers two lease renewals by every host.
 const IDLE: Duration = Duration::from_secs(16);
 const QUERIES: u32 = 2000;
-/// Where Docker's own DNS answers in a container.
+/// The address of Docker's embedded DNS server inside a container.
 const DOCKER_DNS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 
-/// What to measure.
+/// Options of the `names` benchmark.
 #[derive(Debug, Args)]
 pub(crate) struct NamesArgs {
-    /// Other hosts.
+    /// Number of simulated hosts.
     #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u32).range(1..=5000))]
     hosts: u32,
-    /// Containers on each.
+    /// Number of containers on each simulated host.
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=200))]
     containers: u32,
-    /// How often each figure is measured; the table shows the median.
+    /// Number of rounds. The table shows medians.
     #[arg(long, default_value_t = 9, value_parser = clap::value_parser!(u32).range(1..=50))]
     rounds: u32,
 }
 
-/// What was measured, with its value in each round.
+/// The label of a measurement, and its value in each round.
 type Figure = (&'static str, Vec<f64>);
 
-/// What the other hosts' watches have received together.
+/// The total events and bytes that the simulated hosts' watches have received.
 #[derive(Default)]
 struct Received {
     events: AtomicUsize,
     bytes: AtomicUsize,
 }
 
-/// The hosts in this process.
+/// The hosts that are simulated in this process.
 struct OtherHosts {
     runtime: Runtime,
     clients: Vec<Client>,
@@ -88,7 +90,7 @@ struct OtherHosts {
 /// Runs the whole measurement.
 ///
 /// # Errors
-/// When not root, or a name is not known within two minutes.
+/// Fails if not run as root, or if a name does not resolve within two minutes.
 pub(crate) fn run(args: &NamesArgs) -> Result<BenchReport> {
     raise_files()?;
     let fabric = Fabric::tutorial()?;
@@ -112,9 +114,9 @@ pub(crate) fn run(args: &NamesArgs) -> Result<BenchReport> {
     let server = IpAddr::from(nth(node.env.base, 1));
     let client = node.host.ns.enter(|| DnsClient::new(server, LIMIT))??;
     wait_until_known(&client, &name(args.hosts - 1, 0))?;
-    let mut figures = vec![("overlayd's start until it knows all names, ms", vec![ms(begin.elapsed())])];
+    let mut figures = vec![("overlayd start-up until all names resolve, ms", vec![ms(begin.elapsed())])];
     let more_kib = node.process()?.resident_kib()?.saturating_sub(without_kib);
-    figures.push(("overlayd's memory for them, MiB", vec![f64::from(u32::try_from(more_kib)?) / 1024.0]));
+    figures.push(("overlayd's memory for DNS, MiB", vec![f64::from(u32::try_from(more_kib)?) / 1024.0]));
 
     others.watch();
     figures.extend(idle(overlay.store.members[0].process()?, node.process()?)?);
@@ -136,7 +138,8 @@ pub(crate) fn run(args: &NamesArgs) -> Result<BenchReport> {
 }
 
 impl OtherHosts {
-    /// Writes the network and their leases, and waits until all containers are published. Its threads stay in this network namespace.
+    /// Writes the network configuration and the hosts' leases, and waits until all containers are published.
+    /// The runtime's threads stay in the caller's network namespace.
     fn start(args: &NamesArgs) -> Result<Self> {
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
         let (mut clients, mut lists, table) = (Vec::new(), Vec::new(), watch::Sender::<Table>::default());
@@ -170,7 +173,8 @@ impl OtherHosts {
         Ok(Self { runtime, clients, lists, received: Arc::default() })
     }
 
-    /// Has each count what overlayd's watch would bring it.
+    /// Opens overlayd's DNS record watch for each simulated host, and counts the events and bytes that it
+    /// receives.
     fn watch(&self) {
         let dir = records::dir(PREFIX);
         for client in &self.clients {
@@ -187,7 +191,8 @@ impl OtherHosts {
         }
     }
 
-    /// Waits until each has had an event. Returns the events and bytes for each, and starts to count anew.
+    /// Waits until every host has received an event. Returns the events and bytes per host, and resets the
+    /// counters.
     fn wait_for_event(&self) -> Result<[f64; 2]> {
         let Received { events, bytes } = &*self.received;
         spin("an event at every host", || events.load(Relaxed) >= self.clients.len())?;
@@ -199,7 +204,7 @@ impl OtherHosts {
 }
 
 fn idle(store: &Process, overlayd: &Process) -> Result<[Figure; 2]> {
-    // Until all watches are open.
+    // Wait until all watches are open.
     thread::sleep(IDLE / 4);
     let before = (store.cpu_time()?, overlayd.cpu_time()?);
     thread::sleep(IDLE);
@@ -210,7 +215,8 @@ fn idle(store: &Process, overlayd: &Process) -> Result<[Figure; 2]> {
     ])
 }
 
-/// One more container on the real host, and one on another.
+/// Measures how fast the DNS record of a new container propagates, both from the real host and from a
+/// simulated one.
 fn starts(
     args: &NamesArgs,
     others: &OtherHosts,
@@ -219,16 +225,17 @@ fn starts(
     writer: &mut Writer,
 ) -> Result<Vec<Figure>> {
     let mut figures = [
-        "a start: from the list's file to the last host, ms",
-        "a start: updates for each host",
-        "a start: bytes for each host",
-        "a start elsewhere: from its publisher to an answer here, ms",
+        "container start: from the container list file to the last host, ms",
+        "container start: updates per host",
+        "container start: bytes per host",
+        "remote container start: from publishing until the name resolves, ms",
     ]
     .map(|what| (what, Vec::new()));
     let mut own = Vec::new();
     for round in 0..args.rounds {
         own.push(container(&format!("own-{round}"), nth(node.env.base, 100 + round))?);
-        // At any moment between two of overlayd's checks of the file.
+        // Vary the delay, so that the write falls at different points of overlayd's polling interval for the
+        // file.
         thread::sleep(Duration::from_millis(200 + 37 * u64::from(round)));
         let begin = Instant::now();
         writer.write(&List::new(own.clone(), Vec::new()))?;
@@ -246,7 +253,7 @@ fn starts(
     Ok(figures.into())
 }
 
-/// Queries one after the other, from a container in a network of dockerd's.
+/// Measures the latency of sequential DNS queries from a container on a Docker network.
 fn answers(args: &NamesArgs, fabric: &Fabric, node: &Node<'_>) -> Result<Vec<Figure>> {
     let (stage, server) = (Stage::new(fabric, Server::Weft)?, nth(node.env.base, 1));
     let options = stage.hosts[0].file("/run/flannel/subnet.env");
@@ -265,9 +272,9 @@ fn answers(args: &NamesArgs, fabric: &Fabric, node: &Node<'_>) -> Result<Vec<Fig
         thread::spawn(connect).join().map_err(|_| anyhow!("no socket in the container"))??;
     let remote = format!("{}.{}", name(args.hosts / 2, 0), overlay_api::names::ZONE);
     let mut ways = [
-        ("an answer of overlayd, µs", &ours, remote.as_str()),
-        ("an answer of Docker's DNS for a container of its own, µs", &dockers, "asker"),
-        ("an answer of overlayd through Docker's DNS, µs", &dockers, remote.as_str()),
+        ("query to overlayd, µs", &ours, remote.as_str()),
+        ("query to Docker's DNS for a local container, µs", &dockers, "asker"),
+        ("query to overlayd through Docker's DNS, µs", &dockers, remote.as_str()),
     ]
     .map(|way| (way, Vec::new()));
     for _ in 0..args.rounds {
@@ -288,7 +295,7 @@ fn wait_until_known(client: &DnsClient, name: &str) -> Result<()> {
     spin(&name, || client.lookup(&name).is_ok_and(|found| !found.is_empty()))
 }
 
-/// Waits in finer steps than `wait_for`.
+/// Polls `is_done` every millisecond, which is more precise than `wait_for`.
 fn spin(what: &str, is_done: impl Fn() -> bool) -> Result<()> {
     let begin = Instant::now();
     while !is_done() {
@@ -344,7 +351,7 @@ mod tests {
     use super::*;
 
     #[test]
-    #[ignore = "takes minutes: the whole measurement, with the programs of WEFT_BIN_DIR"]
+    #[ignore = "takes minutes: the whole measurement, with the binaries in WEFT_BIN_DIR"]
     fn all_names_of_a_large_cluster_are_known() -> Result<()> {
         run(&NamesArgs { hosts: 500, containers: 20, rounds: 9 })?.print()
     }

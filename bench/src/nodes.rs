@@ -1,5 +1,6 @@
-//! Measures overlayd in a Kubernetes cluster of thousands of Nodes: from its start until every route is in the kernel, its memory, and what the
-//! kubelets' updates of their status cost it. The API server is a real one, on our store.
+//! The `nodes` benchmark. It measures overlayd in a Kubernetes cluster with thousands of Nodes: the time from
+//! start-up until every route is in the kernel, the memory usage, and the cost of the kubelets' status
+//! updates. It uses a real API server backed by Weft's store.
 
 #![expect(clippy::disallowed_methods, reason = "measures time")]
 
@@ -19,18 +20,20 @@ use crate::report::{BenchMachine, BenchReport};
 
 const NET_CONF: &str = r#"{"Network":"10.0.0.0/8","Backend":{"Type":"vxlan"}}"#;
 const LIMIT: Duration = Duration::from_secs(60);
-/// For how long netlink requests are counted. overlayd compares the kernel with the leases every 10 s, whatever happens.
+/// How long netlink requests are counted. Even when idle, overlayd reconciles the kernel with the leases
+/// every 10 s.
 const WINDOW: Duration = Duration::from_secs(22);
-/// How many images a Node lists. With them it has about 5 kB, as a kubelet's has.
+/// The number of container images in a Node's status. They bring the object to about 5 kB, the size of a real
+/// Node.
 const IMAGES: u32 = 25;
 
-/// What to measure.
+/// Options of the `nodes` benchmark.
 #[derive(Debug, Args)]
 pub(crate) struct NodesArgs {
     /// Number of other Nodes.
     #[arg(long, default_value_t = 5000, value_parser = clap::value_parser!(u32).range(1..=30_000))]
     count: u32,
-    /// How many of them update their status.
+    /// Number of Nodes that update their status.
     #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u32).range(1..=5000))]
     updates: u32,
     /// How often overlayd is started; the table shows the lowest times and the highest memory.
@@ -41,12 +44,12 @@ pub(crate) struct NodesArgs {
 /// Runs the measurement.
 ///
 /// # Errors
-/// When not root, or the routes are not there within a minute.
+/// Fails if not run as root, or if the routes are not installed within a minute.
 pub(crate) fn run(args: &NodesArgs) -> Result<BenchReport> {
     let fabric = Fabric::new(&HOSTS[..1])?;
     let api = ApiServer::new(&fabric)?;
     api.add_node("own", HOSTS[0], &["10.200.0.0/24"])?;
-    eprintln!("making {} Nodes", args.count);
+    eprintln!("creating {} Nodes", args.count);
     api.request_all((0..args.count).map(|n| ("POST", "/api/v1/nodes".to_owned(), node(n))))?;
     let pod = api.pod(0, "own", NET_CONF)?;
 
@@ -76,13 +79,13 @@ pub(crate) fn run(args: &NodesArgs) -> Result<BenchReport> {
     let rows = [
         ("curl reads the list".to_owned(), format!("{:.0} ms", lowest(&lists_ms))),
         (
-            "overlayd, from its start until all routes are there".to_owned(),
+            "overlayd start-up until all routes are installed".to_owned(),
             format!("{:.0} ms", lowest(&starts_ms)),
         ),
-        ("its peak memory".to_owned(), format!("{:.0} MiB", peaks_mib.iter().copied().fold(0.0, f64::max))),
-        ("its netlink requests while nothing happens".to_owned(), idle.to_string()),
+        ("peak memory".to_owned(), format!("{:.0} MiB", peaks_mib.iter().copied().fold(0.0, f64::max))),
+        ("netlink requests while idle".to_owned(), idle.to_string()),
         (
-            format!("the same with {updates} status updates, which took {:.0} s", took.as_secs_f64()),
+            format!("netlink requests with {updates} status updates, which took {:.0} s", took.as_secs_f64()),
             busy.to_string(),
         ),
     ];
@@ -104,7 +107,7 @@ pub(crate) fn run(args: &NodesArgs) -> Result<BenchReport> {
     })
 }
 
-/// Starts overlayd, and returns after how many milliseconds it had all routes.
+/// Starts overlayd, and returns the process and the milliseconds that it took to install all routes.
 fn start(pod: &Pod<'_>, count: u32) -> Result<(Process, f64)> {
     let routes = pod.host.ns.enter(NewRoutes::watch)??;
     let started = Instant::now();
@@ -114,8 +117,11 @@ fn start(pod: &Pod<'_>, count: u32) -> Result<(Process, f64)> {
     Ok((daemon, start_ms))
 }
 
-/// How many netlink requests the daemon sends in a [`WINDOW`] that begins with `work`, and how long that took. The window begins just
-/// after a comparison with the kernel, so that each has as many of these.
+/// Counts the daemon's netlink requests during a [`WINDOW`] that begins with `work`. Returns the count and
+/// the duration of `work`.
+///
+/// The window starts just after a periodic reconciliation, so that every window contains the same number of
+/// them.
 fn netlink_requests(
     pod: &Pod<'_>,
     daemon: &Process,
@@ -123,16 +129,16 @@ fn netlink_requests(
 ) -> Result<(usize, Duration)> {
     let log = pod.dir.join("strace.log");
     std::fs::write(&log, "")?;
-    // From another namespace it cannot tell the families of netlink apart.
+    // Run strace in the daemon's namespace, because it cannot identify the netlink family from another one.
     let mut command = pod.host.ns.command(programs::tool("strace")?)?;
     command.args(["-f", "-b", "execve", "-e", "trace=sendto,sendmsg", "-p", &daemon.pid().to_string()]);
     let mut strace = Process::spawn("strace", command, &log)?;
     let count =
         |strace: &Process| strace.log().lines().filter(|line| line.contains("nlmsg_type=RTM_")).count();
-    // The first comparison may be one of the start.
+    // Wait for two reconciliations, because the first one may be part of start-up.
     for _ in 0..2 {
         let before = count(&strace);
-        strace.wait_until("a comparison", LIMIT, |strace| {
+        strace.wait_until("a reconciliation", LIMIT, |strace| {
             ensure!(count(strace) > before, "no request yet");
             Ok(())
         })?;
@@ -148,7 +154,7 @@ fn netlink_requests(
     Ok((counted, took))
 }
 
-/// The Node of a host that does not exist.
+/// Returns the Node object of simulated host `n`.
 fn node(n: u32) -> Value {
     let entries::LeaseOnlyHost { subnet, mac, underlay } = entries::peer(n);
     let mac = mac.map(|byte| format!("{byte:02x}")).join(":");

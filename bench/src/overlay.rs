@@ -1,6 +1,6 @@
-//! Measures TCP between containers on two hosts over Weft's overlay with each backend and over a manually configured kernel
-//! VXLAN device, and between the hosts over the underlay. The hosts are network namespaces on this machine; the paths
-//! take turns.
+//! The `overlay` benchmark. It measures TCP between containers on two hosts, over each Weft backend and over
+//! a manually configured kernel VXLAN device. It also measures TCP between the hosts over the underlay. The
+//! hosts are network namespaces on this machine, and each round measures every path in turn.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -23,16 +23,16 @@ const HOSTS: [Ipv4Addr; 2] = [Ipv4Addr::new(192, 168, 31, 65), Ipv4Addr::new(192
 /// The row that the others are compared with.
 const REFERENCE: &str = "kernel vxlan by hand";
 
-/// What to measure.
+/// Options of the `overlay` benchmark.
 #[derive(Debug, Args)]
 pub(crate) struct OverlayArgs {
-    /// The backends, by their names in the network config. The kernel must have them.
+    /// The backends to measure, as named in the network config. The kernel must support them.
     #[arg(long, default_value = "vxlan", value_delimiter = ',')]
     backends: Vec<String>,
-    /// Measure IPv6 as well, where the backend has it.
+    /// Also measure IPv6 if the backend supports it.
     #[arg(long)]
     ipv6: bool,
-    /// How often each path has its turn; the table shows medians.
+    /// Number of rounds. The table shows medians.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=50))]
     rounds: u32,
     /// Length of one TCP measurement in seconds.
@@ -88,7 +88,7 @@ pub(crate) fn run(args: &OverlayArgs) -> Result<BenchReport> {
 
     let mut measured = Vec::new();
     for NamedPath { name, path } in &paths {
-        wait_for("the first echo", Duration::from_secs(15), || ping(path.from, path.address, 56))
+        wait_for("the first ping reply", Duration::from_secs(15), || ping(path.from, path.address, 56))
             .with_context(|| name.clone())?;
     }
     for round in 1..=args.rounds {
@@ -160,11 +160,10 @@ fn report(args: &OverlayArgs, measured: &[PathMeasurement<'_>]) -> BenchReport {
     BenchReport {
         method: vec![
             format!(
-                "one TCP stream of iperf3 for {} s and a flood ping of 2000, {} rounds in turns, medians",
+                "one TCP stream of iperf3 for {} s and a flood ping of 2000, {} alternating rounds, medians",
                 args.seconds, args.rounds
             ),
-            "hosts and containers are namespaces on one machine, joined by veth and a bridge; the device by hand has \
-             flannel's routes, entries and packet filter rules"
+            "hosts and containers are namespaces on one machine, connected by veth pairs and a bridge; the manually configured device has flannel's routes, entries and firewall rules"
                 .to_owned(),
         ],
         machine: BenchMachine::here(),

@@ -1,5 +1,6 @@
-//! Measures `overlayd --network-policy` in a large cluster on a real API server: how soon a new pod is allowed, its memory, and what the
-//! rules cost a packet. Two Nodes enforce the policies, and two others beside them do not.
+//! The `policies` benchmark. It measures `overlayd --network-policy` in a large cluster on a real API server:
+//! the delay until a new pod's traffic is allowed, overlayd's memory usage, and the per-packet cost of the
+//! rules. Two Nodes enforce the policies, and two others do not and serve as the baseline.
 
 #![expect(clippy::disallowed_methods, reason = "measures time")]
 
@@ -23,18 +24,19 @@ use crate::datapath::cost::{Exchange, microseconds};
 use crate::report::{BenchMachine, BenchReport, median};
 
 const NET_CONF: &str = r#"{"Network":"10.0.0.0/8","Backend":{"Type":"vxlan"}}"#;
-/// The applications of a namespace, each with a policy, and the pods of an application.
+/// The number of applications per namespace, each with one policy. It is also the number of pods per
+/// application.
 const APPS: u32 = 10;
 const PODS: u32 = APPS * APPS;
 const NEW_PODS: &str = "/api/v1/namespaces/ns-0/pods";
 
-/// What to measure.
+/// Options of the `policies` benchmark.
 #[derive(Debug, Args)]
 pub(crate) struct PoliciesArgs {
-    /// Number of namespaces, each with 10 policies and 100 pods. Each Node has one pod of each.
+    /// Number of namespaces, each with 10 policies and 100 pods. Each Node runs one pod per namespace.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=150))]
     namespaces: u32,
-    /// How often each figure is measured.
+    /// Number of rounds.
     #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(u8).range(1..=40))]
     rounds: u8,
 }
@@ -42,7 +44,7 @@ pub(crate) struct PoliciesArgs {
 /// Runs the measurement.
 ///
 /// # Errors
-/// When not root, or a pod is not allowed or refused as the policies say.
+/// Fails if not run as root, or if the policies are not enforced correctly.
 pub(crate) fn run(args: &PoliciesArgs) -> Result<BenchReport> {
     let fabric = Fabric::new(&[HOSTS[0], HOSTS[1], HOSTS[2], Ipv4Addr::new(192, 168, 31, 67)])?;
     let api = ApiServer::new(&fabric)?;
@@ -64,7 +66,10 @@ pub(crate) fn run(args: &PoliciesArgs) -> Result<BenchReport> {
         ("again", path(&pods[3], &pods[2])),
     ];
     wait_for("the policies", PATIENCE, || {
-        ensure!(SocketPair::new(path(&pods[2], &pods[1]))?.exchange([64]).is_err(), "a refused flow passes");
+        ensure!(
+            SocketPair::new(path(&pods[2], &pods[1]))?.exchange([64]).is_err(),
+            "a denied flow is not blocked"
+        );
         paths.iter().try_for_each(|(_, path)| SocketPair::new(*path)?.exchange([64]))
     })?;
 
@@ -77,17 +82,17 @@ pub(crate) fn run(args: &PoliciesArgs) -> Result<BenchReport> {
             |_| microseconds(paths, exchange, ClockId::CLOCK_THREAD_CPUTIME_ID, Duration::from_millis(100));
         let rounds = (0..args.rounds).map(round).collect::<Result<Vec<_>>>()?;
         rows.push(row(
-            &format!("cost of {name}, with policies to without"),
+            &format!("cost of {name}, ratio with/without policies"),
             rounds.iter().map(|it| it[0] / it[1]),
             2,
         ));
-        rows.push(row("  without to without", rounds.iter().map(|it| it[2] / it[1]), 2));
+        rows.push(row("  control: both without policies", rounds.iter().map(|it| it[2] / it[1]), 2));
         costs.push(rounds);
     }
     eprintln!("adding pods");
     let (mut remote_ms, mut local_ms, mut cpu_ms) = (Vec::new(), Vec::new(), Vec::new());
     for round in 0..args.rounds {
-        // The last pod's events are over by then.
+        // Wait until the previous pod's events have been processed.
         std::thread::sleep(Duration::from_secs(2));
         let before = daemons[1].cpu_time()?;
         remote_ms.push(remote_pod_ms(&api, &fabric, &nodes[2], &pods[1], 200 + round)?);
@@ -99,8 +104,12 @@ pub(crate) fn run(args: &PoliciesArgs) -> Result<BenchReport> {
         remote_ms.iter().copied(),
         0,
     ));
-    rows.push(row("  overlayd's processor time for that pod, ms", cpu_ms.iter().copied(), 0));
-    rows.push(row("from the CNI plugin's request until the rules stand, ms", local_ms.iter().copied(), 0));
+    rows.push(row("  overlayd's CPU time for that pod, ms", cpu_ms.iter().copied(), 0));
+    rows.push(row(
+        "from the CNI plugin's request until the rules are installed, ms",
+        local_ms.iter().copied(),
+        0,
+    ));
     let peaks_mib = daemons.iter().map(|it| Ok(f64::from(u32::try_from(it.peak_kib()?)?) / 1024.0));
     let peaks_mib = peaks_mib.collect::<Result<Vec<_>>>()?;
     rows.push(row("overlayd's peak memory, MiB", peaks_mib[..2].iter().copied(), 0));
@@ -109,7 +118,7 @@ pub(crate) fn run(args: &PoliciesArgs) -> Result<BenchReport> {
     Ok(BenchReport {
         method: vec![
             format!("kube-apiserver with {policies} policies and {all_pods} pods, {} on each Node; {} rounds", args.namespaces, args.rounds),
-            "cost is the processor time of one thread that plays both ends, between two Nodes with the shortcut".to_owned(),
+            "cost is the CPU time of one thread that runs both client and server, between two Nodes with the fast path".to_owned(),
         ],
         machine: BenchMachine::here(),
         columns: ["", "median", "lowest", "highest"].map(str::to_owned).to_vec(),
@@ -131,10 +140,13 @@ fn path<'a>(from: &'a Container, to: &'a Container) -> Path<'a> {
     Path { from: &from.ns, to: &to.ns, address: to.address.into() }
 }
 
-/// Each application may call the next one of its namespace, and every pod of the cluster may ask it at one port. A namespace's pod `n` is on
-/// Node `n`, so in `ns-0`, whose pods are the first of their Nodes, Node 0 has `app-0` and Node 1 has `app-1`.
+/// Creates the namespaces, policies and pods.
+///
+/// Each application may connect to the next one in its namespace, and accepts connections from all pods on
+/// its metrics port. Pod `n` of each namespace runs on Node `n`. The pods of `ns-0` get the first pod address
+/// of their Nodes, so the real container on Node 0 is `app-0`, and the one on Node 1 is `app-1`.
 fn fill(api: &ApiServer<'_>, namespaces: u32) -> Result<()> {
-    eprintln!("making {} policies and {} pods", namespaces * APPS, namespaces * PODS);
+    eprintln!("creating {} policies and {} pods", namespaces * APPS, namespaces * PODS);
     let app = |n: u32| json!({"matchLabels": {"app": format!("app-{}", n % APPS)}});
     for space in 0..namespaces {
         api.add_namespace(&format!("ns-{space}"), &json!({"team": format!("team-{}", space % 10)}))?;
@@ -173,8 +185,9 @@ fn running(address: &str) -> Value {
     json!({"status": {"phase": "Running", "podIP": address, "podIPs": [{"ip": address}]}})
 }
 
-/// A new pod of Node 2 sends to `server` every millisecond. Returns how long after a watch has told its address the first datagram arrives,
-/// which is negative if overlayd was faster than that watch.
+/// Creates a pod on Node 2 that sends a datagram to `server` every millisecond. Returns the milliseconds from
+/// the watch event that reports the pod's address until the first datagram arrives. The result is negative if
+/// overlayd was faster than the benchmark's watch.
 fn remote_pod_ms(
     api: &ApiServer<'_>,
     fabric: &Fabric,
@@ -211,7 +224,7 @@ fn remote_pod_ms(
         std::thread::sleep(Duration::from_millis(500));
         ensure!(!arrival.is_finished(), "an unknown pod is allowed");
         api.request("PATCH", &format!("{NEW_PODS}/{name}/status"), &running(&address.to_string()))?;
-        let event = events.recv().context("the watch did not tell the address")?;
+        let event = events.recv().context("the watch did not report the address")?;
         Ok((event, arrival.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?))
     });
     curl.kill()?;
@@ -233,7 +246,8 @@ fn first_arrival(near: &UdpSocket, far: &UdpSocket) -> Result<Instant> {
     }
 }
 
-/// How long overlayd takes to answer the CNI plugin about a new pod of Node 0.
+/// Returns how many milliseconds overlayd takes to respond to the CNI plugin's request for a new pod on Node
+/// 0.
 fn local_pod_ms(api: &ApiServer<'_>, node: &Pod<'_>, server: &Container, last: u8) -> Result<f64> {
     let (name, address) = (format!("local-{last}"), Ipv4Addr::new(10, 0, 0, last));
     let new = api.request("POST", NEW_PODS, &pod(&name, 0, 0))?;

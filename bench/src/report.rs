@@ -1,4 +1,5 @@
-//! The report of a run, as a table and as JSON. It names the machine, the commit and the method.
+//! Prints the results of a benchmark as a table, or writes them as JSON. The report includes the machine, the
+//! commit and the method.
 
 use std::fmt;
 use std::io::Write;
@@ -9,12 +10,12 @@ use anyhow::{Context, Result};
 use serde::Serialize;
 use weft_tests::{command, programs};
 
-/// A finished run.
+/// The results of one benchmark run.
 #[derive(Debug, Serialize)]
 pub(crate) struct BenchReport {
-    /// What was measured, and how.
+    /// The lines that describe the measurement method.
     pub(crate) method: Vec<String>,
-    /// Where it was measured.
+    /// The machine and the build that were used.
     pub(crate) machine: BenchMachine,
     /// Column titles of the summary.
     pub(crate) columns: Vec<String>,
@@ -49,11 +50,12 @@ impl BenchMachine {
             processor: model.map_or_else(|| "unknown".to_owned(), |(_, name)| name.to_owned()),
             processors: std::thread::available_parallelism().map_or(0, usize::from),
             commit: output_of("git", &["-C", root, "describe", "--always", "--dirty"]),
-            profile: if cfg!(debug_assertions) { "DEBUG BUILD, figures do not count" } else { "release" },
+            profile: if cfg!(debug_assertions) { "DEBUG BUILD, results are not valid" } else { "release" },
         }
     }
 
-    /// The same where the kernel does the work that is measured, so that the figures of a debug build count too.
+    /// Describes this machine without the warning about debug builds. Use it when the kernel does the
+    /// measured work, so that the results of a debug build are valid too.
     pub(crate) fn with_any_build() -> Self {
         Self { profile: if cfg!(debug_assertions) { "debug build" } else { "release" }, ..Self::here() }
     }
@@ -102,7 +104,7 @@ impl BenchReport {
     }
 }
 
-/// The median: the middle value, or the upper of two; 0 if there are no values.
+/// Returns the median, which is the upper middle value for an even count, or 0 if there are no values.
 pub(crate) fn median(values: impl IntoIterator<Item = f64>) -> f64 {
     let mut values: Vec<f64> = values.into_iter().collect();
     values.sort_by(f64::total_cmp);

@@ -1,5 +1,6 @@
-//! Measures three Weft stores and three members of Debian's etcd, or of another build of the store, under the
-//! same load. The two clusters take turns.
+//! The `store` benchmark. It compares a three-member Weft cluster with a three-member cluster of Debian's
+//! etcd, or of another build of the store (the "rival"). The two clusters run alternately under the same
+//! load.
 
 use std::fs::Permissions;
 use std::net::SocketAddr;
@@ -37,10 +38,10 @@ const END: &str = "at the end of the load";
 const IDLE: &str = "after the clients have gone";
 const MOMENTS: [&str; 3] = [PEAK, END, IDLE];
 
-/// What to measure.
+/// Options of the `store` benchmark.
 #[derive(Debug, Args)]
 pub(crate) struct StoreBenchArgs {
-    /// How often both clusters have their turn; the table shows medians.
+    /// Number of rounds. The table shows medians.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=50))]
     rounds: u32,
     /// Length of one measurement in seconds, after half a second of warming up.
@@ -49,22 +50,22 @@ pub(crate) struct StoreBenchArgs {
     /// The API to load.
     #[arg(long, value_enum, default_value_t = StoreLoad::V2)]
     api: StoreLoad,
-    /// The rival's etcd; Debian's unless given.
+    /// The etcd binary to compare with. Defaults to Debian's.
     #[arg(long, value_name = "PROGRAM", value_parser = program, conflicts_with = "rival")]
     etcd: Option<PathBuf>,
     /// Numbers of connections (v2) or clients (v3) to measure at.
     #[arg(long, default_values_t = [1, 64], value_delimiter = ',', value_parser = connections)]
     connections: Vec<usize>,
-    /// Measure only these, separated by commas.
+    /// Measure only these operations, separated by commas.
     #[arg(long, value_delimiter = ',')]
     only: Vec<LoadOperation>,
-    /// Compare with this `store`, another build of ours, in etcd's place.
+    /// Compare with another build of `store` instead of etcd.
     #[arg(long, value_name = "PROGRAM", value_parser = program)]
     rival: Option<PathBuf>,
-    /// Measure on slow disks, where each sync takes so many milliseconds more. Needs strace.
+    /// Simulate slow disks by adding this delay to each fsync. Needs strace.
     #[arg(long, value_name = "MILLISECONDS", value_parser = clap::value_parser!(u32).range(1..=1000))]
     sync_ms: Option<u32>,
-    /// Also measure the memory so many seconds after the clients have gone.
+    /// Also measure memory usage this many seconds after the clients disconnect.
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=600))]
     idle: Option<u64>,
 }
@@ -72,17 +73,17 @@ pub(crate) struct StoreBenchArgs {
 /// The kind of load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum StoreLoad {
-    /// Keys by HTTP/1.1.
+    /// The v2 API, over HTTP/1.1.
     V2,
-    /// Keys by gRPC.
+    /// The v3 API, over gRPC.
     V3,
-    /// What Kubernetes' API servers do by gRPC.
+    /// The gRPC workload of Kubernetes API servers.
     Kubernetes,
 }
 
-/// Writes the keys for so many clients.
+/// A function that writes the keys for a given number of clients.
 type Fill = fn(&[SocketAddr], usize) -> Result<()>;
-/// Measures an operation of so many clients, after a warm-up.
+/// A function that measures an operation with a given number of clients, after a warm-up.
 type MeasureLoad = fn(&[SocketAddr], LoadOperation, usize, Duration, Duration) -> Result<LoadResult>;
 
 impl StoreLoad {
@@ -109,7 +110,7 @@ impl StoreLoad {
     fn method(self) -> String {
         match self {
             StoreLoad::V2 | StoreLoad::V3 => format!(
-                "connections are dealt out to all members, the leader first (so 1 connection is to the leader); \
+                "connections are spread across all members, the leader first (so 1 connection is to the leader); \
                  {KEYS} keys per connection, values of {VALUE_BYTES} bytes, closed loop"
             ),
             StoreLoad::Kubernetes => format!(
@@ -121,7 +122,7 @@ impl StoreLoad {
 }
 
 impl StoreBenchArgs {
-    /// The two clusters to compare, this build's first.
+    /// Returns the two clusters to compare, with this build first.
     fn sides(&self) -> [ComparedCluster; 2] {
         let ours = ComparedCluster { name: "ours", server: Server::Weft, program: None };
         let rival = match &self.rival {
@@ -145,7 +146,7 @@ impl StoreBenchArgs {
 struct ComparedCluster {
     name: &'static str,
     server: Server,
-    /// The program, if it is not this build's.
+    /// The binary to run instead of the server's default one.
     program: Option<PathBuf>,
 }
 
@@ -158,11 +159,12 @@ fn program(path: &str) -> Result<PathBuf> {
     Some(PathBuf::from(path)).filter(|path| path.is_file()).context("there is no such program")
 }
 
-/// Writes a script in `dir` that runs a program with syncs that take so much longer.
+/// Writes a wrapper script in `dir` that runs `program` under strace and delays each sync by `ms`
+/// milliseconds.
 fn with_slow_syncs(program: &Path, ms: u32, dir: &Path) -> Result<PathBuf> {
     let strace = programs::tool("strace")?;
     let script = dir.join("slow");
-    // With -D the program has the script's process id, and strace that of a grandchild.
+    // With -D, the program keeps the script's process ID and strace runs as a grandchild.
     let text = format!(
         "#!/bin/sh\nexec {} -DDD -f -qq --seccomp-bpf -o /dev/null -e trace=fsync,fdatasync \\\n  -e inject=fsync,fdatasync:delay_exit={} {} \"$@\"\n",
         strace.display(),
@@ -182,9 +184,9 @@ struct StoreMeasurement {
     operation: &'static str,
     connections: usize,
     outcome: LoadResult,
-    /// Processor time of all members for each request, including the warm-up, in microseconds.
+    /// The CPU time of all members per request, including the warm-up, in microseconds.
     cpu_us: f64,
-    /// The same of the load generator.
+    /// The CPU time of the load generator per request, in microseconds.
     generator_us: f64,
 }
 
@@ -193,7 +195,7 @@ struct StoreMeasurement {
 struct Resident {
     round: u32,
     side: &'static str,
-    /// One of [`MOMENTS`].
+    /// One of [`MEMORY_SAMPLE_POINTS`].
     when: &'static str,
     kib: f64,
 }
@@ -206,7 +208,7 @@ pub(crate) fn run(args: &StoreBenchArgs) -> Result<BenchReport> {
     let is_possible = args.only.iter().all(|operation| args.api.has(*operation));
     ensure!(
         is_possible,
-        "--only: watch needs --api v3; update, list and keys are all that --api kubernetes has"
+        "--only: watch needs --api v3; update, list and keys need --api kubernetes, which supports no other operations"
     );
     let sides = args.sides();
     let mut measured = Vec::new();
@@ -219,7 +221,7 @@ pub(crate) fn run(args: &StoreBenchArgs) -> Result<BenchReport> {
         }
     }
     let rival = if let Some(path) = &args.rival {
-        format!("rival: {}, another build of ours", path.display())
+        format!("rival: {}, another build of the store", path.display())
     } else {
         let etcd = args.etcd.clone().map_or_else(|| Server::Debian.program(), Ok)?;
         let version = command::run(Command::new(etcd).arg("--version"))?.stdout;
@@ -229,14 +231,14 @@ pub(crate) fn run(args: &StoreBenchArgs) -> Result<BenchReport> {
     Ok(BenchReport {
         method: vec![
             format!(
-                "three members each on loopback without TLS, in turns on fresh data; {} rounds of {} s, medians",
+                "three members each on loopback without TLS, alternating, on fresh data; {} rounds of {} s, medians",
                 args.rounds, args.seconds
             ),
             rival,
             args.api.method(),
             args.sync_ms.map_or_else(
-                || "cpu is the processor time of all three members for each request, load that of the load generator".to_owned(),
-                |ms| format!("each sync takes {ms} ms more; cpu says nothing, as strace takes part"),
+                || "cpu is the CPU time of all three members per request; load is the CPU time of the load generator".to_owned(),
+                |ms| format!("each sync is delayed by {ms} ms; cpu is not meaningful under strace"),
             ),
         ],
         machine: BenchMachine::here(),
@@ -246,7 +248,7 @@ pub(crate) fn run(args: &StoreBenchArgs) -> Result<BenchReport> {
     })
 }
 
-/// Starts one cluster on fresh data, measures everything, stops it.
+/// Starts one cluster on fresh data, runs all measurements, and stops it.
 fn one_turn(
     args: &StoreBenchArgs,
     round: u32,
@@ -301,7 +303,8 @@ fn one_turn(
         note_memory(IDLE)?;
     }
     if side.server == Server::Weft {
-        // Not killed: a build that records a profile writes it when it ends (`packaging/build`).
+        // Stop the members gracefully, because an instrumented build writes its profile on exit (see
+        // `packaging/build`).
         for member in &mut cluster.members {
             member.process()?.terminate(STOP_LIMIT)?;
         }
@@ -313,7 +316,7 @@ fn cpu_time(cluster: &mut Cluster) -> Result<Duration> {
     cluster.members.iter_mut().map(|member| member.process()?.cpu_time()).sum()
 }
 
-/// The processor time of this process, which generates the load.
+/// Returns the CPU time of this process, which generates the load.
 fn own_cpu_time() -> Result<Duration> {
     Ok(ClockId::CLOCK_PROCESS_CPUTIME_ID.now()?.into())
 }

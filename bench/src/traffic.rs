@@ -1,4 +1,5 @@
-//! Sends traffic between two namespaces with iperf3, ping, Redis and nginx, and reads their results.
+//! Generates traffic between two network namespaces with iperf3, ping, Redis and nginx, and parses their
+//! results for the `overlay` and `datapath` benchmarks.
 
 use std::net::TcpListener;
 use std::time::Duration;
@@ -21,7 +22,8 @@ pub(crate) fn tcp(path: Path<'_>, streams: u32, seconds: u64) -> Result<f64> {
     Ok(received["bits_per_second"].as_f64().with_context(|| format!("iperf3's result: {received}"))? / 1e9)
 }
 
-/// Has `clients` clients of Redis read one key, `requests` times in all; returns the requests per second.
+/// Reads one Redis key `requests` times in total, with `clients` concurrent clients. Returns the requests per
+/// second.
 ///
 /// # Errors
 /// When Redis is not installed, or fails.
@@ -31,7 +33,7 @@ pub(crate) fn redis_get(path: Path<'_>, clients: u32, requests: u128) -> Result<
         path.to.command(programs::tool("redis-server").context("run `apt-get install redis-server`")?)?;
     server.args(["--protected-mode", "no", "--save", "", "--dir"]).arg(folder.path());
     let mut server = Process::spawn("redis-server", server, &folder.path().join("log"))?;
-    server.wait_until("Redis to take a key", Duration::from_secs(10), |_| {
+    server.wait_until("Redis to accept a key", Duration::from_secs(10), |_| {
         path.from.run("redis-cli", &format!("-e -h {address} set key:__rand_int__ xxx"))?.ok().map(drop)
     })?;
     let mut client = path.from.command(programs::tool("redis-benchmark")?)?;
@@ -46,7 +48,7 @@ pub(crate) fn redis_get(path: Path<'_>, clients: u32, requests: u128) -> Result<
         "-n",
         &requests.to_string(),
     ]);
-    // A path that carries less than a thousand a second is broken.
+    // Allow 1 ms per request. A path that handles fewer than 1,000 requests per second is broken.
     let limit = PATIENCE + Duration::from_millis(u64::try_from(requests)?);
     let out = command::run_with(&mut client, b"", limit)?;
     let rate =
@@ -54,14 +56,15 @@ pub(crate) fn redis_get(path: Path<'_>, clients: u32, requests: u128) -> Result<
     rate.filter(|rate: &f64| rate.is_finite()).with_context(|| format!("no rate in {out}"))
 }
 
-/// Has 16 clients fetch a short text from nginx, `requests` times in all, each by a new connection; returns the requests per second.
+/// Fetches a short text from nginx `requests` times in total, with 16 clients and a new connection per
+/// request. Returns the requests per second.
 ///
 /// # Errors
 /// When nginx or ab is not installed, or a request fails.
 pub(crate) fn nginx(path: Path<'_>, requests: u128) -> Result<f64> {
     const CONFIG: &str = "daemon off; master_process off; pid pid; error_log stderr; events {}
         http { access_log off; server { listen PORT; return 200 hello; } }";
-    // Another port each time, so that no connection meets an earlier one in TIME_WAIT.
+    // Use a new port each time, so that no connection collides with an earlier one in `TIME_WAIT`.
     let port = path.to.enter(|| TcpListener::bind("0.0.0.0:0")?.local_addr())??.port();
     let (url, folder) = (format!("http://{}:{port}/", path.address), tempfile::tempdir()?);
     std::fs::write(folder.path().join("config"), CONFIG.replace("PORT", &port.to_string()))?;
@@ -78,21 +81,21 @@ pub(crate) fn nginx(path: Path<'_>, requests: u128) -> Result<f64> {
     Ok(figure("Requests per second:").with_context(|| format!("no rate in {out}"))?.parse()?)
 }
 
-/// The average round trip in microseconds of 2,000 echo requests, each sent when the last is answered.
+/// Returns the average round-trip time, in microseconds, of a flood ping with 2,000 echo requests.
 ///
 /// # Errors
 /// When ping fails.
 pub(crate) fn flood_ping_us(path: Path<'_>) -> Result<f64> {
     let mut ping = path.from.command(programs::tool("ping")?)?;
     ping.args(["-f", "-q", "-c", "2000", &path.address.to_string()]);
-    // An emulated machine takes long.
+    // The timeout is long because an emulated machine is slow.
     let out = command::run_with(&mut ping, b"", Duration::from_secs(180))?;
     let average =
         out.ok()?.lines().find_map(|l| l.strip_prefix("rtt ")?.split('/').nth(4)).context("ping's rtt")?;
     Ok(average.parse::<f64>()? * 1000.0)
 }
 
-/// Runs iperf3 as a server, which ends after one client, and as the client; returns the client's report.
+/// Runs a one-shot iperf3 server and a client, and returns the client's JSON report.
 fn iperf3(path: Path<'_>, seconds: u64, args: &[&str]) -> Result<Value> {
     let log = std::env::temp_dir().join(format!("weft-bench-iperf3-{}.log", std::process::id()));
     let report = iperf3_with_log(path, seconds, args, &log);

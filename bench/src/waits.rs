@@ -1,4 +1,5 @@
-//! Measures how long operators and clients wait where the tests only check the outcome.
+//! The `waits` benchmark. It times operations for which the tests check only the outcome: `cli` commands,
+//! restarts of overlayd, and store requests during a disk stall or large reads.
 
 #![expect(clippy::disallowed_methods, reason = "measures real time")]
 
@@ -21,21 +22,21 @@ use weft_tests::{command, large_answers, programs};
 
 use crate::report::{BenchMachine, BenchReport, median};
 
-/// What to measure.
+/// Options of the `waits` benchmark.
 #[derive(Debug, Args)]
 pub(crate) struct WaitsArgs {
-    /// How often everything is measured; the table shows medians.
+    /// Number of rounds. The table shows medians.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=50))]
     rounds: u32,
 }
 
-/// What was waited for, and how long.
+/// The label and the duration of a measured operation.
 type Wait = (&'static str, Duration);
 
 /// Runs all rounds.
 ///
 /// # Errors
-/// When not root, or something fails that is to be measured.
+/// Fails if not run as root, or if a measured operation fails.
 pub(crate) fn run(args: &WaitsArgs) -> Result<BenchReport> {
     let round = |_| Ok([demo()?, overlay()?, store()?].concat());
     let rounds = (0..args.rounds).map(round).collect::<Result<Vec<_>>>()?;
@@ -72,7 +73,9 @@ fn overlay() -> Result<Vec<Wait>> {
         timed(|| command::run(&mut cli)?.ok().map(drop))
     };
     let mut waits = vec![("cli health", cli("health")?), ("cli ping-mesh", cli("ping-mesh")?)];
-    for (name, place) in [("gap after kill -9, BPF programs", A), ("gap after kill -9, workers", B)] {
+    for (name, place) in
+        [("gap after kill -9, BPF programs", A), ("gap after kill -9, user-space data path", B)]
+    {
         let mut node = scene.nodes.remove(place);
         let gap = Pulse::during(scene.path(K, place), |pulse| {
             node.kill9()?;
@@ -90,7 +93,7 @@ fn stop_with_many_ports(node: &mut Node<'_>) -> Result<Duration> {
     let (host, many) = (&node.host.ns, Namespace::new("many")?);
     let add = |n| format!("link add p{n} master docker0 up type veth peer name e{n} netns {}", many.name());
     host.feed("ip", &["-batch", "-"], &(1..250).map(add).collect::<Vec<_>>().join("\n"))?;
-    // Without TCX silent ports get no programs, and a stop takes none away.
+    // Without TCX, idle ports get no eBPF programs, and overlayd detaches none when it stops.
     if tcx_programs(host, "eth0")?.is_some() {
         (1..250).try_for_each(|n| wait_listed(node, "ports", &format!("p{n}")))?;
     }
@@ -110,8 +113,8 @@ fn store() -> Result<Vec<Wait>> {
     let (large, small) = large_answers::read_beside(endpoint)?;
     Ok(vec![
         ("slowest of 500 puts", sound),
-        ("the same, the leader's disk stalled", stalled),
+        ("slowest of 500 puts, leader's disk stalled", stalled),
         ("fastest read of 20 MiB as JSON", large),
-        ("slowest small request beside those", small),
+        ("slowest small request during those reads", small),
     ])
 }

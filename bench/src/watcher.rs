@@ -1,4 +1,5 @@
-//! A client that watches its own keys through etcd's v3 API, to measure how long a change takes to it.
+//! A minimal watch client for etcd's v3 API. The load generators use it to measure how long a change takes to
+//! reach a watcher.
 
 use anyhow::{Context, Result, bail, ensure};
 use bytes::{Buf, Bytes, BytesMut};
@@ -10,16 +11,16 @@ use prost::Message;
 
 use crate::grpc::{PREFIX_BYTES, frame, post};
 
-/// One watch, alone on its stream.
+/// A single watch on its own gRPC stream.
 pub(crate) struct BenchWatcher {
     answers: RecvStream,
     read: BytesMut,
-    /// The watch ends with it.
+    /// The request stream. Dropping it ends the watch.
     _requests: SendStream<Bytes>,
 }
 
 impl BenchWatcher {
-    /// Watches the keys from `key` on, up to but without `range_end`. They are watched when this returns.
+    /// Watches the keys in `key..range_end`. The watch is established when this function returns.
     ///
     /// # Errors
     /// When the connection breaks or the watch is refused.
@@ -32,7 +33,7 @@ impl BenchWatcher {
         Self::create(connection, WatchCreateRequest { key, range_end, ..WatchCreateRequest::default() }).await
     }
 
-    /// The same for any watch.
+    /// Creates a watch from an arbitrary request, and waits until the server confirms it.
     pub(crate) async fn create(
         connection: &SendRequest<Bytes>,
         create: WatchCreateRequest,
@@ -46,7 +47,7 @@ impl BenchWatcher {
         let answers = answer.await?.into_body();
         let mut watcher = BenchWatcher { answers, read: BytesMut::new(), _requests: requests };
         let created = watcher.next().await?;
-        ensure!(created.created && !created.canceled, "no watch: {}", created.cancel_reason);
+        ensure!(created.created && !created.canceled, "cannot create the watch: {}", created.cancel_reason);
         Ok(watcher)
     }
 
@@ -56,11 +57,11 @@ impl BenchWatcher {
     /// When the connection breaks or the watch has ended.
     pub(crate) async fn changed(&mut self) -> Result<()> {
         let answer = self.next().await?;
-        ensure!(answer.events.len() == 1, "one change was made, and the watch was told {answer:?}");
+        ensure!(answer.events.len() == 1, "expected exactly one watch event, got {answer:?}");
         Ok(())
     }
 
-    /// Waits for the next answer.
+    /// Waits for the next watch response.
     pub(crate) async fn next(&mut self) -> Result<WatchResponse> {
         loop {
             if let Some(&[_, a, b, c, d]) = self.read.first_chunk::<PREFIX_BYTES>() {
@@ -68,7 +69,7 @@ impl BenchWatcher {
                 if self.read.len() >= PREFIX_BYTES + length {
                     self.read.advance(PREFIX_BYTES);
                     return WatchResponse::decode(self.read.split_to(length).freeze())
-                        .context("an answer to a watch");
+                        .context("cannot decode a watch response");
                 }
             }
             let Some(data) = self.answers.data().await else { bail!("the watch has ended") };

@@ -1,12 +1,12 @@
 //! Reads and writes the JSON with which cfssl returns a certificate, its request and its key.
 //!
-//! There are two forms: the bare one, which `cfssl gencert` prints, and that of cfssl's API, which has the same
-//! object in `{"success": ..., "result": {...}, "errors": [...]}`. `cfssljson` (here `cli pki json`) turns
-//! either into files. Source: `cli.PrintCert` and `cmd/cfssljson` of cfssl.
+//! The JSON has two forms. `cfssl gencert` prints a bare object, and cfssl's API wraps that object in
+//! `{"success": ..., "result": {...}, "errors": [...]}`. `cfssljson` (`cli pki json` in Weft) converts either
+//! form into files. Source: `cli.PrintCert` and `cmd/cfssljson` of cfssl.
 
 use serde_json::{Map, Value};
 
-/// Certificate, request and key as PEM.
+/// The PEM-encoded certificate, CSR and private key in cfssl's JSON output.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Envelope {
     /// The certificate.
@@ -17,7 +17,7 @@ pub struct Envelope {
     pub key: Option<String>,
 }
 
-/// Why an envelope cannot be used.
+/// An error from parsing an [`Envelope`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ApiError {
     /// The input is empty.
@@ -36,12 +36,12 @@ pub enum ApiError {
         /// The parser's message.
         why: String,
     },
-    /// The API's answer says that the request failed.
+    /// The API response reports that the request failed.
     #[error("{file}: the request failed: {}", .messages.join("; "))]
     Failed {
         /// The input, as the caller named it.
         file: String,
-        /// The messages in it.
+        /// The error messages in the response.
         messages: Vec<String>,
     },
     /// A field is not PEM text.
@@ -51,7 +51,7 @@ pub enum ApiError {
         file: String,
         /// The field.
         field: &'static str,
-        /// The label of the PEM that it should hold.
+        /// The expected PEM label.
         label: &'static str,
     },
     /// The input has a field of another cfssl command.
@@ -70,13 +70,14 @@ pub enum ApiError {
     },
 }
 
-/// Each part: its field in the bare form, its field in the API's form, and its PEM label.
+/// Each of these tuples holds the field name in the bare form, the field name in the API form, and the PEM
+/// label.
 const CERT: (&str, &str, &str) = ("cert", "certificate", "CERTIFICATE");
 const CSR: (&str, &str, &str) = ("csr", "certificate_request", "CERTIFICATE REQUEST");
 const KEY: (&str, &str, &str) = ("key", "private_key", "PRIVATE KEY");
 
 impl Envelope {
-    /// The line that `cfssl gencert` prints: one JSON object and a newline.
+    /// Returns the line that `cfssl gencert` prints: one JSON object and a newline.
     pub fn to_json(&self) -> String {
         let fields = [("cert", &self.cert), ("csr", &self.csr), ("key", &self.key)];
         let present = fields.into_iter().filter_map(|(name, text)| Some((name, text.as_deref()?)));
@@ -86,10 +87,11 @@ impl Envelope {
         format!("{}\n", Value::Object(object))
     }
 
-    /// Reads either form; `file` is its name in error texts.
+    /// Parses the bare form or the API form. `file` names the input in error messages.
     ///
     /// # Errors
-    /// When the input cannot be used; for an API answer that reports a failure, with the messages in it.
+    /// Fails if the input is invalid, or if it is an API response that reports a failure. In that case the
+    /// error contains the response's messages.
     pub fn parse(file: &str, json: &[u8]) -> Result<Self, ApiError> {
         let owned = || file.to_owned();
         if json.iter().all(u8::is_ascii_whitespace) {
@@ -134,7 +136,8 @@ fn part(
     match value {
         Value::String(text) if text.is_empty() => Ok(None),
         Value::Null => Ok(None),
-        // Not the whole label: it may also be RSA PRIVATE KEY, EC PRIVATE KEY or NEW CERTIFICATE REQUEST.
+        // Match only the end of the label, which may also be RSA PRIVATE KEY, EC PRIVATE KEY or NEW
+        // CERTIFICATE REQUEST.
         Value::String(text) if text.starts_with("-----BEGIN ") && text.contains(&end_of_label) => {
             Ok(Some(text.clone()))
         }

@@ -15,7 +15,7 @@ use crate::x509;
 pub struct CertInfo {
     subject: NameAttributes,
     issuer: NameAttributes,
-    /// In decimal, unlike elsewhere.
+    /// The serial number in decimal, although the rest of this crate prints it in hexadecimal.
     serial_number: String,
     /// DNS names, then IP addresses.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -55,10 +55,10 @@ struct NameAttributes {
 }
 
 impl CertInfo {
-    /// Reads the first certificate of a PEM file; `file` is its name in error texts.
+    /// Parses the first certificate of a PEM file. `file` names the input in error messages.
     ///
     /// # Errors
-    /// When there is none, or it cannot be read.
+    /// Fails if the file contains no certificate, or if the certificate cannot be parsed.
     pub fn from_pem(file: &str, pem: &[u8]) -> Result<Self, IssueError> {
         let der = first_certificate(file, pem)?;
         let cert = x509::certificate(&der)
@@ -122,7 +122,8 @@ fn hosts(cert: &X509Certificate<'_>) -> Vec<String> {
     hosts
 }
 
-/// The key identifiers of the issuer and of the subject; empty where there is none.
+/// Returns the authority key identifier and the subject key identifier. A missing identifier is an empty
+/// string.
 fn key_ids(cert: &X509Certificate<'_>) -> (String, String) {
     let mut ids = <(String, String)>::default();
     for extension in cert.extensions() {
@@ -141,7 +142,7 @@ fn colons(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02X}")).collect::<Vec<_>>().join(":")
 }
 
-/// The name of a signature algorithm, as Go and cfssl write it.
+/// Returns the name that Go and cfssl use for a signature algorithm.
 fn signature_name(oid: &str) -> &str {
     match oid {
         "1.2.840.113549.1.1.5" => "SHA1WithRSA",

@@ -1,4 +1,4 @@
-//! Makes every certificate of a cluster.
+//! Generates the CA and all leaf certificates of a Weft cluster.
 //!
 //! | name | for | usable as |
 //! |---|---|---|
@@ -24,46 +24,46 @@ use crate::request::{CaOptions, CertRequest, Subject};
 use crate::serial::{NoRandomness, Serial};
 use crate::usage::{CLIENT_AUTH, SERVER_AUTH, Usages};
 
-/// Ten years.
+/// The default validity period: ten years.
 pub const EXPIRY: Duration = Duration::from_secs(87_600 * 3_600);
 
-/// What the certificates are for.
+/// The parameters of a cluster's certificates.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterSpec {
     /// Names and addresses of the store's members; localhost, 127.0.0.1 and `::1` are added.
     pub hosts: Vec<Host>,
     /// Algorithm and size of every key.
     pub key: KeySpec,
-    /// Time from not-before to not-after, for the CA and the others.
+    /// The validity period (not-before to not-after) of the CA and the leaf certificates.
     pub expiry: Duration,
 }
 
-/// Why the certificates cannot be made.
+/// An error from generating a cluster's certificates.
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterError {
     /// There is no host for the server certificate.
     #[error("no hosts: name at least one member of the store")]
     NoHosts,
-    /// A certificate cannot be made.
+    /// A certificate cannot be issued.
     #[error("{name}: {source}")]
     Issue {
-        /// The certificate.
+        /// The name of the certificate.
         name: &'static str,
-        /// What is wrong.
+        /// The underlying error.
         source: IssueError,
     },
-    /// A certificate of Kubernetes cannot be made.
+    /// A Kubernetes certificate cannot be issued.
     #[error("{name}: {source}")]
     Kubernetes {
-        /// The certificate.
+        /// The name of the certificate.
         name: String,
-        /// What is wrong.
+        /// The underlying error.
         source: IssueError,
     },
-    /// A key cannot be made.
+    /// A key cannot be generated.
     #[error(transparent)]
     Key(#[from] KeyError),
-    /// The operating system gives no random numbers.
+    /// The operating system's random number generator failed.
     #[error(transparent)]
     Random(#[from] NoRandomness),
 }
@@ -77,22 +77,22 @@ pub struct Identity {
     pub cert_pem: String,
     /// The key as PEM.
     pub key_pem: String,
-    /// What the operator should know.
+    /// Warnings to show to the operator.
     pub warnings: Vec<Warning>,
 }
 
 /// The names of the certificates that the CA signs.
 pub const LEAVES: [&str; 4] = ["server", "admin", "kube-proxy", "overlay"];
 
-/// The common name in the certificate of one of [`LEAVES`].
+/// Returns the common name (CN) for one of [`LEAVES`].
 pub fn common_name(leaf: &str) -> &str {
-    // Kubernetes takes the user from it.
+    // Kubernetes uses the CN as the user name.
     if leaf == "kube-proxy" { "system:kube-proxy" } else { leaf }
 }
 
 impl Identity {
-    /// The two files, key first: if only one is written, a key without a certificate does no harm, a
-    /// certificate without its key does.
+    /// Returns the key file and the certificate file. The key comes first in case only one file gets written:
+    /// a key without a certificate is harmless, but a certificate without its key is not.
     pub fn files(&self, dir: &Path) -> [File; 2] {
         let [cert, key] = file_names(self.name);
         [
@@ -102,23 +102,26 @@ impl Identity {
     }
 }
 
-/// The names of a certificate's two files: the certificate, then the key.
+/// Returns the names of the certificate file and the key file, in that order.
 pub fn file_names(name: &str) -> [String; 2] {
     [format!("{name}.pem"), format!("{name}-key.pem")]
 }
 
-/// Makes the CA.
+/// Generates a self-signed CA.
 ///
 /// # Errors
-/// When there are no random numbers, or the expiry is beyond the year 9999.
+/// Fails if the random number generator fails, or if the expiry is after the year 9999.
 pub fn make_ca(spec: &ClusterSpec, now: OffsetDateTime) -> Result<(Identity, Authority), ClusterError> {
     make_ca_called("Weft CA", spec, now)
 }
 
-/// The same with another common name. Where two CAs count for a while, each needs its own: a list of revoked certificates belongs to a name.
+/// Generates a self-signed CA with the given common name.
+///
+/// Two CAs that are trusted at the same time need different names, because a CRL identifies its issuer by
+/// name.
 ///
 /// # Errors
-/// As [`make_ca`].
+/// See [`make_ca`].
 pub fn make_ca_called(
     common_name: &str,
     spec: &ClusterSpec,
@@ -147,10 +150,10 @@ pub fn make_ca_called(
     Ok((identity, authority))
 }
 
-/// Makes the certificates that the CA signs, in the order of [`LEAVES`].
+/// Issues the leaf certificates, in the order of [`LEAVES`].
 ///
 /// # Errors
-/// When there are no hosts or no random numbers, or the CA cannot sign.
+/// Fails if `spec` has no hosts, the random number generator fails, or the CA cannot sign.
 pub fn make_leaves(
     spec: &ClusterSpec,
     ca: &Authority,
@@ -177,12 +180,12 @@ fn make_leaf(
     Ok(Identity { name, cert_pem: issued.cert_pem, key_pem, warnings: issued.warnings })
 }
 
-/// What stands in the certificate of one of [`LEAVES`], and what it may be used for.
+/// Returns the certificate request and the signing profile for one of [`LEAVES`].
 pub fn leaf(name: &str, spec: &ClusterSpec) -> (CertRequest, Profile) {
     let subject = Subject::common_name(common_name(name));
     let (subject, hosts, extended) = match name {
         "server" => (subject, server_hosts(&spec.hosts), vec![SERVER_AUTH, CLIENT_AUTH]),
-        // Kubernetes takes the group from O; its roles expect this name.
+        // Kubernetes uses the organization (O) as the group, and its built-in roles expect this group name.
         "admin" => {
             let subject = Subject { organization: Some("system:masters".to_owned()), ..subject };
             (subject, Vec::new(), vec![CLIENT_AUTH])
@@ -194,14 +197,15 @@ pub fn leaf(name: &str, spec: &ClusterSpec) -> (CertRequest, Profile) {
     (CertRequest { subject, hosts, key: spec.key, ca: None }, profile)
 }
 
-/// As [`leaf`], for a certificate that says which host it belongs to.
+/// Returns the request and profile of [`leaf`], with a URI added that identifies the certificate's host.
 pub fn leaf_of_host(name: &str, spec: &ClusterSpec, host: &HostIdentity) -> (CertRequest, Profile) {
     let (mut request, profile) = leaf(name, spec);
     request.hosts.push(Host::Uri(host.uri()));
     (request, profile)
 }
 
-/// Only RSA keys can encipher other keys (RFC 5480 section 3 and RFC 8410 section 5).
+/// Returns the key usages for a key type. Only RSA keys support key encipherment (RFC 5480 section 3 and RFC
+/// 8410 section 5).
 pub(crate) fn key_usages(key: KeySpec) -> Vec<KeyUsagePurpose> {
     match key {
         KeySpec::Rsa(_) => vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment],
@@ -209,7 +213,8 @@ pub(crate) fn key_usages(key: KeySpec) -> Vec<KeyUsagePurpose> {
     }
 }
 
-/// The hosts, and the names and addresses of the local machine, because a member often listens on 127.0.0.1 too.
+/// Returns `hosts` plus `localhost` and the loopback addresses, because a member often listens on 127.0.0.1
+/// too.
 fn server_hosts(hosts: &[Host]) -> Vec<Host> {
     let mut all = hosts.to_vec();
     for local in [

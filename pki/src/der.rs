@@ -34,18 +34,19 @@ impl<'a> Pkcs8<'a> {
         Some(Self { algorithm, key })
     }
 
-    /// The key as version 1 of PKCS #8, which every program reads.
+    /// Encodes the key as PKCS #8 version 1, which is universally supported.
     pub(crate) fn to_v1(self) -> Vec<u8> {
         let version = tlv(INTEGER, &[&[0]]);
         tlv(SEQUENCE, &[&version, self.algorithm, &tlv(OCTET_STRING, &[self.key])])
     }
 
-    /// An RSA key as PKCS #1, which PKCS #8 contains unchanged.
+    /// Encodes an RSA key as PKCS #1, which PKCS #8 contains unchanged.
     pub(crate) fn to_pkcs1(self) -> Vec<u8> {
         self.key.to_vec()
     }
 
-    /// An ECDSA key as SEC 1. The curve is added inside, because SEC 1 has no `AlgorithmIdentifier` that names it.
+    /// Encodes an ECDSA key as SEC 1. The curve is embedded in the key, because SEC 1 has no
+    /// `AlgorithmIdentifier` that names it.
     ///
     /// Layout: `SEQUENCE { INTEGER 1, OCTET STRING key, [0] curve, [1] public key }`.
     pub(crate) fn to_sec1(self) -> Option<Vec<u8>> {
@@ -67,12 +68,14 @@ impl<'a> Pkcs8<'a> {
     }
 }
 
-/// The content of the first element and what follows the element; `None` if it has another tag.
+/// Returns the content of the first element and the remaining input, or `None` if the element's tag is not
+/// `tag`.
 fn expect(der: &[u8], tag: u8) -> Option<(&[u8], &[u8])> {
     split(der).filter(|(found, _, _)| *found == tag).map(|(_, content, rest)| (content, rest))
 }
 
-/// Tag and content of the first element, and what follows it. Supports definite lengths below 64 KiB only.
+/// Returns the tag and content of the first element, and the remaining input. Supports only definite lengths
+/// below 64 KiB.
 fn split(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
     let (&[tag, first], rest) = der.split_first_chunk::<2>()?;
     let (length, rest) = match first {
@@ -91,7 +94,7 @@ fn split(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
     Some((tag, content, rest))
 }
 
-/// An element whose content is the given parts, one after the other.
+/// Encodes a DER element (tag, length, value) whose content is the concatenation of `parts`.
 ///
 /// # Panics
 /// When the content reaches 64 KiB. The largest key, RSA 8192, has less than 5 KiB.

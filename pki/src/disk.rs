@@ -12,10 +12,10 @@ use std::path::{Path, PathBuf};
 
 use weft_common::text;
 
-/// The size of the largest file that is read. A bundle of all public CAs has a quarter of it.
+/// The maximum size of an input file. A bundle of all public CAs is a quarter of this size.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
-/// Who may read a file.
+/// The permissions of a file to write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Access {
     /// Every user (0644, less the umask): certificates and requests.
@@ -27,15 +27,15 @@ pub enum Access {
 /// A file to write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct File {
-    /// Its path.
+    /// The destination path.
     pub path: PathBuf,
-    /// Its contents.
+    /// The file's contents.
     pub contents: String,
-    /// Who may read it.
+    /// The file's permissions.
     pub access: Access,
 }
 
-/// Why files cannot be read or written.
+/// An error from reading or writing files.
 #[derive(Debug, thiserror::Error)]
 pub enum DiskError {
     /// Files exist and may not be replaced; nothing was written.
@@ -44,7 +44,7 @@ pub enum DiskError {
         /// Every file that exists.
         paths: Vec<PathBuf>,
     },
-    /// The operating system refused an action.
+    /// An I/O operation failed.
     #[error("{}: cannot {action}: {source}", .path.display())]
     Io {
         /// The file or directory.
@@ -67,19 +67,21 @@ fn failed(path: &Path, action: &'static str) -> impl FnOnce(io::Error) -> DiskEr
     move |source| DiskError::Io { path, action, source }
 }
 
-/// Reads a file of up to 1 MiB. Text that is marked as UTF-16, or as UTF-8, comes as plain UTF-8.
+/// Reads a file of up to 1 MiB. Text with a UTF-16 or UTF-8 byte order mark (BOM) is converted to UTF-8
+/// without a BOM.
 ///
 /// # Errors
-/// When the file cannot be opened or read, or is larger.
+/// Fails if the file cannot be opened or read, or is larger than 1 MiB.
 pub fn read(path: &Path) -> Result<Vec<u8>, DiskError> {
     let file = StdFile::open(path).map_err(failed(path, "open it"))?;
     read_from(file, path)
 }
 
-/// Reads a stream as [`read`] does a file; `name` is its name in error texts.
+/// Reads a stream with the same size limit and conversion as [`read`]. `name` names the input in error
+/// messages.
 ///
 /// # Errors
-/// When the stream cannot be read, or is longer.
+/// Fails if the stream cannot be read, or is longer than 1 MiB.
 pub fn read_from(stream: impl Read, name: &Path) -> Result<Vec<u8>, DiskError> {
     let mut bytes = Vec::new();
     stream.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes).map_err(failed(name, "read it"))?;
@@ -89,12 +91,12 @@ pub fn read_from(stream: impl Read, name: &Path) -> Result<Vec<u8>, DiskError> {
     Ok(text::utf8(&bytes).into_owned())
 }
 
-/// The paths that exist; a dangling symbolic link counts.
+/// Returns the paths that exist, including dangling symbolic links.
 pub fn existing<'a>(paths: impl IntoIterator<Item = &'a Path>) -> Vec<PathBuf> {
     paths.into_iter().filter(|p| p.symlink_metadata().is_ok()).map(Path::to_owned).collect()
 }
 
-/// Creates a directory, and those above it, unless they exist.
+/// Creates a directory and any missing parents.
 ///
 /// # Errors
 /// When the operating system refuses, or the path is a file.
@@ -102,7 +104,7 @@ pub fn create_dir(path: &Path) -> Result<(), DiskError> {
     fs::create_dir_all(path).map_err(failed(path, "create the directory"))
 }
 
-/// Writes all files; none if one of them exists and `overwrite` is false.
+/// Writes all files. Writes nothing if one of them exists and `overwrite` is false.
 ///
 /// # Errors
 /// [`DiskError::Exists`] lists every file that exists. After another error no file is half-written.
@@ -118,7 +120,7 @@ pub fn write_all(files: &[File], overwrite: bool) -> Result<(), DiskError> {
     for (stage, file) in staged.iter().zip(files) {
         if let Err(error) = stage.place(&file.path, overwrite) {
             if !overwrite {
-                // None of these existed before, so the directory is then as it was.
+                // None of these files existed before, so removing them restores the directory.
                 for path in placed {
                     let _ = fs::remove_file(path);
                 }
@@ -158,8 +160,8 @@ impl Staged {
         Ok(staged)
     }
 
-    /// Creates the temporary file. Its first name may be taken by a file of a run that was killed: in a
-    /// container every run can have the same process id.
+    /// Creates the temporary file. It tries several names, because a killed run may have left a file behind,
+    /// and in a container every run can have the same process ID.
     fn create(dir: &Path, name: &str, mode: u32) -> Result<(StdFile, Self), DiskError> {
         const ATTEMPTS: u32 = 100;
         let mut attempt = 0;
@@ -168,12 +170,14 @@ impl Staged {
             match OpenOptions::new().write(true).create_new(true).mode(mode).open(&path) {
                 Ok(handle) => return Ok((handle, Self(path))),
                 Err(e) if e.kind() == ErrorKind::AlreadyExists && attempt < ATTEMPTS => attempt += 1,
-                // Named as the file that the caller wants; the temporary name means nothing to anybody.
+                // Report the destination path, because the temporary name means nothing to the user.
                 Err(e) => return Err(failed(&dir.join(name), "create it")(e)),
             }
         }
     }
 
+    /// Gives the file its final name. Without `overwrite` it uses a hard link, which fails atomically if
+    /// `path` exists.
     fn place(&self, path: &Path, overwrite: bool) -> Result<(), DiskError> {
         if overwrite {
             return fs::rename(&self.0, path).map_err(failed(path, "put it in place"));
@@ -183,9 +187,9 @@ impl Staged {
             Err(e) if e.kind() == ErrorKind::AlreadyExists => {
                 Err(DiskError::Exists { paths: vec![path.to_owned()] })
             }
-            // A file system without hard links, such as FAT. Renaming would replace a file, so check again that
-            // there is none. One that appears between the two calls is lost; such a file system offers nothing
-            // better.
+            // The file system has no hard links (FAT, for example). A rename would replace an existing file,
+            // so check again that there is none. A file that is created between the two calls is lost, which
+            // cannot be avoided on such a file system.
             Err(_) if path.symlink_metadata().is_err() => {
                 fs::rename(&self.0, path).map_err(failed(path, "put it in place"))
             }
@@ -196,7 +200,7 @@ impl Staged {
 
 impl Drop for Staged {
     fn drop(&mut self) {
-        // Fails after a rename, when the name is gone already.
+        // The removal fails harmlessly if the file has been renamed.
         let _ = fs::remove_file(&self.0);
     }
 }

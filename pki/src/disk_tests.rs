@@ -71,7 +71,7 @@ fn a_file_that_appears_in_between_is_kept_and_the_others_are_taken_back() {
     drop(staged);
     assert_eq!(fs::read_to_string(path("a")).unwrap(), "other");
     assert_eq!(names(dir.path()), ["a"]);
-    // The same name twice in one batch is such a case, seen from outside.
+    // A duplicate name in one batch causes the same conflict through the public API.
     let twice = [file(path("b"), "1", Access::Public), file(path("b"), "2", Access::Public)];
     assert!(write_all(&twice, false).is_err());
     assert_eq!(names(dir.path()), ["a"]);

@@ -1,8 +1,8 @@
-//! Decides which kind of subject alternative name a host of a request is: IP address, e-mail address, URI or
-//! DNS name.
+//! Classifies each host in a certificate request as one type of subject alternative name (SAN): IP address,
+//! e-mail address, URI or DNS name.
 //!
-//! As in cfssl (`csr.Generate`), what is none of the first three is a DNS name. cfssl accepts any text as one;
-//! here a name that no verifier can match is an error.
+//! As in cfssl (`csr.Generate`), a host that is none of the first three is a DNS name. cfssl accepts any text
+//! as a DNS name, but this module rejects names that no verifier can match.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -35,18 +35,18 @@ impl fmt::Display for Host {
 pub struct HostError {
     /// The string.
     pub host: String,
-    /// What is wrong with it.
+    /// The reason why the string is invalid.
     pub why: HostProblem,
 }
 
-/// What is wrong with a host.
+/// The reason why a host is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HostProblem {
     /// The string is empty.
     #[error("it is empty")]
     Empty,
-    /// The string contains a blank or a control character.
-    #[error("it contains a blank or a control character")]
+    /// The string contains whitespace or a control character.
+    #[error("it contains whitespace or a control character")]
     Blank,
     /// The string is not ASCII.
     #[error("it is not ASCII; write an international name in its xn-- form")]
@@ -54,7 +54,7 @@ pub enum HostProblem {
     /// The string consists of numbers and dots, but is not an address.
     #[error("it looks like an IP address, but is not a valid one")]
     BadAddress,
-    /// Not an IPv6 address is in brackets, or not only that.
+    /// The brackets do not contain an IPv6 address, or other text follows them.
     #[error("only an IPv6 address can be in brackets, and a host has no port")]
     Brackets,
     /// The string contains a colon: a port, or a URI without `://`.
@@ -83,8 +83,8 @@ pub enum HostProblem {
         /// The label.
         label: String,
     },
-    /// A `*` that is not the whole first label, or has no other label behind it.
-    #[error("a * may stand only for the whole first part, as in *.example.org")]
+    /// A `*` is not the entire first label, or no other label follows it.
+    #[error("a * must be the entire first label, as in *.example.org")]
     Wildcard,
 }
 
@@ -108,7 +108,8 @@ fn classify(text: &str) -> Result<Host, HostProblem> {
     if !text.is_ascii() {
         return Err(HostProblem::NotAscii);
     }
-    // Also as URLs have it, so that people can copy it from there. No certificate has a zone.
+    // Accept the bracketed form too, so that users can copy an address from a URL. The IPv6 zone is dropped,
+    // because certificates cannot hold one.
     if let Some(ip) = weft_common::url::ip(text) {
         // As in Go, ::ffff:10.0.0.1 becomes 10.0.0.1, because verifiers compare the bytes of addresses.
         return Ok(Host::Ip(ip.to_canonical()));

@@ -1,14 +1,17 @@
-//! Whose a certificate is, and how it is named when it is revoked.
+//! Identifies the host and the key of a certificate, and defines the identifiers by which certificates are
+//! revoked.
 //!
-//! A host of `cli cluster` has a random [`HostId`], which outlives its name, its addresses and its certificates. Each of its
-//! certificates has it in a subject alternative name:
+//! Each host that `cli cluster` manages has a random [`HostId`], which stays the same when its name,
+//! addresses or certificates change. Every certificate of the host carries the ID in a subject alternative
+//! name (SAN):
 //!
 //! | URI | certificate of |
 //! |---|---|
-//! | `weft://host/ID` | a host with a member of the store |
-//! | `weft://node/ID?address=192.0.2.7&address=...` | a node, which the store allows only what overlayd needs |
+//! | `weft://host/ID` | a host that runs a store member |
+//! | `weft://node/ID?address=192.0.2.7&address=...` | a worker host, whose store access is limited to what overlayd needs |
 //!
-//! A node's addresses are not names of their own, because a certificate with those is valid for a member at that address.
+//! A worker host's addresses are not separate IP SANs, because those would make the certificate valid for a
+//! store member at these addresses.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -25,24 +28,25 @@ use crate::x509;
 
 const SCHEME: &str = "weft://";
 
-/// Why an identity cannot be read.
+/// An error from parsing an identity.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IdentityError {
-    /// The bytes are no certificate.
+    /// The input is not a certificate.
     #[error("it is not a readable certificate")]
     Certificate,
-    /// A URI of Weft's that this release does not know. It may limit the certificate, so it cannot be ignored.
+    /// The certificate has a `weft://` URI that this release does not recognize. The URI may restrict the
+    /// certificate, so it cannot be ignored.
     #[error("it has the identity {0:?}, which this release does not know")]
     Uri(String),
     /// The certificate names several hosts.
     #[error("it has the identities of several hosts")]
     Several,
-    /// A text that is no id, hash or revocation.
+    /// A string is not a valid host ID, key hash or revocation.
     #[error("{text:?} is not {expected}")]
     Text {
         /// The text.
         text: String,
-        /// What it should be.
+        /// A description of the expected format.
         expected: &'static str,
     },
 }
@@ -52,20 +56,20 @@ pub enum IdentityError {
 pub struct HostId([u8; 16]);
 
 impl HostId {
-    /// An id that no other host has.
+    /// Generates a unique random ID.
     ///
     /// # Errors
-    /// The operating system gives no random numbers.
+    /// Fails if the operating system's random number generator fails.
     pub fn random() -> Result<HostId, NoRandomness> {
         crate::serial::random_bytes().map(HostId)
     }
 
-    /// The id with these bytes.
+    /// Creates an ID from its bytes.
     pub const fn from_bytes(bytes: [u8; 16]) -> HostId {
         HostId(bytes)
     }
 
-    /// Its bytes.
+    /// Returns the bytes of the ID.
     pub const fn as_bytes(&self) -> &[u8; 16] {
         &self.0
     }
@@ -75,28 +79,29 @@ impl HostId {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyHash([u8; 32]);
 
-/// The certificates that a store is to refuse: those that exist, and those that are issued later.
+/// A set of certificates that the store must reject, including matching certificates that are issued later.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Revocation {
-    /// All of a host.
+    /// All certificates of a host.
     Host(HostId),
-    /// All for a key.
+    /// All certificates for a public key.
     Key(KeyHash),
 }
 
-/// What the certificates of a host say about it.
+/// The identity that a host's certificates carry in their `weft://` URI.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostIdentity {
-    /// Which host it is.
+    /// The ID of the host.
     pub id: HostId,
-    /// Whether it has no member of the store, and may only do what overlayd needs.
+    /// Whether this is a worker host, which runs no store member and has only the permissions that overlayd
+    /// needs.
     pub is_node: bool,
-    /// The addresses that a node may advertise in its lease. Certificates of other hosts have none.
+    /// The addresses that a worker host may advertise in its lease. The list is empty for other hosts.
     pub addresses: Vec<IpAddr>,
 }
 
 impl HostIdentity {
-    /// The subject alternative name that says it.
+    /// Returns the URI SAN that encodes this identity.
     pub fn uri(&self) -> String {
         if !self.is_node {
             return format!("{SCHEME}host/{}", self.id);
@@ -106,7 +111,7 @@ impl HostIdentity {
         format!("{SCHEME}node/{}{}{query}", self.id, if query.is_empty() { "" } else { "?" })
     }
 
-    /// Reads what stands behind the scheme.
+    /// Parses the part of the URI after `weft://`.
     fn parse(text: &str) -> Option<HostIdentity> {
         if let Some(id) = text.strip_prefix("host/") {
             return Some(HostIdentity { id: id.parse().ok()?, is_node: false, addresses: Vec::new() });
@@ -119,12 +124,12 @@ impl HostIdentity {
     }
 }
 
-/// Whose a certificate is. Whether it is valid is not checked here.
+/// The key and the host that a certificate belongs to. Parsing it does not verify the certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertificateIdentity {
-    /// Its key.
+    /// The hash of the certificate's public key.
     pub key: KeyHash,
-    /// Its host, if it names one.
+    /// The certificate's host, if it names one.
     pub host: Option<HostIdentity>,
 }
 
@@ -158,7 +163,8 @@ impl CertificateIdentity {
         Ok(CertificateIdentity { key: KeyHash(key), host })
     }
 
-    /// The revocations that apply to it: that of its key, and that of its host.
+    /// Returns the revocations that would match this certificate: one for its key, and one for its host if it
+    /// names one.
     pub fn revocations(&self) -> impl Iterator<Item = Revocation> + use<> {
         let host = self.host.as_ref().map(|host| Revocation::Host(host.id));
         std::iter::once(Revocation::Key(self.key)).chain(host)
@@ -169,7 +175,7 @@ fn write_hex(bytes: &[u8], f: &mut fmt::Formatter<'_>) -> fmt::Result {
     bytes.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
 }
 
-/// Lower case only, so that each value has one spelling.
+/// Parses hexadecimal digits. Accepts only lowercase, so that each value has exactly one representation.
 fn read_hex<const N: usize>(text: &str) -> Option<[u8; N]> {
     if text.len() != 2 * N || !text.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f')) {
         return None;
@@ -267,7 +273,8 @@ mod tests {
     const KEY: KeySpec = KeySpec::Ecdsa(Curve::P256);
     const ID: HostId = HostId([0xab; 16]);
 
-    /// Reads a new certificate for `key`, which has the identity of `host` and these URIs besides.
+    /// Issues a certificate for `key` with the identity of `host` and the additional `uris`, and parses its
+    /// identity.
     fn issued(
         key: &PrivateKey,
         host: Option<&HostIdentity>,

@@ -1,8 +1,10 @@
-//! Reads cfssl's JSON files; every error names the file and the field.
+//! Provides typed access to the fields of cfssl's JSON files, for the `request` and `profile` parsers. Every
+//! error names the file and the field.
 //!
-//! As in Go's decoder, the case of field names does not matter, and `null` counts as absent. cfssl says nothing of an unknown
-//! field. Here it is noted, because a mistyped `host` gives a certificate without names. Fields that start with `_` or `//` are
-//! comments.
+//! As in Go's decoder, field names are case-insensitive and `null` is treated as absent. cfssl silently
+//! ignores unknown fields. This module records a warning (a "note") for them, because a typo such as `host`
+//! for `hosts` produces a certificate without subject alternative names. Fields that start with `_` or `//`
+//! are comments.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -14,7 +16,7 @@ use weft_common::text::{self, NOT_UTF8, NotText};
 use crate::duration::{self, DurationError};
 use crate::host::{Host, HostError};
 
-/// Why an input file cannot be used.
+/// An error or a warning about a JSON input file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InputError {
     /// The file is not JSON.
@@ -22,9 +24,9 @@ pub enum InputError {
     Syntax {
         /// The file, as the caller named it.
         file: String,
-        /// Line, from 1.
+        /// The 1-based line number.
         line: usize,
-        /// Column, from 1.
+        /// The 1-based column number.
         column: usize,
         /// The parser's message.
         why: String,
@@ -36,26 +38,26 @@ pub enum InputError {
         file: String,
         /// The field, such as `names[0].C`; or `the whole file`.
         field: String,
-        /// What is wrong with it.
+        /// The reason why the field is invalid.
         problem: Problem,
     },
 }
 
-/// What is wrong with a field.
+/// The reason why a field is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Problem {
-    /// The value has another JSON type.
+    /// The value has the wrong JSON type.
     #[error("expected {expected}, found {found}")]
     WrongType {
         /// The type that the field needs.
         expected: &'static str,
-        /// The type that it has.
+        /// The actual type.
         found: &'static str,
     },
     /// A required field is missing.
     #[error("missing; {hint}")]
     Missing {
-        /// What to write.
+        /// Advice on which value to set.
         hint: &'static str,
     },
     /// There is no such field.
@@ -67,7 +69,7 @@ pub enum Problem {
     /// cfssl supports the field, this library does not.
     #[error("not supported; remove it{hint}")]
     Unsupported {
-        /// More advice, or nothing.
+        /// Additional advice, which may be empty.
         hint: &'static str,
     },
     /// The value is not a duration.
@@ -96,23 +98,23 @@ pub enum Problem {
         /// The profiles in the file.
         known: Vec<String>,
     },
-    /// There is no such key algorithm here.
+    /// The key algorithm is not supported.
     #[error("unknown key algorithm {algorithm:?}: use rsa, ecdsa or ed25519")]
     KeyAlgorithm {
         /// The name given.
         algorithm: String,
     },
-    /// The algorithm has no such size here.
+    /// The key size is not supported for this algorithm.
     #[error("{algorithm} keys cannot have {size} bits: use {sizes}")]
     KeySize {
         /// The algorithm.
         algorithm: &'static str,
         /// The size given.
         size: u64,
-        /// The sizes that it has.
+        /// The supported sizes.
         sizes: &'static str,
     },
-    /// The text cannot be part of a name.
+    /// A subject attribute contains a control character.
     #[error("contains a control character")]
     Control,
     /// The text is not an e-mail address.
@@ -132,16 +134,16 @@ pub enum Problem {
     Range {
         /// The number given.
         value: u64,
-        /// The largest possible.
+        /// The maximum value.
         max: u64,
     },
     /// `pathlen` and `pathlenzero` contradict each other.
-    #[error("this says that the path length is 0, but another one is given")]
+    #[error("sets the path length to 0, but a non-zero path length is also given")]
     PathLength,
     /// Only the request of a CA may have this section.
     #[error("only a CA has this section: use -initca, or remove it")]
     OnlyForCa,
-    /// The certificate would have expired before it is made.
+    /// The certificate would already be expired when it is issued.
     #[error("must be shorter than the expiry, or the certificate would have expired already")]
     BackdateTooLong,
 }
@@ -154,10 +156,10 @@ fn profiles(known: &[String]) -> String {
     }
 }
 
-/// What a file says that has no effect.
+/// Warnings about settings in a file that have no effect.
 pub(crate) type Notes = RefCell<Vec<InputError>>;
 
-/// What was read, if nothing in the file is without effect.
+/// Returns the parsed value, or the first note as an error if there are any notes.
 pub(crate) fn strictly<T>((read, notes): (T, Vec<InputError>)) -> Result<T, InputError> {
     notes.into_iter().next().map_or(Ok(read), Err)
 }
@@ -174,7 +176,7 @@ pub(crate) struct KnownFields {
 }
 
 impl KnownFields {
-    /// Only fields that are read.
+    /// Creates a field list that has no ignored or unsupported fields.
     pub(crate) const fn only(known: &'static [&'static str]) -> KnownFields {
         KnownFields { known, without_effect: &[], unsupported: &[] }
     }
@@ -208,7 +210,8 @@ pub(crate) fn parse(file: &str, bytes: &[u8]) -> Result<Value, InputError> {
         } else if rest.starts_with(['“', '”', '„', '‘', '’']) {
             "this is a typographic quotation mark, as on web pages: replace it with \""
         } else {
-            // serde_json appends the position to its message; this error has it in front already.
+            // serde_json appends the position to its message. Strip it, because `InputError` already prints
+            // it.
             message.split(" at line ").next().unwrap_or_default()
         };
         syntax(e.line(), e.column(), why)
@@ -216,7 +219,7 @@ pub(crate) fn parse(file: &str, bytes: &[u8]) -> Result<Value, InputError> {
 }
 
 impl<'a> InputObject<'a> {
-    /// The file's outermost object. Fields that are not among `fields` are noted.
+    /// Returns the file's top-level object. Records a note for each field that is not in `fields`.
     pub(crate) fn root(
         file: &'a str,
         value: &'a Value,
@@ -260,12 +263,12 @@ impl<'a> InputObject<'a> {
         Ok(object)
     }
 
-    /// An error about the field `name` of this object.
+    /// Creates an error about the field `name` of this object.
     pub(crate) fn error(&self, name: &str, problem: Problem) -> InputError {
         InputError::Field { file: self.file.to_owned(), field: self.field(name), problem }
     }
 
-    /// Notes that the field `name` of this object has no effect.
+    /// Records a warning that the field `name` of this object has no effect.
     pub(crate) fn note(&self, name: &str, problem: Problem) {
         self.notes.borrow_mut().push(self.error(name, problem));
     }
@@ -274,7 +277,8 @@ impl<'a> InputObject<'a> {
         if self.path.is_empty() { name.to_owned() } else { format!("{}.{name}", self.path) }
     }
 
-    /// The field's value. An exact match of the name has precedence over one in another case; `null` is absent.
+    /// Returns the field's value, treating `null` as absent. An exact match of the name takes precedence over
+    /// a case-insensitive one.
     fn get(&self, name: &str) -> Option<&'a Value> {
         self.map
             .get(name)
@@ -286,7 +290,8 @@ impl<'a> InputObject<'a> {
         self.error(name, Problem::WrongType { expected, found: type_name(found) })
     }
 
-    /// A string; `None` if it is absent or empty, which is the same in Go.
+    /// Reads a string field. Returns `None` if it is absent or empty, because Go does not distinguish the
+    /// two.
     pub(crate) fn string(&self, name: &str) -> Result<Option<&'a str>, InputError> {
         match self.get(name) {
             None => Ok(None),
@@ -295,7 +300,7 @@ impl<'a> InputObject<'a> {
         }
     }
 
-    /// A boolean, false when absent.
+    /// Reads a boolean field, which defaults to false.
     pub(crate) fn bool(&self, name: &str) -> Result<bool, InputError> {
         match self.get(name) {
             None => Ok(false),
@@ -304,25 +309,25 @@ impl<'a> InputObject<'a> {
         }
     }
 
-    /// A whole number from 0, 0 when absent.
+    /// Reads a non-negative integer field, which defaults to 0.
     pub(crate) fn number(&self, name: &str) -> Result<u64, InputError> {
         match self.get(name) {
             None => Ok(0),
             Some(value) => value.as_u64().ok_or_else(|| {
                 let found = if value.is_number() { "another number" } else { type_name(value) };
-                self.error(name, Problem::WrongType { expected: "a whole number from 0", found })
+                self.error(name, Problem::WrongType { expected: "a non-negative integer", found })
             }),
         }
     }
 
-    /// A duration; absent and empty are `None`.
+    /// Reads a duration field. Returns `None` if it is absent or empty.
     pub(crate) fn duration(&self, name: &str) -> Result<Option<Duration>, InputError> {
         self.string(name)?
             .map(|text| duration::parse(text).map_err(|e| self.error(name, e.into())))
             .transpose()
     }
 
-    /// A list of strings, empty when absent.
+    /// Reads a list of strings, which defaults to empty.
     pub(crate) fn strings(&self, name: &str) -> Result<Vec<&'a str>, InputError> {
         let mut strings = Vec::new();
         for (index, value) in self.list(name, "a list of strings")?.iter().enumerate() {
@@ -334,7 +339,7 @@ impl<'a> InputObject<'a> {
         Ok(strings)
     }
 
-    /// A list of hosts without the empty ones, empty when absent.
+    /// Reads a list of hosts, which defaults to empty. Empty strings are skipped.
     pub(crate) fn hosts(&self, name: &str) -> Result<Vec<Host>, InputError> {
         let texts = self.strings(name)?.into_iter().enumerate().filter(|(_, text)| !text.is_empty());
         texts
@@ -352,7 +357,7 @@ impl<'a> InputObject<'a> {
         }
     }
 
-    /// An object inside this one.
+    /// Reads a nested object.
     pub(crate) fn object(
         &self,
         name: &str,
@@ -363,7 +368,7 @@ impl<'a> InputObject<'a> {
             .transpose()
     }
 
-    /// A list of objects, empty when absent.
+    /// Reads a list of objects, which defaults to empty.
     pub(crate) fn objects(
         &self,
         name: &str,
@@ -378,7 +383,7 @@ impl<'a> InputObject<'a> {
             .collect()
     }
 
-    /// The objects in an object whose field names the user has chosen, with their names.
+    /// Reads a map from user-defined names to objects, such as `profiles`.
     pub(crate) fn named_objects(
         &self,
         name: &str,

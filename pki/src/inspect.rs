@@ -1,4 +1,5 @@
-//! Reads certificates, private keys and signing requests, and describes them.
+//! Parses certificates, private keys and signing requests into summaries for display, as in
+//! `cli pki inspect`.
 
 use rustls_pki_types::pem::{PemObject, SectionKind};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
@@ -15,7 +16,7 @@ use crate::request_like::request_like;
 use crate::usage;
 use crate::x509;
 
-/// What a PEM block holds.
+/// The parsed contents of one PEM block.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub enum Item {
@@ -36,7 +37,7 @@ pub struct Certificate {
     pub issuer: String,
     /// The serial number in hexadecimal.
     pub serial: String,
-    /// Subject alternative names, each with its kind in front, such as `DNS:`.
+    /// Subject alternative names, each with a type prefix such as `DNS:`.
     pub names: Vec<String>,
     /// Key usages and extended key usages, by cfssl's names.
     pub usages: Vec<String>,
@@ -45,11 +46,11 @@ pub struct Certificate {
     /// How many CAs may follow below this one, if that is limited.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub path_length: Option<u32>,
-    /// First moment of validity, RFC 3339.
+    /// The start of the validity period, in RFC 3339 format.
     pub not_before: String,
-    /// Last moment of validity, RFC 3339.
+    /// The end of the validity period, in RFC 3339 format.
     pub not_after: String,
-    /// Whole days until then; negative after it has expired.
+    /// The number of full days until `not_after`. It is negative for an expired certificate.
     pub days_left: i64,
     /// Whether it is valid at the given time.
     pub status: Status,
@@ -70,11 +71,11 @@ pub struct Certificate {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Status {
-    /// It is valid.
+    /// The certificate is within its validity period.
     Valid,
-    /// It has expired.
+    /// The certificate has expired.
     Expired,
-    /// It is not valid yet.
+    /// The certificate is not valid yet.
     NotYetValid,
 }
 
@@ -92,7 +93,7 @@ pub struct Key {
 pub struct Request {
     /// The subject's name.
     pub subject: String,
-    /// Subject alternative names, each with its kind in front, such as `DNS:`.
+    /// Subject alternative names, each with a type prefix such as `DNS:`.
     pub names: Vec<String>,
     /// Algorithm and size of the key.
     pub key: String,
@@ -102,7 +103,7 @@ pub struct Request {
     public_key: Vec<u8>,
 }
 
-/// Why a file cannot be described.
+/// An error from inspecting a file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InspectError {
     /// The file has no certificate, key or request.
@@ -116,7 +117,7 @@ pub enum InspectError {
     Damaged {
         /// The file, as the caller named it.
         file: String,
-        /// The number of the block, from 1.
+        /// The 1-based index of the block.
         number: usize,
         /// The parser's message.
         why: String,
@@ -127,7 +128,8 @@ pub enum InspectError {
 }
 
 impl Certificate {
-    /// The request for another certificate like this one, if there can be one.
+    /// Returns cfssl CSR JSON that requests an equivalent certificate, or `None` if that format cannot
+    /// express this certificate.
     pub fn request(&self) -> Option<String> {
         request_like(&self.der)
     }
@@ -137,7 +139,8 @@ impl Certificate {
         self.public_key == key.public_key
     }
 
-    /// Whether `issuer` has the issuer's name and its key made the signature.
+    /// Returns whether the subject of `issuer` matches this certificate's issuer name and its key verifies
+    /// the signature.
     pub fn signed_by(&self, issuer: &Certificate) -> bool {
         match (x509::certificate(&self.der), x509::certificate(&issuer.der)) {
             (Ok(cert), Ok(issuer)) => x509::signed_by(&cert, &issuer),
@@ -153,7 +156,7 @@ impl Request {
     }
 }
 
-/// Reads all blocks of a PEM file, or one certificate in DER; `file` is its name in error texts.
+/// Parses all blocks of a PEM file, or a single DER certificate. `file` names the input in error messages.
 ///
 /// # Errors
 /// When there is no certificate, key or request in it, or a block is damaged.
@@ -187,7 +190,8 @@ pub fn parse(file: &str, bytes: &[u8], now: OffsetDateTime) -> Result<Vec<Item>,
         }
     }
     if items.is_empty() {
-        // The PEM reader skips encrypted keys; the error must name one instead of saying that there is nothing.
+        // The PEM reader skips encrypted keys. Report an encrypted key instead of claiming that the file
+        // contains nothing.
         if let Err(error @ KeyError::Encrypted { .. }) = PrivateKey::from_pem(file, bytes) {
             return Err(error.into());
         }

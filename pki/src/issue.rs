@@ -1,5 +1,5 @@
-//! Issues a certificate from a request, a profile, an issuer, a time and a serial number. Reads no clock and no file. The errors are in
-//! `error`.
+//! Issues a certificate from a request, a profile, an issuer, a time and a serial number. This module reads
+//! neither the clock nor any file. Its error types are in the `error` submodule.
 //!
 //! The contents follow cfssl's `signer` package: not-before is the time rounded to the minute and backdated,
 //! there is always a subject key identifier, basic constraints and key usage are critical, and the names are in
@@ -33,13 +33,13 @@ pub use error::{IssueError, Warning};
 pub struct Issued {
     /// The certificate as PEM.
     pub cert_pem: String,
-    /// Its signing request as PEM.
+    /// The certificate's signing request as PEM.
     pub csr_pem: String,
-    /// The caller should print these.
+    /// Warnings that the caller should print.
     pub warnings: Vec<Warning>,
 }
 
-/// A CA that can sign: its checked certificate and the key that belongs to it.
+/// A CA that can sign, consisting of a validated CA certificate and its private key.
 #[derive(Debug)]
 pub struct Authority {
     pub(crate) file: String,
@@ -53,7 +53,8 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// Reads a CA's certificate and key; of a bundle, the first certificate. The file names are for error texts.
+    /// Loads a CA from its certificate and key. If `cert_pem` is a bundle, the first certificate is used. The
+    /// file names are only used in error messages.
     ///
     /// # Errors
     /// When the certificate cannot be read, is not a CA's, or is not valid at `now`; when the key cannot be
@@ -112,10 +113,10 @@ impl Authority {
         })
     }
 
-    /// Makes a certificate for the public key of `key`.
+    /// Issues a certificate for the public key of `key`.
     ///
     /// # Errors
-    /// When this CA cannot grant the profile, or the new certificate is wrong.
+    /// Fails if this CA cannot sign with the profile, or if the new certificate fails verification.
     pub fn issue(
         &self,
         request: &CertRequest,
@@ -130,10 +131,11 @@ impl Authority {
         Ok(Issued { cert_pem, csr_pem: csr(request, key)?, warnings })
     }
 
-    /// Makes a certificate for a signing request, with the request's subject, key and hosts.
+    /// Issues a certificate for a signing request, with the request's subject, key and hosts.
     ///
     /// # Errors
-    /// As [`Authority::issue`]; and when the request is for a CA, which the profile does not grant.
+    /// Fails like [`Authority::issue`], and also if the request asks for a CA certificate but the profile
+    /// does not allow one.
     pub fn sign(
         &self,
         request: &SigningRequest,
@@ -149,11 +151,11 @@ impl Authority {
         Ok(Issued { cert_pem, csr_pem: request.pem.clone(), warnings })
     }
 
-    /// Makes a certificate for the key of a signing request, with the subject and hosts of `request`. The key's owner does not get to
-    /// choose those.
+    /// Issues a certificate for the public key in the signing request `key`. The subject and hosts come from
+    /// `request`, so the key's owner cannot choose them.
     ///
     /// # Errors
-    /// As [`Authority::issue`].
+    /// See [`Authority::issue`].
     pub fn issue_for(
         &self,
         key: &SigningRequest,
@@ -195,10 +197,10 @@ impl Authority {
     }
 }
 
-/// Makes a self-signed server certificate, for tests. [`self_signed`] makes a CA's.
+/// Issues a self-signed server certificate, for tests. Use [`self_signed`] for a CA certificate.
 ///
 /// # Errors
-/// When the profile grants nothing, or the new certificate is wrong.
+/// Fails if the profile has no usages, or if the new certificate fails verification.
 pub fn self_signed_server(
     request: &CertRequest,
     profile: &Profile,
@@ -213,10 +215,10 @@ pub fn self_signed_server(
     Ok(Issued { cert_pem: to_pem("CERTIFICATE", cert.der()), csr_pem: csr(request, key)?, warnings })
 }
 
-/// Makes a CA's own certificate, which `key` itself signs.
+/// Issues a CA certificate that is self-signed with `key`.
 ///
 /// # Errors
-/// When the expiry is out of range, or the new certificate is wrong.
+/// Fails if the expiry is out of range, or if the new certificate fails verification.
 pub fn self_signed(
     request: &CertRequest,
     key: &PrivateKey,
@@ -235,7 +237,7 @@ pub fn self_signed(
     Ok(Issued { cert_pem: to_pem("CERTIFICATE", cert.der()), csr_pem: csr(request, key)?, warnings })
 }
 
-/// The first certificate of a PEM file.
+/// Returns the first certificate of a PEM file.
 pub(crate) fn first_certificate(file: &str, pem: &[u8]) -> Result<CertificateDer<'static>, IssueError> {
     CertificateDer::from_pem_slice(pem).map_err(|e| match e {
         pem::Error::NoItemsFound => IssueError::NoCertificate { file: file.to_owned() },
@@ -250,7 +252,7 @@ fn params(subject: DistinguishedName, serial: Serial) -> CertificateParams {
     params
 }
 
-/// The parameters of a certificate with what the profile grants.
+/// Builds the certificate parameters, taking the validity period, usages and constraints from the profile.
 fn granted(
     subject: DistinguishedName,
     hosts: &[Host],
@@ -272,15 +274,16 @@ fn granted(
 }
 
 fn no_hosts(params: &CertificateParams, profile: &Profile) -> Option<Warning> {
-    // In a CA the usage limits what it may sign.
+    // A CA needs no hosts: in a CA certificate, "server auth" only restricts what the CA may sign.
     let is_server = profile.ca.is_none() && profile.usages.extended.contains(&SERVER_AUTH);
     (params.subject_alt_names.is_empty() && is_server).then_some(Warning::NoHosts)
 }
 
-/// The signing request as PEM. As in cfssl it has only the name, the hosts and, for a CA, basic constraints.
+/// Creates a PEM-encoded signing request. As in cfssl, it contains only the subject, the hosts and, for a CA,
+/// the basic constraints.
 ///
 /// # Errors
-/// When it cannot be written.
+/// Fails if the request cannot be encoded.
 pub fn csr(request: &CertRequest, key: &PrivateKey) -> Result<String, IssueError> {
     let mut params = CertificateParams::default();
     params.distinguished_name = request.subject.to_distinguished_name();
@@ -291,7 +294,8 @@ pub fn csr(request: &CertRequest, key: &PrivateKey) -> Result<String, IssueError
     Ok(to_pem("CERTIFICATE REQUEST", params.serialize_request(key.pair())?.der()))
 }
 
-/// Not-before is the time, rounded to the minute, less the backdating; not-after is not-before plus the expiry.
+/// Returns not-before and not-after. Not-before is `now`, rounded to the minute, minus `backdate`. Not-after
+/// is not-before plus `expiry`.
 pub(crate) fn validity(
     backdate: std::time::Duration,
     expiry: std::time::Duration,
@@ -299,7 +303,8 @@ pub(crate) fn validity(
 ) -> Result<(OffsetDateTime, OffsetDateTime), IssueError> {
     let minute_s = (now.unix_timestamp() + 30).div_euclid(60) * 60;
     let rounded = OffsetDateTime::from_unix_timestamp(minute_s).map_err(|_| IssueError::ExpiryTooLong)?;
-    // Both are below 292 years, so they fit. X.509 has whole seconds only.
+    // Both durations are below 292 years, so they fit in an `i64`. X.509 times have a resolution of one
+    // second.
     let span =
         |d: std::time::Duration| time::Duration::seconds(i64::try_from(d.as_secs()).unwrap_or(i64::MAX));
     let not_before = rounded.checked_sub(span(backdate)).ok_or(IssueError::ExpiryTooLong)?;
@@ -307,7 +312,7 @@ pub(crate) fn validity(
     Ok((not_before, not_after))
 }
 
-/// The subject alternative names in Go's order: DNS names, e-mail addresses, IP addresses, URIs. Duplicates are
+/// Returns the subject alternative names in Go's order: DNS names, e-mail addresses, IP addresses, URIs. Duplicates are
 /// removed.
 fn alt_names(hosts: &[Host]) -> Result<Vec<SanType>, IssueError> {
     let mut sorted: Vec<&Host> = Vec::new();

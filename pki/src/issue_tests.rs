@@ -76,7 +76,7 @@ fn a_certificate_holds_what_was_asked_for() {
     read(&issued.cert_pem, |cert| {
         let names = cert.subject_alternative_name().unwrap().unwrap();
         let names: Vec<_> = names.value.general_names.iter().map(ToString::to_string).collect();
-        assert_eq!(names.len(), 5, "a host given twice is there once: {names:?}");
+        assert_eq!(names.len(), 5, "duplicate hosts are removed: {names:?}");
         assert!(names[0].contains("b.example") && names[1].contains("a.example"), "{names:?}");
         assert!(names[2].contains("ops@") && names[4].contains("spiffe"), "Go's order: {names:?}");
         assert_eq!(cert.raw_serial(), [9; 20]);
@@ -92,7 +92,7 @@ fn a_certificate_holds_what_was_asked_for() {
             ParsedExtension::AuthorityKeyIdentifier(aki) => aki.key_identifier.clone(),
             _ => None,
         });
-        assert_eq!(format!("{aki:?}"), ca_ski, "the CA's key is named as the CA names it");
+        assert_eq!(format!("{aki:?}"), ca_ski, "the authority key ID must equal the CA's subject key ID");
         let crl = cert
             .extensions()
             .iter()
@@ -236,7 +236,8 @@ fn what_is_no_key_is_told_apart() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(40))]
 
-    /// Whatever the subject says, the CA's name comes out unchanged below it: `check` refuses anything else.
+    /// For any subject, the issuer name in an issued certificate equals the CA's subject. Otherwise `check`
+    /// would fail.
     #[test]
     fn any_subject_can_be_a_ca(cn in "\\PC{1,40}", o in proptest::option::of("\\PC{1,40}"), serial in any::<[u8; 20]>()) {
         let subject = Subject { organization: o, ..Subject::common_name(&cn) };

@@ -1,4 +1,5 @@
-//! Makes private keys, reads them from the usual PEM formats, and writes them in cfssl's.
+//! Generates private keys, reads them from the common PEM formats, and writes them in the formats that cfssl
+//! uses.
 
 use std::fmt;
 
@@ -13,7 +14,7 @@ use x509_parser::x509::SubjectPublicKeyInfo;
 
 use crate::der::Pkcs8;
 
-/// Algorithm and size of a key to make.
+/// The algorithm and size of a key to generate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeySpec {
     /// RSA of this size.
@@ -24,7 +25,7 @@ pub enum KeySpec {
     Ed25519,
 }
 
-/// The RSA sizes that can be made.
+/// The RSA key sizes that can be generated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RsaSize {
     /// 2048 bits, signing with SHA-256.
@@ -46,18 +47,18 @@ pub enum Curve {
     P521,
 }
 
-/// Why a key cannot be made or read.
+/// An error from generating or parsing a key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
-    /// The cryptographic library cannot make the key.
-    #[error("cannot make a {spec} key: {why}")]
+    /// The cryptographic library failed to generate the key.
+    #[error("cannot generate a {spec} key: {why}")]
     Generate {
         /// Algorithm and size of the key.
         spec: KeyKind,
         /// The cryptographic library's error.
         why: rcgen::Error,
     },
-    /// The PEM around the key is damaged.
+    /// The PEM encoding is malformed.
     #[error("{file}: not valid PEM: {why}")]
     Pem {
         /// The file, as the caller named it.
@@ -102,7 +103,7 @@ impl fmt::Debug for PrivateKey {
 }
 
 impl PrivateKey {
-    /// Makes a new key with random numbers of the operating system. An RSA key can take some seconds.
+    /// Generates a key from the operating system's randomness. An RSA key can take several seconds.
     ///
     /// # Errors
     /// When the cryptographic library fails.
@@ -136,7 +137,7 @@ impl PrivateKey {
         Self::from_der(file, &der)
     }
 
-    /// Reads a key from DER; `file` is its name in error texts.
+    /// Parses a DER-encoded key. `file` names the input in error messages.
     ///
     /// # Errors
     /// When the key is damaged or not supported.
@@ -155,18 +156,18 @@ impl PrivateKey {
         Ok(Self { pair, pem: to_pem(label, der.secret_der()) })
     }
 
-    /// The key as PEM: `RSA PRIVATE KEY` and `EC PRIVATE KEY` as in cfssl, `PRIVATE KEY` for Ed25519. A key
-    /// that was read keeps its format.
+    /// Returns the key as PEM. The label is `RSA PRIVATE KEY` or `EC PRIVATE KEY` as in cfssl, or
+    /// `PRIVATE KEY` for Ed25519. A parsed key keeps its original format.
     pub fn to_pem(&self) -> &str {
         &self.pem
     }
 
-    /// Algorithm and size.
+    /// Returns the key's algorithm and size.
     pub fn kind(&self) -> KeyKind {
         kind_of(&self.pair)
     }
 
-    /// The public key as in a certificate's `SubjectPublicKeyInfo`, without its header.
+    /// Returns the public key as in a certificate's `SubjectPublicKeyInfo`, without its header.
     pub fn public_key(&self) -> &[u8] {
         self.pair.public_key_raw()
     }
@@ -177,7 +178,7 @@ impl PrivateKey {
 }
 
 impl KeySpec {
-    /// Algorithm and size.
+    /// Returns the algorithm and size as a [`KeyKind`].
     pub fn kind(self) -> KeyKind {
         match self {
             Self::Rsa(size) => KeyKind::Rsa { bits: size.bits() },
@@ -225,7 +226,7 @@ impl Curve {
     }
 }
 
-/// The signature algorithm for an RSA key of this size, as in cfssl's `DefaultSigAlgo`.
+/// Returns the signature algorithm for an RSA key of this size, as in cfssl's `DefaultSigAlgo`.
 fn rsa_signature(bits: usize) -> &'static SignatureAlgorithm {
     match bits {
         4096.. => &rcgen::PKCS_RSA_SHA512,
@@ -234,7 +235,8 @@ fn rsa_signature(bits: usize) -> &'static SignatureAlgorithm {
     }
 }
 
-/// A new key as PEM in cfssl's format; `None` if rcgen's format is not as expected.
+/// Converts a generated PKCS #8 key to cfssl's PEM format. Returns `None` if rcgen's output has an unexpected
+/// structure.
 fn cfssl_pem(spec: KeySpec, pkcs8: &[u8]) -> Option<String> {
     let key = Pkcs8::parse(pkcs8)?;
     Some(match spec {
@@ -244,7 +246,7 @@ fn cfssl_pem(spec: KeySpec, pkcs8: &[u8]) -> Option<String> {
     })
 }
 
-/// PEM with lines of 64 characters (RFC 7468 section 2), as Go writes it.
+/// Encodes `der` as PEM with lines of 64 characters (RFC 7468 section 2), as Go does.
 pub(crate) fn to_pem(label: &str, der: &[u8]) -> String {
     let text = STANDARD.encode(der);
     let mut out = format!("-----BEGIN {label}-----\n");
@@ -278,7 +280,7 @@ pub enum KeyKind {
     Ed25519,
     /// Another algorithm, by its object identifier.
     Other {
-        /// Dotted numbers.
+        /// The OID in dotted notation.
         oid: String,
     },
 }
@@ -295,7 +297,7 @@ impl fmt::Display for KeyKind {
 }
 
 impl KeyKind {
-    /// Algorithm and size in a `SubjectPublicKeyInfo`.
+    /// Returns the algorithm and size of the key in a `SubjectPublicKeyInfo`.
     pub(crate) fn of(info: &SubjectPublicKeyInfo<'_>) -> Self {
         const ED25519: &str = "1.3.101.112";
         let oid = info.algorithm.algorithm.to_id_string();

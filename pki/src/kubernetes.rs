@@ -1,5 +1,5 @@
-//! Makes the certificates and kubeconfig files of a Kubernetes cluster. It has a CA of its own, because whoever has a client certificate of the
-//! store's CA can read every secret in the store.
+//! Generates the certificates and kubeconfig files of a Kubernetes cluster. The cluster gets a separate CA,
+//! because any client certificate from the store's CA can read every secret in the store.
 //!
 //! | name | for | common name, organization |
 //! |---|---|---|
@@ -8,9 +8,10 @@
 //! | `apiserver-kubelet-client` | the API server, towards kubelets | `kube-apiserver-kubelet-client`, `system:masters` |
 //! | `front-proxy-client` | the API server, towards its extensions | `front-proxy-client` |
 //! | `service-account` | signs and checks the tokens of service accounts | `service-accounts` |
-//! | a node's name | its kubelet, towards the API server and the other way about | `system:node:<name>`, `system:nodes` |
+//! | a node's name | the node's kubelet, as both client and server | `system:node:<name>`, `system:nodes` |
 //!
-//! The others are clients only: their certificates are in their kubeconfig files.
+//! `admin`, `controller-manager`, `scheduler` and `kube-proxy` are only clients, and their certificates are
+//! embedded in their kubeconfig files.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
@@ -31,9 +32,11 @@ use crate::usage::{CLIENT_AUTH, SERVER_AUTH, Usages};
 
 /// The names of the two CAs.
 pub const AUTHORITIES: [&str; 2] = ["ca", "front-proxy-ca"];
-/// The certificate whose key signs tokens. A new one would make all tokens invalid.
+/// The name of the certificate whose key signs service account tokens. Replacing the key would invalidate all
+/// tokens.
 pub const SERVICE_ACCOUNT: &str = "service-account";
-/// The names of all files, which no node may have.
+/// The base names of the generated files. A node must not have one of these names, because its files would
+/// collide.
 pub const NAMES: [&str; 10] = [
     "ca",
     "front-proxy-ca",
@@ -46,7 +49,7 @@ pub const NAMES: [&str; 10] = [
     "scheduler",
     "kube-proxy",
 ];
-/// The names under which pods and others know the API server.
+/// The DNS names by which pods and other clients reach the API server.
 pub const API_NAMES: [&str; 5] = [
     "kubernetes",
     "kubernetes.default",
@@ -56,14 +59,14 @@ pub const API_NAMES: [&str; 5] = [
 ];
 const MASTERS: &str = "system:masters";
 
-/// What the certificates are for.
+/// The parameters of a Kubernetes cluster's certificates.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KubernetesSpec {
-    /// Addresses and names of the API servers, and what all certificates have in common.
+    /// The addresses and names of the API servers, and the key type and expiry of all certificates.
     pub servers: ClusterSpec,
     /// The address of the service `kubernetes`, the first one of `--service-cluster-ip-range`.
     pub service: IpAddr,
-    /// Where clients find the API server.
+    /// The URL of the API server, for kubeconfig files.
     pub api_url: String,
     /// The nodes with kubelets.
     pub nodes: Vec<Node>,
@@ -72,13 +75,13 @@ pub struct KubernetesSpec {
 /// A node of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Node {
-    /// Its name in the cluster, by default the host's.
+    /// The node's name in the cluster, which defaults to its hostname.
     pub name: String,
-    /// Where the API server finds its kubelet, if not by the name.
+    /// The address at which the API server reaches the kubelet, if it does not use the name.
     pub address: Option<IpAddr>,
 }
 
-/// Files, and what the operator should know of them.
+/// The generated files, and warnings for the operator.
 #[derive(Debug, Default)]
 pub struct Made {
     /// The files, keys first.
@@ -92,13 +95,13 @@ pub struct Made {
 pub struct Authorities {
     /// Signs the certificates of the cluster.
     pub cluster: Authority,
-    /// The same as PEM, for kubeconfig files.
+    /// The cluster CA's certificate as PEM, for kubeconfig files.
     pub cluster_pem: String,
-    /// Signs the certificate by which extensions know the API server.
+    /// Signs the client certificate with which the API server authenticates to extension API servers.
     pub front_proxy: Authority,
 }
 
-/// What a certificate is made from.
+/// The parameters of one leaf certificate.
 struct Leaf {
     name: String,
     subject: Subject,
@@ -114,10 +117,10 @@ impl Leaf {
     }
 }
 
-/// Makes the CAs, and the key of service accounts.
+/// Generates the two CAs and the service account signing key.
 ///
 /// # Errors
-/// As [`crate::cluster::make_ca`].
+/// See [`crate::cluster::make_ca`].
 pub fn make_authorities(
     spec: &ClusterSpec,
     dir: &Path,
@@ -136,10 +139,10 @@ pub fn make_authorities(
     Ok((made, Authorities { cluster, cluster_pem, front_proxy }))
 }
 
-/// Makes what the hosts with API servers and the operator need.
+/// Generates the certificates and kubeconfig files for the control plane, kube-proxy and the administrator.
 ///
 /// # Errors
-/// When there are no random numbers, or a CA cannot sign.
+/// Fails if `spec` has no API server hosts, the random number generator fails, or a CA cannot sign.
 pub fn make_control_plane(
     spec: &KubernetesSpec,
     cas: &Authorities,
@@ -175,10 +178,10 @@ pub fn make_control_plane(
     Ok(made)
 }
 
-/// Makes the certificates and kubeconfig files of the nodes.
+/// Generates the certificates and kubeconfig files of the nodes.
 ///
 /// # Errors
-/// As [`make_control_plane`].
+/// Fails if the random number generator fails or the CA cannot sign.
 pub fn make_nodes(
     spec: &KubernetesSpec,
     cas: &Authorities,
@@ -238,7 +241,7 @@ impl Made {
     }
 }
 
-/// A kubeconfig file with all that a client needs.
+/// Renders a self-contained kubeconfig file with the certificates and the key embedded.
 fn kubeconfig(url: &str, ca: &str, user: &str, cert: &str, key: &str) -> String {
     let [ca, cert, key] = [ca, cert, key].map(|pem| BASE64_STANDARD.encode(pem));
     format!(

@@ -4,16 +4,22 @@
 //! |---|---|
 //! | read the request (CSR JSON) | [`request`], with [`host`] for its names |
 //! | read the CA's configuration (`ca-config.json`) | [`profile`], with [`duration`] and [`usage`] |
-//! | make or read a private key | [`key`] |
-//! | make the certificate | [`issue`], with a [`serial`] number |
+//! | generate or read a private key | [`key`] |
+//! | issue the certificate | [`issue`], with a [`serial`] number |
 //! | write it | [`api`] as cfssl's JSON, [`disk`] as PEM files |
 //!
-//! [`revoke`] lists certificates that are not to be accepted any more. [`cluster`] does all of this for every certificate of a cluster, and [`kubernetes`] for one of Kubernetes. [`signing_request`] reads requests that come as PEM,
-//! and [`renew`] makes a new certificate for a CA. [`inspect`] shows what is in existing files, [`certinfo`] as cfssl does.
-//! [`identity`] says which host a certificate belongs to.
+//! The other modules are:
+//!
+//! - [`cluster`] and [`kubernetes`] run these steps for every certificate of a Weft cluster and of a
+//!   Kubernetes cluster.
+//! - [`revoke`] creates certificate revocation lists (CRLs).
+//! - [`signing_request`] parses PEM-encoded certificate signing requests (CSRs).
+//! - [`renew`] renews a CA certificate.
+//! - [`inspect`] describes existing PEM files, and [`certinfo`] describes a certificate in cfssl's format.
+//! - [`identity`] determines which host a certificate belongs to.
 //!
 //! Only [`disk`] accesses files, and nothing reads the clock: the caller passes the contents of a file, its
-//! name for error texts, and the time. [`key::PrivateKey::generate`], [`serial::Serial::random`] and
+//! name for error messages, and the time. [`key::PrivateKey::generate`], [`serial::Serial::random`] and
 //! [`identity::HostId::random`] take random numbers from the operating system.
 
 #![warn(missing_docs)]

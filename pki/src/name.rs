@@ -1,5 +1,5 @@
-//! Carries the name of an existing certificate or signing request over to a new certificate, byte for byte: verifiers
-//! compare the bytes of an issuer's name with those of its CA.
+//! Copies the distinguished name of an existing certificate or signing request into a new certificate. The
+//! copy must be exact, because verifiers compare a certificate's issuer with the CA's subject byte for byte.
 
 use rcgen::{DistinguishedName, DnType, DnValue};
 use x509_parser::asn1_rs::Tag;
@@ -7,10 +7,10 @@ use x509_parser::x509::X509Name;
 
 use crate::request::UNWRITABLE;
 
-/// Checks that this can be the name of an issuer: it is not empty, and rcgen can write it unchanged.
+/// Checks that `name` is usable as an issuer name: it is not empty, and rcgen can write it unchanged.
 ///
 /// # Errors
-/// What is wrong with the name.
+/// Returns the reason why the name is unusable.
 pub(crate) fn check(name: &X509Name<'_>) -> Result<(), &'static str> {
     check_attributes(name)?;
     if name.iter_rdn().next().is_none() { Err("its subject is empty") } else { Ok(()) }
@@ -39,10 +39,10 @@ fn check_attributes(name: &X509Name<'_>) -> Result<(), &'static str> {
     Ok(())
 }
 
-/// The name as rcgen writes it. It may be empty.
+/// Converts `name`, which may be empty, to rcgen's representation.
 ///
 /// # Errors
-/// What the name has that cannot be written.
+/// Returns the reason why rcgen cannot write the name unchanged.
 pub(crate) fn copy(name: &X509Name<'_>) -> Result<DistinguishedName, &'static str> {
     check_attributes(name)?;
     let mut copy = DistinguishedName::new();

@@ -1,8 +1,10 @@
-//! Reads cfssl's `ca-config.json`, which says what a CA grants to the certificates that it signs.
+//! Parses cfssl's `ca-config.json`, whose signing profiles set the validity period, usages and constraints of
+//! issued certificates.
 //!
-//! The format is that of cfssl's `config` package. Two things that cfssl accepts are errors here: an unknown profile, for which cfssl uses
-//! the default one, and settings that would give a different certificate than cfssl does. Other settings without effect, such as an unknown
-//! usage, only produce a note.
+//! The format is defined by cfssl's `config` package. This module rejects two things that cfssl accepts: an
+//! unknown profile name, for which cfssl falls back to the default profile, and unsupported settings that
+//! would make the certificate differ from cfssl's. Other settings that have no effect, such as an unknown
+//! usage, only produce a warning (a "note").
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,19 +15,19 @@ use crate::host::{Host, HostError, HostProblem};
 use crate::input::{self, InputError, InputObject, KnownFields, Notes, Problem};
 use crate::usage::{self, Usages};
 
-/// How far a certificate is backdated by default, because clocks differ.
+/// How far a certificate is backdated by default, to tolerate clock skew.
 pub const BACKDATE: Duration = Duration::from_secs(5 * 60);
 /// How long a certificate is valid without a configuration: a year, as in cfssl.
 const DEFAULT_EXPIRY: Duration = Duration::from_secs(8_760 * 3_600);
 
-/// What the CA grants to a certificate.
+/// A signing profile: the validity period, usages and constraints that the CA puts into a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Profile {
     /// Time from not-before to not-after.
     pub expiry: Duration,
     /// Time from not-before to the signing.
     pub backdate: Duration,
-    /// What the key may be used for.
+    /// The key usages and extended key usages.
     pub usages: Usages,
     /// Set if the certificate is for an intermediate CA.
     pub ca: Option<CaConstraint>,
@@ -47,8 +49,8 @@ pub struct Config {
     profiles: BTreeMap<String, Profile>,
 }
 
-/// Advice for settings of cfssl's servers.
-const NO_SERVERS: &str = "; there is no signing over the network here";
+/// The hint for settings that configure a remote cfssl server.
+const NO_SERVERS: &str = "; remote signing is not available";
 const CONFIG_FIELDS: KnownFields =
     KnownFields { known: &["signing"], without_effect: &["auth_keys", "remotes"], unsupported: &[] };
 const SIGNING_FIELDS: KnownFields = KnownFields::only(&["default", "profiles"]);
@@ -78,7 +80,7 @@ const PROFILE_FIELDS: KnownFields = KnownFields {
 const CONSTRAINT_FIELDS: KnownFields = KnownFields::only(&["is_ca", "max_path_len", "max_path_len_zero"]);
 
 impl Default for Profile {
-    /// What cfssl grants without a configuration: a year as server and as client.
+    /// Returns cfssl's built-in profile: server and client authentication, valid for one year.
     fn default() -> Self {
         let usages = Usages {
             key: vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment],
@@ -89,7 +91,7 @@ impl Default for Profile {
 }
 
 impl Config {
-    /// Reads `ca-config.json`; `file` is its name in error texts.
+    /// Parses `ca-config.json`. `file` names the input in error messages.
     ///
     /// # Errors
     /// When a field is wrong, unknown or not supported; the error names the file and the field.
@@ -101,7 +103,8 @@ impl Config {
     /// usages, which the caller should print.
     ///
     /// # Errors
-    /// When a field is wrong, or would give another certificate than cfssl does; the error names the file and the field.
+    /// Fails if a field is invalid, or would make the certificate differ from cfssl's. The error names the
+    /// file and the field.
     pub fn parse_with_notes(file: &str, json: &[u8]) -> Result<(Self, Vec<InputError>), InputError> {
         let (value, notes) = (input::parse(file, json)?, Notes::default());
         let root = InputObject::root(file, &value, &CONFIG_FIELDS, &notes)?;
@@ -123,7 +126,8 @@ impl Config {
         Ok((Self { default, profiles }, notes.take()))
     }
 
-    /// The profile called `name`, or the default one; `file` is for the error text.
+    /// Returns the profile called `name`, or the default profile for `None`. `file` is only used in error
+    /// messages.
     ///
     /// # Errors
     /// When there is no such profile, or the default one grants no usage.
@@ -192,7 +196,8 @@ fn ca_constraint(object: &InputObject<'_>) -> Result<Option<CaConstraint>, Input
     Ok(object.bool("is_ca")?.then_some(CaConstraint { max_path_len }))
 }
 
-/// Reads a path length from two fields. In Go an absent number is 0, so cfssl has a second field for an intended 0.
+/// Reads a path length from two fields. Go decodes an absent number as 0, so cfssl uses a second field to
+/// mark an explicit 0.
 pub(crate) fn path_length(
     object: &InputObject<'_>,
     length: &str,

@@ -20,7 +20,7 @@ fn error_of(json: &str) -> String {
     parse(json).unwrap_err().to_string()
 }
 
-/// A configuration with one profile `p`, whose fields are given.
+/// Returns a configuration with one profile, `p`, that has the given fields.
 fn one_profile(fields: &str) -> String {
     format!(r#"{{"signing": {{"default": {{"expiry": "1h"}}, "profiles": {{"p": {{{fields}}}}}}}}}"#)
 }
@@ -140,7 +140,7 @@ fn every_error_names_the_file_and_the_field() {
     );
 }
 
-/// Files that people publish, and that cfssl signs with.
+/// Published configuration files contain such settings, and cfssl accepts them.
 #[test]
 fn what_has_no_effect_is_noted() {
     let usages = r#""expiry": "1h", "usages": ["signing", "digital signing", "server auth"]"#;
@@ -163,7 +163,7 @@ fn what_has_no_effect_is_noted() {
             "{field}: {notes:#?}"
         );
     }
-    // These would give another certificate.
+    // These settings are errors, because ignoring them would make the certificate differ from cfssl's.
     for field in [r#""remote": "r""#, r#""name_whitelist": "a""#, r#""not_after": "2030-01-01T00:00:00Z""#] {
         let json = one_profile(&format!("{usages}, {field}"));
         assert!(Config::parse_with_notes("c", json.as_bytes()).is_err(), "{field}");

@@ -1,4 +1,5 @@
-//! Renews the certificate of a CA, as `cfssl gencert -renewca` does: what the CA has signed stays valid.
+//! Renews a CA certificate, as `cfssl gencert -renewca` does. Certificates that the CA has already signed
+//! stay valid.
 
 use rcgen::{CertificateParams, IsCa, KeyIdMethod, SerialNumber};
 use time::OffsetDateTime;
@@ -10,11 +11,14 @@ use crate::profile::{BACKDATE, CaConstraint};
 use crate::serial::Serial;
 use crate::{name, usage, x509};
 
-/// Makes a new certificate for a CA, also for one that has expired: with its name, key, key identifier and usages, valid
-/// from now on for as long as the old one was. Returns it as PEM. The file names are for error texts.
+/// Renews a CA certificate, even an expired one, and returns it as PEM.
+///
+/// The new certificate keeps the subject, key, key identifier and usages. Its validity period starts now and
+/// is as long as the old one. The file names are only used in error messages.
 ///
 /// # Errors
-/// As [`Authority::new`], but for the time; and when the old certificate has something that cannot be carried over.
+/// Fails like [`Authority::new`], except that the validity period is not checked. Also fails if part of the
+/// old certificate cannot be copied.
 pub fn renew(
     file: &str,
     cert_pem: &[u8],
@@ -40,7 +44,7 @@ pub fn renew(
                 params.is_ca = is_ca(CaConstraint { max_path_len });
             }
             ParsedExtension::KeyUsage(usages) => params.key_usages = usage::key_usages(usages.flags),
-            // Certificates of this CA name it by this identifier.
+            // Certificates that this CA has issued refer to it by this identifier, so it must not change.
             ParsedExtension::SubjectKeyIdentifier(id) => {
                 params.key_identifier_method = KeyIdMethod::PreSpecified(id.0.to_vec());
             }
@@ -59,7 +63,7 @@ pub fn renew(
     let renewed = params.self_signed(old.key.pair())?;
     check(renewed.der(), renewed.der(), old.key.public_key())?;
     if x509::certificate(renewed.der()).is_ok_and(|new| new.subject().as_raw() != cert.subject().as_raw()) {
-        return Err(IssueError::SelfCheck("the new CA has another name than the old one"));
+        return Err(IssueError::SelfCheck("the renewed CA's subject differs from the original"));
     }
     Ok(to_pem("CERTIFICATE", renewed.der()))
 }

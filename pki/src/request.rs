@@ -1,8 +1,9 @@
-//! Reads cfssl's CSR JSON (`ca-csr.json`, `server-csr.json`): the subject and hosts of a certificate, and its
-//! kind of key.
+//! Parses cfssl's CSR JSON (`ca-csr.json`, `server-csr.json`), which specifies the subject, hosts and key
+//! type of a certificate.
 //!
-//! Source: cfssl's `csr` package. Unlike there, a second value of a subject attribute, the `OID` map of a name
-//! and custom extensions are errors, and so is a host that no verifier can match (see [`crate::host`]).
+//! The format is defined by cfssl's `csr` package. Unlike cfssl, this module rejects repeated subject
+//! attributes, the `OID` map of a name, custom extensions, and hosts that no verifier can match (see
+//! [`crate::host`]).
 
 use std::time::Duration;
 
@@ -13,17 +14,17 @@ use crate::input::{self, InputError, InputObject, KnownFields, Notes, Problem};
 use crate::key::{Curve, KeySpec, RsaSize};
 use crate::profile::{self, BACKDATE, CaConstraint};
 
-/// How long a CA is valid if the request does not say: five years, as in cfssl.
+/// The default validity period of a CA: five years, as in cfssl.
 pub const CA_EXPIRY: Duration = Duration::from_secs(43_800 * 3_600);
 
-/// A request for a certificate, checked.
+/// A validated certificate request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertRequest {
     /// The subject's name.
     pub subject: Subject,
     /// Subject alternative names, in the request's order.
     pub hosts: Vec<Host>,
-    /// The key to make.
+    /// The type of key to generate.
     pub key: KeySpec,
     /// The `ca` section, which only the request of a CA may have.
     pub ca: Option<CaOptions>,
@@ -73,7 +74,7 @@ const OID_SERIAL_NUMBER: &[u64] = &[2, 5, 4, 5];
 const OID_EMAIL: &[u64] = &[1, 2, 840, 113_549, 1, 9, 1];
 
 impl Subject {
-    /// A subject with a common name only.
+    /// Creates a subject that has only a common name.
     pub fn common_name(name: &str) -> Self {
         Self { common_name: Some(name.to_owned()), ..Self::default() }
     }
@@ -83,7 +84,8 @@ impl Subject {
         *self == Self::default()
     }
 
-    /// The subject as it is written to a certificate, with the order and the string types of Go, and so of cfssl.
+    /// Converts the subject to a distinguished name, with the attribute order and string types that Go, and
+    /// therefore cfssl, uses.
     pub(crate) fn to_distinguished_name(&self) -> DistinguishedName {
         let mut name = DistinguishedName::new();
         for (ty, value) in [
@@ -111,8 +113,9 @@ impl Subject {
     }
 }
 
-/// `PrintableString` if the characters allow it, else `UTF8String`. A question mark is allowed, but rcgen's DER
-/// writer panics on it ([`UNWRITABLE`]).
+/// Encodes `value` as a `PrintableString` if possible, and otherwise as a `UTF8String`. A question mark also
+/// forces `UTF8String`: it is legal in a `PrintableString`, but rcgen's DER writer panics on it
+/// ([`UNWRITABLE`]).
 fn directory_string(value: &str) -> DnValue {
     match value.try_into() {
         Ok(printable) if !value.as_bytes().contains(&UNWRITABLE) => DnValue::PrintableString(printable),
@@ -137,7 +140,7 @@ const NAME_FIELDS: KnownFields = KnownFields {
 const CA_FIELDS: KnownFields = KnownFields::only(&["expiry", "pathlen", "pathlenzero", "backdate"]);
 
 impl CertRequest {
-    /// Reads a CSR JSON; `file` is its name in error texts.
+    /// Parses CSR JSON. `file` names the input in error messages.
     ///
     /// # Errors
     /// When a field is wrong, unknown or not supported; the error names the file and the field.
@@ -145,19 +148,21 @@ impl CertRequest {
         Self::parse_and_count(file, json).map(|(request, _)| request)
     }
 
-    /// As [`CertRequest::parse`]; also counts the empty hosts beside others. They are left out, and may stand for a
-    /// variable that was not set. A list of one empty host is none: guides recommend it for clients' certificates, so that
-    /// cfssl does not warn.
+    /// Parses like [`CertRequest::parse`], and also returns the number of empty strings that were dropped
+    /// from `hosts`. They may come from an unset variable.
+    ///
+    /// The count is 0 if the list has no other hosts, because guides recommend `[""]` for client certificates
+    /// to silence cfssl's warning.
     ///
     /// # Errors
-    /// As [`CertRequest::parse`].
+    /// See [`CertRequest::parse`].
     pub fn parse_and_count(file: &str, json: &[u8]) -> Result<(Self, usize), InputError> {
         let (request, empty, notes) = Self::parse_with_notes(file, json)?;
         input::strictly(((request, empty), notes))
     }
 
-    /// As [`CertRequest::parse_and_count`], but takes unknown fields, as cfssl does, and returns errors about them too. The caller should
-    /// print those.
+    /// Parses like [`CertRequest::parse_and_count`], but accepts unknown fields, as cfssl does. It returns a
+    /// warning for each of them, which the caller should print.
     ///
     /// # Errors
     /// When a field is wrong or not supported; the error names the file and the field.
@@ -187,7 +192,8 @@ impl CertRequest {
         Err(InputError::Field { file: file.to_owned(), field: "ca".into(), problem: Problem::OnlyForCa })
     }
 
-    /// Checks that the request has a subject. A CA must have one, because its certificates name it by that.
+    /// Checks that the request has a subject. A CA needs one, because its subject becomes the issuer name of
+    /// the certificates that it signs.
     ///
     /// # Errors
     /// When the subject is empty; the error names `file`.
@@ -233,7 +239,8 @@ fn set(slot: &mut Option<String>, object: &InputObject<'_>, field: &str) -> Resu
 }
 
 fn key(object: &InputObject<'_>) -> Result<KeySpec, InputError> {
-    // As in cfssl, what is missing is that of an ECDSA key with 256 bits, a size that RSA does not have.
+    // As in cfssl, the algorithm defaults to ECDSA and the size to 256 bits. RSA therefore needs an explicit
+    // size.
     let algorithm = object.string("algo")?.unwrap_or("ecdsa");
     let size = match object.number("size")? {
         0 if algorithm == "rsa" => {
@@ -249,7 +256,8 @@ fn key(object: &InputObject<'_>) -> Result<KeySpec, InputError> {
 }
 
 impl KeySpec {
-    /// The key for cfssl's `algo` and `size`. Ed25519 has one size only, which is written 0 or 256.
+    /// Creates a key specification from cfssl's `algo` and `size`. Ed25519 has only one size, which is
+    /// written as 0 or 256.
     ///
     /// # Errors
     /// [`Problem::KeyAlgorithm`] or [`Problem::KeySize`].

@@ -1,4 +1,5 @@
-//! Writes a request by which a new certificate like an existing one can be made.
+//! Reconstructs cfssl's CSR JSON from an existing certificate, so that an equivalent certificate can be
+//! issued.
 
 use serde_json::{Map, Value, json};
 
@@ -6,8 +7,8 @@ use crate::key::KeyKind;
 use crate::request::CertRequest;
 use crate::x509;
 
-/// cfssl's CSR JSON with the subject, names and kind of key of a certificate in DER. `None` if it has something that such a
-/// request cannot ask for.
+/// Returns CSR JSON with the subject, subject alternative names and key type of a DER certificate. Returns
+/// `None` if the format cannot express them.
 pub(crate) fn request_like(der: &[u8]) -> Option<String> {
     let cert = x509::certificate(der).ok()?;
     let mut request = Map::new();
@@ -45,7 +46,7 @@ pub(crate) fn request_like(der: &[u8]) -> Option<String> {
     };
     request.insert("key".to_owned(), key);
     let text = Value::Object(request).to_string();
-    // Others may have written anything into theirs.
+    // A certificate from another tool may contain values that the request parser rejects.
     CertRequest::parse("", text.as_bytes()).is_ok().then_some(text)
 }
 

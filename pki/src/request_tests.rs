@@ -101,7 +101,7 @@ fn every_error_names_the_file_and_the_field() {
         ),
         (
             r#"{"CN": "x", "hosts": ["a", "two words"]}"#,
-            "hosts[1]: \"two words\" is not a host: it contains a blank or a control character",
+            "hosts[1]: \"two words\" is not a host: it contains whitespace or a control character",
         ),
         (r#"{"CN": "x", "names": [{"C": true}]}"#, "names[0].C: expected a string, found a boolean"),
         (
@@ -125,11 +125,11 @@ fn every_error_names_the_file_and_the_field() {
         ),
         (
             r#"{"CN": "x", "key": {"algo": "rsa", "size": 2048.0}}"#,
-            "key.size: expected a whole number from 0, found another number",
+            "key.size: expected a non-negative integer, found another number",
         ),
         (
             r#"{"CN": "x", "key": {"algo": "rsa", "size": "2048"}}"#,
-            "key.size: expected a whole number from 0, found a string",
+            "key.size: expected a non-negative integer, found a string",
         ),
         (
             r#"{"CN": "x", "ca": {"expiry": "10"}}"#,
@@ -137,7 +137,7 @@ fn every_error_names_the_file_and_the_field() {
         ),
         (
             r#"{"CN": "x", "ca": {"pathlen": 1, "pathlenzero": true}}"#,
-            "ca.pathlenzero: this says that the path length is 0, but another one is given",
+            "ca.pathlenzero: sets the path length to 0, but a non-zero path length is also given",
         ),
         (r#"{"CN": "x", "extensions": [{"id": "1"}]}"#, "extensions: not supported; remove it"),
     ] {

@@ -1,4 +1,4 @@
-//! Makes the list of a CA's certificates that are not to be accepted any more (a CRL).
+//! Creates and extends a CA's certificate revocation list (CRL).
 
 use std::collections::BTreeSet;
 
@@ -13,37 +13,37 @@ use x509_parser::revocation_list::CertificateRevocationList;
 use crate::issue::{Authority, IssueError, first_certificate};
 use crate::x509;
 
-/// The stores do not look at it, and a list that is out of date is better than none.
+/// The validity period of a CRL. The store ignores it, because an outdated CRL is better than none.
 const VALID: Duration = Duration::days(3650);
 
-/// Why there is no list.
+/// An error from creating a CRL.
 #[derive(Debug, thiserror::Error)]
 pub enum RevokeError {
-    /// A certificate, or the CA.
+    /// A certificate or the CA is unusable.
     #[error(transparent)]
     Issue(#[from] IssueError),
-    /// A certificate of another CA.
-    #[error("{file}: {ca} has not signed this certificate: name the CA that has")]
+    /// The certificate was issued by a different CA.
+    #[error("{file}: {ca} has not signed this certificate: specify the CA that issued it")]
     OtherCa {
         /// The certificate's file.
         file: String,
         /// The CA's file.
         ca: String,
     },
-    /// The list that is to be added to.
+    /// The existing CRL cannot be extended.
     #[error("{file}: {why}: write to another file, or remove this one")]
     List {
-        /// Its file.
+        /// The CRL's file.
         file: String,
-        /// What is wrong with it.
+        /// The reason why the CRL is unusable.
         why: &'static str,
     },
-    /// The list cannot be signed.
-    #[error("{ca}: cannot sign a list: {why}")]
+    /// The CRL cannot be signed.
+    #[error("{ca}: cannot sign the CRL: {why}")]
     Sign {
         /// The CA's file.
         ca: String,
-        /// Why.
+        /// The underlying error message.
         why: String,
     },
 }
@@ -64,10 +64,12 @@ pub struct BadSerial {
 }
 
 impl SerialList {
-    /// Reads the input of `cfssl gencrl`: a decimal number on each line that is not blank. The file's name is for error texts.
+    /// Parses the input of `cfssl gencrl`: one decimal number on each non-blank line. `file` is only used in
+    /// error messages.
     ///
     /// # Errors
-    /// [`BadSerial`]. cfssl accepts such a line, and the certificate that was meant stays valid.
+    /// Returns [`BadSerial`] for an invalid line. cfssl accepts such a line, which leaves the intended
+    /// certificate unrevoked.
     pub fn parse(file: &str, text: &[u8]) -> Result<SerialList, BadSerial> {
         let lines = text.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii).zip(1..);
         let serials = lines.filter(|(digits, _)| !digits.is_empty()).map(|(digits, line)| {
@@ -81,11 +83,11 @@ impl SerialList {
     }
 }
 
-/// A file's name, and what is in it.
+/// A file's name and contents.
 pub type Named<'a> = (&'a str, &'a [u8]);
 
 impl Authority {
-    /// A list of these certificates, and of those in an earlier one, as PEM.
+    /// Returns a PEM-encoded CRL that lists `certificates` and all entries of the `earlier` CRL.
     ///
     /// # Errors
     /// [`RevokeError`].
@@ -102,9 +104,9 @@ impl Authority {
             let der = CertificateRevocationListDer::from_pem_slice(pem)
                 .map_err(|_| bad("there is no list of revoked certificates in it"))?;
             let (_, list) =
-                CertificateRevocationList::from_der(&der).map_err(|_| bad("its list cannot be read"))?;
+                CertificateRevocationList::from_der(&der).map_err(|_| bad("the CRL cannot be parsed"))?;
             if list.issuer().as_raw() != ca.subject().as_raw() {
-                return Err(bad("its list is that of another CA"));
+                return Err(bad("the CRL was issued by another CA"));
             }
             number = list.crl_number().and_then(|number| u64::try_from(number).ok()).unwrap_or_default();
             let known = list.iter_revoked_certificates();
@@ -126,7 +128,7 @@ impl Authority {
         list.pem().map_err(|error| self.cannot_sign(&error))
     }
 
-    /// A list of these serial numbers that is valid for so long, as DER.
+    /// Returns a DER-encoded CRL that lists `serials` and has the validity period `valid`.
     ///
     /// # Errors
     /// [`RevokeError::Sign`].
@@ -137,7 +139,8 @@ impl Authority {
         valid: Duration,
     ) -> Result<Vec<u8>, RevokeError> {
         let revoked = serials.0.iter().map(|serial| entry(serial, now)).collect();
-        // A later list must have a higher number (RFC 5280 section 5.2.3), and the earlier one is not known here.
+        // CRL numbers must increase (RFC 5280 section 5.2.3). The previous number is unknown here, so use the
+        // Unix time.
         let number = u64::try_from(now.unix_timestamp()).unwrap_or_default();
         Ok(self.sign_list(revoked, number, now, valid)?.der().to_vec())
     }

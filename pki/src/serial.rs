@@ -1,4 +1,4 @@
-//! Makes serial numbers for certificates: 20 random bytes, as in cfssl and RFC 5280 section 4.1.2.2.
+//! Generates serial numbers for certificates: 20 random bytes, as in cfssl and RFC 5280 section 4.1.2.2.
 
 use rand::TryRng;
 use rand::rngs::SysRng;
@@ -7,12 +7,12 @@ use rand::rngs::SysRng;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Serial([u8; 20]);
 
-/// The operating system gives no random numbers.
+/// The operating system's random number generator failed.
 #[derive(Debug, thiserror::Error)]
-#[error("the operating system gives no random numbers: {0}")]
+#[error("cannot get random numbers from the operating system: {0}")]
 pub struct NoRandomness(#[from] rand::rngs::SysError);
 
-/// Random bytes from the operating system.
+/// Returns random bytes from the operating system.
 pub(crate) fn random_bytes<const N: usize>() -> Result<[u8; N], NoRandomness> {
     let mut bytes = [0; N];
     SysRng.try_fill_bytes(&mut bytes)?;
@@ -20,7 +20,7 @@ pub(crate) fn random_bytes<const N: usize>() -> Result<[u8; N], NoRandomness> {
 }
 
 impl Serial {
-    /// Makes a serial number of these bytes, most significant first.
+    /// Creates a serial number from big-endian bytes.
     ///
     /// RFC 5280 requires a positive number of at most 20 bytes, so the top bit, which is the sign, is cleared,
     /// and zero becomes one.
@@ -32,15 +32,15 @@ impl Serial {
         Self(bytes)
     }
 
-    /// Makes a random serial number.
+    /// Generates a random serial number.
     ///
     /// # Errors
-    /// When the operating system gives no random numbers.
+    /// Fails if the operating system's random number generator fails.
     pub fn random() -> Result<Self, NoRandomness> {
         random_bytes().map(Self::from_bytes)
     }
 
-    /// The number in decimal digits, as cfssl prints it.
+    /// Formats the number in decimal, as cfssl prints it.
     pub fn to_decimal(&self) -> String {
         let mut rest = self.0;
         let mut digits = Vec::new();
@@ -48,7 +48,7 @@ impl Serial {
             let mut remainder = 0;
             for byte in &mut rest {
                 let value = remainder * 256 + u32::from(*byte);
-                // Both are below 256.
+                // This is long division by 10. The quotient and the remainder are both below 256.
                 (*byte, remainder) = (u8::try_from(value / 10).unwrap_or_default(), value % 10);
             }
             digits.push(char::from_digit(remainder, 10).unwrap_or_default());
@@ -56,7 +56,7 @@ impl Serial {
         digits.iter().rev().collect()
     }
 
-    /// The 20 bytes, most significant first.
+    /// Returns the 20 bytes in big-endian order.
     pub fn as_bytes(&self) -> &[u8; 20] {
         &self.0
     }

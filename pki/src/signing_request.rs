@@ -1,4 +1,5 @@
-//! Reads signing requests (PKCS #10, RFC 2986) that somebody else has made, for [`Authority::sign`](crate::issue::Authority::sign).
+//! Parses and verifies externally generated certificate signing requests (PKCS #10, RFC 2986) for
+//! [`Authority::sign`](crate::issue::Authority::sign).
 
 use rcgen::DistinguishedName;
 use rustls_pki_types::CertificateSigningRequestDer;
@@ -21,7 +22,7 @@ pub struct SigningRequest {
     pub(crate) is_for_ca: bool,
 }
 
-/// Why a signing request cannot be signed.
+/// An error from parsing or verifying a signing request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SigningRequestError {
     /// The file has no request.
@@ -46,24 +47,24 @@ pub enum SigningRequestError {
         /// The file, as the caller named it.
         file: String,
     },
-    /// The request has something that a certificate from here cannot have.
+    /// The request contains something that this library cannot write into a certificate.
     #[error("{file}: {what}")]
     Unwritable {
         /// The file, as the caller named it.
         file: String,
-        /// What it has.
+        /// A description of the unsupported content.
         what: String,
     },
 }
 
 impl SigningRequest {
-    /// Reads the first request of a PEM file; `file` is its name in error texts.
+    /// Parses the first request of a PEM file. `file` names the input in error messages.
     ///
-    /// Subject, key, hosts and the wish for a CA certificate are read. What else the request wishes for is left to the
-    /// profile, as in cfssl.
+    /// Only the subject, the key, the hosts and the CA flag are read. Other requested extensions are ignored,
+    /// because the profile determines them, as in cfssl.
     ///
     /// # Errors
-    /// When it cannot be read or signed.
+    /// Fails if the request is missing, malformed or wrongly signed, or has unsupported content.
     pub fn from_pem(file: &str, pem: &[u8]) -> Result<Self, SigningRequestError> {
         let owned = || file.to_owned();
         let damaged = |why: String| SigningRequestError::Damaged { file: owned(), why };
@@ -83,7 +84,9 @@ impl SigningRequest {
                 ParsedExtension::SubjectAlternativeName(names) => {
                     for name in &names.general_names {
                         hosts.push(x509::host(name).ok_or_else(|| {
-                            unwritable(format!("the name {name} is none of DNS, IP, e-mail and URI"))
+                            unwritable(format!(
+                                "the name {name} is not a DNS name, IP address, e-mail address or URI"
+                            ))
                         })?);
                     }
                 }

@@ -3,12 +3,12 @@
 
 use rcgen::KeyUsagePurpose;
 
-/// What a certificate's key may be used for.
+/// The key usages and extended key usages of a certificate.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Usages {
-    /// Bits of the key usage extension, in the order given, none twice.
+    /// Bits of the key usage extension, in the order given, without duplicates.
     pub key: Vec<KeyUsagePurpose>,
-    /// Object identifiers of the extended key usage extension, in the order given, none twice.
+    /// Object identifiers of the extended key usage extension, in the order given, without duplicates.
     pub extended: Vec<&'static [u64]>,
 }
 
@@ -55,7 +55,7 @@ pub const SERVER_AUTH: &[u64] = &[1, 3, 6, 1, 5, 5, 7, 3, 1];
 pub const CLIENT_AUTH: &[u64] = &[1, 3, 6, 1, 5, 5, 7, 3, 2];
 
 impl Usages {
-    /// Adds the usage with cfssl's name `name`; returns false if there is none.
+    /// Adds the usage that cfssl calls `name`. Returns false if the name is unknown.
     #[must_use = "an unknown usage must be refused"]
     pub fn add(&mut self, name: &str) -> bool {
         match TABLE.iter().find(|(known, _)| *known == name) {
@@ -81,7 +81,7 @@ impl Usages {
     }
 }
 
-/// Every name a profile may use, for error texts.
+/// Returns every usage name that a profile may contain, for error messages.
 pub fn names() -> impl Iterator<Item = &'static str> {
     TABLE.iter().map(|(name, _)| *name)
 }
@@ -99,13 +99,13 @@ const KEY_USAGE_BITS: [KeyUsagePurpose; 9] = [
     KeyUsagePurpose::DecipherOnly,
 ];
 
-/// The usages in the bits of a key usage extension.
+/// Decodes the bits of a key usage extension.
 pub(crate) fn key_usages(bits: u16) -> Vec<KeyUsagePurpose> {
     let numbered = KEY_USAGE_BITS.iter().enumerate();
     numbered.filter(|(bit, _)| bits & (1 << bit) != 0).map(|(_, usage)| *usage).collect()
 }
 
-/// The name of bit `bit` of the key usage extension (0 is digital signature, 8 decipher only).
+/// Returns the name of bit `bit` of the key usage extension (0 is digital signature, 8 decipher only).
 pub fn key_usage_name(bit: u8) -> Option<&'static str> {
     let usage = KEY_USAGE_BITS.get(usize::from(bit))?;
     TABLE.iter().find_map(|(name, meaning)| match meaning {
@@ -114,7 +114,7 @@ pub fn key_usage_name(bit: u8) -> Option<&'static str> {
     })
 }
 
-/// The name of an extended key usage, given as dotted numbers; the numbers themselves if it has no name here.
+/// Returns the name of the extended key usage with the OID `dotted`, or the OID itself if it is unknown.
 pub fn extended_name(dotted: &str) -> String {
     TABLE
         .iter()

@@ -40,7 +40,8 @@ fn reason(error: x509_parser::nom::Err<X509Error>) -> X509Error {
     }
 }
 
-/// A subject alternative name as the host that it is; `None` if it is of another kind, or damaged.
+/// Converts a subject alternative name to a [`Host`]. Returns `None` if it is malformed or of an unsupported
+/// type.
 pub(crate) fn host(name: &GeneralName<'_>) -> Option<Host> {
     Some(match name {
         GeneralName::DNSName(name) => Host::Dns((*name).to_owned()),
@@ -54,7 +55,8 @@ pub(crate) fn host(name: &GeneralName<'_>) -> Option<Host> {
     })
 }
 
-/// Whether `issuer` has the name of the certificate's issuer, and its key made the certificate's signature.
+/// Returns whether the subject of `issuer` matches the certificate's issuer name and its key verifies the
+/// signature.
 pub(crate) fn signed_by(cert: &X509Certificate<'_>, issuer: &X509Certificate<'_>) -> bool {
     cert.issuer().as_raw() == issuer.subject().as_raw()
         && is_valid(

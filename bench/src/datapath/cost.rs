@@ -1,8 +1,11 @@
-//! Measures what one exchange between two namespaces costs. One thread on one processor plays both ends. The kernel carries a packet
-//! through both hosts within the call that sends it, so that thread's time has all of the work, and no wake-up.
+//! Measures the CPU cost of one network exchange, such as a TCP round trip, between two network namespaces.
 //!
-//! The paths that are compared take turns every few milliseconds, because the machine's speed changes within a tenth of a second.
-//! The timed loops are bare system calls, so that a debug build gives the same figures.
+//! One thread, pinned to one CPU, runs both the client and the server. The kernel forwards a packet through
+//! both hosts within the system call that sends it, so the thread's CPU time includes all the work and no
+//! wake-ups.
+//!
+//! The compared paths alternate every few milliseconds, because the machine's speed varies within a tenth of
+//! a second. The timed loops consist only of system calls, so a debug build gives the same results.
 
 use std::io::{self, Read, Write};
 use std::net::{TcpListener, TcpStream, UdpSocket};
@@ -18,31 +21,32 @@ use nix::time::ClockId;
 use nix::unistd::Pid;
 use weft_tests::flows::Path;
 
-/// A packet that takes longer is lost.
+/// The time after which a packet is considered lost.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// So much fits into the sockets, since nobody reads while the thread writes.
+/// The socket buffer size. It must hold an entire write, because nothing reads while the thread writes.
 const BUFFER_BYTES: usize = 4 << 20;
-/// The most connections of one round. Each stays in conntrack's table until the round ends, and all namespaces share that table.
+/// The maximum number of connections per round. Each stays in the conntrack table until the round ends, and
+/// all namespaces share that table.
 const MOST_CONNECTIONS: u32 = 3000;
 
-/// What is repeated.
+/// The network operation that is repeated and timed.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Exchange {
-    /// 64 bytes of TCP, there and back.
+    /// A TCP round trip with 64 bytes in each direction.
     RoundTrip,
     /// 60 KiB of TCP, one way.
     Bulk,
-    /// A datagram one way, of each flow in turn.
+    /// A one-way UDP datagram, cycling through `flows` flows.
     Datagram { bytes: usize, flows: usize },
-    /// Connect, ask, answer, close.
+    /// A short TCP connection: connect, request, response, close.
     Connection,
 }
 
-/// Repeats `exchange` on each path, until `length` has passed on `clock` for one of them. Returns the microseconds of one
-/// exchange on each. The threads have the paths' names, for `perf report --comm`.
+/// Repeats `exchange` on each path until one of them has used `length` on `clock`. Returns the microseconds
+/// per exchange for each path. Each thread is named after its path, for `perf report --comm`.
 ///
 /// # Errors
-/// When a socket cannot be made, or a packet is lost.
+/// Fails if a socket cannot be created or a packet is lost.
 pub(crate) fn microseconds<'p>(
     paths: [(&str, Path<'p>); 3],
     exchange: Exchange,
@@ -51,6 +55,7 @@ pub(crate) fn microseconds<'p>(
 ) -> Result<[f64; 3]> {
     let mut processor = CpuSet::new();
     processor.set(sched_getcpu()?)?;
+    // The threads pass a token around a ring of channels, so that only one path is timed at once.
     let (mut nexts, turns): (Vec<_>, Vec<_>) = paths.iter().map(|_| channel()).unzip();
     nexts[0].send(())?;
     nexts.rotate_left(1);
@@ -108,7 +113,7 @@ fn ask_and_answer((client, server): &mut (TcpStream, TcpStream), bytes: &mut [u8
     client.read_exact(bytes)
 }
 
-/// Its connections inherit the limit for reading.
+/// Opens a listener at the far end of `path`. Accepted connections inherit its read timeout.
 fn listen(path: Path<'_>) -> Result<TcpListener> {
     let listener = path.to.enter(|| TcpListener::bind("0.0.0.0:0"))??;
     let limit = nix::sys::time::TimeVal::new(PATIENCE.as_secs().try_into()?, 0);
@@ -129,7 +134,8 @@ fn connect(path: Path<'_>) -> Result<(TcpStream, TcpStream)> {
     Ok((client, server))
 }
 
-/// Many flows are of UDP, because TCP would add delayed acknowledgements on the slower path only.
+/// Times one-way datagrams. The measurement with many flows uses UDP, because TCP would add delayed
+/// acknowledgements on the slower path only.
 fn datagrams(path: Path<'_>, bytes: usize, flows: usize, timer: Timer) -> Result<f64> {
     let server = path.to.enter(|| UdpSocket::bind("0.0.0.0:0"))??;
     server.set_read_timeout(Some(PATIENCE))?;
@@ -148,17 +154,18 @@ fn datagrams(path: Path<'_>, bytes: usize, flows: usize, timer: Timer) -> Result
     })
 }
 
+/// Times one path's exchanges in batches, taking turns with the threads of the other paths.
 struct Timer {
     clock: ClockId,
     length: Duration,
-    /// Says that it is this path's turn, and ends when the previous path has ended.
+    /// Receives a token when it is this path's turn. The channel closes when the previous path has finished.
     turn: Receiver<()>,
     next: Sender<()>,
-    /// Exchanges of one turn.
+    /// The number of exchanges per turn.
     batch: u32,
-    /// Those of the first turn, which does not count.
+    /// The number of exchanges in the first turn, which is not measured.
     warm_up: u32,
-    /// After so many it ends early.
+    /// The number of exchanges after which the measurement stops early.
     most: u32,
 }
 
@@ -171,7 +178,7 @@ impl Timer {
                 exchange().context("a packet did not arrive")?;
             }
             let taken = self.clock.now()? - begin;
-            // The next path may have ended.
+            // Ignore the error, because the next path may already have finished.
             let _ = self.next.send(());
             Ok(Some(taken.into()))
         };

@@ -1,4 +1,5 @@
-//! The rows of the table, and their medians over all rounds. Pure.
+//! Defines the metrics and routes of the `datapath` benchmark, and summarizes their samples over all rounds.
+//! This module performs no I/O.
 
 use anyhow::{Result, anyhow};
 use clap::ValueEnum;
@@ -6,7 +7,7 @@ use serde::Serialize;
 
 use crate::report::median;
 
-/// What is measured, by its name for `--only`.
+/// A measured quantity. The variant names are the values of `--only`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Metric {
@@ -18,19 +19,19 @@ pub(super) enum Metric {
     Tcp1,
     /// Four TCP streams.
     Tcp4,
-    /// Processor time of a TCP round trip.
+    /// CPU time of a TCP round trip.
     Pingpong,
-    /// Processor time of UDP of 64 bytes.
+    /// CPU time of a 64-byte UDP datagram.
     Udp64,
-    /// Processor time of 60 KiB of TCP.
+    /// CPU time of 60 KiB of TCP.
     Bulk,
-    /// Processor time of a short connection.
+    /// CPU time of a short connection.
     Connect,
-    /// Processor time of UDP of 64 bytes in 1,000 flows at once.
+    /// CPU time of a 64-byte UDP datagram with 1,000 concurrent flows.
     Flows,
-    /// Sixteen TCP streams; this and the following only if named.
+    /// Sixteen TCP streams. This metric and the following ones are not measured by default.
     Tcp16,
-    /// Processor time of UDP of 1400 bytes.
+    /// CPU time of a 1400-byte UDP datagram.
     Udp1400,
     /// nginx, 16 clients with a connection for each request.
     Nginx,
@@ -38,15 +39,15 @@ pub(super) enum Metric {
     Ping,
     /// One TCP stream over an underlay with an MTU of 9000.
     Jumbo1,
-    /// Four TCP streams over it.
+    /// Four TCP streams over an underlay with an MTU of 9000.
     Jumbo4,
 }
 
-/// The unit of those metrics of which less is better.
+/// The unit of the metrics for which lower is better.
 const TIME: &str = "us";
 
 impl Metric {
-    /// Its name for people, and the unit of its figures.
+    /// Returns the metric's display name and unit.
     pub(super) fn title_and_unit(self) -> (&'static str, &'static str) {
         match self {
             Self::Redis1 => ("Redis GET, 1 client", "k/s"),
@@ -62,34 +63,36 @@ impl Metric {
             Self::Udp1400 => ("cost of UDP, 1400 bytes", TIME),
             Self::Nginx => ("nginx without keep-alive", "k/s"),
             Self::Ping => ("flood ping, average", TIME),
-            Self::Jumbo1 => ("TCP, 1 stream, underlay of 9000", "Gbit/s"),
-            Self::Jumbo4 => ("TCP, 4 streams, underlay of 9000", "Gbit/s"),
+            Self::Jumbo1 => ("TCP, 1 stream, underlay MTU 9000", "Gbit/s"),
+            Self::Jumbo4 => ("TCP, 4 streams, underlay MTU 9000", "Gbit/s"),
         }
     }
 
-    /// The MTU of the underlay that it is measured on.
+    /// Returns the underlay MTU with which the metric is measured.
     fn mtu(self) -> u32 {
         if matches!(self, Self::Jumbo1 | Self::Jumbo4) { 9000 } else { 1500 }
     }
 }
 
-/// From where to where the traffic goes.
+/// The source and destination of the traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Route {
-    /// To a container of the other host.
+    /// From a container to a container on the other host.
     Direct,
-    /// The same through a DNAT rule.
+    /// From a container to a container on the other host, through a DNAT rule.
     Service,
-    /// To a container of the same host.
+    /// Between two containers on the same host.
     Local,
+    /// Between two containers on the same host, through a DNAT rule.
     LocalService,
     /// From a host to a published port of the other.
     Published,
     /// From a container to the other host's own address, masqueraded.
     Outside,
-    /// The last two with `-datapath-shortcut-outside`.
+    /// `Published` with `-datapath-fast-path-external`.
     PublishedOn,
+    /// `Outside` with `-datapath-fast-path-external`.
     OutsideOn,
 }
 
@@ -104,13 +107,13 @@ impl Row {
     pub(super) fn parse(text: &str) -> Result<Self> {
         fn one_of<T: ValueEnum>(word: &str) -> Result<T> {
             let names: Vec<_> = T::value_variants().iter().map(name).collect();
-            T::from_str(word, false).map_err(|_| anyhow!("{word} is none of {}", names.join(", ")))
+            T::from_str(word, false).map_err(|_| anyhow!("{word} is not one of {}", names.join(", ")))
         }
         let (metric, route) = text.split_once('@').unwrap_or((text, "direct"));
         Ok(Self { metric: one_of(metric)?, route: one_of(route)? })
     }
 
-    /// Two applications, and three costs on each route.
+    /// Returns the rows for `--routes`: Redis and nginx, followed by three CPU cost metrics on every route.
     pub(super) fn of_every_route() -> Vec<Self> {
         let applications = [
             (Metric::Redis50, Route::Service),
@@ -128,7 +131,8 @@ impl Row {
         if self.route == Route::Direct { title.to_owned() } else { format!("{}: {title}", name(&self.route)) }
     }
 
-    /// What it needs of the testbed: the underlay's MTU, and a further flag for overlayd.
+    /// Returns the testbed settings that this row needs: the underlay MTU and an optional extra flag for
+    /// overlayd.
     pub(super) fn needs(self) -> (u32, Option<&'static str>) {
         let is_on = matches!(self.route, Route::PublishedOn | Route::OutsideOn);
         (self.metric.mtu(), is_on.then_some("-datapath-shortcut-outside"))
@@ -139,24 +143,24 @@ fn name(value: &impl ValueEnum) -> String {
     value.to_possible_value().map(|it| it.get_name().to_owned()).unwrap_or_default()
 }
 
-/// One row in one round, in the metric's unit.
+/// The results of one row in one round, in the metric's unit.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub(super) struct Sample {
-    /// From 1.
+    /// The 1-based round number.
     pub(super) round: u32,
     #[serde(flatten)]
     pub(super) row: Row,
-    /// Between containers, with flannel's set-up.
+    /// The result between containers with flannel's set-up.
     pub(super) flannel: f64,
-    /// Between containers, with overlayd.
+    /// The result between containers with overlayd.
     pub(super) rust: f64,
-    /// Between flannel's hosts themselves: the limit.
+    /// The result directly between the flannel hosts, which is the best that an overlay can reach.
     pub(super) hosts: f64,
-    /// How many of `rust`'s packets took the shortcut, from 0 to 1; `None` if overlayd counted none.
+    /// The fraction of overlayd's packets that took the fast path, or `None` if overlayd counted no packets.
     pub(super) share: Option<f64>,
 }
 
-/// How many times as good as flannel's set-up: the median of the rounds' ratios, and their range.
+/// The speedup over flannel's set-up: the median and the range of the per-round ratios.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub(super) struct Ratio {
     pub(super) median: f64,
@@ -170,16 +174,16 @@ impl std::fmt::Display for Ratio {
     }
 }
 
-/// A row over all rounds.
+/// The summary of one row over all rounds.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub(super) struct Summary {
     #[serde(flatten)]
     pub(super) row: Row,
-    /// The median of the figures.
+    /// The median of flannel's results, in the metric's unit.
     pub(super) flannel: f64,
     pub(super) rust: Ratio,
     pub(super) hosts: Ratio,
-    /// The median of the rounds' shares.
+    /// The median fraction of packets that took the fast path.
     pub(super) share: Option<f64>,
 }
 
@@ -216,7 +220,7 @@ mod tests {
 
     #[test]
     fn ratios_are_taken_within_a_round_before_the_median() {
-        // The machine is three times as fast in round 2; the medians' own ratio would be 0.8.
+        // The machine is three times as fast in round 2; the ratio of the medians would be 0.8.
         let all = [(10.0, 8.0), (30.0, 15.0), (10.0, 6.0)].map(|(a, b)| sample(Metric::Tcp1, a, b, None));
         let out = Summary::new(all[0].row, &all);
         assert_eq!((out.rust, out.share), (Ratio { median: 0.6, lowest: 0.5, highest: 0.8 }, None));

@@ -1,10 +1,11 @@
-//! Compares `-datapath=rust` with flannel's set-up and with the hosts alone, which take turns.
+//! The `datapath` benchmark. It compares container traffic under `overlayd -datapath=rust` with flannel's
+//! kernel set-up and with direct host-to-host traffic. Each round measures the three paths in turn.
 //!
-//! | module | pure | holds |
+//! | module | free of I/O | contents |
 //! |---|---|---|
 //! | [`metric`] | yes | the rows, and their medians over the rounds |
 //! | [`testbed`] | no | the hosts, daemons and containers |
-//! | [`cost`] | no | the processor time of one exchange |
+//! | [`cost`] | no | the CPU time of one exchange |
 
 pub(crate) mod cost;
 mod metric;
@@ -26,20 +27,21 @@ use self::testbed::Testbed;
 use crate::report::{BenchMachine, BenchReport};
 use crate::traffic;
 
-/// What to measure.
+/// Options of the `datapath` benchmark.
 #[derive(Debug, Args)]
 #[expect(clippy::struct_excessive_bools, reason = "switches of a command line")]
 pub(crate) struct DatapathBenchArgs {
-    /// How often each path has its turn; the table shows medians.
+    /// Number of rounds. The table shows medians.
     #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u32).range(1..=50))]
     rounds: u32,
-    /// How long a path is measured in one round, such as 0.2. TCP streams and 1,000 flows take at least 1.
+    /// Seconds to measure each path per round, such as 0.2. TCP streams and 1,000 flows take at least 1
+    /// second.
     #[arg(long, default_value = "1", value_parser = seconds)]
     seconds: Duration,
     /// Measure only these rows, separated by commas: METRIC or METRIC@ROUTE.
     ///
     /// Metrics besides the default: tcp16, udp1400, nginx, ping, jumbo1, jumbo4. Routes: direct, service, local, local-service, published,
-    /// outside; and with -datapath-shortcut-outside: published-on, outside-on.
+    /// outside; and with -datapath-fast-path-external: published-on, outside-on.
     #[arg(long, value_parser = Row::parse, value_delimiter = ',')]
     #[arg(default_value = "redis1,redis50,tcp1,tcp4,pingpong,udp64,bulk,connect,flows")]
     only: Vec<Row>,
@@ -49,22 +51,22 @@ pub(crate) struct DatapathBenchArgs {
     /// The backend of both set-ups.
     #[arg(long, default_value = "vxlan", value_parser = ["vxlan", "host-gw"])]
     backend: String,
-    /// Have the hosts' uplinks cut packets to the MTU, as most network cards do: the default.
+    /// Segment packets to the MTU on the hosts' uplinks, as most NICs do (default).
     #[arg(long, conflicts_with = "whole")]
     cut: bool,
-    /// Let packets cross the uplinks whole.
+    /// Send large packets across the uplinks without segmenting them.
     #[arg(long)]
     whole: bool,
     /// Run overlayd with all capabilities, and not only with those of the packaged service.
     #[arg(long)]
     root: bool,
-    /// Refuse overlayd its BPF programs, so that its workers carry the packets of vxlan. Needs a release build.
+    /// Block overlayd's eBPF programs, so that VXLAN uses the user-space data path. Needs a release build.
     #[arg(long)]
     workers: bool,
-    /// A further flag for overlayd, such as --rust-flag=-datapath-shortcut=false; repeatable.
+    /// An extra flag for overlayd, such as --rust-flag=-datapath-fast-path=false. Can be repeated.
     #[arg(long, value_name = "FLAG", allow_hyphen_values = true)]
     rust_flag: Vec<String>,
-    /// The same as --rust-flag=-datapath=kernel.
+    /// Shorthand for --rust-flag=-datapath=kernel.
     #[arg(long, hide = true)]
     both_kernel: bool,
 }
@@ -75,7 +77,7 @@ fn seconds(text: &str) -> Result<Duration, &'static str> {
 }
 
 impl DatapathBenchArgs {
-    /// Those of overlayd that the command line chooses.
+    /// Returns the overlayd flags that these options select.
     fn flags(&self) -> Vec<&str> {
         let datapath = if self.both_kernel { "-datapath=kernel" } else { "-datapath=rust" };
         std::iter::once(datapath).chain(self.rust_flag.iter().map(String::as_str)).collect()
@@ -90,6 +92,7 @@ pub(crate) fn run(args: &DatapathBenchArgs) -> Result<BenchReport> {
     raise_files()?;
     let (mut samples, mut method) = (Vec::new(), method(args));
     let rows = if args.routes { Row::of_every_route() } else { args.only.clone() };
+    // Consecutive rows that need the same MTU and overlayd flag share a testbed.
     for alike in rows.chunk_by(|a, b| a.needs() == b.needs()) {
         let (mtu, flag) = alike[0].needs();
         method.extend(flag.map(|flag| format!("routes that end in -on: with {flag}")));
@@ -100,14 +103,14 @@ pub(crate) fn run(args: &DatapathBenchArgs) -> Result<BenchReport> {
                 samples.push(take_turns(args, &testbed, row, round)?);
             }
         }
-        method.extend(testbed.obstacle()?.map(|reason| format!("overlayd says of its shortcut: {reason}")));
+        method.extend(testbed.obstacle()?.map(|reason| format!("fast path status from overlayd: {reason}")));
     }
     let summaries: Vec<_> = rows.iter().map(|&row| Summary::new(row, &samples)).collect();
     let machine = if args.workers { BenchMachine::here() } else { BenchMachine::with_any_build() };
     Ok(BenchReport {
         method,
         machine,
-        columns: ["", "flannel", "", "rust", "shortcut", "hosts alone"].map(str::to_owned).to_vec(),
+        columns: ["", "flannel", "", "rust", "fast path", "host to host"].map(str::to_owned).to_vec(),
         rows: summaries.iter().map(row).collect(),
         rounds: json!({"samples": samples, "summary": summaries}),
     })
@@ -135,7 +138,7 @@ fn take_turns(args: &DatapathBenchArgs, testbed: &Testbed<'_>, row: Row, round: 
     Ok(Sample { round, row, flannel, rust, hosts, share })
 }
 
-/// One figure for each path, in the metric's unit.
+/// Measures `metric` on each path, and returns the results in the metric's unit.
 fn measure(
     args: &DatapathBenchArgs,
     metric: Metric,
@@ -143,19 +146,20 @@ fn measure(
     round: u32,
 ) -> Result<[f64; 3]> {
     let (length, whole_seconds) = (args.seconds, args.seconds.as_secs().max(1));
-    // The time of workers is not that of the thread which sends.
+    // The sender's CPU time does not include the user-space data path, so use wall-clock time in that mode.
     let clock = if args.workers { ClockId::CLOCK_MONOTONIC } else { ClockId::CLOCK_THREAD_CPUTIME_ID };
     let cost = |exchange, length| cost::microseconds(paths, exchange, clock, length);
     let each = |run: &dyn Fn(Path<'_>) -> Result<f64>| {
         let mut figures = [0.0; 3];
-        // The order changes, because a turn may leave the machine in another state. flannel's stays next to both others.
+        // Alternate the order, because one measurement can affect the next. flannel always runs in the
+        // middle, next to both paths that are compared with it.
         for n in if round % 2 == 1 { [1, 0, 2] } else { [2, 0, 1] } {
             not_interrupted()?;
             figures[n] = run(paths[n].1).context(paths[n].0.to_owned())?;
         }
         Ok(figures)
     };
-    // redis-benchmark takes no time limit, so it gets about as many requests as fit.
+    // redis-benchmark has no duration option, so estimate how many requests fit into the time.
     let redis = |clients, each_ms| {
         each(&|path| Ok(traffic::redis_get(path, clients, length.as_millis() * each_ms)? / 1e3))
     };
@@ -173,7 +177,8 @@ fn measure(
         Metric::Udp1400 => cost(Exchange::Datagram { bytes: 1400, flows: 1 }, length),
         Metric::Bulk => cost(Exchange::Bulk, length),
         Metric::Connect => cost(Exchange::Connection, length),
-        // Once a second each flow goes the ordinary way again, which belongs to the cost.
+        // Each flow is revalidated through the slow path once a second. Measure whole seconds to include that
+        // cost.
         Metric::Flows => {
             cost(Exchange::Datagram { bytes: 64, flows: 1000 }, Duration::from_secs(whole_seconds))
         }
@@ -182,15 +187,15 @@ fn measure(
 
 fn method(args: &DatapathBenchArgs) -> Vec<String> {
     let DatapathBenchArgs { rounds, seconds, backend, .. } = args;
-    let packets = if args.whole { "stay whole" } else { "are cut to the MTU" };
+    let packets = if args.whole { "are not segmented" } else { "are segmented to the MTU" };
     let rights = if args.root { "all" } else { "the packaged service's" };
-    let (workers, time) = if args.workers { (", workers", "elapsed") } else { ("", "processor") };
+    let (workers, time) = if args.workers { (", user-space data path", "elapsed") } else { ("", "CPU") };
     vec![
         format!("hosts with Docker's rules are namespaces on one machine; {backend}; packets {packets}"),
         format!("rust: overlayd {} with {rights} capabilities{workers}", args.flags().join(" ")),
-        format!("cost: {time} time of one thread that plays both ends"),
+        format!("cost: {time} time of one thread that runs both client and server"),
         format!(
-            "times as good as flannel's set-up: median and range of {rounds} rounds, {seconds:?} for a path in each"
+            "speedup over flannel's set-up: median and range of {rounds} rounds, {seconds:?} per path and round"
         ),
     ]
 }

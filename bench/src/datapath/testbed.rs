@@ -1,11 +1,13 @@
-//! The testbed: two pairs of hosts with Docker's rules, and a container on each host. The first host of a pair has a second one.
+//! The testbed of the `datapath` benchmark: two pairs of hosts with Docker's firewall rules, and a container
+//! on each host. The first host of each pair has a second container.
 //!
 //! ```text
 //!   container - docker0 - flannel's set-up - eth0 === eth0 - flannel's set-up - docker0 - container
 //!   container - docker0 - overlayd, store  - eth0 === eth0 - overlayd         - docker0 - container
 //! ```
 //!
-//! A veth pair joins two hosts directly, because the work of a bridge between them would count as theirs.
+//! A veth pair connects two hosts directly, because the CPU time of a bridge between them would be included
+//! in the results.
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
@@ -29,21 +31,24 @@ use super::DatapathBenchArgs;
 use super::metric::Route;
 use crate::by_hand;
 
-/// What a veth sends is cut to the MTU first, and what arrives is joined again if it can be.
+/// The ethtool settings that make a veth behave like a NIC: it segments outgoing packets to the MTU and
+/// coalesces incoming ones (GRO).
 const LIKE_CARDS: &str =
     "tso off tx-udp_tnl-segmentation off tx-udp_tnl-csum-segmentation off tx-udp-segmentation off gro on";
-/// Those of `packaging/overlayd.service`. The kernel adds barriers against speculation to the programs of a process that has no more.
+/// The capabilities from `packaging/overlayd.service`. The kernel adds speculation barriers to the eBPF
+/// programs of a process that has only these.
 const CAPABILITIES: &str = "--bounding-set=-all,+net_admin,+net_raw,+bpf";
 
-/// What the first host translates to the other's container, and to its own second one.
+/// The Service addresses that the first host translates (DNAT) to the remote container and to its own second
+/// container.
 const SERVICES: [Ipv4Addr; 2] = [Ipv4Addr::new(10, 96, 0, 1), Ipv4Addr::new(10, 96, 0, 2)];
 /// An address of the second host, at which all ports of its container are published.
 const PUBLISHED: Ipv4Addr = Ipv4Addr::new(192, 168, 31, 76);
 
-/// Makes two hosts with Docker's rules, on an underlay with this MTU.
+/// Creates two hosts with Docker's firewall rules, on an underlay with the given MTU.
 ///
 /// # Errors
-/// When not root, or a device or rule cannot be made.
+/// Fails if not run as root, or if a device or rule cannot be created.
 pub(super) fn hosts(mtu: u32, stay_whole: bool) -> Result<[Host; 2]> {
     let host = |last| -> Result<Host> {
         Ok(Host {
@@ -74,6 +79,7 @@ pub(super) fn hosts(mtu: u32, stay_whole: bool) -> Result<[Host; 2]> {
 struct Pair<'h> {
     hosts: &'h [Host; 2],
     boxes: [Container; 2],
+    /// The second container on the first host.
     neighbour: Container,
 }
 
@@ -90,7 +96,8 @@ impl<'h> Pair<'h> {
                 .ns
                 .sh(&format!("iptables -t nat -A {chain} -d {address} -j DNAT --to {}", to.address))?;
         }
-        // Linux's default, whatever this machine has: BBR sends from timers, which no thread's time includes.
+        // Force CUBIC, Linux's default congestion control. This machine might use BBR, which sends from
+        // timers that no thread's CPU time includes.
         for ns in [&hosts[0].ns, &hosts[1].ns, &boxes[0].ns, &boxes[1].ns, &neighbour.ns] {
             let routes = ns.ip("route show")?;
             for route in routes.lines().filter(|route| route.contains("dev eth0")) {
@@ -98,7 +105,7 @@ impl<'h> Pair<'h> {
             }
         }
         let pair = Self { hosts, boxes, neighbour };
-        wait_for("the first echoes", SOON, || pair.ping())?;
+        wait_for("the first ping replies", SOON, || pair.ping())?;
         Ok(pair)
     }
 
@@ -106,7 +113,8 @@ impl<'h> Pair<'h> {
         [&self.boxes[1], &self.neighbour].iter().try_for_each(|to| ping(&self.boxes[0].ns, to.address, 56))
     }
 
-    /// Its address is the one that the client asks for, which the server may not have.
+    /// Returns the endpoints of `route`. The client connects to the returned address, which differs from the
+    /// server's address under DNAT.
     fn path(&self, route: Route) -> Path<'_> {
         let Self { hosts, boxes: [near, far], neighbour } = self;
         let (from, to, address) = match route {
@@ -123,7 +131,7 @@ impl<'h> Pair<'h> {
 
 /// The containers and daemons on both pairs of hosts.
 pub(super) struct Testbed<'h> {
-    /// flannel's, and overlayd's.
+    /// The flannel pair, followed by the overlayd pair.
     pairs: [Pair<'h>; 2],
     rust: [Node; 2],
     _store: Cluster<'h>,
@@ -133,7 +141,7 @@ impl<'h> Testbed<'h> {
     /// Sets up both pairs, and waits until their containers reach each other.
     ///
     /// # Errors
-    /// When something does not start, or a path carries nothing.
+    /// Fails if a component does not start, or if the containers cannot reach each other.
     pub(super) fn new(
         args: &DatapathBenchArgs,
         mtu: u32,
@@ -149,13 +157,13 @@ impl<'h> Testbed<'h> {
         let ((first, near), (second, far)) = (node(&ours[0])?, node(&ours[1])?);
         let pairs = [Pair::new(theirs, flannel)?, Pair::new(ours, [near, far])?];
         for (node, last_port) in [(&first, 1), (&second, 0)] {
-            wait_for("the shortcut at the containers' ports", SOON, || {
+            wait_for("the fast path on the containers' ports", SOON, || {
                 let status = node.shortcut()?;
-                // Before Linux 6.6 a port gets it only after its first packets.
+                // Before Linux 6.6, the fast path is attached to a port only after the port's first packets.
                 pairs[1].ping()?;
                 ensure!(
                     status["on"] != true || status["ports"][last_port].is_string(),
-                    "overlayd says {status}"
+                    "overlayd reports {status}"
                 );
                 Ok(())
             })?;
@@ -163,14 +171,15 @@ impl<'h> Testbed<'h> {
         Ok(Self { pairs, rust: [first, second], _store: store })
     }
 
-    /// The route with flannel's set-up, the same with overlayd, and between flannel's hosts.
+    /// Returns the three compared paths: `route` with flannel's set-up, `route` with overlayd, and the direct
+    /// path between the flannel hosts.
     pub(super) fn paths(&self, route: Route) -> [Path<'_>; 3] {
         let [from, to] = self.pairs[0].hosts;
         let hosts = Path { from: &from.ns, to: &to.ns, address: to.address.into() };
         [self.pairs[0].path(route), self.pairs[1].path(route), hosts]
     }
 
-    /// Empties the hosts' connection tables, whose entries would slow the next turns down.
+    /// Flushes the hosts' conntrack tables, whose entries would slow down the next measurements.
     ///
     /// # Errors
     /// When `conntrack` is missing.
@@ -179,20 +188,20 @@ impl<'h> Testbed<'h> {
         hosts.try_for_each(|host| host.ns.run("conntrack", "-F")?.ok().map(drop))
     }
 
-    /// The packets that both overlayd have counted so far, sent and received: those on the shortcut, and the others.
+    /// Returns the fast path and slow path packet counts, summed over both daemons and both directions.
     ///
     /// # Errors
-    /// When one does not answer.
+    /// Fails if a daemon does not respond.
     pub(super) fn packets(&self) -> Result<[f64; 2]> {
         let both = [self.rust[0].shortcut()?, self.rust[1].shortcut()?];
         let shares = || both.iter().flat_map(|status| [&status["sent"], &status["received"]]);
         Ok(["shortcut", "ordinary"].map(|way| shares().filter_map(|share| share[way].as_f64()).sum()))
     }
 
-    /// Why packets cannot take the shortcut, if an overlayd says so.
+    /// Returns the reason why packets cannot take the fast path, if either daemon reports one.
     ///
     /// # Errors
-    /// When one does not answer.
+    /// Fails if a daemon does not respond.
     pub(super) fn obstacle(&self) -> Result<Option<String>> {
         let both = [self.rust[0].shortcut()?, self.rust[1].shortcut()?];
         Ok(both
@@ -203,7 +212,7 @@ impl<'h> Testbed<'h> {
     }
 }
 
-/// An overlayd.
+/// A running overlayd process and its status socket.
 struct Node {
     socket: PathBuf,
     _process: Process,
@@ -211,7 +220,7 @@ struct Node {
 }
 
 impl Node {
-    /// Returns it with a container on its host.
+    /// Starts overlayd on `host`, and returns it with a new container on that host.
     fn start(
         args: &DatapathBenchArgs,
         flag: Option<&str>,
@@ -237,7 +246,7 @@ impl Node {
         Ok((Self { socket, _process: process, _folder: folder }, container))
     }
 
-    /// That part of its status; null if it has no shortcut.
+    /// Returns the fast path section of the daemon's status, or null if it has no fast path.
     fn shortcut(&self) -> Result<Value> {
         let request = http::Request { target: "/v1/datapath", ..Default::default() };
         let reply = http::send_unix(&self.socket, &request, Duration::from_secs(5))?;

@@ -1,11 +1,11 @@
-//! Why no certificate was made, and what may be wrong with a new one.
+//! The errors and warnings of certificate issuance.
 
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use crate::key::KeyError;
 
-/// Why no certificate was made.
+/// An error from issuing a certificate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IssueError {
     /// The issuer's file has no certificate.
@@ -62,12 +62,12 @@ pub enum IssueError {
         /// Algorithm and size of the key.
         key_kind: String,
     },
-    /// The issuer's name would be written differently, so nobody would recognise the issuer.
+    /// The CA's subject cannot be copied byte for byte, so verifiers would not recognise the issuer.
     #[error("{file}: cannot sign in this CA's name: {why}")]
     IssuerName {
         /// The file, as the caller named it.
         file: String,
-        /// What the name has that cannot be written.
+        /// The reason why the name cannot be copied.
         why: &'static str,
     },
     /// A renewed CA certificate would lack an extension.
@@ -104,15 +104,15 @@ pub enum IssueError {
     /// A private key cannot be used.
     #[error(transparent)]
     Key(#[from] KeyError),
-    /// The certificate library has failed; a bug in this library.
+    /// rcgen failed to build the certificate, which indicates a bug in this library.
     #[error("cannot build the certificate: {0}")]
     Build(#[from] rcgen::Error),
-    /// The new certificate is wrong and was not returned; a bug in this library.
+    /// The new certificate failed verification and was discarded, which indicates a bug in this library.
     #[error("the new certificate is wrong: {0}")]
     SelfCheck(&'static str),
 }
 
-/// A certificate was made, but probably not as intended.
+/// A warning that a certificate was issued, but probably not as intended.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Warning {
     /// A server certificate without hosts matches no server.
@@ -121,7 +121,8 @@ pub enum Warning {
     /// The request of a CA has hosts.
     #[error("a CA certificate has no hosts: those of the request are only in the CSR")]
     CaHosts,
-    /// The usages of an intermediate CA bind everything below it.
+    /// The CA's extended key usages, which restrict every certificate below it, do not include server
+    /// authentication.
     #[error(
         "{file}: this CA has extended key usages without \"server auth\", so no client will accept a server's certificate from it; \
          make a new CA with \"server auth\", or without such usages"
@@ -144,7 +145,7 @@ pub enum Warning {
     },
 }
 
-/// A time for people, as RFC 3339 in whole seconds.
+/// Formats a time for display, as RFC 3339 without fractional seconds.
 pub(crate) fn rfc3339(time: OffsetDateTime) -> String {
     let whole = time.replace_nanosecond(0).unwrap_or(time);
     whole.format(&Rfc3339).unwrap_or_else(|_| time.to_string())

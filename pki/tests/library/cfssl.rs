@@ -52,8 +52,8 @@ fn authority(now: OffsetDateTime) -> Authority {
     Authority::new("ca.pem", ca.cert.as_bytes(), "ca-key.pem", ca.key.as_bytes(), now).unwrap()
 }
 
-/// The fields that must be equal, byte for byte. Key identifiers are included if both programs derive them in
-/// the same way.
+/// Asserts that the fields of the two certificates and their CSRs are equal byte for byte. The values of the
+/// extensions in `except` are skipped, because the two implementations derive key identifiers differently.
 fn assert_same(ours: &Issued, theirs: &Recorded, except: &[&str]) {
     let (our_der, their_der) = (der(&ours.cert_pem), der(&theirs.cert));
     let our = X509Certificate::from_der(&our_der).unwrap().1;
@@ -95,7 +95,7 @@ fn the_tutorials_ca() {
     let theirs = recorded(CA);
     let now = not_before(&theirs.cert) + Duration::minutes(5);
     let request = CertRequest::parse("ca-csr.json", CA_CSR).unwrap();
-    // cfssl's key, so that the fields that depend on the key are equal too.
+    // Reuse cfssl's key, so that the fields that depend on the key are equal too.
     let key = PrivateKey::from_pem("ca-key.pem", theirs.key.as_bytes()).unwrap();
     assert_eq!(key.to_pem(), theirs.key);
     let ours = self_signed(&request, &key, Serial::random().unwrap(), now).unwrap();
@@ -111,7 +111,8 @@ fn the_tutorials_server_signed_by_cfssls_ca() {
     let request = CertRequest::parse("server-csr.json", SERVER_CSR).unwrap();
     let key = PrivateKey::from_pem("server-key.pem", theirs.key.as_bytes()).unwrap();
     let ours = authority(now).issue(&request, profile, &key, Serial::random().unwrap(), now).unwrap();
-    // The authority's key identifier is the one in cfssl's CA; the subject's is SHA-1 there, SHA-256 here.
+    // The authority key identifier is copied from cfssl's CA. The subject key identifier differs: cfssl uses
+    // SHA-1, and this library uses SHA-256.
     assert_same(&ours, &theirs, &[SUBJECT_KEY_ID]);
     let made = PrivateKey::generate(request.key).unwrap();
     assert_eq!(made.to_pem().lines().next(), theirs.key.lines().next(), "keys are in the same form");
@@ -120,7 +121,7 @@ fn the_tutorials_server_signed_by_cfssls_ca() {
 #[test]
 fn cfssls_ca_is_renewed_and_keeps_its_certificates() {
     let (ca, server) = (recorded(CA), recorded(SERVER));
-    // Years after it has expired.
+    // Renew the CA years after it has expired.
     let now = not_before(&ca.cert) + Duration::days(10 * 365);
     let serial = Serial::random().unwrap();
     let renewed = renew("ca.pem", ca.cert.as_bytes(), "ca-key.pem", ca.key.as_bytes(), serial, now).unwrap();
@@ -133,7 +134,7 @@ fn cfssls_ca_is_renewed_and_keeps_its_certificates() {
         all.sort();
         all
     };
-    assert_eq!(extensions(&old), extensions(&new), "the SHA-1 key identifier too, which certificates name");
+    assert_eq!(extensions(&old), extensions(&new), "all extensions are kept, including the SHA-1 key ID");
     let span = |cert: &X509Certificate<'_>| {
         cert.validity().not_after.to_datetime() - cert.validity().not_before.to_datetime()
     };

@@ -1,4 +1,5 @@
-//! The library from outside: beside cfssl, checked by openssl and rustls, and with the fuzzer's corpus.
+//! Integration tests of the `pki` crate. They compare its output with cfssl's, verify it with openssl and
+//! rustls, and replay the fuzzing corpus.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

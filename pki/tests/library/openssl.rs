@@ -27,7 +27,8 @@ fn write(dir: &Path, files: &[(&str, &str)]) {
     }
 }
 
-/// The text of a certificate, with single blanks only, because openssl's layout differs between versions.
+/// Returns openssl's text dump of a certificate with whitespace collapsed, because the layout differs between
+/// versions.
 fn text_of(dir: &Path, file: &str) -> String {
     let text =
         openssl(dir, &["x509", "-in", file, "-noout", "-text", "-nameopt", "utf8,sep_comma_plus,sname"]);

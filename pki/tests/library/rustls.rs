@@ -49,7 +49,7 @@ fn roots(pem: &str) -> Arc<RootCertStore> {
     Arc::new(roots)
 }
 
-/// A handshake at this time between a server and a client with these certificates and trusted CAs. Returns the
+/// Runs a mutual TLS handshake at the time `at`, with the given certificates and trusted CAs. Returns the
 /// error of the side that rejected it.
 fn handshake(
     (server, trusted_by_client): (PemPair<'_>, &str),
@@ -104,7 +104,7 @@ fn handshake(
     panic!("the handshake does not end");
 }
 
-/// A handshake in which both sides have the same certificate, as between members of the store.
+/// Runs a handshake in which both sides use the same certificate, as store members do.
 fn among_members(ca: &TestCa, leaf: &Leaf, name: &str, at: OffsetDateTime) -> Result<(), Error> {
     handshake((pair(leaf), &ca.cert), (pair(leaf), &ca.cert), name, at)
 }
@@ -165,7 +165,7 @@ fn only_its_time_counts() {
 
 #[test]
 fn another_cas_certificates_are_refused_on_both_sides() {
-    // A CA with the same name and another key, as a second `gencert -initca` makes it.
+    // The two CAs have the same name but different keys, as after running `gencert -initca` twice.
     let (ours, theirs) = (ca(P256, NOW), ca(P256, NOW));
     let (our, their) =
         (leaf(&ours.authority, &www(), P256, &[], NOW), leaf(&theirs.authority, &www(), P256, &[], NOW));

@@ -1,4 +1,5 @@
-//! For the tests of this folder: the tutorial's files, a fixed time, and the `openssl` program.
+//! Helpers for the `pki` integration tests: the cfssl input files of the setup tutorial (in `fixtures`),
+//! functions that issue test certificates from them, and a wrapper for `openssl`.
 
 use std::path::Path;
 use std::process::Command;
@@ -18,7 +19,7 @@ pub(crate) const CA_CSR: &[u8] = include_bytes!("../fixtures/ca-csr.json");
 /// The tutorial's request for the server.
 pub(crate) const SERVER_CSR: &[u8] = include_bytes!("../fixtures/server-csr.json");
 
-/// Every kind of key.
+/// Every supported key type.
 pub(crate) const KINDS: [KeySpec; 7] = [
     KeySpec::Rsa(RsaSize::Bits2048),
     KeySpec::Rsa(RsaSize::Bits3072),
@@ -29,20 +30,20 @@ pub(crate) const KINDS: [KeySpec; 7] = [
     KeySpec::Ed25519,
 ];
 
-/// A CA with its PEM.
+/// A test CA with its PEM-encoded certificate and key.
 pub(crate) struct TestCa {
     pub(crate) cert: String,
     pub(crate) key: String,
     pub(crate) authority: Authority,
 }
 
-/// A certificate with its PEM.
+/// A leaf certificate with its PEM-encoded key.
 pub(crate) struct Leaf {
     pub(crate) issued: Issued,
     pub(crate) key: String,
 }
 
-/// A CA for the tutorial's request, with this kind of key.
+/// Creates a CA from the tutorial's request, with the given key type.
 pub(crate) fn ca(kind: KeySpec, now: OffsetDateTime) -> TestCa {
     let request = CertRequest { key: kind, ..CertRequest::parse("ca-csr.json", CA_CSR).unwrap() };
     let key = PrivateKey::generate(request.key).unwrap();
@@ -52,7 +53,7 @@ pub(crate) fn ca(kind: KeySpec, now: OffsetDateTime) -> TestCa {
     TestCa { cert, key, authority }
 }
 
-/// The tutorial's profile `www`.
+/// Returns the tutorial's `www` profile.
 pub(crate) fn www() -> Profile {
     Config::parse("ca-config.json", CA_CONFIG)
         .unwrap()
@@ -61,7 +62,7 @@ pub(crate) fn www() -> Profile {
         .clone()
 }
 
-/// A certificate for the tutorial's request, with this kind of key and these additional hosts.
+/// Issues a certificate from the tutorial's server request, with the given key type and additional hosts.
 pub(crate) fn leaf(
     ca: &Authority,
     profile: &Profile,
@@ -90,7 +91,7 @@ pub(crate) fn openssl_result(dir: &Path, args: &[&str]) -> (bool, String) {
     (output.status.success(), text)
 }
 
-/// As [`openssl_result`], but must succeed.
+/// Runs `openssl` in `dir` and returns its output. Panics if it fails.
 pub(crate) fn openssl(dir: &Path, args: &[&str]) -> String {
     let (success, text) = openssl_result(dir, args);
     assert!(success, "openssl {}: {text}", args.join(" "));

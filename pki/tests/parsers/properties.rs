@@ -15,7 +15,7 @@ use pki::serial::Serial;
 use pki::signing_request::SigningRequest;
 use time::OffsetDateTime;
 
-/// The parsers, in the order of the first byte.
+/// The property check of each parser, indexed by the first byte of the input.
 pub(crate) const READERS: [fn(&[u8]); 6] = [config, request, envelope, pem, authority, words];
 
 /// Checks one input.
@@ -26,7 +26,7 @@ pub(crate) fn pki(data: &[u8]) {
 
 const FILE: &str = "f";
 
-/// A fixed time in November 2026, so that the result does not depend on the day.
+/// Returns a fixed time in November 2026, so that the result does not depend on the current date.
 fn now() -> OffsetDateTime {
     OffsetDateTime::from_unix_timestamp(1_795_000_000).expect("a time in range")
 }
@@ -35,7 +35,7 @@ fn serial() -> Serial {
     Serial::from_bytes([7; 20])
 }
 
-/// A CA, and the key of the certificates that it signs.
+/// Returns the shared test CA, the key for leaf certificates, and the CA certificate as PEM.
 fn ca() -> &'static (Authority, PrivateKey, String) {
     static CA: OnceLock<(Authority, PrivateKey, String)> = OnceLock::new();
     CA.get_or_init(|| {
@@ -49,7 +49,8 @@ fn ca() -> &'static (Authority, PrivateKey, String) {
     })
 }
 
-/// Every accepted profile grants a usage, for a limited time.
+/// Checks that every accepted profile has a usable validity period, and that certificates issued with it can
+/// be parsed.
 fn config(data: &[u8]) {
     let Ok(config) = Config::parse(FILE, data) else { return };
     for name in [None, Some("ca"), Some("www"), Some("kubernetes")] {
@@ -63,8 +64,8 @@ fn config(data: &[u8]) {
     }
 }
 
-/// A CA can sign every accepted request, and so can its own key, and the certificates can be read again. Errors
-/// are allowed, panics are not.
+/// Signs an accepted request both with the CA and with its own key, and checks that the certificates can be
+/// parsed. Signing may return an error, but must not panic.
 fn request(data: &[u8]) {
     let Ok(request) = CertRequest::parse(FILE, data) else { return };
     let (authority, key, _) = ca();
@@ -76,11 +77,12 @@ fn request(data: &[u8]) {
     }
 }
 
-/// A new certificate is signed by the CA or by itself, and belongs to its key and its signing request.
+/// Asserts that a new certificate is signed by the CA or by itself, and matches its key and its signing
+/// request.
 fn reads_back(issued: &Issued, is_ca: bool) {
     let (_, key, ca_pem) = ca();
     let text = [&issued.cert_pem, &issued.csr_pem, key.to_pem(), ca_pem.as_str()].concat();
-    let items = inspect::parse(FILE, text.as_bytes(), now()).expect("what we write we read");
+    let items = inspect::parse(FILE, text.as_bytes(), now()).expect("our own output parses");
     let [Item::Certificate(cert), Item::Request(csr), Item::PrivateKey(key), Item::Certificate(ca)] =
         &items[..]
     else {
@@ -91,13 +93,14 @@ fn reads_back(issued: &Issued, is_ca: bool) {
     assert_eq!(cert.ca, is_ca);
 }
 
-/// cfssl's JSON, in either form, has the same contents after it was read and written.
+/// Checks that cfssl's JSON, in either form, survives a round trip.
 fn envelope(data: &[u8]) {
     let Ok(envelope) = Envelope::parse(FILE, data) else { return };
     assert_eq!(Envelope::parse(FILE, envelope.to_json().as_bytes()).as_ref(), Ok(&envelope));
 }
 
-/// Certificates, requests and keys.
+/// Parses the input as certificates, as a signing request and as a key, and checks that the results are
+/// consistent.
 fn pem(data: &[u8]) {
     for item in inspect::parse(FILE, data, now()).unwrap_or_default() {
         if let Item::Certificate(cert) = item {
@@ -107,22 +110,22 @@ fn pem(data: &[u8]) {
     if let Ok(request) = SigningRequest::from_pem(FILE, data)
         && let Ok(issued) = ca().0.sign(&request, &Profile::default(), serial(), now())
     {
-        inspect::parse(FILE, issued.cert_pem.as_bytes(), now()).expect("what we write we read");
+        inspect::parse(FILE, issued.cert_pem.as_bytes(), now()).expect("our own output parses");
     }
     if let Ok(key) = PrivateKey::from_pem(FILE, data) {
-        let again = PrivateKey::from_pem(FILE, key.to_pem().as_bytes()).expect("what we write we read");
+        let again = PrivateKey::from_pem(FILE, key.to_pem().as_bytes()).expect("our own output parses");
         assert_eq!((again.public_key(), again.kind()), (key.public_key(), key.kind()));
     }
 }
 
-/// Every accepted CA, from a file with its certificate and key, can sign.
+/// Loads a CA from a file that holds its certificate and key, and checks that signing does not panic.
 fn authority(data: &[u8]) {
     let Ok(authority) = Authority::new(FILE, data, FILE, data, now()) else { return };
     let request = CertRequest::parse(FILE, br#"{"CN":"leaf"}"#).expect("a request");
     let _ = authority.issue(&request, &Profile::default(), &ca().1, serial(), now());
 }
 
-/// Durations and hosts, one a line. A host has the same meaning when its text is read again.
+/// Parses each line as a duration and as a host, and checks that hosts survive a round trip.
 fn words(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     for line in text.lines() {
