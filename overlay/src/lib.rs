@@ -1,28 +1,26 @@
 //! The overlay network daemon `overlayd`, which is compatible with flannel. This crate is internal to Weft:
 //! anything in it may change in any release. [`exports`] has the parts that other crates use.
 //!
-//! Each folder is one subject, and uses only those of lower levels. `docs/architecture.md` has the picture.
+//! Each folder covers one subject, and imports only from lower levels. See the diagram in
+//! `docs/architecture.md`.
 //!
 //! | level | folder | subject |
 //! |---|---|---|
-//! | 6 | `daemon` | the start, the main loop, and the wiring between the subjects |
+//! | 6 | `daemon` | start-up, the main loop, and the wiring between the subjects |
 //! | 5 | `diagnosis` | what overlayd reports: to `cli`, on the health port and in its log |
-//! | 4 | `separation` | who may connect to whom |
+//! | 4 | `isolation` | network isolation: which containers may connect to which |
 //! | 3 | `leases` | which subnet this host has, and which hosts are its peers |
 //! | 3 | `backend` | how packets get to the peers |
 //! | 3 | `cloud` | this host's route in the route table of AWS or GCE |
-//! | 3 | `filter` | the packet filter rules |
-//! | 3 | `names` | the names of containers, and the DNS server |
+//! | 3 | `netfilter` | the firewall rules |
+//! | 3 | `dns` | the DNS records of containers, and the DNS server |
 //! | 2 | `host` | this machine: its kernel, its own networks, its container runtimes and its files |
 //! | 1 | `problem` | warnings and counters |
 //!
-//! All levels may use the crates beside this one, such as [`overlay_api`] and [`overlay_kube`].
+//! All levels may use the sibling crates, such as [`overlay_api`] and [`overlay_kube`].
 
 #![deny(unsafe_code)]
-#![allow(
-    missing_docs,
-    reason = "a comment that repeats a name says nothing; what a reader needs to know is there"
-)]
+#![allow(missing_docs, reason = "items are documented only where a comment adds something to the name")]
 
 #[doc(hidden)]
 pub mod testing;

@@ -1,7 +1,7 @@
-//! The program `overlayd`: reads flags and environment variables, then runs the daemon.
+//! The `overlayd` binary: reads flags and environment variables, then runs the daemon.
 //!
 //! Exit codes: 0 after SIGTERM or SIGINT, 1 when something failed or the lease was lost, 2 when a flag or variable is
-//! wrong.
+//! invalid.
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -17,7 +17,7 @@ fn main() -> ExitCode {
     code
 }
 
-/// Does what the flags and variables ask for.
+/// Parses the flags and environment variables, and runs the mode that they select.
 fn dispatch() -> ExitCode {
     let args: Vec<String> = match std::env::args_os().skip(1).map(OsString::into_string).collect() {
         Ok(args) => args,

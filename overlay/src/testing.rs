@@ -1,4 +1,5 @@
-//! What integration tests, fuzz targets and `bench` use besides [`crate::exports`]. No program uses it.
+//! Internals that integration tests, fuzz targets and `bench` need in addition to [`crate::exports`]. The
+//! shipped binaries do not use this module.
 
 pub mod backend {
     pub use crate::backend::plan::PLAIN_ROUTES;
@@ -36,7 +37,7 @@ pub mod leases {
     /// Leases a subnet as a starting overlayd does, for a host that does not exist.
     ///
     /// # Errors
-    /// When it gets none.
+    /// When no lease can be acquired.
     pub async fn acquire(
         registry: &Registry,
         config: &Config,

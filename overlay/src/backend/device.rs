@@ -20,27 +20,28 @@ use crate::host::system::retry::retry_while_taken;
 use crate::host::underlay::iface::External;
 use crate::problem::should_log;
 
-/// How often state is observed and put right in one call. One pass is the rule; a second one is needed when bringing
-/// the device up or replacing it made the kernel drop what hung on it.
+/// The maximum number of reconciliation passes in one call. One pass is usually enough. A second one is
+/// needed when bringing the device up or replacing it made the kernel flush the device's routes and entries.
 const PASSES: usize = 3;
 
-/// What can go wrong with the device.
+/// An error from setting up or reconciling the overlay's device.
 #[derive(Debug, thiserror::Error)]
 pub enum DeviceError {
     #[error(transparent)]
     Netlink(#[from] NetlinkError),
-    /// The external interface's MTU leaves no room.
-    #[error("external interface {name}: no room for the {bytes} bytes of {tunnel}: {error}")]
+    /// The external interface's MTU is too small for the encapsulation overhead.
+    #[error(
+        "external interface {name}: the MTU is too small for the {bytes} bytes of {tunnel} overhead: {error}"
+    )]
     Mtu { name: String, tunnel: &'static str, bytes: u16, error: TypeError },
     #[error(
-        "IPv6 needs packets of {} bytes, and with {tunnel} only {inner} pass through {name}: raise its MTU, and Backend.MTU if the network \
-         config has that, to {needed} or more, or remove EnableIPv6 from the network config",
+        "IPv6 needs an MTU of {}, but {tunnel} over {name} leaves only {inner}: raise the interface's MTU (and Backend.MTU, if the network config sets it) to {needed} or more, or remove EnableIPv6 from the network config",
         Mtu::IPV6_MIN
     )]
     Ipv6Mtu { name: String, tunnel: &'static str, inner: Mtu, needed: u16 },
     #[error("the external interface {0} is gone: no packets can be sent until it is back")]
     NoParent(String),
-    /// The config asks for what only the kernel's device can do.
+    /// The network config enables an option that only `-datapath=kernel` supports.
     #[error(
         "Backend.{0} works only with -datapath=kernel: use that, or remove Backend.{0} from the network config"
     )]
@@ -49,16 +50,16 @@ pub enum DeviceError {
     Tap(#[from] TapError),
     #[error(transparent)]
     Socket(#[from] SocketError),
-    #[error("the data path's workers cannot be started: {0}")]
+    #[error("cannot start the worker threads of the user-space data path: {0}")]
     Engine(std::io::Error),
     #[error("this host has lost its address {0}: no packets can be sent until it is back")]
     NoLocalAddress(IpAddr),
     #[error("the WireGuard key of this host: {}: {error}", path.display())]
     KeyFile { path: PathBuf, error: std::io::Error },
-    #[error("the WireGuard device cannot be told its keys and peers: {0}")]
+    #[error("cannot configure the keys and peers of the WireGuard device: {0}")]
     WireGuard(std::io::Error),
     #[error(
-        "another program has UDP port {0}, which WireGuard needs; `ss -lunp` shows it, and Backend.ListenPort in the network config changes \
+        "another program is using UDP port {0}, which WireGuard needs; `ss -lunp` shows it, and Backend.ListenPort in the network config changes \
          the port on all hosts"
     )]
     WireGuardPort(u16),
@@ -72,36 +73,35 @@ pub enum DeviceError {
     #[error("{0}")]
     Family(&'static str),
     #[error(
-        "UDP {address}, where packets from other hosts arrive: {error}; `ss -lunp` shows which program has the port, and Backend.Port in the \
-         network config changes it on all hosts"
+        "cannot bind UDP {address} to receive packets from other hosts: {error}; `ss -lunp` shows which program has the port, and Backend.Port in the network config changes it on all hosts"
     )]
     UdpPort { address: SocketAddrV4, error: std::io::Error },
-    #[error("the device for containers' packets cannot be made at /dev/net/tun: {0}")]
+    #[error("cannot create the overlay's TUN device through /dev/net/tun: {0}")]
     Tun(std::io::Error),
     /// The device keeps changing while it is being repaired.
     #[error("another program keeps changing {device}: after {PASSES} attempts overlayd still has to {left}")]
     NotReconciled { device: String, left: String },
 }
 
-/// A device as it should be, and the kernel it is in.
+/// A network device that is reconciled with its desired state over netlink.
 pub(super) struct Device {
     pub(super) netlink: Netlink,
     pub(super) desired: Desired,
-    /// The state at the last comparison, with the changes made since; `None` after a failure.
+    /// The last observed kernel state, updated with the changes applied since; `None` after a failure.
     compared: Option<Box<Observed>>,
-    /// Whether everybody knows the desired peers.
+    /// Whether the last sync completed, so that all desired peers are programmed.
     is_settled: bool,
 }
 
 impl Device {
-    /// A device without address and peers. Changes nothing.
+    /// Returns a device whose desired state has no address and no peers. Changes nothing in the kernel.
     pub(super) fn new(netlink: Netlink, link: LinkSpec) -> Self {
         let desired = Desired { link, address: None, network: None, peers: BTreeMap::new() };
         Self { netlink, desired, compared: None, is_settled: false }
     }
 
     /// Opens the device that an earlier run left, or creates one, and gives it the MAC and MTU of `link`. An existing
-    /// device is kept if it is compatible. Else (the host's address or the data path has changed) it is replaced, but
+    /// device is kept if it is compatible. Otherwise (the host's address or the data path has changed) it is replaced, but
     /// the new one has the old MAC, so that the other hosts and the lease need not change.
     ///
     /// The address and the peers of an earlier run stay until new ones are set.
@@ -124,17 +124,17 @@ impl Device {
         &self.desired.link.name
     }
 
-    /// What the other hosts have to know of it.
+    /// Returns the lease's `BackendData`, which publishes the device's MAC address to the other hosts.
     pub(super) fn lease_data(&self) -> Value {
         serde_json::json!({ "VtepMAC": self.desired.link.mac.to_string() })
     }
 
-    /// The index of the device when its state was last compared.
+    /// Returns the device's interface index from the cached state.
     pub(super) fn index(&self) -> Option<u32> {
         self.compared.as_ref()?.link.as_ref().map(|link| link.index)
     }
 
-    /// The device as it is, if it is there and of our kind.
+    /// Reads the device's current state. Returns `None` if the device is missing or incompatible.
     pub(super) async fn state(&self) -> Result<Option<LinkState>, DeviceError> {
         let link = self.netlink.link(self.name()).await?;
         Ok(link.filter(|state| incompatibility(&self.desired.link, state).is_none()))
@@ -146,13 +146,14 @@ impl Device {
         self.reconcile(Change::is_to_device).await.map(drop)
     }
 
-    /// Keeps the host's other programs out of the overlay network.
+    /// Adds a route to the desired state that keeps programs such as dockerd from allocating from the overlay
+    /// network.
     pub(super) fn reserve(&mut self, network: Subnet) {
         self.desired.network = Some(network);
     }
 
-    /// Wants exactly these peers. Returns those that are `new`, if the others have been programmed already, and whether there is anything
-    /// to do.
+    /// Sets the desired peers. Returns the `new` peers if an incremental update is enough (all other peers
+    /// are already programmed), and whether anything needs to be updated.
     pub(super) fn want(
         &mut self,
         peers: &BTreeMap<Subnet, Peer>,
@@ -173,16 +174,16 @@ impl Device {
         (None, has_changed || !was_settled)
     }
 
-    /// Notes that all has been done for the peers that were wanted last.
+    /// Records that the peers from the last [`Self::set_peers`] call are fully programmed.
     pub(super) fn settle(&mut self) {
         self.is_settled = true;
     }
 
     /// Programs exactly the desired peers and repairs whatever differs; returns how many changes that took.
     ///
-    /// When the peers have changed since the kernel's state was last compared, only these changes are made, which takes
-    /// milliseconds with any number of peers, and less if only some are `new`. What other programs have changed is found by the
-    /// next call.
+    /// If the peers differ from the cached state, only the difference is applied, without reading the
+    /// kernel's state. That takes milliseconds with any number of peers, and less if `new` is given. Changes
+    /// by other programs are then detected by the next call.
     pub(super) async fn program(
         &mut self,
         new: Option<&BTreeMap<Subnet, VxlanPeer>>,
@@ -213,25 +214,26 @@ impl Device {
         Ok(made)
     }
 
-    /// Makes all `wanted` changes that there are to make; returns how many there were.
+    /// Applies all planned changes that pass the `wanted` filter. Returns their number.
     pub(super) async fn reconcile(&self, wanted: fn(&Change) -> bool) -> Result<usize, DeviceError> {
         Ok(self.repair(wanted, false).await?.0)
     }
 
-    /// Notes that the device was made anew: what is missing now is not somebody else's doing.
+    /// Discards the cached state after overlayd has recreated the device, so that the missing entries are not
+    /// reported as repairs.
     pub(super) fn forget(&mut self) {
         self.compared = None;
     }
 
-    /// As [`Self::reconcile`]; returns the state of the device as well. If everything `was_right` before, what differs now
-    /// is somebody else's doing, and counts as repaired.
+    /// Like [`Self::reconcile`], but also returns the device's final state. If `was_in_sync` is set, any
+    /// difference was caused by another program, and is logged and counted as a repair.
     async fn repair(
         &self,
         wanted: fn(&Change) -> bool,
         was_right: bool,
     ) -> Result<(usize, Observed), DeviceError> {
         let mut made = 0;
-        // A later pass can find more: the state is read piece by piece, and may change meanwhile.
+        // A later pass can find more differences, because the state is not read atomically.
         let mut repaired = BTreeSet::new();
         let mut is_repair = was_right;
         let mut refused = None;
@@ -240,7 +242,7 @@ impl Device {
             let changes = plan(&self.desired, &observed).into_iter().filter(wanted);
             let (changes, entries): (Vec<Change>, Vec<Change>) = changes.partition(Change::is_to_device);
             if changes.is_empty() && entries.is_empty() {
-                // Only now: whoever reads the counts takes the device for repaired.
+                // Count the repairs only now, because readers of the counters assume that they are complete.
                 repairs::count_repairs(&repaired);
                 return Ok((made, observed));
             }
@@ -248,7 +250,8 @@ impl Device {
             let is_new = changes.contains(&Change::CreateLink);
             let all = changes.iter().chain(&entries);
             if is_repair {
-                // With a device goes everything that hangs on it: that is one repair.
+                // Deleting a device also deletes its routes and entries, so recreating it counts as one
+                // repair.
                 let is_told = |change: &&Change| !is_new || **change == Change::CreateLink;
                 let news = all.filter(is_told).filter(|change| !repaired.contains(*change));
                 let news: Vec<Change> = news.cloned().collect();
@@ -257,10 +260,10 @@ impl Device {
             } else {
                 all.for_each(|change| self.announce(change, is_new));
             }
-            // What a new device still lacks was never there.
+            // Populating a newly created device is not a repair.
             is_repair &= !is_new;
             for change in changes {
-                // Without its device nothing else can succeed.
+                // Fail early, because no later change can succeed without the device.
                 self.apply(index, &change).await?;
                 made += 1;
                 if change == Change::CreateLink {
@@ -295,7 +298,7 @@ impl Device {
     async fn apply(&self, index: u32, change: &Change) -> Result<(), DeviceError> {
         let link = &self.desired.link;
         if (change, &link.kind) == (&Change::CreateLink, &KindSpec::Tap) {
-            // Persistent, so it stays when this is dropped.
+            // The TAP is persistent, so it survives closing the file descriptor.
             let opened = retry_while_taken(|| tap::open(&link.name, 1), TapError::is_in_use).await;
             return Ok(opened.map(drop)?);
         }
@@ -304,13 +307,14 @@ impl Device {
 
     fn announce(&self, change: &Change, is_new: bool) {
         let device = self.name();
-        // Of the entries, of which there may be thousands, nothing is said unless somebody debugs.
+        // Throttle only changes to the device. Entries, of which there may be thousands, are logged at debug
+        // level.
         if change.is_to_device() && !should_log(&format!("{device}: {change}")) {
             return;
         }
         match change {
             Change::DeleteLink(why) => {
-                warn!(device, "{device} exists with other settings ({why}): deleting it, to create it anew");
+                warn!(device, "{device} exists with other settings ({why}): recreating it");
             }
             Change::CreateLink => {
                 info!(device, mac = %self.desired.link.mac, mtu = %self.desired.link.mtu, "creating device");
@@ -332,8 +336,9 @@ fn of_vxlan(peers: &BTreeMap<Subnet, Peer>) -> BTreeMap<Subnet, VxlanPeer> {
     peers.iter().filter_map(|(subnet, peer)| Some((*subnet, VxlanPeer::of(peer)?))).collect()
 }
 
-/// The MTU for containers, given the underlay's in the config, if that has one. An interface that carries less decides for its host: the
-/// kernel refuses a VXLAN device with more.
+/// Returns the MTU for containers: the underlay MTU minus the tunnel's overhead. The `configured` underlay
+/// MTU is capped at the external interface's MTU, because the kernel rejects a VXLAN device with a larger
+/// one.
 pub(super) fn inner_mtu(
     configured: Option<Mtu>,
     external: &External,

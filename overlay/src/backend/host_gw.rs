@@ -1,4 +1,5 @@
-//! The backends without a tunnel.
+//! The backends that use no tunnel: `host-gw`, `alloc` and the cloud backends. On the host they only need
+//! routes, which [`Routed`] manages.
 
 use futures_util::future::BoxFuture;
 use overlay_types::Vni;
@@ -6,7 +7,7 @@ use overlay_types::Vni;
 use super::routed::{RouteMode, Routed};
 use super::{Backend, DataPath, DeviceError, HostSetup, vxlan};
 
-/// One of them. It has no options.
+/// A backend without a tunnel. These backends differ only in their routing mode.
 #[derive(Debug)]
 pub(super) struct WithoutTunnel {
     pub(super) way: RouteMode,

@@ -1,4 +1,5 @@
-//! `ipip`: packets in IP, without UDP. Firewalls between the hosts must let IP protocol 4 pass.
+//! The `ipip` backend, which encapsulates packets in IP, without UDP. Firewalls between the hosts must allow
+//! IP protocol 4.
 
 use futures_util::future::BoxFuture;
 use overlay_types::Vni;

@@ -1,18 +1,19 @@
-//! The backends: ways to carry containers' packets from host to host. The network config names one of them for all hosts.
+//! The backends, which carry containers' packets between hosts. The network config selects one backend for
+//! all hosts.
 //!
-//! Each is a module with a type that implements [`Backend`], and has a line in [`select`]:
+//! Each backend is a module with a type that implements [`Backend`], and has a match arm in [`select`]:
 //!
 //! | backend | packets travel |
 //! |---|---|
-//! | [`vxlan`] | in UDP, through a device of the kernel's or our own data path |
+//! | [`vxlan`] | in UDP, through the kernel's VXLAN device or the user-space data path |
 //! | `wireguard` | encrypted, in UDP |
-//! | `host_gw` | as they are, in one LAN or by a cloud's routes |
+//! | `host_gw` | unencapsulated, within one LAN or via a cloud's route table |
 //! | `ipip` | in IP |
 //! | `udp` | in UDP, through this process |
 //!
-//! [`plan`] decides, without I/O, which changes a tunnel's device needs, and `device` makes them. `routed`
-//! manages direct routes that bypass a tunnel. [`shortcut`] takes established flows past the host's bridge,
-//! packet filter and routing. The backends' options are in [`BackendConfig`].
+//! [`plan`] computes, without I/O, the changes that a tunnel device needs, and `device` applies them.
+//! `routed` manages direct routes that bypass a tunnel. [`fast_path`] uses eBPF to let established flows
+//! bypass the host's bridge, netfilter and routing. The backends' options are in [`BackendConfig`].
 
 mod device;
 mod host_gw;
@@ -47,7 +48,7 @@ use self::vxlan::userspace::{HostOptions, UserspaceVxlan};
 use crate::host::kernel::netlink::Netlink;
 use crate::host::underlay::iface::External;
 
-/// The backend that the network config names. Changes nothing on the host yet.
+/// Returns the backend that the network config selects. Changes nothing on the host yet.
 pub(crate) fn select(config: &BackendConfig) -> Box<dyn Backend> {
     match config.clone() {
         BackendConfig::Vxlan(config) => Box::new(Vxlan::from(config)),
@@ -64,12 +65,12 @@ pub(crate) fn select(config: &BackendConfig) -> Box<dyn Backend> {
 
 /// Sets a backend up on this host.
 pub(crate) trait Backend: Send + Sync {
-    /// This host's VTEP address or WireGuard key from the previous run, if there is one.
+    /// Returns this host's VTEP MAC address or WireGuard key from the previous run, if there is one.
     fn known_id<'a>(&'a self, _place: &'a Place) -> BoxFuture<'a, Result<Option<HostId>, DeviceError>> {
         Box::pin(ready(Ok(None)))
     }
 
-    /// Takes a new id, because another host has the same one.
+    /// Generates a new host ID. Called when another host has the same ID.
     fn take_new_id<'a>(&'a self, _host: &'a mut HostSetup) -> BoxFuture<'a, Result<(), DeviceError>> {
         Box::pin(ready(Ok(())))
     }
@@ -77,8 +78,8 @@ pub(crate) trait Backend: Send + Sync {
     /// Sets up the data path, without peers.
     fn open(&self, host: HostSetup) -> BoxFuture<'_, Result<Box<dyn DataPath>, DeviceError>>;
 
-    /// As [`Self::open`], for a dual-stack network. The caller always syncs the IPv4 data path first and the IPv6 one after
-    /// it.
+    /// Sets up both data paths of a dual-stack network, without peers. The caller always syncs the IPv4 data
+    /// path before the IPv6 one.
     fn open_both(
         &self,
         ipv4: HostSetup,
@@ -137,12 +138,12 @@ pub trait DataPath: Send {
         None
     }
 
-    /// How far the shortcut may forward packets.
+    /// Returns how far the eBPF fast path may forward packets.
     fn reach(&self) -> Reach {
         Reach::Device
     }
 
-    /// The VNI and UDP port of the datagrams whose source the packet filter is to check.
+    /// Returns the VNI and UDP port of the datagrams whose source address the firewall must check.
     fn source_check(&self) -> Option<(Vni, u16)> {
         None
     }
@@ -153,10 +154,11 @@ pub trait DataPath: Send {
     /// The `BackendData` of this host's lease.
     fn lease_data(&self) -> Option<Value>;
 
-    /// Reserves the overlay network against the host's other programs, from the next sync on.
+    /// Reserves the overlay network with a route, so that programs such as dockerd do not allocate from it.
+    /// Takes effect at the next sync.
     fn reserve(&mut self, network: Subnet);
 
-    /// What the status server and `/metrics` report.
+    /// Returns the source of the status that the status server and `/metrics` report.
     fn source(&self) -> Arc<dyn Source>;
 
     /// Gives the device our subnet's base address and brings it up. Called once, after the lease is acquired.
@@ -170,7 +172,7 @@ pub trait DataPath: Send {
         new: Option<&'a BTreeMap<Subnet, Peer>>,
     ) -> BoxFuture<'a, Result<usize, DeviceError>>;
 
-    /// As [`Self::sync_new`], checking all peers.
+    /// Like [`Self::sync_new`], but always checks all peers.
     fn sync<'a>(
         &'a mut self,
         peers: &'a BTreeMap<Subnet, Peer>,

@@ -1,4 +1,5 @@
-//! Logs and counts the repairs to the overlay's device.
+//! Logs and counts repairs: the changes that restore the overlay's device after another program has modified
+//! it.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,7 @@ use crate::problem::stats::count_repair;
 /// How many simultaneous repairs of one kind are logged individually.
 const NAMED: usize = 20;
 
-/// The kind of repair that `change` is.
+/// Returns the kind of repair under which `change` is grouped and counted.
 fn kind(change: &Change) -> &'static str {
     match change {
         Change::DeleteLink(_) | Change::CreateLink | Change::SetQueueLength(_) | Change::SetUp => "device",

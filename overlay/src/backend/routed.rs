@@ -1,7 +1,9 @@
-//! The routes through the uplink that lead to hosts in the same LAN, without a tunnel. With them alone it is flannel's backend `host-gw`; with
-//! those of a tunnel, its option `DirectRouting`.
+//! Wraps a backend's tunnel, if any, and manages direct routes through the uplink to hosts in the same LAN.
+//! Without a tunnel this implements flannel's `host-gw` backend; with a tunnel, flannel's `DirectRouting`
+//! option.
 //!
-//! What another backend has left is removed here as well: flannel leaves devices and routes behind, and their packets would not be encrypted.
+//! This module also removes the devices and routes of a previously used backend. flannel leaves them behind,
+//! and packets that used them would not be encrypted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -28,40 +30,42 @@ use crate::problem::Problems;
 /// How packets reach other hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RouteMode {
-    /// Through the tunnel, which finds out by itself where they go.
+    /// All packets use the tunnel, which looks up the destination host itself.
     Tunnel,
-    /// The same, and in no other way, because only the tunnel encrypts them.
+    /// Like `Tunnel`, but a guard route keeps packets from taking any other path, because only the tunnel
+    /// encrypts them.
     OnlyTunnel,
-    /// Without the tunnel to hosts that no router is before.
+    /// Packets to on-link hosts are routed directly, and all others use the tunnel.
     DirectOrTunnel,
-    /// Through a tunnel that needs a route to each host; with `direct` not to those that no router is before.
+    /// Packets use a tunnel that needs a route for each host (`ipip`). With `direct`, packets to on-link
+    /// hosts are routed directly.
     Far { direct: bool },
-    /// Without a tunnel.
+    /// All packets are routed directly (`host-gw`).
     Direct,
-    /// Somebody else sees to that.
+    /// overlayd installs no routes to peers, and leaves routing to other software (`alloc`).
     Nowhere,
-    /// By the host's default route, to the routers of this backend's cloud.
+    /// Packets follow the host's default route to the cloud's routers. The field is the backend's name.
     Cloud(&'static str),
 }
 
-/// A tunnel, if there is one, and the routes beside it.
+/// A data path that combines an optional tunnel with direct routes.
 pub(super) struct Routed {
     host: Host,
     way: RouteMode,
     tunnel: Option<Box<dyn DataPath>>,
     status: Arc<DeviceStatus>,
-    /// Whether what other backends have left is gone.
+    /// Whether the routes left by other backends have been removed.
     is_clean: bool,
-    /// The hosts that are not reached for want of a tunnel.
+    /// Warnings about hosts that are unreachable because they are not on-link and there is no tunnel.
     far: Problems,
 }
 
-/// This host and its place in the network.
+/// This host's netlink handle, uplink and overlay addresses.
 struct Host {
     netlink: Netlink,
     external: External,
     network: Subnet,
-    /// The network of an earlier run, until nothing is left of it.
+    /// The network of an earlier run, until its routes have been removed.
     former: Option<Subnet>,
     vni: Vni,
     own: Option<Subnet>,
@@ -77,7 +81,8 @@ impl Routed {
         Self { host, way, tunnel, status, is_clean: false, far: Problems::new(Code::Routes) }
     }
 
-    /// What keeps packets from leaving unencrypted while there is no route through the tunnel, and those for the own subnet from leaving at all.
+    /// Returns the routes that prevent leaks. The guard route keeps packets from leaving unencrypted while
+    /// the tunnel has no route. The blackhole route keeps packets for this host's subnet from leaving at all.
     fn guard(&self) -> BTreeSet<OwnRoute> {
         let guard = (self.way == RouteMode::OnlyTunnel).then_some(OwnRoute::Guard(self.host.network));
         let blackhole = self.host.own.filter(|_| self.host.has_blackhole).map(OwnRoute::Blackhole);
@@ -85,7 +90,8 @@ impl Routed {
     }
 }
 
-/// Removes the devices of other backends that have an address in these networks, and leaves those that `stay`. Returns their names.
+/// Removes the devices of other backends that have an address in `networks`, except those for which `keep`
+/// returns true. Returns the names of the removed devices.
 ///
 /// # Errors
 /// When the kernel refuses.
@@ -144,18 +150,19 @@ impl Host {
         link.map(|link| link.index).ok_or_else(|| DeviceError::NoParent(device.to_owned()))
     }
 
-    /// The overlay network, and the one of before.
+    /// Returns the current overlay network and the previous one, if any.
     fn networks(&self) -> Vec<Subnet> {
         [self.network].into_iter().chain(self.former).collect()
     }
 
-    /// Makes these routes and removes ours that are others, and with `peers` also a flanneld's to them.
+    /// Installs `routes` and removes any other routes that overlayd owns. If `peers` is given, also removes
+    /// the routes that flanneld installed for them.
     async fn keep_routes(
         &mut self,
         peers: Option<&BTreeMap<Subnet, Peer>>,
         routes: &BTreeSet<OwnRoute>,
     ) -> Result<usize, DeviceError> {
-        // A route to our own subnet leads to who had it before us.
+        // A gateway route to this host's subnet is stale: it points to the subnet's previous owner.
         let is_flannels = |route: &Route| {
             peers.filter(|_| route.gateway.is_some()).is_some_and(|peers| {
                 Some(route.to) == self.own || peers.get(&route.to).map(|peer| peer.public_ip) == route.gateway
@@ -166,7 +173,8 @@ impl Host {
         Ok(made)
     }
 
-    /// The routes of a host without a tunnel: its own address in the overlay, which no device has, and the network to be left free.
+    /// Returns the extra routes that a host without a tunnel needs: a local route for its overlay address,
+    /// which is not assigned to any device, and the route that reserves the network.
     fn without_tunnel(&self, device: u32) -> impl Iterator<Item = OwnRoute> {
         let (here, network) = (self.own.map(|own| OwnRoute::Here(own.base())), self.network);
         let reserving = Route::can_reserve(network).then_some(OwnRoute::Reserving { network, device });
@@ -221,7 +229,7 @@ impl DataPath for Routed {
         Box::pin(async move {
             self.host.own = Some(own);
             self.status.set_subnet(own);
-            // Before their last way is gone.
+            // Install the guard routes before the old devices and their routes are removed.
             self.host.netlink.add_routes(&self.guard()).await?;
             let device = self.device().to_owned();
             let Host { netlink, vni, .. } = &self.host;
@@ -229,7 +237,7 @@ impl DataPath for Routed {
             if let Some(tunnel) = &mut self.tunnel {
                 return tunnel.configure(own).await;
             }
-            // The other hosts' probes ask for this address at once.
+            // Add the local route now, because other hosts start probing this address immediately.
             let routes = BTreeSet::from([OwnRoute::Here(own.base())]);
             Ok(self.host.netlink.add_routes(&routes).await.map(drop)?)
         })
@@ -243,7 +251,7 @@ impl DataPath for Routed {
         Box::pin(async move {
             if let RouteMode::Tunnel | RouteMode::OnlyTunnel | RouteMode::Nowhere = self.way {
                 let mut guard = self.guard();
-                // Where the other hosts' probes are answered.
+                // Without a device, a local route is needed to respond to other hosts' probes.
                 guard.extend(
                     self.host
                         .own
@@ -255,7 +263,8 @@ impl DataPath for Routed {
                     None => 0,
                 };
                 if new.is_none() && !(self.is_clean && guard.is_empty()) {
-                    // Whoever routes by himself may have such routes, too.
+                    // With `alloc`, routes that look like flanneld's may belong to the operator, so keep
+                    // them.
                     let peers = Some(peers).filter(|_| self.way != RouteMode::Nowhere);
                     made += self.host.keep_routes(peers, &guard).await?;
                     self.is_clean = true;
@@ -278,7 +287,8 @@ impl DataPath for Routed {
                 routes.extend(self.host.without_tunnel(self.host.index(&self.host.external.name).await?));
                 return self.host.keep_routes(Some(peers), &routes).await;
             };
-            // First the tunnel's: a host that is not next to this one any more needs that route before the other one goes.
+            // Sync the tunnel first: a peer that is no longer on-link needs its tunnel route before its
+            // direct route is removed.
             let made = tunnel.sync(&others).await?;
             if matches!(self.way, RouteMode::Far { .. }) {
                 let device = self.host.index(tunnel.device()).await?;

@@ -1,4 +1,5 @@
-//! What the status socket reports about any backend. The daemon updates it; the status server reads it.
+//! The status report that all backends provide on the status socket. The daemon updates it, and the status
+//! server reads it.
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
@@ -14,7 +15,7 @@ use crate::host::system::mutex::lock;
 pub(super) struct DeviceStatus(Mutex<Report>);
 
 impl DeviceStatus {
-    /// The report of VXLAN through the device `link`.
+    /// Creates the status of a VXLAN data path that uses the device `link`.
     pub(super) fn new(kind: Kind, link: &LinkSpec, vni: Vni, port: u16, underlay: IpAddr) -> Self {
         let status = Self::of("vxlan", &link.name, link.mtu, port, underlay);
         let mut report = lock(&status.0);
@@ -24,7 +25,7 @@ impl DeviceStatus {
         status
     }
 
-    /// The report of a data path that is not VXLAN; without a `port` its packets are no UDP.
+    /// Creates the status of a backend other than VXLAN. `port` is 0 if the backend does not use UDP.
     pub(super) fn of(backend: &str, device: &str, mtu: Mtu, port: u16, underlay: IpAddr) -> Self {
         Self(Mutex::new(Report {
             datapath: Kind::Kernel,
@@ -64,7 +65,8 @@ impl Source for DeviceStatus {
     }
 }
 
-/// A dual-stack host: what the IPv4 half reports, with the hosts that the IPv6 half reaches.
+/// The status of a dual-stack host: the IPv4 report, extended with the per-peer statistics of the IPv6 data
+/// path.
 pub(crate) struct DualStack {
     pub ipv4: Arc<dyn Source>,
     pub ipv6: Arc<dyn Source>,

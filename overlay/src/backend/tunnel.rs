@@ -1,4 +1,5 @@
-//! A tunnel of which the kernel needs to know nothing but its device: routes say where packets go.
+//! A generic [`DataPath`] for layer 3 tunnel devices, such as those of the `ipip` and `udp` backends. These
+//! devices need no neighbour or FDB entries, because routes determine where packets go.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ pub(super) struct Tunnel {
 }
 
 impl Tunnel {
-    /// Opens the device that an earlier run left, or makes one. Without a `port` its packets are no UDP.
+    /// Opens the device that an earlier run left, or creates one. `port` is 0 if the tunnel does not use UDP.
     pub(super) async fn open(
         place: &Place,
         backend: &str,
@@ -33,7 +34,7 @@ impl Tunnel {
     }
 }
 
-/// A device that has no hardware address.
+/// Returns the spec of a layer 3 device. Such a device has no MAC address, so `mac` is a placeholder.
 pub(super) fn link(name: &str, kind: KindSpec, mtu: Mtu) -> LinkSpec {
     LinkSpec { name: name.to_owned(), kind, mtu, mac: VtepMac::locally_administered([0; 6]) }
 }

@@ -1,7 +1,8 @@
-//! `udp`: flannel's oldest backend, for kernels that have no other tunnel. This process reads packets from a TUN device and sends them in UDP, as
-//! they are. So they stop while it is down.
+//! The `udp` backend, flannel's oldest, for kernels that support no other tunnel. overlayd reads IP packets
+//! from a TUN device and sends each as the payload of a UDP datagram, so traffic stops while overlayd is
+//! down.
 //!
-//! Departure from flannel: packets are taken from hosts of the network only.
+//! Unlike flannel, this backend accepts packets only from known peers.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -34,7 +35,7 @@ use crate::host::system::retry::retry_while_taken;
 
 /// IPv4 and UDP headers.
 const OVERHEAD_BYTES: u16 = 28;
-/// What the answer to a packet for nobody has left to live.
+/// The TTL of ICMP "network unreachable" replies.
 const ANSWER_TTL: u8 = 8;
 
 #[derive(Debug)]
@@ -54,7 +55,8 @@ impl Backend for Udp {
     }
 }
 
-/// Where packets go, and the address that unreachable ones are answered from.
+/// The forwarding table: each peer's underlay address, and this host's subnet, whose base address is the
+/// source of ICMP errors.
 #[derive(Debug, Default, Clone)]
 struct Table {
     own: Option<Subnet>,
@@ -72,14 +74,14 @@ impl Table {
 /// What to do with a packet from the device.
 #[derive(Debug, PartialEq, Eq)]
 enum Action {
-    /// To this host.
+    /// Send the packet to the host with this underlay address.
     Send(Ipv4Addr),
-    /// Back into the device.
+    /// Write this ICMP error back to the device.
     Answer(Vec<u8>),
     Drop,
 }
 
-/// Decides on a packet, and takes one hop off its time to live.
+/// Decides what to do with an outgoing packet, and decrements its TTL if it is forwarded.
 fn decide(packet: &mut [u8], table: &Table) -> Action {
     let Ok(header) = Ipv4HeaderSlice::from_slice(packet) else { return Action::Drop };
     let Some(host) = table.host_of(header.destination_addr()) else {
@@ -99,7 +101,8 @@ fn decide(packet: &mut [u8], table: &Table) -> Action {
     Action::Send(host)
 }
 
-/// "Network unreachable", unless the packet is ICMP itself or not the first fragment.
+/// Builds an ICMP "network unreachable" reply. Returns `None` if the packet is itself ICMP or is not the
+/// first fragment.
 fn unreachable(packet: &[u8], header: &Ipv4HeaderSlice<'_>, own: Subnet) -> Option<Vec<u8>> {
     if header.protocol() == IpNumber::ICMP || header.fragments_offset().value() > 0 {
         return None;
@@ -135,7 +138,7 @@ impl UdpDataPath {
     }
 }
 
-/// Makes the device, opens the socket, and carries packets between them.
+/// Creates the TUN device, binds the socket, and spawns the tasks that forward packets between them.
 async fn start(
     place: &Place,
     port: u16,
@@ -155,22 +158,24 @@ async fn start(
     let (name, device, socket) = opened.map_err(DeviceError::Tun)?;
     let (device, socket) = (Arc::new(device), Arc::new(socket));
     let tunnel = Tunnel::open(place, "udp", (&name, KindSpec::Tun), mtu, port).await?;
-    // Or the kernel throws away our answers, which come from an address of its own.
+    // Without `accept_local` the kernel drops the ICMP replies, because their source is a local address.
     if let Err(error) = sysctl::accept_local(&name) {
-        debug!("{name}: accept_local cannot be set, so who calls nobody waits for long: {error}");
+        debug!(
+            "{name}: accept_local cannot be set, so connections to unreachable hosts will time out: {error}"
+        );
     }
     let mut tasks = JoinSet::new();
     tasks.spawn(leave(Arc::clone(&device), Arc::clone(&socket), port, Arc::clone(table)));
     tasks.spawn(arrive(device, socket, Arc::clone(table)));
     info!(
-        "this process carries the packets, at UDP port {port}: containers cannot reach other hosts while it is down"
+        "overlayd forwards packets in user space, on UDP port {port}: containers cannot reach other hosts while it is down"
     );
     Ok((tunnel, tasks))
 }
 
 const MOST_BYTES: usize = 65536;
 
-/// Sends what comes from the device.
+/// Reads packets from the TUN device and sends them to the peers.
 async fn leave(device: Arc<AsyncFd<File>>, socket: Arc<UdpSocket>, port: u16, table: Arc<RwLock<Table>>) {
     let mut buffer = vec![0; MOST_BYTES];
     loop {
@@ -191,11 +196,11 @@ async fn leave(device: Arc<AsyncFd<File>>, socket: Arc<UdpSocket>, port: u16, ta
     }
 }
 
-/// Hands what comes from other hosts to the device.
+/// Receives packets from known peers and writes them to the TUN device.
 async fn arrive(device: Arc<AsyncFd<File>>, socket: Arc<UdpSocket>, table: Arc<RwLock<Table>>) {
     let mut buffer = vec![0; MOST_BYTES];
     loop {
-        // An error is the answer to an earlier packet.
+        // A receive error only reports that an earlier packet was not delivered, so ignore it.
         let Ok((length, SocketAddr::V4(from))) = socket.recv_from(&mut buffer).await else { continue };
         let is_known = {
             let table = table.read().unwrap_or_else(PoisonError::into_inner);
@@ -213,7 +218,7 @@ impl DataPath for UdpDataPath {
     }
 
     fn reach(&self) -> Reach {
-        Reach::Nowhere("with the backend udp overlayd carries the packets itself")
+        Reach::Nowhere("the udp backend forwards packets in user space")
     }
 
     fn mtu(&self) -> Mtu {
@@ -250,7 +255,7 @@ impl DataPath for UdpDataPath {
             if self.tunnel.device.state().await?.is_none()
                 || !self.tasks.is_empty() && self.tasks.try_join_next().is_some()
             {
-                // Somebody has deleted the device.
+                // Another program has deleted the device, so recreate it.
                 self.tasks.shutdown().await;
                 let desired = self.tunnel.device.desired.clone();
                 (self.tunnel, self.tasks) = start(&self.place, self.port, self.mtu, &self.table).await?;
@@ -268,7 +273,7 @@ impl DataPath for UdpDataPath {
 mod tests {
     use super::*;
 
-    /// What flannel sends for a ping from 172.17.45.0 to 172.17.10.0.
+    /// The UDP payload that flannel sends for a ping from 172.17.45.0 to 172.17.10.0.
     const PING: [u8; 36] = [
         0x45, 0, 0, 0x24, 0xf0, 0x8e, 0x40, 0, 8, 1, 0xf3, 0x27, 0xac, 0x11, 0x2d, 0, 0xac, 0x11, 0x0a, 0, 8,
         0, 0xf6, 0x45, 0x56, 0xb8, 0, 1, 0xab, 0, 0, 0, 0, 0, 0, 0,
@@ -279,7 +284,7 @@ mod tests {
         Table { own: Some("172.17.45.0/24".parse().unwrap()), peers }
     }
 
-    /// As it comes from the device, with one hop more to go.
+    /// Returns `PING` as it is read from the device, before its TTL is decremented.
     fn before() -> [u8; 36] {
         let mut packet = PING;
         packet[8] = 9;
@@ -293,7 +298,7 @@ mod tests {
         assert_eq!(decide(&mut packet, &table()), Action::Send([10, 99, 0, 3].into()));
         assert_eq!(packet, PING);
         packet[8] = 1;
-        assert_eq!(decide(&mut packet, &table()), Action::Drop, "its time is over");
+        assert_eq!(decide(&mut packet, &table()), Action::Drop, "the TTL has expired");
         assert_eq!(decide(&mut [0x60; 40], &table()), Action::Drop, "no IPv4");
     }
 

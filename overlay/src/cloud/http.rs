@@ -1,4 +1,5 @@
-//! Requests to a cloud's API and metadata service.
+//! A minimal HTTP client for the API and metadata service of AWS and GCE, with helpers that redact
+//! credentials from error messages.
 
 use std::time::Duration;
 
@@ -16,14 +17,14 @@ use super::{CloudError, variable};
 
 const ANSWER: Duration = Duration::from_secs(30);
 const ANSWER_BYTES: usize = 32 << 20;
-/// How much of a cloud's own message is shown.
+/// The maximum length of a cloud's error message in our own messages.
 const SHOWN_CHARS: usize = 300;
 
-/// A server. Its URL has no login, and no slash at its end.
+/// An API or metadata server. The URL contains no credentials and no trailing slash.
 #[derive(Debug, Clone)]
 pub(super) struct Endpoint {
     pub url: String,
-    /// A proxy would answer with its own host's metadata.
+    /// Metadata requests bypass any proxy, which would return the metadata of its own host.
     is_metadata: bool,
 }
 
@@ -33,14 +34,16 @@ pub(super) struct Answer {
 }
 
 impl Endpoint {
-    /// The URL in the first of these `variables` that is set, or else `usual`.
+    /// Returns the API endpoint from the first of these environment `variables` that is set, or else
+    /// `default_url`.
     pub(super) fn api(variables: &[&str], usual: &str) -> Result<Self, CloudError> {
         let given = variables.iter().find_map(|name| Some((*name, variable(name)?)));
         let (name, url) = given.unwrap_or(("the cloud's settings", usual.to_owned()));
         Self::parse(name, &url, false)
     }
 
-    /// The same for a metadata service. Its scheme may be left out.
+    /// Returns the metadata endpoint from the environment variable `name`, or else `default_url`. The scheme
+    /// is optional.
     pub(super) fn metadata(name: &str, usual: &str) -> Result<Self, CloudError> {
         let url = variable(name).unwrap_or_else(|| usual.to_owned());
         Self::parse(name, &if url.contains("://") { url } else { format!("http://{url}") }, true)
@@ -59,7 +62,8 @@ impl Endpoint {
         Ok(Self { url: url.trim_end_matches('/').to_owned(), is_metadata })
     }
 
-    /// Returns any answer but one that asks to try again later.
+    /// Sends a request and returns the response. Connection failures, timeouts, and the statuses 429 and 5xx
+    /// become transient errors.
     pub(super) async fn request(
         &self,
         method: Method,
@@ -75,7 +79,7 @@ impl Endpoint {
                 value.set_sensitive(true);
                 request = request.header(*name, value);
             }
-            // Google wants a length also where there is no body.
+            // Google requires `Content-Length` even for an empty body.
             let request = request.header("content-length", body.len());
             self.send(request.body(Full::new(Bytes::from(body)))?).await
         };
@@ -92,11 +96,14 @@ impl Endpoint {
     }
 
     pub(super) fn throttled(&self) -> CloudError {
-        CloudError::Passing(format!("{} asks for fewer requests (-cloud-resync sets their pace)", self.url))
+        CloudError::Passing(format!(
+            "{} is throttling requests (-cloud-resync sets the polling interval)",
+            self.url
+        ))
     }
 
     pub(super) fn unreadable(&self, what: &str) -> CloudError {
-        CloudError::Passing(format!("the answer of {} has no usable {what}", self.url))
+        CloudError::Passing(format!("the response from {} has no usable {what}", self.url))
     }
 
     async fn send(&self, request: Request<Full<Bytes>>) -> Result<Answer, Failure> {
@@ -122,14 +129,15 @@ async fn exchange(
     Ok(Answer { status, text: String::from_utf8_lossy(&body).into_owned() })
 }
 
-/// The start of a cloud's message, without `secrets`: some messages repeat the request.
+/// Returns the truncated first line of a cloud's message with `secrets` redacted, because some messages echo
+/// the request.
 pub(super) fn shown(message: &str, secrets: &[&str]) -> String {
     let secrets = secrets.iter().filter(|secret| !secret.is_empty());
     let clean = secrets.fold(message.to_owned(), |text, secret| text.replace(secret, "(hidden)"));
     clean.trim().chars().take_while(|character| !character.is_control()).take(SHOWN_CHARS).collect()
 }
 
-/// Whether a name from the cloud is fit for URLs and messages.
+/// Returns whether a name from the cloud is safe to use in URLs and messages.
 pub(super) fn is_name(text: &str) -> bool {
     (1..=256).contains(&text.len())
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.:+=,@".contains(&byte))

@@ -1,13 +1,13 @@
 //! Keeps this host's route in a cloud's route table, for the backends `aws-vpc` and `gce`. `docs/guides/clouds.md` describes them.
 //!
-//! The keeper works in rounds: it reads the routes, lets [`plan`] decide, and makes the changes. Nothing waits for it, so the
-//! host keeps working while the cloud's API is away.
+//! The reconciler runs in rounds: it reads the routes, lets [`plan`] compute the changes, and applies them.
+//! No other task waits for it, so the host keeps working while the cloud's API is unreachable.
 //!
 //! | file | holds |
 //! |---|---|
 //! | [`plan`] | which routes to change, and when the next round is |
 //! | `aws`, `gce` | the two [`Cloud`]s |
-//! | `http` | requests, and what keeps credentials out of their errors |
+//! | `http` | the HTTP client, and redaction of credentials in errors |
 
 mod aws;
 mod gce;
@@ -30,10 +30,10 @@ use crate::problem::{Problems, stats};
 
 /// The route tables of a cloud, as one host uses them.
 trait Cloud: Send {
-    /// Reads the routes. Lets this host forward, where the cloud can change that.
+    /// Reads the routes. Also enables IP forwarding for this instance, if the cloud's API allows that.
     fn read(&mut self) -> impl Future<Output = Result<View, CloudError>> + Send;
 
-    /// Makes the route in `table` that leads `subnet` to this host, in place of `old`.
+    /// Creates a route in `table` that sends `subnet` to this host, replacing `old`.
     fn set(
         &mut self,
         table: &str,
@@ -41,28 +41,28 @@ trait Cloud: Send {
         old: Option<&Route>,
     ) -> impl Future<Output = Result<(), CloudError>> + Send;
 
-    /// A route that is gone already is no error.
+    /// Deletes a route. Succeeds if the route no longer exists.
     fn delete(&mut self, route: &Route) -> impl Future<Output = Result<(), CloudError>> + Send;
 }
 
-/// Why a call has failed. No text has a credential.
+/// The reason why a cloud API call failed. The messages never contain credentials.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 enum CloudError {
-    /// It may pass by itself: no answer, throttling, or a change that the last read did not show yet.
+    /// A retry may succeed: there was no response, the call was throttled, or the last read was stale.
     #[error("{0}")]
     Passing(String),
-    /// Somebody must act. The text has the cure.
+    /// An operator must act. The message includes the fix.
     #[error("{0}")]
     Lasting(String),
 }
 
-/// This host, and what it knows of the network.
+/// The route reconciler's inputs: this host, the overlay network and the leases.
 pub(crate) struct CloudHost {
     pub network: Subnet,
     pub own: Subnet,
-    /// Where in the network subnets are leased.
+    /// The part of the network from which subnets are leased.
     pub range: Range,
-    /// The address of the interface that carries the overlay. It identifies the network card in the cloud.
+    /// The address of the interface that carries the overlay. It identifies the NIC in the cloud.
     pub address: IpAddr,
     /// The other hosts' leases, once they are listed.
     pub leases: watch::Receiver<Option<Vec<ProbeTarget>>>,
@@ -70,7 +70,7 @@ pub(crate) struct CloudHost {
     pub resync: Duration,
 }
 
-/// Runs until the task is aborted. The route stays then.
+/// Reconciles the cloud's routes until the task is aborted. This host's route is left in place afterwards.
 pub(crate) async fn keep(config: CloudConfig, host: CloudHost) {
     match config {
         CloudConfig::Aws { tables } => Box::pin(keep_in(aws::Aws::new(tables, host.address), host)).await,
@@ -94,7 +94,7 @@ async fn keep_in(mut cloud: impl Cloud, mut host: CloudHost) {
                 CloudError::Lasting(text) => problems.push(text),
             }
         }
-        // A round that has seen nothing is no evidence that a problem has ended.
+        // A round that could not read the routes does not show that a problem is resolved.
         if has_read || passing.is_empty() {
             lasting = problems;
         }
@@ -108,14 +108,14 @@ async fn keep_in(mut cloud: impl Cloud, mut host: CloudHost) {
     }
 }
 
-/// Returns what is wrong after the changes; an error if the routes cannot be read.
+/// Runs one reconciliation round and returns the remaining problems. Fails if the routes cannot be read.
 async fn round(
     cloud: &mut impl Cloud,
     planner: &mut Planner,
     host: &CloudHost,
 ) -> Result<Vec<CloudError>, CloudError> {
     let view = cloud.read().await?;
-    // After the routes: a host has its lease before it makes its route.
+    // Read the leases after the routes, because a host acquires its lease before it creates its route.
     let leased: BTreeSet<Subnet> = host.leases.borrow().iter().flatten().map(|lease| lease.subnet).collect();
     let plan = planner.plan(&view, &leased);
     let mut errors: Vec<_> =
@@ -135,7 +135,7 @@ async fn round(
                         "the route to {} in {table} led to {}, and now leads here",
                         host.own, old.target
                     ),
-                    (Ok(()), None) => info!("made the route to {} in {table}", host.own),
+                    (Ok(()), None) => info!("created the route to {} in {table}", host.own),
                     (Err(_), _) => {}
                 }
                 if let (Ok(()), Some(old)) = (&outcome, old) {
@@ -146,7 +146,7 @@ async fn round(
                 }
                 (
                     format!(
-                        "the route to {} cannot be set in {table}, so other hosts miss this host's containers",
+                        "the route to {} cannot be set in {table}, so other hosts cannot reach this host's containers",
                         host.own
                     ),
                     outcome,
@@ -163,7 +163,7 @@ async fn round(
         if let Err(error) = outcome {
             let is_passing = matches!(error, CloudError::Passing(_));
             errors.push(within(&failure, error));
-            // More calls would prolong a throttling, and more deletions would fail alike.
+            // More calls would prolong throttling, and further deletions would fail for the same reason.
             if is_passing || matches!(change, Change::Delete(_)) {
                 break;
             }
@@ -179,7 +179,7 @@ fn within(what: &str, error: CloudError) -> CloudError {
     }
 }
 
-/// A variable of the environment, unless it is empty.
+/// Returns an environment variable, treating an empty value as unset.
 fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }

@@ -1,7 +1,9 @@
-//! Decides which cloud routes to change, and when to look again. Pure.
+//! Decides which routes to change in an AWS or GCE route table, and when to run the next reconciliation
+//! round. This module performs no I/O.
 //!
-//! A route does not say who made it, and other clusters and operators share the table. So a route of another subnet is deleted
-//! only if it has no lease, and either its instance is gone or this host has seen it with a lease and no sign of another cluster.
+//! A route does not record who created it, and the table is shared with other clusters and operators. Another
+//! subnet's route is therefore deleted only if it has no lease, and either its instance is stopped or
+//! deleted, or this host once saw it with a lease and sees no sign of another cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -10,20 +12,22 @@ use std::time::Duration;
 
 use overlay_types::Subnet;
 
-/// After so many rounds with a passing error, it is a problem.
+/// The number of consecutive rounds with a transient error after which a problem is reported.
 pub(super) const FAILURES_TO_TELL: u32 = 3;
-/// A route must be without a lease in so many rounds. A lease may be gone only for a moment, or the watch may lag.
+/// The number of rounds for which a route must have no lease before the planner acts on that. A lease may be
+/// missing only briefly, or the watch may lag.
 const ROUNDS_WITHOUT_LEASE: u32 = 2;
-/// A host makes its route just after its lease. After so many rounds it is missing.
+/// The number of rounds after which a lease's route is reported as missing. A host creates its route shortly
+/// after its lease.
 const ROUNDS_WITHOUT_ROUTE: u32 = 3;
-/// Each host adds this to the time between rounds. All hosts share one quota of calls.
+/// The interval between rounds is at least this long per host, because all hosts share one API quota.
 const PER_HOST: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Route {
     /// The route table of AWS, or the network of GCE.
     pub table: String,
-    /// What the cloud needs to find the route in its table.
+    /// The identifier of the route within its table.
     pub name: String,
     pub to: Subnet,
     /// The next hop.
@@ -31,10 +35,11 @@ pub(super) struct Route {
     pub hop: Hop,
 }
 
-/// What a route leads to.
+/// The kind of a route's next hop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Hop {
     ThisHost,
+    /// Another running instance.
     Running,
     /// An instance that is stopped or deleted.
     Dead,
@@ -42,19 +47,20 @@ pub(super) enum Hop {
     NoInstance,
 }
 
-/// What one round has read.
+/// The cloud's state as read in one round.
 #[derive(Debug, Default)]
 pub(super) struct View {
     /// The tables that need this host's route.
     pub tables: Vec<String>,
     pub routes: Vec<Route>,
-    /// What is wrong besides, with the cures.
+    /// Other problems found while reading, each with its fix.
     pub problems: Vec<String>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Change<'a> {
-    /// `is_repair`: the route was right before.
+    /// Creates this host's route, replacing `old`. `is_repair` is set if the route was correct in an earlier
+    /// round.
     Set {
         table: &'a str,
         old: Option<&'a Route>,
@@ -68,28 +74,30 @@ pub(super) struct Plan<'a> {
     /// This host's routes come first.
     pub changes: Vec<Change<'a>>,
     pub problems: Vec<String>,
-    /// Whether this host's route depends on the next round.
+    /// Whether the decision about this host's route is deferred to the next round.
     pub is_waiting: bool,
 }
 
-/// What earlier rounds have shown of a route.
+/// A route's lease history over the earlier rounds.
 #[derive(Debug, Default, Clone, Copy)]
 struct History {
     had_lease: bool,
     rounds_without_lease: u32,
 }
 
+/// Plans each round's route changes, and keeps the history that those decisions need.
 #[derive(Debug)]
 pub(super) struct Planner {
     network: Subnet,
     own: Subnet,
     /// The first addresses of the subnets that hosts lease.
     range: RangeInclusive<IpAddr>,
-    /// By table, destination and target: a route that was changed starts anew.
+    /// Keyed by table, destination and target, so a modified route starts with an empty history.
     history: BTreeMap<(String, Subnet, String), History>,
-    /// The tables in which this host's route has been right.
+    /// The tables in which this host's route has been correct at some point.
     was_right: BTreeSet<String>,
-    /// The tables and targets from which this host has taken its route. One that takes it back is another cluster's host.
+    /// The table and target of each route that this host has replaced. A target that reclaims the route is a
+    /// host of another cluster.
     rivals: BTreeSet<(String, String)>,
     /// For how many rounds a table has lacked the route of a lease.
     missing: BTreeMap<(String, Subnet), u32>,
@@ -101,12 +109,12 @@ impl Planner {
         Self { network, own, range, history, was_right, rivals, missing }
     }
 
-    /// This host's route has taken the place of this one.
+    /// Records that this host's route has replaced `route`.
     pub(super) fn note_replaced(&mut self, route: &Route) {
         self.rivals.insert((route.table.clone(), route.target.clone()));
     }
 
-    /// `leased` has the other hosts' subnets.
+    /// Plans one round. `leased` contains the other hosts' subnets.
     pub(super) fn plan<'a>(&mut self, view: &'a View, leased: &BTreeSet<Subnet>) -> Plan<'a> {
         let earlier = std::mem::take(&mut self.history);
         let (mut expired, mut strangers) = (Vec::new(), Vec::new());
@@ -134,7 +142,8 @@ impl Planner {
                 strangers.iter().filter(|(it, _)| it.table == *table).max_by_key(|(_, certain)| *certain);
             self.plan_own_route(table, view, stranger.copied(), &mut plan);
         }
-        // Beside another cluster, a lease of ours may have had the subnet of one of its hosts.
+        // If another cluster shares the table, one of our expired leases may have had the same subnet as one
+        // of its hosts.
         let is_shared = |route: &Route| strangers.iter().any(|(it, _)| it.table == route.table);
         plan.changes.extend(
             expired.into_iter().filter(|it| it.hop == Hop::Dead || !is_shared(it)).map(Change::Delete),
@@ -143,7 +152,7 @@ impl Planner {
         plan
     }
 
-    /// A problem for each table that lacks the routes of other hosts.
+    /// Returns a problem for each table that lacks the routes of other hosts.
     fn missing_routes(&mut self, view: &View, leased: &BTreeSet<Subnet>) -> Vec<String> {
         let earlier = std::mem::take(&mut self.missing);
         let mut of_table = |table: &String| {
@@ -165,7 +174,8 @@ impl Planner {
         view.tables.iter().filter_map(&mut of_table).collect()
     }
 
-    /// `stranger` is a host's route in the same table that no lease explains, and whether that is certain.
+    /// Plans this host's route in `table`. `foreign` is a route in that table to a running instance without a
+    /// lease, and whether enough rounds have confirmed that.
     fn plan_own_route<'a>(
         &mut self,
         table: &'a str,
@@ -186,7 +196,7 @@ impl Planner {
         }
         match old {
             Some(Route { hop: Hop::ThisHost, .. }) => drop(self.was_right.insert(table.to_owned())),
-            // It would cut off a host of the other cluster.
+            // Wait, because replacing the route could disconnect a host of another cluster.
             Some(Route { hop: Hop::Running, .. })
                 if !is_repair && stranger.is_some_and(|(_, certain)| !certain) =>
             {
@@ -199,7 +209,7 @@ impl Planner {
                             || self.rivals.contains(&(table.to_owned(), target.clone()))) =>
             {
                 plan.problems.push(format!(
-                    "in the cloud, the route to {own} in {table} leads to {target}, so other hosts miss this host's containers. \
+                    "in the cloud, the route to {own} in {table} leads to {target}, so other hosts cannot reach this host's containers. \
                      It may be somebody else's, and overlayd leaves it alone: delete it, or choose another Network"
                 ));
             }
@@ -208,8 +218,8 @@ impl Planner {
     }
 }
 
-/// The time until the next round, after `failures` rounds with passing errors. `random` is from 0 to 1, and keeps hosts that
-/// start together from calling together.
+/// Returns the delay until the next round, after `failures` rounds with transient errors. `random`, from 0 to
+/// 1, adds jitter so that hosts that start together do not call the API together.
 pub(super) fn pause(resync: Duration, hosts: usize, failures: u32, random: f64) -> Duration {
     let usual = resync.max(PER_HOST.saturating_mul(u32::try_from(hosts).unwrap_or(u32::MAX)));
     let backing_off = Duration::from_secs(1 << failures.saturating_sub(1).min(16)).min(usual * 4);
@@ -235,7 +245,7 @@ mod tests {
         Planner::new("10.5.0.0/16".parse().unwrap(), subnet(1), subnet(1).base()..=subnet(99).base())
     }
 
-    /// One round, in words.
+    /// Plans one round and describes the result as strings.
     fn round(planner: &mut Planner, routes: &[Route], leased: &[u8]) -> Vec<String> {
         let view = View { tables: vec!["t".to_owned()], routes: routes.to_vec(), problems: Vec::new() };
         let plan = planner.plan(&view, &leased.iter().copied().map(subnet).collect());

@@ -1,4 +1,4 @@
-//! The errors that end the daemon.
+//! The fatal errors that make overlayd exit, or restart within the same process.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -23,9 +23,7 @@ pub enum DaemonError {
     /// The store's address lies in the overlay network, the backend routes that whole network, and the host has no more
     /// specific route to the store.
     #[error(
-        "the store's address {address} lies in the overlay network, and the backend {backend} would take its packets: give this host a route \
-         of its own to it (`ip route add {address} via ROUTER`, and the same where the host's routes are made at boot), or write a Network that \
-         no host uses to the network config"
+        "the store's address {address} lies in the overlay network, and the backend {backend} would capture the traffic to it: add a host route (`ip route add {address} via ROUTER`, and make it persistent across reboots), or set Network in the network config to a range that no host uses"
     )]
     StoreHidden { address: IpAddr, backend: &'static str },
     /// A netlink request failed before the device existed.
@@ -49,7 +47,8 @@ pub enum DaemonError {
 }
 
 impl DaemonError {
-    /// The public address that this host has lost, unless a `flag` has given it. Then it is the source's, which waits for a better one.
+    /// Returns the public address that this host no longer has, unless a `flag` set it. An address that no
+    /// flag set came from the lease source, which waits for a valid one after a restart.
     pub(super) fn lost_address(&self, flag: impl Fn(Family) -> Option<IpAddr>) -> Option<IpAddr> {
         let Self::Host(HostError::Interface(InterfaceError::PublicIp { public_ip, .. })) = self else {
             return None;

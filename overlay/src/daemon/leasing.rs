@@ -1,4 +1,5 @@
-//! From the network config to this host's lease: checks that the host can join, opens the devices, and leases a subnet.
+//! The start-up steps between reading the network config and holding a lease: check that the host can join,
+//! open the devices, and lease a subnet.
 
 use overlay_api::config::network::BackendConfig;
 use overlay_api::host_networks::HostNetworks;
@@ -20,7 +21,7 @@ use crate::leases::source::Upkeep;
 use crate::leases::{Claim, KeeperSettings};
 use crate::problem::log_warn;
 
-/// What was found out about this host, before anything on it is changed.
+/// The result of inspecting this host, before anything on it is changed.
 pub(super) struct SurveyedHost {
     host_watch: HostWatch,
     endpoint: Endpoint,
@@ -115,7 +116,8 @@ impl Start<'_> {
         Ok((status, VniClaim::take(self.network.backend.vni(), self.leases.name()).await?))
     }
 
-    /// Removes the devices of another backend that may hold this one's UDP port, or have encrypted. The others go once there is a subnet.
+    /// Removes another backend's devices if they may hold this backend's UDP port or are WireGuard devices.
+    /// The remaining ones are removed once this host has a subnet.
     async fn remove_other_tunnels(&self) -> Result<(), DaemonError> {
         let backend = &self.network.backend;
         let is_wireguard = |name: &str| name.starts_with("flannel-wg");

@@ -12,8 +12,8 @@ use crate::backend::{DeviceError, remove_devices};
 use crate::filter::{Basis, Firewall, FirewallConfig, FirewallError, source_check, tunnel_filter};
 use crate::host::kernel::netlink::Netlink;
 
-/// Removes the devices, routes and packet filter rules of one family. `left` is the `subnet.env` that names the network, and `prefer_nft` as in
-/// [`Firewall::find`].
+/// Removes the devices, routes and firewall rules of one address family. `previous_env` is the text of the
+/// `subnet.env` that names the network. For `prefer_nft`, see [`Firewall::find`].
 ///
 /// # Errors
 /// When the kernel refuses.
@@ -53,11 +53,13 @@ pub fn remove<'a>(
 
 pub(super) fn remove_source_check(family: Family, vni: Vni) {
     if let Err(error) = source_check::remove(family, vni) {
-        warn!("the source check for {family} stays, and drops new hosts' packets until it lapses: {error}");
+        warn!(
+            "cannot remove the source check for {family}, which drops new hosts' packets until it expires: {error}"
+        );
     }
 }
 
-/// Removes the packet filter of an encrypted network, for a host that leaves the network.
+/// Removes the tunnel filter of an encrypted network, for a host that leaves the network.
 ///
 /// # Errors
 /// When the filter exists and cannot be removed.

@@ -30,7 +30,7 @@ pub(super) struct MainLoop {
     pub(super) endpoints: Vec<String>,
     /// The name of this host's lease.
     pub(super) own: LeaseName,
-    /// One for each address family of the overlay.
+    /// One stack for each address family of the overlay.
     pub(super) stacks: Vec<Stack>,
     pub(super) updates: mpsc::Receiver<Update>,
     pub(super) ready: watch::Sender<bool>,
@@ -161,7 +161,7 @@ impl MainLoop {
         self.ready.send_replace(self.is_ready());
     }
 
-    /// Passes an update to the upkeep of our own lease, then applies it to the lease tables.
+    /// Passes an update to the maintainer of this host's lease, then applies it to the lease tables.
     fn handle(&mut self, update: Update) {
         let is_complete = self.upkeep.observe(&update);
         match update {

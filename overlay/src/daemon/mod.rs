@@ -1,19 +1,19 @@
 //! Starts the daemon's parts in flannel's order, then runs the main loop until a signal or a failure. `start.rs` calls a
 //! function for each step:
 //!
-//! 1. set the filter of a network that was encrypted when overlayd ran last; choose the external interface and address
-//! 2. resume our own data path, if an earlier run used it
-//! 3. wait for the network config in the store; if that is away after a reboot, write `subnet.env` as it was and set the packet
-//!    filter rules, if the lease is still valid
+//! 1. restore the tunnel filter if the network was encrypted in the previous run; choose the external interface and address
+//! 2. resume the user-space data path, if an earlier run used it
+//! 3. wait for the network config; if the store is unreachable after a reboot and the saved lease is still
+//!    valid, restore `subnet.env` and the firewall rules
 //! 4. open the status socket and the device, lease a subnet, set the source check, give the device its address
-//! 5. set the packet filter rules and those that separate applications, write `subnet.env`
+//! 5. install the firewall and network isolation rules, write `subnet.env`
 //! 6. program the peers, then tell systemd that the service is ready
 //!
 //! The daemon goes through these steps again, in the same process, when the host's underlay address changes, or when a new
-//! network overlaps its subnet before any container uses that.
+//! network overlaps its subnet before any container uses the subnet.
 //!
-//! Subjects of one level meet here: a `Stack` for each address family passes the peers from `leases` to
-//! `backend`, `filter` and `names`.
+//! This module connects the subsystems that do not import each other: a `Stack` for each address family
+//! passes the peers from `leases` to `backend`, `netfilter` and `dns`.
 //!
 //! On exit the device, routes, rules, `subnet.env` and lease all stay, so a restart does not interrupt traffic.
 //!
@@ -55,9 +55,9 @@ use crate::leases::source::{self, SourceError};
 use crate::names::{Names, Role};
 use crate::problem;
 
-/// Before a start that may fail as the last one has.
+/// The delay before retrying a start that may fail again for the same reason.
 const PAUSE: Duration = Duration::from_secs(1);
-/// How long the daemon's end waits for a task that hangs in a system call.
+/// How long shutdown waits for a task that is blocked in a system call.
 const TIDYING: Duration = Duration::from_secs(5);
 
 /// Runs until SIGTERM or SIGINT, which is success, or until something fails.
@@ -68,7 +68,7 @@ pub fn run(config: Config) -> LocalBoxFuture<'static, Result<(), DaemonError>> {
     Box::pin(async move {
         // Take the descriptors from systemd before starting any child process, which would inherit them.
         let mut files = handover::inherited().unwrap_or_else(|error| {
-            debug!("the files of the service manager cannot be used: {error}");
+            debug!("the file descriptors from the service manager cannot be used: {error}");
             Vec::new()
         });
         let waiting = Waiting::inherited(&mut files);
@@ -84,7 +84,8 @@ pub fn run(config: Config) -> LocalBoxFuture<'static, Result<(), DaemonError>> {
             }
         };
         tasks.abort_all();
-        // The data path has ended: packets wait from now on.
+        // The data path has stopped. Hand its descriptors to systemd, so that packets queue up until the next
+        // start.
         waiting.iter().for_each(Waiting::hand_over);
         let _ = tell(&[NotifyState::Stopping], &[]);
         let why = outcome.as_ref().map_or_else(|error| format!("{ENDED}{error}"), |()| STOPPED.to_owned());
@@ -94,7 +95,8 @@ pub fn run(config: Config) -> LocalBoxFuture<'static, Result<(), DaemonError>> {
         if let Some(names) = names {
             names.stop().await;
         }
-        // A task tidies up when it is dropped. Otherwise the kernel closes each port's links while the process ends, which takes seconds.
+        // Tasks clean up when they are dropped. Otherwise the kernel would close each port's BPF links during
+        // process exit, which takes seconds.
         let _ = timeout(TIDYING, tasks.shutdown()).await;
         if outcome.is_ok() {
             info!("Exiting cleanly...");
@@ -103,8 +105,8 @@ pub fn run(config: Config) -> LocalBoxFuture<'static, Result<(), DaemonError>> {
     })
 }
 
-/// Stands in for a daemon that is stopped, until SIGTERM or SIGINT: containers have no other name server, not even for the outside. Ends
-/// at once without `-names`.
+/// Runs the fallback DNS server while the daemon is stopped, until SIGTERM or SIGINT. Containers have no
+/// other name server, even for external names. Returns immediately without `-dns`.
 ///
 /// # Errors
 /// When the signals cannot be caught.

@@ -18,7 +18,7 @@ use crate::host::watch::HostWatch;
 use crate::leases::Ipv6Settings;
 use crate::leases::source::Leases;
 
-/// What was found out about this host's IPv6 side.
+/// The result of inspecting this host's IPv6 configuration.
 pub(super) struct Ipv6Host {
     host_watch: HostWatch,
     public_ip: IpAddr,
@@ -28,7 +28,7 @@ pub(super) struct Ipv6Host {
 }
 
 impl Ipv6Host {
-    /// Inspects the host. `left` is the `subnet.env` of the previous run.
+    /// Inspects the host. `previous_env` is the `subnet.env` of the previous run.
     ///
     /// # Errors
     /// When the host has no address that the backend can use.
@@ -74,7 +74,7 @@ impl Ipv6Host {
     /// Opens the devices of both families. Returns the IPv4 data path and the IPv6 half.
     ///
     /// # Errors
-    /// As [`Backend::open`].
+    /// Returns the errors of [`Backend::open`].
     pub(super) async fn open(
         self,
         backend: &dyn Backend,

@@ -1,5 +1,5 @@
-//! The steps from the lease to the main loop: set up devices and rules, tell the container runtimes, and start the
-//! background tasks.
+//! The start-up steps between acquiring the lease and entering the main loop: set up devices and rules,
+//! publish the subnet to the container runtimes, and start the background tasks.
 
 use std::sync::Arc;
 
@@ -47,18 +47,19 @@ pub(super) struct Node {
     endpoint: Endpoint,
     upkeep: Box<dyn Upkeep>,
     name: LeaseName,
-    /// One for each family.
+    /// One stack for each address family.
     stacks: Vec<Stack>,
-    /// One for each stack.
+    /// The context for connectivity probes, one for each stack.
     probed: Vec<ProbeContext>,
     /// The contents of `subnet.env`.
     env: SubnetEnv,
-    /// What the status socket and `/metrics` report.
+    /// The source of the status that the status socket and `/metrics` report.
     pub(super) source: Arc<dyn Source>,
 }
 
 impl Node {
-    /// Publishes this host's containers, and watches those of its peers.
+    /// Returns the task that publishes the DNS records of this host's containers, and watches those of its
+    /// peers.
     pub(super) fn share_names(
         &self,
         names: &Names,
@@ -71,7 +72,7 @@ impl Node {
 }
 
 impl Start<'_> {
-    /// Gives the devices their addresses, and starts the tasks that maintain the packet filter rules.
+    /// Gives the devices their addresses, and starts the tasks that maintain the firewall rules.
     pub(super) async fn set_up(
         &self,
         host: LeasedHost,
@@ -122,7 +123,7 @@ impl Start<'_> {
         Ok(Node { endpoint, upkeep, name, stacks, probed, env, source })
     }
 
-    /// Sets the rules that separate applications, before any container can start.
+    /// Installs the network isolation rules, before any container can start.
     pub(super) async fn separate(&self, node: &Node, tasks: &mut JoinSet<()>) {
         self.separation.configure(&self.network, &node.env.render()).await;
         for context in &node.probed {
@@ -140,7 +141,7 @@ impl Start<'_> {
         let (file, backend, env) = (&self.config.subnet_file, &self.network.backend, &node.env);
         let ipv6 = env.ipv6.map(|(_, subnet)| subnet);
         let offered = CniNetwork { subnet: env.subnet, ipv6, mtu: env.mtu, vni: backend.vni() };
-        // First, because the plugin reads the list as soon as `subnet.env` is there.
+        // Write the CNI list first, because the plugin reads it as soon as `subnet.env` exists.
         let bridge = cni::offer(self.config, offered, tasks)?;
         write_subnet_env(self.config, &self.render(env))
             .map_err(|error| DaemonError::SubnetFile { path: file.clone(), error })?;
@@ -217,13 +218,13 @@ impl Start<'_> {
         })
     }
 
-    /// The text of `subnet.env`.
+    /// Renders `subnet.env`, including the DNS server's address if DNS is enabled.
     fn render(&self, env: &SubnetEnv) -> String {
         let dns = format!("{}={}\n", names::ENV_VARIABLE, dns::server_address(env.subnet));
         env.render() + if self.config.names.is_some() { &dns } else { "" }
     }
 
-    /// How probes and reports describe this host, for each family.
+    /// Returns this host's identity in probes and reports, for each address family.
     fn identities(&self, node: &Node, bridge: &str) -> Vec<Identity> {
         let backend = &self.network.backend;
         let identity = |(stack, context): (&Stack, &ProbeContext)| Identity {

@@ -1,4 +1,5 @@
-//! Sets up each address family and the shortcut, once this host has its subnet.
+//! Sets up the device, firewall rules and cloud route of each address family, and the eBPF fast path. This
+//! start-up step runs once this host has its subnet.
 
 use std::sync::Arc;
 
@@ -37,7 +38,7 @@ pub(super) struct StackSetup<'a> {
 }
 
 impl StackSetup<'_> {
-    /// Gives the device its address, and starts the task that maintains the packet filter rules.
+    /// Gives the device its address, and starts the task that maintains the firewall rules.
     pub(super) async fn stack(
         &self,
         us: ThisHost,
@@ -125,8 +126,8 @@ impl StackSetup<'_> {
         );
     }
 
-    /// Starts the shortcut if it is enabled; otherwise removes what a previous run left of it. Returns `source` extended by
-    /// the shortcut's status.
+    /// Starts the eBPF fast path if it is enabled; otherwise removes any state that it left in a previous
+    /// run. Returns `source` extended with the fast path's status.
     pub(super) fn shortcut(
         &self,
         stacks: &[Stack],

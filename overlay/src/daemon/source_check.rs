@@ -1,4 +1,5 @@
-//! Connects a data path with the packet filter's source check, and adds the check to the data path's report.
+//! Starts the source check for a data path, and adds its drop counters to the data path's status report. The
+//! source check consists of firewall rules that drop VXLAN packets from unknown or spoofed senders.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use crate::backend::DataPath;
 use crate::filter::SourceCheck;
 use crate::host::kernel::netlink::Netlink;
 
-/// Sets the check if the data path asks for it. Call it before a new device comes up.
+/// Installs the source check if the data path requires it. Call this before a new device comes up.
 pub(super) async fn start(
     datapath: &dyn DataPath,
     family: Family,
@@ -23,7 +24,8 @@ pub(super) async fn start(
     tasks: &mut JoinSet<()>,
 ) -> Result<Option<SourceCheck>, DaemonError> {
     let Some((vni, port)) = datapath.source_check() else { return Ok(None) };
-    // The leases are not listed yet. The device has the peers of whoever ran before, also of flanneld.
+    // The leases are not listed yet, so start with the peers that the previous overlayd or flanneld left in
+    // the FDB.
     let fdb = Netlink::open()?.of(family).observe(datapath.device()).await?.fdb;
     let known = fdb.into_iter().map(|(mac, public_ip)| VxlanPeer { mac, public_ip }).collect();
     let check = SourceCheck::start(family, vni, port, known);
@@ -31,7 +33,8 @@ pub(super) async fn start(
     Ok(Some(check))
 }
 
-/// The status of a data path, with what the kernel says of its source checks: one for each family.
+/// The status of a data path, extended with the kernel's state and counters for each address family's source
+/// check.
 pub struct Checked {
     pub source: Arc<dyn Source>,
     pub checks: Vec<SourceCheck>,

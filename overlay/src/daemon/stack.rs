@@ -30,11 +30,12 @@ pub(super) const RECONCILE_RETRY: Duration = Duration::from_secs(1);
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum PeerChange {
     None,
-    /// These were added, and nothing else has changed.
+    /// These peers were added, and nothing else has changed.
     Added(BTreeMap<Subnet, Peer>),
     Other,
 }
 
+/// The data path, lease table and host state of one address family.
 pub(super) struct Stack {
     pub(super) datapath: Box<dyn DataPath>,
     pub(super) source_check: Option<SourceCheck>,
@@ -42,11 +43,11 @@ pub(super) struct Stack {
     /// This host, as its lease describes it.
     us: ThisHost,
     targets: watch::Sender<Option<Vec<ProbeTarget>>>,
-    /// Which set of packet filter rules fits the host.
+    /// Which set of firewall rules fits the host.
     rule_set: watch::Sender<BasisChoice>,
     table: LeaseTable,
-    /// Leases that are ignored because they overlap this host's own networks. Only this host knows, so it tells `cli
-    /// health`.
+    /// Leases that are ignored because they overlap this host's own networks. Only this host can detect that,
+    /// so it reports them to `cli health`.
     apart: Problems,
     /// The host's own routes into other hosts' subnets, which bypass the overlay.
     detours: Problems,
@@ -57,7 +58,7 @@ pub(super) struct Stack {
 }
 
 impl Stack {
-    /// Changes are published through `targets` and `rule_set`.
+    /// Creates a stack without peers. It publishes changes through `targets` and `rule_set`.
     pub(super) fn new(
         datapath: Box<dyn DataPath>,
         source_check: Option<SourceCheck>,
@@ -85,7 +86,7 @@ impl Stack {
         self.us.name.subnet
     }
 
-    /// Whether it is the IPv6 half of a dual-stack network.
+    /// Returns whether this is the IPv6 stack of a dual-stack network.
     fn is_second(&self) -> bool {
         self.own().family() == Family::V6 && !self.us.name.rest.is_empty()
     }
@@ -98,7 +99,7 @@ impl Stack {
         &self.table.verdict().skipped
     }
 
-    /// Adds or updates a lease; of a dual-stack lease, only this family's half.
+    /// Adds or updates a lease. For a dual-stack lease, only this family's part is used.
     pub(super) fn take(&mut self, lease: &Lease) {
         let is_whole = lease.subnet.family() == self.own().family();
         let lease = if is_whole { Some(lease.clone()) } else { lease.of_ipv6() };
@@ -107,13 +108,12 @@ impl Stack {
         if self.table.take(lease) {
             return;
         }
-        let line = format!(
-            "ignoring the new value of the lease {subnet}, which no host can have, and using the old one"
-        );
+        let line =
+            format!("ignoring the new value of the lease {subnet}, which is invalid, and using the old one");
         log_warn(&line);
     }
 
-    /// The name under which this family's table has the lease.
+    /// Returns the lease's name in this family's table.
     fn known_as(&self, name: &LeaseName) -> Option<LeaseName> {
         let is_whole = name.subnet.family() == self.own().family();
         if is_whole { Some(name.clone()) } else { name.of_ipv6() }
@@ -251,7 +251,7 @@ impl Stack {
             PeerChange::Added(peers) => Some(peers),
             PeerChange::None | PeerChange::Other => None,
         };
-        // Before the routes, so that the answer to the first packet gets in.
+        // Update the source check before the routes, so that the reply to the first packet is accepted.
         if let Some(check) = &self.source_check {
             check.set_peers(self.peers(), new);
         }

@@ -1,5 +1,5 @@
-//! Calls the steps that [`super`] lists, and has those that come before the store answers. The others are in
-//! [`super::leasing`] and [`super::serving`].
+//! Runs overlayd's start-up sequence, which [`super`] describes. This file implements the steps before the
+//! store responds. The later steps are in [`super::leasing`] and [`super::serving`].
 
 use std::path::Path;
 use std::sync::Arc;
@@ -44,7 +44,7 @@ const WITHOUT_ROUTES: Duration = Duration::from_secs(15);
 /// The data path options of one family, and the previous run's data path if it was resumed.
 pub(super) type Resumed = (HostOptions, Option<UserspaceVxlan>);
 
-/// What all steps share once the store has answered.
+/// The state that all start-up steps share once the store has responded.
 pub(super) struct Start<'a> {
     pub(super) config: &'a Config,
     pub(super) netlink: Netlink,
@@ -53,7 +53,7 @@ pub(super) struct Start<'a> {
     pub(super) leases: Box<dyn Leases>,
     pub(super) network: NetworkConfig,
     pub(super) backend: Box<dyn Backend>,
-    /// How `cli` asks this host for reports.
+    /// The channel through which `cli` requests reports from this host.
     pub(super) exchange: Exchange,
     /// The `subnet.env` of the previous run.
     pub(super) left: String,
@@ -61,7 +61,7 @@ pub(super) struct Start<'a> {
     pub(super) has_moved: bool,
     /// Passes the data path's status to `/metrics`.
     pub(super) carries: watch::Sender<Option<Arc<dyn Source>>>,
-    /// Passes what finds this host's problems there too.
+    /// Passes the reporter, which detects this host's problems, to `/metrics`.
     pub(super) reports: watch::Sender<Option<Arc<Reporter>>>,
 }
 
@@ -134,7 +134,8 @@ pub(super) async fn start(
 
     let node = start.set_up(leased, tasks).await?;
     drop(until_set_up);
-    // The network has another VNI now. If the claim fails, another overlayd has taken the old one.
+    // If the network's VNI has changed, remove the old VNI's rules. If the claim fails, another overlayd now
+    // uses that VNI.
     if let Some(vni) = last_vni.filter(|last| *last != start.network.backend.vni())
         && let Ok(_claim) = VniClaim::try_take(vni, start.leases.name())
     {
@@ -142,7 +143,7 @@ pub(super) async fn start(
             leftovers::remove_source_check(family, vni);
         }
         separation::remove(vni).unwrap_or_else(|error| {
-            warn!("the rules that separate applications stay for VNI {vni}: {error}");
+            warn!("cannot remove the network isolation rules for VNI {vni}: {error}");
         });
     }
     start.separate(&node, tasks).await;
@@ -192,7 +193,7 @@ async fn resume_datapaths(
     [(local, resumed), (ipv6_local, ipv6_resumed)]
 }
 
-/// Makes sure that the state `left` by the previous run does not break the host's own routes.
+/// Makes sure that the state left by the previous run does not break the host's own routes.
 async fn protect_host_routes(netlink: &Netlink, host_watch: &HostWatch, left: &str) {
     if let Some(network) = Previous::parse(left).network {
         host_watch.withdraw(network).await;
@@ -232,7 +233,7 @@ async fn wait_for_store(
     waiting.await
 }
 
-/// The text of the previous run's `subnet.env`; empty if there is none.
+/// Reads the text of the previous run's `subnet.env`; empty if there is none.
 fn left_in(file: &Path) -> String {
     match read(file, false) {
         Ok(text) => {

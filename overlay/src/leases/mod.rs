@@ -1,8 +1,8 @@
-//! Which subnet this host has, and which hosts are its peers. A lease ties a subnet to a host's address. It is
+//! Manages this host's subnet and discovers its peers. A lease ties a subnet to a host's address. It is
 //! a key in the store, or the annotations of a Node in Kubernetes. The daemon sees both through [`source`], and
 //! feeds the leases into a [`LeaseTable`](overlay_api::leases::table::LeaseTable), which yields the peers.
 //!
-//! | module | job | pure |
+//! | module | job | free of I/O |
 //! |---|---|---|
 //! | [`lease`] | which subnet to ask for, and when to renew it | yes |
 //! | [`registry`] | reads, writes and watches the keys in the store | |

@@ -1,6 +1,6 @@
 //! Saves this host's lease in the file that [`crate::host::saved_subnet`] reads after a reboot.
 
-#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+#![expect(clippy::disallowed_methods, reason = "this I/O module reads the clock")]
 
 use std::net::IpAddr;
 use std::path::PathBuf;

@@ -1,14 +1,14 @@
-//! Records what goes wrong, so that any subject can report it without knowing who reads it. `diagnosis` shows the records in `cli
-//! health` and `/metrics`. They are in memory; the only output here is the log.
+//! The process-wide list of this host's current problems. Any subsystem can report to it, and `diagnosis`
+//! shows it in `cli health` and `/metrics`. The list is kept in memory; this module's only output is the log.
 //!
 //! | reported by | is listed |
 //! |---|---|
 //! | [`Problems`] | until it is resolved or dropped |
-//! | [`log_lasting`] | until the daemon starts anew |
-//! | [`log_warn`], `warn!`, `error!` | for [`KEPT`] after the last time: nothing tells whether it still holds |
-//! | [`log_only`] | not: `cli health` examines that itself |
+//! | [`log_lasting`] | until the daemon restarts |
+//! | [`log_warn`], `warn!`, `error!` | for [`RETENTION`] after it was last logged, because it is unknown whether it still applies |
+//! | [`log_only`] | never, because `cli health` checks for the problem itself |
 
-#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+#![expect(clippy::disallowed_methods, reason = "this I/O module reads the clock")]
 
 pub(crate) mod stats;
 mod throttle;
@@ -27,10 +27,11 @@ use tracing_subscriber::layer::Context;
 
 pub(crate) use self::throttle::{Recent, should_log};
 
-/// How long a warning of the log is kept that is not logged again.
+/// How long a logged warning stays listed unless it is logged again.
 const KEPT: Duration = Duration::from_secs(300);
-/// How many of them are kept, and how many characters of each.
+/// The maximum number of logged warnings in the list.
 const MOST: usize = 20;
+/// The number of characters to which each listed warning is truncated.
 const LONGEST: usize = 1000;
 
 static LISTED: Mutex<Listed> = Mutex::new(Listed(Vec::new()));
@@ -39,32 +40,34 @@ static LISTED: Mutex<Listed> = Mutex::new(Listed(Vec::new()));
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Problem {
     pub code: Code,
-    /// With the cure.
+    /// The message, including the fix.
     pub text: String,
     until: Until,
 }
 
+/// How long a problem stays listed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Until {
-    /// By the [`Problems`] with this number.
+    /// Until the [`Problems`] with this ID resolves it.
     Resolved(u64),
     Restart,
-    /// [`KEPT`] after this.
+    /// Until [`RETENTION`] after this time.
     Expired(Instant),
 }
 
 impl Problem {
-    /// How long ago it was logged last; `None` if it is known to hold now.
+    /// Returns the time since the problem was last logged, or `None` if it is known to be active.
     pub(crate) fn age(&self) -> Option<Duration> {
         if let Until::Expired(logged) = self.until { Some(logged.elapsed()) } else { None }
     }
 }
 
-/// Oldest first.
+/// The listed problems, oldest first.
 struct Listed(Vec<Problem>);
 
 impl Listed {
-    /// For problems that nobody resolves. The oldest warning of the log gives way.
+    /// Adds a problem that is never explicitly resolved. Evicts the oldest logged warning if there are too
+    /// many.
     fn keep(&mut self, code: Code, text: &str, until: Until) {
         let text: String = text.chars().take(LONGEST).collect();
         self.0.retain(|it| matches!(it.until, Until::Resolved(_)) || it.text != text);
@@ -89,17 +92,17 @@ fn listed() -> MutexGuard<'static, Listed> {
     LISTED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// All that is listed now, oldest first.
+/// Returns all listed problems, oldest first.
 pub(crate) fn all() -> Vec<Problem> {
     listed().at(Instant::now())
 }
 
-/// The same without warnings.
+/// Returns the listed problems with the severity `Error`, oldest first.
 pub(crate) fn errors() -> Vec<Problem> {
     all().into_iter().filter(|it| it.code.severity() == Severity::Error).collect()
 }
 
-/// The problems of one kind that one part of the daemon has now.
+/// The active problems with one code that one part of the daemon owns. Dropping the value resolves them.
 #[derive(Debug)]
 pub(crate) struct Problems {
     code: Code,
@@ -113,7 +116,7 @@ impl Problems {
         Self { code, number: NEXT.fetch_add(1, Ordering::Relaxed), texts: BTreeSet::new() }
     }
 
-    /// Replaces them, and logs the new ones.
+    /// Replaces the active problems, and logs the new ones.
     pub(crate) fn set(&mut self, texts: impl IntoIterator<Item = String>) {
         let (texts, until) = (BTreeSet::from_iter(texts), Until::Resolved(self.number));
         if texts == self.texts {
@@ -127,7 +130,7 @@ impl Problems {
         self.texts = texts;
     }
 
-    /// Replaces them by one, which is logged again from time to time while this is called.
+    /// Replaces the active problems with a single one. Repeated calls log it again, subject to throttling.
     pub(crate) fn warn(&mut self, text: &str) {
         self.set([text.to_owned()]);
         log_only(self.code, text);
@@ -137,7 +140,7 @@ impl Problems {
         !self.texts.is_empty()
     }
 
-    /// Returns whether there were any.
+    /// Resolves all active problems. Returns whether there were any.
     pub(crate) fn resolve(&mut self) -> bool {
         let was_standing = self.is_standing();
         self.set(None);
@@ -151,18 +154,18 @@ impl Drop for Problems {
     }
 }
 
-/// Reports what stays so while the daemon runs.
+/// Logs and lists a problem that persists until the daemon restarts.
 pub(crate) fn log_lasting(code: Code, text: &str) {
     listed().keep(code, text, Until::Restart);
     log_only(code, text);
 }
 
-/// The daemon starts anew, and finds again what still holds.
+/// Clears the persistent problems before an in-process restart, which reports again those that still apply.
 pub(crate) fn withdraw_lasting() {
     listed().0.retain(|it| it.until != Until::Restart);
 }
 
-/// Logs a warning, unless it was logged a moment ago.
+/// Lists a warning, and logs it unless it was logged recently.
 pub(crate) fn log_warn(text: &str) {
     listed().keep(Code::Logged, text, Until::Expired(Instant::now()));
     if should_log(text) {
@@ -184,7 +187,8 @@ pub(crate) fn log_info(line: &str) {
     }
 }
 
-/// The layer of the log that lists its other warnings and errors, so that no code that warns has to think of it.
+/// A `tracing` layer that adds all other logged warnings and errors to the problem list, so that callers of
+/// `warn!` need not do so.
 pub(crate) struct Keeper;
 
 impl<S: Subscriber> Layer<S> for Keeper {

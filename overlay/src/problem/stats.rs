@@ -1,4 +1,5 @@
-//! Counters for the log and `/metrics`: what this process has repaired, and how the store answers.
+//! Counters for the log and `/metrics`: this process's repairs, and the latency and failures of its store
+//! requests.
 //!
 //! They are global, because repairs happen in parts that know nothing of each other.
 
@@ -18,11 +19,11 @@ pub(crate) struct Stats {
     pub(crate) repairs: BTreeMap<&'static str, u64>,
     /// Answered requests to the store, not counting watches.
     pub(crate) store_answers: u64,
-    /// How long they took together.
+    /// The total duration of the answered requests.
     pub(crate) store_time: Duration,
     /// Requests that the store did not answer.
     pub(crate) store_failures: u64,
-    /// When the watch of the leases last heard from the store.
+    /// The time of the lease watch's last contact with the store.
     pub(crate) heard: Option<Instant>,
 }
 
@@ -47,7 +48,7 @@ fn stats() -> MutexGuard<'static, Stats> {
     STATS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A snapshot of all counters.
+/// Returns a snapshot of all counters.
 pub(crate) fn now() -> Stats {
     stats().clone()
 }
@@ -79,12 +80,12 @@ pub(crate) fn measured<T>(
     }
 }
 
-/// Notes how many leases there are.
+/// Records the number of leases.
 pub(crate) fn leases(number: usize) {
     stats().leases = number;
 }
 
-/// Notes that the watch of the leases has heard from the store.
+/// Records that the lease watch has received a response from the store.
 pub(crate) fn heard() {
     stats().heard = Some(Instant::now());
 }

@@ -1,20 +1,20 @@
-//! Keeps the log from repeating a line.
+//! Throttles overlayd's log, so that an identical line appears at most once in 30 seconds.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How often the same line is logged at most.
+/// The minimum interval between two identical lines.
 const REPEAT: Duration = Duration::from_secs(30);
-/// How many lines are remembered for that.
+/// The maximum number of remembered lines. When it is reached, all of them are forgotten.
 const REMEMBERED: usize = 200;
 
-/// Lines that were logged, so that none is logged more than once in [`REPEAT`].
+/// Remembers recently logged lines, so that none is logged more than once per [`REPEAT_INTERVAL`].
 #[derive(Debug, Default)]
 pub(crate) struct Recent(BTreeMap<String, Instant>);
 
 impl Recent {
-    /// Whether `text` is to be logged at `now`.
+    /// Returns whether `text` may be logged at `now`, and records it if so.
     pub(crate) fn admit(&mut self, text: &str, now: Instant) -> bool {
         if self.0.len() >= REMEMBERED {
             self.0.clear();
@@ -28,7 +28,7 @@ impl Recent {
     }
 }
 
-/// Whether to log `line`: not if any part of this process has logged it recently.
+/// Returns whether to log `line`, which is false if any part of this process has logged it recently.
 pub(crate) fn should_log(line: &str) -> bool {
     static LOGGED: Mutex<Recent> = Mutex::new(Recent(BTreeMap::new()));
     LOGGED.lock().unwrap_or_else(PoisonError::into_inner).admit(line, Instant::now())

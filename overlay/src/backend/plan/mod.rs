@@ -1,7 +1,8 @@
-//! Compares the overlay's device with what the leases ask for and lists the changes to make. No I/O: two states in, an
-//! ordered list of changes out. After all changes are applied, a second comparison finds none.
+//! Compares the observed state of the overlay's device with the desired state, which follows from the leases,
+//! and returns an ordered list of changes. After all changes are applied, a second comparison finds none.
+//! This module performs no I/O.
 //!
-//! Each peer gets what flannel v0.10 makes: a permanent neighbour (subnet base to VTEP MAC), a permanent FDB entry
+//! Each peer gets the same entries as in flannel v0.10: a permanent neighbour (subnet base to VTEP MAC), a permanent FDB entry
 //! (VTEP MAC to underlay address) and an onlink route (subnet via subnet base). The route is added last, because with a
 //! route and no neighbour the kernel would send ARP requests for the gateway.
 //!
@@ -32,10 +33,11 @@ pub const PLAIN_ROUTES: usize = 1000;
 /// The `txqueuelen` of a TAP: the kernel's default.
 const QUEUE_LENGTH: u32 = 1000;
 
+/// The desired state of the overlay's device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Desired {
     pub link: LinkSpec,
-    /// Its only address, a /32 or /128; `None` before there is a lease.
+    /// The device's only address, a /32 or /128; `None` before there is a lease.
     pub address: Option<IpAddr>,
     /// The overlay network, to be reserved against other programs; `None` before it is known.
     pub network: Option<Subnet>,
@@ -43,10 +45,10 @@ pub(crate) struct Desired {
     pub peers: BTreeMap<Subnet, VxlanPeer>,
 }
 
-/// Why an existing device cannot be used, in flannel's words; `None` if it can.
+/// Returns why an existing device cannot be reused, in flannel's wording, or `None` if it is compatible.
 ///
 /// As in flannel, the port is compared only if the config sets one. Unlike in flannel, learning is compared too, because a
-/// learning device lets anybody poison the FDB. For a TAP only the options fixed at creation count; the rest are set
+/// learning device lets anybody poison the FDB. For a TAP only the options fixed at creation matter; the rest are set
 /// whenever it is opened.
 pub(crate) fn incompatibility(spec: &LinkSpec, state: &LinkState) -> Option<String> {
     match (&spec.kind, &state.kind) {
@@ -104,7 +106,7 @@ fn vxlan_incompatibility(spec: &VxlanSpec, vxlan: &VxlanState) -> Option<String>
     None
 }
 
-/// The changes that turn `observed` into `desired`, in the order in which they must be made.
+/// Returns the changes that turn `observed` into `desired`, in the order in which they must be made.
 pub(crate) fn plan(desired: &Desired, observed: &Observed) -> Vec<Change> {
     let mut changes = Vec::new();
     let bare = Observed { has_next_hops: observed.has_next_hops, ..Observed::default() };
@@ -123,7 +125,7 @@ pub(crate) fn plan(desired: &Desired, observed: &Observed) -> Vec<Change> {
     changes
 }
 
-/// The changes that add `new` peers to a state that is otherwise correct. Stays fast with thousands of peers.
+/// Returns the changes that add `new` peers to a state that is otherwise correct. Stays fast with thousands of peers.
 pub(crate) fn additions(
     link: &LinkSpec,
     new: &BTreeMap<Subnet, VxlanPeer>,
@@ -187,7 +189,7 @@ fn entries(desired: &Desired, observed: &Observed, changes: &mut Vec<Change>) {
     let used: BTreeSet<u32> = observed.routes.iter().filter_map(|r| r.next_hop).collect();
     changes.extend(observed.next_hops.difference(&used).map(|id| Change::RemoveNextHop(*id)));
 
-    // Routes to former peers go first, so that no packet is sent to them.
+    // Routes to former peers are removed first, so that no packet is sent to them.
     let (routes, stale): (Vec<&Route>, Vec<&Route>) =
         observed.routes.iter().filter(|r| r.is_to_peer()).partition(|r| peers.contains_key(&r.to));
     changes.extend(stale.into_iter().map(|r| Change::RemoveRoute(*r)));
@@ -204,6 +206,8 @@ fn entries(desired: &Desired, observed: &Observed, changes: &mut Vec<Change>) {
     changes.extend(stale_neighbours.into_iter().map(|(ip, _)| Change::RemoveNeighbour(*ip)));
     changes.extend(stale_fdb.into_iter().map(|(mac, ip)| Change::RemoveFdb(*mac, *ip)));
 
+    // A device that selects the peer itself gets one route for the whole network. Other devices get a route
+    // that only reserves the network.
     let finds_hosts = desired.link.kind.finds_hosts();
     let is_useful = |network: &Subnet| finds_hosts || Route::can_reserve(*network);
     let Some(network) = desired.network.filter(is_useful) else { return };
@@ -217,7 +221,7 @@ fn entries(desired: &Desired, observed: &Observed, changes: &mut Vec<Change>) {
         .extend(found.into_iter().filter(|route| **route != whole).map(|route| Change::RemoveRoute(*route)));
 }
 
-/// The change that adds the route to a peer. `plain` counts the routes without a nexthop object.
+/// Returns the change that adds the route to a peer. `plain` counts the routes without a nexthop object.
 fn missing_route(to: Subnet, plain: &mut usize, observed: &Observed) -> Change {
     let is_plain = *plain < PLAIN_ROUTES || !observed.has_next_hops;
     *plain += usize::from(is_plain);

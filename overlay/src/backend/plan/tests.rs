@@ -1,4 +1,4 @@
-//! Applies plans to a model of the kernel.
+//! Tests the device planner by applying its plans to an in-memory model of the kernel.
 
 use overlay_types::{Mtu, Vni};
 use proptest::prelude::*;
@@ -45,7 +45,7 @@ fn desired(peers: &[u8]) -> Desired {
     }
 }
 
-/// The same as a TAP.
+/// Changes the desired device to a TAP.
 fn as_tap(mut desired: Desired) -> Desired {
     desired.link.kind = KindSpec::Tap;
     desired
@@ -67,7 +67,7 @@ fn vxlan(spec: &VxlanSpec) -> VxlanState {
 const TAP: TapState =
     TapState { multi_queue: true, persist: true, vnet_hdr: true, queues: 0, queue_length: 1000 };
 
-/// A device just made. A TAP has an address and an MTU of the kernel's choice.
+/// Returns the state of a newly created device. The kernel chooses a TAP's MAC address and MTU.
 fn created(spec: &LinkSpec) -> LinkState {
     let (kind, mac, mtu) = match &spec.kind {
         KindSpec::Vxlan(options) => (KindState::Vxlan(vxlan(options)), spec.mac, spec.mtu.get().into()),
@@ -79,7 +79,7 @@ fn created(spec: &LinkSpec) -> LinkState {
     LinkState { index: 9, kind, mac: Some(mac), mtu, up: false, promiscuous: false }
 }
 
-/// What the kernel does with a change.
+/// Applies a change to `state` as the kernel would.
 fn apply(spec: &LinkSpec, change: &Change, state: &mut Observed) {
     match change {
         Change::DeleteLink(_) => *state = Observed::default(),
@@ -141,7 +141,7 @@ fn the_network_is_reserved_until_it_is_another_one() {
     assert!(
         state.routes.contains(&Route::reserving(first)) && state.routes.contains(&Route::to_peer(subnet(3)))
     );
-    // An earlier run's stays while the network is not known yet.
+    // The reserving route of an earlier run is kept while the network is unknown.
     assert_eq!(plan(&want(None), &state), []);
     let changes = [Change::SetRoute(Route::reserving(second)), Change::RemoveRoute(Route::reserving(first))];
     assert_eq!(plan(&want(Some(second)), &state), changes);
@@ -237,12 +237,12 @@ fn beyond_the_plain_routes_next_hop_objects_are_used_where_the_kernel_has_them()
     assert_eq!((state.routes.len(), by_object(&state)), (PLAIN_ROUTES + 2, 2));
     assert_eq!(state.next_hops.len(), 2, "each route has an object of its own");
 
-    // An object that a flanneld has left behind goes.
+    // An unused nexthop object, as flanneld leaves behind, is removed.
     let mut left = state.clone();
     left.next_hops.insert(7);
     assert_eq!(plan(&want, &left), [Change::RemoveNextHop(7)]);
 
-    // Another peer takes the place of one with a plain route, and gets one.
+    // A peer that replaces a peer with a plain route also gets a plain route.
     let (first, peer) = want.peers.pop_first().unwrap();
     want.peers.insert(subnet(3), peer);
     let changes = plan(&want, &state);
@@ -253,7 +253,7 @@ fn beyond_the_plain_routes_next_hop_objects_are_used_where_the_kernel_has_them()
     }
     assert_eq!((plan(&want, &state), by_object(&state)), (vec![], 2));
 
-    // So does one that comes after the other has gone.
+    // A freed slot for a plain route is also reused by a peer that is added later.
     let (gone, peer) = want.peers.pop_first().unwrap();
     let state = settle(&want, state);
     want.peers.insert(gone, peer);
@@ -293,7 +293,7 @@ fn a_tap_without_a_queue_gets_one() {
     let mut state = settle(&want, Observed::default());
     state.link.as_mut().unwrap().kind = KindState::Tap(TapState { queue_length: 0, ..TAP });
     assert_eq!(plan(&want, &state), vec![Change::SetQueueLength(1000)]);
-    // A length of somebody's choice stays.
+    // A custom queue length is kept.
     state.link.as_mut().unwrap().kind = KindState::Tap(TapState { queue_length: 50, ..TAP });
     assert_eq!(plan(&want, &state), vec![]);
 }
@@ -335,7 +335,7 @@ fn incompatible_devices_are_named_in_flannels_words() {
     ] {
         assert_eq!(incompatibility(spec, &state(kind)).as_deref(), Some(words));
     }
-    // These follow whoever opens it.
+    // These flags are set whenever the TAP is opened, so they do not affect compatibility.
     let idle = KindState::Tap(TapState { persist: false, vnet_hdr: false, ..TAP });
     assert_eq!(incompatibility(&tap, &state(idle)), None);
 }
@@ -405,7 +405,7 @@ proptest! {
 }
 
 proptest! {
-    /// New peers are programmed as if all had been looked at.
+    /// Adding peers incrementally yields the same changes as a full comparison.
     #[test]
     fn additions_are_what_a_whole_plan_finds(
         old in prop::collection::btree_set(2_u8..20, 0..8),

@@ -1,12 +1,9 @@
 //! The kernel's VXLAN device as a [`DataPath`].
 //!
-//! It is the device that flannel makes, and needs no program of ours. Two BPF programs count its packets
-//! ([`overlay_datapath::kernel::tunnel`]).
+//! This is the same device that flannel creates, and it forwards packets without help from overlayd. Two eBPF
+//! programs count its packets ([`overlay_datapath::kernel::tunnel`]).
 
-#![expect(
-    clippy::disallowed_methods,
-    reason = "a shell: it reads the clock to say for how long it has counted"
-)]
+#![expect(clippy::disallowed_methods, reason = "this I/O module reads the clock to report the uptime")]
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -58,7 +55,7 @@ pub struct KernelVxlan {
     checks_source: bool,
 }
 
-/// What the status socket reports.
+/// The status of the kernel's VXLAN device, as reported on the status socket.
 struct KernelStatus {
     device: DeviceStatus,
     /// `None` where the programs that count packets cannot be loaded.
@@ -110,9 +107,9 @@ impl Source for KernelStatus {
 }
 
 impl KernelVxlan {
-    /// Finds the device of the previous run, or creates one. An existing device that fits keeps its MAC, so that a restart
-    /// disturbs nothing; `random` makes the MAC of a new one. The previous run's peers stay programmed until the first full
-    /// sync, so forwarding goes on.
+    /// Opens the device of the previous run, or creates one. A compatible existing device keeps its MAC
+    /// address, so that a restart disrupts nothing; a new device derives it from `random`. The previous run's
+    /// peers stay programmed until the first full sync, so forwarding continues.
     ///
     /// # Errors
     /// When the kernel refuses, or the external interface's MTU is too small.
@@ -127,10 +124,10 @@ impl KernelVxlan {
         Self::with(netlink, config, external, random, tunnel, Kind::Kernel).await
     }
 
-    /// Loads the programs for [`Self::open_with`].
+    /// Loads the eBPF programs for [`Self::open_with`].
     ///
     /// # Errors
-    /// The reason why this host cannot run them.
+    /// When this host cannot run the programs.
     pub async fn programs(place: &Place) -> anyhow::Result<Tunnel> {
         ensure!(place.netlink.has_vxlan().await?, NO_DEVICES);
         Tunnel::load().map_err(|error| match error.kind() {
@@ -141,10 +138,10 @@ impl KernelVxlan {
         })
     }
 
-    /// As [`Self::open`], for `-datapath=rust`.
+    /// Opens the device for `-datapath=rust`, with eBPF programs that are already loaded. See [`Self::open`].
     ///
     /// # Errors
-    /// As [`Self::open`].
+    /// When [`Self::open`] would fail, or the config enables an option that only `-datapath=kernel` supports.
     pub async fn open_with(
         programs: Tunnel,
         netlink: Netlink,

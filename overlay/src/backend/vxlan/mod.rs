@@ -3,10 +3,10 @@
 //! | file | holds |
 //! |---|---|
 //! | [`kernel`] | the kernel's VXLAN device |
-//! | [`userspace`] | our own data path ([`overlay_datapath`]): a TAP device, UDP sockets and worker threads |
-//! | `queues` | opens and tests the queues and sockets of our own data path |
+//! | [`userspace`] | the user-space data path ([`overlay_datapath`]): a TAP device, UDP sockets and worker threads |
+//! | `queues` | opens and tests the queues and sockets of the user-space data path |
 //! | `status` | what the status socket reports |
-//! | [`waiting`] | queues and sockets in which packets wait meanwhile |
+//! | [`fd_store`] | keeps the queues and sockets open across restarts |
 
 pub(crate) mod kernel;
 mod queues;
@@ -34,7 +34,7 @@ use crate::host::system::{file, service_manager};
 use crate::host::underlay::iface::External;
 use crate::problem::log_lasting;
 
-/// The backend.
+/// The VXLAN backend.
 pub struct Vxlan {
     config: VxlanConfig,
 }
@@ -55,7 +55,7 @@ impl Backend for Vxlan {
 
     fn take_new_id<'a>(&'a self, host: &'a mut HostSetup) -> BoxFuture<'a, Result<(), DeviceError>> {
         Box::pin(async {
-            // The resumed data path still uses the old address.
+            // The resumed data path still uses the old MAC address.
             host.resumed = None;
             host.random = rand::random();
             let netlink = &host.place.netlink;
@@ -63,7 +63,7 @@ impl Backend for Vxlan {
             let Some(link) = netlink.link(&name).await? else { return Ok(()) };
             let mac = VtepMac::locally_administered(host.random);
             let mtu = u64::from(link.mtu).try_into().unwrap_or(Mtu::MIN);
-            // Only the name counts for this change.
+            // This change uses only the name from the spec.
             let spec = LinkSpec { name, kind: KindSpec::Tap, mtu, mac };
             Ok(netlink.apply(&spec, link.index, &Change::SetMac(mac)).await?)
         })
@@ -84,7 +84,8 @@ impl Backend for Vxlan {
         mut ipv6: HostSetup,
     ) -> BoxFuture<'_, Result<BothFamilies, DeviceError>> {
         Box::pin(async move {
-            // The kernel's device for IPv4 would find its port taken by the workers for IPv6.
+            // Stop a resumed IPv6 user-space data path first if it will be replaced. Otherwise it would hold
+            // the UDP port that the kernel's IPv4 device needs.
             if ipv6.resumed.is_some()
                 && let (_, None | Some(Ok(_))) = choose(&ipv6.place, &self.config, &ipv6.local).await?
             {
@@ -95,16 +96,17 @@ impl Backend for Vxlan {
     }
 }
 
-/// Stops a resumed user-space data path, because something else replaces it.
+/// Stops a resumed user-space data path and discards its saved state, so that another data path can replace
+/// it.
 pub(crate) fn end(resumed: Option<UserspaceVxlan>, local: &HostOptions) {
-    // It holds the UDP port.
+    // Dropping the data path is needed to release its UDP port.
     drop(resumed);
     local.waiting.close();
     forget(&local.handover);
 }
 
-/// Resumes the user-space data path of the previous run, before the network config is known. `None` if there was none, or
-/// the flag chooses the kernel.
+/// Resumes the user-space data path of the previous run, before the network config is known. Returns `None`
+/// if there was none, or with `-datapath=kernel`.
 pub async fn resume(netlink: &Netlink, external: &External, local: &HostOptions) -> Option<UserspaceVxlan> {
     match local.options.choice {
         Some(DatapathChoice::Kernel) => None,
@@ -112,10 +114,11 @@ pub async fn resume(netlink: &Netlink, external: &External, local: &HostOptions)
     }
 }
 
-/// Opens the data path that the flag chooses, or else the config, or else `auto`. `random` makes the MAC of a new device.
+/// Opens the data path selected by `-datapath`, or else by the network config, or else `auto`. A new device
+/// derives its MAC address from `random`.
 ///
 /// # Errors
-/// As [`KernelVxlan::open`] or [`UserspaceVxlan::open`].
+/// Returns the errors of [`KernelVxlan::open`] or [`UserspaceVxlan::open`].
 pub async fn open(
     place: &Place,
     vxlan: &Vxlan,
@@ -134,7 +137,7 @@ pub async fn open(
     if let Some(Err(why)) = programs {
         log_lasting(
             Code::SlowPath,
-            &format!("overlayd carries the packets itself, which takes more processor time: {why}"),
+            &format!("overlayd forwards packets in user space, which takes more CPU time: {why}"),
         );
         let vxlan =
             UserspaceVxlan::open(netlink, config, external, local, random, (resumed, why.to_string()))
@@ -154,7 +157,8 @@ pub async fn open(
     Ok(Box::new(vxlan))
 }
 
-/// The data path that is asked for. With it the programs for `rust`, or why workers have to carry the packets.
+/// Returns the requested data path and the one to use: `None` for `kernel`, `Some(Ok(_))` with the loaded
+/// eBPF programs for `rust`, or `Some(Err(_))` with the reason for falling back to the user-space data path.
 async fn choose(
     place: &Place,
     config: &VxlanConfig,
@@ -164,10 +168,10 @@ async fn choose(
     let programs = match wanted {
         DatapathChoice::Kernel => None,
         DatapathChoice::Rust => match (KernelVxlan::programs(place).await, tap::usable()) {
-            // As in a pod with the rights of flannel's manifest.
+            // This happens in a pod that has only the capabilities from flannel's manifest.
             (Err(why), Err(error)) if place.netlink.has_vxlan().await? => {
                 let text = format!(
-                    "the data path is kernel, although rust was asked for: {why}. Nor can overlayd carry the packets itself: {error}"
+                    "the data path is kernel, although rust was asked for: {why}. The user-space data path is also unavailable: {error}"
                 );
                 log_lasting(Code::SlowPath, &text);
                 None

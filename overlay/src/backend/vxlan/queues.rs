@@ -1,4 +1,4 @@
-//! Opens the TAP's queues and the UDP sockets for the workers.
+//! Opens the TAP queues and UDP sockets that the worker threads of the user-space VXLAN data path use.
 
 use std::net::IpAddr;
 
@@ -30,8 +30,8 @@ pub(super) struct OpenQueues {
 }
 
 impl OpenQueues {
-    /// Opens the queues of the device, which is there, and their sockets; or takes over those of an earlier data path, if they are
-    /// `waiting` and fit.
+    /// Opens the queues of an existing device, and their sockets. Reuses the descriptors of an earlier data
+    /// path instead if `fd_store` has compatible ones.
     pub(super) async fn open(
         device: &str,
         vtep: Vtep,
@@ -57,17 +57,17 @@ impl OpenQueues {
         Ok(Self { queues, offloads })
     }
 
-    /// Whether the sockets split bursts (`UDP_SEGMENT`).
+    /// Returns whether the sockets support segmentation offload (`UDP_SEGMENT`).
     pub(super) fn splits_bursts(&self) -> bool {
         self.queues.iter().flat_map(|q| &q.sockets.transmit).all(socket::Transmit::segmentation)
     }
 
-    /// Whether the device takes UDP super-frames.
+    /// Returns whether the TAP device accepts UDP GSO frames.
     pub(super) fn takes_udp(&self) -> bool {
         self.offloads >= TapOffloads::TcpUdp
     }
 
-    /// What kernel and device support, for the status.
+    /// Lists the offloads that the kernel and the device support, for the status report.
     pub(super) fn features(&self) -> Vec<Feature> {
         let receive = self.queues.first().map(|q| &q.sockets.receive);
         let coalescing = receive.is_some_and(socket::Receive::coalescing);
@@ -76,12 +76,12 @@ impl OpenQueues {
         let tap = |name, level, without| feature(name, self.offloads >= level, without);
         vec![
             tap("tap_checksum", TapOffloads::Checksum, "the kernel fills in checksums"),
-            tap("tap_tcp", TapOffloads::Tcp, "the kernel cuts TCP into packets"),
-            tap("tap_tcp_ecn", TapOffloads::TcpEcn, "the kernel cuts TCP with CWR into packets"),
-            tap("tap_udp", TapOffloads::TcpUdp, "the kernel cuts UDP into packets (Linux before 6.2)"),
+            tap("tap_tcp", TapOffloads::Tcp, "the kernel segments TCP"),
+            tap("tap_tcp_ecn", TapOffloads::TcpEcn, "the kernel segments TCP with CWR"),
+            tap("tap_udp", TapOffloads::TcpUdp, "the kernel segments UDP (Linux before 6.2)"),
             feature("tap_udp_write", self.takes_udp(), "UDP is handed to the device packet by packet"),
-            feature("udp_segment", self.splits_bursts(), "every datagram is sent by itself"),
-            feature("udp_gro", coalescing, "every datagram is received by itself"),
+            feature("udp_segment", self.splits_bursts(), "every datagram is sent individually"),
+            feature("udp_gro", coalescing, "every datagram is received individually"),
             Feature::new("receive_queue", true, &format!("{queue_kib} KiB")),
         ]
     }

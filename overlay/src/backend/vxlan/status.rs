@@ -1,9 +1,7 @@
-//! What the status socket reports about our own data path.
+//! Holds the engine (the worker threads) of the user-space VXLAN data path, and builds its report for the
+//! status socket.
 
-#![expect(
-    clippy::disallowed_methods,
-    reason = "a shell: it reads the clock to say for how long it has counted"
-)]
+#![expect(clippy::disallowed_methods, reason = "this I/O module reads the clock to report the uptime")]
 
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
@@ -19,7 +17,7 @@ use crate::backend::status::DeviceStatus;
 use crate::host::kernel::device_counts;
 use crate::host::system::mutex::lock;
 
-/// The status of our own data path. It holds everything that survives a restart of the engine.
+/// The status of the user-space data path. It holds everything that survives a restart of the engine.
 pub(super) struct EngineStatus {
     pub(super) device: DeviceStatus,
     pub(super) table: Arc<Shared>,
@@ -69,9 +67,9 @@ impl Workers {
 }
 
 impl EngineStatus {
-    /// Without an engine, and with an empty table.
+    /// Creates a status with no engine and an empty forwarding table.
     pub(super) fn new(device: DeviceStatus, options: &DatapathOptions) -> Self {
-        // What an existing device has dropped before is not counted.
+        // Exclude the packets that an existing device dropped before this run.
         let queue_drops = QueueDrops { sum: 0, last: kernel_drops(&device.report().device).unwrap_or(0) };
         Self {
             device,
@@ -95,13 +93,13 @@ impl EngineStatus {
         (workers.engine, workers.tier, workers.features) = (Some(engine), tier, features);
     }
 
-    /// Says why packets do not go through the kernel's device.
+    /// Records why the kernel's VXLAN device is not used.
     pub(super) fn set_reason(&self, reason: &str) {
         reason.clone_into(&mut lock(&self.workers).tier.reason);
     }
 
-    /// Stops the engine, if there is one; it has ended when this returns. What it counted stays. See [`Engine::stop`] for what it
-    /// leaves.
+    /// Stops the engine, if there is one, and waits for it to exit. Its counters are kept. Returns the queues
+    /// from [`Engine::stop`].
     pub(super) fn stop(&self) -> Vec<Queue> {
         let mut workers = lock(&self.workers);
         workers.past = workers.counted();
@@ -147,7 +145,8 @@ fn kernel_drops(device: &str) -> Option<u64> {
     Some(device_counts::read().get(device)?.left.dropped)
 }
 
-/// The same for packets from peers that a router has marked although they forbid it.
+/// Returns the kernel's count of packets from peers that a router marked as congested although they are not
+/// ECN-capable, or `None` if the device does not exist.
 pub(super) fn wrong_marks(device: &str) -> Option<u64> {
     Some(device_counts::read().get(device)?.frame_errors)
 }

@@ -40,7 +40,7 @@ use crate::problem::{log_warn, should_log, stats};
 pub struct HostOptions {
     pub options: DatapathOptions,
     pub handover: PathBuf,
-    /// Holds the queues and sockets from one data path to the next.
+    /// Keeps the queues and sockets open across restarts of the data path.
     pub waiting: Waiting,
 }
 
@@ -55,15 +55,15 @@ pub struct UserspaceVxlan {
     index: u32,
     /// Why the kernel's VXLAN device is not used.
     reason: String,
-    /// What the handover file holds.
+    /// The current content of the handover file.
     handed_over: Option<Handover>,
     status: Arc<EngineStatus>,
 }
 
 impl UserspaceVxlan {
-    /// Opens the device that an earlier run left, or creates one, and opens its queues and sockets. An existing TAP
-    /// keeps its MAC; `random` makes the MAC of a new one. Packets wait in the kernel's queues until
-    /// [`DataPath::configure`] starts the engine. `resumed` is kept if it fits the config.
+    /// Opens the device that an earlier run left, or creates one, and opens its queues and sockets. An
+    /// existing TAP keeps its MAC address; a new one derives it from `random`. Packets wait in the kernel's
+    /// queues until [`DataPath::configure`] starts the engine. `resumed` is reused if it matches the config.
     ///
     /// # Errors
     /// When the config asks for what only the kernel's device can do, the external interface's MTU is too small, the UDP
@@ -166,7 +166,7 @@ impl UserspaceVxlan {
         Ok(opened)
     }
 
-    /// Starts the engine. None may be running.
+    /// Starts the engine. No other engine may be running.
     fn start(&mut self, opened: OpenQueues) -> Result<(), DeviceError> {
         let options = self.local.options.clone();
         let settings = EngineSettings {
@@ -271,7 +271,7 @@ impl UserspaceVxlan {
     }
 }
 
-/// Why the engine must be restarted; `None` if it need not be.
+/// Returns why the engine must be restarted, or `None` if no restart is needed.
 fn restart_reason(state: Option<&LinkState>, index: u32, running: bool) -> Option<&'static str> {
     let Some(state) = state else { return Some("the device is gone") };
     let KindState::Tap(tap) = &state.kind else {
@@ -323,7 +323,7 @@ impl DataPath for UserspaceVxlan {
         Box::pin(async move {
             let state = self.device.state().await?;
             if state.is_none_or(|state| state.index != self.index) {
-                // Deleted since; see restart_if_stopped.
+                // The device was deleted after its queues were opened; see `restart_if_stopped`.
                 self.opened = None;
                 self.status.stop();
             }

@@ -1,11 +1,16 @@
-//! Lets packets wait while overlayd starts anew: the queues of the device and the sockets stay open, and the next data path goes on
-//! with what has come meanwhile, in its order. Between two processes the service manager has them: systemd does that for units with
-//! `FileDescriptorStoreMax=`, until they are stopped; others close them at once.
+//! Keeps the TAP queues and UDP sockets of the user-space data path open while overlayd restarts. Packets
+//! queue up in the kernel, and the next data path processes them in order. Between two processes, the service
+//! manager holds the descriptors: systemd stores them for units with `FileDescriptorStoreMax=` until the unit
+//! is stopped. Otherwise they are closed immediately.
 //!
-//! It has them also while the data path runs, because who crashes gives nothing away. So whoever wants to open the device or the port again
-//! [closes](Waiting::close) them there first.
+//! The service manager also holds the descriptors while the data path runs, because a process that crashes
+//! cannot hand them over. Callers must therefore [close](FdStore::close) the stored descriptors before they
+//! reopen the device or the port.
 
-#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock to say since when packets wait")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "this I/O module reads the clock to track how long packets have been queued"
+)]
 
 use std::io::pipe;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -19,12 +24,13 @@ use tracing::{debug, info};
 use crate::host::system::mutex::lock;
 use crate::host::system::service_manager::{self, tell};
 
-/// The service manager's names for the files of one data path.
+/// The names under which the service manager stores the descriptors of one data path.
 #[derive(Debug, Clone, Copy)]
 struct Names {
-    /// While it runs.
+    /// The name while the data path runs.
     running: &'static str,
-    /// Afterwards, before the time since when packets wait, in milliseconds since 1970.
+    /// The name's prefix after the data path has stopped. The stop time follows, in milliseconds since the
+    /// Unix epoch.
     waiting: &'static str,
 }
 
@@ -34,28 +40,30 @@ impl Default for Names {
     }
 }
 
-/// Of a network's data path, and of the second one if it has two address families.
+/// The names for the first data path, and for the second one of a dual-stack network.
 const NAMES: [Names; 2] = [
     Names { running: "weft-running", waiting: "weft-waiting-" },
     Names { running: "weft-second-running", waiting: "weft-second-waiting-" },
 ];
-/// After so long nobody waits for them any more: name resolution has asked again, and TCP has sent again several times.
+/// The age after which queued packets are useless: DNS clients have retried, and TCP has retransmitted
+/// several times.
 const TOO_OLD: Duration = Duration::from_secs(5);
-/// How long the service manager may take to close files.
+/// How long to wait for the service manager to close descriptors.
 const MANAGER: Duration = Duration::from_secs(5);
 
-/// What the last data path has left, if there is anything.
+/// A shared handle to the descriptors, if any, that the previous data path left open.
 #[derive(Debug, Clone, Default)]
 pub struct Waiting(Arc<Mutex<WaitingState>>);
 
 #[derive(Debug, Default)]
 struct WaitingState {
     left: Option<Left>,
-    /// The name under which the service manager has files of the device and the port.
+    /// The name under which the service manager currently stores the descriptors.
     kept_as: Option<String>,
     names: Names,
 }
 
+/// The descriptors of a stopped data path, and the time at which it stopped.
 #[derive(Debug)]
 struct Left {
     files: Vec<OwnedFd>,
@@ -63,12 +71,13 @@ struct Left {
 }
 
 impl Waiting {
-    /// What each data path of the process before this one has left among the service manager's `files`.
+    /// Extracts the descriptors of the previous process's two data paths from the `files` that the service
+    /// manager passed in.
     pub fn inherited(files: &mut Vec<(OwnedFd, String)>) -> [Self; 2] {
         NAMES.map(|names| Self::of(names, files))
     }
 
-    /// With those of `files` that have these names.
+    /// Creates a store from the entries of `files` that match `names`, and removes those entries.
     fn of(names: Names, files: &mut Vec<(OwnedFd, String)>) -> Self {
         let now = SystemTime::now();
         let mut state = WaitingState { names, ..WaitingState::default() };
@@ -76,32 +85,33 @@ impl Waiting {
         if let Some((name, since)) = found {
             let files = files.extract_if(.., |(_, of)| *of == name).map(|(file, _)| file).collect();
             (state.left, state.kept_as) = (Some(Left { files, since }), Some(name));
-            // After a crash: this process may crash as well before it takes them, and the next one has to know how old they are.
+            // After a crash, add a timestamp to the name. This process may also crash before it adopts the
+            // descriptors, and the next one needs their age.
             state.hand_over();
         }
-        // This process may never come to open the device.
+        // Close expired descriptors now, because this process may never open the device.
         if state.left.as_ref().is_some_and(|left| left.is_too_old(SystemTime::now())) {
             state.close();
         }
         Self(Arc::new(Mutex::new(state)))
     }
 
-    /// Has the service manager keep these while the data path runs.
+    /// Stores `files` with the service manager while the data path runs, so that they survive a crash.
     pub(super) fn guard(&self, files: &[BorrowedFd<'_>]) {
         let mut state = lock(&self.0);
         let running = state.names.running.to_owned();
         state.keep(running, files);
     }
 
-    /// Leaves these for the next data path.
+    /// Keeps `files` open for the next data path.
     pub(super) fn leave(&self, files: Vec<OwnedFd>) {
         if !files.is_empty() {
             lock(&self.0).left = Some(Left { files, since: SystemTime::now() });
         }
     }
 
-    /// Has `adopt` take over what was left. If there is nothing, or it is too old or does not fit, the device and the port are free when
-    /// this returns.
+    /// Passes the parked descriptors to `adopt`. If there are none, they are too old, or `adopt` rejects
+    /// them, this releases the device and the port and returns `None`.
     pub(super) fn take<T>(&self, adopt: impl FnOnce(Vec<OwnedFd>) -> anyhow::Result<T>) -> Option<T> {
         self.take_at(SystemTime::now(), adopt)
     }
@@ -115,43 +125,45 @@ impl Waiting {
         let adopted = state.left.take_if(|left| !left.is_too_old(now)).map(|left| adopt(left.files));
         match adopted {
             Some(Ok(adopted)) => {
-                info!("carrying the packets that have waited during the restart");
+                info!("forwarding the packets that were queued during the restart");
                 return Some(adopted);
             }
-            Some(Err(why)) => info!("dropping the packets that have waited during the restart: {why}"),
+            Some(Err(why)) => info!("dropping the packets that were queued during the restart: {why}"),
             None => {}
         }
         state.close();
         None
     }
 
-    /// Closes what was left, and what the service manager has. The device and the port are free when this returns, unless a data path
-    /// runs.
+    /// Closes the parked descriptors and the service manager's copies. The device and the port are free when
+    /// this returns, unless a data path is running.
     pub(super) fn close(&self) {
         lock(&self.0).close();
     }
 
-    /// Closes what is left now, if nobody takes it in time: other networks of this host may need the port.
+    /// Closes the currently parked descriptors unless they are adopted in time, because other networks on
+    /// this host may need the port.
     pub async fn close_when_too_old(self) {
         let Some(since) = lock(&self.0).left.as_ref().map(|left| left.since) else { return };
         tokio::time::sleep(TOO_OLD).await;
         let mut state = lock(&self.0);
-        // A data path of this process may have left newer ones just now.
+        // A data path of this process may have parked newer descriptors in the meantime.
         if state.left.as_ref().is_some_and(|left| left.since == since) {
             state.close();
         }
     }
 
-    /// Gives what was left to the service manager, for the next process. This one is about to end.
+    /// Stores the parked descriptors with the service manager for the next process. Called before this
+    /// process exits.
     pub fn hand_over(&self) {
         lock(&self.0).hand_over();
     }
 }
 
 impl WaitingState {
-    /// Has the service manager keep these, and nothing else.
+    /// Replaces the descriptors that the service manager stores with `files`.
     fn keep(&mut self, name: String, files: &[BorrowedFd<'_>]) {
-        // First: systemd passes over a file that it has already.
+        // Remove the old entry first, because systemd ignores a descriptor that it already stores.
         if let Some(before) = &self.kept_as {
             service_manager::close(before);
         }
@@ -170,7 +182,8 @@ impl WaitingState {
 
     fn close(&mut self) {
         self.left = None;
-        // Waits until that is done: the service manager closes the pipe that comes last.
+        // The barrier waits for completion: the service manager closes the pipe after it has handled all
+        // earlier messages.
         let Some(name) = self.kept_as.take().filter(|_| service_manager::is_there()) else { return };
         service_manager::close(&name);
         let waited = pipe().and_then(|(ours, its)| {
@@ -179,14 +192,14 @@ impl WaitingState {
             wait::readable(&[ours.as_fd()], MANAGER)
         });
         if let Err(error) = waited {
-            debug!("whether the service manager has closed its files cannot be found out: {error}");
+            debug!("cannot confirm that the service manager has closed the stored descriptors: {error}");
         }
     }
 }
 
 impl Left {
     fn is_too_old(&self, now: SystemTime) -> bool {
-        // Also when the clock was set back.
+        // If the clock was set back, the descriptors also count as too old.
         now.duration_since(self.since).map_or(true, |age| age > TOO_OLD)
     }
 }
@@ -197,7 +210,8 @@ impl Names {
         format!("{}{}", self.waiting, since.as_millis())
     }
 
-    /// Since when packets wait in files of this name. After a crash nobody knows, but this process has been started soon after it.
+    /// Parses the data path's stop time from a descriptor name. After a crash the name has no timestamp, so
+    /// this returns `now`: this process was started soon after the crash.
     fn since(self, name: &str, now: SystemTime) -> Option<SystemTime> {
         if name == self.running {
             return Some(now);
@@ -242,7 +256,7 @@ mod tests {
             let mut read = leave(age);
             assert_eq!(waiting.take_at(now, |_| adopted), None);
             let end = std::io::Read::read(&mut read, &mut [0]).expect("the end of the pipe");
-            assert_eq!(end, 0, "somebody has it open");
+            assert_eq!(end, 0, "the descriptor is still open");
         }
     }
 
@@ -256,7 +270,7 @@ mod tests {
         assert_eq!(std::io::Read::read(&mut read, &mut [0]).expect("the end of the pipe"), 0);
     }
 
-    /// As when overlayd is restarted just so long after its start.
+    /// This happens when overlayd is restarted about `MAX_AGE` after it started.
     #[tokio::test(start_paused = true)]
     async fn what_is_left_later_is_not_closed_in_place_of_what_was_taken() {
         for was_inherited in [false, true] {

@@ -1,4 +1,4 @@
-//! The `wireguard` backend: encrypted, in UDP. The device picks the peer for each packet itself, and accepts from each peer
+//! The `wireguard` backend: sends encrypted packets over UDP. The device picks the peer for each packet itself, and accepts from each peer
 //! only packets from its subnet.
 //!
 //! A network with both address families has a device for each, or one for both: see [`Mode`].
@@ -65,11 +65,11 @@ impl WireGuard {
         let family = place.network.family();
         let (name, port) = self.config.device(family);
         make(&place.netlink, &tunnel::link(name, KindSpec::WireGuard, mtu)).await?;
-        // wireguard-go may also have outlasted the last overlayd.
+        // Check the device's kind, because a wireguard-go from the previous overlayd may still be running.
         if place.netlink.link(name).await?.is_some_and(|link| link.kind.name() == "tun") {
             log_lasting(
                 Code::SlowPath,
-                "the kernel has no WireGuard, so the program wireguard-go encrypts the packets, which takes more processor time",
+                "the kernel has no WireGuard, so the program wireguard-go encrypts the packets, which takes more CPU time",
             );
         }
         let tunnel = Tunnel::open(&place, WIREGUARD, (name, KindSpec::WireGuard), mtu, port).await?;
@@ -145,13 +145,14 @@ struct Encrypted {
 enum Role {
     /// The device carries this family alone.
     Alone,
-    /// IPv4, which passes its peers to the second.
+    /// The IPv4 data path of a shared device. It passes its peers to the IPv6 data path.
     First(watch::Sender<Option<BTreeMap<Subnet, Peer>>>),
-    /// IPv6, which writes the peers of both. `own` is this host's underlay address: its IPv6 address, if it uses one.
+    /// The IPv6 data path of a shared device. It writes the peers of both families. `own` is this host's
+    /// underlay address: its IPv6 address, if it uses one.
     Second { of_ipv4: watch::Receiver<Option<BTreeMap<Subnet, Peer>>>, own: IpAddr },
 }
 
-/// What the status socket reports.
+/// The WireGuard device's status and per-peer counters, as reported on the status socket.
 struct Status {
     device: Arc<DeviceStatus>,
     name: &'static str,
@@ -227,7 +228,7 @@ async fn make(netlink: &Netlink, link: &LinkSpec) -> Result<(), DeviceError> {
     match started {
         Ok(output) if output.status.success() => Ok(()),
         Ok(output) => {
-            // Its output includes a banner about WireGuard in the kernel, which is not the error.
+            // wireguard-go also prints a banner about WireGuard in the kernel, which is not the error.
             let said = String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned();
             let last = said.lines().rfind(|line| line.starts_with(|first: char| first.is_ascii_graphic()));
             Err(DeviceError::WireGuardGo(last.map_or_else(|| output.status.to_string(), str::to_owned)))

@@ -1,4 +1,5 @@
-//! Decides what a WireGuard device is told of the other hosts. Pure.
+//! Computes the changes that bring a WireGuard device's key, port and peers in line with the leases. This
+//! module performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -9,10 +10,10 @@ use overlay_types::{HostId, Peer, Subnet, WireGuardKey};
 
 use crate::host::kernel::wireguard::{DeviceChange, DeviceState, PeerState, WantedPeer};
 
-/// A session ends after so long without a new handshake.
+/// A WireGuard session expires after this long without a new handshake.
 const SESSION: Duration = Duration::from_secs(180);
 
-/// Another host, as its lease has it.
+/// The endpoint and subnets of another host, according to its lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct LeaseHolder {
     endpoint: SocketAddr,
@@ -22,13 +23,14 @@ pub(super) struct LeaseHolder {
 /// The other hosts, by their keys.
 pub(super) type Hosts = BTreeMap<WireGuardKey, LeaseHolder>;
 
-/// Who has got another address. After a change of the IPv6 prefix the old address stays for a while. WireGuard goes on sending from it, and the
-/// other hosts take that for the endpoint, whatever the lease says.
+/// Tracks the hosts whose underlay address has changed. After an IPv6 prefix change, the old address remains
+/// for a while. WireGuard keeps sending from it, and the other hosts learn it as the endpoint, regardless of
+/// the lease.
 #[derive(Debug, Default)]
 pub(super) struct AddressChanges {
-    /// This host has.
+    /// Whether this host's address has changed.
     own: bool,
-    /// The IPv6 prefixes in which the other hosts' leases had them before.
+    /// The previous IPv6 prefix of each peer whose address has changed.
     former: BTreeMap<WireGuardKey, Subnet>,
 }
 
@@ -37,7 +39,7 @@ impl AddressChanges {
         Self { own, former: BTreeMap::new() }
     }
 
-    /// Compares the leases of the last time with those of now.
+    /// Records the address changes between the last `applied` peers and the current `hosts`.
     pub(super) fn note(&mut self, told: &Hosts, hosts: &Hosts) {
         self.former.retain(|key, _| hosts.contains_key(key));
         for (key, host) in hosts {
@@ -57,7 +59,8 @@ impl AddressChanges {
     }
 }
 
-/// The hosts of a device that carries one family. `port` is that of hosts whose leases name none.
+/// Groups the peers by key, for a device that carries one address family. `port` is the default for leases
+/// without a port.
 pub(super) fn of_one_family(peers: &BTreeMap<Subnet, Peer>, port: u16) -> Hosts {
     let mut hosts = Hosts::new();
     for (subnet, peer) in peers {
@@ -69,7 +72,8 @@ pub(super) fn of_one_family(peers: &BTreeMap<Subnet, Peer>, port: u16) -> Hosts 
     hosts
 }
 
-/// The hosts of a device that carries both families. `own` is this host's IPv6 address, or its IPv4 address if it uses none.
+/// Merges the peers of both address families for a shared device, and selects each endpoint according to
+/// `mode`. `own` is this host's IPv6 address, or its IPv4 address if it uses none.
 pub(super) fn of_both_families(
     [ipv4, ipv6]: [&BTreeMap<Subnet, Peer>; 2],
     port: u16,
@@ -91,19 +95,23 @@ pub(super) fn of_both_families(
             Mode::Auto => !is_public(host.endpoint.ip()) && is_public(address) && is_public(own),
         };
         if is_preferred && address.is_ipv6() && own.is_ipv6() {
-            // The port stays: flannel writes `ListenPortV6` into this half of its lease, although its one device does not listen there.
+            // Keep the IPv4 port: flannel writes `ListenPortV6` into the IPv6 part of its lease, although its
+            // shared device does not listen on that port.
             host.endpoint = SocketAddr::new(address, host.endpoint.port());
         }
     }
     hosts
 }
 
-/// The changes that make the device as it should be. `told` and `hosts` are the leases of the last time and of now.
+/// Returns the changes that bring the device to its desired state. `applied` holds the peers of the previous
+/// call, and `hosts` the current ones.
 ///
-/// A host behind NAT is at another endpoint than its lease says, and the device learns that from its packets. So an endpoint is set only when the
-/// lease has changed, or when the one that is known has led nowhere for long or is in a prefix that the host has left.
+/// A host behind NAT has a different endpoint from the one in its lease, and the device learns that endpoint
+/// from incoming packets. A learned endpoint is therefore overwritten only if the lease has changed, there
+/// was no recent handshake, or the endpoint is in a prefix that the host has left.
 ///
-/// A host with a new key is greeted. It has asked for a session when nobody knew that key, holds its packets back, and asks again only after 5 s.
+/// A handshake is initiated with any host that has a new key. That host attempted its own handshake before
+/// its peers knew the key, and holds its packets back until it retries 5 s later.
 pub(super) fn changes(
     config: &WireGuardConfig,
     private_key: [u8; 32],
@@ -123,13 +131,13 @@ pub(super) fn changes(
         let key_before = key_before.filter(|_| found.is_none());
         let known_as = key_before.unwrap_or(key);
         let is_alive = |peer: &&PeerState| peer.handshake.is_some_and(|ago| ago < SESSION);
-        // Of a host with a new key only the lease before tells whether it is the same host.
+        // If the key is new, only the previous lease shows whether this is still the same host.
         let has_stayed =
             told.get(known_as).map_or(key_before.is_none(), |told| told.endpoint == host.endpoint);
         let learned = state.peers.get(known_as).filter(is_alive).and_then(|peer| peer.endpoint);
         let learned = learned.filter(|learned| has_stayed && !moves.is_outdated(key, host, *learned));
         let endpoint = learned.unwrap_or(host.endpoint);
-        // Setting the endpoint makes the device choose its own source address anew.
+        // Setting the endpoint makes the device choose its own source address again.
         let has_old_source = moves.own && !told.contains_key(key);
         let is_there = found.is_some_and(|found| {
             found.allowed == host.subnets
@@ -182,7 +190,7 @@ mod tests {
         SocketAddr::from(([10, 0, 0, ip], port))
     }
 
-    /// Each is a subnet, a key and an address.
+    /// Builds peers from (subnet, key, address) tuples.
     fn hosts(leases: &[(u8, u8, u8)]) -> Hosts {
         let peer = |&(n, id, ip)| {
             (subnet(n), Peer { id: HostId::WireGuard(key(id)), public_ip: [10, 0, 0, ip].into(), port: None })
@@ -190,7 +198,8 @@ mod tests {
         of_one_family(&leases.iter().map(peer).collect(), 51820)
     }
 
-    /// A device that knows two hosts. The second one is behind NAT, and was heard so many seconds ago.
+    /// Returns a device with two peers. The second is behind NAT, and its last handshake was `heard_s`
+    /// seconds ago.
     fn device(heard_s: u64) -> DeviceState {
         let known = |n, endpoint, handshake| {
             let allowed = BTreeSet::from([subnet(n)]);
@@ -201,7 +210,7 @@ mod tests {
         DeviceState { private_key: Some([9; 32]), port: 51820, peers: peers.into() }
     }
 
-    /// The peers that are set, each with its endpoint and whether it is greeted.
+    /// Returns each updated peer with its endpoint and whether a handshake is initiated.
     fn told(before: &Hosts, now: &Hosts, state: &DeviceState) -> Vec<(WireGuardKey, SocketAddr, bool)> {
         let change = changes(&USUAL, [9; 32], (before, now), &AddressChanges::default(), state);
         change.peers.iter().map(|peer| (peer.key, peer.endpoint, peer.greet)).collect()
@@ -222,7 +231,7 @@ mod tests {
             DeviceChange::default()
         );
 
-        // It has moved since, as its lease says; or nothing has come from there for long.
+        // The lease's endpoint wins if the lease shows a new address, or if the last handshake is too old.
         let by_lease = [(key(2), endpoint(2, 51820), false)];
         assert_eq!(told(&hosts(&[(1, 1, 1), (2, 2, 7)]), &now, &device(5)), by_lease);
         assert_eq!(told(&now, &now, &device(500)), by_lease);

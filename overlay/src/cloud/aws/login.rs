@@ -1,4 +1,5 @@
-//! Who this instance is, from the metadata service (`IMDSv2`), and its credentials, in the order of AWS's own tools.
+//! Reads the EC2 instance's identity from the metadata service (`IMDSv2`), and finds its AWS credentials.
+//! Like AWS's own tools, it tries the environment, then the credentials file, then the instance's IAM role.
 
 use std::path::PathBuf;
 
@@ -11,27 +12,29 @@ use super::sign::Credentials;
 use crate::cloud::http::{Endpoint, is_name};
 use crate::cloud::{CloudError, now, variable};
 
-/// AWS has new credentials ready five minutes before the old ones expire.
+/// How long before their expiry credentials are refreshed. AWS provides new ones five minutes ahead.
 const EARLY: Duration = Duration::minutes(4);
-/// These ask for logins that overlayd lacks. The instance's role may have other rights than the operator meant.
+/// Variables that select credential providers that overlayd does not support. They cause an error, because
+/// the instance's role may have different permissions from those that the operator intended.
 const OTHER_LOGINS: [&str; 3] = [
     "AWS_WEB_IDENTITY_TOKEN_FILE",
     "AWS_CONTAINER_CREDENTIALS_FULL_URI",
     "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
 ];
 
-/// The instance's id and its region.
+/// Returns the instance's ID and region.
 pub(super) async fn identity() -> Result<(String, String), CloudError> {
     let metadata = Metadata::open().await?;
     Ok((metadata.name("instance-id").await?, metadata.name("placement/region").await?))
 }
 
-/// The credentials of the instance's role, until they expire.
+/// Provides credentials, and caches those of the instance's role until they expire.
 #[derive(Default)]
 pub(super) struct Login(Option<(Credentials, OffsetDateTime)>);
 
 impl Login {
-    /// Returns them with their origin, for messages. A file is read each time, so that it can be replaced.
+    /// Returns the credentials, and a description of their source for messages. The credentials file is read
+    /// on every call, so that it can be rotated.
     pub(super) async fn credentials(&mut self) -> Result<(Credentials, String), CloudError> {
         if let Some((key_id, secret)) = variable("AWS_ACCESS_KEY_ID").zip(variable("AWS_SECRET_ACCESS_KEY")) {
             let token =
@@ -58,7 +61,7 @@ impl Login {
         Ok((credentials, "the instance's role".to_owned()))
     }
 
-    /// Returns whether there was something to forget.
+    /// Clears the cached credentials. Returns whether there were any.
     pub(super) fn forget(&mut self) -> bool {
         self.0.take().is_some()
     }
@@ -156,7 +159,8 @@ impl Metadata {
         }
     }
 
-    /// The region becomes a part of a host name, so nothing else may be in it.
+    /// Reads a value that may contain only letters, digits and hyphens, because the region becomes part of a
+    /// host name.
     async fn name(&self, path: &str) -> Result<String, CloudError> {
         let is_word =
             |text: &String| is_name(text) && text.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'-');

@@ -1,4 +1,5 @@
-//! The route tables of an AWS VPC, through the EC2 API.
+//! Implements [`Cloud`] for the `aws-vpc` backend: reads and updates a VPC's route tables through the EC2
+//! API, and disables the NIC's source/destination check.
 
 mod login;
 mod sign;
@@ -14,9 +15,9 @@ use super::http::{Endpoint, shown};
 use super::plan::{Hop, Route, View};
 use super::{Cloud, CloudError, now};
 
-/// A list that goes on longer is taken for a fault of the server.
+/// The page limit of a listing. A longer listing is treated as a server error.
 const PAGES: usize = 1000;
-/// The fields that name a route's next hop if that is no instance.
+/// The fields that name a route's next hop if it is not an instance.
 const OTHER_HOPS: [&str; 8] = [
     "natGatewayId",
     "gatewayId",
@@ -29,13 +30,13 @@ const OTHER_HOPS: [&str; 8] = [
 ];
 
 pub(super) struct Aws {
-    /// `RouteTableID`. Without it, the table of the card's subnet.
+    /// The tables from `RouteTableID`. If empty, the table of the NIC's subnet is used.
     tables: Vec<String>,
     address: IpAddr,
     login: Login,
     /// The instance's id and region.
     identity: Option<(String, String)>,
-    /// The id of the network card, as of the last read.
+    /// The id of the NIC, as of the last read.
     card: String,
 }
 
@@ -61,7 +62,7 @@ fn is_forbidden(code: &str) -> bool {
     matches!(code, "UnauthorizedOperation" | "AccessDenied")
 }
 
-/// The instance's network card that carries the overlay.
+/// The instance's NIC (ENI) that carries the overlay.
 struct Card {
     id: String,
     subnet: String,
@@ -81,7 +82,7 @@ impl Aws {
         }
     }
 
-    /// Returns the answer, which is valid XML.
+    /// Calls an EC2 action and returns the response body, which is valid XML.
     async fn call(&mut self, action: &str, fields: &[(&str, &str)]) -> Result<String, Refusal> {
         let (_, region) = self.identity().await?;
         let usual = format!(
@@ -110,7 +111,7 @@ impl Aws {
         let code = shown(find("Code").ok_or_else(|| api.unreadable("result"))?, &secrets);
         let error = match code.as_str() {
             "RequestLimitExceeded" | "Throttling" => api.throttled(),
-            // Reads lag behind writes.
+            // EC2 is eventually consistent, so the last read may have been stale.
             "RouteAlreadyExists" | "InvalidRoute.NotFound" => CloudError::Passing(format!("EC2 answers {code}")),
             code if is_forbidden(code) => CloudError::Lasting(format!("{origin} lacks a permission: allow ec2:{action}")),
             "RouteLimitExceeded" => CloudError::Lasting(
@@ -120,7 +121,7 @@ impl Aws {
             ),
             "AuthFailure" | "RequestExpired" | "ExpiredToken" | "SignatureDoesNotMatch" | "InvalidClientTokenId" => {
                 let text = format!("EC2 does not accept {origin} ({code}): check the credentials, and this host's clock");
-                // The role may have new ones.
+                // If cached role credentials were used, a retry may fetch new ones.
                 if self.login.forget() { CloudError::Passing(text) } else { CloudError::Lasting(text) }
             }
             _ => {
@@ -131,13 +132,14 @@ impl Aws {
         Err(Refusal { code, error })
     }
 
-    /// Returns the card and what is wrong with it.
+    /// Finds the NIC and disables its source/destination check. Returns the NIC, and a problem if the check
+    /// cannot be disabled.
     async fn forwarding_card(&mut self) -> Result<(Card, Option<String>), CloudError> {
         let (instance, _) = self.identity().await?;
         let answer = self.call("DescribeInstances", &[("InstanceId.1", &instance)]).await?;
         let card = card(&answer, self.address).ok_or_else(|| {
             CloudError::Lasting(format!(
-                "no network card of the instance {instance} has the address {}: name the interface of the VPC with -iface",
+                "no NIC of the instance {instance} has the address {}: name the interface of the VPC with -iface",
                 self.address
             ))
         })?;
@@ -152,8 +154,7 @@ impl Aws {
         {
             Ok(_) => None,
             Err(CloudError::Lasting(why)) => Some(format!(
-                "in the cloud, the card {0} drops containers' packets, because its source check is on: run `aws ec2 \
-                 modify-network-interface-attribute --network-interface-id {0} --no-source-dest-check`. overlayd cannot, as {why}",
+                "in the cloud, the NIC {0} drops containers' packets, because its source/destination check is on: run `aws ec2 modify-network-interface-attribute --network-interface-id {0} --no-source-dest-check`. overlayd cannot disable the check, because {why}",
                 card.id
             )),
             Err(passing) => return Err(passing),
@@ -225,7 +226,7 @@ impl Cloud for Aws {
             [("RouteTableId", table), ("DestinationCidrBlock", &subnet), ("NetworkInterfaceId", &card)];
         if let Some(old) = old {
             match self.call("ReplaceRoute", &fields).await {
-                // flannel's policy lacks this permission.
+                // flannel's IAM policy does not allow `ReplaceRoute`, so delete and recreate the route.
                 Err(refusal) if is_forbidden(&refusal.code) => self.delete(old).await?,
                 outcome => return Ok(outcome.map(drop)?),
             }
@@ -260,7 +261,7 @@ fn items<'a, 'x>(node: Node<'a, 'x>, list: &'static str) -> impl Iterator<Item =
         .filter(Node::is_element)
 }
 
-/// The card with this address in an answer to `DescribeInstances`.
+/// Finds the NIC with `address` in a `DescribeInstances` response.
 fn card(answer: &str, address: IpAddr) -> Option<Card> {
     let (document, address) = (Document::parse(answer).ok()?, address.to_string());
     let has_address =
@@ -275,13 +276,13 @@ fn card(answer: &str, address: IpAddr) -> Option<Card> {
     })
 }
 
-/// Adds an answer to `DescribeRouteTables` to `view`. Returns the token of the next page.
+/// Adds a `DescribeRouteTables` response to `view`. Returns the token of the next page.
 fn add_tables(answer: &str, own_card: &str, view: &mut View) -> Option<String> {
     let document = Document::parse(answer).ok()?;
     for node in items(document.root(), "routeTableSet") {
         let Some(table) = text(node, "routeTableId").map(|id| shown(id, &[])) else { continue };
         for route in items(node, "routeSet") {
-            // Routes to prefix lists and to IPv6 ranges have none.
+            // Routes to prefix lists and to IPv6 ranges lack this field.
             let Some(name) = text(route, "destinationCidrBlock") else { continue };
             // A route of our own takes precedence over a propagated one, which cannot be changed.
             let is_propagated = text(route, "origin") == Some("EnableVgwRoutePropagation");
@@ -292,7 +293,7 @@ fn add_tables(answer: &str, own_card: &str, view: &mut View) -> Option<String> {
                 (None, Some(card)) if card == own_card => (card, Hop::ThisHost),
                 (None, Some(card)) if text(route, "state") == Some("blackhole") => (card, Hop::Dead),
                 (None, Some(card)) => (card, Hop::Running),
-                (other, _) => (other.unwrap_or("something that is no instance"), Hop::NoInstance),
+                (other, _) => (other.unwrap_or("a target that is not an instance"), Hop::NoInstance),
             };
             view.routes.push(Route {
                 table: table.clone(),

@@ -1,4 +1,5 @@
-//! AWS's Signature Version 4, for the one kind of request that overlayd sends: a form, posted to EC2. Pure.
+//! Implements AWS Signature Version 4 for the only kind of request that overlayd sends: a form posted to EC2.
+//! This module performs no I/O.
 
 use std::fmt::Write as _;
 
@@ -6,16 +7,16 @@ use aws_lc_rs::{digest, hmac};
 use hyper::Uri;
 use time::OffsetDateTime;
 
-/// It has no `Debug`, so that no log can show it.
+/// AWS credentials. The type does not implement `Debug`, so that it cannot be logged.
 #[derive(Clone, Default)]
 pub(super) struct Credentials {
     pub key_id: String,
     pub secret: String,
-    /// Empty unless they are temporary.
+    /// The session token. Empty unless the credentials are temporary.
     pub token: String,
 }
 
-/// The headers for posting `body` to `uri`, without `Host`.
+/// Returns the signed headers for posting `body` to `uri`, without `Host`.
 pub(super) fn headers(
     credentials: &Credentials,
     (region, service): (&str, &str),
@@ -25,7 +26,7 @@ pub(super) fn headers(
 ) -> Vec<(&'static str, String)> {
     let day = format!("{:04}{:02}{:02}", now.year(), u8::from(now.month()), now.day());
     let moment = format!("{day}T{:02}{:02}{:02}Z", now.hour(), now.minute(), now.second());
-    // In alphabetical order.
+    // The signed headers must be in alphabetical order.
     let mut headers = vec![
         ("content-type", "application/x-www-form-urlencoded".to_owned()),
         ("host", uri.authority().map(ToString::to_string).unwrap_or_default()),

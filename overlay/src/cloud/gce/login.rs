@@ -1,4 +1,5 @@
-//! Who this instance is, from GCE's metadata service, and its access token.
+//! Reads the instance's identity from GCE's metadata service, and obtains access tokens from that service or
+//! with a service account key.
 
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{RSA_PKCS1_SHA256, RsaKeyPair};
@@ -14,10 +15,11 @@ use crate::cloud::http::{Endpoint, is_name, shown};
 use crate::cloud::{CloudError, now, variable};
 
 const KEY_FILE: &str = "GOOGLE_APPLICATION_CREDENTIALS";
-/// A token is replaced so long before it expires.
+/// How long before its expiry a token is refreshed.
 const EARLY: Duration = Duration::minutes(2);
 
-/// The instance's path in the API. Its host name may be anything.
+/// Returns the instance's API path. It comes from the metadata service, because the host name need not match
+/// the instance's name.
 pub(super) async fn instance() -> Result<String, CloudError> {
     let mut names = Vec::new();
     for path in ["project/project-id", "instance/zone", "instance/name"] {
@@ -40,7 +42,7 @@ async fn metadata(path: &str) -> Result<(Endpoint, Option<String>), CloudError> 
     }
 }
 
-/// An access token, until it expires.
+/// Provides an access token, and caches it until it expires.
 #[derive(Default)]
 pub(super) struct Login(Option<(String, OffsetDateTime)>);
 
@@ -69,9 +71,9 @@ impl Login {
     }
 }
 
-/// Asks for a token with the key of a service account (RFC 7523).
+/// Requests a token with the key of a service account (RFC 7523).
 async fn by_key(file: &str) -> Result<(Endpoint, Option<String>), CloudError> {
-    // People put the key itself into the variable, so its value is not shown.
+    // Never print the variable's value, because users sometimes set it to the key instead of a path.
     let wrong = |why: &str| CloudError::Lasting(format!("the file in {KEY_FILE} cannot be used: {why}"));
     let text = std::fs::read_to_string(file).map_err(|error| wrong(&error.to_string()))?;
     let key: Value = serde_json::from_str(text.trim_start_matches('\u{feff}')).unwrap_or_default();

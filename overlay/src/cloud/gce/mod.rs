@@ -1,4 +1,5 @@
-//! The routes of a GCE network, through the Compute Engine API. Only routes with flannel's names are seen at all.
+//! Implements [`Cloud`] for the `gce` backend: reads and updates a network's routes through the Compute
+//! Engine API. Routes that do not follow flannel's naming scheme are ignored.
 
 mod login;
 
@@ -16,12 +17,12 @@ use super::http::{Endpoint, is_name, shown};
 use super::plan::{Hop, Route, View};
 use super::{Cloud, CloudError};
 
-/// A list that goes on longer is taken for a fault of the server.
+/// The page limit of a listing. A longer listing is treated as a server error.
 const PAGES: usize = 1000;
-/// How often an operation is asked whether it is done. The pauses between grow, and are two minutes together.
+/// How many times an operation is polled for completion. The delays grow linearly, and add up to two minutes.
 const POLLS: u32 = 30;
 const POLL_STEP: Duration = Duration::from_millis(250);
-/// A route's warnings that say that its instance is gone or stopped.
+/// The route warnings which indicate that the next-hop instance is deleted or stopped.
 const DEAD: [&str; 2] = ["NEXT_HOP_INSTANCE_NOT_FOUND", "NEXT_HOP_NOT_RUNNING"];
 
 pub(super) struct Gce {
@@ -29,10 +30,11 @@ pub(super) struct Gce {
     login: Login,
     /// The instance's path in the API.
     instance: Option<String>,
-    /// The paths of its network and of that network's project, as of the last read. With Shared VPC that is not the instance's.
+    /// The API paths of the instance's network and of that network's project, as of the last read. With
+    /// Shared VPC, this project differs from the instance's.
     network: String,
     project: String,
-    /// Names that other networks of the project use.
+    /// Route names that other networks of the project use.
     taken: BTreeSet<String>,
 }
 
@@ -42,7 +44,8 @@ impl Gce {
         Self { address, login: Login::default(), instance: None, network, project, taken: BTreeSet::new() }
     }
 
-    /// Returns `None` if the thing does not exist. `needs` has the permissions for this call.
+    /// Calls the API. Returns `None` if the resource does not exist. `permissions` lists the IAM permissions
+    /// that the call needs, for error messages.
     async fn call(
         &mut self,
         method: Method,
@@ -95,7 +98,8 @@ impl Gce {
         })
     }
 
-    /// Changes a route, and waits for the result. Returns whether everything that it names exists.
+    /// Changes a route and waits for the operation to finish. Returns `false` if a resource that the request
+    /// refers to does not exist.
     async fn change(
         &mut self,
         method: Method,
@@ -117,7 +121,8 @@ impl Gce {
         Err(CloudError::Passing("GCE has not finished the change".to_owned()))
     }
 
-    /// Finds the network of this host's card. Returns the instance's path, and what is wrong with it.
+    /// Finds the network of this host's NIC. Returns the instance's path, and a problem if IP forwarding is
+    /// disabled.
     async fn read_instance(&mut self) -> Result<(String, Option<String>), CloudError> {
         let path = match &self.instance {
             Some(known) => known.clone(),
@@ -132,14 +137,14 @@ impl Gce {
             network.and_then(|path| Some((path, path.split_once("/global/")?)))
         else {
             return Err(CloudError::Lasting(format!(
-                "no network card of {path} has the address {}: name the interface of the VPC network with -iface",
+                "no NIC of {path} has the address {}: name the interface of the VPC network with -iface",
                 self.address
             )));
         };
         (self.network, self.project) = (network.to_owned(), project.to_owned());
         let problem = (instance["canIpForward"] != true).then(|| {
             format!(
-                "in the cloud, {path} drops containers' packets, because it may not forward: set canIpForward with `gcloud compute \
+                "in the cloud, {path} drops containers' packets, because IP forwarding is disabled: set canIpForward with `gcloud compute \
                  instances update-from-file`, or create it again with --can-ip-forward"
             )
         });
@@ -157,12 +162,13 @@ impl Gce {
         };
         let warnings = || list(&item["warnings"]).filter_map(|warning| warning["code"].as_str());
         let (target, hop) = match path_of(&item["nextHopInstance"]) {
-            "" => ("something that is no instance", Hop::NoInstance),
+            "" => ("a target that is not an instance", Hop::NoInstance),
             target if target == instance => (target, Hop::ThisHost),
             target if warnings().any(|code| DEAD.contains(&code)) => (target, Hop::Dead),
             target => (target, Hop::Running),
         };
-        // The instance itself has told the first, and this host is not dead.
+        // Skip the forwarding warning, which `read_instance` already reports, and warnings that this running
+        // host is down.
         let is_news = |code: &&str| {
             hop == Hop::ThisHost && *code != "NEXT_HOP_CANNOT_IP_FORWARD" && !DEAD.contains(code)
         };
@@ -177,7 +183,8 @@ impl Gce {
         self.network.rsplit('/').next().unwrap_or_default()
     }
 
-    /// flannel's name for the route, and the name for when another network of the project has taken that.
+    /// Returns flannel's name for the route, and a fallback for when another network of the project already
+    /// uses that name.
     fn names(&self, subnet: Subnet) -> [String; 2] {
         let flannels = format!("flannel-{}", subnet.to_string().replace(['.', '/'], "-"));
         let second = format!("{flannels}-{:08x}", crc32fast::hash(self.table().as_bytes()));
@@ -212,11 +219,11 @@ impl Cloud for Gce {
     }
 
     async fn set(&mut self, _: &str, subnet: Subnet, old: Option<&Route>) -> Result<(), CloudError> {
-        // A route cannot be changed.
+        // GCE routes are immutable, so delete and recreate the route.
         if let Some(old) = old {
             self.delete(old).await?;
         }
-        // The name also keeps a repeated request from making a second route.
+        // A deterministic name also keeps a retried request from creating a second route.
         let [flannels, second] = self.names(subnet);
         let route = json!({
             "name": if self.taken.contains(&flannels) { second } else { flannels },
@@ -241,7 +248,8 @@ fn list(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
-/// A resource's URL from `projects/` on, or empty. The server and the version before that differ from answer to answer.
+/// Returns the part of a resource URL that starts at `projects/`, or an empty string. The host and API
+/// version before it vary between responses.
 fn path_of(url: &Value) -> &str {
     url.as_str().and_then(|url| url.get(url.find("projects/")?..)).unwrap_or_default()
 }

@@ -23,7 +23,8 @@ impl Keeper {
         let is_new = is_drawn || matches!(request, LeaseRequest::Rename { .. });
         match (request, reply) {
             (_, Reply::Listed { leases, claimed }) => {
-                // By the modified index, to catch an old lease that the other host has taken over since.
+                // Compare the modified index, to detect an old lease that the other host has since taken
+                // over.
                 let is_duplicate = |lease: &&Lease| self.is_duplicate(lease, lease.modified_index);
                 if let Some(Lease { subnet, value, .. }) = leases.iter().find(is_duplicate) {
                     return Err(LeaseError::Duplicate { subnet: *subnet, public_ip: value.public_ip });
@@ -76,7 +77,7 @@ impl Keeper {
         Ok(())
     }
 
-    /// The request that follows a listing of all leases.
+    /// Chooses the next request from a listing of all leases.
     fn choose(&mut self, leases: &[Lease], claimed: &[Subnet]) -> Result<LeaseRequest, LeaseError> {
         let KeeperSettings { range, previous, .. } = self.settings;
         let public_ip = self.settings.value.public_ip;
@@ -142,7 +143,7 @@ impl Keeper {
         Ok(LeaseRequest::Create(subnet))
     }
 
-    /// The request that writes our value into our existing lease.
+    /// Returns the request that writes our value into our existing lease.
     fn take_over(&mut self, lease: &Lease, leases: &[Lease]) -> Result<LeaseRequest, LeaseError> {
         let (subnet, prev_index, ttl_s) = (lease.subnet, lease.modified_index, lease.ttl_s.map(|_| TTL_S));
         self.ipv6 = self.choose_ipv6(leases, Some(lease))?;
@@ -227,7 +228,7 @@ impl Keeper {
         }
         let is_in_the_way = |subnet: Subnet| self.is_possible(subnet) && subnet.overlaps(previous);
         if claimed.iter().copied().any(is_in_the_way) {
-            warn!(subnet = %previous, "Previously leased subnet ({previous}) has a key in the store that is no lease, taking a new one");
+            warn!(subnet = %previous, "Previously leased subnet ({previous}) has a key in the store that is not a lease, taking a new one");
             return false;
         }
         match leases.iter().find(|lease| is_in_the_way(lease.subnet)) {

@@ -7,10 +7,10 @@
 use overlay_api::config::network::Range;
 use overlay_types::{Family, Subnet, number};
 
-/// How many free subnets are gathered before one is drawn.
+/// How many free subnets are collected before one is picked at random.
 pub(crate) const CANDIDATES: usize = 100;
 
-/// Draws one of the first [`CANDIDATES`] free subnets of `range`; `None` when every one is taken.
+/// Picks one of the first [`CANDIDATES`] free subnets of `range`; `None` when every one is taken.
 ///
 /// `taken` may be in any order and may contain subnets of other lengths. The same inputs give the same subnet.
 /// Cost: one step per free candidate and per taken subnet, whatever the size of the range.
@@ -18,7 +18,8 @@ pub fn choose(range: &Range, taken: &[Subnet], random: u64) -> Option<Subnet> {
     choose_after(0, range, taken, random)
 }
 
-/// The same after so many lost races. Each multiplies the candidates, because more hosts are starting than there were.
+/// Like [`choose`], after losing `races` races for a subnet. Each lost race, up to three, multiplies the
+/// number of candidates by 8, because more hosts may be starting than there were candidates.
 pub(crate) fn choose_after(races: u32, range: &Range, taken: &[Subnet], random: u64) -> Option<Subnet> {
     let free = free(range, taken, CANDIDATES << (3 * races.min(3)));
     let count = u64::try_from(free.len()).ok().filter(|n| *n > 0)?;
@@ -37,7 +38,8 @@ fn free(range: &Range, taken: &[Subnet], most: usize) -> Vec<Subnet> {
     let (mut base, max) = (number(range.min), number(range.max));
     let mut found = Vec::new();
     while base <= max && found.len() < most {
-        // Intervals are sorted by their start, so one that starts later may still end earlier: skip while behind.
+        // Skip the intervals that end before `base`. They are sorted by start, so a later one may still end
+        // earlier.
         while intervals.next_if(|(_, last)| *last < base).is_some() {}
         match intervals.peek() {
             Some((first, last)) if *first < base.saturating_add(step) => {
@@ -130,7 +132,7 @@ mod tests {
     }
 
     proptest! {
-        /// The walk with interval skipping agrees with the plain walk the specification describes.
+        /// The scan that skips intervals agrees with a naive scan of every subnet.
         #[test]
         fn agrees_with_the_plain_walk(
             base: u32, len in 18u8..=30, count in 0u32..300,

@@ -1,10 +1,11 @@
-//! The requests, replies and events of [`Keeper`](super::Keeper), and the reasons for which a lease fails or is lost.
+//! The requests, replies and events of the lease state machine, [`LeaseMachine`](super::LeaseMachine), and
+//! the reasons why a lease cannot be acquired or is lost.
 
 use overlay_api::host_networks::Reached;
 use overlay_api::wire::lease::{Lease, LeaseName};
 use overlay_types::Subnet;
 
-/// What the shell is asked to do at the store.
+/// A store operation that the state machine asks its caller to perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LeaseRequest {
     List,
@@ -13,86 +14,87 @@ pub enum LeaseRequest {
     /// Write our value over the lease, only if its modified index is still `prev_index`.
     Update {
         subnet: Subnet,
-        /// What the index must still be.
+        /// The expected modified index.
         prev_index: u64,
         /// The TTL to write; `None` keeps a reservation without one.
         ttl_s: Option<u64>,
     },
-    /// Put our value under the key for our subnets, and no longer under this one: the network had other address families. Only if the
-    /// modified index is still `prev_index`.
+    /// Move the lease from the key `name` to the key for our current subnets, because the network's address
+    /// families have changed. Succeeds only if the modified index is still `prev_index`.
     Rename {
         name: LeaseName,
-        /// What the index must still be.
+        /// The expected modified index.
         prev_index: u64,
-        /// As in `Update`.
+        /// The TTL to write; `None` keeps a reservation without one.
         ttl_s: Option<u64>,
     },
     /// Delete the lease, only if its modified index is still `prev_index`.
     Delete {
         name: LeaseName,
-        /// What the index must still be.
+        /// The expected modified index.
         prev_index: u64,
     },
     Read(Subnet),
 }
 
+/// The result of a [`LeaseRequest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {
-    /// `List`: done.
+    /// `List` succeeded.
     Listed {
         leases: Vec<Lease>,
-        /// The subnets that other keys name.
+        /// The subnets of keys that do not hold a valid lease.
         claimed: Vec<Subnet>,
     },
-    /// `Create`, `Update`, `Rename`: done; the new index and the TTL the store will count down.
+    /// `Create`, `Update` or `Rename` succeeded.
     Written {
         /// The index of the write.
         modified_index: u64,
         /// Seconds until it expires; `None` for a reservation.
         ttl_s: Option<u64>,
     },
-    /// The key exists, or is not as it was (etcd errors 105 and 101).
+    /// The key already exists, or has been modified (etcd errors 105 and 101).
     Conflict,
     /// There is no such key (etcd error 100).
     Gone,
-    /// `Delete`: done.
+    /// `Delete` succeeded.
     Deleted,
-    /// `Read`: what the key holds.
+    /// `Read` found this lease.
     Found(Lease),
-    /// `Read`: the key holds something that is no lease.
+    /// `Read` found a value that is not a valid lease.
     Unreadable {
         /// The index at which it was written.
         index: u64,
-        /// What is wrong with it.
+        /// Why the value is invalid.
         why: String,
     },
-    /// The store could not be asked, or whether it acted is unknown.
+    /// The store is unreachable, or the request's outcome is unknown.
     Unavailable(String),
-    /// The store said no, and will again.
+    /// The store rejected the request, and a retry will not help.
     Refused(String),
 }
 
-/// What the watch saw of our own subnet.
+/// A watch event that concerns this host's lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum OwnLeaseEvent {
-    /// All leases were listed, at this index of the store's.
+    /// All leases were listed at this store index.
     Listed {
         index: u64,
     },
     Put(Lease),
-    /// It was deleted or expired, at this index; or a listing of this index does not have it.
+    /// The lease was deleted or expired at this index, or is missing from a listing at this index.
     Gone {
         index: u64,
     },
-    /// It was overwritten, at this index, with something that is no lease.
+    /// The lease was overwritten with an invalid value at this index.
     Unreadable {
         index: u64,
-        /// What is wrong with it.
+        /// Why the value is invalid.
         why: String,
     },
 }
 
-/// Why no lease could be had.
+/// The reason why no lease could be acquired.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LeaseError {
     /// Every subnet of the range overlaps a lease.
@@ -101,9 +103,9 @@ pub enum LeaseError {
         write a larger range to the network config"
     )]
     OutOfSubnets,
-    /// What no other host has leased, this host uses for something else.
+    /// All unleased subnets overlap this host's own networks.
     #[error(
-        "no subnet can be leased: what no other host has leased of the overlay network {network} overlaps {reached}. Write a Network that \
+        "no subnet can be leased: the unleased part of the overlay network {network} overlaps {reached}. Write a Network that \
          no host uses to the network config"
     )]
     UsedByHost { network: Subnet, reached: Reached },
@@ -119,7 +121,7 @@ pub enum LeaseError {
     Refused(String),
 }
 
-/// Why the lease is ours no longer.
+/// The reason why this host has lost its lease.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Loss {
     #[error("the lease of this host's subnet {subnet} has been deleted or has expired")]
@@ -130,7 +132,7 @@ pub enum Loss {
          hosts advertise the same one: give each its own with -iface or -public-ip"
     )]
     Taken { subnet: Subnet, public_ip: std::net::IpAddr, data: String },
-    /// An older lease has our public address.
+    /// An older lease has our public address. `cleanup` is the request that deletes our lease.
     #[error(
         "another host advertises this host's public address {public_ip} too, and leased {subnet} a moment before this one got \
          its lease. Give each its own with -iface or -public-ip"

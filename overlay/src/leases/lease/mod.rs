@@ -1,13 +1,14 @@
-//! Acquires and renews this host's lease. No I/O and no clock.
+//! Decides how to acquire and renew this host's subnet lease. This module performs no I/O and reads no clock.
 //!
 //! | file | decides |
 //! |---|---|
 //! | `acquisition` | which subnet this host asks for |
 //! | `renewal` | when the lease is renewed, and when it is lost |
 //!
-//! [`Keeper`] is the state machine of this host's lease. Its caller performs the requests that [`Keeper::poll_request`]
-//! returns, one at a time, and passes each result to [`Keeper::handle_reply`]. It passes what the watch reports to
-//! [`Keeper::handle_own_event`], and calls [`Keeper::handle_timeout`] at the time that [`Keeper::poll_timeout`] returns.
+//! [`LeaseMachine`] is the state machine of this host's lease. Its caller performs the requests that
+//! [`LeaseMachine::poll_request`] returns, one at a time, and passes each result to
+//! [`LeaseMachine::handle_reply`]. The caller also passes watch events to [`LeaseMachine::handle_own_event`],
+//! and calls [`LeaseMachine::handle_timeout`] at the time that [`LeaseMachine::poll_timeout`] returns.
 //!
 //! | phase | event | next step |
 //! |---|---|---|
@@ -17,12 +18,12 @@
 //! | held | the renew margin before expiry is reached | `Update`, on condition that the key has not changed |
 //! | held | conflict, or the store's index is below that of our last write | `Read`: our value: keep the lease; another value or no key: lost |
 //! | held | the store does not answer | retry after 1 s, 2 s, ... 60 s; forwarding goes on |
-//! | held | the key is deleted, expired or another host's | lost; the daemon ends with a failure |
-//! | held | an older lease has our VTEP address | the same |
-//! | any | a host that started at the same moment has our public address, and was faster | the same |
+//! | held | the key is deleted, expired or another host's | lost; the daemon exits with an error |
+//! | held | an older lease has our VTEP address | lost; the daemon exits with an error |
+//! | any | a host that started at the same moment has our public address, and was faster | lost; the daemon exits with an error |
 //! | held | the host has lost its address, or has it again | `Update` with a value that says so |
 //!
-//! Departures from flannel v0.10, each of which mends a defect there: `subnet.env` never makes this host take another host's
+//! Departures from flannel v0.10, each of which fixes a defect there: `subnet.env` never makes this host take another host's
 //! live lease. Leases are listed again after a delete. A renewal is conditional, so that it notices another owner and does
 //! not recreate a deleted key. Expiry is computed from the TTL, so clock differences between hosts do not matter. When the
 //! reply to a write is lost, the key is read.
@@ -85,15 +86,17 @@ pub(crate) struct Ipv6Settings {
     pub previous: Option<Subnet>,
 }
 
+/// The lease that this host currently holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Held {
     pub subnet: Subnet,
     /// Index of the last write of our value.
     pub modified_index: u64,
-    /// When it expires; `None` for a reservation.
+    /// When it expires; `None` for a reservation, which is a lease without a TTL.
     pub expires: Option<Instant>,
 }
 
+/// The state machine that acquires and renews this host's lease.
 #[derive(Debug)]
 pub(crate) struct Keeper {
     settings: KeeperSettings,
@@ -111,8 +114,8 @@ pub(crate) struct Keeper {
     /// Whether the host has its address now, and whether it had when the request in flight was made.
     has_address: bool,
     had_address: bool,
-    /// The highest modified index in the first listing. Up to there, [`super::source::duplicate`] has checked for hosts with our
-    /// addresses.
+    /// The highest modified index in the first listing. [`super::source::duplicate`] has checked the leases
+    /// up to this index for hosts with our addresses.
     examined: Option<u64>,
     /// The index at which we created our lease; 0 if it existed already.
     created_index: u64,
@@ -188,9 +191,9 @@ impl Keeper {
         self.pending = Some(self.held.map_or(LeaseRequest::List, |held| write(&held)));
     }
 
-    /// Notes whether the host has its address. Without one, the lease's address is cleared: otherwise the next owner of the
-    /// old address would receive our containers' packets, and could not get a lease. A reservation keeps its address,
-    /// because it is found by that.
+    /// Records whether the host has its address. Without one, the lease's address is cleared: otherwise the
+    /// next owner of the old address would receive our containers' packets, and could not get a lease. A
+    /// reservation keeps its address, because the address identifies its owner.
     pub(crate) fn handle_address(&mut self, is_there: bool) {
         let is_reservation = self.held.is_some_and(|held| held.expires.is_none());
         if self.has_address != is_there && !is_reservation {
@@ -259,7 +262,7 @@ impl Keeper {
     }
 }
 
-/// The request that overwrites the held lease with our value.
+/// Returns the request that overwrites the held lease with our value.
 fn write(held: &Held) -> LeaseRequest {
     let Held { subnet, modified_index: prev_index, expires } = *held;
     LeaseRequest::Update { subnet, prev_index, ttl_s: expires.map(|_| TTL_S) }

@@ -1,4 +1,5 @@
-//! Decides when this host's lease is renewed ([`Keeper::adopt`]), and when it counts as lost.
+//! The part of the lease state machine that runs while the lease is held. It decides when the lease is
+//! renewed ([`LeaseMachine::adopt`]) and when it is lost. This module performs no I/O.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +19,7 @@ impl Keeper {
             OwnLeaseEvent::Listed { index } if index < held.modified_index => {
                 self.pending = Some(LeaseRequest::Read(held.subnet));
             }
-            // Somebody has written an impossible address, which the peers ignore. Restore our value.
+            // Another client has written an invalid address, which the peers ignore. Restore our value.
             OwnLeaseEvent::Put(Lease { modified_index: index, value, .. })
                 if index > held.modified_index
                     && not_of_a_host(value.public_ip).is_some()
@@ -42,7 +43,7 @@ impl Keeper {
     fn write_again(&mut self, held: Held, index: u64, why: &str, now: Instant) {
         let Held { subnet, expires, .. } = held;
         if self.logged.admit(why, now) {
-            warn!(%subnet, "the key of this host's lease {subnet} was written over ({why}): writing the lease again");
+            warn!(%subnet, "the key of this host's lease {subnet} was overwritten ({why}): writing the lease again");
         }
         self.pending =
             Some(LeaseRequest::Update { subnet, prev_index: index, ttl_s: expires.map(|_| TTL_S) });
@@ -80,7 +81,8 @@ impl Keeper {
         }
     }
 
-    /// Our key holds `lease`. If that is ours, keep it; otherwise ours is lost.
+    /// Handles the `lease` that our key now holds: adopts it if it is ours, and otherwise marks our lease as
+    /// lost.
     fn examine(&mut self, lease: Lease, now: Instant) {
         if self.is_ours(&lease.value) {
             self.adopt(lease.subnet, lease.modified_index, lease.ttl_s, now);

@@ -1,4 +1,5 @@
-//! The lease's state machine: each row of its table, and random runs against a model of the store.
+//! Tests the lease state machine: each row of its transition table, and random schedules against a model of
+//! the store.
 
 use std::collections::BTreeMap;
 
@@ -54,7 +55,7 @@ fn settings(host: u8) -> KeeperSettings {
     }
 }
 
-/// The same for a dual-stack host, with so many IPv6 subnets to choose from.
+/// Makes `settings` dual-stack, with a range of `subnets` IPv6 subnets.
 fn with_ipv6(settings: KeeperSettings, subnets: u16) -> KeeperSettings {
     let network = "fd00:17::/48".parse().unwrap();
     let (min, max) = (ipv6_subnet(1).base(), ipv6_subnet(subnets).base());
@@ -80,7 +81,7 @@ fn after_listing(settings: KeeperSettings, leases: Vec<Lease>) -> Result<LeaseRe
     Ok(keeper.poll_request().unwrap())
 }
 
-/// A keeper that holds subnet 5 at index 10 since `now`.
+/// Returns a state machine that has held subnet 5 at index 10 since `now`.
 fn holding(now: Instant, ttl_s: Option<u64>) -> Keeper {
     let mut keeper = Keeper::new(settings(1));
     keeper.poll_request();
@@ -125,7 +126,7 @@ fn a_host_that_was_dual_stack_keeps_its_subnet() {
             keeper.poll_request(),
             Some(LeaseRequest::Rename { name: ours.name(), prev_index: 9, ttl_s })
         );
-        // Only the old key is gone by then.
+        // The rename is interrupted after the old key is deleted and before the new one is written.
         let mut interrupted = Keeper::new(settings(1));
         interrupted.poll_request();
         interrupted.handle_reply(listed(vec![ours]), Instant::now()).unwrap();
@@ -164,7 +165,7 @@ fn a_host_that_gets_ipv6_keeps_its_subnet_and_takes_one_that_nobody_has() {
     let faster = Lease { rest: "&fd00:17:0:2::-64".to_owned(), created_index: 9, ..other.clone() };
     let only_two = keeper.handle_reply(listed(vec![own(name.clone(), 10), faster, other.clone()]), now);
     assert_eq!(only_two, Err(LeaseError::OutOfSubnets));
-    // If it was slower, it has to give way.
+    // If the other host was slower, this host keeps the IPv6 subnet.
     let mut keeper = Keeper::new(with_ipv6(settings(1), 2));
     keeper.poll_request();
     let slower = Lease { rest: "&fd00:17:0:2::-64".to_owned(), created_index: 11, ..other };
@@ -193,7 +194,7 @@ fn an_own_lease_that_does_not_fit_is_deleted_and_the_list_read_again() {
     let odd = Lease { subnet: "172.17.4.0/22".parse().unwrap(), ..lease(4, 1, 9) };
     keeper.handle_reply(listed(vec![odd.clone()]), Instant::now()).unwrap();
     assert_eq!(keeper.poll_request(), Some(LeaseRequest::Delete { name: odd.subnet.into(), prev_index: 9 }));
-    // Gone already: flannel v0.10 dies here.
+    // The key is already deleted. flannel v0.10 exits in this case.
     keeper.handle_reply(Reply::Gone, Instant::now()).unwrap();
     assert_eq!(keeper.poll_request(), Some(LeaseRequest::List));
 }
@@ -261,7 +262,7 @@ fn a_host_known_by_its_address_alone_keeps_its_subnet_if_it_was_running() {
         let ours = KeeperSettings { value, id, has_moved, previous: Some(subnet(5)), ..settings(1) };
         let request = after_listing(ours, vec![old.clone()]);
         let kept = LeaseRequest::Update { subnet: subnet(5), prev_index: 3, ttl_s: Some(TTL_S) };
-        // Else it may be another host's by now.
+        // After a process restart, the lease may belong to another host.
         assert_eq!(request == Ok(kept), has_moved, "{request:?}");
     }
 }
@@ -271,7 +272,7 @@ fn after_a_change_of_addresses_the_lease_of_the_host_that_had_ours_is_left_alone
     let previous = KeeperSettings { previous: Some(subnet(5)), ..settings(1) };
     let mut own = lease(5, 1, 3);
     own.value.public_ip = [10, 99, 0, 200].into();
-    // It has moved on as well, and not said so yet.
+    // The other host's address has changed too, but it has not updated its lease yet.
     let mut other = lease(4, 2, 4);
     other.value.public_ip = value(1).public_ip;
     let request = after_listing(previous, vec![other, own]);
@@ -304,20 +305,21 @@ fn subnets_that_the_host_uses_for_something_else_are_not_leased() {
         let settings = KeeperSettings { seed, ..beside("172.17.5.128/25") };
         assert_eq!(after_listing(settings, others.clone()), Ok(LeaseRequest::Create(subnet(7))));
     }
-    // The address of another host is no place for containers either.
+    // A subnet that contains another host's address is not leased either.
     let mut far = lease(6, 3, 4);
     far.value.public_ip = [172, 17, 7, 7].into();
     let error = after_listing(beside("172.17.5.0/24"), vec![lease(4, 2, 3), far]).unwrap_err();
     assert!(matches!(error, LeaseError::UsedByHost { .. }), "{error}");
 
-    // Then a lease that we have stays, so that the other hosts keep their routes to it.
+    // If no other subnet is free, our existing lease is not deleted, so that the other hosts keep their
+    // routes to it.
     let error = after_listing(beside("172.17.4.0/22"), vec![lease(5, 1, 3)]).unwrap_err();
     assert!(matches!(error, LeaseError::UsedByHost { .. }), "{error}");
 
     let error = after_listing(beside("172.17.0.0/16"), others).unwrap_err();
     assert_eq!(
         error.to_string(),
-        "no subnet can be leased: what no other host has leased of the overlay network 172.17.4.0/22 overlaps \
+        "no subnet can be leased: the unleased part of the overlay network 172.17.4.0/22 overlaps \
          172.17.0.0/16, the network of interface eth1. Write a Network that no host uses to the network config"
     );
 }
@@ -360,7 +362,7 @@ fn nothing_free_is_fatal_and_so_are_ten_lost_races() {
     assert_eq!((error, tried.len()), (LeaseError::MaxRetries, 100));
     tried.sort_unstable();
     tried.dedup();
-    assert!(tried.len() > 3, "each round draws anew");
+    assert!(tried.len() > 3, "each round picks a new random subnet");
 }
 
 #[test]
@@ -428,11 +430,11 @@ fn a_conflict_at_renewal_is_read_and_judged() {
         assert_eq!(keeper.poll_request(), Some(LeaseRequest::Read(subnet(5))));
         keeper
     };
-    // Ours: our own write whose answer was lost.
+    // The key holds our own write, whose reply was lost.
     let mut keeper = renewing();
     keeper.handle_reply(Reply::Found(lease(5, 1, 30)), now + DAY).unwrap();
     assert_eq!(keeper.held().unwrap().modified_index, 30);
-    // Another's.
+    // The key holds another host's lease.
     let mut keeper = renewing();
     keeper.handle_reply(Reply::Found(lease(5, 2, 30)), now + DAY).unwrap();
     assert!(matches!(keeper.lost(), Some(Loss::Taken { public_ip, .. }) if *public_ip == value(2).public_ip));
@@ -440,7 +442,7 @@ fn a_conflict_at_renewal_is_read_and_judged() {
     let mut keeper = renewing();
     keeper.handle_reply(Reply::Gone, now + DAY).unwrap();
     assert!(keeper.lost().is_some());
-    // Nonsense, which the lease replaces.
+    // The key holds an invalid value, which our lease overwrites.
     let mut keeper = renewing();
     keeper.handle_reply(Reply::Unreadable { index: 31, why: "x".into() }, now + DAY).unwrap();
     let again = LeaseRequest::Update { subnet: subnet(5), prev_index: 31, ttl_s: Some(TTL_S) };
@@ -460,7 +462,7 @@ fn a_shortened_ttl_renews_at_once_and_an_event_of_the_past_changes_nothing() {
     // Our own write, reported later, does not make the lease last longer.
     keeper.handle_own_event(OwnLeaseEvent::Put(Lease { ttl_s: Some(TTL_S), ..lease(5, 1, 12) }), now + HOUR);
     assert_eq!(keeper.poll_timeout(), Some(now + RETRY_FIRST));
-    // Made a reservation by hand: no more renewals.
+    // An operator has turned the lease into a reservation, so renewals stop.
     keeper.handle_own_event(OwnLeaseEvent::Put(Lease { ttl_s: None, ..lease(5, 1, 13) }), now);
     assert_eq!(keeper.poll_timeout(), None);
 }
@@ -498,11 +500,12 @@ fn a_renewal_may_be_heard_of_before_its_answer() {
         assert_eq!(keeper.poll_timeout(), None, "the answer is still to come");
         keeper
     };
-    // The lease counts from when it was seen, not from when the answer came.
+    // The TTL runs from the watch event, not from the reply.
     let mut keeper = renewed_and_seen();
     keeper.handle_reply(Reply::Written { modified_index: 20, ttl_s: Some(TTL_S) }, later).unwrap();
     assert_eq!(keeper.poll_timeout(), Some(due + DAY - HOUR));
-    // What is gone is what the renewal was about, and there has been a later write: the key tells.
+    // The key was missing when the renewal was applied, but the watch has reported a newer write, so the key
+    // is read.
     let mut keeper = renewed_and_seen();
     keeper.handle_reply(Reply::Gone, later).unwrap();
     assert_eq!(keeper.lost(), None);
@@ -517,7 +520,7 @@ fn a_renewal_may_be_heard_of_before_its_answer() {
 
 #[test]
 fn a_previous_subnet_whose_key_is_taken_is_given_up() {
-    // Its key holds something that is no lease, so the list does not have it.
+    // The subnet's key holds an invalid value, so the listing omits it.
     let mut keeper = Keeper::new(KeeperSettings { previous: Some(subnet(200)), ..settings(1) });
     keeper.poll_request();
     keeper.handle_reply(listed(vec![]), Instant::now()).unwrap();
@@ -537,21 +540,23 @@ fn a_store_that_went_back_is_asked_for_our_key() {
         keeper.handle_own_event(OwnLeaseEvent::Gone { index }, now);
         keeper
     };
-    // A listing as new as our write needs no question.
+    // A listing that is as recent as our write needs no read.
     assert_eq!(behind(10).poll_request(), None);
-    // A store made anew: the key is gone, which no index could have told.
+    // The store was wiped. Only a read shows that the key is missing, because indexes are no longer
+    // comparable.
     let mut keeper = behind(3);
     assert!(keeper.lost().is_none(), "it may be a listing that was under way while we wrote");
     assert_eq!(keeper.poll_request(), Some(LeaseRequest::Read(subnet(5))));
     keeper.handle_reply(Reply::Gone, now).unwrap();
     assert_eq!(keeper.lost(), Some(&Loss::Revoked { subnet: subnet(5) }));
-    // One restored from a backup: ours still, at a lower index, from which the next renewal compares.
+    // The store was restored from a backup. The lease is still ours, and the next renewal uses its lower
+    // index.
     let mut keeper = behind(3);
     keeper.poll_request();
     keeper.handle_reply(Reply::Found(lease(5, 1, 2)), now).unwrap();
     keeper.handle_timeout(now + DAY);
     assert!(matches!(keeper.poll_request(), Some(LeaseRequest::Update { prev_index: 2, .. })));
-    // The store went away again meanwhile: the renewal that is tried next finds out.
+    // The store becomes unreachable during the read, so the next renewal checks the key.
     let mut keeper = behind(3);
     keeper.poll_request();
     keeper.handle_reply(Reply::Unavailable("x".into()), now).unwrap();
@@ -588,7 +593,7 @@ fn the_copy_of_another_host_gives_way() {
     assert!(keeper.held().is_some() && keeper.lost().is_none());
     keeper.handle_skipped(&[skipped(false), skipped(true)]);
     assert_eq!((keeper.held(), keeper.lost()), (None, Some(&Loss::Copy { subnet: subnet(9) })));
-    // The first reason stays.
+    // The first reason for the loss is kept.
     let mut keeper = holding(Instant::now(), Some(TTL_S));
     keeper.handle_own_event(OwnLeaseEvent::Gone { index: 11 }, Instant::now());
     keeper.handle_skipped(&[skipped(true)]);
@@ -629,7 +634,7 @@ fn of_two_hosts_with_one_address_that_start_together_the_faster_one_stays() {
     assert_eq!(keeper.poll_request(), Some(LeaseRequest::List));
     let refused = keeper.handle_reply(listed(vec![lease(3, 3, 4), twin(9)]), now);
     assert!(matches!(refused, Err(LeaseError::Duplicate { .. })), "{refused:?}");
-    // A lease with our address that was there before, and nobody answered for: the faster one has taken it over.
+    // An existing lease has our address and no live holder, and the faster host has taken it over.
     let mut keeper = Keeper::new(settings(1));
     keeper.poll_request();
     keeper.handle_reply(listed(vec![twin(4)]), now).unwrap();
@@ -638,7 +643,7 @@ fn of_two_hosts_with_one_address_that_start_together_the_faster_one_stays() {
     keeper.poll_request();
     let taken = Lease { created_index: 4, ..twin(9) };
     assert!(matches!(keeper.handle_reply(listed(vec![taken]), now), Err(LeaseError::Duplicate { .. })));
-    // If nobody was faster it is our own.
+    // If no other host was faster, this host takes that lease over.
     let mut keeper = Keeper::new(settings(1));
     keeper.poll_request();
     keeper.handle_reply(listed(vec![twin(9)]), now).unwrap();
@@ -663,7 +668,7 @@ fn a_lease_names_no_address_while_the_host_has_none() {
     keeper.handle_own_event(OwnLeaseEvent::Put(away.clone()), now);
     keeper.handle_reply(written(11), now).unwrap();
     assert_eq!((keeper.poll_request(), keeper.lost()), (None, None));
-    // Renewals leave it so, and it comes back with the address.
+    // Renewals keep the address cleared until the host has it again.
     keeper.handle_timeout(now + DAY);
     assert_eq!((keeper.poll_request(), keeper.value()), (write(11), value(1).without_address()));
     keeper.handle_address(true);
@@ -671,7 +676,7 @@ fn a_lease_names_no_address_while_the_host_has_none() {
     assert_eq!((keeper.poll_request(), keeper.value()), (write(12), value(1)));
     keeper.handle_reply(written(13), now).unwrap();
     assert_eq!(keeper.poll_request(), None);
-    // After a reboot the VTEP address is another one. The last address tells that it is ours.
+    // After a reboot the VTEP address differs, so the recorded last address identifies the lease as ours.
     let rebooted = KeeperSettings { id: HostId::Vtep(mac(7)), previous: Some(subnet(5)), ..settings(1) };
     let left = Lease { value: value(1).without_address(), ..lease(5, 1, 12) };
     assert_eq!(after_listing(rebooted.clone(), vec![left.clone()]), Ok(write(12).unwrap()));
@@ -683,12 +688,12 @@ fn a_lease_names_no_address_while_the_host_has_none() {
     let mut reserved = holding(now, None);
     reserved.handle_address(false);
     assert_eq!((reserved.poll_request(), reserved.value()), (None, value(1)));
-    // Somebody else says so.
+    // If another client clears the address, this host restores it.
     keeper.handle_own_event(OwnLeaseEvent::Put(Lease { modified_index: 14, ..away }), now);
     assert_eq!((keeper.poll_request(), keeper.value()), (write(14), value(1)));
 }
 
-/// The store as the keeper sees it.
+/// An in-memory model of the store.
 #[derive(Default)]
 struct Model {
     index: u64,
@@ -745,8 +750,9 @@ impl Model {
 }
 
 proptest! {
-    /// Several hosts, requests and replies interleaved at will, some answers and addresses lost: no two hosts ever believe they
-    /// hold overlapping subnets, and what a host holds is in the store under its name, in the end with the address that it has.
+    /// Runs several hosts with arbitrarily interleaved requests and replies, and loses some replies and
+    /// addresses. No two hosts ever hold overlapping subnets. Each held lease is in the store under its name,
+    /// and eventually has the host's current address.
     #[test]
     fn no_two_hosts_hold_the_same_subnet(
         schedule in prop::collection::vec((0usize..4, 0u8..10), 0..200), seeds: [u64; 4], previous in 1u8..8, hosts in 2u8..12,
@@ -771,7 +777,7 @@ proptest! {
             } else {
                 keeper.handle_timeout(now);
                 if let Some(request) = keeper.poll_request() {
-                    // Asked and acted upon now, heard of at this host's next turn.
+                    // The store applies the request now, and the host receives the reply in its next turn.
                     *reply = Some(store.perform(&request, keeper));
                 }
             }
@@ -790,7 +796,7 @@ proptest! {
             if let Some(reply) = reply.take() {
                 let _ = keeper.handle_reply(reply, now);
             }
-            // Time enough for a request that was not answered to be tried again.
+            // Allow enough time to retry a request whose reply was lost.
             for _ in 0..100 {
                 now += RETRY_MAX;
                 keeper.handle_timeout(now);

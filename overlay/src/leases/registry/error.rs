@@ -1,4 +1,5 @@
-//! What an error of the store means: that there is no network, or which reply the lease gets.
+//! Classifies the store's errors: as a [`RegistryError`] when reading the network config, and as a [`Reply`]
+//! for the lease state machine.
 
 use overlay_api::config::network::ConfigError;
 use overlay_api::keys::Keys;
@@ -7,7 +8,7 @@ use store_client::v3::Code;
 
 use crate::leases::lease::Reply;
 
-/// Why there is no configuration.
+/// The reason why the network config cannot be loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum RegistryError {
     #[error(transparent)]
@@ -24,13 +25,13 @@ pub enum RegistryError {
     Api { wanted: u8, other: u8, command: &'static str, error: ClientError },
     #[error("{0} is a directory, not the network config")]
     Directory(String),
-    /// It is there and cannot be used.
+    /// The network config exists but is invalid.
     #[error("{key}: {error}")]
     Config { key: String, error: ConfigError },
 }
 
 impl RegistryError {
-    /// What it means that the config's `key` cannot be read.
+    /// Classifies an error from reading the network config at `key`.
     pub(super) fn new(keys: &Keys, key: String, error: ClientError) -> Self {
         match &error {
             _ if error.is_key_not_found() => {
@@ -56,19 +57,19 @@ impl RegistryError {
     }
 }
 
-/// The commands that write a key by each API.
+/// The commands that write a key through the v2 and v3 APIs.
 const PUT_V2: &str = "cli set";
 const PUT_V3: &str = "cli kv put";
 
-/// Sorts an error: conflict, missing key, lasting refusal, or no answer.
+/// Classifies an error as a conflict, a missing key, a permanent refusal or a transient failure.
 pub(super) fn refusal(error: ClientError) -> Reply {
     match error {
         ClientError::Api { code: 100, .. } => Reply::Gone,
         ClientError::Api { code: 101 | 105, .. } => Reply::Conflict,
-        // From 300 on errors pass: no leader, a server that is stopping.
+        // Codes from 300 up are transient, for example when there is no leader or the server is stopping.
         ClientError::Api { code, .. } if code < 300 => Reply::Refused(error.to_string()),
         ClientError::Http { status, .. } if (400..500).contains(&status) => Reply::Refused(error.to_string()),
-        // Other codes pass, if only when an operator has made room.
+        // All other gRPC codes are transient, although some clear only after an operator frees space.
         ClientError::Rpc {
             code: Code::InvalidArgument | Code::PermissionDenied | Code::Unauthenticated | Code::Unimplemented,
             ..

@@ -1,4 +1,4 @@
-//! The overlay's keys in the store: reads the network config and the leases, writes this host's lease, and watches for
+//! Accesses the overlay's keys in the store: reads the network config and the leases, writes this host's lease, and watches for
 //! changes.
 //!
 //! It maps the store's errors to the replies that [`super::lease`] acts on, and decides nothing else. All reads are quorum
@@ -30,8 +30,9 @@ use crate::problem::{Problems, log_info, log_only};
 /// How long a watch may be silent before the store is checked with a quorum read. A member that hangs or is cut off cannot
 /// answer that, so the client moves to another member, and the watch continues there after the last event.
 const QUIET: Duration = Duration::from_secs(60);
-/// After how many such checks all leases are read again, in case an event was missed for another reason. It counts for each
-/// `LEASES_PER_RESYNC` leases, so that a host reads no more in a larger network.
+/// The number of idle checks after which all leases are listed again, in case an event was missed for another
+/// reason. It applies per `LEASES_PER_RESYNC` leases, so that a host's read rate does not grow with the
+/// network.
 const RESYNC: usize = 5;
 const LEASES_PER_RESYNC: usize = 100;
 /// How many changes a v2 watch may lag before all leases are listed again. It delivers one change per request, which takes
@@ -51,7 +52,7 @@ pub struct Registry {
     own: Arc<OnceLock<LeaseName>>,
 }
 
-/// A listing that is cached for the next step of the start, because with thousands of leases reading it is the slowest part.
+/// A listing that is cached for the next start-up step, because with thousands of leases reading it is the slowest part.
 /// It may be slightly stale: writes are conditional, and the watch continues after its index.
 #[derive(Default)]
 enum KeptListing {
@@ -61,6 +62,7 @@ enum KeptListing {
     ForWatch(Listing),
 }
 
+/// A message from the lease watch to the main loop.
 #[derive(Debug)]
 pub enum Update {
     /// All leases, at the start or after missed events.
@@ -70,7 +72,7 @@ pub enum Update {
 }
 
 impl Registry {
-    /// Keys below `prefix`.
+    /// Creates a registry for the keys below `prefix`.
     pub fn new(keys: Keys, prefix: &str) -> Self {
         let prefix = prefix.trim_end_matches('/').to_owned();
         Self { keys, prefix, quiet: QUIET, kept: Arc::default(), own: Arc::default() }
@@ -81,7 +83,7 @@ impl Registry {
         &self.prefix
     }
 
-    /// The keyspace that it reads and writes.
+    /// Returns the keyspace that the registry reads and writes.
     pub fn keys(&self) -> &Keys {
         &self.keys
     }
@@ -104,7 +106,7 @@ impl Registry {
             NetworkConfig::parse(&text).map_err(|error| RegistryError::Config { key: key.clone(), error })?;
         if config.is_backend_missing {
             info!(
-                "the backend is vxlan, because {key} names none; if a host of this network runs flanneld, which takes udp then, add \"Backend\": {{\"Type\": \"vxlan\"}}"
+                "the backend is vxlan, because {key} names none; if a host of this network runs flanneld, which defaults to udp, add \"Backend\": {{\"Type\": \"vxlan\"}}"
             );
         }
         Ok((config, text))
@@ -118,7 +120,7 @@ impl Registry {
         events::listing_or_empty(measured(self.keys.list(&leases_dir(&self.prefix), false)).await)
     }
 
-    /// As [`Self::list`], and caches the result for the keeper's next `List` request.
+    /// Like [`Self::list`], but also caches the result for the lease state machine's next `List` request.
     ///
     /// # Errors
     /// When the store does not answer.
@@ -145,7 +147,7 @@ impl Registry {
         }
     }
 
-    /// Performs one request of the keeper. `value` is our lease's value, and `ipv6` its IPv6 subnet.
+    /// Performs one request of the lease state machine. `value` is our lease's value, and `ipv6` its IPv6 subnet.
     pub async fn perform(&self, request: &LeaseRequest, value: &LeaseValue, ipv6: Option<Subnet>) -> Reply {
         let name = |subnet| LeaseName::of(subnet, ipv6);
         let key = |subnet| lease_key(&self.prefix, name(subnet));
@@ -295,7 +297,7 @@ impl Registry {
         }
     }
 
-    /// The store's current index, by a quorum read.
+    /// Returns the store's current index, using a quorum read.
     async fn index(&self) -> Result<u64, ClientError> {
         match measured(self.keys.get(&format!("{}/config", self.prefix))).await {
             Ok(response) => Ok(response.etcd_index),
@@ -326,7 +328,7 @@ impl Registry {
 }
 
 fn warn_of_invalid(key: &InvalidKey) {
-    log_only(Code::LeaseIgnored, &format!("ignoring a key that is no lease: {}: {}", key.key, key.why));
+    log_only(Code::LeaseIgnored, &format!("ignoring a key that is not a lease: {}: {}", key.key, key.why));
 }
 
 fn written(outcome: Result<Node, ClientError>) -> Reply {

@@ -1,4 +1,4 @@
-//! The registry against scripted v2 servers.
+//! Tests the registry's lease requests and watch against fake etcd v2 servers.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
@@ -13,7 +13,8 @@ use crate::host::system::lookup::addresses;
 
 const LEASE: &str = r#"{"action":"set","node":{"key":"/n/subnets/172.17.9.0-24","value":"{\"PublicIP\":\"10.0.0.9\"}","modifiedIndex":12,"createdIndex":12}}"#;
 
-/// A store that answers each request by `answer` of its path, never if that is `None`; returns its URL.
+/// Starts a fake store and returns its URL. `answer` maps each request line to an index and a body; `None`
+/// makes the request hang.
 fn server(answer: impl Fn(&str) -> Option<(u64, &'static str)> + Clone + Send + 'static) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -32,7 +33,7 @@ fn serve(stream: &TcpStream, answer: &impl Fn(&str) -> Option<(u64, &'static str
         let path = lines.next()?.ok()?;
         while !lines.next()?.ok()?.is_empty() {}
         let Some((index, body)) = answer(&path) else {
-            // Connected, and silent until the client gives up.
+            // Keep the connection open without responding until the client gives up.
             while lines.next()?.is_ok() {}
             return None;
         };
@@ -42,7 +43,7 @@ fn serve(stream: &TcpStream, answer: &impl Fn(&str) -> Option<(u64, &'static str
     }
 }
 
-/// Its watch does not ask for the store's index, however long it is quiet.
+/// Returns a registry whose idle timeout is so long that its watch never checks the store's index.
 fn registry(endpoints: Vec<String>, limit: Duration) -> Registry {
     let config = Config { endpoints, dial_timeout: limit, request_timeout: Some(limit), ..Config::default() };
     Registry { quiet: LONG, ..Registry::new(Keys::V2(Client::new(config).unwrap()), "/n") }
@@ -93,7 +94,7 @@ async fn a_start_reads_the_leases_once() {
     let Update::All(listing) = next(&mut received).await else { panic!("no listing") };
     assert_eq!((listing.index, listing.leases[0].subnet, listing.leases[0].modified_index), (11, own, 12));
     assert_eq!(lists.load(Ordering::Relaxed), 1);
-    // Whoever lists again, after a conflict, gets news.
+    // A second `List`, as after a conflict, bypasses the cache.
     registry.perform(&LeaseRequest::List, &value, None).await;
     assert_eq!(lists.load(Ordering::Relaxed), 2);
     watching.abort();
@@ -101,7 +102,7 @@ async fn a_start_reads_the_leases_once() {
 
 #[tokio::test]
 async fn a_member_that_freezes_is_left_and_nothing_is_missed() {
-    // Lists, then says no more; the other has the event that comes after the list.
+    // The first member serves the listing and then hangs. The second has the event that follows the listing.
     let frozen = server(|path| path.contains("recursive=true&sorted").then_some((11, EMPTY)));
     let other = server(|path| match path {
         p if p.contains("/config") => Some((12, CONFIG)),
@@ -113,7 +114,8 @@ async fn a_member_that_freezes_is_left_and_nothing_is_missed() {
     let watching = tokio::spawn(registry.watch(updates));
     let first = next(&mut received).await;
     assert!(matches!(first, Update::All(Listing { index: 11, .. })), "{first:?}");
-    // If the other answers late, the watch lists again. That leads it back to the frozen member, so it cannot bring the event.
+    // If the second member responds late, the watch lists again. Only the hung member serves listings, so the
+    // event cannot come from one.
     let event = async {
         loop {
             match received.recv().await {
@@ -129,7 +131,8 @@ async fn a_member_that_freezes_is_left_and_nothing_is_missed() {
 
 #[tokio::test]
 async fn a_store_that_went_back_is_read_anew() {
-    // Its index is below the one that it gave with the first list: the watch would be silent for long.
+    // The store's index is below that of its first listing, so the watch would receive nothing for a long
+    // time.
     let polls = Arc::new(AtomicU32::new(0));
     let counted = polls.clone();
     let store = server(move |path| match path {

@@ -10,8 +10,8 @@
 //! |---|---|---|
 //! | our public address, another VTEP address or key, and is our previous subnet, whose address a device here still has | is not asked | takes it over: its backend or key has changed |
 //! | our public address, another VTEP address or key | does not answer, and nobody in the LAN has the address | takes it over: it is its own from before a reboot |
-//! | our public address, another VTEP address or key | does not answer, and another machine in the LAN has the address | ends with an error, until that machine has another one |
-//! | our public address, another VTEP address or key | answers | ends with an error; the other one keeps its lease, from then on also while it does not answer |
+//! | our public address, another VTEP address or key | does not answer, and another machine in the LAN has the address | exits with an error, until that machine changes its address |
+//! | our public address, another VTEP address or key | answers | exits with an error; the holder keeps its lease, even if it later stops responding |
 //! | our VTEP address, and is our previous subnet | does not answer | takes it over: only its public address has changed |
 //! | our VTEP address | otherwise | gives its device a new VTEP address |
 //!
@@ -46,9 +46,10 @@ const ANSWER: Duration = Duration::from_secs(3);
 /// How long a holder gets to register another address before it is asked again.
 const MOVING: Duration = Duration::from_secs(3);
 const RETRY: Duration = Duration::from_secs(1);
-/// How many holders are asked, all at once. More leases than this can only be a mistake.
+/// The maximum number of lease holders that are queried concurrently. More matching leases can only be a
+/// mistake.
 const ASKED: usize = 32;
-/// How many of its addresses a refused host lists.
+/// The maximum number of its own addresses that a refused host reports.
 const ADDRESSES: usize = 8;
 
 /// Why this host gets no lease.
@@ -64,16 +65,16 @@ pub enum DuplicateError {
     /// theirs or ours.
     #[error(
         "another machine in the LAN has this host's public address {public_ip}, the one with the \
-         MAC address {card}, and the lease {subnet} may be its own. Give one of the two another address"
+         MAC address {card}, and the lease {subnet} may belong to that machine. Give one of the two another address"
     )]
     Neighbour { public_ip: IpAddr, card: CardMac, subnet: Subnet },
 }
 
-/// What this host knows about itself before it has a lease.
+/// This host's identity before it has a lease, which is compared with the existing leases.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Claim {
     pub public_ip: IpAddr,
-    /// Its VTEP address or WireGuard key from the previous run, if known.
+    /// This host's VTEP address or WireGuard key from the previous run, if known.
     pub id: Option<HostId>,
     /// The subnet of the previous run.
     pub previous: Option<Subnet>,
@@ -88,11 +89,11 @@ pub(crate) struct Claim {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Relation {
     Unrelated,
-    /// It has our public address. It is ours from before a reboot, unless its holder answers.
+    /// The lease has our public address. It is ours from before a reboot, unless its holder answers.
     SamePublicIp,
-    /// It has our id and was ours. Our public address has changed, unless its holder answers.
+    /// The lease has our id and was ours. Our public address has changed, unless its holder answers.
     SameIdAndOurs,
-    /// It has our id and was never ours.
+    /// The lease has our id and was never ours.
     SameId,
 }
 
@@ -103,7 +104,8 @@ impl Claim {
         let Some(theirs) = value.host_id().ok().filter(|_| peers::is_possible(*subnet, self.network)) else {
             return Relation::Unrelated;
         };
-        // Neither has a reservation that no host has taken yet.
+        // A reservation that no host has claimed has no holder either. Without a host ID, the lease for our
+        // previous subnet is treated as ours.
         if theirs == HostId::Address && (ttl_s.is_none() || self.previous == Some(*subnet)) {
             return Relation::Unrelated;
         }
@@ -163,8 +165,8 @@ pub(crate) async fn check_duplicates(
     outcome
 }
 
-/// The host that had this address when this host was last refused. It keeps the address as long as its lease lasts, even
-/// while it restarts and cannot answer.
+/// Loads the host that had this address when this host was last refused. That host keeps the address as long
+/// as its lease lasts, even while it restarts and cannot respond.
 fn remembered(memory: &Path, public_ip: IpAddr) -> Option<Holder> {
     let refusal: Refusal = serde_json::from_str(&file::read(memory, true).ok()?).ok()?;
     (refusal.public_ip == public_ip).then_some(refusal.holder)
@@ -216,7 +218,8 @@ async fn check_once(
     Ok(true)
 }
 
-/// All leases. `None` if the store refuses to list them; acquiring the lease will report that.
+/// Lists all leases, retrying while the store is unavailable. Returns `None` if the store refuses; acquiring
+/// the lease will report that.
 async fn leases(registry: &Registry) -> Option<Vec<Lease>> {
     let mut failing = Problems::new(Code::StoreAway);
     loop {
@@ -234,13 +237,13 @@ async fn leases(registry: &Registry) -> Option<Vec<Lease>> {
     }
 }
 
-/// The other machine in the LAN with this address, if there is one.
+/// Probes with ARP for another machine in the LAN that has this address, and returns its MAC address.
 async fn neighbour(public_ip: IpAddr) -> Option<CardMac> {
     let found = arp::other_holder(public_ip).await;
     found.inspect_err(|error| debug!("asking the LAN who has {public_ip}: {error}")).ok().flatten()
 }
 
-/// The hostname of the live daemon that holds `subnet`, if there is one.
+/// Asks through the store whether a live daemon holds `subnet`. Returns that daemon's hostname.
 async fn answer(registry: &Registry, subnet: Subnet) -> Option<String> {
     info!(%subnet, "asking whether another host has the lease {subnet}");
     let (keys, prefix) = (registry.keys(), registry.prefix());
@@ -293,7 +296,7 @@ async fn leave(registry: &Registry, refusal: &Refusal, value: String) {
     let key = refusal_key(registry.prefix(), refusal.public_ip);
     let written = registry.keys().put(&key, value, Some(TTL_S), Condition::Always);
     if let Ok(Err(error)) = timeout(ANSWER, written).await {
-        debug!("the refusal is not written down: {error}");
+        debug!("cannot record the refusal in the store: {error}");
     }
 }
 
@@ -342,14 +345,14 @@ mod tests {
         assert_eq!(there.relation(&lease(5, 1, 2)), Relation::Unrelated);
         assert_eq!(there.relation(&lease(6, 1, 2)), Relation::SamePublicIp);
         assert_eq!(there.relation(&lease(5, 2, 1)), Relation::SameIdAndOurs);
-        // Without a device every VTEP address is another one.
+        // Without an existing device, no VTEP address matches ours.
         let claim = Claim { id: None, ..claim };
         assert_eq!(claim.relation(&lease(5, 1, 1)), Relation::SamePublicIp);
         assert_eq!(claim.relation(&lease(6, 2, 1)), Relation::Unrelated);
         // A reservation that waits for this host, and a lease that nobody can hold.
         let waiting = LeaseValue::parse(r#"{"PublicIP":"10.0.0.1"}"#).unwrap();
         assert_eq!(claim.relation(&Lease { value: waiting, ..lease(5, 1, 2) }), Relation::Unrelated);
-        // A host that is known by its address alone knows its lease by the subnet.
+        // A host without an ID (`host-gw`) recognizes its lease by the subnet.
         let host_gw = LeaseValue::parse(r#"{"PublicIP":"10.0.0.1","BackendType":"host-gw"}"#).unwrap();
         for (third, relation) in [(5, Relation::Unrelated), (6, Relation::SamePublicIp)] {
             let lease = Lease { value: host_gw.clone(), ttl_s: Some(9), ..lease(third, 1, 2) };

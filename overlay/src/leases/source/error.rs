@@ -1,4 +1,5 @@
-//! Why this host gets no lease, or has lost it.
+//! The error type of both lease sources (the store and Kubernetes): the reasons why this host cannot acquire
+//! a lease or has lost it.
 
 use std::path::PathBuf;
 
@@ -21,7 +22,7 @@ pub enum SourceError {
     #[error(transparent)]
     PodCidr(#[from] NoSubnet),
     #[error(
-        "this host's podCIDR {own} overlaps {reached}, which pods would hide: give the cluster a pod network that no host uses \
+        "this host's podCIDR {own} overlaps {reached}, which pods would make unreachable: give the cluster a pod network that no host uses \
          (--cluster-cidr of kube-controller-manager)"
     )]
     PodCidrInUse { own: Subnet, reached: Reached },

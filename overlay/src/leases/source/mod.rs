@@ -1,7 +1,9 @@
-//! Where leases come from: the store, through either API, or the Nodes of Kubernetes. Only [`open`] knows which.
+//! Abstracts over the source of leases: the store, through either API, or Kubernetes Nodes. [`open`] selects
+//! the implementation.
 //!
-//! The daemon uses three traits in turn. A [`LeaseSource`] yields the network config and the network's [`Leases`]. Those
-//! yield this host's lease and the [`Upkeep`] that renews it.
+//! The daemon uses three traits in turn. A [`LeaseSource`] connects and returns the network config and the
+//! network's [`Leases`]. [`Leases`] acquires this host's lease and returns the [`LeaseMaintainer`] that
+//! renews it.
 
 pub(super) mod duplicate;
 mod error;
@@ -31,10 +33,10 @@ use super::lease::{Held, KeeperSettings};
 use super::registry::Update;
 use crate::host::kernel::netlink::Netlink;
 
-/// The source that the flags select. Does not connect yet.
+/// Returns the source that the flags select. Does not connect yet.
 ///
 /// # Errors
-/// When its files cannot be used.
+/// When the source's configuration or credential files cannot be used.
 pub(crate) fn open(config: &Config) -> Result<Box<dyn LeaseSource>, SourceError> {
     Ok(match &config.kube {
         Some(options) => Box::new(kube::Kubernetes::open(config, options)?),
@@ -46,12 +48,12 @@ pub(crate) fn open(config: &Config) -> Result<Box<dyn LeaseSource>, SourceError>
 pub(crate) type OnAnnotations = Box<dyn Fn(&BTreeMap<String, String>) + Send + Sync>;
 /// The leases of a network, and its config.
 pub(crate) type Connected = (Box<dyn Leases>, NetworkConfig);
-/// The name of this host's lease, and what renews it.
+/// The name of this host's lease, and the maintainer that renews it.
 pub(crate) type Acquired = (LeaseName, Box<dyn Upkeep>);
 
-/// A source that has not answered yet.
+/// A source of leases that is not connected yet.
 pub(crate) trait LeaseSource: Send + Sync {
-    /// The URLs of its servers, which no route of the overlay may hide.
+    /// Returns the URLs of the source's servers. Overlay routes must not shadow their addresses.
     fn endpoints(&self) -> Vec<String>;
 
     /// The store's client, if the source is the store.
@@ -64,7 +66,8 @@ pub(crate) trait LeaseSource: Send + Sync {
         None
     }
 
-    /// The config, with this host's addresses as the source overrides them. Waits only briefly for the source.
+    /// Returns `config` with the source's overrides for this host's addresses. Waits only briefly for the
+    /// source.
     fn adjust<'a>(&'a self, config: &'a Config) -> BoxFuture<'a, Config> {
         Box::pin(ready(config.clone()))
     }
@@ -82,7 +85,7 @@ pub(crate) trait Leases: Send + Sync {
     /// The network's name in messages.
     fn name(&self) -> &str;
 
-    /// As [`LeaseSource::endpoints`].
+    /// Returns the URLs of the source's servers, like [`LeaseSource::endpoints`].
     fn endpoints(&self) -> Vec<String>;
 
     /// The keyspace and prefix, if the source can store more than leases.
@@ -91,17 +94,20 @@ pub(crate) trait Leases: Send + Sync {
     /// The shortest prefix that a host's subnet can have in `network`.
     fn shortest_prefix(&self, network: Subnet) -> u8;
 
-    /// Whether somebody else chooses the hosts' subnets, so that the network config cannot move them.
+    /// Returns whether subnets are assigned externally, by Kubernetes, so that the network config cannot
+    /// change them.
     fn are_assigned(&self) -> bool {
         false
     }
 
-    /// The MTU for containers, from those of this host's devices: the `first` family's, and that of IPv6 beside it.
+    /// Returns the MTU for containers, given the device MTU of the `first` address family and, if dual-stack,
+    /// of IPv6.
     fn containers_mtu(&self, first: Mtu, ipv6: Option<Mtu>) -> Mtu {
         ipv6.map_or(first, |ipv6| ipv6.min(first))
     }
 
-    /// The hardware address that the other hosts have for this host's device, if a new device should get it again.
+    /// Returns the MAC address under which the other hosts know this host's device, if a new device should
+    /// reuse it.
     fn former_mac(&self, _family: Family) -> Option<VtepMac> {
         None
     }
@@ -128,7 +134,7 @@ pub(crate) trait Leases: Send + Sync {
 
 /// Renews this host's lease, and notices when it is lost.
 pub(crate) trait Upkeep: Send {
-    /// Does the next thing that is due, waiting for it if necessary. Cancel safe.
+    /// Waits until the next maintenance step is due, and performs it. Cancel safe.
     fn step(&mut self) -> BoxFuture<'_, ()>;
 
     /// The lease, while this host has it.
@@ -137,15 +143,16 @@ pub(crate) trait Upkeep: Send {
     /// Why the lease is lost, once it is.
     fn loss(&self) -> Option<SourceError>;
 
-    /// Cleans up after the loss.
+    /// Cleans up after the lease is lost.
     fn give_up(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(ready(()))
     }
 
-    /// Is told of another lease that has this host's own public address, if there is one. The store gives such a host no lease.
+    /// Handles another lease with this host's public address, if there is one. With the store as the source,
+    /// such a host gets no lease in the first place.
     fn handle_same_address(&mut self, _peer: Option<(Subnet, IpAddr)>) {}
 
-    /// Whether the source lets this host count as ready.
+    /// Returns whether this host is ready as far as the lease source is concerned.
     fn is_ready(&self) -> bool {
         true
     }
@@ -158,7 +165,7 @@ pub(crate) trait Upkeep: Send {
     /// Handles the leases that were not programmed. One of them may show that this host is a clone.
     fn handle_skipped(&mut self, skipped: &[Skipped]);
 
-    /// Notes whether the host has its underlay address.
+    /// Records whether the host has its underlay address.
     fn handle_address(&mut self, _is_there: bool) {}
 }
 

@@ -1,4 +1,5 @@
-//! Reads the network config from the store, keeps the last valid one, and notices when the store gets another.
+//! Reads the network config from the store, saves the last valid one to disk, and reports when the stored
+//! config differs from the one in use.
 
 use std::time::Duration;
 
@@ -19,9 +20,11 @@ use crate::leases::registry::{Registry, RegistryError};
 use crate::problem::{Problems, log_only};
 
 const CONFIG_RETRY: Duration = Duration::from_secs(1);
-/// How long [`compare_config`] waits after an error. Nothing depends on it, so it leaves a store that comes back to the leases.
+/// How long [`compare_config`] waits after an error. The comparison is not urgent, so a recovering store can
+/// serve the lease requests first.
 const COMPARE_RETRY: Duration = Duration::from_secs(10);
-/// How long it trusts a silent watch, whose member may hang.
+/// How long [`compare_config`] relies on an idle watch before reading the key again, because the member may
+/// hang.
 const COMPARE_AGAIN: Duration = Duration::from_secs(300);
 
 pub(crate) fn client(config: &Config) -> Result<Client, SourceError> {
@@ -43,7 +46,8 @@ pub(crate) fn client(config: &Config) -> Result<Client, SourceError> {
     })
 }
 
-/// Tries once a second, as flannel does. Logs each new error, and repeats an old one only now and then.
+/// Waits for the network config, retrying once a second as flannel does. Logs each new error, and throttles
+/// repeated ones.
 pub(crate) async fn wait_for_config(
     client: &Client,
     settings: &Config,
@@ -66,7 +70,7 @@ async fn network_config(
     settings: &Config,
 ) -> Result<(Registry, NetworkConfig), RegistryError> {
     let last_good = settings.kept("config.json");
-    // Searched on every attempt, because whoever writes the config chooses between the v2 and v3 keyspace.
+    // Search on every attempt, because the config may be written to either the v2 or the v3 keyspace.
     let found = search::find(client, &settings.prefix, settings.etcd_api).await?;
     let registry = Registry::new(found.keys.clone(), &found.prefix);
     let config = match registry.network_config().await {
@@ -93,7 +97,7 @@ async fn network_config(
     Ok((registry, config))
 }
 
-/// Lists a problem for as long as the store has another config than the one `in_use`. Never ends.
+/// Reports a problem for as long as the stored config differs from the one `in_use`. Never returns.
 pub(super) async fn compare_config(registry: Registry, in_use: NetworkConfig) {
     let (keys, key) = (registry.keys(), format!("{}/config", registry.prefix()));
     let mut differs = Problems::new(Code::ConfigDiffers);
@@ -101,7 +105,7 @@ pub(super) async fn compare_config(registry: Registry, in_use: NetworkConfig) {
         let (text, index) = match keys.get(&key).await {
             Ok(response) => (response.node.and_then(|node| node.value), response.etcd_index),
             Err(ClientError::Api { code: 100, index, .. }) => (None, index),
-            // The watch of the leases reports a store that is away.
+            // The lease watch already reports an unreachable store.
             Err(_) => {
                 tokio::time::sleep(COMPARE_RETRY).await;
                 continue;
@@ -115,15 +119,16 @@ pub(super) async fn compare_config(registry: Registry, in_use: NetworkConfig) {
     }
 }
 
-/// What to say if the `stored` config means something else than the one `in_use`.
+/// Returns the problem's message if the `stored` config is invalid or differs semantically from the one
+/// `in_use`.
 fn difference(in_use: &NetworkConfig, stored: &str) -> Option<&'static str> {
     let Ok(stored) = NetworkConfig::parse(stored) else {
         return Some(
-            "overlayd runs with the last valid network config: correct the store's with `cli overlay config`",
+            "overlayd runs with the last valid network config: correct the one in the store with `cli overlay config`",
         );
     };
     (NetworkConfig { is_backend_missing: in_use.is_backend_missing, ..stored } != *in_use).then_some(
-        "overlayd runs with another network config than the store has: restart overlayd, or take the change back",
+        "overlayd runs with another network config than the store has: restart overlayd, or revert the change",
     )
 }
 

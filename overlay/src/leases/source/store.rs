@@ -1,4 +1,5 @@
-//! The store as the source of leases: this host chooses a free subnet, and renews its lease.
+//! Implements [`LeaseSource`] and [`Leases`] for the store (or etcd). With this source, each host chooses a
+//! free subnet itself and renews its lease.
 
 use futures_util::future::BoxFuture;
 use overlay_api::config::Config;

@@ -1,6 +1,7 @@
-//! Renews this host's lease: sends the [`Keeper`]'s requests to the store, and passes the replies back.
+//! Acquires and renews this host's lease in the store: performs the requests of the [`LeaseMachine`], and
+//! feeds it the replies, watch events and timeouts.
 
-#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+#![expect(clippy::disallowed_methods, reason = "this I/O module reads the clock")]
 
 use std::future::{Future, pending};
 use std::time::{Duration, Instant};
@@ -19,7 +20,7 @@ use crate::leases::registry::{Registry, Update};
 /// The timeout for deleting our lease after losing a race for the address. If that fails, the lease expires.
 const GIVING_UP: Duration = Duration::from_secs(1);
 
-/// This host's lease, and the registry that holds it.
+/// Drives the lease state machine against the store.
 pub(super) struct StoreUpkeep {
     keeper: Keeper,
     registry: Registry,
@@ -61,7 +62,7 @@ impl StoreUpkeep {
         async move { registry.perform(&request, &value, ipv6).await }
     }
 
-    /// Takes the next step: passes the store's reply to the keeper, or waits until something is due. Cancel safe.
+    /// Takes the next step: passes the store's reply to the state machine, or waits until something is due. Cancel safe.
     ///
     /// # Errors
     /// When no subnet can be leased.
@@ -97,7 +98,7 @@ impl StoreUpkeep {
             }
             (None, None) => OwnLeaseEvent::Gone { index: listing.index },
         };
-        // A wiped store has no leases at all. Keep the peers, so that forwarding goes on; the keeper will read our key and
+        // A wiped store has no leases at all. Keep the peers, so that forwarding goes on; the state machine will read our key and
         // find it gone.
         let is_wiped = is_older && matches!(seen, OwnLeaseEvent::Gone { .. });
         keeper.handle_own_event(seen, now);
@@ -133,7 +134,7 @@ impl StoreUpkeep {
 
 impl Upkeep for StoreUpkeep {
     fn step(&mut self) -> BoxFuture<'_, ()> {
-        // It fails only when there is no lease yet.
+        // `advance` fails only when there is no lease yet.
         Box::pin(async { drop(self.advance().await) })
     }
 

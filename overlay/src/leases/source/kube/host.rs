@@ -1,4 +1,5 @@
-//! Compares what the Nodes say with this host: the addresses that a user has annotated, and the routes that flanneld has left.
+//! Compares the Kubernetes Nodes with this host's network state: validates the addresses in users'
+//! annotations, and removes stale routes that flanneld has left.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -13,7 +14,8 @@ use crate::host::kernel::state::Route;
 use crate::host::underlay::endpoint::{EndpointFlags, check, choose};
 use crate::host::underlay::iface::InterfaceError;
 
-/// The interface in whose network `address` lies, if this host does not have that address. What others send there does not arrive.
+/// Returns the interface whose network contains `address`, if this host does not have that address. Packets
+/// sent to such an address would not reach this host.
 pub(super) async fn lan_of_foreign(
     netlink: &Netlink,
     interface: &InterfaceChoice,
@@ -34,7 +36,8 @@ pub(super) async fn has_address(netlink: &Netlink, address: IpAddr) -> bool {
     host.is_ok_and(|host| host.interfaces.iter().any(|interface| interface.addresses.contains(&address)))
 }
 
-/// Removes flanneld's routes to Nodes that were deleted while it did not watch. `pod_cidrs` are those of all Nodes.
+/// Removes flanneld's routes to Nodes that were deleted while it was not watching. `pod_cidrs` contains the
+/// pod CIDRs of all Nodes.
 pub(super) async fn remove_dead_routes(netlink: &Netlink, network: Subnet, pod_cidrs: &BTreeSet<Subnet>) {
     let netlink = netlink.of(network.family());
     let dead = match netlink.host_state(None, Some(network)).await {

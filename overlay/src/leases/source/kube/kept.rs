@@ -1,4 +1,5 @@
-//! The files that the next start needs before the API server answers, or after a reboot.
+//! Saves the state that overlayd in Kubernetes needs before the API server responds, or after a reboot: the
+//! Node's public addresses, the network config and the WireGuard key.
 
 use std::io::{self, ErrorKind};
 use std::path::Path;
@@ -11,7 +12,7 @@ use crate::host::system::file;
 
 const PUBLIC_IPS: &str = "public-ips.json";
 
-/// What the Node's annotations said last.
+/// Loads the public addresses that were last read from the Node's annotations.
 pub(super) fn public_ips(config: &Config) -> PublicIps {
     let text = file::read(&config.kept(PUBLIC_IPS), true).unwrap_or_default();
     serde_json::from_str(&text).unwrap_or_default()
@@ -25,21 +26,21 @@ pub(super) fn save_public_ips(config: &Config, public_ips: PublicIps) {
     warn_of(&path, file::write_atomically(&path, &serde_json::json!(public_ips).to_string()));
 }
 
-/// The filter of an encrypted network is set from this copy.
+/// Saves the network config. The next start restores an encrypted network's tunnel filter from this copy.
 pub(super) fn save_network(config: &Config, text: &str) {
     let path = config.kept("config.json");
     warn_of(&path, file::write_secret(&path, text));
 }
 
-/// The WireGuard key is in flanneld's file, so that either daemon can replace the other. That file is lost in a reboot, so
-/// there is a copy beside `-saved-subnet-file`.
+/// Backs up the WireGuard key next to `-saved-subnet-file`. The key lives in flanneld's file, so that either
+/// daemon can replace the other, but that file is lost in a reboot.
 pub(super) fn save_key(config: &Config) {
     if config.saved_subnet_file.is_some() {
         copy_secret(&config.key_file(), &config.kept("wgkey"));
     }
 }
 
-/// Puts the copy back, unless flanneld has made a key since the reboot.
+/// Restores the WireGuard key from its backup, unless flanneld has generated one since the reboot.
 pub(super) fn restore_key(config: &Config) {
     if config.saved_subnet_file.is_some() && !config.key_file().exists() {
         copy_secret(&config.kept("wgkey"), &config.key_file());

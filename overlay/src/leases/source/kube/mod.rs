@@ -1,14 +1,15 @@
-//! Kubernetes as the source of leases: the shell around [`overlay_kube`].
+//! Implements the lease source for Kubernetes (`-kube-subnet-mgr`), where a lease consists of a Node's
+//! podCIDR and annotations. This module drives the client and the decision logic in [`overlay_kube`].
 //!
 //! | file | job |
 //! |---|---|
-//! | this | the start: finds the own Node, waits for its podCIDR, announces it |
-//! | `peers` | follows all Nodes |
-//! | `own` | keeps the own Node's annotations and condition |
-//! | `host` | compares what the Nodes say with this host's addresses and routes |
+//! | `mod` | start-up: finds this host's Node, waits for its podCIDR, and annotates the Node |
+//! | `peers` | lists and watches all Nodes |
+//! | `own` | maintains the annotations and condition of this host's Node |
+//! | `host` | compares the Nodes with this host's addresses and routes |
 //! | `reflector` | the list-and-watch loop, also for NetworkPolicies |
-//! | `retry` | pauses between tries |
-//! | `kept` | what must outlive a reboot |
+//! | `retry` | backoff between attempts |
+//! | `saved_state` | the files that must survive a reboot |
 
 mod host;
 mod kept;
@@ -49,17 +50,17 @@ use crate::leases::lease::KeeperSettings;
 use crate::leases::registry::Update;
 use crate::problem::log_only;
 
-/// How long the start waits for the API server to name this host's address, before it uses the saved one.
+/// How long start-up waits for this host's address from the API server before it uses the saved one.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// `node-public-ip` and `node-public-ipv6`.
+/// The addresses in the Node annotations `node-public-ip` and `node-public-ipv6`.
 type PublicIps = [Option<IpAddr>; 2];
 
 pub(super) struct Kubernetes {
     client: Client,
     options: KubeOptions,
     network: NetworkConfig,
-    /// That config, as it is saved for the next start.
+    /// The text of the network config, as it is saved for the next start.
     network_text: String,
     name: OnceCell<String>,
     guesses_address: bool,
@@ -71,7 +72,7 @@ impl Kubernetes {
     pub(super) fn open(config: &Config, options: &KubeOptions) -> Result<Self, SourceError> {
         let KubeOptions { kubeconfig, api_url, in_cluster, net_config, .. } = options;
         let wrong = |why: String| SourceError::NetConf { path: net_config.clone(), why };
-        // A ConfigMap's files are links.
+        // Use `std::fs`, which follows symlinks, because a ConfigMap's files are symlinks.
         let text = std::fs::read_to_string(net_config).map_err(|error| wrong(error.to_string()))?;
         let (network, network_text) =
             overlay_kube::network_config(&text).map_err(|error| wrong(error.to_string()))?;
@@ -91,7 +92,7 @@ impl Kubernetes {
         Ok(Self { client, options, network, network_text, name, guesses_address, public_ips })
     }
 
-    /// Asks for this host's Node.
+    /// Fetches this host's Node.
     async fn own_node(&self) -> Result<(OwnNode, Option<Node>), ApiError> {
         let find = || async move {
             match &self.options.node {
@@ -106,8 +107,8 @@ impl Kubernetes {
         Ok((OwnNode { name, prefix, network, ipv6, guesses_address }, node))
     }
 
-    /// Waits until the API server answers, and the Node has no `node-public-ip` that the other Nodes would send to in vain. Until then they
-    /// keep the address that was announced last.
+    /// Waits until the API server responds and the Node has no `node-public-ip` at which this host would be
+    /// unreachable. Until then, the other Nodes keep using the last announced address.
     async fn usable_node(
         &self,
         config: &Config,
@@ -208,7 +209,8 @@ impl LeaseSource for Kubernetes {
     }
 }
 
-/// Has the daemon start anew if `node` has another `node-public-ip` than this start has `used`.
+/// Returns an error that restarts the daemon if the Node's `node-public-ip` annotations differ from the
+/// addresses `used` in this run.
 fn follow_public_ips(
     config: &Config,
     own: &OwnNode,
@@ -223,7 +225,7 @@ fn follow_public_ips(
     Err(SourceError::Reassigned(format!("the Node {} has another public address now", node.name)))
 }
 
-/// flanneld exits on this.
+/// Warns if bridged traffic bypasses netfilter (`br_netfilter`). flanneld exits in this case.
 fn warn_of_unfiltered_bridges(family: Family) {
     let (parameter, is_on) = sysctl::bridges_call_filter(family);
     if is_on != Some(true) {
@@ -237,11 +239,11 @@ fn warn_of_unfiltered_bridges(family: Family) {
     }
 }
 
-/// What the tasks of a running daemon share.
+/// The state that the Kubernetes tasks of a running daemon share.
 struct Cluster {
     client: Client,
     netlink: Netlink,
-    /// What the flags say of the external interface.
+    /// The flags that select the external interface.
     interface: InterfaceChoice,
     own: OwnNode,
     families: Families,
@@ -252,8 +254,9 @@ struct Cluster {
     status: watch::Sender<Status>,
     /// Receives the requests of `cli`, which may be written on any Node.
     on_annotations: OnAnnotations,
-    /// This host's public address, and whether another Node was seen with it.
+    /// This host's public address.
     address: OnceLock<IpAddr>,
+    /// Whether another Node has been seen with this host's public address.
     has_twin: AtomicBool,
 }
 
@@ -337,8 +340,9 @@ impl Leases for Nodes {
         true
     }
 
-    /// flanneld's, which leaves no room for VXLAN's longer headers with IPv6. Pods outlive a switch between the daemons, and a bridge
-    /// drops what is too long for its smallest port without a word. What is too long for the tunnel is answered with Packet Too Big.
+    /// Returns the same MTU as flanneld, which ignores VXLAN's larger overhead over IPv6. Pods outlive a
+    /// switch between the daemons, and a bridge silently drops packets that exceed the MTU of its smallest
+    /// port. Packets that are too large for the tunnel get an ICMP Packet Too Big.
     fn containers_mtu(&self, first: Mtu, _: Option<Mtu>) -> Mtu {
         if self.network.backend.lease_type() != VXLAN || self.cluster.families.ipv4 {
             return first;

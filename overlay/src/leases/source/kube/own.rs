@@ -3,7 +3,7 @@
 //! While the Node is deleted, forwarding goes on but the daemon is not ready. If the Node returns with another subnet, the
 //! daemon restarts.
 
-#![expect(clippy::disallowed_methods, reason = "a shell: it reads the clock")]
+#![expect(clippy::disallowed_methods, reason = "this I/O module reads the clock")]
 
 use std::collections::BTreeSet;
 use std::future::pending;
@@ -34,21 +34,23 @@ const SPACING: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, Default)]
 pub(super) struct Status {
     pub(super) is_watching: bool,
-    /// The Node is gone, or is back without a podCIDR yet.
+    /// Whether the Node is deleted, or has been recreated and has no podCIDR yet.
     lacks_subnet: bool,
     /// Why the daemon must restart.
     restart: Option<String>,
 }
 
-/// What is wrong with the user's annotations.
+/// The results of validating the annotations that users set on the Node.
 struct Mistakes {
     standing: Problems,
-    /// The addresses in which nothing was found wrong, so that a Node's status update costs no netlink request.
+    /// The addresses that passed validation. They are cached, so that a Node status update needs no netlink
+    /// request.
     sound: BTreeSet<IpAddr>,
 }
 
 impl Cluster {
-    /// Reads the Node, and writes what it lacks. Returns what it needed, and the updated Node.
+    /// Reads the Node and patches its annotations if needed. Returns the required action and the updated
+    /// Node.
     pub(super) async fn repair(&self, announced: &Announced) -> Result<(Need, Option<Node>), ApiError> {
         let node = self.client.node(&self.own.name).await?;
         let need = self.own.need(node.as_ref(), announced);
@@ -91,7 +93,7 @@ impl Cluster {
                 Need::Patch(written) => {
                     let names: Vec<String> = written.into_keys().collect();
                     log_warn(&format!(
-                        "wrote annotations of the Node {} anew: {}",
+                        "rewrote annotations of the Node {}: {}",
                         self.own.name,
                         names.join(", ")
                     ));
@@ -104,8 +106,9 @@ impl Cluster {
         }
     }
 
-    /// Takes the Node's `InternalIP` if another Node has this host's `address`, as virtual machines behind the same kind of NAT do. The
-    /// annotation comes back through the watch, and restarts the daemon.
+    /// Switches to the Node's `InternalIP` if another Node has this host's `address`, as happens with virtual
+    /// machines behind identical NATs. This only writes an annotation; the resulting watch event restarts the
+    /// daemon.
     async fn leave_shared_address(&self, node: &Node, address: IpAddr) -> Result<(), ApiError> {
         let internal = self.own.instead_of(node, address).filter(|_| self.has_twin.load(Ordering::Relaxed));
         if let Some(internal) = internal
@@ -130,7 +133,7 @@ impl Cluster {
     ) -> Result<Need, ApiError> {
         let (need, node) = match self.own.need(node.as_ref(), announced) {
             Need::Nothing => (Need::Nothing, node),
-            // The watch may be behind.
+            // The watch may be stale, so read the Node again before acting.
             Need::Patch(_) | Need::Wait(_) | Need::Restart(_) => self.repair(announced).await?,
         };
         let Some(node) = node.filter(|_| matches!(need, Need::Nothing | Need::Patch(_))) else {
@@ -160,7 +163,7 @@ impl Cluster {
     }
 }
 
-/// The main loop's handle to that task.
+/// The main loop's view of the task that maintains the Node.
 pub(super) struct NodeUpkeep {
     held: Held,
     status: watch::Receiver<Status>,

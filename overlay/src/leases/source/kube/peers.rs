@@ -1,4 +1,5 @@
-//! Follows all Nodes: lists them, watches from there, and lists again whenever a change may have been missed.
+//! Turns the Kubernetes Nodes into lease updates for the main loop: lists and watches them, and lists again
+//! whenever a change may have been missed.
 //!
 //! The routes stay as they are until a list is complete.
 
@@ -17,17 +18,17 @@ use super::retry::Retry;
 use crate::leases::registry::Update;
 use crate::problem::{log_info, stats};
 
-/// All Nodes, as of a version.
+/// A snapshot of all Nodes at one resource version.
 pub(super) struct Listed {
     pub(super) table: NodeTable,
-    /// Those of all Nodes, also of the ones without a lease.
+    /// The pod CIDRs of all Nodes, including those without a lease.
     pub(super) pod_cidrs: BTreeSet<Subnet>,
     version: String,
     own: Option<Node>,
 }
 
 impl Cluster {
-    /// Tries until there is a complete list.
+    /// Lists all Nodes, retrying until the list is complete.
     pub(super) async fn list(&self, retry: &mut Retry) -> Listed {
         loop {
             let mut table = self.empty_table();
@@ -78,12 +79,12 @@ impl Cluster {
         }
     }
 
-    /// Looks at any Node for requests of `cli`, and for this host's address.
+    /// Checks a Node for requests from `cli`, and for a conflict with this host's address.
     fn notice(&self, node: &Node) {
         (self.on_annotations)(&node.annotations);
         let is_twin = self.address.get().is_some_and(|address| self.own.is_twin(node, *address));
         if is_twin && !self.has_twin.swap(true, Ordering::Relaxed) {
-            // Wakes `keep`.
+            // Wake up `maintain_node`.
             self.node.send_modify(|_| {});
         }
     }

@@ -1,4 +1,5 @@
-//! Backs off between requests to the API server, and logs why.
+//! Exponential backoff with jitter for requests to the Kubernetes API server. The reason for each retry is
+//! reported as a problem.
 
 use std::time::Duration;
 
@@ -10,14 +11,15 @@ use crate::problem::Problems;
 
 const FIRST: Duration = Duration::from_millis(500);
 const LONGEST: Duration = Duration::from_secs(15);
-/// The longest pause while the server answers, but what we wait for is not there yet.
+/// The maximum delay while the server responds but the awaited state does not exist yet.
 const LONGEST_WAIT: Duration = Duration::from_secs(2);
-/// How long all must go well before the pauses are short again.
+/// How long requests must succeed before the backoff is reset.
 const RECOVERY: Duration = Duration::from_secs(30);
 /// The longest `Retry-After` that is honoured.
 const LONGEST_ASKED_S: u64 = 300;
 
-/// The warning stands until this is dropped or [`Retry::succeeded`] is called.
+/// The backoff state of one retry loop. Its warning stays active until it is dropped or [`Retry::succeeded`]
+/// is called.
 #[derive(Debug)]
 pub(crate) struct Retry {
     pause: Duration,
@@ -41,24 +43,25 @@ impl Retry {
         self.wait(LONGEST).await;
     }
 
-    /// The same without a warning.
+    /// Backs off without reporting a warning.
     pub(crate) async fn pause(&mut self) {
         self.wait(LONGEST).await;
     }
 
-    /// Waits a moment for something that is missing.
+    /// Reports `why` and backs off briefly, before polling again for something that does not exist yet.
     pub(super) async fn soon(&mut self, why: &str) {
         self.warning.warn(why);
         self.wait(LONGEST_WAIT).await;
     }
 
-    /// Returns whether something had failed before.
+    /// Records a success and clears the warning. Returns whether there was one.
     pub(crate) fn succeeded(&mut self) -> bool {
         self.good_since.get_or_insert_with(Instant::now);
         self.warning.resolve()
     }
 
-    /// Waits for a random time of up to twice the pause, so that the hosts do not all retry at once.
+    /// Doubles the delay up to `longest`, then sleeps for one to two times that delay, so that the hosts do
+    /// not all retry at once.
     async fn wait(&mut self, longest: Duration) {
         if self.good_since.take().is_some_and(|since| since.elapsed() > RECOVERY) {
             self.pause = Duration::ZERO;
