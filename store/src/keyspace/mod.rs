@@ -1,5 +1,5 @@
-//! The two keyspaces, which share no keys. [`v2`] is a tree of directories and files, and [`v3`] is a flat map with a history of
-//! revisions (MVCC). Both are pure: [`crate::storage`] keeps them on disk.
+//! The store's two keyspaces, which share no keys. [`v2`] is a tree of directories and files, and [`v3`] is a
+//! flat map with a history of revisions (MVCC). Neither performs I/O: [`crate::storage`] persists them.
 
 pub mod v2;
 pub mod v3;

@@ -1,15 +1,17 @@
-//! Free disk space: raises an alarm before the disk is full, and keeps a reserve file for when it is.
+//! Monitors free disk space, raises an alarm before the disk is full, and keeps a reserve file to delete when
+//! it is.
 //!
-//! - Below [`LOW_SPACE`] the alarm is on: this member refuses client writes except deletes, and hands leadership over. It
-//!   goes on as a follower, whose log still needs some space. The [image thread](crate::server::threads::image) frees what it can.
-//! - When a write of the log finds no space, the reserve file is deleted first. After that the raft thread waits in the
-//!   write and acknowledges nothing; the other members go on as if this one's disk had stalled, and plain reads are
-//!   still answered from memory.
-//! - When there is space again, the write is retried, the reserve file is created again and writes are accepted,
-//!   without a restart.
+//! - Below [`LOW_SPACE`], the alarm is raised: this member rejects client writes except deletes, and
+//!   transfers leadership. It continues as a follower, whose log still needs some space. The [checkpoint
+//!   thread](crate::server::threads::image) frees what it can.
+//! - When a log write runs out of space, the reserve file is deleted first. After that, the Raft thread
+//!   blocks in the write and acknowledges nothing. The other members continue as if this member's disk had
+//!   stalled, and non-quorum reads are still served from memory.
+//! - When space is available again, the write is retried, the reserve file is recreated and writes are
+//!   accepted, without a restart.
 //!
-//! `statvfs(3)` does not show a quota or a lack of inodes. An alarm that a failed write raised therefore ends only
-//! after a write has succeeded and the reserve file is back.
+//! `statvfs(3)`'s free space reflects neither quotas nor inode exhaustion. An alarm raised by a failed write
+//! is therefore only cleared after a write has succeeded and the reserve file has been recreated.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -26,15 +28,16 @@ use crate::storage::checkpoint::room::{KEEP_FREE, LOW_SPACE, free_bytes};
 use crate::storage::raft_log::disk::{Disk as _, OsDisk};
 use crate::storage::raft_log::engine::WhenFull;
 
-/// Size of the reserve, in bytes: as much as one file of the log.
+/// The size of the reserve file, which equals that of one log file.
 pub const RESERVE: u64 = 16 << 20;
-/// The free bytes at which the alarm ends. It is above [`LOW_SPACE`], so that the alarm does not flap.
+/// The free bytes at which the alarm is cleared. It is above [`LOW_SPACE`], so that the alarm does not flap.
 pub const ENOUGH: u64 = 48 << 20;
-/// With this much free, in bytes, deletes are accepted during an alarm: they are small, and free space in the image.
+/// The free bytes required to accept deletes during an alarm. Deletes are small, and free space in the
+/// checkpoint.
 const ENOUGH_FOR_DELETES: u64 = 8 << 20;
 const _: () = assert!(
     ENOUGH_FOR_DELETES < KEEP_FREE && KEEP_FREE < LOW_SPACE && LOW_SPACE < ENOUGH,
-    "in the order of need"
+    "the thresholds must be in ascending order"
 );
 /// Name of the reserve, in the directory of the log.
 const RESERVE_FILE: &str = "reserve";
@@ -45,14 +48,15 @@ const RETRY: Duration = Duration::from_millis(100);
 /// How often a leader with an alarm tries to transfer leadership.
 const HAND_OVER_PERIOD: Duration = Duration::from_secs(30);
 
-/// Whether there is an alarm. Pure.
+/// The state of the low-space alarm, with hysteresis. This type performs no I/O.
 #[derive(Debug, Default, PartialEq, Eq, Clone, Copy)]
 struct SpaceAlarm {
     low: bool,
 }
 
 impl SpaceAlarm {
-    /// The alarm after measuring `free` bytes. `held` says whether the reserve file exists, so that `free` does not include it.
+    /// Returns the state after measuring `free` bytes. If the reserve file is missing, clearing the alarm
+    /// also requires space to recreate it.
     fn after(self, free: u64, held: bool) -> SpaceAlarm {
         let missing = if held { 0 } else { RESERVE };
         let least = if self.low { ENOUGH + missing } else { LOW_SPACE };
@@ -72,7 +76,8 @@ pub struct Space {
 }
 
 impl Space {
-    /// The reserve lies in `log_dir`. If the disk is low at the start it is deleted, because starting needs some space.
+    /// Creates a monitor whose reserve file is in `log_dir`. If space is already low, the file is deleted,
+    /// because startup needs some space.
     pub fn open(log_dir: &Path, state_dir: &Path) -> Space {
         let reserve = log_dir.join(RESERVE_FILE);
         let held = reserve.metadata().is_ok_and(|reserve| reserve.len() >= RESERVE);
@@ -90,7 +95,7 @@ impl Space {
         &self.status
     }
 
-    /// Measures the free space, and raises or ends the alarm.
+    /// Measures the free space, and raises or clears the alarm.
     pub fn measure(&mut self) {
         let Some((free, dir)) = self.least() else { return };
         *self.status.free.lock() = Some(free);
@@ -100,7 +105,7 @@ impl Space {
             (true, false) if self.prove_space() => {
                 self.level.low = false;
                 self.status.set_low(None);
-                tracing::info!(dir = %dir.display(), free_mib = free >> 20, "there is space again: taking writes");
+                tracing::info!(dir = %dir.display(), free_mib = free >> 20, "disk space is available again: accepting writes");
             }
             _ => {}
         }
@@ -109,7 +114,8 @@ impl Space {
         }
     }
 
-    /// Whether writes really work again: after a failed write another must have succeeded, and the reserve file must exist.
+    /// Returns whether writes work again. After a failed write, another must have succeeded, and the reserve
+    /// file must exist.
     fn prove_space(&mut self) -> bool {
         if self.failed {
             self.failed = self.status.write_waits() || !(self.held || self.take_reserve());
@@ -117,8 +123,8 @@ impl Space {
         !self.failed
     }
 
-    /// The least free space in any of the directories, in bytes, and where. A directory that cannot
-    /// be measured raises no alarm: writing to it will fail.
+    /// Returns the free bytes and the path of the directory with the least free space. A directory that
+    /// cannot be measured raises no alarm, because writing to it will fail anyway.
     fn least(&self) -> Option<(u64, PathBuf)> {
         let free = |dir: &PathBuf| Some((free_bytes(dir)?, dir.clone()));
         self.dirs.iter().filter_map(free).min()
@@ -129,8 +135,7 @@ impl Space {
         let (free, needed) = (free >> 20, ENOUGH >> 20);
         let text = format!("no space: {} has {free} MiB free, this member needs {needed} MiB", dir.display());
         tracing::error!(
-            "{text}: client writes are refused until there is more; reads and deletes go on. Free some space or enlarge \
-             the file system; nothing has to be restarted"
+            "{text}: client writes are refused until space is available; reads and deletes still work. Free some space or enlarge the file system; no restart is needed"
         );
         self.status.set_low(Some(text.into()));
     }
@@ -160,13 +165,13 @@ impl Space {
         self.held = taken.is_ok();
         if let Err(error) = taken {
             let _ = std::fs::remove_file(&self.reserve);
-            tracing::debug!(%error, "no room for the reserve");
+            tracing::debug!(%error, "cannot create the reserve file");
         }
         self.held
     }
 }
 
-/// The callback for a write of the log that finds the disk full. It returns whether to retry.
+/// Returns the callback for a log write that finds the disk full. The callback returns whether to retry.
 pub fn when_full(space: &Arc<Mutex<Space>>) -> WhenFull {
     let space = Arc::clone(space);
     let room = Arc::clone(space.lock().status());
@@ -180,7 +185,8 @@ pub fn when_full(space: &Arc<Mutex<Space>>) -> WhenFull {
     })
 }
 
-/// Runs the thread that measures the free space, and the v3 keyspace if it has a `quota` in bytes, until this member stops.
+/// Runs the monitoring thread until this member stops. It measures the free space, checks the v3 keyspace
+/// against `quota` (in bytes), and transfers leadership while space is low.
 pub fn watch(
     space: &Mutex<Space>,
     shared: &SharedState,
@@ -201,7 +207,7 @@ pub fn watch(
     }
 }
 
-/// The other members without a disk alarm: one of them should lead.
+/// Returns the other members whose disks are not full, as candidates for leadership.
 fn others_with_room(machine: &state_machine::Machine, me: u64) -> Vec<u64> {
     let has_room = |id: &u64| !machine.alarms.is_disk_full(*id);
     machine.membership.ids().into_iter().filter(|id| *id != me && has_room(id)).collect()
@@ -240,7 +246,7 @@ mod tests {
         assert!(low.low);
         assert_eq!(low.after(ENOUGH - 1, true), low);
         assert_eq!(low.after(ENOUGH, true), fine);
-        // The reserve has to be taken back out of it first.
+        // Without the reserve file, there must also be space to recreate it.
         assert_eq!(low.after(ENOUGH + RESERVE - 1, false), low);
         assert_eq!(low.after(ENOUGH + RESERVE, false), fine);
     }
@@ -255,12 +261,13 @@ mod tests {
         let space = Arc::new(Mutex::new(space));
         let room = Arc::clone(space.lock().status());
         let mut ask = when_full(&space);
-        assert!(ask(), "the reserve makes room");
+        assert!(ask(), "deleting the reserve frees space");
         assert!(!reserve.exists() && room.alarm().unwrap().contains("no space"));
-        assert!(ask(), "there may be room after a while");
+        assert!(ask(), "the write is retried after a delay");
         room.stop();
         assert!(!ask());
-        // There is room in truth: once a write has succeeded the alarm ends, and the reserve is back.
+        // The disk is not really full, so once a write has succeeded, the alarm clears and the reserve is
+        // recreated.
         space.lock().measure();
         assert!(room.is_low() && !reserve.exists(), "the write still waits");
         room.note_write_succeeded();
@@ -279,7 +286,7 @@ mod tests {
         assert!(room.refuses(&Command::Sync { now_ns: 1 }).is_some());
         assert_eq!(room.refuses(&delete), None);
         space.note_disk_full();
-        assert!(room.refuses(&delete).is_some(), "it would wait for room");
+        assert!(room.refuses(&delete).is_some(), "the delete would block on the full disk");
         space.measure();
         assert!(room.refuses(&delete).is_some(), "a write still waits");
         room.note_write_succeeded();
@@ -287,7 +294,8 @@ mod tests {
         assert_eq!(room.refuses(&delete), None, "writes succeed again");
     }
 
-    /// A file system that shows free bytes and has no inodes, as one with a quota. It takes root.
+    /// Uses a file system that reports free bytes but has no free inodes, which resembles an exceeded quota.
+    /// Requires root.
     #[test]
     #[ignore = "needs root: tests/run"]
     fn an_alarm_does_not_end_by_what_is_measured() {
@@ -297,7 +305,7 @@ mod tests {
             assert!(space.held);
             let room = Arc::clone(space.status());
             let space = Arc::new(Mutex::new(space));
-            assert!(when_full(&space)(), "the reserve makes room for a file");
+            assert!(when_full(&space)(), "deleting the reserve frees an inode");
             let files = [disk.join("a"), disk.join("b")];
             for file in &files {
                 std::fs::write(file, "x").unwrap();

@@ -1,6 +1,7 @@
 //! The disk alarm: whether this member accepts writes, and if not, why.
 //!
-//! [`super::disk_space`] measures the disk and sets it. The raft and image threads wait here for free space.
+//! [`super::disk_space`] measures the free space and sets the alarm. The Raft and checkpoint threads wait
+//! here for free space.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,14 +14,14 @@ use crate::keyspace::v3;
 use crate::state_machine::{AlarmKind, Alarms, OVER_QUOTA, is_by_client, is_of_quota};
 use crate::wire::command::Command;
 
-/// The disk alarm, for all threads.
+/// The state of the disk alarm, shared by all threads.
 #[derive(Default)]
 pub struct DiskStatus {
     reasons: Mutex<Reasons>,
     /// The v3 keyspace exceeds its quota. This is replicated as an alarm too, but [`DiskStatus::refuses`] ignores it.
     is_over_quota: AtomicBool,
     takes_deletes: AtomicBool,
-    /// A write of the log waits for free space.
+    /// Whether a log write is waiting for free space.
     write_waits: AtomicBool,
     /// The free bytes at the last measurement.
     pub free: Mutex<Option<u64>>,
@@ -31,7 +32,7 @@ pub struct DiskStatus {
 /// Why there is an alarm.
 #[derive(Default)]
 struct Reasons {
-    /// The disk is low.
+    /// Free space is below the threshold.
     low: Option<Arc<str>>,
     /// A snapshot from the leader does not fit.
     held: Option<Arc<str>>,
@@ -44,9 +45,9 @@ impl DiskStatus {
         reasons.low.as_ref().or(reasons.held.as_ref()).cloned()
     }
 
-    /// Why this member refuses to propose `command`, if it does. During an alarm it still publishes itself, so that it can serve reads.
-    /// While the log has space it also accepts deletes and compactions, which free space, and lease renewals, without which keys would
-    /// be lost.
+    /// Returns the reason why this member refuses to propose `command`, if it does. During an alarm, it still
+    /// publishes its name and URLs, so that it can serve reads. While the log has space, it also accepts
+    /// deletes and compactions, which free space, and lease renewals, without which keys would be lost.
     pub fn refuses(&self, command: &Command) -> Option<Arc<str>> {
         let is_taken = match command {
             Command::Publish { .. } => true,
@@ -89,7 +90,7 @@ impl DiskStatus {
         self.takes_deletes.store(take, Ordering::Relaxed);
     }
 
-    /// Records that a write of the log has found the disk full, and waits.
+    /// Records that a log write has found the disk full and is waiting for space.
     pub(crate) fn note_disk_full(&self) {
         self.write_waits.store(true, Ordering::SeqCst);
         self.allow_deletes(false);
@@ -100,7 +101,8 @@ impl DiskStatus {
         self.write_waits.load(Ordering::SeqCst)
     }
 
-    /// Whether the log or a snapshot waits for free space. The image is not written meanwhile.
+    /// Returns whether the log or a snapshot is waiting for free space. No checkpoint is written during that
+    /// time.
     pub(crate) fn is_awaited(&self) -> bool {
         self.write_waits() || self.reasons.lock().held.is_some()
     }
@@ -118,7 +120,8 @@ impl DiskStatus {
         let over_quota = || self.is_over_quota.load(Ordering::Relaxed).then(|| OVER_QUOTA.into());
         let (raise, text) = match (self.alarm().or_else(over_quota), alarms.get(me, kind)) {
             (Some(text), None) => (true, text.to_string()),
-            // The replicated alarm has the other cause. It is cleared first, and then raised again.
+            // The cause has changed between a full disk and the quota. Clear the alarm, so that the next call
+            // raises it with the new cause.
             (Some(text), Some(told)) if is_of_quota(&text) != is_of_quota(told) => (false, String::new()),
             (None, Some(told)) if !is_by_client(told) => (false, String::new()),
             _ => return None,
@@ -182,12 +185,12 @@ mod tests {
         assert!(alarms.is_empty());
         assert_eq!(room.pending_alarm(me, &alarms), None);
 
-        // Too large a keyspace is told too, and v2 clients are served.
+        // An exceeded quota is replicated too, but v2 clients are still served.
         room.set_over_quota(true);
         let alarms = apply(room.pending_alarm(me, &alarms).unwrap());
         assert!(alarms.is_over_quota() && !room.is_low());
         assert_eq!(room.refuses(&Command::Sync { now_ns: 1 }), None);
-        // The disk is full as well, and the others must know.
+        // A full disk takes precedence over the quota in the replicated alarm.
         room.reasons.lock().low = Some("full".into());
         let alarms = apply(room.pending_alarm(me, &alarms).unwrap());
         let alarms = apply(room.pending_alarm(me, &alarms).unwrap());

@@ -1,4 +1,4 @@
-//! Event queues between the apply thread, which fills them, and the watches, which read them.
+//! The event queues of v2 watches. The apply thread fills them, and each watch reads its own.
 //!
 //! Watchers of the same key share an event, so its memory counts once for all of them ([`UnreadEvents`]). At the memory
 //! limit the oldest event is dropped from every queue, which ends the watches that have not read it. Memory therefore
@@ -14,9 +14,9 @@ use crate::keyspace::v2::{Event, EventSink};
 use crate::shared::limits::{WATCHER_BACKLOG, WATCHER_BACKLOG_BYTES};
 use crate::wire::v2;
 
-/// The memory that an event takes beside its content.
+/// The memory overhead of an event, excluding its content.
 const EVENT_BYTES: usize = 256;
-/// Events that all watchers have read are removed once the number of events has grown by this.
+/// The minimum growth in the number of tracked events before those that all watchers have read are swept.
 const SPARE: usize = 1024;
 
 /// An event in the queues of all watchers that have not read it.
@@ -35,7 +35,8 @@ pub(crate) struct UnreadEvents {
 
 #[derive(Debug, Default)]
 struct UnreadByIndex {
-    /// Each with its size, which cannot be read from an event that all watchers have already dropped.
+    /// The events with their sizes. A size is stored separately because it is still needed after all watchers
+    /// have dropped the event.
     slots: BTreeMap<u64, (Weak<QueuedEvent>, usize)>,
     /// The size of all events in `slots`.
     bytes: usize,
@@ -43,12 +44,13 @@ struct UnreadByIndex {
 }
 
 impl UnreadEvents {
-    /// None yet, and never more than `limit` bytes of them, unless it is one.
+    /// Creates an empty set that holds at most `limit` bytes, or a single event of any size.
     pub(crate) fn new(limit: usize) -> UnreadEvents {
         UnreadEvents { limit, inner: Mutex::default() }
     }
 
-    /// Holds an event for one more watcher.
+    /// Returns the shared entry of an event for one more watcher. Evicts the oldest events if the limit is
+    /// exceeded.
     pub(crate) fn hold(&self, event: &Arc<Event>) -> Arc<QueuedEvent> {
         let mut inner = self.inner.lock();
         if let Some(slot) = inner.slots.get(&event.index()).and_then(|(slot, _)| slot.upgrade()) {
@@ -81,7 +83,7 @@ impl UnreadByIndex {
         slot.upgrade()
     }
 
-    /// Removes those that every watcher has read.
+    /// Removes the events that every watcher has read.
     fn sweep(&mut self) {
         self.slots.retain(|_, (slot, _)| slot.strong_count() > 0);
         self.bytes = self.slots.values().map(|(_, bytes)| bytes).sum();
@@ -90,12 +92,12 @@ impl UnreadByIndex {
 }
 
 impl QueuedEvent {
-    /// The event, unless it has been taken away.
+    /// Returns the event, unless it has been evicted.
     pub(crate) fn event(&self) -> Option<Arc<Event>> {
         self.event.lock().clone()
     }
 
-    /// Its size towards the limits.
+    /// Returns the size that counts towards the memory limits.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -122,25 +124,26 @@ struct QueuedEvents {
     reader: Option<Waker>,
 }
 
-/// What is next for a watcher.
+/// The result of polling a watcher's queue.
 #[derive(Debug)]
 pub(crate) enum NextEvent {
-    /// This event, until [`EventQueue::pop`].
+    /// The next event, which stays queued until [`EventQueue::pop`] is called.
     Event(Arc<Event>),
-    /// Nothing: it is too far behind.
+    /// The watcher has fallen too far behind and lost events.
     TooSlow,
-    /// Nothing: there are no more.
+    /// The queue is closed and has no more events.
     End,
 }
 
 impl EventQueue {
-    /// Whether there is nothing to read, not even its end.
+    /// Returns whether the queue has no events and has neither overflowed nor been closed.
     pub(crate) fn is_empty(&self) -> bool {
         let queue = self.queue.lock();
         queue.slots.is_empty() && !queue.is_over && !queue.has_ended
     }
 
-    /// Adds an event; `false` if the watcher is too far behind, which ends it: what it has not read is let go.
+    /// Adds an event. Returns `false` if the watcher is too far behind, in which case its unread events are
+    /// dropped and the watch ends.
     pub(crate) fn push(&self, unread: &UnreadEvents, event: &Arc<Event>) -> bool {
         let slot = unread.hold(event);
         let mut queue = self.queue.lock();
@@ -178,7 +181,7 @@ impl EventQueue {
         Poll::Ready(next)
     }
 
-    /// The event that was next has been taken.
+    /// Removes the event at the front of the queue.
     pub(crate) fn pop(&self) {
         let mut queue = self.queue.lock();
         if let Some(slot) = queue.slots.pop_front() {
@@ -202,7 +205,7 @@ pub struct EventSender {
 }
 
 impl EventSender {
-    /// Puts events into `queue`.
+    /// Creates a sender for `queue`.
     pub(crate) fn new(queue: &Arc<EventQueue>, unread: &Arc<UnreadEvents>) -> EventSender {
         EventSender { queue: Arc::clone(queue), unread: Arc::clone(unread) }
     }
@@ -244,7 +247,7 @@ pub(crate) mod tests {
     fn next(queue: &EventQueue) -> NextEvent {
         match queue.poll_front(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(next) => next,
-            Poll::Pending => panic!("nothing is there"),
+            Poll::Pending => panic!("no event is ready"),
         }
     }
 
@@ -271,7 +274,7 @@ pub(crate) mod tests {
         assert!(!queue.push(&unread, &third(4)));
         let queue = EventQueue::default();
         for index in 0..1000 {
-            assert!(queue.push(&unread, &third(index)), "what is taken makes room");
+            assert!(queue.push(&unread, &third(index)), "popping an event frees capacity");
             queue.pop();
         }
     }
@@ -307,7 +310,7 @@ pub(crate) mod tests {
             assert!(watcher.push(&unread, event));
         }
         let held = events.iter().filter(|event| Arc::strong_count(event) > 1).count();
-        assert_eq!(held, 2, "of each there is one watcher");
+        assert_eq!(held, 2, "only two events fit into the limit");
         assert!(watchers[..18].iter().all(|watcher| matches!(next(watcher), NextEvent::TooSlow)));
         assert!(watchers[18..].iter().all(|watcher| matches!(next(watcher), NextEvent::Event(_))));
     }

@@ -1,4 +1,5 @@
-//! The client port's handle to the member: it proposes commands, makes reads linearizable, and reads keys.
+//! The handle through which API handlers use this member: it proposes commands to the Raft thread, makes
+//! reads linearizable, and reads keys.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, TrySendError};
@@ -21,10 +22,10 @@ use crate::wire::command::{Command, CommandWithId, RequestId};
 use crate::wire::v2::{ApiError, TOO_MANY_REQUESTS};
 use crate::wire::v2_request::Get;
 
-/// The refusal of writes to the v3 keyspace while there is the alarm `CORRUPT`. The words are etcd's.
+/// etcd's error message for v3 writes while the `CORRUPT` alarm is raised.
 pub const CORRUPT: &str = "etcdserver: corrupt cluster";
-const ANOTHER_ANSWER: &str = "etcdserver: the answer is another request's";
-/// The most unused capacity that an encoded command keeps.
+const ANOTHER_ANSWER: &str = "etcdserver: the response belongs to another request";
+/// The maximum unused capacity in the buffer of an encoded command.
 const SPARE_BYTES: usize = 1 << 10;
 
 /// The member as the API sees it; cheap to clone.
@@ -33,19 +34,19 @@ pub struct MemberHandle {
     shared: Arc<SharedState>,
     inputs: SyncSender<Input>,
     next: Arc<AtomicU64>,
-    /// The newest group of reads. The raft thread owns it, so its reads end with that thread.
+    /// The newest group of reads. The Raft thread owns the group, so its reads fail if that thread stops.
     reads: Arc<Mutex<Weak<ReadGroup>>>,
     timeout: Duration,
     election: Duration,
 }
 
-/// How long a request may take: five seconds and two elections, as in etcd.
+/// Returns the request timeout: five seconds plus two election timeouts, as in etcd.
 pub fn request_timeout(election: Duration) -> Duration {
     Duration::from_secs(5) + 2 * election
 }
 
 impl MemberHandle {
-    /// A handle. `start` is drawn at random at every start, so that request ids never repeat.
+    /// Creates a handle. `start` must be chosen at random on every start, so that request IDs never repeat.
     pub fn new(
         shared: Arc<SharedState>,
         inputs: SyncSender<Input>,
@@ -67,7 +68,7 @@ impl MemberHandle {
         &self.shared
     }
 
-    /// How long a request may take.
+    /// Returns the request timeout.
     pub fn timeout(&self) -> Duration {
         self.timeout
     }
@@ -81,7 +82,7 @@ impl MemberHandle {
     /// writes, if any.
     ///
     /// # Errors
-    /// The tree's refusal, or one of [`MemberHandle::replicate`].
+    /// Fails if the tree rejects the operation, or if [`MemberHandle::replicate`] fails.
     pub async fn propose(
         &self,
         command: Command,
@@ -97,7 +98,8 @@ impl MemberHandle {
     /// Replicates a request of the v3 API on behalf of `user`: empty for an anonymous client, `None` for the store itself.
     ///
     /// # Errors
-    /// [`CORRUPT`], for clients; and those of [`MemberHandle::replicate`]. The keyspace's refusal is inside.
+    /// Fails with [`CORRUPT`] for a client's write during that alarm, or if [`MemberHandle::replicate`]
+    /// fails. A rejection by the keyspace is returned in the inner `Result`.
     pub async fn propose_v3(
         &self,
         op: V3Op,
@@ -120,7 +122,8 @@ impl MemberHandle {
     /// Replicates a change of the list of members. Raft's configuration follows it.
     ///
     /// # Errors
-    /// Those of [`MemberHandle::replicate`]; the refusal of the change is inside.
+    /// Fails if [`MemberHandle::replicate`] fails. A rejection of the change is returned in the inner
+    /// `Result`.
     pub async fn change_members(
         &self,
         change: MemberChange,
@@ -136,14 +139,14 @@ impl MemberHandle {
     /// command.
     ///
     /// # Errors
-    /// Code 300 if consensus did not answer in time; the command may still be carried out later then.
+    /// Returns code 300 if the command was not applied in time. It may still be applied later.
     fn replicate(
         &self,
         command: Command,
         ttl_ns: Option<i64>,
         memory: ProposalMemory,
     ) -> impl Future<Output = Result<CommandAnswer, ApiError>> + use<'_> {
-        // Outside the future, so that the future does not hold the command.
+        // Submit the command outside the future, so that the future does not keep it in memory.
         let pending = self.begin(command, ttl_ns, memory);
         async move {
             let answer = match pending {
@@ -193,7 +196,7 @@ impl MemberHandle {
         let id = RequestId { member: self.shared.member_id, number };
         let renewal = Renewal::of(&command);
         let mut data = CommandWithId { id, command }.encode();
-        // Only its length is counted.
+        // Memory accounting uses only the length, so release excess capacity.
         if data.capacity() - data.len() > SPARE_BYTES {
             data.shrink_to_fit();
         }
@@ -211,7 +214,7 @@ impl MemberHandle {
     /// Returns once a read of this member's state shows everything acknowledged before the call.
     ///
     /// # Errors
-    /// Code 300 if no quorum answered within `limit` or the request timeout.
+    /// Code 300 if no quorum responded within `limit` or the request timeout.
     pub async fn linearize(&self, limit: Option<Duration>) -> Result<(), ApiError> {
         let begun = now();
         let metrics = &self.shared.metrics;
@@ -235,7 +238,7 @@ impl MemberHandle {
         }
         let (group, ticket) = ReadGroup::begin();
         let begun = Arc::downgrade(&group);
-        // Under the lock, so that no read joins a group that the raft thread's queue then refuses.
+        // Send under the lock, so that no read joins a group that the Raft thread's queue then rejects.
         self.input(Input::Read(group))?;
         *newest = begun;
         Ok(ticket)
@@ -268,10 +271,10 @@ impl MemberHandle {
         })
     }
 
-    /// The tree's index, and a node as it is now. Holds the lock only for as long as it takes to find it.
+    /// Returns the tree's index and an immutable copy of a node. The lock is held only for the lookup.
     ///
     /// # Errors
-    /// The tree's.
+    /// Fails if the key does not exist or one of its ancestors is a file.
     pub fn read_node(&self, get: &Get) -> Result<(u64, FrozenNode), TreeError> {
         let machine = self.shared.machine.read();
         Ok((machine.tree.index(), machine.tree.get(&get.path, get.recursive)?))
@@ -284,9 +287,10 @@ struct PendingCommand<'a> {
     number: u64,
     receiver: oneshot::Receiver<ProposalResult>,
     begun: Instant,
-    /// The thread that answered has already removed the waiter.
+    /// Whether a response has arrived, in which case its sender has already removed the waiter.
     is_answered: bool,
-    /// Kept until the answer, so that a follower does not forward writes faster than the cluster applies them.
+    /// The memory reservation. It is held until the response, so that a follower does not forward writes
+    /// faster than the cluster applies them.
     _memory: ProposalMemory,
 }
 
@@ -351,7 +355,7 @@ mod tests {
         let put = || v3::request::V3Op::Put(etcd_proto::etcdserverpb::PutRequest::default());
         assert_eq!(refusal(put(), Some("")).as_deref(), Some(CORRUPT));
         assert_eq!(refusal(v3::request::V3Op::RenewLease(1), Some("")), None);
-        assert_eq!(refusal(put(), None), None, "the store itself goes on");
+        assert_eq!(refusal(put(), None), None, "internal writes are still accepted");
     }
 
     #[test]
@@ -370,6 +374,6 @@ mod tests {
         group.serve();
         assert!(early.iter().all(|ticket| *ticket.borrow()) && !*late.borrow());
         drop(queue);
-        assert!(late.has_changed().is_err(), "it ends with the raft thread");
+        assert!(late.has_changed().is_err(), "the read fails when the raft thread stops");
     }
 }

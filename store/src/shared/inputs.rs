@@ -1,4 +1,4 @@
-//! The messages to the raft thread: from the client port, the other members and the other threads.
+//! The messages that the Raft thread receives from API handlers, other members and other threads.
 
 use std::sync::Arc;
 
@@ -10,12 +10,12 @@ use crate::consensus::replica::Proposal;
 use crate::state_machine::Machine;
 use crate::storage::segments::DiskArchive;
 
-/// Inputs that may wait for the raft thread.
+/// The capacity of the Raft thread's input queue.
 pub const INPUT_QUEUE: usize = 16 * 1024;
 /// A message to the raft thread.
 pub enum Input {
     Propose(Proposal),
-    /// Serve these when reads of the applied state are linearizable.
+    /// A group of linearizable reads, to be released once the applied state is recent enough.
     Read(Arc<ReadGroup>),
     /// A message from another member.
     Peer(Box<Delivery>),
@@ -23,24 +23,25 @@ pub enum Input {
     Snapshot(Box<Arrived>),
     /// A member cannot be reached.
     Unreachable(u64),
-    /// How sending a snapshot ended.
+    /// The result of sending a snapshot.
     SnapshotSent {
-        /// The member it was for.
+        /// The receiving member.
         to: u64,
         /// Whether the whole snapshot arrived.
         sent: bool,
     },
-    /// The image on disk stands at this index: the log before it can go.
+    /// A checkpoint sync has made the state durable up to this index, so earlier log entries can be
+    /// discarded.
     Durable(u64),
-    /// As [`Input::Durable`], and the disk is low.
+    /// Like [`Input::Durable`], but sent when disk space is low.
     Shrink(u64),
     /// Check the applied index and the snapshot slot again.
     Wake,
-    /// Hand leadership to another member, one of these if they are given.
+    /// Transfer leadership to another member, chosen from the given candidates if there are any.
     HandOver(Option<Vec<u64>>),
-    /// Another member says that this one has been removed from the cluster.
+    /// Another member reports that this one has been removed from the cluster.
     Removed {
-        /// The id of the member that says so.
+        /// The ID of the reporting member.
         by: u64,
     },
     Stop,
@@ -49,11 +50,11 @@ pub enum Input {
 /// A message from another member, and the memory that it has reserved.
 pub struct Delivery {
     pub message: Message,
-    /// Given back when dropped.
+    /// The memory reservation, which is released on drop.
     pub room: Option<OwnedSemaphorePermit>,
 }
 
-/// A snapshot that has arrived, whole and sound.
+/// A snapshot that has been completely received and verified.
 pub struct Arrived {
     /// The message for raft.
     pub message: Message,
@@ -64,7 +65,7 @@ pub struct Arrived {
 #[derive(Debug)]
 pub struct ReceivedState {
     pub machine: Machine,
-    /// The records of its v3 keyspace, durable, in a directory that goes with this unless the state is taken over; `None` if
-    /// there are none, or they are in memory.
+    /// The durable records of the v3 keyspace, or `None` if there are none or they are in memory. Dropping
+    /// the archive deletes its directory, unless the state has been installed.
     pub archive: Option<Arc<DiskArchive>>,
 }

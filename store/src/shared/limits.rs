@@ -7,48 +7,55 @@ use std::time::Duration;
 
 use crate::keyspace::v3::chunks::ChunkSize;
 
-/// The most connections that are being refused with a message at one time. Further ones are closed without a message.
+/// The maximum number of connections that are being rejected with an error message at once. Further ones are
+/// closed without a message.
 pub(crate) const MAX_TURNED_AWAY: usize = 32;
 
 /// Time for the TLS handshake, from the first packet.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for the request line and headers, from their first byte.
 pub(crate) const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time without a request. It is longer than clients' own idle timeouts (90 seconds in Go), so that no request races with the close.
+/// The timeout of an idle connection. It is longer than the clients' own idle timeouts (90 seconds in Go), so
+/// that no request races with the close.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Bytes of request line and headers: the longest key, each byte escaped, is 12 KiB, and a value may stand in the
-/// query too.
+/// The maximum size of the request line and headers. The longest key takes 12 KiB with every byte escaped,
+/// and the query may also contain a value.
 pub(crate) const HEAD_BYTES: usize = 128 << 10;
-/// The largest form, as in etcd.
+/// The maximum size of a form-encoded request body, as in etcd.
 pub(crate) const MAX_FORM_BYTES: usize = 10 << 20;
-/// The largest JSON body of the v2 API (users, roles, members), and the most values in it: short strings take eight times their size
-/// when parsed.
+/// The maximum size of a JSON body in the v2 API (users, roles and members).
 pub(crate) const MAX_JSON_BYTES: usize = 1 << 20;
+/// The maximum number of values in a v2 JSON body. Short strings take eight times their size when parsed.
 pub(crate) const MAX_JSON_VALUES: usize = 10_000;
 /// The size up to which a form or response is not counted against the memory limits.
 pub(crate) const UNCOUNTED_BYTES: usize = 16 << 10;
-/// Memory for requests over [`UNCOUNTED_BYTES`]: three quarters for them as they arrive, and a quarter for their parts once they are
-/// parsed. These are apart because a request holds the first while it waits for the second.
+/// The memory budget for requests larger than [`UNCOUNTED_BYTES`]: three quarters for the raw bodies, and one
+/// quarter for their decoded form. The two pools are separate because a request holds the first while it
+/// waits for the second.
 pub(crate) const REQUEST_MEMORY: usize = 256 << 20;
-/// Memory for unsent responses and events: the largest one, and the total. There are two size classes, so that a list of a thousand keys does not wait for a client
-/// that fetches everything.
+/// The memory budget for unsent responses and events, as the largest response and the total for each of two
+/// size classes. The classes keep a list of a thousand keys from waiting for a client that fetches
+/// everything.
 pub(crate) const RESPONSE_MEMORY: [(usize, usize); 2] = [(1 << 20, 64 << 20), (48 << 20, 192 << 20)];
-/// The least time that the response to a completed write waits for that memory, before the memory for requests counts it.
+/// The minimum time that the response to a completed write waits for [`RESPONSE_MEMORY`], before it is
+/// charged to [`REQUEST_MEMORY`] instead.
 pub(crate) const LEAST_WAIT: Duration = Duration::from_millis(500);
 /// A response to GET up to this size is encoded by the task that serves the client, in less than a millisecond.
 pub(crate) const INLINE_GET_BYTES: usize = 64 << 10;
-/// How many larger responses are encoded at one time, for each size class: its largest size, and the number.
+/// The concurrency limits for encoding larger GET responses, as the maximum size and the limit for each size
+/// class.
 pub(crate) const LARGE_GETS: [(usize, usize); 2] = [(RESPONSE_MEMORY[0].0, 2), (usize::MAX, 1)];
 /// The size of the pieces in which a large response is sent.
 pub(crate) const PIECE_BYTES: usize = 64 << 10;
-/// A larger list is read and sent in chunks.
+/// The size above which a range response is read and sent in chunks.
 pub(crate) const WHOLE_LIST_BYTES: usize = 512 << 10;
-/// One chunk of a list. It is small compared to the memory limit of one address, so that a client can read many lists at once.
-/// It has few keys, because writes wait while they are selected.
+/// The size of one chunk of a range response. It is small compared to the memory limit per client address, so
+/// that a client can read many ranges at once. It has few keys, because writes are blocked while they are
+/// selected.
 pub(crate) const RANGE_CHUNK: ChunkSize = ChunkSize { keys: 1024, bytes: 256 << 10 };
 
-/// Streams on one HTTP/2 connection. A v3 client uses one connection for everything, with a stream for each call and each group of
+/// The stream limit of one HTTP/2 connection. A v3 client uses one connection for everything, with a stream for each call and each group of
 /// watches. The limit on requests bounds the streams of all connections together.
 pub(crate) const MAX_STREAMS: u32 = 4096;
 /// HTTP/2's flow-control windows: for a stream, and for a connection.
@@ -56,27 +63,32 @@ pub(crate) const MAX_STREAMS: u32 = 4096;
 /// h2 closes a connection whose unread small frames, counted as 256 bytes each, take more than half of its window. A client may fill a
 /// stream's window with lease renewals, each in a frame of 8 bytes or more. The assertion below checks that these fit.
 pub(crate) const WINDOW_BYTES: (u32, u32) = (64 << 10, 4 << 20);
-/// While half of the memory for windows is free, a connection gets both so many times as large. A request of 1 MB then takes four round
-/// trips instead of sixteen.
+/// The factor by which a connection's two windows are enlarged while half of the memory for windows is free.
+/// A request of 1 MB then takes four round trips instead of sixteen.
 pub(crate) const WIDEST: u32 = 4;
-/// The window of a connection when the windows of the others add up to an eighth of the host's memory.
+/// The reduced window that a connection gets once the windows of all other connections total an eighth of the
+/// host's memory.
 pub(crate) const NARROW_WINDOW_BYTES: u32 = 128 << 10;
 const _: () = assert!(WINDOW_BYTES.0 / 8 * (256 - 8) <= WINDOW_BYTES.1 / 2);
-/// Streams that an HTTP/2 client may open and reset before we have handled them; more ends the connection. All calls of a sound client
-/// time out while the member pauses.
+/// The number of streams that an HTTP/2 client may open and reset before the server has handled them. More
+/// closes the connection. The limit is this high because all calls of a well-behaved client can time out
+/// while the member is paused.
 pub(crate) const MAX_PENDING_RESETS: usize = MAX_STREAMS as usize;
 
-/// Events that may wait for one watcher; a watch that lags further behind is ended, as in etcd.
+/// The maximum number of events queued for one v2 watcher. A watch that lags further behind is closed, as in
+/// etcd.
 pub(crate) const WATCHER_BACKLOG: usize = 100;
-/// The bytes of those events. A single event may be larger.
+/// The maximum total size of the events queued for one v2 watcher. A single event may be larger.
 pub(crate) const WATCHER_BACKLOG_BYTES: usize = 4 << 20;
 
 /// Memory for v3 watches, with their keys: enough for about 200,000.
 pub(crate) const MAX_V3_WATCH_BYTES: usize = 128 << 20;
-/// Bytes of changes that wait for the watch thread. Beyond that, watches read from the history.
+/// The maximum size of the changes queued for the watch thread. Beyond that, watches read from the history.
 pub(crate) const MAX_UNTOLD_BYTES: usize = 32 << 20;
-/// Bytes of notices that wait for one watch stream, and for all streams. Beyond that, watches read from the history.
+/// The maximum size of the notifications queued for one v3 watch stream. Beyond that, its watches read from
+/// the history.
 pub(crate) const STREAM_NOTICE_BYTES: usize = 4 << 20;
+/// The maximum size of the notifications queued for all v3 watch streams together.
 pub(crate) const MAX_NOTICE_BYTES: usize = 256 << 20;
 /// By how much a gRPC message may exceed the largest request, as in etcd.
 pub(crate) const GRPC_OVERHEAD_BYTES: usize = 512 << 10;
@@ -84,12 +96,14 @@ pub(crate) const GRPC_OVERHEAD_BYTES: usize = 512 << 10;
 /// Bytes of all events that some watcher has not read; each event counts once. A single event may be larger.
 pub(crate) const MAX_UNREAD_BYTES: usize = 256 << 20;
 
-/// Memory for writes that wait for consensus, including those whose client has gone: an eighth for small ones, which count 4 KiB or more
-/// each, an eighth for lease renewals, and the rest for large ones.
+/// The memory budget for writes that wait for consensus, including those whose client has disconnected. An
+/// eighth is for small writes, which are charged at least 4 KiB each, an eighth for lease renewals, and the
+/// rest for large writes.
 pub(crate) const WRITE_MEMORY: usize = 256 << 20;
 /// The memory of a queued lease renewal.
 pub(crate) const RENEWAL_BYTES: usize = 512;
-/// Lease renewals whose client waits for consensus. With the small writes, they must fit into the raft thread's queue.
+/// The maximum number of lease renewals whose clients wait for consensus. Together with the small writes,
+/// they must fit into the Raft thread's queue.
 pub(crate) const MAX_RENEWALS: usize = 4096;
 
 /// TCP keepalive: idle time before the first probe, interval, and number of unanswered probes.
@@ -97,17 +111,20 @@ pub(crate) const KEEPALIVE: (Duration, Duration, u32) = (Duration::from_secs(15)
 /// Time in which a proxy's client or member must acknowledge sent data (`TCP_USER_TIMEOUT`).
 pub(crate) const ACK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The same for a member's clients. The kernel counts a closed window too, and must not end the connection before we do.
+/// Returns the `TCP_USER_TIMEOUT` for a member's clients. It exceeds the stall timeout because the kernel
+/// also applies it to a zero window, and must not close the connection before the store does.
 pub(crate) fn ack_time(stall_timeout: Duration) -> Duration {
     stall_timeout + Duration::from_secs(10)
 }
 
-/// Time for a form of which `bytes` have arrived: a grace period, and then at least 64 KiB a second.
+/// Returns the time allowed for a request body of which `bytes` have arrived: a grace period, and then at
+/// least 64 KiB per second.
 pub(crate) const fn form_time(bytes: usize) -> Duration {
     allowance(Duration::from_secs(10), 64 << 10, bytes)
 }
 
-/// Time for a client to read a response of `bytes`: the stall timeout, and then at least 256 KiB a second.
+/// Returns the time allowed for a client to read a response of `bytes`: the stall timeout, and then at least
+/// 256 KiB per second.
 pub(crate) const fn answer_time(stall_timeout: Duration, bytes: usize) -> Duration {
     allowance(stall_timeout, 256 << 10, bytes)
 }

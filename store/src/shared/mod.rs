@@ -1,8 +1,9 @@
 //! The state that the threads of a member share with its client and peer ports.
 //!
 //! Request handlers propose commands and read keys through the [`handle`], within the [`limits`]. [`disk_space`] measures the free space.
-//! [`disk_status`] is the disk alarm. [`event_queue`] has the events for v2 watches, and [`watch_inbox`] those for v3 watches.
-//! [`stats`] and [`watch_totals`] are counters. [`inputs`] are the messages to the raft thread; a [`read_group`] is one of them.
+//! [`disk_status`] holds the disk alarm. [`event_queue`] queues the events for v2 watches, and
+//! [`watch_inbox`] those for v3 watches. [`stats`] and [`watch_totals`] hold counters. [`inputs`] defines the
+//! messages to the Raft thread, and [`read_group`] batches linearizable reads into one such message.
 
 pub mod disk_space;
 pub mod disk_status;
@@ -56,11 +57,12 @@ pub struct MemberView {
     pub leaving: Vec<u64>,
     /// The changes that raft's configuration still needs.
     pub steps: Vec<RoleChange>,
-    /// Set once this member knows that it was removed: to the id of the member that told it, or to its own.
+    /// Set once this member knows that it was removed. It holds the ID of the member that reported the
+    /// removal, which may be this member.
     pub removed_by: Option<u64>,
 }
 
-/// What an empty v3 keyspace takes on disk: the block of its directory.
+/// The disk usage of an empty v3 keyspace: one block for its directory.
 const EMPTY_BYTES: u64 = 4096;
 
 /// State that the threads and the API share.
@@ -70,7 +72,7 @@ pub struct SharedState {
     /// The cluster id in hex, for response headers.
     pub cluster_header: HeaderValue,
     pub name: String,
-    /// When it started.
+    /// The time at which this member started.
     pub started: SystemTime,
     /// The replicated state. Written by the apply thread only.
     pub machine: RwLock<Machine>,
@@ -82,15 +84,16 @@ pub struct SharedState {
     pub waiters: Mutex<HashMap<u64, oneshot::Sender<ProposalResult>>>,
     /// A snapshot that the apply thread took for the raft thread.
     pub snapshot: Mutex<Option<Snapshot>>,
-    /// The states of the leader's snapshots that the apply thread is to install.
+    /// The states from the leader's snapshots, waiting for the apply thread to install them.
     pub arrived: Mutex<Vec<ReceivedState>>,
     /// The membership, for threads that must not wait for the lock of `machine`.
     pub members: watch::Sender<MemberView>,
     /// Index of the last applied entry.
     pub applied: AtomicU64,
-    /// Whether the raft thread holds reads until more is applied, and wants to be woken then.
+    /// Whether the Raft thread has reads that wait for more entries to be applied, and must be woken when
+    /// they are.
     pub reads_wait: AtomicBool,
-    /// What the cluster version says: see [`SharedState::api`].
+    /// See [`SharedState::api`].
     api: AtomicU8,
     /// See [`SharedState::requires_users`] and [`SharedState::requires_v2_users`].
     requires_users: AtomicBool,
@@ -105,23 +108,23 @@ pub struct SharedState {
     is_stalled: AtomicBool,
     /// See [`SharedState::note_unwritten`].
     unwritten: AtomicU64,
-    /// When the next lease ends; `i64::MAX` for never: see [`SharedState::next_lease_end`].
+    /// The earliest lease expiry, or `i64::MAX` for none. See [`SharedState::next_lease_end`].
     next_lease_end: AtomicI64,
-    /// The last checkpoint of the leases; 0 for none.
+    /// The time of the last lease checkpoint, or 0 for none.
     lease_checkpoint: AtomicI64,
     /// When the next key expires, in nanoseconds of Unix time; `i64::MAX` for never: see [`SharedState::next_expiry`].
     next_expiry: AtomicI64,
-    /// The leader, and since when it leads.
+    /// The current leader, and the time at which it took over.
     pub leadership: watch::Sender<(Leadership, Instant)>,
     /// The certificates that this member refuses.
     pub revoked: Arc<RevocationList>,
     /// The disk alarm.
     pub disk: Arc<DiskStatus>,
-    /// How far the raft log is on disk.
+    /// The progress of writing the Raft log to disk.
     pub log: Arc<AppendProgress>,
     /// How far the leader's clock is ahead of this member's, in nanoseconds.
     pub leader_ahead_ns: AtomicI64,
-    /// Why the image of the state cannot be written, if it cannot.
+    /// The error that currently prevents the checkpoint from being written, if any.
     pub image_fault: Mutex<Option<String>>,
     /// The v3 keyspace on disk.
     pub archive: Mutex<Option<Arc<DiskArchive>>>,
@@ -132,7 +135,7 @@ pub struct SharedState {
 }
 
 impl SharedState {
-    /// The shared state of a member that starts with `machine` and knows of no leader yet.
+    /// Creates the shared state of a member that starts with `machine` and knows of no leader yet.
     pub fn new(identity: MemberIdentity, name: String, machine: Machine) -> SharedState {
         let watches = Arc::new(WatchInbox::new(machine.keyspace.revision()));
         let shared = SharedState {
@@ -214,8 +217,8 @@ impl SharedState {
         self.applied.store(machine.applied.index, Ordering::SeqCst);
     }
 
-    /// The size of the v3 keyspace on disk, and the part in use, including unwritten changes. Never 0, because clients and dashboards
-    /// divide by it.
+    /// Returns the size of the v3 keyspace on disk and the part in use, including unwritten changes. The size
+    /// is never 0, because clients and dashboards divide by it.
     pub fn keyspace_usage(&self) -> ArchiveSize {
         let unwritten = self.unwritten.load(Ordering::Relaxed);
         let ArchiveSize { size, in_use } =
@@ -225,14 +228,16 @@ impl SharedState {
         ArchiveSize { size, in_use: size - free }
     }
 
-    /// Notes how many bytes of the v3 keyspace are not on disk yet.
+    /// Records how many bytes of the v3 keyspace are not on disk yet.
     pub fn note_unwritten(&self, bytes: usize) {
         self.unwritten.store(bytes as u64, Ordering::Relaxed);
     }
 
-    /// Waits until the last compaction is written. Before that, what it has removed counts as used on disk.
+    /// Waits until the last compaction has been written to disk. Until then, the compacted revisions count as
+    /// space in use.
     ///
-    /// A slow disk is waited for. One that cannot be written is not, because it may need the space that a defragmentation frees.
+    /// This waits for a slow disk, but returns early if the disk cannot be written, because it may need the
+    /// space that a defragmentation frees.
     pub async fn until_compacted(&self) {
         const POLL: Duration = Duration::from_millis(50);
         let compacted = self.machine.read().keyspace.compacted();
@@ -261,17 +266,17 @@ impl SharedState {
         now_ns().saturating_add(self.leader_ahead_ns.load(Ordering::Relaxed))
     }
 
-    /// When the next lease ends by the leader's steady clock, if there is any.
+    /// Returns the earliest lease expiry on the leader's monotonic clock, if there are leases.
     pub fn next_lease_end(&self) -> Option<i64> {
         Some(self.next_lease_end.load(Ordering::Acquire)).filter(|at| *at < i64::MAX)
     }
 
-    /// The last checkpoint of the leases, by the clock of the leader that made it.
+    /// Returns the time of the last lease checkpoint, on the clock of the leader that proposed it.
     pub fn lease_checkpoint(&self) -> Option<i64> {
         Some(self.lease_checkpoint.load(Ordering::Acquire)).filter(|at| *at != 0)
     }
 
-    /// Which API all members can serve.
+    /// Returns the APIs that all members can serve.
     pub fn api(&self) -> ClusterApi {
         let is = |api: &ClusterApi| *api as u8 == self.api.load(Ordering::Acquire);
         [ClusterApi::V2, ClusterApi::V3].into_iter().find(is).unwrap_or_default()
@@ -303,16 +308,17 @@ impl SharedState {
         self.is_stalled.load(Ordering::Acquire)
     }
 
-    /// Publishes whether this member is stalled. A change wakes those who watch [`SharedState::leadership`], and is logged.
+    /// Publishes whether this member is stalled. A change is logged, and wakes the subscribers of
+    /// [`SharedState::leadership`].
     pub fn note_stalled(&self, is_stalled: bool) {
         if self.is_stalled.swap(is_stalled, Ordering::AcqRel) == is_stalled {
             return;
         }
         self.leadership.send_modify(|_| ());
         if is_stalled {
-            tracing::warn!("this member waits for its disk: sending clients to the other members");
+            tracing::warn!("the disk is stalled: sending clients to the other members");
         } else {
-            tracing::info!("the disk answers again: serving clients");
+            tracing::info!("the disk is responding again: serving clients");
         }
     }
 
@@ -326,13 +332,14 @@ impl SharedState {
         UsersRequired { v2: self.requires_v2_users(), v3: self.requires_users() }
     }
 
-    /// When the next key expires, in nanoseconds of Unix time, if any does.
+    /// Returns the earliest expiry of a v2 key, in nanoseconds of Unix time.
     pub fn next_expiry(&self) -> Option<i64> {
         Some(self.next_expiry.load(Ordering::Acquire)).filter(|at| *at < i64::MAX)
     }
 }
 
-/// The result of a proposal: the answer of the state, or raft's refusal.
+/// The result of a proposal: the state machine's response, or a rejection because too many proposals are
+/// pending.
 pub type ProposalResult = Result<CommandAnswer, TooManyWait>;
 
 #[cfg(test)]

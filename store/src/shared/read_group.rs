@@ -1,7 +1,7 @@
-//! Linearizable reads that share one question to the leader.
+//! Batches linearizable reads, so that they share one `ReadIndex` request to the leader.
 //!
-//! Only the first read of a group wakes the raft thread. Others join until that thread asks the leader, so the answer covers every write
-//! that was acknowledged before any of them came.
+//! Only the first read of a group wakes the Raft thread. Other reads may join until that thread sends the
+//! request, so the response covers every write that was acknowledged before any of the reads arrived.
 
 use std::sync::Arc;
 
@@ -10,31 +10,31 @@ use tokio::sync::watch;
 
 use crate::consensus::replica::ReadWaiter;
 
-/// Becomes `true` when the applied state can be read. It is closed if the member stops.
+/// A channel whose value becomes `true` when the applied state may be read. It is closed if the member stops.
 pub type ReadTicket = watch::Receiver<bool>;
 
-/// Reads that wait together.
+/// A batch of reads that wait for the same `ReadIndex` response.
 #[derive(Debug)]
 pub struct ReadGroup {
-    /// Whether more may join.
+    /// Whether more reads may join.
     is_open: Mutex<bool>,
     served: watch::Sender<bool>,
 }
 
 impl ReadGroup {
-    /// A group with its first read.
+    /// Creates a group, and returns it with the channel for its first read.
     pub fn begin() -> (Arc<ReadGroup>, ReadTicket) {
         let (served, ticket) = watch::channel(false);
         (Arc::new(ReadGroup { is_open: Mutex::new(true), served }), ticket)
     }
 
-    /// Adds a read, unless it is too late for this group.
+    /// Adds a read. Returns `None` if the group is already closed.
     pub fn join(&self) -> Option<ReadTicket> {
         let is_open = self.is_open.lock();
         is_open.then(|| self.served.subscribe())
     }
 
-    /// Lets all its reads go on.
+    /// Releases all reads of the group.
     pub fn serve(&self) {
         self.served.send_replace(true);
     }
@@ -42,7 +42,7 @@ impl ReadGroup {
 
 impl ReadWaiter for Arc<ReadGroup> {
     fn is_gone(&self) -> bool {
-        // The raft thread drops such a group, so no read may join it afterwards.
+        // The Raft thread drops a group that has no readers left, so no read may join it afterwards.
         let mut is_open = self.is_open.lock();
         let is_gone = self.served.is_closed();
         *is_open &= !is_gone;

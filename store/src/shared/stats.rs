@@ -1,4 +1,5 @@
-//! Counters of operations and of messages to the other members, and their JSON.
+//! Counts v2 operations and the traffic to other members, and renders the JSON of `/v2/stats/store` and
+//! `/v2/stats/leader`.
 
 use std::collections::VecDeque;
 use std::fmt::Write as _;
@@ -24,7 +25,7 @@ pub enum OperationKind {
 }
 
 impl OperationKind {
-    /// The kind of a change that was made.
+    /// Returns the kind of write that caused an event, or `None` for reads and expirations.
     pub fn of(action: Action) -> Option<OperationKind> {
         Some(match action {
             Action::Set => OperationKind::Sets,
@@ -51,7 +52,7 @@ impl From<&TreeOp> for OperationKind {
     }
 }
 
-/// Kinds in the order and with the names of the body.
+/// The operation kinds, with their names and order in `/v2/stats/store`.
 const KINDS: [(OperationKind, &str); 7] = [
     (OperationKind::Gets, "gets"),
     (OperationKind::Sets, "sets"),
@@ -62,7 +63,8 @@ const KINDS: [(OperationKind, &str); 7] = [
     (OperationKind::CompareAndDelete, "compareAndDelete"),
 ];
 
-/// Operations: reads and refusals of this member, and all changes.
+/// Counters of v2 operations. Reads and failures are counted for this member only, and successful changes for
+/// the whole cluster.
 #[derive(Debug, Default)]
 pub struct StoreStats {
     counts: [[AtomicU64; 2]; KINDS.len()],
@@ -85,7 +87,7 @@ impl StoreStats {
         }
     }
 
-    /// As [`StoreStats::counts`], by etcd's names of the actions, where recursive reads count separately.
+    /// Like [`StoreStats::counts`], but uses etcd's action names and counts recursive reads separately.
     pub fn by_action(&self) -> Vec<(&'static str, [u64; 2])> {
         let recursive = self.recursive.each_ref().map(|count| count.load(Ordering::Relaxed));
         let mut all = vec![("getRecursive", recursive)];
@@ -135,7 +137,7 @@ pub struct PeerStats {
     not_taken: AtomicU64,
 }
 
-/// A connection to a peer, for as long as it lasts.
+/// A guard that marks a peer as connected until it is dropped.
 pub struct Linked<'a>(&'a PeerStats);
 
 impl Drop for Linked<'_> {
@@ -151,20 +153,21 @@ struct PeerCounts {
     appends_answered: u64,
     appends_received: u64,
     failed: u64,
-    /// When the append was sent that waits longest for its answer.
+    /// The time at which the oldest unacknowledged append was sent.
     waiting: Option<Instant>,
     latency: Latency,
     sending: RecentAppends,
     receiving: RecentAppends,
 }
 
-/// The last appends in one direction, from which rates are computed as in etcd: the time, and the total bytes until then.
+/// The most recent appends in one direction, each with its time and the cumulative byte count. Rates are
+/// computed from them as in etcd.
 #[derive(Debug, Default, Clone)]
 struct RecentAppends(VecDeque<(Instant, u64)>);
 
 impl RecentAppends {
     const APPENDS: usize = 200;
-    /// Without an append for this long there is no rate.
+    /// The rate is reported as zero after this long without an append.
     const SILENCE: Duration = Duration::from_secs(1);
 
     fn add(&mut self, now: Instant, bytes: u64) {
@@ -187,14 +190,14 @@ impl RecentAppends {
     }
 }
 
-/// What passes a link in a second, in one direction.
+/// The traffic per second to or from a peer.
 #[derive(Debug, Default, Clone, Copy, PartialEq)]
 pub struct Rate {
     pub appends: f64,
     pub bytes: f64,
 }
 
-/// Milliseconds between an append and its answer.
+/// Statistics of the time between an append and its response, in milliseconds.
 #[derive(Debug, Default, Clone)]
 struct Latency {
     current: f64,
@@ -206,7 +209,7 @@ struct Latency {
 }
 
 impl PeerStats {
-    /// Marks the peer as linked, until the result is dropped.
+    /// Marks the peer as connected until the returned guard is dropped.
     pub fn linked(&self) -> Linked<'_> {
         self.is_linked.store(true, Ordering::Relaxed);
         Linked(self)
@@ -221,37 +224,37 @@ impl PeerStats {
         self.sent_bytes.load(Ordering::Relaxed)
     }
 
-    /// Bytes have come from it.
+    /// Counts bytes received from the peer.
     pub fn count_received(&self, bytes: usize) {
         self.received_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    /// Bytes received from it.
+    /// Returns the number of bytes received from the peer.
     pub fn received_bytes(&self) -> u64 {
         self.received_bytes.load(Ordering::Relaxed)
     }
 
-    /// A message has come from it, and is not passed on.
+    /// Counts a message from the peer that was discarded.
     pub fn count_refused(&self) {
         self.not_taken.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Messages from it that were not passed on.
+    /// Returns the number of messages from the peer that were discarded.
     pub fn refusals(&self) -> u64 {
         self.not_taken.load(Ordering::Relaxed)
     }
 
-    /// Messages that could not be sent.
+    /// Returns the number of messages that could not be sent to the peer.
     pub fn failures(&self) -> u64 {
         self.inner.lock().failed
     }
 
-    /// Whether there is a connection to it.
+    /// Returns whether there is a connection to the peer.
     pub fn is_linked(&self) -> bool {
         self.is_linked.load(Ordering::Relaxed)
     }
 
-    /// Connections to it that have ended.
+    /// Returns the number of connections to the peer that have closed.
     pub fn lost_links(&self) -> u64 {
         self.lost_links.load(Ordering::Relaxed)
     }
@@ -265,7 +268,7 @@ impl PeerStats {
         counts.sending.add(now, bytes);
     }
 
-    /// An append has been answered.
+    /// Counts the peer's response to an append, and records the latency.
     pub fn count_append_answered(&self) {
         let mut counts = self.inner.lock();
         counts.appends_answered += 1;
@@ -290,13 +293,13 @@ impl PeerStats {
         self.inner.lock().receiving.rate(now())
     }
 
-    /// How many appends were sent, and how many have come.
+    /// Returns the numbers of appends sent and received.
     pub fn appends(&self) -> (u64, u64) {
         let counts = self.inner.lock();
         (counts.appends_sent, counts.appends_received)
     }
 
-    /// A message could not be sent.
+    /// Counts a message that could not be sent.
     pub fn count_dropped(&self) {
         let mut counts = self.inner.lock();
         counts.failed += 1;
@@ -327,7 +330,7 @@ impl Latency {
     }
 }
 
-/// The body of `/v2/stats/leader`: this member leads.
+/// Renders the body of `/v2/stats/leader`. This member must be the leader.
 pub fn leader_body(me: u64, followers: &[(u64, Arc<PeerStats>)]) -> String {
     let mut out = format!("{{\"leader\":\"{me:x}\",\"followers\":{{");
     for (at, (id, stats)) in followers.iter().enumerate() {

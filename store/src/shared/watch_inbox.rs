@@ -1,10 +1,11 @@
 //! The queues of the watch thread: its inbox, and the outbox of each v3 watch stream.
 //!
-//! The apply thread puts changes into the [`WatchInbox`], and clients' streams put in what they ask for. The
-//! watch thread (`threads::watching`) answers with notices in the [`StreamOutbox`] of each stream. The task that serves the
-//! stream takes them from its [`WatchStream`], encodes and sends them.
+//! The apply thread puts changes into the [`WatchInbox`], and client streams put in their requests. The watch
+//! thread (`threads::watching`) responds with notifications in the [`StreamOutbox`] of each stream. The task
+//! that serves a stream takes them from its [`WatchStream`], encodes them and sends them.
 //!
-//! Both queues are bounded. Where one is full, its watches read what they have missed from the keyspace's history.
+//! Both queues are bounded. When one is full, the affected watches read the missed changes from the
+//! keyspace's history.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -38,7 +39,7 @@ pub(crate) enum InboxItem {
 #[derive(Debug)]
 pub(crate) enum StreamRequest {
     Open(Arc<StreamOutbox>),
-    /// With the keyspace's revision at that moment.
+    /// Creates a watch. The number is the keyspace's revision at the time of the request.
     Create(WatchCreateRequest, i64),
     Cancel(i64),
     Progress,
@@ -78,7 +79,7 @@ impl WatchInbox {
         WatchInbox { inner: Mutex::new(inner), ..WatchInbox::default() }
     }
 
-    /// Tells watches that ask for it that nothing has happened, this often from its start on.
+    /// Sets the interval of periodic progress notifications, which the watch thread reads when it starts.
     pub(crate) fn remind_every(&self, period: Duration) {
         self.inner.lock().remind = Some(period);
     }
@@ -88,7 +89,8 @@ impl WatchInbox {
         self.inner.lock().remind
     }
 
-    /// The changes of a request, all of them. Called under the lock on the state, and [`WatchInbox::wake`] after it.
+    /// Queues all changes of one request. Call this while holding the lock on the state, and call
+    /// [`WatchInbox::wake`] after releasing it.
     pub(crate) fn put_changes(&self, changes: &[V3Change]) {
         let Some(last) = changes.last() else { return };
         let mut inner = self.inner.lock();
@@ -114,7 +116,7 @@ impl WatchInbox {
         }
     }
 
-    /// Another state has taken the place of the one before. Called under the lock on the state.
+    /// Records that a snapshot has replaced the state. Call this while holding the lock on the state.
     pub(crate) fn note_replaced(&self, revision: i64) {
         {
             let mut inner = self.inner.lock();
@@ -137,7 +139,7 @@ impl WatchInbox {
         self.inner.lock().is_watched
     }
 
-    /// Ends the watch thread.
+    /// Stops the watch thread.
     pub(crate) fn stop(&self) {
         self.inner.lock().is_stopped = true;
         self.filled.notify_all();
@@ -148,7 +150,8 @@ impl WatchInbox {
         self.wake();
     }
 
-    /// Waits for items, at most until `by`; `None` if there will be no more.
+    /// Takes all queued items, waiting until `deadline` if there are none. Returns `None` once the inbox is
+    /// stopped. If there are no items and no streams, changes are no longer queued.
     pub(crate) fn take(&self, by: Instant, are_none_left: bool) -> Option<VecDeque<InboxItem>> {
         let mut inner = self.inner.lock();
         if inner.items.is_empty() && are_none_left {
@@ -168,7 +171,7 @@ impl WatchInbox {
 }
 
 impl InboxState {
-    /// Tells that changes up to the current revision are missing.
+    /// Queues a marker that the changes up to the current revision were skipped.
     fn skip(&mut self) {
         if let Some(InboxItem::Skip(until)) = self.items.back_mut() {
             *until = self.revision;
@@ -182,7 +185,7 @@ fn bytes(change: &V3Change) -> usize {
     change.kv().key.len() + change.kv().value.len() + CHANGE_BYTES
 }
 
-/// A client's stream of watches, from its side. The watches end with it.
+/// The API handler's end of a watch stream. Dropping it cancels the stream's watches.
 #[derive(Debug)]
 pub(crate) struct WatchStream {
     number: u64,
@@ -191,10 +194,10 @@ pub(crate) struct WatchStream {
 }
 
 impl WatchStream {
-    /// Stands for the connection of the store's own streams.
+    /// The connection ID of the store's internal streams.
     pub(crate) const OWN: u64 = u64::MAX;
 
-    /// A stream without watches, on the connection with this id.
+    /// Opens a stream without watches on the given connection.
     pub(crate) fn open(inbox: &Arc<WatchInbox>, connection: u64) -> WatchStream {
         let outbox =
             Arc::new(StreamOutbox { connection, queue: Mutex::default(), totals: Arc::clone(&inbox.totals) });
@@ -215,7 +218,7 @@ impl WatchStream {
         WatchStream { number, inbox: Arc::clone(inbox), outbox }
     }
 
-    /// Asks for a watch.
+    /// Requests the creation of a watch.
     pub(crate) fn create(&self, request: WatchCreateRequest) {
         {
             let mut inner = self.inbox.inner.lock();
@@ -225,17 +228,17 @@ impl WatchStream {
         self.inbox.wake();
     }
 
-    /// Asks to end a watch.
+    /// Requests the cancellation of a watch.
     pub(crate) fn cancel(&self, id: i64) {
         self.inbox.ask(self.number, StreamRequest::Cancel(id));
     }
 
-    /// Requests a progress notice.
+    /// Requests a progress notification.
     pub(crate) fn progress(&self) {
         self.inbox.ask(self.number, StreamRequest::Progress);
     }
 
-    /// Polls for the next notice.
+    /// Polls for the next notification.
     pub(crate) fn poll_next(&self, cx: &mut Context<'_>) -> Poll<Notice> {
         let (notice, has_room) = {
             let mut queue = self.outbox.queue.lock();
@@ -262,12 +265,12 @@ impl Drop for WatchStream {
     }
 }
 
-/// The notices that wait for one client.
+/// The notifications queued for one stream.
 #[derive(Debug)]
 pub(crate) struct StreamOutbox {
     connection: u64,
     queue: Mutex<NoticeQueue>,
-    /// Counts the notices of all clients.
+    /// Counts the notifications of all clients.
     totals: Arc<Totals>,
 }
 
@@ -275,14 +278,15 @@ pub(crate) struct StreamOutbox {
 struct NoticeQueue {
     notices: VecDeque<(Notice, usize)>,
     bytes: usize,
-    /// A notice was refused because the queue was full.
+    /// Whether a notification was rejected because the queue was full.
     is_full: bool,
     reader: Option<Waker>,
 }
 
 impl NoticeQueue {
-    /// Drops the last events of a watch that its client has canceled, so that they do not delay its other watches. Those before a progress
-    /// notice stay, because it says that they have been sent.
+    /// Drops the trailing events of a canceled watch, so that they do not delay the client's other watches.
+    /// Events before a progress notification are kept, because that notification promises that they have been
+    /// sent.
     fn drop_events(&mut self, id: i64, totals: &Totals) {
         let is_barrier = |(notice, _): &(Notice, usize)| match notice.content {
             NoticeContent::Events { .. } => false,
@@ -300,7 +304,8 @@ impl NoticeQueue {
         }
     }
 
-    /// The memory that a notice adds. Events that it shares with the previous notice are not counted again.
+    /// Returns the memory that a notification adds. Events that it shares with the previous notification are
+    /// not counted again.
     fn weight(&self, notice: &Notice) -> usize {
         let NoticeContent::Events { events, form } = &notice.content else { return CHANGE_BYTES };
         let is_shared = self.notices.back().is_some_and(|(last, _)| match &last.content {

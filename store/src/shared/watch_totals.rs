@@ -1,21 +1,21 @@
-//! Counts of the v3 watches, for metrics.
+//! Counters of the v3 watches and their queues, for metrics and for the memory limit on queued notifications.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 /// The counts of all clients together.
 #[derive(Debug, Default)]
 pub struct Totals {
-    /// Clients' streams.
+    /// The number of open watch streams.
     pub streams: AtomicUsize,
-    /// Watches, as the watch thread has counted them last.
+    /// The number of watches, as last counted by the watch thread.
     pub watches: AtomicUsize,
-    /// How many of `watches` are not current.
+    /// The number of watches that are not synced.
     pub late: AtomicUsize,
     /// Bytes in the queues of clients.
     pub bytes: AtomicUsize,
-    /// Events that are in there.
+    /// The number of events currently in client queues.
     pub waiting: AtomicUsize,
-    /// Events that were ever put in there.
+    /// The total number of events ever added to client queues.
     pub events: AtomicU64,
 }
 

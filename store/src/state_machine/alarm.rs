@@ -1,4 +1,4 @@
-//! Alarms: what is wrong with a member, known to all of them.
+//! Alarms, which report a member's problem (no space or corrupt state) to the whole cluster.
 //!
 //! Alarms are replicated state, as in etcd: commands raise and clear them, so every member reports the same
 //! alarms, also for a member that is down. The kinds are etcd's.
@@ -10,20 +10,21 @@ use serde::{Deserialize, Serialize};
 
 use crate::wire::command::AlarmKind;
 
-/// The longest text of an alarm, in bytes; longer ones are cut.
+/// The maximum length of an alarm's text, in bytes. Longer texts are truncated.
 pub const MAX_TEXT_BYTES: usize = 400;
 
-/// The text of the alarm of a member whose v3 keyspace is larger than it may be. Unlike that of a full disk it concerns the
-/// clients of the v3 API alone, whichever member they ask. Members know it by this text, which must stay as it is.
+/// The text of the alarm for a v3 keyspace that exceeds its quota. Unlike a full disk, this affects only v3
+/// clients, but on every member. Members recognize the alarm by this text, so it must not change.
 pub const OVER_QUOTA: &str =
     "the v3 keyspace is larger than --quota-backend-bytes: compact it, then run `etcdctl defrag --cluster`";
 
-/// The text of an alarm that a client has raised. It stays until a client ends it. One of the kind [`AlarmKind::NoSpace`] has the
-/// effect of [`OVER_QUOTA`]. Members know it by this text too.
+/// The text of an alarm raised by a client, which stays until a client disarms it. With
+/// [`AlarmKind::NoSpace`], it has the same effect as [`OVER_QUOTA`]. Members recognize the alarm by this
+/// text, so it must not change.
 pub const BY_CLIENT: &str = "a client has raised it, and `etcdctl alarm disarm` ends it";
 
-/// The same for an alarm that a client has raised without naming a member. It is stored under the member that took the request, because
-/// earlier releases know only alarms of members.
+/// Like [`BY_CLIENT`], for an alarm that does not name a member. It is stored under the member that received
+/// the request, because earlier releases support only alarms that belong to a member.
 pub const OF_NO_MEMBER: &str = "a client has raised it for no member, and `etcdctl alarm disarm` ends it";
 
 /// The raised alarms, with their texts: at most one of each kind for each member.
@@ -36,7 +37,7 @@ impl Alarms {
         self.0.is_empty()
     }
 
-    /// Member, kind and text of each, in order.
+    /// Iterates over the member, kind and text of each alarm, in order.
     pub fn iter(&self) -> impl Iterator<Item = (u64, AlarmKind, &str)> {
         self.0.iter().map(|(&(member, kind), text)| (member, kind, text.as_str()))
     }
@@ -51,7 +52,7 @@ impl Alarms {
         self.0.keys().any(|(_, raised)| *raised == kind)
     }
 
-    /// Whether the v3 keyspace of any member is larger than it may be, or a client says so.
+    /// Returns whether any member's v3 keyspace exceeds its quota, or a client has raised `NOSPACE`.
     pub fn is_over_quota(&self) -> bool {
         self.iter().any(|(_, kind, text)| kind == AlarmKind::NoSpace && is_of_quota(text))
     }
@@ -62,7 +63,7 @@ impl Alarms {
     }
 
     /// Raises an alarm. If it is raised already, it keeps its text. A text longer than [`MAX_TEXT_BYTES`] is
-    /// cut.
+    /// truncated.
     pub(super) fn raise(&mut self, member: u64, kind: AlarmKind, mut text: String) {
         let fits = (0..=MAX_TEXT_BYTES).rev().find(|&at| text.is_char_boundary(at));
         text.truncate(fits.unwrap_or(0));
@@ -84,12 +85,13 @@ impl Alarms {
     }
 }
 
-/// Whether a client has raised the alarm with this text. The member that has it does not end it by itself.
+/// Returns whether the alarm with this text was raised by a client. Members do not clear such an alarm
+/// automatically.
 pub fn is_by_client(text: &str) -> bool {
     [BY_CLIENT, OF_NO_MEMBER].contains(&text)
 }
 
-/// Whether an alarm for want of space, with this text, concerns the v3 keyspace alone.
+/// Returns whether a `NOSPACE` alarm with this text affects only the v3 keyspace.
 pub fn is_of_quota(text: &str) -> bool {
     text == OVER_QUOTA || is_by_client(text)
 }

@@ -44,7 +44,7 @@ pub enum Comparison {
     Differs(Mismatch),
 }
 
-/// One member's side of the consistency check.
+/// One member's local state for the consistency check.
 #[derive(Debug, Clone, Default)]
 pub struct ConsistencyChecks {
     marks: VecDeque<StateMark>,
@@ -93,13 +93,13 @@ impl ConsistencyChecks {
         }
     }
 
-    /// The check that the leader should propose when one is due; `None` if nothing has changed since the last
-    /// mark that was compared.
+    /// Returns the check that the leader should propose when one is due, or `None` if nothing has changed
+    /// since the last mark that was compared.
     pub fn next(&self) -> Option<Command> {
         (self.changed || self.worth_comparing).then(|| Command::Check(self.marks.back().copied()))
     }
 
-    /// The alarm command that member `me` should propose if `alarms` does not match its findings: raise the alarm if its state differs,
+    /// Returns the command that member `me` should propose if `alarms` does not match its findings: raise the alarm if its state differs,
     /// clear it if the states were found equal. A mismatch is forgotten only at a restart, so the alarm stays until an operator
     /// restarts the member.
     pub fn pending_alarm(&self, me: u64, alarms: &Alarms) -> Option<Command> {

@@ -1,4 +1,4 @@
-//! Membership changes, as entries of the log.
+//! Applies membership changes (add, remove, update and promote) from the Raft log to the state machine.
 //!
 //! The list of members is the desired state, and raft's configuration follows it: the leader compares the two
 //! ([`Machine::member_steps`]) and proposes the missing steps. So the next leader finishes an interrupted change without the client's
@@ -31,10 +31,10 @@ pub enum MemberRefusal {
     /// The member was already removed.
     #[error("etcdserver: member not found")]
     Removed,
-    /// The member to be promoted votes already.
+    /// The member to be promoted is already a voter.
     #[error("etcdserver: can only promote a learner member")]
     NotLearner,
-    /// The limit `--max-learners` is reached. Only the member that takes the request checks this.
+    /// The limit `--max-learners` is reached. Only the member that receives the request checks this.
     #[error("etcdserver: too many learner members in cluster")]
     TooManyLearners,
     /// The learner has never started.
@@ -51,7 +51,8 @@ impl Machine {
         self.tree.get(&removed_path(id), false).is_ok()
     }
 
-    /// A member's present and desired role; `None` if it is not in the list.
+    /// Returns a member's status, which combines its current and desired role, or `None` if it is not in the
+    /// list.
     pub fn standing(&self, id: u64) -> Option<Standing> {
         self.membership.member(id)?;
         if self.is_removed(id) {
@@ -67,10 +68,11 @@ impl Machine {
         })
     }
 
-    /// The steps from raft's configuration to the list of members, in an order in which they can be tried.
+    /// Returns the changes that bring the Raft configuration in line with the member list, in the order in
+    /// which to try them.
     pub fn member_steps(&self) -> Vec<RoleChange> {
         let now = &self.membership.voters;
-        // A joint configuration ends by itself.
+        // Raft leaves a joint configuration automatically, so wait for that.
         if now.is_joint() {
             return Vec::new();
         }
@@ -85,7 +87,7 @@ impl Machine {
                 _ => {}
             }
         }
-        // Members that were removed from the list while raft was adding them.
+        // Also remove the members that were dropped from the list while Raft was adding them.
         let known = now.voters.union(&now.learners).copied();
         removals.extend(known.filter(|id| self.membership.member(*id).is_none()).map(RoleChange::Remove));
         // Promotions come before removals.
@@ -93,7 +95,7 @@ impl Machine {
         steps
     }
 
-    /// Makes a member the only one, and removes all others permanently. This bypasses raft, because the others are gone.
+    /// Makes a member the only one, and removes all others permanently. This bypasses raft, because the others are lost.
     ///
     /// # Errors
     /// The member is unknown, or is being removed.
@@ -115,7 +117,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Changes the list. Returns what has changed in the tree.
+    /// Applies a change to the member list. Returns the result and the changes to the tree.
     pub(super) fn change_members(&mut self, change: MemberChange) -> Done {
         match self.try_change(change) {
             Ok(outcomes) => Done::Members { outcomes, result: Ok(()) },

@@ -1,3 +1,4 @@
+//! Tests of membership changes, and of how the Raft configuration follows the member list.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use super::*;
@@ -6,7 +7,7 @@ use crate::state_machine::membership::Membership;
 use crate::state_machine::voters::Voters;
 use crate::wire::command::{Command, CommandWithId, RequestId};
 
-/// A cluster, as its log goes on.
+/// A state machine to which a test applies membership changes.
 struct ChangingCluster {
     machine: Machine,
     ids: Vec<u64>,
@@ -45,7 +46,7 @@ impl ChangingCluster {
         self.apply(Command::Publish { member: id, name: format!("n{id}"), client_urls: Vec::new() });
     }
 
-    /// What the leader does with the steps.
+    /// Applies the pending role changes to the Raft configuration, as the leader would, and returns them.
     fn follow(&mut self) -> Vec<RoleChange> {
         let steps = self.machine.member_steps();
         let mut voters = self.machine.membership.voters.clone();
@@ -94,7 +95,7 @@ fn a_learner_stays_one_until_it_is_promoted() {
     let promote = MemberChange::Promote { id: 7 };
     assert_eq!(cluster.change(promote.clone()), Err(MemberRefusal::NotReady), "it has never started");
     cluster.publish(7);
-    // It goes on as a learner at another address.
+    // Changing its peer URL keeps the member a learner.
     cluster.change(MemberChange::Update { id: 7, peer_urls: url(8) }).unwrap();
     assert_eq!(cluster.machine.standing(7), Some(Standing::Learner));
     cluster.change(promote.clone()).unwrap();
@@ -116,7 +117,7 @@ fn a_removed_member_keeps_its_address_until_raft_has_let_it_go_and_never_comes_b
     assert!(cluster.machine.tree.get(&path, false).is_err());
     assert_eq!(cluster.add(gone, false), Err(MemberRefusal::IdExists));
     assert_eq!(cluster.change(MemberChange::Remove { id: gone }), Err(MemberRefusal::Removed));
-    // Its address is free again, and all of it is in a snapshot.
+    // The peer URL can be reused, and both changes survive a snapshot.
     cluster.change(MemberChange::Add { id: 7, peer_urls: url(2), stays_learner: false }).unwrap();
     let restored = Machine::from_snapshot(&cluster.machine.snapshot()).unwrap();
     assert!(restored.is_removed(gone));
@@ -127,13 +128,21 @@ fn a_removed_member_keeps_its_address_until_raft_has_let_it_go_and_never_comes_b
 fn a_removal_can_be_withdrawn_until_raft_has_followed_it() {
     let mut cluster = ChangingCluster::of(3);
     let id = cluster.ids[1];
-    assert_eq!(cluster.change(MemberChange::Keep { id }), Err(MemberRefusal::NotFound), "it is to stay");
+    assert_eq!(
+        cluster.change(MemberChange::Keep { id }),
+        Err(MemberRefusal::NotFound),
+        "no removal is pending"
+    );
     cluster.change(MemberChange::Remove { id }).unwrap();
     cluster.change(MemberChange::Keep { id }).unwrap();
     assert_eq!((cluster.machine.standing(id), cluster.follow()), (Some(Standing::Voter), vec![]));
     cluster.change(MemberChange::Remove { id }).unwrap();
     cluster.follow();
-    assert_eq!(cluster.change(MemberChange::Keep { id }), Err(MemberRefusal::NotFound), "it is gone");
+    assert_eq!(
+        cluster.change(MemberChange::Keep { id }),
+        Err(MemberRefusal::NotFound),
+        "the removal is complete"
+    );
 }
 
 #[test]
@@ -145,7 +154,7 @@ fn a_member_that_never_joined_goes_at_once() {
     assert_eq!(cluster.machine.member_steps(), []);
 }
 
-/// The leader had proposed to take it in when the removal was not applied yet.
+/// The leader proposed adding the member before the removal was applied.
 #[test]
 fn one_that_joins_raft_after_its_removal_goes_again() {
     let mut cluster = ChangingCluster::of(1);
@@ -178,6 +187,6 @@ fn what_does_not_fit_is_refused() {
     }
     cluster.add(7, false).unwrap();
     cluster.change(MemberChange::Remove { id: first }).unwrap();
-    // The newcomer has no vote yet.
+    // The new member is not a voter yet.
     assert_eq!(cluster.change(MemberChange::Remove { id: second }), Err(MemberRefusal::LastVoter));
 }

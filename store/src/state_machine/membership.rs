@@ -15,7 +15,7 @@ use crate::wire::json;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     pub id: u64,
-    /// Its name; empty until it has started for the first time.
+    /// The member's name, which is empty until its first start.
     pub name: String,
     /// The URLs at which other members reach it, sorted.
     pub peer_urls: Vec<String>,
@@ -24,14 +24,14 @@ pub struct Member {
 }
 
 impl Member {
-    /// A member of a new cluster, from its peer URLs and the cluster's token.
+    /// Creates a member of a new cluster. Its ID is derived from its peer URLs and the cluster token.
     pub fn bootstrap(name: &str, peer_urls: &[String], token: &str) -> Member {
         let mut peer_urls = peer_urls.to_vec();
         peer_urls.sort();
         Member { id: member_id(&peer_urls, token), name: name.to_owned(), peer_urls, client_urls: Vec::new() }
     }
 
-    /// The member as `/v2/members` shows it.
+    /// Appends the member's JSON, in the format of `/v2/members`.
     pub fn write_json(&self, out: &mut String) {
         let _ = write!(out, "{{\"id\":\"{:x}\",\"name\":", self.id);
         json::write_lossy_string(out, &self.name);
@@ -42,7 +42,8 @@ impl Member {
         out.push('}');
     }
 
-    /// The JSON that etcd stores in the tree when a member joins. `stays_learner` says that it is not to vote.
+    /// Returns the JSON that etcd stores in the tree when a member joins. `stays_learner` marks it as a
+    /// non-voting member.
     pub fn raft_attributes(&self, stays_learner: bool) -> String {
         let mut out = "{\"peerURLs\":".to_owned();
         json::write_strings(&mut out, self.peer_urls.iter().map(String::as_str));
@@ -73,7 +74,8 @@ pub enum Standing {
     Leaving,
 }
 
-/// The id of a member that joins a running cluster: as in etcd, its URLs and the time take the place of the cluster's token.
+/// Returns the ID of a member that joins a running cluster. As in etcd, the time replaces the cluster token
+/// in the hash.
 pub fn joining_id(sorted_peer_urls: &[String], unix_s: u64) -> u64 {
     member_id(sorted_peer_urls, &unix_s.to_string())
 }
@@ -92,13 +94,13 @@ fn first_u64(digest: &[u8]) -> u64 {
     digest.iter().take(8).fold(0, |id, &byte| id << 8 | u64::from(byte))
 }
 
-/// The cluster version of a cluster in which a member may be of the first release, which has no v3 API.
+/// The cluster version while a member may still run the first release, which has no v3 API.
 pub const V2_VERSION: &str = "3.2.0";
 
-/// Which API all members can serve, by the cluster version.
+/// The APIs that all members can serve, according to the cluster version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ClusterApi {
-    /// They have not agreed on a version yet.
+    /// The members have not agreed on a version yet.
     #[default]
     Undecided,
     /// Only v2.
@@ -115,12 +117,12 @@ pub struct Membership {
     /// The cluster version that all members have agreed on; empty until then.
     pub version: String,
     members: BTreeMap<u64, Member>,
-    /// The raft configuration: which of them vote.
+    /// The Raft configuration, which determines the voters and learners.
     pub voters: Voters,
 }
 
 impl Membership {
-    /// A new cluster of these members.
+    /// Creates the membership of a new cluster, in which all members vote.
     pub fn bootstrap(members: Vec<Member>) -> Membership {
         let members: BTreeMap<u64, Member> = members.into_iter().map(|member| (member.id, member)).collect();
         let mut sha = Sha1::new();
@@ -131,7 +133,7 @@ impl Membership {
         Membership { cluster_id: first_u64(&sha.finalize()), version: String::new(), members, voters }
     }
 
-    /// Which API all members can serve.
+    /// Returns the APIs that all members can serve.
     pub fn api(&self) -> ClusterApi {
         match self.version.as_str() {
             "" => ClusterApi::Undecided,
@@ -140,7 +142,8 @@ impl Membership {
         }
     }
 
-    /// The cluster as a member that joins it learns of it, before it has any of the state.
+    /// Creates the provisional membership of a joining member, which has not received any replicated state
+    /// yet.
     pub fn seen_by_newcomer(cluster_id: u64, members: Vec<Member>) -> Membership {
         let members = members.into_iter().map(|member| (member.id, member)).collect();
         Membership { cluster_id, version: String::new(), members, voters: Voters::default() }

@@ -1,7 +1,7 @@
 //! The replicated state machine. Every member applies the same committed entries with [`Machine::apply`].
 //!
-//! It holds the v2 and the v3 keyspace, the membership and the alarms, with the raft index up to which they are applied.
-//! [`Machine::digest`] is a hash of all but the v3 keyspace, [`Machine::whole_digest`] of all of it.
+//! The state consists of the v2 and v3 keyspaces, the membership, the alarms and the applied Raft index.
+//! [`Machine::digest`] hashes everything except the v3 keyspace, and [`Machine::whole_digest`] includes it.
 //!
 //! An operation that fails gives the same error on all members: the error is part of the replicated result.
 //! An entry that cannot be decoded is a local fault, and the member must stop.
@@ -43,6 +43,7 @@ pub struct Position {
     pub term: u64,
 }
 
+/// The replicated state of a member.
 #[derive(Debug)]
 pub struct Machine {
     pub tree: Tree,
@@ -55,8 +56,8 @@ pub struct Machine {
     pub alarms: Alarms,
     /// The position of the last applied entry.
     pub applied: Position,
-    /// This member's side of the consistency check. It is not replicated, and is in no snapshot, image or
-    /// digest.
+    /// This member's local state for consistency checks. It is not replicated, and is not part of any
+    /// snapshot, checkpoint or digest.
     pub checks: ConsistencyChecks,
 }
 
@@ -67,18 +68,19 @@ pub struct Applied {
     pub id: RequestId,
     /// The command's name: see [`Command::name`]. `None` for a change of raft's configuration.
     pub name: Option<(&'static str, &'static str)>,
-    /// What the command did, or the rule that it violated.
+    /// The effect of the command, or the rule that it violated.
     pub result: Result<Done, TreeError>,
 }
 
 /// The response for the client that proposed an entry.
 #[derive(Debug)]
 pub enum CommandAnswer {
-    /// For all commands but those below, with the event of the v2 keyspace if there is one.
+    /// The response to a v2 operation, with its event if there is one. Commands without a variant of their
+    /// own use it too.
     V2(Result<Option<Arc<Event>>, TreeError>),
-    /// For a request of the v3 API.
+    /// The response to a v3 request.
     V3(Result<v3::request::V3Answer, v3::V3Refusal>),
-    /// For a membership change.
+    /// The response to a membership change.
     Members(Result<(), MemberRefusal>),
 }
 
@@ -104,7 +106,7 @@ impl Applied {
 /// Why an entry cannot be applied.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ApplyError {
-    /// It cannot be decoded.
+    /// The entry cannot be decoded.
     #[error(transparent)]
     Decode(#[from] DecodeError),
     /// The v3 keyspace on disk cannot be read.
@@ -127,7 +129,7 @@ pub enum Done {
     Checked(Comparison),
     /// A change of the list of members, or of raft's configuration.
     Members {
-        /// What has changed in the tree.
+        /// The changes to the v2 tree.
         outcomes: Vec<OpOutcome>,
         /// Whether the change was accepted.
         result: Result<(), MemberRefusal>,
@@ -157,8 +159,8 @@ impl Done {
 }
 
 impl Machine {
-    /// The initial state of a new cluster. As in etcd, it has one event for each member that has joined;
-    /// there, these are the first entries of the log. Every member starts from the same position.
+    /// Creates the initial state of a new cluster. The tree has one event for each initial member, as in
+    /// etcd, where these are the first entries of the log. Every member starts from the same position.
     pub fn bootstrap(membership: Membership) -> Machine {
         let mut tree = Tree::new();
         for member in membership.members() {
@@ -196,8 +198,9 @@ impl Machine {
         }
     }
 
-    /// [`Machine::digest`] including the v3 keyspace. While that is unused the two are equal, so that members of the first release can
-    /// take part in consistency checks.
+    /// Like [`Machine::digest`], but includes the v3 keyspace. The two are equal while the v3 keyspace is
+    /// unused, so that members running the first release, which has no v3 API, can take part in consistency
+    /// checks.
     pub fn whole_digest(&self) -> Digest {
         let digest = self.digest();
         if self.keyspace.is_untouched() {
@@ -209,10 +212,10 @@ impl Machine {
         hasher.finish()
     }
 
-    /// A hash of the state without the v3 keyspace, equal on all members at the same `applied`. Costs about as much as
-    /// applying an entry, whatever the size of the state.
+    /// Returns a hash of the state without the v3 keyspace. It is equal on all members at the same `applied`
+    /// position, and costs about as much as applying an entry, regardless of the size of the state.
     ///
-    /// The event history enters only with its first and last index, because its events follow from the
+    /// Only the first and last index of the event history are hashed, because the events follow from the
     /// operations.
     pub fn digest(&self) -> Digest {
         let history = self.tree.history();
@@ -251,7 +254,7 @@ impl Machine {
         Ok(Some(Applied { id, name: Some(name), result }))
     }
 
-    /// Replaces the v3 keyspace by one that was stored, with the entries up to `index`.
+    /// Replaces the v3 keyspace with a stored one, to which the entries up to `index` have been applied.
     pub fn set_keyspace(&mut self, keyspace: Keyspace, index: u64) {
         (self.keyspace, self.keyspace_index) = (keyspace, index);
     }

@@ -15,18 +15,18 @@ use crate::wire::command::{Command, CommandWithId};
 
 const DIRECTORY: &str = "/3/revoked";
 
-/// The command that adds a revocation. It is idempotent.
+/// Returns the command that adds a revocation. The command is idempotent.
 pub fn command(revocation: Revocation) -> Command {
     let path = format!("{DIRECTORY}/{revocation}");
     Command::V2(TreeOp::Set { path, dir: false, value: String::new(), expires_ns: None, refresh: false })
 }
 
-/// The revocation that a path of the tree stands for.
+/// Parses the revocation that a tree path represents, if any.
 pub fn at(path: &str) -> Option<Revocation> {
     path.strip_prefix(DIRECTORY)?.strip_prefix('/')?.parse().ok()
 }
 
-/// The revocation that an entry of the raft log adds.
+/// Returns the revocation that a Raft log entry adds, if any.
 pub fn in_entry(data: &[u8]) -> Option<Revocation> {
     if CommandWithId::is_v3(data) {
         return None;
@@ -37,7 +37,7 @@ pub fn in_entry(data: &[u8]) -> Option<Revocation> {
     }
 }
 
-/// All revocations in a tree.
+/// Returns all revocations in a tree.
 pub fn in_tree(tree: &Tree) -> Vec<Revocation> {
     let Ok(found) = tree.get(DIRECTORY, false) else { return Vec::new() };
     found.shown().children().filter_map(|(name, _)| name.parse().ok()).collect()

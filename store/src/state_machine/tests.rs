@@ -1,6 +1,6 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-//! The state machine: etcd's first index, snapshots, digests, and states that are compared.
+//! Tests of the state machine: etcd-compatible initial indexes, snapshots, digests and consistency checks.
 
 use etcd_proto::etcdserverpb::PutRequest;
 
@@ -57,7 +57,8 @@ fn existing_entries_keep_their_meaning() {
         }
         machine
     };
-    // Command::Sync { now_ns: 1_000_000_000 }, and Command::Expire with 2 besides.
+    // These encode `Command::Sync { now_ns: 1_000_000_000 }`, and `Command::Expire` with the same time and a
+    // limit of 2.
     let sync = [1, 7, 9, 3, 0x80, 0xa8, 0xd6, 0xb9, 0x07];
     let expire = [1, 7, 9, 6, 0x80, 0xa8, 0xd6, 0xb9, 0x07, 2];
     for (entry, gone) in [(&sync[..], 5), (&expire[..], 2)] {
@@ -97,7 +98,7 @@ fn a_divergence_is_found_at_the_next_comparison_and_nothing_else_is() {
                 .all(|verdict| *verdict == if n == 0 { Comparison::Unknown } else { Comparison::Equal })
         );
     }
-    // One node of one member, past the log; the mark that was made before is still equal.
+    // Change one member's tree, bypassing the log. The mark from before the change is still equal.
     members[1].tree.apply(&set("/1/other".to_owned(), "x".to_owned())).unwrap();
     apply_all(&mut members, &write("k", "20"));
     assert_eq!(check(&mut members, 0), [Comparison::Equal; 3]);
@@ -106,13 +107,17 @@ fn a_divergence_is_found_at_the_next_comparison_and_nothing_else_is() {
     let Comparison::Differs(mismatch) = found[1] else { panic!("{found:?}") };
     assert!(mismatch.own != mismatch.leader && mismatch.index + 1 == members[0].applied.index);
     let me = members[1].membership.ids()[1];
-    let pending_alarm = members[1].checks.pending_alarm(me, &members[1].alarms).expect("it says so");
+    let pending_alarm =
+        members[1].checks.pending_alarm(me, &members[1].alarms).expect("the diverged member raises an alarm");
     assert!(members[0].checks.pending_alarm(me, &members[0].alarms).is_none());
     apply_all(&mut members, &pending_alarm);
     for machine in &members {
         assert_eq!(machine.alarms.get(me, AlarmKind::Corrupt), Some(mismatch.to_string().as_str()));
     }
-    assert!(members[1].checks.pending_alarm(me, &members[1].alarms).is_none(), "said once");
+    assert!(
+        members[1].checks.pending_alarm(me, &members[1].alarms).is_none(),
+        "the alarm is proposed only once"
+    );
 }
 
 #[test]
@@ -149,7 +154,7 @@ fn apply_all(members: &mut [Machine], command: &Command) {
     }
 }
 
-/// After a restart a member has no marks, whether it starts from its image or from a snapshot.
+/// After a restart a member has no marks, whether it starts from its checkpoint or from a snapshot.
 #[test]
 fn a_restarted_member_compares_from_its_first_check_on() {
     let mut members = three();
@@ -179,7 +184,10 @@ fn an_alarm_stays_until_its_member_was_restarted_and_is_equal_again() {
     check(&mut members, 0);
     apply_all(&mut members, &write("k", "v"));
     check(&mut members, 0);
-    let pending_alarm = members[1].checks.pending_alarm(me, &members[1].alarms).expect("equal in a new run");
+    let pending_alarm = members[1]
+        .checks
+        .pending_alarm(me, &members[1].alarms)
+        .expect("the states are equal after the restart");
     apply_all(&mut members, &pending_alarm);
     assert!(members.iter().all(|machine| machine.alarms.is_empty()));
     let stranger = Command::Alarm { member: 99, kind: AlarmKind::NoSpace, raise: true, text: String::new() };
@@ -233,7 +241,7 @@ fn the_digest_covers_every_part_of_the_state() {
     assert_eq!(seen.len(), 9);
 }
 
-/// Members of different versions compare the digest, and images contain it, so it must not change.
+/// Members of different versions compare the digest, and checkpoints contain it, so it must not change.
 #[test]
 fn the_digest_is_unchanged() {
     let mut machine = Machine::bootstrap(cluster());

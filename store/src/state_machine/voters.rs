@@ -1,8 +1,8 @@
-//! Raft's configuration, which says who votes, as part of the replicated state.
+//! The Raft configuration (voters and learners), as part of the replicated state.
 //!
-//! A membership change takes effect on a member when it applies the entry. So the configuration is part of
-//! the applied state, of images and of snapshots, and a restarted member continues with the configuration of
-//! its state.
+//! A membership change takes effect on a member when it applies the entry. The configuration is therefore
+//! part of the applied state, of checkpoints and of snapshots, and a restarted member continues with the
+//! configuration in its state.
 
 use std::collections::BTreeSet;
 
@@ -72,10 +72,10 @@ impl Voters {
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("a set of ids has no length that postcard cannot write")
+        postcard::to_stdvec(self).expect("postcard can encode any set of ids")
     }
 
-    /// Decodes a configuration; `None` if the bytes are not one.
+    /// Decodes a configuration. Returns `None` if the bytes are malformed.
     pub fn decode(bytes: &[u8]) -> Option<Voters> {
         postcard::from_bytes(bytes).ok()
     }

@@ -1,8 +1,9 @@
-//! Replicated commands: what an entry of the raft log holds.
+//! The replicated commands that Raft log entries contain, and their encoding.
 //!
-//! An entry's data is one version byte and then an [`CommandWithId`]. In version 1 that is postcard's wire format, in which an
-//! enum is its variant's number: variants are only ever appended. Version 2 is the request's id (member and number in network
-//! order) and then a request of the v3 API, in protobuf as the client has sent it. The bytes of both are kept by a test.
+//! An entry's data is a version byte followed by a [`CommandWithId`]. Version 1 uses postcard, which encodes
+//! an enum as the index of its variant, so variants may only be appended. Version 2 is the request ID (member
+//! and number, big-endian) followed by a v3 request in protobuf, as the client sent it. A golden test pins
+//! both encodings.
 
 use std::fmt;
 
@@ -21,9 +22,9 @@ const PROTOBUF: u8 = 2;
 /// restarts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RequestId {
-    /// The member that took the request.
+    /// The member that received the request.
     pub member: u64,
-    /// Its number on that member; the upper half is a random number drawn at every start.
+    /// The request's number on that member. The upper half is chosen at random on every start.
     pub number: u64,
 }
 
@@ -44,7 +45,7 @@ pub enum Command {
     Publish {
         member: u64,
         name: String,
-        /// Its advertised client URLs.
+        /// The member's advertised client URLs.
         client_urls: Vec<String>,
     },
     /// Sets the cluster version, which all members have agreed on.
@@ -64,7 +65,7 @@ pub enum Command {
         kind: AlarmKind,
         /// Whether the alarm is raised rather than cleared.
         raise: bool,
-        /// For the operator: what exactly is wrong and what to do. Ignored when clearing.
+        /// A description of the problem and its fix, for the operator. It is ignored when clearing.
         text: String,
     },
     /// Removes nodes that have expired by the leader's clock, up to a limit, so that applying the entry does
@@ -72,11 +73,12 @@ pub enum Command {
     Expire {
         /// The leader's clock, in nanoseconds of Unix time.
         now_ns: i64,
-        /// The most nodes to remove. It is part of the entry so that all members remove the same nodes,
-        /// whatever their version.
+        /// The maximum number of nodes to remove. It is part of the entry so that all members remove the same
+        /// nodes, whatever their version.
         most: u32,
     },
-    /// Changes the list of members. Only in a cluster that serves the v3 API: members of the first release stop at it.
+    /// Changes the member list. This is only allowed in a cluster that serves the v3 API, because members
+    /// running the first release stop when they encounter it.
     Members(MemberChange),
     /// A request to the v3 keyspace.
     #[serde(skip)]
@@ -84,8 +86,8 @@ pub enum Command {
 }
 
 impl Command {
-    /// The API that it belongs to, and what etcd calls it, as far as it has the same: a method of the v2 API, or a request of the
-    /// v3 API.
+    /// Returns the command's API and its name, which is etcd's where etcd has an equivalent: an HTTP method
+    /// for v2, or a request type for v3.
     pub fn name(&self) -> (&'static str, &'static str) {
         match self {
             Command::V2(TreeOp::Create { in_order: true, .. }) => ("v2", "POST"),
@@ -104,7 +106,8 @@ impl Command {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum AlarmKind {
-    /// The member's disk is full, and it accepts no writes; or its v3 keyspace is larger than it may be ([`OVER_QUOTA`](crate::state_machine::OVER_QUOTA)).
+    /// Either the member's disk is full and it accepts no writes, or its v3 keyspace exceeds the quota
+    /// ([`OVER_QUOTA`](crate::state_machine::OVER_QUOTA)).
     NoSpace,
     /// The member's state differs from the leader's.
     Corrupt,
@@ -130,27 +133,27 @@ pub struct StateMark {
 /// A change of the list of members.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemberChange {
-    /// A member joins, first as a learner.
+    /// Adds a member, initially as a learner.
     Add {
-        /// Its id, which no member has had before.
+        /// The new member's ID, which must never have been used.
         id: u64,
         /// The URLs at which other members reach it, sorted.
         peer_urls: Vec<String>,
         /// Whether it stays a learner until a client promotes it.
         stays_learner: bool,
     },
-    /// A member leaves for ever.
+    /// Removes a member permanently.
     Remove { id: u64 },
-    /// A member has other peer URLs from now on.
+    /// Replaces a member's peer URLs.
     Update {
         id: u64,
         /// The URLs at which other members reach it, sorted.
         peer_urls: Vec<String>,
     },
-    /// A learner is to vote.
+    /// Promotes a learner to a voter.
     Promote { id: u64 },
-    /// A member that was to leave stays: without it the others would be no majority. Only the leader asks for that, and only
-    /// while raft's configuration is at rest.
+    /// Cancels a pending removal, because the remaining members would have no quorum. Only the leader
+    /// proposes this, and only while no Raft configuration change is in progress.
     Keep { id: u64 },
 }
 
@@ -159,7 +162,7 @@ pub enum MemberChange {
 pub enum DecodeError {
     /// Written by a newer version of the store.
     #[error(
-        "command of version {0}, this program reads up to version {PROTOBUF}; is another member newer? upgrade this one"
+        "command of version {0}, but this binary supports only versions up to {PROTOBUF}; another member may run a newer release: upgrade this member"
     )]
     Version(u8),
     /// The bytes are not a valid command.
@@ -170,9 +173,9 @@ pub enum DecodeError {
 /// The initial buffer for a command, large enough for most, so that it rarely has to grow.
 const USUAL_BYTES: usize = 256;
 
-/// About how many bytes a part of a command takes in the log.
+/// Returns the approximate size of a part of a command in the log.
 pub fn encoded_len(part: &impl Serialize) -> usize {
-    postcard::experimental::serialized_size(part).expect("a command has no length that postcard cannot write")
+    postcard::experimental::serialized_size(part).expect("postcard can encode any command")
 }
 
 impl CommandWithId {
@@ -183,11 +186,11 @@ impl CommandWithId {
             bytes.push(PROTOBUF);
             bytes.extend(self.id.member.to_be_bytes());
             bytes.extend(self.id.number.to_be_bytes());
-            request.encode(&mut bytes).expect("a vector grows");
+            request.encode(&mut bytes).expect("encoding into a Vec cannot fail");
             return bytes;
         }
         bytes.push(POSTCARD);
-        postcard::to_extend(self, bytes).expect("a command has no length that postcard cannot write")
+        postcard::to_extend(self, bytes).expect("postcard can encode any command")
     }
 
     /// Whether the data of an entry is a request to the v3 keyspace.

@@ -1,45 +1,45 @@
-//! The protocol between members.
+//! The wire format of the peer protocol between store members: the handshake and the framing.
 //!
-//! Members cannot be mixed with etcd's, so the framing is our own. Each member dials every other one and sends
-//! on the connections that it dialled; the accepting side only answers the hello. With `https` peer URLs all
-//! of it runs inside mutual TLS.
+//! Weft and etcd members cannot share a cluster, so the framing is Weft's own. Each member dials every other
+//! member and sends on the connections that it dialled. The accepting side only replies to the hello. With
+//! `https` peer URLs, the whole connection uses mutual TLS.
 //!
 //! ```text
 //! dialler:   hello   = "WEFT" version:u8 cluster:u64 from:u64 to:u64 purpose:u8   (30 bytes)
-//! acceptor:  verdict = "WEFT" version:u8 code:u8                                  (6 bytes)
+//! acceptor:  reply   = "WEFT" version:u8 code:u8                                  (6 bytes)
 //! dialler:   frame   = length:u32 kind:u8 body[length - 1]     repeated
 //! acceptor:  frame                                             purposes 2 and 3; for purpose 0 see kind 0
 //!
-//! purpose 0  messages: what raft sends, for as long as both are there
+//! purpose 0  Raft messages, for as long as both members run
 //! purpose 1  the dialler's raft log is still empty; it asks whether it may start and sends no frames
 //! purpose 2  one snapshot
-//! purpose 3  the dialler is to join and asks who belongs to the cluster; the ids in its hello are 0
+//! purpose 3  the dialler is joining and requests the member list; the ids in its hello are 0
 //!
 //! kind 0  keep-alive, empty: sent after a second without another frame. From the acceptor it asks for a new
 //!         connection, because its certificate was replaced; releases before 0.2.0 ignore that
 //! kind 1  a raft message (eraftpb.Message, protobuf), at most 16 MiB; purpose 0
 //! kind 2 to 6  the parts of a snapshot: see crate::wire::transfer; purpose 2
-//! kind 7  the cluster and its members, in JSON; the answer to purpose 3
+//! kind 7  the cluster and its members, in JSON; the response to purpose 3
 //! ```
 //!
 //! Integers are in network order.
 
 use super::transfer;
 
-/// The first bytes of every hello and verdict.
+/// The first bytes of every hello and reply.
 pub const MAGIC: [u8; 4] = *b"WEFT";
 /// The version of the protocol.
 pub const VERSION: u8 = 2;
 /// Length of a hello.
 pub const HELLO_BYTES: usize = 30;
-/// Length of a verdict.
+/// The length of the reply to a hello.
 pub const VERDICT_BYTES: usize = 6;
-/// The largest frame that is accepted. A raft message holds up to 1 MiB of entries, or a single larger entry,
-/// which is a form of at most 10 MiB with its key. The rest is a margin.
+/// The maximum frame size. A Raft message holds up to 1 MiB of entries, or a single larger entry, which is at
+/// most a v2 request body of 10 MiB plus its key. The rest is a margin.
 pub const MAX_FRAME_BYTES: u32 = 16 << 20;
-/// The largest list of members.
+/// The maximum size of an encoded member list.
 const MAX_MEMBERS_BYTES: usize = 1 << 20;
-/// Length of a frame's head: the length field and the kind.
+/// The length of a frame header: the length field and the kind.
 pub const FRAME_HEAD_BYTES: usize = 5;
 
 const _: () = assert!(HELLO_BYTES == MAGIC.len() + 1 + 3 * 8 + 1);
@@ -52,13 +52,13 @@ pub struct Hello {
     pub cluster: u64,
     /// The dialling member.
     pub from: u64,
-    /// The member that it expects at this address.
+    /// The member that the dialler expects at this address.
     pub to: u64,
-    /// What the connection is for.
+    /// The purpose of the connection.
     pub purpose: LinkPurpose,
 }
 
-/// What a connection is for.
+/// The purpose of a peer connection, which determines the frames that follow the handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LinkPurpose {
     Messages,
@@ -66,7 +66,8 @@ pub enum LinkPurpose {
     /// its data.
     MayStart,
     Snapshot,
-    /// The dialling member is new in a running cluster, and asks who belongs to it. It does not know any id yet.
+    /// The dialling member is joining a running cluster and requests the member list. It does not know any
+    /// IDs yet.
     Join,
 }
 
@@ -87,7 +88,7 @@ pub enum HelloReply {
     AlreadyBootstrapped,
     /// The dialler's certificate is not valid for the address that it dials from.
     BadCertificateName,
-    /// The dialler has been removed from the cluster, for ever.
+    /// The dialler has been permanently removed from the cluster.
     Removed,
 }
 
@@ -103,10 +104,10 @@ pub enum PeerError {
     #[error("the other side speaks version {0} of the peer protocol, this one {VERSION}")]
     Version(u8),
     /// The purpose of the hello is unknown.
-    #[error("a hello for purpose {0}, which is unknown")]
+    #[error("unknown connection purpose {0} in the peer handshake")]
     Purpose(u8),
-    /// The code of the verdict is unknown.
-    #[error("verdict {0} is unknown")]
+    /// The code in the reply to a hello is unknown.
+    #[error("unknown reply code {0} in the peer handshake")]
     Verdict(u8),
     /// The frame has no kind.
     #[error("empty frame")]
@@ -195,7 +196,7 @@ impl Hello {
         bytes
     }
 
-    /// Reads it.
+    /// Decodes a hello.
     ///
     /// # Errors
     /// [`PeerError::Magic`], [`PeerError::Version`] or [`PeerError::Purpose`].
@@ -242,7 +243,7 @@ impl HelloReply {
         }
     }
 
-    /// What the verdict means for the dialler, and what the operator can do.
+    /// Returns a message for the dialler's log that explains the reply and what the operator can do.
     pub const fn advice(self) -> &'static str {
         match self {
             HelloReply::Welcome => "accepted",
@@ -260,9 +261,7 @@ impl HelloReply {
                 "this member has already been bootstrapped, but comes with an empty data directory"
             }
             HelloReply::BadCertificateName => {
-                "the other side refuses our certificate: it is not valid for the address that this member dials from \
-                 (SAN missing), or not that of this member; its log says which. Reissue --peer-cert-file with the host of \
-                 this member's peer URL among its hosts"
+                "the other side refuses our certificate: it is not valid for the address that this member dials from (SAN missing), or it does not belong to this member; see the peer's log. Reissue --peer-cert-file with the host of this member's peer URL as a SAN"
             }
             HelloReply::Removed => "this member has been removed from the cluster",
         }
@@ -276,10 +275,10 @@ impl HelloReply {
         bytes
     }
 
-    /// Reads it.
+    /// Decodes the reply to a hello.
     ///
     /// # Errors
-    /// [`PeerError`] if the bytes are not a verdict.
+    /// [`PeerError`] if the bytes are not a valid reply.
     pub fn decode(bytes: &[u8; VERDICT_BYTES]) -> Result<HelloReply, PeerError> {
         check_head(bytes)?;
         let code = bytes[5];
@@ -297,7 +296,7 @@ fn check_head(bytes: &[u8]) -> Result<(), PeerError> {
     Ok(())
 }
 
-/// The head of a frame with a body of `body_bytes`.
+/// Encodes the header of a frame whose body has `body_bytes` bytes.
 ///
 /// # Errors
 /// [`PeerError::TooLarge`].
@@ -312,10 +311,10 @@ pub fn frame_head(kind: PeerFrameKind, body_bytes: usize) -> Result<[u8; FRAME_H
     Ok(head)
 }
 
-/// The kind of a frame and the length of its body.
+/// Parses a frame header into the kind and the length of the body.
 ///
 /// # Errors
-/// [`PeerError`] if the head is invalid.
+/// [`PeerError`] if the header is invalid.
 pub fn parse_frame_head(head: [u8; FRAME_HEAD_BYTES]) -> Result<(PeerFrameKind, usize), PeerError> {
     let [a, b, c, d, code] = head;
     let length = u32::from_be_bytes([a, b, c, d]);

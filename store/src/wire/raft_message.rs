@@ -1,11 +1,11 @@
-//! Raft messages as they come from another member.
+//! Safely decodes the Raft messages of other members, and handles the fields that Weft adds to them.
 //!
-//! The protobuf crate skips an unknown group by recursion, as deep as the sender nests it (RUSTSEC-2024-0437): a frame of
-//! a few kilobytes would exhaust the stack. raft's messages have no groups, so one that has any is refused before the
-//! crate sees it.
+//! The protobuf crate skips unknown groups recursively, without a depth limit (RUSTSEC-2024-0437), so a frame
+//! of a few kilobytes could overflow the stack. Raft messages have no groups, so a message that contains one
+//! is rejected before it reaches the crate.
 //!
-//! A heartbeat also carries the leader's clock, and the answer to one says what the follower can apply, in fields that
-//! `eraftpb.proto` does not have. Members that do not know them ignore them.
+//! A heartbeat also carries the leader's time, and a heartbeat response carries the follower's feature level.
+//! These fields are not in `eraftpb.proto`, and members that do not know them ignore them.
 
 use protobuf::Message as _;
 use raft::eraftpb::Message;
@@ -13,7 +13,7 @@ use raft::eraftpb::Message;
 /// Why bytes cannot be decoded as a raft message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MessageError {
-    /// Not protobuf's wire format, or it contains a group.
+    /// The bytes are not valid protobuf, or contain a group.
     #[error("a raft message is damaged")]
     Form,
     /// A field does not have the type that it has in a raft message.
@@ -24,7 +24,7 @@ pub enum MessageError {
 /// Decodes a message.
 ///
 /// # Errors
-/// [`MessageError`].
+/// Fails if the bytes are malformed or contain a protobuf group.
 pub fn decode(bytes: &[u8]) -> Result<Message, MessageError> {
     check(bytes, MESSAGE).ok_or(MessageError::Form)?;
     Message::parse_from_bytes(bytes).map_err(|error| MessageError::Fields(error.to_string()))
@@ -45,18 +45,19 @@ pub fn clock(message: &Message) -> Option<i64> {
     values.varint.first().map(|wall_ns| wall_ns.cast_signed())
 }
 
-/// The number of the field that says what the sender can apply: a level, which includes those below it.
+/// The number of the field that holds the sender's feature level, which determines the commands that it can
+/// apply. Each level includes the lower ones.
 const LEVEL: u32 = 1001;
 /// The level of a member that applies requests of the v3 API.
 pub const V3: u64 = 1;
-/// And changes of the secret for tokens.
+/// The level of a member that also applies changes of the token secret.
 pub const SECRETS: u64 = 2;
-/// And checkpoints of leases.
+/// The level of a member that also applies lease checkpoints.
 pub const LEASE_CHECKPOINTS: u64 = 3;
 /// The level of this release.
 pub const OWN_LEVEL: u64 = LEASE_CHECKPOINTS;
 
-/// Says in a message what this member can apply.
+/// Adds the sender's feature level to a message.
 pub fn set_level(message: &mut Message, level: u64) {
     message.mut_unknown_fields().add_varint(LEVEL, level);
 }
@@ -71,7 +72,8 @@ pub fn level(message: &Message) -> u64 {
 struct Shape(&'static [(u32, &'static Shape)]);
 
 const FLAT: &Shape = &Shape(&[]);
-/// `entries`, and `snapshot` with its `metadata` and the `conf_state` of that.
+/// The nested messages of a Raft message: `entries`, `snapshot`, `snapshot.metadata` and
+/// `snapshot.metadata.conf_state`.
 const MESSAGE: &Shape = &Shape(&[(7, FLAT), (9, &Shape(&[(2, &Shape(&[(1, FLAT)]))]))]);
 
 /// Checks that the fields are well formed and contain no group. (Protobuf's encoding of a field: a varint of
@@ -92,7 +94,7 @@ fn check(mut rest: &[u8], shape: &Shape) -> Option<()> {
         let (value, after) = rest.split_at_checked(length)?;
         rest = after;
         if let Some((_, inner)) = shape.0.iter().find(|(field, _)| *field == tag >> 3) {
-            // The recursion is as deep as `shape`, whatever the sender nests.
+            // The recursion depth is bounded by `shape`, not by the sender's input.
             if tag & 7 == 2 {
                 check(value, inner)?;
             }

@@ -1,11 +1,11 @@
-//! The transfer of a snapshot: offered by the sender, resumed at the receiver's offset, and sent in chunks
-//! with a checksum each.
+//! The protocol that transfers a snapshot between members. The sender offers the snapshot, the receiver
+//! replies with the offset to resume from, and the data follows in checksummed chunks.
 //!
 //! ```text
 //! sender:    offer   = index:u64 term:u64 total:u64 crc:u32 message[..]     kind 2, once
-//! receiver:  have    = offset:u64                                           kind 4, the answer, and then again and again
+//! receiver:  have    = offset:u64                                           kind 4, in reply, then repeated
 //! sender:    chunk   = offset:u64 crc:u32 data[1..=131072]                  kind 3, repeated
-//! receiver:  done    =                                                      kind 5, in the end
+//! receiver:  done    =                                                      kind 5, at the end
 //!            refused = code:u8                                              kind 6, instead, at any time
 //! ```
 //!
@@ -20,13 +20,13 @@
 //! to resume from. `have` acknowledges the bytes before an offset: the sender sends at most [`WINDOW_BYTES`]
 //! beyond it. It is repeated every second without progress, to show that the receiver is alive.
 
-/// The most data in one chunk.
+/// The maximum amount of data in one chunk.
 pub const CHUNK_BYTES: usize = 128 << 10;
-/// Length of a chunk's head: offset and checksum.
+/// The length of a chunk header: offset and checksum.
 pub const CHUNK_HEAD_BYTES: usize = 12;
-/// The most bytes sent but not acknowledged: enough for 1 Gbit/s at a round trip of 30 ms.
+/// The maximum number of unacknowledged bytes, enough for 1 Gbit/s at a round-trip time of 30 ms.
 pub const WINDOW_BYTES: u64 = 4 << 20;
-/// The largest offer. Its message holds little else than the ids of the members.
+/// The maximum size of an offer. Its message contains little more than the member IDs.
 pub const MAX_OFFER_BYTES: usize = 64 << 10;
 
 /// Identifies a snapshot: two with the same id have the same bytes.
@@ -52,7 +52,7 @@ pub struct Offer {
 /// A piece of a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SnapshotChunk<'a> {
-    /// Where it begins.
+    /// The chunk's byte offset in the snapshot.
     pub offset: u64,
     pub data: &'a [u8],
 }
@@ -62,7 +62,7 @@ pub struct SnapshotChunk<'a> {
 pub enum SnapshotRefusal {
     /// The sender is the leader of an earlier term.
     OldTerm,
-    /// An offer or a chunk was damaged or out of order. Dialling again helps.
+    /// An offer or a chunk was corrupt or out of order. The sender can reconnect and retry.
     Damaged,
     /// The whole snapshot has arrived, but its checksum is wrong or its state cannot be read. The transfer
     /// starts again from the beginning.
@@ -79,7 +79,7 @@ pub enum TransferError {
     /// The frame's length is wrong for its kind.
     #[error("a frame of the transfer has a wrong length")]
     Length,
-    /// The chunk was damaged on the way.
+    /// The chunk was corrupted in transit.
     #[error(
         "the chunk of the snapshot at byte {offset} is damaged: its checksum is {found:08x}, not {wanted:08x}"
     )]
@@ -92,17 +92,17 @@ pub enum TransferError {
         found: u32,
     },
     /// The chunk is not the next one.
-    #[error("a chunk of the snapshot begins at byte {offset}, where byte {wanted} must be next")]
+    #[error("a chunk of the snapshot begins at byte {offset}, but byte {wanted} was expected")]
     Order {
-        /// Where it begins.
+        /// The offset of the received chunk.
         offset: u64,
         /// The offset of the next chunk.
         wanted: u64,
     },
     /// The chunk ends after the end of the snapshot.
-    #[error("the chunk of the snapshot at byte {offset} ends after byte {total}, which was to be the last")]
+    #[error("the chunk of the snapshot at byte {offset} extends past the offered size of {total} bytes")]
     Beyond {
-        /// Where it begins.
+        /// The offset of the received chunk.
         offset: u64,
         /// The offered size.
         total: u64,
@@ -116,7 +116,9 @@ pub enum TransferError {
         found: u32,
     },
     /// The receiver acknowledges more bytes than the snapshot has, or fewer than before.
-    #[error("the receiver says that it has {have} bytes, after {before}, of {total}")]
+    #[error(
+        "the receiver acknowledged an invalid offset {have} (previous offset {before}, snapshot size {total})"
+    )]
     Have {
         /// The offset that it acknowledges.
         have: u64,
@@ -125,7 +127,7 @@ pub enum TransferError {
         total: u64,
     },
     /// The code of the refusal is unknown.
-    #[error("refusal {0} is unknown")]
+    #[error("unknown snapshot refusal code {0}")]
     Refusal(u8),
 }
 
@@ -136,7 +138,7 @@ impl Offer {
         [&head[..], &crc.to_be_bytes(), &self.message].concat()
     }
 
-    /// Reads it.
+    /// Decodes the body of an offer.
     ///
     /// # Errors
     /// [`TransferError::Length`].
@@ -151,7 +153,7 @@ impl Offer {
 }
 
 impl<'a> SnapshotChunk<'a> {
-    /// The head of the chunk: offset and checksum.
+    /// Encodes the chunk's header: offset and checksum.
     pub fn head(&self) -> [u8; CHUNK_HEAD_BYTES] {
         let mut head = [0; CHUNK_HEAD_BYTES];
         head[..8].copy_from_slice(&self.offset.to_be_bytes());
@@ -182,12 +184,12 @@ impl<'a> SnapshotChunk<'a> {
     }
 }
 
-/// The body of a `have`.
+/// Encodes the body of a `have` frame, which acknowledges the bytes before `offset`.
 pub fn encode_have(offset: u64) -> [u8; 8] {
     offset.to_be_bytes()
 }
 
-/// Reads a `have`.
+/// Decodes the body of a `have` frame.
 ///
 /// # Errors
 /// [`TransferError::Length`].
@@ -207,7 +209,7 @@ impl SnapshotRefusal {
         SnapshotRefusal::Superseded,
     ];
 
-    /// The number that stands for it in a frame.
+    /// Returns the code that represents this refusal in a frame.
     pub const fn code(self) -> u8 {
         match self {
             SnapshotRefusal::OldTerm => 0,
@@ -218,7 +220,7 @@ impl SnapshotRefusal {
         }
     }
 
-    /// Reads it.
+    /// Decodes the body of a `refused` frame.
     ///
     /// # Errors
     /// [`TransferError::Length`] or [`TransferError::Refusal`].
@@ -230,14 +232,16 @@ impl SnapshotRefusal {
             .ok_or(TransferError::Refusal(code))
     }
 
-    /// The reason in words, for the sender's log.
+    /// Describes the refusal for the sender's log.
     pub const fn advice(self) -> &'static str {
         match self {
             SnapshotRefusal::OldTerm => "it knows of a later term",
-            SnapshotRefusal::Damaged => "a chunk arrived damaged or out of place; its log says which",
-            SnapshotRefusal::Unsound => "the snapshot as a whole is not what was offered; its log says why",
-            SnapshotRefusal::NoRoom => "it cannot write the snapshot to its data directory; its log says why",
-            SnapshotRefusal::Superseded => "another connection has brought a snapshot since",
+            SnapshotRefusal::Damaged => "a chunk arrived damaged or out of order; see the receiver's log",
+            SnapshotRefusal::Unsound => "the complete snapshot failed verification; see the receiver's log",
+            SnapshotRefusal::NoRoom => {
+                "it cannot write the snapshot to its data directory; see the receiver's log"
+            }
+            SnapshotRefusal::Superseded => "a newer snapshot connection has replaced this one",
         }
     }
 
@@ -303,7 +307,7 @@ impl Incoming {
     }
 }
 
-/// The state of a sender: limits how far it is ahead of its receiver.
+/// The sender's flow control window, which limits how far it gets ahead of the receiver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Window {
     total: u64,
@@ -312,7 +316,7 @@ pub struct Window {
 }
 
 impl Window {
-    /// Starts at `have`, the receiver's answer to the offer of `total` bytes.
+    /// Starts at `have`, the receiver's reply to the offer of `total` bytes.
     ///
     /// # Errors
     /// [`TransferError::Have`].

@@ -1,3 +1,4 @@
+//! Tests of the snapshot transfer protocol: encoding, flow control, and resuming after network faults.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use proptest::prelude::*;
@@ -65,19 +66,19 @@ fn a_sender_waits_when_the_window_is_full_and_refuses_impossible_offsets() {
     assert!(!window.is_open());
     assert_eq!(window.note_acknowledged(101), Ok(true));
     assert!(window.is_open());
-    assert!(window.note_acknowledged(100).is_err(), "it has lost something");
-    assert!(window.note_acknowledged(sent + 1).is_err(), "it has more than was sent");
-    assert!(Window::open(10, 11).is_err(), "it has more than there is");
+    assert!(window.note_acknowledged(100).is_err(), "the offset went backwards");
+    assert!(window.note_acknowledged(sent + 1).is_err(), "the offset exceeds the bytes sent");
+    assert!(Window::open(10, 11).is_err(), "the offset exceeds the snapshot size");
     assert!(Window::open(10, 10).is_ok());
 }
 
-/// What happens to a frame on the network.
+/// The way in which the simulated network delivers a frame.
 #[derive(Debug, Clone)]
 enum FrameFate {
     Arrives,
     Lost,
     Twice,
-    /// It arrives after the next one.
+    /// The frame arrives after the next one.
     Late,
     /// One bit of this byte is flipped.
     Damaged(prop::sample::Index),
@@ -136,7 +137,7 @@ fn connection(
             let before = into.have();
             let Ok(chunk) = SnapshotChunk::decode(&frame) else { return };
             if into.take(&chunk).is_err() {
-                assert_eq!(into.have(), before, "what is refused changes nothing");
+                assert_eq!(into.have(), before, "a rejected chunk changes nothing");
                 return;
             }
             held.extend_from_slice(chunk.data);

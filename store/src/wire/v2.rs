@@ -29,13 +29,13 @@ pub struct ApiError {
 pub const TOO_MANY_REQUESTS: &str = "etcdserver: too many requests";
 
 impl ApiError {
-    /// An error in a request that has not reached the tree.
+    /// Creates an error for a request that has not reached the tree.
     pub fn new(code: u32, cause: impl Into<String>) -> ApiError {
         ApiError { code, cause: cause.into(), index: 0, http: None, limit: None }
     }
 
-    /// The request exceeds a limit of this member that etcd does not have. The status is 503, at which
-    /// clients try another member; the cause is etcd's message for overload, followed by `limit`.
+    /// Creates the error for a request that exceeds a limit which etcd does not have. The status is 503,
+    /// which makes clients try another member. The cause is etcd's overload message followed by `limit`.
     pub fn busy(limit: &'static str) -> ApiError {
         ApiError::busy_with(limit, limit)
     }
@@ -47,17 +47,17 @@ impl ApiError {
         ApiError { http: Some(503), limit: Some(limit), ..error }
     }
 
-    /// The client may not do this.
+    /// Creates the error for a client that lacks the required permission.
     pub fn no_credentials() -> ApiError {
         ApiError::new(110, "Insufficient credentials")
     }
 
-    /// The body of the request is larger than it may be.
+    /// Creates the error for a request body that exceeds the size limit.
     pub fn too_large() -> ApiError {
         ApiError::new(210, "http: POST too large")
     }
 
-    /// The form in the request's body did not arrive in time: status 408.
+    /// Creates the error for a request body that did not arrive in time, with status 408.
     pub fn late(cause: impl Into<String>) -> ApiError {
         ApiError {
             http: Some(408),
@@ -73,7 +73,7 @@ impl ApiError {
         self.limit.or(overload.then_some(TOO_MANY_REQUESTS))
     }
 
-    /// Code 300: raft did not commit or confirm the request.
+    /// Creates an error with code 300, for a request that Raft did not commit or confirm.
     pub fn raft(cause: impl Into<String>) -> ApiError {
         ApiError::new(300, cause)
     }
@@ -92,7 +92,7 @@ impl ApiError {
         }
     }
 
-    /// etcd's text for the code.
+    /// Returns etcd's message for the error code.
     pub const fn message(&self) -> &'static str {
         match self.code {
             100 => "Key not found",
@@ -146,12 +146,12 @@ mod tests {
 
     #[test]
     fn an_exceeded_limit_is_named_after_etcds_message() {
-        let busy = ApiError::busy_with("watches", "12 watches are the most");
+        let busy = ApiError::busy_with("watches", "12 watches is the limit");
         assert_eq!(busy.status(), 503);
         assert_eq!(
             busy.body(),
             "{\"errorCode\":300,\"message\":\"Raft Internal Error\",\"cause\":\"etcdserver: too many requests: 12 \
-             watches are the most\",\"index\":0}\n"
+             watches is the limit\",\"index\":0}\n"
         );
         assert_eq!(ApiError::late("slow").status(), 408);
         assert_eq!(busy.limit(), Some("watches"));

@@ -1,4 +1,5 @@
-//! The bodies of the v2 API's successful answers as JSON, with the seconds that a key has left.
+//! Encodes the successful responses of the v2 API as JSON, including the remaining TTL of each key, and
+//! estimates their size.
 //!
 //! Field order, omissions and escapes are etcd's (docs/reference/etcd-v2.md, "Answers").
 
@@ -49,7 +50,7 @@ pub fn get_body(node: &FrozenNode, size: usize, now_ns: i64) -> String {
     out
 }
 
-/// The bytes of a node in a body beside its strings and children: field names, numbers, a time.
+/// The size of a node's JSON without its strings and children: field names, numbers and a timestamp.
 const NODE_BYTES: usize = 200;
 
 /// Skipping a hidden child takes about as long as writing this many bytes.
@@ -73,7 +74,7 @@ pub fn get_size_within(node: &FrozenNode, limit: usize) -> Option<usize> {
 struct Measure {
     bytes: usize,
     limit: usize,
-    /// Children that may still be visited.
+    /// The number of children that may still be visited.
     entries: usize,
 }
 
@@ -100,8 +101,8 @@ fn view_size(node: &NodeView) -> usize {
     NODE_BYTES + node.path.len() + value + nodes
 }
 
-/// Writes a node of the tree and its children. `path` is the node's path; it is changed on the way and
-/// restored.
+/// Writes a node of the tree and its children. `path` is the node's path, which is extended for each child
+/// and restored afterwards.
 fn write_shown(out: &mut String, path: &mut String, shown: ShownNode<'_>, now_ns: i64) {
     let node = shown.node;
     let fields = Fields {
@@ -155,7 +156,7 @@ fn write_nodes<T>(
     }
 }
 
-/// The fields of a node beside its path and its children.
+/// The fields of a node other than its path and its children.
 struct Fields<'a> {
     value: Option<&'a str>,
     dir: bool,

@@ -1,11 +1,11 @@
-//! The keys of the v2 API, and their paths in the tree.
+//! Maps the keys that v2 clients use to paths in the internal tree, and back.
 
 use crate::keyspace::v2::path;
 
-/// The directory of the tree that holds the users' keys. Users do not see this prefix.
+/// The tree directory that holds the clients' keys. Clients do not see this prefix.
 pub const KEYS_ROOT: &str = "/1";
 
-/// The path in the tree of a user's key.
+/// Returns the tree path of a client's key.
 pub fn full_path(key: &str) -> String {
     match &*path::clean(key) {
         "/" => KEYS_ROOT.to_owned(),
@@ -13,7 +13,7 @@ pub fn full_path(key: &str) -> String {
     }
 }
 
-/// A path of the tree as users see it, without [`KEYS_ROOT`]; empty for the root.
+/// Returns a tree path as clients see it, without [`KEYS_ROOT`]. The root becomes the empty string.
 pub fn user_path(path: &str) -> &str {
     path.strip_prefix(KEYS_ROOT).unwrap_or(path)
 }

@@ -22,7 +22,7 @@ pub enum Method {
     Delete,
 }
 
-/// What a request to `/v2/keys` asks for.
+/// A parsed request to `/v2/keys`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum V2Request {
     /// Read from this member's tree.
@@ -33,11 +33,11 @@ pub enum V2Request {
     Watch {
         /// Full path.
         path: String,
-        /// Also events of the nodes below.
+        /// Whether to include the events of descendants.
         recursive: bool,
         /// The index of the first event to return; 0 for the next one that happens.
         since: u64,
-        /// Keep sending events, instead of one.
+        /// Whether to keep sending events instead of stopping after the first.
         stream: bool,
     },
     /// Write, through the raft log.
@@ -71,7 +71,8 @@ impl V2Write {
         i64::try_from(self.ttl_s?).ok()?.checked_mul(1_000_000_000)
     }
 
-    /// The operation with an absolute expiry time, by the clock `now_ns` of the member that took the request.
+    /// Returns the operation with an absolute expiry time. `now_ns` is the time on the member that received
+    /// the request.
     pub fn into_op(self, now_ns: i64) -> TreeOp {
         let at = self.ttl_ns().and_then(|ttl_ns| now_ns.checked_add(ttl_ns));
         let mut op = self.op;
@@ -98,7 +99,7 @@ const NAMES: [&str; 14] = [
     "waitIndex",
 ];
 
-/// The parameters of a query and a form. If a name is repeated, the first value counts.
+/// The parameters of a query and a form. If a name is repeated, the first value is used.
 struct RequestParameters {
     pairs: Vec<(String, String)>,
 }
@@ -110,8 +111,8 @@ impl RequestParameters {
         for part in [body.unwrap_or_default(), query.as_bytes()] {
             check_escapes(part)?;
             for (name, value) in form_urlencoded::parse(part) {
-                // Unknown names are skipped here: kept, a form of many short names would take many times its
-                // own size.
+                // Skip unknown names. Otherwise a form with many short names would use many times its own
+                // size in memory.
                 if NAMES.contains(&&*name) && !pairs.iter().any(|(known, _)| *known == name) {
                     pairs.push((name.into_owned(), value.into_owned()));
                 }

@@ -1,3 +1,4 @@
+//! Tests that requests to `/v2/keys` are validated and mapped to operations as in etcd.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use proptest::prelude::*;

@@ -1,7 +1,9 @@
-//! Requests of the v3 API before they are messages: how many parts they may have, and what they mean as JSON.
+//! Estimates the memory that a v3 request will need before it is decoded, and converts JSON requests to
+//! protobuf.
 //!
-//! An operation with nothing in it takes 2 bytes in a request and more than a hundred once it is parsed. So the parts are counted
-//! first: a request with too many is refused, and others are given as much memory as they will take.
+//! An empty operation takes 2 bytes on the wire, but more than a hundred once decoded. The request's parts
+//! (nested messages, strings and byte fields) are therefore counted first. A request with too many parts is
+//! rejected, and other requests are charged the memory that they will use.
 
 use std::sync::LazyLock;
 
@@ -16,44 +18,45 @@ use serde::de::IgnoredAny;
 use super::json::count_values;
 use crate::keyspace::v3::check::MAX_TXN_OPS;
 
-/// Parts that a request may have for each operation that a transaction may have: a put has four, and transactions within a transaction
-/// have as many operations each.
+/// The number of parts that a request may have per operation allowed in a transaction. A put has four parts,
+/// and each nested transaction can have as many operations again.
 const PARTS_PER_OP: usize = 256;
-/// The most memory that one parsed part takes.
+/// The maximum memory use of one decoded part.
 const PART_BYTES: usize = 256;
-/// A smaller request may have any parts.
+/// The size up to which the parts of a request are not counted.
 const SMALL_BYTES: usize = 2 << 10;
-/// How deep the parser goes into messages within messages.
+/// The protobuf decoder's limit on message nesting.
 const MAX_DEPTH: usize = 100;
 
-/// All services and messages.
+/// The protobuf descriptors of all services and messages.
 pub static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
-    DescriptorPool::decode(etcd_proto::DESCRIPTORS).expect("the compiler of the .proto files has made them")
+    DescriptorPool::decode(etcd_proto::DESCRIPTORS)
+        .expect("the descriptors were generated from the .proto files")
 });
 
 /// Why a request is not parsed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidRequest {
-    /// It has more parts than this.
+    /// The request has more parts than this limit.
     #[error("etcdserver: request is too large: it has more than {0} parts")]
     TooManyParts(usize),
-    /// It is not JSON, or not the call's request type.
+    /// The body is not valid JSON, or does not match the method's request type.
     #[error("{0}")]
     Json(String),
 }
 
-/// A call by its path, such as `/etcdserverpb.KV/Put`.
+/// Looks up a gRPC method by its path, such as `/etcdserverpb.KV/Put`.
 pub fn method(path: &str) -> Option<MethodDescriptor> {
     let (service, method) = path.strip_prefix('/')?.split_once('/')?;
     POOL.get_service_by_name(service)?.methods().find(|known| known.name() == method)
 }
 
-/// The most parts in a request, for a limit of `max_txn_ops` operations in a transaction.
+/// Returns the maximum number of parts in a request, given the limit on the operations in a transaction.
 fn most_parts(max_txn_ops: usize) -> usize {
     PARTS_PER_OP.saturating_mul(max_txn_ops.max(MAX_TXN_OPS))
 }
 
-/// About how much more memory a call's request takes once it is parsed; 0 for a small one.
+/// Estimates the additional memory that a request needs once it is decoded. Returns 0 for a small request.
 ///
 /// # Errors
 /// [`InvalidRequest::TooManyParts`].
@@ -66,8 +69,8 @@ pub fn parsed_bytes(path: &str, request: &[u8], max_txn_ops: usize) -> Result<us
     Ok((most - left) * PART_BYTES)
 }
 
-/// Takes the parts of a message off `left`; `None` if that is not enough. What cannot be read ends the count, as it ends the
-/// parser.
+/// Subtracts the number of parts in a message from the budget `left`, and returns the remainder, or `None` if
+/// the budget is exceeded. Counting stops at malformed input, where the decoder would stop too.
 fn count(kind: &MessageDescriptor, mut rest: &[u8], mut left: usize, depth: usize) -> Option<usize> {
     while !rest.is_empty() {
         let Ok((number, wire)) = decode_key(&mut rest) else { return Some(left) };
@@ -83,7 +86,7 @@ fn count(kind: &MessageDescriptor, mut rest: &[u8], mut left: usize, depth: usiz
         };
         (rest, left) = (after, left.checked_sub(1)?);
         if let Some(Kind::Message(inner)) = kind.get_field(number).map(|field| field.kind()) {
-            // The parser refuses what is deeper.
+            // The decoder rejects deeper nesting.
             let Some(depth) = depth.checked_sub(1) else { return Some(left) };
             left = count(&inner, part, left, depth)?;
         }
@@ -91,8 +94,8 @@ fn count(kind: &MessageDescriptor, mut rest: &[u8], mut left: usize, depth: usiz
     Some(left)
 }
 
-/// The messages of a body in JSON: one object after the other, each parsed when it is asked for. No body stands for an empty
-/// message. After an error there are no more.
+/// An iterator that lazily converts a body of concatenated JSON objects into protobuf messages. An empty body
+/// yields one empty message. Iteration ends after the first error.
 #[derive(Debug, Clone)]
 pub struct JsonRequests {
     kind: MessageDescriptor,
@@ -114,7 +117,7 @@ impl JsonRequests {
         }
         // Parsed straight into the message, because a generic JSON value would take many times its size.
         let mut object = serde_json::Deserializer::from_slice(object);
-        // As in etcd: a client may be made for a later version.
+        // Ignore unknown fields as etcd does, because the client may target a later version.
         let options = DeserializeOptions::new().deny_unknown_fields(false);
         let message = DynamicMessage::deserialize_with_options(self.kind.clone(), &mut object, &options);
         Ok(message.map_err(|error| InvalidRequest::Json(error.to_string()))?.encode_to_vec().into())
@@ -132,7 +135,8 @@ impl Iterator for JsonRequests {
         };
         let parsed = match found {
             None => {
-                // White space would keep the body's memory for as long as a stream lasts.
+                // Release the buffer. Trailing whitespace would otherwise keep it allocated for the life of
+                // the stream.
                 self.rest = Bytes::new();
                 return is_first.then(|| Ok(Bytes::new()));
             }
@@ -180,11 +184,15 @@ mod tests {
         let ops = |count| TxnRequest { success: vec![RequestOp::default(); count], ..TxnRequest::default() };
         let many = ops(1 << 20).encode_to_vec();
         assert_eq!(parsed_bytes(path, &many, 128), Err(InvalidRequest::TooManyParts(32_768)));
-        assert_eq!(parsed_bytes(path, &many, 1 << 20), Ok(PART_BYTES << 20), "the operator wants it so");
+        assert_eq!(
+            parsed_bytes(path, &many, 1 << 20),
+            Ok(PART_BYTES << 20),
+            "a higher --max-txn-ops raises the limit"
+        );
         assert_eq!(parsed_bytes(path, &ops(32_768).encode_to_vec(), 128), Ok(PART_BYTES * 32_768));
         let large = PutRequest { value: vec![8; 1 << 20].into(), ..PutRequest::default() };
         assert_eq!(parsed_bytes("/etcdserverpb.KV/Put", &large.encode_to_vec(), 128), Ok(PART_BYTES));
-        // Deeper than a stack would bear.
+        // Nest deeply enough that unbounded recursion would overflow the stack.
         let field = |number: u8, inner: &[u8]| {
             let mut bytes = vec![number << 3 | 2];
             prost::encoding::encode_varint(inner.len() as u64, &mut bytes);
@@ -199,7 +207,8 @@ mod tests {
         assert_eq!(parsed, [Err(InvalidRequest::TooManyParts(32_768))]);
     }
 
-    /// They are not counted: each of their requests comes alone.
+    /// The parts of streaming requests, which arrive one at a time, are not counted. They must therefore have
+    /// no repeated messages.
     #[test]
     fn requests_of_streams_have_no_parts_that_repeat() {
         for call in crate::auth::access::RPCS.iter().filter(|call| call.is_stream) {

@@ -1,4 +1,4 @@
-//! The children of a directory: a sorted map whose copies share what has not changed since.
+//! The children of a directory in the v2 tree, stored as a sorted copy-on-write map.
 //!
 //! ```text
 //! Children -> Arc<[ from:chunk, from:chunk, ... ]>        in order
@@ -17,14 +17,14 @@ use std::sync::Arc;
 
 use smol_str::SmolStr;
 
-/// The most children in one chunk. Few enough that a chunk is copied in some 20 microseconds; enough that the
-/// list of chunks of a directory with a million children is copied as quickly, and fits into the processor's
-/// cache.
+/// The maximum number of children in a chunk. It is small enough that copying a chunk takes about 20
+/// microseconds. It is large enough that the chunk list of a directory with a million children is copied as
+/// quickly, and fits into the CPU cache.
 const CHUNK_ENTRIES: usize = 512;
 /// A chunk with fewer children is merged with a neighbour, if both have no more than [`MAX_MERGED`] together.
 const MIN_ENTRIES: usize = CHUNK_ENTRIES / 4;
-/// The most children in a merged chunk. Below [`CHUNK_ENTRIES`], so that the next insertion does not split it
-/// again.
+/// The maximum number of children in a merged chunk. It is below [`CHUNK_ENTRIES`] so that the next insertion
+/// does not split the chunk again.
 const MAX_MERGED: usize = CHUNK_ENTRIES / 4 * 3;
 
 /// A sorted map from names to nodes, cheap to clone.
@@ -37,8 +37,9 @@ pub struct Children<N> {
 
 #[derive(Debug, Clone)]
 struct ChildrenChunk<N> {
-    /// Greater than all names in the previous chunk, and not greater than any in this one; not used in the
-    /// first chunk. Kept here so that a search does not have to read the maps.
+    /// The chunk's lower bound: greater than all names in the previous chunk, and not greater than any in
+    /// this one. It is unused in the first chunk. Storing it here lets a binary search avoid reading the
+    /// maps.
     from: Arc<str>,
     nodes: Arc<BTreeMap<SmolStr, N>>,
 }
@@ -55,17 +56,17 @@ impl<N: Clone> Children<N> {
         self.chunks.is_empty()
     }
 
-    /// The number of children. Adds up the sizes of all chunks, of which there are few.
+    /// Returns the number of children, by summing the sizes of the few chunks.
     pub fn len(&self) -> usize {
         self.chunks.iter().map(|chunk| chunk.nodes.len()).sum()
     }
 
-    /// The child with this name.
+    /// Returns the child called `name`.
     pub fn get(&self, name: &str) -> Option<&N> {
         self.chunks.get(self.chunk_of(name))?.nodes.get(name)
     }
 
-    /// The child with this name, mutable. Copies its chunk if a clone shares it.
+    /// Returns a mutable reference to the child called `name`. Copies its chunk if a clone shares it.
     pub fn get_mut(&mut self, name: &str) -> Option<&mut N> {
         let chunk = self.chunk_of(name);
         let chunk = Arc::make_mut(&mut self.chunks).get_mut(chunk)?;
@@ -80,7 +81,7 @@ impl<N: Clone> Children<N> {
         Arc::make_mut(&mut chunks[chunk].nodes).insert(name.into(), node)
     }
 
-    /// The child with this name; created by `make` if it does not exist.
+    /// Returns the child called `name`, creating it with `make` if it does not exist.
     pub fn get_or_insert_with(&mut self, name: &str, make: impl FnOnce() -> N) -> &mut N {
         let chunk = self.chunk_of(name);
         let chunks = Arc::make_mut(&mut self.chunks);
@@ -97,13 +98,13 @@ impl<N: Clone> Children<N> {
         Some(node)
     }
 
-    /// Names and nodes in order of the names.
+    /// Iterates over the children, sorted by name.
     pub fn iter(&self) -> Iter<'_, N> {
         Iter { chunks: self.chunks.iter(), nodes: btree_map::Iter::default() }
     }
 
-    /// The index of the only chunk that can contain `name`: the last one that begins at or before it; 0 if
-    /// there is none.
+    /// Returns the index of the only chunk that can contain `name`: the last chunk that begins at or before
+    /// it, or 0 if there is none.
     fn chunk_of(&self, name: &str) -> usize {
         if self.chunks.len() < 2 {
             return 0;
@@ -157,7 +158,7 @@ impl<N: Clone + PartialEq> PartialEq for Children<N> {
 
 impl<N: Clone + Eq> Eq for Children<N> {}
 
-/// Names and nodes of a directory, in order.
+/// An iterator over the children of a directory, sorted by name.
 #[derive(Debug, Clone)]
 pub struct Iter<'a, N> {
     chunks: std::slice::Iter<'a, ChildrenChunk<N>>,

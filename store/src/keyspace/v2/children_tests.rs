@@ -1,3 +1,4 @@
+//! Tests of `Children`, the copy-on-write map of a v2 directory, with a `BTreeMap` as the reference model.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::collections::BTreeMap;
@@ -51,7 +52,7 @@ fn step() -> impl Strategy<Value = ChildrenStep> {
 }
 
 proptest! {
-    /// It behaves like a plain map, and changes do not show in clones taken before.
+    /// `Children` behaves like a `BTreeMap`, and changes do not affect earlier clones.
     #[test]
     fn it_is_a_map_and_clones_stand_still(filled in 0u16..2000, steps in prop::collection::vec(step(), 0..60)) {
         let (mut children, mut model) = (Children::default(), BTreeMap::new());

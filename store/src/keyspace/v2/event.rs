@@ -1,4 +1,5 @@
-//! Events: what changed at a node, and the history of the last ones.
+//! The events that describe changes to the v2 tree, and the bounded history from which watchers read past
+//! events.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -50,19 +51,19 @@ pub struct Event {
     pub node: NodeView,
     /// The node before the change; `None` if it did not exist.
     pub prev: Option<NodeView>,
-    /// Whether the operation was a refresh. It has an index and a place in the history, but watchers do not
-    /// get it.
+    /// Whether the operation only refreshed a TTL. Such an event has an index and is kept in the history, but
+    /// is not sent to watchers.
     pub refresh: bool,
 }
 
 impl Event {
-    /// The index of the tree after this event.
+    /// Returns the index of the tree after this event.
     pub fn index(&self) -> u64 {
         self.node.modified
     }
 
-    /// Its size towards [`HISTORY_BYTES`], about the memory that it takes. Computed from its content alone,
-    /// so that it is the same on all members.
+    /// Returns the approximate memory use of the event, which counts towards [`HISTORY_BYTES`]. The size
+    /// depends only on the content, so that it is the same on all members.
     fn bytes(&self) -> usize {
         let view = |node: &NodeView| node.path.len() + node.value.as_ref().map_or(0, |value| value.len());
         EVENT_BYTES + view(&self.node) + self.prev.as_ref().map_or(0, view)
@@ -73,7 +74,7 @@ impl Event {
         matches!(self.action, Action::Create) || (matches!(self.action, Action::Set) && self.prev.is_none())
     }
 
-    /// Whether a watcher of `path` that asks for past events gets this one.
+    /// Returns whether this past event matches a watch on `path`.
     ///
     /// As in etcd, the path of a removed directory is compared as a plain prefix: the removal of `/foo` is
     /// also returned to a watcher of `/foobar` that asks for past events.
@@ -86,18 +87,18 @@ impl Event {
     }
 }
 
-/// The most bytes of events in the history; a single larger event is kept. Each event holds the value of a
-/// key before and after the change, so 1000 of them could take gigabytes.
+/// The maximum total size of the history, although a single larger event is kept. Each event holds the value
+/// of a key before and after the change, so 1000 events could otherwise take gigabytes.
 ///
-/// This number and [`EVENT_BYTES`] are part of the replicated state and must not change: a member with other
-/// numbers would keep other events than the others, and would reject the image on its own disk because of its
-/// digest.
+/// This number and [`EVENT_BYTES`] determine the replicated state and must not change. A member with
+/// different values would keep different events than its peers, and would reject its own checkpoint because
+/// of a digest mismatch.
 pub const HISTORY_BYTES: usize = 64 << 20;
-/// The size of an event beside its paths and values. This was the size of an [`Event`] in memory when the
-/// constant was introduced; it does not follow later changes of the type.
+/// The fixed overhead of an event, excluding its paths and values. It approximates the size of an [`Event`]
+/// in memory, but must not follow changes to that type.
 const EVENT_BYTES: usize = 232;
 
-/// The last events of the whole tree, without gaps in their indexes.
+/// The most recent events of the whole tree. Their indexes are consecutive.
 #[derive(Debug, Clone)]
 pub struct EventHistory {
     events: VecDeque<Arc<Event>>,
@@ -106,7 +107,7 @@ pub struct EventHistory {
 }
 
 impl EventHistory {
-    /// An empty history that keeps up to `capacity` events and [`HISTORY_BYTES`].
+    /// Creates an empty history that keeps up to `capacity` events and [`HISTORY_BYTES`].
     pub fn new(capacity: usize) -> EventHistory {
         EventHistory { events: VecDeque::new(), capacity, bytes: 0 }
     }
@@ -134,7 +135,7 @@ impl EventHistory {
         self.events.front().map(|event| event.index())
     }
 
-    /// The first event at or after index `since` that a watcher of `path` gets.
+    /// Returns the first event at or after index `since` that matches a watch on `path`.
     ///
     /// # Errors
     /// [`TreeErrorCode::EventCleared`] if the event at `since` has been dropped. `index` is the tree's index, for the
@@ -175,7 +176,7 @@ mod tests {
     }
 
     /// These numbers must not change: otherwise members of different builds would keep different events, and
-    /// could not read existing images.
+    /// could not read existing checkpoints.
     #[test]
     fn which_events_are_kept_never_changes() {
         for (value_bytes, first) in [(130_836, 89), (130_837, 90), (130_580, 88), (130_581, 89)] {

@@ -1,5 +1,5 @@
-//! A tree, or a part of it, that no longer changes: for a snapshot or a response that is encoded while the tree goes
-//! on.
+//! Immutable copy-on-write views of the v2 tree or a subtree. They allow a snapshot or a response to be
+//! encoded while the tree keeps changing.
 
 use std::sync::Arc;
 
@@ -17,7 +17,8 @@ pub struct FrozenTree {
     events: Vec<Arc<Event>>,
 }
 
-/// A node without its children in its stored form: a borrowed [`super::image::StoredNode`].
+/// The stored form of a node, without its children. This is the borrowed equivalent of
+/// [`super::image::StoredNode`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
 pub struct StoredRef<'a> {
     /// Index of the creation.
@@ -38,7 +39,7 @@ impl<'a> From<&'a Node> for StoredRef<'a> {
 }
 
 impl Tree {
-    /// A copy of the tree as it is now. Cheap for a tree of any size.
+    /// Returns an immutable copy of the current tree. This is cheap for a tree of any size.
     pub fn freeze(&self) -> FrozenTree {
         let events = self.history.iter().cloned().collect();
         FrozenTree { root: self.root.clone(), index: self.index, len: self.len, events }
@@ -61,12 +62,12 @@ impl FrozenTree {
         self.len == 0
     }
 
-    /// The last events, oldest first.
+    /// Returns the recent events, oldest first.
     pub fn events(&self) -> &[Arc<Event>] {
         &self.events
     }
 
-    /// The node at a clean path; `None` if there is none.
+    /// Returns the node at a normalized path, if it exists.
     pub fn get(&self, path: &str) -> Option<StoredRef<'_>> {
         let mut node = &self.root;
         for (_, name) in path::components(path) {
@@ -75,10 +76,10 @@ impl FrozenTree {
         Some(node.into())
     }
 
-    /// Calls `show` for every node but the root, in order of their paths, directories before their children.
+    /// Calls `visit` for every node but the root, in order of their paths, directories before their children.
     ///
     /// # Errors
-    /// The first error that `show` returns.
+    /// The first error that `visit` returns.
     pub fn for_each<E>(&self, show: &mut impl FnMut(&str, StoredRef<'_>) -> Result<(), E>) -> Result<(), E> {
         walk(&self.root, "/", show)
     }
@@ -92,18 +93,18 @@ pub struct FrozenNode {
     depth: Depth,
 }
 
-/// How much of a directory is shown.
+/// How deeply a response lists a directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Depth {
     /// The node alone.
     Node,
-    /// The node and its visible children, those without theirs.
+    /// The node and its direct children that are not hidden.
     Children,
     /// The whole visible subtree.
     All,
 }
 
-/// A borrowed node of a [`FrozenNode`], with the depth to which its children are shown.
+/// A borrowed node of a [`FrozenNode`], with the depth to which a response lists its children.
 #[derive(Debug, Clone, Copy)]
 pub struct ShownNode<'a> {
     /// The node itself.
@@ -117,7 +118,7 @@ impl Tree {
     ///
     /// # Errors
     /// [`TreeErrorCode::KeyNotFound`](super::TreeErrorCode::KeyNotFound) with the deepest missing path,
-    /// [`TreeErrorCode::NotADirectory`](super::TreeErrorCode::NotADirectory) with the file on the way.
+    /// [`TreeErrorCode::NotADirectory`](super::TreeErrorCode::NotADirectory) if an ancestor is a file.
     pub fn get(&self, path: &str, recursive: bool) -> Result<FrozenNode, TreeError> {
         let path = path::clean(path);
         let node = self.find(&path)?.clone();
@@ -134,14 +135,14 @@ impl FrozenNode {
         &self.path
     }
 
-    /// The node at this path.
+    /// Returns the root of the subtree, from which the listing starts.
     pub fn shown(&self) -> ShownNode<'_> {
         ShownNode { node: &self.node, depth: self.depth }
     }
 }
 
 impl<'a> ShownNode<'a> {
-    /// The children to show, in order of their names, without hidden ones.
+    /// Returns the children to list, sorted by name and excluding hidden ones.
     pub fn children(self) -> impl Iterator<Item = (&'a str, ShownNode<'a>)> {
         self.below().into_iter().flat_map(|(depth, children)| {
             let shown = children.iter().filter(|(name, _)| !path::is_hidden_name(name));

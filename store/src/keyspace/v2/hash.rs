@@ -1,11 +1,12 @@
-//! A hash of the state that is the same on every member and in every version of the store.
+//! A hash of the replicated state that is the same on every member and in every version of the store.
 //!
 //! [`Hasher`] is SipHash-2-4 with 128 bits of output (Aumasson and Bernstein, 2012; the 128 bits as in the authors'
 //! reference code) under a fixed key. [`TreeHash`] adds the hashes of a tree's nodes modulo 2^128: the order does not
 //! matter, and a change of one node costs two hashes instead of a walk.
 //!
-//! The hash detects faults, not attacks: members trust each other. Members compare the values and keep them on disk, so
-//! what is hashed may only change together with the version of the image; tests check that.
+//! The hash detects corruption, not attacks, because members trust each other. Members compare digests and
+//! store them on disk, so the hashed input may only change together with the checkpoint format version. Tests
+//! enforce this.
 
 use std::fmt;
 
@@ -25,25 +26,25 @@ impl fmt::Display for Digest {
 }
 
 impl Digest {
-    /// Half of it, where 64 bits are enough.
+    /// Returns the low 64 bits, for uses that need no more.
     pub fn half(self) -> u64 {
         self.bytes().first_chunk().map_or(0, |half| u64::from_le_bytes(*half))
     }
 
-    /// Its bytes, in the order of the hash function's output.
+    /// Returns the digest's bytes, in the order of the hash function's output.
     pub fn bytes(self) -> [u8; 16] {
         self.0.to_le_bytes()
     }
 }
 
-/// The key: the first 16 bytes, as two numbers in network order, of the text "weft state digest".
+/// The fixed hash key: the first 16 bytes of "weft state digest", as two big-endian numbers.
 const KEY: [u64; 2] = [0x7765_6674_2073_7461, 0x7465_2064_6967_6573];
 
 /// Hashes a stream of bytes.
 #[derive(Debug, Clone)]
 pub struct Hasher {
     v: [u64; 4],
-    /// The last bytes, which do not fill a word yet, the first one in the lowest place.
+    /// The trailing bytes that do not fill a word yet, in little-endian order.
     tail: u64,
     /// The number of bytes hashed.
     len: u64,
@@ -92,7 +93,7 @@ impl Hasher {
         self.write(&number.to_le_bytes());
     }
 
-    /// The hash of all bytes.
+    /// Returns the digest of all bytes written.
     pub fn finish(mut self) -> Digest {
         self.word(self.len << 56 | self.tail);
         self.v[2] ^= 0xee;
@@ -149,7 +150,7 @@ impl TreeHash {
         self.0 = self.0.wrapping_sub(digest.0);
     }
 
-    /// The sum of a directory and everything below it, computed anew.
+    /// Recomputes the sum of a directory and its descendants from scratch.
     #[cfg(test)]
     fn of_subtree(path: &str, node: &Node) -> TreeHash {
         let mut sum = TreeHash::default();
@@ -161,7 +162,7 @@ impl TreeHash {
         sum
     }
 
-    /// The sum as a value.
+    /// Returns the sum as a digest.
     pub fn digest(self) -> Digest {
         Digest(self.0)
     }
@@ -171,7 +172,7 @@ fn of_node(path: &str, node: &Node) -> Digest {
     hash(path, [node.created, node.modified], node.expires_ns, node.value())
 }
 
-/// The hash of a node. A directory has no `value`. The fixed-size fields come first and the path is preceded
+/// Hashes a node. A directory has no `value`. The fixed-size fields come first and the path is preceded
 /// by its length, so two different nodes never give the same bytes.
 fn hash(path: &str, indexes: [u64; 2], expires_ns: Option<i64>, value: Option<&str>) -> Digest {
     let mut hasher = Hasher::default();
@@ -192,7 +193,8 @@ pub(super) mod tests {
     use super::*;
     use crate::keyspace::v2::{Tree, TreeOp};
 
-    /// From `vectors_sip128` of the reference code: key 00 01 .. 0f, input of that many bytes 00 01 02 ..
+    /// The vectors come from `vectors_sip128` in the reference code. The key is 00 01 .. 0f, and the input is
+    /// the first `len` bytes of 00 01 02 ...
     #[test]
     fn the_hash_is_siphash() {
         for (len, want) in [
@@ -206,7 +208,7 @@ pub(super) mod tests {
         }
     }
 
-    /// Members of different versions compare digests, and images on disk contain them, so they must not
+    /// Members of different versions compare digests, and checkpoints contain them, so they must not
     /// change.
     #[test]
     fn the_digests_of_nodes_and_trees_are_unchanged() {
@@ -235,7 +237,7 @@ pub(super) mod tests {
         );
     }
 
-    /// The digest of the whole tree, computed anew.
+    /// Recomputes the digest of the whole tree from scratch.
     pub(in crate::keyspace::v2) fn walked(tree: &Tree) -> Digest {
         let mut sum = TreeHash::of_subtree("/", &tree.root);
         sum.remove("/", &tree.root);

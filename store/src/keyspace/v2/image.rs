@@ -1,4 +1,5 @@
-//! The tree as a list of stored nodes, for the image on disk and for snapshots.
+//! Converts the v2 tree to and from a flat list of nodes, the form in which checkpoints and snapshots store
+//! it.
 
 use std::sync::Arc;
 
@@ -8,7 +9,7 @@ use super::frozen::StoredRef;
 use super::node::{Node, NodeContent};
 use super::{HISTORY_EVENTS, Tree, path};
 
-/// A node without its children.
+/// The stored form of a node, without its children.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct StoredNode {
     /// Index of the creation.
@@ -51,7 +52,7 @@ pub enum TreeImageError {
 }
 
 impl Tree {
-    /// Every node but the root, directories before their children.
+    /// Returns every node except the root, with directories before their children.
     pub fn stored_nodes(&self) -> Vec<(String, StoredNode)> {
         fn walk(node: &Node, at: &str, into: &mut Vec<(String, StoredNode)>) {
             for (name, child) in node.children().into_iter().flatten() {

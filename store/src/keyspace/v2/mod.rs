@@ -1,4 +1,5 @@
-//! The v2 keyspace: a tree of directories and files, with one index, expiry times and the last events.
+//! The v2 keyspace: a tree of directories and files, with a global modification index, expiry times and a
+//! history of recent events.
 //!
 //! Everything here is a pure function of the operations applied: no clock, no socket, no file. The same operations in
 //! the same order give the same tree, index and events on every member. The rules are those of etcd's v2 store,
@@ -10,11 +11,11 @@
 //! | [`node`] | files and directories, and the view of them that responses show |
 //! | [`children`] | the children of a directory, cheap to copy for a snapshot |
 //! | [`frozen`] | an immutable copy of a tree, or of a part of it |
-//! | [`event`] | events, and the history of the last ones |
+//! | [`event`] | events, and the history of recent events |
 //! | [`hash`] | a hash of all nodes, updated with each change |
 //! | [`ops`] | the operations: set, create, update, compare-and-swap, delete, expire |
 //! | [`watch`] | the watchers, and which events each of them gets |
-//! | [`image`] | the tree as a list of stored nodes, for disk and for snapshots |
+//! | [`checkpoint`] | the tree as a list of stored nodes, for checkpoints and snapshots |
 
 pub mod children;
 pub mod event;
@@ -37,7 +38,7 @@ pub use node::{Node, NodeView};
 pub use ops::{OpOutcome, TreeOp};
 pub use watch::{EventSink, Hub, WatchRequest};
 
-/// The most events kept for watchers that ask for an old index; the same as in etcd.
+/// The maximum number of events kept for watchers that start at a past index. etcd has the same limit.
 pub const HISTORY_EVENTS: usize = 1000;
 
 /// Why the tree refused an operation: one of etcd's error codes with its cause.
@@ -52,7 +53,7 @@ pub struct TreeError {
     pub index: u64,
 }
 
-/// The error codes that the tree itself gives (docs/reference/etcd-v2.md, "Errors").
+/// The error codes that the tree itself returns (docs/reference/etcd-v2.md, "Errors").
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TreeErrorCode {
     /// 100: there is no such key.
@@ -69,14 +70,14 @@ pub enum TreeErrorCode {
     RootIsReadOnly,
     /// 108: a directory with children cannot be removed without `recursive`.
     DirectoryNotEmpty,
-    /// 209: the key has too many components or bytes; see [`path::MAX_NAMES`].
+    /// 209: the key has too many components or bytes; see [`path::MAX_COMPONENTS`].
     KeyTooLong,
     /// 401: the requested events are no longer in the history.
     EventCleared,
 }
 
 impl TreeErrorCode {
-    /// etcd's number.
+    /// Returns etcd's numeric error code.
     pub const fn number(self) -> u32 {
         match self {
             TreeErrorCode::KeyNotFound => 100,
@@ -91,7 +92,7 @@ impl TreeErrorCode {
         }
     }
 
-    /// etcd's text.
+    /// Returns etcd's error message.
     pub const fn message(self) -> &'static str {
         match self {
             TreeErrorCode::KeyNotFound => "Key not found",
@@ -107,11 +108,11 @@ impl TreeErrorCode {
     }
 }
 
-/// The tree.
+/// The in-memory tree of v2 keys.
 ///
-/// Invariants: `expiries` holds exactly the nodes that have an expiry time; every directory on the way to
-/// a node exists; the events in `history` end at `index` whenever there has been one; `sum` is that of all
-/// nodes but the root.
+/// Invariants: `expiries` holds exactly the nodes that have an expiry time; all ancestors of a node exist;
+/// the last event in `history`, if any, is at `index`; `sum` is the sum of the hashes of all nodes except the
+/// root.
 #[derive(Debug)]
 pub struct Tree {
     root: Node,
@@ -121,7 +122,7 @@ pub struct Tree {
     sum: hash::TreeHash,
     expiries: BTreeSet<(i64, String)>,
     history: EventHistory,
-    /// Paths of nodes that have changed since the image on disk was written; taken by [`Tree::take_dirty`].
+    /// The paths that have changed since the last checkpoint. [`Tree::take_dirty`] drains the set.
     dirty: HashSet<Arc<str>>,
 }
 
@@ -132,7 +133,7 @@ impl Default for Tree {
 }
 
 impl Tree {
-    /// An empty tree at index 0, with the directories `/0` (the cluster's own data) and `/1` (the users' keys).
+    /// Creates an empty tree at index 0, with the directories `/0` (the cluster's own data) and `/1` (the users' keys).
     pub fn new() -> Tree {
         let mut root = Node::dir(0, None);
         let mut sum = hash::TreeHash::default();
@@ -152,12 +153,12 @@ impl Tree {
         }
     }
 
-    /// The index of the last change.
+    /// Returns the index of the last change.
     pub fn index(&self) -> u64 {
         self.index
     }
 
-    /// Number of nodes without the root, including directories and the cluster's own data.
+    /// Returns the number of nodes except the root, including directories and the cluster's own data.
     pub fn len(&self) -> usize {
         self.len
     }
@@ -167,18 +168,18 @@ impl Tree {
         self.len == 0
     }
 
-    /// The hash of every node's path, indexes, expiry time and value. Kept up to date with each change, so
-    /// this costs nothing.
+    /// Returns the hash of every node's path, indexes, expiry time and value. The hash is updated
+    /// incrementally, so this takes constant time.
     pub fn digest(&self) -> Digest {
         self.sum.digest()
     }
 
-    /// The last events.
+    /// Returns the history of recent events.
     pub fn history(&self) -> &EventHistory {
         &self.history
     }
 
-    /// When the next key expires, in nanoseconds of Unix time, if any does.
+    /// Returns the earliest expiry time of any key, in nanoseconds of Unix time.
     pub fn next_expiry(&self) -> Option<i64> {
         self.expiries.first().map(|(at, _)| *at)
     }

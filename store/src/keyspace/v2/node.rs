@@ -1,10 +1,10 @@
-//! Files and directories, and the view of them that responses show.
+//! The nodes of the v2 tree (files and directories), and their representation in events and responses.
 
 use std::sync::Arc;
 
 use super::children::Children;
 
-/// A file or a directory of the tree. A clone shares the value or the children with it.
+/// A file or a directory of the tree. A clone shares the value or the children with the original.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Node {
     /// Index of the operation that created it.
@@ -13,7 +13,7 @@ pub struct Node {
     pub modified: u64,
     /// When it expires, in nanoseconds of Unix time; `None` if it does not.
     pub expires_ns: Option<i64>,
-    /// Its value or its children.
+    /// The value of a file, or the children of a directory.
     pub kind: NodeContent,
 }
 
@@ -37,7 +37,7 @@ pub struct NodeView {
     pub dir: bool,
     /// When it expires, in nanoseconds of Unix time; `None` if it does not.
     pub expires_ns: Option<i64>,
-    /// The children to show.
+    /// The children that a response lists.
     pub nodes: Vec<NodeView>,
     /// Index of the last write.
     pub modified: u64,
@@ -46,12 +46,12 @@ pub struct NodeView {
 }
 
 impl Node {
-    /// A file created at `index`.
+    /// Creates a file with the creation index `index`.
     pub fn file(index: u64, value: &str, expires_ns: Option<i64>) -> Node {
         Node { created: index, modified: index, expires_ns, kind: NodeContent::File(value.into()) }
     }
 
-    /// An empty directory created at `index`.
+    /// Creates an empty directory with the creation index `index`.
     pub fn dir(index: u64, expires_ns: Option<i64>) -> Node {
         Node { created: index, modified: index, expires_ns, kind: NodeContent::Dir(Children::default()) }
     }
@@ -96,7 +96,8 @@ impl Node {
         }
     }
 
-    /// The node as events show it, with the path `at` and without its children. Shares the value.
+    /// Returns the node as it appears in events, with the path `at` and without children. The value is
+    /// shared, not copied.
     pub fn view(&self, at: impl Into<Arc<str>>) -> NodeView {
         NodeView {
             path: at.into(),

@@ -1,7 +1,7 @@
-//! The operations that change the tree.
+//! The write operations of the v2 tree: set, create, update, compare-and-swap, delete and expire.
 //!
-//! Each either fails and changes nothing, or succeeds, adds exactly one to the index and yields one event. The order of
-//! the checks is etcd's.
+//! An operation either fails and changes nothing, or increments the index by one and yields one event.
+//! Preconditions are checked in the same order as in etcd.
 
 use std::sync::Arc;
 
@@ -78,7 +78,8 @@ pub enum TreeOp {
 }
 
 impl TreeOp {
-    /// When the written node expires; `None` if it does not, or if nothing is written.
+    /// Returns the expiry time of the written node, or `None` if it does not expire or the operation is a
+    /// deletion.
     pub fn expires_ns(&self) -> Option<i64> {
         match self {
             TreeOp::Set { expires_ns, .. }
@@ -110,7 +111,7 @@ pub struct OpOutcome {
 }
 
 impl Tree {
-    /// Carries out one operation.
+    /// Applies one operation to the tree.
     ///
     /// # Errors
     /// The rule that the operation violates; the tree is unchanged.
@@ -145,9 +146,9 @@ impl Tree {
         }
     }
 
-    /// Removes nodes that have expired at `now_ns`, earliest first, until at least `most` are removed. Each
+    /// Removes nodes that have expired at `now_ns`, earliest first, until at least `limit` are removed. Each
     /// expired node has an index and an event of its own. A directory is removed with everything below it in
-    /// one event, which may exceed `most`. The rest is still [due](Tree::next_expiry).
+    /// one event, which may exceed `limit`. The rest is still [due](Tree::next_expiry).
     pub fn expire(&mut self, now_ns: i64, most: usize) -> Vec<OpOutcome> {
         let (mut outcomes, mut gone) = (Vec::new(), 0);
         while gone < most

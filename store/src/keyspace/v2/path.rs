@@ -1,31 +1,32 @@
-//! Key paths: absolute, `/` between names, no empty names.
+//! Normalizes, splits and validates the key paths of the v2 tree. A clean path is absolute, separates its
+//! components with `/`, and has no empty components.
 
 use std::borrow::Cow;
 
-/// The most names in a path. Functions that walk the tree recurse once for each name, so this limit keeps a
-/// request from overflowing the stack.
+/// The maximum number of components in a path. Functions that walk the tree recurse once per component, so
+/// this limit keeps a request from overflowing the stack.
 pub const MAX_NAMES: usize = 256;
-/// The most bytes in a path. Limited because a request may create a directory for each name, and each stores
-/// its own path.
+/// The maximum length of a path. It is limited because a request may create a directory for each component,
+/// and each directory is stored with its full path.
 pub const MAX_BYTES: usize = 4096;
 
-/// Whether a clean path exceeds these limits. etcd has none.
+/// Returns whether a clean path exceeds [`MAX_COMPONENTS`] or [`MAX_BYTES`]. etcd has no such limits.
 pub fn is_too_long(path: &str) -> bool {
     path.len() > MAX_BYTES || path.bytes().filter(|&byte| byte == b'/').count() > MAX_NAMES
 }
 
-/// The cause in the error for such a path.
+/// Returns the `cause` of the error for a path that is too long.
 pub fn too_long_cause() -> String {
-    format!("the key has more than {MAX_NAMES} names or {MAX_BYTES} bytes")
+    format!("the key has more than {MAX_NAMES} path components or {MAX_BYTES} bytes")
 }
 
-/// Whether a path is absolute and has no doubled slashes and no names that begin with a dot, like most. Then
-/// only a slash at the end may have to be removed.
+/// Returns whether a path is absolute and has neither double slashes nor components that begin with a dot.
+/// This is the common case, in which cleaning removes at most a trailing slash.
 pub fn is_plain(path: &str) -> bool {
     path.starts_with('/') && !path.as_bytes().windows(2).any(|pair| matches!(pair, b"//" | b"/."))
 }
 
-/// The clean form of a path below `/`, as Go's `path.Clean` computes it: `a//b/../c/` becomes `/a/c`.
+/// Normalizes a path relative to `/`, like Go's `path.Clean`: `a//b/../c/` becomes `/a/c`.
 pub fn clean(path: &str) -> Cow<'_, str> {
     if is_plain(path) && (path == "/" || !path.ends_with('/')) {
         return Cow::Borrowed(path);
@@ -51,7 +52,7 @@ pub fn clean(path: &str) -> Cow<'_, str> {
     Cow::Owned(cleaned)
 }
 
-/// The names of a clean path, each with the position in the path where it ends.
+/// Returns the components of a clean path, each with the byte offset at which it ends.
 pub fn components(path: &str) -> impl Iterator<Item = (usize, &str)> {
     let mut at = 0;
     path.split('/').filter(|name| !name.is_empty()).map(move |name| {
@@ -60,7 +61,7 @@ pub fn components(path: &str) -> impl Iterator<Item = (usize, &str)> {
     })
 }
 
-/// The directory that holds a clean path; `/` for the root itself.
+/// Returns the parent directory of a clean path, or `/` for the root.
 pub fn parent(path: &str) -> &str {
     match path.rfind('/') {
         None | Some(0) => "/",
@@ -68,22 +69,23 @@ pub fn parent(path: &str) -> &str {
     }
 }
 
-/// The last name of a clean path; empty for the root.
+/// Returns the last component of a clean path, which is empty for the root.
 pub fn name(path: &str) -> &str {
     path.rsplit('/').next().unwrap_or_default()
 }
 
-/// The path of `name` in the directory `dir`, both clean.
+/// Returns the path of `name` in the directory `dir`. Both must be clean.
 pub fn join(dir: &str, name: &str) -> String {
     if dir == "/" { format!("/{name}") } else { format!("{dir}/{name}") }
 }
 
-/// Whether a name is hidden: left out of listings, and of the events for watchers above it.
+/// Returns whether a name is hidden. Hidden nodes are omitted from listings, and watchers of their ancestors
+/// get no events for them.
 pub fn is_hidden_name(name: &str) -> bool {
     name.starts_with('_')
 }
 
-/// Whether `key` lies below a hidden name, seen from a watcher at `watched`.
+/// Returns whether `key` has a hidden component below the path `watched`.
 pub fn is_hidden_from(watched: &str, key: &str) -> bool {
     let below = if watched == "/" { Some(key) } else { key.strip_prefix(watched) };
     below.is_some_and(|below| below.contains("/_"))

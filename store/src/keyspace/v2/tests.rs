@@ -1,7 +1,6 @@
-//! The tree against each of etcd's rules, and against a plain map over random operations.
+//! Tests of the v2 tree. They check each of etcd's rules, and compare the tree with a simple map over random
+//! operations.
 #![allow(clippy::unwrap_used, reason = "tests")]
-
-//! The tree against etcd's rules, one by one, and against a plain map over random operations.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -34,11 +33,11 @@ fn swap(path: &str, prev_value: Option<&str>, prev_index: Option<u64>) -> TreeOp
     }
 }
 
-/// The view of a node and the children that it shows.
+/// Returns the node at `path` with the children that a response would list.
 fn view_of(tree: &Tree, path: &str, recursive: bool) -> NodeView {
     fn view(at: &str, shown: ShownNode<'_>) -> NodeView {
         let mut node = shown.node.view(at);
-        // A loop uses less stack for each level than `collect`, also without optimisation.
+        // A loop uses less stack per level than `collect`, even in unoptimised builds.
         for (name, child) in shown.children() {
             node.nodes.push(view(&path::join(at, name), child));
         }
@@ -171,7 +170,7 @@ fn updating_a_directory_shows_an_index_that_it_does_not_keep() {
     assert!(tree.next_expiry().is_some());
 }
 
-/// Sets an empty node that expires.
+/// Returns an operation that sets an empty node which expires at `at`.
 fn until(path: &str, dir: bool, at: i64) -> TreeOp {
     TreeOp::Set { path: path.into(), dir, value: String::new(), expires_ns: Some(at), refresh: false }
 }
@@ -218,7 +217,7 @@ fn hidden_nodes_are_left_out_of_listings_but_can_be_read() {
     assert_eq!(view_of(&tree, "/1", true).nodes.len(), 1);
     assert!(view_of(&tree, "/1", true).nodes[0].nodes.is_empty());
     assert_eq!(view_of(&tree, "/1/_h", false).nodes.len(), 1);
-    assert_eq!(tree.get("/1", true).unwrap().shown().entries(), 2, "the hidden one too");
+    assert_eq!(tree.get("/1", true).unwrap().shown().entries(), 2, "the count includes the hidden node");
 }
 
 #[test]
@@ -286,7 +285,7 @@ fn watchers_get_each_matching_event_once() {
     }
     let seen: Vec<Vec<u64>> = logs.iter().map(|log| log.lock().unwrap().clone()).collect();
     assert_eq!(seen, [vec![1, 4, 5], vec![5], vec![1, 4, 5], vec![2, 5], vec![1], vec![4, 5], vec![1, 4, 5]]);
-    assert_eq!(hub.len(), 6, "the one that wanted one event is gone");
+    assert_eq!(hub.len(), 6, "the one-shot watcher was removed");
 }
 
 #[test]
@@ -368,7 +367,7 @@ fn step() -> impl Strategy<Value = TreeStep> {
     prop_oneof![9 => op.prop_map(TreeStep::Op), 1 => (0i64..20).prop_map(TreeStep::Expire)]
 }
 
-/// A node of the model: its value, or `None` for a directory, and its expiry time.
+/// The reference model: maps each path to its value (`None` for a directory) and its expiry time.
 type TreeModel = BTreeMap<String, (Option<String>, Option<i64>)>;
 
 fn below(model: &TreeModel, path: &str) -> Vec<String> {
@@ -412,7 +411,7 @@ proptest! {
         let mut tree = Tree::new();
         let mut model = TreeModel::new();
         let mut image: BTreeMap<String, image::StoredNode> = BTreeMap::new();
-        // There may be several changes between two writes of the image.
+        // There may be several changes between two checkpoints.
         let last = steps.len() - 1;
         for (at, (step, is_written)) in steps.into_iter().enumerate() {
             let before = tree.index();
@@ -453,7 +452,7 @@ proptest! {
     }
 }
 
-/// Functions that walk the tree recurse once for each name, so the depth is limited. It must be safe to list,
+/// Functions that walk the tree recurse once per component, so the depth is limited. It must be safe to list,
 /// store and remove the deepest allowed key on a thread with a small stack.
 #[test]
 fn the_depth_of_keys_is_limited_and_the_deepest_key_is_safe() {

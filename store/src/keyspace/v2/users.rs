@@ -1,5 +1,5 @@
-//! Users and roles of the v2 API. They are files in the v2 keyspace, beside those of clients and as etcd has them there, so that
-//! what was etcd's keeps its users.
+//! Authentication for the v2 API: users, roles and permission checks. Users and roles are stored as files in
+//! the v2 tree, next to the clients' keys. The layout is etcd's, so data migrated from etcd keeps its users.
 //!
 //! ```text
 //! /2/enabled         true
@@ -14,31 +14,31 @@ use serde::{Deserialize, Serialize};
 use crate::auth::ROOT;
 use crate::keyspace::v2::{Tree, TreeOp};
 
-/// Where users and roles are in the tree.
+/// The directory of the tree that holds users and roles.
 pub const PREFIX: &str = "/2/";
-/// The role of those who give no name.
+/// The role of unauthenticated clients.
 pub const GUEST: &str = "guest";
 const ENABLED: &str = "/2/enabled";
 
-/// A user, also as clients ask for changes of one.
+/// A stored user, or the body of a request that creates or updates one.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct V2User {
     pub user: String,
-    /// The hash of its password, or the password where a client sets one.
+    /// The password hash, or the plaintext password in a client's request.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub password: String,
-    /// Its roles; `null` if it never had one.
+    /// The user's roles, or `null` if the user never had one.
     pub roles: Option<BTreeSet<String>>,
-    /// Roles that it is to be given.
+    /// Roles to grant.
     #[serde(skip_serializing)]
     pub grant: Vec<String>,
-    /// Roles that it is to lose.
+    /// Roles to revoke.
     #[serde(skip_serializing)]
     pub revoke: Vec<String>,
 }
 
-/// A role, also as clients ask for changes of one.
+/// A stored role, or the body of a request that creates or updates one.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct V2Role {
@@ -59,7 +59,7 @@ pub struct Permissions {
     pub kv: KeyPermissions,
 }
 
-/// Keys, or with a `*` at the end what keys begin with.
+/// The key patterns that a role may read and write. A pattern is an exact key, or a prefix followed by `*`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct KeyPermissions {
@@ -68,10 +68,10 @@ pub struct KeyPermissions {
     pub write: Option<BTreeSet<String>>,
 }
 
-/// Why a change is refused.
+/// The error response to a request about users or roles.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct V2UserRefusal {
-    /// The status of HTTP.
+    /// The HTTP status code.
     pub status: u16,
     pub why: String,
 }
@@ -82,16 +82,16 @@ impl V2UserRefusal {
     }
 }
 
-/// An access to a key.
+/// An access to a key that needs to be authorized.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Use<'a> {
-    /// The clean path of the key: the one that is read or written.
+    /// The normalized path of the key that is read or written.
     pub key: &'a str,
-    /// Only what is in this directory.
+    /// Whether the access affects only the contents of the directory, not the directory itself.
     pub is_content: bool,
-    /// It includes everything below the key.
+    /// Whether the access includes everything below the key.
     pub is_recursive: bool,
-    /// It is a write.
+    /// Whether the access is a write.
     pub is_write: bool,
 }
 
@@ -133,19 +133,20 @@ impl V2Role {
 pub struct V2Users<'a>(pub &'a Tree);
 
 impl V2Users<'_> {
-    /// Whether clients without a name are only guests.
+    /// Returns whether authentication is enabled, in which case unauthenticated clients have only the guest
+    /// role.
     pub fn are_enabled(self) -> bool {
         self.file(ENABLED).is_some_and(|(value, _)| value == "true")
     }
 
-    /// The value of a file, and the index at which it was changed.
+    /// Returns the value of a file and its modification index.
     fn file(self, path: &str) -> Option<(String, u64)> {
         let found = self.0.get(path, false).ok()?;
         let node = found.shown().node;
         Some((node.value()?.to_owned(), node.modified))
     }
 
-    /// A user with the index of its last change.
+    /// Returns a user and the index of its last change.
     fn stored_user(self, name: &str) -> Option<(V2User, u64)> {
         let (value, index) = self.file(&user_path(name)?)?;
         let mut user: V2User = serde_json::from_str(&value).ok()?;
@@ -155,19 +156,19 @@ impl V2Users<'_> {
         Some((user, index))
     }
 
-    /// A user.
+    /// Returns the user called `name`.
     ///
     /// # Errors
-    /// There is none.
+    /// Returns status 404 if the user does not exist.
     pub fn user(self, name: &str) -> Result<V2User, V2UserRefusal> {
         let found = self.stored_user(name).map(|(user, _)| user);
         found.ok_or_else(|| V2UserRefusal::new(404, format_args!("User {name} does not exist.")))
     }
 
-    /// A role.
+    /// Returns the role called `name`.
     ///
     /// # Errors
-    /// There is none.
+    /// Returns status 404 if the role does not exist.
     pub fn role(self, name: &str) -> Result<V2Role, V2UserRefusal> {
         if name == ROOT {
             return Ok(V2Role::root());
@@ -186,7 +187,7 @@ impl V2Users<'_> {
         self.names("/2/users")
     }
 
-    /// The names of the users with the role that may do everything.
+    /// Returns the names of the users that have the root role.
     pub fn roots(self) -> Vec<String> {
         let mut names = self.user_names();
         names.retain(|name| self.user(name).is_ok_and(|user| user.is_root()));
@@ -206,27 +207,27 @@ impl V2Users<'_> {
         found.shown().children().map(|(name, _)| name.to_owned()).collect()
     }
 
-    /// The roles of a user that there are.
+    /// Returns the roles of a user, skipping those that do not exist.
     pub fn roles_of(self, user: &V2User) -> Vec<V2Role> {
         user.roles.iter().flatten().filter_map(|name| self.role(name).ok()).collect()
     }
 
-    /// Whether a user may do this; a guest, if it is `None`.
+    /// Returns whether `user` is allowed this access. `None` stands for a guest.
     pub fn permit(self, user: Option<&V2User>, wanted: Use<'_>) -> bool {
         match user {
             Some(user) => self.roles_of(user).iter().any(|role| role.permissions.permit(wanted)),
-            // A guest's keys count whatever is below them, as in etcd.
+            // As in etcd, a guest's permission on a key also covers recursive access to it.
             None => self
                 .role(GUEST)
                 .is_ok_and(|role| role.permissions.permit(Use { is_recursive: false, ..wanted })),
         }
     }
 
-    /// The operation that creates or changes a user, whose password is already hashed. Also returns the resulting user, and whether it
-    /// is new.
+    /// Returns the operation that creates or updates a user, the resulting user, and whether the user is new.
+    /// The password in the request must already be hashed.
     ///
     /// # Errors
-    /// [`V2UserRefusal`].
+    /// Fails if the request is invalid, changes nothing, or conflicts with the stored user.
     pub fn put_user(self, asked: &V2User) -> Result<(TreeOp, V2User, bool), V2UserRefusal> {
         let name = &asked.user;
         let changes = !asked.grant.is_empty() || !asked.revoke.is_empty();
@@ -264,10 +265,10 @@ impl V2Users<'_> {
         }
     }
 
-    /// The operation that removes a user.
+    /// Returns the operation that removes a user.
     ///
     /// # Errors
-    /// [`V2UserRefusal`].
+    /// Fails if the user does not exist, or is root while authentication is enabled.
     pub fn delete_user(self, name: &str) -> Result<TreeOp, V2UserRefusal> {
         if self.are_enabled() && name == ROOT {
             return Err(V2UserRefusal::new(403, "Cannot delete root user while auth is enabled."));
@@ -278,10 +279,10 @@ impl V2Users<'_> {
         }
     }
 
-    /// The operation that creates or changes a role. Also returns the resulting role, and whether it is new.
+    /// Returns the operation that creates or updates a role, the resulting role, and whether the role is new.
     ///
     /// # Errors
-    /// [`V2UserRefusal`].
+    /// Fails if the request is invalid, changes nothing, or conflicts with the stored role.
     pub fn put_role(self, asked: &V2Role) -> Result<(TreeOp, V2Role, bool), V2UserRefusal> {
         let name = &asked.role;
         let is_empty = |one: &Option<Permissions>| one.as_ref().is_none_or(Permissions::is_empty);
@@ -313,10 +314,10 @@ impl V2Users<'_> {
         }
     }
 
-    /// The operation that removes a role.
+    /// Returns the operation that removes a role.
     ///
     /// # Errors
-    /// [`V2UserRefusal`].
+    /// Fails if the role does not exist or is the root role.
     pub fn delete_role(self, name: &str) -> Result<TreeOp, V2UserRefusal> {
         check_not_root(name)?;
         match role_path(name).filter(|path| self.file(path).is_some()) {
@@ -325,10 +326,10 @@ impl V2Users<'_> {
         }
     }
 
-    /// The operations that enable authentication, in order.
+    /// Returns the operations that enable authentication, in order.
     ///
     /// # Errors
-    /// [`V2UserRefusal`].
+    /// Fails if authentication is already enabled or there is no root user.
     pub fn enable(self) -> Result<Vec<TreeOp>, V2UserRefusal> {
         if self.are_enabled() {
             return Err(V2UserRefusal::new(409, "already enabled"));
@@ -339,10 +340,10 @@ impl V2Users<'_> {
         Ok(path.map(|path| create(path, &guest)).into_iter().chain([enabled("true")]).collect())
     }
 
-    /// The operations that disable authentication.
+    /// Returns the operations that disable authentication.
     ///
     /// # Errors
-    /// [`V2UserRefusal`].
+    /// Fails if authentication is already disabled.
     pub fn disable(self) -> Result<Vec<TreeOp>, V2UserRefusal> {
         if self.are_enabled() {
             Ok(vec![enabled("false")])
@@ -353,7 +354,7 @@ impl V2Users<'_> {
 }
 
 impl V2User {
-    /// Whether it has the role that may do everything.
+    /// Returns whether the user has the root role.
     pub fn is_root(&self) -> bool {
         self.roles.as_ref().is_some_and(|roles| roles.contains(ROOT))
     }
@@ -376,7 +377,7 @@ impl V2User {
         Ok(V2User {
             user: self.user.clone(),
             password: password.clone(),
-            // One that never had a role and gets none stays as it is.
+            // Keep `None` if the user never had a role and is granted none.
             roles: self.roles.is_some().then(|| roles.clone()).or(Some(roles).filter(|all| !all.is_empty())),
             ..V2User::default()
         })
@@ -417,7 +418,8 @@ fn check_not_root(name: &str) -> Result<(), V2UserRefusal> {
     Ok(())
 }
 
-/// A name that could be read as a path, or would not be listed, is none.
+/// Returns whether `name` is a valid user or role name. It must not be interpretable as a path, or be hidden
+/// from listings.
 fn is_name(name: &str) -> bool {
     !name.is_empty() && !name.contains('/') && !name.starts_with('_') && name != "." && name != ".."
 }
@@ -473,7 +475,7 @@ mod tests {
         serde_json::from_str(json).unwrap()
     }
 
-    /// A user `u` with the role `r`.
+    /// Returns a tree that contains root and a user `u` with the role `r`.
     fn tree() -> Tree {
         let mut tree = Tree::new();
         let mut apply = |op: TreeOp| tree.apply(&op).map(drop).unwrap();
@@ -530,7 +532,7 @@ mod tests {
         assert_eq!(json(&changed), r#"{"user":"u","password":"x","roles":["gone","r","s"]}"#);
         assert!(!is_new);
         tree.apply(&grant).unwrap();
-        tree.apply(&grant).expect_err("somebody else has changed it");
+        tree.apply(&grant).expect_err("the user was modified concurrently");
 
         for op in V2Users(&tree).enable().unwrap() {
             tree.apply(&op).unwrap();

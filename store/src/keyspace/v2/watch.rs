@@ -1,8 +1,8 @@
-//! The watchers, and which events each of them gets.
+//! Dispatches the events of the v2 tree to watchers.
 //!
-//! The hub keeps watchers by the path that they watch, and passes each event to those that it matches. A
-//! [`EventSink`] sends it to the client. A sink that does not accept an event is removed, so a slow client never
-//! blocks the store.
+//! The [`Hub`] indexes watchers by path and passes each event to the watchers that match it. An [`EventSink`]
+//! then sends the event to the client. A sink that does not accept an event is removed, so a slow client
+//! never blocks the store.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use super::path;
 
 /// The receiver of a watcher's events.
 pub trait EventSink {
-    /// Accepts the event; `false` if the client is gone or too slow.
+    /// Delivers the event. Returns `false` if the client has disconnected or is too slow.
     fn deliver(&self, event: &Arc<Event>) -> bool;
 }
 
@@ -22,11 +22,11 @@ pub trait EventSink {
 pub struct WatchRequest {
     /// The clean path in the tree.
     pub path: String,
-    /// Also events of the nodes below.
+    /// Whether to include the events of descendants.
     pub recursive: bool,
-    /// Keep sending events, instead of one.
+    /// Whether to keep sending events instead of stopping after the first.
     pub stream: bool,
-    /// Only events from this index on.
+    /// The lowest event index to deliver.
     pub since: u64,
 }
 

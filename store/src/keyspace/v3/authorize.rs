@@ -1,4 +1,5 @@
-//! Which permissions a request needs: on the keys that it names, and on those of the leases that it touches.
+//! Authorizes v3 requests. A user needs permissions on the keys that a request names, and on the keys
+//! attached to any lease that it uses.
 
 use etcd_proto::etcdserverpb::request_op::Request as TxnOp;
 use etcd_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
@@ -12,7 +13,7 @@ impl Users {
     /// Checks a user's permissions for a replicated request.
     ///
     /// # Errors
-    /// [`UserRefusal`].
+    /// Fails if the user lacks a required permission.
     pub fn check_op(&self, name: &str, op: &V3Op, leases: &V3Leases) -> Result<(), UserRefusal> {
         if !self.is_enabled {
             return Ok(());
@@ -38,7 +39,7 @@ impl Users {
     /// Checks both branches of a transaction, including nested transactions.
     ///
     /// # Errors
-    /// [`UserRefusal`].
+    /// Fails if the user lacks a required permission.
     pub fn check_txn(&self, name: &str, txn: &TxnRequest, leases: &V3Leases) -> Result<(), UserRefusal> {
         for compare in &txn.compare {
             self.check(name, KeyAccess::Read, &compare.key, &compare.range_end)?;
@@ -60,7 +61,7 @@ impl Users {
     /// Checks that a user has this access to all keys of a lease.
     ///
     /// # Errors
-    /// [`UserRefusal`].
+    /// Fails if the user lacks the permission for any of the keys.
     pub fn check_lease(
         &self,
         name: &str,
@@ -76,7 +77,7 @@ impl Users {
 
     fn check_put(&self, name: &str, put: &PutRequest, leases: &V3Leases) -> Result<(), UserRefusal> {
         self.check(name, KeyAccess::Write, &put.key, &[])?;
-        // Whoever revokes the lease deletes its other keys too.
+        // Revoking the lease deletes all its keys, so the user needs write access to the other keys too.
         self.check_lease(name, KeyAccess::Write, put.lease, leases)?;
         if put.prev_kv { self.check(name, KeyAccess::Read, &put.key, &[]) } else { Ok(()) }
     }

@@ -1,4 +1,4 @@
-//! Validates a request before it is replicated, with etcd's errors.
+//! Validates v3 requests before they are replicated, and returns the same errors as etcd.
 
 use std::collections::BTreeSet;
 
@@ -8,13 +8,13 @@ use etcd_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, Req
 use super::V3Refusal;
 use super::index::KeyRange;
 
-/// The most operations of a transaction, as in etcd: `--max-txn-ops`.
+/// The default limit on the operations in a transaction (`--max-txn-ops`), as in etcd.
 pub const MAX_TXN_OPS: usize = 128;
 
 /// Checks a range request.
 ///
 /// # Errors
-/// [`V3Refusal`].
+/// Fails if the key is empty or a sort option is unknown.
 pub fn range(request: &RangeRequest) -> Result<(), V3Refusal> {
     if request.key.is_empty() {
         return Err(V3Refusal::NoKey);
@@ -28,7 +28,7 @@ pub fn range(request: &RangeRequest) -> Result<(), V3Refusal> {
 /// Checks a put.
 ///
 /// # Errors
-/// [`V3Refusal`].
+/// Fails if the key is empty, or if a value or lease is given together with its `ignore_` flag.
 pub fn put(request: &PutRequest) -> Result<(), V3Refusal> {
     if request.key.is_empty() {
         return Err(V3Refusal::NoKey);
@@ -45,15 +45,16 @@ pub fn put(request: &PutRequest) -> Result<(), V3Refusal> {
 /// Checks a delete.
 ///
 /// # Errors
-/// [`V3Refusal`].
+/// Fails if the key is empty.
 pub fn delete_range(request: &DeleteRangeRequest) -> Result<(), V3Refusal> {
     if request.key.is_empty() { Err(V3Refusal::NoKey) } else { Ok(()) }
 }
 
-/// Checks a transaction with those inside it. `max_ops` limits the comparisons and each branch.
+/// Checks a transaction, including nested ones. `max_ops` limits the number of comparisons and the length of
+/// each branch.
 ///
 /// # Errors
-/// [`V3Refusal`].
+/// Fails if there are too many operations, an operation is invalid, or a key is written twice.
 pub fn txn(request: &TxnRequest, max_ops: usize) -> Result<(), V3Refusal> {
     sizes(request, max_ops)?;
     for branch in [&request.success, &request.failure] {
@@ -65,11 +66,11 @@ pub fn txn(request: &TxnRequest, max_ops: usize) -> Result<(), V3Refusal> {
 /// A transaction that changes nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReadOnlyTxn {
-    /// Whether each of its ranges may be read as this member has it.
+    /// Whether all its range reads are serializable, so that this member can serve them from its local state.
     pub are_serializable: bool,
 }
 
-/// The reads of a transaction, if it is read-only.
+/// Describes a read-only transaction. Returns `None` if either branch writes.
 pub fn reads(request: &TxnRequest) -> Option<ReadOnlyTxn> {
     let mut reads = ReadOnlyTxn { are_serializable: true };
     for op in request.success.iter().chain(&request.failure) {
@@ -112,9 +113,10 @@ fn sizes(request: &TxnRequest, max_ops: usize) -> Result<(), V3Refusal> {
     Ok(())
 }
 
-/// The keys that operations put, and the ranges that they delete. In one course that the transaction can take no key may be put
-/// twice, or be put and deleted. As in etcd there are two exceptions: a transaction within it may delete what one before it has put,
-/// and a range without an end may have any key in it.
+/// Returns the keys that `ops` put and the ranges that they delete, and rejects conflicts between them. No
+/// execution path of a transaction may put a key twice, or both put and delete it. As in etcd, there are two
+/// exceptions: a nested transaction may delete a key that an earlier one has put, and a deleted range without
+/// an upper bound may contain any key.
 fn writes(ops: &[RequestOp]) -> Result<(BTreeSet<&[u8]>, Vec<KeyRange<'_>>), V3Refusal> {
     let (mut puts, mut deletes) = (BTreeSet::<&[u8]>::new(), Vec::new());
     for op in ops {
@@ -126,7 +128,7 @@ fn writes(ops: &[RequestOp]) -> Result<(BTreeSet<&[u8]>, Vec<KeyRange<'_>>), V3R
     }
     for op in ops {
         let Some(TxnOp::RequestTxn(inner)) = &op.request else { continue };
-        // Only one of its branches is carried out, so both may write the same.
+        // Only one branch of the nested transaction runs, so both may write the same key.
         let (mut inner_puts, mut inner_deletes) = writes(&inner.success)?;
         let (other_puts, other_deletes) = writes(&inner.failure)?;
         inner_puts.extend(other_puts);

@@ -1,8 +1,9 @@
-//! A range in chunks, for `RangeStream` and for the large answers of `Range`.
+//! Reads a range of v3 keys in chunks, for `RangeStream` and for large `Range` responses.
 //!
-//! Between two chunks only a [`RangeCursor`] is kept: no records, and no view of the archive. So a slow reader does not hold back
-//! a compaction, and fails if a compaction has passed its revision. Each chunk is read in the two steps of
-//! [`super::read`]. Merged, the chunks equal the answer of [`Keyspace::range`] at the moment the cursor was opened.
+//! Between two chunks only a [`RangeCursor`] is kept, which holds neither records nor a view of the archive.
+//! A slow reader therefore does not delay compaction, but fails if its revision is compacted. Each chunk is
+//! read in the two steps of [`super::read`]. Together, the chunks equal the response of [`Keyspace::range`]
+//! at the time when the cursor was opened.
 
 use std::sync::Arc;
 
@@ -15,10 +16,10 @@ use super::read::{LoadCost, SelectedRecord, listed_bytes, load_all, needs_all};
 use super::records::{Archive, ArchiveError};
 use super::{Keyspace, V3Refusal};
 
-/// When a chunk is full.
+/// The size limits of a chunk.
 #[derive(Debug, Clone, Copy)]
 pub struct ChunkSize {
-    /// The most keys; at least 1.
+    /// The maximum number of keys, at least 1.
     pub keys: usize,
     /// Bytes of keys and values. The record that reaches this size is the last of its chunk.
     pub bytes: usize,
@@ -33,20 +34,22 @@ pub struct RangeCursor {
     keys_only: bool,
     /// The revision that is read.
     at: i64,
-    /// Keys that are still to be sent.
+    /// The number of keys that remain to be sent.
     left: usize,
-    /// What the last chunk says about the whole range.
+    /// The totals of the whole range, which are sent with the last chunk.
     summary: Summary,
-    /// Its reader knows how many bytes must come. So it reads on after a compaction, and notices if that has removed a key.
+    /// Whether the reader knows the total size in advance. Such a reader may continue after a compaction,
+    /// because it detects removed keys by the missing bytes.
     is_measured: bool,
 }
 
-/// A range whose answer is too large to be held at once.
+/// A range whose response is too large to hold in memory, together with its precomputed size.
 #[derive(Debug)]
 pub struct MeasuredRange {
-    /// The answer without its keys.
+    /// The response without its key-value pairs.
     pub head: RangeResponse,
-    /// Bytes that the keys add to its encoding. The chunks have fewer only if a compaction has removed some of them.
+    /// The encoded size of the key-value pairs. The chunks total less only if a compaction has removed some
+    /// of them.
     pub bytes: usize,
     pub cursor: RangeCursor,
 }
@@ -75,7 +78,8 @@ pub struct ChunkSelection {
 }
 
 impl Keyspace {
-    /// Begins to read a range in the order of its keys. The request's order and revision filters are ignored.
+    /// Opens a cursor that reads a range in key order. The request's sort order and revision filters are
+    /// ignored.
     ///
     /// # Errors
     /// [`V3Refusal`]: a revision that cannot be read.
@@ -95,7 +99,8 @@ impl Keyspace {
         })
     }
 
-    /// Begins to read a range if its keys and values have more than `least` bytes, and can be sent in the order of the index.
+    /// Opens a cursor if the range has more than `threshold` bytes of keys and values and can be sent in
+    /// index order.
     ///
     /// # Errors
     /// [`V3Refusal`]: a revision that cannot be read.
@@ -114,7 +119,8 @@ impl Keyspace {
         let (last, bytes) =
             sized.fold((None, 0), |(_, sum), (key, bytes)| (Some(key), sum + listed_bytes(bytes)));
         let Some(last) = last.filter(|_| bytes > least) else { return Ok(None) };
-        // No later key may take the place of one that a compaction removes.
+        // End the range after the last measured key, so that no later key can replace one that a compaction
+        // removes.
         let range_end = [&last[..], &[0]].concat().into();
         let cursor = RangeCursor { range_end, is_measured: true, ..self.open_range(request)? };
         Ok(Some(MeasuredRange { head: cursor.summary.answer(Vec::new()), bytes, cursor }))
@@ -141,16 +147,16 @@ impl Keyspace {
 }
 
 impl ChunkSelection {
-    /// The cost of loading it.
+    /// Returns the cost of loading the chunk.
     pub fn work(&self) -> LoadCost {
         self.rows.iter().map(SelectedRecord::work).sum()
     }
 
-    /// Reads the records. Also returns the rest of the range, or `None` with the last chunk, which alone has the header, `more` and
-    /// `count`.
+    /// Loads the chunk, and returns it with the cursor for the rest of the range. The last chunk comes
+    /// without a cursor, and is the only one that has the header, `more` and `count`.
     ///
     /// # Errors
-    /// [`ArchiveError`].
+    /// Fails if a record cannot be read from the archive.
     pub fn load(&self) -> Result<(RangeResponse, Option<RangeCursor>), ArchiveError> {
         let cursor = &self.cursor;
         let kvs = load_all(&self.rows, self.archive.as_deref(), cursor.keys_only)?;

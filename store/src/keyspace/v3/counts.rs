@@ -1,5 +1,5 @@
-//! Counts the keys in any range of the index without visiting all of them: a client that reads a million keys in pages gets their count
-//! with every page.
+//! Counts the keys in any range of the v3 index without visiting all of them. This matters for pagination,
+//! because every page of a range with a million keys includes the total count.
 //!
 //! The keys are divided into ordered blocks, and each block stores its number of live keys. A count adds up the blocks that lie wholly
 //! within the range, and visits single keys only at its ends. That works for a past revision too, except in blocks where a key was
@@ -10,15 +10,15 @@ use std::ops::Bound;
 
 use super::KeyBytes;
 
-/// Keys of a block; with twice as many it is divided.
+/// The target number of keys in a block. A block is split when it has twice as many.
 const BLOCK_KEYS: usize = if cfg!(test) { 2 } else { 512 };
 
-/// A block of keys, from its first up to that of the next one.
+/// The counters of one block, which extends from its first key to the first key of the next block.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Block {
-    /// How many of its keys exist.
+    /// The number of live keys in the block.
     pub(super) existing: usize,
-    /// The last revision at which one of them began or ceased to exist.
+    /// The last revision at which a key in the block was created or deleted.
     pub(super) changed: i64,
 }
 
@@ -37,25 +37,25 @@ impl Default for KeyCounts {
 }
 
 impl KeyCounts {
-    /// How many keys exist.
+    /// Returns the total number of live keys.
     pub(super) fn total(&self) -> usize {
         self.0.values().map(|block| block.existing).sum()
     }
 
-    /// The block of a key, with its first key.
+    /// Returns the block that contains `key`, together with the block's first key.
     pub(super) fn block_of(&self, key: &[u8]) -> (&KeyBytes, Block) {
         let (first, block) = self.0.range::<[u8], _>(up_to(key)).next_back().expect("there is a first block");
         (first, *block)
     }
 
-    /// The blocks after that of a key, in order.
+    /// Returns the blocks that follow the one containing `key`, in order.
     pub(super) fn after(&self, key: &[u8]) -> impl Iterator<Item = (&KeyBytes, Block)> {
         let bounds = (Bound::Excluded(key), Bound::Unbounded);
         self.0.range::<[u8], _>(bounds).map(|(first, block)| (first, *block))
     }
 
-    /// Notes that a key may have begun or ceased to exist at a revision: it existed `before`, and does `now`. Returns the first key of
-    /// its block if that is to be divided.
+    /// Records that `key` may have been created or deleted at revision `at`. Returns the first key of its
+    /// block if the block needs to be split.
     pub(super) fn note(&mut self, key: &[u8], at: i64, before: bool, now: bool) -> Option<KeyBytes> {
         let (first, block) =
             self.0.range_mut::<[u8], _>(up_to(key)).next_back().expect("there is a first block");
@@ -65,7 +65,7 @@ impl KeyCounts {
             return Some(KeyBytes::clone(first));
         }
         if block.existing == 0 && !first.is_empty() {
-            // Merged into the previous block.
+            // Merge the empty block into the previous one.
             let first = KeyBytes::clone(first);
             let gone = self.0.remove(&first)?;
             let (_, before) = self.0.range_mut::<[u8], _>(up_to(&first)).next_back()?;
@@ -74,7 +74,7 @@ impl KeyCounts {
         None
     }
 
-    /// Divides the block that begins with `first`. `existing` are its keys that exist, in order.
+    /// Splits the block that begins with `first`. `live_keys` must yield the block's live keys in order.
     pub(super) fn divide<'a>(&mut self, first: &KeyBytes, mut existing: impl Iterator<Item = &'a KeyBytes>) {
         let Some(block) = self.0.get_mut(first) else { return };
         let Some(middle) = existing.nth(BLOCK_KEYS) else { return };

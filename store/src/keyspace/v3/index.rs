@@ -1,4 +1,5 @@
-//! The index of the v3 keyspace: for each key, the revisions at which it changed. It is all in memory, and holds no values.
+//! The in-memory index of the v3 keyspace. It maps each key to the revisions at which the key changed. The
+//! values are kept separately, in [`super::records`].
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -12,14 +13,16 @@ use super::counts::KeyCounts;
 use super::records::{KeyRecord, Revision};
 use crate::keyspace::v2::hash::Hasher;
 
-/// A change of a key. There is one for each revision, so its fields are flat: a [`Revision`] would bring padding of its own.
+/// One change of a key. There are very many of these, so `main` and `sub` are inlined to avoid the padding of
+/// a [`Revision`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct KeyVersion {
     main: i64,
     sub: u32,
     /// The hash of the record.
     hash: u64,
-    /// Bytes of its encoded key and value, so that an answer's size is known before it is read. 0 for a delete.
+    /// The encoded size of the key-value pair, or 0 for a deletion. It gives the size of a response without
+    /// reading the records.
     bytes: u32,
 }
 
@@ -35,7 +38,7 @@ impl KeyVersion {
     }
 }
 
-/// A key that exists, as it is now.
+/// The metadata of the current version of a live key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Latest {
     pub(super) at: Revision,
@@ -49,14 +52,14 @@ pub(super) struct Latest {
 #[derive(Debug, Clone, Default)]
 pub struct KeyHistory {
     versions: SmallVec<[KeyVersion; 1]>,
-    /// From the last put: the key's create revision, version and lease.
+    /// The create revision. This field, `puts` (the key's version) and `lease` come from the last put.
     created: i64,
     puts: i64,
     lease: i64,
 }
 
 impl KeyHistory {
-    /// The last put, unless the key was deleted after it.
+    /// Returns the last put, unless the key was deleted after it.
     pub(super) fn latest(&self) -> Option<Latest> {
         let last = *self.versions.last()?;
         let (at, hash) = (last.at(), last.hash);
@@ -64,12 +67,12 @@ impl KeyHistory {
         (!last.is_delete()).then_some(latest)
     }
 
-    /// The put that can be read at `revision`.
+    /// Returns the revision of the put that is visible at `revision`, if the key existed then.
     pub(super) fn at(&self, revision: i64) -> Option<Revision> {
         self.sized_at(revision).map(|(at, _)| at)
     }
 
-    /// The same with its encoded length.
+    /// Like [`KeyHistory::at`], but also returns the encoded size of the key-value pair.
     pub(super) fn sized_at(&self, revision: i64) -> Option<(Revision, usize)> {
         let version = self.versions.iter().rev().find(|version| version.main <= revision)?;
         (!version.is_delete()).then_some((version.at(), version.bytes as usize))
@@ -79,10 +82,10 @@ impl KeyHistory {
         let bytes = u32::try_from(record.kv.encoded_len().max(1)).unwrap_or(u32::MAX);
         let bytes = if record.is_delete { 0 } else { bytes };
         let version = KeyVersion { main: at.main, sub: at.sub, hash: hash(record), bytes };
-        // In order, unless the records of a snapshot come in another.
+        // This is normally an append, but the records of a snapshot may arrive out of order.
         let place = self.versions.partition_point(|before| before.at() < at);
         if self.versions.len() == self.versions.capacity() {
-            // Doubling would leave a quarter of all this memory unused.
+            // Grow in small steps, because doubling would leave a quarter of this memory unused.
             self.versions.reserve_exact(self.versions.len() / 4 + 2);
         }
         self.versions.insert(place, version);
@@ -92,8 +95,8 @@ impl KeyHistory {
         }
     }
 
-    /// How many of the oldest changes cannot be read after a compaction at `compacted`. All of that revision can: a watch may
-    /// begin there.
+    /// Returns how many of the oldest changes are unreadable after a compaction at `compacted`. All changes
+    /// of that revision stay readable, because a watch may start there.
     fn unreadable(&self, compacted: i64) -> usize {
         let before = self.versions.partition_point(|version| version.main < compacted);
         let is_covered = self.versions.get(before).is_some_and(|next| next.main == compacted);
@@ -101,7 +104,7 @@ impl KeyHistory {
         before - usize::from(!is_covered && last.is_some_and(|last| !last.is_delete()))
     }
 
-    /// Removes what cannot be read after a compaction at `compacted`.
+    /// Removes the versions that are unreadable after a compaction at `compacted`.
     fn prune(&mut self, compacted: i64, mut removed: impl FnMut(Revision)) {
         let until = self.unreadable(compacted);
         if until == 0 {
@@ -114,7 +117,7 @@ impl KeyHistory {
     }
 }
 
-/// The hash of a record, with all that a client can see of it.
+/// Hashes all fields of a record that are visible to clients.
 fn hash(record: &KeyRecord) -> u64 {
     let kv = &record.kv;
     let mut hasher = Hasher::default();
@@ -127,19 +130,19 @@ fn hash(record: &KeyRecord) -> u64 {
     hasher.finish().half()
 }
 
-/// A range of keys as requests give it.
+/// A range of keys, as specified in a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyRange<'a> {
     /// One key.
     One(&'a [u8]),
-    /// From the first on, up to but without the second.
+    /// The keys from the first (inclusive) to the second (exclusive).
     Between(&'a [u8], &'a [u8]),
-    /// From this one on.
+    /// All keys greater than or equal to this key.
     From(&'a [u8]),
 }
 
 impl<'a> KeyRange<'a> {
-    /// The meaning of the fields `key` and `range_end`.
+    /// Interprets the `key` and `range_end` fields of a request.
     pub fn new(key: &'a [u8], range_end: &'a [u8]) -> KeyRange<'a> {
         match range_end {
             [] => KeyRange::One(key),
@@ -148,7 +151,7 @@ impl<'a> KeyRange<'a> {
         }
     }
 
-    /// Whether a key is one of them.
+    /// Returns whether the range contains `key`.
     pub fn contains(self, key: &[u8]) -> bool {
         match self {
             KeyRange::One(one) => key == one,
@@ -157,12 +160,12 @@ impl<'a> KeyRange<'a> {
         }
     }
 
-    /// Whether no key can be one of them.
+    /// Returns whether the range cannot contain any key.
     pub fn is_empty(self) -> bool {
         matches!(self, KeyRange::Between(from, end) if end <= from)
     }
 
-    /// Whether all keys from one on are in it.
+    /// Returns whether the range has no upper bound.
     pub fn is_endless(self) -> bool {
         matches!(self, KeyRange::From(_))
     }
@@ -171,28 +174,29 @@ impl<'a> KeyRange<'a> {
         match self {
             KeyRange::One(key) => (Bound::Included(key), Bound::Included(key)),
             KeyRange::From(key) => (Bound::Included(key), Bound::Unbounded),
-            // A map panics on a range that ends before it begins.
+            // `BTreeMap` panics on a range that ends before it begins.
             KeyRange::Between(from, end) => (Bound::Included(from), Bound::Excluded(end.max(from))),
         }
     }
 }
 
+/// The histories of all keys, including deleted keys that have not been pruned yet.
 #[derive(Debug, Default)]
 pub struct KeyIndex {
     keys: BTreeMap<KeyBytes, KeyHistory>,
-    /// How many of them exist, in each part.
+    /// The number of live keys in each block of `keys`.
     counts: KeyCounts,
     /// The key at which [`KeyIndex::prune`] continues; `None` when it is done.
     pruning: Option<KeyBytes>,
 }
 
 impl KeyIndex {
-    /// How many keys exist.
+    /// Returns the number of live keys.
     pub(super) fn len(&self) -> usize {
         self.counts.total()
     }
 
-    /// How many keys of a range exist at a revision that can be read.
+    /// Counts the keys of a range that exist at revision `at`, which must be readable.
     pub(super) fn count(&self, keys: KeyRange<'_>, at: i64) -> usize {
         let (mut from, end) = match keys {
             KeyRange::One(key) => {
@@ -218,7 +222,7 @@ impl KeyIndex {
         count + singly(from, end)
     }
 
-    /// Notes that a record may have made a key, or removed it.
+    /// Updates the key counts for a record that may have created or deleted a key.
     fn note(&mut self, key: &KeyBytes, at: Revision, record: &KeyRecord, [before, now]: [bool; 2]) {
         if before == now && !record.is_delete && record.kv.version > 1 {
             return;
@@ -242,13 +246,13 @@ impl KeyIndex {
         self.keys.iter()
     }
 
-    /// Adds a change. Returns the key, what it was before, and what it is with it.
+    /// Adds a change. Returns the shared key, and its latest version before and after the change.
     pub(super) fn push(
         &mut self,
         at: Revision,
         record: &KeyRecord,
     ) -> (KeyBytes, Option<Latest>, Option<Latest>) {
-        // A search in a large map takes longer than all else, and this one finds the key with its history.
+        // The map lookup dominates the cost. `range_mut` returns both the key and its history in one lookup.
         let bounds = KeyRange::One(&record.kv.key).bounds();
         if let Some((key, history)) = self.keys.range_mut::<[u8], _>(bounds).next() {
             let before = history.latest();
@@ -266,7 +270,8 @@ impl KeyIndex {
         (key, None, after)
     }
 
-    /// Adds a change that was stored. Most of them are of keys that are not here yet.
+    /// Adds a change that was loaded from storage. This is optimized for keys that are not in the index yet,
+    /// the common case.
     pub(super) fn restore(&mut self, at: Revision, record: &KeyRecord) {
         let key = KeyBytes::from(&*record.kv.key);
         let history = self.keys.entry(KeyBytes::clone(&key)).or_default();
@@ -276,7 +281,8 @@ impl KeyIndex {
         self.note(&key, at, record, [before, now]);
     }
 
-    /// The sum of the hashes of all changes that can be read between a compaction and `until`.
+    /// Returns the sum of the hashes of all changes that are readable between the revisions `compacted` and
+    /// `until`.
     pub(super) fn hash_between(&self, compacted: i64, until: i64) -> u64 {
         let mut sum = 0u64;
         for history in self.keys.values() {
@@ -290,12 +296,13 @@ impl KeyIndex {
         sum
     }
 
-    /// A compaction has made older versions unreadable: [`KeyIndex::prune`] has to go over all keys again.
+    /// Makes [`KeyIndex::prune`] start again from the first key, because a compaction has made more versions
+    /// unreadable.
     pub(super) fn prune_anew(&mut self) {
         self.pruning = Some(KeyBytes::from([]));
     }
 
-    /// The revisions that [`KeyIndex::prune`] has not removed yet.
+    /// Returns the compacted revisions that [`KeyIndex::prune`] has not removed yet.
     pub(super) fn unpruned(&self, compacted: i64) -> impl Iterator<Item = Revision> {
         let keys = self.pruning.is_some().then(|| self.keys.values());
         let unreadable = move |history: &KeyHistory| {
@@ -305,8 +312,8 @@ impl KeyIndex {
         keys.into_iter().flatten().flat_map(unreadable)
     }
 
-    /// Removes what cannot be read after a compaction at `compacted`, from at most `keys` keys. Returns whether any had still to be
-    /// looked at.
+    /// Removes the versions that a compaction at `compacted` has made unreadable, from at most `keys` keys.
+    /// Returns `false` if pruning was already complete.
     pub(super) fn prune(&mut self, compacted: i64, keys: usize, mut removed: impl FnMut(Revision)) -> bool {
         let Some(from) = self.pruning.take() else { return false };
         let mut gone = Vec::new();

@@ -1,8 +1,9 @@
-//! Leases: each ends at some moment unless it is renewed, and takes its keys with it.
+//! The leases of the v3 API. A lease expires unless it is renewed, and its keys are then deleted.
 //!
-//! The moments are those of the leader's clock, which comes with the requests. A new leader starts the time of every lease
-//! anew ([`Op::RestartLeases`](super::request::V3Op::RestartLeases)), so clocks of different members are never compared. With
-//! checkpoints it gives each lease what that had left when the former leader last noted its clock.
+//! All times come from the leader's clock and are replicated with the requests. A new leader resets every
+//! lease to its full TTL ([`RestartLeases`](super::request::V3Op::RestartLeases)), so the clocks of different
+//! members are never compared. If lease checkpoints are enabled, the leader periodically replicates its time,
+//! and a new leader instead gives each lease the time that remained at the last lease checkpoint.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,29 +19,30 @@ const SECOND_NS: i64 = 1_000_000_000;
 /// The times of a lease, as they are stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseTimes {
-    /// The time to live that it was granted, in seconds.
+    /// The granted TTL, in seconds.
     pub ttl_s: i64,
-    /// When it ends by the leader's clock, in nanoseconds.
+    /// The expiry time on the leader's clock, in nanoseconds.
     pub ends_ns: i64,
 }
 
+/// A lease and the keys attached to it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct V3Lease {
-    /// The time to live that it was granted, in seconds.
+    /// The granted TTL, in seconds.
     pub ttl_s: i64,
-    /// When it ends by the leader's clock, in nanoseconds.
+    /// The expiry time on the leader's clock, in nanoseconds.
     pub ends_ns: i64,
     keys: BTreeSet<KeyBytes>,
 }
 
 impl V3Lease {
-    /// The keys that it takes with it, in order.
+    /// Returns the attached keys, in order.
     pub fn keys(&self) -> impl Iterator<Item = &KeyBytes> {
         self.keys.iter()
     }
 
-    /// How long it has left, in nanoseconds. All of its time if no leader has started that yet, because it comes from a backup, or if it
-    /// ends after the last moment that there is a number for.
+    /// Returns the remaining time in nanoseconds. This is the full TTL if the lease comes from a backup and
+    /// no leader has started its timer yet, or if its expiry time overflows an `i64`.
     pub fn left_ns(&self, now_ns: i64) -> i64 {
         let granted = end(0, self.ttl_s);
         if self.ends_ns <= granted || self.ends_ns == i64::MAX {
@@ -49,7 +51,7 @@ impl V3Lease {
         self.ends_ns.saturating_sub(now_ns).clamp(0, granted)
     }
 
-    /// Its times, as they are stored.
+    /// Returns the TTL and expiry time in their stored form.
     pub fn times(&self) -> LeaseTimes {
         LeaseTimes { ttl_s: self.ttl_s, ends_ns: self.ends_ns }
     }
@@ -63,25 +65,27 @@ impl V3Lease {
     }
 }
 
+/// All leases, indexed by ID and by expiry time.
 #[derive(Debug, Clone, Default)]
 pub struct V3Leases {
     by_id: BTreeMap<i64, V3Lease>,
     by_end: BTreeSet<(i64, i64)>,
-    /// The sum of their hashes.
+    /// The sum of the hashes of all leases.
     sum: u64,
-    /// The leases that were granted, renewed or ended since [`V3Leases::take_changed`].
+    /// The leases that were granted, renewed or removed since [`V3Leases::take_changed`].
     changed: BTreeSet<i64>,
-    /// The last checkpoint. Applying does not depend on it, so members may differ in it: it only tells a new leader what to propose.
+    /// The time of the last lease checkpoint. It only tells a new leader what to propose and does not affect
+    /// how entries are applied, so it may differ between members.
     checkpoint_ns: Option<i64>,
 }
 
 impl V3Leases {
-    /// How many there are.
+    /// Returns the number of leases.
     pub fn len(&self) -> usize {
         self.by_id.len()
     }
 
-    /// Whether there is none.
+    /// Returns whether there are no leases.
     pub fn is_empty(&self) -> bool {
         self.by_id.is_empty()
     }
@@ -90,17 +94,18 @@ impl V3Leases {
         self.by_id.get(&id)
     }
 
-    /// All of them, in the order of their ids.
+    /// Iterates over all leases, sorted by ID.
     pub fn iter(&self) -> impl Iterator<Item = (i64, &V3Lease)> {
         self.by_id.iter().map(|(id, lease)| (*id, lease))
     }
 
-    /// When the next one ends, in nanoseconds by the leader's clock.
+    /// Returns the earliest expiry time, in nanoseconds on the leader's clock.
     pub fn next_end(&self) -> Option<i64> {
         self.by_end.first().map(|(ends_ns, _)| *ends_ns)
     }
 
-    /// A moment that the clock of all leases has reached, if a leader has noted one.
+    /// Returns the time of the last lease checkpoint, if any. The clock of every lease has reached at least
+    /// this time.
     pub fn checkpoint(&self) -> Option<i64> {
         self.checkpoint_ns
     }
@@ -109,12 +114,14 @@ impl V3Leases {
         self.checkpoint_ns = Some(now_ns);
     }
 
-    /// A time before the checkpoint is of another leader's clock, by which the checkpoint would cut that lease short.
+    /// Moves the lease checkpoint back to `now_ns` if that is earlier. An earlier time comes from another
+    /// leader's clock, and the old checkpoint would shorten a lease that was granted or renewed by that
+    /// clock.
     fn note_time(&mut self, now_ns: i64) {
         self.checkpoint_ns = self.checkpoint_ns.map(|checkpoint_ns| checkpoint_ns.min(now_ns));
     }
 
-    /// Takes the ids of those that were granted, renewed or have ended since the last call.
+    /// Returns the IDs of the leases that were granted, renewed or removed since the last call.
     pub fn take_changed(&mut self) -> BTreeSet<i64> {
         std::mem::take(&mut self.changed)
     }
@@ -141,7 +148,7 @@ impl V3Leases {
         Ok(())
     }
 
-    /// Starts its time anew. Returns the time to live; `None` if there is no such lease.
+    /// Resets a lease to its full TTL. Returns the TTL, or `None` if the lease does not exist.
     pub(super) fn renew(&mut self, id: i64, now_ns: i64) -> Option<i64> {
         let mut lease = self.take(id)?;
         let ttl_s = lease.ttl_s;
@@ -159,7 +166,7 @@ impl V3Leases {
         self.checkpoint_ns = None;
     }
 
-    /// Gives each, from `now_ns` on, the time that it had left at `until_ns`.
+    /// Restarts every lease at `now_ns` with the time that it had left at `until_ns`.
     pub(super) fn resume_all(&mut self, until_ns: i64, now_ns: i64) {
         let ids: Vec<i64> = self.by_id.keys().copied().collect();
         for id in ids {
@@ -170,7 +177,7 @@ impl V3Leases {
         self.checkpoint_ns = Some(now_ns);
     }
 
-    /// The lease that ends first, if that is not after `now_ns`.
+    /// Returns the lease that expires first, if it has expired by `now_ns`.
     pub(super) fn next_ended(&self, now_ns: i64) -> Option<i64> {
         self.by_end.first().filter(|(ends_ns, _)| *ends_ns <= now_ns).map(|(_, id)| *id)
     }
@@ -182,7 +189,7 @@ impl V3Leases {
         self.changed.insert(id);
     }
 
-    /// Ends a lease. Its keys are the caller's to delete.
+    /// Removes a lease and returns it. The caller is responsible for deleting its keys.
     pub(super) fn take(&mut self, id: i64) -> Option<V3Lease> {
         let lease = self.by_id.remove(&id)?;
         self.by_end.remove(&(lease.ends_ns, id));
@@ -191,7 +198,7 @@ impl V3Leases {
         Some(lease)
     }
 
-    /// Ties a key to a lease; 0 is none.
+    /// Attaches a key to a lease. The ID 0 means no lease.
     pub(super) fn attach(&mut self, id: i64, key: &KeyBytes) {
         if let Some(lease) = self.by_id.get_mut(&id) {
             lease.keys.insert(key.clone());
@@ -222,7 +229,7 @@ mod tests {
         assert_eq!(lease(now_ns - 7).left_ns(now_ns), 0);
         let longest = V3Lease { ttl_s: MAX_TTL_S, ends_ns: end(now_ns, MAX_TTL_S), ..V3Lease::default() };
         assert_eq!(longest.left_ns(now_ns + 7) / SECOND_NS, MAX_TTL_S);
-        // By a clock that is behind.
+        // A clock that is behind does not yield more than the TTL.
         assert_eq!(lease(now_ns + 61 * SECOND_NS).left_ns(now_ns), 60 * SECOND_NS);
     }
 }

@@ -5,23 +5,23 @@
 //! client sees depends on it.
 //!
 //! Everything here is a function of the requests applied: no clock, no socket, no thread. The same requests in the same order
-//! give the same answers, revisions and events on every member.
+//! give the same responses, revisions and events on every member.
 //!
 //! | module | holds |
 //! |---|---|
-//! | [`index`] | in memory for each key: at which revisions it changed |
-//! | `counts` | how many keys there are in any part of the index |
-//! | [`records`] | what each revision has written: the newest in memory, all others in an archive |
-//! | [`lease`] | leases, their keys, and when they end |
-//! | [`read`] | ranges, at any revision |
-//! | [`chunks`] | a range in parts, all of one revision |
+//! | [`index`] | the in-memory index of the revisions at which each key changed |
+//! | `counts` | fast key counts for any range of the index |
+//! | [`records`] | the values of all revisions: the newest in memory, the rest in the on-disk archive |
+//! | [`lease`] | leases, their keys, and their expiry |
+//! | [`read`] | range reads at any revision |
+//! | [`chunks`] | chunked range reads at a single revision |
 //! | [`write`] | puts, deletes, transactions |
 //! | [`check`] | validation of a request before it is replicated |
 //! | `authorize` | which permissions a request needs |
 //! | [`request`] | the replicated requests and their responses |
-//! | [`watch`] | which watches a change matches, and which notices they get |
+//! | [`watch`] | which watches a change matches, and which notifications they get |
 //! | [`retention`] | automatic compaction |
-//! | [`stored`] | what goes to disk and to other members |
+//! | [`stored`] | the serialized form, for the disk and for snapshots |
 
 mod authorize;
 pub mod check;
@@ -55,22 +55,22 @@ use crate::keyspace::v2::hash::Hasher;
 /// The revision of an empty keyspace; the first write has the next one.
 pub const FIRST_REVISION: i64 = 1;
 
-/// A key; the index and the leases share it.
+/// A reference-counted key, shared by the index and the leases.
 pub type KeyBytes = Arc<[u8]>;
 
-/// Why a request is refused. The words are etcd's, because clients compare them.
+/// The reason why a request is rejected. The messages match etcd's, because clients compare them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum V3Refusal {
     /// A request without a key.
     #[error("etcdserver: key is not provided")]
     NoKey,
-    /// There is no such key, and the put is to keep its value or its lease.
+    /// A put with `ignore_value` or `ignore_lease` names a key that does not exist.
     #[error("etcdserver: key not found")]
     KeyNotFound,
-    /// A value beside `ignore_value`.
+    /// A put has both a value and `ignore_value`.
     #[error("etcdserver: value is provided")]
     ValueProvided,
-    /// A lease beside `ignore_lease`.
+    /// A put has both a lease and `ignore_lease`.
     #[error("etcdserver: lease is provided")]
     LeaseProvided,
     /// A transaction with too many operations.
@@ -79,7 +79,7 @@ pub enum V3Refusal {
     /// A transaction that writes a key twice.
     #[error("etcdserver: duplicate key given in txn request")]
     DuplicateKey,
-    /// The request asks for an order that does not exist.
+    /// The sort order or sort target is unknown.
     #[error("etcdserver: invalid sort option")]
     InvalidSort,
     /// There is no such lease.
@@ -116,12 +116,13 @@ pub enum V3Error {
 /// The result of applying a request.
 #[derive(Debug)]
 pub struct V3Outcome {
-    /// The answer, for the client.
+    /// The response for the client.
     pub result: Result<V3Answer, V3Refusal>,
-    /// What has changed, in order, for watchers.
+    /// The changes that the request made, in order, for watchers.
     pub changes: Vec<V3Change>,
 }
 
+/// The v3 key-value store: an MVCC index, the records that it points to, the leases and the users.
 #[derive(Debug)]
 pub struct Keyspace {
     index: KeyIndex,
@@ -133,7 +134,7 @@ pub struct Keyspace {
     revision: i64,
     /// The last compaction: older revisions cannot be read.
     compacted: i64,
-    /// The sum of the hashes of all keys as they are now.
+    /// The sum of the hashes of the current versions of all keys.
     sum: u64,
 }
 
@@ -157,12 +158,12 @@ impl Keyspace {
         self.revision
     }
 
-    /// The revision of the last compaction; 0 if there was none. Older ones cannot be read.
+    /// Returns the revision of the last compaction, or 0 if there was none. Older revisions cannot be read.
     pub fn compacted(&self) -> i64 {
         self.compacted
     }
 
-    /// How many keys there are.
+    /// Returns the number of live keys, excluding the internal key that stores the users.
     pub fn len(&self) -> usize {
         let has_users = self.index.get(stored::USERS_KEY).is_some_and(|history| history.latest().is_some());
         self.index.len() - usize::from(has_users)
@@ -195,7 +196,7 @@ impl Keyspace {
         &self.records
     }
 
-    /// The same, for writing them to the archive.
+    /// Returns the records mutably, so that they can be flushed to the archive.
     pub fn records_mut(&mut self) -> &mut Records {
         &mut self.records
     }
@@ -213,8 +214,9 @@ impl Keyspace {
         }
     }
 
-    /// A hash of all keys as they are now, the leases and the revisions. It costs nothing, and depends neither on what is in
-    /// the archive nor on how far a compaction has got.
+    /// Returns a hash of the current keys, the leases, and the current and compacted revisions. This takes
+    /// constant time. The result depends neither on which records are archived nor on the progress of
+    /// pruning.
     pub fn digest(&self) -> Digest {
         let mut hasher = Hasher::default();
         for number in [self.revision, self.compacted] {
@@ -225,8 +227,8 @@ impl Keyspace {
         hasher.finish()
     }
 
-    /// A hash of everything that can be read up to `revision`, equal on all members: what etcd calls `HashKV`. Returns it with
-    /// the revision that it was computed for.
+    /// Computes etcd's `HashKV`: a hash of everything that can be read up to `revision`, which is equal on
+    /// all members. Returns the hash and the revision that it covers.
     ///
     /// # Errors
     /// [`V3Refusal`] if the revision cannot be read.
@@ -239,7 +241,7 @@ impl Keyspace {
         Ok((hash, revision))
     }
 
-    /// The revision to read at: the current one for 0 and below.
+    /// Checks that `revision` can be read and returns it. Zero or less stands for the current revision.
     fn readable(&self, revision: i64) -> Result<i64, V3Refusal> {
         match revision {
             ..=0 => Ok(self.revision),
@@ -249,8 +251,9 @@ impl Keyspace {
         }
     }
 
-    /// Removes compacted revisions from at most `keys` keys. Returns how many revisions it has removed; `None` if there is nothing left
-    /// to do. This only frees memory and disk space: no read can tell.
+    /// Removes compacted revisions from at most `keys` keys. Returns the number of revisions removed, or
+    /// `None` if there is nothing left to prune. Pruning only frees memory and disk space, and is invisible
+    /// to readers.
     pub fn prune(&mut self, keys: usize) -> Option<usize> {
         let (records, mut removed) = (&mut self.records, 0);
         let is_due = self.index.prune(self.compacted, keys, |revision| {
@@ -260,7 +263,8 @@ impl Keyspace {
         is_due.then_some(removed)
     }
 
-    /// The changes from revision `from` on, for a watch that starts in the past: at most `most`, plus the rest of the last revision.
+    /// Returns the changes from revision `from` on, for a watch that starts in the past. The result has at
+    /// most `limit` changes, plus the rest of the last revision.
     ///
     /// # Errors
     /// [`V3Error`]: the revision was compacted, or a record cannot be read.
@@ -272,10 +276,11 @@ impl Keyspace {
         Ok(found.into_iter().map(V3Change::from).collect())
     }
 
-    /// The value that a key had before it was changed at `revision`; `None` if it had none, or it was compacted.
+    /// Returns the value that a key had before its change at `revision`, or `None` if it had none or the
+    /// value was compacted.
     ///
     /// # Errors
-    /// [`ArchiveError`].
+    /// Fails if the record cannot be read from the archive.
     pub fn before(&self, key: &[u8], revision: i64) -> Result<Option<KeyValue>, ArchiveError> {
         let before = revision - 1;
         if before < self.compacted.max(FIRST_REVISION) {

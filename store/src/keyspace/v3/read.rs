@@ -1,8 +1,9 @@
-//! Ranges, at any revision.
+//! Range reads of the v3 keyspace, at any revision.
 //!
-//! A read takes two steps. [`Keyspace::select`] finds the records by the index, for which the keyspace must stand still.
-//! [`Selection::load`] then reads them, from disk if need be, while the keyspace goes on. A transaction that only reads does the
-//! same for all its ranges: [`Keyspace::select_txn`], [`TxnSelection::load`].
+//! A read takes two steps. [`Keyspace::select`] looks up the records in the index, during which the keyspace
+//! must not change. [`Selection::load`] then loads them, from disk if necessary, while writes continue. A
+//! read-only transaction does the same for all its ranges, with [`Keyspace::select_txn`] and
+//! [`TxnSelection::load`].
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -22,15 +23,15 @@ use super::records::{Archive, ArchiveError, KeyRecord, Revision};
 use super::write::branch;
 use super::{Keyspace, V3Refusal};
 
-/// The most that the revisions, the version and the lease of a key take when they are encoded.
+/// The maximum encoded size of a key's revisions, version and lease.
 const NUMBERS_BYTES: usize = 48;
 
 /// The records that a range request has found.
 #[derive(Debug)]
 pub struct Selection {
-    /// The keyspace's revision at that moment.
+    /// The keyspace's revision at the time of the selection.
     revision: i64,
-    /// All keys in the range, also those beyond the limit.
+    /// The number of keys in the range, including those beyond the limit.
     count: usize,
     rows: Vec<SelectedRecord>,
     archive: Option<Arc<dyn Archive>>,
@@ -41,7 +42,7 @@ pub struct Selection {
 pub struct TxnSelection {
     revision: i64,
     succeeded: bool,
-    /// For each operation of the branch that is taken.
+    /// One selection for each operation of the branch that is taken.
     found: Vec<OpSelection>,
 }
 
@@ -55,9 +56,9 @@ enum OpSelection {
 /// The cost of loading a selection.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LoadCost {
-    /// About how many bytes the answer has.
+    /// The approximate size of the response.
     pub bytes: usize,
-    /// Records that have to be read from disk.
+    /// The number of records that must be read from disk.
     pub reads: usize,
 }
 
@@ -73,9 +74,9 @@ impl std::iter::Sum for LoadCost {
 #[derive(Debug)]
 pub(super) enum SelectedRecord {
     Loaded(Arc<KeyRecord>),
-    /// A key without its value, from the index. It is no record, which would cost two allocations more.
+    /// A key without its value, built from the index. A `KeyRecord` would cost two more allocations.
     Bare(KeyValue),
-    /// With about how many bytes it has in the answer.
+    /// A record that must be read from the archive, with its approximate size in the response.
     Archived(Revision, usize),
 }
 
@@ -91,7 +92,7 @@ impl SelectedRecord {
     }
 }
 
-/// The keys and values of these records. `is_bare` leaves out the values.
+/// Loads the key-value pairs of the selected records. `keys_only` omits the values.
 pub(super) fn load_all(
     rows: &[SelectedRecord],
     archive: Option<&dyn Archive>,
@@ -101,7 +102,7 @@ pub(super) fn load_all(
         if !is_bare || kv.value.is_empty() {
             return kv;
         }
-        // The key shares its buffer with the value.
+        // Copy the key, because it shares its buffer with the value and would keep the value in memory.
         KeyValue { key: Bytes::copy_from_slice(&kv.key), value: Bytes::new(), ..kv }
     };
     let (mut kvs, mut archived) = (Vec::with_capacity(rows.len()), Vec::new());
@@ -115,7 +116,7 @@ pub(super) fn load_all(
             }
         });
     }
-    // In the order of the archive, which reads neighbours together.
+    // Sort by revision, so that the archive can read adjacent records together.
     archived.sort_unstable();
     let revisions: Vec<Revision> = archived.iter().map(|(at, _)| *at).collect();
     let (mut places, mut missing) = (archived.into_iter(), None);
@@ -131,7 +132,7 @@ pub(super) fn load_all(
     }
 }
 
-/// Bytes that a key and value of this encoded length take in a list: a tag and the length come before them.
+/// Returns the size of a key-value pair in a repeated protobuf field, including the tag and length prefix.
 pub(super) fn listed_bytes(encoded: usize) -> usize {
     1 + prost::length_delimiter_len(encoded) + encoded
 }
@@ -164,7 +165,8 @@ impl Keyspace {
         Ok(Selection { revision: self.revision, count, rows, archive })
     }
 
-    /// The records of these keys at revision `at`. `is_bare` asks for no values, and the index has all else of a key as it is now.
+    /// Selects the records of `keys` at revision `at`. With `keys_only`, the current version of a key is
+    /// served from the index, which has everything except the value.
     pub(super) fn select_records(
         &self,
         keys: KeyRange<'_>,
@@ -189,24 +191,24 @@ impl Keyspace {
         })
     }
 
-    /// A view of the archive, if one of these records is there.
+    /// Returns a view of the archive if any of `rows` must be read from it.
     pub(super) fn archive_for(&self, rows: &[SelectedRecord]) -> Option<Arc<dyn Archive>> {
         let is_archived = rows.iter().any(|row| matches!(row, SelectedRecord::Archived(..)));
         is_archived.then(|| self.records.view()).flatten()
     }
 
-    /// Answers a range request at once.
+    /// Serves a range request by selecting and loading in one call.
     ///
     /// # Errors
-    /// [`super::V3Error`].
+    /// Fails if the request is rejected or a record cannot be read.
     pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse, super::V3Error> {
         Ok(self.select(request)?.load(request)?)
     }
 
-    /// Finds the records that a transaction asks for which only reads.
+    /// Selects the records for a read-only transaction.
     ///
     /// # Errors
-    /// [`super::V3Error`].
+    /// Fails if a range is rejected or a compared value cannot be read.
     pub fn select_txn(&self, txn: &TxnRequest) -> Result<TxnSelection, super::V3Error> {
         let succeeded = self.all_hold(txn)?;
         let found = branch(txn, succeeded).iter().map(|op| match &op.request {
@@ -221,7 +223,7 @@ impl Keyspace {
 }
 
 impl TxnSelection {
-    /// The cost of loading it.
+    /// Returns the cost of loading the selected records.
     pub fn work(&self) -> LoadCost {
         let work = |found: &OpSelection| match found {
             OpSelection::Range(selection) => selection.work(),
@@ -231,7 +233,7 @@ impl TxnSelection {
         self.found.iter().map(work).sum()
     }
 
-    /// How many ranges there are.
+    /// Returns the number of range reads, including those in nested transactions.
     pub fn ranges(&self) -> u64 {
         let ranges = |found: &OpSelection| match found {
             OpSelection::Range(_) => 1,
@@ -241,10 +243,10 @@ impl TxnSelection {
         self.found.iter().map(ranges).sum()
     }
 
-    /// Reads the records, and answers the transaction that they were found for.
+    /// Loads the records and builds the response. `txn` must be the transaction for which they were selected.
     ///
     /// # Errors
-    /// [`ArchiveError`].
+    /// Fails if a record cannot be read from the archive.
     pub fn load(&self, txn: &TxnRequest) -> Result<TxnResponse, ArchiveError> {
         let (revision, succeeded) = (self.revision, self.succeeded);
         let responses = branch(txn, succeeded).iter().zip(&self.found).map(|(op, found)| {
@@ -253,7 +255,7 @@ impl TxnSelection {
                     Some(TxnAnswer::ResponseRange(selection.load(range)?))
                 }
                 (Some(TxnOp::RequestTxn(inner)), OpSelection::Txn(selection)) => {
-                    // As in etcd, only the outermost states a revision.
+                    // As in etcd, only the outermost transaction reports a revision.
                     let header = Some(ResponseHeader::default());
                     Some(TxnAnswer::ResponseTxn(TxnResponse { header, ..selection.load(inner)? }))
                 }
@@ -268,15 +270,15 @@ impl TxnSelection {
 }
 
 impl Selection {
-    /// The cost of loading it.
+    /// Returns the cost of loading the selected records.
     pub fn work(&self) -> LoadCost {
         self.rows.iter().map(SelectedRecord::work).sum()
     }
 
-    /// Reads the records, and answers the request that they were found for.
+    /// Loads the records and builds the response. `request` must be the one for which they were selected.
     ///
     /// # Errors
-    /// [`ArchiveError`].
+    /// Fails if a record cannot be read from the archive.
     pub fn load(&self, request: &RangeRequest) -> Result<RangeResponse, ArchiveError> {
         let Selection { revision, count, rows, archive } = self;
         let (revision, count) = (*revision, *count);
@@ -302,7 +304,8 @@ impl Selection {
     }
 }
 
-/// Whether the limit can only be applied when all records are known.
+/// Returns whether all records must be loaded before the limit is applied, because of a filter or the sort
+/// order.
 pub(super) fn needs_all(request: &RangeRequest) -> bool {
     let is_filtered = [
         request.min_mod_revision,
@@ -316,7 +319,8 @@ pub(super) fn needs_all(request: &RangeRequest) -> bool {
     is_filtered || !by_key || request.sort_order == SortOrder::Descend as i32
 }
 
-/// Without an order, keys ascend, and so does any other target.
+/// Sorts `kvs`, which are in key order, as the request specifies. The default order is ascending for every
+/// target.
 fn sort(kvs: &mut [KeyValue], request: &RangeRequest) {
     let compare: fn(&KeyValue, &KeyValue) -> Ordering = match request.sort_target() {
         SortTarget::Key => |a, b| a.key.cmp(&b.key),

@@ -1,12 +1,14 @@
-//! The records of all revisions: the newest in memory, all others in an archive.
+//! Stores the key-value records of all v3 revisions. The newest are in memory, and the rest are in an
+//! [`Archive`].
 //!
 //! ```text
 //! write --> recent --take_unwritten--> writing --written--> archive
 //! read  <----- the first of them that has it -------------------+
 //! ```
 //!
-//! The archive is on disk in a running member: [`crate::storage::segments`]. It follows later, because the raft log has everything.
-//! Without one, everything stays in memory, as in tests and in the simulation.
+//! In a running member, the archive is on disk ([`crate::storage::segments`]). It is written asynchronously,
+//! because the Raft log already has every change. Without an archive, as in tests and the simulation, all
+//! records stay in memory.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -14,15 +16,16 @@ use std::sync::Arc;
 
 use etcd_proto::mvccpb::KeyValue;
 
-/// The memory of a record, without its key and value.
+/// The memory overhead of a record, excluding its key and value.
 const RECORD_OVERHEAD_BYTES: usize = 256;
 
-/// A revision, and which of its changes: a transaction may make several.
+/// Identifies a change by its revision and its position in that revision, since a transaction can make
+/// several changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Revision {
     /// The keyspace's revision.
     pub main: i64,
-    /// Counts the changes of that revision from 0.
+    /// The zero-based position of the change in its revision.
     pub sub: u32,
 }
 
@@ -35,24 +38,25 @@ pub struct KeyRecord {
     pub is_delete: bool,
 }
 
-/// The archive cannot be read, or not be written.
+/// An error in reading or writing the archive.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("v3 keyspace: {0}")]
 pub struct ArchiveError(pub String);
 
-/// Keeps records outside of memory. What it shows does not change by itself: only [`Records`] says when something was
-/// written.
+/// Storage for records outside of memory. Its contents never change spontaneously: [`Records`] alone
+/// determines when a record counts as written.
 pub trait Archive: Debug + Send + Sync {
-    /// The record of a revision; `None` if it was removed.
+    /// Returns the record of a revision, or `None` if it was removed.
     ///
     /// # Errors
-    /// [`ArchiveError`].
+    /// Fails if the archive cannot be read.
     fn get(&self, at: Revision) -> Result<Option<KeyRecord>, ArchiveError>;
 
-    /// Gives `take` the records of these revisions, which ascend, as [`Archive::get`] would: one call for each, in their order.
+    /// Calls `visit` with the result of [`Archive::get`] for each of `revisions`, in order. The revisions
+    /// must be ascending.
     ///
     /// # Errors
-    /// [`ArchiveError`].
+    /// Fails if the archive cannot be read.
     fn get_each(
         &self,
         revisions: &[Revision],
@@ -61,17 +65,17 @@ pub trait Archive: Debug + Send + Sync {
         revisions.iter().try_for_each(|at| self.get(*at).map(&mut *take))
     }
 
-    /// The records from `from` on, in order, until `take` returns `false`.
+    /// Calls `visit` with each record from `from` on, in order, until it returns `false`.
     ///
     /// # Errors
-    /// [`ArchiveError`].
+    /// Fails if the archive cannot be read.
     fn scan(
         &self,
         from: Revision,
         take: &mut dyn FnMut(Revision, KeyRecord) -> bool,
     ) -> Result<(), ArchiveError>;
 
-    /// The archive as it is at this moment, for a reader that takes its time.
+    /// Returns a point-in-time view of the archive, for a long-running reader.
     fn view(&self) -> Arc<dyn Archive>;
 }
 
@@ -82,11 +86,12 @@ pub type RecentRecords = BTreeMap<Revision, Arc<KeyRecord>>;
 #[derive(Debug, Clone, Default)]
 pub struct UnwrittenRecords {
     pub added: Arc<RecentRecords>,
-    /// To be removed. Those of one key stand together and oldest first: as long as its delete is there, so is no value of it
-    /// from before.
+    /// The revisions to remove. The revisions of one key are adjacent and oldest first, so that a tombstone
+    /// is never removed before the values that it hides.
     pub removed: Arc<Vec<Revision>>,
 }
 
+/// The records of all revisions: a write buffer in memory in front of an optional archive.
 #[derive(Debug, Default)]
 pub struct Records {
     recent: RecentRecords,
@@ -104,7 +109,7 @@ fn bytes_of(record: &KeyRecord) -> usize {
 }
 
 impl Records {
-    /// Keeps records in `archive` from here on.
+    /// Sets the archive that stores the records from now on.
     pub fn set_archive(&mut self, archive: Arc<dyn Archive>) {
         self.archive = Some(archive);
     }
@@ -114,7 +119,7 @@ impl Records {
         self.archive.is_some()
     }
 
-    /// Keeps records that were stored, where there is no archive.
+    /// Loads stored records into memory, for a keyspace without an archive.
     pub fn load(&mut self, records: RecentRecords) {
         self.bytes += records.values().map(|record| bytes_of(record)).sum::<usize>();
         self.recent.extend(records);
@@ -128,7 +133,7 @@ impl Records {
         record
     }
 
-    /// Forgets a record that no reader can ask for.
+    /// Removes a record that is no longer readable, or schedules its removal from the archive.
     pub(super) fn remove(&mut self, at: Revision) {
         if let Some(record) = self.recent.remove(&at) {
             self.bytes -= bytes_of(&record);
@@ -137,10 +142,10 @@ impl Records {
         }
     }
 
-    /// The record of a revision.
+    /// Returns the record of a revision, from memory or from the archive.
     ///
     /// # Errors
-    /// [`ArchiveError`].
+    /// Fails if the archive cannot be read.
     pub fn get(&self, at: Revision) -> Result<Option<Arc<KeyRecord>>, ArchiveError> {
         if let Some(record) = self.in_memory(at) {
             return Ok(Some(record));
@@ -164,15 +169,15 @@ impl Records {
         self.writing.removed.iter().chain(&self.removed).copied().collect()
     }
 
-    /// The archive as it is at this moment.
+    /// Returns a point-in-time view of the archive.
     pub(super) fn view(&self) -> Option<Arc<dyn Archive>> {
         self.archive.as_ref().map(|archive| archive.view())
     }
 
-    /// The records from `from` on, in order: at most `most`, but all of their last revision.
+    /// Returns the records from `from` on, in order: at most `limit`, plus the rest of the last revision.
     ///
     /// # Errors
-    /// [`ArchiveError`].
+    /// Fails if the archive cannot be read.
     pub fn since(
         &self,
         from: Revision,
@@ -208,13 +213,15 @@ impl Records {
         self.bytes
     }
 
-    /// About how much memory the records take that [`Records::take_unwritten`] has not returned yet.
+    /// Returns the approximate memory use of the records that [`Records::take_unwritten`] has not returned
+    /// yet.
     pub fn recent_memory(&self) -> usize {
         self.bytes.saturating_sub(self.writing_bytes) + self.recent.len() * RECORD_OVERHEAD_BYTES
     }
 
-    /// Takes what the archive lacks. It can still be read here until [`Records::forget_written`]; if writing fails, the next call
-    /// returns it again with what has come since.
+    /// Returns the changes that are not in the archive yet. The records stay readable here until
+    /// [`Records::forget_written`] is called. If the write fails, the next call returns them again, together
+    /// with newer changes.
     pub fn take_unwritten(&mut self) -> UnwrittenRecords {
         let recent = std::mem::take(&mut self.recent);
         let removed = std::mem::take(&mut self.removed);

@@ -11,21 +11,22 @@ use etcd_proto::mvccpb::KeyValue;
 use super::records::{KeyRecord, Revision};
 use crate::auth;
 
-/// A change of the keyspace, as it is in the raft log.
+/// A request that changes the keyspace, as stored in the Raft log.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct V3Request {
-    /// The leader's clock when it took the request, in nanoseconds; 0 where the time does not matter.
+    /// The leader's time when it received the request, in nanoseconds, or 0 if the operation needs no time.
     #[prost(sfixed64, tag = "1")]
     pub now_ns: i64,
     #[prost(oneof = "V3Op", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 12, 13, 14")]
     pub op: Option<V3Op>,
-    /// The user who wants it; empty for a client that gives no name, and `None` for the store itself.
+    /// The requesting user. The name is empty for an unauthenticated client, and `None` for an internal
+    /// request.
     #[prost(string, optional, tag = "11")]
     pub user: Option<String>,
 }
 
 impl V3Request {
-    /// A request of the store itself.
+    /// Creates a request that comes from the store itself and needs no authorization.
     pub fn own(now_ns: i64, op: V3Op) -> V3Request {
         V3Request { now_ns, op: Some(op), user: None }
     }
@@ -38,33 +39,34 @@ pub enum V3Op {
     Put(PutRequest),
     #[prost(message, tag = "3")]
     DeleteRange(DeleteRangeRequest),
-    /// Compare, and then do one thing or the other.
+    /// Evaluate comparisons, then run the success or the failure branch.
     #[prost(message, tag = "4")]
     Txn(TxnRequest),
-    /// Forget the history before a revision.
+    /// Discard the history before a revision.
     #[prost(message, tag = "5")]
     Compact(CompactionRequest),
     #[prost(message, tag = "6")]
     GrantLease(GrantLease),
-    /// End a lease, and delete its keys.
+    /// Revoke a lease and delete its keys.
     #[prost(sfixed64, tag = "7")]
     RevokeLease(i64),
-    /// Start the time of a lease anew.
+    /// Reset a lease to its full TTL.
     #[prost(sfixed64, tag = "8")]
     RenewLease(i64),
     /// Revoke expired leases, at most this many.
     #[prost(uint32, tag = "9")]
     EndLeases(u32),
-    /// A new leader: start the time of all leases anew, by its clock.
+    /// Reset all leases to their full TTL. A new leader proposes this to move them to its own clock.
     #[prost(message, tag = "10")]
     RestartLeases(()),
     /// Change users or roles.
     #[prost(message, tag = "12")]
     Users(auth::change::UserChange),
-    /// The leader notes its clock, for its successor.
+    /// Record the leader's time, from which the next leader computes the remaining TTLs.
     #[prost(message, tag = "13")]
     CheckpointLeases(()),
-    /// A new leader: give each lease the time that it had left at this moment of the former leader's clock.
+    /// Give each lease the time that it had left at the given time of the previous leader's clock. A new
+    /// leader proposes this.
     #[prost(sfixed64, tag = "14")]
     ResumeLeases(i64),
 }
@@ -72,16 +74,16 @@ pub enum V3Op {
 /// A lease to be granted.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct GrantLease {
-    /// Its id, not 0.
+    /// The lease ID, which is never 0.
     #[prost(sfixed64, tag = "1")]
     pub id: i64,
-    /// Its time to live in seconds.
+    /// The TTL in seconds.
     #[prost(int64, tag = "2")]
     pub ttl_s: i64,
 }
 
 impl V3Op {
-    /// The operation's name in etcd, where etcd has the same one.
+    /// Returns the name of the corresponding etcd operation.
     pub fn name(&self) -> &'static str {
         match self {
             V3Op::Put(_) => "Put",
@@ -96,8 +98,8 @@ impl V3Op {
         }
     }
 
-    /// Whether a client cannot have it while a member's state is known to differ from the others', as in etcd: its answer could
-    /// be wrong, and it would change what the members differ in.
+    /// Returns whether the operation is rejected while a member's state is known to have diverged, as in
+    /// etcd. The response could be wrong, and the operation would change the diverged data.
     pub fn needs_equal_members(&self) -> bool {
         match self {
             V3Op::Put(_)
@@ -115,7 +117,7 @@ impl V3Op {
         }
     }
 
-    /// Whether the leader's clock must go with it.
+    /// Returns whether the request must carry the leader's time.
     pub fn needs_time(&self) -> bool {
         matches!(
             self,
@@ -129,26 +131,28 @@ impl V3Op {
     }
 }
 
-/// The answer to a request that was carried out. Headers hold the revision; the member that answers adds the rest.
+/// The response to an applied request. Headers contain only the revision, and the responding member fills in
+/// the rest.
 #[derive(Debug, Clone, PartialEq)]
 pub enum V3Answer {
-    /// To [`V3Op::Put`].
+    /// The response to [`V3Op::Put`].
     Put(PutResponse),
-    /// To [`V3Op::DeleteRange`].
+    /// The response to [`V3Op::DeleteRange`].
     DeleteRange(DeleteRangeResponse),
-    /// To [`V3Op::Txn`].
+    /// The response to [`V3Op::Txn`].
     Txn(TxnResponse),
-    /// To [`V3Op::GrantLease`], with the keyspace's revision at that moment.
+    /// The response to [`V3Op::GrantLease`], with the keyspace's revision at that moment.
     Granted { ttl_s: i64, revision: i64 },
-    /// To [`V3Op::RenewLease`]: the time to live in seconds, 0 if there is no such lease.
+    /// The response to [`V3Op::RenewLease`]: the time to live in seconds, 0 if there is no such lease.
     Renewed(i64),
-    /// To [`V3Op::RevokeLease`]: the keyspace's revision after it, which has deleted the lease's keys if it had any.
+    /// The response to [`V3Op::RevokeLease`]: the keyspace's revision after the lease's keys, if any, were
+    /// deleted.
     Revoked(i64),
-    /// To [`V3Op::Compact`]: the keyspace's revision at that moment.
+    /// The response to [`V3Op::Compact`]: the keyspace's revision at that moment.
     Compacted(i64),
-    /// To [`V3Op::EndLeases`]: how many.
+    /// The response to [`V3Op::EndLeases`]: the number of expired leases.
     Expired(u64),
-    /// To every other operation.
+    /// The response to every other operation.
     Done,
 }
 

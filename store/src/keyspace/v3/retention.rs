@@ -1,14 +1,14 @@
-//! Decides when the history is compacted without being asked: `--auto-compaction-mode` and `--auto-compaction-retention`.
+//! Automatic compaction of the v3 history (`--auto-compaction-mode` and `--auto-compaction-retention`).
 //!
-//! Every member notes which revision there was at which time, and the leader compacts. So a new leader goes on where the last
-//! has stopped.
+//! Only the leader compacts, but every member samples the revision over time, so that a new leader can
+//! continue where the previous one stopped.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 /// The longest time between two compactions, as in etcd.
 const LONGEST_PAUSE: Duration = Duration::from_secs(3600);
-/// Between two compactions by the number of revisions, as in etcd.
+/// The interval between compactions in revision mode, as in etcd.
 const REVISIONS_PAUSE: Duration = Duration::from_secs(300);
 
 /// How much of the history is kept.
@@ -20,21 +20,21 @@ pub enum Retention {
     Revisions(i64),
 }
 
-/// Knows up to where the history may be forgotten.
+/// Computes the revision up to which the history may be compacted.
 #[derive(Debug)]
 pub struct Compactor {
     retention: Retention,
-    /// The revision at some moments, oldest first.
+    /// Samples of the revision over time, oldest first.
     seen: VecDeque<(Instant, i64)>,
 }
 
 impl Compactor {
-    /// A compactor that keeps this much of the history.
+    /// Creates a compactor with the given retention.
     pub fn new(retention: Retention) -> Compactor {
         Compactor { retention, seen: VecDeque::new() }
     }
 
-    /// The time between two calls of [`Compactor::next`].
+    /// Returns the interval at which [`Compactor::next`] should be called.
     pub fn pause(&self) -> Duration {
         match self.retention {
             Retention::Time(time) => time.min(LONGEST_PAUSE),
@@ -42,7 +42,7 @@ impl Compactor {
         }
     }
 
-    /// Notes the keyspace's revision, and returns the one to compact at, if there is any after `compacted`.
+    /// Records the current revision, and returns the revision to compact at if it is later than `compacted`.
     pub fn next(&mut self, now: Instant, revision: i64, compacted: i64) -> Option<i64> {
         let until = match self.retention {
             Retention::Revisions(kept) => revision - kept,

@@ -1,4 +1,4 @@
-//! The form in which the keyspace goes to disk and to other members, and how it is restored.
+//! Serializes the v3 keyspace for the disk and for snapshots, and restores it from that form.
 //!
 //! Pruning may lag behind a compaction, differently on each member. So the stored form depends only on the last compaction: for each
 //! key, its value then and its changes since. Two members with the same state produce the same records.
@@ -21,7 +21,7 @@ use crate::keyspace::v2::Digest;
 /// The header of a stored keyspace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyspaceSummary {
-    /// The raft index up to which entries are applied to it.
+    /// The Raft index of the last entry applied to the keyspace.
     pub index: u64,
     /// [`Keyspace::revision`].
     pub revision: i64,
@@ -29,28 +29,29 @@ pub struct KeyspaceSummary {
     pub compacted: i64,
     /// [`Keyspace::digest`].
     pub digest: Digest,
-    /// [`V3Leases::checkpoint`]. A segment has it after the other fields, where earlier releases do not look. A snapshot has none,
-    /// because the leader's next checkpoint follows in seconds.
+    /// The value of [`V3Leases::checkpoint`]. Segments store it after the other fields, where earlier
+    /// releases ignore it. Snapshots omit it, because the leader's next lease checkpoint follows within
+    /// seconds.
     #[serde(skip)]
     pub lease_checkpoint: Option<i64>,
 }
 
 /// Leases by their ids.
 pub type StoredLeases = BTreeMap<i64, LeaseTimes>;
-/// Leases that were granted or renewed, and `None` for those that have ended.
+/// The leases that were granted or renewed, with `None` for those that were removed.
 pub type LeaseChanges = BTreeMap<i64, Option<LeaseTimes>>;
 
-/// What has changed since the archive was written.
+/// The changes since the archive was last written.
 #[derive(Debug)]
 pub struct UnsavedChanges {
-    /// The keyspace with them.
+    /// The header of the keyspace after these changes.
     pub summary: KeyspaceSummary,
     pub records: UnwrittenRecords,
     pub leases: LeaseChanges,
 }
 
 impl Keyspace {
-    /// A description of the keyspace, to which the entries up to raft index `index` are applied.
+    /// Returns the header to store. `index` is the Raft index of the last applied entry.
     pub fn summary(&self, index: u64) -> KeyspaceSummary {
         KeyspaceSummary {
             index,
@@ -61,8 +62,9 @@ impl Keyspace {
         }
     }
 
-    /// Takes what the archive lacks. The records can still be read until [`super::records::Records::forget_written`], and are in the
-    /// next changes again if that is not called; the leases are not.
+    /// Returns the changes that are not in the archive yet. The records stay readable, and are returned again
+    /// by later calls, until [`super::records::Records::forget_written`] is called. Lease changes are
+    /// returned only once.
     pub fn take_changes(&mut self, index: u64) -> UnsavedChanges {
         let summary = self.summary(index);
         let ids = self.leases.take_changed();
@@ -70,8 +72,8 @@ impl Keyspace {
         UnsavedChanges { summary, leases: leases.collect(), records: self.records.take_unwritten() }
     }
 
-    /// The keyspace as it is at this moment, for another member. Costs as much as there are records in memory; while a
-    /// compaction is being carried out, also a walk through all keys.
+    /// Returns a point-in-time copy of the keyspace, to send to another member. The cost is proportional to
+    /// the number of records in memory, plus a scan of all keys while pruning is in progress.
     pub fn freeze(&self, index: u64) -> FrozenKeyspace {
         let mut removed = self.records.pending_removals();
         removed.extend(self.index.unpruned(self.compacted));
@@ -88,7 +90,8 @@ impl Keyspace {
     }
 }
 
-/// A keyspace at one moment. It does not change any more, and takes no more memory than what is not in the archive yet.
+/// An immutable point-in-time copy of a keyspace. It holds in memory only the records that are not archived
+/// yet.
 #[derive(Debug, Clone)]
 pub struct FrozenKeyspace {
     summary: KeyspaceSummary,
@@ -102,7 +105,7 @@ pub struct FrozenKeyspace {
 }
 
 impl FrozenKeyspace {
-    /// Its header.
+    /// Returns the header of the keyspace.
     pub fn summary(&self) -> &KeyspaceSummary {
         &self.summary
     }
@@ -111,15 +114,15 @@ impl FrozenKeyspace {
         &self.leases
     }
 
-    /// The users and roles; they are among the records too.
+    /// Returns the users and roles, which are also stored as a record.
     pub fn users(&self) -> &Users {
         &self.users
     }
 
-    /// The keyspace with all its records in memory.
+    /// Builds a mutable keyspace with all records in memory.
     ///
     /// # Errors
-    /// Those of the archive.
+    /// Fails if the archive cannot be read.
     pub fn thaw(&self) -> Result<Keyspace, ArchiveError> {
         let (mut restoring, mut records) =
             (Restoring::new(&self.summary, &self.leases), RecentRecords::new());
@@ -133,10 +136,10 @@ impl FrozenKeyspace {
         Ok(keyspace)
     }
 
-    /// Calls `take` with every record, in the order of revisions.
+    /// Calls `visit` with every record, in the order of revisions.
     ///
     /// # Errors
-    /// Those of `take` and of the archive.
+    /// Returns the first error from `visit` or from the archive.
     pub fn for_each<E: From<ArchiveError>>(
         &self,
         mut take: impl FnMut(Revision, &KeyRecord) -> Result<(), E>,
@@ -147,7 +150,7 @@ impl FrozenKeyspace {
         let mut taken = Ok(());
         if let Some(archive) = &self.archive {
             archive.scan(Revision { main: 0, sub: 0 }, &mut |at, record| {
-                // Records that were being written may be in both.
+                // Records that were being written may be both in the archive and in memory.
                 let more = first.is_none_or(|first| at < first);
                 if more && is_there(&at) {
                     taken = take(at, &record);
@@ -160,7 +163,8 @@ impl FrozenKeyspace {
     }
 }
 
-/// The record that holds users and roles.
+/// Builds the record that stores the users and roles. `before` is the create revision and version of the
+/// previous such record.
 pub fn users_record(users: &Users, main: i64, before: Option<(i64, i64)>) -> (Revision, KeyRecord) {
     let at = Revision { main, sub: FIRST_USERS_SUB + users.revision };
     let (create_revision, puts) = before.unwrap_or((main, 0));
@@ -174,12 +178,13 @@ pub fn users_record(users: &Users, main: i64, before: Option<(i64, i64)>) -> (Re
     (at, KeyRecord { kv, is_delete: false })
 }
 
-/// The key whose value are the users and roles. Requests cannot name it, and ranges begin after it.
+/// The key under which users and roles are stored. Requests cannot name it, and all ranges begin after it.
 pub const USERS_KEY: &[u8] = &[];
-/// The changes of users within a revision count from here: behind those of any transaction, so that records stay in order.
+/// The first sub-revision for changes to users. It is above those of any transaction, so that records stay in
+/// order.
 pub const FIRST_USERS_SUB: u32 = 1 << 31;
 
-/// A keyspace that is put together from what was stored.
+/// Rebuilds a keyspace from stored records.
 #[derive(Debug)]
 pub struct Restoring {
     keyspace: Keyspace,
@@ -188,7 +193,7 @@ pub struct Restoring {
 }
 
 impl Restoring {
-    /// Begins with what the stored keyspace says of itself, and its leases.
+    /// Starts a restore from the stored header and leases.
     pub fn new(summary: &KeyspaceSummary, stored: &StoredLeases) -> Restoring {
         let mut leases = V3Leases::default();
         for (id, LeaseTimes { ttl_s, ends_ns }) in stored {
@@ -210,12 +215,12 @@ impl Restoring {
         }
     }
 
-    /// The keyspace's revision is this one, which was not known before the records.
+    /// Sets the keyspace's revision, for sources where it is only known after the records have been read.
     pub fn reach(&mut self, revision: i64) {
         self.keyspace.revision = revision;
     }
 
-    /// The keyspace, once it has all records.
+    /// Returns the restored keyspace. All records must have been added.
     pub fn finish(self) -> Keyspace {
         let mut keyspace = self.keyspace;
         if let Some((_, users)) = self.users {
@@ -235,7 +240,7 @@ impl Restoring {
     }
 }
 
-/// Bytes of a record before its key and value: `main:u64 sub:u32 is_delete:u8`, in network order.
+/// The size of the header before a record's key and value: `main:u64 sub:u32 is_delete:u8`, big-endian.
 const HEAD_BYTES: usize = 13;
 
 /// Appends a record in its stored form.
@@ -244,10 +249,10 @@ pub fn encode(at: Revision, record: &KeyRecord, to: &mut Vec<u8>) {
     to.extend_from_slice(&at.sub.to_be_bytes());
     to.push(u8::from(record.is_delete));
     to.reserve(record.kv.encoded_len());
-    record.kv.encode(to).expect("there is room");
+    record.kv.encode(to).expect("the buffer has enough capacity");
 }
 
-/// The record of a stored form; `None` if it is none.
+/// Decodes a stored record. Returns `None` if it is malformed.
 pub fn decode(stored: &[u8]) -> Option<(Revision, KeyRecord)> {
     let at = revision(stored)?;
     let is_delete = match stored.get(HEAD_BYTES - 1)? {
@@ -259,7 +264,7 @@ pub fn decode(stored: &[u8]) -> Option<(Revision, KeyRecord)> {
     Some((at, KeyRecord { kv, is_delete }))
 }
 
-/// The revision with which a stored record begins.
+/// Decodes only the revision from the header of a stored record.
 pub fn revision(stored: &[u8]) -> Option<Revision> {
     let (main, rest) = stored.split_first_chunk()?;
     let sub = rest.first_chunk()?;

@@ -1,6 +1,6 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-//! The keyspace beside a model that keeps every revision whole.
+//! Tests of the v3 keyspace, including a comparison with a model that keeps a full copy of every revision.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -43,7 +43,7 @@ fn ops(ops: impl IntoIterator<Item = TxnOp>) -> Vec<RequestOp> {
     ops.into_iter().map(|op| RequestOp { request: Some(op) }).collect()
 }
 
-/// An operation in a transaction of its own.
+/// Wraps an operation in a nested transaction.
 fn within(op: TxnOp) -> TxnOp {
     TxnOp::RequestTxn(TxnRequest { success: ops([op]), ..TxnRequest::default() })
 }
@@ -268,16 +268,16 @@ fn revisions_that_are_skipped_count_as_compacted() {
     }
     assert!(keyspace.changes_since(1003, 9).unwrap().is_empty());
     assert_eq!(apply(&mut keyspace, V3Op::Put(put("b", "1"))).changes[0].at.main, 1004);
-    assert_eq!(keyspace.skip_revisions(i64::MAX - 1004), None, "nothing could be written any more");
+    assert_eq!(keyspace.skip_revisions(i64::MAX - 1004), None, "no revisions would remain for later writes");
 }
 
-/// What the model does.
+/// One step of the model-based test.
 #[derive(Debug, Clone)]
 enum KeyspaceStep {
     Put(u8, u8),
     Delete(u8, u8),
     Both(u8, u8, u8),
-    /// Put, and deleted in the same revision.
+    /// Puts and deletes a key in the same revision.
     Fleeting(u8, u8),
     Compact(u8),
     Prune(u8),
@@ -402,13 +402,13 @@ proptest! {
             let is_known = change.at.main > keyspace.compacted().max(FIRST_REVISION);
             prop_assert_eq!(before.as_ref(), was.filter(|_| is_known));
         }
-        // What another member gets depends on the state alone, and not on how far pruning and writing have come.
+        // A snapshot depends only on the logical state, not on the progress of pruning and archiving.
         let before = sent(&keyspace);
         shelf.write(&mut keyspace);
         prop_assert_eq!(&sent(&keyspace), &before);
         while keyspace.prune(1).is_some() {}
         prop_assert_eq!(&sent(&keyspace), &before);
-        // What is on disk makes the same keyspace, and so does what was sent.
+        // The archive has the same records as the snapshot, and restoring them yields the same keyspace.
         shelf.write(&mut keyspace);
         let stored: Vec<(Revision, KeyRecord)> = shelf.0.lock().unwrap().clone().into_iter().collect();
         prop_assert_eq!(&stored, &before);
@@ -475,7 +475,8 @@ proptest! {
         last.kvs = kvs;
         prop_assert_eq!(last, whole);
 
-        // Its size is known before. After a compaction it is the same list or a shorter one, never another.
+        // A measured range has the predicted size. After a compaction it may lose keys, but never gains
+        // others.
         let request = RangeRequest { keys_only: false, revision: 0, ..request };
         let whole = keyspace.range(&request).unwrap();
         if let Some(MeasuredRange { head, bytes: expected, cursor }) = keyspace.open_if_large(&request, 0).unwrap() {

@@ -1,7 +1,6 @@
-//! Puts, deletes, transactions, and the ends of leases.
+//! Applies write requests to the v3 keyspace: puts, deletes, transactions, compactions and lease operations.
 //!
-//! All changes of a request have one revision. Nothing is changed before it is certain that the whole request can be carried
-//! out.
+//! All changes of a request share one revision. A request is fully validated before anything is changed.
 
 use std::sync::Arc;
 
@@ -22,7 +21,7 @@ use super::stored::{USERS_KEY, users_record};
 use super::{KeyBytes, Keyspace, V3Error, V3Refusal};
 
 impl Keyspace {
-    /// Carries out a request; adds what it changes to `changes`.
+    /// Executes a request and appends its changes to `changes`.
     pub(super) fn answer(
         &mut self,
         request: V3Request,
@@ -107,9 +106,10 @@ impl Keyspace {
         Ok(())
     }
 
-    /// Moves the revision on by `count` without a change, and compacts what is before it. So clients that have seen more than a backup has
-    /// see no revision a second time, and have to read all keys anew. Returns the new revision; `None` if it were too high for
-    /// later writes.
+    /// Advances the revision by `count` without changing any key, and compacts all earlier revisions. After a
+    /// restore, this ensures that clients which have seen revisions newer than the backup never see a
+    /// revision twice, and must read all keys again. Returns the new revision, or `None` if it would leave
+    /// too few revisions for later writes.
     pub fn skip_revisions(&mut self, count: i64) -> Option<i64> {
         let revision = self.revision.checked_add(count).filter(|revision| *revision <= i64::MAX / 2)?;
         (self.revision, self.compacted) = (revision, revision);
@@ -117,7 +117,7 @@ impl Keyspace {
         Some(revision)
     }
 
-    /// Ends a lease and deletes its keys, in one revision.
+    /// Revokes a lease and deletes its keys, in one revision.
     fn end_lease(&mut self, id: i64, changes: &mut Vec<V3Change>) -> Result<(), ArchiveError> {
         let Some(lease) = self.leases.take(id) else { return Ok(()) };
         self.write(changes, |write| {
@@ -167,7 +167,7 @@ impl Keyspace {
         self.index.get(key)?.latest()
     }
 
-    /// Whether a put can be carried out.
+    /// Checks that the key and the lease on which a put depends exist.
     fn check_put(&self, put: &PutRequest) -> Result<(), V3Refusal> {
         if (put.ignore_value || put.ignore_lease) && self.latest(&put.key).is_none() {
             return Err(V3Refusal::KeyNotFound);
@@ -178,8 +178,8 @@ impl Keyspace {
         Ok(())
     }
 
-    /// Evaluates the comparisons of a transaction and of those within the operations that it comes to, all of them on the
-    /// keyspace as it was before.
+    /// Evaluates the comparisons of a transaction and of the nested transactions in its chosen branch, and
+    /// appends the results to `taken`. All comparisons see the state before the transaction.
     fn choose(&self, txn: &TxnRequest, taken: &mut Vec<bool>) -> Result<(), ArchiveError> {
         let succeeds = self.all_hold(txn)?;
         taken.push(succeeds);
@@ -191,7 +191,7 @@ impl Keyspace {
         Ok(())
     }
 
-    /// Whether all operations that a transaction comes to can be carried out.
+    /// Checks that all operations in the chosen branches can be executed.
     fn check_txn(&self, txn: &TxnRequest, taken: &mut impl Iterator<Item = bool>) -> Result<(), V3Refusal> {
         for op in branch(txn, taken.next().unwrap_or_default()) {
             match &op.request {
@@ -216,7 +216,8 @@ impl Keyspace {
         Ok(true)
     }
 
-    /// Whether a comparison holds: for every key of its range, or for one that does not exist if there is none.
+    /// Returns whether a comparison holds for every key in its range. An empty range is compared like a
+    /// missing key.
     fn holds(&self, compare: &Compare) -> Result<bool, ArchiveError> {
         let mut is_empty = true;
         for (_, history) in self.index.range(KeyRange::new(&compare.key, &compare.range_end)) {
@@ -243,7 +244,7 @@ impl Keyspace {
 
 fn matches(compare: &Compare, kv: &KeyValue) -> bool {
     let wanted = compare.target_union.as_ref();
-    // A value of another kind than the target counts as absent.
+    // An operand whose type does not match the target is treated as absent.
     let order = match compare.target() {
         CompareTarget::Version => {
             kv.version.cmp(if let Some(TargetUnion::Version(number)) = wanted { number } else { &0 })
@@ -269,7 +270,7 @@ fn matches(compare: &Compare, kv: &KeyValue) -> bool {
     }
 }
 
-/// The operations that a transaction comes to.
+/// Returns the success or the failure branch of a transaction.
 pub(super) fn branch(txn: &TxnRequest, succeeds: bool) -> &[RequestOp] {
     if succeeds { &txn.success } else { &txn.failure }
 }
@@ -278,7 +279,7 @@ fn header(revision: i64) -> ResponseHeader {
     ResponseHeader { revision, ..ResponseHeader::default() }
 }
 
-/// The changes of one revision.
+/// Writes the changes of one revision and assigns their sub-revisions.
 struct RevisionWriter<'a> {
     keyspace: &'a mut Keyspace,
     changes: &'a mut Vec<V3Change>,
@@ -287,7 +288,8 @@ struct RevisionWriter<'a> {
 }
 
 impl RevisionWriter<'_> {
-    /// The revision that an answer within a transaction states: that of the changes so far.
+    /// Returns the revision to report in a response within a transaction: the new revision once something has
+    /// changed, and otherwise the previous one.
     fn revision(&self) -> i64 {
         if self.sub > 0 { self.main } else { self.main - 1 }
     }
@@ -356,7 +358,7 @@ impl RevisionWriter<'_> {
                 Some(TxnOp::RequestRange(range)) => Some(TxnAnswer::ResponseRange(self.range(&range)?)),
                 Some(TxnOp::RequestTxn(inner)) => {
                     let mut response = self.txn(inner, taken)?;
-                    // Empty, as in etcd.
+                    // The header of a nested transaction is empty, as in etcd.
                     response.header = Some(ResponseHeader::default());
                     Some(TxnAnswer::ResponseTxn(response))
                 }
@@ -367,7 +369,7 @@ impl RevisionWriter<'_> {
         Ok(TxnResponse { header: None, succeeded, responses })
     }
 
-    /// Reads what the transaction has written so far as well.
+    /// Reads a range, including the transaction's own earlier writes.
     fn range(&mut self, range: &RangeRequest) -> Result<RangeResponse, ArchiveError> {
         let shown = self.revision();
         let before = std::mem::replace(&mut self.keyspace.revision, shown);
@@ -375,7 +377,7 @@ impl RevisionWriter<'_> {
         self.keyspace.revision = before;
         match selected {
             Ok(selection) => selection.load(range),
-            // The checks before have passed it.
+            // This should not happen, because the range was validated before the transaction started.
             Err(refusal) => Err(ArchiveError(format!("a range within a transaction: {refusal}"))),
         }
     }

@@ -1,31 +1,34 @@
-//! Keeps the overlay's keys equal in the v2 and the v3 keyspace, so that hosts with either API share one network.
+//! Mirrors the overlay's keys between the v2 and v3 keyspaces, so that hosts using either API share one
+//! network. This module plans the writes, which the leader then proposes.
 //!
-//! The keys are `PREFIX/config` and those directly below `PREFIX/subnets`. For each key the replicated state has a note ([`Synced`]) of
-//! the v2 index and the v3 revision at which both sides were last equal. So any leader knows which side has changed since, even after
-//! all members were down:
+//! The mirrored keys are `PREFIX/config` and the subnet leases directly below `PREFIX/subnets`. For each key,
+//! the replicated state holds a sync record ([`Synced`]) with the v2 index and the v3 revision at which both
+//! sides were last equal. Any leader can therefore tell which side has changed since, even after all members
+//! were down:
 //!
-//! | v2 | v3 | then |
+//! | v2 | v3 | action |
 //! |---|---|---|
-//! | changed | as noted | v3 becomes a copy of v2 |
-//! | as noted | changed | v2 becomes a copy of v3 |
-//! | changed, or there without a note | gone, or never there | v3 gets a copy |
-//! | as noted | gone | it was deleted in v3, and is deleted in v2 |
-//! | gone | changed, as noted | the same with the sides swapped; but a v2 copy that expired while no member mirrored is recreated |
+//! | changed | unchanged | v3 becomes a copy of v2 |
+//! | unchanged | changed | v2 becomes a copy of v3 |
+//! | changed, or present without a sync record | absent | v3 gets a copy |
+//! | unchanged | absent | the key was deleted in v3, so it is deleted in v2 |
+//! | absent | changed or unchanged | as in the two rows above with the sides swapped, except that a v2 copy that expired while no member mirrored is recreated |
 //! | changed | changed | the two are [in conflict](MirroredKey::winner) |
 //!
-//! A v3 copy has a lease whose id marks it as the mirror's ([`is_ours`]); the v2 key decides when it ends. A v3 key with any other
-//! lease decides when its v2 copy ends. A copy's time to live is a little longer than its original's, and the copy is deleted with the
-//! original.
+//! A v3 copy has a lease whose ID marks it as the mirror's ([`is_ours`]), and the v2 original determines when
+//! it expires. A v3 key with any other lease is an original, and determines when its v2 copy expires. A
+//! copy's TTL is slightly longer than its original's, and the copy is deleted with the original.
 //!
-//! The mirror deletes a v2 key by making it expire at once. That can be conditional on the key's index, and it avoids the event of a
-//! conditional delete, at which flanneld before 0.18 stops watching.
+//! The mirror deletes a v2 key by making it expire immediately. That can be conditional on the key's index,
+//! and it avoids a `compareAndDelete` event, which makes flanneld before 0.18 stop watching.
 //!
-//! Only deletions of single keys are mirrored. When one side has no keys left, it gets the other side's originals again, and only the
-//! copies of its own deleted keys go. So deleting all v2 keys after an upgrade does not delete the network, even if a member still
-//! mirrors.
+//! Only deletions of individual keys are mirrored. When one side has no keys left, the other side's originals
+//! are copied to it again, and only the copies of its own deleted keys are removed. Deleting all v2 keys
+//! after an upgrade therefore does not delete the network, even if a member is still mirroring.
 //!
-//! [`OverlayKeys::steps`] returns at most one step for each key. Mirroring can stop after any step, because the remaining work follows
-//! from the state alone. A host that loses its lease to another sees it deleted before the other's is written.
+//! [`OverlayKeys::steps`] returns at most one step per key. Mirroring can be interrupted after any step,
+//! because the remaining work follows from the state alone. A host that loses its subnet lease to another
+//! host sees a deletion before the new lease is written.
 
 mod view;
 mod write;
@@ -51,7 +54,7 @@ const SUBNETS: &str = "subnets";
 /// The upper half of the ids of the mirror's leases.
 const OUR_LEASES: i64 = 0x7765_6674;
 
-/// The id for a new lease of the mirror, from a random number.
+/// Builds the ID of a new mirror lease from a random number.
 pub fn our_lease(random: u32) -> i64 {
     OUR_LEASES << 32 | i64::from(random)
 }
@@ -86,12 +89,12 @@ pub struct V3Key {
     time: Option<(i64, i64)>,
 }
 
-/// The versions of a key at which both sides were last equal.
+/// A sync record: the versions of a key at which both sides were last equal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Synced {
     index: u64,
     revision: i64,
-    /// When the v2 key was to expire, in nanoseconds of Unix time.
+    /// The v2 key's expiry time at that point, in nanoseconds of Unix time.
     expires_ns: Option<i64>,
 }
 
@@ -112,7 +115,7 @@ enum KeyspaceVersion {
 /// All keys of the overlay at one moment.
 #[derive(Debug, Default)]
 pub struct OverlayKeys {
-    /// By their names below the prefix.
+    /// The mirrored keys, by their names below the prefix.
     entries: BTreeMap<String, MirroredKey>,
     /// The keys that are not mirrored, with the reason.
     pub left_out: BTreeMap<String, &'static str>,
@@ -164,24 +167,24 @@ pub enum MirrorStep {
         lease: i64,
         why: DeleteReason,
     },
-    /// Note that both sides are equal.
+    /// Write the sync record, because both sides are equal.
     Note(Synced),
-    /// Remove the note.
+    /// Delete the sync record.
     Forget,
 }
 
 /// Why a key is deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DeleteReason {
-    /// It is gone on the other side.
+    /// The key no longer exists in the other keyspace.
     Gone,
-    /// Another host has it on the other side.
+    /// Another host holds the subnet in the other keyspace.
     Taken,
 }
 
 impl OverlayKeys {
-    /// The next steps, by key name; none if both sides are equal. The configuration comes before the leases, because a conflict between
-    /// two configurations is decided by which side has leases.
+    /// Returns the next step for each key that is out of sync. The configuration is mirrored before the
+    /// leases, because a conflict between two configurations is decided by which side has leases.
     pub fn steps(&self) -> Vec<(String, MirrorStep)> {
         let forgotten = self.forget_deleted_network();
         if !forgotten.is_empty() {
@@ -199,8 +202,9 @@ impl OverlayKeys {
         self.entries.iter().filter_map(step).collect()
     }
 
-    /// Removes the notes when one side has no keys left, so that the other side's keys count as new. This must come before any write: a
-    /// side that has some keys again would seem to have deleted the rest.
+    /// Deletes the sync records when one side has no keys left, so that the other side's keys are treated as
+    /// new. This must precede any write, because a side that has some keys again would appear to have deleted
+    /// the rest.
     fn forget_deleted_network(&self) -> Vec<(String, MirrorStep)> {
         let is_deleted = |has: fn(&MirroredKey) -> bool| !self.entries.values().any(has);
         let is_config_left = self.entries.get(CONFIG).is_some_and(|key| key.v2.is_some() || key.v3.is_some());
@@ -229,7 +233,7 @@ impl MirroredKey {
         let is_new_in_v3 = |v3: &V3Key| self.synced.is_none_or(|synced| synced.revision != v3.revision);
         match (&self.v2, &self.v3) {
             (None, None) => self.synced.map(|_| MirrorStep::Forget),
-            // It has expired, and is about to be removed.
+            // The v2 key has expired and is about to be removed.
             (Some(V2Key { left_ns: Some(0), .. }), _) => None,
             (Some(v2), None) if is_new_in_v2(v2) => Some(v2.copy(None)),
             (Some(v2), None) => Some(v2.delete(DeleteReason::Gone)),
@@ -261,13 +265,14 @@ impl MirroredKey {
         }
     }
 
-    /// Which side wins if both have changed, or the key was never mirrored:
+    /// Decides which side wins if both have changed or the key was never mirrored. The first matching rule
+    /// applies:
     ///
     /// 1. v2, if the v3 key is the mirror's copy;
     /// 2. if both are leases of one host, the one that expires later, because it was written later;
     /// 3. `preferred`: v2, or for the configuration v3 if there are leases in v3 only.
     fn winner(v2: &V2Key, v3: &V3Key, preferred: KeyspaceVersion) -> KeyspaceVersion {
-        // By how much a v2 copy outlives its original.
+        // The margin by which a v2 copy may outlive its original.
         const SLACK_NS: i64 = 3 * SECOND_NS;
         let is_equal = v2.value == v3.value;
         if is_ours(v3.lease) {
@@ -290,7 +295,7 @@ impl V2Key {
         MirrorStep::DeleteV2 { index: self.index, why }
     }
 
-    /// Writes the v3 key as a copy of this one.
+    /// Returns the step that writes the v3 key as a copy of this key.
     fn copy(&self, v3: Option<&V3Key>) -> MirrorStep {
         MirrorStep::WriteV3 {
             value: Bytes::copy_from_slice(self.value.as_bytes()),
@@ -300,7 +305,7 @@ impl V2Key {
         }
     }
 
-    /// The step that brings the v3 copy up to date with this key, if it is not.
+    /// Returns the step that updates the v3 copy from this key, or `None` if it is up to date.
     fn lead(&self, v3: &V3Key) -> Option<MirrorStep> {
         if !is_ours(v3.lease) && are_of_one_host(&self.value, &v3.value) == Some(false) {
             return Some(v3.delete(DeleteReason::Taken));
@@ -321,13 +326,13 @@ impl V3Key {
         MirrorStep::DeleteV3 { revision: self.revision, lease: self.lease, why }
     }
 
-    /// Writes the v2 key as a copy of this one.
+    /// Returns the step that writes the v2 key as a copy of this key.
     fn copy(&self, v2: Option<&V2Key>) -> MirrorStep {
         let ttl_ns = self.time.map(|(left_ns, _)| longer(left_ns));
         MirrorStep::WriteV2 { value: self.value.clone(), ttl_ns, index: v2.map(|v2| v2.index) }
     }
 
-    /// The step that brings the v2 copy up to date with this key, if it is not.
+    /// Returns the step that updates the v2 copy from this key, or `None` if it is up to date.
     fn lead(&self, v2: &V2Key) -> Option<MirrorStep> {
         if are_of_one_host(&self.value, &v2.value) == Some(false) {
             return Some(v2.delete(DeleteReason::Taken));
@@ -340,7 +345,8 @@ impl V3Key {
     }
 }
 
-/// The time to live for a copy: longer than its original's, so that the original expires first and takes the copy with it.
+/// Returns the TTL for a copy. It is longer than the original's, so that the original expires first and the
+/// mirror then deletes the copy.
 fn longer(left_ns: i64) -> i64 {
     left_ns.max(0).saturating_add(SECOND_NS)
 }
@@ -350,7 +356,7 @@ fn lags(copy_ns: i64, original_ns: i64) -> bool {
     copy_ns < original_ns / 2 + 2 * SECOND_NS && copy_ns + SECOND_NS < original_ns
 }
 
-/// The value of a lease, as far as it matters here.
+/// The fields of a subnet lease that identify its host.
 #[derive(Deserialize)]
 struct ParsedLease {
     #[serde(rename = "PublicIP")]
@@ -365,8 +371,8 @@ impl ParsedLease {
     }
 }
 
-/// Whether two values are leases of the same host: by its address, or by its device's MAC address, because the host's address may have
-/// changed. `None` if one is not a lease.
+/// Returns whether two subnet leases belong to the same host, or `None` if either value is not a lease. Hosts
+/// match by public IP or, because that may have changed, by the MAC address of the VTEP.
 fn are_of_one_host(one: &str, other: &str) -> Option<bool> {
     if one == other {
         return Some(true);

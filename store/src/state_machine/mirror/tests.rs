@@ -1,3 +1,4 @@
+//! Tests of the mirror that keeps the overlay's keys equal in the v2 and v3 keyspaces.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::collections::BTreeMap;
@@ -12,7 +13,7 @@ use crate::keyspace::v3::request::{GrantLease, V3Answer, V3Op, V3Request};
 
 const DAY_S: i64 = 86_400;
 const SUBNET: &str = "subnets/172.17.5.0-24";
-/// Passes after which the two sides are equal, whatever was there.
+/// The number of passes within which both sides must converge, from any state.
 const FEW: usize = 6;
 
 /// Both keyspaces, with a clock.
@@ -30,7 +31,7 @@ fn lease(host: u8) -> String {
     )
 }
 
-/// What a keyspace shows of a key: its value, and whether it has an end.
+/// The keys of one keyspace, each with its value and whether it expires.
 type Shown = BTreeMap<String, (String, bool)>;
 
 impl BothKeyspaces {
@@ -44,7 +45,7 @@ impl BothKeyspaces {
         self.keyspace.apply(V3Request::own(self.now_ns, op)).unwrap().result.ok()
     }
 
-    /// A host writes a v2 key.
+    /// Writes a v2 key as a host would.
     fn set_v2(&mut self, name: &str, value: &str, ttl_s: Option<i64>) {
         let expires_ns = ttl_s.map(|ttl_s| self.now_ns + ttl_s * SECOND_NS);
         let (path, value) = (self.prefix.v2_path(name), value.to_owned());
@@ -56,7 +57,7 @@ impl BothKeyspaces {
         let _ = self.tree.apply(&TreeOp::Delete { path, dir: false, recursive: false });
     }
 
-    /// A host writes a v3 key, with a new lease as flannel does.
+    /// Writes a v3 key with a new lease, as flannel does.
     fn set_v3(&mut self, name: &str, value: &str, ttl_s: Option<i64>) -> i64 {
         self.leases += 1;
         let id = ttl_s.map_or(0, |_| i64::from(self.leases));
@@ -86,7 +87,8 @@ impl BothKeyspaces {
         view
     }
 
-    /// One pass of the mirror, of which only the first `most` commands get through. Returns the number of steps.
+    /// Runs one pass of the mirror, applying only the first `max_writes` commands. Returns the number of
+    /// steps.
     fn pass(&mut self, mut most: usize) -> usize {
         let view = self.view();
         let steps = view.steps();
@@ -120,7 +122,7 @@ impl BothKeyspaces {
             self.pass(usize::MAX)
         };
         let passes: Vec<usize> = (0..=FEW).map(&mut pass).collect();
-        assert_eq!(passes.last(), Some(&0), "it goes on for ever: {passes:?}, {:#?}", self.view());
+        assert_eq!(passes.last(), Some(&0), "the mirror does not converge: {passes:?}, {:#?}", self.view());
         passes.iter().sum()
     }
 
@@ -135,7 +137,7 @@ impl BothKeyspaces {
         ]
     }
 
-    /// Both sides have this value, and an end or none.
+    /// Asserts that both sides have this value, and whether the key expires.
     fn assert_both(&self, name: &str, value: &str, has_end: bool) {
         for side in self.shown() {
             assert_eq!(side.get(name), Some(&(value.to_owned(), has_end)), "{:#?}", self.view());
@@ -146,7 +148,7 @@ impl BothKeyspaces {
         assert!(self.shown().iter().all(|side| !side.contains_key(name)), "{:#?}", self.view());
     }
 
-    /// Whether the v3 key was deleted, before what is there now was written.
+    /// Returns whether the v3 history contains a deletion of the key.
     fn was_deleted_in_v3(&self, name: &str) -> bool {
         let key = self.prefix.v3_key(name);
         let changes = self.keyspace.changes_since(1, usize::MAX).unwrap();
@@ -168,13 +170,13 @@ fn what_one_side_has_the_other_gets_with_its_time() {
     world.assert_both("subnets/172.17.7.0-24", &lease(3), false);
     world.wait(DAY_S + 1);
     world.settle();
-    assert_eq!(world.shown().map(|side| side.len()), [2, 2], "leases end on both sides");
+    assert_eq!(world.shown().map(|side| side.len()), [2, 2], "leases expire on both sides");
 }
 
 #[test]
 fn a_deletion_goes_over_and_is_no_creation_on_the_other_side() {
     let mut world = BothKeyspaces::new();
-    // Also with a copy on the side where it is deleted.
+    // Cover deleting the copy as well as deleting the original.
     let original_in_v2 = |world: &mut BothKeyspaces| world.set_v2(SUBNET, &lease(1), Some(DAY_S));
     let original_in_v3 = |world: &mut BothKeyspaces| {
         world.set_v3(SUBNET, &lease(1), Some(DAY_S));
@@ -184,7 +186,7 @@ fn a_deletion_goes_over_and_is_no_creation_on_the_other_side() {
             create(&mut world);
             world.settle();
             world.assert_both(SUBNET, &lease(1), true);
-            // Nobody mirrors for a while.
+            // The mirror does not run for a while.
             delete(&mut world, SUBNET);
             world.wait(3600);
             world.settle();
@@ -197,14 +199,14 @@ fn a_deletion_goes_over_and_is_no_creation_on_the_other_side() {
 fn a_network_that_is_deleted_on_one_side_is_put_back_from_the_other() {
     const OTHER: &str = "subnets/172.17.6.0-24";
     for is_v2 in [true, false] {
-        // However many commands get through before the leader dies.
+        // The leader may fail after any number of commands.
         for most in 0..16 {
             let mut world = BothKeyspaces::new();
             world.set_v2("config", "{}", None);
             world.set_v3(SUBNET, &lease(1), Some(DAY_S));
             world.set_v3(OTHER, &lease(2), Some(DAY_S));
             world.settle();
-            // Nobody mirrors for a while.
+            // The mirror does not run for a while.
             for name in ["config", SUBNET, OTHER] {
                 if is_v2 { world.delete_v2(name) } else { world.delete_v3(name) }
             }
@@ -238,7 +240,7 @@ fn renewals_keep_the_copy_and_are_not_written_more_often_than_needed() {
         world.assert_both(SUBNET, &lease(1), true);
         world.assert_both("subnets/172.17.6.0-24", &lease(2), true);
     }
-    // Of the 1,800 times that the one lease is kept alive every second needs a write, and each write a note.
+    // Every second one of the 1,800 keep-alives needs a write, and each write needs a sync record.
     assert!(steps < 1900, "{steps}");
     assert!(!world.was_deleted_in_v3(SUBNET));
 }
@@ -269,14 +271,15 @@ fn of_two_hosts_with_one_subnet_that_in_v2_keeps_it_and_the_other_notices() {
     world.settle();
     world.assert_both(SUBNET, &lease(1), true);
     assert!(world.was_deleted_in_v3(SUBNET));
-    // A host that takes the subnet over later, as flanneld may by its old subnet.env, ends the one before as well.
+    // A later takeover, as flanneld may do based on its old subnet.env, also deletes the previous lease
+    // first.
     let before = world.tree.index();
     world.set_v3(SUBNET, &lease(3), Some(DAY_S));
     world.settle();
     world.assert_both(SUBNET, &lease(3), true);
     let path = world.prefix.v2_path(SUBNET);
     let deleted = world.tree.history().scan(&path, false, before + 1, 0).unwrap().unwrap();
-    assert_eq!(deleted.action, crate::keyspace::v2::Action::Expire, "flanneld 0.10 knows it");
+    assert_eq!(deleted.action, crate::keyspace::v2::Action::Expire, "flanneld 0.10 understands this action");
 }
 
 #[test]
@@ -290,17 +293,17 @@ fn a_host_that_changes_the_api_keeps_its_subnet() {
     world.set_v3(SUBNET, &newer, Some(DAY_S));
     world.settle();
     world.assert_both(SUBNET, &newer, true);
-    // Now v3 decides when it ends.
+    // The v3 key now determines the expiry.
     world.wait(DAY_S - 1800);
     world.settle();
     world.assert_both(SUBNET, &newer, true);
-    // And back again, before anybody mirrors.
+    // The host switches back to v2 before the mirror runs again.
     world.set_v2(SUBNET, &lease(1), Some(DAY_S));
     world.settle();
     world.assert_both(SUBNET, &lease(1), true);
     assert!(!world.was_deleted_in_v3(SUBNET));
 
-    // The same without a mirror meanwhile: what was written last counts.
+    // If the mirror did not run between the two writes, the later write wins.
     let mut world = BothKeyspaces::new();
     world.set_v2(SUBNET, &lease(1), Some(DAY_S));
     world.wait(3600);
@@ -325,7 +328,7 @@ fn of_two_configurations_that_of_the_hosts_that_are_there_stays() {
         }
         world.settle();
         world.assert_both("config", winner, false);
-        // Later the last change counts, on either side.
+        // From then on, the latest change on either side wins.
         world.set_v3("config", "newer", None);
         world.settle();
         world.assert_both("config", "newer", false);
@@ -381,7 +384,7 @@ fn what_is_no_lease_is_left_out() {
     assert_eq!(world.settle(), 0);
 }
 
-/// Else hosts with the other API could lease the same subnets.
+/// If these keys were skipped, hosts that use the other API could lease the same subnets.
 #[test]
 fn whatever_flannel_takes_for_a_lease_is_mirrored() {
     let mut world = BothKeyspaces::new();
@@ -405,17 +408,17 @@ fn a_prefix_is_a_clean_path() {
     assert!(Prefix::parse(&"/a".repeat(300)).is_err());
 }
 
-/// What happens to one of a few keys.
+/// One step of the randomized test. Keys are indexes into `NAMES`.
 #[derive(Debug, Clone)]
 enum MirrorEvent {
     SetV2(usize, u8, Option<i64>),
     SetV3(usize, u8, Option<i64>),
     DeleteV2(usize),
     DeleteV3(usize),
-    /// All leases are kept alive: also what a new leader does.
+    /// All leases are renewed, as a new leader would do.
     Renew,
     Wait(i64),
-    /// The mirror makes a pass, and is killed after so many commands.
+    /// The mirror runs a pass, and is interrupted after this many commands.
     Pass(usize),
 }
 
@@ -460,7 +463,7 @@ proptest! {
         prop_assert_eq!(v2, v3);
         let notes = world.view().entries().values().filter(|key| key.v2.is_none()).count();
         prop_assert_eq!(notes, 0);
-        // Leases run out on both sides, and what has no end stays.
+        // Leases expire on both sides, and keys without a TTL remain.
         for _ in 0..50 {
             world.wait(5);
             world.settle();

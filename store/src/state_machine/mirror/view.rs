@@ -1,7 +1,7 @@
-//! Reads the overlay's keys out of the state.
+//! Reads the overlay's keys from both keyspaces, as input for the mirror that keeps them equal.
 //!
-//! [`UnreadKeys::take`] needs the state to stand still and is quick; [`UnreadKeys::load`] may read from disk. [`OverlayKeys::set_times`] then adds what
-//! the keys have left to live.
+//! [`UnreadKeys::take`] is fast, but the state must not change while it runs. [`UnreadKeys::load`] may then
+//! read from disk, and [`OverlayKeys::set_times`] adds the remaining TTLs.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
@@ -20,16 +20,16 @@ use crate::keyspace::v3::records::ArchiveError;
 use crate::keyspace::v3::{Keyspace, V3Refusal};
 use crate::wire::v2::full_path;
 
-/// The largest value that is mirrored. A lease has 100 bytes.
+/// The size of the largest value that is mirrored. A subnet lease has about 100 bytes.
 const MAX_VALUE_BYTES: usize = 1 << 20;
-/// The directory of the tree for the notes. Clients see only what is below `/1`.
+/// The tree directory that holds the sync records. It is invisible to clients, which see only `/1`.
 const NOTES: &str = "/0/mirror";
 
 impl Prefix {
     /// Checks a prefix; a trailing slash is ignored.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Returns the reason why the prefix is invalid.
     pub fn parse(text: &str) -> Result<Prefix, &'static str> {
         let text = text.trim_end_matches('/');
         if text.is_empty() || path::clean(text) != text {
@@ -46,12 +46,12 @@ impl Prefix {
         &self.0
     }
 
-    /// The key of a name below the prefix, in v3.
+    /// Returns the v3 key of a name below the prefix.
     pub(super) fn v3_key(&self, name: &str) -> Bytes {
         format!("{}/{name}", self.0).into()
     }
 
-    /// Its path in the tree.
+    /// Returns the v2 tree path of a name below the prefix.
     pub(super) fn v2_path(&self, name: &str) -> String {
         full_path(&format!("{}/{name}", self.0))
     }
@@ -60,12 +60,12 @@ impl Prefix {
         format!("{NOTES}{}/{name}", self.0)
     }
 
-    /// The directory in the tree that holds all of its keys.
+    /// Returns the v2 tree directory that holds all keys with this prefix.
     pub fn v2_dir(&self) -> String {
         full_path(&self.0)
     }
 
-    /// The range of v3 keys that holds them.
+    /// Returns the range of the v3 keys with this prefix.
     pub fn v3_range(&self) -> (Bytes, Bytes) {
         (self.v3_key(""), format!("{}0", self.0).into())
     }
@@ -78,22 +78,22 @@ impl Prefix {
     }
 }
 
-/// The overlay's keys as they are at one moment, not read yet.
+/// A point-in-time selection of the overlay's keys, whose values have not been loaded yet.
 #[derive(Debug)]
 pub struct UnreadKeys {
     prefix: Prefix,
     /// The configuration, and the directory of the leases.
     keys: [Option<FrozenNode>; 2],
-    /// The same for the notes.
+    /// The sync records of the configuration and of the leases.
     notes: [Option<FrozenNode>; 2],
     ranges: [(RangeRequest, Selection); 2],
 }
 
 impl UnreadKeys {
-    /// Finds the keys.
+    /// Selects the keys below `prefix` in both keyspaces.
     ///
     /// # Errors
-    /// [`V3Refusal`]; not for the ranges of a prefix.
+    /// Returns [`V3Refusal`] if a range is rejected, which does not happen for a valid prefix.
     pub fn take(prefix: &Prefix, tree: &Tree, keyspace: &Keyspace) -> Result<UnreadKeys, V3Refusal> {
         let both = |path: fn(&Prefix, &str) -> String| {
             [CONFIG, SUBNETS].map(|name| tree.get(&path(prefix, name), false).ok())
@@ -105,10 +105,10 @@ impl UnreadKeys {
         Ok(UnreadKeys { prefix: prefix.clone(), keys, notes, ranges })
     }
 
-    /// Reads them.
+    /// Loads the selected keys, and skips those that cannot be mirrored.
     ///
     /// # Errors
-    /// [`ArchiveError`].
+    /// Fails if a v3 record cannot be read from the archive.
     pub fn load(self) -> Result<OverlayKeys, ArchiveError> {
         let mut view = OverlayKeys::default();
         each(&self.keys, |name, node| match &node.kind {
@@ -140,8 +140,9 @@ impl UnreadKeys {
     }
 }
 
-/// Whether every version of flannel takes a key for a subnet, such as `subnets/172.17.71.0-24`. Dual-stack hosts append an IPv6 subnet:
-/// `subnets/172.17.71.0-24&fd00:0:0:5::-64`. flannel ignores any text before the address.
+/// Returns whether every version of flannel parses a key as a subnet, such as `subnets/172.17.71.0-24`.
+/// Dual-stack hosts append an IPv6 subnet: `subnets/172.17.71.0-24&fd00:0:0:5::-64`. flannel ignores any text
+/// before the address.
 fn is_subnet(name: &str) -> bool {
     let name = name.strip_prefix(SUBNETS).and_then(|name| name.strip_prefix('/')).unwrap_or_default();
     let (v4, v6) = name.split_once('&').map_or((name, None), |(v4, v6)| (v4, Some(v6)));
@@ -154,7 +155,7 @@ fn is_subnet(name: &str) -> bool {
     !path::is_hidden_name(name) && is_network::<Ipv4Addr>(v4, 32) && v6.is_none_or(is_v6)
 }
 
-/// Whether a text is an address, `-` and a length below this one.
+/// Returns whether `text` has the form `ADDRESS-LENGTH`, with a prefix length below `bits`.
 fn is_network<A: FromStr>(text: &str, bits: u8) -> bool {
     text.rsplit_once('-').is_some_and(|(base, length)| {
         base.parse::<A>().is_ok()
@@ -163,7 +164,7 @@ fn is_network<A: FromStr>(text: &str, bits: u8) -> bool {
     })
 }
 
-/// Calls `take` for the configuration, and for each child of the directory of the leases.
+/// Calls `visit` for the configuration, and for each child of the directory of the leases.
 fn each(nodes: &[Option<FrozenNode>; 2], mut take: impl FnMut(&str, &Node)) {
     let [config, subnets] = nodes;
     if let Some(config) = config {
@@ -175,8 +176,9 @@ fn each(nodes: &[Option<FrozenNode>; 2], mut take: impl FnMut(&str, &Node)) {
 }
 
 impl OverlayKeys {
-    /// The value of a key that can be mirrored. At a key that is no lease flanneld before 0.18 stops watching, and the current one
-    /// forgets all leases, so none must come to them from the other side.
+    /// Returns the value if the key can be mirrored, and otherwise records why it is skipped. Invalid leases
+    /// must not be copied, because they make flanneld before 0.18 stop watching, and current flanneld forget
+    /// all leases.
     fn check(&mut self, name: &str, value: &[u8]) -> Option<String> {
         let text = str::from_utf8(value).ok();
         let why = match text {
@@ -199,7 +201,8 @@ impl OverlayKeys {
         self.left_out.insert(name.to_owned(), why);
     }
 
-    /// Adds what keys have left to live by the leader's clocks: v2's keys by its wall clock, leases by its steady one.
+    /// Computes the remaining TTLs from the leader's clocks: the wall clock for v2 keys, and the monotonic
+    /// clock for v3 leases.
     pub fn set_times(&mut self, leases: &V3Leases, wall_ns: i64, steady_ns: i64) {
         self.now_ns = wall_ns;
         for key in self.entries.values_mut() {
@@ -207,7 +210,7 @@ impl OverlayKeys {
                 v2.left_ns = v2.expires_ns.map(|at| at.saturating_sub(wall_ns).max(0));
             }
             if let Some(v3) = key.v3.as_mut().filter(|v3| v3.lease != 0) {
-                // A lease that has ended since takes the key with it.
+                // If the lease has been removed since the selection, its key has no time left.
                 let (ends_ns, ttl_s) =
                     leases.get(v3.lease).map_or((steady_ns, 0), |lease| (lease.ends_ns, lease.ttl_s));
                 let granted_ns = ttl_s.saturating_mul(SECOND_NS);
@@ -217,7 +220,7 @@ impl OverlayKeys {
         }
     }
 
-    /// The keys that both sides have, or one of them, for tests.
+    /// Returns the keys that exist on either side, for tests.
     #[cfg(test)]
     pub(super) fn entries(&self) -> &std::collections::BTreeMap<String, MirroredKey> {
         &self.entries
@@ -225,7 +228,7 @@ impl OverlayKeys {
 }
 
 impl Synced {
-    /// Index, revision and, if the v2 key expires, when.
+    /// Formats the record as the index, the revision and, if the v2 key has one, its expiry time.
     pub(super) fn write(&self) -> String {
         let Synced { index, revision, expires_ns } = self;
         let expires = expires_ns.map(|at| format!(" {at}")).unwrap_or_default();

@@ -1,4 +1,5 @@
-//! Turns steps into commands.
+//! Translates the steps of the mirror, which keeps the overlay's keys equal in v2 and v3, into keyspace
+//! operations for the leader to propose.
 
 use bytes::Bytes;
 use etcd_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
@@ -9,12 +10,12 @@ use super::{MirrorStep, Prefix, is_ours};
 use crate::keyspace::v2::TreeOp;
 use crate::keyspace::v3::request::{GrantLease, V3Op};
 
-/// A command. One that answers that it does not apply ends its step.
+/// One write of a mirror step. If it is rejected or its condition fails, the rest of the step is skipped.
 #[derive(Debug, Clone, PartialEq)]
 pub enum MirrorWrite {
-    /// To the v2 keyspace, with the time to live of the node that it writes.
+    /// A write to the v2 keyspace, with the TTL of the written node.
     V2(TreeOp, Option<i64>),
-    /// To the v3 keyspace.
+    /// A write to the v3 keyspace.
     V3(V3Op),
 }
 
@@ -75,7 +76,8 @@ impl MirrorStep {
     }
 }
 
-/// Carries out a request if the key was last changed at `revision`; 0 if it must not exist.
+/// Wraps a request in a transaction that requires the key's mod revision to be `revision`. Zero means that
+/// the key must not exist.
 fn guarded(key: Bytes, revision: i64, request: Request) -> MirrorWrite {
     let compare = Compare {
         target: CompareTarget::Mod.into(),
@@ -87,7 +89,7 @@ fn guarded(key: Bytes, revision: i64, request: Request) -> MirrorWrite {
     MirrorWrite::V3(V3Op::Txn(TxnRequest { compare: vec![compare], success, failure: vec![] }))
 }
 
-/// Ends a lease of ours, which has no key any more.
+/// Returns the write that revokes a lease which no longer has a key, if the mirror granted it.
 fn revoke(lease: i64) -> Option<MirrorWrite> {
     is_ours(lease).then_some(MirrorWrite::V3(V3Op::RevokeLease(lease)))
 }

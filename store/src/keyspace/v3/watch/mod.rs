@@ -1,13 +1,15 @@
-//! The watches of the v3 API: which of them a change matches, and which notices each gets in which order.
+//! The watches of the v3 API: matches changes against watches, and sends each watch its notifications in
+//! order.
 //!
-//! Changes come in as they are applied. A current watch (synced, in etcd's terms) gets them at once. A watch that starts in the past,
-//! or whose client is too slow, reads them from the keyspace's history until it has caught up; watches at the same revision share that
-//! read. So a slow client blocks nobody, and its queue is bounded.
+//! Changes arrive as they are applied, and a synced watch receives them immediately. A watch that starts in
+//! the past, or whose client is too slow, reads them from the keyspace's history until it has caught up.
+//! Watches at the same revision share that read. A slow client therefore blocks no other client, and its
+//! queue is bounded.
 //!
 //! ```text
-//! create --> reading --caught up--> current --its client's queue is full--> full
+//! create --> catching up --done--> synced --the client's queue is full--> blocked
 //!               ^                                                            |
-//!               +------------------- the queue has room ---------------------+
+//!               +------------------- the queue has space --------------------+
 //! ```
 //!
 //! Each watch gets every change from its first revision on, exactly once and in order. The changes of one revision come together.
@@ -31,32 +33,33 @@ use super::records::ArchiveError;
 use super::request::V3Change;
 use super::{Keyspace, V3Error};
 
-/// Once a notice has this size, later revisions go into the next one.
+/// Once a notification reaches this size, later revisions go into the next one.
 const NOTICE_BYTES: usize = 12 << 10;
-/// The memory of a watch, without its keys.
+/// The memory overhead of a watch, excluding its keys.
 const WATCH_BYTES: usize = 512;
 
 /// All watches of all streams.
 #[derive(Debug)]
 pub struct Watches<S> {
     streams: BTreeMap<u64, StreamWatches<S>>,
+    /// All watches. The other fields refer to a watch by its slot number in this slab.
     all: Slab<V3Watch>,
-    /// The key ranges of the current watches.
+    /// The key ranges of the synced watches.
     current: Ranges,
-    /// The key ranges of the watches that read the history.
+    /// The key ranges of the watches that are catching up.
     late: Ranges,
-    /// The watches that read the history, by their next revision.
+    /// The watches that are catching up, by their next revision.
     reading: BTreeMap<i64, BTreeSet<usize>>,
-    /// The number of watches that are not current.
+    /// The number of watches that are not synced.
     behind: usize,
-    /// For each stream that waits for a progress notice: the revision that must come in first.
+    /// The revision that must arrive before each waiting stream can get its progress notification.
     progress_due: BTreeMap<u64, i64>,
-    /// All changes up to this revision have come in.
+    /// The revision up to which all changes have arrived.
     revision: i64,
-    /// The memory of all watches, and its limit.
+    /// The memory used by all watches, which is limited to `max_bytes`.
     bytes: usize,
     most_bytes: usize,
-    /// The memory of the watches of each connection that has any.
+    /// The memory used by watches, for each connection that has any.
     connection_bytes: BTreeMap<u64, usize>,
 }
 
@@ -66,30 +69,30 @@ struct StreamWatches<S> {
     /// The stream's watches, by id.
     watches: BTreeMap<i64, usize>,
     next_id: i64,
-    /// The number of its watches that are not current.
+    /// The number of the stream's watches that are not synced.
     late: usize,
-    /// The watches that found the stream's queue full.
+    /// The watches that are blocked because the stream's queue was full.
     full: Vec<usize>,
-    /// The client has requested a progress notice and not got it yet.
+    /// Whether the client has requested a progress notification that has not been sent yet.
     owes_progress: bool,
 }
 
 #[derive(Debug)]
 struct V3Watch {
     stream: u64,
-    /// The memory that it takes.
+    /// The memory charged for this watch.
     bytes: usize,
     id: i64,
     span: Span,
     /// The revision from which the client asked to watch; 0 for "from now on".
     start: i64,
-    /// The first revision that has not been sent to it.
+    /// The first revision that has not been sent to this watch.
     next: i64,
     place: WatchState,
     filter: WatchFilter,
     form: EventForm,
     wants_progress: bool,
-    /// Whether it has got no notice since the last [`Watches::remind`].
+    /// Whether no events were sent since the last [`Watches::remind`].
     is_quiet: bool,
 }
 
@@ -102,8 +105,11 @@ struct WatchFilter {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum WatchState {
+    /// The watch receives changes as they are applied.
     Current,
+    /// The watch reads past changes from the history.
     Reading,
+    /// The watch waits for space in its client's queue.
     Full,
 }
 
@@ -113,8 +119,9 @@ impl V3Watch {
         change.at.main >= self.next && !is_filtered
     }
 
-    /// The lowest revision that a progress notice may have. A client that reconnects resumes from there, so a lower one would give it
-    /// changes from before its start, or repeat changes that it has read from the history.
+    /// Returns the lowest revision that a progress notification may report. A client that reconnects resumes
+    /// from that revision, so a lower one would give it changes from before its start, or repeat changes that
+    /// it has read from the history.
     fn least_progress(&self) -> i64 {
         self.start.max(self.next - 1)
     }
@@ -137,7 +144,7 @@ fn concerned(ranges: &Ranges, watches: &Slab<V3Watch>, changes: &[V3Change]) -> 
 }
 
 impl<S: NoticeSink> Watches<S> {
-    /// Creates an empty set, whose watches may take about `most_bytes`.
+    /// Creates an empty set whose watches may use about `max_bytes` of memory.
     pub fn new(seed: u64, most_bytes: usize) -> Watches<S> {
         Watches {
             streams: BTreeMap::new(),
@@ -164,17 +171,17 @@ impl<S: NoticeSink> Watches<S> {
         self.all.len()
     }
 
-    /// The number of watches that are not current.
+    /// Returns the number of watches that are not synced.
     pub fn behind(&self) -> usize {
         self.behind
     }
 
-    /// Whether [`Watches::read`] has something to do.
+    /// Returns whether [`Watches::read`] has work to do.
     pub fn are_reading(&self) -> bool {
         !self.reading.is_empty()
     }
 
-    /// Adds a stream, whose number must be free.
+    /// Adds a stream. Its ID must not be in use.
     pub fn open(&mut self, stream: u64, sink: S) {
         let (watches, full) = (BTreeMap::new(), Vec::new());
         let opened = StreamWatches { sink, watches, next_id: 0, late: 0, full, owes_progress: false };
@@ -192,17 +199,18 @@ impl<S: NoticeSink> Watches<S> {
         self.streams.remove(&stream);
     }
 
-    /// Creates a watch. `revision` is that of the keyspace when the client asked.
+    /// Creates a watch. `revision` is the keyspace's revision at the time of the request.
     pub fn create(&mut self, stream: u64, request: &WatchCreateRequest, revision: i64) {
         let bytes = WATCH_BYTES + request.key.len() + request.range_end.len();
         let Some(opened) = self.streams.get_mut(&stream) else { return };
         let connection = opened.sink.connection();
         let held = self.connection_bytes.get(&connection).unwrap_or(&0) + bytes;
-        // A watch may stay for ever, so nobody waits for memory. Instead, the last eighth is kept for connections that have little.
+        // A watch can live forever, so requests do not wait for memory. Instead, the last eighth of the
+        // budget is reserved for connections that use little.
         let kept = self.most_bytes / 8;
         let is_full = self.bytes + bytes > self.most_bytes - if held > kept / 64 { kept } else { 0 };
         let id = opened.free_id(request.watch_id);
-        // An empty key stands for the first one.
+        // An empty key stands for the smallest possible key.
         let key = if request.key.is_empty() { Bytes::from_static(&[0]) } else { request.key.clone() };
         let checked = match (id, Span::new(&key, &request.range_end)) {
             _ if is_full => Err(WatchRefusal::TooMany),
@@ -251,7 +259,8 @@ impl<S: NoticeSink> Watches<S> {
         self.remove(number);
     }
 
-    /// Sends a stream a progress notice, as soon as all its watches are current and have reached their start revision.
+    /// Sends a progress notification to a stream as soon as all its watches are synced and have reached their
+    /// start revision.
     pub fn progress(&mut self, stream: u64) {
         if let Some(opened) = self.streams.get_mut(&stream) {
             opened.owes_progress = true;
@@ -259,7 +268,7 @@ impl<S: NoticeSink> Watches<S> {
         }
     }
 
-    /// Sends the progress notice that a stream has requested, if that is possible now.
+    /// Sends the progress notification that a stream has requested, if that is possible now.
     fn settle(&mut self, stream: u64) {
         let Some(opened) = self.streams.get_mut(&stream) else { return };
         if !opened.owes_progress || opened.late > 0 {
@@ -275,7 +284,7 @@ impl<S: NoticeSink> Watches<S> {
         }
     }
 
-    /// Sends the progress notices that have waited for the current revision.
+    /// Sends the progress notifications that have waited for the current revision.
     fn settle_due(&mut self) {
         let due = self.progress_due.iter().filter(|(_, least)| **least <= self.revision);
         for stream in due.map(|(stream, _)| *stream).collect::<Vec<_>>() {
@@ -284,7 +293,8 @@ impl<S: NoticeSink> Watches<S> {
         }
     }
 
-    /// Sends periodic progress notices: to the watches that want them and have got no notice since the last call.
+    /// Sends a progress notification to each watch that has requested periodic ones and has been idle since
+    /// the last call.
     pub fn remind(&mut self) {
         for (_, watch) in &mut self.all {
             let is_quiet = std::mem::replace(&mut watch.is_quiet, true);
@@ -297,7 +307,7 @@ impl<S: NoticeSink> Watches<S> {
         }
     }
 
-    /// Resumes the watches of a stream whose queue has room again.
+    /// Resumes the watches of a stream whose queue has space again.
     pub fn resume(&mut self, stream: u64) {
         let Some(opened) = self.streams.get_mut(&stream) else { return };
         for number in std::mem::take(&mut opened.full) {
@@ -308,10 +318,11 @@ impl<S: NoticeSink> Watches<S> {
         }
     }
 
-    /// Handles the next changes, which must be whole revisions. `before` finds the value that a key had before a change.
+    /// Dispatches newly applied changes, which must be complete revisions, to the synced watches. `before`
+    /// looks up the value that a key had before a change.
     ///
     /// # Errors
-    /// Those of `before`.
+    /// Returns the first error from `before`.
     pub fn changes(
         &mut self,
         changes: Vec<V3Change>,
@@ -325,7 +336,8 @@ impl<S: NoticeSink> Watches<S> {
         Ok(())
     }
 
-    /// The changes up to `revision` will not come in, so the current watches must read them from the history.
+    /// Advances to `revision` when the changes up to it will not be dispatched. Synced watches must then read
+    /// them from the history.
     pub fn skip(&mut self, revision: i64) {
         let from = self.revision + 1;
         self.revision = revision;
@@ -341,10 +353,10 @@ impl<S: NoticeSink> Watches<S> {
         self.settle_due();
     }
 
-    /// Reads history for the watches that are furthest behind: at most `most` changes, plus the rest of the last revision.
+    /// Reads history for the watches that are furthest behind: at most `limit` changes, plus the rest of the last revision.
     ///
     /// # Errors
-    /// [`ArchiveError`].
+    /// Fails if the archive cannot be read.
     pub fn read(&mut self, keyspace: &Keyspace, most: usize) -> Result<(), ArchiveError> {
         let Some((&from, _)) = self.reading.first_key_value() else { return Ok(()) };
         let changes = match keyspace.changes_since(from, most) {
@@ -422,7 +434,8 @@ impl<S: NoticeSink> Watches<S> {
         Ok(())
     }
 
-    /// Sends changes to one watch, in as many notices as needed. If the queue is full, returns the first revision that was not sent.
+    /// Sends events to one watch, in as many notifications as needed. If the queue is full, returns the first
+    /// revision that was not sent.
     fn tell_one(
         &mut self,
         number: usize,
@@ -453,7 +466,7 @@ impl<S: NoticeSink> Watches<S> {
         send(waiting, until)
     }
 
-    /// Moves a watch to another state. It must not be in `reading`.
+    /// Moves a watch to another state. The caller must already have removed it from `catching_up`.
     fn place(&mut self, number: usize, place: WatchState) {
         let watch = &mut self.all[number];
         let before = std::mem::replace(&mut watch.place, place);
@@ -521,7 +534,8 @@ impl<S: NoticeSink> Watches<S> {
 }
 
 impl<S: NoticeSink> StreamWatches<S> {
-    /// The id for a new watch: the one that the client has chosen, unless that is 0.
+    /// Returns the ID for a new watch: the client's choice, or the next free ID if that is 0. Returns `None`
+    /// if the chosen ID is in use.
     fn free_id(&mut self, chosen: i64) -> Option<i64> {
         if chosen != 0 {
             return Some(chosen).filter(|id| !self.watches.contains_key(id));

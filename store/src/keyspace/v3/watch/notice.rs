@@ -1,4 +1,4 @@
-//! The notices that a client gets about its watches.
+//! The notifications that v3 watches send to clients, and the sink that queues them for a stream.
 
 use std::sync::Arc;
 
@@ -6,18 +6,19 @@ use etcd_proto::mvccpb::KeyValue;
 
 use crate::keyspace::v3::request::V3Change;
 
-/// The id of a watch that could not be created, and of what concerns a whole stream.
+/// The watch ID in notifications about a failed creation or about a whole stream.
 pub const NO_ID: i64 = -1;
 
 /// A change, with the previous value if a watch wants it.
 #[derive(Debug)]
 pub struct WatchEvent {
     pub change: V3Change,
-    /// The key with its value before; `None` if there was none, if a compaction has removed it, or if no watch wants it.
+    /// The previous key-value pair. It is `None` if there was none, if it was compacted, or if no watch has
+    /// requested it.
     pub before: Option<KeyValue>,
 }
 
-/// Why there is no watch. The words are etcd's.
+/// The reason why a watch could not be created. The messages follow etcd's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum WatchRefusal {
     /// The client has chosen an id that it uses already.
@@ -26,10 +27,10 @@ pub enum WatchRefusal {
     /// No key can be in the range.
     #[error("mvcc: watcher range is empty")]
     EmptyRange,
-    /// A revision below 0.
+    /// The start revision is negative.
     #[error("etcdserver: mvcc: required revision has been compacted")]
     Compacted,
-    /// This member has as many as it can take.
+    /// This member has reached its memory limit for watches.
     #[error("etcdserver: too many requests: this member cannot serve more watches")]
     TooMany,
 }
@@ -37,33 +38,34 @@ pub enum WatchRefusal {
 /// A message to a client about one watch.
 #[derive(Debug, Clone)]
 pub struct Notice {
-    /// The watch, or [`NO_ID`].
+    /// The watch ID, or [`NO_ID`].
     pub id: i64,
     /// All changes up to this revision have been sent.
     pub revision: i64,
     pub content: NoticeContent,
 }
 
-/// What a [`Notice`] is about.
+/// The payload of a [`Notice`].
 #[derive(Debug, Clone)]
 pub enum NoticeContent {
     Created,
-    /// The watch cannot begin.
+    /// The watch could not be created.
     Refused(WatchRefusal),
-    /// The watch has ended. The number is the revision of the compaction that has ended it, or 0.
+    /// The watch was canceled. The number is the compaction revision if a compaction was the cause, and
+    /// otherwise 0.
     Canceled(i64),
-    /// Nothing has happened up to the revision.
+    /// There are no further events up to the notification's revision.
     Progress,
     /// Keys have changed, in this order.
     Events {
-        /// At least one.
+        /// The events, of which there is at least one.
         events: Vec<Arc<WatchEvent>>,
-        /// How the client wants them.
+        /// The format that the client has requested.
         form: EventForm,
     },
 }
 
-/// How a client wants changes.
+/// The options of a watch that determine how its events are encoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EventForm {
     /// Include the previous value (`prev_kv`).
@@ -72,10 +74,11 @@ pub struct EventForm {
     pub in_parts: bool,
 }
 
-/// Receives the notices for one client's stream.
+/// Receives the notifications for one client's stream.
 pub trait NoticeSink {
-    /// Queues a notice. Returns `false` if the queue is too full for its events; [`Watches::resume`](super::Watches::resume) must be
-    /// called when there is room again. Other notices are always accepted, and so are events while no others wait.
+    /// Queues a notification. Returns `false` if the queue is too full for its events, in which case
+    /// [`Watches::resume`](super::Watches::resume) must be called once there is space. Notifications without
+    /// events are always accepted, and so are events if no others are queued.
     fn send(&self, notice: Notice) -> bool;
 
     /// The connection that the stream belongs to.
@@ -85,7 +88,7 @@ pub trait NoticeSink {
 }
 
 impl WatchEvent {
-    /// About how many bytes a client is sent for it.
+    /// Returns the approximate size of the event on the wire.
     pub fn bytes(&self, form: EventForm) -> usize {
         let bytes = |kv: &KeyValue| kv.key.len() + kv.value.len() + 32;
         bytes(self.change.kv()) + self.before.as_ref().filter(|_| form.with_before).map_or(0, bytes)

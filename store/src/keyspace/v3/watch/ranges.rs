@@ -1,7 +1,8 @@
-//! An interval tree: finds the key ranges that contain a key, without visiting the others.
+//! An interval tree that finds the v3 watches whose key ranges contain a changed key, without visiting the
+//! others.
 //!
-//! A treap: a search tree by where ranges begin, which random ranks keep balanced. Each node knows how far the ranges below it
-//! reach, so a search leaves out whole branches that end before the key.
+//! The tree is a treap: a binary search tree ordered by range start and balanced by random priorities. Each
+//! node stores the greatest range end in its subtree, so a search skips subtrees that end before the key.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +17,8 @@ pub(super) struct Span {
     until: RangeEnd,
 }
 
-/// Where a range ends. The order of the variants is that of the ends.
+/// The exclusive end of a range. The variants are declared in ascending order, on which the derived `Ord`
+/// relies.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum RangeEnd {
     Before(Bytes),
@@ -33,24 +35,25 @@ impl RangeEnd {
 }
 
 impl Span {
-    /// The range that the fields `key` and `range_end` of a request mean; `None` if no key can be in it.
+    /// Builds the range from the `key` and `range_end` fields of a request. Returns `None` if the range is
+    /// empty.
     pub(super) fn new(key: &Bytes, range_end: &Bytes) -> Option<Span> {
         let until = match KeyRange::new(key, range_end) {
             keys if keys.is_empty() => return None,
             KeyRange::From(_) => RangeEnd::Never,
             KeyRange::Between(_, _) => RangeEnd::Before(range_end.clone()),
-            // The next key after it.
+            // The range of a single key ends at the key's immediate successor.
             KeyRange::One(key) => RangeEnd::Before([key, &[0]].concat().into()),
         };
         Some(Span { from: key.clone(), until })
     }
 }
 
-/// A set of ranges; each belongs to one or more numbers.
+/// A set of ranges, each with the slot numbers of the watches on it.
 #[derive(Debug, Default)]
 pub(super) struct Ranges {
     root: RangeBranch,
-    /// The state of the generator of ranks.
+    /// The state of the RNG that generates priorities.
     random: u64,
 }
 
@@ -60,21 +63,21 @@ type RangeBranch = Option<Box<RangeNode>>;
 struct RangeNode {
     span: Span,
     numbers: BTreeSet<usize>,
-    /// Higher than that of every node below.
+    /// The treap priority, which is higher than that of any descendant.
     rank: u64,
-    /// The last end in this branch.
+    /// The greatest range end in this subtree.
     furthest: RangeEnd,
     left: RangeBranch,
     right: RangeBranch,
 }
 
 impl Ranges {
-    /// An empty set. A seed that clients do not know keeps them from choosing ranges that unbalance it.
+    /// Creates an empty tree. A secret seed keeps clients from choosing ranges that unbalance it.
     pub(super) fn new(seed: u64) -> Ranges {
         Ranges { root: None, random: seed }
     }
 
-    /// Adds a range for a number.
+    /// Adds the range of the watch `number`.
     pub(super) fn insert(&mut self, span: &Span, number: usize) {
         if let Some(node) = find(&mut self.root, span) {
             node.numbers.insert(number);
@@ -86,7 +89,7 @@ impl Ranges {
         self.root = Some(insert(self.root.take(), Box::new(node)));
     }
 
-    /// Removes a number's range.
+    /// Removes the range of the watch `number`.
     pub(super) fn remove(&mut self, span: &Span, number: usize) {
         let Some(node) = find(&mut self.root, span) else { return };
         node.numbers.remove(&number);
@@ -95,12 +98,12 @@ impl Ranges {
         }
     }
 
-    /// Calls `found` with every number that has a range with `key` in it.
+    /// Calls `found` with the number of every watch whose range contains `key`.
     pub(super) fn containing(&self, key: &[u8], mut found: impl FnMut(usize)) {
         visit(&self.root, key, &mut found);
     }
 
-    /// `SplitMix64`.
+    /// Generates a priority with `SplitMix64`.
     fn next_rank(&mut self) -> u64 {
         self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.random ^ (self.random >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -110,7 +113,7 @@ impl Ranges {
 }
 
 impl RangeNode {
-    /// Brings what it knows of its branch up to date.
+    /// Recomputes `max_end` from the node and its children.
     fn refresh(&mut self) {
         let below = [&self.left, &self.right].into_iter().flatten().map(|node| &node.furthest);
         let furthest = below.fold(&self.span.until, Ord::max).clone();
@@ -139,7 +142,7 @@ fn insert(tree: RangeBranch, mut new: Box<RangeNode>) -> Box<RangeNode> {
     node
 }
 
-/// The nodes before `at`, and those after it.
+/// Splits a tree into the nodes before `at` and the nodes after it.
 fn split(tree: RangeBranch, at: &Span) -> (RangeBranch, RangeBranch) {
     let Some(mut node) = tree else { return (None, None) };
     if node.span < *at {

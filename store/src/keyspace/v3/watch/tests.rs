@@ -1,6 +1,6 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-//! Watches beside a list of all changes.
+//! Tests of the v3 watches, which compare the delivered events with a list of all changes.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -12,7 +12,8 @@ use proptest::prelude::*;
 use super::*;
 use crate::keyspace::v3::request::{V3Op, V3Request};
 
-/// A client that reads when it is told to, and has room for `room` notices of events.
+/// A fake client's queue. It holds up to `capacity` event notifications, and is drained only when the test
+/// says so.
 #[derive(Debug, Default)]
 struct ClientQueue {
     waiting: VecDeque<Notice>,
@@ -35,7 +36,7 @@ impl NoticeSink for TestClient {
     }
 }
 
-/// A keyspace, what has changed in it, and who watches.
+/// A keyspace with its watches, one client, and a log of all changes.
 struct WatchedKeyspace {
     keyspace: Keyspace,
     changes: Vec<V3Change>,
@@ -53,7 +54,8 @@ impl WatchedKeyspace {
         WatchedKeyspace { keyspace: Keyspace::default(), changes: vec![], watches, client, heard: vec![] }
     }
 
-    /// Applies a request; the watches hear of it, or are only told that they have missed it.
+    /// Applies a request. Its changes are either dispatched to the watches, or skipped so that they must be
+    /// read from the history.
     fn apply(&mut self, op: V3Op, is_told: bool) {
         let changes = self.keyspace.apply(V3Request::own(0, op)).unwrap().changes;
         self.changes.extend(changes.clone());
@@ -74,7 +76,7 @@ impl WatchedKeyspace {
         self.watches.create(7, request, self.keyspace.revision());
     }
 
-    /// The client reads everything that waits for it.
+    /// Makes the client read all queued notifications.
     fn drain(&mut self) {
         let mut queue = self.client.borrow_mut();
         self.heard.extend(queue.waiting.drain(..));
@@ -93,20 +95,20 @@ impl WatchedKeyspace {
         }
     }
 
-    /// The id and the revision of each progress that was told.
+    /// Returns the watch ID and revision of each progress notification received.
     fn progress(&mut self) -> Vec<(i64, i64)> {
         self.finish();
         let progress = self.heard.iter().filter(|notice| matches!(notice.content, NoticeContent::Progress));
         progress.map(|notice| (notice.id, notice.revision)).collect()
     }
 
-    /// Revision and key of what a watch was told.
+    /// Returns the revision and key of each event that a watch has received.
     fn told(&self, id: i64) -> Vec<(i64, Bytes)> {
         let mut told = Vec::new();
         for notice in self.heard.iter().filter(|notice| notice.id == id) {
             let NoticeContent::Events { events, .. } = &notice.content else { continue };
             let last = told.last().map_or(0, |(revision, _)| *revision);
-            assert!(events[0].change.at.main > last, "a revision in two notices");
+            assert!(events[0].change.at.main > last, "a revision was split across two notifications");
             told.extend(events.iter().map(|event| (event.change.at.main, event.change.kv().key.clone())));
             assert!(told.last().unwrap().0 <= notice.revision);
         }
@@ -195,7 +197,7 @@ fn progress_waits_until_all_have_been_told_everything() {
         world.heard.iter().any(|notice| matches!(notice.content, NoticeContent::Progress))
     };
     world.drain();
-    assert!(!has_progress(&world), "four puts have found no room");
+    assert!(!has_progress(&world), "four puts did not fit into the queue");
     world.finish();
     let last = world.heard.last().unwrap();
     assert!(
@@ -234,7 +236,7 @@ fn progress_is_told_when_the_watch_from_the_future_is_canceled() {
     assert_eq!(world.progress(), [(NO_ID, 1)]);
 }
 
-/// The history can be ahead of the changes that have come in.
+/// The history can be ahead of the changes that have been dispatched.
 #[test]
 fn progress_is_never_behind_what_was_read_from_the_history() {
     let mut world = WatchedKeyspace::new(9);
